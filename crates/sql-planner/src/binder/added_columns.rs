@@ -11,7 +11,7 @@ use crate::plan::Table;
 use crate::plan::features::{Feature, PlanFeatures};
 use crate::plan::table::TableColumn;
 
-/// The table without the added columns that the INSERT has no values for.
+/// Removes from the table the columns that were added to its schema later and that the INSERT omits.
 pub(super) fn without_omitted_columns(
     table: Arc<Table>,
     insert: &Insert,

@@ -309,8 +309,8 @@ impl Binder<'_> {
         Ok(BoundAggregate { function, args, distinct, filter, data_type, built_in: None })
     }
 
-    /// Makes the arguments that can fail NULL in the rows that FILTER rejects, since PostgreSQL does not
-    /// evaluate them there. Flink does.
+    /// Replaces each argument that can fail with NULL in the rows that FILTER rejects. PostgreSQL does not
+    /// evaluate the arguments for those rows, but Flink does.
     pub(super) fn guarded_arguments(
         &self,
         mut args: Vec<ScalarExpr>,

@@ -20,7 +20,7 @@ use crate::plan::spec::{Bound, ExtendedFrame, FrameExclusion, FrameUnits};
 
 pub(super) struct BoundExtendedFrame {
     pub(super) frame: ExtendedFrame,
-    /// The further sort keys of [`FrameUnits::ComputedRange`].
+    /// The extra sort keys that [`FrameUnits::ComputedRange`] requires.
     pub(super) computed_keys: Vec<ScalarExpr>,
 }
 
@@ -51,7 +51,7 @@ pub(super) fn offset(bound: &WindowFrameBound) -> Option<&Expr> {
     }
 }
 
-/// A bound whose offset, if it has one, is `distance`.
+/// Converts a frame bound, using `distance` as its offset if it has one.
 fn at_distance(bound: &WindowFrameBound, distance: i64) -> Bound {
     if sign(bound) != 0 && offset(bound).is_none() {
         Bound::Unbounded
@@ -65,7 +65,8 @@ fn binary(left: &Expr, op: BinaryOperator, right: &Expr) -> Expr {
 }
 
 impl Binder<'_> {
-    /// Returns `None` if the window has one of Flink's frames. `scale` is that of the offsets.
+    /// Binds a frame that only PostgreSQL has. Returns `None` for one of Flink's frames. `scale` is the scale
+    /// of the offsets.
     pub(super) fn extended_frame(
         &self,
         spec: &WindowSpec,
@@ -83,7 +84,7 @@ impl Binder<'_> {
                 [WindowFrameBound::Following(None), _] | [_, WindowFrameBound::Preceding(None)]
             )
         {
-            // The shared binder reports these, unless all their offsets are 0.
+            // The binder for Flink's frames rejects such a frame, unless all its offsets are 0.
             if exclusion == FrameExclusion::NoOthers {
                 return Ok(None);
             }

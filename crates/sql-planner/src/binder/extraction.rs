@@ -29,8 +29,8 @@ pub(super) struct ExtractedSubquery {
     pub(super) column: String,
     pub(super) subquery: Subquery,
     pub(super) span: Span,
-    /// The only value that rows need, if the subquery is a whole conjunct of a condition. Other rows may be
-    /// dropped, which a semi join or an anti join does.
+    /// The result that a row must have to pass, if the subquery is a whole conjunct of a condition. A semi
+    /// join or an anti join can then drop the other rows.
     pub(super) required: Option<bool>,
 }
 
@@ -44,7 +44,7 @@ impl ExtractedSubquery {
     }
 }
 
-/// Whether a name is that of the column of a subquery in the select list or in a condition.
+/// Whether `name` is the generated column name of a subquery in the select list or in a condition.
 pub(super) fn is_subquery_column(name: &str) -> bool {
     name.starts_with(SUBQUERY_COLUMN)
 }
@@ -78,8 +78,8 @@ pub(super) fn subquery(expr: &Expr) -> Option<(Subquery, bool)> {
     }
 }
 
-/// The conditions that `expr` joins by AND.
-pub(super) fn and_parts(expr: &Expr) -> Vec<&Expr> {
+/// Splits `expr` into its conjuncts, the operands of its AND chain.
+pub(super) fn ast_conjuncts(expr: &Expr) -> Vec<&Expr> {
     let mut pending = vec![expr];
     let mut parts = Vec::new();
     while let Some(expr) = pending.pop() {
@@ -131,7 +131,7 @@ pub(super) fn extract_aggregated<'e>(
 
 /// Marks the IN subqueries that are whole conjuncts of `condition`, from which they have been extracted.
 pub(super) fn mark_required(condition: &Expr, subqueries: &mut [ExtractedSubquery]) {
-    for mut part in and_parts(condition) {
+    for mut part in ast_conjuncts(condition) {
         let mut value = true;
         while let Expr::Nested(inner) | Expr::UnaryOp { op: UnaryOperator::Not, expr: inner } = part {
             value ^= matches!(part, Expr::UnaryOp { .. });
@@ -186,7 +186,7 @@ impl Extractor {
         *expr = replacement;
     }
 
-    /// Lists a subquery, and returns the reference to its column.
+    /// Records a subquery, and returns a reference to its column.
     fn add(&mut self, mut subquery: Subquery, span: Span) -> Expr {
         if let Subquery::In(operand, _) = &mut subquery {
             self.extract(operand);
@@ -198,9 +198,9 @@ impl Extractor {
     }
 }
 
-/// Rewrites a comparison with ANY or ALL to comparisons with the subquery's extreme values: `x > ANY (query)`
-/// is `x >` the least value, if the query has rows and none is NULL. `only_true`: the caller treats NULL as
-/// FALSE.
+/// Rewrites a comparison with ANY or ALL to comparisons with the subquery's minimum or maximum. For example,
+/// `x > ANY (query)` is `x > MIN(…)` if the query has rows and none is NULL. `only_true` means that the
+/// caller treats NULL as FALSE.
 pub(super) fn quantified(expr: &Expr, only_true: bool) -> Option<Expr> {
     let (left, op, right, all) = match expr {
         Expr::AnyOp { left, compare_op, right, .. } => (left, compare_op, right, false),

@@ -14,7 +14,7 @@ use super::{Binder, BoundView, ResolvedRelation, column_names, rename};
 use crate::error::SqlError;
 use crate::expr::{ScalarExpr, conjuncts, literal_boolean};
 use crate::parser::{using_alias, walk};
-use crate::plan::correlated::nested;
+use crate::plan::correlated::nest_in_subqueries;
 use crate::plan::join::is_append_join;
 use crate::plan::spec::JoinKind;
 use crate::plan::{Column, JoinAlgorithm, Node, Plan, PlanRef, Schema, Table, column};
@@ -321,7 +321,7 @@ impl Binder<'_> {
         if let [single] = parts.as_slice()
             && let Some((_, plan, depth)) = self.ctes.iter().rev().find(|(cte, ..)| cte == single)
         {
-            return Ok((nested(plan.clone(), self.outer.len() - depth), parts));
+            return Ok((nest_in_subqueries(plan.clone(), self.outer.len() - depth), parts));
         }
 
         let found = match quoted(name) {
@@ -464,12 +464,13 @@ fn name_column_after_alias(mut scope: Scope, alias: Option<&ast::TableAlias>, ex
         && scope.schema.len() == 1 + extra_columns
     {
         let name = std::mem::replace(&mut scope.schema[0].name, alias.name.value.clone());
-        scope.former.push((0, name));
+        scope.original_names.push((0, name));
     }
     scope
 }
 
-/// The columns of an element: a row's fields, a map's key and value, else one column.
+/// The columns that UNNEST produces for one element: a row's fields, a map's key and value, or else one
+/// column.
 fn element_columns(collection: &DataType) -> Option<Schema> {
     let columns_of = |element: &DataType| match &element.kind {
         TypeKind::Row(fields) => fields

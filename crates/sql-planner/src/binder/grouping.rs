@@ -61,8 +61,8 @@ impl Grouping {
         Ok(Self { keys, sets: has_sets.then_some(sets), is_distinct })
     }
 
-    /// Makes the sets refer to the first of the `bound` keys that are spelled differently, such as `a` and
-    /// `t.a`.
+    /// Merges keys that are spelled differently but are equal once `bound`, such as `a` and `t.a`. The
+    /// grouping sets then refer to the first of them.
     pub(super) fn merge_equal_keys(&mut self, bound: &[ScalarExpr]) {
         for key in self.sets.iter_mut().flatten().flatten() {
             *key = bound.iter().position(|other| same(other, &bound[*key])).unwrap_or(*key);
@@ -257,8 +257,8 @@ pub(super) fn with_empty_sets(
     Plan::union(inputs, schema)
 }
 
-/// Emits each input row once per grouping set. With `omits_empty_sets`, only for those that have keys, if any
-/// has.
+/// Emits each input row once per grouping set. With `omits_empty_sets`, the empty sets are skipped, unless
+/// all sets are empty.
 pub(super) fn expand(
     plan: Plan,
     keys: &[ScalarExpr],

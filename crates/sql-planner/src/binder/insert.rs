@@ -77,7 +77,7 @@ impl Binder<'_> {
         let span = insert.table.span();
         // The PostgreSQL dialect needs the types of the target columns.
         let is_flink = crate::parser::postgres_source(&insert.source).is_none();
-        let plan = is_flink.then(|| self.query(&insert.source)).transpose()?;
+        let plan = if is_flink { Some(self.query(&insert.source)?) } else { None };
         let query_width = plan.as_ref().map(|plan| plan.schema.len());
         let table = without_omitted_columns(table, insert, query_width, self.names.settings().features);
         let fixed = self.partition_values(&table, &insert.partition)?;
@@ -140,7 +140,7 @@ impl Binder<'_> {
     }
 }
 
-/// Which of the [written](Table::written) columns each column of the query goes to.
+/// Maps each column of the query to its position among the table's [written](Table::written) columns.
 fn target_columns(table: &Arc<Table>, columns: &[Ident]) -> Result<Vec<usize>, SqlError> {
     let written = table.written();
     if columns.is_empty() {
@@ -220,7 +220,7 @@ fn to_sink(
                 field.name
             )));
         }
-        // NOT NULL of a nested field is checked at run time, if at all, as that of a column is.
+        // Like a column's NOT NULL constraint, that of a nested field is checked at run time, if at all.
         let relaxed = |_| implicit_cast(value.clone(), &nullable_throughout(&field.data_type), span);
         projection.push(implicit_cast(value.clone(), &field.data_type, span).or_else(relaxed)?);
     }

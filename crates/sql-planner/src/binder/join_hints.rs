@@ -46,7 +46,7 @@ impl JoinHint {
 
 fn parse(text: &str) -> Vec<JoinHint> {
     let mut hints = Vec::new();
-    // Whether the hint whose arguments are being read broadcasts them.
+    // Whether the hint whose arguments are being parsed is a broadcast hint.
     let mut current = None;
     let mut relation = String::new();
     for token in tokenize(text).unwrap_or_default() {

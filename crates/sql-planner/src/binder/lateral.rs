@@ -11,7 +11,7 @@ use super::{Binder, rename};
 use crate::error::SqlError;
 use crate::expr::ScalarExpr;
 use crate::plan::correlated::{
-    DecorrelatedPlan, EmptyGroup, Requirements, attached, computed_row, is_correlated_plan, nested,
+    DecorrelatedPlan, EmptyGroup, Requirements, on_joined_row, computed_row, is_correlated_plan, nest_in_subqueries,
 };
 use crate::plan::spec::JoinKind;
 use crate::plan::{Plan, all_columns, column};
@@ -50,7 +50,7 @@ impl Binder<'_> {
             if let Some(row) = computed_row(&right)
                 && is_correlated
             {
-                let values = row.iter().map(|value| attached(value, 0)).collect();
+                let values = row.iter().map(|value| on_joined_row(value, 0)).collect();
                 return self.with_values((left, &scope), values, (name, names), condition);
             }
             if let Some(group) = group {
@@ -62,12 +62,13 @@ impl Binder<'_> {
         let right = self.decorrelate_all_rows(&mut left, right, false, span)?;
         let all = scope.join(&visible_columns(&right, name));
         let mut conditions: Vec<ScalarExpr> =
-            right.on.iter().map(|condition| attached(condition, left.schema.len())).collect();
+            right.on.iter().map(|condition| on_joined_row(condition, left.schema.len())).collect();
         conditions.extend(self.join_condition(condition, &all)?);
         Ok(join_plans(left, right.plan, all, kind, conditions))
     }
 
-    /// Joins an aggregation, and returns its values, which are those of `group` for an unmatched left row.
+    /// Left-joins an aggregating subquery. Returns the join and the subquery's values, which default to those
+    /// of `group` for an unmatched left row.
     fn with_defaults(
         &self,
         mut left: Plan,
@@ -86,7 +87,7 @@ impl Binder<'_> {
         Ok((plan, values))
     }
 
-    /// The columns of `scope`, followed by `values` as a relation with this name and these column names.
+    /// Appends `values` to the columns of `scope`, as a relation with the given name and column names.
     fn with_values(
         &self,
         (plan, scope): (Plan, &Scope),
@@ -128,7 +129,7 @@ impl Binder<'_> {
             _ => return Err(SqlError::unsupported("A subquery in the ON condition of a FULL JOIN", span)),
         };
         let other =
-            self.with_outer_scope(&outer, |binder| binder.filter(nested(other, 1), &names, condition, "ON"))?;
+            self.with_outer_scope(&outer, |binder| binder.filter(nest_in_subqueries(other, 1), &names, condition, "ON"))?;
         let other = self.decorrelate_all_rows(&mut preserved, other, false, span)?;
         let (plan, _, first) = left_join(preserved, other.plan, &other.on);
         let mut projection = all_columns(&plan.schema[..first + other.width]);

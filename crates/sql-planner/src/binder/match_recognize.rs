@@ -123,7 +123,9 @@ impl Binder<'_> {
 
         let rows = conditions.iter().flatten().chain(bound_measures.iter().map(|(measure, _)| measure));
         for (expr, accesses) in rows {
-            exprs.extend(accesses.is_empty().then(|| expr.clone()));
+            if accesses.is_empty() {
+                exprs.push(expr.clone());
+            }
             exprs.extend(accesses.iter().flat_map(|(_, access)| access.row_expressions()).cloned());
         }
         let (mut input, positions) = input.with_columns(&exprs);

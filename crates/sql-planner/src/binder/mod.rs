@@ -75,7 +75,7 @@ use crate::planning::spend;
 pub enum ResolvedRelation {
     /// A table.
     Table(Arc<Table>),
-    /// A view: its query and the names of its columns (empty: those of the query).
+    /// A view, with its query and its declared column names. If there are none, the query's names apply.
     View { path: [String; 3], query: Box<ast::Query>, columns: Vec<String>, database: DatabasePath },
 }
 
@@ -143,7 +143,7 @@ pub struct Binder<'a> {
     ctes: Vec<(String, Plan, usize)>,
     /// The views that the statement has bound, by path. All references to a view share its plan.
     views: HashMap<[String; 3], BoundView>,
-    /// Where a view's unqualified names are looked up.
+    /// The database in which a view's unqualified names are looked up.
     database: Option<DatabasePath>,
     depth: usize,
     /// True until the outermost query is bound, whose row order is visible to the client.
@@ -177,7 +177,8 @@ impl<'a> Binder<'a> {
         self.is_postgres && self.names.settings().features.has(Feature::PostgresResults)
     }
 
-    /// The names in `AS t (a, b)`. In the PostgreSQL dialect, any further columns retain their own.
+    /// The column names in `AS t (a, b)`. In the PostgreSQL dialect, the remaining columns retain their
+    /// names.
     fn column_aliases(&self, alias: &ast::TableAlias, schema: &[Column]) -> Vec<String> {
         let mut names = column_names(&alias.columns);
         if self.is_postgres && !names.is_empty() {
@@ -329,7 +330,8 @@ struct NestedScope<'a> {
 }
 
 impl NestedScope<'_> {
-    /// The result of `resolve` in the innermost enclosing query where it has one.
+    /// Resolves a name in the innermost enclosing query for which `resolve` succeeds, as a correlated
+    /// reference.
     fn in_enclosing(
         &self,
         resolve: impl Fn(&Scope) -> Option<(ScalarExpr, usize)>,
@@ -415,7 +417,7 @@ pub(crate) fn implicit_cast(
     cast(expr, data_type.clone(), false).map_err(|e| SqlError::validation(e.to_string(), span))
 }
 
-/// The relation with its columns cast to those of `schema`, under its names.
+/// Casts the plan's columns to the types of `schema`, and gives them its names.
 pub(crate) fn cast_columns(plan: Plan, schema: &[Column], span: Span) -> Result<Plan, SqlError> {
     let mut changed = false;
     let mut projection = Vec::new();

@@ -110,7 +110,7 @@ impl<'a> OrderAndLimit<'a> {
     }
 }
 
-/// The rows whose RANK is at most `last_rank`, with that rank as a further column.
+/// Retains the rows whose RANK is at most `last_rank`, and appends the rank as a column.
 fn top_ranks(plan: Plan, order: &[SortKey], last_rank: u64) -> Result<Plan, SqlError> {
     let rank = number_call(AggregateFunction::Rank);
     let mut schema = plan.schema.clone();

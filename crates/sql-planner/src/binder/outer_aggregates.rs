@@ -40,13 +40,14 @@ pub(super) fn lift(subqueries: &mut [ExtractedSubquery], scope: &Scope, with_sub
     calls
 }
 
-/// Shows the results of the lifted calls to subqueries. Each call has been rewritten to a column of `groups`.
+/// Makes the results of the lifted calls visible to subqueries. Each call has been rewritten to a column of
+/// `groups`.
 pub(super) fn expose(calls: &[Expr], groups: &Scope, visible: &mut Scope) {
     for (number, call) in calls.iter().enumerate() {
         if let Expr::Identifier(name) = call
             && let Ok((ScalarExpr::Column { index, .. }, _)) = groups.resolve(std::slice::from_ref(name))
         {
-            visible.former.push((index, column_name(number)));
+            visible.original_names.push((index, column_name(number)));
             visible.relations.push(Relation { name: Vec::new(), start: index, len: 1 });
         }
     }

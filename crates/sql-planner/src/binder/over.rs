@@ -207,12 +207,12 @@ impl Binder<'_> {
                     span,
                 ));
             }
-            // In streaming mode, a running frame has Flink's ranks, which differ for ties, and cannot see
-            // following rows.
+            // In streaming mode, a running frame yields Flink's ranks, which differ from PostgreSQL's for
+            // ties, and cannot see following rows. Use the whole partition instead.
             if self.is_postgres && self.ctx.streaming && !matches!(function, F::RowNumber | F::Lag) {
                 return Ok(Frame { end: Bound::Unbounded, ..running_frame(false) });
             }
-            // In Flink, peers share the LAG of the last of them.
+            // In Flink, all peers get the LAG value of the last peer.
             return Ok(running_frame(function == F::RowNumber || (self.is_postgres && function == F::Lag)));
         }
 
@@ -266,8 +266,8 @@ impl Binder<'_> {
         Ok(max_scale)
     }
 
-    /// An offset of a frame: a number of rows, milliseconds, or a number with `scale` decimal places,
-    /// unscaled.
+    /// Evaluates a frame offset: a row count, milliseconds, or the unscaled value of a number with `scale`
+    /// decimal places.
     pub(super) fn frame_offset(&self, expr: &Expr, rows: bool, scale: u8) -> Result<i64, SqlError> {
         let bound = self.scalar(expr, &Scope::default())?;
         let unscaled = match &bound {

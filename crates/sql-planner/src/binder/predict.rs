@@ -26,7 +26,11 @@ impl Binder<'_> {
         };
         let (input, partition) = self.table_argument(given[0].ok_or_else(usage)?, None, FUNCTION)?;
         let model = self.ctx.models.find(&given[1].and_then(model_name).ok_or_else(usage)?)?;
-        let name = given[2].and_then(descriptor).filter(|_| partition.is_empty()).ok_or_else(usage)?;
+        let name = given[2].and_then(descriptor).ok_or_else(usage)?;
+        if !partition.is_empty() {
+            return Err(usage());
+        }
+
         let invalid =
             |what: String| SqlError::validation(format!("The column '{}' {what}", name.value), name.span);
         let text = input.schema.iter().position(|column| column.name == name.value);

@@ -53,7 +53,7 @@ impl Binder<'_> {
         let draw = call("RAND", seed).and_then(|random| call("*", vec![random, literal_int(100)]));
         let projection = all_columns(&plan.schema);
         let names = plan.schema.iter().map(|c| c.name.clone()).collect();
-        // The optimizer never moves a nondeterministic column, so the draw stays above the final rows.
+        // The optimizer never moves a nondeterministic column, so RAND is evaluated on the final rows.
         let plan = if self.ctx.streaming { plan } else { settled(plan) };
         let (plan, at) = plan.with_columns(&[draw.map_err(invalid)?]);
         let is_kept = call("<", vec![column(&plan.schema, at[0]), constant(percentage, TypeKind::Double)?]);

@@ -29,13 +29,13 @@ pub struct Scope {
     pub(crate) relations: Vec<Relation>,
     /// Columns that only a qualified name can reference, such as those merged by USING.
     pub(super) hidden: Vec<usize>,
-    /// The columns that `*` begins with.
+    /// The columns that come first in the expansion of `*`.
     pub(super) first: Vec<usize>,
     /// Columns that `*` omits, because of `table.column-expansion-strategy`.
     pub(super) unexpanded: Vec<usize>,
     /// The original names of columns that were renamed after their relation's alias. These names still
     /// resolve.
-    pub(super) former: Vec<(usize, String)>,
+    pub(super) original_names: Vec<(usize, String)>,
 }
 
 impl Scope {
@@ -53,7 +53,7 @@ impl Scope {
         joined.hidden.extend(other.hidden.iter().map(|at| at + shift));
         joined.first.extend(other.first.iter().map(|at| at + shift));
         joined.unexpanded.extend(other.unexpanded.iter().map(|at| at + shift));
-        joined.former.extend(other.former.iter().map(|(at, name)| (at + shift, name.clone())));
+        joined.original_names.extend(other.original_names.iter().map(|(at, name)| (at + shift, name.clone())));
         joined
             .relations
             .extend(other.relations.iter().map(|r| Relation { start: r.start + shift, ..r.clone() }));
@@ -151,7 +151,7 @@ impl Scope {
             if columns.iter().any(|at| self.schema[*at].name == path[0]) {
                 return None;
             }
-            let former = self.former.iter().find(|(at, name)| name == path[0] && columns.contains(at));
+            let former = self.original_names.iter().find(|(at, name)| name == path[0] && columns.contains(at));
             if let Some((at, _)) = former {
                 return Some(Ok((column(&self.schema, *at), qualifier + 1)));
             }
@@ -233,7 +233,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn near_names_are_suggested_and_far_ones_are_not() {
+    fn only_similar_names_are_suggested() {
         assert_eq!(suggestion("orgin", ["dest", "origin"].into_iter()), Some("origin"));
         assert_eq!(suggestion("ORIGIN", ["origin"].into_iter()), Some("origin"));
         assert_eq!(suggestion("x", ["origin"].into_iter()), None);

@@ -46,9 +46,11 @@ impl Binder<'_> {
     pub(super) fn select(&mut self, select: &Select, ordering: &OrderAndLimit<'_>) -> Result<Plan, SqlError> {
         reject_unsupported_clauses(select)?;
         let (mut plan, mut scope) = self.from(&select.from)?;
-        let rewritten =
-            self.is_postgres.then(|| self.postgres_select(select, ordering, (&mut plan, &mut scope)));
-        let rewritten = rewritten.transpose()?;
+        let rewritten = if self.is_postgres {
+            Some(self.postgres_select(select, ordering, (&mut plan, &mut scope))?)
+        } else {
+            None
+        };
         let mut select = select;
         let mut ordering = *ordering;
         if let Some((postgres, by)) = &rewritten {
@@ -309,7 +311,8 @@ impl Binder<'_> {
         Ok((plan, Scope::of(names.schema, Vec::new()), former))
     }
 
-    /// `has_rows`: no group is empty.
+    /// Replaces the grouping keys and aggregates in `expr` with column references. `has_rows` means that no
+    /// group is empty.
     fn substitute(
         &self,
         expr: &mut Expr,
@@ -419,8 +422,8 @@ impl ast::VisitorMut for Substitution<'_, '_> {
     }
 }
 
-/// Replaces each constant of the select list that GROUP BY refers to with its key, which is NULL outside its
-/// grouping sets. `written` and `bound` are the keys.
+/// Replaces each select list constant that is also a grouping key with a reference to that key, which is NULL
+/// outside its grouping sets. `written` and `bound` are the keys before and after binding.
 fn substitute_constant_keys(items: &mut [SelectListItem], written: &[Expr], bound: &[ScalarExpr]) {
     for expr in unbound_exprs(items) {
         let is_copy = |key: &Expr| key == expr && key.span() == expr.span();

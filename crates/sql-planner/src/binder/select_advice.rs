@@ -12,7 +12,7 @@ use streamkeeper_dataflow::sql_state::SqlState;
 use crate::error::SqlError;
 use crate::parser::{to_sql, walk};
 
-/// The error of binding `select`, with the remedy if there is one.
+/// Adds a suggested fix, if there is one, to an error from binding `select`.
 pub(super) fn with_advice(mut error: SqlError, select: &Select) -> SqlError {
     let Some(span) = error.location.as_ref().map(|location| location.span) else { return error };
     if error.state() == Some(SqlState::GroupingError) {

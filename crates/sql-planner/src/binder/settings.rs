@@ -12,9 +12,9 @@ use crate::plan::Firing;
 use crate::plan::features::PlanFeatures;
 use crate::plan::table::{Metadata, Table};
 
-/// A row gets its processing-time window before the exchange, and may reach the aggregation after the window
-/// has closed. It still counts for this long.
-const IN_TRANSIT_MS: i64 = 60_000;
+/// The allowed lateness of a processing-time window. A row is assigned its window before the exchange, so it
+/// may reach the aggregation after the window has closed.
+const PROCESSING_TIME_LATENESS_MS: i64 = 60_000;
 
 /// The settings under which a query is bound.
 #[derive(Debug, Clone, Copy, Default)]
@@ -25,13 +25,13 @@ pub struct QuerySettings {
     pub legacy_casts: bool,
     /// `table.optimizer.non-deterministic-update.strategy` is `TRY_RESOLVE`.
     pub resolves_updates: bool,
-    /// `*` omits virtual metadata columns that are named after their keys.
+    /// Whether `*` omits virtual metadata columns that are named after their keys.
     pub excludes_default_metadata: bool,
-    /// `*` omits the other virtual metadata columns.
+    /// Whether `*` omits virtual metadata columns whose name differs from their key.
     pub excludes_aliased_metadata: bool,
 }
 
-/// The `table.exec.emit.…` keys.
+/// The `table.exec.emit.…` settings.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct EmitStrategy {
     pub early: FirePhase,
@@ -39,7 +39,7 @@ pub struct EmitStrategy {
     pub allowed_lateness: Duration,
 }
 
-/// The keys of early firing, or of late firing.
+/// The settings for either early or late firing.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct FirePhase {
     pub enabled: bool,
@@ -69,7 +69,7 @@ impl EmitStrategy {
         self.early.enabled || self.late.enabled
     }
 
-    /// How a group window fires; `None`: once, when it closes.
+    /// The early and late firing of a group window. Returns `None` if it fires only once, when it closes.
     ///
     /// # Errors
     /// When the keys are incomplete or contradict each other.
@@ -78,7 +78,7 @@ impl EmitStrategy {
         let only_early =
             |lateness_ms| early_delay_ms.map(|_| Firing { early_delay_ms, late_delay_ms: 0, lateness_ms });
         if is_processing_time {
-            return Ok(only_early(IN_TRANSIT_MS));
+            return Ok(only_early(PROCESSING_TIME_LATENESS_MS));
         }
         let Some(late_delay_ms) = self.late.delay_ms("late")? else { return Ok(only_early(0)) };
         match millis(self.allowed_lateness) {

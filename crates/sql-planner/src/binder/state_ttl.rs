@@ -157,7 +157,8 @@ fn aggregation_ttl(plan: &mut Plan) -> Option<&mut Option<Duration>> {
 /// The name of the relation that spans these columns, or `None` if there are several.
 fn sole_relation_name(relations: &[Relation], columns: Range<usize>) -> Option<&[String]> {
     let mut found = relations.iter().filter(|relation| columns.contains(&relation.start));
-    found.next().filter(|_| found.next().is_none()).map(|relation| relation.name.as_slice())
+    let relation = found.next()?;
+    if found.next().is_none() { Some(relation.name.as_slice()) } else { None }
 }
 
 /// Parses all STATE_TTL calls in a hint comment. If a call repeats a name, the last value wins.

@@ -10,14 +10,14 @@ use streamkeeper_types::schema::{DataType, TypeKind};
 use super::Binder;
 use super::aggregate::{AggregationPlan, BoundAggregate, aggregate_plan, count, single_value};
 use super::extraction::{
-    ExtractedSubquery, Subquery, and_parts, extract, has_subquery, mark_required, quantified, subquery,
+    ExtractedSubquery, Subquery, ast_conjuncts, extract, has_subquery, mark_required, quantified, subquery,
 };
 use super::scope::{Relation, Scope};
 use crate::error::SqlError;
 use crate::expr::{ScalarExpr, call, conjuncts, literal_bigint, literal_boolean, literal_null};
 use crate::plan::correlated::{
-    DecorrelatedPlan, EmptyGroup, OUTER_PREFIX, Requirements, as_correlated, attached, computed_row,
-    decorrelate, entered, equalities, has_one_row, is_correlated, is_correlated_plan, is_null_literal,
+    DecorrelatedPlan, EmptyGroup, OUTER_PREFIX, Requirements, as_correlated, on_joined_row, computed_row,
+    decorrelate, enter_subquery, equalities, has_one_row, is_correlated, is_correlated_plan, is_null_literal,
 };
 use crate::plan::spec::JoinKind;
 use crate::plan::{Column, JoinAlgorithm, Node, Plan, PlanRef, all_columns, column};
@@ -28,7 +28,7 @@ fn apply(function: &str, args: Vec<ScalarExpr>, span: Span) -> Result<ScalarExpr
 }
 
 impl Binder<'_> {
-    /// The rows that satisfy the condition of a clause, which may contain subqueries.
+    /// Filters a plan by the condition of a clause, which may contain subqueries.
     pub(super) fn filter(
         &mut self,
         mut plan: Plan,
@@ -42,7 +42,7 @@ impl Binder<'_> {
 
         let width = plan.schema.len();
         let (with, without): (Vec<_>, Vec<_>) =
-            and_parts(condition).into_iter().partition(|part| has_subquery(part));
+            ast_conjuncts(condition).into_iter().partition(|part| has_subquery(part));
         for part in without {
             plan = plan.filter(conjuncts(&self.condition(part, scope, clause)?));
         }
@@ -89,10 +89,11 @@ impl Binder<'_> {
         self.outer.push(scope.clone());
         let plan = bind(self);
         self.outer.pop();
-        plan.map(|plan| entered(if self.is_postgres { super::postgres::unordered(plan) } else { plan }))
+        plan.map(|plan| enter_subquery(if self.is_postgres { super::postgres::unordered(plan) } else { plan }))
     }
 
-    /// Decorrelates `right` with all of its rows. `equalities`: they will be grouped per outer row.
+    /// Decorrelates `right`, including the row that an aggregation emits for empty input. `equalities` means
+    /// that the rows will be grouped per outer row.
     pub(super) fn decorrelate_all_rows(
         &self,
         left: &mut Plan,
@@ -118,7 +119,8 @@ impl Binder<'_> {
         self.equals(left, right).map_err(|error| SqlError::validation(error.to_string(), span))
     }
 
-    /// The rows for which `[NOT] EXISTS (right)` is true, or `values [NOT] IN (right)` if there are values.
+    /// Retains the rows for which `[NOT] EXISTS (right)` is true, or `values [NOT] IN (right)` if `values` is
+    /// not empty.
     fn semi_join(
         &self,
         mut left: Plan,
@@ -139,7 +141,7 @@ impl Binder<'_> {
         let DecorrelatedPlan { plan: right, on, .. } =
             self.decorrelated(&mut left, right, requirements, span)?;
         let width = left.schema.len();
-        let mut condition: Vec<ScalarExpr> = on.iter().map(|condition| attached(condition, width)).collect();
+        let mut condition: Vec<ScalarExpr> = on.iter().map(|condition| on_joined_row(condition, width)).collect();
         for (at, value) in values.iter().enumerate() {
             let right_column = column(&right.schema, at).remap_columns(&|at| at + width);
             let nullable = value.data_type().nullable || right_column.data_type().nullable;
@@ -189,7 +191,8 @@ impl Binder<'_> {
         values.into_iter().map(|value| self.scalar(value, scope)).collect()
     }
 
-    /// Appends a column for each extracted subquery. `visible`: the names that the subqueries see.
+    /// Appends a column for each extracted subquery. `visible` is the scope that the subqueries can
+    /// reference.
     pub(super) fn join_subqueries(
         &mut self,
         mut plan: Plan,
@@ -241,7 +244,7 @@ impl Binder<'_> {
 
         let is_correlated = is_correlated_plan(&mut right);
         if is_correlated && let Some([value]) = computed_row(&right).as_deref() {
-            return Ok((left, attached(value, 0)));
+            return Ok((left, on_joined_row(value, 0)));
         }
         let group = EmptyGroup::of(&right);
         let is_single = group.is_some() || (!is_correlated && has_one_row(&right));
@@ -250,7 +253,7 @@ impl Binder<'_> {
         let DecorrelatedPlan { plan: mut right, mut on, .. } =
             self.decorrelated(&mut left, right, requirements, span)?;
         if !is_single {
-            // One value for each outer row, or an error.
+            // SINGLE_VALUE yields one value per outer row, and fails if there are several.
             let value = single_value(column(&right.schema, 0));
             (right, on) = aggregate_per_outer_row(right, &on, &[value], span)?;
         }
@@ -289,7 +292,7 @@ impl Binder<'_> {
         let DecorrelatedPlan { plan: right, mut on, .. } =
             self.decorrelate_all_rows(&mut left, right, true, span)?;
         let right_column = column(&right.schema, 0);
-        // The number of rows, and of those that are not NULL.
+        // Count all rows, and the non-NULL values.
         let counts = [count(None), count(Some(right_column.clone()))];
         let (all, all_on) = aggregate_per_outer_row(right.clone(), &on, &counts, span)?;
         let (plan, _, counted) = left_join(left, all, &all_on);
@@ -402,7 +405,7 @@ pub(super) fn left_join(left: Plan, right: Plan, on: &[ScalarExpr]) -> (Plan, us
     projection.push(literal_boolean(true));
     names.push("$there".to_owned());
     let right = right.calc(None, projection, names);
-    let condition = on.iter().map(|condition| attached(condition, width)).collect();
+    let condition = on.iter().map(|condition| on_joined_row(condition, width)).collect();
     let mut schema = left.schema.clone();
     schema.extend(right.schema.iter().cloned().map(|mut column| {
         column.data_type.nullable = true;
@@ -431,5 +434,5 @@ pub(super) fn value_or_default(
     default: &ScalarExpr,
     span: Span,
 ) -> Result<ScalarExpr, SqlError> {
-    apply("CASE", vec![apply("IS NULL", vec![mark], span)?, attached(default, 0), value], span)
+    apply("CASE", vec![apply("IS NULL", vec![mark], span)?, on_joined_row(default, 0), value], span)
 }

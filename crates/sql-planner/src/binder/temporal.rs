@@ -25,7 +25,7 @@ use crate::plan::versions::{hides_versions, projected_table, row_key, unique_key
 use crate::plan::{Column, Node, Plan, PlanRef, Schema, all_columns};
 
 impl Binder<'_> {
-    /// A join with `relation` as of a time attribute of `left`.
+    /// Binds a temporal join with `relation`, as of a time attribute of `left`.
     pub(super) fn temporal_join(
         &mut self,
         left: Plan,
@@ -100,8 +100,8 @@ impl Binder<'_> {
         Ok((plan, scope))
     }
 
-    /// The left time attribute that `version` names. Processing time is the same on both sides, so as in
-    /// Flink it may be an attribute of the right table: then the result is `None`.
+    /// The position of the left time attribute that `version` names. As in Flink, a processing-time attribute
+    /// of the right table is accepted too, and the result is then `None`.
     fn version_time(
         &self,
         version: &TableVersion,
@@ -311,7 +311,7 @@ fn event_time_join(
     Ok(Node::TemporalJoin { left, right, kind, condition, left_time, right_time, key })
 }
 
-/// Appends the time from which the final rows of a view are valid.
+/// Appends a constant version time, the epoch, so that the final rows of a view are valid at all times.
 fn with_constant_time(view: Plan) -> Plan {
     let epoch = Arc::new(TimestampMillisecondArray::from(vec![0]));
     let mut projection = all_columns(&view.schema);

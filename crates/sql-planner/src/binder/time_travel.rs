@@ -32,7 +32,7 @@ pub(super) fn point_in_time(version: &TableVersion) -> Option<&Expr> {
     attribute.is_continue().then_some(expr)
 }
 
-/// The table of a relation that was found under `path`, unless that names a view or a WITH query.
+/// The table that `plan` scans, if `path` names a table rather than a view or a WITH query.
 pub(super) fn named_table<'p>(plan: &'p Plan, path: &[String]) -> Option<&'p Table> {
     projected_table(plan).map(|table| &**table).filter(|table| table.path[..] == *path)
 }
@@ -76,7 +76,7 @@ impl Binder<'_> {
         Some(values[0])
     }
 
-    /// A constant time. A TIMESTAMP is in the session's time zone.
+    /// Evaluates a constant time to milliseconds since the epoch. A TIMESTAMP is in the session's time zone.
     fn epoch_ms(&self, time: &Expr) -> Result<i64, SqlError> {
         let bound = self.scalar(time, &Scope::default())?;
         if matches!(bound.data_type().kind, TypeKind::Timestamp(_) | TypeKind::TimestampLtz(_))

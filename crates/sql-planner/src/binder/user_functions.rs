@@ -54,7 +54,7 @@ impl Binder<'_> {
         Ok(udf.map(|udf| (udf, function, alias.as_ref())))
     }
 
-    /// Whether there is a function of this name, of whatever kind.
+    /// Whether a function of any kind has this name.
     pub(super) fn is_function(&self, name: &ObjectName) -> Result<bool, SqlError> {
         let text = name.to_string().to_ascii_uppercase();
         let built_in = lookup(&text).is_some() || is_json_function(&text) || aggregate(&text).is_some();
@@ -141,7 +141,7 @@ fn is_collected(function: &ast::Function) -> bool {
     first.is_some_and(|first| first.value == GROUP_QUALIFIER)
 }
 
-/// `f(x) FILTER (…) OVER …` as `$group.f(ARRAY_AGG(ROW(x)) FILTER (…) OVER …)`.
+/// Rewrites `f(x) FILTER (…) OVER …` to `$group.f(ARRAY_AGG(ROW(x)) FILTER (…) OVER …)`.
 fn collect_group(expr: &mut Expr) {
     let Expr::Function(call) = expr else { return };
     let span = call.name.span();

@@ -15,7 +15,7 @@ use super::{
 use crate::error::SqlError;
 use crate::parser::AlterTable;
 
-/// A session's external catalog that is known to be built in.
+/// A view of an external catalog that has a built-in implementation, as opposed to one from a JAR.
 #[derive(Clone, Copy)]
 pub(super) struct BuiltIn<'a> {
     pub(super) external: &'a CachedExternalCatalog,

@@ -82,7 +82,7 @@ impl ObjectPath {
     }
 }
 
-/// Where the implementation and the files of a new catalog are found.
+/// The locations of a new catalog's implementation and files.
 #[derive(Debug, Clone, Copy)]
 #[doc(hidden)]
 pub struct CatalogSources<'a> {
@@ -124,7 +124,7 @@ impl<'a> CatalogSources<'a> {
 pub struct CatalogEntry {
     pub comment: Option<String>,
     pub options: Vec<(String, String)>,
-    /// Empty for an external catalog.
+    /// The databases of an in-memory catalog. Empty for an external catalog.
     pub(super) databases: BTreeMap<String, Database>,
     pub(super) external: Option<CachedExternalCatalog>,
     default_database: String,

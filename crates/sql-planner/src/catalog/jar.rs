@@ -22,7 +22,7 @@ use super::{
 use crate::error::SqlError;
 use crate::parser::{AlterTable, CreateView, DropKind, Statement, parse_statement};
 
-/// A session's catalog that is known to come from a JAR.
+/// A view of an external catalog whose implementation comes from a JAR.
 #[derive(Clone, Copy)]
 pub(super) struct JarBacked<'a> {
     pub(super) external: &'a CachedExternalCatalog,

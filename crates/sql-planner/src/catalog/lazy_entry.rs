@@ -76,8 +76,8 @@ impl PartialEq for StoredDefinition {
 #[derive(Debug, Clone, PartialEq)]
 pub(super) struct LazyEntry {
     /// The definition as it was loaded. `None` if this session created or modified the object.
-    told: Option<StoredDefinition>,
-    defined: OnceLock<Result<ParsedDefinition>>,
+    stored: Option<StoredDefinition>,
+    parsed: OnceLock<Result<ParsedDefinition>>,
     /// The partitions that were added to a table, each as the values of its partition keys.
     pub(super) partitions: BTreeSet<Vec<String>>,
 }
@@ -94,10 +94,11 @@ struct CycleGuard;
 impl CycleGuard {
     fn begin(path: &ObjectPath) -> Option<Self> {
         BEING_PARSED.with_borrow_mut(|reading| {
-            (!reading.contains(path)).then(|| {
-                reading.push(path.clone());
-                Self
-            })
+            if reading.contains(path) {
+                return None;
+            }
+            reading.push(path.clone());
+            Some(Self)
         })
     }
 }
@@ -111,23 +112,23 @@ impl Drop for CycleGuard {
 impl LazyEntry {
     /// An entry for an object that this session created.
     pub(super) fn new(object: CatalogObject) -> Self {
-        let defined = ParsedDefinition { object, unbound: None, uses: Vec::new() };
-        Self { told: None, defined: OnceLock::from(Ok(defined)), partitions: BTreeSet::new() }
+        let parsed = ParsedDefinition { object, unbound: None, uses: Vec::new() };
+        Self { stored: None, parsed: OnceLock::from(Ok(parsed)), partitions: BTreeSet::new() }
     }
 
     /// An entry for a stored definition, which is parsed on first access.
     pub(super) fn from_definition(definition: Definition, parser: Arc<dyn DefinitionParser>) -> Self {
         Self {
-            told: Some(StoredDefinition { definition, parser }),
-            defined: OnceLock::new(),
+            stored: Some(StoredDefinition { definition, parser }),
+            parsed: OnceLock::new(),
             partitions: BTreeSet::new(),
         }
     }
 
     pub(super) fn is_view(&self) -> bool {
-        match (&self.told, self.defined.get()) {
-            (Some(told), _) => told.definition.is_view,
-            (None, Some(Ok(defined))) => matches!(defined.object, CatalogObject::View(_)),
+        match (&self.stored, self.parsed.get()) {
+            (Some(stored), _) => stored.definition.is_view,
+            (None, Some(Ok(parsed))) => matches!(parsed.object, CatalogObject::View(_)),
             (None, _) => false,
         }
     }
@@ -135,8 +136,8 @@ impl LazyEntry {
     /// Whether this is a materialized table. The definition is not parsed, because a cluster can have
     /// thousands.
     pub(super) fn is_materialized(&self) -> bool {
-        match (&self.told, self.defined.get()) {
-            (Some(told), _) => told.definition.is_materialized(),
+        match (&self.stored, self.parsed.get()) {
+            (Some(stored), _) => stored.definition.is_materialized(),
             (None, Some(Ok(ParsedDefinition { object: CatalogObject::Table(table), .. }))) => {
                 table.materialized.is_some()
             }
@@ -146,13 +147,13 @@ impl LazyEntry {
 
     /// Whether this is a table with the given connector. False for an entry that is not parsed yet.
     pub(super) fn has_connector(&self, connector: &str) -> bool {
-        let object = self.defined.get().and_then(|defined| Some(&defined.as_ref().ok()?.object));
+        let object = self.parsed.get().and_then(|parsed| Some(&parsed.as_ref().ok()?.object));
         matches!(object, Some(CatalogObject::Table(table)) if table.option("connector") == Some(connector))
     }
 
     /// Whether this is a plain table, or a table that is not parsed yet.
     pub(super) fn may_be_plain(&self) -> bool {
-        match self.defined.get() {
+        match self.parsed.get() {
             Some(Ok(ParsedDefinition { object: CatalogObject::Table(table), .. })) => table.is_plain(),
             Some(_) => false,
             None => !self.is_view(),
@@ -161,30 +162,30 @@ impl LazyEntry {
 
     /// Whether this is a view that this session created and that depends on one of its catalogs.
     pub(super) fn needs_session(&self) -> bool {
-        let object = self.defined.get().and_then(|defined| Some(&defined.as_ref().ok()?.object));
+        let object = self.parsed.get().and_then(|parsed| Some(&parsed.as_ref().ok()?.object));
         matches!(object, Some(CatalogObject::View(view)) if view.needs_session)
     }
 
     /// The definition as it was loaded, unless the object has been modified since.
     pub(super) fn definition(&self) -> Option<&Definition> {
-        self.told.as_ref().map(|told| &told.definition)
+        self.stored.as_ref().map(|stored| &stored.definition)
     }
 
     /// Parses the definition on first access. Returns `None` while this thread is already parsing it.
     pub(super) fn read(&self, catalog: &Catalog, path: &ObjectPath) -> Option<&Result<ParsedDefinition>> {
-        if let (None, Some(told)) = (self.defined.get(), &self.told) {
+        if let (None, Some(stored)) = (self.parsed.get(), &self.stored) {
             let _cycle_guard = CycleGuard::begin(path)?;
-            let defined = told.parser.define(catalog, path, &told.definition);
+            let parsed = stored.parser.define(catalog, path, &stored.definition);
             // Another thread may have parsed the same definition first.
-            let _ = self.defined.set(defined);
+            let _ = self.parsed.set(parsed);
         }
-        self.defined.get()
+        self.parsed.get()
     }
 
     /// Returns the object for modification, and discards the stored definition. The entry must already be
     /// parsed.
     pub(super) fn modify(&mut self) -> Option<&mut CatalogObject> {
-        self.told = None;
-        self.defined.get_mut()?.as_mut().ok().map(|defined| &mut defined.object)
+        self.stored = None;
+        self.parsed.get_mut()?.as_mut().ok().map(|parsed| &mut parsed.object)
     }
 }

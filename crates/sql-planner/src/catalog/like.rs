@@ -25,7 +25,7 @@ impl Strategies<'_> {
     }
 }
 
-/// The table that `create` declares on top of `base`.
+/// Merges the definition in `create` with that of its LIKE table, `base`.
 pub(super) fn merge(
     base: &CatalogTable,
     create: &CreateTable,

@@ -55,7 +55,7 @@ pub fn key_positions(value: &str, columns: usize) -> Option<Vec<usize>> {
 }
 
 impl CatalogTable {
-    /// The table as jobs that read it see it, without the defining query.
+    /// The table's definition for the jobs that read it, which omits the defining query.
     #[doc(hidden)]
     pub fn for_readers(&self) -> Self {
         let mut table = self.clone();

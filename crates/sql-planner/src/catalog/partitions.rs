@@ -33,7 +33,7 @@ impl PartitionSpec {
     }
 
     /// A partition as `day=mon/hour=7`.
-    fn name_of(&self, partition: &[String]) -> String {
+    fn partition_name(&self, partition: &[String]) -> String {
         let parts = self.values.iter().zip(partition).map(|((key, _), value)| format!("{key}={value}"));
         parts.collect::<Vec<_>>().join("/")
     }
@@ -68,7 +68,7 @@ impl Catalog {
         let spec = self.partition_spec(name, given)?;
         let partition = spec.complete(name)?;
         let table = &spec.table;
-        let shown = spec.name_of(&partition);
+        let shown = spec.partition_name(&partition);
         let entry =
             self.database_mut(&table.parent()).and_then(|database| database.objects.get_mut(&table.object));
         let is_changed = entry.is_some_and(|entry| match exists {
@@ -94,17 +94,17 @@ impl Catalog {
             let mut stored = jar.external.checked(stored, name.span())?;
             stored.retain(|partition| spec.matches(partition));
             stored.sort_unstable();
-            return Ok(stored.iter().map(|partition| spec.name_of(partition)).collect());
+            return Ok(stored.iter().map(|partition| spec.partition_name(partition)).collect());
         }
 
-        let Some(entry) = self.permanent_entry(&spec.table).filter(|_| !self.is_temporary(&spec.table))
-        else {
+        let entry = if self.is_temporary(&spec.table) { None } else { self.permanent_entry(&spec.table) };
+        let Some(entry) = entry else {
             let construct =
                 "SHOW PARTITIONS of a temporary table, or of a table in a built-in external catalog,";
             return Err(SqlError::unsupported(construct, name.span()));
         };
         let found = entry.partitions.iter().filter(|partition| spec.matches(partition));
-        Ok(found.map(|partition| spec.name_of(partition)).collect())
+        Ok(found.map(|partition| spec.partition_name(partition)).collect())
     }
 
     /// Validates `ANALYZE TABLE`. The planner uses no statistics, so none are computed.

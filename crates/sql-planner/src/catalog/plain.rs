@@ -9,10 +9,10 @@ use super::lazy_entry::LazyEntry;
 use super::materialized::CONNECTOR;
 use super::{Catalog, CatalogObject, CatalogTable, ColumnSource, ObjectPath};
 
-/// Option that marks a table as plain for its readers, and says where its rows are.
+/// Option that marks a table as plain for the jobs that read it. Its value is the table's [`Storage`].
 pub const STORAGE: &str = "plain";
 
-/// Where the rows of a plain table are.
+/// Where the rows of a plain table are stored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Storage {
     /// In the state of a job.
@@ -54,7 +54,7 @@ impl CatalogTable {
             && self.columns.iter().any(|column| column.source == ColumnSource::Physical)
     }
 
-    /// A plain table as the jobs that read it see it.
+    /// The definition of a plain table for the jobs that read it from `storage`.
     #[doc(hidden)]
     pub fn stored_in(&self, storage: Storage) -> Self {
         let options = [("connector", CONNECTOR), (STORAGE, storage.name())];

@@ -216,7 +216,10 @@ impl CatalogTable {
                     Some(metadata_clause(key.as_ref(), *is_virtual))
                 }
             },
-            watermark: self.watermark.as_ref().filter(|_| is_rowtime).map(|w| quoted_expression(&w.expr)),
+            watermark: match &self.watermark {
+                Some(watermark) if is_rowtime => Some(quoted_expression(&watermark.expr)),
+                _ => None,
+            },
             comment: column.comment.clone(),
         }
     }

@@ -18,13 +18,13 @@ pub struct Column {
     pub name: String,
     /// The column's type. `None` for a computed column until the binder has set it.
     pub data_type: Option<DataType>,
-    /// Where its values come from.
+    /// Whether the column is physical, computed or metadata.
     pub source: ColumnSource,
     /// The text of the `COMMENT` clause.
     pub comment: Option<String>,
 }
 
-/// Where a column's values come from.
+/// The kind of a column: physical, computed or metadata.
 #[derive(Debug, Clone, PartialEq)]
 #[allow(clippy::large_enum_variant, reason = "a table has few columns")]
 pub enum ColumnSource {
@@ -170,7 +170,7 @@ impl CatalogTable {
     /// Validates and sets the primary key, and makes its columns NOT NULL.
     pub(super) fn set_primary_key(&mut self, key: &PrimaryKey) -> Result<()> {
         let span = key.columns.first().map_or(Span::empty(), |c| c.span);
-        // A table without options may be a plain one, which enforces its key.
+        // A table without options may be a plain table, which enforces its key.
         if key.enforced && !self.options.is_empty() {
             let message = "a PRIMARY KEY must be NOT ENFORCED, because Streamkeeper does not own the data and \
              cannot check it; write PRIMARY KEY (…) NOT ENFORCED";

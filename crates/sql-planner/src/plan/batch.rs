@@ -64,7 +64,8 @@ fn finalize_node(plan: Plan, features: PlanFeatures) -> Plan {
     }
 }
 
-/// Reads each table that would follow changes once, if its connector can. Lookup joins are not affected.
+/// Switches each scan of a change-following source to a one-time snapshot, if its connector supports that.
+/// Lookup joins are not affected.
 pub fn scan_snapshots(plan: Plan) -> Plan {
     plan.rewrite_up(&mut scan_snapshot)
 }

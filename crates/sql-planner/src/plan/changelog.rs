@@ -17,7 +17,7 @@ pub fn is_changelog(plan: &Plan) -> bool {
         }
         Node::Deduplicate { first, .. } => !first,
         Node::Over { input, order, frame, .. } => !is_timed(input, order, *frame),
-        // In order of arrival, a later row never displaces an earlier one.
+        // With no sort keys, rows rank in order of arrival, so a later row never displaces an earlier one.
         Node::Rank { input, order, newest_first, .. } => {
             !order.is_empty() || *newest_first || input_is_changelog(input)
         }
@@ -92,14 +92,15 @@ pub fn needs_before(plan: &Plan, before: bool) -> bool {
     }
 }
 
-/// Whether the results of an OVER window become final as time advances: no later row sorts before a row, and
-/// its frame has an end.
+/// Whether the results of an OVER window become final as time advances: it is ordered by an ascending time
+/// attribute, and its frame has a bounded end.
 pub fn is_timed(input: &Plan, order: &[SortKey], frame: Frame) -> bool {
     let is_time = |key: &SortKey| input.schema[key.column].rowtime || input.schema[key.column].proctime;
     order.first().is_some_and(|key| is_time(key) && !key.descending) && frame.end != Bound::Unbounded
 }
 
-/// The node that first turns an insert-only stream into a changelog, by its name in Flink's plans.
+/// The node that is reported as the source of the plan's updates: the nearest stateful node that emits a
+/// changelog, or else the node at which the changelog starts.
 pub fn update_producer(plan: &Plan) -> &Plan {
     match plan.inputs().into_iter().find(|input| is_changelog(input)) {
         Some(input)
@@ -121,7 +122,7 @@ pub fn update_producer(plan: &Plan) -> &Plan {
     }
 }
 
-/// What an [`update_producer`] produces, in Flink's words.
+/// The kinds of change that an [`update_producer`] emits, worded as in Flink's error messages.
 pub fn changes_of(producer: &Plan) -> &'static str {
     match producer.node {
         Node::Join { .. } | Node::MultiJoin { .. } | Node::Scan { .. } => "update and delete changes",

@@ -8,12 +8,13 @@ use super::{JoinAlgorithm, Node, Plan, PlanRef, Schema};
 use crate::expr::postgres::ClockSeries;
 use crate::expr::{EvalContext, ScalarExpr};
 
-/// The plan in which each series that can grow does. The others that read the clock get a warning.
+/// Rewrites each eligible `generate_series` so that it grows with the clock. Any other unnested collection
+/// that reads the clock causes a warning.
 pub fn with_clock_series(plan: Plan, ctx: &EvalContext) -> Plan {
     plan.rewrite_up(&mut |Plan { node, schema }| match node {
         Node::Unnest { input, collection, outer, with_ordinality } if collection.reads_clock() => {
             match ClockSeries::mark(&collection, ctx) {
-                Some(series) if !outer && !with_ordinality => joined(input, series, schema),
+                Some(series) if !outer && !with_ordinality => cross_join_series(input, series, schema),
                 _ => {
                     ctx.warn(
                         "generate_series and unnest read the current time only once in a materialized view, \
@@ -35,8 +36,8 @@ pub fn has_clock_series(plan: &Plan) -> bool {
     )
 }
 
-/// Each row of `input` with each element of the series, which is the last column of `schema`.
-fn joined(input: PlanRef, series: ScalarExpr, schema: Schema) -> Plan {
+/// The cross join of `input` with the elements of the series, which are the last column of `schema`.
+fn cross_join_series(input: PlanRef, series: ScalarExpr, schema: Schema) -> Plan {
     let element = schema[input.schema.len()..].to_vec();
     let one_row = Plan { node: Node::Values { rows: vec![Vec::new()] }, schema: Vec::new() };
     let node = Node::Unnest {

@@ -113,7 +113,7 @@ impl Plan {
             });
         }
 
-        // A batch needs a column to have rows: an aggregation without keys keeps an aggregate.
+        // A batch needs at least one column, so an aggregation without keys retains one aggregate.
         let or_first = |keys: usize, calls: usize| match needed.first() {
             Some(first) if keys > 0 || *first < calls => needed,
             _ => &[0],

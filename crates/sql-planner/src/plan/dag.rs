@@ -29,7 +29,7 @@ pub struct PlanRef(Arc<CachedPlan>);
 
 struct CachedPlan {
     plan: Plan,
-    /// At most one value of each type.
+    /// The cached properties, at most one of each type.
     properties: Mutex<Vec<Box<dyn Any + Send>>>,
 }
 
@@ -92,10 +92,10 @@ fn address(plan: &Plan) -> usize {
     std::ptr::from_ref(plan).addr()
 }
 
-/// The nodes that a traversal has visited, each with the contexts in which it did.
+/// The nodes that a traversal has visited, each with the contexts in which it was visited.
 pub struct Visited<'p, C> {
     contexts: HashMap<usize, Vec<C>>,
-    /// An address identifies a node only while the node lives.
+    /// Borrows the plans, because an address identifies a node only while the node is alive.
     plans: PhantomData<&'p Plan>,
 }
 
@@ -117,9 +117,9 @@ impl<'p, C: PartialEq> Visited<'p, C> {
     }
 }
 
-/// The results of a pass for the shared nodes that it has rewritten.
+/// Memoizes a rewrite pass, so that each shared node is rewritten once.
 pub struct Rewrites<T> {
-    /// By address. The original is retained, so that its address is not reused.
+    /// The results by node address. The original node is retained, so that its address is not reused.
     results: HashMap<usize, (PlanRef, T)>,
 }
 
@@ -130,7 +130,7 @@ impl<T> Default for Rewrites<T> {
 }
 
 impl<T: Clone> Rewrites<T> {
-    /// The result of `rewrite` for `input`. All consumers of a shared input get the same.
+    /// Applies `rewrite` to `input`. All consumers of a shared input get the same result.
     pub fn of(&mut self, input: PlanRef, rewrite: impl FnOnce(Plan, &mut Self) -> T) -> T {
         if Arc::strong_count(&input.0) == 1 {
             return rewrite(input.into_plan(), self);
@@ -206,7 +206,7 @@ mod tests {
     use super::*;
     use crate::plan::Node;
 
-    /// `levels` unions, each of the previous one with itself.
+    /// Builds `levels` nested unions, each of which has the previous one as both inputs.
     fn doubled(levels: usize) -> Plan {
         let rows = Plan { node: Node::Values { rows: vec![Vec::new()] }, schema: Vec::new() };
         (0..levels).fold(rows, |below, _| {
@@ -229,7 +229,7 @@ mod tests {
     }
 
     #[test]
-    fn change_clears_the_properties_and_leaves_other_consumers_alone() {
+    fn mutation_clears_cached_properties_and_does_not_affect_other_consumers() {
         let original = PlanRef::new(doubled(2));
         assert_eq!(original.property(Plan::size).height, 3);
 

@@ -23,7 +23,8 @@ use crate::plan::spec::{
 };
 use crate::plan::{BuildSide, JoinAlgorithm, Node, Plan, PlanRef, Table, Window, WindowSource};
 
-/// Returns a hash of everything that the rows of `plan` depend on. It takes time only for the top node.
+/// Returns a hash of everything that the rows of `plan` depend on. The digests of its inputs are cached, so
+/// only the top node is hashed.
 pub fn digest(plan: &Plan) -> String {
     let inputs = plan.input_refs().into_iter().map(input_digest);
     fnv_hash(format!("{}{}", node_text(&plan.node), list(inputs)).bytes())
@@ -44,7 +45,7 @@ pub fn canonical_text(plan: &Plan) -> String {
     format!("{}({})", node_text(&plan.node), inputs.join(", "))
 }
 
-/// The hash of a text from which a uid or an id of state is derived.
+/// Hashes a text from which a uid or a state id is derived.
 pub fn fingerprint(text: &str) -> String {
     fnv_hash(text.split(NOT_IN_UIDS).flat_map(str::bytes))
 }
@@ -168,7 +169,8 @@ pub fn table_text(table: &Table) -> String {
     format!("{} {}{}", quoted(&table.name()), list(options), jar_suffix(table))
 }
 
-/// A table's connector. A JAR cannot restore the state of the built-in connector of the same name.
+/// The digest of a table's connector. It distinguishes a JAR from the built-in connector of the same name,
+/// whose state the JAR cannot restore.
 pub fn connector_text(table: &Table) -> String {
     quoted(table.connector()) + jar_suffix(table)
 }
@@ -177,7 +179,7 @@ fn jar_suffix(table: &Table) -> &'static str {
     if table.jar.is_some() { " from a JAR" } else { "" }
 }
 
-/// Names and types of columns.
+/// The digest of the columns' names and types.
 pub fn fields_text(fields: &[Field]) -> String {
     list(fields.iter().map(|field| format!("{} {}", quoted(&field.name), field.data_type)))
 }
@@ -230,7 +232,7 @@ fn aggregates(calls: &[AggregateCall]) -> String {
     }))
 }
 
-/// A pattern with its conditions and measures.
+/// The digest of a pattern, with its conditions and measures.
 pub fn pattern_text(pattern: &Pattern) -> String {
     let element = |element: &PatternElement| {
         let most = element.most.map_or(String::new(), |most| most.to_string());

@@ -29,8 +29,8 @@ pub fn rewrite(plan: Plan, analysis: RetractionAnalysis) -> Plan {
     plan.rewrite_up(&mut |plan| with_extreme(&plan, analysis).unwrap_or(plan))
 }
 
-/// Whether the node is a join that [`rewrite`] has created. It must pass an update of the extreme on as one
-/// change, or it would retract and repeat all its rows.
+/// Whether the node is a join that [`rewrite`] has created. Such a join must process an update of the minimum
+/// or maximum as one change, or it would retract and re-emit all its rows.
 pub fn compares_with_extreme(plan: &Plan) -> bool {
     let Node::Join { right, .. } = &plan.node else { return false };
     matches!(&right.node, Node::Aggregate { calls, .. } if calls.iter().any(|call| call.name == EXTREME_COLUMN))
@@ -69,7 +69,7 @@ fn with_extreme(plan: &Plan, analysis: RetractionAnalysis) -> Option<Plan> {
         (false, true) => (AggregateFunction::Max, ">"),
         (false, false) => (AggregateFunction::Max, ">="),
     };
-    let extremes = extremes(matched_rows(plan, right, analysis), &groups, value, function)?;
+    let extremes = extremes(exact_right_input(plan, right, analysis), &groups, value, function)?;
 
     let position =
         |read: usize| read.checked_sub(width).map_or(read, |read| width + groups.range(..read).count());
@@ -86,8 +86,9 @@ fn with_extreme(plan: &Plan, analysis: RetractionAnalysis) -> Option<Plan> {
     Some(rewritten)
 }
 
-/// The right input of a join, with its retractions matched as the join would: an aggregation cannot do that.
-fn matched_rows(join: &Plan, right: &PlanRef, analysis: RetractionAnalysis) -> PlanRef {
+/// The right input of a join, with its retractions made exact. The join matches them by row identity, but the
+/// aggregation that is inserted below it cannot.
+fn exact_right_input(join: &Plan, right: &PlanRef, analysis: RetractionAnalysis) -> PlanRef {
     let [_, partition] = partition_columns(join);
     let Some(identity) = analysis.of(right).identity(right, &partition) else { return right.clone() };
     let node = Node::ExactRetractions { input: right.clone(), identity };

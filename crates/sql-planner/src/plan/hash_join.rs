@@ -15,7 +15,7 @@ pub struct HashJoinStrategy {
     pub has_keys: bool,
     /// The build and the probe operand of NOT IN, in a semi or anti join without keys.
     pub not_in: Option<[ScalarExpr; 2]>,
-    /// Up to two values of the build rows that the probe rows bound.
+    /// Up to two build-side values with range conditions, whose bounds come from the probe row.
     pub ranges: Vec<BoundedValue>,
 }
 
@@ -46,7 +46,8 @@ pub fn hash_join_strategy(plan: &Plan) -> Option<HashJoinStrategy> {
     Some(HashJoinStrategy { build: BuildSide { side, is_broadcast }, has_keys, not_in, ranges })
 }
 
-/// Whether the rows of `side` are emitted only in pairs. Otherwise one subtask must see all their matches.
+/// Whether `side` can be broadcast, which requires that its rows are emitted only as part of a match.
+/// Otherwise one subtask must see all their matches.
 fn can_broadcast(kind: JoinKind, side: JoinSide) -> bool {
     match kind {
         JoinKind::Inner => true,

@@ -67,7 +67,7 @@ pub fn classify(plan: &Plan) -> Option<ClassifiedJoin> {
     Some(classify_equi_join(left, right, left_keys, right_keys, residual))
 }
 
-/// An equality of the two rowtimes bounds the interval to a point.
+/// Chooses the strategy of an equi-join. An equality of the two rowtimes is an interval of length zero.
 fn classify_equi_join(
     left: &Plan,
     right: &Plan,
@@ -154,7 +154,8 @@ fn as_window_join(
     })
 }
 
-/// Bounds of `left_time - right_time` from comparisons of two event times, or of two processing times.
+/// Derives the bounds of `left_time - right_time` from comparisons of two event times, or of two processing
+/// times.
 fn as_interval_join(
     left: &Plan,
     right: &Plan,
@@ -196,7 +197,7 @@ enum Bound {
     AtMost(i64),
 }
 
-/// `left.time + x <= right.time + y` as a bound of `left.time - right.time`.
+/// Converts `left.time + x <= right.time + y` to a bound on `left.time - right.time`.
 fn time_bound(
     condition: &ScalarExpr,
     width: usize,
@@ -230,7 +231,7 @@ fn time_bound(
     Some((b, a - width, mirrored))
 }
 
-/// A column plus a constant number of milliseconds.
+/// Splits an expression into a column and a constant offset in milliseconds.
 fn column_with_offset(expr: &ScalarExpr) -> Option<(usize, i64)> {
     match expr {
         ScalarExpr::Column { index, .. } => Some((*index, 0)),
@@ -238,7 +239,7 @@ fn column_with_offset(expr: &ScalarExpr) -> Option<(usize, i64)> {
             let time = |k: &TypeKind| matches!(k, TypeKind::Timestamp(_) | TypeKind::TimestampLtz(_));
             let same_clock =
                 std::mem::discriminant(&input.data_type().kind) == std::mem::discriminant(&data_type.kind);
-            (time(&data_type.kind) && same_clock).then(|| column_with_offset(input)).flatten()
+            if time(&data_type.kind) && same_clock { column_with_offset(input) } else { None }
         }
         ScalarExpr::Call { function: function @ ("+" | "-"), args, .. } => {
             let [a, b] = args.as_slice() else { return None };

@@ -12,7 +12,7 @@ use super::{Node, Plan, same};
 use crate::expr::ScalarExpr;
 use crate::integer_columns::is_integer_like;
 
-/// A value of the indexed rows, and the bounds that a row of the other input sets for it.
+/// An expression on the indexed input, with the range bounds that each probe row supplies for it.
 #[derive(Debug, Clone)]
 pub struct BoundedValue {
     pub value: ScalarExpr,
@@ -57,7 +57,7 @@ struct Comparison {
     function: &'static str,
     indexed: ScalarExpr,
     probe: ScalarExpr,
-    /// The indexed value is the first operand.
+    /// Whether the indexed value is the first operand.
     is_indexed_first: bool,
 }
 
@@ -77,7 +77,7 @@ impl IndexedInput {
         Some(Comparison { function, indexed, probe: probe.remap_columns(&own_column), is_indexed_first })
     }
 
-    /// The operands of `(a = b) IS NOT FALSE`, if equal values are equal keys.
+    /// The operands of `(a = b) IS NOT FALSE`, if they can be compared as hash keys.
     pub(super) fn not_in_operands(&self, condition: &ScalarExpr) -> Option<[ScalarExpr; 2]> {
         let ScalarExpr::Call { function: "IS NOT FALSE", args, .. } = condition else { return None };
         let Comparison { function: "=", indexed, probe, .. } = self.comparison(args.first()?)? else {
@@ -89,12 +89,13 @@ impl IndexedInput {
         (is_exact && data_type == probe.data_type().to_arrow()).then_some([indexed, probe])
     }
 
-    /// The two most promising values: one with both bounds comes first, since only the first is searched by both.
+    /// Up to two values to index for range conditions. A value with both a lower and an upper bound comes
+    /// first, since only the first value is searched by both bounds.
     pub(super) fn bounded_values(&self, conditions: &[ScalarExpr]) -> Vec<BoundedValue> {
         let mut values: Vec<BoundedValue> = Vec::new();
         for comparison in conditions.iter().filter_map(|condition| self.comparison(condition)) {
             let Comparison { function, indexed, probe, is_indexed_first } = comparison;
-            if !matches!(function, "<" | "<=" | ">" | ">=") || !are_ordered_alike(&indexed, &probe) {
+            if !matches!(function, "<" | "<=" | ">" | ">=") || !have_comparable_encoding(&indexed, &probe) {
                 continue;
             }
 
@@ -114,7 +115,7 @@ impl IndexedInput {
 }
 
 /// Whether both are numbers or times whose stored values have the same unit.
-fn are_ordered_alike(a: &ScalarExpr, b: &ScalarExpr) -> bool {
+fn have_comparable_encoding(a: &ScalarExpr, b: &ScalarExpr) -> bool {
     match (a.data_type().to_arrow(), b.data_type().to_arrow()) {
         (ArrowType::Decimal128(_, a_scale), ArrowType::Decimal128(_, b_scale)) => a_scale == b_scale,
         (a, b) => a == b && (is_integer_like(&a) || a.is_floating()),

@@ -30,7 +30,7 @@ pub struct JoinKeys {
 struct KeyPair {
     /// The left key and the right key, both over the joined row.
     sides: [ScalarExpr; 2],
-    /// Equal keys imply the condition.
+    /// Whether equal keys imply the condition, so that it need not be checked again.
     is_exact: bool,
 }
 
@@ -52,7 +52,7 @@ pub fn computed_keys(plan: &Plan) -> Option<JoinKeys> {
         Node::LookupJoin { input, condition, .. } => {
             let width = input.schema.len();
             let (equal, residual) = equalities(condition, width);
-            equal.is_empty().then(|| lookup_keys(residual, width)).flatten()
+            if equal.is_empty() { lookup_keys(residual, width) } else { None }
         }
         _ => None,
     }
@@ -60,7 +60,7 @@ pub fn computed_keys(plan: &Plan) -> Option<JoinKeys> {
 
 /// The computed keys of a lookup join. They are columns of the table where possible.
 pub fn lookup_keys(conditions: Vec<ScalarExpr>, width: usize) -> Option<JoinKeys> {
-    let by_column = |pair: KeyPair| match narrowed(&pair.sides) {
+    let by_column = |pair: KeyPair| match move_cast_to_left_key(&pair.sides) {
         Some(sides) => Some(KeyPair { sides, is_exact: false }),
         None => matches!(pair.sides[1], ScalarExpr::Column { .. }).then_some(pair),
     };
@@ -71,7 +71,7 @@ pub fn lookup_keys(conditions: Vec<ScalarExpr>, width: usize) -> Option<JoinKeys
 /// new condition is weaker, because the cast wraps.
 pub(crate) fn narrowed_equality(condition: &ScalarExpr, width: usize) -> Option<(usize, ScalarExpr)> {
     let ScalarExpr::Call { function: "=", .. } = condition else { return None };
-    let sides = narrowed(&key_pair(condition, width)?.sides)?;
+    let sides = move_cast_to_left_key(&key_pair(condition, width)?.sides)?;
     let column = *sides[1].columns().first()? - width;
     Some((column, call("=", sides.into()).ok()?))
 }
@@ -91,7 +91,7 @@ pub fn is_nested_loop(plan: &Plan) -> bool {
         && hash_join_strategy(plan).is_none_or(|hash| hash.not_in.is_none() && hash.ranges.is_empty())
 }
 
-/// What to tell the user about a [nested-loop join](is_nested_loop).
+/// The advice to show for a [nested-loop join](is_nested_loop).
 pub fn nested_loop_advice(plan: &Plan) -> Option<String> {
     let Node::Join { condition, kind, .. } = &plan.node else { return None };
     if !is_nested_loop(plan) {
@@ -127,7 +127,7 @@ fn has_few_rows(plan: &Plan) -> bool {
     }
 }
 
-/// Takes the keys that `choose` accepts out of `conditions`. `None`: there are none.
+/// Extracts the keys that `choose` accepts from `conditions`. Returns `None` if there are none.
 ///
 /// A key is evaluated on every row, but a condition only on pairs that the keys and the preceding conditions
 /// accept. An expression that can fail therefore becomes a key only if the join has no other.
@@ -142,7 +142,7 @@ fn extract(
     let mut found: Vec<_> =
         infallible.filter_map(|(at, condition)| Some((at, candidate(condition)?))).collect();
     if found.is_empty() && !has_keys {
-        found.extend(first_guarded(&conditions, width, candidate));
+        found.extend(first_guarded_key(&conditions, width, candidate));
     }
     for (at, _) in found.iter().rev().filter(|(_, pair)| pair.is_exact) {
         conditions.remove(*at);
@@ -157,8 +157,9 @@ fn can_fail(condition: &ScalarExpr) -> bool {
     condition.children().iter().any(ScalarExpr::is_guarded_as_join_key)
 }
 
-/// The first key, if only conditions on single inputs precede it. It is NULL for rows that those reject.
-fn first_guarded(
+/// The first key, provided that each condition before it reads only one input. A key expression that can fail
+/// is guarded by those conditions, and is NULL for the rows that they reject.
+fn first_guarded_key(
     conditions: &[ScalarExpr],
     width: usize,
     candidate: impl Fn(&ScalarExpr) -> Option<KeyPair>,
@@ -243,7 +244,7 @@ fn key_pair(condition: &ScalarExpr, width: usize) -> Option<KeyPair> {
             call("+", vec![expr.clone(), cast(literal_int(0), data_type.clone(), false).ok()?]).ok()
         }
         "=" => Some(expr.clone()),
-        // An array is not NULL, and NULL elements are equal in keys.
+        // Wrap the value in an array, which is never NULL. NULL elements compare equal in keys.
         _ => call("ARRAY", vec![expr.clone()]).ok(),
     };
     let sides = [key(left)?, key(right)?];
@@ -254,10 +255,10 @@ fn key_pair(condition: &ScalarExpr, width: usize) -> Option<KeyPair> {
 }
 
 /// Moves a cast between integer types from the right column to the left key.
-fn narrowed([left, right]: &[ScalarExpr; 2]) -> Option<[ScalarExpr; 2]> {
+fn move_cast_to_left_key([left, right]: &[ScalarExpr; 2]) -> Option<[ScalarExpr; 2]> {
     let ScalarExpr::Cast { input: column, data_type, .. } = right else { return None };
     let bytes = |data_type: &streamkeeper_types::schema::DataType| {
-        data_type.to_arrow().primitive_width().filter(|_| is_integer(&data_type.kind))
+        if is_integer(&data_type.kind) { data_type.to_arrow().primitive_width() } else { None }
     };
     if !matches!(**column, ScalarExpr::Column { .. }) || bytes(column.data_type())? > bytes(data_type)? {
         return None;

@@ -88,7 +88,7 @@ pub struct Window {
     pub is_group_window: bool,
 }
 
-/// Both spellings define the same windows.
+/// Ignores the syntax: a group window and a window TVF define the same windows.
 impl PartialEq for Window {
     fn eq(&self, other: &Self) -> bool {
         (self.kind, self.ltz, self.proctime, self.firing)
@@ -271,7 +271,7 @@ pub enum Node {
         kind: JoinKind,
         condition: Vec<ScalarExpr>,
         ttl: [Option<Duration>; 2],
-        /// The input that a hash join should store, if a hint or the statistics tell.
+        /// The build side of a hash join, if a hint or the statistics determine it.
         build: Option<BuildSide>,
         /// [`batch`] chooses the algorithm, after optimization.
         algorithm: JoinAlgorithm,
@@ -297,8 +297,8 @@ pub enum Node {
         table: PlanRef,
         kind: JoinKind,
         condition: Vec<ScalarExpr>,
-        /// The input's key, by which results are stored so that they are retracted as they were emitted.
-        /// Empty: a retraction is looked up like any row.
+        /// The input's key, by which results are stored so that they are retracted as they were emitted. If
+        /// empty, a retraction is looked up like any other row.
         stored_by: Vec<usize>,
     },
     /// MATCH_RECOGNIZE, which emits the partition columns followed by the measures.
@@ -306,7 +306,7 @@ pub enum Node {
     /// Retains the last row of each key by event time, or the `first`. A first row is emitted once no earlier
     /// row can arrive.
     Deduplicate { input: PlanRef, keys: Vec<usize>, time: usize, first: bool },
-    /// The rows while they satisfy a comparison with the clock: they are inserted and retracted as time
+    /// Retains rows while they satisfy a comparison with the clock. They are inserted and retracted as time
     /// passes.
     TemporalFilter { input: PlanRef, condition: TemporalCondition },
     /// Appends the elements of a collection.
@@ -316,7 +316,7 @@ pub enum Node {
     /// FROM_CHANGELOG or TO_CHANGELOG. Takes row kinds from the op codes in the column `read`, and removes
     /// that column. Without `read`, prepends a column of op codes.
     ChangeCodes { input: PlanRef, read: Option<usize>, codes: OpMapping },
-    /// The rows of the input, which the optimizer does not adapt to their consumer. All copies of the node
+    /// Forwards its input, which the optimizer does not specialize for each consumer. All copies of the node
     /// therefore stay identical and are computed once, so they agree even if the input is nondeterministic.
     Shared { input: PlanRef },
     /// The rows of the input, with each retraction replaced by the stored row that it retracts. It is added
@@ -346,7 +346,8 @@ pub enum JoinAlgorithm {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct BuildSide {
     pub side: JoinSide,
-    /// The input is small enough to be sent to every subtask, so the other one needs no shuffle.
+    /// Whether the input is small enough to be sent to every subtask, so that the other input needs no
+    /// shuffle.
     pub is_broadcast: bool,
 }
 
@@ -360,7 +361,7 @@ pub enum WindowSource {
 }
 
 impl Plan {
-    /// Projection and filter; `names` are those of the output.
+    /// Applies a filter and a projection. `names` are the output column names.
     pub fn calc(self, filter: Option<ScalarExpr>, projection: Vec<ScalarExpr>, names: Vec<String>) -> Self {
         // A processing-time attribute has no value until it is read, so a copy reads the clock again.
         let copy = |expr: ScalarExpr| match &expr {
@@ -524,12 +525,12 @@ macro_rules! operands {
 }
 
 impl Node {
-    /// The relations whose columns it can read: its inputs, and the table of a lookup join.
+    /// The relations whose columns the node can read: its inputs, and the table of a lookup join.
     pub fn operands(&self) -> Vec<&Plan> {
         self.operand_refs().into_iter().map(|operand| &**operand).collect()
     }
 
-    /// The operands for a change. Those that are shared are copied first.
+    /// Mutable references to the operands. Shared operands are copied first.
     pub fn operands_mut(&mut self) -> Vec<&mut Plan> {
         self.operand_refs_mut().into_iter().map(|operand| &mut **operand).collect()
     }
@@ -550,7 +551,7 @@ impl Node {
     }
 }
 
-/// Whether two expressions are the same, whatever the columns are called.
+/// Whether two expressions are equal, ignoring column names.
 pub(crate) fn same(a: &ScalarExpr, b: &ScalarExpr) -> bool {
     let nameless = |e: &ScalarExpr| {
         e.rewrite(&|node| match node {

@@ -12,7 +12,8 @@ use super::spec::{AggregateCall, AggregateFunction, JoinKind};
 use super::versions::unique_key;
 use super::{Node, Plan, Table};
 
-/// Whether a replay without mini-batch emits every value of the columns `key` that the lost attempt emitted.
+/// Whether a replay after a failure, without mini-batch, emits every value of the columns `key` that the
+/// failed attempt emitted.
 pub fn is_replay_safe(plan: &Plan, key: &[usize]) -> bool {
     if !is_changelog(plan) {
         return true;
@@ -25,14 +26,14 @@ pub fn is_replay_safe(plan: &Plan, key: &[usize]) -> bool {
         }
         Node::Scan { table, .. } => replays_changes(table),
         Node::Calc { input, filter, projection } => {
-            // The filter's columns decide as much as the key's whether a key is emitted.
+            // Whether a key is emitted depends on the filter's columns as well as on its own.
             let deciding: Vec<_> = key.iter().map(|column| &projection[*column]).chain(filter).collect();
             let input_key: Vec<usize> = deciding.iter().flat_map(|expression| expression.columns()).collect();
             deciding.iter().all(|expression| expression.is_deterministic())
                 && is_replay_safe(input, &input_key)
         }
         Node::Aggregate { input, keys, calls, .. } => {
-            !is_changelog(input) && is_key_below(keys.len()) && changes_in_any_order(calls)
+            !is_changelog(input) && is_key_below(keys.len()) && changes_regardless_of_order(calls)
         }
         Node::Deduplicate { input, keys, .. } => {
             !is_changelog(input) && key.iter().all(|column| keys.contains(column))
@@ -51,17 +52,17 @@ pub fn is_replay_safe(plan: &Plan, key: &[usize]) -> bool {
     }
 }
 
-/// Whether a restored source reads each change again. Others compare their state with the current rows, or
-/// are a program's stream, of which nothing is known.
+/// Whether the table's source re-reads each change after a restore. The other sources compare their state
+/// with the current rows, or are registered streams, whose behaviour is unknown.
 fn replays_changes(table: &Table) -> bool {
     let is_zookeeper = table.options.get("connector").is_some_and(|connector| connector == "zookeeper");
     !is_zookeeper && !table.is_materialized() && table.stream.is_none()
 }
 
-/// Whether inserts that change a group's result in one order do so in every order. An unchanged result is not
-/// emitted, and a rounded average, for example, can leave its value in one order and never leave it in
-/// another.
-fn changes_in_any_order(calls: &[AggregateCall]) -> bool {
+/// Whether inserts that change a group's result in one order change it in every order. This matters because
+/// an unchanged result is not emitted. A rounded average, for example, can change in one order and stay
+/// constant in another.
+fn changes_regardless_of_order(calls: &[AggregateCall]) -> bool {
     use AggregateFunction::{
         ArrayAgg, Avg, Collect, Count, FirstValue, LastValue, ListAgg, Max, Min, Sum, Sum0,
     };

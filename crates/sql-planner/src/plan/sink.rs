@@ -14,7 +14,7 @@ use crate::parser::OnConflict;
 pub struct SinkPlan {
     pub table: Arc<Table>,
     pub plan: Plan,
-    /// The query's types allow a NULL for a NOT NULL column.
+    /// Whether the query's types allow a NULL for a NOT NULL column.
     pub may_be_null: bool,
     /// The source location of the INSERT.
     pub span: Span,

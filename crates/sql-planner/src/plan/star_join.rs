@@ -29,11 +29,12 @@ use super::spec::JoinKind;
 use super::{Column, JoinAlgorithm, Node, Plan, PlanRef, Schema, all_columns, column, join_schema};
 use crate::expr::{ScalarExpr, call, literal_boolean};
 
-/// The plan decision that leaves a job's streaming joins as they are written. A job that starts with a state TTL
-/// has it: a chain can still join the retraction of an expired row.
+/// The plan decision that disables the star join rewrite for a job. It is made for a job that starts with a
+/// state TTL, because only a chain of joins can still join the retraction of an expired row.
 pub const CHAINS_DECISION: &str = "chains";
 
-/// A shorter chain stores little more than the narrow joins and their results would.
+/// Minimum number of joins in a chain that is rewritten. A shorter chain stores little more than the star
+/// join would.
 const MIN_DIMENSIONS: usize = 4;
 
 /// Rewrites the star joins in a job's plans. `is_shared` tells whether a node has several consumers.
@@ -90,7 +91,7 @@ enum Origin {
 struct Star {
     fact: PlanRef,
     key: Vec<usize>,
-    /// The `STATE_TTL` hint of the fact.
+    /// The `STATE_TTL` hint of the fact table.
     ttl: Option<Duration>,
     dimensions: Vec<Dimension>,
     /// The origin of each output column.
@@ -254,8 +255,8 @@ impl Star {
     }
 }
 
-/// Selects the first `width` columns of a narrow join, and those in `added`. A last column tells whether an
-/// inner join has a match, or stands in if there are no others.
+/// Selects the first `width` columns of a narrow join, and those in `added`. A match flag is appended for an
+/// inner join, or if `added` is empty.
 fn select_matches(join: Plan, width: usize, added: &[usize], is_inner: bool) -> Option<Plan> {
     let selected = || (0..width).chain(added.iter().copied());
     let mut projection: Vec<ScalarExpr> = selected().map(|index| column(&join.schema, index)).collect();
@@ -269,7 +270,7 @@ fn select_matches(join: Plan, width: usize, added: &[usize], is_inner: bool) -> 
     Some(Plan { node: Node::Calc { input: PlanRef::new(join), filter: None, projection }, schema })
 }
 
-/// Some columns of a plan, as plain values: a time attribute could change the strategy of a join.
+/// Projects a plan to `columns` without their time attributes, which could change the strategy of a join.
 fn plain_columns(input: &PlanRef, columns: &[usize]) -> Plan {
     let projection = columns.iter().map(|index| column(&input.schema, *index)).collect();
     let schema = columns.iter().map(|index| plain(&input.schema[*index])).collect();
@@ -318,8 +319,8 @@ fn is_filtered(plan: &Plan) -> bool {
     }
 }
 
-/// Whether the keys of a plan may rest on the primary key of an insert-only table. A join matches all rows that
-/// repeat such a key.
+/// Whether a plan's keys may be derived from the unenforced primary key of an insert-only table. A join
+/// matches all rows that repeat such a key.
 fn has_unenforced_key(plan: &Plan) -> bool {
     #[derive(Clone)]
     struct HasUnenforcedKey(bool);

@@ -43,7 +43,7 @@ pub struct Table {
     pub may_be_absent: bool,
     /// The registered stream that provides the rows instead of a connector.
     pub stream: Option<StreamInput>,
-    /// Its connector, if that runs from Flink's JARs.
+    /// The table's connector, if it runs from Flink's JARs.
     pub jar: Option<Arc<JarTable>>,
 }
 
@@ -52,7 +52,7 @@ pub struct Table {
 pub struct StreamInput {
     /// The stream's batches, which have all physical columns and the row kind.
     pub port: Port<RecordBatch>,
-    /// There is a row-kind column.
+    /// Whether the batches have a row-kind column.
     pub changelog: bool,
 }
 
@@ -142,7 +142,7 @@ impl Table {
         }
     }
 
-    /// Whether its source emits only the new row of each update.
+    /// Whether the table's source emits only the new row of each update.
     pub fn gives_upserts(&self) -> bool {
         self.jar.as_ref().map_or_else(|| gives_upserts(&self.options), |jar| jar.gives_upserts())
     }
@@ -153,14 +153,14 @@ impl Table {
         self.connector() == "postgres-cdc" && self.gives_upserts()
     }
 
-    /// Whether its sink, if it accepts all changes, uses the old row of each update.
+    /// Whether the table's sink, if it accepts all changes, needs UPDATE_BEFORE rows.
     pub fn needs_update_before(&self) -> bool {
         self.jar
             .as_ref()
             .map_or_else(|| needs_update_before(self.connector()), |jar| jar.needs_update_before())
     }
 
-    /// Whether a lookup join can use it. A connector JAR is asked later, when the keys are known.
+    /// Whether a lookup join can use the table. A JAR connector is checked later, when the keys are known.
     pub(crate) fn supports_lookups(&self) -> bool {
         self.stream.is_none()
             && (self.is_materialized() || self.jar.is_some() || is_lookup_source(self.connector()))
@@ -171,7 +171,7 @@ impl Table {
         self.connector() == materialized::CONNECTOR
     }
 
-    /// Where the rows are, if this is a plain table. Such a table is read as a materialized one.
+    /// Where the rows are stored, if this is a plain table. Such a table is read like a materialized table.
     #[doc(hidden)]
     pub fn storage(&self) -> Option<plain::Storage> {
         if self.is_materialized() { plain::Storage::named(self.options.get(plain::STORAGE)?) } else { None }

@@ -26,10 +26,10 @@ pub struct TemporalCondition {
 
 /// The first expression whose value for a row changes with time, if the plan has one.
 pub fn time_dependent_expression(plan: &Plan) -> Option<ScalarExpr> {
-    plan.nodes_with_lookups().into_iter().find_map(own_time_dependent)
+    plan.nodes_with_lookups().into_iter().find_map(node_time_dependent_expression)
 }
 
-fn own_time_dependent(plan: &Plan) -> Option<ScalarExpr> {
+fn node_time_dependent_expression(plan: &Plan) -> Option<ScalarExpr> {
     let (conditions, values): (Vec<&ScalarExpr>, &[ScalarExpr]) = match &plan.node {
         Node::Calc { filter, projection, .. } => (filter.iter().collect(), projection),
         Node::Join { condition, .. }
@@ -60,14 +60,14 @@ fn with_temporal_filter(Plan { node, schema }: Plan, ctx: &EvalContext) -> Resul
     let plan = match node {
         Node::Calc { input, filter: Some(filter), projection } if filter.reads_clock() => {
             let (timed, others) = conjuncts(&filter).into_iter().partition(ScalarExpr::reads_clock);
-            let input = PlanRef::new(filtered(input.into_plan().filter(others), timed, ctx)?);
+            let input = PlanRef::new(add_temporal_filters(input.into_plan().filter(others), timed, ctx)?);
             Plan { node: Node::Calc { input, filter: None, projection }, schema }
         }
         Node::Join { left, right, kind: kind @ JoinKind::Inner, condition, ttl, build, algorithm }
             if condition.iter().any(ScalarExpr::reads_clock) =>
         {
             let (timed, condition) = condition.iter().flat_map(conjuncts).partition(ScalarExpr::reads_clock);
-            filtered(
+            add_temporal_filters(
                 Plan { node: Node::Join { left, right, kind, condition, ttl, build, algorithm }, schema },
                 timed,
                 ctx,
@@ -80,7 +80,7 @@ fn with_temporal_filter(Plan { node, schema }: Plan, ctx: &EvalContext) -> Resul
             "an event-time operation cannot follow a filter on the current time: filter its result instead";
         return Err(SqlError::validation(message, Span::empty()));
     }
-    own_time_dependent(&plan).map_or(Ok(plan), |expr| Err(unsupported(&expr)))
+    node_time_dependent_expression(&plan).map_or(Ok(plan), |expr| Err(unsupported(&expr)))
 }
 
 fn has_temporal_filter(plan: &Plan) -> bool {
@@ -96,8 +96,8 @@ fn unsupported(expr: &ScalarExpr) -> SqlError {
     SqlError::validation(message, Span::empty())
 }
 
-/// The rows of `plan` while all `conditions` hold.
-fn filtered(plan: Plan, conditions: Vec<ScalarExpr>, ctx: &EvalContext) -> Result<Plan, SqlError> {
+/// Adds a temporal filter to `plan` for each of the `conditions`.
+fn add_temporal_filters(plan: Plan, conditions: Vec<ScalarExpr>, ctx: &EvalContext) -> Result<Plan, SqlError> {
     let projection = all_columns(&plan.schema);
     let schema = plan.schema.clone();
     let mut plan = plan;

@@ -48,9 +48,9 @@ fn reads_inferred_table(plan: &Plan) -> bool {
 /// The origin of a column or expression.
 #[derive(Clone)]
 struct Lineage {
-    /// How the warning quotes it.
+    /// The text that stands for the value in the warning.
     text: String,
-    /// It is computed from an inferred table.
+    /// Whether the value is computed from a table whose schema is inferred.
     is_inferred: bool,
 }
 

@@ -15,7 +15,8 @@ use super::spec::{SortKey, WindowKind, WindowProperty};
 use super::{Column, Node, Plan, PlanRef, Window, WindowSource, column, property_column};
 use crate::expr::{ScalarExpr, call, cast, literal_interval_day_time};
 
-/// The updating form of a node, if it has one.
+/// Rewrites a node that waits for watermarks to one that updates its results. Returns `None` if the node has
+/// no such form.
 pub fn updating_form(plan: &Plan) -> Option<Plan> {
     let node = match plan.node.clone() {
         Node::WindowAggregate { .. } => return grouped_by_window_bounds(plan),

@@ -9,7 +9,8 @@ use super::{Node, Plan, PlanRef, Table, changelog};
 use crate::expr::ScalarExpr;
 use crate::plan::spec::{WindowKind, WindowProperty};
 
-/// The columns by which a row replaces an earlier one: a primary key, or what is deduplicated or grouped by.
+/// The columns by which a row replaces an earlier one: a primary key, a deduplication key or the grouping
+/// keys.
 pub(crate) fn unique_key(plan: &Plan) -> Option<Vec<usize>> {
     match &plan.node {
         Node::Scan { table, columns } if !table.primary_key.is_empty() => {
@@ -84,8 +85,9 @@ pub(crate) fn hides_versions(plan: &Plan) -> bool {
     }
 }
 
-/// The rows that the versions of `plan` are made from. The join does a keep-last deduplication itself: then
-/// the second value is its time column, and a row that is older than its key's latest version is ignored.
+/// The input from which a temporal join builds the versions of `plan`. A keep-last deduplication is removed,
+/// and its time column is returned too: the join then ignores a row that is older than its key's latest
+/// version.
 pub fn rows_of_versions(plan: &Plan) -> (Plan, Option<usize>) {
     match &plan.node {
         Node::Deduplicate { input, time, first: false, .. } => ((**input).clone(), Some(*time)),
@@ -101,7 +103,7 @@ pub fn rows_of_versions(plan: &Plan) -> (Plan, Option<usize>) {
     }
 }
 
-/// The table of which `plan` is a projection and selection.
+/// The table that `plan` scans, if only projections and filters are applied to it.
 pub fn projected_table(plan: &Plan) -> Option<&Arc<Table>> {
     match &plan.node {
         Node::Scan { table, .. } => Some(table),

@@ -46,7 +46,7 @@ fn is_one_of(names: &str, name: &str) -> bool {
 }
 
 /// Whether this module implements a function.
-pub(super) fn is_known(name: &str, function: &Function) -> bool {
+pub(super) fn is_implemented(name: &str, function: &Function) -> bool {
     let is_window_function = is_one_of(RANKING_FUNCTIONS, name) || is_one_of(POSITIONAL_FUNCTIONS, name);
     skips_nulls(name)
         || is_one_of(ORDERED_AGGREGATES, name)
@@ -67,7 +67,7 @@ fn is_hypothetical(name: &str, function: &Function) -> bool {
 fn pending_name(function: &Function) -> Option<&str> {
     let [schema, name] = &function.name.0[..] else { return None };
     let name = &*name.as_ident()?.value;
-    (schema.as_ident()?.value == SCHEMA && is_known(name, function)).then_some(name)
+    (schema.as_ident()?.value == SCHEMA && is_implemented(name, function)).then_some(name)
 }
 
 /// Whether a call is one of PostgreSQL's aggregates that is not rewritten yet.
@@ -75,11 +75,12 @@ pub(in crate::binder) fn is_aggregate(function: &Function) -> bool {
     function.over.is_none() && pending_name(function).is_some()
 }
 
-/// Gives the order of the input to the calls in `expr` that depend on one and have none.
+/// Adds the input's `order` to the order-sensitive calls in `expr` that have no ORDER BY of their own.
 pub(super) fn inherit_order(expr: &mut Expr, order: &[OrderByExpr], is_aggregated: bool) {
     let _ = visit_own_expressions(expr, Order::OutermostFirst, |part| {
         let Expr::Function(function) = part else { return ControlFlow::<()>::Continue(()) };
-        let name = pending_name(function).filter(|_| !order.is_empty()).unwrap_or_default().to_owned();
+        let name = if order.is_empty() { None } else { pending_name(function) };
+        let name = name.unwrap_or_default().to_owned();
         match (&*name, &mut function.over, &mut function.args) {
             ("array_agg" | "string_agg", None, FunctionArguments::List(list))
                 if list.clauses.is_empty()
@@ -104,7 +105,7 @@ pub(super) struct Call {
     /// The original call, which supplies the DISTINCT, FILTER and OVER clauses.
     template: Function,
     pub(super) args: Vec<Expr>,
-    /// ORDER BY among the arguments, or of WITHIN GROUP.
+    /// The ORDER BY clause in the argument list or in WITHIN GROUP.
     pub(super) order: Vec<OrderByExpr>,
     is_distinct: bool,
 }
@@ -147,7 +148,7 @@ impl Call {
         Some(Self { template, args, order, is_distinct })
     }
 
-    /// The engine's function, with the clauses of this call.
+    /// Builds a call of the Flink function `name`, with the clauses of this call.
     pub(super) fn flink_call(&self, name: &str, args: impl IntoIterator<Item = Expr>) -> Expr {
         let mut function = self.template.clone();
         function.name = ObjectName::from(vec![Ident::with_span(function.name.span(), name)]);

@@ -10,7 +10,7 @@ use crate::expr::types::{exact_digits, is_integer};
 use crate::plan::spec::{AggregateCall, AggregateFunction as F};
 use crate::plan::{Node, Plan};
 
-/// What Flink SQL does differently in this plan, as one phrase for each construct.
+/// Describes each construct in the plan whose result differs between Flink SQL and PostgreSQL.
 pub fn differences(plan: &Plan) -> BTreeSet<&'static str> {
     plan.nodes_with_lookups().into_iter().flat_map(node_differences).collect()
 }
@@ -93,7 +93,11 @@ fn collect_differences(expr: &ScalarExpr, found: &mut BTreeSet<&'static str>) {
 }
 
 fn cast_difference(from: &TypeKind, to: &TypeKind) -> Option<&'static str> {
-    let (to_digits, to_scale) = exact_digits(to).filter(|_| PgType::of(from).is_number())?;
+    if !PgType::of(from).is_number() {
+        return None;
+    }
+
+    let (to_digits, to_scale) = exact_digits(to)?;
     let fits = exact_digits(from).is_some_and(|(digits, scale)| {
         digits - scale <= to_digits - to_scale && (scale == 0 || !is_integer(to))
     });

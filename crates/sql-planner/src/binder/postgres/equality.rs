@@ -13,7 +13,8 @@ use crate::plan::{Column, Node, Plan, PlanRef, Schema, all_columns, column};
 use crate::udf::built_in::BuiltInAggregate;
 
 impl Binder<'_> {
-    /// An expression whose values are identical where those of `value` are equal, and in the same order.
+    /// The key by which `value` is grouped and sorted. Equal values have identical keys: for an `interval`,
+    /// the key is its length.
     pub(in crate::binder) fn equality_key(&self, value: ScalarExpr) -> ScalarExpr {
         if !self.has_postgres_results() {
             return value;
@@ -33,7 +34,7 @@ impl Binder<'_> {
         }
     }
 
-    /// As [`aggregate_plan`], with one group for keys that are equal.
+    /// Like [`aggregate_plan`], but keys that are equal without being identical form one group.
     pub(in crate::binder) fn grouped(
         &self,
         input: Plan,

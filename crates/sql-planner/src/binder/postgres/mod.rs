@@ -41,7 +41,7 @@ use crate::plan::{Column, Node, Plan, all_columns};
 type Result<T> = std::result::Result<T, SqlError>;
 
 impl Binder<'_> {
-    /// Binds the root of a query in the PostgreSQL dialect. `targets`: the column types of the table that it
+    /// Binds a top-level query in the PostgreSQL dialect. `targets` has the column types of the table that it
     /// is inserted into, if any.
     pub(super) fn postgres_query(&mut self, query: &ast::Query, targets: &[TypeKind]) -> Result<Plan> {
         let before = std::mem::replace(&mut self.is_postgres, true);
@@ -53,7 +53,7 @@ impl Binder<'_> {
             (None, PgType::Unknown) => cast_to(value, &Target::Plain(PgType::Text), self.ctx),
             (None, _) => Ok(value),
         };
-        let values = values_of(&plan).into_iter().enumerate().map(converted).collect::<Result<_>>();
+        let values = column_values(&plan).into_iter().enumerate().map(converted).collect::<Result<_>>();
         Ok(projected(plan, values.map_err(|error| error.at(query.span()))?))
     }
 
@@ -71,8 +71,8 @@ impl Binder<'_> {
         if self.ctx.streaming && self.has_postgres_results() { plan.map(with_seed_rows) } else { plan }
     }
 
-    /// Binds an expression that is not part of a query. A literal or parameter that stands alone has no type yet.
-    pub(super) fn lone_expression(&mut self, expr: Expr, scope: &Scope) -> Result<ScalarExpr> {
+    /// Binds an expression that is not part of a query. A bare literal or parameter remains untyped.
+    pub(super) fn standalone_expression(&mut self, expr: Expr, scope: &Scope) -> Result<ScalarExpr> {
         let before = std::mem::replace(&mut self.is_postgres, true);
         let bound = self
             .normalized_expression(expr)
@@ -86,7 +86,7 @@ impl Binder<'_> {
         bind(&Expressions { names: &names, ctx: self.ctx, has_postgres_results: self.has_postgres_results() })
     }
 
-    /// Binds a scalar expression. `unknown`: the type of a literal or parameter that stands alone.
+    /// Binds a scalar expression. If it is an untyped literal or parameter, it gets the type `unknown`.
     pub(super) fn postgres_scalar(
         &self,
         expr: &Expr,
@@ -135,7 +135,7 @@ impl Binder<'_> {
             return Ok([left, right]);
         }
         let mut columns = [Vec::new(), Vec::new()];
-        for (a, b) in values_of(&left).into_iter().zip(values_of(&right)) {
+        for (a, b) in column_values(&left).into_iter().zip(column_values(&right)) {
             let pair = unify("UNION", vec![a, b], self.ctx).map_err(|error| error.at(span))?;
             columns.iter_mut().zip(pair).for_each(|(side, value)| side.push(value));
         }
@@ -144,7 +144,7 @@ impl Binder<'_> {
     }
 }
 
-/// The plan with PostgreSQL's text in place of each `interval`, for clients that do not know the type.
+/// Converts each `interval` column to PostgreSQL's text format, for clients that do not know the type.
 pub fn with_interval_texts(plan: Plan, ctx: &EvalContext) -> Result<Plan> {
     let text = |value: ScalarExpr| match is_interval(&value.data_type().kind) {
         true => cast_to(value, &Target::Plain(PgType::Text), ctx),
@@ -155,7 +155,7 @@ pub fn with_interval_texts(plan: Plan, ctx: &EvalContext) -> Result<Plan> {
 }
 
 /// References to a plan's columns. A column that is an untyped literal is returned as that literal.
-fn values_of(plan: &Plan) -> Vec<ScalarExpr> {
+fn column_values(plan: &Plan) -> Vec<ScalarExpr> {
     let mut values = all_columns(&plan.schema);
     let mut source = plan;
     while let Node::Sort { input, .. } = &source.node {
@@ -169,7 +169,7 @@ fn values_of(plan: &Plan) -> Vec<ScalarExpr> {
     values
 }
 
-/// The plan with these values in place of its columns.
+/// Projects the plan to `values`, which replace its columns.
 fn projected(plan: Plan, values: Vec<ScalarExpr>) -> Plan {
     if values.iter().all(|value| matches!(value, ScalarExpr::Column { .. })) {
         return plan;

@@ -11,7 +11,7 @@ use crate::binder::{Binder, NestedScope};
 use crate::expr::postgres::WHOLE_ROW;
 use crate::expr::{ScalarExpr, bind};
 
-/// Resolves unquoted names in any case.
+/// A scope that resolves unquoted names case-insensitively.
 pub(super) struct CaseInsensitive<'a>(pub(super) NestedScope<'a>);
 
 impl bind::Scope for CaseInsensitive<'_> {
@@ -38,7 +38,7 @@ impl bind::Scope for CaseInsensitive<'_> {
 }
 
 impl Binder<'_> {
-    /// A column of USING as the scope spells it.
+    /// The name of a USING column, in the letter case that the scope declares.
     pub(in crate::binder) fn using_name(
         &self,
         name: &sqlparser::ast::ObjectName,

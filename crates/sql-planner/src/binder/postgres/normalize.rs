@@ -66,7 +66,11 @@ impl Normalizer<'_, '_> {
         let count = binder.postgres_scalar(expr, &Scope::default(), Some(PgType::BigInt))?;
         let count = cast_to(count, &Target::Plain(PgType::BigInt), binder.ctx).map_err(at)?;
         let value = evaluate(&count, binder.ctx).map_err(at)?;
-        match widen(&value).filter(|_| value.null_count() == 0).map(|counts| counts[0]) {
+        if value.null_count() > 0 {
+            return Ok(None);
+        }
+
+        match widen(&value).map(|counts| counts[0]) {
             Some(..0) => Err(SqlError::validation(
                 SqlState::InvalidRowCountInLimitClause.tag("LIMIT and OFFSET must not be negative"),
                 expr.span(),
@@ -105,7 +109,7 @@ impl Normalizer<'_, '_> {
             return Err(SqlError::validation(format!("function {name} does not exist"), span));
         }
         function.name = ObjectName::from(parts.clone());
-        if aggregates::is_known(&name, function) && self.binder.ctx.functions.find(&function.name)?.is_none()
+        if aggregates::is_implemented(&name, function) && self.binder.ctx.functions.find(&function.name)?.is_none()
         {
             parts.insert(0, Ident::with_span(span, SCHEMA));
             function.name = ObjectName::from(parts);
@@ -138,7 +142,7 @@ impl Normalizer<'_, '_> {
     }
 }
 
-/// Windows take Flink's intervals, in which 24 hours are a day.
+/// Converts a window length to one of Flink's intervals, in which 24 hours are a day.
 fn normalize_window_length(length: &mut Expr) {
     let is_text = matches!(length, Expr::Value(value) if matches!(value.value, Value::SingleQuotedString(_)));
     let is_cast = matches!(length, Expr::Cast { data_type: ast::DataType::Interval { .. }, .. });

@@ -25,7 +25,7 @@ fn without_sort(Plan { node, schema }: Plan) -> Plan {
     }
 }
 
-/// The plan with only the sort that orders its result.
+/// Removes the sorts without a limit, except for the one that orders the plan's result.
 pub(super) fn ordered_at_top(plan: Plan) -> Plan {
     match plan.node {
         Node::Calc { .. } => plan.map_inputs(&mut ordered_at_top),

@@ -37,7 +37,8 @@ const ELEMENT_COLUMN: &str = "$element";
 struct ResultColumns<'a> {
     items: Vec<SelectListItem>,
     scope: &'a Scope,
-    /// Earlier plan versions group by a nested list as one row.
+    /// Whether a nested GROUP BY list is flattened into its elements. Earlier plan versions group by it as
+    /// one row.
     flattens_lists: bool,
 }
 
@@ -68,8 +69,8 @@ impl ResultColumns<'_> {
         }
     }
 
-    /// Replaces the position or name of a result column with its expression. `prefers_input`: an input column
-    /// of that name comes first.
+    /// Replaces the position or name of a result column with its expression. With `prefers_input`, an input
+    /// column of that name takes precedence.
     fn substitute(&self, key: &mut Expr, clause: &str, prefers_input: bool) -> Result<()> {
         let item = match &*key {
             Expr::Value(value) if matches!(value.value, Value::Number(..)) => {
@@ -113,7 +114,7 @@ impl ResultColumns<'_> {
         }
     }
 
-    /// A parenthesized list among the keys is the same as its elements.
+    /// Resolves a list of GROUP BY keys. A parenthesized list among them is equivalent to its elements.
     fn group_by_list(&self, keys: &mut Vec<Expr>) -> Result<()> {
         for mut key in std::mem::take(keys) {
             let is_list = matches!(key, Expr::Tuple(_));
@@ -126,8 +127,8 @@ impl ResultColumns<'_> {
         Ok(())
     }
 
-    /// Keeps the shared binder from reading input columns as result columns, which it does only for simple
-    /// names.
+    /// Rewrites input column names to compound identifiers, so that the shared binder does not resolve them
+    /// as select list aliases. It does that only for simple names.
     fn protect_inputs(&self, expr: &mut Expr) {
         let _ = visit_own_expressions(expr, Order::InnermostFirst, |part| {
             if let Expr::Identifier(name) = part
@@ -139,7 +140,7 @@ impl ResultColumns<'_> {
         });
     }
 
-    /// The condition of QUALIFY that DISTINCT ON stands for.
+    /// The QUALIFY condition that implements DISTINCT ON.
     fn distinct_on(&self, mut keys: Vec<Expr>, mut order_by: Vec<OrderByExpr>) -> Result<Expr> {
         for key in keys.iter_mut().chain(order_by.iter_mut().map(|key| &mut key.expr)) {
             self.substitute(key, "DISTINCT ON", false)?;
@@ -159,7 +160,7 @@ impl ResultColumns<'_> {
 }
 
 impl Binder<'_> {
-    /// The SELECT and its ORDER BY as the shared binder must read them, once FROM is bound.
+    /// Rewrites a SELECT and its ORDER BY for the shared binder. FROM must already be bound.
     pub(in crate::binder) fn postgres_select(
         &self,
         select: &Select,
@@ -291,7 +292,7 @@ fn returns_set(expr: &mut Expr) -> bool {
     found.is_break()
 }
 
-/// The array of the rows that a call returns.
+/// Rewrites a call of a set-returning function to an array of its rows.
 fn returned_set(expr: &Expr) -> Option<Expr> {
     let Expr::Function(function) = expr else { return None };
     let FunctionArguments::List(list) = &function.args else { return None };

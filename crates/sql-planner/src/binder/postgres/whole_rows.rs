@@ -77,7 +77,8 @@ impl Binder<'_> {
         };
         let columns = relation.start..relation.start + relation.len;
         let has_column = |name: &str| scope.schema[columns.clone()].iter().any(|column| column.name == name);
-        // The name may also be a column of another relation, whose query an earlier release can run.
+        // The name may instead refer to a column of another relation. Earlier releases can run such a query,
+        // so the plan version decides.
         let is_named = self.whole_rows.contains(&name) && !has_column(&name) && self.has_postgres_results();
         let is_read = is_named || self.whole_rows.contains(&wildcard_key(&name));
         if !is_read || has_column(WHOLE_ROW) || columns.end != plan.schema.len() {
@@ -90,7 +91,7 @@ impl Binder<'_> {
         if let ScalarExpr::Call { data_type, .. } = &mut row
             && let TypeKind::Row(row_fields) = &mut data_type.kind
         {
-            // A field whose name is taken retains its generated one.
+            // A field with a duplicate name retains its generated name.
             let mut taken = BTreeSet::new();
             for (field, at) in row_fields.iter_mut().zip(&fields) {
                 if taken.insert(&scope.schema[*at].name) {

@@ -41,7 +41,8 @@ fn sorts_before(key: &OrderByExpr, value: &Expr) -> Expr {
 }
 
 impl Call {
-    /// The rank of the arguments among the group's rows, from the number of rows that precede them.
+    /// Rewrites a hypothetical-set aggregate such as `rank(x) WITHIN GROUP (…)` to a count of the rows that
+    /// sort before its arguments.
     pub(super) fn hypothetical(&self, name: &str) -> Option<Expr> {
         if self.args.len() != self.order.len() {
             return None;

@@ -38,26 +38,26 @@ type Result<T> = std::result::Result<T, SqlError>;
 #[derive(Debug, Clone)]
 pub struct BoundWrite {
     pub table: Arc<Table>,
-    /// The query over whose rows the expressions are evaluated. `None` for TRUNCATE, and for COPY, whose client
-    /// sends them.
+    /// The query that provides the input rows of the expressions. `None` for TRUNCATE, and for COPY, whose
+    /// client sends the rows.
     pub query: Option<Plan>,
-    /// All rows are deleted first.
+    /// Whether all rows are deleted first.
     pub truncates: bool,
-    /// The columns of the row that each row of the query deletes.
+    /// The row to delete, as expressions over each row of the query.
     pub deleted: Option<Vec<ScalarExpr>>,
-    /// The columns of the row that each row of the query inserts.
+    /// The row to insert, as expressions over each row of the query.
     pub inserted: Option<Vec<ScalarExpr>>,
     pub on_conflict: ConflictAction,
 }
 
-/// What becomes of an inserted row whose key the table has.
+/// How to handle an inserted row whose key already exists.
 #[derive(Debug, Clone)]
 pub enum ConflictAction {
     Fail,
     Skip,
     /// The last inserted row of each key wins.
     Replace,
-    /// The expressions are over the existing row, followed by the inserted one.
+    /// Updates the existing row. The expressions read the existing row, followed by the inserted one.
     Update {
         columns: Vec<ScalarExpr>,
         condition: Option<ScalarExpr>,
@@ -226,8 +226,8 @@ impl Binder<'_> {
         Ok(BoundWrite { deleted: Some(old), inserted, ..BoundWrite::new(table, Some(plan)) })
     }
 
-    /// `row` with these values at their positions, converted to the columns' types. With `parses_text`, a string
-    /// converts to any type.
+    /// Sets these positions of `row` to the given values, converted to the columns' types. With
+    /// `parses_text`, a string converts to any type.
     fn new_row(
         &self,
         table: &Table,

@@ -89,8 +89,8 @@ fn reject_returning(has_returning: bool, span: Span) -> Result<()> {
     if has_returning { Err(SqlError::unsupported("RETURNING", span)) } else { Ok(()) }
 }
 
-/// `inner` in the dialect of `outer`, and with its `WITH` clause.
-fn within(outer: &Query, inner: Query) -> Result<Query> {
+/// Returns `inner` with the dialect and the `WITH` clause of `outer`.
+fn inherit_context(outer: &Query, inner: Query) -> Result<Query> {
     if outer.with.is_some() && inner.with.is_some() {
         return Err(SqlError::unsupported("WITH both before and within an INSERT", outer.span()));
     }
@@ -138,7 +138,7 @@ impl Binder<'_> {
         if let Some(UpdateTableFromKind::BeforeSet(others) | UpdateTableFromKind::AfterSet(others)) =
             &update.from
         {
-            // A row that matches twice could not be told from two equal rows.
+            // Without a key, one row that matches twice is indistinguishable from two equal rows.
             if table.primary_key.is_empty() {
                 return Err(SqlError::unsupported(
                     "UPDATE … FROM on a table without a primary key",
@@ -148,7 +148,7 @@ impl Binder<'_> {
             from.extend(others.iter().cloned());
         }
 
-        let query = within(statement, query_of(from, update.selection.clone())?)?;
+        let query = inherit_context(statement, query_of(from, update.selection.clone())?)?;
         self.change(RowChange {
             table,
             alias,
@@ -174,7 +174,7 @@ impl Binder<'_> {
             let subquery = Box::new(query_of(others.clone(), selection)?);
             selection = Some(Expr::Exists { subquery, negated: false });
         }
-        let query = within(statement, query_of(from.clone(), selection)?)?;
+        let query = inherit_context(statement, query_of(from.clone(), selection)?)?;
         self.change(RowChange { table, alias, query, assignments: None })
     }
 
@@ -196,7 +196,7 @@ impl Binder<'_> {
 
         let columns =
             insert.columns.iter().map(|name| last_part(name).cloned()).collect::<Result<Vec<_>>>()?;
-        let write = self.insert_query(table, &columns, &within(statement, (**source).clone())?, span)?;
+        let write = self.insert_query(table, &columns, &inherit_context(statement, (**source).clone())?, span)?;
         Ok(BoundWrite { on_conflict, ..write })
     }
 
@@ -263,13 +263,13 @@ impl Binder<'_> {
 
         let mut assigned = Vec::new();
         for (at, value) in positions(table, names, true)?.into_iter().zip(values) {
-            assigned.push((at, self.lone_expression(value, &scope)?));
+            assigned.push((at, self.standalone_expression(value, &scope)?));
         }
         let unchanged = all_columns(&existing.schema).into_iter().enumerate();
         let columns = self.new_row(table, nulls(table), unchanged.chain(assigned), false, span)?;
 
         let condition =
-            update.selection.clone().map(|condition| self.lone_expression(condition, &scope)).transpose()?;
+            update.selection.clone().map(|condition| self.standalone_expression(condition, &scope)).transpose()?;
         if condition.as_ref().is_some_and(|condition| PgType::of_expr(condition) != PgType::Boolean) {
             return Err(invalid(SqlState::DatatypeMismatch, "argument of WHERE must be type boolean", span));
         }

@@ -5,7 +5,7 @@
 
 use streamkeeper_types::schema::{DataType, Field, TypeKind};
 
-use super::references::{as_correlated, resolved};
+use super::references::{as_correlated, resolve_correlated};
 use super::{select, unsupported};
 use crate::error::SqlError;
 use crate::expr::ScalarExpr;
@@ -59,7 +59,7 @@ impl<'a> Domain<'a> {
 
     /// Replaces correlated references with the domain's columns, which start at `offset`.
     pub(super) fn substitute(&self, expr: &ScalarExpr, offset: usize) -> ScalarExpr {
-        resolved(expr, &|index| offset + self.columns.partition_point(|column| *column < index))
+        resolve_correlated(expr, &|index| offset + self.columns.partition_point(|column| *column < index))
     }
 
     /// The condition that the domain's columns at `offset` hold the outer row's values.
@@ -90,8 +90,8 @@ fn equal_rows(left: Vec<ScalarExpr>, right: Vec<ScalarExpr>) -> ScalarExpr {
     ScalarExpr::Call { function: "=", args, data_type: DataType::from(TypeKind::Boolean).not_null() }
 }
 
-/// How many operators below `plan` these columns originate, and their positions there. Skipping the joins of
-/// other subqueries keeps the plan linear in their number.
+/// Finds the operator below `plan` at which these columns originate. Returns its depth and their positions
+/// there. Skipping the joins of other subqueries keeps the plan size linear in the number of subqueries.
 fn origin(mut plan: &Plan, mut columns: Vec<usize>) -> (usize, Vec<usize>) {
     let mut depth = 0;
     loop {

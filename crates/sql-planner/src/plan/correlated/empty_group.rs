@@ -16,7 +16,8 @@ use crate::expr::{
 use crate::plan::spec::{AggregateCall, AggregateFunction, JoinKind};
 use crate::plan::{Column, Node, Plan, PlanRef, all_columns};
 
-/// The result for empty input of projections and filters on an aggregation without keys.
+/// The row that an aggregation without keys emits for empty input, after the projections and filters above
+/// it.
 pub struct EmptyGroup {
     /// The row's values; all NULL if an uncorrelated filter rejects it.
     pub row: Vec<ScalarExpr>,
@@ -25,7 +26,7 @@ pub struct EmptyGroup {
 }
 
 impl EmptyGroup {
-    /// `None` if the plan has no rows for empty input.
+    /// Derives the row of `plan`. Returns `None` if the plan emits no row for empty input.
     pub fn of(plan: &Plan) -> Option<Self> {
         match &plan.node {
             Node::Aggregate { keys, calls, .. } if keys.is_empty() => {
@@ -83,14 +84,15 @@ impl EmptyGroup {
     }
 }
 
-/// Makes each aggregation without keys emit its row also while its input is empty. A streaming aggregation,
-/// as in Flink, has no row then. Those that [`with_seed_rows`] has changed need nothing more.
+/// Makes each aggregation without keys emit its row even while its input is empty. As in Flink, a streaming
+/// aggregation otherwise emits nothing then. Aggregations that [`with_seed_rows`] has rewritten are skipped.
 pub fn with_empty_group_rows(plan: Plan) -> Plan {
     plan.rewrite_up(&mut with_empty_group_row)
 }
 
-/// As [`with_empty_group_rows`], by adding a row to the input that no function reads. The group then always
-/// exists, and its updates do not pass through the result for empty input, as those of a join do.
+/// Like [`with_empty_group_rows`], but adds a seed row to the input, which all aggregate functions ignore.
+/// The group then always exists. Unlike with a join, an update does not temporarily emit the result for empty
+/// input.
 pub(crate) fn with_seed_rows(plan: Plan) -> Plan {
     plan.rewrite_up(&mut with_seed_row)
 }
@@ -110,13 +112,13 @@ fn with_seed_row(mut plan: Plan) -> Plan {
         let projection = all_columns(&rows.schema).into_iter().chain([literal_boolean(true)]).collect();
         let names =
             rows.schema.iter().map(|column| column.name.clone()).chain([SEED_COLUMN.to_owned()]).collect();
-        seeded(rows.calc(None, projection, names))
+        union_with_null_row(rows.calc(None, projection, names))
     });
     plan
 }
 
-/// The rows, and one in which all columns are NULL.
-fn seeded(rows: Plan) -> Plan {
+/// The union of `rows` and one row of NULLs.
+fn union_with_null_row(rows: Plan) -> Plan {
     let nullable =
         |column: &Column| Column::new(column.name.clone(), column.data_type.clone().with_nullable(true));
     let schema: Vec<Column> = rows.schema.iter().map(nullable).collect();
@@ -128,7 +130,7 @@ fn seeded(rows: Plan) -> Plan {
 /// Whether a node is an aggregation without keys that should have a row for empty input, and has none.
 fn lacks_empty_group_row(plan: &Plan) -> bool {
     let Node::Aggregate { input, keys, calls, .. } = &plan.node else { return false };
-    // The join of a scalar subquery supplies its NULL.
+    // SINGLE_VALUE needs no default, because the left join of its scalar subquery supplies the NULL.
     let has_default = |call: &AggregateCall| match call.function {
         AggregateFunction::Count => true,
         AggregateFunction::SingleValue => false,

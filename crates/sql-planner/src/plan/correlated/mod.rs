@@ -27,7 +27,7 @@ pub(crate) use self::domain::SUBQUERY_COLUMN;
 pub(crate) use self::empty_group::with_seed_rows;
 pub use self::empty_group::{EmptyGroup, is_null_literal, with_empty_group_rows};
 pub(crate) use self::references::{
-    as_correlated, attached, entered, is_correlated, is_correlated_plan, nested,
+    as_correlated, on_joined_row, enter_subquery, is_correlated, is_correlated_plan, nest_in_subqueries,
 };
 use super::{Node, Plan, column};
 use crate::error::SqlError;
@@ -39,7 +39,7 @@ pub const OUTER_PREFIX: &str = "$outer";
 /// A subquery plan without correlated references, and the conditions that join it to the outer query.
 pub(crate) struct DecorrelatedPlan {
     pub(crate) plan: Plan,
-    /// The number of the subquery's own columns. Those after them exist for the conditions.
+    /// The number of the subquery's own columns. Any further columns are only read by the join conditions.
     pub(crate) width: usize,
     /// Conditions on the plan's columns and on correlated references.
     pub(crate) on: Vec<ScalarExpr>,
@@ -48,13 +48,14 @@ pub(crate) struct DecorrelatedPlan {
 /// What the consumer of a subquery requires of its plan.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Requirements {
-    /// If the subquery is an [`EmptyGroup`], the plan emits that row.
+    /// Whether the plan must emit the subquery's [`EmptyGroup`] row, if it has one.
     pub(crate) empty_group: bool,
-    /// All conditions are [`equalities`], so that the rows can be grouped per outer row.
+    /// Whether all conditions must be [`equalities`], so that the rows can be grouped per outer row.
     pub(crate) equalities: bool,
 }
 
-/// Decorrelates a subquery that has been [`entered`] from `left`. The rows of `left` do not change.
+/// Decorrelates a subquery of `left`, whose levels [`enter_subquery`] has renumbered. The rows of `left` do
+/// not change.
 ///
 /// # Errors
 /// When an operator cannot be evaluated per outer row.
@@ -68,7 +69,7 @@ pub(crate) fn decorrelate(
     let mut decorrelator = Decorrelator { domain, ctx, keeps_uncorrelated: false };
     let mut rows = decorrelator.rewrite(subquery, requirements.empty_group)?;
     if requirements.equalities {
-        rows = decorrelator.groupable(rows)?;
+        rows = decorrelator.make_groupable(rows)?;
     }
     let on = match rows.link {
         Link::Conditions(on) => on,
@@ -81,12 +82,13 @@ pub(crate) fn decorrelate(
 struct Decorrelator<'a> {
     domain: Domain<'a>,
     ctx: &'a EvalContext,
-    /// Uncorrelated plans are left as they are, with their time attributes. Near the root, projections,
-    /// aggregations, sorts and inner joins are rebuilt instead, as in the released plans.
+    /// Whether uncorrelated subplans are left unchanged, with their time attributes. Near the root,
+    /// projections, aggregations, sorts and inner joins are rebuilt instead, to match the plans of earlier
+    /// releases.
     keeps_uncorrelated: bool,
 }
 
-/// The rows of a part of the subquery, for all outer rows together.
+/// A decorrelated part of the subquery. It computes the rows for all outer rows at once.
 struct LinkedRows {
     plan: Plan,
     /// The number of original columns.
@@ -96,7 +98,7 @@ struct LinkedRows {
 
 /// How to find the rows that belong to an outer row.
 enum Link {
-    /// They satisfy these conditions. Without conditions, all rows belong to every outer row.
+    /// The rows satisfy these conditions. Without conditions, all rows belong to every outer row.
     Conditions(Vec<ScalarExpr>),
     /// The original columns are followed by exactly the domain's columns, which hold the outer row's values.
     Domain,
@@ -115,8 +117,8 @@ impl LinkedRows {
         matches!(self.link, Link::Domain)
     }
 
-    /// The columns of `plan` in this order, of which the first `width` are original. `link` refers to the
-    /// positions before reordering.
+    /// Projects `plan` to the columns in `order`, of which the first `width` are original. `link` refers to
+    /// the positions before reordering.
     fn reordered(plan: Plan, order: &[usize], width: usize, link: Link) -> Self {
         if order.iter().copied().eq(0..plan.schema.len()) {
             return Self { plan, width, link };

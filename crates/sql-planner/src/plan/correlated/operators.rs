@@ -24,15 +24,15 @@ struct KeyedRows {
     outer: Option<Vec<ScalarExpr>>,
 }
 
-/// The link of rows whose key columns are at `keys` of `schema`.
-fn link_by(outer: Option<Vec<ScalarExpr>>, schema: &[Column], keys: &[usize]) -> Result<Link, SqlError> {
+/// Builds the [`Link`] for rows whose key columns are at the positions `keys` of `schema`.
+fn link_for_keys(outer: Option<Vec<ScalarExpr>>, schema: &[Column], keys: &[usize]) -> Result<Link, SqlError> {
     let Some(outer) = outer else { return Ok(Link::Domain) };
     let on = keys.iter().zip(outer).map(|(at, outer)| call("=", vec![column(schema, *at), outer]));
     Ok(Link::Conditions(on.collect::<Result<_, _>>().map_err(invalid)?))
 }
 
 impl Decorrelator<'_> {
-    /// Rewrites a plan. `emits_empty_group`: if the plan is an [`EmptyGroup`], it has to emit that row.
+    /// Decorrelates a plan. With `emits_empty_group`, a plan that has an [`EmptyGroup`] row must emit it.
     pub(super) fn rewrite(
         &mut self,
         mut plan: Plan,
@@ -82,8 +82,8 @@ impl Decorrelator<'_> {
         }
     }
 
-    /// Rewrites an operand whose rows count only if they satisfy `conditions`, in which its columns start at
-    /// `offset`.
+    /// Decorrelates an operand whose rows are needed only if they satisfy `conditions`, in which its columns
+    /// start at `offset`.
     pub(super) fn operand(
         &mut self,
         plan: Plan,
@@ -121,20 +121,21 @@ impl Decorrelator<'_> {
         Ok(LinkedRows::reordered(plan, &order, width, Link::Domain))
     }
 
-    /// The same rows, linked by equalities or by the domain.
-    pub(super) fn groupable(&mut self, rows: LinkedRows) -> Result<LinkedRows, SqlError> {
+    /// Converts the rows' link to equalities or, failing that, to the domain, so that they can be grouped per
+    /// outer row.
+    pub(super) fn make_groupable(&mut self, rows: LinkedRows) -> Result<LinkedRows, SqlError> {
         let on = match &rows.link {
             Link::Conditions(on) if equalities(on).is_none() => on,
             _ => return Ok(rows),
         };
-        let (on, own): (Vec<_>, Vec<_>) = on.iter().flat_map(factored).partition(is_correlated);
+        let (on, own): (Vec<_>, Vec<_>) = on.iter().flat_map(factor_conjuncts).partition(is_correlated);
         let is_groupable = equalities(&on).is_some();
         let rows = LinkedRows { plan: rows.plan.filter(own), width: rows.width, link: Link::Conditions(on) };
         if is_groupable { Ok(rows) } else { self.with_domain(rows) }
     }
 
-    fn keyed(&mut self, rows: LinkedRows) -> Result<KeyedRows, SqlError> {
-        let LinkedRows { plan, width, link } = self.groupable(rows)?;
+    fn with_outer_keys(&mut self, rows: LinkedRows) -> Result<KeyedRows, SqlError> {
+        let LinkedRows { plan, width, link } = self.make_groupable(rows)?;
         let Link::Conditions(on) = link else {
             return Ok(KeyedRows { keys: (width..plan.schema.len()).collect(), plan, outer: None });
         };
@@ -206,10 +207,10 @@ impl Decorrelator<'_> {
             return Ok(input);
         }
 
-        // A limit for each outer row is a Top-N.
-        let KeyedRows { plan, keys, outer } = self.keyed(input)?;
+        // A correlated LIMIT applies per outer row, so it becomes a Top-N.
+        let KeyedRows { plan, keys, outer } = self.with_outer_keys(input)?;
         let schema = plan.schema.clone();
-        let link = link_by(outer, &plan.schema, &keys)?;
+        let link = link_for_keys(outer, &plan.schema, &keys)?;
         let node = Node::Rank {
             input: PlanRef::new(plan),
             partition: keys,
@@ -230,7 +231,7 @@ impl Decorrelator<'_> {
         Ok(LinkedRows { plan: Plan::union(inputs, schema), width, link: Link::Domain })
     }
 
-    /// Computes each row from the domain.
+    /// Decorrelates VALUES by computing each row from the domain.
     fn values(&mut self, rows: &[Vec<ScalarExpr>], schema: Schema) -> Result<LinkedRows, SqlError> {
         let mut inputs = Vec::new();
         for row in rows {
@@ -243,7 +244,7 @@ impl Decorrelator<'_> {
         }
     }
 
-    /// An operator that emits its keys, followed by its results.
+    /// Decorrelates an operator that emits its keys, followed by its results.
     fn rewrite_grouping(&mut self, mut plan: Plan, emits_empty_group: bool) -> Result<LinkedRows, SqlError> {
         let defaults = match &plan.node {
             Node::Aggregate { keys, calls, .. } if keys.is_empty() && emits_empty_group => {
@@ -252,7 +253,7 @@ impl Decorrelator<'_> {
             _ => None,
         };
         let input = self.take_input(&mut plan)?;
-        let KeyedRows { plan: input, keys: added, outer } = self.keyed(input)?;
+        let KeyedRows { plan: input, keys: added, outer } = self.with_outer_keys(input)?;
         let width = plan.schema.len();
         let first = add_keys(&mut plan.node, &added);
         let key = |at: &usize| Column { window: None, ..input.schema[*at].clone().materialized() };
@@ -265,7 +266,7 @@ impl Decorrelator<'_> {
         let end = first + added.len();
         let order: Vec<usize> = (0..first).chain(end..plan.schema.len()).chain(first..end).collect();
         let plan = select(plan, &order);
-        let link = link_by(outer, &plan.schema, &(width..plan.schema.len()).collect::<Vec<_>>())?;
+        let link = link_for_keys(outer, &plan.schema, &(width..plan.schema.len()).collect::<Vec<_>>())?;
         let rows = LinkedRows { plan, width, link };
         match defaults {
             Some(defaults) => self.with_empty_groups(rows, defaults),
@@ -300,7 +301,7 @@ impl Decorrelator<'_> {
         Ok(LinkedRows { plan: plan.calc(None, projection, names), width, link: Link::Domain })
     }
 
-    /// An operator that emits the columns of its first input, followed by its own.
+    /// Decorrelates an operator that emits the columns of its first input, followed by its own.
     fn rewrite_appending(&mut self, mut plan: Plan) -> Result<LinkedRows, SqlError> {
         let mut input = self.take_input(&mut plan)?;
         if is_correlated_plan(&mut plan) {
@@ -309,9 +310,9 @@ impl Decorrelator<'_> {
         let width = plan.schema.len();
         let input_width = input.width;
         let (input, link) = if keys_mut(&mut plan.node).is_some() {
-            let KeyedRows { plan: input, keys, outer } = self.keyed(input)?;
+            let KeyedRows { plan: input, keys, outer } = self.with_outer_keys(input)?;
             add_keys(&mut plan.node, &keys);
-            let link = link_by(outer, &input.schema, &keys)?;
+            let link = link_for_keys(outer, &input.schema, &keys)?;
             (input, link)
         } else {
             (input.plan, input.link)
@@ -360,7 +361,7 @@ fn keys_mut(node: &mut Node) -> Option<&mut Vec<usize>> {
     }
 }
 
-/// Appends keys to those of a node, and returns how many it had.
+/// Appends keys to a node's keys, and returns their previous number.
 fn add_keys(node: &mut Node, added: &[usize]) -> usize {
     keys_mut(node).map_or(0, |keys| {
         keys.extend(added);
@@ -369,10 +370,10 @@ fn add_keys(node: &mut Node, added: &[usize]) -> usize {
 }
 
 /// The conjuncts of a condition, with `(a AND b) OR (a AND c)` written as `a AND (b OR c)`.
-fn factored(condition: &ScalarExpr) -> Vec<ScalarExpr> {
+fn factor_conjuncts(condition: &ScalarExpr) -> Vec<ScalarExpr> {
     let ScalarExpr::Call { function: "OR", args, .. } = condition else { return vec![condition.clone()] };
     let arms: Vec<Vec<ScalarExpr>> =
-        args.iter().map(|arm| conjuncts(arm).iter().flat_map(factored).collect()).collect();
+        args.iter().map(|arm| conjuncts(arm).iter().flat_map(factor_conjuncts).collect()).collect();
     let contains = |arm: &[ScalarExpr], part: &ScalarExpr| arm.iter().any(|other| same(other, part));
     let is_common =
         |part: &&ScalarExpr| part.is_deterministic() && arms.iter().all(|arm| contains(arm, part));

@@ -1,6 +1,6 @@
 //! References to the columns of enclosing queries ([`ScalarExpr::Outer`]).
 //!
-//! The binder numbers enclosing queries from 1. Once a subquery is [`entered`], level 0 is the left input of
+//! The binder numbers enclosing queries from 1. Once a subquery is [`enter_subquery`], level 0 is the left input of
 //! the join that replaces it, and the other levels are those of that input. Only level 0 is *correlated*: the
 //! other levels are constants until their own query is decorrelated.
 
@@ -10,13 +10,14 @@ use crate::expr::ScalarExpr;
 use crate::plan::columns::ColumnUse;
 use crate::plan::{Plan, PlanRef};
 
-/// Renumbers the levels of a bound subquery for the query that contains it.
-pub(crate) fn entered(plan: Plan) -> Plan {
+/// Decrements the levels of a bound subquery's outer references, so that level 0 is the query that contains
+/// it.
+pub(crate) fn enter_subquery(plan: Plan) -> Plan {
     with_levels(plan, &|level| level.saturating_sub(1))
 }
 
-/// Renumbers the levels of a plan for its use `depth` subqueries further down.
-pub(crate) fn nested(plan: Plan, depth: usize) -> Plan {
+/// Increments the levels of a plan's outer references, for its use inside `depth` more subqueries.
+pub(crate) fn nest_in_subqueries(plan: Plan, depth: usize) -> Plan {
     if depth == 0 { plan } else { with_levels(plan, &|level| level + depth) }
 }
 
@@ -86,7 +87,7 @@ pub(super) fn correlated_columns(plan: &mut Plan) -> Vec<usize> {
     columns.into_iter().collect()
 }
 
-/// An expression on the join's left input, for use in the subquery.
+/// Rewrites an expression on the join's left input to correlated references, for use in the subquery.
 pub(crate) fn as_correlated(expr: &ScalarExpr) -> ScalarExpr {
     expr.rewrite(&|expr| match expr {
         ScalarExpr::Column { index, name, data_type } => {
@@ -96,13 +97,13 @@ pub(crate) fn as_correlated(expr: &ScalarExpr) -> ScalarExpr {
     })
 }
 
-/// An expression of the subquery, for use on the joined row, whose left part has `left_width` columns.
-pub(crate) fn attached(expr: &ScalarExpr, left_width: usize) -> ScalarExpr {
-    resolved(&expr.remap_columns(&|at| at + left_width), &|index| index)
+/// Rewrites an expression of the subquery to read the joined row, whose left part has `left_width` columns.
+pub(crate) fn on_joined_row(expr: &ScalarExpr, left_width: usize) -> ScalarExpr {
+    resolve_correlated(&expr.remap_columns(&|at| at + left_width), &|index| index)
 }
 
-/// Replaces correlated references with the columns at `position` of their index.
-pub(super) fn resolved(expr: &ScalarExpr, position: &dyn Fn(usize) -> usize) -> ScalarExpr {
+/// Replaces each correlated reference with a reference to the column `position(index)`.
+pub(super) fn resolve_correlated(expr: &ScalarExpr, position: &dyn Fn(usize) -> usize) -> ScalarExpr {
     expr.rewrite(&|expr| match expr {
         ScalarExpr::Outer { level: 0, index, name, data_type } => {
             ScalarExpr::Column { index: position(index), name, data_type }

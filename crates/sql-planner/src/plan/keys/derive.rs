@@ -64,7 +64,8 @@ pub(super) fn node_keys(plan: &Plan, operands: Vec<Keys>) -> Keys {
     keys.minimized()
 }
 
-/// As in Flink, a declared key is trusted, and so is the order in which the source emits its changes.
+/// The keys of a scan. As in Flink, a declared key is trusted, and so is the order in which the source emits
+/// its changes.
 fn scan_keys(table: &Table, columns: &[usize]) -> Keys {
     let mut keys = Keys::none(columns.len());
     if let Some(key) = table.scanned_key() {
@@ -92,7 +93,7 @@ fn calc_keys(input: &Plan, mut keys: Keys, filter: Option<&ScalarExpr>, projecti
     keys.projected(&projection.iter().map(copied_column).collect::<Vec<_>>())
 }
 
-/// The output of a window aggregation begins with the grouping columns, and ends with the window's
+/// The keys of a window aggregation, whose output begins with the grouping columns and ends with the window's
 /// properties.
 fn window_aggregate_keys(
     width: usize,
@@ -137,7 +138,7 @@ fn rank_keys(input: Keys, partition: &[usize], [first, last]: [u64; 2], output_r
     }
 }
 
-/// A union has keys only if a column tags each input with another constant.
+/// The keys of a union. It has keys only if some column has a different constant in each input.
 fn union_keys(width: usize, inputs: &[PlanRef], input_keys: &[Keys]) -> Keys {
     let mut keys = Keys::none(width);
     for tag in (0..width).filter(|column| is_tag(inputs, *column)) {
@@ -169,7 +170,7 @@ fn is_tag(inputs: &[PlanRef], column: usize) -> bool {
     true
 }
 
-/// The column that an expression copies, so that different values stay different.
+/// The column that an expression copies, if it maps distinct values to distinct values.
 pub(super) fn copied_column(expr: &ScalarExpr) -> Option<usize> {
     match without_lossless_casts(expr) {
         ScalarExpr::Column { index, .. } => Some(*index),

@@ -92,7 +92,7 @@ fn combine_sides(left: &Keys, right: &Keys, kind: JoinKind, condition: &[ScalarE
     keys.upsert = combine(&left.upsert, &right.upsert);
 
     if kind == JoinKind::Inner {
-        for [a, b] in condition.iter().filter_map(equated) {
+        for [a, b] in condition.iter().filter_map(equality_operands) {
             if let (Some(a), Some(b)) = (copied_column(a), copied_column(b)) {
                 keys.set_equal(a, b);
             }
@@ -101,10 +101,10 @@ fn combine_sides(left: &Keys, right: &Keys, kind: JoinKind, condition: &[ScalarE
     keys
 }
 
-/// The columns, of both sides, whose value in a matching pair follows from the row of the other side.
+/// The columns of either side whose value in a matching pair is determined by the other side's row.
 fn implied_columns(condition: &[ScalarExpr], left_width: usize) -> Vec<usize> {
     let mut implied = Vec::new();
-    for [a, b] in condition.iter().filter_map(equated) {
+    for [a, b] in condition.iter().filter_map(equality_operands) {
         for (copy, value) in [(a, b), (b, a)] {
             if let Some(column) = copied_column(copy)
                 && value.is_deterministic()
@@ -118,7 +118,7 @@ fn implied_columns(condition: &[ScalarExpr], left_width: usize) -> Vec<usize> {
 }
 
 /// The operands of an equality. With different types, several values of one could equal a value of the other.
-fn equated(condition: &ScalarExpr) -> Option<[&ScalarExpr; 2]> {
+fn equality_operands(condition: &ScalarExpr) -> Option<[&ScalarExpr; 2]> {
     let ScalarExpr::Call { function: "=" | "IS NOT DISTINCT FROM", args, .. } = condition else {
         return None;
     };

@@ -29,7 +29,8 @@ use super::Plan;
 /// A set of columns. The empty key means that there is at most one row.
 pub type Key = BTreeSet<usize>;
 
-/// Each join multiplies the keys of its inputs, so only this many of the shortest are retained.
+/// Maximum number of keys per relation. Each join multiplies the keys of its inputs, so only the shortest are
+/// retained.
 const MAX_KEYS: usize = 16;
 
 /// The minimal keys of a relation, shortest first.
@@ -37,7 +38,8 @@ const MAX_KEYS: usize = 16;
 pub struct Keys {
     unique: Vec<Key>,
     upsert: Vec<Key>,
-    /// By column: the first column that always has the same value. Keys consist of these.
+    /// For each column, the first column that always has the same value. Keys contain only these
+    /// representatives.
     representatives: Vec<usize>,
 }
 
@@ -68,8 +70,8 @@ impl Keys {
         self.upsert.iter().any(|key| key.is_subset(&columns))
     }
 
-    /// The keys after a hash exchange by these columns. Changes stay in order only if they agree in all of
-    /// them.
+    /// The keys after a hash exchange by `columns`. Two changes stay in order only if they are equal in those
+    /// columns.
     #[must_use]
     pub fn exchanged(mut self, columns: &[usize]) -> Self {
         self.upsert.iter_mut().for_each(|key| key.extend(columns));

@@ -32,9 +32,9 @@ const STABLE_METADATA: [&str; 7] =
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Stability {
     Stable,
-    /// It can differ, and says nothing about the row, like `NOW()`.
+    /// The column can differ, and does not identify the row, like `NOW()`.
     Arbitrary,
-    /// It can differ, and may be all that tells two rows apart.
+    /// The column can differ, and may be the only one that distinguishes two rows.
     Varying,
 }
 
@@ -42,9 +42,9 @@ enum Stability {
 #[derive(Debug, Clone)]
 pub struct Retractions {
     columns: Vec<Stability>,
-    /// A filter or a lookup can drop the retraction of a row that it has passed, or the reverse.
+    /// Whether a filter or a lookup can pass a row but drop its retraction, or the reverse.
     may_be_missing: bool,
-    /// A difference comes from metadata or a lookup, not only from a function.
+    /// Whether a difference comes from metadata or a lookup, and not only from a function.
     pub is_external: bool,
 }
 
@@ -63,8 +63,8 @@ impl Retractions {
         !self.may_be_missing && columns.iter().all(|column| self.columns[*column] == Stability::Stable)
     }
 
-    /// How a consumer that is partitioned by `partition` matches the retractions of `plan`. `None`: by whole
-    /// rows, which is right only if they are exact.
+    /// The identity by which a consumer that is partitioned by `partition` matches the retractions of `plan`.
+    /// `None` means matching by whole rows, which is correct only if the retractions are exact.
     pub fn identity(&self, plan: &Plan, partition: &[usize]) -> Option<RowIdentity> {
         if (self.is_exact() && !has_unverified_retractions(plan)) || !self.is_exact_in(partition) {
             return None;
@@ -162,7 +162,7 @@ impl RetractionAnalysis {
             }
             Node::Unnest { .. } | Node::TemporalJoin { .. } | Node::WindowTvf { .. } => {
                 let retractions = appended(Stability::Stable);
-                if windows_each_change(plan, &retractions) { Retractions::exact(width) } else { retractions }
+                if assigns_windows_by_change_time(plan, &retractions) { Retractions::exact(width) } else { retractions }
             }
             Node::Join { kind, .. } => join_retractions(plan, *kind, inputs),
             Node::Union { .. } => union_retractions(width, &inputs),
@@ -172,8 +172,8 @@ impl RetractionAnalysis {
     }
 }
 
-/// Whether a relation has the changes of a source as they arrive. A source may repeat an insert, or send only the
-/// key of a deleted row.
+/// Whether a relation forwards a source's changes without normalizing them. A source may repeat an insert, or
+/// send only the key of a deleted row.
 pub(super) fn has_unverified_retractions(plan: &Plan) -> bool {
     projected_table(plan).is_some_and(|table| table.is_changelog() && !table.gives_upserts())
 }
@@ -196,8 +196,8 @@ fn scan_retractions(table: &Table, columns: &[usize]) -> Retractions {
     retractions
 }
 
-/// A join retracts the rows that it has stored. It does not store those with a NULL key, which an outer side
-/// emits.
+/// The retractions of a join, which retracts the rows that it has stored. Rows with a NULL key are not
+/// stored, but an outer side still emits them.
 fn join_retractions(plan: &Plan, kind: JoinKind, inputs: Vec<Retractions>) -> Retractions {
     if inputs.iter().all(Retractions::is_exact) || is_append_join(plan) {
         return Retractions::exact(plan.schema.len());
@@ -239,7 +239,7 @@ fn union_retractions(width: usize, inputs: &[Retractions]) -> Retractions {
             *merged = (*merged).max(*column);
         }
     }
-    // A column that is arbitrary in one input can tell its rows from those of another.
+    // A column that is arbitrary in one input can distinguish that input's rows from those of another.
     merged.columns.iter_mut().for_each(demote_to_varying);
     merged
 }
@@ -252,13 +252,13 @@ fn demote_to_varying(stability: &mut Stability) {
 
 /// Whether the node assigns windows by the time of each change, as the query asks, and not by the time of the
 /// row.
-fn windows_each_change(plan: &Plan, input: &Retractions) -> bool {
+fn assigns_windows_by_change_time(plan: &Plan, input: &Retractions) -> bool {
     matches!(plan.node, Node::WindowTvf { .. } | Node::WindowAggregate { .. })
         && plan.node.waits_for().is_some_and(|time| input.columns[time] != Stability::Stable)
 }
 
-/// A filter on the `row_kind` metadata is meant to drop retractions, such as the deletes of an archived
-/// table.
+/// Whether a condition reads the `row_kind` metadata. Such a filter is meant to drop retractions, such as the
+/// deletes of an archived table.
 fn reads_row_kind(input: &Plan, condition: &ScalarExpr) -> bool {
     let Node::Scan { table, columns } = &input.node else { return false };
     condition.columns().into_iter().any(|column| metadata_key(table, columns[column]) == Some("row_kind"))
@@ -269,8 +269,8 @@ fn metadata_key(table: &Table, scanned_column: usize) -> Option<&str> {
     Some(&table.metadata[position].key)
 }
 
-/// Whether an expression has the same value for a retraction as for its row. `CONFIG` has, since the physical
-/// planner stores its values.
+/// Whether an expression has the same value for a retraction as for its row. That includes `CONFIG`, since
+/// the physical planner stores its values.
 fn is_repeatable(expr: &ScalarExpr) -> bool {
     let without_config = |node| match node {
         ScalarExpr::Call { function, data_type, .. } if reads_config(function) => literal_null(data_type),

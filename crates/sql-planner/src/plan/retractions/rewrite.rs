@@ -8,7 +8,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use super::{Multiplicity, RetractionAnalysis, Retractions, RowIdentity, is_repeatable, windows_each_change};
+use super::{Multiplicity, RetractionAnalysis, Retractions, RowIdentity, is_repeatable, assigns_windows_by_change_time};
 use crate::expr::{ScalarExpr, and_all, conjuncts, literal_boolean};
 use crate::plan::changelog::is_changelog;
 use crate::plan::dag::Rewrites;
@@ -30,7 +30,8 @@ enum Requirement {
 }
 
 impl RetractionAnalysis {
-    /// Rewrites the plan so that each of its operators can match retractions. Returns those of its result.
+    /// Rewrites the plan so that each of its operators can match retractions. Returns the retractions of the
+    /// plan's output.
     pub fn protect_operators(self, plan: &mut Plan) -> Retractions {
         self.protect(plan, &mut Rewrites::default())
     }
@@ -55,8 +56,8 @@ impl RetractionAnalysis {
         self.of_node(plan, inputs)
     }
 
-    /// Collects the operators that retain old rows if they match retractions by whole rows, as older plans
-    /// do.
+    /// Collects the operators that would retain stale rows when matching retractions by whole rows, as older
+    /// plans do.
     pub fn find_exposed_operators(self, plan: &Plan, exposed: &mut Vec<String>) -> Retractions {
         let mut inputs = Vec::new();
         for (side, input) in plan.inputs().into_iter().enumerate().take(retracting_inputs(plan)) {
@@ -99,14 +100,14 @@ impl RetractionAnalysis {
     }
 }
 
-/// How many inputs have retractions that must match. Those of a versioned table are versions, with their own
-/// time.
+/// The number of inputs whose retractions must match their rows. A versioned table is excluded, because its
+/// retractions are versions with their own time.
 fn retracting_inputs(plan: &Plan) -> usize {
     if matches!(plan.node, Node::TemporalJoin { .. }) { 1 } else { plan.inputs().len() }
 }
 
 fn requirement(plan: &Plan, side: usize, input: &Retractions) -> Requirement {
-    if input.is_exact() || windows_each_change(plan, input) {
+    if input.is_exact() || assigns_windows_by_change_time(plan, input) {
         return Requirement::Met;
     }
 
@@ -131,7 +132,8 @@ fn requirement(plan: &Plan, side: usize, input: &Retractions) -> Requirement {
     if is_met { Requirement::Met } else { Requirement::Exactness }
 }
 
-/// Also reads the columns that identify a row: the primary key, or else all physical columns.
+/// Builds a scan with exact retractions. It also reads the columns that identify a row: the primary key, or
+/// else all physical columns.
 fn exact_scan(table: Arc<Table>, columns: &[usize], schema: Schema) -> Plan {
     let (identifying, multiplicity) = match table.scanned_key() {
         Some(key) => (key, Multiplicity::One),
@@ -187,8 +189,8 @@ fn store_values<'a>(input: Plan, expressions: impl Iterator<Item = &'a mut Scala
     with_exact_retractions(calc(input, None, projection, schema), identity)
 }
 
-/// Looks up with a left join, so that a retraction arrives even if its match is gone. An inner join then
-/// drops the stored rows that had no match.
+/// Builds a lookup join with exact retractions. It uses a left join, so that a retraction arrives even if its
+/// match is gone. For an inner join, the stored rows without a match are dropped afterwards.
 fn exact_lookup(
     input: Plan,
     table: Plan,
@@ -217,7 +219,8 @@ fn exact_lookup(
     calc(with_exact_retractions(Plan { node, schema: joined_schema }, identity), filter, projection, schema)
 }
 
-/// Identifies what is computed from a row of `input`, whose retractions are exact, by that row.
+/// The identity of rows that are computed from `input`, whose retractions are exact: the upsert key of the
+/// input row, or else all its columns.
 fn identity_of(input: &Plan, rows_per_key: Multiplicity) -> RowIdentity {
     match Keys::of(input).upsert().first() {
         Some(key) => RowIdentity { columns: key.iter().copied().collect(), multiplicity: rows_per_key },
@@ -230,7 +233,7 @@ fn with_exact_retractions(input: Plan, identity: RowIdentity) -> Plan {
     Plan { node: Node::ExactRetractions { input: PlanRef::new(input), identity }, schema }
 }
 
-/// Unlike [`Plan::calc`], this copies a processing time instead of reading the clock again.
+/// Builds a Calc node. Unlike [`Plan::calc`], it copies a processing time instead of reading the clock again.
 fn calc(input: Plan, filter: Option<ScalarExpr>, projection: Vec<ScalarExpr>, schema: Schema) -> Plan {
     Plan { node: Node::Calc { input: PlanRef::new(input), filter, projection }, schema }
 }
