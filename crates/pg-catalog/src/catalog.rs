@@ -112,8 +112,9 @@ impl Catalog {
         };
 
         let mut used_oids = HashSet::new();
-        let mut new_oid =
-            |name: &str| (oid_for_name(name)..u32::MAX).find(|oid| used_oids.insert(*oid)).unwrap_or_default();
+        let mut new_oid = |name: &str| {
+            (oid_for_name(name)..u32::MAX).find(|oid| used_oids.insert(*oid)).unwrap_or_default()
+        };
         relations.retain(|relation| !tables::is_system(&relation.schema));
         relations.sort_by(|a, b| (&a.schema, &a.name).cmp(&(&b.schema, &b.name)));
         for name in schemas.iter().chain(relations.iter().map(|relation| &relation.schema)) {

@@ -116,7 +116,12 @@ impl Subscription {
         self.with_leading_columns(true, Int64Array::new_null(1), nulls)
     }
 
-    fn with_leading_columns(&mut self, is_progress: bool, diffs: Int64Array, own: Vec<ArrayRef>) -> Result<RecordBatch> {
+    fn with_leading_columns(
+        &mut self,
+        is_progress: bool,
+        diffs: Int64Array,
+        own: Vec<ArrayRef>,
+    ) -> Result<RecordBatch> {
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as i128;
         self.timestamp = self.timestamp.max(now);
         let rows = diffs.len();

@@ -392,7 +392,10 @@ fn set_operation_types(what: &str, left: &Columns, right: &Columns) -> Result<Ve
     if left.len() != right.len() {
         return Err(error("42601", format!("each {what} query must have the same number of columns")));
     }
-    left.iter().zip(right).map(|(left, right)| common_type(what, [left.1, right.1]).map(unknown_as_text)).collect()
+    left.iter()
+        .zip(right)
+        .map(|(left, right)| common_type(what, [left.1, right.1]).map(unknown_as_text))
+        .collect()
 }
 
 /// The position of the output column to which a GROUP BY, ORDER BY or DISTINCT ON key refers by number or

@@ -10,7 +10,7 @@ use streamkeeper_pg_catalog::Type;
 
 use super::{BINARY_HEADER, CopyFormat, Format};
 use crate::error::{Error, Result, error};
-use crate::values::{not_utf8, decode_as_text};
+use crate::values::{decode_as_text, not_utf8};
 
 const BATCH_ROWS: usize = 8192;
 const BATCH_BYTES: usize = 16 << 20;

@@ -222,7 +222,12 @@ impl Session {
     }
 
     /// Prepares a statement. With `needs_job`, even a key lookup is prepared as a job.
-    fn prepare_statement(&mut self, text: &str, declared_types: &[Type], needs_job: bool) -> Result<Arc<Statement>> {
+    fn prepare_statement(
+        &mut self,
+        text: &str,
+        declared_types: &[Type],
+        needs_job: bool,
+    ) -> Result<Arc<Statement>> {
         let tables = self.engine.tables()?;
         let generation = self.generation;
         let current = self.engine.session().catalog().current().database.clone();
@@ -366,8 +371,10 @@ impl Session {
                 self.execute_without_rows(&statement, &statement.text, wire)?
             }
             Action::Flink(template) | Action::Write { template, .. } if statement.columns.is_none() => {
-                let filled =
-                    template.as_ref().map(|template| template.substitute_parameters(&portal.parameters)).transpose()?;
+                let filled = template
+                    .as_ref()
+                    .map(|template| template.substitute_parameters(&portal.parameters))
+                    .transpose()?;
                 self.execute_without_rows(&statement, filled.as_ref().unwrap_or(&statement.text), wire)?
             }
             Action::CopyFrom(format, table, columns) => self.copy_from(table, columns, format, wire)?,

@@ -129,7 +129,6 @@ impl Session {
             None
         };
 
-
         // CREATE TABLE … AS commits immediately, like all DDL, and includes the new table's rows.
         let result = match &mut self.transaction {
             transaction if write.created_table().is_some() => {

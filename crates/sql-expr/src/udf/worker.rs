@@ -162,8 +162,13 @@ impl Worker {
         // Close this process's copy of the worker's socket, so that the worker's exit is seen as end of file.
         command.stdin(Stdio::null());
         stream.set_write_timeout(Some(timeout.max(STARTUP_TIMEOUT)))?;
-        let mut worker =
-            Self { stream: Some(stream), process, language, timeout, last_planning_response: Some(Instant::now()) };
+        let mut worker = Self {
+            stream: Some(stream),
+            process,
+            language,
+            timeout,
+            last_planning_response: Some(Instant::now()),
+        };
         worker.write(program)?;
         Ok(worker)
     }

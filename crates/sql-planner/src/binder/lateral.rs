@@ -11,7 +11,8 @@ use super::{Binder, rename};
 use crate::error::SqlError;
 use crate::expr::ScalarExpr;
 use crate::plan::correlated::{
-    DecorrelatedPlan, EmptyGroup, Requirements, on_joined_row, computed_row, is_correlated_plan, nest_in_subqueries,
+    DecorrelatedPlan, EmptyGroup, Requirements, computed_row, is_correlated_plan, nest_in_subqueries,
+    on_joined_row,
 };
 use crate::plan::spec::JoinKind;
 use crate::plan::{Plan, all_columns, column};
@@ -128,8 +129,9 @@ impl Binder<'_> {
             JoinKind::Right => (right, left),
             _ => return Err(SqlError::unsupported("A subquery in the ON condition of a FULL JOIN", span)),
         };
-        let other =
-            self.with_outer_scope(&outer, |binder| binder.filter(nest_in_subqueries(other, 1), &names, condition, "ON"))?;
+        let other = self.with_outer_scope(&outer, |binder| {
+            binder.filter(nest_in_subqueries(other, 1), &names, condition, "ON")
+        })?;
         let other = self.decorrelate_all_rows(&mut preserved, other, false, span)?;
         let (plan, _, first) = left_join(preserved, other.plan, &other.on);
         let mut projection = all_columns(&plan.schema[..first + other.width]);

@@ -53,7 +53,9 @@ impl Scope {
         joined.hidden.extend(other.hidden.iter().map(|at| at + shift));
         joined.first.extend(other.first.iter().map(|at| at + shift));
         joined.unexpanded.extend(other.unexpanded.iter().map(|at| at + shift));
-        joined.original_names.extend(other.original_names.iter().map(|(at, name)| (at + shift, name.clone())));
+        joined
+            .original_names
+            .extend(other.original_names.iter().map(|(at, name)| (at + shift, name.clone())));
         joined
             .relations
             .extend(other.relations.iter().map(|r| Relation { start: r.start + shift, ..r.clone() }));
@@ -151,7 +153,8 @@ impl Scope {
             if columns.iter().any(|at| self.schema[*at].name == path[0]) {
                 return None;
             }
-            let former = self.original_names.iter().find(|(at, name)| name == path[0] && columns.contains(at));
+            let former =
+                self.original_names.iter().find(|(at, name)| name == path[0] && columns.contains(at));
             if let Some((at, _)) = former {
                 return Some(Ok((column(&self.schema, *at), qualifier + 1)));
             }

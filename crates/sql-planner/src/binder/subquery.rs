@@ -16,8 +16,9 @@ use super::scope::{Relation, Scope};
 use crate::error::SqlError;
 use crate::expr::{ScalarExpr, call, conjuncts, literal_bigint, literal_boolean, literal_null};
 use crate::plan::correlated::{
-    DecorrelatedPlan, EmptyGroup, OUTER_PREFIX, Requirements, as_correlated, on_joined_row, computed_row,
-    decorrelate, enter_subquery, equalities, has_one_row, is_correlated, is_correlated_plan, is_null_literal,
+    DecorrelatedPlan, EmptyGroup, OUTER_PREFIX, Requirements, as_correlated, computed_row, decorrelate,
+    enter_subquery, equalities, has_one_row, is_correlated, is_correlated_plan, is_null_literal,
+    on_joined_row,
 };
 use crate::plan::spec::JoinKind;
 use crate::plan::{Column, JoinAlgorithm, Node, Plan, PlanRef, all_columns, column};
@@ -89,7 +90,9 @@ impl Binder<'_> {
         self.outer.push(scope.clone());
         let plan = bind(self);
         self.outer.pop();
-        plan.map(|plan| enter_subquery(if self.is_postgres { super::postgres::unordered(plan) } else { plan }))
+        plan.map(|plan| {
+            enter_subquery(if self.is_postgres { super::postgres::unordered(plan) } else { plan })
+        })
     }
 
     /// Decorrelates `right`, including the row that an aggregation emits for empty input. `equalities` means
@@ -141,7 +144,8 @@ impl Binder<'_> {
         let DecorrelatedPlan { plan: right, on, .. } =
             self.decorrelated(&mut left, right, requirements, span)?;
         let width = left.schema.len();
-        let mut condition: Vec<ScalarExpr> = on.iter().map(|condition| on_joined_row(condition, width)).collect();
+        let mut condition: Vec<ScalarExpr> =
+            on.iter().map(|condition| on_joined_row(condition, width)).collect();
         for (at, value) in values.iter().enumerate() {
             let right_column = column(&right.schema, at).remap_columns(&|at| at + width);
             let nullable = value.data_type().nullable || right_column.data_type().nullable;

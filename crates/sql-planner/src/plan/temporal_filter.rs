@@ -97,7 +97,11 @@ fn unsupported(expr: &ScalarExpr) -> SqlError {
 }
 
 /// Adds a temporal filter to `plan` for each of the `conditions`.
-fn add_temporal_filters(plan: Plan, conditions: Vec<ScalarExpr>, ctx: &EvalContext) -> Result<Plan, SqlError> {
+fn add_temporal_filters(
+    plan: Plan,
+    conditions: Vec<ScalarExpr>,
+    ctx: &EvalContext,
+) -> Result<Plan, SqlError> {
     let projection = all_columns(&plan.schema);
     let schema = plan.schema.clone();
     let mut plan = plan;

@@ -99,8 +99,9 @@ pub(crate) fn jar_connectors(config: &Config, java: &java::Settings, added: &[St
         Ok(path) => path.to_string_lossy().into_owned(),
         Err(_) => jar.clone(),
     });
-    let visible =
-        FORWARDED_KEYS.iter().filter_map(|key| Some(((*key).to_owned(), config.entries().get(*key)?.clone())));
+    let visible = FORWARDED_KEYS
+        .iter()
+        .filter_map(|key| Some(((*key).to_owned(), config.entries().get(*key)?.clone())));
 
     JarSettings {
         executable: java.executable.clone(),

@@ -413,8 +413,8 @@ impl Session {
 
         let sink = |table: &CatalogTable| {
             let resolved = tables::resolve(path, &table.for_readers(), &BTreeMap::new(), &ctx, &names.jars)?;
-            let mut sink =
-                Binder::new(&names, &ctx).insert_into(Arc::new(resolved), &insert_by_column_name(name, query, &plan))?;
+            let mut sink = Binder::new(&names, &ctx)
+                .insert_into(Arc::new(resolved), &insert_by_column_name(name, query, &plan))?;
             if is_materialized_view(query) {
                 if self.features().has(Feature::PostgresResults) {
                     sink.plan = with_clock_series(sink.plan, &ctx);

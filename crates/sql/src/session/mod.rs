@@ -239,7 +239,9 @@ impl Session {
     pub fn set(&mut self, key: &str, value: &str) -> Result<Option<String>> {
         let warning = match self.config.set(key, value) {
             Ok(warning) => warning,
-            Err(reason) if config::was_unvalidated_in_earlier_release(key) => Some(format!("{reason}. The setting is ignored")),
+            Err(reason) if config::was_unvalidated_in_earlier_release(key) => {
+                Some(format!("{reason}. The setting is ignored"))
+            }
             Err(reason) => return Err(SqlError::new(ErrorKind::Configuration, reason)),
         };
         if is_setting(key) {

@@ -174,7 +174,8 @@ impl Expressions<'_> {
             Ast::IsDistinctFrom(a, b) => self.compare(DISTINCT, self.bind(a)?, self.bind(b)?)?,
             Ast::IsNotDistinctFrom(a, b) => self.compare(NOT_DISTINCT, self.bind(a)?, self.bind(b)?)?,
             Ast::InList { expr, list, negated } => {
-                let mut list = self.trim_char_padding(self.bind_all(std::iter::once(&**expr).chain(list))?)?;
+                let mut list =
+                    self.trim_char_padding(self.bind_all(std::iter::once(&**expr).chain(list))?)?;
                 let value = list.remove(0);
                 negated_if(*negated, operators::is_in(value, list, ctx))?
             }

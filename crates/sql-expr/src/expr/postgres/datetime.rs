@@ -9,7 +9,9 @@ use streamkeeper_types::schema::TypeKind;
 
 use super::input::{self, date_of, split_while};
 use super::interval::{Interval, round_to_i64};
-use super::kernel::{DAY, HOUR, Input, MINUTE, Numeric, Result, SECOND, fail, or_budget_error, out_of_range, parsed};
+use super::kernel::{
+    DAY, HOUR, Input, MINUTE, Numeric, Result, SECOND, fail, or_budget_error, out_of_range, parsed,
+};
 use super::table::{INTEGER, INTERVAL, Overload, ResultTypeRule, overload};
 use super::types::{PgType, array_of, decimal, kind_of, literal_text};
 use crate::expr::temporal::{add_months, civil_from_days, days_from_civil, days_in_month};

@@ -359,7 +359,9 @@ impl Template {
                 Item::Field { pattern, is_compact, ordinal, .. } => {
                     let precedes_digits = match next {
                         Some(Item::Literal(c)) => c.is_ascii_digit(),
-                        Some(Item::Field { pattern, .. }) => accepted_words(pattern).is_empty() && *pattern != "TZH",
+                        Some(Item::Field { pattern, .. }) => {
+                            accepted_words(pattern).is_empty() && *pattern != "TZH"
+                        }
                         None => false,
                     };
                     let is_fixed = precedes_digits && !is_compact && ordinal.is_none();

@@ -109,7 +109,8 @@ impl Normalizer<'_, '_> {
             return Err(SqlError::validation(format!("function {name} does not exist"), span));
         }
         function.name = ObjectName::from(parts.clone());
-        if aggregates::is_implemented(&name, function) && self.binder.ctx.functions.find(&function.name)?.is_none()
+        if aggregates::is_implemented(&name, function)
+            && self.binder.ctx.functions.find(&function.name)?.is_none()
         {
             parts.insert(0, Ident::with_span(span, SCHEMA));
             function.name = ObjectName::from(parts);

@@ -196,7 +196,8 @@ impl Binder<'_> {
 
         let columns =
             insert.columns.iter().map(|name| last_part(name).cloned()).collect::<Result<Vec<_>>>()?;
-        let write = self.insert_query(table, &columns, &inherit_context(statement, (**source).clone())?, span)?;
+        let write =
+            self.insert_query(table, &columns, &inherit_context(statement, (**source).clone())?, span)?;
         Ok(BoundWrite { on_conflict, ..write })
     }
 
@@ -268,8 +269,11 @@ impl Binder<'_> {
         let unchanged = all_columns(&existing.schema).into_iter().enumerate();
         let columns = self.new_row(table, nulls(table), unchanged.chain(assigned), false, span)?;
 
-        let condition =
-            update.selection.clone().map(|condition| self.standalone_expression(condition, &scope)).transpose()?;
+        let condition = update
+            .selection
+            .clone()
+            .map(|condition| self.standalone_expression(condition, &scope))
+            .transpose()?;
         if condition.as_ref().is_some_and(|condition| PgType::of_expr(condition) != PgType::Boolean) {
             return Err(invalid(SqlState::DatatypeMismatch, "argument of WHERE must be type boolean", span));
         }

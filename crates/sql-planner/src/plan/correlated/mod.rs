@@ -27,7 +27,7 @@ pub(crate) use self::domain::SUBQUERY_COLUMN;
 pub(crate) use self::empty_group::with_seed_rows;
 pub use self::empty_group::{EmptyGroup, is_null_literal, with_empty_group_rows};
 pub(crate) use self::references::{
-    as_correlated, on_joined_row, enter_subquery, is_correlated, is_correlated_plan, nest_in_subqueries,
+    as_correlated, enter_subquery, is_correlated, is_correlated_plan, nest_in_subqueries, on_joined_row,
 };
 use super::{Node, Plan, column};
 use crate::error::SqlError;

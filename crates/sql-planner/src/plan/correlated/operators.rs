@@ -25,7 +25,11 @@ struct KeyedRows {
 }
 
 /// Builds the [`Link`] for rows whose key columns are at the positions `keys` of `schema`.
-fn link_for_keys(outer: Option<Vec<ScalarExpr>>, schema: &[Column], keys: &[usize]) -> Result<Link, SqlError> {
+fn link_for_keys(
+    outer: Option<Vec<ScalarExpr>>,
+    schema: &[Column],
+    keys: &[usize],
+) -> Result<Link, SqlError> {
     let Some(outer) = outer else { return Ok(Link::Domain) };
     let on = keys.iter().zip(outer).map(|(at, outer)| call("=", vec![column(schema, *at), outer]));
     Ok(Link::Conditions(on.collect::<Result<_, _>>().map_err(invalid)?))

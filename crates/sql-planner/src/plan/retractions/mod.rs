@@ -162,7 +162,11 @@ impl RetractionAnalysis {
             }
             Node::Unnest { .. } | Node::TemporalJoin { .. } | Node::WindowTvf { .. } => {
                 let retractions = appended(Stability::Stable);
-                if assigns_windows_by_change_time(plan, &retractions) { Retractions::exact(width) } else { retractions }
+                if assigns_windows_by_change_time(plan, &retractions) {
+                    Retractions::exact(width)
+                } else {
+                    retractions
+                }
             }
             Node::Join { kind, .. } => join_retractions(plan, *kind, inputs),
             Node::Union { .. } => union_retractions(width, &inputs),

@@ -8,7 +8,9 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use super::{Multiplicity, RetractionAnalysis, Retractions, RowIdentity, is_repeatable, assigns_windows_by_change_time};
+use super::{
+    Multiplicity, RetractionAnalysis, Retractions, RowIdentity, assigns_windows_by_change_time, is_repeatable,
+};
 use crate::expr::{ScalarExpr, and_all, conjuncts, literal_boolean};
 use crate::plan::changelog::is_changelog;
 use crate::plan::dag::Rewrites;

@@ -120,7 +120,10 @@ impl Session {
 
     /// Calls `work` in batch mode, which yields final rows. If that fails, it tries streaming mode, in which a
     /// LIMIT can bound an unbounded source.
-    pub(super) fn in_batch_or_streaming_mode<T>(&mut self, work: impl Fn(&mut Self) -> Result<T>) -> Result<T> {
+    pub(super) fn in_batch_or_streaming_mode<T>(
+        &mut self,
+        work: impl Fn(&mut Self) -> Result<T>,
+    ) -> Result<T> {
         self.in_batch_mode(&work).or_else(|error| {
             let is_about_the_mode = error.state() == Some(SqlState::NotSupportedInBatchMode);
             work(self).map_err(|other| if is_about_the_mode { other } else { error })

@@ -111,7 +111,11 @@ impl Session {
         })
     }
 
-    fn plan_populating_insert(&mut self, insert: Insert, creates_table: bool) -> Result<Option<StatementResult>> {
+    fn plan_populating_insert(
+        &mut self,
+        insert: Insert,
+        creates_table: bool,
+    ) -> Result<Option<StatementResult>> {
         let insert = Statement::Insert(Box::new(insert));
         let mut result = self.plan_write(&insert)?;
         if let Some(StatementResult::Job(job)) = &mut result {

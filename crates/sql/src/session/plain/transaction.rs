@@ -84,7 +84,8 @@ impl Transaction {
     /// Adds a batch of a COPY, which has one text column for each of its columns.
     pub fn copy(&mut self, write: &PlannedWrite, texts: &RecordBatch) -> Result<(), CopyError> {
         let Some(change) = &write.0 else { return Ok(()) };
-        let changes = self.table_transaction(&change.target).map_err(|message| CopyError { row: None, message })?;
+        let changes =
+            self.table_transaction(&change.target).map_err(|message| CopyError { row: None, message })?;
         change.copy(texts, changes)
     }
 
