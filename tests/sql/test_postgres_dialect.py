@@ -250,6 +250,7 @@ QUERIES = [
     "SELECT j.k, j.b FROM ((SELECT id, b FROM t) AS x JOIN (SELECT id, s FROM t) AS y USING (id)) AS j (k) ORDER BY 1",
     "SELECT u.*, x.k FROM t AS x (k) FULL JOIN (SELECT id + 9 FROM t) AS y (k) USING (k) AS u ORDER BY 1",
     "SELECT (q).id, q IS NULL, ROW(q.*, 1) = ROW(id, g, 1) FROM (SELECT id, g FROM t) AS q ORDER BY 1",
+    "SELECT q::text, ROW(s, '', NULL, b, ROW(ts, 'a\"b\\'), a)::text, ARRAY[ROW(id, s)]::text FROM (SELECT id, s, b, ts, a FROM t) AS q ORDER BY id",
     "SELECT l.* FROM (SELECT id, g FROM t) AS q, LATERAL (SELECT q.* FROM t WHERE t.id = q.g) AS l ORDER BY 1",
     "SELECT id, unnest(regexp_matches(s, '(\\w)(l+)', 'g')) FROM t ORDER BY 1, 2",
     "WITH w AS (SELECT id FROM t) (VALUES ((SELECT max(id) FROM t)), (1)) UNION ALL TABLE w ORDER BY 1",
@@ -338,6 +339,14 @@ def test_series_that_ends_now_grows_in_a_materialized_view(clients: tuple[Client
     assert any("read the current time only once" in notice for notice in ours.notices[-2:])
     for view in ("ticks", "latest", "week"):
         ours.run(f"DROP MATERIALIZED VIEW {view}")
+
+
+def test_rows_that_a_query_builds_are_records_and_those_of_a_table_are_json(clients: tuple[Client, Client]) -> None:
+    ours, theirs = clients
+    query = "SELECT q, ROW(id, s), (SELECT u FROM (SELECT 4, 6.0) u) FROM (SELECT id, s, b FROM t) AS q ORDER BY id"
+    assert [values for _, values in ours.ask(query)] == [values for _, values in theirs.ask(query)]
+
+    assert ours.materialized("SELECT ROW(1, 'a') AS pair", rows=1) == [(114, ['{"EXPR$0":1,"EXPR$1":"a"}'])]
 
 
 def test_a_view_keeps_its_dialect(clients: tuple[Client, Client]) -> None:

@@ -41,6 +41,7 @@ fn in_batch_or_streaming_mode<T: Send>(
     work: impl Fn(&mut Session, &Statement) -> Result<T, SqlError> + Sync,
 ) -> Result<T> {
     let attempts = |session: &mut Session| {
+        session.serve_postgres_client();
         let query = Statement::Query(parse_query(text)?);
         let before = session.config().get(RUNTIME_MODE).unwrap_or("streaming").to_owned();
         let mut attempt = |mode| session.set(RUNTIME_MODE, mode).and_then(|_| work(session, &query));

@@ -35,6 +35,9 @@ pub struct UserFunctions {
     /// Whether the plan version limits `TO_TIMESTAMP_LTZ` to millisecond precision when it parses a string.
     #[doc(hidden)]
     pub parses_only_millis: bool,
+    /// The plan version predates the corrections of expressions in the PostgreSQL dialect.
+    #[doc(hidden)]
+    pub has_earlier_postgres_results: bool,
     /// The session's warnings. They are stored here because user code constructs `EvalContext`, so adding a
     /// field to it would be a breaking change.
     #[doc(hidden)]

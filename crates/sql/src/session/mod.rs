@@ -138,6 +138,8 @@ pub struct Session {
     is_confined: bool,
     /// Queries read materialized tables as changelogs.
     follows_tables: bool,
+    /// The client speaks PostgreSQL's protocol.
+    has_postgres_client: bool,
     plan_choice: PlanChoice,
     plain: PlainTables,
 }
@@ -188,6 +190,7 @@ impl Session {
             stale_tables: BTreeMap::new(),
             is_confined: false,
             follows_tables: false,
+            has_postgres_client: false,
             plan_choice: PlanChoice::default(),
             plain: PlainTables::default(),
         }
@@ -298,6 +301,7 @@ impl Session {
         let mut functions = self.functions.running_in(self.languages());
         functions.warnings = self.planner_warnings.clone();
         functions.parses_only_millis = !self.features().has(Feature::ParsedTimestampPrecision);
+        functions.has_earlier_postgres_results = !self.features().has(Feature::PostgresResults);
         let database = self.catalog.current().database.clone();
         let models = self.models.asked(config::predict_options(&self.config));
         EvalContext {

@@ -8,7 +8,7 @@ use streamkeeper_types::schema::DataType;
 use super::{Result, Session};
 use crate::binder::Binder;
 use crate::binder::postgres::differences::differences;
-use crate::binder::postgres::with_interval_texts;
+use crate::binder::postgres::{with_interval_texts, with_record_texts};
 use crate::catalog::{Catalog, DatabasePath};
 use crate::config::dialect;
 use crate::error::SqlError;
@@ -77,11 +77,19 @@ fn stored_query(statement: &Statement) -> Option<&Query> {
 }
 
 impl Session {
-    /// In the PostgreSQL dialect, converts `interval` result columns to text, because the shell, notebooks
-    /// and the SQL Gateway have no such type.
-    pub(super) fn with_client_types(&self, plan: Plan) -> Result<Plan> {
+    /// Returns the rows that queries in the PostgreSQL dialect build in the text form of a `record`.
+    #[doc(hidden)]
+    pub fn serve_postgres_client(&mut self) {
+        self.has_postgres_client = true;
+    }
+
+    /// Adapts a query's result to the client. The shell, a notebook and the SQL Gateway have no type for
+    /// PostgreSQL's `interval`.
+    pub(super) fn with_client_types(&self, query: &Query, plan: Plan) -> Result<Plan> {
         if dialect(&self.config) == Dialect::Postgres {
             with_interval_texts(plan, &self.context())
+        } else if self.has_postgres_client && postgres_source(query).is_some() {
+            with_record_texts(plan, &self.context())
         } else {
             Ok(plan)
         }

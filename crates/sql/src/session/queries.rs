@@ -153,14 +153,15 @@ impl Session {
             self.reset_statement_state();
             let parameters = Parameters::default();
             let ctx = EvalContext { parameters: Some(parameters.clone()), ..self.context() };
-            let plan = self.with_client_types(Binder::new(&self.resolver(&ctx), &ctx).query(query)?)?;
+            let plan =
+                self.with_client_types(query, Binder::new(&self.resolver(&ctx), &ctx).query(query)?)?;
             Ok((fields(&plan.schema), parameters.types()))
         })?
     }
 
     /// Binds a query to a sink that sends its rows to the session's consumer, or else prints them.
     pub(super) fn collect(&self, query: &Query) -> Result<SinkPlan> {
-        let plan = self.with_client_types(self.bind_query(query)?)?;
+        let plan = self.with_client_types(query, self.bind_query(query)?)?;
         Ok(result_sink(plan, query.span(), self.collect.clone()))
     }
 

@@ -21,7 +21,7 @@ use super::operators::{
 };
 use super::table::call;
 use super::types::{PARAMETER, PgType, Target, kind_of, literal_text};
-use super::{Bound, flink, functions, input, invalid, rejected};
+use super::{Bound, flink, functions, has_corrections, input, invalid, rejected};
 use crate::error::{ErrorKind, SqlError};
 use crate::expr::bind::{Scope, bind_expr};
 use crate::expr::functions::lookup;
@@ -47,8 +47,6 @@ const INTERVAL_PARTS: [&str; 7] = ["years", "months", "weeks", "days", "hours", 
 pub struct Expressions<'a> {
     pub names: &'a dyn Scope,
     pub ctx: &'a EvalContext,
-    /// Whether the plan version includes the fixes for exact powers and `char(n)` comparisons.
-    pub has_postgres_results: bool,
 }
 
 /// The arguments of a call, if all are plain expressions.
@@ -124,7 +122,7 @@ impl Expressions<'_> {
         if exact::is_numeric_function(name) {
             return exact::apply(args, Magnitude::Retained, self.ctx, resolve);
         }
-        if self.has_postgres_results && exact::has_exact_form(name) {
+        if has_corrections(self.ctx) && exact::has_exact_form(name) {
             return exact::with_exact_form(name, &args, resolve(args.clone())?, self.ctx);
         }
         resolve(args)
@@ -132,7 +130,7 @@ impl Expressions<'_> {
 
     /// Removes `char(n)` padding from the operands of a comparison, if the plan version has that fix.
     fn trim_char_padding(&self, operands: Vec<ScalarExpr>) -> Result<Vec<ScalarExpr>, SqlError> {
-        if self.has_postgres_results { operators::without_padding(operands, self.ctx) } else { Ok(operands) }
+        if has_corrections(self.ctx) { operators::without_padding(operands, self.ctx) } else { Ok(operands) }
     }
 
     fn compare(&self, operator: &str, left: ScalarExpr, right: ScalarExpr) -> Bound {

@@ -19,7 +19,7 @@ use super::table::{FIRST, Overload, overload};
 use super::types::{
     PARAMETER, PgType, Target, array_of, decimal, digits, kind_of, literal_integer, literal_text,
 };
-use super::{Bound, flink, input, invalid, output, rejected};
+use super::{Bound, flink, has_corrections, input, invalid, output, rejected};
 use crate::error::SqlError;
 use crate::expr::cast_text::decimal_text;
 use crate::expr::eval::Args;
@@ -140,6 +140,10 @@ fn is_lossless(from: &TypeKind, to: &TypeKind) -> bool {
     }
 }
 
+fn is_record_to_text(from: &TypeKind, to: &TypeKind) -> bool {
+    matches!(from, TypeKind::Row(_)) && !is_interval(from) && PgType::of(to) == PgType::Text
+}
+
 fn empty_list(data_type: &DataType) -> Result<ArrayRef> {
     let null = arrow::array::new_null_array(&data_type.to_arrow(), 1);
     Ok(arrow::array::make_array(null.to_data().into_builder().nulls(None).build()?))
@@ -171,6 +175,9 @@ pub fn cast_to(expr: ScalarExpr, target: &Target, ctx: &EvalContext) -> Bound {
         // Build an empty array directly, because a ROW element type has no cast from text.
         _ if matches!(to.kind, TypeKind::Array(_)) && literal_text(&expr) == Some("{}") => {
             Ok(literal(empty_list(&to).map_err(|error| invalid(error.0))?, to))
+        }
+        _ if is_record_to_text(kind_of(&expr), &to.kind) && has_corrections(ctx) => {
+            Ok(typed_call(CAST, vec![expr], to))
         }
         _ if !can_cast(kind_of(&expr), &to.kind) => {
             let from = PgType::of_expr(&expr).name();

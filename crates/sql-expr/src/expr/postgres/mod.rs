@@ -42,10 +42,15 @@ pub use self::interval::{Interval, interval_length, intervals, is_interval};
 pub(crate) use self::table::kernel;
 pub use self::types::{PgType, Target};
 use crate::error::{ErrorKind, SqlError};
-use crate::expr::{FunctionError, ScalarExpr};
+use crate::expr::{EvalContext, FunctionError, ScalarExpr};
 
 /// A bound expression. The caller adds the source location to an error.
 type Bound = Result<ScalarExpr, SqlError>;
+
+/// Whether the plan version has the results that earlier versions got wrong.
+fn has_corrections(ctx: &EvalContext) -> bool {
+    !ctx.functions.has_earlier_postgres_results
+}
 
 fn invalid(message: impl Into<String>) -> SqlError {
     SqlError::new(ErrorKind::Validation, message)

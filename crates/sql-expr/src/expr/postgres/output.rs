@@ -6,7 +6,7 @@ use arrow::array::{ArrayRef, AsArray};
 use streamkeeper_types::schema::{DataType, TypeKind};
 
 use super::datetime::offset_at;
-use super::interval::Interval;
+use super::interval::{Interval, is_interval};
 use super::kernel::{DAY, Input, Numeric, Result, SECOND};
 use super::types::PgType;
 use crate::expr::cast_text::{decimal_text, value_text};
@@ -24,6 +24,16 @@ pub(super) fn texts(array: &ArrayRef, data_type: &DataType, zone: Zone) -> Resul
     if let TypeKind::Array(element) = &data_type.kind {
         let one = |list: ArrayRef| Ok(array_text(&texts(&list, element, zone)?));
         return array.as_list::<i32>().iter().map(|list| list.map(one).transpose()).collect();
+    }
+    if let TypeKind::Row(fields) = &data_type.kind
+        && !is_interval(&data_type.kind)
+    {
+        let columns = array.as_struct().columns().iter().zip(fields);
+        let columns = columns.map(|(column, field)| texts(column, &field.data_type, zone));
+        let columns = columns.collect::<Result<Vec<_>>>()?;
+        return Ok((0..array.len())
+            .map(|row| array.is_valid(row).then(|| record_text(&columns, row)))
+            .collect());
     }
 
     match PgType::of(&data_type.kind) {
@@ -52,6 +62,19 @@ pub(super) fn texts(array: &ArrayRef, data_type: &DataType, zone: Zone) -> Resul
 pub(super) fn hex(bytes: &[u8]) -> String {
     let digit = |value: u8| char::from(b"0123456789abcdef"[usize::from(value)]);
     bytes.iter().flat_map(|byte| [digit(byte >> 4), digit(byte & 15)]).collect()
+}
+
+/// The text of a row, given the texts of its columns. A NULL field is empty.
+fn record_text(columns: &[Vec<Option<String>>], row: usize) -> String {
+    let needs_quotes =
+        |text: &str| text.is_empty() || text.contains(|c| "(),\"\\ \t\n\r\x0b\x0c".contains(c));
+    let field = |column: &Vec<Option<String>>| match &column[row] {
+        Some(text) if needs_quotes(text) => {
+            format!("\"{}\"", text.replace('\\', "\\\\").replace('"', "\"\""))
+        }
+        text => text.clone().unwrap_or_default(),
+    };
+    format!("({})", columns.iter().map(field).collect::<Vec<_>>().join(","))
 }
 
 fn array_text(elements: &[Option<String>]) -> String {

@@ -83,7 +83,7 @@ impl Binder<'_> {
 
     fn with_expressions<T>(&self, scope: &Scope, bind: impl FnOnce(&Expressions<'_>) -> T) -> T {
         let names = names::CaseInsensitive(NestedScope { scope, outer: &self.outer });
-        bind(&Expressions { names: &names, ctx: self.ctx, has_postgres_results: self.has_postgres_results() })
+        bind(&Expressions { names: &names, ctx: self.ctx })
     }
 
     /// Binds a scalar expression. If it is an untyped literal or parameter, it gets the type `unknown`.
@@ -146,11 +146,42 @@ impl Binder<'_> {
 
 /// Converts each `interval` column to PostgreSQL's text format, for clients that do not know the type.
 pub fn with_interval_texts(plan: Plan, ctx: &EvalContext) -> Result<Plan> {
-    let text = |value: ScalarExpr| match is_interval(&value.data_type().kind) {
-        true => cast_to(value, &Target::Plain(PgType::Text), ctx),
-        false => Ok(value),
-    };
-    let values = all_columns(&plan.schema).into_iter().map(text).collect::<Result<_>>()?;
+    with_texts(plan, ctx, is_interval)
+}
+
+/// The plan with PostgreSQL's text in place of each row that the query builds, such as `ROW(1, 2)`. The ROW
+/// types of its tables remain.
+pub fn with_record_texts(plan: Plan, ctx: &EvalContext) -> Result<Plan> {
+    let mut stored = Vec::new();
+    for node in plan.nodes_with_lookups() {
+        if let Node::Scan { table, .. } = &node.node {
+            stored.extend(table.physical.iter().map(|field| field.data_type.kind.clone()));
+        }
+    }
+
+    let is_built = |kind: &TypeKind| !stored.iter().any(|outer| contains_type(outer, kind));
+    with_texts(plan, ctx, |kind| matches!(kind, TypeKind::Row(_)) && !is_interval(kind) && is_built(kind))
+}
+
+fn contains_type(outer: &TypeKind, row: &TypeKind) -> bool {
+    match (outer, row) {
+        (TypeKind::Row(fields), TypeKind::Row(row_fields)) => {
+            fields.iter().map(|field| &field.name).eq(row_fields.iter().map(|field| &field.name))
+                || fields.iter().any(|field| contains_type(&field.data_type.kind, row))
+        }
+        (TypeKind::Array(element) | TypeKind::Multiset(element) | TypeKind::Map(_, element), _) => {
+            contains_type(&element.kind, row)
+        }
+        _ => false,
+    }
+}
+
+/// The plan with its columns of the selected types cast to `text`.
+fn with_texts(plan: Plan, ctx: &EvalContext, is_selected: impl Fn(&TypeKind) -> bool) -> Result<Plan> {
+    let mut values = all_columns(&plan.schema);
+    for value in values.iter_mut().filter(|value| is_selected(&value.data_type().kind)) {
+        *value = cast_to(value.clone(), &Target::Plain(PgType::Text), ctx)?;
+    }
     Ok(projected(plan, values))
 }
 
