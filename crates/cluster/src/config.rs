@@ -473,9 +473,11 @@ mod tests {
         let location = format!("file:{}", file.path().display());
         let options =
             |pairs: &[(&str, &str)]| config(&[&[(ZOOKEEPER_QUORUM, "a:1")], pairs].concat()).zookeeper();
+
         let creator = options(&[(ZOOKEEPER_ACL, "Creator"), (ZOOKEEPER_DIGEST, &location)]).expect("valid");
         assert_eq!((creator.access, creator.digest), (Access::Creator, Some(("me".into(), "a:b".into()))));
         assert_eq!(options(&[]).expect("valid").access, Access::Open);
+
         // Credentials can also be derived from the hosts' shared secret.
         let shared = options(&[(HOSTS_SECRET, &location)]);
         assert!(shared.is_err_and(|error| error.to_string().contains("fewer than 16 characters")));
@@ -484,6 +486,7 @@ mod tests {
         assert!(
             shared.access == Access::Creator && shared.digest.is_some_and(|(user, _)| user == "streamkeeper")
         );
+
         std::fs::write(&file, "me:a:b\n").expect("written");
         let refused = |pairs: &[(&str, &str)]| options(pairs).expect_err("refused").to_string();
         assert!(refused(&[(ZOOKEEPER_ACL, "creator")]).contains("env:NAME or file:PATH"));

@@ -173,26 +173,28 @@ mod tests {
 
     #[test]
     fn planner_panic_or_hang_becomes_an_error() {
-        let (go_on, waits) = channel();
-        let mut aside =
-            IsolatedPlanner::with_timeout(Arc::new(ScriptedPlanner(Mutex::new(waits))), PLANNING_TIMEOUT);
-        let plan = |aside: &IsolatedPlanner, name: &str| {
-            let planned = aside.plan(&JobSpec { name: name.into(), ..JobSpec::default() });
+        let (release, blocked) = channel();
+        let mut planner =
+            IsolatedPlanner::with_timeout(Arc::new(ScriptedPlanner(Mutex::new(blocked))), PLANNING_TIMEOUT);
+        let plan = |planner: &IsolatedPlanner, name: &str| {
+            let planned = planner.plan(&JobSpec { name: name.into(), ..JobSpec::default() });
             let error = planned.err().expect("there is no plan");
             (error.reason, error.may_pass)
         };
-        assert_eq!(plan(&aside, "panic"), ("the planner panicked: at the disco".into(), false));
-        aside.timeout = Duration::from_millis(10);
+        assert_eq!(plan(&planner, "panic"), ("the planner panicked: at the disco".into(), false));
+
+        planner.timeout = Duration::from_millis(10);
         for _ in 0..MAX_ABANDONED_THREADS {
-            let (reason, may_pass) = plan(&aside, "wait");
+            let (reason, may_pass) = plan(&planner, "wait");
             assert!(reason.contains("exceeded the limit") && may_pass, "{reason}");
         }
-        assert!(plan(&aside, "other").0.contains("still being planned"));
-        aside.timeout = PLANNING_TIMEOUT;
-        drop(go_on);
-        while aside.abandoned_threads.load(Ordering::Relaxed) > 0 {
+        assert!(plan(&planner, "other").0.contains("still being planned"));
+
+        planner.timeout = PLANNING_TIMEOUT;
+        drop(release);
+        while planner.abandoned_threads.load(Ordering::Relaxed) > 0 {
             std::thread::yield_now();
         }
-        assert_eq!(plan(&aside, "other").0, "it has ended");
+        assert_eq!(plan(&planner, "other").0, "it has ended");
     }
 }

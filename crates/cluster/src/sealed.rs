@@ -279,6 +279,7 @@ mod tests {
         let key = Key::from_hex_digits(&"a".repeat(64)).expect("a key");
         let statement = "CREATE TABLE t (a STRING) -- 'password' = 'x'\nWITH ('connector' = 'jdbc', /* 'password' = 'x' */ 'password'='it''s' , \
                          'Properties.sasl.JAAS.config' = 'user \"ü\"', 'url' = 'password') /*+ OPTIONS('token' = 'b') */ SELECT `'password' = 'x'`";
+
         let sealed = map_secrets(statement, &|value| encrypt(&key, value));
         for secret in ["it''s", "ü", "'b'"] {
             assert!(!sealed.contains(secret), "{sealed}");
@@ -287,10 +288,12 @@ mod tests {
             (sealed.matches(CIPHERTEXT_PREFIX).count(), sealed.matches("'password' = 'x'").count()),
             (3, 3)
         );
+
         assert_eq!(map_secrets(statement, &|value| encrypt(&key, value)), sealed, "it is known again");
         assert_eq!(map_secrets(&sealed, &|value| encrypt(&key, value)), sealed, "it is sealed once");
         assert_eq!(map_secrets(&sealed, &|value| decrypt(Some(&key), value)), statement);
         assert_eq!(map_secrets(&sealed, &|value| decrypt(None, value)), sealed);
+
         assert!(
             has_plain_passwords(statement)
                 && !has_plain_passwords(&sealed)
@@ -302,6 +305,7 @@ mod tests {
     fn only_the_password_in_a_url_is_sealed() {
         let key = Key::from_hex_digits(&"a".repeat(64)).expect("a key");
         let statement = "CREATE TABLE t (a STRING) WITH ('url' = 'jdbc:mysql://al:hunter2@h/d?user=al&password=hunter2&a=b', 'path' = 'x')";
+
         let sealed = map_secrets(statement, &|value| encrypt(&key, value));
         assert!(
             !sealed.contains("hunter2")
@@ -311,12 +315,14 @@ mod tests {
         );
         assert_eq!(map_secrets(&sealed, &|value| encrypt(&key, value)), sealed, "it is sealed once");
         assert_eq!(map_secrets(&sealed, &|value| decrypt(Some(&key), value)), statement);
+
         let shown = "'jdbc:mysql://al:******@h/d?user=al&password=******&a=b', 'path' = 'x')";
         assert!(
             hidden(statement).ends_with(shown) && hidden(&sealed).ends_with(shown),
             "{}",
             hidden(statement)
         );
+
         let mut spec = JobSpec {
             configuration: [("s3.endpoint".into(), "http://al:hunter2@h".into())].into(),
             ..JobSpec::default()

@@ -103,6 +103,7 @@ fn detect_slow_checkpoint(
         CheckpointOutcome::InProgress => now - checkpoint.triggered_ms,
         _ => checkpoint.duration_ms(),
     };
+
     let checkpoints = [job.history.in_progress().filter(is_not_savepoint), job.history.latest_completed()];
     let slowest = checkpoints.into_iter().flatten().max_by_key(|checkpoint| took(checkpoint))?;
     let took = took(slowest);
@@ -196,6 +197,7 @@ mod tests {
             let matches = super::evaluate(&job, 0, &Settings::default(), now).into_iter();
             matches.filter_map(|(rule, text)| Some((rule.name, text?))).collect::<Vec<_>>()
         };
+
         let state = CheckpointedSize { bytes: 7, written: 7 };
         let begin = |history: &mut CheckpointHistory| {
             history.triggered(1, BarrierKind::Checkpoint, None, 0);
@@ -206,6 +208,7 @@ mod tests {
         assert!(evaluate(&begin, 4_000).is_empty());
         let text = "job hourly (ab): checkpoint 1 takes 6 s, with an interval of 2 s: the barrier took 6 s to reach v1 [1]";
         assert_eq!(evaluate(&|_| {}, 6_000), [("slow-checkpoint", text.to_owned())]);
+
         let end = |history: &mut CheckpointHistory| {
             history.passed(1, (1, 1), BarrierTimings::default(), 6_000);
             history.acknowledged(1, &[(1, 0), (1, 1)], state, 20_000);

@@ -175,27 +175,29 @@ fn gib(bytes: u64) -> f64 {
 }
 
 fn detect_low_memory(view: &ClusterView, settings: &Settings) -> Vec<AlertCondition> {
-    let to_condition = |worker: &TaskManagerView| {
-        let process = &worker.process;
-        let free_percent = 100.0 * process.free_bytes as f64 / process.physical_bytes as f64;
-        // Memory figures are available only on Linux.
-        let is_low = worker.connected
-            && process.physical_bytes > 0
-            && process.free_bytes < AMPLE_MEMORY_BYTES
-            && free_percent <= settings.threshold(&MEMORY);
-        let text = || {
-            format!(
-                "TaskManager {}: {free_percent:.0} % of memory is free, {:.1} of {:.1} GiB; the process uses \
-                 {:.1} GiB",
-                worker.id,
-                gib(process.free_bytes),
-                gib(process.physical_bytes),
-                gib(process.resident_bytes)
-            )
-        };
-        is_low.then(|| AlertCondition::new(&MEMORY, &*worker.id, Some(text())))
+    view.task_managers.iter().filter_map(|worker| low_memory_condition(worker, settings)).collect()
+}
+
+/// Returns the alert condition for a TaskManager whose host is low on memory.
+fn low_memory_condition(worker: &TaskManagerView, settings: &Settings) -> Option<AlertCondition> {
+    let process = &worker.process;
+    let free_percent = 100.0 * process.free_bytes as f64 / process.physical_bytes as f64;
+    // Memory figures are available only on Linux.
+    let is_low = worker.connected
+        && process.physical_bytes > 0
+        && process.free_bytes < AMPLE_MEMORY_BYTES
+        && free_percent <= settings.threshold(&MEMORY);
+    let text = || {
+        format!(
+            "TaskManager {}: {free_percent:.0} % of memory is free, {:.1} of {:.1} GiB; the process uses \
+             {:.1} GiB",
+            worker.id,
+            gib(process.free_bytes),
+            gib(process.physical_bytes),
+            gib(process.resident_bytes)
+        )
     };
-    view.task_managers.iter().filter_map(to_condition).collect()
+    is_low.then(|| AlertCondition::new(&MEMORY, &*worker.id, Some(text())))
 }
 
 /// Detects clock skew relative to this JobManager. If all clocks differ, the JobManager's own is blamed.
@@ -315,6 +317,7 @@ mod tests {
             let conditions = machines.evaluate(&view, &Settings::default(), second * 1_000);
             (texts(conditions), machines.recently_departed_names(1))
         };
+
         let jobs = |of_bad, of_good: &[&str]| [job("bad", of_bad), job("good", of_good)];
         evaluate(&[("a", true), ("b", true), ("c", true)], &jobs(&["a"], &["a", "b"]), 0);
         evaluate(&[("a", false), ("b", true), ("c", true)], &jobs(&["c"], &["b"]), 1);
@@ -322,15 +325,18 @@ mod tests {
             evaluate(&[("a", false), ("b", true), ("c", true)], &jobs(&["c"], &["b"]), 9),
             (vec![], "a".into())
         );
+
         evaluate(&[("b", true), ("c", false)], &jobs(&["b"], &["b"]), 10);
-        let (told, _) = evaluate(&[("b", true), ("c", false)], &jobs(&["b"], &["b"]), 15);
-        assert!(told.is_empty(), "c still has its session");
-        let (told, lost) = evaluate(&[("b", true)], &jobs(&["b"], &["b"]), 20);
+        let (alerts, _) = evaluate(&[("b", true), ("c", false)], &jobs(&["b"], &["b"]), 15);
+        assert!(alerts.is_empty(), "c still has its session");
+        let (alerts, lost) = evaluate(&[("b", true)], &jobs(&["b"], &["b"]), 20);
         assert_eq!(
-            (told, &*lost),
+            (alerts, &*lost),
             (vec!["2 TaskManagers have died, each while running job hourly (bad)".to_owned()], "c")
         );
+
         assert!(evaluate(&[("b", true)], &jobs(&["b"], &["b"]), 2_000).0.is_empty(), "that was long ago");
+
         // A TaskManager that is stopped deregisters at once.
         evaluate(&[], &[view_from_documents("x", &Job::default())], 2_001);
         assert!(!machines.departed.back().expect("b").has_died);

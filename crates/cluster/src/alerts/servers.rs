@@ -145,15 +145,19 @@ mod tests {
                 server("c", !gone, (5.0, 5.0)),
             ]
         };
+
         servers.record(three(false, 5_000.0));
         assert!(rules(&servers).is_empty(), "what was before is not known");
+
         let mut slow = three(true, 5_000.0);
         slow[0].fsync_totals = Some((20.0, 7_000.0));
         servers.record(slow.clone());
         assert_eq!(rules(&servers), [("zookeeper-disk", "a".into())]);
+
         slow[0].fsync_totals = Some((30.0, 9_000.0));
         servers.record(slow);
         assert_eq!(rules(&servers), [("zookeeper-quorum", String::new()), ("zookeeper-disk", "a".into())]);
+
         servers.record(vec![server("a", true, (1.0, 1.0))]);
         assert!(rules(&servers).is_empty());
     }

@@ -109,20 +109,22 @@ fn find_skewed_subtask(vertex: &VertexView, settings: &Settings) -> Option<Skewe
 }
 
 fn detect_skew(job: &JobView, settings: &Settings) -> Option<String> {
-    let describe_vertex = |(at, vertex): (usize, &VertexView)| {
-        let SkewedSubtask { index, load, load_of_others, rows } = find_skewed_subtask(vertex, settings)?;
-        let key = vertex.subtasks[index].hot_key.as_ref();
-        let key = key
-            .map(|key| format!(": key {} accounts for {} % of them", key.key, key.percent))
-            .unwrap_or_default();
-        Some(format!(
-            "{}: {} [{index}] is busy {load:.0} % of the time, and the others {load_of_others:.0} %, \
-             because it gets {rows:.0} % of the rows{key}",
-            job_label(job),
-            job.title(at)
-        ))
-    };
-    job.vertices.iter().enumerate().find_map(describe_vertex)
+    job.vertices.iter().enumerate().find_map(|(at, vertex)| describe_skew(job, at, vertex, settings))
+}
+
+/// Describes the skewed subtask of a vertex, if it has one. `at` is the index of the vertex in the job.
+fn describe_skew(job: &JobView, at: usize, vertex: &VertexView, settings: &Settings) -> Option<String> {
+    let SkewedSubtask { index, load, load_of_others, rows } = find_skewed_subtask(vertex, settings)?;
+    let key = vertex.subtasks[index].hot_key.as_ref();
+    let key = key
+        .map(|key| format!(": key {} accounts for {} % of them", key.key, key.percent))
+        .unwrap_or_default();
+    Some(format!(
+        "{}: {} [{index}] is busy {load:.0} % of the time, and the others {load_of_others:.0} %, \
+         because it gets {rows:.0} % of the rows{key}",
+        job_label(job),
+        job.title(at)
+    ))
 }
 
 /// A source task that is busy for at least this share of the time is saturated: it never waits for input.
@@ -159,26 +161,28 @@ pub(super) fn slowest_operator(job: &JobView) -> Option<String> {
 
 /// Detects a source that slow chained operators throttle, which does not show as backpressure.
 fn detect_throttled_source(job: &JobView, settings: &Settings) -> Option<String> {
-    let describe_vertex = |vertex: &VertexView| {
-        if !vertex.shape.is_unbounded {
-            return None;
-        }
+    job.vertices.iter().find_map(|vertex| describe_throttled_source(job, vertex, settings))
+}
 
-        let subtask = busiest_subtask(vertex)?;
-        let (at, operator, share) = dominant_operator(vertex, subtask)?;
-        let is_slow = busy_percent(subtask) >= SATURATED_PERCENT
-            && at > 0
-            && share >= settings.threshold(&BACK_PRESSURE).max(1.0);
-        is_slow.then(|| {
-            format!(
-                "{}. {} could read faster, but spends that time in {}",
-                headline(job, &operator.culprit(), share),
-                vertex.shape.chain[0].name,
-                operator.in_short()
-            )
-        })
-    };
-    job.vertices.iter().find_map(describe_vertex)
+/// Names the chained operator that throttles an unbounded source vertex, if there is one.
+fn describe_throttled_source(job: &JobView, vertex: &VertexView, settings: &Settings) -> Option<String> {
+    if !vertex.shape.is_unbounded {
+        return None;
+    }
+
+    let subtask = busiest_subtask(vertex)?;
+    let (at, operator, share) = dominant_operator(vertex, subtask)?;
+    let is_slow = busy_percent(subtask) >= SATURATED_PERCENT
+        && at > 0
+        && share >= settings.threshold(&BACK_PRESSURE).max(1.0);
+    is_slow.then(|| {
+        format!(
+            "{}. {} could read faster, but spends that time in {}",
+            headline(job, &operator.culprit(), share),
+            vertex.shape.chain[0].name,
+            operator.in_short()
+        )
+    })
 }
 
 /// Detects a backpressured task. With bounded input that is normal, because some task is always the
@@ -331,6 +335,7 @@ mod tests {
         shape.chain = ["clicks[Source]", "Calc", "totals[Sink]"].map(operator).into();
         shape.chain[1].does = "Calc(select=[slow(n)])".into();
         with_load(&mut job, 0, &[(99.0, 0.0, 10.0)]);
+
         let mut shares = |shares: [f64; 3]| {
             let operator = |share| OperatorView {
                 metrics: Vec::new(),
@@ -339,6 +344,7 @@ mod tests {
             job.vertices[0].subtasks[0].operators = shares.map(operator).into();
             matching_rules(&job)
         };
+
         let text = "job hourly (ab) is backpressured: slow() takes 90 % of the time. clicks[Source] could read faster, \
                     but spends that time in Calc(select=[slow(n)])";
         assert_eq!(shares([5.0, 90.0, 4.0]), [("back-pressure", text.to_owned())]);

@@ -525,6 +525,7 @@ impl AlertingThread {
             .leading
             .as_mut()
             .ok_or("this JobManager is not the leader, or is not connected to ZooKeeper yet")?;
+
         let mut alerts = leading.evaluator.handle(action, chosen, by, now)?;
         if action == AlertAction::Resolve {
             let change = |alert: &Alert| AlertChange {
@@ -538,6 +539,7 @@ impl AlertingThread {
             };
             leading.unjournaled_changes.extend(alerts.iter().map(change));
         }
+
         alerts.extend(self.local_evaluator.handle(action, chosen, by, now)?);
         Ok(alerts)
     }

@@ -465,11 +465,13 @@ mod tests {
             ("security.ssl.internal.truststore", "/t.p12"),
             ("security.ssl.internal.truststore-type", "pkcs12"),
         ]);
+
         let internal = flink.tls().expect("complete").expect("on");
         let [own, trusted] = [internal.key_store, internal.trust_store].map(|store| store.expect("named"));
         assert_eq!((own.location, own.password), ("/k.jks".into(), Some(Secret("a".into()))));
         assert_eq!((trusted.location, trusted.kind), ("/t.p12".into(), Some(StoreKind::Pkcs12)));
         assert_eq!(internal.host, HostCheck::UnlessKnown);
+
         let rest = flink.rest_server_tls().expect("complete").expect("on");
         assert_eq!(rest.key_store.and_then(|own| own.key_password), Some(Secret("b".into())));
         assert_eq!(rest.client_auth, ClientAuth::None);
@@ -477,24 +479,26 @@ mod tests {
 
     #[test]
     fn missing_setting_is_named_in_the_error() {
-        let told = |pairs: &[(&str, &str)]| {
+        let error_of = |pairs: &[(&str, &str)]| {
             let config = config(pairs);
             let outcome = config.tls().map(drop).and_then(|()| config.rest_server_tls().map(drop));
             outcome.expect_err("refused").to_string()
         };
+
         let internal = ("security.ssl.internal.enabled", "true");
         let rest = ("security.ssl.rest.enabled", "true");
-        assert!(told(&[internal]).ends_with("set security.ssl.internal.keystore as well"));
+        assert!(error_of(&[internal]).ends_with("set security.ssl.internal.keystore as well"));
         assert!(
-            told(&[internal, ("security.ssl.internal.cert", "/c")])
+            error_of(&[internal, ("security.ssl.internal.cert", "/c")])
                 .ends_with("security.ssl.internal.ca as well")
         );
-        assert!(told(&[rest]).ends_with("set security.ssl.rest.keystore as well"));
+        assert!(error_of(&[rest]).ends_with("set security.ssl.rest.keystore as well"));
         assert!(
-            told(&[rest, ("security.ssl.rest.cert", "/c")]).ends_with("set security.ssl.rest.key as well")
+            error_of(&[rest, ("security.ssl.rest.cert", "/c")]).ends_with("set security.ssl.rest.key as well")
         );
-        let asks = ("security.ssl.rest.authentication-enabled", "true");
-        assert!(told(&[rest, asks, ("security.ssl.rest.keystore", "/k")]).contains("truststore"));
+
+        let client_auth = ("security.ssl.rest.authentication-enabled", "true");
+        assert!(error_of(&[rest, client_auth, ("security.ssl.rest.keystore", "/k")]).contains("truststore"));
     }
 
     #[test]

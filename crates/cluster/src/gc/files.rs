@@ -77,6 +77,7 @@ fn checkpoint_at(
         })
         .collect();
     files.sort_by(|a, b| a.name.cmp(&b.name));
+
     // An S3 directory is only a prefix, and has no modification time.
     let modified_ms = if is_remote(&path) { 0 } else { modified_ms(metadata) };
     Ok(CheckpointListing { location, checkpoint, path, files, modified_ms })

@@ -75,6 +75,7 @@ mod tests {
             savepoints.join("savepoint-a"),
             savepoints.join("b"),
         ];
+
         for path in &all {
             std::fs::create_dir_all(path).expect("a directory");
         }
@@ -83,11 +84,13 @@ mod tests {
             let time = std::time::UNIX_EPOCH + std::time::Duration::from_secs(at as u64 + 1);
             file.set_modified(time).expect("a time");
         }
+
         let find = |limit| restorable(Some(&checkpoints), Some(&savepoints), limit).expect("a list");
         let found: Vec<_> =
-            find(9).into_iter().map(|one| (one.path, one.is_savepoint, one.completed_ms)).collect();
+            find(9).into_iter().map(|point| (point.path, point.is_savepoint, point.completed_ms)).collect();
         assert_eq!(found, [(all[2].clone(), true, 2_000), (all[0].clone(), false, 1_000)]);
         assert_eq!(find(1).len(), 1);
+
         let nowhere = directory.path().join("nowhere");
         assert_eq!(restorable(Some(&nowhere), None, 9).expect("nothing"), []);
     }

@@ -133,17 +133,18 @@ fn journal_entries(
     valid: &Catalog,
 ) -> Vec<JournalEntry> {
     let mut journal_entries = Vec::new();
-    let mut changed = |what: String, how: String| {
+    let mut record_change = |what: String, how: String| {
         if journal_entries.len() < MAX_JOURNALED_CHANGES {
             journal_entries.push(JournalEntry::new(Kind::CatalogChanged).subject(what).reason(how));
         }
     };
+
     for (database, name, object) in now.objects() {
         let what = format!("{:?} {database}.{name}", object.value.kind).to_lowercase();
         match before.get(database, name) {
-            None => changed(what, "created".into()),
+            None => record_change(what, "created".into()),
             Some(old) if old.version != object.version => {
-                changed(what, format!("altered, version {}", object.version));
+                record_change(what, format!("altered, version {}", object.version));
             }
             Some(_) => {}
         }
@@ -151,15 +152,17 @@ fn journal_entries(
     for (database, name, object) in
         before.objects().filter(|(database, name, _)| now.get(database, name).is_none())
     {
-        changed(format!("{:?} {database}.{name}", object.value.kind).to_lowercase(), "dropped".into());
+        record_change(format!("{:?} {database}.{name}", object.value.kind).to_lowercase(), "dropped".into());
     }
+
     let has = |catalog: &Catalog, name: &str| catalog.databases().any(|(database, _)| database == name);
     for (name, _) in now.databases().filter(|(name, _)| !has(before, name)) {
-        changed(format!("database {name}"), "created".into());
+        record_change(format!("database {name}"), "created".into());
     }
     for (name, _) in before.databases().filter(|(name, _)| !has(now, name)) {
-        changed(format!("database {name}"), "dropped".into());
+        record_change(format!("database {name}"), "dropped".into());
     }
+
     let known: Vec<_> = valid_before.problems().collect();
     for (object, problem) in
         valid.problems().filter(|problem| !known.contains(problem)).take(MAX_JOURNALED_CHANGES)
@@ -188,10 +191,12 @@ mod tests {
             content,
             version: None,
         };
+
         let before = Catalog::default().with(&[change("a", Some(table("x"))), change("b", Some(table("x")))]);
         let now = before.with(&[change("b", None), change("c", Some(table("secret")))]);
         let wrong = [(("db".to_owned(), "c".to_owned()), "no such connector".to_owned())];
         let valid = now.without(wrong.into(), &before);
+
         let told = format!("{:?}", journal_entries(&before, &now, &before, &valid));
         for expected in
             ["table db.c", "created", "table db.b", "dropped", "CatalogRefused", "no such connector"]

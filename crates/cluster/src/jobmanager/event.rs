@@ -80,18 +80,6 @@ pub(crate) fn on_hello(
     events: Sender<Event>,
     key: Option<ClusterKey>,
 ) -> Arc<HelloHandler> {
-    let is_unauthenticated = move |role: &PeerRole| {
-        let (PeerRole::TaskManager { id, proof, .. }, Some(key)) = (role, &key) else { return false };
-        block_on(async {
-            let is_right = |key| verify_signature(&key, id.as_bytes(), proof.as_bytes());
-            let is_known = key.get().await.is_some_and(is_right);
-            // Recheck the key even if the peer sent no proof, so that a deleted key is recreated.
-            if !is_known {
-                key.mark_suspect().await;
-            }
-            !is_known
-        })
-    };
     Arc::new(move |hello: Hello, mut stream: Stream| {
         let epoch = *lock(&leading);
         let refusal = match (&hello.role, epoch) {
@@ -99,7 +87,7 @@ pub(crate) fn on_hello(
             (PeerRole::TaskManager { epoch: known, .. }, Some(mine)) if *known > mine => {
                 format!("this JobManager's leader epoch {mine} is outdated")
             }
-            (role, Some(_)) if is_unauthenticated(role) => UNAUTHENTICATED_REFUSAL.to_owned(),
+            (role, Some(_)) if is_unauthenticated(role, key.as_ref()) => UNAUTHENTICATED_REFUSAL.to_owned(),
             (_, Some(epoch)) => {
                 if send_welcome(&mut stream, &Welcome::Accepted { epoch }).is_ok() {
                     let _ = events.send(Event::Hello(epoch, hello, stream));
@@ -108,5 +96,19 @@ pub(crate) fn on_hello(
             }
         };
         let _ = send_welcome(&mut stream, &Welcome::Refused(refusal));
+    })
+}
+
+/// Whether the peer is a TaskManager that has failed to prove that it has the cluster key.
+fn is_unauthenticated(role: &PeerRole, key: Option<&ClusterKey>) -> bool {
+    let (PeerRole::TaskManager { id, proof, .. }, Some(key)) = (role, key) else { return false };
+    block_on(async {
+        let is_right = |key| verify_signature(&key, id.as_bytes(), proof.as_bytes());
+        let is_known = key.get().await.is_some_and(is_right);
+        // Recheck the key even if the peer sent no proof, so that a deleted key is recreated.
+        if !is_known {
+            key.mark_suspect().await;
+        }
+        !is_known
     })
 }

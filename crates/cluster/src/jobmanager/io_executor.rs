@@ -117,24 +117,27 @@ mod tests {
     #[test]
     fn blocked_work_of_one_job_does_not_block_other_jobs() {
         let executor = IoExecutor::start();
-        let (go_on, hangs) = mpsc::channel::<()>();
-        let (tell, told) = mpsc::channel();
+        let (release, blocked) = mpsc::channel::<()>();
+        let (sender, receiver) = mpsc::channel();
         let [stuck, other] = [1, 2].map(|n| JobId([n; 16]));
+
         executor.run(stuck, move || {
-            let _ = hangs.recv();
+            let _ = blocked.recv();
         });
-        let say = |what: &'static str| {
-            let tell = tell.clone();
+
+        let send = |what: &'static str| {
+            let sender = sender.clone();
             move || {
-                let _ = tell.send(what);
+                let _ = sender.send(what);
             }
         };
-        executor.run(stuck, say("after it"));
-        executor.run(other, say("first"));
+        executor.run(stuck, send("after it"));
+        executor.run(other, send("first"));
         executor.run(other, || panic!("at the disco"));
-        executor.run(other, say("second"));
-        assert_eq!((told.recv(), told.recv()), (Ok("first"), Ok("second")));
-        drop(go_on);
-        assert_eq!(told.recv(), Ok("after it"));
+        executor.run(other, send("second"));
+
+        assert_eq!((receiver.recv(), receiver.recv()), (Ok("first"), Ok("second")));
+        drop(release);
+        assert_eq!(receiver.recv(), Ok("after it"));
     }
 }

@@ -22,6 +22,7 @@ pub(super) fn plan_submission(
     if spec.configuration.contains_key(KEY) {
         return Ok(planner.plan(spec)?);
     }
+
     let mut unlimited = spec.clone();
     unlimited.configuration.insert(KEY.to_owned(), MAX_MAX_PARALLELISM.to_string());
     let mut plan = planner.plan(&unlimited)?;
@@ -29,6 +30,7 @@ pub(super) fn plan_submission(
         // The job's own statements set the number of key groups.
         return Ok(plan);
     }
+
     let restore_from = plan.settings.recovery_path.as_deref();
     let mut key_groups = derive(&plan.graph, restore_from);
     if (key_groups != DEFAULT_MAX_PARALLELISM || restore_from.is_some())
@@ -37,6 +39,7 @@ pub(super) fn plan_submission(
         let stored = existing.configuration.get(KEY).and_then(|value| value.trim().parse().ok());
         key_groups = stored.unwrap_or(DEFAULT_MAX_PARALLELISM);
     }
+
     if key_groups != DEFAULT_MAX_PARALLELISM {
         spec.configuration.insert(KEY.to_owned(), key_groups.to_string());
     }

@@ -76,6 +76,7 @@ impl Overview<'_> {
         // The job's result may be visible before the leader has archived the job.
         let running = dispatcher.jobs().get(&id);
         let Some(job) = running.or_else(|| dispatcher.archived(id)) else { return view };
+
         if running.is_some() && !view.state.is_terminal() {
             view.state = job.state();
             let waits = job.waits_for(monotonic_ms()).into_iter();
@@ -85,6 +86,7 @@ impl Overview<'_> {
         if view.name.is_empty() {
             view.name.clone_from(&job.name);
         }
+
         let now = monotonic_ms();
         let graph = &job.graph;
         view.max_parallelism = graph.max_parallelism;
@@ -95,6 +97,7 @@ impl Overview<'_> {
             0 => view.parallelism,
             wanted => wanted,
         };
+
         view.settings.clone_from(&graph.settings);
         view.checkpointing = graph.settings.as_ref().map(CheckpointSettingsView::from).or(view.checkpointing);
         view.history = graph.checkpoints.clone();
@@ -105,6 +108,7 @@ impl Overview<'_> {
             _ if view.state == JobState::Restarting => graph.next_try_ms,
             _ => 0,
         };
+
         view.vertices = graph
             .vertices
             .iter()

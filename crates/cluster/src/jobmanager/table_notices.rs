@@ -44,14 +44,16 @@ impl JobManagerHandle {
                 std::thread::sleep(POLL_INTERVAL);
             }
         }
+
         if !started.is_empty() {
             std::thread::sleep(SETTLE_TIME);
         }
+
         let notice = |(table, job): &(TableName, JobId)| {
             let notice = match self.start_state(table, *job) {
                 Ok(StartState::Running) => {
                     // Until a replaced job has ended, readers with a cached location still find it.
-                    for (_, replaced) in previous.iter().filter(|(of, _)| of == table) {
+                    for (_, replaced) in previous.iter().filter(|(previous_table, _)| previous_table == table) {
                         self.await_end_if_replaced(table, *replaced);
                     }
                     return None;

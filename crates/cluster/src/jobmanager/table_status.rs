@@ -120,12 +120,14 @@ fn report(
         Some(_) if is_complete => "COMPLETE".to_owned(),
         Some(_) => "RUNNING".to_owned(),
     };
+
     let age_ms = match details.stale.and_then(|stale| stale.frozen_ms) {
         Some(since) => u64::try_from(now_ms()).ok().map(|now| now.saturating_sub(since)),
         None if state == "RUNNING" => heads.iter().flatten().map(|head| head.age_ms).max(),
         None => None,
     };
-    let sum = |of: fn(&ShardHeader) -> u64| heads.as_ref().ok().map(|heads| heads.iter().map(of).sum());
+
+    let sum = |measure: fn(&ShardHeader) -> u64| heads.as_ref().ok().map(|heads| heads.iter().map(measure).sum());
     let status = TableStatus {
         table,
         jobid: details.job,

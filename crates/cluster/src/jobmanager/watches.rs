@@ -120,6 +120,7 @@ async fn forward_snapshots<T, F>(
     F: Future<Output = Coordinated<WatchedSubtree<T>>> + Send,
 {
     cluster.made().await;
+
     loop {
         match watch(cluster.clone()).await {
             Ok(mut followed) => {

@@ -85,12 +85,14 @@ impl ApiState {
             AuditLogWriter::open(audit).map(Arc::new).map_err(failed)
         });
         let audit = audit.transpose()?;
+
         let writer_permits = Arc::new(Semaphore::new(MAX_WRITERS));
         let worker_permits = Arc::new(Semaphore::new(MAX_WORKER_THREADS));
         let origin_policy = origin_check::allowed_origins(&options, address.port());
         let signer = Arc::new(ForwardSigner::new(handle.cluster().clone()));
         let process = Mutex::default();
         let trends = Trends::default();
+
         Ok(Arc::new(Self {
             sessions: Sessions::new(handle.id(), options.gateway),
             query_owners: QueryOwners::default(),

@@ -111,6 +111,7 @@ pub(super) fn subtasks(api: &ApiState, call: &RestRequest) -> Result<Reply, Rest
     let found = requested_checkpoint(&job, call)?;
     let (index, vertex) = vertex_of(&job, call)?;
     let mut details = vertex_statistics(&job, found, index, vertex);
+
     let persisted_by = |subtask| persisted(&job, found, |task| task == (index, subtask));
     let acknowledged = || (0..vertex.subtasks.len()).filter_map(|s| found.acknowledged.get(&(index, s)));
     let size = |measure: fn(&CheckpointedSize) -> u64| {
@@ -120,6 +121,7 @@ pub(super) fn subtasks(api: &ApiState, call: &RestRequest) -> Result<Reply, Rest
     let all = (0..vertex.subtasks.len()).filter(|s| found.acknowledged.contains_key(&(index, *s)));
     let times: Vec<CheckpointTimings> = all.clone().map(|s| found.times((index, s), now_ms())).collect();
     let time = |measure: fn(&CheckpointTimings) -> i64| summary(times.iter().map(measure));
+
     details.insert(
         "summary".into(),
         json!({
@@ -256,10 +258,12 @@ fn vertex_statistics(
         |measure: fn(&CheckpointedSize) -> u64| acknowledged().map(|task| measure(&task.state)).sum::<u64>();
     let latest = acknowledged().map(|task| task.at_ms).max();
     let count = acknowledged().count();
+
     let status = match status_name(&checkpoint.outcome) {
         _ if count == vertex.subtasks.len() => "COMPLETED",
         other => other,
     };
+
     let fields = json!({
         "id": checkpoint.id,
         "status": status,

@@ -48,22 +48,23 @@ pub(super) fn submit(api: &ApiState, call: &RestRequest) -> Result<Reply, RestEr
 
 /// `GET /v1/streamkeeper/jobs`: all jobs, with what they wait for.
 pub(super) fn jobs(api: &ApiState, _: &RestRequest) -> Result<Reply, RestError> {
-    let entry = |job: JobView| {
-        json!({
-            "jobid": job.id,
-            "name": job.name,
-            "state": job.state,
-            "submitted_ms": job.submitted_ms,
-            "started_ms": job.started_ms,
-            "ended_ms": job.ended_ms,
-            "restarts": job.restarts,
-            "parallelism": job.parallelism,
-            "can_rerun": job.can_rerun,
-            "problems": job.problems,
-        })
-    };
-    let jobs: Vec<Value> = api.handle.view()?.jobs.into_iter().map(entry).collect();
+    let jobs: Vec<Value> = api.handle.view()?.jobs.iter().map(job_summary_json).collect();
     Ok(json!({ "jobs": jobs }).into())
+}
+
+fn job_summary_json(job: &JobView) -> Value {
+    json!({
+        "jobid": job.id,
+        "name": job.name,
+        "state": job.state,
+        "submitted_ms": job.submitted_ms,
+        "started_ms": job.started_ms,
+        "ended_ms": job.ended_ms,
+        "restarts": job.restarts,
+        "parallelism": job.parallelism,
+        "can_rerun": job.can_rerun,
+        "problems": job.problems,
+    })
 }
 
 fn plan_summary(plan: &PlanInfo) -> Value {

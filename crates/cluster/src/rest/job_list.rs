@@ -105,10 +105,12 @@ pub(super) fn list(api: &ApiState, call: &RestRequest) -> Result<Reply, RestErro
         limit.ok_or_else(|| invalid_parameter("query", "limit", text))
     });
     let limit = limit.transpose()?.unwrap_or(DEFAULT_LIMIT);
+
     let view = api.handle.view()?;
     let reasons = attention_reasons(api, &view);
     let entries: Vec<JobListEntry<'_>> =
         view.jobs.iter().map(|job| entry(job, &reasons, &api.trends)).collect();
+
     let search = call.query("search").unwrap_or_default().trim().to_lowercase();
     let mut found: Vec<&JobListEntry<'_>> =
         entries.iter().filter(|entry| entry.matches_filter(show, &search)).collect();
@@ -322,6 +324,7 @@ mod tests {
             job("A", JobState::Running, 0),
             job("slow", JobState::Running, 0),
         ];
+
         let attention = |job: &JobView| match job.name.as_str() {
             "failed" => Some(Severity::Error),
             "slow" => Some(Severity::Warning),
@@ -329,20 +332,24 @@ mod tests {
         };
         let lag = |job: &JobView| (job.name == "b").then_some(7.0);
         let mut entries: Vec<_> = jobs.iter().map(|job| entry(job, attention(job), lag(job))).collect();
+
         let mut names = |sort| {
             entries.sort_by(|a, b| compare_jobs(sort, a, b));
             entries.iter().map(|entry| entry.job.name.as_str()).collect::<Vec<_>>()
         };
         assert_eq!(names(JobSortKey::Attention), ["failed", "slow", "A", "b", "new", "old"]);
         assert_eq!(names(JobSortKey::Lag), ["b", "A", "slow", "new", "old", "failed"]);
+
         let fits = |show, search| entries.iter().filter(|entry| entry.matches_filter(show, search)).count();
         assert_eq!(
             (fits(JobFilter::Ended, ""), fits(JobFilter::Attention, "ow"), fits(JobFilter::All, "ld")),
             (3, 1, 1)
         );
+
         entries.push(entry(&query, None, None));
         let fits = |show| entries.iter().filter(|entry| entry.matches_filter(show, "old")).count();
         assert_eq!((fits(JobFilter::All), fits(JobFilter::Running), fits(JobFilter::Queries)), (1, 0, 1));
+
         let summary = summary(&entries);
         assert_eq!((&summary["total"], &summary["queries"]), (&json!(6), &json!(1)));
         assert_eq!(

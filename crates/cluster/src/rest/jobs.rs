@@ -52,29 +52,31 @@ pub(super) fn list(api: &ApiState, _: &RestRequest) -> Result<Reply, RestError> 
 pub(super) fn overview(api: &ApiState, _: &RestRequest) -> Result<Reply, RestError> {
     let view = api.handle.view()?;
     let now = now_ms();
-    let entry = |job: &JobView| {
-        let subtasks = || job.vertices.iter().flat_map(|vertex| &vertex.subtasks);
-        let mut tasks = Map::new();
-        tasks.insert("total".into(), subtasks().count().into());
-        for (state, count) in task_state_counts(subtasks()) {
-            tasks.insert(state.to_lowercase(), count);
-        }
+    Ok(json!({ "jobs": view.jobs.iter().map(|job| overview_entry(job, now)).collect::<Vec<_>>() }).into())
+}
 
-        json!({
-            "jid": job.id,
-            "name": job.name,
-            "jobType": "STREAMING",
-            "schedulerType": scheduler_type(job),
-            "start-time": job.submitted_ms,
-            "end-time": end_time_ms(job),
-            "duration": duration(job, now),
-            "state": job.state,
-            "last-modification": job.since_ms.max(job.ended_ms).max(job.submitted_ms),
-            "tasks": tasks,
-            "pending-operators": 0,
-        })
-    };
-    Ok(json!({ "jobs": view.jobs.iter().map(entry).collect::<Vec<_>>() }).into())
+/// A job's entry in `GET /jobs/overview`.
+fn overview_entry(job: &JobView, now: i64) -> Value {
+    let subtasks = || job.vertices.iter().flat_map(|vertex| &vertex.subtasks);
+    let mut tasks = Map::new();
+    tasks.insert("total".into(), subtasks().count().into());
+    for (state, count) in task_state_counts(subtasks()) {
+        tasks.insert(state.to_lowercase(), count);
+    }
+
+    json!({
+        "jid": job.id,
+        "name": job.name,
+        "jobType": "STREAMING",
+        "schedulerType": scheduler_type(job),
+        "start-time": job.submitted_ms,
+        "end-time": end_time_ms(job),
+        "duration": duration(job, now),
+        "state": job.state,
+        "last-modification": job.since_ms.max(job.ended_ms).max(job.submitted_ms),
+        "tasks": tasks,
+        "pending-operators": 0,
+    })
 }
 
 /// `GET /jobs/:jobid/status`.
@@ -186,38 +188,39 @@ fn vertex_json(vertex: &VertexView, job: &JobView, is_fixed: bool, now: i64) -> 
 
 /// The job's graph, as `GET /jobs/:jobid/plan` shows it.
 pub(super) fn plan_of(job: &JobView) -> Value {
-    let node = |vertex: &VertexView| {
-        let shape = &vertex.shape;
-        let mut node = json!({
-            "id": shape.id,
-            "operator": "",
-            "parallelism": shape.parallelism,
-            "operator_strategy": "",
-            "description": format_operator_chain(&shape.name),
-            "optimizer_properties": {},
-        });
-
-        if !shape.inputs.is_empty() {
-            let inputs = shape.inputs.iter().enumerate().map(|(num, (from, exchange))| {
-                json!({
-                    "id": job.vertices.get(*from).map(|vertex| vertex.shape.id.as_str()),
-                    "num": num,
-                    "exchange": "pipelined_bounded",
-                    "ship_strategy": exchange,
-                })
-            });
-            node["inputs"] = inputs.collect();
-        }
-        node
-    };
-
     json!({
         "jid": job.id,
         "name": job.name,
         "type": "STREAMING",
         // Flink lists sinks first.
-        "nodes": job.vertices.iter().rev().map(node).collect::<Vec<_>>(),
+        "nodes": job.vertices.iter().rev().map(|vertex| plan_node(job, vertex)).collect::<Vec<_>>(),
     })
+}
+
+/// A vertex's node in the job's plan.
+fn plan_node(job: &JobView, vertex: &VertexView) -> Value {
+    let shape = &vertex.shape;
+    let mut node = json!({
+        "id": shape.id,
+        "operator": "",
+        "parallelism": shape.parallelism,
+        "operator_strategy": "",
+        "description": format_operator_chain(&shape.name),
+        "optimizer_properties": {},
+    });
+
+    if !shape.inputs.is_empty() {
+        let inputs = shape.inputs.iter().enumerate().map(|(num, (from, exchange))| {
+            json!({
+                "id": job.vertices.get(*from).map(|vertex| vertex.shape.id.as_str()),
+                "num": num,
+                "exchange": "pipelined_bounded",
+                "ship_strategy": exchange,
+            })
+        });
+        node["inputs"] = inputs.collect();
+    }
+    node
 }
 
 /// Formats an operator chain as Flink does, with one operator per line.

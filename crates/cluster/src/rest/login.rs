@@ -36,6 +36,7 @@ pub(super) async fn authorize_and_audit(
     let required = routes::required_role(request.method(), path);
     let mut entry = audit_entry(&request);
     let is_change = ![Method::GET, Method::HEAD, Method::OPTIONS].contains(request.method());
+
     let authorized = match (&api.options.access, required) {
         (None, _) | (_, RequiredRole::Unauthenticated) => Ok(None),
         (Some(access), RequiredRole::Role(role)) => {
@@ -103,6 +104,7 @@ async fn authorize(
 ) -> Result<Option<User>, (Option<User>, Response)> {
     let authorization = headers.get(header::AUTHORIZATION).and_then(|value| value.to_str().ok());
     let certificate = certificate.map(|ClientCertificate(own)| own);
+
     let error = match access.judge(authorization, certificate, peer).await {
         Ok(user) if user.role >= role => return Ok(Some(user)),
         Ok(user) => {

@@ -140,6 +140,7 @@ mod tests {
         text.extend_from_slice(b"the end\n");
         std::fs::write(directory.path().join("a.log"), &text).expect("written");
         let files = LogFiles::new(directory.path(), "a");
+
         let read = |query: &str| {
             let call = RestRequest::from_query(query);
             match file_contents_reply(&call, &LogName::Log, |request| Ok(request.serve(Some(&files)))) {
@@ -151,6 +152,7 @@ mod tests {
                 Err(error) => Err(error.status),
             }
         };
+
         let tail = read("").expect("read");
         assert_eq!((tail.len() as u64, tail.ends_with(b"the end\n")), (MAX_LOG_BYTES, true));
         assert_eq!(read(&format!("from={long}")).expect("read"), b"the end\n");

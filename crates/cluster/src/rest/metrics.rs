@@ -190,16 +190,18 @@ pub(super) fn job(job: &JobView) -> Metrics {
     let latest = history.latest_completed();
     let in_progress =
         history.checkpoints.iter().filter(|c| c.outcome == CheckpointOutcome::InProgress).count() as u64;
+
     let running = job.state == JobState::Running;
     let since = i64::try_from(job.since_ms).unwrap_or(0);
-    let up = if running && since > 0 { (now - since).max(0) } else { 0 };
+    let uptime_ms = if running && since > 0 { (now - since).max(0) } else { 0 };
     let completed_at = latest.map_or(-1, |checkpoint| match checkpoint.outcome {
         CheckpointOutcome::Completed(at) => at,
         _ => -1,
     });
+
     let metrics = [
-        ("uptime", json!(up)),
-        ("runningTime", json!(up)),
+        ("uptime", json!(uptime_ms)),
+        ("runningTime", json!(uptime_ms)),
         ("downtime", json!(if running || since == 0 { 0 } else { (now - since).max(0) })),
         ("numRestarts", json!(job.restarts)),
         ("fullRestarts", json!(job.restarts)),

@@ -172,12 +172,14 @@ impl RestListener {
             .thread_name("rest-work")
             .build()
             .map_err(Error::Rest)?;
+
         let limits = Limits {
             connections: MAX_CONNECTIONS,
             idleness: Some(options.idleness_timeout),
             body: Some(BODY_TIMEOUT),
             always: &[peer::LIVENESS_PATH, peer::READINESS_PATH],
         };
+
         let scheme = options.scheme();
         let listener_tls = options.tls.as_ref().map(RestTls::listener_tls);
         let access = options.access.clone();
@@ -185,6 +187,7 @@ impl RestListener {
         let api = ApiState::new(handle, options, self.address)?;
         let security = SecurityContext { access, tls, audit: api.audit.clone() };
         let router = routes::router(api.clone());
+
         let (stop, stopped) = oneshot::channel::<()>();
         let Self { listener, address, metrics_listeners } = self;
         let serve = move || {
@@ -208,6 +211,7 @@ impl RestListener {
             // Running requests must not delay the shutdown.
             runtime.shutdown_background();
         };
+
         let thread = std::thread::Builder::new().name("rest".into()).spawn(serve).map_err(Error::Thread)?;
         Ok(RestServer { address, scheme, security, stop: Some(stop), thread: Some(thread) })
     }

@@ -249,8 +249,9 @@ impl Exposition {
         value: &Value,
     ) {
         let Some(value) = value.as_f64().or(value.as_bool().map(f64::from)) else { return };
+
         let labels: Vec<String> =
-            labels.iter().map(|(label, of)| format!("{label}=\"{}\"", label_value(label, of))).collect();
+            labels.iter().map(|(label, text)| format!("{label}=\"{}\"", label_value(label, text))).collect();
         let labels = if labels.is_empty() { String::new() } else { format!("{{{}}}", labels.join(",")) };
         let sample = format!("{family}{labels} {value:?}\n");
         if sample.len() > self.remaining_bytes {
@@ -259,6 +260,7 @@ impl Exposition {
             self.omitted_samples += 1;
             return;
         }
+
         self.remaining_bytes -= sample.len();
         let new = || MetricFamily { help: help(), samples: String::new() };
         self.families.entry(family).or_insert_with(new).samples.push_str(&sample);

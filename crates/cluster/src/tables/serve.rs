@@ -138,6 +138,7 @@ fn serve_request(
         Ok(started) => started,
         Err(error) => return Ok(Err(error)),
     };
+
     connection.write_extended(&Message::Head(head), response.details())?;
     if matches!(request.question, ShardQuery::All | ShardQuery::Follow) {
         connection.flush()?;

@@ -121,14 +121,17 @@ mod tests {
         let root = tempfile::tempdir().expect("a directory");
         let start = || LocalState::new(root.path().into(), "a/b", None);
         let directory = |state: &LocalState| state.directory(JOB, Path::new("s3://b/c")).expect("usable");
+
         let first = start();
         let second = start();
         assert_eq!(first.directory(JOB, Path::new("/local")), None);
         let before = directory(&first);
         assert_ne!(before, directory(&second));
+
         drop(first);
         let restarted = start();
         assert_eq!(directory(&restarted), before);
+
         fs::create_dir(&before).expect("created");
         restarted.sweep(&[JOB], Duration::ZERO);
         restarted.sweep(&[], ORPHAN_TIMEOUT);

@@ -357,7 +357,7 @@ impl TaskManagerThread {
         let failed = self.events.clone();
         let tls = self.setup.tls.clone();
 
-        let reach = move || {
+        let connect_to_leader = move || {
             let proof =
                 block_on(key.for_signing()).map_or_else(String::new, |key| sign_message(&key, id.as_bytes()));
             let mut hello =
@@ -372,7 +372,7 @@ impl TaskManagerThread {
             let _ = events
                 .send(Event::Reached(attempt, result.map(|(stream, epoch)| (stream, epoch, hello.protocol))));
         };
-        if let Err(error) = std::thread::Builder::new().name("rpc-connect".into()).spawn(reach) {
+        if let Err(error) = std::thread::Builder::new().name("rpc-connect".into()).spawn(connect_to_leader) {
             let _ = failed.send(Event::Reached(attempt, Err(error)));
         }
     }
@@ -432,6 +432,7 @@ impl TaskManagerThread {
                 return;
             }
         }
+
         self.epoch.store(self.link.epoch(), Ordering::Relaxed);
         tracing::info!("registered with the leader of epoch {}", self.link.epoch());
         self.surveys.on_connected();

@@ -39,6 +39,7 @@ pub(super) fn follow(
             }
         }
     })?;
+
     let cluster = cluster.clone();
     let leader = spawn(async move {
         let mut registration: Option<Registration> = None;
@@ -51,6 +52,7 @@ pub(super) fn follow(
                     Err(error) => tracing::error!("cannot register the TaskManager: {error}"),
                 }
             }
+
             let mut followed = match cluster.watch_leader().await {
                 Ok(followed) => followed,
                 Err(error) => {
@@ -59,9 +61,10 @@ pub(super) fn follow(
                 }
             };
             cluster.has_succeeded(OPERATION);
-            let mut shown = followed.now();
+
+            let mut snapshot = followed.now();
             loop {
-                if let Some(leader) = shown.as_ref() {
+                if let Some(leader) = snapshot.as_ref() {
                     let epoch = leader.epoch;
                     let address = leader.rpc_address.clone();
                     if events.send(Event::Link(link::Event::Leader { epoch, address })).is_err() {
@@ -79,7 +82,7 @@ pub(super) fn follow(
                     }
                 };
                 match changed {
-                    Ok(now) => shown = now,
+                    Ok(now) => snapshot = now,
                     Err(error) => {
                         tracing::warn!("{error}; re-establishing the watch");
                         break;
@@ -89,5 +92,6 @@ pub(super) fn follow(
             tokio::time::sleep(RETRY_DELAY).await;
         }
     })?;
+
     Ok(TaskManagerWatches([session, leader]))
 }

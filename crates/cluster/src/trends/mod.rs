@@ -191,17 +191,20 @@ mod tests {
         let process = ProcessStatus::default();
         let at = |ms| ClockReading { ms, unix_ms: 1_000_000 };
         let window_of = |id: usize| trends.window(&TrendSubject::TaskManager(id.to_string()), 15, at(10_000));
+
         trends.record_sample(at(5_000), &view(0..MAX_ENTITIES + 9), &process, Some([1.0, 2.0]));
         trends.record_sample(at(10_000), &view(0..MAX_ENTITIES + 9), &process, None);
         assert!((0..MAX_ENTITIES - 1).all(|id| window_of(id).is_some()) && window_of(MAX_ENTITIES).is_none());
         assert!(trends.window(&TrendSubject::Cluster, 15, at(10_000)).is_some());
         let (measures, window) = window_of(150).expect("it is kept");
         assert_eq!((measures[0].0, &window.values[0]), ("memory_bytes", &vec![Some(150.0); 2]));
-        for look in 3..5 {
-            trends.record_sample(at(look * 5_000), &view(100..MAX_ENTITIES + 9), &process, None);
+
+        for round in 3..5 {
+            trends.record_sample(at(round * 5_000), &view(100..MAX_ENTITIES + 9), &process, None);
         }
         assert!((100..MAX_ENTITIES + 9).all(|id| window_of(id).is_some()));
         assert_eq!(trends.state().histories.len(), MAX_ENTITIES);
+
         trends.record_sample(at(25_000), &ClusterView::default(), &process, None);
         assert!(trends.state().histories.is_empty());
     }

@@ -162,14 +162,17 @@ mod tests {
         for at in 0..40_000 {
             samples.add(at * 5_000, &[Some(at as f64), Some((at % 6) as f64)]);
         }
+
         let now = samples.window(15);
         assert_eq!((now.step_ms, now.values[0].len()), (5_000, 180));
         assert_eq!((now.values[0][179], now.from_ms), (Some(39_999.0), (40_000 - 180) * 5_000));
+
         let hour = samples.window(60);
         assert_eq!((hour.step_ms, hour.values[0].len()), (30_000, 120));
         // The last two steps average six samples from 39,990 on, and the final four samples.
         assert_eq!(hour.values[0][118..], [Some(39_992.5), Some(39_997.5)]);
         assert_eq!(hour.values[1][117], Some(5.0));
+
         let day = samples.window(100_000);
         assert_eq!((day.step_ms, day.values[0].len()), (300_000, 288));
         assert!(samples.rings.iter().all(|ring| ring.values.len() == ring.capacity * 2));

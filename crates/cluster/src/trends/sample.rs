@@ -102,6 +102,7 @@ pub(super) fn sample_job(
         shares.reduce(f64::max).map(|per_second| per_second / 10.0)
     };
     let checkpoint = job.history.latest_completed();
+
     [
         rows_in,
         rows_out,

@@ -117,16 +117,18 @@ impl Dispatcher {
             self.effects.push(Effect::Record(drain_event(worker, &format!("draining: {why}"))));
             DrainProgress::default()
         });
+
         let mut remaining = BTreeSet::new();
         for (id, job) in &mut self.jobs {
-            let is_here = slots.reserved(*id).contains(worker) || job.has_tasks_on(worker);
-            if is_here && job.can_move() && (mode == DrainMode::Forced || fits_elsewhere(&slots, *id)) {
+            let is_on_worker = slots.reserved(*id).contains(worker) || job.has_tasks_on(worker);
+            if is_on_worker && job.can_move() && (mode == DrainMode::Forced || fits_elsewhere(&slots, *id)) {
                 // The next master places the job on any free slots outside the draining TaskManagers.
                 job.rescale.target_slots = Some(Vec::new());
                 let leaves = JournalEntry::new(Kind::AssignmentChanged).job(id).actor("leader");
                 let reason = format!("moving off TaskManager {worker}, which is draining");
                 self.effects.push(Effect::Record(leaves.reason(reason)));
             }
+
             let is_unreported = known.pending.get(id) == Some(&0);
             let is_stuck = job.status == JobStatus::Restarting || job.waits_for_slots();
             let is_deploying = progress.jobs.contains(id) && !job.all_tasks_run() && !is_stuck;
@@ -134,11 +136,12 @@ impl Dispatcher {
                 job.last_fetch_ms.is_some() && job.graph.vertices.iter().any(|v| v.is_unbounded);
             // Under a graceful drain, the job's next placement might keep its slots on this TaskManager.
             let is_done = mode == DrainMode::Forced && will_be_placed_again(job, worker, self.now.unix_ms);
-            let depends = (is_here || is_deploying) && !is_done;
+            let depends = (is_on_worker || is_deploying) && !is_done;
             if is_unreported || depends && !(is_leaving && is_endless_query) {
                 remaining.insert(*id);
             }
         }
+
         let was_complete = std::mem::replace(&mut progress.is_complete, remaining.is_empty());
         progress.jobs = remaining;
         if !progress.is_complete {

@@ -131,18 +131,21 @@ impl Dispatcher {
         if !are_paused(inventories, recovered.latest()) {
             return;
         }
+
         let planned = self.balancer.pending.remove(&id);
-        let (Some(better), Some(details)) = (job.rescale.target_slots.take(), &mut recovered.details) else {
+        let (Some(target_slots), Some(details)) = (job.rescale.target_slots.take(), &mut recovered.details) else {
             return;
         };
-        let planned = planned.filter(|planned| planned.slots == better);
+        let planned = planned.filter(|planned| planned.slots == target_slots);
+
         let mut slots = lock(&self.slots);
-        let Some(workers) = slots.workers(&better) else { return };
+        let Some(workers) = slots.workers(&target_slots) else { return };
         // Moves that even out slot counts may depend on each other; the job master finds room for them.
         let is_valid = match &planned {
-            Some(planned) => slots.reserve_move(id, &better, planned.is_swap),
-            None => better.len() == details.slots.len() && !better.iter().any(|on| slots.is_excluded(id, on)),
+            Some(planned) => slots.reserve_move(id, &target_slots, planned.is_swap),
+            None => target_slots.len() == details.slots.len() && !target_slots.iter().any(|on| slots.is_excluded(id, on)),
         };
+
         let before: Vec<_> = details.slots.iter().cloned().map(Some).collect();
         if is_valid && let Some(moves) = journal_entries::moves(&before, &journal_entries::ids(&workers)) {
             let reason = planned.as_ref().map_or("rebalanced across TaskManagers", |planned| &planned.reason);

@@ -59,20 +59,23 @@ mod tests {
     #[test]
     fn request_gets_at_most_one_response_from_its_own_task_manager() {
         let mut requests = PendingRequests::default();
-        let mut ask = |worker: &str| {
+        let mut begin_request = |worker: &str| {
             let (sender, answer) = channel();
             (requests.begin(worker.into(), sender), answer)
         };
-        let (oldest, forgotten) = ask("a");
-        let (first, answer) = ask("a");
-        let (_, never) = ask("b");
-        (2..MAX_PENDING).for_each(|_| drop(ask("c")));
+
+        let (oldest, evicted) = begin_request("a");
+        let (first, answer) = begin_request("a");
+        let (_, dropped) = begin_request("b");
+        (2..MAX_PENDING).for_each(|_| drop(begin_request("c")));
+
         requests.on_response(&"a".into(), oldest, 1);
         requests.on_response(&"b".into(), first, 2);
         requests.on_response(&"a".into(), first, 1);
         requests.drop_requests_to(&"b".into());
+
         assert_eq!(answer.recv(), Ok(1));
-        assert!(answer.recv().is_err() && never.recv().is_err());
-        assert!(forgotten.recv().is_err(), "too many have asked since");
+        assert!(answer.recv().is_err() && dropped.recv().is_err());
+        assert!(evicted.recv().is_err(), "too many have asked since");
     }
 }

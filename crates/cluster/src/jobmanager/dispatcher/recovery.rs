@@ -176,6 +176,7 @@ impl Dispatcher {
             Err(why) if self.reject_unstartable_upgrade(id, &why) => return,
             Err(why) => return self.on_start_error(id, why),
         };
+
         let before = job.rescale.current;
         let after = started.parallelism;
         let undelivered = job.started(*started, self.now);

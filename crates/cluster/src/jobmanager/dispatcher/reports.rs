@@ -85,6 +85,7 @@ impl Dispatcher {
             return;
         }
         known.pending.remove(&id);
+
         let (Some(job), Some(inventory)) = (self.jobs.get_mut(&id), inventory) else { return };
         match &job.phase {
             Phase::Recovering(_) | Phase::Reconciling(_) | Phase::Waiting(_) => {

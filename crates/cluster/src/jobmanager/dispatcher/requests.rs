@@ -62,6 +62,7 @@ impl Dispatcher {
             return drop(reply.send(if is_known { refused } else { results::Reply::NotYet }));
         };
         *last_fetch_ms = self.now.ms;
+
         let sink = job.graph.vertices.iter().position(|vertex| vertex.is_sink);
         let worker =
             sink.and_then(|sink| job.graph.executions.get(&(sink, 0))).map(|task| task.worker.clone());

@@ -164,10 +164,12 @@ fn autoscale(id: JobId, job: &mut ManagedJob, now_ms: u64) -> Option<JournalEntr
     let lower = job.scaling.lower_bound();
     let elasticity = job.scaling.elasticity.as_ref()?;
     let autoscaler = job.scaling.autoscaler.as_mut().filter(|autoscaler| autoscaler.is_due(now_ms))?;
+
     let excluded = &autoscaler.settings().excluded_vertices;
     let sample = job.graph.load_sample(&elasticity.fixed_vertices, excluded, now_ms)?;
     let limits = Bounds::new(lower, elasticity.max_parallelism);
     let decision = autoscaler.observe_with_operators(sample, job.graph.operator_samples(), limits)?;
+
     let event = |kind| JournalEntry::new(kind).job(id).actor("autoscaler");
     Some(match decision {
         Decision::Rescale { parallelism, reason } if autoscaler.settings().applies_decisions => {

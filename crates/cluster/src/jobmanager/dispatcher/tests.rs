@@ -31,6 +31,7 @@ impl DispatcherFixture {
         let mut steps =
             Self(Dispatcher::new(Arc::default(), Arc::default(), 60_000), ClockReading::default());
         assert_eq!(steps.step(Event::Submitted(JOB, "a job".into())), ["recover 1"]);
+
         let details = AssignmentDetails {
             slots: workers.iter().map(|id| (*id).to_owned()).collect(),
             exchange: workers.iter().map(|id| ((*id).to_owned(), format!("{id}:1"))).collect(),
@@ -44,6 +45,7 @@ impl DispatcherFixture {
             ..Job::default()
         };
         let recovered = RecoveredJob::of(documents).expect("nothing is damaged");
+
         let probes: Vec<String> = workers.iter().map(|id| format!("probe {id}")).collect();
         assert_eq!(steps.step(Event::Recovered(JOB, 1, Ok(Box::new(recovered)))), probes);
         steps
@@ -149,6 +151,7 @@ fn jobs_of_a_reconnected_task_manager_get_new_masters() {
     steps.register("b", &[]);
     steps.inventory("a", 0);
     steps.started(1);
+
     steps.0.members = Arc::new(
         ["a", "b"]
             .map(|id| streamkeeper_coordination::membership::TaskManagerDocument {
@@ -158,6 +161,7 @@ fn jobs_of_a_reconnected_task_manager_get_new_masters() {
             .into_iter()
             .collect(),
     );
+
     assert_eq!(steps.step(Event::Disconnected("a".into())), ["probe a"]);
     let anew = steps.register("a", &[JOB]);
     assert_eq!(anew[0], "recover 2", "the old master is replaced before orders get through: {anew:?}");
@@ -182,27 +186,31 @@ fn slots_rebalance_onto_an_added_task_manager_but_onto_a_replacement_only_under_
     steps.inventory("a", 0);
     steps.started(1);
     lock(&steps.0.slots).reserve(JOB, vec!["a".into(); 4]);
-    let moves = |steps: &mut DispatcherFixture, load_permille| {
-        let process = ProcessStatus {
-            cores: 4,
-            load_permille,
-            physical_bytes: 100,
-            free_bytes: 90,
-            ..ProcessStatus::default()
-        };
-        steps.0.task_managers.values_mut().for_each(|known| known.process = process);
-        steps.1.ms += 60_000;
-        steps.step(Event::Tick);
-        steps.0.jobs.get_mut(&JOB).expect("it runs").rescale.target_slots.take().is_some()
-    };
+
     steps.register_slots("b", 4, &[]);
-    assert!(moves(&mut steps, 100), "somebody has added one");
+    assert!(plans_move(&mut steps, 100), "somebody has added one");
+
     steps.step(Event::Disconnected("b".into()));
     steps.1.ms += 10_000;
     steps.step(Event::Tick);
     steps.register_slots("c", 4, &[]);
-    assert!(!moves(&mut steps, 100), "all goes well as it is");
-    assert!(moves(&mut steps, 3_000), "the others have much to do");
+    assert!(!plans_move(&mut steps, 100), "all goes well as it is");
+    assert!(plans_move(&mut steps, 3_000), "the others have much to do");
+}
+
+/// Lets a minute pass with this load on every TaskManager. Returns whether a move of the job was planned.
+fn plans_move(steps: &mut DispatcherFixture, load_permille: u64) -> bool {
+    let process = ProcessStatus {
+        cores: 4,
+        load_permille,
+        physical_bytes: 100,
+        free_bytes: 90,
+        ..ProcessStatus::default()
+    };
+    steps.0.task_managers.values_mut().for_each(|known| known.process = process);
+    steps.1.ms += 60_000;
+    steps.step(Event::Tick);
+    steps.0.jobs.get_mut(&JOB).expect("it runs").rescale.target_slots.take().is_some()
 }
 
 /// How far a master got with a savepoint before it was replaced.

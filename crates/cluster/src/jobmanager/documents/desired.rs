@@ -244,6 +244,7 @@ mod tests {
         let mut job = Job { desired: versioned(desired), ..Job::default() };
         let state = |job: &Job| last_upgrade(job).map(|last| (last.id, last.state));
         assert_eq!(state(&job), Some(("a".into(), UpgradeState::InProgress)));
+
         let mut begun = UpgradeStatus::failed("a", UpgradeState::InProgress, None, "");
         begun.restored = Some(5);
         job.status = Some(Versioned { value: with_upgrade_status(JobStatus::default(), &begun), version: 0 });
@@ -252,6 +253,7 @@ mod tests {
             job.checkpoint = Some(Versioned { value, version: 0 });
             assert_eq!(state(&job), Some(("a".into(), expected)));
         }
+
         job.desired = None;
         let refused = UpgradeStatus::failed("a", UpgradeState::Refused, None, "no");
         job.status =

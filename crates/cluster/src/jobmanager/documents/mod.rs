@@ -179,15 +179,16 @@ pub(crate) fn assignment(
     let attempt = |vertex: &VertexId| attempts.get(vertex).copied().unwrap_or(0);
     let mut regions: BTreeMap<VertexId, RegionAssignment> = BTreeMap::new();
     for (vertex, region) in graph.regions().into_iter().enumerate() {
-        let of = regions.entry(region).or_insert_with(|| RegionAssignment {
+        let region_assignment = regions.entry(region).or_insert_with(|| RegionAssignment {
             region: u32::try_from(region).unwrap_or(u32::MAX),
             ..RegionAssignment::default()
         });
-        of.attempt = of.attempt.max(attempt(&vertex));
-        of.generation = u64::from(of.attempt) + 1;
+        region_assignment.attempt = region_assignment.attempt.max(attempt(&vertex));
+        region_assignment.generation = u64::from(region_assignment.attempt) + 1;
         let workers = slots.iter().take(graph.vertices[vertex].parallelism).map(|worker| worker.id.clone());
-        of.subtasks.insert(vertex.to_string(), workers.collect());
+        region_assignment.subtasks.insert(vertex.to_string(), workers.collect());
     }
+
     let details = AssignmentDetails {
         slots: slots.iter().map(|worker| worker.id.clone()).collect(),
         exchange: slots.iter().map(|w| (w.id.clone(), w.exchange_address.clone())).collect(),
@@ -292,6 +293,7 @@ mod tests {
         fn found<T>(value: T) -> Option<Versioned<T>> {
             Some(Versioned { value, version: 0 })
         }
+
         let status = JobStatus { started_ms: 5, ..JobStatus::default() };
         let placed = assignment(&JobGraph::new(8), &[], &BTreeMap::new(), &place(), None, 0, None);
         let placed = Assignment { regions: vec![RegionAssignment::default()], ..placed };
@@ -302,16 +304,20 @@ mod tests {
             checkpoint: found(CheckpointPointer::default()),
             ..Job::default()
         };
+
         let read = RecoveredJob::of;
         assert!(read(job.clone()).is_ok_and(|job| job.details.is_some()));
+
         for part in [JobPart::Spec, JobPart::Assignment, JobPart::Checkpoint] {
             let problems = BTreeMap::from([(part, "it is no JSON".to_owned())]);
             let reason = read(Job { problems, ..job.clone() }).expect_err("damaged");
             assert!(reason.contains(&format!("`{part}`")) && reason.contains("no JSON"), "{reason}");
         }
+
         assert!(read(Job { spec: None, ..job.clone() }).is_err());
         assert!(read(Job { checkpoint: None, ..job.clone() }).is_err());
         assert!(read(Job { assignment: found(Assignment::default()), ..job.clone() }).is_err());
+
         let new = Job { assignment: None, status: None, checkpoint: None, ..job };
         assert!(read(new).is_ok_and(|job| job.details.is_none()), "it was never placed");
     }

@@ -160,14 +160,17 @@ mod tests {
                 ClockReading::default(),
             );
         }
+
         assert_eq!(action_entry(JOB, &job, &MasterAction::CompleteCheckpoint(1)), None);
         let failed = action_entry(JOB, &job, &MasterAction::AbortCheckpoint(2)).expect("told");
         assert!(describe_entry(&failed).contains("checkpoint 2"), "{failed:?}");
+
         let savepoint = action_entry(JOB, &job, &MasterAction::CompleteCheckpoint(3)).expect("told");
         assert!(
             describe_entry(&savepoint).contains("SavepointCompleted")
                 && describe_entry(&savepoint).contains("/s")
         );
+
         job.graph.on_action(MasterAction::CompleteCheckpoint(3), ClockReading::default());
         job.graph.on_action(MasterAction::AbortCheckpoint(2), ClockReading::default());
         for action in [
@@ -202,12 +205,14 @@ mod tests {
         let mut job = ManagedJob::new(1, String::new(), ClockReading::default());
         let task = TaskId { vertex: 0, subtask: 1, attempt: 4 };
         let report = Report::Exited(task, Some(OperatorError::recoverable("the disk is full")));
+
         let failed = report_entry(JOB, &job, &"tm".to_owned(), &report).expect("told");
         assert!(
             describe_entry(&failed).contains("(2/0), attempt 4")
                 && describe_entry(&failed).contains("taskmanager tm")
         );
         assert_eq!(report_entry(JOB, &job, &"tm".to_owned(), &Report::Exited(task, None)), None);
+
         job.graph.on_report(&"tm".to_owned(), &report, ClockReading::default());
         job.status = JobStatus::Running;
         let restarting = status_entry(JOB, &job, JobStatus::Restarting).expect("told");

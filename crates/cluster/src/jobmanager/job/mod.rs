@@ -163,6 +163,7 @@ impl ManagedJob {
             undelivered = waiting;
             self.phase = Phase::Running(master);
         }
+
         self.backoff = None;
         self.name = started.name;
         self.documents.spec = Some(started.spec);
@@ -170,6 +171,7 @@ impl ManagedJob {
         self.graph.vertices = started.vertices;
         self.graph.max_parallelism = started.max_parallelism;
         self.graph.settings = Some(started.settings);
+
         let notices = Arc::make_mut(&mut self.graph.notices);
         notices.plan = started.plan;
         notices.unaligned.aligned_timeout = started.aligned_timeout;
@@ -178,6 +180,7 @@ impl ManagedJob {
             // The master may already have reported tasks of the new plan.
             self.graph.executions.retain(|_, task| task.attempt > latest);
         }
+
         self.rescale.started(started.parallelism);
         self.scaling.started(started.elasticity, started.parallelism);
         self.upgrade.started(started.trial);

@@ -188,16 +188,18 @@ mod tests {
         let spec = JobSpec::default();
         let recovered = RecoveredJob { documents, spec, details: Some(details) };
         let job = ReconcilingJob { recovered, since_ms: 1_000, reported: BufferedReports::default() };
-        let over_at = |b: InventoryStatus| {
+
+        let done_after_ms = |b: InventoryStatus| {
             let inventory_status =
                 move |worker: &WorkerId| if worker == "a" { InventoryStatus::Settled } else { b };
             (0..=CONNECTED_TIMEOUT_MS)
                 .step_by(1_000)
                 .find(|waited| job.is_done_waiting(1_000 + waited, inventory_status))
         };
-        assert_eq!(over_at(InventoryStatus::Settled), Some(0));
-        assert_eq!(over_at(InventoryStatus::Disconnected), Some(DISCONNECTED_TIMEOUT_MS));
-        assert_eq!(over_at(InventoryStatus::Expected), Some(CONNECTED_TIMEOUT_MS));
+
+        assert_eq!(done_after_ms(InventoryStatus::Settled), Some(0));
+        assert_eq!(done_after_ms(InventoryStatus::Disconnected), Some(DISCONNECTED_TIMEOUT_MS));
+        assert_eq!(done_after_ms(InventoryStatus::Expected), Some(CONNECTED_TIMEOUT_MS));
         assert_eq!((job.next_due(1_000), job.next_due(6_000)), (Some(6_000), Some(601_000)));
     }
 }

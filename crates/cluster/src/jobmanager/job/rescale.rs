@@ -105,6 +105,7 @@ mod tests {
     fn rescale_is_retried_after_a_failed_checkpoint_but_not_after_failed_planning() {
         let mut rescale = Rescale { current: 2, ..Rescale::default() };
         assert_eq!(rescale.due(4, 0), Some(4));
+
         rescale.step = RescaleStep::Checkpoint(4);
         rescale.target_slots = Some(Vec::new());
         assert_eq!(rescale.due(4, 0), None);
@@ -113,11 +114,13 @@ mod tests {
             (rescale.due(4, 9 + RETRY_DELAY_MS), rescale.due(4, 10 + RETRY_DELAY_MS)),
             (None, Some(4))
         );
+
         rescale.step = RescaleStep::Planned(4);
         rescale.started(2);
         assert_eq!(rescale.due(4, 99), Some(0), "it could not be planned, and slots move all the same");
         rescale.target_slots = None;
         assert_eq!((rescale.due(4, 99), rescale.rejected_parallelism), (None, 4));
+
         rescale.step = RescaleStep::Planned(3);
         rescale.started(3);
         assert_eq!((rescale.current, rescale.rejected_parallelism, rescale.due(4, 99)), (3, 0, Some(4)));

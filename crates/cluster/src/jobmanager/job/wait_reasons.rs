@@ -23,6 +23,7 @@ impl ManagedJob {
         if !self.cancelled || since_ms < REPORT_DELAY_MS {
             return None;
         }
+
         let mut tasks: BTreeMap<usize, Vec<String>> = BTreeMap::new();
         for ((vertex, subtask), task) in &self.graph.executions {
             if task.state() != "CREATED" && !task.is_terminal() {
@@ -34,6 +35,7 @@ impl ManagedJob {
             .iter()
             .map(|(vertex, subtasks)| format!("{} (subtask {})", name(vertex), subtasks.join(", ")))
             .collect();
+
         let limit = self.graph.settings.as_ref().map(|settings| settings.cancellation.timeout);
         let then = match limit {
             _ if tasks.is_empty() => return None,
@@ -46,6 +48,7 @@ impl ManagedJob {
             Some(None) => "there is no time limit (task.cancellation.timeout is 0)".into(),
             None => "they are stuck in a call".into(),
         };
+
         let seconds = since_ms / 1_000;
         Some(format!(
             "waiting for tasks that were cancelled {seconds} s ago to stop: {}; {then}",

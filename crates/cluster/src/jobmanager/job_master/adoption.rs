@@ -201,11 +201,13 @@ mod tests {
             completed_checkpoint: 0,
             notices: Vec::new(),
         };
+
         let all = || {
             let tasks = [("mine", 7, None), ("runs", 3, None), ("late", 3, Some(4)), ("stands", 3, Some(5))];
             tasks.map(|(id, plan, standing)| (id.to_owned(), inventory(plan, standing))).into_iter().collect()
         };
         let workers = |ids: &[&str]| ids.iter().map(|id| (*id).to_owned()).collect::<Vec<_>>();
+
         let mut inventories: BTreeMap<_, _> = all();
         let outdated = remove_outdated_tasks(7, false, Some(5), &mut inventories);
         assert_eq!(
@@ -215,6 +217,7 @@ mod tests {
         let kept = inventories.iter().filter(|(_, inventory)| !inventory.tasks.is_empty());
         assert_eq!(kept.map(|(id, _)| id.as_str()).collect::<Vec<_>>(), ["mine"]);
         assert!(inventories.values().all(|inventory| inventory.fingerprint == 7));
+
         let outdated = remove_outdated_tasks(7, true, Some(5), &mut all());
         assert_eq!(outdated.hosts_to_stop, workers(&["late", "mine", "runs", "stands"]), "another version");
     }

@@ -93,6 +93,7 @@ impl JobCheckpoints {
                 Self { location, storage, restored: known.restored }
             }
         };
+
         if let Some(checkpoint) = recovered.completed().or(checkpoints.restored) {
             let storage = &checkpoints.storage;
             let allow = settings.allow_non_restored_state;
@@ -238,18 +239,20 @@ pub(super) fn check(
     if services.has_checkpoint(location, checkpoint) {
         return Ok(());
     }
-    let below = |directory: &Path| directory.join(&location.lineage).join(format!("chk-{checkpoint}"));
-    if let Err(error) = streamkeeper_files::disk::try_is_file(&below(&location.directory).join("_metadata")) {
-        return Err(format!("cannot access checkpoint {}: {error}", below(&location.directory).display()));
+
+    let checkpoint_path = |directory: &Path| directory.join(&location.lineage).join(format!("chk-{checkpoint}"));
+    if let Err(error) = streamkeeper_files::disk::try_is_file(&checkpoint_path(&location.directory).join("_metadata")) {
+        return Err(format!("cannot access checkpoint {}: {error}", checkpoint_path(&location.directory).display()));
     }
+
     let also = match own == location.directory {
         true => String::new(),
-        false => format!(", nor in {}", below(own).display()),
+        false => format!(", nor in {}", checkpoint_path(own).display()),
     };
     Err(format!(
         "the job must resume from checkpoint {checkpoint}, which is not in {}{also}; restore it \
          there, or cancel the job and resubmit it",
-        below(&location.directory).display()
+        checkpoint_path(&location.directory).display()
     ))
 }
 
@@ -270,8 +273,10 @@ mod tests {
         };
         let own = root.path().join("new");
         let stored = location("old");
+
         let reason = check(&SystemServices, &own, &stored, 6).expect_err("it is nowhere");
         assert!(reason.contains("old/l/chk-6, nor in") && reason.contains("new/l/chk-6;"), "{reason}");
+
         complete("old");
         assert_eq!(
             current(&SystemServices, &own, stored.clone(), 6),
@@ -279,6 +284,7 @@ mod tests {
             "a job may have a directory of its own"
         );
         assert_eq!(check(&SystemServices, &own, &stored, 6), Ok(()));
+
         complete("new");
         assert_eq!(
             current(&SystemServices, &own, stored.clone(), 6),
@@ -286,6 +292,7 @@ mod tests {
             "a copy leaves the original alone"
         );
         assert_eq!(current(&SystemServices, &own, stored.clone(), 7), stored, "an old copy");
+
         for (name, submitted_ms) in [("old", 1), ("new", 2)] {
             LineageOwner::new("l", submitted_ms, String::new())
                 .claim_existing(&location(name))

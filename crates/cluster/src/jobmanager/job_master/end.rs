@@ -95,6 +95,7 @@ fn write_result(
     let is_configured =
         settings.as_ref().is_none_or(|settings| retains_checkpoints(settings.retention, *state));
     let retained = !is_discarded && (is_configured || is_pointer_outdated);
+
     let spec = known.spec.map(|spec| spec.value).unwrap_or_default();
     let status = lock(status).clone();
     let kind = match state {
@@ -102,6 +103,7 @@ fn write_result(
         JobState::Canceled => Kind::JobCanceled,
         _ => Kind::JobFailed,
     };
+
     let mut details =
         settings.as_ref().map(|known| CheckpointSettingsView::from(known).to_details()).unwrap_or_default();
     match is_query(&spec.details) {

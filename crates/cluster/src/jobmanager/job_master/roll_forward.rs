@@ -105,6 +105,7 @@ fn roll_forward(
         JobCheckpointLocation { directory: details.directory.clone(), lineage: details.lineage.clone() };
     let lineage_path = location.directory.join(&location.lineage);
     let submitted_ms = recovered.spec.submitted_ms;
+
     // The caller reports a lineage that is missing, or belongs to another job.
     if !context.services.may_exist(&location) {
         return Ok(false);

@@ -85,17 +85,20 @@ fn try_start(
         slot_shortage,
         handover,
     } = order;
+
     let tasks = match () {
         () if has_live_tasks(&inventories) => ExistingTasks::Running,
         () if inventories.values().any(|inventory| !inventory.tasks.is_empty()) => ExistingTasks::Exited,
         () => ExistingTasks::None,
     };
     let may_adopt_all = tasks == ExistingTasks::Running && version.is_none() && parallelism.is_none();
+
     let (mut is_pointer_outdated, storage_error) = match locate(context, job, &mut recovered, tasks) {
         Ok(is_pointer_outdated) => (is_pointer_outdated, None),
         Err(error) if may_adopt_all => (false, Some(error)),
         Err(error) => return Err(error),
     };
+
     let mut version = version::choose(context, job, &recovered, &status, version);
     if version.unwritten_spec.is_some() {
         lock(&context.slots).clear_exclusions(job);

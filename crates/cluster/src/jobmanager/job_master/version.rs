@@ -67,6 +67,7 @@ pub(super) fn choose(
             unwritten_spec: None,
         },
     };
+
     if version.parallelism > 0 {
         version.spec.parallelism = version.parallelism;
     }

@@ -133,12 +133,14 @@ impl Workers for JobWorkers {
         if self.fence.is_closed() {
             return Err(LeadershipLost);
         }
+
         let ids: Vec<_> =
             current.iter().map(|worker| worker.as_ref().map(|worker| worker.id.clone())).collect();
         let placed = lock(&self.context.slots).place(self.job, &ids);
         let now = u64::try_from(now_ms()).unwrap_or(0);
         let before = lock(&self.status).clone();
         let update = JobUpdate::new(self.job.to_string());
+
         let Some(slots) = placed else {
             let free = lock(&self.context.slots).room(self.job);
             let mut reason = format!("{WAITS_FOR_SLOTS}: {needed} needed, {free} available");
@@ -148,6 +150,7 @@ impl Workers for JobWorkers {
             if let Some(problem) = lock(&self.context.slots).health.storage_problem(self.job) {
                 reason = format!("{reason}; {problem}");
             }
+
             if lock(&self.slot_shortage).replace(reason.clone()).is_none() {
                 self.context
                     .record(JournalEntry::new(Kind::JobWaiting).job(self.job).actor("leader").reason(reason));
@@ -167,17 +170,20 @@ impl Workers for JobWorkers {
             self.parallelism,
             self.previous.as_ref(),
         );
+
         let mut status = documents::with_suspended(documents::status_after_placement(&before, now), false);
         let is_in_place = std::mem::take(&mut self.is_planned) || !self.paused_hosts.is_empty();
         if is_in_place {
             // An in-place move or rescale does not count as a restart.
             status.restarts = before.restarts;
         }
+
         let mut update = update.assignment(assignment);
         if let Some((spec, upgraded)) = &self.unwritten_spec {
             update = update.spec(spec.clone());
             status = with_upgrade_status(status, upgraded);
         }
+
         *lock(&self.slot_shortage) = None;
         if !self.write(update.status(status))? {
             return Ok(None);

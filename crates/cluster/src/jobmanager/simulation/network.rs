@@ -61,18 +61,21 @@ impl Simulation {
             let wire = &self.wires[w];
             (self.tms.iter().any(|tm| tm.me.id == wire.tm), self.is_partitioned(&wire.jm, &wire.tm))
         };
+
         let wire = &mut self.wires[w];
         let jm = if wire.jm_open { self.jms.iter().find(|jm| jm.id == wire.jm) } else { None };
         let Some(jm) = jm else {
             self.wires.retain(|wire| wire.tm_open || wire.jm_open);
             return;
         };
+
         let message = if wire.broken || cut { None } else { wire.to_jm.pop_front() };
         if self.is_verbose
             && let Some(message) = &message
         {
             println!("{:5} {} -> {}: {message:?}", self.steps.get(), wire.tm, wire.jm);
         }
+
         let event = match message {
             Some(message) => connection::Event::Message(message),
             None if wire.broken || !tm_lives || wire.connection.is_closed() || (!cut && !wire.tm_open) => {
@@ -84,6 +87,7 @@ impl Simulation {
             }
             None => return,
         };
+
         jm.events.send(Event::Rpc(wire.epoch, wire.tm.clone(), wire.number, event)).expect("it lives");
         self.wires.retain(|wire| wire.tm_open || wire.jm_open);
     }

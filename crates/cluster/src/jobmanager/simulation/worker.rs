@@ -353,10 +353,12 @@ impl TaskManager {
         let Some(executor) = &mut self.executor else { return };
         let Some(slot) = executor.slots.get_mut(&s) else { return };
         executor.highest = executor.highest.max(checkpoint);
+
         let attempt = slot.attempt;
         let numbers = std::mem::take(&mut slot.numbers);
         let id = format!("{checkpoint}-{s}-{attempt}");
         slot.pending.insert(checkpoint, Transaction { id, subtask: s, attempt, numbers });
+
         let splits =
             slot.reader.iter().map(|(id, range)| (SOURCE.to_owned(), ModelState::Split(range.split(id))));
         let committables = slot.pending.values().map(|transaction| {
@@ -364,9 +366,11 @@ impl TaskManager {
             (SINK.to_owned(), ModelState::Committable(bytes))
         });
         let state = splits.chain(committables).collect();
+
         if checkpoint <= executor.closed {
             return;
         }
+
         slot.paused_at = pauses.then_some(checkpoint);
         let pending = executor.snapshots.entry(checkpoint).or_insert_with(|| Some(BTreeMap::new()));
         let Some(passed) = pending else { return };
@@ -374,6 +378,7 @@ impl TaskManager {
         if !executor.slots.iter().all(|(s, slot)| slot.exited || passed.contains_key(s)) {
             return;
         }
+
         let passed = pending.take().unwrap_or_default();
         let tasks = passed.keys().flat_map(|s| tasks(*s, executor.slots[s].attempt)).collect();
         let states = passed.into_values().flatten().collect();
@@ -422,7 +427,7 @@ impl Executor {
     }
 
     fn inventory(&self, fingerprint: u64) -> Inventory {
-        let of = |(s, slot): (&usize, &Slot)| {
+        let slot_tasks = |(s, slot): (&usize, &Slot)| {
             let task = |task: TaskId| TaskInventory {
                 task,
                 state: if slot.exited { TaskState::Exited(None) } else { TaskState::Running },
@@ -439,7 +444,7 @@ impl Executor {
         };
         Inventory {
             fingerprint,
-            tasks: self.slots.iter().flat_map(of).collect(),
+            tasks: self.slots.iter().flat_map(slot_tasks).collect(),
             highest_checkpoint: self.highest,
             completed_checkpoint: self.completed,
             notices: Vec::new(),

@@ -152,6 +152,7 @@ impl SlotManager {
         if missing == 0 {
             return candidates;
         }
+
         let held =
             |host: &PlacementCandidate| self.reserved_count(job, is_shared, &host.worker).min(host.slots);
         let may_stay = |worker: &WorkerId| {
@@ -160,10 +161,12 @@ impl SlotManager {
         };
         let draining =
             self.candidates_where(job, is_shared, may_stay).into_iter().map(|host| (held(&host), host));
+
         let is_blocked = |worker: &WorkerId| self.accepts(job, worker) && self.is_blocked(job, worker);
         let mut blocked = self.candidates_where(job, is_shared, is_blocked);
         // A job that fails on every TaskManager keeps its current placement.
         blocked.sort_by_key(|host| held(host) == 0);
+
         for (free, host) in draining.chain(blocked.into_iter().map(|host| (host.slots - host.used, host))) {
             let taken = free.min(missing);
             missing -= taken;

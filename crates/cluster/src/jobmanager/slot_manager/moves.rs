@@ -155,12 +155,14 @@ impl SlotManager {
             let slots = slots.collect::<Option<Vec<_>>>()?;
             Some((*job, BalanceJob { slots, pause_ms: *pause_ms, takes_slots: !self.is_sharing(*job) }))
         };
+
         let (ids, jobs): (Vec<JobId>, Vec<BalanceJob>) = movable.iter().filter_map(describe).unzip();
         let allows = |job: usize, host: usize| {
             self.is_preferred(ids[job], workers[host])
                 && !self.reserved(ids[job]).iter().any(|peer| self.is_broken_pair(peer, workers[host]))
         };
         let limit = (workers.len() / HOSTS_PER_TRANSFER).max(MIN_TRANSFERS_PER_ROUND);
+
         let mut moves: BTreeMap<JobId, PlannedMove> = BTreeMap::new();
         for transfer in balance::plan(hosts, jobs, &allows, limit) {
             let back = transfer.swap.map(|swap| (swap, transfer.from));

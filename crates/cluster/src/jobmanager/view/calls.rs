@@ -19,13 +19,15 @@ pub struct CallView {
 impl CallView {
     /// Describes a call that was reported `since` milliseconds ago.
     pub(crate) fn new(call: LongRunningCall, since: u64, shape: &VertexDescription) -> Self {
-        let at = usize::from(call.operator);
-        let name = shape.chain.get(at).map_or(&*shape.name, |operator| &*operator.name);
-        let is_source = shape.is_source && at == 0;
-        let is_sink = shape.is_sink && at + 1 == shape.chain.len();
+        let position = usize::from(call.operator);
+        let name = shape.chain.get(position).map_or(&*shape.name, |operator| &*operator.name);
+        let is_source = shape.is_source && position == 0;
+        let is_sink = shape.is_sink && position + 1 == shape.chain.len();
+
         // The SQL planner appends these suffixes to table names.
         let table = name.strip_suffix("[Source]").or(name.strip_suffix("[Sink]"));
         let table = table.map_or_else(|| name.to_owned(), |table| format!("table {table}"));
+
         let what = match call.purpose {
             CallPurpose::Read if is_source => format!("reading from {table}"),
             CallPurpose::Commit if is_sink => format!("committing to {table}"),
@@ -36,6 +38,7 @@ impl CallView {
             CallPurpose::Commit => format!("committing in {name}"),
             CallPurpose::Read | CallPurpose::Rows | CallPurpose::Time => format!("computing {name}"),
         };
+
         let is_outside = is_sink || matches!(call.purpose, CallPurpose::Commit | CallPurpose::Answer);
         Self { what, ms: call.ms.saturating_add(since), is_outside }
     }

@@ -110,20 +110,21 @@ pub(crate) mod tests {
     #[test]
     fn watermark_delay_of_a_join_does_not_count_as_lag() {
         const NOW: i64 = 100_000_000;
-        let at = |come: i64, given: i64| {
-            [("currentInputWatermark", NOW - come), ("currentOutputWatermark", NOW - given)]
+        let watermarks = |input_lag_ms: i64, output_lag_ms: i64| {
+            [("currentInputWatermark", NOW - input_lag_ms), ("currentOutputWatermark", NOW - output_lag_ms)]
         };
         let lag = |join: [(&'static str, i64); 2], sink: [(&'static str, i64); 2]| {
-            let fast = at(1_000, 1_000);
-            let slow = at(3_000, 3_000);
+            let fast = watermarks(1_000, 1_000);
+            let slow = watermarks(3_000, 3_000);
             job_of(&[(&[], &[&fast]), (&[], &[&fast, &slow]), (&[0, 1], &[&join]), (&[2], &[&sink])])
                 .lag_ms(NOW)
         };
         let none = [("currentInputWatermark", i64::MIN), ("currentOutputWatermark", i64::MIN)];
+
         assert_eq!(lag(none, none), Some(3_000));
-        assert_eq!(lag(at(3_000, 603_000), at(603_000, 603_000)), Some(3_000));
-        assert_eq!(lag(at(3_000, 603_000), at(650_000, 650_000)), Some(50_000), "the last task is behind");
-        assert_eq!(lag(at(40_000, 640_000), at(640_000, 640_000)), Some(40_000));
+        assert_eq!(lag(watermarks(3_000, 603_000), watermarks(603_000, 603_000)), Some(3_000));
+        assert_eq!(lag(watermarks(3_000, 603_000), watermarks(650_000, 650_000)), Some(50_000), "the last task is behind");
+        assert_eq!(lag(watermarks(40_000, 640_000), watermarks(640_000, 640_000)), Some(40_000));
         assert_eq!(job_of(&[(&[], &[&none])]).lag_ms(NOW), None);
     }
 }

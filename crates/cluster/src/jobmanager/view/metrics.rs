@@ -114,14 +114,17 @@ mod tests {
             chained.num_records_in.add(records);
             chained.current_input_watermark.set(watermark);
         }
+
         let mut values = task.values();
         let own = values.len() - 3;
         values[own..].copy_from_slice(&[50, 20, 10]);
         let rates: Vec<f64> = values.iter().map(|value| *value as f64 / 10.0).collect();
+
         let operators = operator_views(&values, &rates);
         let shown = |view: &OperatorView| view.metrics.iter().map(|(_, value)| *value).collect::<Vec<_>>();
         let shown: Vec<_> = operators.iter().map(shown).collect();
         assert_eq!(shown, [vec![100, 60, 9, 9, 50], vec![60, 20, 9, 8, 20], vec![20, 5, 8, 7, 10]]);
+
         let rates =
             [("numRecordsInPerSecond", 6.0), ("numRecordsOutPerSecond", 2.0), ("busyTimeMsPerSecond", 2.0)];
         assert_eq!(operators[1].rates, rates);

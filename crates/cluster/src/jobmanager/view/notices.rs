@@ -99,6 +99,7 @@ impl NoticeHistory {
                 None => (kind, text, source) = (Kind::RowsLost, OVERFLOW_TEXT, notice_hash(notice)),
             }
         }
+
         let at = self.find(kind, text).unwrap_or_else(|| {
             let text = text.to_owned();
             let sources = BTreeMap::new();
@@ -113,14 +114,16 @@ impl NoticeHistory {
             });
             self.entries.len() - 1
         });
+
         let known = &mut self.entries[at];
         if known.sources.len() >= MAX_SOURCES && !known.sources.contains_key(&source) {
             return;
         }
+
         let (times, rows) = known.sources.entry(source).or_default();
-        let more = notice.times.saturating_sub(*times);
-        if more > 0 {
-            known.times += more;
+        let new_times = notice.times.saturating_sub(*times);
+        if new_times > 0 {
+            known.times += new_times;
             known.rows += notice.rows.saturating_sub(*rows);
             (*times, *rows) = (notice.times, notice.rows);
             known.last_ms = now;
@@ -139,35 +142,39 @@ mod tests {
 
     #[test]
     fn counts_are_summed_over_processes_and_resent_notices_count_once() {
-        let said = |source, times, text: &str| Notice {
+        let notice = |source, times, text: &str| Notice {
             source,
             kind: Kind::RowsLost,
             text: text.into(),
             times,
             rows: 10 * times,
         };
+
         let mut history = NoticeHistory::default();
-        assert!(!history.has(&said(1, 1, "a")));
+        assert!(!history.has(&notice(1, 1, "a")));
         for (source, times, at) in [(1, 1, 5), (1, 4, 6), (1, 4, 7), (2, 1, 8), (1, 2, 9)] {
-            history.add(&said(source, times, "a"), at);
+            history.add(&notice(source, times, "a"), at);
         }
         let known = history.iter().next().expect("said");
         assert_eq!((known.times, known.rows, known.first_ms, known.last_ms), (5, 50, 5, 8));
         assert_eq!(known.sentence(), "50 ROWS ARE LOST: a (5 times)");
-        (0..MAX_NOTICES + 9).for_each(|n| history.add(&said(1, 1, &n.to_string()), 9));
+
+        (0..MAX_NOTICES + 9).for_each(|n| history.add(&notice(1, 1, &n.to_string()), 9));
         for _ in 0..2 {
             // Resend the notices, as a process does after it reconnects.
-            (MAX_NOTICES..MAX_NOTICES + 9).for_each(|n| history.add(&said(1, 1, &n.to_string()), 9));
+            (MAX_NOTICES..MAX_NOTICES + 9).for_each(|n| history.add(&notice(1, 1, &n.to_string()), 9));
             assert_eq!(history.rows_lost(), 50 + 10 * (MAX_NOTICES as u64 + 9));
         }
         assert_eq!(history.iter().count(), MAX_NOTICES + 1);
-        assert!(history.has(&said(1, 1, &(MAX_NOTICES + 8).to_string())) && !history.has(&said(1, 1, "new")));
-        let warning = |text: &str| Notice { kind: Kind::Warning, ..said(1, 1, text) };
+        assert!(history.has(&notice(1, 1, &(MAX_NOTICES + 8).to_string())) && !history.has(&notice(1, 1, "new")));
+
+        let warning = |text: &str| Notice { kind: Kind::Warning, ..notice(1, 1, text) };
         history.add(&warning("w"), 10);
         assert!(!history.has(&warning("w")), "no loss gives way to a warning");
+
         let mut history = NoticeHistory::default();
         (0..MAX_NOTICES).for_each(|n| history.add(&warning(&n.to_string()), 1));
-        history.add(&said(1, 1, "a"), 2);
-        assert!(!history.has(&warning("0")) && history.has(&said(1, 1, "a")));
+        history.add(&notice(1, 1, "a"), 2);
+        assert!(!history.has(&warning("0")) && history.has(&notice(1, 1, "a")));
     }
 }

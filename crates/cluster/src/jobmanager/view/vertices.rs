@@ -78,7 +78,11 @@ fn hex_id(text: &str) -> String {
 
 /// Describes the vertices of a graph.
 pub(crate) fn describe_vertices(graph: &JobGraph) -> Vec<Arc<VertexDescription>> {
-    let shape = |vertex: &Vertex| VertexDescription {
+    graph.vertices.iter().map(|vertex| Arc::new(describe_vertex(graph, vertex))).collect()
+}
+
+fn describe_vertex(graph: &JobGraph, vertex: &Vertex) -> VertexDescription {
+    VertexDescription {
         id: hex_id(&vertex.uid),
         slot_sharing_group: hex_id("default"),
         name: vertex.name.clone(),
@@ -89,8 +93,7 @@ pub(crate) fn describe_vertices(graph: &JobGraph) -> Vec<Arc<VertexDescription>>
         operators: vertex.operators.clone(),
         chain: chain(graph, vertex),
         inputs: vertex.inputs().iter().map(|edge| (edge.from, edge.exchange)).collect(),
-    };
-    graph.vertices.iter().map(shape).map(Arc::new).collect()
+    }
 }
 
 fn chain(graph: &JobGraph, vertex: &Vertex) -> Vec<OperatorDescription> {

@@ -100,6 +100,7 @@ fn run(seed: u64, faults: usize) {
     };
     wait_for("a leader", || world.leader().is_some());
     world.managers[0].handle().submit(JOB, spec("numbers", 4)).unwrap();
+
     for number in 0..faults {
         world.cluster.numbers.allow(TOTAL_NUMBERS / faults as u64);
         let pause = world.random.below(150) as u64;
@@ -107,6 +108,7 @@ fn run(seed: u64, faults: usize) {
         let fault = world.inject_fault();
         eprintln!("seed {seed}, fault {number}: {fault}");
     }
+
     world.cluster.numbers.allow(100 * TOTAL_NUMBERS);
     wait_for(&format!("seed {seed}: the job has ended"), || {
         let Some(leader) = world.leader() else { return false };

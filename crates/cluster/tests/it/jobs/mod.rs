@@ -204,9 +204,11 @@ fn a_job_runs_on_two_task_managers_and_finishes() {
     let handle = manager.handle();
     cluster.numbers.allow(TOTAL_NUMBERS / 3);
     wait_for("a leader", || leads(&handle));
+
     assert_eq!(handle.submit(JOB, spec("numbers", 4)).unwrap(), SubmitOutcome::New);
     let running = wait_for_tasks(&handle);
     wait_for_checkpoint(&handle);
+
     for vertex in placement(&running) {
         for worker in &workers {
             assert_eq!(vertex.iter().filter(|(attempt, w)| *attempt == 0 && w == worker.id()).count(), 2);
@@ -215,6 +217,7 @@ fn a_job_runs_on_two_task_managers_and_finishes() {
     let view = handle.view().unwrap();
     assert_eq!(view.task_managers.iter().map(|t| (t.slots, t.free_slots)).collect::<Vec<_>>(), [(2, 0); 2]);
     assert_eq!(handle.submit(JOB, spec("numbers", 4)).unwrap(), SubmitOutcome::AlreadyThere);
+
     let ended = finish(&cluster, &handle);
     assert_eq!((ended.restarts, ended.error, ended.name.as_str()), (0, None, "numbers"));
     let again = handle.submit(JOB, spec("numbers", 4)).unwrap_err().to_string();
@@ -228,14 +231,17 @@ fn invalid_job_is_rejected_and_valid_job_waits_for_slots() {
     let manager = cluster.job_manager("jm");
     let handle = manager.handle();
     wait_for("a leader", || leads(&handle));
+
     let refused = handle.submit(JOB, spec("wrong", 1)).unwrap_err();
     assert!(matches!(&refused, Error::InvalidJob { reason, .. } if reason.contains("no such table")));
+
     handle.submit(JOB, spec("numbers", 3)).unwrap();
     let _first = cluster.task_manager("a", 2);
     wait_for("a TaskManager", || handle.view().unwrap().task_managers.iter().any(|t| t.connected));
     let waits = ["waiting for slots: 3 needed, 2 available".to_owned()];
     wait_for("it says what it waits for", || job(&handle).unwrap().problems == waits);
     assert_eq!(job(&handle).unwrap().state, JobState::Created);
+
     let _second = cluster.task_manager("b", 1);
     assert!(wait_for_tasks(&handle).problems.is_empty());
     finish(&cluster, &handle);
@@ -268,11 +274,13 @@ fn tasks_of_a_lost_task_manager_restart_elsewhere() {
     handle.submit(JOB, spec("numbers", 4)).unwrap();
     wait_for_tasks(&handle);
     wait_for_checkpoint(&handle);
+
     let gone = workers.remove(0);
     let id = gone.id().to_owned();
     drop(gone);
     let spare = cluster.task_manager("c", 2);
     cluster.numbers.allow(TOTAL_NUMBERS);
+
     wait_for("all tasks are elsewhere", || {
         let placed = placement(&job(&handle).unwrap());
         let elsewhere = |vertex: &Vec<(u32, String)>| {
@@ -281,6 +289,7 @@ fn tasks_of_a_lost_task_manager_restart_elsewhere() {
         };
         placed.iter().all(elsewhere)
     });
+
     let ended = finish(&cluster, &handle);
     assert!(ended.restarts > 0);
 }
@@ -293,20 +302,24 @@ fn assert_takeover(remove_leader: impl FnOnce(JobManager) -> Option<JobManager>)
     wait_for("a leader", || leads(&first.handle()));
     let second = cluster.job_manager("second");
     let handle = second.handle();
+
     cluster.numbers.allow(TOTAL_NUMBERS / 3);
     first.handle().submit(JOB, spec("numbers", 4)).unwrap();
     let before = placement(&wait_for_tasks(&first.handle()));
     wait_for_checkpoint(&first.handle());
     wait_for("the standby knows of the job", || job(&handle).is_some());
+
     let kept = remove_leader(first);
     wait_for("the other leads", || leads(&handle));
     assert_eq!(placement(&wait_for_tasks(&handle)), before, "nothing was started again");
     wait_for_checkpoint(&handle);
+
     let committed = cluster.numbers.committed();
     let read = cluster.numbers.read.load(Ordering::SeqCst);
     cluster.numbers.allow(TOTAL_NUMBERS / 3);
     wait_for("it reads on", || cluster.numbers.read.load(Ordering::SeqCst) > read);
     wait_for("it commits", || cluster.numbers.committed() > committed);
+
     let ended = finish(&cluster, &handle);
     assert_eq!(ended.restarts, 0);
     if let Some(first) = kept {
@@ -352,14 +365,17 @@ fn temporary_zookeeper_outage_restarts_nothing() {
     handle.submit(JOB, spec("numbers", 4)).unwrap();
     let before = placement(&wait_for_tasks(&handle));
     wait_for_checkpoint(&handle);
+
     drop(cluster.keeper.take());
     let read = cluster.numbers.read.load(Ordering::SeqCst);
     cluster.numbers.allow(TOTAL_NUMBERS / 6);
     wait_for("it reads on", || cluster.numbers.read.load(Ordering::SeqCst) > read);
+
     let directory = cluster.directory.path().join("zookeeper");
     cluster.keeper = Some(keeper(Some(cluster.address), &directory));
     wait_for_checkpoint(&handle);
     assert_eq!(placement(&wait_for_tasks(&handle)), before, "nothing was started again");
+
     let ended = finish(&cluster, &handle);
     assert_eq!(ended.restarts, 0);
 }
@@ -374,11 +390,13 @@ fn connections_that_break_restart_nothing() {
     wait_for("a leader", || leads(&handle));
     handle.submit(JOB, spec("numbers", 4)).unwrap();
     let before = placement(&wait_for_tasks(&handle));
+
     for _ in 0..5 {
         wait_for_checkpoint(&handle);
         manager.break_connections();
         cluster.numbers.allow(TOTAL_NUMBERS / 24);
     }
+
     wait_for_checkpoint(&handle);
     assert_eq!(placement(&wait_for_tasks(&handle)), before, "nothing was started again");
     assert_eq!(finish(&cluster, &handle).restarts, 0);
@@ -396,6 +414,7 @@ fn a_job_spreads_over_a_new_task_manager_at_a_checkpoint() {
     handle.submit(JOB, spec("numbers", 4)).unwrap();
     wait_for_tasks(&handle);
     wait_for_checkpoint(&handle);
+
     let second = cluster.task_manager("b", 4);
     wait_for("two slots have moved", || {
         let moved = |vertex: &Vec<(u32, String)>| {
@@ -404,6 +423,7 @@ fn a_job_spreads_over_a_new_task_manager_at_a_checkpoint() {
         };
         placement(&wait_for_tasks(&handle)).iter().all(moved)
     });
+
     assert_eq!(finish(&cluster, &handle).restarts, 0, "a move is not a restart");
 }
 
@@ -415,6 +435,7 @@ fn small_jobs_rebalance_once_onto_a_new_task_manager() {
     let _first = cluster.task_manager("a", 4);
     let handle = manager.handle();
     wait_for("a leader", || leads(&handle));
+
     let jobs = [1, 2, 3, 4].map(|n| JobId([n; 16]));
     for job in jobs {
         assert_eq!(handle.submit(job, spec("numbers", 1)).unwrap(), SubmitOutcome::New);
@@ -422,6 +443,7 @@ fn small_jobs_rebalance_once_onto_a_new_task_manager() {
     let views = || jobs.map(|job| handle.job(job).unwrap().unwrap());
     let all_run = || views().iter().all(|job| job.state == JobState::Running && !job.checkpoints.is_empty());
     wait_for("all jobs run", all_run);
+
     let second = cluster.task_manager("b", 4);
     let attempt = |job: JobView| placement(&job).iter().flatten().map(|(attempt, _)| *attempt).max();
     let moves = || views().into_iter().filter_map(attempt).sum::<u32>();
@@ -429,6 +451,7 @@ fn small_jobs_rebalance_once_onto_a_new_task_manager() {
         views().iter().filter(|job| placement(job).iter().flatten().all(|(_, w)| w == second.id())).count()
     };
     wait_for("two jobs have moved", || moved() == 2 && moves() == 2);
+
     // A third TaskManager causes no move, because slot counts differ by at most one.
     let _third = cluster.task_manager("c", 1);
     std::thread::sleep(4 * cluster.stabilization);
@@ -445,6 +468,7 @@ fn sources_pause_without_leader_and_zookeeper_and_then_resume() {
     wait_for("a leader", || leads(&handle));
     handle.submit(JOB, spec("numbers", 4)).unwrap();
     let before = placement(&wait_for_tasks(&handle));
+
     drop(cluster.keeper.take());
     drop((manager, handle));
     let read = || cluster.numbers.read.load(Ordering::SeqCst);
@@ -454,12 +478,14 @@ fn sources_pause_without_leader_and_zookeeper_and_then_resume() {
         std::thread::sleep(Duration::from_millis(100));
         read() == before
     });
+
     let directory = cluster.directory.path().join("zookeeper");
     let paused_at = read();
     cluster.keeper = Some(keeper(Some(cluster.address), &directory));
     let manager = cluster.job_manager("next");
     let handle = manager.handle();
     wait_for("a leader", || leads(&handle));
+
     assert_eq!(placement(&wait_for_tasks(&handle)), before, "nothing was started again");
     wait_for("the sources go on", || read() > paused_at);
     finish(&cluster, &handle);
@@ -522,15 +548,18 @@ fn temporarily_full_zookeeper_disk_fails_no_job() {
     let manager = cluster.job_manager("jm");
     let mut workers = vec![cluster.task_manager("a", 2), cluster.task_manager("b", 2)];
     let handle = manager.handle();
+
     cluster.numbers.allow(TOTAL_NUMBERS / 3);
     wait_for("a leader", || leads(&handle));
     handle.submit(JOB, spec("numbers", 2)).unwrap();
     let before = wait_for_tasks(&handle);
     wait_for_checkpoint(&handle);
+
     disk.set_room(Some(0));
     wait_for("it says why it waits", || {
         manager.handle().cluster().trouble().is_some_and(|told| told.contains("its disk is full"))
     });
+
     // A task dies, and its new assignment cannot be persisted yet.
     let worker = before.vertices[0].subtasks[0].worker.clone();
     workers.retain(|kept| *kept.id() != worker);
@@ -538,6 +567,7 @@ fn temporarily_full_zookeeper_disk_fails_no_job() {
         handle.view().unwrap().task_managers.iter().filter(|t| t.connected).count() == 1
     });
     assert!(!job(&handle).unwrap().state.is_terminal());
+
     disk.set_room(None);
     wait_for_checkpoint(&handle);
     let ended = finish(&cluster, &handle);
@@ -550,9 +580,11 @@ fn process_on_the_previous_leaders_port_does_not_wait_for_session_expiry() {
     let first = cluster.job_manager("jm");
     wait_for("a leader", || leads(&first.handle()));
     let address = first.handle().leader().unwrap().unwrap().rpc_address;
+
     // Hold a clone of the client, so that the stopped JobManager's ZooKeeper session stays alive.
     let _session = first.zookeeper().clone();
     drop(first);
+
     let mut second = None;
     wait_for("the port is free", || {
         let options = JobManagerOptions { bind: address.clone(), ..cluster.job_manager_options("jm") };

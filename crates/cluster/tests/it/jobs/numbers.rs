@@ -79,6 +79,7 @@ impl Numbers {
         let mut graph = JobGraph::new(128);
         let numbers =
             graph.add_source("numbers", "numbers", parallelism, Arc::new(self.clone()), None, vec![]);
+
         let fails = version == "fails";
         let count = OperatorNode::new(
             if version == "unlike" { "another" } else { "count" },
@@ -89,6 +90,7 @@ impl Numbers {
         );
         let input = Input { from: numbers, exchange: Exchange::Hash(Arc::new(ByKey)), index: 0 };
         let counted = graph.add_operator(parallelism, vec![input], count, vec![]);
+
         if version == "query" {
             let results = Results::default();
             graph.results = Some(results.clone());
@@ -97,6 +99,7 @@ impl Numbers {
             graph.add_operator(1, vec![input], sink, vec![]);
             return graph;
         }
+
         // A `version…` job gets a distinct sink uid, so its sink does not inherit the state of other
         // versions.
         let uid = if version.starts_with("version") { version } else { "sink" };

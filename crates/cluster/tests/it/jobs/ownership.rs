@@ -94,6 +94,7 @@ fn a_job_whose_state_is_lost_is_not_running_until_the_files_are_back() {
     let mut manager = start_leader(&cluster, shared.path());
     let worker = cluster.task_manager("a", 2);
     let checkpoint = run_checkpointed_job(&cluster, &manager.handle());
+
     let away = shared.path().join("away");
     let files = std::fs::read_dir(&checkpoint).unwrap().map(|entry| entry.unwrap().path());
     let state = files
@@ -101,8 +102,10 @@ fn a_job_whose_state_is_lost_is_not_running_until_the_files_are_back() {
         .min()
         .unwrap();
     std::fs::rename(&state, &away).unwrap();
+
     drop(worker);
     let _worker = cluster.task_manager("b", 2);
+
     for is_new_leader in [false, true] {
         if is_new_leader {
             drop(manager);
@@ -113,6 +116,7 @@ fn a_job_whose_state_is_lost_is_not_running_until_the_files_are_back() {
         wait_for("the problem", || job(&handle).is_some_and(|job| job.problems.iter().any(names_file)));
         assert_eq!(job(&handle).unwrap().state, JobState::Restarting, "new leader: {is_new_leader}");
     }
+
     std::fs::rename(&away, &state).unwrap();
     finish(&cluster, &manager.handle());
 }

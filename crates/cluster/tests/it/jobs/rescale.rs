@@ -59,11 +59,14 @@ fn job_without_enough_slots_can_scale_down_to_the_available_ones() {
     wait_for("four slots", || {
         handle.view().unwrap().task_managers.iter().filter(|t| t.connected).count() == 2
     });
+
     handle.submit(JOB, spec("numbers", 4)).unwrap();
     wait_for_tasks(&handle);
     wait_for_checkpoint(&handle);
+
     drop(second);
     wait_for_state(&handle, JobState::Restarting);
+
     handle.rescale(JOB, 2).unwrap();
     wait_for_parallelism(&handle, 2);
     finish(&cluster, &handle);
@@ -74,6 +77,7 @@ fn requested_rescale_survives_leader_changes() {
     let cluster = TestCluster::start();
     let mut managers = vec![cluster.job_manager("jm-0"), cluster.job_manager("jm-1")];
     let _workers = [cluster.task_manager("a", 2), cluster.task_manager("b", 2)];
+
     let leader = |managers: &[JobManager]| {
         let mut found = None;
         wait_for("a leader", || {
@@ -82,9 +86,11 @@ fn requested_rescale_survives_leader_changes() {
         });
         found.unwrap()
     };
+
     let first = managers[leader(&managers)].handle();
     first.submit(JOB, spec("numbers", 2)).unwrap();
     wait_for_tasks(&first);
+
     for (round, parallelism) in [3, 1, 4, 2, 4, 3, 1, 2].into_iter().enumerate() {
         cluster.numbers.allow(TOTAL_NUMBERS / 40);
         let at = leader(&managers);
@@ -97,5 +103,6 @@ fn requested_rescale_survives_leader_changes() {
         }
         wait_for_parallelism(&managers[leader(&managers)].handle(), parallelism);
     }
+
     finish(&cluster, &managers[leader(&managers)].handle());
 }

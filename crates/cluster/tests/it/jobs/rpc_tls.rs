@@ -45,14 +45,17 @@ fn job_runs_and_is_adopted_over_tls() {
     let directory = tempfile::tempdir().unwrap();
     let ours = new_ca();
     let tls = |name: &str| Some(write_tls_files(directory.path(), name, &ours, &ours));
+
     let first = job_manager(&cluster, "first", tls("first"));
     wait_for("a leader", || leads(&first.handle()));
     let second = job_manager(&cluster, "second", tls("second"));
     let _workers = ["a", "b"].map(|name| cluster.task_manager_with(name, 2, tls(name)));
+
     cluster.numbers.allow(TOTAL_NUMBERS / 3);
     first.handle().submit(JOB, spec("numbers", 4)).unwrap();
     let before = placement(&wait_for_tasks(&first.handle()));
     wait_for_checkpoint(&first.handle());
+
     first.stop();
     let handle = second.handle();
     wait_for("another leader", || leads(&handle));
@@ -67,21 +70,25 @@ fn peer_without_a_trusted_certificate_cannot_connect() {
     let ours = new_ca();
     let theirs = new_ca();
     let tls = |name: &str, issuer, trusted| Some(write_tls_files(directory.path(), name, issuer, trusted));
+
     let manager = job_manager(&cluster, "jm", tls("jm", &ours, &ours));
     let handle = manager.handle();
     wait_for("a leader", || leads(&handle));
+
     let _strangers = [
         cluster.task_manager_with("plain", 1, None),
         cluster.task_manager_with("stranger", 1, tls("stranger", &theirs, &ours)),
         cluster.task_manager_with("distrusting", 1, tls("distrusting", &ours, &theirs)),
     ];
     wait_for("they are seen in ZooKeeper", || handle.view().unwrap().task_managers.len() == 3);
+
     let friend = cluster.task_manager_with("friend", 1, tls("friend", &ours, &ours));
     let connected = || {
         let view = handle.view().unwrap();
         view.task_managers.iter().filter(|t| t.connected).map(|t| t.id.clone()).collect::<Vec<_>>()
     };
     wait_for("a TaskManager", || !connected().is_empty());
+
     cluster.numbers.allow(TOTAL_NUMBERS);
     handle.submit(JOB, spec("numbers", 1)).unwrap();
     finish(&cluster, &handle);

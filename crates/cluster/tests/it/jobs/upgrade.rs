@@ -69,13 +69,16 @@ fn incompatible_upgrade_is_rejected_without_stopping_the_job() {
     let _worker = cluster.task_manager("a", 2);
     cluster.numbers.allow(TOTAL_NUMBERS / 4);
     wait_for("a leader", || leads(&handle));
+
     let none =
         handle.upgrade(JOB, upgrade_request(&cluster, "x", spec("numbers", 1))).unwrap_err().to_string();
     assert!(none.contains("there is no job"), "{none}");
+
     handle.submit(JOB, spec("numbers", 2)).unwrap();
     wait_for_tasks(&handle);
     // After a commit, the latest checkpoint contains counts.
     wait_for("something committed", || cluster.numbers.committed() > 0);
+
     let refused =
         |spec: JobSpec| handle.upgrade(JOB, upgrade_request(&cluster, "x", spec)).unwrap_err().to_string();
     assert!(refused(spec("wrong", 2)).contains("there is no such table"));
@@ -83,6 +86,7 @@ fn incompatible_upgrade_is_rejected_without_stopping_the_job() {
     assert!(unlike.contains("`counts`") && unlike.contains("--allow-non-restored-state"), "{unlike}");
     let large = JobSpec { statements: vec!["x".repeat(200 << 10)], ..spec("second", 2) };
     assert!(refused(large).contains("at most 196608 bytes"));
+
     // This error is detected only after the request is accepted.
     let nowhere = UpgradeRequest {
         savepoint_directory: "/proc/nowhere".into(),
@@ -92,12 +96,14 @@ fn incompatible_upgrade_is_rejected_without_stopping_the_job() {
     let done = wait_for_upgrade(&handle, "y");
     assert_eq!(done.state, UpgradeState::Refused);
     assert!(done.reason.as_ref().is_some_and(|reason| reason.contains("/proc/nowhere")), "{done:?}");
+
     let slots = UpgradeRequest { parallelism: 4, ..upgrade_request(&cluster, "z", spec("second", 2)) };
     assert!(handle.upgrade(JOB, slots).unwrap());
     assert_eq!(
         wait_for_upgrade(&handle, "z").reason.as_deref(),
         Some("the new version needs 4 slots, which are not available")
     );
+
     let now = wait_for_tasks(&handle);
     assert_eq!((now.name.as_str(), now.restarts, now.parallelism), ("numbers", 0, 2), "nothing was stopped");
 
@@ -124,6 +130,7 @@ fn failing_version_is_rolled_back() {
     wait_for("a leader", || leads(&handle));
     handle.submit(JOB, spec("numbers", 2)).unwrap();
     wait_for_tasks(&handle);
+
     // One version keeps restarting, and the other fails permanently.
     let mut once = spec("fails", 2);
     once.configuration.insert("restart-strategy.type".into(), "none".into());
@@ -138,6 +145,7 @@ fn failing_version_is_rolled_back() {
         let now = wait_for_tasks(&handle);
         assert_eq!((now.name.as_str(), now.parallelism), ("numbers", 2));
     }
+
     finish(&cluster, &handle);
 }
 
@@ -146,6 +154,7 @@ fn upgrade_is_atomic_across_leader_changes() {
     let cluster = TestCluster::start();
     let mut managers = vec![cluster.job_manager("jm-0"), cluster.job_manager("jm-1")];
     let _workers = [cluster.task_manager("a", 2), cluster.task_manager("b", 2)];
+
     let leader = |managers: &[JobManager]| {
         let mut found = None;
         wait_for("a leader", || {
@@ -154,9 +163,11 @@ fn upgrade_is_atomic_across_leader_changes() {
         });
         found.unwrap()
     };
+
     let first = managers[leader(&managers)].handle();
     first.submit(JOB, spec("version-0", 3)).unwrap();
     wait_for_tasks(&first);
+
     let mut names = vec!["version-0".to_owned()];
     for round in 1..=8 {
         cluster.numbers.allow(TOTAL_NUMBERS / 40);
@@ -180,6 +191,7 @@ fn upgrade_is_atomic_across_leader_changes() {
         let now = wait_for_tasks(&handle);
         assert_eq!(Some(&now.name), names.last(), "{done:?}");
     }
+
     assert!(!names.iter().any(|name| name == "fails"));
     finish(&cluster, &managers[leader(&managers)].handle());
 }

@@ -85,13 +85,16 @@ fn a_job_that_cannot_be_planned_can_be_canceled() {
     let cluster = TestCluster::start();
     let _workers = [cluster.task_manager("a", 2), cluster.task_manager("b", 2)];
     let (first, _) = start_job(&cluster);
+
     *cluster.numbers.plan_error.lock().unwrap() = Some("there is no such table".into());
     first.stop();
     let manager = cluster.job_manager("second");
     let handle = manager.handle();
     wait_for_problem(&handle, "there is no such table");
+
     handle.cancel(JOB).unwrap();
     wait_for_state(&handle, JobState::Canceled);
+
     let read = || cluster.numbers.read.load(Ordering::SeqCst);
     wait_for("its tasks stop", || {
         let before = read();
@@ -106,15 +109,18 @@ fn job_resumes_from_temporarily_unavailable_checkpoints() {
     let cluster = TestCluster::start();
     let [lost, _other] = [cluster.task_manager("a", 2), cluster.task_manager("b", 2)];
     let (manager, _) = start_job(&cluster);
+
     let checkpoints = cluster.directory.path().join("checkpoints");
     let away = cluster.directory.path().join("away");
     std::fs::rename(&checkpoints, &away).unwrap();
     // A file at this path prevents the directory from being recreated.
     std::fs::write(&checkpoints, "").unwrap();
+
     // Healthy tasks would keep running, and need no checkpoint.
     drop(lost);
     let _replacement = cluster.task_manager("c", 2);
     wait_for_problem(&manager.handle(), "/checkpoints/0707");
+
     std::fs::remove_file(&checkpoints).unwrap();
     std::fs::rename(&away, &checkpoints).unwrap();
     assert!(finish(&cluster, &manager.handle()).restarts > 0);
@@ -142,6 +148,7 @@ fn a_leader_that_finds_a_corrupt_spec_keeps_the_tasks_running_until_it_is_repair
     let cluster = TestCluster::start();
     let _workers = [cluster.task_manager("a", 2), cluster.task_manager("b", 2)];
     let (first, before) = start_job(&cluster);
+
     // Without a leader, no process knows the original spec.
     let shell = first.zookeeper().clone();
     drop(first);
@@ -149,11 +156,13 @@ fn a_leader_that_finds_a_corrupt_spec_keeps_the_tasks_running_until_it_is_repair
     let (in_force, _) = block_on(shell.get(&path)).unwrap();
     block_on(shell.set(&path, "broken", None)).unwrap();
     block_on(shell.close());
+
     let manager = cluster.job_manager("second");
     let handle = manager.handle();
     wait_for_problem(&handle, "`spec` in ZooKeeper is not valid");
     assert_eq!(job(&handle).unwrap().state, JobState::Running);
     wait_for_source_progress(&cluster);
+
     overwrite_document(&manager, JobPart::Spec, &in_force);
     assert_finishes_without_restart(&cluster, &handle, &before);
 }

@@ -22,6 +22,7 @@ fn unknown_resources_and_malformed_requests_are_rejected() {
     std::fs::write(logs.join("jobmanager-0.log"), "a line\n").unwrap();
     std::fs::write(cluster.directory.path().join("hidden"), "a secret\n").unwrap();
     std::fs::write(logs.join("hidden.log"), "a secret\n").unwrap();
+
     let log_files = Some(LogFiles::new(&logs, "jobmanager-0"));
     let options = RestOptions { log_files, ..RestOptions::default() };
     let served = ServedJobManager::with_rest_options(&cluster, "jm", options);
@@ -29,8 +30,9 @@ fn unknown_resources_and_malformed_requests_are_rejected() {
     served.wait_for_leadership();
     let standby = ServedJobManager::start(&cluster, "standby");
     wait_for("a standby that knows who leads", || get(standby.address(), "/overview").status == 200);
+
     let refused = |method: &str, path: &str, body: &[u8]| {
-        let told = [at, standby.address()].map(|at| {
+        let responses = [at, standby.address()].map(|at| {
             let response = send(at, method, path, body);
             let head = response.head.to_ascii_lowercase();
             assert!(head.contains("content-type: application/json; charset=utf-8"), "{path}: {response:?}");
@@ -38,9 +40,9 @@ fn unknown_resources_and_malformed_requests_are_rejected() {
         });
         // Ignore digits: submission times differ, and so do the compressed sizes.
         let alike = |text: &str| text.chars().filter(|c| !c.is_ascii_digit()).collect::<String>();
-        let [(status, error), (other_status, other)] = &told;
+        let [(status, error), (other_status, other)] = &responses;
         assert_eq!((status, alike(error)), (other_status, alike(other)), "{method} {path}: whoever is asked");
-        told[0].clone()
+        responses[0].clone()
     };
 
     // Malformed ids.
@@ -53,19 +55,23 @@ fn unknown_resources_and_malformed_requests_are_rejected() {
         quoted,
         "Bad request, could not parse parameters: Cannot resolve path parameter (jobid) from value \"xyz\"."
     );
+
     for rest in
         ["", "/status", "/plan", "/exceptions", "/checkpoints", "/metrics", "/vertices/x", "/savepoints/x"]
     {
         let (status, error) = refused("GET", &format!("/jobs/{UNKNOWN}{rest}"), b"");
         assert_eq!((status, error), (404, format!("Job {UNKNOWN} not found")), "{rest}");
     }
+
     assert_eq!(refused("GET", "/taskmanagers/nobody", b"").0, 404);
     assert_eq!(refused("GET", "/taskmanagers/nobody/metrics", b"").0, 404);
+
     assert_eq!(get(at, "/jobmanager/logs/jobmanager-0.log").text, "a line\n");
     assert_eq!(get(at, "/jobmanager/log").text, "a line\n");
     for name in ["..%2fhidden", "hidden.log", "jobmanager-0.%2f..%2fhidden.log", "%2fetc%2fpasswd", "%00"] {
         assert_eq!(refused("GET", &format!("/jobmanager/logs/{name}"), b"").0, 404, "{name}");
     }
+
     assert_eq!(refused("GET", "/jobmanager/stdout", b"").0, 404);
     assert_eq!(refused("GET", "/jobmanager/log?from=-1", b"").0, 400);
     assert_eq!(refused("GET", "/taskmanagers/nobody/log", b"").0, 404);
@@ -90,14 +96,17 @@ fn unknown_resources_and_malformed_requests_are_rejected() {
         let (status, error) = refused("POST", jobs, body.as_bytes());
         assert_eq!((status, error.contains("submission")), (400, true), "{body}: {error}");
     }
+
     let other = json!({ "id": "xyz", "spec": { "name": "numbers", "kind": "program" } }).to_string();
     assert_eq!(refused("POST", jobs, other.as_bytes()).0, 400);
     let unknown = json!({ "ids": UNKNOWN, "spec": { "name": "numbers", "kind": "program" } }).to_string();
     assert_eq!(refused("POST", jobs, unknown.as_bytes()).0, 400);
+
     let (status, error) = refused("POST", jobs, &vec![b' '; (4 << 20) + 1]);
     assert_eq!((status, error.as_str()), (413, "The request body is too long: the limit is 4194304 bytes."));
     let wrong = submit(at, None, "wrong", 1);
     assert_eq!((wrong.status, wrong.error().contains("there is no such table")), (400, true), "{wrong:?}");
+
     let mut random = 7u64;
     let noise = std::iter::repeat_with(|| {
         random = random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
@@ -123,6 +132,7 @@ fn idle_connections_are_closed() {
     let options = RestOptions { idleness_timeout: Duration::from_millis(50), ..RestOptions::default() };
     let served = ServedJobManager::with_rest_options(&cluster, "jm", options);
     served.wait_for_leadership();
+
     // Exceed the connection limit.
     let silent: Vec<TcpStream> = (0..300).map(|_| TcpStream::connect(served.address()).unwrap()).collect();
     // Idle connections are evicted, even for a slow client.
@@ -131,6 +141,7 @@ fn idle_connections_are_closed() {
         let sent = stream.write_all(b"GET /overview HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n");
         sent.is_ok() && try_read(stream).is_some_and(|response| response.status == 200)
     });
+
     let mut half = TcpStream::connect(served.address()).unwrap();
     half.write_all(b"POST /v1/streamkeeper/jobs HTTP/1.1\r\nHost: x\r\nContent-Length: 10\r\n\r\n{").unwrap();
     for mut stream in silent.into_iter().chain([half]) {

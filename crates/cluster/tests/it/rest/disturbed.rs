@@ -61,6 +61,7 @@ fn hung_database_and_lost_task_manager_each_raise_one_root_cause() {
 
     let job = submit_job(at, "numbers", 4, Value::Null);
     wait_for_tasks(at, &job);
+
     let sink_lock = cluster.numbers.sink_lock.clone();
     let hangs = sink_lock.lock().unwrap();
     cluster.numbers.allow(TOTAL_NUMBERS / 3);
@@ -69,12 +70,15 @@ fn hung_database_and_lost_task_manager_each_raise_one_root_cause() {
     wait_for("what follows is told with it", || {
         wait_for_root_cause(at, "task-hangs")["brings"]["no-checkpoint"] == 1
     });
+
     let vertices = get_json(at, &format!("/v1/streamkeeper/jobs/{job}"))["vertices"].clone();
     let doing = |subtask: &Value| subtask["doing"]["what"] == "writing to sink";
     assert!(vertices[2]["subtasks"].as_array().unwrap().iter().any(doing), "{vertices}");
+
     let by = json!({ "rule": "task-hangs", "author": "ann", "comment": "the database restarts" });
     assert_eq!(post(at, &format!("{ALERTS}/acknowledge"), &by)["alerts"][0]["rule"], "task-hangs");
     assert_eq!(wait_for_root_cause(at, "task-hangs")["acknowledged"]["by"], "ann");
+
     drop(hangs);
     wait_for_no_alerts(at);
 

@@ -100,6 +100,7 @@ fn job_can_be_submitted_inspected_and_canceled() {
     assert_eq!(details["state"], "RUNNING");
     assert_eq!(get_json(at, &format!("/v1/jobs/{job}/status")), json!({ "status": "RUNNING" }));
     assert_eq!(get_json(at, "/jobs"), json!({ "jobs": [{ "id": job, "status": "RUNNING" }] }));
+
     let overview = get_json(at, "/overview");
     let slots =
         ["taskmanagers", "slots-total", "slots-available", "jobs-running"].map(|key| overview[key].as_u64());
@@ -108,6 +109,7 @@ fn job_can_be_submitted_inspected_and_canceled() {
     assert_eq!(jobs["jobs"][0]["tasks"]["running"], json!(tasks));
     let task_managers = get_json(at, "/taskmanagers");
     assert_eq!(task_managers["taskmanagers"][0]["assignedTasks"], json!(tasks));
+
     let details = get_json(at, &format!("/taskmanagers/{}", worker.id()));
     assert_eq!(details["allocatedSlots"][0]["jobId"], json!(job));
     let ours = get_json(at, &format!("/v1/streamkeeper/jobs/{job}"));
@@ -173,11 +175,13 @@ fn failures_and_restored_checkpoints_are_reported() {
     served.wait_for_leadership();
     let lost = cluster.task_manager("a", 2);
     cluster.numbers.allow(TOTAL_NUMBERS / 3);
+
     let job = submit(at, None, "numbers", 2).json()["jobid"].as_str().unwrap().to_owned();
     wait_for_tasks(at, &job);
     let checkpoints = || get_json(at, &format!("/jobs/{job}/checkpoints"));
     wait_for("a checkpoint", || checkpoints()["counts"]["completed"].as_u64() > Some(0));
     assert_eq!(get_json(at, &format!("/jobs/{job}/exceptions"))["exceptionHistory"]["entries"], json!([]));
+
     let id = lost.id().to_owned();
     drop(lost);
     let failures = || get_json(at, &format!("/jobs/{job}/exceptions"))["exceptionHistory"]["entries"].clone();
@@ -191,6 +195,7 @@ fn failures_and_restored_checkpoints_are_reported() {
         get_json(at, &format!("/jobs/{job}/exceptions?maxExceptions=0"))["exceptionHistory"]["truncated"],
         true
     );
+
     let _other = cluster.task_manager("b", 2);
     wait_for("it is restored", || checkpoints()["latest"]["restored"]["id"].as_u64() > Some(0));
     let running = wait_for_tasks(at, &job);
@@ -208,10 +213,12 @@ fn ended_job_details_survive_a_leader_change() {
     first.wait_for_leadership();
     let _worker = cluster.task_manager("a", 2);
     cluster.numbers.allow(100 * TOTAL_NUMBERS);
+
     let job = submit(first.address(), None, "numbers", 2).json()["jobid"].as_str().unwrap().to_owned();
     let path = |page: &str| format!("/jobs/{job}{page}");
     let has_ended = |at| get_json(at, &path("/status"))["status"] == "FINISHED";
     wait_for("its end", || has_ended(first.address()));
+
     let pages = |at| {
         const PAGES: &str = " /status /plan /config /exceptions /accumulators /execution-result /metrics /checkpoints \
                              /checkpoints/config /jobmanager/config /jobmanager/environment /resource-requirements";
@@ -223,6 +230,7 @@ fn ended_job_details_survive_a_leader_change() {
     };
     let known = pages(first.address());
     assert_eq!(known["interval"], 100);
+
     drop(first);
     let second = ServedJobManager::start(&cluster, "second");
     second.wait_for_leadership();

@@ -47,6 +47,7 @@ fn each_path_needs_its_role_at_the_leader_and_at_a_standby() {
     wait_for("the standby knows the leader", || {
         send_as(standby.address(), "GET", "/overview", Some(&as_role("see"))).status == 200
     });
+
     let document =
         send_as(leader.address(), "GET", "/v1/streamkeeper/openapi.json", Some(&as_role("see"))).json();
     let mut paths: Vec<(String, String)> = Vec::new();
@@ -56,6 +57,7 @@ fn each_path_needs_its_role_at_the_leader_and_at_a_standby() {
         let methods = methods.as_object().unwrap().keys().filter(|method| *method != "parameters");
         paths.extend(methods.map(|method| (method.to_uppercase(), path.clone())));
     }
+
     let more = [
         ("GET", "/jobs"),
         ("GET", "/"),
@@ -64,6 +66,7 @@ fn each_path_needs_its_role_at_the_leader_and_at_a_standby() {
         ("DELETE", "/cluster"),
     ];
     paths.extend(more.map(|(method, path)| (method.to_owned(), path.to_owned())));
+
     for at in [leader.address(), standby.address()] {
         for (method, path) in &paths {
             let status = |login: Option<&str>| send_as(at, method, path, login).status;
@@ -84,14 +87,17 @@ fn each_path_needs_its_role_at_the_leader_and_at_a_standby() {
             assert_eq!(allowed, wanted, "{method} {path}");
         }
     }
+
     let refused = send_as(leader.address(), "GET", "/jobs", None);
     assert!(refused.head.to_ascii_lowercase().contains("www-authenticate: basic"), "{refused:?}");
     assert!(refused.error().contains("Authentication required"), "{refused:?}");
+
     // A request for events returns those of all JobManagers.
     let events = send_as(standby.address(), "GET", "/v1/streamkeeper/events", Some(&as_role("see"))).json();
     assert_eq!((events["jobmanagers"].as_array().unwrap().len(), &events["missing"]), (2, &json!([])));
     let actors = events["events"].as_array().unwrap().iter().filter_map(|event| event["actor"].as_str());
     assert!(actors.into_iter().any(|actor| actor.starts_with("client operate at 127.0.0.1:")), "{events}");
+
     let lines = |name: &str| {
         let text = std::fs::read_to_string(directory.path().join(name)).unwrap();
         assert!(!text.contains("sesame") && !text.contains("Basic"), "{text}");
@@ -99,6 +105,7 @@ fn each_path_needs_its_role_at_the_leader_and_at_a_standby() {
     };
     let forwarded = lines("first.audit").into_iter().find(|line| line["forwarded_for"].is_string()).unwrap();
     assert!(forwarded["user"].is_string() && forwarded["status"].is_u64(), "{forwarded}");
+
     let refused = |line: &Value| line["user"] == "see" && line["role"] == "see" && line["status"] == 403;
     // Rejected requests, including those with a wrong password, go to a separate file.
     let of_standby = lines("second.refused.audit");

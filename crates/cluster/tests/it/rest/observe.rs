@@ -26,6 +26,7 @@ fn any_job_manager_returns_the_merged_journals_in_order() {
     let second = ServedJobManager::start(&cluster, "second");
     let lost = cluster.task_manager("a", 2);
     cluster.numbers.allow(TOTAL_NUMBERS / 3);
+
     let configuration = json!({ "execution.checkpointing.interval": "100ms" });
     let spec =
         json!({ "name": "numbers", "kind": "program", "parallelism": 2, "configuration": configuration });
@@ -40,6 +41,7 @@ fn any_job_manager_returns_the_merged_journals_in_order() {
     );
     let job = submitted.json()["jobid"].as_str().unwrap().to_owned();
     wait_for_tasks(first.address(), &job);
+
     let worker = lost.id().to_owned();
     drop(lost);
     let events = |query: &str| get_json(second.address(), &format!("{EVENTS}?{query}"));
@@ -49,15 +51,18 @@ fn any_job_manager_returns_the_merged_journals_in_order() {
         let kinds = kinds(&told);
         kinds.contains(&"job-restarting") && kinds.last() == Some(&"job-waiting")
     });
+
     let told = of_job();
     let all = events("limit=1000");
     assert_eq!((&told["missing"], all["jobmanagers"].as_array().unwrap().len()), (&json!([]), 2));
-    let lives =
+
+    let lifecycle =
         ["request", "job-submitted", "assignment-changed", "job-running", "job-restarting", "job-waiting"];
     let mut seen = kinds(&told).into_iter();
-    for kind in lives {
+    for kind in lifecycle {
         assert!(seen.any(|seen| seen == kind), "{kind} in {:?}", kinds(&told));
     }
+
     let find = |kind: &str| {
         let events = all["events"].as_array().unwrap();
         events.iter().find(|event| event["kind"] == kind).unwrap_or_else(|| panic!("{kind} in {all}")).clone()
@@ -66,9 +71,11 @@ fn any_job_manager_returns_the_merged_journals_in_order() {
     assert!(actor.starts_with("client 127.0.0.1:") && actor.ends_with(" (tester)"), "{actor}");
     assert!(find("job-restarting")["reason"].as_str().unwrap().contains(&worker));
     assert_eq!(find("taskmanager-lost")["subject"], json!(worker));
+
     let times: Vec<i64> =
         all["events"].as_array().unwrap().iter().map(|event| event["time_ms"].as_i64().unwrap()).collect();
     assert!(times.is_sorted());
+
     assert_eq!(events("limit=3")["events"].as_array().unwrap().len(), 3);
     assert_eq!(events(&format!("since={}", i64::MAX))["events"], json!([]));
     assert_eq!(kinds(&events("local=true")), ["jobmanager-started"], "the standby's own");
@@ -94,16 +101,20 @@ fn a_journal_outlives_its_process() {
         options.journal = Some(JournalOptions { path: path.clone(), max_bytes: 1 << 20, kept: 1 });
         ServedJobManager::with_options(&cluster, options)
     };
+
     let first = start("first");
     first.wait_for_leadership();
     first.manager.stop();
     wait_for("it is written", || {
         fs::read_to_string(&path).is_ok_and(|text| text.contains("jobmanager-stopped"))
     });
+
     let torn = fs::read_to_string(&path).unwrap() + "{\"torn";
     fs::write(&path, torn).unwrap();
+
     let second = start("second");
     second.wait_for_leadership();
+
     let told = get_json(second.address(), EVENTS);
     // Whether the second JobManager detects the first one's closed port before it resigns is a race.
     let mut told_kinds = kinds(&told);
@@ -129,6 +140,7 @@ fn task_manager_logs_are_fetched_over_rpc() {
     fs::write(logs.join("taskmanager-0.log"), &long).unwrap();
     fs::write(logs.join("taskmanager-0.out"), "+I[1]\n").unwrap();
     fs::write(logs.join("taskmanager-00.log"), "another's\n").unwrap();
+
     let served = ServedJobManager::with_rest_options(&cluster, "jm", RestOptions::default());
     let at = served.address();
     served.wait_for_leadership();
@@ -137,10 +149,12 @@ fn task_manager_logs_are_fetched_over_rpc() {
     let silent = cluster.task_manager("b", 1);
     let path = |what: &str| format!("/taskmanagers/{}/{what}", worker.id());
     wait_for("it is registered", || get(at, &path("log")).status == 200);
+
     assert_eq!(get(at, &path("log")).text, long, "more than one piece");
     assert_eq!(get(at, &path(&format!("log?from={}", long.len() - 8))).text, "the end\n");
     assert_eq!(get(at, &path("stdout")).text, "+I[1]\n");
     assert_eq!(get(at, &path("logs/taskmanager-0.out")).text, "+I[1]\n");
+
     let listed = get_json(at, &path("logs"))["logs"].clone();
     let names: Vec<&str> =
         listed.as_array().unwrap().iter().map(|file| file["name"].as_str().unwrap()).collect();
@@ -148,14 +162,17 @@ fn task_manager_logs_are_fetched_over_rpc() {
         (names, &listed[0]["size"]),
         (vec!["taskmanager-0.log", "taskmanager-0.out"], &json!(long.len()))
     );
+
     for name in ["taskmanager-00.log", "..%2f..%2fetc%2fpasswd", "%2fetc%2fpasswd", "."] {
         assert_eq!(get(at, &path(&format!("logs/{name}"))).status, 404, "{name}");
     }
+
     // A TaskManager without log files reports that it has none.
     let none = |what: &str| get(at, &format!("/taskmanagers/{}/{what}", silent.id()));
     wait_for("it is registered", || none("log").status != 504);
     assert_eq!((none("log").status, none("logs").json()), (404, json!({ "logs": [] })));
     assert!(none("log").error().contains("env.log.dir"));
+
     // A request for a departed TaskManager fails without waiting.
     let gone = path("log");
     drop(worker);

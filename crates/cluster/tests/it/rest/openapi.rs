@@ -11,21 +11,24 @@ use crate::jobs::{TestCluster, wait_for};
 fn validate_schema(document: &Value, schema: &Value, value: &Value, json_path: &str) -> Result<(), String> {
     let reject = |what: &str| Err(format!("{json_path}: {what}: {value}"));
     if let Some(reference) = schema["$ref"].as_str() {
-        let sink_lock = document.pointer(reference.trim_start_matches('#'));
+        let referenced = document.pointer(reference.trim_start_matches('#'));
         return validate_schema(
             document,
-            sink_lock.unwrap_or_else(|| panic!("no {reference}")),
+            referenced.unwrap_or_else(|| panic!("no {reference}")),
             value,
             json_path,
         );
     }
+
     if let Some(any) = schema["anyOf"].as_array() {
         let fits = any.iter().any(|schema| validate_schema(document, schema, value, json_path).is_ok());
         return if fits { Ok(()) } else { reject("none of anyOf") };
     }
+
     if schema["enum"].as_array().is_some_and(|all| !all.contains(value)) {
         return reject("not in enum");
     }
+
     let types = match &schema["type"] {
         Value::Array(types) => types.clone(),
         Value::Null => Vec::new(),
@@ -44,6 +47,7 @@ fn validate_schema(document: &Value, schema: &Value, value: &Value, json_path: &
     if !types.is_empty() && !types.iter().any(is) {
         return reject(&format!("no {types:?}"));
     }
+
     // A null value has no required fields.
     if !value.is_null() {
         for name in schema["required"].as_array().into_iter().flatten() {
@@ -52,6 +56,7 @@ fn validate_schema(document: &Value, schema: &Value, value: &Value, json_path: &
             }
         }
     }
+
     for (name, field) in value.as_object().into_iter().flatten() {
         let json_path = format!("{json_path}.{name}");
         match (schema["properties"].get(name), &schema["additionalProperties"]) {
@@ -63,6 +68,7 @@ fn validate_schema(document: &Value, schema: &Value, value: &Value, json_path: &
             (None, _) => {}
         }
     }
+
     for (index, item) in value.as_array().into_iter().flatten().enumerate() {
         validate_schema(document, &schema["items"], item, &format!("{json_path}[{index}]"))?;
     }
@@ -92,11 +98,13 @@ fn responses_conform_to_the_openapi_document() {
         served.wait_for_leadership();
         get_json(at, "/v1/streamkeeper/openapi.json")
     };
+
     assert_described(&document, leader, "get", 200, &known().json());
     for path in ["/healthz", "/readyz", "/v1/streamkeeper/events"] {
         assert_described(&document, path, "get", 200, &get_json(at, path));
         assert_described(&document, path, "get", 405, &send(at, "POST", path, b"").json());
     }
+
     let jobs = "/v1/streamkeeper/jobs";
     let one = "/v1/streamkeeper/jobs/{jobid}";
     let _worker = cluster.task_manager("a", 2);
@@ -104,14 +112,16 @@ fn responses_conform_to_the_openapi_document() {
     let submitted = submit(at, None, "numbers", 2);
     assert_described(&document, jobs, "post", submitted.status, &submitted.json());
     let id = submitted.json()["jobid"].as_str().unwrap().to_owned();
-    let look = |id: &str| {
+
+    let get_job_status = |id: &str| {
         let response = get(at, &one.replace("{jobid}", id));
         assert_described(&document, one, "get", response.status, &response.json());
         response.status
     };
-    look(&id);
+    get_job_status(&id);
     wait_for_tasks(at, &id);
-    assert_eq!((look(&id), look("xyz"), look(&"0".repeat(32))), (200, 400, 404));
+    assert_eq!((get_job_status(&id), get_job_status("xyz"), get_job_status(&"0".repeat(32))), (200, 400, 404));
+
     let overview = "/v1/streamkeeper/overview";
     let listed = get_json(at, &format!("{overview}?search=NUMB&show=running"));
     assert_described(&document, overview, "get", 200, &listed);
@@ -122,6 +132,7 @@ fn responses_conform_to_the_openapi_document() {
         assert_eq!(refused.status, 400, "{wrong}");
         assert_described(&document, overview, "get", 400, &refused.json());
     }
+
     let others = "/v1/streamkeeper/jobmanagers";
     assert_described(&document, others, "get", 200, &get_json(at, others));
     for (status, response) in [
@@ -133,39 +144,46 @@ fn responses_conform_to_the_openapi_document() {
         assert_eq!(response.status, status, "{response:?}");
         assert_described(&document, jobs, "post", status, &response.json());
     }
+
     let events = "/v1/streamkeeper/events";
     assert_described(&document, events, "get", 200, &get_json(at, events));
     assert_described(&document, events, "get", 400, &get(at, &format!("{events}?limit=0")).json());
+
     let upgrade = "/v1/streamkeeper/jobs/{jobid}/upgrade";
-    let ask = |id: &str, body: Value| {
+    let request_upgrade = |id: &str, body: Value| {
         let response = send(at, "POST", &upgrade.replace("{jobid}", id), body.to_string().as_bytes());
         assert_described(&document, upgrade, "post", response.status, &response.json());
         response
     };
-    let last = |id: &str| {
+    let last_upgrade = |id: &str| {
         let response = get(at, &upgrade.replace("{jobid}", id));
         assert_described(&document, upgrade, "get", response.status, &response.json());
         response
     };
+
     let _another = cluster.task_manager("b", 2);
     let body = json!({ "spec": crate::jobs::numbers::spec("numbers", 2) });
-    let of_sql =
+    let sql_job =
         send(at, "POST", jobs, body.to_string().as_bytes()).json()["jobid"].as_str().unwrap().to_owned();
-    wait_for_tasks(at, &of_sql);
-    assert_eq!((last(&of_sql).status, last("xyz").status), (404, 400));
+    wait_for_tasks(at, &sql_job);
+    assert_eq!((last_upgrade(&sql_job).status, last_upgrade("xyz").status), (404, 400));
+
     let wanted = |name: &str, directory: &str| {
         let spec = crate::jobs::numbers::spec(name, 2);
         json!({ "spec": spec, "savepoint_directory": directory })
     };
-    assert_eq!(ask(&id, wanted("numbers", "/tmp")).status, 400, "a program is no SQL");
-    assert_eq!(ask(&of_sql, json!({})).status, 400);
-    assert_eq!(ask(&of_sql, wanted("wrong", "/tmp")).status, 400);
-    assert_eq!(ask(&of_sql, wanted("numbers", "not/absolute")).status, 400);
-    assert_eq!(ask(&"0".repeat(32), wanted("numbers", "/tmp")).status, 404);
-    assert_eq!(ask(&of_sql, wanted("numbers", "/tmp")).status, 200, "it runs so already");
-    let begun = ask(&of_sql, wanted("second", "/proc/nowhere"));
-    assert_eq!((begun.status, &last(&of_sql).json()["id"]), (202, &begun.json()["id"]));
-    wait_for("a refusal", || last(&of_sql).json()["state"] == "REFUSED");
+
+    assert_eq!(request_upgrade(&id, wanted("numbers", "/tmp")).status, 400, "a program is no SQL");
+    assert_eq!(request_upgrade(&sql_job, json!({})).status, 400);
+    assert_eq!(request_upgrade(&sql_job, wanted("wrong", "/tmp")).status, 400);
+    assert_eq!(request_upgrade(&sql_job, wanted("numbers", "not/absolute")).status, 400);
+    assert_eq!(request_upgrade(&"0".repeat(32), wanted("numbers", "/tmp")).status, 404);
+    assert_eq!(request_upgrade(&sql_job, wanted("numbers", "/tmp")).status, 200, "it runs so already");
+
+    let begun = request_upgrade(&sql_job, wanted("second", "/proc/nowhere"));
+    assert_eq!((begun.status, &last_upgrade(&sql_job).json()["id"]), (202, &begun.json()["id"]));
+    wait_for("a refusal", || last_upgrade(&sql_job).json()["state"] == "REFUSED");
+
     let catalog = "/v1/streamkeeper/catalog";
     assert_described(&document, catalog, "get", 200, &get_json(at, catalog));
     for body in [json!({}), json!({ "changes": [{ "what": "object", "database": "a/b", "object": "c" }] })] {
@@ -173,9 +191,11 @@ fn responses_conform_to_the_openapi_document() {
         assert_eq!(response.status, 400, "{response:?}");
         assert_described(&document, catalog, "post", 400, &response.json());
     }
+
     assert_config_routes_documented(at, &document);
     assert_alert_routes_documented(at, &document);
-    assert_web_ui_routes_documented(at, &document, &of_sql);
+    assert_web_ui_routes_documented(at, &document, &sql_job);
+
     // Check every documented GET endpoint.
     let described = document["paths"].as_object().unwrap();
     assert_eq!(described.len(), 39);
@@ -187,39 +207,43 @@ fn responses_conform_to_the_openapi_document() {
         let path = path.replace("{jobid}", &id).replace("{scope}", "shared/rules");
         assert_ne!(get(at, &path).status, 404, "{path}");
     }
+
     let wrong = json!({ "jobid": id, "already": "no" });
     let schema = json!({ "$ref": "#/components/schemas/Submitted" });
     assert!(validate_schema(&document, &schema, &wrong, "").is_err(), "the check would pass anything");
 }
 
 fn assert_web_ui_routes_documented(at: std::net::SocketAddr, document: &Value, job: &str) {
-    let look = |path: &str, query: &str| {
+    let get_checked = |path: &str, query: &str| {
         let response = get(at, &format!("{}{query}", path.replace("{jobid}", job)));
         assert_described(document, path, "get", response.status, &response.json());
         (response.status, response.json())
     };
+
     let trends = "/v1/streamkeeper/trends";
-    wait_for("samples", || look(trends, &format!("?job={job}")).1["series"]["rows_in_per_s"].is_array());
+    wait_for("samples", || get_checked(trends, &format!("?job={job}")).1["series"]["rows_in_per_s"].is_array());
     assert_eq!(
-        look(trends, "").1["series"]["slots_free"].as_array().map(|values| values.len() > 9),
+        get_checked(trends, "").1["series"]["slots_free"].as_array().map(|values| values.len() > 9),
         Some(false)
     );
     assert_eq!(
-        (look(trends, "?taskmanager=nobody").1["series"].to_string(), look(trends, "?minutes=0").0),
+        (get_checked(trends, "?taskmanager=nobody").1["series"].to_string(), get_checked(trends, "?minutes=0").0),
         ("{}".into(), 400)
     );
+
     assert_eq!(
-        look("/v1/streamkeeper/restorable", "").1,
+        get_checked("/v1/streamkeeper/restorable", "").1,
         json!({ "restorable": [] }),
         "no directory is configured"
     );
-    assert_eq!(look("/v1/streamkeeper/scaling", "").1["jobs"][0]["scheduler"], "default");
-    assert_eq!(look("/v1/streamkeeper/tables", "").1, json!({ "tables": [] }));
-    let needed = look("/v1/streamkeeper/needed-checkpoints", "").1["needed"].clone();
+    assert_eq!(get_checked("/v1/streamkeeper/scaling", "").1["jobs"][0]["scheduler"], "default");
+    assert_eq!(get_checked("/v1/streamkeeper/tables", "").1, json!({ "tables": [] }));
+    let needed = get_checked("/v1/streamkeeper/needed-checkpoints", "").1["needed"].clone();
     assert!(needed.as_array().is_some_and(|needed| needed.iter().any(|run| run["job"] == job)), "{needed}");
+
     // A compiled program's cluster reports SQL as unsupported.
     for path in ["connectors", "doctor", "jobs/{jobid}/sql"] {
-        assert_eq!(look(&format!("/v1/streamkeeper/{path}"), "").0, 501, "{path}");
+        assert_eq!(get_checked(&format!("/v1/streamkeeper/{path}"), "").0, 501, "{path}");
     }
     let planned = send(at, "POST", "/v1/streamkeeper/sql", b"{\"script\": \"SHOW TABLES\"}");
     assert_described(document, "/v1/streamkeeper/sql", "post", planned.status, &planned.json());
@@ -228,15 +252,16 @@ fn assert_web_ui_routes_documented(at: std::net::SocketAddr, document: &Value, j
 fn assert_config_routes_documented(at: std::net::SocketAddr, document: &Value) {
     let one = "/v1/streamkeeper/config/{scope}";
     let history = "/v1/streamkeeper/config-history/{scope}";
-    let ask = |method: &str, path: &str, scope: &str, body: Value| {
+    let request = |method: &str, path: &str, scope: &str, body: Value| {
         let response = send(at, method, &path.replace("{scope}", scope), body.to_string().as_bytes());
         let path = path.split('?').next().unwrap_or(path);
         assert_described(document, path, &method.to_lowercase(), response.status, &response.json());
         (response.status, response.json())
     };
-    let put = |scope: &str, body: Value| ask("PUT", one, scope, body);
-    let seen = |path: &str, scope: &str| ask("GET", path, scope, json!(null));
-    assert_eq!((seen(one, "shared/rules").0, seen(history, "shared/rules").0), (404, 404));
+    let put = |scope: &str, body: Value| request("PUT", one, scope, body);
+    let read = |path: &str, scope: &str| request("GET", path, scope, json!(null));
+
+    assert_eq!((read(one, "shared/rules").0, read(history, "shared/rules").0), (404, 404));
     let rules =
         |threshold: u64| json!({ "data": { "threshold": threshold }, "comment": "a guess", "author": "ada" });
     assert_eq!(put("shared/rules", rules(5)).1["revision"], 1);
@@ -246,25 +271,29 @@ fn assert_config_routes_documented(at: std::net::SocketAddr, document: &Value) {
     });
     assert_eq!(put("shared/rules", with_schema.clone()).1["revision"], 2);
     assert_eq!(put("shared/rules", with_schema).0, 409, "another revision is in force");
+
     let wrong = put("shared/rules", json!({ "data": { "threshold": "x" } }));
     assert!(wrong.0 == 400 && wrong.1.to_string().contains("threshold"), "{wrong:?}");
     for (scope, body) in [("nobody/rules", rules(1)), ("shared/rules", json!({})), ("shared/job", rules(1))] {
         assert_eq!(put(scope, body).0, 400, "{scope}");
     }
-    let now = seen(one, "shared/rules").1;
+
+    let now = read(one, "shared/rules").1;
     assert_eq!((&now["data"]["threshold"], &now["problem"]), (&json!(7), &Value::Null));
     assert_ne!(now["author"], "ada", "the client's address, since nobody said");
-    assert_eq!(seen(&format!("{one}?revision=1"), "shared/rules").1["data"]["threshold"], 5);
-    assert_eq!(seen(&format!("{one}?revision=9"), "shared/rules").0, 404);
-    assert_eq!(seen(&format!("{one}?revision=x"), "shared/rules").0, 400);
-    let revisions = seen(history, "shared/rules").1["revisions"].clone();
+    assert_eq!(read(&format!("{one}?revision=1"), "shared/rules").1["data"]["threshold"], 5);
+    assert_eq!(read(&format!("{one}?revision=9"), "shared/rules").0, 404);
+    assert_eq!(read(&format!("{one}?revision=x"), "shared/rules").0, 400);
+
+    let revisions = read(history, "shared/rules").1["revisions"].clone();
     assert_eq!((&revisions[0]["revision"], &revisions[1]["author"]), (&json!(2), &json!("ada")));
-    let listed = seen("/v1/streamkeeper/config", "").1;
+    let listed = read("/v1/streamkeeper/config", "").1;
     let in_force = &listed["in_force"][0];
     assert_eq!(
         (&listed["documents"], &in_force["revision"], &in_force["problem"]),
         (&json!(["shared/rules"]), &json!(2), &json!(null))
     );
+
     // The schema is versioned with the data, so a rollback restores both.
     assert_eq!(put("shared/rules", json!({ "schema": null })).1["revision"], 3);
     assert_eq!(put("shared/rules", json!({ "rollback_to": 1, "expected_revision": 2 })).0, 409);
@@ -272,19 +301,20 @@ fn assert_config_routes_documented(at: std::net::SocketAddr, document: &Value) {
     assert_eq!(put("shared/rules", json!({ "rollback_to": 9 })).0, 404);
     assert_eq!(put("shared/none", json!({ "comment": "x" })).0, 404);
     assert_eq!(put("shared/rules", json!({ "rollback_to": 2 })).1["comment"], "rollback to revision 2");
-    assert!(seen(one, "shared/rules").1["schema"].is_object());
-    assert_eq!(ask("PATCH", one, "limits", json!({ "set": { "a.b": 1 } })).1["scope"], "shared/limits");
-    assert_eq!(ask("PATCH", one, "limits", json!({ "unset": ["c"] })).0, 400);
-    assert_eq!(ask("DELETE", one, "limits", json!({})).1["revision"], 2);
-    assert_eq!((ask("DELETE", one, "limits", json!({})).0, seen(one, "limits").0), (404, 404));
+    assert!(read(one, "shared/rules").1["schema"].is_object());
 
-    let znode = |path: &str| ask("GET", &format!("/v1/streamkeeper/zookeeper?path={path}"), "", json!(null));
+    assert_eq!(request("PATCH", one, "limits", json!({ "set": { "a.b": 1 } })).1["scope"], "shared/limits");
+    assert_eq!(request("PATCH", one, "limits", json!({ "unset": ["c"] })).0, 400);
+    assert_eq!(request("DELETE", one, "limits", json!({})).1["revision"], 2);
+    assert_eq!((request("DELETE", one, "limits", json!({})).0, read(one, "limits").0), (404, 404));
+
+    let znode = |path: &str| request("GET", &format!("/v1/streamkeeper/zookeeper?path={path}"), "", json!(null));
     let root = znode("/").1;
     assert!(root["children"].as_array().is_some_and(|names| names.contains(&json!("jobs"))), "{root}");
     let rules = znode("/config/shared/rules").1;
     assert!(rules["text"].as_str().is_some_and(|text| text.contains("\"threshold\":7")), "{rules}");
     assert_eq!((znode("/nothing").0, znode("jobs").0, znode("/../x").0), (404, 400, 400));
-    let ensemble = ask("GET", "/v1/streamkeeper/zookeeper/ensemble", "", json!(null)).1;
+    let ensemble = request("GET", "/v1/streamkeeper/zookeeper/ensemble", "", json!(null)).1;
     assert_eq!(ensemble["connected"], true);
     assert_eq!(ensemble["servers"][0]["mode"], "standalone", "{ensemble}");
 }
@@ -298,11 +328,13 @@ fn assert_alert_routes_documented(at: std::net::SocketAddr, document: &Value) {
         (response.status, response.json())
     };
     let change = |change: Value| post(path, json!({ "change": change, "author": "ada" }));
+
     // A receiver that drops every connection.
     let receiver = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let at_receiver = format!("http://{}", receiver.local_addr().unwrap());
     std::thread::spawn(move || receiver.incoming().for_each(drop));
     let url = format!("{at_receiver}/hunter2");
+
     let changed = change(json!({
         "rules": { "job-restarts": { "threshold": 5 } },
         "receivers": { "ops": { "webhook": { "url": url }, "severity": "error" } },
@@ -311,6 +343,7 @@ fn assert_alert_routes_documented(at: std::net::SocketAddr, document: &Value) {
     assert_eq!(change(json!({ "rules": { "job-restarts": { "for": "1 min" } } })).0, 200);
     assert_eq!(change(json!({ "rules": { "nothing": {} } })).0, 400);
     assert_eq!(post(path, json!({ "change": {}, "expected_revision": 1 })).0, 409);
+
     let mut listed = Value::Null;
     wait_for("the settings are in force", || {
         listed = get_json(at, path);
@@ -321,16 +354,19 @@ fn assert_alert_routes_documented(at: std::net::SocketAddr, document: &Value) {
     let rules = listed["rules"].as_array().unwrap();
     let restarts = rules.iter().find(|rule| rule["name"] == "job-restarts").unwrap();
     assert_eq!((&restarts["threshold"], &restarts["time_ms"]), (&json!(5.0), &json!(60_000)));
+
     let tried = post(test, json!({}));
     let error = tried.1["receivers"][0]["error"].as_str().unwrap_or_default().to_owned();
     assert!(tried.0 == 200 && !error.is_empty() && !error.contains("hunter2"), "{error}");
     assert_eq!((post(test, json!({ "receiver": "x" })).0, post(test, json!({ "x": 1 })).0), (404, 400));
     assert_alert_actions_documented(at, document);
+
     // No other endpoint reveals the receiver's URL.
     for path in ["config/alerts", "config-history/alerts", "zookeeper?path=/config/alerts"] {
         let response = get(at, &format!("/v1/streamkeeper/{path}"));
         assert!(response.status == 200 && !response.json().to_string().contains("hunter2"), "{path}");
     }
+
     let put = json!({ "data": { "rules": 1 } }).to_string();
     assert_eq!(send(at, "PUT", "/v1/streamkeeper/config/alerts", put.as_bytes()).status, 400);
     assert_eq!(change(json!({ "receivers": null })).0, 200);
@@ -345,16 +381,20 @@ fn assert_alert_actions_documented(at: std::net::SocketAddr, document: &Value) {
         assert_described(document, &path, "post", response.status, &response.json());
         (response.status, response.json())
     };
+
     for what in ["acknowledge", "resolve"] {
         let none = json!({ "rule": "certificate" });
         assert_eq!((post(what, none).0, post(what, json!({ "for": "1 h" })).0), (404, 400));
     }
+
     assert_eq!(post("silence", json!({ "rule": "nothing", "for": "1 h" })).0, 404);
     assert_eq!((post("silence", json!({})).0, post("silence", json!({ "for": "x" })).0), (400, 400));
+
     let wanted = json!({ "rule": "taskmanager-lost", "for": "1 h", "comment": "new disks", "author": "ann" });
     assert!(post("silence", wanted).1["until_ms"].is_i64());
     let silences = || get_json(at, "/v1/streamkeeper/alerts")["silences"].clone();
     assert_eq!((&silences()[0]["by"], &silences()[0]["comment"]), (&json!("ann"), &json!("new disks")));
+
     assert_eq!(
         post("silence", json!({ "rule": "taskmanager-lost", "for": "0 s" })).1["until_ms"],
         json!(null)

@@ -21,13 +21,16 @@ fn leader_reports_the_cluster_and_standby_only_itself() {
     let second = ServedJobManager::start(&cluster, "second");
     let _worker = cluster.task_manager("a", 2);
     cluster.numbers.allow(TOTAL_NUMBERS / 3);
+
     let job = submit(first.address(), None, "my numbers", 2).json()["jobid"].as_str().unwrap().to_owned();
     wait_for_tasks(first.address(), &job);
+
     let scraped = || get(first.address(), "/metrics");
     let of_job = |name: &str| format!("flink_jobmanager_job_{name}{{job_id=\"{job}\"");
     wait_for("a checkpoint is counted", || {
         sample(&scraped().text, &of_job("numberOfCompletedCheckpoints")) > Some(0.0)
     });
+
     let response = scraped();
     assert!(response.head.contains("text/plain; version=0.0.4"), "{}", response.head);
     let text = response.text;
@@ -42,6 +45,7 @@ fn leader_reports_the_cluster_and_standby_only_itself() {
     ] {
         assert_eq!(sample(&text, name), Some(value), "{name}\n{text}");
     }
+
     assert!(text.contains("job_name=\"my_numbers\"}"), "{text}");
     let tasks = text.lines().filter(|line| line.starts_with("flink_taskmanager_job_task_numRecordsIn{"));
     assert!(tasks.count() >= 2, "{text}");

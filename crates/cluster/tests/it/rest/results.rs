@@ -50,9 +50,11 @@ impl Client {
             [&lost, &response].iter().all(|response| [200, 503].contains(&response.status)),
             "{lost:?} {response:?}"
         );
+
         if lost.status == 503 || response.status == 503 {
             return None;
         }
+
         let lost = lost.json();
         let response = response.json();
         for (index, batch) in response["batches"].as_array().unwrap().iter().enumerate() {
@@ -60,6 +62,7 @@ impl Client {
             let rows = Records::<(i64, i64)>::decode(&STANDARD.decode(batch.as_str().unwrap()).unwrap());
             self.numbers.extend(rows.unwrap().values.iter().map(|(number, _)| *number));
         }
+
         self.next = response["next"].as_u64().unwrap();
         self.attempt = response["attempt"].as_u64();
         Some(response)
@@ -74,17 +77,20 @@ fn query_delivers_each_row_once_across_leader_changes_and_then_ends() {
     let second = ServedJobManager::start(&cluster, "second");
     let _worker = cluster.task_manager("a", 2);
     cluster.numbers.allow(TOTAL_NUMBERS / 3);
+
     let mut client = Client::new(submit(first.address(), "1 min"));
     let at = second.address();
     wait_for("rows through a standby", || {
         client.fetch(at);
         client.numbers.len() as u64 > TOTAL_NUMBERS / 4
     });
+
     drop(first);
     cluster.numbers.allow(100 * TOTAL_NUMBERS);
     wait_for("the end", || client.fetch(at).is_some_and(|response| response["ended"] == true));
     client.numbers.sort_unstable();
     assert_eq!(client.numbers, (0..TOTAL_NUMBERS as i64).collect::<Vec<_>>(), "each row once");
+
     let path = format!("/jobs/{}/status", client.job);
     assert_eq!(get_json(at, &path)["status"], "RUNNING", "the answer may have been lost");
     wait_for("the job's end", || {
@@ -111,6 +117,7 @@ fn query_that_loses_its_client_or_tasks_ends_with_a_reason() {
     let query = client.job.clone();
     wait_for_tasks(at, &query);
     wait_for("rows", || client.fetch(at).is_some_and(|_| !client.numbers.is_empty()));
+
     let requirements = format!("/jobs/{query}/resource-requirements");
     let wanted: BTreeMap<String, Value> = get_json(at, &requirements)
         .as_object()
@@ -120,8 +127,10 @@ fn query_that_loses_its_client_or_tasks_ends_with_a_reason() {
         .collect();
     let rescaled = send(at, "PUT", &requirements, json!(wanted).to_string().as_bytes());
     assert!(rescaled.status == 400 && rescaled.error().contains("query"), "{rescaled:?}");
+
     let beyond = get(at, &format!("/v1/streamkeeper/jobs/{query}/results?from={}", 1_u64 << 40));
     assert!(beyond.status == 409 && beyond.error().contains("can be fetched"), "{beyond:?}");
+
     drop(worker);
     wait_for("its failure", || client.fetch(at).is_some_and(|response| response["state"] == "FAILED"));
     let response = client.fetch(at).unwrap();

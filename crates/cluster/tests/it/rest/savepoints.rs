@@ -64,6 +64,7 @@ fn job_stops_with_a_savepoint_and_is_restored_at_another_parallelism() {
     // Release so little input that no subtask runs out of splits.
     cluster.numbers.allow(TOTAL_NUMBERS / 10);
     let mut job = submit(at, None, "numbers", 2).json()["jobid"].as_str().unwrap().to_owned();
+
     for (claim, parallelism) in [("NO_CLAIM", 3), ("CLAIM", 1), ("CLAIM", 4)] {
         wait_for_tasks(at, &job);
         let of_job = |what: &str| format!("/jobs/{job}/{what}");
@@ -72,10 +73,12 @@ fn job_stops_with_a_savepoint_and_is_restored_at_another_parallelism() {
         assert!(kept.join("_metadata").is_file() && kept.parent() == Some(&savepoints));
         let short = format!("savepoint-{}-", &job[..6]);
         assert!(kept.file_name().unwrap().to_string_lossy().starts_with(&short));
+
         let checkpoint = run_operation(at, &of_job("checkpoints"), &of_job("checkpoints"), &json!({}));
         assert!(checkpoint["checkpointId"].as_u64().unwrap() > 0);
         let shown = get_json(at, &of_job("checkpoints"));
         assert_eq!(shown["latest"]["savepoint"]["external_path"], json!(format!("file:{}", kept.display())));
+
         assert_eq!(
             run_operation(
                 at,
@@ -115,6 +118,7 @@ fn job_stops_with_a_savepoint_and_is_restored_at_another_parallelism() {
         let again = submit_from_savepoint(at, Some(&job), &moved, claim, parallelism);
         assert_eq!((again.status, again.json()["already"].clone()), (201, json!(true)), "{again:?}");
     }
+
     cluster.numbers.allow(100 * TOTAL_NUMBERS);
     wait_for("the end", || get_json(at, &format!("/jobs/{job}/status"))["status"] == "FINISHED");
     cluster.numbers.check();
@@ -127,6 +131,7 @@ fn a_fork_of_a_running_jobs_checkpoint_leaves_that_jobs_checkpoints_alone() {
     let at = served.address();
     served.wait_for_leadership();
     let _worker = cluster.task_manager("a", 2);
+
     // Each checkpoint is retained for a second.
     let configuration = json!({
         "execution.checkpointing.interval": "200ms",
@@ -137,13 +142,15 @@ fn a_fork_of_a_running_jobs_checkpoint_leaves_that_jobs_checkpoints_alone() {
     let id = |submitted: &HttpResponse| submitted.json()["jobid"].as_str().unwrap().to_owned();
     let original = id(&post(at, "/v1/streamkeeper/jobs", &json!({ "spec": spec })));
     wait_for_tasks(at, &original);
+
     let directory_of = |job: &str| cluster.directory.path().join("checkpoints").join(job);
     let latest = |job: &str| {
         let shown = get_json(at, &format!("/v1/streamkeeper/jobs/{job}"));
         shown["checkpoints"]["retained"].as_array().unwrap().last().and_then(Value::as_u64)
     };
     wait_for("a checkpoint", || latest(&original).is_some());
-    let begin = |claim| {
+
+    let submit_fork = |claim| {
         submit_from_savepoint(
             at,
             None,
@@ -152,12 +159,14 @@ fn a_fork_of_a_running_jobs_checkpoint_leaves_that_jobs_checkpoints_alone() {
             1,
         )
     };
-    let refused = begin("CLAIM");
+    let refused = submit_fork("CLAIM");
     assert_eq!((refused.status, refused.error().contains("has not ended")), (400, true), "{refused:?}");
-    let submitted = begin("NO_CLAIM");
+
+    let submitted = submit_fork("NO_CLAIM");
     assert_eq!(submitted.status, 201, "{submitted:?}");
     let fork = id(&submitted);
     wait_for_tasks(at, &fork);
+
     for job in [&original, &fork] {
         let begun = latest(job).unwrap_or(0);
         wait_for("more checkpoints", || latest(job) > Some(begun + 5));
@@ -227,12 +236,14 @@ fn invalid_savepoint_requests_are_rejected() {
     let _worker = cluster.task_manager("a", 2);
     let job = submit(at, None, "numbers", 1).json()["jobid"].as_str().unwrap().to_owned();
     wait_for_tasks(at, &job);
+
     let unknown = "0123456789abcdef0123456789abcdef";
     let savepoints = format!("/jobs/{job}/savepoints");
     let refused = |path: &str, body: Value| {
         let response = post(at, path, &body);
         (response.status, response.error())
     };
+
     let (status, error) = refused(&savepoints, json!({}));
     assert_eq!((status, error.contains("savepoint-dir] is not set")), (400, true), "{error}");
     let (status, error) = refused(&savepoints, json!({ "target-directory": "relative" }));
@@ -243,6 +254,7 @@ fn invalid_savepoint_requests_are_rejected() {
     assert_eq!(refused(&savepoints, json!({ "target-directory": "/x", "triggerId": "y" })).0, 400);
     assert_eq!(refused(&format!("/jobs/{unknown}/stop"), json!({ "targetDirectory": "/x" })).0, 404);
     assert_eq!(refused("/savepoint-disposal", json!({})).0, 400);
+
     for path in [format!("{savepoints}/{unknown}"), format!("/jobs/{job}/checkpoints/{unknown}")] {
         assert_eq!(get(at, &path).status, 404);
     }
@@ -253,6 +265,7 @@ fn invalid_savepoint_requests_are_rejected() {
         let response = get(at, &path);
         assert_eq!((response.status, response.error().contains("(triggerid)")), (400, true), "{response:?}");
     }
+
     assert_eq!(refused(&savepoints, json!({ "target-directory": "/x", "formatType": "ODD" })).0, 400);
     assert_eq!(refused(&format!("/jobs/{job}/checkpoints"), json!({ "checkpointType": "ODD" })).0, 400);
 
@@ -274,6 +287,7 @@ fn invalid_savepoint_requests_are_rejected() {
     let files = || std::fs::read_dir(&whole).unwrap().map(|entry| entry.unwrap().path());
     let state = files().filter(is_state).max_by_key(|path| path.metadata().unwrap().len()).unwrap();
     let manifest = whole.join("_metadata");
+
     let refused = |file: &Path, damage: &dyn Fn(&mut Vec<u8>), reason: &str| {
         let good = std::fs::read(file).unwrap();
         let mut bad = good.clone();
@@ -290,16 +304,19 @@ fn invalid_savepoint_requests_are_rejected() {
         );
         std::fs::write(file, good).unwrap();
     };
+
     let flip = |bytes: &mut Vec<u8>| {
         let middle = bytes.len() / 2;
         bytes[middle] ^= 1;
     };
+
     refused(&state, &flip, "checksum");
     refused(&state, &|bytes| bytes.truncate(bytes.len() - 1), "truncated");
     refused(&state, &Vec::clear, "the file is missing");
     refused(&manifest, &flip, "corrupt");
     refused(&manifest, &|bytes| bytes.truncate(bytes.len() - 9), "the manifest");
     refused(&manifest, &Vec::clear, "no completed checkpoint");
+
     assert_eq!(get_json(at, "/jobs")["jobs"].as_array().unwrap().len(), 1, "nothing of it was taken");
     assert_eq!(get_json(at, &format!("/jobs/{job}/status"))["status"], "RUNNING");
 

@@ -112,13 +112,16 @@ fn responses_have_the_same_shape_as_flinks() {
         log_files: Some(LogFiles::new(&logs, "jobmanager-0")),
         ..RestOptions::default()
     };
+
     let served = ServedJobManager::with_rest_options(&cluster, "jm", options);
     let at = served.address();
     served.wait_for_leadership();
     let worker = cluster.task_manager("a", 2);
     cluster.numbers.allow(TOTAL_NUMBERS / 3);
+
     let job = submit(at, None, "numbers", 2).json()["jobid"].as_str().unwrap().to_owned();
     let details = wait_for_tasks(at, &job);
+
     let checkpoint =
         || get_json(at, &format!("/jobs/{job}/checkpoints"))["latest"]["completed"]["id"].as_u64();
     wait_for("checkpoints", || checkpoint().is_some_and(|id| id > 1));
@@ -135,7 +138,7 @@ fn responses_have_the_same_shape_as_flinks() {
         path.replace("{CKPTID}", &checkpoint().unwrap().to_string())
     };
     let mut differences: BTreeSet<(String, String, String)> = BTreeSet::new();
-    let mut look = |file: &str, ours: &Value| {
+    let mut compare_with_flink = |file: &str, ours: &Value| {
         let flink: Value = serde_json::from_str(&read_recording(file)).unwrap();
         let mut found = Vec::new();
         compare("", &flink, ours, &mut found);
@@ -144,12 +147,12 @@ fn responses_have_the_same_shape_as_flinks() {
     for line in read_recording("requests.txt").lines() {
         let (file, request) = line.split_once(' ').unwrap();
         if !file.contains("__finished") {
-            look(file, &get_json(at, &path(request)));
+            compare_with_flink(file, &get_json(at, &path(request)));
         }
     }
     cluster.numbers.allow(100 * TOTAL_NUMBERS);
     wait_for("the end", || get_json(at, &format!("/jobs/{job}/status"))["status"] == "FINISHED");
-    look("get_jobs_JOBID__finished.json", &get_json(at, &format!("/jobs/{job}")));
+    compare_with_flink("get_jobs_JOBID__finished.json", &get_json(at, &format!("/jobs/{job}")));
 
     let listed = read_recording("differences.txt");
     let listed: Vec<(&str, &str)> = listed
@@ -158,8 +161,8 @@ fn responses_have_the_same_shape_as_flinks() {
         .map(|(file, rest)| (file, rest.split(' ').next().unwrap()))
         .collect();
     let mut used: BTreeSet<(&str, &str)> = BTreeSet::new();
-    differences.retain(|(of, json_path, _)| {
-        let known = listed.iter().find(|(file, pattern)| file == of && matches_pattern(pattern, json_path));
+    differences.retain(|(differing_file, json_path, _)| {
+        let known = listed.iter().find(|(file, pattern)| file == differing_file && matches_pattern(pattern, json_path));
         used.extend(known);
         known.is_none()
     });
