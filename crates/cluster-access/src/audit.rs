@@ -202,11 +202,13 @@ mod tests {
             path,
             status: 403,
         };
+
         audit.write(&entry("/jobs".into()), false);
         for _ in 0..100 {
             let method = "M".repeat(60_000);
             audit.write(&AuditEntry { method, ..entry("ü".repeat(60_000)) }, true);
         }
+
         assert_eq!(std::fs::read_to_string(&path).expect("read").lines().count(), 1);
         let rejected_log =
             std::fs::read_to_string(directory.path().join("a.audit.refused.jsonl")).expect("read");
@@ -214,10 +216,12 @@ mod tests {
             rejected_log.len() < 2_001
                 && rejected_log.lines().all(|line| line.len() < 1_200 && line.contains("ü…\""))
         );
+
         // Recent files are retained, although the limit is one rotated file.
         for _ in 0..60 {
             audit.write(&entry("/jobs".into()), false);
         }
+
         let lines = |path: &Path| std::fs::read_to_string(path).expect("read").lines().count();
         let files = streamkeeper_cluster_common::logs::generations(&path, 99);
         assert!(files.len() > 2, "{files:?}");

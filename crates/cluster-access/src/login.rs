@@ -200,25 +200,28 @@ mod tests {
         let runtime = tokio::runtime::Builder::new_current_thread().build().expect("a runtime");
         let kept = "$pbkdf2-sha256$1000$c2FsdCtzYWx0$SoqmdMTLvsmM9wUU9DXdbzV85NZuqE3dykxvpqL6bpQ";
         let users: Users = format!("bob:operate:{kept}\n").parse().expect("users");
-        let logins = PasswordVerifier::default();
+        let verifier = PasswordVerifier::default();
         let client = IpAddr::from([127, 0, 0, 1]);
-        let judge = |users: &Users, text: &str| {
-            runtime.block_on(logins.authenticate(users, &STANDARD.encode(text), client))
+
+        let authenticate = |users: &Users, text: &str| {
+            runtime.block_on(verifier.authenticate(users, &STANDARD.encode(text), client))
         };
+
         let bob = User { name: "bob".into(), role: Role::Operate };
-        assert_eq!(judge(&users, "bob:open sesame"), Ok(bob.clone()));
-        assert!(matches!(judge(&users, "bob:open"), Err(AuthenticationError::Wrong(_))));
-        assert!(matches!(judge(&users, "eve:open sesame"), Err(AuthenticationError::Wrong(_))));
+        assert_eq!(authenticate(&users, "bob:open sesame"), Ok(bob.clone()));
+        assert!(matches!(authenticate(&users, "bob:open"), Err(AuthenticationError::Wrong(_))));
+        assert!(matches!(authenticate(&users, "eve:open sesame"), Err(AuthenticationError::Wrong(_))));
         assert!(matches!(
-            runtime.block_on(logins.authenticate(&users, "%%%", client)),
+            runtime.block_on(verifier.authenticate(&users, "%%%", client)),
             Err(AuthenticationError::Wrong(_))
         ));
+
         // Cached credentials need no permit.
-        let (permit, _comes) = oneshot::channel();
+        let (permit, _receiver) = oneshot::channel();
         let client = LoginClient { address: client, name: "bob".into() };
-        lock(&logins.queue).enqueue(client, permit, Instant::now());
-        assert!(lock(&logins.queue).next(Instant::now()).is_some());
-        assert_eq!(judge(&users, "bob:open sesame"), Ok(bob));
-        assert!(matches!(judge(&users, "bob:open"), Err(AuthenticationError::Wrong(_))));
+        lock(&verifier.queue).enqueue(client, permit, Instant::now());
+        assert!(lock(&verifier.queue).next(Instant::now()).is_some());
+        assert_eq!(authenticate(&users, "bob:open sesame"), Ok(bob));
+        assert!(matches!(authenticate(&users, "bob:open"), Err(AuthenticationError::Wrong(_))));
     }
 }

@@ -166,26 +166,29 @@ mod tests {
     #[test]
     fn client_with_failures_queues_behind_other_clients() {
         let now = Instant::now();
-        let mut turns = LoginThrottle::default();
-        turns.record_result(&client(1), false, now);
-        (0..20).for_each(|_| turns.enqueue(client(1), "guess", now));
-        assert_eq!(turns.waiting.len(), MAX_QUEUED_PER_ADDRESS);
-        assert_eq!(turns.next(now), Some((1, "guess")));
-        assert_eq!(turns.next(now), None, "one at a time");
-        (0..2).for_each(|_| turns.enqueue(client(2), "login", now));
-        assert_eq!(turns.next(now), Some((2, "login")), "nobody waits for a guess");
-        assert_eq!(turns.next(now), None, "one at a time");
-        turns.finish(1);
-        assert_eq!(turns.next(now), None, "one at a time");
-        turns.finish(2);
-        assert_eq!(turns.next(now), Some((3, "login")));
-        turns.finish(3);
+        let mut throttle = LoginThrottle::default();
+        throttle.record_result(&client(1), false, now);
+        (0..20).for_each(|_| throttle.enqueue(client(1), "guess", now));
+        assert_eq!(throttle.waiting.len(), MAX_QUEUED_PER_ADDRESS);
+
+        assert_eq!(throttle.next(now), Some((1, "guess")));
+        assert_eq!(throttle.next(now), None, "one at a time");
+        (0..2).for_each(|_| throttle.enqueue(client(2), "login", now));
+        assert_eq!(throttle.next(now), Some((2, "login")), "nobody waits for a guess");
+        assert_eq!(throttle.next(now), None, "one at a time");
+
+        throttle.finish(1);
+        assert_eq!(throttle.next(now), None, "one at a time");
+        throttle.finish(2);
+        assert_eq!(throttle.next(now), Some((3, "login")));
+        throttle.finish(3);
+
         // Failures expire after a while, and a correct password clears them at once.
-        turns.enqueue(client(2), "login", now);
-        assert_eq!(turns.next(now + FAILURE_TTL), Some((4, "guess")));
-        turns.finish(4);
-        turns.record_result(&client(1), true, now);
-        assert_eq!(turns.next(now), Some((5, "guess")));
+        throttle.enqueue(client(2), "login", now);
+        assert_eq!(throttle.next(now + FAILURE_TTL), Some((4, "guess")));
+        throttle.finish(4);
+        throttle.record_result(&client(1), true, now);
+        assert_eq!(throttle.next(now), Some((5, "guess")));
     }
 
     #[test]

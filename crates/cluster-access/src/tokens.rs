@@ -172,29 +172,33 @@ mod tests {
             EcdsaKeyPair::from_pkcs8(algorithm, document.as_ref(), &random).expect("a key")
         };
         let own = pair();
-        let strange = pair();
-        let text = |bytes: &[u8]| URL_SAFE_NO_PAD.encode(bytes);
+        let untrusted = pair();
+
+        let base64 = |bytes: &[u8]| URL_SAFE_NO_PAD.encode(bytes);
         let point = own.public_key().as_ref();
-        let key = json!({ "kty": "EC", "crv": "P-256", "kid": "a", "x": text(&point[1..33]), "y": text(&point[33..]) });
+        let key = json!({ "kty": "EC", "crv": "P-256", "kid": "a", "x": base64(&point[1..33]), "y": base64(&point[33..]) });
         let file = tempfile::NamedTempFile::new().expect("a file");
         std::fs::write(&file, json!({ "keys": [{ "kty": "oct" }, key] }).to_string()).expect("written");
         let tokens = TokenValidator::new(settings(Some(file.path().display().to_string()))).expect("keys");
-        let token = |by: &EcdsaKeyPair, header: Value| {
+
+        let token = |signer: &EcdsaKeyPair, header: Value| {
             let claims = json!({
                 "iss": "https://id.example", "aud": "streamkeeper", "exp": i64::from(u32::MAX), "sub": "ann",
                 "realm_access": { "roles": "flink-admins" },
             });
             let signed =
-                format!("{}.{}", text(header.to_string().as_bytes()), text(claims.to_string().as_bytes()));
-            let signature = by.sign(&random, signed.as_bytes()).expect("signed");
-            format!("{signed}.{}", text(signature.as_ref()))
+                format!("{}.{}", base64(header.to_string().as_bytes()), base64(claims.to_string().as_bytes()));
+            let signature = signer.sign(&random, signed.as_bytes()).expect("signed");
+            format!("{signed}.{}", base64(signature.as_ref()))
         };
+
         let runtime = tokio::runtime::Builder::new_current_thread().build().expect("a runtime");
-        let judge = |token: &str| runtime.block_on(tokens.validate(token));
+        let validate = |token: &str| runtime.block_on(tokens.validate(token));
         let good = token(&own, json!({ "alg": "ES256", "kid": "a" }));
-        assert_eq!(judge(&good), Ok(User { name: "ann".into(), role: Role::Administer }));
+        assert_eq!(validate(&good), Ok(User { name: "ann".into(), role: Role::Administer }));
+
         for bad in [
-            token(&strange, json!({ "alg": "ES256", "kid": "a" })),
+            token(&untrusted, json!({ "alg": "ES256", "kid": "a" })),
             token(&own, json!({ "alg": "ES256", "kid": "b" })),
             token(&own, json!({ "alg": "none" })),
             token(&own, json!({ "alg": "HS256" })),
@@ -203,7 +207,7 @@ mod tests {
             "a.b.c".to_owned(),
             String::new(),
         ] {
-            assert!(judge(&bad).is_err(), "{bad}");
+            assert!(validate(&bad).is_err(), "{bad}");
         }
     }
 }
