@@ -234,9 +234,11 @@ mod tests {
         let mut world = Fixture::new();
         assert_eq!(world.evaluator.fewer(&TASKMANAGER_LOST, 2, MINUTE, START), None);
         assert_eq!(world.evaluator.fewer(&TASKMANAGER_LOST, 1, MINUTE, START), Some(2));
+
         let lost = AlertCondition::of_cluster(&TASKMANAGER_LOST, "one is gone".into());
         let slots = AlertCondition { has_lost: true, ..condition(&SLOTS, None) };
         assert_eq!(world.advance(2, &[slots, lost]), notifications(AlertPhase::Firing, &TASKMANAGER_LOST));
+
         assert_eq!(
             (
                 world.evaluator.state().firing.len(),

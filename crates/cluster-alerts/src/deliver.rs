@@ -89,6 +89,7 @@ async fn post_webhook(
     check_url(&url)?;
     let key = webhook.key.as_ref().map(|key| key.resolve()).transpose()?;
     let client = Client::new(ClientSettings::new(DELIVERY_TIMEOUT, trusting(webhook.authorities.clone())));
+
     let bodies = webhook_bodies(webhook.shape, message, sender, key.as_deref(), now_ms());
     for (index, body) in bodies.iter().enumerate().filter(|(index, _)| !delivered_parts.contains(index)) {
         let mut request = Request::post(&url).header(header::CONTENT_TYPE, "application/json");

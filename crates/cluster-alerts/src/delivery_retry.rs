@@ -111,23 +111,26 @@ mod tests {
 
     #[test]
     fn retry_sends_only_the_undelivered_parts() {
-        let mut way = DeliveryRetry::default();
+        let mut retry = DeliveryRetry::default();
         let mut now = 1_000_000;
-        let away = |delivered_parts: &[usize]| DeliveryError {
+        let unavailable = |delivered_parts: &[usize]| DeliveryError {
             delivered_parts: delivered_parts.iter().copied().collect(),
             ..DeliveryError::from("away".to_owned())
         };
+
         for (delivered_parts, retry_after) in [(&[0][..], 2_000), (&[0, 2], 4_000), (&[], 8_000)] {
-            way.begin(7, now);
-            assert!(!way.is_free(now) && !way.end("a", 7, Err(away(delivered_parts)), now));
-            assert!(!way.is_free(now + retry_after - 1) && way.is_free(now + retry_after), "{retry_after}");
+            retry.begin(7, now);
+            assert!(!retry.is_free(now) && !retry.end("a", 7, Err(unavailable(delivered_parts)), now));
+            assert!(!retry.is_free(now + retry_after - 1) && retry.is_free(now + retry_after), "{retry_after}");
             now += retry_after;
         }
-        let busy = DeliveryError { retry_after: Duration::from_secs(60), ..away(&[]) };
-        assert_eq!(way.begin(7, now), [0, 2].into());
-        assert!(!way.end("a", 7, Err(busy), now) && !way.is_free(now + 59_999));
-        assert!(way.end("a", 7, Ok(None), now) && way.is_free(now) && way.error.is_none());
-        assert!(way.begin(8, now).is_empty(), "another message");
+
+        let busy = DeliveryError { retry_after: Duration::from_secs(60), ..unavailable(&[]) };
+        assert_eq!(retry.begin(7, now), [0, 2].into());
+        assert!(!retry.end("a", 7, Err(busy), now) && !retry.is_free(now + 59_999));
+
+        assert!(retry.end("a", 7, Ok(None), now) && retry.is_free(now) && retry.error.is_none());
+        assert!(retry.begin(8, now).is_empty(), "another message");
     }
 
     #[test]

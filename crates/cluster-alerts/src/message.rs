@@ -287,38 +287,44 @@ mod tests {
     #[test]
     fn each_receiver_gets_its_format_with_user_text_escaped() {
         let both = message(&[AlertPhase::Firing, AlertPhase::Resolved]);
-        let of = |shape| webhook_bodies(shape, &both, &sender(), Some("routing"), 600_000);
-        let own = &of(WebhookFormat::Json)[0];
+        let bodies = |shape| webhook_bodies(shape, &both, &sender(), Some("routing"), 600_000);
+
+        let own = &bodies(WebhookFormat::Json)[0];
         assert_eq!(
             (&own["id"], &own["alerts"][0]["status"], &own["alerts"][1]["ended"]),
             (&7.into(), &"firing".into(), &"1970-01-01T00:01:01.000Z".into())
         );
         assert_eq!(own["alerts"][0]["key"], own["alerts"][1]["key"]);
-        let slack = of(WebhookFormat::Slack)[0]["text"].as_str().expect("text").to_owned();
+
+        let slack = bodies(WebhookFormat::Slack)[0]["text"].as_str().expect("text").to_owned();
         assert!(
             slack.contains("job &lt;b&gt;\"*x*\" has failed") && slack.contains("lasted 60 s"),
             "{slack}"
         );
-        let teams = of(WebhookFormat::Teams)[0].to_string();
+
+        let teams = bodies(WebhookFormat::Teams)[0].to_string();
         assert!(teams.contains(r"\\*x\\*"), "{teams}");
-        let pager = of(WebhookFormat::PagerDuty);
+
+        let pager = bodies(WebhookFormat::PagerDuty);
         let actions: Vec<&Value> = pager.iter().map(|event| &event["event_action"]).collect();
         assert_eq!(
             (actions, &pager[0]["dedup_key"]),
             (vec![&json!("trigger"), &json!("resolve")], &pager[1]["dedup_key"])
         );
-        let far = ClusterIdentity { cluster: "/x".repeat(200), ..sender() };
+
+        let long_named = ClusterIdentity { cluster: "/x".repeat(200), ..sender() };
         let key = |phase| {
-            webhook_bodies(WebhookFormat::PagerDuty, &message(&[phase]), &far, None, 0)[0]["dedup_key"]
+            webhook_bodies(WebhookFormat::PagerDuty, &message(&[phase]), &long_named, None, 0)[0]["dedup_key"]
                 .clone()
         };
         assert_eq!(key(AlertPhase::Firing), key(AlertPhase::Resolved));
         assert!(key(AlertPhase::Firing).as_str().is_some_and(|key| key.len() <= MAX_DEDUP_KEY_BYTES));
-        let manager = &of(WebhookFormat::Alertmanager)[0];
-        assert_eq!(manager[0]["labels"], manager[1]["labels"]);
-        assert_eq!(manager[1]["endsAt"], "1970-01-01T00:01:01.000Z");
+
+        let alertmanager = &bodies(WebhookFormat::Alertmanager)[0];
+        assert_eq!(alertmanager[0]["labels"], alertmanager[1]["labels"]);
+        assert_eq!(alertmanager[1]["endsAt"], "1970-01-01T00:01:01.000Z");
         // The expiry is relative to the send time, which may be long after the alert fired.
-        assert_eq!(manager[0]["endsAt"], "1970-01-01T00:15:00.000Z");
+        assert_eq!(alertmanager[0]["endsAt"], "1970-01-01T00:15:00.000Z");
     }
 
     #[test]

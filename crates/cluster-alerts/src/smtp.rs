@@ -346,7 +346,7 @@ mod tests {
     fn rejected_recipient_does_not_block_other_recipients() {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
         let send = |answers, delivered_parts: &[usize]| {
-            let (address, answering) = start_mock_server(answers);
+            let (address, server_thread) = start_mock_server(answers);
             let email =
                 Email { server: address, to: ["ada", "bob", "cy"].map(str::to_owned).into(), ..email() };
             let delivered_parts = delivered_parts.iter().copied().collect();
@@ -356,12 +356,14 @@ mod tests {
                 &ClusterIdentity::default(),
                 &delivered_parts,
             ));
-            (sent, answering.join().expect("it has ended"))
+            (sent, server_thread.join().expect("it has ended"))
         };
+
         // Later recipients get the message, and the rejected one is reported.
         let (sent, received) = send(&[("bob", "550 who is that?\r\n")], &[]);
         assert_eq!(sent, Ok(Some("bob: the mail server replied 550 who is that?".into())));
         assert!(received.contains("RCPT TO:<cy>\nDATA\n"), "{received}");
+
         // The retry goes only to the deferred recipient, not to recipients that already have the message.
         let (sent, _) = send(&[("bob", "550 who is that?\r\n"), ("cy", "451 later\r\n")], &[]);
         let failure = sent.expect_err("not all have it");
@@ -370,9 +372,11 @@ mod tests {
             failure.reason,
             "bob: the mail server replied 550 who is that?; cy: the mail server replied 451 later"
         );
+
         let (sent, received) = send(&[], &[0, 1]);
         assert_eq!(sent, Ok(None));
         assert!(received.contains("RCPT TO:<cy>\nDATA\n") && !received.contains("TO:<ada>"), "{received}");
+
         // If all recipients are rejected, delivery is retried until one accepts.
         let (sent, received) =
             send(&[("ada", "550 no\r\n"), ("bob", "550 no\r\n"), ("cy", "550 no\r\n")], &[]);

@@ -100,6 +100,7 @@ fn root_cause_is_notified_once_for_all_dependent_alerts() {
     let lost = AlertCondition::of_cluster(&TASKMANAGER_LOST, "one is gone".into());
     let slots = |job: usize| AlertCondition { has_lost: true, ..condition(&SLOTS, &job.to_string()) };
     let mut causes: Vec<AlertCondition> = (0..60).map(slots).collect();
+
     world.advance(10, std::slice::from_ref(&lost));
     causes.push(lost);
     world.advance(600, &causes);
@@ -109,6 +110,7 @@ fn root_cause_is_notified_once_for_all_dependent_alerts() {
         "the cause is as bad as what follows"
     );
     assert_eq!((world.evaluator.dependent_counts.len(), world.evaluator.state().firing.len()), (1, 61));
+
     // A dependent alert that outlives its root cause is notified only if it persists.
     world.advance(100, &causes[..1]);
     assert_eq!(world.notified[1..], notifications(&[(620, AlertPhase::Resolved, "")]));
@@ -120,15 +122,18 @@ fn root_cause_is_notified_once_for_all_dependent_alerts() {
 fn new_leader_repeats_no_alert_and_misses_no_resolution() {
     let mut world = Fixture::new();
     world.advance(5, &[condition(&JOB_FAILED, "a")]);
+
     world.change_leader();
     let unknown = AlertCondition { text: None, ..condition(&JOB_FAILED, "a") };
     world.advance(50, &[unknown]);
     world.advance(5, &[condition(&JOB_FAILED, "a")]);
     assert_eq!(world.notified, notifications(&[(0, AlertPhase::Firing, "a")]));
+
     world.advance(5, &[]);
     world.change_leader();
     world.advance(20, &[]);
     assert_eq!(world.notified[1..], notifications(&[(75, AlertPhase::Resolved, "a")]));
+
     // The new leader delivers the pending messages.
     world.evaluator.step(&world.settings, &[condition(&JOB_FAILED, "b")], world.now);
     world.change_leader();
