@@ -104,10 +104,12 @@ mod tests {
             )
             .expect("written");
         }
+
         let found = read(&path, 2).expect("read");
         let seqs: Vec<u64> = found.events.iter().map(|event| event.seq).collect();
         assert!(seqs.len() < 40 && seqs.last() == Some(&39) && seqs.is_sorted(), "{seqs:?}");
         assert_eq!(found.corruption, None);
+
         let text = std::fs::read_to_string(&path).expect("read");
         std::fs::write(&path, format!("not json\n{text}{{\"seq\"")).expect("written");
         let again = read(&path, 2).expect("read");
@@ -117,6 +119,7 @@ mod tests {
             corruption.starts_with("skipped 2 unreadable lines") && corruption.contains("events line"),
             "{corruption}"
         );
+
         drop(open_for_append(&path, 4_000, 2).expect("opened"));
         let corruption = read(&path, 2).expect("read").corruption.expect("the other line stays");
         assert!(corruption.starts_with("skipped 1 unreadable lines"), "{corruption}");

@@ -75,11 +75,13 @@ mod tests {
         let lease = LogNameLease::take(directory.path(), "taskmanager").expect("a name");
         let names = || lease.files().list().into_iter().map(|file| file.name).collect::<Vec<_>>();
         let mut printed = JobOutputFiles::new(lease.clone());
+
         for line in ["a", "b"] {
             printed.append("1", line.as_bytes()).expect("written");
         }
         assert_eq!(names(), ["taskmanager-0.out.job-1"]);
         assert_eq!(std::fs::read(lease.file(&printed_by("1"))).expect("there"), b"ab");
+
         for job in 0..30 {
             printed.append(&format!("x{job}"), b"c").expect("written");
         }
@@ -87,6 +89,7 @@ mod tests {
             (names().len(), names().contains(&"taskmanager-0.out.job-1".to_owned())),
             (MAX_JOBS, false)
         );
+
         drop(JobOutputFiles::new(lease.clone()));
         assert!(names().is_empty());
     }

@@ -111,14 +111,17 @@ mod tests {
             write(name);
         }
         std::fs::create_dir(directory.path().join("tm-1.d")).expect("made");
+
         let files = LogFiles::new(directory.path(), "tm-1");
         let names: Vec<String> = files.list().into_iter().map(|file| file.name).collect();
         assert_eq!(names, ["tm-1.log", "tm-1.log.1"]);
+
         assert_eq!(
             files.read(&files.log(), 4).expect("read"),
             LogChunk { bytes: b"two\n".to_vec(), size: 8 }
         );
         assert_eq!(files.read(&files.log(), 99).expect("read").bytes, b"");
+
         for name in ["other.log", "tm-10.log", "../x", "tm-1./../other.log", "", "tm-1.d", "/etc/passwd"] {
             assert_eq!(files.read(name, 0).expect_err(name).kind(), io::ErrorKind::NotFound);
         }
