@@ -50,8 +50,8 @@ fn main() -> BenchResult<()> {
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .spawn()?;
-    let mut says = BufReader::new(other.stdout.take().ok_or("no output")?).lines();
-    let mut next = || -> BenchResult<String> { Ok(says.next().ok_or("the other process has ended")??) };
+    let mut child_lines = BufReader::new(other.stdout.take().ok_or("no output")?).lines();
+    let mut next = || -> BenchResult<String> { Ok(child_lines.next().ok_or("the other process has ended")??) };
     let bare = next()?;
     let address = next()?;
 
@@ -70,11 +70,12 @@ fn main() -> BenchResult<()> {
         stream.write_all(&chunk)?;
     }
     drop(stream);
-    let there: f64 = next()?.parse()?;
-    report("bare TCP", total, start.elapsed(), cpu_seconds() - cpu, there);
+    let consumer_cpu: f64 = next()?.parse()?;
+    report("bare TCP", total, start.elapsed(), cpu_seconds() - cpu, consumer_cpu);
 
-    let places = vec![Some(address.as_str()); channels];
-    let (producers, _) = edge(&vec![None; channels], &places, capacity).connect(&exchange)?;
+    let addresses = vec![Some(address.as_str()); channels];
+    let (producers, _) = edge(&vec![None; channels], &addresses, capacity).connect(&exchange)?;
+
     let start = Instant::now();
     let cpu = cpu_seconds();
     std::thread::scope(|scope| -> BenchResult<()> {
@@ -91,13 +92,16 @@ fn main() -> BenchResult<()> {
             .collect();
         tasks.into_iter().try_for_each(|task| task.join().map_err(|_| "a producer panicked")?)
     })?;
-    let there: f64 = next()?.parse()?;
+
+    let consumer_cpu: f64 = next()?.parse()?;
     let rows: i64 = next()?.parse()?;
-    report("exchange", total, start.elapsed(), cpu_seconds() - cpu, there);
+    report("exchange", total, start.elapsed(), cpu_seconds() - cpu, consumer_cpu);
+
     if rows != (count * channels) as i64 * ROWS_PER_BATCH {
         return Err(format!("{rows} rows arrived").into());
     }
-    println!("  {:.1} M rows per CPU-second of both", rows as f64 / 1e6 / (cpu_seconds() - cpu + there));
+    println!("  {:.1} M rows per CPU-second of both", rows as f64 / 1e6 / (cpu_seconds() - cpu + consumer_cpu));
+
     other.wait()?;
     Ok(())
 }

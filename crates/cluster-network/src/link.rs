@@ -133,6 +133,7 @@ impl Link {
         let mut state = lock(&self.state);
         let handle = state.next_handle;
         state.next_handle += 1;
+
         let queue = ReceiveQueue {
             frames: VecDeque::new(),
             window: ReceiveWindow::new(capacity as u64),

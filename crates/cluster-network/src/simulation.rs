@@ -120,15 +120,18 @@ impl ExchangeSimulation {
         let Some(OutFrame { header, parts }) = self.to_consumer.pop_front() else { return false };
         let bytes: Vec<u8> = parts.iter().flat_map(|part| part.iter().copied()).collect();
         assert_eq!(header.length as usize, bytes.len());
+
         let kind = match header.kind {
             Kind::Data => FrameKind::Data,
             Kind::Control => FrameKind::Control,
             other => panic!("a producer sends no {other:?} here"),
         };
+
         let receiver =
             self.receivers.get_mut(&header.handle).expect("nothing is sent before the receiver is there");
         receiver.window.on_arrival(kind, bytes.len()).expect("the sender keeps to its credit");
         receiver.frames.push_back((kind, Buffer::from_vec(bytes)));
+
         let data = receiver.frames.iter().filter(|(kind, _)| *kind == FrameKind::Data);
         let held: u64 = data.map(|(_, frame)| frame.len() as u64 + CONTROL_COST).sum();
         assert!(held <= CAPACITY / 4 + MAX_BATCH_BYTES as u64 + CONTROL_COST, "{held} bytes are held");
@@ -224,6 +227,7 @@ fn closing_a_receiver_drops_its_frames_and_blocks_its_sender() {
         world.send(0, FrameKind::Data, 400);
     }
     assert!(!world.has_room[0]);
+
     assert_eq!(world.producer.on_close(0), Some(0));
     assert!(!world.producer.push(
         world.keys[0],
@@ -233,6 +237,7 @@ fn closing_a_receiver_drops_its_frames_and_blocks_its_sender() {
     ));
     assert!(world.producer.next().is_none());
     assert_eq!(world.producer.wakers().count(), CHANNELS - 1);
+
     world.producer.finish(world.keys[0]);
     assert!(world.producer.next().is_none(), "nobody is there to be told");
 }
@@ -244,12 +249,14 @@ fn dropped_sender_finishes_after_its_frames_or_is_discarded_without_a_receiver()
     world.producer.finish(world.keys[1]);
     world.producer.on_open(9, channel_id(1), CAPACITY).expect("it waits for a sender of its generation");
     assert!(world.producer.next().is_none());
+
     world.producer.on_open(4, channel_id(0), CAPACITY).expect("opened");
     world.send(0, FrameKind::Data, 10);
     world.producer.finish(world.keys[0]);
     let kinds: Vec<Kind> =
         std::iter::from_fn(|| world.producer.next()).map(|frame| frame.header.kind).collect();
     assert_eq!(kinds, [Kind::Data, Kind::Finish]);
+
     assert!(world.producer.on_open(9, channel_id(2), CAPACITY).is_err(), "a handle is used once");
     assert!(
         world.producer.on_open(10, channel_id(2), CAPACITY + 1).is_err(),

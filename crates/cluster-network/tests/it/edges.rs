@@ -153,21 +153,24 @@ fn arrow_rows_reach_the_owners_of_their_keys_in_order() {
 fn oversized_batch_is_split_into_several_frames() {
     let a = exchange();
     let b = exchange();
-    let ends = |of, producers, consumers| {
+    let ends = |environment, producers, consumers| {
         let id = EdgeId { job: [1; 16], generation: 1, index: 0 };
         let exchange = Exchange::Forward;
         let edge = Edge::<Records<[u64; 32]>> { id, exchange, producers, consumers, capacity_bytes: 1 << 20 };
-        edge.connect(of).expect("connected")
+        edge.connect(environment).expect("connected")
     };
+
     let at_a = [Some(a.address())];
     let at_b = [Some(b.address())];
     let (mut producers, _) = ends(&a, &[None], &at_b);
     let (_, mut consumers) = ends(&b, &at_a, &[None]);
+
     let rows = 300_000;
     let batch = Records::new((0..rows).map(|n| [n; 32]).collect(), vec![0; rows as usize]);
     let mut producer = producers[0].take().expect("here");
     let mut consumer = consumers[0].take().expect("here");
     producer.emit(batch).expect("emitted");
+
     let mut pieces = 0;
     let mut next = 0;
     while next < rows {

@@ -10,13 +10,15 @@ const CAPACITY: usize = 64 << 10;
 fn frames_arrive_in_order_in_both_directions_over_one_connection() {
     let a = exchange();
     let b = exchange();
-    let mut there: Vec<_> = (0..3).map(|n| pair(&a, &b, channel(1, n), CAPACITY)).collect();
-    there.extend((3..6).map(|n| pair(&b, &a, channel(1, n), CAPACITY)));
+    let mut channels: Vec<_> = (0..3).map(|n| pair(&a, &b, channel(1, n), CAPACITY)).collect();
+    channels.extend((3..6).map(|n| pair(&b, &a, channel(1, n), CAPACITY)));
+
     // Frames that are empty, that fit in one read, and that exceed the channel's capacity.
     let sizes = [0, 1, 15, 700, 5_000, 16_384, 40_000, 300_000];
     let frame = |n: usize| -> Vec<u8> { (0..sizes[n * 7 % 8]).map(|i| (i * 31 + n) as u8).collect() };
+
     std::thread::scope(|scope| {
-        for (sender, receiver) in &mut there {
+        for (sender, receiver) in &mut channels {
             scope.spawn(move || {
                 (0..300).for_each(|n| sender.send(if n % 3 == 0 { Control } else { Data }, &frame(n)));
             });
@@ -25,6 +27,7 @@ fn frames_arrive_in_order_in_both_directions_over_one_connection() {
             });
         }
     });
+
     assert_eq!((a.stats().connections, b.stats().connections), (1, 1));
     assert!(a.stats().bytes_out >= 3 * 300 * 16 && a.stats().frames_dropped == 0);
 }
@@ -43,17 +46,20 @@ fn unread_channel_buffers_a_bounded_amount_and_blocks_no_other_channel() {
     let b = exchange();
     let (mut blocked, mut unread) = pair(&a, &b, channel(1, 0), CAPACITY);
     let (mut neighbour, mut read) = pair(&a, &b, channel(1, 1), CAPACITY);
+
     // The first task of b has its barrier and waits for the other channel's.
     blocked.send(Control, b"barrier");
     unread.expect(Control, b"barrier");
     let mut sent = 0;
     fill(&mut blocked, &mut sent);
+
     for n in 0..1000u32 {
         neighbour.send_data(&n.to_le_bytes().repeat(1000));
         read.expect(Data, &n.to_le_bytes().repeat(1000));
     }
     neighbour.send(Control, b"barrier");
     read.expect(Control, b"barrier");
+
     // The in-flight limit may have grown because the barrier was consumed quickly, but it is still bounded.
     fill(&mut blocked, &mut sent);
     (0..sent).for_each(|n| unread.expect(Data, &[n as u8; 1000]));
@@ -96,16 +102,20 @@ fn sender_buffers_up_to_its_capacity_until_the_receiver_opens() {
     let b = exchange();
     let mut early = sender(&a, b.address(), channel(1, 0), CAPACITY);
     let (mut other, mut other_receiver) = pair(&a, &b, channel(1, 1), CAPACITY);
+
     let mut sent = 0;
     while early.try_send(Data, &[sent as u8; 5000]).expect("not lost") {
         sent += 1;
     }
     assert!(sent * 5000 <= CAPACITY + 5000);
+
     other.send_data(b"the connection is there");
     other_receiver.expect(Data, b"the connection is there");
     assert!(b.stats().bytes_in < 5000, "nothing was sent for which nobody is there");
+
     let mut late = receiver(&b, a.address(), channel(1, 0), CAPACITY);
     (0..sent).for_each(|n| late.expect(Data, &[n as u8; 5000]));
+
     // Now the receiver opens before the sender.
     let mut early = receiver(&a, b.address(), channel(1, 2), CAPACITY);
     let mut late = sender(&b, a.address(), channel(1, 2), CAPACITY);
@@ -149,14 +159,17 @@ fn frames_of_a_finished_sender_survive_the_exit_of_its_process() {
     let b = exchange();
     let (mut first, mut receiver) = pair(&a, &b, channel(1, 0), CAPACITY);
     let (mut other, mut other_receiver) = pair(&a, &b, channel(1, 1), CAPACITY);
+
     first.send_data(&[1; 30_000]);
     receiver.expect(Data, &[1; 30_000]);
     (0..3).for_each(|_| first.push(Data, &[2; 30_000]));
     drop(first);
     (0..3).for_each(|_| receiver.expect(Data, &[2; 30_000]));
+
     // A connection delivers frames in order, so once this frame arrives, the first channel's end has too.
     other.send_data(b"later");
     other_receiver.expect(Data, b"later");
+
     drop(a);
     other_receiver.try_receive().expect_err("lost");
     assert!(receiver.poll().expect("its sender had left before").is_none());
@@ -172,15 +185,18 @@ fn lost_connection_fails_only_its_channels_and_the_next_generation_reconnects() 
     let (mut to_c, mut at_c) = pair(&a, &c, channel(1, 2), CAPACITY);
     to_b.send_data(b"x");
     at_b.expect(Data, b"x");
+
     let address = b.address().to_owned();
     let port = address.rsplit_once(':').and_then(|(_, port)| port.parse().ok()).expect("a port");
     drop(b);
     for error in [at_a.try_receive().expect_err("lost"), to_b.wait_for_error()] {
         assert!(error.is_recoverable() && error.to_string().contains(&address), "{error}");
     }
+
     to_c.send_data(b"y");
     at_c.expect(Data, b"y");
     eventually("the link is gone", || a.stats().connections == 1);
+
     let mut started = None;
     // Another process may hold the port briefly.
     eventually("the same port is free", || {
@@ -189,6 +205,7 @@ fn lost_connection_fails_only_its_channels_and_the_next_generation_reconnects() 
         started.is_some()
     });
     let b = started.expect("it has begun");
+
     let (mut to_b, mut at_b) = pair(&a, &b, channel(2, 0), CAPACITY);
     to_b.send_data(b"z");
     at_b.expect(Data, b"z");

@@ -174,6 +174,7 @@ fn garbage_input_does_not_affect_other_connections() {
     let (mut to_a, mut at_a) = pair(&b, &a, channel(1, 1), CAPACITY);
     to_b.send_data(b"connected");
     at_b.expect(Data, b"connected");
+
     let mut runner = proptest::test_runner::TestRunner::new(ProptestConfig::with_cases(200));
     let generation = std::cell::Cell::new(10);
     runner
@@ -186,6 +187,7 @@ fn garbage_input_does_not_affect_other_connections() {
             Ok(())
         })
         .expect("no harm");
+
     to_b.send_data(b"still here");
     at_b.expect(Data, b"still here");
     to_a.send_data(b"still here");

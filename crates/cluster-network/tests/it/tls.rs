@@ -27,6 +27,7 @@ pub(crate) fn write_tls_files(
     let key = KeyPair::generate().expect("a key");
     let params = CertificateParams::new(vec![host.to_owned()]).expect("parameters");
     let certificate = params.signed_by(&key, issuer).expect("a certificate");
+
     let file = |kind: &str, text: String| {
         let path = directory.join(format!("{name}.{kind}.pem"));
         std::fs::write(&path, text).expect("written");

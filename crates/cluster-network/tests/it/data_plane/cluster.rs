@@ -79,6 +79,7 @@ impl Workers for MasterView {
         let place = |slot: usize| current[slot].clone().unwrap_or_else(|| worker(slot % workers));
         control.slots = (0..slots).map(place).collect();
         control.attempts.clone_from(attempts);
+
         // Like a real leader, stop the job's tasks on workers that no longer host any of its slots.
         for index in 0..workers {
             if !control.slots.contains(&worker(index)) {
@@ -166,6 +167,7 @@ impl Cluster {
         self.control.get().orders.push(VecDeque::new());
         self.control.get().messages.push(VecDeque::new());
         let endpoint = Arc::new(Endpoint::new(&worker(index).exchange_address));
+
         let control = self.control.clone();
         let send = move |message| control.get().messages[index].push_back(message);
         let send_report = send.clone();
@@ -185,6 +187,7 @@ impl Cluster {
             reports: Box::new(move |report| send_report(Message::Report(report))),
         });
         handle.on_blocked(move |blocked| send(Message::Blocked(blocked)));
+
         for (other, process) in self.processes.iter().enumerate() {
             self.connections.push(((other, index), connect(&process.endpoint, &endpoint, self.socket_bytes)));
         }
