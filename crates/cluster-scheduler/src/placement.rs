@@ -349,12 +349,15 @@ mod tests {
             let free_slots: usize = candidates.iter().map(|c| c.slots - c.used).sum();
             let placed = place(&current, &candidates);
             prop_assert_eq!(placed.is_some(), free_slots >= current.len());
+
             let reversed: Vec<_> = candidates.iter().rev().cloned().collect();
             prop_assert_eq!(&placed, &place(&current, &reversed));
+
             let Some(placed) = placed else { return Ok(()) };
             prop_assert_eq!(placed.len(), current.len());
             let counts = counts(&placed);
             let count = |worker: &str| counts.get(worker).copied().unwrap_or(0);
+
             for c in &candidates {
                 prop_assert!(c.used + count(&c.worker) <= c.slots);
                 let before = current.iter().flatten().filter(|w| **w == c.worker).count();
@@ -389,12 +392,14 @@ mod tests {
                     jobs.insert(job, placed);
                 }
             }
+
             let moved = rebalance(&jobs, &hosts, |_| true);
             let mut after = jobs.clone();
             after.extend(moved);
             for (host, slots) in &hosts {
                 prop_assert!(used(&after, host) <= *slots);
             }
+
             for placed in after.values() {
                 let counts = counts(placed);
                 let most = counts.values().max().copied().unwrap_or(0);
@@ -402,6 +407,7 @@ mod tests {
                     prop_assert!(most <= counts.get(host.as_str()).copied().unwrap_or(0) + 1, "each job is even");
                 }
             }
+
             if parallelisms.iter().all(|parallelism| *parallelism == 1) {
                 for (full, slots) in &hosts {
                     for (empty, free_slots) in &hosts {
@@ -410,6 +416,7 @@ mod tests {
                     }
                 }
             }
+
             prop_assert_eq!(rebalance(&after, &hosts, |_| true), BTreeMap::new());
         }
     }

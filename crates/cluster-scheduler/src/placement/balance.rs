@@ -98,6 +98,7 @@ pub fn plan(
     let used: f64 = hosts.iter().map(|host| host.used_cores).sum();
     let mean = used / hosts.iter().map(|host| host.cores).sum::<f64>();
     let mut round = Round::new(hosts, jobs, allows_placement);
+
     let mut candidates: Vec<usize> = (0..round.hosts.len()).collect();
     let mut transfers = Vec::new();
     while transfers.len() < limit {
@@ -261,12 +262,14 @@ mod tests {
             BalanceHost { cores: 4.0, used_cores, free_slots: 2, free_bytes: 64 * GIB, zone: "" }
         });
         change(&mut hosts[1]);
+
         let slot = |(host, cores): &(usize, f64)| (*host, SlotLoad { cores: *cores, state_bytes });
         let job = |slots: &&[_]| BalanceJob {
             slots: slots.iter().map(slot).collect(),
             pause_ms: 1_000.0,
             takes_slots: true,
         };
+
         let transfers = plan(hosts.into(), jobs.iter().map(job).collect(), &|_, _| true, 10);
         transfers.iter().map(|transfer| (transfer.slot, transfer.swap)).collect()
     }

@@ -316,6 +316,7 @@ impl Autoscaler {
         if highest >= current || now_ms - since_ms < self.settings.scale_down_interval_ms {
             return None;
         }
+
         let removable = (f64::from(current) * self.settings.max_scale_down_factor).floor() as u32;
         self.rescale(bounds.clamp(highest.max(current - removable)), load.describe(), now_ms)
     }

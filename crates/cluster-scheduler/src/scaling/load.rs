@@ -201,12 +201,14 @@ impl JobLoad {
         if processed > 0.0 {
             (load.demand, load.backlog_s) = (arrived / processed, backlog.unwrap_or(0.0) / processed);
         }
+
         let reported: u32 = source.subtasks.iter().filter_map(|subtask| subtask.splits).sum();
         let active = rates.iter().filter(|rates| rates.is_active()).count();
         // If the source reports no split count, an idle subtask implies that there are fewer splits than
         // subtasks.
         let observed = u32::try_from(active).ok().filter(|active| (1..load.parallelism).contains(active));
         load.splits = Some(reported).filter(|splits| *splits > 0).or(observed);
+
         self.throughput += processed;
         self.input_rate += arrived;
         self.backlog = self.backlog.into_iter().chain(backlog).reduce(|a, b| a + b);

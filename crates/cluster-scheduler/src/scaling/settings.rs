@@ -234,6 +234,7 @@ mod tests {
     fn job_is_elastic_only_if_configured() {
         assert_eq!(settings(&[]), None);
         assert_eq!(settings(&[("jobmanager.scheduler", "Default"), (COOLDOWN_KEY, "1 s")]), None);
+
         let adaptive = settings(&[("jobmanager.scheduler", "Adaptive"), (WAIT_TIMEOUT_KEY, "-1")]).unwrap();
         let expected = SchedulerSettings {
             is_reactive: false,
@@ -243,6 +244,7 @@ mod tests {
             cooldown_ms: 30_000,
         };
         assert_eq!(adaptive, ScalingSettings { scheduler: expected, autoscaler: None });
+
         let reactive = settings(&[("scheduler-mode", "REACTIVE"), (STABILIZATION, "2 s")]).unwrap().scheduler;
         assert!(reactive.is_reactive);
         assert_eq!(

@@ -83,6 +83,7 @@ impl Model {
             history: Vec::new(),
             obstacles: Vec::new(),
         };
+
         model.noise = model.uniform(0.0, 0.3);
         model.partitions = model.uniform(24.0, 64.0) as u32;
         model.costs = [(); 3].map(|()| model.uniform(0.02, 0.2) / RATE);
@@ -172,6 +173,7 @@ impl Model {
         if self.is_chained() {
             costs[SOURCE] = costs.iter().sum();
         }
+
         let vertices = 0..self.sample.vertices.len();
         let capacity =
             vertices.clone().map(|v| 1.0 / (costs[v] * self.share(v, 0))).fold(f64::INFINITY, f64::min);
@@ -179,6 +181,7 @@ impl Model {
         let waits_for_sink = accepted < self.backlog.min(capacity);
         let processed = self.backlog.min(capacity).min(accepted);
         self.backlog -= processed;
+
         for vertex in vertices {
             for subtask in 0..self.sample.vertices[vertex].subtasks.len() {
                 let share = self.share(vertex, subtask);
@@ -187,6 +190,7 @@ impl Model {
                 let reports = vertex == SOURCE && self.reports_backlog;
                 let splits = self.partitions_of(subtask);
                 let percent = (100.0 * self.hot_share / share) as u8;
+
                 let metrics = &mut self.sample.vertices[vertex].subtasks[subtask];
                 metrics.records_in += processed * share;
                 metrics.records_out += processed * share;
