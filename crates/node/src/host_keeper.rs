@@ -181,10 +181,12 @@ fn check_or_request_membership(
     let (members, _) = client.get_data("/zookeeper/config", false)?;
     let members = String::from_utf8_lossy(&members.unwrap_or_default()).into_owned();
     let is_member = members.lines().any(|line| line.starts_with(&format!("{name}=")));
+
     if !is_member {
         client.auth("digest", credentials.as_bytes())?;
         client.reconfig(Some(&format!("{name}={server_spec}")), None, None, -1)?;
     }
+
     client.close()?;
     Ok(is_member)
 }
@@ -201,9 +203,11 @@ mod tests {
         assert!(
             write_server_id(dir.path(), 3).unwrap_err().to_string().contains("in the same order as before")
         );
+
         let path = dir.path().join("zoo.cfg");
         write_members(&path, &[("server.1".into(), "a:1:2".into())]).unwrap();
         assert!(std::fs::read_to_string(&path).unwrap().ends_with("\nserver.1=a:1:2\n"));
+
         std::fs::write(&path, "dynamicConfigFile=/old/zoo.cfg.dynamic.1\n").unwrap();
         let dynamic = dir.path().join("zoo.cfg.dynamic.1");
         std::fs::write(&dynamic, "").unwrap();
@@ -212,6 +216,7 @@ mod tests {
             let pointer = format!("dynamicConfigFile={}\n", dynamic.display());
             assert_eq!(std::fs::read_to_string(&path).unwrap(), pointer);
         }
+
         assert_ne!(random_secret().unwrap(), random_secret().unwrap());
     }
 }

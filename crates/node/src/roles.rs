@@ -125,12 +125,14 @@ impl ClusterProcess {
         verify_kerberos_login(config)?;
         let warning = secret_key::init_from_config(config)?;
         exposure_warnings::log_and_join([logs.permissions_warning(config, None)]);
+
         let coordinator = start_job_manager(config, None, None, &logs, warning, planner)?;
         let announcement = format!(
             "jobmanager {}; REST API on {}",
             coordinator.job_manager.handle().id(),
             coordinator.rest.url()
         );
+
         let job_manager = Some(coordinator);
         Ok(Self {
             config: config.clone(),

@@ -315,11 +315,13 @@ mod tests {
             let documents = BTreeSet::new();
             StreamGraph { name: "j".into(), graph, config, documents }
         };
+
         let arguments = ["a".to_owned()];
         let one = build_spec(&job("1", "2"), &arguments);
         let two = build_spec(&job("7", "2"), &arguments);
         assert_eq!(one, two);
         assert_ne!(one, build_spec(&job("1", "3"), &arguments));
+
         let id = |spec: &JobSpec| job_id(spec, &Config::default());
         assert_eq!(
             id(&one),

@@ -221,6 +221,7 @@ mod tests {
             ]),
         };
         assert!(loaded.changes(&loaded.databases, &loaded.definitions, &BTreeMap::new()).is_empty());
+
         let now = BTreeMap::from([
             (name("same"), definition("s")),
             (name("altered"), definition("after")),
@@ -228,6 +229,7 @@ mod tests {
         ]);
         let changes =
             loaded.changes(&BTreeMap::from([database("db"), database("fresh")]), &now, &BTreeMap::new());
+
         let summaries: Vec<String> = changes
             .iter()
             .map(|change| match change {

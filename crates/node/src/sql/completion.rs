@@ -377,6 +377,7 @@ mod tests {
         assert_eq!(completions("SET table.local|"), Vec::<String>::new());
         assert_eq!(completions("RESET 'parallelism.d|"), ["parallelism.default'"]);
         assert_eq!(completions("SET 'table.exec.sink.not-null-enforcer' = 'd|"), ["DROP'"]);
+
         assert_eq!(completions("CREATE TABLE t (a INT) WITH ('connector' = 'ups|"), ["upsert-kafka'"]);
         assert_eq!(
             completions("CREATE TABLE t (a INT) WITH ('connector' = 'kafka', 'scan.st|"),
@@ -386,6 +387,7 @@ mod tests {
             completions("CREATE TABLE t (a INT) WITH ('connector' = 'kafka', 'scan.startup.mode' = 'ea|"),
             ["earliest-offset'"]
         );
+
         assert_eq!(completions("CREATE TABLE t (a INT) WITH ('path' = 'dat|"), ["a file from 39"]);
         assert_eq!(completions("SOURCE 'fi|"), ["a file from 8"]);
         assert_eq!(completions("SELECT * FROM 'dat|"), ["a file from 15"]);

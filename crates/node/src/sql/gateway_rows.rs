@@ -53,6 +53,7 @@ impl GatewayRows {
             .split_at_checked(self.columns.len())
             .ok_or("a result batch has too few columns")?;
         let kinds = kinds.first().and_then(|kinds| kinds.as_primitive_opt::<Int8Type>());
+
         let local =
             arrays.iter().map(|array| to_wall_clock(array.to_data(), self.session_zone).map(make_array));
         let local: Vec<ArrayRef> =

@@ -131,6 +131,7 @@ impl SqlPlanner {
         if let Some(directory) = spec.details[SCRIPT_DIRECTORY].as_str() {
             session.set_script_directory(directory.into());
         }
+
         session.set_external_changes(ExternalChanges::Refused);
         session.defer_writes();
         if let Some(directory) = spec.details.get(DIRECTORY).and_then(|directory| directory.as_str()) {
@@ -139,6 +140,7 @@ impl SqlPlanner {
         if spec.details.get(QUERY).is_some_and(|query| query == true) {
             session.keep_results(Results::default());
         }
+
         let table = TableMarker::of(spec);
         if let Some(marker) = &table {
             session.set_refresh_job(&marker.table.name, generation::of(spec));

@@ -193,6 +193,7 @@ impl ScriptPlanner {
             notes.extend(job.earlier_output());
             return Step::Job { spec: job_spec::insert(job, statements, config, directory) };
         };
+
         let column =
             |field: &Field| Column { name: field.name.clone(), data_type: field.data_type.to_string() };
         let spec = job_spec::query(job, &statements.concat(), config, directory);
@@ -330,6 +331,7 @@ mod tests {
             CREATE TABLE s (n INT) WITH ('connector' = 'blackhole'); INSERT INTO s SELECT n FROM v";
         let planned = plan(script).expect("it is planned");
         let [Step::Job { spec }] = &planned.steps[..] else { panic!("{planned:?}") };
+
         let cluster = BTreeMap::from([("parallelism.default".to_owned(), "2".to_owned())]);
         let shown = ScriptPlanner::new(streamkeeper_sql::config::new(), |_| Ok(Value::Null))
             .script_of(spec, &cluster);
@@ -340,6 +342,7 @@ mod tests {
                 && shown.ends_with("INSERT INTO s SELECT n FROM v;\n"),
             "{shown}"
         );
+
         let again =
             plan(&format!("{script};\n{shown}")).expect("it is planned beside tables of the same names");
         assert_eq!(again.steps.len(), 2);

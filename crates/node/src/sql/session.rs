@@ -206,8 +206,10 @@ impl ClientSession {
     ) -> Result<StatementOutcome, SqlError> {
         let before = self.session.config().entries().clone();
         let zone = time_zone(self.session.config());
+
         let set = settings.iter().try_for_each(|(key, value)| self.session.set(key, value).map(drop));
         let outcome = set.and_then(|()| self.plan(statement, source, zone));
+
         for key in settings.keys() {
             match before.get(key) {
                 Some(value) => drop(self.session.set(key, value)?),
@@ -372,6 +374,7 @@ mod tests {
     fn settings_apply_to_session_or_statement_but_never_to_the_process() {
         let mut session = session(&[("pipeline.name", "first"), ("rest.port", "x"), ("s3.endpoint", "x")]);
         assert_eq!(session.settings(), settings(&[("pipeline.name", "first")]));
+
         let name = |session: &mut ClientSession, overrides: &[(&str, &str)]| match run(
             session,
             "SELECT 1;",
@@ -380,14 +383,17 @@ mod tests {
             Ok(StatementOutcome::Query { spec, .. }) => spec.name,
             _ => "refused".into(),
         };
+
         assert_eq!(name(&mut session, &[("pipeline.name", "once"), ("parallelism.default", "2")]), "once");
         assert_eq!(name(&mut session, &[("a", "b"), ("parallelism.default", "x")]), "refused");
         assert_eq!(name(&mut session, &[("s3.endpoint", "x")]), "refused");
         assert_eq!(session.settings(), settings(&[("pipeline.name", "first")]));
+
         for statement in ["SET 'pipeline.name' = 'second'", "SET 'my.password' = 'hunter2'"] {
             assert!(run(&mut session, statement, &[("pipeline.name", "once")]).is_ok());
         }
         assert_eq!(session.settings(), settings(&[("pipeline.name", "second"), ("my.password", "******")]));
+
         assert!(
             run(&mut session, "SET 's3.endpoint' = 'x'", &[]).is_err()
                 && run(&mut session, "RESET", &[]).is_ok()

@@ -288,6 +288,7 @@ mod tests {
             std::fs::create_dir_all(path.parent().unwrap()).unwrap();
             std::fs::write(path, content).unwrap();
         }
+
         let mut spec = JobSpec {
             statements: vec![format!("CREATE TEMPORARY FUNCTION f AS {function}")],
             configuration: [(PYTHON_FILES.to_owned(), python_files.to_owned())].into(),
@@ -295,6 +296,7 @@ mod tests {
             ..JobSpec::default()
         };
         set_script_directory(&mut spec, Some(Path::new("jobs")));
+
         let mut copied = Vec::new();
         for packed in collect(&spec, limit)? {
             packed.chunks().for_each(|(name, chunk)| std::fs::write(store.path().join(name), chunk).unwrap());
