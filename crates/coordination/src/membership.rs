@@ -302,6 +302,7 @@ mod tests {
         let other = text(task_manager("other", "now"));
         let same = text(own.clone());
         let own = (&own, 7);
+
         assert_eq!(next_step(None, own), Step::Create);
         assert_eq!(next_step(Some((&same, 7)), own), Step::Nothing);
         assert_eq!(next_step(Some((&before, 7)), own), Step::Write);

@@ -239,12 +239,15 @@ mod tests {
             revisions: vec![1],
             newest: Some(first.document),
         };
+
         let rejected = plan(&scope(), &found, edit(json!({"threshold": "x"})), &BTreeSet::new());
         assert!(
             matches!(rejected, Err(Error::InvalidDocument { reason, .. }) if reason.contains("/threshold"))
         );
+
         let next = planned(&found, edit(json!({"threshold": 6})));
         assert_eq!(next.document.schema, Some(schema));
+
         let dropped = planned(&found, Edit { schema: SchemaEdit::Drop, ..edit(json!({"threshold": "x"})) });
         assert_eq!(dropped.document.schema, None);
     }

@@ -395,6 +395,7 @@ mod tests {
         let b = "b-1-0000000003";
         let mut candidate = candidate();
         candidate.step(state_read(led_by("a", 7, a), 7, &[a, OWN]));
+
         assert_eq!(candidate.step(Event::Depose("a".into())), Some(Action::ReadState));
         let transaction =
             AcquireTransaction { document: led_by("me", 8, OWN), version: 7, delete: Some(a.into()) };
@@ -402,6 +403,7 @@ mod tests {
             candidate.step(state_read(led_by("a", 7, a), 7, &[a, OWN])),
             Some(Action::Acquire(transaction))
         );
+
         candidate.step(Event::ActionFinished);
         assert_eq!(candidate.step(state_read(led_by("b", 8, b), 8, &[b, OWN])), None, "another was faster");
         candidate.step(Event::Changed);

@@ -477,16 +477,19 @@ mod tests {
     fn state_transitions_map_to_leadership_events() {
         let zookeeper = ZooKeeper::open(Options::new("127.0.0.1:1")).expect("opens");
         let cluster = Cluster::at(zookeeper, Layout::default());
+
         let led_in = |epoch| {
             let document = LeaderDocument { epoch, ..LeaderDocument::default() };
             Leadership::new(cluster.clone(), &super::super::core::HeldLeadership { document, version: 1 })
         };
         let old = led_in(1);
         let new = led_in(2);
+
         let leading = |leadership: &Leadership| ElectionState::Leading(leadership.clone());
         let suspended = |leadership: &Leadership| ElectionState::Suspended(leadership.clone());
         let granted = |leadership: &Leadership| ElectionEvent::Granted(leadership.clone());
         use ElectionEvent::{Resumed, Revoked, Suspended};
+
         for (before, now, events) in [
             (ElectionState::Standby, leading(&old), vec![granted(&old)]),
             (ElectionState::Standby, suspended(&old), vec![granted(&old), Suspended]),

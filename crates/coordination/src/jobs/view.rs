@@ -166,6 +166,7 @@ mod tests {
         observe_znode(&mut view, "j1/spec", Some(r#"{"v":1,"name":"etl","kind":"sql"}"#));
         observe_znode(&mut view, "j1/other", Some("whatever"));
         assert_eq!(view.live().map(|(id, _)| id).collect::<Vec<_>>(), ["j1"]);
+
         observe_znode(
             &mut view,
             "j1/result",
@@ -173,8 +174,10 @@ mod tests {
         );
         observe_znode(&mut view, "j1/spec", None);
         assert_eq!((view.live().count(), view.jobs().count()), (0, 1));
+
         observe_znode(&mut view, "j1/result", None);
         assert_eq!(view.jobs().count(), 0);
+
         observe_znode(&mut view, "j2/spec", None);
         assert_eq!(view.jobs().count(), 0);
     }
@@ -187,11 +190,14 @@ mod tests {
         let job = view.job("j1").expect("there");
         assert_eq!(job.desired.as_ref().map(|desired| desired.version), Some(3));
         assert!(job.problems[&JobPart::Desired].contains("not valid JSON"));
+
         observe_znode(&mut view, "j1/desired", Some(r#"{"v":1,"state":"running"}"#));
         assert_eq!(view.job("j1").expect("there").problems.len(), 0);
         assert_eq!(view.live().count(), 0, "it was not submitted");
+
         observe_znode(&mut view, "j1/spec", Some("SELECT 1"));
         assert_eq!(view.live().count(), 1, "it was, and may run");
+
         observe_znode(
             &mut view,
             "j1/result",

@@ -264,8 +264,10 @@ fn watcher_converges_across_server_restart() {
     let jobs = JobStore::new(block_on(cluster(address)));
     block_on(jobs.submit("j1", &spec("etl"))).unwrap();
     let mut view = block_on(block_on(cluster(address)).watch_jobs()).unwrap();
+
     keeper.stop().unwrap();
     let keeper = server(Some(address), Some(directory.path()));
+
     block_on(async {
         // Write through a new session, which the restart has not interrupted.
         let late = JobStore::new(cluster(address).await);
@@ -278,6 +280,7 @@ fn watcher_converges_across_server_restart() {
         .await
         .unwrap();
     });
+
     keeper.stop().unwrap();
 }
 
