@@ -35,8 +35,10 @@ pub fn four_letter_word_by(
         Some(tls) => tls.begin(socket, server)?,
         None => Stream::Plain(socket),
     };
+
     stream.write_all(word.as_bytes())?;
     stream.flush()?;
+
     let mut response = Vec::new();
     match stream.take(MAX_RESPONSE_BYTES).read_to_end(&mut response) {
         // Apache's server closes the connection without a TLS `close_notify`.

@@ -108,6 +108,7 @@ mod tests {
     fn requests_are_counted_by_outcome_and_old_latencies_age_out() {
         let counters = Counters::default();
         assert_eq!(counters.snapshot(), Metrics::default());
+
         let lost = || Error::ConnectionLost { operation: "get".into(), reason: "closed".into() };
         let long_ago = Duration::from_secs(9);
         for outcome in [Ok(()), Err(lost()), Err(Error::NoNode { path: "/a".into() })] {
@@ -120,6 +121,7 @@ mod tests {
             (metrics.requests, metrics.connection_losses, metrics.refused, metrics.outstanding),
             (3, 1, 1, 1)
         );
+
         for ms in 1..=MAX_LATENCY_SAMPLES as u64 {
             counters.record_request_start();
             counters.record_request_end(Duration::from_millis(ms), &Ok(()));

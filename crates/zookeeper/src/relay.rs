@@ -342,6 +342,7 @@ mod tests {
             ..Options::new(keeper.client_address().expect("an address").to_string())
         };
         let relay = Relay::open(&options).expect("open").expect("one is needed");
+
         let frame = |scheme: &str, token: &str| {
             let mut auth = Vec::new();
             auth.int(xid::AUTH);
@@ -352,6 +353,7 @@ mod tests {
             bytes.buffer(Some(&auth));
             bytes
         };
+
         let wrong = relay.token().replace(|_| true, "0");
         let long = [&(MAX_FIRST_PACKET_BYTES as u32 + 1).to_be_bytes()[..], &[0; 8]].concat();
         for bytes in [frame(SCHEME, &wrong), frame("digest", relay.token()), frame(SCHEME, ""), long] {
@@ -361,6 +363,7 @@ mod tests {
             let _ = stream.read_to_end(&mut Vec::new()).map(|read| assert_eq!(read, 0));
             assert_eq!(relay.failure(), None, "no server was asked");
         }
+
         // Unauthenticated connections cannot lock out a client that has the token.
         let connect = || std::net::TcpStream::connect(("127.0.0.1", relay.port)).expect("connected");
         let _silent: Vec<_> = (0..2 * MAX_UNAUTHENTICATED_CONNECTIONS).map(|_| connect()).collect();

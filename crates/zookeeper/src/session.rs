@@ -173,6 +173,7 @@ impl ZooKeeper {
         let inner = self.inner.clone();
         let name = format!("{operation} {path}");
         let counters = inner.counters.clone();
+
         let began = Instant::now();
         counters.record_request_start();
         let outcome = on_runtime(operation, async move {

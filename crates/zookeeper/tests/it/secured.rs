@@ -77,6 +77,7 @@ fn tls_session_has_the_identity_of_its_certificate() {
     let trusted_ca = authority(directory.path(), "authority");
     certificate(directory.path(), "server", "localhost", &trusted_ca);
     certificate(directory.path(), "client", "client", &trusted_ca);
+
     let port = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port().to_string();
     let secure = [
         ("secureClientPort", port.as_str()),
@@ -84,10 +85,12 @@ fn tls_session_has_the_identity_of_its_certificate() {
         ("ssl.trustStore.location", &path("authority.pem")),
     ];
     let server = keeper(directory.path(), &secure);
+
     // The second server is down, so the client has to skip it.
     let quorum = format!("localhost:{port},127.0.0.1:1/app");
     let security = Security::of(&settings(directory.path(), &CLIENT_TLS_SETTINGS)).unwrap();
     let client = block_on(ZooKeeper::connect(options(quorum.clone(), security.clone()))).unwrap();
+
     block_on(async {
         client.create_all("/").await.unwrap();
         let own = client.with_access(Access::Creator);
@@ -98,8 +101,10 @@ fn tls_session_has_the_identity_of_its_certificate() {
         client.create("/here", "", CreateMode::Ephemeral).await.unwrap();
         client.expire_session().await.unwrap();
     });
+
     let later = wait_for(&client, |status| connected(status) && status.generation == 2);
     assert_eq!(block_on(client.exists("/here")).unwrap(), None);
+
     let word = four_letter_word_by(
         &format!("localhost:{port}"),
         "srvr",
@@ -113,15 +118,18 @@ fn tls_session_has_the_identity_of_its_certificate() {
     let mut watcher = client.watch("/here", WatchMode::Node).unwrap();
     let mut next = || block_on(watcher.next()).unwrap().unwrap();
     assert_eq!(next(), WatchEvent::Watching);
+
     server.stop().unwrap();
     wait_for(&client, |status| status.state == State::Suspended);
     // Wait longer than a watch's `RECEIVER_CHECK_INTERVAL`.
     std::thread::sleep(Duration::from_millis(2_500));
+
     let server = keeper(directory.path(), &secure);
     let back = wait_for(&client, connected);
     assert_eq!(next(), WatchEvent::Watching);
     assert_eq!((back.session_id, back.generation), (later.session_id, 2));
     assert!(block_on(client.exists("/here")).unwrap().is_some());
+
     let observer = block_on(ZooKeeper::connect(options(quorum, security))).unwrap();
     block_on(client.close());
     assert_eq!(block_on(observer.exists("/here")).unwrap(), None);
@@ -145,6 +153,7 @@ fn tls_errors_name_the_setting_to_change() {
     certificate(directory.path(), "server", "localhost", &trusted_ca);
     certificate(directory.path(), "client", "client", &trusted_ca);
     certificate(directory.path(), "stranger", "client", &untrusted_ca);
+
     let server = keeper(
         directory.path(),
         &[
@@ -155,6 +164,7 @@ fn tls_errors_name_the_setting_to_change() {
         ],
     );
     let secure = server.secure_client_address().unwrap().port();
+
     let with = |change: (&str, &str)| {
         let pairs: Vec<_> = CLIENT_TLS_SETTINGS
             .iter()
@@ -163,6 +173,7 @@ fn tls_errors_name_the_setting_to_change() {
         let pairs = [&pairs[..], &[change]].concat();
         Security::of(&settings(directory.path(), &pairs)).unwrap()
     };
+
     let localhost = format!("localhost:{secure}");
     for (quorum, change, expected_hint) in [
         (localhost.clone(), ("ssl.trustStore.location", "other.pem"), "zookeeper.ssl.trustStore.location"),
@@ -176,6 +187,7 @@ fn tls_errors_name_the_setting_to_change() {
             "{change:?}: {connect_error}"
         );
     }
+
     let any_host = with(("ssl.hostnameVerification", "false"));
     block_on(ZooKeeper::connect(options(format!("127.0.0.1:{secure}"), any_host))).unwrap();
     server.stop().unwrap();
@@ -189,12 +201,14 @@ fn sasl_credentials_authenticate_to_a_server_that_requires_them() {
     std::fs::write(&jaas, format!("Server {{ {module} user_ann=\"secret\"; }};")).unwrap();
     let jaas = jaas.display().to_string();
     let wanted = [("sessionRequireClientSASLAuth", "true"), ("java.security.auth.login.config", &jaas)];
+
     let server = keeper(directory.path(), &[&[("clientPort", "0")], &wanted[..]].concat());
     let quorum = server.client_address().unwrap().to_string();
     let login = |password: &str| {
         let login = Login { user: "ann".into(), password: Secret(password.into()) };
         Security { sasl: Some(login), ..Security::default() }
     };
+
     // Digest credentials add a second identity.
     let digest = Some(("eve".to_owned(), "x".to_owned()));
     let ann =
@@ -205,8 +219,10 @@ fn sasl_credentials_authenticate_to_a_server_that_requires_them() {
     let mut schemes: Vec<_> = acl.iter().map(|acl| acl.scheme()).collect();
     schemes.sort_unstable();
     assert_eq!(schemes, ["digest", "sasl"]);
+
     let shown = format!("{:?}", ann.options());
     assert!(shown.contains("ann") && !shown.contains("secret"), "{shown}");
+
     let refused = block_on(ZooKeeper::connect(options(quorum, login("wrong")))).err().unwrap();
     assert_eq!(refused, Error::AuthFailed);
     server.stop().unwrap();

@@ -18,14 +18,17 @@ fn session_survives_a_server_restart() {
     let zookeeper = connect(&keeper);
     block_on(zookeeper.create("/e", "", CreateMode::Ephemeral)).unwrap();
     let before = zookeeper.status();
+
     keeper.stop().unwrap();
     wait_for(&zookeeper, |status| status.state == State::Suspended);
+
     let keeper = server(Some(at), Some(directory.path()));
     let after = wait_for(&zookeeper, connected);
     assert_eq!((after.session_id, after.generation), (before.session_id, 1));
     assert!(after.connections > before.connections);
     let stat = block_on(zookeeper.exists("/e")).unwrap().unwrap();
     assert_eq!(stat.ephemeral_owner, before.session_id);
+
     keeper.stop().unwrap();
 }
 
@@ -38,10 +41,12 @@ fn server_outage_longer_than_the_timeout_does_not_expire_the_session() {
     let zookeeper = block_on(ZooKeeper::connect(short)).unwrap();
     block_on(zookeeper.create("/e", "", CreateMode::Ephemeral)).unwrap();
     let before = zookeeper.status();
+
     keeper.stop().unwrap();
     // The client crate declares the session expired after 7/5 of 4 s. That is not observable, so sleep.
     std::thread::sleep(Duration::from_secs(7));
     assert_eq!(zookeeper.status().state, State::Suspended);
+
     let _keeper = server(Some(at), Some(directory.path()));
     let after = wait_for(&zookeeper, connected);
     assert_eq!((after.session_id, after.generation), (before.session_id, 1));
@@ -112,6 +117,7 @@ fn server_that_lost_its_data_is_reported() {
     for _ in 0..20 {
         block_on(zookeeper.create("/a", "", CreateMode::PersistentSequential)).unwrap();
     }
+
     keeper.stop().unwrap();
     let empty = server(Some(at), None);
     let behind = loop {
@@ -123,6 +129,7 @@ fn server_that_lost_its_data_is_reported() {
     assert!(behind.server == at.to_string() && behind.zxid < behind.seen, "{behind}");
     let error = block_on(zookeeper.get("/a")).unwrap_err();
     assert!(error.to_string().contains("it has lost its data") && error.is_transient(), "{error}");
+
     empty.stop().unwrap();
     let _keeper = server(Some(at), Some(directory.path()));
     wait_for(&zookeeper, connected);

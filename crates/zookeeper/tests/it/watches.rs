@@ -91,6 +91,7 @@ fn queue_overflow_triggers_a_full_reread() {
     let zookeeper = connect(&keeper);
     let mut watch = zookeeper.watch("/", WatchMode::Recursive).unwrap();
     assert_eq!(next(&mut watch), WatchEvent::Watching);
+
     create(&zookeeper, "/n");
     block_on(async {
         for _ in 0..60 {
@@ -101,6 +102,7 @@ fn queue_overflow_triggers_a_full_reread() {
         }
     });
     create(&zookeeper, "/last");
+
     let mut events = 0;
     loop {
         events += 1;
