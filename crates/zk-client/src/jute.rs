@@ -242,6 +242,7 @@ mod tests {
         bytes.buffer(None);
         bytes.buffer(Some(b"xy"));
         bytes.string("ä");
+
         let mut reader = Reader::new(&bytes);
         assert!(reader.boolean().unwrap());
         assert_eq!(reader.int().unwrap(), -7);

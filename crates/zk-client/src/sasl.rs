@@ -457,6 +457,7 @@ mod tests {
         let mut client = SaslClient::new("bob", "pw");
         let good = client.respond(b"realm=\"zk-sasl-md5\",nonce=\"N\",charset=utf-8", "c").unwrap();
         let good = String::from_utf8(good).unwrap();
+
         let run = |token: &str| {
             let mut server = SaslServer::default();
             server.step(b"", &users, || "N".to_owned()).unwrap();
@@ -464,12 +465,14 @@ mod tests {
             assert_eq!(server.step(good.as_bytes(), &users, String::new), Err(SaslError::OutOfTurn));
             result.map(|answer| answer.user)
         };
+
         let bob = Ok(Some("bob".to_owned()));
         assert_eq!(run(&good), bob);
         assert_eq!(run(&good.replace(',', " , ")), bob);
         assert_eq!(run(&format!("{good},foo=bar,")), bob);
         assert_eq!(run(&good.replace(",qop=auth", "")), bob);
         assert_eq!(run(&good.replace("username=\"bob\"", "username=bob")), bob);
+
         let mismatch = |key, value: &str| Err(SaslError::Mismatch { key, value: value.to_owned() });
         for (from, to, wanted) in [
             ("nonce=\"N\"", "nonce=\"M\"", mismatch("nonce", "M")),
@@ -489,10 +492,12 @@ mod tests {
             assert!(good.contains(from), "{from}");
             assert_eq!(run(&good.replacen(from, to, 1)), wanted, "{to}");
         }
+
         // An unknown user has no password: not even the empty one.
         let mut unknown_user = SaslClient::new("eve", "");
         let token = unknown_user.respond(b"realm=\"zk-sasl-md5\",nonce=\"N\",charset=utf-8", "c").unwrap();
         assert_eq!(run(&String::from_utf8(token).unwrap()), Err(SaslError::Refused("eve".to_owned())));
+
         let mut server = SaslServer::default();
         assert_eq!(server.step(b"x", &users, || "N".to_owned()).unwrap().user, None);
         assert_eq!(server.step(good.as_bytes(), &users, String::new).map(|answer| answer.user), bob);

@@ -81,11 +81,13 @@ fn notifications_before_a_response_are_queued_and_the_chroot_is_stripped() {
         });
         vec![notification, reply(xid_of(frame), 5, 0, |out| out.string("/root/a"))]
     });
+
     let mut client = connect(&format!("{address}/root"));
     assert_eq!(client.session_timeout(), Duration::from_secs(4));
     let created = client.create("/a", None, OPEN_ACL_UNSAFE.clone(), Create::Persistent).unwrap();
     assert_eq!(created, "/a");
     assert_eq!(client.last_zxid(), 5);
+
     let notification = client.notification(Duration::ZERO).unwrap().unwrap();
     assert_eq!(notification.path, "/a");
     assert_eq!(notification.event_type(), Some(EventType::NodeCreated));

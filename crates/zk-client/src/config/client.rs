@@ -42,6 +42,7 @@ impl ClientSettings {
             let value = value.trim().to_owned();
             settings.add(Setting { key, value, origin: Origin::Option });
         };
+
         before.into_iter().for_each(|pair| add(&mut settings, pair));
         if let Some(file) = file {
             settings.add_file(file, &read_file("the client configuration", file)?)?;
@@ -182,12 +183,14 @@ mod tests {
             let jaas = ("java.security.auth.login.config", file.path().to_str().unwrap());
             read(&[&[jaas], more].concat()).map(|settings| settings.login)
         };
+
         let both = format!(
             "Server {{ {module} user_a=\"x\"; }};\nClient {{ {module} username=\"a\" password=\"x\"; }};"
         );
         assert_eq!(login(both.clone(), &[]).unwrap(), Some(("a".into(), Secret("x".into()))));
         assert_eq!(login(both.clone(), &[("zookeeper.sasl.client", "false")]).unwrap(), None);
         assert_eq!(login(format!("Server {{ {module} user_a=\"x\"; }};"), &[]).unwrap(), None);
+
         let other = login(both, &[("zookeeper.sasl.clientconfig", "Other")]).unwrap_err().to_string();
         assert!(other.contains("`Other` is missing"), "{other}");
         assert!(login(format!("Client {{ {module} username=\"a\"; }};"), &[]).is_err());
