@@ -157,6 +157,7 @@ mod tests {
             (0..rows).map(|row| if row % 2 == 0 { "Ghent" } else { "Graz" }).collect();
         let field = Arc::new(Field::new("id", DataType::Int64, true));
         let ids: Arc<dyn Array> = Arc::new((0..rows).map(Some).collect::<Int64Array>());
+
         let columns: Vec<(&str, ArrayRef)> = vec![
             ("name", Arc::new(names)),
             ("list", Arc::new(ListArray::from_iter_primitive::<arrow::datatypes::Int64Type, _, _>(lists))),
@@ -199,6 +200,7 @@ mod tests {
             empty.expect("rows of nothing"),
             all,
         ];
+
         let mut lengths = Vec::new();
         for batch in &batches {
             let frame = encode(&mut encoder, batch);

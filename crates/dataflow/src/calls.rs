@@ -203,29 +203,33 @@ mod tests {
     fn time_is_charged_to_the_callee_and_not_the_caller() {
         let calls = CallTracker::with_operators(2);
         let spent = || calls.spent_ms().collect::<Vec<_>>();
-        let work = |least: i64, operator: usize| {
+        let work = |min_ms: i64, operator: usize| {
             let before = spent()[operator];
-            let begun = Instant::now();
-            while spent()[operator] < before + least {
+            let started_at = Instant::now();
+            while spent()[operator] < before + min_ms {
                 assert!(
-                    begun.elapsed() < Duration::from_secs(60),
+                    started_at.elapsed() < Duration::from_secs(60),
                     "the time of a call counts while it lasts"
                 );
             }
         };
+
         calls.enter(0, CallPurpose::Rows);
         std::thread::sleep(Duration::from_millis(5));
         assert_eq!(spent(), [0, 0], "the task has not begun");
+
         calls.resume();
         let outer = calls.enter(1, CallPurpose::Rows);
         work(20, 1);
         calls.back_to(outer);
         assert!(spent()[0] < spent()[1], "{:?}", spent());
         work(5, 0);
+
         calls.pause();
         let ended = spent();
         std::thread::sleep(Duration::from_millis(5));
         assert_eq!(spent(), ended);
+
         // An operator index without a counter.
         calls.resume();
         calls.enter(9, CallPurpose::Rows);
@@ -236,21 +240,24 @@ mod tests {
     fn long_running_call_is_reported_until_the_next_call_or_a_wait() {
         let calls = CallTracker::default();
         let begin = Instant::now();
-        let look = |is_busy, second| calls.long_running_call(is_busy, begin + Duration::from_secs(second));
-        let lasting = |operator, purpose, ms| Some(LongRunningCall { operator, purpose, ms });
+        let poll = |is_busy, second| calls.long_running_call(is_busy, begin + Duration::from_secs(second));
+        let long_call = |operator, purpose, ms| Some(LongRunningCall { operator, purpose, ms });
+
         let outer = calls.enter(1, CallPurpose::Rows);
         calls.enter(2, CallPurpose::Commit);
-        assert_eq!((look(true, 0), look(true, 60)), (None, lasting(2, CallPurpose::Commit, 60_000)));
+        assert_eq!((poll(true, 0), poll(true, 60)), (None, long_call(2, CallPurpose::Commit, 60_000)));
         calls.back_to(outer);
-        assert_eq!((look(true, 61), look(true, 65)), (None, lasting(0, CallPurpose::Read, 4_000)));
+        assert_eq!((poll(true, 61), poll(true, 65)), (None, long_call(0, CallPurpose::Read, 4_000)));
+
         calls.enter(1, CallPurpose::Rows);
         let inner = calls.enter(2, CallPurpose::Rows);
         calls.back_to(inner);
-        assert_eq!((look(true, 70), look(true, 72)), (None, lasting(1, CallPurpose::Rows, 2_000)));
-        assert_eq!((look(false, 80), look(true, 80)), (None, None), "it has waited for input");
+        assert_eq!((poll(true, 70), poll(true, 72)), (None, long_call(1, CallPurpose::Rows, 2_000)));
+        assert_eq!((poll(false, 80), poll(true, 80)), (None, None), "it has waited for input");
+
         calls.stay(0, CallPurpose::Answer);
-        assert_eq!(look(true, 90), None);
+        assert_eq!(poll(true, 90), None);
         calls.stay(0, CallPurpose::Answer);
-        assert_eq!(look(true, 95), lasting(0, CallPurpose::Answer, 5_000));
+        assert_eq!(poll(true, 95), long_call(0, CallPurpose::Answer, 5_000));
     }
 }

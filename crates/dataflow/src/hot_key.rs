@@ -175,13 +175,17 @@ mod tests {
                 keys.sample(if row % every == 0 { row.to_string() } else { hot.to_owned() });
             }
         };
+
         keys.sample("EWR".into());
         assert_eq!(keys.hottest(), None, "one row says nothing");
+
         rows("EWR", 3);
         let hot = keys.hottest().expect("a hot key");
         assert!(hot.key == "EWR" && (50..=67).contains(&hot.percent), "{hot:?}");
+
         rows("x", 1);
         assert_eq!(keys.hottest(), None);
+
         rows(&"y".repeat(100), u32::MAX);
         assert_eq!(keys.hottest().map(|hot| hot.key.chars().count()), Some(MAX_KEY_CHARS + 1));
     }

@@ -135,11 +135,13 @@ mod tests {
         for key in 0..1000 {
             state.entry(&key, || key * 2);
         }
+
         let write = state.snapshot("counts", "i64".into(), group);
         *state.entry(&5, || 0).1 = -1;
         let mut writer = StateWriter::new("op");
         write(&mut writer).expect("plain values");
         let segments = writer.into_segments();
+
         let mut seen = 0;
         for subtask in 0..3 {
             let range = range_of(subtask, 3, 128);
@@ -165,10 +167,12 @@ mod tests {
         }
         let mut writer = StateWriter::new("op");
         state.snapshot("counts", "i64".into(), group)(&mut writer).expect("plain values");
+
         let kept = KeptKeyGroups::new(10..40, 128);
         state.retain(|key| kept.keeps(hash_i64(*key)));
         assert!((0..1000).filter(|key| (10..40).contains(&group(key))).count() == state.len());
         assert!(state.entries.capacity() < 600);
+
         let restored =
             RestoredState::share(&writer.into_segments(), 0, 1, |group| !(10..40).contains(&group));
         state.adopt("counts", "i64", &restored.expect("one fingerprint")).expect("good");

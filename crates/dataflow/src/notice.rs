@@ -330,6 +330,7 @@ mod tests {
         let now = Instant::now();
         let first = known.add(Kind::Warning, 0, &"ä".repeat(MAX_TEXT_BYTES), now).expect("told");
         assert_eq!(first.text.len(), MAX_TEXT_BYTES);
+
         for n in 0..10 * MAX_TEXTS {
             known.add(Kind::RowsLost, 3, &n.to_string(), now);
         }
@@ -337,6 +338,7 @@ mod tests {
         assert!(all.len() <= MAX_TEXTS + 2, "{}", all.len());
         assert_eq!(all.iter().map(|notice| notice.rows).sum::<u64>(), 30 * MAX_TEXTS as u64);
         assert!(all.iter().any(|notice| notice.text == OVERFLOW_TEXT));
+
         assert!(
             known.add(Kind::Warning, 0, &"ä".repeat(600), now + REPEAT_INTERVAL).is_some(),
             "told again after a while"

@@ -73,6 +73,7 @@ mod tests {
             (ids.len(), ids.get(0), ids.get(1), ids.get(4), ids.get(1000)),
             (333, None, Some(0), Some(1), None)
         );
+
         let mut values = (0..1000).collect::<Vec<u32>>();
         ids.apply(&mut values);
         assert!(
@@ -82,6 +83,7 @@ mod tests {
         );
         assert_eq!(values.len(), 333);
         assert!(values.capacity() < 700);
+
         let mut shorter = vec!['a', 'b', 'c'];
         ids.apply(&mut shorter);
         assert_eq!(shorter, ['b']);

@@ -226,18 +226,22 @@ mod tests {
     #[test]
     fn rows_and_the_end_marker_are_retained_until_acknowledged() {
         assert_eq!(ask(&Results::default(), None, 0, 1), Reply::NotYet);
+
         let (results, mut writer) = sink(0);
         writer.write(batch(&["a", "b"])).expect("taken");
         writer.write(batch(&["c"])).expect("taken");
+
         assert_eq!(texts(ask(&results, None, 0, 1)), ["a", "b"], "one frame, however large it is");
         assert_eq!(texts(ask(&results, Some(0), 0, 1 << 20)), ["a", "b", "c"], "the answer was lost");
         assert!(texts(ask(&results, Some(0), 0, 0)).is_empty(), "a sign of life");
         assert!(texts(ask(&results, Some(0), 2, 1 << 20)).is_empty());
+
         assert!(!writer.is_drained(), "nobody knows of the end yet");
         assert_eq!(texts(ask(&results, Some(0), 2, 1 << 20)), ["the end"]);
         assert!(!writer.is_drained(), "the answer may be lost");
         assert!(texts(ask(&results, Some(0), 3, 1 << 20)).is_empty());
         assert!(writer.is_drained());
+
         for elsewhere in [2, 4] {
             assert!(
                 matches!(ask(&results, Some(0), elsewhere, 1), Reply::Refused(why) if why.contains("3 to 3"))
@@ -266,6 +270,7 @@ mod tests {
             written += 2;
         }
         assert!(written < 12, "{written} rows");
+
         let waker = OperatorContext::detached("a", 0, 1).waker;
         lock(&results.0).waker = Some(waker.clone());
         ask(&results, Some(0), 2, 9);
@@ -273,9 +278,11 @@ mod tests {
         // This wait does not block, because the task has already been woken.
         waker.wait(None);
         ask(&results, Some(0), written / 2, 9);
+
         let long = "x".repeat(MAX_FRAME_BYTES * 2 / 3);
         writer.write(batch(&["a", &long, &long])).expect("taken, one by one");
         assert_eq!(texts(ask(&results, Some(0), written / 2, u64::MAX)).len(), 2);
+
         let longer = "x".repeat(MAX_FRAME_BYTES);
         assert!(writer.write(batch(&[&longer])).is_err_and(|e| e.to_string().contains("the limit is")));
     }

@@ -122,9 +122,11 @@ mod tests {
             timers.register(time, group, key);
         }
         timers.delete(30, 0, &1);
+
         let mut writer = StateWriter::new("op");
         timers.write("timers", &mut writer).expect("plain keys");
         let segments = writer.into_segments();
+
         let share = |subtask, groups: std::ops::Range<u16>| {
             let restored = RestoredState::share(&segments, subtask, 2, |group| groups.contains(&group))
                 .expect("one fingerprint");
@@ -134,6 +136,7 @@ mod tests {
         assert_eq!(share(0, 0..2), [(10, 1, 9), (20, 1, 7)]);
         assert_eq!(share(1, 2..4), [(10, 2, 8)]);
         assert_eq!((timers.next(), timers.pop_due(9)), (Some(10), None));
+
         timers.retain(&(1..2));
         let others = RestoredState::share(&segments, 0, 1, |group| group == 2).expect("one fingerprint");
         timers.adopt("timers", &others).expect("the same type");

@@ -51,12 +51,14 @@ impl DroppedFields {
         let mut surplus: HashMap<&str, isize> = HashMap::new();
         fields.iter().for_each(|field| *surplus.entry(field.name).or_default() += 1);
         fields_of(current)?.iter().for_each(|field| *surplus.entry(field.name).or_default() -= 1);
+
         let is_unread = |field: &StoredField<'_>| {
             let mut garbled = stored.to_vec();
             let end = stored.len() - field.remaining_at_start;
             garbled[end - field.name.len()..end].fill(b'?');
             rewrite(&garbled).is_some_and(|bytes| has_same_bytes(&bytes, current))
         };
+
         // Fields nested in a dropped field are not reported separately.
         let mut after_dropped = usize::MAX;
         for field in fields.iter().filter(|field| surplus[field.name] > 0) {

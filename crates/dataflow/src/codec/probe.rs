@@ -179,9 +179,11 @@ impl<'a> Probe<'a> {
             *self.shape = Shape::Recursive(name);
             return Err(ProbeAbort::Recursion);
         }
+
         if matches!(self.shape, Shape::Unseen) {
             *self.shape = first();
         }
+
         self.trace.open.push(identity);
         let result = visit(self.shape, self.trace);
         self.trace.open.pop();
@@ -244,6 +246,7 @@ fn named<'de, V: Visitor<'de>>(
     let result = visitor.visit_map(&mut access);
     let name = access.name;
     let count = access.count;
+
     match result {
         Err(ProbeAbort::Twice(own)) if count > 0 => {
             let names = trace.names.entry(identity).or_default();
@@ -255,7 +258,7 @@ fn named<'de, V: Visitor<'de>>(
             parts.truncate(count);
             Ok(value)
         }
-        Err(refused) => Err(refused),
+        Err(abort) => Err(abort),
     }
 }
 

@@ -32,6 +32,7 @@ pub fn shape_of<T: DeserializeOwned>() -> (Shape, bool) {
 pub(super) fn survey<T: Serialize + DeserializeOwned>() -> TypeSurvey {
     let mut trace = ProbeTrace::by_name();
     let (mut shape, is_whole) = explore(&mut trace, &mut |probe| T::deserialize(probe).map(drop));
+
     let mut is_symmetric = true;
     let mut variants = Vec::new();
     let mut arities = Arities::default();
@@ -47,6 +48,7 @@ pub(super) fn survey<T: Serialize + DeserializeOwned>() -> TypeSurvey {
             variants.extend(encoder.variants.into_iter().flatten());
             Ok(())
         });
+
     let mut needs_tags = false;
     let mut has_names = true;
     shape.visit(&mut |shape| match shape {
@@ -63,10 +65,12 @@ pub(super) fn survey<T: Serialize + DeserializeOwned>() -> TypeSurvey {
         }
         _ => {}
     });
+
     for list in [&mut arities.enums, &mut arities.tuples] {
         list.sort_unstable();
         list.dedup();
     }
+
     let strategy = match is_sampled && is_symmetric {
         _ if needs_tags => Strategy::Tagged,
         true => Strategy::Trusted,

@@ -174,6 +174,7 @@ fn postcard_compatible_types_use_its_encoding_without_verification() {
 fn types_that_postcard_cannot_read_round_trip() {
     assert_round_trip(&[sparse(None, &[]), sparse(Some(1), &[]), sparse(None, &[1]), sparse(Some(1), &[1])]);
     assert_round_trip(&[SparseTuple(1, None), SparseTuple(1, Some(2))]);
+
     assert_round_trip(&[
         Internal::Empty,
         Internal::Full { address: [10, 0, 0, 1].into(), paid: payment(), nested: Some(None) },
@@ -186,6 +187,7 @@ fn types_that_postcard_cannot_read_round_trip() {
         Adjacent::Named { count: -1 },
     ]);
     assert_round_trip(&[Untagged::List(vec![Untagged::Number(-1), Untagged::Text("1".into())])]);
+
     let value = json!({ "a": [null, true, -1, u64::MAX, 0.5, "b", {}] });
     assert_round_trip(&[Flat {
         id: 1,
@@ -194,6 +196,7 @@ fn types_that_postcard_cannot_read_round_trip() {
     }]);
     assert_round_trip(&[Hidden { day: Weekday("Monday".into()), value: Some(value.clone()) }]);
     assert_round_trip(&[None, Some(Value::Null), Some(value)]);
+
     assert_round_trip(&[TaggedStruct { count: 1 }]);
     assert_round_trip(&[NotWritten { secret: 0, count: 1 }]);
     assert_round_trip(&[SkippedVariant::First, SkippedVariant::Third, SkippedVariant::Fourth]);

@@ -119,12 +119,14 @@ mod tests {
             set.iter().for_each(|(key, value)| drop(config.set(key, value).expect("valid")));
             state_memory(&config, Some(home.path().into()))
         };
+
         let named = home.path().join("made");
         let named = format!("{},/b", named.display());
         let of_size = memory(&[(SIZE, "64 mb"), (DIRECTORIES, &named)]);
         assert_eq!((of_size.limit(), of_size.directory()), (64 << 20, home.path().join("made").as_path()));
         assert_eq!(memory(&[]).directory(), home.path());
         assert_eq!(memory(&[(SIZE, "64 mb"), (DIRECTORIES, "/dev/null/x")]).limit(), 64 << 20);
+
         assert_eq!(memory(&[(SIZE, "0")]).limit(), usize::MAX);
         assert_eq!(memory(&[(SIZE, "64 mb"), (BACKEND, "hashmap")]).limit(), usize::MAX);
         assert!(memory(&[(FRACTION, "0.1")]).limit() < memory(&[]).limit());

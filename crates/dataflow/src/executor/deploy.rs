@@ -47,6 +47,7 @@ impl ExecutorLoop {
         if let Some(complete) = deployment.restore {
             self.complete(complete);
         }
+
         // A deployment ends all earlier attempts, even of subtasks that now run elsewhere. The master sends
         // no separate order for them.
         let is_earlier = |task: &HostedTask| {
@@ -56,6 +57,7 @@ impl ExecutorLoop {
         let mut earlier: Vec<HostedTask> = earlier.chain(self.parked.drain(..)).collect();
         earlier.sort_by_key(|task| task.id);
         let kept = self.choose_reused_tasks(earlier, &local_tasks, deployment.restore);
+
         if let Err(error) = self.try_deploy(&deployment, &local_tasks, kept) {
             let failure = match error.is_recoverable() {
                 true => OperatorError::recoverable(error),
@@ -348,6 +350,7 @@ impl ExecutorLoop {
                     Some(OperatorError::recoverable(format!("panicked: {}", panic_message(&*panic))))
                 }
             };
+
             log.span(&graph, task).in_scope(|| match &failure {
                 None => tracing::info!("task exited"),
                 Some(error) => tracing::warn!("task failed: {error}"),

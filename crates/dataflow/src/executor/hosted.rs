@@ -231,14 +231,17 @@ mod tests {
             savepoint: None,
             builds_on: None,
         };
+
         task.assign(split("a"));
         task.trigger(&barrier(1));
         task.assign(split("b"));
         task.trigger(&barrier(2));
         task.assign(split("c"));
         assert_eq!(task.inventory().splits, ["a", "b", "c"]);
+
         task.completed(1, true);
         assert_eq!(task.inventory().splits, ["b", "c"]);
+
         task.trigger(&barrier(3));
         task.completed(3, true);
         assert_eq!(task.inventory().splits, [""; 0]);

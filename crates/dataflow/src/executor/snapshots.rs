@@ -114,11 +114,13 @@ impl ExecutorLoop {
             return;
         };
         pending.is_write_started = true;
+
         let snapshots = std::mem::take(&mut pending.snapshots);
         let storage = self.setup.storage.clone();
         let events = self.events.clone();
         let worker = self.setup.worker.id.clone();
         let savepoint = pending.savepoint.clone();
+
         let write = move || {
             let written = match savepoint {
                 None => storage.write_state(checkpoint, &worker, snapshots),

@@ -75,13 +75,16 @@ fn channels_are_blocked_until_all_deliver_a_first_element() {
             Ok(self.0.try_recv().ok())
         }
     }
+
     let first = vec![Element::Control(Control::Active), watermark(5), Element::Batch("late by 5")];
     let receivers: [(usize, Box<dyn Receiver<_>>); 2] =
         [(0, Box::new(Script(first.into()))), (1, Box::new(Late(scripts)))];
     let mut gate = Gate::new(receivers, false);
+
     assert!(matches!(gate.next(), Ok(GateEvent::Nothing)));
     assert!(matches!(gate.next(), Ok(GateEvent::Empty)), "the other may hold the watermark back or not");
     assert!(!gate.has_begun());
+
     sender.send(watermark(MAX_WATERMARK)).expect("it is there");
     assert!(matches!(gate.next(), Ok(GateEvent::Nothing)));
     assert!(gate.has_begun());
@@ -158,15 +161,17 @@ fn ordered_gate_blocks_a_channel_whose_watermark_is_ahead() {
     let behind = vec![Batch("d"), watermark(3), Batch("e"), watermark(8), Batch("f"), watermark(30), end()];
     let read = |channels| {
         let seen = all(gate(channels, true));
-        let own = |of: &str| seen.iter().position(|s| s.ends_with(of)).expect("it came");
+        let position_of = |suffix: &str| seen.iter().position(|s| s.ends_with(suffix)).expect("it came");
         (
-            own("late by 9") > own("Watermark(9)"),
-            own(":c") > own("Watermark(20)"),
-            own(":f") < own("Watermark(9)"),
+            position_of("late by 9") > position_of("Watermark(9)"),
+            position_of(":c") > position_of("Watermark(20)"),
+            position_of(":f") < position_of("Watermark(9)"),
         )
     };
+
     assert_eq!(read(vec![ahead.clone(), behind.clone()]), (true, true, true));
     assert_eq!(read(vec![behind, ahead.clone()]), (true, true, true));
+
     // The lagging channel has sent no watermark yet.
     let mut waiting = gate(vec![ahead, vec![Batch("d")]], true);
     let taken: Vec<_> = std::iter::from_fn(|| match waiting.next() {
@@ -246,6 +251,7 @@ fn coalescing_moves_no_row_past_a_watermark_or_barrier_of_its_channel() {
                 }
                 elements.push_back(barrier(barriers + 1));
             }
+
             (input_of(channel), Box::new(Script(elements)) as Box<dyn Receiver<Mergeable>>)
         };
         let mut gate = Gate::new((0..channels).map(&mut script).collect::<Vec<_>>(), false);

@@ -85,9 +85,11 @@ pub fn start(
     if config.checkpointing.interval_ms.is_some() {
         storage.probe_conditional_writes()?;
     }
+
     running::prepare();
     config.cancellation = config.cancellation.at_most(MAX_LOCAL_CANCELLATION_TIMEOUT);
     let begin = restore.map_or(StartMode::Fresh, |restored| StartMode::Restore(restored.manifest.checkpoint));
+
     let graph = Arc::new(graph);
     let storage = Arc::new(storage);
     let (events, inbox) = mpsc::channel();

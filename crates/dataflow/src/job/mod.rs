@@ -409,14 +409,17 @@ fn start_with(
             finished: 0,
         })
         .collect();
+
     let observed =
         Arc::new(Mutex::new(ObservedJobState { status: JobStatus::Created, is_stopping: false, vertices }));
     let metrics = Arc::new(JobMetrics::default());
+
     let begin = setup.begin.clone();
     let master_events = events.clone();
     let master_observed = observed.clone();
     let master =
         Master::new(setup, &begin, config, master_events, master_observed, metrics.clone(), environment)?;
+
     let (kept, hooks) = Default::default();
     Ok((master, JobHandle { master: None, events, observed, metrics, kept, checkpoints: None, hooks }))
 }

@@ -37,12 +37,14 @@ impl JobHandle {
         };
         let directory = streamkeeper_files::path::absolute(directory).map_err(|e| failed(e.to_string()))?;
         let savepoint = directory.join(format!("savepoint-{:016x}", random()));
+
         let (sender, receiver) = mpsc::channel();
         let reply = Reply::new(move |outcome| {
             // The receiver waits below, so the send cannot fail.
             let _ = sender.send(outcome);
         });
         self.trigger(trigger(savepoint.clone()), reply);
+
         match receiver.recv() {
             Ok(Ok(_)) => Ok(savepoint),
             Ok(Err(reason)) => Err(failed(reason)),

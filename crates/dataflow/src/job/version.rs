@@ -68,13 +68,14 @@ pub fn commit_checkpoint(
     storage: &CheckpointStorage,
     checkpoint: CheckpointId,
 ) -> Result<(), Error> {
-    let held = storage.read_for(graph, checkpoint, |entry| entry.name == COMMITTABLES.0)?;
-    if held.segments.is_empty() {
+    let restored = storage.read_for(graph, checkpoint, |entry| entry.name == COMMITTABLES.0)?;
+    if restored.segments.is_empty() {
         return Ok(());
     }
+
     for vertex in &graph.vertices {
         for (uid, committer) in &vertex.committers {
-            let committables = items(&held.segments, uid, COMMITTABLES.0);
+            let committables = items(&restored.segments, uid, COMMITTABLES.0);
             committer.commit(&committables).map_err(|source| Error::Task {
                 operator: vertex.name.clone(),
                 subtask: 0,
@@ -83,7 +84,8 @@ pub fn commit_checkpoint(
             })?;
         }
     }
-    let mut manifest = held.manifest;
+
+    let mut manifest = restored.manifest;
     manifest.states.retain(|state| state.name != COMMITTABLES.0);
     storage.write_manifest(&manifest).map(drop)
 }

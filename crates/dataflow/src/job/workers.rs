@@ -110,6 +110,7 @@ impl Adoption {
             };
             let Some(inventory) = self.inventories.get(&slot.id) else { return false };
             let task = inventory.tasks.iter().find(|t| (t.task.vertex, t.task.subtask) == (v, s));
+
             inventory.fingerprint == fingerprint
                 && task.is_some_and(|task| {
                     task.task.attempt == *attempt && !matches!(task.state, TaskState::Exited(_))

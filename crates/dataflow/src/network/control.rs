@@ -121,11 +121,13 @@ mod tests {
             barrier(4, &none),
             Control::End,
         ];
+
         let mut encoder = ControlCodec::default();
         let mut decoder = ControlCodec::default();
         let frames: Vec<Vec<u8>> = controls.iter().map(|c| encoder.encode(c).expect("encoded")).collect();
         assert!(frames[2].len() > 1000);
         assert!(frames.iter().enumerate().all(|(i, frame)| i == 2 || frame.len() < 16), "{frames:?}");
+
         for (control, frame) in controls.iter().zip(&frames) {
             let decoded = decoder.decode(frame).expect("decoded");
             assert_eq!(format!("{decoded:?}"), format!("{control:?}"));

@@ -55,6 +55,7 @@ impl<B: Batch> Edge<'_, B> {
             };
             places.iter().map(peer).collect()
         };
+
         let producers = peers(self.producers);
         let consumers = peers(self.consumers);
         let (outputs, inputs) = connect(
@@ -71,20 +72,22 @@ impl<B: Batch> Edge<'_, B> {
                 network: Some(network),
             },
         )?;
+
         let signals = |peers: Vec<Peer>| {
             peers.into_iter().map(|peer| match peer {
                 Peer::Local(signal) => signal,
                 Peer::Remote(_) => Arc::default(),
             })
         };
-        let wrong = || Error::InvalidJob("an end of an edge has an unexpected type".into());
+        let type_error = || Error::InvalidJob("an end of an edge has an unexpected type".into());
+
         let mut ends: LocalEdgeEnds<B> = (Vec::new(), Vec::new());
         for (output, signal) in outputs.into_iter().zip(signals(producers)) {
-            let output = output.map(|end| end.downcast::<EdgeOutput<B>>().map_err(|_| wrong()));
+            let output = output.map(|end| end.downcast::<EdgeOutput<B>>().map_err(|_| type_error()));
             ends.0.push(output.transpose()?.map(|output| Producer { output: *output, signal }));
         }
         for (input, signal) in inputs.into_iter().zip(signals(consumers)) {
-            let input = input.map(|end| end.downcast::<EdgeInput<B>>().map_err(|_| wrong()));
+            let input = input.map(|end| end.downcast::<EdgeInput<B>>().map_err(|_| type_error()));
             ends.1.push(input.transpose()?.map(|channels| Consumer { channels: *channels, signal }));
         }
         Ok(ends)

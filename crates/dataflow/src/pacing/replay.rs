@@ -85,6 +85,7 @@ pub(crate) fn restore<I: QueuedRows>(
             context.name
         ))
     };
+
     let mut stored = Vec::new();
     let mut stored_parallelism = 0;
     for segment in context.segments.iter().filter(|s| s.uid == IN_FLIGHT && s.name == stored_uid) {

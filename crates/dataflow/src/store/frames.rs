@@ -230,16 +230,19 @@ mod tests {
             RowSelection { batch: batch(100_000..100_010), rows: Some(vec![0, 8]) },
             RowSelection { batch: batch(0..10), rows: Some(Vec::new()) },
         ];
+
         let mut writer = StateWriter::new("op");
         FrameWriter::new("rows", "f".into())
             .write_sorted(&mut writer, all, &ByKey, 16)
             .expect("plain values");
+
         let mut found = Vec::new();
         for (group, frame) in writer.into_segments().remove(0).frames {
             let rows = Records::<(i64, u32)>::decode(&frame).expect("a frame").values;
             assert!((1..=FRAME_ROWS).contains(&rows.len()));
             found.extend(rows.into_iter().map(|row| (group, row)));
         }
+
         let rows = (0..=100_000).chain([100_008]).map(row);
         let mut expected: Vec<_> = rows.map(|row| (key_group(hash_i64(row.0), 16), row)).collect();
         expected.sort_by_key(|(group, _)| *group);

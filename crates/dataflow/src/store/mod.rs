@@ -407,24 +407,28 @@ mod tests {
         let mut store = Lists::default();
         KeyedShare::open(&mut store, &context(&[], 0, 1)).expect("nothing to restore");
         assert_eq!(store.watermark, MIN_WATERMARK);
+
         for key in 0..500 {
             store.by_key.insert(key, vec![key, 1, 2]);
         }
         store.watermark = 70;
+
         let mut writer = StateWriter::new("op");
         let write = KeyedShare::snapshot(&mut store).expect("plain values").expect("there is state");
         write(&mut writer).expect("plain values");
         let segments = writer.into_segments();
+
         let mut seen = 0;
-        let of = 3;
-        for subtask in 0..of {
+        let parallelism = 3;
+        for subtask in 0..parallelism {
             let mut part = Lists::default();
-            KeyedShare::open(&mut part, &context(&segments, subtask, of)).expect("good");
+            KeyedShare::open(&mut part, &context(&segments, subtask, parallelism)).expect("good");
             assert_eq!(part.watermark, 70);
             assert!(part.by_key.iter().all(|(key, values)| *values == [*key, 1, 2]));
             seen += part.by_key.len();
         }
         assert_eq!(seen, 500);
+
         // Reassigned as the second of two subtasks, the store retains its state in that half of the key
         // groups.
         let mut next = context(&[], 1, 2);

@@ -66,13 +66,16 @@ mod tests {
             update_interval: Duration::from_secs(1),
         };
         let mut aligned = SourceAlignment::new(&alignment, start);
+
         assert_eq!(aligned.report(Some(MIN_WATERMARK), start), None);
         assert_eq!(aligned.report(Some(5), start), Some(Some(5)));
+
         let later = start + Duration::from_millis(999);
         assert_eq!((aligned.report(Some(5), later), aligned.report_at(Some(5))), (None, None));
         assert_eq!(aligned.report(None, later), None);
         assert_eq!(aligned.report_at(None), Some(start + Duration::from_secs(1)));
         assert_eq!(aligned.report(None, start + Duration::from_secs(1)), Some(None));
+
         assert!(aligned.is_ahead(5));
         aligned.set_limit(5);
         assert!(!aligned.is_ahead(5) && aligned.is_ahead(6));

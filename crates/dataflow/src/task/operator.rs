@@ -54,12 +54,14 @@ pub(crate) fn operator_body<I: QueuedRows, O: Batch>(
     let kept = kept.map_err(|_| {
         OperatorError::recoverable("cannot reuse the task's operators: they belong to a different plan")
     })?;
+
     let decoders: Vec<_> = inputs.iter().map(|input| input.decoder.clone()).collect();
     let aligned_inputs =
         inputs.iter().filter(|input| input.requires_alignment).map(|input| input.index).collect();
     let open =
         |setup: &TaskSetup, kept| setup.open_link(head, kept, &side_outputs, &decoders, aligned_inputs);
     let shared = TaskCore::open(&mut setup, &side_outputs, kept.map(|kept| *kept), open, rest)?;
+
     let gate = Gate::new(receivers, setup.reads_in_order).with_first_input(setup.first_input);
     Ok(Box::new(OperatorTask {
         shared,

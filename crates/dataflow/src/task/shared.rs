@@ -400,17 +400,20 @@ impl<I: QueuedRows, O: Batch> TaskCore<I, O> {
         let ArrivedBarrier { barrier, alignment_duration, mut state, reusable_uids } = arrived;
         let may_overtake = self.may_overtake(&barrier);
         let first_served = self.last_queued().map_or(0, |last| last + 1).max(self.fenced_operator_count());
+
         let started_at = Instant::now();
         self.head.enter(CallPurpose::Checkpoint);
         if barrier.kind == (BarrierKind::Stop { drain: true }) && !self.finished && !self.restored_finished {
             self.head.operator.finish(&mut self.chain.tail(&mut self.out))?;
             self.chain.finish(&mut self.out)?;
         }
+
         self.head.flush(&mut self.chain.tail(&mut self.out))?;
         // Give operators without a backlog time to process the flushed rows, so that this checkpoint commits
         // them.
         let deadline = may_overtake.then(|| monotonic::now() + SLICE_TARGET);
         self.chain.flush(first_served, deadline, &mut self.out)?;
+
         let is_declined = self.declines_checkpoint();
         if matches!(barrier.kind, BarrierKind::Stop { .. }) {
             self.head.operator.before_stop(&mut self.chain.tail(&mut self.out))?;

@@ -528,9 +528,11 @@ impl<S: Batch, B: Batch> TaskBody for SourceTask<S, B> {
         if let Some(paused_at) = self.paused_at.take() {
             self.splits.exclude_pause(monotonic::now() - paused_at);
         }
+
         if self.shared.mailbox.is_cancelled() || self.handle_mail()? {
             return Ok(Step::Exit);
         }
+
         self.check_deferred()?;
         self.shared.pass_ready_barriers()?;
         if self.is_paused_for_rescale && !self.shared.holds_barrier() {
@@ -549,6 +551,7 @@ impl<S: Batch, B: Batch> TaskBody for SourceTask<S, B> {
         if self.shared.has_queued_work() {
             return self.serve_queues();
         }
+
         self.shared.before_input()?;
         if self.paused || self.shared.is_fenced() || self.stop_barrier.is_some() {
             return self.pause(WaitFor::Input);
@@ -560,6 +563,7 @@ impl<S: Batch, B: Batch> TaskBody for SourceTask<S, B> {
         if !self.shared.wants_input() {
             return self.pause(WaitFor::Response);
         }
+
         if let Some(split) = self.reader.found() {
             self.add_split(split)?;
             return Ok(Step::Continue);

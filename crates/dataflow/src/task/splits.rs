@@ -189,18 +189,23 @@ mod tests {
         let mut splits = SplitWatermarks::new(None, now);
         splits.add("a", MIN_WATERMARK, now);
         splits.add("b", MIN_WATERMARK, now);
+
         splits.update_watermark("a", 10);
         assert_eq!(splits.advance(), None, "b has not begun");
+
         splits.update_watermark("b", 7);
         splits.update_watermark("b", 3);
         assert_eq!((splits.advance(), splits.watermark_of("b")), (Some(7), Some(7)));
         assert_eq!((splits.bounds("a"), splits.bounds("b")), (7..=7, 7..=10));
+
         splits.end("b", now);
         assert_eq!(splits.advance(), Some(10));
         assert_eq!(splits.bounds("a"), 10..=MAX_WATERMARK);
+
         splits.add("c", 5, now);
         assert_eq!(splits.bounds("a"), 10..=10);
         assert_eq!(splits.advance(), None);
+
         splits.end("a", now);
         splits.end("c", now);
         assert_eq!((splits.add("d", 5, now), splits.advance()), (10, None), "it is read behind the others");
@@ -214,11 +219,13 @@ mod tests {
         let mut splits = SplitWatermarks::new(Some(Duration::from_secs(5)), start);
         splits.add("a", MIN_WATERMARK, start);
         splits.add("b", MIN_WATERMARK, start);
+
         splits.mark_active("a", at(5));
         splits.update_watermark("a", 100);
         assert_eq!((splits.check_idle(at(6), |split| split == "b"), splits.advance()), (None, None));
         assert_eq!(splits.idle_at(), Some(at(7)), "nobody asks again and again");
         assert_eq!((splits.check_idle(at(12), |_| false), splits.advance()), (Some(true), None));
+
         // Records have arrived, but the reader cannot read them yet.
         assert_eq!((splits.check_idle(at(13), |split| split == "b"), splits.advance()), (Some(false), None));
         splits.mark_active("b", at(14));
@@ -235,6 +242,7 @@ mod tests {
         splits.add("b", MIN_WATERMARK, start);
         splits.mark_active("a", at(20));
         splits.update_watermark("a", 100);
+
         assert_eq!(splits.quiet_blocking_split(at(29), |_| false), None, "it may have been quiet by chance");
         assert_eq!(splits.quiet_blocking_split(at(30), |_| false), Some(("b", true)));
         assert_eq!(
@@ -247,6 +255,7 @@ mod tests {
             Some(("b", false)),
             "nothing comes at all"
         );
+
         splits.mark_active("b", at(51));
         splits.update_watermark("b", 200);
         assert_eq!(splits.quiet_blocking_split(at(52), |_| false), Some(("a", true)));
@@ -261,6 +270,7 @@ mod tests {
         splits.add("b", MIN_WATERMARK, start);
         splits.mark_active("a", at(3));
         splits.update_watermark("a", 100);
+
         assert_eq!(splits.idle_at(), Some(at(5)));
         assert_eq!((splits.check_idle(at(4), |_| false), splits.advance()), (None, None));
         assert_eq!(
@@ -268,17 +278,20 @@ mod tests {
             (None, Some(100)),
             "b holds nothing back"
         );
+
         splits.exclude_pause(Duration::from_secs(10));
         assert_eq!((splits.idle_at(), splits.check_idle(at(17), |_| false)), (Some(at(18)), None));
         assert_eq!(
             (splits.check_idle(at(18), |_| false), splits.is_idle(), splits.idle_at()),
             (Some(true), true, None)
         );
+
         splits.mark_active("b", at(20));
         splits.update_watermark("b", 50);
         assert_eq!((splits.check_idle(at(20), |_| false), splits.advance()), (Some(false), None));
         splits.update_watermark("b", 150);
         assert_eq!(splits.advance(), Some(150));
+
         splits.end("a", at(21));
         splits.end("b", at(21));
         assert_eq!(

@@ -90,6 +90,7 @@ impl Operator<Pairs, Pairs> for SlowOperator {
 fn rows_ahead_of_a_barrier_are_limited_by_consumer_speed_not_channel_capacity() {
     let produced = Arc::new(AtomicU64::new(0));
     let (in_flight, waits) = mpsc::channel();
+
     let mut graph = JobGraph::new(128);
     let source =
         graph.add_source("source", "source", 1, Arc::new(UnboundedSource(produced.clone())), None, vec![]);
@@ -104,15 +105,18 @@ fn rows_ahead_of_a_barrier_are_limited_by_consumer_speed_not_channel_capacity() 
     );
     let input = Input { from: source, exchange: Exchange::Rebalance, index: 0 };
     graph.add_operator(1, vec![input], slow, vec![]);
+
     let lineage = new_lineage();
     let config = JobConfig { channel_capacity_bytes: 1 << 20, ..config(&lineage, RestartStrategy::None) };
     let storage = CheckpointStorage::in_memory(&lineage).expect("storage");
     let job = start(graph, config, storage, None).expect("valid");
+
     // The channel has room for 42 batches. Of these the operator takes at most 10 in 200 ms.
     let few = waits.iter().take(20).find(|rows| *rows <= 15 * ROWS);
     assert!(few.is_some());
     let later: Vec<u64> = waits.iter().take(3).collect();
     assert!(later.iter().all(|rows| *rows <= 15 * ROWS), "{later:?}");
+
     job.cancel();
     assert_eq!(job.wait().expect("no failure"), JobStatus::Canceled);
 }

@@ -51,10 +51,12 @@ fn checkpoints_are_taken_though_the_clock_is_set_back() {
         pause: Duration::ZERO,
         restart: RESTARTS,
     };
+
     let graph = Arc::new(graph(&setup, &committed));
     let lineage = new_lineage();
     let storage = Arc::new(CheckpointStorage::in_memory(&lineage).expect("memory"));
     let clock = Arc::new(ManualClock::new(10 * HOUR));
+
     let setup = MasterSetup {
         metrics: metrics_of(&graph),
         workers: Box::new(RecordingWorkers(Arc::clone(&triggered))),
@@ -66,6 +68,7 @@ fn checkpoints_are_taken_though_the_clock_is_set_back() {
         on_status: Box::new(|_| {}),
     };
     let (_job, mut master) = SteppedMaster::start(setup, clock.clone()).expect("valid");
+
     clock.step(-HOUR);
     for _ in 0..1000 {
         clock.set(clock.now_ms() + 1);

@@ -288,9 +288,11 @@ pub(crate) fn graph(setup: &Setup, committed: &Committed) -> JobGraph {
     let fuse = Arc::new(AtomicU64::new(setup.fuse.saturating_mul(BATCH)));
     let panics = setup.panics;
     let work = committed.1.clone();
+
     let mut graph = JobGraph::new(128);
     let source = Arc::new(Numbers { pause: setup.pause, work: work.clone() });
     let numbers = graph.add_source("numbers", "numbers", sources, source, None, vec![]);
+
     let count = OperatorNode::new(
         "count",
         "count",
@@ -311,6 +313,7 @@ pub(crate) fn graph(setup: &Setup, committed: &Committed) -> JobGraph {
     );
     let input = Input { from: numbers, exchange: Exchange::Hash(Arc::new(ByKey)), index: 0 };
     let counted = graph.add_operator(counters, vec![input], count, vec![]);
+
     let sink = node("sink", "sink", Arc::new(CollectSink(committed.clone())) as Arc<dyn Sink<Pairs>>);
     let input = Input { from: counted, exchange: Exchange::Rebalance, index: 0 };
     graph.add_operator(sinks, vec![input], sink, vec![]);
@@ -438,14 +441,17 @@ fn a_job_resumes_in_another_process_at_another_parallelism() {
     let pause = Duration::from_micros(200);
     let failing =
         |parallelism, fuse| Setup { parallelism, fuse, panics: false, pause, restart: RestartStrategy::None };
+
     // Slow enough that a checkpoint completes before the failure.
     let slow = Setup { pause: Duration::from_millis(30), ..failing((2, 2, 2), 60) };
     let error = run_in(directory.path(), slow, &committed, false).expect_err("the fuse");
     assert!(error.to_string().contains("count (subtask"), "{error}");
+
     run_in(directory.path(), failing((1, 3, 1), 15), &committed, true).expect_err("the fuse again");
     let status = run_in(directory.path(), failing((3, 1, 2), u64::MAX), &committed, true);
     assert_eq!(status.expect("no failure"), JobStatus::Finished);
     check(&committed);
+
     let again = run_in(directory.path(), failing((1, 1, 1), u64::MAX), &committed, true);
     assert_eq!(again.expect("nothing to do"), JobStatus::Finished);
     check(&committed);
@@ -491,12 +497,14 @@ fn nothing_is_committed_while_the_pointer_cannot_be_written() {
         pause: Duration::from_micros(200),
         restart: RestartStrategy::None,
     };
+
     let lineage = new_lineage();
     // A file cannot replace a non-empty directory.
     std::fs::create_dir_all(directory.path().join(&lineage).join("_latest/in-the-way")).expect("writable");
     let storage = CheckpointStorage::directory(directory.path(), &lineage).expect("writable");
     let mut config = config(&lineage, RestartStrategy::None);
     config.checkpointing.tolerable_failures = 10;
+
     let error = start(graph(&setup, &committed), config, storage, None).expect("valid").wait();
     let error = error.expect_err("no checkpoint completes").to_string();
     assert!(error.contains("_latest"), "{error}");

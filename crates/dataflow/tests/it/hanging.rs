@@ -73,22 +73,26 @@ fn job_ends_although_a_task_hangs() {
     let (hangs, hung) = mpsc::channel();
     let is_released = Arc::new(AtomicBool::new(false));
     let source = Arc::new(HangingSource { hangs, is_released: is_released.clone() });
+
     let mut graph = JobGraph::new(128);
     let stuck = graph.add_source("stuck", "stuck", 1, source, None, vec![]);
     let sink = Arc::new(CollectSink(Committed::default())) as Arc<dyn Sink<Pairs>>;
     let input = Input { from: stuck, exchange: Exchange::Rebalance, index: 0 };
     graph.add_operator(1, vec![input], node("sink", "sink", sink), vec![]);
+
     let lineage = new_lineage();
     let cancellation =
         CancellationConfig { timeout: Some(Duration::from_millis(20)), ..CancellationConfig::default() };
     let config = JobConfig { cancellation, ..config(&lineage, RestartStrategy::None) };
     let storage = CheckpointStorage::in_memory(&lineage).expect("storage");
     let job = start(graph, config, storage, None).expect("valid");
+
     hung.recv().expect("it polls");
     job.cancel();
     assert_eq!(job.wait().expect("no failure"), JobStatus::Canceled);
     let is_listed = || left_behind().iter().any(|task| task.task == "stuck (subtask 0)");
     assert!(is_listed());
+
     is_released.store(true, Ordering::SeqCst);
     while is_listed() {
         std::thread::sleep(Duration::from_millis(1));

@@ -100,11 +100,13 @@ fn graph(parallelism: (usize, usize), pause: Duration, fuse: &Fuse, committed: &
         };
         OperatorNode::new(name, name, Arc::new(make))
     };
+
     let source = Arc::new(Numbers { pause, work: Arc::default() });
     let numbers =
         graph.add_source("numbers", "numbers", parallelism.0, source, None, vec![stamp("first", true)]);
     let input = Input { from: numbers, exchange: Exchange::Hash(Arc::new(ByKey)), index: 0 };
     let second = graph.add_operator(parallelism.1, vec![input], stamp("second", false), vec![]);
+
     let sink = node("sink", "sink", Arc::new(CollectSink(committed.clone())) as Arc<dyn Sink<Pairs>>);
     graph.add_operator(
         1,
@@ -151,6 +153,7 @@ fn run_with_config_changes(
             std::thread::sleep(Duration::from_millis(2));
         }
     });
+
     let outcome = wait(job);
     stop.store(true, Ordering::Relaxed);
     changes.join().expect("no panic");
@@ -208,6 +211,7 @@ fn run_in(
     if let Some(restored) = &restore {
         assert_eq!(restored.manifest.config.revision("rules"), Some(5), "the checkpoint names its revision");
     }
+
     let storage = CheckpointStorage::directory(directory, &lineage)?;
     let mut config = config(&lineage, RestartStrategy::None);
     config.config = config_at_start;

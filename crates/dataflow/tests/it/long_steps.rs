@@ -57,6 +57,7 @@ fn step_with_unbounded_output_is_backpressured_and_cancellable() {
     let in_flight = Arc::new(AtomicUsize::new(0));
     let (report, reports) = mpsc::channel();
     let sent = in_flight.clone();
+
     let producer = move |_: Pairs, out: &mut dyn Output<Pairs>| {
         let batch = Records::new(vec![(0, 0); ROWS], vec![0; ROWS]);
         loop {
@@ -64,12 +65,14 @@ fn step_with_unbounded_output_is_backpressured_and_cancellable() {
             out.emit(batch.clone())?;
         }
     };
+
     let consumer = move |batch: Pairs, _: &mut dyn Output<Pairs>| {
         std::thread::sleep(Duration::from_millis(10));
         // The test stops listening before it cancels.
         let _ = report.send(in_flight.fetch_sub(batch.num_bytes(), Ordering::SeqCst));
         Ok(())
     };
+
     let job = start_job(Arc::new(producer), Arc::new(consumer));
     let most = reports.iter().take(60).max().expect("batches arrive");
     cancel(job);

@@ -166,6 +166,7 @@ fn reader_without_splits_does_not_block_watermarks_even_if_forwarding_is_slow() 
         recorder(&seen),
         vec![],
     );
+
     run(graph);
     assert_eq!(*seen.lock().expect("no panic while held"), [(101, 100)]);
 }

@@ -210,6 +210,7 @@ fn state_of_removed_operators_is_rejected_unless_allowed() {
     wait_for_rows(&job);
     let savepoint = directory.path().join("s");
     trigger_and_wait(&job, stop(savepoint.clone(), false)).expect("complete");
+
     let committed = Committed::default();
     let changed = || {
         let whole = graph(&setup((1, 1, 1)), &committed);
@@ -223,11 +224,13 @@ fn state_of_removed_operators_is_rejected_unless_allowed() {
         graph.add_operator(1, vec![Input { from, exchange: Exchange::Rebalance, index: 0 }], sink, vec![]);
         graph
     };
+
     let error = restore_job(changed(), &savepoint, false, false).err().expect("refused").to_string();
     assert!(
         error.contains("count in `count` (`counts`)") && error.contains("--allow-non-restored-state"),
         "{error}"
     );
+
     let job = restore_job(changed(), &savepoint, false, true).expect("allowed");
     assert_eq!(job.wait().expect("no failure"), JobStatus::Finished);
     assert!(rows(&committed) > 0);
@@ -239,16 +242,19 @@ fn dispose_deletes_only_savepoints_and_only_their_files() {
     let savepoint = directory.path().join("s");
     let error = dispose(&savepoint).expect_err("there is none").to_string();
     assert!(error.contains("not a savepoint"), "{error}");
+
     let job = begin(&setup((1, 1, 1)), &Committed::default());
     trigger_and_wait(&job, Trigger::Savepoint(savepoint.clone())).expect("complete");
     std::fs::write(savepoint.join("notes.txt"), "mine").expect("writable");
     dispose(&savepoint).expect("a savepoint");
     let left: Vec<_> = std::fs::read_dir(&savepoint).expect("it stays").collect();
     assert_eq!(left.len(), 1);
+
     let checkpoint = directory.path().join("chk-7");
     trigger_and_wait(&job, Trigger::Savepoint(checkpoint.clone())).expect("complete");
     let error = dispose(&checkpoint).expect_err("named as one of a job").to_string();
     assert!(error.contains("a checkpoint") && checkpoint.join("_metadata").is_file(), "{error}");
+
     job.cancel();
     assert_eq!(trigger_and_wait(&job, Trigger::Checkpoint).map_err(|e| e.contains("has ended")), Err(true));
 }

@@ -65,13 +65,16 @@ fn restore_may_exceed_the_checkpoint_timeout() {
             as Box<dyn Operator<_, _>>
     };
     let large = OperatorNode::new("large", "large", Arc::new(large));
+
     let mut graph = JobGraph::new(128);
     let numbers = Arc::new(Numbers { pause: Duration::ZERO, work: Arc::default() });
     graph.add_source("numbers", "numbers", 1, numbers, None, vec![large]);
+
     let lineage = new_lineage();
     let mut config = config(&lineage, RestartStrategy::FixedDelay { attempts: 1, delay_ms: 1 });
     config.checkpointing.timeout_ms = (FRAME_PAUSE * u32::from(FRAMES)).as_millis() as i64 * 3 / 5;
     let storage = CheckpointStorage::in_memory(&lineage).expect("storage");
+
     let (status, restarts) = wait(start(graph, config, storage, None).expect("valid"));
     assert_eq!((status.expect("no failure"), restarts), (JobStatus::Finished, 1));
     assert_eq!(restored_frames.load(Ordering::Relaxed), usize::from(FRAMES));

@@ -150,6 +150,7 @@ impl Master {
         if !tasks.iter().all(|task| self.is_current(*task)) {
             return None;
         }
+
         let pending = self.pending.as_mut().filter(|pending| pending.barrier.checkpoint == checkpoint)?;
         pending.states.extend(states);
         for task in tasks {
@@ -207,6 +208,7 @@ impl Master {
                 stored_bytes += own.iter().map(|entry| entry.length).sum::<u64>();
                 manifest.states.extend(own);
                 manifest.v = manifest.min_format_version();
+
                 let bytes = match &savepoint {
                     None => storage.write_manifest(&manifest)?,
                     Some(path) => {
@@ -221,6 +223,7 @@ impl Master {
 
                 completion.complete(&manifest, bytes, needs_full_checkpoint(&manifest, stored_bytes))
             };
+
             let written = write_all();
             if let (Ok(_), Some(path)) = (&written, &savepoint) {
                 handover.record_savepoint(checkpoint, path);
