@@ -383,6 +383,7 @@ where
         let Some((left, event_time)) = accept_unless_late(left, context, self.late_output.0.as_ref())? else {
             return Ok(());
         };
+
         let range = (event_time.saturating_add(self.lower_ms), event_time.saturating_add(self.upper_ms));
         for_each_in_range(rights, range, |right, right_time| {
             let mut pair = JoinContext {
@@ -394,6 +395,7 @@ where
             out.set_timestamp(pair.timestamp());
             self.function.process_element(&left, right, &mut pair, out)
         })?;
+
         lefts.get_or_insert_with(Buffer::new).entry(event_time).or_default().push(left);
         context.register_event_time_timer(event_time.saturating_add(self.retention_ms().0));
         Ok(())
@@ -410,6 +412,7 @@ where
         else {
             return Ok(());
         };
+
         let range = (event_time.saturating_sub(self.upper_ms), event_time.saturating_sub(self.lower_ms));
         for_each_in_range(lefts, range, |left, left_time| {
             let mut pair = JoinContext {
@@ -421,6 +424,7 @@ where
             out.set_timestamp(pair.timestamp());
             self.function.process_element(left, &right, &mut pair, out)
         })?;
+
         rights.get_or_insert_with(Buffer::new).entry(event_time).or_default().push(right);
         context.register_event_time_timer(event_time.saturating_add(self.retention_ms().1));
         Ok(())

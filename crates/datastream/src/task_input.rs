@@ -97,12 +97,14 @@ where
 {
     let mut operators: Vec<OperatorMeta> = Vec::new();
     pipeline.visit(&mut |operator| operators.push(operator.clone()));
+
     let uids: Vec<String> = operators.iter().map(|o| o.uid.clone().unwrap_or_default()).collect();
     let (uid, parts) = uids.split_first()?;
     let names: Vec<&str> = operators.iter().map(|o| o.name.as_str()).collect();
     let name = names.join(" -> ");
     let uid = uid.clone();
     let parts = parts.to_vec();
+
     let factory: OperatorFactory<B, Records<P::Out>> =
         Arc::new(move || Box::new(Fused::new(pipeline.start(Emit::default()))));
     Some(OperatorNode { parts, ..OperatorNode::new(uid, name, factory) })
@@ -137,6 +139,7 @@ impl<T: Data> Begin for FromPorts<T> {
         let begin = pipeline.begin().clone();
         let inputs = begin.inputs();
         let subtasks = begin.parallelism.subtasks;
+
         let port = match fuse(pipeline) {
             Some(head) => graph.add_operator(subtasks, inputs, head, rest),
             None => {
@@ -146,6 +149,7 @@ impl<T: Data> Begin for FromPorts<T> {
                 cast_same_type(graph.add_operator(subtasks, inputs, head, rest.collect()))
             }
         };
+
         begin.parallelism.record_scaling(graph, port.vertex());
         port
     }
@@ -201,6 +205,7 @@ impl<T: Data> Begin for FromSource<T> {
         let begin = pipeline.begin().clone();
         let source = clone_source_node(&begin.node);
         let subtasks = begin.parallelism.subtasks;
+
         let port = match fuse(pipeline) {
             Some(head) => graph.add_source_with(source, subtasks, head, rest),
             None => {
@@ -209,6 +214,7 @@ impl<T: Data> Begin for FromSource<T> {
                 cast_same_type(graph.add_source(name, uid, subtasks, source, watermarks, rest))
             }
         };
+
         begin.parallelism.record_scaling(graph, port.vertex());
         port
     }

@@ -150,6 +150,7 @@ mod tests {
         queue.push("b", 2);
         assert!(queue.watermark(9) && queue.watermark(10));
         queue.push("c", 11);
+
         let mut seen = Vec::new();
         for sequence_number in [2, 1, 0] {
             queue.complete(sequence_number, vec![sequence_number]);
@@ -165,6 +166,7 @@ mod tests {
             });
             seen.push(format!("{} left", queue.len()));
         }
+
         assert!(queue.is_empty());
         seen
     }

@@ -109,9 +109,11 @@ impl<B: Feed, O: Data> OperatorHarness<B, O> {
         key_group_range(subtask, parallelism)?;
         let clock = Arc::new(ManualClock::new(now_ms));
         let context = context(&uid, snapshot, (subtask, parallelism), 0..0, clock.clone(), memory)?;
+
         let mut operator = factory();
         operator.open(&context)?;
         operator.on_config(&context.config)?;
+
         Ok(Self {
             factory,
             uid,
@@ -175,11 +177,13 @@ impl<B: Feed, O: Data> OperatorHarness<B, O> {
         let key_groups = key_group_range(subtask, parallelism)?;
         let start = key_groups.start.max(before.start);
         let kept = start..key_groups.end.min(before.end).max(start);
+
         let clock = self.clock.clone();
         let memory = self.context.memory.clone();
         let context = context(&self.uid, snapshot, (subtask, parallelism), kept, clock, memory)?;
         self.operator.reassign(&context)?;
         self.operator.on_config(&context.config)?;
+
         self.context = context.without_state();
         self.recorder = Recorder::default();
         self.inputs.fill(MIN_WATERMARK);

@@ -322,12 +322,14 @@ impl<K: Key + Sync> StateBackend<K> {
         key_slots: &mut Vec<KeySlot>,
     ) -> OperatorResult<()> {
         self.clean_up(records.len());
+
         let ResidentState { keys, states, .. } = &mut self.resident;
         key_slots.clear();
         keys.begin_batch(records.len());
         for record in records {
             key_slots.push(selector.find(record, keys)?);
         }
+
         if keys.len() > PREFETCH_THRESHOLD_KEYS {
             states.iter().for_each(|state| state.table.prefetch(key_slots));
         }

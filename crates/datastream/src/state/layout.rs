@@ -92,6 +92,7 @@ impl Layout {
             Some(stored_layout) if stored_layout != self.text || self.is_partial => stored_layout,
             _ => return Ok(self.exact_decoder()),
         };
+
         let stored_types = read_stored_types(restored)?;
         let is_unchanged = |current: &(String, Schema)| {
             stored_types.contains(current) || !stored_types.iter().any(|(text, _)| *text == current.0)
@@ -99,6 +100,7 @@ impl Layout {
         if stored_layout == self.text && self.explicit_schemas.iter().all(is_unchanged) {
             return Ok(self.exact_decoder());
         }
+
         let schemas = self.schemas(stored_layout, &stored_types);
         let schemas = schemas.and_then(|schemas| <[Schema; N]>::try_from(schemas).ok());
         // Without schemas, use the current layout text, so that the mismatch is rejected on read.

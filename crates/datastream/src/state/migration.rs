@@ -117,6 +117,7 @@ pub(super) fn select<'a, V: Data>(
         return Ok(Selection::NotNeeded);
     }
     let Some(written) = written else { return Ok(Selection::NotNeeded) };
+
     let stored = written.strip_prefix(prefix);
     let is_current = stored == Some(fingerprint::<V>().as_str());
     match migrations.iter().find(|migration| stored == Some(migration.from())) {

@@ -364,6 +364,7 @@ impl<K: Key, V: Data, L: ExpiryGranularity<V>> AnyTable<K> for Table<V, L> {
         let Some(ttl) = &self.ttl else {
             return evicted.push(address, (state, Timestamp::MAX), codec, &(key, value));
         };
+
         let stamps = &self.stamps.borrow()[slot];
         let expires_at = L::latest_stamp(stamps).saturating_add(Expiry::new(ttl, self.slots.now()).ttl_ms);
         evicted.push(address, (state, expires_at), codec, &(key, value, stamps))

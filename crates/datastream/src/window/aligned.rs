@@ -266,6 +266,7 @@ impl<K: Key + Sync, W: Window, C: Data> AlignedWindows<K, W, C> {
     {
         let watermark = services.runtime.watermark;
         let mut pane_index = 0;
+
         while let Some(start) = self.panes.panes.get(pane_index).map(|pane| pane.start) {
             let end = self.max_timestamp(start);
             if end > watermark {
@@ -411,11 +412,13 @@ mod tests {
             let position = pane.position(&windows.hasher, windows.hasher.hash_one(key), key);
             pane.entries[position as usize].1 = Some(sum);
         }
+
         let mut writer = StateWriter::new("op");
         windows.capture()(&mut writer, 128).expect("plain values");
         let state = RestoredState::share(&writer.into_segments(), 0, 1, |_| true).expect("one fingerprint");
         let mut restored = Sums::new(aligned(10), 0, budget());
         restored.restore(&state).expect("the same windows");
+
         let contents = |windows: &Sums| {
             let panes = windows
                 .panes
@@ -426,6 +429,7 @@ mod tests {
             contents.sort();
             contents
         };
+
         assert_eq!(contents(&restored).len(), 3);
         assert_eq!(contents(&restored), contents(&windows));
         let error = Sums::new(aligned(20), 0, budget()).restore(&state).err().map(|error| error.to_string());

@@ -346,11 +346,13 @@ where
     ) -> Result {
         let mut elements = contents.take().unwrap_or_default();
         self.evictor.evict_before(&mut elements, context.window);
+
         let mut folded = self.fold.empty();
         for element in &elements {
             self.fold.add(&mut folded, element.value.clone(), element.timestamp);
         }
         self.fold.fire(key, context, &mut folded, false, out)?;
+
         self.evictor.evict_after(&mut elements, context.window);
         *contents = if keep && !elements.is_empty() { Some(elements) } else { None };
         Ok(())

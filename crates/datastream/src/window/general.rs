@@ -128,6 +128,7 @@ where
         windows.clear();
         let context = WindowAssignerContext { clock: services.runtime.clock.as_ref() };
         self.assigner.assign_windows(&value, timestamp, &context, &mut windows).map_err(operator_error)?;
+
         let watermark = services.runtime.watermark;
         let merging = self.assigner.is_merging();
         if !merging {
@@ -183,11 +184,13 @@ where
         let Some((key, open, key_timer_count, timers)) = borrow_window(&mut self.store, slot, index) else {
             return Ok(());
         };
+
         let mut context = context!(services, timers, key_timer_count, slot, open);
         let result = self
             .trigger
             .on_element(&record, timestamp, &open.window, &mut context)
             .map_err(operator_error)?;
+
         fold.add(&mut open.contents, record, timestamp);
         apply_trigger_result(result, false, key, open, fold, services)?;
 
@@ -234,6 +237,7 @@ where
     {
         let is_event_time = self.assigner.is_event_time();
         let Some(key_windows) = &mut self.store.slots[slot as usize] else { return Ok(0) };
+
         self.existing.clear();
         self.existing.extend(key_windows.windows.iter().map(|open| open.window.clone()));
         let merge = |a: &A::Window, b: &A::Window| self.assigner.merge(a, b);
@@ -279,6 +283,7 @@ where
         if open.window == larger {
             return Ok(());
         }
+
         let before = OpenWindow::new(std::mem::replace(&mut open.window, larger));
         open.timer = None;
         let states = open.trigger.take().into_iter().collect();
@@ -311,6 +316,7 @@ where
         let Some(key_windows) = &mut self.store.slots[slot as usize] else { return Ok(()) };
         let timers = &mut self.store.timers;
         let count = &mut key_windows.timers;
+
         let mut context = context!(services, timers, count, slot, removed);
         self.trigger.clear(&removed.window, &mut context).map_err(operator_error)?;
         if let Some(time) = cleanup {

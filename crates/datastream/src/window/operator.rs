@@ -60,10 +60,12 @@ impl<K: Key + Sync, W: Window, T: Data, O: Data> WindowRuntime<K, W, T, O> {
         if contents.is_none() {
             return Ok(());
         }
+
         let timestamp = window.max_timestamp();
         self.out.set_timestamp(timestamp);
         let process = self.runtime.context(timestamp);
         let out = &mut self.out;
+
         let call = |states: Option<&DeclaredStates<W>>| {
             let mut context = WindowContext { window, process, states };
             fold.fire(key, &mut context, contents, keep, out).map_err(operator_error)

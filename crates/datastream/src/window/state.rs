@@ -179,11 +179,13 @@ impl<K: Key + Sync, W: Window> FunctionState<K, W> {
             Some(before) => before.backend.reassign_with_spilled(context)?,
             None => StateBackend::new(context),
         };
+
         let mut declared = DeclaredStates { global: Vec::new(), per_window: Vec::new() };
         let mut states =
             WindowStates { backend: &mut backend, declared: &mut declared, is_merging: lifetime.is_merging };
         declare(&mut states).map_err(operator_error)?;
         backend.opened_with_timers()?;
+
         let has_any = !(declared.global.is_empty() && declared.per_window.is_empty());
         Ok(has_any.then_some(Self { backend, declared, lifetime }))
     }

@@ -417,10 +417,12 @@ mod tests {
             store.slots[slot as usize].as_mut().expect("in use").windows.push(open);
             set_timer(&mut store, slot, window, n % 2 == 0, n);
         }
+
         let mut writer = StateWriter::new("op");
         let mut spiller = Spiller::new(&OperatorContext::detached("op", 0, 1));
         store.capture(&spiller.disk)(&mut writer, 128).expect("plain values");
         let segments = writer.into_segments();
+
         let mut seen = Vec::new();
         for (subtask, groups) in [0..50, 50..128].into_iter().enumerate() {
             let restored = RestoredState::share(&segments, subtask, 2, |group| groups.contains(&group))
@@ -441,6 +443,7 @@ mod tests {
                 }
             }
         }
+
         seen.sort_unstable();
         assert_eq!(seen, (0..100).collect::<Vec<_>>());
     }

@@ -265,6 +265,7 @@ impl<T, W: Window> Trigger<T, W> for ContinuousEventTimeTrigger {
         if *context.state() != Some(time_ms) {
             return Ok(TriggerResult::Continue);
         }
+
         let next = next_fire(time_ms, self.0, window);
         *context.state() = Some(next);
         context.register_event_time_timer(next);

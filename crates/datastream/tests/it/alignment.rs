@@ -104,6 +104,7 @@ fn run(aligned: bool, failures: u32) -> i64 {
     env.set("restart-strategy.fixed-delay.attempts", "10").expect("is known");
     env.set("restart-strategy.fixed-delay.delay", "1 ms").expect("is known");
     env.enable_checkpointing(Duration::from_millis(20)).expect("is valid");
+
     let largest_lead = Arc::new(AtomicI64::new(0));
     let slow = Numbers {
         until: 150,
@@ -113,6 +114,7 @@ fn run(aligned: bool, failures: u32) -> i64 {
         largest_lead: largest_lead.clone(),
     };
     let fast = Numbers { batch_size: BATCH_SIZE, slow: false, ..slow.clone() };
+
     let strategy = || {
         let strategy = WatermarkStrategy::for_monotonous_timestamps();
         match aligned {
@@ -124,6 +126,7 @@ fn run(aligned: bool, failures: u32) -> i64 {
             false => strategy,
         }
     };
+
     let left = Arc::new(AtomicU32::new(failures));
     let fast = env.from_source_with(fast, strategy(), "fast");
     let both = env.from_source_with(slow, strategy(), "slow").union(fast);
@@ -137,6 +140,7 @@ fn run(aligned: bool, failures: u32) -> i64 {
             Ok(n)
         })
         .collect();
+
     env.execute("pace").expect("runs");
     assert!(seen.len() >= 300);
     largest_lead.load(SeqCst)

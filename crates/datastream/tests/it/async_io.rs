@@ -165,14 +165,17 @@ fn unordered_results_are_emitted_on_completion_without_crossing_watermarks() {
     harness.watermark(25).expect("goes on");
     harness.push_all([(3, 30)]).expect("goes on");
     harness.watermark(35).expect("goes on");
+
     service.respond(3, Response::Times(1));
     service.respond(2, Response::Times(2));
     let output = take_until(&mut harness, |output| output.len() >= 3);
     assert_eq!(output, [Watermark(0), Record(2, 20), Record(2, 20)]);
     assert!(!harness.snapshot().expect("a snapshot").is_empty());
+
     service.respond(1, Response::Times(0));
     harness.drain(WAIT_TIMEOUT).expect("drains");
     assert_eq!(harness.take_output(), [Watermark(25), Record(3, 30), Watermark(35)]);
+
     harness.watermark(40).expect("goes on");
     assert_eq!(harness.take_output(), [Watermark(40)]);
     assert!(harness.snapshot().expect("a snapshot").is_empty());
@@ -258,6 +261,7 @@ fn call_is_retried_with_backoff_until_attempts_are_exhausted() {
     let retry = AsyncRetryStrategy::exponential_backoff(3, seconds(10), seconds(25), 2.0);
     let mut harness = with_retry(&service, NO_TIMEOUT, retry.if_result(<[u64]>::is_empty));
     harness.push(1, 10).expect("goes on");
+
     // The delays are 10, 20 and 25 seconds, each measured from the response.
     for (attempt, response, next) in
         [(1, Response::Error, 10), (2, Response::Times(0), 30), (3, Response::Error, 55)]
@@ -274,6 +278,7 @@ fn call_is_retried_with_backoff_until_attempts_are_exhausted() {
         harness.set_processing_time(next * 1000).expect("goes on");
         wait_until(|| service.attempts(1) == attempt + 1);
     }
+
     assert_eq!(harness.take_output(), []);
     service.respond(1, Response::Error);
     assert!(run_until_failure(&mut harness).contains("no answer for 1"));

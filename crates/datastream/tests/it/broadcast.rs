@@ -126,6 +126,7 @@ impl KeyedBroadcastProcessFunction<String, String, Rule> for Limits {
         } else {
             odd.clear()
         }
+
         context.register_event_time_timer(100);
         if rules.get(&name).is_some_and(|limit| now > *limit) {
             out.collect(format!("{name}: {now}"));
@@ -141,6 +142,7 @@ impl KeyedBroadcastProcessFunction<String, String, Rule> for Limits {
         out: &mut Collector<String>,
     ) -> Result {
         times.put(times.len() as u32, ());
+
         if name == "reset" {
             let mut visited = Vec::new();
             context.apply_to_keyed_state(|key, (count, odd)| {
@@ -150,9 +152,11 @@ impl KeyedBroadcastProcessFunction<String, String, Rule> for Limits {
             visited.sort();
             out.collect(format!("{} at {}", visited.join(", "), context.current_watermark()));
         }
+
         if name == "bad" {
             context.apply_to_keyed_state(|key, _| Err(format!("{key} is bad").into()))?;
         }
+
         apply((name, limit), rules);
         Ok(())
     }

@@ -172,6 +172,7 @@ fn run_job<V: Data + Sync>(
     let previous =
         env.from_channel(received).key_by(|pair: &(u64, V)| pair.0).process(Swap(state.into())).collect();
     env.configure(arguments.iter().map(|argument| (*argument).to_owned()))?;
+
     let job: JobHandle = env.execute_async("swap")?;
     pairs.send((1, value)).expect("the job runs");
     let savepoint = job.stop(directory).expect("a savepoint");

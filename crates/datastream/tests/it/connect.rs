@@ -58,11 +58,13 @@ fn watermark_is_the_minimum_of_both_inputs() {
             numbers.connect(words_).process(ReportTimes(words.clone()))
         })
         .expect("one task");
+
     harness.watermark_first(20).expect("goes on");
     harness.push_first(1, 5).expect("goes on");
     harness.watermark_second(10).expect("goes on");
     harness.push_first(2, i64::MIN).expect("goes on");
     harness.push_second("late".to_owned(), 3).expect("goes on");
+
     let expected = [
         HarnessOutput::Record((1, Some(5), i64::MIN), 5),
         HarnessOutput::Watermark(10),
@@ -70,6 +72,7 @@ fn watermark_is_the_minimum_of_both_inputs() {
     ];
     assert_eq!(harness.take_output(), expected);
     assert_eq!(harness.take_side_output(&words), [("late".to_owned(), 3)]);
+
     let error = harness.push_second(String::new(), 3).expect_err("fails").to_string();
     assert!(error.contains("an empty word"), "{error}");
 }
@@ -145,14 +148,17 @@ fn state_and_timers_are_shared_and_move_with_their_keys() {
             .process(BufferBothInputs)
     })
     .expect("one task");
+
     for key in 0..20 {
         harness.push_first((key, 7), 1).expect("goes on");
     }
     harness.push_second(("aaa".to_owned(), "three".to_owned()), 1).expect("goes on");
     harness.set_processing_time(49).expect("goes on");
+
     let snapshot = harness.snapshot().expect("a snapshot");
     let mut parts: Vec<_> =
         (0..3).map(|subtask| harness.restore(&snapshot, subtask, 3).expect("restores")).collect();
+
     let mut all = Vec::new();
     for part in &mut parts {
         part.set_processing_time(50).expect("goes on");
@@ -170,6 +176,7 @@ fn state_and_timers_are_shared_and_move_with_their_keys() {
         all.extend(part.take_records());
         assert!(part.snapshot().expect("a snapshot").is_empty(), "nothing is kept");
     }
+
     all.sort();
     let seven = |key, more: &[&str]| {
         let words = std::iter::once("7").chain(more.iter().copied());

@@ -51,13 +51,16 @@ fn stop_completes_while_a_sender_keeps_sending() {
             counter.fetch_add(1, Ordering::SeqCst);
         }
     });
+
     let env = StreamExecutionEnvironment::new();
     let out = env.from_channel(received).collect();
     let job = env.execute_async("numbers").expect("starts");
+
     while sent.load(Ordering::SeqCst) < 100 {
         std::thread::sleep(Duration::from_millis(1));
     }
     let before = sent.load(Ordering::SeqCst);
+
     job.stop(directory.path()).expect("a savepoint");
     sender.join().expect("the channel is closed");
     assert!(out.take().into_iter().take(before as usize).eq(0..before));

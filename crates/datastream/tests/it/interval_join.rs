@@ -65,15 +65,16 @@ fn records_within_bounds_match_in_either_arrival_order() {
 #[test]
 fn records_are_retained_until_no_match_can_arrive() {
     // A left record at 100 is retained until 105, and a right record at 100 until 102.
-    let kept = |push_left: bool, watermark: i64| {
+    let is_retained = |push_left: bool, watermark: i64| {
         let mut harness = join_harness(-2, 5, (false, false));
         if push_left { harness.push_first((1, 100), 100) } else { harness.push_second((1, 100), 100) }
             .expect("goes on");
         harness.watermark(watermark).expect("goes on");
         !harness.snapshot().expect("a snapshot").is_empty()
     };
-    assert!(kept(true, 104) && !kept(true, 105));
-    assert!(kept(false, 101) && !kept(false, 102));
+    assert!(is_retained(true, 104) && !is_retained(true, 105));
+    assert!(is_retained(false, 101) && !is_retained(false, 102));
+
     // Records expire individually: one record's timer must not evict the next.
     let mut harness = join_harness(-2, 5, (false, false));
     for at in [100, 101] {
@@ -82,6 +83,7 @@ fn records_are_retained_until_no_match_can_arrive() {
     harness.watermark(105).expect("goes on");
     harness.push_second((1, 106), 106).expect("goes on");
     assert_eq!(harness.take_records(), [((1, 101, 106), 106)]);
+
     // With negative bounds, all matches have arrived when the watermark reaches the record.
     let mut harness = join_harness(-9, -5, (false, false));
     harness.push_first((1, 100), 100).expect("goes on");
@@ -101,11 +103,13 @@ fn late_records_go_to_side_outputs() {
             .apply(|(_, left), (_, right)| (*left, *right))
     })
     .expect("one task");
+
     harness.push_second((1, 95), 95).expect("goes on");
     harness.watermark(100).expect("goes on");
     harness.push_first((1, 99), 99).expect("late");
     harness.push_first((1, 100), 100).expect("in time");
     harness.push_second((1, 98), 98).expect("late");
+
     assert_eq!(harness.take_records(), [((100, 95), 100)]);
     assert_eq!(harness.take_side_output(&left), [((1, 99), 99)]);
     assert_eq!(harness.take_side_output(&right), [((1, 98), 98)]);
@@ -133,12 +137,14 @@ impl ProcessJoinFunction<Record, Record> for EmitTimestamps {
         out: &mut Collector<(i64, i64)>,
     ) -> Result {
         assert_eq!((left.1, right.1), (context.left_timestamp(), context.right_timestamp()));
+
         let distance = right.1 - left.1;
         if distance.abs() > 5 {
             context.output(&self.0, distance);
         } else {
             out.collect((left.1, right.1));
         }
+
         if distance == 10 {
             return Err("too far".into());
         }
@@ -170,6 +176,7 @@ fn buffered_records_move_with_their_key_on_rescale() {
         harness.push_second((key, 200), 200).expect("goes on");
     }
     harness.watermark(99).expect("goes on");
+
     let snapshot = HarnessSnapshot::merge([harness.snapshot().expect("a snapshot")]);
     let mut pairs = Vec::new();
     for subtask in 0..4 {
@@ -185,6 +192,7 @@ fn buffered_records_move_with_their_key_on_rescale() {
         part.watermark(205).expect("goes on");
         assert!(part.snapshot().expect("a snapshot").is_empty(), "cleaned by timers of before");
     }
+
     pairs.sort();
     let expected: Vec<_> = (0..30).flat_map(|key| [((key, 100, 101), 101), ((key, 199, 200), 200)]).collect();
     assert_eq!(pairs, expected);

@@ -367,15 +367,19 @@ fn changes_reach_the_functions_of_a_running_job() {
     env.config_documents(["rules"]).set_config_source(ManualConfigSource(job, end));
     let _rows =
         env.from_sequence(0, u64::MAX).process(ReportRevisions { last: 0, revisions: sender }).collect();
+
     let job = env.execute_async("changes").expect("starts");
     let following = jobs.recv_timeout(TIMEOUT).expect("followed");
     assert_eq!(revisions.recv_timeout(TIMEOUT), Ok(1));
+
     following.reconfigure(Arc::new(rules(3))).expect("small");
     assert_eq!(revisions.recv_timeout(TIMEOUT), Ok(3));
+
     following.reconfigure(Arc::new(rules(2))).expect("ignored");
     following.reconfigure(Arc::new(rules(4))).expect("small");
     assert_eq!(revisions.recv_timeout(TIMEOUT), Ok(4));
     assert!(ended.try_recv().is_err(), "the job runs still");
+
     job.cancel();
     assert_eq!(job.wait().expect("cancelled"), JobStatus::Canceled);
     assert_eq!(ended.try_recv(), Ok("not followed any more"));
@@ -419,6 +423,7 @@ fn config_or_last_valid_falls_back_to_the_last_valid_revision() -> Result {
         let data = serde_json::json!({"threshold": "high"});
         ConfigSnapshot::from_iter([("rules".to_owned(), ConfigDocument { revision, data })])
     };
+
     let mut harness = OperatorHarness::new(|numbers| numbers.process(LastValid))?;
     for config in [rules(1), broken(2), broken(3), rules(4)] {
         harness.set_config(config)?;
@@ -426,6 +431,7 @@ fn config_or_last_valid_falls_back_to_the_last_valid_revision() -> Result {
     }
     let seen: Vec<_> = harness.take_records().into_iter().map(|(seen, _)| seen).collect();
     assert_eq!(seen, [(1, 10), (1, 10), (1, 10), (4, 40)]);
+
     let mut first = harness.subtask(0, 1)?;
     first.set_config(broken(1))?;
     assert!(first.push(0, 0).is_err(), "there is none to go on with");

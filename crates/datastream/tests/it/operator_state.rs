@@ -121,11 +121,14 @@ fn state_incompatible_with_a_changed_struct_is_rejected() {
         };
         OperatorHarness::new(job).expect("opens")
     }
+
     let mut before = harness::<before::Seen>();
     before.push(1, 0).expect("runs");
     let snapshot = before.snapshot().expect("snapshots");
+
     assert!(before.restore(&snapshot, 0, 1).is_ok());
     assert!(harness::<Seen>().restore(&snapshot, 0, 1).is_ok(), "the order of fields does not matter");
+
     let error = harness::<Texts>().restore(&snapshot, 0, 1).expect_err("refused").to_string();
     let why = "state `seen` was written as `value by u64: Seen{first: i64, last: i64}`, and cannot be read as `value by u64: \
                Texts{first: String, last: String}`: `first`: invalid type: integer `0`, expected a string";

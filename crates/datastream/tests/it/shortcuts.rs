@@ -18,6 +18,7 @@ fn a_channel_is_read_again_from_the_latest_checkpoint() {
     env.set("restart-strategy.type", "fixed-delay").expect("valid");
     env.set("restart-strategy.fixed-delay.delay", "1 ms").expect("valid");
     env.set("restart-strategy.fixed-delay.attempts", "100").expect("valid");
+
     let failures = std::sync::Arc::new(std::sync::atomic::AtomicU64::new(0));
     let totals = env
         .from_channel(received)
@@ -28,11 +29,13 @@ fn a_channel_is_read_again_from_the_latest_checkpoint() {
         .key_by(|_| ())
         .sum(|total| total)
         .collect();
+
     let job = env.execute_async("totals").expect("starts");
     for n in 1..=3_000 {
         numbers.send(n).expect("the job runs");
     }
     drop(numbers);
+
     assert_eq!(job.wait().expect("it ends with the channel"), JobStatus::Finished);
     assert_eq!(totals.take().last(), Some(&(3_000 * 3_001 / 2)), "each counts once");
 }
@@ -52,13 +55,16 @@ fn iterator_resumes_in_a_new_run_after_stop_by_handle() {
             .uid("seen");
         env.execute_async("numbers").expect("starts")
     };
+
     let job = run(None);
     assert_eq!(numbers.recv_timeout(Duration::from_secs(60)), Ok(0));
     let savepoint = job.savepoint(directory.path()).expect("a savepoint");
     assert!(savepoint.join("_metadata").exists());
+
     let stopped = job.stop(directory.path()).expect("a savepoint");
     assert_eq!(job.wait().expect("it ends"), JobStatus::Finished);
     let last = numbers.try_iter().last().unwrap_or(0);
+
     let job = run(Some(stopped));
     assert_eq!(numbers.recv_timeout(Duration::from_secs(60)), Ok(last + 1), "none is missing or there twice");
     job.cancel();
@@ -107,6 +113,7 @@ fn boxed_stream_chains_same_type_operators_without_new_tasks() {
         }
         let times = WatermarkStrategy::for_monotonous_timestamps().with_timestamp_assigner(|n: &i64, _| *n);
         let texts = numbers.assign_timestamps_and_watermarks(times).map(|n| n.to_string()).collect();
+
         let job = env.execute_async("boxed").expect("starts");
         let tasks = job.vertices().len();
         job.wait().expect("it runs");
@@ -126,6 +133,7 @@ fn field_aggregations_compute_sum_min_and_max() {
         )
     };
     let by_shop = || sales().key_by_ref(|(shop, ..)| shop.as_str());
+
     let sum = by_shop().sum(|s| &mut s.1);
     let min = by_shop().min(|s| &mut s.1);
     let max = by_shop().max(|s| &mut s.1);
@@ -135,6 +143,7 @@ fn field_aggregations_compute_sum_min_and_max() {
     let min_by = by_shop().min_by(|s| s.1).collect();
     let max_by = by_shop().max_by(|s| s.1).collect();
     let pairs = by_shop().count_window(3).sum(|s| &mut s.1).name("pairs").collect();
+
     env.execute("sales").expect("it runs");
     let last = |all: Vec<(String, i32, char)>| all.last().map(|(_, n, c)| (*n, *c));
     assert_eq!(

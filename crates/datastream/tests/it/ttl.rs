@@ -264,6 +264,7 @@ fn checkpoint_preserves_age_and_omits_expired_values() {
 fn a_state_written_without_a_time_to_live_cannot_be_restored_with_one() {
     let mut without = harness(None);
     let with = harness(Some(ttl()));
+
     without.push((1, "set".to_owned(), 5), 0).expect("runs");
     let snapshot: HarnessSnapshot = without.snapshot().expect("snapshots");
     let error = with.restore(&snapshot, 0, 1).expect_err("refused").to_string();
@@ -273,6 +274,7 @@ fn a_state_written_without_a_time_to_live_cannot_be_restored_with_one() {
         ),
         "{error}"
     );
+
     let zero = OperatorHarness::new(|steps: DataStream<(u32, String, i64)>| {
         steps
             .key_by(|(key, ..): &(u32, String, i64)| *key)

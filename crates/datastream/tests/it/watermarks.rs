@@ -21,12 +21,14 @@ fn seconds()
 fn operator_assigns_timestamps_and_ignores_all_but_the_final_upstream_watermark() {
     let mut harness =
         OperatorHarness::new(|stream| stream.assign_timestamps_and_watermarks(seconds())).expect("opens");
+
     harness.push(10, 77).expect("runs");
     harness.watermark(9_500).expect("runs");
     harness.idle(true);
     harness.push_all([(9, 0), (12, 0), (11, 0)]).expect("runs");
     harness.push(10, 0).expect("runs");
     harness.finish().expect("runs");
+
     let expected = [
         Record(10, 10_000),
         Watermark(7_999),
@@ -77,15 +79,18 @@ fn idle_operator_becomes_active_on_its_next_record() {
     let mut harness =
         OperatorHarness::new(|stream| stream.map(|n: i64| n).assign_timestamps_and_watermarks(strategy))
             .expect("opens");
+
     harness.set_processing_time(4_999).expect("runs");
     harness.push(10, 0).expect("runs");
     harness.set_processing_time(9_998).expect("runs");
     assert_eq!(harness.take_output(), [Record(10, 10_000), Watermark(7_999)]);
+
     harness.set_processing_time(9_999).expect("runs");
     harness.set_processing_time(50_000).expect("runs");
     harness.idle(true);
     harness.idle(false);
     assert_eq!(harness.take_output(), [Idle]);
+
     harness.push(11, 0).expect("runs");
     assert_eq!(harness.take_output(), [Record(11, 11_000), Active, Watermark(8_999)]);
 }
@@ -129,11 +134,13 @@ fn last_watermark_strategy_in_a_chain_wins() {
             .assign_timestamps_and_watermarks(WatermarkStrategy::for_generator(PunctuateOnNines))
     })
     .expect("opens");
+
     harness.push(18, 0).expect("runs");
     harness.push(19, 0).expect("runs");
     harness.push(30, 0).expect("runs");
     let expected = [Record(18, 18_000), Record(19, 19_000), Watermark(19_000), Record(30, 30_000)];
     assert_eq!(harness.take_output(), expected);
+
     let mut none = OperatorHarness::new(|stream| {
         stream
             .assign_timestamps_and_watermarks(seconds())

@@ -137,16 +137,21 @@ fn records_within_allowed_lateness_refire_and_later_ones_go_to_side_output() {
             )
     })
     .expect("opens");
+
     push(&mut harness, &[(1, 1, 5), (2, 2, 5)]);
     assert_eq!(advance_watermark(&mut harness, 9), [(1, 1, 0, 10), (2, 2, 0, 10)]);
+
     push(&mut harness, &[(1, 4, 3)]);
     assert_eq!(take(&mut harness), [(1, 5, 0, 10)]);
+
     // Late records for a key that had no contents in this window.
     push(&mut harness, &[(3, 8, 9), (3, 16, 9)]);
     assert_eq!(harness.take_records(), [((3, 8, 0, 10), 9), ((3, 24, 0, 10), 9)]);
+
     assert_eq!(advance_watermark(&mut harness, 13), []);
     push(&mut harness, &[(1, 32, 0)]);
     assert_eq!(take(&mut harness), [(1, 37, 0, 10)]);
+
     assert_eq!(advance_watermark(&mut harness, 14), []);
     push(&mut harness, &[(1, 64, 9), (1, 128, 10)]);
     assert_eq!(advance_watermark(&mut harness, 30), [(1, 128, 10, 20)]);
@@ -167,10 +172,12 @@ fn a_record_late_for_some_of_its_windows_is_not_late() {
             )
     })
     .expect("opens");
+
     assert_eq!(advance_watermark(&mut harness, 10), []);
     // [-5, 5) has expired. [0, 10) has ended, but still accepts the record.
     push(&mut harness, &[(1, 1, 4)]);
     assert_eq!(take(&mut harness), [(1, 1, 0, 10)]);
+
     assert_eq!(advance_watermark(&mut harness, 11), []);
     push(&mut harness, &[(1, 2, 4), (1, 4, 5)]);
     assert_eq!(advance_watermark(&mut harness, i64::MAX), [(1, 4, 5, 15)]);
@@ -203,21 +210,26 @@ fn late_session_is_dropped_unless_it_merges_with_an_open_session() {
             )
     })
     .expect("opens");
+
     push(&mut harness, &[(1, 1, 10), (1, 2, 15)]);
     assert_eq!(advance_watermark(&mut harness, 24), [(1, 3, 10, 25)]);
+
     // Late but allowed: the session grows, and is emitted at once if it still ended before the watermark.
     push(&mut harness, &[(1, 4, 12)]);
     assert_eq!(take(&mut harness), [(1, 7, 10, 25)]);
     push(&mut harness, &[(1, 8, 3)]);
     assert_eq!(take(&mut harness), [(1, 15, 3, 25)]);
+
     push(&mut harness, &[(1, 16, 20)]);
     assert_eq!(take(&mut harness), []);
     assert_eq!(advance_watermark(&mut harness, 29), [(1, 31, 3, 30)]);
+
     // On its own, the next record would be late: its window's end, 19, plus the allowed lateness is before
     // the watermark of 38. Merged into the session, it is not late.
     assert_eq!(advance_watermark(&mut harness, 38), []);
     push(&mut harness, &[(1, 32, 9), (2, 64, 9)]);
     assert_eq!(take(&mut harness), [(1, 63, 3, 30)]);
+
     // The session is cleaned up at 29 + 10.
     assert_eq!(advance_watermark(&mut harness, 39), []);
     push(&mut harness, &[(1, 128, 29)]);

@@ -33,12 +33,14 @@ impl ProcessWindowFunction<u8, TimeWindow, u8> for CountFirings {
     ) -> Result {
         let own = context.window_state::<u32>("own")?;
         own.update(own.value().unwrap_or(0) + 1);
+
         let mut all = 0;
         if self.declares.contains(&"all") {
             let state = context.global_state::<u64>("all")?;
             all = state.value().unwrap_or(0) + 1;
             state.update(all);
         }
+
         out.collect((*key, own.value().unwrap_or(0), all));
         Ok(())
     }

@@ -84,13 +84,16 @@ fn continuous_event_time_trigger_fires_periodically() {
     // The trigger fires at the multiples of 6 after the record, and at the window's end.
     assert_eq!(advance_watermark(&mut harness, 11), []);
     assert_eq!(advance_watermark(&mut harness, 12), [(1, 1, 0, 20)]);
+
     push(&mut harness, &[(1, 2, 8)]);
     assert_eq!(advance_watermark(&mut harness, 17), []);
     assert_eq!(advance_watermark(&mut harness, 18), [(1, 3, 0, 20)]);
     assert_eq!(advance_watermark(&mut harness, 19), [(1, 3, 0, 20)]);
+
     push(&mut harness, &[(1, 4, 8)]);
     assert_eq!(take(&mut harness), [(1, 7, 0, 20)]);
     assert_eq!(advance_watermark(&mut harness, i64::MAX), []);
+
     // A merged session fires at the earliest firing time of its parts.
     let mut harness = sums(EventTimeSessionWindows::with_gap(ms(10)), ContinuousEventTimeTrigger::of(ms(6)));
     push(&mut harness, &[(1, 1, 1), (1, 2, 15), (1, 4, 8)]);

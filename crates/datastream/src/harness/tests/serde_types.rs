@@ -129,11 +129,13 @@ fn keyed_state_timers_and_windows_spill_and_restore() {
         ("tumbling", OperatorHarness::new(|rows| rows.key_by(key).window(tumbling).reduce(concat))),
         ("sessions", OperatorHarness::new(|rows| rows.key_by(key).window(sessions).reduce(concat))),
     ];
+
     let expected: Vec<Row> = (0..KEYS).map(|number| concat(row(number, 0), row(number, 1))).collect();
     for (name, harness) in harnesses {
         let template = with_memory_budget(&harness.expect("opens"), BUDGET, directory.path());
         let mut task = template.subtask(0, 1).expect("opens");
         let mut out = Vec::new();
+
         for round in 0..2 {
             for first in (0..KEYS).step_by(20) {
                 task.push_all((first..first + 20).map(|number| (row(number, round), round))).expect(name);
@@ -145,6 +147,7 @@ fn keyed_state_timers_and_windows_spill_and_restore() {
             drop(task);
             task = template.restore(&snapshot, 0, 1).expect(name);
         }
+
         task.finish().expect(name);
         out.extend(task.take_records());
         let mut out: Vec<Row> = out.into_iter().map(|(row, _)| row).filter(|row| row.1.len() > 1).collect();

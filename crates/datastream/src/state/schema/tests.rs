@@ -113,22 +113,26 @@ fn incompatible_changes_are_rejected_by_name() {
         id: i64,
         count: u64,
     }
+
     #[derive(Debug, Deserialize)]
     #[expect(dead_code, reason = "it is never made")]
     struct Text {
         id: String,
     }
+
     #[derive(Debug, Deserialize)]
     #[expect(dead_code, reason = "it is never made")]
     struct Other {
         #[serde(default)]
         count: u64,
     }
+
     #[derive(Debug, Deserialize)]
     #[expect(dead_code, reason = "it is never made")]
     struct Narrow {
         id: u8,
     }
+
     let bytes = postcard::to_allocvec(&(700u32, 0.1f64)).expect("plain values");
     let schema = Schema::Struct(
         "Old".into(),
@@ -137,12 +141,14 @@ fn incompatible_changes_are_rejected_by_name() {
             ("share".into(), Schema::Primitive(Primitive::F64)),
         ],
     );
+
     assert_eq!(read::<Needs>(&schema, &bytes).expect_err("refused"), "missing field `count`");
     let text = read::<Text>(&schema, &bytes).expect_err("refused");
     assert_eq!(text, "`id`: invalid type: integer `700`, expected a string");
     let other = read::<Other>(&schema, &bytes).expect_err("refused");
     assert_eq!(other, "`Other` has none of the fields of the stored type `Old`");
     assert!(read::<Narrow>(&schema, &bytes).expect_err("refused").starts_with("`id`: invalid value"));
+
     #[derive(Debug, Deserialize)]
     #[expect(dead_code, reason = "it is never made")]
     struct Rounded {

@@ -215,10 +215,12 @@ impl MemoryBudget {
         let Some(plan) = self.plan_eviction(resident, batch_keys) else {
             return self.check_growth(resident, batch_keys.records);
         };
+
         let started_at = Instant::now();
         let keys = resident.keys();
         let has_spilled = spill(resident, &plan)?;
         let spilled_keys = keys.saturating_sub(resident.keys());
+
         self.is_too_large = self.share.is_too_large(self.memory_demand(resident, batch_keys.records));
         if !has_spilled {
             self.next_spill_at = Some(Instant::now() + RETRY_INTERVAL);

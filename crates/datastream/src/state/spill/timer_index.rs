@@ -115,10 +115,12 @@ mod tests {
         // Later rounds insert before existing entries, and the second round does not fit in memory.
         let rounds = [all.clone(), (0..70_000).map(|n| (n, n as u64 + 10)).collect(), vec![(-5, 3)]];
         all.extend(rounds[1..].concat());
+
         for entries in rounds {
             index.add(entries).and_then(|()| index.refill()).expect("there is room");
             assert!(index.earliest.len() <= MAX_IN_MEMORY);
         }
+
         all.sort_unstable();
         let mut addresses = Vec::new();
         for now in [-6, 50_000, Timestamp::MAX] {

@@ -107,18 +107,22 @@ impl KeyedProcessFunction<u64, Number> for EveryState {
         out: &mut Collector<Row>,
     ) -> Result {
         count.update(count.value().unwrap_or(0) + 1);
+
         last.add(n);
         let list = last.list();
         if list.len() > 3 {
             last.update(list[1..].to_vec());
         }
+
         remainders.put(n % 7, n);
         // Clear the state periodically, so that entries are removed and added again.
         if n % 5 == 0 {
             remainders.clear();
         }
+
         sum.add(n);
         mean.add((key, n));
+
         let parts = [
             count.value().unwrap_or_default(),
             last.list().iter().sum(),

@@ -131,6 +131,7 @@ impl SourceReader<Records<Number>> for Reader {
         if now_ms < self.due && !self.plan.is_ending() {
             return Ok(Poll::WaitUntil(self.due));
         }
+
         self.next %= self.splits.len();
         let (split, round) = &mut self.splits[self.next];
         let first = *round;
@@ -143,10 +144,12 @@ impl SourceReader<Records<Number>> for Reader {
             self.splits.remove(self.next);
             return Ok(Poll::SplitEnd(split.to_string()));
         }
+
         self.next += 1;
         if self.next == self.splits.len() {
             self.due = now_ms + 1;
         }
+
         let keys = split * KEYS_PER_SPLIT..(split + 1) * KEYS_PER_SPLIT;
         let values: Vec<Number> =
             rounds.flat_map(|round| keys.clone().map(move |key| (key, round))).collect();
