@@ -280,6 +280,7 @@ impl Generator {
             given.remove("json.fail-on-missing-field");
         }
         given.extend(required.iter().map(|(key, value)| (format!("{name}.{key}"), (*value).to_owned())));
+
         let format = Format::from_options(&Options::new("t", "filesystem", &given)).unwrap();
         let format = if self.random_below(4) == 0 { format.exact(self.random_below(2) == 0) } else { format };
         let reads_all = self.random_below(2) == 0;

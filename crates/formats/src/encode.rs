@@ -305,6 +305,7 @@ mod tests {
         let texts = StringArray::from(vec![Some(""), None, Some("a,\"b\"")]);
         let numbers = Int64Array::from(vec![Some(1), None, Some(3)]);
         let rows = RecordBatch::try_new(Arc::new(schema), vec![Arc::new(numbers), Arc::new(texts)]).unwrap();
+
         let text = |form| {
             let mut encoder = RowEncoder::new(form, &columns).unwrap();
             let mut out = Vec::new();
@@ -312,6 +313,7 @@ mod tests {
             encoder.encode(&rows, &mut out).unwrap();
             String::from_utf8(out).unwrap()
         };
+
         assert_eq!(text(TextForm::Csv), "n,\"a \"\"text\"\"\"\n1,\"\"\n,\n3,\"a,\"\"b\"\"\"\n");
         assert_eq!(
             text(TextForm::Json),

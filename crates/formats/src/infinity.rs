@@ -203,6 +203,7 @@ mod tests {
                 _ => -1,
             })
         };
+
         use InfinityMode::{Fail, Limit, Null};
         assert_eq!(read(TypeKind::Date, Limit, b"infinity"), Some(LAST_DAY));
         assert_eq!(read(TypeKind::Date, Limit, b"-infinity"), Some(FIRST_DAY));

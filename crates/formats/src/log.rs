@@ -397,17 +397,20 @@ mod tests {
             texts(parse_access_line(combined)),
             r#"203.0.113.1|Ann Lee|20/Dec/2025:00:00:01 +0100|GET /a?b=\"c\" HTTP/1.1|GET|/a?b=\"c\"|200|512|-|Mozilla/5.0 (X11; Linux)"#
         );
+
         let common = br#"::1 - - [20/Dec/2025:00:00:01 +0100] "\x16\x03" 400 -"#;
         assert_eq!(
             texts(parse_access_line(common)),
             r"::1|-|20/Dec/2025:00:00:01 +0100|\x16\x03|-|-|400|-|-|-"
         );
         assert_eq!(parse_access_line(b"started"), None);
+
         let columns = columns("nginx");
         let mut decoder =
             LogDecoder::new(LogOptions { name: "nginx", ignore_parse_errors: false }, &columns, &[2, 6]);
         let bytes = [&combined[..], b"\n\n", common].concat();
         assert_eq!(decoder.decode(&bytes, true, usize::MAX, 10).unwrap(), bytes.len());
+
         let rows = decoder.finish().unwrap();
         let mut out = Vec::new();
         crate::print::print_batch(&rows, 2, b"", &mut out).unwrap();
@@ -415,6 +418,7 @@ mod tests {
             String::from_utf8(out).unwrap(),
             "+I[2025-12-19T23:00:01Z, 200]\n+I[2025-12-19T23:00:01Z, 400]\n"
         );
+
         assert!(decoder.decode(b"started\n", true, usize::MAX, 10).is_err());
     }
 

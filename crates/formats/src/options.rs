@@ -305,11 +305,13 @@ impl<'a> Options<'a> {
                 .filter(|name| !known.is_declared(name, OptionSpec::is))
                 .collect::<Vec<_>>()
         );
+
         let unknown: Vec<&str> =
             self.given.keys().map(String::as_str).filter(|name| !known.is_known(name)).collect();
         if unknown.is_empty() {
             return Ok(());
         }
+
         let declared = known
             .declared
             .iter()
@@ -372,7 +374,8 @@ mod tests {
             only("mode", "FULL"),
             needless("fetch-size"),
         ];
-        let told = |given: &[(&str, &str)], using| {
+
+        let warnings_for = |given: &[(&str, &str)], using| {
             let given = given.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();
             let warnings = Warnings::default();
             let options = Options::new("t", "print", &given).with_warnings(warnings.clone());
@@ -381,13 +384,14 @@ mod tests {
             options.within("x.").warn_ignored("y");
             warnings.take().join("; ")
         };
+
         let both = [("sink.parallelism", "1"), ("scan.parallelism", "1"), ("fetch-size", "9"), ("a", "b")];
-        assert_eq!(told(&both, TableUsage::Sink), "table `t`: 'sink.parallelism' changes nothing here");
-        assert_eq!(told(&both, TableUsage::Scan), "table `t`: 'scan.parallelism' changes nothing here");
-        assert_eq!(told(&both, TableUsage::Lookup), "");
-        assert_eq!(told(&[("mode", "full")], TableUsage::Lookup), "");
-        assert_eq!(told(&[("mode", "NONE")], TableUsage::Lookup), "table `t`: 'mode' changes nothing here");
-        assert_eq!(told(&[("x.y", "")], TableUsage::Scan), "table `t`: 'x.y' changes nothing here");
+        assert_eq!(warnings_for(&both, TableUsage::Sink), "table `t`: 'sink.parallelism' changes nothing here");
+        assert_eq!(warnings_for(&both, TableUsage::Scan), "table `t`: 'scan.parallelism' changes nothing here");
+        assert_eq!(warnings_for(&both, TableUsage::Lookup), "");
+        assert_eq!(warnings_for(&[("mode", "full")], TableUsage::Lookup), "");
+        assert_eq!(warnings_for(&[("mode", "NONE")], TableUsage::Lookup), "table `t`: 'mode' changes nothing here");
+        assert_eq!(warnings_for(&[("x.y", "")], TableUsage::Scan), "table `t`: 'x.y' changes nothing here");
     }
 
     #[test]

@@ -116,12 +116,14 @@ pub fn print_batch(
         }
         _ => None,
     };
+
     let cells = batch
         .columns()
         .iter()
         .take(columns)
         .map(|array| Column::new(array.as_ref()))
         .collect::<OperatorResult<Vec<_>>>()?;
+
     for row in 0..batch.num_rows() {
         out.extend_from_slice(prefix);
         let kind: &[u8; 2] = match kinds.map_or(0, |kinds| kinds.value(row)) {

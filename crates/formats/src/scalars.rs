@@ -228,9 +228,11 @@ pub(crate) fn date(bytes: &[u8], at: usize) -> Option<(i32, usize)> {
     const DAYS_BEFORE: [u32; 13] = [0, 31, 59, 90, 120, 151, 181, 212, 243, 273, 304, 334, 365];
     /// The days from 0001-01-01 to 1970-01-01.
     const EPOCH: i32 = 719_162;
+
     let text: &[u8; 10] = bytes.get(at..)?.first_chunk()?;
     let [century, _, year, _, _, month, _, _] = digit_pairs(word(text, 0)?, *b"0000-00-")?;
     let [.., day, _] = digit_pairs(word(text, 2)?, *b"00-00-00")?;
+
     let is_leap = (if year == 0 { century } else { year }).is_multiple_of(4);
     let years = (u32::from(century) * 100 + u32::from(year)).checked_sub(1)?;
     let before = |month: u8| Some(DAYS_BEFORE.get(usize::from(month))? + u32::from(is_leap & (month >= 2)));
@@ -238,6 +240,7 @@ pub(crate) fn date(bytes: &[u8], at: usize) -> Option<(i32, usize)> {
     if day_of_year >= before(month)? {
         return None;
     }
+
     let days = years * 365 + years / 4 - years / 100 + years / 400 + day_of_year;
     Some((days as i32 - EPOCH, at + 10))
 }
@@ -301,11 +304,13 @@ impl TimestampSyntax {
         let text: &[u8; 20] = bytes.get(at..)?.first_chunk()?;
         let [.., b':', tens @ b'0'..=b'5', ones @ b'0'..=b'9', _] = *text else { return None };
         let seconds = minute + i64::from((tens - b'0') * 10 + (ones - b'0'));
+
         let (fraction, end) =
             if text[19] == b'.' { self.fraction(bytes, at + 20, per_second)? } else { (0, at + 19) };
         if zoned && *bytes.get(end)? != b'Z' {
             return None;
         }
+
         // Leave the first day of the representable range to the general parser.
         let day_before = (seconds - 86_400).checked_mul(per_second)?;
         Some((day_before.checked_add(86_400 * per_second + fraction)?, end + usize::from(zoned)))

@@ -333,6 +333,7 @@ fn time(text: &[u8]) -> Option<ValueTypes> {
     if text.len() == 10 {
         return Some(ValueTypes { types: DATE, days, ..ValueTypes::default() });
     }
+
     let format = if text[10] == b'T' { TimestampFormat::Iso8601 } else { TimestampFormat::Sql };
     let zoned = text.last() == Some(&b'Z');
     // 24:00 would be read as midnight of the next day.
@@ -340,6 +341,7 @@ fn time(text: &[u8]) -> Option<ValueTypes> {
     if text[11..].starts_with(b"24") {
         return None;
     }
+
     let fraction = text.iter().position(|byte| *byte == b'.').map_or(0, |point| text.len() - point - 1);
     let types = match (format, zoned) {
         (TimestampFormat::Sql, false) => TIMESTAMP,

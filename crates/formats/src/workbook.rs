@@ -48,20 +48,8 @@ impl WorkbookEncoder {
             sheet.write_string_with_format(0, at, column.name.as_str(), &bold).map_err(write_error)?;
         }
         sheet.set_freeze_panes(1, 0).map_err(write_error)?;
-        let format = |column: &Field| {
-            let form = match &column.data_type.kind {
-                TypeKind::Date => "yyyy-mm-dd".to_owned(),
-                TypeKind::Timestamp(_) | TypeKind::TimestampLtz(_) => "yyyy-mm-dd hh:mm:ss".to_owned(),
-                TypeKind::Time(_) => "hh:mm:ss".to_owned(),
-                TypeKind::Decimal { scale: scale @ 1.., .. } => {
-                    format!("#,##0.{}", "0".repeat(usize::from(*scale).min(15)))
-                }
-                _ => return Format::new(),
-            };
-            Format::new().set_num_format(form)
-        };
         Ok(Self {
-            formats: columns.iter().map(format).collect(),
+            formats: columns.iter().map(column_format).collect(),
             widths: columns.iter().map(|column| column.name.chars().count() + 1).collect(),
             columns: columns.to_vec(),
             book,
@@ -118,6 +106,20 @@ impl WorkbookEncoder {
     }
 }
 
+/// The cell format for a column's SQL type.
+fn column_format(column: &Field) -> Format {
+    let form = match &column.data_type.kind {
+        TypeKind::Date => "yyyy-mm-dd".to_owned(),
+        TypeKind::Timestamp(_) | TypeKind::TimestampLtz(_) => "yyyy-mm-dd hh:mm:ss".to_owned(),
+        TypeKind::Time(_) => "hh:mm:ss".to_owned(),
+        TypeKind::Decimal { scale: scale @ 1.., .. } => {
+            format!("#,##0.{}", "0".repeat(usize::from(*scale).min(15)))
+        }
+        _ => return Format::new(),
+    };
+    Format::new().set_num_format(form)
+}
+
 /// The numeric cell value; `None` if there is no exact one.
 fn number(cells: &TypedArray<'_>, row: usize) -> Option<f64> {
     let day = |days: i64| (days + EPOCH_DAYS >= FIRST_DAY).then_some((days + EPOCH_DAYS) as f64);
@@ -169,14 +171,17 @@ mod tests {
             ("text", Arc::new(StringArray::from(vec!["=1+1", "007"])) as _, true),
         ])
         .unwrap();
+
         let mut encoder = WorkbookEncoder::new(&columns).unwrap();
         let mut out = Vec::new();
         encoder.add(&rows).unwrap();
         encoder.finish(&mut out).unwrap();
+
         let mut book = open_workbook_auto_from_rs(std::io::Cursor::new(out)).unwrap();
         let sheet = book.worksheet_range_at(0).unwrap().unwrap();
         let at = |row, column| sheet.get((row, column)).cloned().unwrap_or_default();
         let text = |text: &str| Data::String(text.into());
+
         assert_eq!([at(0, 0), at(1, 0), at(1, 1)], [text("n"), Data::Float(7.0), Data::Float(1.1)]);
         assert!(
             matches!(at(1, 2), Data::DateTime(day) if day.to_ymd_hms_milli().0 == 2025),

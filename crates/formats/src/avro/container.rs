@@ -216,6 +216,7 @@ pub fn write<'s>(
     let written = WriterSchema::parse(schema, Names::default())?;
     let mut file = Vec::new();
     let sync = put_header(schema, "deflate", metadata, &mut file);
+
     let mut records = records.peekable();
     let mut block = Vec::new();
     let mut count = 0;
@@ -318,6 +319,7 @@ mod tests {
             let a = if at % 2 == 0 { Datum::Null } else { Datum::Long(i64::MIN / at) };
             Datum::Record(vec![("a", a), ("b", Datum::Array(vec![Datum::Bytes(vec![b'x'; 999]); 9]))])
         };
+
         let file = write(schema, &[], (0..20).map(record)).expect("written");
         let mut count = 0;
         let check = |found: &Datum<'_>| {
@@ -327,6 +329,7 @@ mod tests {
         };
         assert_eq!(read(&file, check), Ok(()));
         assert_eq!(count, 20);
+
         assert!(read(&file[..file.len() - 1], |_| Ok(())).is_err());
         let small = write(schema, &[], (1..2).map(record)).expect("written");
         let refused = (0..small.len()).filter(|at| {

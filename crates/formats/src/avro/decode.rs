@@ -417,11 +417,13 @@ mod tests {
         let long = |name| field(name, TypeKind::BigInt);
         let row = field("row", TypeKind::Row(vec![long("x"), long("y"), long("z")]));
         let mut decoder = decoder(text, &[long("a"), long("missing"), long("skipped"), row], &[0, 1, 3]);
+
         let message = [2, b'?', 4, 2, 6, 8, 0x80, 1];
         for length in 0..message.len() {
             assert!(decoder.decode(&message[..length], true, length, 1).is_err());
             decoder.decode(&message, true, message.len(), 1).unwrap();
         }
+
         let batch = decoder.finish().unwrap();
         let leaves = batch.columns()[..2].iter().chain(batch.column(2).as_struct().columns());
         for (array, expected) in leaves.zip([Some(64), None, Some(3), Some(2), None]) {

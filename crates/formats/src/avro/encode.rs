@@ -49,6 +49,7 @@ impl Encoder for AvroEncoder {
         let columns = batch.columns().iter().zip(&self.schemas);
         let columns = columns.map(|(array, schema)| Ok((Column::new(array.as_ref())?, schema)));
         let columns = columns.collect::<OperatorResult<Vec<_>>>()?;
+
         for row in 0..batch.num_rows() {
             out.extend_from_slice(&header);
             for (column, schema) in &columns {

@@ -228,6 +228,7 @@ impl AvroRows {
         if rows == 0 {
             return Ok(None);
         }
+
         let finished =
             self.builders.iter_mut().map(|builder| builder.as_mut().map(Column::finish).transpose());
         let finished = finished.collect::<Result<Vec<_>, _>>()?;

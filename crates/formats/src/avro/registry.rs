@@ -361,9 +361,11 @@ mod tests {
             ("GET /schemas/ids/7 ", 500, json!({"error_code": 50003, "message": "no leader"}).to_string()),
             ("GET /schemas/ids/7 ", 200, schema.clone()),
         ];
-        let (asked, _, server) = mock_registry(responses);
-        assert_eq!(asked.schema(7).expect("a schema").root, Schema::Text);
+
+        let (client, _, server) = mock_registry(responses);
+        assert_eq!(client.schema(7).expect("a schema").root, Schema::Text);
         server.join().expect("all was asked");
+
         // A second server responds immediately.
         let closed = TcpListener::bind("127.0.0.1:0").and_then(|port| port.local_addr()).expect("a port");
         let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
@@ -372,6 +374,7 @@ mod tests {
         let both = registry(&format!("http://{closed},http://{address}"));
         assert_eq!(both.schema(8).expect("a schema").root, Schema::Text);
         server.join().expect("all was asked");
+
         let away =
             registry(&format!("http://{closed}")).request_once("/", None).map(|_| ()).expect_err("closed");
         let away = away.to_string();
@@ -380,25 +383,28 @@ mod tests {
 
     #[test]
     fn registry_rejections_fail_without_retry() {
-        let no = |code: u64, message: &str| json!({"error_code": code, "message": message}).to_string();
+        let error_body = |code: u64, message: &str| json!({"error_code": code, "message": message}).to_string();
         let incompatible = format!(
             "Schema being registered is incompatible with an earlier schema for subject \"orders-value\", details: \
              [{{errorType:'READER_FIELD_MISSING_DEFAULT_VALUE', description:'The field 'extra' has no default value', \
              additionalInfo:'extra'}}, {{oldSchema: '{}'}}]",
             "x".repeat(2000)
         );
+
         let responses = vec![
-            ("GET /schemas/ids/7 ", 404, no(40403, "Schema 7 not found")),
-            ("GET /schemas/ids/7 ", 404, no(404, "Could not find\n resource")),
-            ("GET /schemas/ids/7 ", 401, no(401, "Unauthorized")),
-            ("POST /subjects/orders-value/versions ", 409, no(409, &incompatible)),
-            ("POST /subjects/orders-value/versions ", 422, no(42201, "Invalid schema")),
+            ("GET /schemas/ids/7 ", 404, error_body(40403, "Schema 7 not found")),
+            ("GET /schemas/ids/7 ", 404, error_body(404, "Could not find\n resource")),
+            ("GET /schemas/ids/7 ", 401, error_body(401, "Unauthorized")),
+            ("POST /subjects/orders-value/versions ", 409, error_body(409, &incompatible)),
+            ("POST /subjects/orders-value/versions ", 422, error_body(42201, "Invalid schema")),
             ("GET /schemas/ids/9 ", 200, json!({"schemaType": "PROTOBUF", "schema": ""}).to_string()),
         ];
+
         let (registry, address, server) = mock_registry(responses);
         let begin = format!("the schema registry at {address}");
         let unknown = malformed(registry.schema(7));
         assert_eq!(unknown, format!("{begin} has no schema 7, which the record refers to"));
+
         let failure = || match registry.schema(7) {
             Err(DocumentError::Unavailable(error)) if !error.is_recoverable() => error.to_string(),
             other => panic!("{other:?}"),
@@ -409,6 +415,7 @@ mod tests {
         );
         let login = "'avro-confluent.basic-auth.user-info' must be credentials that permit this request";
         assert_eq!(failure(), format!("{begin} returned 401: Unauthorized; {login}"));
+
         let refused = || registry.register("\"string\"").expect_err("refused");
         let begin = format!("cannot register the table's schema for `orders-value`: {begin}");
         assert_eq!(
@@ -418,11 +425,13 @@ mod tests {
                  schemas, under its compatibility setting"
             )
         );
+
         let invalid = refused();
         assert_eq!(
             (invalid.to_string(), invalid.is_recoverable()),
             (format!("{begin} returned 422: Invalid schema"), false)
         );
+
         assert!(malformed(registry.schema(9)).ends_with("its type is PROTOBUF, not Avro"));
         server.join().expect("all was asked");
     }
@@ -434,6 +443,7 @@ mod tests {
         let order = r#"{"type": "record", "name": "Order", "namespace": "shop", "fields": [{"name": "by", "type": "Customer"}]}"#;
         let customer = r#"{"type": "record", "name": "shop.Customer", "fields": [{"name": "at", "type": "shop.Place"}]}"#;
         let place = r#"{"type": "enum", "name": "Place", "namespace": "shop", "symbols": ["HERE"]}"#;
+
         let responses = vec![
             (
                 "GET /schemas/ids/1 ",
@@ -447,9 +457,11 @@ mod tests {
             ),
             ("GET /subjects/a%20place/versions/1 ", 200, json!({"id": 3, "schema": place}).to_string()),
         ];
+
         let (registry, _, server) = mock_registry(responses);
         let written = registry.schema(1).expect("a schema");
         server.join().expect("all was asked");
+
         let Schema::Record(order) = &written.root else { panic!("{written:?}") };
         let Schema::Record(customer) = written.resolve(&order[0].1) else { panic!("{written:?}") };
         assert_eq!(written.resolve(&customer[0].1), &Schema::Enum(vec!["HERE".into()]));

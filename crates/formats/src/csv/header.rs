@@ -119,6 +119,7 @@ fn read(
             break;
         }
     }
+
     match bytes.get(at - 1) {
         Some(b'\r') if at == bytes.len() && !eof => return HeaderRecordRead::Incomplete,
         Some(b'\r') if bytes.get(at) == Some(&b'\n') => at += 1,

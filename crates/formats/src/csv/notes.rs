@@ -161,20 +161,22 @@ mod tests {
 
     #[test]
     fn footer_is_distinguished_from_data_rows() {
-        let kept = |text: &str, width| {
+        let without_footer = |text: &str, width| {
             let options = CsvOptions { delimiter: b';', ..CsvOptions::default() };
             footer(&options, text.as_bytes(), width, Coverage::AllRows)
                 .start
                 .map(|begin| text[..begin].to_owned())
         };
-        assert_eq!(kept("1;a;3\n;;\nSumme;;3\n", 3).as_deref(), Some("1;a;3\n;;\n"));
-        assert_eq!(kept("1;a;3\r\nGesamt: ;;3\r\n\r\nStand: 1.1.2025\r\n", 3).as_deref(), Some("1;a;3\r\n"));
-        assert_eq!(kept("1;a;3\n2;;\n", 3), None, "a row may have nothing but its id");
-        assert_eq!(kept("1;a;3\nTotalEnergies;b;4", 3), None);
-        assert_eq!(kept("1;a;3\n2;b;4\nQuelle: Amt;;\n", 3).as_deref(), Some("1;a;3\n2;b;4\n"));
-        assert_eq!(kept("a;3\nb", 2), None, "a line that was cut off");
-        assert_eq!(kept("Brot;a;3\nBrot und Butter;;\n", 3), None);
-        assert_eq!(kept("a\nb\n", 1), None);
+
+        assert_eq!(without_footer("1;a;3\n;;\nSumme;;3\n", 3).as_deref(), Some("1;a;3\n;;\n"));
+        assert_eq!(without_footer("1;a;3\r\nGesamt: ;;3\r\n\r\nStand: 1.1.2025\r\n", 3).as_deref(), Some("1;a;3\r\n"));
+        assert_eq!(without_footer("1;a;3\n2;;\n", 3), None, "a row may have nothing but its id");
+        assert_eq!(without_footer("1;a;3\nTotalEnergies;b;4", 3), None);
+        assert_eq!(without_footer("1;a;3\n2;b;4\nQuelle: Amt;;\n", 3).as_deref(), Some("1;a;3\n2;b;4\n"));
+        assert_eq!(without_footer("a;3\nb", 2), None, "a line that was cut off");
+        assert_eq!(without_footer("Brot;a;3\nBrot und Butter;;\n", 3), None);
+        assert_eq!(without_footer("a\nb\n", 1), None);
+
         assert_eq!(is_blank(b" ;;\r\n1", b';'), Some(3));
         assert_eq!(is_blank(b";;1\n", b';'), None);
     }

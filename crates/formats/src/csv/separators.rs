@@ -149,6 +149,7 @@ impl Syntax {
         if starts.len() < capacity {
             starts.resize(capacity, 0);
         }
+
         let end = bytes.len().min(at + MAX_RUN_BYTES).min(u32::MAX as usize - MASK_BYTES);
         let scan =
             self.scan(simd, bytes.get(at..end).unwrap_or_default(), at as u32, &mut starts[..capacity]);

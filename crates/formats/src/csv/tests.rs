@@ -67,18 +67,21 @@ fn escapes_comments_and_null_literals_are_parsed_as_in_flink() {
         "+I[a,b, c\\d] +I[q\"r, \n] +I[x\"y, z]"
     );
     assert_eq!(text(escape, "\"a\"\"b\",x\n"), "+I[a\"b, x]");
+
     let comments = CsvOptions { allow_comments: true, ..plain() };
     assert_eq!(
         text(comments.clone(), "#c,d\na,b\n #x,y\n\"#q\",r\n  \n\r\n\n  c, d\n\n "),
         "+I[a, b] +I[#q, r] +I[c,  d]"
     );
     assert_eq!(text(comments, "\n#c"), "");
+
     let empty = CsvOptions { null_literal: Some(Vec::new()), ..plain() };
     assert_eq!(text(empty.clone(), "\"\",x\n,\"\"\n"), "+I[null, x] +I[null, null]");
     assert_eq!(
         read_with(&columns(&[TypeKind::Int, TypeKind::Double]), empty, ",\n1,2\n"),
         "+I[null, null] +I[1, 2.0]"
     );
+
     let null = CsvOptions { null_literal: Some(b"NULL".to_vec()), ..plain() };
     assert_eq!(text(null, "\"NULL\",x\nNULL,\n"), "+I[null, x] +I[null, ]");
     let number = CsvOptions { null_literal: Some(b"-1".to_vec()), ..plain() };
@@ -117,6 +120,7 @@ fn numbers_and_times_are_parsed_as_in_flink() {
         "+I[1, 2] +I[-3, -9223372036854775808]"
     );
     assert_eq!(read(&[T::BigInt], "9223372036854775807\n"), "+I[9223372036854775807]");
+
     for (kind, bad) in [
         (T::Int, "1.0"),
         (T::Int, "2147483648"),
@@ -135,6 +139,7 @@ fn numbers_and_times_are_parsed_as_in_flink() {
         let answer = read(&[kind], &format!("{bad}\n"));
         assert!(answer.starts_with(&format!("ERROR column `a`: '{bad}' is not ")), "{answer}");
     }
+
     assert_eq!(read(&[T::Boolean], "true\nTRUE\n1\n\"\"\n"), "+I[true] +I[true] +I[false] +I[false]");
     assert_eq!(read(&[T::Date], "2013-02-30\n2013-01-02\n"), "+I[2013-03-02] +I[2013-01-02]");
     assert_eq!(read(&[T::Time(3)], "10:11:12.5\n10:11\n"), "+I[10:11:12.500] +I[10:11]");
@@ -150,6 +155,7 @@ fn numbers_and_times_are_parsed_as_in_flink() {
         "+I[2013-02-03T01:02:03.123456789] +I[1969-12-31T23:59:59.500]"
     );
     assert_eq!(read(&[T::TimestampLtz(3)], "2013-02-03 01:02:03.5Z\n"), "+I[2013-02-03T01:02:03.500Z]");
+
     assert_eq!(
         read(&[T::Decimal { precision: 5, scale: 2 }], "1.005\n1e2\n123456\n-0.005\n"),
         "+I[1.01] +I[100.00] +I[null] +I[-0.01]"
@@ -158,6 +164,7 @@ fn numbers_and_times_are_parsed_as_in_flink() {
         read(&[T::Double, T::Float], "1.5,1.1\nNaN,Infinity\n1e400,1d\n"),
         "+I[1.5, 1.1] +I[NaN, Infinity] +I[Infinity, 1.0]"
     );
+
     assert_eq!(read(&[T::Varbinary(9)], "Zm9v\n"), "+I[[102, 111, 111]]");
     let arrays = [T::Array(Box::new(T::Int.into())), T::Array(Box::new(DataType::string()))];
     assert_eq!(read(&arrays, "1;2;3,a;b\n,\n4,p\n"), "+I[[1, 2, 3], [a, b]] +I[[], []] +I[[4], [p]]");
@@ -181,6 +188,7 @@ fn each_kind_of_parse_warning_is_recorded_once() {
         let found = decoder.take_doubts().into_iter();
         found.map(|(warning, about)| (warning, about.offset, about.reason)).collect::<Vec<_>>()
     };
+
     let plain = CsvOptions::default;
     assert_eq!(parse_warnings(plain(), &[0, 1], "true,1\nFALSE,2\n"), []);
     assert_eq!(
@@ -198,15 +206,18 @@ fn each_kind_of_parse_warning_is_recorded_once() {
             ),
         ]
     );
+
     let dates = columns(&[TypeKind::Date]);
     let mut decoder = CsvDecoder::new(plain(), &dates, &[0]);
     decoder.decode(b"2024-02-29\n2024-01-31\n2023-02-29\n", true, usize::MAX, 99).unwrap();
     assert!(matches!(&decoder.take_doubts()[..], [(ParseWarning::Day, about)] if about.offset == 22));
+
     let header = parse_warnings(plain(), &[], "is it,how much\ntrue,1\n");
     assert!(
         matches!(&header[..], [(ParseWarning::Header, 0, reason)] if reason.contains("'csv.ignore-first-line'")),
         "{header:?}"
     );
+
     let ignore = CsvOptions { ignore_parse_errors: true, ..plain() };
     let ignored = parse_warnings(ignore, &[1], "true;1\ntrue,x\n");
     assert!(
@@ -263,6 +274,7 @@ fn strings_are_quoted_where_jackson_quotes() {
         "p q,,NULL,aaaaaaaaaaaaaaaaaaaaaaaa,aaaaaaaaaaaaaaaaaaaaaaaaa,\"a\"\"b\",\"a,b\",a+b,a-b,é€\n";
     let write = |options| write_with(&strings(10), options, values);
     let plain = CsvOptions::default;
+
     let usual = "\"p q\",,,aaaaaaaaaaaaaaaaaaaaaaaa,\"aaaaaaaaaaaaaaaaaaaaaaaaa\",\"a\"\"b\",\"a,b\",\"a+b\",a-b,é€\n";
     assert_eq!(write(plain()), usual);
     assert_eq!(write(CsvOptions { escape: Some(b'\\'), ..plain() }), usual);
@@ -278,6 +290,7 @@ fn strings_are_quoted_where_jackson_quotes() {
         write(CsvOptions { delimiter: b'|', ..plain() }),
         "\"p q\"|||\"aaaaaaaaaaaaaaaaaaaaaaaa\"|\"aaaaaaaaaaaaaaaaaaaaaaaaa\"|\"a\"\"b\"|\"a,b\"|\"a+b\"|\"a-b\"|é€\n"
     );
+
     let escaped = CsvOptions { escape: Some(b'\\'), ..plain() };
     assert_eq!(write_with(&strings(1), escaped, "\"a\\b\"\"c\"\n"), "\"a\\\\b\"\"c\"\n");
 }
@@ -304,6 +317,7 @@ fn numbers_and_times_are_written_as_flink_writes_them() {
         write_with(&types, CsvOptions { scientific: false, ..CsvOptions::default() }, values),
         "100,0,0.00000001,123456789012345678901234567.89,1.0E10,1.1,true\n"
     );
+
     let list = |t: T| T::Array(Box::new(t.into()));
     let types = columns(&[
         T::Date,

@@ -268,6 +268,7 @@ mod tests {
         for name in ["b/c/2.csv", "a.csv", "b/1.csv", ".hidden", "_SUCCESS", "_tmp/x.csv", "z.txt"] {
             std::fs::write(dir.path().join(name), "x").unwrap();
         }
+
         let names = |path: PathBuf| -> Vec<String> {
             let files = list(&path).unwrap();
             files.iter().map(|f| f.path.strip_prefix(dir.path()).unwrap().display().to_string()).collect()
@@ -276,13 +277,16 @@ mod tests {
         assert_eq!(names(dir.path().join("*.csv")), ["a.csv"]);
         assert_eq!(names(dir.path().join("?/?.csv")), ["b/1.csv"]);
         assert_eq!(names(dir.path().join("b/1.csv")), ["b/1.csv"]);
+
         let missing = list(&dir.path().join("nope")).unwrap_err().to_string();
         assert!(missing.starts_with("cannot read /") && missing.contains("nope"), "{missing}");
+
         std::fs::create_dir_all(dir.path().join("was?")).unwrap();
         std::fs::create_dir_all(dir.path().join("wasn")).unwrap();
         std::fs::write(dir.path().join("was?/1.csv"), "x").unwrap();
         std::fs::write(dir.path().join("wasn/1.csv"), "x").unwrap();
         assert_eq!(names(dir.path().join("was?/*.csv")), ["was?/1.csv"], "a directory of this very name");
+
         // Tests run in the crate's directory.
         assert_eq!(list(Path::new("Cargo.t?ml")).unwrap()[0].path, Path::new("Cargo.toml"));
         assert!(list(&dir.path().join("*.xml")).unwrap_err().to_string().starts_with("no file matches"));

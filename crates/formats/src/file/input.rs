@@ -165,6 +165,7 @@ pub(crate) fn last_bytes(file: &InputFile, max_bytes: usize, charset: Charset) -
     let read = || RandomAccessFile::open(&file.path).ok()?.read(file.length - length as u64, length).ok();
     let mut bytes = is_plain.then(read).flatten().unwrap_or_default();
     bytes.drain(..memchr::memchr(b'\n', &bytes).map_or(bytes.len(), |end| end + 1));
+
     if charset == Charset::UTF_8 {
         return bytes;
     }
@@ -286,12 +287,14 @@ pub(super) fn decode_stream(
     if content != Content::Bytes && start.starts_with(b"BZh") {
         (&mut bytes).take((MAGIC_BYTES - START_BYTES) as u64).read_to_end(&mut start)?;
     }
+
     let compression = Compression::detect(&start);
     if content != Content::Bytes && compression != Compression::None {
         bytes = compression.decompress(Cursor::new(start).chain(bytes))?;
         start = Vec::with_capacity(START_BYTES);
         (&mut bytes).take(START_BYTES as u64).read_to_end(&mut start)?;
     }
+
     let (encoding, mark, charset) = detect_encoding(&start, content)?;
     let text = decoded(Cursor::new(start.split_off(mark)).chain(bytes), encoding, charset);
     Ok(if matches!(content, Content::Lines(_)) {

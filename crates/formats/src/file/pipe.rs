@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, Cursor, ErrorKind, Read};
 use std::path::{Path, PathBuf};
-use std::sync::mpsc::{Receiver, RecvTimeoutError, TryRecvError, sync_channel};
+use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, TryRecvError, sync_channel};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
@@ -53,25 +53,8 @@ pub(crate) fn peek(path: &Path, max_bytes: usize) -> io::Result<(Vec<u8>, bool)>
     }
 
     let (send, chunks) = sync_channel(4);
-    let mut file = File::open(path)?;
-    let read = move || {
-        loop {
-            let mut chunk = vec![0; CHUNK_BYTES];
-            let read = match file.read(&mut chunk) {
-                Err(e) if e.kind() == ErrorKind::Interrupted => continue,
-                read => read,
-            };
-            let is_last = !matches!(read, Ok(1..));
-            let sent = send.send(read.map(|read| {
-                chunk.truncate(read);
-                chunk
-            }));
-            if is_last || sent.is_err() {
-                return;
-            }
-        }
-    };
-    std::thread::Builder::new().name("pipe".into()).spawn(read)?;
+    let file = File::open(path)?;
+    std::thread::Builder::new().name("pipe".into()).spawn(move || send_chunks(file, &send))?;
 
     let mut first = Vec::new();
     let mut rest = PipeRemainder::Ended;
@@ -98,6 +81,25 @@ pub(crate) fn peek(path: &Path, max_bytes: usize) -> io::Result<(Vec<u8>, bool)>
     let is_complete = matches!(rest, PipeRemainder::Ended);
     prefixes.insert(path.to_owned(), PipePrefix { first: first.clone(), rest });
     Ok((first, is_complete))
+}
+
+/// Sends the file's chunks until it ends, a read fails or the receiver is dropped.
+fn send_chunks(mut file: File, sender: &SyncSender<io::Result<Vec<u8>>>) {
+    loop {
+        let mut chunk = vec![0; CHUNK_BYTES];
+        let read = match file.read(&mut chunk) {
+            Err(e) if e.kind() == ErrorKind::Interrupted => continue,
+            read => read,
+        };
+        let is_last = !matches!(read, Ok(1..));
+        let sent = sender.send(read.map(|read| {
+            chunk.truncate(read);
+            chunk
+        }));
+        if is_last || sent.is_err() {
+            return;
+        }
+    }
 }
 
 fn already_read_error() -> io::Error {
@@ -133,6 +135,7 @@ pub(super) fn spooled(path: &Path) -> io::Result<File> {
     if let Some(file) = spooled.get(path) {
         return file.try_clone();
     }
+
     let temp_directory = std::env::temp_dir();
     let failed = |e: io::Error| {
         io::Error::new(
@@ -140,6 +143,7 @@ pub(super) fn spooled(path: &Path) -> io::Result<File> {
             format!("it is a pipe, and cannot be spooled to {}: {e}", temp_directory.display()),
         )
     };
+
     let mut file = tempfile::tempfile().map_err(failed)?;
     io::copy(&mut open(path)?, &mut file).map_err(failed)?;
     spooled.insert(path.to_owned(), file.try_clone()?);

@@ -91,6 +91,7 @@ pub(super) fn open(mut file: Box<dyn SeekableRead>, path: &Path) -> io::Result<B
         None => check_unique_names(&archive)?,
     }
     let Some(member) = members.pop() else { return Err(invalid("the ZIP archive holds no such file")) };
+
     if let Some(other) = members.last() {
         return Err(invalid(format!(
             "the ZIP archive holds {} files, such as {} and {}: set 'path' to one of them, as in '{}/{}'",
@@ -104,10 +105,12 @@ pub(super) fn open(mut file: Box<dyn SeekableRead>, path: &Path) -> io::Result<B
     if member.is_encrypted {
         return Err(invalid(format!("{} in the ZIP archive is encrypted: unpack it", member.name)));
     }
+
     let start = archive.by_index_raw(member.index).map_err(io_error)?.data_start();
     let start = start.ok_or_else(|| invalid("the ZIP archive is corrupt: a file has no data"))?;
     drop(archive);
     file.seek(SeekFrom::Start(start))?;
+
     let stored = BufReader::with_capacity(64 << 10, file).take(member.stored_bytes);
     let bytes: Box<dyn Read + Send> = match member.method {
         CompressionMethod::Stored => Box::new(stored),

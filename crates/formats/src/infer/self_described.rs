@@ -106,6 +106,7 @@ pub(super) fn infer(
         None if files.iter().any(|file| is_remote(&file.path)) => MAX_SAMPLED_FILES,
         _ => MAX_SCANNED_FILES,
     };
+
     let mut schema = MergedSchema::default();
     let mut int96_budget = scan_size.unwrap_or(DEFAULT_SCAN_BYTES);
     // A pipe has no length.
@@ -118,6 +119,7 @@ pub(super) fn infer(
             None => "there are no columns".to_owned(),
         });
     }
+
     // A column that is NULL in all files has no type of its own.
     for column in schema.columns.iter_mut().filter(|column| column.data_type.kind == TypeKind::Null) {
         column.data_type = DataType::string();
@@ -126,6 +128,7 @@ pub(super) fn infer(
     {
         limit_precision(&mut column.data_type, 6);
     }
+
     let (name, format) = match kind {
         Kind::Parquet => ("Parquet", "parquet"),
         Kind::Arrow => ("Arrow", "arrow"),

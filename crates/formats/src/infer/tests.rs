@@ -286,7 +286,7 @@ fn files_with_different_columns_are_merged_into_one_table() {
 
 #[test]
 fn user_options_override_inference() {
-    let of = |text: &str, user_options: &[(&str, &str)]| {
+    let inferred_with = |text: &str, user_options: &[(&str, &str)]| {
         let user_options =
             user_options.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();
         let inferred = infer(&[sample("a.csv", text)], &UserOptions::new(&user_options).unwrap(), 0).unwrap();
@@ -294,15 +294,17 @@ fn user_options_override_inference() {
             inferred.columns.iter().map(|c| format!("{} {}", c.name, c.data_type)).collect();
         (columns.join(", "), inferred.warnings.len())
     };
+
     let unclear = "a,n\n01/02/2025,1\n";
-    assert_eq!(of(unclear, &[]), ("a STRING, n BIGINT".into(), 1), "and says so");
-    assert_eq!(of(unclear, &[("csv.date-order", "DMY")]), ("a DATE, n BIGINT".into(), 0));
-    assert_eq!(of("a b\n1 2\n", &[("csv.field-delimiter", " ")]), ("a BIGINT, b BIGINT".into(), 0));
+    assert_eq!(inferred_with(unclear, &[]), ("a STRING, n BIGINT".into(), 1), "and says so");
+    assert_eq!(inferred_with(unclear, &[("csv.date-order", "DMY")]), ("a DATE, n BIGINT".into(), 0));
+    assert_eq!(inferred_with("a b\n1 2\n", &[("csv.field-delimiter", " ")]), ("a BIGINT, b BIGINT".into(), 0));
+
     let marked = "a,b\n2,NA\nNA,x\n";
-    assert_eq!(of(marked, &[("csv.null-literal", "NA")]), ("a BIGINT, b STRING".into(), 0));
-    assert_eq!(of(marked, &[("csv.missing-values", "")]), ("a STRING, b STRING".into(), 0));
-    assert_eq!(of("a,b\n1,2\n", &[("format", "raw")]), ("line STRING".into(), 0));
-    assert!(of("", &[("format", "nginx")]).0.starts_with("address STRING"));
+    assert_eq!(inferred_with(marked, &[("csv.null-literal", "NA")]), ("a BIGINT, b STRING".into(), 0));
+    assert_eq!(inferred_with(marked, &[("csv.missing-values", "")]), ("a STRING, b STRING".into(), 0));
+    assert_eq!(inferred_with("a,b\n1,2\n", &[("format", "raw")]), ("line STRING".into(), 0));
+    assert!(inferred_with("", &[("format", "nginx")]).0.starts_with("address STRING"));
 }
 
 #[test]
@@ -326,10 +328,12 @@ fn a_value_that_an_inferred_type_would_change_is_an_error() {
     use crate::csv::CsvOptions;
     use crate::format::Format;
     use crate::json::JsonOptions;
+
     let decoded = |format: &Format, kind: &TypeKind, text: &str| {
         let columns = [Field::new("x", kind.clone().into()), Field::new("y", TypeKind::BigInt.into())];
         format.decoder(&columns, &[0, 1]).decode(text.as_bytes(), true, usize::MAX, 10).is_ok()
     };
+
     let csv = Format::Csv(CsvOptions::default());
     let json = Format::Json(JsonOptions::default());
     for (kind, text) in [
@@ -343,6 +347,7 @@ fn a_value_that_an_inferred_type_would_change_is_an_error() {
         assert!(decoded(&csv, &kind, &line), "as in Flink: {text}");
         assert!(!decoded(&csv.clone().exact(false), &kind, &line), "{text}");
     }
+
     let line = "{\"x\": 1.5, \"y\": 1}\n";
     assert!(decoded(&json, &TypeKind::BigInt, line));
     assert!(!decoded(&json.clone().exact(false), &TypeKind::BigInt, line));

@@ -72,10 +72,13 @@ fn corrupt_or_truncated_file_fails_without_panicking() {
         }
         Ok::<_, streamkeeper_dataflow::OperatorError>(count)
     };
+
     assert_eq!(read(&whole).unwrap(), 300);
     assert!(read(&whole[..whole.len() / 2]).unwrap_err().to_string().contains("is truncated"));
+
     let stream = encode_rows(IpcForm::Stream);
     assert!(read(&stream[..stream.len() / 2]).unwrap_err().to_string().contains("it ends within a message"));
+
     for at in (0..stream.len()).step_by(7) {
         let mut corrupt = stream.clone();
         corrupt[at] ^= 0x55;
@@ -97,6 +100,7 @@ fn arrays_from_other_libraries_map_to_sql_types() {
         ("dictionary", Arc::new(words)),
         ("duration", Arc::new(DurationNanosecondArray::from(vec![1_000_000, 2_000_000, 3_000_000]))),
     ];
+
     let fields: Vec<_> = arrays
         .iter()
         .map(|(name, array)| arrow::datatypes::Field::new(*name, array.data_type().clone(), true))
@@ -104,6 +108,7 @@ fn arrays_from_other_libraries_map_to_sql_types() {
     let schema = Arc::new(Schema::new(fields));
     let batch =
         RecordBatch::try_new(schema.clone(), arrays.into_iter().map(|(_, array)| array).collect()).unwrap();
+
     let options = IpcWriteOptions::default().try_with_compression(Some(CompressionType::LZ4_FRAME)).unwrap();
     let mut writer = FileWriter::try_new_with_options(Vec::new(), &schema, options).unwrap();
     writer.write(&batch).unwrap();

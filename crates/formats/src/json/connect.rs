@@ -66,6 +66,7 @@ impl ConnectColumnTypes {
         if self.schema == schema {
             return Ok(());
         }
+
         let parsed: Value =
             serde_json::from_slice(schema).map_err(|e| format!("the record's `schema` is malformed: {e}"))?;
         let fields =
@@ -74,6 +75,7 @@ impl ConnectColumnTypes {
         let row =
             fields(&parsed).into_iter().find(|field| is_named(field, "after") || is_named(field, "before"));
         let row = row.as_ref().map(fields).unwrap_or_default();
+
         let form = |(name, column): (&String, &Column)| {
             let field = row.iter().find(|field| is_named(field, name));
             field.and_then(ConnectType::from_schema_field).or_else(|| ConnectType::default_for(column))
@@ -108,6 +110,8 @@ impl Parser<'_> {
         if !self.options.ignore_parse_errors {
             return Err(format!("column `{name}`: {error}"));
         }
+
+        // Rewind, skip the invalid value, and replace any partial output with NULL.
         self.at = start;
         self.skip(4)?;
         self.warn(ParseWarning::Ignored, || format!("column `{name}`: {error}; it becomes NULL"));

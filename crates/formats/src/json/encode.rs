@@ -66,6 +66,7 @@ fn write_members<'a>(
 ) -> OperatorResult<()> {
     out.push(b'{');
     let mut first = true;
+
     for (column, field) in fields {
         let null = column.is_null(row);
         if null && options.ignore_null_fields {
@@ -82,6 +83,7 @@ fn write_members<'a>(
             write_value(options, &column.cells, row, out)?;
         }
     }
+
     out.push(b'}');
     Ok(())
 }

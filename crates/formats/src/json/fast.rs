@@ -102,6 +102,7 @@ impl<'a> FastPath<'a> {
         let this = *self;
         let mut previous = cursor.previous;
         let mut missing = cursor.missing;
+
         let stop = loop {
             let Some((id, slot)) = layout.predict(previous, this.bytes, at) else { break Stop::Name };
             (previous, at) = (id, at + slot.len());
@@ -126,6 +127,7 @@ impl<'a> FastPath<'a> {
                 break Stop::Complete;
             }
         };
+
         *cursor = ObjectCursor { previous, missing };
         (stop, at)
     }

@@ -132,6 +132,7 @@ impl Layout {
                 id
             }
         };
+
         let slot = self.slots.get_mut(usize::from(previous.0));
         let successors = slot.map_or(&mut self.first, |slot| &mut slot.successors);
         if successors[0] != id {

@@ -194,9 +194,11 @@ mod tests {
         assert!(options.add_metadata("database", "d").unwrap_err().contains("'primary-keys'"));
         let columns = [Field::new("id", TypeKind::Int.into())];
         let mut decoder = ChangeDecoder::new(options, &columns, &[0, 1, 2, 3, 4]);
+
         let text = r#"{"after":{"id":1},"op_type":"I","table":"S.T","primary_keys":["id"],"op_ts":"2020-05-13 15:40:06.000000","current_ts":"2020-05-13T15:40:07.766000"}
 {"after":{"id":2},"op_type":"I"}
 "#;
+
         decoder.decode(text.as_bytes(), true, usize::MAX, 9).unwrap();
         let mut out = Vec::new();
         print_batch(&decoder.finish().unwrap(), 5, b"", &mut out).unwrap();
@@ -204,6 +206,7 @@ mod tests {
             String::from_utf8(out).unwrap(),
             "+I[1, S.T, [id], 2020-05-13T15:40:07.766Z, 2020-05-13T15:40:06Z]\n+I[2, null, null, null, null]\n"
         );
+
         let wrong = r#"{"after":{"id":1},"op_type":"I","op_ts":"noon"}"#;
         let error = decoder.decode(wrong.as_bytes(), true, usize::MAX, 9).unwrap_err();
         assert!(error.reason.contains("column `event-timestamp`"), "{}", error.reason);

@@ -175,22 +175,25 @@ impl Parser<'_> {
         let start = self.at;
         self.at += usize::from(self.bytes.get(start) == Some(&b'-'));
         let first = self.at;
-        let mut well = self.digits();
-        if well && self.bytes[first] == b'0' && self.at > first + 1 {
+        let mut is_valid = self.digits();
+        if is_valid && self.bytes[first] == b'0' && self.at > first + 1 {
             return Err(format!("character {}: a JSON number must not have a leading zero", first + 1));
         }
-        if well && self.bytes.get(self.at) == Some(&b'.') {
+
+        if is_valid && self.bytes.get(self.at) == Some(&b'.') {
             self.at += 1;
-            well = self.digits();
+            is_valid = self.digits();
         }
-        if well && matches!(self.bytes.get(self.at), Some(b'e' | b'E')) {
+        if is_valid && matches!(self.bytes.get(self.at), Some(b'e' | b'E')) {
             self.at += 1;
             self.at += usize::from(matches!(self.bytes.get(self.at), Some(b'+' | b'-')));
-            well = self.digits();
+            is_valid = self.digits();
         }
-        if well {
+
+        if is_valid {
             return Ok(Text::Plain(start, self.at));
         }
+
         let found = self.bytes.get(self.at).copied();
         if found.is_some() && self.at == first {
             self.at = start;

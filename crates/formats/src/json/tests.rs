@@ -44,25 +44,30 @@ fn fields_are_found_by_name_and_read_by_type() {
         ),
         "+I[1, x, 2013-01-02T03:04:05] +I[null, null, null] +I[7, 5, null]"
     );
+
     assert_eq!(read(&three[..1], "{\"a\":1.5}\n{\"a\":-1e2}\n"), "+I[1] +I[-100]");
     assert_eq!(read(&[field("A", T::Int)], "{\"a\":1}\n"), "+I[null]");
     assert_eq!(read(&three[..1], "{\"a\":1,\"a\":2}\n"), "+I[1]");
+
     let texts = "{\"a\":{\"x\": 1, \"y\":[1, 2.50,null]}}\n{\"a\":true}\n{\"a\":1.50}\n{\"a\":1E2}\n{\"a\":[\"q\\u00e9\\n\"]}\n{\"a\":\"\\ud83d\\ude00\\/\"}\n";
     assert_eq!(
         read(&[field("a", string())], texts),
         "+I[{\"x\":1,\"y\":[1,2.5,null]}] +I[true] +I[1.50] +I[1E2] +I[[\"qé\\n\"]] +I[😀/]"
     );
     assert_eq!(read(&[field("a", string())], "{\"a\":\"\\ud83d\\u0041\"}"), "+I[\u{fffd}A]");
+
     assert_eq!(
         read(&[field("a", T::Boolean)], "{\"a\":\"true\"}\n{\"a\":1}\n{\"a\":\"x\"}\n"),
         "+I[true] +I[false] +I[false]"
     );
+
     let numbers = [field("a", T::Double), field("b", T::Decimal { precision: 5, scale: 2 })];
     assert_eq!(
         read(&numbers, "{\"a\":1,\"b\":1.005}\n{\"a\":\"2.5\",\"b\":\"3\"}\n{\"a\":1e400,\"b\":123456}\n"),
         "+I[1.0, 1.01] +I[2.5, 3.00] +I[Infinity, null]"
     );
     assert_eq!(read(&[field("a", T::Varbinary(9))], "{\"a\":\"Zm9v\"}\n"), "+I[[102, 111, 111]]");
+
     let iso = JsonOptions { timestamps: TimestampFormat::Iso8601, ..JsonOptions::default() };
     assert_eq!(
         read_with(
@@ -140,11 +145,13 @@ fn nested_values_are_decoded_as_in_flink() {
         ),
         "+I[[1, null, 3], {k=2, l=null}, +I[1, [a]]] +I[null, {}, +I[null, null]]"
     );
+
     let nested = |depth| format!("{{\"z\":{}{},\"a\":[7]}}", "[".repeat(depth), "]".repeat(depth));
     assert_eq!(read(&columns[..1], &nested(999)), "+I[[7]]");
     for depth in [1000, 100_000] {
         assert_eq!(read(&columns, &nested(depth)), "ERROR objects and arrays are nested deeper than 1000");
     }
+
     // For duplicate keys, the last entry wins.
     let map = &columns[1..2];
     assert_eq!(read(map, "{\"m\":{\"k\":1,\"l\":2,\"k\":3}}"), "+I[{k=3, l=2}]");
@@ -168,6 +175,7 @@ fn line_may_hold_one_record_several_or_an_array() {
     ] {
         let expected: Vec<_> = rows.split(' ').map(|row| format!("+I[{row}]")).collect();
         assert_eq!(read(&int, text), expected.join(" "), "{text}");
+
         // Decode in small chunks and batches, and restart at each batch boundary.
         let mut decoder = JsonDecoder::new(JsonOptions::default(), &int, &[0]);
         let mut at = 0;
@@ -183,8 +191,10 @@ fn line_may_hold_one_record_several_or_an_array() {
         }
         assert_eq!(found, expected.len(), "{text}");
     }
+
     // Flink skips trailing text that is not a record.
     assert_eq!(read(&int, "{\"a\":1}}\n{\"a\":2} // two"), "+I[1] +I[2]");
+
     // A split has all records of the lines that begin in it.
     let text = b"{\"a\":1}{\"a\":2}\n{\"a\":3}\n";
     let mut decoder = JsonDecoder::new(JsonOptions::default(), &int, &[0]);
@@ -321,17 +331,21 @@ fn malformed_lines_are_errors_or_skipped() {
     ] {
         assert!(read(&int, bad).starts_with("ERROR"), "{bad}");
     }
+
     // Unescaped control characters are preserved in strings.
     let raw = read(&[field("b", string())], "{\"\t\":\"\u{1}\",\"b\":\"x\ty\u{7}\"}");
     assert_eq!(raw, "+I[x\ty\u{7}]");
+
     let missing = JsonOptions { fail_on_missing_field: true, ..JsonOptions::default() };
     assert_eq!(read_with(&int, missing, "{\"b\":1}\n"), "ERROR could not find field with name 'a'");
+
     let ignore = JsonOptions { ignore_parse_errors: true, ..JsonOptions::default() };
     let two = [field("a", T::Int), field("b", string())];
     let text = "{\"a\":\"x\",\"b\":\"k\"}\nnot json\n{\"a\":1} trailing\n{\"a\":2,\"b\":\n[1]\n5\n\"s\"\nnull\n{\"a\":3}\n";
     assert_eq!(read_with(&two, ignore.clone(), text), "+I[null, k] +I[1, null] +I[3, null]");
     let array = "[{\"a\":1},5,{\"a\":[]},{\"a\":3},{\"a\":x},{\"a\":4}]\n{\"a\":5}";
     assert_eq!(read_with(&int, ignore.clone(), array), "+I[1] +I[null] +I[3] +I[5]");
+
     // Values that Flink misreads cause a warning.
     let invalid_value_warning = [field("a", T::Boolean), field("b", T::Decimal { precision: 3, scale: 1 })];
     let mut decoder = JsonDecoder::new(JsonOptions::default(), &invalid_value_warning, &[0, 1]);
@@ -345,6 +359,7 @@ fn malformed_lines_are_errors_or_skipped() {
             "`x` after a record is ignored, as in Flink",
         ]
     );
+
     let mut decoder = JsonDecoder::new(ignore, &two, &[1, 0, 1]);
     decoder.decode(text.as_bytes(), true, usize::MAX, 99).unwrap();
     assert_eq!((decoder.rows(), decoder.take_skipped()), (3, 8));

@@ -32,6 +32,7 @@ impl Parser<'_> {
         let mut may_skip_rest = depth == 1 && !reports_unknown;
         // Fields mostly come in the order of the columns.
         let mut next = 0;
+
         while more {
             // As in Flink, further fields are ignored once all columns have a value. The record must still be
             // complete.
@@ -112,6 +113,7 @@ impl Parser<'_> {
         let key = self.name()?;
         self.peek();
         let name = self.text(&key);
+
         let find = || match names.get(next) {
             Some(column) if column.as_bytes() == name => Some(next),
             _ => names.iter().position(|column| column.as_bytes() == name),
@@ -149,10 +151,13 @@ impl Parser<'_> {
             self.at = end;
             return Ok(());
         }
+
         let Err(error) = self.value(column, name, layout, depth) else { return Ok(()) };
         if !self.options.ignore_parse_errors {
             return Err(format!("column `{name}`: {error}"));
         }
+
+        // Rewind, skip the invalid value, and replace any partial output with NULL.
         self.at = start;
         self.skip(depth)?;
         self.warn(ParseWarning::Ignored, || format!("column `{name}`: {error}; it becomes NULL"));
@@ -212,6 +217,8 @@ impl Parser<'_> {
         let start = self.at;
         let first_row = key.len();
         self.entries(key, value, layout.as_deref_mut(), depth, &[])?;
+
+        // The last duplicate key wins, so parse the map again without the overridden entries.
         let replaced = overridden_entries(key, first_row);
         if !replaced.is_empty() {
             let skipped = *self.skipped;

@@ -57,12 +57,14 @@ impl ProtobufEncoder {
                 plan.columns.iter().zip(columns).skip(first).filter(|(_, column)| !column.is_null(row));
             given.map(|(slot, _)| slot.member)
         };
+
         let mut members = plan.members.iter().enumerate();
         if let Some((_, member)) =
             members.find(|(at, member)| member.is_required && !given(0).any(|member| member == *at))
         {
             return Err(format!("the required field `{}` has no value", member.name));
         }
+
         for at in plan.column_order.iter().copied().filter(|at| !columns[*at].is_null(row)) {
             let slot = &plan.columns[at];
             let member = &plan.members[plan.columns[at].member];

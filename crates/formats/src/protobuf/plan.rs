@@ -122,6 +122,7 @@ impl Plan {
                     names.join(", ")
                 ));
             };
+
             let field = &fields[member];
             let shape = shape(field, &column.data_type)?;
             let is_never_null = message.parent_file().syntax() == Syntax::Proto3

@@ -130,6 +130,7 @@ mod tests {
         let mut book = Workbook::new();
         let date = Format::new().set_num_format("dd.mm.yyyy");
         let time = Format::new().set_num_format("dd.mm.yyyy hh:mm");
+
         let notes = book.add_worksheet().set_name("Read me").unwrap();
         notes.write_string(0, 0, "Exported today").unwrap();
         let data = book.add_worksheet().set_name("Umsätze").unwrap();
@@ -142,14 +143,17 @@ mod tests {
         data.write_number(2, 4, 0.1 + 0.2).unwrap();
         data.write_string(2, 5, "a, \"b\"").unwrap();
         let bytes = book.save_to_buffer().unwrap();
+
         let sheet = read(bytes.clone(), None).unwrap();
         assert_eq!(
             String::from_utf8_lossy(&sheet.text),
             "id,am,um,Betrag,Notiz\n7,2025-12-31,2025-12-31 12:00:00,0.3,\"a, \"\"b\"\"\"\n"
         );
         assert_eq!((sheet.name.as_str(), sheet.others.as_slice()), ("Umsätze", &["Read me".to_owned()][..]));
+
         let notes = read(bytes.clone(), SheetName::new("read ME")).unwrap();
         assert_eq!(*notes.text, b"Exported today\n");
+
         let missing = read(bytes, SheetName::new("x")).err().unwrap().to_string();
         assert_eq!(missing, "there is no sheet 'x'; the sheets are Read me, Umsätze");
         assert!(read(b"PK\x03\x04".to_vec(), None).is_err());

@@ -78,13 +78,16 @@ pub(crate) fn sheet(path: &Path, name: Option<SheetName>) -> io::Result<Sheet> {
     if let Some((_, sheet)) = cache().iter().find(|(known, _)| *known == key) {
         return Ok(sheet.clone());
     }
+
     if about.length > MAX_BYTES {
         let reason = format!("it is larger than {} MiB: save its sheet as CSV", MAX_BYTES >> 20);
         return Err(io::Error::new(ErrorKind::FileTooLarge, reason));
     }
+
     let mut bytes = Vec::new();
     file.read_to_end(&mut bytes)?;
     let sheet = read(bytes, name)?;
+
     if sheet.text.len() <= MAX_CACHED_SHEET_BYTES {
         let mut cache = cache();
         if cache.len() == MAX_CACHED_SHEETS {

@@ -49,6 +49,7 @@ impl ColumnSummary {
         if self.types.is_string() || is_null(field, options) {
             return false;
         }
+
         if is_missing(field, options) {
             let marker = trim(field);
             let is_new = self.markers.len() < MAX_MARKERS && self.markers.iter().all(|known| known != marker);
@@ -57,6 +58,7 @@ impl ColumnSummary {
             }
             return is_new;
         }
+
         let before = self.types.clone();
         self.types.add_localized(field, notation, plain);
         self.types != before
@@ -77,6 +79,7 @@ pub(super) fn missing_values(
     let mut affected = Vec::new();
     // The user's null literal replaces the empty one, but an empty field is still not a number.
     let mut has_blank = options.null_literal.as_ref().is_some_and(|literal| !literal.is_empty());
+
     for (name, column) in names.iter().zip(columns).filter(|(_, c)| c.data_type() != DataType::string()) {
         for marker in column.markers.iter().map(|marker| String::from_utf8_lossy(marker)) {
             if marker.is_empty() {
@@ -91,6 +94,7 @@ pub(super) fn missing_values(
             }
         }
     }
+
     let warning = (!markers.is_empty() && options.missing_values.is_none()).then(|| {
         format!(
             "'{}' in `{}` {} read as NULL; /*+ OPTIONS('{MISSING_VALUES_OPTION}' = '') */ reads such columns as strings",

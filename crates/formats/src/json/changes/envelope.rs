@@ -175,6 +175,7 @@ pub(super) fn match_envelope<'a>(
     let mut image_count = 0;
     let mut change = None;
     let mut at = start;
+
     for step in &mut template.steps {
         let Some(value) = step.find_value(simd, bytes, start, at) else { continue };
         at = match (step.column, &bytes[value..]) {

@@ -460,6 +460,7 @@ impl Parser<'_> {
                 more = self.has_next(b'}')?;
             }
         }
+
         for column in columns.iter_mut().filter(|column| column.len() == row) {
             column.push_null();
         }

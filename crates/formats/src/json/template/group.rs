@@ -109,6 +109,7 @@ impl Matcher<'_> {
         let bytes = self.bytes;
         let prefix = if is_first { &step.after_brace } else { &step.after_comma };
         let is_quoted = |at: usize| (bytes.get(at) == Some(&b'"')).then_some(at + 1);
+
         // A macro gives each type of value its own loop, without a call.
         macro_rules! each_value {
             (|$at:ident| $end:expr) => {

@@ -69,6 +69,7 @@ impl<'a> Matcher<'a> {
         // Like the general parser, try to skip the rest only once, and only if every column has a value.
         let mut may_skip_rest = true;
         let mut steps = template.steps.as_mut_slice();
+
         loop {
             if at != start {
                 (steps, at) = skip::short_fields(simd, steps, bytes, at);
@@ -127,6 +128,7 @@ impl<'a> Matcher<'a> {
     ) -> Option<usize> {
         let bytes = self.bytes;
         let first = *bytes.get(at)?;
+
         let end = match column {
             Column::Text(c) if first == b'"' => push_string(simd, c, bytes, at + 1),
             Column::BigInt(c) => push_integer(simd, c, bytes, at),
