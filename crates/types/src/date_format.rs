@@ -307,6 +307,7 @@ impl Pattern {
         if !rest.is_empty() {
             return None;
         }
+
         let day = parsed.day.unwrap_or(1);
         let month = parsed.month.unwrap_or(1);
         let year = parsed.year.unwrap_or(1970);
@@ -321,6 +322,7 @@ impl Pattern {
                 days_from_civil(year, month as u32, day as u32)
             }
         };
+
         let hour = parsed.hour()?;
         if !(0..24).contains(&hour) || !(0..60).contains(&parsed.minute) || !(0..60).contains(&parsed.second)
         {
@@ -334,6 +336,7 @@ impl Pattern {
     pub fn read_instant(&self, text: &str, zone: Zone) -> Option<i64> {
         let mut parsed = ParsedDateFields::default();
         self.read_items(&self.items, text, &mut parsed)?;
+
         let month = parsed.month.unwrap_or(1) - 1;
         let year = parsed.year.unwrap_or(1970) + month.div_euclid(12);
         let first = days_from_civil(year, month.rem_euclid(12) as u32 + 1, 1);
@@ -341,6 +344,7 @@ impl Pattern {
             Some(day) => days_from_civil(year, 1, 1) + day - 1,
             None => first + parsed.day.unwrap_or(1) - 1,
         };
+
         let hour = parsed.hour()?;
         let local = days.checked_mul(DAY_MS)?.checked_add(parsed.clock(hour))?;
         Some(match parsed.offset_seconds {

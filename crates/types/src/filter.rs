@@ -58,6 +58,7 @@ mod tests {
         let holds = |comparison, value, min, max| {
             Filter { column: 0, comparison, value: one(Some(value)) }.may_hold(&one(min), &one(max))
         };
+
         use Comparison as C;
         let within = |comparison| [1, 2, 5, 9, 10].map(|value| holds(comparison, value, Some(2), Some(9)));
         assert_eq!(within(C::Equal), [false, true, true, true, false]);
@@ -65,8 +66,10 @@ mod tests {
         assert_eq!(within(C::LessOrEqual), [false, true, true, true, true]);
         assert_eq!(within(C::Greater), [true, true, true, false, false]);
         assert_eq!(within(C::GreaterOrEqual), [true, true, true, true, false]);
+
         assert!(holds(C::Equal, 1, None, Some(9)), "the smallest is unknown");
         assert!(!holds(C::Equal, 10, None, Some(9)));
+
         let float = |value| Arc::new(Float64Array::from(vec![value])) as ArrayRef;
         let filter = Filter { column: 0, comparison: C::Greater, value: float(5.0) };
         assert!(filter.may_hold(&float(1.0), &float(2.0)), "there may be NaN");

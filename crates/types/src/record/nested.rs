@@ -201,6 +201,7 @@ fn write_map<'a, M: 'a, K: FieldValue + 'a, V: FieldValue + 'a>(
     else {
         return Err(ConnectorError::invalid(format!("a map cannot be written as {data_type}")));
     };
+
     let offsets = offsets(maps.clone().map(|map| map.map_or(0, &length)), data_type)?;
     let keys = K::write(keys, key).map_err(|e| e.within("[key]"))?;
     let values = V::write(values, value).map_err(|e| e.within("[value]"))?;

@@ -6,6 +6,7 @@ pub fn duration(milliseconds: i64) -> String {
     let minutes = milliseconds / 60_000 % 60;
     let seconds = milliseconds / 1000 % 60;
     let fraction = milliseconds.unsigned_abs() % 1000;
+
     let mut text = "PT".to_owned();
     if hours != 0 {
         text += &format!("{hours}H");
@@ -13,6 +14,7 @@ pub fn duration(milliseconds: i64) -> String {
     if minutes != 0 {
         text += &format!("{minutes}M");
     }
+
     if seconds == 0 && fraction == 0 && milliseconds != 0 {
         return text;
     }

@@ -94,6 +94,7 @@ pub fn number(text: &[u8], decimal: u8, out: &mut Vec<u8>) -> Option<Unit> {
     if let Some(inner) = rest.strip_prefix('(').and_then(|rest| rest.strip_suffix(')')) {
         (is_negative, rest) = (true, inner.trim());
     }
+
     // Each side has at most a sign and a currency.
     for _ in 0..2 {
         if rest.starts_with(|c: char| c.is_ascii_digit()) {
@@ -107,6 +108,8 @@ pub fn number(text: &[u8], decimal: u8, out: &mut Vec<u8>) -> Option<Unit> {
             (unit, rest) = (Some(code), after.trim_start());
         }
     }
+
+    // Strip the sign and the unit after the digits.
     for _ in 0..2 {
         if rest.ends_with(|c: char| c.is_ascii_digit()) {
             break;
@@ -130,6 +133,7 @@ pub fn number(text: &[u8], decimal: u8, out: &mut Vec<u8>) -> Option<Unit> {
             (unit, rest) = (Some(code), before.trim_end());
         }
     }
+
     let start = out.len();
     if is_negative {
         out.push(b'-');
@@ -363,6 +367,7 @@ impl<'a> Cursor<'a> {
             _ if self.consume(":") => second = self.number(2..=2)?.0,
             _ => {}
         }
+
         if self.consume(".") || self.consume(",") {
             let digits = self.take(|c| c.is_ascii_digit());
             if digits.len() > 9 {
@@ -371,6 +376,7 @@ impl<'a> Cursor<'a> {
             let fraction: i64 = digits.parse().ok()?;
             nanos = fraction * 10i64.pow(9 - digits.len() as u32);
         }
+
         let before = self.0;
         let half = self.0.trim_start().to_ascii_lowercase();
         let noon = [("am", 0), ("a.m.", 0), ("pm", 12), ("p.m.", 12)].into_iter();
@@ -383,6 +389,7 @@ impl<'a> Cursor<'a> {
         } else if half == "uhr" {
             self.0 = "";
         }
+
         (hour < 24 && minute < 60 && second < 60).then_some(())?;
         Some(i64::from(hour * 3600 + minute * 60 + second) * 1_000_000_000 + nanos)
     }
@@ -434,17 +441,20 @@ pub fn moment(text: &[u8], order: DateOrder) -> Option<(i64, Option<i64>, bool)>
     if text.len() < 6 || text.len() > 80 {
         return None;
     }
+
     let mut cursor = Cursor(text);
     let days = cursor.date(order)?;
     if cursor.0.is_empty() {
         return Some((days, None, false));
     }
-    let passed = cursor.consume("T") || cursor.consume("t") || cursor.consume(", ") || cursor.consume(" ");
-    passed.then_some(())?;
+
+    let has_separator = cursor.consume("T") || cursor.consume("t") || cursor.consume(", ") || cursor.consume(" ");
+    has_separator.then_some(())?;
     cursor.0 = cursor.0.trim_start();
     let nanos = cursor.time()?;
     let offset = cursor.offset()?;
     cursor.0.is_empty().then_some(())?;
+
     let Some(offset) = offset else { return Some((days, Some(nanos), false)) };
     let nanos = nanos - offset * 60_000_000_000;
     let days = days + nanos.div_euclid(DAY);

@@ -240,11 +240,13 @@ fn write_large_integer(value: f64, precision: u32, out: &mut Vec<u8>) -> bool {
     if !(1 << precision..1 << 63).contains(&integer) {
         return false;
     }
+
     let quarter_gap = (1_u64 << (integer.ilog2() - precision)) / 2;
     let unit = 10_u64.pow(quarter_gap.checked_ilog10().unwrap_or(0));
     let digits = Digits::new(((integer + unit / 2) / unit * unit).into());
     let digits = digits.as_bytes();
     let length = digits.iter().rposition(|digit| *digit != b'0').map_or(0, |last| last + 1).max(2);
+
     if value < 0.0 {
         out.push(b'-');
     }
@@ -304,12 +306,15 @@ pub fn write_decimal_plain(unscaled: i128, scale: i32, out: &mut Vec<u8>) {
     if unscaled < 0 {
         out.push(b'-');
     }
+
+    // Fast path for a magnitude that fits in 64 bits.
     if let (Ok(magnitude), 1..=19) = (u64::try_from(unscaled.unsigned_abs()), scale) {
         let unit = 10_u64.pow(scale.unsigned_abs());
         write_padded(magnitude / unit, 1, out);
         out.push(b'.');
         return write_padded(magnitude % unit, scale as usize, out);
     }
+
     let digits = Digits::new(unscaled.unsigned_abs());
     let digits = digits.as_bytes();
     if scale <= 0 {
@@ -319,6 +324,7 @@ pub fn write_decimal_plain(unscaled: i128, scale: i32, out: &mut Vec<u8>) {
         }
         return;
     }
+
     let (whole, fraction) = digits.split_at(digits.len().saturating_sub(scale as usize));
     out.extend_from_slice(if whole.is_empty() { b"0" } else { whole });
     out.push(b'.');
@@ -454,11 +460,13 @@ mod tests {
         ] {
             assert_eq!(text(|o| write_f64(value, o)), expected);
         }
+
         assert_eq!(text(|o| write_f32(0.1, o)), "0.1");
         assert_eq!(text(|o| write_plain_f64(124_995_000.0, o)), "124995000.0");
         assert_eq!(text(|o| write_plain_f64(-0.000_01, o)), "-0.00001");
         assert_eq!(text(|o| write_plain_f64(1e300, o)), "1.0E300");
         assert_eq!(text(|o| write_plain_f64(0.0, o)), "0.0");
+
         assert_eq!(parse_f64(b"1.5d"), Some(1.5));
         assert_eq!(parse_f64(b"-Infinity"), Some(f64::NEG_INFINITY));
         for bad in ["inf", "nan", "", "-", "1,5", "infinity"] {

@@ -6,17 +6,21 @@ use crate::text::time::days_from_civil;
 fn file(changes: &[(i64, u8)], offsets: &[i32], rule: &str) -> Vec<u8> {
     let mut bytes = b"TZif2".to_vec();
     bytes.resize(44, 0);
+
+    // The version 2 header follows an empty version 1 block.
     bytes.extend(b"TZif2");
     bytes.extend([0; 15 + 12]);
     for count in [changes.len(), offsets.len(), 4] {
         bytes.extend((count as u32).to_be_bytes());
     }
+
     bytes.extend(changes.iter().flat_map(|(time, _)| time.to_be_bytes()));
     bytes.extend(changes.iter().map(|(_, index)| index));
     for offset in offsets {
         bytes.extend(offset.to_be_bytes());
         bytes.extend([0, 0]);
     }
+
     bytes.extend(b"XXX\0\n");
     bytes.extend(rule.as_bytes());
     bytes.push(b'\n');
@@ -115,14 +119,17 @@ fn local_times_in_overlaps_and_gaps_are_resolved() {
         let local = ms(text);
         (zone.first_instant(local), zone.last_instant(local), zone.gap(local))
     };
+
     let berlin = chrono_tz::Europe::Berlin;
     let same = |text| (ms(text), ms(text), None);
     assert_eq!(local(berlin, "2026-10-25 02:30"), (ms("2026-10-25 00:30"), ms("2026-10-25 01:30"), None));
     assert_eq!(local(berlin, "2026-10-25 01:59"), same("2026-10-24 23:59"));
     assert_eq!(local(berlin, "2026-10-25 03:00"), same("2026-10-25 02:00"));
+
     let spring = ms("2026-03-29 01:30");
     assert_eq!(local(berlin, "2026-03-29 02:30"), (spring, spring, Some(ms("2026-03-29 01:00"))));
     assert_eq!(local(berlin, "2026-03-29 03:00"), same("2026-03-29 01:00"));
+
     // Transitions of half an hour and of a whole day.
     let howe = chrono_tz::Australia::Lord_Howe;
     assert_eq!(local(howe, "2026-04-05 01:45"), (ms("2026-04-04 14:45"), ms("2026-04-04 15:15"), None));
@@ -172,6 +179,7 @@ fn system_zone_files_are_loaded_only_for_valid_zone_names() {
     std::fs::write(directory.path().join("localtime"), &berlin).unwrap();
     std::fs::write(directory.path().join("Damaged"), &berlin[..60]).unwrap();
     std::fs::write(directory.path().join("tzdata.zi"), "# version 2026c\n# redo posix_only\n").unwrap();
+
     let has_rules = |name| system::read(directory.path(), name).is_some();
     assert!(has_rules("Europe/Berlin"));
     for name in
@@ -179,5 +187,6 @@ fn system_zone_files_are_loaded_only_for_valid_zone_names() {
     {
         assert!(!has_rules(name), "{name}");
     }
+
     assert_eq!(system::release(directory.path()).as_deref(), Some("2026c"));
 }

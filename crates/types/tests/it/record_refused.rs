@@ -53,10 +53,12 @@ fn type_mismatch_error_names_the_column_and_both_types() {
         read_error::<Outer>(texts.clone()),
         "column `v`: ROW<`v` BIGINT NOT NULL> is wanted, but it is STRING"
     );
+
     let ints: ArrayRef = Arc::new(Int32Array::from(vec![1]));
     let field = Arc::new(Field::new("item", DataType::Int32, true));
     let list: ArrayRef = Arc::new(ListArray::new(field, OffsetBuffer::from_lengths([1]), ints, None));
     assert_eq!(read_error::<Numbers>(list), "column `v[]`: BIGINT NOT NULL is wanted, but it is INT");
+
     let row: ArrayRef =
         Arc::new(StructArray::from(vec![(Arc::new(Field::new("v", DataType::Utf8, true)), texts)]));
     assert_eq!(read_error::<Outer>(row), "column `v.v`: BIGINT NOT NULL is wanted, but it is STRING");
