@@ -272,16 +272,20 @@ mod tests {
             not_distinct(&left, &right).unwrap(),
             BooleanArray::from(vec![true, false, false, false, true])
         );
+
         let two = Scalar::new(Int64Array::from(vec![2]));
         assert_eq!(lt_eq(&left, &two).unwrap(), is([t, t, None, f, None]));
         assert_eq!(gt(&two, &left).unwrap(), is([t, f, None, f, None]));
+
         let null = Scalar::new(Int64Array::from(vec![None]));
         assert_eq!(eq(&null, &left).unwrap(), is([None; 5]));
         assert_eq!(distinct(&left, &null).unwrap(), BooleanArray::from(vec![true, true, false, true, false]));
+
         let a = StringArray::from(vec!["a", "b", ""]);
         let b = StringArray::from(vec!["b", "b", "a"]);
         assert_eq!(lt(&a, &b).unwrap(), BooleanArray::from(vec![true, false, true]));
         assert!(eq(&a, &two).is_err());
+
         let nan = Float64Array::from(vec![f64::NAN, 0.0]);
         assert_eq!(eq(&nan, &nan).unwrap(), BooleanArray::from(vec![true, true]));
     }

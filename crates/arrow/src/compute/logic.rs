@@ -112,10 +112,12 @@ mod tests {
         let right: BooleanArray = pairs.iter().map(|(_, r)| *r).collect();
         let t = Some(true);
         let f = Some(false);
+
         let and: BooleanArray = [t, f, None, f, f, f, None, f, None].into_iter().collect();
         let or: BooleanArray = [t, t, t, t, f, None, t, None, None].into_iter().collect();
         assert_eq!(and_kleene(&left, &right).unwrap(), and);
         assert_eq!(or_kleene(&left, &right).unwrap(), or);
+
         // A slice that is not byte-aligned.
         let l = left.slice(2, 5);
         let r = right.slice(2, 5);
