@@ -151,22 +151,8 @@ impl StateSizes {
 
 fn task_profiles(graph: &JobGraph, job: &JobHandle) -> Vec<TaskProfile> {
     let task = |(vertex, progress): (&Vertex, VertexProgress)| {
-        let operator = |(index, chained): (usize, &ChainedOperator)| {
-            let description =
-                graph.descriptions.get(&chained.uid).map(|description| hidden(description).into_owned());
-            let mut operator = OperatorProfile {
-                description: description.unwrap_or_else(|| chained.name.clone()),
-                ..OperatorProfile::default()
-            };
-            for measured in
-                progress.subtasks.iter().filter_map(|metrics| metrics.operators().get(index).copied())
-            {
-                operator.rows_in += measured.rows_in;
-                operator.rows_out += measured.rows_out;
-                operator.busy_ms += measured.busy_ms;
-            }
-            operator
-        };
+        let operator =
+            |(index, chained): (usize, &ChainedOperator)| operator_profile(graph, &progress, index, chained);
         TaskProfile {
             subtasks: vertex.parallelism,
             inputs: vertex.inputs().iter().map(|edge| (edge.from, edge.exchange.to_owned())).collect(),
@@ -174,6 +160,29 @@ fn task_profiles(graph: &JobGraph, job: &JobHandle) -> Vec<TaskProfile> {
         }
     };
     graph.vertices.iter().zip(job.vertices()).map(task).collect()
+}
+
+/// Sums the metrics of the operator at `index` of a chain over all subtasks.
+fn operator_profile(
+    graph: &JobGraph,
+    progress: &VertexProgress,
+    index: usize,
+    chained: &ChainedOperator,
+) -> OperatorProfile {
+    let description =
+        graph.descriptions.get(&chained.uid).map(|description| hidden(description).into_owned());
+    let mut operator = OperatorProfile {
+        description: description.unwrap_or_else(|| chained.name.clone()),
+        ..OperatorProfile::default()
+    };
+    for measured in
+        progress.subtasks.iter().filter_map(|metrics| metrics.operators().get(index).copied())
+    {
+        operator.rows_in += measured.rows_in;
+        operator.rows_out += measured.rows_out;
+        operator.busy_ms += measured.busy_ms;
+    }
+    operator
 }
 
 /// Formats the profile as human-readable text.

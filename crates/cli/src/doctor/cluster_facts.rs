@@ -80,25 +80,27 @@ pub(super) fn collect_cluster_facts(rest: &RestClient, address: &str) -> Result<
 
 /// Parses the root-cause alerts and their consequences.
 fn parse_alerts(response: &Value) -> Option<Vec<AlertFacts>> {
-    let alert = |alert: &Value| {
-        let text = |key: &str| alert[key].as_str().unwrap_or_default().to_owned();
-        let consequences = alert["brings"].as_object().into_iter().flatten();
-        let consequences: Vec<String> =
-            consequences.map(|(rule, count)| format!("{count} x {rule}")).collect();
-        let suffix = if consequences.is_empty() {
-            String::new()
-        } else {
-            format!("; also causing {}", consequences.join(", "))
-        };
-        AlertFacts {
-            rule: text("rule"),
-            is_error: alert["severity"] == "error",
-            text: text("text") + &suffix,
-            impact: text("means"),
-            remedy: text("change"),
-        }
+    Some(response["causes"].as_array()?.iter().map(parse_alert).collect())
+}
+
+fn parse_alert(alert: &Value) -> AlertFacts {
+    let text = |key: &str| alert[key].as_str().unwrap_or_default().to_owned();
+    let consequences = alert["brings"].as_object().into_iter().flatten();
+    let consequences: Vec<String> =
+        consequences.map(|(rule, count)| format!("{count} x {rule}")).collect();
+    let suffix = if consequences.is_empty() {
+        String::new()
+    } else {
+        format!("; also causing {}", consequences.join(", "))
     };
-    Some(response["causes"].as_array()?.iter().map(alert).collect())
+
+    AlertFacts {
+        rule: text("rule"),
+        is_error: alert["severity"] == "error",
+        text: text("text") + &suffix,
+        impact: text("means"),
+        remedy: text("change"),
+    }
 }
 
 /// Asks each JobManager for its version and its time.

@@ -241,13 +241,16 @@ mod tests {
             ),
         );
         server.four_letter_responses.insert("conf", Some("clientPort=2181\ntickTime=2000\n".into()));
+
         assert_eq!((server.version(), server.mode()), (Some("3.8.0-abc"), Some("leader")));
         assert_eq!((server.number("avg_fsynctime"), server.number("tickTime")), (Some(1.5), Some(2000.0)));
         assert_eq!((server.value("tick"), server.number("version")), (None, None));
+
         server
             .four_letter_responses
             .insert("srvr", Some("Zookeeper version: 3.9.4-x, built\nMode: standalone\n".into()));
         assert_eq!((server.version(), server.mode()), (Some("3.9.4-x"), Some("standalone")));
+
         assert_eq!((host("a:1"), host("[::1]:2"), host("a")), ("a", "[::1]", "a"));
     }
 }

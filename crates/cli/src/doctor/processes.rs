@@ -338,15 +338,18 @@ mod tests {
             cluster.free_slots = 0;
             cluster.checkpoint_file_system = Some("ext4".into());
         }
+
         assert_eq!(worst_finding(&full, "standby").0, Severity::Warn);
         let (severity, slots) = worst_finding(&full, "slots");
         assert!(severity == Severity::Warn && slots.contains("2 slots short"), "{slots}");
         assert_eq!(worst_finding(&full, "checkpoints").0, Severity::Warn);
+
         let mut remote = facts();
         if let Ok(cluster) = &mut remote.cluster {
             cluster.checkpoint_file_system = Some(S3.into());
         }
         assert_eq!(worst_finding(&remote, "checkpoints").0, Severity::Ok);
+
         if let Ok(cluster) = &mut remote.cluster {
             cluster.checkpoint_problem = Some("no such bucket".into());
         }

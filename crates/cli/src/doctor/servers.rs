@@ -399,18 +399,21 @@ mod tests {
     fn even_sized_incomplete_or_disjoint_ensembles_are_reported() {
         let with_servers = |count: usize| facts((0..count).map(|_| server(HEALTHY_MNTR, "")).collect());
         assert_eq!(severity(&with_servers(4), "ensemble"), Severity::Warn);
+
         let mut named = with_servers(3);
         named.ensemble = (1..=5).map(|id| EnsembleMember { id: id.to_string(), observer: id > 3 }).collect();
         assert!(
             worst_finding(&named, "ensemble")
                 .is_some_and(|(_, observation)| observation.contains("5 servers, but 3 are configured"))
         );
+
         let alone = |count| facts((0..count).map(|_| server("zk_server_state\tstandalone\n", "")).collect());
         let mut one = alone(1);
         assert_eq!(
             (severity(&alone(2), "ensemble"), severity(&one, "ensemble")),
             (Severity::Error, Severity::Ok)
         );
+
         one.job_managers = vec![JobManagerFacts::default(), JobManagerFacts::default()];
         assert_eq!(severity(&one, "ensemble"), Severity::Warn);
     }

@@ -95,8 +95,10 @@ mod tests {
                       CREATE TABLE b (id INT) WITH ('connector' = 'datagen'); INSERT INTO b SELECT * FROM a;";
         let (slot, _) = replication_slots_in_script(script).remove(0);
         assert_eq!(slot.place, "db:5432/shop");
+
         let mut facts = Facts::new("1");
         assert!(run_checks(&facts).is_empty(), "no database is followed");
+
         facts.slots = SlotFacts {
             databases: 1,
             orphaned: vec![OrphanedSlot { slot, bytes: 3 << 20 }],

@@ -138,6 +138,7 @@ mod tests {
     fn large_or_open_znodes_are_listed_up_to_a_limit() {
         let exists = ZnodeFacts { root: "/s".into(), exists: true, count: 9, ..ZnodeFacts::default() };
         assert!(findings_for(exists.clone()).iter().all(|(severity, ..)| *severity == Severity::Ok));
+
         let bad = ZnodeFacts {
             large: vec![("/s/a".into(), 70 << 10)],
             world_writable: (0..9).map(|n| format!("/s/{n}")).collect(),
@@ -152,10 +153,12 @@ mod tests {
                 .map(|(s, _, observation)| (*s, observation.as_str()))
                 .collect::<Vec<_>>()
         };
+
         assert_eq!(for_check("size"), [(Severity::Warn, "over 64 KiB: /s/a (70 KiB)")]);
         let acl = for_check("acl");
         assert!(acl[0].1.ends_with("/s/4 and 4 more"), "{acl:?}");
         assert_eq!(acl[1], (Severity::Error, "anyone may read /s/secrets/x"));
+
         assert_eq!(findings_for(ZnodeFacts::default())[0].0, Severity::Warn);
         let unreadable = findings_for(ZnodeFacts { unreadable: vec!["/s".into()], ..ZnodeFacts::default() });
         assert_eq!(unreadable, [(Severity::Error, "acl", "these credentials cannot read /s".into())]);

@@ -306,20 +306,24 @@ mod tests {
         use streamkeeper_keeper::server::{Keeper, ServerOptions};
         let keeper = Keeper::start(ServerOptions::default()).expect("a keeper");
         let address = keeper.client_address().expect("an address").to_string();
+
         let mut facts = Facts::new("0");
         let layout = Layout::default();
         let requested = Duration::from_secs(10);
         let options =
             Options { session_timeout: requested, ..Options::new(format!("{address},127.0.0.1:1")) };
+
         collect(&mut facts, &options, &layout);
         let server = &facts.servers[0];
         assert_eq!((server.unreachable.as_deref(), server.mode()), (None, Some("standalone")));
         assert!(server.version().is_some_and(|version| version.starts_with("3.9")));
         assert!(facts.servers[1].unreachable.is_some());
+
         let session = facts.session.expect("one").expect("a session");
         assert_eq!((session.granted, session.writes.map(|writes| writes.len())), (requested, Ok(20)));
         assert!(session.clock.is_some_and(|(skew, error_bound)| skew.abs() <= error_bound + 1_000));
         assert!(!facts.znodes.exists && facts.job_managers.is_empty());
+
         let mut client = connect(&address, requested).expect("a session");
         assert_eq!(client.get_children("/", false).expect("children"), ["zookeeper"]);
     }

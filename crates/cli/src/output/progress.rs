@@ -218,6 +218,7 @@ pub(crate) fn print_summary(name: &str, job: &JobHandle, elapsed: Duration, usag
     let totals = Totals::of(&vertices);
     let seconds = elapsed.as_secs_f64();
     let metrics = job.metrics();
+
     print_message(&format!("Job {}: {:?} in {seconds:.2} s", one_line(name), job.status()));
     print_message(&format!("  rows       {} in, {} out", count(totals.rows_in), count(totals.rows_out)));
     if totals.late > 0 {
@@ -229,6 +230,7 @@ pub(crate) fn print_summary(name: &str, job: &JobHandle, elapsed: Duration, usag
             count(totals.malformed)
         ));
     }
+
     print_message(&format!(
         "  speed      {} rows/s, {:.2} CPU s, peak memory {} MiB",
         count((totals.rows_in as f64 / seconds.max(1e-9)) as u64),
@@ -243,6 +245,7 @@ pub(crate) fn print_summary(name: &str, job: &JobHandle, elapsed: Duration, usag
         metrics.last_checkpoint_duration.get(),
         metrics.num_restarts.get()
     ));
+
     for vertex in vertices.iter().filter(|vertex| vertex.is_sink) {
         let rows: u64 = vertex.subtasks.iter().map(|metrics| metrics.num_records_out.get()).sum();
         let sink = vertex.name.rsplit(" -> ").next().unwrap_or(&vertex.name);

@@ -102,6 +102,7 @@ mod tests {
         assert!(matches!(parse_command("SOURCE x"), Some(Err(_))));
         assert_eq!(parse_command("/* out */ Exit"), Some(Ok(Command::Quit)));
         assert_eq!(parse_command("SELECT help"), None);
+
         assert_eq!(parse_command_line(" quit "), Some(Ok(Command::Quit)));
         assert_eq!(parse_command_line("SOURCE 'x'"), None);
         assert_eq!(parse_command_line("\\i my file.sql"), file("my file.sql"));

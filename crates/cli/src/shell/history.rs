@@ -110,15 +110,18 @@ mod tests {
         let path = directory.path().join("new/history");
         let (history, entries) = History::open(path.clone()).expect("a new file");
         assert!(entries.is_empty());
+
         let text = "SELECT '\\n',\n  'ü' ;";
         history.add(text).expect("added");
         history.add(&"x".repeat(MAX_ENTRY_BYTES + 1)).expect("left out");
         assert_eq!(History::open(path.clone()).expect("read").1, [text]);
+
         #[cfg(unix)]
         {
             use std::os::unix::fs::PermissionsExt;
             assert_eq!(std::fs::metadata(&path).expect("there").permissions().mode() & 0o777, 0o600);
         }
+
         (0..2 * MAX_ENTRIES).for_each(|i| history.add(&format!("SELECT {i};")).expect("added"));
         let retained = History::open(path.clone()).expect("read").1;
         assert_eq!((retained.len(), retained[0].as_str()), (MAX_ENTRIES, "SELECT 1000;"));

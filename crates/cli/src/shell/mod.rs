@@ -323,6 +323,7 @@ impl Shell {
         self.exit_warning_shown = false;
         let session = self.session.clone();
         let mut session = session.borrow_mut();
+
         let results = matches!(statement, Statement::Query(_)).then(Arc::<Results>::default);
         let consumer = results.clone().map(|results| results as Arc<dyn RowConsumer>);
         let wants_changes = || Settings::new(self.result_format(shape), None, session.config()).changes;

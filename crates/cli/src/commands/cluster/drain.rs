@@ -115,6 +115,7 @@ fn wait_until_drained(
     let mut reported = String::new();
     let mut has_seen_request = false;
     let indicator = WaitIndicator::start("Draining", args.target.json);
+
     loop {
         let state = fetch_state(client)?;
         let pending = pending_task_managers(client, &state, accepted)?;

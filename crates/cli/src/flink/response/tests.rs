@@ -66,6 +66,7 @@ fn innermost_cause_is_reported() {
         let cause = parse_root_cause(text).expect("a cause");
         (cause.message, cause.location)
     };
+
     assert_eq!(
         cause_of(include_str!("../recorded/no_table.json")),
         ("Object 't' not found".into(), Some((2, 6)))
@@ -74,12 +75,14 @@ fn innermost_cause_is_reported() {
         cause_of(include_str!("../recorded/by_zero.json")),
         ("ArithmeticException: / by zero".into(), None)
     );
+
     let (option, _) = cause_of(include_str!("../recorded/no_option.json"));
     assert!(
         option.starts_with("Unsupported options found for 'datagen'.\n\nUnsupported options:\n\nseed\n"),
         "{option}"
     );
     assert!(option.ends_with("\nscan.parallelism"), "{option}");
+
     assert_eq!(
         cause_of(include_str!("../recorded/no_json.json")).0,
         "Internal server error. Could not map response to JSON."

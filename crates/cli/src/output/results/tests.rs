@@ -31,17 +31,20 @@ fn render(changes: &[Change<'_>], bounded: bool, format: Format, change: impl Fn
     if changelog {
         columns.push((ROW_KIND_COLUMN, Arc::new(kinds)));
     }
+
     let query = QueryRows {
         columns: vec![Field::new("n", TypeKind::BigInt.into()), Field::new("text", DataType::string())],
         changelog,
         bounded,
         limit: None,
     };
+
     let mut settings = Settings::new(format, None, &config::new());
     change(&mut settings);
     let results = Results::default();
     let out = SharedBuffer::default();
     let begun = results.begin(&query, &settings, Box::new(out.clone()));
+
     let rows = || {
         results.rows(
             RecordBatch::try_from_iter_with_nullable(columns.iter().map(|(n, c)| (*n, c.clone(), true)))
@@ -93,6 +96,7 @@ fn bounded_input_shows_final_rows_and_unbounded_input_a_changelog() {
         "{\"n\":2,\"text\":\"a\"}\n{\"n\":1,\"text\":\"b\"}\n"
     );
     assert_eq!(render(CHANGES, true, Format::Changelog, |_| ()), "+I[1, a]\n+I[1, b]\n-U[1, a]\n+U[2, a]\n");
+
     let expected = "\
 +----+----------------------+--------------------------------+
 | op |                    n | text                           |

@@ -148,6 +148,7 @@ mod tests {
         let slots =
             alert("slots", json!({ "rule": "taskmanager-lost", "subject": "", "ended_ms": null }), json!({}));
         let response = json!({ "causes": [cause], "firing": [cause, slots] });
+
         let text = format_alerts(&response, false);
         assert!(text.starts_with("error    taskmanager-lost: one is gone\n         since "), "{text}");
         assert!(text.contains("causing 60 x slots\n") && text.contains("by ann: on it\n"), "{text}");
@@ -155,6 +156,7 @@ mod tests {
             !text.contains("from taskmanager-lost")
                 && format_alerts(&response, true).contains("from taskmanager-lost")
         );
+
         let legacy_text = format_alerts(&json!({ "firing": [slots] }), false);
         assert!(legacy_text.contains("error    slots: "), "{legacy_text}");
     }

@@ -70,12 +70,14 @@ fn png_contains_colored_bars_and_text() {
     let mut writer = ChartWriter::new(ChartFormat::Png, &columns, config::time_zone(&config::new())).unwrap();
     writer.rows(&names_and_numbers());
     let picture = tiny_skia::Pixmap::decode_png(&writer.finish().unwrap()).unwrap();
+
     let count_pixels = |red: u8, green: u8, blue: u8| {
         let has_colour = |pixel: &&tiny_skia::PremultipliedColorU8| {
             (pixel.red(), pixel.green(), pixel.blue()) == (red, green, blue)
         };
         picture.pixels().iter().filter(has_colour).count()
     };
+
     assert_eq!(picture.width(), 1920);
     // The bar for 1,000,000 is 18 units high and fills most of the width. The bar for 2 is negligible.
     let bar = count_pixels(0x4c, 0x8f, 0xd6);
