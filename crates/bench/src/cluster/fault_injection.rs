@@ -51,6 +51,7 @@ impl Bench {
         let per_s = ((maximum.value * SHARE_PERCENT / 100.0) as u64).max(1);
         self.progress.set_stage(&format!("{seconds} s at {per_s} rows/s, with {} faults", plan.len()));
         let load = self.start_load("watched", Some(per_s))?;
+
         let rows = self.parameters.check_per_s * (seconds + self.parameters.warm_up.as_secs());
         let output = self.directory.join("check");
         let check = self.submit(

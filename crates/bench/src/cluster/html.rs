@@ -73,11 +73,13 @@ mod tests {
         let sections =
             sections(&report, &Comparison::None("there is no earlier run in the output directory".into()));
         assert_golden("report.txt", &text(&sections));
+
         let page = page("A <run>", &sections);
         assert_golden("report.html", &page);
         for external in ["http://", "https://", "<script", "src=", "@import", "url("] {
             assert!(!page.contains(external), "{external}");
         }
+
         let json = serde_json::to_string_pretty(&report).expect("JSON");
         assert_golden("report.json", &format!("{json}\n"));
         // The JSON round trip can change a number's last digit.
@@ -92,15 +94,18 @@ mod tests {
         let last = serde_json::to_string(&report).expect("JSON");
         report.settings.sink = "files".into();
         let other = super::super::compare::compare(&report, Ok(Some(&last)));
+
         let text = |comparison| text(&sections(&report, comparison));
         let rendered = text(&other).split_whitespace().collect::<Vec<_>>().join(" ");
         assert!(rendered.contains("when its file is committed"), "{rendered}");
         assert!(rendered.contains("had different settings: sink was \"print\", is \"files\"."), "{rendered}");
+
         let mut report = report.clone();
         report.settings.sink = "print".into();
         if let Some(workload) = &mut report.stream {
             workload.maximum.per_s.value *= 2.0;
         }
+
         let lines = text(&super::super::compare::compare(&report, Ok(Some(&last))));
         let line = lines.lines().find(|line| line.contains("rows, maximum")).expect("a line");
         let words: Vec<&str> = line.split_whitespace().collect();

@@ -100,6 +100,7 @@ pub(super) fn row_latencies(
     let mut overall = Histogram::default();
     let mut slices = vec![Histogram::default(); SLICES];
     let mut missing = 0;
+
     for (n, due_ms) in schedule.due(window.from_ms, window.to_ms) {
         let latency_us = match arrivals.get(n) {
             Some(arrival) => arrival.latency_us(),
@@ -111,6 +112,7 @@ pub(super) fn row_latencies(
         overall.record(latency_us);
         slices[window.slice(due_ms)].record(latency_us);
     }
+
     RowLatencies { latency: Latency::from_slices(&overall, &slices), due: overall.total(), missing }
 }
 

@@ -22,13 +22,16 @@ fn fault_free_load_has_full_availability_and_its_actual_latency() {
     let arrivals = arrivals(|_| Some(4));
     let rows = row_latencies(&arrivals, &SCHEDULE, WINDOW, 15_000);
     assert_eq!((rows.due, rows.missing), (100, 0));
+
     let arrived = arrivals.iter().map(|arrival| arrival.arrived_us / 1000);
     assert_eq!(rate(arrived, WINDOW, SCHEDULE.sample_stride).value, 100.0);
+
     let measurement = Measurement { value: 4.0, noise: Some(0.0) };
     // Each slice has 20 values: enough for p90, but not for p99.
     assert_eq!((rows.latency.p50_ms, rows.latency.p90_ms), (Some(measurement), Some(measurement)));
     assert_eq!(rows.latency.p99_ms, Some(Measurement { value: 4.0, noise: None }));
     assert_eq!((rows.latency.p999_ms, rows.latency.max_ms), (None, Some(4.0)));
+
     assert_eq!(
         availability(&arrivals, &SCHEDULE, WINDOW),
         Availability { seconds: 10, down: vec![], percent: 100.0 }
@@ -45,10 +48,12 @@ fn latency_is_measured_from_the_scheduled_time() {
     let p90 = rows.latency.p90_ms.expect("enough").value;
     assert!((990.0..1010.0).contains(&p90), "one row in ten waited longer than a second: {p90}");
     assert_eq!(availability(&arrivals, &SCHEDULE, WINDOW).down, [] as [u64; 0], "all within five seconds");
+
     let timeline = timeline(&arrivals, &SCHEDULE, WINDOW, 15_000);
     let arrived: Vec<u64> = timeline.iter().map(|second| second.arrived).collect();
     assert_eq!(arrived, [100, 100, 100, 0, 0, 300, 100, 100, 100, 100]);
     assert_eq!(timeline[3].max_ms, Some(2000.0));
+
     assert_eq!(longest_gap_s(&arrivals, 2_000, 6_000, 15_000), Some(2.099));
     assert_eq!(longest_gap_s(&arrivals, 6_000, 9_000, 15_000), Some(0.1), "another fault's gap");
     assert_eq!(longest_gap_s(&arrivals, 2_000, 4_000, 15_000), Some(1.099), "up to the next fault");

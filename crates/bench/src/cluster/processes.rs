@@ -70,6 +70,7 @@ impl Processes {
     ) -> Result<Self, String> {
         std::fs::create_dir_all(directory.join("logs"))
             .map_err(|e| format!("{}: {e}", directory.display()))?;
+
         // Hold all listeners open until every port is chosen, so that the ports are distinct.
         let ports: Vec<TcpListener> = (0..=2 * plan.job_managers)
             .map(|_| TcpListener::bind("127.0.0.1:0"))
@@ -78,6 +79,7 @@ impl Processes {
         let mut ports = ports.iter().filter_map(|socket| Some(socket.local_addr().ok()?.port()));
         let mut port = || ports.next().ok_or_else(|| "there is no free port".to_owned());
         let zookeeper_port = port()?;
+
         let mut members = vec![ManagedProcess::new(
             "zk",
             Role::Keeper,

@@ -78,36 +78,7 @@ impl BenchZnode {
     }
 
     fn connect(&self) -> Result<TcpStream> {
-        let connect = || {
-            let mut stream = TcpStream::connect(&self.server)?;
-            stream.set_nodelay(true)?;
-            stream.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
-            stream.set_write_timeout(Some(RESPONSE_TIMEOUT))?;
-            let timeout_ms = i32::try_from(SESSION_TIMEOUT.as_millis()).unwrap_or(i32::MAX);
-            let request = ConnectRequest {
-                protocol_version: 0,
-                last_zxid_seen: 0,
-                timeout_ms,
-                session_id: 0,
-                passwd: &[0; 16],
-                read_only: Some(false),
-            };
-            let mut packet = Vec::new();
-            let mut frame = Vec::new();
-            request.write(&mut packet);
-            frame.buffer(Some(&packet));
-            stream.write_all(&frame)?;
-
-            let mut length = [0; 4];
-            stream.read_exact(&mut length)?;
-            let length = u32::from_be_bytes(length);
-            if length > 1 << 10 {
-                return Err(std::io::Error::other("invalid response to the connect request"));
-            }
-            stream.read_exact(&mut vec![0; length as usize])?;
-            Ok(stream)
-        };
-        connect().map_err(|e: std::io::Error| format!("ZooKeeper at {}: {e}", self.server))
+        open_session(&self.server).map_err(|e| format!("ZooKeeper at {}: {e}", self.server))
     }
 
     /// Appends request `number`. Writes and reads alternate.
@@ -174,10 +145,12 @@ impl BenchZnode {
         let mut sending = self.connect()?;
         let mut receiving = sending.try_clone().map_err(|e| format!("ZooKeeper at {}: {e}", self.server))?;
         let connection_error = |e: std::io::Error| format!("ZooKeeper at {}: {e}", self.server);
+
         let total = ((warm_up + measured).as_secs_f64() * per_s) as u64;
         let started_at = Instant::now();
         let due = move |number: u64| started_at + Duration::from_secs_f64(number as f64 / per_s);
         let from = started_at + warm_up;
+
         std::thread::scope(|scope| {
             let reader = scope.spawn(move || {
                 let mut responses = ResponseReader::default();
@@ -238,6 +211,38 @@ impl BenchZnode {
             Ok(RequestResults { per_s: arrived.results(0).per_s, ..window.results(missing) })
         })
     }
+}
+
+/// Connects to a ZooKeeper server and completes the session handshake.
+fn open_session(server: &str) -> std::io::Result<TcpStream> {
+    let mut stream = TcpStream::connect(server)?;
+    stream.set_nodelay(true)?;
+    stream.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
+    stream.set_write_timeout(Some(RESPONSE_TIMEOUT))?;
+
+    let timeout_ms = i32::try_from(SESSION_TIMEOUT.as_millis()).unwrap_or(i32::MAX);
+    let request = ConnectRequest {
+        protocol_version: 0,
+        last_zxid_seen: 0,
+        timeout_ms,
+        session_id: 0,
+        passwd: &[0; 16],
+        read_only: Some(false),
+    };
+    let mut packet = Vec::new();
+    let mut frame = Vec::new();
+    request.write(&mut packet);
+    frame.buffer(Some(&packet));
+    stream.write_all(&frame)?;
+
+    let mut length = [0; 4];
+    stream.read_exact(&mut length)?;
+    let length = u32::from_be_bytes(length);
+    if length > 1 << 10 {
+        return Err(std::io::Error::other("invalid response to the connect request"));
+    }
+    stream.read_exact(&mut vec![0; length as usize])?;
+    Ok(stream)
 }
 
 /// Counts the responses on a connection.

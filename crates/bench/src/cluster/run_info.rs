@@ -68,6 +68,7 @@ pub(super) fn environment_section(report: &Report) -> Section {
         section =
             section.paragraph("This describes the load generator's machine; the cluster may run on others.");
     }
+
     let unknown = || "unknown".to_owned();
     let mut row = |what: &str, value: String| section.rows.push(vec![what.to_owned(), value]);
     row("processor", format!("{}, {} cores", environment.processor, environment.cores));
@@ -75,6 +76,7 @@ pub(super) fn environment_section(report: &Report) -> Section {
     row("kernel", environment.kernel.clone());
     let file_system = environment.file_system.clone().unwrap_or_else(unknown);
     row("data", format!("{} ({file_system})", environment.directory));
+
     row(
         "fsync of 4 KiB in that directory",
         format!(
@@ -83,8 +85,10 @@ pub(super) fn environment_section(report: &Report) -> Section {
             number_or_dash(environment.fsync_p99_ms)
         ),
     );
+
     row("streamkeeper", format!("{}, {} build", environment.version, environment.build));
     row("ZooKeeper", environment.zookeeper.clone());
+
     row(
         "load before the run",
         format!(
@@ -110,6 +114,7 @@ pub(super) fn settings_section(report: &Report) -> Section {
     let or_unknown =
         |count: Option<usize>| count.map_or_else(|| "unknown".to_owned(), |count| count.to_string());
     let mut row = |what: &str, value: String| section.rows.push(vec![what.to_owned(), value]);
+
     row(
         "JobManagers, TaskManagers",
         format!("{}, {}", or_unknown(settings.job_managers), or_unknown(settings.task_managers)),

@@ -127,12 +127,14 @@ mod tests {
         let log = ArrivalLog::default();
         log.expect("a");
         let _poller = log.follow_files("a", directory.path());
+
         let write = |name: &str, text: &str| {
             let hidden = directory.path().join("hidden");
             std::fs::write(&hidden, text)
                 .and_then(|()| std::fs::rename(hidden, directory.path().join(name)))
                 .expect("written");
         };
+
         write(".part-1", "1,2026-01-02 03:04:05Z\n");
         write("part-2", "2,2026-01-02 03:04:05Z\n");
         while log.with_arrivals("a", Arrivals::len) == 0 {

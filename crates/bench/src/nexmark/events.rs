@@ -165,6 +165,7 @@ fn write_person(
     let last = pick(&LAST_NAMES);
     let city = pick(&CITIES);
     let state = pick(&STATES);
+
     write!(row, "{},{first} {last},", FIRST_ID + event / EVENTS_PER_EPOCH)?;
     random.push_letters(7, row);
     row.push(b'@');
@@ -173,6 +174,7 @@ fn write_person(
     for group in 0..4 {
         write!(row, "{}{:04}", if group > 0 { " " } else { "" }, random.below(10_000))?;
     }
+
     write!(row, ",{city},{state},")?;
     write_time(event, events_per_second, row)?;
     random.push_letters(100, row);
@@ -191,12 +193,14 @@ fn write_auction(
     random.push_letters(10, row);
     row.push(b',');
     random.push_letters(50, row);
+
     let initial = price(random);
     write!(row, ",{initial},{},", initial + price(random))?;
     write_time(event, events_per_second, row)?;
     // An auction stays open for up to twice the time in which IN_FLIGHT_AUCTIONS further auctions start.
     let open = random.below(2 * IN_FLIGHT_AUCTIONS * EVENTS_PER_EPOCH / AUCTIONS_PER_EPOCH);
     write_time(event + open, events_per_second, row)?;
+
     let seller = if random.below(4) > 0 { epoch / 100 * 100 } else { active_person(epoch, random) };
     write!(row, "{},{},", FIRST_ID + seller, 10 + random.below(5))?;
     random.push_letters(250, row);
@@ -218,6 +222,7 @@ fn write_bid(
         let oldest = last_auction.saturating_sub(IN_FLIGHT_AUCTIONS);
         oldest + random.below(last_auction - oldest + 1)
     };
+
     let bidder = if random.below(4) > 0 { epoch / 100 * 100 + 1 } else { active_person(epoch, random) };
     write!(row, "{},{},{},", FIRST_ID + auction, FIRST_ID + bidder, price(random))?;
 

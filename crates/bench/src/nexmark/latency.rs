@@ -116,6 +116,7 @@ fn produce(
     let mut written = 0;
     let mut row = Vec::new();
     let mut partition = 0;
+
     while written < total && !stop.load(Ordering::Relaxed) {
         let iteration_start = Instant::now();
         let end = total
@@ -175,6 +176,7 @@ fn await_rows(
 ) -> Result<(), Failure> {
     let mut arrived = 0;
     let mut is_changed = false;
+
     while arrived < total {
         check_interrupted()?;
         job.check()?;
