@@ -41,6 +41,7 @@ where
     Records<T>: Batch,
 {
     let validation_error = |message: String| Err(SqlError::new(ErrorKind::Validation, message));
+
     let mut columns = T::Record::fields();
     let mut rowtime_column = T::Record::ROWTIME;
     if let Some(rowtime) = rowtime {
@@ -95,12 +96,14 @@ where
     Records<T>: Batch,
 {
     let stream = session.add_query(query, T::required().as_deref(), T::CHANGELOG, graph)?;
+
     let uid = unique_uid(graph, format!("{}-stream", stream.uid));
     let names: Arc<[String]> = stream.columns.into_iter().map(|field| field.name).collect();
     let rowtime = stream.rowtime;
     let factory = move || -> Box<dyn Operator<RecordBatch, Records<T>>> {
         Box::new(FromTable { names: names.clone(), rowtime, records: PhantomData })
     };
+
     let node = OperatorNode::new(uid.clone(), "ToStream", Arc::new(factory));
     let parallelism = graph.vertices[stream.port.vertex()].parallelism;
     let input = Input { from: stream.port, exchange: Exchange::Forward, index: 0 };

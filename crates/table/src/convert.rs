@@ -70,6 +70,7 @@ fn with_rowtime(
              assign_timestamps_and_watermarks on the stream first"
         )));
     }
+
     let times: ArrayRef = Arc::new(TimestampMillisecondArray::from(timestamps).with_timezone("UTC"));
     let at = batch.num_columns() - usize::from(changelog);
     let mut fields: Vec<Arc<ArrowField>> = batch.schema().fields().iter().cloned().collect();

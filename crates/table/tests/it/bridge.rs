@@ -89,11 +89,13 @@ fn rowtime_attribute_maps_to_record_timestamps_in_both_directions() {
     struct Click {
         page: String,
     }
+
     let clicks =
         ["a", "b", "a"].iter().zip([5, 10, 20]).map(|(page, time)| (Click { page: (*page).into() }, time));
     let mut job = Job::new(1);
     let stream = job.source("clicks", clicks.collect(), 2);
     job.register("clicks", &stream, Some("ts")).unwrap();
+
     let query = job.query("SELECT page, ts FROM clicks WHERE page = 'a'").unwrap();
     let rows = add_query::<Row>(&job.session, &mut job.graph, &query).unwrap();
     let rows: Vec<_> = job.collect(&rows).into_iter().map(|(row, time)| (row.to_string(), time)).collect();

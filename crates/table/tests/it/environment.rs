@@ -108,10 +108,12 @@ fn rust_operator_runs_between_two_sql_queries() {
     struct Shout {
         visitor: String,
     }
+
     let env = StreamExecutionEnvironment::new();
     env.set_parallelism(2);
     let env = StreamTableEnvironment::create(&env);
     env.create_temporary_view("clicks", env.from_collection(clicks())).unwrap();
+
     let long = env.sql_query("SELECT visitor, secondsSpent FROM clicks WHERE secondsSpent >= 990").unwrap();
     assert_eq!(
         long.columns().iter().map(|c| format!("{} {}", c.name, c.data_type)).collect::<Vec<_>>(),
@@ -119,11 +121,14 @@ fn rust_operator_runs_between_two_sql_queries() {
     );
     assert!(!long.is_changelog());
     long.create_temporary_view("long_clicks").unwrap();
+
     let users = env.sql::<Row>("SELECT visitor FROM long_clicks WHERE secondsSpent < 995").unwrap();
     let shouts = users.try_map(|row| Ok(Shout { visitor: row.get::<String>("visitor")?.to_uppercase() }));
     env.create_temporary_view("shouts", shouts).unwrap();
+
     let rows = env.sql::<Row>("SELECT visitor || '!' AS s FROM shouts").unwrap().collect();
     env.execute("shouts").unwrap();
+
     let mut rows: Vec<String> = rows.take().iter().map(|row| row.get("s").unwrap()).collect();
     rows.sort();
     assert_eq!(rows, ["U0!", "U1!", "U2!", "U3!", "U4!"]);
@@ -170,14 +175,17 @@ fn script_inserts_stream_records_into_a_sink() {
     let env = StreamExecutionEnvironment::new();
     let env = StreamTableEnvironment::create(&env);
     env.create_temporary_view("clicks", env.from_collection(clicks().take(3))).unwrap();
+
     let script = format!(
         "SET 'table.local-time-zone' = 'Europe/Zurich';\nCREATE TABLE sink (user_name STRING, t STRING) WITH ('connector' = \
          'filesystem', 'path' = '{}', 'format' = 'csv');\nINSERT INTO sink SELECT visitor, CAST(at AS STRING) FROM clicks;",
         directory.path().display()
     );
+
     let results = env.execute_sql(&script).unwrap();
     assert!(matches!(&results[2], StatementResult::Ok(text) if text == "Added to the job"));
     env.execute("script").unwrap();
+
     let mut lines = Vec::new();
     for entry in std::fs::read_dir(directory.path()).unwrap() {
         let path = entry.unwrap().path();
@@ -208,8 +216,10 @@ fn errors_show_their_source_location() {
     let env = StreamExecutionEnvironment::new();
     let env = StreamTableEnvironment::create(&env);
     env.create_temporary_view("clicks", env.from_collection(clicks())).unwrap();
+
     let message = error_of(env.sql::<Row>("SELECT visitr FROM clicks"));
     assert!(message.contains("1:8") && message.contains("did you mean 'visitor'"), "{message}");
+
     let message = error_of(env.sql::<Count>("SELECT visitor, at AS n FROM clicks"));
     assert!(
         message.contains(
@@ -217,10 +227,13 @@ fn errors_show_their_source_location() {
         ),
         "{message}"
     );
+
     let message = error_of(env.sql::<Count>("SELECT visitor, COUNT(*) AS n FROM clicks GROUP BY visitor"));
     assert!(message.contains("An insert-only stream doesn't support consuming update changes"), "{message}");
+
     let message = error_of(env.sql::<Row>("SELECT 1; SELECT 2"));
     assert!(message.contains("Expected a single query, but found 2 statements"), "{message}");
+
     let message =
         error_of(env.sql::<Row>(
             "SELECT visitor FROM clicks WHERE secondsSpent > CAST(CONFIG('rules', 'most') AS INT)",
@@ -230,6 +243,7 @@ fn errors_show_their_source_location() {
             .contains("CONFIG (for document 'rules') in SQL that is embedded in a program is not supported"),
         "{message}"
     );
+
     let message = error_of(env.execute_sql("SELECT 1"));
     assert!(message.contains("use `sql`"), "{message}");
     let message = error_of(env.execute_sql("BEGIN STATEMENT SET"));
@@ -243,14 +257,18 @@ fn streams_of_another_environment_or_job_are_rejected() {
     let env = StreamExecutionEnvironment::new();
     let other = StreamExecutionEnvironment::new();
     let env = StreamTableEnvironment::create(&env);
+
     let message = error_of(env.create_temporary_view("clicks", other.from_collection(clicks())));
     assert_eq!(message, "the stream belongs to another StreamExecutionEnvironment");
+
     env.create_temporary_view("clicks", env.from_collection(clicks())).unwrap();
     env.execute("first").unwrap();
     let message = error_of(env.sql::<Row>("SELECT visitor FROM clicks"));
     assert!(message.contains("belongs to another job, which has already started"), "{message}");
+
     assert!(env.drop_temporary_view("clicks"));
     assert!(!env.drop_temporary_view("clicks"));
+
     env.create_temporary_view("clicks", env.from_collection(clicks())).unwrap();
     let rows = env.sql::<Row>("SELECT visitor FROM clicks").unwrap().collect();
     env.execute("second").unwrap();
@@ -263,11 +281,13 @@ fn unrepresentable_value_fails_the_job_with_the_column_name() {
     struct Late {
         when: NaiveDateTime,
     }
+
     let env = StreamExecutionEnvironment::new();
     let env = StreamTableEnvironment::create(&env);
     let late = Late { when: at(1 << 45).naive_utc() };
     env.create_temporary_view("late", env.from_collection([late])).unwrap();
     env.sql::<Row>("SELECT `when` FROM late").unwrap().discard();
+
     let message = env.execute("late").unwrap_err().to_string();
     assert!(message.contains("late[ToTable]"), "{message}");
     assert!(
@@ -287,10 +307,12 @@ fn the_key_and_the_time_attribute_are_described() {
         at: NaiveDateTime,
     }
     assert_eq!(Account::KEY, [0]);
+
     let env = StreamExecutionEnvironment::new();
     let env = StreamTableEnvironment::create(&env);
     let none: [Changelog<Account>; 0] = [];
     env.create_temporary_view("accounts", env.from_collection(none)).unwrap();
+
     let [StatementResult::Table { rows, .. }] = &env.execute_sql("DESCRIBE accounts").unwrap()[..] else {
         panic!("a table")
     };
@@ -307,6 +329,7 @@ fn the_key_and_the_time_attribute_are_described() {
 #[test]
 fn sql_state_survives_a_failure_in_a_rust_operator() {
     static FAILED: AtomicBool = AtomicBool::new(false);
+
     let env = StreamExecutionEnvironment::new();
     env.set_parallelism(2);
     env.set("restart-strategy.type", "fixed-delay").unwrap();
@@ -314,6 +337,7 @@ fn sql_state_survives_a_failure_in_a_rust_operator() {
     env.set("restart-strategy.fixed-delay.delay", "1 ms").unwrap();
     env.enable_checkpointing(Duration::from_millis(5)).unwrap();
     let env = StreamTableEnvironment::create(&env);
+
     let rows = 20_000;
     let slow = env.from_collection(0..rows).map(|n: i64| {
         if n % 1_000 == 0 {
@@ -322,6 +346,7 @@ fn sql_state_survives_a_failure_in_a_rust_operator() {
         Count { visitor: format!("u{}", n % 10), n }
     });
     env.create_temporary_view("visits", slow).unwrap();
+
     let sums =
         env.sql::<Changelog<Count>>("SELECT visitor, SUM(n) AS n FROM visits GROUP BY visitor").unwrap();
     let fragile = sums.map(|change| {
@@ -330,8 +355,10 @@ fn sql_state_survives_a_failure_in_a_rust_operator() {
         change
     });
     let changes = fragile.collect();
+
     env.execute("fragile").unwrap();
     assert!(FAILED.load(Ordering::SeqCst));
+
     let mut last = BTreeMap::new();
     for change in changes.take().into_iter().filter(|change| change.kind.is_add()) {
         last.insert(change.value.visitor, change.value.n);
