@@ -177,29 +177,6 @@ fn adler32(bytes: &[u8]) -> i64 {
 /// Reads the input as a transaction log. Then splits it into length-prefixed entries, and reads a log of
 /// these entries with valid checksums.
 pub(crate) fn log_file(data: &[u8]) {
-    let check_log = |bytes: &[u8]| {
-        let disk = SimDisk::new();
-        disk.put(Path::new("/log.1"), bytes);
-        let disk = Arc::new(disk);
-        let mut tree = Tree::new(true);
-        let Ok(mut log) = LogReader::open(disk.clone(), Path::new("/"), 0) else { return };
-        let mut zxids = Vec::new();
-        while let Ok(Some(logged)) = log.next() {
-            zxids.push(logged.header.zxid);
-            tree.apply(&logged.header, logged.txn, |_| {});
-        }
-        let _ = log.repair();
-
-        // The range that is read to sync another server must hold the same transactions, or fail.
-        let Some(last) = zxids.last().copied() else { return };
-        let dirs = DataDirs::unlocked(Path::new("/"), Path::new("/"));
-        let range = LogRange::open(disk, &dirs, 0, last).expect("a log on a disk in memory");
-        if let Ok(batches) = range.collect::<Result<Vec<_>, _>>() {
-            let range_zxids: Vec<i64> =
-                batches.iter().flat_map(|batch| batch.iter().map(|(zxid, _)| zxid)).collect();
-            assert_eq!(range_zxids, zxids);
-        }
-    };
     check_log(data);
 
     let mut valid_log = b"ZKLG\0\0\0\x02\0\0\0\0\0\0\0\0".to_vec();
@@ -220,6 +197,32 @@ pub(crate) fn log_file(data: &[u8]) {
         valid_log.push(b'B');
     }
     check_log(&valid_log);
+}
+
+/// Replays `bytes` as a transaction log, repairs the log, and reads it again as a range.
+fn check_log(bytes: &[u8]) {
+    let disk = SimDisk::new();
+    disk.put(Path::new("/log.1"), bytes);
+    let disk = Arc::new(disk);
+    let mut tree = Tree::new(true);
+    let Ok(mut log) = LogReader::open(disk.clone(), Path::new("/"), 0) else { return };
+
+    let mut zxids = Vec::new();
+    while let Ok(Some(logged)) = log.next() {
+        zxids.push(logged.header.zxid);
+        tree.apply(&logged.header, logged.txn, |_| {});
+    }
+    let _ = log.repair();
+
+    // The range that is read to sync another server must hold the same transactions, or fail.
+    let Some(last) = zxids.last().copied() else { return };
+    let dirs = DataDirs::unlocked(Path::new("/"), Path::new("/"));
+    let range = LogRange::open(disk, &dirs, 0, last).expect("a log on a disk in memory");
+    if let Ok(batches) = range.collect::<Result<Vec<_>, _>>() {
+        let range_zxids: Vec<i64> =
+            batches.iter().flat_map(|batch| batch.iter().map(|(zxid, _)| zxid)).collect();
+        assert_eq!(range_zxids, zxids);
+    }
 }
 
 /// Reads the input as a snapshot file. The first byte selects no compression, gzip or Snappy.
