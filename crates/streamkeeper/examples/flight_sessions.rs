@@ -29,9 +29,11 @@ impl KeyedProcessFunction<String, (String, i64)> for Sessions {
         let mut running = session.take();
         let end = running.map_or(time, |(_, last, _)| last + GAP_MS);
         context.delete_event_time_timer(end);
+
         // The watermark advances only once per batch, so the session may have ended before its timer fires.
         let ended = running.take_if(|_| time >= end);
         ended.into_iter().for_each(|ended| out.collect(describe(context.current_key(), ended)));
+
         let (first, _, flights) = running.unwrap_or((time, time, 0));
         context.register_event_time_timer(time + GAP_MS);
         session.update((first, time, flights + 1));

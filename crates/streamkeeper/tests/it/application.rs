@@ -166,17 +166,21 @@ fn counts(text: &str) -> BTreeMap<String, u64> {
 fn program_runs_as_its_own_job_managers_and_task_managers() {
     let directory = tempfile::tempdir().expect("a directory");
     let mut processes = Processes::new(directory.path());
+
     // Both JobManagers submit the job, but it runs only once.
     for (name, role) in
         [("jm1", "jobmanager"), ("jm2", "jobmanager"), ("tm1", "taskmanager"), ("tm2", "taskmanager")]
     {
         processes.start(name, role, &["LICENSE"]);
     }
+
     let result = processes.wait_for_result();
     assert_eq!((result.state, result.name.as_str()), (JobState::Finished, "word count"), "{result:?}");
+
     let one = processes.printed("tm1");
     let two = processes.printed("tm2");
     assert!(!counts(&one).is_empty() && !counts(&two).is_empty(), "both count");
+
     let alone = processes.command(&["LICENSE"]).output().expect("it runs");
     let alone = String::from_utf8(alone.stdout).expect("text");
     assert_eq!(counts(&format!("{one}{two}")), counts(&alone));
@@ -204,6 +208,7 @@ fn program_is_rescaled_and_upgraded_to_a_new_state_schema() {
     for (name, role) in [("jm", "jobmanager"), ("tm1", "taskmanager"), ("tm2", "taskmanager")] {
         processes.start(name, role, &["1"]);
     }
+
     let job = processes.running_job_id();
     let printed = |processes: &Processes| processes.printed("tm1") + &processes.printed("tm2");
     let started_at = Instant::now();
@@ -211,11 +216,13 @@ fn program_is_rescaled_and_upgraded_to_a_new_state_schema() {
         assert!(started_at.elapsed() < Duration::from_secs(60), "nothing is printed");
         std::thread::sleep(Duration::from_millis(20));
     }
+
     assert!(processes.run_cli(&["rescale", &job, "-p", "2"]).contains("runs at parallelism 2"));
     // Both TaskManagers now process visits.
     processes.wait_for("tm1", "page ", 10);
     processes.wait_for("tm2", "page ", 10);
     assert!(processes.run_cli(&["info", &job, "--json"]).contains("\"restarts\":0"), "nothing has failed");
+
     let savepoints = directory.path().join("savepoints").display().to_string();
     let stopped = processes.run_cli(&["stop", &job, "-p", &savepoints]);
     let savepoint = stopped.split("Savepoint: ").nth(1).expect("its path").trim().to_owned();
@@ -227,11 +234,13 @@ fn program_is_rescaled_and_upgraded_to_a_new_state_schema() {
     for (name, role) in [("jm", "jobmanager"), ("tm1", "taskmanager"), ("tm2", "taskmanager")] {
         processes.start(name, role, &["2", "--from-checkpoint", &savepoint]);
     }
+
     let job = processes.running_job_id();
     processes.wait_for("tm1", "page ", 50);
     processes.wait_for("tm2", "page ", 50);
     processes.run_cli(&["cancel", &job]);
     assert_eq!(processes.wait_for_exit(), [true; 3], "one that is cancelled ends well, as in Flink");
+
     let mut all = before;
     for (page, counts) in visits(&printed(&processes)) {
         all.entry(page).or_default().extend(counts);
@@ -248,9 +257,11 @@ fn program_is_rescaled_and_upgraded_to_a_new_state_schema() {
 fn program_without_a_cluster_reports_errors() {
     let directory = tempfile::tempdir().expect("a directory");
     let processes = Processes::for_program("visits", directory.path());
+
     let mut command = processes.command(&["broken", "--set", "execution.checkpointing.intervall=1 s"]);
     command.args(["--set", "execution.checkpointing.interval=1 s"]);
     let mut program = command.stdout(Stdio::null()).stderr(Stdio::piped()).spawn().expect("it starts");
+
     let lines = BufReader::new(program.stderr.take().expect("it is piped")).lines().map_while(Result::ok);
     let mut expected =
         vec!["execution.checkpointing.intervall", "a visit without a page; its region restarts"];
@@ -260,6 +271,7 @@ fn program_without_a_cluster_reports_errors() {
             break;
         }
     }
+
     let _ = program.kill();
     let _ = program.wait();
     assert!(expected.is_empty(), "it says nothing of {expected:?}");

@@ -39,11 +39,13 @@ fn malformed_gzip_row_fails_with_its_location_or_is_skipped_on_request() {
         }
     }
     gz.finish().expect("writable");
+
     let out = directory.path().join("out");
     let stderr = fail(&copy_job(&input, &out, "a INT, b INT", ""), &["--quiet"], 1);
     for expected in ["in.csv.gz", "12345", "not-a-number", "`b`"] {
         assert!(stderr.contains(expected), "{expected} in {stderr}");
     }
+
     let out = directory.path().join("out2");
     succeed(&copy_job(&input, &out, "a INT, b INT", ", 'csv.ignore-parse-errors' = 'true'"), &["--quiet"]);
     let rows = rows(&out);
@@ -86,15 +88,18 @@ fn truncated_checkpoint_is_rejected_and_output_is_preserved() {
     let input = directory.path().join("in.csv");
     let text: String = (0..1000).map(|i| format!("{i}\n")).collect();
     std::fs::write(&input, text).expect("writable");
+
     let out = directory.path().join("out");
     let checkpoints = directory.path().join("checkpoints");
     let job = copy_job(&input, &out, "a INT", "");
     let set = format!("execution.checkpointing.dir={}", checkpoints.display());
     succeed(&job, &["--quiet", "--set", &set]);
     assert_eq!(rows(&out).len(), 1000);
+
     let path = checkpoints.display().to_string();
     succeed(&job, &["--quiet", "--set", &set, "--from-checkpoint", &path]);
     assert_eq!(rows(&out).len(), 1000, "a finished job has nothing left to do");
+
     let lineage =
         std::fs::read_dir(&checkpoints).expect("a directory").next().expect("one run").expect("readable");
     let chk = std::fs::read_dir(lineage.path()).expect("a directory").flatten().map(|e| e.path());
@@ -102,6 +107,7 @@ fn truncated_checkpoint_is_rejected_and_output_is_preserved() {
     let file = chk.join("_metadata");
     let bytes = std::fs::read(&file).expect("readable");
     std::fs::write(&file, &bytes[..bytes.len() / 2]).expect("writable");
+
     let stderr = fail(&job, &["--quiet", "--set", &set, "--from-checkpoint", &path], 1);
     assert!(stderr.contains("truncated") && stderr.contains("_metadata"), "{stderr}");
     assert_eq!(rows(&out).len(), 1000);

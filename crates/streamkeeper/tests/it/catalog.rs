@@ -22,12 +22,15 @@ fn tables_survive_their_script_and_a_cluster_restart() {
     let cluster = Standalone::start(directory.path());
     cluster.succeed(TABLES);
     drop(cluster);
+
     let cluster = Standalone::start(directory.path());
     let shown = cluster.succeed("SHOW TABLES");
     assert!(["doubled", "numbers", "sink"].iter().all(|table| shown.contains(table)), "{shown}");
     assert!(!shown.contains("mine"), "{shown}");
+
     let exists = cluster.fail("CREATE TABLE sink (n INT) WITH ('connector' = 'print')");
     assert!(exists.contains("already exists"), "{exists}");
+
     // The same script can run again, as in Flink. A rejected run leaves the catalog unchanged.
     cluster.succeed(TABLES);
     let fresh = "CREATE TABLE fresh (n BIGINT) WITH ('connector' = 'blackhole')";
@@ -36,9 +39,11 @@ fn tables_survive_their_script_and_a_cluster_restart() {
     );
     assert!(cluster.fail(&rejected).contains("/no/such/place"));
     assert!(!cluster.succeed("SHOW TABLES").contains("fresh"));
+
     cluster.succeed("CREATE TABLE IF NOT EXISTS sink (n INT) WITH ('connector' = 'print')");
     let error = cluster.fail("DROP TABLE sink; INSERT INTO nowhere SELECT n FROM doubled");
     assert!(error.contains("nowhere"), "{error}");
+
     cluster.succeed("INSERT INTO sink SELECT n FROM doubled; DROP TABLE sink; DROP VIEW doubled");
     assert_eq!(rows(&directory.path().join("out")), ["2", "4", "6", "8"]);
     let shown = cluster.succeed("SHOW TABLES");
@@ -60,17 +65,21 @@ fn definition_written_directly_to_zookeeper_is_used_if_valid() {
     let directory = tempfile::tempdir().expect("a directory");
     let cluster = Standalone::start(directory.path());
     cluster.succeed(TABLES);
+
     let zookeeper = connect_to_zookeeper(&cluster);
     let path = zookeeper.layout().catalog_object("default_database", "numbers");
     let write = |statement: &str| {
         let text = json!({ "v": 1, "kind": "table", "statement": statement }).to_string();
         block_on(zookeeper.zookeeper().set(&path, text, None)).expect("written");
     };
+
     write("CREATE TABLE numbers (id BIGINT, more INT) WITH ('connector' = 'datagen')");
     cluster.wait_until(|| cluster.succeed("SHOW CREATE TABLE numbers").contains("`more` INT"));
+
     write("CREATE TABLE another (id BIGINT) WITH ('connector' = 'datagen')");
     cluster.wait_until(|| cluster.run("SHOW TABLES").1.contains("not default_database.numbers"));
     assert!(cluster.succeed("SHOW CREATE TABLE numbers").contains("`more` INT"), "the last good one");
+
     // The next change repairs the znode.
     cluster.succeed("ALTER TABLE numbers DROP more");
     assert!(!cluster.run("SHOW TABLES").1.contains("ignored"));
@@ -80,18 +89,22 @@ fn definition_written_directly_to_zookeeper_is_used_if_valid() {
 fn job_can_be_cancelled_by_writing_to_zookeeper() {
     let directory = tempfile::tempdir().expect("a directory");
     let cluster = Standalone::start(directory.path());
+
     let unbounded =
         "CREATE TEMPORARY TABLE g (a INT) WITH ('connector' = 'datagen', 'rows-per-second' = '1');
         CREATE TEMPORARY TABLE b (a INT) WITH ('connector' = 'blackhole'); INSERT INTO b SELECT a FROM g";
     cluster.succeed_with(unbounded, &["--detached"]);
     let job = cluster.jobs().pop().expect("a job");
     let id = job["jid"].as_str().expect("an id").to_owned();
+
     let zookeeper = connect_to_zookeeper(&cluster);
     let path = zookeeper.layout().job_document(&id, JobPart::Desired);
     let set = |text: &str| block_on(zookeeper.zookeeper().set(&path, text, None)).expect("written");
+
     set("not wanted");
     let state = || cluster.jobs()[0]["state"].as_str().map(str::to_owned).unwrap_or_default();
     cluster.wait_until(|| state() == "RUNNING");
+
     set(r#"{"v":1,"state":"canceled"}"#);
     cluster.wait_until(|| state() == "CANCELED");
 }

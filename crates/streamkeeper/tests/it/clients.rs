@@ -125,10 +125,13 @@ fn authenticated_cluster_hides_its_znodes_from_other_clients() {
     let configuration = format!("{acl}: creator\n{digest}: file:login\nhigh-availability.type: NONE\n");
     std::fs::write(directory.path().join("streamkeeper.yaml"), configuration).expect("written");
     std::fs::write(directory.path().join("login"), "ada:hunter2\n").expect("written");
+
     let cluster = Standalone::start(directory.path());
     let server = cluster.zookeeper.as_str();
+
     let set = cluster.command(&["config", "set", "shared/rules", r#"{"n": 3}"#, "--zookeeper", server]);
     assert!(set.status.success(), "{}", text(&set.stderr));
+
     let quorum = format!("high-availability.zookeeper.quorum={server}");
     // Authenticated clients can read tables and configuration documents.
     let script = "CREATE TABLE g (n BIGINT) WITH ('connector' = 'datagen', 'number-of-rows' = '10');
@@ -151,6 +154,7 @@ fn authenticated_cluster_hides_its_znodes_from_other_clients() {
         assert!(block_on(anonymous.get(path)).is_err(), "{path} is not to be read");
         assert!(block_on(anonymous.set(path, "x", None)).is_err(), "{path} is not to be changed");
     }
+
     let elsewhere = tempfile::tempdir().expect("a directory");
     let doctor = streamkeeper(elsewhere.path(), &["doctor", "--zookeeper", server]).output().expect("starts");
     let findings = text(&doctor.stdout);
@@ -158,6 +162,7 @@ fn authenticated_cluster_hides_its_znodes_from_other_clients() {
         findings.contains("these credentials cannot read /streamkeeper, /streamkeeper/default"),
         "{findings}"
     );
+
     let open = cluster.command(&[
         "config",
         "get",

@@ -51,9 +51,11 @@ fn run_steps(run: impl Fn(&[&str]) -> Output) -> Vec<String> {
         if ["set", "delete", "rollback"].contains(&step[0]) {
             arguments.extend(["--author", "ada"]);
         }
+
         let output = run(&arguments);
         let streams = [output.stdout, output.stderr].map(|bytes| String::from_utf8(bytes).expect("text"));
         let mut text = format!("{step:?}: {:?}\n{}", output.status.code(), streams.concat());
+
         while let Some(at) = (0..text.len()).find(|at| {
             text.get(*at..at + 20).is_some_and(|time| chrono::DateTime::parse_from_rfc3339(time).is_ok())
         }) {
@@ -69,6 +71,7 @@ fn documents_are_the_same_with_and_without_a_job_manager() {
     let directory = tempfile::tempdir().expect("a directory");
     let schema = r#"{"additionalProperties": false, "required": ["threshold"], "properties": {"threshold": {"type": "integer"}, "token": {"secret": true}}}"#;
     std::fs::write(directory.path().join("schema.json"), schema).expect("written");
+
     let keeper = Keeper::start(ServerOptions::default()).expect("a keeper in memory");
     let quorum =
         format!("high-availability.zookeeper.quorum={}", keeper.client_address().expect("it listens"));
@@ -77,13 +80,16 @@ fn documents_are_the_same_with_and_without_a_job_manager() {
         command.args(arguments).args(["--set", &quorum]).current_dir(directory.path()).stdin(Stdio::null());
         command.env_remove("STREAMKEEPER_CONF").output().expect("it runs")
     });
+
     let cluster = Standalone::start(directory.path());
     let through_a_job_manager =
         run_steps(|arguments| cluster.command(&[arguments, &["-m", &cluster.rest]].concat()));
+
     for (one, other) in in_zookeeper.iter().zip(&through_a_job_manager) {
         assert_eq!(one, other);
         assert!(!one.contains(|c: char| c.is_control() && c != '\n'), "{one}");
     }
+
     let assert_step_contains = |step: usize, expected: &str| {
         assert!(in_zookeeper[step].contains(expected), "{}", in_zookeeper[step])
     };

@@ -71,6 +71,7 @@ fn output_format_follows_the_file_extension() {
     let directory = tempfile::tempdir().expect("temp dir");
     let path = |name: &str| directory.path().join(name);
     let sql = "SELECT k, SUM(v) AS v, DATE '2025-12-31' AS d FROM (VALUES ('a', 1.5), ('b', 2), ('a', 3)) AS t(k, v) GROUP BY k";
+
     for name in ["r.csv", "r.tsv", "r.json", "r.parquet", "r.arrow", "r.xlsx"] {
         let output = run(query(directory.path(), sql, &["-o", name]), "");
         assert!(output.status.success() && output.stdout.is_empty(), "{output:?}");
@@ -94,9 +95,11 @@ fn output_format_follows_the_file_extension() {
         std::fs::read_to_string(path("r.csv")).expect("a text"),
         "k,v,d\na,4.5,2025-12-31\nb,2,2025-12-31\n"
     );
+
     let output = run(query(directory.path(), sql, &["-o", "r.png"]), "");
     assert!(output.status.success(), "{output:?}");
     assert!(std::fs::read(path("r.png")).expect("a picture").starts_with(b"\x89PNG"));
+
     // A pipe is not seekable, so its end cannot be read first.
     let mut piped = query(directory.path(), "SELECT k FROM '-' ORDER BY k", &["--format", "csv"])
         .spawn()
@@ -104,12 +107,15 @@ fn output_format_follows_the_file_extension() {
     let rows = std::fs::read(path("r.parquet")).expect("rows");
     std::io::Write::write_all(&mut piped.stdin.take().expect("piped"), &rows).expect("taken");
     assert_eq!(piped.wait_with_output().expect("an end").stdout, b"k\na\nb\n");
+
     let excel = run(query(directory.path(), "SELECT 1.5 AS x", &["--format", "excel-csv"]), "");
     assert_eq!(String::from_utf8_lossy(&excel.stdout), "\u{feff}x\n\"1,5\"\n");
+
     let stderr = fail("SELECT 1;", &["--output", "r.pdf"], 2);
     assert!(stderr.contains(".parquet or .arrow"), "{stderr}");
     let stderr = fail("SELECT 1; SELECT 2;", &["--output", "r.csv"], 2);
     assert!(stderr.contains("one SELECT"), "{stderr}");
+
     // A query that fails leaves the file as it was.
     let output = run(query(directory.path(), "SELECT CAST(k AS INT) FROM 'r.tsv'", &["-o", "r.csv"]), "");
     assert!(!output.status.success());

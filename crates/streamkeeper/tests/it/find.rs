@@ -29,6 +29,7 @@ fn a_cluster_is_found_by_its_rest_api_or_its_zookeeper_for_each_command() {
     let directory = tempfile::tempdir().expect("a directory");
     let cluster = Standalone::start(directory.path());
     let (host, port) = cluster.rest.split_once(':').expect("an address");
+
     let commands: [(&[&str], &str); 6] = [
         (&["list"], "No jobs."),
         (&["events"], "leadership-granted"),
@@ -37,6 +38,7 @@ fn a_cluster_is_found_by_its_rest_api_or_its_zookeeper_for_each_command() {
         (&["zk", "ls", "/"], "streamkeeper"),
         (&["doctor"], " warnings, "),
     ];
+
     let check_all_commands = |how: &str| {
         for (command, expected) in commands {
             let (code, text) = run_command(&cluster, command);
@@ -45,16 +47,20 @@ fn a_cluster_is_found_by_its_rest_api_or_its_zookeeper_for_each_command() {
             assert!(is_done && text.contains(expected), "{command:?} by {how}: {text}");
         }
     };
+
     configure(directory.path(), &[("rest.address", host), ("rest.port", port)]);
     check_all_commands("rest.address");
+
     configure(directory.path(), &[("high-availability.zookeeper.quorum", &cluster.zookeeper)]);
     check_all_commands("the quorum");
+
     let silent = unresponsive_port();
     configure(directory.path(), &[("rest.address", "127.0.0.1"), ("rest.port", &silent)]);
     for (command, expected) in &commands[..4] {
         let (code, text) = run_command(&cluster, &[command, &["-m", &cluster.rest][..]].concat());
         assert!(code == Some(0) && text.contains(expected), "{command:?} by -m: {text}");
     }
+
     for command in [&["gc"][..], &["config", "list"]] {
         let (code, text) = run_command(&cluster, command);
         assert!(
@@ -68,6 +74,7 @@ fn a_cluster_is_found_by_its_rest_api_or_its_zookeeper_for_each_command() {
 fn job_is_selected_by_an_id_prefix() {
     let directory = tempfile::tempdir().expect("a directory");
     let cluster = Standalone::start(directory.path());
+
     let script = "CREATE TEMPORARY TABLE g (a INT) WITH ('connector' = 'datagen', 'rows-per-second' = '10');
         CREATE TEMPORARY TABLE b (a INT) WITH ('connector' = 'blackhole'); INSERT INTO b SELECT a FROM g";
     let ids = ["ab34567890123456789012345678901a", "ab34567890123456789012345678901b"];
@@ -75,18 +82,22 @@ fn job_is_selected_by_an_id_prefix() {
         cluster.succeed_with(script, &["--detached", "--job-id", id]);
     }
     cluster.wait_until(|| cluster.jobs().iter().filter(|job| job["state"] == "RUNNING").count() == 2);
+
     let run_client = |arguments: &[&str]| {
         let output = cluster.client(arguments);
         let text = String::from_utf8_lossy(&output.stdout).into_owned();
         (output.status.code(), text + &String::from_utf8_lossy(&output.stderr))
     };
+
     let (code, text) = run_client(&["info", "AB34"]);
     assert!(code == Some(2) && ids.iter().all(|id| text.contains(&format!("{id}  RUNNING"))), "{text}");
     let (code, text) = run_client(&["checkpoint", "b"]);
     assert!(code == Some(2) && text.contains("no job id starts with b"), "{text}");
+
     let (code, text) = run_client(&["cancel", ids[0]]);
     assert_eq!((code, text), (Some(0), format!("Cancelled job {}.\n", ids[0])));
     cluster.wait_until(|| cluster.jobs().iter().any(|job| job["state"] == "CANCELED"));
+
     let (code, text) = run_client(&["events", &ids[1][..31]]);
     assert!(code == Some(2) && text.contains("2 job ids"), "{text}");
     for command in ["events", "logs"] {

@@ -54,11 +54,13 @@ fn gc(cluster: &Standalone, arguments: &[&str]) -> BTreeMap<(String, u64), Strin
 fn orphans_are_deleted_but_needed_in_flight_and_unknown_checkpoints_stay() {
     let directory = tempfile::tempdir().expect("a directory");
     let cluster = Standalone::start(directory.path());
+
     let submitted = |output: String| {
         output.split("JobID ").nth(1).and_then(|rest| rest.split(':').next()).expect("an id").to_owned()
     };
     let ended = submitted(cluster.succeed(BOUNDED_JOB));
     let live = submitted(cluster.succeed_with(UNBOUNDED_JOB, &["--detached"]));
+
     let checkpoints = directory.path().join("data/checkpoints");
     let lineage_dir = |lineage: &str| checkpoints.join(lineage);
     let complete = |at_least: u64| {
@@ -68,6 +70,7 @@ fn orphans_are_deleted_but_needed_in_flight_and_unknown_checkpoints_stay() {
         retained.iter().filter_map(Value::as_u64).max().is_some_and(|latest| latest >= at_least)
     };
     cluster.wait_until(|| complete(3));
+
     // Simulate leftovers of a killed process: a past checkpoint, one far ahead, and one that may be in
     // flight.
     write_checkpoint_file(&lineage_dir(&live), 1, "state-dead#1");

@@ -85,21 +85,26 @@ fn rows_are_appended_overwritten_and_read_from_old_snapshots() {
          INSERT INTO t (id) VALUES (3); INSERT INTO t (id, p) VALUES (4, 'a'); INSERT INTO t (id, p) VALUES (5, 'a');
          SET 'execution.runtime-mode' = 'batch'; INSERT OVERWRITE t (id, p) VALUES (6, 'a')",
     );
+
     let ids = [0, 3].map(|index| lake.metadata("t")["snapshots"][index]["snapshot-id"].clone());
     let first =
         "SELECT snapshot_id, operation, summary['added-records'] FROM `t$snapshots` WHERE parent_id IS NULL";
     assert_eq!(lake.rows(first), [format!("{},append,2", ids[0])]);
+
     let with = |options: String| lake.rows(&format!("SELECT id FROM t /*+ OPTIONS({options}) */"));
     assert_eq!(with(format!("'snapshot-id' = '{}'", ids[1])), ["1", "2", "3", "4", "5"]);
     assert_eq!(with(format!("'start-snapshot-id' = '{}'", ids[0])), ["3", "4", "5"]);
+
     lake.edit_metadata("t", |metadata| {
         let fields = &mut metadata["schemas"][0]["fields"];
         (fields[0]["name"], fields[0]["type"]) = ("wide".into(), "long".into());
         fields[1]["type"]["fields"][0]["name"] = "renamed".into();
     });
     assert_eq!(lake.rows("SELECT wide, t.r.renamed, p FROM t"), ["2,y,b/c", "3,,", "6,,a"]);
+
     std::fs::remove_dir_all(lake.path("lake/db/t/data/p=a")).expect("a partition");
     assert_eq!(lake.rows("SELECT wide FROM t WHERE p >= 'b'"), ["2"], "the other partitions are not read");
+
     lake.rows("DROP TABLE t; USE CATALOG default_catalog; DROP DATABASE lake.db");
     assert!(!lake.path("lake/db").exists());
 }
@@ -169,6 +174,7 @@ fn unsupported_operations_are_rejected_with_a_remedy() {
         let stderr = fail(&lake.script(script), &["--quiet", "--set", "restart-strategy.type=none"], code);
         assert!(stderr.contains(expected), "{script}: {stderr}");
     };
+
     for (script, expected) in [
         ("CREATE CATALOG h WITH ('type' = 'hive')", "'connector' = 'filesystem'"),
         ("CREATE CATALOG h WITH ('type' = 'iceberg')", "Use 'catalog-type' = 'rest'"),
@@ -189,12 +195,15 @@ fn unsupported_operations_are_rejected_with_a_remedy() {
     ] {
         assert_rejected(script, 2, expected);
     }
+
     assert_rejected("SELECT * FROM t /*+ OPTIONS('snapshot-id' = '5') */", 1, "there is no snapshot 5");
     lake.edit_metadata("t", |metadata| metadata["format-version"] = 3.into());
     assert_rejected("INSERT INTO t VALUES (2)", 1, "format version 3 is read-only");
+
     let list = lake.metadata("t")["snapshots"][0]["manifest-list"].as_str().expect("a list").to_owned();
     std::fs::write(&list, &std::fs::read(&list).expect("a list")[..900]).expect("cut");
     assert_rejected("SELECT * FROM t", 1, "cannot be read: it is truncated");
+
     lake.edit_metadata("t", |metadata| metadata["schemas"][0]["fields"][0]["type"] = "variant".into());
     assert_rejected("SELECT * FROM t", 2, "format version 3 type variant");
 }

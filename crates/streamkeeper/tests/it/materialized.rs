@@ -35,6 +35,7 @@ fn rows_survive_a_restart_and_a_broken_source() {
     let directory = tempfile::tempdir().unwrap();
     std::fs::create_dir(directory.path().join("orders")).unwrap();
     add_orders_file(directory.path(), "1.csv", "de,1\nfr,2\n,5\nde,3\n");
+
     let cluster = Standalone::start(directory.path());
     cluster.succeed(
         "CREATE DATABASE shop;
@@ -43,9 +44,11 @@ fn rows_survive_a_restart_and_a_broken_source() {
          CREATE MATERIALIZED TABLE shop.sales AS SELECT country, SUM(amount) AS total FROM orders GROUP BY country;
          CREATE MATERIALIZED TABLE once AS SELECT * FROM (VALUES (1), (1), (2)) v (n)",
     );
+
     let query = "SELECT * FROM shop.sales ORDER BY total";
     let expected = "country,total\nfr,2\nde,4\n,5\n";
     cluster.wait_until(|| rows(&cluster, query) == expected);
+
     for (statement, reason) in [
         ("DROP TABLE shop.sales", "use DROP MATERIALIZED TABLE"),
         ("INSERT INTO shop.sales VALUES ('it', 1)", "materialized"),
@@ -54,6 +57,7 @@ fn rows_survive_a_restart_and_a_broken_source() {
     ] {
         assert!(cluster.fail(statement).contains(reason), "{statement}");
     }
+
     drop(cluster);
     add_orders_file(directory.path(), "2.csv", "it,many\n");
     let cluster = Standalone::start(directory.path());
@@ -61,10 +65,12 @@ fn rows_survive_a_restart_and_a_broken_source() {
     let listed = || String::from_utf8(cluster.client(&["list"]).stdout).unwrap();
     cluster.wait_until(|| listed().contains("stale: its job has failed"));
     cluster.wait_until(|| rows(&cluster, query) == expected);
+
     add_orders_file(directory.path(), "2.csv", "it,9\n");
     cluster.succeed("ALTER MATERIALIZED TABLE shop.sales RESUME");
     cluster
         .wait_until(|| rows(&cluster, "SELECT total FROM shop.sales WHERE country = 'it'") == "total\n9\n");
+
     cluster.succeed("ALTER MATERIALIZED TABLE shop.sales AS SELECT COUNT(*) AS n FROM orders; DROP MATERIALIZED TABLE once");
     cluster.wait_until(|| rows(&cluster, "SELECT * FROM shop.sales") == "n\n5\n");
     assert!(!listed().contains("default_database.once   "), "{}", listed());

@@ -31,6 +31,7 @@ fn savepoint_inspect_shows_rows_and_logs_show_task_epochs() {
     let cluster = Standalone::start(directory.path());
     let submitted = cluster.succeed_with(GROUPED, &["--detached", "-p", "2"]);
     let job = submitted.split("JobID ").nth(1).and_then(|rest| rest.split(':').next()).expect("an id");
+
     let rows = || {
         let taken = cluster.client(&["savepoint", job, "kept"]);
         let taken = String::from_utf8_lossy(&taken.stdout).into_owned();
@@ -43,6 +44,7 @@ fn savepoint_inspect_shows_rows_and_logs_show_task_epochs() {
         let text = String::from_utf8_lossy(&text.stdout).into_owned();
         Some((keyed.sum::<Option<u64>>()?, text))
     };
+
     let mut shown = String::new();
     cluster.wait_until(|| match rows() {
         Some((9, text)) => {
@@ -56,6 +58,7 @@ fn savepoint_inspect_shows_rows_and_logs_show_task_epochs() {
     });
     assert!(shown.contains("  9 rows, "), "{shown}");
     assert_eq!(shown.matches(" accState |").count(), 1, "the parts of both subtasks are summed: {shown}");
+
     let taken = cluster.client(&["savepoint", job, "kept"]);
     let taken = String::from_utf8_lossy(&taken.stdout).into_owned();
     let path = taken.split("Path: ").nth(1).expect("a savepoint").trim();
@@ -64,8 +67,10 @@ fn savepoint_inspect_shows_rows_and_logs_show_task_epochs() {
     let mut keys: Vec<&str> = rows.lines().filter_map(|line| line.split(',').next()).collect();
     keys.sort_unstable();
     assert_eq!(keys, ["\"$key0\"", "1", "2", "3", "4", "5", "6", "7", "8", "9"], "{rows}");
+
     let unknown = cluster.command(&["savepoint", "inspect", path, "--rows", "Join"]);
     assert!(String::from_utf8_lossy(&unknown.stderr).contains("GroupAggregate"), "{unknown:?}");
+
     let logged = cluster.client(&["logs", job]);
     let logged = String::from_utf8_lossy(&logged.stdout).into_owned();
     let runs = logged.lines().filter(|line| line.contains("task started"));

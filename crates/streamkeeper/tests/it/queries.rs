@@ -98,8 +98,10 @@ fn run_queries(queries: &[(&str, &str)], parallelism: usize) -> BTreeMap<String,
         write!(script, "RESET;\nCREATE DATABASE {name};\nUSE {name};\nSHOW CURRENT DATABASE;\n{sql}\n")
             .expect("a string");
     }
+
     let output = execute(&script, parallelism);
     let printed = escape_control_chars(&output.stdout);
+
     let mut answers = BTreeMap::new();
     let mut rest = printed.as_str();
     for (i, (name, _)) in queries.iter().enumerate() {
@@ -112,6 +114,7 @@ fn run_queries(queries: &[(&str, &str)], parallelism: usize) -> BTreeMap<String,
         answers.insert((*name).to_owned(), changes(&rows.collect::<Vec<_>>().join("\n")));
         rest = &rest[end..];
     }
+
     let last = answers.iter().filter(|(_, rows)| !rows.is_empty()).count();
     let stderr = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "after {last} of {} queries: {stderr}", queries.len());
@@ -185,6 +188,7 @@ fn short_queries_match_flink_except_for_listed_differences() {
         }
     }
     known.sort_by(|a, b| a.name.cmp(&b.name));
+
     let known: Vec<(&str, &str, Vec<String>, bool)> = known
         .iter()
         .map(|case| {
@@ -197,6 +201,7 @@ fn short_queries_match_flink_except_for_listed_differences() {
         })
         .collect();
     assert!(known.len() > 500, "{} queries", known.len());
+
     let path = data("queries/differences.txt");
     let text = std::fs::read_to_string(&path).expect("the list of differences");
     let (head, _) = text.split_once("== ").unwrap_or((&text, ""));

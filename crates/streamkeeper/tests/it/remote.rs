@@ -19,18 +19,22 @@ fn sql(cluster: &Standalone, script: &str) -> (Option<i32>, String, String) {
 fn remote_select_returns_each_row_once_or_reports_an_error() {
     let directory = tempfile::tempdir().expect("a directory");
     let cluster = Standalone::start(directory.path());
+
     let (code, out, error) =
         sql(&cluster, &format!("SET 'parallelism.default' = '2'; {NUMBERS} SELECT n, 'a' FROM numbers"));
     let mut numbers: Vec<u64> =
         out.lines().filter_map(|line| line.strip_prefix("+I[")?.strip_suffix(", a]")?.parse().ok()).collect();
     numbers.sort_unstable();
     assert_eq!((code, numbers), (Some(0), (1..=20_000).collect()), "{error}");
+
     assert_eq!(sql(&cluster, "SELECT n FROM numbers WHERE n < 0"), (Some(0), String::new(), String::new()));
     let (code, out, error) = sql(&cluster, "SELECT 1 / (n - n) FROM numbers");
     assert!(code == Some(1) && out.is_empty() && error.contains("the query failed: "), "{error}");
+
     let states: Vec<_> =
         cluster.jobs().iter().map(|job| (job["name"].clone(), job["state"].clone())).collect();
     assert!(states.contains(&("query: SELECT n, 'a' FROM numbers".into(), "FINISHED".into())), "{states:?}");
+
     let another = "CREATE TABLE IF NOT EXISTS numbers (m INT) WITH ('connector' = 'blackhole')";
     for (script, expects_warning) in [(another, true), (NUMBERS, false)] {
         let (code, _, error) = sql(&cluster, script);
@@ -46,6 +50,7 @@ fn remote_select_returns_each_row_once_or_reports_an_error() {
 fn unbounded_query_ends_with_its_client() {
     let directory = tempfile::tempdir().expect("a directory");
     let cluster = Standalone::start(directory.path());
+
     let script = "CREATE TEMPORARY TABLE g (a INT) WITH ('connector' = 'datagen', 'rows-per-second' = '100'); SELECT a FROM g";
     let mut client = Command::new(env!("CARGO_BIN_EXE_streamkeeper"))
         .args(["sql", "-m", &cluster.rest, "-e", script])
@@ -55,9 +60,11 @@ fn unbounded_query_ends_with_its_client() {
         .stderr(Stdio::null())
         .spawn()
         .expect("the binary starts");
+
     let mut rows = BufReader::new(client.stdout.take().expect("piped")).lines();
     let first = rows.next().expect("a row").expect("text");
     assert!(first.starts_with("+I["), "{first}");
+
     let interrupted = Command::new("kill").args(["-INT", &client.id().to_string()]).status();
     assert!(interrupted.is_ok_and(|status| status.success()));
     rows.for_each(drop);

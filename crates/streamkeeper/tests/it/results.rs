@@ -13,6 +13,7 @@ fn group_by_over_a_file_prints_its_result_in_each_format() {
     let sql = "SELECT k, COUNT(*) AS n, MAX(v) AS v FROM (VALUES ('b', 1), ('a', 2), ('b', CAST(NULL AS INT)), ('c, d', CAST(NULL AS INT)), \
                ('b', 3)) AS t(k, v) GROUP BY k";
     let form = |format: &str, order: &str| succeed(&format!("{sql} {order};"), &["--format", format]);
+
     let expected = "\
 +------+---+--------+
 | k    | n |      v |
@@ -30,6 +31,7 @@ fn group_by_over_a_file_prints_its_result_in_each_format() {
         "{\"k\":\"c, d\",\"n\":1,\"v\":null}\n{\"k\":\"a\",\"n\":1,\"v\":2}\n"
     );
     assert_eq!(form("changelog", "ORDER BY k LIMIT 1"), "+I[a, 1, 2]\n");
+
     // Piped output uses the print connector's format.
     let printed = succeed(&format!("{sql};"), &["--quiet"]);
     assert!(printed.starts_with("+I[b, 1, 1]\n+I[a, 1, 2]\n-U[b, 1, 1]\n+U[b, 2, 1]\n"), "{printed}");
@@ -72,6 +74,7 @@ fn windows_and_order_by_can_follow_a_bounded_join() {
     write(&orders, "1,a,2024-01-01 10:50:00\n2,b,2024-01-01 10:10:00\n3,a,2024-01-01 11:20:00\n4,x,2024-01-01 10:30:00\n")
         .expect("writable");
     write(&customers, "b,Bert,2023-05-01 00:00:00\na,Ada,2024-06-01 00:00:00\n").expect("writable");
+
     let orders = table("id INT, c STRING, ts TIMESTAMP(3), WATERMARK FOR ts AS ts", &orders);
     let customers =
         table("c STRING, name STRING, since TIMESTAMP(3), WATERMARK FOR since AS since", &customers);
@@ -81,6 +84,7 @@ fn windows_and_order_by_can_follow_a_bounded_join() {
             &["--format", "csv"],
         )
     };
+
     assert_eq!(
         show("SELECT id, name, since FROM o LEFT JOIN c USING (c) ORDER BY ts"),
         "id,name,since\n2,Bert,\"2023-05-01 00:00:00\"\n4,,\n1,Ada,\"2024-06-01 00:00:00\"\n3,Ada,\"2024-06-01 00:00:00\"\n"

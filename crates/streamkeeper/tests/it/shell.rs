@@ -139,8 +139,10 @@ fn asynchronous_jobs_run_in_the_background() {
     let id = id.expect("an id").to_owned();
     let shown = terminal.enter("SHOW JOBS;");
     assert!(shown.contains("CANCELED") && shown.contains(&id), "{shown}");
+
     let shown = terminal.enter("QUIT;");
     assert!(shown.contains("a job is running in this shell"), "{shown}");
+
     terminal.enter(&format!("STOP JOB '{}';", &id[..8]));
     // Job outcomes are reported before the next prompt.
     let is_reported = (0..600).any(|_| {

@@ -40,19 +40,23 @@ impl Standalone {
         for key in defaults.iter().chain(keys) {
             command.args(["--set", key]);
         }
+
         let mut process =
             command.stdout(Stdio::piped()).stderr(Stdio::null()).spawn().expect("the binary starts");
         let mut line = String::new();
         let mut stdout = BufReader::new(process.stdout.take().expect("piped"));
         stdout.read_line(&mut line).expect("it says where it is");
+
         // Discard the jobs' output, which is also in the log.
         std::thread::spawn(move || std::io::copy(&mut stdout, &mut std::io::sink()));
+
         let value_after = |mark: &str| {
             let rest = line.split(mark).nth(1).unwrap_or_else(|| panic!("{mark} is in {line:?}"));
             rest.split([';', '\n']).next().unwrap_or_default().to_owned()
         };
         let rest = value_after("http://");
         let zookeeper = value_after("ZooKeeper on ");
+
         let cluster = Self { process, directory: directory.to_path_buf(), rest, zookeeper };
         // Wait for a leader.
         cluster.wait_until(|| cluster.client(&["list"]).status.success());

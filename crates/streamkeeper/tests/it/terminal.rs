@@ -29,6 +29,7 @@ impl Terminal {
         let size = Winsize { ws_row: 40, ws_col: 160, ws_xpixel: 0, ws_ypixel: 0 };
         let OpenptyResult { master, slave } = openpty(Some(&size), None).expect("a pseudo terminal");
         let end = || slave.try_clone().expect("another descriptor");
+
         let mut command = Command::new(std::env::current_exe().expect("this program"));
         command
             .args(["terminal::launch_as_session_leader", "--exact", "--ignored", "--nocapture"])
@@ -42,8 +43,10 @@ impl Terminal {
             .stdin(end())
             .stdout(end())
             .stderr(end());
+
         let process = command.spawn().expect("this program starts");
         drop((command, slave));
+
         let screen = Arc::new(Mutex::new(Screen::default()));
         let output = File::from(master.try_clone().expect("another descriptor"));
         let shown = screen.clone();

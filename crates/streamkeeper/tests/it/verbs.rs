@@ -53,35 +53,42 @@ fn numbers(out: &Path, predicate: impl Fn(i64) -> bool) -> Vec<i64> {
 fn rerun_resumes_a_failed_job_from_its_last_checkpoint() {
     let directory = tempfile::tempdir().expect("a directory");
     let cluster = Standalone::start(directory.path());
+
     let input = directory.path().join("in");
     let out = directory.path().join("out");
     std::fs::create_dir(&input).expect("created");
     std::fs::write(input.join("a.txt"), "1\n2\n3\n").expect("written");
+
     let script = "SET 'execution.checkpointing.interval' = '50 ms';
         CREATE TEMPORARY TABLE lines (line STRING) WITH
           ('connector' = 'filesystem', 'path' = 'in', 'format' = 'raw', 'source.monitor-interval' = '50 ms');
         CREATE TEMPORARY TABLE numbers (n INT) WITH ('connector' = 'filesystem', 'path' = 'out', 'format' = 'csv');
         INSERT INTO numbers SELECT CAST(line AS INT) FROM lines";
+
     let id = submit(&cluster, script);
     cluster.wait_until(|| rows(&out).len() == 3);
     let (code, _, error) = run_client(&cluster, &["rerun", &id]);
     assert!(code == Some(2) && error.contains("has not ended"), "{error}");
+
     // A file is identified by its leading bytes.
     let many = "4\n".repeat(1_000);
     std::fs::write(input.join("b.txt"), format!("{many}five\n")).expect("written");
     cluster.wait_until(|| cluster.jobs()[0]["state"] == "FAILED");
+
     std::fs::write(input.join("b.txt"), format!("{many}5\n")).expect("written");
     let (code, stdout, error) = run_client(&cluster, &["rerun", &id]);
     assert!(
         code == Some(0) && stdout.contains(&format!("It resumes from {}", directory.path().display())),
         "{stdout}{error}"
     );
+
     cluster.wait_until(|| rows(&out).len() >= 1_004);
     let found = rows(&out);
     assert_eq!(
         (found.len(), &found[..4], found.last()),
         (1_004, &["1", "2", "3", "4"].map(str::to_owned)[..], Some(&"5".to_owned()))
     );
+
     let shown = run_client(&cluster, &["info", &id, "--json"]).1;
     assert_eq!(serde_json::from_str::<Value>(&shown).expect("JSON")["can_rerun"], true);
 }
@@ -93,9 +100,11 @@ fn a_job_is_upgraded_and_rolled_back_and_each_row_is_written_once() {
     let out = directory.path().join("out");
     let id = submit(&cluster, &job("0", "out"));
     cluster.wait_until(|| !numbers(&out, |_| true).is_empty());
+
     let upgrade = |script: &str, extra: &[&str]| {
         run_client(&cluster, &[&["upgrade", &id, "-e", script, "--savepoint-dir", "kept"], extra].concat())
     };
+
     let (code, stdout, error) = upgrade(&job("n * 0 + 1", "out"), &[]);
     assert_eq!(
         (code, stdout.contains("runs the new version. Savepoint of the old one: ")),
@@ -145,11 +154,13 @@ fn info_lists_checkpoints_of_a_failed_job_and_savepoint_has_a_location() {
     let id =
         serde_json::from_str::<Value>(&stdout).expect("JSON")["jobid"].as_str().expect("an id").to_owned();
     cluster.wait_until(|| cluster.jobs().iter().any(|job| job["jid"] == *id && job["state"] == "FAILED"));
+
     let shown: Value = serde_json::from_str(&run_client(&cluster, &["info", &id, "--json"]).1).expect("JSON");
     let path = shown["checkpoints"]["paths"][0].as_str().unwrap_or_else(|| panic!("no path: {shown}"));
     assert!(Path::new(path).join("_metadata").is_file(), "{path}");
     let (_, text, _) = run_client(&cluster, &["info", &id]);
     assert!(text.lines().any(|line| line.trim() == path), "{text}");
+
     // No hidden in-progress files remain.
     let hidden = std::fs::read_dir(directory.path().join("failing")).expect("a table");
     let names = hidden.map(|entry| entry.expect("readable").file_name().to_string_lossy().into_owned());
@@ -163,11 +174,13 @@ fn invalid_requests_are_rejected_and_the_job_keeps_running() {
     let id = submit(&cluster, &job("0", "out"));
     std::fs::write(directory.path().join("huge.sql"), vec![b' '; 5 << 20]).expect("writable");
     std::fs::write(directory.path().join("binary.sql"), [0xff, 0xfe, 0]).expect("writable");
+
     let assert_rejected = |arguments: &[&str], code: i32, reason: &str| {
         let (found, _, error) = run_client(&cluster, arguments);
         assert_eq!((found, error.contains(reason)), (Some(code), true), "{arguments:?}: {error}");
         assert!(!error.contains("panicked"), "{error}");
     };
+
     for verb in
         [&["info"][..], &["cancel"], &["savepoint"], &["stop"], &["checkpoint"], &["rescale", "-p", "2"]]
     {
@@ -178,6 +191,7 @@ fn invalid_requests_are_rejected_and_the_job_keeps_running() {
         );
         assert_rejected(&[verb, &[UNKNOWN_JOB_ID]].concat(), 2, "ound");
     }
+
     assert_rejected(&["rescale", &id, "-p", "0"], 2, "1..=32768");
     assert_rejected(&["rescale", &id, "-p", "129"], 2, "at most 128 (pipeline.max-parallelism)");
     assert_rejected(&["savepoint", &id, "/proc/nowhere"], 1, "/proc/nowhere");
@@ -186,6 +200,7 @@ fn invalid_requests_are_rejected_and_the_job_keeps_running() {
         1,
         "cannot delete savepoint /nowhere: it is not a savepoint",
     );
+
     let inspected = cluster.command(&["savepoint", "inspect", "/nowhere"]);
     assert_eq!(inspected.status.code(), Some(2));
     assert!(String::from_utf8_lossy(&inspected.stderr).contains("the directory does not exist"));
@@ -194,12 +209,14 @@ fn invalid_requests_are_rejected_and_the_job_keeps_running() {
     let upgrade = |extra: &[&str], code, reason: &str| {
         assert_rejected(&[&["upgrade", &id, "--savepoint-dir", "kept"], extra].concat(), code, reason);
     };
+
     assert_rejected(&["upgrade", "xyz", "-e", "SELECT 1"], 2, "`xyz` is not a job id");
     assert_rejected(
         &["upgrade", UNKNOWN_JOB_ID, "-e", &job("1", "out"), "--savepoint-dir", "kept"],
         2,
         "not found",
     );
+
     upgrade(&["-f", "nowhere.sql"], 2, "nowhere.sql");
     upgrade(&["-f", "huge.sql"], 2, "larger than 4 MiB");
     upgrade(&["-f", "binary.sql"], 2, "UTF-8");
@@ -219,12 +236,14 @@ fn invalid_requests_are_rejected_and_the_job_keeps_running() {
     );
     upgrade(&["-e", &job("nothing", "out")], 2, "'nothing'");
     upgrade(&["-e", &job("1", "out").replace("numbers", "others")], 2, "--allow-non-restored-state");
+
     let faster = job("1", "elsewhere").replace("'100'", "'200'");
     let (code, state, error) =
         run_client(&cluster, &["upgrade", &id, "-e", &faster, "--savepoint-dir", "kept", "--dry-run"]);
     assert_eq!((code, error.as_str()), (Some(0), ""));
     assert!(state.starts_with("kept: Source(table=[default_catalog.default_database.numbers]) ("), "{state}");
     assert!(!state.contains("lost: "), "{state}");
+
     upgrade(&["-e", &job("1", "out"), "-p", "9"], 1, "needs 9 slots, which are not available");
     upgrade(&["-e", &job("1", "out"), "-p", "129"], 2, "not in 1..=128");
     upgrade(
@@ -232,6 +251,7 @@ fn invalid_requests_are_rejected_and_the_job_keeps_running() {
         2,
         "128 key groups, but the job has 64",
     );
+
     assert_eq!(cluster.jobs().len(), 1);
     let shown: Value = serde_json::from_str(&run_client(&cluster, &["info", &id, "--json"]).1).expect("JSON");
     assert_eq!(

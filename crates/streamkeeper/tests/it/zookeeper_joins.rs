@@ -130,12 +130,16 @@ fn later_rows_join_updated_values() {
         fixture.quorum
     ) + &fixture.table("seen", "name STRING, v STRING, PRIMARY KEY (name) NOT ENFORCED", "")
         + "INSERT INTO seen SELECT 'x', n.v FROM ticks AS t LEFT JOIN node FOR SYSTEM_TIME AS OF t.p AS n ON n.`path` = '/app/node';";
+
     let job = fixture.start(&script, 1);
     fixture.wait("/seen/x", Some(r#"{"v":"first"}"#));
+
     fixture.put("/app/node", "second");
     fixture.wait("/seen/x", Some(r#"{"v":"second"}"#));
+
     fixture.delete("/app/node");
     fixture.wait("/seen/x", Some(r#"{"v":null}"#));
+
     fixture.put("/app/node", "third");
     fixture.wait("/seen/x", Some(r#"{"v":"third"}"#));
     cancel(job);

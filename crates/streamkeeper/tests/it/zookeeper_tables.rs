@@ -70,6 +70,7 @@ impl Fixture {
         let mut config = config::new();
         config.set("parallelism.default", &parallelism.to_string()).expect("a number");
         let mut session = Session::new(config);
+
         let mut job = None;
         for statement in parse_script(text).unwrap_or_else(|e| panic!("{}", e.render(text, None))) {
             match session.execute(&statement.node) {
@@ -79,6 +80,7 @@ impl Fixture {
             }
         }
         let job = job.expect("there is a job");
+
         let lineage = new_lineage();
         let storage = CheckpointStorage::in_memory(&lineage).expect("storage");
         let config = JobConfig {
@@ -179,16 +181,20 @@ fn join_reflects_updates_on_both_sides() {
 fn metadata_columns_are_read_where_the_connector_has_them() {
     let fixture = Fixture::new();
     fixture.put("/parts/a", r#"{"n": 1}"#);
+
     let parts = "name STRING, v INT METADATA FROM 'version' VIRTUAL, n BIGINT, `path` STRING METADATA VIRTUAL, \
                  twice AS v * 2, PRIMARY KEY (name) NOT ENFORCED";
     let seen = "name STRING, v INT, twice INT, p STRING, PRIMARY KEY (name) NOT ENFORCED";
     let script = fixture.table("parts", parts, "")
         + &fixture.table("seen", seen, "")
         + "INSERT INTO seen SELECT name, v, twice, `path` FROM parts WHERE v < 2;";
+
     let job = fixture.start(&script, 1);
     fixture.wait("/seen/a", Some(r#"{"v":0,"twice":0,"p":"/parts/a"}"#));
+
     fixture.put("/parts/a", r#"{"n": 2}"#);
     fixture.wait("/seen/a", Some(r#"{"v":1,"twice":2,"p":"/parts/a"}"#));
+
     // The filter hides the new row of the update.
     fixture.put("/parts/a", r#"{"n": 3}"#);
     fixture.wait("/seen/a", None);
