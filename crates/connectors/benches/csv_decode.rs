@@ -63,10 +63,12 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     if std::env::args().any(|arg| arg == "--list") {
         return Ok(());
     }
+
     let directory = tempfile::tempdir()?;
     let path = directory.path().join("bid.csv");
     let bytes = write_bids(&path)?;
     println!("{ROWS} bids, {} bytes each", bytes / ROWS);
+
     let bigint = || DataType::from(TypeKind::BigInt);
     let columns = vec![
         Field::new("auction", bigint()),
@@ -77,11 +79,13 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         Field::new("dateTime", TypeKind::Timestamp(3).into()),
         Field::new("extra", DataType::string()),
     ];
+
     let options = BTreeMap::from(
         [("connector", "filesystem"), ("path", &path.to_string_lossy()), ("format", "csv")]
             .map(|(k, v)| (k.to_owned(), v.to_owned())),
     );
     let table = TableDescriptor { name: "bid".into(), columns, options, ..TableDescriptor::default() };
+
     for (name, projection) in [
         ("5 of 7 columns", vec![0, 1, 2, 5, 6]),
         ("all columns", (0..7).collect()),
@@ -95,6 +99,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
             let context = OperatorContext::detached("bid", 0, 1);
             let mut enumerator = source.enumerator(1, None)?;
             let mut reader = source.reader(&context)?;
+
             let start = Instant::now();
             let before = cpu_time(start);
             let mut rows = 0;
@@ -108,6 +113,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
                     Poll::SplitEnd(_) | Poll::WaitUntil(_) => {}
                 }
             }
+
             assert_eq!(rows as u64, ROWS);
             best = best.min((cpu_time(start) - before).as_secs_f64());
         }

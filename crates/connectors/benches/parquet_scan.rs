@@ -23,12 +23,15 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         println!("set PARQUET_FILE to the file that is to be read");
         return Ok(());
     };
+
     let inferred = infer_table(&file, Path::new(""), &Default::default())?;
     println!("{}", inferred.summary);
+
     let columns = inferred.columns;
     let options = inferred.options.into_iter().collect();
     let count = columns.len();
     let table = TableDescriptor { name: "file".into(), columns, options, ..TableDescriptor::default() };
+
     for projection in (0..count).map(|column| vec![column]).chain([(0..count).collect()]) {
         let mut best = f64::INFINITY;
         let mut rows = 0;
@@ -38,6 +41,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
             let context = OperatorContext::detached("file", 0, 1);
             let mut enumerator = source.enumerator(1, None)?;
             let mut reader = source.reader(&context)?;
+
             let start = Instant::now();
             let before = cpu_time(start);
             rows = 0;
@@ -53,6 +57,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
             }
             best = best.min((cpu_time(start) - before).as_secs_f64());
         }
+
         let names: Vec<&str> = projection.iter().map(|i| table.columns[*i].name.as_str()).collect();
         println!("{rows} rows of {}: {best:.3} CPU-seconds", names.join(", "));
     }

@@ -215,6 +215,7 @@ impl CachedRows {
         let mut enumerator = source.enumerator(1, None)?;
         let mut reader = source.reader(context)?;
         self.rows.values_mut().for_each(|counts| counts.read = 0);
+
         loop {
             while let Some(split) = reader.found() {
                 reader.add_split(split)?;
@@ -231,6 +232,7 @@ impl CachedRows {
                             self.count_changes(&part)?;
                             continue;
                         }
+
                         let new = UInt32Array::from(self.new_rows(&part)?);
                         if !new.is_empty()
                             && !emit(ReloadEvent::Changes(with_kind(
@@ -250,6 +252,7 @@ impl CachedRows {
                 Poll::SplitEnd(_) => {}
             }
         }
+
         self.send_difference(emit)?;
         self.charge(0, 0)
     }

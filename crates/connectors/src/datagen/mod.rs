@@ -192,10 +192,12 @@ impl<G: ValueGenerator> Source<RecordBatch> for DataGenSource<G> {
         if let Some(bytes) = restored {
             return Ok(Box::new(SplitQueue::restored(bytes)?));
         }
+
         let clock = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
         let clock = clock.unwrap_or_default();
         let seed = self.seed.unwrap_or_else(|| mix(clock.as_nanos() as u64));
         let began_ms = self.open_loop.then(|| Timestamp::try_from(clock.as_millis()).unwrap_or(0));
+
         let step = parallelism.max(1) as u64;
         let splits = (0..step)
             .map(|index| {

@@ -73,14 +73,17 @@ mod tests {
             [0, 1, 3, 6].map(|row| split.due_ms(row, rate)),
             [10_000, 10_000, 10_001, 10_002].map(Some)
         );
+
         // Rows 1, 3 and 5 are due by then.
         assert_eq!(split.due_rows(10_001, rate), Some(Ok(3)));
         split.next = 7;
         assert_eq!(split.due_rows(10_001, rate), Some(Err(10_002)));
+
         // After a second without a poll, rows 7 to 3005 are overdue.
         assert_eq!(split.due_rows(11_001, rate), Some(Ok(1500)));
         assert_eq!(split.overdue_rows(11_001, rate), Some(1498));
         assert_eq!(split.due_rows(1_000_000, rate), Some(Ok(BATCH_ROWS)));
+
         split.began_ms = None;
         assert_eq!(split.due_rows(11_001, rate), None);
     }

@@ -60,6 +60,7 @@ impl DeadLetters {
                 (None, Some(String::from_utf8_lossy(&encoded).into_owned()))
             }
         };
+
         let path = path.to_string_lossy();
         let letter = json!({"path": path, "line": line, "reason": reason, "record": text, "bytes": bytes});
         self.lines.extend_from_slice(letter.to_string().as_bytes());

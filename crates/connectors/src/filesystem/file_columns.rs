@@ -173,10 +173,12 @@ impl FileColumns {
         if self.constants.is_empty() {
             return Ok(batch);
         }
+
         let schema = batch.schema();
         let rows = batch.num_rows();
         let first = UInt32Array::from(vec![0; rows]);
         let read = self.output.iter().filter(|from| matches!(from, FileColumnSource::Rows(_))).count();
+
         let mut fields = Vec::new();
         let mut arrays = Vec::new();
         for (from, column) in self.output.iter().zip(columns) {

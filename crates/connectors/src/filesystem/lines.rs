@@ -121,17 +121,20 @@ mod tests {
         let text: Vec<String> =
             (0..20_000).map(|n| if n == 7 { String::new() } else { n.to_string() }).collect();
         std::fs::write(&path, text.join("\r\n")).expect("written");
+
         let source = FileSource::text_lines(&path);
         let context = OperatorContext::detached("lines", 0, 1);
         let mut enumerator = source.enumerator(1, None).expect("a file");
         let streamkeeper_dataflow::source::Assignment::Split(split) = enumerator.next_split(0) else {
             panic!("no split")
         };
+
         let mut reader = source.reader(&context).expect("a reader");
         reader.add_split(split).expect("opened");
         let Poll::Batch { batch, .. } = reader.poll(0).expect("readable") else { panic!("no batch") };
         let mut lines = batch.values;
         assert!(lines.len() < text.len());
+
         let mut resumed = source.reader(&context).expect("a reader");
         for split in reader.snapshot().expect("positions") {
             resumed.add_split(split).expect("opened");

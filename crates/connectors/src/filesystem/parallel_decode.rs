@@ -147,10 +147,12 @@ impl ParallelDecoder {
         if self.is_at_end {
             return false;
         }
+
         let end = match &self.format {
             Format::Csv(options) => end_of_records(options, &self.rest[..CHUNK_BYTES]),
             _ => memchr::memrchr(b'\n', &self.rest[..CHUNK_BYTES]).map_or(0, |end| end + 1),
         };
+
         let (reply, result) = channel();
         let following = self.rest.split_off(end);
         let text = std::mem::replace(&mut self.rest, following);
@@ -158,6 +160,7 @@ impl ParallelDecoder {
             self.is_at_end = true;
             return false;
         }
+
         self.in_flight.push_back((self.at, result));
         self.at += end as u64;
         true
@@ -218,6 +221,7 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("a.csv");
         std::fs::write(&path, &text).unwrap();
+
         let columns = [Field::new("n", TypeKind::BigInt.into()), Field::new("t", DataType::string())];
         let format = Format::Csv(CsvOptions { by_name: true, ..CsvOptions::default() });
         let start = text.find("\"line").unwrap() as u64;
@@ -228,6 +232,7 @@ mod tests {
             // The machine has only one core.
             return;
         };
+
         let mut next = 0;
         while let ParallelPoll::Batch(batch) = parallel.next() {
             for number in
@@ -237,6 +242,7 @@ mod tests {
                 next += 1;
             }
         }
+
         let left = &text[parallel.range.position.unwrap() as usize..];
         assert!(next > 50_000 && left.starts_with(&format!("\"line\n{next}, ")), "{next}: {}", &left[..20]);
     }

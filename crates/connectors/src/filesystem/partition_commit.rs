@@ -216,19 +216,23 @@ mod tests {
         let trigger = Trigger::PartitionTime(PartitionTime::default(), Zone::Fixed(0));
         let sink = sink(directory.path(), trigger, 86_400_000);
         let mut writer = sink.writer(&OperatorContext::detached("sink", 0, 1)).unwrap();
+
         writer.write(rows(&[Some("1970-01-01"), Some("1970-01-02"), None])).unwrap();
         writer.on_watermark(86_400_000);
         commit(&sink, &mut *writer, 1);
         assert_eq!(take_committed(directory.path()), Vec::<String>::new());
+
         writer.on_watermark(86_400_001);
         assert_eq!(writer.state().len(), 3);
         commit(&sink, &mut *writer, 2);
         assert_eq!(take_committed(directory.path()), ["dt=1970-01-01"]);
         assert_eq!(writer.state().len(), 2, "these are known after a restore");
+
         // A late row causes the partition to be committed again.
         writer.write(rows(&[Some("1970-01-01")])).unwrap();
         commit(&sink, &mut *writer, 3);
         assert_eq!(take_committed(directory.path()), ["dt=1970-01-01"]);
+
         writer.finish();
         commit(&sink, &mut *writer, 4);
         assert_eq!(take_committed(directory.path()), ["dt=1970-01-02", "dt=none"]);

@@ -242,6 +242,7 @@ mod tests {
         assert_eq!(time(None, None, &[("dt", Some("2024-02-30 25:00:00.5"))]), "2024-03-02 01:00:00.500");
         assert_eq!(time(None, None, &[("dt", Some("20240501"))]), "wrong");
         assert_eq!(time(None, None, &[("dt", None)]), "none");
+
         let compact = [("dt", Some("20240501")), ("hour", Some("08"))];
         assert_eq!(time(None, Some("yyyyMMdd"), &compact), "2024-05-01 00:00:00");
         assert_eq!(time(Some("$dt$hour"), Some("yyyyMMddHH"), &compact), "2024-05-01 08:00:00");

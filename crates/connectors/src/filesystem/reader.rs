@@ -299,6 +299,7 @@ impl FileReader {
             is_complete: (0..self.columns.len()).all(|column| self.projection.contains(&column)),
             truncates_timestamps: inferred.truncates_timestamps,
         };
+
         let path = path.display();
         let warnings = projection
             .compare(&stored())

@@ -224,9 +224,11 @@ impl OpenSplit {
             metrics.num_records_in_errors.add(letters.flush()?);
         }
         collected?;
+
         if self.decoder.rows() == 0 {
             return Ok(if self.waiting { RecordPoll::Wait } else { RecordPoll::End });
         }
+
         let batch = self.decoder.finish().map_err(|e| self.utf8_error(from, e))?;
         for (warning, about) in self.decoder.take_doubts() {
             self.reported_warnings.tell(warning, &self.range.path, &about);

@@ -137,13 +137,16 @@ mod tests {
             old.path(),
             &[("moved", "1\n"), ("other", "2\n"), ("stays", "3\n"), ("gone", "4\n"), ("empty", "")],
         );
+
         let before = FileFingerprints::of(old.path(), &files::list(old.path()).unwrap()).unwrap();
         for name in ["gone", "empty"] {
             std::fs::remove_file(old.path().join(name)).unwrap();
         }
+
         // A file may have grown meanwhile.
         write(new.path(), &[("moved", "1\n5\n"), ("other", "8\n"), ("new", "9\n"), ("empty", "7\n")]);
         let files = files::list(new.path()).unwrap();
+
         let mut known = before.clone();
         let unknown = known.move_to(new.path(), files.clone()).unwrap();
         let names: Vec<_> = unknown.iter().map(|file| file.path.file_name().unwrap()).collect();

@@ -195,6 +195,7 @@ fn dead_letters(
             return Err(options.invalid(DEAD_LETTERS, text, &expected));
         }
     }
+
     let directory = files::local_path(text, &table.base_dir)?;
     if files::would_read(path, &directory) {
         return Err(options.invalid(DEAD_LETTERS, text, "a directory outside of the table's path"));
@@ -318,6 +319,7 @@ pub(crate) fn table_source(
     let stored = stored_columns(table);
     let columns: Vec<Field> = stored.iter().map(|i| table.columns[*i].clone()).collect();
     format.check(&columns)?;
+
     let mut file_columns =
         FileColumns { default_partition: default_partition(options), ..FileColumns::default() };
     let mut projection = Vec::new();
@@ -340,6 +342,7 @@ pub(crate) fn table_source(
                 (table.partition_keys.contains(index).then(|| FileConstant::Partition(field.clone())), field)
             }
         };
+
         output.push(field);
         match (constant, stored.binary_search(index)) {
             (None, Ok(at)) => {

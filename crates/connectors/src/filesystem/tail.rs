@@ -99,6 +99,7 @@ mod tests {
             std::fs::write(&path, text).unwrap();
             text.len() as u64
         };
+
         let length = write("a\nb\nc");
         let version = Version::of(&path, None).unwrap();
         let mut tail = Tail { position: Some(4), length: None, version, took_rest: false };
@@ -107,19 +108,23 @@ mod tests {
             Change::Grown(FileRange { start, position, end: None, .. }) => (start, position),
             other => panic!("{other:?}"),
         };
+
         // Data may have been appended since the reader reached the end.
         assert_eq!(grown(check(length, 0)), (4, Some(4)));
         assert_eq!(check(length, PARTIAL_LINE_TIMEOUT_MS - 1), Change::None);
         let Change::FinalLine(rest) = check(length, PARTIAL_LINE_TIMEOUT_MS) else { panic!("it has a rest") };
         assert_eq!((rest.position, rest.end), (Some(4), Some(5)));
+
         let length = write("a\nb\ncd\ne\n");
         assert_eq!(grown(check(length, 0)), (4, Some(4)));
+
         let shorter = "x\n";
         let other = "x\nb\ncd\ne\nf\n";
         for text in [shorter, other] {
             let length = write(text);
             assert!(matches!(check(length, 0), Change::Replaced(FileRange { start: 0, position: None, .. })));
         }
+
         let mut compressed = Tail { position: None, length: None, version: None, took_rest: false };
         let mut check = |length| compressed.check(&path, length, 0).unwrap();
         assert_eq!(

@@ -105,12 +105,14 @@ fn utf_16_file_resumes_at_its_decoded_offset() {
         format!("\u{feff}{text}").encode_utf16().flat_map(u16::to_le_bytes).collect::<Vec<_>>(),
     )
     .unwrap();
+
     let source = source(&path, CsvOptions::default());
     let mut splits = source.enumerator(1, None).unwrap();
     let Assignment::Split(split) = splits.next_split(0) else { panic!("there is a file") };
     let mut reader = source.reader(&OperatorContext::detached("t", 0, 1)).unwrap();
     reader.add_split(split).unwrap();
     let Poll::Batch { batch, .. } = reader.poll(0).unwrap() else { panic!("there are rows") };
+
     let mut resumed = source.reader(&OperatorContext::detached("t", 0, 1)).unwrap();
     reader.snapshot().unwrap().into_iter().for_each(|split| resumed.add_split(split).unwrap());
     let rest = read(resumed.as_mut(), splits.as_mut(), 0);
@@ -128,9 +130,11 @@ fn malformed_records_go_to_dead_letters_unchanged() {
     let text =
         b"gr\xf6\xdfe,b\nx,1\nx,2,3,4\ny,2\r\nM\xfcnchen,3\r\n\"a\nb\",4\n\"a\nb\",5,5\nz,6".as_slice();
     std::fs::write(&path, text).unwrap();
+
     let options = CsvOptions { ignore_first_line: true, ..CsvOptions::default() };
     let mut table = source(&path, options);
     table.split_bytes = u64::MAX;
+
     let failing = || {
         let mut splits = table.enumerator(1, None).unwrap();
         let mut reader = table.reader(&OperatorContext::detached("files", 0, 1)).unwrap();
@@ -139,11 +143,13 @@ fn malformed_records_go_to_dead_letters_unchanged() {
         reader.poll(0).map(|_| ()).unwrap_err().to_string()
     };
     assert!(failing().contains("in.csv, line 3: too many fields"), "{}", failing());
+
     table.dead_letters = Some(letters.clone());
     let context = OperatorContext::detached("files", 0, 1);
     let mut reader = table.reader(&context).unwrap();
     let rows = read(&mut *reader, &mut *table.enumerator(1, None).unwrap(), usize::MAX);
     assert_eq!(rows, ["1", "2", "4", "6"]);
+
     let files: Vec<_> = std::fs::read_dir(&letters).unwrap().map(|file| file.unwrap().path()).collect();
     let [file] = files.as_slice() else { panic!("{files:?}") };
     let written: Vec<serde_json::Value> = std::fs::read_to_string(file)

@@ -363,12 +363,14 @@ mod tests {
         let add = |name: &str| {
             std::fs::write(directory.path().join(name), format!("x,{name}\n")).unwrap();
         };
+
         let mut table = source(directory.path(), CsvOptions::default());
         table.selection.interval = Some(Duration::from_secs(1));
         let table = Arc::new(table);
         assert!(!table.is_bounded());
         let reader =
             |subtask, readers| table.reader(&OperatorContext::detached("watched", subtask, readers)).unwrap();
+
         ["a", "b", "c", "d"].into_iter().for_each(add);
         let mut splits = table.enumerator(2, None).unwrap();
         let mut readers = [reader(0, 2), reader(1, 2)];
@@ -380,15 +382,18 @@ mod tests {
             rows
         };
         assert_eq!(all(&mut *splits, 0), ["a", "b", "c", "d"]);
+
         add("e");
         assert_eq!(all(&mut *splits, 999), Vec::<String>::new(), "it is not time to look");
         assert_eq!(all(&mut *splits, 1_000), ["e"]);
+
         // Rescale from two readers to one. Unassigned splits are in the enumerator's state.
         let held: Vec<Split> = readers.iter_mut().flat_map(|reader| reader.snapshot().unwrap()).collect();
         add("f");
         let mut splits = table.enumerator(1, Some(&splits.snapshot().unwrap())).unwrap();
         splits.add_splits_back(held.clone());
         assert_eq!(read(&mut *reader(0, 1), &mut *splits, 0, 0), ["f"]);
+
         // With more readers than shares, some readers finish immediately.
         let mut splits =
             table.enumerator(3, Some(&table.enumerator(1, None).unwrap().snapshot().unwrap())).unwrap();
@@ -423,14 +428,17 @@ mod tests {
         let write = |text: &str| std::fs::write(&path, text).unwrap();
         let mut table = source(directory.path(), CsvOptions::default());
         table.selection.interval = Some(Duration::from_secs(1));
+
         write("x,1\nx,2");
         let mut splits = table.enumerator(1, None).unwrap();
         let context = OperatorContext::detached("watched", 0, 1);
         let mut reader = table.reader(&context).unwrap();
         assert_eq!(read(&mut *reader, &mut *splits, 0, 0), ["1"], "a line may be half there");
         assert!(read(&mut *reader, &mut *splits, 0, 1_000).is_empty());
+
         write("x,1\nx,20\nx,3\n");
         assert_eq!(read(&mut *reader, &mut *splits, 0, 2_000), ["20", "3"]);
+
         write("x,1\nx,20\nx,3\nx,4\nx,5");
         let mut splits = table.enumerator(1, Some(&splits.snapshot().unwrap())).unwrap();
         splits.add_splits_back(reader.snapshot().unwrap());
@@ -438,8 +446,10 @@ mod tests {
         assert_eq!(read(&mut *reader, &mut *splits, 0, 0), ["4"]);
         assert!(read(&mut *reader, &mut *splits, 0, 59_000).is_empty());
         assert_eq!(read(&mut *reader, &mut *splits, 0, 70_000), ["5"], "nothing more comes");
+
         write("x,1\nx,20\nx,3\nx,4\nx,56\nx,7\n");
         assert_eq!(read(&mut *reader, &mut *splits, 0, 71_000), ["7"]);
+
         // The file is replaced.
         write("y,8\n");
         assert_eq!(read(&mut *reader, &mut *splits, 0, 72_000), ["8"]);
@@ -471,6 +481,7 @@ mod tests {
         let mut table = source(directory.path(), CsvOptions::default());
         table.split_bytes = u64::MAX;
         let context = OperatorContext::detached("files", 0, 1);
+
         let snapshot_after_first_batch = |table: &FileSource, splits: &mut dyn SplitEnumerator| {
             let mut reader = table.reader(&context).unwrap();
             loop {
@@ -487,14 +498,17 @@ mod tests {
                 }
             }
         };
+
         let held = snapshot_after_first_batch(&table, &mut *table.enumerator(1, None).unwrap());
         table.selection.interval = Some(Duration::from_secs(1));
         let mut splits = table.enumerator(1, None).unwrap();
         let watched = snapshot_after_first_batch(&table, &mut *splits);
+
         std::fs::write(&path, lines("y")).unwrap();
         splits.add_splits_back(watched);
         let mut reader = table.reader(&context).unwrap();
         assert_eq!(read(&mut *reader, &mut *splits, 0, 0).len(), 20_000);
+
         table.selection.interval = None;
         let mut reader = table.reader(&context).unwrap();
         held.into_iter().for_each(|split| reader.add_split(split).unwrap());

@@ -163,6 +163,7 @@ fn key_part(
         Ok(Field::new(plain, data_type.clone()))
     });
     let fields = fields.collect::<Result<Vec<_>, ConnectorError>>()?;
+
     format.check(&fields)?;
     Ok(RecordPart { format, columns, fields })
 }

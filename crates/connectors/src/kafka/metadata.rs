@@ -162,6 +162,7 @@ impl RecordMetadataBuilder {
                 }
             })
         };
+
         self.requested.iter().map(build_column).collect()
     }
 }

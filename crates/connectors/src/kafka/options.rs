@@ -265,6 +265,7 @@ fn scan(
 ) -> Result<ScanTable, ConnectorError> {
     let settings = settings(table, options)?;
     let topics = topics(table, options)?;
+
     let mode = "scan.bounded.mode";
     let stop = match options.get(mode).unwrap_or("unbounded") {
         "unbounded" => None,

@@ -152,6 +152,7 @@ impl KafkaSource {
             };
             Some(position.split())
         };
+
         partitions.iter().filter_map(split).collect()
     }
 }

@@ -57,6 +57,7 @@ impl KafkaProjection {
         let mut metadata = Vec::new();
         let mut column_sources = Vec::new();
         let mut output = Vec::new();
+
         let at = |part: &RecordPart, column: usize| part.columns.iter().position(|known| *known == column);
         for index in &request.projection {
             if let Some(number) = index.checked_sub(table.columns.len()) {
@@ -70,6 +71,7 @@ impl KafkaProjection {
                     output.push(Field::new(&column.name, column.data_type.clone()));
                     continue;
                 }
+
                 let known = Metadata::of(&column.key).ok_or_else(|| {
                     ConnectorError::invalid(format!(
                         "unknown metadata key '{}' (table `{}`)",
@@ -81,6 +83,7 @@ impl KafkaProjection {
                 output.push(Field::new(&column.name, column.data_type.clone()));
                 continue;
             }
+
             output.push(table.columns[*index].clone());
 
             // A column in both the key and the value is read from the value, except in upsert mode, where a

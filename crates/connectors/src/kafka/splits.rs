@@ -169,10 +169,12 @@ fn offsets(
         OffsetQuery::Latest => Some(LATEST),
         OffsetQuery::Time(_) => None,
     };
+
     let (known, others): (Vec<&Partition>, Vec<&Partition>) = partitions
         .iter()
         .copied()
         .partition(|partition| partition.leader.is_some() || deferred_offset.is_none());
+
     let known: Vec<TopicPartition> = known.into_iter().map(|partition| partition.place.clone()).collect();
     let mut found = if known.is_empty() { Vec::new() } else { client.offsets(&known, at)? };
     found
@@ -222,6 +224,7 @@ fn group_offsets(
         Some(group) => client.committed(group, &places)?,
         None => Vec::new(),
     };
+
     let mut found = Vec::new();
     let mut missing = Vec::new();
     let mut recreated = Vec::new();
@@ -406,9 +409,11 @@ mod tests {
             (TopicPartition::new("abc", 3), 300, Some(400))
         );
         assert_eq!(position.topic_id, None, "whatever is there now is taken for the same topic");
+
         let new = Position { topic_id: Some(u128::MAX - 1), end: Some(350), epoch: Some(9), ..position };
         let split = new.clone().split().unwrap();
         assert_eq!(partition_of_split(&split.id), Some(new.topic_partition()));
+
         let as_released: Payload = postcard::from_bytes(&split.payload).unwrap();
         assert_eq!(as_released, Payload::Position(Position { epoch: None, ..new.clone() }));
         assert_eq!(Payload::of(&split).unwrap(), Payload::Position(new));

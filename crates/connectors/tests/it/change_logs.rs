@@ -12,6 +12,7 @@ fn read(format: &str, columns: &[(&str, TypeKind)], metadata: &[&str], text: &st
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("log.json");
     std::fs::write(&path, text).unwrap();
+
     let (format, more) = format.split_once(' ').unwrap_or((format, ""));
     let mut options = vec![("format", format)];
     options.extend(more.split_once('='));
@@ -27,22 +28,26 @@ fn read(format: &str, columns: &[(&str, TypeKind)], metadata: &[&str], text: &st
         metadata_columns: metadata_columns.collect(),
         ..table(&path, &options)
     };
+
     // Project in reverse, so that the order differs from the declaration.
     let width = columns.len() + metadata.len();
     let projection: Vec<usize> = (0..width).rev().collect();
     let request = ScanRequest { projection: projection.clone(), ..ScanRequest::default() };
     let source = create_source(&table, &request).map_err(|e| e.to_string())?.source;
+
     let all: Vec<Field> = columns
         .into_iter()
         .chain(table.metadata_columns.iter().map(|m| Field::new(&m.name, m.data_type.clone())))
         .collect();
     let output: Vec<Field> = projection.iter().map(|at| all[*at].clone()).collect();
     let mut encoder = RowEncoder::new(TextForm::Changelog, &output).unwrap();
+
     let mut reader = source.reader(&context(0, 1)).unwrap();
     let Assignment::Split(split) = source.enumerator(1, None).unwrap().next_split(0) else {
         panic!("no file")
     };
     reader.add_split(split).unwrap();
+
     let mut out = Vec::new();
     while let Poll::Batch { batch, .. } = reader.poll(0).map_err(|e| e.to_string())? {
         encoder.encode(&batch, &mut out).unwrap();
@@ -70,24 +75,29 @@ fn debezium_logical_types_are_decoded_with_the_embedded_schema() {
         field("at", "io.debezium.time.MicroTimestamp"),
         field("seen", "io.debezium.time.ZonedTimestamp"),
     ];
+
     let schema =
         format!(r#"{{"type":"struct","fields":[{{"field":"after","fields":[{}]}}]}}"#, fields.join(","));
     let row = r#"{"id":1,"price":"AfA=","tax":{"scale":1,"value":"/w=="},"day":20000,"at":1766000000123456,"seen":"2026-05-01T10:00:00Z"}"#;
     let null = r#"{"id":2,"price":null,"tax":null,"day":null,"at":null,"seen":null}"#;
+
     let payload = |row: &str| format!(r#"{{"before":null,"after":{row},"op":"c","ts_ms":1766000000000}}"#);
     let with_schema = |row: &str| format!("{{\"schema\":{schema},\"payload\":{}}}\n", payload(row));
     let text = with_schema(row) + &with_schema(null);
     let read_log = |text: &str| read("debezium-json debezium-json.schema-include=true", &COLUMNS, &[], text);
+
     assert_eq!(
         read_log(&text).unwrap(),
         "+I[2026-05-01T10:00:00Z, 2025-12-17T19:33:20.123, 2024-10-04, -0.100, 4.96, 1]\n+I[null, null, null, null, null, 2]\n"
     );
+
     // Without a schema, the decimal scale and the timestamp unit are unknown.
     let error = read("debezium-json", &COLUMNS[..2], &[], &payload(row)).unwrap_err();
     assert!(error.contains("decimal.handling.mode=string"), "{error}");
     assert!(error.contains("'debezium-json.schema-include' = 'true'"), "{error}");
     let error = read("debezium-json", &COLUMNS[4..5], &[], &payload(row)).unwrap_err();
     assert!(error.contains("the unit in the record's schema"), "{error}");
+
     let unambiguous = [COLUMNS[0].clone(), COLUMNS[3].clone(), COLUMNS[5].clone()];
     assert_eq!(
         read("debezium-json", &unambiguous, &[], &payload(row)).unwrap(),
@@ -114,12 +124,14 @@ fn changelog_formats_expose_source_metadata_columns() {
         read("debezium-json", &id, &keys, text).unwrap(),
         format!("-U[{first}, 1]\n+U[{first}, 2]\n+I[{nulls}, 3]\n")
     );
+
     let all = read("debezium-json", &id, &["source.properties"], text).unwrap();
     let first = all.lines().next().unwrap_or_default();
     assert!(
         ["db=shop", "schema=s", "table=t", "ts_ms=5", "lsn=7"].iter().all(|part| first.contains(part)),
         "{all}"
     );
+
     let enveloped = format!("{{\"schema\":{{\"a\": 1}},\"payload\":{}}}", text.lines().last().unwrap());
     let schema = read("debezium-json debezium-json.schema-include=true", &id, &["schema"], &enveloped);
     assert_eq!(schema.unwrap(), "+I[{\"a\":1}, 3]\n");
@@ -131,12 +143,14 @@ fn changelog_formats_expose_source_metadata_columns() {
         read("canal-json", &id, &keys, canal).unwrap(),
         format!("+I[{expected}, 1]\n+I[{expected}, 2]\n")
     );
+
     let maxwell =
         r#"{"database":"d","table":"t","type":"insert","ts":3,"data":{"id":1},"primary_key_columns":["id"]}"#;
     let keys = ["database", "primary-key-columns", "ingestion-timestamp"];
     assert_eq!(read("maxwell-json", &id, &keys, maxwell).unwrap(), "+I[1970-01-01T00:00:03Z, [id], d, 1]\n");
     let error = read("maxwell-json", &id, &["source.table"], maxwell).unwrap_err();
     assert!(error.contains("'maxwell-json' are: 'database', 'table'"), "{error}");
+
     assert_eq!(metadata_type("kafka", "value.source.table"), Some(DataType::string()));
     assert_eq!(metadata_type("kafka", "source.table"), None);
 }

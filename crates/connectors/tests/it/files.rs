@@ -48,10 +48,12 @@ fn large_file_is_split_among_readers_unless_it_contains_quotes() {
     let mut expected: Vec<String> = (0..40_000).map(|i| format!("{i},{name}")).collect();
     let text = expected.join("\n");
     std::fs::write(&path, &text).unwrap();
+
     let table = table(&path, &[]);
     let source1 = source(&table);
     let mut enumerator = source1.enumerator(2, None).unwrap();
     let mut readers = [0, 1].map(|i| source1.reader(&context(i, 2)).unwrap());
+
     let mut shares = [0, 0];
     let mut all = Vec::new();
     for turn in 0.. {
@@ -63,6 +65,7 @@ fn large_file_is_split_among_readers_unless_it_contains_quotes() {
         shares[reader] += rows.len();
         all.extend(rows);
     }
+
     all.sort();
     expected.sort();
     assert!(all == expected, "{} rows", all.len());
@@ -82,6 +85,7 @@ fn rate_limited_source_emits_small_batches_and_waits_between_them() {
     let source = source(&table(dir.path(), &[("source.max-rows-per-second", "2000")]));
     let mut enumerator = source.enumerator(2, None).unwrap();
     let mut reader = source.reader(&context(0, 2)).unwrap();
+
     let mut now = 0;
     let mut rows = 0;
     let mut batches = 0;
@@ -101,6 +105,7 @@ fn rate_limited_source_emits_small_batches_and_waits_between_them() {
             }
         }
     }
+
     assert_eq!(rows, 3000);
     assert!((2800..=3200).contains(&now), "1000 rows a second for each of two: {now} ms");
     assert!(batches >= 30, "{batches}");
@@ -114,26 +119,33 @@ fn bad_input_is_reported_with_its_location() {
         std::fs::write(&path, bytes).unwrap();
         read_all(&table(&path, &[])).unwrap_err().replace(&dir.path().display().to_string(), "DIR")
     };
+
     let mut text = lines(20_000).join("\n");
     text += "\nx1,y\n2,z\n";
     assert_eq!(
         error("a.csv", text.as_bytes()),
         "DIR/a.csv, line 20001: column `id`: 'x1' is not a BIGINT in the record: x1,y"
     );
+
     let path = dir.path().join("b.csv.gz");
     gzip(&path, &text);
     let gz = read_all(&table(&path, &[])).unwrap_err();
     assert!(gz.contains("b.csv.gz, line 20001: column `id`: 'x1'"), "{gz}");
+
     let whole = std::fs::read(&path).unwrap();
     let cut = error("c.csv.gz", &whole[..whole.len() / 2]);
     assert!(cut.starts_with("cannot read DIR/c.csv.gz at byte "), "{cut}");
+
     let utf8 = error("d.csv", b"1,a\n2,\xff\n");
     assert!(utf8.starts_with("DIR/d.csv: the text is not UTF-8: byte 6, in line 2, is 0xFF"), "{utf8}");
+
     let long = [b"1,\"".as_slice(), &vec![b'x'; 17 << 20]].concat();
     let long = error("e.csv", &long);
     assert!(long.starts_with("DIR/e.csv, line 1: a record is longer than 16 MiB"), "{long}");
+
     let xz = error("f.csv.xz", b"");
     assert!(xz.contains(".xz are not supported"), "{xz}");
+
     let missing = read_all(&table(&dir.path().join("none"), &[])).unwrap_err();
     assert!(missing.starts_with("cannot read ") && missing.contains("none: No such file"), "{missing}");
     let option = read_all(&table(dir.path(), &[("csv.fieldd", ";")])).unwrap_err();

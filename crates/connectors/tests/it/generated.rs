@@ -43,15 +43,18 @@ fn sequence_is_split_bounded_and_resumed_after_a_restore() {
     let mut reader = scan.source.reader(&context(0, 1)).unwrap();
     let mut parts = read(reader.as_mut(), enumerator.as_mut(), 9000).unwrap();
     assert!(parts.len() < whole.len());
+
     let splits = reader.snapshot().unwrap();
     let rest = enumerator.snapshot().unwrap();
     let mut enumerator = scan.source.enumerator(1, Some(&rest)).unwrap();
     enumerator.add_splits_back(splits);
     let mut reader = scan.source.reader(&context(0, 1)).unwrap();
     parts.extend(read(reader.as_mut(), enumerator.as_mut(), usize::MAX).unwrap());
+
     whole.sort();
     parts.sort();
     assert!(whole == parts);
+
     let mut ids: Vec<u64> = whole.iter().map(|row| row.split_once(',').unwrap().0.parse().unwrap()).collect();
     ids.sort_unstable();
     assert!(ids.into_iter().eq(5..=30_004));
@@ -98,6 +101,7 @@ fn nested_values_follow_their_field_options_and_size_limits() {
             .push(Field::new("m", TypeKind::Map(Box::new(string()), Box::new(of_items.into())).into()));
         create_source(&table, &ScanRequest { projection: vec![2], ..ScanRequest::default() })
     };
+
     let error_for =
         |options: &[(&str, &str)]| nested(options).err().map(|error| error.to_string()).unwrap_or_default();
     assert!(error_for(&[("fields.m.key.null-rate", "0.5")]).contains("never NULL"));
@@ -106,6 +110,7 @@ fn nested_values_follow_their_field_options_and_size_limits() {
         error_for(&[("fields.m.value.length", "500"), ("fields.m.value.element.length", "1000000")])
             .contains("reduce `fields.")
     );
+
     let options =
         [("fields.m.length", "4"), ("fields.m.value.length", "2"), ("number-of-rows", "10"), ("seed", "3")];
     let read = || {
@@ -117,6 +122,7 @@ fn nested_values_follow_their_field_options_and_size_limits() {
         let Poll::Batch { batch, .. } = reader.poll(0).unwrap() else { panic!("rows are due at once") };
         batch
     };
+
     let batch = read();
     let maps = batch.column(0).as_map();
     let lists = maps.values().as_list::<i32>();
@@ -137,6 +143,7 @@ fn open_loop_rows_keep_their_scheduled_times_across_a_restore() {
     table.columns.push(Field::new("due", TypeKind::TimestampLtz(3).into()));
     let scan = create_source(&table, &ScanRequest { projection: vec![0, 2], ..ScanRequest::default() })
         .unwrap_or_else(|e| panic!("{e}"));
+
     let mut seen: Vec<(i64, i64)> = Vec::new();
     let mut read =
         |reader: &mut dyn SourceReader<RecordBatch>, enumerator: &mut dyn SplitEnumerator, stop| {
@@ -157,15 +164,18 @@ fn open_loop_rows_keep_their_scheduled_times_across_a_restore() {
                 }
             }
         };
+
     let mut enumerator = scan.source.enumerator(2, None).unwrap();
     let mut reader = scan.source.reader(&context(0, 1)).unwrap();
     read(reader.as_mut(), enumerator.as_mut(), 30);
+
     let splits = reader.snapshot().unwrap();
     let rest = enumerator.snapshot().unwrap();
     let mut enumerator = scan.source.enumerator(1, Some(&rest)).unwrap();
     enumerator.add_splits_back(splits);
     let mut reader = scan.source.reader(&context(0, 1)).unwrap();
     read(reader.as_mut(), enumerator.as_mut(), usize::MAX);
+
     seen.sort_unstable();
     let began = seen[0].1;
     assert!(seen.into_iter().eq((0..100).map(|n| (n, began + n))), "row n is due n ms after row 0");

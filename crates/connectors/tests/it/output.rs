@@ -48,14 +48,17 @@ fn files_become_visible_only_on_commit() {
     let sink = sink(&out, "s", &[]);
     let committer = sink.committer().unwrap();
     let mut writer = sink.writer(&context(1, 2)).unwrap();
+
     writer.write(batch(0..10)).unwrap();
     let first = writer.prepare_commit(1).unwrap();
     writer.write(batch(10..15)).unwrap();
     let second = writer.prepare_commit(2).unwrap();
     assert!(writer.prepare_commit(3).unwrap().is_empty(), "nothing was written");
     assert_eq!((visible_rows(&out), listing(&out).1.len()), (0, 2));
+
     committer.commit(&first).unwrap();
     assert_eq!(visible_rows(&out), 10);
+
     committer.commit(&first).unwrap();
     committer.commit(&second).unwrap();
     let (visible, hidden) = listing(&out);
@@ -72,6 +75,7 @@ fn recovery_distinguishes_a_consumed_file_from_a_lost_one() {
     let sink = sink(dir.path(), "s", &[]);
     let committer = sink.committer().unwrap();
     let mut writer = sink.writer(&context(0, 1)).unwrap();
+
     let mut checkpoint = |number: u64| {
         writer.write(batch(0..10)).unwrap();
         writer.prepare_commit(number).unwrap()
@@ -80,15 +84,18 @@ fn recovery_distinguishes_a_consumed_file_from_a_lost_one() {
         let (visible, hidden) = listing(dir.path());
         visible.iter().chain(&hidden).for_each(|name| std::fs::remove_file(dir.path().join(name)).unwrap());
     };
+
     let first = checkpoint(1);
     let second = checkpoint(2);
     committer.commit(&first).unwrap();
+
     // A consumer removes the first file. The second is deleted before it is committed.
     remove_files();
     committer.recover(LINEAGE, Some(1), &first).unwrap();
     let lost = committer.recover(LINEAGE, Some(1), &second).unwrap_err();
     assert!(!lost.is_recoverable() && lost.to_string().starts_with("neither "), "{lost}");
     assert!(lost.to_string().contains("-2-0 exists: rows of the completed checkpoint 2 "), "{lost}");
+
     // A checkpoint from a release without commit markers cannot distinguish the two cases.
     let mut old: serde_json::Value = serde_json::from_slice(&second[0]).unwrap();
     old.as_object_mut().unwrap().retain(|key, _| key == "pending" || key == "visible");
@@ -167,15 +174,19 @@ fn ending_job_removes_hidden_files_except_those_of_a_savepoint() {
     let sink = sink(dir.path(), "s", &[]);
     let committer = sink.committer().unwrap();
     let mut writer = sink.writer(&context(0, 1)).unwrap();
+
     let mut checkpoint = |number: u64| {
         writer.write(batch(0..10)).unwrap();
         writer.prepare_commit(number).unwrap()
     };
+
     let last = checkpoint(1);
     let savepoint = checkpoint(2);
     checkpoint(3);
+
     committer.conclude(LINEAGE, 2, &last, &savepoint).unwrap();
     assert_eq!((visible_rows(dir.path()), listing(dir.path()).1.len()), (10, 1));
+
     committer.commit(&savepoint).unwrap();
     assert_eq!(
         (visible_rows(dir.path()), listing(dir.path()).1.len()),
@@ -193,14 +204,17 @@ fn large_and_old_files_are_closed_before_the_checkpoint() {
         &[("sink.rolling-policy.file-size", "300kb"), ("sink.rolling-policy.rollover-interval", "1 min")],
     );
     let mut writer = sink.writer(&context(0, 1)).unwrap();
+
     for i in 0..10 {
         writer.write(batch(i * 30_000..(i + 1) * 30_000)).unwrap();
     }
     writer.write(batch(0..25_000)).unwrap();
+
     let due = writer.next_processing_time().unwrap();
     assert_eq!(due, 60_000);
     writer.on_processing_time(due).unwrap();
     assert_eq!(writer.next_processing_time(), None);
+
     let committables = writer.prepare_commit(1).unwrap();
     assert!(committables.len() >= 5, "{}", committables.len());
     sink.committer().unwrap().commit(&committables).unwrap();
@@ -224,6 +238,7 @@ fn sink_capabilities_are_validated_during_planning() {
     let changes = SinkRequest { changelog: true, uid: "s".into(), ..SinkRequest::default() };
     let error = create_sink(&table, &changes).err().unwrap().to_string();
     assert!(error.contains("doesn't support consuming update and delete changes"), "{error}");
+
     table.options = [("connector".to_owned(), "print".to_owned())].into();
     assert_eq!(
         create_sink(&table, &changes).unwrap_or_else(|e| panic!("{e}")).accepts,
@@ -231,6 +246,7 @@ fn sink_capabilities_are_validated_during_planning() {
     );
     let source = create_source(&table, &Default::default()).err().unwrap().to_string();
     assert!(source.contains("can only be used as a sink"), "{source}");
+
     table.options = [("connector".to_owned(), "pulsar".to_owned())].into();
     let unknown = create_sink(&table, &changes).err().unwrap().to_string();
     assert!(

@@ -56,6 +56,7 @@ fn rows_are_independent_of_encoding_line_ends_and_compression() {
     let half = text.find('2').unwrap();
     let members =
         [gzip(&marked.as_bytes()[..half + 3]), vec![0; 700], gzip(&text.as_bytes()[half..]), vec![0; 512]];
+
     for (name, bytes) in [
         ("plain.csv", text.into()),
         ("marked.csv", marked.clone().into_bytes()),
@@ -70,6 +71,7 @@ fn rows_are_independent_of_encoding_line_ends_and_compression() {
         let rows = read_all(&table(&path, &[]));
         assert_eq!(rows, Ok(vec!["1,Zoë".into(), "2,a\r\nb".into(), "3,€".into()]), "{name}");
     }
+
     let mac = dir.path().join("mac.csv");
     std::fs::write(&mac, "1,a\r2,b\r").unwrap();
     assert_eq!(read_all(&table(&mac, &[])), Ok(vec!["1,a".into(), "2,b".into()]));
@@ -185,14 +187,17 @@ fn pipe_is_read_once_and_cannot_be_replayed() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("feed");
     pipe(&path, "1,a\n2,b\n3,c");
+
     let source = source(&table(&path, &[]));
     let split = || match source.enumerator(1, None).unwrap().next_split(0) {
         Assignment::Split(split) => split,
         Assignment::NoMoreSplits => panic!("there is a pipe"),
     };
+
     let context = context(0, 1);
     let mut reader = source.reader(&context).unwrap();
     reader.add_split(split()).unwrap();
+
     let mut rows = Vec::new();
     loop {
         match reader.poll(0).unwrap() {

@@ -35,12 +35,14 @@ pub(crate) fn open_catalog(options: &OptionMap) -> Result<Arc<dyn ExternalCatalo
     only_options(options, &["base-url", "default-database", "username", "password"])?;
     let missing = |name: &str| ConnectorError::invalid(format!("the option '{name}' is missing"));
     let required = |name: &str| options.get(name).ok_or_else(|| missing(name));
+
     let url = required("base-url")?;
     let (url, parameters) = url.split_at(url.find('?').unwrap_or(url.len()));
     let hosts = url.find("//").map_or(url.len(), |at| at + 2);
     let (server, database) = url.split_at(url[hosts..].find('/').map_or(url.len(), |at| hosts + at));
     let url_database = Some(database.trim_matches('/')).filter(|database| !database.is_empty());
     let default_database = options.get("default-database").map(String::as_str).or(url_database);
+
     let catalog = JdbcCatalog {
         server: server.to_owned(),
         parameters: parameters.to_owned(),

@@ -139,10 +139,12 @@ mod tests {
         let ids: ArrayRef = Arc::new(Int64Array::from(vec![1, 2]));
         let texts: ArrayRef = Arc::new(StringArray::from(vec!["a", "é"]));
         let rows = RecordBatch::try_from_iter([("id", ids), ("Name", texts)]).expect("columns");
+
         let query_for = |collation: &str| {
             let collations = Collations::from([("name".into(), collation.into())]);
             lookup_query(&collations, ("t", "v"), (&fields, &rows)).expect("all have a form").query
         };
+
         let query = query_for("utf8mb4_general_ci");
         assert!(query.contains("UNION ALL SELECT 1,2,'é' COLLATE utf8mb4_general_ci)"), "{query}");
         let query = query_for("latin1_swedish_ci");
@@ -151,6 +153,7 @@ mod tests {
             query.contains("= 'é' COLLATE utf8mb4_bin, CONVERT('é' USING latin1), NULL) COLLATE"),
             "{query}"
         );
+
         let plain = lookup_query(&Collations::new(), ("t", "v"), (&fields, &rows)).expect("all have a form");
         assert!(!plain.has_key_indices && plain.query.ends_with("WHERE (`id`, `Name`) IN ((1,'a'),(2,'é'))"));
     }

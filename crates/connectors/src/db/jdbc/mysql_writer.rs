@@ -25,6 +25,7 @@ pub(super) fn write(
     let updates: Vec<String> = updated.iter().map(|column| format!("{column} = VALUES({column})")).collect();
     let update = format!(" ON DUPLICATE KEY UPDATE {}", updates.join(", "));
     let delete = format!("DELETE FROM {name} WHERE ({}) IN (", keys.join(", "));
+
     let mut message = StatementBatch { bytes: b"BEGIN;".to_vec(), statements: vec![Statement::default()] };
     match rows {
         Rows::Added { lines, .. } => {
@@ -43,6 +44,7 @@ pub(super) fn write(
             }
         }
     }
+
     message.end();
     message.bytes.extend_from_slice(b"COMMIT");
     message.statements.push(Statement::default());

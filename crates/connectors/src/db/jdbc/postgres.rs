@@ -72,6 +72,7 @@ impl Dialect for Address {
         let is_number = matches!(stored, "smallint" | "integer" | "bigint") || stored.starts_with("numeric");
         let is_time = |zone| stored.starts_with("timestamp") && stored.ends_with(zone);
         let millisecond = "INTERVAL '1 millisecond'";
+
         Some(match constant {
             Constant::Integer(value) if is_number => SqlBounds::of(name, value.to_string()),
             Constant::Decimal(value, next) if is_number => SqlBounds {
@@ -240,6 +241,7 @@ mod tests {
             "timestamp(6) without time zone",
             "text",
         ];
+
         let found =
             types.into_iter().zip(values()).map(|(stored, value)| pushed_down_sql(&address, stored, value));
         let expected = [
@@ -255,10 +257,12 @@ mod tests {
             ["\"c\" = 'it''s'", ""],
         ];
         assert_eq!(found.collect::<Vec<_>>(), expected);
+
         let others = ["text", "text", "real", "integer", "timestamp with time zone", "date"];
         for (stored, value) in others.into_iter().zip(values()) {
             assert_eq!(pushed_down_sql(&address, stored, value), ["", ""], "{stored}");
         }
+
         let text = |text: &str| -> ArrayRef { Arc::new(StringArray::from(vec![text])) };
         assert_eq!(pushed_down_sql(&address, "uuid", text("x"))[0], "\"c\"::text = 'x'");
         let uuid = "0f8fad5b-d9cb-469f-a165-70867728950e";

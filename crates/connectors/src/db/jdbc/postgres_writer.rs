@@ -159,12 +159,12 @@ fn statements(
     layout: &Layout,
     changes: &[Change<'_>],
 ) -> Vec<(String, Vec<Vec<u8>>)> {
-    let value_indices = |of: &[String]| -> Vec<Option<usize>> {
-        layout.columns.iter().map(|column| of.iter().position(|name| name == column)).collect()
+    let value_indices = |names: &[String]| -> Vec<Option<usize>> {
+        layout.columns.iter().map(|column| names.iter().position(|name| name == column)).collect()
     };
     let row_indices = value_indices(&table.columns);
     let key_indices = value_indices(&table.keys);
-    let mut statements = Vec::new();
+
     let mut deleted = vec![b'{'];
     let mut all = vec![b'{'];
     let mut flags = vec![b'{'];
@@ -179,6 +179,7 @@ fn statements(
                 deleted.push(b',');
             }
         }
+
         has_rows |= change.row.is_some();
         all.push(b',');
         flags.extend_from_slice(if change.row.is_some() { b"f," } else { b"t," });
@@ -192,6 +193,7 @@ fn statements(
         list.push(b'}');
     }
 
+    let mut statements = Vec::new();
     if deleted.len() > 2 {
         statements.push((delete_statement(table, layout), vec![deleted]));
     }
@@ -316,6 +318,7 @@ mod tests {
         let names = |names: &[&str]| names.iter().map(|name| quoted(name)).collect::<Vec<_>>();
         let table = JdbcWriteTarget { name: quoted("t"), columns: names(&["v", "k"]), keys: names(&["k"]) };
         let layout = Layout { row: "public.t".into(), columns: names(&["k", "other", "v"]) };
+
         let run = |changes: &[Change<'_>]| {
             let text = |value: Vec<u8>| String::from_utf8(value).expect("it is text");
             let statements = statements(&table, &layout, changes);
@@ -324,6 +327,7 @@ mod tests {
                 .map(|(_, values)| values.into_iter().map(text).collect())
                 .collect::<Vec<Vec<_>>>()
         };
+
         let row = Change { key: b"1\n", row: Some(b"a\t1\n") };
         let deleted = Change { key: b"2\n", row: None };
         let first = "\"(\\\"1\\\",,\\\"a\\\")\"";
@@ -332,8 +336,10 @@ mod tests {
         assert_eq!(run(&[deleted]), [[format!("{{{second}}}")]]);
         let both = [vec![format!("{{{second}}}")], vec![format!("{{{first},{second}}}"), "{f,t}".to_owned()]];
         assert_eq!(run(&[row, deleted]), both);
+
         let added = statement_per_change(&JdbcWriteTarget { keys: Vec::new(), ..table.clone() }, &[row]);
         assert_eq!(added, "INSERT INTO \"t\" (\"v\", \"k\") VALUES ('a', '1');");
+
         let row = Change { key: b"it's\\n\n", row: Some(b"\\N\tit's\\n\n") };
         let expected = "INSERT INTO \"t\" (\"v\", \"k\") VALUES (NULL, 'it''s\n') ON CONFLICT (\"k\") DO UPDATE SET \"v\" = EXCLUDED.\"v\";\
                     DELETE FROM \"t\" WHERE \"k\" = '2';";

@@ -59,6 +59,7 @@ impl JdbcSink {
         let changelog = request.changelog.then_some(table.columns.len());
         let written: Vec<usize> =
             (0..table.columns.len()).filter(|at| !request.unnamed.contains(at)).collect();
+
         let names = |columns: &[usize]| {
             columns.iter().map(|at| database.dialect.quoted(&table.columns[*at].name)).collect()
         };

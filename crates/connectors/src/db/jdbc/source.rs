@@ -91,6 +91,7 @@ impl JdbcSource {
         // anyway.
         let read = if projection.is_empty() && !has_keys { &[0] } else { projection };
         let mut columns: Vec<Field> = read.iter().map(|at| table.columns[*at].clone()).collect();
+
         let quoted = |name: &String| database.dialect.quoted(name);
         let mut selected: Vec<String> = Vec::new();
         if !columns.is_empty() {
@@ -216,9 +217,11 @@ impl Source<RecordBatch> for JdbcSource {
         if let Some(stored) = restored {
             return Ok(Box::new(SplitQueue::restored(stored)?));
         }
+
         let shared = if self.partitions.len() > 1 { self.export_snapshot() } else { None };
         let (shared, session) = shared.unzip();
         let wanted = self.clause_id();
+
         let split = |(i, condition): (usize, &String)| {
             let condition = condition.clone();
             let wanted = wanted.clone();
@@ -464,6 +467,7 @@ mod tests {
             primary_key: vec![1, 2],
             ..TableDescriptor::default()
         };
+
         let options = [("url", "jdbc:postgresql://h/d"), ("table-name", "t")];
         let options: BTreeMap<String, String> =
             options.map(|(name, value)| (name.to_owned(), value.to_owned())).into();
@@ -472,6 +476,7 @@ mod tests {
         let database = JdbcTable::from_options(&table, &options).expect("it is fine");
         let request = ScanRequest { projection: vec![2], ..ScanRequest::default() };
         let source = JdbcSource::new(database, &table, &request, None).expect("it is fine");
+
         let batch = RecordBatch::try_from_iter([
             ("name", Arc::new(arrow::array::StringArray::from(vec!["a", "it's"])) as arrow::array::ArrayRef),
             ("id", Arc::new(arrow::array::Int64Array::from(vec![3, 7]))),
@@ -481,6 +486,7 @@ mod tests {
             ScanPartition { condition: "TRUE".into(), read: 2, last, wanted: String::new(), shared: None };
         let partition: ScanPartition =
             serde_json::from_slice(&serde_json::to_vec(&partition).expect("text")).expect("a part");
+
         let stored = |name: &str| -> Columns {
             let column = |(name, data_type): (&str, &str)| {
                 let is_primary_key = name != "v";
@@ -491,6 +497,7 @@ mod tests {
             };
             [("id", "bigint"), ("name", name), ("v", "text")].map(column).into()
         };
+
         let select = "SELECT \"name\"::text, \"id\" AS \"key id\" FROM \"t\" WHERE TRUE";
         let order = "ORDER BY \"id\", \"name\" OFFSET";
         let after_key = format!("{select} AND (\"id\", \"name\") > (7, 'it''s') {order} 0");
@@ -501,6 +508,7 @@ mod tests {
             by_number,
             "it has an order of its own"
         );
+
         let mut other = stored("text");
         other.values_mut().for_each(|column| column.is_primary_key = column.data_type == "bigint");
         assert_eq!(
@@ -508,8 +516,10 @@ mod tests {
             by_number,
             "the database has another key"
         );
+
         let earlier = ScanPartition { last: Vec::new(), ..partition.clone() };
         assert_eq!(source.query(&earlier, &stored("text"), &Clause::TRUE), by_number);
+
         let count = JdbcSource::new(source.database.clone(), &table, &ScanRequest::default(), None)
             .expect("it is fine");
         let (query, _) = count.query(&partition, &stored("text"), &Clause::TRUE);

@@ -197,6 +197,7 @@ impl Metastore for Glue {
         let existing_columns = items(&existing["StorageDescriptor"]["Columns"]);
         let columns: Vec<Value> =
             metadata.schema.columns.iter().map(|column| glue_column(column, existing_columns)).collect();
+
         let mut table = json!({
             "Name": name,
             "TableType": "EXTERNAL_TABLE",

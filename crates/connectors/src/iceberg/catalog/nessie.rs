@@ -244,6 +244,7 @@ impl Metastore for Nessie {
             "specId": metadata.spec.id,
             "sortOrderId": metadata.sort_order_id(),
         });
+
         let response = self.commit(&[database, name], &expected.response, Some(table))?;
         if response.status == 409 {
             return Ok(false);

@@ -55,6 +55,7 @@ impl RestCatalog {
         if response.status == 409 || is_taken {
             return Ok(None);
         }
+
         self.client.check(what, &response)?;
         Ok(Some(response.body.len()))
     }

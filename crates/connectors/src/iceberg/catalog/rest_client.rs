@@ -119,12 +119,14 @@ impl RestClient {
             return Ok(None);
         }
         self.check("load the table", &response)?;
+
         let invalid = |reason: String| {
             OperatorError::fatal(format!(
                 "the Iceberg catalog at {} returned an invalid table: {reason}",
                 self.uri
             ))
         };
+
         let mut metadata = None;
         let mut fields = Map::new();
         for (name, value) in RawJson::new(response.body.into()).members().map_err(invalid)? {
@@ -194,10 +196,12 @@ impl RestClient {
         let (Some(oauth), None) = (&self.oauth, table_token) else {
             return send(table_token.or(self.user_options.get("token").map(String::as_str)));
         };
+
         let request_token = || {
             let form = ("application/x-www-form-urlencoded", oauth.form.as_str());
             self.document("issue a token", &self.send(&Method::POST, &oauth.url, None, form)?)
         };
+
         let token = oauth.token(None, request_token)?;
         let response = send(Some(&token))?;
         // The specification reports an expired token with 401 or 419, but gateways also use 403.
@@ -247,6 +251,7 @@ impl RestClient {
                 self.uri
             ))
         };
+
         let options = self.configured.get().unwrap_or(&self.user_options).iter();
         let mut headers: Headers = options
             .filter_map(|(name, value)| {

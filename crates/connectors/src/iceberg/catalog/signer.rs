@@ -54,12 +54,14 @@ impl RequestSigner {
         let keys = self.keys.clone().map_or_else(process_credentials, Ok);
         let keys =
             keys.map_err(|error| OperatorError::io("cannot sign a request to the Iceberg catalog", &error))?;
+
         // Iceberg's clients move a bearer token to this header.
         if let Some(bearer) = headers.remove("authorization") {
             headers.insert("original-authorization".to_owned(), bearer);
         }
         headers.insert("host".to_owned(), url.authority().map(ToString::to_string).unwrap_or_default());
         headers.insert("x-amz-content-sha256".to_owned(), sha256(body));
+
         let signer = Signer { keys: &keys, region: &self.region, service: &self.service, now: Utc::now() };
         signer.sign_headers(method.as_str(), url, body, headers);
         Ok(())

@@ -42,6 +42,7 @@ pub(super) fn columns(table: &Metadata) -> Vec<Field> {
     let by_id =
         |values: &DataType| DataType::from(TypeKind::Map(Box::new(int.clone()), Box::new(values.clone())));
     let array = |items: &DataType| DataType::from(TypeKind::Array(Box::new(items.clone())));
+
     let partition: Vec<Field> = partition_fields(table).into_iter().map(|(_, field)| field).collect();
     let mut columns = vec![
         ("content", int.clone()),

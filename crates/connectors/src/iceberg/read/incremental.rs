@@ -82,10 +82,12 @@ pub(super) fn snapshots_after(
     let mut unread: Vec<_> =
         metadata.ancestors(end).take_while(|s| Some(s.id) != position.snapshot).collect();
     unread.reverse();
+
     let start = position.snapshot.map_or("the start of the read".to_owned(), |id| format!("snapshot {id}"));
     let is_read = |snapshot: &Snapshot| {
         snapshot.sequence > 0 && position.sequence.is_some_and(|sequence| snapshot.sequence <= sequence)
     };
+
     let reason = match unread.first() {
         None if end == position.snapshot => return Ok(unread),
         Some(oldest) if oldest.parent.is_some() && oldest.parent == position.snapshot => return Ok(unread),

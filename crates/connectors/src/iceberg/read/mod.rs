@@ -136,10 +136,12 @@ impl Source<RecordBatch> for IcebergSource {
         if let Some(restored) = restored {
             return Ok(Box::new(SplitQueue::restored(restored)?));
         }
+
         let config = &self.0;
         let scan = Scan::new(config)?;
         let table = &scan.table;
         let span = config.selection.resolve_range(&table.metadata).map_err(|reason| table.invalid(reason))?;
+
         let payloads: Vec<IcebergSplit> = match config.interval {
             Some(_) => {
                 let shares = if config.in_order { 1 } else { parallelism as u64 };
@@ -155,6 +157,7 @@ impl Source<RecordBatch> for IcebergSource {
                     .collect()
             }
         };
+
         let splits = payloads
             .into_iter()
             .enumerate()

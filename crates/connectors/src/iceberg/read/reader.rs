@@ -179,6 +179,7 @@ impl ActiveSplit {
                 return Ok(batch.map_or(SplitPoll::End, SplitPoll::Rows));
             }
         };
+
         let Some((snapshot, is_whole)) = follow.within else {
             follow.within = self.snapshots.pop_front().map(|id| (id, false));
             if follow.within.is_none() {
@@ -200,6 +201,7 @@ impl ActiveSplit {
             }
             return Ok(SplitPoll::Progress);
         };
+
         let Some(tasks) = &mut self.tasks else {
             let scan = files.scan(&self.table)?;
             let snapshot = scan.table.snapshot(snapshot)?;
@@ -212,11 +214,13 @@ impl ActiveSplit {
             self.tasks = Some(tasks.into());
             return Ok(SplitPoll::Progress);
         };
+
         let Some(task) = tasks.front() else {
             (follow.behind, follow.within, follow.at, self.tasks) = (Some(snapshot), None, None, None);
             follow.sequence = Some(self.tasks_sequence);
             return Ok(SplitPoll::Progress);
         };
+
         let position =
             follow.at.as_ref().filter(|(at, _)| at.path == task.path).map(|(_, position)| *position);
         let batch = files.read((&self.table, task), &mut self.rows, position)?;

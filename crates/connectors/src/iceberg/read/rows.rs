@@ -93,12 +93,14 @@ impl<'a> SchemaLevel<'a> {
             },
             _ => &[],
         };
+
         let level = SchemaLevel { fields, mapping: &self.name_mapping_of(column)["fields"] };
         let columns = column.data_type.inner();
         let part = |at: usize, declared: &DataType| match columns.get(at).zip(fields.get(at)) {
             Some((column, found)) => level.stored_type(declared, column, found).map(Box::new),
             None => Ok(Box::new(declared.clone())),
         };
+
         let kind = match &declared.kind {
             TypeKind::Array(item) => TypeKind::Array(part(0, item)?),
             TypeKind::Multiset(item) => TypeKind::Multiset(part(0, item)?),
@@ -155,12 +157,14 @@ impl DataFileReader {
         let invalid = |reason: &dyn std::fmt::Display| table.invalid(format!("{location}: {reason}"));
         let file = ParquetFile::open(&table.storage.path(location)?).map_err(|error| redacted(&error))?;
         let schema = parquet_to_arrow_schema(file.schema(), None).map_err(|error| invalid(&error))?;
+
         let mapping =
             table.metadata.property("schema.name-mapping.default").map(serde_json::from_str::<Value>);
         let mapping =
             mapping.transpose().map_err(|error| invalid(&format!("invalid name mapping: {error}")))?;
         let level =
             SchemaLevel { fields: schema.fields(), mapping: mapping.as_ref().unwrap_or(&Value::Null) };
+
         let mut stored = Vec::new();
         let mut output: Vec<(ArrowType, Option<ArrayRef>)> = Vec::new();
         for (declared, column) in columns {

@@ -139,6 +139,7 @@ impl SnapshotSelection {
             };
             id.map(|id| table.snapshot(id)).transpose()
         };
+
         let end = self.end.as_ref().map_or(Ok(head), |end| Ok::<_, String>(find(end)?.map(|s| s.id)))?;
         let start = match &self.start {
             ScanStart::Whole => return Ok(SnapshotRange::Whole(end)),

@@ -143,6 +143,7 @@ impl SinkWriter<RecordBatch> for RoundCollector {
             };
             commit.encode()
         };
+
         snapshots.into_iter().map(commit).collect()
     }
 

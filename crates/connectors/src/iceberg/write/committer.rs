@@ -289,10 +289,12 @@ impl IcebergCommitter {
     ) {
         let snapshot = &draft.snapshot;
         let name = base.name.clone();
+
         let options = &self.target.expiry;
         let property =
-            base.metadata.property(expire::ENABLED).is_some_and(|is| is.eq_ignore_ascii_case("true"));
+            base.metadata.property(expire::ENABLED).is_some_and(|value| value.eq_ignore_ascii_case("true"));
         let expires = options.is_enabled.unwrap_or(property);
+
         let mut state = self.state();
         state.sequence = Some((snapshot.sequence, Instant::now()));
         if let Some((id, sequence)) = state.last_snapshot.replace((snapshot.id, snapshot.sequence))
@@ -481,6 +483,7 @@ mod tests {
             ("commit.manifest.min-count-to-merge", "20"),
             ("write.metadata.delete-after-commit.enabled", "true"),
         ];
+
         let options: OptionMap = options.map(|(name, value)| (name.to_owned(), value.to_owned())).into();
         let table_ref = IcebergTableRef::in_catalog(&options, "db", "t");
         let columns = vec![(Field::new("n", TypeKind::BigInt.into()), None)];
@@ -493,10 +496,12 @@ mod tests {
             expiry: ExpiryOptions::default(),
             unknown_commit: None,
         };
+
         let table = target.open().expect("a table");
         table_ref.commit(&table, Update::Properties(&options, &[])).expect("properties");
         let committer = IcebergCommitter::new(Arc::new(target));
         let mut checkpoint = 0;
+
         let mut cost = |commits: usize, files: usize| {
             let before = io_counters();
             for _ in 0..commits {
@@ -520,6 +525,7 @@ mod tests {
             let after = io_counters();
             [0, 1].map(|at| (after[at] - before[at]) / commits as u64)
         };
+
         cost(80, 1);
         let early = cost(40, 1);
         match std::env::var_os("STREAMKEEPER_ALL_COMMITS") {
@@ -527,8 +533,10 @@ mod tests {
             None => cost(3, 33_280),
         };
         let late = cost(40, 1);
+
         println!("bytes and calls per commit: {early:?} at commit 100, {late:?} at commit 100,000");
         assert!(late[0] <= 2 * early[0] && late[1] <= 2 * early[1], "{early:?} {late:?}");
+
         let metadata_files =
             std::fs::read_dir(directory.path().join("db/t/metadata")).expect("files").count();
         assert!(metadata_files < 250, "{metadata_files} metadata files");

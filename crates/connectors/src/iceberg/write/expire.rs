@@ -80,17 +80,20 @@ pub(super) fn commit_expiry(
     if table_ref.commit(before, Update::Expire(expiry))?.is_none() {
         return Ok(None);
     }
+
     let after = table_ref.load(History::All)?;
     after.check_uuid(&before.metadata.uuid)?;
     check_not_copied(&after)?;
-    let gone = expiry.snapshots.iter().filter(|id| after.metadata.find(**id).is_none());
-    let expired: Vec<&Snapshot> = gone.filter_map(|id| before.metadata.find(*id)).collect();
+
+    let removed_ids = expiry.snapshots.iter().filter(|id| after.metadata.find(**id).is_none());
+    let expired: Vec<&Snapshot> = removed_ids.filter_map(|id| before.metadata.find(*id)).collect();
     let mut unused = unused_files(&after, &expired)?;
     let statistics: HashSet<&str> = after.metadata.statistics_files().collect();
     unused.extend(
         before.metadata.statistics_files().filter(|file| !statistics.contains(file)).map(str::to_owned),
     );
     unused.extend(expired.iter().map(|snapshot| snapshot.manifest_list.clone()));
+
     map_concurrently(&after, &unused, |file| after.storage.remove(file))?;
     Ok(Some(unused.len()))
 }

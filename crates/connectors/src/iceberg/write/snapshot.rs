@@ -108,6 +108,7 @@ impl PendingSnapshot {
         let parent = table.head(branch)?;
         let id = draft.snapshot.id;
         let sequence = draft.snapshot.sequence;
+
         let mut added: BTreeMap<_, Vec<Entry>> = BTreeMap::new();
         for file in files {
             draft.count(file, ADDED);
@@ -194,6 +195,7 @@ impl PendingSnapshot {
         let mut draft = Self::begin(table, branch, summary)?;
         let snapshot = draft.snapshot.id;
         let file_sequence = Some(draft.snapshot.sequence);
+
         let mut merged: BTreeMap<_, Vec<Entry>> = BTreeMap::new();
         for file in added {
             draft.count(file, ADDED);

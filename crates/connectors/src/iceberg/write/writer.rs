@@ -281,6 +281,7 @@ impl PartitionWriter {
             Some(file) => file,
             None => shared.open_file(partition, &shared.rows)?,
         };
+
         let mut added = Vec::new();
         let mut deleted = Vec::new();
         for (row, kind) in changes {
@@ -292,6 +293,7 @@ impl PartitionWriter {
                     self.keys.entry(bytes.into()).or_default()
                 }
             };
+
             let adds = matches!(kind, INSERT | UPDATE_AFTER);
             let position = adds.then(|| (file.location.clone(), file.rows + added.len() as u64));
             let before = std::mem::replace(&mut key.row, position);
@@ -299,11 +301,13 @@ impl PartitionWriter {
                 key.is_deleted = true;
                 deleted.push(row);
             }
+
             shared.key_bytes += before.as_ref().map_or(0, size_of_val);
             self.deleted_positions.extend(before);
             added.extend(adds.then_some(row));
         }
         self.rows = Some(file);
+
         let keys = batch.project(columns)?;
         let equality = equality.clone();
         shared.write((partition, &equality), &mut self.equality, &keys, deleted)?;
@@ -370,13 +374,16 @@ impl SharedWriterState {
         let table = Arc::new(target.open()?);
         let metadata = &table.metadata;
         let declared = &target.declared;
+
         let mut options = metadata.properties.clone();
         options.extend(declared.options.clone());
         let option = |names: [&str; 2]| names.into_iter().find_map(|name| options.get(name));
         check_format(&options).map_err(|reason| table.invalid(reason))?;
+
         let schema = table.schema(target.table_ref.schema);
         let columns = declared.columns.iter().map(|(field, _)| table.declared_column(schema, field).cloned());
         let columns = columns.collect::<OperatorResult<Vec<Column>>>()?;
+
         let is_missing =
             |known: &&Column| known.required && columns.iter().all(|column| column.id != known.id);
         if let Some(missing) = metadata.schema.columns.iter().find(is_missing) {

@@ -85,16 +85,20 @@ fn each_subtask_receives_the_whole_table_and_then_its_changes() {
     client.create("/t", "");
     client.create("/t/a", "1");
     client.create("/t/b", "2");
+
     let mut lookup = LookupDriver::follow(&quorum(&keeper));
     assert!(!lookup.table.is_complete());
     assert_eq!(lookup.read_until("+I b=2"), ["+I a=1", "+I b=2"]);
     assert!(lookup.table.is_complete());
+
     client.set("/t/a", "3");
     assert_eq!(lookup.read_until("+U a=3"), ["-U a=1", "+U a=3"]);
+
     // While the server is down, there are no changes and no error.
     keeper.stop().unwrap();
     assert!(!lookup.table.has_changes());
     assert!(lookup.table.changes().unwrap().is_none() && lookup.table.is_complete());
+
     let keeper = server(address, Some(directory.path()));
     client.delete("/t/b");
     assert_eq!(lookup.read_until("-D b=2"), ["-D b=2"]);

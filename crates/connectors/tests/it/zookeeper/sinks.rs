@@ -59,16 +59,19 @@ fn znodes_are_written_only_on_commit() {
     let sink = sink(&keeper, &[]);
     let committer = sink.committer().unwrap();
     let mut writer = sink.writer(&context(0, 1)).unwrap();
+
     writer.write(batch(&[(0, "a", 1), (0, "b/c", 2), (0, "gone", 3)])).unwrap();
     writer.write(batch(&[(1, "a", 1), (2, "a", 4), (3, "gone", 3)])).unwrap();
     let first = writer.prepare_commit(1).unwrap();
     assert!(writer.prepare_commit(2).unwrap().is_empty(), "nothing was written");
     assert_eq!(client.get("/out"), None);
+
     committer.commit(&first).unwrap();
     let read = |path| client.get(path);
     assert_eq!(read("/out/a").as_deref(), Some(r#"{"n":4}"#));
     assert_eq!(read("/out/b/c").as_deref(), Some(r#"{"n":2}"#));
     assert_eq!(read("/out/gone"), None);
+
     writer.write(batch(&[(3, "a", 4)])).unwrap();
     committer.commit(&writer.prepare_commit(3).unwrap()).unwrap();
     assert_eq!(read("/out/a"), None);
@@ -81,12 +84,15 @@ fn repeated_commits_are_idempotent() {
     let sink = sink(&keeper, &[]);
     let committer = sink.committer().unwrap();
     let mut writer = sink.writer(&context(0, 1)).unwrap();
+
     writer.write(batch(&[(0, "a", 1)])).unwrap();
     let first = writer.prepare_commit(1).unwrap();
     writer.write(batch(&[(2, "a", 2)])).unwrap();
     let second = writer.prepare_commit(2).unwrap();
+
     committer.commit(&first).unwrap();
     committer.commit(&second).unwrap();
+
     // Late commits by a zombie committer.
     committer.commit(&first).unwrap();
     committer.commit(&second).unwrap();
@@ -101,28 +107,34 @@ fn restore_commits_the_checkpoint_and_fences_the_previous_attempt() {
     let client = ExternalClient::at(&keeper);
     let killed = sink(&keeper, &[]);
     let mut writer = killed.writer(&context(0, 1)).unwrap();
+
     writer.write(batch(&[(0, "a", 1)])).unwrap();
     let held = writer.prepare_commit(1).unwrap();
     writer.write(batch(&[(2, "a", 2)])).unwrap();
     let aborted = writer.prepare_commit(2).unwrap();
+
     // Killed between prepare and commit; the next attempt restores checkpoint 1.
     let next = sink(&keeper, &[]);
     let committer = next.committer().unwrap();
     committer.recover(LINEAGE, None, &held).unwrap();
     assert_eq!(client.get("/out/a").as_deref(), Some(r#"{"n":1}"#));
     let mut writer = next.writer(&context(0, 1)).unwrap();
+
     // A commit by the fenced attempt has no effect.
     killed.committer().unwrap().commit(&aborted).unwrap();
     assert_eq!(client.get("/out/a").as_deref(), Some(r#"{"n":1}"#));
+
     // The new attempt reuses checkpoint ids.
     writer.write(batch(&[(2, "a", 3)])).unwrap();
     let second = writer.prepare_commit(2).unwrap();
     committer.commit(&second).unwrap();
     assert_eq!(client.get("/out/a").as_deref(), Some(r#"{"n":3}"#));
+
     // Restored once more, before it was known that the commit had happened.
     committer.recover(LINEAGE, None, &second).unwrap();
     let version = streamkeeper_zookeeper::block_on(client.0.get("/out/a")).unwrap().1.version;
     assert_eq!(version, 1);
+
     // A consumer has deleted the znode in the meantime.
     streamkeeper_zookeeper::block_on(client.0.delete("/out/a", None)).unwrap();
     sink(&keeper, &[]).committer().unwrap().recover(LINEAGE, None, &second).unwrap();

@@ -34,30 +34,36 @@ fn changes_stay_in_order_across_restart_expiry_and_restore() {
     let address = keeper.client_address();
     let client = ExternalClient::at(&keeper);
     client.create("/n", "0");
+
     let source = ZooKeeperSource::node(quorum(&keeper), "/n");
     let mut reader = follow(&source);
     reader.read_until("/n=0");
+
     let write =
         |values: std::ops::RangeInclusive<u32>| values.for_each(|value| client.set("/n", &value.to_string()));
     write(1..=300);
+
     keeper.stop().unwrap();
     let keeper = server(address, Some(directory.path()));
     write(301..=600);
     let seen = reader.read_until("/n=600");
     let checkpoint = reader.checkpoint();
-    let ours = client.0.status().session_id;
+
+    let own_session = client.0.status().session_id;
     let ended = keeper.core().ask(move |core| {
-        let others: Vec<i64> = core.sessions().iter().map(|(id, _)| id).filter(|id| *id != ours).collect();
+        let others: Vec<i64> = core.sessions().iter().map(|(id, _)| id).filter(|id| *id != own_session).collect();
         others.iter().for_each(|id| core.close_session(*id));
     });
     assert!(ended.is_some());
     write(601..=999);
-    let lived_on = reader.read_until("/n=999");
+    let after_expiry = reader.read_until("/n=999");
+
     let mut restored = ReaderDriver::start(&source as &dyn Source<Records<ZNode>>, Some(checkpoint));
     write(1000..=1000);
     reader.read_until("/n=1000");
-    let again = restored.read_until("/n=1000");
-    for values in [seen, lived_on, again] {
+    let after_restore = restored.read_until("/n=1000");
+
+    for values in [seen, after_expiry, after_restore] {
         let values: Vec<u32> =
             values.iter().map(|s| s.rsplit_once('=').unwrap().1.parse().unwrap()).collect();
         assert!(values.is_sorted_by(|a, b| a < b), "{values:?}");
@@ -88,16 +94,20 @@ fn children_mode_sees_direct_children_and_tree_mode_all_descendants() {
     for (path, data) in [("/t", "root"), ("/t/a", "1"), ("/t/a/x", "2"), ("/t/b", "3")] {
         client.create(path, data);
     }
+
     let mut children = follow(&ZooKeeperSource::children(quorum(&keeper), "/t"));
     let mut tree = follow(&ZooKeeperSource::tree(quorum(&keeper), "/t"));
     assert_eq!(children.read_until("/t/b=3"), ["/t/a=1", "/t/b=3"]);
     assert_eq!(tree.read_until("/t/b=3"), ["/t/a=1", "/t/a/x=2", "/t/b=3"]);
+
     client.set("/t/a/x", "4");
     // ZooKeeper does not tell when a znode was deleted, so the deletion could overtake this update.
     assert_eq!(tree.read_until("/t/a/x=4"), ["/t/a/x=4"]);
+
     client.delete("/t/b");
     assert_eq!(children.read_until("-/t/b"), ["-/t/b"]);
     assert_eq!(tree.read_until("-/t/b"), ["-/t/b"]);
+
     client.create("/t/c", "5");
     assert_eq!(children.read_until("/t/c=5"), ["/t/c=5"]);
     assert_eq!(tree.read_until("/t/c=5"), ["/t/c=5"]);
@@ -146,14 +156,17 @@ fn restore_emits_changes_and_deletions_since_the_checkpoint() {
     for name in ["a", "b", "same"] {
         client.create(&format!("/c/{name}"), "1");
     }
+
     let source = ZooKeeperSource::children(quorum(&keeper), "/c");
     let mut reader = follow(&source);
     reader.read_until("/c/same=1");
     let checkpoint = reader.checkpoint();
     drop(reader);
+
     client.delete("/c/a");
     client.set("/c/b", "2");
     client.create("/c/new", "3");
+
     let mut restored = ReaderDriver::start(&source as &dyn Source<Records<ZNode>>, Some(checkpoint));
     assert_eq!(restored.read_until("/c/new=3"), ["-/c/a", "/c/b=2", "/c/new=3"]);
 }
@@ -163,14 +176,17 @@ fn only_one_subtask_is_assigned_the_split() {
     let source = ZooKeeperSource::node("127.0.0.1:1", "/a");
     let source: &dyn Source<Records<ZNode>> = &source;
     let mut enumerator = source.enumerator(2, None).unwrap();
+
     assert_eq!(enumerator.next_split(1), Assignment::NoMoreSplits);
     let restored = enumerator.snapshot().unwrap();
     let Assignment::Split(split) = enumerator.next_split(0) else { panic!("the first has it") };
     assert_eq!(enumerator.next_split(0), Assignment::NoMoreSplits);
     let handed_out = enumerator.snapshot().unwrap();
+
     // The split is in the enumerator's snapshot or in a reader's, never in both.
     let mut later = source.enumerator(2, Some(&restored)).unwrap();
     assert_eq!(later.next_split(0), Assignment::Split(split.clone()));
+
     let mut later = source.enumerator(2, Some(&handed_out)).unwrap();
     assert_eq!(later.next_split(0), Assignment::NoMoreSplits);
     later.add_splits_back(vec![split.clone()]);

@@ -61,6 +61,7 @@ fn children_are_rows_that_are_updated_and_deleted() {
     client.create("/t", "");
     client.create("/t/a", "{\"n\": 1,\n \"s\": \"x\"}\n");
     client.create("/t/empty", "");
+
     let mut table = table(&keeper, keyed_columns(), &[("mode", "children"), ("format", "json")]);
     table.primary_key = vec![1];
     let metadata = |name: &str, key: &str, kind: TypeKind| MetadataColumn {
@@ -70,15 +71,19 @@ fn children_are_rows_that_are_updated_and_deleted() {
     };
     table.metadata_columns =
         vec![metadata("v", "version", TypeKind::Int), metadata("p", "path", DataType::string().kind)];
+
     let source = source(&table, &[1, 3, 0, 4]).unwrap();
     let mut reader = ReaderDriver::start(source.as_ref(), None);
     let first = reader.next().unwrap();
     assert_eq!(rows(&first), ["+I[a, 0, 1, /t/a]", "+I[empty, 0, NULL, /t/empty]"]);
+
     client.set("/t/a", r#"{"n": 2}"#);
     assert_eq!(rows(&reader.next().unwrap()), ["-U[a, 0, 1, /t/a]", "+U[a, 1, 2, /t/a]"]);
+
     let checkpoint = reader.checkpoint();
     client.delete("/t/a");
     assert_eq!(rows(&reader.next().unwrap()), ["-D[a, 1, 2, /t/a]"]);
+
     // After a restore, the retraction equals the row that was emitted before.
     let mut restored = ReaderDriver::start(source.as_ref(), Some(checkpoint));
     assert_eq!(rows(&restored.next().unwrap()), ["-D[a, 1, 2, /t/a]"]);

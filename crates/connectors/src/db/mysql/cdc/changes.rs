@@ -427,6 +427,7 @@ impl TableMapDecoder {
         let nulls = rest.take(self.columns.len().div_ceil(8))?;
         image.clear();
         value_ranges.clear();
+
         for (at, (stored, kind)) in self.columns.iter().enumerate() {
             let begin = image.bytes.len();
             let is_null = nulls[at / 8] >> (at % 8) & 1 == 1;
@@ -436,6 +437,7 @@ impl TableMapDecoder {
             }
             value_ranges.push((!is_null).then_some(begin..image.bytes.len()));
         }
+
         image.values.extend(
             self.projection
                 .iter()
@@ -512,9 +514,11 @@ mod tests {
     fn changes_ahead_of_the_snapshot_are_merged_into_their_chunk() {
         let mut changes = changes(&Progress::default());
         read(&mut changes, "[|CREATE TABLE t (id tinyint)", 9).expect("a table");
+
         let key = vec![KeyColumn { name: "id".into(), collation: None }];
         changes.emitter.set_snapshot_progress(0, SnapshotProgress::UpTo { key, last: vec![b"3".to_vec()] });
         assert_eq!(read(&mut changes, "{|t|+2458|}", 9).expect("rows"), [2]);
+
         // The chunk query saw row 5, but not yet row 4.
         let chunk = TextRows { bytes: b"56".to_vec(), values: [0..1, 0..1, 1..2, 1..2].map(Some).to_vec() };
         let projection = changes
@@ -531,6 +535,7 @@ mod tests {
                 Ok(())
             },
         );
+
         finished.expect("the server answers");
         rows.sort_unstable();
         assert_eq!(rows, b"456");

@@ -128,6 +128,7 @@ impl Session<'_> {
         let projection = self.changes.emitter.projection(&table, &mut self.server)?;
         let SnapshotProgress::UpTo { key, last } = table.read else { return Ok(false) };
         self.wait_for_visibility()?;
+
         let mut chunk = TextRows::default();
         let mut count = 0;
         let mut full = None;

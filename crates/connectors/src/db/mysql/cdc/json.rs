@@ -53,6 +53,7 @@ fn write_container(kind: u8, bytes: &[u8], depth: usize, limit: usize, out: &mut
     let count = values.number(width)? as usize;
     values.take(width)?;
     let mut keys = Reader(values.take(if is_object { count * (width + 2) } else { 0 })?);
+
     out.push(if is_object { b'{' } else { b'[' });
     for at in 0..count {
         if at > 0 {
@@ -64,6 +65,7 @@ fn write_container(kind: u8, bytes: &[u8], depth: usize, limit: usize, out: &mut
             write_string(bytes.get(offset..offset + length)?, out);
             out.extend_from_slice(b": ");
         }
+
         let kind = values.number(1)? as u8;
         let entry = values.take(width)?;
         let is_inlined = matches!((kind, width), (4..=6, _) | (7 | 8, 4));
@@ -105,10 +107,12 @@ fn write_double(number: f64, out: &mut Vec<u8>) -> Option<()> {
     let is_whole = number.fract() == 0.0;
     let has_exponent = number != 0.0 && (number.abs() < 1e-15 || (number.abs() >= 1e15 && is_whole));
     if has_exponent { write!(out, "{number:e}") } else { write!(out, "{number}") }.ok()?;
+
     let Some(point) = out[begin..].iter().position(|byte| *byte == b'.') else {
         out.extend_from_slice(if has_exponent { b"" } else { b".0" });
         return Some(());
     };
+
     // If two shortest forms are equally close, Rust picks the upper one and the server the even one.
     // Formatting with a precision rounds to even.
     let digits = out[begin + point + 1..].iter().take_while(|byte| byte.is_ascii_digit()).count();

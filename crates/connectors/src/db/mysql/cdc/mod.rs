@@ -223,16 +223,19 @@ fn address(table: &str, options: &Options<'_>) -> Result<Address, ConnectorError
     let parameters = mode.into_iter().chain(options.within("jdbc.properties.").rest());
     let parameters: Vec<String> =
         parameters.map(|(name, value)| format!("{name}={}", encode_component(&value))).collect();
+
     let mut address = Address::of_url(&format!("///?{}", parameters.join("&"))).map_err(|expected| {
         ConnectorError::invalid(format!("table `{table}`: 'jdbc.properties.*' is not {expected}"))
     })?;
     for name in &address.ignored {
         options.warn_ignored(&format!("jdbc.properties.{name}"));
     }
+
     address.hosts = vec![(options.required("hostname")?.to_owned(), options.number("port")?.unwrap_or(3306))];
     options.required("username")?.clone_into(&mut address.user);
     address.password = Some(options.required("password")?.to_owned());
     address.connect_timeout = options.duration("connect.timeout", address.connect_timeout)?;
+
     // A query may wait for a table that is being altered.
     address.answer_timeout.get_or_insert(Duration::from_secs(600));
     // Make queries return values as stored, so that they match the binlog.

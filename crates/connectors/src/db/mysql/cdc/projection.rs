@@ -51,10 +51,12 @@ impl TableProjection {
     ) -> OperatorResult<Self> {
         let order =
             if let SnapshotProgress::UpTo { key, .. } = &table.read { key.clone() } else { Vec::new() };
+
         let source = |name: &String| ProjectedColumn::new(table, name, awaited_columns, catalog);
         let names =
             fields.iter().map(|field| &field.name).chain(key).chain(order.iter().map(|column| &column.name));
         let source_columns = names.map(source).collect::<OperatorResult<_>>()?;
+
         let key_start = fields.len();
         let order_key_start = fields.len() + key.len();
         Ok(Self { name: table.name.clone(), source_columns, key_start, order_key_start, order, zone })
@@ -111,6 +113,7 @@ impl TableProjection {
         if self.order.is_empty() {
             return query;
         }
+
         let names: Vec<String> = self.order.iter().map(|column| quoted(&column.name)).collect();
         // Expanded column by column, because a row comparison would not use the index.
         let columns = names.iter().zip(self.literals(last.iter().map(Vec::as_slice))).rev();
@@ -120,6 +123,7 @@ impl TableProjection {
                 Some(rest) => format!("({name} > {value} OR {name} = {value} AND {rest})"),
             })
         });
+
         let condition = after_key.map(|after_key| format!(" WHERE {after_key}")).unwrap_or_default();
         format!("{query}{condition} ORDER BY {} LIMIT {limit}", names.join(", "))
     }
@@ -164,6 +168,7 @@ impl ProjectedColumn {
                 "table {table} has no column `{name}`; its columns are {available}"
             )));
         };
+
         let kind = table.layout.columns[at].kind.clone();
         let charset = match &kind {
             Kind::Text(charset) => {

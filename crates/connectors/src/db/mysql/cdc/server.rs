@@ -289,6 +289,7 @@ impl Catalog for Server {
         if let Some(charset) = Charset::unicode(name).or_else(|| self.charsets.get(name).cloned()) {
             return Ok(Some(charset));
         }
+
         let what = format!("cannot query the character set {name}");
         let query = format!(
             "SELECT CHARACTER_SET_NAME, MAXLEN FROM information_schema.CHARACTER_SETS WHERE CHARACTER_SET_NAME = {}",
@@ -296,9 +297,11 @@ impl Catalog for Server {
         );
         let Some([known, max_bytes]) = self.rows(&what, &query)?.pop() else { return Ok(None) };
         let max_bytes = self.number(&max_bytes)?;
+
         let codes = self.rows(&what, &CodeTable::query(&known, max_bytes))?;
         let table = CodeTable::new(&known, max_bytes, &codes)
             .ok_or_else(|| self.fatal(format!("{what}: unexpected result")))?;
+
         let charset = Charset::Legacy(Arc::new(table));
         self.charsets.insert(name.to_owned(), charset.clone());
         Ok(Some(charset))

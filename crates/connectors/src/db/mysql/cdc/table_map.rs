@@ -45,30 +45,34 @@ pub(super) struct LoggedColumn<'a> {
 pub(super) fn columns(mut body: Reader<'_>, is_mariadb: bool) -> Option<Vec<LoggedColumn<'_>>> {
     let codes = body.text()?;
     let mut details = Reader(body.text()?);
-    let column = |code: &u8| {
-        let (code, bits, stored) = match (*code, details.0) {
-            (STRING, [real @ (ENUM | SET), ..]) => (*real, 0, STRING),
-            (BIT, [bits, bytes, ..]) => (BIT, bytes.checked_mul(8)?.checked_add(*bits)?, BIT),
-            (code, _) => (code, 0, code),
-        };
-        Some(LoggedColumn {
-            stored: BinlogColumnType::of(stored, &mut details)?,
-            code,
-            bits,
-            name: None,
-            is_unsigned: None,
-            is_sign_ambiguous: false,
-            collation: None,
-            labels: None,
-        })
-    };
-    let mut columns: Vec<_> = codes.iter().map(column).collect::<Option<_>>()?;
+    let mut columns: Vec<_> =
+        codes.iter().map(|code| read_column(*code, &mut details)).collect::<Option<_>>()?;
+
     // The bitmap of nullable columns comes before the metadata.
     body.0 = body.0.get(codes.len().div_ceil(8)..).unwrap_or_default();
     while let Some(field) = body.number(1) {
         read_field(field, Reader(body.text()?), &mut columns, is_mariadb)?;
     }
     Some(columns)
+}
+
+/// Decodes the column with the type `code`, and consumes its type metadata from `details`.
+fn read_column<'a>(code: u8, details: &mut Reader<'_>) -> Option<LoggedColumn<'a>> {
+    let (code, bits, stored) = match (code, details.0) {
+        (STRING, [real @ (ENUM | SET), ..]) => (*real, 0, STRING),
+        (BIT, [bits, bytes, ..]) => (BIT, bytes.checked_mul(8)?.checked_add(*bits)?, BIT),
+        (code, _) => (code, 0, code),
+    };
+    Some(LoggedColumn {
+        stored: BinlogColumnType::of(stored, details)?,
+        code,
+        bits,
+        name: None,
+        is_unsigned: None,
+        is_sign_ambiguous: false,
+        collation: None,
+        labels: None,
+    })
 }
 
 fn read_field<'a>(

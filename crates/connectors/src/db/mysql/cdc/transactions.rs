@@ -227,10 +227,12 @@ impl Transactions {
         else {
             return Ok(());
         };
+
         let mut bytes = Vec::new();
         if !base64::decode(encoded.as_bytes(), &mut bytes) {
             return Err(self.malformed(format_args!("the checkpoint has a corrupt XA transaction {xid}")));
         }
+
         let mut events = Spool::new(self.memory.clone());
         events.restore(bytes);
         self.resolve_commit(events);
@@ -408,12 +410,14 @@ pub(super) mod tests {
         assert!(
             committed_values(&mut main, "[|XA COMMIT 'a'").is_err_and(|e| e.contains("has no XA PREPARE"))
         );
+
         let mut search = reader(BinlogPosition::default());
         let mut found = None;
         for event in log(&words) {
             search.take(&event).expect("well-formed");
             found = search.skip_unless_prepared("'a'").or(found);
         }
+
         main.resolve_commit(found.expect("it was prepared"));
         assert_eq!(main.unresolved_commit(), None);
         let steps = std::iter::from_fn(|| main.next().expect("well-formed").map(drop)).count();

@@ -125,6 +125,7 @@ impl ChunkWindow {
             }
             last = Some(row);
         }
+
         let changed: Vec<Change> =
             self.ahead_of_snapshot.into_values().filter(|change| change.is_new).collect();
         let are_within = match last {

@@ -24,6 +24,7 @@ fn push_dimension<'a>(
 ) -> Option<&'a [u8]> {
     let Column::List { item, .. } = column else { return None };
     let mut rest = text.strip_prefix(b"{")?;
+
     while *rest.first()? != b'}' {
         if rest[0] == b'{' || matches!(**item, Column::List { .. }) {
             rest = push_dimension(item, rest, unescaped, push_element)?;
@@ -40,6 +41,7 @@ fn push_dimension<'a>(
         }
         rest = rest.strip_prefix(b",").unwrap_or(rest);
     }
+
     column.close_row();
     Some(&rest[1..])
 }

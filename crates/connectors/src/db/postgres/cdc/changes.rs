@@ -190,12 +190,14 @@ impl Changes {
         let Some(transaction) = &mut self.transaction else {
             return Err(OperatorError::fatal("PostgreSQL's WAL has a change outside of a transaction"));
         };
+
         let is_new = transaction.advance(&mut self.progress);
         let Some(Some(captured)) = self.relations.get_mut(&relation) else { return Ok(()) };
         let table = &mut self.progress.tables[captured.table];
         if is_new {
             table.count_rows(added_rows);
         }
+
         if let Some(new) = new {
             let has_value = |(at, _): &mut (usize, String)| new.cells().nth(*at) != Some(Cell::Null);
             for (_, name) in captured.null_columns.extract_if(.., has_value) {
@@ -399,6 +401,7 @@ mod tests {
         let old = [Some("large"), Some("1")];
         let new = [Some("\u{1}"), Some("1")];
         assert_eq!(take(&mut changes, &log(9, 100, &[update(3, Some(&old), &new)])), ["+U1 large"]);
+
         let fails = |changes: &mut Changes, messages: &[Vec<u8>]| {
             let failed =
                 messages.iter().find_map(|message| changes.take(decode(message).unwrap(), &mut fetch).err());
@@ -406,6 +409,7 @@ mod tests {
         };
         let message_text = fails(&mut changes, &log(10, 200, &[update(3, None, &new)]));
         assert!(message_text.contains("public.t: column `v`"), "{message_text}");
+
         let mut projection = (*changes.spec.projection).clone();
         projection.marks_unchanged = true;
         let spec = WalCaptureSpec { projection: Arc::new(projection), ..changes.spec.clone() };
@@ -417,6 +421,7 @@ mod tests {
         let batch = marking.finish().expect("rows").expect("some");
         let marks = batch.column_by_name(UNCHANGED_COLUMN).expect("it is there").as_binary::<i32>();
         assert_eq!(marks.iter().collect::<Vec<_>>(), [None, Some(&[2u8][..])]);
+
         let key_only = [
             &b"U"[..],
             &3u32.to_be_bytes(),
@@ -446,12 +451,14 @@ mod tests {
         changes.spec =
             WalCaptureSpec { projection: Arc::new(projection), skips_snapshot: true, ..changes.spec };
         changes.rows = ChangeBatchBuilder::new(changes.spec.projection.clone());
+
         let old = [Some("large"), Some("1")];
         let new = [Some("\u{1}"), Some("1")];
         let messages = log(9, 100, &[update(3, None, &new), update(3, Some(&old), &new)]);
         messages
             .iter()
             .for_each(|message| changes.take(decode(message).unwrap(), &mut fetch).expect("it is fine"));
+
         let batch = changes.finish().expect("rows").expect("some");
         let values: Vec<_> = batch.column(1).as_string::<i32>().iter().collect();
         assert_eq!(values, [Some("the value of 1"), Some("large")]);

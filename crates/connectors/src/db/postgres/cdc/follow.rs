@@ -260,11 +260,13 @@ impl Settings {
         if table.is_gone {
             return Ok(None);
         }
+
         let query = snapshot::row_query(table, catalog, &self.spec, key);
         // The cached connection may have been closed while idle, so retry on a new one and report that error.
         if let Some(Ok(rows)) = fetch_connection.as_mut().map(|cached| cached.query(&query)) {
             return Ok(rows.into_iter().next());
         }
+
         let connection =
             fetch_connection.insert(Connection::open(&self.address).map_err(self.failed("cannot connect"))?);
         let rows = connection.query(&query).map_err(self.failed("cannot re-read a row"))?;

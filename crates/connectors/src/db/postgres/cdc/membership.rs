@@ -84,16 +84,18 @@ impl Settings {
         self.check_logged(table)?;
         self.check_row_filter(table)?;
         self.columns(connection, &[table.capture(false)])?;
+
         if table.entries.is_empty() {
             self.publish(connection, server, |catalog| {
                 catalog
                     .table(table.oid)
-                    .filter(|it| it.entries.is_empty())
+                    .filter(|current| current.entries.is_empty())
                     .iter()
-                    .map(|it| it.path())
+                    .map(|current| current.path())
                     .collect()
             })?;
         }
+
         self.warn_of_partial_identity(table);
         Ok(())
     }
@@ -121,10 +123,12 @@ impl Settings {
              AND database = (SELECT oid FROM pg_database WHERE datname = current_database())",
             table.oid
         );
+
         let mut writers = connection.query(&query).map_err(&failed)?;
         if !writers.is_empty() {
             tracing::info!("{}: waiting for the open transactions on the new table {table}", self.endpoint());
         }
+
         while !writers.is_empty() && !signals.is_closed() {
             std::thread::sleep(WRITER_POLL_INTERVAL);
             let current = connection.query(&query).map_err(&failed)?;

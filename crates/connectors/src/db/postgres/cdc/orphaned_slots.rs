@@ -57,13 +57,16 @@ fn slot(name: &str, place: &str) -> Slot {
 pub fn unread(table: &BTreeMap<String, String>) -> Result<Vec<OrphanedSlot>, String> {
     let options = Options::new("", CONNECTOR.name, table);
     options.declare("", CONNECTOR.options);
+
     let mut address = address("", &options).map_err(|error| error.to_string())?;
     address.connect_timeout = address.connect_timeout.min(QUERY_TIMEOUT);
     let place = address.place();
+
     let query = "SELECT slot_name, pg_wal_lsn_diff(pg_current_wal_lsn(), restart_lsn)::bigint FROM pg_replication_slots \
                  WHERE NOT active AND plugin = 'pgoutput' AND database = current_database() ORDER BY 1";
     let rows = Connection::open(&address).and_then(|mut connection| connection.query(query));
     let rows = rows.map_err(|failure| format!("{place}: {}", failure.message))?;
+
     let unread = |row: Vec<Option<String>>| {
         let mut row = row.into_iter();
         let slot = slot(&row.next()??, &place);
@@ -91,9 +94,11 @@ mod tests {
         ];
         let mut table: BTreeMap<String, String> =
             options.map(|(name, value)| (name.to_owned(), value.to_owned())).into();
+
         let slot = slot_of(&table).expect("it has one");
         assert_eq!((slot.name.as_str(), slot.place.as_str()), ("orders", "db:5432/shop"));
         assert_eq!(slot.drop, "SELECT pg_drop_replication_slot('orders');");
+
         table.insert("scan.startup.mode".into(), "snapshot".into());
         assert_eq!(slot_of(&table), None);
         table.insert("connector".into(), "jdbc".into());

@@ -245,10 +245,10 @@ mod tests {
 
     fn undo_for(mode: Mode, table: &Table, changes: &[Vec<u8>]) -> TableUndo {
         let columns = ["id", "v"].map(|name| Field::new(name, DataType::string())).to_vec();
-        let of = TableDescriptor { columns, ..TableDescriptor::default() };
+        let descriptor = TableDescriptor { columns, ..TableDescriptor::default() };
         let request = ScanRequest { projection: vec![0, 1], ..ScanRequest::default() };
         let projection =
-            Arc::new(CdcProjection::new(&of, &request, Some("shop"), true).expect("both are there"));
+            Arc::new(CdcProjection::new(&descriptor, &request, Some("shop"), true).expect("both are there"));
         let spec = WalCaptureSpec {
             mode,
             projection,
@@ -256,9 +256,11 @@ mod tests {
             skips_snapshot: false,
             divergence: DivergenceMode::Fail,
         };
+
         let visible = VisibleTransactions::parse("9:11:10").expect("a snapshot");
         let progress = Progress { tables: vec![Table { oid: 3, ..table.clone() }], ..Progress::default() };
         let mut rewind = Rewind::new(&spec, &progress, visible);
+
         let head = [relation(3, "t", b'f', &["v", "id"]), begin(100, 9)];
         // Repeat the changes in a transaction that is not visible to the snapshot.
         let again = [commit(105), begin(100, 10)];
@@ -266,6 +268,7 @@ mod tests {
         for message in messages.chain([&commit(105)]) {
             rewind.take(message).expect("it is fine");
         }
+
         assert_eq!(rewind.lsn, 100);
         rewind.finish().remove(0)
     }
@@ -280,6 +283,7 @@ mod tests {
         table.key = vec![KeyColumn { name: "id".into(), order: Order::Number }];
         table.last = Some(vec!["1".into()]);
         let row = |v, id| [Some(v), Some(id)];
+
         let changes = [
             insert(3, &row("a", "2")),
             delete(3, &row("a", "2")),
@@ -289,6 +293,7 @@ mod tests {
             update(3, None, &row("n", "5")),
             update(3, None, &row("\u{1}", "6")),
         ];
+
         let undo = undo_for(Mode::All, &table, &changes);
         let found: Vec<(Vec<u8>, OriginalRow)> = undo.rows.into_iter().collect();
         let expected = [

@@ -124,6 +124,7 @@ impl Settings {
         let text = |at: usize| created.first().and_then(|row| row.get(at)?.as_deref()).unwrap_or_default();
         let next = parse_lsn(text(1))
             .ok_or_else(|| self.fatal("the server returned no start LSN for the new slot"))?;
+
         let query = format!(
             "BEGIN ISOLATION LEVEL REPEATABLE READ; SET TRANSACTION SNAPSHOT {}; SELECT pg_current_snapshot(); COMMIT",
             literal(text(2))
@@ -131,6 +132,7 @@ impl Settings {
         let before = connection.query(&query).map_err(&failed)?;
         let before = first_value(&before).and_then(TransactionSnapshot::parse);
         let before = before.ok_or_else(|| self.fatal("the server returned no transaction snapshot"))?;
+
         // A transaction is in the WAL before it is visible: briefly, or for long with synchronous
         // replication.
         self.wait_for_snapshot(connection, |snapshot| snapshot.covers(&before))?;

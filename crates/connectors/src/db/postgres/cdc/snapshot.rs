@@ -131,12 +131,14 @@ impl Settings {
         let visible = connection.query(&begin).map_err(self.failed("cannot read the tables"))?;
         let visible = visible.first().and_then(|row| VisibleTransactions::parse(row.first()?.as_deref()?));
         let visible = visible.ok_or_else(|| self.fatal("the server returned no transaction snapshot"))?;
+
         let Some(undo) = self.rewind(emitted, visible, sender)? else { return Ok(false) };
         for (at, undo) in undo.into_iter().enumerate() {
             if is_due(&emitted.tables[at]) && !self.read_table(connection, emitted, at, undo, sender)? {
                 return Ok(false);
             }
         }
+
         connection.query("COMMIT").map_err(self.failed("cannot read the tables"))?;
         Ok(true)
     }
@@ -180,6 +182,7 @@ impl Settings {
         let name = (table.schema.as_str(), table.name.as_str());
         let failed = self.failed(&format!("cannot read table {}.{}", name.0, name.1));
         let with_table_context = |e: OperatorError| self.fatal(format!("table {}.{}: {e}", name.0, name.1));
+
         let projection = &self.spec.projection;
         let copy =
             format!("COPY ({}) TO STDOUT", query(&table, &emitted.catalog, projection, table.last.as_ref()));

@@ -137,6 +137,7 @@ impl Compaction {
         let mut is_valid = vec![true; rewrites.len()];
         let mut input_counts = vec![0; rewrites.len()];
         let mut is_all_invalid = table.metadata.reference(&self.branch).is_none();
+
         for entry in self.listing.entries() {
             let file = &entry.file;
             let index = indices.get(&(file.spec, &file.partition)).copied();

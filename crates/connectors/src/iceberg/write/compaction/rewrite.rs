@@ -185,6 +185,7 @@ impl<'a> Rewriter<'a> {
                 _ => shared_files.push(entry),
             }
         }
+
         rewrite.remove(&shared_files);
         shared_files.retain(|entry| !is_global_delete(metadata, &entry.file));
         let shared_deletes = load_deletes(self.table, &shared_files, self.is_cancelled)?;
