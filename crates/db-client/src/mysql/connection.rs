@@ -46,14 +46,19 @@ impl Greeting {
         if message.number(1)? != 10 {
             return None;
         }
+
+        // The server version, the connection id, the first part of the nonce and a filler byte.
         message.null_terminated();
         message.take(4)?;
         let mut nonce = message.take(8)?.to_vec();
         message.take(1)?;
+
+        // The character set and the status flags lie between the two halves of the capabilities.
         let low = message.number(2)?;
         message.take(3)?;
         let high = message.number(2)?;
         message.take(11)?;
+
         nonce.extend_from_slice(message.take(12)?);
         message.take(1)?;
         let plugin = String::from_utf8_lossy(message.null_terminated()).into_owned();
@@ -134,6 +139,7 @@ impl Connection {
     ) -> Result<(), DatabaseError> {
         let Greeting { mut nonce, mut plugin, .. } = greeting;
         let password = address.password.as_deref().unwrap_or_default();
+
         // If this user needs another plugin, the server requests a switch.
         let first = login::auth_response(&plugin, password, &nonce).unwrap_or_default();
         let length = [first.len() as u8];

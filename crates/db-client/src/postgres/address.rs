@@ -91,6 +91,7 @@ impl Address {
         let url = JdbcUrl::parse(rest, 5432)?;
         let mut address = Self::new("localhost", 5432, &url.database);
         (address.hosts, address.password) = (url.hosts, url.password);
+
         let mut tls = Vec::new();
         for (name, value) in url.parameters {
             match name.as_str() {
@@ -115,7 +116,9 @@ impl Address {
                 _ => return Err(format!("{form}: the parameter '{name}' is not supported")),
             }
         }
+
         address.tls = Tls::new(tls.iter().map(|(name, value)| (name.as_str(), value.as_str())))?;
+
         // Default to the operating system's user, as libpq and the JDBC driver do.
         address.user = url.user.or_else(|| std::env::var("USER").ok()).unwrap_or(address.user);
         if address.database.is_empty() {

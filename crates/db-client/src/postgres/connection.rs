@@ -39,6 +39,7 @@ fn server_error(fields: ErrorFields<'_>) -> DatabaseError {
     let mut context = None;
     let mut column = None;
     let mut fields = fields;
+
     while let Ok(Some(field)) = fields.next() {
         let text = String::from_utf8_lossy(field.value_bytes());
         match field.type_() {
@@ -50,9 +51,11 @@ fn server_error(fields: ErrorFields<'_>) -> DatabaseError {
             _ => {}
         }
     }
+
     if let Some(column) = column.filter(|column| !message.contains(column.as_str())) {
         message.push_str(&format!(", column {column}"));
     }
+
     let recovery = code.as_deref().map_or(ErrorRecovery::Wrong, recovery_for);
     DatabaseError { context, ..DatabaseError::from_server(code, message + &details, recovery) }
 }
@@ -464,6 +467,7 @@ fn upgrade_to_tls(
     let mut request = BytesMut::new();
     frontend::ssl_request(&mut request);
     socket.write_all(&request)?;
+
     let mut response = [0];
     socket.read_exact(&mut response)?;
     if response != *b"S" {
@@ -475,5 +479,6 @@ fn upgrade_to_tls(
             )),
         };
     }
+
     socket::upgrade_to_tls(socket, host, &address.tls.client_settings().map_err(DatabaseError::settings)?)
 }
