@@ -24,11 +24,13 @@ pub(crate) fn container(
     let (container, account, domain) = parse_authority(authority).ok_or_else(|| {
         invalid("the path must have the form abfs://CONTAINER@ACCOUNT.dfs.core.windows.net/path".into())
     })?;
+
     let get = |name: &str| settings.get(account, &format!("fs.azure.{name}")).map(str::to_owned);
     let endpoint = get("blob.endpoint").unwrap_or_else(|| format!("https://{account}.blob.{domain}"));
     if !endpoint.starts_with("http://") && !endpoint.starts_with("https://") {
         return Err(invalid("fs.azure.blob.endpoint must begin with http:// or https://".into()));
     }
+
     let builder = MicrosoftAzureBuilder::new()
         .with_account(account)
         .with_container_name(container)

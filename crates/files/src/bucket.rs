@@ -306,18 +306,21 @@ pub(crate) fn get_text(url: &str, bearer: Option<&str>) -> io::Result<String> {
     static CLIENT: OnceLock<object_store::Result<HttpClient>> = OnceLock::new();
     let client = CLIENT.get_or_init(|| Connector::new(&environment).connect(&ClientOptions::default()));
     let client = client.as_ref().map_err(|error| io::Error::other(explain(error)))?.clone();
+
     let mut request = HttpRequest::new(HttpRequestBody::empty());
     if let Some(token) = bearer {
         let value = format!("Bearer {token}").parse().map_err(io::Error::other)?;
         request.headers_mut().insert("authorization", value);
     }
     *request.uri_mut() = url.parse().map_err(io::Error::other)?;
+
     let failed = |error: HttpError| object_store::Error::Generic { store: "S3", source: error.into() };
     let (status, text) = wait(async move {
         let response = client.execute(request).await.map_err(failed)?;
         let status = response.status();
         Ok((status, response.into_body().bytes().await.map_err(failed)?))
     })?;
+
     let text = String::from_utf8_lossy(&text).into_owned();
     match status.is_success() {
         true => Ok(text),

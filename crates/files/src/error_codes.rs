@@ -236,6 +236,7 @@ mod tests {
                 format!("<?xml version=\"1.0\"?><Error><Code>{code}</Code><Message>x</Message></Error>");
             assert_eq!(action_for(Method::PUT, &[], status, &body), expected, "{code}");
         }
+
         let now = chrono::Utc::now();
         let date = |time: chrono::DateTime<chrono::Utc>| time.to_rfc2822();
         let head = |status, time| action_for(Method::HEAD, &[("date", &date(time))], status, "");

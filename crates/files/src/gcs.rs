@@ -34,6 +34,7 @@ impl GcsBucket {
         if !name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte)) {
             return Err(io::Error::new(ErrorKind::InvalidInput, "the bucket name is not valid"));
         }
+
         let get = |setting| settings.get(name, setting);
         let endpoint = get("gs.storage.root.url").unwrap_or(DEFAULT_ENDPOINT).trim_end_matches('/');
         let builder = GoogleCloudStorageBuilder::new()
@@ -41,6 +42,7 @@ impl GcsBucket {
             .with_base_url(endpoint)
             .with_retry(RETRIES)
             .with_http_connector(Connector::new(environment));
+
         let builder = match get("gs.auth.type").map(str::to_ascii_uppercase).as_deref() {
             Some("UNAUTHENTICATED") => {
                 let none = StaticCredentialProvider::new(GcpCredential { bearer: String::new() });
@@ -53,6 +55,7 @@ impl GcsBucket {
                 builder.with_application_credentials(credentials_file(configured, environment)?)
             }
         };
+
         let store =
             builder.build().map_err(|error| io::Error::new(ErrorKind::InvalidInput, explain(&error)))?;
         Ok(Self { store: Arc::new(store), url: format!("{endpoint}/{name}") })

@@ -78,10 +78,12 @@ pub fn vended_path(
     if settings.is_empty() && vendor.is_none() || service(Path::new(remote)) != Some(Service::S3) {
         return remote.into();
     }
+
     let identity = vendor.map(|vendor| vendor.identity());
     let is_same = |login: &Login| {
         login.settings == *settings && login.vendor.as_ref().map(|vendor| vendor.identity()) == identity
     };
+
     let mut logins = logins();
     let known = logins.iter().position(is_same).and_then(|at| logins.remove(at));
     let login = known.unwrap_or_else(|| Login {
@@ -90,6 +92,7 @@ pub fn vended_path(
         vendor: vendor.cloned(),
     });
     let path = remote.replacen("://", &format!("://{}@", login.name), 1);
+
     logins.push_front(login);
     if logins.len() > MAX_LOGINS {
         logins.pop_back();

@@ -18,15 +18,18 @@ pub(crate) fn server<F: FnOnce() -> (&'static str, String) + Send + 'static>(
         while !request.ends_with("\r\n\r\n") {
             assert!(reader.read_line(&mut request).expect("a request") > 0, "{request}");
         }
+
         let length = request.to_ascii_lowercase();
         let length = length.split("content-length: ").nth(1).and_then(|rest| rest.split('\r').next());
         let mut body = vec![0; length.map_or(0, |length| length.parse().expect("a length"))];
         reader.read_exact(&mut body).expect("a body");
+
         let (status, text) = response();
         let head = format!("HTTP/1.1 {status}\r\nContent-Length: {}\r\nConnection: close\r\n", text.len());
         let about = "ETag: \"1\"\r\nLast-Modified: Wed, 21 Oct 2015 07:28:00 GMT\r\n\r\n";
         stream.write_all(format!("{head}{about}{text}").as_bytes()).expect("sent");
         request + &String::from_utf8_lossy(&body)
     };
+
     (url, std::thread::spawn(move || responses.into_iter().map(response).collect()))
 }

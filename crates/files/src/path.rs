@@ -107,12 +107,14 @@ mod tests {
         let parsed = |path: &str| {
             parse(Path::new(path)).map(|(bucket, key)| format!("{bucket}|{key}")).map_err(|e| e.to_string())
         };
+
         assert_eq!(parsed("s3://b/a b/dt=08%3A00/x").unwrap(), "b|a b/dt=08%3A00/x");
         assert_eq!(parsed("s3a://b").unwrap(), "b|");
         assert_eq!(parsed("s3://b/c/").unwrap(), "b|c");
         assert!(parsed("s3:///c").unwrap_err().contains("a bucket must follow"));
         assert!(parsed("s3://b/c/../d").unwrap_err().contains("`..`"));
         assert!(!is_remote("/s3://b") && !is_remote("s3/b") && !is_remote("file:///b"));
+
         assert_eq!(parsed("abfss://c@a.dfs.core.windows.net/d").unwrap(), "c@a.dfs.core.windows.net|d");
         assert_eq!(parsed("hdfs://host:1/a").unwrap(), "host:1|a");
         for in_default_hdfs in ["hdfs:///a/b", "hdfs:/a/b"] {
@@ -120,6 +122,7 @@ mod tests {
             assert_eq!(sibling_path(Path::new(in_default_hdfs), "a/b").to_str(), Some(in_default_hdfs));
         }
         assert!(!is_same_bucket(Path::new("gs://b/c"), Path::new("s3://b/c")));
+
         let joined = Path::new("s3://b/c").join("d");
         assert_eq!((joined.to_str(), joined.parent()), (Some("s3://b/c/d"), Some(Path::new("s3://b/c"))));
         assert_eq!(sibling_path(&joined, "e/f"), Path::new("s3://b/e/f"));

@@ -164,19 +164,23 @@ mod tests {
     fn new_directories_are_private_unless_the_parent_is_shared() {
         let directory = tempfile::tempdir().expect("a directory");
         let own = directory.path().join("a/b");
+
         create_dir_all(&own).expect("made");
         create_dir_all(&own).expect("there");
         assert_eq!((mode(&own), mode(own.parent().expect("a"))), (0o700, 0o700));
         assert!(!is_open_to_others(&own));
+
         set_mode(&own, 0o755);
         create_dir_all(&own).expect("there");
         assert_eq!(mode(&own), 0o755, "what was there stays as it was");
         assert!(!is_open_to_others(&own), "nobody comes so far");
+
         assert_eq!(
             (mode_under_parent(0o755), mode_under_parent(0o1777), mode_under_parent(0o775)),
             (0o700, 0o700, 0o770)
         );
         assert!(is_open_to_others(Path::new("/")));
+
         std::fs::write(own.join("file"), "").expect("written");
         assert!(create_dir_all(&own.join("file")).is_err() && create_dir_all(&own.join("file/c")).is_err());
     }
@@ -185,16 +189,20 @@ mod tests {
     fn files_are_written_atomically_with_owner_only_permissions() {
         let directory = tempfile::tempdir().expect("a directory");
         let path = directory.path().join("secret");
+
         assert!(write_new(&path, b"a").expect("written") && !write_new(&path, b"b").expect("there"));
         assert_eq!((std::fs::read(&path).expect("there"), mode(&path)), (b"a".to_vec(), 0o600));
+
         set_mode(&path, 0o640);
         write(&path, b"c").expect("written");
         assert_eq!((std::fs::read(&path).expect("there"), mode(&path)), (b"c".to_vec(), 0o640));
         assert!(write(&directory.path().join("none/secret"), b"d").is_err());
+
         let plan = directory.path().join("plan");
         assert!(write_new_for_all(&plan, b"e").expect("written"));
         std::fs::write(directory.path().join("other"), "").expect("written");
         assert_eq!(mode(&plan), mode(&directory.path().join("other")), "as the umask says");
+
         assert_eq!(
             std::fs::read_dir(directory.path()).expect("there").count(),
             3,

@@ -347,10 +347,12 @@ pub(crate) mod tests {
         let ineffective = |entries: &[(&str, &str)]| {
             settings(entries).ineffective("b").into_iter().map(|(name, _)| name).collect::<Vec<_>>()
         };
+
         let key = ("s3.access-key", "a");
         let token = ("s3.session.token", "t");
         let file = ("s3.auth.profile.file", "f");
         let plain = ("s3.connection.ssl.enabled", "false");
+
         assert!(
             ineffective(&[key, token]).is_empty()
                 && ineffective(&[file]).is_empty()
@@ -358,6 +360,7 @@ pub(crate) mod tests {
         );
         assert_eq!(ineffective(&[token]), ["session.token"]);
         assert_eq!(ineffective(&[key, file]), ["auth.profile.file"]);
+
         // Setting both is common.
         assert!(ineffective(&[plain, ("s3.endpoint", "http://a:9000")]).is_empty());
         assert!(ineffective(&[plain, ("s3.endpoint", "a:9000")]).is_empty());

@@ -176,15 +176,18 @@ mod tests {
         let text = "[default]\naws_access_key_id = d\naws_secret_access_key=e=\n\n# x\n[ other ]\n\
                     aws_access_key_id=o\naws_secret_access_key = p\n";
         std::fs::write(&file, text).unwrap();
+
         let file = ("AWS_SHARED_CREDENTIALS_FILE", file.to_str().unwrap());
         let variables = [("AWS_ACCESS_KEY_ID", "v"), ("AWS_SECRET_ACCESS_KEY", "w"), file];
         let set = [("s3.access-key", "a"), ("s3.secret-key", "b")];
+
         assert_eq!(resolve(&set, &variables).unwrap(), "a:b:None");
         assert_eq!(resolve(&[], &variables).unwrap(), "v:w:None");
         assert_eq!(resolve(&[], &[file]).unwrap(), "default:d");
         assert_eq!(resolve(&[], &[file, ("AWS_PROFILE", "other")]).unwrap(), "other:o");
         assert_eq!(resolve(&[("fs.s3a.auth.profile.name", "other")], &[file]).unwrap(), "other:o");
         assert!(resolve(&set[..1], &variables).unwrap_err().contains("must be set together"));
+
         let none = [("HOME", home.path().to_str().unwrap())];
         let error_text = resolve(&[], &none).unwrap_err();
         assert!(

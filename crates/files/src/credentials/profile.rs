@@ -81,21 +81,24 @@ impl Profile {
         if let Some((key_id, secret_key)) = take("aws_access_key_id").zip(take("aws_secret_access_key")) {
             return Ok((AwsCredential { key_id, secret_key, token: take("aws_session_token") }, None));
         }
+
         let missing = || credentials_error(&format!("profile '{}' no longer has credentials", self.name));
         let program = take(CREDENTIAL_PROCESS).ok_or_else(missing)?;
         let failed = |reason: &dyn std::fmt::Display| {
             io::Error::other(format!("{CREDENTIAL_PROCESS} of profile '{}': {reason}", self.name))
         };
+
         let output = run(&program, PROCESS_TIMEOUT).await.map_err(|error| failed(&error))?;
         if !output.status.success() {
             let stderr_text = String::from_utf8_lossy(&output.stderr);
             return Err(failed(&format_args!("{}: {}", output.status, stderr_text.trim())));
         }
+
         let json = serde_json::from_slice(&output.stdout).map_err(|error| failed(&error))?;
-        let (credential, ends) =
+        let (credential, expires_at) =
             parse_json_credentials(&json).ok_or_else(|| failed(&"it returned no credentials"))?;
         // Cache credentials without an expiry, so that the command does not run repeatedly.
-        Ok((credential, ends.or(Some(DateTime::<Utc>::MAX_UTC))))
+        Ok((credential, expires_at.or(Some(DateTime::<Utc>::MAX_UTC))))
     }
 }
 
@@ -166,18 +169,21 @@ mod tests {
                 tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
             runtime.block_on(profile.find()).map_err(|error| error.to_string())
         };
-        let (found, ends) = find(r#"echo '{"Version": 1, "AccessKeyId": "a", "SecretAccessKey": "b"}'"#)
+
+        let (found, expires_at) = find(r#"echo '{"Version": 1, "AccessKeyId": "a", "SecretAccessKey": "b"}'"#)
             .expect("credentials");
-        assert_eq!((found.key_id.as_str(), found.token, ends), ("a", None, Some(DateTime::<Utc>::MAX_UTC)));
+        assert_eq!((found.key_id.as_str(), found.token, expires_at), ("a", None, Some(DateTime::<Utc>::MAX_UTC)));
+
         let failed = find("echo no >&2; exit 3").expect_err("it has failed");
         assert!(failed.contains("credential_process") && failed.contains("3: no"), "{failed}");
         assert!(find("echo {}").expect_err("there are none").contains("no credentials"));
+
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
-        let left = home.path().join("left");
-        let hangs = format!("(sleep 1; touch {}) & sleep 60", left.display());
+        let marker = home.path().join("left");
+        let hangs = format!("(sleep 1; touch {}) & sleep 60", marker.display());
         let ended = runtime.block_on(run(&hangs, Duration::from_millis(100)));
         assert_eq!(ended.expect_err("it hangs").kind(), ErrorKind::TimedOut);
         std::thread::sleep(Duration::from_millis(1_500));
-        assert!(!left.exists(), "what it has started ends, too");
+        assert!(!marker.exists(), "what it has started ends, too");
     }
 }

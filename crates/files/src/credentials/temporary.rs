@@ -295,9 +295,11 @@ impl TemporaryCredentials {
             let lasts = last.expires_at.is_some_and(|expires_at| expires_at - early > Utc::now());
             (lasts || last.fetched_at.elapsed() < MIN_REFRESH_INTERVAL).then_some(last.credential)
         };
+
         if let Some(credential) = known(REFRESH_MARGIN) {
             return Ok(credential);
         }
+
         let _renews = match self.renewal_lock.try_lock() {
             Ok(renewal_lock) => renewal_lock,
             // Another task is renewing the credentials. Use the cached ones if they remain valid long enough.
@@ -309,6 +311,7 @@ impl TemporaryCredentials {
         if let Some(credential) = known(REFRESH_MARGIN) {
             return Ok(credential);
         }
+
         let next = match (self.find().await, last()) {
             (Ok((credential, expires_at)), _) => {
                 CachedCredential { credential: Arc::new(credential), expires_at, fetched_at: Instant::now() }
@@ -321,6 +324,7 @@ impl TemporaryCredentials {
             }
             (Err(error), None) => return Err(error),
         };
+
         let credential = next.credential.clone();
         *self.last.lock().unwrap_or_else(PoisonError::into_inner) = Some(next);
         Ok(credential)
@@ -382,26 +386,32 @@ mod tests {
         let home = tempfile::tempdir().expect("a directory");
         let token = home.path().join("token");
         std::fs::write(&token, "first\n").expect("written");
+
         let response = |secret: &str, expires_at: TimeDelta| {
             let text = serde_json::json!({"AccessKeyId": "a", "SecretAccessKey": secret, "Token": "t",
                 "Expiration": (Utc::now() + expires_at).to_rfc3339()});
             move || ("200 OK", text.to_string())
         };
         let hour = TimeDelta::hours(1);
-        let (url, answering) = server(vec![response("one", hour), response("two", hour)]);
+        let (url, server_thread) = server(vec![response("one", hour), response("two", hour)]);
+
         let file = token.to_str().expect("text");
         let set =
             [("AWS_CONTAINER_CREDENTIALS_FULL_URI", &*url), ("AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE", file)];
         let origin = Origin::from_container_variables(&variables(&set), "").expect("valid").expect("set");
         let credentials = TemporaryCredentials::new(origin, None);
+
         for _ in 0..3 {
             assert!(current(&credentials, false).expect("credentials").ends_with(" one"));
         }
+
         std::fs::write(&token, "second").expect("written");
         assert!(current(&credentials, true).expect("credentials").ends_with(" two"));
-        let requests = answering.join().expect("it has ended");
+
+        let requests = server_thread.join().expect("it has ended");
         assert!(requests[0].contains("authorization: first\r\n"), "{}", requests[0]);
         assert!(requests[1].contains("authorization: second\r\n"), "{}", requests[1]);
+
         // The endpoint is down, so the cached credentials stay in use.
         assert!(current(&credentials, true).expect("credentials").ends_with(" two"));
     }
@@ -411,12 +421,14 @@ mod tests {
         let home = tempfile::tempdir().expect("a directory");
         let token = home.path().join("token");
         std::fs::write(&token, "a.b+c").expect("written");
+
         let xml = "<R><Credentials><AccessKeyId>k</AccessKeyId><SecretAccessKey>s</SecretAccessKey>\
                    <SessionToken>t</SessionToken><Expiration>2999-01-01T00:00:00Z</Expiration></Credentials></R>";
         let refusal = "<ErrorResponse><Error><Code>AccessDenied</Code><Message>not you</Message></Error></ErrorResponse>";
         let responses = [("200 OK", xml), ("403 Forbidden", refusal)];
         let responses = responses.map(|(status, text)| move || (status, text.to_owned()));
-        let (url, answering) = server(responses.into());
+        let (url, server_thread) = server(responses.into());
+
         let file = token.to_str().expect("text");
         let role = "arn:aws:iam::1:role/r";
         let set =
@@ -427,16 +439,19 @@ mod tests {
                 None,
             )
         };
+
         assert!(current(&credentials(), false).expect("credentials").ends_with(" s"));
         let refused = current(&credentials(), false).expect_err("refused");
         assert_eq!(refused.kind(), io::ErrorKind::PermissionDenied);
         assert!(refused.to_string().ends_with("not you (AccessDenied)"), "{refused}");
-        let request = &answering.join().expect("it has ended")[0];
+
+        let request = &server_thread.join().expect("it has ended")[0];
         assert!(
             request.starts_with("POST / HTTP/1.1") && request.contains("Action=AssumeRoleWithWebIdentity")
         );
         assert!(request.contains("&RoleArn=arn%3Aaws%3Aiam%3A%3A1%3Arole%2Fr&"), "{request}");
         assert!(request.ends_with("&WebIdentityToken=a.b%2Bc"), "{request}");
+
         let aws_origin = Origin::from_web_identity_variables(&variables(&set[..2]), "eu-west-1");
         assert!(
             matches!(aws_origin, Some(Origin::WebIdentity { endpoint, .. }) if endpoint == "https://sts.eu-west-1.amazonaws.com")
