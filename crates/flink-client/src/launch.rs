@@ -98,6 +98,7 @@ impl Launch {
                 })?
             }
         };
+
         if !flink.is_at_least(1, 20) {
             return Err(format!(
                 "{} has Flink {}, but programs need 1.20 or later: set FLINK_HOME to a newer installation",
@@ -105,11 +106,13 @@ impl Launch {
                 flink.version()
             ));
         }
+
         local_settings.insert(FLINK_JARS.to_owned(), flink.lib().to_string_lossy().into_owned());
         local_settings.retain(|key, _| !config.entries().contains_key(key));
         for (key, value) in &local_settings {
             config.set(key, value)?;
         }
+
         let planner = bundled_jar("planner")?;
         let files = tempfile::Builder::new()
             .prefix("streamkeeper-program-")
@@ -197,9 +200,11 @@ impl Launch {
         for jar in self.flink.class_path() {
             symlink(&jar, lib.join(jar.file_name().unwrap_or_default()))?;
         }
+
         let agent = lib.join("streamkeeper-planner.jar");
         symlink(&self.planner, &agent)?;
         self.write("config.yaml", "{}\n")?;
+
         let options = [JVM_OPTIONS.join(" "), OPEN_PACKAGES.join(" "), user_jvm_options()].join(" ");
         let mut command = Command::new(python(interpreter, &self.config));
         command

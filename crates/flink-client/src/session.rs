@@ -93,9 +93,12 @@ impl ProgramSession {
             query,
         };
         self.run(&Statement::CreateView(Box::new(view)), sql)?;
+
         let describe =
             Statement::Describe { object: DescribeObject::Table, extended: false, name: name.clone() };
         let described = self.run(&describe, sql);
+
+        // Drop the view even if describing it has failed.
         let drop = Drop {
             kind: DropKind::View,
             temporary: true,
@@ -105,6 +108,7 @@ impl ProgramSession {
             cascade: false,
         };
         self.run(&Statement::Drop(drop), sql)?;
+
         match described? {
             StatementResult::Table { rows, .. } => Ok(json!({ "rows": rows })),
             _ => Err(not_a_query()),
