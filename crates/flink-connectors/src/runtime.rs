@@ -114,17 +114,21 @@ impl JarConnectors {
         if let Some(kind) = options.get(&format!("{CATALOG_OPTION_PREFIX}type")) {
             return Some(format!("its '{kind}' catalog creates the connector"));
         }
+
         let connector = options.get("connector")?;
         if self.settings.forced.contains(connector) {
             return Some(format!("connector '{connector}' is listed in 'java.connectors'"));
         }
+
         if !self.has_jars() {
             return None;
         }
+
         let (connectors, formats) = all_names();
         if !connectors.contains(&connector.as_str()) {
             return Some(format!("connector '{connector}' is not built in"));
         }
+
         let mut named = FORMAT_OPTIONS.iter().filter_map(|key| options.get(*key));
         let format = named.find(|format| !formats.contains(&format.as_str()))?;
         Some(format!("format '{format}' is not built in"))
@@ -138,11 +142,13 @@ impl JarConnectors {
         payload: &Payload,
     ) -> OperatorResult<Frame> {
         self.is_used.store(true, Ordering::Relaxed);
+
         let mut planner = locked(&self.planner);
         let key = (tag, payload.0.clone());
         if let Some(response) = planner.responses.get(&key) {
             return Ok(response.clone());
         }
+
         let mut worker = match planner.worker.take().filter(|(worker, _)| !worker.has_failed()) {
             Some((worker, _)) => worker,
             None => {
@@ -153,9 +159,11 @@ impl JarConnectors {
                 self.start_short_lived()?
             }
         };
+
         worker.secrets.add(options);
         let result = worker.request(tag, payload)?;
         planner.worker = Some((worker, Instant::now()));
+
         if planner.responses.len() >= MAX_CACHED_RESPONSES {
             planner.responses.clear();
         }

@@ -315,6 +315,7 @@ impl SourceReader<RecordBatch> for JarReader {
             let state = self.restored.iter().map(|state| Ok(split(STATE_SPLIT, encode(state)?)));
             return Ok([state.collect::<OperatorResult<Vec<_>>>()?, mirrors].concat());
         }
+
         self.request_state();
         let at = loop {
             self.failure.clone().map_or(Ok(()), Err)?;
@@ -326,6 +327,7 @@ impl SourceReader<RecordBatch> for JarReader {
                 }
             }
         };
+
         let mut fields = self.frames[at].fields();
         self.snapshot_id = Some(fields.long()?);
         // Omit the start and end frames, because a restored JVM sends them again.

@@ -151,11 +151,13 @@ impl JarTable {
     ) -> Result<Option<Self>, ConnectorError> {
         let Some(reason) = connectors.reason(&definition.options) else { return Ok(None) };
         let subject = format!("table `{}` from Flink's JARs ({reason})", definition.path.join("."));
+
         let mut configuration = connectors.settings().configuration.clone();
         let mode = if is_batch { "BATCH" } else { "STREAMING" };
         configuration.insert("execution.runtime-mode".to_owned(), mode.to_owned());
         let request = definition.encode(&configuration);
         let spec = ConnectorSpec { connectors: connectors.clone(), options: definition.options, request };
+
         let describe = || {
             let response = spec.plan(tag::DESCRIBE)?;
             let mut fields = response.fields();
@@ -171,6 +173,7 @@ impl JarTable {
         let (readable_metadata, produces, consumes) = describe().map_err(|error: OperatorError| {
             ConnectorError::invalid(format!("cannot load {subject}: {error}"))
         })?;
+
         let position = |name: &String| definition.columns.iter().position(|column| column.name == *name);
         let primary_key = definition.primary_key.iter().filter_map(position).collect();
         Ok(Some(Self { spec, subject, primary_key, readable_metadata, produces, consumes }))

@@ -50,6 +50,7 @@ impl Worker {
     pub(crate) fn start(mut command: Command, waker: Option<Arc<Signal>>) -> io::Result<Self> {
         let (socket, remote) = UnixStream::pair()?;
         let (log, output) = io::pipe()?;
+
         socket.set_write_timeout(Some(CANCEL_POLL_INTERVAL))?;
         let input = socket.try_clone()?;
         command.stdin(Stdio::from(OwnedFd::from(remote))).stdout(output.try_clone()?).stderr(output);
@@ -57,6 +58,7 @@ impl Worker {
         // Close this process's copies of the JVM's descriptors. Otherwise the readers would see no EOF when
         // the JVM exits.
         drop(command);
+
         let (sender, frames) = sync_channel(MAX_BUFFERED_FRAMES);
         let has_failed = Arc::<AtomicBool>::default();
         let secrets = Arc::<Secrets>::default();
@@ -64,6 +66,7 @@ impl Worker {
         let known = secrets.clone();
         let span = tracing::Span::current();
         let worker = Self { process, socket, frames, has_failed, secrets, timeout: None };
+
         let thread = |name: &str| std::thread::Builder::new().name(name.to_owned());
         thread("jvm-frames").spawn(move || read_frames(input, sender, &flag, waker.as_deref()))?;
         thread("jvm-log").spawn(move || span.in_scope(|| forward_log(log, &known)))?;
