@@ -128,6 +128,7 @@ fn take<'a>(
         true => source.matches_operator(candidate.operator),
         false => !readers.iter().any(|reader| reader.matches_operator(candidate.operator)),
     };
+
     let mut first: Option<(&OperatorName, &[PartitionOffset])> = None;
     for candidate in candidates.iter_mut().filter(fits) {
         let (operator, partitions) = *first.get_or_insert((candidate.operator, candidate.partitions));

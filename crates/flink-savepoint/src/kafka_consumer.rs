@@ -21,17 +21,20 @@ pub(crate) fn partition_offset(input: &mut Input<'_>) -> Result<PartitionOffset>
         let _name_id = varint(input)?;
         let _name = string(input)?;
     }
+
     // Kryo writes the fields in the order of their names.
     let object_marker = varint(input)?;
     let hash = zigzag(input)?;
     let partition = zigzag(input)?;
     let topic_marker = varint(input)?;
     let topic = string(input)?;
+
     let combine = |hash: i32, next: i32| hash.wrapping_mul(31).wrapping_add(next);
     let expected_hash = topic.bytes().map(i32::from).chain([partition]).fold(0, combine);
     if (object_marker, topic_marker, hash) != (KRYO_NEW_OBJECT, KRYO_NEW_OBJECT, expected_hash) {
         return Err("a partition is not in the format of Kryo's default serializer".into());
     }
+
     let start = match input.long()? {
         // The consumer stores the offset of the last record that it emitted.
         last @ -1.. => StartOffset::At(last.saturating_add(1)),

@@ -123,14 +123,17 @@ impl<'a> Metadata<'a> {
             let mut state = Input(state);
             state.int().and_then(|_| state.text())
         })?;
+
         let count = input.count()?;
         let mut subtasks = 0;
         if count > MAX_OPERATORS {
             return Err(format!("it has more than {MAX_OPERATORS} operators"));
         }
+
         let operators = (0..count).map(|_| Operator::read(input, version, &mut subtasks));
         let mut operators = operators.collect::<Result<Vec<_>>>()?;
         operators.sort_by(|a, b| (&a.name.name, &a.name.id).cmp(&(&b.name.name, &b.name.id)));
+
         // Check where the list ends, because a wrong count would otherwise drop state unnoticed.
         if !(if version == 3 { input.0.is_empty() } else { input.0.starts_with(&JAVA_OBJECT_MAGIC) }) {
             return Err("the list of operators ends at an unexpected position".into());
@@ -163,6 +166,7 @@ impl<'a> Operator<'a> {
             5.. => input.text().map(|text| Some(text).filter(|text| !text.is_empty())),
             _ => Ok(None),
         };
+
         let name = optional_text()?;
         let uid = optional_text()?;
         let id = format!("{:032x}", u128::from_be_bytes(input.array()?));
@@ -171,11 +175,13 @@ impl<'a> Operator<'a> {
         let Stream::Inline(coordinator) = handles::stream(input)? else {
             return Err("the state of a coordinator is in a file".into());
         };
+
         let count = input.int()?;
         *subtasks += usize::try_from(count).unwrap_or(0);
         if *subtasks > MAX_SUBTASKS {
             return Err(format!("it has more than {MAX_SUBTASKS} subtasks"));
         }
+
         let mut operator = Self {
             name: OperatorName { id, name, uid },
             coordinator,
@@ -185,6 +191,7 @@ impl<'a> Operator<'a> {
             has_raw_state: false,
             has_in_flight_records: false,
         };
+
         for _ in 0..count {
             // A finished subtask has a negative index, and no state.
             if input.int()? >= 0 {

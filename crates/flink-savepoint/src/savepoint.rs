@@ -146,11 +146,13 @@ impl FlinkSavepoint {
         ];
         let mut contents: Vec<_> =
             flags.into_iter().filter_map(|(has, content)| has.then_some(content)).collect();
+
         // The state of an enumerator without partitions is too short to prove that it is Kafka's.
         let enumerator = enumerator.unwrap_or_default();
         let states = operator.subtasks.iter().flat_map(|subtask| &subtask.lists);
         let names: BTreeSet<&str> =
             states.filter(|(_, elements)| !elements.is_empty()).map(|(name, _)| name.as_str()).collect();
+
         let mut splits = Vec::new();
         for name in names {
             match name {
@@ -170,16 +172,19 @@ impl FlinkSavepoint {
                 _ => contents.push(StateContent::Named(name.to_owned())),
             }
         }
+
         let mut states = operator.subtasks.iter().flat_map(|subtask| &subtask.lists);
         let has_stopped = matches!(self.kind, SnapshotKind::Stop | SnapshotKind::Drain);
         if states.any(|(name, _)| name == kafka_consumer::OFFSETS_STATE) && (has_stopped || splits.is_empty())
         {
             contents.push(StateContent::FinalOffsets);
         }
+
         let partitions = kafka_source::merge(splits, enumerator)?;
         if !partitions.is_empty() {
             self.kafka_sources.push(KafkaSourceState { operator: operator.name.clone(), partitions });
         }
+
         let of_operator = |content| NonRestoredState { operator: Some(operator.name.clone()), content };
         self.non_restored.extend(contents.into_iter().map(of_operator));
         Ok(())

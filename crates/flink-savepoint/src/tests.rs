@@ -45,6 +45,7 @@ fn fixtures_have_the_offsets_that_flink_had_reached() {
     let bounded = "returns/0@finished..2 returns/1@4..9";
     let transactions = "open Kafka transactions (moved";
     let unaligned = ["keyed state", "in-flight records", "state `SourceReaderState`"];
+
     for (name, version, kind, sources, other) in [
         ("1.15-legacy-consumer", 3, Unknown, &[legacy, orders][..], &[][..]),
         ("1.20-legacy-consumer", 4, Stop, &[orders], &["the final offsets"]),
@@ -62,9 +63,11 @@ fn fixtures_have_the_offsets_that_flink_had_reached() {
     ] {
         let savepoint = parse_changed(name, |_, _| {}).expect(name);
         assert_eq!((savepoint.version, savepoint.kind), (version, kind), "{name}");
+
         let mut found: Vec<_> = savepoint.kafka_sources.iter().map(|s| offsets_text(&s.partitions)).collect();
         found.sort();
         assert_eq!(found, sources, "{name}");
+
         let lost: Vec<String> = savepoint.non_restored.iter().map(ToString::to_string).collect();
         assert!(
             lost.iter().all(|state| other.iter().any(|start| state.starts_with(start))),
