@@ -247,6 +247,7 @@ impl Manifest {
         let has_deletes = first.content != Content::Data;
         let types = table.partition_types(spec);
         let names = avro_names(spec);
+
         let metadata = [
             ("schema", table.schema.to_json().to_string()),
             ("schema-id", table.schema.id.to_string()),
@@ -354,6 +355,7 @@ pub fn write_list(snapshot: &NewSnapshot, manifests: &[Manifest]) -> Result<Vec<
         fields.extend(counts.map(|((name, ..), count)| (*name, count.map_or(Datum::Null, Datum::Long))));
         Datum::Record(fields)
     };
+
     let metadata = [
         ("snapshot-id", snapshot.id.to_string()),
         ("parent-snapshot-id", snapshot.parent.map_or("null".to_owned(), |parent| parent.to_string())),

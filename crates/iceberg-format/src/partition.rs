@@ -212,18 +212,19 @@ mod tests {
         assert_eq!(murmur3(&34i64.to_le_bytes()), 2_017_239_379);
         assert_eq!(murmur3(minimal_twos_complement(&1420i128.to_be_bytes())), -500_754_589);
         assert_eq!(murmur3(b"iceberg"), 1_210_000_089);
-        let made = |name: &str, value: Literal<'_>, source: Type| {
+
+        let partition_of = |name: &str, value: Literal<'_>, source: Type| {
             let transform = Transform::parse(name);
             transform
                 .apply(&value, &source)
                 .map(|value| transform.shown(&value, &source))
                 .expect("a partition")
         };
-        assert_eq!(made("truncate[10]", Literal::Long(-1), Type::Int), "-10");
-        assert_eq!(made("truncate[50]", Literal::Decimal(1065), Type::Decimal(9, 2)), "1050");
-        assert_eq!(made("truncate[2]", Literal::Bytes("äöü".as_bytes().into()), Type::String), "äö");
+        assert_eq!(partition_of("truncate[10]", Literal::Long(-1), Type::Int), "-10");
+        assert_eq!(partition_of("truncate[50]", Literal::Decimal(1065), Type::Decimal(9, 2)), "1050");
+        assert_eq!(partition_of("truncate[2]", Literal::Bytes("äöü".as_bytes().into()), Type::String), "äö");
         let before =
-            ["year", "month", "day", "hour"].map(|name| made(name, Literal::Long(-1), Type::Timestamp));
+            ["year", "month", "day", "hour"].map(|name| partition_of(name, Literal::Long(-1), Type::Timestamp));
         assert_eq!(before, ["1969", "1969-12", "1969-12-31", "1969-12-31-23"]);
     }
 }

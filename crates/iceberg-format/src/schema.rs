@@ -117,9 +117,10 @@ impl Schema {
     pub fn of_sql(columns: &[(Field, Option<String>)], key: &[String]) -> Result<(Self, i32), String> {
         let mut last = 0;
         let fields: Vec<Field> = columns.iter().map(|(field, _)| field.clone()).collect();
-        let mut made = assign_field_ids(&fields, &mut last)?;
-        made.iter_mut().zip(columns).for_each(|(column, (_, doc))| column.doc.clone_from(doc));
-        let keys = || made.iter().filter(|column| key.contains(&column.name));
+        let mut assigned = assign_field_ids(&fields, &mut last)?;
+        assigned.iter_mut().zip(columns).for_each(|(column, (_, doc))| column.doc.clone_from(doc));
+
+        let keys = || assigned.iter().filter(|column| key.contains(&column.name));
         let is_unfit = |column: &&Column| {
             !column.data_type.inner().is_empty() || matches!(column.data_type, Type::Float | Type::Double)
         };
@@ -129,8 +130,9 @@ impl Schema {
                 column.name, column.data_type
             ));
         }
+
         let identifiers = keys().map(|column| column.id).collect();
-        Ok((Self { id: 0, columns: made, identifiers }, last))
+        Ok((Self { id: 0, columns: assigned, identifiers }, last))
     }
 
     /// The schema as JSON.

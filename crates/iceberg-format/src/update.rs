@@ -116,6 +116,7 @@ impl Update<'_> {
         let mut added_entry = None;
         let mut expiry = &Expiry::default();
         let mut refs = base.document["refs"].as_object().cloned().unwrap_or_default();
+
         match self {
             Self::Snapshot(branch, snapshot) => {
                 time_ms = snapshot.time_ms;
@@ -152,6 +153,7 @@ impl Update<'_> {
                 }
             }
         }
+
         let dropped_files = log_previous_version(&mut next, base, file);
         next["last-updated-ms"] = json!(time_ms);
 
@@ -192,12 +194,14 @@ fn append_array<'a>(
 ) {
     object.pop();
     object.extend(format!(",\"{name}\":[").bytes());
+
     let mut append = |item: &[u8]| {
         object.extend_from_slice(item);
         object.push(b',');
     };
     items.for_each(&mut append);
     last.iter().for_each(|item| append(item.as_bytes()));
+
     if object.last() == Some(&b',') {
         object.pop();
     }
