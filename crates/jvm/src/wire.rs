@@ -80,33 +80,37 @@ fn read_data(bytes: &mut &[u8], data_type: &ArrowType, rows: usize) -> Result<Ar
             .map(Buffer::from_slice_ref)
             .ok_or_else(|| ArrowError::IpcError("the Java worker's response is truncated".into()))
     }
+
     let present = take(bytes, rows.div_ceil(8))?;
     let mut column = ArrayData::builder(data_type.clone()).len(rows);
     if *data_type != ArrowType::Null {
         column = column.null_bit_buffer(Some(present));
     }
-    let mut within = rows;
+
+    let mut child_count = rows;
     if matches!(data_type, ArrowType::Utf8 | ArrowType::Binary | ArrowType::List(_) | ArrowType::Map(..)) {
         let offsets = take(bytes, 4 * (rows + 1))?;
-        within = offsets.typed_data::<u32>()[rows] as usize;
+        child_count = offsets.typed_data::<u32>()[rows] as usize;
         column = column.add_buffer(offsets);
     }
-    let mut fields = |of: &ArrowType| match of {
+
+    let mut fields = |parent: &ArrowType| match parent {
         ArrowType::Struct(fields) => {
-            fields.iter().map(|field| read_data(bytes, field.data_type(), within)).collect()
+            fields.iter().map(|field| read_data(bytes, field.data_type(), child_count)).collect()
         }
         _ => Ok(Vec::new()),
     };
+
     let column = match data_type {
         ArrowType::Null => column,
         ArrowType::Struct(_) => column.child_data(fields(data_type)?),
         ArrowType::Map(entry, _) => {
-            let entries = ArrayData::builder(entry.data_type().clone()).len(within);
+            let entries = ArrayData::builder(entry.data_type().clone()).len(child_count);
             column.add_child_data(entries.child_data(fields(entry.data_type())?).build()?)
         }
-        ArrowType::List(element) => column.add_child_data(read_data(bytes, element.data_type(), within)?),
+        ArrowType::List(element) => column.add_child_data(read_data(bytes, element.data_type(), child_count)?),
         ArrowType::Boolean => column.add_buffer(take(bytes, rows.div_ceil(8))?),
-        ArrowType::Utf8 | ArrowType::Binary => column.add_buffer(take(bytes, within)?),
+        ArrowType::Utf8 | ArrowType::Binary => column.add_buffer(take(bytes, child_count)?),
         fixed => column.add_buffer(take(bytes, rows * fixed.primitive_width().unwrap_or(0))?),
     };
     column.build()
