@@ -311,6 +311,7 @@ pub(crate) fn decode_fetch(
     let by_id = version >= 13;
     let is_flexible = Api::Fetch.is_flexible(version);
     let bytes = Arc::new(body);
+
     let mut reader = Reader(&bytes);
     reader.skip_tags(is_flexible)?;
     reader.i32()?;
@@ -527,15 +528,19 @@ pub(crate) fn list_transactions() -> Request<'static> {
 /// The ids and states of a broker's transactions.
 pub(crate) fn decode_list_transactions(response: &Response) -> Result<Vec<(String, String)>, Error> {
     let mut reader = Reader(&response.body);
+
     reader.skip_tags(true)?;
     reader.i32()?;
     let code = Code(reader.i16()?);
     if code != Code::NONE {
         return Err(Error::rejected("list transactions", code));
     }
+
+    // Skip the state filters that the broker does not know.
     for _ in 0..reader.count(true)?.unwrap_or(0) {
         reader.name(true)?;
     }
+
     let mut transactions = Vec::new();
     for _ in 0..reader.count(true)?.unwrap_or(0) {
         let id = reader.name(true)?.unwrap_or_default().to_owned();

@@ -309,29 +309,33 @@ pub(crate) fn describe_record(key: Option<&[u8]>, value: Option<&[u8]>) -> Strin
 
 /// Describes a rejected batch for an error message: its only record, or the likely cause among several.
 pub(crate) fn describe_batch(batch: &[u8], code: Code) -> String {
-    let describe = || {
-        let batch = batches(batch).next()?.ok()?;
-        let payload = batch.payload().ok()?;
-        let all: Vec<Record<'_>> = batch.records(&payload).collect::<Result<_, _>>().ok()?;
-        let size = payload.len();
-        let mut text = match all[..] {
-            [Record { key, value, .. }] => format!("{} ({size} bytes)", describe_record(key, value)),
-            _ => format!("{} records ({size} bytes)", all.len()),
-        };
-        if code == Code::INVALID_TIMESTAMP {
-            let first = all.iter().map(|record| record.timestamp).min()?;
-            text += &format!(" with timestamps from {first} to {} ms since 1970", batch.max_timestamp);
-        }
-        let without_key = all.iter().find(|record| record.key.is_none());
-        if code == Code::INVALID_RECORD
-            && all.len() > 1
-            && let Some(record) = without_key
-        {
-            text += &format!(", such as {}", describe_record(None, record.value));
-        }
-        Some(text)
+    describe_batch_records(batch, code).unwrap_or_else(|| format!("a batch of {} bytes", batch.len()))
+}
+
+/// Describes the records of a rejected batch. Returns `None` if the batch cannot be decoded.
+fn describe_batch_records(batch: &[u8], code: Code) -> Option<String> {
+    let batch = batches(batch).next()?.ok()?;
+    let payload = batch.payload().ok()?;
+    let all: Vec<Record<'_>> = batch.records(&payload).collect::<Result<_, _>>().ok()?;
+    let size = payload.len();
+    let mut text = match all[..] {
+        [Record { key, value, .. }] => format!("{} ({size} bytes)", describe_record(key, value)),
+        _ => format!("{} records ({size} bytes)", all.len()),
     };
-    describe().unwrap_or_else(|| format!("a batch of {} bytes", batch.len()))
+
+    if code == Code::INVALID_TIMESTAMP {
+        let first = all.iter().map(|record| record.timestamp).min()?;
+        text += &format!(" with timestamps from {first} to {} ms since 1970", batch.max_timestamp);
+    }
+
+    let without_key = all.iter().find(|record| record.key.is_none());
+    if code == Code::INVALID_RECORD
+        && all.len() > 1
+        && let Some(record) = without_key
+    {
+        text += &format!(", such as {}", describe_record(None, record.value));
+    }
+    Some(text)
 }
 
 /// Collects the records of a batch. They are encoded in place, so an uncompressed batch is never copied.

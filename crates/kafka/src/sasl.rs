@@ -117,11 +117,13 @@ impl Sasl {
             .fill(&mut nonce)
             .map_err(|_| Error::Malformed("the system's random number generator failed".into()))?;
         let nonce = hex::encode(nonce);
+
         let client = scram::Client::new(mechanism, &self.user, nonce);
         let challenge = String::from_utf8(exchange(client.first().as_bytes())?).ok();
         let last = challenge
             .and_then(|challenge| client.respond(&challenge, &self.password))
             .ok_or_else(|| Error::Malformed("the broker's SCRAM response is malformed".into()))?;
+
         if !last.verifies(&exchange(last.message.as_bytes())?) {
             return Err(Error::Malformed(
                 "SCRAM authentication failed: the broker's signature is invalid; check the broker's \

@@ -136,14 +136,17 @@ impl State {
         fetched: &FetchedPartition,
     ) -> bool {
         self.fetch_count += 1;
+
         let Some(position) = self.partitions.get_mut(&requested.topic_partition) else { return false };
         position.unavailable_since = None;
         position.end = Some(fetched.end);
         position.epoch = last_leader_epoch(&fetched.records).or(position.epoch).or(requested.current_epoch);
+
         let Some(next) = next else { return false };
         position.next = next.max(requested.offset);
         position.delivered_offset = position.next;
         position.last_fetch = self.fetch_count;
+
         // A batch above the limit is returned only when it comes first. Raise the limit, so that such batches
         // can share a response.
         let fetched_bytes = i32::try_from(fetched.records.len()).unwrap_or(i32::MAX);

@@ -235,17 +235,21 @@ fn unavailable_partition_does_not_block_the_others() {
         // The leader's disk fails.
         MockPartition { code: 56, ..records() },
     ];
+
     let broker = Broker::start(7, partitions);
     let consumer = broker.consumer(&[("default.api.timeout.ms", "200")]);
     for partition in 0..4 {
         consumer.go_on(topic_partition(partition), EARLIEST, Some(TopicId(7)), None);
     }
+
     assert_eq!([next(&consumer), next(&consumer)], ["0:0 a", "0:1 b"]);
+
     // Wait longer than the API timeout.
     std::thread::sleep(Duration::from_millis(500));
     broker.topic_state().partitions[0].records.push("c");
     assert_eq!(next(&consumer), "0:2 c");
     assert!(consumer.has_unread(&topic_partition(1), EARLIEST), "nobody knows what it has");
+
     broker.topic_state().partitions[1..].iter_mut().for_each(|partition| *partition = records());
     let mut others: Vec<String> = (0..6).map(|_| next(&consumer)).collect();
     others.sort_unstable();
@@ -258,10 +262,12 @@ fn records_of_a_recreated_topic_follow_the_recreation_event() {
         7,
         vec![MockPartition { leader: 1, records: vec!["a", "b"], ..MockPartition::default() }],
     );
+
     let consumer = broker.consumer(&[]);
     consumer.add(topic_partition(0), 1);
     assert_eq!(next(&consumer), format!("{:?}", Event::Identified(topic_partition(0), TopicId(7))));
     assert_eq!(next(&consumer), "0:1 b");
+
     // The old offset is also valid in the new topic.
     *broker.topic_state() = TopicState {
         id: 8,
@@ -271,6 +277,7 @@ fn records_of_a_recreated_topic_follow_the_recreation_event() {
             ..MockPartition::default()
         }],
     };
+
     let recreated = Event::Anew { partition: topic_partition(0), topic_id: TopicId(8), end: Some(2) };
     assert_eq!(next(&consumer), format!("{recreated:?}"));
     assert_eq!([next(&consumer), next(&consumer), next(&consumer)], ["0:0 c", "0:1 d", "0:2 e"]);
@@ -281,15 +288,18 @@ fn consumer_fails_if_all_leaders_are_unreachable_but_waits_for_an_election() {
     let unreachable = MockPartition { leader: 2, ..MockPartition::default() };
     let broker =
         Broker::start(7, vec![unreachable, MockPartition { leader: -1, ..MockPartition::default() }]);
+
     let consumer = broker.consumer(&[("default.api.timeout.ms", "300")]);
     consumer.go_on(topic_partition(0), 0, Some(TopicId(7)), None);
     let failed = next(&consumer);
     assert!(failed.starts_with("Failed(Connection") && failed.contains("refused"), "{failed}");
+
     // A restart would not cure a missing leader.
     let consumer = broker.consumer(&[("default.api.timeout.ms", "100")]);
     consumer.go_on(topic_partition(1), 0, Some(TopicId(7)), None);
     std::thread::sleep(Duration::from_millis(500));
     assert!(consumer.event().is_none());
+
     broker.topic_state().partitions[1] =
         MockPartition { leader: 1, records: vec!["a"], ..MockPartition::default() };
     assert_eq!(next(&consumer), "1:0 a");

@@ -68,6 +68,7 @@ fn rewind(
              'properties.auto.offset.reset' = 'earliest' to continue at offset {to}"
         )));
     }
+
     shared.send_event(Event::Skipped { partition: partition.clone(), from, to });
     position.reset_to(to);
     Ok(())
