@@ -26,6 +26,7 @@ pub fn node_digest(path: &str, content_crc: u32, stat: &StatPersisted) -> i64 {
     if path.starts_with("/zookeeper/") {
         return 0;
     }
+
     let mut bytes = Vec::with_capacity(StatPersisted::ENCODED_BYTES);
     bytes.long(stat.czxid);
     bytes.long(stat.mzxid);
@@ -36,6 +37,7 @@ pub fn node_digest(path: &str, content_crc: u32, stat: &StatPersisted) -> i64 {
     bytes.int(stat.cversion);
     bytes.int(stat.aversion);
     bytes.long(stat.ephemeral_owner);
+
     let mut crc = crc32fast::Hasher::new_with_initial(content_crc);
     crc.update(&bytes);
     crc.finalize().into()

@@ -107,20 +107,24 @@ mod tests {
             batch.push(zxid, txn.as_bytes());
         }
         let all = Txns::new(batch).unwrap();
+
         let text = |txns: Option<Txns>| {
             txns.map(|txns| {
                 txns.iter().map(|(zxid, txn)| format!("{zxid}{}", str::from_utf8(txn).unwrap())).collect()
             })
         };
         let text = |txns| text(txns).unwrap_or_else(Vec::new).join(" ");
+
         assert_eq!(text(Some(all.clone())), "3a 4bc 7d");
         assert_eq!((all.first_zxid(), all.last_zxid(), all.len(), all.byte_len()), (3, 7, 3, 4));
+
         assert_eq!(text(all.after(2)), "3a 4bc 7d");
         assert_eq!(text(all.after(3)), "4bc 7d");
         assert_eq!(text(all.after(5)), "7d");
         assert_eq!(text(all.after(7)), "");
         assert_eq!(text(all.up_to(2)), "");
         assert_eq!(text(all.up_to(6)), "3a 4bc");
+
         let middle = all.after(3).and_then(|txns| txns.up_to(4)).unwrap();
         assert_eq!((text(Some(middle.clone())), middle.byte_len()), ("4bc".to_owned(), 2));
         assert!(Txns::new(Proposals::default()).is_none());

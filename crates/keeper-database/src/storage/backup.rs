@@ -300,9 +300,11 @@ fn create_backup(
     if fs::read_dir(to).map_err(io("list the directory"))?.next().is_some() {
         return Err(BackupError::NotEmpty(to.into()));
     }
+
     let dirs = DataDirs::unlocked_in(to, None);
     fs::create_dir(&dirs.snapshots).map_err(io("create a directory in"))?;
-    let made = fill(&dirs).and_then(|contents| {
+
+    let result = fill(&dirs).and_then(|contents| {
         let text = format!("{:#}\n", contents.to_json());
         let path = to.join(MANIFEST_FILE);
         snapshot::copy(&RealDisk, &mut text.as_bytes(), &path).context("write", &path)?;
@@ -310,11 +312,12 @@ fn create_backup(
         RealDisk.sync_dir(to).context("sync the directory", to)?;
         Ok(contents)
     });
-    if made.is_err() {
+
+    if result.is_err() {
         // The directory was empty before. Without a manifest, leftovers cannot be mistaken for a backup.
         let _ = fs::remove_dir_all(&dirs.snapshots);
     }
-    made
+    result
 }
 
 /// Copies a snapshot and the log after it, up to `zxid`. Returns the first transaction's time.
@@ -328,10 +331,12 @@ fn copy(
     let mut file = disk.read(path, 0).context("open the snapshot", path)?;
     let name = path.file_name().unwrap_or_default();
     snapshot::copy(&**disk, &mut file, &to.snapshots.join(name)).context("copy the snapshot", path)?;
+
     let options =
         LogOptions { preallocate_bytes: 0, size_limit_bytes: Some(MAX_LOG_BYTES), ..LogOptions::default() };
     let mut log = TxnLog::new(disk.clone(), &to.logs, since, options);
     let mut since_ms = None;
+
     for batch in LogRange::open(disk.clone(), from, since, zxid)? {
         for (zxid, txn) in batch?.iter() {
             since_ms = since_ms.or_else(|| time_of(txn));

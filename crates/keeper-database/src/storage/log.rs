@@ -123,9 +123,11 @@ impl TxnLog {
         if txn.is_empty() || txn.len() > MAX_TXN_BYTES {
             return bad(format!("it has {} bytes, and must have between 1 and {MAX_TXN_BYTES}", txn.len()));
         }
+
         if self.buffer.is_empty() {
             self.first_buffered_zxid = zxid;
         }
+
         let mut sum = Adler32::new();
         sum.write_slice(txn);
         self.buffer.long(sum.checksum().into());
@@ -141,10 +143,12 @@ impl TxnLog {
         if self.buffer.is_empty() {
             return Ok(());
         }
+
         let written = self.roll_back_failed_write().and_then(|()| self.write_buffer());
         self.buffer.clear();
         // Release the memory after a burst of large transactions.
         self.buffer.shrink_to(1 << 20);
+
         if let Err(error) = written {
             self.last_zxid = self.committed_zxid;
             if let Err(again) = self.roll_back_failed_write() {
@@ -152,6 +156,7 @@ impl TxnLog {
             }
             return Err(error);
         }
+
         self.committed_zxid = self.last_zxid;
         let limit = self.options.size_limit_bytes.unwrap_or(u64::MAX);
         if self.file.as_ref().is_some_and(|open| open.end > limit) {
@@ -247,11 +252,13 @@ impl TxnLog {
     fn write_to(&mut self, open: &mut OpenFile) -> Result<()> {
         let path = &open.path;
         let end = open.end + self.buffer.len() as u64;
+
         let length = padded_length(end, open.length, self.options.preallocate_bytes);
         if length > open.length {
             open.file.set_len(length).context("extend the transaction log", path)?;
             open.length = length;
         }
+
         open.file.write_at(open.end, &self.buffer).context("write to the transaction log", path)?;
         if self.options.force_sync {
             let started = Instant::now();
@@ -261,6 +268,7 @@ impl TxnLog {
             }
             self.last_sync = started.elapsed();
         }
+
         self.written_bytes += self.buffer.len() as u64;
         open.end = end;
         open.length = open.length.max(end);

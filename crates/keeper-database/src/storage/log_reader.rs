@@ -274,12 +274,14 @@ impl LogFile {
         let length = disk.len(&path).context("find the length of", &path)?;
         let stream = disk.read(&path, 0).context("open the transaction log", &path)?;
         let mut reader = BufReader::with_capacity(128 << 10, stream);
+
         let mut header = [0; HEADER_BYTES as usize];
         let bytes_read = read_up_to(&mut reader, &mut header).context("read the transaction log", &path)?;
         // After a power loss, a file can have its length but lack all or part of its header.
         if bytes_read < header.len() || is_partial_header(&header) {
             return Ok(LogFile { path, reader, length, at: 0, entries: 0 });
         }
+
         if !header.starts_with(MAGIC) {
             return Err(StorageError::DamagedLog {
                 path,

@@ -47,12 +47,14 @@ pub(super) fn inspect(
     if end - at > MAX_COMMIT_BYTES {
         return Ok(Tail::Corrupt(format!("{} more bytes follow it", end - at)));
     }
+
     let mut bytes = Vec::new();
     disk.read(path, at)?.take(end.min(length) - at).read_to_end(&mut bytes)?;
     let Some((offset, zxid)) = find_entry(&bytes, last_zxid, MAX_SCAN_BYTES) else { return Ok(Tail::Torn) };
     if has_hole(&bytes[..offset], at) {
         return Ok(Tail::Torn);
     }
+
     let offset = at + offset as u64;
     Ok(Tail::Corrupt(match zxid {
         Some(zxid) => format!("a complete transaction 0x{zxid:x} follows it at offset {offset}"),

@@ -141,6 +141,7 @@ pub(super) fn load(
     let Some(base) = ReplayBase::find(&*disk, dirs, options, up_to)? else {
         return Err(StorageError::NoSnapshotBefore { zxid: up_to, snapshots: dirs.snapshots.clone() });
     };
+
     let loaded = replay(disk, dirs, options, base, up_to)?;
     let last = loaded.recovered.tree.last_zxid();
     let reached = last == up_to
@@ -149,6 +150,7 @@ pub(super) fn load(
             // The log has ended, so the state is complete unless a newer snapshot exists.
             None => loaded.newer_snapshots.is_empty(),
         };
+
     match reached {
         true => Ok(loaded),
         false => Err(StorageError::MissingTxns { logs: dirs.logs.clone(), after: last }),

@@ -60,12 +60,14 @@ pub(super) fn write_as(
 ) -> Result<()> {
     let dir = path.parent().unwrap_or(Path::new("."));
     let temporary = dir.join(format!("{}{:x}", names::TEMPORARY_PREFIX, frozen.zxid()));
+
     let written = write_file(disk, &temporary, frozen, sessions, compression, exact);
     if let Err(source) = written {
         // If this fails, the next startup removes the file.
         let _ = disk.remove(&temporary);
         return Err(StorageError::Io { action: "write the snapshot", path: temporary, source });
     }
+
     disk.rename(&temporary, path).context("rename the snapshot to", path)?;
     disk.sync_dir(dir).context("sync the directory", dir)
 }
@@ -137,8 +139,10 @@ fn write_compressed<W: io::Write>(
     out.buffer.extend_from_slice(MAGIC);
     out.buffer.int(VERSION);
     out.buffer.long(-1);
+
     write_contents(&mut out, frozen, sessions)?;
     out.seal()?;
+
     if exact {
         // ZooKeeper treats a digest as of zxid 0 as absent.
         out.buffer.long(frozen.zxid());
@@ -146,6 +150,7 @@ fn write_compressed<W: io::Write>(
         out.buffer.long(if frozen.zxid() > 0 { frozen.digest() } else { 0 });
         out.seal()?;
     }
+
     out.buffer.long(frozen.zxid());
     out.seal()?;
     out.out.finish()
@@ -162,12 +167,14 @@ fn write_contents<W: io::Write>(
         out.buffer.long(*id);
         out.buffer.int(*timeout_ms);
     }
+
     out.buffer.int(count(frozen.acls().count())?);
     for (number, acls) in frozen.acls() {
         out.buffer.long(number);
         write_acls(acls, &mut out.buffer);
     }
     out.flush()?;
+
     for (path, data, acl, stat) in frozen.nodes() {
         write_node(&mut out.buffer, path, data, acl, stat);
         if out.buffer.len() > 64 << 10 {

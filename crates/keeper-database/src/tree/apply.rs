@@ -209,6 +209,7 @@ impl Tree {
         let length = |data: &Option<Box<[u8]>>| data.as_ref().map_or(0, |data| data.len() as i64);
         let data_bytes = length(&data);
         let bytes_delta = data_bytes - length(&self.nodes[id].data);
+
         self.update_data(id, data);
         self.update_stat(id, |stat| {
             stat.mtime = header.time_ms;
@@ -216,6 +217,7 @@ impl Tree {
             stat.version = version;
         });
         self.add_quota_usage(path, bytes_delta, 0);
+
         let node = super::NodeRef { tree: self, id };
         changes(Change {
             event: EventType::NodeDataChanged,

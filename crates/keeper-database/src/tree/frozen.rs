@@ -118,6 +118,7 @@ impl Loader {
             None if path.is_empty() => {}
             _ => return Err(LoadError::NoParent(path.into())),
         }
+
         let acl = self.tree.acls.add(acls);
         self.tree.insert(if path.is_empty() { "/" } else { path }, data.map(Box::from), acl, stat);
         Ok(())

@@ -40,9 +40,11 @@ fn recomputed_digest(tree: &Tree) -> i64 {
 #[test]
 fn transactions_report_changes_in_order_and_update_stats() {
     let mut tree = Tree::new(true);
+
     let (err, seen) = apply(&mut tree, 1, create("/a", b"x", 1));
     assert_eq!(err, 0);
     assert_eq!(seen, [(EventType::NodeCreated, "/a".into()), (EventType::NodeChildrenChanged, "/".into())]);
+
     apply(&mut tree, 2, create("/a/b", b"", 1));
     let (_, seen) = apply(
         &mut tree,
@@ -50,9 +52,11 @@ fn transactions_report_changes_in_order_and_update_stats() {
         Txn::SetData { path: "/a".into(), data: Some(Box::from(&b"yy"[..])), version: 1 },
     );
     assert_eq!(seen, [(EventType::NodeDataChanged, "/a".into())]);
+
     let stat = tree.get("/a").unwrap().stat();
     assert_eq!((stat.czxid, stat.mzxid, stat.pzxid, stat.version, stat.cversion), (1, 3, 2, 1, 1));
     assert_eq!((stat.ctime, stat.mtime, stat.data_length, stat.num_children), (1001, 1003, 2, 1));
+
     let (err, seen) = apply(&mut tree, 4, Txn::Delete { path: "/a/b".into(), container: false });
     assert_eq!(err, 0);
     assert_eq!(
@@ -134,11 +138,14 @@ fn frozen_tree_ignores_later_changes_and_can_be_loaded() {
         apply(&mut tree, at + 1, create(&format!("/n{at:03}"), b"data", at as i32 + 1));
     }
     apply(&mut tree, 201, Txn::SetAcl { path: "/n005".into(), acl: private.clone(), version: 1 });
+
     let frozen = tree.freeze();
     let digest = tree.digest();
+
     for at in 0..200 {
         apply(&mut tree, at + 300, Txn::Delete { path: format!("/n{at:03}").into(), container: false });
     }
+
     let mut loader = Loader::new(true);
     for (number, acls) in frozen.acls() {
         loader.acl(number, acls.clone());
@@ -147,9 +154,11 @@ fn frozen_tree_ignores_later_changes_and_can_be_loaded() {
         loader.node(path, data, acl, *stat).unwrap();
     }
     let loaded = loader.finish(frozen.zxid()).unwrap();
+
     assert_eq!((loaded.len(), loaded.digest(), loaded.last_zxid()), (204, digest, 201));
     assert_eq!(loaded.get("/n005").unwrap().acls(), &private);
     assert_eq!(loaded.get("/").unwrap().stat().num_children, 201);
+
     assert_eq!(tree.len(), 4);
     assert_eq!(tree.digest(), recomputed_digest(&tree));
 }
@@ -169,6 +178,7 @@ fn loader_rejects_an_invalid_tree() {
 fn quotas_track_usage_and_enforce_hard_limits() {
     let mut tree = Tree::new(true);
     let quota = "/zookeeper/quota/q";
+
     apply(&mut tree, 1, create("/q", b"12", 1));
     apply(&mut tree, 2, create(quota, b"", 1));
     apply(
@@ -181,6 +191,7 @@ fn quotas_track_usage_and_enforce_hard_limits() {
         ),
     );
     apply(&mut tree, 4, create(&format!("{quota}/zookeeper_stats"), b"count=0,bytes=0", 2));
+
     let stats = |tree: &Tree| {
         String::from_utf8(tree.get(&format!("{quota}/zookeeper_stats")).unwrap().data().unwrap().into())
     };
@@ -188,9 +199,11 @@ fn quotas_track_usage_and_enforce_hard_limits() {
     assert_eq!(tree.check_quota("/q/a", 3, 1), Ok(()));
     assert_eq!(tree.check_quota("/q/a", 4, 1), Err(Code::QuotaExceeded));
     assert_eq!(tree.check_quota("/qq", 4, 1), Ok(()));
+
     apply(&mut tree, 5, create("/q/a", b"3", 1));
     assert_eq!(stats(&tree).unwrap(), "count=2,bytes=3");
     assert_eq!(tree.check_quota("/q/b", 0, 1), Err(Code::QuotaExceeded));
+
     apply(&mut tree, 6, Txn::Delete { path: "/q/a".into(), container: false });
     apply(&mut tree, 7, Txn::Delete { path: format!("{quota}/zookeeper_limits").into(), container: false });
     assert_eq!(tree.check_quota("/q/b", 99, 99), Ok(()));
