@@ -11,6 +11,7 @@ use streamkeeper_keeper::server::Keeper;
 
 fn run() -> Result<(), Box<dyn std::error::Error>> {
     let arguments: Vec<String> = std::env::args().skip(2).collect();
+
     let mut file: Option<PathBuf> = None;
     let mut pairs: Vec<(&str, &str)> = Vec::new();
     for pair in arguments.chunks(2) {
@@ -24,13 +25,16 @@ fn run() -> Result<(), Box<dyn std::error::Error>> {
             other => return Err(format!("{other}: no such flag").into()),
         }
     }
+
     if file.is_none() && !arguments.iter().any(|argument| argument == "--admin-port") {
         pairs.push(("admin.enableServer", "false"));
     }
+
     let (config, warnings) = Config::from_sources(file.as_deref(), pairs)?;
     for warning in warnings {
         eprintln!("{warning}");
     }
+
     let text = file.map_or(Ok(String::new()), std::fs::read_to_string)?;
     Ok(Keeper::from_config(&config, &text)?.wait()?)
 }

@@ -247,6 +247,7 @@ mod tests {
             (perms::WRITE, "digest", "u:h"),
             (perms::ADMIN, "world", "anyone"),
         ]);
+
         let inside = [Id::new("ip", "10.1.2.3")];
         let outside = [Id::new("ip", "10.2.2.3"), Id::new("digest", "u:h")];
         assert_eq!(access.check(&list, perms::READ, &inside), Ok(()));
@@ -363,18 +364,22 @@ mod tests {
         let access = Access::default();
         let ids = [Id::new("ip", "::1"), Id::new("digest", "u:h"), Id::new("digest", "v:i")];
         let fixup = |list: &[(i32, &str, &str)]| access.fixup(&acls(list), &ids);
+
         assert_eq!(fixup(&[(31, "auth", "")]), Ok(acls(&[(31, "digest", "u:h"), (31, "digest", "v:i")])));
         assert_eq!(
             fixup(&[(1, "world", "anyone"), (1, "world", "anyone")]),
             Ok(acls(&[(1, "world", "anyone")]))
         );
+
         for (scheme, id, valid) in VALIDITY {
             let list = [(31, *scheme, *id)];
             let wanted = if *valid { Ok(acls(&list)) } else { Err(Code::InvalidAcl) };
             assert_eq!(fixup(&list), wanted, "{scheme}:{id}");
         }
+
         assert_eq!(fixup(&[]), Err(Code::InvalidAcl));
         assert_eq!(access.fixup(&acls(&[(31, "auth", "")]), &ids[..1]), Err(Code::InvalidAcl));
+
         // `super` bypasses ACLs, and never appears in them.
         let super_ids = [Id::new("super", ""), Id::new("digest", "u:h")];
         let fixed = access.fixup(&acls(&[(31, "auth", "")]), &super_ids);

@@ -186,6 +186,7 @@ mod tests {
             ensemble_names: Some(vec!["here".to_owned()]),
             ..Authentication::default()
         };
+
         let ip = Id::new("ip", "1.2.3.4");
         let cert = Id::new("x509", "CN=a");
         let ids = [ip.clone(), cert.clone()];
@@ -203,12 +204,15 @@ mod tests {
             assert_eq!(authentication.authenticate(scheme, auth, &ids), proved, "{scheme}");
         }
         assert_eq!(authentication.authenticate("x509", b"", &ids[..1]), Err(Code::AuthFailed));
+
         authentication.disabled_schemes = vec!["digest".to_owned()];
         assert_eq!(authentication.authenticate("digest", b"a:b", &ids), Err(Code::AuthFailed));
+
         authentication.enforced_schemes = vec!["sasl".to_owned(), "x509".to_owned()];
         assert_eq!(authentication.enforce(&ids), Ok(()));
         assert_eq!(authentication.enforce(&ids[..1]), Err(Code::SessionClosedRequireSaslAuth));
         assert!(authentication.requires_sasl());
+
         assert_ne!(authentication.nonce(1), authentication.nonce(2));
     }
 }

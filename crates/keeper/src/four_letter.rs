@@ -76,6 +76,7 @@ pub fn answer(
 ) {
     let word = String::from_utf8_lossy(word);
     core.command_received(id);
+
     let text = match allowed.iter().any(|allowed| *allowed == word || allowed == "*") {
         true => {
             if word == "stmk"
@@ -87,6 +88,7 @@ pub fn answer(
         }
         false => format!("{word} is not executed because it is not in the whitelist.\n"),
     };
+
     if let Some(out) = core.output(id) {
         out.extend_from_slice(text.as_bytes());
     }
@@ -208,6 +210,7 @@ fn write_server(core: &Core, out: &mut String, clients: Option<Option<Connection
     writeln!(out, "Zxid: 0x{:x}", core.tree().last_zxid())?;
     writeln!(out, "Mode: {}", mode(core))?;
     writeln!(out, "Node count: {}", metrics::node_count(core))?;
+
     match core.standing() {
         Some(standing) if standing.state == State::Leading => {
             let ResponseSizes { last, min, max } = core.counters().figures.ensemble.proposal_sizes;
@@ -262,10 +265,12 @@ fn write_connection(
     out: &mut String,
 ) -> fmt::Result {
     let Connection { peer, peer_port, traffic, .. } = connection;
+
     // Java NIO's interest set: 1 (read) for every connection except the one that sent this command.
     let interest = u8::from(!is_requester);
     write!(out, " /{}[{interest}]", std::net::SocketAddr::new(*peer, *peer_port))?;
     write!(out, "(queued={},recved={},sent={}", connection.outstanding(), traffic.received, traffic.sent)?;
+
     if !brief && connection.session_id != 0 {
         write!(out, ",sid=0x{:x},lop={}", connection.session_id, short_name(connection.last_op))?;
         write!(out, ",est={},to={}", connection.established_ms, connection.timeout_ms)?;
@@ -314,6 +319,7 @@ fn write_configuration(core: &Core, info: &ServerInfo, out: &mut String) -> fmt:
     let options = core.options();
     let path =
         |path: &Option<PathBuf>| path.as_ref().map_or("memory".into(), |path| path.display().to_string());
+
     writeln!(out, "clientPort={}", info.client_port)?;
     writeln!(out, "secureClientPort={}", info.secure_client_port)?;
     writeln!(out, "dataDir={}", path(&info.data_dir))?;

@@ -71,15 +71,18 @@ impl Watches {
         {
             return false;
         }
+
         let path = match self.by_path.get_key_value(path) {
             Some((path, _)) => path.clone(),
             None => path.into(),
         };
+
         let before = self.by_path.entry(path.clone()).or_default().entry(connection).or_default();
         if bits & RECURSIVE != 0 && *before & RECURSIVE == 0 {
             self.recursive_count += 1;
         }
         *before |= bits;
+
         let watched = self.by_connection.entry(connection).or_default();
         let bytes = cost_bytes(&path);
         if watched.paths.insert(path) {

@@ -39,11 +39,13 @@ fn put(visitor: &mut Visitor) -> Result<(), Stop> {
     let items = &visitor.world.items;
     let item = visitor.unique();
     lock(items).insert(item, Item::default());
+
     let prefix = format!("{BASE}/i-");
     let data = item.to_string();
     let acl = OPEN_ACL_UNSAFE.clone();
     let request = create_request(&prefix, Some(data.as_bytes()), acl, Create::PersistentSequential, false);
     let reply = visitor.write(&request)?;
+
     let number = match &reply.answer {
         ResponseBody::Path(path) => path.strip_prefix(&prefix).and_then(|number| number.parse().ok()),
         _ => None,

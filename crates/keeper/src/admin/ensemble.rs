@@ -127,27 +127,29 @@ fn synced_observers(core: &Core) -> impl Iterator<Item = &Learner> {
 
 /// Reports the observers and their connection statistics.
 pub(super) fn observers(core: &Core, fields: &mut Fields) {
-    let describe = |learner: &Learner| {
-        let traffic = &learner.traffic;
-        json!({
-            "remote_socket_address": traffic.peer.map(|peer| format!("/{peer}")),
-            "sid": learner.id,
-            "established": traffic.established_ms,
-            "queued_packets": traffic.waiting.load(Ordering::Relaxed),
-            "queued_packets_size": traffic.waiting_bytes.load(Ordering::Relaxed),
-            "packets_received": traffic.received.load(Ordering::Relaxed),
-            "packets_sent": traffic.sent.load(Ordering::Relaxed),
-            "requests": traffic.requests.load(Ordering::Relaxed),
-            "last_zxid": traffic.last_zxid.load(Ordering::Relaxed),
-        })
-    };
     put(
         fields,
         [
             ("synced_observers", synced_observers(core).count().into()),
-            ("observers", synced_observers(core).map(describe).collect()),
+            ("observers", synced_observers(core).map(describe_observer).collect()),
         ],
     );
+}
+
+/// Returns the connection statistics of one observer.
+fn describe_observer(learner: &Learner) -> Value {
+    let traffic = &learner.traffic;
+    json!({
+        "remote_socket_address": traffic.peer.map(|peer| format!("/{peer}")),
+        "sid": learner.id,
+        "established": traffic.established_ms,
+        "queued_packets": traffic.waiting.load(Ordering::Relaxed),
+        "queued_packets_size": traffic.waiting_bytes.load(Ordering::Relaxed),
+        "packets_received": traffic.received.load(Ordering::Relaxed),
+        "packets_sent": traffic.sent.load(Ordering::Relaxed),
+        "requests": traffic.requests.load(Ordering::Relaxed),
+        "last_zxid": traffic.last_zxid.load(Ordering::Relaxed),
+    })
 }
 
 /// Resets the observers' connection statistics.

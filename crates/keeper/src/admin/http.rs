@@ -195,9 +195,11 @@ pub fn serve_admin(
 ) -> Result<HttpServer, ServerError> {
     let addresses = options.addresses.clone();
     let secured = options.secured.clone();
+
     let root = format!("/{}", options.command_url.trim_matches('/'));
     let command_route = format!("{root}/{{command}}");
     let state = Arc::new(Admin { options, core, info, limits: Mutex::default() });
+
     let router = Router::new()
         .route(&root, get(list))
         .route(&format!("{root}/"), get(list))
@@ -306,6 +308,7 @@ impl Admin {
         else {
             return reject(StatusCode::UNAUTHORIZED, "Auth info is missing for the command");
         };
+
         let core = self.core.clone();
         let authorization = authorization.to_owned();
         match run_blocking(move || core.ask(move |core| login::authorize(core, &client, &authorization)))

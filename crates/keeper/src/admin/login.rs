@@ -114,12 +114,14 @@ fn authenticate(
             .authenticate(scheme, credentials.as_bytes(), ids)
             .map_err(|_: Code| AuthFailure::Unauthenticated);
     }
+
     let (user, password) = credentials.split_once(':').ok_or(AuthFailure::Unauthenticated)?;
     let sasl = settings.sasl.as_ref().ok_or(AuthFailure::Unauthenticated)?;
     let known = sasl.users.get(user).ok_or(AuthFailure::Unauthenticated)?;
     if !crate::sasl::equal(known.0.as_bytes(), password.as_bytes()) {
         return Err(AuthFailure::Unauthenticated);
     }
+
     let super_id = sasl.super_users.iter().any(|super_user| super_user == user).then(|| Id::new("super", ""));
     Ok(super_id.into_iter().chain([Id::new("sasl", user)]).collect())
 }
@@ -146,6 +148,7 @@ mod tests {
             }),
             ..Authentication::default()
         };
+
         let mut tree = Tree::new(true);
         let create = CreateTxn {
             kind: CreateKind::Plain,
@@ -156,8 +159,10 @@ mod tests {
             parent_cversion: 1,
         };
         tree.apply(&TxnHeader { client_id: 7, cxid: 0, zxid: 1, time_ms: 1 }, Txn::Create(create), |_| {});
+
         let options = CoreOptions { authentication, ..CoreOptions::default() };
         let core = Core::new(tree, BTreeMap::new(), options, Now::default());
+
         let from = |address: [u8; 4], header: Option<&'static str>| {
             let mut headers = HeaderMap::new();
             if let Some(name) = header {
@@ -165,6 +170,7 @@ mod tests {
             }
             authorize(&core, &Client::new(Some(address.into()), None, &headers), authorization).is_ok()
         };
+
         assert_eq!(from([127, 0, 0, 1], Some("x-forwarded-for")), from([10, 0, 0, 1], None));
         (from([127, 0, 0, 1], None), from([10, 0, 0, 1], None))
     }

@@ -114,6 +114,7 @@ pub(super) fn measure(
         Case::Watch => return watch(server, connections, seconds, mark),
         _ => {}
     }
+
     let mut load = CaseRequests { case, random: 0x9e37_79b9_7f4a_7c15, created: vec![0; connections] };
     if case == Case::Create {
         let mut client = Client::connect_with(server, Options { keep_alive: false, ..Options::default() })?;
@@ -122,10 +123,12 @@ pub(super) fn measure(
         }
         client.close()?;
     }
+
     let measured = {
         let mut connections = Connections::open(server, connections)?;
         drive(&mut connections, depth, seconds, &mut load, mark)?
     };
+
     if case == Case::Create {
         clean_up(server, &load.created)?;
     }

@@ -113,6 +113,7 @@ pub(super) fn drive(
 ) -> Result<Measurements> {
     let mut pending: Vec<VecDeque<Pending>> = (0..connections.len()).map(|_| VecDeque::new()).collect();
     let mut clock = Clock::new(seconds, mark);
+
     for (index, queue) in pending.iter_mut().enumerate() {
         for _ in 0..depth {
             let started_at = Instant::now();

@@ -179,12 +179,14 @@ fn start(
 ) -> Result<(Server, StartupStats)> {
     writeln!(out, "starting {command}")?;
     let data = options.data.join(name);
+
     let mut times = Vec::new();
     for _ in 1..STARTUP_SAMPLES {
         times.push(Server::start(command, port, &data)?.first_create);
     }
     let server = Server::start(command, port, &data)?;
     times.push(server.first_create);
+
     times.sort();
     Ok((server, StartupStats { first_create: times[times.len() / 2], ..StartupStats::default() }))
 }

@@ -18,6 +18,7 @@ pub(super) fn heading(
     for (name, version) in ["A", "B"].iter().zip(versions) {
         writeln!(out, "{name}: ZooKeeper {version}")?;
     }
+
     writeln!(
         out,
         "data of {DATA_BYTES} bytes; fsync as the servers do by default; {} s per case; CPU is the server's, user and system",

@@ -116,14 +116,17 @@ fn replace(path: &Path, text: &str, template: &Path) -> io::Result<()> {
         if let Ok(old) = fs::metadata(path).or_else(|_| fs::metadata(template)) {
             file.set_permissions(old.permissions())?;
         }
+
         file.write_all(text.as_bytes())?;
         file.sync_all()?;
         fs::rename(&temporary, path)?;
+
         match path.parent().filter(|dir| !dir.as_os_str().is_empty()) {
             Some(dir) if cfg!(unix) => File::open(dir)?.sync_all(),
             _ => Ok(()),
         }
     };
+
     write().map_err(|error| io::Error::new(error.kind(), format!("cannot write {}: {error}", path.display())))
 }
 
@@ -142,25 +145,30 @@ mod tests {
             dir.path().display()
         );
         std::fs::write(&path, &text).unwrap();
+
         let read = || {
             let (config, warnings) = Config::from_file(&path).unwrap();
             assert_eq!(warnings, []);
             (config.client.clone().unwrap().port, config.ensemble.unwrap())
         };
+
         let (_, ensemble) = read();
         assert_eq!((ensemble.members.version, ensemble.proposed), (0, None));
         let files = ensemble.files.unwrap();
+
         let current =
             Members::parse("server.1=a:1:2;0.0.0.0:2182\nserver.2=b:1:2\nserver.4=d:1:2\nversion=10000000a")
                 .unwrap();
         let mut next = Members::parse(&current.to_string().replace("server.4", "server.5")).unwrap();
         next.version += 1;
         files.store(1, &current, Some(&next)).unwrap();
+
         let (port, ensemble) = read();
         assert_eq!(
             (port, ensemble.members.to_string(), ensemble.proposed),
             (2182, current.to_string(), Some(next.clone()))
         );
+
         assert_eq!(std::fs::read_to_string(dir.path().join("zoo.cfg.bak")).unwrap(), text);
         let left = std::fs::read_to_string(&path).unwrap();
         assert!(

@@ -23,28 +23,33 @@ fn warnings(pairs: &[(&str, &str)]) -> Vec<String> {
 fn defaults_match_zookeeper() {
     let (config, warnings) = parse_with(&[]).unwrap();
     assert_eq!(warnings, []);
+
     let ms = Duration::from_millis;
     assert_eq!(config.data_log_dir, Path::new("/nowhere/zk"));
     assert_eq!(config.client, Some(ListenAddress { host: None, port: 2181 }));
     assert_eq!(config.secure_client, None);
     let times = (config.tick, config.min_session_timeout, config.max_session_timeout);
     assert_eq!(times, (ms(3000), ms(6000), ms(60_000)));
+
     assert_eq!(config.limits.max_client_cnxns, Some(60));
     assert_eq!(config.limits.max_cnxns, None);
     assert_eq!(config.limits.max_packet_bytes, 1_048_575);
     assert_eq!(config.limits.global_outstanding, 1000);
     assert_eq!(config.limits.large_request_max_bytes, 100 * 1024 * 1024);
     assert_eq!(config.limits.large_request_threshold, None);
+
     assert_eq!(config.storage.pre_alloc_bytes, 64 << 20);
     assert_eq!(config.storage.snap_count, 100_000);
     assert_eq!(config.storage.snap_size_limit_bytes, Some(4 << 30));
     assert_eq!(config.storage.txn_log_size_limit_bytes, None);
     assert!(config.storage.force_sync && config.storage.digest && !config.storage.trust_empty);
+
     assert_eq!(config.tls.client_auth, ClientAuth::Need);
     let admin = config.admin.clone().unwrap();
     assert_eq!(admin.listen, ListenAddress { host: Some("0.0.0.0".to_owned()), port: 8080 });
     assert_eq!((&*admin.command_url, admin.rate_limit_interval), ("/commands", ms(300_000)));
     assert!(config.metrics.is_none());
+
     // These defaults differ from Apache's.
     assert_eq!(config.storage.purge_interval, Some(Duration::from_secs(3600)));
     assert_eq!(config.storage.snap_retain_count, 3);
@@ -93,6 +98,7 @@ fn values_are_read_with_their_units() {
         ("zookeeper.enforceQuota", "TRUE"),
         ("zookeeper.DigestAuthenticationProvider.digestAlg", "SHA-256"),
     ]);
+
     assert_eq!(config.max_session_timeout, Duration::from_secs(40));
     assert_eq!(config.storage.pre_alloc_bytes, 102_400);
     assert_eq!(config.limits.max_packet_bytes, 0x1f_ffff);
@@ -108,12 +114,14 @@ fn values_are_read_with_their_units() {
     assert_eq!(config.security.sasl_super_users, ["joe", "kate"]);
     assert_eq!(config.core_options().container_max_never_used_ms, 5000);
     assert_eq!(config.security.digest_algorithm, DigestAlgorithm::Sha256);
+
     for (text, interval) in
         [("10m", Some(600)), ("5h", Some(18_000)), ("1d", Some(86_400)), ("0", None), ("-1", None)]
     {
         let config = valid_config(&[("autopurge.purgeInterval", text)]);
         assert_eq!(config.storage.purge_interval, interval.map(Duration::from_secs), "{text}");
     }
+
     assert_eq!(valid_config(&[("4lw.commands.whitelist", "*")]).four_letter_words, FourLetterWords::All);
     assert!(valid_config(&[("admin.enableServer", "false")]).admin.is_none());
 }
@@ -156,6 +164,7 @@ fn invalid_values_are_rejected_with_an_explanation() {
     ] {
         assert_eq!(error_message(pairs), format!("{option}{expected}"));
     }
+
     for (pairs, expected) in [
         (&[("tickTime", "0")][..], "out of range"),
         (&[("minSessionTimeout", "7000"), ("maxSessionTimeout", "6000")], "must not be longer"),
@@ -180,6 +189,7 @@ fn invalid_values_are_rejected_with_an_explanation() {
         let reported = error_message(pairs);
         assert!(reported.contains(expected), "{pairs:?}: {reported}");
     }
+
     // A server must not start without the encryption or certificates that were requested.
     let prometheus = ("metricsProvider.className", "x.PrometheusMetricsProvider");
     for (pairs, expected) in [
@@ -198,9 +208,11 @@ fn invalid_values_are_rejected_with_an_explanation() {
         let reported = error_message(pairs);
         assert!(reported.contains(expected), "{pairs:?}: {reported}");
     }
+
     // These settings need no certificates, because nothing is served over HTTPS.
     valid_config(&[("admin.enableServer", "false"), ("admin.forceHttps", "true")]);
     valid_config(&[("admin.forceHttps", "false"), ("admin.needClientAuth", "false")]);
+
     let none: [(&str, &str); 0] = [];
     assert!(Config::from_pairs(none).unwrap_err().to_string().starts_with("dataDir is not set"));
     assert!(
@@ -306,6 +318,7 @@ fn config_file_is_read_with_the_files_it_refers_to() {
         std::fs::write(&path, text).unwrap();
         path
     };
+
     file("myid", "3\n");
     let jaas = file("jaas.conf", "Server { x.DigestLoginModule required user_super=\"a\" user_bob=\"b\"; };");
     let dynamic =
@@ -318,6 +331,7 @@ fn config_file_is_read_with_the_files_it_refers_to() {
         jaas.display()
     );
     let path = file("zoo.cfg", &text);
+
     let (config, warnings) = Config::from_file(&path).unwrap();
     assert_eq!(config.my_id, Some(3));
     assert_eq!(config.tick, Duration::from_secs(1));
@@ -328,6 +342,7 @@ fn config_file_is_read_with_the_files_it_refers_to() {
     assert_eq!(config.core_options().access.disabled_schemes, ["x509"]);
     assert!(!format!("{config:?}").contains("\"b\""));
     assert_eq!(config.written["SASLAuthenticationProvider.superPassword"], "***");
+
     let reported: Vec<String> = warnings.iter().map(ToString::to_string).collect();
     let at = path.display();
     assert_eq!(
@@ -337,11 +352,13 @@ fn config_file_is_read_with_the_files_it_refers_to() {
             format!("{at}:6: bogus: unknown key; it has no effect"),
         ]
     );
+
     // UTF-16 with a byte order mark, as Notepad and PowerShell save it.
     let utf16: Vec<u8> = format!("\u{feff}{text}").encode_utf16().flat_map(u16::to_le_bytes).collect();
     std::fs::write(&path, utf16).unwrap();
     let (config, warnings) = Config::from_file(&path).unwrap();
     assert_eq!((config.tick, warnings.len()), (Duration::from_secs(1), 2));
+
     let (config, _) = Config::from_sources(Some(&path), [("clientPort", "0"), ("tickTime", "500")]).unwrap();
     assert_eq!((config.client.unwrap().port, config.tick), (0, Duration::from_millis(500)));
 
@@ -360,6 +377,7 @@ fn config_file_is_read_with_the_files_it_refers_to() {
 fn server_lines_define_a_validated_ensemble() {
     let dir = tempfile::tempdir().unwrap();
     std::fs::write(dir.path().join("myid"), "2\n").unwrap();
+
     let read = |more: &str| {
         let path = dir.path().join("zoo.cfg");
         let text = format!("dataDir={}\nclientPort=2181\n{more}", dir.path().display());
@@ -368,6 +386,7 @@ fn server_lines_define_a_validated_ensemble() {
             (config.ensemble, warnings.iter().map(ToString::to_string).collect::<Vec<_>>())
         })
     };
+
     let three = "server.1=a:2888:3888\nserver.2=b:2888:3888\nserver.3=c:2888:3888\n";
     let (ensemble, warnings) = read(three).unwrap();
     let ensemble = ensemble.unwrap();
@@ -406,6 +425,7 @@ fn quorum_tls_and_sasl_settings_are_read_and_validated() {
                     QuorumLearner { x.DigestLoginModule required username=\"zk\" password=\"a\"; };\n\
                     Kerberos { com.sun.security.auth.module.Krb5LoginModule required; };";
     std::fs::write(&jaas, sections).unwrap();
+
     let read = |more: &str| {
         let path = dir.path().join("zoo.cfg");
         let servers = "server.1=a:2888:3888\nserver.2=b:2888:3888\nserver.3=c:2888:3888";
@@ -414,6 +434,7 @@ fn quorum_tls_and_sasl_settings_are_read_and_validated() {
         let reported = |warnings: Vec<Warning>| warnings.iter().map(ToString::to_string).collect::<Vec<_>>();
         Config::from_file(&path).map(|(config, warnings)| (config.ensemble.unwrap(), reported(warnings)))
     };
+
     // The key store settings from Apache's administrator's guide.
     let stores = "ssl.quorum.keyStore.location=/k.jks\nssl.quorum.keyStore.password=p\n\
                   ssl.quorum.trustStore.location=/t.jks\nssl.quorum.trustStore.password=p\n";
@@ -426,6 +447,7 @@ fn quorum_tls_and_sasl_settings_are_read_and_validated() {
     assert_eq!(tls.settings.client_auth, ClientAuth::Need);
     assert_eq!(tls.settings.key_store.unwrap().location, Path::new("/k.jks"));
     assert_eq!(warnings, Vec::<String>::new());
+
     let more = "ssl.quorum.hostnameVerification=false\nssl.quorum.clientAuth=none\nssl.quorum.enabledProtocols=TLSv1.3\n";
     let tls = read(&format!("portUnification=true\n{stores}{more}")).unwrap().0.tls.unwrap();
     assert_eq!(
@@ -433,6 +455,7 @@ fn quorum_tls_and_sasl_settings_are_read_and_validated() {
         (false, true, false, false)
     );
     assert_eq!((tls.settings.client_auth, &*tls.settings.protocols[0]), (ClientAuth::None, "TLSv1.3"));
+
     let (ensemble, warnings) = read(stores).unwrap();
     assert!(ensemble.tls.is_none() && warnings.is_empty(), "{warnings:?}");
 
@@ -465,6 +488,7 @@ fn quorum_tls_and_sasl_settings_are_read_and_validated() {
         let reported = read(more).unwrap_err().to_string();
         assert!(reported.contains(expected), "{more}: {reported}");
     }
+
     let more = "observerMasterPort=9\nsyncEnabled=false\nobserver.reconnectDelayMs=300\n";
     let (ensemble, warnings) = read(more).unwrap();
     assert_eq!((ensemble.observer_port, ensemble.observers_store), (Some(9), false));
@@ -473,6 +497,7 @@ fn quorum_tls_and_sasl_settings_are_read_and_validated() {
     assert!(
         read("observerMasterPort=2888\n").unwrap_err().to_string().contains("observers need a different one")
     );
+
     assert_eq!(read("oraclePath=/x").unwrap().0.oracle.unwrap().to_str(), Some("/x"));
     for key in
         ["observerMaster.sizeLimit=1", "leader.nodelay=true", "forceSnapshotSync=true", "oraclePath=/x"]

@@ -103,6 +103,7 @@ impl Core {
         let counters = &mut self.counters;
         let limit_bytes = self.options.limits.unread_notification_bytes;
         let mut slow_clients = Vec::new();
+
         let applied = self.tree.apply(&header, txn, |change| {
             if change.event != EventType::NodeChildrenChanged {
                 counters.figures.written(change.path, change.data_bytes);

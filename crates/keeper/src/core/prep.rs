@@ -150,6 +150,7 @@ impl Prep {
         let queued = self.queue.len();
         let digest = self.digest;
         self.undo_log = Some(Vec::new());
+
         let mut failed = false;
         let mut bytes = 0;
         let txns = parts

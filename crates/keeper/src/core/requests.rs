@@ -204,9 +204,11 @@ impl Core {
     ) {
         let mut body = std::mem::take(&mut self.body);
         body.clear();
+
         let session_id = self.session_of(id);
         let session_check = self.sessions.check(session_id, id);
         let mut closes_session = false;
+
         let result = match request {
             _ if session_check == Err(Code::SessionMoved) => return self.close(id),
             _ if session_check.is_err() => session_check,

@@ -75,6 +75,7 @@ mod tests {
         let options = CoreOptions { authentication, ..CoreOptions::default() };
         let mut core = Core::new(Tree::new(true), BTreeMap::new(), options, Now::default());
         let id = core.open([127, 0, 0, 1].into(), 1, false, &[]);
+
         let request = ConnectRequest {
             protocol_version: 0,
             last_zxid_seen: 0,
@@ -86,6 +87,7 @@ mod tests {
         let mut frame = Vec::new();
         request.write(&mut frame);
         core.packet(id, &frame);
+
         core.take_proposals();
         core.committed(i64::MAX);
         core.output(id).unwrap().clear();

@@ -56,6 +56,7 @@ impl Harness {
         last_zxid_seen: i64,
     ) -> (ConnectionId, Option<(i64, Vec<u8>)>) {
         let id = self.core.open(IpAddr::from([127, 0, 0, 1]), 1, false, &[]);
+
         let request = ConnectRequest {
             protocol_version: 0,
             last_zxid_seen,
@@ -68,6 +69,7 @@ impl Harness {
         request.write(&mut frame);
         self.core.packet(id, &frame);
         self.commit();
+
         let answer = self.frames(id).into_iter().next().map(|frame| {
             let response = ConnectResponse::read(&mut Reader::new(&frame)).unwrap();
             (response.session_id, response.passwd.to_vec())
@@ -173,6 +175,7 @@ fn responses_follow_request_order_except_pings() {
 fn pipelined_auth_response_follows_connect_response() {
     let mut harness = Harness::new();
     let id = harness.core.open(IpAddr::from([127, 0, 0, 1]), 1, false, &[]);
+
     let mut frame = Vec::new();
     let timeout_ms = 4000;
     let passwd = &[][..];
@@ -185,6 +188,7 @@ fn pipelined_auth_response_follows_connect_response() {
         read_only: None,
     }
     .write(&mut frame);
+
     harness.core.packet(id, &frame);
     harness.send(id, -4, &Request::Auth { scheme: "digest".into(), auth: b"ann:secret" });
     assert_eq!(harness.frames(id).len(), 0, "the session is not there yet");
@@ -312,10 +316,12 @@ fn a_session_moves_to_its_newest_connection() {
 fn session_close_deletes_outstanding_ephemerals_in_one_transaction() {
     let mut harness = Harness::new();
     let a = harness.client();
+
     harness.send(a, 1, &create("/e", 1));
     harness.send(a, 2, &create("/f", 1));
     harness.send(a, 3, &Request::Delete { path: "/e".into(), version: -1 });
     harness.send(a, 4, &Request::CloseSession);
+
     let before = harness.core.last_proposed_zxid();
     harness.commit();
     assert_eq!(harness.received(a), ["1:0", "2:0", "3:0", "4:0"]);
@@ -359,8 +365,10 @@ fn watcher_without_read_permission_is_not_notified() {
     let mut harness = Harness::new();
     let a = harness.client();
     let b = harness.client();
+
     harness.send(b, 1, &Request::AddWatch { path: "/".into(), mode: 1 });
     harness.send(a, 1, &Request::Auth { scheme: "digest".into(), auth: b"u:p" });
+
     let acl = [crate::acl::Acl { perms: 31, id: Id::new("auth", "") }].into();
     let private = Request::Create(CreateRequest {
         op: op::CREATE,
@@ -370,6 +378,7 @@ fn watcher_without_read_permission_is_not_notified() {
         flags: 0,
         ttl_ms: -1,
     });
+
     harness.send(a, 2, &private);
     harness.send(a, 3, &create("/open", 0));
     harness.commit();
@@ -380,12 +389,14 @@ fn watcher_without_read_permission_is_not_notified() {
 fn multi_response_has_one_result_per_operation() {
     let mut harness = Harness::new();
     let a = harness.client();
+
     harness.send(
         a,
         1,
         &Request::Multi(vec![create("/m", 0), set("/m"), Request::Check { path: "/m".into(), version: 1 }]),
     );
     harness.commit();
+
     let frame = harness.frames(a).remove(0);
     let ResponseBody::Parts(parts) = ResponseBody::read(op::MULTI, &mut Reader::new(&frame[16..])).unwrap()
     else {

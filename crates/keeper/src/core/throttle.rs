@@ -129,13 +129,16 @@ mod tests {
             weights: (3, 2),
             ..ConnectionThrottle::default()
         };
+
         let mut bucket = Bucket::new(settings, 0, 1);
         assert_eq!([true, true, true, false].map(|_| bucket.take(true, 1)), [true, true, true, false]);
         assert!(!bucket.take(false, 100));
         assert!(bucket.take(false, 101));
         assert!(!bucket.take(true, 102));
+
         assert!((0..5).all(|_| bucket.take(false, 1_000_000)));
         assert!(!bucket.take(false, 1_000_000));
+
         let mut unlimited = Bucket::new(ConnectionThrottle::default(), 0, 1);
         assert!((0..1000).all(|_| unlimited.take(true, 0)));
     }
@@ -150,12 +153,14 @@ mod tests {
             drop_decrease: 0.25,
             ..ConnectionThrottle::default()
         };
+
         let mut bucket = Bucket::new(settings, 0, 1);
         assert!(bucket.take(true, 0));
         bucket.take(true, 1);
         assert_eq!(bucket.drop_share(), 0.5);
         bucket.take(true, 2);
         assert_eq!(bucket.drop_share(), 1.0);
+
         // With a full bucket, the drop probability falls on each attempt.
         (0..4).for_each(|at| {
             bucket.tokens = 1;

@@ -83,6 +83,7 @@ pub(super) fn send_history(
 ) -> i64 {
     learner.step = Step::Synchronizing;
     learner.last_packet_ms = common.now_ms;
+
     let committed = common.history.last_up_to(committed);
     let plan = common.history.plan(last_zxid, committed, epoch);
     tracing::info!(

@@ -117,32 +117,33 @@ impl Greeting {
     /// If the greeting is malformed.
     pub fn read(bytes: &[u8]) -> Result<Option<(Greeting, usize)>, JuteError> {
         let mut reader = Reader::new(bytes);
-        let mut greeting = || -> Result<Greeting, JuteError> {
-            let version = reader.long()?;
-            // Servers before 3.5 send only their id. A larger number indicates another protocol, such as
-            // HTTP.
-            if (0..=i64::from(i32::MAX)).contains(&version) {
-                return Ok(Greeting { id: version, addresses: Vec::new() });
-            }
-            if !matches!(version, VERSION_1 | VERSION_2) {
-                return Err(JuteError::Value { what: "election protocol version", value: version, at: 8 });
-            }
-
-            let id = reader.long()?;
-            let at = reader.position();
-            let length = reader.clone().int()?;
-            if !(1..=MAX_ADDRESS_BYTES).contains(&length) {
-                return Err(JuteError::Length { at, length });
-            }
-            let addresses = reader.string()?.split('|').map(str::to_owned).collect();
-            Ok(Greeting { id, addresses })
-        };
-
-        match greeting() {
+        match Self::decode(&mut reader) {
             Ok(greeting) => Ok(Some((greeting, reader.position()))),
             Err(JuteError::Truncated { .. }) => Ok(None),
             Err(error) => Err(error),
         }
+    }
+
+    /// Decodes a greeting. An incomplete one fails with `JuteError::Truncated`.
+    fn decode(reader: &mut Reader<'_>) -> Result<Greeting, JuteError> {
+        let version = reader.long()?;
+        // Servers before 3.5 send only their id. A larger number indicates another protocol, such as
+        // HTTP.
+        if (0..=i64::from(i32::MAX)).contains(&version) {
+            return Ok(Greeting { id: version, addresses: Vec::new() });
+        }
+        if !matches!(version, VERSION_1 | VERSION_2) {
+            return Err(JuteError::Value { what: "election protocol version", value: version, at: 8 });
+        }
+
+        let id = reader.long()?;
+        let at = reader.position();
+        let length = Reader::clone(reader).int()?;
+        if !(1..=MAX_ADDRESS_BYTES).contains(&length) {
+            return Err(JuteError::Length { at, length });
+        }
+        let addresses = reader.string()?.split('|').map(str::to_owned).collect();
+        Ok(Greeting { id, addresses })
     }
 }
 

@@ -261,6 +261,7 @@ mod tests {
     fn election_time_is_measured_from_the_loss_of_the_previous_role() {
         let mut roles = RoleTracker::default();
         let mut figures = EnsembleMetrics::default();
+
         for (now_ms, state, serves) in [
             (100, State::Looking, false),
             (130, State::Following, false),
@@ -272,11 +273,12 @@ mod tests {
         ] {
             roles.observe(state, serves, now_ms, &mut figures);
         }
-        let of = |summary: &Summary| (summary.figures().count, summary.figures().sum);
-        assert_eq!(of(&figures.election), (2, 30 + 200));
-        assert_eq!(of(&figures.unavailable), (2, 50 + 500));
-        assert_eq!(of(&figures.leader_unavailable), (1, 500));
-        assert_eq!(of(&figures.follower_sync), (1, 20));
+
+        let count_and_sum = |summary: &Summary| (summary.figures().count, summary.figures().sum);
+        assert_eq!(count_and_sum(&figures.election), (2, 30 + 200));
+        assert_eq!(count_and_sum(&figures.unavailable), (2, 50 + 500));
+        assert_eq!(count_and_sum(&figures.leader_unavailable), (1, 500));
+        assert_eq!(count_and_sum(&figures.follower_sync), (1, 20));
         assert_eq!(roles.serving_since_ms(), 1500);
     }
 }

@@ -118,6 +118,7 @@ fn counters(core: &Core) -> Vec<Metric> {
     let (changes_queued, changes_removed) = core.outstanding_changes();
     let count_of = |ops: &[i32]| ops.iter().filter_map(|op| counters.requests_by_op.get(op)).sum::<u64>();
     let storage = figures.storage();
+
     let mut metrics = vec![
         counter("bytes_received_count", figures.bytes_received),
         counter("response_bytes", figures.response_bytes),
@@ -152,6 +153,7 @@ fn counters(core: &Core) -> Vec<Metric> {
         counter("requests_refused_read_only", counters.refused_read_only),
         counter("op_count_total", counters.requests_by_op.values().sum()),
     ];
+
     metrics.extend(ensemble::counters(core));
     metrics.extend(absent::COUNTERS.iter().map(|name| counter(name, 0)));
 

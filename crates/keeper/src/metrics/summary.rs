@@ -45,12 +45,14 @@ impl Summary {
         self.max = self.max.max(value);
         self.count += 1;
         self.sum = self.sum.saturating_add(value);
+
         let sample = u32::try_from(value).unwrap_or(u32::MAX);
         let limit = if self.detailed { DETAILED_SAMPLES } else { BASIC_SAMPLES };
         if self.samples.len() < limit {
             self.samples.push(sample);
             return;
         }
+
         // A Weyl sequence with a multiplicative mix (as in wyrand) is random enough for sampling.
         self.random = self.random.wrapping_add(0xa076_1d64_78bd_642f);
         let mixed = u128::from(self.random) * u128::from(self.random ^ 0xe703_7ed1_a0b4_28db);

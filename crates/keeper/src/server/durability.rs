@@ -191,13 +191,16 @@ impl DurableLog {
         self.send_request(Request::Close(closed));
         // Nothing is ever sent. The log thread drops the sender once the log is closed.
         let _ = is_closed.recv();
+
         if let Some(writing) = self.snapshots.writing.take()
             && writing.join().is_err()
         {
             tracing::error!("the snapshot thread panicked");
         }
+
         // Discard pending outcomes, which refer to the log that is being replaced.
         while self.outcomes.try_recv().is_ok() {}
+
         let log = change(self)?;
         (self.snapshots.transactions, self.snapshots.log_bytes) = (0, 0);
         self.send_request(Request::Open(Box::new(log)));

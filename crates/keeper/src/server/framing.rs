@@ -51,6 +51,7 @@ impl Input {
             self.partial.extend_from_slice(&bytes[used..]);
             return;
         }
+
         let mut buffered = std::mem::take(&mut self.partial);
         buffered.extend_from_slice(bytes);
         let used = self.split_items(&buffered, limit_bytes, &is_command, &mut each);

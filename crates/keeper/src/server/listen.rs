@@ -37,6 +37,7 @@ pub(super) fn rebind(
     let resolve = |source| ServerError::Resolve { host: at.host.clone().unwrap_or_default(), source };
     let addresses = at.resolve().map_err(resolve)?;
     let before = listener.as_ref().and_then(|listener| listener.local_addr().ok());
+
     // Close the old listener first, because the addresses may overlap.
     *listener = None;
     let result = listen(&addresses, backlog);
@@ -44,6 +45,7 @@ pub(super) fn rebind(
         Ok(found) => (found, Ok(())),
         Err(error) => (listen(before.as_slice(), backlog)?, Err(error)),
     };
+
     *listener = found;
     if let Some(listener) = listener {
         registry

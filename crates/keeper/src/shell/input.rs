@@ -174,6 +174,7 @@ impl Completer for Completion {
         let before = line.get(..position).unwrap_or_default();
         let start = before.rfind(char::is_whitespace).map_or(0, |at| at + 1);
         let word = &before[start..];
+
         if start == 0 {
             let names = COMMANDS.iter().map(|command| command.name);
             return Ok((
@@ -181,10 +182,12 @@ impl Completer for Completion {
                 names.filter(|name| name.starts_with(word)).map(|name| format!("{name} ")).collect(),
             ));
         }
+
         let Some((parent, prefix)) = word.rsplit_once('/') else { return Ok((start, Vec::new())) };
         let mut link = self.link.lock().unwrap_or_else(PoisonError::into_inner);
         let path = if parent.is_empty() { "/" } else { parent };
         let children = link.client().ok().and_then(|client| client.get_children(path, false).ok());
+
         let mut children = children.unwrap_or_default();
         children.retain(|child| child.starts_with(prefix));
         children.sort_unstable();

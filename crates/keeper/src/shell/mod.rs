@@ -284,6 +284,7 @@ impl Shell {
         let mut input = input;
         let stops_on_enter = input.as_ref().is_some_and(|input| input.is_terminal());
         let mut should_stop = || input.as_mut().is_some_and(|input| input.enter_was_pressed());
+
         let mut context = Context {
             link: &mut link,
             tls: &self.tls,
@@ -292,6 +293,7 @@ impl Shell {
             should_stop: &mut should_stop,
             stops_on_enter,
         };
+
         let result = run(&mut context, arguments);
         if let Err(problem) = &result {
             link.record_error(problem);

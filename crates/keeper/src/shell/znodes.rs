@@ -182,15 +182,18 @@ pub(super) fn ls(context: &mut Context, arguments: &Arguments) -> Result<(), Com
     let path = arguments.path()?;
     let watch = wants_watch(context, "ls", arguments)?;
     let client = context.link.client()?;
+
     if arguments.has("R") {
         let watched = subtree(client, path, watch, &mut |_, path| Ok(writeln!(context.out, "{path}")?))?;
         context.link.watches.child.extend(watched.into_iter().map(Into::into));
         return Ok(());
     }
+
     let (mut children, stat) = client.get_children2(path, watch)?;
     if watch {
         context.link.watches.child.push(path.to_owned().into());
     }
+
     children.sort_unstable();
     writeln!(context.out, "[{}]", children.join(", "))?;
     if arguments.has("s") {

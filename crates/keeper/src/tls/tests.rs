@@ -136,10 +136,12 @@ fn x509_v1_certificates_are_presented_and_accepted() {
     // `openssl x509 -req` creates version 1 certificates like these.
     let data = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../net/tests/data");
     let read = |name: &str| std::fs::read(data.join(name)).unwrap();
+
     let mut fixture = Fixture::new();
     fixture.settings.key_store =
         Some(fixture.file("v1.pem", &[read("server.key"), read("server.pem")].concat()));
     fixture.settings.trust_store = Some(fixture.file("authority.pem", &read("authority.pem")));
+
     let provider = Arc::new(ring::default_provider());
     let mut roots = RootCertStore::empty();
     roots.add(CertificateDer::from_pem_slice(&read("authority.pem")).unwrap()).unwrap();
@@ -147,6 +149,7 @@ fn x509_v1_certificates_are_presented_and_accepted() {
     let chain = vec![CertificateDer::from_pem_slice(&read("client.pem")).unwrap()];
     let key = PrivateKeyDer::from_pem_slice(&read("client.key")).unwrap();
     let own = certificates::own(chain, key, &provider).unwrap();
+
     for version in [&rustls::version::TLS12, &rustls::version::TLS13] {
         let client = ClientConfig::builder_with_provider(provider.clone())
             .with_protocol_versions(&[version])
@@ -158,6 +161,7 @@ fn x509_v1_certificates_are_presented_and_accepted() {
         let ids = identities(server.peer_certificates(), None);
         assert_eq!(ids, [Id::new("x509", "CN=client,O=Streamkeeper")]);
     }
+
     // A certificate that is itself in the trust store authenticates its holder, even if it could sign others.
     fixture.settings.trust_store = Some(fixture.file("client.pem", &read("client.pem")));
     let client = ClientConfig::builder_with_provider(provider)
@@ -175,6 +179,7 @@ fn client_auth_mode_and_trust_store_decide_who_can_connect() {
     let known = own("known", &[], Some(&fixture.authority));
     let untrusted = own("alien", &[], Some(&authority("elsewhere")));
     let alone = own("alone", &[], None);
+
     for (auth, accepts_anonymous, known_is_shown) in
         [(ClientAuth::Need, false, true), (ClientAuth::Want, true, true), (ClientAuth::None, true, false)]
     {
@@ -186,12 +191,14 @@ fn client_auth_mode_and_trust_store_decide_who_can_connect() {
         assert_eq!(fixture.connect(Some(&untrusted)).is_ok(), accepts_untrusted, "{auth:?}");
         assert_eq!(fixture.connect(Some(&alone)).is_ok(), accepts_untrusted, "{auth:?}");
     }
+
     // A self-signed certificate is accepted if it is in the trust store.
     fixture.settings.client_auth = ClientAuth::Need;
     fixture.settings.trust_store = Some(fixture.file("alone.pem", alone.certificate_pem.as_bytes()));
     let server = fixture.connect(Some(&alone)).unwrap();
     assert_eq!(identities(server.peer_certificates(), None), [Id::new("x509", "CN=alone,C=DE")]);
     assert!(fixture.connect(Some(&known)).is_err());
+
     // This includes one that is marked as a CA, as by `openssl req -x509`, but not an expired one.
     for (year, accepted) in [(4000, true), (2001, false)] {
         let mut params = params("alone", &[]);
@@ -214,6 +221,7 @@ fn client_auth_mode_and_trust_store_decide_who_can_connect() {
 fn versions_and_suites_are_chosen_by_javas_names() {
     let mut fixture = Fixture::new();
     fixture.settings.client_auth = ClientAuth::None;
+
     fixture.settings.protocols = vec!["TLSv1.2".to_owned()];
     fixture.settings.cipher_suites =
         vec!["TLS_RSA_WITH_AES_128_CBC_SHA".to_owned(), "TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256".to_owned()];
@@ -221,15 +229,18 @@ fn versions_and_suites_are_chosen_by_javas_names() {
     assert_eq!(server.protocol_version(), Some(rustls::ProtocolVersion::TLSv1_2));
     let suite = server.negotiated_cipher_suite().unwrap().suite();
     assert_eq!(java_name(suite), "TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256");
+
     fixture.settings.protocols = vec!["TLSv1.3".to_owned()];
     fixture.settings.cipher_suites = vec!["TLS_AES_256_GCM_SHA384".to_owned()];
     let server = fixture.connect(None).unwrap();
     assert_eq!(server.protocol_version(), Some(rustls::ProtocolVersion::TLSv1_3));
+
     fixture.settings.protocols = vec!["TLSv1.1".to_owned()];
     assert_eq!(
         fixture.error(),
         "ssl.enabledProtocols: `TLSv1.1` is not available; allowed: TLSv1.2, TLSv1.3"
     );
+
     fixture.settings.cipher_suites = vec!["TLS_RSA_WITH_AES_128_CBC_SHA".to_owned()];
     assert!(
         fixture.error().starts_with("ssl.ciphersuites lists no supported cipher suite; allowed: TLS_AES_")
@@ -245,23 +256,29 @@ fn invalid_stores_are_rejected_with_an_explanation() {
         "{}",
         fixture.error()
     );
+
     fixture.settings.key_store = Some(fixture.file("key.pem", b"-----BEGIN CERTIFICATE-----\n"));
     assert!(fixture.error().contains("malformed PEM"), "{}", fixture.error());
+
     let server = own("server", &["localhost"], Some(&fixture.authority));
     fixture.settings.key_store = Some(fixture.file("key.pem", server.certificate_pem.as_bytes()));
     assert!(fixture.error().ends_with("it contains no private key"));
+
     let encrypted = "-----BEGIN ENCRYPTED PRIVATE KEY-----\nAAAA\n-----END ENCRYPTED PRIVATE KEY-----\n";
     fixture.settings.key_store =
         Some(fixture.file("key.pem", (encrypted.to_owned() + &server.certificate_pem).as_bytes()));
     assert!(fixture.error().ends_with("an encrypted section is corrupt"), "{}", fixture.error());
+
     let other = own("other", &[], None);
     fixture.settings.key_store =
         Some(fixture.file("key.pem", (other.key_pem + &server.certificate_pem).as_bytes()));
     assert!(fixture.error().contains("does not match its first certificate"), "{}", fixture.error());
+
     fixture.settings.key_store =
         Some(fixture.file("key.pem", (server.key_pem + &server.certificate_pem).as_bytes()));
     fixture.settings.trust_store = Some(fixture.file("trust.p12", b"\x30\x82"));
     assert!(fixture.error().ends_with("the file is not PKCS #12, or is corrupt"), "{}", fixture.error());
+
     fixture.settings.trust_store = None;
     assert!(fixture.error().starts_with("ssl.trustStore.location is not set"));
     fixture.settings.key_store = None;

@@ -27,6 +27,7 @@ fn full_disk_rejects_writes_but_serves_reads_and_expires_no_session() {
         },
         ..ServerOptions::default()
     };
+
     let keeper = Keeper::start(options()).unwrap();
     let address = keeper.client_address().unwrap().to_string();
     let mut client = Client::connect(&address, Duration::from_secs(10)).unwrap();
@@ -34,10 +35,12 @@ fn full_disk_rejects_writes_but_serves_reads_and_expires_no_session() {
     let mut silent = Client::connect_with(&address, brief).unwrap();
     silent.create("/mine", None, OPEN_ACL_UNSAFE.clone(), Create::Ephemeral).unwrap();
     client.create("/a", Some(b"before"), OPEN_ACL_UNSAFE.clone(), Create::Persistent).unwrap();
+
     disk.set_room(Some(100));
     let written = (0..).find_map(|at| client.set_data("/a", Some(&[at; 60]), -1).err().map(|err| (at, err)));
     let (count, error) = written.unwrap();
     assert_eq!(error.code(), Some(Code::NotReadOnly));
+
     // Run for much longer than the silent client's session timeout.
     let begin = Instant::now();
     while begin.elapsed() < Duration::from_secs(5) {
@@ -50,6 +53,7 @@ fn full_disk_rejects_writes_but_serves_reads_and_expires_no_session() {
     }
     assert_eq!(keeper.core().ask(|core| core.read_only()), Some(true));
     assert!(Client::connect_with(&address, Options { keep_alive: false, ..Options::default() }).is_err());
+
     disk.set_room(Some(64 << 20));
     let begin = Instant::now();
     while let Err(error) = client.create("/c", None, OPEN_ACL_UNSAFE.clone(), Create::Persistent) {
@@ -57,6 +61,7 @@ fn full_disk_rejects_writes_but_serves_reads_and_expires_no_session() {
         assert!(begin.elapsed() < Duration::from_secs(20));
         std::thread::sleep(Duration::from_millis(20));
     }
+
     // From now on sessions expire again.
     let begin = Instant::now();
     while client.exists("/mine", false).unwrap().is_some() {
@@ -64,6 +69,7 @@ fn full_disk_rejects_writes_but_serves_reads_and_expires_no_session() {
         std::thread::sleep(Duration::from_millis(20));
     }
     keeper.stop().unwrap();
+
     // Exactly the acknowledged writes have survived.
     let keeper = Keeper::start(options()).unwrap();
     let found = keeper.core().ask(|core| {

@@ -94,6 +94,7 @@ fn half_closed_client_gets_a_response_on_every_port() {
 fn pipelined_requests_are_served_after_a_half_close() {
     let dir = tempfile::tempdir().unwrap();
     let keeper = keeper(dir.path());
+
     let mut connect = Vec::new();
     let request = ConnectRequest {
         protocol_version: 0,
@@ -104,6 +105,7 @@ fn pipelined_requests_are_served_after_a_half_close() {
         read_only: Some(false),
     };
     request.write(&mut connect);
+
     // A `create` with the open ACL, followed by an `exists`.
     let create = |path: &str| {
         let mut body = [1i32.to_be_bytes(), op::CREATE.to_be_bytes()].concat();
@@ -118,9 +120,11 @@ fn pipelined_requests_are_served_after_a_half_close() {
         let head = [2i32.to_be_bytes(), op::EXISTS.to_be_bytes()].concat();
         [head, frame(path.as_bytes()), vec![0]].concat()
     };
+
     for n in 0..REPETITIONS {
         let path = format!("/n{n}");
         let all = [frame(&connect), frame(&create(&path)), frame(&exists(&path))].concat();
+
         let mut responses = &send_and_half_close(keeper.client_address(), &all)[..];
         let mut heads = Vec::new();
         while let Some((length, rest)) = responses.split_first_chunk::<4>() {
@@ -128,6 +132,7 @@ fn pipelined_requests_are_served_after_a_half_close() {
             heads.push((response[..4].to_vec(), response[12..16].to_vec()));
             responses = rest;
         }
+
         assert_eq!(heads.len(), 3, "{n}");
         for (at, xid) in [(1, 1i32), (2, 2)] {
             assert_eq!(heads[at], (xid.to_be_bytes().to_vec(), vec![0; 4]), "{n}");
@@ -140,6 +145,7 @@ fn pipelined_requests_are_served_after_a_half_close() {
 fn tls_close_notify_is_treated_as_a_half_close() {
     let dir = tempfile::tempdir().unwrap();
     let keeper = keeper(dir.path());
+
     let mut roots = RootCertStore::empty();
     roots.add(rustls::pki_types::CertificateDer::from_pem_file(dir.path().join("own.pem")).unwrap()).unwrap();
     let config = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
@@ -148,6 +154,7 @@ fn tls_close_notify_is_treated_as_a_half_close() {
         .with_root_certificates(roots)
         .with_no_client_auth();
     let config = Arc::new(config);
+
     for also_closes in [false, true] {
         for _ in 0..REPETITIONS {
             let client =
@@ -155,17 +162,20 @@ fn tls_close_notify_is_treated_as_a_half_close() {
             let stream = TcpStream::connect(keeper.secure_client_address().unwrap()).unwrap();
             stream.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
             let mut stream = StreamOwned::new(client, stream);
+
             stream.write_all(b"ruok").unwrap();
             stream.conn.send_close_notify();
             stream.conn.write_tls(&mut stream.sock).unwrap();
             if also_closes {
                 stream.sock.shutdown(Shutdown::Write).unwrap();
             }
+
             let mut response = Vec::new();
             stream.read_to_end(&mut response).unwrap();
             assert_eq!(response, b"imok");
         }
     }
+
     // Data after `close_notify` does not stall other clients.
     let client = ClientConnection::new(config, ServerName::try_from("localhost").unwrap()).unwrap();
     let stream = TcpStream::connect(keeper.secure_client_address().unwrap()).unwrap();

@@ -77,9 +77,11 @@ impl Drop for Server {
 fn ten_thousand_half_open_connections_cost_little_and_others_are_served() {
     let count = raise_open_files().saturating_sub(500).min(10_000);
     assert!(count > 1000, "the system allows too few open files");
+
     let server = Server::start();
     let mut client = Client::connect(&server.address, TIMEOUT).unwrap();
     client.create("/a", None, OPEN_ACL_UNSAFE.clone(), Create::Persistent).unwrap();
+
     let before = server.memory_bytes();
     let mut connections = Vec::new();
     let first_packets: [&[u8]; 4] = [b"", b"\0\0", b"\0\0\0\x2d\0\0\0\0\0\0", b"srv"];
@@ -98,12 +100,14 @@ fn ten_thousand_half_open_connections_cost_little_and_others_are_served() {
             client.set_data("/a", Some(b"x"), -1).unwrap();
         }
     }
+
     // The server has accepted all connections.
     let mut wire = Wire::connect(&server.address, TIMEOUT).unwrap();
     wire.send_bytes(b"mntr").unwrap();
     let text = String::from_utf8(wire.read_to_end(TIMEOUT).unwrap()).unwrap();
     let alive = text.lines().find_map(|line| line.strip_prefix("zk_num_alive_connections\t")).unwrap();
     assert_eq!(alive.parse::<u64>().unwrap(), count + 2);
+
     let bytes_per_connection = server.memory_bytes().saturating_sub(before) / count;
     assert!(bytes_per_connection < 3000, "{bytes_per_connection} bytes for each connection");
 
@@ -126,9 +130,11 @@ fn ten_thousand_half_open_connections_cost_little_and_others_are_served() {
         wire.send_bytes(&[0; 200_000]).unwrap();
         clients.push(wire);
     }
+
     client.set_data("/a", Some(b"y"), -1).unwrap();
     let bytes_per_connection = server.memory_bytes().saturating_sub(before) / 50;
     assert!(bytes_per_connection < 600_000, "{bytes_per_connection} bytes for half a packet of 200 kB");
+
     clients.iter().for_each(Wire::shut_down);
     assert_eq!(client.get_data("/a", false).unwrap().0.as_deref(), Some(&b"y"[..]));
 }

@@ -32,11 +32,13 @@ fn oversized_frame_is_rejected_without_closing_the_connection() {
     let (_keeper, address) = start(ServerOptions { max_packet_bytes: 10_000, ..ServerOptions::default() });
     let mut client = connect(&address);
     let too_long = vec![7; 20_000];
+
     for _ in 0..3 {
         let refused = client.set_data("/", Some(&too_long), -1);
         assert_eq!(code(refused), Some(Code::BadArguments));
         client.set_data("/", Some(b"x"), -1).unwrap();
     }
+
     // An oversized frame that arrives in chunks, followed by a normal request.
     let mut bytes = 1_000_000u32.to_be_bytes().to_vec();
     bytes.int(77);
@@ -45,6 +47,7 @@ fn oversized_frame_is_rejected_without_closing_the_connection() {
     for piece in bytes.chunks(300_000) {
         client.wire().send_bytes(piece).unwrap();
     }
+
     let frame = client.wire().read_frame(TIMEOUT).unwrap().unwrap();
     let header = ReplyHeader::read(&mut Reader::new(&frame)).unwrap();
     assert_eq!((header.xid, header.err), (77, Code::BadArguments as i32));
@@ -55,6 +58,7 @@ fn oversized_frame_is_rejected_without_closing_the_connection() {
 fn truncated_request_affects_only_its_own_connection() {
     let (_keeper, address) = start(ServerOptions::default());
     let mut other = connect(&address);
+
     for op in [op::CREATE, op::SET_DATA, op::GET_DATA, op::MULTI, op::SET_WATCHES2, op::ADD_WATCH] {
         for body in [&b""[..], &[0, 0], &[0xff; 4], &[0x7f, 0xff, 0xff, 0xff, 0], &[0x80, 0, 0, 0]] {
             let mut client = connect(&address);
@@ -63,6 +67,7 @@ fn truncated_request_affects_only_its_own_connection() {
             assert!(other.exists("/", false).unwrap().is_some());
         }
     }
+
     // A truncated header and invalid lengths, also as the first packet, and then an unknown session.
     let ends: [&[u8]; 4] = [&[0, 0, 0, 3, 1, 2, 3], &[0xff; 4], &[0x80, 0, 0, 0], &[0x7f, 0xff, 0xff, 0xff]];
     for bytes in ends {
@@ -73,6 +78,7 @@ fn truncated_request_affects_only_its_own_connection() {
         wire.send_bytes(bytes).unwrap();
         assert!(wire.is_closed_within(TIMEOUT), "{bytes:?} first");
     }
+
     let mut wire = Wire::connect(&address, TIMEOUT).unwrap();
     let passwd = [1; 500];
     let long = ConnectRequest {
@@ -94,12 +100,14 @@ fn very_deep_and_long_paths_are_supported() {
     let mut client = connect(&address);
     let mut watcher = connect(&address);
     watcher.add_watch("/", AddWatchMode::PersistentRecursive).unwrap();
+
     let deep = "/a".repeat(10_000);
     assert_eq!(
         code(client.create(&deep, None, OPEN_ACL_UNSAFE.clone(), Create::Persistent)),
         Some(Code::NoNode)
     );
     assert_eq!(client.exists(&deep, true).unwrap(), None);
+
     // Create a deep path one level at a time.
     let mut sent = 0;
     let mut answered = 0;
@@ -120,10 +128,12 @@ fn very_deep_and_long_paths_are_supported() {
         assert_eq!(client.receive().unwrap().err, 0);
         answered += 1;
     }
+
     assert_eq!(client.get_all_children_number("/a").unwrap(), 2999);
     for _ in 0..3000 {
         assert!(watcher.notification(TIMEOUT).unwrap().is_some());
     }
+
     // A name of 1 MiB.
     let long = format!("/{}", "x".repeat(1 << 20));
     client.create(&long, Some(b"y"), OPEN_ACL_UNSAFE.clone(), Create::Persistent).unwrap();
@@ -202,6 +212,7 @@ fn client_that_never_reads_is_throttled_or_closed_and_others_are_served() {
     let mut other = connect(&address);
     let data = vec![7; 500_000];
     other.create("/a", Some(&data), OPEN_ACL_UNSAFE.clone(), Create::Persistent).unwrap();
+
     // One client requests 10 GB of responses.
     let options = Options { keep_alive: false, ..Options::default() };
     let mut requester = Client::connect_with(&address, options.clone()).unwrap();
@@ -213,25 +224,30 @@ fn client_that_never_reads_is_throttled_or_closed_and_others_are_served() {
     for _ in 0..20_000 {
         requester.send_raw(op::GET_DATA, &body).unwrap();
     }
+
     // Another client gets notifications with a path of half a megabyte.
     let mut watcher = Client::connect_with(&address, options).unwrap();
     let long = format!("/{}", "x".repeat(500_000));
     other.create(&long, None, OPEN_ACL_UNSAFE.clone(), Create::Persistent).unwrap();
     watcher.add_watch(&long, AddWatchMode::Persistent).unwrap();
+
     let max_unsent_bytes = |keeper: &Keeper| {
         let max_unsent_bytes = keeper.core().ask(|core| {
             core.connections().map(|(_, connection)| connection.unsent_bytes()).max().unwrap_or_default()
         });
         max_unsent_bytes.unwrap()
     };
+
     let mut peak_bytes = 0;
     for _ in 0..60 {
         other.set_data(&long, Some(b"x"), -1).unwrap();
         peak_bytes = peak_bytes.max(max_unsent_bytes(&keeper));
     }
+
     assert!(peak_bytes < 20 << 20, "{peak_bytes} bytes are held for one client");
     assert!(peak_bytes > 8 << 20, "the test does not come to the limits: {peak_bytes}");
     assert_eq!(keeper.core().ask(|core| core.counters().slow_clients_closed), Some(1));
+
     // The throttled client gets its responses once it reads.
     for _ in 0..100 {
         assert_eq!(requester.receive().unwrap().err, 0);
@@ -243,6 +259,7 @@ fn throttled_client_causes_no_busy_loop() {
     let (keeper, address) = start(ServerOptions::default());
     let mut other = connect(&address);
     other.create("/a", Some(&[7; 900_000]), OPEN_ACL_UNSAFE.clone(), Create::Persistent).unwrap();
+
     let options = Options { keep_alive: false, ..Options::default() };
     let mut requester = Client::connect_with(&address, options).unwrap();
     let mut body = Vec::new();
@@ -251,6 +268,7 @@ fn throttled_client_causes_no_busy_loop() {
     for _ in 0..5_000 {
         requester.send_raw(op::GET_DATA, &body).unwrap();
     }
+
     std::thread::sleep(Duration::from_millis(300));
     let used = || keeper.core().ask(|_| thread_cpu_ticks()).unwrap();
     let before = used();

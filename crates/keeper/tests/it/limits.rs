@@ -109,13 +109,16 @@ fn response_over_the_size_limit_is_rejected() {
     let mut server = Server::with_limits(Limits { answer_bytes: 10_000, ..Limits::default() });
     let id = server.connect();
     assert_eq!(server.round_trip(id, 1, &create("/a", &[7; 1000], 0)), [(1, 0)]);
+
     let many = |count| Request::MultiRead((0..count).map(|_| get("/a")).collect());
     assert_eq!(server.round_trip(id, 2, &many(9)), [(2, 0)]);
     assert_eq!(server.round_trip(id, 3, &many(10_000)), [(3, BAD_ARGUMENTS)]);
+
     for at in 0..11 {
         let path = format!("/a/{at}{}", "x".repeat(1000));
         assert_eq!(server.round_trip(id, 4, &create(&path, b"", 1)), [(4, 0)]);
     }
+
     let children = Request::GetChildren { path: "/a".into(), watch: true, with_stat: false };
     assert_eq!(server.round_trip(id, 5, &children), [(5, BAD_ARGUMENTS)]);
     assert!(server.0.watches().is_empty());
@@ -129,15 +132,18 @@ fn a_client_that_reads_no_notifications_is_closed() {
     let slow = server.connect();
     let other = server.connect();
     assert_eq!(server.round_trip(slow, 1, &Request::AddWatch { path: "/".into(), mode: 1 }), [(1, 0)]);
+
     // A client that reads can receive any number of notifications.
     for at in 0..100 {
         assert_eq!(server.round_trip(other, at, &create(&format!("/r{at}"), b"", 0)), [(at, 0)]);
         assert_eq!(server.take(slow), [(xid::NOTIFICATION, 0)]);
     }
+
     for at in 0..100 {
         assert_eq!(server.round_trip(other, at, &create(&format!("/s{at}"), b"", 0)), [(at, 0)]);
         assert!(server.0.connection(slow).unwrap().out.len() < 2100);
     }
+
     assert!(!server.is_open(slow) && server.0.connection(slow).unwrap().out.is_empty());
     assert_eq!(server.0.counters().slow_clients_closed, 1);
     assert!(server.0.watches().is_empty());
@@ -150,6 +156,7 @@ fn reads_are_backpressured_and_stay_in_order() {
     let mut server = Server::new(CoreOptions { max_queued_bytes: 2000, ..CoreOptions::default() });
     let id = server.connect();
     assert_eq!(server.round_trip(id, 0, &create("/a", &[7; 1000], 0)), [(0, 0)]);
+
     for xid in 1..=6 {
         server.send(id, xid, &get("/a"));
     }
@@ -157,6 +164,7 @@ fn reads_are_backpressured_and_stay_in_order() {
     server.0.oversized_packet(id, &[0, 0, 0, 8, 0, 0, 0, 1]);
     server.send(id, 9, &get("/a"));
     assert!(server.0.throttled(id));
+
     server.commit();
     assert!(server.0.connection(id).unwrap().out.len() < 4000);
     let mut responses = server.take(id);
@@ -165,6 +173,7 @@ fn reads_are_backpressured_and_stay_in_order() {
         assert!(server.0.connection(id).unwrap().out.len() < 4000);
         responses.extend(server.take(id));
     }
+
     let expected: Responses = (1..=9).map(|xid| (xid, if xid == 8 { BAD_ARGUMENTS } else { 0 })).collect();
     assert_eq!(responses, expected);
     assert!(!server.0.throttled(id));
@@ -208,16 +217,19 @@ fn identities_per_connection_are_limited() {
 fn auth_acl_expansion_is_limited() {
     let mut server = Server::new(CoreOptions::default());
     let id = server.connect();
+
     for user in 0..15 {
         let auth = format!("{}{user}:p", "u".repeat(1000));
         server.send(id, xid::AUTH, &Request::Auth { scheme: "digest".into(), auth: auth.as_bytes() });
     }
     server.take(id);
+
     let list =
         |length: i32| -> Acls { (1..=length).map(|perms| Acl { perms, id: Id::new("auth", "") }).collect() };
     assert_eq!(server.round_trip(id, 1, &create_with("/a", b"", 0, list(50))), [(1, 0)]);
     let too_long = create_with("/b", b"", 0, list(10_000));
     assert_eq!(server.round_trip(id, 2, &too_long), [(2, Code::InvalidAcl as i32)]);
+
     // Each operation is within the limit, but their sum is not.
     let part = |at: usize| create_with(&format!("/m{at}"), b"", 0, list(50));
     server.send(id, 3, &Request::Multi((0..300).map(part).collect()));
@@ -231,17 +243,20 @@ fn auth_acl_expansion_is_limited() {
 fn watches_have_a_limit() {
     let mut server = Server::with_limits(Limits { watch_bytes: 10_000, ..Limits::default() });
     let id = server.connect();
+
     let exists = |at: i32| Request::Exists { path: format!("/{at}").into(), watch: true };
     let responses: Vec<i32> = (0..100).map(|at| server.round_trip(id, at, &exists(at))[0].1).collect();
     let refused = responses.iter().filter(|err| **err == Code::ThrottledOp as i32).count();
     assert!((20..=30).contains(&refused), "{refused}");
     assert_eq!(server.0.counters().watches_refused, refused as u64);
+
     // Existing watches can be set again, and are removed with the connection.
     assert_eq!(server.round_trip(id, 1, &exists(1)), [(1, Code::NoNode as i32)]);
     let paths: Vec<_> = (0..100).map(|at| format!("/{at}").into()).collect();
     let many = SetWatches { relative_zxid: 0, exist: paths, ..SetWatches::default() };
     server.send(id, xid::SET_WATCHES, &Request::SetWatches(many));
     assert!(!server.is_open(id) && server.0.watches().is_empty());
+
     // A removed watch makes room for another.
     let id = server.connect();
     for at in 0..1000 {
@@ -256,11 +271,13 @@ fn closing_a_session_with_long_ephemeral_paths_logs_a_small_transaction() {
     let mut server = Server::new(CoreOptions::default());
     let id = server.connect();
     let other = server.connect();
+
     for at in 0..3 {
         let path = format!("/{at}{}", "x".repeat(500_000));
         assert_eq!(server.round_trip(id, at, &create(&path, b"", 1)), [(at, 0)]);
     }
     assert_eq!(server.0.tree().ephemerals_count(), 3);
+
     server.send(id, 9, &Request::CloseSession);
     let logged = server.commit();
     assert!(logged.len() < 100);
@@ -277,14 +294,17 @@ fn large_requests_in_progress_are_limited() {
     let mut server = Server::with_limits(limits);
     let id = server.connect();
     let other = server.connect();
+
     for xid in 0..4 {
         server.send(id, xid, &create(&format!("/{xid}"), &[0; 1100], 0));
     }
     server.send(id, 4, &create("/small", &[0; 100], 0));
     assert!(server.is_open(id));
+
     server.send(other, 5, &create("/other", &[0; 1100], 0));
     assert!(!server.is_open(other));
     assert_eq!(server.0.counters().large_requests_rejected, 1);
+
     server.commit();
     assert_eq!(server.take(id).len(), 5);
     assert_eq!(server.round_trip(id, 6, &create("/again", &[0; 1100], 0)), [(6, 0)]);
@@ -337,8 +357,10 @@ fn restores_and_http_connections_have_a_limit() {
         compression: Default::default(),
         secured: None,
     };
+
     let keeper = Keeper::start(ServerOptions { admin: Some(admin), ..ServerOptions::default() }).unwrap();
     let address = keeper.admin_address().unwrap();
+
     // A snapshot with a 1 MB ACL.
     let mut snapshot = b"ZKSN\0\0\0\x02\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\x01\0\0\0\0\0\0\0\x01".to_vec();
     snapshot.int(1);
@@ -349,6 +371,7 @@ fn restores_and_http_connections_have_a_limit() {
          Connection: close\r\n\r\n",
         snapshot.len()
     );
+
     let mut stream = TcpStream::connect(address).unwrap();
     stream.write_all(head.as_bytes()).unwrap();
     stream.write_all(&snapshot[..150_000]).unwrap();
@@ -357,6 +380,7 @@ fn restores_and_http_connections_have_a_limit() {
     let answer = String::from_utf8_lossy(&received[..length]);
     assert!(answer.contains("the snapshot is too large"), "{answer}");
     drop(stream);
+
     // At the connection limit, the connection that has been idle longest is evicted for a new one.
     let mut silent: Vec<TcpStream> = (0..100).map(|_| TcpStream::connect(address).unwrap()).collect();
     let mut late = TcpStream::connect(address).unwrap();

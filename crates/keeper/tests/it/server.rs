@@ -26,6 +26,7 @@ fn each_port_has_its_own_count_of_connections() {
     let path = |name: &str| dir.path().join(name).display().to_string();
     let own = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();
     std::fs::write(path("key.pem"), own.signing_key.serialize_pem() + &own.cert.pem()).unwrap();
+
     let (config, _) = Config::from_pairs([
         ("dataDir", path("data")),
         ("secureClientPort", "0".to_owned()),
@@ -33,6 +34,7 @@ fn each_port_has_its_own_count_of_connections() {
         ("ssl.clientAuth", "none".to_owned()),
     ])
     .unwrap();
+
     let keeper = Keeper::start(ServerOptions {
         secure_client_addresses: vec![SocketAddr::from(([127, 0, 0, 1], 0))],
         tls: Some(tls::ServerTls::of_clients(&config.tls).unwrap()),
@@ -42,12 +44,14 @@ fn each_port_has_its_own_count_of_connections() {
         ..ServerOptions::default()
     })
     .unwrap();
+
     let client = keeper.client_address();
     let secure = keeper.secure_client_address();
     let first = connect(client);
     let first_secure = connect(secure);
     assert_eq!((first.1, first_secure.1), (true, true));
     assert_eq!((connect(client).1, connect(secure).1), (false, false));
+
     drop(first);
     // The server may not notice immediately that the first connection is closed.
     assert!((0..50).any(|_| connect(client).1));

@@ -135,12 +135,14 @@ fn recovery_makes_unsynced_entries_durable() {
 fn log_cut_at_any_offset_is_truncated_after_its_last_complete_entry() {
     let disk = SimDisk::new();
     let mut server = start(&disk).unwrap();
+
     for _ in 1..=4 {
         server.append();
     }
     server.log.roll().unwrap();
     let path = Path::new(DIR).join("log.1");
     let whole = disk.bytes(&path).unwrap();
+
     let mut last = 0;
     // The lengths include truncations within the header.
     for length in 0..=whole.len() {
@@ -149,6 +151,7 @@ fn log_cut_at_any_offset_is_truncated_after_its_last_complete_entry() {
             let mut bytes = whole[..length].to_vec();
             bytes.resize(length + padding, 0);
             copy.put(&path, &bytes);
+
             let mut server = check(&copy, last, 4, &format!("length {length}, padding {padding}"));
             last = server.tree.last_zxid();
             server.append();
@@ -279,11 +282,13 @@ fn a_real_directory_with_snapshots_of_every_compression_opens_again() {
     let temporary = tempfile::tempdir().unwrap();
     let data = std::env::var_os("KEEPER_FILES_DIR").map_or(temporary.path().into(), std::path::PathBuf::from);
     let disk: Arc<dyn Disk> = Arc::new(RealDisk);
+
     let open = || {
         let dirs = DataDirs::open(&data, None, true).unwrap();
         let recovered = recover(disk.clone(), &dirs, &RecoverOptions::default()).unwrap();
         Server { tree: recovered.tree, log: recovered.log, disk: disk.clone(), dirs }
     };
+
     let mut server = open();
     for compression in [Compression::Gzip, Compression::Snappy, Compression::None] {
         for _ in 0..20 {
@@ -294,11 +299,13 @@ fn a_real_directory_with_snapshots_of_every_compression_opens_again() {
         snapshot::write(&*disk, &server.dirs.snapshots, &server.tree.freeze(), &sessions, compression)
             .unwrap();
     }
+
     for _ in 0..20 {
         server.append();
         server.log.commit().unwrap();
     }
     drop(server);
+
     let server = open();
     assert_eq!(server.tree.last_zxid(), 80);
     assert!(server.znodes() == expected(80));

@@ -28,12 +28,15 @@ fn zookeeper_client_crate_works_against_the_keeper() {
 
 async fn znodes(cluster: &str) {
     let client = zk::Client::connect(cluster).await.unwrap();
+
     let (created, _) = client.create("/z", b"one", PERSISTENT).await.unwrap();
     assert_eq!((created.version, created.data_length), (0, 3));
     assert_eq!(client.create("/z", b"", PERSISTENT).await.unwrap_err(), zk::Error::NodeExists);
+
     let stat = client.set_data("/z", b"second", Some(0)).await.unwrap();
     assert_eq!(client.set_data("/z", b"", Some(0)).await.unwrap_err(), zk::Error::BadVersion);
     assert_eq!(client.get_data("/z").await.unwrap(), (b"second".to_vec(), stat));
+
     for number in 0..3 {
         let (_, sequence) = client.create("/z/s-", b"", SEQUENTIAL).await.unwrap();
         assert_eq!(sequence.into_i64(), number);
@@ -43,7 +46,9 @@ async fn znodes(cluster: &str) {
     assert_eq!(children, ["s-0000000000", "s-0000000001", "s-0000000002"]);
     assert_eq!(client.count_descendants_number("/z").await.unwrap(), 3);
     assert_eq!(client.list_ephemerals("/z").await.unwrap().len(), 3);
+
     assert_eq!(client.delete("/z", None).await.unwrap_err(), zk::Error::NotEmpty);
+
     client.create("/c", b"", &zk::CreateMode::Container.with_acls(zk::Acls::anyone_all())).await.unwrap();
     let with_ttl_options = PERSISTENT.clone().with_ttl(Duration::from_secs(60));
     client.create("/t", b"", &with_ttl_options).await.unwrap();
@@ -71,14 +76,17 @@ async fn multis(cluster: &str) {
 async fn watches(cluster: &str) {
     let client = zk::Client::connect(cluster).await.unwrap();
     let other = zk::Client::connect(cluster).await.unwrap();
+
     let (_, created) = client.check_and_watch_stat("/w").await.unwrap();
     let mut below = client.watch("/w", zk::AddWatchMode::PersistentRecursive).await.unwrap();
     other.create("/w", b"", PERSISTENT).await.unwrap();
     assert_eq!(created.changed().await.event_type, zk::EventType::NodeCreated);
+
     let (_, _, changed) = client.get_and_watch_data("/w").await.unwrap();
     other.create("/w/a", b"", PERSISTENT).await.unwrap();
     other.set_data("/w", b"x", None).await.unwrap();
     assert_eq!(changed.changed().await.event_type, zk::EventType::NodeDataChanged);
+
     let mut seen = Vec::new();
     for _ in 0..3 {
         let event = below.changed().await;

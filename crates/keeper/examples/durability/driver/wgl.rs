@@ -59,6 +59,7 @@ impl Events {
             order.push((operation.returned.max(operation.called), true, at));
         }
         order.sort_unstable();
+
         let end = Event { operation: usize::MAX, is_call: false, previous: 0, next: 0 };
         let mut positions = vec![(0, 0); history.len()];
         let mut events = vec![end];
@@ -70,6 +71,7 @@ impl Events {
             }
             events.push(Event { operation, is_call: !is_return, previous: at - 1, next: at + 1 });
         }
+
         events[0].next = 1;
         events.push(Event { previous: events.len() - 1, ..end });
         Events { events, positions }
@@ -138,6 +140,7 @@ pub(crate) fn check<S: Clone + Eq + Hash, O>(
     let mut choices: Vec<Choice<S>> = Vec::new();
     let mut farthest = (0, 0);
     let mut at = events.first();
+
     while !events.is_empty() {
         let Event { operation, is_call, next, .. } = events.events[at];
         let (operation, mut states, otherwise) = if is_call {
@@ -155,6 +158,7 @@ pub(crate) fn check<S: Clone + Eq + Hash, O>(
             state = before;
             (operation, others, events.events[events.positions[operation].0].next)
         };
+
         at = otherwise;
         while let Some(new) = states.pop() {
             ordered.flip(operation);
@@ -167,6 +171,7 @@ pub(crate) fn check<S: Clone + Eq + Hash, O>(
             }
             ordered.flip(operation);
         }
+
         if tried.len() > MAX_SEARCH_STEPS {
             return Err(CheckFailure::TooLong(tried.len()));
         }

@@ -257,6 +257,7 @@ fn leader_exchanges_match_apache_tests() {
             Sends(Packet::UpToDate),
         ]
     };
+
     run_exchange("testNormalRun", 1, 1, run(0));
     run_exchange("testLeaderBehind", 1, 1, run(20));
 

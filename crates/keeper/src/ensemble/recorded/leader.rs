@@ -79,6 +79,7 @@ fn replay_as(
     let mut votes = before.iter().filter_map(notification).filter(|message| message.state == State::Looking);
     let own = votes.rfind(|message| message.vote.leader == leader);
     let mut own = own.map_or(Vote { leader, zxid: 0, epoch: 0 }, |message| message.vote);
+
     if own.epoch + 1 < epoch {
         // The leader was designated without an election, so it had the same history as its learners.
         for line in lines {

@@ -24,6 +24,7 @@ fn replay_as(learner: i64, conversation: &[&RecordedPacket], all: &[RecordedPack
     let leader = conversation[0].to;
     let configurations = configurations(all);
     let reconfig = configurations.keys().any(|version| *version != 0);
+
     let stored = match zxid::counter(last_zxid) {
         0 => Stored { since: last_zxid, ..Stored::default() },
         _ => Stored {
@@ -31,10 +32,12 @@ fn replay_as(learner: i64, conversation: &[&RecordedPacket], all: &[RecordedPack
             ..Stored::default()
         },
     };
+
     let epochs = Epochs { accepted: accepted_epoch, current: current_epoch.unwrap_or(accepted_epoch) };
     let settings = Settings { reconfig, ..Settings::default() };
     let members = configurations[&config_version].clone();
     let mut peer = Peer::new(learner, members, settings, Stored { epochs, ..stored });
+
     let effects = elect(&mut peer, Vote { leader, zxid: i64::MAX, epoch: i64::MAX });
     assert!(effects.iter().any(|effect| matches!(effect, Effect::Dial(to) if *to == leader)));
 

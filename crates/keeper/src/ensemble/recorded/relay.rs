@@ -86,14 +86,17 @@ fn observers_replicate_from_a_follower() {
 
     let commits = Packet::Commits { first: at(2, 1), last: at(2, 1) };
     let sent = follower.deliver(Event::Packet(LEADER, commits));
-    assert!(matches!(&sent[..], [Effect::Send(OBSERVER, Packet::Informs(of))] if *of == txns(at(2, 1))));
+    assert!(matches!(&sent[..], [Effect::Send(OBSERVER, Packet::Informs(informs))] if *informs == txns(at(2, 1))));
+
     let request =
         ForwardedRequest { session_id: 1, cxid: 1, op: op::SYNC, request: Box::default(), ids: vec![] };
     let sent = follower.deliver(Event::Packet(OBSERVER, Packet::Request(request)));
     assert!(matches!(sent[..], [Effect::Request(OBSERVER, _)]));
+
     let learners: Vec<_> =
         follower.0.learners().map(|(link, info, synced)| (link, info.id, synced)).collect();
     assert_eq!(learners, [(OBSERVER, 4, true)]);
+
     assert!(
         follower
             .deliver(Event::Closed(LEADER))

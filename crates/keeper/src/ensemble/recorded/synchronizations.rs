@@ -105,12 +105,14 @@ fn sent(since: i64, log: &[(i64, i64)], learner_zxid: i64) -> String {
     let epochs = Epochs { accepted: 20, current: 20 };
     let mut peer = Peer::new(1, members, Settings::default(), Stored { epochs, since, ranges: log.to_vec() });
     elect(&mut peer, Vote { leader: 1, zxid: last, epoch: 20 });
+
     let info = Packet::LearnerInfo { id: 2, observer: false, accepted_epoch: 20, config_version: 0 };
     let promise = Packet::AckEpoch { last_zxid: learner_zxid, current_epoch: Some(0) };
     let mut effects = Vec::new();
     for packet in [info, promise] {
         peer.step(Event::Packet(7, packet), 1000, &mut effects);
     }
+
     let mut sync_mode = None;
     let mut sent_ranges = Vec::new();
     for effect in effects {

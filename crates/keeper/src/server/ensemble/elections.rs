@@ -153,11 +153,13 @@ impl ElectionConnections {
             false => format!("{}:{}", address.host, address.election_port),
         });
         let greeting = Greeting { id: *id, addresses: own.collect() };
+
         let mut stream = dial(addresses, |address| address.election_port, security, security.connect_time)?;
         let mut bytes = Vec::new();
         greeting.write(*multi_address, &mut bytes);
         stream.write_all(&bytes)?;
         auth::authenticate_to_peer(&mut stream, super::first_host(addresses), security.sasl.as_deref())?;
+
         if to < *id {
             return Ok(Some(stream));
         }

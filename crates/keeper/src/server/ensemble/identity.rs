@@ -80,9 +80,11 @@ pub(super) fn write(
     if read(disk, &path)?.as_deref() == Some(&text) {
         return Ok(());
     }
+
     let mut file = disk.create(&temporary).map_err(io_error("create", &temporary))?;
     file.write_at(0, text.as_bytes()).map_err(io_error("write to", &temporary))?;
     file.sync_data().map_err(io_error("sync", &temporary))?;
+
     disk.rename(&temporary, &path).map_err(io_error("replace", &path))?;
     disk.sync_dir(dir).map_err(io_error("sync the directory", dir))
 }
@@ -95,6 +97,7 @@ mod tests {
     #[test]
     fn data_directory_of_another_server_or_ensemble_is_rejected() {
         let dir = tempfile::tempdir().unwrap();
+
         let members = |hosts: &[&str]| {
             let lines: Vec<String> = hosts
                 .iter()
@@ -103,13 +106,16 @@ mod tests {
                 .collect();
             Members::parse(&lines.join("\n")).unwrap()
         };
+
         std::fs::create_dir(dir.path().join(VERSION_DIR)).unwrap();
         std::fs::write(dir.path().join(VERSION_DIR).join("log.1"), "").unwrap();
         let check_as = |id, hosts: &[&str]| check(&RealDisk, dir.path(), id, &members(hosts));
+
         check_as(2, &["a", "b", "c"]).unwrap();
         write(&RealDisk, dir.path(), 2, &members(&["a", "b", "c"])).unwrap();
         check_as(2, &["a", "b", "c"]).unwrap();
         check_as(2, &["a", "new", "newer", "d"]).unwrap();
+
         let message = check_as(3, &["a", "b", "c"]).unwrap_err().to_string();
         assert!(message.contains("server 2, but this is server 3"), "{message}");
         let message = check_as(2, &["x", "y", "z"]).unwrap_err().to_string();
@@ -117,6 +123,7 @@ mod tests {
             message.contains("an ensemble of a:2888:3888, b:2888:3888, c:2888:3888, none of which"),
             "{message}"
         );
+
         // Following the advice in the error message resolves the error.
         assert!(message.contains(&format!("remove {}", dir.path().join(OWNER_FILE).display())), "{message}");
         std::fs::remove_file(dir.path().join(OWNER_FILE)).unwrap();

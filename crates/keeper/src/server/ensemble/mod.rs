@@ -159,9 +159,11 @@ impl Network {
         if let Some((disk, dir)) = &ports.data {
             identity::write(&**disk, dir, options.id, &options.members)?;
         }
+
         ports
             .register(registry, first_token)
             .map_err(|source| ServerError::System { doing: "wait for other servers", source })?;
+
         let elections = ElectionConnections::new(
             options.id,
             options.multi_address,
@@ -169,6 +171,7 @@ impl Network {
             options.security.clone(),
             events.clone(),
         );
+
         let links = Arc::new(Links {
             next: AtomicU64::new(1),
             open: Default::default(),
@@ -178,6 +181,7 @@ impl Network {
             connect_timeout: options.connect_timeout,
             extended_types: options.extended_types,
         });
+
         Ok(Network {
             options,
             elections,

@@ -64,6 +64,7 @@ impl Ports {
         if let Some((disk, dir)) = &data {
             identity::check(&**disk, dir, *id, members)?;
         }
+
         let mut ports = Ports {
             id: *id,
             listen_on_all: *listen_on_all,
@@ -74,6 +75,7 @@ impl Ports {
             retry_at: None,
             data,
         };
+
         ports.wanted = ports.bindings(members);
         for binding in ports.wanted.clone() {
             let listener = listen(&binding, *bind_tries)?;
@@ -208,6 +210,7 @@ fn listen_once(binding: &Binding) -> Result<TcpListener, ServerError> {
     if binding.host.is_none() {
         addresses.push(SocketAddr::from(([0, 0, 0, 0], port)));
     }
+
     let mut failure = io::Error::other("the host name resolves to no address");
     for address in &addresses {
         match TcpListener::bind(*address) {
@@ -215,6 +218,7 @@ fn listen_once(binding: &Binding) -> Result<TcpListener, ServerError> {
             Err(error) => failure = error,
         }
     }
+
     let address = addresses.first().copied().unwrap_or(SocketAddr::from(([0, 0, 0, 0], port)));
     Err(ServerError::ListenQuorum { address, source: failure })
 }
@@ -234,6 +238,7 @@ mod tests {
         let [quorum, election, other, observers] = [free_port(), free_port(), free_port(), free_port()];
         let members = |line: &str| Members::parse(&format!("server.1={line}\nserver.2=b:1:2")).unwrap();
         let first = members(&format!("127.0.0.1:{quorum}:{election}"));
+
         let mut ports = Ports {
             id: 1,
             listen_on_all: false,
@@ -245,11 +250,14 @@ mod tests {
             data: None,
         };
         let is_listening = |port: u16| TcpStream::connect(("127.0.0.1", port)).is_ok();
+
         ports.apply_members(&first);
         assert_eq!([quorum, election, observers, other].map(is_listening), [true, true, true, false]);
+
         ports.apply_members(&members(&format!("127.0.0.1:{other}:{election}:observer")));
         assert_eq!([quorum, election, observers, other].map(is_listening), [false, true, false, true]);
         assert_eq!(ports.listeners.len(), 3, "places are taken again");
+
         // A removed member keeps listening, and can rejoin.
         ports.apply_members(&Members::parse("server.2=b:1:2").unwrap());
         assert!(is_listening(election));

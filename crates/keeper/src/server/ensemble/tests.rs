@@ -116,16 +116,19 @@ fn peer_certificate_must_be_trusted_and_match_the_host() {
         (settings.verify_servers, settings.verify_clients) = (verify, verify);
         certificates.side(&settings)
     };
+
     assert!(can_communicate(connect(with("one", true), with("two", true))));
     for (from, to) in [("stranger", "two"), ("one", "stranger")] {
         assert!(!can_communicate(connect(with(from, false), with(to, false))), "{from} to {to}: not trusted");
     }
+
     let (error, _) = connect(with("one", true), with("elsewhere", true));
     let error = error.unwrap_err().to_string();
     assert!(error.contains("for elsewhere.invalid, not for 127.0.0.1"), "{error}");
     let (_, error) = connect(with("elsewhere", true), with("two", true));
     let error = error.unwrap_err().to_string();
     assert!(error.contains("for elsewhere.invalid, which matches neither 127.0.0.1 nor"), "{error}");
+
     assert!(can_communicate(connect(with("one", false), with("elsewhere", false))));
     assert!(can_communicate(connect(with("elsewhere", false), with("two", false))));
 }
@@ -150,16 +153,19 @@ fn tls_stream_transfers_large_data_in_both_directions_at_once() {
     let (dialled, accepted) = connect(one, two);
     let mut dialled = dialled.unwrap();
     let mut accepted = accepted.unwrap();
+
     let mut words = [0; 11];
     accepted.read_exact(&mut words).unwrap();
     accepted.unread(&words);
     accepted.read_exact(&mut words).unwrap();
     assert_eq!(words, *b"first words");
+
     let bytes: Vec<u8> = (0..3_000_000_u32).map(|at| (at / 7) as u8).collect();
     let ends = [(dialled.clone(), 1000), (accepted.clone(), 100_000)].map(|(mut stream, piece)| {
         let bytes = bytes.clone();
         thread::spawn(move || bytes.chunks(piece).try_for_each(|piece| stream.write_all(piece)).unwrap())
     });
+
     let other = thread::spawn(move || {
         let mut read = vec![0; 3_000_000];
         accepted.read_exact(&mut read).map(|()| read)

@@ -316,6 +316,7 @@ fn feed(
     if core.connection(id).is_none_or(|connection| connection.phase == Phase::Closing) {
         return;
     }
+
     let is_command = |word: &[u8; 4]| crate::four_letter::is_command(word);
     input.feed(bytes, options.max_packet_bytes, is_command, |item| match item {
         Item::Packet(packet) => core.packet(id, packet),

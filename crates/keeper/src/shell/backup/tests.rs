@@ -147,18 +147,22 @@ fn https_backup_requires_a_trusted_certificate() {
 fn directory_backup_supports_point_in_time_restore() {
     let dir = tempfile::tempdir().unwrap();
     let path = |name: &str| dir.path().join(name);
+
     let (running, mut client) = keeper(&path("data"), Compression::None);
     create(&mut client, "/a");
     create(&mut client, "/b");
+
     // An online backup makes the server take a snapshot between the writes.
     run(&format!("backup --admin {} {}", running.admin_address().unwrap(), path("first").display())).unwrap();
     std::thread::sleep(Duration::from_millis(5));
     let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap().as_millis() as i64;
     std::thread::sleep(Duration::from_millis(5));
     create(&mut client, "/c");
+
     let backup = path("backup");
     let output = run(&format!("backup --data-dir {} {}", path("data").display(), backup.display())).unwrap();
     assert!(output.contains("as of transaction 0x4\nand its log since transaction 0x0, "), "{output}");
+
     drop(client);
     running.stop().unwrap();
 
@@ -194,17 +198,21 @@ fn incomplete_backup_never_restores_a_wrong_state() {
     let path = |name: &str| dir.path().join(name);
     let (running, mut client) = keeper(&path("data"), Compression::None);
     (0..20).for_each(|n| create(&mut client, &format!("/{n}")));
+
     let backup = path("backup");
     run(&format!("backup --data-dir {} {}", path("data").display(), backup.display())).unwrap();
+
     let restore = |from: &Path| {
         let restored = run(&format!("restore --data-dir {} {}", path("new").display(), from.display()));
         assert!(!path("new").exists());
         restored.unwrap_err()
     };
+
     // Try the server's own directory, a missing one, and a target that is not empty.
     for from in [path("data"), path("nothing")] {
         assert!(restore(&from).contains("it has no backup.json"));
     }
+
     let again = run(&format!("backup --data-dir {} {}", path("data").display(), backup.display()));
     assert!(again.unwrap_err().contains("is not empty"));
     let empty = run(&format!("backup --data-dir {} {}", path("nothing").display(), path("other").display()));
@@ -255,6 +263,7 @@ fn restore_to_an_ensemble_member_is_rejected() {
     let backup = dir.path().join("backup");
     let (keeper, _) = keeper(&dir.path().join("data"), Compression::None);
     run(&format!("backup --admin {} {}", keeper.admin_address().unwrap(), backup.display())).unwrap();
+
     // An AdminServer that answers one request.
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();
@@ -266,6 +275,7 @@ fn restore_to_an_ensemble_member_is_rejected() {
         write!(stream, "HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n{answer}", answer.len()).unwrap();
         String::from_utf8_lossy(&request[..length]).into_owned()
     });
+
     let error = run(&format!("restore --admin {address} {}", backup.display())).unwrap_err();
     assert!(error.contains("is a follower in an ensemble"), "{error}");
     assert!(mock_server.join().unwrap().starts_with("GET /commands/server_stats "));
