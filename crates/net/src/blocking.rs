@@ -146,11 +146,13 @@ impl Server {
             Some((login, host)) => (Some(login), host),
             None => (None, authority),
         };
+
         let url = format!("{scheme}://{host}{path}");
         let parsed: Uri = url.parse().ok()?;
         if !["http", "https"].contains(&parsed.scheme_str()?) || parsed.host()?.is_empty() {
             return None;
         }
+
         let login = login.or(url_credentials).map(|login| format!("Basic {}", STANDARD.encode(login)));
         let mut login = login.map(HeaderValue::try_from).transpose().ok()?;
         login.iter_mut().for_each(|login| login.set_sensitive(true));
@@ -181,6 +183,7 @@ impl Server {
     ) -> Result<BufferedResponse, RequestError> {
         // A trailing `/` may matter to the server, so remove it only when a path is appended.
         let url = if path.is_empty() { &self.url } else { self.url.trim_end_matches('/') };
+
         let mut request = Request::builder()
             .method(method)
             .uri(format!("{url}{path}"))
@@ -189,6 +192,7 @@ impl Server {
         if let Some(login) = &self.login {
             request = request.header(AUTHORIZATION, login);
         }
+
         let request = request.body(Body::from(body));
         self.client.ask(request.map_err(|error| RequestError::wrong(format!("{self}{path}: {error}")))?)
     }
@@ -232,19 +236,23 @@ mod tests {
     #[test]
     fn requests_use_the_base_url_and_basic_authentication() {
         let (url, server_thread) = server(&["HTTP/1.0 200 OK\r\n\r\n{}", "HTTP/1.1 204 No Content\r\n\r\n"]);
+
         let with_login = url.replace("://", "://ada:a%b@") + "/base/";
         let server = Server::new(&with_login, None, client(Duration::from_secs(20))).expect("a URL");
         assert_eq!(server.to_string(), format!("{url}/base/"));
         let answer = server.ask(Method::GET, "/a?b=c", "text/plain", String::new()).expect("an answer");
         assert_eq!((answer.status.as_u16(), answer.text().as_str()), (200, "{}"));
+
         let server = Server::new(&url, Some("bob:x"), client(Duration::from_secs(20))).expect("a URL");
         assert_eq!(server.ask(Method::GET, "", "text/plain", String::new()).expect("one").status, 204);
+
         let requests = server_thread.join().expect("it has ended");
         let login = |login| format!("authorization: Basic {}\r\n", STANDARD.encode(login));
         assert!(requests[0].starts_with("GET /base/a?b=c HTTP/1.1\r\n"), "{}", requests[0]);
         assert!(requests[0].contains(&login("ada:a%b")), "{}", requests[0]);
         assert!(requests[1].starts_with("GET / HTTP/1.1\r\n"), "{}", requests[1]);
         assert!(requests[1].contains(&login("bob:x")), "{}", requests[1]);
+
         for wrong in ["", "a:1", "ftp://a", "http://", "http://:1", "http://a b", "http://a/\nb"] {
             assert!(Server::new(wrong, None, client(Duration::ZERO)).is_none(), "{wrong}");
         }

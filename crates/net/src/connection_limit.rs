@@ -147,28 +147,34 @@ mod tests {
         let at = |seconds| start + Duration::from_secs(seconds);
         let mut slots = ConnectionSlots::new(4, Duration::from_secs(10));
         let admit = |slots: &mut ConnectionSlots, client, now| slots.admit(client, now).expect("a place");
+
         // B has been idle longest, but has only one connection.
         let b_connection = admit(&mut slots, B, at(0)).number;
         let a_connections: Vec<ConnectionNumber> =
             (1..4).map(|second| admit(&mut slots, A, at(second)).number).collect();
+
         // A connection whose request is being processed is not evicted.
         slots.on_request_head(a_connections[0], false, at(4));
         let new = admit(&mut slots, B, at(5));
         assert_eq!((new.evicted, new.is_over_limit), (Some(a_connections[1]), false));
+
         // Now B has two idle connections, and A has one.
         assert_eq!(admit(&mut slots, A, at(6)).evicted, Some(b_connection));
+
         for number in slots.occupied.keys().copied().collect::<Vec<_>>() {
             slots.on_request_complete(number);
         }
         let late = admit(&mut slots, A, at(7));
         assert_eq!((late.evicted, late.is_over_limit), (None, true));
         slots.on_request_complete(late.number);
+
         for second in 8..11 {
             let next = admit(&mut slots, B, at(second));
             assert!(next.is_over_limit);
             slots.on_request_complete(next.number);
         }
         assert_eq!(slots.admit(B, at(11)), None, "the room is as crowded as it may be");
+
         (late.number..slots.next).for_each(|number| slots.release(number));
         slots.release(a_connections[0]);
         assert!(!admit(&mut slots, A, at(12)).is_over_limit, "there is room again");
@@ -180,21 +186,26 @@ mod tests {
         let at = |seconds| start + Duration::from_secs(seconds);
         let mut slots = ConnectionSlots::new(4, Duration::from_secs(10));
         let admit = |slots: &mut ConnectionSlots, client, now| slots.admit(client, now).expect("a place");
+
         let slow = admit(&mut slots, A, at(0)).number;
         let silent = admit(&mut slots, A, at(0)).number;
         let quick = admit(&mut slots, A, at(0)).number;
+
         for second in 1..12 {
             slots.on_bytes(slow, at(second));
         }
+
         slots.on_bytes(quick, at(1));
         slots.on_request_head(quick, true, at(2));
         // Neither body bytes nor bytes that arrive during processing start the header timeout.
         slots.on_bytes(quick, at(3));
         slots.on_request_complete(quick);
         slots.on_bytes(quick, at(4));
+
         assert_eq!(slots.overdue(at(11)), []);
         assert_eq!(slots.overdue(at(12)), [slow]);
         assert_eq!(slots.overdue(at(99)), [slow], "an answer may take its time");
+
         slots.on_response_ready(quick, at(13));
         slots.on_bytes(quick, at(14));
         slots.release(slow);

@@ -56,6 +56,7 @@ impl OriginPolicy {
             // under another name came through a proxy, so the host name needs no check.
             return None;
         }
+
         if let Some(host) = host
             && peer.is_some_and(|peer| peer.is_loopback())
             && !self.is_own_name(split(host).0, in_hosts)
@@ -66,6 +67,7 @@ impl OriginPolicy {
                  Host."
             ));
         }
+
         match site {
             // Allow navigation to this server's pages, as when a user follows a link.
             Some(_)

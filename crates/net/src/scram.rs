@@ -112,10 +112,12 @@ impl Client {
         if rounds.get() > MAX_CLIENT_ROUNDS {
             return None;
         }
+
         let mechanism = self.mechanism;
         let salted = mechanism.salted_password(password, &salt, rounds);
         let keys = mechanism.server_keys(&salted);
         let (stored_key, server_key) = keys.split_at(salted.len());
+
         let without_proof = format!("c=biws,r={nonce}");
         let auth_message = format!("{},{challenge},{without_proof}", self.first_bare);
         let client_key = mechanism.sign(&salted, "Client Key");

@@ -109,13 +109,16 @@ fn self_signed_server_certificate_is_accepted_if_it_is_in_the_trust_store() {
     params.not_after = rcgen::date_time_ymd(2030, 1, 1);
     let key = rcgen::KeyPair::generate().expect("a key");
     let own = params.self_signed(&key).expect("a certificate").der().clone();
+
     let verify = |trust: &Trust, name: &'static str, seconds| {
         let verifier = servers(trust.clone(), Arc::new(ring::default_provider())).expect("a verifier");
         let name = ServerName::try_from(name).expect("a name");
         verifier.verify_server_cert(&own, &[], &name, &[], unix_time(seconds)).map(drop)
     };
+
     let mut trust = Trust::from(roots(CA));
     expect_rejected(verify(&trust, "localhost", YEAR_2024));
+
     trust.add(own.clone()).expect("it can be read");
     for (host, elsewhere) in
         [(HostCheck::Always, false), (HostCheck::UnlessKnown, true), (HostCheck::Never, true)]
