@@ -222,6 +222,7 @@ impl Model {
                 ModelOutputColumn::Headers => headers(failures()),
             }
         };
+
         (reply_indices, self.output.iter().map(column).collect())
     }
 }
@@ -292,6 +293,7 @@ fn columns(
                 .then_some(ModelOutputColumn::Prediction)
                 .ok_or_else(|| requirement.clone());
         }
+
         let known =
             metadata.iter().find(|(name, _, data_type)| *name == field.name && *data_type == field.data_type);
         known.map(|(_, content, _)| *content).ok_or_else(|| {
@@ -305,6 +307,7 @@ fn columns(
             )
         })
     };
+
     let all: Vec<ModelOutputColumn> = output.iter().map(content).collect::<Result<_, _>>()?;
     if all.iter().filter(|content| **content == ModelOutputColumn::Prediction).count() == 1 {
         Ok(all)
