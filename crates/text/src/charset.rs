@@ -144,14 +144,16 @@ mod tests {
 
     fn read(bytes: &[u8], charset: &str) -> String {
         let charset = Charset::named(charset).unwrap();
+
         // A byte at a time, as from a slow pipe.
         struct SlowReader<'a>(&'a [u8]);
         impl Read for SlowReader<'_> {
             fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
-                let most = into.len().min(1);
-                self.0.read(&mut into[..most])
+                let length = into.len().min(1);
+                self.0.read(&mut into[..length])
             }
         }
+
         let mut fast = String::new();
         let mut slow = String::new();
         CharsetReader::new(bytes, charset).read_to_string(&mut fast).unwrap();

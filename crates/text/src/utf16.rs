@@ -45,11 +45,12 @@ impl<R: Read> Utf16Reader<R> {
         let mut whole = filled;
         if !is_end {
             whole -= filled % 2;
-            let is_half = |unit: u16| (0xd800..0xdc00).contains(&unit);
-            if whole >= 2 && is_half(self.unit(&self.raw[whole - 2..whole])) {
+            let is_high_surrogate = |unit: u16| (0xd800..0xdc00).contains(&unit);
+            if whole >= 2 && is_high_surrogate(self.unit(&self.raw[whole - 2..whole])) {
                 whole -= 2;
             }
         }
+
         let mut text = std::mem::take(&mut self.text);
         text.clear();
         let units = self.raw[..whole].chunks(2).map(|bytes| self.unit(bytes));
@@ -58,6 +59,7 @@ impl<R: Read> Utf16Reader<R> {
             text.extend_from_slice(character.encode_utf8(&mut [0; 4]).as_bytes());
         }
         (self.text, self.at) = (text, 0);
+
         self.raw.copy_within(whole..filled, 0);
         self.pending = filled - whole;
     }
