@@ -27,6 +27,7 @@ fn add_public_key(key: &[u8], certificate: &[u8]) -> Option<Vec<u8>> {
     if dotted(algorithm.inside().expect(tag::OID)?.content)? != EC_PUBLIC_KEY {
         return None;
     }
+
     let mut ec_key = fields.expect(tag::OCTET_STRING)?.inside().sequence()?;
     let ec_version = ec_key.expect(tag::INTEGER)?;
     let secret = ec_key.expect(tag::OCTET_STRING)?;
@@ -34,6 +35,7 @@ fn add_public_key(key: &[u8], certificate: &[u8]) -> Option<Vec<u8>> {
     if ec_key.optional(PUBLIC_KEY_TAG).is_some() {
         return None;
     }
+
     let public = encoded(PUBLIC_KEY_TAG, &[der::names_of(certificate)?.public_key]);
     let ec_key = encoded(tag::SEQUENCE, &[ec_version.whole, secret.whole, &public]);
     let ec_key = encoded(tag::OCTET_STRING, &[&ec_key]);

@@ -99,16 +99,19 @@ fn unprotect(protected: &[u8], password: &[u8]) -> Result<Vec<u8>, String> {
                 .to_owned(),
         );
     }
+
     let data = info.expect(tag::OCTET_STRING).ok_or(CORRUPT)?.content;
     let (salt, rest) = data.split_at_checked(DIGEST_BYTES).ok_or(CORRUPT)?;
     let (encrypted, expected_digest) =
         rest.len().checked_sub(DIGEST_BYTES).map(|at| rest.split_at(at)).ok_or(CORRUPT)?;
+
     let mut block = salt.to_vec();
     let mut key = Vec::with_capacity(encrypted.len());
     for chunk in encrypted.chunks(DIGEST_BYTES) {
         block = Sha1::new().chain_update(password).chain_update(&block).finalize().to_vec();
         key.extend(chunk.iter().zip(&block).map(|(byte, mask)| byte ^ mask));
     }
+
     let digest = Sha1::new().chain_update(password).chain_update(&key).finalize();
     match digest[..] == *expected_digest {
         true => Ok(key),

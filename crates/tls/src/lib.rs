@@ -258,10 +258,12 @@ fn revoked(
     let Some(path) = &settings.revoked else { return Ok(Vec::new()) };
     let what = names.revoked;
     let bytes = std::fs::read(path).map_err(|source| Error::Read { what, path: path.clone(), source })?;
+
     // DER starts with a SEQUENCE tag, and PEM does not.
     if bytes.first() == Some(&der::tag::SEQUENCE) {
         return Ok(vec![bytes.into()]);
     }
+
     let wrong = |problem: String| Error::Content { what, path: path.clone(), problem };
     let lists: Result<Vec<_>, _> = CertificateRevocationListDer::pem_slice_iter(&bytes).collect();
     match lists.map_err(|error| wrong(format!("malformed PEM: {error}")))? {

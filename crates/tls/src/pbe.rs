@@ -54,14 +54,18 @@ fn rounds(der: &mut Der) -> Option<NonZeroU32> {
 fn pbes2(mut parameters: Der, password: &str, data: &[u8]) -> Result<Vec<u8>, String> {
     let mut derivation = parameters.sequence().ok_or(CORRUPT)?;
     let mut cipher = parameters.sequence().ok_or(CORRUPT)?;
+
     let function = oid(&mut derivation).ok_or(CORRUPT)?;
     if function != "1.2.840.113549.1.5.12" {
         return Err(format!("its key derivation function {function} is not supported; only PBKDF2 is"));
     }
+
     let mut derivation = derivation.sequence().ok_or(CORRUPT)?;
     let salt = derivation.expect(tag::OCTET_STRING).ok_or(CORRUPT)?.content;
     let rounds = rounds(&mut derivation).ok_or(CORRUPT)?;
+    // Skip the optional key length, which the cipher determines.
     derivation.optional(tag::INTEGER);
+
     let hash = derivation.sequence().and_then(|mut hash| oid(&mut hash));
     let hash = match hash.as_deref() {
         None | Some("1.2.840.113549.2.7") => pbkdf2::PBKDF2_HMAC_SHA1,
@@ -72,6 +76,7 @@ fn pbes2(mut parameters: Der, password: &str, data: &[u8]) -> Result<Vec<u8>, St
             return Err(format!("its hash algorithm {other} is not supported; only SHA-1 and SHA-2 are"));
         }
     };
+
     let name = oid(&mut cipher).ok_or(CORRUPT)?;
     let iv = cipher.expect(tag::OCTET_STRING).ok_or(CORRUPT)?.content;
     let mut key = [0; 32];
@@ -79,6 +84,7 @@ fn pbes2(mut parameters: Der, password: &str, data: &[u8]) -> Result<Vec<u8>, St
         pbkdf2::derive(hash, rounds, salt, password.as_bytes(), &mut key[..length]);
         key[..length].to_vec()
     };
+
     match &*name {
         "2.16.840.1.101.3.4.1.2" => cbc::<aes::Aes128>(&derive(16), iv, data),
         "2.16.840.1.101.3.4.1.22" => cbc::<aes::Aes192>(&derive(24), iv, data),
@@ -128,17 +134,21 @@ fn derive<D: Digest>(
         bytes.iter().copied().cycle().take(bytes.len().next_multiple_of(block)).collect()
     };
     let mut input = [filled(salt), filled(&password)].concat();
+
     let mut derived = Vec::new();
     loop {
         let mut hash = D::new().chain_update(vec![purpose; block]).chain_update(&input).finalize();
         for _ in 1..rounds {
             hash = D::digest(&hash);
         }
+
         derived.extend_from_slice(&hash);
         if derived.len() >= length {
             derived.truncate(length);
             return derived;
         }
+
+        // Add the repeated hash plus one to each block of the input, as big-endian integers.
         let addend: Vec<u8> = hash.iter().copied().cycle().take(block).collect();
         for chunk in input.chunks_mut(block) {
             let mut carry = 1;

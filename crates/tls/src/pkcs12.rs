@@ -53,29 +53,33 @@ fn decrypt_content(mut info: Der, password: &str) -> Result<Vec<u8>, String> {
             "the content type {kind} is not supported; rewrite the file with keytool or openssl"
         ));
     }
-    let mut parts = || {
-        let mut content = info.expect(tag::CONTEXT_0)?.inside().sequence()?;
-        content.number()?;
-        let mut parts = content.sequence()?;
-        parts.expect(tag::OID)?;
-        let algorithm = parts.sequence()?;
-        let data = parts.value()?;
-        // The octet string is primitive (0x80) or constructed from pieces (0xa0).
-        match data.tag {
-            0x80 => Some((algorithm, data.content.to_vec())),
-            tag::CONTEXT_0 => {
-                let mut pieces = data.inside();
-                let mut whole = Vec::new();
-                while !pieces.is_empty() {
-                    whole.extend_from_slice(pieces.expect(tag::OCTET_STRING)?.content);
-                }
-                Some((algorithm, whole))
-            }
-            _ => None,
-        }
-    };
-    let (algorithm, data) = parts().ok_or(CORRUPT)?;
+
+    let (algorithm, data) = encrypted_parts(info).ok_or(CORRUPT)?;
     pbe::decrypt(algorithm, password, &data)
+}
+
+/// Splits the content of an `encryptedData` into the encryption algorithm and the ciphertext.
+fn encrypted_parts(mut info: Der<'_>) -> Option<(Der<'_>, Vec<u8>)> {
+    let mut content = info.expect(tag::CONTEXT_0)?.inside().sequence()?;
+    content.number()?;
+    let mut parts = content.sequence()?;
+    parts.expect(tag::OID)?;
+    let algorithm = parts.sequence()?;
+    let data = parts.value()?;
+
+    // The octet string is primitive (0x80) or constructed from pieces (0xa0).
+    match data.tag {
+        0x80 => Some((algorithm, data.content.to_vec())),
+        tag::CONTEXT_0 => {
+            let mut pieces = data.inside();
+            let mut whole = Vec::new();
+            while !pieces.is_empty() {
+                whole.extend_from_slice(pieces.expect(tag::OCTET_STRING)?.content);
+            }
+            Some((algorithm, whole))
+        }
+        _ => None,
+    }
 }
 
 impl Bags {

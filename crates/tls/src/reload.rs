@@ -110,6 +110,7 @@ mod tests {
         let directory = tempfile::tempdir().expect("a directory");
         let path = directory.path().join("number");
         std::fs::write(&path, "1").expect("written");
+
         let read = {
             let path = path.clone();
             move || {
@@ -120,15 +121,18 @@ mod tests {
             }
         };
         let reloadable = Reloadable::new("a number", vec![path.clone()], read).expect("read");
+
         let now = |text: &str| {
             std::fs::write(&path, text).expect("written");
             reloadable.state.lock().expect("whole").last_check -= MIN_CHECK_INTERVAL;
             reloadable.current()
         };
         assert_eq!((now("x"), now("22"), now("yyy"), now("3")), (1, 22, 22, 3));
+
         std::fs::remove_file(&path).expect("removed");
         reloadable.state.lock().expect("whole").last_check -= MIN_CHECK_INTERVAL;
         assert_eq!(reloadable.current(), 3);
+
         assert!(Reloadable::new("gone", vec![], || Err::<(), _>("gone")).is_err());
     }
 }

@@ -27,6 +27,7 @@ fn trust(
             problem: format!("cannot parse a certificate: {error}"),
         })?;
     }
+
     let fingerprint = settings.fingerprint.as_ref().map(|text| text.replace(':', "").to_ascii_lowercase());
     let revoked = super::revoked(names, settings)?;
     let host = settings.host;

@@ -71,6 +71,7 @@ fn revoked_certificate_is_rejected_by_both_sides() {
     let directory = tempfile::tempdir().unwrap();
     let authority = authority();
     let [(good, _), (bad, _)] = [7, 8].map(|number| issue_certificate(directory.path(), &authority, number));
+
     let revoked = RevokedCertParams {
         serial_number: SerialNumber::from(8),
         revocation_time: date_time_ymd(2024, 1, 1),
@@ -87,6 +88,7 @@ fn revoked_certificate_is_rejected_by_both_sides() {
         key_identifier_method: KeyIdMethod::Sha256,
     };
     let list = list.signed_by(&authority).unwrap();
+
     let path = directory.path().join("list");
     let with_list = |settings: &Settings| Settings { revoked: Some(path.clone()), ..settings.clone() };
     for bytes in [list.pem().unwrap().into_bytes(), list.der().to_vec()] {
@@ -98,6 +100,7 @@ fn revoked_certificate_is_rejected_by_both_sides() {
         assert!(error[0].starts_with("server") && error[1].starts_with("client"), "{error:?}");
         assert!(error.iter().all(|error| error.contains("Revoked")), "{error:?}");
     }
+
     std::fs::write(&path, "nothing").unwrap();
     let error = server(NAMES, &with_list(&good)).unwrap_err().to_string();
     assert!(error.starts_with("the lists") && error.contains("X509 CRL"), "{error}");
