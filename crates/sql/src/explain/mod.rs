@@ -110,27 +110,30 @@ fn input_distributions(plan: &Plan) -> Vec<Option<String>> {
     exchange_keys(plan).into_iter().flatten().map(distribution).map(Some).collect()
 }
 
+/// One task in the JSON execution plan. `id` is the zero-based index of the vertex.
+fn task_node(id: usize, vertex: &Vertex) -> serde_json::Value {
+    let is_source = vertex.inputs().is_empty();
+    let inputs = vertex.inputs().iter();
+    let inputs = inputs.map(|edge| {
+        serde_json::json!({"id": edge.from + 1, "ship_strategy": edge.exchange.to_uppercase(), "side": "second"})
+    });
+
+    let mut node = serde_json::json!({
+        "id": id + 1,
+        "type": if is_source { format!("Source: {}", vertex.name) } else { vertex.name.clone() },
+        "pact": if is_source { "Data Source" } else { "Operator" },
+        "contents": vertex.name,
+        "parallelism": vertex.parallelism,
+    });
+    if !is_source {
+        node["predecessors"] = inputs.collect();
+    }
+    node
+}
+
 /// The tasks of a job, as EXPLAIN JSON_EXECUTION_PLAN shows them.
 pub(crate) fn tasks(graph: &JobGraph) -> String {
-    let node = |(id, vertex): (usize, &Vertex)| {
-        let is_source = vertex.inputs().is_empty();
-        let inputs = vertex.inputs().iter();
-        let inputs = inputs.map(|edge| {
-            serde_json::json!({"id": edge.from + 1, "ship_strategy": edge.exchange.to_uppercase(), "side": "second"})
-        });
-        let mut node = serde_json::json!({
-            "id": id + 1,
-            "type": if is_source { format!("Source: {}", vertex.name) } else { vertex.name.clone() },
-            "pact": if is_source { "Data Source" } else { "Operator" },
-            "contents": vertex.name,
-            "parallelism": vertex.parallelism,
-        });
-        if !is_source {
-            node["predecessors"] = inputs.collect();
-        }
-        node
-    };
-    let nodes: Vec<_> = graph.vertices.iter().enumerate().map(node).collect();
+    let nodes: Vec<_> = graph.vertices.iter().enumerate().map(|(id, vertex)| task_node(id, vertex)).collect();
     format!("{:#}", serde_json::json!({ "nodes": nodes }))
 }
 

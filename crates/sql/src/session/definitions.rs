@@ -317,6 +317,7 @@ mod tests {
         let databases = first.databases();
         let definitions = first.definitions();
         assert_eq!(definitions.len(), 5);
+
         let mut second = Session::new(config::new());
         for (name, database) in &databases {
             second.define_database(name, database.clone());
@@ -324,16 +325,19 @@ mod tests {
         let by_name = definitions.iter().map(|(name, definition)| (name.clone(), definition));
         assert!(second.define(by_name.clone(), |_| true).is_empty());
         assert_eq!(second.definitions(), definitions);
+
         second.forget_definitions();
         assert!(second.definitions().is_empty() && !second.databases().contains_key("o'db"));
         databases.iter().for_each(|(name, database)| second.define_database(name, database.clone()));
         assert!(second.define(by_name, |_| true).is_empty());
         assert_eq!((second.databases(), second.definitions()), (databases, definitions.clone()));
+
         // A script may recreate an identical table that another session has persisted.
         run(&mut second, "CREATE TABLE c (n INT) WITH ('connector' = 'blackhole')");
         let twice =
             parse_statement("CREATE TABLE c (n INT) WITH ('connector' = 'blackhole')").expect("valid");
         assert!(second.execute(&twice.node).is_err(), "within one session it is a mistake");
+
         let stored = second.definitions();
         let mut third = Session::new(config::new());
         third.declare(
@@ -343,6 +347,7 @@ mod tests {
         let another =
             parse_statement("CREATE TABLE c (n STRING) WITH ('connector' = 'blackhole')").expect("valid");
         assert!(third.execute(&another.node).is_err());
+
         assert_eq!(second.catalog.current().database, DEFAULT_DATABASE);
     }
 
@@ -351,12 +356,14 @@ mod tests {
         let script = "CREATE TABLE not_needed (n STRING) WITH ('connector' = 'blackhole');
             CREATE TEMPORARY VIEW t AS SELECT n FROM aa UNION ALL SELECT n FROM u";
         let insert = "INSERT INTO b (n) SELECT n FROM t";
+
         let mut session = Session::new(config::new());
         let Some(StatementResult::Job(job)) =
             run(&mut session, &format!("{OBJECTS}; {script}; {insert}")).pop()
         else {
             panic!("a job")
         };
+
         let mut heads: Vec<&str> = job.definitions.iter().filter_map(|text| text.lines().next()).collect();
         heads.sort_unstable();
         let db = "`default_catalog`.`o'db`";
@@ -371,6 +378,7 @@ mod tests {
         ];
         heads.retain(|head| !head.starts_with("USE"));
         assert_eq!(heads, expected);
+
         let text = format!("{}; {insert}", job.definitions.join(";\n"));
         let Some(StatementResult::Job(again)) = run(&mut Session::new(config::new()), &text).pop() else {
             panic!("the same job: {text}")
@@ -392,18 +400,22 @@ mod tests {
             (name("garbage"), definition(false, "CREATE TABLE garbage (")),
             (name("itself"), definition(true, "CREATE VIEW itself AS SELECT * FROM itself")),
         ]);
+
         let mut session = Session::new(config::new());
         session.declare(definitions.iter().map(|(name, definition)| (name.clone(), definition)));
         let execute = |session: &mut Session, statement: &str| {
             let statement = parse_script(statement).expect("SQL").remove(0);
             session.execute(&statement.node).map(drop).map_err(|error| error.message)
         };
+
         assert_eq!(execute(&mut session, "DESCRIBE v"), Ok(()));
         assert_eq!(session.definitions(), definitions, "read or not");
+
         let error = execute(&mut session, "SELECT * FROM garbage").expect_err("it is not valid");
         assert!(error.contains("garbage") && error.contains("cannot be used"), "{error}");
         assert!(execute(&mut session, "SELECT * FROM itself").is_err());
         assert!(execute(&mut session, "CREATE TABLE v (a INT) WITH ('connector' = 'print')").is_err());
+
         assert_eq!(execute(&mut session, "ALTER TABLE t RENAME TO s"), Ok(()));
         assert_eq!(execute(&mut session, "DROP TABLE garbage"), Ok(()));
         let now = session.definitions();
@@ -428,9 +440,11 @@ mod tests {
             (name("early"), definition(true, "CREATE VIEW early AS SELECT a FROM missing")),
             (name("checked"), definition(true, "CREATE VIEW checked AS SELECT a FROM missing")),
         ]);
+
         let mut session = Session::new(config::new());
         let by_name = definitions.iter().map(|(name, definition)| (name.clone(), definition));
         let problems = session.define(by_name, |name| name.1 == "checked");
+
         let invalid: Vec<&str> = problems.keys().map(|(_, name)| name.as_str()).collect();
         assert_eq!(invalid, ["checked", "drop", "garbage", "kind", "other"]);
         assert_eq!(session.definitions().len(), 1);

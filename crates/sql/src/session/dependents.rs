@@ -129,6 +129,7 @@ impl Session {
         let Some((old, new)) = old.shape().zip(new.shape()).filter(|(old, new)| old != new) else {
             return Ok(());
         };
+
         let mut broken = Vec::new();
         for mut dependent in
             self.dependents(path).into_iter().filter(|dependent| dependent.kind != DependentKind::View)
@@ -139,6 +140,7 @@ impl Session {
                 broken.push(dependent);
             }
         }
+
         let rejection =
             format!("cannot change the key or columns of `{path}` because other objects depend on them");
         self.check_broken_dependents(name, path, &broken, &rejection)
@@ -156,6 +158,7 @@ impl Session {
         if broken().next().is_none() {
             return Ok(());
         }
+
         let object_kind = self.catalog.object(path).and_then(kind_of);
         if broken()
             .map(|dependent| dependent.kind)
@@ -166,6 +169,7 @@ impl Session {
                 .tag(format!("{rejection}: {}. Use DROP … CASCADE to drop them too", names(broken())));
             return Err(SqlError::catalog(message).at(name.span()));
         }
+
         // Dropping any other kind of object needs no warning, because a job has its own copy of the
         // definition.
         let is_plain =
@@ -218,6 +222,7 @@ impl Session {
                 table.materialized.as_ref().map(|definition| (&definition.query, &definition.database))?
             }
         };
+
         let mut ctx = self.context();
         let lookups = Mutex::default();
         ctx.streaming = true;
@@ -229,6 +234,7 @@ impl Session {
             ..self.resolver(&ctx)
         };
         let plan = Binder::new(&names, &ctx).query(query).ok();
+
         let reads = super::lock_lookups(&lookups).object_paths.contains(input);
         reads.then_some(Dependent { path: path.clone(), kind: kind_of(object)?, plan })
     }

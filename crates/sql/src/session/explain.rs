@@ -31,8 +31,10 @@ impl Session {
             Statement::Query(query) => Some(query),
             _ => None,
         };
+
         self.choose_job_plan(|| self.bind_explained(statement))?;
         let sinks = self.bind_explained(statement)?;
+
         let mut graph = JobGraph::new(max_parallelism::for_planning(&self.config));
         let (optimized, record) = self.optimized_sinks(sinks.clone(), Statistics::Read);
         let physical = PhysicalConfig { plan_record: record.clone(), ..self.physical_config() };

@@ -35,6 +35,7 @@ pub(super) fn find(
     span: Span,
 ) -> Result<(ObjectPath, Option<CatalogTable>)> {
     let name = database.unwrap_or(catalog.current()).object(path);
+
     match catalog.object(&name) {
         Some(CatalogObject::Table(table))
             if catalog.is_temporary(&name) && table.option("path") == Some(path) =>
@@ -58,14 +59,17 @@ pub(super) fn find(
         let message = if missing { file_not_found_message(catalog, &name, path, base_dir) } else { error.to_string() };
         SqlError::new(ErrorKind::Validation, message).at(span)
     })?;
+
     let message = format!(
         "'{path}' is referenced twice, with OPTIONS that define different tables: use the same \
          OPTIONS for both, or declare a table for one of them"
     );
+
     let mut lookups = super::lock_lookups(lookups);
     if lookups.reported_notes.insert(inferred.summary.clone()) {
         lookups.notes.push(inferred.summary.clone());
     }
+
     let table = to_catalog_table(inferred);
     // The job carries one definition per path, so all references must agree.
     if known.is_some_and(|(known, _)| known != table) {

@@ -28,6 +28,7 @@ pub(super) fn describe(
     if let Some(rows) = user_functions.describe(name) {
         return Ok(info_table(rows));
     }
+
     let upper_name = name.to_string().replace('`', "").to_uppercase();
     let scalar = lookup(&upper_name).filter(|function| function.is_named());
     let (kind, about, constant, usage) = match (scalar, aggregate(&upper_name)) {
@@ -40,6 +41,7 @@ pub(super) fn describe(
             return Err(SqlError::validation(message, name.span()));
         }
     };
+
     let mut rows = vec![("is system function", "true".to_owned()), ("is temporary", "false".to_owned())];
     if extended {
         rows.extend([

@@ -113,6 +113,7 @@ pub(super) fn table_of(
 ) -> Result<CatalogTable> {
     let span = create.table.name.span();
     let reject = |message: &str| Err(SqlError::validation(message, span));
+
     if create.refresh_mode.as_deref() == Some("FULL") {
         return Err(SqlError::unsupported(
             "REFRESH_MODE = FULL (use ALTER MATERIALIZED TABLE … REFRESH to recompute a table)",
@@ -128,6 +129,7 @@ pub(super) fn table_of(
              job's state. To write them to external storage, use CREATE TABLE … WITH (…) AS SELECT …"
         ));
     }
+
     let Some(query) = create.table.as_query.clone() else {
         return reject("a materialized table requires a query");
     };
@@ -280,10 +282,11 @@ impl Session {
         name: &ObjectName,
         table: CatalogTable,
         job: PlannedJob,
-        wish: TableJobAction,
+        action: TableJobAction,
     ) -> Result<StatementResult> {
         let path = self.catalog.path(name)?;
         self.check_redefinition(name, &path, &table)?;
+
         if !job.graph.vertices.iter().any(|vertex| vertex.unbounded) {
             super::lock_lookups(&self.lookups).notes.push(format!(
                 "All inputs of `{}` are bounded, so they are read once: ALTER MATERIALIZED TABLE … \
@@ -291,10 +294,12 @@ impl Session {
                 path.object
             ));
         }
+
         let table_job = TableJob {
             statements: job_statements(&path, &table, job),
-            ..self.new_table_job(&path, &table, wish)?
+            ..self.new_table_job(&path, &table, action)?
         };
+
         self.catalog.put_materialized(name, table)?;
         self.table_jobs.insert((path.database, path.object), table_job);
         Ok(StatementResult::Ok("OK".to_owned()))
@@ -358,12 +363,15 @@ impl Session {
     ) -> Result<(CatalogTable, PlannedJob)> {
         let config = self.config.clone();
         let base_dir = self.base_dir.clone();
+
         let current = self.catalog.enter(database);
         self.config.reset(Some(RUNTIME_MODE));
         if let Some((_, directory)) = create.table.options.iter().find(|(key, _)| key == DIRECTORY) {
             self.base_dir = base_dir.join(directory);
         }
+
         let planned = self.plan_materialized_in_current_context(path, create);
+
         (self.config, self.base_dir) = (config, base_dir);
         self.catalog.enter(current);
         planned
@@ -380,9 +388,11 @@ impl Session {
             .as_query
             .as_deref()
             .ok_or_else(|| SqlError::validation("a materialized table requires a query", name.span()))?;
+
         let ctx = self.context();
         let names = self.resolver_for_writing(&ctx);
         let plan = Binder::new(&names, &ctx).query(query)?;
+
         if super::lock_lookups(&self.lookups).object_paths.contains(path) {
             return Err(SqlError::validation(
                 format!("the query of materialized table `{path}` cannot read the table itself"),
@@ -423,6 +433,7 @@ impl Session {
             }
             Ok::<_, SqlError>(sink)
         };
+
         // A stored definition retains its key, or its lack of one, even if a newer planner would derive
         // another.
         if table.primary_key.is_none() && !is_complete {

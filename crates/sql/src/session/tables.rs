@@ -89,11 +89,14 @@ impl RelationResolver for CatalogResolver<'_> {
         let base_database = database.or(self.base_database).unwrap_or(self.catalog.current());
         let path = self.catalog.path_in(base_database, &ObjectName::from(parts))?;
         let object = self.catalog.find(&path, span).map_err(|error| self.with_suggestion(error, &path))?;
+
         super::lock_lookups(self.lookups).object_paths.push(path.clone());
         let names = [path.catalog.clone(), path.database.clone(), path.object.clone()];
+
         if let Some(table) = self.find_plain(&path, &object, hints, span)? {
             return Ok(ResolvedRelation::Table(Arc::new(table)));
         }
+
         match &*object {
             CatalogObject::Table(table)
                 if table.materialized.is_some() || table.option("connector") == Some(CONNECTOR) =>
@@ -138,9 +141,11 @@ impl RelationResolver for CatalogResolver<'_> {
         if self.is_confined {
             return Err(permission_denied(path, span));
         }
+
         let database = database.or(self.base_database);
         let (name, table) =
             files::find(self.catalog, self.lookups, database, path, hints, self.base_dir, span)?;
+
         match table {
             Some(mut table) => {
                 super::lock_lookups(self.lookups).object_paths.push(name.clone());
@@ -264,12 +269,14 @@ pub(super) fn table_of(
     let mut table = catalog.resolve_table(create)?;
     let options = table.options.iter().cloned().collect();
     let connector = table.option("connector");
+
     // Defer the validation if the connector may come from a JAR: creating a table starts no JVM, and the JAR
     // may be added later. A catalog from a JAR may also supply the connector.
     let is_deferred = jars.reason(&options).is_some()
         || connector.is_some_and(needs_jar)
         || !create.temporary
             && catalog.path(&create.name).is_ok_and(|path| catalog.is_from_jar(&path.catalog));
+
     set_computed_types(&mut table, ctx, is_deferred)?;
     table.check_watermark()?;
     Ok(table)
@@ -300,6 +307,7 @@ pub(super) fn resolve(
 ) -> Result<Table, SqlError> {
     let mut options: BTreeMap<String, String> = table.options.iter().cloned().collect();
     options.extend(hints.iter().map(|(k, v)| (k.clone(), v.clone())));
+
     let jar = jar_table(path, table, &options, ctx, jars)?;
     let types = match &jar {
         Some(jar) => jar.readable_metadata().map_or(MetadataTypes::Declared, MetadataTypes::Jar),
@@ -307,6 +315,7 @@ pub(super) fn resolve(
         None if table.option("connector").is_some_and(needs_jar) => MetadataTypes::Declared,
         None => MetadataTypes::BuiltIn,
     };
+
     let metadata = resolve_metadata(table, types)?;
     let columns = columns(table, &metadata, ctx)?;
     let watermark = resolve_watermark(table, &columns, ctx)?;
@@ -349,10 +358,12 @@ fn jar_table(
     if is_internal || connectors.reason(options).is_none() {
         return Ok(None);
     }
+
     let physical = table.columns.iter().filter(|column| column.source == ColumnSource::Physical);
     let declared = |Metadata { field, key, is_virtual }| {
         (MetadataColumn { name: field.name, key, data_type: field.data_type }, is_virtual)
     };
+
     let definition = TableDefinition {
         path: [path.catalog.clone(), path.database.clone(), path.object.clone()],
         columns: physical
@@ -363,6 +374,7 @@ fn jar_table(
         partition_keys: table.partition_keys.iter().map(|key| key.value.clone()).collect(),
         options: options.clone(),
     };
+
     JarTable::describe_in_mode(connectors, definition, !ctx.streaming)
         .map_err(|error| SqlError::new(ErrorKind::Configuration, error.to_string()))
 }
@@ -442,6 +454,7 @@ fn columns(
         .collect();
     let physical = scanned.len();
     scanned.extend(metadata.iter().map(|m| Column::new(m.field.name.clone(), m.field.data_type.clone())));
+
     // Metadata is cast to its declared type, which computed columns see too.
     let mut values: Vec<ScalarExpr> = (0..scanned.len()).map(|at| column(&scanned, at)).collect();
     let mut declared = scanned.clone();

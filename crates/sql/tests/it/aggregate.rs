@@ -53,6 +53,7 @@ fn each_input_row_emits_an_update_of_its_group() {
         let sum = call(&input, Sum, &[1], false);
         vec![count, sum, call(&input, Avg, &[4], false), call(&input, Max, &[2], false)]
     };
+
     let rows = ["1|5|a|true|0.10", "2|null|null|true|null", "1|7|b|true|0.15", "1|null|a|true|0.05"];
     let expected = [
         "+I[1, 1, 5, 0.100000, a]",
@@ -62,10 +63,12 @@ fn each_input_row_emits_an_update_of_its_group() {
         "-U[1, 2, 12, 0.125000, b]",
         "+U[1, 3, 12, 0.100000, b]",
     ];
+
     assert_eq!(run(spec(&[0], calls(), false), &rows), expected);
-    let without = GroupAggregateSpec { emit_update_before: false, ..spec(&[0], calls(), false) };
+
+    let without_update_before = GroupAggregateSpec { emit_update_before: false, ..spec(&[0], calls(), false) };
     let after = expected.into_iter().filter(|row| !row.starts_with("-U")).collect::<Vec<_>>();
-    assert_eq!(run(without, &rows), after);
+    assert_eq!(run(without_update_before, &rows), after);
 }
 
 #[test]
@@ -86,12 +89,13 @@ fn retractions_revert_results_and_the_last_one_deletes_the_group() {
     use AggregateFunction::{Count, FirstValue, LastValue, ListAgg, Max, Min, Sum};
     let input = input();
     let calls = || {
-        let of = [Sum, Min, Max, FirstValue, LastValue].map(|f| call(&input, f, &[1], false));
-        let mut calls = of.to_vec();
+        let value_calls = [Sum, Min, Max, FirstValue, LastValue].map(|f| call(&input, f, &[1], false));
+        let mut calls = value_calls.to_vec();
         calls.push(call(&input, Count, &[1], true));
         calls.push(call(&input, ListAgg, &[2], false));
         calls
     };
+
     let rows = [
         "-D|1|5|a|true|1",
         "+I|1|5|a|true|1",
@@ -115,7 +119,9 @@ fn retractions_revert_results_and_the_last_one_deletes_the_group() {
         "-D[1, 5, 5, 5, 5, 5, 1, c]",
         "+I[1, 9, 9, 9, 9, 9, 1, d]",
     ];
+
     assert_eq!(run(spec(&[0], calls(), true), &rows), expected);
+
     // Single-row batches produce the same changelog.
     let mut op = Harness::open(GroupAggregate::new(spec(&[0], calls(), true))).unwrap();
     for row in rows {
@@ -205,17 +211,20 @@ fn results_do_not_depend_on_batch_boundaries_or_restores() {
     calls.push(call(&input, ListAgg, &[2], false));
     calls.push(call(&input, ListAgg, &[2], true));
     calls.push(AggregateCall { filter: Some(3), ..call(&input, Sum, &[1], true) });
+
     for changelog in [false, true] {
         let make = || GroupAggregate::new(spec(&[0, 2], calls.clone(), changelog));
         for seed in streamkeeper_test_rounds::seeds(8, 60) {
             let mut random = Random(seed);
             let lines = random_rows(&mut random, changelog);
             let lines = lines.iter().map(String::as_str).collect::<Vec<_>>();
+
             let mut single = Harness::open(make()).unwrap();
             for line in &lines {
                 single.push(0, batch(&input, changelog, &[line]).unwrap()).unwrap();
             }
             let expected = single.take();
+
             let mut op = Harness::open(make()).unwrap();
             let mut rows = Vec::new();
             let mut at = 0;
@@ -229,6 +238,7 @@ fn results_do_not_depend_on_batch_boundaries_or_restores() {
                     op = Harness::restore(make(), &state, 0, 1).unwrap();
                 }
             }
+
             assert_eq!(rows, expected, "changelog {changelog}, seed {seed}");
         }
     }
@@ -363,9 +373,11 @@ fn an_aggregation_over_an_aggregation_agrees_with_flink() {
         call(&input, FirstValue, &[1], false),
         call(&input, ListAgg, &[2], false),
     ];
+
     let change = |kind: &str, c: u32| format!("{kind}|0|{c}|{c}|true|0");
     let changes = [("+I", 1), ("+I", 1), ("-U", 1), ("+U", 2), ("-U", 2), ("+U", 3), ("-U", 1), ("+U", 2)];
     let lines = changes.map(|(kind, c)| change(kind, c));
+
     let rows = run(spec(&[], calls, true), &lines.each_ref().map(String::as_str));
     let after = rows.iter().filter(|row| !row.starts_with("-U")).map(String::as_str).collect::<Vec<_>>();
     assert_eq!(
@@ -392,6 +404,7 @@ fn incremental_checkpoint_omits_unchanged_spilled_groups() {
         let operator = GroupAggregate::new(spec(&[0], vec![count], false));
         Harness::restore_within(memory.clone(), operator, state, 0, 1).unwrap()
     };
+
     let push = |op: &mut Harness, keys: std::ops::Range<usize>| {
         let lines: Vec<String> = keys.map(|key| format!("{key}|1|a|true|0.01")).collect();
         for lines in lines.iter().map(String::as_str).collect::<Vec<_>>().chunks(100) {
@@ -399,13 +412,16 @@ fn incremental_checkpoint_omits_unchanged_spilled_groups() {
         }
         op.take()
     };
+
     let mut op = open(&[]);
     push(&mut op, 0..20_000);
     op.checkpoint(true).unwrap();
+
     push(&mut op, 20_000..23_000);
     let state = op.checkpoint(true).unwrap();
     let written: u64 = state.iter().filter(|part| part.layer > 0).flat_map(|part| part.rows.values()).sum();
     assert!((3_000..3_300).contains(&written), "{written} rows");
+
     drop(op);
     let again = push(&mut open(&state), 0..23_000);
     assert_eq!(again.iter().filter(|row| row.starts_with("+U") && row.ends_with(", 2]")).count(), 23_000);

@@ -14,12 +14,14 @@ fn table(seed: u64) -> (Scripts, Vec<Option<i64>>, Vec<Option<i64>>) {
     };
     let keys = column(40, -10);
     let backs = column(7, -2);
+
     let json = |value: Option<f64>| value.map_or("null".to_owned(), |value| value.to_string());
     let line = |id: usize| {
         let k = json(keys[id].map(|k| k as f64 / 4.0));
         let back = json(backs[id].map(|back| back as f64));
         format!("{{\"id\":{id},\"k\":{k},\"back\":{back}}}\n")
     };
+
     let mut scripts = Scripts::new("SET 'execution.runtime-mode' = 'batch'");
     scripts.table("t", "id INT, k DECIMAL(6, 2), back INT", "json", &(0..ROWS).map(line).collect::<String>());
     (scripts, keys, backs)

@@ -24,6 +24,7 @@ fn unnest(
     if ordinality {
         output.push(Field::new("ordinality", TypeKind::Int.into()));
     }
+
     let mut fields = input.clone();
     fields.push(Field::new("$row_kind", TypeKind::TinyInt.into()));
     let rows = array.len();
@@ -31,6 +32,7 @@ fn unnest(
     let kinds = arrow::array::Int8Array::from_iter_values((0..rows).map(|row| (row % 4) as i8));
     let batch =
         RecordBatch::try_new(to_arrow_schema(&fields), vec![Arc::new(ids), array, Arc::new(kinds)]).unwrap();
+
     let spec = UnnestSpec {
         input,
         collection: Arc::new(Column(1, collection.data_type)),
@@ -39,8 +41,10 @@ fn unnest(
         output,
         changelog: true,
     };
+
     let mut unnest = Harness::open(Unnest::new(spec)).unwrap();
     unnest.push(0, batch).unwrap();
+
     let rows = unnest.take_batches().into_iter().map(|batch| {
         // Drop the collection column, which the tests do not compare.
         let kept = (0..batch.num_columns()).filter(|column| *column != 1).collect::<Vec<_>>();
@@ -85,10 +89,12 @@ fn unnest_of_a_row_array_emits_the_row_fields() {
     let fields = vec![bigint("x"), string("y")];
     let row = DataType::from(TypeKind::Row(fields.clone()));
     let data_type = DataType::from(TypeKind::Array(Box::new(row.clone())));
+
     let builders: Vec<Box<dyn arrow::array::ArrayBuilder>> =
         vec![Box::new(Int64Builder::new()), Box::new(StringBuilder::new())];
     let structs = StructBuilder::new(to_arrow_schema(&fields).fields().clone(), builders);
     let mut list = ListBuilder::new(structs).with_field(Arc::new(row.to_arrow_field("item")));
+
     let element = list.values();
     element.field_builder::<Int64Builder>(0).unwrap().append_value(1);
     element.field_builder::<StringBuilder>(1).unwrap().append_value("a");
@@ -97,6 +103,7 @@ fn unnest_of_a_row_array_emits_the_row_fields() {
     element.field_builder::<StringBuilder>(1).unwrap().append_value("hidden");
     element.append(false);
     list.append(true);
+
     let rows = unnest(Field::new("a", data_type), Arc::new(list.finish()), &fields, false, false);
     assert_eq!(rows, ["+I[0, 1, a]"], "as in Flink, a row that is NULL is none");
 }

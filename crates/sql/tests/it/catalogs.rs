@@ -47,6 +47,7 @@ fn names_resolve_in_the_current_catalog_or_in_that_of_their_view() {
         CREATE TABLE t (inner_one INT) WITH ('connector' = 'datagen'); CREATE DATABASE d;
         CREATE VIEW d.v AS SELECT * FROM `default`.t; CREATE VIEW default_catalog.default_database.w AS SELECT * FROM t";
     run(&mut session, script).expect("valid");
+
     for (script, expected) in [
         ("SHOW CATALOGS", "c default_catalog"),
         ("SHOW CURRENT DATABASE", "default"),
@@ -66,9 +67,11 @@ fn names_resolve_in_the_current_catalog_or_in_that_of_their_view() {
     ] {
         assert_eq!(result_text(&mut session, script), expected);
     }
+
     let persisted: Vec<String> = session.definitions().into_keys().map(|(_, name)| name).collect();
     assert_eq!(persisted, ["t", "y"], "a cluster keeps no view that needs a catalog of the session");
     plan_in_two_sessions(&mut session, "SELECT v.inner_one, x.inner_one, outer_one FROM c.d.v, x, t", || {});
+
     session.forget_definitions();
     assert_eq!(result_text(&mut session, "DROP CATALOG c; SHOW TABLES"), "w x");
 }
@@ -81,14 +84,17 @@ fn job_is_replanned_without_access_to_its_external_catalog() {
     let script = "CREATE CATALOG lake WITH ('type' = 'iceberg', 'catalog-type' = 'hadoop', 'warehouse' = 'w',
         's3.secret-access-key' = 'hush', 'header.Authorization' = 'hush'); USE CATALOG lake; CREATE TABLE t (`a b` INT)";
     run(&mut session, script).expect("valid");
+
     for script in ["SHOW CREATE CATALOG lake", "DESCRIBE CATALOG EXTENDED lake", "SHOW CREATE TABLE t"] {
         let text = result_text(&mut session, script);
         assert!(text.contains("******") && !text.contains("hush"), "{text}");
     }
+
     session.set_external_changes(ExternalChanges::Refused);
     assert!(result_text(&mut session, "DROP TABLE t").contains("only being planned"));
     assert_eq!(result_text(&mut session, "CREATE TABLE IF NOT EXISTS t (a INT)"), "OK");
     session.set_external_changes(ExternalChanges::Made);
+
     let delete_warehouse = || std::fs::remove_dir_all(directory.path().join("w")).expect("the warehouse");
     let job = plan_in_two_sessions(
         &mut session,

@@ -54,10 +54,12 @@ fn files_are_tables_in_joins_views_and_inserts() {
          INSERT INTO out SELECT orders.id, name, named.amount FROM 'orders.csv' JOIN named ON orders.id = named.id",
         sink("id BIGINT, name STRING, amount DOUBLE")
     );
+
     let planned = job(&mut session, &script);
     let notes = session.take_notes();
     assert_eq!(notes.len(), 2, "each file is told once: {notes:?}");
     assert!(notes[0].contains("id BIGINT, customer BIGINT, amount DOUBLE, at TIMESTAMP(3)"), "{notes:?}");
+
     let definitions = planned.definitions.join(";\n");
     run_job(planned);
     assert_eq!(output(directory.path()), ["1,Ann,9.5", "2,Bob,"]);
@@ -130,12 +132,14 @@ fn directory_is_read_as_one_table() {
         std::fs::create_dir_all(path.parent().expect("a directory")).expect("made");
         std::fs::write(path, text).expect("written");
     }
+
     let script = format!(
         "{}; INSERT INTO out SELECT id, n, note FROM 'months'",
         sink("id BIGINT, n BIGINT, note STRING")
     );
     run_job(job(&mut session, &script));
     assert_eq!(output(directory.path()), ["1,5,", "2,6,late"]);
+
     let script = "CREATE TABLE p WITH ('connector' = 'filesystem', 'path' = 'p', 'format' = 'csv') AS
                   SELECT n, `year`, city FROM 'parts' WHERE `year` > 2025";
     run_job(job(&mut session, script));
@@ -162,12 +166,14 @@ WITH (
   'path' = 'my orders.csv'
 );";
     assert_eq!(statement, expected);
+
     let script = format!(
         "{statement} {}; INSERT INTO out SELECT id, `at` FROM `my orders`",
         sink("id BIGINT, t TIMESTAMP(3)")
     );
     run_job(job(&mut session, &script));
     assert_eq!(output(directory.path()), ["1,\"2024-01-01 10:00:00\"", "2,\"2024-01-01 11:00:00\""]);
+
     let described = execute(&mut session, "DESCRIBE 'my orders.csv'").expect("inferred");
     let [StatementResult::Table { rows, .. }] = described.as_slice() else { panic!("{described:?}") };
     assert_eq!(rows.len(), 4);
@@ -177,6 +183,7 @@ WITH (
 fn missing_file_error_suggests_similar_names() {
     let (_directory, mut session) = session_with_files(&[("orders.csv", ORDERS), ("log.json.gz", "")]);
     execute(&mut session, "CREATE TABLE customers (a INT) WITH ('connector' = 'datagen')").expect("valid");
+
     for (name, expected) in [
         ("order.csv", "File 'order.csv' not found; did you mean 'orders.csv'?"),
         ("./orders.cvs", "File './orders.cvs' not found; did you mean './orders.csv'?"),
@@ -186,6 +193,7 @@ fn missing_file_error_suggests_similar_names() {
         let error = execute(&mut session, &format!("SELECT * FROM '{name}'")).expect_err(name);
         assert_eq!(error, expected);
     }
+
     let error = execute(&mut session, "SELECT * FROM orders.csv").expect_err("a table");
     assert!(error.ends_with("; to read a file, quote its path: 'orders.csv' [SQLSTATE 42P01]"), "{error}");
     let error =
@@ -193,6 +201,7 @@ fn missing_file_error_suggests_similar_names() {
     assert!(error.starts_with("Table 'out.csv' not found. To write files, declare a table"), "{error}");
     let error = execute(&mut session, "SELECT * FROM 'nothing/like/it'").expect_err("no file");
     assert!(error.contains("relative paths are resolved against /"), "{error}");
+
     // A quoted name still resolves to an existing table of that name.
     job(&mut session, "SELECT * FROM 'customers'");
 }
@@ -260,13 +269,16 @@ fn insert_overwrite_replaces_the_written_partitions() {
     let partitioned = sink("id BIGINT, k BIGINT").replace(") WITH", ") PARTITIONED BY (k) WITH");
     execute(&mut session, &partitioned).expect("valid");
     run_job(job(&mut session, "INSERT INTO out SELECT id, customer FROM 'orders.csv'"));
+
     let overwrite = "INSERT OVERWRITE out SELECT id + 100, 7 FROM 'orders.csv'";
     let error = execute(&mut session, overwrite).expect_err("not while it streams");
     assert!(error.starts_with("Streaming mode not support overwrite"), "{error}");
+
     execute(&mut session, "SET 'execution.runtime-mode' = 'batch'").expect("valid");
     let planned = job(&mut session, overwrite);
     assert!(planned.earlier_output().is_empty(), "nobody has to be told");
     run_job(planned);
+
     let partition_lines = |k: i32| lines(&directory.path().join(format!("out/k={k}")));
     assert_eq!(
         (partition_lines(7), partition_lines(8)),

@@ -30,25 +30,28 @@ impl Scope for NoColumns {
     }
 }
 
+fn try_evaluate_to_text(expression: &str, ctx: &EvalContext) -> Result<String, String> {
+    let ast = parse_expression(expression).map_err(|e| e.to_string())?;
+    let bound = bind_expr(&ast, &NoColumns, ctx).map_err(|e| e.to_string())?;
+    let data_type = bound.data_type().clone();
+    let text = cast(bound, DataType::string(), false).map_err(|e| e.to_string())?;
+    let compiled = compile(&text, ctx).map_err(|e| e.to_string())?;
+
+    let row = RecordBatchOptions::new().with_row_count(Some(1));
+    let batch = RecordBatch::try_new_with_options(Arc::new(Schema::empty()), vec![], &row)
+        .expect("one empty row");
+    let (ColumnarValue::Array(value) | ColumnarValue::Scalar(value)) =
+        compiled.eval(&batch).map_err(|e| e.to_string())?;
+
+    assert_eq!(value.len(), 1, "{expression}");
+    let text = if value.is_null(0) { "NULL" } else { value.as_string::<i32>().value(0) };
+    let text = text.replace('\\', "\\\\").replace('\n', "\\n").replace('\r', "\\r");
+    Ok(format!("{data_type} => {text}"))
+}
+
 /// `TYPE => text`, or `error: …`; in the text backslashes and ends of lines are escaped.
 fn evaluate_to_text(expression: &str, ctx: &EvalContext) -> String {
-    let evaluate = || -> Result<String, String> {
-        let ast = parse_expression(expression).map_err(|e| e.to_string())?;
-        let bound = bind_expr(&ast, &NoColumns, ctx).map_err(|e| e.to_string())?;
-        let data_type = bound.data_type().clone();
-        let text = cast(bound, DataType::string(), false).map_err(|e| e.to_string())?;
-        let compiled = compile(&text, ctx).map_err(|e| e.to_string())?;
-        let row = RecordBatchOptions::new().with_row_count(Some(1));
-        let batch = RecordBatch::try_new_with_options(Arc::new(Schema::empty()), vec![], &row)
-            .expect("one empty row");
-        let (ColumnarValue::Array(value) | ColumnarValue::Scalar(value)) =
-            compiled.eval(&batch).map_err(|e| e.to_string())?;
-        assert_eq!(value.len(), 1, "{expression}");
-        let text = if value.is_null(0) { "NULL" } else { value.as_string::<i32>().value(0) };
-        let text = text.replace('\\', "\\\\").replace('\n', "\\n").replace('\r', "\\r");
-        Ok(format!("{data_type} => {text}"))
-    };
-    evaluate().unwrap_or_else(|error| format!("error: {error}"))
+    try_evaluate_to_text(expression, ctx).unwrap_or_else(|error| format!("error: {error}"))
 }
 
 /// Compares a result with Flink's. Any two errors match, because the messages differ. Flink prints the NULL
@@ -66,6 +69,7 @@ fn function_results_match_flink() {
         std::fs::read_dir(&directory).expect("cases").map(|e| e.expect("readable").path()).collect();
     files.retain(|path| path.extension().is_some_and(|e| e == "case"));
     files.sort();
+
     let ctx = EvalContext::new(chrono_tz::Tz::Europe__Berlin);
     let mut cases = 0;
     let mut differences = String::new();
@@ -80,6 +84,7 @@ fn function_results_match_flink() {
             }
         }
     }
+
     assert!(cases > 300, "only {cases} cases were found");
     expect_test::expect_file![directory.join("differences.txt")].assert_eq(&differences);
 }
@@ -128,6 +133,7 @@ fn array_cast_skips_null_and_sliced_out_elements() {
         lists.append_option(list);
     }
     let texts: ArrayRef = Arc::new(lists.finish());
+
     let array = |kind: &str| {
         bind_expr(
             &parse_expression(&format!("CAST(NULL AS ARRAY<{kind}>)")).expect("valid"),
@@ -138,12 +144,14 @@ fn array_cast_skips_null_and_sliced_out_elements() {
         .data_type()
         .clone()
     };
+
     let column = ScalarExpr::Column { index: 0, name: "c".into(), data_type: array("STRING") };
     let expr = compile(&cast(column, array("INT"), false).expect("castable"), &ctx).expect("compiled");
     let evaluate_cast = |rows: ArrayRef| {
         let batch = RecordBatch::try_from_iter([("c", rows)]).expect("one column");
         expr.eval(&batch).map(|value| value.into_array(batch.num_rows()).expect("an array"))
     };
+
     let numbers = evaluate_cast(texts.slice(1, 4)).expect("all that is seen are numbers");
     let numbers = numbers.as_list::<i32>();
     let lists: Vec<_> = numbers
@@ -151,6 +159,7 @@ fn array_cast_skips_null_and_sliced_out_elements() {
         .map(|l| l.map(|l| l.as_primitive::<arrow::datatypes::Int32Type>().iter().collect::<Vec<_>>()))
         .collect();
     assert_eq!(lists, [Some(vec![Some(1), None]), None, Some(vec![]), Some(vec![Some(3)])]);
+
     assert!(evaluate_cast(texts).is_err());
 }
 

@@ -49,10 +49,12 @@ fn format_row(row: Option<&(String, i64, u64)>) -> String {
 fn left_interval_join_pads_a_row_once_no_match_can_arrive() {
     let spec = spec(JoinKind::Left, -100, 50, false);
     let mut join = Harness::open(IntervalJoin::new(spec.clone())).unwrap();
+
     let left = [row("a", 1000, 1), row("b", 1000, 2), row("null", 1000, 3)];
     join.push(0, batch(&spec.join.left, false, &lines(&left)).unwrap()).unwrap();
     let null = ("null".to_owned(), 1000, 3);
     assert_eq!(join.take(), [format!("+I[{}, null, null, null]", format_row(Some(&null)))]);
+
     let right =
         [row("a", 950, 4), row("a", 949, 5), row("a", 1100, 6), row("a", 1101, 7), row("null", 1000, 8)];
     join.push(1, batch(&spec.join.right, false, &lines(&right)).unwrap()).unwrap();
@@ -60,6 +62,7 @@ fn left_interval_join_pads_a_row_once_no_match_can_arrive() {
     let partners = [("a".to_owned(), 950, 4), ("a".to_owned(), 1100, 6)];
     let expected = partners.map(|r| format!("+I[{}, {}]", format_row(Some(&a)), format_row(Some(&r))));
     assert_eq!(sorted(join.take()), sorted(expected.to_vec()));
+
     assert_eq!(join.watermark(1099).unwrap(), 999);
     assert!(join.take().is_empty());
     assert_eq!(join.watermark(1100).unwrap(), 1000);
@@ -67,6 +70,7 @@ fn left_interval_join_pads_a_row_once_no_match_can_arrive() {
         join.take(),
         [format!("+I[{}, null, null, null]", format_row(Some(&("b".to_owned(), 1000, 2))))]
     );
+
     // A late row matches the rows that are still stored. If it has no match, it is emitted at the next
     // watermark.
     let late = [row("a", 1055, 9), row("c", 1000, 10)];
@@ -83,8 +87,10 @@ fn left_interval_join_pads_a_row_once_no_match_can_arrive() {
     );
     let unmatched = format!("+I[{}, null, null, null]", format_row(Some(&("c".to_owned(), 1000, 10))));
     assert_eq!(sorted(join.take()), sorted(vec![found, found_too]));
+
     assert_eq!(join.watermark(1101).unwrap(), 1001);
     assert_eq!(join.take(), [unmatched]);
+
     assert_eq!(join.watermark(i64::MAX).unwrap(), i64::MAX);
     assert!(join.take().is_empty());
 }

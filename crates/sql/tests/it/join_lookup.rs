@@ -84,7 +84,9 @@ fn rows_join_the_table_contents_at_their_arrival() {
     let script = ScriptedTable::default();
     script.complete();
     let mut join = Harness::open(LookupJoin::new(spec(JoinKind::Left, &script, true))).unwrap();
+
     assert_eq!(look_up(&mut join, &["a | 1"]), ["+I[a, 1, null, null]"]);
+
     script.push_changes(&["+I | a | 10", "+I | b | 20", "+I | a | 11"]);
     assert_eq!(
         look_up(&mut join, &["b | 2", "a | 3", "null | 4", "c | 5"]),
@@ -96,6 +98,7 @@ fn rows_join_the_table_contents_at_their_arrival() {
             "+I[c, 5, null, null]"
         ]
     );
+
     script.push_changes(&["-U | b | 20", "+U | b | 21", "-D | a | 10"]);
     script.push_changes(&["-D | a | 11", "+I | null | 7"]);
     assert_eq!(
@@ -188,6 +191,7 @@ fn join_with_cache(cache: Cache) -> (RecordingTable, Harness) {
 fn all_keys_of_a_batch_are_looked_up_in_one_request() {
     let (recorder, mut join) = join_with_cache(Cache::default());
     assert!(join.wants_input());
+
     let rows = ["b | 1", "a | 2", "null | 3", "x | 4", "a | 5"];
     let expected = [
         "+I[b, 1, b, 4]",
@@ -199,6 +203,7 @@ fn all_keys_of_a_batch_are_looked_up_in_one_request() {
         "+I[a, 5, a, 2]",
     ];
     assert_eq!(look_up(&mut join, &rows), expected);
+
     recorder.rows.lock().unwrap().remove(0);
     assert_eq!(look_up(&mut join, &["a | 6"]), ["+I[a, 6, a, 2]"]);
     assert_eq!(look_up(&mut join, &["null | 7"]), ["+I[null, 7, null, null]"]);
@@ -215,11 +220,13 @@ fn lookup_results_are_cached_according_to_the_cache_options() {
     // The third key has evicted one of the others.
     let requests = recorder.requests.lock().unwrap().clone();
     assert_eq!(requests[..3], ["a", "x", "b"]);
+
     let (recorder, mut join) = join_with_cache(Cache { missing: false, ..all });
     for key in ["x", "a", "x", "a"] {
         look_up(&mut join, &[&format!("{key} | 1")]);
     }
     assert_eq!(*recorder.requests.lock().unwrap(), ["x", "a", "x"]);
+
     // The harness's clock does not advance.
     for (limit, expected) in [(Duration::ZERO, vec!["a", "a"]), (Duration::from_millis(1), vec!["a"])] {
         for (after_write, after_access) in [(Some(limit), None), (None, Some(limit))] {
@@ -239,6 +246,7 @@ fn table_projections_and_filters_apply_before_the_lookup() {
     // Filtered-out rows never match, and their retractions are ignored.
     script.push_changes(&["+I | a | 1", "+I | b | 5"]);
     script.push_changes(&["-U | a | 1", "+U | a | 7", "-U | b | 5", "+U | b | 0"]);
+
     let mut spec = spec(JoinKind::Left, &script, true);
     let small = Field::new("small", bigint("small").data_type);
     let column = |at: usize| Arc::new(Column(at, table()[at].data_type.clone())) as _;
@@ -249,6 +257,7 @@ fn table_projections_and_filters_apply_before_the_lookup() {
         output: [table(), vec![small]].concat(),
         changelog: true,
     };
+
     let filtered = CalcSpec {
         live: None,
         filter: Some(Arc::new(GreaterThanOne)),
@@ -257,6 +266,7 @@ fn table_projections_and_filters_apply_before_the_lookup() {
         changelog: true,
     };
     spec.calcs = vec![constant, filtered];
+
     let mut join = Harness::open(LookupJoin::new(spec)).unwrap();
     assert_eq!(look_up(&mut join, &["a | 1", "b | 2"]), ["+I[a, 1, a, 7]", "+I[b, 2, null, null]"]);
 }

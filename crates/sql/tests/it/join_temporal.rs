@@ -59,11 +59,14 @@ fn joined(l: (&str, i64, u64), r: Option<(&str, i64, u64)>) -> String {
 #[test]
 fn row_waits_for_the_watermark_and_joins_the_version_valid_at_its_time() {
     let mut join = Harness::open(TemporalJoin::new(spec(JoinKind::Left, true))).unwrap();
+
     push_left(&mut join, &[("a", 15, 1), ("a", 5, 2), ("b", 10, 3), ("null", 10, 4), ("a", 25, 5)]);
     push_right(&mut join, &[("+I", "a", 10, 100), ("-U", "a", 10, 100), ("+U", "a", 20, 200)]);
     assert!(join.take().is_empty());
+
     assert_eq!(join.watermark(9).unwrap(), 9);
     assert_eq!(join.take(), [joined(("a", 5, 2), None)]);
+
     join.watermark(19).unwrap();
     let expected = [
         joined(("a", 15, 1), Some(("a", 10, 100))),
@@ -71,6 +74,7 @@ fn row_waits_for_the_watermark_and_joins_the_version_valid_at_its_time() {
         joined(("null", 10, 4), None),
     ];
     assert_eq!(sorted(join.take()), sorted(expected.to_vec()));
+
     join.watermark(30).unwrap();
     assert_eq!(join.take(), [joined(("a", 25, 5), Some(("a", 20, 200)))]);
 }
@@ -297,6 +301,7 @@ fn rows_of_a_key_are_emitted_in_arrival_order_after_a_restore() {
         let text = [row("", "a", time, value as u64)];
         cluster.push(0, batch(&side_fields("l"), false, &lines(&text)).unwrap());
     };
+
     for round in 0..10i64 {
         // The emitted row frees a storage slot, which the last row reuses.
         push(&mut cluster, round, 0);
@@ -304,9 +309,11 @@ fn rows_of_a_key_are_emitted_in_arrival_order_after_a_restore() {
         cluster.watermark(round);
         push(&mut cluster, 1000 - 2 * round - 1, 2 * round + 1);
     }
+
     cluster.take();
     cluster.rescale(3);
     cluster.rescale(2);
+
     cluster.watermark(2000);
     let expected = (0..20i64).map(|round| joined(("a", 1000 - round, round as u64), None));
     assert_eq!(cluster.take(), expected.collect::<Vec<_>>());

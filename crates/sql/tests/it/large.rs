@@ -88,14 +88,17 @@ fn statements_that_exceed_plan_size_limits_are_rejected() {
         let error = planned_task_count(script).expect_err("it is refused");
         assert!(error.contains(limit), "{error}");
     };
+
     let mut calls = "a".to_owned();
     (0..40).for_each(|i| calls = format!("COALESCE({calls}, {i})"));
     assert_rejected(&format!("SELECT {calls} FROM (VALUES (1)) AS t (a)"), "4000000 nodes");
+
     let steps = joined(1..700, ", ", |i| format!("c{i} AS (SELECT a + RAND() AS a FROM c{})", i - 1));
     assert_rejected(
         &format!("WITH c0 AS (SELECT 1 AS a), {steps} SELECT * FROM c699"),
         "more than 500 consecutive operators",
     );
+
     let long = joined(0..40, " || ", |_| "REPEAT('x', 16000000)".into());
     assert_rejected(&format!("SELECT * FROM (VALUES ({long}))"), "4000000 nodes");
     assert_rejected(&format!("SELECT REPLACE('{0}', 'a', '{0}')", "a".repeat(100_000)), "4000000 nodes");

@@ -49,6 +49,7 @@ fn run_query(
         }
         std::fs::write(&input, text).expect("written");
     }
+
     let output = tempfile::tempdir().expect("a directory");
     let input = input.display();
     let paced = |rate: Option<u32>| {
@@ -65,6 +66,7 @@ fn run_query(
          INSERT INTO sink {query};",
         output.path().display()
     );
+
     run(&script, parallelism);
     lines(output.path())
 }

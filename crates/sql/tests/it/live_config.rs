@@ -95,11 +95,13 @@ fn config_is_rejected_where_it_has_no_single_value() {
 fn rows_are_evaluated_with_the_current_configuration() {
     let bigint = || DataType::from(TypeKind::BigInt);
     let field = |name: &str| Field { name: name.into(), data_type: bigint() };
+
     let price = ScalarExpr::Column { index: 0, name: "price".into(), data_type: bigint() };
     let threshold =
         call("CONFIG", vec![literal_string("rules"), literal_string("threshold")]).expect("typed");
     let threshold = cast(threshold, bigint(), false).expect("castable");
     let revision = call("CONFIG_REVISION", vec![literal_string("rules")]).expect("typed");
+
     let live = LiveCalc {
         filter: Some(call(">", vec![price.clone(), threshold]).expect("typed")),
         projection: Some(vec![price, revision]),
@@ -112,11 +114,13 @@ fn rows_are_evaluated_with_the_current_configuration() {
         output: vec![field("price"), field("revision")],
         changelog: false,
     });
+
     let batch = RecordBatch::try_new(
         to_arrow_schema(&[field("price")]),
         vec![Arc::new(Int64Array::from(vec![3, 7]))],
     )
     .expect("a batch");
+
     let mut seen = Vec::new();
     for (revision, threshold) in
         [(4, serde_json::json!(5)), (5, serde_json::json!("2")), (6, serde_json::json!(null))]
@@ -131,5 +135,6 @@ fn rows_are_evaluated_with_the_current_configuration() {
             seen.extend(column(0).into_iter().zip(column(1)));
         }
     }
+
     assert_eq!(seen, [(7, 4), (3, 5), (7, 5)]);
 }

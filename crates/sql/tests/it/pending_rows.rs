@@ -59,6 +59,7 @@ where
     let open = |state: &[StateSegment]| {
         Harness::restore_with_clock(clock.clone(), memory.clone(), make(), state, 0, 1).unwrap()
     };
+
     let mut task = open(&[]);
     let mut random = Random(7);
     let mut peak = 0;
@@ -73,9 +74,11 @@ where
             }
         }
     }
+
     // The TTL passes while the watermark stands still. Pending rows must outlive it.
     clock.set(3 * TTL_MS);
     task.processing_time(3 * TTL_MS).unwrap();
+
     let mut output = Vec::new();
     for watermark in (0..SPAN_MS as i64).step_by(9_000).chain([MAX_WATERMARK]) {
         // More and more of these rows are late.
@@ -83,6 +86,7 @@ where
         task.watermark(watermark).unwrap();
         output.push(sorted(task.take()));
     }
+
     (output, peak)
 }
 

@@ -263,15 +263,16 @@ fn temporal_and_lookup_join_uids_are_stable() {
         let text = format!("INSERT INTO printed {query}");
         match session().execute(&parse_script(&text).expect("SQL")[0].node) {
             Ok(StatementResult::Job(job)) => {
-                let of_task = |v: &streamkeeper_dataflow::graph::Vertex| {
+                let describe_task = |v: &streamkeeper_dataflow::graph::Vertex| {
                     format!("{}: {}\n", v.name, v.operators.join(" "))
                 };
-                job.graph.vertices.iter().map(of_task).collect::<String>()
+                job.graph.vertices.iter().map(describe_task).collect::<String>()
             }
             Ok(other) => panic!("{other:?}"),
             Err(error) => panic!("{}", error.render(&text, None)),
         }
     };
+
     expect_test::expect![[r#"
         generated[Source] -> Calc: f5299a8cb48d37db3d62b1efcea904b9 cf476abce0609d1b6ef65f8882d9bb07
         rates[Source]: 6aa2fc40eb9535b4a6115c18ce79d92e

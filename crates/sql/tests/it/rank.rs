@@ -34,6 +34,7 @@ fn row(window: i64, key: &str, value: &str, id: u64) -> String {
 fn window_rank_fires_in_order_of_windows_and_drops_late_rows() {
     let mut rank = Harness::open(WindowRank::new(spec(1, 2))).unwrap();
     let spec = spec(1, 2);
+
     let rows = [
         row(1000, "a", "5", 1),
         row(0, "a", "1", 2),
@@ -43,8 +44,10 @@ fn window_rank_fires_in_order_of_windows_and_drops_late_rows() {
         row(0, "b", "null", 6),
     ];
     rank.push(0, batch(&spec.input, false, &lines(&rows)).unwrap()).unwrap();
+
     assert_eq!(rank.watermark(998).unwrap(), 998);
     assert!(rank.take().is_empty());
+
     rank.watermark(999).unwrap();
     let time = |ms| at(ms).trim_end_matches(".000").to_owned();
     let start = time(0);
@@ -55,8 +58,10 @@ fn window_rank_fires_in_order_of_windows_and_drops_late_rows() {
         format!("+I[{start}, {end}, b, null, 6, 1]"),
     ];
     assert_eq!(rank.take(), expected);
+
     rank.push(0, batch(&spec.input, false, &[&row(0, "a", "99", 7)]).unwrap()).unwrap();
     assert_eq!(rank.metrics.num_late_records_dropped.get(), 1);
+
     rank.watermark(i64::MAX).unwrap();
     assert_eq!(rank.take(), [format!("+I[{}, {}, a, 5, 1, 1]", time(1000), time(2000))]);
 }

@@ -31,16 +31,19 @@ where
         operator.push(0, batch(columns, false, &lines(&rows)).unwrap()).unwrap();
         operator.watermark(time).unwrap();
     };
+
     let mut running = Harness::open(make()).unwrap();
     round(&mut running, 0, 1);
     running.checkpoint(true).unwrap();
     round(&mut running, 1, 1);
     let states = [running.snapshot().unwrap(), running.checkpoint(true).unwrap()];
     assert!(states[1].iter().any(|segment| segment.layer > 0));
+
     running.take_batches();
     round(&mut running, 2, 10);
     let expected = sorted(running.take());
     assert!(!expected.is_empty());
+
     for state in states {
         let bytes: usize =
             state.iter().flat_map(|segment| &segment.frames).map(|(_, bytes)| bytes.len()).sum();

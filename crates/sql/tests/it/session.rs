@@ -114,6 +114,7 @@ fn sink_enforces_not_null_even_if_the_source_declares_it() {
     let output = directory.path().join("out");
     std::fs::write(&input, "{\"id\": 1, \"room\": 12}\n{\"id\": 2}\n{\"id\": 3, \"room\": null}\n")
         .expect("written");
+
     let table = |name: &str, path: &Path| {
         let columns = "id INT NOT NULL, room INT NOT NULL";
         format!(
@@ -124,6 +125,7 @@ fn sink_enforces_not_null_even_if_the_source_declares_it() {
     let guests = table("guests", &input);
     let shown = table("shown", &output);
     let set = "SET 'table.exec.sink.not-null-enforcer' = 'DROP';";
+
     run(&format!("{set}{guests}{shown}INSERT INTO shown SELECT * FROM guests"), 1);
     assert_eq!(lines(&output), ["{\"id\":1,\"room\":12}"]);
 }
@@ -227,6 +229,7 @@ fn processing_time_is_the_time_at_which_a_row_is_projected() {
     let input = directory.path().join("in.csv");
     std::fs::write(&input, "1\n2\n").expect("written");
     let output = directory.path().join("out");
+
     let since = chrono::Utc::now().timestamp_millis();
     let script = format!(
         "CREATE TABLE t (id BIGINT, p AS PROCTIME()) WITH ('connector' = 'filesystem', 'path' = '{}', 'format' = 'csv');
@@ -237,6 +240,7 @@ fn processing_time_is_the_time_at_which_a_row_is_projected() {
         input.display(),
         output.display()
     );
+
     run(&script, 1);
     let rows = lines(&output);
     let [first, second] = rows.as_slice() else { panic!("{rows:?}") };

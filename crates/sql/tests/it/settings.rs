@@ -13,11 +13,13 @@ fn duplicate_change_events_count_once() {
     let events =
         debezium(&[create, create, [None, Some((2, 4))], update, update, delete, delete, rekey, rekey]);
     scripts.table("fares", "id INT, n INT, PRIMARY KEY (id) NOT ENFORCED", "debezium-json", &events);
+
     assert_eq!(
         scripts.changes("SELECT * FROM fares"),
         ["+I[1, 3]", "+I[2, 4]", "-U[1, 3]", "+U[1, 5]", "-D[2, 4]", "-D[1, 5]", "+I[9, 5]"]
     );
     assert_eq!(scripts.rows("SET 'parallelism.default' = '3'; SELECT COUNT(*), SUM(n) FROM fares"), ["1, 5"]);
+
     scripts.table("keyless", "id INT, n INT", "debezium-json", &events);
     let changes = scripts.warns("SELECT * FROM keyless", "to define a PRIMARY KEY");
     assert_eq!(changes[..2], ["+I[1, 3]", "+I[1, 3]"]);

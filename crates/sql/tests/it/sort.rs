@@ -78,6 +78,7 @@ fn unbounded_input_is_sorted_by_event_time_up_to_the_watermark() {
     let mut sort = Harness::open(Sort::new(spec.clone())).unwrap();
     let row = |ms: i64, k: &str| format!("{}|{k}", at(ms));
     let shown = |ms: i64, k: &str| format!("+I[{}, {k}]", at(ms));
+
     sort.push(
         0,
         batch(&spec.input, false, &lines(&[row(3001, "a"), row(1001, "b"), row(2001, "c")])).unwrap(),
@@ -85,8 +86,10 @@ fn unbounded_input_is_sorted_by_event_time_up_to_the_watermark() {
     .unwrap();
     assert_eq!(sort.watermark(2001).unwrap(), 2001);
     assert_eq!(sort.take(), [shown(1001, "b"), shown(2001, "c")]);
+
     sort.push(0, batch(&spec.input, false, &lines(&[row(2001, "late"), row(2002, "d")])).unwrap()).unwrap();
     assert_eq!(sort.metrics.num_late_records_dropped.get(), 1);
+
     sort.watermark(i64::MAX).unwrap();
     assert_eq!(sort.take(), [shown(2002, "d"), shown(3001, "a")]);
 }

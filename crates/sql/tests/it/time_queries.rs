@@ -41,13 +41,16 @@ fn a_lookup_join_takes_changelogs_on_both_sides() {
         [Some((3, 7)), None],
     ];
     scripts.table("stock", "id INT, n INT, seen AS PROCTIME()", "debezium-json", &debezium(&stock));
+
     let query = |join: &str, time: &str| {
         format!("SELECT o.id, s.n FROM orders o {join} stock FOR SYSTEM_TIME AS OF {time} AS s ON s.id = o.n")
     };
+
     assert_eq!(scripts.changes(&query("JOIN", "o.p")), ["+I[7, 5]", "-U[7, 5]", "+U[7, 60]"]);
     let all = ["+I[7, 5]", "+I[8, null]", "-U[7, 5]", "+U[7, 60]", "-D[8, null]"];
     assert_eq!(scripts.changes(&query("LEFT JOIN", "s.seen")), all);
     scripts.fails(&query("JOIN", "s.n"), "s.n belongs to the right table");
+
     let counted =
         "SELECT g.id, s.n FROM (SELECT id, MAX(n) AS n, PROCTIME() AS p FROM orders GROUP BY id) AS g
                    JOIN stock FOR SYSTEM_TIME AS OF g.p AS s ON s.id = g.n";
@@ -64,9 +67,11 @@ fn a_lookup_join_retracts_its_stored_results_on_request() {
     let keyed = "id INT, n INT, p AS PROCTIME(), PRIMARY KEY (id) NOT ENFORCED";
     scripts.table("orders", keyed, "debezium-json", &debezium(&orders));
     scripts.table("stock", keyed, "csv", "1,5\n2,60\n");
+
     let query = |select: &str, by: &str| {
         format!("SELECT {select} FROM orders o JOIN stock FOR SYSTEM_TIME AS OF o.p AS s ON s.{by} = o.n")
     };
+
     assert_eq!(
         scripts.changes(&query("o.id, s.n", "id")),
         ["+I[7, 5]", "+I[8, 5]", "-U[7, 5]", "+U[7, 60]", "-D[8, 5]"]

@@ -107,11 +107,13 @@ fn modified_queries_restore_only_compatible_state() {
     const TWO: &str = "EXECUTE STATEMENT SET BEGIN \
                        INSERT INTO p SELECT CAST(COUNT(*) AS STRING) FROM orders WHERE price > 1 GROUP BY customer; \
                        INSERT INTO p SELECT CAST(COUNT(*) AS STRING) FROM orders WHERE price > 2 GROUP BY customer; END";
+
     let elsewhere: &[(&str, &str)] = &[("'orders'", "'archive', 'source.max-rows-per-second' = '10'")];
     let replace = |query: &str, from: &str, to: &str| {
         assert!(query.contains(from), "{from}");
         query.replace(from, to)
     };
+
     type Case<'a> = (&'a str, &'a str, String, &'a [(&'a str, &'a str)]);
     let cases: &[Case<'_>] = &[
         ("nothing", WINDOWS, WINDOWS.into(), &[]),
@@ -148,6 +150,7 @@ fn modified_queries_restore_only_compatible_state() {
             &[],
         ),
     ];
+
     let nested = "INSERT INTO p SELECT CAST(COUNT(*) AS STRING) FROM (SELECT customer, COUNT(*) AS c FROM orders WHERE price > 1 GROUP BY \
                   customer) WHERE c > 1 GROUP BY c";
     let cases = cases.iter().cloned().chain([
@@ -159,11 +162,13 @@ fn modified_queries_restore_only_compatible_state() {
             &[][..],
         ),
     ]);
+
     let reports = cases.map(|(case, before, after, changes)| {
         let report =
             compatibility_report(before, &after, changes).replace("default_catalog.default_database.", "");
         format!("# {case}\n{report}")
     });
+
     expect_test::expect![[r#"
         # nothing
         kept: Source(table=[orders]) (`s`)
@@ -357,10 +362,12 @@ fn savepoint_of(directory: &Path, script: &str, stop: bool) -> PathBuf {
     for (name, numbers) in [("1.csv", 0..2000), ("2.csv", 2000..4000), ("3.csv", 4000..6000)] {
         write(&directory.join("in"), name, numbers);
     }
+
     let job = start(directory, script, None).expect("valid");
     while job.vertices()[0].subtasks.iter().all(|subtask| subtask.num_records_in.get() == 0) {
         std::thread::sleep(Duration::from_millis(1));
     }
+
     let savepoint = directory.join("savepoint");
     let trigger = match stop {
         true => Trigger::Stop { savepoint: savepoint.clone(), drain: false },
@@ -369,6 +376,7 @@ fn savepoint_of(directory: &Path, script: &str, stop: bool) -> PathBuf {
     let (sender, receiver) = mpsc::channel();
     job.trigger(trigger, Reply::new(move |result| drop(sender.send(result))));
     receiver.recv().expect("each request is answered").expect("a savepoint");
+
     job.cancel();
     job.wait().expect("no failure");
     savepoint
@@ -474,6 +482,7 @@ fn incompatible_state_is_rejected_and_named() {
     let directory = tempfile::tempdir().expect("a directory");
     let at = directory.path();
     let savepoint = savepoint(at, true);
+
     let changed = JOB.replace("GROUP BY k", "GROUP BY a").replace("SELECT k, COUNT", "SELECT a, COUNT");
     let error = start(at, &changed, Some(&savepoint)).err().expect("refused");
     for part in [
@@ -483,6 +492,7 @@ fn incompatible_state_is_rejected_and_named() {
     ] {
         assert!(error.contains(part), "{error}");
     }
+
     let allowed = format!("SET 'execution.state-recovery.ignore-unclaimed-state' = 'true';{changed}");
     finish(start(at, &allowed, Some(&savepoint)));
     assert!(rows(at, &["plain"]) == expected(6000)[0], "the source has kept its place");

@@ -94,12 +94,14 @@ fn a_window_fires_when_the_watermark_reaches_its_last_millisecond() {
         "2 | 8    | -1   | 1970-01-01T00:00:01.000 | true",
         "null | 8 | -1   | 1969-12-31T23:59:59.999 | true",
     ];
+
     op.push(0, batch(&input, false, &rows).unwrap()).unwrap();
     assert_eq!(op.watermark(-1).unwrap(), -1);
     assert_eq!(
         op.take(),
         ["+I[null, 1, 1, 8, 8, 8, 8, 8, 8, -1.0, 1, 1, 1969-12-31T23:59:59, 1970-01-01T00:00:00]"]
     );
+
     op.watermark(998).unwrap();
     assert_eq!(op.take(), [""; 0]);
     op.watermark(999).unwrap();
@@ -107,8 +109,10 @@ fn a_window_fires_when_the_watermark_reaches_its_last_millisecond() {
         op.take(),
         ["+I[1, 3, 2, 13, 6, 5, 8, 5, 8, 1.0, 2, 1, 1970-01-01T00:00:00, 1970-01-01T00:00:01]"]
     );
+
     op.push(0, batch(&input, false, &rows[..4]).unwrap()).unwrap();
     assert_eq!(op.metrics.num_late_records_dropped.get(), 3);
+
     op.watermark(MAX_WATERMARK).unwrap();
     assert_eq!(
         op.take(),
@@ -129,15 +133,19 @@ fn hop_and_cumulate_merge_slices_and_accept_rows_that_are_late_for_only_some_win
             .map(|r| r.replace("1970-01-01T00:00:", "").replace("1969-12-31T23:59:", "-"))
             .collect::<Vec<_>>()
     };
+
     let mut hop = Harness::open(WindowAggregate::new(spec(HOP, &[0], count()))).unwrap();
     hop.push(0, rows(&[0, 1, 2, 9])).unwrap();
     hop.watermark(1999).unwrap();
     assert_eq!(show(hop.take()), ["+I[1, 2, -56, 02]"]);
+
     hop.push(0, rows(&[1])).unwrap();
     hop.watermark(5999).unwrap();
     assert_eq!(show(hop.take()), ["+I[1, 4, -58, 04]", "+I[1, 4, 00, 06]"]);
+
     hop.push(0, rows(&[1, 3])).unwrap();
     assert_eq!(hop.metrics.num_late_records_dropped.get(), 1);
+
     hop.watermark(MAX_WATERMARK).unwrap();
     assert_eq!(
         show(hop.take()),
@@ -169,16 +177,20 @@ fn rows_within_the_gap_extend_and_merge_sessions() {
         "1|4|1|1970-01-01T00:00:02|true",
         "1|8|1|1970-01-01T00:00:08|true",
     ];
+
     op.push(0, batch(&input, false, &rows).unwrap()).unwrap();
     op.watermark(5998).unwrap();
     assert_eq!(op.take(), ["+I[2, 7, 1970-01-01T00:00:01, 1970-01-01T00:00:03]"]);
+
     let state = op.snapshot().unwrap();
     let calls = vec![call(&input, AggregateFunction::Sum, &[1], false)];
     let mut op = Harness::restore(WindowAggregate::new(spec(SESSION, &[0], calls)), &state, 0, 1).unwrap();
     op.watermark(5999).unwrap();
     assert_eq!(op.take(), ["+I[1, 7, 1970-01-01T00:00:00, 1970-01-01T00:00:06]"]);
+
     op.push(0, batch(&input, false, &rows[..2]).unwrap()).unwrap();
     assert_eq!(op.metrics.num_late_records_dropped.get(), 2);
+
     op.watermark(MAX_WATERMARK).unwrap();
     assert_eq!(op.take(), ["+I[1, 8, 1970-01-01T00:00:08, 1970-01-01T00:00:10]"]);
 }
@@ -200,15 +212,18 @@ fn attached_windows_fire_at_their_end() {
         changelog: false,
         properties: vec![WindowProperty::Start, WindowProperty::End],
     };
+
     let mut op = Harness::open(WindowAggregate::new(spec)).unwrap();
     let rows = [
         "3|1970-01-01T00:00:04|1970-01-01T00:00:06",
         "7|1970-01-01T00:00:02|1970-01-01T00:00:04",
         "9|1970-01-01T00:00:02|1970-01-01T00:00:04",
     ];
+
     op.push(0, batch(&input, false, &rows).unwrap()).unwrap();
     op.watermark(3999).unwrap();
     assert_eq!(op.take(), ["+I[9, 1970-01-01T00:00:02, 1970-01-01T00:00:04]"]);
+
     op.watermark(MAX_WATERMARK).unwrap();
     assert_eq!(op.take(), ["+I[3, 1970-01-01T00:00:04, 1970-01-01T00:00:06]"]);
 }
@@ -229,6 +244,7 @@ fn table_functions_append_the_windows() {
             .extend(["window_start", "window_end", "window_time"].map(|n| field(n, TypeKind::Timestamp(3))));
         let window = WindowInput::TimeColumn { column: 1, time_zone: None, kind };
         let spec = WindowTableFunctionSpec { input: input.clone(), window, keys: vec![0], output };
+
         let mut op = Harness::open(WindowTableFunction::new(spec)).unwrap();
         op.push(0, batch(&input, false, lines).unwrap()).unwrap();
         op.watermark(MAX_WATERMARK).unwrap();
@@ -237,6 +253,7 @@ fn table_functions_append_the_windows() {
             .map(|r| r.replace("1970-01-01T00:00:", "").replace("1969-12-31T23:59:", "-"))
             .collect::<Vec<_>>()
     };
+
     let one = ["5|1970-01-01T00:00:03"];
     assert_eq!(run(tumble(2000), &one), ["+I[5, 03, 02, 04, 03.999]"]);
     assert_eq!(

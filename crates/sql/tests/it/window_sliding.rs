@@ -50,10 +50,12 @@ fn operator(kind: WindowKind, changelog: bool) -> WindowAggregate {
             aggregate_call(ListAgg, 4, false),
         ]);
     }
+
     let mut output = vec![input[0].clone()];
     output.extend(aggregates.iter().map(|call| Field::new(call.name.clone(), call.data_type.clone())));
     output.push(field("window_end", TypeKind::Timestamp(3)));
     aggregates.extend(changelog.then(|| call(&input, Count, &[], false)));
+
     let window = WindowInput::TimeColumn { column: 6, time_zone: None, kind };
     let properties = vec![WindowProperty::End];
     WindowAggregate::new(WindowAggregateSpec {

@@ -42,6 +42,7 @@ fn calls(input: &[Field]) -> Vec<AggregateCall> {
     for function in [Min, Max, FirstValue, LastValue, ListAgg, Collect] {
         calls.push(call(input, function, &[2], false));
     }
+
     calls.push(call(input, Sum, &[3], false));
     calls.push(call(input, Count, &[1], true));
     calls.push(call(input, Sum, &[1], true));
@@ -98,13 +99,16 @@ fn first_checkpoint_after_a_restore_is_incremental_unless_rescaled() {
         let (deltas, full): (Vec<_>, Vec<_>) = segments.iter().partition(|segment| segment.layer > 0);
         [full, deltas].map(|parts| parts.iter().flat_map(|part| part.rows.values()).sum::<u64>())
     };
+
     let mut first = Harness::open(make()).unwrap();
     push(&mut first, 0..100);
     let stored = first.checkpoint(true).unwrap();
     assert_eq!(rows(&stored), [100, 0]);
+
     let mut same = Harness::restore(make(), &stored, 0, 1).unwrap();
     push(&mut same, 98..103);
     assert_eq!(rows(&same.checkpoint(true).unwrap()), [100, 5]);
+
     // After scaling out, the checkpoint also holds other subtasks' keys, so a full snapshot is written.
     let mut half = Harness::restore(make(), &stored, 0, 2).unwrap();
     let [full, deltas] = rows(&half.checkpoint(true).unwrap());

@@ -186,6 +186,7 @@ where
     let random = &mut Random(seed);
     let mut live = vec![Vec::new(); case.inputs.len()];
     let mut now = 0;
+
     let parallelism = 1 + random.below(4) as usize;
     let open = |state: &[StateSegment], subtask, parallelism| {
         Harness::restore_within(memory.clone(), make(), state, subtask, parallelism).unwrap()
@@ -193,6 +194,7 @@ where
     let tasks = (0..parallelism).map(|subtask| open(&[], subtask, parallelism));
     let mut pairs = SubtaskPairs { tasks: tasks.collect(), references: Vec::new() };
     let mut reassigned = 0;
+
     for generation in 0..GENERATIONS {
         let label = &format!("{label}, generation {generation}");
         for _ in 0..random.below(8) {
@@ -204,19 +206,23 @@ where
                 }
             }
         }
+
         for task in &mut pairs.tasks {
             if case.uneven_watermarks && random.below(3) == 0 {
                 task.watermark(now - WATERMARK_LAG_MS + random.below(600) as i64).unwrap();
                 task.take();
             }
         }
+
         let segments = pairs.tasks.iter_mut().flat_map(|task| task.snapshot().unwrap()).collect::<Vec<_>>();
         let incremental =
             pairs.tasks.iter_mut().flat_map(|task| task.checkpoint(true).unwrap()).collect::<Vec<_>>();
+
         let mut old = std::mem::take(&mut pairs.tasks).into_iter().map(Some).collect::<Vec<_>>();
         pairs.references.clear();
         let parallelism = 1 + random.below(4) as usize;
         let shift = random.below(3) as usize / 2;
+
         for subtask in 0..parallelism {
             let mut fresh = Harness::restore(make(), &segments, subtask, parallelism).unwrap();
             let previous = old.get_mut(subtask + shift).and_then(Option::take);
@@ -230,6 +236,7 @@ where
                 // subtask.
                 None => open(&incremental, subtask, parallelism),
             };
+
             let mut from_incremental = open(&incremental, subtask, parallelism);
             // A group with spilled values is written as several rows. Restoring it in memory merges them
             // again.
@@ -243,6 +250,7 @@ where
                     case,
                 )
             };
+
             let [actual, incremental_state] = [&mut task, &mut from_incremental].map(merged_state);
             let expected = state(&fresh.snapshot().unwrap(), case);
             assert_same_state(
@@ -258,10 +266,12 @@ where
             pairs.tasks.push(task);
             pairs.references.push(fresh);
         }
+
         for _ in 0..6 {
             now += STEP_MS;
             pairs.step(case, random, &mut live, now, label);
         }
+
         if generation + 1 == GENERATIONS {
             for task in pairs.tasks.iter_mut().chain(&mut pairs.references) {
                 task.watermark(MAX_WATERMARK).unwrap();
@@ -270,6 +280,7 @@ where
             pairs.compare(label);
         }
     }
+
     reassigned
 }
 

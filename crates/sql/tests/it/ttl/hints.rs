@@ -20,11 +20,13 @@ fn hints(query: &str) -> String {
     for statement in parse_script(&text).expect("valid SQL") {
         result = session.execute(&statement.node);
     }
+
     let text = match result {
         Ok(StatementResult::Text(text)) => text,
         Ok(other) => panic!("{other:?}"),
         Err(error) => return error.message,
     };
+
     let (_, plan) = text.split_once("== Optimized Physical Plan ==").expect("the heading");
     let (plan, _) = plan.split_once("\n\n").expect("the next heading");
     let is_stateful = |line: &&str| line.contains("Join(") || line.contains("Aggregate(");

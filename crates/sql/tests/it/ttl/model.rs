@@ -82,6 +82,7 @@ impl Log {
         row: (i64, usize, RecordBatch),
     ) -> (Vec<String>, bool) {
         let ttl_of = |input: usize| if case.renewal == Renewal::ByInput { input } else { 0 };
+
         let renewed = self.renewed;
         let before = self.rows.len();
         let ttl = ttl_of(row.1);
@@ -93,6 +94,7 @@ impl Log {
                 .retain(|(step, input, _)| self.times[step] >= cutoff(now, TTL_MS * (1 + *input as i64)));
         }
         let has_expired = self.rows.len() < before;
+
         self.rows.push(row);
         let mut emitted = Vec::new();
         for (step, input, row) in &self.rows {
@@ -100,6 +102,7 @@ impl Log {
             operator.watermark(*step).unwrap();
             emitted = operator.take();
         }
+
         if case.renewal != Renewal::EmittedRows || !emitted.is_empty() {
             self.renewed[ttl] = now;
         }
