@@ -178,6 +178,7 @@ mod tests {
             ("number", Arc::new(Int64Array::from(vec![1, 2, 3, 4]))),
         ];
         let columns: [ArrayRef; 1] = [Arc::new(StructArray::try_from(fields).unwrap().slice(1, 3))];
+
         let sizes = [0, 1, 2, 3].map(|row| row_bytes(&columns, row));
         assert_eq!(sizes, [15 + 5 + 8, 4 + 4 + 8, 13 + 6 + 8, 0]);
         assert_eq!(array_bytes(&columns[0]), sizes.iter().sum::<usize>());

@@ -97,14 +97,17 @@ impl Models {
             };
             Ok((Field::new(column.name.value.clone(), type_name.data_type.clone()), is_metadata))
         };
+
         let columns = |columns: &[ColumnDef]| columns.iter().map(column).collect::<Result<Vec<_>, _>>();
         let fields =
             |columns: Vec<(Field, bool)>| columns.into_iter().map(|(field, _)| field).collect::<Vec<_>>();
         let input = fields(columns(&create.input)?);
         let output = columns(&create.output)?;
+
         let provided = openai::Model::new(&name, &create.options.iter().cloned().collect(), &input, &output);
         let provided =
             provided.map_err(|e| SqlError::new(ErrorKind::Configuration, e.to_string()).at(span))?;
+
         let definition = create.clone();
         let output = fields(output);
         let model = Model { name: name.clone(), definition, input, output, provided: Arc::new(provided) };

@@ -303,7 +303,7 @@ impl Binder<'_> {
 
     /// `(a, b) OVERLAPS (c, d)`: each pair is two ends in any order, or a start and a length.
     fn overlaps(&self, left: &Ast, right: &Ast, span: Span) -> Result<ScalarExpr, SqlError> {
-        let ends = |pair: &Ast| -> Result<[ScalarExpr; 2], SqlError> {
+        let ordered_ends = |pair: &Ast| -> Result<[ScalarExpr; 2], SqlError> {
             let Ast::Tuple(pair) = pair else {
                 return Err(SqlError::unsupported(
                     "OVERLAPS with operands other than two (start, end) pairs",
@@ -313,6 +313,7 @@ impl Binder<'_> {
             let [start, end] = pair.as_slice() else {
                 return Err(SqlError::validation("OVERLAPS compares pairs: (start, end)", span));
             };
+
             let start = self.bind(start)?;
             let end = self.bind(end)?;
             let end = match end.data_type().kind {
@@ -321,14 +322,16 @@ impl Binder<'_> {
                 }
                 _ => end,
             };
+
             let in_order = build("<=", vec![start.clone(), end.clone()], span)?;
             let pick = |a: &ScalarExpr, b: &ScalarExpr| {
                 build("CASE", vec![in_order.clone(), a.clone(), b.clone()], span)
             };
             Ok([pick(&start, &end)?, pick(&end, &start)?])
         };
-        let [start, end] = ends(left)?;
-        let [other_start, other_end] = ends(right)?;
+
+        let [start, end] = ordered_ends(left)?;
+        let [other_start, other_end] = ordered_ends(right)?;
         let reaches = build(">=", vec![end, other_start], span)?;
         let is_reached = build(">=", vec![other_end, start], span)?;
         build("AND", vec![reaches, is_reached], span)
@@ -343,6 +346,7 @@ impl Binder<'_> {
         span: Span,
     ) -> Result<ScalarExpr, SqlError> {
         let operand = operand.map(|operand| self.bind(operand)).transpose()?;
+
         let mut args = Vec::new();
         for when in conditions {
             args.push(match &operand {
@@ -357,6 +361,7 @@ impl Binder<'_> {
             });
             args.push(self.bind(&when.result)?);
         }
+
         args.push(match otherwise {
             Some(otherwise) => self.bind(otherwise)?,
             None => literal_null(streamkeeper_types::schema::TypeKind::Null.into()),

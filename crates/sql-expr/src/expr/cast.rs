@@ -92,12 +92,14 @@ pub(crate) fn cast_array(
     if from.kind == TypeKind::Null {
         return Ok(new_null_array(&to.to_arrow(), array.len()));
     }
+
     if let TypeKind::Char(length) | TypeKind::Binary(length) = to.kind
         && length != MAX_LENGTH
     {
         // Every value is padded to this length.
         budget::require((length as usize).saturating_mul(array.len()))?;
     }
+
     if types::is_string(&to.kind) {
         if from.kind == TypeKind::Bitmap {
             bitmap::require_expansion(array, bitmap::TEXT_BYTES)?;
@@ -107,15 +109,18 @@ pub(crate) fn cast_array(
         }
         return Ok(to_string(array, from, to, ctx));
     }
+
     if to.to_arrow().is_nested() {
         return nested::cast(array, from, to, on_error, ctx);
     }
     if let TypeKind::Binary(length) | TypeKind::Varbinary(length) = to.kind {
         return to_bytes(array, length, matches!(to.kind, TypeKind::Binary(_)));
     }
+
     if types::is_string(&from.kind) {
         return from_string(array.as_string(), to, on_error, ctx);
     }
+
     if let TypeKind::Time(precision) = to.kind {
         let (ms, _) = millis(array)?;
         let ltz = matches!(from.kind, TypeKind::TimestampLtz(_));
@@ -126,6 +131,7 @@ pub(crate) fn cast_array(
     if let TypeKind::Timestamp(_) | TypeKind::TimestampLtz(_) | TypeKind::Date = to.kind {
         return cast_to_datetime(array, from, to, on_error, ctx);
     }
+
     cast_numbers(array, from, to)
 }
 
@@ -244,24 +250,26 @@ fn parse_integer(text: &str) -> Option<i64> {
     }
 }
 
+/// Parses a floating-point number in Java's syntax.
+fn parse_java_double(text: &str) -> Option<f64> {
+    let text = text.trim();
+    let letters = text.trim_start_matches(['+', '-']);
+    if letters.starts_with(|c: char| c.is_alphabetic()) && letters != "Infinity" && letters != "NaN" {
+        return None;
+    }
+    // Java's floating-point literals may have a type suffix.
+    let digits = text
+        .strip_suffix(['d', 'D', 'f', 'F'])
+        .filter(|digits| digits.ends_with(|c: char| c.is_ascii_digit() || c == '.'));
+    digits.unwrap_or(text).parse::<f64>().ok()
+}
+
 fn from_string(
     texts: &StringArray,
     to: &DataType,
     on_error: OnError,
     ctx: &EvalContext,
 ) -> Result<ArrayRef, EvalError> {
-    let float = |text: &str| {
-        let text = text.trim();
-        let letters = text.trim_start_matches(['+', '-']);
-        if letters.starts_with(|c: char| c.is_alphabetic()) && letters != "Infinity" && letters != "NaN" {
-            return None;
-        }
-        // Java's floating-point literals may have a type suffix.
-        let digits = text
-            .strip_suffix(['d', 'D', 'f', 'F'])
-            .filter(|digits| digits.ends_with(|c: char| c.is_ascii_digit() || c == '.'));
-        digits.unwrap_or(text).parse::<f64>().ok()
-    };
     match &to.kind {
         TypeKind::Boolean => parse_all::<_, BooleanArray>(texts, to, on_error, |text| {
             match text.to_ascii_lowercase().as_str() {
@@ -280,8 +288,8 @@ fn from_string(
             parse_all::<_, Int32Array>(texts, to, on_error, |t| i32::try_from(parse_integer(t)?).ok())
         }
         TypeKind::BigInt => parse_all::<_, Int64Array>(texts, to, on_error, parse_integer),
-        TypeKind::Float => parse_all::<_, Float32Array>(texts, to, on_error, |t| float(t).map(|v| v as f32)),
-        TypeKind::Double => parse_all::<_, Float64Array>(texts, to, on_error, float),
+        TypeKind::Float => parse_all::<_, Float32Array>(texts, to, on_error, |t| parse_java_double(t).map(|v| v as f32)),
+        TypeKind::Double => parse_all::<_, Float64Array>(texts, to, on_error, parse_java_double),
         TypeKind::Decimal { precision, scale } => {
             let parse = |t: &str| parse_decimal(t, u32::from(*scale)).filter(|v| fits(*v, *precision));
             let values = parse_all::<_, Decimal128Array>(texts, to, on_error, parse)?;
@@ -306,12 +314,14 @@ fn from_string(
                     None if on_error != OnError::Null => parse_iso_timestamp(t)?,
                     None => return None,
                 };
+
                 match (ltz, is_utc) {
                     (true, false) => to_instant(stamp, ctx),
                     (false, true) => Some(ctx.time_zone.local(stamp)),
                     _ => Some(stamp),
                 }
             };
+
             let parsed = texts.iter().map(|t| match t {
                 None => Ok(None),
                 Some(t) => match parse(t) {
@@ -392,6 +402,25 @@ pub(super) fn timestamp_array(
     })
 }
 
+/// Reads a TIME, DATE or timestamp value as a date and time. A TIME falls on 1970-01-01.
+fn datetime_at(array: &ArrayRef, from: &DataType, row: usize) -> Option<NaiveDateTime> {
+    if array.is_null(row) {
+        return None;
+    }
+
+    match from.kind {
+        TypeKind::Time(_) => {
+            let ms = array.as_primitive::<arrow::datatypes::Time32MillisecondType>().value(row);
+            chrono::DateTime::from_timestamp_millis(i64::from(ms)).map(|t| t.naive_utc())
+        }
+        TypeKind::Date => {
+            let days = array.as_primitive::<arrow::datatypes::Date32Type>().value(row);
+            chrono::DateTime::from_timestamp(i64::from(days) * 86_400, 0).map(|t| t.naive_utc())
+        }
+        _ => timestamp_at(array, row),
+    }
+}
+
 fn cast_to_datetime(
     array: &ArrayRef,
     from: &DataType,
@@ -399,30 +428,15 @@ fn cast_to_datetime(
     on_error: OnError,
     ctx: &EvalContext,
 ) -> Result<ArrayRef, EvalError> {
-    let read = |row: usize| {
-        if array.is_null(row) {
-            return None;
-        }
-        match from.kind {
-            TypeKind::Time(_) => {
-                let ms = array.as_primitive::<arrow::datatypes::Time32MillisecondType>().value(row);
-                chrono::DateTime::from_timestamp_millis(i64::from(ms)).map(|t| t.naive_utc())
-            }
-            TypeKind::Date => {
-                let days = array.as_primitive::<arrow::datatypes::Date32Type>().value(row);
-                chrono::DateTime::from_timestamp(i64::from(days) * 86_400, 0).map(|t| t.naive_utc())
-            }
-            _ => timestamp_at(array, row),
-        }
-    };
     let from_ltz = matches!(from.kind, TypeKind::TimestampLtz(_));
     let to_ltz = matches!(to.kind, TypeKind::TimestampLtz(_));
-    let convert = |t: NaiveDateTime| match (from_ltz, to_ltz) {
-        (true, false) => Some(ctx.time_zone.local(t)),
-        (false, true) => to_instant(t, ctx),
-        _ => Some(t),
+    let convert = |datetime: NaiveDateTime| match (from_ltz, to_ltz) {
+        (true, false) => Some(ctx.time_zone.local(datetime)),
+        (false, true) => to_instant(datetime, ctx),
+        _ => Some(datetime),
     };
-    let values = (0..array.len()).map(|row| read(row).and_then(convert));
+
+    let values = (0..array.len()).map(|row| datetime_at(array, from, row).and_then(convert));
     if to.kind == TypeKind::Date {
         return Ok(Arc::new(values.map(|v| v.map(|t| epoch_days(t.date()))).collect::<Date32Array>()));
     }

@@ -230,6 +230,7 @@ fn parse_lenient_timestamp(text: &str) -> Option<NaiveDateTime> {
     let year = i32::try_from(parts.next()??).ok()?;
     let month = parts.next()??;
     let day = parts.next()??;
+
     if parts.next().is_some()
         || !(1..=12).contains(&month)
         || !(1..=31).contains(&day)
@@ -237,11 +238,13 @@ fn parse_lenient_timestamp(text: &str) -> Option<NaiveDateTime> {
     {
         return None;
     }
+
     let date = NaiveDate::from_ymd_opt(year, month, day.min(days_in_month(i64::from(year), month)))?;
     if let Some(rest) = time.strip_prefix("24:") {
         let midnight = parse_time(&format!("0:{rest}"))? == (0, 0, 0, 0);
         return if midnight { date.succ_opt()?.and_hms_opt(0, 0, 0) } else { None };
     }
+
     let (hour, minute, second, nanos) = parse_time(time)?;
     date.and_hms_nano_opt(hour, minute, second, nanos)
 }

@@ -31,6 +31,7 @@ pub(super) fn evaluate(
     let mut undecided = BooleanBuffer::new_set(row_count);
     let mut branches = Vec::new();
     let mut retained = 0_usize;
+
     let mut add = |rows: BooleanBuffer, values: ColumnarValue| {
         let chosen = rows.count_set_bits();
         if chosen > 0 {
@@ -40,6 +41,7 @@ pub(super) fn evaluate(
         }
         frame.retain(retained)
     };
+
     for pair in pairs.chunks_exact(2) {
         let condition = pair[0].eval(batch)?.into_array(row_count)?;
         let mut rows = condition.as_boolean().values() & &undecided;

@@ -35,6 +35,7 @@ pub(super) fn written_strings(
     let mut bytes = Vec::with_capacity(expected_bytes);
     let mut offsets = Vec::with_capacity(input.len() + 1);
     offsets.push(0);
+
     for row in 0..input.len() {
         if nulls.is_none_or(|nulls| nulls.is_valid(row)) {
             write(row, &mut bytes);
@@ -42,5 +43,6 @@ pub(super) fn written_strings(
         let end = i32::try_from(bytes.len());
         offsets.push(end.map_err(|_| EvalError("the strings of one batch exceed 2 GiB".into()))?);
     }
+
     Ok(Arc::new(StringArray::try_new(OffsetBuffer::new(offsets.into()), bytes.into(), nulls.cloned())?))
 }

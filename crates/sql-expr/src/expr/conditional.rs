@@ -126,8 +126,10 @@ impl LogicExpr {
         if let Some(nulls) = left.nulls() {
             undecided = &undecided | &!nulls.inner();
         }
+
         let rows: Vec<u32> = undecided.set_indices_u32().collect();
         let values = term.condition.eval_rows(batch, &rows)?;
+
         let mut all = BooleanBuilder::with_capacity(left.len());
         let mut next = 0;
         for (row, value) in rows.into_iter().zip(values.as_boolean()) {

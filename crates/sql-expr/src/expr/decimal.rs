@@ -93,7 +93,9 @@ pub(crate) fn rescale_narrow(
     let unit = 10_i64.checked_pow(from.abs_diff(to))?;
     let largest = values.values().iter().fold(0, |largest, value| value.unsigned_abs().max(largest));
     let largest = i128::try_from(largest).ok().filter(|largest| *largest < 1 << 62)?;
+    // If the largest value fits, all of them do.
     rescale(largest, from, to).filter(|result| fits(*result, precision))?;
+
     let rounded = |value: i64, unit: i64| i128::from((value + value.signum() * (unit / 2)) / unit);
     let results: Decimal128Array = match (to >= from, unit) {
         (true, _) => values.unary(|value| i128::from(value as i64) * i128::from(unit)),

@@ -74,16 +74,18 @@ proptest! {
             let values: Decimal128Array = rows.iter().map(|row| value(row, at)).collect();
             Arc::new(values.with_precision_and_scale(precisions[at], scales[at] as i8).unwrap()) as ArrayRef
         });
+
         let operands = [0, 1].map(|at| column(at, TypeKind::Decimal { precision: precisions[at], scale: scales[at] }));
         let decimals = |expr: &ScalarExpr| evaluate(expr, &columns).as_primitive::<Decimal128Type>().iter().collect::<Vec<_>>();
         let result_type = |expr: &ScalarExpr| match expr.data_type().kind {
             TypeKind::Decimal { precision, scale } => (precision, scale),
             _ => unreachable!(),
         };
+
         for (name, op) in [("+", '+'), ("-", '-'), ("*", '*')] {
             let expr = call(name, operands.to_vec()).unwrap();
-            let one = |row| apply(op, (value(row, 0)?, scales[0].into()), (value(row, 1)?, scales[1].into()), result_type(&expr));
-            prop_assert_eq!(decimals(&expr), rows[1..].iter().map(one).collect::<Vec<_>>(), "{}", expr);
+            let expected_value = |row| apply(op, (value(row, 0)?, scales[0].into()), (value(row, 1)?, scales[1].into()), result_type(&expr));
+            prop_assert_eq!(decimals(&expr), rows[1..].iter().map(expected_value).collect::<Vec<_>>(), "{}", expr);
         }
 
         let rounded = call("ROUND", vec![operands[0].clone(), literal_int(2)]).unwrap();
@@ -99,12 +101,13 @@ proptest! {
     fn string_columns_agree_with_single_values(rows in vec(option::of("[abAÄß\"]{0,5}"), 1..12)) {
         let columns = [Arc::new(rows.iter().cloned().collect::<StringArray>()) as ArrayRef];
         let text = column(0, TypeKind::Varchar(9));
-        let check = |name: &str, more: Option<&str>, one: &dyn Fn(&str) -> String| {
-            let more = more.map(|constant| fold(&literal_string(constant), &EvalContext::default()));
-            let expr = call(name, std::iter::once(text.clone()).chain(more).collect()).unwrap();
-            let expected: Vec<_> = rows[1..].iter().map(|row| or_null(row.as_deref().map(one))).collect();
+        let check = |name: &str, extra_arg: Option<&str>, reference: &dyn Fn(&str) -> String| {
+            let extra_arg = extra_arg.map(|constant| fold(&literal_string(constant), &EvalContext::default()));
+            let expr = call(name, std::iter::once(text.clone()).chain(extra_arg).collect()).unwrap();
+            let expected: Vec<_> = rows[1..].iter().map(|row| or_null(row.as_deref().map(reference))).collect();
             assert_eq!(texts(&expr, &columns), expected, "{expr}");
         };
+
         check("UPPER", None, &str::to_uppercase);
         check("CHAR_LENGTH", None, &|text| text.chars().count().to_string());
         check("LOWER", None, &str::to_lowercase);

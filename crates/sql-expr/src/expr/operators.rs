@@ -219,6 +219,7 @@ fn narrow_decimal(
         })?;
         Ok(is_exact.get().then(|| values.as_primitive().clone()))
     }
+
     let limit = super::decimal::pow10(precision.into()).unsigned_abs();
     let product = |x: i64, y: i64| i128::from(x) * i128::from(y);
     match (op, scales.map(|from| 10_i64.checked_pow(scale.checked_sub(from)?))) {

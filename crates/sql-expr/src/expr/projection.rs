@@ -46,12 +46,14 @@ impl FilteredProjection {
         let mut sharing = Sharing::new(filter.into_iter().chain(outputs.into_iter().flatten()));
         let before_filter = sharing.share(filter, ctx)?;
         let filter = filter.map(|filter| compile(&sharing.rewrite(filter), ctx)).transpose()?;
+
         let filtered_width = sharing.width;
         sharing.read.clear();
         let after_filter = sharing.share(outputs.into_iter().flatten(), ctx)?;
         let outputs = outputs
             .map(|outputs| outputs.iter().map(|output| compile(&sharing.rewrite(output), ctx)).collect())
             .transpose()?;
+
         let mut read = sharing.read;
         read.retain(|column| *column < filtered_width);
         read.sort_unstable();

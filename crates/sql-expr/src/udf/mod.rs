@@ -190,6 +190,7 @@ impl UserFunction {
     fn call_with_inferred_types(&self, args: Vec<ScalarExpr>) -> Result<ScalarExpr, FunctionError> {
         let rejected = |reason| FunctionError::OfUser { function: self.name.clone(), reason };
         let (signature, evaluation) = self.evaluation.for_arguments(&args).map_err(rejected)?;
+
         let converted = |(arg, wanted): (ScalarExpr, &DataType)| {
             if arg.data_type().to_arrow().equals_datatype(&wanted.to_arrow()) {
                 return Ok(arg);
@@ -199,6 +200,7 @@ impl UserFunction {
         };
         let args = args.into_iter().zip(signature.args.iter().flatten()).map(converted);
         let args = args.collect::<Result<_, _>>()?;
+
         let data_type = signature.result.clone();
         let name = self.name.clone();
         let identity = self.identity.clone();

@@ -66,6 +66,7 @@ impl WorkerPool {
         let idle = self.take_idle();
         let is_new = idle.is_none();
         let mut worker = idle.map_or_else(start, Ok).map_err(EvalError)?;
+
         let response = worker.request(RequestPurpose::Planning, tag, &[content]);
         if worker.is_alive() {
             self.put_back(worker);
@@ -102,9 +103,11 @@ impl WorkerPool {
                 let is_expired = |worker: &mut Worker| {
                     worker.last_planning_response.is_some_and(|at| at.elapsed() >= PLANNING_IDLE_TIMEOUT)
                 };
+
                 let expired: Vec<Worker> = idle.extract_if(.., is_expired).collect();
                 let more_may_expire = idle.iter().any(|worker| worker.last_planning_response.is_some());
                 drop(idle);
+
                 drop(expired);
                 if !more_may_expire {
                     return;
@@ -161,6 +164,7 @@ impl Worker {
         let process = command.stdin(Stdio::from(OwnedFd::from(other))).stdout(log).spawn()?;
         // Close this process's copy of the worker's socket, so that the worker's exit is seen as end of file.
         command.stdin(Stdio::null());
+
         stream.set_write_timeout(Some(timeout.max(STARTUP_TIMEOUT)))?;
         let mut worker = Self {
             stream: Some(stream),
@@ -169,6 +173,7 @@ impl Worker {
             timeout,
             last_planning_response: Some(Instant::now()),
         };
+
         worker.write(program)?;
         Ok(worker)
     }
@@ -202,9 +207,11 @@ impl Worker {
         let [a, b, c, d] = length(bytes)?;
         self.write(&[&[tag, a, b, c, d]])?;
         self.write(content)?;
+
         let stream = self.stream.as_mut().ok_or(io::ErrorKind::NotConnected)?;
         let tag = await_tag(stream, timeout)?;
         stream.set_read_timeout(Some(timeout))?;
+
         let mut bytes = [0; 4];
         stream.read_exact(&mut bytes)?;
         let bytes = u32::from_be_bytes(bytes) as usize;

@@ -311,10 +311,9 @@ impl F {
 mod tests {
     use super::*;
 
-    #[test]
-    fn every_function_has_a_table_entry() {
-        // The match is exhaustive, so a new variant must be added here.
-        let next = |function| match function {
+    /// The match is exhaustive, so a new variant must be added here.
+    fn next_variant(function: F) -> Option<F> {
+        match function {
             F::Count => Some(F::Sum),
             F::Sum => Some(F::Sum0),
             F::Sum0 => Some(F::Avg),
@@ -350,8 +349,12 @@ mod tests {
             F::Ntile => Some(F::PercentRank),
             F::PercentRank => Some(F::CumeDist),
             F::CumeDist => None,
-        };
-        let all: Vec<F> = std::iter::successors(Some(F::Count), |function| next(*function)).collect();
+        }
+    }
+
+    #[test]
+    fn every_function_has_a_table_entry() {
+        let all: Vec<F> = std::iter::successors(Some(F::Count), |function| next_variant(*function)).collect();
         assert_eq!(all, TABLE.iter().map(|row| row.function).collect::<Vec<_>>());
     }
 }

@@ -16,12 +16,14 @@ pub(super) fn bind(interval: &Interval, span: Span) -> Result<ScalarExpr, SqlErr
         },
         _ => return Err(SqlError::unsupported("an interval that is not a literal", span)),
     };
+
     let (Value::SingleQuotedString(text) | Value::Number(text, _)) = text else {
         return Err(SqlError::validation(
             "invalid interval literal: expected a form such as INTERVAL '10' SECOND",
             span,
         ));
     };
+
     let Some(first) = interval.leading_field.as_ref().and_then(unit) else {
         return Err(SqlError::validation(
             "an interval needs a unit: YEAR, MONTH, DAY, HOUR, MINUTE or SECOND",
@@ -33,22 +35,27 @@ pub(super) fn bind(interval: &Interval, span: Span) -> Result<ScalarExpr, SqlErr
         Some(field) => unit(field)
             .ok_or_else(|| SqlError::validation("unknown end unit in the interval literal", span))?,
     };
+
     let invalid = || {
         let form = "for example '1 00:00:05' DAY TO SECOND, '10' MINUTE, '1-2' YEAR TO MONTH";
         SqlError::validation(format!("Illegal interval literal '{text}'; {form}"), span)
     };
+
     let (sign, digits) = match text.trim().strip_prefix('-') {
         Some(rest) => (-1, rest),
         None => (1, text.trim().trim_start_matches('+')),
     };
     let sign = if negated { -sign } else { sign };
+
     if first.is_month() != last.is_month() {
         return Err(invalid());
     }
+
     if first.is_month() {
         let months = parse_months(digits, first, last).ok_or_else(invalid)?;
         return Ok(literal_interval_year_month(i32::try_from(sign * months).map_err(|_| invalid())?));
     }
+
     let ms = parse_milliseconds(digits, first, last).ok_or_else(invalid)?;
     Ok(literal_interval_day_time(sign * ms))
 }

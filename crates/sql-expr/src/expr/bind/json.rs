@@ -44,6 +44,7 @@ pub(super) fn bind(
         on_error: ("NULL".into(), no_default()),
         on_null: None,
     };
+
     let mut args = Vec::new();
     let mut raw = String::new();
     for arg in &list.args {
@@ -62,6 +63,7 @@ pub(super) fn bind(
                 ));
             }
         };
+
         let (value, found) = parser::clauses(value);
         let bound = binder.bind(value)?;
         raw.push(if is_json(&bound) { 'R' } else { 'V' });

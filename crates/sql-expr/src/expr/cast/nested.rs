@@ -27,6 +27,7 @@ pub(super) fn cast(
     let to_types = child_types(to);
     let types: Vec<_> = from_types.iter().zip(&to_types).collect();
     let cast_children = |children: &[ArrayRef]| cast_children(children, &types, on_error, ctx);
+
     match (array.data_type(), to.to_arrow()) {
         (ArrowType::Struct(_), ArrowType::Struct(fields)) => {
             let is_null = is_null(array)?;
@@ -107,10 +108,13 @@ impl Collections {
             let is_null = nulls.is_some_and(|nulls| nulls.is_null(row));
             if is_null { 0..0 } else { offsets[row] as u32..offsets[row + 1] as u32 }
         };
+
         let rows = offsets.len() - 1;
         let compact = OffsetBuffer::<i32>::from_lengths((0..rows).map(|row| visible(row).len()));
+
         let first = offsets[0] as usize;
         let length = compact[rows] as usize;
+        // If NULL rows hide no elements, the visible elements are contiguous and a slice avoids the copy.
         let children = if first + length == offsets[rows] as usize {
             children.iter().map(|child| child.slice(first, length)).collect()
         } else {

@@ -59,6 +59,7 @@ fn coalesce(mut args: Vec<ScalarExpr>) -> Result<ScalarExpr, FunctionError> {
     let types: Vec<_> = args.iter().map(|a| a.data_type().clone()).collect();
     let Some(common) = common_type(&types) else { return Err(wrong_types("COALESCE", &args)) };
     let nullable = types.iter().all(|t| t.nullable);
+
     let last = args.pop().ok_or_else(|| FunctionError::Unknown("COALESCE".into()))?;
     let mut parts = Vec::new();
     for arg in args {
@@ -67,6 +68,7 @@ fn coalesce(mut args: Vec<ScalarExpr>) -> Result<ScalarExpr, FunctionError> {
         parts.push(arg);
     }
     parts.push(coerce(last, &common.kind)?);
+
     if parts.len() == 1 {
         return Ok(parts.remove(0));
     }

@@ -357,6 +357,7 @@ impl<'a> Url<'a> {
         if !["http", "https", "ftp", "file", "mailto", "jar"].contains(&protocol.as_str()) {
             return None;
         }
+
         let (rest, fragment) = rest.split_once('#').map_or((rest, None), |(r, f)| (r, Some(f)));
         let (rest, query) = rest.split_once('?').map_or((rest, None), |(r, q)| (r, Some(q)));
         let (authority, path) = match rest.strip_prefix("//") {
@@ -366,6 +367,7 @@ impl<'a> Url<'a> {
             }
             None => (None, rest),
         };
+
         let url = Self { protocol, authority, path, query, fragment };
         let port = url.host_and_port().and_then(|(_, port)| port).unwrap_or("");
         (port.is_empty() || port.parse::<u32>().is_ok()).then_some(url)

@@ -54,15 +54,18 @@ pub(super) fn log10(x: f64) -> f64 {
     if !(x > 0.0 && x.is_finite()) {
         return x.log10();
     }
+
     let (fraction, exponent) = libm::frexp(x);
     let (fraction, exponent) =
         if fraction < 0.5 * SQRT_2 { (2.0 * fraction, exponent - 1) } else { (fraction, exponent) };
+
     // ln(f) = 2 (s + s³/3 + s⁵/5 + …) with s = (f - 1) / (f + 1). Each `_rest` is a rounding error.
     let (divisor, divisor_rest) = exact_sum(fraction, 1.0);
     let s = (fraction - 1.0) / divisor;
     let s_rest = (s.mul_add(-divisor, fraction - 1.0) - s * divisor_rest) / divisor;
     let series = (1..=12).rev().fold(0.0, |sum, n| (sum + 1.0 / f64::from(2 * n + 1)) * s * s);
     let (ln, ln_rest) = exact_sum(2.0 * s, 2.0 * (s_rest / (1.0 - s * s) + s * series));
+
     let product = |a: f64, b: f64, b_rest: f64| (a * b, a.mul_add(b, -(a * b)) + a * b_rest);
     let (small, small_rest) = product(ln, LOG10_E, LOG10_E_REST);
     let (large, large_rest) = product(f64::from(exponent), LOG10_2, LOG10_2_REST);

@@ -124,11 +124,13 @@ impl<'a> IndexedPath<'a> {
                 return Some(());
             }
         };
+
         let name = |key: u32| self.source(row, key).trim_matches('"');
         let is_ordered = |x: &u32, y: &u32| utf16_order(name(*x), name(*y)).is_le();
         if is_object && !self.contents(at).step_by(2).is_sorted_by(is_ordered) {
             return None;
         }
+
         out.push_str(&source[..1]);
         for (position, entry) in self.contents(at).enumerate() {
             if position > 0 {

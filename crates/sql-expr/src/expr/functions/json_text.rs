@@ -99,6 +99,7 @@ pub(crate) fn number(text: &str) -> String {
     if is_canonical_number(text) {
         return text.to_owned();
     }
+
     let (mantissa, exponent) = text.split_once(['e', 'E']).unwrap_or((text, "0"));
     let Ok(exponent) = exponent.parse::<i64>() else { return text.to_owned() };
     let (sign, mantissa) = mantissa.strip_prefix('-').map_or(("", mantissa), |rest| ("-", rest));
@@ -106,17 +107,21 @@ pub(crate) fn number(text: &str) -> String {
     let digits = format!("{whole}{fraction}");
     let digits = digits.trim_start_matches('0');
     let (sign, digits) = if digits.is_empty() { ("", "0") } else { (sign, digits) };
+
     let scale = (fraction.len() as i64).saturating_sub(exponent);
     let adjusted = (digits.len() as i64 - 1).saturating_sub(scale);
+
     if scale == 0 {
         return format!("{sign}{digits}");
     }
+
     if scale > 0 && adjusted >= -6 {
         let width = scale as usize + 1;
         let digits = format!("{digits:0>width$}");
         let (whole, fraction) = digits.split_at(digits.len() + 1 - width);
         return format!("{sign}{whole}.{fraction}");
     }
+
     let (first, rest) = digits.split_at(1);
     let point = if rest.is_empty() { "" } else { "." };
     let exponent = if adjusted == 0 { String::new() } else { format!("E{adjusted:+}") };

@@ -59,6 +59,7 @@ pub(crate) fn gather(
     let mut selected = Vec::new();
     let mut valid = Vec::with_capacity(args.rows);
     let mut offsets = vec![0_i32];
+
     for row in 0..args.rows {
         let start = selected.len();
         let chosen = choose(row, &mut selected)?;
@@ -69,6 +70,7 @@ pub(crate) fn gather(
         let end = i32::try_from(selected.len());
         offsets.push(end.map_err(|_| EvalError("the arrays of a batch have too many elements".into()))?);
     }
+
     let ArrowType::List(item) = args.data_type.to_arrow() else {
         return Err(EvalError(format!("{} is not an array", args.data_type.kind)));
     };

@@ -90,6 +90,7 @@ pub(crate) fn map(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
     let keys = side(0);
     let values = side(1);
     let rows = encoded(&keys.iter().map(|k| k.array()).collect::<Vec<_>>())?;
+
     let mut result = MapEntriesBuilder::new();
     for row in 0..args.rows {
         for (i, (key, value)) in keys.iter().zip(&values).enumerate() {
@@ -99,6 +100,7 @@ pub(crate) fn map(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
         }
         result.end_map(true)?;
     }
+
     let arrays = |side: &[&ColumnarValue]| side.iter().map(|v| Arc::clone(v.array())).collect::<Vec<_>>();
     let keys = arrays(&keys);
     let values = arrays(&values);

@@ -436,6 +436,8 @@ fn greatest_or_least(args: &Args<'_>, wanted: Ordering) -> Result<ArrayRef, Eval
     let columns: Vec<_> = (0..args.len()).map(|i| args.any(i)).collect();
     let null = arrow::array::new_null_array(&args.data_type.to_arrow(), 1);
     let mut parts: Vec<&dyn Array> = columns.iter().map(|c| c.array.as_ref() as &dyn Array).collect();
+
+    // One comparator per pair of arguments. That of `(i, j)` with `j < i` is at `i * (i - 1) / 2 + j`.
     let mut compare = Vec::new();
     for (i, left) in parts.iter().enumerate() {
         for right in &parts[..i] {
@@ -443,6 +445,7 @@ fn greatest_or_least(args: &Args<'_>, wanted: Ordering) -> Result<ArrayRef, Eval
         }
     }
     parts.push(null.as_ref());
+
     let pick = |row: usize| {
         let mut best: Option<(usize, usize)> = None;
         for (i, column) in columns.iter().enumerate() {
@@ -454,6 +457,7 @@ fn greatest_or_least(args: &Args<'_>, wanted: Ordering) -> Result<ArrayRef, Eval
         }
         best.unwrap_or((columns.len(), 0))
     };
+
     let picked: Vec<_> = (0..args.rows).map(pick).collect();
     Ok(interleave(&parts, &picked)?)
 }
@@ -523,12 +527,15 @@ fn draw<T>(
             None => return Ok((0..args.rows).map(|_| None).collect()),
         },
     };
+
     let drawn = (0..args.rows).map(|row| match seed {
         Some(at) if args.prim::<Int32Type>(at).get(row).is_none() => Ok(None),
         _ => next(&mut random, row),
     });
     let drawn = drawn.collect::<Result<Vec<_>, _>>()?;
+
     if seed.is_some() {
+        // Bit 48 lies outside the 48-bit state. It distinguishes a saved state of 0 from no saved state.
         args.memory.store(random.0 | 1 << 48, Relaxed);
     }
     Ok(drawn)
@@ -550,20 +557,22 @@ fn rand_integer(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
     Ok(Arc::new(Int32Array::from(draw(args, seed, eval_row)?)))
 }
 
+fn random_uuid() -> String {
+    let high = random_u64();
+    let low = random_u64();
+    // Set the version (4) and variant bits.
+    let high = high & !0xF000 | 0x4000;
+    let low = low & !(3 << 62) | 1 << 63;
+    format!(
+        "{:08x}-{:04x}-{:04x}-{:04x}-{:012x}",
+        high >> 32,
+        high >> 16 & 0xFFFF,
+        high & 0xFFFF,
+        low >> 48,
+        low & 0xFFFF_FFFF_FFFF
+    )
+}
+
 fn uuid(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
-    let eval_row = |_| {
-        let high = random_u64();
-        let low = random_u64();
-        let high = high & !0xF000 | 0x4000;
-        let low = low & !(3 << 62) | 1 << 63;
-        format!(
-            "{:08x}-{:04x}-{:04x}-{:04x}-{:012x}",
-            high >> 32,
-            high >> 16 & 0xFFFF,
-            high & 0xFFFF,
-            low >> 48,
-            low & 0xFFFF_FFFF_FFFF
-        )
-    };
-    Ok(Arc::new((0..args.rows).map(|row| Some(eval_row(row))).collect::<StringArray>()))
+    Ok(Arc::new((0..args.rows).map(|_| Some(random_uuid())).collect::<StringArray>()))
 }

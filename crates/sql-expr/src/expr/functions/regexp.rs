@@ -307,6 +307,7 @@ pub(crate) fn like(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
     if plain {
         return like::like(a);
     }
+
     let mut last: Option<((&str, &str), Vec<LikeToken>)> = None;
     let mut result = arrow::array::BooleanBuilder::with_capacity(a.rows);
     let mut chars = Vec::new();
@@ -316,9 +317,11 @@ pub(crate) fn like(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
             result.append_null();
             continue;
         };
+
         if last.as_ref().is_none_or(|(cached_key, _)| *cached_key != (pattern, escape)) {
             last = Some(((pattern, escape), parse_like_pattern(pattern, escape_character(escape)?)?));
         }
+
         chars.clear();
         chars.extend(text.chars());
         result.append_value(last.as_ref().is_some_and(|(_, parts)| is_like(&chars, parts)));
@@ -385,6 +388,7 @@ fn str_to_map(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
     let text = args.str(0);
     let mut entries = RegexCache::default();
     let mut keys = RegexCache::default();
+
     let delimiter = |i: usize, row: usize| match &args.values.get(i) {
         Some(ColumnarValue::Array(array)) => Some(array.as_string::<i32>())
             .filter(|s| arrow::array::Array::is_valid(s, row))
@@ -394,10 +398,12 @@ fn str_to_map(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
         }
         None => Some(if i == 1 { "," } else { "=" }),
     };
+
     let names = MapFieldNames { entry: "entries".into(), key: "key".into(), value: "value".into() };
     let mut maps = MapBuilder::new(Some(names), StringBuilder::new(), StringBuilder::new());
     let mut found = Vec::<(&str, Option<&str>)>::new();
     let mut indexes = HashMap::default();
+
     for row in 0..args.rows {
         let (Some(text), Some(by), Some(key_by)) = (text.get(row), delimiter(1, row), delimiter(2, row))
         else {
@@ -409,15 +415,16 @@ fn str_to_map(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
                 "the delimiter '{by}' or '{key_by}' is not a valid regular expression"
             )));
         };
+
         indexes.clear();
         if !text.is_empty() {
             // The list of parts can be many times as large as the text.
             budget::require(text.len().saturating_mul(4))?;
-            let mut all: Vec<_> = interruptible(by.split(text), text).collect();
-            while all.last().is_some_and(|part| part.is_empty()) {
-                all.pop();
+            let mut parts: Vec<_> = interruptible(by.split(text), text).collect();
+            while parts.last().is_some_and(|part| part.is_empty()) {
+                parts.pop();
             }
-            for part in all {
+            for part in parts {
                 let mut sides = key_by.splitn(part, 2);
                 let key = sides.next().unwrap_or("");
                 let value = sides.next();
@@ -428,6 +435,7 @@ fn str_to_map(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
                 }
             }
         }
+
         sort_like_java_hash_map(&mut found);
         for (key, value) in found.drain(..) {
             maps.keys().append_value(key);

@@ -314,6 +314,7 @@ fn change_case(
     let start = offsets[0];
     let end = offsets[text.array.len()];
     let bytes = &text.array.value_data()[start as usize..end as usize];
+
     if bytes.is_ascii() {
         // The case conversion preserves lengths, so the whole column is converted as one string.
         let mut all = std::str::from_utf8(bytes).map_err(|error| EvalError(error.to_string()))?.to_owned();
@@ -322,6 +323,7 @@ fn change_case(
         let nulls = text.array.nulls().cloned();
         return Ok(Arc::new(StringArray::try_new(offsets, all.into_bytes().into(), nulls)?));
     }
+
     texts(args, |i, out| {
         let text = text.get(i)?;
         if text.is_ascii() {
@@ -414,12 +416,14 @@ fn affix(args: &Args<'_>, holds: impl Fn(&[u8], &[u8]) -> bool) -> Result<ArrayR
             arrow::compute::cast(array, &ArrowType::Binary)
         }
     };
+
     let text = bytes(0)?;
     let part = bytes(1)?;
     let text = text.as_binary::<i32>();
     let part = part.as_binary::<i32>();
     let text_at = args.any(0);
     let part_at = args.any(1);
+
     let eval_row = |i| Some(holds(text.value(text_at.index(i)?), part.value(part_at.index(i)?)));
     Ok(Arc::new((0..args.rows).map(eval_row).collect::<BooleanArray>()))
 }

@@ -43,10 +43,12 @@ fn parse(args: &Args<'_>, lenient: bool) -> Result<ArrayRef, EvalError> {
     let eval_row = |row: usize| {
         let Some(text) = text.get(row) else { return Ok(None) };
         let allows_duplicates = args.len() > 1 && args.bool(1).get(row) == Some(true);
+
         let parsed = match Json::parse(text) {
             None => Err(format!("'{text}' is not JSON")),
             Some(json) => canonicalize(json, allows_duplicates),
         };
+
         match parsed {
             Ok(json) => {
                 let mut text = String::new();
@@ -99,6 +101,7 @@ pub(super) fn item(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
     let by_position = args.types[1].kind == TypeKind::Int;
     let eval_row = |row: usize| {
         let json = Json::parse(text.get(row)?)?;
+
         let found = match json {
             Json::Array(items) if by_position => {
                 let at = usize::try_from(args.prim::<Int32Type>(1).get(row)?).ok()?.checked_sub(1)?;
@@ -110,6 +113,7 @@ pub(super) fn item(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
             }
             _ => return None,
         };
+
         let mut text = String::new();
         found.write(&mut text);
         Some(text)

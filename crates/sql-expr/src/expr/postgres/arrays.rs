@@ -116,8 +116,10 @@ fn join(args: &Args<'_>, is_aggregate: bool) -> Result<ArrayRef> {
     let eval_row = |row| {
         let separator = separators.get(row).or(is_aggregate.then_some(""));
         let (Some(rows), Some(separator)) = (lists.get(row), separator) else { return Ok(None) };
+
         bytes = bytes.saturating_add(rows.len().saturating_mul(separator.len()));
         budget::require(bytes)?;
+
         let elements = texts(
             &lists.values().slice(rows.start, rows.len()),
             element_type(&args.types[0])?,

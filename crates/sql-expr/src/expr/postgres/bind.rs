@@ -312,18 +312,22 @@ impl Expressions<'_> {
         let Some(field) = &interval.leading_field else {
             return cast_to_type(value, PgType::Interval, self.ctx);
         };
+
         let text = cast_to_type(value, PgType::Text, self.ctx)?;
         let text =
             literal_text(&text).ok_or_else(|| unsupported("INTERVAL with a unit after an expression"))?;
+
         let data_type = DataType::from(interval_kind()).not_null();
         let name = field.to_string();
         let parse = |unit| match unit {
             Unit::Quarter => input::interval(text, Unit::Month)?.scaled(|part| part * 3.0),
             unit => input::interval(text, unit),
         };
+
         let unit = Unit::named(&name).map_err(|error| invalid(error.0))?;
         let value = parse(unit).and_then(|value| Output::finish(vec![Some(value)], &data_type));
         let value = literal(value.map_err(|error| invalid(error.0))?, data_type.clone());
+
         if matches!(unit, Unit::Second | Unit::Week) {
             return Ok(value);
         }
@@ -416,6 +420,7 @@ impl Expressions<'_> {
             let [start, end] = &self.bind_all(pair)?[..] else {
                 return Err(invalid("OVERLAPS compares pairs: (start, end)"));
             };
+
             let is_length = PgType::of_expr(end) == PgType::Interval;
             let end =
                 if is_length { arithmetic("+", start.clone(), end.clone(), self.ctx)? } else { end.clone() };
@@ -431,8 +436,10 @@ impl Expressions<'_> {
             );
             Ok((self.resolve_call("least", ends)?, last?))
         };
+
         let (start, end) = period(left)?;
         let (other_start, other_end) = period(right)?;
+
         let is = |operator, a: &ScalarExpr, b: &ScalarExpr| compare(operator, a.clone(), b.clone(), self.ctx);
         let are_known = flink("AND", vec![is("=", &end, &end)?, is("=", &other_end, &other_end)?])?;
         let conditions = vec![
@@ -440,6 +447,7 @@ impl Expressions<'_> {
             is("<", &start, &other_start)?,
             is("=", &start, &other_start)?,
         ];
+
         let unknown = literal_null(TypeKind::Boolean.into());
         // A period whose end is unknown may still be disjoint from the other.
         let within = |start, end, own_end| {

@@ -198,12 +198,14 @@ impl Fields {
     fn text(&self, pattern: &str, is_compact: bool) -> Result<(String, usize)> {
         let month = || self.date().map(|_| MONTHS[self.month as usize - 1]);
         let weekday = || self.date().map(|days| WEEKDAYS[iso_weekday(days) as usize - 1]);
+
         let offset = self.offset.unwrap_or(0);
         let is_pm = self.micros / HOUR % 24 >= 12;
         let sign = if offset < 0 { '-' } else { '+' };
         let hours = offset.abs() / HOUR;
         let minutes = offset.abs() % HOUR / MINUTE;
         let width = if is_compact { 0 } else { 2 };
+
         let (text, width) = match pattern {
             "MONTH" => (month()?, 9),
             "MON" => (&month()?[..3], 0),
@@ -392,6 +394,7 @@ impl Parsed {
     /// width.
     fn read<'a>(&mut self, pattern: &str, text: &'a str, is_fixed: bool) -> Result<&'a str> {
         let invalid = || EvalError(format!("invalid value \"{text}\" for \"{pattern}\""));
+
         let words = accepted_words(pattern);
         if !words.is_empty() {
             let is_next =
@@ -404,8 +407,10 @@ impl Parsed {
             }
             return Ok(&text[words[at].len()..]);
         }
+
         self.is_west |= pattern == "TZH" && text.starts_with('-');
         let text = if pattern == "TZH" { text.trim_start_matches(['+', '-']) } else { text };
+
         let width = fraction_digits(pattern).unwrap_or(if matches!(pattern, "YYYY" | "DDD") {
             pattern.len()
         } else {
@@ -414,6 +419,7 @@ impl Parsed {
         let digits = split_while(text, |c| c.is_ascii_digit()).0;
         let digits = if is_fixed { digits.get(..width).ok_or_else(invalid)? } else { digits };
         let value = i64::from(digits.parse::<i32>().map_err(|_| invalid())?);
+
         let west = if self.is_west { -1 } else { 1 };
         match pattern {
             "YY" if value < 100 => self.year = Some(value + if value < 70 { 2000 } else { 1900 }),

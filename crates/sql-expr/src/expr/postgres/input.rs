@@ -89,13 +89,15 @@ pub(super) fn numeric(text: &str, max_scale: u32) -> Result<Numeric> {
     let (true, Ok(exponent)) = (is_digits(&digits), exponent.parse::<i16>()) else {
         return Err(malformed(text, PgType::Numeric));
     };
+
     let scale = fraction.len() as i64 - i64::from(exponent);
     let excess = (scale - i64::from(max_scale)).max(0) as usize;
-    let (kept, dropped) = digits.split_at(digits.len().saturating_sub(excess));
+    let (significant, dropped) = digits.split_at(digits.len().saturating_sub(excess));
     let rounds_up = excess <= digits.len() && dropped.starts_with(|digit| digit >= '5');
-    let kept = if kept.is_empty() { 0 } else { kept.parse::<i128>().map_err(|_| overflow())? };
+
+    let significant = if significant.is_empty() { 0 } else { significant.parse::<i128>().map_err(|_| overflow())? };
     let factor = pow10((-scale).max(0) as u32);
-    let unscaled = kept.checked_add(rounds_up.into()).and_then(|kept| kept.checked_mul(factor));
+    let unscaled = significant.checked_add(rounds_up.into()).and_then(|significant| significant.checked_mul(factor));
     let unscaled = unscaled.filter(|value| *value < pow10(38)).ok_or_else(overflow)?;
     Ok(Numeric::new(if is_negative { -unscaled } else { unscaled }, scale.clamp(0, max_scale.into()) as u32))
 }
@@ -288,6 +290,7 @@ pub(super) fn interval(text: &str, bare: Unit) -> Result<Interval> {
     let lower = text.trim().to_ascii_lowercase();
     let (is_ago, rest) = lower.strip_suffix("ago").map_or((false, &*lower), |rest| (true, rest));
     let (is_iso, mut rest) = rest.strip_prefix('p').map_or((false, rest), |rest| (true, rest));
+
     let mut total = Interval::default();
     let mut units = Vec::new();
     let mut is_iso_time = false;
@@ -296,6 +299,7 @@ pub(super) fn interval(text: &str, bare: Unit) -> Result<Interval> {
         if is_iso && let Some(time) = rest.strip_prefix('t') {
             (rest, is_iso_time) = (time, true);
         }
+
         let (is_negative, unsigned) = split_sign(rest);
         let (number, after) =
             split_while(unsigned.trim_start(), |c| c.is_ascii_digit() || matches!(c, '.' | ':' | '-'));
@@ -304,6 +308,7 @@ pub(super) fn interval(text: &str, bare: Unit) -> Result<Interval> {
             after if is_iso => after.split_at_checked(1).ok_or_else(invalid)?,
             after => split_while(after, |c| c.is_ascii_alphabetic()),
         };
+
         let precedes_clock = || split_while(rest.trim_start(), |c| c != ' ').0.contains(':');
         let (unit, part) = match (name, number.split_once('-')) {
             ("", _) if number.contains(':') => {
@@ -333,6 +338,7 @@ pub(super) fn interval(text: &str, bare: Unit) -> Result<Interval> {
             }
             _ => return Err(invalid()),
         };
+
         if units.contains(&unit) {
             return Err(invalid());
         }

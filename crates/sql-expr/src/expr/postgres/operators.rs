@@ -91,18 +91,22 @@ pub(super) fn compare(operator: &str, left: ScalarExpr, right: ScalarExpr, ctx: 
     if let Some((left, right)) = row_fields(&left).zip(row_fields(&right)) {
         return compare_rows(operator, left, right, ctx);
     }
+
     let [left_type, right_type] = [&left, &right].map(|side| PgType::of_expr(side).name());
     let [left, right] = coerce_operands(left, right, ctx)?;
     let both = |pg_type| [&left, &right].iter().all(|side| PgType::of_expr(side) == pg_type);
+
     if both(PgType::Interval) {
         let length = |side| flink("FIELD", vec![side, literal_string(LENGTH_FIELD)]);
         return flink(operator, vec![length(left)?, length(right)?]);
     }
-    let a = digits(&left);
-    let b = digits(&right);
-    if both(PgType::Numeric) && a.0.max(b.0) + a.1.max(b.1) > MAX_PRECISION.into() {
+
+    let left_digits = digits(&left);
+    let right_digits = digits(&right);
+    if both(PgType::Numeric) && left_digits.0.max(right_digits.0) + left_digits.1.max(right_digits.1) > MAX_PRECISION.into() {
         return compare_wide(operator, left, right, ctx);
     }
+
     flink(operator, vec![left, right]).map_err(|_| {
         invalid(
             SqlState::UndefinedFunction
@@ -310,10 +314,12 @@ pub(super) fn like(
     if ignores_case {
         args = args.into_iter().map(|arg| call("lower", vec![arg], ctx)).collect::<Result<_, _>>()?;
     }
+
     args[1] = folded(args[1].clone(), ctx);
     if literal_text(&args[1]).is_none_or(|pattern| pattern.contains('\\')) {
         args.push(literal_string("\\"));
     }
+
     let missing = no_match("~~", &args[..2]);
     flink("LIKE", args).map_err(|_| missing)
 }

@@ -219,9 +219,11 @@ impl Target {
         if let Some(element) = name.strip_suffix("[]") {
             return Some(Self::Array(Box::new(Self::parse(element)?)));
         }
+
         let parts: Vec<&str> = name.split(['(', ')']).collect();
         let numbers = parts.get(1).into_iter().flat_map(|numbers| numbers.split(','));
         let numbers: Vec<u32> = numbers.map(|number| number.trim().parse().ok()).collect::<Option<_>>()?;
+
         let plain = match &*[parts[0], parts.get(2).copied().unwrap_or("")].concat() {
             "char" | "character" if numbers.is_empty() => return Some(Self::Exact(TypeKind::Varchar(1))),
             "text" | "string" | "name" | "uuid" | "json" | "jsonb" | "varchar" | "character varying"
@@ -245,6 +247,7 @@ impl Target {
             "interval" => PgType::Interval,
             _ => return None,
         };
+
         let Some(&first) = numbers.first() else { return Some(Self::Plain(plain)) };
         let fraction = first.min(6) as u8;
         let scale = numbers.get(1).copied().unwrap_or(0);

@@ -67,10 +67,12 @@ fn maven_class_path(repository: &Path) -> Option<Vec<PathBuf>> {
     let is_complete =
         |version: &String| REQUIRED_ARTIFACTS.iter().all(|name| jar(&flink.join(name), version).is_some());
     let version = versions(&flink.join(RUNTIME)).into_iter().find(is_complete)?;
+
     let all = |artifact: PathBuf| versions(&artifact).into_iter().filter_map(move |v| jar(&artifact, &v));
     let kryo = if version.starts_with("1.") { ["kryo/kryo", "minlog/minlog"] } else { ["kryo", "minlog"] };
     let kryo = kryo.map(|name| repository.join("com/esotericsoftware").join(name));
     let libraries = LIBRARIES.map(|name| repository.join(name)).into_iter().chain(kryo);
+
     let own = REQUIRED_ARTIFACTS
         .iter()
         .chain(&OPTIONAL_ARTIFACTS)

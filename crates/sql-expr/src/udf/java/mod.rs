@@ -144,8 +144,10 @@ impl JavaRuntime {
         wire::texts(&[&self.settings.jars, jars].concat(), &mut descriptor);
         wire::texts(&self.settings.parameters, &mut descriptor);
         self.settings.asynchronous.write(&mut descriptor);
+
         let response = self.describe(b'K', &descriptor)?;
         let (kind, deterministic) = response.split_once('\n').unwrap_or_default();
+
         let shape = match kind {
             "TABLE" => UdfKind::Table,
             "AGGREGATE" => UdfKind::Aggregate,
@@ -155,6 +157,7 @@ impl JavaRuntime {
             "ASYNC_SCALAR" => self.settings.asynchronous.concurrency.max(1) * ASYNC_ROWS_PER_CALL,
             _ => usize::MAX,
         };
+
         locked(&self.loaded_classes).insert(class.to_owned());
         Ok(UserFunction {
             name: name.to_owned(),
@@ -177,6 +180,7 @@ impl JavaRuntime {
             |variable| std::env::var_os(variable).filter(|value| !value.is_empty()).map(PathBuf::from);
         let default_executable = || env_path("JAVA_HOME").map_or("java".into(), |home| home.join("bin/java"));
         let executable = executable.as_ref().map_or_else(default_executable, PathBuf::from);
+
         let search_paths = JarSearchPaths {
             configured: flink_jars.clone(),
             flink_home: env_path("FLINK_HOME"),
@@ -185,6 +189,7 @@ impl JavaRuntime {
         let class_path = std::env::join_paths(search_paths.class_path()?);
         let class_path =
             class_path.map_err(|error| format!("cannot resolve the path of Flink's jars: {error}"))?;
+
         let mut command = Command::new(&executable);
         command
             .args(DEFAULT_JVM_OPTIONS)
@@ -196,6 +201,7 @@ impl JavaRuntime {
         // Use a separate process group, so that Ctrl-C in a terminal cancels the query without killing the
         // worker.
         command.process_group(0);
+
         let start_error = |reason: &dyn std::fmt::Display| {
             format!(
                 "cannot start Java with `{}`: {reason}. Java UDFs need a JRE, 11 or later; set \
@@ -203,6 +209,7 @@ impl JavaRuntime {
                 executable.display()
             )
         };
+
         let started = program().and_then(|program| Worker::start(&mut command, &[&program], JAVA, *timeout));
         let mut worker = started.map_err(|error| start_error(&error))?;
         match worker.request(RequestPurpose::Planning, b'R', &[]) {
@@ -273,9 +280,11 @@ impl Evaluate for JavaFunctionClass {
         let has_finish = parts.next() == Some("finish");
         let wanted = |text| if text == "NULL" { Ok(TypeKind::Null.into()) } else { type_of(text) };
         let args = Some(parts.map(wanted).collect::<Result<_, _>>()?);
+
         let mut head = task::new_call_site().to_vec();
         wire::number(descriptor.len(), &mut head);
         head.extend(descriptor);
+
         let call = JavaCall {
             java: Arc::clone(&self.java),
             head,

@@ -191,15 +191,18 @@ impl Evaluate for PythonFunction {
         let batch =
             RecordBatch::try_new_with_options(Arc::new(Schema::new(fields)), args.to_vec(), &options)?;
         let pieces = encode_batch(batch)?;
+
         let head: Vec<u8> = [rows, self.target.len(), self.result.len()]
             .into_iter()
             .flat_map(|length| u32::try_from(length).unwrap_or(u32::MAX).to_be_bytes())
             .collect();
         let mut content: Vec<&[u8]> = vec![&self.call_site, &head, self.target.as_bytes(), &self.result];
         content.extend(pieces.iter().map(|piece| piece.as_slice()));
+
         let response = task::call(&self.python.workers, || self.python.start(), b'C', &content)?;
         let response = ArrowCodec::default().decode(Buffer::from_vec(response));
         let response = response.map_err(|error| EvalError(error.to_string()))?;
+
         match response.columns() {
             [column] if column.len() == rows && *column.data_type() == result.to_arrow() => {
                 Ok(Arc::clone(column))

@@ -49,6 +49,7 @@ pub(super) fn instr(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
             Some(col) => crate::expr::eval::ArgColumn::<'_, Int32Array>::get(col, i),
             None => Some(default),
         };
+
         let (Some(text), Some(part), Some(start), Some(which)) =
             (text.get(i), part.get(i), number(&start, 1), number(&which, 1))
         else {
@@ -69,12 +70,15 @@ fn nth_occurrence(text: &str, part: &str, start: i32, which: i32) -> i32 {
     if part.is_empty() {
         return 1;
     }
+
     let length = text.chars().count();
     // After a cancellation every position is a hit, which ends the search.
     let hit = |&(_, at): &(usize, usize)| budget::poll(part.len()).is_none() || text[at..].starts_with(part);
     let distance = start.unsigned_abs() as usize;
     let skipped = (which - 1) as usize;
     let starts = text.char_indices().map(|(at, _)| at);
+
+    // A negative start searches backwards from the end of the text.
     let found = if start > 0 {
         starts.enumerate().skip(distance - 1).filter(hit).nth(skipped)
     } else {

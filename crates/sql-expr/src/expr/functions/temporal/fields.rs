@@ -265,13 +265,15 @@ pub(super) fn timestamp_diff(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
     let to = millis(args.values[2].array())?.0;
     let from = args.col(1, &from);
     let to = args.col(2, &to);
+
     let unit = field.unit_ms();
     let months_per_unit = match field {
         Field::Year => 12,
         Field::Quarter => 3,
         _ => 1,
     };
-    let one = |i| {
+
+    let eval_row = |i| {
         let from = from.get(i)?;
         let to = to.get(i)?;
         Some(match unit {
@@ -279,7 +281,7 @@ pub(super) fn timestamp_diff(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
             None => months_between(to, from) / months_per_unit,
         } as i32)
     };
-    Ok(Arc::new((0..args.rows).map(one).collect::<Int32Array>()))
+    Ok(Arc::new((0..args.rows).map(eval_row).collect::<Int32Array>()))
 }
 
 /// The stored value of a timestamp or interval in microseconds, without any time zone conversion.

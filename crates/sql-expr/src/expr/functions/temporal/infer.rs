@@ -75,16 +75,19 @@ pub(super) fn to_timestamp_ltz_type(args: Vec<ScalarExpr>) -> Result<TypedCall, 
     if is_string(&kind(&args, 0)) || is_null_string {
         return parsed_instant_type(args);
     }
+
     let number = is_numeric(&kind(&args, 0)) || kind(&args, 0) == TypeKind::Null;
     let digits = args.len() == 1 || is_integer(&kind(&args, 1)) || kind(&args, 1) == TypeKind::Null;
     if !number || !digits || args.len() == 3 {
         return Ok(None);
     }
+
     let mut args = args.into_iter();
     let value = args.next().expect("counted");
     // As in Flink, a DECIMAL loses its fraction, but a FLOAT or DOUBLE does not.
     let value =
         if is_approximate(&value.data_type().kind) { value } else { coerce(value, &TypeKind::BigInt)? };
+
     let digits = coerce(args.next().unwrap_or_else(|| literal_int(3)), &TypeKind::Int)?;
     let precision = match literal_digits(&digits) {
         Some(p) if !(0..=9).contains(&p) => return Ok(None),
@@ -100,11 +103,13 @@ fn parsed_instant_type(args: Vec<ScalarExpr>) -> Result<TypedCall, FunctionError
     if !args.iter().all(|arg| is_text_or_null(&arg.data_type().kind)) {
         return Ok(None);
     }
+
     let literal = |at: usize| match args.get(at) {
         Some(ScalarExpr::Literal { value, .. }) => maps::text(value),
         _ => None,
     };
     let invalid = |reason| FunctionError::invalid("TO_TIMESTAMP_LTZ", reason);
+
     let pattern = literal(1).unwrap_or_default();
     Pattern::new(pattern, Style::Formatter)
         .map_err(|error| invalid(format!("'{pattern}' is not a valid pattern: {error}")))?;
@@ -112,6 +117,7 @@ fn parsed_instant_type(args: Vec<ScalarExpr>) -> Result<TypedCall, FunctionError
         zone.parse::<Zone>()
             .map_err(|error| invalid(format!("'{zone}' is not a valid time zone: {error}")))?;
     }
+
     if has_offset(&pattern.to_ascii_uppercase()) {
         // Warn only once, because an expression is bound many times.
         OFFSET_WARNING.call_once(|| {
@@ -121,6 +127,7 @@ fn parsed_instant_type(args: Vec<ScalarExpr>) -> Result<TypedCall, FunctionError
             );
         });
     }
+
     let precision = (pattern.len() - pattern.trim_end_matches('S').len()).clamp(3, 9) as u8;
     Ok(Some((nulls_as_strings(args)?, TypeKind::TimestampLtz(precision).into())))
 }

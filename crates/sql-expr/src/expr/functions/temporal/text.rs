@@ -277,6 +277,7 @@ fn read_timestamp(text: &str) -> Option<MillisAndNanos> {
     if rest.is_empty() {
         return Some((days * DAY_MS, 0));
     }
+
     let (hour, rest) = number(rest.strip_prefix(' ')?, ":")?;
     let (minute, rest) = number(rest, ":")?;
     let (second, rest) = number(rest, "")?;
@@ -287,6 +288,7 @@ fn read_timestamp(text: &str) -> Option<MillisAndNanos> {
         None if rest.is_empty() => 0,
         _ => return None,
     };
+
     let midnight = hour == 24 && minute == 0 && second == 0 && nanos == 0;
     if !midnight && (hour > 23 || minute > 59 || second > 59) {
         return None;
