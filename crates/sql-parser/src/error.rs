@@ -138,13 +138,16 @@ impl SqlError {
             out.push_str(&message);
             return out;
         };
+
         let _ = write!(out, "{}:{}: {message}", location.line, location.column);
+
         let mut begin = 0;
         let mut lines = text.split('\n').map(|line| {
             begin += line.len() + 1;
             (begin - line.len() - 1, line)
         });
         let Some((begin, line)) = lines.nth(location.line.saturating_sub(1) as usize) else { return out };
+
         let line = line.trim_end_matches('\r');
         let start = (location.column.saturating_sub(1) as usize).min(line.chars().count());
         let span = location.span;
@@ -153,10 +156,12 @@ impl SqlError {
         } else {
             span.end.column.saturating_sub(1) as usize
         };
+
         let (line, columns) = redact_line(line, begin, &secrets);
-        let column = |of: usize| columns.get(of).or(columns.last()).copied().unwrap_or_default();
+        let column = |original: usize| columns.get(original).or(columns.last()).copied().unwrap_or_default();
         let start = column(start);
         let end = column(end);
+
         // Generated SQL can have very long lines, so show only the part around the error.
         let hidden = if line.chars().count() > MAX_SHOWN_CHARS {
             start.saturating_sub(MAX_SHOWN_CHARS / 3)
@@ -166,6 +171,7 @@ impl SqlError {
         let line: String = line.chars().skip(hidden).take(MAX_SHOWN_CHARS).collect();
         let start = start - hidden;
         let end = end.saturating_sub(hidden).min(MAX_SHOWN_CHARS);
+
         let number = location.line.to_string();
         let gutter = " ".repeat(number.len());
         let before: String = line.chars().take(start).collect();
@@ -346,11 +352,13 @@ mod tests {
         let text = "SELECT 1;\nCREATE TABLE t WITH ('password' = 'hünter2', 'pin' nope, 'token' 'hunter3')";
         let nope = At::new(2, 52);
         let token = At::new(2, 66);
+
         let error = SqlError::parse("expected =, found nope", Span::new(nope, At::new(2, 56)));
         let rendered = error.render(text, None);
         let lines: Vec<&str> = rendered.lines().collect();
         assert!(!rendered.contains("nter"), "{rendered}");
         assert_eq!(lines[2].find("nope"), lines[3].find("^^^^"), "{rendered}");
+
         let error = SqlError::parse("expected =, found 'hunter3'", Span::new(token, At::new(2, 75)));
         let rendered = error.render(text, None);
         assert!(
@@ -359,6 +367,7 @@ mod tests {
                 && !rendered.contains("nter"),
             "{rendered}"
         );
+
         let error = SqlError::new(ErrorKind::Configuration, "a is no b: 'a'");
         assert_eq!(error.render("SET 'password' = 'a'", None), "a is no b: '******'");
     }

@@ -114,6 +114,7 @@ fn alter_table(cursor: &mut Cursor) -> Result<AlterTable> {
         cursor.expect(&["TO"])?;
         return Ok(AlterTable::RenameColumn { from, to: cursor.ident()? });
     }
+
     if cursor.take(&["SET"]) {
         return Ok(AlterTable::Set(cursor.options()?));
     }
@@ -123,6 +124,7 @@ fn alter_table(cursor: &mut Cursor) -> Result<AlterTable> {
     if cursor.take(&["MODIFY"]) {
         return Ok(AlterTable::Modify(elements(cursor)?));
     }
+
     if cursor.take(&["ADD"]) {
         let if_not_exists = cursor.if_not_exists();
         if cursor.take(&["PARTITION"]) {
@@ -132,6 +134,7 @@ fn alter_table(cursor: &mut Cursor) -> Result<AlterTable> {
         }
         return Ok(AlterTable::Add(elements(cursor)?));
     }
+
     cursor.expect(&["DROP"])?;
     let if_exists = cursor.if_exists();
     if cursor.take(&["PARTITION"]) {

@@ -31,6 +31,7 @@ pub(crate) fn create(cursor: &mut Cursor) -> Result<Statement> {
     if or_replace && !(cursor.peek(&["VIEW"]) || (cursor.peek(&["TABLE"]) && !temporary)) {
         return Err(cursor.expected("TABLE or VIEW"));
     }
+
     let system = temporary && cursor.take(&["SYSTEM"]);
     if cursor.take(&["FUNCTION"]) {
         let if_condition = cursor.if_not_exists();
@@ -39,6 +40,7 @@ pub(crate) fn create(cursor: &mut Cursor) -> Result<Statement> {
     if system {
         return Err(cursor.expected("FUNCTION"));
     }
+
     if cursor.take(&["TABLE"]) {
         return Ok(Statement::CreateTable(Box::new(table(cursor, or_replace, temporary)?)));
     }
@@ -48,6 +50,7 @@ pub(crate) fn create(cursor: &mut Cursor) -> Result<Statement> {
     if cursor.take(&["MODEL"]) {
         return model(cursor, temporary);
     }
+
     if !temporary && cursor.take(&["CATALOG"]) {
         let if_not_exists = cursor.if_not_exists();
         let name = cursor.ident()?;
@@ -62,6 +65,7 @@ pub(crate) fn create(cursor: &mut Cursor) -> Result<Statement> {
         let options = cursor.with_options()?;
         return Ok(Statement::CreateDatabase { if_not_exists, name, comment, options });
     }
+
     Err(cursor.expected("TABLE, VIEW, DATABASE, CATALOG, FUNCTION or MODEL"))
 }
 
@@ -69,6 +73,7 @@ fn table(cursor: &mut Cursor, or_replace: bool, temporary: bool) -> Result<Creat
     let if_not_exists = cursor.if_not_exists();
     let name = Name(cursor.name()?);
     let mut table = CreateTable { or_replace, temporary, if_not_exists, name, ..CreateTable::default() };
+
     let is_name_alone = matches!(cursor.parser.peek_nth_token_ref(2).token, Token::Comma | Token::RParen);
     if cursor.peek_token(&Token::LParen) && is_name_alone {
         table.order = cursor.idents()?;
@@ -78,17 +83,20 @@ fn table(cursor: &mut Cursor, or_replace: bool, temporary: bool) -> Result<Creat
         table.watermark = elements.watermark;
         table.primary_key = elements.primary_key;
     }
+
     table.comment = cursor.comment()?;
     table.distributed_by = distribution(cursor)?;
     if cursor.take(&["PARTITIONED", "BY"]) {
         table.partitioned_by = cursor.idents()?;
     }
     table.options = cursor.with_options()?;
+
     if cursor.take(&["LIKE"]) {
         table.like = Some(like(cursor)?);
     } else if cursor.take(&["AS"]) {
         table.as_query = Some(cursor.query()?);
     }
+
     if let Some(column) = table.order.first()
         && table.as_query.is_none()
     {
@@ -311,18 +319,21 @@ fn materialized_table(cursor: &mut Cursor, or_alter: bool) -> Result<Statement> 
     let if_not_exists = cursor.if_not_exists();
     let name = Name(cursor.name()?);
     let mut table = CreateTable { if_not_exists, name, ..CreateTable::default() };
+
     if cursor.peek_token(&Token::LParen) {
         let elements = elements(cursor)?;
         table.columns = elements.columns;
         table.watermark = elements.watermark;
         table.primary_key = elements.primary_key;
     }
+
     table.comment = cursor.comment()?;
     table.distributed_by = distribution(cursor)?;
     if cursor.take(&["PARTITIONED", "BY"]) {
         table.partitioned_by = cursor.idents()?;
     }
     table.options = cursor.with_options()?;
+
     let freshness = if cursor.take(&["FRESHNESS"]) {
         cursor.expect_token(&Token::Eq)?;
         Some(cursor.expr()?)
@@ -357,8 +368,10 @@ pub(crate) fn function(
     let name = cursor.name()?;
     cursor.expect(&["AS"])?;
     let class_name = cursor.string()?;
+
     let language =
         if cursor.take(&["LANGUAGE"]) { Some(cursor.ident()?.value.to_ascii_uppercase()) } else { None };
+
     let mut jars = Vec::new();
     if cursor.take(&["USING"]) {
         jars = cursor.list(|cursor| {
@@ -366,6 +379,7 @@ pub(crate) fn function(
             cursor.string()
         })?;
     }
+
     let options = cursor.with_options()?;
     Ok(CreateFunction { temporary, system, if_condition, name, class_name, language, jars, options })
 }

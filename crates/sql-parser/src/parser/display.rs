@@ -223,6 +223,7 @@ impl CreateTable {
     /// The part of the statement from the table name to the WITH clause.
     fn body(&self) -> String {
         let mut out = self.name.to_string();
+
         let mut elements: Vec<String> = self.columns.iter().map(ColumnDef::to_string).collect();
         elements.extend(self.watermark.iter().map(Watermark::to_string));
         elements.extend(self.primary_key.iter().map(PrimaryKey::to_string));
@@ -230,6 +231,7 @@ impl CreateTable {
         if !elements.is_empty() {
             let _ = write!(out, " ({})", elements.join(", "));
         }
+
         out.push_str(&comment(&self.comment));
         if let Some(distribution) = &self.distributed_by {
             let _ = write!(out, " DISTRIBUTED{}", distribution.text());

@@ -104,6 +104,7 @@ fn inner_error(error: SqlError, tokens: &[TokenWithSpan]) -> SqlError {
     if !hidden.iter().any(|start| error.message.starts_with(start)) {
         return error;
     }
+
     let start = error.location.as_ref().map(|l| l.span.start);
     let at = tokens.iter().position(|t| Some(t.span.start) == start).unwrap_or(tokens.len());
     let begins = |i: &usize| {
@@ -111,6 +112,7 @@ fn inner_error(error: SqlError, tokens: &[TokenWithSpan]) -> SqlError {
         tokens[*i].token == Token::LParen && next.is_some_and(|t| is_word(t, "SELECT") || is_word(t, "WITH"))
     };
     let Some(open) = (0..at).rev().find(begins) else { return error };
+
     let inner = &tokens[open + 1..];
     let mut cursor = Cursor::new(inner.to_vec());
     match cursor.query() {

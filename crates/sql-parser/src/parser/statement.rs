@@ -38,6 +38,7 @@ fn statement(cursor: &mut Cursor) -> Result<Statement> {
     if cursor.peek(&["INSERT"]) {
         return Ok(Statement::Insert(Box::new(insert(cursor)?)));
     }
+
     if cursor.take(&["CREATE"]) {
         return create::create(cursor);
     }
@@ -47,12 +48,14 @@ fn statement(cursor: &mut Cursor) -> Result<Statement> {
     if cursor.take(&["ALTER"]) {
         return alter::alter(cursor);
     }
+
     if cursor.take(&["SET"]) {
         return Ok(Statement::Set(if cursor.is_end() { None } else { Some(cursor.setting()?) }));
     }
     if cursor.take(&["RESET"]) {
         return Ok(Statement::Reset(if cursor.is_end() { None } else { Some(cursor.bare_text("a key")?) }));
     }
+
     if cursor.take(&["EXPLAIN"]) {
         return explain(cursor);
     }
@@ -68,6 +71,7 @@ fn statement(cursor: &mut Cursor) -> Result<Statement> {
     if cursor.take(&["END"]) {
         return Ok(Statement::EndStatementSet);
     }
+
     if cursor.take(&["SHOW"]) {
         return show(cursor);
     }
@@ -77,6 +81,7 @@ fn statement(cursor: &mut Cursor) -> Result<Statement> {
     if cursor.take(&["USE"]) {
         return use_statement(cursor);
     }
+
     other_statement(cursor)
 }
 
@@ -104,6 +109,7 @@ fn other_statement(cursor: &mut Cursor) -> Result<Statement> {
     if cursor.take(&["REMOVE", "JAR"]) {
         return Ok(Statement::RemoveJar(cursor.string()?));
     }
+
     if cursor.take(&["LOAD", "MODULE"]) {
         let name = cursor.ident()?;
         return Ok(Statement::LoadModule { name, options: cursor.with_options()? });
@@ -111,6 +117,7 @@ fn other_statement(cursor: &mut Cursor) -> Result<Statement> {
     if cursor.take(&["UNLOAD", "MODULE"]) {
         return Ok(Statement::UnloadModule(cursor.ident()?));
     }
+
     if cursor.take(&["ANALYZE", "TABLE"]) {
         return analyze(cursor);
     }
@@ -122,6 +129,7 @@ fn other_statement(cursor: &mut Cursor) -> Result<Statement> {
             "COPY needs a PostgreSQL client. Load a file with INSERT INTO t SELECT * FROM 'file.csv'";
         return Err(SqlError::parse(message, cursor.span()));
     }
+
     if cursor.take(&["TRUNCATE"]) {
         cursor.take(&["TABLE"]);
         return Ok(Statement::Truncate(cursor.name()?));
@@ -140,6 +148,7 @@ fn other_statement(cursor: &mut Cursor) -> Result<Statement> {
         })?;
         return Ok(Statement::Update { table, assignments, selection: selection(cursor)? });
     }
+
     if cursor.take(&["CALL"]) {
         return Ok(Statement::Call(cursor.expr()?));
     }
@@ -152,6 +161,7 @@ fn other_statement(cursor: &mut Cursor) -> Result<Statement> {
         let statement = Box::new(insert_or_set(cursor)?);
         return Ok(Statement::CompilePlan { execute, path, if_not_exists, statement });
     }
+
     if cursor.take(&["STOP", "JOB"]) {
         let id = cursor.string()?;
         let mut savepoint = false;
@@ -166,6 +176,7 @@ fn other_statement(cursor: &mut Cursor) -> Result<Statement> {
         }
         return Ok(Statement::StopJob { id, savepoint, drain });
     }
+
     Err(cursor.expected("a statement (SELECT, INSERT, CREATE, …)"))
 }
 
@@ -179,6 +190,7 @@ fn insert(cursor: &mut Cursor) -> Result<Insert> {
     if !overwrite && !cursor.take(&["INTO"]) {
         return Err(cursor.expected("INTO or OVERWRITE"));
     }
+
     let table = cursor.name()?;
     let mut hints = Vec::new();
     // Table hints were rewritten to `WITH (…)`. WITH followed by a name starts the query instead.
@@ -186,12 +198,14 @@ fn insert(cursor: &mut Cursor) -> Result<Insert> {
         cursor.take(&["WITH"]);
         hints = cursor.parens(Cursor::expr)?;
     }
+
     let partition = if cursor.take(&["PARTITION"]) { cursor.partition()? } else { Vec::new() };
     let columns = if cursor.peek_token(&Token::LParen) && !begins_query(cursor) {
         cursor.idents()?
     } else {
         Vec::new()
     };
+
     let source = cursor.query()?;
     let on_conflict = if cursor.take(&["ON", "CONFLICT", "DO"]) { Some(on_conflict(cursor)?) } else { None };
     Ok(Insert { overwrite, table, hints, partition, columns, source, on_conflict })

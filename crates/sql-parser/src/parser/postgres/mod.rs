@@ -92,12 +92,15 @@ pub(super) fn parse(text: &str, origin: Location) -> Result<Box<Query>> {
         let at = absolute_location(error.location, origin);
         SqlError::parse(error.message, Span::new(at, at))
     })?;
+
     tokens.retain(|token| !matches!(token.token, Token::Whitespace(_) | Token::EOF));
     for token in &mut tokens {
         token.span = absolute_span(token.span, origin);
     }
+
     depth::check(&tokens)?;
     check_table_names(&tokens)?;
+
     let mut parser = Parser::new(&dialect)
         .with_recursion_limit(MAX_NESTING)
         .with_tokens_with_locations(rewrite::rewritten(&with_short_operators(&tokens)));
@@ -106,8 +109,10 @@ pub(super) fn parse(text: &str, origin: Location) -> Result<Box<Query>> {
     if rest.token != Token::EOF {
         return Err(SqlError::parse(format!("syntax error at or near \"{}\"", rest.token), rest.span));
     }
+
     balance(&mut *query);
     field_access::normalize(&mut *query);
+
     let value = Expr::value(Value::SingleQuotedString(text.to_owned()));
     query.settings = Some(vec![Setting { key: Ident::new(KEYWORD), value }]);
     Ok(query)
