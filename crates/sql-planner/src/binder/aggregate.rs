@@ -411,6 +411,7 @@ pub(crate) fn aggregate_plan(
     for aggregate in aggregates {
         exprs.extend(aggregate.reads().cloned());
     }
+
     let mut projection: Vec<ScalarExpr> = Vec::new();
     let mut position = |expr: &ScalarExpr| {
         projection.iter().position(|p| crate::plan::same(p, expr)).unwrap_or_else(|| {
@@ -418,9 +419,11 @@ pub(crate) fn aggregate_plan(
             projection.len() - 1
         })
     };
+
     let key_positions: Vec<usize> = keys.iter().map(&mut position).collect();
     let calls = aggregates.iter().enumerate();
-    let calls: Vec<AggregateCall> = calls.map(|(i, a)| a.call(format!("EXPR${i}"), &mut position)).collect();
+    let calls: Vec<AggregateCall> = calls.map(|(i, aggregate)| aggregate.call(format!("EXPR${i}"), &mut position)).collect();
+
     let names = projection
         .iter()
         .enumerate()
@@ -430,12 +433,14 @@ pub(crate) fn aggregate_plan(
         })
         .collect();
     let input = input.calc(None, projection, names);
+
     let unique: Vec<usize> = key_positions.iter().copied().fold(Vec::new(), |mut seen, k| {
         if !seen.contains(&k) {
             seen.push(k);
         }
         seen
     });
+
     let role = |key: usize, property: WindowProperty| input.schema[key].has_role(property);
     let start = unique.iter().copied().find(|k| role(*k, WindowProperty::Start));
     let window = start.and_then(|s| input.schema[s].window).map(|(_, w)| w);

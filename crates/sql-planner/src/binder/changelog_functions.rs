@@ -29,6 +29,7 @@ impl Binder<'_> {
     ) -> Result<Plan, SqlError> {
         let is_from_changelog = function == "FROM_CHANGELOG";
         let invalid = |message: String| SqlError::validation(message, span);
+
         let given = arguments(function, &["INPUT", "OP", "OP_MAPPING"], args)?;
         let input = given[0].ok_or_else(|| invalid(format!("{function} needs the argument INPUT")))?;
         let (input, partition) = self.table_argument(input, None, function)?;

@@ -76,6 +76,7 @@ impl Binder<'_> {
         span: Span,
     ) -> Result<Option<BoundExtendedFrame>, SqlError> {
         let (true, Some(frame)) = (self.is_postgres, &spec.window_frame) else { return Ok(None) };
+
         let bounds = [&frame.start_bound, frame.end_bound.as_ref().unwrap_or(&WindowFrameBound::CurrentRow)];
         let is_reversed = sign(bounds[0]) > sign(bounds[1]);
         if is_reversed

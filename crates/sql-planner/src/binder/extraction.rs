@@ -208,6 +208,7 @@ pub(super) fn quantified(expr: &Expr, only_true: bool) -> Option<Expr> {
         _ => return None,
     };
     let Expr::Subquery(query) = &**right else { return None };
+
     let select_from_query = |value: &str| format!("(SELECT {value} FROM (SELECT 1) AS `$q`(`$v`))");
     let compared = |extreme: &str| format!("`$x` {op} {}", select_from_query(&format!("{extreme}(`$v`)")));
     let holds = match (op, all) {
@@ -219,6 +220,7 @@ pub(super) fn quantified(expr: &Expr, only_true: bool) -> Option<Expr> {
         (BinaryOperator::Eq, true) => format!("{} AND {}", compared("MIN"), compared("MAX")),
         _ => return None,
     };
+
     let text = if only_true && !all {
         holds
     } else {
@@ -230,6 +232,7 @@ pub(super) fn quantified(expr: &Expr, only_true: bool) -> Option<Expr> {
             "CASE WHEN {rows} = 0 THEN {empty} WHEN {open}({holds}) AND {rows} <> {values} THEN NULL ELSE {holds} END"
         )
     };
+
     let mut compared = parse_expression(&text).ok()?;
     let _ = walk::visit_mut(&mut compared, &mut OperandSubstitution { left, query });
     Some(Expr::Nested(Box::new(compared)))

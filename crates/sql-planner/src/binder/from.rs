@@ -93,12 +93,15 @@ impl Binder<'_> {
         if let TableFactor::UNNEST { .. } = relation {
             return self.unnest(left, &scope, relation, kind, condition);
         }
+
         if let Some(call) = self.user_function(relation)? {
             return self.table_function((left, &scope), call, kind, condition);
         }
+
         if let TableFactor::Derived { lateral: true, subquery, alias, sample: None } = relation {
             return self.lateral((left, scope), (subquery, alias.as_ref()), kind, condition);
         }
+
         if let TableFactor::Table { version: Some(version), .. } = relation
             && point_in_time(version).is_none()
         {
@@ -140,8 +143,10 @@ impl Binder<'_> {
         let [collection] = array_exprs.as_slice() else {
             return Err(SqlError::unsupported("UNNEST with multiple collections", relation.span()));
         };
+
         let value = self.scalar(collection, scope)?;
         let span = collection.span();
+
         let elements = UnnestCall {
             function_name: "UNNEST",
             collection: value,
@@ -165,6 +170,7 @@ impl Binder<'_> {
             JoinKind::Left => true,
             _ => return Err(SqlError::unsupported(format!("RIGHT or FULL JOIN {function_name}"), span)),
         };
+
         let mut filter = Vec::new();
         let mut columns = element_columns(collection.data_type()).ok_or_else(|| {
             SqlError::validation(
@@ -181,6 +187,7 @@ impl Binder<'_> {
         if outer {
             columns.iter_mut().for_each(|c| c.data_type.nullable = true);
         }
+
         let mut name = vec![format!("${}", function_name.to_lowercase())];
         if let Some(alias) = alias {
             name = vec![alias.name.value.clone()];
@@ -201,6 +208,7 @@ impl Binder<'_> {
         }
         let elements = name_column_after_alias(Scope::of(columns, name), alias, usize::from(with_ordinality));
         let scope = scope.join(&elements);
+
         if let Some(on) = condition {
             filter = conjuncts(&self.condition(on, &scope, "ON")?);
             filter.retain(|c| *c != literal_boolean(true));
@@ -211,6 +219,7 @@ impl Binder<'_> {
                 ));
             }
         }
+
         let node = Node::Unnest { input: PlanRef::new(left), collection, outer, with_ordinality };
         Ok((Plan { node, schema: scope.schema.clone() }.filter(filter), scope))
     }

@@ -66,14 +66,17 @@ impl Binder<'_> {
             self.ctx.warn(format!("each window fires only once, because {reason}"));
             None
         });
+
         let plan = with_window(plan, time, WindowSyntax::GroupWindow { firing }, kind, keys);
         let input_width = scope.schema.len();
         let len = 3;
         let start = plan.schema.len() - len;
+
         for (column, windowed) in scope.schema.iter_mut().zip(&plan.schema) {
             (column.rowtime, column.grouped_time) = (windowed.rowtime, windowed.grouped_time);
             (column.proctime, column.window) = (windowed.proctime, windowed.window);
         }
+
         scope.schema.extend_from_slice(&plan.schema[input_width..]);
         scope.hidden.extend(input_width..plan.schema.len());
         scope.relations.push(Relation { name: vec![WINDOW_RELATION.to_owned()], start, len });

@@ -78,10 +78,9 @@ impl Grouping {
     }
 }
 
-/// The grouping sets that one GROUP BY element expands to.
-fn element_sets(element: &Expr) -> Result<Vec<Vec<Expr>>, SqlError> {
-    let parts = |parts: &[Vec<Expr>]| parts.to_vec();
-    let call_arguments = |function: &ast::Function| match &function.args {
+/// The arguments of a ROLLUP or CUBE that was parsed as a function call, each as a list of expressions.
+fn call_arguments(function: &ast::Function) -> Vec<Vec<Expr>> {
+    match &function.args {
         FunctionArguments::List(list) => list
             .args
             .iter()
@@ -92,7 +91,12 @@ fn element_sets(element: &Expr) -> Result<Vec<Vec<Expr>>, SqlError> {
             })
             .collect(),
         _ => Vec::new(),
-    };
+    }
+}
+
+/// The grouping sets that one GROUP BY element expands to.
+fn element_sets(element: &Expr) -> Result<Vec<Vec<Expr>>, SqlError> {
+    let parts = |parts: &[Vec<Expr>]| parts.to_vec();
     let (name, parts) = match element {
         Expr::GroupingSets(sets) => {
             let mut all = Vec::new();
@@ -244,6 +248,7 @@ pub(super) fn with_empty_sets(
     let AggregationPlan { plan: total, aggregates: results, .. } = aggregate_plan(input, &[], aggregates);
     let key_count = groups.schema.len() - results.len() - function_values.len() - 1;
     let schema = groups.schema.clone();
+
     let mut inputs = Vec::from_iter(sets.iter().any(|set| !set.is_empty()).then_some(groups));
     for number in (0..sets.len()).filter(|number| sets[*number].is_empty()) {
         let nulls = schema[..key_count].iter().map(|key| literal_null(key.data_type.clone()));
@@ -254,6 +259,7 @@ pub(super) fn with_empty_sets(
         let names = schema.iter().map(|column| column.name.clone()).collect();
         inputs.push(total.clone().calc(None, projection, names));
     }
+
     Plan::union(inputs, schema)
 }
 
@@ -269,6 +275,7 @@ pub(super) fn expand(
     let width = plan.schema.len();
     let mut inputs: Vec<Plan> = Vec::new();
     let mut schema: Schema = Vec::new();
+
     let omits_empty_sets = omits_empty_sets && sets.iter().any(|set| !set.is_empty());
     for (number, set) in sets.iter().enumerate().filter(|(_, set)| !(omits_empty_sets && set.is_empty())) {
         let mut projection = all_columns(&plan.schema);
@@ -280,12 +287,14 @@ pub(super) fn expand(
         projection.extend(keys.iter().enumerate().map(key));
         projection.push(literal_bigint(number as i64));
         projection.extend(function_values.iter().map(|values| literal_bigint(values[number])));
+
         let names = plan.schema.iter().map(|column| column.name.clone());
         let added = (width..projection.len()).map(|at| match keys.get(at - width) {
             Some(ScalarExpr::Column { name, .. }) => name.clone(),
             _ if at == width + keys.len() => "$e".to_owned(),
             _ => format!("$f{at}"),
         });
+
         let input = plan.clone().calc(None, projection, names.chain(added).collect());
         if schema.is_empty() {
             schema.clone_from(&input.schema);

@@ -80,6 +80,7 @@ impl Binder<'_> {
         let plan = if is_flink { Some(self.query(&insert.source)?) } else { None };
         let query_width = plan.as_ref().map(|plan| plan.schema.len());
         let table = without_omitted_columns(table, insert, query_width, self.names.settings().features);
+
         let fixed = self.partition_values(&table, &insert.partition)?;
         let mut targets = target_columns(&table, &insert.columns)?;
         if insert.columns.is_empty() {
@@ -88,6 +89,7 @@ impl Binder<'_> {
             let message = format!("Target column '{}' is assigned more than once", table.written()[*at].name);
             return Err(SqlError::validation(message, span));
         }
+
         if insert.on_conflict.is_some() && table.primary_key.is_empty() {
             let message =
                 format!("ON CONFLICT requires a PRIMARY KEY, but table '{}' has none", table.name());
@@ -97,12 +99,15 @@ impl Binder<'_> {
         let written = table.written();
         let kinds: Vec<_> = targets.iter().map(|target| written[*target].data_type.kind.clone()).collect();
         let plan = plan.map_or_else(|| self.postgres_query(&insert.source, &kinds), Ok)?;
+
         let may_be_null = targets
             .iter()
             .zip(&plan.schema)
             .any(|(target, column)| column.data_type.nullable && !written[*target].data_type.nullable);
+
         let is_named = |at: &usize| targets.contains(at) || fixed.iter().any(|(fixed, _)| fixed == at);
         let unnamed = (0..table.physical.len()).filter(|at| !is_named(at)).collect();
+
         let plan = to_sink(plan, &table, (&targets, &fixed), span)?;
         let on_conflict = insert.on_conflict;
         Ok(SinkPlan {
@@ -130,6 +135,7 @@ impl Binder<'_> {
                     format!("'{}' is not a partition column of table '{}'", column.value, table.name());
                 return Err(SqlError::validation(message, column.span));
             };
+
             let Some(value) = value else { return Ok(None) };
             let value = self.scalar(value, &Scope::default())?;
             let data_type = table.physical[*at].data_type.clone();
@@ -193,6 +199,7 @@ fn to_sink(
             span,
         )
     };
+
     if plan.schema.len() != targets.len() {
         return Err(mismatch("Different number of columns.".to_owned()));
     }

@@ -26,6 +26,7 @@ impl Binder<'_> {
         condition: Option<&ast::Expr>,
     ) -> Result<(Plan, Scope), SqlError> {
         let span = query.span();
+
         let mut right = self.bind_subquery(query, &scope)?;
         let mut name = Vec::new();
         let is_correlated = is_correlated_plan(&mut right);
@@ -33,6 +34,7 @@ impl Binder<'_> {
             let message = "The LATERAL subquery of a RIGHT or FULL JOIN cannot reference the left input";
             return Err(SqlError::validation(message, span));
         }
+
         if let Some(alias) = alias {
             name = vec![alias.name.value.clone()];
             let names = self.column_aliases(alias, &right.schema);
@@ -80,6 +82,7 @@ impl Binder<'_> {
         let requirements = Requirements { empty_group: false, equalities: false };
         let DecorrelatedPlan { plan: right, on, .. } =
             self.decorrelated(&mut left, right, requirements, span)?;
+
         let (plan, mark, first) = left_join(left, right, &on);
         let values = (first..).zip(&group.row).map(|(at, default)| {
             value_or_default(column(&plan.schema, mark), column(&plan.schema, at), default, span)
@@ -119,6 +122,7 @@ impl Binder<'_> {
         // For an outer join, this only validates the names, which must be unambiguous in both inputs.
         let (inner, scope) = product(JoinKind::Inner);
         let inner = self.filter(inner, &scope, condition, "ON")?;
+
         if kind == JoinKind::Inner {
             return Ok((inner, scope));
         }
@@ -129,15 +133,18 @@ impl Binder<'_> {
             JoinKind::Right => (right, left),
             _ => return Err(SqlError::unsupported("A subquery in the ON condition of a FULL JOIN", span)),
         };
+
         let other = self.with_outer_scope(&outer, |binder| {
             binder.filter(nest_in_subqueries(other, 1), &names, condition, "ON")
         })?;
         let other = self.decorrelate_all_rows(&mut preserved, other, false, span)?;
+
         let (plan, _, first) = left_join(preserved, other.plan, &other.on);
         let mut projection = all_columns(&plan.schema[..first + other.width]);
         if kind == JoinKind::Right {
             projection.rotate_left(first);
         }
+
         let plan =
             plan.calc(None, projection, scope.schema.iter().map(|column| column.name.clone()).collect());
         Ok((plan, scope))

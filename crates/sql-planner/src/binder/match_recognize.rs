@@ -128,8 +128,10 @@ impl Binder<'_> {
             }
             exprs.extend(accesses.iter().flat_map(|(_, access)| access.row_expressions()).cloned());
         }
+
         let (mut input, positions) = input.with_columns(&exprs);
         let at = |expr: &ScalarExpr| exprs.iter().position(|e| same(e, expr)).map_or(0, |at| positions[at]);
+
         let expression = |(expr, accesses): &(ScalarExpr, Vec<VariableAccess>)| Expression {
             expr: expr.clone(),
             reads: accesses.iter().map(|access| reference(access, &at)).collect(),
@@ -138,13 +140,15 @@ impl Binder<'_> {
             true => Condition::Column(at(&condition.0)),
             false => Condition::Of(expression(condition)),
         };
+
         let pattern = Pattern {
-            conditions: conditions.iter().map(|of| of.as_ref().map(condition)).collect(),
+            conditions: conditions.iter().map(|definition| definition.as_ref().map(condition)).collect(),
             skip: skip_strategy(after_match_skip.as_ref(), &variables)?,
             within_ms,
             measures: bound_measures.iter().map(|(measure, _)| expression(measure)).collect(),
             elements,
         };
+
         let partition = positions[..partition_by.len()].to_vec();
         let order = order_by.iter().zip(&positions[partition_by.len()..]).map(|(by, column)| {
             let descending = matches!(by.options.sort, Some(ast::OrderBySort::Desc));
@@ -152,6 +156,7 @@ impl Binder<'_> {
             SortKey { column: *column, descending, nulls_first }
         });
         let order: Vec<SortKey> = order.collect();
+
         if !self.ctx.streaming
             && let Some(first) = order.first()
         {
@@ -390,6 +395,7 @@ fn pattern_elements(
     let mut elements = Vec::new();
     let mut within = None;
     add_elements(pattern, span, &mut elements, &mut within)?;
+
     let reject = |message: &str| Err(SqlError::validation(message, span));
     for (at, element) in elements.iter().enumerate() {
         if elements[..at].iter().any(|other| other.name == element.name) {
@@ -399,6 +405,7 @@ fn pattern_elements(
             return reject("Optional pattern cannot be preceded by greedy pattern");
         }
     }
+
     if elements.iter().all(|element| element.least == 0) {
         return reject(
             "Patterns that can produce empty matches are not supported. There must be at least one non-optional state.",

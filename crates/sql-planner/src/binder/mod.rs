@@ -201,6 +201,7 @@ impl<'a> Binder<'a> {
         if crate::parser::postgres_source(query).is_some() {
             return self.postgres_query(query, &[]);
         }
+
         // Binding a query costs as much planning work as binding many expressions.
         spend(100);
         self.depth += 1;
@@ -210,10 +211,11 @@ impl<'a> Binder<'a> {
                 query.span(),
             ));
         }
-        let ctes = self.ctes.len();
-        let written = self.with_collected_groups(query)?;
-        let plan = self.query_in_scope(written.as_ref().unwrap_or(query));
-        self.ctes.truncate(ctes);
+
+        let outer_cte_count = self.ctes.len();
+        let rewritten = self.with_collected_groups(query)?;
+        let plan = self.query_in_scope(rewritten.as_ref().unwrap_or(query));
+        self.ctes.truncate(outer_cte_count);
         self.depth -= 1;
         plan
     }

@@ -68,6 +68,7 @@ fn merge_with_base_window(
     let base = named_window(name, windows)?;
     let mut spec = spec.clone();
     let exclusion = spec.order_by.pop_if(|key| clause_marker(&key.expr).is_some());
+
     if !spec.partition_by.is_empty() || (!spec.order_by.is_empty() && !base.order_by.is_empty()) {
         return Err(SqlError::validation(
             format!(
@@ -77,6 +78,7 @@ fn merge_with_base_window(
             name.span,
         ));
     }
+
     let mut order_by = if base.order_by.is_empty() { spec.order_by } else { base.order_by };
     order_by.extend(exclusion);
     let window_frame = spec.window_frame.or(base.window_frame);

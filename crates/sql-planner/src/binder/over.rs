@@ -162,6 +162,7 @@ impl Binder<'_> {
             let nulls_first = by.options.nulls_first.unwrap_or(!descending);
             order.push((self.scalar(&by.expr, scope)?, Direction { descending, nulls_first }));
         }
+
         let frame_scale = self.frame_scale(&spec, &order)?;
         let extended = self.extended_frame(&spec, exclusion, frame_scale, scope, span)?;
         let extended_frame = extended.as_ref().map(|extended| extended.frame);
@@ -175,9 +176,11 @@ impl Binder<'_> {
             }
             None => self.frame(&name, aggregate.function(), &spec, &order, frame_scale, span)?,
         };
+
         if !has_range_offset(&spec) {
             order = order.into_iter().map(|(key, direction)| (self.equality_key(key), direction)).collect();
         }
+
         let window = BoundOverWindow { partition, order, frame, frame_scale, extended_frame };
         Ok(OverCall { aggregate, window, span })
     }
@@ -201,12 +204,14 @@ impl Binder<'_> {
                     span,
                 ));
             }
+
             if order.is_empty() {
                 return Err(SqlError::validation(
                     format!("{name}() needs ORDER BY in its OVER clause"),
                     span,
                 ));
             }
+
             // In streaming mode, a running frame yields Flink's ranks, which differ from PostgreSQL's for
             // ties, and cannot see following rows. Use the whole partition instead.
             if self.is_postgres && self.ctx.streaming && !matches!(function, F::RowNumber | F::Lag) {
@@ -220,11 +225,13 @@ impl Binder<'_> {
             let end = if order.is_empty() { Bound::Unbounded } else { Bound::Offset(0) };
             return Ok(Frame { end, ..running_frame(false) });
         };
+
         let rows = match frame.units {
             WindowFrameUnits::Rows => true,
             WindowFrameUnits::Range => false,
             WindowFrameUnits::Groups => return Err(SqlError::unsupported("GROUPS in an OVER clause", span)),
         };
+
         let bound = |bound: &WindowFrameBound| match bound {
             WindowFrameBound::CurrentRow => Ok::<_, SqlError>(Bound::Offset(0)),
             WindowFrameBound::Preceding(None) | WindowFrameBound::Following(None) => Ok(Bound::Unbounded),
@@ -235,8 +242,10 @@ impl Binder<'_> {
                 Ok(Bound::Offset(self.frame_offset(distance, rows, scale)?))
             }
         };
+
         let start = bound(&frame.start_bound)?;
         let end = frame.end_bound.as_ref().map_or(Ok(Bound::Offset(0)), bound)?;
+
         let has_invalid_bound = matches!(&frame.start_bound, WindowFrameBound::Following(None))
             || matches!(&frame.end_bound, Some(WindowFrameBound::Preceding(None)));
         let is_backward = matches!((start, end), (Bound::Offset(start), Bound::Offset(end)) if start > end);
@@ -325,8 +334,10 @@ fn with_over(plan: Plan, mut scope: Scope, calls: Vec<(usize, OverCall)>, is_ran
     let mut exprs: Vec<ScalarExpr> = window.partition.clone();
     exprs.extend(window.order.iter().map(|(expr, _)| expr.clone()));
     exprs.extend(calls.iter().flat_map(|(_, call)| call.aggregate.reads().cloned()));
+
     let (input, positions) = plan.with_columns(&exprs);
     let at = |expr: &ScalarExpr| exprs.iter().position(|e| same(e, expr)).map_or(0, |at| positions[at]);
+
     let partition = positions[..window.partition.len()].to_vec();
     let order = window.order.iter().map(|(expr, Direction { descending, nulls_first })| SortKey {
         column: at(expr),
@@ -334,11 +345,13 @@ fn with_over(plan: Plan, mut scope: Scope, calls: Vec<(usize, OverCall)>, is_ran
         nulls_first: *nulls_first,
     });
     let order = order.collect();
+
     let mut schema = input.schema.clone();
     let first = schema.len();
     schema.extend(
         calls.iter().map(|(at, call)| Column::new(over_column_name(*at), call.aggregate.data_type().clone())),
     );
+
     let input = PlanRef::new(input);
     let node = if is_ranking {
         Node::RowNumber { input, function: calls[0].1.aggregate.function(), partition, order }
@@ -355,6 +368,7 @@ fn with_over(plan: Plan, mut scope: Scope, calls: Vec<(usize, OverCall)>, is_ran
             calls: aggregates,
         }
     };
+
     // The new columns are appended, so the scope's existing positions remain valid.
     scope.schema.extend(schema.iter().skip(scope.schema.len()).cloned());
     scope.relations.push(Relation { name: Vec::new(), start: first, len: calls.len() });

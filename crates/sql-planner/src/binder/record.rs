@@ -30,6 +30,7 @@ pub fn to_record(plan: Plan, record: &[Field], span: Span) -> Result<Plan, SqlEr
             span,
         )
     };
+
     if let Some(extra) = plan.schema.iter().find(|c| record.iter().all(|f| f.name != c.name)) {
         return Err(mismatch(format!(
             "The record has no field named '{}'; add one, or do not select the column.",

@@ -46,13 +46,16 @@ impl Binder<'_> {
         let constant = |expr: &ast::Expr, kind: TypeKind| {
             implicit_cast(self.scalar(expr, &Scope::default())?, &DataType::from(kind).not_null(), span)
         };
+
         let seed =
             sample.seed.iter().map(|seed| constant(&ast::Expr::Value(seed.value.clone()), TypeKind::Int));
         let seed = seed.collect::<Result<Vec<_>, _>>()?;
+
         let invalid = |error: FunctionError| SqlError::validation(error.to_string(), span);
         let draw = call("RAND", seed).and_then(|random| call("*", vec![random, literal_int(100)]));
         let projection = all_columns(&plan.schema);
         let names = plan.schema.iter().map(|c| c.name.clone()).collect();
+
         // The optimizer never moves a nondeterministic column, so RAND is evaluated on the final rows.
         let plan = if self.ctx.streaming { plan } else { settled(plan) };
         let (plan, at) = plan.with_columns(&[draw.map_err(invalid)?]);

@@ -62,9 +62,11 @@ impl Binder<'_> {
         if self.names.settings().features.has(Feature::BatchHashJoin) {
             join_hints::apply(select, &mut plan, &scope);
         }
+
         if let Some(selection) = &select.selection {
             plan = self.filter(plan, &scope, selection, "WHERE")?;
         }
+
         let mut items = self.items(select, &scope)?;
         let width = items.len();
         let qualify =
@@ -72,24 +74,29 @@ impl Binder<'_> {
         let mut keys = order::keys(&mut items, ordering.by)?;
         items.extend(qualify);
         unbound_exprs(&mut items).try_for_each(|expr| inline_windows(expr, &select.named_window))?;
+
         let mut group_by = group_by_elements(&select.group_by)?;
         let mut having = select.having.clone();
         let aggregated_subqueries =
             extract_aggregated(&mut group_by, unbound_exprs(&mut items).chain(having.as_mut()));
         let visible = scope.clone();
         (plan, scope) = self.join_subqueries(plan, scope, &visible, aggregated_subqueries)?;
+
         let exprs = unbound_exprs(&mut items).chain(having.as_mut()).collect();
         (plan, scope) = self.group_window(plan, scope, &mut group_by, exprs)?;
+
         let mut subqueries = extract(unbound_exprs(&mut items).chain(having.as_mut()));
         having.iter().for_each(|having| mark_required(having, &mut subqueries));
         let mut lifted = outer_aggregates::lift(&mut subqueries, &scope, self.has_postgres_results());
         (plan, scope) = self.join_subqueries(plan, scope, &visible, extract_lifted(&mut lifted))?;
         let operands = subqueries.iter_mut().filter_map(ExtractedSubquery::operand);
         let others: Vec<&mut Expr> = having.iter_mut().chain(operands).chain(&mut lifted).collect();
+
         let aggregated = !group_by.is_empty()
             || select.having.is_some()
             || others.iter().any(|expr| has_aggregate(expr))
             || items.iter().any(|i| matches!(&i.expr, SelectListExpr::Text(e) if has_aggregate(e)));
+
         if aggregated {
             let mut visible;
             (plan, scope, visible) = self.bind_aggregation(plan, &scope, &group_by, &mut items, others)?;
@@ -102,6 +109,7 @@ impl Binder<'_> {
         } else {
             (plan, scope) = self.join_subqueries(plan, scope, &visible, subqueries)?;
         }
+
         self.rewrite_postgres_windows(&mut items, &scope)?;
         (plan, scope) = self.over(plan, scope, &mut items)?;
         if select.qualify.is_some()
@@ -109,7 +117,9 @@ impl Binder<'_> {
         {
             plan = plan.filter(conjuncts(&self.condition(&condition, &scope, "QUALIFY")?));
         }
+
         (plan, scope) = self.set_returning((plan, scope), &mut items)?;
+
         let mut projection = Vec::with_capacity(items.len());
         for item in &items {
             projection.push(match &item.expr {

@@ -107,6 +107,7 @@ impl Binder<'_> {
         span: Span,
     ) -> Result<Plan, SqlError> {
         let operator = if is_intersect { "INTERSECT" } else { "EXCEPT" };
+
         // Each side gets a marker column that is NULL in the rows of the other side. The marker's maximum changes
         // only once, however many duplicates arrive.
         let int = DataType::from(TypeKind::Int);
@@ -120,6 +121,7 @@ impl Binder<'_> {
         let sides = [marked(left, [literal_int(1), none()]), marked(right, [none(), literal_int(1)])];
         let union = union_all(sides, operator, span)?;
         let width = union.schema.len() - 2;
+
         let mark = |at: usize| AggregateCall {
             function: if all { AggregateFunction::Count } else { AggregateFunction::Max },
             args: vec![at],
@@ -133,15 +135,18 @@ impl Binder<'_> {
         };
         let calls = vec![mark(width), mark(width + 1)];
         let plan = self.grouped_by_columns(union, width, calls);
+
         if all {
             return repeat_rows(plan, width, is_intersect, span);
         }
+
         let has = |at, test: &str| call(test, vec![column(&plan.schema, at)]);
         let in_right = if is_intersect { "IS NOT NULL" } else { "IS NULL" };
         let invalid = |error: FunctionError| SqlError::validation(error.to_string(), span);
         let conditions =
             vec![has(width, "IS NOT NULL").map_err(invalid)?, has(width + 1, in_right).map_err(invalid)?];
         let plan = plan.filter(conditions);
+
         let projection = (0..width).map(|at| column(&plan.schema, at)).collect();
         let names = plan.schema[..width].iter().map(|c| c.name.clone()).collect();
         Ok(plan.calc(None, projection, names))

@@ -296,10 +296,12 @@ impl Binder<'_> {
         let DecorrelatedPlan { plan: right, mut on, .. } =
             self.decorrelate_all_rows(&mut left, right, true, span)?;
         let right_column = column(&right.schema, 0);
+
         // Count all rows, and the non-NULL values.
         let counts = [count(None), count(Some(right_column.clone()))];
-        let (all, all_on) = aggregate_per_outer_row(right.clone(), &on, &counts, span)?;
-        let (plan, _, counted) = left_join(left, all, &all_on);
+        let (totals, totals_on) = aggregate_per_outer_row(right.clone(), &on, &counts, span)?;
+        let (plan, _, counted) = left_join(left, totals, &totals_on);
+
         // The number of matches.
         let equal = self.equals_at(right_column, as_correlated(value), span)?;
         let (matches, matches_on) = if is_correlated(&equal) {
@@ -309,6 +311,7 @@ impl Binder<'_> {
             aggregate_per_outer_row(right.filter(vec![equal]), &on, &[count(None)], span)?
         };
         let (plan, _, found) = left_join(plan, matches, &matches_on);
+
         let at = |at: usize| column(&plan.schema, at);
         let builtin = |test: &str, args: Vec<ScalarExpr>| apply(test, args, span);
         let unknown = builtin(
@@ -340,15 +343,18 @@ impl Binder<'_> {
         let equal =
             pairs.map(|(value, right_column)| self.equals_at(right_column, as_correlated(value), span));
         let equal = equal.collect::<Result<Vec<_>, _>>()?;
+
         let (plan, found) = self.exists(left, right.clone().filter(equal.clone()), span)?;
         if equal.iter().all(|equal| !equal.data_type().nullable) {
             return Ok((plan, found));
         }
+
         let possible = equal.into_iter().map(|equal| match equal.data_type().nullable {
             true => apply("IS NOT FALSE", vec![equal], span),
             false => Ok(equal),
         });
         let (plan, unknown) = self.exists(plan, right.filter(possible.collect::<Result<_, _>>()?), span)?;
+
         let null = literal_null(DataType::from(TypeKind::Boolean));
         let value =
             apply("CASE", vec![found, literal_boolean(true), unknown, null, literal_boolean(false)], span)?;
@@ -388,12 +394,14 @@ fn aggregate_per_outer_row(
 ) -> Result<(Plan, Vec<ScalarExpr>), SqlError> {
     let (keys, outer) =
         equalities(on).ok_or_else(|| SqlError::unsupported("This comparison with a subquery", span))?;
+
     let AggregationPlan { plan, keys, aggregates } = aggregate_plan(right, &keys, aggregates);
     let first = aggregates.len();
     let order = aggregates.into_iter().chain(keys);
     let projection = order.map(|at| column(&plan.schema, at)).collect::<Vec<_>>();
     let names = (0..projection.len()).map(|at| format!("{OUTER_PREFIX}{at}")).collect();
     let plan = plan.calc(None, projection, names);
+
     let on = outer.into_iter().enumerate();
     let on = on.map(|(at, outer)| apply("=", vec![column(&plan.schema, first + at), outer], span));
     let on = on.collect::<Result<_, _>>()?;
@@ -404,17 +412,20 @@ fn aggregate_per_outer_row(
 /// returns the positions of the marker and of the first column of `right`.
 pub(super) fn left_join(left: Plan, right: Plan, on: &[ScalarExpr]) -> (Plan, usize, usize) {
     let width = left.schema.len();
+
     let mut projection = all_columns(&right.schema);
     let mut names: Vec<String> = right.schema.iter().map(|column| column.name.clone()).collect();
     projection.push(literal_boolean(true));
     names.push("$there".to_owned());
     let right = right.calc(None, projection, names);
+
     let condition = on.iter().map(|condition| on_joined_row(condition, width)).collect();
     let mut schema = left.schema.clone();
     schema.extend(right.schema.iter().cloned().map(|mut column| {
         column.data_type.nullable = true;
         Column { window: None, ..column.materialized() }
     }));
+
     let left = PlanRef::new(left);
     let right = PlanRef::new(right);
     let kind = JoinKind::Left;
@@ -427,6 +438,7 @@ pub(super) fn left_join(left: Plan, right: Plan, on: &[ScalarExpr]) -> (Plan, us
         build: None,
         algorithm: JoinAlgorithm::Streaming,
     };
+
     let mark = schema.len() - 1;
     (Plan { node, schema }, mark, width)
 }

@@ -157,10 +157,27 @@ fn narrowed_keys(right: &Plan, condition: &[ScalarExpr], width: usize) -> Vec<Sc
     narrowed.into_iter().filter(|(column, _)| key.contains(column)).map(|(_, equality)| equality).collect()
 }
 
+/// Whether `condition` equates a right column with an expression of the `width` left columns.
+fn is_lookup_equality(condition: &ScalarExpr, width: usize) -> bool {
+    match condition {
+        ScalarExpr::Call { function: "=", args, .. } => match args.as_slice() {
+            [a, b] => {
+                let is_right_column =
+                    |e: &ScalarExpr| matches!(e, ScalarExpr::Column { index, .. } if *index >= width);
+                let reads_only_left = |e: &ScalarExpr| e.columns().iter().all(|i| *i < width);
+                (is_right_column(a) && reads_only_left(b)) || (is_right_column(b) && reads_only_left(a))
+            }
+            _ => false,
+        },
+        _ => false,
+    }
+}
+
 /// Appends to the left input a column for each expression that is compared with a right column. Returns that
 /// plan, and the condition rewritten to use the new columns.
 fn with_key_columns(left: Plan, condition: Vec<ScalarExpr>) -> (Plan, Vec<ScalarExpr>) {
     let width = left.schema.len();
+
     let is_key = |key: &ScalarExpr, other: &ScalarExpr| {
         let columns = key.columns();
         !matches!(key, ScalarExpr::Column { .. })
@@ -168,6 +185,7 @@ fn with_key_columns(left: Plan, condition: Vec<ScalarExpr>) -> (Plan, Vec<Scalar
             && columns.iter().all(|i| *i < width)
             && matches!(other, ScalarExpr::Column { index, .. } if *index >= width)
     };
+
     let key_of = |condition: &ScalarExpr| match condition {
         ScalarExpr::Call { function: "=", args, .. } => match args.as_slice() {
             [a, b] if is_key(a, b) => Some(a.clone()),
@@ -176,12 +194,15 @@ fn with_key_columns(left: Plan, condition: Vec<ScalarExpr>) -> (Plan, Vec<Scalar
         },
         _ => None,
     };
+
     let keys: Vec<ScalarExpr> = condition.iter().filter_map(key_of).collect();
     let (left, positions) = left.with_columns(&keys);
     let added = left.schema.len() - width;
+
     let shifted = |c: &ScalarExpr| c.remap_columns(&|i| if i < width { i } else { i + added });
     let all = all_columns(&left.schema);
     let mut positions = positions.into_iter();
+
     let condition = condition
         .iter()
         .map(|c| match (key_of(c), c) {
@@ -223,19 +244,7 @@ fn check_lookup(
         ));
     }
 
-    let is_looked_up = |condition: &ScalarExpr| match condition {
-        ScalarExpr::Call { function: "=", args, .. } => match args.as_slice() {
-            [a, b] => {
-                let is_right_column =
-                    |e: &ScalarExpr| matches!(e, ScalarExpr::Column { index, .. } if *index >= width);
-                let reads_only_left = |e: &ScalarExpr| e.columns().iter().all(|i| *i < width);
-                (is_right_column(a) && reads_only_left(b)) || (is_right_column(b) && reads_only_left(a))
-            }
-            _ => false,
-        },
-        _ => false,
-    };
-    if condition.iter().any(is_looked_up) || lookup_keys(condition.to_vec(), width).is_some() {
+    if condition.iter().any(|conjunct| is_lookup_equality(conjunct, width)) || lookup_keys(condition.to_vec(), width).is_some() {
         return Ok(());
     }
     let message =

@@ -86,15 +86,18 @@ impl Binder<'_> {
         if udf.shape != UdfKind::Table {
             return Err(SqlError::validation(format!("{name} is not a table function"), span));
         }
+
         let FunctionArguments::List(list) = &function.args else {
             return Err(SqlError::unsupported(format!("`{function}` in FROM"), span));
         };
+
         let args = list.args.iter().map(|arg| match arg {
             FunctionArg::Unnamed(FunctionArgExpr::Expr(arg)) => self.scalar(arg, scope),
             other => Err(SqlError::unsupported(format!("the argument `{other}` of {name}"), span)),
         });
         let call = udf.call(args.collect::<Result<_, _>>()?);
         let collection = call.map_err(|error| SqlError::validation(error.to_string(), span))?;
+
         let elements = UnnestCall { function_name: &name, collection, with_ordinality: false, alias, span };
         self.join_unnested((left, scope), elements, kind, condition)
     }

@@ -69,10 +69,11 @@ impl Binder<'_> {
         let mut right_scope = all.clone();
         right_scope.relations.drain(..scope.relations.len());
         let names = names.unwrap_or_else(|| {
-            let of_right = &all.schema[scope.schema.len()..];
-            let is_shared = |at: &usize| of_right.iter().any(|c| c.name == scope.schema[*at].name);
+            let right_columns = &all.schema[scope.schema.len()..];
+            let is_shared = |at: &usize| right_columns.iter().any(|c| c.name == scope.schema[*at].name);
             scope.star().filter(is_shared).map(|at| scope.schema[at].name.clone()).collect()
         });
+
         let mut condition = Vec::new();
         let mut merged = Vec::new();
         let mut coalesced = Vec::new();
@@ -91,9 +92,11 @@ impl Binder<'_> {
             all.hidden.push(hidden);
             merged.push(shown);
         }
+
         all.first.retain(|at| !all.hidden.contains(at) && !merged.contains(at));
         merged.append(&mut all.first);
         all.first = merged;
+
         let (plan, mut scope) = match right {
             Some(right) => join_plans(left, right, all, kind, condition),
             None if kind == JoinKind::Inner || condition.is_empty() => (left.filter(condition), all),
@@ -103,6 +106,7 @@ impl Binder<'_> {
                 return Err(SqlError::unsupported(construct, span));
             }
         };
+
         if coalesced.is_empty() {
             return Ok((plan, scope));
         }

@@ -34,12 +34,14 @@ impl Binder<'_> {
             "ML_PREDICT" => return self.predict(args, span),
             _ => return Err(self.table_function_error(name)),
         };
+
         let given = arguments(&function, parameters, args)?;
         let required = |index: usize| {
             given[index].ok_or_else(|| {
                 SqlError::validation(format!("{function} needs the argument {}", parameters[index]), span)
             })
         };
+
         let (input, partition) = self.table_argument(
             required(0)?,
             descriptor(required(1)?).map(|name| name.value.as_str()),
@@ -47,6 +49,7 @@ impl Binder<'_> {
         )?;
         let scope = Scope::of(input.schema.clone(), Vec::new());
         let time = self.time_column(required(1)?, &scope, &function)?;
+
         let interval = |binder: &Self, index: usize| binder.interval(required(index)?, parameters[index]);
         let offset_ms = match given.get(parameters.len() - 1) {
             Some(Some(offset)) if parameters.last() == Some(&"OFFSET") => {
@@ -54,6 +57,7 @@ impl Binder<'_> {
             }
             _ => 0,
         };
+
         let kind = match function.as_str() {
             "TUMBLE" => WindowKind::Tumble { size_ms: interval(self, 2)?, offset_ms },
             "HOP" => WindowKind::Hop { slide_ms: interval(self, 2)?, size_ms: interval(self, 3)?, offset_ms },
@@ -119,6 +123,7 @@ impl Binder<'_> {
         if column.is_event_time() || column.proctime || (is_time && !self.ctx.streaming) {
             return Ok(());
         }
+
         let hint = match is_time {
             true => format!("; declare WATERMARK FOR `{}` on its table", column.name),
             false => String::new(),

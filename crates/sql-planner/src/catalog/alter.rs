@@ -70,12 +70,14 @@ impl Catalog {
         if self.is_from_jar(&path.catalog) && !is_temporary {
             return Err(SqlError::unsupported("ALTER VIEW in a catalog from a JAR", name.span()));
         }
+
         let Some(CatalogObject::View(view)) = self.object_mut(&path) else {
             return Err(SqlError::catalog(
                 SqlState::UndefinedTable.tag(format!("view `{path}` does not exist")),
             )
             .at(name.span()));
         };
+
         match operation {
             AlterView::As(query) => {
                 view.text = to_sql(&**query);

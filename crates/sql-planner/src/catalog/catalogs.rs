@@ -268,6 +268,7 @@ impl Catalog {
         sources: CatalogSources<'_>,
     ) -> Result<()> {
         let old = self.entry(&name.value, name.span)?;
+
         let mut comment = old.comment.clone();
         let mut options = old.options.clone();
         match operation {
@@ -275,11 +276,13 @@ impl Catalog {
             AlterCatalog::Reset(keys) => options.retain(|(key, _)| !keys.contains(key)),
             AlterCatalog::Comment(text) => comment = Some(text.clone()),
         }
+
         let kind = |options: &[(String, String)]| options.iter().find(|(key, _)| key == "type").cloned();
         if name.value == DEFAULT_CATALOG || kind(&options) != kind(&old.options) {
             let message = format!("cannot alter `{DEFAULT_CATALOG}`, or change the 'type' of a catalog");
             return Err(SqlError::catalog(message).at(name.span));
         }
+
         let mut new = CatalogEntry::open(name, comment, options, sources)?;
         new.databases.extend(old.databases.clone());
         self.catalogs.insert(name.value.clone(), new);

@@ -75,11 +75,13 @@ impl Catalog {
         if self.skips_changes_to(&path) {
             return Ok(());
         }
+
         if self.has_database(&path, span)? {
             let message = SqlState::DuplicateTable
                 .tag(format!("database `{}` already exists in `{}`", path.database, path.catalog));
             return if if_not_exists { Ok(()) } else { Err(SqlError::catalog(message).at(span)) };
         }
+
         if let Some(external) = self.external(&path.catalog) {
             return external.create_database(self.external_changes, &path.database, &database, span);
         }
@@ -138,11 +140,13 @@ impl Catalog {
             return Ok(());
         }
         self.check_database(&path, span)?;
+
         let reject =
             |why: &str| Err(SqlError::catalog(format!("database `{}` {why}", path.database)).at(span));
         if path == self.current {
             return reject("is the current database; switch to another with USE before dropping it");
         }
+
         if let Some(external) = self.external(&path.catalog) {
             // As in Flink, CASCADE deletes no table's files in a built-in catalog.
             let may_cascade = drop.cascade && external.jar_backed().is_some();
@@ -151,9 +155,11 @@ impl Catalog {
             }
             return external.drop_database(self.external_changes, &path.database, drop.cascade, span);
         }
+
         if self.database(&path).is_some_and(|database| !database.objects.is_empty()) && !drop.cascade {
             return reject("is not empty; drop its tables first, or use CASCADE");
         }
+
         if let Some(entry) = self.catalogs.get_mut(&path.catalog) {
             entry.databases.remove(&path.database);
         }

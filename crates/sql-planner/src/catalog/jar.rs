@@ -129,12 +129,14 @@ impl Catalog {
         let span = name.span();
         let path = self.path(name)?;
         let Some(jar) = self.jar_backed(&path.catalog) else { return Ok(false) };
+
         if self.is_temporary(&path) {
             return Ok(false);
         }
         if self.external_changes == ExternalChanges::Skipped {
             return Ok(true);
         }
+
         let Some(CatalogObject::Table(mut table)) = jar.external.object(&path, span)? else {
             return Ok(false);
         };

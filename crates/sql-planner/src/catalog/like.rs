@@ -39,8 +39,10 @@ pub(super) fn merge(
         comment: create.comment.clone(),
         ..CatalogTable::default()
     };
+
     merge_watermark(&mut table, base, create, strategies.of(LikeFeature::Watermarks))?;
     merge_primary_key(&mut table, base, create, strategies.of(LikeFeature::Constraints), span)?;
+
     // As in Flink, EXCLUDING only lets the new table declare its own keys. Otherwise it still inherits them.
     let has_conflict = !base.partition_keys.is_empty() && !create.partitioned_by.is_empty();
     if has_conflict && strategies.of(LikeFeature::Partitions) == LikeStrategy::Including {

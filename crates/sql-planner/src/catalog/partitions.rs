@@ -69,12 +69,14 @@ impl Catalog {
         let partition = spec.complete(name)?;
         let table = &spec.table;
         let shown = spec.partition_name(&partition);
+
         let entry =
             self.database_mut(&table.parent()).and_then(|database| database.objects.get_mut(&table.object));
         let is_changed = entry.is_some_and(|entry| match exists {
             true => entry.partitions.insert(partition),
             false => entry.partitions.remove(&partition),
         });
+
         if is_changed || allow_unchanged {
             return Ok(());
         }

@@ -97,6 +97,7 @@ impl Catalog {
             if entry.needs_session() {
                 return None;
             }
+
             let object = &entry.read(self, &path)?.as_ref().ok()?.object;
             let (is_view, database) = match object {
                 CatalogObject::Table(table) => (
@@ -109,9 +110,11 @@ impl Catalog {
                 ),
                 CatalogObject::View(view) => (true, view.database.database.clone()),
             };
+
             let statement = object.show_create(&path, false);
             Some((path, Definition { is_view, statement, database }))
         };
+
         self.default_databases().flat_map(move |(database, content)| {
             content.objects.iter().filter_map(move |(object, entry)| export(database, object, entry))
         })

@@ -244,6 +244,7 @@ impl CatalogView {
     pub fn show_create(&self, path: &ObjectPath, temporary: bool) -> String {
         let temporary = if temporary { "TEMPORARY " } else { "" };
         let mut out = format!("CREATE {temporary}VIEW {}", path.quoted());
+
         let resolved = self.schema.iter().flatten().map(|f| name(&f.name));
         let columns: Vec<String> = if self.columns.is_empty() {
             resolved.collect()
@@ -253,6 +254,7 @@ impl CatalogView {
         if !columns.is_empty() {
             let _ = write!(out, " (\n  {}\n)", columns.join(",\n  "));
         }
+
         out.push('\n');
         if let Some(comment) = &self.comment {
             let _ = writeln!(out, "COMMENT {}", quote(comment));

@@ -268,17 +268,18 @@ fn lookup_join_text(
     condition: &[ScalarExpr],
 ) -> String {
     let (equal, mut others) = equalities(condition, input.schema.len());
-    let by = equal.iter().map(|(l, r)| format!("{}={}", table.schema[*r].name, input.schema[*l].name));
-    let mut by: Vec<String> = by.collect();
+    let lookup_keys = equal.iter().map(|(l, r)| format!("{}={}", table.schema[*r].name, input.schema[*l].name));
+    let mut lookup_keys: Vec<String> = lookup_keys.collect();
     if let Some(JoinKeys { keys: [left, right], residual }) = computed_keys(plan) {
-        by.extend(right.iter().zip(left).map(|(right, left)| format!("{right}={left}")));
+        lookup_keys.extend(right.iter().zip(left).map(|(right, left)| format!("{right}={left}")));
         others = residual;
     }
+
     let mut text = format!(
         "LookupJoin(table=[{}], joinType=[{}], lookup=[{}]",
         projected_table(table).map_or(String::new(), |table| table.name()),
         join_type(kind),
-        by.join(", ")
+        lookup_keys.join(", ")
     );
     if let Node::Calc { filter: Some(filter), .. } = &table.node {
         let _ = write!(text, ", where=[{filter}]");
@@ -319,6 +320,7 @@ fn join_text(
     let kind = join_type(kind);
     let on = conjunction_text(condition);
     let select = names(&plan.schema);
+
     if let Some(strategy) = hash_join_strategy(plan) {
         return format!(
             "HashJoin(joinType=[{kind}], where=[{on}], select=[{select}]{})",

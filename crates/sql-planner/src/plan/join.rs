@@ -138,8 +138,10 @@ fn as_window_join(
             l.is_some_and(|(property, _)| property == role) && l == r
         })
     };
+
     let start = find(WindowProperty::Start)?;
     let end = find(WindowProperty::End)?;
+
     let others = |keys: &[usize]| {
         keys.iter().enumerate().filter(|(i, _)| *i != start && *i != end).map(|(_, k)| *k).collect()
     };
@@ -171,6 +173,7 @@ fn as_interval_join(
     let mut lower = None::<i64>;
     let mut upper = None::<i64>;
     let mut residual = Vec::new();
+
     for condition in conditions {
         let Some((l, r, bound)) = time_bound(condition, width, &are_times) else {
             residual.push(condition.clone());
@@ -180,12 +183,14 @@ fn as_interval_join(
             residual.push(condition.clone());
             continue;
         }
+
         times = Some((l, r));
         match bound {
             Bound::AtLeast(ms) => lower = Some(lower.map_or(ms, |b| b.max(ms))),
             Bound::AtMost(ms) => upper = Some(upper.map_or(ms, |b| b.min(ms))),
         }
     }
+
     let (left_time, right_time) = times?;
     let lower_ms = lower?;
     let upper_ms = upper?;

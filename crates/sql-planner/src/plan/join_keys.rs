@@ -144,9 +144,11 @@ fn extract(
     if found.is_empty() && !has_keys {
         found.extend(first_guarded_key(&conditions, width, candidate));
     }
+
     for (at, _) in found.iter().rev().filter(|(_, pair)| pair.is_exact) {
         conditions.remove(*at);
     }
+
     let split = |(_, KeyPair { sides: [left, right], .. })| (left, right.remap_columns(&|at| at - width));
     let (left, right): (Vec<_>, Vec<_>) = found.into_iter().map(split).unzip();
     (!left.is_empty()).then_some(JoinKeys { keys: [left, right], residual: conditions })
@@ -230,12 +232,14 @@ fn key_pair(condition: &ScalarExpr, width: usize) -> Option<KeyPair> {
     if matches!(condition, ScalarExpr::Call { function: "OR", .. }) {
         return key_of_disjunction(condition, width);
     }
+
     let (function, a, b) = equality(condition)?;
     let (left, right) = match (side_of(a, width)?, side_of(b, width)?) {
         (0, 1) => (a, b),
         (1, 0) => (b, a),
         _ => return None,
     };
+
     let data_type = left.data_type();
     let is_float = is_approximate(&data_type.kind);
     let key = |expr: &ScalarExpr| match function {
@@ -247,6 +251,7 @@ fn key_pair(condition: &ScalarExpr, width: usize) -> Option<KeyPair> {
         // Wrap the value in an array, which is never NULL. NULL elements compare equal in keys.
         _ => call("ARRAY", vec![expr.clone()]).ok(),
     };
+
     let sides = [key(left)?, key(right)?];
     let is_exact = !is_float && !data_type.to_arrow().is_nested();
     let is_hashable = data_type.kind != TypeKind::Null

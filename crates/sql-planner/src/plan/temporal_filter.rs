@@ -128,8 +128,10 @@ fn comparison(
     use TypeKind::{BigInt, Date, Int, Timestamp, TimestampLtz};
     let ScalarExpr::Call { function, args, .. } = condition else { return None };
     let [left, right] = args.as_slice() else { return None };
+
     let is_mirrored = left.reads_clock();
     let (value, bound) = if is_mirrored { (right, left) } else { (left, right) };
+
     let operators: &[&str] = match (*function, is_mirrored) {
         ("=", _) => &[">=", "<="],
         (">", false) | ("<", true) => &[">"],
@@ -138,6 +140,7 @@ fn comparison(
         ("<=", false) | (">=", true) => &["<="],
         _ => return None,
     };
+
     let common = common_type(&[value.data_type().clone(), bound.data_type().clone()])?;
     let is_ordered = matches!(common.kind, Timestamp(_) | TimestampLtz(_) | Date | BigInt | Int);
     if !is_ordered || !value.is_deterministic() || !bound.is_of_clock_alone() {

@@ -119,6 +119,7 @@ impl Call {
         if order.is_empty() == (is_ordered_set || is_hypothetical(name, function)) {
             return None;
         }
+
         list.clauses.retain_mut(|clause| match clause {
             FunctionArgumentClause::OrderBy(keys) => {
                 order.append(keys);
@@ -126,11 +127,13 @@ impl Call {
             }
             _ => true,
         });
+
         let is_star = name == "count"
             && matches!(list.args[..], [ast::FunctionArg::Unnamed(ast::FunctionArgExpr::Wildcard)]);
         let mut args: Vec<Expr> =
             if is_star { vec![number(1)] } else { arguments(&list.args)?.into_iter().cloned().collect() };
         let is_distinct = list.duplicate_treatment == Some(DuplicateTreatment::Distinct);
+
         if let Some(over) = &mut template.over {
             if let (true, Some(value)) = (skips_nulls(name) || name == "string_agg", args.first_mut())
                 && let Some(filter) = template.filter.take()
@@ -145,6 +148,7 @@ impl Call {
                 }
             }
         }
+
         Some(Self { template, args, order, is_distinct })
     }
 

@@ -134,13 +134,15 @@ impl Binder<'_> {
         if !self.is_postgres || left.schema.len() != right.schema.len() {
             return Ok([left, right]);
         }
+
         let mut columns = [Vec::new(), Vec::new()];
         for (a, b) in column_values(&left).into_iter().zip(column_values(&right)) {
             let pair = unify("UNION", vec![a, b], self.ctx).map_err(|error| error.at(span))?;
             columns.iter_mut().zip(pair).for_each(|(side, value)| side.push(value));
         }
-        let [of_left, of_right] = columns;
-        Ok([projected(left, of_left), projected(right, of_right)])
+
+        let [left_columns, right_columns] = columns;
+        Ok([projected(left, left_columns), projected(right, right_columns)])
     }
 }
 

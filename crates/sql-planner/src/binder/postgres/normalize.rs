@@ -105,9 +105,11 @@ impl Normalizer<'_, '_> {
         }
         parts.iter_mut().for_each(|part| *part = Ident::with_span(span, part.value.to_lowercase()));
         let name = parts.iter().map(|part| &*part.value).collect::<Vec<_>>().join(".");
+
         if name.starts_with('$') {
             return Err(SqlError::validation(format!("function {name} does not exist"), span));
         }
+
         function.name = ObjectName::from(parts.clone());
         if aggregates::is_implemented(&name, function)
             && self.binder.ctx.functions.find(&function.name)?.is_none()
@@ -115,6 +117,7 @@ impl Normalizer<'_, '_> {
             parts.insert(0, Ident::with_span(span, SCHEMA));
             function.name = ObjectName::from(parts);
         }
+
         if let Some(WindowType::WindowSpec(spec)) = &mut function.over {
             normalize_frame(spec);
         }

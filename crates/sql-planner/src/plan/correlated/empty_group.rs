@@ -147,6 +147,7 @@ fn with_empty_group_row(plan: Plan) -> Plan {
 
     let defaults: Vec<_> = calls.iter().map(empty_input_result).collect();
     let schema = plan.schema.clone();
+
     let value = literal_boolean(true);
     let one_row = Plan {
         schema: vec![Column::new("$row", value.data_type().clone())],
@@ -155,6 +156,7 @@ fn with_empty_group_row(plan: Plan) -> Plan {
     let kind = JoinKind::Left;
     let no_ttl = [Some(Duration::ZERO); 2];
     let joined = join(one_row, plan, kind, Vec::new(), no_ttl);
+
     let or_default = |(result, default): (ScalarExpr, ScalarExpr)| match is_null_literal(&default) {
         true => result,
         false => call("COALESCE", vec![result, default]).expect("a count and 0 are both BIGINT"),

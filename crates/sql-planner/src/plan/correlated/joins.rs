@@ -54,14 +54,17 @@ impl Decorrelator<'_> {
         let mut order: Vec<usize> = (0..left_width).collect();
         order.extend(if is_left_only { 0..0 } else { middle..right_end });
         let width = order.len();
+
         let Some(domain) = domains.0.or(domains.1) else {
             order.extend((left_width..middle).chain(if is_left_only { 0..0 } else { right_end..end }));
             let plan = join(left.plan, right.plan, kind, own, ttl);
             return Ok(LinkedRows::reordered(plan, &order, width, Link::Conditions(on)));
         };
+
         own.extend(on.iter().map(|condition| self.domain.substitute(condition, domain)));
         own.extend(domains.0.zip(domains.1).map(|(left, right)| self.domain.matches(left, right)));
         let mut plan = join(left.plan, right.plan, kind, own, ttl);
+
         let mut values: Vec<usize> = (domain..domain + self.domain.width()).collect();
         match kind {
             JoinKind::Right => values = (right_end..end).collect(),
@@ -74,6 +77,7 @@ impl Decorrelator<'_> {
             }
             _ => {}
         }
+
         order.extend(values);
         Ok(LinkedRows::reordered(plan, &order, width, Link::Domain))
     }
@@ -106,10 +110,12 @@ pub(super) fn join(
         }
         schema
     };
+
     let mut schema: Vec<Column> = columns(&left, matches!(kind, JoinKind::Right | JoinKind::Full));
     if !matches!(kind, JoinKind::Semi | JoinKind::Anti) {
         schema.extend(columns(&right, matches!(kind, JoinKind::Left | JoinKind::Full)));
     }
+
     let left = PlanRef::new(left);
     let right = PlanRef::new(right);
     Plan {

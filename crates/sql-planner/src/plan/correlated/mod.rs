@@ -67,10 +67,12 @@ pub(crate) fn decorrelate(
 ) -> Result<DecorrelatedPlan, SqlError> {
     let domain = Domain::new(left, references::correlated_columns(&mut subquery));
     let mut decorrelator = Decorrelator { domain, ctx, keeps_uncorrelated: false };
+
     let mut rows = decorrelator.rewrite(subquery, requirements.empty_group)?;
     if requirements.equalities {
         rows = decorrelator.make_groupable(rows)?;
     }
+
     let on = match rows.link {
         Link::Conditions(on) => on,
         Link::Domain => vec![decorrelator.domain.matches_outer_row(rows.width)],

@@ -52,10 +52,11 @@ impl Decorrelator<'_> {
         if (self.keeps_uncorrelated || !is_rebuilt) && !is_correlated_plan(&mut plan) {
             return Ok(LinkedRows::uncorrelated(plan));
         }
-        let above = self.keeps_uncorrelated;
+
+        let outer_setting = self.keeps_uncorrelated;
         self.keeps_uncorrelated |= !is_rebuilt;
         let rows = self.rewrite_node(plan, emits_empty_group);
-        self.keeps_uncorrelated = above;
+        self.keeps_uncorrelated = outer_setting;
         rows
     }
 
@@ -256,13 +257,16 @@ impl Decorrelator<'_> {
             }
             _ => None,
         };
+
         let input = self.take_input(&mut plan)?;
         let KeyedRows { plan: input, keys: added, outer } = self.with_outer_keys(input)?;
+
         let width = plan.schema.len();
         let first = add_keys(&mut plan.node, &added);
         let key = |at: &usize| Column { window: None, ..input.schema[*at].clone().materialized() };
         plan.schema.splice(first..first, added.iter().map(key));
         replace_input(&mut plan, input);
+
         if added.is_empty() {
             return Ok(LinkedRows::uncorrelated(plan));
         }
@@ -286,6 +290,7 @@ impl Decorrelator<'_> {
     ) -> Result<LinkedRows, SqlError> {
         let width = groups.width;
         let offset = self.domain.width();
+
         let on = match &groups.link {
             Link::Domain => vec![self.domain.matches(0, offset + width)],
             Link::Conditions(on) => {
@@ -293,6 +298,7 @@ impl Decorrelator<'_> {
             }
         };
         let plan = join(self.domain.plan()?, groups.plan, JoinKind::Left, on, [None; 2]);
+
         let results = all_columns(&plan.schema).into_iter().skip(offset).zip(defaults);
         let results = results.map(|(result, default)| match is_null_literal(&default) {
             true => Ok(result),
@@ -300,6 +306,7 @@ impl Decorrelator<'_> {
         });
         let mut projection = results.collect::<Result<Vec<_>, _>>()?;
         projection.extend(self.domain.values(0));
+
         let names =
             (offset..offset + width).chain(0..offset).map(|at| plan.schema[at].name.clone()).collect();
         Ok(LinkedRows { plan: plan.calc(None, projection, names), width, link: Link::Domain })

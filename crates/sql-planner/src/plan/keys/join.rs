@@ -88,6 +88,7 @@ fn combine_sides(left: &Keys, right: &Keys, kind: JoinKind, condition: &[ScalarE
         }
         combined
     };
+
     keys.unique = combine(&left.unique, &right.unique);
     keys.upsert = combine(&left.upsert, &right.upsert);
 
