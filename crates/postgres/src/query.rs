@@ -43,14 +43,16 @@ fn in_batch_or_streaming_mode<T: Send>(
     let attempts = |session: &mut Session| {
         session.serve_postgres_client();
         let query = Statement::Query(parse_query(text)?);
-        let before = session.config().get(RUNTIME_MODE).unwrap_or("streaming").to_owned();
+        let previous_mode = session.config().get(RUNTIME_MODE).unwrap_or("streaming").to_owned();
+
         let mut attempt = |mode| session.set(RUNTIME_MODE, mode).and_then(|_| work(session, &query));
         let result = attempt("batch").or_else(|error| {
-            attempt("streaming").map_err(|other| {
-                if error.state() == Some(SqlState::NotSupportedInBatchMode) { other } else { error }
+            attempt("streaming").map_err(|streaming_error| {
+                if error.state() == Some(SqlState::NotSupportedInBatchMode) { streaming_error } else { error }
             })
         });
-        session.set(RUNTIME_MODE, &before).and(result)
+
+        session.set(RUNTIME_MODE, &previous_mode).and(result)
     };
 
     let mut result = Err(error("XX000", "the query was not planned"));
@@ -176,11 +178,13 @@ fn plan(
 ) -> Result<Option<JobWithWarnings>, SqlError> {
     // Discard the warnings from describing the query: planning raises them again.
     session.take_warnings();
+
     session.collect_into(Some(channel));
     session.follow_tables(is_subscription);
     let planned = session.execute(query);
     session.follow_tables(false);
     session.collect_into(None);
+
     session.take_notes();
     let warnings = session.take_warnings();
     Ok(if let StatementResult::Job(job) = planned? { Some((job, warnings)) } else { None })
@@ -241,6 +245,7 @@ impl RunningQuery {
         let wait = move || {
             let ended = job.wait();
             drop(permit);
+
             channel.end(match ended {
                 Ok(JobStatus::Finished) => Ok(()),
                 Ok(_) => Err(error("57014", "canceling statement due to user request")),

@@ -85,17 +85,19 @@ impl QueryLimiter {
     /// Waits for a permit, until the statement is interrupted or the queue's timeout has passed.
     pub(crate) fn take(self: &Arc<Self>, interrupt: &Interrupt) -> Result<QueryPermit> {
         let turn = Arc::new(Condvar::new());
-        let began = Instant::now();
+        let started_at = Instant::now();
         let has_reserve = interrupt.may_use_admin_reserve();
+
         let mut queue = lock(&self.queue);
         queue.waiting.push_back(turn.clone());
-        let taken = loop {
+
+        let admission = loop {
             let is_first = queue.waiting.front().is_some_and(|first| Arc::ptr_eq(first, &turn));
             if (is_first || has_reserve) && queue.running < self.max + usize::from(has_reserve) {
                 queue.running += 1;
                 break Ok(());
             }
-            if began.elapsed() >= self.timeout {
+            if started_at.elapsed() >= self.timeout {
                 break Err(error("53400", &self.message));
             }
             if let Err(error) = interrupt.check() {
@@ -103,9 +105,11 @@ impl QueryLimiter {
             }
             queue = turn.wait_timeout(queue, POLL_INTERVAL).unwrap_or_else(PoisonError::into_inner).0;
         };
+
         queue.waiting.retain(|other| !Arc::ptr_eq(other, &turn));
+        // Wake the next waiting query, which may now be able to run.
         queue.waiting.front().into_iter().for_each(|next| next.notify_one());
-        taken.map(|()| QueryPermit(self.clone()))
+        admission.map(|()| QueryPermit(self.clone()))
     }
 }
 

@@ -466,6 +466,7 @@ impl Preparer<'_> {
         let is_insert = cursor.take(&["insert"]);
         let is_explain = cursor.take(&["explain"]);
         let is_view = !is_insert && has("view");
+
         let is_postgres = match is_insert {
             true => !has_flink_syntax(tokens) && has_postgres_syntax(tokens),
             false => {
@@ -476,6 +477,7 @@ impl Preparer<'_> {
                     || tokens.iter().any(|token| token.kind == TokenKind::Quoted)
             }
         };
+
         if !is_postgres || tokens.iter().any(|token| token.is(";")) {
             return Ok(None);
         }

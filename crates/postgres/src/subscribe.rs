@@ -124,9 +124,11 @@ impl Subscription {
     ) -> Result<RecordBatch> {
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as i128;
         self.timestamp = self.timestamp.max(now);
+
         let rows = diffs.len();
         let failed = |cause| error("XX000", format!("cannot encode changes: {cause}"));
         let timestamps = Decimal128Array::from_value(self.timestamp, rows);
+
         let mut columns: Vec<ArrayRef> =
             vec![Arc::new(timestamps.with_precision_and_scale(TIMESTAMP_DIGITS, 0).map_err(failed)?)];
         if self.options.has_progress {

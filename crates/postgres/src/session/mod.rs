@@ -231,6 +231,7 @@ impl Session {
         let tables = self.engine.tables()?;
         let generation = self.generation;
         let current = self.engine.session().catalog().current().database.clone();
+
         let prepared = Preparer {
             engine: &mut *self.engine,
             tables,
@@ -242,6 +243,7 @@ impl Session {
             needs_job,
         }
         .prepare(text, declared_types);
+
         self.check_transaction(prepared.as_ref().ok())?;
         prepared.map(Arc::new)
     }
@@ -426,8 +428,10 @@ impl Session {
         let tag = command_tag(&statement.text);
         let before = self.engine.session().catalog().current().clone();
         self.in_statement_set &= !matches!(&*tag, "END" | "COMMIT");
+
         let notice = self.dialect_notice(text, &tag)?;
         let output = self.run_statement(text)?;
+
         if let Some(write) = self.engine.take_write() {
             self.generation += u64::from(write.created_table().is_some());
             let tag = self.execute_write(write)?;

@@ -114,9 +114,11 @@ impl Session {
         let interrupt = &self.client.interrupt;
         let StartedQuery { mut fields, kind, warnings, running } =
             query::start(&mut *self.engine, &text, subscription.is_some(), admission, interrupt)?;
+
         if !fields.iter().map(|field| Column::of(field).data_type).eq(types(statement.columns.as_deref())) {
             return Err(result_type_changed());
         }
+
         let timeout = self.settings.preview_timeout();
         let producer = match kind {
             ResultKind::Final => BatchProducer::Query(running),
@@ -130,6 +132,7 @@ impl Session {
                 BatchProducer::Subscription(Box::new(Subscription::new(running, options, &mut fields)))
             }
         };
+
         let mut rows = Rows::from_producer(fields, producer);
         rows.notices = warnings;
         Ok(rows)
@@ -144,17 +147,21 @@ impl Session {
         wire: &mut MessageStream,
     ) -> Result<ExecuteOutcome, Failure> {
         let mut rows = self.start(&Portal::new(query.clone(), parameters.to_vec(), Formats::default()))?;
+
         let columns = query.columns.as_deref().unwrap_or_default();
         let is_binary = encoder.is_binary();
         let formats = vec![i16::from(is_binary); columns.len()];
         wire.put(&CopyOutResponse::new(is_binary.into(), columns.len() as i16, formats))?;
+
         if let Some(header) = encoder.header_line(columns) {
             wire.put_copy_data(|out| out.extend(header))?;
         }
+
         let sent = rows.send(u64::MAX, self.send_context(wire, Encoding::Copy(encoder), Wait::Forever))?;
         if let Some(trailer) = encoder.trailer(sent > 0) {
             wire.put_copy_data(|out| out.extend(trailer))?;
         }
+
         wire.put(&CopyDone::new())?;
         Ok(ExecuteOutcome::Complete(format!("COPY {sent}")))
     }

@@ -92,6 +92,7 @@ pub(crate) fn type_named(name: &str) -> Option<(Type, Option<TypeKind>)> {
     if let Some(element) = name.strip_suffix("[]") {
         return Some((type_named(element)?.0.array()?, None));
     }
+
     let parts: Vec<&str> = name.trim_start_matches("pg_catalog.").split(['(', ')']).collect();
     let numbers = parts
         .get(1)
@@ -99,6 +100,7 @@ pub(crate) fn type_named(name: &str) -> Option<(Type, Option<TypeKind>)> {
         .flat_map(|numbers| numbers.split(','))
         .map(|number| number.trim().parse().ok());
     let numbers: Vec<u32> = numbers.collect::<Option<_>>()?;
+
     let data_type = match &*[parts[0], parts.get(2).unwrap_or(&"")].concat() {
         "text" | "string" | "name" | "uuid" | "json" | "jsonb" => Type::TEXT,
         "varchar" | "character varying" | "bpchar" => Type::VARCHAR,
@@ -117,6 +119,7 @@ pub(crate) fn type_named(name: &str) -> Option<(Type, Option<TypeKind>)> {
         "interval" => Type::INTERVAL,
         _ => return None,
     };
+
     let argument = |at: usize| u8::try_from(numbers.get(at).copied().unwrap_or(0)).ok();
     let exact_kind = match data_type {
         _ if numbers.is_empty() => None,

@@ -78,22 +78,27 @@ fn binary_values_round_trip() {
 fn rows_are_fetched_in_parts_and_an_error_aborts_only_the_transaction() {
     let server = server(1, 4);
     let mut client = Client::new(&server);
+
     client.parse("", "SELECT id FROM things ORDER BY id");
     client.execute("", &[], false, 3);
     client.send(b'E', &[0, 0, 0, 0, 3]);
     assert_eq!(client.sync(), ["id", "1", "2", "3", "…", "4", "5"]);
+
     assert_eq!(client.query("DECLARE c CURSOR FOR SELECT 1"), ["ERROR 25P01"]);
     let fetched = client.query("BEGIN; SET TIME ZONE 'Asia/Tokyo'; DECLARE c CURSOR FOR SELECT id FROM things ORDER BY id; MOVE 2 IN c; FETCH 2 FROM c");
     assert_eq!(fetched, ["id", "3", "4"]);
+
     assert_eq!(client.query("SAVEPOINT a; SELECT nope FROM things; SELECT 1"), ["ERROR 42703"]);
     assert_eq!(client.query("FETCH c"), ["ERROR 25P02"]);
     assert_eq!(
         client.query("ROLLBACK TO a; FETCH ALL c; ROLLBACK; SHOW timezone; FETCH c"),
         ["id", "5", "TimeZone", "Europe/Berlin", "ERROR 34000"]
     );
+
     client.parse("", "SELECT nope FROM things");
     client.execute("", &[], false, 0);
     assert_eq!(client.sync(), ["ERROR 42703"]);
+
     client.parse("s", "SELECT * FROM things");
     assert_eq!((client.sync(), client.query("ALTER TABLE things DROP note")), (vec![], vec![]));
     client.execute("s", &[], false, 0);
@@ -139,6 +144,7 @@ fn stalled_client_is_cancelled_when_another_query_is_queued() {
 fn oversized_and_malformed_messages_are_rejected() {
     let server = server(4, 1);
     let mut client = Client::new(&server);
+
     let sum = |terms: usize| format!("SELECT id{} AS n FROM things WHERE id = 1", " + 1".repeat(terms));
     assert_eq!(client.query(&sum(100)), ["n", "101"]);
     assert!(client.query(&sum(9_900))[0].starts_with("ERROR"));
@@ -147,16 +153,20 @@ fn oversized_and_malformed_messages_are_rejected() {
         client.query(&format!("SELECT {}1{} FROM things", "(".repeat(500), ")".repeat(500))),
         ["ERROR 54001"]
     );
+
     assert_eq!(client.query(&" ".repeat(3 << 20)), ["ERROR 54000"]);
     client.send(b'Q', b"SELECT '\xff'\0");
     assert_eq!(client.read_responses(), ["ERROR 22021"]);
     assert_eq!(client.query("COPY things FROM STDIN"), ["ERROR 0A000"]);
+
     let declared: String =
         (0..70).map(|at| format!("DECLARE c{at} CURSOR WITH HOLD FOR SELECT 1;")).collect();
     assert_eq!(client.query(&declared), ["ERROR 54000"]);
     assert_eq!(client.query("CLOSE ALL; SELECT 1 AS one"), ["one", "1"]);
+
     client.send(b'B', b"\0\0\x7f");
     assert_eq!(client.read_responses(), ["ERROR 08P01"]);
+
     assert_eq!(
         Client::with_startup_packet(&server, b"\0\x02\0\0user\0me\0\0").read_responses(),
         ["ERROR 0A000"]
