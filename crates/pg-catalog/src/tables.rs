@@ -86,29 +86,32 @@ pub(crate) fn find(schema: &str, name: &str) -> Option<&'static Table> {
     all().iter().find(|table| table.relation.name == name && table.relation.schema == schema)
 }
 
+/// Builds a system table from its entry in `DEFINITIONS`.
+fn build_table(&(name, oid, store, columns): &(&str, u32, Store, &str)) -> Table {
+    let columns = bind::system_table_columns(store.columns(), columns);
+    let column = |(name, expr): &(String, Expr)| Column {
+        name: name.clone(),
+        data_type: expr.data_type,
+        modifier: -1,
+        not_null: false,
+        comment: None,
+    };
+
+    let relation = Relation {
+        schema: (if name.starts_with("pg_") { "pg_catalog" } else { "information_schema" })
+            .to_owned(),
+        name: name.to_owned(),
+        columns: columns.iter().flatten().map(column).collect(),
+        primary_key: Vec::new(),
+        comment: None,
+        view: None,
+    };
+    Table { oid, store, relation: Arc::new(relation), columns }
+}
+
 pub(crate) fn all() -> &'static [Table] {
     static ALL: LazyLock<Vec<Table>> = LazyLock::new(|| {
-        let table = |&(name, oid, store, columns): &(&str, u32, Store, &str)| {
-            let columns = bind::system_table_columns(store.columns(), columns);
-            let column = |(name, expr): &(String, Expr)| Column {
-                name: name.clone(),
-                data_type: expr.data_type,
-                modifier: -1,
-                not_null: false,
-                comment: None,
-            };
-            let relation = Relation {
-                schema: (if name.starts_with("pg_") { "pg_catalog" } else { "information_schema" })
-                    .to_owned(),
-                name: name.to_owned(),
-                columns: columns.iter().flatten().map(column).collect(),
-                primary_key: Vec::new(),
-                comment: None,
-                view: None,
-            };
-            Table { oid, store, relation: Arc::new(relation), columns }
-        };
-        DEFINITIONS.iter().map(table).collect()
+        DEFINITIONS.iter().map(build_table).collect()
     });
     &ALL
 }

@@ -136,8 +136,10 @@ impl Type {
         let text = text.trim().to_lowercase();
         let text = text.strip_prefix("pg_catalog.").unwrap_or(&text);
         let (text, is_array) = text.split_once('[').map_or((text, false), |(element, _)| (element, true));
+
         let modified = text.split_once('(').zip(text.split_once(')'));
         let text = modified.map_or(text.to_owned(), |((before, _), (_, after))| format!("{before}{after}"));
+
         let name = match text.trim() {
             "int" => "int4",
             "float" => "float8",
@@ -146,6 +148,7 @@ impl Type {
             other => other.trim_matches('"'),
         };
         let (name, is_array) = name.strip_prefix('_').map_or((name, is_array), |element| (element, true));
+
         let found = BASE_TYPES.iter().find(|base| base.typname == name || base.name == name)?.data_type;
         if is_array { found.array() } else { Some(found) }
     }

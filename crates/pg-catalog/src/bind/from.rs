@@ -61,9 +61,11 @@ impl Binder {
         let name = alias.as_ref().map_or(name.to_owned(), |alias| fold(&alias.name));
         alias.iter().try_for_each(|alias| rename(&mut columns, alias))?;
         self.charge_nodes(columns.len())?;
+
         if !name.is_empty() && self.tables().iter().any(|table| table.name == name) {
             return Err(error("42712", format!("table name \"{name}\" specified more than once")));
         }
+
         if let Some(scope) = self.scopes.last_mut() {
             scope.tables.push(ScopeTable { name, columns, merged: Vec::new() });
         }
@@ -191,11 +193,13 @@ impl Binder {
                 CteBinding::WorkingTable(work) => Source::WorkingTable(work),
             });
         }
+
         let Some(table) = tables::find(schema.as_deref().unwrap_or("pg_catalog"), &name) else {
             let schema = schema.map(|schema| schema + ".").unwrap_or_default();
             return Err(error("42P01", format!("relation \"{schema}{name}\" does not exist")));
         };
         self.reads_table = true;
+
         let column = |(name, expr): &(String, Expr)| match expr.kind {
             ExprKind::Column(..) => (name.clone(), with_register(expr, id)),
             _ => (name.clone(), Expr::new(ExprKind::IfRow(id), [with_register(expr, id)], expr.data_type)),
@@ -232,6 +236,7 @@ impl Binder {
                 ),
             }
         };
+
         if is_numbered {
             columns.push(("ordinality".to_owned(), Type::INT8));
         }

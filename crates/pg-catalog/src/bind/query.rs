@@ -308,19 +308,22 @@ impl Binder {
         tail: OrderAndLimit,
     ) -> Result<(Columns, QueryBody)> {
         let width = outputs.len();
-        let mut all: Vec<_> = outputs.iter().map(|(_, expr)| expr.clone()).collect();
+        let mut exprs: Vec<_> = outputs.iter().map(|(_, expr)| expr.clone()).collect();
+
         let mut position = |binder: &mut Self, what: &str, key: &ast::Expr| {
             if let Some(position) = output_position(what, key, &outputs)? {
                 return Ok(position);
             }
             let expr = binder.expr(key)?;
-            let position = all.iter().position(|output| *output == expr).unwrap_or(all.len());
-            all.extend((position == all.len()).then_some(expr));
-            check_width(all.len()).map(|()| position)
+            let position = exprs.iter().position(|output| *output == expr).unwrap_or(exprs.len());
+            exprs.extend((position == exprs.len()).then_some(expr));
+            check_width(exprs.len()).map(|()| position)
         };
+
         for by in tail.order {
             select.order.push((position(self, "ORDER BY", &by.expr)?, direction(by)?));
         }
+
         select.distinct = match distinct {
             Some(Distinct::Distinct) if select.order.iter().any(|(position, _)| *position >= width) => {
                 return Err(error(
@@ -334,7 +337,8 @@ impl Binder {
             }
             Some(Distinct::All) | None => None,
         };
-        select.outputs = all;
+
+        select.outputs = exprs;
 
         let scope = self.scopes.pop().unwrap_or_default();
         select.computed = scope.computed.unwrap_or_default();
