@@ -186,8 +186,11 @@ mod tests {
                 "iss": "https://id.example", "aud": "streamkeeper", "exp": i64::from(u32::MAX), "sub": "ann",
                 "realm_access": { "roles": "flink-admins" },
             });
-            let signed =
-                format!("{}.{}", base64(header.to_string().as_bytes()), base64(claims.to_string().as_bytes()));
+            let signed = format!(
+                "{}.{}",
+                base64(header.to_string().as_bytes()),
+                base64(claims.to_string().as_bytes())
+            );
             let signature = signer.sign(&random, signed.as_bytes()).expect("signed");
             format!("{signed}.{}", base64(signature.as_ref()))
         };

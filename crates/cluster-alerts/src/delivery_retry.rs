@@ -121,7 +121,10 @@ mod tests {
         for (delivered_parts, retry_after) in [(&[0][..], 2_000), (&[0, 2], 4_000), (&[], 8_000)] {
             retry.begin(7, now);
             assert!(!retry.is_free(now) && !retry.end("a", 7, Err(unavailable(delivered_parts)), now));
-            assert!(!retry.is_free(now + retry_after - 1) && retry.is_free(now + retry_after), "{retry_after}");
+            assert!(
+                !retry.is_free(now + retry_after - 1) && retry.is_free(now + retry_after),
+                "{retry_after}"
+            );
             now += retry_after;
         }
 

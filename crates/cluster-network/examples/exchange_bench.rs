@@ -51,7 +51,8 @@ fn main() -> BenchResult<()> {
         .stdout(Stdio::piped())
         .spawn()?;
     let mut child_lines = BufReader::new(other.stdout.take().ok_or("no output")?).lines();
-    let mut next = || -> BenchResult<String> { Ok(child_lines.next().ok_or("the other process has ended")??) };
+    let mut next =
+        || -> BenchResult<String> { Ok(child_lines.next().ok_or("the other process has ended")??) };
     let bare = next()?;
     let address = next()?;
 
@@ -100,7 +101,10 @@ fn main() -> BenchResult<()> {
     if rows != (count * channels) as i64 * ROWS_PER_BATCH {
         return Err(format!("{rows} rows arrived").into());
     }
-    println!("  {:.1} M rows per CPU-second of both", rows as f64 / 1e6 / (cpu_seconds() - cpu + consumer_cpu));
+    println!(
+        "  {:.1} M rows per CPU-second of both",
+        rows as f64 / 1e6 / (cpu_seconds() - cpu + consumer_cpu)
+    );
 
     other.wait()?;
     Ok(())

@@ -386,11 +386,20 @@ mod tests {
         };
 
         let both = [("sink.parallelism", "1"), ("scan.parallelism", "1"), ("fetch-size", "9"), ("a", "b")];
-        assert_eq!(warnings_for(&both, TableUsage::Sink), "table `t`: 'sink.parallelism' changes nothing here");
-        assert_eq!(warnings_for(&both, TableUsage::Scan), "table `t`: 'scan.parallelism' changes nothing here");
+        assert_eq!(
+            warnings_for(&both, TableUsage::Sink),
+            "table `t`: 'sink.parallelism' changes nothing here"
+        );
+        assert_eq!(
+            warnings_for(&both, TableUsage::Scan),
+            "table `t`: 'scan.parallelism' changes nothing here"
+        );
         assert_eq!(warnings_for(&both, TableUsage::Lookup), "");
         assert_eq!(warnings_for(&[("mode", "full")], TableUsage::Lookup), "");
-        assert_eq!(warnings_for(&[("mode", "NONE")], TableUsage::Lookup), "table `t`: 'mode' changes nothing here");
+        assert_eq!(
+            warnings_for(&[("mode", "NONE")], TableUsage::Lookup),
+            "table `t`: 'mode' changes nothing here"
+        );
         assert_eq!(warnings_for(&[("x.y", "")], TableUsage::Scan), "table `t`: 'x.y' changes nothing here");
     }
 

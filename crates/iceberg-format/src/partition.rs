@@ -223,8 +223,8 @@ mod tests {
         assert_eq!(partition_of("truncate[10]", Literal::Long(-1), Type::Int), "-10");
         assert_eq!(partition_of("truncate[50]", Literal::Decimal(1065), Type::Decimal(9, 2)), "1050");
         assert_eq!(partition_of("truncate[2]", Literal::Bytes("äöü".as_bytes().into()), Type::String), "äö");
-        let before =
-            ["year", "month", "day", "hour"].map(|name| partition_of(name, Literal::Long(-1), Type::Timestamp));
+        let before = ["year", "month", "day", "hour"]
+            .map(|name| partition_of(name, Literal::Long(-1), Type::Timestamp));
         assert_eq!(before, ["1969", "1969-12", "1969-12-31", "1969-12-31-23"]);
     }
 }

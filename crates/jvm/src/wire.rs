@@ -108,7 +108,9 @@ fn read_data(bytes: &mut &[u8], data_type: &ArrowType, rows: usize) -> Result<Ar
             let entries = ArrayData::builder(entry.data_type().clone()).len(child_count);
             column.add_child_data(entries.child_data(fields(entry.data_type())?).build()?)
         }
-        ArrowType::List(element) => column.add_child_data(read_data(bytes, element.data_type(), child_count)?),
+        ArrowType::List(element) => {
+            column.add_child_data(read_data(bytes, element.data_type(), child_count)?)
+        }
         ArrowType::Boolean => column.add_buffer(take(bytes, rows.div_ceil(8))?),
         ArrowType::Utf8 | ArrowType::Binary => column.add_buffer(take(bytes, child_count)?),
         fixed => column.add_buffer(take(bytes, rows * fixed.primitive_width().unwrap_or(0))?),

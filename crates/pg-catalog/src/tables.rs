@@ -98,8 +98,7 @@ fn build_table(&(name, oid, store, columns): &(&str, u32, Store, &str)) -> Table
     };
 
     let relation = Relation {
-        schema: (if name.starts_with("pg_") { "pg_catalog" } else { "information_schema" })
-            .to_owned(),
+        schema: (if name.starts_with("pg_") { "pg_catalog" } else { "information_schema" }).to_owned(),
         name: name.to_owned(),
         columns: columns.iter().flatten().map(column).collect(),
         primary_key: Vec::new(),
@@ -110,9 +109,7 @@ fn build_table(&(name, oid, store, columns): &(&str, u32, Store, &str)) -> Table
 }
 
 pub(crate) fn all() -> &'static [Table] {
-    static ALL: LazyLock<Vec<Table>> = LazyLock::new(|| {
-        DEFINITIONS.iter().map(build_table).collect()
-    });
+    static ALL: LazyLock<Vec<Table>> = LazyLock::new(|| DEFINITIONS.iter().map(build_table).collect());
     &ALL
 }
 

@@ -175,9 +175,7 @@ fn operator_profile(
         description: description.unwrap_or_else(|| chained.name.clone()),
         ..OperatorProfile::default()
     };
-    for measured in
-        progress.subtasks.iter().filter_map(|metrics| metrics.operators().get(index).copied())
-    {
+    for measured in progress.subtasks.iter().filter_map(|metrics| metrics.operators().get(index).copied()) {
         operator.rows_in += measured.rows_in;
         operator.rows_out += measured.rows_out;
         operator.busy_ms += measured.busy_ms;

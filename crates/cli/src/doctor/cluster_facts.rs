@@ -86,8 +86,7 @@ fn parse_alerts(response: &Value) -> Option<Vec<AlertFacts>> {
 fn parse_alert(alert: &Value) -> AlertFacts {
     let text = |key: &str| alert[key].as_str().unwrap_or_default().to_owned();
     let consequences = alert["brings"].as_object().into_iter().flatten();
-    let consequences: Vec<String> =
-        consequences.map(|(rule, count)| format!("{count} x {rule}")).collect();
+    let consequences: Vec<String> = consequences.map(|(rule, count)| format!("{count} x {rule}")).collect();
     let suffix = if consequences.is_empty() {
         String::new()
     } else {

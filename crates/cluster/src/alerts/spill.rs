@@ -26,7 +26,8 @@ pub(super) fn evaluate(
 ) -> Option<AlertCondition> {
     let window_ms = settings.time_ms(&SPILL_DISK);
     let is_recent = |notice: &&NoticeView| now - notice.last_ms < window_ms && is_spill_failure(&notice.text);
-    let is_adopted = |job: &JobView| i64::try_from(job.submitted_ms).is_ok_and(|submitted_ms| submitted_ms < leads_since);
+    let is_adopted =
+        |job: &JobView| i64::try_from(job.submitted_ms).is_ok_and(|submitted_ms| submitted_ms < leads_since);
 
     let mut failures = Vec::new();
     let mut is_unknown = false;

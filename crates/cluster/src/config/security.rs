@@ -494,7 +494,8 @@ mod tests {
         );
         assert!(error_of(&[rest]).ends_with("set security.ssl.rest.keystore as well"));
         assert!(
-            error_of(&[rest, ("security.ssl.rest.cert", "/c")]).ends_with("set security.ssl.rest.key as well")
+            error_of(&[rest, ("security.ssl.rest.cert", "/c")])
+                .ends_with("set security.ssl.rest.key as well")
         );
 
         let client_auth = ("security.ssl.rest.authentication-enabled", "true");

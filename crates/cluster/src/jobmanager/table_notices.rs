@@ -53,7 +53,8 @@ impl JobManagerHandle {
             let notice = match self.start_state(table, *job) {
                 Ok(StartState::Running) => {
                     // Until a replaced job has ended, readers with a cached location still find it.
-                    for (_, replaced) in previous.iter().filter(|(previous_table, _)| previous_table == table) {
+                    for (_, replaced) in previous.iter().filter(|(previous_table, _)| previous_table == table)
+                    {
                         self.await_end_if_replaced(table, *replaced);
                     }
                     return None;

@@ -127,7 +127,8 @@ fn report(
         None => None,
     };
 
-    let sum = |measure: fn(&ShardHeader) -> u64| heads.as_ref().ok().map(|heads| heads.iter().map(measure).sum());
+    let sum =
+        |measure: fn(&ShardHeader) -> u64| heads.as_ref().ok().map(|heads| heads.iter().map(measure).sum());
     let status = TableStatus {
         table,
         jobid: details.job,

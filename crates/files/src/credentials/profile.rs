@@ -170,9 +170,13 @@ mod tests {
             runtime.block_on(profile.find()).map_err(|error| error.to_string())
         };
 
-        let (found, expires_at) = find(r#"echo '{"Version": 1, "AccessKeyId": "a", "SecretAccessKey": "b"}'"#)
-            .expect("credentials");
-        assert_eq!((found.key_id.as_str(), found.token, expires_at), ("a", None, Some(DateTime::<Utc>::MAX_UTC)));
+        let (found, expires_at) =
+            find(r#"echo '{"Version": 1, "AccessKeyId": "a", "SecretAccessKey": "b"}'"#)
+                .expect("credentials");
+        assert_eq!(
+            (found.key_id.as_str(), found.token, expires_at),
+            ("a", None, Some(DateTime::<Utc>::MAX_UTC))
+        );
 
         let failed = find("echo no >&2; exit 3").expect_err("it has failed");
         assert!(failed.contains("credential_process") && failed.contains("3: no"), "{failed}");

@@ -383,7 +383,8 @@ mod tests {
 
     #[test]
     fn registry_rejections_fail_without_retry() {
-        let error_body = |code: u64, message: &str| json!({"error_code": code, "message": message}).to_string();
+        let error_body =
+            |code: u64, message: &str| json!({"error_code": code, "message": message}).to_string();
         let incompatible = format!(
             "Schema being registered is incompatible with an earlier schema for subject \"orders-value\", details: \
              [{{errorType:'READER_FIELD_MISSING_DEFAULT_VALUE', description:'The field 'extra' has no default value', \

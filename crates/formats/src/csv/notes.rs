@@ -169,7 +169,10 @@ mod tests {
         };
 
         assert_eq!(without_footer("1;a;3\n;;\nSumme;;3\n", 3).as_deref(), Some("1;a;3\n;;\n"));
-        assert_eq!(without_footer("1;a;3\r\nGesamt: ;;3\r\n\r\nStand: 1.1.2025\r\n", 3).as_deref(), Some("1;a;3\r\n"));
+        assert_eq!(
+            without_footer("1;a;3\r\nGesamt: ;;3\r\n\r\nStand: 1.1.2025\r\n", 3).as_deref(),
+            Some("1;a;3\r\n")
+        );
         assert_eq!(without_footer("1;a;3\n2;;\n", 3), None, "a row may have nothing but its id");
         assert_eq!(without_footer("1;a;3\nTotalEnergies;b;4", 3), None);
         assert_eq!(without_footer("1;a;3\n2;b;4\nQuelle: Amt;;\n", 3).as_deref(), Some("1;a;3\n2;b;4\n"));

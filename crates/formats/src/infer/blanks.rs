@@ -42,12 +42,13 @@ fn hint_for_blank(bytes: &[u8], blank: char) -> Option<String> {
         let before = before.rsplit(is_end).next()?;
         let after = after.split(is_end).next()?;
         let code = u32::from(blank);
-        (before.starts_with(char::is_alphabetic) && !after.starts_with(|c: char| c.is_ascii_digit()))
-            .then(|| {
+        (before.starts_with(char::is_alphabetic) && !after.starts_with(|c: char| c.is_ascii_digit())).then(
+            || {
                 format!(
                     "'{before} {after}' has a non-breaking space (U+{code:04X}), and does not equal \
                  the same text with a normal space: REPLACE(…, U&'\\{code:04X}', ' ') fixes that"
                 )
-            })
+            },
+        )
     })
 }

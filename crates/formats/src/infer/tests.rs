@@ -298,7 +298,10 @@ fn user_options_override_inference() {
     let unclear = "a,n\n01/02/2025,1\n";
     assert_eq!(inferred_with(unclear, &[]), ("a STRING, n BIGINT".into(), 1), "and says so");
     assert_eq!(inferred_with(unclear, &[("csv.date-order", "DMY")]), ("a DATE, n BIGINT".into(), 0));
-    assert_eq!(inferred_with("a b\n1 2\n", &[("csv.field-delimiter", " ")]), ("a BIGINT, b BIGINT".into(), 0));
+    assert_eq!(
+        inferred_with("a b\n1 2\n", &[("csv.field-delimiter", " ")]),
+        ("a BIGINT, b BIGINT".into(), 0)
+    );
 
     let marked = "a,b\n2,NA\nNA,x\n";
     assert_eq!(inferred_with(marked, &[("csv.null-literal", "NA")]), ("a BIGINT, b STRING".into(), 0));

@@ -288,7 +288,9 @@ fn from_string(
             parse_all::<_, Int32Array>(texts, to, on_error, |t| i32::try_from(parse_integer(t)?).ok())
         }
         TypeKind::BigInt => parse_all::<_, Int64Array>(texts, to, on_error, parse_integer),
-        TypeKind::Float => parse_all::<_, Float32Array>(texts, to, on_error, |t| parse_java_double(t).map(|v| v as f32)),
+        TypeKind::Float => {
+            parse_all::<_, Float32Array>(texts, to, on_error, |t| parse_java_double(t).map(|v| v as f32))
+        }
         TypeKind::Double => parse_all::<_, Float64Array>(texts, to, on_error, parse_java_double),
         TypeKind::Decimal { precision, scale } => {
             let parse = |t: &str| parse_decimal(t, u32::from(*scale)).filter(|v| fits(*v, *precision));

@@ -422,7 +422,8 @@ pub(crate) fn aggregate_plan(
 
     let key_positions: Vec<usize> = keys.iter().map(&mut position).collect();
     let calls = aggregates.iter().enumerate();
-    let calls: Vec<AggregateCall> = calls.map(|(i, aggregate)| aggregate.call(format!("EXPR${i}"), &mut position)).collect();
+    let calls: Vec<AggregateCall> =
+        calls.map(|(i, aggregate)| aggregate.call(format!("EXPR${i}"), &mut position)).collect();
 
     let names = projection
         .iter()

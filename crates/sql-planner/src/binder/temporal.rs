@@ -244,7 +244,9 @@ fn check_lookup(
         ));
     }
 
-    if condition.iter().any(|conjunct| is_lookup_equality(conjunct, width)) || lookup_keys(condition.to_vec(), width).is_some() {
+    if condition.iter().any(|conjunct| is_lookup_equality(conjunct, width))
+        || lookup_keys(condition.to_vec(), width).is_some()
+    {
         return Ok(());
     }
     let message =

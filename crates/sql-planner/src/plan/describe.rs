@@ -268,7 +268,8 @@ fn lookup_join_text(
     condition: &[ScalarExpr],
 ) -> String {
     let (equal, mut others) = equalities(condition, input.schema.len());
-    let lookup_keys = equal.iter().map(|(l, r)| format!("{}={}", table.schema[*r].name, input.schema[*l].name));
+    let lookup_keys =
+        equal.iter().map(|(l, r)| format!("{}={}", table.schema[*r].name, input.schema[*l].name));
     let mut lookup_keys: Vec<String> = lookup_keys.collect();
     if let Some(JoinKeys { keys: [left, right], residual }) = computed_keys(plan) {
         lookup_keys.extend(right.iter().zip(left).map(|(right, left)| format!("{right}={left}")));

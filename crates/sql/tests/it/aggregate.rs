@@ -66,7 +66,8 @@ fn each_input_row_emits_an_update_of_its_group() {
 
     assert_eq!(run(spec(&[0], calls(), false), &rows), expected);
 
-    let without_update_before = GroupAggregateSpec { emit_update_before: false, ..spec(&[0], calls(), false) };
+    let without_update_before =
+        GroupAggregateSpec { emit_update_before: false, ..spec(&[0], calls(), false) };
     let after = expected.into_iter().filter(|row| !row.starts_with("-U")).collect::<Vec<_>>();
     assert_eq!(run(without_update_before, &rows), after);
 }

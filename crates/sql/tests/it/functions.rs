@@ -38,8 +38,8 @@ fn try_evaluate_to_text(expression: &str, ctx: &EvalContext) -> Result<String, S
     let compiled = compile(&text, ctx).map_err(|e| e.to_string())?;
 
     let row = RecordBatchOptions::new().with_row_count(Some(1));
-    let batch = RecordBatch::try_new_with_options(Arc::new(Schema::empty()), vec![], &row)
-        .expect("one empty row");
+    let batch =
+        RecordBatch::try_new_with_options(Arc::new(Schema::empty()), vec![], &row).expect("one empty row");
     let (ColumnarValue::Array(value) | ColumnarValue::Scalar(value)) =
         compiled.eval(&batch).map_err(|e| e.to_string())?;
 

@@ -448,7 +448,8 @@ pub fn moment(text: &[u8], order: DateOrder) -> Option<(i64, Option<i64>, bool)>
         return Some((days, None, false));
     }
 
-    let has_separator = cursor.consume("T") || cursor.consume("t") || cursor.consume(", ") || cursor.consume(" ");
+    let has_separator =
+        cursor.consume("T") || cursor.consume("t") || cursor.consume(", ") || cursor.consume(" ");
     has_separator.then_some(())?;
     cursor.0 = cursor.0.trim_start();
     let nanos = cursor.time()?;

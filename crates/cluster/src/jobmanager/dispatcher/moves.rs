@@ -133,7 +133,8 @@ impl Dispatcher {
         }
 
         let planned = self.balancer.pending.remove(&id);
-        let (Some(target_slots), Some(details)) = (job.rescale.target_slots.take(), &mut recovered.details) else {
+        let (Some(target_slots), Some(details)) = (job.rescale.target_slots.take(), &mut recovered.details)
+        else {
             return;
         };
         let planned = planned.filter(|planned| planned.slots == target_slots);
@@ -143,7 +144,10 @@ impl Dispatcher {
         // Moves that even out slot counts may depend on each other; the job master finds room for them.
         let is_valid = match &planned {
             Some(planned) => slots.reserve_move(id, &target_slots, planned.is_swap),
-            None => target_slots.len() == details.slots.len() && !target_slots.iter().any(|on| slots.is_excluded(id, on)),
+            None => {
+                target_slots.len() == details.slots.len()
+                    && !target_slots.iter().any(|on| slots.is_excluded(id, on))
+            }
         };
 
         let before: Vec<_> = details.slots.iter().cloned().map(Some).collect();

@@ -240,9 +240,15 @@ pub(super) fn check(
         return Ok(());
     }
 
-    let checkpoint_path = |directory: &Path| directory.join(&location.lineage).join(format!("chk-{checkpoint}"));
-    if let Err(error) = streamkeeper_files::disk::try_is_file(&checkpoint_path(&location.directory).join("_metadata")) {
-        return Err(format!("cannot access checkpoint {}: {error}", checkpoint_path(&location.directory).display()));
+    let checkpoint_path =
+        |directory: &Path| directory.join(&location.lineage).join(format!("chk-{checkpoint}"));
+    if let Err(error) =
+        streamkeeper_files::disk::try_is_file(&checkpoint_path(&location.directory).join("_metadata"))
+    {
+        return Err(format!(
+            "cannot access checkpoint {}: {error}",
+            checkpoint_path(&location.directory).display()
+        ));
     }
 
     let also = match own == location.directory {

@@ -123,7 +123,11 @@ pub(crate) mod tests {
 
         assert_eq!(lag(none, none), Some(3_000));
         assert_eq!(lag(watermarks(3_000, 603_000), watermarks(603_000, 603_000)), Some(3_000));
-        assert_eq!(lag(watermarks(3_000, 603_000), watermarks(650_000, 650_000)), Some(50_000), "the last task is behind");
+        assert_eq!(
+            lag(watermarks(3_000, 603_000), watermarks(650_000, 650_000)),
+            Some(50_000),
+            "the last task is behind"
+        );
         assert_eq!(lag(watermarks(40_000, 640_000), watermarks(640_000, 640_000)), Some(40_000));
         assert_eq!(job_of(&[(&[], &[&none])]).lag_ms(NOW), None);
     }

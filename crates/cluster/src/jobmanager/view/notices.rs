@@ -166,7 +166,9 @@ mod tests {
             assert_eq!(history.rows_lost(), 50 + 10 * (MAX_NOTICES as u64 + 9));
         }
         assert_eq!(history.iter().count(), MAX_NOTICES + 1);
-        assert!(history.has(&notice(1, 1, &(MAX_NOTICES + 8).to_string())) && !history.has(&notice(1, 1, "new")));
+        assert!(
+            history.has(&notice(1, 1, &(MAX_NOTICES + 8).to_string())) && !history.has(&notice(1, 1, "new"))
+        );
 
         let warning = |text: &str| Notice { kind: Kind::Warning, ..notice(1, 1, text) };
         history.add(&warning("w"), 10);

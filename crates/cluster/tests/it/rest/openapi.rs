@@ -120,7 +120,10 @@ fn responses_conform_to_the_openapi_document() {
     };
     get_job_status(&id);
     wait_for_tasks(at, &id);
-    assert_eq!((get_job_status(&id), get_job_status("xyz"), get_job_status(&"0".repeat(32))), (200, 400, 404));
+    assert_eq!(
+        (get_job_status(&id), get_job_status("xyz"), get_job_status(&"0".repeat(32))),
+        (200, 400, 404)
+    );
 
     let overview = "/v1/streamkeeper/overview";
     let listed = get_json(at, &format!("{overview}?search=NUMB&show=running"));
@@ -221,13 +224,18 @@ fn assert_web_ui_routes_documented(at: std::net::SocketAddr, document: &Value, j
     };
 
     let trends = "/v1/streamkeeper/trends";
-    wait_for("samples", || get_checked(trends, &format!("?job={job}")).1["series"]["rows_in_per_s"].is_array());
+    wait_for("samples", || {
+        get_checked(trends, &format!("?job={job}")).1["series"]["rows_in_per_s"].is_array()
+    });
     assert_eq!(
         get_checked(trends, "").1["series"]["slots_free"].as_array().map(|values| values.len() > 9),
         Some(false)
     );
     assert_eq!(
-        (get_checked(trends, "?taskmanager=nobody").1["series"].to_string(), get_checked(trends, "?minutes=0").0),
+        (
+            get_checked(trends, "?taskmanager=nobody").1["series"].to_string(),
+            get_checked(trends, "?minutes=0").0
+        ),
         ("{}".into(), 400)
     );
 
@@ -308,7 +316,8 @@ fn assert_config_routes_documented(at: std::net::SocketAddr, document: &Value) {
     assert_eq!(request("DELETE", one, "limits", json!({})).1["revision"], 2);
     assert_eq!((request("DELETE", one, "limits", json!({})).0, read(one, "limits").0), (404, 404));
 
-    let znode = |path: &str| request("GET", &format!("/v1/streamkeeper/zookeeper?path={path}"), "", json!(null));
+    let znode =
+        |path: &str| request("GET", &format!("/v1/streamkeeper/zookeeper?path={path}"), "", json!(null));
     let root = znode("/").1;
     assert!(root["children"].as_array().is_some_and(|names| names.contains(&json!("jobs"))), "{root}");
     let rules = znode("/config/shared/rules").1;

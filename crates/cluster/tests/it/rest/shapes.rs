@@ -162,7 +162,9 @@ fn responses_have_the_same_shape_as_flinks() {
         .collect();
     let mut used: BTreeSet<(&str, &str)> = BTreeSet::new();
     differences.retain(|(differing_file, json_path, _)| {
-        let known = listed.iter().find(|(file, pattern)| file == differing_file && matches_pattern(pattern, json_path));
+        let known = listed
+            .iter()
+            .find(|(file, pattern)| file == differing_file && matches_pattern(pattern, json_path));
         used.extend(known);
         known.is_none()
     });

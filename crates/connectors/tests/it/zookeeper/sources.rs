@@ -51,7 +51,8 @@ fn changes_stay_in_order_across_restart_expiry_and_restore() {
 
     let own_session = client.0.status().session_id;
     let ended = keeper.core().ask(move |core| {
-        let others: Vec<i64> = core.sessions().iter().map(|(id, _)| id).filter(|id| *id != own_session).collect();
+        let others: Vec<i64> =
+            core.sessions().iter().map(|(id, _)| id).filter(|id| *id != own_session).collect();
         others.iter().for_each(|id| core.close_session(*id));
     });
     assert!(ended.is_some());

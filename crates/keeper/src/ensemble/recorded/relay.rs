@@ -86,7 +86,9 @@ fn observers_replicate_from_a_follower() {
 
     let commits = Packet::Commits { first: at(2, 1), last: at(2, 1) };
     let sent = follower.deliver(Event::Packet(LEADER, commits));
-    assert!(matches!(&sent[..], [Effect::Send(OBSERVER, Packet::Informs(informs))] if *informs == txns(at(2, 1))));
+    assert!(
+        matches!(&sent[..], [Effect::Send(OBSERVER, Packet::Informs(informs))] if *informs == txns(at(2, 1)))
+    );
 
     let request =
         ForwardedRequest { session_id: 1, cxid: 1, op: op::SYNC, request: Box::default(), ids: vec![] };

@@ -95,9 +95,11 @@ pub(super) fn numeric(text: &str, max_scale: u32) -> Result<Numeric> {
     let (significant, dropped) = digits.split_at(digits.len().saturating_sub(excess));
     let rounds_up = excess <= digits.len() && dropped.starts_with(|digit| digit >= '5');
 
-    let significant = if significant.is_empty() { 0 } else { significant.parse::<i128>().map_err(|_| overflow())? };
+    let significant =
+        if significant.is_empty() { 0 } else { significant.parse::<i128>().map_err(|_| overflow())? };
     let factor = pow10((-scale).max(0) as u32);
-    let unscaled = significant.checked_add(rounds_up.into()).and_then(|significant| significant.checked_mul(factor));
+    let unscaled =
+        significant.checked_add(rounds_up.into()).and_then(|significant| significant.checked_mul(factor));
     let unscaled = unscaled.filter(|value| *value < pow10(38)).ok_or_else(overflow)?;
     Ok(Numeric::new(if is_negative { -unscaled } else { unscaled }, scale.clamp(0, max_scale.into()) as u32))
 }

@@ -103,7 +103,9 @@ pub(super) fn compare(operator: &str, left: ScalarExpr, right: ScalarExpr, ctx: 
 
     let left_digits = digits(&left);
     let right_digits = digits(&right);
-    if both(PgType::Numeric) && left_digits.0.max(right_digits.0) + left_digits.1.max(right_digits.1) > MAX_PRECISION.into() {
+    if both(PgType::Numeric)
+        && left_digits.0.max(right_digits.0) + left_digits.1.max(right_digits.1) > MAX_PRECISION.into()
+    {
         return compare_wide(operator, left, right, ctx);
     }
 
