@@ -152,6 +152,22 @@ impl RequestError {
     pub fn is_transient(&self) -> bool {
         !matches!(self.reason.kind(), ErrorKind::InvalidInput | ErrorKind::InvalidData)
     }
+
+    /// Whether the TLS handshake failed because this client does not accept the server's certificate.
+    #[doc(hidden)]
+    pub fn is_certificate_error(&self) -> bool {
+        let cause = self.reason.get_ref().and_then(|cause| cause.downcast_ref::<rustls::Error>());
+        // Our verifiers report a wrong host name or fingerprint as `General`.
+        matches!(
+            cause,
+            Some(
+                rustls::Error::InvalidCertificate(_)
+                    | rustls::Error::InvalidCertRevocationList(_)
+                    | rustls::Error::NoCertificatesPresented
+                    | rustls::Error::General(_)
+            )
+        )
+    }
 }
 
 impl<B> fmt::Debug for Client<B> {
@@ -401,5 +417,15 @@ mod tests {
             let failure = ask(&client, &url).await.expect_err("nobody listens");
             assert!(!failure.is_sent && failure.to_string().contains("cannot be reached"), "{failure}");
         });
+    }
+
+    #[test]
+    fn certificate_error_is_recognized_by_its_type_and_not_by_its_text() {
+        let untrusted = rustls::Error::InvalidCertificate(rustls::CertificateError::UnknownIssuer);
+        let untrusted = RequestError::unsent(io::Error::new(ErrorKind::InvalidData, untrusted));
+        assert!(untrusted.is_certificate_error());
+
+        let invalid_url = RequestError::wrong("`https://certificate host` is not a valid URL".into());
+        assert!(!invalid_url.is_certificate_error());
     }
 }

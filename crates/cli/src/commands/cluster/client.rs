@@ -13,6 +13,7 @@ use serde_json::Value;
 use streamkeeper_dataflow::config::Config;
 use streamkeeper_net::blocking::{Method, StatusCode};
 use streamkeeper_net::client::RequestError;
+use streamkeeper_net::http::TLS_REQUIRED;
 use streamkeeper_net::response::{BufferedResponse, ResponseClass};
 
 use super::ClusterTarget;
@@ -212,12 +213,12 @@ impl Client {
 
     fn unreachable_error(&self, error: &RequestError) -> Failure {
         let address = self.address.borrow();
-        let error = error.reason.to_string();
-        let remedy = match error.contains("certificate") {
-            true => "set security.ssl.rest.ca or .truststore to the CA to trust",
-            false => "specify another with -m HOST:PORT",
+        let remedy = if error.is_certificate_error() {
+            "set security.ssl.rest.ca or .truststore to the CA to trust"
+        } else {
+            "specify another with -m HOST:PORT"
         };
-        Failure::job(format!("the JobManager at {address} does not respond: {error}; {remedy}"))
+        Failure::job(format!("the JobManager at {address} does not respond: {}; {remedy}", error.reason))
     }
 
     /// Returns a successful response's JSON body, and converts any other response to a failure.
@@ -242,7 +243,7 @@ impl Client {
         let mut reason = if errors.is_empty() { status.to_string() } else { errors.join("\n") };
         if status == StatusCode::UNAUTHORIZED {
             reason = format!("{reason}\n{}", rest_client::LOGIN_HINT);
-        } else if reason.contains("speaks HTTPS") {
+        } else if status == StatusCode::BAD_REQUEST && reason == TLS_REQUIRED {
             reason += " Set security.ssl.rest.enabled to true, or begin the address with https://";
         }
         Err(if status.is_client_error() { Failure::usage(reason) } else { Failure::job(reason) })

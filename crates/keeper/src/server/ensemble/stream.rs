@@ -152,6 +152,12 @@ impl Stream {
     }
 }
 
+/// Whether the handshake failed because the peer sent something other than a TLS record.
+fn is_not_tls(error: &io::Error) -> bool {
+    let cause = error.get_ref().and_then(|cause| cause.downcast_ref::<rustls::Error>());
+    matches!(cause, Some(rustls::Error::InvalidMessage(_)))
+}
+
 /// Adds hints about common misconfigurations to a handshake error.
 fn explain_handshake_error(error: io::Error, time: Duration) -> io::Error {
     match error.kind() {
@@ -165,7 +171,7 @@ fn explain_handshake_error(error: io::Error, time: Duration) -> io::Error {
         io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut => {
             io::Error::new(error.kind(), format!("the TLS handshake timed out after {time:?}"))
         }
-        io::ErrorKind::InvalidData if error.to_string().contains("invalid message") => io::Error::new(
+        io::ErrorKind::InvalidData if is_not_tls(&error) => io::Error::new(
             error.kind(),
             format!(
                 "the other server does not use TLS ({error}): set sslQuorum or portUnification on \

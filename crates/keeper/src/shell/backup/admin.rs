@@ -181,9 +181,8 @@ fn invalid_request(url: &str, error: &dyn fmt::Display) -> CommandError {
 
 /// Describes a failed request, with a hint if there is one.
 fn describe_failure(url: &str, error: &RequestError) -> String {
-    let text = error.reason.to_string();
     let help = match error.reason.kind() {
-        _ if url.starts_with("https:") && text.contains("certificate") => {
+        _ if error.is_certificate_error() => {
             "; set the trusted CAs with zookeeper.ssl.trustStore.location, in the \
              -client-configuration file"
         }
@@ -193,7 +192,7 @@ fn describe_failure(url: &str, error: &RequestError) -> String {
         }
         _ => "",
     };
-    format!("cannot send a request to {url}: {text}{help}")
+    format!("cannot send a request to {url}: {}{help}", error.reason)
 }
 
 /// Returns the body of a successful response, or an error with a hint.
