@@ -9,6 +9,9 @@ use crate::commands::config;
 use crate::output::messages::{self, Message, Position};
 use crate::output::screen::visible;
 
+/// Precedes an error on the terminal. clap's errors start with it too.
+const PREFIX: &str = "error: ";
+
 /// A command's error message and exit code.
 #[derive(Debug)]
 pub struct Failure {
@@ -41,7 +44,7 @@ impl Failure {
 
     /// Creates the failure for a failed job, with exit code 1.
     pub fn job(message: impl std::fmt::Display) -> Self {
-        Self::new(format!("error: {message}"), 1)
+        Self::new(format!("{PREFIX}{message}"), 1)
     }
 
     /// Converts an error from loading configuration documents.
@@ -55,7 +58,7 @@ impl Failure {
 
     /// Creates a usage error for invalid input or options, with exit code 2.
     pub fn usage(message: impl std::fmt::Display) -> Self {
-        Self::new(format!("error: {message}"), 2)
+        Self::new(format!("{PREFIX}{message}"), 2)
     }
 
     /// Creates the failure for a rejected statement of the script `text`, with exit code 2.
@@ -70,6 +73,11 @@ impl Failure {
         Self { sql: Some(Box::new(details)), ..Self::usage(error.render(text, file)) }
     }
 
+    /// The message without its `error: ` prefix, for use inside another message.
+    pub(crate) fn reason(&self) -> &str {
+        self.message.strip_prefix(PREFIX).unwrap_or(&self.message)
+    }
+
     /// Writes the error to standard error, as text or as a JSON message.
     pub(crate) fn report(&self) {
         if !messages::is_json() {
@@ -77,7 +85,8 @@ impl Failure {
             let _ = std::io::stderr().write_all(format!("{}\n", visible(&self.message)).as_bytes());
             return;
         }
-        let rendered = self.message.strip_prefix("error: ").unwrap_or(&self.message);
+
+        let rendered = self.reason();
         let (kind, message, position) = match &self.sql {
             Some(sql) => ("sql", sql.message.as_str(), sql.position.as_ref()),
             None if self.code == 2 => ("usage", rendered, None),

@@ -142,7 +142,7 @@ fn collect_facts(
     facts.slots = slots::collect_slot_facts(&facts.statements);
     facts.cluster = match jobmanager.map_or_else(|| rest_address(&config), Ok) {
         Ok(address) => cluster_facts::collect_cluster_facts(&rest_client(&config)?, &address),
-        Err(failure) => Err(failure.message.trim_start_matches("error: ").to_owned()),
+        Err(failure) => Err(failure.reason().to_owned()),
     };
     facts.zookeeper_zones =
         cluster.zookeeper_zones(facts.cluster.as_ref().ok().map(|leader| &leader.configuration));

@@ -179,8 +179,8 @@ impl Drop for GatewaySession {
             return;
         }
         if let Err(error) = self.request(Method::DELETE, &self.session, None) {
-            let reason = Failure::from(error).message;
-            let reason = reason.trim_start_matches("error: ");
+            let failure = Failure::from(error);
+            let reason = failure.reason();
             tracing::warn!(
                 "cannot close the session, which stays open until the gateway expires it: {reason}"
             );

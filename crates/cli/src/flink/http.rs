@@ -92,10 +92,7 @@ impl FlinkHttpClient {
         }
 
         let rest = RestClient::new(&self.config, REQUEST_TIMEOUT, MAX_RESPONSE_BYTES, Some(url));
-        match self
-            .authenticated_client
-            .set(rest.map_err(|failure| failure.message.trim_start_matches("error: ").to_owned())?)
-        {
+        match self.authenticated_client.set(rest.map_err(|failure| failure.reason().to_owned())?) {
             Ok(()) => self.request(method, path, body),
             Err(_) => Err(format!("{self} requires valid credentials: {LOGIN_HINT}")),
         }

@@ -197,9 +197,8 @@ impl Client {
 
             if !notice_printed && waited > WAIT_NOTICE_DELAY {
                 notice_printed = true;
-                let reason = response.and_then(|response| self.parse_response(&response)).err();
-                let reason = reason.map(|failure| failure.message).unwrap_or_default();
-                let reason = reason.trim_start_matches("error: ");
+                let failure = response.and_then(|response| self.parse_response(&response)).err();
+                let reason = failure.as_ref().map_or("", Failure::reason);
                 crate::output::screen::print_message(&format!("Waiting for a leading JobManager: {reason}"));
             }
 

@@ -157,7 +157,7 @@ pub(super) fn choose_metadata_source(
 
     let client = Client::new(target, &config)?;
     if target.jobmanager.is_none() && config.get(ZOOKEEPER_QUORUM).is_none() {
-        client.get("/v1/streamkeeper/leader").map_err(|failure| no_cluster_error(&failure.message))?;
+        client.get("/v1/streamkeeper/leader").map_err(|failure| no_cluster_error(failure.reason()))?;
     }
     Ok(MetadataSource::JobManager(Box::new(client)))
 }
@@ -241,14 +241,13 @@ pub(crate) fn zookeeper_with_credentials_source(
     let reason = match remote_config {
         Ok(Some(config)) => return Ok((config, credentials_source)),
         Ok(None) => format!("the JobManager at {address} does not report its ZooKeeper quorum"),
-        Err(failure) => failure.message,
+        Err(failure) => failure.reason().to_owned(),
     };
     Err(no_cluster_error(&reason))
 }
 
 /// The error for when no cluster is specified and the default address fails for `reason`.
 pub(super) fn no_cluster_error(reason: &str) -> Failure {
-    let reason = reason.trim_start_matches("error: ");
     Failure::usage(format!(
         "no ZooKeeper is configured: set {ZOOKEEPER_QUORUM} to host:port,host:port, in \
          streamkeeper.yaml or with --set ({reason})"

@@ -180,7 +180,7 @@ impl Query {
             }
         });
         if let Err(failure) = cancelled {
-            let reason = failure.message.trim_start_matches("error: ");
+            let reason = failure.reason();
             tracing::warn!(
                 "cannot cancel job {}, which keeps running until its client heartbeat times out: {reason}",
                 self.job

@@ -244,5 +244,5 @@ impl RowConsumer for Forwarder<'_> {
 
 /// The message for an exception in the program.
 fn exception_message(failure: Failure) -> String {
-    failure.message.trim_start_matches("error: ").to_owned()
+    failure.reason().to_owned()
 }
