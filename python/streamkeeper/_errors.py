@@ -12,13 +12,16 @@ class Error(Exception):
 
 
 class SqlError(Error):
-    """The SQL is wrong. `line` and `column` say where, counted from 1, if that is known."""
+    """The SQL is wrong. `line` and `column` say where, counted from 1, if that is known. `sqlstate` is the error's code, if it has one."""
 
-    def __init__(self, text: str, *, message: str | None = None, line: int | None = None, column: int | None = None) -> None:
+    def __init__(
+        self, text: str, *, message: str | None = None, line: int | None = None, column: int | None = None, sqlstate: str | None = None
+    ) -> None:
         super().__init__(text)
         self.message: str = text if message is None else message
         self.line: int | None = line
         self.column: int | None = column
+        self.sqlstate: str | None = sqlstate
 
 
 class JobError(Error):

@@ -58,7 +58,9 @@ class Messages:
                 self._output.append(message)
             case {"type": "error", "kind": "sql" | "usage", "message": str(message), "rendered": str(rendered)}:
                 position = fields.get("position") or {}
-                self._error = SqlError(rendered, message=message, line=position.get("line"), column=position.get("column"))
+                self._error = SqlError(
+                    rendered, message=message, line=position.get("line"), column=position.get("column"), sqlstate=fields.get("sqlstate")
+                )
             case {"type": "error", "rendered": str(rendered)}:
                 self._error = JobError(rendered)
 

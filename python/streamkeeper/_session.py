@@ -14,6 +14,8 @@ from ._parameters import Parameters, Params, dialect_arguments, take_keyword
 from ._process import Process
 from ._result import Result
 
+_UNDEFINED_TABLE = "42P01"
+
 
 class Session:
     """The tables, views, functions and settings that SQL statements have created. `sk.sql` uses one for the whole interpreter."""
@@ -66,7 +68,12 @@ class Session:
 
 def _suggest_keyword(error: SqlError) -> None:
     """Extends the error for a missing table if the caller has a DataFrame or a result of that name."""
-    missing, (frame, _) = re.match(r"table or view `.*\.(\w+)` does not exist", error.message), caller()
+    if error.sqlstate != _UNDEFINED_TABLE:
+        return
+
+    # The message quotes the table's full name: `catalog.database.table`.
+    missing = re.search(r"`[^`]*\.(\w+)`", error.message)
+    frame, _ = caller()
     if missing and frame:
         name = missing[1]
         if library_of(frame.f_locals.get(name, frame.f_globals.get(name))) in ("pandas", "polars", "pyarrow", __package__):

@@ -47,6 +47,17 @@ def test_a_sql_error_has_its_fields(fake_binary: FakeBinary) -> None:
     assert (str(caught.value), caught.value.message, caught.value.line, caught.value.column) == ("2:3: no\n ^", "no", 2, 3)
 
 
+@pytest.mark.parametrize(("sqlstate", "is_suggested"), [("42P01", True), ("42P07", False), (None, False)])
+def test_the_sqlstate_decides_whether_a_keyword_is_suggested(fake_binary: FakeBinary, sqlstate: str | None, is_suggested: bool) -> None:
+    orders = sk.Session()  # noqa: F841 (the hint looks for a variable that holds an object of this package)
+    message = "any wording around `catalog.database.orders`"
+    fake_binary(2, [json.dumps({"type": "error", "kind": "sql", "sqlstate": sqlstate, "message": message, "rendered": message})])
+    with pytest.raises(sk.SqlError) as caught:
+        sk.Session().sql("SELECT * FROM orders")
+    assert caught.value.sqlstate == sqlstate
+    assert ("orders=orders" in str(caught.value)) == is_suggested
+
+
 def test_an_unterminated_line_does_not_hide_the_error(fake_binary: FakeBinary) -> None:
     fake_binary(1, [f"from a UDF{JOB_ERROR}"])
     with pytest.raises(sk.JobError) as caught:

@@ -27,6 +27,7 @@ pub struct Failure {
 #[derive(Debug)]
 pub(crate) struct SqlDetails {
     message: String,
+    state: Option<SqlState>,
     position: Option<Position>,
 }
 
@@ -69,7 +70,7 @@ impl Failure {
             column: location.column,
         });
         let message = SqlState::untagged(&error.told(text)).into_owned();
-        let details = SqlDetails { message, position };
+        let details = SqlDetails { message, state: error.state(), position };
         Self { sql: Some(Box::new(details)), ..Self::usage(error.render(text, file)) }
     }
 
@@ -92,6 +93,8 @@ impl Failure {
             None if self.code == 2 => ("usage", rendered, None),
             None => ("job", rendered, None),
         };
-        Message::Error { kind, message: &visible(message), rendered: &visible(rendered), position }.emit();
+        let sqlstate = self.sql.as_ref().and_then(|sql| sql.state).map(SqlState::code);
+        Message::Error { kind, sqlstate, message: &visible(message), rendered: &visible(rendered), position }
+            .emit();
     }
 }

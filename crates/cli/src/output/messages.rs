@@ -35,6 +35,9 @@ pub(crate) enum Message<'a> {
     /// The error that ends the command.
     Error {
         kind: &'a str,
+        /// The SQLSTATE of a rejected statement, if it has one.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        sqlstate: Option<&'a str>,
         message: &'a str,
         /// The human-readable text, without its `error: ` prefix.
         rendered: &'a str,

@@ -43,6 +43,7 @@ fn a_sql_error_has_its_position_and_the_human_readable_text() {
     let sql = "SELECT 1 +\n  nowhere\nFROM (VALUES (1)) AS t(a);";
     let error = only_error(sql, &[], 2);
     assert_eq!(error["kind"], "sql");
+    assert_eq!(error["sqlstate"], "42703");
     assert_eq!(error["position"], json!({ "file": "<stdin>", "line": 2, "column": 3 }));
     let rendered = text(&error["rendered"]);
     assert!(rendered.starts_with(&format!("<stdin>:2:3: {}\n", text(&error["message"]))), "{error}");
