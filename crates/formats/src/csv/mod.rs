@@ -33,7 +33,7 @@ pub(crate) use header::{column_names, count_titles, matches_column_names};
 pub(crate) use missing::is_missing_marker;
 pub(crate) use notes::{Coverage, Footer, TAIL_BYTES, footer};
 pub(crate) use records::Records;
-pub(crate) use scan::UNCLOSED_QUOTE;
+pub(crate) use scan::QuotingError;
 pub use scan::end_of_records;
 pub(crate) use units::is_row_of_units;
 pub(crate) use values::type_name;

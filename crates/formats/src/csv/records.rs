@@ -1,7 +1,7 @@
 //! Splits CSV text into records without a schema, with any number of fields, in the same way as the decoder.
 
 use super::CsvOptions;
-use super::scan::{Scan, scan_field};
+use super::scan::{QuotingError, Scan, scan_field};
 
 /// Concatenated fields, with the end offsets of fields and records.
 #[derive(Debug, Default)]
@@ -12,7 +12,7 @@ pub(crate) struct Records {
     /// The end of each record in the input that it was read from.
     input_ends: Vec<usize>,
     /// The parse error that stopped reading, if any.
-    pub(crate) malformed: Option<String>,
+    pub(crate) malformed: Option<QuotingError>,
 }
 
 impl Records {
@@ -67,7 +67,7 @@ impl Records {
         mut at: usize,
         end: bool,
         scratch: &mut Vec<u8>,
-    ) -> Result<Option<usize>, String> {
+    ) -> Result<Option<usize>, QuotingError> {
         loop {
             let (scan, unescaped) =
                 scan_field(options, bytes, at, end, scratch).map_err(|(_, reason)| reason)?;

@@ -1,5 +1,7 @@
 //! Finds the end of a CSV field, handling quotes, escapes and embedded line ends.
 
+use std::fmt;
+
 use memchr::memchr3;
 
 use super::CsvOptions;
@@ -12,15 +14,38 @@ pub(super) enum Scan {
     Incomplete,
 }
 
-/// The error for a quoted value that reaches the end of the file.
-pub(crate) const UNCLOSED_QUOTE: &str = "a quoted value is never closed";
-
 /// The remedies for a quote that is out of place.
 const QUOTE_ADVICE: &str = "'csv.disable-quote-character' = 'true' reads quotes as text, and \
      'csv.escape-character' = '\\' reads \\\" as a quote";
 
+/// An error in the quotes or escapes of a field.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum QuotingError {
+    /// A quoted value reaches the end of the file.
+    UnclosedQuote,
+    /// The file ends with an escape character.
+    TrailingEscape,
+    /// The byte after the closing quote is neither the delimiter nor a line end.
+    TextAfterQuote { delimiter: u8, found: u8 },
+}
+
+impl fmt::Display for QuotingError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match *self {
+            Self::UnclosedQuote => write!(f, "a quoted value is never closed ({QUOTE_ADVICE})"),
+            Self::TrailingEscape => f.write_str("the file ends with an escape character"),
+            Self::TextAfterQuote { delimiter, found } => write!(
+                f,
+                "expected the delimiter '{}' after the closing quote, not '{}' ({QUOTE_ADVICE})",
+                char::from(delimiter),
+                char::from(found)
+            ),
+        }
+    }
+}
+
 /// Where scanning stopped, and why.
-pub(super) type ScanError = (usize, String);
+pub(super) type ScanError = (usize, QuotingError);
 
 /// Finds the end of the field at `at`. The flag is true if its unquoted, unescaped value is in `scratch`.
 pub(super) fn scan_field(
@@ -68,7 +93,7 @@ pub(super) fn scan_field(
         }
     }
     if eof && i < bytes.len() {
-        return Err((bytes.len(), "the file ends with an escape character".into()));
+        return Err((bytes.len(), QuotingError::TrailingEscape));
     }
     Ok((incomplete(eof), true))
 }
@@ -129,11 +154,7 @@ fn quoted_field(
 
     loop {
         let Some(found) = memchr::memchr2(quote, escape, &bytes[i..]) else {
-            return if eof {
-                Err((bytes.len(), format!("{UNCLOSED_QUOTE} ({QUOTE_ADVICE})")))
-            } else {
-                Ok(Scan::Incomplete)
-            };
+            return if eof { Err((bytes.len(), QuotingError::UnclosedQuote)) } else { Ok(Scan::Incomplete) };
         };
         scratch.extend_from_slice(&bytes[i..i + found]);
         i += found;
@@ -148,7 +169,7 @@ fn quoted_field(
             break;
         } else {
             let Some(next) = next else {
-                return Err((bytes.len(), "the file ends with an escape character".into()));
+                return Err((bytes.len(), QuotingError::TrailingEscape));
             };
             unescape(options, next, scratch);
             i += 2;
@@ -165,12 +186,6 @@ fn quoted_field(
         None => Ok(Scan::Incomplete),
         Some(b'\n' | b'\r') => Ok(Scan::Field(end)),
         Some(byte) if *byte == options.delimiter => Ok(Scan::Field(end)),
-        Some(byte) => {
-            let expected = char::from(options.delimiter);
-            let found = char::from(*byte);
-            let reason =
-                format!("expected the delimiter '{expected}' after the closing quote, not '{found}'");
-            Err((end, format!("{reason} ({QUOTE_ADVICE})")))
-        }
+        Some(byte) => Err((end, QuotingError::TextAfterQuote { delimiter: options.delimiter, found: *byte })),
     }
 }

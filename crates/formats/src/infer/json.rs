@@ -3,20 +3,20 @@
 use streamkeeper_types::text::time::TimestampFormat;
 
 use super::{InferredFormat, Sample};
-use crate::json::Shape;
+use crate::json::{Shape, ShapeError};
 use crate::value_types::JsonTimestampFormat;
 
 /// Infers the schema from the samples, and from up to `scan_budget` bytes of their files.
 pub(super) fn infer(samples: &[Sample], mut scan_budget: u64) -> Result<InferredFormat, String> {
     let mut records = Shape::default();
     let mut multi_line = false;
-    if let Err(reason) = lines(samples, &mut records) {
+    if let Err(ShapeError { reason, spans_lines }) = lines(samples, &mut records) {
         (records, multi_line) = (Shape::default(), true);
         let add = |sample: &Sample| records.add_text(&sample.bytes, sample.whole).map(drop);
         let all = samples.iter().try_for_each(add);
         if all.is_err() || records.is_empty() {
             // For a file with one record per line, prefer the error that identifies the line.
-            let is_several = reason.contains("json.multi-line") && !records.is_empty();
+            let is_several = spans_lines && !records.is_empty();
             return Err(if is_several { all.err().unwrap_or(reason) } else { reason });
         }
     }
@@ -55,18 +55,22 @@ pub(super) fn infer(samples: &[Sample], mut scan_budget: u64) -> Result<Inferred
 }
 
 /// Adds the records of JSON lines files to `records`.
-fn lines(samples: &[Sample], records: &mut Shape) -> Result<(), String> {
+fn lines(samples: &[Sample], records: &mut Shape) -> Result<(), ShapeError> {
     for sample in samples {
         let mut lines = sample.bytes.split(|byte| *byte == b'\n').enumerate().peekable();
         while let Some((at, line)) = lines.next() {
             if lines.peek().is_none() && !sample.whole {
                 // The line is truncated. If it fills the sample, all records are on one line.
                 if at == 0 {
-                    return Err("its first line is longer than the sample".into());
+                    let reason = "its first line is longer than the sample".into();
+                    return Err(ShapeError { reason, spans_lines: false });
                 }
                 break;
             }
-            records.add_line(line).map_err(|reason| format!("{}, line {}: {reason}", sample.name, at + 1))?;
+            records.add_line(line).map_err(|error| ShapeError {
+                reason: format!("{}, line {}: {}", sample.name, at + 1, error.reason),
+                spans_lines: error.spans_lines,
+            })?;
         }
     }
     Ok(())

@@ -65,16 +65,36 @@ pub(super) fn type_mismatch_message(column: &Column, value: &[u8], options: &Jso
     format!("{} is not {form}{hint}", shorten(value))
 }
 
+/// What an invalid line holds, if it looks like a part of a record.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum PartialRecord {
+    /// A record whose end is missing.
+    CutOff,
+    /// One line of a record that spans several.
+    SpansLines,
+}
+
+impl PartialRecord {
+    /// Classifies an invalid line. `is_truncated` is true if the line ended too early.
+    pub(super) fn of(line: &[u8], is_truncated: bool) -> Option<Self> {
+        let line = line.trim_ascii();
+        let continues = matches!(line.last(), Some(b'{' | b'[' | b','));
+        match line.first() {
+            Some(b'{' | b'[') if is_truncated && !continues => Some(Self::CutOff),
+            Some(b'"' | b'}') => Some(Self::SpansLines),
+            _ if is_truncated => Some(Self::SpansLines),
+            _ => None,
+        }
+    }
+}
+
 /// The hint for a line with a partial record. `is_truncated` is true if the line ended too early.
 #[cold]
 pub(super) fn partial_record_hint(line: &[u8], is_truncated: bool) -> &'static str {
-    let line = line.trim_ascii();
-    let goes_on = matches!(line.last(), Some(b'{' | b'[' | b','));
-    match line.first() {
-        Some(b'{' | b'[') if is_truncated && !goes_on => "; the record is cut off",
-        Some(b'"' | b'}') => MULTI_LINE_HINT,
-        _ if is_truncated => MULTI_LINE_HINT,
-        _ => "",
+    match PartialRecord::of(line, is_truncated) {
+        Some(PartialRecord::CutOff) => "; the record is cut off",
+        Some(PartialRecord::SpansLines) => MULTI_LINE_HINT,
+        None => "",
     }
 }
 

@@ -30,7 +30,7 @@ pub(crate) use decode::JsonDecoder;
 pub(crate) use encode::write_array;
 pub use encode::{JsonEncoder, write_string};
 pub use origin::metadata_type;
-pub(crate) use shape::Shape;
+pub(crate) use shape::{Shape, ShapeError};
 
 /// What to do with a map entry whose key is NULL.
 #[derive(Debug, Clone, PartialEq, Eq)]

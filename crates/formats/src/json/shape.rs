@@ -3,6 +3,7 @@
 use streamkeeper_types::schema::{DataType, Field, TypeKind};
 use streamkeeper_types::text::time::TimestampFormat;
 
+use super::advice::PartialRecord;
 use super::decode::{BufferEnd, JsonLineItem, JsonLinePosition as At};
 use super::fast::FastPath;
 use super::parser::Parser;
@@ -14,6 +15,14 @@ use crate::value_types::{JsonTimestampFormat, TypeCandidates, ValueContext};
 const MAX_FIELDS: usize = 1_000;
 /// Values nested deeper than this are inferred as strings.
 const MAX_ROW_DEPTH: usize = 16;
+
+/// Why records cannot be added to a [`Shape`].
+#[derive(Debug)]
+pub(crate) struct ShapeError {
+    pub(crate) reason: String,
+    /// Whether the input is one line of a record that seems to span several.
+    pub(crate) spans_lines: bool,
+}
 
 /// The types seen at one path of the records.
 #[derive(Debug, Default)]
@@ -35,17 +44,17 @@ pub(crate) struct Shape {
 
 impl Shape {
     /// Adds the records of a line, split in the same way as by the decoder.
-    pub(crate) fn add_line(&mut self, line: &[u8]) -> Result<(), String> {
+    pub(crate) fn add_line(&mut self, line: &[u8]) -> Result<(), ShapeError> {
         self.add(line, BufferEnd::Line).map(drop)
     }
 
     /// Adds records that may span lines. `is_whole` is false if the text is truncated. Returns the offset
     /// after the last complete record, from which the next call can continue.
     pub(crate) fn add_text(&mut self, text: &[u8], is_whole: bool) -> Result<usize, String> {
-        self.add(text, if is_whole { BufferEnd::File } else { BufferEnd::Open })
+        self.add(text, if is_whole { BufferEnd::File } else { BufferEnd::Open }).map_err(|error| error.reason)
     }
 
-    fn add(&mut self, line: &[u8], end: BufferEnd) -> Result<usize, String> {
+    fn add(&mut self, line: &[u8], end: BufferEnd) -> Result<usize, ShapeError> {
         let options = JsonOptions::default();
         let mut scratch = Vec::new();
         let mut skipped = 0;
@@ -74,9 +83,14 @@ impl Shape {
             match read {
                 Err(_) if end == BufferEnd::Open && parser.is_truncated => return Ok(consumed),
                 Err(reason) if end == BufferEnd::Line => {
-                    return Err(reason + advice::partial_record_hint(line, parser.is_truncated));
+                    let partial_record = PartialRecord::of(line, parser.is_truncated);
+                    return Err(ShapeError {
+                        reason: reason + advice::partial_record_hint(line, parser.is_truncated),
+                        spans_lines: partial_record == Some(PartialRecord::SpansLines),
+                    });
                 }
-                read => read?,
+                Err(reason) => return Err(ShapeError { reason, spans_lines: false }),
+                Ok(()) => {}
             }
             if line_position == At::Start {
                 line_position = At::Within;

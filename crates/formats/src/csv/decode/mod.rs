@@ -404,7 +404,7 @@ impl CsvDecoder {
         let end = match scan_field(&self.options, bytes, delimiter + 1, eof, &mut self.scratch) {
             Ok((Scan::Field(end), _)) => end,
             Ok((Scan::Incomplete, _)) => return Ok(Record::Incomplete),
-            Err((end, reason)) => return Err(RecordError { offset: start, end, reason }),
+            Err((end, error)) => return Err(RecordError { offset: start, end, reason: error.to_string() }),
         };
         if end == delimiter + 1 && bytes.get(end) != Some(&self.options.delimiter) {
             return Ok(self.line_end(bytes, end, eof).map_or(Record::Incomplete, Record::Row));

@@ -186,7 +186,7 @@ impl<'a> SampledTable<'a> {
         }
 
         if files.iter().all(|file| file.records.len() == 0) {
-            let reason = files.iter().find_map(|file| file.records.malformed.clone());
+            let reason = files.iter().find_map(|file| file.records.malformed).map(|error| error.to_string());
             return Err(reason.unwrap_or_else(|| "its first record is longer than the sample".into()));
         }
         files.retain(|file| file.widths().any(|width| width > 0));
@@ -253,7 +253,7 @@ impl<'a> SampledTable<'a> {
         spelling.apply_user_options(self.options.written);
         self.options.written = spelling.written;
         if user_options.has(OTHER_DECIMAL_OPTION) {
-            spelling.remarks.retain(|remark| !remark.contains(OTHER_DECIMAL_OPTION));
+            spelling.drop_remarks(spelling::ResolvingOption::OtherDecimal);
         } else {
             self.options.other_decimal = spelling.other_decimal_columns();
         }

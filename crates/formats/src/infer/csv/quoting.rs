@@ -4,7 +4,7 @@
 //! file that are all complete records.
 
 use super::File;
-use crate::csv::{CsvOptions, Records, UNCLOSED_QUOTE};
+use crate::csv::{CsvOptions, QuotingError, Records};
 
 /// Detects quoting options with which the files parse, if they are malformed with `options`. `standard` holds
 /// the files as parsed with `options`, and `read` parses them with other options.
@@ -13,7 +13,7 @@ pub(super) fn detect<'a>(
     standard: &[File<'a>],
     read: impl Fn(&CsvOptions) -> Vec<File<'a>>,
 ) -> Option<CsvOptions> {
-    let error = standard.iter().find_map(|file| file.records.malformed.as_deref());
+    let error = standard.iter().find_map(|file| file.records.malformed);
     let is_tsv = options.delimiter == b'\t';
     let joins_lines = |file: &File<'_>| (0..file.records.len()).any(|at| file.records.spans_lines(at));
     if error.is_none() && !(is_tsv && standard.iter().any(joins_lines)) {
@@ -37,7 +37,7 @@ pub(super) fn detect<'a>(
     let files = read(&unquoted);
     // Outside TSV, quoting is the norm, so an unclosed quote more likely means a truncated or corrupt file.
     let is_plausible = is_tsv
-        || !error.is_some_and(|error| error.starts_with(UNCLOSED_QUOTE))
+        || error != Some(QuotingError::UnclosedQuote)
             && !files.iter().any(|file| has_quoted_field(&file.records));
     (is_plausible && files.iter().all(|file| is_unquoted_table(&file.records))).then_some(unquoted)
 }

@@ -36,7 +36,7 @@ pub(super) fn inferred_format(table: &TypedTable<'_>, user_options: &UserOptions
         format = format!("{format} ({})", details.join(", "));
     }
     let mut warnings = layout_warnings(&table.sampled, user_options);
-    warnings.extend(table.spelling.remarks.iter().cloned().chain(missing_warning));
+    warnings.extend(table.spelling.remarks().chain(missing_warning));
     warnings.extend(table.stray_word_warnings());
     let columns = names.iter().zip(&table.columns).map(|(name, column)| Field::new(name, column.data_type()));
     let remarks = table.padding_remark().into_iter().collect();

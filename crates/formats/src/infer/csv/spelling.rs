@@ -55,12 +55,20 @@ impl Column {
     }
 }
 
+/// The table option with which the user resolves an ambiguity.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum ResolvingOption {
+    DateOrder,
+    DecimalSeparator,
+    OtherDecimal,
+}
+
 /// The inferred notation of a table, with remarks for the user.
 #[derive(Default)]
 pub(super) struct InferredNotation {
     pub(super) written: Notation,
-    /// Human-readable remarks about ambiguous values.
-    pub(super) remarks: Vec<String>,
+    /// Human-readable remarks about ambiguous values, each with the option that it suggests.
+    remarks: Vec<(ResolvingOption, String)>,
     /// The columns with an unambiguous decimal separator, and that separator.
     unambiguous: Vec<(String, u8)>,
 }
@@ -80,11 +88,23 @@ impl InferredNotation {
         let Notation { decimal, dates } = self.written;
         self.written =
             Notation { decimal: user_options.decimal.or(decimal), dates: user_options.dates.or(dates) };
-        let is_open = |remark: &String| {
-            !(user_options.dates.is_some() && remark.contains("csv.date-order")
-                || user_options.decimal.is_some() && remark.contains("'csv.decimal-separator'"))
-        };
-        self.remarks.retain(is_open);
+
+        if user_options.dates.is_some() {
+            self.drop_remarks(ResolvingOption::DateOrder);
+        }
+        if user_options.decimal.is_some() {
+            self.drop_remarks(ResolvingOption::DecimalSeparator);
+        }
+    }
+
+    /// Drops the remarks that suggest an option which the user has set.
+    pub(super) fn drop_remarks(&mut self, option: ResolvingOption) {
+        self.remarks.retain(|(suggested, _)| *suggested != option);
+    }
+
+    /// The remarks about the ambiguities that remain.
+    pub(super) fn remarks(&self) -> impl Iterator<Item = String> {
+        self.remarks.iter().map(|(_, remark)| remark.clone())
     }
 }
 
@@ -171,11 +191,12 @@ fn infer_date_order(names: &[String], columns: &[(usize, Column)], spelling: &mu
         // This column's date order is not guessed, so the order of other ambiguous columns is not either.
         spelling.written.dates = dates().any(|(_, column)| !is_unclear(column)).then_some(DateOrder::Ymd);
         let example = String::from_utf8_lossy(&column.example).into_owned();
-        spelling.remarks.push(format!(
+        let remark = format!(
             "`{}` stays text, since {example} may begin with a day or a month: choose with /*+ \
              OPTIONS('csv.date-order' = 'DMY') */ or 'MDY'",
             names[*at]
-        ));
+        );
+        spelling.remarks.push((ResolvingOption::DateOrder, remark));
     }
 }
 
@@ -215,22 +236,24 @@ fn infer_decimal_separator(
         && delimiter != Some(b',')
     {
         let example = String::from_utf8_lossy(&column.example).into_owned();
-        spelling.remarks.push(format!(
+        let remark = format!(
             "{example} in `{}` is read with a decimal {separator}: /*+ OPTIONS('csv.decimal-separator' = \
              '{}') */ selects the other separator",
             names[*at],
             if is_comma { '.' } else { ',' }
-        ));
+        );
+        spelling.remarks.push((ResolvingOption::DecimalSeparator, remark));
     }
 
     let has_comma = |column: &Column| is_ambiguous(column) && column.example.contains(&b',');
     if let Some((at, column)) = numbers().find(|(_, column)| is_comma && comma > 0 && has_comma(column)) {
         let name = &names[*at];
         let example = String::from_utf8_lossy(&column.example);
-        spelling.remarks.push(format!(
+        let remark = format!(
             "{example} in `{name}` is read with a decimal comma, as in other columns: /*+ \
              OPTIONS('{OTHER_DECIMAL_OPTION}' = '{name}') */ selects the other separator"
-        ));
+        );
+        spelling.remarks.push((ResolvingOption::OtherDecimal, remark));
     }
 
     if !is_needed && (!is_comma || numbers().next().is_none()) {
@@ -243,9 +266,10 @@ fn infer_decimal_separator(
         if !(name.contains(';') || notation == POINT && column.may_be_outline()) {
             spelling.unambiguous.push((name.clone(), if notation == COMMA { b',' } else { b'.' }));
         } else if notation == other {
-            spelling.remarks.push(format!(
+            let remark = format!(
                 "`{name}` stays text, since the numbers of other columns have a decimal {separator}: /*+ OPTIONS('{OTHER_DECIMAL_OPTION}' = '{name}') */ reads it as numbers"
-            ));
+            );
+            spelling.remarks.push((ResolvingOption::OtherDecimal, remark));
         }
     }
 }
