@@ -22,7 +22,8 @@ use crate::executor::order::WorkerId;
 use crate::graph::VertexId;
 use crate::task::TaskId;
 
-/// The failure of a stalled region begins with this text, by which alerts recognize it.
+/// The failure of a stalled region begins with this text, by which alerts recognize it. A job's stored
+/// failures have no code.
 pub const STALL_MESSAGE: &str = "deadlock detected";
 
 /// How long a task must wait for the same thing before it is reported.

@@ -77,6 +77,10 @@ pub(crate) enum InternalPort {
     Exchange,
 }
 
+/// The command in the warning about accessible data directories. Do not reword: processes of every release
+/// register their warnings as text, and `doctor` recognizes this one by its command.
+pub const MAKE_PRIVATE_COMMAND: &str = "chmod 700";
+
 /// The warning for data directories that other users can access. The process creates private directories, but
 /// an existing one keeps its permissions.
 pub(crate) fn for_directories(paths: &[&Path]) -> Option<String> {
@@ -91,7 +95,7 @@ pub(crate) fn for_directories(paths: &[&Path]) -> Option<String> {
     (!names.is_empty()).then(|| {
         let names = names.join(" ");
         format!(
-            "Other users of this machine can read this process's data: run chmod 700 {names} to \
+            "Other users of this machine can read this process's data: run {MAKE_PRIVATE_COMMAND} {names} to \
              prevent that."
         )
     })

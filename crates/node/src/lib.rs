@@ -47,4 +47,7 @@ pub mod timestamp;
 mod znode_acls;
 
 #[cfg(feature = "cluster")]
+#[doc(hidden)]
+pub use exposure_warnings::MAKE_PRIVATE_COMMAND;
+#[cfg(feature = "cluster")]
 pub use secret_key::NO_SECRET_KEY;

@@ -15,7 +15,8 @@ use streamkeeper_files::private;
 use crate::roles::Error;
 use crate::znode_acls::random_secret;
 
-/// The prefix of the warning from a process that has no key.
+/// The prefix of the warning from a process that has no key. Do not reword: processes of every release
+/// register their warnings as text, and `doctor` recognizes this one by its prefix.
 pub const NO_SECRET_KEY: &str = "There is no key for passwords in SQL";
 
 /// The name of the key file in the data directory.

@@ -8,7 +8,7 @@ use streamkeeper_cluster::has_plain_passwords;
 use streamkeeper_dataflow::config::without_scheme;
 use streamkeeper_files::path::is_remote;
 use streamkeeper_files::private::is_open_to_others;
-use streamkeeper_node::NO_SECRET_KEY;
+use streamkeeper_node::{MAKE_PRIVATE_COMMAND, NO_SECRET_KEY};
 
 use super::facts::{ClusterFacts, Facts, JobManagerFacts, ServerFacts, host};
 use super::finding::count_with_noun;
@@ -235,16 +235,17 @@ fn check_files(facts: &Facts) -> ChecklistItem {
         .filter(|path| !is_remote(path) && Path::new(path).is_dir());
     let (open, closed): (Vec<&str>, Vec<&str>) = local.partition(|path| is_open_to_others(Path::new(path)));
 
-    let warnings = facts
+    let mut warnings = facts
         .task_managers
         .iter()
         .filter_map(|worker| worker.warning.as_ref())
         .flat_map(|warning| warning.lines());
-    match warnings.filter(|warning| warning.contains("chmod 700")).chain(open).next() {
-        Some(open) if open.starts_with('/') => {
-            not_ok("files", format!("other users of this machine can read {open}"), FILES_REMEDY)
-        }
-        Some(warning) => not_ok("files", warning, FILES_REMEDY),
+    if let Some(warning) = warnings.find(|warning| warning.contains(MAKE_PRIVATE_COMMAND)) {
+        return not_ok("files", warning, FILES_REMEDY);
+    }
+
+    match open.first() {
+        Some(open) => not_ok("files", format!("other users of this machine can read {open}"), FILES_REMEDY),
         None if !facts.task_managers.is_empty() || !closed.is_empty() => {
             ok("files", "no TaskManager has data that other users can read")
         }

@@ -17,7 +17,7 @@ use streamkeeper_dataflow::notice::Kind;
 use streamkeeper_dataflow::stall::STALL_MESSAGE;
 
 use super::{checkpoints, tasks};
-use crate::jobmanager::view::{ClusterView, Failure, JobView, NoticeView, WAITS_FOR_SLOTS};
+use crate::jobmanager::view::{ClusterView, Failure, JobView, NoticeView};
 
 /// Fewer late or malformed rows than this never raise an alert, whatever their share.
 const MIN_AFFECTED_ROWS: u64 = 10;
@@ -166,7 +166,7 @@ fn has_lost_task_manager(job: &JobView, now: i64) -> bool {
     let is_loss = |failure: &Failure| {
         failure.task.is_none() && !failure.worker.is_empty() && now - failure.at_ms < LOSS_IMPACT_MS
     };
-    let waits = job.problems.iter().any(|problem| problem.starts_with(WAITS_FOR_SLOTS));
+    let waits = job.slot_shortage().is_some();
     job.failures.entries.iter().any(is_loss) || (waits && job.started_ms > 0)
 }
 
@@ -231,7 +231,7 @@ impl JobObservation {
     fn evaluate(&mut self, job: &JobView, settings: &Settings, now: i64) -> RuleMatches {
         let mut matches = self.evaluate_restarts(job, settings, now);
         matches.extend(checkpoints::evaluate(job, self.first_seen_ms, settings, now));
-        if let Some(reason) = job.problems.iter().find(|problem| problem.starts_with(WAITS_FOR_SLOTS)) {
+        if let Some(reason) = job.slot_shortage() {
             matches.push((&SLOTS, Some(format!("{}: {reason}", job_label(job)))));
         }
 
@@ -352,6 +352,7 @@ mod tests {
     use streamkeeper_dataflow::time::MIN_WATERMARK;
 
     use super::*;
+    use crate::jobmanager::view::WAITS_FOR_SLOTS;
     use crate::jobmanager::view::{
         CheckpointHistory, CheckpointOutcome, CheckpointSettingsView, CheckpointView, SubtaskView,
         VertexDescription, VertexView, view_from_documents,

@@ -19,7 +19,6 @@ use streamkeeper_dataflow::queryable::{ExpectedSchema, ShardError, ShardQuery, T
 use super::documents::retained_spec::{self, PATH};
 use super::handle::JobManagerHandle;
 use super::tables::NextRefreshJob;
-use super::view::WAITS_FOR_SLOTS;
 use crate::error::Result;
 use crate::job_id::JobId;
 use crate::tables::{
@@ -194,7 +193,7 @@ impl JobManagerHandle {
     /// Whether a replacement can only start in the slots of the serving job. It then takes over at once.
     fn needs_slots_of(&self, id: JobId, serving: &str) -> Result<bool> {
         let Some(job) = self.job(id)? else { return Ok(false) };
-        if job.started_ms > 0 || !job.problems.iter().any(|problem| problem.starts_with(WAITS_FOR_SLOTS)) {
+        if job.started_ms > 0 || job.slot_shortage().is_none() {
             return Ok(false);
         }
         let view = self.view()?;

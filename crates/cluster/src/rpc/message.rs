@@ -64,7 +64,8 @@ pub(crate) enum Welcome {
     Refused(String),
 }
 
-/// The [rejection](Welcome::Refused) of a TaskManager that lacks the cluster's key when one is required.
+/// The [rejection](Welcome::Refused) of a TaskManager that lacks the cluster's key when one is required. A
+/// rejection holds only text in the released protocol, so the TaskManager recognizes it by this text.
 pub(crate) const UNAUTHENTICATED_REFUSAL: &str = "the cluster has users, so its TaskManagers have to be able to read its part of ZooKeeper: give this one the same settings of \
                         high-availability.zookeeper as the JobManagers have";
 

@@ -242,7 +242,7 @@ pub(crate) fn send_welcome(stream: &mut Stream, welcome: &Welcome) -> io::Result
 /// When the JobManager does not respond, or rejects the connection with a reason.
 pub(crate) fn connect(address: &str, tls: &RpcTls, hello: &Hello) -> io::Result<(Stream, u64)> {
     try_connect(address, tls, hello).inspect_err(|error| {
-        // A non-leader also rejects connections, so check the reason.
+        // A non-leader also rejects connections, so check the reason. The released protocol has only its text.
         let refused =
             Some(error.to_string()).filter(|reason| reason == tls_mismatch::explain_side(TlsSide::There));
         if let Some(reason) = tls_mismatch::explain(error).or(refused) {
@@ -278,6 +278,7 @@ pub(crate) fn responds(address: &str, tls: &RpcTls) -> bool {
 
 /// Whether a JobManager has rejected the protocol version.
 pub(crate) fn is_protocol_rejection(error: &io::Error) -> bool {
+    // The JobManager may be of any release, and a rejection holds only text.
     error.to_string().starts_with(PROTOCOL_REFUSAL)
 }
 

@@ -32,7 +32,8 @@ const MIN_INCREMENTAL_BYTES: u64 = 1 << 20;
 /// The state in which a delta lists the keys that were deleted.
 const TOMBSTONES: &str = "gone-keys";
 
-/// The text with which a job's notice begins when files of its checkpoints are missing.
+/// The text with which a job's notice begins when files of its checkpoints are missing. A notice has no code
+/// in the released protocol, so alerts recognize it by this text.
 #[doc(hidden)]
 pub const FILES_LOST: &str = "checkpoint files are missing or truncated";
 

@@ -46,6 +46,7 @@ impl Dispatcher {
 /// Whether an error is caused by version skew. The previous release reports every missing feature as a fatal
 /// error. If the job itself is at fault, it also fails on a TaskManager of this release.
 fn is_incompatible(error: &OperatorError, is_older: bool) -> bool {
+    // A report has no error code in the released protocol, so the mismatch is recognized by its fixed text.
     error.to_string().contains(PLAN_MISMATCH) || is_older && !error.is_recoverable()
 }
 

@@ -42,7 +42,8 @@ use crate::planner;
 pub use crate::process::ProcessStatus;
 use crate::tables::TableMarker;
 
-/// The prefix of the problem that a job reports when it lacks slots.
+/// The prefix of the problem that a job reports when it lacks slots. [`JobView::problems`] is a released list
+/// of texts, so this prefix stands in for a kind.
 pub(crate) const WAITS_FOR_SLOTS: &str = "waiting for slots";
 
 /// A cluster, as a JobManager sees it. Only the leader sees tasks and free slots.
@@ -177,6 +178,11 @@ pub struct SubtaskView {
 }
 
 impl JobView {
+    /// The description of the slots that the job lacks in order to start, if any.
+    pub(crate) fn slot_shortage(&self) -> Option<&str> {
+        self.problems.iter().map(String::as_str).find(|problem| problem.starts_with(WAITS_FOR_SLOTS))
+    }
+
     /// The path of a checkpoint, from which a new job can be restored.
     pub fn checkpoint_path(&self, checkpoint: u64) -> String {
         format!("{}/chk-{checkpoint}", self.checkpoint_directory)
