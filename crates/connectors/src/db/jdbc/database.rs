@@ -101,10 +101,10 @@ impl JdbcTable {
     }
 
     /// The error for a row that cannot be decoded. `rows` starts with that row.
-    fn decode_error(&self, rows: &[u8], reason: &str) -> OperatorError {
+    fn decode_error(&self, rows: &[u8], columns: &[Field], reason: &str) -> OperatorError {
         let row = rows.split(|byte| *byte == b'\n').next().unwrap_or_default();
         let row = shorten(row);
-        let advice = advice(reason);
+        let advice = advice(rows, columns);
         let redacted_url = &self.redacted_url;
         let table = &self.table;
         OperatorError::fatal(format!("{redacted_url}, table {table}: {reason}{advice}; the row is {row}"))
@@ -134,7 +134,7 @@ impl JdbcTable {
             let mut at = 0;
             loop {
                 let used = decoder.decode(&buffer[at..], is_end, usize::MAX, BATCH_ROWS).map_err(|e| {
-                    self.decode_error(buffer[at..].get(e.offset..).unwrap_or_default(), &e.reason)
+                    self.decode_error(buffer[at..].get(e.offset..).unwrap_or_default(), columns, &e.reason)
                 })?;
                 at += used;
                 let is_full = decoder.rows() >= BATCH_ROWS
@@ -164,14 +164,33 @@ impl JdbcTable {
     }
 }
 
-/// The remedy to append to a decoding error, if one is known.
-fn advice(reason: &str) -> &'static str {
-    if reason.contains("-00") && reason.contains("(yyyy-MM-dd") {
-        "; set zeroDateTimeBehavior=CONVERT_TO_NULL in the URL to read it as NULL"
-    } else if reason.contains("'NaN'") || reason.contains("nfinity'") {
-        "; declare the column as DOUBLE to read it"
-    } else {
-        ""
+/// The remedy to append to a decoding error, if the first of the CSV `rows` has a value with a known one.
+fn advice(rows: &[u8], columns: &[Field]) -> &'static str {
+    let mut is_quoted = false;
+    let values = rows.split(|byte| {
+        is_quoted ^= *byte == b'"';
+        !is_quoted && matches!(byte, b',' | b'\n')
+    });
+    let remedy = columns.iter().zip(values).find_map(|(column, value)| remedy_for(column, value));
+    remedy.unwrap_or_default()
+}
+
+/// The remedy for a special database value that the column's type cannot hold.
+fn remedy_for(column: &Field, value: &[u8]) -> Option<&'static str> {
+    use TypeKind::{BigInt, Date, Decimal, Int, SmallInt, Timestamp, TimestampLtz, TinyInt};
+
+    let value = String::from_utf8_lossy(value);
+    let value = value.trim_matches('"');
+    match column.data_type.kind {
+        Date | Timestamp(_) | TimestampLtz(_) if value.contains("-00") => {
+            Some("; set zeroDateTimeBehavior=CONVERT_TO_NULL in the URL to read it as NULL")
+        }
+        TinyInt | SmallInt | Int | BigInt | Decimal { .. }
+            if matches!(value, "NaN" | "Infinity" | "-Infinity") =>
+        {
+            Some("; declare the column as DOUBLE to read it")
+        }
+        _ => None,
     }
 }
 
@@ -187,6 +206,17 @@ fn redact_url(url: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn advice_depends_on_the_values_and_types_of_the_first_row() {
+        let kinds = [TypeKind::Varchar(20), TypeKind::Double, TypeKind::Date, TypeKind::BigInt];
+        let columns = kinds.map(|kind| Field::new("c", kind.into()));
+        let advice_for = |rows: &str| advice(rows.as_bytes(), &columns);
+
+        assert!(advice_for("\"a,\"\"\nb\",1,0000-00-00,1\n").contains("zeroDateTimeBehavior"));
+        assert!(advice_for("a,1,2026-01-01,\"NaN\"\n").contains("DOUBLE"));
+        assert_eq!(advice_for("0000-00-00,NaN,2026-01-01,x\na,1,0000-00-00,NaN\n"), "");
+    }
 
     #[test]
     fn passwords_are_redacted_from_urls() {
