@@ -145,6 +145,16 @@ pub trait Committer: Send + Sync {
     }
 }
 
+/// Whether [`Committer::recover`] must abort pending output that `writer_attempt` left, given its own `attempt`
+/// argument. Output whose name holds no attempt number is stale.
+#[doc(hidden)]
+pub fn is_stale_output(writer_attempt: Option<u32>, attempt: Option<u32>) -> bool {
+    match (writer_attempt, attempt) {
+        (Some(writer_attempt), Some(attempt)) => writer_attempt < attempt,
+        _ => true,
+    }
+}
+
 /// A sink of batches.
 pub trait Sink<B>: Send + Sync {
     /// The writer of one subtask.

@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 use streamkeeper_dataflow::element::CheckpointId;
-use streamkeeper_dataflow::sink::{Committable, Committer};
+use streamkeeper_dataflow::sink::{Committable, is_stale_output};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_files::path::is_remote;
 
@@ -39,6 +39,7 @@ pub(super) struct PendingFile {
     pub(super) replaces: bool,
 }
 
+/// Commits the local files of one sink.
 pub(super) struct FileCommitter {
     pub(super) directory: PathBuf,
     pub(super) uid_hash: String,
@@ -212,32 +213,12 @@ fn commit_files(committables: &[Committable]) -> OperatorResult<Vec<CompletePart
     Ok(partitions)
 }
 
-impl Committer for FileCommitter {
-    fn commit(&self, committables: &[Committable]) -> OperatorResult<()> {
+impl FileCommitter {
+    /// Commits files, and marks the partitions that they complete.
+    pub(super) fn commit(&self, committables: &[Committable]) -> OperatorResult<()> {
         commit_files(committables)?.iter().try_for_each(write_success_file)
     }
 
-    fn recover(
-        &self,
-        lineage: &str,
-        attempt: Option<u32>,
-        committables: &[Committable],
-    ) -> OperatorResult<()> {
-        self.commit_and_clean_up(lineage, attempt, committables, &[])
-    }
-
-    fn conclude(
-        &self,
-        lineage: &str,
-        attempt: u32,
-        committables: &[Committable],
-        held: &[Committable],
-    ) -> OperatorResult<()> {
-        self.commit_and_clean_up(lineage, Some(attempt), committables, held)
-    }
-}
-
-impl FileCommitter {
     /// Commits files, and removes the other hidden files of earlier attempts, except for those in `held`.
     pub(super) fn commit_and_clean_up(
         &self,
@@ -254,12 +235,7 @@ impl FileCommitter {
             }
         }
         let prefix = format!(".part-{}-{}-", short_lineage(lineage), self.uid_hash);
-        let is_leftover = |name: &str| {
-            let is_earlier = name.strip_prefix(&prefix).is_some_and(|rest| {
-                attempt.is_none_or(|attempt| parse_attempt(rest).is_none_or(|earlier| earlier < attempt))
-            });
-            is_earlier && !kept.contains(name)
-        };
+        let is_leftover = |name: &str| is_stale_part(name, &prefix, attempt) && !kept.contains(name);
         remove_leftovers(&self.directory, &is_leftover)?;
         complete.iter().try_for_each(write_success_file)
     }
@@ -317,8 +293,13 @@ fn remove(path: &Path) -> OperatorResult<()> {
     }
 }
 
+/// Whether a file is named `<prefix><subtask>-a<attempt>-…`, and was written before `attempt`.
+pub(super) fn is_stale_part(name: &str, prefix: &str, attempt: Option<u32>) -> bool {
+    name.strip_prefix(prefix).is_some_and(|rest| is_stale_output(parse_attempt(rest), attempt))
+}
+
 /// Parses the attempt number from the file name suffix `<subtask>-a<attempt>-…`.
-pub(super) fn parse_attempt(rest: &str) -> Option<u32> {
+fn parse_attempt(rest: &str) -> Option<u32> {
     rest.split('-').nth(1)?.strip_prefix('a')?.parse().ok()
 }
 

@@ -243,7 +243,6 @@ mod tests {
     use arrow::datatypes::Int64Type;
     use parquet::arrow::arrow_reader::ParquetRecordBatchReader;
     use streamkeeper_dataflow::key_group::hash_i64;
-    use streamkeeper_dataflow::sink::Committer;
     use streamkeeper_dataflow::time::ManualClock;
     use streamkeeper_formats::csv::CsvOptions;
     use streamkeeper_formats::format::{FileFormat, Format};
@@ -343,7 +342,9 @@ mod tests {
                 }
                 if checkpoint == 4 {
                     // A crash, after checkpoint 3 was completed but not committed.
-                    committer.recover("lineage", Some(1), &std::mem::take(&mut held)).unwrap();
+                    committer
+                        .commit_and_clean_up("lineage", Some(1), &std::mem::take(&mut held), &[])
+                        .unwrap();
                     sink = writer(table.path(), format.clone(), 1, &clock);
                     continue;
                 }

@@ -18,7 +18,7 @@ use streamkeeper_files::disk::{self, Kind};
 use streamkeeper_files::path::is_remote;
 use streamkeeper_files::upload::{PendingUpload, complete, unfinished};
 
-use super::commit::{FileCommitter, failed, marker_path, parse_attempt, short_lineage};
+use super::commit::{FileCommitter, failed, is_stale_part, marker_path, short_lineage};
 use super::upload_markers::{UploadMarkers, ensure_marker};
 
 /// A fully uploaded object that is not visible yet.
@@ -122,11 +122,8 @@ impl TableCommitter {
         let directory = &self.files.directory;
         let prefix = format!("part-{}-{}-", short_lineage(lineage), self.files.uid_hash);
         let is_leftover = |path: &Path| {
-            let rest =
-                path.file_name().and_then(|name| name.to_str()).and_then(|name| name.strip_prefix(&prefix));
-            rest.is_some_and(|rest| {
-                attempt.is_none_or(|attempt| parse_attempt(rest).is_none_or(|earlier| earlier < attempt))
-            })
+            let name = path.file_name().and_then(|name| name.to_str());
+            name.is_some_and(|name| is_stale_part(name, &prefix, attempt))
         };
 
         let uploads = unfinished(directory).map_err(|e| failed("list the uploads to", directory, &e))?;

@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use serde::{Deserialize, Serialize};
 use streamkeeper_dataflow::element::CheckpointId;
 use streamkeeper_dataflow::notice;
-use streamkeeper_dataflow::sink::{Committable, Committer};
+use streamkeeper_dataflow::sink::{Committable, Committer, is_stale_output};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_kafka::client::Client;
 use streamkeeper_kafka::records::ProducerId;
@@ -209,9 +209,8 @@ impl KafkaCommitter {
         let ours = ids::run_prefix(&self.prefix, lineage, &self.uid);
         let is_lingering = |id: &String| {
             id.strip_prefix(&ours).is_some_and(|rest| {
-                let earlier = rest.split('-').next().and_then(|number| number.parse::<u32>().ok());
-                !kept.contains(id)
-                    && attempt.is_none_or(|attempt| earlier.is_none_or(|earlier| earlier < attempt))
+                let writer_attempt = rest.split('-').next().and_then(|number| number.parse::<u32>().ok());
+                !kept.contains(id) && is_stale_output(writer_attempt, attempt)
             })
         };
         for (id, _) in open.iter().filter(|(id, has_records)| *has_records && is_lingering(id)) {
