@@ -3,6 +3,8 @@
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use streamkeeper_text::calendar::civil_from_days;
+
 const SECOND: i64 = 1_000_000;
 const DAY: i64 = 86_400 * SECOND;
 
@@ -35,16 +37,7 @@ fn clock_text(micros: i64) -> String {
 }
 
 pub(crate) fn instant_text(micros: i64) -> String {
-    // Years are counted from March 2000 in cycles of 400, so that leap days come last.
-    let days = micros.div_euclid(DAY) - 60;
-    let cycle = days.div_euclid(146_097);
-    let day = days.rem_euclid(146_097);
-    let year = (day - day / 1_460 + day / 36_524 - day / 146_096) / 365;
-    let day = day - (365 * year + year / 4 - year / 100);
-    let month = (5 * day + 2) / 153;
-    let day = day - (153 * month + 2) / 5 + 1;
-    let year = 2_000 + 400 * cycle + year + i64::from(month >= 10);
-    let month = (month + 2) % 12 + 1;
+    let (year, month, day) = civil_from_days(micros.div_euclid(DAY) + EPOCH_DAYS);
     format!("{year:04}-{month:02}-{day:02} {}+00", clock_text(micros.rem_euclid(DAY)))
 }
 

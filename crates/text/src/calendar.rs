@@ -26,3 +26,14 @@ pub fn civil_from_days(days: i64) -> (i64, u32, u32) {
     let month = if shifted < 10 { shifted + 3 } else { shifted - 9 } as u32;
     (year_of_era + era * 400 + i64::from(month <= 2), month, day)
 }
+
+/// The number of days in a month, from 1 to 12, of a proleptic Gregorian year.
+#[inline]
+pub fn days_in_month(year: i64, month: u32) -> u32 {
+    match month {
+        2 if year % 4 == 0 && (year % 100 != 0 || year % 400 == 0) => 29,
+        2 => 28,
+        4 | 6 | 9 | 11 => 30,
+        _ => 31,
+    }
+}

@@ -14,7 +14,7 @@ use arrow::datatypes::{
 };
 use chrono::{DateTime, NaiveDateTime};
 use streamkeeper_dataflow::sql_state::SqlState;
-pub(crate) use streamkeeper_text::calendar::{civil_from_days, days_from_civil};
+pub(crate) use streamkeeper_text::calendar::{civil_from_days, days_from_civil, days_in_month};
 use streamkeeper_types::schema::TypeKind;
 
 use super::eval::Args;
@@ -22,15 +22,6 @@ use super::{ColumnarValue, EvalError};
 
 /// The number of milliseconds in a day.
 pub(crate) const DAY_MS: i64 = 86_400_000;
-
-pub(crate) fn days_in_month(year: i64, month: u32) -> u32 {
-    match month {
-        2 if year.rem_euclid(4) == 0 && (year.rem_euclid(100) != 0 || year.rem_euclid(400) == 0) => 29,
-        2 => 28,
-        4 | 6 | 9 | 11 => 30,
-        _ => 31,
-    }
-}
 
 /// Adds months to a date. The day is clamped to the last day of the resulting month.
 pub(crate) fn add_months(days: i64, months: i64) -> i64 {

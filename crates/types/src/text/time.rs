@@ -3,21 +3,12 @@
 //! Parsing follows Java's default (smart) resolver: February 30 is the last day of the month, and `24:00:00`
 //! is the following midnight.
 
+pub(crate) use streamkeeper_text::calendar::days_in_month;
 pub use streamkeeper_text::calendar::{civil_from_days, days_from_civil};
 
 use super::digits::write_padded;
 
 pub const DAY_MS: i64 = 86_400_000;
-
-#[inline]
-pub(crate) fn days_in_month(year: i64, month: u32) -> u32 {
-    match month {
-        2 if year % 4 == 0 && (year % 100 != 0 || year % 400 == 0) => 29,
-        2 => 28,
-        4 | 6 | 9 | 11 => 30,
-        _ => 31,
-    }
-}
 
 #[inline]
 fn parse_two_digits(text: &[u8], at: usize) -> Option<u32> {

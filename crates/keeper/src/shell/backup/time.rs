@@ -1,5 +1,7 @@
 //! Parses the UTC timestamps that `restore --to` accepts.
 
+use streamkeeper_text::calendar::{days_from_civil, days_in_month};
+
 /// Parses a UTC time such as `2026-12-24T18:00:00Z` into ms since 1970. The seconds, their fraction and `Z`
 /// are optional, and a space may replace `T`.
 pub(super) fn parse(text: &str) -> Option<i64> {
@@ -13,7 +15,7 @@ pub(super) fn parse(text: &str) -> Option<i64> {
     })?;
     let is_valid = (1970..=9999).contains(&year)
         && (1..=12).contains(&month)
-        && (1..=days_of_month(year, month)).contains(&day)
+        && (1..=i64::from(days_in_month(year, month as u32))).contains(&day)
         && hour < 24
         && minute < 60
         && second < 60
@@ -23,11 +25,7 @@ pub(super) fn parse(text: &str) -> Option<i64> {
     }
 
     let milliseconds = format!("{fraction:0<3}").get(..3)?.parse::<u16>().ok()?;
-    let years = year - 1970;
-    // The leap days from 1970 to the end of the previous year.
-    let leap_days = (year - 1) / 4 - (year - 1) / 100 + (year - 1) / 400 - 477;
-    let days =
-        years * 365 + leap_days + (1..month).map(|month| days_of_month(year, month)).sum::<i64>() + day - 1;
+    let days = days_from_civil(year, month as u32, day as u32);
     Some((((days * 24 + hour) * 60 + minute) * 60 + second) * 1000 + i64::from(milliseconds))
 }
 
@@ -36,15 +34,6 @@ fn numbers<const N: usize>(text: &str, separator: char) -> Option<[i64; N]> {
         |part: &str| if part.starts_with('+') { None } else { part.parse::<u16>().ok().map(i64::from) };
     let numbers: Option<Vec<i64>> = text.split(separator).map(number).collect();
     numbers?.try_into().ok()
-}
-
-fn days_of_month(year: i64, month: i64) -> i64 {
-    match month {
-        2 if year % 4 == 0 && (year % 100 != 0 || year % 400 == 0) => 29,
-        2 => 28,
-        4 | 6 | 9 | 11 => 30,
-        _ => 31,
-    }
 }
 
 #[cfg(test)]
