@@ -119,9 +119,7 @@ pub(crate) fn sign_message(key: &hmac::Key, message: &[u8]) -> String {
 
 /// Verifies a message's signature.
 pub(crate) fn verify_signature(key: &hmac::Key, message: &[u8], signature: &[u8]) -> bool {
-    let pairs = signature.chunks(2).map(|pair| std::str::from_utf8(pair).unwrap_or_default());
-    let tag: Vec<u8> = pairs.map_while(|pair| u8::from_str_radix(pair, 16).ok()).collect();
-    hmac::verify(key, message, &tag).is_ok()
+    hex::decode(signature).is_ok_and(|tag| hmac::verify(key, message, &tag).is_ok())
 }
 
 #[cfg(test)]

@@ -80,7 +80,10 @@ impl Signer<'_> {
         };
         let scope = self.scope();
         let key = scope.split('/').fold(format!("AWS4{}", self.keys.secret_key).into_bytes(), mac);
-        hex(&mac(key, &format!("{ALGORITHM}\n{}\n{scope}\n{}", self.time(), sha256(canonical_request))))
+        hex::encode(mac(
+            key,
+            &format!("{ALGORITHM}\n{}\n{scope}\n{}", self.time(), sha256(canonical_request)),
+        ))
     }
 }
 
@@ -115,14 +118,7 @@ fn encode_strictly(text: &str) -> String {
 
 /// The SHA-256 digest of a text, in hexadecimal.
 pub(crate) fn sha256(text: &str) -> String {
-    hex(digest::digest(&digest::SHA256, text.as_bytes()).as_ref())
-}
-
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().fold(String::new(), |mut text, byte| {
-        let _ = write!(text, "{byte:02x}");
-        text
-    })
+    hex::encode(digest::digest(&digest::SHA256, text.as_bytes()))
 }
 
 /// The expected signatures are those of AWS's Signature Version 4 test suite.

@@ -203,7 +203,7 @@ impl Signer {
         if action == Some(RetryAction::Credentials) && is_used(&credential) {
             return false;
         }
-        let digest = header("x-amz-content-sha256").and_then(decode_hex);
+        let digest = header("x-amz-content-sha256").and_then(|digits| hex::decode(digits).ok());
         let signer = AwsAuthorizer::new(&credential, "s3", &self.region).with_sign_payload(digest.is_some());
         request.headers_mut().remove(TOKEN);
         signer.try_authorize(request, digest.as_deref()).is_ok()
@@ -211,12 +211,6 @@ impl Signer {
 }
 
 const TOKEN: &str = "x-amz-security-token";
-
-/// Decodes a hex string; `None` if it is invalid.
-fn decode_hex(digits: &str) -> Option<Vec<u8>> {
-    let pairs = (0..digits.len()).step_by(2).map(|at| u8::from_str_radix(digits.get(at..at + 2)?, 16).ok());
-    pairs.collect()
-}
 
 #[cfg(test)]
 mod tests {

@@ -1,7 +1,5 @@
 //! Formats a certificate's subject like Java's `X500Principal.getName()` (RFC 2253).
 
-use std::fmt::Write;
-
 use streamkeeper_net::certificates::x509::{Attribute, Certificate, Name};
 
 use super::der::{Der, dotted};
@@ -27,9 +25,7 @@ fn attribute(attribute: Attribute<'_>) -> Option<String> {
         Some(value) => write_escaped(&mut text, &value),
         None => {
             text.push('#');
-            for byte in attribute.value {
-                write!(text, "{byte:02x}").ok()?;
-            }
+            text.push_str(&hex::encode(attribute.value));
         }
     }
     Some(text)
@@ -106,10 +102,8 @@ pub fn is_name(text: &str) -> bool {
 }
 
 fn is_valid_value(value: &str) -> bool {
-    if let Some(hex) = value.strip_prefix('#') {
-        let digit = |at: usize| hex.get(at..at + 2).and_then(|digits| u8::from_str_radix(digits, 16).ok());
-        let bytes: Option<Vec<u8>> = (0..hex.trim_end().len()).step_by(2).map(digit).collect();
-        return bytes.is_some_and(|bytes| Der(&bytes).value().is_some());
+    if let Some(digits) = value.strip_prefix('#') {
+        return hex::decode(digits.trim_end()).is_ok_and(|bytes| Der(&bytes).value().is_some());
     }
     let (quoted, rest) = match value.strip_prefix('"') {
         Some(rest) => (true, rest),
@@ -190,10 +184,7 @@ mod tests {
             ("300f310d300b06035504031c0400000061", "CN=#1c0400000061"),
             ("3000", ""),
         ] {
-            let bytes: Vec<u8> = (0..encoded.len())
-                .step_by(2)
-                .map(|at| u8::from_str_radix(&encoded[at..at + 2], 16).unwrap())
-                .collect();
+            let bytes = hex::decode(encoded).unwrap();
             assert_eq!(name(Name(&bytes)).as_deref(), Some(text));
             for cut in 0..bytes.len() {
                 assert_eq!(name(Name(&bytes[..cut])), None);

@@ -179,10 +179,8 @@ pub(crate) fn samples<T: Serialize + DeserializeOwned + Debug>(is_released: impl
     loop {
         // A released message that cannot be sampled is missing from the snapshot, which fails the test.
         if let Some(value) = T::deserialize(&mut sampler).ok().filter(&is_released) {
-            for byte in postcard::to_extend(&value, Vec::new()).expect("encodable") {
-                write!(lines, "{byte:02x}").expect("in memory");
-            }
-            writeln!(lines, " {value:?}").expect("in memory");
+            let bytes = postcard::to_extend(&value, Vec::new()).expect("encodable");
+            writeln!(lines, "{} {value:?}", hex::encode(bytes)).expect("in memory");
         }
         if !sampler.advance() {
             return lines;

@@ -49,9 +49,8 @@ pub struct ChannelId {
 impl fmt::Display for ChannelId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { job, generation, edge, producer, consumer } = self;
-        write!(f, "edge {edge} from subtask {producer} to {consumer} of job ")?;
-        job.iter().try_for_each(|byte| write!(f, "{byte:02x}"))?;
-        write!(f, ", generation {generation}")
+        let job = hex::encode(job);
+        write!(f, "edge {edge} from subtask {producer} to {consumer} of job {job}, generation {generation}")
     }
 }
 

@@ -24,8 +24,7 @@ mod tests {
     /// `new Random(0x100000000000001L ^ 0XB3415C00L).nextBytes(new byte[16])` in Java 17.
     #[test]
     fn session_password_matches_java() {
-        let hex: String =
-            super::of_session(0x0100_0000_0000_0001).iter().map(|byte| format!("{byte:02x}")).collect();
-        assert_eq!(hex, "054cc74a37327db215e702e20c73f005");
+        let password = super::of_session(0x0100_0000_0000_0001);
+        assert_eq!(hex::encode(password), "054cc74a37327db215e702e20c73f005");
     }
 }

@@ -227,9 +227,7 @@ fn apache_zookeeper_directories_are_recovered() {
             let Store { tree, sessions, .. } = Store::open(&disk).unwrap();
             let mut found = BTreeMap::new();
             for node in tree.get("/").unwrap().subtree() {
-                let data = node.data().map_or("null".to_string(), |data| {
-                    data.iter().map(|byte| format!("{byte:02x}")).collect()
-                });
+                let data = node.data().map_or("null".to_string(), hex::encode);
                 let stat = node.stat();
                 let stat = [
                     stat.czxid,

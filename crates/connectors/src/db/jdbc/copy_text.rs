@@ -96,10 +96,8 @@ fn write_value(cells: &TypedArray<'_>, row: usize, out: &mut Vec<u8>) -> Operato
     match cells {
         TypedArray::Text(c) => write_text(c.value(row).as_bytes(), out),
         TypedArray::Binary(c) => {
-            const DIGITS: &[u8; 16] = b"0123456789abcdef";
             out.extend_from_slice(b"\\\\x");
-            let digits = c.value(row).iter().flat_map(|byte| [byte >> 4, byte & 15]);
-            out.extend(digits.map(|digit| DIGITS[usize::from(digit)]));
+            super::append_hex(c.value(row), out);
         }
         // Spelled out, so that the value can also be read back from a text column.
         TypedArray::Boolean(c) => out.extend_from_slice(if c.value(row) { b"true" } else { b"false" }),

@@ -85,6 +85,13 @@ fn csv_options() -> CsvOptions {
     CsvOptions { null_literal: Some(NULL.into()), scientific: false, ..CsvOptions::default() }
 }
 
+/// Appends two lowercase hex digits for each byte.
+fn append_hex(bytes: &[u8], out: &mut Vec<u8>) {
+    let start = out.len();
+    out.resize(start + 2 * bytes.len(), 0);
+    hex::encode_to_slice(bytes, &mut out[start..]).expect("there is room for two digits per byte");
+}
+
 const OPTIONS: &[OptionSpec] = &[
     text(
         "url",

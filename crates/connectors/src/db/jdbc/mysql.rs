@@ -12,7 +12,7 @@ use streamkeeper_types::text::time::{TimestampFormat, write_date, write_time, wr
 use super::condition::{Constant, DatabaseColumnType, SqlBounds};
 use super::dialect::{Dialect, JdbcWriteTarget, LookupQuery, Rows, Session};
 use super::mysql_lookup::{Collations, collations, lookup_query};
-use super::{NULL, mysql_writer};
+use super::{NULL, append_hex, mysql_writer};
 use crate::db::mysql::client::{Address, Connection, Value};
 use crate::db::{DatabaseError, TargetServerType};
 
@@ -324,9 +324,8 @@ fn write_text_literal(text: &[u8], out: &mut Vec<u8>) {
 }
 
 fn write_hex(bytes: &[u8], out: &mut Vec<u8>) {
-    const DIGITS: &[u8; 16] = b"0123456789abcdef";
     out.extend_from_slice(b"x'");
-    out.extend(bytes.iter().flat_map(|byte| [byte >> 4, byte & 15]).map(|digit| DIGITS[usize::from(digit)]));
+    append_hex(bytes, out);
     out.push(b'\'');
 }
 

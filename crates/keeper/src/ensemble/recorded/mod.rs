@@ -57,15 +57,14 @@ fn read(name: &str) -> Vec<RecordedPacket> {
     lines
         .map(|line| {
             let fields: Vec<&str> = line.split(' ').collect();
-            let hex = fields.get(6).copied().unwrap_or_default();
-            let byte = |at| u8::from_str_radix(&hex[at..at + 2], 16).unwrap();
+            let digits = fields.get(6).copied().unwrap_or_default();
             RecordedPacket {
                 from: fields[1].parse().unwrap(),
                 to: fields[2].parse().unwrap(),
                 to_quorum_port: fields[3] == "quorum",
                 connection: fields[4].parse().unwrap(),
                 kind: fields[5].to_owned(),
-                bytes: (0..hex.len()).step_by(2).map(byte).collect(),
+                bytes: hex::decode(digits).unwrap(),
             }
         })
         .collect()
@@ -134,7 +133,7 @@ fn wire_packets(packet: &Packet) -> Vec<String> {
 fn text(bytes: &[u8]) -> String {
     let kind = i32::from_be_bytes(bytes[..4].try_into().unwrap());
     let zxid = i64::from_be_bytes(bytes[4..12].try_into().unwrap());
-    let data: String = bytes[12..].iter().map(|byte| format!("{byte:02x}")).collect();
+    let data = hex::encode(&bytes[12..]);
     format!("{kind} {zxid:x} {data}")
 }
 

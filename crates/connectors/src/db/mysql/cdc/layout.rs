@@ -384,9 +384,8 @@ fn parse_column(mut words: TokenCursor<'_>, table_charset: &str) -> Option<(Colu
 
 fn label(argument: TokenCursor<'_>) -> Option<String> {
     match argument.0 {
-        [Token::Word(x), Token::Quoted(hex)] if x.eq_ignore_ascii_case("x") => {
-            let byte = |pair: &[u8]| u8::from_str_radix(std::str::from_utf8(pair).ok()?, 16).ok();
-            String::from_utf8(hex.as_bytes().chunks(2).map(byte).collect::<Option<_>>()?).ok()
+        [Token::Word(x), Token::Quoted(digits)] if x.eq_ignore_ascii_case("x") => {
+            String::from_utf8(hex::decode(digits.as_bytes()).ok()?).ok()
         }
         [.., Token::Word(text) | Token::Quoted(text)] => Some(text.trim_end_matches(' ').to_owned()),
         _ => None,

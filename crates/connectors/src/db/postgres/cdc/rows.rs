@@ -84,13 +84,13 @@ fn push_text(column: &mut Column, text: &[u8]) -> bool {
             _ => return false,
         },
         Column::Binary(column) => {
-            let digit = |byte: &u8| char::from(*byte).to_digit(16).map(|digit| digit as u8);
             let Some(digits) = text.strip_prefix(b"\\x") else { return false };
-            if digits.len() % 2 == 1 || !digits.iter().all(u8::is_ascii_hexdigit) {
+            let start = column.values.len();
+            column.values.resize(start + digits.len() / 2, 0);
+            if hex::decode_to_slice(digits, &mut column.values[start..]).is_err() {
+                column.values.truncate(start);
                 return false;
             }
-            let byte = |pair: &[u8]| pair.iter().filter_map(digit).fold(0, |byte, digit| byte << 4 | digit);
-            column.values.extend(digits.chunks(2).map(byte));
             column.close();
         }
         Column::Timestamp { values, per_second, .. } => {
