@@ -352,10 +352,9 @@ mod tests {
     use streamkeeper_dataflow::time::MIN_WATERMARK;
 
     use super::*;
-    use crate::jobmanager::view::WAITS_FOR_SLOTS;
     use crate::jobmanager::view::{
         CheckpointHistory, CheckpointOutcome, CheckpointSettingsView, CheckpointView, SubtaskView,
-        VertexDescription, VertexView, view_from_documents,
+        VertexDescription, VertexView, WAITS_FOR_SLOTS, view_from_documents,
     };
 
     const SECOND: i64 = 1_000;

@@ -242,7 +242,7 @@ pub(crate) fn send_welcome(stream: &mut Stream, welcome: &Welcome) -> io::Result
 /// When the JobManager does not respond, or rejects the connection with a reason.
 pub(crate) fn connect(address: &str, tls: &RpcTls, hello: &Hello) -> io::Result<(Stream, u64)> {
     try_connect(address, tls, hello).inspect_err(|error| {
-        // A non-leader also rejects connections, so check the reason. The released protocol has only its text.
+        // A non-leader also rejects connections, so check the reason, which the protocol sends as text.
         let refused =
             Some(error.to_string()).filter(|reason| reason == tls_mismatch::explain_side(TlsSide::There));
         if let Some(reason) = tls_mismatch::explain(error).or(refused) {
