@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use futures_core::Stream;
 use streamkeeper_dataflow::batch::Records;
-use streamkeeper_dataflow::config::{Config, file, state_memory};
+use streamkeeper_dataflow::config::{Config, RECOVERY_PATH, file, state_memory};
 use streamkeeper_dataflow::graph::{JobGraph, SourceNode};
 use streamkeeper_dataflow::job::{JobHandle, JobStatus, launch};
 use streamkeeper_dataflow::live_config::ConfigSnapshot;
@@ -499,8 +499,7 @@ impl StreamExecutionEnvironment {
         let graph = self.take_graph()?;
         let mut config = self.config.borrow().clone();
         if let Some(from) = self.from_checkpoint.borrow_mut().take() {
-            let key = "execution.state-recovery.path";
-            config.set(key, &from.display().to_string()).map_err(Error::Configuration)?;
+            config.set(RECOVERY_PATH, &from.display().to_string()).map_err(Error::Configuration)?;
         }
 
         let settings = config.job_of(&graph).0;

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use streamkeeper_dataflow::Error;
-use streamkeeper_dataflow::config::state_memory;
+use streamkeeper_dataflow::config::{RECOVERY_PATH, state_memory};
 use streamkeeper_dataflow::job::{JobHandle, JobStatus, VertexProgress, launch};
 use streamkeeper_dataflow::max_parallelism;
 use streamkeeper_dataflow::spill::memory::StateMemory;
@@ -351,7 +351,7 @@ pub(crate) fn configuration(args: &SqlArgs) -> Result<Config, Failure> {
     };
     if let Some(path) = &args.from_checkpoint {
         // The restored state determines the plan version.
-        set(&mut config, "execution.state-recovery.path", &path.display().to_string())?;
+        set(&mut config, RECOVERY_PATH, &path.display().to_string())?;
     }
     if let Some(parallelism) = args.parallelism {
         set(&mut config, "parallelism.default", &parallelism.to_string())?;

@@ -6,6 +6,8 @@
 
 use std::path::Path;
 
+use streamkeeper_dataflow::config::RECOVERY_PATH;
+
 /// How an option or configuration key is translated for Flink.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum OptionTranslation {
@@ -47,7 +49,7 @@ pub(crate) const LIBRARY_CLUSTER_PATH: &str = "streamkeeper.cluster-path";
 const DIRECTORY_KEYS: [&str; 7] = [
     "execution.checkpointing.dir",
     "execution.checkpointing.savepoint-dir",
-    "execution.state-recovery.path",
+    RECOVERY_PATH,
     "savepoints.state.backend.fs.dir",
     "state.backend.fs.checkpointdir",
     "state.checkpoints.dir",

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use streamkeeper_coordination::jobs::{CheckpointPointer, Job, JobsView};
 use streamkeeper_coordination::layout::JobPart;
 use streamkeeper_dataflow::checkpoint::location::{RestoreSource, find};
-use streamkeeper_dataflow::config::without_scheme;
+use streamkeeper_dataflow::config::{RECOVERY_PATH, without_scheme};
 
 use crate::jobmanager::documents::AssignmentDetails;
 
@@ -177,7 +177,7 @@ fn add_job_claims(id: &str, job: &Job, claims: &mut BTreeMap<LineageLocation, Li
     }
 
     let configuration = job.spec.as_ref().map(|spec| &spec.value.configuration);
-    let recovery = configuration.and_then(|configuration| configuration.get("execution.state-recovery.path"));
+    let recovery = configuration.and_then(|configuration| configuration.get(RECOVERY_PATH));
     // A savepoint belongs to no lineage.
     let restore_source = recovery.and_then(|path| find(&directory(path)).ok());
     if let Some(RestoreSource::Checkpoint(source)) = restore_source {

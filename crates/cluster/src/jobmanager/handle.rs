@@ -15,7 +15,7 @@ use streamkeeper_dataflow::checkpoint::inherit::StateCompatibility;
 use streamkeeper_dataflow::checkpoint::location::{RestoreSource, find};
 use streamkeeper_dataflow::checkpoint::savepoint;
 use streamkeeper_dataflow::checkpoint::storage::CheckpointStorage;
-use streamkeeper_dataflow::config::parse_directory;
+use streamkeeper_dataflow::config::{RECOVERY_PATH, parse_directory};
 use streamkeeper_dataflow::element::CheckpointId;
 use streamkeeper_dataflow::graph::JobGraph;
 use streamkeeper_dataflow::job::trigger::Trigger;
@@ -27,7 +27,6 @@ use super::catalog::CatalogCache;
 use super::dispatcher;
 use super::dispatcher::operations::{Operation, OperationKind};
 use super::documents::desired::{self, UpgradeRequest};
-use super::documents::retained_spec;
 use super::event::Event;
 use super::job::messages::TriggerPurpose;
 use super::key_groups;
@@ -161,7 +160,7 @@ impl JobManagerHandle {
         // The job's statements can set the path too.
         let path = match &planned {
             Ok(plan) => plan.settings.recovery_path.clone(),
-            Err(_) => spec.configuration.get(retained_spec::PATH).and_then(|path| parse_directory(path).ok()),
+            Err(_) => spec.configuration.get(RECOVERY_PATH).and_then(|path| parse_directory(path).ok()),
         };
         match path.map(|path| plan_version::inherit_from_path(planner, spec, &path)) {
             Some(Ok(true)) => planned = key_groups::plan_submission(planner, spec, &existing),

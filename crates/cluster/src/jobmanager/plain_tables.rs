@@ -5,12 +5,13 @@
 
 use streamkeeper_coordination::catalog::{CatalogObject, CatalogStore, Change};
 use streamkeeper_coordination::jobs::{Job, JobSpec};
+use streamkeeper_dataflow::config::RECOVERY_PATH;
 use streamkeeper_dataflow::queryable::TableName;
 use streamkeeper_dataflow::queryable::writes::TableHost;
 use streamkeeper_dataflow::sql_state::SqlState;
 use streamkeeper_zookeeper::block_on;
 
-use super::documents::retained_spec::{self, PATH};
+use super::documents::retained_spec;
 use super::handle::JobManagerHandle;
 use crate::error::{Error, Result};
 use crate::job_id::JobId;
@@ -145,8 +146,9 @@ impl JobManagerHandle {
         let latest = at.latest().map(|latest| format!("{}/{}/chk-{latest}", at.directory, at.lineage));
         // With neither a checkpoint nor a retained spec, it is unknown whether the job started from restored
         // rows.
-        let Some(from) =
-            latest.map(Some).or_else(|| Some(retained_spec::load(result)?.configuration.remove(PATH)))
+        let Some(from) = latest
+            .map(Some)
+            .or_else(|| Some(retained_spec::load(result)?.configuration.remove(RECOVERY_PATH)))
         else {
             let reason = "its job has ended without a checkpoint: restore the table from a backup".to_owned();
             return Err(Error::InvalidObject { object: table.to_string(), reason });

@@ -4,10 +4,11 @@
 
 use streamkeeper_coordination::catalog::CatalogStore;
 use streamkeeper_coordination::jobs::JobSpec;
+use streamkeeper_dataflow::config::RECOVERY_PATH;
 use streamkeeper_dataflow::queryable::TableName;
 use streamkeeper_zookeeper::block_on;
 
-use super::documents::retained_spec::{self, PATH};
+use super::documents::retained_spec;
 use super::handle::JobManagerHandle;
 use crate::error::Result;
 use crate::job_id::JobId;
@@ -43,8 +44,8 @@ impl JobManagerHandle {
             let is_independent = |current: JobSpec| {
                 // A later job that starts from a savepoint reads the replication slots recorded in the
                 // savepoint.
-                let may_resume =
-                    current.configuration.contains_key(PATH) && current.submitted_ms >= spec.submitted_ms;
+                let may_resume = current.configuration.contains_key(RECOVERY_PATH)
+                    && current.submitted_ms >= spec.submitted_ms;
                 generation::of(&current) != generation::of(spec) && !may_resume
             };
             if current == job || !self.spec_of(current)?.is_some_and(is_independent) {

@@ -14,9 +14,10 @@ use std::time::{Duration, Instant};
 
 use streamkeeper_coordination::catalog::{Catalog, CatalogObject, Change};
 use streamkeeper_coordination::jobs::{Job, JobState, JobsView};
+use streamkeeper_dataflow::config::RECOVERY_PATH;
 use streamkeeper_dataflow::queryable::{ExpectedSchema, ShardError, ShardQuery, TableName};
 
-use super::documents::retained_spec::{self, PATH};
+use super::documents::retained_spec;
 use super::handle::JobManagerHandle;
 use super::tables::NextRefreshJob;
 use crate::error::Result;
@@ -210,7 +211,7 @@ fn has_failed_with_rows(job: &Job) -> bool {
     failed.is_some_and(|result| {
         retained_spec::load(result).is_some_and(|spec| {
             TableMarker::of(&spec).is_some_and(|marker| !marker.is_suspended)
-                && (result.checkpoint.latest().is_some() || spec.configuration.contains_key(PATH))
+                && (result.checkpoint.latest().is_some() || spec.configuration.contains_key(RECOVERY_PATH))
         })
     })
 }

@@ -14,11 +14,12 @@ use std::time::{Duration, Instant};
 use streamkeeper_coordination::Error as Coordination;
 use streamkeeper_coordination::catalog::{CatalogObject, CatalogStore, Change};
 use streamkeeper_coordination::jobs::{Job, JobSpec, JobState, JobStore};
+use streamkeeper_dataflow::config::RECOVERY_PATH;
 use streamkeeper_dataflow::queryable::TableName;
 use streamkeeper_zookeeper::block_on;
 
 use super::documents::desired::{self, UpgradeRequest, UpgradeState};
-use super::documents::retained_spec::{self, PATH};
+use super::documents::retained_spec;
 use super::handle::JobManagerHandle;
 use crate::error::{Error, Result};
 use crate::job_id::JobId;
@@ -140,7 +141,7 @@ impl JobManagerHandle {
 
         // For a plain table, a request discards the rows, or restores them from a snapshot.
         if !is_materialized(content) {
-            if let Some(path) = order.settings.get(PATH) {
+            if let Some(path) = order.settings.get(RECOVERY_PATH) {
                 let job = JobId::random();
                 jobs.started.push((table.clone(), job));
                 *content = self.submit_plain_job(&table, content, job, Some(path))?;
@@ -257,7 +258,7 @@ impl JobManagerHandle {
         spec: JobSpec,
         order: &RefreshRequest,
     ) -> Result<NextRefreshJob> {
-        if order.settings.contains_key(PATH) {
+        if order.settings.contains_key(RECOVERY_PATH) {
             return Ok(NextRefreshJob::New(Box::new(spec)));
         }
         if known.result.is_none() {
@@ -271,14 +272,15 @@ impl JobManagerHandle {
             return Err(table_error(
                 table,
                 format!(
-                    "its job was stopped: RESUME WITH ('{PATH}' = '…') resumes from a savepoint, and \
+                    "its job was stopped: RESUME WITH ('{RECOVERY_PATH}' = '…') resumes from a savepoint, and \
                      REFRESH recomputes the table"
                 ),
             ));
         }
         let at = &result.checkpoint;
         let from = at.latest().map(|latest| format!("{}/{}/chk-{latest}", at.directory, at.lineage));
-        let began = retained_spec::load(&result).and_then(|mut spec| spec.configuration.remove(PATH));
+        let began =
+            retained_spec::load(&result).and_then(|mut spec| spec.configuration.remove(RECOVERY_PATH));
         Ok(NextRefreshJob::New(Box::new(retained_spec::for_rerun(spec, from.or(began).as_deref()))))
     }
 
@@ -311,7 +313,8 @@ impl JobManagerHandle {
             return Ok(false);
         }
         let heir = named.map(|named| self.documents(named)).transpose()?.flatten().and_then(|heir| heir.spec);
-        let discards = discards && !heir.is_some_and(|spec| spec.value.configuration.contains_key(PATH));
+        let discards =
+            discards && !heir.is_some_and(|spec| spec.value.configuration.contains_key(RECOVERY_PATH));
         match block_on(
             JobStore::new(self.cluster().clone()).desire(&job.to_string(), &desired::cancelled(discards)),
         ) {
@@ -354,7 +357,8 @@ fn references(object: &CatalogObject, job: JobId) -> bool {
 /// Whether the job has rows to serve, now or after a restart.
 fn has_rows(job: &Job) -> bool {
     let has_checkpoint = job.checkpoint.as_ref().is_some_and(|pointer| pointer.value.latest().is_some());
-    let is_restored = job.spec.as_ref().is_some_and(|spec| spec.value.configuration.contains_key(PATH));
+    let is_restored =
+        job.spec.as_ref().is_some_and(|spec| spec.value.configuration.contains_key(RECOVERY_PATH));
     job.result.is_none() && (has_checkpoint || is_restored)
 }
 
@@ -374,7 +378,7 @@ fn next_spec(table: &TableName, known: Option<&Job>, order: &RefreshRequest) -> 
         None => order.spec.clone(),
     };
     if order.wish != RefreshAction::Create {
-        spec.configuration.remove(PATH);
+        spec.configuration.remove(RECOVERY_PATH);
     }
     if !matches!(order.wish, RefreshAction::Suspend | RefreshAction::Resume)
         || known.is_none_or(|job| !is_running(job))

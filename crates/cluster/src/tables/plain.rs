@@ -7,12 +7,10 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 use streamkeeper_coordination::catalog::{CatalogObject, ObjectKind};
 use streamkeeper_coordination::jobs::{JobKind, JobSpec};
+use streamkeeper_dataflow::config::RECOVERY_PATH;
 use streamkeeper_dataflow::queryable::TableName;
 
 use super::{TableMarker, is_materialized, job_of};
-
-/// The setting that names the checkpoint or savepoint from which a job starts.
-const RECOVERY_PATH: &str = "execution.state-recovery.path";
 
 /// The key that marks the spec of a plain table's job.
 const PLAIN: &str = "plain";

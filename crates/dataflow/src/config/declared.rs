@@ -165,7 +165,7 @@ pub const JOBS: &[Setting] = &[
     setting("execution.checkpointing.mode", Kind::OneOf(&["EXACTLY_ONCE", "AT_LEAST_ONCE"]), "EXACTLY_ONCE", "checkpoints are exactly-once in both modes"),
     setting("execution.checkpointing.savepoint-dir", Kind::Directory, "", "default directory for savepoints").or_by(&["state.savepoints.dir", "savepoints.state.backend.fs.dir"])
         .otherwise("none; `savepoints` in the data directory of `standalone`"),
-    setting("execution.state-recovery.path", Kind::Directory, "", "checkpoint or savepoint to start from")
+    setting(RECOVERY_PATH, Kind::Directory, "", "checkpoint or savepoint to start from")
         .or_by(&["execution.savepoint.path"]),
     setting(
         "execution.state-recovery.claim-mode",

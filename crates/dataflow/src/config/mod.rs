@@ -71,6 +71,10 @@ pub const ZOOKEEPER_CONNECTION_TIMEOUT: &str = "high-availability.zookeeper.clie
 /// credentials.
 pub const ZOOKEEPER_ACL: &str = "high-availability.zookeeper.client.acl";
 
+/// Key of the checkpoint or savepoint from which a job starts.
+#[doc(hidden)]
+pub const RECOVERY_PATH: &str = "execution.state-recovery.path";
+
 /// Key of the checkpoint interval. 0 disables checkpoints.
 pub const CHECKPOINT_INTERVAL: &str = "execution.checkpointing.interval";
 
@@ -286,7 +290,7 @@ impl Config {
             },
             checkpoint_directory: self.directory("execution.checkpointing.dir"),
             savepoint_directory: self.directory("execution.checkpointing.savepoint-dir"),
-            recovery_path: self.directory("execution.state-recovery.path"),
+            recovery_path: self.directory(RECOVERY_PATH),
             allow_non_restored_state: is("execution.state-recovery.ignore-unclaimed-state", "true"),
             claim: is("execution.state-recovery.claim-mode", "CLAIM"),
             restart: self.restart_strategy(),

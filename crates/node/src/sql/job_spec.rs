@@ -11,7 +11,7 @@ use streamkeeper_cluster::tables::{RefreshAction, RefreshRequest, TableMarker};
 use streamkeeper_coordination::catalog::ObjectName;
 use streamkeeper_coordination::jobs::{JobKind, JobSpec};
 use streamkeeper_dataflow::config::secret::hidden;
-use streamkeeper_dataflow::config::{Config, is_of_zookeeper_client};
+use streamkeeper_dataflow::config::{Config, RECOVERY_PATH, is_of_zookeeper_client};
 use streamkeeper_dataflow::queryable::TableName;
 use streamkeeper_files::settings::is_setting;
 use streamkeeper_sql::session::{self, PlannedJob, RowsRequest, TableJob};
@@ -126,7 +126,7 @@ pub(super) fn refresh_request(name: &ObjectName, job: &TableJob) -> RefreshReque
 pub(super) fn rows_request(request: &RowsRequest) -> RefreshRequest {
     let mut settings = BTreeMap::new();
     if let RowsRequest::Restore(path) = request {
-        settings.insert("execution.state-recovery.path".to_owned(), path.clone());
+        settings.insert(RECOVERY_PATH.to_owned(), path.clone());
     }
     RefreshRequest { wish: RefreshAction::Create, settings, ..RefreshRequest::default() }
 }

@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 use streamkeeper_cluster::JobId;
 use streamkeeper_cluster::tables::plain::WriteMarker;
 use streamkeeper_coordination::jobs::JobSpec;
-use streamkeeper_dataflow::config::{CHECKPOINT_INTERVAL, Config};
+use streamkeeper_dataflow::config::{CHECKPOINT_INTERVAL, Config, RECOVERY_PATH};
 use streamkeeper_flink_client::EntryPoint;
 use streamkeeper_node::sql::job_files::set_script_directory;
 use streamkeeper_node::sql::job_spec;
@@ -187,9 +187,7 @@ fn apply_job_options(args: &RunArgs, config: &mut Config) -> Result<(), Failure>
     }
     args.recovery.apply(config)?;
     if let Some(path) = &args.from_savepoint {
-        config
-            .set("execution.state-recovery.path", &absolute_path(path)?.display().to_string())
-            .map_err(Failure::usage)?;
+        config.set(RECOVERY_PATH, &absolute_path(path)?.display().to_string()).map_err(Failure::usage)?;
     }
     Ok(())
 }

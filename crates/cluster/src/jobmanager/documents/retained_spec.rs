@@ -4,6 +4,7 @@
 
 use serde_json::Value;
 use streamkeeper_coordination::jobs::{JobKind, JobResult, JobSpec, JobState};
+use streamkeeper_dataflow::config::RECOVERY_PATH;
 
 use crate::tables::TableMarker;
 
@@ -13,8 +14,6 @@ const KEY: &str = "spec";
 /// Maximum size of a retained spec. A result holds other data too, and a thousand results are stored.
 const MAX_BYTES: usize = 64 << 10;
 
-/// The configuration key of the checkpoint or savepoint from which a job starts.
-pub(crate) const PATH: &str = "execution.state-recovery.path";
 const CLAIM: &str = "execution.state-recovery.claim-mode";
 const DEPRECATED_CLAIM: &str = "execution.savepoint-restore-mode";
 
@@ -43,7 +42,7 @@ pub(crate) fn is_retained(result: &JobResult) -> bool {
 pub(crate) fn for_rerun(spec: JobSpec, from: Option<&str>) -> JobSpec {
     let mut next = JobSpec { submitted_ms: 0, ..spec };
     if let Some(from) = from {
-        next.configuration.insert(PATH.to_owned(), from.to_owned());
+        next.configuration.insert(RECOVERY_PATH.to_owned(), from.to_owned());
         next.configuration.remove(CLAIM);
         next.configuration.remove(DEPRECATED_CLAIM);
     }
@@ -56,7 +55,7 @@ mod tests {
 
     #[test]
     fn unfinished_job_retains_its_spec_and_reruns_from_its_checkpoint() {
-        let configuration = [(PATH, "/old"), (CLAIM, "CLAIM"), ("parallelism.default", "2")];
+        let configuration = [(RECOVERY_PATH, "/old"), (CLAIM, "CLAIM"), ("parallelism.default", "2")];
         let configuration = configuration.map(|(key, value)| (key.to_owned(), value.to_owned())).into();
         let spec = JobSpec { name: "a".into(), submitted_ms: 5, configuration, ..JobSpec::default() };
         let spec = JobSpec { statements: vec!["INSERT".into()], ..spec };
@@ -73,7 +72,7 @@ mod tests {
         let from = for_rerun(spec.clone(), Some("/c/l/chk-7"));
         let keys: Vec<_> =
             from.configuration.iter().map(|(key, value)| (key.as_str(), value.as_str())).collect();
-        assert_eq!(keys, [(PATH, "/c/l/chk-7"), ("parallelism.default", "2")]);
+        assert_eq!(keys, [(RECOVERY_PATH, "/c/l/chk-7"), ("parallelism.default", "2")]);
         assert_eq!(for_rerun(spec.clone(), None).configuration, spec.configuration, "it begins as it did");
     }
 }

@@ -21,6 +21,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use sqlparser::ast::{ObjectName, Spanned};
 use sqlparser::tokenizer::Span;
+use streamkeeper_dataflow::config::RECOVERY_PATH;
 use streamkeeper_dataflow::graph::JobGraph;
 use streamkeeper_dataflow::max_parallelism;
 use streamkeeper_dataflow::queryable::TableName;
@@ -41,8 +42,6 @@ use crate::physical::{SessionRows, plan_plain_table};
 
 /// The lowest plan version at which every cluster process supports plain tables.
 const MIN_PLAN_VERSION: u32 = 3;
-
-const RESTORE_PATH: &str = "execution.state-recovery.path";
 
 /// An action on the rows of a cluster's plain table, which a statement requests in addition to its catalog
 /// change.
@@ -331,7 +330,8 @@ impl Session {
 
         match operation {
             AlterTable::Set(options)
-                if key.1 == Storage::Cluster && matches!(&options[..], [(key, _)] if key == RESTORE_PATH) =>
+                if key.1 == Storage::Cluster
+                    && matches!(&options[..], [(key, _)] if key == RECOVERY_PATH) =>
             {
                 self.plain.started.insert(table_name(&key));
                 self.plain

@@ -25,7 +25,9 @@ use std::time::{Duration, Instant};
 
 use serde_json::Value;
 use streamkeeper_cluster::JobId;
-use streamkeeper_dataflow::config::{CLUSTER_ID, Config, ZOOKEEPER_QUORUM, ZOOKEEPER_ROOT, file};
+use streamkeeper_dataflow::config::{
+    CLUSTER_ID, Config, RECOVERY_PATH, ZOOKEEPER_QUORUM, ZOOKEEPER_ROOT, file,
+};
 use streamkeeper_flink_client::EntryPoint;
 use streamkeeper_jvm::{Flink, bundled_jar, java_executable};
 use streamkeeper_net::blocking::{Body, Client, Request};
@@ -233,7 +235,7 @@ fn client_arguments(entry_point: &EntryPoint, settings: &Settings) -> Vec<OsStri
     let mut arguments: Vec<OsString> = vec!["run".into()];
     // Pass the recovery settings as options, because Flink's client overwrites the configured ones with its
     // options.
-    if let Some(path) = settings.get("execution.state-recovery.path") {
+    if let Some(path) = settings.get(RECOVERY_PATH) {
         arguments.extend(["--fromSavepoint".into(), path.into()]);
         if let Some(mode) = settings.get("execution.state-recovery.claim-mode") {
             arguments.extend(["--claimMode".into(), mode.into()]);
