@@ -6,7 +6,7 @@ use clap::Args;
 use streamkeeper_cli::Failure;
 use streamkeeper_keeper::bench::{Case, Options};
 
-/// What `streamkeeper bench keeper` is asked to do.
+/// The arguments of `streamkeeper bench keeper`.
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Each server runs in its own process on an empty directory, and the servers alternate for each case. CPU is \

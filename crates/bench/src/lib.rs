@@ -23,7 +23,7 @@ pub enum Commands {
     Model(model::ModelArgs),
 }
 
-/// What `streamkeeper bench` is asked to do: Nexmark, if nothing else.
+/// The arguments of `streamkeeper bench`. Without a subcommand, it runs Nexmark.
 #[derive(Args, Debug)]
 #[command(args_conflicts_with_subcommands = true)]
 struct BenchCommandArgs {

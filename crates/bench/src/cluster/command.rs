@@ -30,7 +30,7 @@ const FAULT_FREE_DURATION_S: u64 = 30;
 
 const PLAN_QUICK: &str = include_str!("plan-quick.txt");
 
-/// What `streamkeeper bench cluster` is asked to do.
+/// The arguments of `streamkeeper bench cluster`.
 #[derive(Args, Debug)]
 #[command(after_help = concat!("\
 Starts a temporary cluster (ZooKeeper, JobManagers, TaskManagers) on free ports and measures:

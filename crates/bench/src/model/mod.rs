@@ -25,7 +25,7 @@ use self::zab::Ensemble;
 /// The highest server id.
 const MAX_SERVERS: usize = 255;
 
-/// What `streamkeeper model` is asked to do.
+/// The arguments of `streamkeeper model`.
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Examples:

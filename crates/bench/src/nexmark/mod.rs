@@ -53,7 +53,7 @@ fn queries() -> Vec<Query> {
     include_str!("queries.sql").split("\n-- ").filter_map(parse).collect()
 }
 
-/// What `streamkeeper bench` is asked to do.
+/// The arguments of `streamkeeper bench nexmark`.
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Each query reads generated Nexmark events from CSV files and writes to `blackhole`, with a checkpoint \

@@ -5,7 +5,7 @@ use clap::{Args, ValueEnum};
 use crate::Failure;
 use crate::output::print;
 
-/// What `streamkeeper completion` is asked to do.
+/// The arguments of `streamkeeper completion`.
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Examples:

@@ -21,7 +21,7 @@ use crate::commands::cluster::{ClusterTarget, DocumentListEntry, DocumentStore};
 use crate::output::print;
 use crate::output::screen::print_message;
 
-/// What `streamkeeper config` is asked to do.
+/// The arguments of `streamkeeper config`.
 #[derive(Args, Debug)]
 #[command(after_help = "\
 SCOPE is <doc> (or shared/<doc>), job/<name>, cluster, or alerts. Jobs read documents with CONFIG('cluster', …), \

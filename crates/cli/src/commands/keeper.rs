@@ -11,7 +11,7 @@ use streamkeeper_keeper::server::Keeper;
 
 use crate::Failure;
 
-/// What `streamkeeper keeper` is asked to do.
+/// The arguments of `streamkeeper keeper`.
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Examples:

@@ -6,7 +6,7 @@ use clap::Args;
 
 use crate::Failure;
 
-/// What `streamkeeper manual` is asked to do.
+/// The arguments of `streamkeeper manual`.
 #[derive(Args, Debug)]
 pub(crate) struct ManualArgs {
     /// An existing directory to write the pages to.

@@ -36,7 +36,7 @@ use crate::resource_usage::{Usage, process_start_ms};
 /// Maximum size of a script.
 const MAX_SCRIPT_BYTES: u64 = 4 << 20;
 
-/// What `streamkeeper sql` is asked to do.
+/// The arguments of `streamkeeper sql`.
 #[derive(Args, Debug)]
 #[command(after_help = format!("\
 Configuration keys are the same as in Flink. Common keys:

@@ -17,7 +17,7 @@ use crate::output::print;
 /// The configuration key of the users file.
 const USERS_FILE_KEY: &str = "security.rest.users";
 
-/// What `streamkeeper user` is asked to do.
+/// The arguments of `streamkeeper user`.
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Each role includes the permissions of the previous one:

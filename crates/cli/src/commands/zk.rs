@@ -12,7 +12,7 @@ use crate::Failure;
 use crate::commands::cluster;
 use crate::output::screen;
 
-/// What `streamkeeper zk` is asked to do.
+/// The arguments of `streamkeeper zk`.
 #[derive(Args, Debug)]
 #[command(
     override_usage = Options::USAGE,

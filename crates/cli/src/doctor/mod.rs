@@ -44,7 +44,7 @@ use crate::commands::cluster::rest_address;
 use crate::commands::cluster::zookeeper;
 use crate::output::print;
 
-/// What `streamkeeper doctor` is asked to do.
+/// The arguments of `streamkeeper doctor`.
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Without options, checks the configured ZooKeeper ensemble and cluster. Each finding states the problem, \

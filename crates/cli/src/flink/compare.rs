@@ -33,7 +33,7 @@ use crate::output::{print, progress};
 const EXIT_DIFFERENT: u8 = 1;
 const EXIT_FAILED: u8 = 3;
 
-/// What `streamkeeper compare` is asked to do.
+/// The arguments of `streamkeeper compare`.
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Compares the final rows of each SELECT and of each INSERT's query, and shows the first differences. \

@@ -21,7 +21,7 @@ const OVERLAP_MS: i64 = 5_000;
 /// Number of printed events that are remembered for deduplication.
 const MAX_PRINTED: usize = 16_384;
 
-/// What `streamkeeper events` is asked to do.
+/// The arguments of `streamkeeper events`.
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Each JobManager records its own events. The JobManager that receives the request merges the events of all \

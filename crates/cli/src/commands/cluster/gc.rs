@@ -21,7 +21,7 @@ use crate::output::print;
 /// The REST path that lists the checkpoints that jobs still need.
 const NEEDED_CHECKPOINTS_PATH: &str = "/v1/streamkeeper/needed-checkpoints";
 
-/// What `streamkeeper gc` is asked to do.
+/// The arguments of `streamkeeper gc`.
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Scans execution.checkpointing.dir and the checkpoint directories of running and finished jobs for \

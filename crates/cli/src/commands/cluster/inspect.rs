@@ -19,7 +19,7 @@ use crate::Failure;
 use crate::output::print;
 use crate::output::results::grid::table;
 
-/// What `streamkeeper savepoint inspect` is asked to do.
+/// The arguments of `streamkeeper savepoint inspect`.
 #[derive(Args, Debug)]
 pub(crate) struct InspectArgs {
     /// A savepoint directory, a `chk-N` directory, or a checkpoint directory (uses its latest checkpoint).

@@ -16,7 +16,7 @@ use crate::doctor::replication_slots_in_script;
 use crate::output::numbers::size;
 use crate::output::print;
 
-/// What `streamkeeper list` is asked to do.
+/// The arguments of `streamkeeper list`.
 #[derive(Args, Debug)]
 pub(crate) struct ListArgs {
     #[command(flatten)]
@@ -283,7 +283,7 @@ fn describe_slow_checkpoint(checkpoint: &Value) -> Option<String> {
     Some(format!("  {} in progress for {seconds:.1} s: {phase}\n", int_field(checkpoint, "id")))
 }
 
-/// What `streamkeeper cancel` is asked to do.
+/// The arguments of `streamkeeper cancel`.
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Waits until the job has ended. Stuck tasks are abandoned after task.cancellation.timeout (3 min). Until \

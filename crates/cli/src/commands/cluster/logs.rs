@@ -27,7 +27,7 @@ const MAX_READ_BYTES: u64 = 16 << 20;
 /// The REST path of the leader's log files.
 const LEADER_PATH: &str = "/jobmanager";
 
-/// What `streamkeeper logs` is asked to do.
+/// The arguments of `streamkeeper logs`.
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Examples:

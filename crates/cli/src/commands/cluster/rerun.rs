@@ -9,7 +9,7 @@ use super::{ClusterTarget, configuration};
 use crate::Failure;
 use crate::output::print;
 
-/// What `streamkeeper rerun` is asked to do.
+/// The arguments of `streamkeeper rerun`.
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Resubmits the job's SQL under a new job ID and restores its latest checkpoint, so no row is lost or \

@@ -17,7 +17,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// After this long, the command prints what it is waiting for.
 const WAIT_NOTICE_DELAY: Duration = Duration::from_secs(2);
 
-/// What `streamkeeper rescale` is asked to do.
+/// The arguments of `streamkeeper rescale`.
 #[derive(Args, Debug)]
 #[command(after_help = "\
 The tasks pause after a checkpoint and resume at the new parallelism. State that stays with a task remains \

@@ -37,7 +37,7 @@ pub(crate) struct RoleArgs {
     set: Vec<String>,
 }
 
-/// What `streamkeeper standalone` is asked to do.
+/// The arguments of `streamkeeper standalone`.
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Runs a ZooKeeper server, a JobManager, a TaskManager and the REST API in one process. All data is stored \

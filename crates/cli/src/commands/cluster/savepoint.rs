@@ -22,7 +22,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// How many leader failovers an operation on a job survives.
 const MAX_LEADER_CHANGES: usize = 3;
 
-/// What `streamkeeper savepoint` is asked to do.
+/// The arguments of `streamkeeper savepoint`.
 #[derive(Args, Debug)]
 #[command(
     args_conflicts_with_subcommands = true,
@@ -67,7 +67,7 @@ struct DisposeArgs {
     target: ClusterTarget,
 }
 
-/// What `streamkeeper stop` is asked to do.
+/// The arguments of `streamkeeper stop`.
 #[derive(Args, Debug)]
 #[command(after_help = "\
 The sources stop reading, all output is committed, and the job ends as FINISHED. `streamkeeper run \
@@ -92,7 +92,7 @@ pub(crate) struct StopArgs {
     target: ClusterTarget,
 }
 
-/// What `streamkeeper checkpoint` is asked to do.
+/// The arguments of `streamkeeper checkpoint`.
 #[derive(Args, Debug)]
 pub(crate) struct CheckpointArgs {
     /// The job ID, or a unique prefix.

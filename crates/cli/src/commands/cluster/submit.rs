@@ -46,7 +46,7 @@ pub(super) const MAX_NOTICES: usize = 100;
 /// How often an awaited job's state is polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// What `streamkeeper run` is asked to do.
+/// The arguments of `streamkeeper run`.
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Each INSERT or statement set is a job. Tables and views that are not TEMPORARY are stored in the cluster's \

@@ -28,7 +28,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// After this long, the command prints what it is waiting for.
 const WAIT_NOTICE_DELAY: Duration = Duration::from_secs(10);
 
-/// What `streamkeeper upgrade` is asked to do.
+/// The arguments of `streamkeeper upgrade`.
 #[derive(Args, Debug)]
 #[command(after_help = "\
 The new version is first planned and checked against the job's latest checkpoint; a rejected upgrade does \

@@ -20,7 +20,7 @@ use crate::output::print;
 /// The REST path of alerts.
 const ALERTS_PATH: &str = "/v1/streamkeeper/alerts";
 
-/// What `streamkeeper alerts` is asked to do.
+/// The arguments of `streamkeeper alerts`.
 #[derive(Args, Debug)]
 #[command(args_conflicts_with_subcommands = true)]
 pub(crate) struct AlertsArgs {
