@@ -8,7 +8,9 @@ use std::net::{TcpListener, TcpStream};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use self::log::{NOT_LEADER, PartitionLog, Random};
+use streamkeeper_test_rounds::Random64;
+
+use self::log::{NOT_LEADER, PartitionLog};
 use crate::settings::Settings;
 use crate::wire::{Reader, Writer};
 
@@ -32,7 +34,7 @@ pub(crate) struct State {
     pub(crate) max_bytes: usize,
     pub(crate) logs: BTreeMap<i32, PartitionLog>,
     /// The random generator that injects errors, leader changes and closed connections.
-    pub(crate) faults: Option<Random>,
+    pub(crate) faults: Option<Random64>,
     /// Whether produce requests wait.
     pub(crate) is_paused: bool,
     /// The latest producer id.

@@ -12,6 +12,7 @@ use std::collections::BTreeMap;
 use std::process::ExitCode;
 use std::time::Duration;
 
+use streamkeeper_test_rounds::Random;
 use streamkeeper_zk_client::acl::{Acl, Acls, Id, OPEN_ACL_UNSAFE, perms};
 use streamkeeper_zk_client::client::{Client, Notification, Options, Reply, ResponseBody};
 use streamkeeper_zk_client::jute::Write;
@@ -34,31 +35,6 @@ const ODD_PATHS: [&str; 12] = [
     "/zookeeper",
     "/zookeeper/quota",
 ];
-
-/// A seeded random number generator (SplitMix64), which is reproducible on every platform.
-struct Random(u64);
-
-impl Random {
-    fn next(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut z = self.0;
-        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        z ^ (z >> 31)
-    }
-
-    fn below(&mut self, n: usize) -> usize {
-        (self.next() % n as u64) as usize
-    }
-
-    fn one_in(&mut self, n: usize) -> bool {
-        self.below(n) == 0
-    }
-
-    fn of<T: Copy>(&mut self, list: &[T]) -> T {
-        list[self.below(list.len())]
-    }
-}
 
 /// One random action of a session.
 #[derive(Debug, Clone)]
@@ -86,14 +62,14 @@ struct Generator {
 impl Generator {
     fn path(&mut self) -> String {
         if self.random.one_in(40) {
-            return self.random.of(&ODD_PATHS).to_owned();
+            return self.random.pick(&ODD_PATHS).to_owned();
         }
         let depth = 1 + self.random.below(3);
-        (0..depth).map(|_| format!("/{}", self.random.of(&NAMES))).collect()
+        (0..depth).map(|_| format!("/{}", self.random.pick(&NAMES))).collect()
     }
 
     fn version(&mut self) -> i32 {
-        self.random.of(&[-1, -1, -1, 0, 1, 2])
+        self.random.pick(&[-1, -1, -1, 0, 1, 2])
     }
 
     fn acls(&mut self) -> Acls {
@@ -119,15 +95,15 @@ impl Generator {
     fn create(&mut self) -> Request<'static> {
         let (op, flags, ttl_ms) = match self.random.below(16) {
             0 => (op::CREATE_CONTAINER, 4, -1),
-            1 => (op::CREATE_TTL, 5, self.random.of(&[1_000_000, 2_000_000, 0, -1, 1 << 41])),
+            1 => (op::CREATE_TTL, 5, self.random.pick(&[1_000_000, 2_000_000, 0, -1, 1 << 41])),
             2 => (op::CREATE_TTL, 6, 1_000_000),
-            3..7 => (op::CREATE2, self.random.of(&[0, 1, 2, 3]), -1),
-            7 => (self.random.of(&[op::CREATE, op::CREATE2]), self.random.of(&[4, 5, 6, 7, -1]), -1),
-            8 | 9 => (op::CREATE, self.random.of(&[1, 3]), -1),
+            3..7 => (op::CREATE2, self.random.pick(&[0, 1, 2, 3]), -1),
+            7 => (self.random.pick(&[op::CREATE, op::CREATE2]), self.random.pick(&[4, 5, 6, 7, -1]), -1),
+            8 | 9 => (op::CREATE, self.random.pick(&[1, 3]), -1),
             10 => (op::CREATE, 2, -1),
             _ => (op::CREATE, 0, -1),
         };
-        let data = self.random.of(&DATA);
+        let data = self.random.pick(&DATA);
         Request::Create(CreateRequest { op, path: self.path().into(), data, acl: self.acls(), flags, ttl_ms })
     }
 
@@ -137,7 +113,7 @@ impl Generator {
             5..8 => Request::Delete { path: self.path().into(), version: self.version() },
             8..11 => Request::SetData {
                 path: self.path().into(),
-                data: self.random.of(&DATA),
+                data: self.random.pick(&DATA),
                 version: self.version(),
             },
             _ => Request::Check { path: self.path().into(), version: self.version() },
@@ -179,7 +155,7 @@ impl Generator {
             // Use `/` for the root, because Apache counts it twice when its path is empty.
             73 => Request::GetAllChildrenNumber { path: if path.is_empty() { "/".into() } else { path } },
             74 => Request::GetEphemerals {
-                prefix: self.random.of(&[Some("/a"), Some("/"), Some(""), None]).map(Cow::from),
+                prefix: self.random.pick(&[Some("/a"), Some("/"), Some(""), None]).map(Cow::from),
             },
             75..78 => {
                 let part = |generator: &mut Self| match generator.random.one_in(2) {
@@ -192,15 +168,15 @@ impl Generator {
             }
             78 => Request::Sync { path },
             // Before 3.9, a connection could have only one kind of watch on a path (ZOOKEEPER-4466).
-            79..84 if self.version_39 => Request::AddWatch { path, mode: self.random.of(&[0, 1, 1, 0, 2]) },
+            79..84 if self.version_39 => Request::AddWatch { path, mode: self.random.pick(&[0, 1, 1, 0, 2]) },
             // Before 3.9 the check succeeded if any client watched the path.
             84..86 if self.version_39 => {
-                Request::CheckWatches { path, kind: self.random.of(&[1, 2, 3, 4, 5, 6]) }
+                Request::CheckWatches { path, kind: self.random.pick(&[1, 2, 3, 4, 5, 6]) }
             }
             // Watcher types 4 and 5 were added in 3.9.
             86..89 => Request::RemoveWatches {
                 path,
-                kind: self.random.of(if self.version_39 { &[1, 2, 3, 4, 5, 0] } else { &[1, 2, 3, 0] }),
+                kind: self.random.pick(if self.version_39 { &[1, 2, 3, 4, 5, 0] } else { &[1, 2, 3, 0] }),
             },
             89..91 => Request::SetWatches(SetWatches {
                 relative_zxid: self.zxid - self.random.below(40) as i64,
@@ -212,7 +188,7 @@ impl Generator {
             }),
             91 if self.version_39 => Request::WhoAmI,
             91 | 92 => {
-                let auth: &[u8] = self.random.of(&[b"u0:p0", b"u1:p1"]);
+                let auth: &[u8] = self.random.pick(&[b"u0:p0", b"u1:p1"]);
                 Request::Auth { scheme: "digest".into(), auth }
             }
             93 => Request::Reconfig(Default::default()),
@@ -235,7 +211,7 @@ impl Generator {
             }
             2 => {
                 body.int(1000);
-                Step::Raw(self.random.of(&[op::EXISTS, op::GET_CHILDREN2, op::GET_ACL, op::SYNC]), body)
+                Step::Raw(self.random.pick(&[op::EXISTS, op::GET_CHILDREN2, op::GET_ACL, op::SYNC]), body)
             }
             3 => Step::Raw(op::AUTH, {
                 body.int(0);

@@ -10,7 +10,7 @@ mod random;
 
 use std::ops::Range;
 
-pub use self::random::Random;
+pub use self::random::{Random, Random64, Xorshift, mix};
 
 /// The value of `STREAMKEEPER_SEEDS` at which each test runs its `long` count.
 const LONG_ROUND: u64 = 1000;

@@ -8,29 +8,14 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
+use streamkeeper_test_rounds::Random;
+
 use super::LeaderDocument;
 use super::core::{Action, Candidate, CandidateRole, ElectionSnapshot, Event};
 
 const CANDIDATES: usize = 3;
 const SEEDS: u64 = 5_000;
 const STEPS: usize = 600;
-
-/// A seeded random number generator (SplitMix64).
-struct Random(u64);
-
-impl Random {
-    fn next(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut z = self.0;
-        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        z ^ (z >> 31)
-    }
-
-    fn below(&mut self, n: usize) -> usize {
-        (self.next() % n as u64) as usize
-    }
-}
 
 #[derive(Debug, Clone)]
 enum Request {

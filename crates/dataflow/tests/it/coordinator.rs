@@ -16,30 +16,10 @@ use streamkeeper_dataflow::checkpoint::requests::{MAX_REQUESTS, Request, Request
 use streamkeeper_dataflow::element::{Barrier, BarrierKind, CheckpointId};
 use streamkeeper_dataflow::live_config::{ConfigDocument, ConfigSnapshot};
 use streamkeeper_dataflow::time::Timestamp;
+use streamkeeper_test_rounds::Random64;
 
 const SEEDS: u64 = 5_000;
 const STEPS: usize = 300;
-
-/// Splitmix64.
-struct Random(u64);
-
-impl Random {
-    fn next(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut z = self.0;
-        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        z ^ (z >> 31)
-    }
-
-    fn below(&mut self, n: u64) -> u64 {
-        self.next() % n
-    }
-
-    fn chance(&mut self, percent: u64) -> bool {
-        self.below(100) < percent
-    }
-}
 
 /// A checkpoint that was triggered and has not ended.
 struct PendingCheckpoint {
@@ -82,7 +62,7 @@ struct World {
 }
 
 impl World {
-    fn new(random: &mut Random) -> Self {
+    fn new(random: &mut Random64) -> Self {
         let config = CoordinatorConfig {
             interval_ms: random.chance(90).then(|| 1 + random.below(100) as i64),
             timeout_ms: 1 + random.below(200) as i64,
@@ -118,7 +98,7 @@ impl World {
     }
 
     /// Injects one random event.
-    fn inject_random_event(&mut self, random: &mut Random) -> Result<(), String> {
+    fn inject_random_event(&mut self, random: &mut Random64) -> Result<(), String> {
         match random.below(23) {
             0..=3 => {
                 self.now += random.below(30) as i64;
@@ -152,7 +132,7 @@ impl World {
         }
     }
 
-    fn request_checkpoint(&mut self, random: &mut Random) -> Result<(), String> {
+    fn request_checkpoint(&mut self, random: &mut Random64) -> Result<(), String> {
         self.last_request_id += 1;
         let savepoint = Some("dir".to_owned());
         let (kind, savepoint) = match random.below(12) {
@@ -415,7 +395,7 @@ fn checkpoint_config_change(world: &mut World) -> Result<(), String> {
 }
 
 fn run(seed: u64) -> World {
-    let mut random = Random(seed);
+    let mut random = Random64(seed);
     let mut world = World::new(&mut random);
     let mut outcome = (0..STEPS).try_for_each(|_| world.inject_random_event(&mut random));
     outcome = outcome.and_then(|()| checkpoint_config_change(&mut world));

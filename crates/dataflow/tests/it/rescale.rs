@@ -11,13 +11,14 @@ use streamkeeper_dataflow::executor::order::{Deployment, Inventory, Order, Repor
 use streamkeeper_dataflow::job::trigger::{Reply, Trigger};
 use streamkeeper_dataflow::job::workers::Adoption;
 use streamkeeper_dataflow::job::{JobHandle, JobStatus, StartMode};
+use streamkeeper_test_rounds::Xorshift;
 
 use crate::exactly_once::{Committed, PER_SPLIT, SPLITS, Setup, check, graph};
-use crate::workers::{Cluster, RESTARTS, Random, ReportEnvelope, start_single_worker};
+use crate::workers::{Cluster, RESTARTS, ReportEnvelope, start_single_worker};
 
 /// A run, as its leader sees it.
 struct Run {
-    random: Random,
+    random: Xorshift,
     cluster: Cluster,
     inbox: mpsc::Receiver<ReportEnvelope>,
     committed: Committed,
@@ -40,7 +41,7 @@ impl Run {
         let (reports, inbox) = mpsc::channel();
         let cluster = Cluster::start(graph(&setup, &committed), reports);
         let job = Some(cluster.lead(StartMode::Fresh, &committed, &setup));
-        let random = Random(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1);
+        let random = Xorshift(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1);
         Self { random, cluster, inbox, committed, setup, moves_only: false, job }
     }
 

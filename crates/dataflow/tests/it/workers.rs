@@ -25,6 +25,7 @@ use streamkeeper_dataflow::restart::RestartStrategy;
 use streamkeeper_dataflow::source::Source;
 use streamkeeper_dataflow::task::TaskId;
 use streamkeeper_dataflow::time::SystemClock;
+use streamkeeper_test_rounds::Xorshift;
 
 use crate::exactly_once::{Committed, Numbers, Setup, check, config, graph};
 
@@ -278,18 +279,6 @@ impl Cluster {
     }
 }
 
-/// A seeded random number generator (xorshift), for reproducible runs.
-pub(crate) struct Random(pub(crate) u64);
-
-impl Random {
-    pub(crate) fn below(&mut self, n: u64) -> u64 {
-        self.0 ^= self.0 << 13;
-        self.0 ^= self.0 >> 7;
-        self.0 ^= self.0 << 17;
-        self.0 % n
-    }
-}
-
 /// The kinds of faults that a run injects.
 #[derive(Clone, Copy, PartialEq)]
 enum Faults {
@@ -302,7 +291,7 @@ enum Faults {
 /// Runs the job under faults. Returns how often tasks were restarted, and whether it has ended with a
 /// savepoint.
 fn run(seed: u64, faults: Faults) -> (u32, bool) {
-    let mut random = Random(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1);
+    let mut random = Xorshift(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1);
     let committed = Committed::default();
     let setup = Setup {
         parallelism: (2, 3, 2),

@@ -10,20 +10,9 @@ use streamkeeper_datastream::window::{
     TriggerResult, TumblingEventTimeWindows, WindowAssigner,
 };
 use streamkeeper_datastream::{HarnessSnapshot, OperatorHarness, OutputTag, Result};
+use streamkeeper_test_rounds::Xorshift;
 
 use crate::windows::{Row, Sum, Sums, ms};
-
-/// Random numbers from a seed.
-struct Random(u64);
-
-impl Random {
-    fn below(&mut self, bound: u64) -> u64 {
-        self.0 ^= self.0 << 13;
-        self.0 ^= self.0 >> 7;
-        self.0 ^= self.0 << 17;
-        self.0 % bound
-    }
-}
 
 #[derive(Debug, Clone, Copy)]
 enum Step {
@@ -35,7 +24,7 @@ enum Step {
 
 /// Rows up to `late` ms behind the watermark and up to 60 ms ahead of it, and both clocks advancing.
 fn script(seed: u64, late: i64) -> Vec<Step> {
-    let mut random = Random(seed * 2 + 1);
+    let mut random = Xorshift(seed * 2 + 1);
     let mut watermark = 0;
     let mut now_ms = 0;
     let mut steps = Vec::new();

@@ -2,6 +2,8 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
+use streamkeeper_test_rounds::Random64;
+
 use crate::Code;
 use crate::records::{ProducerId, advance_sequence, batches};
 
@@ -49,7 +51,7 @@ impl PartitionLog {
     }
 
     /// Like [`Self::append`], but fails one time in `period`: before or after the batch is appended.
-    pub(crate) fn append_with_faults(&mut self, batch: &[u8], random: &mut Random, period: u64) -> Code {
+    pub(crate) fn append_with_faults(&mut self, batch: &[u8], random: &mut Random64, period: u64) -> Code {
         if random.one_in(2 * period) {
             return NOT_ENOUGH_REPLICAS;
         }
@@ -65,21 +67,5 @@ impl PartitionLog {
             let (_, count) = latest.pop_back().unwrap_or_default();
             self.values.truncate(self.values.len() - count as usize);
         }
-    }
-}
-
-/// A seeded generator (SplitMix64).
-pub(crate) struct Random(pub(crate) u64);
-
-impl Random {
-    pub(crate) fn below(&mut self, limit: u64) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mixed = (self.0 ^ (self.0 >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        let mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        (mixed ^ (mixed >> 31)) % limit
-    }
-
-    pub(crate) fn one_in(&mut self, period: u64) -> bool {
-        self.below(period) == 0
     }
 }

@@ -6,13 +6,13 @@
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-use streamkeeper_test_rounds::seeds;
+use streamkeeper_test_rounds::{Random64, seeds};
 
 use super::Producer;
 use super::queue::{BatchQueue, Outcome};
 use crate::Code;
 use crate::mock::Mock;
-use crate::mock::log::{NOT_LEADER, PartitionLog, Random};
+use crate::mock::log::{NOT_LEADER, PartitionLog};
 use crate::records::{Builder, Compression, ProducerId, advance_sequence};
 use crate::settings::MAX_IN_FLIGHT;
 
@@ -22,7 +22,7 @@ const STEP: Duration = Duration::from_millis(1);
 
 /// One partition's queue, its connection and its brokers, on a simulated clock.
 struct Simulation {
-    random: Random,
+    random: Random64,
     /// One in this many opportunities for a fault is taken.
     fault_period: u64,
     max_batch_bytes: usize,
@@ -44,7 +44,7 @@ struct Simulation {
 
 impl Simulation {
     fn new(seed: u64) -> Self {
-        let mut random = Random(seed);
+        let mut random = Random64(seed);
         Self {
             fault_period: [4, 15, 100][random.below(3) as usize],
             max_batch_bytes: if random.one_in(4) { 90 } else { usize::MAX },
@@ -178,9 +178,9 @@ fn queue_writes_each_record_once_and_in_order_under_faults() {
 #[test]
 fn producer_writes_each_record_once_and_in_order_under_faults() {
     for seed in seeds(12, 300) {
-        let mut random = Random(seed);
+        let mut random = Random64(seed);
         let mock = Mock::start(&[1, 2, 1]);
-        mock.with(|state| state.faults = Some(Random(!seed)));
+        mock.with(|state| state.faults = Some(Random64(!seed)));
         let max_in_flight = ["1", "3", "5", "100"][random.below(4) as usize];
         let settings = mock.settings(&[
             ("batch.size", "100"),

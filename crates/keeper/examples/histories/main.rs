@@ -20,8 +20,6 @@ mod compare;
 mod counter;
 mod lock;
 mod queue;
-#[path = "../durability/driver/random.rs"]
-mod random;
 #[path = "../durability/driver/register.rs"]
 mod register;
 mod registers;

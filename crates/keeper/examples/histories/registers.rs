@@ -33,7 +33,7 @@ pub(crate) struct Records {
 pub(crate) fn race(visitor: &mut Visitor, records: &mut Records) -> Result<(), Stop> {
     let world = visitor.world;
     let round = world.counts.operations.load(std::sync::atomic::Ordering::Relaxed) / RESPONSES_PER_ROUND;
-    let number = round * REGISTERS + visitor.random.next() % REGISTERS;
+    let number = round * REGISTERS + visitor.random.bits() % REGISTERS;
     let path = format!("{BASE}/{number}");
     let data = visitor.unique();
     let get = Request::GetData { path: path.as_str().into(), watch: false };

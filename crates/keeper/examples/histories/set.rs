@@ -43,7 +43,7 @@ pub(crate) fn change(visitor: &mut Visitor) -> Result<(), Stop> {
     }
     let (name, add) = match mine.len() < MAX_ELEMENTS_PER_CLIENT {
         true => (format!("{own_prefix}{}", visitor.unique()), true),
-        false => (visitor.random.of(&mine.iter().collect::<Vec<_>>()).clone(), false),
+        false => (visitor.random.pick(&mine.iter().collect::<Vec<_>>()).clone(), false),
     };
     let path = format!("{BASE}/{name}");
     let request = match add {

@@ -4,11 +4,11 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::thread;
 use std::time::{Duration, Instant};
 
+use streamkeeper_test_rounds::Random;
 use streamkeeper_zk_client::acl::OPEN_ACL_UNSAFE;
 use streamkeeper_zk_client::client::{Client, Create, Error, Options, Reply, Session, create_request};
 use streamkeeper_zk_client::proto::{Code, Request};
 
-use super::random::Random;
 use super::world::{Stop, World, violation};
 
 /// The session timeout. It is longer than any fault, so a live client's session must not expire.
@@ -33,7 +33,7 @@ pub(crate) struct Visitor<'a> {
 impl<'a> Visitor<'a> {
     /// Connects with a new session.
     pub(crate) fn connect(world: &'a World, number: u32) -> Result<Self, Stop> {
-        let mut random = Random::of_parts(world.seed, 1000 + u64::from(number));
+        let mut random = Random::for_stream(world.seed, 1000 + u64::from(number));
         let (client, _) = connect(world, &mut random, None, 0, Instant::now())?;
         let mut visitor =
             Visitor { world, number, random, unique: number << 22, client, last_ack: Instant::now() };

@@ -11,6 +11,7 @@ use streamkeeper_keeper::storage::snapshot::{self, Compression};
 use streamkeeper_keeper::storage::{Disk, TxnLog};
 use streamkeeper_keeper::tree::Tree;
 use streamkeeper_keeper::txn::{CreateKind, CreateTxn, LoggedTxn, Txn, TxnDigest, TxnHeader};
+use streamkeeper_test_rounds::Random;
 use streamkeeper_zk_client::acl::OPEN_ACL_UNSAFE;
 use streamkeeper_zk_client::jute::Write;
 use streamkeeper_zk_client::proto::{CreateRequest, Request, SetWatches, op};
@@ -18,30 +19,13 @@ use streamkeeper_zk_client::proto::{CreateRequest, Request, SetWatches, op};
 /// How many mutated inputs each function is fed.
 const MUTATION_COUNT: usize = 2000;
 
-/// A small generator of random numbers (SplitMix64).
-struct Random(u64);
-
-impl Random {
-    fn next(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut mixed = self.0;
-        mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        mixed ^ (mixed >> 31)
-    }
-
-    fn below(&mut self, bound: usize) -> usize {
-        (self.next() % bound.max(1) as u64) as usize
-    }
-}
-
 /// Mutates the input: flips bits, writes extreme lengths, and deletes, duplicates or splices in ranges.
 fn mutate(bytes: &mut Vec<u8>, other: &[u8], random: &mut Random) {
     for _ in 0..=random.below(4) {
         let at = random.below(bytes.len());
         match random.below(7) {
             0 if !bytes.is_empty() => bytes[at] ^= 1 << random.below(8),
-            1 if !bytes.is_empty() => bytes[at] = random.next() as u8,
+            1 if !bytes.is_empty() => bytes[at] = random.bits() as u8,
             2 => {
                 let value = [0u32, 1, 0x7fff_ffff, 0x8000_0000, 0xffff_ffff, 0xffff_fffe][random.below(6)];
                 if let Some(four) = bytes.get_mut(at..at + 4) {

@@ -73,7 +73,7 @@ fn random_tables(random: &mut Random, rows: u64) -> Scripts {
         let hot = if random.below(10) > 0 { 7 } else { random.below(100) };
         let tag = choose(random, &["a", "b", "ab", "a tag that is too long to be packed", ""]);
         let flag = choose(random, &["true", "false", ""]);
-        let large = if random.below(4) > 0 { (random.next() as i64).to_string() } else { String::new() };
+        let large = if random.below(4) > 0 { (random.bits() as i64).to_string() } else { String::new() };
         let amount = random.below(30);
         writeln!(files[(id * 4 / rows) as usize], "{id},{hot},{tag},{flag},{large},{amount}.25").unwrap();
     }

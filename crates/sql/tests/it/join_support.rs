@@ -11,6 +11,7 @@ use streamkeeper_dataflow::time::Timestamp;
 use streamkeeper_sql::expr::{ColumnarValue, EvalError, Expr};
 use streamkeeper_sql::operators::harness::Harness;
 use streamkeeper_sql::operators::keys::HashKeys;
+pub(crate) use streamkeeper_test_rounds::Random64 as Random;
 use streamkeeper_types::schema::{DataType, Field, TypeKind};
 
 /// A column of the input.
@@ -70,23 +71,6 @@ pub(crate) fn at(ms: i64) -> String {
         .naive_utc()
         .format("%Y-%m-%dT%H:%M:%S%.3f")
         .to_string()
-}
-
-/// A SplitMix64 random number generator.
-pub(crate) struct Random(pub(crate) u64);
-
-impl Random {
-    pub(crate) fn next(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9E37_79B9_7F4A_7C15);
-        let mut z = self.0;
-        z = (z ^ (z >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94D0_49BB_1331_11EB);
-        z ^ (z >> 31)
-    }
-
-    pub(crate) fn below(&mut self, bound: u64) -> u64 {
-        self.next() % bound
-    }
 }
 
 /// Runs an operator in several subtasks, with its inputs partitioned by key.

@@ -15,6 +15,7 @@ use streamkeeper_coordination::config::edit::{Edit, SchemaEdit};
 use streamkeeper_coordination::config::store::ConfigStore;
 use streamkeeper_coordination::layout::Layout;
 use streamkeeper_keeper::server::{Keeper, ServerOptions};
+use streamkeeper_test_rounds::Xorshift;
 use streamkeeper_zookeeper::{Options, ZooKeeper, block_on};
 
 use crate::support::command;
@@ -168,9 +169,7 @@ fn run_with_kills(rows_per_file: u64, kills: usize, mut seed: u64) {
     let sql = job(directory.path(), &quorum);
     let mut kills_done = 0;
     for round in 0.. {
-        seed ^= seed << 13;
-        seed ^= seed >> 7;
-        seed ^= seed << 17;
+        seed = Xorshift(seed).bits();
         let mut child = start(&sql, directory.path(), ["2", "1", "3"][round % 3]);
         let deadline = Instant::now() + Duration::from_millis(500 + seed % 900);
         while kills_done < kills && Instant::now() < deadline && child.try_wait().expect("a child").is_none()

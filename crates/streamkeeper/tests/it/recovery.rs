@@ -5,6 +5,8 @@ use std::path::Path;
 use std::process::{Child, Command};
 use std::time::{Duration, Instant};
 
+use streamkeeper_test_rounds::Xorshift;
+
 use crate::support::{assert_rows, command, root, rows, succeed};
 
 /// Rows per second of the paced replay: 27,004 flights take about 3 s.
@@ -92,9 +94,7 @@ fn output_is_exactly_once_after_kills_at_random_moments() {
     let mut seed = 0x2545_F491_4F6C_DD1D_u64;
     let mut kills = 0;
     for round in 0.. {
-        seed ^= seed << 13;
-        seed ^= seed >> 7;
-        seed ^= seed << 17;
+        seed = Xorshift(seed).bits();
         let mut child = start(&sql, directory.path(), ["1", "2", "3"][round % 3], None);
         let deadline = Instant::now() + Duration::from_millis(300 + seed % 500);
         while Instant::now() < deadline && child.try_wait().expect("a child").is_none() {

@@ -13,7 +13,6 @@
 
 mod cluster;
 mod probe;
-mod random;
 mod scenario;
 mod slow_stage;
 mod source;

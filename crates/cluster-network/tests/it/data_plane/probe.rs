@@ -16,8 +16,8 @@ use streamkeeper_dataflow::source::WatermarkStrategy;
 use streamkeeper_dataflow::state::SnapshotFn;
 use streamkeeper_dataflow::time::{MAX_WATERMARK, MIN_WATERMARK, Timestamp};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_test_rounds::mix;
 
-use super::random::mix;
 use super::scenario::{Distribution, OperatorSpec, Scenario};
 use super::slow_stage;
 use super::source::{Input, Rows};

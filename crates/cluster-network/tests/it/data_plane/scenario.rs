@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::random::Random;
+use streamkeeper_test_rounds::Random;
 
 #[derive(Debug, Clone)]
 pub(crate) struct Scenario {

@@ -11,8 +11,8 @@ use streamkeeper_dataflow::source::{
     WatermarkGenerator, WatermarkStrategy,
 };
 use streamkeeper_dataflow::time::{MIN_WATERMARK, Timestamp};
+use streamkeeper_test_rounds::mix;
 
-use super::random::mix;
 use super::scenario::SourceSpec;
 
 /// Rows of an id, whether they were late at their source, and a [sequence](super::slow_stage::sequence).

@@ -12,10 +12,10 @@ use streamkeeper_dataflow::job::trigger::{Reply, Trigger};
 use streamkeeper_dataflow::monotonic;
 use streamkeeper_dataflow::task::TaskId;
 use streamkeeper_dataflow::time::{Clock, ManualClock};
+use streamkeeper_test_rounds::Random;
 
 use super::cluster::{Cluster, Message, cancel_all};
 use super::probe::{INJECTED, Ledger, graph};
-use super::random::Random;
 use super::scenario::{Fault, Scenario};
 
 /// After this many rounds, steps take no simulated time. Otherwise a short timeout could abort the last

@@ -15,9 +15,9 @@ use streamkeeper_dataflow::element::CheckpointId;
 use streamkeeper_dataflow::job::stepped::SteppedMaster;
 use streamkeeper_dataflow::job::{JobHandle, MasterSetup};
 use streamkeeper_dataflow::time::{Clock, Timestamp};
+use streamkeeper_test_rounds::Random;
 
 use super::job::SimulatedJob;
-use super::random::Random;
 use super::zookeeper::{DeposedWrite, SimulatedStore, ZooKeeper};
 use crate::jobmanager::event::Event;
 use crate::jobmanager::io_executor::{BlockingWork, IoExecutor};

@@ -24,13 +24,11 @@ mod job;
 mod job_manager;
 mod maintenance;
 mod network;
-mod random;
 mod wire;
 mod worker;
 mod world;
 mod zookeeper;
 
-pub(super) use self::random::Random;
 use self::world::Simulation;
 
 /// The number of steps per seed. It is enough to catch each mutation of `tests/mutations.py` that this

@@ -8,11 +8,11 @@ use streamkeeper_dataflow::checkpoint::storage::CheckpointStorage;
 use streamkeeper_dataflow::job::stepped::SteppedMaster;
 use streamkeeper_dataflow::time::Clock;
 use streamkeeper_files::simulated::SimulatedObjectStore;
+use streamkeeper_test_rounds::Random;
 
 use super::elastic::SCHEDULERS;
 use super::job::{CommitLedger, SimulatedJob, TOTAL_NUMBERS};
 use super::job_manager::JobManager;
-use super::random::Random;
 use super::wire::SimulatedConnection;
 use super::worker::TaskManager;
 use super::zookeeper::ZooKeeper;

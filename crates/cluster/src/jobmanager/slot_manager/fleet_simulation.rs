@@ -5,10 +5,10 @@
 use std::collections::BTreeMap;
 
 use streamkeeper_dataflow::executor::order::{Worker, WorkerId};
+use streamkeeper_test_rounds::Random;
 
 use super::{MovableJobs, SlotManager};
 use crate::job_id::JobId;
-use crate::jobmanager::simulation::Random;
 use crate::placement::load::SlotSample;
 use crate::process::ProcessStatus;
 

@@ -5,8 +5,9 @@ use std::time::Duration;
 
 use streamkeeper_dataflow::batch::{Either, Records};
 use streamkeeper_dataflow::time::Timestamp;
+use streamkeeper_test_rounds::Xorshift;
 
-use super::{Random, check, check_in_memory, single_record_batch};
+use super::{check, check_in_memory, event_time, single_record_batch};
 use crate::process::TaskInfo;
 use crate::state::{
     ListState, MapState, OperatorStateReader, OperatorStateWriter, StateDescriptor, StateTtlConfig,
@@ -20,8 +21,8 @@ use crate::{
 
 type Row = (u32, i64);
 
-fn row(random: &mut Random, now: i64) -> (Row, Timestamp) {
-    ((random.below(40) as u32, random.below(100) as i64), random.time(now))
+fn row(random: &mut Xorshift, now: i64) -> (Row, Timestamp) {
+    ((random.below(40) as u32, random.below(100) as i64), event_time(random, now))
 }
 
 /// Uses all kinds of state and both time domains. It clears some states, and deletes some timers.
@@ -231,11 +232,11 @@ type TwoInputBatch<R> = Either<Records<Row>, Records<R>>;
 
 /// Returns a generator of random rows for either of two inputs.
 fn random_side_row<R: Clone>(
-    second: impl Fn(&mut Random) -> R,
-) -> impl Fn(&mut Random, i64) -> Either<(Row, Timestamp), (R, Timestamp)> {
+    second: impl Fn(&mut Xorshift) -> R,
+) -> impl Fn(&mut Xorshift, i64) -> Either<(Row, Timestamp), (R, Timestamp)> {
     move |random, now| {
         if random.below(3) == 0 {
-            Either::Second((second(random), random.time(now)))
+            Either::Second((second(random), event_time(random, now)))
         } else {
             Either::First(row(random, now))
         }
@@ -249,7 +250,7 @@ fn two_input_batch<R>(row: Either<(Row, Timestamp), (R, Timestamp)>) -> (usize, 
     }
 }
 
-fn second(random: &mut Random) -> Row {
+fn second(random: &mut Xorshift) -> Row {
     (random.below(40) as u32, random.below(100) as i64)
 }
 

@@ -14,6 +14,7 @@ use std::fmt::Debug;
 
 use streamkeeper_dataflow::batch::Records;
 use streamkeeper_dataflow::time::Timestamp;
+use streamkeeper_test_rounds::Xorshift;
 
 use self::on_disk::ConcatBatches;
 use super::{HarnessSnapshot, OperatorHarness};
@@ -27,21 +28,9 @@ const STEP_MS: i64 = 10;
 /// How far watermarks lag, in milliseconds.
 const WATERMARK_LAG_MS: i64 = 20;
 
-/// Random numbers from a seed.
-struct Random(u64);
-
-impl Random {
-    fn below(&mut self, bound: u64) -> u64 {
-        self.0 ^= self.0 << 13;
-        self.0 ^= self.0 >> 7;
-        self.0 ^= self.0 << 17;
-        self.0 % bound
-    }
-
-    /// Returns a random event time near `now`, which may be late.
-    fn time(&mut self, now: i64) -> Timestamp {
-        now + self.below(60) as i64 - 35
-    }
+/// Returns a random event time near `now`, which may be late.
+fn event_time(random: &mut Xorshift, now: i64) -> Timestamp {
+    now + random.below(60) as i64 - 35
 }
 
 /// A batch of one record for the only input.
@@ -102,7 +91,7 @@ fn output<B: Feed, O: Data + Debug>(
 fn check<B: ConcatBatches, O: Data + Debug, R: Clone>(
     name: &str,
     template: OperatorHarness<B, O>,
-    row: impl Fn(&mut Random, i64) -> R,
+    row: impl Fn(&mut Xorshift, i64) -> R,
     make: impl Fn(R) -> (usize, B),
 ) {
     on_disk::check(name, &template, true, |random, now| make(row(random, now)));
@@ -113,7 +102,7 @@ fn check<B: ConcatBatches, O: Data + Debug, R: Clone>(
 fn check_in_memory<B: Feed, O: Data + Debug, R: Clone>(
     name: &str,
     mut template: OperatorHarness<B, O>,
-    row: impl Fn(&mut Random, i64) -> R,
+    row: impl Fn(&mut Xorshift, i64) -> R,
     make: impl Fn(R) -> (usize, B),
 ) {
     assert!(template.operator.is_reassignable());
@@ -122,7 +111,7 @@ fn check_in_memory<B: Feed, O: Data + Debug, R: Clone>(
     for seed in 1..=SEEDS {
         let label = format!("{name}, seed {seed}");
         kept +=
-            run(&label, &mut Random(seed), &mut template, &mut now, &|random, now| row(random, now), &make);
+            run(&label, &mut Xorshift(seed), &mut template, &mut now, &|random, now| row(random, now), &make);
     }
     assert!(kept > SEEDS, "{name}: there was state to keep {kept} times");
 }
@@ -130,10 +119,10 @@ fn check_in_memory<B: Feed, O: Data + Debug, R: Clone>(
 /// Runs one seed, and returns the number of reassigned subtasks.
 fn run<B: Feed, O: Data + Debug, R: Clone>(
     label: &str,
-    random: &mut Random,
+    random: &mut Xorshift,
     template: &mut OperatorHarness<B, O>,
     now: &mut i64,
-    row: &dyn Fn(&mut Random, i64) -> R,
+    row: &dyn Fn(&mut Xorshift, i64) -> R,
     make: &impl Fn(R) -> (usize, B),
 ) -> u64 {
     let restore = |template: &OperatorHarness<B, O>, snapshot: &HarnessSnapshot, subtask, parallelism| {
@@ -142,7 +131,7 @@ fn run<B: Feed, O: Data + Debug, R: Clone>(
     let parallelism = 1 + random.below(4) as usize;
     let tasks = (0..parallelism).map(|i| restore(template, &HarnessSnapshot::default(), i, parallelism));
     let mut pairs = ComparedSubtasks { tasks: tasks.collect(), references: Vec::new() };
-    let mut steps = |pairs: &mut ComparedSubtasks<B, O>, random: &mut Random, steps: u64, label: &str| {
+    let mut steps = |pairs: &mut ComparedSubtasks<B, O>, random: &mut Xorshift, steps: u64, label: &str| {
         for _ in 0..steps {
             for _ in 0..random.below(20) {
                 let row = row(random, *now);

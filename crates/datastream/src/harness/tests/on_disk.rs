@@ -11,8 +11,9 @@ use std::time::Duration;
 use streamkeeper_dataflow::batch::{Either, Records};
 use streamkeeper_dataflow::spill::memory::StateMemory;
 use streamkeeper_dataflow::time::Timestamp;
+use streamkeeper_test_rounds::Xorshift;
 
-use super::{GENERATIONS, Random, STEP_MS, WATERMARK_LAG_MS, state};
+use super::{GENERATIONS, STEP_MS, WATERMARK_LAG_MS, state};
 use crate::chain::Feed;
 use crate::harness::{HarnessOutput, HarnessSnapshot, OperatorHarness};
 use crate::state::{ListState, ValueState};
@@ -81,13 +82,13 @@ pub(super) fn check<B: ConcatBatches, O: Data + Debug>(
     name: &str,
     of: &OperatorHarness<B, O>,
     is_in_order: bool,
-    next: impl Fn(&mut Random, i64) -> (usize, B),
+    next: impl Fn(&mut Xorshift, i64) -> (usize, B),
 ) {
     let directory = tempfile::tempdir().expect("a directory");
     let mut was_on_disk = false;
     for seed in 1..=SEEDS {
         let what = format!("{name} on disk, seed {seed}");
-        let random = &mut Random(seed);
+        let random = &mut Xorshift(seed);
         let budget = if seed % 2 == 0 { 1 } else { 600 };
         let mut templates = [budget, usize::MAX].map(|bytes| with_memory_budget(of, bytes, directory.path()));
         let mut both = templates.each_ref().map(|template| vec![template.subtask(0, 1).expect("opens")]);

@@ -4,8 +4,9 @@ use std::time::Duration;
 
 use streamkeeper_dataflow::batch::Records;
 use streamkeeper_dataflow::time::Timestamp;
+use streamkeeper_test_rounds::Xorshift;
 
-use super::{Random, check, check_in_memory, on_disk, single_record_batch};
+use super::{check, check_in_memory, event_time, on_disk, single_record_batch};
 use crate::window::{
     ContinuousEventTimeTrigger, CountTrigger, EventTimeSessionWindows, EventTimeTrigger, GlobalWindows,
     ProcessWindowFunction, ProcessingTimeSessionWindows, PurgingTrigger, SlidingEventTimeWindows, TimeWindow,
@@ -16,8 +17,8 @@ use crate::{Collector, OperatorHarness, Result};
 
 type Row = (String, i64);
 
-fn row(random: &mut Random, now: i64) -> (Row, Timestamp) {
-    ((format!("k{}", random.below(30)), random.below(100) as i64), random.time(now))
+fn row(random: &mut Xorshift, now: i64) -> (Row, Timestamp) {
+    ((format!("k{}", random.below(30)), random.below(100) as i64), event_time(random, now))
 }
 
 fn ms(n: u64) -> Duration {

@@ -8,10 +8,11 @@ use std::time::{Duration, Instant};
 
 use streamkeeper_dataflow::job::{JobHandle, JobStatus};
 use streamkeeper_datastream::{DataStream, FromSource, StreamExecutionEnvironment};
+use streamkeeper_test_rounds::Random64;
 
 use super::ledger::{Ledger, LedgerSink, Row};
 use super::numbers::{KEYS, Number, Numbers};
-use super::plan::{Failure, FailureKind, FailurePoint, Plan, Random};
+use super::plan::{Failure, FailureKind, FailurePoint, Plan};
 
 const RUNS: u32 = 3;
 const FAILURES_PER_RUN: u64 = 2;
@@ -111,7 +112,7 @@ impl Case {
     }
 
     fn run_seed(&self, seed: u64) {
-        let mut random = Random(seed);
+        let mut random = Random64(seed);
         let parallelism = 1 + random.below(8) as usize;
         let directory = tempfile::tempdir().expect("a directory");
         let plan = Arc::new(Plan::default());
@@ -155,20 +156,20 @@ impl Case {
         (0..KEYS).flat_map(|key| (0..plan.rounds()).map(move |round| (key, round))).collect()
     }
 
-    fn failure(&self, random: &mut Random, after_checkpoint: bool) -> Failure {
+    fn failure(&self, random: &mut Random64, after_checkpoint: bool) -> Failure {
         let before = match self.job {
             Job::AtSource(_) => false,
-            Job::Downstream(_) => self.emits_at_end || random.chance(),
+            Job::Downstream(_) => self.emits_at_end || random.one_in(2),
         };
         let point = if before { FailurePoint::Before } else { FailurePoint::After };
-        let kind = if random.chance() { FailureKind::Error } else { FailureKind::Panic };
+        let kind = if random.one_in(2) { FailureKind::Error } else { FailureKind::Panic };
         Failure { point, records: 1 + random.below(400), after_checkpoint, kind }
     }
 
     fn start(
         &self,
         env: &StreamExecutionEnvironment,
-        random: &mut Random,
+        random: &mut Random64,
         run: u32,
         plan: &Arc<Plan>,
         ledgers: &[Ledger; 2],
@@ -179,8 +180,8 @@ impl Case {
         set("execution.checkpointing.dir", directory.to_str().expect("a path in UTF-8"));
         set("restart-strategy.type", "fixed-delay");
         set("restart-strategy.fixed-delay.attempts", "100");
-        set("restart-strategy.fixed-delay.delay", if random.chance() { "0 ms" } else { "1 ms" });
-        set("execution.buffer-timeout.interval", if random.chance() { "0 ms" } else { "100 ms" });
+        set("restart-strategy.fixed-delay.delay", if random.one_in(2) { "0 ms" } else { "1 ms" });
+        set("execution.buffer-timeout.interval", if random.one_in(2) { "0 ms" } else { "100 ms" });
         if run > 0 {
             env.restore_from(directory);
         }

@@ -8,23 +8,6 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use streamkeeper_dataflow::OperatorError;
 use streamkeeper_datastream::Result;
 
-/// A pseudo-random number generator (splitmix64).
-pub(super) struct Random(pub(super) u64);
-
-impl Random {
-    pub(super) fn below(&mut self, n: u64) -> u64 {
-        self.0 = self.0.wrapping_add(0x9E37_79B9_7F4A_7C15);
-        let mut x = self.0;
-        x = (x ^ (x >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
-        x = (x ^ (x >> 27)).wrapping_mul(0x94D0_49BB_1331_11EB);
-        (x ^ (x >> 31)) % n
-    }
-
-    pub(super) fn chance(&mut self) -> bool {
-        self.below(2) == 0
-    }
-}
-
 /// Whether the failure is injected upstream or downstream of the operators under test.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum FailurePoint {

@@ -8,7 +8,6 @@
 pub(crate) mod model;
 pub(crate) mod process;
 pub(crate) mod racer;
-pub(crate) mod random;
 pub(crate) mod register;
 pub(crate) mod sessions;
 mod summary;
@@ -24,8 +23,8 @@ use std::time::{Duration, Instant};
 
 use process::{Process, Start};
 use racer::Record;
-use random::Random;
 use register::{OpResult, check_register};
+use streamkeeper_test_rounds::Random;
 pub(crate) use summary::Summary;
 use wgl::CheckFailure;
 use world::{Stop, World, client_options};
@@ -123,7 +122,7 @@ fn kill_and_start(
     start: &Start,
     summary: &Mutex<Summary>,
 ) -> std::io::Result<()> {
-    let random = &mut Random::of_parts(options.seed, 3000);
+    let random = &mut Random::for_stream(options.seed, 3000);
     let (shortest, longest) = options.life;
     let spread_ms = (longest - shortest).as_millis() as usize + 1;
     for kill in 1..=options.kills {

@@ -7,11 +7,10 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use streamkeeper_test_rounds::Random;
 use streamkeeper_zk_client::acl::OPEN_ACL_UNSAFE;
 use streamkeeper_zk_client::client::{Create, Reply, ResponseBody, create_request};
 use streamkeeper_zk_client::proto::{Code, Request, op};
-
-use super::random::Random;
 
 /// Names below the writer's znode; those with an `e` are ephemerals.
 const NAMES: [&str; 6] = ["a", "b", "e0", "c", "e1", "d"];
@@ -208,11 +207,11 @@ impl Model {
         let named = |name: &&str| format!("{}/{name}", self.base);
         let free = NAMES.iter().map(named).find(|path| !self.nodes.contains_key(path));
         // Usually pick an existing znode, or a free name for a create.
-        let any = random.one_in(8).then(|| named(&random.of(&NAMES)));
+        let any = random.one_in(8).then(|| named(&random.pick(&NAMES)));
         let there = self.nodes.keys().nth(random.below(self.nodes.len())).cloned();
         let path = any.clone().or(there).unwrap_or_else(|| named(&NAMES[0]));
         let known = self.nodes.get(&path).map_or(0, |node| node.version);
-        let version = if random.one_in(15) { known + 1 } else { random.of(&[-1, known]) };
+        let version = if random.one_in(15) { known + 1 } else { random.pick(&[-1, known]) };
         match random.below(20) {
             0..10 => Write::Set(path, payload(random, unique), version),
             10..13 => Write::Delete(path, version),
@@ -223,7 +222,7 @@ impl Model {
             }
             14 | 15 => Write::Delete(path, -1),
             _ => {
-                let path = any.or(free).unwrap_or_else(|| named(&random.of(&NAMES)));
+                let path = any.or(free).unwrap_or_else(|| named(&random.pick(&NAMES)));
                 let ephemeral = path.contains("/e");
                 let kind = if ephemeral { Create::Ephemeral } else { Create::Persistent };
                 Write::Create(path, payload(random, unique), kind)

@@ -3,11 +3,11 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use streamkeeper_test_rounds::Random;
 use streamkeeper_zk_client::acl::OPEN_ACL_UNSAFE;
 use streamkeeper_zk_client::client::{Client, Create, Reply, ResponseBody, create_request};
 use streamkeeper_zk_client::proto::{Code, Request};
 
-use super::random::Random;
 use super::register::{Event, OpResult, RegisterOp, State};
 use super::wgl::Operation;
 use super::world::{Stop, World, client_options, violation};
@@ -39,7 +39,7 @@ pub(crate) fn run(world: &World, number: u32, operations: &AtomicU64) -> Result<
     let (client, life) = world.connect(None, &client_options(TIMEOUT, None, 0))?;
     let mut racer = Racer {
         world,
-        random: Random::of_parts(world.seed, 1000 + u64::from(number)),
+        random: Random::for_stream(world.seed, 1000 + u64::from(number)),
         client,
         life,
         seen: (0, -1),
@@ -48,7 +48,7 @@ pub(crate) fn run(world: &World, number: u32, operations: &AtomicU64) -> Result<
     };
     while !world.is_over() {
         let round = operations.fetch_add(1, Ordering::Relaxed) / OPERATIONS;
-        let znode = round * ZNODES + racer.random.next() % ZNODES;
+        let znode = round * ZNODES + racer.random.bits() % ZNODES;
         racer.race(znode)?;
     }
     Ok(racer.records)
@@ -63,7 +63,7 @@ impl Racer<'_> {
             7..11 => RegisterOp::Set(self.next_data, -1),
             11..15 => RegisterOp::Set(self.next_data, version),
             15..18 => RegisterOp::Create(self.next_data),
-            _ => RegisterOp::Delete(self.random.of(&[-1, version])),
+            _ => RegisterOp::Delete(self.random.pick(&[-1, version])),
         };
         let newest_before = self.world.newest_zxid();
         let called = self.now();

@@ -217,7 +217,7 @@ mod tests {
 
     #[test]
     fn search_agrees_with_brute_force() {
-        let random = &mut super::super::random::Random(1);
+        let random = &mut streamkeeper_test_rounds::Random(1);
         let mut counts = [0; 2];
         for _ in 0..4000 {
             // Take the results from one valid order, and change one of them in half of the histories.
@@ -225,8 +225,8 @@ mod tests {
             let mut history: Vec<Operation<Event>> = (0..6u64)
                 .map(|at| {
                     let data = random.below(3) as u32;
-                    let version = random.of(&[-1, 0, 1]);
-                    let register_op = random.of(&[Create(data), Set(data, version), Delete(version), Get]);
+                    let version = random.pick(&[-1, 0, 1]);
+                    let register_op = random.pick(&[Create(data), Set(data, version), Delete(version), Get]);
                     let (after, op_result) = run(state, register_op);
                     let lost = random.one_in(5);
                     if !(lost && random.one_in(2)) {
@@ -244,7 +244,7 @@ mod tests {
                 let at = random.below(history.len());
                 let op_result =
                     [Done(0), Done(1), Saw(None), Saw(Some((1, 1))), Exists, Missing, VersionMismatch];
-                history[at].what.1 = random.of(&op_result);
+                history[at].what.1 = random.pick(&op_result);
             }
             let found = is_linearizable(&history);
             assert_eq!(found, by_brute_force(None, &history), "{history:?}");

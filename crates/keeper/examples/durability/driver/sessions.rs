@@ -6,11 +6,11 @@
 
 use std::time::{Duration, Instant};
 
+use streamkeeper_test_rounds::Random;
 use streamkeeper_zk_client::acl::OPEN_ACL_UNSAFE;
 use streamkeeper_zk_client::client::{Client, Create, Session, create_request};
 use streamkeeper_zk_client::proto::Request;
 
-use super::random::Random;
 use super::world::{Stop, World, client_options, violation};
 
 /// The parent of the sessions' ephemerals. It must exist.
@@ -100,7 +100,7 @@ pub(crate) fn abandon_sessions(world: &World) -> Result<Seen, Stop> {
 impl<'a> Sessions<'a> {
     fn new(world: &'a World, prefix: &'static str) -> Result<Self, Stop> {
         let (watcher, life) = world.connect(None, &client_options(LONG_TIMEOUT, None, 0))?;
-        let random = Random::of_parts(world.seed, 2000);
+        let random = Random::for_stream(world.seed, 2000);
         let (silent, ended, seen) = Default::default();
         Ok(Sessions {
             world,

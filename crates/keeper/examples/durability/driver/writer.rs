@@ -5,11 +5,11 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
+use streamkeeper_test_rounds::Random;
 use streamkeeper_zk_client::client::{Client, ResponseBody};
 use streamkeeper_zk_client::proto::Request;
 
 use super::model::{Model, Node, Outcome, Write, explain};
-use super::random::Random;
 use super::world::{Stop, World, client_options, violation};
 
 /// The maximum number of writes in flight.
@@ -63,7 +63,7 @@ pub(crate) fn run(world: &World, number: u64) -> Result<Written, Stop> {
     let mut writer = Writer {
         world,
         number,
-        random: Random::of_parts(world.seed, number),
+        random: Random::for_stream(world.seed, number),
         client,
         life,
         answered: model.clone(),

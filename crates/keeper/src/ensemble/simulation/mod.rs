@@ -9,7 +9,6 @@
 mod faults;
 mod ledger;
 mod network;
-mod random;
 mod server;
 mod world;
 

@@ -2,10 +2,11 @@
 
 use std::collections::BTreeMap;
 
+use streamkeeper_test_rounds::Random;
+
 use super::super::{Effect, Event, Member, Members, Packet, Role, Settings, State, zxid};
 use super::ledger::Ledger;
 use super::network::{ElectionConnection, Item, Link, link_id, split_link_id};
-use super::random::Random;
 use super::server::Server;
 use crate::txns::Txns;
 

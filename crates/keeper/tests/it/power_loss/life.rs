@@ -9,6 +9,7 @@ use streamkeeper_keeper::core::{Core, CoreOptions, Now, Phase};
 use streamkeeper_keeper::storage::{
     Compression, DataDirs, Disk, LogOptions, RecoverOptions, StorageError, TxnLog, purge, recover, snapshot,
 };
+use streamkeeper_test_rounds::Random;
 use streamkeeper_zk_client::acl::OPEN_ACL_UNSAFE;
 use streamkeeper_zk_client::client::{Create, Reply, ResponseBody, create_request};
 use streamkeeper_zk_client::jute::{Reader, Write as _};
@@ -16,7 +17,6 @@ use streamkeeper_zk_client::proto::{ConnectRequest, ConnectResponse, ReplyHeader
 
 use super::oracle::{Effect, Oracle};
 use crate::driver::model::{Model, Outcome};
-use crate::driver::random::Random;
 
 const DIR: &str = "/data/version-2";
 pub(crate) const CLIENTS: usize = 4;
