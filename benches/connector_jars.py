@@ -16,7 +16,9 @@ import tempfile
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[1]
-sys.path += [str(ROOT / "tests"), str(ROOT / "crates/keeper/tests/foreign")]
+sys.path += [str(ROOT), str(ROOT / "tests"), str(ROOT / "crates/keeper/tests/foreign")]
+
+from benches import measure
 
 from harness.connector_jars import FLINK, downloaded
 from harness.install import install
@@ -54,10 +56,10 @@ def cpu_seconds(command: list[str]) -> tuple[float, float]:
     """Runs a command, and returns the CPU time of its own process and of its children."""
     with subprocess.Popen(command, stdout=subprocess.DEVNULL) as process:
         os.waitid(os.P_PID, process.pid, os.WEXITED | os.WNOWAIT)
-        ticks = [int(field) / os.sysconf("SC_CLK_TCK") for field in Path(f"/proc/{process.pid}/stat").read_text().rsplit(")", 1)[1].split()[11:15]]
+        used = measure.cpu_time(process.pid)
     if process.returncode != 0:
         sys.exit(f"{command[0]} failed")
-    return ticks[0] + ticks[1], ticks[2] + ticks[3]
+    return used.own_s, used.children_s
 
 
 def compare(binary: str, broker: Broker, directory: Path, query: str, rows: int) -> None:

@@ -16,6 +16,10 @@ import tempfile
 from collections.abc import Callable
 from pathlib import Path
 
+sys.path.append(str(Path(__file__).resolve().parents[2]))
+
+from benches import measure
+
 PARQUET = ".parquet"
 COLUMNS = ["auction", "bidder", "price", "channel", "url", "dateTime", "extra"]
 TYPES = ["BIGINT", "BIGINT", "BIGINT", "VARCHAR", "VARCHAR", "TIMESTAMP", "VARCHAR"]
@@ -85,10 +89,10 @@ def command_of_streamkeeper(binary: str, query: str, bids: str, out: str) -> lis
 def cpu_seconds(command: list[str]) -> tuple[float, float]:
     """The CPU time of a command, and its peak of memory in MiB."""
     process = subprocess.Popen(command, env={**os.environ, "POLARS_MAX_THREADS": "1"})
-    _, status, usage = os.wait4(process.pid, 0)
-    if status != 0:
+    finished = measure.wait(process)
+    if finished.exit_code != 0:
         sys.exit(f"failed: {' '.join(command)[:300]}")
-    return usage.ru_utime + usage.ru_stime, usage.ru_maxrss / 1024
+    return finished.cpu_s, finished.peak_mib
 
 
 def digest(out: str) -> str:

@@ -19,7 +19,6 @@ import argparse
 import datetime
 import hashlib
 import itertools
-import os
 import random
 import re
 import resource
@@ -28,6 +27,10 @@ import sys
 import tempfile
 from collections.abc import Iterator
 from pathlib import Path
+
+sys.path.append(str(Path(__file__).resolve().parents[2]))
+
+from benches.measure import limit_cpu, wait
 
 VARIANTS = {
     "t": {"t": "append", "updates": "updating"},
@@ -79,12 +82,11 @@ def cpu_seconds(binary: str, data: Path, query: str, timeout: int) -> float | No
     """None if the query fails or exceeds `timeout` seconds of CPU time."""
     script = f"{TABLES.format(path=data)} CREATE TABLE results WITH ('connector' = 'blackhole') AS {query}"
     process = subprocess.Popen([binary, "sql", "-q", "-p", "1", "-e", script], stdin=subprocess.DEVNULL)
-    resource.prlimit(process.pid, resource.RLIMIT_CPU, (timeout, timeout))
-    resource.prlimit(process.pid, resource.RLIMIT_CORE, (0, 0))
+    limit_cpu(process.pid, timeout)
     if resource.getrlimit(resource.RLIMIT_AS)[1] == resource.RLIM_INFINITY:
         resource.prlimit(process.pid, resource.RLIMIT_AS, (MAX_ADDRESS_SPACE_BYTES, MAX_ADDRESS_SPACE_BYTES))
-    _, status, usage = os.wait4(process.pid, 0)
-    return None if status else usage.ru_utime + usage.ru_stime
+    finished = wait(process)
+    return None if finished.exit_code else finished.cpu_s
 
 
 def measure(binary: str, files: list[Path], query: str, timeout: int) -> tuple[float, float] | None:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import os
-import resource
 import shutil
 import signal
 import subprocess
@@ -14,6 +13,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Protocol
 
+from benches import measure
 from benches.state.engines import PACKAGES
 
 from .results import Usage
@@ -59,17 +59,15 @@ def run_process(command: Sequence[str | Path], output: Path, limit_s: int) -> tu
     """Returns the CPU time of a command, and its stderr. The command is stopped after `limit_s` CPU seconds."""
     with output.open("w") as stdout, tempfile.TemporaryFile("w+") as stderr:
         process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=stdout, stderr=stderr)
-        resource.prlimit(process.pid, resource.RLIMIT_CPU, (limit_s, limit_s + 1))
-        resource.prlimit(process.pid, resource.RLIMIT_CORE, (0, 0))
-        _, status, used = os.wait4(process.pid, 0)
-        process.returncode = os.waitstatus_to_exitcode(status)
+        measure.limit_cpu(process.pid, limit_s)
+        finished = measure.wait(process)
         stderr.seek(0)
         log = stderr.read()
     timed_out = process.returncode == -signal.SIGXCPU
     if process.returncode != 0 and not timed_out:
         errors = [line.removeprefix("error: ") for line in log.splitlines() if line.startswith("error: ")]
         return Usage(error=errors[0] if errors else f"exit code {process.returncode}: {' '.join(log.split())[-300:]}"), log
-    return Usage(cpu_s=round(used.ru_utime + used.ru_stime, 4), timed_out=timed_out), log
+    return Usage(cpu_s=round(finished.cpu_s, 4), timed_out=timed_out), log
 
 
 class Streamkeeper:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import re
 import statistics
 import subprocess
@@ -12,6 +11,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from benches.everyday.run import TABLES, generate, queries
+from benches.measure import cpu_time, wait
 
 from . import markdown
 from .engines import DISCARD, run_process
@@ -26,11 +26,6 @@ IDLE_WINDOW_S = 0.25
 # The variants that also run on input with late rows.
 LATE_QUERIES = r"^(late-row-filter|tumble|hop-5-slices|session|window-top-n|running-sum|lag|first-row|interval-join|temporal-join|match-columns)(/uniform)?(/spread)?$"
 LATE_FRACTION = 0.02
-
-
-def process_cpu_seconds(pid: int) -> float:
-    user, system = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[11:13]
-    return (int(user) + int(system)) / os.sysconf("SC_CLK_TCK")
 
 
 def is_runnable(pid: int) -> bool:
@@ -55,15 +50,14 @@ def run_until_idle(command: list[str | Path]) -> Usage:
                 stderr.seek(0)
                 return Usage(error=stderr.readline().strip().removeprefix("error: ") or f"exit code {process.returncode}")
 
-            current_s = process_cpu_seconds(process.pid)
+            current_s = cpu_time(process.pid).own_s
             if current_s > LIMIT_S or (current_s == previous_s and not is_runnable(process.pid)):
                 break
             previous_s = current_s
 
         process.kill()
-        used = os.wait4(process.pid, 0)[2]
-        process.returncode = 0
-    return Usage(cpu_s=round(used.ru_utime + used.ru_stime, 4), timed_out=current_s > LIMIT_S)
+        finished = wait(process)
+    return Usage(cpu_s=round(finished.cpu_s, 4), timed_out=current_s > LIMIT_S)
 
 
 def compare(settings: Settings, name: str, query: str, late_fraction: float) -> Comparison:

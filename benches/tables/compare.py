@@ -17,11 +17,17 @@ import re
 import shutil
 import socket
 import subprocess
+import sys
 import tempfile
 import threading
 import time
 import urllib.request
 from collections.abc import Iterator
+from pathlib import Path
+
+sys.path.append(str(Path(__file__).resolve().parents[2]))
+
+from benches import measure
 
 QUERY = "SELECT k, COUNT(*) AS n, SUM(amount) AS total FROM {source} GROUP BY k"
 UNLIMITED = 1_000_000_000
@@ -38,25 +44,6 @@ def free_port() -> int:
     with socket.socket() as probe:
         probe.bind(("127.0.0.1", 0))
         return probe.getsockname()[1]
-
-
-def family(pid: int) -> list[int]:
-    children = [int(child) for path in glob.glob(f"/proc/{pid}/task/*/children") for child in read(path).split()]
-    return [pid, *(member for child in children for member in family(child))]
-
-
-def read(path: str) -> str:
-    try:
-        with open(path) as file:
-            return file.read()
-    except OSError:
-        # The process has ended.
-        return ""
-
-
-def peak_kib(server: int) -> int:
-    """The peak memory of a server's largest process."""
-    return max(int(peak) for pid in family(server) for peak in re.findall(r"VmHWM:\s+(\d+)", read(f"/proc/{pid}/status")))
 
 
 class Bench:
@@ -131,8 +118,7 @@ class Bench:
         return now, time.monotonic()
 
     def cpu(self) -> float:
-        fields = [read(f"/proc/{pid}/stat").rpartition(")")[2].split()[11:15] for server in self.servers for pid in family(server.pid)]
-        return sum(int(ticks) for four in fields for ticks in four) / os.sysconf("SC_CLK_TCK")
+        return sum(sum(measure.cpu_time(pid)) for server in self.servers for pid in measure.process_tree(server.pid))
 
     def lookups(self, port: int, *options: str) -> str:
         with open(f"{self.directory}/lookup.sql", "w") as file:
@@ -144,7 +130,7 @@ class Bench:
         said = self.client("pgbench", port, "-n", "-M", "prepared", "-T", str(self.args.seconds), "-l", *options)
         micros = []
         for path in glob.glob(f"{self.directory}/pgbench_log.*"):
-            micros += [int(line.split()[2]) for line in read(path).splitlines()]
+            micros += [int(line.split()[2]) for line in Path(path).read_text().splitlines()]
             os.remove(path)
         micros.sort()
         self.p99[port] = micros[len(micros) * 99 // 100] / 1000
@@ -177,7 +163,7 @@ class Bench:
         else:
             time.sleep(self.args.seconds)
         (after, ended), cpu = self.rows(), self.cpu() - cpu
-        peaks = [peak_kib(server.pid) for server in self.servers]
+        peaks = [measure.peak_kib(server.pid) for server in self.servers]
         peak = sum(peaks[port == self.ours:]) >> 10
         print(f"{what:46} {(after - before) / (ended - began):10,.0f} rows/s  {cpu / (ended - began):.2f} CPU s/s  {peak:5} MiB  {' '.join(said)}", flush=True)
         return (after - before) / (ended - began)
@@ -209,7 +195,7 @@ def joins(bench: Bench) -> None:
 
 def measure_writes(bench: Bench, name: str, port: int, server: int) -> None:
     def report(what: str, result: str, cpu_before: float) -> None:
-        print(f"{name + ', ' + what:46} {result}  {bench.cpu() - cpu_before:.2f} CPU s  {peak_kib(server) >> 10} MiB", flush=True)
+        print(f"{name + ', ' + what:46} {result}  {bench.cpu() - cpu_before:.2f} CPU s  {measure.peak_kib(server) >> 10} MiB", flush=True)
 
     bench.sql(port, "CREATE TABLE stock (k bigint PRIMARY KEY, item text, price numeric(8, 2)); INSERT INTO stock VALUES (0, 'first', 1)")
     for clients in (1, 8):
