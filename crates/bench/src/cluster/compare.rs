@@ -12,9 +12,6 @@ const NOISE_FACTOR: f64 = 2.0;
 /// If the slices of a run vary by this share of their mean, no conclusion is drawn.
 const MAX_RELATIVE_NOISE: f64 = 0.5;
 
-/// The remark for a significant difference.
-const SIGNIFICANT: &str = "above the noise";
-
 /// The result of comparing this run with the previous one.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) enum Comparison {
@@ -32,6 +29,8 @@ pub(super) struct Difference {
     pub(super) now: f64,
     /// An assessment of the difference.
     pub(super) remark: String,
+    /// Whether the difference exceeds the noise of both runs.
+    is_significant: bool,
 }
 
 impl Difference {
@@ -73,7 +72,7 @@ pub(super) fn compare(now: &Report, last: Result<Option<&str>, String>) -> Compa
 
     let mut differences = compare_results(&before, now);
     if before.environment.background_cpu_percent().or(now.environment.background_cpu_percent()).is_some() {
-        let doubtful = differences.iter_mut().filter(|difference| difference.remark.ends_with(SIGNIFICANT));
+        let doubtful = differences.iter_mut().filter(|difference| difference.is_significant);
         doubtful.for_each(|difference| difference.remark.push_str(", but the machine was shared"));
     }
     Comparison::Lines(environment_remarks(&before, now), differences)
@@ -231,6 +230,7 @@ fn push_difference(
     current: Measurement,
     more_is_better: bool,
 ) {
+    let mut is_significant = false;
     let remark = if previous.value == current.value {
         "the same".to_owned()
     } else {
@@ -245,13 +245,21 @@ fn push_difference(
                 if (current.value - previous.value).abs() <= NOISE_FACTOR * noise {
                     "within the noise".to_owned()
                 } else {
-                    format!("{direction}, {SIGNIFICANT}")
+                    is_significant = true;
+                    format!("{direction}, above the noise")
                 }
             }
             _ => format!("{direction}; the noise of a single value is unknown"),
         }
     };
-    differences.push(Difference { name, unit, before: previous.value, now: current.value, remark });
+    differences.push(Difference {
+        name,
+        unit,
+        before: previous.value,
+        now: current.value,
+        remark,
+        is_significant,
+    });
 }
 
 #[cfg(test)]
