@@ -21,19 +21,20 @@ use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use super::deferred_errors::{DeferredErrors, ErrorMonitor, ErrorTimeout};
 use crate::udf::TaskWorkers;
 
-/// What an operator retains between two calls.
+/// The memory that an operator retains between two calls.
 #[derive(Debug, Clone, Copy)]
 pub enum Footprint<'a> {
     /// The operator retains nothing: each batch is processed independently.
     Stateless,
-    /// This many bytes, which cannot spill. They are charged on the operator's behalf.
+    /// The operator retains this many bytes, which cannot spill. They are charged on its behalf.
     Resident(usize),
     /// The operator charges this account itself, because it spills or grows within a single call.
     Managed(&'a MemoryShare),
 }
 
 impl<'a> Footprint<'a> {
-    /// The footprint of an operator that has an account once it is open.
+    /// The footprint of an operator that charges its own memory account. `share` is `None` until it is
+    /// opened.
     pub(crate) fn managed(share: Option<&'a MemoryShare>) -> Self {
         share.map_or(Self::Resident(0), Self::Managed)
     }
@@ -56,7 +57,7 @@ pub trait SqlOperator: Operator<RecordBatch, RecordBatch> {
         let _ = errors;
     }
 
-    /// What the operator retains now. Called after every batch, so it must be cheap.
+    /// The memory that the operator currently retains. Called after every batch, so it must be cheap.
     fn footprint(&self) -> Footprint<'_>;
 
     /// Called before the operator is opened. An operator that wraps a keyed operator must forward it.
@@ -64,8 +65,9 @@ pub trait SqlOperator: Operator<RecordBatch, RecordBatch> {
         let _ = options;
     }
 
-    /// Restricts incremental checkpoints to the deltas that plan version 2 can restore: whole keys, of the
-    /// operators that had deltas then. Called before the operator is opened. A wrapper must forward it.
+    /// Restricts incremental checkpoints to the deltas that plan version 2 can restore: deltas of whole keys,
+    /// and only from the operators that wrote deltas in that version. Called before the operator is opened. A
+    /// wrapper must forward it.
     fn restrict_deltas(&mut self) {}
 }
 
@@ -74,7 +76,8 @@ pub struct AccountedOperator {
     inner: Box<dyn SqlOperator>,
     name: String,
     memory: Option<Arc<StateMemory>>,
-    /// Opened for the first resident byte: each open account reduces the fair share of the others.
+    /// The memory account for resident bytes. It is opened lazily, because each open account reduces the fair
+    /// share of the others.
     resident: Option<MemoryShare>,
     /// Keeps the task's UDF instances open.
     udf_workers: Option<Rc<TaskWorkers>>,
@@ -82,7 +85,7 @@ pub struct AccountedOperator {
     error_monitor: Option<ErrorMonitor>,
 }
 
-/// The output of a stateless operator outside of `on_batch`, which rejects rows. It holds the operator's
+/// An output that rejects all rows, for a stateless operator outside of `on_batch`. It holds the operator's
 /// name.
 struct RejectingOutput<'a>(&'a str);
 
@@ -141,8 +144,8 @@ impl AccountedOperator {
         }
     }
 
-    /// Runs a callback in which only a stateful operator may emit rows.
-    fn release<T>(
+    /// Calls the inner operator and charges its memory. Fails if a stateless operator emits rows in the call.
+    fn call_inner<T>(
         &mut self,
         out: &mut dyn Output<RecordBatch>,
         call: impl FnOnce(&mut dyn SqlOperator, &mut dyn Output<RecordBatch>) -> OperatorResult<T>,
@@ -193,7 +196,7 @@ impl Operator<RecordBatch, RecordBatch> for AccountedOperator {
     }
 
     fn on_input_end(&mut self, input: usize, out: &mut dyn Output<RecordBatch>) -> OperatorResult<()> {
-        self.release(out, |inner, out| inner.on_input_end(input, out))
+        self.call_inner(out, |inner, out| inner.on_input_end(input, out))
     }
 
     fn on_watermark(
@@ -201,7 +204,7 @@ impl Operator<RecordBatch, RecordBatch> for AccountedOperator {
         watermark: Timestamp,
         out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<Timestamp> {
-        self.release(out, |inner, out| inner.on_watermark(watermark, out))
+        self.call_inner(out, |inner, out| inner.on_watermark(watermark, out))
     }
 
     fn wants_input(&self) -> bool {
@@ -213,7 +216,7 @@ impl Operator<RecordBatch, RecordBatch> for AccountedOperator {
     }
 
     fn take_watermark(&mut self, out: &mut dyn Output<RecordBatch>) -> OperatorResult<Option<Timestamp>> {
-        self.release(out, |inner, out| inner.take_watermark(out))
+        self.call_inner(out, |inner, out| inner.take_watermark(out))
     }
 
     fn on_idle(&mut self, idle: bool) -> Option<bool> {
@@ -239,16 +242,16 @@ impl Operator<RecordBatch, RecordBatch> for AccountedOperator {
                 return Ok(());
             }
         }
-        self.release(out, |inner, out| inner.on_processing_time(now_ms, out))
+        self.call_inner(out, |inner, out| inner.on_processing_time(now_ms, out))
     }
 
     fn flush(&mut self, out: &mut dyn Output<RecordBatch>) -> OperatorResult<()> {
-        self.release(out, |inner, out| inner.flush(out))?;
+        self.call_inner(out, |inner, out| inner.flush(out))?;
         self.error_monitor.as_ref().map_or(Ok(()), ErrorMonitor::on_barrier)
     }
 
     fn before_stop(&mut self, out: &mut dyn Output<RecordBatch>) -> OperatorResult<()> {
-        self.release(out, |inner, out| inner.before_stop(out))
+        self.call_inner(out, |inner, out| inner.before_stop(out))
     }
 
     fn builds_on(&mut self, checkpoint: CheckpointId) {
@@ -296,7 +299,7 @@ impl Operator<RecordBatch, RecordBatch> for AccountedOperator {
     }
 
     fn finish(&mut self, out: &mut dyn Output<RecordBatch>) -> OperatorResult<()> {
-        self.release(out, |inner, out| inner.finish(out))?;
+        self.call_inner(out, |inner, out| inner.finish(out))?;
         self.error_monitor.as_ref().map_or(Ok(()), ErrorMonitor::on_end)
     }
 }

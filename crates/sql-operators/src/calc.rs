@@ -131,9 +131,11 @@ impl Calc {
             return self.output(selected.columns().to_vec(), selected.num_rows()).map(Some);
         };
 
-        let kinds =
-            self.spec.changelog.then(|| batch.columns().last().ok_or_else(|| missing_row_kind("calc")));
-        let kinds = kinds.transpose()?;
+        let kinds = if self.spec.changelog {
+            Some(batch.columns().last().ok_or_else(|| missing_row_kind("calc"))?)
+        } else {
+            None
+        };
         let Some(mask) = mask else { return self.project(outputs, extended, kinds.cloned()).map(Some) };
 
         let predicate = FilterBuilder::new(&mask).optimize().build();

@@ -26,7 +26,7 @@ pub(super) fn split_kinds<'a>(
     Ok((rows, kinds.values()))
 }
 
-/// Where the row of a change is.
+/// The location of a change's row.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum RowLocation {
     /// At this index of the input batch.
@@ -39,7 +39,7 @@ pub(super) enum RowLocation {
 #[derive(Default)]
 pub(super) struct ChangeBuffer {
     kinds: Vec<i8>,
-    /// By change: 0 and an index of the input batch, or 1 and an index of `slots`.
+    /// The source of each change's row: `(0, index in the input batch)` or `(1, index in slots)`.
     positions: Vec<(usize, usize)>,
     slots: Vec<u32>,
 }

@@ -30,9 +30,9 @@ pub(super) struct ChangelogSort {
     limit: Option<u64>,
     /// The columns, all nullable, and the row kind.
     schema: SchemaRef,
-    /// The account of `indexed`.
+    /// The memory account of `indexed`.
     share: MemoryShare,
-    /// `None` once the rows have moved to `changes`, or were drained.
+    /// The rows in memory. `None` once they have moved to `changes`, or were drained.
     indexed: Option<MaterializedChangelog>,
     /// Insertions and deletions by sort key and content, with the deletions first among equal rows.
     changes: ExternalSort,
@@ -51,6 +51,7 @@ impl ChangelogSort {
         let others = (0..columns.len()).filter(|column| order.iter().all(|key| key.column != *column));
         let deletions_first = SortKey { column: columns.len(), descending: true, nulls_first: true };
         let by_content = [order, &grouped_by(others), &[deletions_first]].concat();
+
         Ok(Self {
             order: order.to_vec(),
             limit,
@@ -86,7 +87,7 @@ impl ChangelogSort {
     /// Moves the indexed rows to the external sort.
     fn spill(&mut self) -> OperatorResult<()> {
         let Some(indexed) = self.indexed.take() else { return Ok(()) };
-        batches(&indexed, &mut |rows| self.push_changes(&rows))?;
+        for_each_batch(&indexed, &mut |rows| self.push_changes(&rows))?;
         for deletions in self.early_deletions(&indexed)? {
             self.changes.push(deletions)?;
         }
@@ -124,12 +125,12 @@ impl ChangelogSort {
     ) -> OperatorResult<()> {
         let Some(indexed) = self.indexed.take() else { return self.drain_changes(emit) };
         if self.order.is_empty() {
-            batches(&indexed, emit)?;
+            for_each_batch(&indexed, emit)?;
         } else {
-            // The account has reserved memory for the copy that the sort now charges itself.
+            // Release the memory that was reserved for the copy, because the sort charges the copy itself.
             self.share.is_too_large(indexed.bytes());
             let mut sort = ExternalSort::new(self.share.beside(), self.order.clone()).with_limit(self.limit);
-            batches(&indexed, &mut |rows| sort.push(rows))?;
+            for_each_batch(&indexed, &mut |rows| sort.push(rows))?;
             drop(indexed);
             sort.drain(MAX_WATERMARK, emit)?;
         }
@@ -195,7 +196,7 @@ fn with_kind(schema: &SchemaRef, rows: &RecordBatch, kind: i8) -> OperatorResult
 }
 
 /// Passes all rows to `emit`, in the order of their first appearance.
-fn batches(
+fn for_each_batch(
     rows: &MaterializedChangelog,
     emit: &mut dyn FnMut(RecordBatch) -> OperatorResult<()>,
 ) -> OperatorResult<()> {

@@ -254,6 +254,7 @@ impl KeyedLogic for ConflictState {
         } else {
             (batch.clone(), inserts.as_slice())
         };
+
         let mut keys = self.intern_keys(&rows)?;
         access.touch(0, &keys);
         let identities = self.stored.content(&rows)?;

@@ -14,7 +14,7 @@ use crate::join::row_store::RowStore;
 
 /// The waiting retractions of equal rows.
 #[derive(Default)]
-struct Waiting {
+struct WaitingRetractions {
     count: usize,
     /// The slot of their row; `None` during the batch in which the first of them arrives.
     slot: Option<u32>,
@@ -22,7 +22,7 @@ struct Waiting {
 
 pub(crate) struct EarlyRetractions {
     schema: SchemaRef,
-    by_content: HashMap<u128, Waiting>,
+    by_content: HashMap<u128, WaitingRetractions>,
     rows: RowStore,
     /// The content and the index of each retraction that the current batch has added.
     added: Vec<(u128, u32)>,
@@ -39,7 +39,7 @@ impl EarlyRetractions {
     }
 
     pub(crate) fn bytes(&self) -> usize {
-        self.by_content.capacity() * size_of::<(u128, Waiting)>() + self.rows.bytes()
+        self.by_content.capacity() * size_of::<(u128, WaitingRetractions)>() + self.rows.bytes()
     }
 
     /// Adds the retraction at index `row` of the current batch, which must end with [`Self::store_rows`].

@@ -40,7 +40,7 @@ pub struct RetractableRows {
 }
 
 impl ExactRetractions {
-    /// A `ttl` of zero retains rows until they are retracted.
+    /// Creates the operator. A `ttl` of zero retains rows until they are retracted.
     pub fn new(columns: &[Field], identity: &RowIdentity, ttl: Duration) -> Self {
         let mut stored = KeyedRows::new(ROWS, columns, &identity.columns, false, true, false);
         stored.identify_by(&identity.columns);
@@ -120,7 +120,7 @@ impl KeyedLogic for RetractableRows {
     }
 
     fn track_write_times(&mut self, _state: usize, clock: &Arc<dyn Clock>) -> bool {
-        // Otherwise the rows of a key are written together, and expire with it.
+        // With any other multiplicity, the rows of a key are written together, and expire with the key.
         let expires_rows = self.multiplicity == Multiplicity::Many;
         if expires_rows {
             self.stored.track_write_times(clock);

@@ -53,9 +53,9 @@ enum FirstRowStatus {
     /// The key has no row yet.
     None,
     /// The row is pending, because an earlier one may still arrive.
-    Waits { time: Timestamp, slot: u32 },
+    Pending { time: Timestamp, slot: u32 },
     /// The row was emitted, and had this event time.
-    Given(Timestamp),
+    Emitted(Timestamp),
 }
 
 impl FirstRows {
@@ -103,8 +103,8 @@ impl FirstRowsState {
             late += u64::from(*time < watermark);
             let comes_first = match self.first[*key as usize] {
                 FirstRowStatus::None => true,
-                FirstRowStatus::Waits { time: first, .. } => *time < first,
-                FirstRowStatus::Given(_) => false,
+                FirstRowStatus::Pending { time: first, .. } => *time < first,
+                FirstRowStatus::Emitted(_) => false,
             };
             if *time >= watermark && comes_first {
                 let first = earliest.entry(*key).or_insert((*time, row));
@@ -118,8 +118,8 @@ impl FirstRowsState {
         let slots = self.rows.add(take_record_batch(batch, &rows)?)?;
         for ((key, (time, _)), slot) in earliest.into_iter().zip(slots) {
             let before =
-                std::mem::replace(&mut self.first[key as usize], FirstRowStatus::Waits { time, slot });
-            if let FirstRowStatus::Waits { time, slot } = before {
+                std::mem::replace(&mut self.first[key as usize], FirstRowStatus::Pending { time, slot });
+            if let FirstRowStatus::Pending { time, slot } = before {
                 self.due.remove(&(time, key));
                 self.rows.remove(slot);
             }
@@ -149,8 +149,8 @@ impl FirstRowsState {
             && let Some((time, key)) = self.due.first().copied().filter(|(time, _)| *time <= watermark)
         {
             self.due.pop_first();
-            if let FirstRowStatus::Waits { slot, .. } =
-                std::mem::replace(&mut self.first[key as usize], FirstRowStatus::Given(time))
+            if let FirstRowStatus::Pending { slot, .. } =
+                std::mem::replace(&mut self.first[key as usize], FirstRowStatus::Emitted(time))
             {
                 slots.push(slot);
                 keys.push(key);
@@ -226,12 +226,12 @@ impl KeyedLogic for FirstRowsState {
         let mut slots = Vec::new();
         for (owner, id) in (0u32..).zip(ids) {
             match self.first[*id as usize] {
-                FirstRowStatus::Given(time) if state == 0 => {
+                FirstRowStatus::Emitted(time) if state == 0 => {
                     keys.push(*id);
                     times.push(time);
                     owners.push(owner);
                 }
-                FirstRowStatus::Waits { slot, .. } if state == 1 => {
+                FirstRowStatus::Pending { slot, .. } if state == 1 => {
                     slots.push(slot);
                     owners.push(owner);
                 }
@@ -258,14 +258,14 @@ impl KeyedLogic for FirstRowsState {
         self.first.resize(self.table.capacity().max(self.first.len()), FirstRowStatus::None);
         keys.iter()
             .zip(times)
-            .for_each(|(key, time)| self.first[*key as usize] = FirstRowStatus::Given(*time));
+            .for_each(|(key, time)| self.first[*key as usize] = FirstRowStatus::Emitted(*time));
         Ok(())
     }
 
     fn forget(&mut self, ids: &[u32]) {
         for id in ids {
             let first = std::mem::replace(&mut self.first[*id as usize], FirstRowStatus::None);
-            if let FirstRowStatus::Waits { time, slot } = first {
+            if let FirstRowStatus::Pending { time, slot } = first {
                 self.due.remove(&(time, *id));
                 self.rows.remove(slot);
             }
@@ -278,13 +278,13 @@ impl KeyedLogic for FirstRowsState {
     }
 
     fn has_pending_rows(&self, id: u32) -> bool {
-        matches!(self.first[id as usize], FirstRowStatus::Waits { .. })
+        matches!(self.first[id as usize], FirstRowStatus::Pending { .. })
     }
 
     fn due(&self, id: u32) -> Timestamp {
         match self.first[id as usize] {
-            FirstRowStatus::Waits { time, .. } => time,
-            FirstRowStatus::None | FirstRowStatus::Given(_) => Timestamp::MAX,
+            FirstRowStatus::Pending { time, .. } => time,
+            FirstRowStatus::None | FirstRowStatus::Emitted(_) => Timestamp::MAX,
         }
     }
 
@@ -293,7 +293,7 @@ impl KeyedLogic for FirstRowsState {
         let due = std::mem::take(&mut self.due).into_iter();
         self.due = due.filter_map(|(time, key)| Some((time, keys.get(key)?))).collect();
         let waiting = self.first.iter_mut().filter_map(|first| match first {
-            FirstRowStatus::Waits { slot, .. } => Some(slot),
+            FirstRowStatus::Pending { slot, .. } => Some(slot),
             _ => None,
         });
         self.rows.keep(waiting).map(drop)

@@ -106,8 +106,9 @@ impl GroupRows {
         groups.iter().enumerate().map(step).collect()
     }
 
-    /// Assigns each row of a changelog to the accumulators that it updates. A group that comes back after its
-    /// deletion needs empty ones, so it continues in a spare slot. Spare slots start at `first_spare`.
+    /// Assigns each row of a changelog to the accumulators that it updates. A group that is recreated after
+    /// its deletion needs empty accumulators, so it continues in a spare slot. Spare slots start at
+    /// `first_spare`.
     pub(super) fn slots(&self, groups: &[u32], retract: &[bool], first_spare: u32) -> GroupSlots {
         let mut current: HashMap<u32, (u32, i64, bool), foldhash::fast::RandomState> = HashMap::default();
         let mut end = first_spare;
@@ -148,12 +149,15 @@ mod tests {
         let mut rows = GroupRows::new(true);
         rows.grow(2, 0);
         let retract = [false, false, true, true, true, false];
+
         let slots = rows.slots(&[1; 6], &retract, 2);
         assert_eq!(slots.of_rows, [1, 1, 1, 1, 2, 2], "the group comes back after its end");
         assert_eq!((slots.spare, slots.moved_groups, slots.moved_slots), (2..3, vec![1], vec![2]));
+
         let changes = rows.count(&[1; 6], Some(&retract));
         assert_eq!(changes, [Created, Updated, Updated, Deleted, Ignored, Created]);
         assert_eq!([rows.get(0), rows.get(1)], [0, 1]);
+
         let mut rows = GroupRows::new(false);
         rows.grow(2, 0);
         assert_eq!(rows.count(&[1, 0, 1], None), [Created, Created, Updated]);

@@ -64,14 +64,14 @@ impl MaterializedChangelog {
         self.rows == 0
     }
 
-    /// About how much memory the rows and their index take.
+    /// The approximate memory of the rows and their index, in bytes.
     #[doc(hidden)]
     pub fn bytes(&self) -> usize {
         let position_bytes = (self.positions.capacity() + self.vacant.capacity()) * size_of::<u64>();
         self.store.bytes() + position_bytes + self.early_retractions.bytes()
     }
 
-    /// The rows of the retractions that are waiting for the rows that they cancel, in batches of this size.
+    /// The retractions that arrived before the rows that they cancel, in batches of at most `batch_rows`.
     pub(crate) fn early_retractions(&self, batch_rows: usize) -> OperatorResult<Vec<RecordBatch>> {
         self.early_retractions.batches(batch_rows)
     }
@@ -140,7 +140,7 @@ impl MaterializedChangelog {
         slots
     }
 
-    /// All rows for a checkpoint. Their order is not kept.
+    /// Captures all rows for a checkpoint. Their order is not preserved.
     pub(crate) fn capture(&self) -> Vec<CapturedChunk> {
         self.store.rows.capture(None)
     }
@@ -181,11 +181,13 @@ mod tests {
                 [("k", Arc::new(keys)), ("n", Arc::new(numbers)), (ROW_KIND, Arc::new(kinds))];
             rows.apply(&RecordBatch::try_from_iter(columns).unwrap()).unwrap();
         };
+
         apply(&[(0, "a", 1), (0, "b", 1), (0, "a", 1), (0, "c", 1), (1, "a", 1), (2, "a", 2)]);
-        // The pair of an update may come in two batches.
+        // The two halves of an update may arrive in different batches.
         apply(&[(3, "c", 1), (3, "e", 1), (1, "b", 1)]);
         // An insert from another subtask may arrive after its retraction.
         apply(&[(2, "b", 5), (0, "e", 1), (0, "d", 7)]);
+
         let kept = rows.gather(&rows.in_order()).unwrap();
         let keys: Vec<_> = kept.column(0).as_string::<i32>().iter().flatten().collect();
         assert_eq!(keys, ["a", "b", "a", "d"]);

@@ -150,17 +150,20 @@ mod tests {
             Ok(())
         };
         assert_eq!(windows.add(0, MIN_WATERMARK, ends(&[20, 10, 20]), usize::default, count).unwrap(), 0);
+
         windows.advance(8);
         assert_eq!(windows.next_closed(), None);
         windows.advance(9);
         windows.advance(5);
         assert_eq!((windows.next_closed(), windows.next_closed()), (Some(1), None));
+
         assert_eq!(windows.add(0, MIN_WATERMARK, ends(&[10, 20, 10]), usize::default, count).unwrap(), 2);
         assert_eq!(
             windows.add(0, 19, ends(&[20, 30]), usize::default, |_, _| Ok(())).unwrap(),
             1,
             "its input is ahead"
         );
+
         windows.advance(i64::MAX);
         assert_eq!((windows.next_closed(), windows.next_closed()), (Some(3), Some(0)));
     }

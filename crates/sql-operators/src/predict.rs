@@ -78,8 +78,8 @@ pub struct Predict {
     first: u64,
     unsent: usize,
     in_flight: usize,
-    arrived: Arc<ResponseQueue>,
-    /// When the current minute ends, and the tokens that count for it.
+    responses: Arc<ResponseQueue>,
+    /// The end of the current rate-limit minute, and the tokens used in it.
     minute: (Timestamp, u64),
     /// The last emitted watermark.
     watermark: Timestamp,
@@ -100,7 +100,7 @@ impl Predict {
             first: 0,
             unsent: 0,
             in_flight: 0,
-            arrived: Arc::default(),
+            responses: Arc::default(),
             minute: (Timestamp::MIN, 0),
             watermark: MIN_WATERMARK,
             holds_idle: false,
@@ -112,7 +112,7 @@ impl Predict {
         self.in_flight < self.spec.concurrency && self.requests.len() < QUEUE_FACTOR * self.spec.concurrency
     }
 
-    fn is_minute_spent(&self) -> bool {
+    fn is_rate_limited(&self) -> bool {
         self.spec.model.budget.per_minute.is_some_and(|limit| self.minute.1 >= limit)
     }
 
@@ -130,7 +130,7 @@ impl Predict {
         self.take_replies()?;
         loop {
             self.emit(out)?;
-            if self.unsent == 0 || !self.has_capacity() || self.is_minute_spent() || !self.has_budget()? {
+            if self.unsent == 0 || !self.has_capacity() || self.is_rate_limited() || !self.has_budget()? {
                 return Ok(());
             }
 
@@ -145,11 +145,11 @@ impl Predict {
                     continue;
                 }
 
-                let arrived = self.arrived.clone();
+                let responses = self.responses.clone();
                 let waker = waker.clone();
                 let pending = self.client.ask(texts.value(row), move |reply| {
-                    arrived.replies().push((number, reply));
-                    arrived.has_replies.notify_one();
+                    responses.replies().push((number, reply));
+                    responses.has_replies.notify_one();
                     waker.notify();
                 });
                 self.requests.push_back(Request::InFlight(pending.map_err(OperatorError::recoverable)?));
@@ -173,7 +173,7 @@ impl Predict {
     }
 
     fn take_replies(&mut self) -> OperatorResult<()> {
-        let replies = std::mem::take(&mut *self.arrived.replies());
+        let replies = std::mem::take(&mut *self.responses.replies());
         let tokens = replies.iter().fold(0, |sum: u64, (_, reply)| sum.saturating_add(reply.tokens));
         let has_replies = |used: u64| Some(used.saturating_add(tokens));
         let _ = self.spec.used.fetch_update(Ordering::Relaxed, Ordering::Relaxed, has_replies);
@@ -289,10 +289,10 @@ impl Operator<RecordBatch, RecordBatch> for Predict {
     }
 
     fn next_processing_time(&self) -> Option<Timestamp> {
-        if !self.arrived.replies().is_empty() || (self.holds_idle && self.is_drained()) {
+        if !self.responses.replies().is_empty() || (self.holds_idle && self.is_drained()) {
             return Some(0);
         }
-        (self.unsent > 0 && self.is_minute_spent()).then_some(self.minute.0)
+        (self.unsent > 0 && self.is_rate_limited()).then_some(self.minute.0)
     }
 
     fn on_processing_time(&mut self, _: Timestamp, out: &mut dyn Output<RecordBatch>) -> OperatorResult<()> {
@@ -303,7 +303,9 @@ impl Operator<RecordBatch, RecordBatch> for Predict {
     /// after all earlier requests have been sent.
     fn flush(&mut self, out: &mut dyn Output<RecordBatch>) -> OperatorResult<()> {
         while self.in_flight > 0 {
-            drop(self.arrived.has_replies.wait_while(self.arrived.replies(), |replies| replies.is_empty()));
+            drop(
+                self.responses.has_replies.wait_while(self.responses.replies(), |replies| replies.is_empty()),
+            );
             self.advance(out)?;
         }
         Ok(())

@@ -145,7 +145,7 @@ mod tests {
     use crate::window::WindowAggregate;
 
     #[test]
-    fn a_window_ends_by_the_clock_and_not_by_a_watermark() {
+    fn window_fires_on_processing_time_and_ignores_watermarks() {
         let time = Field::new("p", TypeKind::Timestamp(3).into());
         let output = [("n", TypeKind::BigInt), ("e", TypeKind::Timestamp(3))];
         let spec = WindowAggregateSpec {
@@ -161,15 +161,18 @@ mod tests {
             properties: vec![WindowProperty::End],
             output: output.map(|(name, kind)| Field::new(name, kind.into())).to_vec(),
         };
+
         let input = spec.input.clone();
         let counts = ProcessingTimeAdapter::new(Box::new(WindowAggregate::new(spec)), vec![Some(1)]);
         let mut counts = Harness::open(counts).expect("it opens");
+
         // The rows' own timestamps are ignored.
         let rows = batch(&input, false, &["a|2030-01-01T00:00:00", "b|2020-01-01T00:00:00"]).expect("rows");
         counts.push(0, rows).expect("they are taken");
         counts.watermark(i64::MAX).expect("it goes on");
         counts.processing_time(999).expect("nothing is due");
         assert!(counts.take().is_empty());
+
         counts.processing_time(1_000).expect("the window is due");
         assert_eq!(counts.take(), ["+I[2, 1970-01-01T00:00:01]"]);
     }

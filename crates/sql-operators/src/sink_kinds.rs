@@ -70,7 +70,7 @@ impl NestedEnforcer {
 
     fn is_constrained(self, data_type: &DataType, type_length: TypeLengthEnforcer) -> bool {
         !data_type.nullable
-            || (type_length != TypeLengthEnforcer::Ignore && limit(data_type).is_some())
+            || (type_length != TypeLengthEnforcer::Ignore && length_limit(data_type).is_some())
             || self.parts(data_type).into_iter().any(|(_, part)| self.is_constrained(part, type_length))
     }
 
@@ -130,8 +130,12 @@ impl NestedEnforcer {
     /// The innermost value in row `row` that violates a constraint.
     fn locate<'t>(self, value: Violation<'t>, check: Check) -> Violation<'t> {
         let Violation { path, data_type, array, row } = &value;
+        if !array.is_valid(*row) {
+            return value;
+        }
+
         let (children, offsets) = self.children(array, data_type);
-        for (name, child_type, child) in children.into_iter().filter(|_| array.is_valid(*row)) {
+        for (name, child_type, child) in children {
             let Some(violations) = self.violations(&child, child_type, check) else { continue };
             let mut entries = entries(offsets.as_deref(), *row).enumerate();
             let Some((index, row)) = entries.find(|(_, at)| violations.value(*at)) else { continue };
@@ -165,7 +169,7 @@ fn forbidden_nulls(array: &ArrayRef, data_type: &DataType) -> Option<BooleanBuff
 }
 
 fn wrong_lengths(array: &ArrayRef, data_type: &DataType) -> Option<BooleanBuffer> {
-    let limit = limit(data_type)?;
+    let limit = length_limit(data_type)?;
     let is_wrong = |length: usize| length > limit.length || (limit.fixed && length < limit.length);
     Some(BooleanBuffer::collect_bool(array.len(), |row| array.is_valid(row) && is_wrong(length(array, row))))
 }
@@ -194,7 +198,7 @@ impl ConstraintEnforcer {
         Self { columns, not_null, type_length, nested: NestedEnforcer::Ignore, metrics: Arc::default() }
     }
 
-    /// Checks nested values too.
+    /// Sets which nested values are checked as well.
     #[must_use]
     #[doc(hidden)]
     pub fn with_nested(self, nested: NestedEnforcer) -> Self {
@@ -260,7 +264,7 @@ impl ConstraintEnforcer {
             if self.nested.violations(column, &field.data_type, wrong_lengths).is_none() {
                 continue;
             }
-            if let Some(limit) = limit(&field.data_type) {
+            if let Some(limit) = length_limit(&field.data_type) {
                 *column = limit.trim_and_pad(column);
             } else if let TypeKind::Row(fields) = &field.data_type.kind {
                 let (names, values, nulls) = column.as_struct().clone().into_parts();
@@ -274,12 +278,12 @@ impl ConstraintEnforcer {
 /// The length that a type allows.
 struct LengthLimit {
     length: usize,
-    /// No other length is allowed.
+    /// Whether values must have exactly this length.
     fixed: bool,
     binary: bool,
 }
 
-fn limit(data_type: &DataType) -> Option<LengthLimit> {
+fn length_limit(data_type: &DataType) -> Option<LengthLimit> {
     let (length, fixed, binary) = match data_type.kind {
         TypeKind::Char(n) => (n, true, false),
         TypeKind::Varchar(n) => (n, false, false),

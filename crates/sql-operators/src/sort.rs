@@ -29,7 +29,7 @@ use super::keys::HashKeys;
 use crate::spec::SortKey;
 
 const ROWS: &str = "sort";
-const PASSED: (&str, &str) = ("passed", "BIGINT");
+const PASSED_ROWS_STATE: (&str, &str) = ("passed", "BIGINT");
 
 /// Specification of a [`Sort`] operator.
 #[derive(Debug, Clone)]
@@ -211,7 +211,7 @@ impl KeyedStore for Sort {
             },
         )?;
 
-        for frame in restored.keyed(PASSED.0, PASSED.1)? {
+        for frame in restored.keyed(PASSED_ROWS_STATE.0, PASSED_ROWS_STATE.1)? {
             let (_, bytes) = &frame?;
             let bytes = bytes.as_ref().try_into();
             self.passed = u64::from_le_bytes(
@@ -231,7 +231,13 @@ impl KeyedStore for Sort {
             if passed > 0 {
                 // Rows without a key have the hash 0.
                 let group = key_group(0, max_parallelism);
-                writer.keyed_rows(PASSED.0, PASSED.1, group, 0, passed.to_le_bytes().to_vec());
+                writer.keyed_rows(
+                    PASSED_ROWS_STATE.0,
+                    PASSED_ROWS_STATE.1,
+                    group,
+                    0,
+                    passed.to_le_bytes().to_vec(),
+                );
             }
             Ok(())
         });

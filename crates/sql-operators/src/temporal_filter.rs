@@ -50,14 +50,14 @@ const INDEX_ENTRY_BYTES: usize = 40;
 pub struct TemporalFilter {
     rows: KeyedOperator<UnpassedRows>,
     bound: ClockBound,
-    /// 1 if a row that equals the bound has not been passed yet, else 0.
+    /// 1 if the bound must move beyond a row's value to pass the row, or 0 if reaching the value suffices.
     offset: i64,
     clock: Arc<dyn Clock>,
     timer: Option<Timestamp>,
     /// The earliest value for which `timer` was set.
     timer_value: i64,
-    /// The final watermark waits until no row is due any more.
-    holds_end: bool,
+    /// Whether the final watermark is held back until all remaining rows have become due.
+    holds_final_watermark: bool,
 }
 
 /// The rows that the bound has not passed, keyed by all their columns.
@@ -70,7 +70,7 @@ struct UnpassedRows {
     compared: usize,
     /// The rows have been emitted, and are retracted when they are due.
     expires: bool,
-    /// Rows with a value up to this one have been passed.
+    /// The bound has passed all rows whose value is at most this.
     threshold: i64,
     table: GroupTable,
     /// The value and the count of each key.
@@ -79,7 +79,8 @@ struct UnpassedRows {
 }
 
 impl TemporalFilter {
-    /// Filters rows with these columns by `compared operator bound`.
+    /// Creates a filter for the condition `<column compared> <operator> <bound>` over rows with the columns
+    /// `input`.
     pub fn new(input: &[Field], compared: usize, operator: &str, bound: ClockBound) -> Self {
         let count = Field::new("$count", TypeKind::BigInt.into());
         let rows = KeyedOperator::of(UnpassedRows {
@@ -95,7 +96,7 @@ impl TemporalFilter {
         });
         let offset = i64::from(matches!(operator, ">=" | "<"));
         let clock = Arc::new(SystemClock);
-        Self { rows, bound, offset, clock, timer: None, timer_value: i64::MIN, holds_end: false }
+        Self { rows, bound, offset, clock, timer: None, timer_value: i64::MIN, holds_final_watermark: false }
     }
 
     /// Moves the bound to the given time, and emits the rows that it passes.
@@ -150,13 +151,13 @@ impl Operator<RecordBatch, RecordBatch> for TemporalFilter {
         watermark: Timestamp,
         _: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<Timestamp> {
-        self.holds_end = watermark == MAX_WATERMARK && !self.is_drained();
-        Ok(if self.holds_end { MIN_WATERMARK } else { watermark })
+        self.holds_final_watermark = watermark == MAX_WATERMARK && !self.is_drained();
+        Ok(if self.holds_final_watermark { MIN_WATERMARK } else { watermark })
     }
 
     fn take_watermark(&mut self, _: &mut dyn Output<RecordBatch>) -> OperatorResult<Option<Timestamp>> {
-        let has_ended = self.holds_end && self.is_drained();
-        self.holds_end &= !has_ended;
+        let has_ended = self.holds_final_watermark && self.is_drained();
+        self.holds_final_watermark &= !has_ended;
         Ok(has_ended.then_some(MAX_WATERMARK))
     }
 
@@ -209,7 +210,7 @@ impl UnpassedRows {
         Ok(RecordBatch::try_new(self.output.clone(), [columns, &[Arc::new(kinds)]].concat())?)
     }
 
-    /// Emits each of these keys as often as it is stored.
+    /// Emits the row of each key in `ids` as many times as its count.
     fn emit_due(&self, ids: &[u32], out: &mut dyn Output<RecordBatch>) -> OperatorResult<()> {
         let keys = self.table.key_columns(ids)?;
         let kind = if self.expires { DELETE } else { INSERT };
@@ -298,7 +299,7 @@ impl KeyedLogic for UnpassedRows {
         &mut self,
         _input: usize,
         batch: RecordBatch,
-        used: &mut LastAccess,
+        last_access: &mut LastAccess,
         out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
         let (columns, kinds) = batch.columns().split_at(self.key.len());
@@ -310,12 +311,14 @@ impl KeyedLogic for UnpassedRows {
             None => Int8Array::from_value(INSERT, batch.num_rows()),
         };
         let changes = self.changes(columns, kinds.clone())?;
+
         let compared = &columns[self.compared];
         let values = ordinals(&columns[self.compared])?;
         let is_unpassed = |row: &usize| compared.is_valid(*row) && values[*row] > self.threshold;
         let unpassed: Vec<bool> = (0..values.len()).map(|row| is_unpassed(&row)).collect();
         let mut ids = self.intern(&filter_record_batch(&changes, &unpassed.clone().into())?)?;
-        used.touch(0, &ids);
+        last_access.touch(0, &ids);
+
         let mut emitted: Vec<bool> =
             (0..values.len()).map(|row| compared.is_valid(row) && !self.expires).collect();
         for (row, id) in (0..values.len()).filter(|row| unpassed[*row]).zip(&ids) {
@@ -326,10 +329,12 @@ impl KeyedLogic for UnpassedRows {
                 emitted[row] = self.expires;
             }
         }
+
         ids.retain(|id| self.entries[*id as usize].1 == 0);
         ids.sort_unstable();
         ids.dedup();
         self.table.remove_all(&ids);
+
         out.emit(filter_record_batch(&changes, &BooleanArray::from(emitted))?)
     }
 

@@ -25,7 +25,8 @@ impl UnmatchedRetractions {
         self.metrics = Some(Arc::clone(&context.metrics));
     }
 
-    /// Reports the unmatched retractions of a batch. The text is constant, so that the job rate-limits it.
+    /// Reports the unmatched retractions of a batch. The warning's text is constant, so that the job can
+    /// rate-limit it.
     pub(super) fn report(&self, count: u64) {
         if count == 0 {
             return;

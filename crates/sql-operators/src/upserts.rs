@@ -46,7 +46,8 @@ const MEMORY_DIVISOR: usize = 8;
 /// Which retractions may be the first half of an update.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum UpdateHalves {
-    /// Only a `-U`, and its `+U` is next, as in a source's changelog. The order of all changes is preserved.
+    /// Only a `-U`, which its `+U` follows directly, as in a source's changelog. The order of all changes is
+    /// preserved.
     Adjacent,
     /// The halves are adjacent, but come from a materializer, which emits them as `-D` and `+I`.
     AdjacentDeleteAndInsert,
@@ -178,9 +179,11 @@ impl ToUpserts {
         if kinds.is_empty() {
             return Ok(());
         }
+
         let mut ids = Vec::new();
         self.keys.intern(&key_columns(rows, &self.key)?, kinds.len(), &mut ids)?;
         self.waiting.resize(self.waiting.len().max(self.keys.capacity()), None);
+
         let mut released = Vec::new();
         let mut follows_retraction = false;
         if self.halves != UpdateHalves::Apart {
@@ -280,7 +283,7 @@ impl Operator<RecordBatch, RecordBatch> for ToUpserts {
             return self.process(&rows, kinds, out);
         }
 
-        // The delete of `Ann` must not follow the insert of `ann`, which the sink may take for the same key.
+        // The delete of `Ann` must not follow the insert of `ann`, which the sink may treat as the same key.
         let mut exact_hashes = Vec::new();
         hash_columns(&keys, kinds.len(), &mut exact_hashes)?;
         let mut start = 0;

@@ -61,7 +61,7 @@ impl WindowRank {
         }
     }
 
-    /// The IANA time zone of the window columns when they were made from a TIMESTAMP_LTZ column.
+    /// Sets the IANA time zone of window columns that were derived from a TIMESTAMP_LTZ column.
     #[must_use]
     pub fn with_time_zone(mut self, time_zone: Option<String>) -> Self {
         self.time_zone = time_zone;

@@ -27,16 +27,16 @@ use super::keys::HashKeys;
 use super::parts::{SMALL_SPILL_BYTES, coalesced};
 
 /// Number of batches per input that a window buffers before it merges them.
-const UNMERGED_BATCHES: usize = 64;
-/// A batch with at least this many rows is not merged.
-const LARGE_ROWS: usize = 8192;
+const MAX_UNMERGED_BATCHES: usize = 64;
+/// A window may buffer one additional unmerged batch per this many rows.
+const ROWS_PER_EXTRA_BATCH: usize = 8192;
 
-/// Rows that are spilled together, as one run.
-const RUN_BYTES: usize = 32 << 20;
+/// The approximate size of the rows that are spilled together as one run.
+const SPILL_RUN_BYTES: usize = 32 << 20;
 
-/// Spilled rows that are decoded together when their window closes.
-const PART_ROWS: usize = 1 << 17;
-const PART_BYTES: usize = 8 << 20;
+/// The approximate number of spilled rows that are decoded at a time when their window closes.
+const DECODE_CHUNK_ROWS: usize = 1 << 17;
+const DECODE_CHUNK_BYTES: usize = 8 << 20;
 
 /// Delay before a failed spill is retried. The rows stay in memory meanwhile.
 const SPILL_RETRY_DELAY: Duration = streamkeeper_dataflow::spill::RETRY_INTERVAL;
@@ -80,7 +80,7 @@ impl WindowSpillContext {
         })
     }
 
-    /// The account that all windows are part of.
+    /// The parent memory account of all windows.
     pub(crate) fn share(&self) -> &MemoryShare {
         &self.share
     }
@@ -168,6 +168,16 @@ impl WindowRowFormat {
         })
     }
 
+    /// Decodes the buffered rows of each input into at most one batch, and clears the buffers.
+    fn decode_and_clear(&self, buffered: &mut [RowBytes]) -> OperatorResult<Vec<Vec<RecordBatch>>> {
+        let mut by_input = Vec::with_capacity(buffered.len());
+        for (input, rows) in buffered.iter_mut().enumerate() {
+            by_input.push(if rows.is_empty() { Vec::new() } else { vec![self.decode(input, rows)?] });
+            rows.clear();
+        }
+        Ok(by_input)
+    }
+
     /// Decodes spilled rows, sorted by their sequence numbers.
     fn decode(&self, input: usize, rows: &RowBytes) -> OperatorResult<RecordBatch> {
         let (descriptor, converter) = &self.0[input];
@@ -231,8 +241,8 @@ impl WindowRows {
         self.bytes += batch.num_bytes();
         let batches = &mut self.batches[input];
         batches.push(batch);
-        if batches.len() > UNMERGED_BATCHES
-            && batches.len() > UNMERGED_BATCHES + rows_of(batches) / LARGE_ROWS
+        if batches.len() > MAX_UNMERGED_BATCHES
+            && batches.len() > MAX_UNMERGED_BATCHES + rows_of(batches) / ROWS_PER_EXTRA_BATCH
         {
             let merged = concat_batches(&spill_context.format.0[input].0.schema, batches.iter())?;
             self.replace(input, merged);
@@ -282,7 +292,7 @@ impl WindowRows {
                 let mut hashes = Vec::new();
                 let mut bytes = 0;
                 for batch in &self.batches[input] {
-                    if bytes >= RUN_BYTES {
+                    if bytes >= SPILL_RUN_BYTES {
                         break;
                     }
                     bytes += batch.num_bytes();
@@ -299,7 +309,7 @@ impl WindowRows {
                 let mut numbered: Vec<_> =
                     (first..).zip(entries).map(|(number, row)| (row, number)).collect();
                 numbered.sort_unstable();
-                // Rows are only scanned, never looked up, so the run needs no filter.
+                // Rows are only scanned, never looked up, so the run needs no Bloom filter.
                 disk.spilled.add(0, numbered.len() as u64, 0, |out| {
                     let mut bytes = Vec::new();
                     numbered.iter().try_for_each(|((place, batch, row), number)| {
@@ -337,27 +347,14 @@ impl WindowRows {
         };
 
         let mut buffered: Vec<RowBytes> = self.batches.iter().map(|_| RowBytes::default()).collect();
-        let decode = |buffered: &mut Vec<RowBytes>| {
-            let part = |(input, rows): (usize, &mut RowBytes)| {
-                let batches = if rows.is_empty() {
-                    Vec::new()
-                } else {
-                    vec![spill_context.format.decode(input, rows)?]
-                };
-                rows.clear();
-                OperatorResult::Ok(batches)
-            };
-            buffered.iter_mut().enumerate().map(part).collect::<OperatorResult<Vec<_>>>()
-        };
-
         let mut last = None;
         self.disk.spilled.snapshot(None).read(|place, row| {
             let is_full = || {
-                buffered.iter().map(RowBytes::len).sum::<usize>() >= PART_ROWS
-                    || buffered.iter().map(RowBytes::bytes).sum::<usize>() >= PART_BYTES
+                buffered.iter().map(RowBytes::len).sum::<usize>() >= DECODE_CHUNK_ROWS
+                    || buffered.iter().map(RowBytes::bytes).sum::<usize>() >= DECODE_CHUNK_BYTES
             };
             if is_chunked && last != Some(place) && is_full() {
-                emit(&decode(&mut buffered)?)?;
+                emit(&spill_context.format.decode_and_clear(&mut buffered)?)?;
             }
             last = Some(place);
             if let Some((input, row)) = row.split_first() {
@@ -366,7 +363,7 @@ impl WindowRows {
             Ok(())
         })?;
 
-        let mut part = decode(&mut buffered)?;
+        let mut part = spill_context.format.decode_and_clear(&mut buffered)?;
         part.iter_mut().zip(self.batches).for_each(|(part, rest)| part.extend(rest));
         emit(&part)
     }

@@ -17,7 +17,7 @@ use streamkeeper_dataflow::time::{Clock, Timestamp};
 /// The name of the column of write times.
 pub(super) const WRITE_TIME_COLUMN: &str = "$write_time";
 
-/// Starts the fingerprint of a state that has write times.
+/// The fingerprint prefix of a state that has write times.
 const FINGERPRINT_PREFIX: &str = "timed ";
 
 /// Approximate size of an entry of [`WriteTimes::by_content`].
@@ -80,7 +80,7 @@ impl WriteTimes {
         Self::new(&self.clock)
     }
 
-    /// Gives new rows the current time. All slots are below `capacity`.
+    /// Sets the write time of new rows to now. All slots are below `capacity`.
     pub(super) fn stamp(&mut self, slots: &[u32], capacity: usize) {
         let now = self.clock.now_ms();
         self.by_slot.resize(capacity, now);

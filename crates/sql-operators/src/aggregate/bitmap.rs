@@ -30,7 +30,7 @@ pub(super) enum BitmapOperation {
 struct BitmapGroup {
     rows: i64,
     numbers: BTreeMap<u32, i64>,
-    /// How many numbers have a positive count, and how many an odd one.
+    /// The number of integers with a positive count. `odd` is the number with an odd count.
     positive: i64,
     odd: i64,
 }
@@ -115,7 +115,7 @@ impl BitmapGroup {
     fn count(&mut self, number: u32, count: i64) -> OperatorResult<()> {
         let total = self.numbers.entry(number).or_default();
         if *total == 0 {
-            // The size of the input is no bound: a few bytes can encode a run of many numbers.
+            // Reserve memory per integer, because a few input bytes can encode a run of many integers.
             drop(growth::reserve(TREE_ENTRY_BYTES)?);
         }
         self.positive += i64::from(*total + count > 0) - i64::from(*total > 0);

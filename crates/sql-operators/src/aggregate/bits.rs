@@ -16,7 +16,7 @@ use crate::udf::built_in::BitOperation;
 
 const BITS: usize = i64::BITS as usize;
 
-/// The number of values that have each bit, followed by the number of all values.
+/// For each bit, the number of values in which it is set. The last element is the total number of values.
 #[derive(Clone)]
 struct BitCounts([i64; BITS + 1]);
 

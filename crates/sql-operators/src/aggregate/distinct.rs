@@ -114,8 +114,8 @@ impl DistinctValues {
             + self.wide.bytes()
     }
 
-    /// Interns the values of a batch, reloading spilled ones. Each call then [counts](Self::count) them, and
-    /// [`Self::drop_zero_counts`] cleans up.
+    /// Interns the values of a batch, and reloads those that were spilled. Afterwards, run [`Self::count`]
+    /// for each aggregate call, and then [`Self::drop_zero_counts`].
     pub(super) fn intern_values(&mut self, groups: &[u32], args: &[ArrayRef]) -> OperatorResult<()> {
         let mut rows = std::mem::take(&mut self.rows);
         self.intern(groups, args, &mut rows)?;
@@ -272,7 +272,7 @@ impl DistinctValues {
         let counts = &mut counts[..];
         let calls = *calls;
 
-        // This loop has no branch on the counts, since new values are unpredictable.
+        // This loop avoids branching on the counts, because the CPU cannot predict which values are new.
         let mut steps = vec![0; groups.len()];
         let mut new_rows = vec![0; groups.len()];
         let mut new_count = 0;
@@ -371,7 +371,7 @@ impl DistinctValues {
         self.table.grouped_values(groups, self.clock.is_some().then_some(&self.write_times))
     }
 
-    /// The current values, for another thread. `None` if they have write times.
+    /// A snapshot of the values that another thread can read. Returns `None` if the values have write times.
     pub(super) fn snapshot(&self) -> Option<Arc<PairTable>> {
         self.clock.is_none().then(|| Arc::clone(&self.table))
     }
@@ -382,7 +382,7 @@ impl PairTable {
         &self.counts[pair as usize * self.calls..][..self.calls]
     }
 
-    /// Drops those of `pairs` whose counts are all zero.
+    /// Drops each pair in `pairs` whose counts are all zero.
     fn drop_unused(&mut self, pairs: &mut Vec<u32>) {
         pairs.retain(|pair| self.occurrences(*pair).iter().all(|count| *count == 0));
         pairs.sort_unstable();

@@ -24,8 +24,9 @@ use crate::spec::{AggregateCall, AggregateFunction as F};
 #[doc(hidden)]
 pub const EXACT_ORIGIN_PREFIX: &str = "exact-";
 
-/// The count for a plain sum that is not finite. Its finite values are lost, so no retraction may reach 0.
-const UNRECOVERABLE: i64 = 1 << 40;
+/// The count of infinities for a restored plain sum that is not finite. The finite values in that sum are
+/// lost, so the count must be too high for retractions to bring it to 0.
+const UNRETRACTABLE_COUNT: i64 = 1 << 40;
 
 fn is_variance(function: F) -> bool {
     matches!(function, F::StddevPop | F::StddevSamp | F::VarPop | F::VarSamp)
@@ -138,13 +139,13 @@ impl ExactSums {
             self.count_special(sum, count);
             self.sum.add(Scaled::of(sum));
         } else {
-            self.count_special(sum, UNRECOVERABLE);
+            self.count_special(sum, UNRETRACTABLE_COUNT);
         }
     }
 
     fn merge_plain_moments(&mut self, count: i64, mean: f64, deviations: f64) {
         if !mean.is_finite() || !deviations.is_finite() {
-            return self.count_special(f64::NAN, UNRECOVERABLE);
+            return self.count_special(f64::NAN, UNRETRACTABLE_COUNT);
         }
         let mut sum = ExactNumber::default();
         sum.add(Scaled::of(mean).times(count));
@@ -289,7 +290,8 @@ impl Accumulator for ExactFloatAccumulator {
         for sums in selected() {
             bytes.clear();
             sums.encode(&mut bytes);
-            // A restore pads plain state with the value of an empty group.
+            // An empty group must encode as NULL, because a restore pads plain state with an empty group's
+            // value.
             encoded.append_option((*sums != ExactSums::default()).then_some(&bytes));
         }
         columns.push(Arc::new(encoded.finish()));

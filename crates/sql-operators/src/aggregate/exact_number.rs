@@ -32,7 +32,7 @@ impl Scaled {
         Self { mantissa: mantissa.into(), exponent: exponent - f64::MANTISSA_DIGITS as i32 }
     }
 
-    /// The product, whose mantissa must fit.
+    /// Multiplies by an integer. The resulting mantissa must fit into an `i128`.
     pub(super) fn times(self, factor: i64) -> Self {
         Self { mantissa: self.mantissa * i128::from(factor), ..self }
     }
@@ -213,9 +213,9 @@ mod tests {
     }
 
     proptest! {
-        /// The hardware rounds the sum of two doubles correctly.
+        /// The expected value is `a + b`, which the hardware rounds correctly.
         #[test]
-        fn retracted_values_leave_no_trace(a in finite(), b in finite(), others in prop::collection::vec(finite(), 0..9)) {
+        fn sum_is_exact_after_retractions(a in finite(), b in finite(), others in prop::collection::vec(finite(), 0..9)) {
             let mut sum = ExactNumber::default();
             others.iter().chain([&a, &b]).for_each(|value| sum.add(Scaled::of(*value)));
             let mut bytes = Vec::new();

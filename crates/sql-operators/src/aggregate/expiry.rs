@@ -18,7 +18,8 @@ use super::value_counts::{ValueCountAccumulator, ValueCountResult};
 use super::{Aggregates, Call, distinct};
 use crate::spec::{AggregateCall, AggregateFunction as F};
 
-/// Whether a call's accumulator stores every value of its group. `retract`: the input has retractions.
+/// Whether a call's accumulator stores every value of its group. `retract` is set if the input has
+/// retractions.
 fn accumulates_values(call: &AggregateCall, retract: bool) -> bool {
     match call.function {
         F::ListAgg | F::Collect | F::ArrayAgg | F::JsonArrayAgg | F::JsonObjectAgg | F::Percentile => true,
@@ -69,8 +70,8 @@ pub(super) fn read_write_times(
 }
 
 impl Aggregates {
-    /// Makes empty aggregates record write times. `calls` and `retract` are those that they were created
-    /// with.
+    /// Enables write times on empty aggregates. `calls` and `retract` must be the arguments that created
+    /// them.
     pub(crate) fn track_write_times(
         &mut self,
         calls: &[AggregateCall],
@@ -104,7 +105,8 @@ impl Aggregates {
 }
 
 impl Call {
-    /// Merges the state of a DISTINCT call, which is the call `number` of `values`.
+    /// Merges the state of a DISTINCT call. `number` is its index among the calls that share the value set
+    /// `values`.
     pub(super) fn merge_distinct(
         &mut self,
         values: &mut distinct::DistinctValues,

@@ -35,7 +35,7 @@ impl AccumulatorArgs {
 /// Creates the accumulator of a call. The caller deduplicates the input of DISTINCT calls.
 pub(super) fn accumulator(call: &AggregateCall, retract: bool) -> OperatorResult<Box<dyn Accumulator>> {
     if let Some(function) = call.built_in() {
-        return built_in(function, &call.data_type.to_arrow());
+        return built_in_accumulator(function, &call.data_type.to_arrow());
     }
     if let Some(function) = &call.of_user {
         return Ok(Box::new(super::user_defined::UdfAccumulator::new(
@@ -57,26 +57,26 @@ pub(super) fn accumulator(call: &AggregateCall, retract: bool) -> OperatorResult
         F::Avg => sum::avg(args.argument()?, args.result.clone()),
         F::Min => {
             if args.retract {
-                by_counts(args, by_count::ValueCountResult::Min)
+                value_count_accumulator(args, by_count::ValueCountResult::Min)
             } else {
                 min_max::extreme(args.argument()?, false)
             }
         }
         F::Max => {
             if args.retract {
-                by_counts(args, by_count::ValueCountResult::Max)
+                value_count_accumulator(args, by_count::ValueCountResult::Max)
             } else {
                 min_max::extreme(args.argument()?, true)
             }
         }
-        F::FirstValue => first_or_last(args, ordered::OrderedResult::First),
-        F::LastValue => first_or_last(args, ordered::OrderedResult::Last),
-        F::ListAgg => in_order(args, ordered::OrderedResult::Joined),
+        F::FirstValue => first_or_last_accumulator(args, ordered::OrderedResult::First),
+        F::LastValue => first_or_last_accumulator(args, ordered::OrderedResult::Last),
+        F::ListAgg => ordered_accumulator(args, ordered::OrderedResult::Joined),
         F::StddevPop | F::StddevSamp | F::VarPop | F::VarSamp => variance_accumulator(args),
-        F::Collect => by_counts(args, by_count::ValueCountResult::All(args.result.clone())),
-        F::ArrayAgg => in_order(args, ordered::OrderedResult::All),
-        F::JsonArrayAgg => in_order(args, ordered::OrderedResult::JsonArray),
-        F::JsonObjectAgg => in_order(args, ordered::OrderedResult::JsonObject),
+        F::Collect => value_count_accumulator(args, by_count::ValueCountResult::All(args.result.clone())),
+        F::ArrayAgg => ordered_accumulator(args, ordered::OrderedResult::All),
+        F::JsonArrayAgg => ordered_accumulator(args, ordered::OrderedResult::JsonArray),
+        F::JsonObjectAgg => ordered_accumulator(args, ordered::OrderedResult::JsonObject),
         F::Percentile => Ok(Box::new(percentile::Percentile::new(&args.result)?)),
         F::BitmapBuild => Ok(Box::new(bitmap::BitmapAccumulator::new(bitmap::BitmapOperation::Any, false))),
         F::BitmapBuildCardinality => {
@@ -94,14 +94,17 @@ pub(super) fn accumulator(call: &AggregateCall, retract: bool) -> OperatorResult
         F::BitmapXorCardinality => {
             Ok(Box::new(bitmap::BitmapAccumulator::new(bitmap::BitmapOperation::Odd, true)))
         }
-        F::SingleValue => in_order(args, ordered::OrderedResult::Only { can_retract: retract }),
+        F::SingleValue => ordered_accumulator(args, ordered::OrderedResult::Only { can_retract: retract }),
         F::RowNumber | F::Rank | F::DenseRank => ranking_accumulator(args),
         F::Lag => Ok(Box::new(lag::LagAccumulator::new(args.argument()?)?)),
-        F::Lead | F::Ntile | F::PercentRank | F::CumeDist => whole_partition(args),
+        F::Lead | F::Ntile | F::PercentRank | F::CumeDist => reject_whole_partition_function(args),
     }
 }
 
-fn built_in(function: BuiltInAggregate, result: &ArrowType) -> OperatorResult<Box<dyn Accumulator>> {
+fn built_in_accumulator(
+    function: BuiltInAggregate,
+    result: &ArrowType,
+) -> OperatorResult<Box<dyn Accumulator>> {
     Ok(match function {
         BuiltInAggregate::Regression(statistic) => Box::new(RegressionAccumulator::new(statistic)),
         BuiltInAggregate::Bits(operation) => Box::new(BitsAccumulator::new(operation, result.clone())),
@@ -116,7 +119,7 @@ fn built_in(function: BuiltInAggregate, result: &ArrowType) -> OperatorResult<Bo
 
 /// A faster accumulator, if there is one, for rows that are retracted in the order in which they were added.
 pub(super) fn for_frames(call: &AggregateCall) -> Option<Box<dyn Accumulator>> {
-    // DISTINCT retracts a value with its last occurrence.
+    // DISTINCT retracts a value only when its last occurrence leaves, which is not in insertion order.
     if call.of_user.is_some() || call.distinct || !matches!(call.function, F::Min | F::Max) {
         return None;
     }
@@ -128,25 +131,28 @@ fn ranking_accumulator(_: &AccumulatorArgs) -> OperatorResult<Box<dyn Accumulato
     Ok(Box::new(sum::Count::default()))
 }
 
-fn whole_partition(args: &AccumulatorArgs) -> OperatorResult<Box<dyn Accumulator>> {
+fn reject_whole_partition_function(args: &AccumulatorArgs) -> OperatorResult<Box<dyn Accumulator>> {
     Err(OperatorError::fatal(format!(
         "{} can only be computed over a complete partition",
         args.function.sql_name()
     )))
 }
 
-fn by_counts(
+fn value_count_accumulator(
     args: &AccumulatorArgs,
     result: by_count::ValueCountResult,
 ) -> OperatorResult<Box<dyn Accumulator>> {
     Ok(Box::new(by_count::ValueCountAccumulator::new(args.argument()?, result)?))
 }
 
-fn in_order(args: &AccumulatorArgs, pick: ordered::OrderedResult) -> OperatorResult<Box<dyn Accumulator>> {
+fn ordered_accumulator(
+    args: &AccumulatorArgs,
+    pick: ordered::OrderedResult,
+) -> OperatorResult<Box<dyn Accumulator>> {
     Ok(Box::new(ordered::OrderedAccumulator::new(args.argument()?, pick)?))
 }
 
-fn first_or_last(
+fn first_or_last_accumulator(
     args: &AccumulatorArgs,
     pick: ordered::OrderedResult,
 ) -> OperatorResult<Box<dyn Accumulator>> {

@@ -29,7 +29,7 @@ struct Link {
 const FREE: Link = Link { group: NONE, previous: NONE, next: NONE };
 
 impl GroupLists {
-    /// Makes room for groups and entries below these numbers.
+    /// Grows the lists to hold `groups` groups and `entries` entries.
     pub(super) fn grow(&mut self, groups: usize, entries: usize) {
         self.ends.resize(groups.max(self.ends.len()), (NONE, NONE));
         self.links.resize(entries.max(self.links.len()), FREE);
@@ -69,8 +69,8 @@ impl GroupLists {
         }
     }
 
-    /// The entries of each of `groups` in turn, and where those of each group end. Several lists are followed
-    /// at once, so that their cache misses overlap.
+    /// Returns the concatenated entries of `groups`, and the end offset of each group. Several lists are
+    /// traversed at once, so that their cache misses overlap.
     pub(super) fn of_all(&self, groups: &[u32]) -> (Vec<u32>, Vec<usize>) {
         let mut entries = Vec::new();
         let mut ends = Vec::with_capacity(groups.len());
@@ -113,17 +113,20 @@ mod tests {
         for (group, entry) in [(0, 4), (1, 3), (0, 1), (0, 2), (0, 1), (1, 5)] {
             lists.add(group, entry);
         }
-        let of = |lists: &GroupLists, group| lists.of(group).collect::<Vec<_>>();
-        assert_eq!((of(&lists, 0), of(&lists, 1)), (vec![4, 1, 2], vec![3, 5]));
+
+        let entries = |lists: &GroupLists, group| lists.of(group).collect::<Vec<_>>();
+        assert_eq!((entries(&lists, 0), entries(&lists, 1)), (vec![4, 1, 2], vec![3, 5]));
         assert_eq!(lists.of_all(&[1, 7, 0]), (vec![3, 5, 4, 1, 2], vec![2, 2, 5]));
+
         lists.remove(1);
         lists.remove(3);
         lists.remove(3);
-        assert_eq!((of(&lists, 0), of(&lists, 1)), (vec![4, 2], vec![5]));
+        assert_eq!((entries(&lists, 0), entries(&lists, 1)), (vec![4, 2], vec![5]));
+
         lists.remove(4);
         lists.remove(2);
         lists.add(1, 4);
         lists.add(0, 2);
-        assert_eq!((of(&lists, 0), of(&lists, 1)), (vec![2], vec![5, 4]));
+        assert_eq!((entries(&lists, 0), entries(&lists, 1)), (vec![2], vec![5, 4]));
     }
 }

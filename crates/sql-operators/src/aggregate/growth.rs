@@ -23,18 +23,20 @@ const STATE: &str = "the state of an aggregate function";
 /// Free memory is checked after this much growth.
 const CHECK_INTERVAL_BYTES: usize = 32 << 20;
 
-/// A smaller buffer doubles unchecked. Even one for each row of a batch stays below the check interval.
+/// Smaller buffers double without a memory check. Even if one doubles for every row of a batch, the total
+/// stays below [`CHECK_INTERVAL_BYTES`].
 const MIN_CHECKED_BUFFER_BYTES: usize = 1 << 10;
 
 /// The memory for copying a number and its count into columns that grow by doubling.
 const COPIED_ENTRY_BYTES: usize = 40;
 
 thread_local! {
-    /// Groups of equal size grow in the same batch, so the task's allocations are added up.
+    /// The bytes that this task has allocated since the last memory check. They are summed over all groups,
+    /// because groups of equal size grow in the same batch.
     static UNCHECKED_BYTES: Cell<usize> = const { Cell::new(0) };
 }
 
-/// Reserves memory for one of many allocations of state.
+/// Records an allocation of state, and checks free memory once per [`CHECK_INTERVAL_BYTES`].
 pub(super) fn reserve(bytes: usize) -> OperatorResult<Reservation> {
     let unchecked = UNCHECKED_BYTES.get().saturating_add(bytes);
     let is_due = unchecked >= CHECK_INTERVAL_BYTES;
@@ -67,7 +69,7 @@ fn allocation_failure(bytes: usize) -> OperatorError {
 }
 
 #[cold]
-fn double(bytes: usize, grow: impl FnOnce() -> Result<(), TryReserveError>) -> OperatorResult<()> {
+fn double_capacity(bytes: usize, grow: impl FnOnce() -> Result<(), TryReserveError>) -> OperatorResult<()> {
     let _reservation = reserve(bytes)?;
     grow().map_err(|_| allocation_failure(2 * bytes))
 }
@@ -77,7 +79,7 @@ fn double(bytes: usize, grow: impl FnOnce() -> Result<(), TryReserveError>) -> O
 pub(crate) fn push_value<T>(values: &mut VecDeque<T>, value: T) -> OperatorResult<()> {
     let bytes = values.len() * size_of::<T>();
     if values.len() == values.capacity() && bytes >= MIN_CHECKED_BUFFER_BYTES {
-        double(bytes, || values.try_reserve(1))?;
+        double_capacity(bytes, || values.try_reserve(1))?;
     }
     values.push_back(value);
     Ok(())
@@ -88,7 +90,7 @@ pub(crate) fn push_value<T>(values: &mut VecDeque<T>, value: T) -> OperatorResul
 pub(super) fn push_bytes(data: &mut Vec<u8>, value: &[u8]) -> OperatorResult<()> {
     let bytes = data.len() + value.len();
     if bytes > data.capacity() && bytes >= MIN_CHECKED_BUFFER_BYTES {
-        double(bytes, || data.try_reserve(value.len()))?;
+        double_capacity(bytes, || data.try_reserve(value.len()))?;
     }
     data.extend_from_slice(value);
     Ok(())
@@ -99,7 +101,7 @@ pub(super) fn push_bytes(data: &mut Vec<u8>, value: &[u8]) -> OperatorResult<()>
 pub(super) fn push_copy<T>(values: &mut Vec<T>, value: T) -> OperatorResult<()> {
     let bytes = size_of_val(values.as_slice());
     if values.len() == values.capacity() && 8 * bytes >= CHECK_INTERVAL_BYTES {
-        double(bytes, || values.try_reserve(1))?;
+        double_capacity(bytes, || values.try_reserve(1))?;
     }
     values.push(value);
     Ok(())
@@ -140,7 +142,8 @@ impl Aggregates {
         self.reserve_growth(bytes)
     }
 
-    /// State of a constant size is never checked. Windows and OVER can add many batches within one step.
+    /// Reserves memory for `bytes` of growth, since windows and OVER can add many batches within one step.
+    /// State of a constant size is never checked.
     fn reserve_growth(&mut self, bytes: usize) -> OperatorResult<Option<Reservation>> {
         if bytes == 0 {
             return Ok(None);

@@ -84,6 +84,7 @@ impl LagAccumulator {
         let offsets = args.get(1).and_then(|offsets| offsets.as_primitive_opt());
         let values = self.codec.encode(&args[0])?;
         let defaults = args.get(2).map(|defaults| self.codec.encode(defaults)).transpose()?;
+
         for (row, group) in groups.iter().enumerate() {
             if is_added(row) {
                 self.push(*group, values.get(row), offset_at(offsets, row)?)?;
@@ -146,12 +147,12 @@ impl Accumulator for LagAccumulator {
     }
 
     fn state(&self, groups: &[u32]) -> OperatorResult<Vec<ArrayRef>> {
-        let of = |group: &u32| &self.groups[*group as usize];
+        let group_at = |group: &u32| &self.groups[*group as usize];
         let values =
-            self.codec.decode(groups.iter().flat_map(|g| &of(g).values).map(|v| Some(v.as_ref())))?;
-        let lists = list(values, groups.iter().map(|group| of(group).values.len()))?;
-        let offsets = Int32Array::from_iter_values(groups.iter().map(|group| of(group).offset as i32));
-        let defaults = self.codec.decode(groups.iter().map(|group| of(group).default.as_deref()))?;
+            self.codec.decode(groups.iter().flat_map(|g| &group_at(g).values).map(|v| Some(v.as_ref())))?;
+        let lists = list(values, groups.iter().map(|group| group_at(group).values.len()))?;
+        let offsets = Int32Array::from_iter_values(groups.iter().map(|group| group_at(group).offset as i32));
+        let defaults = self.codec.decode(groups.iter().map(|group| group_at(group).default.as_deref()))?;
         Ok(vec![lists, Arc::new(offsets), defaults])
     }
 

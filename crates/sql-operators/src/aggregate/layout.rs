@@ -20,11 +20,11 @@ use super::{Aggregates, EXACT_ORIGIN_PREFIX, fingerprint};
 use crate::spec::AggregateCall;
 use crate::write_times::{timed_fingerprint, untimed_fingerprint};
 
-/// Starts the list of the functions' inputs in the description. Older checkpoints lack it, and only an
-/// unchanged operator can restore them.
-const FROM: &str = "; from ";
+/// Introduces the list of the functions' inputs in a fingerprint. Older checkpoints lack that list, so only
+/// an unchanged operator can restore them.
+const INPUTS_SEPARATOR: &str = "; from ";
 
-/// Starts the names of the columns that expiry appends to a function's state.
+/// The name prefix of the columns that expiry appends to a function's state.
 const EXPIRY_COLUMN_PREFIX: &str = "$expiry";
 
 /// A lazy iterator over the rows of a checkpoint.
@@ -39,7 +39,8 @@ pub struct Layout {
     pub fingerprint: String,
     /// The schema of a state row.
     pub schema: SchemaRef,
-    /// The columns of each call, not counting those of expiry, and its whole state for an empty group.
+    /// For each call: the range of its state columns, not counting expiry columns, and the full state of an
+    /// empty group.
     calls: Vec<(Range<usize>, Vec<ArrayRef>)>,
 }
 
@@ -53,6 +54,7 @@ impl Layout {
     ) -> OperatorResult<Self> {
         let mut aggregates = Aggregates::new(calls, retract)?;
         aggregates.grow(1);
+
         let mut at = before.len();
         let ranges = aggregates.states(&[0])?.into_iter().map(|empty| {
             let columns = at..at + empty.len();
@@ -67,7 +69,7 @@ impl Layout {
             let describe = |(call, (columns, _)): (&AggregateCall, &(Range<usize>, _))| {
                 format!("{}:{}", call.origin.trim_start_matches(EXACT_ORIGIN_PREFIX), columns.len())
             };
-            text.push_str(FROM);
+            text.push_str(INPUTS_SEPARATOR);
             text.push_str(&calls.iter().zip(&ranges).map(describe).collect::<Vec<_>>().join(" "));
         }
         Ok(Self { head, fingerprint: text, schema: Arc::new(Schema::new(before)), calls: ranges })
@@ -76,7 +78,7 @@ impl Layout {
     /// The layout of the same calls if their values expire. `aggregates` are empty, and track write times.
     pub(crate) fn with_write_times(mut self, mut aggregates: Aggregates) -> OperatorResult<Self> {
         aggregates.grow(1);
-        let mut fields = self.schema.fields()[..self.before()].to_vec();
+        let mut fields = self.schema.fields()[..self.leading_column_count()].to_vec();
         let mut state_fields = aggregates.state_fields().into_iter();
         for ((columns, empty), timed_empty) in self.calls.iter_mut().zip(aggregates.states(&[0])?) {
             fields.extend(state_fields.by_ref().take(columns.len()).map(Arc::new));
@@ -99,35 +101,38 @@ impl Layout {
         };
 
         let layout = self.clone();
-        let (theirs, their_calls) = parse_fingerprint(written);
-        let (ours, our_calls) = parse_fingerprint(&self.fingerprint);
-        let known = their_calls.is_some() && our_calls.is_some();
-        if theirs == ours && (!known || their_calls == our_calls) {
+        let (stored_description, stored_calls) = parse_fingerprint(written);
+        let (description, current_calls) = parse_fingerprint(&self.fingerprint);
+        let known = stored_calls.is_some() && current_calls.is_some();
+        if stored_description == description && (!known || stored_calls == current_calls) {
             let found: Vec<_> = self.calls.iter().map(|(columns, _)| Some(columns.clone())).collect();
             return Ok(Box::new(
                 restored.rows(name, written)?.map(move |rows| layout.adapt_stored(&rows?, &found)),
             ));
         }
 
-        let same_groups = theirs.starts_with(&without_positions(&self.head));
-        let (Some(their_calls), Some(our_calls), true) = (their_calls, our_calls, same_groups) else {
+        let same_groups = stored_description.starts_with(&without_positions(&self.head));
+        let (Some(stored_calls), Some(current_calls), true) = (stored_calls, current_calls, same_groups)
+        else {
             // Reading with the current fingerprint rejects the incompatible state.
             return Ok(Box::new(restored.rows(name, &self.fingerprint)?));
         };
 
-        let found: Vec<Option<Range<usize>>> =
-            our_calls.iter().map(|call| find_call_columns(&their_calls, call, self.before())).collect();
+        let found: Vec<Option<Range<usize>>> = current_calls
+            .iter()
+            .map(|call| find_call_columns(&stored_calls, call, self.leading_column_count()))
+            .collect();
         Ok(Box::new(
             restored.rows::<RecordBatch>(name, written)?.map(move |rows| layout.adapt_stored(&rows?, &found)),
         ))
     }
 
-    /// How many columns come before those of the functions.
-    fn before(&self) -> usize {
+    /// The number of columns that precede the functions' state.
+    fn leading_column_count(&self) -> usize {
         self.calls.first().map_or(self.schema.fields().len(), |(columns, _)| columns.start)
     }
 
-    /// As [`Self::adapt`], for positions that do not count the columns of expiry.
+    /// Like [`Self::adapt`], but the positions in `found` do not count the expiry columns.
     fn adapt_stored(
         &self,
         rows: &RecordBatch,
@@ -154,7 +159,7 @@ impl Layout {
         rows: &[ArrayRef],
         found: &[Option<Range<usize>>],
     ) -> OperatorResult<RecordBatch> {
-        let mut columns = rows[..self.before().min(rows.len())].to_vec();
+        let mut columns = rows[..self.leading_column_count().min(rows.len())].to_vec();
         let first = UInt32Array::from(vec![0; rows.first().map_or(0, |column| column.len())]);
         for ((own, empty), found) in self.calls.iter().zip(found) {
             let known = found.clone().and_then(|found| rows.get(found)).unwrap_or_default();
@@ -183,7 +188,7 @@ impl Layout {
 /// Splits a fingerprint into its description without column positions, and its list of calls, if it has one.
 fn parse_fingerprint(fingerprint: &str) -> (String, Option<Vec<&str>>) {
     let fingerprint = untimed_fingerprint(fingerprint);
-    match fingerprint.rsplit_once(FROM) {
+    match fingerprint.rsplit_once(INPUTS_SEPARATOR) {
         Some((text, calls)) => (without_positions(text), Some(calls.split_whitespace().collect())),
         None => (without_positions(fingerprint), None),
     }

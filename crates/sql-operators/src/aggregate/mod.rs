@@ -134,13 +134,13 @@ pub(crate) trait Accumulator: Send {
         false
     }
 
-    /// Why a group has no valid result.
+    /// The error of a group that has no valid result.
     fn error(&self, group: u32) -> Option<OperatorError> {
         let _ = group;
         None
     }
 
-    /// How large a result can get.
+    /// How the size of a result depends on the rows of its group.
     fn result_size(&self) -> ResultSize {
         ResultSize::Fixed
     }
@@ -299,7 +299,11 @@ impl Aggregates {
     /// Creates accumulators for OVER frames, whose rows are retracted in the order in which they were added.
     pub(crate) fn of_frames(calls: &[AggregateCall], retract: bool) -> OperatorResult<Self> {
         let mut all = Self::new(calls, retract)?;
-        for (built, call) in all.calls.iter_mut().zip(calls).filter(|_| retract) {
+        if !retract {
+            return Ok(all);
+        }
+
+        for (built, call) in all.calls.iter_mut().zip(calls) {
             if let Some(accumulator) = factory::for_frames(call) {
                 built.accumulator = accumulator;
             }
@@ -536,7 +540,7 @@ impl Aggregates {
         can_fail
     }
 
-    /// Why a group has no valid result.
+    /// The error of a group that has no valid result.
     pub(crate) fn error(&self, group: u32) -> Option<OperatorError> {
         self.calls.iter().find_map(|call| call.accumulator.error(group))
     }

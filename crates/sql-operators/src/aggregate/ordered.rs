@@ -213,7 +213,7 @@ impl OrderedAccumulator {
         Ok(())
     }
 
-    /// For a loop over these groups: prefetches the values of the next ones.
+    /// Prefetches the values of the upcoming groups, in a loop over `groups` that has reached `row`.
     #[inline]
     fn prefetch(&self, groups: &[u32], row: usize) {
         if let Some(groups) = from_here(groups, row) {
@@ -417,7 +417,8 @@ fn join<'a>(
     out.extend_from_slice(suffix.as_bytes());
 }
 
-/// Orders texts `"key":value` by their keys. A duplicate key is dropped, or else an error.
+/// Sorts `"key":value` entries by key. A duplicate key is dropped if `drops_duplicates` is set, and is an
+/// error otherwise.
 fn sort_json_entries(entries: &ValueList, drops_duplicates: bool) -> OperatorResult<Vec<&[u8]>> {
     let _reservation = growth::reserve_copy(entries.len(), entries.heap())?;
     let key = |entry: &[u8]| serde_json::Deserializer::from_slice(entry).into_iter::<String>().next();

@@ -22,7 +22,7 @@ use super::{Accumulator, BOX_OVERHEAD_BYTES, ResultSize, TREE_ENTRY_BYTES, growt
 /// A value as order-preserving bytes.
 type Value = Arc<[u8]>;
 
-/// Which value is the result.
+/// Selects the value that an ordered-set aggregate returns.
 #[derive(Clone, Copy, PartialEq)]
 pub(super) enum Choice {
     /// The first value that at least this fraction of the values precede or equal.

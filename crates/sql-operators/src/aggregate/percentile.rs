@@ -16,7 +16,7 @@ use streamkeeper_dataflow::{OperatorError, OperatorResult, interrupt};
 use super::rows::{list, list_or_null, list_type, unlist};
 use super::{Accumulator, GrowthGuard, TREE_ENTRY_BYTES, growth};
 
-/// A group with more values than this gets cursors.
+/// Groups with more values than this use cursors instead of a scan from the start.
 const MAX_SCANNED_VALUES: usize = 16;
 
 /// The values of a group, encoded as order-preserving integers.
@@ -88,7 +88,7 @@ impl SortedValues {
             crate::work::count(1);
             let cursor = Cursor { value: *value, before: reached };
             reached += count;
-            (f64::from_bits(ordered(*value).cast_unsigned()), reached as f64, cursor)
+            (f64::from_bits(total_order_bits(*value).cast_unsigned()), reached as f64, cursor)
         });
 
         let (value, reaches, cursor) = values.find(|(_, reaches, _)| *reaches >= lower)?;
@@ -111,7 +111,7 @@ pub(super) struct Percentile {
 }
 
 /// Maps the bits of a double to an integer that compares as `f64::total_cmp` does. It is its own inverse.
-fn ordered(bits: i64) -> i64 {
+fn total_order_bits(bits: i64) -> i64 {
     bits ^ (((bits >> 63).cast_unsigned() >> 1).cast_signed())
 }
 
@@ -149,11 +149,12 @@ impl Percentile {
         self.init_percentages(&args[1])?;
         let values = args[0].as_primitive::<Float64Type>();
         let frequencies = args.get(2).map(|frequencies| frequencies.as_primitive::<Int64Type>());
+
         for (row, group) in groups.iter().enumerate() {
             let frequency = frequencies.map_or(1, |all| if all.is_valid(row) { all.value(row) } else { 0 });
             if values.is_valid(row) && frequency > 0 && step(row) != 0 {
                 let count = i64::from(step(row)) * frequency;
-                self.count(*group, ordered(values.value(row).to_bits().cast_signed()), count);
+                self.count(*group, total_order_bits(values.value(row).to_bits().cast_signed()), count);
             }
             after(self, *group)?;
         }
@@ -167,7 +168,7 @@ impl Percentile {
         self.entries += sorted.counts.len();
     }
 
-    /// The percentages of the results. Without a list there is always one.
+    /// The percentages to evaluate. There is exactly one unless the function returns a list.
     fn result_percentages(&self) -> &[f64] {
         if self.percentages.is_empty() && !self.returns_list { &[0.0] } else { &self.percentages }
     }
@@ -202,7 +203,7 @@ impl Percentile {
     }
 }
 
-/// The results of a sequence of groups, and how many each has.
+/// The concatenated results of several groups, and the number of results per group.
 #[derive(Default)]
 struct Results {
     values: Vec<f64>,
@@ -283,7 +284,7 @@ impl Accumulator for Percentile {
         let lengths = || groups.iter().map(|group| self.groups[*group as usize].counts.len());
         let _reservation = growth::reserve_copy(lengths().sum(), 0)?;
         let entries = || groups.iter().flat_map(|group| &self.groups[*group as usize].counts);
-        let values = entries().map(|entry| f64::from_bits(ordered(*entry.0).cast_unsigned()));
+        let values = entries().map(|entry| f64::from_bits(total_order_bits(*entry.0).cast_unsigned()));
         let counts = Int64Array::from_iter_values(entries().map(|entry| *entry.1));
         let percentages = groups.iter().flat_map(|_| self.percentages.iter().copied());
         Ok(vec![
@@ -308,7 +309,7 @@ impl Accumulator for Percentile {
         let values = values.as_primitive::<Float64Type>();
         let counts = counts.as_primitive::<Int64Type>();
         for ((group, value), count) in owners.iter().zip(values.values()).zip(counts.values()) {
-            self.count(*group, ordered(value.to_bits().cast_signed()), *count);
+            self.count(*group, total_order_bits(value.to_bits().cast_signed()), *count);
         }
         Ok(())
     }

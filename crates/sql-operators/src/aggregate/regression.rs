@@ -83,8 +83,8 @@ impl PairSums {
         }
     }
 
-    /// The sum of the products of two variables' deviations from their means. `products` is that of their
-    /// values.
+    /// The sum of the products of two variables' deviations from their means. `products` is the sum of the
+    /// products of their values.
     fn deviations(
         &self,
         a: &Variable,
@@ -140,7 +140,7 @@ impl PairSums {
         self.products.encode(out);
     }
 
-    /// Returns `None` if the bytes are corrupt.
+    /// Merges encoded sums into this group. Returns `None` if the bytes are corrupt.
     fn merge_encoded(&mut self, mut bytes: &[u8]) -> Option<()> {
         self.count += i64::from_le_bytes(take_bytes(&mut bytes)?);
         for variable in [&mut self.x, &mut self.y] {

@@ -32,7 +32,7 @@ impl RowCodec {
         Ok(self.converter.convert_columns(std::slice::from_ref(values))?)
     }
 
-    /// `None` becomes NULL.
+    /// Decodes values into a column. `None` becomes NULL.
     pub(super) fn decode<'a>(
         &'a self,
         values: impl Iterator<Item = Option<&'a [u8]>>,
@@ -48,7 +48,7 @@ impl RowCodec {
             return Ok(new_empty_array(&self.data_type));
         }
 
-        // The converter makes a slice of each row.
+        // The converter allocates one slice reference per row.
         let _slices = Reservation::new(rows.len() * size_of::<&[u8]>(), RESULTS)?;
         let _reservation = batch_size::reserve(rows.iter().map(|row| row.data().len()).sum(), RESULTS)?;
         let columns = self.converter.convert_rows(rows)?;
@@ -77,7 +77,7 @@ pub(super) fn list_or_null(
     Ok(Arc::new(ListArray::try_new(field, OffsetBuffer::from_lengths(lengths), items, Some(nulls))?))
 }
 
-/// The items of a list column, and for each the group of its row.
+/// Flattens a list column. Returns the items, and the group of each item's row.
 pub(super) fn unlist(column: &ArrayRef, groups: &[u32]) -> OperatorResult<(ArrayRef, Vec<u32>)> {
     let lists = column
         .as_list_opt::<i32>()

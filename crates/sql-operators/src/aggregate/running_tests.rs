@@ -15,7 +15,7 @@ use super::*;
 /// A group, a value and a step.
 type Row = (u32, Option<i32>, i8);
 
-/// Batches of rows. A retraction removes an earlier row, unless it is one of a few that come too early.
+/// Generates batches of rows. Most retractions remove an earlier row, and a few arrive before their insert.
 fn batches() -> impl Strategy<Value = Vec<Vec<Row>>> {
     let row = (0..2u32, prop::option::weighted(0.95, -40..40i32), 0..100usize);
     prop::collection::vec(prop::collection::vec(row, 1..60), 1..6).prop_map(|batches| {
@@ -64,7 +64,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(16))]
 
     #[test]
-    fn percentiles(batches in batches(), share in prop::sample::select(vec![0.0, 0.1, 0.5, 0.9, 1.0])) {
+    fn running_percentiles_match_row_by_row_results(batches in batches(), share in prop::sample::select(vec![0.0, 0.1, 0.5, 0.9, 1.0])) {
         let arguments = |rows: &[Row]| -> Vec<ArrayRef> {
             let values: Float64Array = rows.iter().map(|row| row.1.map(f64::from)).collect();
             vec![Arc::new(values), Arc::new(Float64Array::from(vec![share; rows.len()]))]
@@ -86,7 +86,7 @@ proptest! {
     }
 
     #[test]
-    fn cardinalities_are_those_of_the_bitmaps(batches in batches()) {
+    fn cardinality_results_match_the_bitmap_results(batches in batches()) {
         for operation in [BitmapOperation::Any, BitmapOperation::Odd] {
             let [counts, bitmaps] = [true, false]
                 .map(|only_count| check(|| BitmapAccumulator::new(operation, only_count), &batches, integers));

@@ -75,7 +75,7 @@ fn strategy(call: &AggregateCall, retract: bool) -> Strategy {
 }
 
 impl SlidingAggregates {
-    /// `retract`: the slices aggregate a changelog.
+    /// Creates empty aggregates. `retract` is set if the slices aggregate a changelog.
     pub(crate) fn new(calls: &[AggregateCall], retract: bool) -> OperatorResult<Self> {
         let mut sliding = Vec::new();
         let mut start = 0;
@@ -103,7 +103,7 @@ impl SlidingAggregates {
         self.calls.iter_mut().for_each(|call| call.aggregates.grow(capacity));
     }
 
-    /// Adds a slice. `in_order`: it is later than all others.
+    /// Adds a slice. `in_order` is set if it is later than all other slices.
     pub(crate) fn add(&mut self, slice: &SliceState, in_order: bool) -> OperatorResult<()> {
         for call in &mut self.calls {
             if call.can_apply_incrementally(in_order) {
@@ -113,7 +113,7 @@ impl SlidingAggregates {
         Ok(())
     }
 
-    /// Removes a slice. `in_order`: it is earlier than all others.
+    /// Removes a slice. `in_order` is set if it is earlier than all other slices.
     pub(crate) fn remove(&mut self, slice: &SliceState, in_order: bool) -> OperatorResult<()> {
         for call in &mut self.calls {
             if call.can_apply_incrementally(in_order) {
@@ -123,7 +123,7 @@ impl SlidingAggregates {
         Ok(())
     }
 
-    /// Completes the window that consists of `slices`, in time order.
+    /// Rebuilds the stale calls from `slices`, which are all slices of the window in time order.
     pub(crate) fn settle<'a>(
         &mut self,
         slices: impl Iterator<Item = &'a SliceState> + Clone,

@@ -18,12 +18,12 @@ use super::rows::{list, list_type, unlist};
 use super::{Accumulator, TREE_ENTRY_BYTES, growth};
 use crate::integer_columns::{is_integer_like, narrow, widen};
 
-/// Values are held as integers, of which the greatest is the result.
+/// A value encoded as an integer, such that the greatest rank is the result for both MIN and MAX.
 type Rank = i128;
 
 pub(super) struct SlidingMinMax {
     data_type: ArrowType,
-    greatest: bool,
+    is_max: bool,
     groups: Vec<Frame>,
     /// The sum of [`Frame::heap`].
     heap: usize,
@@ -85,15 +85,20 @@ fn total_order(bits: i64) -> i64 {
 }
 
 impl SlidingMinMax {
-    /// `None` if the type is not supported.
-    pub(super) fn new(data_type: &ArrowType, greatest: bool) -> Option<Self> {
-        (is_integer_like(data_type) || matches!(data_type, ArrowType::Decimal128(..) | ArrowType::Float64))
-            .then(|| Self { data_type: data_type.clone(), greatest, groups: Vec::new(), heap: 0 })
+    /// Creates an accumulator for MAX if `is_max` is set, and otherwise for MIN. Returns `None` if the type
+    /// is not supported.
+    pub(super) fn new(data_type: &ArrowType, is_max: bool) -> Option<Self> {
+        let is_supported =
+            is_integer_like(data_type) || matches!(data_type, ArrowType::Decimal128(..) | ArrowType::Float64);
+        if !is_supported {
+            return None;
+        }
+        Some(Self { data_type: data_type.clone(), is_max, groups: Vec::new(), heap: 0 })
     }
 
     /// Reverses the order for MIN. It is its own inverse.
     fn oriented(&self, value: Rank) -> Rank {
-        if self.greatest { value } else { !value }
+        if self.is_max { value } else { !value }
     }
 
     fn ranks(&self, values: &ArrayRef) -> Vec<Rank> {
@@ -241,17 +246,17 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(48))]
 
-        /// Each accumulator regularly continues from the state of the other.
+        /// The two accumulators regularly restore each other's state.
         #[test]
         fn results_and_state_match_the_value_count_accumulator(
             steps in prop::collection::vec((0u8..12, prop::option::of(-5i64..5)), 0..80),
-            greatest in any::<bool>(),
+            is_max in any::<bool>(),
             data_type in prop::sample::select(vec![ArrowType::Int32, ArrowType::Float64, ArrowType::Decimal128(9, 2)]),
         ) {
             let new = || -> [Box<dyn Accumulator>; 2] {
-                let result = if greatest { ValueCountResult::Max } else { ValueCountResult::Min };
+                let result = if is_max { ValueCountResult::Max } else { ValueCountResult::Min };
                 let mut both: [Box<dyn Accumulator>; 2] = [
-                    Box::new(SlidingMinMax::new(&data_type, greatest).unwrap()),
+                    Box::new(SlidingMinMax::new(&data_type, is_max).unwrap()),
                     Box::new(ValueCountAccumulator::new(&data_type, result).unwrap()),
                 ];
                 both.iter_mut().for_each(|accumulator| accumulator.grow(1));

@@ -34,7 +34,7 @@ const GAP: Range<usize> = usize::MAX..usize::MAX;
 /// Encodes strings as their own bytes, and other values in Arrow's row format.
 pub(super) struct ValueCodec {
     pub(super) data_type: ArrowType,
-    /// `None` for strings.
+    /// The row-format codec, or `None` for strings.
     rows: Option<RowCodec>,
 }
 
@@ -68,7 +68,7 @@ impl ValueCodec {
         })
     }
 
-    /// `None` becomes NULL.
+    /// Decodes values into a column. `None` becomes NULL.
     pub(super) fn decode<'a>(
         &'a self,
         values: impl Iterator<Item = Option<&'a [u8]>>,
@@ -192,7 +192,7 @@ impl ValueList {
         self.values.iter().filter_map(|range| self.data.get(range.clone()))
     }
 
-    /// Values that are loaded to prefetch the list.
+    /// Reads both ends of the list, to prefetch them into the CPU cache.
     pub(super) fn ends(&self) -> [Option<usize>; 3] {
         let byte = |byte: &u8| usize::from(*byte);
         [self.values.back().map(|range| range.end), self.data.first().map(byte), self.data.last().map(byte)]

@@ -83,7 +83,7 @@ pub(super) fn result(function: AggregateFunction, count: f64, squares: f64) -> O
     let root = matches!(function, AggregateFunction::StddevSamp | AggregateFunction::StddevPop);
     let divisor = if sample { count - 1.0 } else { count };
     let variance = (divisor > 0.0).then(|| squares / divisor)?;
-    // Flink takes the root by POWER(x, 0.5).
+    // Flink computes the square root as POWER(x, 0.5).
     Some(if root { variance.powf(0.5) } else { variance })
 }
 

@@ -23,7 +23,8 @@ pub enum FailedRowMatch {
     /// The next change of the row's key cancels it, since the input may omit the old rows of updates.
     Upsert {
         key: Vec<usize>,
-        /// The projection for a delete that fails. `None` is a computed output that is no part of the key.
+        /// The projection to emit for a delete whose evaluation fails. `None` marks a computed output that is
+        /// not part of the key.
         delete_outputs: Vec<Option<ExprRef>>,
     },
 }

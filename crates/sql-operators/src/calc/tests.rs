@@ -22,7 +22,8 @@ fn apply<const N: usize>(function: &str, args: [&ScalarExpr; N]) -> ScalarExpr {
     call(function, args.map(Clone::clone).into()).unwrap()
 }
 
-/// Integers and conditions that are built from earlier ones, and so repeat them. Divisions can fail.
+/// Builds integer expressions and conditions from earlier ones, so that they share subexpressions. Divisions
+/// can fail.
 fn expressions(steps: &[(u8, [Index; 3])]) -> (Vec<ScalarExpr>, Vec<ScalarExpr>) {
     let mut numbers = vec![literal_int(0), column(0), column(1), column(2)];
     let mut conditions = vec![apply("<>", [&numbers[1], &numbers[0]])];
@@ -43,7 +44,7 @@ fn expressions(steps: &[(u8, [Index; 3])]) -> (Vec<ScalarExpr>, Vec<ScalarExpr>)
     (numbers, conditions)
 }
 
-/// `None` if the evaluation fails.
+/// The output of `calc` for a batch, or `None` if the evaluation fails.
 fn rows(calc: Calc, batch: &RecordBatch) -> Option<Vec<String>> {
     let mut calc = Harness::open(calc).unwrap();
     calc.push(0, batch.clone()).ok()?;

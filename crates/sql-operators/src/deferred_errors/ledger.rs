@@ -11,11 +11,11 @@ use std::time::Duration;
 
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
-/// The number of errors that are tracked one by one. Further rows are only counted; further keys fail the
-/// job.
+/// Maximum number of errors that are tracked individually. Beyond it, failed rows are only counted, and a
+/// failed key fails the job.
 const MAX_ENTRIES: usize = 400_000;
 
-/// The number of errors that have their own message. Further ones repeat the latest.
+/// Maximum number of errors that store their own message. Later errors reuse the latest message.
 const MAX_MESSAGES: usize = 256;
 
 /// The id of the entry that counts the rows beyond [`MAX_ENTRIES`].
@@ -25,7 +25,7 @@ const OVERFLOW_ID: u64 = u64::MAX;
 /// transient error by chance.
 const MIN_DECLINED_BARRIERS: u32 = 3;
 
-/// The limit of [`Ledger::net_failing_time`], in timeouts.
+/// The limit of [`Ledger::net_failing_time`], as a multiple of the timeout.
 const MAX_NET_FAILING_TIMEOUTS: u32 = 4;
 
 #[derive(Debug)]
@@ -48,7 +48,8 @@ pub(super) struct Ledger {
     latest_error: Option<Arc<OperatorError>>,
     /// Whether entry ids identify keys, and therefore stay the same across updates.
     is_keyed: bool,
-    /// The time with pending errors less the time without, since the last barrier without any.
+    /// The time with pending errors minus the time without, since the last barrier that found no pending
+    /// error.
     net_failing_time: Duration,
     /// The number of consecutive barriers with pending errors, and the time of the first.
     declined: Option<(u32, Duration)>,
@@ -124,7 +125,7 @@ impl Ledger {
         }
     }
 
-    /// Checks the errors after some time has passed.
+    /// Advances the clock by `elapsed`, and fails if errors have been pending for too long.
     pub(super) fn advance(&mut self, elapsed: Duration) -> OperatorResult<()> {
         self.now += elapsed;
         self.entries.retain(|_, entry| {

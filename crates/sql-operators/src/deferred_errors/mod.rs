@@ -129,7 +129,7 @@ pub(crate) struct ErrorMonitor {
     idle_time: IdleTimeMeter,
     /// The processing time of the latest check. `None` while there is nothing to check.
     checked_at: Option<Timestamp>,
-    /// For how long every check has found an error.
+    /// How long errors have been pending at every consecutive check.
     pending_for: Duration,
     has_warned: bool,
 }

@@ -53,7 +53,7 @@ pub(crate) struct ExternalSort {
     time_column: Option<usize>,
     share: MemoryShare,
     buffer: Buffer,
-    /// The rows that the buffer had after those beyond the limit were last dropped.
+    /// The buffer's row count after it was last pruned to the limit.
     rows_after_pruning: usize,
     cutoff: Option<Cutoff>,
     runs: Vec<Run>,
@@ -107,12 +107,13 @@ impl ExternalSort {
         }
     }
 
-    /// Only the first `limit` rows are needed; later ones may be dropped.
+    /// Limits the output to the first `limit` rows, so that later rows can be dropped early.
     pub(crate) fn with_limit(self, limit: Option<u64>) -> Self {
         Self { limit: limit.and_then(|limit| usize::try_from(limit).ok()).unwrap_or(usize::MAX), ..self }
     }
 
-    /// The first sort key is an ascending event time, up to which rows can be [drained](Self::drain).
+    /// Declares the first sort key an ascending event time, so that rows can be [drained](Self::drain) up to
+    /// a watermark.
     pub(crate) fn by_event_time(self) -> Self {
         Self { time_column: self.order.first().map(|key| key.column), ..self }
     }
@@ -197,7 +198,8 @@ impl ExternalSort {
     ) -> OperatorResult<()> {
         self.cutoff = None;
         let mut sorted = SortedBatches::new(self.take_due(until)?, &self.order, self.limit)?;
-        match self.codec.as_ref().filter(|_| !self.runs.is_empty()) {
+        let spill_codec = if self.runs.is_empty() { None } else { self.codec.as_ref() };
+        match spill_codec {
             None => sorted.try_for_each(|batch| emit(batch?))?,
             Some(codec) => {
                 self.runs.push(Run::in_memory(sorted, codec.clone()));

@@ -46,7 +46,7 @@ impl Run {
         level: u32,
     ) -> OperatorResult<Self> {
         let mut pages = Box::new(SpilledRows::new(directory, false));
-        // Pages are read in order, so they need no memory for a filter.
+        // Pages are read sequentially, so they need no Bloom filter.
         pages.add(0, 0, 0, |file| {
             let mut page = Vec::new();
             let mut number = 0;
@@ -146,7 +146,7 @@ pub(super) fn merge(
     fn rank(runs: &[Run], at: usize) -> (Option<&[u8]>, usize) {
         (runs[at].head().map(|record| record.key), at)
     }
-    // The runs that have records, sorted by their next one.
+    // The runs that have unread records, sorted by their next record.
     let mut queue = Vec::with_capacity(runs.len());
     for (at, run) in runs.iter_mut().enumerate() {
         queue.extend(run.fill()?.then_some(at));

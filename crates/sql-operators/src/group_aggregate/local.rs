@@ -28,23 +28,24 @@ use crate::join::{key_types, no_keys};
 use crate::keys::{GroupTable, key_columns};
 use crate::spec::{AggregateCall, AggregateFunction as F, GroupAggregateSpec};
 
-/// Starts the names of the state columns of a partial result.
+/// The name prefix of the state columns of a partial result.
 const PARTIAL_COLUMN_PREFIX: &str = "$partial_result_";
 
 /// The hash table is flushed at this size, up to which it mostly stays in the CPU's cache.
 const MAX_TABLE_BYTES: usize = 4 << 20;
 
-/// The hash table is flushed after this many rows. They cannot overflow a sum of narrow decimals.
+/// The hash table is flushed after this many rows, so that a sum of narrow decimals cannot overflow.
 const MAX_PENDING_ROWS: usize = 1 << 24;
 
 /// A decimal is *narrow* if its unscaled value has at most this many bits, as any value of 29 digits does.
 const NARROW_DECIMAL_BITS: u32 = 99;
 const NARROW_DECIMAL_DIGITS: u8 = 29;
 
-/// The minimum number of rows from which the reduction is judged.
+/// Minimum number of rows in a sample that measures how well the hash table reduces its input.
 const MIN_SAMPLE_ROWS: usize = 8192;
 
-/// After a sample with too few repeats, this many times its rows bypass the hash table.
+/// After a sample with too few repeated keys, this multiple of the sample's row count bypasses the hash
+/// table.
 const BYPASS_FACTOR: usize = 32;
 
 /// Pre-aggregates the input of a [`GroupAggregate`](super::GroupAggregate) before the shuffle.
@@ -59,7 +60,7 @@ pub struct LocalGroupAggregate {
     aggregates: Aggregates,
     /// The number of input rows in the hash table.
     pending_rows: usize,
-    /// `None` unless the operator is buffering.
+    /// The memory account. `None` unless the operator is buffering.
     share: Option<MemoryShare>,
 }
 

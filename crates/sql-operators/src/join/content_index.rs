@@ -29,7 +29,7 @@ struct KeyFilter(u32);
 
 impl KeyFilter {
     const EMPTY: Self = Self(0);
-    /// The bits that a content can set. The others mark the following kinds of keys.
+    /// The bits that a content hash can set. The other bits mark indexed and uniform keys.
     const CONTENT_BITS: u32 = u32::MAX >> 2;
     /// Marks an indexed key.
     const INDEXED: Self = Self(u32::MAX);
@@ -49,9 +49,10 @@ impl KeyFilter {
     }
 }
 
-/// The methods that take `key_rows` need the slots of the key's rows, from the last to the first.
+/// An index of stored rows by content. The methods that take `key_rows` need the slots of the key's rows,
+/// from the last to the first.
 pub(super) struct ContentIndex {
-    /// By key.
+    /// The filter of each key.
     filters: Vec<KeyFilter>,
     tops: Index,
     /// The content of each row, by slot.
@@ -129,7 +130,7 @@ impl ContentIndex {
         (below != NO_ROW).then_some(below)
     }
 
-    /// Prefetches what the lookups of at most [`PREFETCH_ROWS`] rows read. `last_row` returns the slot of a
+    /// Prefetches the memory for looking up at most [`PREFETCH_ROWS`] rows. `last_row` returns the slot of a
     /// key's last row.
     pub(super) fn read_ahead(&self, keys: &[u32], contents: &[u128], last_row: impl Fn(u32) -> u32) {
         read_ahead(&self.filters, read_ahead::places(keys));
@@ -193,7 +194,8 @@ impl ContentIndex {
         self.below[slot as usize] = below;
     }
 
-    /// The filter that a key needs before `added` joins its rows, and the latest row that equals `added`.
+    /// Scans the rows of a key before `added` is inserted. Returns the key's rebuilt filter, and the latest
+    /// row that equals `added`.
     #[inline]
     fn scan(&self, old: KeyFilter, added: u128, key_rows: impl Iterator<Item = u32>) -> (KeyFilter, u32) {
         let mut filter = KeyFilter::EMPTY;
@@ -217,7 +219,7 @@ impl ContentIndex {
         (if is_uniform && latest_equal != NO_ROW { KeyFilter::UNIFORM } else { filter }, latest_equal)
     }
 
-    /// Moves the rows of a key to the hash table, unless they are there.
+    /// Moves the rows of a key to the hash table, unless the key is already indexed.
     pub(super) fn index_key(&mut self, key: u32, key_rows: impl Iterator<Item = u32>) {
         if std::mem::replace(&mut self.filters[key as usize], KeyFilter::INDEXED) == KeyFilter::INDEXED {
             return;
@@ -233,7 +235,7 @@ impl ContentIndex {
         }
     }
 
-    /// Lets a key that has no rows begin again without the hash table.
+    /// Resets a key that has no rows to an empty filter, so that it is no longer indexed.
     pub(super) fn reset_key(&mut self, key: u32) {
         self.filters[key as usize] = KeyFilter::EMPTY;
     }
@@ -269,7 +271,7 @@ impl ContentIndex {
         }
     }
 
-    /// [`NO_ROW`] stands for an empty stack.
+    /// Replaces the top of a content's stack in the hash table. [`NO_ROW`] stands for an empty stack.
     fn replace_top(&mut self, content: u128, old: u32, new: u32) {
         if old != NO_ROW {
             self.tops.remove(short_hash(content), old);

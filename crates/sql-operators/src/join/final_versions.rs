@@ -23,7 +23,7 @@ use crate::spec::TemporalJoinSpec;
 #[doc(hidden)]
 pub struct FinalVersionJoin {
     join: TemporalJoin,
-    /// The left's processing-time column.
+    /// The processing-time column of the left input.
     left_time: usize,
     clock: Arc<dyn Clock>,
     /// Whether the right input has ended. It is not checkpointed, because the input reports its end again

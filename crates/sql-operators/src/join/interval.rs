@@ -50,7 +50,7 @@ struct Side {
     name: &'static str,
     columns: Vec<Field>,
     key_columns: Vec<usize>,
-    /// Describes the rows and their keys to checkpoints.
+    /// The checkpoint fingerprint of the rows and their keys.
     fingerprint: String,
     time_column: usize,
     /// A row can still match while `watermark < time + reach`.
@@ -459,6 +459,7 @@ impl KeyedLogic for IntervalJoinState {
         } else {
             millis(batch.column(self.sides[input].time_column), EVENT_TIME)?
         };
+
         let keys = self.keys_of(input, &batch)?;
         access.touch(input, &keys);
 

@@ -30,7 +30,7 @@ use crate::spec::{JoinKind, LookupJoinSpec};
 /// The lookup join operator.
 pub struct LookupJoin {
     spec: LookupJoinSpec,
-    /// For insert-only input, and for a changelog.
+    /// The output builders for insert-only input and for changelog input.
     joined: [JoinOutputBuilder; 2],
     keys: GroupTable,
     rows: KeyedRows,

@@ -9,7 +9,7 @@
 
 use super::keyed_rows::KeyedRows;
 
-/// The counts of one key. The default is valid for any rows.
+/// The match counts of one key. The default value is valid whatever rows the key has.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct MatchCounts {
     pub(super) deferred: i32,

@@ -101,7 +101,7 @@ impl Netting {
 /// The changes of a batch that are not cancelled.
 struct Survivors {
     survives: Vec<bool>,
-    /// By addition: the retraction that began its chain of updates.
+    /// For each addition, the retraction that began its chain of updates.
     origins: Vec<Option<usize>>,
 }
 

@@ -125,6 +125,7 @@ mod tests {
             ScalarExpr::Column { index, name, data_type }
         });
         let condition = call("IS NOT FALSE", vec![call("=", operands.collect()).unwrap()]).unwrap();
+
         let join = JoinSpec {
             kind: JoinKind::Anti,
             left: sides[0].clone(),
@@ -137,6 +138,7 @@ mod tests {
         let spec =
             RegularJoinSpec { join, left_changelog: true, right_changelog: true, output_changelog: true };
         let make = || RegularJoin::new(spec.clone()).with_not_in_columns(columns);
+
         let mut join = Harness::open(make()).unwrap();
         let mut live = [vec![], vec![]];
         let mut output = Vec::new();
@@ -152,6 +154,7 @@ mod tests {
                 lines.push(format!("+I|{value}"));
                 live.push(value);
             }
+
             let lines: Vec<&str> = lines.iter().map(String::as_str).collect();
             join.push(*input, batch(&sides[*input], true, &lines).unwrap()).unwrap();
             output.extend(join.take());

@@ -24,12 +24,12 @@ use crate::spec::JoinSpec;
 /// Maximum number of rows in an output batch.
 pub(crate) const OUTPUT_ROWS: usize = 8192;
 
-/// Where the rows of one side of a join are.
+/// The storage that holds the rows of one side of a join.
 #[derive(Clone, Copy)]
 pub(crate) enum RowSource<'a> {
-    /// Addressed by row number.
+    /// Columns, addressed by row number.
     Columns(&'a [ArrayRef]),
-    /// Addressed by slot.
+    /// A row store, addressed by slot.
     Store(&'a RowStore),
 }
 
@@ -202,23 +202,23 @@ impl Candidates {
         };
 
         let mut results = accepted.iter().flatten().map(|result| result == Some(true));
-        let mut kept = Self::default();
+        let mut retained = Self::default();
         let mut pairs = self.left.iter().zip(&self.right).peekable();
         let mut has_match = false;
         while let Some((row, candidate)) = pairs.next() {
             let matches = *candidate != NO_ROW && (accepted.is_none() || results.next().unwrap_or_default());
             if matches {
-                kept.push(*row, *candidate);
+                retained.push(*row, *candidate);
             }
             has_match |= matches;
             if pairs.peek().is_none_or(|(next, _)| *next != row) {
                 if outer && !has_match {
-                    kept.push(*row, NO_ROW);
+                    retained.push(*row, NO_ROW);
                 }
                 has_match = false;
             }
         }
-        Ok(kept)
+        Ok(retained)
     }
 }
 

@@ -10,7 +10,7 @@ use crate::calc::failed;
 use crate::expr::ExprRef;
 use crate::integer_columns::widen;
 
-/// Up to this many rows of a key are scanned faster than they are searched.
+/// For keys with at most this many rows, a scan is faster than an index search.
 pub(super) const MAX_SCANNED_ROWS: usize = if cfg!(test) { 4 } else { 32 };
 
 /// The bounds that a row of one input sets for a number or time in the indexed rows of the other.
@@ -93,7 +93,7 @@ fn ordinals_ignoring_nulls(column: &ArrayRef) -> OperatorResult<Vec<Ordinal>> {
     })
 }
 
-/// Both zeros are equal. NaN is the largest value, in case a comparison accepts it.
+/// The ordinal of a float. Both zeros are equal. NaN is the largest value, in case a comparison accepts it.
 fn float_ordinal(value: f64) -> Ordinal {
     let magnitude = Ordinal::from(value.abs().to_bits());
     if value.is_nan() {

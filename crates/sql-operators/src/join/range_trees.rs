@@ -55,7 +55,7 @@ pub(super) struct RangeQuery {
 struct Node {
     entry: RangeEntry,
     max_reach: Ordinal,
-    /// 0 if the row is in no tree.
+    /// The row's arrival sequence number, or 0 if the row is in no tree.
     arrival: u64,
     left: u32,
     right: u32,
@@ -257,7 +257,8 @@ impl RangeTrees {
         (node.entry.value, node.arrival)
     }
 
-    /// A parent has a higher priority than its children. Random priorities keep the depth logarithmic.
+    /// The heap priority of a node, which is higher for a parent than for its children. Random priorities
+    /// keep the depth logarithmic.
     fn priority(&self, slot: u32) -> u64 {
         hash_i64(self.nodes[slot as usize].arrival as i64)
     }

@@ -52,6 +52,7 @@ pub fn retain_rows(
             *batch = filter_record_batch(batch, &is_retained)?;
         }
     }
+
     batches.retain(|batch| batch.num_rows() > 0);
     shrink(batches);
     Ok(())
@@ -100,7 +101,8 @@ impl Default for EventTime {
 }
 
 impl EventTime {
-    /// Windows in this zone; `None`: windows of a TIMESTAMP column, which has no zone.
+    /// Creates a converter for windows in `zone`. It is `None` for windows of a TIMESTAMP column, which has
+    /// no zone.
     pub fn new(zone: Option<&str>) -> OperatorResult<Self> {
         let Some(name) = zone else { return Ok(Self::default()) };
         let zone = name.parse().map_err(|error| {

@@ -37,7 +37,7 @@ use crate::keyed::{KeyedLogic, KeyedOperator, KeyedStateDescriptor, LastAccess, 
 use crate::keys::{GroupTable, NO_GROUP, key_columns};
 use crate::spec::{JoinKind, TemporalJoinSpec};
 
-const LEFT: &str = "left";
+const LEFT_STATE: &str = "left";
 const LEFT_TIME: &str = "the event time of the left input of a temporal join";
 const RIGHT_TIME: &str = "the event time of the right input of a temporal join";
 /// The approximate memory of a row's entry in the queue of its key, which has room for at least four.
@@ -163,6 +163,7 @@ impl TemporalJoinState {
         let times = millis(rows.column(self.spec.right_time), RIGHT_TIME)?;
         let keys = self.keys_of(&rows, false)?;
         self.versions.add(rows, &keys, &times, deleted, validity)?;
+
         for (key, time) in keys.iter().zip(times).filter(|(key, _)| **key != NO_GROUP) {
             // A key's only version never expires, so a restored one needs no timer, and its key may be
             // spilled.
@@ -275,8 +276,9 @@ impl TemporalJoinState {
         Ok(())
     }
 
-    /// Numbers the pending rows in `slots` by arrival, to store them. Only the order within a key matters.
-    fn arrival_among(&self, slots: impl Iterator<Item = u32>) -> impl Fn(u32) -> i32 {
+    /// Returns a function that maps a slot to its arrival number relative to the oldest of `slots`, for
+    /// storing it. Only the order within a key matters.
+    fn relative_arrivals(&self, slots: impl Iterator<Item = u32>) -> impl Fn(u32) -> i32 {
         let oldest = slots.map(|slot| self.arrivals[slot as usize]).min().unwrap_or_default();
         move |slot| i32::try_from(self.arrivals[slot as usize] - oldest).unwrap_or(i32::MAX)
     }
@@ -303,7 +305,7 @@ impl KeyedLogic for TemporalJoinState {
     fn states(&self) -> OperatorResult<Vec<KeyedStateDescriptor>> {
         let schema = changelog_schema(&self.spec.join.left, self.spec.left_changelog);
         let left = KeyedStateDescriptor {
-            name: LEFT,
+            name: LEFT_STATE,
             fingerprint: self.left_fingerprint(),
             keys: self.spec.join.left_keys.clone(),
             schema: RowStore::stored_schema(&schema),
@@ -361,7 +363,7 @@ impl KeyedLogic for TemporalJoinState {
         for (owner, id) in (0u32..).zip(ids) {
             let of_key = self.pending[*id as usize].iter().map(|(_, slot)| *slot);
             slots.extend(of_key.clone());
-            arrivals.extend(of_key.clone().map(self.arrival_among(of_key)));
+            arrivals.extend(of_key.clone().map(self.relative_arrivals(of_key)));
             owners.resize(slots.len(), owner);
         }
         let mut columns = self.left.gather(&slots)?;
@@ -375,7 +377,7 @@ impl KeyedLogic for TemporalJoinState {
             1 => None,
             _ => {
                 let slots = self.pending.iter().flatten().map(|(_, slot)| *slot);
-                Some(self.left.capture(Some(&self.arrival_among(slots))))
+                Some(self.left.capture(Some(&self.relative_arrivals(slots))))
             }
         }
     }

@@ -24,12 +24,12 @@ use super::state::fingerprint;
 use crate::keyed::KeyedStateDescriptor;
 use crate::keys::NO_GROUP;
 
-const ROWS: &str = "versions";
+const ROWS_STATE: &str = "versions";
 /// Name of the state for versions that carry validity metadata in addition to a row and its time.
-const MARKED: &str = "marked-versions";
-/// Flag that a checkpoint stores with a row of [`ROWS`].
-const DELETED: i32 = 1;
-const IS_MARKED: i32 = 2;
+const MARKED_STATE: &str = "marked-versions";
+/// The flag of a deletion in the [`ROWS_STATE`] of a checkpoint.
+const DELETED_FLAG: i32 = 1;
+const MARKED_FLAG: i32 = 2;
 
 /// Determines the left rows for which a version is valid.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -43,7 +43,7 @@ pub(crate) struct VersionValidity {
 }
 
 impl VersionValidity {
-    /// Valid for all left rows after this time.
+    /// The validity of a version that applies to all left rows after this time.
     pub(crate) fn after(after: Timestamp) -> Self {
         Self { after, until: Timestamp::MAX, ref_count: 0 }
     }
@@ -239,7 +239,7 @@ impl Versions {
         matches!(&self.by_key[key as usize][..], [.., older, _] if older.validity.until == Timestamp::MAX)
     }
 
-    /// The columns of the [`MARKED`] state: the row, followed by its validity metadata.
+    /// The columns of [`MARKED_STATE`]: the row, followed by its validity metadata.
     fn marked_columns(&self) -> Vec<Field> {
         let more = ["$deleted", "$behind", "$until", "$users"];
         let more = more.into_iter().map(|name| Field::new(name, TypeKind::BigInt.into()));
@@ -257,21 +257,21 @@ impl Versions {
             layout: None,
         };
         [
-            descriptor(ROWS, &self.columns, RowStore::stored_schema(&to_arrow_schema(&self.columns))),
-            descriptor(MARKED, &marked, to_arrow_schema(&marked)),
+            descriptor(ROWS_STATE, &self.columns, RowStore::stored_schema(&to_arrow_schema(&self.columns))),
+            descriptor(MARKED_STATE, &marked, to_arrow_schema(&marked)),
         ]
     }
 
-    /// The flag that is stored with a version in the [`ROWS`] state.
+    /// The flag that is stored with a version in [`ROWS_STATE`].
     fn flag(&self, version: &Version) -> i32 {
         if version.validity == VersionValidity::NONE {
-            i32::from(self.deleted[version.slot as usize]) * DELETED
+            i32::from(self.deleted[version.slot as usize]) * DELETED_FLAG
         } else {
-            IS_MARKED
+            MARKED_FLAG
         }
     }
 
-    /// All [`ROWS`] for a checkpoint.
+    /// Captures all rows of [`ROWS_STATE`] for a checkpoint.
     pub(crate) fn captured(&self) -> Vec<CapturedChunk> {
         let mut flags = vec![0; self.rows.capacity()];
         for version in self.by_key.iter().flatten() {
@@ -280,8 +280,8 @@ impl Versions {
         self.rows.capture(Some(&|slot| flags[slot as usize]))
     }
 
-    /// Exports the versions of these keys for the [`MARKED`] state if `marked` is set, and otherwise for
-    /// [`ROWS`].
+    /// Exports the versions of these keys for [`MARKED_STATE`] if `marked` is set, and otherwise for
+    /// [`ROWS_STATE`].
     pub(crate) fn rows_of(
         &self,
         marked: bool,
@@ -321,8 +321,8 @@ impl Versions {
         if !marked {
             let (rows, flags) = split_extra(rows)?;
             let kept: Vec<u32> =
-                (0u32..).zip(&flags).filter(|(_, flag)| **flag != IS_MARKED).map(|(row, _)| row).collect();
-            let deleted = kept.iter().map(|row| flags[*row as usize] == DELETED).collect();
+                (0u32..).zip(&flags).filter(|(_, flag)| **flag != MARKED_FLAG).map(|(row, _)| row).collect();
+            let deleted = kept.iter().map(|row| flags[*row as usize] == DELETED_FLAG).collect();
             let validity = vec![VersionValidity::NONE; kept.len()];
             return Ok(RestoredVersions {
                 rows: take_record_batch(&rows, &UInt32Array::from(kept))?,

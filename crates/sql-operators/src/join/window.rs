@@ -50,9 +50,9 @@ struct Side {
     columns: Vec<Field>,
     schema: SchemaRef,
     keys: Vec<usize>,
-    /// Describes the rows and their keys to checkpoints.
+    /// The checkpoint fingerprint of the rows and their keys.
     fingerprint: String,
-    /// `(window_start, window_end)`.
+    /// The positions of the `window_start` and `window_end` columns.
     window: (usize, usize),
     /// The watermark of this input alone.
     watermark: Timestamp,
@@ -96,7 +96,7 @@ impl WindowJoin {
         }
     }
 
-    /// The IANA time zone of the window columns when they were made from a TIMESTAMP_LTZ column.
+    /// Sets the IANA time zone of window columns that were derived from a TIMESTAMP_LTZ column.
     #[must_use]
     pub fn with_time_zone(mut self, time_zone: Option<String>) -> Self {
         self.time_zone = time_zone;

@@ -64,9 +64,9 @@ enum Store {
     Bytes { numbered: KeyInterner<ByteKeys>, null: Option<u32> },
     /// A few integer-like, text or binary columns. The first string that is too long converts it to `Rows`.
     Packed { packer: KeyPacker, numbered: KeyInterner<Vec<PackedKey>> },
-    /// Any other key, in Arrow's row format. MAP values are compared with their entries sorted, and `given`
-    /// preserves their original order.
-    Rows { converter: Arc<RowConverter>, numbered: KeyInterner<ByteKeys>, given: Option<ByteKeys> },
+    /// Any other key, in Arrow's row format. MAP values are compared with their entries sorted, and
+    /// `originals` preserves their original order.
+    Rows { converter: Arc<RowConverter>, numbered: KeyInterner<ByteKeys>, originals: Option<ByteKeys> },
 }
 
 fn row_converter(types: &[ArrowType]) -> OperatorResult<Arc<RowConverter>> {
@@ -93,8 +93,12 @@ impl GroupTable {
             many => match KeyPacker::new(many) {
                 Some(packer) => Store::Packed { packer, numbered: KeyInterner::default() },
                 None => {
-                    let given = many.iter().any(holds_maps).then(ByteKeys::default);
-                    Store::Rows { converter: row_converter(many)?, numbered: KeyInterner::default(), given }
+                    let originals = many.iter().any(holds_maps).then(ByteKeys::default);
+                    Store::Rows {
+                        converter: row_converter(many)?,
+                        numbered: KeyInterner::default(),
+                        originals,
+                    }
                 }
             },
         };
@@ -124,9 +128,9 @@ impl GroupTable {
 
     /// Sets whether removed keys leave tombstones for [`GroupTable::take_tombstones`]. Enabling this again
     /// preserves existing tombstones, and disabling it frees them.
-    pub(crate) fn track_tombstones(&mut self, remember: bool) {
-        // The only key of a table without columns must get its id back.
-        if remember && !matches!(self.store, Store::Unit { .. }) {
+    pub(crate) fn track_tombstones(&mut self, is_enabled: bool) {
+        // A table without columns leaves no tombstones, because its only key must always get the same id.
+        if is_enabled && !matches!(self.store, Store::Unit { .. }) {
             self.tombstones.get_or_insert_default();
         } else if let Some(tombstones) = self.tombstones.take() {
             tombstones.into_iter().for_each(|id| self.release(id));
@@ -175,9 +179,9 @@ impl GroupTable {
             }
             Store::Bytes { numbered, .. } => numbered.bytes(more, ids),
             Store::Packed { numbered, .. } => numbered.bytes(more, ids),
-            Store::Rows { numbered, given, .. } => {
+            Store::Rows { numbered, originals, .. } => {
                 numbered.bytes(more, ids)
-                    + given.as_ref().map_or(0, |given| given.bytes(self.len(), more, ids))
+                    + originals.as_ref().map_or(0, |originals| originals.bytes(self.len(), more, ids))
             }
         };
         store_bytes + self.free.capacity() * size_of::<u32>()
@@ -274,13 +278,13 @@ impl GroupTable {
                 }
                 numbered.intern(|row| Some(packed.keys[row]), |_, _, _| NO_GROUP, next, ids);
             }
-            Store::Rows { converter, numbered, given } => {
+            Store::Rows { converter, numbered, originals } => {
                 let encoded = converter.convert_columns(&sort_map_entries(keys)?)?;
                 numbered.intern(|row| Some(encoded.row(row).data()), |_, _, _| NO_GROUP, next, ids);
-                if let Some(given) = given {
+                if let Some(originals) = originals {
                     for (id, key) in ids.iter().zip(&converter.convert_columns(keys)?) {
-                        if !given.has(*id) {
-                            given.set(*id, key.data());
+                        if !originals.has(*id) {
+                            originals.set(*id, key.data());
                         }
                     }
                 }
@@ -302,7 +306,7 @@ impl GroupTable {
             ids.iter().zip(&encoded).for_each(|(id, key)| numbered.keys.set(*id, key.data()));
         }
 
-        self.store = Store::Rows { converter, numbered, given: None };
+        self.store = Store::Rows { converter, numbered, originals: None };
         Ok(())
     }
 
@@ -399,9 +403,9 @@ impl GroupTable {
                 with_null.remove(&id);
             }
             Store::Bytes { numbered, .. } => numbered.keys.release(id),
-            Store::Rows { numbered, given, .. } => {
+            Store::Rows { numbered, originals, .. } => {
                 numbered.keys.release(id);
-                given.iter_mut().for_each(|given| given.release(id));
+                originals.iter_mut().for_each(|originals| originals.release(id));
             }
         }
 
@@ -449,9 +453,9 @@ impl GroupTable {
                 renumber_null(null);
             }
             Store::Packed { numbered, .. } => numbered.renumber(&ids),
-            Store::Rows { numbered, given, .. } => {
+            Store::Rows { numbered, originals, .. } => {
                 numbered.renumber(&ids);
-                given.iter_mut().for_each(|given| given.renumber(&ids));
+                originals.iter_mut().for_each(|originals| originals.renumber(&ids));
             }
         }
 
@@ -506,9 +510,9 @@ impl GroupTable {
                 drop(converter.parser());
                 self.types.iter().map(|t| new_null_array(t, 0)).collect()
             }
-            Store::Rows { converter, numbered, given } => {
+            Store::Rows { converter, numbered, originals } => {
                 let parser = converter.parser();
-                let bytes = given.as_ref().unwrap_or(&numbered.keys);
+                let bytes = originals.as_ref().unwrap_or(&numbered.keys);
                 converter.convert_rows(ids.iter().map(|id| parser.parse(bytes.get(*id))))?
             }
         };

@@ -19,7 +19,7 @@ pub(super) trait KeyStorage: Default {
 
     fn get(&self, id: u32) -> Self::Key<'_>;
 
-    /// Whether an id has this key. It is `false` for an id that was never allocated.
+    /// Whether `key` is stored under `id`. It is `false` for an id that was never allocated.
     fn is(&self, id: u32, key: Self::Key<'_>) -> bool;
 
     fn set(&mut self, id: u32, key: Self::Key<'_>);
@@ -113,7 +113,7 @@ impl<K: KeyStorage> KeyInterner<K> {
     /// Hashes the rows from `first` on. For a large table, it also fills `ids` with candidates, prefetches
     /// their keys, and returns `true`. The candidate [`NO_GROUP`] means that the key is absent.
     #[inline]
-    fn guess<'a>(
+    fn hash_and_prefetch<'a>(
         &self,
         key: &impl Fn(usize) -> Option<K::Key<'a>>,
         first: usize,
@@ -146,7 +146,7 @@ impl<K: KeyStorage> KeyInterner<K> {
     ) {
         let mut hashes = [0; PREFETCH_ROWS];
         for (first, ids) in (0..).step_by(PREFETCH_ROWS).zip(ids.chunks_mut(PREFETCH_ROWS)) {
-            let is_guessed = self.guess(&key, first, &mut hashes[..ids.len()], ids);
+            let is_guessed = self.hash_and_prefetch(&key, first, &mut hashes[..ids.len()], ids);
             for ((row, id), hash) in (first..).zip(ids).zip(&hashes) {
                 match key(row) {
                     Some(key) if is_guessed && self.keys.is(*id, key) => {}
@@ -183,7 +183,7 @@ impl<K: KeyStorage> KeyInterner<K> {
     ) {
         let mut hashes = [0; PREFETCH_ROWS];
         for (first, ids) in (0..).step_by(PREFETCH_ROWS).zip(ids.chunks_mut(PREFETCH_ROWS)) {
-            let is_guessed = self.guess(&key, first, &mut hashes[..ids.len()], ids);
+            let is_guessed = self.hash_and_prefetch(&key, first, &mut hashes[..ids.len()], ids);
             for ((row, id), hash) in (first..).zip(ids).zip(&hashes) {
                 match key(row) {
                     Some(key) if is_guessed && (*id == NO_GROUP || self.keys.is(*id, key)) => {}

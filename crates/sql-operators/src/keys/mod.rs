@@ -185,10 +185,12 @@ mod tests {
     fn nested() -> [ArrayRef; 3] {
         let numbers = [Some(vec![Some(1), None]), None, Some(vec![]), Some(vec![Some(1), None]), None];
         let lists: ArrayRef = Arc::new(ListArray::from_iter_primitive::<Int32Type, _, _>(numbers));
+
         let a = Field::new("a", lists.data_type().clone(), true);
         let b = Field::new("b", ArrowType::Utf8, true);
         let text: ArrayRef = Arc::new(StringArray::from(vec![None, Some("x"), Some("x"), None, Some("x")]));
         let rows: ArrayRef = Arc::new(StructArray::new(vec![a, b].into(), vec![lists.clone(), text], None));
+
         let mut maps = MapBuilder::new(None, StringBuilder::new(), Int32Builder::new());
         for entries in [
             vec![("x", 1), ("y", 2)],
@@ -212,21 +214,26 @@ mod tests {
         let mut hashes = Vec::new();
         hash_columns(&keys[0], 5, &mut hashes).unwrap();
         assert_eq!(hashes[..3], [key_group::hash_i64(7), 0, key_group::hash_i64(-1)]);
+
         hash_columns(&keys[3], 5, &mut hashes).unwrap();
         let expected = key_group::fold(key_group::hash_bytes(b"a"), key_group::hash_f64(0.5));
         assert_eq!(hashes[0], expected);
+
         let [lists, rows, maps] = nested();
         let list = key_group::hash_array(&[key_group::hash_i64(1), 0]);
         hash_columns(&[lists], 5, &mut hashes).unwrap();
         assert_eq!(hashes, [list, 0, key_group::hash_array(&[]), list, 0]);
+
         hash_columns(&[rows.slice(2, 3)], 3, &mut hashes).unwrap();
         assert_eq!(hashes[1], key_group::hash_row(key_group::fold(list, 0)));
+
         let entry = |key: &str, value| {
             let fields = key_group::fold(key_group::hash_bytes(key.as_bytes()), key_group::hash_i64(value));
             key_group::hash_row(fields)
         };
         hash_columns(&[maps.slice(3, 2)], 2, &mut hashes).unwrap();
         assert_eq!(hashes[0], key_group::hash_map(&[entry("x", 1), entry("y", 2)]));
+
         let span: ArrayRef = Arc::new(arrow::array::IntervalYearMonthArray::from(vec![1]));
         assert!(hash_columns(&[span], 1, &mut hashes).unwrap_err().to_string().contains("cannot be a key"));
     }

@@ -23,7 +23,7 @@ const KEY_BYTES: usize = 32;
 /// Keys are not packed if that would leave less room for each string.
 const MIN_STRING_BYTES: usize = 4;
 
-/// The marker of an integer is 1, and that of a string is one more than its length.
+/// The marker byte of NULL. The marker of an integer is 1, and that of a string is its length plus one.
 const NULL_MARKER: u8 = 0;
 const TOO_LONG_MARKER: u8 = u8::MAX;
 
@@ -137,7 +137,7 @@ impl PackedField {
         }
     }
 
-    /// Returns whether all strings fit.
+    /// Packs a string column into `keys`, and returns whether all strings fit.
     fn pack_strings(&self, strings: &BinaryArray, keys: &mut [PackedKey]) -> bool {
         let mut all_fit = true;
         for (PackedKey(bytes), string) in keys.iter_mut().zip(strings) {
@@ -185,7 +185,8 @@ impl PackedField {
     }
 }
 
-/// Copies up to [`KEY_BYTES`] between slices of equal length, as two overlapping pieces instead of a call.
+/// Copies up to [`KEY_BYTES`] between slices of equal length, as two overlapping pieces instead of a `memcpy`
+/// call.
 #[inline]
 fn copy_short(from: &[u8], to: &mut [u8]) {
     fn copy_ends<const PIECE: usize>(from: &[u8], to: &mut [u8]) {

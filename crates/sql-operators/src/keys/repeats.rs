@@ -14,17 +14,18 @@ use arrow::buffer::NullBuffer;
 
 use crate::integer_columns::{is_integer_like, widen};
 
-/// Smaller batches are not worth the search.
+/// Minimum batch size for which the search for repeated keys pays off.
 const MIN_ROWS: usize = 256;
 
-/// Keys are packed this many at a time, so that little work is lost if they turn out to be too many.
+/// Number of keys that are packed at a time, so that little work is lost if the batch has too many distinct
+/// keys.
 const CHUNK_ROWS: usize = 512;
 
-/// The size of the hash table for packed keys, and the number of keys at which the search gives up.
+/// The base-2 logarithm of the hash table's size. The search gives up at [`MAX_PACKED_KEYS`] distinct keys.
 const SLOT_BITS: u32 = 12;
 const MAX_PACKED_KEYS: usize = 1000;
 
-/// The rows that stand for all rows of a batch.
+/// A deduplicated view of a batch, in which each row is represented by a row with an equal key.
 pub(super) struct Repeats {
     pub(super) representatives: Vec<u32>,
     /// For each row, the index of its representative.
@@ -41,7 +42,7 @@ impl Repeats {
         let is_integer = |key: &ArrayRef| is_integer_like(key.data_type());
         match keys {
             [key] if is_integer(key) && key.null_count() == 0 => Self::of_runs(&widen(key)?),
-            // A table interns up to two integers about as fast as they could be packed.
+            // Interning up to two integer columns directly is about as fast as packing them.
             _ if keys.len() <= 2 && keys.iter().all(is_integer) => None,
             _ => Self::of_short_keys(keys, rows),
         }
@@ -110,7 +111,7 @@ fn is_constant_string(column: &ArrayRef) -> bool {
     let length = offsets[1] - offsets[0];
     let data = &strings.value_data()[offsets[0] as usize..offsets[strings.len()] as usize];
 
-    // The bytes repeat with a period if shifting them by it changes nothing.
+    // Strings of equal length are all the same if shifting their bytes by that length changes nothing.
     data[length as usize..] == data[..data.len() - length as usize]
         && offsets.windows(2).all(|ends| ends[1] - ends[0] == length)
 }

@@ -11,7 +11,8 @@ use streamkeeper_dataflow::queryable::{TableName, Version};
 /// Maximum number of combinations that are tried.
 const MAX_STEPS: usize = 100_000;
 
-/// The versions that a choice fixes: of the table itself, and of its inputs.
+/// The versions that choosing one table version implies: that version, and the versions of the table's
+/// inputs.
 type Constraints<'a> = BTreeMap<&'a TableName, (&'a str, Version)>;
 
 /// The newest versions that agree, in the order of `tables`. `None` means that there are none at present.
@@ -22,15 +23,17 @@ pub(super) fn choose(tables: &[(TableName, ShardDetails)]) -> Option<Vec<TableVe
     let candidates: Vec<_> = (0..tables.len()).map(candidates).collect();
     let mut steps = MAX_STEPS;
     let chosen = search(&candidates, &Constraints::new(), &mut steps)?;
-    let of = |(name, _): &(TableName, ShardDetails)| {
+
+    let chosen_version = |(name, _): &(TableName, ShardDetails)| {
         chosen
             .get(name)
             .map(|(lineage, version)| TableVersion { lineage: (*lineage).to_owned(), version: *version })
     };
-    tables.iter().map(of).collect()
+    tables.iter().map(chosen_version).collect()
 }
 
-/// `None` if the version reflects no single version of an input that another table may share.
+/// The constraints that a version of `tables[at]` imposes. Returns `None` if that version reflects no single
+/// version of an input that another table may share.
 fn constraints<'a>(
     tables: &'a [(TableName, ShardDetails)],
     at: usize,
@@ -39,9 +42,15 @@ fn constraints<'a>(
     let is_shared = |input: &TableName| {
         let mut others = tables.iter().enumerate().filter(|(other, _)| *other != at);
         others.any(|(_, (name, details))| {
-            name == input || details.versions.iter().flat_map(|of| &of.inputs).any(|(of, _)| of == input)
+            name == input
+                || details
+                    .versions
+                    .iter()
+                    .flat_map(|version| &version.inputs)
+                    .any(|(table, _)| table == input)
         })
     };
+
     // A restored version does not list its indirect inputs, so any other table may be among them.
     let is_restored = provenance.version.checkpoint == 0 && tables.len() > 1;
     let (name, details) = &tables[at];
@@ -51,7 +60,11 @@ fn constraints<'a>(
             None if is_restored || is_shared(input) => return None,
             None => {}
             // A table that reads an input along two paths may itself mix two of its versions.
-            Some(_) if provenance.inputs.iter().any(|(other, of)| other == input && of != version) => {}
+            Some(_)
+                if provenance
+                    .inputs
+                    .iter()
+                    .any(|(other, other_version)| other == input && other_version != version) => {}
             Some(version) => drop(fixed.insert(input, (version.lineage.as_str(), version.version))),
         }
     }
@@ -66,7 +79,9 @@ fn search<'a>(
     let Some((first, rest)) = candidates.split_first() else { return Some(fixed.clone()) };
     first.iter().find_map(|candidate| {
         *steps = steps.checked_sub(1)?;
-        let agrees = candidate.iter().all(|(table, version)| fixed.get(table).is_none_or(|of| of == version));
+        let agrees = candidate
+            .iter()
+            .all(|(table, version)| fixed.get(table).is_none_or(|required| required == version));
         let both = || fixed.iter().chain(candidate).map(|(table, version)| (*table, *version)).collect();
         search(rest, &agrees.then(both)?, steps)
     })
@@ -93,7 +108,7 @@ mod tests {
     }
 
     fn chosen(tables: &[(TableName, ShardDetails)]) -> Option<Vec<u64>> {
-        choose(tables).map(|chosen| chosen.iter().map(|of| of.version.checkpoint).collect())
+        choose(tables).map(|chosen| chosen.iter().map(|table| table.version.checkpoint).collect())
     }
 
     #[test]

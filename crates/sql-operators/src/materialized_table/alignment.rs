@@ -34,7 +34,7 @@ struct Positions {
     reported: Option<Version>,
 }
 
-/// Shared by the threads that read the shards.
+/// Aligns the shards of a table at version boundaries. The threads that read the shards share it.
 pub(super) struct ShardAligner {
     positions: Mutex<Positions>,
     moved: Condvar,
@@ -46,8 +46,8 @@ impl ShardAligner {
         Self { positions: Mutex::new(positions), moved: Condvar::new() }
     }
 
-    /// A shard has sent all rows of a version. Reports the events that this completes, and waits for the
-    /// shards that are behind, as long as `should_continue`.
+    /// Records that a shard has sent all rows of a version, and reports the resulting events. Then waits for
+    /// the lagging shards while `should_continue` returns `true`.
     pub(super) fn on_version(
         &self,
         shard: usize,
@@ -77,7 +77,7 @@ impl Positions {
         if self.shards.iter().any(|position| matches!(position, ShardPosition::Unversioned)) {
             events.push(AlignmentEvent::Boundary(None));
         } else if let ShardPosition::At(first) = &self.shards[0]
-            && self.shards.iter().all(|of| matches!(of, ShardPosition::At(of) if of.version == first.version))
+            && self.shards.iter().all(|shard| matches!(shard, ShardPosition::At(at) if at.version == first.version))
             // A heartbeat repeats a version, while another shard may be sending the next one.
             && self.reported.replace(first.version) != Some(first.version)
         {
@@ -100,7 +100,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_boundary_is_a_version_that_all_shards_have_reached() {
+    fn boundary_is_reported_once_all_shards_reach_the_same_version() {
         let at = |checkpoint| Provenance { version: Version { attempt: 0, checkpoint }, inputs: Vec::new() };
         let mut positions = Positions { shards: vec![ShardPosition::Initial; 2], reported: None };
         assert_eq!(positions.advance(0, Some(&at(5))), []);

@@ -3,7 +3,8 @@
 use std::sync::{Condvar, Mutex, PoisonError};
 use std::time::Duration;
 
-/// To miss no change, a thread reads the counter first, then checks its condition, and then waits.
+/// A counter that threads wait on for changes. To miss none, a thread reads the counter first, then checks
+/// its condition, and then waits.
 #[derive(Default)]
 pub(super) struct ChangeCounter {
     count: Mutex<u64>,
@@ -20,7 +21,8 @@ impl ChangeCounter {
         self.changed.notify_all();
     }
 
-    /// Waits until the counter has moved on from `seen`. Returns `false` on timeout, and always if that is zero.
+    /// Waits until the counter differs from `seen`. Returns `false` on timeout, and always if `timeout` is
+    /// zero.
     pub(super) fn wait_past(&self, seen: u64, timeout: Duration) -> bool {
         let count = self.count.lock().unwrap_or_else(PoisonError::into_inner);
         let waited = self.changed.wait_timeout_while(count, timeout, |count| *count == seen);

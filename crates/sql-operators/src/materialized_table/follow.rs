@@ -71,11 +71,12 @@ impl TableChangelogOperator {
         self.rows.as_mut().ok_or_else(|| OperatorError::fatal("the table is not open"))
     }
 
-    fn change(&mut self, new: RecordBatch, out: &mut dyn Output<RecordBatch>) -> OperatorResult<()> {
+    fn apply_counts(&mut self, new: RecordBatch, out: &mut dyn Output<RecordBatch>) -> OperatorResult<()> {
         let keys = key_columns(&new, &self.key)?;
         let output_width = self.output.fields().len() - 1;
         let old = self.rows()?.find(&keys, new.num_rows())?;
         self.rows()?.on_batch(0, new.clone(), out)?;
+
         let content = |rows: &RecordBatch| match output_width {
             0 => Ok(vec![0; rows.num_rows()]),
             _ => self.contents.content(&rows.project(&(0..output_width).collect::<Vec<_>>())?),
@@ -84,14 +85,17 @@ impl TableChangelogOperator {
         let new_content = content(&new)?;
         let before = counts_and_epochs(&old).0;
         let after = new.column(self.columns.len()).as_primitive::<Int64Type>();
+
         let mut changes: Vec<(usize, usize, i8)> = Vec::new();
-        let mut give = |changes: &mut Vec<(usize, usize, i8)>| {
-            let places: Vec<_> = changes.iter().map(|(side, row, _)| (*side, *row)).collect();
-            let columns = (0..output_width).map(|at| interleave(&[old.column(at), new.column(at)], &places));
+        let mut emit_changes = |changes: &mut Vec<(usize, usize, i8)>| {
+            let positions: Vec<_> = changes.iter().map(|(side, row, _)| (*side, *row)).collect();
+            let columns =
+                (0..output_width).map(|at| interleave(&[old.column(at), new.column(at)], &positions));
             let mut columns = columns.collect::<Result<Vec<_>, _>>()?;
             columns.push(Arc::new(Int8Array::from_iter_values(changes.drain(..).map(|(.., kind)| kind))));
             out.emit(RecordBatch::try_new(self.output.clone(), columns)?)
         };
+
         for row in 0..new.num_rows() {
             let before = if before.is_valid(row) { before.value(row) } else { 0 };
             let after = after.value(row);
@@ -101,29 +105,29 @@ impl TableChangelogOperator {
             for _ in 0..before.abs_diff(after) {
                 changes.push(if after > before { (1, row, INSERT) } else { (0, row, DELETE) });
                 if changes.len() >= BATCH_ROWS {
-                    give(&mut changes)?;
+                    emit_changes(&mut changes)?;
                 }
             }
         }
-        if changes.is_empty() { Ok(()) } else { give(&mut changes) }
+        if changes.is_empty() { Ok(()) } else { emit_changes(&mut changes) }
     }
 
     /// Retracts the rows that were not received again since [`SNAPSHOT_BEGIN`].
-    fn sweep(&mut self, out: &mut dyn Output<RecordBatch>) -> OperatorResult<()> {
+    fn retract_missing_rows(&mut self, out: &mut dyn Output<RecordBatch>) -> OperatorResult<()> {
         let schema = Self::input(&self.columns);
         let width = self.columns.len();
         let (epoch, all) = self.rows().map(|rows| (rows.tiers.state.epoch, rows.snapshot_rows()))?;
         all.read(&(0..width + 2).collect::<Vec<_>>(), &mut |rows| {
-            let gone = filter_record_batch(
+            let missing = filter_record_batch(
                 &rows,
                 &BooleanArray::from_unary(counts_and_epochs(&rows).1, |written| written < epoch),
             )?;
-            if gone.num_rows() == 0 {
+            if missing.num_rows() == 0 {
                 return Ok(());
             }
-            let none: ArrayRef = Arc::new(Int64Array::from_value(0, gone.num_rows()));
-            self.change(
-                RecordBatch::try_new(schema.clone(), [&gone.columns()[..width], &[none]].concat())?,
+            let zero_counts: ArrayRef = Arc::new(Int64Array::from_value(0, missing.num_rows()));
+            self.apply_counts(
+                RecordBatch::try_new(schema.clone(), [&missing.columns()[..width], &[zero_counts]].concat())?,
                 out,
             )
         })
@@ -153,8 +157,8 @@ impl Operator<RecordBatch, RecordBatch> for TableChangelogOperator {
     ) -> OperatorResult<()> {
         match batch.column(self.columns.len()).as_primitive::<Int64Type>().values().first() {
             Some(&SNAPSHOT_BEGIN) => self.rows().map(|rows| rows.tiers.state.epoch += 1),
-            Some(&SNAPSHOT_END) => self.sweep(out),
-            Some(_) => self.change(batch, out),
+            Some(&SNAPSHOT_END) => self.retract_missing_rows(out),
+            Some(_) => self.apply_counts(batch, out),
             None => Ok(()),
         }
     }

@@ -47,12 +47,12 @@ pub(super) struct Barrier {
     pub(super) checkpoint: CheckpointId,
     pub(super) at: Instant,
     pub(super) rows: u64,
-    /// All input was read.
+    /// Whether the job has read all its input.
     pub(super) is_final: bool,
     pub(super) inputs: InputVersions,
 }
 
-/// What a follower must receive next.
+/// The next update to send to a follower.
 pub(super) enum FollowerStep {
     UpToDate,
     /// A version, and the keys that have changed in it.
@@ -100,7 +100,7 @@ pub(super) struct History {
     completed: VecDeque<Barrier>,
     /// Earlier versions are dropped while the replaced rows exceed this size.
     retention_bytes: usize,
-    /// When a reader last listed the versions, of which it may then request one.
+    /// When a reader last listed the versions. That reader may still request one of them.
     listed_at: Option<Instant>,
     pending: VecDeque<Barrier>,
     replaced: EpochLog,

@@ -41,12 +41,12 @@ impl FollowedTables {
 
     /// The versions that a checkpoint reflects, after all sources have passed its barrier.
     pub(super) fn at(&self, checkpoint: CheckpointId) -> InputVersions {
-        let of = |source: &FollowedTable| match &source.recorded {
+        let versions_of = |source: &FollowedTable| match &source.recorded {
             Some((at, versions)) if *at == checkpoint => versions.clone(),
             _ => vec![(source.name.clone(), None)],
         };
         let mut all = InputVersions::new();
-        for input in self.lock().iter().flat_map(of) {
+        for input in self.lock().iter().flat_map(versions_of) {
             if !all.contains(&input) {
                 all.push(input);
             }

@@ -126,7 +126,7 @@ impl Reader {
         Ok(location)
     }
 
-    /// Passes on the table's rows, which have counts, less those that the reader's transaction has replaced.
+    /// Emits stored rows, which have counts, except those that the reader's transaction has replaced.
     fn emit_stored(
         &self,
         rows: &RecordBatch,
@@ -138,7 +138,7 @@ impl Reader {
         }
     }
 
-    /// Passes on the rows that the reader's transaction has written: all, or those of `keys`.
+    /// Emits the rows that the reader's transaction has written, restricted to `keys` if given.
     fn emit_uncommitted(
         &self,
         keys: Option<&RecordBatch>,
@@ -178,17 +178,18 @@ impl Reader {
     ) -> OperatorResult<Option<ShardDetails>> {
         let listed = self.with_retries(should_continue, |location| {
             let mut all = Vec::new();
-            for (_, answer) in location.ask_all(&ExpectedSchema::default(), &ShardQuery::Status)? {
-                all.push(answer.details().cloned());
-                answer.read(&mut |_| true)?;
+            for (_, response) in location.ask_all(&ExpectedSchema::default(), &ShardQuery::Status)? {
+                all.push(response.details().cloned());
+                response.read(&mut |_| true)?;
             }
             Ok(all)
         });
-        let listed = listed.map_err(|trouble| self.failure(&trouble))?;
+        let listed = listed.map_err(|error| self.failure(&error))?;
+
         // A shard that has missed the latest checkpoint learns of it from the next request.
         let retain_common = |mut first: ShardDetails, other: ShardDetails| {
             let oldest = other.versions.last().map(|oldest| oldest.version);
-            first.versions.retain(|of| Some(of.version) >= oldest);
+            first.versions.retain(|candidate| Some(candidate.version) >= oldest);
             first
         };
         Ok(listed
@@ -253,26 +254,20 @@ impl Reader {
     ) -> OperatorResult<Vec<RecordBatch>> {
         let keys = distinct(RecordBatch::try_new(self.keys.clone(), keys)?)?;
         let version = self.chosen_version(should_continue)?;
+
         let found = self.with_retries(should_continue, |location| {
-            let mut asked = Vec::new();
-            for (shard, keys) in by_shard(location, &keys)?.into_iter().enumerate() {
-                asked.extend(
-                    keys.map(|keys| {
-                        location.ask_at(
-                            shard,
-                            &self.expected_schema,
-                            ShardQuery::Keys(keys),
-                            version.as_ref(),
-                        )
-                    })
-                    .transpose()?,
-                );
+            let mut responses = Vec::new();
+            for (shard, keys) in partition_by_shard(location, &keys)?.into_iter().enumerate() {
+                let Some(keys) = keys else { continue };
+                let query = ShardQuery::Keys(keys);
+                responses.push(location.ask_at(shard, &self.expected_schema, query, version.as_ref())?);
             }
+
             let mut found = Vec::new();
-            for mut answer in asked {
-                check_version(version.as_ref(), &location.head(&mut *answer)?)?;
-                answer.read(&mut |piece| {
-                    if let ShardChunk::Rows(rows) = piece {
+            for mut response in responses {
+                check_version(version.as_ref(), &location.head(&mut *response)?)?;
+                response.read(&mut |chunk| {
+                    if let ShardChunk::Rows(rows) = chunk {
                         found.push(rows);
                     }
                     true
@@ -280,12 +275,13 @@ impl Reader {
             }
             Ok(found)
         });
+
         let mut rows = Vec::new();
         let mut collect = |batch| {
             rows.push(batch);
             true
         };
-        for counted in found.map_err(|trouble| self.failure(&trouble))? {
+        for counted in found.map_err(|error| self.failure(&error))? {
             self.emit_stored(&counted, &mut collect)?;
         }
         self.emit_uncommitted(Some(&keys), &mut collect)?;
@@ -299,20 +295,23 @@ impl Reader {
         each: &(dyn Fn(RecordBatch) -> bool + Sync),
     ) -> OperatorResult<()> {
         let version = self.chosen_version(should_continue)?;
-        let answers = self.with_retries(should_continue, |location| {
-            let answers = location.ask_all_at(&self.expected_schema, &ShardQuery::All, version.as_ref())?;
-            answers.iter().try_for_each(|(head, _)| check_version(version.as_ref(), head))?;
-            match answers.iter().all(|(head, _)| head.version == answers[0].0.version) {
-                true => Ok(answers.into_iter().map(|(_, answer)| answer).collect()),
+        let responses = self.with_retries(should_continue, |location| {
+            let responses = location.ask_all_at(&self.expected_schema, &ShardQuery::All, version.as_ref())?;
+            responses.iter().try_for_each(|(head, _)| check_version(version.as_ref(), head))?;
+            match responses.iter().all(|(head, _)| head.version == responses[0].0.version) {
+                true => Ok(responses.into_iter().map(|(_, response)| response).collect()),
                 // Lagging shards learn of the checkpoint from the next request.
                 false => Err(ShardError::Passing("its subtasks are serving different checkpoints".into())),
             }
         });
-        let give = |chunk: ReceivedChunk<'_>| match chunk.chunk {
+
+        let emit_chunk = |chunk: ReceivedChunk<'_>| match chunk.chunk {
             ShardChunk::Rows(rows) => self.emit_stored(&rows, &mut |rows| each(rows)).map_err(unfit),
             ShardChunk::Whole => Ok(true),
         };
-        answers.and_then(|answers| read_all(answers, &give)).map_err(|trouble| self.failure(&trouble))?;
+        responses
+            .and_then(|responses| read_all(responses, &emit_chunk))
+            .map_err(|error| self.failure(&error))?;
         self.emit_uncommitted(None, &mut |rows| each(rows))
     }
 
@@ -322,8 +321,8 @@ impl Reader {
         should_continue: ShouldContinue<'_>,
     ) -> Result<(Arc<TableLocation>, ShardResponses), ShardError> {
         self.with_retries(should_continue, |location| {
-            let answers = location.ask_all(&self.expected_schema, &ShardQuery::Follow)?;
-            Ok((location.clone(), answers.into_iter().map(|(_, answer)| answer).collect()))
+            let responses = location.ask_all(&self.expected_schema, &ShardQuery::Follow)?;
+            Ok((location.clone(), responses.into_iter().map(|(_, response)| response).collect()))
         })
     }
 }
@@ -341,12 +340,12 @@ pub(super) struct ReceivedChunk<'a> {
 /// Passes the chunks of all responses to `each`, with one thread per response, until it stops the read or an
 /// error occurs.
 pub(super) fn read_all(
-    answers: ShardResponses,
+    responses: ShardResponses,
     each: &(dyn Fn(ReceivedChunk<'_>) -> Result<bool, ShardError> + Sync),
 ) -> Result<(), ShardError> {
     let ended = std::sync::OnceLock::new();
-    let read = |shard: usize, answer: Box<dyn ShardResponse>| {
-        let read = answer.read_versions(&mut |chunk, reached| {
+    let read = |shard: usize, response: Box<dyn ShardResponse>| {
+        let read = response.read_versions(&mut |chunk, reached| {
             match each(ReceivedChunk { shard, chunk, reached, has_ended: &|| ended.get().is_some() }) {
                 Ok(true) => {}
                 other => drop(ended.set(other.map(drop))),
@@ -358,16 +357,17 @@ pub(super) fn read_all(
             let _ = ended.set(read);
         }
     };
+
     std::thread::scope(|scope| {
-        let mut answers = answers.into_iter().enumerate();
-        let own = answers.next();
-        for (shard, answer) in answers {
+        let mut responses = responses.into_iter().enumerate();
+        let own = responses.next();
+        for (shard, response) in responses {
             let thread = std::thread::Builder::new().name("table-reader".into());
-            if let Err(error) = thread.spawn_scoped(scope, move || read(shard, answer)) {
+            if let Err(error) = thread.spawn_scoped(scope, move || read(shard, response)) {
                 let _ = ended.set(Err(ShardError::Passing(format!("cannot start a thread: {error}"))));
             }
         }
-        own.into_iter().for_each(|(shard, answer)| read(shard, answer));
+        own.into_iter().for_each(|(shard, response)| read(shard, response));
     });
     ended.into_inner().unwrap_or(Ok(()))
 }
@@ -383,7 +383,10 @@ fn distinct(keys: RecordBatch) -> OperatorResult<RecordBatch> {
 }
 
 /// Partitions keys by the shard that owns them.
-fn by_shard(location: &TableLocation, keys: &RecordBatch) -> Result<Vec<Option<RecordBatch>>, ShardError> {
+fn partition_by_shard(
+    location: &TableLocation,
+    keys: &RecordBatch,
+) -> Result<Vec<Option<RecordBatch>>, ShardError> {
     let shards = location.shards.len();
     if shards <= 1 {
         return Ok(vec![Some(keys.clone()); shards]);
@@ -415,6 +418,7 @@ pub(super) fn expand_counts(
     if counts.iter().all(|count| *count == 1) {
         return Ok(each(counted.project(&columns)?));
     }
+
     let mut rows =
         (0u32..).zip(counts).flat_map(|(row, count)| std::iter::repeat_n(row, *count as usize)).peekable();
     let widest = widest_row(counted.columns());

@@ -47,7 +47,7 @@ impl ReplacedRowIndex {
         self.0.retain(|epoch, _| *epoch > last);
     }
 
-    /// Indexes those of an epoch's `batches` that are new since the last call. `by` lists their key columns.
+    /// Indexes the `batches` of an epoch that were added since the last call. `by` lists their key columns.
     pub(super) fn extend<'a>(
         &mut self,
         epoch: Epoch,

@@ -113,7 +113,9 @@ impl KeyedOperator<TableRows> {
             unmatched_retractions: 0,
             changed: None,
         });
+
         rows.open(context)?;
+
         let mut total = (rows.tiers.state.table.len() as u64 + rows.tiers.on_disk().0) as i64;
         if accumulates_counts {
             total = 0;
@@ -167,11 +169,11 @@ impl TableRows {
 
     /// For each key in a batch: its id, its last row, and its new count or count increment.
     fn last_rows(&self, ids: &[u32], counts: &[i64]) -> Vec<(u32, u32, i64)> {
-        let mut places =
+        let mut positions =
             hashbrown::HashMap::with_capacity_and_hasher(ids.len(), foldhash::fast::RandomState::default());
         let mut keys: Vec<(u32, u32, i64)> = Vec::with_capacity(ids.len());
         for ((row, id), count) in (0..).zip(ids).zip(counts) {
-            let at = *places.entry(*id).or_insert_with(|| {
+            let at = *positions.entry(*id).or_insert_with(|| {
                 keys.push((*id, row, 0));
                 keys.len() - 1
             });
@@ -267,32 +269,38 @@ impl KeyedLogic for TableRows {
         let ids = self.intern(&batch)?;
         last_access.touch(0, &ids);
         let keys = self.last_rows(&ids, batch.column(width).as_primitive::<Int64Type>().values());
+
         let old: Vec<u32> = keys.iter().map(|(id, ..)| self.slots[*id as usize]).collect();
         let counts = self.store.column(width, &old)?;
         let epochs = self.store.column(width + 1, &old)?;
         let counts = counts.as_primitive::<Int64Type>();
         let epochs = epochs.as_primitive::<Int32Type>();
+
         let mut replaced = Vec::new();
         let mut first = Vec::new();
         let mut new = Vec::new();
         for (at, (id, row, count)) in keys.iter().enumerate() {
-            let is_there = old[at] != NO_ROW;
-            let before = if is_there { counts.value(at) } else { 0 };
+            let is_stored = old[at] != NO_ROW;
+            let before = if is_stored { counts.value(at) } else { 0 };
             let count = if self.accumulates_counts { before + count } else { *count };
             self.total += count - before;
             self.unmatched_retractions += before.min(0) - count.min(0);
-            if !is_there || epochs.value(at) < self.epoch {
+            if !is_stored || epochs.value(at) < self.epoch {
                 first.push(*row);
-                replaced.extend(is_there.then_some(old[at]));
+                replaced.extend(is_stored.then_some(old[at]));
             }
             new.extend((count != 0).then_some((*id, *row, count)));
         }
+
+        // The history needs each key, and the row that it replaces, only at its first write in an epoch.
         let first = take_record_batch(&batch.project(&self.key)?, &UInt32Array::from(first))?;
         self.changed = Some(EpochChanges { replaced: self.gather(&replaced)?, keys: first });
+
         for ((id, ..), slot) in keys.iter().zip(old).filter(|(_, slot)| *slot != NO_ROW) {
             self.store.remove(slot);
             self.slots[*id as usize] = NO_ROW;
         }
+
         // Copy even if all rows are retained: the batch may be a slice of a much larger one.
         let taken = UInt32Array::from_iter_values(new.iter().map(|(_, row, _)| *row));
         let columns = batch.columns()[..width].iter().map(|column| take(column, &taken, None));
@@ -300,6 +308,7 @@ impl KeyedLogic for TableRows {
         columns.push(Arc::new(Int64Array::from_iter_values(new.iter().map(|(.., count)| *count))));
         let slots = self.store.add(self.with_epoch(columns)?)?;
         new.iter().zip(slots).for_each(|((id, ..), slot)| self.slots[*id as usize] = slot);
+
         keys.iter()
             .filter(|(id, ..)| self.slots[*id as usize] == NO_ROW)
             .for_each(|(id, ..)| self.table.remove(*id));

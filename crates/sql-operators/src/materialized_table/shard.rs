@@ -115,9 +115,9 @@ pub(super) struct Shard {
     turnstile: Mutex<()>,
     state: Mutex<OperatorResult<ShardState>>,
     task: Arc<Signal>,
-    /// Changes with the visible version.
+    /// Notified when the visible version changes.
     followers: ChangeCounter,
-    /// Changes with the visible version, and with the queue of writes.
+    /// Notified when the visible version or the write queue changes.
     pub(super) writers: ChangeCounter,
     snapshots: AtomicUsize,
     last_lookup: Mutex<Option<Instant>>,
@@ -202,17 +202,17 @@ impl Shard {
     /// The positions of the requested columns, followed by those of count and epoch.
     fn positions(&self, wanted: &ExpectedSchema) -> Result<Vec<usize>, ShardError> {
         let ExpectedSchema { columns, key } = &self.columns;
-        let other = |what: String| {
+        let altered = |what: String| {
             ShardError::Unfit(
                 SqlState::FeatureNotSupported
                     .tag(format!("it has been altered, and {what}: run the statement again")),
             )
         };
         if !wanted.key.is_empty() && wanted.key != *key {
-            return Err(other(format!("its key is no longer ({})", wanted.key.join(", "))));
+            return Err(altered(format!("its key is no longer ({})", wanted.key.join(", "))));
         }
         let position = |name: &String| {
-            columns.iter().position(|own| own == name).ok_or_else(|| other(format!("has no column {name}")))
+            columns.iter().position(|own| own == name).ok_or_else(|| altered(format!("has no column {name}")))
         };
         wanted.columns.iter().map(position).chain([Ok(columns.len()), Ok(columns.len() + 1)]).collect()
     }
@@ -225,7 +225,8 @@ impl Shard {
         Version { attempt: self.attempt, checkpoint: barrier.checkpoint }
     }
 
-    /// A suspended table reports no inputs: it does not follow them, so no query should wait for agreement.
+    /// The version of a barrier, and the versions of its inputs. A suspended table reports no inputs: it does
+    /// not follow them, so no query should wait for agreement.
     fn provenance(&self, barrier: &Barrier) -> Provenance {
         let inputs = if self.progress().0.is_suspended { Vec::new() } else { barrier.inputs.clone() };
         Provenance { version: self.version(barrier), inputs }
@@ -269,11 +270,13 @@ impl Shard {
         columns: &[usize],
     ) -> OperatorResult<RecordBatch> {
         let count = keys.num_rows();
-        let now = state.rows.find(keys.columns(), count)?;
-        let epochs = counts_and_epochs(&now).1;
+        let current = state.rows.find(keys.columns(), count)?;
+        let epochs = counts_and_epochs(&current).1;
         let is_visible = |row: usize| epochs.is_valid(row) && epochs.value(row) <= read_epoch;
-        let mut sources = vec![&now];
-        let mut places: Vec<(usize, usize)> = (0..count).map(|row| (0, row)).collect();
+
+        // A key that has changed since `read_epoch` is read from the history of replaced rows.
+        let mut sources = vec![&current];
+        let mut positions: Vec<(usize, usize)> = (0..count).map(|row| (0, row)).collect();
         if !(0..count).all(is_visible) {
             for (row, before) in
                 state.history.find(read_epoch, &self.key, keys.columns(), count)?.into_iter().enumerate()
@@ -282,9 +285,10 @@ impl Shard {
                 if !sources.last().is_some_and(|last| std::ptr::eq(*last, rows)) {
                     sources.push(rows);
                 }
-                places[row] = (sources.len() - 1, at);
+                positions[row] = (sources.len() - 1, at);
             }
         }
+
         let count_of = |(source, row): &(usize, usize)| match *source > 0 || is_visible(*row) {
             true => counts_and_epochs(sources[*source]).0.value(*row).max(0),
             false => 0,
@@ -293,18 +297,19 @@ impl Shard {
             Ok(match self.key.iter().position(|key| key == at) {
                 // Key columns come from the request, so that they are also set for a key without a row.
                 Some(key) => keys.column(key).clone(),
-                None if sources.len() == 1 => now.column(*at).clone(),
+                None if sources.len() == 1 => current.column(*at).clone(),
                 None => interleave(
                     &sources.iter().map(|rows| rows.column(*at).as_ref()).collect::<Vec<_>>(),
-                    &places,
+                    &positions,
                 )?,
             })
         };
+
         let counted = &columns[..columns.len() - 1];
         let wanted = &columns[..columns.len() - 2];
         let mut arrays = wanted.iter().map(column).collect::<OperatorResult<Vec<_>>>()?;
-        arrays.push(Arc::new(Int64Array::from_iter_values(places.iter().map(count_of))));
-        Ok(RecordBatch::try_new(Arc::new(now.schema().project(counted)?), arrays)?)
+        arrays.push(Arc::new(Int64Array::from_iter_values(positions.iter().map(count_of))));
+        Ok(RecordBatch::try_new(Arc::new(current.schema().project(counted)?), arrays)?)
     }
 }
 
@@ -338,9 +343,11 @@ impl queryable::Shard for ShardHandle {
         request: &Request<'_>,
         version: Option<&TableVersion>,
     ) -> Result<Box<dyn queryable::ShardResponse>, ShardError> {
-        let version = version.filter(|version| version.lineage == self.0.lineage).map(|of| of.version);
+        let version =
+            version.filter(|version| version.lineage == self.0.lineage).map(|version| version.version);
         let shard = &self.0;
         let columns = self.0.positions(request.wanted)?;
+
         if matches!(request.question, ShardQuery::All | ShardQuery::Follow)
             && shard.snapshots.load(Ordering::Relaxed) >= MAX_SNAPSHOTS
         {
@@ -348,16 +355,19 @@ impl queryable::Shard for ShardHandle {
                 "the limit of {MAX_SNAPSHOTS} concurrent full scans by queries and jobs has been reached"
             )));
         }
+
         if matches!(request.question, ShardQuery::Keys(_)) {
             *shard.last_lookup.lock().unwrap_or_else(PoisonError::into_inner) = Some(Instant::now());
         }
-        let answer = shard.with(|state| {
+
+        let response = shard.with(|state| {
             if request
                 .seen
                 .is_some_and(|seen| seen.attempt == shard.attempt && state.history.complete(seen.checkpoint))
             {
                 shard.notify_published();
             }
+
             let requested = state.history.versions().find(|barrier| Some(shard.version(barrier)) == version);
             let Some(selected) = requested.or(state.history.latest_version()).cloned() else {
                 return Ok(None);
@@ -365,7 +375,8 @@ impl queryable::Shard for ShardHandle {
             let head = shard.header(state, &selected);
             let details = matches!(request.question, ShardQuery::Status | ShardQuery::Follow)
                 .then(|| shard.details(&state.history));
-            let rest = match &request.question {
+
+            let body = match &request.question {
                 ShardQuery::Status => {
                     state.history.on_listed();
                     ResponseBody::Rows(None)
@@ -390,17 +401,18 @@ impl queryable::Shard for ShardHandle {
                     })
                 }
             };
-            Ok(Some(ShardResponse { head, details, rest }))
+            Ok(Some(ShardResponse { head, details, body }))
         });
-        let first = || ShardError::Passing("its job has not completed a checkpoint yet".into());
-        Ok(Box::new(answer.map_err(transient_error)?.ok_or_else(first)?))
+
+        let no_checkpoint = || ShardError::Passing("its job has not completed a checkpoint yet".into());
+        Ok(Box::new(response.map_err(transient_error)?.ok_or_else(no_checkpoint)?))
     }
 }
 
 struct ShardResponse {
     head: ShardHeader,
     details: Option<ShardDetails>,
-    rest: ResponseBody,
+    body: ResponseBody,
 }
 
 enum ResponseBody {
@@ -425,15 +437,15 @@ impl queryable::ShardResponse for ShardResponse {
         self: Box<Self>,
         each: &mut dyn FnMut(ShardChunk, Option<&Provenance>) -> bool,
     ) -> Result<(), ShardError> {
-        match self.rest {
+        match self.body {
             ResponseBody::Rows(rows) => {
                 rows.map(|rows| each(ShardChunk::Rows(rows), None));
                 Ok(())
             }
             ResponseBody::Scan(mut scan) => {
                 let mut has_enough = false;
-                let read = scan.read(&mut |piece, reached| {
-                    has_enough = !each(piece, reached);
+                let read = scan.read(&mut |chunk, reached| {
+                    has_enough = !each(chunk, reached);
                     if has_enough {
                         Err(OperatorError::fatal("the reader needs no more rows"))
                     } else {
@@ -479,6 +491,7 @@ impl Scan {
             }
             Ok(())
         };
+
         if let Some((snapshot, replaced)) = self.rows.take() {
             snapshot.read(&self.columns, &mut emit)?;
             replaced.into_iter().try_for_each(|rows| emit(rows.project(&self.columns)?))?;

@@ -44,17 +44,20 @@ impl QuerySnapshot {
     pub(super) fn version_of(
         &self,
         table: &TableName,
-        goes_on: ShouldContinue<'_>,
+        should_continue: ShouldContinue<'_>,
     ) -> OperatorResult<Option<TableVersion>> {
         let mut state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if state.chosen.is_none() && state.readers.len() > 1 {
-            state.chosen = Some(await_agreement(&state.readers, goes_on)?);
+            state.chosen = Some(await_agreement(&state.readers, should_continue)?);
         }
         Ok(state.chosen.iter().flatten().find(|(name, _)| name == table).map(|(_, version)| version.clone()))
     }
 }
 
-fn await_agreement(readers: &[Reader], goes_on: ShouldContinue<'_>) -> OperatorResult<ChosenVersions> {
+fn await_agreement(
+    readers: &[Reader],
+    should_continue: ShouldContinue<'_>,
+) -> OperatorResult<ChosenVersions> {
     let began = Instant::now();
     let mut oldest_allowed = BTreeMap::new();
     loop {
@@ -63,11 +66,11 @@ fn await_agreement(readers: &[Reader], goes_on: ShouldContinue<'_>) -> OperatorR
             if readers[..at].iter().any(|earlier| earlier.name() == reader.name()) {
                 continue;
             }
-            let Some(mut details) = reader.versions(goes_on)? else { continue };
+            let Some(mut details) = reader.versions(should_continue)? else { continue };
             if reader.is_plain() {
                 let latest = details.versions.first().map(|latest| latest.version);
                 let oldest = *oldest_allowed.entry(details.lineage.clone()).or_insert(latest);
-                details.versions.retain(|of| Some(of.version) >= oldest);
+                details.versions.retain(|candidate| Some(candidate.version) >= oldest);
             }
             tables.push((reader.name().clone(), details));
         }
@@ -75,7 +78,7 @@ fn await_agreement(readers: &[Reader], goes_on: ShouldContinue<'_>) -> OperatorR
         if let Some(versions) = choose(&tables) {
             return Ok(names.zip(versions).collect());
         }
-        if began.elapsed() > AGREEMENT_TIMEOUT || !goes_on() {
+        if began.elapsed() > AGREEMENT_TIMEOUT || !should_continue() {
             return Err(OperatorError::recoverable(format!(
                 "materialized tables {} cannot be read: a derived table is too far behind its input for any \
                  versions to agree; retry later, or read each table in a query of its own",

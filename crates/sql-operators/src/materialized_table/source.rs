@@ -34,7 +34,7 @@ const MAX_QUEUED_BATCHES: usize = 4;
 /// Delay before an unavailable table is tried again.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 
-/// How often a changelog reader checks that the table is still where it reads it.
+/// How often a changelog reader checks whether the table has moved.
 const LOCATION_CHECK_INTERVAL: Duration = Duration::from_secs(30);
 
 /// How long a barrier waits for the end of a version. A large initial snapshot must not prevent checkpoints.
@@ -97,12 +97,12 @@ enum Message {
 
 /// The reader threads' end of the channel to the task.
 struct BatchSender {
-    to: SyncSender<Message>,
+    sender: SyncSender<Message>,
     task: TaskWaker,
     is_stopped: Arc<AtomicBool>,
 }
 
-/// Also wakes the task when it is dropped, so that the task notices a panic of the reader thread.
+/// Wakes the task. It also does so when dropped, so that the task notices a panic of the reader thread.
 struct TaskWaker(Arc<Signal>);
 
 impl Drop for TaskWaker {
@@ -118,7 +118,7 @@ impl BatchSender {
 
     /// Sends a message to the task. Returns `false` if the task no longer receives.
     fn send(&self, message: Message) -> bool {
-        let is_taken = self.to.send(message).is_ok();
+        let is_taken = self.sender.send(message).is_ok();
         self.task.0.notify();
         is_taken
     }
@@ -140,14 +140,14 @@ impl BatchSender {
         let begin = mark(schema, SNAPSHOT_BEGIN)?;
         let snapshot_end = mark(schema, SNAPSHOT_END)?;
         while self.should_continue() {
-            let (location, answers) = match reader.follow(&|| self.should_continue()) {
+            let (location, responses) = match reader.follow(&|| self.should_continue()) {
                 Ok(found) => found,
-                Err(trouble @ ShardError::Unfit(_)) => return Err(reader.failure(&trouble)),
-                Err(trouble) => {
+                Err(error @ ShardError::Unfit(_)) => return Err(reader.failure(&error)),
+                Err(error) => {
                     if self.should_continue() {
                         notice::warn(format_args!(
                             "{}. The job waits until the table is available",
-                            reader.failure(&trouble)
+                            reader.failure(&error)
                         ));
                     }
                     std::thread::sleep(RETRY_DELAY);
@@ -155,16 +155,16 @@ impl BatchSender {
                 }
             };
             self.send(Message::Rows(begin.clone()));
-            if answers.is_empty() {
+            if responses.is_empty() {
                 self.await_first_write(reader, &snapshot_end);
-            } else if let Err(trouble) = self.read_changes(reader, &location, answers, &snapshot_end) {
-                tracing::info!("{}; reading it again", reader.failure(&trouble));
+            } else if let Err(error) = self.read_changes(reader, &location, responses, &snapshot_end) {
+                tracing::info!("{}; reading it again", reader.failure(&error));
             }
         }
         Ok(())
     }
 
-    /// Reports a plain table that has no shard as empty, and waits until that changes.
+    /// Reports a plain table that has no shard as empty, and waits for its first write.
     fn await_first_write(&self, reader: &Reader, snapshot_end: &RecordBatch) {
         let unwritten =
             TableVersion { lineage: String::new(), version: Version { attempt: 0, checkpoint: 0 } };
@@ -182,11 +182,11 @@ impl BatchSender {
         &self,
         reader: &Reader,
         location: &Arc<TableLocation>,
-        answers: ShardResponses,
+        responses: ShardResponses,
         snapshot_end: &RecordBatch,
     ) -> Result<(), ShardError> {
         let lineage =
-            answers.first().and_then(|first| first.details()).map(|details| details.lineage.clone());
+            responses.first().and_then(|first| first.details()).map(|details| details.lineage.clone());
         let with_own = |(Provenance { version, mut inputs }, lineage): (Provenance, String)| {
             inputs.push((reader.name().clone(), Some(TableVersion { lineage, version })));
             inputs
@@ -199,7 +199,8 @@ impl BatchSender {
                 }
             });
         };
-        let aligner = ShardAligner::new(answers.len());
+
+        let aligner = ShardAligner::new(responses.len());
         let checked_at = Mutex::new(Instant::now());
         // Check the table's location, because a TaskManager that is partitioned from its leader would keep
         // responding.
@@ -211,7 +212,8 @@ impl BatchSender {
             *checked_at = Instant::now();
             Ok(!Arc::ptr_eq(&reader.locate(false)?, location))
         };
-        read_all(answers, &|received| match received.chunk {
+
+        read_all(responses, &|received| match received.chunk {
             ShardChunk::Rows(rows) => Ok(self.send(Message::Rows(rows))),
             ShardChunk::Whole => {
                 let should_continue = || self.should_continue() && !(received.has_ended)();
@@ -225,7 +227,7 @@ impl BatchSender {
 struct ActiveRead {
     /// The split, whose payload is set once snapshot rows have been emitted.
     split: Split,
-    from: Receiver<Message>,
+    receiver: Receiver<Message>,
     is_stopped: Arc<AtomicBool>,
 }
 
@@ -242,7 +244,7 @@ struct TableReader {
     position: Position,
 }
 
-/// Where a changelog reader is among the table's versions.
+/// A changelog reader's position relative to the table's version boundaries.
 #[derive(PartialEq)]
 enum Position {
     Start,
@@ -260,25 +262,28 @@ impl SourceReader<RecordBatch> for TableReader {
                 self.source.reader.name()
             )));
         }
-        let (to, from) = sync_channel(MAX_QUEUED_BATCHES);
+
+        let (sender, receiver) = sync_channel(MAX_QUEUED_BATCHES);
         let is_stopped = Arc::<AtomicBool>::default();
-        let feed = BatchSender { to, task: TaskWaker(self.task.clone()), is_stopped: is_stopped.clone() };
+        let batch_sender =
+            BatchSender { sender, task: TaskWaker(self.task.clone()), is_stopped: is_stopped.clone() };
         let source = self.source.clone();
         let notices = Notices::current();
         let read = move || {
             notices.enter();
-            feed.run(source);
+            batch_sender.run(source);
         };
+
         let thread = std::thread::Builder::new().name("table-reader".into()).spawn(read);
         thread.map_err(|error| OperatorError::io("a thread that reads the table", &error))?;
-        self.reading = Some(ActiveRead { split, from, is_stopped });
+        self.reading = Some(ActiveRead { split, receiver, is_stopped });
         Ok(())
     }
 
     fn poll(&mut self, now_ms: Timestamp) -> OperatorResult<Poll<RecordBatch>> {
         let Some(reading) = &mut self.reading else { return Ok(Poll::NeedSplit) };
         let split = reading.split.id.clone();
-        match reading.from.try_recv() {
+        match reading.receiver.try_recv() {
             Ok(Message::Rows(batch)) => {
                 reading.split.payload.resize(usize::from(self.source.is_bounded()), 1);
                 if !self.source.is_bounded() && !matches!(self.position, Position::Within(_)) {

@@ -21,7 +21,7 @@ const KEYS: u16 = 300;
 /// The lineage under which every harness serves its shard.
 pub(super) const HARNESS_LINEAGE: &str = "00000000000000000000000000000000";
 
-/// Keeps other tests from serving a shard.
+/// Takes a lock that prevents other tests from serving a shard at the same time.
 pub(super) fn lock_harness_lineage() -> MutexGuard<'static, ()> {
     static LOCK: Mutex<()> = Mutex::new(());
     LOCK.lock().unwrap_or_else(PoisonError::into_inner)
@@ -66,13 +66,13 @@ fn lines(model: &Model) -> Vec<String> {
     all
 }
 
-fn of_lines(fields: &[Field], changelog: bool, lines: &[String]) -> RecordBatch {
+fn batch_from_lines(fields: &[Field], changelog: bool, lines: &[String]) -> RecordBatch {
     batch(fields, changelog, &lines.iter().map(String::as_str).collect::<Vec<_>>()).unwrap()
 }
 
 /// Applies the valid changes to the model, and returns them as input lines.
-fn change(model: &mut Model, changes: &[(u16, u8, bool)], has_key: bool) -> Vec<String> {
-    let mut given = Vec::new();
+fn apply_to_model(model: &mut Model, changes: &[(u16, u8, bool)], has_key: bool) -> Vec<String> {
+    let mut lines = Vec::new();
     for (key, value, adds) in changes.iter().copied() {
         if has_key {
             model.retain(|row, _| row.0 != key);
@@ -80,10 +80,10 @@ fn change(model: &mut Model, changes: &[(u16, u8, bool)], has_key: bool) -> Vec<
         let count = model.entry((key, value)).or_default();
         if adds || has_key || *count > 0 {
             *count = if adds { *count + 1 } else { count.saturating_sub(1) };
-            given.push(format!("{}|{key}|v{value}", if adds { "+I" } else { "-D" }));
+            lines.push(format!("{}|{key}|v{value}", if adds { "+I" } else { "-D" }));
         }
     }
-    given
+    lines
 }
 
 fn ask(shape: &Shape, question: ShardQuery) -> Result<Box<dyn ShardResponse>, ShardError> {
@@ -95,36 +95,36 @@ fn ask_at(shape: &Shape, question: ShardQuery, version: &TableVersion) -> Box<dy
     served(&version.lineage, 0).unwrap().ask_at(&request, Some(version)).unwrap()
 }
 
-fn counted(answer: Box<dyn ShardResponse>) -> Vec<RecordBatch> {
+fn counted(response: Box<dyn ShardResponse>) -> Vec<RecordBatch> {
     let mut all = Vec::new();
     let mut take = |piece| {
         all.extend(if let ShardChunk::Rows(rows) = piece { Some(rows) } else { None });
         true
     };
-    answer.read(&mut take).unwrap();
+    response.read(&mut take).unwrap();
     all
 }
 
-fn read(answer: Box<dyn ShardResponse>) -> Vec<String> {
+fn read(response: Box<dyn ShardResponse>) -> Vec<String> {
     let mut all = Vec::new();
     let mut take = |batch| {
         all.extend(rows(&[batch]).iter().map(|row| row[2..].to_owned()));
         true
     };
-    counted(answer).iter().for_each(|batch| assert!(expand_counts(batch, &mut take).unwrap()));
+    counted(response).iter().for_each(|batch| assert!(expand_counts(batch, &mut take).unwrap()));
     all.sort();
     all
 }
 
-fn check(steps: &[Step], has_key: bool, room: usize) {
+fn check(steps: &[Step], has_key: bool, memory_limit: usize) {
     let columns = vec![Field::new("k", TypeKind::Int.into()), Field::new("v", DataType::string())];
     let shape = Shape { columns: columns.clone(), key: if has_key { vec![0] } else { Vec::new() } };
-    let memory = || Arc::new(StateMemory::new(room, std::env::temp_dir()));
-    let keep = |state: &[_]| {
+    let memory = || Arc::new(StateMemory::new(memory_limit, std::env::temp_dir()));
+    let start_writer = |state: &[_]| {
         Harness::restore_within(memory(), ShardWriter::new(shape.clone(), Arc::default()), state, 0, 1)
             .unwrap()
     };
-    let follow = |state: &[_]| {
+    let start_follower = |state: &[_]| {
         Harness::restore_within(
             memory(),
             TableChangelogOperator::new(columns.clone(), shape.kept_by(), 2),
@@ -134,32 +134,35 @@ fn check(steps: &[Step], has_key: bool, room: usize) {
         )
         .unwrap()
     };
+
     let every_key: Vec<String> = (0..KEYS)
         .flat_map(|key| (0..if has_key { 1 } else { 3 }).map(move |value| format!("{key}|v{value}")))
         .collect();
-    let every_key = of_lines(&columns, false, &every_key).project(&shape.kept_by()).unwrap();
-    let mut task = keep(&[]);
-    let mut follower = follow(&[]);
+    let every_key = batch_from_lines(&columns, false, &every_key).project(&shape.kept_by()).unwrap();
+
+    let mut task = start_writer(&[]);
+    let mut follower = start_follower(&[]);
     let mut followed = Vec::<String>::new();
     let mut now = Model::new();
     let mut pending = None;
     let mut shown = None::<(Model, Vec<_>)>;
     let mut slow = Vec::new();
     let mut earlier = BTreeMap::new();
+
     for step in steps {
         match (step, &shown) {
-            (Step::Changes(changes), _) => {
-                task.push(0, of_lines(&columns, true, &change(&mut now, changes, has_key))).unwrap()
-            }
+            (Step::Changes(changes), _) => task
+                .push(0, batch_from_lines(&columns, true, &apply_to_model(&mut now, changes, has_key)))
+                .unwrap(),
             (Step::Checkpoint, _) => pending = Some((now.clone(), task.checkpoint(false).unwrap())),
             (Step::Complete, _) if pending.is_some() => {
                 task.complete().unwrap();
                 shown = pending.take();
             }
             (Step::Restart, Some((model, state))) => {
-                (task, now, pending) = (keep(state), model.clone(), None);
+                (task, now, pending) = (start_writer(state), model.clone(), None);
                 earlier.clear();
-                follower = follow(&follower.checkpoint(true).unwrap());
+                follower = start_follower(&follower.checkpoint(true).unwrap());
                 // A subtask that gets no state cannot tell that it was restored, and waits for its next
                 // checkpoint.
                 shown.take_if(|(_, state)| state.is_empty());
@@ -168,9 +171,9 @@ fn check(steps: &[Step], has_key: bool, room: usize) {
                 slow.push((ask(&shape, ShardQuery::All).unwrap(), lines(model)))
             }
             (Step::Follow, Some((model, _))) => {
-                let [begin, whole] = [SNAPSHOT_BEGIN, SNAPSHOT_END]
-                    .map(|what| mark(&TableChangelogOperator::input(&columns), what).unwrap());
-                let all = [vec![begin], counted(ask(&shape, ShardQuery::All).unwrap()), vec![whole]].concat();
+                let [begin, end] = [SNAPSHOT_BEGIN, SNAPSHOT_END]
+                    .map(|marker| mark(&TableChangelogOperator::input(&columns), marker).unwrap());
+                let all = [vec![begin], counted(ask(&shape, ShardQuery::All).unwrap()), vec![end]].concat();
                 all.into_iter().for_each(|rows| follower.push(0, rows).unwrap());
                 for change in follower.take() {
                     match change.split_at(2) {
@@ -185,6 +188,7 @@ fn check(steps: &[Step], has_key: bool, room: usize) {
             }
             _ => {}
         }
+
         let Some((model, _)) = &shown else {
             assert!(matches!(ask(&shape, ShardQuery::All), Err(ShardError::Passing(_))));
             continue;
@@ -192,12 +196,15 @@ fn check(steps: &[Step], has_key: bool, room: usize) {
         let expected = lines(model);
         assert_eq!(ask(&shape, ShardQuery::Status).unwrap().head().unwrap().rows, expected.len() as u64);
         assert_eq!(read(ask(&shape, ShardQuery::All).unwrap()), expected, "a scan after {step:?}");
+
         let details = ask(&shape, ShardQuery::Status).unwrap().details().cloned().unwrap();
         earlier.insert(details.versions[0].version, expected.clone());
         for retained in details.versions.iter().skip(1).step_by(3) {
             let version = TableVersion { lineage: details.lineage.clone(), version: retained.version };
             let mut questions = vec![ShardQuery::All];
-            questions.extend(matches!(step, Step::Checkpoint).then(|| ShardQuery::Keys(every_key.clone())));
+            if matches!(step, Step::Checkpoint) {
+                questions.push(ShardQuery::Keys(every_key.clone()));
+            }
             for question in questions {
                 assert_eq!(
                     read(ask_at(&shape, question, &version)),
@@ -206,28 +213,30 @@ fn check(steps: &[Step], has_key: bool, room: usize) {
                 );
             }
         }
+
         // Lookups reload spilled rows, and some rows should stay spilled.
-        let some =
+        let key_count =
             if matches!(step, Step::Checkpoint) { every_key.num_rows() } else { every_key.num_rows() / 30 };
-        let asked = |row: &&String| some == every_key.num_rows() || row.find(',') == Some(2);
-        let found = read(ask(&shape, ShardQuery::Keys(every_key.slice(0, some))).unwrap());
+        let asked = |row: &&String| key_count == every_key.num_rows() || row.find(',') == Some(2);
+        let found = read(ask(&shape, ShardQuery::Keys(every_key.slice(0, key_count))).unwrap());
         assert_eq!(
             found.iter().collect::<Vec<_>>(),
             expected.iter().filter(asked).collect::<Vec<_>>(),
             "lookups after {step:?}"
         );
     }
+
     drop(task);
     assert!(matches!(ask(&shape, ShardQuery::Status), Err(ShardError::Passing(_))));
-    slow.into_iter().for_each(|(answer, expected)| assert_eq!(read(answer), expected, "a slow reader"));
+    slow.into_iter().for_each(|(response, expected)| assert_eq!(read(response), expected, "a slow reader"));
 }
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(40))]
 
     #[test]
-    fn readers_see_the_latest_complete_checkpoint(steps in steps(), has_key: bool, room in prop::sample::select(vec![usize::MAX, 1])) {
+    fn readers_see_the_latest_complete_checkpoint(steps in steps(), has_key: bool, memory_limit in prop::sample::select(vec![usize::MAX, 1])) {
         let _lineage = lock_harness_lineage();
-        check(&steps, has_key, room);
+        check(&steps, has_key, memory_limit);
     }
 }

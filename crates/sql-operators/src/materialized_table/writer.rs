@@ -80,13 +80,16 @@ impl ShardWriter {
         Self { committer: Some(committer), ..Self::new(shape, Arc::default()) }
     }
 
-    fn with<T>(&mut self, work: impl FnOnce(&mut ShardState) -> OperatorResult<T>) -> OperatorResult<T> {
+    fn with_state<T>(
+        &mut self,
+        work: impl FnOnce(&mut ShardState) -> OperatorResult<T>,
+    ) -> OperatorResult<T> {
         let open = self.open.as_mut().ok_or_else(|| OperatorError::fatal("the table is not open"))?;
-        let (done, bytes) = open.shard.with(|kept| Ok((work(kept)?, kept.history.bytes())))?;
+        let (result, bytes) = open.shard.with(|state| Ok((work(state)?, state.history.bytes())))?;
         // The table's rows spill to make room for the history.
         open.memory.is_too_large(bytes);
         open.memory.check_growth(0)?;
-        Ok(done)
+        Ok(result)
     }
 }
 
@@ -103,20 +106,20 @@ impl SqlOperator for ShardWriter {
 impl Operator<RecordBatch, RecordBatch> for ShardWriter {
     fn open(&mut self, context: &OperatorContext) -> OperatorResult<()> {
         self.unmatched.open(context);
-        let mut kept = ShardState::open(&self.shape, context)?;
+        let mut state = ShardState::open(&self.shape, context)?;
         if self.committer.is_some() {
-            // Each delta lists all writes, so the latest one counts.
+            // Each delta lists all writes, so only the latest delta is read.
             let latest = context.restored.layers().last().unwrap_or(&context.restored);
             for frame in latest.keyed(WRITES, WRITES_FINGERPRINT)? {
-                kept.writes = WriteQueue::restored(&frame?.1, Instant::now());
+                state.writes = WriteQueue::restored(&frame?.1, Instant::now());
             }
         }
         if !context.restored.is_empty() {
-            kept.end_epoch(0, false, self.followed.at(0))?;
-            kept.history.complete(0);
+            state.end_epoch(0, false, self.followed.at(0))?;
+            state.history.complete(0);
         }
 
-        let shard = Arc::new(Shard::new(&self.shape, kept, self.committer.clone(), context));
+        let shard = Arc::new(Shard::new(&self.shape, state, self.committer.clone(), context));
         let served = serve(&context.lineage, context.subtask, Arc::new(ShardHandle(shard.clone())));
         self.open =
             Some(OpenShard { shard, memory: MemoryShare::new(context.memory.clone()), _served: served });
@@ -130,17 +133,21 @@ impl Operator<RecordBatch, RecordBatch> for ShardWriter {
         _out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
         let (columns, kinds) = batch.columns().split_at(self.shape.columns.len());
-        let gone = if self.shape.key.is_empty() { -1 } else { 0 };
+        // A retraction decrements the count in a table without a key, and sets it to 0 in a table with one.
+        let retraction_count = if self.shape.key.is_empty() { -1 } else { 0 };
         let counts = match kinds.first().and_then(|kinds| kinds.as_primitive_opt::<Int8Type>()) {
-            Some(kinds) => kinds.unary(|kind| if matches!(kind, INSERT | UPDATE_AFTER) { 1 } else { gone }),
+            Some(kinds) => {
+                kinds.unary(|kind| if matches!(kind, INSERT | UPDATE_AFTER) { 1 } else { retraction_count })
+            }
             None => Int64Array::from_value(1, batch.num_rows()),
         };
         let rows = RecordBatch::try_new(self.schema.clone(), [columns, &[Arc::new(counts)]].concat())?;
+
         let has_lookups = self.open.as_ref().is_some_and(|open| open.shard.has_recent_lookups());
         let step = if has_lookups { ROWS_PER_LOCK } else { rows.num_rows().max(1) };
         for start in (0..rows.num_rows()).step_by(step) {
             let slice = rows.slice(start, step.min(rows.num_rows() - start));
-            self.with(|kept| kept.apply(slice))?;
+            self.with_state(|state| state.apply(slice))?;
         }
         Ok(())
     }
@@ -161,16 +168,16 @@ impl Operator<RecordBatch, RecordBatch> for ShardWriter {
     fn snapshot(&mut self, checkpoint: CheckpointId) -> OperatorResult<Option<SnapshotFn>> {
         // A retraction may overtake its row, but not across a barrier.
         let unmatched =
-            self.with(|kept| Ok(std::mem::take(&mut kept.rows.tiers.state.unmatched_retractions)))?;
+            self.with_state(|state| Ok(std::mem::take(&mut state.rows.tiers.state.unmatched_retractions)))?;
         self.unmatched.report(u64::try_from(unmatched).unwrap_or(0));
 
         let builds_on = self.builds_on.take();
         let has_ended = self.has_ended;
         let inputs = self.followed.at(checkpoint);
-        let (rows, writes) = self.with(|kept| {
-            builds_on.into_iter().for_each(|latest| kept.rows.builds_on(latest));
-            kept.end_epoch(checkpoint, has_ended, inputs)?;
-            Ok((kept.rows.snapshot(checkpoint)?, kept.writes.snapshot()))
+        let (rows, writes) = self.with_state(|state| {
+            builds_on.into_iter().for_each(|latest| state.rows.builds_on(latest));
+            state.end_epoch(checkpoint, has_ended, inputs)?;
+            Ok((state.rows.snapshot(checkpoint)?, state.writes.snapshot()))
         })?;
         if self.committer.is_none() {
             return Ok(rows);
@@ -183,7 +190,7 @@ impl Operator<RecordBatch, RecordBatch> for ShardWriter {
     }
 
     fn on_checkpoint_complete(&mut self, checkpoint: CheckpointId) -> OperatorResult<()> {
-        if self.with(|kept| Ok(kept.history.complete(checkpoint)))? {
+        if self.with_state(|state| Ok(state.history.complete(checkpoint)))? {
             self.open.iter().for_each(|open| open.shard.notify_published());
         }
         Ok(())

@@ -47,15 +47,19 @@ pub(super) fn changes(before: &Results, after: &Results) -> OperatorResult<Pendi
     let old_rows: Vec<Option<usize>> = after.slots.iter().map(|slot| deleted.remove(slot)).collect();
     let pairs = old_rows.iter().zip(&after.ends).filter_map(|(old, end)| Some((before.ends[(*old)?], *end)));
     let (old_ends, new_ends): (Vec<u32>, Vec<u32>) = pairs.unzip();
+
+    // A row that is in both sets is updated only if one of its results differs.
     let mut same = vec![true; old_ends.len()];
     for (old, new) in take_rows(&before.values, &old_ends)?.iter().zip(&take_rows(&after.values, &new_ends)?)
     {
         keep_equal(old, new, &mut same)?;
     }
+
     let mut pending = PendingOverOutput::default();
     for (at, _) in before.slots.iter().enumerate().filter(|(_, slot)| deleted.contains_key(slot)) {
         pending.push(DELETE, before, at, 0);
     }
+
     let mut same = same.into_iter();
     for (at, old) in old_rows.into_iter().enumerate() {
         match old {

@@ -45,6 +45,7 @@ pub(super) fn aggregate(
     leaves.update(count, &ids(count), rows)?;
     let mut levels = vec![leaves.state(&ids(count))?];
     let mut level_starts = vec![0];
+
     let widest = ranges.iter().map(Range::len).filter(|rows| *rows > sequential_rows).max().unwrap_or(0);
     for level in 0..widest.checked_ilog(FANOUT).unwrap_or(0) as usize {
         let parents: Vec<u32> = (0..count).map(|node| (node / FANOUT) as u32).collect();
@@ -52,6 +53,7 @@ pub(super) fn aggregate(
         count = count.div_ceil(FANOUT);
         levels.push(merged(&parents, count, &levels[level])?.state(&ids(count))?);
     }
+
     let column =
         |column: usize| concat(&levels.iter().map(|level| level[column].as_ref()).collect::<Vec<_>>());
     let states = (0..levels[0].len()).map(column).collect::<Result<Vec<_>, _>>()?;

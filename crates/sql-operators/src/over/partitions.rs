@@ -29,9 +29,9 @@ const UPDATE_ROWS: usize = 8192;
 /// The distance between two NULLs in a RANGE frame.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum NullDistance {
-    /// As in Flink.
+    /// Two NULLs are at distance zero, as in Flink.
     Zero,
-    /// As in PostgreSQL, where NULLs are within any bound of each other.
+    /// Two NULLs are within any bound of each other, as in PostgreSQL.
     Any,
 }
 
@@ -40,11 +40,11 @@ pub(super) struct SortedPartitions<'a> {
     spec: &'a OverSpec,
     pub(super) order: &'a [SortKey],
     frame_scale: u8,
-    /// Replaces the frame of `spec`.
+    /// If set, this frame overrides the frame of `spec`.
     pub(super) extended_frame: Option<ExtendedFrame>,
     batches: &'a [RecordBatch],
     pub(super) partitions: Vec<Range<usize>>,
-    /// By row: its peers in the order, itself included.
+    /// For each row, the range of its ORDER BY peers, including the row itself.
     pub(super) peers: Vec<Range<usize>>,
     /// Frames up to this size are aggregated row by row; see [`frame_tree::aggregate`].
     pub(super) sequential_rows: usize,
@@ -71,11 +71,13 @@ impl<'a> SortedPartitions<'a> {
         let rows = batches.iter().map(RecordBatch::num_rows).sum();
         let keys = encode_keys(batches, &grouped_by(spec.partition.iter().copied()))?;
         let partitions: Vec<_> = equal_ranges(keys.as_ref(), 0..rows).collect();
+
         let keys = encode_keys(batches, order)?;
         let mut peers = Vec::with_capacity(rows);
         for group in partitions.iter().flat_map(|partition| equal_ranges(keys.as_ref(), partition.clone())) {
             peers.resize(group.end, group);
         }
+
         Ok(Self {
             spec,
             order,
@@ -154,18 +156,18 @@ impl<'a> SortedPartitions<'a> {
     pub(super) fn results(&self, call: &AggregateCall) -> OperatorResult<ArrayRef> {
         let rows = self.peers.len();
         let by_partition = |value: &dyn Fn(&Range<usize>, usize) -> i64| {
-            let of = self
+            let values = self
                 .partitions
                 .iter()
                 .flat_map(|partition| partition.clone().map(move |row| value(partition, row)));
-            Int64Array::from_iter_values(of)
+            Int64Array::from_iter_values(values)
         };
         let part = |value: &dyn Fn(&Range<usize>, usize) -> f64| {
-            let of = self
+            let values = self
                 .partitions
                 .iter()
                 .flat_map(|partition| partition.clone().map(move |row| value(partition, row)));
-            Arc::new(Float64Array::from_iter_values(of)) as ArrayRef
+            Arc::new(Float64Array::from_iter_values(values)) as ArrayRef
         };
         Ok(match call.function {
             F::RowNumber => Arc::new(by_partition(&|partition, row| (row - partition.start + 1) as i64)),
@@ -211,32 +213,35 @@ impl<'a> SortedPartitions<'a> {
                 });
                 Arc::new(Int32Array::from_iter_values(number.values().iter().map(|n| *n as i32)))
             }
-            F::Lag | F::Lead => self.shifted(call)?,
+            F::Lag | F::Lead => self.lag_or_lead(call)?,
             _ => self.aggregated(call)?,
         })
     }
 
-    /// LAG and LEAD, by each row's own offset. A NULL offset gives NULL.
-    fn shifted(&self, call: &AggregateCall) -> OperatorResult<ArrayRef> {
+    /// Evaluates LAG or LEAD with each row's own offset. A NULL offset yields NULL.
+    fn lag_or_lead(&self, call: &AggregateCall) -> OperatorResult<ArrayRef> {
         let values = self.column(call.args[0])?;
         let offsets = call.args.get(1).map(|column| self.column(*column)).transpose()?;
         let offsets = offsets.as_ref().map(|offsets| offsets.as_primitive::<Int32Type>());
         let direction = if call.function == F::Lead { 1 } else { -1 };
         let defaults = call.args.get(2).map(|column| self.column(*column)).transpose()?;
         let nulls = arrow::array::new_null_array(values.data_type(), self.peers.len());
-        let mut places = Vec::with_capacity(values.len());
+
+        let mut sources = Vec::with_capacity(values.len());
         for partition in &self.partitions {
             for row in partition.clone() {
                 let offset =
                     offsets.map_or(Some(1), |offsets| offsets.is_valid(row).then(|| offsets.value(row)));
-                places.push(match offset.map(|offset| row.checked_add_signed(offset as isize * direction)) {
-                    Some(Some(at)) if partition.contains(&at) => (0, at),
-                    Some(_) => (1, row),
-                    None => (2, row),
-                });
+                sources.push(
+                    match offset.map(|offset| row.checked_add_signed(offset as isize * direction)) {
+                        Some(Some(at)) if partition.contains(&at) => (0, at),
+                        Some(_) => (1, row),
+                        None => (2, row),
+                    },
+                );
             }
         }
-        gather_from(&[&values, defaults.as_ref().unwrap_or(&nulls), &nulls], &places)
+        gather_from(&[&values, defaults.as_ref().unwrap_or(&nulls), &nulls], &sources)
     }
 
     fn aggregated(&self, call: &AggregateCall) -> OperatorResult<ArrayRef> {
@@ -319,6 +324,7 @@ impl<'a> SortedPartitions<'a> {
                 ends.push(last);
             }
         }
+
         let retract = leaves.contains(&true);
         let batch = batch_of(take_rows(args, &rows)?, rows.len())?;
         let mut aggregates = Aggregates::of_frames(&[call], retract)?;
@@ -326,9 +332,10 @@ impl<'a> SortedPartitions<'a> {
         aggregates.grow(capacity);
         let empty = aggregates.evaluate(&[capacity as u32 - 1])?;
         let running = aggregates.running(capacity, &groups, &batch, retract.then_some(leaves.as_slice()))?;
-        let places: Vec<(usize, usize)> =
+
+        let sources: Vec<(usize, usize)> =
             ends.iter().map(|end| end.map_or((0, 0), |end| (1, end as usize))).collect();
-        gather_from(&[&empty[0], &running[0]], &places)
+        gather_from(&[&empty[0], &running[0]], &sources)
     }
 }
 

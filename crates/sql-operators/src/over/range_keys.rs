@@ -55,7 +55,7 @@ impl RangeKeys {
         Ok(Self { values, descending })
     }
 
-    /// The rows of a partition whose values have a distance to each other.
+    /// The rows of a partition whose ORDER BY value is not NULL, so that distances between them are defined.
     pub(super) fn measurable(&self, mut partition: Range<usize>) -> Range<usize> {
         let has_value = |row: &usize| match &self.values {
             Values::Exact { values, .. } => values[*row].is_some(),
@@ -65,7 +65,8 @@ impl RangeKeys {
         first..partition.rfind(has_value).unwrap_or(first) + 1
     }
 
-    /// Compares how far row `to` is after row `from` with `offset`. Both rows are measurable.
+    /// Compares the distance from row `from` to row `to` with `offset`. Both rows must be
+    /// [measurable](Self::measurable).
     pub(super) fn compare(&self, from: usize, to: usize, offset: i64) -> Ordering {
         let (from, to) = if self.descending { (to, from) } else { (from, to) };
         match &self.values {

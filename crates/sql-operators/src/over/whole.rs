@@ -110,7 +110,7 @@ struct Evaluator<'a> {
     frame_scale: u8,
     extended_frame: Option<ExtendedFrame>,
     schema: &'a SchemaRef,
-    /// The account of `pending`.
+    /// The memory account of `pending`.
     share: MemoryShare,
     pending: PendingPartitions,
     /// The partition key of the last row.

@@ -29,7 +29,7 @@ use crate::gather::{WIDE_ROWS, take};
 const END_BYTES: usize = size_of::<u32>();
 const CACHE_LINE_BYTES: usize = 64;
 
-/// Where a column is in a packed row.
+/// The location of a column in a packed row.
 #[derive(Debug, Clone, Copy)]
 enum Placement {
     Fixed {
@@ -70,7 +70,7 @@ enum VariableSource<'a> {
         offsets: &'a [i32],
         data: &'a [u8],
     },
-    /// Has only the selected rows.
+    /// The selected rows only, in Arrow's row format.
     Encoded(Rows),
 }
 
@@ -88,7 +88,7 @@ impl VariableSource<'_> {
 impl FixedSource {
     #[inline]
     fn write(&self, row: usize, target: &mut [u8]) {
-        // Copies of a constant size need no call.
+        // A copy of constant size is inlined, which avoids a `memcpy` call.
         match self.width {
             8 => self.write_sized::<8>(row, target),
             4 => self.write_sized::<4>(row, target),
@@ -167,7 +167,7 @@ impl RowLayout {
         let has_holes = slab.hole_bytes() > 0;
         let locations: Vec<Location> = lengths.into_iter().map(|length| slab.allocate(length)).collect();
         for (index, row) in rows.iter().map(|row| *row as usize).enumerate() {
-            // Holes are scattered over the slab.
+            // Prefetch the targets, because reused holes are scattered over the slab.
             if has_holes && index.is_multiple_of(PREFETCH_ROWS) {
                 locations[index..]
                     .iter()
@@ -176,7 +176,7 @@ impl RowLayout {
             }
             let target = slab.get_mut(locations[index]);
 
-            // The first word is cleared without a call. Values overwrite what is beyond the NULL bits.
+            // Clearing a whole word avoids a `memset` call. Values overwrite the bytes after the NULL bits.
             target[..8].fill(0);
             if null_bytes > 8 {
                 target[..null_bytes].fill(0);

@@ -110,7 +110,7 @@ impl PackedRows {
         Ok(())
     }
 
-    /// Packs those rows in `slots` that are staged. A slot may be repeated.
+    /// Packs the rows in `slots` that are still staged. A slot may be repeated.
     fn pack(&mut self, slots: &[u32]) -> OperatorResult<()> {
         let mut packed_slots = Vec::with_capacity(slots.len());
         let mut rows = Vec::with_capacity(slots.len());

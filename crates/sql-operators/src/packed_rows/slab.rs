@@ -15,7 +15,7 @@ const UNIT_BYTES: usize = 8;
 const MIN_PAGE_BYTES: usize = 2 << 10;
 const MAX_PAGE_BYTES: usize = 64 << 10;
 
-/// Where the row of a slot is.
+/// The location of a slot's row.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Location {
     /// The slot has no row.
@@ -24,7 +24,7 @@ pub(super) enum Location {
     Staged {
         row: u32,
     },
-    /// `offset` and `units` count [`UNIT_BYTES`].
+    /// The row is in a shared page. `offset` and `units` are in multiples of [`UNIT_BYTES`].
     Shared {
         page: u32,
         offset: u16,

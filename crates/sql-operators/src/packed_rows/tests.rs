@@ -174,7 +174,7 @@ fn gathered_rows_equal_the_staged_ones_through_removal_and_compaction() {
 }
 
 #[test]
-fn memory_follows_the_live_rows_while_their_sizes_drift() {
+fn memory_stays_proportional_to_live_rows_as_row_sizes_change() {
     const ROWS: usize = 5000;
     let mut store = PackedRows::new(&[Field::new("text", DataType::string())]);
     let mut slots = Vec::new();

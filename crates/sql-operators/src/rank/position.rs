@@ -177,7 +177,7 @@ impl Position for EncodedPosition {
         Self { key: keys.row(row).data().into(), number }
     }
 
-    /// Avoids the allocation of a long key.
+    /// Compares without building a position, which would allocate for a long key.
     fn follows(&self, keys: &Rows, row: usize, number: i64) -> bool {
         (&self.key[..], self.number) > (keys.row(row).data(), number)
     }

@@ -33,13 +33,13 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
     prop::collection::vec(step, 1..25)
 }
 
-fn check(steps: &[Step], operator: &str, room: usize) {
+fn check(steps: &[Step], operator: &str, memory_limit: usize) {
     let fields = [Field::new("k", TypeKind::Int.into()), Field::new("t", TypeKind::BigInt.into())];
     let bound = compile(&call("UNIX_TIMESTAMP", Vec::new()).unwrap(), &EvalContext::default()).unwrap();
     let start = |state: &[_], parallelism: usize, now: i64| -> Vec<Harness> {
         let subtask = |subtask| {
             let filter = TemporalFilter::new(&fields, 1, operator, ClockBound(bound.clone()));
-            let memory = Arc::new(StateMemory::new(room, std::env::temp_dir()));
+            let memory = Arc::new(StateMemory::new(memory_limit, std::env::temp_dir()));
             let clock = Arc::new(ManualClock::new(now * 1000));
             Harness::restore_with_clock(clock, memory, filter, state, subtask, parallelism).unwrap()
         };
@@ -48,10 +48,12 @@ fn check(steps: &[Step], operator: &str, room: usize) {
     let rows = |lines: &[String]| {
         batch(&fields, true, &lines.iter().map(String::as_str).collect::<Vec<_>>()).unwrap()
     };
+
     let mut tasks = start(&[], 1, 0);
     let mut now = 0;
     let mut input = BTreeMap::<_, i64>::new();
     let mut output = BTreeMap::<_, i64>::new();
+
     for step in steps {
         match step {
             Step::Changes(changes) => {
@@ -82,9 +84,10 @@ fn check(steps: &[Step], operator: &str, room: usize) {
             }
             Step::Checkpoint => tasks.iter_mut().for_each(|task| drop(task.checkpoint(true).unwrap())),
         }
+
         for task in &mut tasks {
             task.set_time(now * 1000);
-            // Only a timer that the operator has set fires.
+            // Fire the timer only if the operator has set it.
             if task.next_processing_time().is_some_and(|due| due <= now * 1000) {
                 task.processing_time(now * 1000).unwrap();
             }
@@ -94,6 +97,7 @@ fn check(steps: &[Step], operator: &str, room: usize) {
                 assert!(*count >= 0, "{change} retracts a row that is not there");
             }
         }
+
         let holds = |time: &i64| match operator {
             ">" => *time > now,
             ">=" => *time >= now,
@@ -101,7 +105,7 @@ fn check(steps: &[Step], operator: &str, room: usize) {
             _ => *time <= now,
         };
         let shown = |((key, time), count): (&(u8, Option<i64>), &i64)| {
-            Some((format!("[{key}, {}]", time.filter(holds)?), *count)).filter(|_| *count > 0)
+            if *count > 0 { Some((format!("[{key}, {}]", time.filter(holds)?), *count)) } else { None }
         };
         output.retain(|_, count| *count > 0);
         assert_eq!(output, input.iter().filter_map(shown).collect(), "at {now} s, after {step:?}");
@@ -112,11 +116,11 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(48))]
 
     #[test]
-    fn the_output_is_the_rows_that_satisfy_the_condition_now(
+    fn output_materializes_to_the_rows_that_currently_satisfy_the_condition(
         steps in steps(),
         operator in prop::sample::select(vec!["<", "<=", ">", ">="]),
-        room in prop::sample::select(vec![usize::MAX, 1]),
+        memory_limit in prop::sample::select(vec![usize::MAX, 1]),
     ) {
-        check(&steps, operator, room);
+        check(&steps, operator, memory_limit);
     }
 }

@@ -21,7 +21,7 @@ type Windows = Box<dyn SqlOperator>;
 /// Aggregates rows by key and window, and emits a window's groups when the watermark has passed it.
 pub struct WindowAggregate {
     spec: WindowAggregateSpec,
-    of_groups: bool,
+    is_global_phase: bool,
     /// The time zone of windows that the rows carry.
     time_zone: Option<String>,
     /// Appends the windows to each row, for a HOP that cannot be sliced by its slide.
@@ -60,7 +60,7 @@ impl WindowAggregate {
     pub fn new(spec: WindowAggregateSpec) -> Self {
         Self {
             spec,
-            of_groups: false,
+            is_global_phase: false,
             time_zone: None,
             assigner: None,
             windows: None,
@@ -72,7 +72,7 @@ impl WindowAggregate {
     /// [`LocalWindowAggregate`](super::LocalWindowAggregate). `spec` describes the whole aggregation, and
     /// must not use SESSION windows.
     pub fn of_groups(spec: WindowAggregateSpec) -> Self {
-        Self { of_groups: true, ..Self::new(spec) }
+        Self { is_global_phase: true, ..Self::new(spec) }
     }
 
     /// Sets the time zone of attached windows that were derived from a TIMESTAMP_LTZ column.
@@ -107,7 +107,7 @@ impl Operator<RecordBatch, RecordBatch> for WindowAggregate {
             }
             WindowInput::TimeColumn {
                 time_zone, kind: WindowKind::Hop { slide_ms, size_ms, .. }, ..
-            } if size_ms.checked_rem(*slide_ms).is_some_and(|rest| rest != 0) && !self.of_groups => {
+            } if size_ms.checked_rem(*slide_ms).is_some_and(|rest| rest != 0) && !self.is_global_phase => {
                 let (assigner, spec) = unsliced(&self.spec);
                 self.assigner.insert(assigner).open(context)?;
                 let clock = LocalClock::new(time_zone.as_deref())?;

@@ -24,7 +24,7 @@ pub(crate) struct Slices {
 }
 
 impl Slices {
-    /// The slices of a kind that is not SESSION.
+    /// Creates the slices of a TUMBLE, HOP or CUMULATE window.
     pub(crate) fn new(kind: WindowKind) -> OperatorResult<Self> {
         let slices = Self::of_rows(kind)?;
         if slices.size_ms % slices.step_ms != 0 {
@@ -137,7 +137,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn times_before_1970_lie_in_their_window() {
+    fn times_before_1970_are_assigned_to_the_containing_window() {
         let hop = Slices::new(WindowKind::Hop { slide_ms: 2000, size_ms: 10_000, offset_ms: 0 }).unwrap();
         assert_eq!((hop.slice_start(-1), hop.first_end(-2000), hop.last_end(-2000)), (-2000, 0, 8000));
         assert_eq!(hop.window_start(0), -10_000);
@@ -153,7 +153,7 @@ mod tests {
     #[test]
     fn local_clock_resolves_daylight_saving_gaps_and_overlaps() {
         let clock = LocalClock::new(Some("America/Los_Angeles")).unwrap();
-        // 2021-03-14 02:00 was skipped to 03:00 at 10:00 UTC; 2021-11-07 01:00..02:00 came twice.
+        // On 2021-03-14, 02:00 jumped to 03:00 at 10:00 UTC. On 2021-11-07, 01:00..02:00 occurred twice.
         let gap = 1_615_716_000_000;
         assert_eq!(clock.to_instant(gap - 8 * 3_600_000 + 1_800_000, true), gap);
         let twice = 1_636_250_400_000 - 3_600_000; // 2021-11-07 01:00 local as if UTC

@@ -34,17 +34,17 @@ pub(super) struct Session {
     pub(super) start: i64,
     pub(super) end: i64,
     pub(super) slot: u32,
-    /// When the session last changed. Sessions are merged in this order, which affects functions such as
-    /// LISTAGG.
-    change: u32,
+    /// The sequence number of the session's last change. Sessions are merged in this order, which affects
+    /// functions such as LISTAGG.
+    last_change: u32,
 }
 
 /// The open sessions of all keys.
 #[derive(Debug, Default)]
 pub(super) struct SessionSet {
-    /// Sorted by start, and so by end.
+    /// The sessions of each key, sorted by start, and therefore also by end.
     by_key: Vec<VecDeque<Session>>,
-    changes: u32,
+    change_count: u32,
     /// `(timer, key)` of every key with an open session. A timer is at most the end of the key's first
     /// session. It is moved only once it is due, so a row that extends a session does not touch the tree.
     timers: BTreeSet<(i64, u32)>,
@@ -91,8 +91,8 @@ impl SessionSet {
             return None;
         }
 
-        self.changes = self.changes.wrapping_add(1);
-        let mut combined = Session { start, end, slot: 0, change: self.changes };
+        self.change_count = self.change_count.wrapping_add(1);
+        let mut combined = Session { start, end, slot: 0, last_change: self.change_count };
         for session in sessions.range(first..first + count) {
             (combined.start, combined.end) =
                 (combined.start.min(session.start), combined.end.max(session.end));
@@ -113,7 +113,7 @@ impl SessionSet {
         } else {
             if count > 1 {
                 let mut touched = Vec::from_iter(sessions.range(first..first + count).copied());
-                touched.sort_by_key(|session| session.change);
+                touched.sort_by_key(|session| session.last_change);
                 merged.extend(touched[1..].iter().map(|session| (session.slot, touched[0].slot)));
                 sessions.drain(first + 1..first + count);
                 sessions[first].slot = touched[0].slot;
@@ -171,7 +171,7 @@ impl SessionSet {
     /// The open sessions of a key, in the order in which they must be restored.
     pub(super) fn of_key(&self, key: u32) -> Vec<Session> {
         let mut sessions = Vec::from_iter(self.by_key.get(key as usize).into_iter().flatten().copied());
-        sessions.sort_by_key(|session| session.change);
+        sessions.sort_by_key(|session| session.last_change);
         sessions
     }
 

@@ -250,6 +250,7 @@ impl KeyedLogic for SessionRows {
         self.watermark = self.watermark.max(watermark);
         let clock = self.columns.clock;
         let batch_rows = rows_per_batch(self.rows.bytes(), self.rows.len());
+
         let mut closed = SessionMembers::default();
         let mut keys = Vec::new();
         let mut emptied = Vec::new();

@@ -20,7 +20,7 @@ use crate::batch_size::array_bytes;
 use crate::keyed::{KeyedLogic, TieredState};
 use crate::keys::GroupTable;
 
-/// Windows of fewer slices are merged anew, which needs less memory.
+/// A window with fewer slices is merged from scratch each time, which needs less memory.
 pub(super) const MIN_SLIDING_SLICES: i64 = 8;
 
 /// Maximum size of a cached slice. The state of a larger slice may not fit into one batch.
@@ -57,7 +57,7 @@ pub(super) fn is_cacheable(pane: &TieredState<Pane>) -> bool {
     pane.is_in_memory() && pane.state.wide_keys().is_empty() && pane.state.bytes(0) <= MAX_SLICE_BYTES
 }
 
-/// The memory that a cache may take, of which it has `charged` already.
+/// The memory limit of a cache that has already been charged `charged` bytes.
 fn allowance(share: &MemoryShare, charged: usize) -> usize {
     let limit = share.memory().limit();
     let others = share.memory().used().saturating_sub(charged);
@@ -150,9 +150,11 @@ impl SlidingWindow {
     ) -> OperatorResult<()> {
         self.end = end;
         self.aggregates.settle(self.slices.values())?;
+
         let groups = self.table.bytes(0) + vector_bytes(&self.occurrences, self.occurrences.len());
         self.charged = groups + self.aggregates.bytes() + self.slice_bytes;
         self.share.is_too_large(self.charged);
+
         for ids in self.table.ids().chunks(OUTPUT_ROWS) {
             let starts = vec![start; ids.len()];
             let ends = vec![end; ids.len()];

@@ -87,7 +87,7 @@ fn emit_aligned(
             continue;
         }
 
-        // The latest window first, as in Flink.
+        // Emit the latest window first, as Flink does.
         let mut start = slice;
         while start + slices.size_ms > time {
             copy(start, start + slices.size_ms)?;

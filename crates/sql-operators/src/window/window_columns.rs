@@ -28,7 +28,8 @@ impl WindowColumns {
         Self { clock, time_column, input_width: spec.input.len(), output: spec.output.clone(), schemas }
     }
 
-    /// The rows that have a time, and their local times. Flink leaves the others out of every window.
+    /// The rows whose time is not NULL, and their local times. As in Flink, the other rows belong to no
+    /// window.
     pub(super) fn timed_rows(&self, batch: RecordBatch) -> OperatorResult<(RecordBatch, Vec<i64>)> {
         let time = batch.column(self.time_column);
         let batch =

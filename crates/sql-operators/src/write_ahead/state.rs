@@ -74,7 +74,7 @@ pub(super) struct BufferedChanges {
     changes: Vec<Change>,
     /// The slot of each key's newest change, or [`NO_ROW`].
     newest: Vec<u32>,
-    /// The keys to emit, from the end. Some may have been spilled or emitted since they were listed.
+    /// The keys to emit, in reverse order. Some may have been spilled or emitted since they were listed.
     ready_keys: Vec<u32>,
     last_sequence: Sequence,
     /// The last change before the latest barrier.

@@ -14,7 +14,7 @@ use streamkeeper_dataflow::{OperatorResult, interrupt, notice};
 use crate::join::output::OUTPUT_ROWS;
 use crate::keyed::warn_about_spilling;
 
-/// Fewer bytes are not worth a run on disk.
+/// Minimum number of buffered bytes that is worth spilling.
 const MIN_SPILL_BYTES: usize = if cfg!(test) { 2 << 10 } else { 128 << 10 };
 
 /// Small batches are concatenated into pages of up to this size.
@@ -26,7 +26,7 @@ const ARRAY_OVERHEAD_BYTES: usize = 256;
 /// Rows of one schema, of which the oldest may be on disk.
 pub(super) struct RowBuffer {
     share: MemoryShare,
-    /// Each row of a run is an encoded batch.
+    /// The spilled runs. Each entry of a run is an encoded batch.
     runs: Vec<SpilledRows>,
     run_index_bytes: usize,
     batches: Vec<RecordBatch>,
@@ -94,7 +94,7 @@ impl RowBuffer {
         }
 
         let mut run = SpilledRows::new(self.share.memory().directory(), false);
-        // Pages are read in order, so they need no memory for a filter.
+        // Pages are read sequentially, so they need no Bloom filter.
         let written = run.add(0, 0, 0, |file| {
             let mut bytes = Vec::new();
             for (number, page) in (0..).zip(pages(&self.batches)) {

@@ -78,7 +78,9 @@ impl JoinInput {
 
         let nullable = |field: &Field| Field::new(&field.name, field.data_type.clone().with_nullable(true));
         let mut stored: Vec<Field> = columns.iter().map(nullable).collect();
-        stored.extend(stores_matches.then(|| Field::new("$matched", DataType::from(TypeKind::Boolean))));
+        if stores_matches {
+            stored.push(Field::new("$matched", DataType::from(TypeKind::Boolean)));
+        }
 
         let own_column = |column: usize| column.checked_sub(first_column).filter(|at| *at < columns.len());
         let outputs = spec.output_columns.iter().enumerate();
@@ -116,7 +118,7 @@ pub(super) fn new_batch(
     Ok(RecordBatch::try_new_with_options(Arc::clone(schema), columns, &options)?)
 }
 
-/// Rows to gather from.
+/// A batch from which output rows are gathered.
 pub(super) struct SourceRows {
     pub(super) batch: RecordBatch,
     widest_row: usize,

@@ -94,7 +94,7 @@ enum KeyIds {
 }
 
 impl KeyIds {
-    /// Also returns the id of each row, which is arbitrary for the rows in `nulls`.
+    /// Numbers the keys. Also returns the id of each row, which is arbitrary for the rows in `nulls`.
     fn new(
         keys: &[ArrayRef],
         nulls: Option<&NullBuffer>,

@@ -20,10 +20,10 @@ use super::joiner::{JoinInput, new_batch};
 use super::table::BuildTable;
 use crate::keyed::AppendedRows;
 
-/// The name of the state with the copies. Only deltas have it.
+/// The name of the state that holds copies of the matched build rows. Only deltas have it.
 pub(super) const MATCHES_STATE: &str = "hash-join-matches";
 
-/// The copies are logged as a third input.
+/// The input index under which the copies of matched build rows are logged.
 pub(super) const MATCHES_INPUT: usize = 2;
 
 /// A 128-bit hash of a stored row. Its seeds are random, so input cannot be crafted to collide.
@@ -53,7 +53,7 @@ pub(super) fn log_new_matches(
     Ok(())
 }
 
-/// The copies in a checkpoint that have not flagged a build row yet.
+/// The restored copies of matched build rows that have not flagged a build row yet.
 pub(super) struct RestoredMatches<'a> {
     build: &'a JoinInput,
     seeds: [RandomState; 2],

@@ -56,7 +56,8 @@ pub struct HashJoinSpec {
     pub join: JoinSpec,
     /// The input that is stored.
     pub build: JoinSide,
-    /// Every subtask receives all build rows. The join kind must emit them only in pairs.
+    /// Whether every subtask receives all build rows. If so, the join kind must emit build rows only in
+    /// matched pairs.
     pub is_broadcast: bool,
     /// The position of each output column among the left and right columns. `None` emits a placeholder for a
     /// column that the consumer does not read.
@@ -74,7 +75,7 @@ pub struct HashJoinSpec {
 pub struct FilteredKey {
     /// The position among the join's keys.
     pub key: usize,
-    /// Leads to the filter.
+    /// The channel that passes the build values to the filter.
     pub channel: Arc<KeyChannel>,
 }
 
@@ -90,12 +91,12 @@ pub struct NotInOperands {
 /// The hash join operator.
 pub struct HashJoin {
     joiner: Joiner,
-    /// `None` until the operator is opened.
+    /// The runtime state. `None` until the operator is opened.
     state: Option<JoinState>,
 }
 
 struct JoinState {
-    /// The account of which the buffers and the table are parts.
+    /// The parent memory account of the buffers and the table.
     share: MemoryShare,
     owner: StateOwner,
     attempt: Attempt,

@@ -138,7 +138,9 @@ impl<'a> PartitionedJoin<'a> {
                 None => vec![false; batch.num_rows()],
             };
             table.probe(joiner, &batch, &mut matched, is_last, self.out)?;
-            probe.matched.extend(retains_matches.then(|| matched.into()));
+            if retains_matches {
+                probe.matched.push(matched.into());
+            }
             Ok(())
         })?;
         table.finish(joiner, self.out)

@@ -29,10 +29,11 @@ const BLOOM_BITS_PER_KEY: usize = 16;
 /// A bitmap is exact and needs no hashing, so it is preferred up to this size.
 const MAX_BITMAP_BITS_PER_KEY: usize = 256;
 
-/// After a batch of which most rows have passed, a growing number of batches is not tested.
+/// Maximum number of batches that bypass the filter. The number grows while most tested rows pass.
 const MAX_SKIPPED_BATCHES: usize = 32;
 
-/// One run of a join and its filters. They are in one region, so they restart together.
+/// One execution attempt of a join and its filters. They are in one failover region, so they restart
+/// together.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Attempt {
     lineage: String,
@@ -56,7 +57,7 @@ pub(super) struct BuildKeys {
 /// Passes the values of a key column from the subtasks of a join to those of its filter.
 #[derive(Debug, Default)]
 pub struct KeyChannel {
-    /// By subtask. The join owns the keys, and is charged for them.
+    /// The keys that each subtask has published. The join owns them, and is charged for them.
     parts: Mutex<BTreeMap<usize, Weak<BuildKeys>>>,
 }
 
@@ -65,7 +66,7 @@ impl KeyChannel {
         self.parts.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Offers the keys for as long as the caller retains the result.
+    /// Publishes a subtask's keys. They stay available until the caller drops the returned `Arc`.
     pub(super) fn publish(&self, subtask: usize, keys: BuildKeys) -> Arc<BuildKeys> {
         let keys = Arc::new(keys);
         self.parts().insert(subtask, Arc::downgrade(&keys));
@@ -171,7 +172,8 @@ pub struct RuntimeFilter {
     column: usize,
     attempt: Attempt,
     keys: Option<KeySet>,
-    /// The number of batches to pass untested, now and after the next batch of which most rows pass.
+    /// The number of batches that still bypass the filter. `next_skips` is the number that will bypass it
+    /// after the next batch in which most rows pass.
     skips_left: usize,
     next_skips: usize,
 }

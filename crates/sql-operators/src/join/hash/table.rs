@@ -79,7 +79,8 @@ impl Pairs {
 struct Probe<'a> {
     rows: SourceRows,
     spans: Vec<Span>,
-    /// The value that a candidate of each row must reach in the table's tree. Empty if any value will do.
+    /// For each probe row, the minimum value that a candidate must have in the table's tree. Empty if there
+    /// is no such bound.
     thresholds: Vec<Ordinal>,
     /// Whether each row has matched. It is maintained only if the join emits single probe rows.
     matched: &'a mut [bool],
@@ -224,7 +225,7 @@ impl BuildTable {
         Ok(take_record_batch(&self.rows.batch, &UInt32Array::from(rows.to_vec()))?)
     }
 
-    /// Joins probe rows that meet no other table.
+    /// Joins probe rows when this table holds all their candidates, so that no other table is probed.
     pub(super) fn probe_once(
         &mut self,
         joiner: &Joiner,
@@ -245,6 +246,7 @@ impl BuildTable {
         out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
         interrupt::check()?;
+
         let spec = &joiner.spec;
         let mut spans = match &spec.not_in {
             Some(operands) => {

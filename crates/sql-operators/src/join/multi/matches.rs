@@ -27,7 +27,7 @@ pub(super) struct Matches {
     seed: RandomState,
     /// By key: the slot of its first match.
     heads: Vec<u32>,
-    /// By key: the hash of the reference of its row. It means nothing while the key has no row.
+    /// By key: the hash of its row's reference. It is meaningless while the key has no row.
     selections: Vec<u64>,
     /// By slot: the next match of the same key.
     next: Vec<u32>,
@@ -36,7 +36,7 @@ pub(super) struct Matches {
 }
 
 impl Matches {
-    /// `row_columns` are the columns of input 0.
+    /// Creates an empty store for the matches of `input`. `row_columns` are the columns of input 0.
     pub(super) fn new(row_columns: &[Field], input: &MatchInput) -> OperatorResult<Self> {
         let reference = input.reference.iter().map(|column| &row_columns[*column]);
         let fields: Vec<Field> = reference.chain(&input.columns).cloned().collect();

@@ -56,7 +56,7 @@ pub struct MultiJoinSpec {
     /// An upsert key of input 0.
     pub key: Vec<usize>,
     pub matches: Vec<MatchInput>,
-    /// Zero retains a key until it is retracted.
+    /// The state TTL. Zero retains a key until it is retracted.
     pub ttl: Duration,
 }
 

@@ -50,7 +50,7 @@ pub(super) fn descriptor(spec: &MultiJoinSpec) -> KeyedStateDescriptor {
     }
 }
 
-/// The indices of the stored rows that have a part of `input`, out of `input_count`.
+/// The indices of the stored rows that contain values from `input`, which is one of `input_count` inputs.
 fn rows_with_part(stored: &RecordBatch, input: usize, input_count: usize) -> OperatorResult<Vec<u32>> {
     let position = (stored.num_columns() + input).checked_sub(input_count);
     let Some(flags) = position.and_then(|position| stored.column(position).as_boolean_opt()) else {
@@ -116,17 +116,17 @@ impl MultiJoinState {
     ) -> OperatorResult<()> {
         let has_no_row = |row: usize| slots[0][row] == NO_ROW;
 
-        let places: Vec<_> = (0..keys.len()).map(|row| (usize::from(has_no_row(row)), row)).collect();
+        let sources: Vec<_> = (0..keys.len()).map(|row| (usize::from(has_no_row(row)), row)).collect();
         for (column, values) in self.spec.key.iter().zip(self.keys.key_columns(keys)?) {
-            columns[*column] = gather_from(&[&columns[*column], &values], &places)?;
+            columns[*column] = gather_from(&[&columns[*column], &values], &sources)?;
         }
 
         for ((input, matches), slots) in self.spec.matches.iter().zip(&self.matches).zip(&slots[1..]) {
             let is_lone = |row: usize| has_no_row(row) && slots[row] != NO_ROW;
-            let places: Vec<_> = (0..keys.len()).map(|row| (usize::from(is_lone(row)), row)).collect();
+            let sources: Vec<_> = (0..keys.len()).map(|row| (usize::from(is_lone(row)), row)).collect();
             for (position, column) in input.reference.iter().enumerate() {
                 let values = matches.store.column(position, slots)?;
-                columns[*column] = gather_from(&[&columns[*column], &values], &places)?;
+                columns[*column] = gather_from(&[&columns[*column], &values], &sources)?;
             }
         }
         Ok(())

@@ -16,7 +16,7 @@ use crate::join::row_store::NO_ROW;
 use crate::join::rules::{InputChanges, JoinMatches, PendingJoinOutput};
 
 impl RegularJoinState {
-    /// Processes the insertions from row `first` on that `matches` covers.
+    /// Joins consecutive inserted rows, starting at row `first`, with their precomputed `matches`.
     pub(super) fn join_insertions(
         &mut self,
         changes: &InputChanges,

@@ -88,7 +88,8 @@ pub(super) fn duplicate_key(shape: &Shape, rows: &RecordBatch, row: usize) -> St
 struct Entry {
     /// The chunk and the position of the row. For a deleted key, that is its last row.
     row: (usize, usize),
-    /// With a key, 1 or 0. Without one, the change of the row's count.
+    /// The row's count, 1 or 0, in a table with a key. In a table without a key, the change of the row's
+    /// count.
     count: i64,
     kind: StagedRows,
 }
@@ -308,7 +309,7 @@ impl Uncommitted {
         Ok(changes)
     }
 
-    /// Reduces the counts of the table's rows by what the transaction has replaced or deleted.
+    /// Subtracts the rows that the transaction has replaced or deleted from the counts of stored rows.
     pub(in crate::materialized_table) fn hide(&self, rows: &RecordBatch) -> OperatorResult<RecordBatch> {
         let changes = self.indexed()?;
         let mut ids = Vec::new();

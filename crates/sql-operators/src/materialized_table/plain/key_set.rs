@@ -10,7 +10,7 @@ use crate::materialized_table::Shape;
 #[doc(hidden)]
 pub struct KeySet {
     columns: Vec<usize>,
-    /// No key is ever removed, so the ids are dense.
+    /// Maps keys to ids. No key is ever removed, so the ids are dense.
     pub(super) index: GroupTable,
 }
 

@@ -10,7 +10,7 @@ use streamkeeper_dataflow::queryable::writes::WriteId;
 
 use crate::materialized_table::rows::Epoch;
 
-/// A session that has been silent for this long loses its position to the sessions behind it.
+/// A session that sends no request for this long loses its queue position to the sessions after it.
 pub(super) const LOCK_LEASE: Duration = Duration::from_secs(10);
 
 /// How long an applied write is remembered if its client does not close it. It must outlast the client's retries.
@@ -24,7 +24,7 @@ pub(super) type SessionId = u64;
 struct Waiter {
     session: SessionId,
     write: WriteId,
-    heard_at: Instant,
+    last_request_at: Instant,
 }
 
 struct AppliedWrite {
@@ -64,14 +64,14 @@ impl WriteQueue {
         }
 
         self.last_session += 1;
-        self.waiters.push_back(Waiter { session: self.last_session, write, heard_at: now });
+        self.waiters.push_back(Waiter { session: self.last_session, write, last_request_at: now });
         Some(self.last_session)
     }
 
     /// Renews a session's lease. Returns whether it holds the lock, or `None` if it has left the queue.
     pub(super) fn renew(&mut self, session: SessionId, now: Instant) -> Option<bool> {
-        self.waiters.iter_mut().find(|waiter| waiter.session == session)?.heard_at = now;
-        while self.waiters.front().is_some_and(|first| now - first.heard_at > LOCK_LEASE) {
+        self.waiters.iter_mut().find(|waiter| waiter.session == session)?.last_request_at = now;
+        while self.waiters.front().is_some_and(|first| now - first.last_request_at > LOCK_LEASE) {
             self.waiters.pop_front();
         }
         self.waiters.front().map(|first| first.session == session)

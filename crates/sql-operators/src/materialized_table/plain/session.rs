@@ -26,12 +26,12 @@ use crate::materialized_table::shard::{Shard, ShardState};
 /// How long a request waits before it returns `Pending`.
 const POLL_TIMEOUT: Duration = Duration::from_millis(250);
 
-/// What makes applied writes durable and visible.
+/// The mechanism that makes applied writes durable and visible.
 #[derive(Clone)]
 pub(in crate::materialized_table) enum Committer {
     /// The job's next checkpoint, which this flag requests from its source.
     Checkpoint(Arc<AtomicBool>),
-    /// Nothing: the table lasts only as long as this process.
+    /// Writes are visible at once and never durable: the table lasts only as long as this process.
     Immediate,
 }
 
@@ -152,7 +152,7 @@ impl ShardWriteSession {
         Ok(())
     }
 
-    /// Why the staged rows must not be applied, if there is a reason.
+    /// The error message if the staged rows must be rejected.
     fn rejection(
         &self,
         state: &mut ShardState,
@@ -165,7 +165,7 @@ impl ShardWriteSession {
         let mut added_rows = 0;
         for (kind, rows) in staged {
             let sum: i64 = counts(rows).iter().sum();
-            // A changed row of a table with a key replaces or deletes one.
+            // In a table with a key, each changed row replaces or deletes an existing row.
             let replaced =
                 if *kind == StagedRows::Changed && !shape.key.is_empty() { rows.num_rows() } else { 0 };
             added_rows += sum - replaced as i64;
@@ -180,14 +180,17 @@ impl ShardWriteSession {
             }
         }
 
-        // Rows that grow in place are charged too, since each write is limited, and the next one sees their size.
+        // A write that adds no rows can still enlarge existing ones, so it is limited too. Checking the
+        // stored size suffices, because each write is bounded, and the next write sees the growth.
         let stored_bytes = if truncates { 0 } else { state.rows.bytes() };
         let is_too_large = match added_rows > 0 {
             true => stored_bytes + added_bytes > max_table_bytes,
             false => added_bytes > 0 && stored_bytes / 2 > max_table_bytes,
         };
-        Ok(is_too_large
-            .then(|| SqlState::ProgramLimitExceeded.tag(size_limit_message("the table", max_table_bytes))))
+        if !is_too_large {
+            return Ok(None);
+        }
+        Ok(Some(SqlState::ProgramLimitExceeded.tag(size_limit_message("the table", max_table_bytes))))
     }
 
     fn delete_all(&self, state: &mut ShardState) -> OperatorResult<()> {

@@ -19,7 +19,7 @@ use crate::materialized_table::{Shape, ShardWriter};
 
 const WRITE: WriteId = WriteId([1; 16]);
 
-/// Without a key, a repeated write would be visible as a second row.
+/// A table without a key, in which a write that is applied twice shows up as a second row.
 fn shape() -> Shape {
     Shape { columns: vec![Field::new("n", TypeKind::Int.into())], key: Vec::new() }
 }
@@ -102,7 +102,7 @@ fn a_retried_write_is_applied_once_wherever_it_was_interrupted() {
 }
 
 #[test]
-fn a_silent_session_loses_the_lock_only_to_a_waiting_one() {
+fn idle_session_loses_the_lock_only_if_another_session_is_waiting() {
     let start = Instant::now();
     let expired = LOCK_LEASE + Duration::from_secs(1);
     let mut queue = WriteQueue::default();

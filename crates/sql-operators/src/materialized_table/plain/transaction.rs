@@ -38,7 +38,7 @@ const BACKOFF: Backoff = Backoff::from_millis(5, 200);
 
 /// Why an attempt has ended early.
 enum Interruption {
-    /// The shard was unreachable, or has taken the lock away.
+    /// The shard was unreachable, or has revoked the lock.
     Transient(String),
     Final(OperatorError),
 }
@@ -107,7 +107,7 @@ impl TableTransaction {
         Uncommitted::of(&self.changes)
     }
 
-    /// Increases with each change.
+    /// A counter that increases with each change.
     pub fn revision(&self) -> u64 {
         lock(&self.changes).revision()
     }
@@ -133,7 +133,7 @@ impl TableTransaction {
         Ok(())
     }
 
-    /// Renews the lease of the lock, if the transaction holds it and that is due.
+    /// Renews the lock's lease, if the transaction holds the lock and a renewal is due.
     ///
     /// # Errors
     /// When the lock is lost.
@@ -206,7 +206,7 @@ impl TableTransaction {
     /// # Errors
     /// When the key has a type that cannot be compared.
     pub fn key_set(&self) -> OperatorResult<Option<KeySet>> {
-        (!self.shape.key.is_empty()).then(|| KeySet::new(&self.shape)).transpose()
+        if self.shape.key.is_empty() { Ok(None) } else { KeySet::new(&self.shape).map(Some) }
     }
 
     /// The positions of the last row of each key among these rows.
@@ -278,7 +278,7 @@ impl TableTransaction {
 
         match self.with_retries(host, |transaction| transaction.attempt(host)) {
             Ok(outcome) => {
-                // If this fails, the shard forgets the write later.
+                // If this call fails, the shard expires its record of the write later.
                 let _ = self.call(WriteRequest::Close, None);
                 outcome.map_err(|reason| self.failure(&reason))
             }
@@ -292,7 +292,7 @@ impl TableTransaction {
     }
 
     fn attempt(&mut self, host: &dyn TableHost) -> Result<Result<(), String>, Interruption> {
-        let is_applied = self.session.is_none() && self.acquire_again(host)?;
+        let is_applied = self.session.is_none() && self.acquire_for_commit(host)?;
         let mut response = if is_applied { WriteResponse::Pending } else { self.send_changes()? };
 
         let started_at = Instant::now();
@@ -309,7 +309,7 @@ impl TableTransaction {
     }
 
     /// Takes the lock for a commit. Returns whether an earlier attempt has applied the changes.
-    fn acquire_again(&mut self, host: &dyn TableHost) -> Result<bool, Interruption> {
+    fn acquire_for_commit(&mut self, host: &dyn TableHost) -> Result<bool, Interruption> {
         if self.acquire(host, false)? {
             return Ok(true);
         }

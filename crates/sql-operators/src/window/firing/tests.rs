@@ -73,34 +73,34 @@ fn simulate(firing: Firing, changelog: bool, memory: usize, mut seed: u64) {
         seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
         (seed >> 33) as i64 % bound
     };
+
     let mut operator = open(firing, changelog, memory, &[]);
     let mut model = Counts::new();
     let mut shown = Counts::new();
     let mut watermark = 2 * SIZE_MS;
     operator.watermark(watermark).unwrap();
+
     for step in 0..60 {
         let mut lines = Vec::new();
         for _ in 0..=below(5) {
             let end = watermark / SIZE_MS - 1 + below(5);
             let key = below(12);
             let retracts = changelog && below(3) == 0;
-            lines.push(line(
-                if retracts {
-                    "-D|"
-                } else if changelog {
-                    "+I|"
-                } else {
-                    ""
-                },
-                key,
-                end,
-            ));
+            let kind = if retracts {
+                "-D|"
+            } else if changelog {
+                "+I|"
+            } else {
+                ""
+            };
+            lines.push(line(kind, key, end));
             if end * SIZE_MS - 1 + firing.lateness_ms > watermark {
                 *model.entry((end, key)).or_default() += if retracts { -1 } else { 1 };
                 model.retain(|_, count| *count > 0);
             }
         }
         push(&mut operator, changelog, &lines);
+
         let timers_fire = below(6) == 0;
         if timers_fire {
             operator.processing_time(DELAY_MS).unwrap();
@@ -109,6 +109,7 @@ fn simulate(firing: Firing, changelog: bool, memory: usize, mut seed: u64) {
             watermark += below(800);
             operator.watermark(watermark).unwrap();
         }
+
         apply(&mut operator, &mut shown);
         for group in model.keys().chain(shown.keys()) {
             let is_open = group.0 * SIZE_MS - 1 > watermark;
@@ -119,6 +120,7 @@ fn simulate(firing: Firing, changelog: bool, memory: usize, mut seed: u64) {
             };
             assert_eq!(shown.get(group), expected, "{firing:?}, {changelog}, step {step}, {group:?}");
         }
+
         if step % 5 == 0 {
             let state = operator.checkpoint(true).unwrap();
             if step % 20 == 10 {
@@ -126,6 +128,7 @@ fn simulate(firing: Firing, changelog: bool, memory: usize, mut seed: u64) {
             }
         }
     }
+
     operator.watermark(MAX_WATERMARK).unwrap();
     apply(&mut operator, &mut shown);
     assert_eq!(shown, model, "{firing:?}, {changelog}");

@@ -76,7 +76,7 @@ impl Steps {
 }
 
 impl SlicedAggregate {
-    /// `None` unless the windows are of the kind CUMULATE.
+    /// The steps of the windows, or `None` unless they are CUMULATE windows.
     pub(super) fn steps(&self) -> Option<Steps> {
         match self.assigner {
             Assigner::Time { slices, clock, .. } if slices.cumulate => Some(Steps { slices, clock }),
@@ -84,7 +84,7 @@ impl SlicedAggregate {
         }
     }
 
-    /// The name under which a pane is stored that is created at this watermark.
+    /// The stored name of a pane that is created at `watermark`.
     pub(super) fn stored_name(&self, id: PaneId, watermark: Timestamp) -> PaneId {
         // The local phase emits its panes under their ids.
         let has_relative_names = self.metrics.is_some() && !self.panes.has_restricted_deltas();
