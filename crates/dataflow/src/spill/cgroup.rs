@@ -10,7 +10,7 @@ enum Version {
     V2,
 }
 
-/// A mounted hierarchy that may have the memory controller.
+/// A mounted cgroup hierarchy that may have the memory controller.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Mount {
     version: Version,
@@ -80,20 +80,21 @@ fn own_group(membership: &str, version: Version) -> Option<&Path> {
 }
 
 /// Parses a byte count. Returns `None` for `max` or a missing file.
-fn bytes(text: &str) -> Option<u64> {
+fn parse_bytes(text: &str) -> Option<u64> {
     text.trim().parse().ok()
 }
 
-/// Above `memory.high` the kernel throttles a group that it cannot reclaim from almost to a halt, so that is a limit as well.
+/// The limit of a cgroup v2 group. `memory.high` counts as a limit too: above it, the kernel throttles the
+/// group almost to a halt if it cannot reclaim memory.
 fn limit_v2(read: impl Fn(&str) -> String) -> Option<MemoryLimit> {
-    let all = ["memory.max", "memory.high"].into_iter().filter_map(|file| bytes(&read(file))).min()?;
+    let all = ["memory.max", "memory.high"].into_iter().filter_map(|file| parse_bytes(&read(file))).min()?;
     let reclaimable = ["inactive_file ", "active_file ", "slab_reclaimable "];
     Some(limit(all, &read("memory.current"), &read("memory.stat"), &reclaimable))
 }
 
-/// `hierarchical_memory_limit` includes ancestors that are not visible.
+/// The limit of a cgroup v1 group. `hierarchical_memory_limit` covers the ancestors that are not visible.
 fn limit_v1(read: impl Fn(&str) -> String) -> Option<MemoryLimit> {
-    let own = bytes(&read("memory.limit_in_bytes"))?;
+    let own = parse_bytes(&read("memory.limit_in_bytes"))?;
     let stat = read("memory.stat");
     let all = match number(&stat, "hierarchical_memory_limit ") {
         0 => own,
@@ -102,10 +103,12 @@ fn limit_v1(read: impl Fn(&str) -> String) -> Option<MemoryLimit> {
     Some(limit(all, &read("memory.usage_in_bytes"), &stat, &["total_inactive_file ", "total_active_file "]))
 }
 
-/// Usage includes the page cache, which the kernel reclaims before it kills a process. That holds for active pages too, such as those of spilled
-/// state that was read twice. Files on tmpfs are not in these counters, and remain used.
+/// Computes the free memory under a limit of `all` bytes. The `reclaimable` counters of `stat` count as free,
+/// because the kernel reclaims the page cache before it kills a process. That holds for active pages too,
+/// such as those of spilled state that was read twice. Files on tmpfs are not in these counters, and count as
+/// used.
 fn limit(all: u64, usage: &str, stat: &str, reclaimable: &[&str]) -> MemoryLimit {
-    let used = bytes(usage).unwrap_or(0);
+    let used = parse_bytes(usage).unwrap_or(0);
     let used = reclaimable.iter().fold(used, |used, name| used.saturating_sub(number(stat, name)));
     MemoryLimit { all, free: all.saturating_sub(used) }
 }
@@ -121,7 +124,7 @@ mod tests {
         46 36 0:42 / /sys/fs/cgroup/unified rw - cgroup2 cgroup2 rw\n";
 
     /// The limits, as `(all, free)`, in a fixture directory with these files below `/sys/fs/cgroup`.
-    fn found(mountinfo: &str, membership: &str, files: &[(&str, &str)]) -> Vec<(u64, u64)> {
+    fn fixture_limits(mountinfo: &str, membership: &str, files: &[(&str, &str)]) -> Vec<(u64, u64)> {
         let root = tempfile::tempdir().expect("a directory");
         let files = files.iter().map(|(path, text)| (format!("sys/fs/cgroup/{path}"), *text));
         for (path, text) in files.chain([("proc/self/cgroup".to_owned(), membership)]) {
@@ -137,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn v2_has_the_lower_of_max_and_high_at_every_level() {
+    fn v2_limit_is_the_lower_of_max_and_high_at_every_level() {
         let files = [
             ("a/b/c/memory.max", "max"),
             ("a/b/c/memory.high", "500"),
@@ -150,28 +153,28 @@ mod tests {
             ("other/memory.max", "1"),
         ];
         for mountinfo in [V2, ""] {
-            assert_eq!(found(mountinfo, "0::/a/b/c", &files), [(500, 0), (2000, 1300)]);
+            assert_eq!(fixture_limits(mountinfo, "0::/a/b/c", &files), [(500, 0), (2000, 1300)]);
         }
         for membership in ["0::/", "0::/../other", ""] {
-            assert_eq!(found(V2, membership, &[("memory.max", "64")]), [(64, 64)]);
+            assert_eq!(fixture_limits(V2, membership, &[("memory.max", "64")]), [(64, 64)]);
         }
     }
 
     #[test]
-    fn page_cache_is_free_and_tmpfs_is_not() {
+    fn page_cache_counts_as_free_but_tmpfs_does_not() {
         let stat = "anon 100\nfile 850\nshmem 50\ninactive_file 300\nactive_file 500\nslab_reclaimable 40";
         let files = [("memory.max", "1000"), ("memory.current", "990"), ("memory.stat", stat)];
-        assert_eq!(found(V2, "0::/", &files), [(1000, 850)]);
+        assert_eq!(fixture_limits(V2, "0::/", &files), [(1000, 850)]);
         let files = [
             ("memory/memory.limit_in_bytes", "1000"),
             ("memory/memory.usage_in_bytes", "990"),
             ("memory/memory.stat", "inactive_file 1\ntotal_inactive_file 300\ntotal_active_file 500"),
         ];
-        assert_eq!(found(HYBRID, "4:memory:/", &files), [(1000, 810)]);
+        assert_eq!(fixture_limits(HYBRID, "4:memory:/", &files), [(1000, 810)]);
     }
 
     #[test]
-    fn v1_has_the_limits_of_the_own_group_and_of_hierarchical_ancestors() {
+    fn v1_limits_include_the_own_group_and_hierarchical_ancestors() {
         let membership = "5:cpu:/other\n4:blkio,memory:/a/b/c:d\n0::/";
         let files = [
             ("memory/a/b/c:d/memory.limit_in_bytes", "900"),
@@ -182,7 +185,7 @@ mod tests {
             ("memory/a/memory.use_hierarchy", "0"),
             ("memory/other/memory.limit_in_bytes", "1"),
         ];
-        assert_eq!(found(HYBRID, membership, &files), [(900, 800), (1000, 300)]);
+        assert_eq!(fixture_limits(HYBRID, membership, &files), [(900, 800), (1000, 300)]);
     }
 
     #[test]
@@ -194,12 +197,12 @@ mod tests {
             ("memory/memory.usage_in_bytes", "100"),
             ("memory/memory.stat", "hierarchical_memory_limit 800"),
         ];
-        assert_eq!(found(mountinfo, "4:memory:/pod 1/x/worker", &files), [(300, 300), (800, 700)]);
+        assert_eq!(fixture_limits(mountinfo, "4:memory:/pod 1/x/worker", &files), [(300, 300), (800, 700)]);
     }
 
     #[test]
-    fn v2_is_found_where_it_is_mounted() {
-        assert_eq!(found(HYBRID, "0::/a", &[("unified/a/memory.high", "70")]), [(70, 70)]);
-        assert_eq!(found("garbage - \n - cgroup2", "garbage", &[("memory.max", "garbage")]), []);
+    fn v2_hierarchy_is_found_at_its_mount_point() {
+        assert_eq!(fixture_limits(HYBRID, "0::/a", &[("unified/a/memory.high", "70")]), [(70, 70)]);
+        assert_eq!(fixture_limits("garbage - \n - cgroup2", "garbage", &[("memory.max", "garbage")]), []);
     }
 }

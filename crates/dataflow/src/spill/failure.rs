@@ -12,7 +12,8 @@ use crate::error::OperatorError;
 /// How long an operator keeps state in memory after a failed spill before it retries.
 pub const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Do not reword: JobManagers look for it in the warnings of TaskManagers, which may be of another release.
+/// The start of a spill failure's message. Do not reword it: JobManagers look for it in the warnings of
+/// TaskManagers, which may run another release.
 const PREFIX: &str = "state that has no room in memory cannot be kept in ";
 
 /// Whether the text of an error or warning reports an I/O error of the spill directory.

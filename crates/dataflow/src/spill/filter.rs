@@ -12,14 +12,14 @@ use crate::read_ahead::{PREFETCH_ROWS, read_ahead_by};
 /// with a quarter 1 in 3.
 const BITS_PER_ROW: usize = 12;
 
-const WORDS: usize = 4;
+const WORDS_PER_LINE: usize = 4;
 
 /// The number of lines is a multiple of this, so that the filter can be folded four times.
-const FOLDED_LINES: usize = 16;
+const LINE_COUNT_MULTIPLE: usize = 16;
 
 #[derive(Debug, Clone, Copy, Default)]
 #[repr(align(32))]
-struct FilterLine([u64; WORDS]);
+struct FilterLine([u64; WORDS_PER_LINE]);
 
 /// A blocked Bloom filter. An empty filter matches every key.
 #[derive(Debug)]
@@ -28,12 +28,12 @@ pub(super) struct BloomFilter(Vec<FilterLine>);
 impl BloomFilter {
     /// Creates a filter of at most `bytes` bytes.
     pub(super) fn new(bytes: usize) -> Self {
-        Self(vec![FilterLine::default(); bytes / size_of::<FilterLine>() / FOLDED_LINES * FOLDED_LINES])
+        Self(vec![FilterLine::default(); bytes / size_of::<FilterLine>() / LINE_COUNT_MULTIPLE * LINE_COUNT_MULTIPLE])
     }
 
     /// The preferred filter size for this many rows.
     pub(super) fn bytes_for(rows: u64) -> usize {
-        (rows as usize * BITS_PER_ROW / 8).next_multiple_of(FOLDED_LINES * size_of::<FilterLine>())
+        (rows as usize * BITS_PER_ROW / 8).next_multiple_of(LINE_COUNT_MULTIPLE * size_of::<FilterLine>())
     }
 
     pub(super) fn bytes(&self) -> usize {
@@ -57,7 +57,7 @@ impl BloomFilter {
         read_ahead_by(&self.0, lines[..places.len()].iter().copied(), |line| line.0[0]);
     }
 
-    /// Returns the positions that the run may contain.
+    /// Returns the key positions that pass the filter, and so may be in the run.
     pub(super) fn sift(&self, places: &[u64]) -> Vec<u64> {
         let mut kept = places.to_vec();
         if self.0.is_empty() {
@@ -93,7 +93,7 @@ impl BloomFilter {
     /// The increase of the false-positive rate per byte that [`BloomFilter::fold`] would free.
     pub(super) fn cost_of_folding(&self, rows: u64) -> f64 {
         let false_positive_rate = |bytes: usize| {
-            (1.0 - (-(WORDS as f64) * rows as f64 / (8 * bytes) as f64).exp()).powi(WORDS as i32)
+            (1.0 - (-(WORDS_PER_LINE as f64) * rows as f64 / (8 * bytes) as f64).exp()).powi(WORDS_PER_LINE as i32)
         };
         match self.bytes() {
             0 => f64::INFINITY,
@@ -101,8 +101,9 @@ impl BloomFilter {
         }
     }
 
-    /// The line of a position, and its bit in each word. Folding halves the line index.
-    fn bits(&self, place: u64) -> (usize, [u64; WORDS]) {
+    /// The filter line for a key position, and the bit to set in each of its words. Folding halves the line
+    /// index.
+    fn bits(&self, place: u64) -> (usize, [u64; WORDS_PER_LINE]) {
         let mixed = place.wrapping_mul(0x9E37_79B9_7F4A_7C15);
         let mixed = (mixed ^ mixed >> 32).wrapping_mul(0x9E37_79B9_7F4A_7C15);
         let line = ((mixed >> 32) * self.0.len() as u64) >> 32;

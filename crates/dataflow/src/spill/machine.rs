@@ -18,7 +18,8 @@ pub struct MemoryLimit {
     pub free: u64,
 }
 
-/// The lowest of all limits, and the least that is free under any of them; `None` if the system reports no limit.
+/// The effective memory limit: the lowest of the machine's, cgroup and address space limits, with the least
+/// memory that is free under any of them. `None` if the system reports no limit.
 pub fn scarcest() -> Option<MemoryLimit> {
     effective_limit(&MOUNTS, &read)
 }
@@ -29,7 +30,7 @@ pub fn part_of_machine(fraction: f64) -> usize {
     (scarcest().map_or(u64::MAX, |limit| limit.all) as f64 * fraction) as usize
 }
 
-/// All limits, and the size of the one on the address space (0 if there is none).
+/// All memory limits of the process, and its address space limit in bytes (0 if there is none).
 pub(super) fn all_limits() -> (Vec<MemoryLimit>, u64) {
     (limits(&MOUNTS, &read), number(&read(Path::new("/proc/self/limits")), "Max address space"))
 }
@@ -38,7 +39,8 @@ fn read(path: &Path) -> String {
     std::fs::read_to_string(path).unwrap_or_default()
 }
 
-/// Nested limits all apply at once. An outer one is shared with other processes, so it may have less free than a lower inner one.
+/// Combines the limits, which all apply at once. An outer limit is shared with other processes, so less
+/// memory may be free under it than under a lower inner limit.
 fn effective_limit(mounts: &[Mount], read: &impl Fn(&Path) -> String) -> Option<MemoryLimit> {
     let both = |one: MemoryLimit, other: MemoryLimit| MemoryLimit {
         all: one.all.min(other.all),
@@ -101,7 +103,7 @@ mod tests {
     }
 
     #[test]
-    fn there_is_a_limit_on_this_machine() {
+    fn this_machine_reports_a_memory_limit() {
         let all = part_of_machine(1.0);
         assert!((1 << 20..1 << 50).contains(&all), "{all}");
         assert!(part_of_machine(0.5) <= all / 2 + 1);

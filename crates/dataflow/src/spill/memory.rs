@@ -31,7 +31,7 @@ pub struct StateMemory {
     holders: AtomicUsize,
     machine: fn() -> Option<MemoryLimit>,
     /// The state size below which state is not blamed for memory exhaustion.
-    watched_from: OnceLock<usize>,
+    blame_threshold: OnceLock<usize>,
     /// Whether state has ever exceeded half of its budget.
     was_scarce: Once,
 }
@@ -41,13 +41,13 @@ static MEMORY_PRESSURE_HOOK: OnceLock<fn()> = OnceLock::new();
 
 /// Registers a hook for when state first exceeds half of its budget, after which the allocator should release
 /// freed memory promptly. Only the first call has an effect.
-pub fn when_scarce(tell: fn()) {
-    let _ = MEMORY_PRESSURE_HOOK.set(tell);
+pub fn when_scarce(hook: fn()) {
+    let _ = MEMORY_PRESSURE_HOOK.set(hook);
 }
 
 impl StateMemory {
-    /// As [`StateMemory::new`], with a warning if the directory is not writable. State spills once it is
-    /// repaired.
+    /// Like [`StateMemory::new`], but logs a warning if the directory is not writable. Spilling starts once
+    /// the directory is repaired.
     pub fn checked(limit: usize, directory: PathBuf) -> Self {
         if let Err(error) = super::directory::prepare(&directory)
             && limit < usize::MAX
@@ -68,7 +68,7 @@ impl StateMemory {
             used: AtomicUsize::new(0),
             holders: AtomicUsize::new(0),
             machine: machine::scarcest,
-            watched_from: OnceLock::new(),
+            blame_threshold: OnceLock::new(),
             was_scarce: Once::new(),
         }
     }
@@ -81,12 +81,12 @@ impl StateMemory {
 
     /// Whether state is large enough to be blamed for memory exhaustion: above 125% of its budget, or above a
     /// quarter of all memory if the budget exceeds half of it.
-    fn is_watched(&self) -> bool {
+    fn is_large_enough_to_blame(&self) -> bool {
         let from = || match (self.machine)().map(|limit| limit.all as usize) {
             Some(all) if self.limit > all / 2 => all / 4,
             _ => self.limit.saturating_add(self.limit / 4),
         };
-        self.used() > CHECK_INTERVAL_BYTES && self.used() > *self.watched_from.get_or_init(from)
+        self.used() > CHECK_INTERVAL_BYTES && self.used() > *self.blame_threshold.get_or_init(from)
     }
 
     /// The process-wide budget: the [configured](Self::configure) one, or the [default
@@ -136,7 +136,7 @@ impl StateMemory {
         tempfile::tempfile_in(&self.directory)
     }
 
-    /// How many bytes are used.
+    /// The memory that state currently uses, in bytes.
     pub fn used(&self) -> usize {
         self.used.load(Ordering::Relaxed)
     }
@@ -156,7 +156,7 @@ pub struct MemoryShare {
 struct HolderUsage {
     used: AtomicUsize,
     /// The lowest usage since the system's free memory was last checked.
-    checked: AtomicUsize,
+    lowest_since_check: AtomicUsize,
 }
 
 impl MemoryShare {
@@ -187,7 +187,7 @@ impl MemoryShare {
         if all > self.memory.limit / 2 {
             self.memory
                 .was_scarce
-                .call_once(|| MEMORY_PRESSURE_HOOK.get().into_iter().for_each(|tell| tell()));
+                .call_once(|| MEMORY_PRESSURE_HOOK.get().into_iter().for_each(|hook| hook()));
         }
         all > self.memory.limit && bytes > self.part()
     }
@@ -199,11 +199,11 @@ impl MemoryShare {
     /// When memory is nearly exhausted.
     pub fn check_growth(&self, more: usize) -> OperatorResult<()> {
         let used = self.holder.used.load(Ordering::Relaxed);
-        if used < self.holder.checked.fetch_min(used, Ordering::Relaxed).saturating_add(CHECK_INTERVAL_BYTES)
+        if used < self.holder.lowest_since_check.fetch_min(used, Ordering::Relaxed).saturating_add(CHECK_INTERVAL_BYTES)
         {
             return Ok(());
         }
-        self.holder.checked.store(used, Ordering::Relaxed);
+        self.holder.lowest_since_check.store(used, Ordering::Relaxed);
         self.check(more)
     }
 
@@ -214,14 +214,14 @@ impl MemoryShare {
     /// holder fails when even less is free.
     pub fn check(&self, more: usize) -> OperatorResult<()> {
         let memory = &self.memory;
-        let Some(MemoryLimit { all, free }) = memory.is_watched().then(memory.machine).flatten() else {
+        let Some(MemoryLimit { all, free }) = memory.is_large_enough_to_blame().then(memory.machine).flatten() else {
             return Ok(());
         };
         let used = self.holder.used.load(Ordering::Relaxed);
         let reserve = all / RESERVE_DIVISOR;
-        let has_most = used.saturating_mul(memory.holders.load(Ordering::Relaxed)) >= memory.used();
+        let is_at_least_average = used.saturating_mul(memory.holders.load(Ordering::Relaxed)) >= memory.used();
         // The largest holders fail first. Failing a tiny one would free nothing.
-        let needed = match has_most {
+        let needed = match is_at_least_average {
             true => more as u64 + reserve,
             false if used as u64 >= reserve / 2 => more as u64 + reserve / 2,
             false => 0,
@@ -253,7 +253,7 @@ impl MemoryShare {
         ))))
     }
 
-    /// The fair share of the budget per holder, divided among this holder's parts.
+    /// This part's fair share in bytes: the budget per holder, divided by the number of this holder's parts.
     pub fn part(&self) -> usize {
         let parts = Arc::strong_count(&self.holder).saturating_sub(1).max(1);
         self.memory.limit / self.memory.holders.load(Ordering::Relaxed).max(1) / parts
@@ -302,24 +302,24 @@ mod tests {
 
     #[test]
     fn pressure_hook_runs_once_at_half_of_the_budget() {
-        // Other tests have memory of their own, on other threads.
-        thread_local!(static TOLD: std::cell::Cell<u32> = const { std::cell::Cell::new(0) });
-        when_scarce(|| TOLD.set(TOLD.get() + 1));
+        // Thread-local, because tests on other threads trigger the process-wide hook too.
+        thread_local!(static HOOK_CALLS: std::cell::Cell<u32> = const { std::cell::Cell::new(0) });
+        when_scarce(|| HOOK_CALLS.set(HOOK_CALLS.get() + 1));
         let mut share = MemoryShare::new(Arc::new(StateMemory::new(1000, "/tmp")));
-        let told = [500, 501, 100, 2000].map(|bytes| {
+        let call_counts = [500, 501, 100, 2000].map(|bytes| {
             share.is_too_large(bytes);
-            TOLD.get()
+            HOOK_CALLS.get()
         });
-        assert_eq!(told, [0, 1, 1, 1]);
+        assert_eq!(call_counts, [0, 1, 1, 1]);
     }
 
     #[test]
     fn fair_share_is_divided_among_the_parts_of_a_holder() {
         let memory = Arc::new(StateMemory::new(1200, "/tmp"));
-        let [other, deals] = [(), ()].map(|()| MemoryShare::new(memory.clone()));
-        let [first, second, third] = [(), (), ()].map(|()| deals.beside());
+        let [other, holder] = [(), ()].map(|()| MemoryShare::new(memory.clone()));
+        let [first, second, third] = [(), (), ()].map(|()| holder.beside());
         assert_eq!((other.part(), first.part()), (600, 200));
-        drop((deals, second, third));
+        drop((holder, second, third));
         assert_eq!((other.part(), first.part()), (600, 600));
         drop(first);
         assert_eq!(other.part(), 1200);

@@ -21,7 +21,7 @@ pub(super) struct MergedRuns {
 /// The read position in one run.
 struct Cursor {
     live: LiveRun,
-    /// The blocks that were read, and their bytes.
+    /// The range of blocks that is buffered in `bytes`.
     read: Range<usize>,
     bytes: Vec<u8>,
     /// The current block's range in `bytes`. Empty before the first block.
@@ -90,7 +90,7 @@ impl Cursor {
         }
     }
 
-    /// Returns false at the end of the run.
+    /// Advances to the next block, and reads it if it is not buffered. Returns false at the end of the run.
     fn enter_next_block(&mut self) -> io::Result<bool> {
         let run = &self.live.run;
         let block = self.next_block;

@@ -21,7 +21,8 @@ const HEADROOM_DIVISOR: u64 = 32;
 /// The bytes of all live reservations of the process.
 static RESERVED_BYTES: AtomicUsize = AtomicUsize::new(0);
 
-/// Memory that its holder may allocate. Drop it once the memory is allocated: the system counts it then.
+/// A reservation for a large allocation. Drop it once the memory is allocated, because the system's own
+/// accounting includes it from then on.
 #[derive(Debug)]
 #[must_use]
 pub struct Reservation(usize);
@@ -39,7 +40,7 @@ impl Reservation {
         let reservation = Self(bytes.min(usize::MAX >> 16));
         let total = RESERVED_BYTES.fetch_add(reservation.0, Ordering::Relaxed) + reservation.0;
         let (limits, address_space) = machine::all_limits();
-        match exceeded(&limits, address_space, total, can_allocate) {
+        match first_exceeded_limit(&limits, address_space, total, can_allocate) {
             None => Ok(reservation),
             Some(MemoryLimit { all, free }) => Err(OperatorError::fatal(SqlState::OutOfMemory.tag(format!(
                 "out of memory: {purpose} needs {} MiB, but only {} of {} MiB are free. Use fewer or \
@@ -75,7 +76,7 @@ pub(crate) fn try_buffer(capacity: usize, purpose: &str) -> OperatorResult<Vec<u
 
 /// The first limit that has no room for `bytes`. The allocator does not unmap what was freed, so the address
 /// space (`ulimit -v`) can look full while the allocator has room: for that limit `can_allocate` decides.
-fn exceeded(
+fn first_exceeded_limit(
     limits: &[MemoryLimit],
     address_space: u64,
     bytes: usize,
@@ -104,7 +105,7 @@ mod tests {
         let container = MemoryLimit { all: 3_200, free: 1_600 };
         let addresses = MemoryLimit { all: 6_400, free: 300 };
         let limits = [machine, container, addresses];
-        let short_of = |bytes, pooled| exceeded(&limits, addresses.all, bytes, |bytes| bytes <= pooled);
+        let short_of = |bytes, pooled| first_exceeded_limit(&limits, addresses.all, bytes, |bytes| bytes <= pooled);
         assert_eq!(short_of(100, 0), None);
         assert_eq!(short_of(101, 0), Some(addresses));
         assert_eq!(short_of(1_500, 2_000), None);

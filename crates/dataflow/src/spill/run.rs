@@ -29,7 +29,8 @@ pub(super) struct Run {
     /// The first position and the file offset of each block.
     blocks: Vec<(u64, u64)>,
     /// The position of the last row.
-    last: u64,
+    last_place: u64,
+    /// The size of the file in bytes.
     end: u64,
     rows: u64,
     /// Locked, because the filter can be folded while other threads share the run.
@@ -61,7 +62,7 @@ impl Run {
         self.last_end
     }
 
-    /// Bytes in memory.
+    /// The memory that the block index and the Bloom filter use, in bytes.
     pub(super) fn bytes(&self) -> usize {
         self.blocks.capacity() * INDEX_BYTES + self.filter().bytes()
     }
@@ -78,7 +79,7 @@ impl Run {
     /// The sorted positions that pass the Bloom filter, each with the block that would contain it.
     pub(super) fn candidates(&self, places: &[u64]) -> Vec<(u64, usize)> {
         let Some(first) = self.place_of(0) else { return Vec::new() };
-        let places = &places[..places.partition_point(|place| *place <= self.last)];
+        let places = &places[..places.partition_point(|place| *place <= self.last_place)];
         let sifted = self.filter().sift(&places[places.partition_point(|place| *place < first)..]);
         let mut found: Vec<(u64, usize)> = sifted.into_iter().map(|place| (place, 0)).collect();
         // All binary searches advance in lockstep, so that their cache misses overlap.
@@ -98,40 +99,40 @@ impl Run {
         self.blocks.partition_point(|(first, _)| *first <= place).checked_sub(1)
     }
 
-    /// Where a block begins, or the last one ends.
-    fn start(&self, block: usize) -> u64 {
+    /// The file offset of a block, or the file size for the index after the last block.
+    fn block_offset(&self, block: usize) -> u64 {
         self.blocks.get(block).map_or(self.end, |(_, start)| *start)
     }
 
     /// Reads blocks and verifies their checksums.
     pub(super) fn read(&self, blocks: Range<usize>, into: &mut Vec<u8>) -> io::Result<()> {
-        let start = self.start(blocks.start);
-        into.resize((self.start(blocks.end) - start) as usize, 0);
+        let start = self.block_offset(blocks.start);
+        into.resize((self.block_offset(blocks.end) - start) as usize, 0);
         self.file.read(into, start)?;
-        self.check(blocks, into)
+        self.verify_checksums(blocks, into)
     }
 
     /// Reads one block from the page cache. Returns false if the read might block.
     pub(super) fn read_cached(&self, block: usize, into: &mut Vec<u8>) -> io::Result<bool> {
-        let start = self.start(block);
-        into.resize((self.start(block + 1) - start) as usize, 0);
+        let start = self.block_offset(block);
+        into.resize((self.block_offset(block + 1) - start) as usize, 0);
         if !self.file.read_cached(into, start) {
             return Ok(false);
         }
-        self.check(block..block + 1, into).map(|()| true)
+        self.verify_checksums(block..block + 1, into).map(|()| true)
     }
 
     /// Starts loading a block into the page cache.
     pub(super) fn prefetch(&self, block: usize) {
-        self.file.prefetch(self.start(block)..self.start(block + 1));
+        self.file.prefetch(self.block_offset(block)..self.block_offset(block + 1));
     }
 
-    fn check(&self, blocks: Range<usize>, into: &[u8]) -> io::Result<()> {
+    fn verify_checksums(&self, blocks: Range<usize>, into: &[u8]) -> io::Result<()> {
         for block in blocks.clone() {
             let bytes = &into[self.span(blocks.start, block)];
             let checksum = bytes.first_chunk().map(|bytes| u32::from_le_bytes(*bytes));
             if bytes.len() < BLOCK_HEADER_BYTES || checksum != Some(crc32fast::hash(&bytes[4..])) {
-                let place = self.start(block);
+                let place = self.block_offset(block);
                 return Err(io::Error::new(
                     ErrorKind::InvalidData,
                     format!("the block at offset {place} is corrupt"),
@@ -141,15 +142,15 @@ impl Run {
         Ok(())
     }
 
-    /// One of the blocks from `first` on that were [read](Self::read).
+    /// Parses `block` from a buffer that was [read](Self::read) starting at block `first`.
     pub(super) fn view<'a>(&self, bytes: &'a [u8], first: usize, block: usize) -> Block<'a> {
         Block::new(&bytes[self.span(first, block)])
     }
 
     /// The byte range of `block` in a buffer that starts with block `first`.
     pub(super) fn span(&self, first: usize, block: usize) -> Range<usize> {
-        let start = self.start(first);
-        (self.start(block) - start) as usize..(self.start(block + 1) - start) as usize
+        let start = self.block_offset(first);
+        (self.block_offset(block) - start) as usize..(self.block_offset(block + 1) - start) as usize
     }
 }
 
@@ -196,12 +197,12 @@ impl<'a> Block<'a> {
         &self.rows[row.checked_sub(1).map_or(0, end)..end(row)]
     }
 
-    /// The number of rows below a position.
+    /// The number of rows whose key position is less than `place`.
     pub(super) fn rows_before(&self, place: u64) -> usize {
         self.places.partition_point(|known| u64::from_le_bytes(*known) < place)
     }
 
-    /// The rows at a position.
+    /// The indexes of the rows whose key position is `place`.
     pub(super) fn of(&self, place: u64) -> Range<usize> {
         let first = self.rows_before(place);
         let others = &self.places[first..];
@@ -212,8 +213,9 @@ impl<'a> Block<'a> {
 /// Writes a run.
 pub(super) struct RunWriter {
     run: Run,
-    /// The finished blocks that are not in the file yet. `unfiltered` holds their positions.
+    /// The finished blocks that are not in the file yet.
     unwritten: Vec<u8>,
+    /// The key positions of finished blocks that are not in the Bloom filter yet.
     unfiltered: Vec<u64>,
     /// The positions of the current block's rows.
     places: Vec<u64>,
@@ -236,7 +238,7 @@ impl RunWriter {
         let filter = Mutex::new(BloomFilter::new(filter_bytes));
         let last_end = if has_ttl { Timestamp::MIN } else { Timestamp::MAX };
         Ok(Self {
-            run: Run { file, blocks: Vec::new(), last: 0, end: 0, rows: 0, filter, last_end },
+            run: Run { file, blocks: Vec::new(), last_place: 0, end: 0, rows: 0, filter, last_end },
             unwritten: Vec::new(),
             unfiltered: Vec::new(),
             places: Vec::new(),
@@ -268,7 +270,7 @@ impl RunWriter {
             end.map_err(|_| io::Error::new(ErrorKind::FileTooLarge, "the state of one key exceeds 4 GiB"))?,
         );
         self.places.push(place);
-        self.run.last = place;
+        self.run.last_place = place;
         Ok(())
     }
 

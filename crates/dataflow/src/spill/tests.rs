@@ -70,7 +70,7 @@ impl RowsWithModel {
 
 #[test]
 fn rows_are_reloaded_exactly_once_despite_merges() {
-    // With filters, and without.
+    // Run with Bloom filters, and without memory for them.
     for memory in [1 << 30, 0] {
         let mut both = RowsWithModel::new(memory);
         let mut random = 7u64;
@@ -98,7 +98,7 @@ fn rows_are_reloaded_exactly_once_despite_merges() {
 #[test]
 fn position_is_removed_from_the_latest_matching_run_or_from_all_merge_inputs() {
     let mut spilled = SpilledRows::new(&std::env::temp_dir(), false);
-    // Each run has a key of its own at place 5. The second is too large to be merged with the others.
+    // Each run has a different row at position 5. The second run is too large to be merged with the others.
     let add = |spilled: &mut SpilledRows, run: u8| {
         let places = if run == 1 { 5..1_000 } else { 5..6 };
         let write = |out: &mut SpillWriter<'_>| places.clone().try_for_each(|place| out.push(place, &[run]));
