@@ -28,7 +28,7 @@ impl Chunk {
     }
 
     /// Reads at least `length` bytes at `start`, if that many remain.
-    fn from(&self, start: u64, length: usize) -> io::Result<Bytes> {
+    fn read_at(&self, start: u64, length: usize) -> io::Result<Bytes> {
         let mut last_read = self.last_read.lock().unwrap_or_else(PoisonError::into_inner);
         let (begin, bytes) = &*last_read;
         let skipped = start.checked_sub(*begin).and_then(|skipped| usize::try_from(skipped).ok());
@@ -58,7 +58,7 @@ impl ChunkReader for Chunk {
     }
 
     fn get_bytes(&self, start: u64, length: usize) -> Result<Bytes> {
-        let mut bytes = self.from(start, length)?;
+        let mut bytes = self.read_at(start, length)?;
         if bytes.len() < length {
             return Err(io::Error::from(io::ErrorKind::UnexpectedEof).into());
         }
@@ -78,7 +78,7 @@ impl Read for ChunkRead {
         if into.is_empty() || self.at >= self.chunk.end {
             return Ok(0);
         }
-        let bytes = self.chunk.from(self.at, 1)?;
+        let bytes = self.chunk.read_at(self.at, 1)?;
         let read = bytes.len().min(into.len());
         into[..read].copy_from_slice(&bytes[..read]);
         self.at += read as u64;

@@ -47,11 +47,11 @@ pub(super) fn coerce(
     macro_rules! integer {
         ($from:ty) => {
             match &target {
-                ArrowType::Int8 => converted::<$from, Int8Type>(array, to, |value| value.try_into().ok()),
-                ArrowType::Int16 => converted::<$from, Int16Type>(array, to, |value| value.try_into().ok()),
-                ArrowType::Int32 => converted::<$from, Int32Type>(array, to, |value| value.try_into().ok()),
-                ArrowType::Int64 => converted::<$from, Int64Type>(array, to, |value| value.try_into().ok()),
-                ArrowType::Float64 => converted::<$from, Float64Type>(array, to, |value| {
+                ArrowType::Int8 => convert_values::<$from, Int8Type>(array, to, |value| value.try_into().ok()),
+                ArrowType::Int16 => convert_values::<$from, Int16Type>(array, to, |value| value.try_into().ok()),
+                ArrowType::Int32 => convert_values::<$from, Int32Type>(array, to, |value| value.try_into().ok()),
+                ArrowType::Int64 => convert_values::<$from, Int64Type>(array, to, |value| value.try_into().ok()),
+                ArrowType::Float64 => convert_values::<$from, Float64Type>(array, to, |value| {
                     let value = i128::from(value);
                     Some(value as f64).filter(|double| *double as i128 == value)
                 }),
@@ -59,7 +59,7 @@ pub(super) fn coerce(
                     let (limit, factor) = (10i128.pow(u32::from(*precision)), 10i128.pow(*scale as u32));
                     let rescale =
                         |value| i128::from(value).checked_mul(factor).filter(|value| value.abs() < limit);
-                    reinterpret(&converted::<$from, Decimal128Type>(array, to, rescale)?, &target)
+                    reinterpret(&convert_values::<$from, Decimal128Type>(array, to, rescale)?, &target)
                 }
                 _ => Err(conversion_error(from, to)),
             }
@@ -77,26 +77,26 @@ pub(super) fn coerce(
         (ArrowType::UInt32, _) => integer!(UInt32Type),
         (ArrowType::UInt64, _) => integer!(UInt64Type),
         (ArrowType::Float16, ArrowType::Float32) => {
-            converted::<Float16Type, Float32Type>(array, to, |value| Some(value.to_f32()))
+            convert_values::<Float16Type, Float32Type>(array, to, |value| Some(value.to_f32()))
         }
         (ArrowType::Float32, ArrowType::Float64) => {
-            converted::<Float32Type, Float64Type>(array, to, |value| Some(value.into()))
+            convert_values::<Float32Type, Float64Type>(array, to, |value| Some(value.into()))
         }
         (ArrowType::Float16, ArrowType::Float64) => {
-            converted::<Float16Type, Float64Type>(array, to, |value| Some(value.to_f64()))
+            convert_values::<Float16Type, Float64Type>(array, to, |value| Some(value.to_f64()))
         }
         (ArrowType::Decimal128(..=DOUBLE_DIGITS, scale @ 0..), ArrowType::Float64) => {
             let factor = 10f64.powi(i32::from(*scale));
-            converted::<Decimal128Type, Float64Type>(array, to, |value| Some(value as f64 / factor))
+            convert_values::<Decimal128Type, Float64Type>(array, to, |value| Some(value as f64 / factor))
         }
         (ArrowType::Decimal128(_, scale), ArrowType::Decimal128(precision, wider)) if wider >= scale => {
             let factor = 10i128.pow((wider - scale) as u32);
             let limit = 10i128.pow(u32::from(*precision));
             let rescale = |value: i128| value.checked_mul(factor).filter(|value| value.abs() < limit);
-            reinterpret(&converted::<Decimal128Type, Decimal128Type>(array, to, rescale)?, &target)
+            reinterpret(&convert_values::<Decimal128Type, Decimal128Type>(array, to, rescale)?, &target)
         }
         (ArrowType::Time32(TimeUnit::Second), ArrowType::Time32(_)) => {
-            converted::<Time32SecondType, Time32MillisecondType>(array, to, |value| value.checked_mul(1_000))
+            convert_values::<Time32SecondType, Time32MillisecondType>(array, to, |value| value.checked_mul(1_000))
         }
         (ArrowType::Time64(TimeUnit::Microsecond), ArrowType::Int64) => reinterpret(array, &target),
         (ArrowType::Time64(unit), ArrowType::Time32(_)) => {
@@ -106,7 +106,7 @@ pub(super) fn coerce(
                 notice::warn("TIME values are truncated to milliseconds, the highest precision of that type");
             }
             let millis = |value: i64| i32::try_from(value / per_milli).ok();
-            converted::<Int64Type, Time32MillisecondType>(&ticks, to, millis)
+            convert_values::<Int64Type, Time32MillisecondType>(&ticks, to, millis)
         }
         (ArrowType::Timestamp(unit, _), ArrowType::Timestamp(target_unit, _)) => {
             let from = per_second(*unit);
@@ -127,7 +127,7 @@ pub(super) fn coerce(
                 }
             };
             let numbers = reinterpret(array, &ArrowType::Int64)?;
-            reinterpret(&converted::<Int64Type, Int64Type>(&numbers, to, scaled)?, &target)
+            reinterpret(&convert_values::<Int64Type, Int64Type>(&numbers, to, scaled)?, &target)
         }
         (ArrowType::Binary, ArrowType::Utf8) => {
             let (offsets, values, nulls) = array.as_binary::<i32>().clone().into_parts();
@@ -140,11 +140,11 @@ pub(super) fn coerce(
         (ArrowType::FixedSizeBinary(_), ArrowType::Binary) => {
             Ok(Arc::new(array.as_fixed_size_binary().iter().collect::<BinaryArray>()))
         }
-        _ => nested(array, to, &target, clock),
+        _ => coerce_nested(array, to, &target, clock),
     }
 }
 
-fn nested(
+fn coerce_nested(
     array: &ArrayRef,
     to: &DataType,
     target: &ArrowType,
@@ -212,7 +212,7 @@ pub(super) fn reinterpret(array: &ArrayRef, to: &ArrowType) -> Result<ArrayRef, 
     Ok(make_array(array.to_data().into_builder().data_type(to.clone()).build()?))
 }
 
-fn converted<F: ArrowPrimitiveType, T: ArrowPrimitiveType>(
+fn convert_values<F: ArrowPrimitiveType, T: ArrowPrimitiveType>(
     array: &ArrayRef,
     to: &DataType,
     mut convert: impl FnMut(F::Native) -> Option<T::Native>,

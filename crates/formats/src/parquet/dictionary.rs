@@ -12,11 +12,11 @@ use parquet::schema::types::ColumnPath;
 
 /// Maximum number of rows in a sample.
 const MAX_SAMPLE_ROWS: usize = 8192;
-/// A sample with more than one duplicate in so many values is too repetitive for the estimate.
+/// A sample with fewer values per duplicate than this is too repetitive to estimate the dictionary size.
 const MIN_VALUES_PER_DUPLICATE: usize = 16;
 
-/// Adapts writer properties to the first rows of a file or row group. `names` are those of the file's
-/// columns.
+/// Disables dictionary encoding for the columns whose dictionary would exceed its size limit, judging by
+/// `batches`, the first rows of a file or row group. `names` are the file's column names.
 pub fn without_useless_dictionaries<'a>(
     properties: &WriterProperties,
     names: impl IntoIterator<Item = &'a str>,
@@ -44,7 +44,7 @@ struct Sample {
 }
 
 impl Sample {
-    /// The sample of a nested column is empty.
+    /// Samples the first rows of a column. The sample of a nested column is empty.
     fn of<'a>(arrays: impl Iterator<Item = &'a ArrayRef> + Clone) -> Self {
         let mut remaining_rows = MAX_SAMPLE_ROWS.min(arrays.clone().map(|array| array.len()).sum());
         let mut hashes = HashSet::with_capacity(remaining_rows);

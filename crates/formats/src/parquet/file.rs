@@ -68,7 +68,7 @@ impl ParquetFile {
     pub fn open(path: &Path) -> OperatorResult<Self> {
         let ranges = RandomAccessFile::open(path)
             .map_err(|e| OperatorError::io(format!("cannot read {}", path.display()), &e))?;
-        let metadata = catch_panic(|| footer(&ranges)).map_err(|e| operator_error(path, &e))?;
+        let metadata = catch_panic(|| read_footer(&ranges)).map_err(|e| operator_error(path, &e))?;
         Ok(Self { ranges: Arc::new(ranges), metadata: Arc::new(metadata) })
     }
 
@@ -127,7 +127,7 @@ impl ParquetFile {
     }
 }
 
-fn footer(ranges: &RandomAccessFile) -> FileResult<ParquetMetaData> {
+fn read_footer(ranges: &RandomAccessFile) -> FileResult<ParquetMetaData> {
     let invalid = |reason: &str| ParquetError::General(reason.to_owned());
     let end = ranges.length.min(FOOTER_PREFETCH_BYTES) as usize;
     let mut bytes = ranges.read(ranges.length - end as u64, end)?;

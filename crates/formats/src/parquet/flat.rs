@@ -25,7 +25,8 @@ use super::plain::{NULL_POSITION, PlainType, PlainValues};
 use super::rle::{RleDecoder, truncated_page};
 
 pub(super) enum FlatError {
-    /// The crate must read the column: it has another encoding, or an invalid value, which the crate reports.
+    /// The `parquet` crate must read the column instead: the column has another encoding, or an invalid value
+    /// for the crate to report.
     Unsupported,
     File(ParquetError),
 }
@@ -261,7 +262,7 @@ impl PageSlice {
         held(&self.values.gather(&self.positions, self.nulls.clone())?, data_type)
     }
 
-    /// The values of some rows of a batch, in which the slice starts at `first_row`.
+    /// Gathers the values at the batch indexes `rows`. This slice starts at batch index `first_row`.
     fn gather_rows(
         &self,
         rows: &[u32],

@@ -15,10 +15,11 @@ use parquet::schema::types::{ColumnDescPtr, SchemaDescriptor};
 
 use crate::codec::BATCH_ROWS;
 
-/// What the values of an INT96 column chunk require of their unit.
+/// The range and precision of the values in an INT96 column chunk, which decide the time units that can hold
+/// them.
 #[derive(Debug, Default, Clone, Copy)]
 pub(super) struct Int96Range {
-    /// A value is outside the years 1678 to 2261, which nanoseconds cover.
+    /// Whether any value is outside the years 1678 to 2261, the range of 64-bit nanoseconds.
     pub(super) has_distant_date: bool,
     has_micros: bool,
     has_nanos: bool,
@@ -50,7 +51,7 @@ impl Int96Range {
     fn add(&mut self, value: &Int96) {
         let micros = value.to_micros();
         let nanos = value.to_nanos();
-        // Both are derived from the same value, so they only differ by more if the nanoseconds wrapped.
+        // The two conversions differ by a microsecond or more only if the nanoseconds overflowed.
         self.has_distant_date |= (i128::from(micros) * 1_000 - i128::from(nanos)).abs() >= 1_000;
         self.has_nanos |= nanos != micros.wrapping_mul(1_000);
         self.has_micros |= micros % 1_000 != 0;

@@ -3,7 +3,7 @@
 
 use chrono::{Local, NaiveDateTime, Offset, TimeZone};
 
-/// Offsets change at multiples of this many seconds.
+/// Time zone offsets change only at multiples of this many seconds.
 const TRANSITION_STEP_SECONDS: i64 = 900;
 
 /// Looks up the local time zone's offset, and caches the last one, because consecutive timestamps usually

@@ -13,7 +13,7 @@ use bytes::Bytes;
 use parquet::basic::Type as PhysicalType;
 use parquet::schema::types::ColumnDescriptor;
 
-/// The position that stands for a NULL. It is after all values.
+/// The position that stands for a NULL. It is greater than the position of any value.
 pub(super) const NULL_POSITION: u32 = u32::MAX;
 
 /// The size of the length that precedes each byte array.
@@ -40,7 +40,7 @@ enum Layout {
 }
 
 impl PlainType {
-    /// `None` if the column's type is not supported.
+    /// Determines the layout of a column. Returns `None` if its type is not supported.
     pub(super) fn of(column: &ColumnDescriptor, data_type: &ArrowType) -> Option<Self> {
         use ArrowType::{Binary, Date32, Decimal128, Float32, Float64, Int32, Int64, Timestamp, Utf8};
         let layout = match (column.physical_type(), data_type) {
@@ -65,7 +65,7 @@ pub(super) struct PlainValues {
     plain_type: PlainType,
     data: Bytes,
     count: usize,
-    /// For byte arrays, the offset of each one's length, and finally the end of the last one.
+    /// For byte arrays, the offset of each value's length prefix, followed by the end of the last value.
     starts: Vec<u32>,
 }
 
@@ -172,7 +172,7 @@ impl PlainValues {
             let range = range_at(*position);
             let target = &mut bytes[*offset as usize..];
             match (data[range.start..].first_chunk::<BLOCK_BYTES>(), target.first_chunk_mut()) {
-                // The next value overwrites the excess.
+                // Copy a whole block. The next value overwrites the excess bytes.
                 (Some(block), Some(target)) if range.len() <= BLOCK_BYTES => *target = *block,
                 _ => target[..range.len()].copy_from_slice(&data[range]),
             }
@@ -196,7 +196,7 @@ fn byte_array_starts(data: &[u8], max_count: usize) -> Vec<u32> {
         && let Some(after) = value.get(u32::from_le_bytes(*length) as usize..)
     {
         rest = after;
-        // A page header stores the size in 32 bits.
+        // The cast is lossless, because a page header stores the page size in 32 bits.
         starts.push((data.len() - rest.len()) as u32);
     }
     starts

@@ -21,7 +21,7 @@ use super::plain::PlainType;
 
 /// How the columns of a scan are read from one file.
 pub(super) struct FileProjection {
-    /// One for each column of the scan.
+    /// The source of each column of the scan.
     pub(super) sources: Vec<ColumnSource>,
     /// The leaves that are read for each column of the scan.
     pub(super) leaves: Vec<Vec<usize>>,
@@ -33,16 +33,17 @@ pub(super) struct FileProjection {
 
 #[derive(Debug, Clone)]
 pub(super) enum ColumnSource {
-    /// The file has no such column, so it is NULL.
+    /// The file has no such column, so all its values are NULL.
     Missing,
-    /// A [`FlatColumn`](super::flat::FlatColumn) reads it.
+    /// A [`FlatColumn`](super::flat::FlatColumn) reads the column.
     Flat { leaf: usize, plain_type: PlainType },
-    /// The `parquet` crate decodes it, as the column `index` of its batches.
+    /// The `parquet` crate decodes the column, which is at `index` in the crate's batches.
     Decoded { index: usize, is_int96: bool },
 }
 
 impl FileProjection {
-    /// `decoded_columns` are the columns for which the flat reader must not be used.
+    /// Matches the scan's columns to the file's by name. `decoded_columns` are the columns for which the flat
+    /// reader must not be used.
     ///
     /// # Errors
     /// When a column's type is incompatible with the table's, or its compression is not supported.
@@ -84,7 +85,7 @@ impl FileProjection {
             }
         }
 
-        // The crate returns its columns in the file's order.
+        // The `parquet` crate returns its columns in the file's order.
         let roots: BTreeSet<usize> = decoded.iter().map(|(_, root)| *root).collect();
         let int96_leaves: BTreeSet<usize> = int96::leaves(schema).collect();
         let mut decoded_leaves = BTreeSet::new();

@@ -11,7 +11,7 @@ use parquet::errors::{ParquetError, Result as FileResult};
 /// Values are packed in groups of this size, which fill whole bytes.
 const GROUP_VALUES: usize = 8;
 
-/// A position in a sequence of runs.
+/// A decoder of Parquet's RLE/bit-packing hybrid encoding.
 pub(super) struct RleDecoder {
     data: Bytes,
     bit_width: usize,
@@ -156,7 +156,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn packed_values_of_any_width_are_read_in_any_portions() {
+    fn packed_values_of_any_width_are_read_in_chunks_of_any_size() {
         for bit_width in 0..=32usize {
             let mask = ((1u64 << bit_width) - 1) as u32;
             let expected: Vec<u32> =

@@ -121,10 +121,11 @@ impl ParquetRows {
         })
     }
 
-    /// The file's own columns. An INT96 does not declare its precision, and is listed with the lowest.
+    /// The columns of the file's schema. An INT96 column declares no precision, so it is listed with
+    /// millisecond precision.
     pub fn stored_columns(&self) -> Vec<Field> {
         let schema = self.file.schema();
-        // The schema was converted before, when the file was opened.
+        // This cannot fail: the schema was already converted when the file was opened.
         let (mut columns, _) = columns_of(schema).unwrap_or_default();
         columns.retain(|column| column.data_type.kind != TypeKind::Null);
         for leaf in int96::leaves(schema) {

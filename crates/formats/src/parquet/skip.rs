@@ -9,7 +9,8 @@ use streamkeeper_types::schema::Field;
 use super::file::ParquetFile;
 use super::statistics::ChunkStatistics;
 
-/// Those of the row groups that may contain a matching row. The predicate refers to `columns`.
+/// Prunes `groups` by their statistics, and returns the row groups that may contain a matching row. The
+/// predicate refers to `columns`.
 pub(super) fn matching_row_groups(
     file: &ParquetFile,
     groups: Range<usize>,

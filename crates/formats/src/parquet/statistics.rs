@@ -13,7 +13,7 @@ use streamkeeper_types::schema::Field;
 use super::coerce::held;
 use super::file::{ParquetFile, catch_panic};
 
-/// The statistics of one column in one row group. `None` is unknown.
+/// The statistics of one column in one row group. A field is `None` if its value is unknown.
 #[derive(Debug, Clone, Default)]
 pub struct ChunkStatistics {
     /// The number of rows in the row group.

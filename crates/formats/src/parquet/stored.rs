@@ -62,13 +62,13 @@ pub(super) fn stored(
                     return Ok(value.div_euclid(from / into));
                 }
                 value.checked_mul(into / from).ok_or_else(|| {
-                    ArrowError::ComputeError(format!("a timestamp is out of the range of {}", name(*wanted)))
+                    ArrowError::ComputeError(format!("a timestamp is out of the range of {}", range_description(*wanted)))
                 })
             };
             let scaled: Int64Array = numbers.as_primitive::<Int64Type>().try_unary(scaled)?;
             reinterpret(&(Arc::new(scaled) as ArrayRef), &to)
         }
-        (DataType::Timestamp(unit, _), _) => int96(array, per_second(*unit), clock),
+        (DataType::Timestamp(unit, _), _) => encode_int96(array, per_second(*unit), clock),
         (DataType::List(_), DataType::List(field)) => {
             let list = array.as_list::<i32>();
             let items = stored(list.values(), timestamps, clock)?;
@@ -95,7 +95,7 @@ pub(super) fn stored(
     }
 }
 
-fn name(unit: TimeUnit) -> &'static str {
+fn range_description(unit: TimeUnit) -> &'static str {
     match unit {
         TimeUnit::Nanosecond => "nanoseconds, which ends in 2262: set parquet.timestamp.time.unit",
         _ => "its unit",
@@ -103,7 +103,7 @@ fn name(unit: TimeUnit) -> &'static str {
 }
 
 /// Encodes timestamps as INT96: the nanoseconds of the day, then the Julian day.
-fn int96(array: &ArrayRef, per_second: i64, clock: &mut Option<LocalClock>) -> Result<ArrayRef, ArrowError> {
+fn encode_int96(array: &ArrayRef, per_second: i64, clock: &mut Option<LocalClock>) -> Result<ArrayRef, ArrowError> {
     let times = reinterpret(array, &DataType::Int64)?;
     let mut bytes = Vec::with_capacity(times.len() * INT96_BYTES as usize);
     let day = DAY_SECONDS * per_second;

@@ -71,14 +71,14 @@ fn read(path: &Path, scan: &Arc<ParquetScanConfig>) -> OperatorResult<Vec<Record
     std::iter::from_fn(|| rows.next(BATCH_ROWS).transpose()).collect()
 }
 
-fn file() -> (tempfile::TempDir, PathBuf) {
+fn temp_file() -> (tempfile::TempDir, PathBuf) {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("a.parquet");
     (directory, path)
 }
 
-/// A file of `groups` row groups with 1,000 numbers each.
-fn numbers(path: &Path, groups: i64) -> Vec<Field> {
+/// Writes a file of `groups` row groups with 1,000 numbers each, and returns its columns.
+fn write_numbers(path: &Path, groups: i64) -> Vec<Field> {
     let columns = vec![Field::new("n", TypeKind::BigInt.into()), Field::new("text", DataType::string())];
     let options = ParquetOptions { block_bytes: 1, ..ParquetOptions::default() };
     let batch = |group: i64| {
@@ -99,7 +99,7 @@ fn first_column(batches: &[RecordBatch]) -> Vec<i64> {
 #[test]
 fn rows_round_trip_through_a_file() {
     let columns = every_type();
-    let (_directory, path) = file();
+    let (_directory, path) = temp_file();
     let batch = rows(&columns, ROWS);
     let int64 = |unit| ParquetOptions { int64: Some(unit), ..ParquetOptions::default() };
     for options in [
@@ -128,7 +128,7 @@ fn only_repetitive_columns_get_a_dictionary() {
     };
     let batch = rows(&columns, &(0..2_000).map(line).collect::<String>());
 
-    let (_directory, path) = file();
+    let (_directory, path) = temp_file();
     let options = ParquetOptions { block_bytes: 1, ..ParquetOptions::default() };
     write(&path, &options, &columns, &[batch.clone(), batch.slice(0, 0), batch.slice(5, 10)]);
     let metadata = ParquetFile::open(&path).unwrap().metadata;
@@ -143,7 +143,7 @@ fn only_repetitive_columns_get_a_dictionary() {
 
 #[test]
 fn columns_are_matched_by_name_and_widened() {
-    let (_directory, path) = file();
+    let (_directory, path) = temp_file();
     let written = [
         Field::new("a", TypeKind::Int.into()),
         Field::new("b", DataType::string()),
@@ -167,8 +167,8 @@ fn columns_are_matched_by_name_and_widened() {
 
 #[test]
 fn reading_resumes_at_any_row_with_any_batch_size() {
-    let (_directory, path) = file();
-    let columns = numbers(&path, 4);
+    let (_directory, path) = temp_file();
+    let columns = write_numbers(&path, 4);
     let scan = scan_config(&columns, Vec::new());
     let from = |part, position, portion: usize| {
         let mut rows = ParquetRows::open(&path, scan.clone(), part, position).unwrap();
@@ -190,8 +190,8 @@ fn reading_resumes_at_any_row_with_any_batch_size() {
 
 #[test]
 fn row_groups_that_cannot_match_are_pruned() {
-    let (_directory, path) = file();
-    let columns = numbers(&path, 4);
+    let (_directory, path) = temp_file();
+    let columns = write_numbers(&path, 4);
     let found = |column, comparison, value: ArrayRef| {
         let filters = vec![Filter { column, comparison, value }];
         first_column(&read(&path, &scan_config(&columns, filters)).unwrap())
@@ -206,8 +206,8 @@ fn row_groups_that_cannot_match_are_pruned() {
 
 #[test]
 fn corruption_error_names_the_file_and_column() {
-    let (_directory, path) = file();
-    let columns = numbers(&path, 1);
+    let (_directory, path) = temp_file();
+    let columns = write_numbers(&path, 1);
     let bytes = std::fs::read(&path).unwrap();
     let error = |bytes: &[u8]| {
         std::fs::write(&path, bytes).unwrap();

@@ -12,14 +12,15 @@ use streamkeeper_types::schema::{DataType, Field, MAX_LENGTH, TypeKind};
 /// How timestamps are stored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Timestamps {
-    /// In this unit; `None`: in nanoseconds for a column that has them, and otherwise in microseconds.
+    /// INT64 in this unit. With `None`, the unit is nanoseconds if the column's precision needs them, and
+    /// otherwise microseconds.
     Int64(Option<TimeUnit>),
     Int96,
-    /// The twelve bytes of an INT96, for a writer that knows no such type.
+    /// The twelve bytes of an INT96 as plain bytes, for a writer that does not support that type.
     Bytes,
 }
 
-/// The bytes of an INT96.
+/// The size of an INT96 value.
 pub(super) const INT96_BYTES: i32 = 12;
 
 /// The schema of files with these columns.
