@@ -13,10 +13,10 @@ use crate::parser::OnConflict;
 use crate::plan::sink::SinkPlan;
 use crate::plan::{Node, Plan, Table};
 
-/// Maximum number of adjacent columns that one restore can add elsewhere than at the end.
+/// The maximum number of adjacent columns that one restore can insert in the middle of a row.
 const MAX_INSERTED_COLUMNS: usize = 8;
 
-/// A row layout without a range of its columns.
+/// An earlier row layout, which lacks a range of columns that were added since.
 pub(super) struct NarrowerLayout {
     added: Range<usize>,
 }
@@ -25,23 +25,23 @@ impl NarrowerLayout {
     /// The layout that lacks no column.
     pub(super) const COMPLETE: Self = Self { added: 0..0 };
 
-    /// Selects the remaining items from a list with one item for each column.
+    /// Selects the items of this layout's columns from a list that has one item per current column.
     pub(super) fn select<'a, T>(&self, columns: &'a [T]) -> impl Iterator<Item = &'a T> + use<'a, T> {
         columns[..self.added.start].iter().chain(&columns[self.added.end..])
     }
 
-    /// The position of a remaining column in this layout.
+    /// Maps a current column, which must not be an added one, to its position in this layout.
     pub(super) fn position(&self, column: usize) -> usize {
         if column < self.added.start { column } else { column - self.added.len() }
     }
 
-    /// The positions of remaining columns in this layout.
+    /// Applies [`Self::position`] to each of the columns.
     pub(super) fn positions(&self, columns: &[usize]) -> Vec<usize> {
         columns.iter().map(|column| self.position(*column)).collect()
     }
 }
 
-/// The layouts that lack adjacent columns, all of which `may_be_new`.
+/// The layouts that each lack a range of adjacent columns for which `may_be_new` is set.
 fn narrower_layouts(may_be_new: &[bool]) -> Vec<NarrowerLayout> {
     let mut layouts = Vec::new();
     for start in 0..may_be_new.len() {
@@ -57,12 +57,14 @@ pub(super) fn is_cdc(table: &Table) -> bool {
     (table.connector() == "postgres-cdc" || table.connector() == "mysql-cdc") && table.jar.is_none()
 }
 
-/// Whether the source verifies a scanned column when a restored job starts to read it.
+/// Whether the source, when a restored job starts to read this column, verifies that the rows it emitted
+/// earlier had no values there.
 fn is_verified(table: &Table, column: usize) -> bool {
     is_cdc(table) && table.physical.get(column).is_some_and(|field| field.data_type.nullable)
 }
 
-/// Whether the source reads a scanned column even if the query does not, so that it is never new to the source.
+/// Whether the watermark depends on a scanned column. The source then reads the column even if the query does
+/// not, so the column is never new to the source.
 fn feeds_watermark(table: &Table, column: usize) -> bool {
     table.watermark.as_ref().is_some_and(|watermark| {
         [&watermark.expression, &table.columns[watermark.column].value]
@@ -88,10 +90,10 @@ fn copies_verified_column(plan: &Plan, column: usize) -> bool {
                 Some(right_column) => (right, right_column),
             };
             !is_used_by(condition, column)
-                && !has_namesake(plan, column)
+                && !has_duplicate_name(plan, column)
                 && copies_verified_column(input, input_column)
         }
-        Node::MultiJoin { .. } => is_carried_by_multi_join(plan, column) && !has_namesake(plan, column),
+        Node::MultiJoin { .. } => is_carried_by_multi_join(plan, column) && !has_duplicate_name(plan, column),
         _ => false,
     }
 }
@@ -110,7 +112,7 @@ fn is_used_by(condition: &[ScalarExpr], column: usize) -> bool {
 
 /// Whether another column has the same name, apart from a number that makes it unique. Stored columns are
 /// matched by name, so the new column could get the other one's values.
-fn has_namesake(plan: &Plan, column: usize) -> bool {
+fn has_duplicate_name(plan: &Plan, column: usize) -> bool {
     let name = plan.schema[column].name.as_str();
     let suffixes = plan.schema.iter().filter_map(|other| other.name.strip_prefix(name));
     suffixes.filter(|suffix| suffix.bytes().all(|byte| byte.is_ascii_digit())).count() > 1

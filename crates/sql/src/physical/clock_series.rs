@@ -53,7 +53,8 @@ fn first_element(array: &ArrayRef) -> OperatorResult<i64> {
     ordinals(array)?.pop().ok_or_else(|| OperatorError::fatal("generate_series has no value"))
 }
 
-/// Elements are timestamps in microseconds.
+/// The source of a `generate_series` that is bounded by the clock. Its elements are timestamps in
+/// microseconds.
 #[derive(Clone)]
 struct ClockSeriesSource {
     schema: SchemaRef,
@@ -69,8 +70,9 @@ impl ClockSeriesSource {
         Ok(RecordBatch::try_new(self.schema.clone(), vec![Arc::new(column)])?)
     }
 
-    /// Adds the step to one element at a time, as PostgreSQL does, since months differ in length.
-    fn after(&self, element: i64) -> OperatorResult<i64> {
+    /// The element after `element`. The step is added to one element at a time, as in PostgreSQL, since
+    /// months differ in length.
+    fn next_element(&self, element: i64) -> OperatorResult<i64> {
         let next = self.successor.eval(&self.batch(vec![element])?).map_err(OperatorError::fatal)?;
         let next = first_element(next.array())?;
         if next <= element {
@@ -117,7 +119,7 @@ impl SourceReader<RecordBatch> for Reader {
         let mut elements = Vec::new();
         while self.next <= bound && elements.len() < MAX_BATCH_ROWS {
             elements.push(self.next);
-            self.next = self.series.after(self.next)?;
+            self.next = self.series.next_element(self.next)?;
         }
 
         if elements.is_empty() {

@@ -17,7 +17,7 @@ use crate::plan::join_keys::computed_keys;
 use crate::plan::spec::JoinKind;
 use crate::plan::{Node, Plan};
 
-/// The digests of the aggregations whose updates are amplified by all their consumers.
+/// The digests of the aggregations whose consumers all turn each update into many changes.
 pub(super) fn amplified_aggregations<'a>(plans: impl IntoIterator<Item = &'a Plan>) -> BTreeSet<String> {
     let mut found = BTreeMap::new();
     let mut visited = Visited::default();

@@ -15,10 +15,12 @@ use crate::plan::{Node, Plan};
 
 const BACKLOG_FACTOR: u32 = 12;
 
-/// A materialized table starts by reading whole tables, and publishes nothing while an error is pending.
+/// The backlog factor of a refresh job. It is higher, because such a job starts by reading whole tables, and
+/// publishes nothing while an error is pending.
 const REFRESH_JOB_BACKLOG_FACTOR: u32 = 120;
 
-/// The digests of the updating nodes whose every row version can reach the result. They must not withhold one.
+/// The digests of the updating nodes whose intermediate row versions can affect the result. These nodes must
+/// not withhold a row to defer its error.
 pub(super) fn nodes_with_visible_history<'a>(plans: impl IntoIterator<Item = &'a Plan>) -> BTreeSet<String> {
     let mut found = BTreeSet::new();
     let mut visited = Visited::default();
@@ -49,7 +51,7 @@ fn visit<'p>(
     }
 }
 
-/// Whether finding the failed rows of a batch may evaluate the expression again.
+/// Whether the expression may be evaluated a second time, to find the rows of a batch on which it fails.
 pub(super) fn is_repeatable(expr: &ScalarExpr) -> bool {
     let has_side_effects = matches!(expr, ScalarExpr::User { function, .. } if !function.deterministic);
     !has_side_effects && expr.children().iter().all(is_repeatable)

@@ -40,7 +40,7 @@ pub(crate) struct Delivery {
     pub(super) kind: SinkKind,
     /// The columns by which the sink or its materializer applies changes. Empty if there are none.
     pub(crate) key: Vec<usize>,
-    /// Which row of a key the materializer emits, if there is one.
+    /// The conflict strategy of the sink's materializer, or `None` if the sink has no materializer.
     pub(crate) materializer: Option<OnConflict>,
     /// How the materializer matches retractions. `None`: by whole rows.
     pub(super) identity: Option<RowIdentity>,
@@ -122,7 +122,8 @@ impl Delivery {
         match self.kind {
             SinkKind::InsertOnly => true,
             SinkKind::Changelog if is_shown_as_table(sink) => false,
-            // As in Flink, a changelog shows the metadata and the lookup results of each change.
+            // As in Flink, it is acceptable that a changelog shows each change with its own metadata and
+            // lookup results.
             SinkKind::Changelog => retractions.is_external || !self.needs_before,
             _ if self.key.is_empty() => false,
             _ => retractions.is_exact_in(&self.key) && retractions.is_exact_in(&sink.table.partition_keys),
@@ -187,7 +188,8 @@ fn omits_old_rows(plan: &Plan) -> bool {
     }
 }
 
-/// The check of `table.exec.sink.require-on-conflict`.
+/// Enforces `table.exec.sink.require-on-conflict`: rejects a query whose upsert key differs from the sink's
+/// primary key.
 fn require_unique_rows(sink: &SinkPlan, key: &[usize]) -> Result<(), SqlError> {
     if Keys::of(&sink.plan).is_ordered_by(key)
         || update_key(&sink.plan).is_some_and(|query_key| includes(key, &query_key))

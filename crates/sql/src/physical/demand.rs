@@ -27,7 +27,7 @@ use crate::plan::sink::{ResultDestination, SinkPlan};
 use crate::plan::spec::{AggregateCall, AggregateFunction as F};
 use crate::plan::{Node, Plan, PlanRef};
 
-/// What a consumer needs of a changelog. Each level includes the lower ones.
+/// How much of a changelog a consumer needs. Each level includes the lower ones.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Demand {
     /// The rows at the end of the input.
@@ -36,8 +36,9 @@ pub(super) enum Demand {
     Preview,
     /// The current rows after each batch.
     CurrentRows,
-    /// Also a change for each key that has received a row. The sink is written before checkpoints complete, and
-    /// relies on a replay to overwrite what a failed attempt wrote.
+    /// The current rows, and a change for each key that has received a row, even if its result is unchanged.
+    /// The sink is written before checkpoints complete, and relies on a replay to overwrite what a failed
+    /// attempt wrote.
     RewrittenRows,
     /// Every change.
     Changes,
@@ -57,7 +58,7 @@ impl Demands {
         self.by_digest.get(&digest(plan)).copied().unwrap_or(Demand::OrderedChanges)
     }
 
-    /// Adds a consumer of `plan`.
+    /// Records the demand of a consumer of `plan`, and propagates it to the inputs.
     pub(super) fn add(&mut self, plan: &Plan, demand: Demand) {
         self.visit(plan, demand, &mut Visited::default());
     }
@@ -98,7 +99,7 @@ fn is_regular_join(plan: &Plan) -> bool {
     classify(plan).is_some_and(|join| join.strategy == JoinStrategy::Regular)
 }
 
-/// The demand that evaluating these expressions adds.
+/// The minimum demand on the input of these expressions. Non-deterministic expressions raise it.
 fn of_expressions<'a>(expressions: impl IntoIterator<Item = &'a ScalarExpr>) -> Demand {
     let of_one = |expression: &ScalarExpr| {
         if expression.is_deterministic() {
@@ -112,7 +113,7 @@ fn of_expressions<'a>(expressions: impl IntoIterator<Item = &'a ScalarExpr>) -> 
     expressions.into_iter().map(of_one).max().unwrap_or(Demand::FinalRows)
 }
 
-/// The demand that an aggregate function adds.
+/// The minimum demand on the input of an aggregate function.
 fn of_call(call: &AggregateCall) -> Demand {
     if depends_on_order(call) {
         return Demand::OrderedChanges;
@@ -155,7 +156,7 @@ pub(super) fn of_sink(sink: &SinkPlan, delivery: &Delivery, config: &PhysicalCon
         return Demand::CurrentRows;
     }
 
-    // A topic retains each change, and a connector JAR may do so.
+    // An `upsert-kafka` topic retains every change, and the sink of a connector JAR may do so too.
     if sink.table.connector() == "upsert-kafka" || sink.table.jar.is_some() || delivery.key.is_empty() {
         return Demand::Changes;
     }
@@ -196,7 +197,7 @@ fn with_final_forms(
     rewrites: &mut Rewrites<PlanRef>,
 ) -> Plan {
     let has_final_form = match &plan.node {
-        // Without keys, it would emit a row for empty input, as in batch mode.
+        // A batch aggregation without keys would emit a row for empty input, unlike the streaming one.
         Node::Aggregate { keys, .. } => !keys.is_empty(),
         Node::Join { .. } => config.features.has(Feature::BatchHashJoin) && is_regular_join(&plan),
         _ => false,
@@ -210,7 +211,7 @@ fn with_final_forms(
         return if matches!(plan.node, Node::Join { .. }) { into_hash_join(plan) } else { settled(plan) };
     }
     match buffered_input(&plan) {
-        // The aggregation was already settled.
+        // The input is already buffered until its end, so this second buffer is redundant.
         Some(input) if buffered_input(input).is_some() => {
             Plan { node: input.node.clone(), schema: plan.schema.clone() }
         }
@@ -218,7 +219,7 @@ fn with_final_forms(
     }
 }
 
-/// The input of a node that only buffers it until its end.
+/// The input of `plan`, if `plan` does nothing but buffer that input until it ends.
 fn buffered_input(plan: &Plan) -> Option<&Plan> {
     match &plan.node {
         Node::Sort { input, order, offset: 0, fetch: None } if order.is_empty() => Some(input),

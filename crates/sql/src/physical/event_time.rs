@@ -17,14 +17,15 @@ use crate::plan::spec::WindowKind;
 use crate::plan::versions::rows_of_versions;
 use crate::plan::{Node, Plan};
 
-/// The rows for which it matters whether a watermark comes before or after them.
+/// How a query depends on a table's watermarks: for which rows it matters whether a watermark comes before or
+/// after them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) enum EventTimeUse {
     /// No row depends on the position of a watermark.
     #[default]
     None,
-    /// No row is dropped, but a late row finds more join matches the later the watermark evicts them. See
-    /// [`EventTimeUse::STEP_ROWS`].
+    /// The watermark drops no row, but evicts the rows of an interval join. The later it comes, the more
+    /// matches a late row finds. See [`EventTimeUse::STEP_ROWS`].
     Partners,
     /// The first watermark at or after a window end must precede the given `rows`. All windows end at
     /// multiples of `step_ms`.
@@ -153,7 +154,7 @@ pub(super) fn remaining_uses<'a>(
     uses.by_table
 }
 
-/// The uses that have been found so far.
+/// The state of the analysis: the watermark use of each table that has been found so far.
 struct Uses<'a> {
     by_table: BTreeMap<String, EventTimeUse>,
     has_watermark_column: &'a dyn Fn(&Plan) -> bool,

@@ -19,7 +19,7 @@ use crate::plan::join_keys::nested_loop_advice;
 use crate::plan::spec::JoinSide;
 use crate::plan::{BuildSide, Node, Plan};
 
-/// What the planner records about the hash joins of a job.
+/// The hash joins that have been planned for a job.
 #[derive(Debug, Default)]
 pub(super) struct HashJoins {
     /// The build side of each join, by uid.
@@ -99,7 +99,8 @@ impl Builder<'_> {
         Ok(self.connect(streams.into_iter().zip(partitioning).collect(), node))
     }
 
-    /// Runs the join beside each subtask of its probe input, and sends all build rows to each.
+    /// Plans a broadcast join: each subtask of the probe input feeds one join subtask, which also receives
+    /// all build rows.
     fn broadcast(&mut self, streams: [Stream; 2], build: JoinSide, node: BatchNode) -> Stream {
         let build_index = input_index(build);
         let parallelism = streams[1 - build_index].parallelism;

@@ -21,7 +21,7 @@ use crate::plan::sink::SinkPlan;
 use crate::plan::spec::{AggregateCall, AggregateFunction, JoinKind, WindowKind};
 use crate::plan::{Column, Node, Plan, Table, Window, changelog};
 
-/// The tables that expose a relation's consumers to each hazard.
+/// For each hazard, an upstream table that exposes a relation's consumers to it, if there is one.
 #[derive(Default, Clone, Copy)]
 struct Exposure<'a> {
     /// An unbounded table.
@@ -112,7 +112,8 @@ impl Builder<'_> {
         }
     }
 
-    /// A sink can move a document to another index only if it receives the old row.
+    /// Warns about a sink with a dynamic index that does not receive the old rows of updates. Without them,
+    /// it cannot move a document to another index.
     fn check_dynamic_index(&self, sink: &SinkPlan) {
         let is_updating = changelog::is_changelog(&sink.plan) || sink.on_conflict.is_some();
         let receives_old_rows = is_updating && self.config.features.has(Feature::UpsertKeys);
@@ -364,7 +365,8 @@ fn redelivery_warning(table: &Table) -> String {
     )
 }
 
-/// The warning for an operator whose retractions no stored row can correct.
+/// The warning for an operator whose retractions can miss their rows even if the planner stores the emitted
+/// rows.
 fn unmatchable_retractions(plan: &Plan) -> Option<&'static str> {
     match &plan.node {
         Node::Join { left, right, condition, .. }

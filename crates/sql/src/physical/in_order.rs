@@ -68,7 +68,8 @@ impl MergingOperators {
             let comes_from =
                 |set: &BTreeSet<usize>| vertex.inputs().iter().any(|edge| set.contains(&edge.from));
             let has = |set: &BTreeSet<String>| vertex.operators.iter().any(|uid| set.contains(uid));
-            // The subtasks of a union have rows of different tables.
+            // Different subtasks of a union can hold rows of different tables, so its consumers merge tables
+            // too.
             let is_merged = late_rows && (has(&self.unions) || comes_from(&merged));
             let is_delayed = comes_from(&delayed);
             let is_passed = late_rows && !self.has_idle_timeout && comes_from(&passed);

@@ -16,7 +16,7 @@ use crate::plan::features::Feature;
 use crate::plan::keys::partition_columns;
 use crate::plan::{Node, Plan};
 
-/// What the consumers of a job's joins do with intermediate changes.
+/// Records which joins of a job have a consumer that exposes their intermediate changes.
 #[derive(Debug, Default)]
 pub(super) struct JoinConsumers {
     /// Whether any consumer exposes a join's intermediate changes, by the digest of the join.
@@ -41,7 +41,8 @@ impl JoinConsumers {
                 self.has_ttl_hints |= ttl.iter().flatten().any(|ttl| !ttl.is_zero());
             }
             Node::Aggregate { ttl, .. } => self.has_ttl_hints |= ttl.is_some_and(|ttl| !ttl.is_zero()),
-            // Its narrow joins must not pass on the changes that leave a row's references as they are.
+            // The narrow joins of a star join must not emit the changes that leave a row's join columns
+            // unchanged.
             Node::MultiJoin { inputs, .. } => {
                 self.visit(&inputs[0], is_visible, visited);
                 return inputs[1..].iter().for_each(|input| self.visit(input, false, visited));

@@ -144,7 +144,7 @@ impl Builder<'_> {
             return stream;
         }
         columns.extend(is_changelog(plan).then_some(width));
-        // The uid of a sink is derived from that of its input.
+        // Keep the join's uid on the stream, because the uid of a sink is derived from that of its input.
         let uid = stream.uid.clone();
         let projection_uid = self.plan_uid("WithoutJoinKeys", plan, &[]);
         let node =
@@ -160,7 +160,8 @@ impl Builder<'_> {
         partitioning: &[Vec<usize>; 2],
     ) -> Result<StoredKeys, SqlError> {
         let [left, right] = &join.computed;
-        // Both sides name all expressions, so that either both are rekeyed or neither is.
+        // The definition covers the key expressions of both sides, so that a restore rekeys either both or
+        // neither.
         let definition = (!left.is_empty() || !right.is_empty())
             .then(|| format!("{} {} {}", expressions(left), expressions(right), self.ctx.time_zone));
         let compiled =
@@ -171,8 +172,8 @@ impl Builder<'_> {
     }
 }
 
-/// The left and the right column of a condition `(a = b) IS NOT FALSE`, as NOT IN has, if equal values there
-/// have equal hashes. The left input has `width` columns.
+/// Finds a condition `(a = b) IS NOT FALSE`, which NOT IN produces, and returns its left and right column.
+/// Their type must be one whose equal values have equal hashes. The left input has `width` columns.
 pub(super) fn not_in_columns(conditions: &[ScalarExpr], width: usize) -> Option<[usize; 2]> {
     use arrow::datatypes::DataType::{Binary, Date32, Decimal128, Timestamp, Utf8};
     let column = |operand: &ScalarExpr| match operand {

@@ -34,7 +34,7 @@ impl Builder<'_> {
     ) -> Stream {
         let projection = RefCell::new(all_columns(&input.schema));
         for expression in expressions {
-            *expression = expression.rewrite(&|node| as_column(node, &mut projection.borrow_mut()));
+            *expression = expression.rewrite(&|node| replace_config_call(node, &mut projection.borrow_mut()));
         }
         let projection = projection.into_inner();
         let mut columns = fields(&input.schema);
@@ -62,7 +62,7 @@ impl Builder<'_> {
 }
 
 /// Replaces a call that reads the configuration by a column of `projection`, which is added if necessary.
-fn as_column(node: ScalarExpr, projection: &mut Vec<ScalarExpr>) -> ScalarExpr {
+fn replace_config_call(node: ScalarExpr, projection: &mut Vec<ScalarExpr>) -> ScalarExpr {
     if !matches!(&node, ScalarExpr::Call { function, .. } if reads_config(function)) {
         return node;
     }

@@ -28,7 +28,7 @@ use crate::plan::{Plan, Table};
 /// Maximum number of keys that are read by lookup. With more keys, the whole table is scanned.
 const MAX_LOOKUP_KEYS: usize = 1 << 16;
 
-/// What the operators of one job share about the materialized tables that it reads.
+/// The snapshot and the set of followed tables, which a job's readers of materialized tables share.
 #[derive(Default)]
 pub(super) struct TableReads {
     snapshot: Arc<QuerySnapshot>,
@@ -90,7 +90,7 @@ impl Builder<'_> {
         shape: &Shape,
         make: impl Fn() -> O + Send + Sync + 'static,
     ) -> BatchNode {
-        // The backup of a plain table can be restored under any name.
+        // The state id of a plain table omits its name, so that a backup can be restored under any name.
         let owner = if kind == plain::OPERATOR { String::new() } else { table.name() };
         let rows = format!("{owner} {} {:?}", fields_text(&shape.columns), shape.key);
         let uid = self.uid(kind, &rows, &[]);
@@ -204,7 +204,7 @@ pub(super) fn lookup_source(
     match shape.key.iter().map(key_position).collect::<Option<Vec<_>>>().filter(|key| !key.is_empty()) {
         Some(key) => {
             let mut reader = reader(table, &shape, columns, rows)?;
-            // A lookup that stands in for a scan must agree with the query's other reads.
+            // A lookup that replaces a scan must read the same snapshot as the query's other reads.
             if table.options.contains_key(key_reads::KEY_READ) {
                 reader.join_snapshot(&reads.snapshot);
             }

@@ -50,7 +50,8 @@ pub(super) fn of_source(table: &Table) -> StateSemantics {
     }
 }
 
-/// The semantics of the rows of `input`, stored with values of the live configuration as these `columns`.
+/// The semantics of the state that stores the rows of `input` with their `CONFIG` values. `columns` are the
+/// stored columns.
 pub(super) fn of_pinned_config(input: &Plan, columns: &[Field]) -> StateSemantics {
     let Relation { exact, coarse, columns: origins, .. } = relation(input);
     let layout = format!("{} {}", list(origins.into_iter()), fields_text(columns));
@@ -59,7 +60,8 @@ pub(super) fn of_pinned_config(input: &Plan, columns: &[Field]) -> StateSemantic
     StateSemantics { ids, what, ..StateSemantics::default() }
 }
 
-/// The semantics of the last row of each key of a source, with these `columns`.
+/// The semantics of a source's changelog normalizer, which stores these `columns` of the last row of each
+/// key.
 pub(super) fn of_normalized_source(table: &Table, columns: &[Field], keys: &[usize]) -> StateSemantics {
     StateSemantics {
         ids: vec![normalizer_id(table, columns.iter().map(normalized_column), keys)],
@@ -113,7 +115,7 @@ pub(super) fn of_narrower_materializers(
                     .map(|(at, column)| format!("{at} {}", columns[*column])),
             )
         };
-        let stored = format!("{on_conflict:?} {} {}", types(&sink.plan, &remaining), origins(primary_key));
+        let stored = format!("{on_conflict:?} {} {}", types_text(&sink.plan, &remaining), origins(primary_key));
         hash("SinkMaterializer", &[stored, format!("{} {name} {exact}", origins(&remaining))])
     };
     layouts.iter().map(id).collect()
@@ -191,7 +193,7 @@ pub(super) fn of_materializer(
     let Relation { columns, exact, coarse } = relation(&sink.plan);
     let all: Vec<usize> = (0..columns.len()).collect();
     let origins = |indices: &[usize]| list(indices.iter().map(|at| format!("{at} {}", columns[*at])));
-    let layout = format!("{on_conflict:?} {} {}", types(&sink.plan, &all), origins(primary_key));
+    let layout = format!("{on_conflict:?} {} {}", types_text(&sink.plan, &all), origins(primary_key));
     let whole_rows = origins(&all);
     let matched = origins(match_columns.unwrap_or(&all));
 
@@ -236,7 +238,8 @@ pub(super) fn of_sink(table: &Table, plan: &Plan) -> StateSemantics {
     StateSemantics { ids, what: format!("Sink(table=[{}])", table.name()), ..StateSemantics::default() }
 }
 
-/// The semantics of a sink's write-ahead buffer. Its changes fit any columns, if the primary key is the same.
+/// The semantics of a sink's write-ahead buffer. Buffered changes can be restored with different columns, as
+/// long as the primary key is the same.
 pub(super) fn of_write_ahead(sink: &SinkPlan, key_text: &str) -> StateSemantics {
     let Relation { exact, coarse, .. } = relation(&sink.plan);
     let name = quoted(&sink.table.name());
@@ -311,7 +314,7 @@ pub(super) fn with_origins(input: &Plan, calls: &[AggregateCall]) -> Vec<Aggrega
 }
 
 fn function_id(columns: &[String], call: &AggregateCall) -> String {
-    hash("Function", &[aggregates(columns, std::slice::from_ref(call))])
+    hash("Function", &[aggregates_text(columns, std::slice::from_ref(call))])
 }
 
 fn truncate_description(mut text: String) -> String {
@@ -330,7 +333,7 @@ fn hash(kind: &str, parts: &[String]) -> String {
 fn state_text(plan: &Plan, inputs: &[Relation]) -> Option<String> {
     match &plan.node {
         Node::Aggregate { calls, .. } | Node::WindowAggregate { calls, .. } => {
-            Some(format!("{} {}", grouping_text(plan, inputs)?, aggregates(&inputs[0].columns, calls)))
+            Some(format!("{} {}", grouping_text(plan, inputs)?, aggregates_text(&inputs[0].columns, calls)))
         }
         Node::WindowTvf { input, time, window, keys } => {
             let is_session = matches!(window.kind, WindowKind::Session { .. });
@@ -364,7 +367,7 @@ fn state_text(plan: &Plan, inputs: &[Relation]) -> Option<String> {
             let frame = extended_frame.map_or_else(|| frame_text(*frame), |frame| frame.text(0));
             let rows = stored_rows_text(input, &inputs[0]);
             let changelog = changelog::is_changelog(input);
-            let calls = aggregates(&inputs[0].columns, calls);
+            let calls = aggregates_text(&inputs[0].columns, calls);
             Some(format!("{rows} {partition} {order} {frame} {calls} {changelog}"))
         }
         Node::WindowRank { input, partition, start, end, order, rank_start, rank_end, .. } => {
@@ -434,14 +437,14 @@ fn grouping_text(plan: &Plan, inputs: &[Relation]) -> Option<String> {
     let of = |keys: &[usize]| list(keys.iter().map(|key| inputs[0].columns[*key].clone()));
     match &plan.node {
         Node::Aggregate { input, keys, .. } => {
-            Some(format!("{} {} {}", of(keys), types(input, keys), changelog::is_changelog(input)))
+            Some(format!("{} {} {}", of(keys), types_text(input, keys), changelog::is_changelog(input)))
         }
         Node::WindowAggregate { input, keys, source, window, .. } => {
             let source = match source {
                 WindowSource::Attached { start, end } => format!("attached {}", of(&[*start, *end])),
                 WindowSource::Time { column } => format!("time {}", of(&[*column])),
             };
-            Some(format!("{} {} {source} {}", of(keys), types(input, keys), window_text(*window)))
+            Some(format!("{} {} {source} {}", of(keys), types_text(input, keys), window_text(*window)))
         }
         _ => None,
     }
@@ -464,11 +467,11 @@ fn stored_columns(plan: &Plan, relation: &Relation) -> Vec<String> {
     relation.columns.iter().zip(types).map(|(column, data_type)| format!("{column} {data_type}")).collect()
 }
 
-fn types(plan: &Plan, keys: &[usize]) -> String {
+fn types_text(plan: &Plan, keys: &[usize]) -> String {
     list(keys.iter().map(|key| plan.schema[*key].data_type.clone().with_nullable(true).to_string()))
 }
 
-fn aggregates(columns: &[String], calls: &[AggregateCall]) -> String {
+fn aggregates_text(columns: &[String], calls: &[AggregateCall]) -> String {
     list(calls.iter().map(|call| {
         let distinct = if call.distinct { "distinct " } else { "" };
         let filter = call.filter.map_or(String::new(), |column| format!(" filter {}", columns[column]));
@@ -528,7 +531,7 @@ fn derive_relation(plan: &Plan, inputs: &[Relation]) -> Relation {
             let window = format!("{} {}", columns[*time], window_text(*window));
             let mut key_lineage: Vec<String> = keys.iter().map(|key| columns[*key].clone()).collect();
             let coarse = format!("{window} {}", list(key_lineage.iter().cloned()));
-            let exact = format!("{coarse} {}", aggregates(&columns, calls));
+            let exact = format!("{coarse} {}", aggregates_text(&columns, calls));
             key_lineage.extend(calls.iter().map(|call| function_id(&columns, call)));
             let property = |property| hash("Window", &[window.clone(), property_name(property).to_owned()]);
             key_lineage.extend(properties.iter().copied().map(property));
@@ -539,7 +542,7 @@ fn derive_relation(plan: &Plan, inputs: &[Relation]) -> Relation {
             let key_lineage: Vec<String> = keys.iter().map(|key| columns[*key].clone()).collect();
             let results: Vec<String> = calls.iter().map(|call| function_id(&columns, call)).collect();
             let coarse = list(key_lineage.iter().cloned());
-            let exact = format!("{coarse} {}", aggregates(&columns, calls));
+            let exact = format!("{coarse} {}", aggregates_text(&columns, calls));
             columns = key_lineage.into_iter().chain(results).collect();
             (exact, coarse)
         }
@@ -559,7 +562,7 @@ fn derive_relation(plan: &Plan, inputs: &[Relation]) -> Relation {
                 "{key_lineage} {} {} {}",
                 list(order),
                 extended_frame.map_or_else(|| frame_text(*frame), |frame| frame.text(0)),
-                aggregates(&columns, calls)
+                aggregates_text(&columns, calls)
             );
             columns.extend(
                 calls

@@ -95,7 +95,8 @@ use crate::plan::sink::{ResultDestination, SinkPlan};
 use crate::plan::table::Metadata;
 use crate::plan::{Plan, Table, changelog};
 
-/// The uid of a larger plan derives from its digest, because its canonical text can be exponentially long.
+/// A plan with more nodes than this derives its uid from its digest, because its canonical text can be
+/// exponentially long.
 const MAX_CANONICAL_NODES: usize = 200;
 
 /// Properties of a job that the planner has derived.
@@ -196,7 +197,8 @@ pub(crate) fn plan_sinks(
     let planned = PlannedSinks { config_documents, bounded: builder.unbounded_tables.is_empty(), changelog };
     merging.mark(graph, late_rows);
     hash_joins.mark(graph, true);
-    // A process of an earlier release would read the slot that the table declares, so it must not share the job.
+    // Raise the plan version to keep processes of earlier releases from running the job. They would read the
+    // replication slot that the table declares, not the job's own.
     if config.features.has(Feature::ExclusiveSlots)
         && config.refresh_job.as_ref().is_some_and(RefreshJobSources::has_own_slot)
     {
@@ -337,7 +339,7 @@ pub(crate) struct Builder<'a> {
     graph: &'a mut JobGraph,
     config: &'a PhysicalConfig,
     ctx: &'a EvalContext,
-    /// Describes the whole graph, including the statements that were added to it before.
+    /// The planner's description of the whole graph, including the statements that were added to it earlier.
     plan_info: PlanInfo,
     pacing: PacingPlan,
     /// The number of consumers of each subplan, by digest.
@@ -351,7 +353,7 @@ pub(crate) struct Builder<'a> {
     shared: HashMap<String, (Port<RecordBatch>, usize, String)>,
     /// How often each uid has been derived, to distinguish identical operators.
     uids: HashMap<String, usize>,
-    /// The documents that CONFIG names.
+    /// The live configuration documents that `CONFIG` calls read.
     config_documents: BTreeSet<String>,
     /// The digests of the tables that are unbounded, or not known to be bounded.
     unbounded_tables: BTreeSet<String>,
@@ -380,11 +382,13 @@ pub(crate) struct Builder<'a> {
     in_lists: Vec<pushdown::InListPredicate>,
     /// The row limit to push down into the next scan.
     limit: Option<u64>,
-    /// See [`deferred_errors::nodes_with_visible_history`].
+    /// The digests of the nodes that must not withhold rows. See
+    /// [`deferred_errors::nodes_with_visible_history`].
     visible_history: BTreeSet<String>,
     /// The rank limit to push down into the next operator.
     rank_limit: Option<rank_limit::RankLimit>,
-    /// See [`coalesce::amplified_aggregations`].
+    /// The digests of the aggregations that emit one net change per batch. See
+    /// [`coalesce::amplified_aggregations`].
     amplified_aggregations: BTreeSet<String>,
     demands: demand::Demands,
     /// The digests of the nodes whose state must not expire.
@@ -500,7 +504,8 @@ impl Builder<'_> {
         compile(expr, self.ctx).map_err(|e| SqlError::new(ErrorKind::Validation, e.to_string()))
     }
 
-    /// Compiles the condition of a join, which gathers only the columns that it reads.
+    /// Compiles a join condition together with the list of columns that it reads, so that the join gathers
+    /// only those.
     fn compile_condition(&self, condition: &ScalarExpr) -> Result<ExprRef, SqlError> {
         Ok(Arc::new(ExprWithColumns { expr: self.compile(condition)?, columns: condition.columns() }))
     }

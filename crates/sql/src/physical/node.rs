@@ -16,7 +16,7 @@ use crate::operators::deferred_errors::ErrorTimeout;
 /// An operator that can be added to a chain.
 pub(crate) struct BatchNode {
     node: OperatorNode<RecordBatch, RecordBatch>,
-    /// `None` for a connector's operator.
+    /// The factory of a SQL operator, or `None` for a connector's operator.
     make: Option<SqlOperatorFactory>,
 }
 
@@ -46,7 +46,8 @@ impl BatchNode {
         Self { node, make: Some(make) }
     }
 
-    /// Whether it is a SQL operator that retains rows between batches. This creates an instance.
+    /// Whether this is a SQL operator that retains rows between batches. The check creates an instance of the
+    /// operator.
     pub(super) fn retains_rows(&self) -> bool {
         self.make.as_ref().is_some_and(|make| !matches!(make().footprint(), Footprint::Stateless))
     }
@@ -56,7 +57,7 @@ impl BatchNode {
         Self { node: sink::node(uid, name, connector), make: None }
     }
 
-    /// The writers of a connector whose sink only commits.
+    /// The writer operator of a connector that writes and commits in separate operators.
     pub(super) fn sink_writers(
         uid: String,
         name: String,

@@ -174,7 +174,8 @@ impl Builder<'_> {
                 let node = self.node(plan, "TemporalFilter", move || {
                     Box::new(TemporalFilter::new(&columns, column, operator, bound.clone()))
                 });
-                // It must not be chained: only a task's first operator can delay the end of the input.
+                // The filter must not be chained: only a task's first operator can delay the end of the
+                // input.
                 Ok(match self.config.parallelism {
                     1 => self.gather(stream, node),
                     _ => self.distribute(plan, vec![stream], node),
@@ -446,7 +447,7 @@ impl Builder<'_> {
     }
 }
 
-/// The error for a Calc on updating input that reads the watermark, or else the live configuration.
+/// The error for a Calc on updating input that calls CURRENT_WATERMARK (if `watermark` is set) or CONFIG.
 fn updating_input_error(plan: &Plan, watermark: bool) -> SqlError {
     let what = match watermark {
         true => "CURRENT_WATERMARK is not allowed on updating input",

@@ -17,7 +17,8 @@ use crate::plan::describe::describe;
 use crate::plan::spec::{AggregateCall, AggregateFunction as F, Bound, ExtendedFrame, Frame, SortKey};
 use crate::plan::{Node, Plan, changelog, fields};
 
-/// The sort key of a window whose results depend only on earlier rows, or Flink's reason for rejecting another.
+/// The sort key of a window whose results depend only on earlier rows. For any other window, returns Flink's
+/// error message.
 fn running_order(order: &[SortKey], frame: Frame, calls: &[AggregateCall]) -> Result<SortKey, String> {
     let needs_later_rows =
         |call: &&AggregateCall| matches!(call.function, F::Lead | F::Ntile | F::PercentRank | F::CumeDist);
@@ -33,12 +34,13 @@ fn running_order(order: &[SortKey], frame: Frame, calls: &[AggregateCall]) -> Re
     }
 }
 
-/// The sort key of a window that is no time window, and whose results can be updated incrementally.
+/// The sort key of a window that is not ordered by time, if its results can be updated incrementally.
 fn incremental_order(order: &[SortKey], frame: Frame, calls: &[AggregateCall]) -> Option<SortKey> {
     if frame.start == Bound::Unbounded { running_order(order, frame, calls).ok() } else { None }
 }
 
-/// Whether running aggregates give the standard results of a window. They do not for the ranks and the LAG of ties.
+/// Whether running aggregates give the results that standard SQL requires for this window. They do not for
+/// the ranks and the LAG of tied rows.
 fn is_standard_when_running(frame: Frame, calls: &[AggregateCall]) -> bool {
     let differs = |call: &AggregateCall| {
         matches!(
@@ -98,7 +100,7 @@ impl Builder<'_> {
 
         let is_running =
             incremental_order(order, frame, calls).is_some() || is_standard_when_running(frame, calls);
-        // Descending orders usually receive their new rows at the start.
+        // With a descending order, new rows usually sort first, so they are not appended.
         let is_appended = is_running && order.first().is_some_and(|key| !key.descending);
         if !is_appended && last_rank.is_none() && !has_bounded_reach(frame, calls) {
             self.config.warnings.add(format!(

@@ -17,10 +17,10 @@ use crate::plan::features::Feature;
 use crate::plan::sink::SinkPlan;
 use crate::plan::{Node, Plan, Table, fields};
 
-/// The largest slice for a lookup or a sink, whose calls have a high fixed cost.
+/// The maximum rows per slice for a paced lookup or sink, whose calls have a high fixed cost.
 const MAX_REQUEST_ROWS: usize = 4096;
 
-/// The smallest slice for an operator that nets the changes within a batch.
+/// The minimum rows per slice for a paced operator that cancels opposite changes within a batch.
 const MIN_NETTED_ROWS: usize = 32;
 
 fn calls_udf(expr: &ScalarExpr) -> bool {
@@ -31,13 +31,13 @@ fn connector(table: &Table) -> &str {
     table.options.get("connector").map_or("", String::as_str)
 }
 
-/// Whether a lookup or a write waits for a server that works on each row.
+/// Whether lookups in the table, or writes to it, wait for an external server that processes each row.
 fn is_remote(table: &Table) -> bool {
     table.jar.is_some()
         || ["jdbc", "elasticsearch", "opensearch"].iter().any(|name| connector(table).starts_with(name))
 }
 
-fn scans(plan: &Plan, predicate: fn(&Table) -> bool) -> bool {
+fn scans_any(plan: &Plan, predicate: fn(&Table) -> bool) -> bool {
     super::sort::tables(plan).into_iter().any(predicate)
 }
 
@@ -71,7 +71,7 @@ impl Builder<'_> {
             (Node::Predict { .. }, "MLPredict") => true,
             (Node::LookupJoin { table, condition, .. }, "LookupJoin") => {
                 operator.max_rows = MAX_REQUEST_ROWS;
-                scans(table, is_remote) || condition.iter().any(calls_udf)
+                scans_any(table, is_remote) || condition.iter().any(calls_udf)
             }
             (Node::Join { condition, .. }, "Join") => condition.iter().any(calls_udf),
             (Node::MultiJoin { .. }, "MultiJoin") => false,
@@ -135,7 +135,7 @@ impl Builder<'_> {
         pacing.settings = self.config.pacing;
         pacing.requires_alignment |= !self.config.features.has(Feature::UnalignedCheckpoints)
             || self.config.resnapshot
-            || plans.any(|plan| scans(plan, aligns_transactions));
+            || plans.any(|plan| scans_any(plan, aligns_transactions));
 
         let uids = self.graph.vertices.iter().flat_map(|vertex| &vertex.operators);
         pacing.planned.extend(uids.filter(|uid| !self.existing_uids.contains(*uid)).cloned());

@@ -13,7 +13,7 @@ use crate::plan::{Node, Plan};
 /// An upper bound of the ranks that pass a filter.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum RankLimit {
-    /// An integer column, for a Top-N without a last rank.
+    /// The bound is this integer column, for a Top-N without a constant limit.
     Column(usize),
     /// A constant, for `RANK` or `DENSE_RANK` as an OVER aggregation.
     Constant(u64),

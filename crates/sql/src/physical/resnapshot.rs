@@ -18,7 +18,7 @@ use crate::error::SqlError;
 use crate::plan::Table;
 use crate::plan::sink::SinkPlan;
 
-/// The options that select a sink's rows in the external system. Two SQL tables may have the same ones.
+/// The options that identify a sink's target in the external system. Two SQL tables may have the same target.
 const TARGET_OPTIONS: [&str; 14] = [
     "url",
     "table-name",
@@ -36,7 +36,8 @@ const TARGET_OPTIONS: [&str; 14] = [
     "path",
 ];
 
-/// Whether a snapshot reproduces all rows of the table. That excludes the history in an append-only changelog.
+/// Whether a CDC snapshot reproduces all rows of the table. It does not for a table that exposes its changes
+/// as append-only rows, whose history would be lost.
 fn is_snapshotted(table: &Table) -> bool {
     table.jar.is_none() && table.is_changelog() && takes_snapshot(&table.options)
 }

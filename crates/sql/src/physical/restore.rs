@@ -20,8 +20,8 @@ const UNCHECKPOINTED_OPERATORS: &[&str] =
 /// The operators that the planner adds to a query in order to complete or correct its retractions.
 const RETRACTION_OPERATORS: &[&str] = &["ChangelogNormalize", "ExactRetractions"];
 
-/// The description to which the planning of a statement adds. A graph of several statements has the oldest of their
-/// versions.
+/// The plan description with which the planning of a statement starts. A graph of several statements has the
+/// oldest of their plan versions.
 pub(super) fn initial_plan_info(graph: &JobGraph, config: &PhysicalConfig) -> PlanInfo {
     let mut info = graph.plan_info().cloned().unwrap_or_default();
     if config.plan_record.version <= info.record.version {
@@ -34,7 +34,7 @@ pub(super) fn initial_plan_info(graph: &JobGraph, config: &PhysicalConfig) -> Pl
 }
 
 impl Builder<'_> {
-    /// Attaches the description to the finished graph.
+    /// Attaches the plan description to the finished graph.
     pub(super) fn describe_plan(&mut self, sinks: &[SinkPlan]) {
         let mut info = std::mem::take(&mut self.plan_info);
         info.sinks.extend(sinks.iter().map(|sink| meaning::sink_id(&sink.table)));
@@ -88,7 +88,8 @@ impl Builder<'_> {
         self.declare_narrower_materializers(uid, sink, on_conflict, primary_key);
         self.plan_info.sink_state.insert(uid.to_owned(), meaning::sink_id(&sink.table));
 
-        // Without deletes in its input, an empty materializer only misses conflicts with earlier rows.
+        // With insert-only input, the materializer may start without state: it then only misses conflicts
+        // with earlier rows.
         let consumer =
             if is_changelog(&sink.plan) { ChangelogConsumer::Implicit } else { ChangelogConsumer::Explicit };
         self.plan_info.changelog_consumers.insert(uid.to_owned(), consumer);

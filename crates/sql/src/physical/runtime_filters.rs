@@ -17,15 +17,15 @@ use crate::plan::features::Feature;
 use crate::plan::spec::{JoinKind, JoinSide};
 use crate::plan::{JoinAlgorithm, Node, Plan};
 
-/// A filter for the output of a plan node that has not been built yet.
+/// A runtime filter for the output of a plan node that has not been built yet.
 #[derive(Debug)]
 pub(super) struct PlannedFilter {
     column: usize,
     channel: Arc<KeyChannel>,
 }
 
-/// The input column of which `column` is a copy, if removing the input rows with some values in it removes the
-/// output rows with these values, and changes nothing else.
+/// The input and input column that `column` copies, if a filter on `column` can be pushed through the node
+/// without changing the result.
 fn source_column(plan: &Plan, column: usize) -> Option<(&Plan, usize)> {
     match &plan.node {
         Node::Calc { input, projection, .. } => match projection[column] {
@@ -46,7 +46,8 @@ fn source_column(plan: &Plan, column: usize) -> Option<(&Plan, usize)> {
 }
 
 impl Builder<'_> {
-    /// Plans a filter for each key of a hash join that has a useful place. Call it before the inputs are built.
+    /// Plans a runtime filter for each key of a hash join that can be filtered early enough to save work.
+    /// Call it before the inputs are built.
     pub(super) fn plan_runtime_filters(
         &mut self,
         spec: &HashJoinSpec,

@@ -68,7 +68,7 @@ fn reads_iceberg_table(plan: &Plan, name: &str) -> bool {
 }
 
 impl Builder<'_> {
-    /// Reports the ways in which the sink can end up with other rows than the query has.
+    /// Warns if the sink can lose rows, or retain deleted ones.
     fn report_risks(&mut self, sink: &SinkPlan, delivery: &Delivery) {
         let name = sink.table.name();
         let has_upsert_keys = self.config.features.has(Feature::UpsertKeys);
@@ -101,7 +101,7 @@ impl Builder<'_> {
         }
     }
 
-    /// The TTL of state that the planner adds to a query, to which no `STATE_TTL` hint can refer.
+    /// The TTL of the operators that the planner adds to a query. No `STATE_TTL` hint can refer to them.
     pub(super) fn added_state_ttl(&self) -> Duration {
         let ttl = self.config.ttl(None);
         if ttl.is_zero() && self.join_consumers.has_ttl_hints && !self.config.batch {
@@ -152,8 +152,8 @@ impl Builder<'_> {
         self.connect(vec![(stream, HashPartitioning(delivery.key.clone()))], node)
     }
 
-    /// Appends the operator that merges the halves of each update. The stream keeps its uid, from which the sink's
-    /// is derived.
+    /// Appends the operator that merges the old and the new row of each update into one upsert. The stream
+    /// keeps its uid, from which the sink's uid is derived.
     fn merge_updates(&mut self, sink: &SinkPlan, delivery: &Delivery, stream: Stream) -> Stream {
         let halves = match (projected_table(&sink.plan), delivery.materializer) {
             (Some(_), None) => UpdateHalves::Adjacent,
@@ -173,7 +173,7 @@ impl Builder<'_> {
     /// Appends the enforcer of the sink's constraints, if it has any.
     fn enforce_constraints(&mut self, sink: &SinkPlan, stream: Stream) -> Result<Stream, SqlError> {
         let SinkSettings { not_null, type_length, nested, .. } = self.config.sinks;
-        // The rows of a SELECT are shown as they are.
+        // A SELECT shows its rows unchanged, so type lengths and nested constraints are not enforced.
         let (type_length, nested) =
             if sink.collect.is_some() { Default::default() } else { (type_length, nested) };
         if (type_length, nested) == (TypeLengthEnforcer::TrimPad, NestedEnforcer::RowsAndCollections) {
@@ -242,7 +242,8 @@ impl Builder<'_> {
             self.write_materialized_table(&sink.table, &sink.plan, stream, delivery.materializer.is_some());
             return Ok(());
         }
-        // Changes that are out of order must not be delayed further.
+        // Updates are not merged if changes can arrive out of order, because merging would delay them
+        // further.
         if delivery.kind == SinkKind::Upsert
             && changelog::is_changelog(&sink.plan)
             && !delivery.may_lose_rows
@@ -302,7 +303,7 @@ impl Builder<'_> {
         let mut keys =
             sink.table.jar.as_ref().map_or_else(|| sink_keys(&descriptor), |jar| jar.sink_keys(&descriptor));
         if committer.is_none() && self.replaces_contents(sink) {
-            // One subtask replaces the contents.
+            // An empty key sends all rows to one subtask, which replaces the sink's contents.
             keys = Some(Vec::new());
         }
         let has_committer = committer.is_some() || first.committer.is_some();

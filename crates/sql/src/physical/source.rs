@@ -63,7 +63,8 @@ impl Builder<'_> {
         let request = ScanRequest { projection: read.clone(), filters, limit: self.limit.take() };
         let pushdown = if upserts { None } else { self.take_pushdown(plan, ignores_watermarks) };
 
-        // A connector JAR reads in one subtask. The order of a changelog's splits matters, so it is not spread.
+        // A connector JAR reads in one subtask, and its rows are then spread over all subtasks. A changelog
+        // is not spread, because the order of its splits matters.
         let parallelism = if table.jar.is_some() || self.reads_files_in_sequence(plan, table) {
             1
         } else {
@@ -137,7 +138,8 @@ impl Builder<'_> {
         self.normalize(plan, table, stream, (&read, columns.len()), keys)
     }
 
-    /// The fields that the consumers of a scan need, and their predicate if the scan `may_skip_rows`.
+    /// Takes the pushdown for a scan: the fields that its consumers need and, if `may_skip_rows`, their
+    /// predicate.
     fn take_pushdown(&mut self, scan: &Plan, may_skip_rows: bool) -> Option<Pushdown> {
         if !self.config.features.has(Feature::SourcePredicates) {
             return None;
@@ -150,7 +152,8 @@ impl Builder<'_> {
         Some(pushdown)
     }
 
-    /// Whether one subtask reads all files of the table. The changes of a row can be in any of them.
+    /// Whether a single subtask must read all files of the table, because the changes of one row can be in
+    /// any of them.
     fn reads_files_in_sequence(&mut self, scan: &Plan, table: &Table) -> bool {
         if table.connector() != "filesystem" || !table.is_changelog() {
             return false;
@@ -193,8 +196,8 @@ table.name()));
         has_duplicates
     }
 
-    /// The full changelog of a source of upserts or of duplicate events, with the first `width` of the columns
-    /// that were read.
+    /// Appends a ChangelogNormalize operator, which turns upserts or duplicate events into a full changelog.
+    /// The result has the first `width` of the columns in `read`.
     fn normalize(
         &mut self,
         plan: &Plan,
@@ -218,7 +221,8 @@ table.name()));
             let has_placeholders = table.resumes_without_old_rows();
             let has_early_writes = self.write_ahead.has_early_writes();
             move || -> Box<dyn SqlOperator> {
-                // A placeholder only serves to delete a row that was written before its checkpoint.
+                // The placeholders of a resumed snapshot only serve to delete rows that a sink wrote before
+                // their checkpoint completed. Without such a sink, they are skipped.
                 let normalize = Normalize::new(fields.clone(), keys.clone(), ttl)
                     .skipping_placeholders(has_placeholders && !has_early_writes());
                 Box::new(if deduplicates { normalize.deduplicating(ttl.is_zero()) } else { normalize })

@@ -38,7 +38,8 @@ pub(super) fn has_started_with_ttl(config: &PhysicalConfig) -> bool {
     config.plan_record.decisions.contains_key(CHAINS_DECISION)
 }
 
-/// This must be the last rewrite: another one could give the consumers of a fact different copies of it.
+/// Rewrites join chains as star joins. This must be the last rewrite: a later one could give the consumers of
+/// a fact input different copies of it.
 pub(super) fn rewrite_chains(sinks: &mut [SinkPlan], config: &PhysicalConfig) {
     if !config.features.has(Feature::StarJoins) || has_started_with_ttl(config) {
         return;
@@ -49,7 +50,8 @@ pub(super) fn rewrite_chains(sinks: &mut [SinkPlan], config: &PhysicalConfig) {
     star_join::rewrite(sinks.iter_mut().map(|sink| &mut sink.plan), &is_shared, config.retraction_analysis());
 }
 
-/// Whether a filter's condition is the test for a match of an inner join, which passes NULL.
+/// Whether a condition has the form `column IS NOT FALSE`, with which a star join tests for the match of an
+/// inner join. It accepts NULL.
 fn passes_null(condition: &ScalarExpr) -> bool {
     matches!(condition, ScalarExpr::Call { function: "IS NOT FALSE", args, .. }
         if matches!(args.as_slice(), [ScalarExpr::Column { .. }]))
@@ -70,7 +72,8 @@ impl Builder<'_> {
                     self.exempt_from_ttl.insert(digest(plan));
                 }
 
-                // The references, which are stored between the fact and the narrow joins, stay with the rows.
+                // The join columns that are stored between the fact input and the narrow joins must live as
+                // long as the rows.
                 let fact = digest(&inputs[0]);
                 let upstream =
                     std::iter::successors(Some(&*inputs[1]), |plan| plan.inputs().first().copied());
@@ -79,7 +82,8 @@ impl Builder<'_> {
         }
     }
 
-    /// The multi-way join whose only consumer is this sink, if that needs no joined column of a retraction.
+    /// The multi-way join whose only consumer is this sink, provided that the sink reads only fact columns of
+    /// a retraction.
     fn multi_join_retracted_by_key<'p>(&self, sink: &'p SinkPlan, delivery: &Delivery) -> Option<&'p Plan> {
         let is_keyed =
             matches!(delivery.kind, SinkKind::Upsert | SinkKind::Table) && !delivery.key.is_empty();
@@ -106,7 +110,7 @@ impl Builder<'_> {
         (reads_only_fact && self.is_used_once(&digest(plan))).then_some(plan)
     }
 
-    /// The TTL of a node's state.
+    /// Returns `ttl`, or zero if the node's state must not expire.
     pub(super) fn ttl_unless_exempt(&self, plan: &Plan, ttl: Duration) -> Duration {
         if self.exempt_from_ttl.contains(&digest(plan)) { Duration::ZERO } else { ttl }
     }

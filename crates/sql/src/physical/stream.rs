@@ -134,8 +134,8 @@ impl Builder<'_> {
         Stream { head: ChainHead::Operator { inputs, node }, rest: vec![], parallelism: 1, uid }
     }
 
-    /// Merges all inputs into one operator, in arrival order. With `changes`, a retraction must follow its
-    /// row, so the output of one subtask is not spread over several.
+    /// Merges all inputs into one operator, in arrival order. If they are changelogs (`changes`), a
+    /// retraction must stay in order with its row, so the output of one subtask is not spread over several.
     pub(crate) fn merge(&mut self, mut inputs: Vec<Stream>, node: BatchNode, changes: bool) -> Stream {
         if inputs.len() == 1
             && let Some(only) = inputs.pop()

@@ -20,11 +20,11 @@ use crate::plan::versions::rows_of_versions;
 use crate::plan::{Column, Node, Plan, changelog, fields};
 
 /// The scanned column that an output column copies. Returns `None` for a computed column.
-fn read_column(plan: &Plan, column: usize) -> Option<usize> {
+fn scanned_column(plan: &Plan, column: usize) -> Option<usize> {
     match &plan.node {
         Node::Scan { .. } => Some(column),
         Node::Calc { input, projection, .. } => match projection.get(column)? {
-            ScalarExpr::Column { index, .. } => read_column(input, *index),
+            ScalarExpr::Column { index, .. } => scanned_column(input, *index),
             _ => None,
         },
         _ => None,
@@ -68,7 +68,8 @@ impl Builder<'_> {
             last_rows: last_by.is_some(),
         };
 
-        // In an inner join, only the old row of an update may have a match.
+        // In an inner join, the old row of an update may have a match while the new row has none, so the old
+        // row is needed.
         let need_before = need_before || *kind == JoinKind::Inner;
         let streams = vec![self.build(left, need_before)?, self.build(&rows, false)?];
         let ttl = self.config.ttl(None);
@@ -120,13 +121,13 @@ impl Builder<'_> {
         let asks_by: Option<Vec<usize>> = join
             .right_keys
             .iter()
-            .map(|key| if *key < table.schema.len() { read_column(table, *key) } else { None })
+            .map(|key| if *key < table.schema.len() { scanned_column(table, *key) } else { None })
             .collect();
         let source = self.lookup_source(table, asks_by.as_deref(), &mut calcs)?;
         calcs.extend(self.key_projection(&keyed, 1, table, true)?);
         let spec = LookupJoinSpec { join, table: source, calcs, asks_by };
 
-        // Only one half of an update may find a match, so the old row is always needed.
+        // The old and the new row of an update need not both find a match, so the old row is always needed.
         let stream = self.join_input(&keyed, 0, input, changelog::is_changelog(input))?;
         let node = self.node(plan, "LookupJoin", move || Box::new(LookupJoin::new(spec.clone())));
         // The operator starts a new task, so that it can control when it receives input.

@@ -57,7 +57,7 @@ pub(super) fn materialize(
     apply(Policy::Remedy { allows_updates: false })
 }
 
-/// What happens to an operator that waits for the watermark of a lost attribute.
+/// How to treat an operator that waits for the watermark of a lost time attribute.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Policy {
     Reject,
@@ -157,8 +157,8 @@ impl TimeTracker<'_> {
         }
     }
 
-    /// Holds back the watermarks of the bounded inputs of a regular join, if a time attribute stays valid as a
-    /// result. Returns for each column of the join whether it does.
+    /// Holds back the watermarks of the bounded inputs of a regular join, if a time attribute stays valid as
+    /// a result. Returns, for each column of the join, whether its time attribute is preserved that way.
     fn hold_watermarks(&self, plan: &mut Plan) -> Result<Vec<bool>, SqlError> {
         let mut is_held = vec![false; plan.schema.len()];
         let (Node::Join { left, right, kind, .. }, Policy::Remedy { .. }) = (&mut plan.node, self.policy)
@@ -197,7 +197,7 @@ impl TimeTracker<'_> {
     fn apply_remedy(&self, plan: &mut Plan, is_lost: &dyn Fn(usize) -> bool) -> Result<bool, SqlError> {
         let Policy::Remedy { allows_updates } = self.policy else { return Err(lost_time_error()) };
 
-        // Flink, too, updates the results of such a deduplication.
+        // Flink also emits updates for such a deduplication.
         let may_update = allows_updates || matches!(plan.node, Node::Deduplicate { .. });
         if may_update && let Some(updating) = updating_form(plan) {
             *plan = updating;
@@ -205,7 +205,8 @@ impl TimeTracker<'_> {
         }
 
         let may_drop_rows = match &plan.node {
-            // It only assigns windows, and leaves the waiting to its consumer.
+            // A window table function only assigns windows. Its consumer is the one that waits for the
+            // watermark.
             Node::WindowTvf { window, .. }
                 if !matches!(window.kind, WindowKind::Session { .. })
                     && (allows_updates || window.is_group_window) =>

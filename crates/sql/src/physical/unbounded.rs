@@ -20,15 +20,16 @@ use crate::plan::{Plan, changelog, fields};
 /// `table.optimizer.agg-phase-strategy`: whether an aggregation has a local phase before its shuffle.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum AggregatePhases {
-    /// It has one where possible, which is bypassed while it removes few rows.
+    /// A local phase is added where possible, and bypassed at run time while it removes few rows.
     Auto,
     One,
-    /// It has one where possible, which is never bypassed.
+    /// A local phase is added where possible, and never bypassed.
     Two,
 }
 
 impl Builder<'_> {
-    /// The calls of an operator, with the origins that identify their state and select its layout.
+    /// Copies an operator's aggregate calls, and sets the `origin` of each, which identifies its state and
+    /// selects the state's layout.
     pub(super) fn aggregate_calls(&self, input: &Plan, calls: &[AggregateCall]) -> Vec<AggregateCall> {
         let mut calls = meaning::with_origins(input, calls);
         if self.config.features.has(Feature::ExactFloatSums) {
@@ -58,11 +59,12 @@ impl Builder<'_> {
             output_changelog: changelog::is_changelog(plan),
         };
         let ttl = self.config.ttl(ttl);
-        let demand = self.lowered_demand(plan, &spec);
+        let demand = self.mini_batch_demand(plan, &spec);
         let mini_batch = self.config.mini_batch == Some(true)
             || demand.is_some()
             || self.amplified_aggregations.contains(&digest(plan));
-        // In a replay, the rows of a batch may cancel although the failed attempt wrote a result between them.
+        // In a replay, the changes within a batch may cancel out although the failed attempt wrote an
+        // intermediate result. The unchanged result must then overwrite it.
         let emits_unchanged = demand == Some(Demand::RewrittenRows) && !calls.iter().all(is_monotonic);
         if mini_batch || calls.is_empty() {
             stream = self.aggregate_locally(plan, stream, &spec, false);
@@ -76,10 +78,11 @@ impl Builder<'_> {
     }
 
     /// The demand on an aggregation, if it is low enough to enable mini-batch automatically.
-    fn lowered_demand(&self, plan: &Plan, spec: &GroupAggregateSpec) -> Option<Demand> {
+    fn mini_batch_demand(&self, plan: &Plan, spec: &GroupAggregateSpec) -> Option<Demand> {
         let is_automatic =
             self.config.mini_batch.is_none() && self.config.features.has(Feature::AutomaticMiniBatch);
-        // A mini-batch applies its additions before its retractions.
+        // A mini-batch applies its additions before its retractions, which can change order-dependent
+        // results.
         let has_same_results = !spec.input_changelog || !spec.aggregates.iter().any(depends_on_order);
         if !is_automatic || !has_same_results || !spec.output_changelog {
             return None;
@@ -206,7 +209,8 @@ impl Builder<'_> {
     }
 }
 
-/// Whether further inserts never return a function's result to an earlier value.
+/// Whether inserts move the function's result in one direction only, so that it never returns to an earlier
+/// value.
 fn is_monotonic(call: &AggregateCall) -> bool {
     use AggregateFunction::{Count, FirstValue, Max, Min};
 

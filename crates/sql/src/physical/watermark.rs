@@ -105,9 +105,9 @@ impl WatermarkGenerator<RecordBatch> for Generator {
     ) -> OperatorResult<Option<Timestamp>> {
         let rows = batch.num_rows();
         let watermarks = evaluate(&self.expression, batch)?;
-        let watermarks = millis(&watermarks, rows)?;
+        let watermarks = to_millis(&watermarks, rows)?;
         if let Some(column) = &self.column {
-            let preceding = self.tracker.preceding(&watermarks, &self.reader_bounds);
+            let preceding = self.tracker.watermarks_before_rows(&watermarks, &self.reader_bounds);
             *batch = with_watermark_column(batch, column, preceding)?;
         }
 
@@ -121,7 +121,7 @@ impl WatermarkGenerator<RecordBatch> for Generator {
             return Ok(Some(self.tracker.watermark).filter(|watermark| *watermark > MIN_WATERMARK));
         }
         let times = self.time.as_ref().map(|time| evaluate(time, batch)).transpose()?;
-        let times = times.as_ref().map(|times| millis(times, rows)).transpose()?;
+        let times = times.as_ref().map(|times| to_millis(times, rows)).transpose()?;
         self.tracker.advance(&watermarks, times.as_deref(), cuts);
         Ok(Some(self.tracker.watermark).filter(|watermark| *watermark > MIN_WATERMARK))
     }
@@ -168,7 +168,7 @@ fn deletions_as_late(batch: &RecordBatch, column: usize) -> OperatorResult<Vec<i
 }
 
 /// Converts timestamps to milliseconds, one per row. NULL becomes the minimum.
-fn millis(array: &ArrayRef, rows: usize) -> OperatorResult<Cow<'_, [i64]>> {
+fn to_millis(array: &ArrayRef, rows: usize) -> OperatorResult<Cow<'_, [i64]>> {
     let (values, unit): (&[i64], i64) = match array.data_type() {
         ArrowType::Timestamp(TimeUnit::Millisecond, _) => {
             (array.as_primitive::<TimestampMillisecondType>().values(), 1)
@@ -185,7 +185,7 @@ fn millis(array: &ArrayRef, rows: usize) -> OperatorResult<Cow<'_, [i64]>> {
         return Ok(Cow::Borrowed(values));
     }
     let value = |row: usize| if array.is_null(row) { MIN_WATERMARK } else { values[row].div_euclid(unit) };
-    // The value of a constant stands for all rows.
+    // A constant expression yields a single value, which applies to all rows.
     Ok(if values.len() == rows { (0..rows).map(value).collect() } else { vec![value(0); rows].into() })
 }
 
@@ -198,7 +198,7 @@ struct WatermarkTracker {
 
 impl WatermarkTracker {
     /// The reader's watermark before each row of the next batch, given the watermark expression of each row.
-    fn preceding(&self, watermarks: &[i64], reader_bounds: &RangeInclusive<Timestamp>) -> Vec<Timestamp> {
+    fn watermarks_before_rows(&self, watermarks: &[i64], reader_bounds: &RangeInclusive<Timestamp>) -> Vec<Timestamp> {
         let mut watermark = self.watermark;
         let mut preceding = Vec::with_capacity(watermarks.len());
         for next in watermarks {
@@ -331,9 +331,9 @@ mod tests {
     }
 
     #[test]
-    fn a_watermark_that_ends_no_window_cuts_nothing() {
+    fn watermark_that_closes_no_window_does_not_cut_the_batch() {
         let minutes = EventTimeUse::Late { step_ms: 60, rows: LateRows::Reached };
-        // The first watermark of all may end any window.
+        // The very first watermark may close any window, so it always cuts the batch.
         assert_eq!(run(minutes, &[0, 30, 0, 50, 0, 68, 0, 69, 0, 72, 0], 100).0, [(2, 20), (10, 62)]);
     }
 

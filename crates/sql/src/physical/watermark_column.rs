@@ -54,7 +54,8 @@ impl WatermarkColumns {
     /// The rows before which a source with the watermark column must still cut its batches.
     pub(super) fn remaining_use(&self, table: &Table) -> EventTimeUse {
         match self.remaining_uses.get(&table_text(table)) {
-            // Stepwise watermarks lag the column, which would then have other values after a restore.
+            // Watermarks that are emitted only every few thousand rows would lag behind the column, which
+            // would then have different values after a restore.
             Some(EventTimeUse::Partners) => EventTimeUse::Late { step_ms: 1, rows: LateRows::Reached },
             Some(remaining) => *remaining,
             None => EventTimeUse::Shown,

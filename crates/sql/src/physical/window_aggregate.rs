@@ -65,7 +65,7 @@ impl Builder<'_> {
         };
         let may_split = self.config.parallelism > 1 && self.config.aggregate_phases != AggregatePhases::One;
         if is_sliced && may_split && !spec.changelog && clock.is_none() {
-            return Ok(self.two_phases(plan, stream, &spec));
+            return Ok(self.two_phase_window_aggregate(plan, stream, &spec));
         }
         let node = self.node(plan, "WindowAggregate", move || {
             let aggregate = WindowAggregate::new(spec.clone()).with_time_zone(time_zone.clone());
@@ -74,8 +74,8 @@ impl Builder<'_> {
         Ok(self.distribute(plan, vec![stream], node))
     }
 
-    /// Drops the rows of `input` whose time is NULL. In batch mode they are in no window; in a stream they
-    /// fail the job.
+    /// Drops the rows of `input` whose time is NULL. In batch mode such rows belong to no window, whereas in
+    /// streaming mode they fail the job.
     fn without_null_times(
         &mut self,
         plan: &Plan,
@@ -101,7 +101,7 @@ impl Builder<'_> {
 
     /// Pre-aggregates before the exchange. The global phase has the uid and the state of the one-phase
     /// aggregation, so a checkpoint can be restored at any parallelism.
-    fn two_phases(&mut self, plan: &Plan, stream: Stream, spec: &WindowAggregateSpec) -> Stream {
+    fn two_phase_window_aggregate(&mut self, plan: &Plan, stream: Stream, spec: &WindowAggregateSpec) -> Stream {
         let keys = LocalWindowAggregate::output_keys(spec);
         let local_spec = spec.clone();
         let local = self.node(plan, "LocalWindowAggregate", move || {

@@ -29,7 +29,7 @@ const MAX_SILENT_INTERVAL: Duration = Duration::from_secs(10);
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum WriteAheadMode {
     None,
-    /// If the query is not [replay-safe](crate::plan::replay).
+    /// Changes are buffered if the query is not [replay-safe](crate::plan::replay).
     Auto,
     Force,
 }
@@ -38,7 +38,7 @@ pub(crate) enum WriteAheadMode {
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct WriteAheadSettings {
     pub(crate) mode: WriteAheadMode,
-    /// `None` if the interval is not set. Zero disables checkpoints.
+    /// The checkpoint interval, or `None` if it is not set. Zero disables checkpoints.
     pub(crate) checkpoint_interval: Option<Duration>,
 }
 
@@ -124,7 +124,8 @@ impl Builder<'_> {
         }
     }
 
-    /// Describes the sink if it applies updates by key before their checkpoint completes.
+    /// The specification of a sink's write-ahead buffer, or `None` unless the sink applies updates by key
+    /// before their checkpoint completes.
     fn buffer_spec(&self, sink: &SinkPlan, has_committer: bool) -> Option<WriteAheadSpec> {
         let is_disabled = self.config.batch || self.config.write_ahead.mode == WriteAheadMode::None;
         if is_disabled || sink.collect.is_some() || !is_changelog(&sink.plan) {

@@ -80,7 +80,7 @@ impl<'a> TableAccess<'a> {
     }
 
     /// The scanned column that an output column copies.
-    fn scanned(&self, output: usize) -> Option<usize> {
+    fn scanned_column(&self, output: usize) -> Option<usize> {
         match self.projection.get(output)? {
             ScalarExpr::Column { index, .. } => Some(*index),
             _ => None,
@@ -91,11 +91,11 @@ impl<'a> TableAccess<'a> {
     /// `width` columns, or a constant.
     fn key_value(&self, key: usize, condition: &[ScalarExpr], width: usize) -> Option<ScalarExpr> {
         let joined = |conjunct: &ScalarExpr| {
-            // A key that can fail is evaluated only for some rows.
+            // The lookup evaluates the key for every probe row, so the key must not be able to fail.
             let [probe, table_column] =
                 lookup_keys(vec![conjunct.clone()], width)?.keys.map(|mut keys| keys.pop());
             let (probe, ScalarExpr::Column { index, .. }) = (probe?, table_column?) else { return None };
-            (self.scanned(index) == Some(key) && !probe.can_fail()).then_some(probe)
+            (self.scanned_column(index) == Some(key) && !probe.can_fail()).then_some(probe)
         };
         let constant = || {
             let mut lists = in_lists(self.filter?, self.columns).into_iter();
@@ -170,8 +170,8 @@ fn join_by_key(plan: &Plan, references: &mut usize) -> Option<Plan> {
     Some(calc_over(joined, filter, projection, plan.schema.clone()))
 }
 
-/// The distinct rows of a semi join's subquery, if no two of them can match the same row: the condition only
-/// equates columns, and covers all of the subquery's.
+/// Deduplicates the subquery of a semi join, if no two of its distinct rows can match the same row. That
+/// holds if the condition only equates columns, and covers all columns of the subquery.
 fn distinct_keys(probe: &Plan, condition: &[ScalarExpr]) -> Option<Plan> {
     let width = probe.schema.len();
     let compared = |conjunct: &ScalarExpr| {
@@ -216,7 +216,7 @@ fn key_join(
         && equalities(condition, width)
             .0
             .iter()
-            .all(|(_, table_column)| access.scanned(*table_column).is_some());
+            .all(|(_, table_column)| access.scanned_column(*table_column).is_some());
     let scanned =
         |key: &usize| if is_supported { access.columns.iter().position(|read| read == key) } else { None };
     let key: Vec<usize> = shape(access.table).key.iter().map(scanned).collect::<Option<_>>()?;
@@ -248,7 +248,7 @@ fn key_join(
         condition.iter().map(|conjunct| conjunct.remap_columns(&|at| positions[at])).collect();
     for (table_column, probe_key) in (marker..).zip(probe_keys) {
         let equal = call("=", vec![column(&schema, probe_key), column(&schema, table_column)]).ok()?;
-        // A comparison that needs a cast is not a key of the operator.
+        // The lookup operator cannot use a comparison that needs a cast as a key.
         if equalities(std::slice::from_ref(&equal), first_table_column).0.is_empty() {
             return None;
         }

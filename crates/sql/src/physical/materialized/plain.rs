@@ -18,7 +18,7 @@ use crate::plan::Table;
 /// The kind of the operator that holds a plain table's rows.
 pub(super) const OPERATOR: &str = "PlainTable";
 
-/// The rows of plain tables that only the session knows.
+/// The rows of plain tables that exist only in this session.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct SessionRows {
     pub(crate) local: Arc<LocalTables>,
@@ -27,7 +27,7 @@ pub(crate) struct SessionRows {
 }
 
 impl SessionRows {
-    /// Adapts the reader of a table, if that is a plain one.
+    /// Connects a reader to the session's local and uncommitted rows, if `table` is a plain table.
     pub(super) fn adapt(&self, reader: Reader, table: &Table, shape: &Shape) -> Result<Reader, SqlError> {
         let Some(storage) = table.storage() else { return Ok(reader) };
         let key = (table.path.clone(), storage);
@@ -44,7 +44,7 @@ impl SessionRows {
     }
 }
 
-/// Adds the one task of the job that holds a plain table's rows.
+/// Adds the single task that holds a plain table's rows to that table's job graph.
 pub(crate) fn plan_plain_table(
     table: &Table,
     graph: &mut JobGraph,

@@ -19,7 +19,7 @@ use crate::plan::{Node, Plan};
 /// A column's index, followed by the index of a field at each level of nesting.
 type FieldPath = Vec<usize>;
 
-/// What a consumer needs of a node's output.
+/// The rows and fields of a node's output that a consumer needs.
 struct Demand {
     predicate: Predicate,
     paths: BTreeSet<FieldPath>,
@@ -43,7 +43,7 @@ pub(in crate::physical) fn of_scans<'a>(
 
         if let Node::Scan { .. } = bottom.node {
             let everything = Demand::everything(top.schema.len());
-            let demand = calcs.into_iter().fold(everything, |demand, calc| demand.below(calc, zone));
+            let demand = calcs.into_iter().fold(everything, |demand, calc| demand.on_input_of(calc, zone));
             scans.entry(digest(bottom)).or_insert((bottom, Vec::new())).1.push(demand);
         } else if visited.insert(std::ptr::from_ref(bottom)) {
             pending.extend(bottom.inputs());
@@ -57,8 +57,8 @@ impl Demand {
         Self { predicate: Predicate::TRUE, paths: (0..column_count).map(|column| vec![column]).collect() }
     }
 
-    /// What a Calc needs of its input to meet this demand.
-    fn below(self, calc: &Plan, zone: Zone) -> Self {
+    /// Translates a demand on the output of a Calc into the demand on its input.
+    fn on_input_of(self, calc: &Plan, zone: Zone) -> Self {
         let Node::Calc { filter, projection, .. } = &calc.node else { return self };
         let forwarded = self.predicate.remap_columns(|column| match projection[column] {
             ScalarExpr::Column { index, .. } => Some(index),

@@ -66,13 +66,13 @@ impl Translator {
             ("IS NULL" | "IS NOT NULL", [operand]) if (function == "IS NULL") != truth => {
                 self.restrict(operand, Domain::NOT_NULL)
             }
-            // A cast can turn a value into NULL, so only a column's own NULLs are known.
+            // A cast can turn a value into NULL, so the test for NULL is pushed down only for a bare column.
             ("IS NULL" | "IS NOT NULL", [ScalarExpr::Column { index, .. }]) => {
                 Some(Predicate::column(*index, Domain::NULL))
             }
             ("IN", [operand, list @ ..]) => self.in_list(operand, list, truth),
             ("LIKE", [operand, ScalarExpr::Literal { value, .. }]) => {
-                self.restrict(operand, like(value, truth)?)
+                self.restrict(operand, like_domain(value, truth)?)
             }
             (_, [operand, ScalarExpr::Literal { value, .. }]) => {
                 self.comparison(function, operand, value, truth)
@@ -108,7 +108,8 @@ impl Translator {
         self.restrict(operand, if truth { domain } else { domain.complement() })
     }
 
-    /// A long IN list, whose values may be packed into one array. A short one is bound as an OR.
+    /// Translates a long IN list, whose values may be packed into one array. The binder turns a short list
+    /// into an OR.
     fn in_list(&self, operand: &ScalarExpr, list: &[ScalarExpr], truth: bool) -> Option<Predicate> {
         let mut members = Vec::new();
         for element in list {
@@ -151,7 +152,7 @@ impl Translator {
                     _ => integer_width(from).map(|_| 0)?,
                 };
                 let factor = 10i128.checked_pow(scale.checked_sub(from_scale)?.into())?;
-                let first_reaching = |value| Some(ceiling(value, factor));
+                let first_reaching = |value| Some(div_ceil(value, factor));
                 domain.map_ranges(first_reaching, first_reaching)
             }
             (_, TypeKind::Date | TypeKind::Timestamp(_) | TypeKind::TimestampLtz(_)) => {
@@ -172,8 +173,8 @@ impl Translator {
         let first_reaching = |value: i128, margin: i128| {
             // A time outside the target's range may be compared as the end of that range.
             let value = i64::try_from(value).ok().filter(|value| (i64::MIN + 2..i64::MAX).contains(value))?;
-            let nanos = ceiling(i128::from(value) * target.unit_nanos, target.step_nanos) * target.step_nanos;
-            Some(ceiling(nanos + margin, source.unit_nanos))
+            let nanos = div_ceil(i128::from(value) * target.unit_nanos, target.step_nanos) * target.step_nanos;
+            Some(div_ceil(nanos + margin, source.unit_nanos))
         };
         domain.map_ranges(|start| first_reaching(start, -margin), |end| first_reaching(end, margin))
     }
@@ -205,7 +206,7 @@ impl TimeScale {
 }
 
 /// Divides by a positive number, and rounds up.
-fn ceiling(value: i128, divisor: i128) -> i128 {
+fn div_ceil(value: i128, divisor: i128) -> i128 {
     value.div_euclid(divisor) + i128::from(value.rem_euclid(divisor) != 0)
 }
 
@@ -229,7 +230,7 @@ fn mirrored(function: &str) -> &str {
 }
 
 /// A superset of the strings for which `LIKE pattern` has the value `truth`.
-fn like(pattern: &ArrayRef, truth: bool) -> Option<Domain> {
+fn like_domain(pattern: &ArrayRef, truth: bool) -> Option<Domain> {
     if pattern.is_null(0) {
         return None;
     }
