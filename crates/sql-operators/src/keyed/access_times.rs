@@ -39,7 +39,8 @@ fn spill_keys(keys: &[ArrayRef], rows: usize, max_parallelism: u16) -> OperatorR
     Ok(hashes)
 }
 
-/// Captures the access times of all keys, in memory and spilled, or of those that changed after turn `since`.
+/// Captures the access times of all keys, in memory and spilled. With `since`, it captures only the keys that
+/// changed after that [turn](super::incremental).
 pub(super) fn capture(
     tiers: &TieredState<impl KeyedLogic>,
     since: Option<u32>,
@@ -133,7 +134,7 @@ impl Encoder {
 
 /// The access times in one slice of a checkpoint.
 pub(super) struct AccessTimes {
-    /// By TTL, then by spill key.
+    /// For each TTL, the access time by spill key.
     times: Vec<hashbrown::HashMap<u64, Timestamp, foldhash::fast::RandomState>>,
     max_parallelism: u16,
 }
@@ -169,7 +170,8 @@ impl AccessTimes {
         Ok(read)
     }
 
-    /// Reads the access times of a checkpoint's base and of all its deltas, of which the latest applies.
+    /// Reads the access times of a checkpoint's base and of all its deltas. A later delta overrides earlier
+    /// times.
     pub(super) fn read_with_deltas(
         tiers: &TieredState<impl KeyedLogic>,
         restored: &RestoredState,
@@ -183,7 +185,7 @@ impl AccessTimes {
         Ok(all)
     }
 
-    /// Sets the access times of the `keys` of restored rows of a state. `ids` are the ids of these keys.
+    /// Sets the access times of keys whose rows were restored into `state`. `ids` are the ids of the `keys`.
     pub(super) fn apply(
         &self,
         ttls: &mut Ttls,

@@ -17,15 +17,14 @@ use streamkeeper_dataflow::time::Timestamp;
 
 use crate::keys::hash_columns;
 
-/// Smaller state is quick enough to restore eagerly.
+/// State below this size is restored eagerly, which is quick enough.
 const MIN_LAZY_RESTORE_BYTES: u64 = 32 << 20;
 
 /// Maximum number of slices, regardless of the number of key groups. Extracting a slice has to inspect every
 /// part of the state.
 const MAX_SLICES: usize = 128;
 
-/// Between two background slices, row processing gets this fraction (1/n) of the time that the first of them
-/// took.
+/// After each background slice, row processing gets this fraction (1/n) of the time that the slice took.
 const PROCESSING_TIME_DIVISOR: u32 = 8;
 
 pub(super) struct LazyRestore {

@@ -15,7 +15,7 @@ use streamkeeper_dataflow::time::Timestamp;
 /// time to read a backlog with few keys would otherwise be quadratic.
 pub(crate) const MAX_SPILLED_PENDING_ROWS: usize = 256;
 
-/// A row is inserted into the queue if at most this many rows there are later.
+/// A row is inserted into the queue only if that shifts at most this many later rows.
 const MAX_SHIFTED_ROWS: usize = 32;
 
 /// A row's time, and a sequence number that orders equal times by arrival.
@@ -80,7 +80,8 @@ impl<T: Copy> PendingRows<T> {
         }
     }
 
-    /// Replaces `rows` by those of the earliest time, and returns that time, unless it is after `now`.
+    /// Pops all rows with the earliest time into `rows`, replacing its contents, and returns that time.
+    /// Returns `None` if no row is due by `now`.
     pub(crate) fn pop_due(&mut self, now: Timestamp, rows: &mut Vec<(u32, T)>) -> Option<Timestamp> {
         let Some(time) = self.first_time().filter(|time| *time <= now) else {
             self.shrink();
@@ -124,10 +125,10 @@ impl<T: Copy> PendingRows<T> {
 
     /// All rows with their keys, by time and then by arrival.
     pub(crate) fn iter(&self) -> impl Iterator<Item = (u32, T)> {
-        self.timed().map(|(_, row)| row)
+        self.iter_with_times().map(|(_, row)| row)
     }
 
-    fn timed(&self) -> impl Iterator<Item = (Timestamp, (u32, T))> {
+    fn iter_with_times(&self) -> impl Iterator<Item = (Timestamp, (u32, T))> {
         let mut queue = self.queue.iter().copied().peekable();
         let mut stragglers = self.stragglers.iter().map(|(order, row)| (*order, *row)).peekable();
         std::iter::from_fn(move || {
@@ -150,7 +151,7 @@ impl<T: Copy> PendingRows<T> {
         }
         let index = self.by_key.get_or_init(|| {
             let entry = |(position, (time, (key, row)))| PendingRow { key, position, time, row };
-            let mut index: Vec<_> = (0..).zip(self.timed()).map(entry).collect();
+            let mut index: Vec<_> = (0..).zip(self.iter_with_times()).map(entry).collect();
             index.sort_unstable_by_key(|entry| (entry.key, entry.position));
             index
         });
@@ -190,7 +191,7 @@ impl<T: Copy> PendingRows<T> {
         self.stragglers.retain(|_, (key, row)| should_retain(key, *row));
     }
 
-    /// The memory for this many keys, with the entries of the rows. Tree nodes may be half full.
+    /// The memory usage in bytes with room for `keys` keys. It assumes that B-tree nodes are half full.
     pub(crate) fn bytes(&self, keys: usize) -> usize {
         let entries = self.queue.capacity() + 2 * self.stragglers.len();
         vector_bytes(&self.counts, keys) + entries * size_of::<(RowOrder, (u32, T))>()
@@ -238,7 +239,7 @@ mod tests {
                 prop_assert_eq!(pending.first_time(), expected.first().map(|(time, _)| *time));
                 prop_assert_eq!(pending.count(key), expected.iter().filter(|(_, row)| row.0 == key).count());
             }
-            prop_assert_eq!(pending.timed().collect::<Vec<_>>(), expected);
+            prop_assert_eq!(pending.iter_with_times().collect::<Vec<_>>(), expected);
         }
     }
 }

@@ -25,7 +25,7 @@ use crate::keys::{NO_GROUP, key_columns};
 
 const SWEEPS_PER_TTL: i64 = 4;
 
-/// An entry outlives its TTL by at most one of these steps.
+/// The number of steps in which the cutoff advances per TTL. An entry outlives its TTL by at most one step.
 const CUTOFF_STEPS_PER_TTL: i64 = 8;
 
 /// The TTLs of an operator: either one for all its states, or one for each state.
@@ -38,11 +38,11 @@ pub(super) struct Ttls {
 
 /// One TTL, and the access time of each key in memory.
 struct Ttl {
-    /// 0: state never expires.
+    /// The TTL in milliseconds. With 0, state never expires.
     millis: i64,
     /// The access time of each key, indexed by key id.
     accessed: Vec<Timestamp>,
-    /// The access time of ids that have not been written yet.
+    /// When the subtask was opened. This is the access time of the keys that have not been written yet.
     opened: Timestamp,
     next_sweep: Timestamp,
     /// Entries that were written before this time have expired. `None`: entries have no write times.
@@ -81,7 +81,8 @@ impl Ttl {
         }
     }
 
-    /// Drops the expired entries of those `ids` that were not scanned since the cutoff advanced.
+    /// Drops the expired entries of the keys `ids`. Skips the keys that were already scanned since the cutoff
+    /// advanced.
     fn expire_entries(
         &mut self,
         index: usize,
@@ -109,7 +110,8 @@ impl Ttl {
         state.expire_entries(index, &unscanned, cutoff, out)
     }
 
-    /// Drops the expired state of those `ids`. `index` is the position of this TTL. An id may be repeated.
+    /// Drops the state of the expired keys among `ids`, which may contain duplicates. `index` is the position
+    /// of this TTL.
     fn expire(&mut self, index: usize, state: &mut impl KeyedLogic, ids: &[u32], now: Timestamp) {
         let mut expired = Vec::new();
         for &id in ids {
@@ -146,7 +148,7 @@ impl Ttls {
         self.ttls.iter().any(Ttl::is_enabled)
     }
 
-    /// The position and the milliseconds of each TTL that is enabled.
+    /// The index and the length in milliseconds of each enabled TTL.
     pub(super) fn enabled(&self) -> impl Iterator<Item = (usize, i64)> {
         self.ttls
             .iter()
@@ -155,7 +157,7 @@ impl Ttls {
             .map(|(index, ttl)| (index, ttl.millis))
     }
 
-    /// The position of the TTL that applies to a state, if that is enabled.
+    /// The index of the TTL that applies to a state, or `None` if that TTL is disabled.
     pub(super) fn index_of(&self, state: usize) -> Option<usize> {
         let index = state.min(self.ttls.len().checked_sub(1)?);
         self.ttls[index].is_enabled().then_some(index)
@@ -203,7 +205,7 @@ impl Ttls {
         self.ttls[index].accessed(id)
     }
 
-    /// When a state of a key expires, unless it is written before.
+    /// When `state` expires for the key `id`, unless a write renews it.
     pub(super) fn expiry(&self, state: usize, id: u32) -> Timestamp {
         self.index_of(state).map_or(Timestamp::MAX, |index| self.ttls[index].expiry(id))
     }
@@ -215,7 +217,8 @@ impl Ttls {
         if expiry < Timestamp::MAX && operator.has_pending_rows(id) { Timestamp::MAX } else { expiry }
     }
 
-    /// The inverse of [`Ttls::expiry`], for keys that return to memory.
+    /// Sets the access times of reloaded keys from their expiry times. This is the inverse of
+    /// [`Ttls::expiry`].
     pub(super) fn set_expiries(&mut self, state: usize, keys: impl Iterator<Item = (u32, Timestamp)>) {
         let Some(index) = self.index_of(state) else { return };
         let ttl = &mut self.ttls[index];
@@ -239,7 +242,7 @@ impl Ttls {
         let mut ids = Vec::new();
         let mut key_count_at_lookup = None;
         for (index, ttl) in self.ttls.iter_mut().enumerate().filter(|(_, ttl)| ttl.is_enabled()) {
-            // The previous TTL may have removed keys, whose ids are then invalid.
+            // Look the keys up again if the previous TTL removed any, because their ids are then invalid.
             if key_count_at_lookup.replace(state.table().len()) != Some(state.table().len()) {
                 state.table().lookup(&keys, batch.num_rows(), &mut ids)?;
             }

@@ -26,7 +26,8 @@ use super::script::{Script, Step};
 const AVERAGE_PAGE_BYTES: u64 = 256;
 const MAX_PAGE_BYTES: usize = 2048;
 
-/// A cut depends on this many entries, so that a column with few distinct values is cut too.
+/// The size of the rolling hash's window. It spans several entries, so that a column with few distinct values
+/// gets page boundaries too.
 const WINDOW_ENTRIES: u32 = 8;
 
 /// The number of entries that are encoded at a time.
@@ -42,7 +43,7 @@ struct Page {
 /// The pages of one version of a sequence.
 pub(super) struct Pages {
     pages: Box<[Page]>,
-    /// The number of each entry. Empty if all are zero.
+    /// Each entry's value in the [number column](super::sequences::number_column). Empty if all are zero.
     numbers: Box<[i32]>,
 }
 
@@ -179,7 +180,7 @@ impl Pager {
     }
 }
 
-/// The columns of a sequence, without that of its numbers.
+/// The columns of a sequence, except its number column.
 fn values(sequence: &[ArrayRef], number_column: Option<usize>) -> impl Iterator<Item = &ArrayRef> {
     sequence.iter().enumerate().filter(move |(at, _)| Some(*at) != number_column).map(|(_, column)| column)
 }

@@ -7,7 +7,7 @@ use streamkeeper_dataflow::OperatorResult;
 
 use super::corrupt;
 
-/// The start of a step that inserts.
+/// The value in a step's encoded `start` field that marks it as an insert.
 const INSERT: u32 = u32::MAX;
 
 /// Appends entries to the new version of a sequence.
@@ -16,7 +16,7 @@ pub(super) enum Step {
     /// Copies a range of the previous version, and adds `shift` to its
     /// [numbers](super::sequences::number_column).
     Copy { start: u32, len: u32, shift: i32 },
-    /// Takes the next values that the edit holds.
+    /// Inserts the next `len` of the new values that are stored in the edit.
     Insert { len: u32 },
 }
 

@@ -19,7 +19,8 @@ use crate::join::row_store::EXTRA_COLUMN;
 /// The columns of a sequence, which have one value per entry.
 pub(super) type Sequence = Vec<ArrayRef>;
 
-/// The position and element field of each collection. The arrays of input rows are plain values.
+/// The position and element field of each collection of an accumulator. An ARRAY column of the input does not
+/// count as a collection.
 fn collections(schema: &Schema) -> impl Iterator<Item = (usize, &FieldRef)> {
     schema.fields().iter().enumerate().filter_map(|(column, field)| match field.data_type() {
         ArrowType::List(element) if field.name().starts_with('$') => Some((column, element)),
@@ -56,7 +57,7 @@ pub(super) fn split(rows: &RecordBatch) -> Vec<Sequence> {
     let mut sequences = vec![rows.columns().to_vec()];
     for (column, _) in collections(rows.schema_ref()) {
         let lists = rows.column(column).as_list::<i32>();
-        // The length of a NULL is inverted, because Arrow allows it to have elements.
+        // A NULL list is encoded as the bitwise NOT of its length, because Arrow allows it to have elements.
         let length =
             |row| if lists.is_valid(row) { lists.value_length(row) } else { !lists.value_length(row) };
         sequences[0][column] = Arc::new(Int32Array::from_iter_values((0..lists.len()).map(length)));
