@@ -115,7 +115,8 @@ pub(super) fn is_pinned(condition: &ScalarExpr) -> bool {
     !condition.is_deterministic()
 }
 
-/// Conditions that read only columns for which `below` holds, and the others.
+/// Splits the conditions into those that can be pushed down and the rest. A condition can be pushed if it is
+/// deterministic, and reads at least one column and only columns for which `below` holds.
 pub(super) fn partition_pushable(
     conditions: Vec<ScalarExpr>,
     below: impl Fn(usize) -> bool,

@@ -17,13 +17,14 @@ use crate::plan::{Node, Plan};
 /// The key that marks a job with joins as planned, even if no choice had to be made.
 const PLANNED: &str = "planned";
 
-/// The number of hexadecimal digits of a shape in a key. All keys go into the job's spec in ZooKeeper.
+/// The number of hexadecimal digits of a shape's fingerprint in a key. Keys are short because all of them are
+/// stored in the job's spec in ZooKeeper.
 const KEY_DIGITS: usize = 16;
 
 pub(super) struct Decisions {
     choices: BTreeMap<String, String>,
     is_replay: bool,
-    /// The digests of the plans that have asked for each key, in order.
+    /// For each key, the digests of the plans that needed a decision under it, in order of occurrence.
     occurrences: HashMap<String, Vec<String>>,
 }
 
@@ -41,7 +42,8 @@ impl Decisions {
         self.choices.entry(PLANNED.to_owned()).or_default();
     }
 
-    /// Whether a rewrite applies to the plans of a shape: always in a new job, and in a replay if it did before.
+    /// Whether a rewrite applies to the plans of a shape: always in a new job, and in a replay only if it was
+    /// applied in the first planning.
     pub(super) fn allows(&mut self, rewrite: &str, shape: &str) -> bool {
         let key = key(rewrite, shape);
         if self.is_replay {

@@ -11,7 +11,8 @@ use super::calc::is_movable;
 use crate::expr::{ScalarExpr, and_all, operands, or_all};
 use crate::plan::same;
 
-/// Splits a condition into conjuncts: those that all branches of an OR have, and the rest.
+/// Factors the conjuncts that all branches of an OR share out of it: `(a AND b) OR (a AND c)` becomes
+/// `[a, b OR c]`.
 pub(super) fn factor(condition: ScalarExpr) -> Vec<ScalarExpr> {
     let branches: Vec<_> =
         operands("OR", &condition).into_iter().map(|branch| operands("AND", branch)).collect();
@@ -23,7 +24,7 @@ pub(super) fn factor(condition: ScalarExpr) -> Vec<ScalarExpr> {
     let common: Vec<_> =
         branches[0].iter().copied().filter(|part| is_in_all(part) && is_movable(part)).collect();
     let mut factors: Vec<ScalarExpr> = common.iter().copied().cloned().collect();
-    // A common factor may guard an operand that can fail, which must not be moved away from it.
+    // Leave the OR intact if it is not movable: a common factor may guard an operand that can fail.
     if common.is_empty() || !is_movable(&condition) {
         factors.push(condition);
         return factors;

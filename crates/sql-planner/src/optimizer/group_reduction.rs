@@ -77,7 +77,8 @@ fn is_commutative(call: &AggregateCall) -> bool {
         && call.arg_types.iter().all(|data_type| has_exact_equality(data_type, data_type))
 }
 
-/// The left and right columns that a regular join equates, except those whose equal values can differ.
+/// The pairs of left and right key columns of a regular join. Omits the types whose equal values need not be
+/// identical, such as floating-point numbers.
 fn exact_keys(plan: &Plan) -> Option<Vec<[usize; 2]>> {
     let Node::Join { left, right, .. } = &plan.node else { return None };
     let join = classify(plan).filter(|join| join.strategy == JoinStrategy::Regular)?;
@@ -87,7 +88,8 @@ fn exact_keys(plan: &Plan) -> Option<Vec<[usize; 2]>> {
     Some(pairs.filter(is_exact).collect())
 }
 
-/// A plan as a filter and a projection of its `source`. Either may have no effect.
+/// A view of a plan as a filter and a projection of its `source`. The filter may be empty, and the projection
+/// may be the identity.
 struct Selection<'p> {
     source: &'p Plan,
     conditions: Vec<ScalarExpr>,
@@ -113,7 +115,7 @@ impl<'p> Selection<'p> {
         Some(*index)
     }
 
-    /// Whether this has all rows that `other` has.
+    /// Whether this selection contains all rows of `other`.
     fn covers(&self, other: &Self) -> bool {
         let is_implied = |condition: &ScalarExpr| {
             condition.is_deterministic() && other.conditions.iter().any(|known| same(known, condition))
@@ -132,7 +134,8 @@ struct KeyLink {
 /// A replacement for the input of an aggregation.
 struct Reuse {
     rows: Plan,
-    /// The reused join has a filtered table. Otherwise it probably has all groups.
+    /// Whether the reused join's other input is filtered. Otherwise the join probably retains all groups, and
+    /// reduces nothing.
     is_selective: bool,
 }
 

@@ -60,7 +60,8 @@ pub struct Optimizer<'a> {
 }
 
 impl<'a> Optimizer<'a> {
-    /// `stored` has the decisions of an earlier planning of the job, or none for a new job.
+    /// Creates an optimizer. `stored` holds the decisions of an earlier planning of the job, and is empty for
+    /// a new job.
     pub fn new(
         features: PlanFeatures,
         stored: BTreeMap<String, String>,
@@ -103,7 +104,7 @@ impl<'a> Optimizer<'a> {
         plans
     }
 
-    /// What must be stored with the job, so that it is planned in the same way again.
+    /// Returns the decisions to store with the job, so that it is planned in the same way again.
     pub fn into_decisions(self) -> BTreeMap<String, String> {
         self.decisions.into_map()
     }

@@ -31,8 +31,8 @@ pub(super) fn simplest_kind(kind: JoinKind, filters: &[ScalarExpr], width: usize
     }
 }
 
-/// `IS NOT NULL` for each column of a join's `input` that an outer join pads, and that the join's condition needs a
-/// value in. The input's columns start at `offset`.
+/// Returns an `IS NOT NULL` check for each column of a join's `input` that an outer join pads with NULLs, and
+/// in which the condition `on` rejects NULL. The input's columns start at `offset`.
 pub(super) fn null_checks(on: &[ScalarExpr], input: &Plan, offset: usize) -> Vec<ScalarExpr> {
     let mut required = Vec::new();
     for condition in on.iter().filter(|condition| is_movable(condition)) {
@@ -59,7 +59,7 @@ fn is_padded(plan: &Plan, column: usize) -> bool {
     }
 }
 
-/// Whether a condition is never true while the columns `is_null` are NULL.
+/// Whether a condition is never true if the columns selected by `is_null` are NULL.
 fn rejects_nulls(condition: &ScalarExpr, is_null: &dyn Fn(usize) -> bool) -> bool {
     let rejects = |operand: &ScalarExpr| rejects_nulls(operand, is_null);
     match condition {
@@ -71,7 +71,7 @@ fn rejects_nulls(condition: &ScalarExpr, is_null: &dyn Fn(usize) -> bool) -> boo
     }
 }
 
-/// Whether an expression is NULL while the columns `is_null` are.
+/// Whether an expression is NULL if the columns selected by `is_null` are NULL.
 fn yields_null(expr: &ScalarExpr, is_null: &dyn Fn(usize) -> bool) -> bool {
     match expr {
         ScalarExpr::Column { index, .. } => is_null(*index),

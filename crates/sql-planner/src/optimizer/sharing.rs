@@ -27,7 +27,8 @@ use crate::plan::{Plan, Schema};
 
 /// A rule that rewrites a plan from the top down.
 pub(super) trait TopDownRule: Sized {
-    /// What a consumer wants of a node.
+    /// A consumer's requirement on a node's output, such as the columns that it reads or the filter that it
+    /// applies.
     type Demand: Clone + PartialEq;
 
     /// The demand for all rows and columns.
@@ -52,7 +53,7 @@ struct CommonSubplan<D> {
     plan: Plan,
     /// The distinct demands of its consumers.
     demands: Vec<D>,
-    /// Replaces the demands that can share a plan.
+    /// The demand that covers, and replaces, all demands that can share one plan.
     merged: Option<D>,
     rewritten: Vec<(D, Plan)>,
 }
@@ -60,7 +61,7 @@ struct CommonSubplan<D> {
 /// The traversal of a [`TopDownRule`].
 pub(super) struct Walk<'r, R: TopDownRule> {
     rule: &'r R,
-    /// By digest.
+    /// The subplans with several consumers, by digest.
     common: BTreeMap<String, CommonSubplan<R::Demand>>,
     is_collecting: bool,
 }
@@ -168,7 +169,8 @@ impl<R: TopDownRule> Walk<'_, R> {
             self.adapt_root(plan.clone());
         }
 
-        // A consumer is higher than its input, so all demands on a subplan are known when its turn comes.
+        // Visit the subplans from the top down. A consumer has a greater height than its input, so all
+        // demands on a subplan are known when it is visited.
         let mut digests: Vec<String> = self.common.keys().cloned().collect();
         digests.sort_by_cached_key(|digest| Reverse(self.common[digest].plan.size().height));
         for digest in digests {

@@ -17,7 +17,7 @@ use crate::plan::join::{JoinStrategy, classify, has_exact_equality};
 use crate::plan::spec::JoinKind;
 use crate::plan::{Node, Plan, PlanRef, Schema, column, same};
 
-/// The number of predicates that are tracked for a relation.
+/// The maximum number of predicates that are tracked for a relation.
 const MAX_PREDICATES: usize = 32;
 
 /// A predicate with more nodes is not copied.
@@ -86,18 +86,19 @@ fn input_predicates(
     mut demanded: Vec<ScalarExpr>,
 ) -> [Vec<ScalarExpr>; 2] {
     let width = inputs[0].schema.len();
-    // Removing a row from a padded side would pad its partners instead.
+    // A predicate is not pushed into the NULL-padded side: the matches of a removed row would be emitted with
+    // NULLs instead of being dropped.
     demanded.retain(|predicate| !is_padded(kind)[side_of(predicate, width)]);
 
     let mut holding = predicates_of_inputs(inputs);
     holding.extend(demanded.iter().cloned());
-    let copies = across_keys(&holding, on);
+    let copies = copy_across_keys(&holding, on);
     let is_safe = |copy: &ScalarExpr| drops_unmatched_rows(kind)[side_of(copy, width)];
 
     let mut pushed: [Vec<ScalarExpr>; 2] = Default::default();
     for predicate in demanded.into_iter().chain(copies.into_iter().filter(is_safe)) {
         let side = side_of(&predicate, width);
-        add(&mut pushed[side], predicate.remap_columns(&|column| column - side * width));
+        add_distinct(&mut pushed[side], predicate.remap_columns(&|column| column - side * width));
     }
     pushed
 }
@@ -111,14 +112,14 @@ fn side_of(predicate: &ScalarExpr, width: usize) -> usize {
     usize::from(predicate.columns()[0] >= width)
 }
 
-fn add(predicates: &mut Vec<ScalarExpr>, predicate: ScalarExpr) {
+fn add_distinct(predicates: &mut Vec<ScalarExpr>, predicate: ScalarExpr) {
     if predicates.len() < MAX_PREDICATES && !predicates.iter().any(|known| same(known, &predicate)) {
         predicates.push(predicate);
     }
 }
 
 /// Restates each predicate for the values that `on` equates with its column.
-fn across_keys(predicates: &[ScalarExpr], on: &[ScalarExpr]) -> Vec<ScalarExpr> {
+fn copy_across_keys(predicates: &[ScalarExpr], on: &[ScalarExpr]) -> Vec<ScalarExpr> {
     let mut copies = Vec::new();
     for condition in on {
         let ScalarExpr::Call { function: "=", args, .. } = condition else { continue };
@@ -182,7 +183,7 @@ fn known_predicates(plan: &Plan) -> Vec<ScalarExpr> {
         (Node::Join { left, right, kind, condition, .. }, _) => {
             let mut predicates = predicates_of_inputs([left, right]);
             if matches!(kind, JoinKind::Inner | JoinKind::Semi) {
-                predicates.extend(across_keys(&predicates, condition));
+                predicates.extend(copy_across_keys(&predicates, condition));
             }
             predicates.retain(|predicate| !is_padded(*kind)[side_of(predicate, left.schema.len())]);
             predicates
@@ -199,13 +200,14 @@ fn known_predicates(plan: &Plan) -> Vec<ScalarExpr> {
     for predicate in of_inputs {
         let read = predicate.columns();
         for copy in (0..origins.len()).filter(|at| origins[*at] == read && !plan.schema[*at].proctime) {
-            add(&mut predicates, substituted(&predicate, &column(&plan.schema, copy)));
+            add_distinct(&mut predicates, substituted(&predicate, &column(&plan.schema, copy)));
         }
     }
     predicates
 }
 
-/// A join on the column discards NULLs anyway.
+/// Whether a predicate can usefully be copied across a join key. `IS NOT NULL` cannot: a join on the column
+/// discards NULLs anyway.
 fn is_worth_copying(predicate: &ScalarExpr) -> bool {
     predicate.columns().len() == 1
         && is_movable(predicate)

@@ -10,7 +10,7 @@ use crate::expr::{ScalarExpr, conjuncts};
 use crate::plan::spec::{AggregateFunction, Bound, Frame};
 use crate::plan::{Node, Plan, number_call};
 
-/// Plans each Top-N that has no constant number of rows.
+/// Plans each Top-N whose N is not a constant.
 pub fn rank_by_variable_bounds(plan: Plan) -> Plan {
     plan.rewrite_up(&mut rank_node)
 }

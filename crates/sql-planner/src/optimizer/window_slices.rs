@@ -36,7 +36,8 @@ fn slice_aggregation(mut plan: Plan) -> Plan {
     };
     let WindowSource::Attached { start, end } = *source else { return plan };
 
-    // Firing needs state per window, sessions depend on their keys, and each branch would read the clock again.
+    // Early and late firing need state per window, sessions depend on their keys, and with processing time
+    // each union branch would read the clock again.
     if window.firing.is_some() || window.proctime || matches!(window.kind, WindowKind::Session { .. }) {
         return plan;
     }

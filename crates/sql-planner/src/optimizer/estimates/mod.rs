@@ -19,29 +19,29 @@ use crate::plan::digest::{digest, table_text};
 use crate::plan::spec::JoinKind;
 use crate::plan::{Node, Plan, Table};
 
-/// The rows per input row of a node that expands a collection.
-const EXPANSION: f64 = 4.0;
+/// The assumed number of rows that UNNEST emits per input row.
+const UNNEST_FAN_OUT: f64 = 4.0;
 
-/// The share of rows that a semi join keeps, and an anti join removes, at most. A query expects either to
-/// have an effect.
+/// The maximum share of rows that a semi join retains, or that an anti join removes. It is below 1, because a
+/// query contains such a join for its effect.
 const MAX_SEMI_SELECTIVITY: f64 = 0.75;
 
 /// The estimated contents of a relation.
 #[derive(Debug, Clone)]
 pub(super) struct Estimate {
-    /// At least 1.
+    /// The estimated row count, which is at least 1.
     pub(super) rows: f64,
     pub(super) columns: Vec<ColumnEstimate>,
 }
 
-/// The values from which those of a column are drawn. A filter on another column does not change them.
+/// The estimated domain of a column. A filter on another column does not change it.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct ColumnEstimate {
     /// The number of distinct values, if statistics or a key give it.
     distinct: Option<f64>,
     /// An upper bound of the number of distinct values.
     max_distinct: f64,
-    /// The rows of the table that the column comes from.
+    /// The row count of the table that the column comes from.
     table_rows: f64,
     range: Option<(f64, f64)>,
     null_fraction: Option<f64>,
@@ -68,7 +68,8 @@ impl ColumnEstimate {
         }
     }
 
-    /// The values of an expression: at most as many as it has inputs.
+    /// Estimates the domain of an expression. A function of one column has at most as many distinct values as
+    /// that column.
     pub(super) fn of_expression(expr: &ScalarExpr, columns: &[Self], rows: f64) -> Self {
         match (expr, expr.columns().as_slice()) {
             (ScalarExpr::Column { index, .. }, _) => columns[*index],
@@ -79,7 +80,7 @@ impl ColumnEstimate {
     }
 }
 
-/// The number of values that columns have if a join equates them all.
+/// The estimated number of distinct values of a join key that equates all these columns.
 pub(super) fn key_domain(columns: impl Iterator<Item = ColumnEstimate> + Clone) -> f64 {
     let smallest_bound = columns.clone().map(|column| column.max_distinct).fold(f64::INFINITY, f64::min);
     columns.filter_map(|column| column.distinct).fold(smallest_bound, f64::max).max(1.0)
@@ -92,7 +93,8 @@ pub(super) fn max_combinations(mut columns: impl Iterator<Item = ColumnEstimate>
     columns.all(|column| column.table_rows == table_rows).then_some(table_rows)
 }
 
-/// The rows of a join per left row. `matches` is the number of right rows that match a left row.
+/// The number of rows that a join emits per left row. `matches` is the number of right rows that match a left
+/// row.
 pub(super) fn fan_out(kind: JoinKind, matches: f64) -> f64 {
     match kind {
         JoinKind::Inner => matches,
@@ -132,9 +134,9 @@ pub(super) fn join_selectivity(condition: &[ScalarExpr], columns: &[ColumnEstima
 /// Estimates plans, and reads the statistics of each table at most once.
 pub(super) struct Estimator<'a> {
     source: StatisticsSource<'a>,
-    /// By the table's text.
+    /// The cached statistics, by the table's canonical text.
     tables: HashMap<String, Option<TableStatistics>>,
-    /// By digest.
+    /// The cached estimates, by plan digest.
     plans: HashMap<String, Option<Rc<Estimate>>>,
 }
 
@@ -143,7 +145,7 @@ impl<'a> Estimator<'a> {
         Self { source, tables: HashMap::new(), plans: HashMap::new() }
     }
 
-    /// `None` if the plan reads a table without statistics.
+    /// Estimates a plan's output. Returns `None` if the plan reads a table without statistics.
     pub(super) fn estimate(&mut self, plan: &Plan) -> Option<Rc<Estimate>> {
         let digest = digest(plan);
         if let Some(known) = self.plans.get(&digest) {
@@ -199,7 +201,7 @@ impl<'a> Estimator<'a> {
     }
 }
 
-/// The rows of a node other than a scan. `columns` are the concatenated columns of its inputs.
+/// The estimated row count of a node other than a scan. `columns` are the concatenated columns of its inputs.
 fn node_rows(node: &Node, inputs: &[Rc<Estimate>], columns: &[ColumnEstimate]) -> f64 {
     let input_rows = inputs.first().map_or(1.0, |input| input.rows);
     let groups =
@@ -210,7 +212,7 @@ fn node_rows(node: &Node, inputs: &[Rc<Estimate>], columns: &[ColumnEstimate]) -
         Node::Aggregate { keys, .. } | Node::Deduplicate { keys, .. } => groups(keys),
         Node::Rank { partition, rank_end, .. } => input_rows.min(groups(partition) * *rank_end as f64),
         Node::Sort { fetch: Some(fetch), .. } => input_rows.min(*fetch as f64),
-        Node::Unnest { .. } => input_rows * EXPANSION,
+        Node::Unnest { .. } => input_rows * UNNEST_FAN_OUT,
         Node::Union { .. } => inputs.iter().map(|input| input.rows).sum(),
         Node::Join { kind, condition, .. } => {
             let right_rows = inputs[1].rows;
@@ -225,7 +227,7 @@ fn node_rows(node: &Node, inputs: &[Rc<Estimate>], columns: &[ColumnEstimate]) -
     }
 }
 
-/// A filter on a single column removes values of that column, and not just rows.
+/// Reduces the distinct count of each column by the selectivity of the conditions that read only that column.
 fn narrow_filtered_columns(filter: &ScalarExpr, columns: &mut [ColumnEstimate]) {
     let conditions = conjuncts(filter);
     for position in filter.columns() {

@@ -11,10 +11,10 @@ use crate::expr::types::is_numeric;
 use crate::expr::{ScalarExpr, operands};
 use crate::integer_columns::widen;
 
-/// The share of rows with a given value, a pattern or NULL, if the statistics do not give it.
+/// The selectivity of an equality, a pattern match or a NULL test, if statistics do not give it.
 const MATCH_SELECTIVITY: f64 = 0.1;
 
-/// The share of rows that satisfy any other condition.
+/// The selectivity of a condition for which there is no better estimate.
 const DEFAULT_SELECTIVITY: f64 = 1.0 / 3.0;
 
 const MILLISECONDS_PER_DAY: f64 = 86_400_000.0;
@@ -70,7 +70,8 @@ fn conjunct_selectivity(condition: &ScalarExpr, columns: &[ColumnEstimate]) -> f
 fn equality_selectivity(args: &[ScalarExpr], columns: &[ColumnEstimate]) -> f64 {
     let compared: Vec<ColumnEstimate> =
         args.iter().filter_map(cast_column).map(|(at, _)| columns[at]).collect();
-    // An upper bound says little if it is merely the number of rows.
+    // Without a distinct count or a range, the bound on distinct values is merely the row count, which says
+    // little.
     let is_informative = |column: &ColumnEstimate| column.distinct.is_some() || column.range.is_some();
     if compared.is_empty() {
         return MATCH_SELECTIVITY;
@@ -95,7 +96,7 @@ impl RangeBound {
         };
         let is_mirrored = matches!(args[0], ScalarExpr::Literal { .. });
         let (column, kind) = cast_column(&args[usize::from(is_mirrored)])?;
-        let value = constant(&args[usize::from(!is_mirrored)], kind)?;
+        let value = literal_value(&args[usize::from(!is_mirrored)], kind)?;
         let (min, max) = columns[column].range?;
 
         let quantile = (value - min) / (max - min);
@@ -114,7 +115,7 @@ fn cast_column(expr: &ScalarExpr) -> Option<(usize, &TypeKind)> {
 }
 
 /// A literal in the unit of the statistics of a column of type `kind`: days for a date, milliseconds for a timestamp.
-fn constant(expr: &ScalarExpr, kind: &TypeKind) -> Option<f64> {
+fn literal_value(expr: &ScalarExpr, kind: &TypeKind) -> Option<f64> {
     let ScalarExpr::Literal { value, .. } = expr else { return None };
     if value.is_null(0) {
         return None;

@@ -20,7 +20,7 @@ pub(super) struct JoinPredicates {
 }
 
 impl JoinPredicates {
-    /// Moves each predicate as it is written. The left input has `width` columns.
+    /// Pushes the predicates down without rewriting them. The left input has `width` columns.
     pub(super) fn new(kind: JoinKind, on: Vec<ScalarExpr>, filter: Vec<ScalarExpr>, width: usize) -> Self {
         let mut predicates = Self { kind, on, pushed: Default::default(), remaining: filter };
         // Filters above an inner join are merged into its condition. A nondeterministic filter is evaluated
@@ -31,22 +31,22 @@ impl JoinPredicates {
 
         for side in 0..2 {
             if drops_unmatched_rows(kind)[side] {
-                predicates.on = push(predicates.on, side, width, &mut predicates.pushed);
+                predicates.on = push_to_input(predicates.on, side, width, &mut predicates.pushed);
             }
         }
         match kind {
             JoinKind::Left => {
-                predicates.remaining = push(predicates.remaining, 0, width, &mut predicates.pushed)
+                predicates.remaining = push_to_input(predicates.remaining, 0, width, &mut predicates.pushed)
             }
             JoinKind::Right => {
-                predicates.remaining = push(predicates.remaining, 1, width, &mut predicates.pushed)
+                predicates.remaining = push_to_input(predicates.remaining, 1, width, &mut predicates.pushed)
             }
             _ => {}
         }
         predicates
     }
 
-    /// As [`Self::new`], with the rules that rewrite and derive predicates.
+    /// Like [`Self::new`], but also applies the rules that rewrite and derive predicates.
     pub(super) fn with_rules(
         features: PlanFeatures,
         inputs: [&Plan; 2],
@@ -74,12 +74,14 @@ impl JoinPredicates {
         predicates
     }
 
-    /// Stops padding the rows that the filters above the join would discard.
+    /// Simplifies an outer join whose NULL-padded rows the filters above it would discard, for example to an
+    /// inner join.
     fn with_simplest_kind(mut self, inputs: [&Plan; 2]) -> Self {
         let width = inputs[0].schema.len();
         let kind = outer_joins::simplest_kind(self.kind, &self.remaining, width);
         let mut all = self.on.iter().chain(&self.remaining);
-        // Another kind lets the predicates of the condition move, and could make this an interval join.
+        // Changing the kind would let the ON predicates move, and could turn the join into an interval join.
+        // So they must be movable, and no predicate may compare time attributes.
         if kind == self.kind || !self.on.iter().all(is_movable) || all.any(|c| compares_times(c, inputs)) {
             return self;
         }
@@ -93,7 +95,8 @@ impl JoinPredicates {
         simplified
     }
 
-    /// Tells the outer joins below which of their padded rows the condition discards.
+    /// Pushes down the `IS NOT NULL` checks that the join condition implies, so that the outer joins below
+    /// can be simplified.
     fn push_null_checks(&mut self, inputs: [&Plan; 2]) {
         let offsets = [0, inputs[0].schema.len()];
         for side in (0..2).filter(|side| drops_unmatched_rows(self.kind)[*side]) {
@@ -101,7 +104,7 @@ impl JoinPredicates {
         }
     }
 
-    /// Pushes what the predicates on both inputs imply for each.
+    /// Derives single-input conditions from the predicates that read both inputs, and pushes them down.
     fn push_implied(&mut self, width: usize) {
         for side in 0..2 {
             let mut sources: Vec<&ScalarExpr> = Vec::new();
@@ -114,7 +117,7 @@ impl JoinPredicates {
 
             let is_of_side = |column: usize| (column >= width) == (side == 1);
             let implied = sources.iter().filter_map(|source| disjunctions::implied(source, &is_of_side));
-            push(implied.collect(), side, width, &mut self.pushed);
+            push_to_input(implied.collect(), side, width, &mut self.pushed);
         }
     }
 }
@@ -130,7 +133,7 @@ pub(in crate::optimizer) fn drops_unmatched_rows(kind: JoinKind) -> [bool; 2] {
 }
 
 /// Moves the conditions that read only the input `side` into `pushed`, and returns the others.
-fn push(
+fn push_to_input(
     conditions: Vec<ScalarExpr>,
     side: usize,
     width: usize,

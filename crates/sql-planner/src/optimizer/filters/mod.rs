@@ -20,10 +20,11 @@ use crate::plan::spec::JoinKind;
 use crate::plan::{Node, Plan, PlanRef, Schema};
 
 /// A condition stays above a projection if moving it below would repeat more expression nodes than this. Each
-/// view of a stack would otherwise multiply its size.
+/// level of nested views would otherwise multiply the condition's size.
 const MAX_DUPLICATED_NODES: usize = 200;
 
-/// The same limit for a projection that can fail. The query may rely on the condition to prevent that.
+/// Replaces [`MAX_DUPLICATED_NODES`] for a projection that can fail. It is higher, because the query may rely
+/// on the condition to prevent the error.
 const MAX_DUPLICATED_GUARD_NODES: usize = 20_000;
 
 pub(super) struct FilterPushdown {
@@ -110,7 +111,7 @@ impl TopDownRule for FilterPushdown {
 }
 
 impl FilterPushdown {
-    /// The conditions that can be evaluated below a projection, and the others.
+    /// Splits the conditions into those that can be evaluated below a projection and the rest.
     fn partition_inlinable(
         &self,
         conditions: Vec<ScalarExpr>,

@@ -14,8 +14,9 @@ use crate::plan::{Node, Plan, same};
 /// A larger disjunction is not pushed down. Each level of shared views could double its size.
 const MAX_DISJUNCTION_NODES: usize = 400;
 
-/// Whether the conditions only remove rows. Others give a join its keys, bound a rank or prevent an error, and must
-/// reach the operator that needs them.
+/// Whether the conditions can be applied to the output of a shared subplan, because they only remove rows. A
+/// condition that gives a join its keys, bounds a rank or prevents an error must be pushed down to that
+/// operator instead.
 pub(super) fn can_filter_afterwards(plan: &Plan, conditions: &[ScalarExpr]) -> bool {
     let only_removes_rows = |condition| is_movable(condition) && !relates_columns(condition);
     conditions.is_empty() || (conditions.iter().all(only_removes_rows) && !relies_on_filters(plan))
@@ -41,8 +42,8 @@ fn relies_on_filters(plan: &Plan) -> bool {
             .any(|input| input.property(|input| ReliesOnFilters(relies_on_filters(input))).0)
 }
 
-/// Conditions that keep the rows of all consumers. `None` if each consumer filters another table, since
-/// separate copies are then smaller than a shared one.
+/// The conditions for a shared subplan, which pass every row that any consumer needs. `None` if the consumers
+/// filter different tables, since separate copies are then smaller than a shared one.
 pub(super) fn weakest_conditions(plan: &Plan, demands: &[&Vec<ScalarExpr>]) -> Option<Vec<ScalarExpr>> {
     let mut conditions = common_conditions(demands);
     let own: Vec<_> =

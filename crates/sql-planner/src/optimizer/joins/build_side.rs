@@ -11,7 +11,7 @@ const VARIABLE_WIDTH_BYTES: usize = 24;
 /// The size of a row's entry in the hash table.
 const ENTRY_BYTES: usize = 16;
 
-/// A right input of up to this size is stored even if the left one is smaller.
+/// A right input of up to this size is the build side even if the left input is smaller.
 const NEGLIGIBLE_BYTES: f64 = 32_768.0;
 
 /// The assumed size of an input without statistics, if the other input has them.
@@ -19,7 +19,8 @@ const UNKNOWN_BYTES: f64 = 64e6;
 
 const MAX_BROADCAST_BYTES: f64 = 4e6;
 
-/// A broadcast must spare the shuffle of an input that is this many times larger.
+/// The build input is broadcast only if the probe input, which then needs no shuffle, is at least this many
+/// times larger.
 const MIN_BROADCAST_RATIO: f64 = 8.0;
 
 /// The stored form of each choice.
@@ -44,7 +45,7 @@ pub(in crate::optimizer) fn choose_build_sides(
 fn with_build_side(mut plan: Plan, estimator: &mut Estimator<'_>, decisions: &mut Decisions) -> Plan {
     let Node::Join { left, right, build: None, .. } = &plan.node else { return plan };
     let by_size = || {
-        let chosen = choose([bytes(left, estimator), bytes(right, estimator)])?;
+        let chosen = choose([estimated_bytes(left, estimator), estimated_bytes(right, estimator)])?;
         CHOICES.iter().find(|(_, choice)| *choice == chosen).map(|(text, _)| (*text).to_owned())
     };
     let decided = decisions.decide("build", &shape(&plan), &plan, by_size);
@@ -69,7 +70,7 @@ fn choose(bytes: [Option<f64>; 2]) -> Option<BuildSide> {
     Some(BuildSide { side, is_broadcast })
 }
 
-fn bytes(plan: &Plan, estimator: &mut Estimator<'_>) -> Option<f64> {
+fn estimated_bytes(plan: &Plan, estimator: &mut Estimator<'_>) -> Option<f64> {
     let widths = plan.schema.iter().map(|column| column.data_type.to_arrow().primitive_width());
     let row_bytes: usize = widths.map(|width| width.unwrap_or(VARIABLE_WIDTH_BYTES)).sum();
     Some(estimator.estimate(plan)?.rows * (ENTRY_BYTES + row_bytes) as f64)

@@ -16,16 +16,17 @@ const BUILD_COST: f64 = 2.0;
 const PAIR_COST: f64 = 0.2;
 
 pub(super) struct CostModel {
-    /// The rows of each relation on its own.
+    /// The estimated row count of each relation on its own.
     relation_rows: Vec<f64>,
-    /// Factors that apply to a set which contains all of these relations.
+    /// Logarithms of row count factors. A factor applies to each set that contains all of its relations.
     factors: Vec<(RelationSet, f64)>,
-    /// Divisors that apply once for each of these relations in a set, except the first.
+    /// Logarithms of the distinct counts of join keys. If a set contains `n` of a key's relations, its row
+    /// count is divided by the distinct count `n - 1` times.
     keys: Vec<(RelationSet, f64)>,
 }
 
 impl CostModel {
-    /// `None` if a relation has no statistics.
+    /// Builds the model of a join graph. Returns `None` if a relation has no statistics.
     pub(super) fn new(graph: &JoinGraph, estimator: &mut Estimator<'_>) -> Option<Self> {
         let mut model = Self { relation_rows: Vec::new(), factors: Vec::new(), keys: Vec::new() };
         let mut columns = Vec::new();
@@ -57,7 +58,8 @@ impl CostModel {
         let domain = |class: &EquivalenceClass| key_domain(class.columns.iter().map(|at| columns[*at])).ln();
         self.keys.extend(graph.classes.iter().map(|class| (class.relations, domain(class))));
 
-        // Relations that share several classes have a composite key, with fewer values than the product of its parts.
+        // Relations that share several equivalence classes have a composite key, with fewer distinct values
+        // than the product of its parts.
         let mut composites: Vec<RelationSet> = Vec::new();
         for (position, first) in graph.classes.iter().enumerate() {
             let shared =
@@ -83,7 +85,7 @@ impl CostModel {
         }
     }
 
-    /// The rows of the join of a set of relations.
+    /// The estimated row count of the join of a set of relations.
     pub(super) fn rows(&self, set: RelationSet) -> f64 {
         if set.is_power_of_two() {
             return self.relation_rows[set.trailing_zeros() as usize];
@@ -102,7 +104,8 @@ impl CostModel {
     }
 }
 
-/// The cost of one join, without that of its inputs. Its own rows count at the join that consumes them.
+/// The cost of one join, excluding the cost of its inputs. Its output rows are charged to the join that
+/// consumes them.
 pub(super) fn join_cost(connection: Connection, left_rows: f64, right_rows: f64) -> f64 {
     let pairs = if connection == Connection::Key { 0.0 } else { left_rows * right_rows };
     left_rows + right_rows + BUILD_COST * left_rows.min(right_rows) + PAIR_COST * pairs

@@ -11,10 +11,11 @@ use crate::plan::join::{compares_times, has_exact_equality};
 use crate::plan::spec::{JoinKind, JoinSide};
 use crate::plan::{BuildSide, Node, Plan, PlanRef};
 
-/// Whether the node is a join that gives the same rows in any position.
+/// Whether the node is a join that can be reordered without changing the result.
 pub(super) fn is_reorderable(plan: &Plan) -> bool {
     let Node::Join { left, right, kind, condition, ttl, .. } = &plan.node else { return false };
-    // A key that can fail is evaluated on all rows of the inputs, so these must stay as they are.
+    // A key that can fail is evaluated on all rows of the inputs, so a join with only such keys must keep its
+    // inputs.
     let mut keys = condition.iter().filter(|condition| key_operands(condition).is_some()).peekable();
     let has_only_fallible_keys = keys.peek().is_some() && keys.all(ScalarExpr::can_fail);
 
@@ -42,7 +43,7 @@ pub(super) fn flatten(
         output: Vec::new(),
     };
     let mut flattening = Flattening { graph, common, optimize, join_count: 0 };
-    let Part { plan, tree, columns } = flattening.node(plan);
+    let FlattenedSubplan { plan, tree, columns } = flattening.node(plan);
 
     let mut graph = JoinGraph { written: tree, output: columns, ..flattening.graph };
     graph.predicates.sort_by_key(|predicate| predicate.condition.can_fail());
@@ -57,15 +58,15 @@ struct Flattening<'f> {
 }
 
 /// A subplan that has been added to the graph.
-struct Part {
+struct FlattenedSubplan {
     plan: PlanRef,
     tree: JoinTree,
-    /// The graph's number for each of its columns.
+    /// The graph-wide number of each output column.
     columns: Vec<usize>,
 }
 
 impl Flattening<'_> {
-    fn input(&mut self, plan: PlanRef) -> Part {
+    fn input(&mut self, plan: PlanRef) -> FlattenedSubplan {
         if self.join_count + 1 < MAX_RELATIONS && self.belongs_to_graph(&plan) {
             self.node(plan.into_plan())
         } else {
@@ -86,7 +87,7 @@ impl Flattening<'_> {
             && self.belongs_to_graph(input)
     }
 
-    fn node(&mut self, Plan { node, schema }: Plan) -> Part {
+    fn node(&mut self, Plan { node, schema }: Plan) -> FlattenedSubplan {
         match node {
             Node::Calc { input, filter, projection } => {
                 let input = self.input(input);
@@ -100,7 +101,7 @@ impl Flattening<'_> {
                 let columns =
                     projection.iter().flat_map(ScalarExpr::columns).map(|at| input.columns[at]).collect();
                 let node = Node::Calc { input: input.plan, filter, projection };
-                Part { plan: PlanRef::new(Plan { node, schema }), tree: input.tree, columns }
+                FlattenedSubplan { plan: PlanRef::new(Plan { node, schema }), tree: input.tree, columns }
             }
             Node::Join { left, right, kind, condition, ttl, build, algorithm } => {
                 let [left, right] = self.join_inputs([left, right], kind, build);
@@ -111,7 +112,7 @@ impl Flattening<'_> {
                 columns.truncate(schema.len());
                 let node =
                     Node::Join { left: left.plan, right: right.plan, kind, condition, ttl, build, algorithm };
-                Part {
+                FlattenedSubplan {
                     plan: PlanRef::new(Plan { node, schema }),
                     tree: JoinTree::join(left.tree, right.tree),
                     columns,
@@ -126,7 +127,7 @@ impl Flattening<'_> {
         [left, right]: [PlanRef; 2],
         kind: JoinKind,
         build: Option<BuildSide>,
-    ) -> [Part; 2] {
+    ) -> [FlattenedSubplan; 2] {
         self.join_count += 1;
         let hint_for = |side| {
             build.filter(|build| build.side == side).map(|build| Hint { is_broadcast: build.is_broadcast })
@@ -143,14 +144,14 @@ impl Flattening<'_> {
         [left, right]
     }
 
-    fn relation(&mut self, plan: PlanRef, hint: Option<Hint>) -> Part {
+    fn relation(&mut self, plan: PlanRef, hint: Option<Hint>) -> FlattenedSubplan {
         let plan = (self.optimize)(plan);
         let position = self.graph.relations.len();
         let offset = self.graph.owners.len();
         let end = offset + plan.schema.len();
         self.graph.owners.resize(end, position);
         self.graph.relations.push(Relation { plan: plan.clone(), offset, dependency: None, hint });
-        Part { plan, tree: JoinTree::Relation(position), columns: (offset..end).collect() }
+        FlattenedSubplan { plan, tree: JoinTree::Relation(position), columns: (offset..end).collect() }
     }
 
     fn add_condition(
@@ -165,7 +166,7 @@ impl Flattening<'_> {
             return;
         }
 
-        let required = condition.iter().fold(0, |all, condition| all | self.required(condition, left)) & left;
+        let required = condition.iter().fold(0, |all, condition| all | self.required_relations(condition, left)) & left;
         let dependent = &mut self.graph.relations[right.trailing_zeros() as usize];
         dependent.dependency = Some(Dependency { kind, condition, required });
     }
@@ -179,11 +180,11 @@ impl Flattening<'_> {
 
         let operands = if condition.can_fail() { None } else { key_operands(&condition) };
         let key_operands = operands.map(|operands| operands.map(|operand| self.relations_of(operand)));
-        let required = self.required(&condition, scope);
+        let required = self.required_relations(&condition, scope);
         self.graph.predicates.push(Predicate { condition, required, key_operands });
     }
 
-    fn required(&self, condition: &ScalarExpr, scope: RelationSet) -> RelationSet {
+    fn required_relations(&self, condition: &ScalarExpr, scope: RelationSet) -> RelationSet {
         let read = self.relations_of(condition);
         if read == 0 || condition.can_fail() { scope } else { read }
     }
@@ -192,14 +193,15 @@ impl Flattening<'_> {
         expr.columns().into_iter().fold(0, |set, column| set | 1 << self.graph.owners[column])
     }
 
-    /// The columns of an equality that can join an equivalence class.
+    /// The two columns of an equality, if they can be put into one equivalence class.
     fn equated_columns(&self, condition: &ScalarExpr) -> Option<[usize; 2]> {
         let ScalarExpr::Call { function: "=", args, .. } = condition else { return None };
         let [ScalarExpr::Column { index: a, .. }, ScalarExpr::Column { index: b, .. }] = args.as_slice()
         else {
             return None;
         };
-        // A class could equate two time attributes that the query does not, which would make an interval join.
+        // An equivalence class could equate two time attributes that the query does not compare, which would
+        // create an interval join.
         let is_plain = |column: usize| {
             let relation = &self.graph.relations[self.graph.owners[column]];
             relation.dependency.is_none() && !self.graph.is_time(column)

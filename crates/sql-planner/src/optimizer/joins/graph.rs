@@ -21,10 +21,11 @@ use crate::plan::spec::JoinKind;
 
 pub(super) struct JoinGraph {
     pub(super) relations: Vec<Relation>,
-    /// The relation of each column.
+    /// For each column, the index of the relation that it belongs to.
     pub(super) owners: Vec<usize>,
     pub(super) classes: Vec<EquivalenceClass>,
-    /// The other predicates of inner joins and filters. Those that can fail are last, in the written order.
+    /// The predicates of inner joins and filters that are not part of an equivalence class. Those that can
+    /// fail come last, in the written order.
     pub(super) predicates: Vec<Predicate>,
     pub(super) written: JoinTree,
     /// The columns of the result.
@@ -34,7 +35,7 @@ pub(super) struct JoinGraph {
 /// An input of the joins.
 pub(super) struct Relation {
     pub(super) plan: PlanRef,
-    /// The number of its first column.
+    /// The graph-wide number of the relation's first column.
     pub(super) offset: usize,
     pub(super) dependency: Option<Dependency>,
     /// A hint that makes this relation the build side of its join.
@@ -50,26 +51,27 @@ pub(super) struct Hint {
 pub(super) struct Dependency {
     pub(super) kind: JoinKind,
     pub(super) condition: Vec<ScalarExpr>,
-    /// The relations that must be on its left.
+    /// The relations that must be in the join's left input.
     pub(super) required: RelationSet,
 }
 
 /// Columns that are equal, and not NULL, in all rows of the result.
 pub(super) struct EquivalenceClass {
-    /// Ascending.
+    /// The graph-wide column numbers, in ascending order.
     pub(super) columns: Vec<usize>,
     pub(super) relations: RelationSet,
 }
 
 pub(super) struct Predicate {
     pub(super) condition: ScalarExpr,
-    /// It is evaluated as soon as these relations are joined. If it can fail, they are all that it was written above.
+    /// The predicate is evaluated as soon as these relations are joined. For a predicate that can fail, these
+    /// are all relations below it in the written plan.
     pub(super) required: RelationSet,
     /// The relations of each operand, if the predicate can be a computed key.
     pub(super) key_operands: Option<[RelationSet; 2]>,
 }
 
-/// What relates the two inputs of a join, from the cheapest to the most expensive.
+/// How the two inputs of a join are connected, from the cheapest way to the most expensive.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Connection {
     Key = 0,

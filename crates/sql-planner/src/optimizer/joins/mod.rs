@@ -40,7 +40,7 @@ pub(super) fn reorder(plans: &mut [Plan], estimator: &mut Estimator<'_>, decisio
 struct Reordering<'r, 'a> {
     estimator: &'r mut Estimator<'a>,
     decisions: &'r mut Decisions,
-    /// The results for common subplans, by digest.
+    /// The common subplans that have already been reordered, by digest.
     reordered: HashMap<String, PlanRef>,
     is_changed: bool,
 }
@@ -79,7 +79,7 @@ impl Reordering<'_, '_> {
 
     fn choose(&mut self, graph: &JoinGraph, plan: &Plan) -> JoinTree {
         let by_cost = || {
-            // A hint is about the join that the user wrote.
+            // A hint refers to the join as it was written, so hinted joins are not reordered by cost.
             if graph.relations.iter().any(|relation| relation.hint.is_some()) {
                 return None;
             }

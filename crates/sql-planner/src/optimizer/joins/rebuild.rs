@@ -12,7 +12,8 @@ use crate::optimizer::calc::{calc_over, filtered};
 use crate::plan::spec::{JoinKind, JoinSide};
 use crate::plan::{BuildSide, JoinAlgorithm, Node, Plan, PlanRef, Schema, column, join_schema};
 
-/// The joins of `tree`, with the columns `schema` of the written plan.
+/// Builds the joins in the order of `tree`, and projects the result to `schema`, the columns of the written
+/// plan.
 pub(super) fn rebuild(graph: &JoinGraph, tree: &JoinTree, schema: Schema) -> Plan {
     let joined = subtree(graph, tree);
     let projection =
@@ -23,7 +24,7 @@ pub(super) fn rebuild(graph: &JoinGraph, tree: &JoinTree, schema: Schema) -> Pla
 
 struct Subtree {
     plan: Plan,
-    /// The graph's number for each column.
+    /// The graph-wide number of each output column.
     columns: Vec<usize>,
 }
 
@@ -91,7 +92,7 @@ fn join(graph: &JoinGraph, left_tree: &JoinTree, right_tree: &JoinTree) -> Subtr
     Subtree { plan: filtered(Plan { node, schema }, predicates), columns }
 }
 
-/// A column of each side, for each class that both sides have.
+/// The join keys: a left and a right column from each equivalence class that spans both sides.
 fn key_pairs(graph: &JoinGraph, [left, right]: [RelationSet; 2]) -> impl Iterator<Item = [usize; 2]> {
     graph.classes.iter().filter_map(move |class| {
         let first_in =

@@ -19,7 +19,7 @@ const NEGLIGIBLE_COST: f64 = 200.0;
 /// The cost of a tree, which is compared field by field.
 #[derive(Debug, Clone, Copy, Default, PartialEq, PartialOrd)]
 struct Cost {
-    /// The sum of the [`Connection`]s of its joins.
+    /// A penalty for joins without an equi-join key: the sum of the [`Connection`] values of all joins.
     missing_keys: usize,
     work: f64,
 }
@@ -89,11 +89,11 @@ fn oriented_connection(graph: &JoinGraph, left: RelationSet, right: RelationSet)
     graph.connection(left, right)
 }
 
-/// Dynamic programming over all subsets.
+/// Finds the cheapest join tree by dynamic programming over all subsets of the relations.
 fn exhaustive(graph: &JoinGraph, model: &CostModel) -> Option<JoinTree> {
     let all = graph.all();
     let rows: Vec<f64> = (0..=all).map(|set| model.rows(set)).collect();
-    // By set: its lowest cost, and the left input that achieves it.
+    // For each set of relations: its lowest cost, and the left input that achieves it.
     let mut best: Vec<Option<(Cost, RelationSet)>> = vec![None; rows.len()];
 
     for set in 1..=all {

@@ -5,7 +5,7 @@ use std::fmt;
 /// A set of the relations of a join graph, one bit each.
 pub(super) type RelationSet = u64;
 
-/// The number of relations in a join graph. Further joins form graphs of their own.
+/// The maximum number of relations in a join graph. Further joins form graphs of their own.
 pub(super) const MAX_RELATIONS: usize = RelationSet::BITS as usize;
 
 /// The positions of the relations in a set, ascending.
