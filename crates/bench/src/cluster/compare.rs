@@ -98,6 +98,7 @@ fn environment_remarks(before: &Report, now: &Report) -> Vec<String> {
     let mut remarks = vec![format!("The last run began at {}.", before.began)];
     let previous = &before.environment;
     let current = &now.environment;
+
     let mut differs = |what: &str, previous: &str, current: &str| {
         if previous != current {
             remarks.push(format!(
@@ -111,6 +112,7 @@ fn environment_remarks(before: &Report, now: &Report) -> Vec<String> {
     differs("The number of cores", &previous.cores.to_string(), &current.cores.to_string());
     differs("The kernel", &previous.kernel, &current.kernel);
     differs("The directory", &previous.directory, &current.directory);
+
     for (which, busy) in
         [("the last run", previous.background_cpu_percent()), ("this run", current.background_cpu_percent())]
     {
@@ -118,6 +120,7 @@ fn environment_remarks(before: &Report, now: &Report) -> Vec<String> {
             remarks.push(format!("Other processes used {busy:.0} % of the CPU before or during {which}."));
         }
     }
+
     remarks
 }
 
@@ -252,6 +255,7 @@ fn push_difference(
             _ => format!("{direction}; the noise of a single value is unknown"),
         }
     };
+
     differences.push(Difference {
         name,
         unit,
@@ -292,27 +296,28 @@ mod tests {
     fn difference_is_significant_only_above_the_noise() {
         let now = report();
         let mut last = report();
-        let maximum = |run: &mut Report, value, noise| {
+        let set_maximum = |run: &mut Report, value, noise| {
             if let Some(workload) = &mut run.stream {
                 workload.maximum.per_s = Measurement { value, noise: Some(noise) };
             }
         };
-        let mut first = |value, noise| {
+        let mut first_difference = |value, noise| {
             let mut now = now.clone();
-            maximum(&mut now, 1000.0, 0.05);
-            maximum(&mut last, value, noise);
+            set_maximum(&mut now, 1000.0, 0.05);
+            set_maximum(&mut last, value, noise);
             match compare_reports(&now, &last) {
                 Comparison::Lines(_, lines) => lines[0].clone(),
                 Comparison::None(reason) => panic!("{reason}"),
             }
         };
-        assert_eq!(first(1000.0, 0.05).remark, "the same");
-        assert_eq!(first(920.0, 0.05).remark, "within the noise");
-        assert_eq!(first(800.0, 0.01).remark, "better, above the noise");
-        assert_eq!(first(800.0, 0.01).percent(), Some(25.0));
-        assert_eq!(first(1200.0, 0.01).remark, "worse, above the noise");
-        assert_eq!(first(1200.0, 0.2).remark, "within the noise");
-        assert_eq!(first(5000.0, 0.6).remark, "inconclusive: it varied by ± 60 % within a run");
+
+        assert_eq!(first_difference(1000.0, 0.05).remark, "the same");
+        assert_eq!(first_difference(920.0, 0.05).remark, "within the noise");
+        assert_eq!(first_difference(800.0, 0.01).remark, "better, above the noise");
+        assert_eq!(first_difference(800.0, 0.01).percent(), Some(25.0));
+        assert_eq!(first_difference(1200.0, 0.01).remark, "worse, above the noise");
+        assert_eq!(first_difference(1200.0, 0.2).remark, "within the noise");
+        assert_eq!(first_difference(5000.0, 0.6).remark, "inconclusive: it varied by ± 60 % within a run");
     }
 
     #[test]
