@@ -328,6 +328,7 @@ pub(crate) fn read_script(
     if let Some(text) = execute {
         return Ok((text.to_owned(), None));
     }
+
     let path = file.map_or_else(|| PathBuf::from("-"), Path::to_path_buf);
     let name = path.display().to_string();
     let read = if name == "-" {
@@ -336,6 +337,7 @@ pub(crate) fn read_script(
         streamkeeper_text::read_file(&path, MAX_SCRIPT_BYTES)
     };
     let mut text = read.map_err(|e| Failure::usage(format!("cannot read {name}: {e}")))?;
+
     // Convert CR-only line endings, or a line comment would extend to the end of the script.
     if !text.contains('\n') {
         text = text.replace('\r', "\n");
@@ -409,6 +411,7 @@ fn run_job(
     let query = planned.query.as_ref();
     let is_query = query.is_some();
     let display = query.and_then(|query| Some((query, display_settings(args, output, config)?)));
+
     if query.is_some_and(|query| query.changelog && query.bounded) && display.is_none() && !args.quiet {
         print_message(
             "The rows are a changelog, such as +I[…]. --format csv, json or table shows the final \

@@ -325,8 +325,10 @@ mod tests {
         let mut open = facts(&[("rest.bind-address", "0.0.0.0"), ("jobmanager.bind-host", "0.0.0.0")]);
         open.statements = vec!["CREATE TABLE t WITH ('password' = 'x')".into()];
         assert_eq!(states(&open), [NotOk, NotOk, NotOk, NotOk, Unknown, NotOk, Fine, NotOk]);
+
         open.task_managers[0].warning = Some("Other users can look into /x: chmod 700 /x".into());
         assert_eq!(states(&open)[6], NotOk);
+
         let mut hardened = facts(&[
             ("security.rest.users", "users"),
             ("security.ssl.rest.enabled", "true"),
@@ -343,11 +345,14 @@ mod tests {
             Unknown,
             "somebody else's servers have a secret of their own, or none"
         );
+
         let version = "Zookeeper version: 3.9.4-streamkeeper-1, built on a day\n";
         hardened.servers[0].four_letter_responses.insert("srvr", Some(version.into()));
         assert_eq!(states(&hardened), [Fine; 8]);
+
         hardened.job_managers[0].warning = Some(NO_SECRET_KEY.into());
         assert_eq!((states(&hardened)[5], failed_count(&evaluate_checklist(&hardened))), (NotOk, 1));
+
         assert_eq!(states(&Facts::new("1")), [Unknown; 8]);
     }
 }

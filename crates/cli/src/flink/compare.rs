@@ -225,6 +225,7 @@ impl EnginePair<'_> {
         let max_rows = usize::try_from(config.integer(MAX_RESULT_ROWS)).unwrap_or(usize::MAX);
         let rows = RowCollector::default();
         let mut flink_columns = None;
+
         self.remote.gateway.execute(text, settings)?.for_each_page(|page| {
             if flink_columns.is_none() {
                 if page.columns.len() != columns.len() {
@@ -241,6 +242,7 @@ impl EnginePair<'_> {
             rows.rows(page.rows).map_err(Failure::job)?;
             Ok(true)
         })?;
+
         Ok(rows.finish(&flink_columns.unwrap_or_default(), config)?)
     }
 }

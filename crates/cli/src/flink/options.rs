@@ -185,6 +185,7 @@ mod tests {
         assert_eq!(translate("data/./a.csv"), OptionTranslation::Changed("/home/me/data/a.csv".into()));
         assert_eq!(translate("/data"), OptionTranslation::Unchanged);
         assert_eq!(translate("s3://bucket/a"), OptionTranslation::Unchanged);
+
         let pattern = |path: &str, pattern: &str| {
             OptionTranslation::Replaced(vec![
                 ("path".into(), path.into()),
@@ -193,6 +194,7 @@ mod tests {
         };
         assert_eq!(translate("in/*/a?.csv"), pattern("/home/me/in", r"/home/me/in/[^/]*/a[^/]\.csv(/.*)?"));
         assert_eq!(translate("/*.csv"), pattern("/", r"/[^/]*\.csv(/.*)?"));
+
         assert!(matches!(translate("a.zip"), OptionTranslation::Rejected(_)));
         assert_eq!(translate_option(Some("jdbc"), "path", "a", Path::new("/")), OptionTranslation::Unchanged);
     }
@@ -207,6 +209,7 @@ mod tests {
         assert!(matches!(translate("csv.decimal-separator", ","), OptionTranslation::Rejected(_)));
         assert_eq!(translate("connector", "zookeeper"), OptionTranslation::Unchanged);
         assert_eq!(translate("csv.null-literal", ""), OptionTranslation::Unchanged);
+
         assert_eq!(
             translate_setting("streamkeeper.data-plane-grace", "1 s", working_dir),
             OptionTranslation::Dropped
@@ -217,6 +220,7 @@ mod tests {
             translate_setting("execution.checkpointing.dir", "hdfs:///chk", working_dir),
             OptionTranslation::Unchanged
         );
+
         assert_eq!(
             translate_setting("python.files", "a.py, /b.zip", working_dir),
             OptionTranslation::Changed("/here/a.py,/b.zip".into())

@@ -296,6 +296,7 @@ mod tests {
         local.set(CLUSTER_ID, "/mine").expect("valid");
         local.set(HA_TYPE, "none").expect("valid");
         local.set("zookeeper.client.secure", "true").expect("valid");
+
         let entry = |key: &str, value: &str| json!({ "key": key, "value": value });
         let entries =
             json!([entry(ZOOKEEPER_QUORUM, "a:1"), entry(ZOOKEEPER_ROOT, "/root"), entry("x", "y")]);
@@ -307,12 +308,14 @@ mod tests {
         };
         assert_eq!(location(false), (Some("a:1".into()), "/root/mine".into()));
         assert_eq!(location(true), (Some("a:1".into()), "/root/default".into()));
+
         let is_secure = |key: &str| {
             let entries = json!([entry(ZOOKEEPER_QUORUM, "a:1"), entry(key, "true")]);
             let config = copy_zookeeper_settings(local.clone(), &entries, false).expect("it says so");
             config.get("zookeeper.client.secure") == Some("true")
         };
         assert!(is_secure("zookeeper.client.secure") && !is_secure("x"));
+
         assert!(copy_zookeeper_settings(local, &json!([]), true).is_none());
     }
 }

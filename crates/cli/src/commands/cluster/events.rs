@@ -145,19 +145,22 @@ fn format_event(event: &Value) -> String {
     let epoch =
         event["epoch"].as_u64().filter(|epoch| *epoch > 0).map_or_else(|| "-".into(), |e| e.to_string());
     let job = text("job").get(..8).unwrap_or("-");
+
     let mut description = [text("subject"), text("reason")]
         .iter()
         .filter(|t| !t.is_empty())
         .copied()
         .collect::<Vec<_>>()
         .join(": ");
+    if description.is_empty() {
+        description.push('-');
+    }
+
     let actor = match text("actor") {
         "" => text("jobmanager"),
         actor => actor,
     };
-    if description.is_empty() {
-        description.push('-');
-    }
+
     let line = format!("{time}  {epoch:>5}  {:24}  {job:8}  {description} [{actor}]", text("kind"));
     line.replace('\n', " ") + "\n"
 }

@@ -199,11 +199,13 @@ impl Query {
         let mut backoff = POLL_BACKOFF;
         let started_at = Instant::now();
         let mut notice_printed = false;
+
         while !should_stop() {
             let response: ResultsResponse = serde_json::from_value(client.get(&self.path(attempt, ""))?)
                 .map_err(|e| {
                     Failure::job(format!("cannot parse the JobManager's response with the query's rows: {e}"))
                 })?;
+
             for batch in &response.batches {
                 rows.rows(decode_batch(batch)?).map_err(Failure::job)?;
             }

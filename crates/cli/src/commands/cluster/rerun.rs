@@ -27,12 +27,14 @@ pub(crate) struct RerunArgs {
 pub(crate) fn rerun(args: &RerunArgs) -> Result<(), Failure> {
     let client = Client::new(&args.target, &configuration(&args.target.set)?)?;
     let job = client.resolve_job_id(&args.job)?;
+
     // A client-generated id makes the request safe to retry after a failover.
     let body = json!({ "id": JobId::random().to_string() });
     let response = client.post(&format!("/v1/streamkeeper/jobs/{job}/rerun"), &body)?;
     if args.target.json {
         return print(&format!("{response}\n"));
     }
+
     let id = response["jobid"].as_str().unwrap_or_default();
     let from = response.get("from").and_then(Value::as_str);
     let from = from.map_or_else(

@@ -237,6 +237,7 @@ fn await_operation(
 ) -> Result<Option<Value>, Failure> {
     let id = accepted.get("request-id").and_then(Value::as_str).unwrap_or_default();
     let path = format!("{status_path}/{id}");
+
     while let Some(status) = client.find(&path)? {
         if status.pointer("/status/id").and_then(Value::as_str) == Some("COMPLETED") {
             let result = status.get("operation").cloned().unwrap_or_default();
@@ -245,6 +246,7 @@ fn await_operation(
                 None => Ok(Some(result)),
             };
         }
+
         if let Some(job) = job {
             show_progress(client, job, indicator);
         }
@@ -338,9 +340,11 @@ mod tests {
             ClusterTarget { jobmanager: Some(mock_job_manager(responses)), set: Vec::new(), json: true };
         let client = Client::new(&target, &Config::default()).expect("an address");
         let indicator = WaitIndicator::start("Savepoint", true);
+
         let path = "/jobs/cd/savepoints";
         let failure =
             run_async_operation(&client, path, path, json!({}), &indicator).expect_err("it is lost");
+
         assert_eq!(failure.code, 1);
         assert!(failure.message.contains("the leading JobManager has changed"), "{}", failure.message);
         assert!(failure.message.contains("`streamkeeper events cd`"), "{}", failure.message);

@@ -457,12 +457,15 @@ mod tests {
         });
         let mut printed_notices = PrintedNotices::default();
         let now = Instant::now();
+
         let messages = printed_notices.take_new_messages(&job, now);
         let why = "t[Source] (1), attempt 3: no such topic; next attempt at 1970-01-01 00:01:01";
         assert!(messages.len() == 3 && messages[0].ends_with(why), "{messages:?}");
         assert!(messages[2].starts_with("warning: a file has grown"), "{messages:?}");
+
         assert_eq!(printed_notices.take_new_messages(&job, now), [""; 0]);
         assert_eq!(printed_notices.take_new_messages(&job, now + RESTART_NOTICE_INTERVAL).len(), 1);
+
         let mut other = job.clone();
         other["last_failure"]["message"] = "the disk is full".into();
         assert_eq!(printed_notices.take_new_messages(&other, now + RESTART_NOTICE_INTERVAL).len(), 1);

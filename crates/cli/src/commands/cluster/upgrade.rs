@@ -165,6 +165,7 @@ fn wait_for_outcome(
     let indicator = WaitIndicator::start("Upgrading", args.target.json);
     let started_at = Instant::now();
     let mut notice_printed = false;
+
     loop {
         let status = client.get(&format!("/jobs/{job}/status"))?;
         if let Some(state @ ("FINISHED" | "CANCELED" | "FAILED")) =

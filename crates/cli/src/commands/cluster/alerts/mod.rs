@@ -363,6 +363,7 @@ mod tests {
             json!({ "rules": { "slots": { "threshold": 2.0, "for": "1min", "enabled": false } } })
         );
         assert_eq!(parse_patch("slots --reset", true), Ok(json!({ "rules": { "slots": null } })));
+
         let ops =
             parse_patch("ops --severity error --command /bin/page --loud now", false).expect("valid")["receivers"]
                 ["ops"]
@@ -371,6 +372,7 @@ mod tests {
             (&ops["command"], &ops["severity"], &ops["webhook"]),
             (&json!(["/bin/page", "--loud", "now"]), &json!("error"), &Value::Null)
         );
+
         let chat =
             parse_patch("chat --webhook-file /etc/url --shape pagerduty", false).expect("valid")["receivers"]
                 ["chat"]
@@ -378,6 +380,7 @@ mod tests {
         assert_eq!(chat["webhook"]["url"], json!({ "$secret": { "file": "/etc/url" } }));
         assert_eq!(chat["webhook"]["shape"], "pagerduty");
         assert_eq!(parse_patch("chat --remove", false), Ok(json!({ "receivers": { "chat": null } })));
+
         assert_eq!(parse_patch("--repeat 1h", false), Ok(json!({ "repeat": "1h" })));
     }
 
