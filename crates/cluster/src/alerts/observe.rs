@@ -134,12 +134,15 @@ impl JobObservations {
         let live: BTreeMap<&str, &JobView> =
             jobs.iter().filter(|job| !job.state.is_terminal()).map(|job| (&*job.id, *job)).collect();
         self.0.retain(|id, _| live.contains_key(&**id));
+
         conditions.extend(detect_failed_jobs(&jobs, settings, now));
         conditions.extend(jobs.iter().filter_map(|job| detect_lost_rows(job, settings, now)));
         conditions.extend(live.values().filter_map(|job| detect_deadlock(job, settings, now)));
+
         for job in live.into_values() {
             conditions.extend(detect_lossy_plan(job));
             conditions.extend(checkpoints::detect_lost_files(job, settings, now));
+
             let observation = self.0.entry(job.id.clone()).or_insert_with(|| JobObservation {
                 first_seen_ms: now,
                 event_time: None,

@@ -227,6 +227,7 @@ mod tests {
             regions: vec![RegionAssignment::default()],
             details: serde_json::to_value(details).expect("plain data"),
         };
+
         let retained = completed.to_vec();
         let kept = Vec::new();
         let pointer = CheckpointPointer { lineage: JOB.into(), directory: "/c".into(), retained, kept };
@@ -239,6 +240,7 @@ mod tests {
                 Job { assignment: versioned(assignment), checkpoint: versioned(pointer), ..Job::default() }
             }
         };
+
         let mut claims = BTreeMap::new();
         add_job_claims(JOB, &job, &mut claims);
         assert_eq!(claims.len(), 1, "{claims:?}");
@@ -264,12 +266,15 @@ mod tests {
             regions: vec![RegionAssignment::default()],
             details: serde_json::to_value(details).expect("plain data"),
         };
+
         let retained = vec![6];
         let kept = vec![2];
         let pointer = CheckpointPointer { lineage: JOB.into(), directory: "/old".into(), retained, kept };
         let job = Job { assignment: versioned(assignment), checkpoint: versioned(pointer), ..Job::default() };
+
         let mut claims = BTreeMap::new();
         add_job_claims(JOB, &job, &mut claims);
+
         for directory in ["/new", "/old"] {
             let claim = &claims[&LineageLocation { directory: directory.into(), lineage: JOB.into() }];
             assert_eq!((&claim.kept, claim.live_from), (&BTreeSet::from([2, 6]), Some(6)), "{directory}");

@@ -115,6 +115,7 @@ impl JobManagerHandle {
         let _retained = self.files().retain_all();
         self.files().claim_uploads(&spec);
         let local_files = self.admit_files(&mut spec, None)?;
+
         let store = JobStore::new(self.cluster.clone());
         let existing = || Some(block_on(store.get(&job.to_string())).ok()?.spec?.value);
         plan_version::limit_to_cluster(&mut spec, &self.cluster)?;
@@ -122,6 +123,7 @@ impl JobManagerHandle {
         let fail = |reason: String| Error::InvalidJob { job: spec.name.clone(), reason };
         let JobPlan { graph, settings, .. } = planned.map_err(fail)?;
         ScalingSettings::check(&spec.configuration).map_err(fail)?;
+
         if let Some(path) = &settings.recovery_path
             && let Err(reason) = check_restorable_from(&graph, path, settings.allow_non_restored_state)
                 .map_err(|error| error.to_string())
@@ -131,11 +133,13 @@ impl JobManagerHandle {
         {
             return Err(fail(reason));
         }
+
         // If this is a standby, the leader may have deleted the files during planning.
         self.files().add(&local_files)?;
         if spec.submitted_ms == 0 {
             spec.submitted_ms = u64::try_from(now_ms()).unwrap_or(0);
         }
+
         let submitted = match block_on(store.submit(&job.to_string(), &spec)) {
             // The stored spec may be the same, but encrypted with another key or not at all.
             Err(CoordinationError::JobExists { .. }) if self.is_already_submitted(&store, job, &spec) => {
@@ -143,6 +147,7 @@ impl JobManagerHandle {
             }
             submitted => submitted?,
         };
+
         // If this JobManager is the leader, it need not wait for the ZooKeeper watch.
         let _ = self.events.send(Event::Request(dispatcher::Event::Submitted(job, spec.name)));
         Ok(submitted)
@@ -294,37 +299,43 @@ impl JobManagerHandle {
     pub(super) fn request_upgrade(&self, job: JobId, wanted: UpgradeRequest) -> Result<bool> {
         let store = JobStore::new(self.cluster.clone());
         let id = job.to_string();
-        let known = block_on(store.get(&id))?;
-        let current = known.spec.as_ref().map(|spec| &spec.value);
+        let stored = block_on(store.get(&id))?;
+        let current = stored.spec.as_ref().map(|spec| &spec.value);
         let mut spec = self.resolve_upgrade(&store, &id, wanted.spec, current)?;
+
         let _retained = self.files().retain_all();
         self.files().claim_uploads(&spec);
         let local_files = self.admit_files(&mut spec, current)?;
-        if let Some(current) = &known.spec {
+        if let Some(current) = &stored.spec {
             crate::tables::generation::inherit(&mut spec, &current.value);
         }
+
         let mut wanted = UpgradeRequest { spec, ..wanted };
         let fail = |reason: String| Error::InvalidJob { job: wanted.spec.name.clone(), reason };
         let view = self.job(job)?;
         let current_parallelism = view.as_ref().map_or(0, |view| view.parallelism);
         let parallelism = if wanted.parallelism > 0 { wanted.parallelism } else { current_parallelism };
+
         // An ended job has no spec, and the store rejects it below.
-        if let Some(old) = known.spec.as_ref().map(|spec| &spec.value) {
+        if let Some(old) = stored.spec.as_ref().map(|spec| &spec.value) {
             if old.kind != JobKind::Sql || wanted.spec.kind != JobKind::Sql {
                 return Err(fail("only SQL jobs can be upgraded: restart a compiled program instead".into()));
             }
+
             let is_done =
                 view.as_ref().and_then(|view| view.upgrade.as_ref()).is_none_or(|last| last.has_ended());
-            let mut same = wanted.spec.clone();
-            same.submitted_ms = old.submitted_ms;
-            if is_done && same == *old && parallelism == current_parallelism {
+            let mut resubmitted = wanted.spec.clone();
+            resubmitted.submitted_ms = old.submitted_ms;
+            if is_done && resubmitted == *old && parallelism == current_parallelism {
                 return Ok(false);
             }
+
             let planned = self.planner.plan(&JobSpec { parallelism, ..wanted.spec.clone() });
             let planned = planned.map_err(|e| fail(e.reason))?;
             ScalingSettings::check(&wanted.spec.configuration).map_err(fail)?;
             let allow = planned.settings.allow_non_restored_state;
             self.check_state(&store, &id, &planned.graph, allow)?.map_err(fail)?;
+
             let bytes = |spec: &JobSpec| serde_json::to_vec(spec).map_or(usize::MAX, |text| text.len());
             if bytes(old).max(bytes(&wanted.spec)) > MAX_UPGRADE_BYTES {
                 let limit = format!("a job spec in an upgrade can have at most {MAX_UPGRADE_BYTES} bytes");
@@ -333,8 +344,10 @@ impl JobManagerHandle {
                      version from it"
                 )));
             }
+
             plan_version::store_planned(&mut wanted.spec, &planned.graph);
         }
+
         // If this is a standby, the leader may have deleted the files during planning.
         self.files().add(&local_files)?;
         let until_then = view.as_ref().map_or(0, |view| view.wanted_parallelism);
@@ -586,7 +599,7 @@ impl JobManagerHandle {
 /// Checks that the snapshot at `path` can be claimed. A checkpoint cannot be claimed while its own job may
 /// still need it.
 fn check_claim(store: &JobStore, path: &Path) -> std::result::Result<(), String> {
-    let Ok(RestoreSource::Checkpoint(at)) = find(path) else { return Ok(()) };
+    let Ok(RestoreSource::Checkpoint(checkpoint)) = find(path) else { return Ok(()) };
     let in_use = |by: &str| {
         Err(format!(
             "checkpoint {} cannot be claimed: {by} has not ended, and may need it; start without \
@@ -594,28 +607,32 @@ fn check_claim(store: &JobStore, path: &Path) -> std::result::Result<(), String>
             path.display()
         ))
     };
-    if at.is_of_a_run() {
+
+    if checkpoint.is_of_a_run() {
         let is_alive =
-            CheckpointStorage::directory(&at.directory, &at.lineage).and_then(|run| run.has_live_owner());
+            CheckpointStorage::directory(&checkpoint.directory, &checkpoint.lineage).and_then(|run| run.has_live_owner());
         return if is_alive.map_err(|error| error.to_string())? {
             in_use("the run that wrote it")
         } else {
             Ok(())
         };
     }
-    let place = JobCheckpointLocation { directory: at.directory, lineage: at.lineage };
-    let owner = LineageOwner::read(&place)
+
+    let location = JobCheckpointLocation { directory: checkpoint.directory, lineage: checkpoint.lineage };
+    let owner = LineageOwner::read(&location)
         .map_err(|error| format!("cannot read the owner of {}: {error}", path.display()))?;
     // Earlier releases wrote no owner file, and named each lineage after its job.
-    let Ok(id) = owner.as_ref().map_or(&place.lineage, |owner| &owner.job).parse::<JobId>() else {
+    let Ok(id) = owner.as_ref().map_or(&location.lineage, |owner| &owner.job).parse::<JobId>() else {
         return Ok(());
     };
+
     let result = match block_on(store.get(&id.to_string())) {
         Ok(job) if job.result.is_none() => return in_use(&format!("job {id}")),
         Ok(job) => job.result.map(|result| result.value),
         Err(CoordinationError::NoJob { .. }) => None,
         Err(error) => return Err(error.to_string()),
     };
+
     // The owner file is updated after the result is written.
     let has_result = |owner: &LineageOwner| {
         result.as_ref().is_some_and(|result| result.submitted_ms == owner.submitted_ms)

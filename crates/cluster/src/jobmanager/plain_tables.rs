@@ -142,8 +142,9 @@ impl JobManagerHandle {
         ended: &Job,
     ) -> Result<()> {
         let Some(result) = ended.result.as_ref().map(|result| &result.value) else { return Ok(()) };
-        let at = &result.checkpoint;
-        let latest = at.latest().map(|latest| format!("{}/{}/chk-{latest}", at.directory, at.lineage));
+
+        let pointer = &result.checkpoint;
+        let latest = pointer.latest().map(|latest| format!("{}/{}/chk-{latest}", pointer.directory, pointer.lineage));
         // With neither a checkpoint nor a retained spec, it is unknown whether the job started from restored
         // rows.
         let Some(from) = latest

@@ -225,7 +225,7 @@ impl JobManagerHandle {
         spec: JobSpec,
         settings: &BTreeMap<String, String>,
     ) -> Result<()> {
-        let parallelism = settings.get("parallelism.default").and_then(|said| said.parse().ok()).unwrap_or(0);
+        let parallelism = settings.get("parallelism.default").and_then(|value| value.parse().ok()).unwrap_or(0);
         let id = JobId::random().to_string();
         if !self.request_upgrade(
             job,
@@ -233,6 +233,7 @@ impl JobManagerHandle {
         )? {
             return Ok(());
         }
+
         let outcome = |job: &Job| desired::last_upgrade(job).filter(|last| last.id == id && last.has_ended());
         let known = self.wait_for(job, |job| job.result.is_some() || outcome(job).is_some())?;
         match known.as_ref().map(outcome) {
@@ -261,6 +262,7 @@ impl JobManagerHandle {
         if order.settings.contains_key(RECOVERY_PATH) {
             return Ok(NextRefreshJob::New(Box::new(spec)));
         }
+
         if known.result.is_none() {
             self.cancel(job)?;
         }
@@ -277,11 +279,12 @@ impl JobManagerHandle {
                 ),
             ));
         }
-        let at = &result.checkpoint;
-        let from = at.latest().map(|latest| format!("{}/{}/chk-{latest}", at.directory, at.lineage));
-        let began =
+
+        let pointer = &result.checkpoint;
+        let from = pointer.latest().map(|latest| format!("{}/{}/chk-{latest}", pointer.directory, pointer.lineage));
+        let original_path =
             retained_spec::load(&result).and_then(|mut spec| spec.configuration.remove(RECOVERY_PATH));
-        Ok(NextRefreshJob::New(Box::new(retained_spec::for_rerun(spec, from.or(began).as_deref()))))
+        Ok(NextRefreshJob::New(Box::new(retained_spec::for_rerun(spec, from.or(original_path).as_deref()))))
     }
 
     pub(super) fn documents(&self, job: JobId) -> Result<Option<Job>> {
@@ -377,9 +380,11 @@ fn next_spec(table: &TableName, known: Option<&Job>, order: &RefreshRequest) -> 
         Some(old) => crate::job_files::with_statements_of(old, &order.spec),
         None => order.spec.clone(),
     };
+
     if order.wish != RefreshAction::Create {
         spec.configuration.remove(RECOVERY_PATH);
     }
+
     if !matches!(order.wish, RefreshAction::Suspend | RefreshAction::Resume)
         || known.is_none_or(|job| !is_running(job))
     {
@@ -393,6 +398,7 @@ fn next_spec(table: &TableName, known: Option<&Job>, order: &RefreshRequest) -> 
         };
         spec.submitted_ms = 0;
     }
+
     if matches!(order.wish, RefreshAction::Create | RefreshAction::Refresh) {
         generation::renew(&mut spec);
         // A job without state need not keep the plan version that its predecessor was given.
@@ -402,6 +408,7 @@ fn next_spec(table: &TableName, known: Option<&Job>, order: &RefreshRequest) -> 
             None => spec.configuration.remove(key),
         };
     }
+
     spec.configuration.extend(order.settings.clone());
     TableMarker { table: table.clone(), is_suspended: order.wish == RefreshAction::Suspend }.mark(&mut spec);
     Some(spec).filter(|spec| !spec.statements.is_empty())

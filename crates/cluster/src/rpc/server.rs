@@ -85,10 +85,12 @@ impl Server {
         let listener = TcpListener::bind(bind)?;
         let address = listener.local_addr()?;
         let stopped = Arc::new(AtomicBool::new(false));
+
         let stop = stopped.clone();
         let cluster = cluster.to_owned();
         let rejected = Arc::<RejectedPeers>::default();
         let rejections = rejected.clone();
+
         let accept = move || {
             let pending = Arc::<PendingHandshakes>::default();
             for (number, stream) in (0..).zip(listener.incoming()) {
@@ -162,6 +164,7 @@ fn accept_handshake(
 ) -> io::Result<()> {
     socket.set_read_timeout(Some(HANDSHAKE_TIMEOUT))?;
     socket.set_write_timeout(Some(HANDSHAKE_TIMEOUT))?;
+
     let mut first = [0];
     if socket.peek(&mut first)? == 0 {
         // The peer only checked whether the port is open.
@@ -409,6 +412,7 @@ mod tests {
             std::fs::write(&location, text).expect("written");
             Some(streamkeeper_tls::Store { location, ..Default::default() })
         };
+
         let own = certificate.cert.pem() + &certificate.signing_key.serialize_pem();
         let settings = crate::network::TlsSettings {
             key_store: store("own", own),
@@ -417,6 +421,7 @@ mod tests {
         };
         let with = RpcTls::new(Some(&settings)).expect("valid");
         let without = RpcTls::default();
+
         let accept =
             |_: Hello, mut stream: Stream| drop(send_welcome(&mut stream, &Welcome::Accepted { epoch: 3 }));
         for (server, client, wanted) in

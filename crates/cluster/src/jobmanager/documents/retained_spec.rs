@@ -64,14 +64,17 @@ mod tests {
             store(&mut details, spec, state);
             JobResult { details, ..JobResult::default() }
         };
+
         let failed = result(JobState::Failed, &spec);
         assert_eq!((load(&failed).as_ref(), is_retained(&failed)), (Some(&spec), true));
         assert!(!is_retained(&result(JobState::Finished, &spec)));
+
         let large = JobSpec { statements: vec!["x".repeat(MAX_BYTES)], ..spec.clone() };
         assert!(!is_retained(&result(JobState::Failed, &large)));
-        let from = for_rerun(spec.clone(), Some("/c/l/chk-7"));
+
+        let rerun = for_rerun(spec.clone(), Some("/c/l/chk-7"));
         let keys: Vec<_> =
-            from.configuration.iter().map(|(key, value)| (key.as_str(), value.as_str())).collect();
+            rerun.configuration.iter().map(|(key, value)| (key.as_str(), value.as_str())).collect();
         assert_eq!(keys, [(RECOVERY_PATH, "/c/l/chk-7"), ("parallelism.default", "2")]);
         assert_eq!(for_rerun(spec.clone(), None).configuration, spec.configuration, "it begins as it did");
     }

@@ -122,6 +122,7 @@ impl JobManager {
             masters: Mutex::default(),
             work: Mutex::default(),
         });
+
         let setup = MainThreadOptions {
             journal: crate::journal::Journal::in_memory("simulated"),
             rpc_address: id.clone(),
@@ -134,9 +135,11 @@ impl JobManager {
             placement: PlacementOptions { block_timeout: Duration::from_secs(30), ..Default::default() },
             services: Arc::new(SimulatedServices(runtime.clone())),
         };
+
         let (events, inbox) = channel();
         let (following, _) = JobManagerWatches::simulated();
         let thread = MainThread::new(setup, Arc::new(job.clone()), events.clone(), Arc::default(), following);
+
         let session = true;
         let reachable = true;
         let suspended = false;
@@ -204,10 +207,12 @@ impl JobManager {
             }
             return;
         }
+
         let (leader, version, members, jobs, drains) = {
             let seen = lock(zookeeper);
             (seen.leader.clone(), seen.version, seen.task_managers(), seen.jobs(), seen.drains.clone())
         };
+
         if let Some(store) = &self.store
             && (store.version != version || !self.session)
         {
@@ -218,11 +223,13 @@ impl JobManager {
             self.thread.simulated().handle_event_or_tick(Some(Event::Election(ElectionEvent::Resumed)));
         }
         self.suspended = false;
+
         let drains = Event::Drains(Arc::new(drains));
         for event in [drains, Event::TaskManagers(members), Event::Jobs(jobs), Event::Leader(leader.clone())]
         {
             self.thread.simulated().handle_event_or_tick(Some(event));
         }
+
         let is_new = self.store.is_none() && self.session && leader.leader == self.id;
         self.session = true;
         if is_new {

@@ -64,9 +64,11 @@ impl Simulation {
             scheduler: SCHEDULERS[(seed % 4) as usize],
             trusts_pointer: false,
         };
+
         let id = JobId([7; 16]);
         let object_store = SimulatedObjectStore::default();
         let storage = CheckpointStorage::simulated(&object_store, &id.to_string(), true).expect("memory");
+
         let mut world = Self {
             random,
             now: Arc::new(AtomicI64::new(1_000_000)),
@@ -87,6 +89,7 @@ impl Simulation {
             is_verbose,
             steps: Cell::new(0),
         };
+
         for _ in 0..JOB_MANAGERS {
             let jm = world.job_manager();
             world.jms.push(jm);
@@ -170,12 +173,14 @@ impl Simulation {
         if !depose && self.jms.iter().any(|jm| jm.id == *holder && jm.session) {
             return;
         }
-        let willing: Vec<&JobManager> =
+
+        let candidates: Vec<&JobManager> =
             self.jms.iter().filter(|jm| jm.session && jm.reachable && jm.store.is_none()).collect();
-        if willing.is_empty() {
+        if candidates.is_empty() {
             return;
         }
-        let id = willing[self.random.below(willing.len())].id.clone();
+
+        let id = candidates[self.random.below(candidates.len())].id.clone();
         zookeeper.version += 1;
         zookeeper.leader.epoch += 1;
         zookeeper.leader.leader.clone_from(&id);
@@ -193,6 +198,7 @@ impl Simulation {
         lock(&self.job.ledger).failing_sink_starts = 0;
         self.end_maintenance();
         self.jms.iter_mut().for_each(|jm| jm.reachable = true);
+
         for _ in 0..MAX_SETTLE_STEPS {
             self.step(false);
             if lock(&self.job.ledger).numbers.len() as u64 == TOTAL_NUMBERS
@@ -202,6 +208,7 @@ impl Simulation {
                 return;
             }
         }
+
         let committed = lock(&self.job.ledger).numbers.len();
         for jm in &mut self.jms {
             println!(
