@@ -33,6 +33,7 @@ fn jobs_terminate_with_each_row_delivered_once() {
     if let Some(seed) = streamkeeper_test_rounds::single_seed() {
         println!("{:?}", Scenario::draw(seed));
     }
+
     let seeds = streamkeeper_test_rounds::seeds(100, 1000);
     let mut runs = Vec::new();
     let mut violations = Vec::new();
@@ -46,6 +47,7 @@ fn jobs_terminate_with_each_row_delivered_once() {
         }
     }
     assert!(violations.is_empty(), "{}", violations.join("\n"));
+
     let total = |count: fn(&Summary) -> u64| runs.iter().map(count).sum::<u64>();
     let totals = [
         ("steps", total(|run| run.steps)),

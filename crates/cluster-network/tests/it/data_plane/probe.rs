@@ -106,6 +106,7 @@ pub(crate) fn graph(scenario: &Scenario, ledger: &Ledger) -> JobGraph {
         let time_unit_ms = scenario.time_unit_ms;
         let checks_lateness = !scenario.has_idleness();
         let restored_watermark = (scenario.is_paced && spec.inputs.is_empty()).then_some(MIN_WATERMARK);
+
         let factory = move || -> Box<dyn Operator<Rows, Rows>> {
             Box::new(Probe {
                 vertex,
@@ -239,10 +240,12 @@ impl Probe {
         for item in context.restored.list(STATE.0, STATE.1)? {
             add(self.digests.entry(0).or_default(), &decode(item));
         }
+
         (self.watermark, self.input_watermarks) = (MIN_WATERMARK, [MIN_WATERMARK; 3]);
         let watermarks = context.restored.union(WATERMARK.0, WATERMARK.1)?;
         let lowest = watermarks.map(|item| Timestamp::from_le_bytes(item.try_into().expect("8 bytes"))).min();
         self.restored_watermark = lowest.or(self.restored_watermark);
+
         self.context = Some(context.without_state());
         Ok(())
     }
@@ -265,24 +268,29 @@ impl Operator<Rows, Rows> for Probe {
         if std::mem::take(&mut self.ledger.entries().fails_next) {
             return Err(OperatorError::recoverable(INJECTED));
         }
+
         let context = self.context.as_ref().expect("it is open");
         let distribution = self.spec.inputs.get(input).map(|(_, distribution)| *distribution);
         let keys = self.is_keyed().then_some(Keys { vertex: self.vertex, keys: self.spec.keys });
         let mut values = Vec::new();
         let mut times = Vec::new();
+
         for ((id, was_late, _), time) in batch.values.into_iter().zip(batch.timestamps) {
             let watermark = self.watermark.max(self.restored_watermark.unwrap_or(MIN_WATERMARK));
             let was_late = was_late || (distribution.is_none() && time <= watermark);
             self.check_time(input, time, was_late)?;
+
             // Every subtask receives a broadcast row, so only one of them counts it.
             let is_mine = id as usize % context.parallelism == context.subtask;
             if distribution == Some(Distribution::Broadcast) && !is_mine {
                 continue;
             }
+
             let group = keys.as_ref().map(|keys| key_group(keys.key_hash(id), KEY_GROUPS));
             ensure(group.is_none_or(|group| context.key_groups.contains(&group)), "a key is misrouted")?;
             let digests = self.digests.entry(group.unwrap_or(0)).or_default();
             digests[input] = digests[input].wrapping_add(id);
+
             let copies = if (id >> 8).is_multiple_of(self.spec.selectivity) { self.spec.fan_out } else { 0 };
             for id in (0..copies).map(|copy| id ^ mix(copy)) {
                 digests[EMITTED] = digests[EMITTED].wrapping_add(id);
@@ -292,6 +300,7 @@ impl Operator<Rows, Rows> for Probe {
                 times.push(time);
             }
         }
+
         if self.spec.delay > 0 {
             self.busy_until = Some(context.clock.now_ms() + self.spec.delay * self.time_unit_ms);
         }

@@ -155,6 +155,7 @@ impl Scenario {
         let idles = random.one_in(4);
         let aligns = random.one_in(4);
         let orders = random.one_in(2);
+
         let sources: Vec<SourceSpec> = (0..random.pick(&[1, 1, 2, 2, 3]))
             .map(|_| {
                 let parallelism = parallelism(random);
@@ -173,6 +174,7 @@ impl Scenario {
                 }
             })
             .collect();
+
         let operators = (0..random.between(1, if width > 12 { 3 } else { 4 }))
             .map(|index| {
                 use Distribution::{Broadcast, Forward, Hash, Rebalance, Rescale};
@@ -195,6 +197,7 @@ impl Scenario {
                 }
             })
             .collect();
+
         let faults = (0..random.pick(&[0, 0, 1, 2, 4])).map(|_| {
             use Fault::{Cancel, Checkpoint, ConnectionLoss, LeaderChange, Rescale, TaskFailure};
             let kinds = [Checkpoint, Checkpoint, TaskFailure, ConnectionLoss, LeaderChange, Rescale, Rescale];
@@ -202,6 +205,7 @@ impl Scenario {
             let cancels = random.one_in(20);
             (random.below(latest), if cancels { Cancel } else { random.pick(&kinds) })
         });
+
         Self {
             faults: faults.collect(),
             costs: BTreeMap::new(),

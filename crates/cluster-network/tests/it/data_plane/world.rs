@@ -264,9 +264,11 @@ impl World {
             master.tick();
             was_busy = true;
         }
+
         if let Some(failure) = master.failure() {
             return Err(format!("the job fails: {failure}"));
         }
+
         let is_finished = master.is_finished();
         let mut control = self.cluster.control.get();
         if let Some(reason) = &control.restart {
@@ -274,11 +276,13 @@ impl World {
         }
         let completed = std::mem::take(&mut control.completed);
         drop(control);
+
         for checkpoint in completed {
             if self.verified_checkpoints.insert(checkpoint) {
                 self.check_checkpoint(checkpoint)?;
             }
         }
+
         if is_finished {
             let last = self.verified_checkpoints.last().ok_or("the job finishes without a checkpoint")?;
             self.ledger.check_cut(&self.scenario, *last)?;
