@@ -35,10 +35,12 @@ impl Signer<'_> {
     ) {
         headers.insert("x-amz-date".to_owned(), self.time());
         headers.extend(self.keys.token.clone().map(|token| ("x-amz-security-token".to_owned(), token)));
+
         let pairs = url.query().into_iter().flat_map(|query| query.split('&'));
         let pairs = pairs.map(|pair| pair.split_once('=').unwrap_or((pair, "")));
         let query = pairs.map(|(name, value)| (form::decoded(name), form::decoded(value)));
         let signature = self.signature(&canonical_request(method, url.path(), query, headers, body));
+
         let credential = self.credential();
         let names = header_names(headers);
         let value =
@@ -94,10 +96,12 @@ fn canonical_request(
 ) -> String {
     // All services but S3 encode the path a second time.
     let path: Vec<String> = path.split('/').map(encode_strictly).collect();
+
     let mut query: Vec<_> =
         query.into_iter().map(|(name, value)| (encode_strictly(&name), encode_strictly(&value))).collect();
     query.sort_unstable();
     let query: Vec<String> = query.iter().map(|(name, value)| format!("{name}={value}")).collect();
+
     let mut request = format!("{method}\n{}\n{}\n", path.join("/"), query.join("&"));
     for (name, value) in headers {
         let _ = writeln!(request, "{name}:{}", value.split_ascii_whitespace().collect::<Vec<_>>().join(" "));

@@ -228,15 +228,18 @@ impl FileCommitter {
         held: &[Committable],
     ) -> OperatorResult<()> {
         let complete = commit_files(committables)?;
-        let mut kept = BTreeSet::new();
+
+        let mut held_names = BTreeSet::new();
         for bytes in held {
             if let FileCommittable::File(file) = decode(bytes)? {
-                kept.extend(file.pending.file_name().map(|name| name.to_string_lossy().into_owned()));
+                held_names.extend(file.pending.file_name().map(|name| name.to_string_lossy().into_owned()));
             }
         }
+
         let prefix = format!(".part-{}-{}-", short_lineage(lineage), self.uid_hash);
-        let is_leftover = |name: &str| is_stale_part(name, &prefix, attempt) && !kept.contains(name);
+        let is_leftover = |name: &str| is_stale_part(name, &prefix, attempt) && !held_names.contains(name);
         remove_leftovers(&self.directory, &is_leftover)?;
+
         complete.iter().try_for_each(write_success_file)
     }
 }

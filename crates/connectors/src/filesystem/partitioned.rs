@@ -154,16 +154,19 @@ fn equal_runs(rows: &RecordBatch) -> OperatorResult<Vec<Range<usize>>> {
 impl SinkWriter<RecordBatch> for PartitionedWriter {
     fn write(&mut self, batch: RecordBatch) -> OperatorResult<()> {
         let Partitions { names, columns, default, .. } = self.partitions.clone();
+
         // Consecutive rows mostly share a partition, so only the first row of each run is formatted and
         // hashed.
         let keys = batch.project(&columns)?;
         let runs = equal_runs(&keys)?;
         let firsts = UInt32Array::from_iter_values(runs.iter().map(|run| run.start as u32));
         let firsts = take_record_batch(&keys, &firsts)?;
+
         let texts = firsts.columns().iter().map(cell_texts).collect::<OperatorResult<Vec<_>>>()?;
         let cells = (0..runs.len()).flat_map(|run| texts.iter().map(move |column| &column[run]));
         let cells: Vec<&str> =
             cells.map(|cell| cell.as_deref().filter(|text| !text.is_empty()).unwrap_or(&default)).collect();
+
         let mut rows: HashMap<&[&str], Vec<u32>> = HashMap::new();
         for (run, values) in runs.into_iter().zip(cells.chunks(columns.len())) {
             rows.entry(values).or_default().extend(run.start as u32..run.end as u32);
@@ -385,9 +388,11 @@ mod tests {
             sink.write(batch(&(0..3_000).map(|n| (n, partition)).collect::<Vec<_>>())).unwrap();
         }
         assert_eq!(sink.next_processing_time(), Some(ROLL_MS));
+
         clock.set(ROLL_MS);
         sink.on_processing_time(ROLL_MS).unwrap();
         assert_eq!((sink.pending.count(), sink.next_processing_time()), (1, Some(500 + ROLL_MS)));
+
         let open = std::fs::read_dir(table.path().join("p=1")).unwrap().next().unwrap().unwrap();
         std::fs::write(open.path(), "").unwrap();
         let error = sink.prepare_commit(1).unwrap_err();

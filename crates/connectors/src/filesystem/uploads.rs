@@ -112,6 +112,7 @@ impl TableCommitter {
         let (objects, files) = partition_by_storage(committables);
         let (kept, kept_files) = partition_by_storage(held);
         commit_objects(&objects)?;
+
         if !is_remote(&self.files.directory) {
             return self.files.commit_and_clean_up(lineage, attempt, &files, &kept_files);
         }

@@ -191,8 +191,10 @@ impl KafkaCommitter {
     ) -> OperatorResult<()> {
         // The ids are not returned to the pool, because their writers no longer exist.
         self.commit_transactions(committables, |_, _| {})?;
+
         let kept = decode(committables)?.into_iter().chain(decode(held)?);
         let kept: BTreeSet<String> = kept.map(|written| written.id).collect();
+
         let mut client = self.client.lock().unwrap_or_else(PoisonError::into_inner);
         let open = match client.open_transactions() {
             Ok(open) => open,
@@ -231,8 +233,8 @@ pub(super) fn abort_orphaned_transactions(settings: &Settings, prefix: &str, id_
     let prefix = prefix.to_owned();
     let abort = move || {
         let aborted = client.open_transactions().and_then(|open| {
-            let left = orphaned_transactions(&prefix, &open);
-            left.into_iter().try_for_each(|id| {
+            let orphaned = orphaned_transactions(&prefix, &open);
+            orphaned.into_iter().try_for_each(|id| {
                 client.producer_id(Some(id))?;
                 tracing::info!("aborted transaction '{id}', which a killed process had left open");
                 Ok(())

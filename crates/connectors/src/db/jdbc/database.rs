@@ -44,6 +44,7 @@ impl JdbcTable {
         let url = options.required("url")?;
         let user = options.get("username");
         let password = options.get("password").map(str::to_owned);
+
         let mysql_url = url.strip_prefix("jdbc:mysql:").or_else(|| url.strip_prefix("jdbc:mariadb:"));
         let parsed = match mysql_url {
             Some(rest) => mysql::Address::of_url(rest).map(|mut address| {
@@ -61,6 +62,7 @@ impl JdbcTable {
         };
         let (dialect, ignored) =
             parsed.map_err(|expected| options.invalid("url", &redact_url(url), &expected))?;
+
         for parameter in ignored {
             options.warn(format_args!("the URL parameter '{parameter}' has no effect"));
         }
@@ -130,13 +132,14 @@ impl JdbcTable {
             CsvDecoder::new(options.clone(), &postgres_arrays::as_selected(columns), &projection);
         let with_arrays = |batch| postgres_arrays::decode(batch, columns, &options);
         let mut buffer = Vec::with_capacity(2 * CHUNK_BYTES);
+
         let mut decode = |buffer: &mut Vec<u8>, is_end: bool| -> OperatorResult<bool> {
-            let mut at = 0;
+            let mut offset = 0;
             loop {
-                let used = decoder.decode(&buffer[at..], is_end, usize::MAX, BATCH_ROWS).map_err(|e| {
-                    self.decode_error(buffer[at..].get(e.offset..).unwrap_or_default(), columns, &e.reason)
+                let used = decoder.decode(&buffer[offset..], is_end, usize::MAX, BATCH_ROWS).map_err(|e| {
+                    self.decode_error(buffer[offset..].get(e.offset..).unwrap_or_default(), columns, &e.reason)
                 })?;
-                at += used;
+                offset += used;
                 let is_full = decoder.rows() >= BATCH_ROWS
                     || (decoder.rows() > 0 && decoder.num_bytes() >= MAX_BATCH_BYTES);
                 if (is_full || (is_end && decoder.rows() > 0)) && !consume(with_arrays(decoder.finish()?)?) {
@@ -146,7 +149,7 @@ impl JdbcTable {
                     break;
                 }
             }
-            buffer.drain(..at);
+            buffer.drain(..offset);
             Ok(true)
         };
 

@@ -134,6 +134,7 @@ pub(crate) fn table_source(
     options: &Options<'_>,
 ) -> Result<ScanTable, ConnectorError> {
     let database = JdbcTable::from_options(table, options)?;
+
     let bound =
         |name: &str| options.number::<i64>(name)?.map_or_else(|| options.required(name).map(|_| 0), Ok);
     let partitioning = match options.get("scan.partition.column") {
@@ -152,6 +153,7 @@ pub(crate) fn table_source(
         }),
     };
     options.finish()?;
+
     let description = format!("jdbc {} ({})", database.redacted_url, database.table);
     let mut source = JdbcSource::new(database, table, request, partitioning)?;
     if let Some(pushdown) = pushdown {

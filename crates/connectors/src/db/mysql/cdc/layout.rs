@@ -311,6 +311,7 @@ fn parse_column(mut words: TokenCursor<'_>, table_charset: &str) -> Option<(Colu
     words.take_any(&["PRECISION", "VARYING", "VARCHAR"]);
     let arguments = words.take_parenthesized().map(TokenCursor::list).unwrap_or_default();
     let labels = || arguments.iter().map(|argument| label(*argument)).collect::<Option<Vec<String>>>();
+
     let mut charset = find_charset(words);
     let mut is_unsigned = false;
     let mut position = None;

@@ -149,6 +149,7 @@ mod tests {
         let request = ScanRequest { projection: vec![7, 0, 1, 2, 3, 4, 5, 6, 8], ..ScanRequest::default() };
         let projection = CdcProjection::new(&table(), &request, Some("shop"), true).expect("all are there");
         let mut rows = ChangeBatchBuilder::new(Arc::new(projection));
+
         let texts: [&[u8]; 6] =
             [b"1", b"t", b"\\x00ff", b"2024-02-29 10:00:00.5+00", b"12.30", b"2024-02-29"];
         for (at, text) in texts.into_iter().enumerate() {
@@ -158,11 +159,13 @@ mod tests {
         (0..6).for_each(|at| rows.push(at, Cell::Null).expect("all may be NULL"));
         rows.end(DELETE, 8, ("public", "others"));
         let batch = rows.finish().expect("rows");
+
         let fields = batch.schema().fields().iter().map(|field| field.name().clone()).collect::<Vec<_>>();
         assert_eq!(
             fields,
             ["table_name", "id", "ok", "bytes", "at", "n", "day", "op_ts", "row_kind", ROW_KIND_COLUMN]
         );
+
         let shown: Vec<Field> = [1, 2, 3, 4, 5, 6].map(|at| table().columns[at - 1].clone()).to_vec();
         let mut text = Vec::new();
         let values = batch.project(&[1, 2, 3, 4, 5, 6]).expect("columns");
@@ -171,6 +174,7 @@ mod tests {
             String::from_utf8_lossy(&text),
             "1,true,AP8=,\"2024-02-29 10:00:00.5Z\",12.3,2024-02-29\n,,,,,\n"
         );
+
         let texts = |at: usize| batch.column(at).as_string::<i32>().iter().flatten().collect::<Vec<_>>();
         assert_eq!([texts(0), texts(8)], [["orders", "others"], ["+U", "-D"]]);
         assert_eq!(batch.column(7).as_primitive::<TimestampMillisecondType>().values().to_vec(), [7, 8]);
