@@ -414,12 +414,14 @@ impl CheckpointCoordinator {
             return Vec::new();
         };
         self.is_idle = false;
+
         let mut effects = vec![Effect::Aborted(checkpoint, reason)];
         let Barrier { kind, savepoint, .. } = pending.barrier;
         match pending.request {
             Some(id) => effects.extend(self.requests.add(Request { id, kind, savepoint })),
             None => self.next_trigger = Some(now_ms),
         }
+
         effects.extend(self.step(Event::Tick, now_ms));
         effects
     }
@@ -529,9 +531,11 @@ mod tests {
             c.step(Event::Acknowledged(checkpoint, (1, 0)), now);
             c.step(Event::Written(checkpoint), now);
         };
+
         c.step(Event::Tick, 100);
         assert_eq!(c.step(Event::AllFinished, 101), []);
         complete(&mut c, 1, 102);
+
         assert_eq!(
             c.step(Event::Tick, 200),
             [Effect::Trigger(barrier(2, BarrierKind::Checkpoint))],
@@ -539,8 +543,10 @@ mod tests {
         );
         complete(&mut c, 2, 201);
         assert_eq!(c.next_tick(), None);
-        let asked = Request { id: 1, kind: BarrierKind::Rescale, savepoint: None };
-        assert_eq!(c.step(Event::Requested(asked), 900), [Effect::Trigger(barrier(3, BarrierKind::Rescale))]);
+
+        let request = Request { id: 1, kind: BarrierKind::Rescale, savepoint: None };
+        assert_eq!(c.step(Event::Requested(request), 900), [Effect::Trigger(barrier(3, BarrierKind::Rescale))]);
+
         c.step(Event::Suspended, 901);
         c.step(Event::Resumed, 902);
         assert_eq!(c.step(Event::AllFinished, 903), [Effect::Trigger(barrier(4, BarrierKind::Checkpoint))]);

@@ -70,11 +70,12 @@ impl FlinkRestore {
     pub fn open(path: &Path) -> Result<Option<Self>, Error> {
         let path = path.to_str().map_or(path, |text| Path::new(without_scheme(text)));
         let directory = if path.ends_with(MANIFEST) { path.parent().unwrap_or(path) } else { path };
-        let opened = RangeFile::open(&directory.join(MANIFEST)).and_then(|(file, about)| {
-            let is_flinks = about.length >= MAGIC.len() as u64 && file.read(0, MAGIC.len())? == MAGIC;
-            Ok(is_flinks.then_some((file, about)))
+
+        let opened = RangeFile::open(&directory.join(MANIFEST)).and_then(|(file, file_info)| {
+            let is_flinks = file_info.length >= MAGIC.len() as u64 && file.read(0, MAGIC.len())? == MAGIC;
+            Ok(is_flinks.then_some((file, file_info)))
         });
-        let (file, about) = match opened {
+        let (file, file_info) = match opened {
             Ok(Some(opened)) => opened,
             Err(error) if is_remote(directory) && error.kind() != std::io::ErrorKind::NotFound => {
                 return Err(super::location::unreadable(directory, &error));
@@ -82,12 +83,14 @@ impl FlinkRestore {
             // The ordinary restore reports a path that cannot be read.
             Ok(None) | Err(_) => return Ok(None),
         };
+
         let fail =
             |reason: String| Error::CheckpointRead { location: directory.display().to_string(), reason };
-        if about.length > MAX_METADATA_BYTES {
+        if file_info.length > MAX_METADATA_BYTES {
             return Err(fail(format!("Flink's {MANIFEST} is larger than {} MiB", MAX_METADATA_BYTES >> 20)));
         }
-        let metadata = file.read(0, about.length as usize).map_err(|error| fail(error.to_string()))?;
+        let metadata = file.read(0, file_info.length as usize).map_err(|error| fail(error.to_string()))?;
+
         let directory = disk::canonical(directory).unwrap_or_else(|_| directory.into());
         let savepoint = FlinkSavepoint::parse(&metadata, &mut |file| read_state_file(&directory, file));
         Ok(Some(Self { savepoint: savepoint.map_err(fail)?, directory }))
@@ -174,6 +177,7 @@ impl FlinkRestore {
                 listed(&fresh)
             );
         }
+
         let names: BTreeMap<String, String> =
             continued.iter().map(|(vertex, _)| (vertex.uid.clone(), vertex.name.clone())).collect();
         let meanings = graph.meanings.iter().filter(|(uid, _)| names.contains_key(*uid));
@@ -184,6 +188,7 @@ impl FlinkRestore {
             });
             (vertex.uid.clone(), write)
         });
+
         storage.write_manifest(&Manifest {
             v: VERSION,
             lineage: job.lineage.clone(),

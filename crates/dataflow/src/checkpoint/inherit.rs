@@ -136,12 +136,14 @@ impl CheckpointStorage {
         if state_mapping.is_empty() {
             return self.read_parts(checkpoint, wanted, lazy_storage);
         }
+
         let wanted = |entry: &StateEntry| match state_mapping.get(&entry.uid) {
             Some(heir) => wanted(&StateEntry { uid: heir.clone(), ..entry.clone() }),
             None => wanted(entry),
         };
         let RestoredCheckpoint { mut manifest, segments } =
             self.read_parts(checkpoint, wanted, lazy_storage)?;
+
         rename(&mut manifest, &state_mapping);
         let mut segments = Arc::unwrap_or_clone(segments);
         for segment in &mut segments {
@@ -283,9 +285,9 @@ mod tests {
         graph
     }
 
-    fn manifest_of(operators: Operators<'_>) -> Manifest {
-        let state = |uid: &&str| StateEntry {
-            uid: (*uid).to_owned(),
+    fn state_entry(uid: &str) -> StateEntry {
+        StateEntry {
+            uid: uid.to_owned(),
             name: "s".into(),
             kind: StateKind::List,
             fingerprint: String::new(),
@@ -297,11 +299,14 @@ mod tests {
             rows: None,
             layer: 0,
             keys: Vec::new(),
-        };
+        }
+    }
+
+    fn manifest_of(operators: Operators<'_>) -> Manifest {
         Manifest {
             operators: operators.iter().map(|(uid, _)| (*uid).to_owned()).collect(),
             meanings: operators.iter().map(meaning).collect(),
-            states: operators.iter().map(|(uid, _)| state(uid)).collect(),
+            states: operators.iter().map(|(uid, _)| state_entry(uid)).collect(),
             ..manifest()
         }
     }

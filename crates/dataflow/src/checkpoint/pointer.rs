@@ -262,11 +262,13 @@ impl CheckpointStorage {
             let state = self.ownership.state();
             (state.version.clone(), state.last_id)
         };
+
         let writer = self.ownership.writer.clone();
         let process = lease::this_process();
         let file = PointerFile { pointer: pointer.clone(), writer, process, last_id, version: None };
         let path = self.path(POINTER);
         let text = serde_json::to_vec(&file).map_err(|e| e.to_string())?;
+
         let version = match self.is_remote {
             true => self.compare_and_swap(&path, POINTER, text, version)?,
             false => self.put(&path, text)?,
@@ -302,6 +304,7 @@ impl CheckpointStorage {
         let mode = version.clone().map_or(PutMode::Create, PutMode::Update);
         let options = PutOptions { mode, ..PutOptions::default() };
         let put = self.store.put_opts(path, PutPayload::from(text.clone()), options);
+
         match self.runtime.block_on(put) {
             Ok(put) => Ok(put.into()),
             Err(

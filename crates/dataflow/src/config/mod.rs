@@ -434,15 +434,18 @@ mod tests {
             let error = config.set(key, value).expect_err(key);
             assert!(error.contains(key) && error.contains(value), "{error}");
         }
+
         let error = config.set(ZOOKEEPER_DIGEST, "me:hunter2").expect_err("a secret");
         assert!(error.contains("env:NAME") && !error.contains("hunter2"), "{error}");
         assert!(config.entries().is_empty());
+
         assert!(config.set("some.key", "x").expect("kept").is_some());
         assert_eq!(
             config.set("taskmanager.memory.process.size", "1728m"),
             Ok(None),
             "every Flink configuration has it"
         );
+
         assert_eq!(config.set("parallelism.default", "4"), Ok(None));
         assert_eq!(config.parallelism(), 4);
     }

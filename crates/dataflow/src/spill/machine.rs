@@ -81,7 +81,7 @@ mod tests {
 
     #[test]
     fn effective_memory_limit_is_the_tightest_limit() {
-        let found = |limit: &str, most: &str| {
+        let limit_and_free = |limit: &str, most: &str| {
             let files = |path: &Path| match path.to_str().expect("UTF-8") {
                 "/proc/meminfo" => "MemTotal: 100 kB\nMemAvailable: 60 kB\n".to_owned(),
                 "/proc/self/status" => "VmSize: 9 kB\n".to_owned(),
@@ -95,10 +95,11 @@ mod tests {
             };
             effective_limit(&cgroup::mounts(""), &files).map(|limit| (limit.all, limit.free))
         };
-        assert_eq!(found("unlimited", "max"), Some((100 << 10, 60 << 10)));
-        assert_eq!(found("unlimited", "4000"), Some((4_000, 2_000)));
-        assert_eq!(found("10240", "4000"), Some((4_000, 1_024)));
-        assert_eq!(found("unlimited", "40000"), Some((40_000, 38_000)), "though the machine is fuller");
+
+        assert_eq!(limit_and_free("unlimited", "max"), Some((100 << 10, 60 << 10)));
+        assert_eq!(limit_and_free("unlimited", "4000"), Some((4_000, 2_000)));
+        assert_eq!(limit_and_free("10240", "4000"), Some((4_000, 1_024)));
+        assert_eq!(limit_and_free("unlimited", "40000"), Some((40_000, 38_000)), "though the machine is fuller");
         assert_eq!(effective_limit(&cgroup::mounts(""), &|_: &Path| String::new()), None);
     }
 

@@ -337,6 +337,7 @@ mod tests {
             share.check_growth(more * MIB)
         };
         assert_eq!((grow(&mut small, 10, 0), grow(&mut large, 400, 100)), (Ok(()), Ok(())));
+
         FREE.store(60 * MIB, Ordering::Relaxed);
         assert_eq!(grow(&mut small, 20, 20), Ok(()));
         assert_eq!(grow(&mut large, 400, 100), Ok(()), "it has not grown");
@@ -346,9 +347,11 @@ mod tests {
             error.to_string().contains("holds 410 MiB") && error.to_string().contains("60 of 1000 MiB"),
             "{error}"
         );
+
         FREE.store(10 * MIB, Ordering::Relaxed);
         assert_eq!(grow(&mut small, 25, 0), Ok(()), "its end would not help");
         assert!(grow(&mut small, 35, 0).is_err(), "nothing is left for anybody");
+
         drop(large);
         assert_eq!(grow(&mut small, 40, 0), Ok(()), "state within its limit is not why memory is gone");
     }

@@ -257,13 +257,15 @@ impl RunWriter {
 
     /// Adds a row. Positions must not decrease.
     pub(super) fn push(&mut self, place: u64, row: &[u8]) -> io::Result<()> {
-        let held = self.rows.len() + self.places.len() * 12;
-        if held >= self.block_bytes && self.places.last() != Some(&place) {
+        let buffered_bytes = self.rows.len() + self.places.len() * 12;
+        if buffered_bytes >= self.block_bytes && self.places.last() != Some(&place) {
             self.end_block()?;
         }
+
         if self.has_ttl {
             self.run.last_end = self.run.last_end.max(end_of(row));
         }
+
         self.rows.extend_from_slice(row);
         let end = u32::try_from(self.rows.len());
         self.ends.push(

@@ -111,9 +111,11 @@ fn position_is_removed_from_the_latest_matching_run_or_from_all_merge_inputs() {
         runs.sort_unstable();
         runs
     };
+
     (0..=MERGE_FAN_IN as u8).for_each(|run| add(&mut spilled, run));
     assert!(spilled.merging.is_some());
     assert_eq!(latest(&mut spilled), [0, 2, 3, 4, 5, 6]);
+
     spilled.finish_merge(true).expect("there is room");
     add(&mut spilled, 9);
     assert_eq!([(); 3].map(|()| latest(&mut spilled)), [vec![9], vec![1], vec![]]);
@@ -145,7 +147,9 @@ fn runs_that_cannot_be_merged_keep_their_rows() {
     let mut both = RowsWithModel::new(0);
     both.add(0..1_000, "a");
     both.add(1_000..2_000, "b");
-    let from = both.spilled.runs.iter().map(|kept| kept.run.clone()).collect();
+
+    // Simulate a merge that fails because the disk is full.
+    let from = both.spilled.runs.iter().map(|live| live.run.clone()).collect();
     let work = spawn(|| Err(io::ErrorKind::StorageFull.into())).expect("a thread");
     both.spilled.merging = Some(PendingMerge {
         from,
@@ -158,10 +162,12 @@ fn runs_that_cannot_be_merged_keep_their_rows() {
     while both.spilled.merging.as_ref().is_some_and(|merging| !merging.work.is_finished()) {
         std::thread::yield_now();
     }
+
     both.take(500..1_500);
     (2..12).for_each(|part| both.add(part * 1_000..(part + 1) * 1_000, "c"));
     assert!(both.spilled.merging.is_none() && both.spilled.runs.len() == 12, "it is not tried at once");
     both.check();
+
     both.spilled.merges_from = None;
     both.add(500..600, "d");
     assert!(both.spilled.merging.is_some());
@@ -194,12 +200,15 @@ fn running_merge_counts_as_memory_and_snapshots_retain_no_filters_of_merged_runs
     (1..MERGE_FAN_IN).for_each(|run| add(&mut both, run));
     let before = both.spilled.bytes();
     let snapshot = both.spilled.snapshot(None);
+
     add(&mut both, MERGE_FAN_IN);
     let during = both.spilled.bytes();
     assert!(during > 2 * before, "{during} bytes, and {before} before");
+
     both.spilled.finish_merge(true).expect("there is room");
     assert!(both.spilled.bytes() < during * 2 / 3);
-    assert!(snapshot.runs.iter().all(|kept| kept.run.filter().bytes() == 0));
+    assert!(snapshot.runs.iter().all(|live| live.run.filter().bytes() == 0));
+
     let mut rows = 0;
     let count = |_, _: &[u8]| {
         rows += 1;
@@ -310,15 +319,18 @@ fn hundreds_of_panes_with_their_snapshots_and_merges_hold_few_file_descriptors()
         |_| RowsWithModel { spilled: SpilledRows::new(directory.path(), false), ..RowsWithModel::new(0) };
     let mut panes: Vec<RowsWithModel> = (0..300).map(pane).collect();
     let mut snapshots = Vec::new();
+
     for run in 0..=MERGE_FAN_IN as i64 {
         for (number, pane) in panes.iter_mut().enumerate() {
             pane.add(run * 5..(run + 1) * 5, &number.to_string());
             snapshots.push(pane.spilled.snapshot(None));
         }
     }
+
     let descriptors = std::fs::read_dir("/proc/self/fd").expect("listed");
     let paths = descriptors.filter_map(|entry| std::fs::read_link(entry.ok()?.path()).ok());
     assert_eq!(paths.filter(|path| path.starts_with(directory.path())).count(), directory::MAX_FILES);
+
     drop(snapshots);
     panes.truncate(150);
     panes.iter().for_each(RowsWithModel::check);

@@ -63,17 +63,19 @@ impl Run {
 
     /// Replaces the master. Returns false if the job has already finished.
     fn take_over(&mut self, change: impl FnOnce(&mut Self, &mut Adoption)) -> bool {
-        let before = self.job.take().expect("it leads");
-        before.abandon();
-        match before.wait().expect("no failure") {
+        let previous_job = self.job.take().expect("it leads");
+        previous_job.abandon();
+        match previous_job.wait().expect("no failure") {
             JobStatus::Suspended => {}
             JobStatus::Finished => return false,
             other => panic!("{other:?}"),
         }
+
         let next = self.cluster.adoption();
         let StartMode::Adopt { retained, mut adoption } = next else { unreachable!("it adopts") };
         let checkpoint = retained.last().copied();
         change(self, &mut adoption);
+
         let fingerprint = self.cluster.graph.fingerprint();
         for (worker, inventory) in &mut adoption.inventories {
             if inventory.fingerprint == fingerprint {
@@ -89,8 +91,9 @@ impl Run {
             let latest = adoption.attempts.values().copied().max().unwrap_or(0);
             adoption.attempts = (0..3).map(|vertex| (vertex, latest)).collect();
         }
-        let begin = StartMode::Adopt { retained, adoption };
-        self.job = Some(self.cluster.lead(begin, &self.committed, &self.setup));
+
+        let start_mode = StartMode::Adopt { retained, adoption };
+        self.job = Some(self.cluster.lead(start_mode, &self.committed, &self.setup));
         true
     }
 
@@ -270,17 +273,20 @@ fn tasks_do_not_stay_paused_after_checkpoint_abort_or_leader_loss() {
     let (executor, inbox) = one_worker();
     pass(&executor, &inbox, 1, BarrierKind::Rescale);
     executor.order(Order::Aborted(1));
+
     pass(&executor, &inbox, 2, BarrierKind::Rescale);
     executor.order(Order::Completed(2));
     executor.leader_lost();
     // Other workers may have seen checkpoint 3. Its barrier pauses no task here, and its id is not reused.
     assert_eq!(inventory(&executor).highest_checkpoint, 3);
+
     pass(&executor, &inbox, 4, BarrierKind::Rescale);
     executor.order(Order::Completed(4));
     // Aborting a later checkpoint does not affect the completed one.
     executor.order(Order::Aborted(5));
     let inventory = inventory(&executor);
     assert!(inventory.tasks.iter().all(|task| task.standing == Some(4)), "{inventory:?}");
+
     executor.order(Order::Resume((0..3).collect()));
     pass(&executor, &inbox, 6, BarrierKind::Checkpoint);
     executor.close();

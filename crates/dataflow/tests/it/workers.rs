@@ -128,9 +128,11 @@ impl Workers for WorkerConnections {
         if alive.is_empty() {
             return Ok(None);
         }
+
         let keep = |slot: usize| current[slot].clone().filter(|worker| executors.contains_key(&worker.id));
         let placed: Vec<Worker> =
             (0..slots).map(|slot| keep(slot).unwrap_or_else(|| alive[slot % alive.len()].clone())).collect();
+
         self.0.slots.lock().expect("no panic while held").clone_from(&placed);
         self.0.attempts.lock().expect("no panic while held").clone_from(attempts);
         Ok(Some(placed))
@@ -300,11 +302,13 @@ fn run(seed: u64, faults: Faults) -> (u32, bool) {
         pause: Duration::from_micros(500),
         restart: RESTARTS,
     };
+
     let (reports, inbox) = mpsc::channel();
     let mut cluster = Cluster::start(graph(&setup, &committed), reports);
     let mut job = cluster.lead(StartMode::Fresh, &committed, &setup);
     // Simulate a late exit report from a task of an earlier plan, which had more vertices.
     job.report(&"w0".to_owned(), Report::Exited(TaskId { vertex: 3, subtask: 0, attempt: 0 }, None));
+
     let savepoints = tempfile::tempdir().expect("temp dir");
     let mut taken = 0;
     let mut next_fault = Instant::now() + Duration::from_millis(random.below(30));
@@ -316,10 +320,12 @@ fn run(seed: u64, faults: Faults) -> (u32, bool) {
         {
             job.report(&worker, report);
         }
+
         if Instant::now() < next_fault {
             continue;
         }
         next_fault = Instant::now() + Duration::from_millis(10 + random.below(30));
+
         if faults == Faults::UntilStopped {
             taken += 1;
             let savepoint = savepoints.path().join(taken.to_string());
@@ -342,6 +348,7 @@ fn run(seed: u64, faults: Faults) -> (u32, bool) {
             }
             next_fault = Instant::now() + Duration::from_millis(5 + random.below(20));
         }
+
         if faults != Faults::Leaders && random.below(2) == 0 {
             let executors = &cluster.shared.executors;
             let victim = {
@@ -367,10 +374,11 @@ fn run(seed: u64, faults: Faults) -> (u32, bool) {
             for running in cluster.shared.executors.lock().expect("no panic while held").values() {
                 running.executor.leader_lost();
             }
-            let begin = cluster.adoption();
-            job = cluster.lead(begin, &committed, &setup);
+            let start_mode = cluster.adoption();
+            job = cluster.lead(start_mode, &committed, &setup);
         }
     }
+
     assert_eq!(job.wait().expect("no failure"), JobStatus::Finished, "seed {seed}");
     let stopped = finish(&cluster, savepoints.path(), &committed, &setup);
     (attempts(&cluster), stopped)
@@ -435,6 +443,7 @@ fn task_does_not_commit_for_a_checkpoint_that_it_did_not_participate_in() {
     };
     let graph = Arc::new(graph(&setup, &committed));
     let (executor, inbox, worker) = start_single_worker(&graph);
+
     let mut enumerator =
         Numbers { pause: setup.pause, work: Arc::default() }.enumerator(1, None).expect("splits");
     executor.order(Order::Deploy(Deployment {
@@ -445,6 +454,7 @@ fn task_does_not_commit_for_a_checkpoint_that_it_did_not_participate_in() {
         splits: vec![((0, 0), enumerator.next_split(0))],
         limits: Vec::new(),
     }));
+
     let take_checkpoint = |checkpoint| {
         std::thread::sleep(Duration::from_millis(5));
         let kind = BarrierKind::Checkpoint;
@@ -459,12 +469,15 @@ fn task_does_not_commit_for_a_checkpoint_that_it_did_not_participate_in() {
             |report: Report| matches!(report, Report::Snapshot { checkpoint: id, .. } if id == checkpoint);
         while !taken(inbox.recv_timeout(Duration::from_secs(30)).expect("it is reported")) {}
     };
+
     take_checkpoint(1);
     executor.order(Order::Aborted(1));
+
     // Only tasks on other workers took part in this checkpoint.
     executor.order(Order::Completed(2));
     take_checkpoint(3);
     assert!(committed.0.lock().expect("no panic while held").is_empty());
+
     executor.order(Order::Completed(3));
     take_checkpoint(4);
     assert!(!committed.0.lock().expect("no panic while held").is_empty());
@@ -497,10 +510,12 @@ fn tasks_restart_when_checkpoint_failures_exceed_the_limit() {
         pause: Duration::from_micros(500),
         restart: RESTARTS,
     };
+
     let (reports, inbox) = mpsc::channel();
     let mut cluster = Cluster::start(graph(&setup, &committed), reports);
     cluster.pointer = Arc::new(FlakyPointer(cluster.storage.clone(), AtomicU64::new(0)));
     let job = cluster.lead(StartMode::Fresh, &committed, &setup);
+
     let deadline = Instant::now() + Duration::from_secs(60);
     while !job.is_done() {
         assert!(Instant::now() < deadline, "the job does not end");
@@ -508,6 +523,7 @@ fn tasks_restart_when_checkpoint_failures_exceed_the_limit() {
             job.report(&worker, report);
         }
     }
+
     assert_eq!(job.wait().expect("no failure"), JobStatus::Finished);
     check(&committed);
     assert!(attempts(&cluster) > 0);
