@@ -63,6 +63,7 @@ impl KeyedProcessFunction<u32, Row> for AllStatesAndTimers {
         list.add(n);
         map.put(n % 3, map.get(&(n % 3)).unwrap_or_default() + 1);
         *short.get_or_insert_with(|| 0) += 1;
+
         let seen = self.seen;
         let subtask = self.subtask;
         out.collect(format!(
@@ -71,6 +72,7 @@ impl KeyedProcessFunction<u32, Row> for AllStatesAndTimers {
             list.list(),
             short.value()
         ));
+
         let time = context.timestamp().unwrap_or_default();
         match n % 5 {
             0 => context.register_event_time_timer(time + n),
@@ -99,6 +101,7 @@ impl KeyedProcessFunction<u32, Row> for AllStatesAndTimers {
         let mut entries = map.entries();
         entries.sort_unstable();
         out.collect(format!("{key} at {time_ms} {domain:?}: {:?} {entries:?}", (sum.take(), short.value())));
+
         if time_ms % 3 == 0 {
             list.take();
             map.clear();

@@ -128,9 +128,11 @@ fn run<B: Feed, O: Data + Debug, R: Clone>(
     let restore = |template: &OperatorHarness<B, O>, snapshot: &HarnessSnapshot, subtask, parallelism| {
         template.restore(snapshot, subtask, parallelism).expect("opens")
     };
+
     let parallelism = 1 + random.below(4) as usize;
     let tasks = (0..parallelism).map(|i| restore(template, &HarnessSnapshot::default(), i, parallelism));
     let mut pairs = ComparedSubtasks { tasks: tasks.collect(), references: Vec::new() };
+
     let mut steps = |pairs: &mut ComparedSubtasks<B, O>, random: &mut Xorshift, steps: u64, label: &str| {
         for _ in 0..steps {
             for _ in 0..random.below(20) {
@@ -143,7 +145,8 @@ fn run<B: Feed, O: Data + Debug, R: Clone>(
         }
         *now
     };
-    let mut kept = 0;
+
+    let mut reassigned_count = 0;
     for generation in 0..GENERATIONS {
         let label = &format!("{label}, generation {generation}");
         let count = random.below(8);
@@ -153,6 +156,7 @@ fn run<B: Feed, O: Data + Debug, R: Clone>(
                 task.watermark(at - WATERMARK_LAG_MS + random.below(15) as i64).expect("advances");
             }
         }
+
         let snapshots = pairs.tasks.iter_mut().map(|task| task.snapshot().expect("is captured"));
         let snapshot = HarnessSnapshot::merge(snapshots.collect::<Vec<_>>());
         let mut old = std::mem::take(&mut pairs.tasks).into_iter().map(Some).collect::<Vec<_>>();
@@ -163,12 +167,13 @@ fn run<B: Feed, O: Data + Debug, R: Clone>(
                 (0..parallelism).map(|i| restore(any, &snapshot, i, parallelism)).collect::<Vec<_>>()
             });
         pairs.references = fresh.unwrap_or_default();
+
         for subtask in 0..parallelism {
             let before = old.get_mut(subtask + shift).and_then(Option::take);
             let mut task = match before {
                 Some(mut task) => {
                     task.reassign(&snapshot, subtask, parallelism).expect("goes on");
-                    kept += 1;
+                    reassigned_count += 1;
                     task
                 }
                 None => restore(&pairs.references[subtask], &snapshot, subtask, parallelism),
@@ -180,11 +185,12 @@ fn run<B: Feed, O: Data + Debug, R: Clone>(
         }
         steps(&mut pairs, random, 6, label);
     }
+
     for harness in pairs.all() {
         harness.finish().expect("ends");
     }
     pairs.compare(label);
-    kept
+    reassigned_count
 }
 
 /// Returns a snapshot's bytes by operator, state and key group. Their order is ignored, because frame entries

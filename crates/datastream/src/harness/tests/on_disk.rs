@@ -161,28 +161,31 @@ type Note = (u64, String);
 /// Pushes two 200-byte notes per key under [`BUDGET`], with a restore in between, and ends the input. Returns
 /// the output and the peak memory demand.
 fn run_with_many_keys<O: Data>(
-    of: &OperatorHarness<Records<Note>, O>,
+    harness: &OperatorHarness<Records<Note>, O>,
     directory: &Path,
 ) -> (Vec<(O, Timestamp)>, usize) {
-    let template = with_memory_budget(of, BUDGET, directory);
+    let template = with_memory_budget(harness, BUDGET, directory);
     let mut task = template.subtask(0, 1).expect("opens");
     let mut out = Vec::new();
-    let mut most = 0;
+    let mut peak_bytes = 0;
+
     for round in 0..2 {
         for first in (0..KEYS).step_by(50) {
             let note = |key: u64| ((key, "x".repeat(200)), (key * 7 % 1000) as i64 + round);
             task.push_all((first..first + 50).map(note)).expect("takes them");
-            most = most.max(template.context.memory.used());
+            peak_bytes = peak_bytes.max(template.context.memory.used());
         }
         out.extend(task.take_records());
+
         let snapshot = task.snapshot().expect("is captured");
         drop(task);
         task = template.restore(&snapshot, 0, 1).expect("opens");
-        most = most.max(template.context.memory.used());
+        peak_bytes = peak_bytes.max(template.context.memory.used());
     }
+
     task.finish().expect("ends");
     out.extend(task.take_records());
-    (out, most.max(template.context.memory.used()))
+    (out, peak_bytes.max(template.context.memory.used()))
 }
 
 /// Buffers a key's notes until the event time of its last one.

@@ -185,6 +185,7 @@ impl Case {
         if run > 0 {
             env.restore_from(directory);
         }
+
         let before = plan.clone();
         let after = plan.clone();
         let source = env.from_source(Numbers::new(plan.clone()));
@@ -198,12 +199,14 @@ impl Case {
         rows.partition_custom(|(key, _), parallelism| *key as usize % parallelism)
             .try_map(move |row| after.on_record(FailurePoint::After).map(|()| row))
             .sink_to(LedgerSink { ledger: ledgers[0].clone(), run });
+
         if self.has_independent_region {
             env.from_source(Numbers::new(plan.clone()))
                 .key_by(|(key, _)| *key)
                 .reduce(|(key, a), (_, b)| (key, a + b))
                 .sink_to(LedgerSink { ledger: ledgers[1].clone(), run });
         }
+
         env.execute_async("recovery").expect("starts")
     }
 }

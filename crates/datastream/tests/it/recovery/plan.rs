@@ -82,16 +82,19 @@ impl Plan {
         let Some(next) = state.failures.front().copied().filter(|next| next.point == point) else {
             return Ok(());
         };
+
         state.records += 1;
         let progress = state.completed > state.completed_at_failure || !next.after_checkpoint;
         if state.records < next.records || !progress {
             return Ok(());
         }
+
         state.failures.pop_front();
         state.records = 0;
         state.completed_at_failure = state.completed;
         state.injected_count += 1;
         drop(state);
+
         match next.kind {
             FailureKind::Error => Err(format!("planned, at {point:?}").into()),
             FailureKind::Panic => panic!("planned, at {point:?}"),
