@@ -199,10 +199,12 @@ impl Signer {
             signature.contains(&format!("Credential={}/", credential.key_id))
                 && token == credential.token.as_deref()
         };
+
         let Ok(credential) = self.credentials.current(&is_used).await else { return false };
         if action == Some(RetryAction::Credentials) && is_used(&credential) {
             return false;
         }
+
         let digest = header("x-amz-content-sha256").and_then(|digits| hex::decode(digits).ok());
         let signer = AwsAuthorizer::new(&credential, "s3", &self.region).with_sign_payload(digest.is_some());
         request.headers_mut().remove(TOKEN);
@@ -235,7 +237,8 @@ mod tests {
         let home = tempfile::tempdir().expect("a directory");
         let file = home.path().join("credentials");
         write(&file, "old");
-        let refuse = |(status, code): &(&'static str, &'static str)| {
+
+        let reject = |(status, code): &(&'static str, &'static str)| {
             let status = *status;
             let text = format!("<Error><Code>{code}</Code></Error>");
             let file = file.clone();
@@ -244,13 +247,15 @@ mod tests {
                 (status, text)
             }) as Box<dyn FnOnce() -> (&'static str, String) + Send>
         };
-        let mut responses: Vec<_> = rejections.iter().map(refuse).collect();
+        let mut responses: Vec<_> = rejections.iter().map(reject).collect();
         responses.push(Box::new(|| ("200 OK", "all".to_owned())));
-        let (url, answering) = server(responses);
+        let (url, server_thread) = server(responses);
+
         let variable = file.to_str().expect("text").to_owned();
         let environment = |name: &str| (name == "AWS_SHARED_CREDENTIALS_FILE").then(|| variable.clone());
         let set = settings(&[("s3.endpoint", &url)]);
         let bucket = builder("b", &set, None, &environment).and_then(build).expect("settings");
+
         let key = Key::from("k");
         let read = wait(async move { bucket.get(&key).await?.bytes().await });
         if read.is_err() {
@@ -259,11 +264,12 @@ mod tests {
             let mut rest = std::net::TcpStream::connect(address).expect("it listens");
             std::io::Write::write_all(&mut rest, b"GET / HTTP/1.1\r\n\r\n").expect("sent");
         }
+
         let key = |request: &String| {
             let signed = request.split("Credential=").nth(1);
             signed.and_then(|rest| rest.split('/').next()).unwrap_or_default().to_owned()
         };
-        let keys = answering.join().expect("it has ended").iter().map(key).collect();
+        let keys = server_thread.join().expect("it has ended").iter().map(key).collect();
         (read.map(|bytes| String::from_utf8_lossy(&bytes).into_owned()), keys)
     }
 
