@@ -201,10 +201,12 @@ impl CsvOptions {
             ));
         }
         let quote = options.character("csv.quote-character", Some(b'"'))?;
+
         let array_delimiter = options.get("csv.array-element-delimiter").unwrap_or(";").as_bytes().to_vec();
         if array_delimiter.is_empty() {
             return Err(options.invalid("csv.array-element-delimiter", "", "at least one character"));
         }
+
         let is_files = options.is_of("filesystem");
         let charset = match options.get("csv.charset") {
             Some(name) if is_files => Charset::named(name)
@@ -218,6 +220,7 @@ impl CsvOptions {
             ),
             _ => None,
         };
+
         Ok(Self {
             delimiter: options.character("csv.field-delimiter", Some(b','))?.unwrap_or(b','),
             quote: if disabled { None } else { quote },

@@ -63,6 +63,7 @@ pub(super) fn scan_field(
             at += blanks;
         }
     }
+
     let incomplete = |eof: bool| if eof { Scan::Field(bytes.len()) } else { Scan::Incomplete };
     if at >= bytes.len() {
         return Ok((incomplete(eof), false));
@@ -70,10 +71,12 @@ pub(super) fn scan_field(
     if options.quote == Some(bytes[at]) {
         return quoted_field(options, bytes, at, eof, scratch).map(|scan| (scan, true));
     }
+
     let Some(escape) = options.escape else {
         let end = memchr3(options.delimiter, b'\n', b'\r', &bytes[at..]);
         return Ok((end.map_or_else(|| incomplete(eof), |end| Scan::Field(at + end)), false));
     };
+
     scratch.clear();
     let mut i = at;
     while i < bytes.len() {
@@ -92,6 +95,7 @@ pub(super) fn scan_field(
             }
         }
     }
+
     if eof && i < bytes.len() {
         return Err((bytes.len(), QuotingError::TrailingEscape));
     }

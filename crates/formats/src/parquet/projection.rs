@@ -56,6 +56,8 @@ impl FileProjection {
         let schema = file.schema();
         let corrupt = |error| operator_error(file.path(), &error);
         let stored = catch_panic(|| parquet_to_arrow_schema(schema, None)).map_err(corrupt)?.fields;
+
+        // The index of each top-level field's first leaf column, followed by the number of leaves.
         let mut first_leaves = vec![0];
         for field in &stored {
             first_leaves.push(first_leaves[first_leaves.len() - 1] + leaf_count(field.data_type()));
@@ -124,6 +126,7 @@ fn needed_leaves(
     let (ArrowType::Struct(stored_fields), TypeKind::Row(declared_fields)) = (stored, &declared.kind) else {
         return (first_leaf..first_leaf + leaf_count(stored)).collect();
     };
+
     let mut leaves = Vec::new();
     let mut leaf = first_leaf;
     for field in stored_fields {

@@ -73,9 +73,11 @@ impl RowGroupReader {
     ) -> Result<Self, ReadError> {
         let batch_rows = batch_rows(group, projection);
         let remaining_rows = group.file.rows(group.index) as usize - skipped;
-        let selection = (skipped > 0).then(|| {
-            RowSelection::from(vec![RowSelector::skip(skipped), RowSelector::select(remaining_rows)])
-        });
+        let selection = if skipped > 0 {
+            Some(RowSelection::from(vec![RowSelector::skip(skipped), RowSelector::select(remaining_rows)]))
+        } else {
+            None
+        };
         let open =
             |levels| ParquetRecordBatchReader::try_new_with_row_groups(levels, group, batch_rows, selection);
         let decoder = projection.levels.as_ref().map(open).transpose()?;
@@ -112,14 +114,18 @@ impl RowGroupReader {
         if self.remaining_rows == 0 {
             return Ok(None);
         }
+
         let read_count = self.advance(file, scan, projection)?;
         let is_selected = self.evaluate(predicate, read_count)?;
         let row_count = is_selected.count_set_bits();
-        let rows = (row_count < read_count).then(|| {
+
+        let rows = if row_count < read_count {
             let mut rows = Vec::with_capacity(row_count);
             rows.extend(is_selected.set_indices_u32());
-            rows
-        });
+            Some(rows)
+        } else {
+            None
+        };
 
         let is_selected = BooleanArray::new(is_selected, None);
         let mut columns = Vec::with_capacity(self.columns.len());

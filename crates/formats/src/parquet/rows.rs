@@ -87,6 +87,7 @@ impl ParquetRows {
         for group in 0..count {
             group_starts.push(group_starts[group].saturating_add(file.rows(group)));
         }
+
         let position = position.unwrap_or(0).max(group_starts[first.min(count)]);
         if position > group_starts[count] {
             return Err(OperatorError::fatal(format!(

@@ -151,6 +151,7 @@ fn columns_are_matched_by_name_and_widened() {
     ];
     let batch = rows(&written, "{\"a\":1,\"b\":\"x\",\"c\":1.5}\n");
     write(&path, &ParquetOptions::default(), &written, &[batch]);
+
     let columns = [
         Field::new("missing", TypeKind::Int.into()),
         Field::new("c", TypeKind::Decimal { precision: 10, scale: 3 }.into()),
@@ -158,9 +159,11 @@ fn columns_are_matched_by_name_and_widened() {
     ];
     let found = read(&path, &scan_config(&columns, Vec::new())).unwrap();
     assert_eq!(found, [rows(&columns, "{\"c\":1.500,\"a\":1}\n")]);
+
     let wrong = [Field::new("b", TypeKind::Int.into())];
     let error = read(&path, &scan_config(&wrong, Vec::new())).unwrap_err().to_string();
     assert!(error.contains("a.parquet, column `b`: the file has values of type STRING"), "{error}");
+
     let none = read(&path, &scan_config(&[], Vec::new())).unwrap();
     assert_eq!((none.len(), none[0].num_rows(), none[0].num_columns()), (1, 1, 0));
 }
@@ -170,21 +173,22 @@ fn reading_resumes_at_any_row_with_any_batch_size() {
     let (_directory, path) = temp_file();
     let columns = write_numbers(&path, 4);
     let scan = scan_config(&columns, Vec::new());
-    let from = |part, position, portion: usize| {
+    let read_from = |part, position, batch_rows: usize| {
         let mut rows = ParquetRows::open(&path, scan.clone(), part, position).unwrap();
         let mut found = Vec::new();
-        while let Some(batch) = rows.next(portion).unwrap() {
-            assert!(batch.num_rows() <= portion);
+        while let Some(batch) = rows.next(batch_rows).unwrap() {
+            assert!(batch.num_rows() <= batch_rows);
             found.extend(first_column(&[batch]));
             assert_eq!(rows.position(), *found.last().unwrap() as u64 + 1);
         }
         found
     };
-    assert_eq!(from((0, None), None, 300), (0..4_000).collect::<Vec<_>>());
-    assert_eq!(from((1, Some(3)), None, 8_192), (1_000..3_000).collect::<Vec<_>>());
-    assert_eq!(from((1, Some(3)), Some(1_700), 8_192), (1_700..3_000).collect::<Vec<_>>());
-    assert_eq!(from((1, Some(3)), Some(2_000), 8_192), (2_000..3_000).collect::<Vec<_>>());
-    assert_eq!(from((1, Some(3)), Some(3_000), 8_192), Vec::<i64>::new());
+
+    assert_eq!(read_from((0, None), None, 300), (0..4_000).collect::<Vec<_>>());
+    assert_eq!(read_from((1, Some(3)), None, 8_192), (1_000..3_000).collect::<Vec<_>>());
+    assert_eq!(read_from((1, Some(3)), Some(1_700), 8_192), (1_700..3_000).collect::<Vec<_>>());
+    assert_eq!(read_from((1, Some(3)), Some(2_000), 8_192), (2_000..3_000).collect::<Vec<_>>());
+    assert_eq!(read_from((1, Some(3)), Some(3_000), 8_192), Vec::<i64>::new());
     assert!(ParquetRows::open(&path, scan.clone(), (0, None), Some(4_001)).is_err());
 }
 
@@ -213,15 +217,18 @@ fn corruption_error_names_the_file_and_column() {
         std::fs::write(&path, bytes).unwrap();
         read(&path, &scan_config(&columns, Vec::new())).unwrap_err().to_string()
     };
+
     for cut in [0, 3, 8, 100, bytes.len() - 1] {
         let error = error(&bytes[..cut]);
         assert!(error.contains("a.parquet: the file is corrupt or truncated: "), "{cut}: {error}");
     }
+
     let mut corrupt = bytes.clone();
     // The middle of the file is in the second column, between the first column and the footer.
     corrupt[bytes.len() / 2..bytes.len() / 2 + 64].fill(0xff);
     let error = error(&corrupt);
     assert!(error.contains("a.parquet, column `"), "{error}");
+
     // Corruption at any offset must not cause a panic.
     for at in (4..bytes.len()).step_by(97) {
         let mut corrupt = bytes.clone();

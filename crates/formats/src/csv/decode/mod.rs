@@ -121,6 +121,7 @@ impl CsvDecoder {
     /// Reorders the columns to match the file. Columns that the file lacks come last.
     fn reorder_columns(&mut self, mut names: Vec<String>) {
         let position = |name: &String| self.fields.iter().position(|field| field.name == *name);
+
         // An unnamed column is named after its position.
         loop {
             let unnamed = format!("column{}", names.len());
@@ -129,11 +130,13 @@ impl CsvDecoder {
             }
             names.push(unnamed);
         }
+
         let mut order: Vec<Option<usize>> = names.iter().map(position).collect();
         self.width = order.len();
         order.extend(
             (0..self.fields.len()).filter(|at| !order.contains(&Some(*at))).map(Some).collect::<Vec<_>>(),
         );
+
         let file_index = |column: &usize| order.iter().position(|at| *at == Some(*column)).unwrap_or(0);
         self.projection = self.projection.iter().map(file_index).collect();
         self.columns = order.iter().map(|at| at.and_then(|at| self.columns[at].take())).collect();
@@ -377,11 +380,13 @@ impl CsvDecoder {
             self.columns[found..].iter_mut().flatten().for_each(Column::push_null);
             return Ok(());
         }
+
         let expected = self.columns.len();
         let reason = || format!("row length mismatch: {expected} fields expected but was {found}");
         if !self.options.ignore_parse_errors {
             return Err(RecordError { offset: start, end, reason: reason() });
         }
+
         self.skipped += 1;
         if !self.parse_warnings.seen_kinds.contains(&ParseWarning::Ignored) {
             let advice = self.advice(bytes, start);
@@ -406,6 +411,7 @@ impl CsvDecoder {
             Ok((Scan::Incomplete, _)) => return Ok(Record::Incomplete),
             Err((end, error)) => return Err(RecordError { offset: start, end, reason: error.to_string() }),
         };
+
         if end == delimiter + 1 && bytes.get(end) != Some(&self.options.delimiter) {
             return Ok(self.line_end(bytes, end, eof).map_or(Record::Incomplete, Record::Row));
         }
@@ -416,6 +422,7 @@ impl CsvDecoder {
             let next = if end == bytes.len() && !eof { None } else { self.line_end(bytes, end, eof) };
             return Ok(next.map_or(Record::Incomplete, Record::Row));
         }
+
         let reason = format!("too many fields: expected at most {}", self.width);
         Err(RecordError { offset: start, end, reason })
     }

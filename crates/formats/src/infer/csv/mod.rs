@@ -245,6 +245,7 @@ impl<'a> SampledTable<'a> {
     fn with_types(mut self, user_options: &UserOptions) -> TypedTable<'a> {
         let plain = self.summaries(&vec![Notation::default(); self.names.len()]);
         let types: Vec<_> = plain.iter().map(|column| column.types.clone()).collect();
+
         // A sheet's delimiter was not chosen by its author, and says nothing about its locale.
         let is_sheet = self.files.iter().any(|file| is_workbook(Path::new(&file.sample.name)));
         let delimiter = if is_sheet { None } else { Some(self.options.delimiter) };
@@ -257,6 +258,7 @@ impl<'a> SampledTable<'a> {
         } else {
             self.options.other_decimal = spelling.other_decimal_columns();
         }
+
         let notations: Vec<Notation> = self.names.iter().map(|name| self.options.notation_of(name)).collect();
         let is_plain = notations.iter().all(|notation| *notation == Notation::default());
         let columns = if is_plain { plain } else { self.summaries(&notations) };
@@ -346,10 +348,12 @@ pub(super) fn infer(
     };
     let delimiter = delimiter.or_else(|| samples.iter().find_map(layout::delimiter)).unwrap_or(b',');
     let options = CsvOptions { delimiter, exact: true, ..user_options.csv.clone().unwrap_or_default() };
+
     let analyze = |remainders: &[Remainder]| {
         SampledTable::read(samples, remainders, options.clone(), user_options)
             .map(|table| table.with_types(user_options))
     };
+
     let mut remainders = vec![Remainder::default(); samples.len()];
     let mut table = analyze(&remainders)?;
     for _ in 0..MAX_SCANS {
@@ -361,6 +365,7 @@ pub(super) fn infer(
             break;
         }
     }
+
     Ok(report::inferred_format(&table, user_options))
 }
 

@@ -18,6 +18,7 @@ pub(super) fn inferred_format(table: &TypedTable<'_>, user_options: &UserOptions
     if csv.trims {
         options.push(("csv.trim-blanks", "true".to_owned()));
     }
+
     let may_differ =
         files.iter().any(|file| file.names != files[0].names) || files.len() >= MAX_SAMPLED_FILES;
     if files.iter().any(|file| file.is_uneven) || *has_header && may_differ {
@@ -25,6 +26,7 @@ pub(super) fn inferred_format(table: &TypedTable<'_>, user_options: &UserOptions
     } else if *has_header {
         options.push(("csv.ignore-first-line", "true".to_owned()));
     }
+
     let mut details = add_dialect(csv, &mut options);
     details.extend(skipped_lines(files, *has_header));
     let (missing_values, missing_warning) = columns::missing_values(names, &table.columns, csv);

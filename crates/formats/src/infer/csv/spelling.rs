@@ -214,9 +214,11 @@ fn infer_decimal_separator(
     };
     let count_unambiguous =
         |notation: u8| numbers().filter(|(_, column)| column.candidates & NUMBERS == notation).count();
+
     let is_needed = numbers().any(|(at, _)| !seen[*at].is_typed());
     let comma = count_unambiguous(COMMA);
     let point = count_unambiguous(POINT);
+
     let has_days_first = spelling.written.dates == Some(DateOrder::Dmy);
     // A decimal comma requires a delimiter other than a comma.
     let suits_comma = delimiter.is_some_and(|delimiter| delimiter != b',');
