@@ -423,9 +423,11 @@ fn run() -> Result<bool> {
     let steps: usize = argument("--steps").map_or(Ok(100_000), |text| text.parse())?;
     let version_39 = argument("--version").is_none_or(|version| version.starts_with("3.9"));
     let address = |name| argument(name).ok_or(format!("{name} HOST:PORT is missing"));
+
     let mut ours = Server::connect(&address("--ours")?, version_39)?;
     let mut theirs = Server::connect(&address("--theirs")?, version_39)?;
     let mut generator = Generator { random: Random(seed), zxid: 0, version_39 };
+
     let mut recent: Vec<String> = Vec::new();
     let mut counts: BTreeMap<String, usize> = BTreeMap::new();
     for at in 0..steps {
@@ -433,6 +435,7 @@ fn run() -> Result<bool> {
         let step = generator.step();
         let failed =
             |whose: &str, error| format!("{whose}: step {at} of session {session_index}, {step:?}: {error}");
+
         let mut our = ours.run(session_index, &step).map_err(|error| failed("ours", error))?;
         let mut their = theirs.run(session_index, &step).map_err(|error| failed("theirs", error))?;
         generator.zxid = ours.clients[session_index].last_zxid();
@@ -440,6 +443,7 @@ fn run() -> Result<bool> {
             // A session's ephemerals are deleted in no particular order.
             our.events.iter_mut().chain(&mut their.events).for_each(|events| events.sort_unstable());
         }
+
         let name = match &step {
             Step::Ask(request) => op::name(request.op()).to_owned(),
             other => format!("{other:?}").split('(').next().unwrap_or_default().to_owned(),
@@ -449,12 +453,14 @@ fn run() -> Result<bool> {
         if recent.len() > 12 {
             recent.remove(0);
         }
+
         if our != their {
             println!("{}\n\nours:   {our:#?}\ntheirs: {their:#?}", recent.join("\n"));
             println!("\nseed {seed}, step {at}: they differ");
             return Ok(false);
         }
     }
+
     let counts: Vec<String> = counts.iter().map(|(name, count)| format!("{name} {count}")).collect();
     println!("seed {seed}: {steps} steps, no difference ({})", counts.join(", "));
     Ok(true)

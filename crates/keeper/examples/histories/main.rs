@@ -72,12 +72,65 @@ fn work(world: &World, number: u32, records: &Mutex<Records>) -> std::result::Re
     visitor.leave()
 }
 
+/// Runs the clients until standard input closes, verifies what they observed, and returns a summary.
+fn run_and_verify(world: &World, clients: u32) -> std::result::Result<String, Stop> {
+    let records: Mutex<Records> = Mutex::default();
+    world.set_up()?;
+    println!("at work");
+
+    thread::scope(|scope| {
+        for number in 1..=clients {
+            let records = &records;
+            scope.spawn(move || {
+                if let Err(stop) = work(world, number, records) {
+                    world.fail(stop);
+                }
+            });
+        }
+        scope.spawn(|| {
+            // Block until standard input closes, and ignore its content.
+            let _ = std::io::stdin().read_to_end(&mut Vec::new());
+            world.end();
+        });
+        while !world.is_over() {
+            thread::sleep(Duration::from_millis(20));
+        }
+        // After a failure, exit without waiting for the input to end.
+        if let Some(what) = world.failure() {
+            println!("{what}\nseed {}: wrong", world.seed);
+            std::process::exit(1);
+        }
+    });
+    if let Some(what) = world.failure() {
+        return world::violation(what);
+    }
+
+    let znodes = compare::all_members(world)?;
+    let mut visitor = Visitor::connect(world, 0)?;
+    let verifiers = [counter::verify, set::verify, queue::verify, lock::verify];
+    let sums = verifiers
+        .map(|verify| visitor.with_retries(verify))
+        .into_iter()
+        .collect::<std::result::Result<Vec<_>, _>>()?;
+    visitor.leave()?;
+
+    let records = std::mem::take(&mut *records.lock().unwrap_or_else(PoisonError::into_inner));
+    Ok(format!(
+        "{}; {}; {znodes} znodes equal on {} members; {}",
+        records.verify()?,
+        sums.join("; "),
+        world.members.len(),
+        world.describe()
+    ))
+}
+
 fn run() -> Result<bool> {
     let servers = argument("--servers").ok_or("--servers HOST:PORT,... is missing")?;
     let plant = argument("--plant");
     if let Some(plant) = plant.as_deref().filter(|plant| *plant != "stale") {
         return Err(format!("--plant {plant}: write stale").into());
     }
+
     let list = |text: &str| text.split(',').map(str::to_owned).collect();
     let world = World::new(
         list(&servers),
@@ -87,55 +140,8 @@ fn run() -> Result<bool> {
         plant.is_some(),
     );
     let clients = u32::try_from(number("--clients", 8)?)?.clamp(1, 200);
-    let records = Mutex::default();
-    let verify = || -> std::result::Result<String, Stop> {
-        world.set_up()?;
-        println!("at work");
-        thread::scope(|scope| {
-            for number in 1..=clients {
-                let world = &world;
-                let records = &records;
-                scope.spawn(move || {
-                    if let Err(stop) = work(world, number, records) {
-                        world.fail(stop);
-                    }
-                });
-            }
-            scope.spawn(|| {
-                // Block until standard input closes, and ignore its content.
-                let _ = std::io::stdin().read_to_end(&mut Vec::new());
-                world.end();
-            });
-            while !world.is_over() {
-                thread::sleep(Duration::from_millis(20));
-            }
-            // After a failure, exit without waiting for the input to end.
-            if let Some(what) = world.failure() {
-                println!("{what}\nseed {}: wrong", world.seed);
-                std::process::exit(1);
-            }
-        });
-        if let Some(what) = world.failure() {
-            return world::violation(what);
-        }
-        let znodes = compare::all_members(&world)?;
-        let mut visitor = Visitor::connect(&world, 0)?;
-        let verifiers = [counter::verify, set::verify, queue::verify, lock::verify];
-        let sums = verifiers
-            .map(|verify| visitor.with_retries(verify))
-            .into_iter()
-            .collect::<std::result::Result<Vec<_>, _>>()?;
-        visitor.leave()?;
-        let records = std::mem::take(&mut *records.lock().unwrap_or_else(PoisonError::into_inner));
-        Ok(format!(
-            "{}; {}; {znodes} znodes equal on {} members; {}",
-            records.verify()?,
-            sums.join("; "),
-            world.members.len(),
-            world.describe()
-        ))
-    };
-    match verify() {
+
+    match run_and_verify(&world, clients) {
         Ok(summary) => println!("seed {}: {summary}", world.seed),
         Err(stop) => {
             println!("{stop}\nseed {}: wrong", world.seed);

@@ -37,6 +37,7 @@ pub(crate) fn race(visitor: &mut Visitor, records: &mut Records) -> Result<(), S
     let path = format!("{BASE}/{number}");
     let data = visitor.unique();
     let get = Request::GetData { path: path.as_str().into(), watch: false };
+
     // Read the version from this member first, for a conditional write.
     let mut version = -1;
     let choice = visitor.random.below(20);
@@ -47,6 +48,7 @@ pub(crate) fn race(visitor: &mut Visitor, records: &mut Records) -> Result<(), S
             version = if visitor.random.one_in(4) { -1 } else { stat.version };
         }
     }
+
     let register_op = match choice {
         0..8 => RegisterOp::Set(data, version),
         8..10 => RegisterOp::Create(data),
@@ -54,6 +56,7 @@ pub(crate) fn race(visitor: &mut Visitor, records: &mut Records) -> Result<(), S
         11 => return Ok(()),
         _ => RegisterOp::Get,
     };
+
     let text = data.to_string();
     let request = match register_op {
         RegisterOp::Create(_) => {
@@ -66,12 +69,13 @@ pub(crate) fn race(visitor: &mut Visitor, records: &mut Records) -> Result<(), S
         RegisterOp::Delete(version) => Request::Delete { path: path.as_str().into(), version },
         RegisterOp::Get => get,
     };
+
     let called = world.now();
-    let answered = match register_op {
+    let response = match register_op {
         RegisterOp::Get => visitor.read_newest(&request),
         _ => visitor.write(&request).map(|reply| (reply, true)),
     };
-    let op_result = match answered {
+    let op_result = match response {
         Ok((reply, newest)) => {
             let op_result = parse_result(register_op, &reply)?;
             match (&op_result, &reply.answer) {
@@ -93,6 +97,7 @@ pub(crate) fn race(visitor: &mut Visitor, records: &mut Records) -> Result<(), S
         }
         Err(stop) => return Err(stop),
     };
+
     let operation = Operation { called, returned: world.now(), what: (register_op, op_result) };
     records.histories.entry(number).or_default().push(operation);
     Ok(())

@@ -41,6 +41,7 @@ pub(crate) fn change(visitor: &mut Visitor) -> Result<(), Stop> {
     if visitor.random.one_in(4) {
         return check_contents(visitor);
     }
+
     let (name, add) = match mine.len() < MAX_ELEMENTS_PER_CLIENT {
         true => (format!("{own_prefix}{}", visitor.unique()), true),
         false => (visitor.random.pick(&mine.iter().collect::<Vec<_>>()).clone(), false),
@@ -50,6 +51,7 @@ pub(crate) fn change(visitor: &mut Visitor) -> Result<(), Stop> {
         true => create_request(&path, None, OPEN_ACL_UNSAFE.clone(), Create::Persistent, false),
         false => Request::Delete { path: path.as_str().into(), version: 0 },
     };
+
     lock(elements).insert(name.clone(), ElementState::Open);
     let reply = visitor.write(&request)?;
     if reply.err != 0 {
@@ -70,6 +72,7 @@ fn check_contents(visitor: &mut Visitor) -> Result<(), Stop> {
     if !newest {
         return Ok(());
     }
+
     let names: BTreeSet<String> = names.into_iter().collect();
     let after = lock(elements);
     for (name, known) in &before {
@@ -82,6 +85,7 @@ fn check_contents(visitor: &mut Visitor) -> Result<(), Stop> {
             return violation(format!("{BASE}/{name} is {known:?}, but a read after sync says otherwise"));
         }
     }
+
     match names.iter().find(|name| !after.contains_key(*name)) {
         Some(name) => violation(format!("nobody added {BASE}/{name}")),
         None => Ok(()),

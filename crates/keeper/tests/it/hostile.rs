@@ -165,25 +165,26 @@ fn mutated_packet_sequences_do_not_panic() {
     feed("requests", entries::requests, &sequences);
 }
 
+fn create_txn(kind: CreateKind) -> Txn {
+    let path = "/a".into();
+    let data = Some(Box::from(&b"x"[..]));
+    Txn::Create(CreateTxn {
+        kind,
+        path,
+        data,
+        acl: OPEN_ACL_UNSAFE.clone(),
+        ephemeral: false,
+        parent_cversion: 3,
+    })
+}
+
 fn transactions() -> Vec<Vec<u8>> {
-    let create = |kind| {
-        let path = "/a".into();
-        let data = Some(Box::from(&b"x"[..]));
-        Txn::Create(CreateTxn {
-            kind,
-            path,
-            data,
-            acl: OPEN_ACL_UNSAFE.clone(),
-            ephemeral: false,
-            parent_cversion: 3,
-        })
-    };
     let all = [
-        create(CreateKind::Plain),
-        create(CreateKind::Ttl(1000)),
+        create_txn(CreateKind::Plain),
+        create_txn(CreateKind::Ttl(1000)),
         Txn::SetAcl { path: "/a".into(), acl: OPEN_ACL_UNSAFE.clone(), version: 1 },
         Txn::CloseSession { paths: Some(vec!["/e".into(), "/f".into()]) },
-        Txn::Multi(vec![create(CreateKind::Container), Txn::Error(-2)]),
+        Txn::Multi(vec![create_txn(CreateKind::Container), Txn::Error(-2)]),
     ];
     let digest = Some(TxnDigest { version: 2, tree_digest: 99 });
     let encoded = all.into_iter().zip(1..).map(|(txn, zxid)| {

@@ -175,6 +175,7 @@ fn recovery_works_on_the_real_file_system() {
         let RecoveredState { tree, sessions, log, .. } = recover(disk.clone(), &dirs, &options).unwrap();
         Store { tree, sessions, log, disk: disk.clone(), dirs }
     };
+
     let mut store = open();
     for _ in 0..50 {
         store.append_next();
@@ -184,12 +185,14 @@ fn recovery_works_on_the_real_file_system() {
     assert_eq!(std::fs::metadata(&log).unwrap().len(), 64 << 20);
     assert!(store.log.free_space().unwrap() > 0);
     drop(store);
+
     let mut store = open();
     assert_eq!((contents(&store.tree), store.sessions.clone()), reference(50));
     store.append_next();
     store.log.roll().unwrap();
     assert!(std::fs::metadata(store.dirs.logs.join("log.33")).unwrap().len() < 4096);
     drop(store);
+
     assert_eq!(open().tree.last_zxid(), 51);
 }
 
@@ -270,11 +273,13 @@ fn flipped_byte_in_the_log_is_detected_or_loses_only_the_tail() {
         store.log.commit().unwrap();
         ends.push(store.log.file_bytes());
     }
+
     let prefixes: Vec<_> = (0..=22).map(reference).collect();
     let path = Path::new(DIR).join("log.1");
     let whole = disk.bytes(&path).unwrap();
     let last = *ends.last().unwrap() as usize;
-    let mut refused = 0;
+
+    let mut rejected_count = 0;
     for at in (0..last + 30).step_by(if cfg!(debug_assertions) { 7 } else { 1 }) {
         for flip in [0x01, 0x80, 0xff] {
             let mut bytes = whole.clone();
@@ -290,7 +295,7 @@ fn flipped_byte_in_the_log_is_detected_or_loses_only_the_tail() {
                     assert!(read == 22 || disk.bytes(&path).unwrap().len() as u64 == ends[21]);
                 }
                 Err(StorageError::DamagedLog { path: named, offset, .. }) => {
-                    refused += 1;
+                    rejected_count += 1;
                     assert_eq!(named, path);
                     let entry = ends.iter().rev().find(|end| **end <= at as u64).copied().unwrap_or(0);
                     assert!(offset == entry || at < 16 && offset <= at as u64, "offset {at}: {offset}");
@@ -299,7 +304,8 @@ fn flipped_byte_in_the_log_is_detected_or_loses_only_the_tail() {
             }
         }
     }
-    assert!(refused > 100);
+
+    assert!(rejected_count > 100);
 }
 
 #[test]
@@ -370,9 +376,11 @@ fn acknowledged_transactions_survive_a_power_loss() {
     run_workload(&whole, &mut acknowledged).unwrap();
     assert_eq!(acknowledged, 60);
     assert!(whole.bytes(&Path::new(DIR).join("snapshot.c")).is_none());
+
     let references: Vec<_> = (0..=60).map(reference).collect();
     let seeds = if cfg!(debug_assertions) { 12 } else { 200 };
     let mut torn = 0;
+
     for stop_at in 0..whole.operations() {
         let disk = SimDisk::new();
         disk.stop_at(stop_at);
@@ -397,6 +405,7 @@ fn acknowledged_transactions_survive_a_power_loss() {
             }
         }
     }
+
     assert!(torn > 0);
 }
 
@@ -532,6 +541,7 @@ fn purge_retains_the_logs_that_retained_snapshots_need() {
     disk.put(&at("myid"), b"1");
     assert_eq!(purge(&disk, &dirs, 1).unwrap(), [at("snapshot.0")]);
     disk.remove(&at("snapshot.1f")).unwrap();
+
     let mut store = Store::open(&disk).unwrap();
     for n in 31..=50 {
         store.append_next();
@@ -542,13 +552,15 @@ fn purge_retains_the_logs_that_retained_snapshots_need() {
         }
     }
     store.snapshot(Compression::Gzip).unwrap();
+
     assert_eq!(
         purge(&disk, &dirs, 3).unwrap(),
         [at("snapshot.a"), at("snapshot.14"), at("log.1"), at("log.b")]
     );
-    let mut left = disk.list(Path::new(DIR)).unwrap();
-    left.sort();
-    assert_eq!(left, ["log.15", "log.1f", "myid", "snapshot.1e", "snapshot.2d.snappy", "snapshot.32.gz"]);
+    let mut remaining = disk.list(Path::new(DIR)).unwrap();
+    remaining.sort();
+    assert_eq!(remaining, ["log.15", "log.1f", "myid", "snapshot.1e", "snapshot.2d.snappy", "snapshot.32.gz"]);
+
     disk.remove(&at("snapshot.2d.snappy")).unwrap();
     disk.remove(&at("snapshot.32.gz")).unwrap();
     assert_eq!(contents(&Store::open(&disk).unwrap().tree), reference(50).0);

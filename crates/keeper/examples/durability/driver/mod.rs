@@ -58,12 +58,14 @@ pub(crate) fn run(options: &Options, address: &str, start: &Start) -> Result<Sum
     let summary: Mutex<Summary> = Mutex::default();
     let records: Mutex<Vec<Record>> = Mutex::default();
     let operations = AtomicU64::new(0);
+
     let mut process = Process::start(start).map_err(|error| format!("cannot start the server: {error}"))?;
     let began = Instant::now();
     thread::scope(|scope| -> Result<(), String> {
         let workers = Workers { scope, world: &world, failed: &failed };
         let set_up = set_up(&world, options.writers);
         set_up.map_err(|stop| format!("cannot make the first znodes: {}", describe(stop)))?;
+
         for number in 0..options.writers {
             let summary = &summary;
             workers.start_worker(move |world| {
@@ -72,6 +74,7 @@ pub(crate) fn run(options: &Options, address: &str, start: &Start) -> Result<Sum
                 Ok(())
             });
         }
+
         if options.writers > 0 {
             for work in [sessions::close, sessions::abandon_sessions] {
                 let summary = &summary;
@@ -82,6 +85,7 @@ pub(crate) fn run(options: &Options, address: &str, start: &Start) -> Result<Sum
                 });
             }
         }
+
         for number in 0..options.racers {
             let records = &records;
             let operations = &operations;
@@ -91,13 +95,16 @@ pub(crate) fn run(options: &Options, address: &str, start: &Start) -> Result<Sum
                 Ok(())
             });
         }
+
         let killed = kill_and_start(options, &world, &mut process, start, &summary);
         world.end();
         killed.map_err(|error| format!("kills are over: {error}"))
     })?;
+
     if let Some(what) = failed.into_inner().unwrap_or_else(PoisonError::into_inner) {
         return Err(what);
     }
+
     let mut summary = summary.into_inner().unwrap_or_else(PoisonError::into_inner);
     summary.seconds = began.elapsed().as_secs_f64();
     check_histories(records.into_inner().unwrap_or_else(PoisonError::into_inner), &mut summary)?;
@@ -125,11 +132,13 @@ fn kill_and_start(
     let random = &mut Random::for_stream(options.seed, 3000);
     let (shortest, longest) = options.life;
     let spread_ms = (longest - shortest).as_millis() as usize + 1;
+
     for kill in 1..=options.kills {
         let life = shortest + Duration::from_millis(random.below(spread_ms) as u64);
         // Some servers are killed during startup.
         let at_start = random.one_in(8).then(|| Duration::from_millis(random.below(30) as u64));
         world.pause(at_start.unwrap_or(life));
+
         if kill % options.expiry_every == 0 && options.writers > 0 {
             let due = world.expired_count() + 2;
             let until = Instant::now() + EXPIRY_TIMEOUT;
@@ -140,9 +149,11 @@ fn kill_and_start(
                 return Err(std::io::Error::other("sessions that are silent do not expire"));
             }
         }
+
         if world.is_over() {
             return Ok(());
         }
+
         process.kill()?;
         world.died();
         *process = Process::start(start)?;
@@ -150,6 +161,7 @@ fn kill_and_start(
         summary.kills += 1;
         summary.kills_at_start += u64::from(at_start.is_some());
     }
+
     // Let the clients verify the state after the last kill too.
     world.pause(longest);
     process.check()

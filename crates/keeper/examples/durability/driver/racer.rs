@@ -65,6 +65,7 @@ impl Racer<'_> {
             15..18 => RegisterOp::Create(self.next_data),
             _ => RegisterOp::Delete(self.random.pick(&[-1, version])),
         };
+
         let newest_before = self.world.newest_zxid();
         let called = self.now();
         let (op_result, returned) = match self.execute(znode, register_op) {
@@ -90,6 +91,7 @@ impl Racer<'_> {
             }
             Err(stop) => return Err(stop),
         };
+
         match op_result {
             OpResult::Done(version) | OpResult::Saw(Some((_, version))) => self.seen = (znode, version),
             _ => {}

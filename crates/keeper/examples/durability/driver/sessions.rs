@@ -162,6 +162,7 @@ impl<'a> Sessions<'a> {
             Err(Stop::Lost) => {}
             Err(stop) => return Err(stop),
         }
+
         // Either the session and all its ephemerals are gone, or none of them.
         self.seen.close_unanswered += 1;
         let resumed =
@@ -172,6 +173,7 @@ impl<'a> Sessions<'a> {
                 count => break count?,
             }
         };
+
         if count != if resumed.is_some() { EPHEMERALS } else { 0 } {
             return violation(format!(
                 "session 0x{:x} was closed without an answer; that it is there now is {}, with {count} of {EPHEMERALS} ephemerals",
@@ -179,6 +181,7 @@ impl<'a> Sessions<'a> {
                 resumed.is_some(),
             ));
         }
+
         if let Some((mut client, _)) = resumed {
             self.seen.close_lost += 1;
             client.request(&Request::CloseSession)?;

@@ -97,6 +97,7 @@ impl Writer<'_> {
         if self.in_flight.is_empty() {
             return Ok(());
         }
+
         let reply = self.client.receive()?;
         let Some(PendingWrite { write, outcome, newest_before }) = self.in_flight.pop_front() else {
             return Ok(());
@@ -104,6 +105,7 @@ impl Writer<'_> {
         if !outcome.is(&reply) {
             return violation(format!("{}: {outcome:?} was due, and came {reply:?}", write.describe()));
         }
+
         self.world.wrote(reply.zxid, newest_before)?;
         self.answered.apply(&write, reply.zxid);
         self.written.answered += 1;
@@ -127,10 +129,12 @@ impl Writer<'_> {
                 result => break result?,
             }
         };
+
         let unanswered: Vec<Write> = self.in_flight.drain(..).map(|in_flight| in_flight.write).collect();
         let Some(took_effect) = explain(&self.answered, &unanswered, &found) else {
             return violation(unexplained(&self.answered, &unanswered, &found, self.life));
         };
+
         found.nodes.values().for_each(|node| self.world.saw_zxid(node.mzxid));
         self.written.unanswered += unanswered.len() as u64;
         self.written.took_effect += took_effect as u64;

@@ -129,6 +129,7 @@ impl Server {
         let log = LogOptions { preallocate_bytes: 8 << 10, ..LogOptions::default() };
         let recovered = recover(disk.clone(), &dirs, &RecoverOptions { log, ..RecoverOptions::default() })?;
         let last = recovered.tree.last_zxid();
+
         let oracle = &mut clients.oracle;
         let answered = oracle.answered;
         let proposed = oracle.proposed();
@@ -137,17 +138,20 @@ impl Server {
                 "0x{last:x} was recovered, 0x{answered:x} answered, 0x{proposed:x} proposed"
             ));
         }
+
         clients.counts.recoveries += 1;
         clients.counts.unanswered += (last - answered) as u64;
         clients.counts.lost += (proposed - last).max(0) as u64;
         oracle.truncate(last);
         oracle.answered(last);
+
         if let Err(what) = oracle.proposed_state.compare(&recovered.tree, &recovered.sessions) {
             return violation(format!("after transaction 0x{last:x}: {what}"));
         }
         if recovered.digest_mismatches > 0 {
             return violation(format!("{} digests differ", recovered.digest_mismatches));
         }
+
         let core = Core::new(recovered.tree, recovered.sessions, CoreOptions::default(), clients.now());
         Ok(Server { core, log: recovered.log, disk, dirs, acks_before_sync })
     }
@@ -341,19 +345,21 @@ impl Clients {
         outcome: Outcome,
         effect: Effect,
     ) -> Result<(), StopReason> {
-        let at = &mut self.clients[client];
-        let Some(connection) = at.connection else {
+        let state = &mut self.clients[client];
+        let Some(connection) = state.connection else {
             return violation(format!("client {client} is not connected"));
         };
-        at.next_xid += 1;
+
+        state.next_xid += 1;
         let mut frame = Vec::new();
-        frame.int(at.next_xid);
+        frame.int(state.next_xid);
         frame.int(request.op());
         request.write(&mut frame);
+
         let before = server.core.last_proposed_zxid();
         server.core.packet(connection, &frame);
         let zxid = expect_next_zxid(server, before)?;
-        at.sent.push_back(PendingRequest { xid: at.next_xid, op: request.op(), zxid, outcome });
+        state.sent.push_back(PendingRequest { xid: state.next_xid, op: request.op(), zxid, outcome });
         self.oracle.propose(zxid, effect);
         Ok(())
     }
@@ -409,30 +415,33 @@ impl Clients {
 
     fn take(&mut self, client: usize, frame: &[u8]) -> Result<(), StopReason> {
         let unreadable = |error| StopReason::Wrong(format!("cannot read an answer: {error}"));
-        let at = &mut self.clients[client];
+        let state = &mut self.clients[client];
         let reader = &mut Reader::new(frame);
-        if let Some(zxid) = at.connecting.take() {
+        if let Some(zxid) = state.connecting.take() {
             let answer = ConnectResponse::read(reader).map_err(unreadable)?;
-            let known = at.session.as_ref().map(|(id, _)| *id);
+            let known = state.session.as_ref().map(|(id, _)| *id);
             if answer.timeout_ms == 0 || known.is_some_and(|id| id != answer.session_id) {
                 return violation(format!("session {known:x?} came back as {answer:x?}"));
             }
-            at.session = Some((answer.session_id, answer.passwd.to_vec()));
+            state.session = Some((answer.session_id, answer.passwd.to_vec()));
             self.oracle.answered(zxid);
             return Ok(());
         }
+
         let header = ReplyHeader::read(reader).map_err(unreadable)?;
-        at.last_zxid = at.last_zxid.max(header.zxid);
+        state.last_zxid = state.last_zxid.max(header.zxid);
         self.oracle.answered(header.zxid);
         if header.xid == xid::PING {
             return Ok(());
         }
-        let Some(PendingRequest { xid, op, zxid, outcome }) = at.sent.pop_front() else {
+
+        let Some(PendingRequest { xid, op, zxid, outcome }) = state.sent.pop_front() else {
             return violation(format!("an answer to nothing: {header:?}"));
         };
         let answer = ResponseBody::read(op, reader).map_err(unreadable)?;
         let reply =
             Reply { xid: header.xid, op, zxid: header.zxid, err: header.err, answer, body: Vec::new() };
+
         if (header.xid, header.zxid) != (xid, zxid) || !outcome.is(&reply) {
             return violation(format!("{outcome:?} was due as 0x{zxid:x}, and came {reply:?}"));
         }
