@@ -138,6 +138,7 @@ async fn handle_connection(
             Some(_) => (stream, Router::new().fallback(async || tls_required_response())),
         },
     };
+
     let stream =
         IdleTimeoutStream { permit: Some(permit.clone()), ..IdleTimeoutStream::new(stream, limits.idleness) };
     serve_requests(stream, peer, None, router, limits, permit).await;
@@ -284,6 +285,7 @@ async fn serve_tls(
     let stream =
         IdleTimeoutStream { permit: Some(permit.clone()), ..IdleTimeoutStream::new(stream, limits.idleness) };
     let handshake = timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream)).await;
+
     match handshake.unwrap_or_else(|_| Err(ErrorKind::TimedOut.into())) {
         Ok(stream) => {
             let presented = stream.get_ref().1.peer_certificates().and_then(|presented| presented.first());
