@@ -131,6 +131,7 @@ mod tests {
         assert!(
             warning_for("10.0.0.1:8081", false, true).is_some_and(|warning| warning.contains("without TLS"))
         );
+
         for port in [InternalPort::Rpc, InternalPort::Exchange] {
             assert!(
                 for_internal_port(port, "0.0.0.0", false)
@@ -141,6 +142,7 @@ mod tests {
                 (None, None)
             );
         }
+
         assert!(
             for_open_znodes("zk:2181", true).is_some_and(|warning| warning.contains("client.acl: creator"))
         );

@@ -100,15 +100,18 @@ mod tests {
         let read = || std::fs::read_to_string(directory.path().join(KEY_FILE_NAME)).expect("there");
         init_from_directory(directory.path(), None, false).expect("none");
         assert!(!directory.path().join(KEY_FILE_NAME).exists(), "other hosts would not have it");
+
         init_from_directory(directory.path(), None, true).expect("made");
         let first = read();
         init_from_directory(directory.path(), None, true).expect("there");
         assert_eq!((read(), first.trim().len()), (first.clone(), 64));
+
         for _ in 0..2 {
             init_from_directory(directory.path(), Some(&Plain::new("a secret of all hosts")), false)
                 .expect("added");
             assert!(read().ends_with(&format!("\n{first}")) && read().lines().count() == 2, "{}", read());
         }
+
         std::fs::write(directory.path().join(KEY_FILE_NAME), "broken").expect("written");
         let message =
             init_from_directory(directory.path(), None, true).expect_err("it is no key").to_string();
