@@ -162,8 +162,11 @@ impl Builder<'_> {
         let [left, right] = &join.computed;
         // The definition covers the key expressions of both sides, so that a restore rekeys either both or
         // neither.
-        let definition = (!left.is_empty() || !right.is_empty())
-            .then(|| format!("{} {} {}", expressions(left), expressions(right), self.ctx.time_zone));
+        let definition = if left.is_empty() && right.is_empty() {
+            None
+        } else {
+            Some(format!("{} {} {}", expressions(left), expressions(right), self.ctx.time_zone))
+        };
         let compiled =
             |keys: &[ScalarExpr]| keys.iter().map(|key| self.compile(key)).collect::<Result<_, _>>();
         let computed = [compiled(left)?, compiled(right)?];

@@ -22,6 +22,7 @@ impl Builder<'_> {
         pattern: &Pattern,
     ) -> Result<Stream, SqlError> {
         reject_updating_input(input, plan)?;
+
         let reject = |message| Err(SqlError::validation(message, Span::empty()));
         let is_time = |key: &&SortKey| input.schema[key.column].rowtime || input.schema[key.column].proctime;
         let Some(first) = order.first().filter(is_time) else {
@@ -30,6 +31,7 @@ impl Builder<'_> {
         if first.descending {
             return reject("Primary sort order of a streaming table must be ascending on time.");
         }
+
         let proctime = input.schema[first.column].proctime;
         if proctime && order.len() > 1 {
             return reject(

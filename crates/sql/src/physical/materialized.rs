@@ -94,6 +94,7 @@ impl Builder<'_> {
         let owner = if kind == plain::OPERATOR { String::new() } else { table.name() };
         let rows = format!("{owner} {} {:?}", fields_text(&shape.columns), shape.key);
         let uid = self.uid(kind, &rows, &[]);
+
         let what = format!("{kind}(table=[{}])", table.name());
         self.graph.descriptions.insert(uid.clone(), what.clone());
         self.graph.meanings.insert(
@@ -104,6 +105,7 @@ impl Builder<'_> {
                 ..StateSemantics::default()
             },
         );
+
         BatchNode::new(uid, format!("{}[{kind}]", table.path[2]), move || Box::new(make()))
     }
 
@@ -124,12 +126,14 @@ impl Builder<'_> {
             writer.set_ttl_options(ttl_options);
             writer
         };
+
         let node = self.table_state_node("MaterializedTable", table, &shape, make);
         let stream = if is_by_key {
             self.chain(stream, node)
         } else {
             self.connect(vec![(stream, HashPartitioning(shape.kept_by()))], node)
         };
+
         self.close(stream);
         self.graph.stays = true;
     }
@@ -149,6 +153,7 @@ impl Builder<'_> {
             self.merging.has_unbounded_table = true;
             self.unbounded_tables.insert(super::digest::table_text(table));
         }
+
         let fields: Vec<_> = read.iter().map(|at| shape.columns[*at].clone()).collect();
         let mut reader = reader(table, &shape, &read, &self.config.session_rows)?;
         let TableReads { snapshot, followed } = &self.table_reads;

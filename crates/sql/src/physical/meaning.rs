@@ -104,6 +104,7 @@ pub(super) fn of_narrower_materializers(
     let Relation { columns, exact, .. } = relation(&sink.plan);
     let all: Vec<usize> = (0..columns.len()).collect();
     let name = quoted(&sink.table.name());
+
     let id = |layout: &NarrowerLayout| {
         let remaining: Vec<usize> = layout.select(&all).copied().collect();
         let origins = |indices: &[usize]| {
@@ -118,6 +119,7 @@ pub(super) fn of_narrower_materializers(
         let stored = format!("{on_conflict:?} {} {}", types_text(&sink.plan, &remaining), origins(primary_key));
         hash("SinkMaterializer", &[stored, format!("{} {name} {exact}", origins(&remaining))])
     };
+
     layouts.iter().map(id).collect()
 }
 

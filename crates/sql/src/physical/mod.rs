@@ -195,6 +195,7 @@ pub(crate) fn plan_sinks(
     let hash_joins = builder.hash_joins;
     let changelog = sinks.first().is_some_and(|sink| changelog::is_changelog(&sink.plan));
     let planned = PlannedSinks { config_documents, bounded: builder.unbounded_tables.is_empty(), changelog };
+
     merging.mark(graph, late_rows);
     hash_joins.mark(graph, true);
     // Raise the plan version to keep processes of earlier releases from running the job. They would read the
@@ -204,6 +205,7 @@ pub(crate) fn plan_sinks(
     {
         graph.set_plan_version(0, Feature::ExclusiveSlots.since());
     }
+
     graph.validate().map_err(|e| SqlError::new(ErrorKind::Validation, e.to_string()))?;
     Ok(planned)
 }
@@ -274,6 +276,7 @@ pub(crate) fn plan_query(
         config.retraction_analysis().protect_operators(&mut plan);
     }
     share::widen_scans(&mut [&mut plan]);
+
     let event_time = event_time::uses([&plan], EventTimeUse::UNKNOWN);
     let mut builder = Builder::new(graph, config, ctx, share::count_uses([&plan]), event_time);
     builder.plan_watermark_columns(&[&plan], EventTimeUse::UNKNOWN);

@@ -216,6 +216,7 @@ impl Builder<'_> {
         let mut projection = projection.to_vec();
         let mut is_identity = projection == all_columns(&input.schema);
         let mut output = fields(&plan.schema);
+
         if let Some(column) = self.watermark_columns.column(input) {
             for expr in projection.iter_mut().chain(&mut filter) {
                 *expr = watermark_column::read_column(expr, &column);
@@ -274,6 +275,7 @@ impl Builder<'_> {
         self.declare_operator(&uid, plan, kind);
         self.pace_operator(&uid, plan, kind);
         self.graph.descriptions.insert(uid.clone(), meaning::description(plan));
+
         BatchNode::deferring_errors(
             uid,
             kind,
@@ -371,7 +373,9 @@ impl Builder<'_> {
         };
 
         self.stored_keys.insert(node.uid.clone(), stored);
-        self.joins_by_computed_keys.extend(has_computed_keys.then(|| node.uid.clone()));
+        if has_computed_keys {
+            self.joins_by_computed_keys.insert(node.uid.clone());
+        }
         let stream =
             self.connect(streams.into_iter().zip(partitioning.map(HashPartitioning)).collect(), node);
         Ok(self.join_output(&keyed, plan, stream))
@@ -395,6 +399,7 @@ impl Builder<'_> {
                 self.chain(stream, node)
             });
         }
+
         let spec = CalcSpec {
             live: None,
             filter: None,

@@ -143,6 +143,7 @@ impl Builder<'_> {
             aggregates: self.aggregate_calls(input, calls),
             output: fields(&plan.schema),
         };
+
         // Processing-time order is arrival order, so it needs no sort key.
         let order: Vec<SortKey> =
             order.iter().take_while(|key| !input.schema[key.column].proctime).copied().collect();

@@ -22,6 +22,7 @@ impl Builder<'_> {
     ) -> Result<Stream, SqlError> {
         // A row cannot be retracted, because the model may return a different result the second time.
         reject_updating_input(input, plan)?;
+
         let spec = PredictSpec {
             name: prediction.model.name.clone(),
             model: prediction.model.provided.clone(),
@@ -32,12 +33,14 @@ impl Builder<'_> {
             used: Arc::default(),
         };
         let has_budget = spec.model.budget != Default::default();
+
         let stream = self.build(input, false)?;
         let node = self.node(plan, "MLPredict", move || Box::new(Predict::new(spec.clone())));
         if has_budget {
             // A single subtask makes all requests, so that it can enforce the budget.
             return Ok(self.gather(stream, node));
         }
+
         // The operator starts a new task, so that it can control when it receives input.
         let parallelism = stream.parallelism;
         let uid = stream.uid.clone();

@@ -184,11 +184,13 @@ impl Builder<'_> {
                 sink.span,
             ));
         }
+
         let columns = sink.table.physical.clone();
         // A source's data can violate its NOT NULL declaration, so the query's nullability is not trusted.
         if !nested.has_constraints(&columns, type_length) {
             return Ok(stream);
         }
+
         let uid = self.uid("ConstraintEnforcer", &fields_text(&columns), &[&stream.uid]);
         self.pacing.order_insensitive.insert(uid.clone());
         let make = move || -> Box<dyn SqlOperator> {

@@ -124,15 +124,18 @@ impl Builder<'_> {
         let uid = self.plan_uid("Source", plan, &[]);
         self.graph.meanings.insert(uid.clone(), meaning::of_source(table));
         self.graph.descriptions.insert(uid.clone(), meaning::description(plan));
+
         let name = format!("{}[Source]", table.path[2]);
         let head = ChainHead::Source { name, uid: uid.clone(), source: scan.source, watermarks };
         let stream = Stream { head, rest: vec![], parallelism, uid };
+
         if spreads {
             return Ok(self.spread_by_split(stream, read.len()));
         }
         if !upserts {
             return Ok(stream);
         }
+
         let keys = descriptor.primary_key.iter();
         let keys: Vec<usize> = keys.filter_map(|key| read.iter().position(|column| column == key)).collect();
         self.normalize(plan, table, stream, (&read, columns.len()), keys)
@@ -210,6 +213,7 @@ table.name()));
         let fields: Vec<Field> = read.iter().map(|column| scanned[*column].clone()).collect();
         let ttl = self.config.ttl(None);
         let count = read.len();
+
         let uid = self.plan_uid("ChangelogNormalize", plan, &[&stream.uid]);
         self.merging.register("ChangelogNormalize", &uid);
         self.graph.meanings.insert(uid.clone(), meaning::of_normalized_source(table, &fields, &keys));
@@ -258,12 +262,14 @@ table.name()));
             )));
         };
         let parallelism = *parallelism;
+
         self.unbounded_tables.insert(table_text(table));
         let uid = self.uid("Stream", &table_text(table), &[]);
         let input = Stream { head: ChainHead::Port(stream.port), rest: vec![], parallelism, uid };
         if columns.iter().copied().eq(0..table.physical.len()) {
             return Ok(input);
         }
+
         let mut projection = columns.to_vec();
         projection.extend(stream.changelog.then_some(table.physical.len()));
         let node = self.node(plan, "Project", move || Box::new(Project { columns: projection.clone() }));

@@ -58,6 +58,7 @@ impl Builder<'_> {
             output: fields(&plan.schema),
             output_changelog: changelog::is_changelog(plan),
         };
+
         let ttl = self.config.ttl(ttl);
         let demand = self.mini_batch_demand(plan, &spec);
         let mini_batch = self.config.mini_batch == Some(true)
@@ -66,6 +67,7 @@ impl Builder<'_> {
         // In a replay, the changes within a batch may cancel out although the failed attempt wrote an
         // intermediate result. The unchanged result must then overwrite it.
         let emits_unchanged = demand == Some(Demand::RewrittenRows) && !calls.iter().all(is_monotonic);
+
         if mini_batch || calls.is_empty() {
             stream = self.aggregate_locally(plan, stream, &spec, false);
         }
@@ -132,6 +134,7 @@ impl Builder<'_> {
             output: fields(&plan.schema),
             output_changelog: false,
         };
+
         let stream = self.aggregate_locally(plan, stream, &spec, true);
         let node =
             self.node(plan, "GroupAggregate", move || Box::new(GroupAggregate::new(spec.clone()).at_end()));
@@ -152,6 +155,7 @@ impl Builder<'_> {
             Some(RankLimit::Column(column)) => Some(column),
             _ => None,
         };
+
         let stream = self.build(input, true)?;
         let spec = RankSpec {
             input: fields(&input.schema),
@@ -166,6 +170,7 @@ impl Builder<'_> {
             output: fields(&plan.schema),
             output_changelog: changelog::is_changelog(plan),
         };
+
         let ttl = self.config.ttl(None);
         let mini_batch = self.config.mini_batch == Some(true);
         let node = self.node(plan, "Rank", move || {
@@ -193,6 +198,7 @@ impl Builder<'_> {
             output: fields(&plan.schema),
             changelog: changelog::is_changelog(input),
         };
+
         let function = match collection {
             ScalarExpr::User { function, .. } => Some(function.clone()),
             _ => None,

@@ -303,31 +303,33 @@ mod tests {
         assert_eq!(run(EventTimeUse::Shown, &[0, 30, 32, 33, 90], 100).0, [(1, -10), (2, 20), (4, 23)]);
     }
 
+    /// The watermarks that a join receives, each with the number of rows before it.
+    fn stepwise_watermarks(watermarks: &[i64], batch: usize) -> Vec<(usize, Timestamp)> {
+        let mut tracker = WatermarkTracker {
+            watermark: MIN_WATERMARK,
+            interval_ms: 2,
+            event_time_use: EventTimeUse::Partners,
+        };
+        let mut rows_in_step = 0;
+        let mut emitted = MIN_WATERMARK;
+        let mut all = Vec::new();
+        for (i, part) in watermarks.chunks(batch).enumerate() {
+            let mut cuts = Vec::new();
+            tracker.advance_in_steps(part, &mut rows_in_step, &mut emitted, &mut cuts);
+            all.extend(cuts.into_iter().map(|cut| (i * batch + cut.row, cut.watermark)));
+            // Sources also emit the watermark after each batch.
+            all.push((i * batch + part.len(), emitted));
+        }
+        all.retain(|(_, watermark)| *watermark > MIN_WATERMARK);
+        all.dedup_by_key(|(_, watermark)| *watermark);
+        all
+    }
+
     #[test]
     fn joins_receive_watermarks_at_fixed_row_counts_for_any_batch_size() {
         let watermarks: Vec<i64> = (0..20_000).map(|row| START + row / 7 * 10).collect();
-        let emitted = |batch: usize| {
-            let mut tracker = WatermarkTracker {
-                watermark: MIN_WATERMARK,
-                interval_ms: 2,
-                event_time_use: EventTimeUse::Partners,
-            };
-            let mut rows_in_step = 0;
-            let mut emitted = MIN_WATERMARK;
-            let mut all = Vec::new();
-            for (i, part) in watermarks.chunks(batch).enumerate() {
-                let mut cuts = Vec::new();
-                tracker.advance_in_steps(part, &mut rows_in_step, &mut emitted, &mut cuts);
-                all.extend(cuts.into_iter().map(|cut| (i * batch + cut.row, cut.watermark)));
-                // Sources also emit the watermark after each batch.
-                all.push((i * batch + part.len(), emitted));
-            }
-            all.retain(|(_, watermark)| *watermark > MIN_WATERMARK);
-            all.dedup_by_key(|(_, watermark)| *watermark);
-            all
-        };
         let steps = [8_192, 16_384].map(|rows| (rows, watermarks[rows - 1]));
-        assert!([1, 100, 8_192, 20_000].into_iter().all(|batch| emitted(batch) == steps));
+        assert!([1, 100, 8_192, 20_000].into_iter().all(|batch| stepwise_watermarks(&watermarks, batch) == steps));
     }
 
     #[test]
@@ -355,6 +357,7 @@ mod tests {
                 let mut cuts = cuts.into_iter().peekable();
                 let mut tracker =
                     WatermarkTracker { watermark: MIN_WATERMARK, interval_ms: 2, event_time_use };
+
                 let mut late = Vec::new();
                 for (row, time) in times.iter().enumerate() {
                     if let Some((_, watermark)) = cuts.next_if(|(at, _)| *at == row) {
@@ -366,6 +369,7 @@ mod tests {
                     late.push(end - 1 <= known);
                     tracker.advance(&[time + START - 10], None, &mut Vec::new());
                 }
+
                 assert_eq!(last, tracker.watermark - START);
                 late
             };

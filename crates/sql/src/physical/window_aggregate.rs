@@ -86,6 +86,7 @@ impl Builder<'_> {
         if !input.schema[time].data_type.nullable {
             return Ok(stream);
         }
+
         let has_time = call("IS NOT NULL", vec![column(&input.schema, time)])
             .map_err(|error| SqlError::new(ErrorKind::Validation, error.to_string()))?;
         let spec = CalcSpec {

@@ -71,7 +71,10 @@ impl<'a> TableAccess<'a> {
         };
         let Node::Scan { table, columns } = &scan.node else { return None };
         let has_key = table.is_materialized() && !table.is_changelog() && !shape(table).key.is_empty();
-        let projection = has_key.then(|| projection.cloned().unwrap_or_else(|| all_columns(&scan.schema)))?;
+        if !has_key {
+            return None;
+        }
+        let projection = projection.cloned().unwrap_or_else(|| all_columns(&scan.schema));
         Some(Self { scan, table, columns, filter, projection })
     }
 
@@ -181,14 +184,14 @@ fn distinct_keys(probe: &Plan, condition: &[ScalarExpr]) -> Option<Plan> {
         ((a < width) != (b < width)).then_some(a.min(b))
     };
     let compared: Vec<usize> = condition.iter().map(compared).collect::<Option<_>>()?;
-    (0..width).all(|at| compared.contains(&at)).then(|| {
-        let input = PlanRef::new(probe.clone());
-        let keys = (0..width).collect();
-        Plan {
-            node: Node::Aggregate { input, keys, calls: Vec::new(), ttl: None },
-            schema: probe.schema.clone(),
-        }
-    })
+    if !(0..width).all(|at| compared.contains(&at)) {
+        return None;
+    }
+
+    let input = PlanRef::new(probe.clone());
+    let keys = (0..width).collect();
+    let node = Node::Aggregate { input, keys, calls: Vec::new(), ttl: None };
+    Some(Plan { node, schema: probe.schema.clone() })
 }
 
 /// A lookup join, whose inputs have additional columns for the key.
@@ -217,6 +220,7 @@ fn key_join(
             .0
             .iter()
             .all(|(_, table_column)| access.scanned_column(*table_column).is_some());
+
     let scanned =
         |key: &usize| if is_supported { access.columns.iter().position(|read| read == key) } else { None };
     let key: Vec<usize> = shape(access.table).key.iter().map(scanned).collect::<Option<_>>()?;
