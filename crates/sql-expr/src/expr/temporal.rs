@@ -134,11 +134,13 @@ pub(crate) fn add_interval(args: &Args<'_>, sign: i64) -> Result<ArrayRef, EvalE
     let months = args.types[1].kind == TypeKind::IntervalYearMonth;
     let x = units.prim::<Int64Type>(0);
     let y = units.prim::<Int64Type>(1);
+
     let by_months = |value: i64, by: i64| {
         let moved = add_months(value.div_euclid(per_day), by);
         moved.wrapping_mul(per_day).wrapping_add(value.rem_euclid(per_day))
     };
     let unit = (per_day / DAY_MS).max(1);
+
     if matches!(stamp.data_type(), ArrowType::Timestamp(TimeUnit::Nanosecond, _)) {
         let checked = |row| {
             let (Some(value), Some(by)) = (x.get(row), y.get(row)) else { return Ok(None) };
@@ -150,6 +152,7 @@ pub(crate) fn add_interval(args: &Args<'_>, sign: i64) -> Result<ArrayRef, EvalE
         };
         return from_units((0..args.rows).map(checked).collect::<Result<_, _>>()?, stamp.data_type());
     }
+
     if !time
         && !months
         && per_day > 1
