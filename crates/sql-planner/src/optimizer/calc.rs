@@ -20,7 +20,7 @@ pub fn calc_over(
         let mut conditions: Vec<ScalarExpr> = first.iter().flat_map(conjuncts).collect();
         conditions.extend(filter.iter().flat_map(|f| conjuncts(&f.inline_columns(&below))));
         let projection = projection.iter().map(|p| p.inline_columns(&below)).collect();
-        let filter = (!conditions.is_empty()).then(|| and_all(conditions));
+        let filter = if conditions.is_empty() { None } else { Some(and_all(conditions)) };
         return calc_over(inner.into_plan(), filter, projection, schema);
     }
 

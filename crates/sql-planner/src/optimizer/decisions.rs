@@ -64,12 +64,14 @@ impl Decisions {
     ) -> Option<String> {
         let mut key = key(subject, shape);
         let digest = digest(plan);
+
         let digests = self.occurrences.entry(key.clone()).or_default();
         let known = digests.iter().position(|known| *known == digest);
         let occurrence = known.unwrap_or(digests.len());
         if known.is_none() {
             digests.push(digest);
         }
+
         if occurrence > 0 {
             key += &format!("-{occurrence}");
         }

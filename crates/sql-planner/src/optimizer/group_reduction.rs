@@ -106,7 +106,7 @@ impl<'p> Selection<'p> {
     }
 
     fn filter(&self) -> Option<ScalarExpr> {
-        (!self.conditions.is_empty()).then(|| and_all(self.conditions.clone()))
+        if self.conditions.is_empty() { None } else { Some(and_all(self.conditions.clone())) }
     }
 
     /// The column of the source that an output column copies.
@@ -189,8 +189,10 @@ fn reuse_join(plan: &Plan, side: usize, links: &[KeyLink], grouped: &Selection<'
     };
     let restate = |expr: &ScalarExpr| {
         let is_available = expr.columns().into_iter().all(|column| copy_of(column).is_some());
-        is_available
-            .then(|| expr.remap_columns(&|column| offsets[side] + copy_of(column).unwrap_or_default()))
+        if !is_available {
+            return None;
+        }
+        Some(expr.remap_columns(&|column| offsets[side] + copy_of(column).unwrap_or_default()))
     };
     let filter = match grouped.filter() {
         Some(filter) => Some(restate(&filter)?),

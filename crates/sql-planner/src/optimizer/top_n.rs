@@ -20,6 +20,8 @@ pub(super) fn plan_rank(
     let Plan { node: Node::RowNumber { input, function, partition, order }, schema } = plan else {
         return plan;
     };
+
+    // Intersect the conditions on the rank into one range.
     let number = schema.len() - 1;
     let mut first = 1;
     let mut last = u64::MAX;
@@ -36,6 +38,8 @@ pub(super) fn plan_rank(
 
     let (below, remaining) = partition_pushable(rest, |c| partition.contains(&c));
     let input = push_down(input.into_plan(), below);
+
+    // A Top-N is a window Top-N if it is partitioned by the start and the end of one window.
     let window = partition.iter().find_map(|p| {
         input.schema[*p].window.filter(|(r, _)| *r == WindowProperty::Start).map(|w| (*p, w.1))
     });
@@ -46,23 +50,26 @@ pub(super) fn plan_rank(
             .find(|p| input.schema[*p].window == Some((WindowProperty::End, window)))?;
         Some((start, end))
     });
+
     let is_top_n = last < u64::MAX && function == AggregateFunction::RowNumber;
     let window_bounds = if is_top_n { bounds } else { None };
     let Some((start, end)) = window_bounds else {
-        if let ([by], 1, 1, true) = (order.as_slice(), first, last, is_top_n)
-            && input.schema[by.column].rowtime
-            && (!partition.is_empty() || !by.descending)
-            && (by.descending || !is_changelog(&input))
+        // The first or the last row by event time is a deduplication.
+        if let ([sort_key], 1, 1, true) = (order.as_slice(), first, last, is_top_n)
+            && input.schema[sort_key.column].rowtime
+            && (!partition.is_empty() || !sort_key.descending)
+            && (sort_key.descending || !is_changelog(&input))
         {
-            let time = by.column;
+            let time = sort_key.column;
             let input_schema = input.schema.clone();
-            let first = !by.descending;
+            let first = !sort_key.descending;
             let mut projection = all_columns(&input_schema);
             projection.push(crate::expr::literal_bigint(1));
             let node = Node::Deduplicate { input: PlanRef::new(input), keys: partition, time, first };
             let latest = Plan { node, schema: input_schema };
             return filtered(calc_over(latest, None, projection, schema), remaining);
         }
+
         if is_top_n {
             // Processing time is the order of arrival, which leaves no ties for later sort keys.
             let clock = order.iter().position(|key| input.schema[key.column].proctime);
@@ -76,21 +83,29 @@ pub(super) fn plan_rank(
                 Node::Rank { input, partition, order, newest_first, rank_start, rank_end, output_rank };
             return filtered(Plan { node, schema }, remaining);
         }
+
+        // No Top-N operator applies, so rank all rows and filter them afterwards.
         let node = if last < u64::MAX {
             Node::RowNumber { input: PlanRef::new(input), function, partition, order }
         } else {
             ranking_over(input, function, partition, order)
         };
+
         let mut conditions = remaining;
         let number = column(&schema, number);
         let limit = |op, value: u64| {
             let value = crate::expr::literal_bigint(i64::try_from(value).unwrap_or(i64::MAX));
             crate::expr::call(op, vec![number.clone(), value]).ok()
         };
-        conditions.extend((first > 1).then(|| limit(">=", first)).flatten());
-        conditions.extend((last < u64::MAX).then(|| limit("<=", last)).flatten());
+        if first > 1 {
+            conditions.extend(limit(">=", first));
+        }
+        if last < u64::MAX {
+            conditions.extend(limit("<=", last));
+        }
         return filtered(Plan { node, schema }, conditions);
     };
+
     let partition = partition.into_iter().filter(|p| *p != start && *p != end).collect();
     let node = Node::WindowRank {
         input: PlanRef::new(input),

@@ -48,6 +48,7 @@ fn without_window_function(
         _ => (input, None, all_columns(&input.schema)),
     };
     let Node::WindowTvf { input: source, time, window, keys: session_keys } = &tvf.node else { return None };
+
     let width = source.schema.len();
     let is_column =
         |expr: &ScalarExpr, at: usize| matches!(expr, ScalarExpr::Column { index, .. } if *index == at);
@@ -60,6 +61,7 @@ fn without_window_function(
     if !windows_are_only_grouped_by || window.firing.is_some() {
         return None;
     }
+
     if matches!(window.kind, WindowKind::Session { .. }) {
         let mut grouped: Vec<usize> = Vec::new();
         for key in keys {
