@@ -149,6 +149,7 @@ fn run_with_kills(rows_per_file: u64, kills: usize, mut seed: u64) {
         let text: String = numbers.map(|n| format!("{n}\n")).collect();
         std::fs::write(directory.path().join(format!("numbers/{file}.csv")), text).expect("written");
     }
+
     let written = WrittenRevisions::default();
     write(&store(&quorum), 0, &written);
     let stop = Arc::new(AtomicBool::new(false));
@@ -166,6 +167,7 @@ fn run_with_kills(rows_per_file: u64, kills: usize, mut seed: u64) {
             }
         })
     };
+
     let sql = job(directory.path(), &quorum);
     let mut kills_done = 0;
     for round in 0.. {
@@ -186,8 +188,10 @@ fn run_with_kills(rows_per_file: u64, kills: usize, mut seed: u64) {
         assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
         break;
     }
+
     stop.store(true, Ordering::Relaxed);
     writer.join().expect("no write failed");
+
     let written = written.lock().expect("no panic while held").clone();
     let total = FILES * rows_per_file;
     let mut seen = BTreeSet::new();
@@ -199,6 +203,7 @@ fn run_with_kills(rows_per_file: u64, kills: usize, mut seed: u64) {
         numbers.sort_unstable();
         assert!(numbers == (0..total).collect::<Vec<u64>>(), "{table}: {} rows of {total}", numbers.len());
     }
+
     // The retained history matches the writes.
     for document in block_on(store(&quorum).history(&rules(), 1000)).expect("the history") {
         assert_eq!(
@@ -206,6 +211,7 @@ fn run_with_kills(rows_per_file: u64, kills: usize, mut seed: u64) {
             document.data["limits"]["threshold"].as_i64().expect("a number")
         );
     }
+
     println!(
         "{kills_done} kills, {} revisions written, {} of them in committed rows",
         written.len(),

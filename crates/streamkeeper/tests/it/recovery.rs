@@ -52,10 +52,12 @@ fn start(sql: &str, directory: &Path, parallelism: &str, fault: Option<&str>) ->
         // behind.
         let _ = std::fs::remove_dir_all(&checkpoints);
     }
+
     let mut command: Command = command(&arguments);
     if let Some(fault) = fault {
         command.env("STREAMKEEPER_FAULT", fault);
     }
+
     let mut child = command.spawn().expect("the binary starts");
     std::io::Write::write_all(&mut child.stdin.take().expect("piped"), sql.as_bytes())
         .expect("it reads its input");
@@ -89,6 +91,7 @@ fn finish(sql: &str, directory: &Path) {
 fn output_is_exactly_once_after_kills_at_random_moments() {
     let expected = fault_free_output();
     assert_eq!(expected[1].len(), 27_004);
+
     let directory = tempfile::tempdir().expect("temp dir");
     let sql = job(directory.path(), Some(RATE));
     let mut seed = 0x2545_F491_4F6C_DD1D_u64;
@@ -109,6 +112,7 @@ fn output_is_exactly_once_after_kills_at_random_moments() {
         child.wait().expect("killed");
         kills += 1;
     }
+
     assert!(kills >= 3, "only {kills} kills hit a running job");
     finish(&sql, directory.path());
     assert_output(directory.path(), &expected, "after kills");
