@@ -244,6 +244,7 @@ mod tests {
         assert_eq!(write(1_436_918_410_000, TimestampFormat::Sql), "2015-07-15 00:00:10");
         assert_eq!(write(1_436_918_410_580, TimestampFormat::Sql), "2015-07-15 00:00:10.58");
         assert_eq!(write(-1, TimestampFormat::Iso8601), "1969-12-31T23:59:59.999");
+
         let java = |nanos| {
             let mut out = Vec::new();
             write_java_time(nanos, false, &mut out);
