@@ -609,8 +609,8 @@ fn check_claim(store: &JobStore, path: &Path) -> std::result::Result<(), String>
     };
 
     if checkpoint.is_of_a_run() {
-        let is_alive =
-            CheckpointStorage::directory(&checkpoint.directory, &checkpoint.lineage).and_then(|run| run.has_live_owner());
+        let is_alive = CheckpointStorage::directory(&checkpoint.directory, &checkpoint.lineage)
+            .and_then(|run| run.has_live_owner());
         return if is_alive.map_err(|error| error.to_string())? {
             in_use("the run that wrote it")
         } else {

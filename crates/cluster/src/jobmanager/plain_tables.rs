@@ -144,7 +144,8 @@ impl JobManagerHandle {
         let Some(result) = ended.result.as_ref().map(|result| &result.value) else { return Ok(()) };
 
         let pointer = &result.checkpoint;
-        let latest = pointer.latest().map(|latest| format!("{}/{}/chk-{latest}", pointer.directory, pointer.lineage));
+        let latest =
+            pointer.latest().map(|latest| format!("{}/{}/chk-{latest}", pointer.directory, pointer.lineage));
         // With neither a checkpoint nor a retained spec, it is unknown whether the job started from restored
         // rows.
         let Some(from) = latest

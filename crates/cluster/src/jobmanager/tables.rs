@@ -225,7 +225,8 @@ impl JobManagerHandle {
         spec: JobSpec,
         settings: &BTreeMap<String, String>,
     ) -> Result<()> {
-        let parallelism = settings.get("parallelism.default").and_then(|value| value.parse().ok()).unwrap_or(0);
+        let parallelism =
+            settings.get("parallelism.default").and_then(|value| value.parse().ok()).unwrap_or(0);
         let id = JobId::random().to_string();
         if !self.request_upgrade(
             job,
@@ -281,7 +282,8 @@ impl JobManagerHandle {
         }
 
         let pointer = &result.checkpoint;
-        let from = pointer.latest().map(|latest| format!("{}/{}/chk-{latest}", pointer.directory, pointer.lineage));
+        let from =
+            pointer.latest().map(|latest| format!("{}/{}/chk-{latest}", pointer.directory, pointer.lineage));
         let original_path =
             retained_spec::load(&result).and_then(|mut spec| spec.configuration.remove(RECOVERY_PATH));
         Ok(NextRefreshJob::New(Box::new(retained_spec::for_rerun(spec, from.or(original_path).as_deref()))))

@@ -545,7 +545,10 @@ mod tests {
         assert_eq!(c.next_tick(), None);
 
         let request = Request { id: 1, kind: BarrierKind::Rescale, savepoint: None };
-        assert_eq!(c.step(Event::Requested(request), 900), [Effect::Trigger(barrier(3, BarrierKind::Rescale))]);
+        assert_eq!(
+            c.step(Event::Requested(request), 900),
+            [Effect::Trigger(barrier(3, BarrierKind::Rescale))]
+        );
 
         c.step(Event::Suspended, 901);
         c.step(Event::Resumed, 902);

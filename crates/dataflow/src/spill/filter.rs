@@ -28,7 +28,10 @@ pub(super) struct BloomFilter(Vec<FilterLine>);
 impl BloomFilter {
     /// Creates a filter of at most `bytes` bytes.
     pub(super) fn new(bytes: usize) -> Self {
-        Self(vec![FilterLine::default(); bytes / size_of::<FilterLine>() / LINE_COUNT_MULTIPLE * LINE_COUNT_MULTIPLE])
+        Self(vec![
+            FilterLine::default();
+            bytes / size_of::<FilterLine>() / LINE_COUNT_MULTIPLE * LINE_COUNT_MULTIPLE
+        ])
     }
 
     /// The preferred filter size for this many rows.
@@ -93,7 +96,8 @@ impl BloomFilter {
     /// The increase of the false-positive rate per byte that [`BloomFilter::fold`] would free.
     pub(super) fn cost_of_folding(&self, rows: u64) -> f64 {
         let false_positive_rate = |bytes: usize| {
-            (1.0 - (-(WORDS_PER_LINE as f64) * rows as f64 / (8 * bytes) as f64).exp()).powi(WORDS_PER_LINE as i32)
+            (1.0 - (-(WORDS_PER_LINE as f64) * rows as f64 / (8 * bytes) as f64).exp())
+                .powi(WORDS_PER_LINE as i32)
         };
         match self.bytes() {
             0 => f64::INFINITY,

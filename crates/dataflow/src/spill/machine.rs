@@ -99,7 +99,11 @@ mod tests {
         assert_eq!(limit_and_free("unlimited", "max"), Some((100 << 10, 60 << 10)));
         assert_eq!(limit_and_free("unlimited", "4000"), Some((4_000, 2_000)));
         assert_eq!(limit_and_free("10240", "4000"), Some((4_000, 1_024)));
-        assert_eq!(limit_and_free("unlimited", "40000"), Some((40_000, 38_000)), "though the machine is fuller");
+        assert_eq!(
+            limit_and_free("unlimited", "40000"),
+            Some((40_000, 38_000)),
+            "though the machine is fuller"
+        );
         assert_eq!(effective_limit(&cgroup::mounts(""), &|_: &Path| String::new()), None);
     }
 

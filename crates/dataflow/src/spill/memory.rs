@@ -199,7 +199,12 @@ impl MemoryShare {
     /// When memory is nearly exhausted.
     pub fn check_growth(&self, more: usize) -> OperatorResult<()> {
         let used = self.holder.used.load(Ordering::Relaxed);
-        if used < self.holder.lowest_since_check.fetch_min(used, Ordering::Relaxed).saturating_add(CHECK_INTERVAL_BYTES)
+        if used
+            < self
+                .holder
+                .lowest_since_check
+                .fetch_min(used, Ordering::Relaxed)
+                .saturating_add(CHECK_INTERVAL_BYTES)
         {
             return Ok(());
         }
@@ -214,12 +219,15 @@ impl MemoryShare {
     /// holder fails when even less is free.
     pub fn check(&self, more: usize) -> OperatorResult<()> {
         let memory = &self.memory;
-        let Some(MemoryLimit { all, free }) = memory.is_large_enough_to_blame().then(memory.machine).flatten() else {
+        let Some(MemoryLimit { all, free }) =
+            memory.is_large_enough_to_blame().then(memory.machine).flatten()
+        else {
             return Ok(());
         };
         let used = self.holder.used.load(Ordering::Relaxed);
         let reserve = all / RESERVE_DIVISOR;
-        let is_at_least_average = used.saturating_mul(memory.holders.load(Ordering::Relaxed)) >= memory.used();
+        let is_at_least_average =
+            used.saturating_mul(memory.holders.load(Ordering::Relaxed)) >= memory.used();
         // The largest holders fail first. Failing a tiny one would free nothing.
         let needed = match is_at_least_average {
             true => more as u64 + reserve,

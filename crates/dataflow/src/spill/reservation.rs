@@ -105,7 +105,8 @@ mod tests {
         let container = MemoryLimit { all: 3_200, free: 1_600 };
         let addresses = MemoryLimit { all: 6_400, free: 300 };
         let limits = [machine, container, addresses];
-        let short_of = |bytes, pooled| first_exceeded_limit(&limits, addresses.all, bytes, |bytes| bytes <= pooled);
+        let short_of =
+            |bytes, pooled| first_exceeded_limit(&limits, addresses.all, bytes, |bytes| bytes <= pooled);
         assert_eq!(short_of(100, 0), None);
         assert_eq!(short_of(101, 0), Some(addresses));
         assert_eq!(short_of(1_500, 2_000), None);

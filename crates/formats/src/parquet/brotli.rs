@@ -15,8 +15,9 @@ pub(super) struct BrotliPageReader<P> {
 impl<P> BrotliPageReader<P> {
     fn decompressed(&self, stored: &[u8], level_bytes: usize) -> Result<Vec<u8>> {
         let corrupt = |e: &dyn std::fmt::Display| ParquetError::General(format!("Brotli: {e}"));
-        let (levels, compressed) =
-            stored.split_at_checked(level_bytes).ok_or_else(|| corrupt(&"a page is shorter than its levels"))?;
+        let (levels, compressed) = stored
+            .split_at_checked(level_bytes)
+            .ok_or_else(|| corrupt(&"a page is shorter than its levels"))?;
         let mut bytes = levels.to_vec();
         if compressed.is_empty() {
             return Ok(bytes);

@@ -47,10 +47,18 @@ pub(super) fn coerce(
     macro_rules! integer {
         ($from:ty) => {
             match &target {
-                ArrowType::Int8 => convert_values::<$from, Int8Type>(array, to, |value| value.try_into().ok()),
-                ArrowType::Int16 => convert_values::<$from, Int16Type>(array, to, |value| value.try_into().ok()),
-                ArrowType::Int32 => convert_values::<$from, Int32Type>(array, to, |value| value.try_into().ok()),
-                ArrowType::Int64 => convert_values::<$from, Int64Type>(array, to, |value| value.try_into().ok()),
+                ArrowType::Int8 => {
+                    convert_values::<$from, Int8Type>(array, to, |value| value.try_into().ok())
+                }
+                ArrowType::Int16 => {
+                    convert_values::<$from, Int16Type>(array, to, |value| value.try_into().ok())
+                }
+                ArrowType::Int32 => {
+                    convert_values::<$from, Int32Type>(array, to, |value| value.try_into().ok())
+                }
+                ArrowType::Int64 => {
+                    convert_values::<$from, Int64Type>(array, to, |value| value.try_into().ok())
+                }
                 ArrowType::Float64 => convert_values::<$from, Float64Type>(array, to, |value| {
                     let value = i128::from(value);
                     Some(value as f64).filter(|double| *double as i128 == value)
@@ -96,7 +104,9 @@ pub(super) fn coerce(
             reinterpret(&convert_values::<Decimal128Type, Decimal128Type>(array, to, rescale)?, &target)
         }
         (ArrowType::Time32(TimeUnit::Second), ArrowType::Time32(_)) => {
-            convert_values::<Time32SecondType, Time32MillisecondType>(array, to, |value| value.checked_mul(1_000))
+            convert_values::<Time32SecondType, Time32MillisecondType>(array, to, |value| {
+                value.checked_mul(1_000)
+            })
         }
         (ArrowType::Time64(TimeUnit::Microsecond), ArrowType::Int64) => reinterpret(array, &target),
         (ArrowType::Time64(unit), ArrowType::Time32(_)) => {

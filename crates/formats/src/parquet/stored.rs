@@ -62,7 +62,10 @@ pub(super) fn stored(
                     return Ok(value.div_euclid(from / into));
                 }
                 value.checked_mul(into / from).ok_or_else(|| {
-                    ArrowError::ComputeError(format!("a timestamp is out of the range of {}", range_description(*wanted)))
+                    ArrowError::ComputeError(format!(
+                        "a timestamp is out of the range of {}",
+                        range_description(*wanted)
+                    ))
                 })
             };
             let scaled: Int64Array = numbers.as_primitive::<Int64Type>().try_unary(scaled)?;
@@ -103,7 +106,11 @@ fn range_description(unit: TimeUnit) -> &'static str {
 }
 
 /// Encodes timestamps as INT96: the nanoseconds of the day, then the Julian day.
-fn encode_int96(array: &ArrayRef, per_second: i64, clock: &mut Option<LocalClock>) -> Result<ArrayRef, ArrowError> {
+fn encode_int96(
+    array: &ArrayRef,
+    per_second: i64,
+    clock: &mut Option<LocalClock>,
+) -> Result<ArrayRef, ArrowError> {
     let times = reinterpret(array, &DataType::Int64)?;
     let mut bytes = Vec::with_capacity(times.len() * INT96_BYTES as usize);
     let day = DAY_SECONDS * per_second;

@@ -559,7 +559,10 @@ fn purge_retains_the_logs_that_retained_snapshots_need() {
     );
     let mut remaining = disk.list(Path::new(DIR)).unwrap();
     remaining.sort();
-    assert_eq!(remaining, ["log.15", "log.1f", "myid", "snapshot.1e", "snapshot.2d.snappy", "snapshot.32.gz"]);
+    assert_eq!(
+        remaining,
+        ["log.15", "log.1f", "myid", "snapshot.1e", "snapshot.2d.snappy", "snapshot.32.gz"]
+    );
 
     disk.remove(&at("snapshot.2d.snappy")).unwrap();
     disk.remove(&at("snapshot.32.gz")).unwrap();

@@ -116,7 +116,8 @@ pub(super) fn of_narrower_materializers(
                     .map(|(at, column)| format!("{at} {}", columns[*column])),
             )
         };
-        let stored = format!("{on_conflict:?} {} {}", types_text(&sink.plan, &remaining), origins(primary_key));
+        let stored =
+            format!("{on_conflict:?} {} {}", types_text(&sink.plan, &remaining), origins(primary_key));
         hash("SinkMaterializer", &[stored, format!("{} {name} {exact}", origins(&remaining))])
     };
 

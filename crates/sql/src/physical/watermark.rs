@@ -198,7 +198,11 @@ struct WatermarkTracker {
 
 impl WatermarkTracker {
     /// The reader's watermark before each row of the next batch, given the watermark expression of each row.
-    fn watermarks_before_rows(&self, watermarks: &[i64], reader_bounds: &RangeInclusive<Timestamp>) -> Vec<Timestamp> {
+    fn watermarks_before_rows(
+        &self,
+        watermarks: &[i64],
+        reader_bounds: &RangeInclusive<Timestamp>,
+    ) -> Vec<Timestamp> {
         let mut watermark = self.watermark;
         let mut preceding = Vec::with_capacity(watermarks.len());
         for next in watermarks {
@@ -329,7 +333,9 @@ mod tests {
     fn joins_receive_watermarks_at_fixed_row_counts_for_any_batch_size() {
         let watermarks: Vec<i64> = (0..20_000).map(|row| START + row / 7 * 10).collect();
         let steps = [8_192, 16_384].map(|rows| (rows, watermarks[rows - 1]));
-        assert!([1, 100, 8_192, 20_000].into_iter().all(|batch| stepwise_watermarks(&watermarks, batch) == steps));
+        assert!(
+            [1, 100, 8_192, 20_000].into_iter().all(|batch| stepwise_watermarks(&watermarks, batch) == steps)
+        );
     }
 
     #[test]

@@ -102,7 +102,12 @@ impl Builder<'_> {
 
     /// Pre-aggregates before the exchange. The global phase has the uid and the state of the one-phase
     /// aggregation, so a checkpoint can be restored at any parallelism.
-    fn two_phase_window_aggregate(&mut self, plan: &Plan, stream: Stream, spec: &WindowAggregateSpec) -> Stream {
+    fn two_phase_window_aggregate(
+        &mut self,
+        plan: &Plan,
+        stream: Stream,
+        spec: &WindowAggregateSpec,
+    ) -> Stream {
         let keys = LocalWindowAggregate::output_keys(spec);
         let local_spec = spec.clone();
         let local = self.node(plan, "LocalWindowAggregate", move || {

@@ -136,9 +136,14 @@ impl JdbcTable {
         let mut decode = |buffer: &mut Vec<u8>, is_end: bool| -> OperatorResult<bool> {
             let mut offset = 0;
             loop {
-                let used = decoder.decode(&buffer[offset..], is_end, usize::MAX, BATCH_ROWS).map_err(|e| {
-                    self.decode_error(buffer[offset..].get(e.offset..).unwrap_or_default(), columns, &e.reason)
-                })?;
+                let used =
+                    decoder.decode(&buffer[offset..], is_end, usize::MAX, BATCH_ROWS).map_err(|e| {
+                        self.decode_error(
+                            buffer[offset..].get(e.offset..).unwrap_or_default(),
+                            columns,
+                            &e.reason,
+                        )
+                    })?;
                 offset += used;
                 let is_full = decoder.rows() >= BATCH_ROWS
                     || (decoder.rows() > 0 && decoder.num_bytes() >= MAX_BATCH_BYTES);

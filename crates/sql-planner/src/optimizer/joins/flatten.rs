@@ -166,7 +166,8 @@ impl Flattening<'_> {
             return;
         }
 
-        let required = condition.iter().fold(0, |all, condition| all | self.required_relations(condition, left)) & left;
+        let required =
+            condition.iter().fold(0, |all, condition| all | self.required_relations(condition, left)) & left;
         let dependent = &mut self.graph.relations[right.trailing_zeros() as usize];
         dependent.dependency = Some(Dependency { kind, condition, required });
     }

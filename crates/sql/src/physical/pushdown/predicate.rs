@@ -173,7 +173,8 @@ impl Translator {
         let first_reaching = |value: i128, margin: i128| {
             // A time outside the target's range may be compared as the end of that range.
             let value = i64::try_from(value).ok().filter(|value| (i64::MIN + 2..i64::MAX).contains(value))?;
-            let nanos = div_ceil(i128::from(value) * target.unit_nanos, target.step_nanos) * target.step_nanos;
+            let nanos =
+                div_ceil(i128::from(value) * target.unit_nanos, target.step_nanos) * target.step_nanos;
             Some(div_ceil(nanos + margin, source.unit_nanos))
         };
         domain.map_ranges(|start| first_reaching(start, -margin), |end| first_reaching(end, margin))
