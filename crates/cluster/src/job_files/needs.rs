@@ -36,8 +36,9 @@ fn runnable_specs(job: &Job) -> Option<Vec<JobSpec>> {
 
     let mut versions = vec![job.spec.as_ref()?.value.clone()];
     if desired::last_upgrade(job).is_some_and(|upgrade| !upgrade.has_ended()) {
-        versions
-            .extend(job.desired.as_ref().and_then(|known| desired::version(&known.value)).map(|v| v.spec));
+        versions.extend(
+            job.desired.as_ref().and_then(|known| desired::upgrade_request(&known.value)).map(|v| v.spec),
+        );
         if let Some(assignment) = &job.assignment {
             let details = AssignmentDetails::of(&assignment.value).ok()?;
             versions.extend(details.and_then(|details| details.before).map(|before| before.spec));
@@ -84,8 +85,10 @@ mod tests {
             parallelism: 0,
             savepoint_directory: "".into(),
         };
-        job.desired =
-            stored(Desired { details: desired::with_version(Value::Null, &next, 0), ..Desired::default() });
+        job.desired = stored(Desired {
+            details: desired::with_upgrade_request(Value::Null, &next, 0),
+            ..Desired::default()
+        });
         assert_eq!(needed_digits(&job).as_deref(), Some("12"));
         job.problems.insert(JobPart::Spec, "not JSON".into());
         assert_eq!(needed_digits(&job), None);
