@@ -144,7 +144,7 @@ impl Simulation {
         }
         match self.random.below(100) {
             0..=7 => {
-                drop(self.now.fetch_add(self.random.below(self.max_clock_step_ms) as i64, Ordering::Relaxed))
+                self.now.fetch_add(self.random.below(self.max_clock_step_ms) as i64, Ordering::Relaxed);
             }
             8..=21 => self.jms[j].step(),
             22..=39 => self.jms[j].step_masters(&mut self.random),
