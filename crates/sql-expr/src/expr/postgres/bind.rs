@@ -19,8 +19,8 @@ use super::kernel::Output;
 use super::operators::{
     self, DISTINCT, NOT_DISTINCT, arithmetic, cast_to_type, compare, joined, resolve_unknown,
 };
-use super::table::call;
-use super::types::{PARAMETER, PgType, Target, kind_of, literal_text};
+use super::table::{call, resolve};
+use super::types::{PARAMETER, PgType, Target, kind_of, literal_text, no_match};
 use super::{Bound, flink, functions, has_corrections, input, invalid, rejected};
 use crate::error::{ErrorKind, SqlError};
 use crate::expr::bind::{Scope, bind_expr};
@@ -525,9 +525,8 @@ impl Expressions<'_> {
                 }
                 operators::quantified(operator, value.clone(), array.clone(), name == ALL, self.ctx)?
             }
-            (SERIES, args) => call(SERIES, args.to_vec(), self.ctx).map_err(|error| {
-                invalid(error.message.replace("function series", "function generate_series"))
-            })?,
+            (SERIES, args) => resolve(SERIES, args.to_vec(), self.ctx)
+                .unwrap_or_else(|args| Err(no_match("generate_series", &args)))?,
             (_, args) => self.resolve_call(&name, args.to_vec())?,
         }))
     }
