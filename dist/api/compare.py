@@ -191,7 +191,7 @@ class _Comparison:
 
     def _instantiations(self, signature: str) -> Iterator[str]:
         """Yields a signature with each implementing type in place of its `impl Trait` argument."""
-        argument = re.search(r"impl (?:\?Sized \+ )?([\w:]+)", signature.partition(" -> ")[0])
+        argument = re.search(r"impl (?:\?Sized \+ )?([\w:{}]+)", signature.partition(" -> ")[0])
         if argument is None:
             return
         prefix = f"impl {argument[1]} for "
