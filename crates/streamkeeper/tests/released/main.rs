@@ -41,6 +41,13 @@ mod snippets {
     include!("86eee26/programs/snippets.rs");
 }
 
+/// Released programs may share these types between threads.
+const _: () = {
+    const fn is_shareable<T: Send + Sync>() {}
+    is_shareable::<streamkeeper_sql::session::PlannedJob>();
+    is_shareable::<streamkeeper_sql::session::StatementResult>();
+};
+
 /// Lists tables and settings with the signatures of fa0267de.
 #[expect(deprecated, reason = "a released program")]
 fn check_listings() {

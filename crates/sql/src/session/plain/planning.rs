@@ -186,7 +186,7 @@ impl Session {
         settings.checkpoint_directory = None;
         settings.recovery_path = None;
         settings.restart = RestartStrategy::None;
-        Ok(Query { graph: job.graph, settings, limit, sender, batches })
+        Ok(Query { graph: job.graph, settings, limit, sender, batches: batches.into() })
     }
 
     fn planned_write(&self, bound: &BoundWrite, rows: Rows) -> Result<PlannedWrite> {

@@ -3,8 +3,8 @@
 //! Invariant: a statement changes its transaction only after its query has ended, so the query never sees the
 //! statement's own rows. All deletions precede all insertions, so an UPDATE may permute keys.
 
-use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use arrow::array::{ArrayRef, AsArray, BooleanArray, RecordBatch};
@@ -89,7 +89,8 @@ pub(super) struct Query {
     /// The number of rows after which an unbounded query is complete.
     pub(super) limit: Option<u64>,
     pub(super) sender: SyncSender<QueryEvent>,
-    pub(super) batches: Receiver<QueryEvent>,
+    /// The mutex is never contended. It makes `PlannedJob` `Sync`, as it is in the releases.
+    pub(super) batches: Mutex<Receiver<QueryEvent>>,
 }
 
 impl Query {
@@ -105,8 +106,9 @@ impl Query {
         let report_end = move |job: JobHandle| drop(sender.send(QueryEvent::End(job.wait())));
         let waiter = std::thread::Builder::new().name("table-write".into()).spawn(move || report_end(job));
 
+        let batches = self.batches.into_inner().unwrap_or_else(PoisonError::into_inner);
         let rows = match waiter {
-            Ok(_) => collect(&self.batches, self.limit.unwrap_or(u64::MAX), transaction, host),
+            Ok(_) => collect(&batches, self.limit.unwrap_or(u64::MAX), transaction, host),
             Err(error) => Err(OperatorError::io("a thread for the statement's query", &error)),
         };
         cancel();
