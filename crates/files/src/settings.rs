@@ -382,4 +382,4 @@ pub(crate) mod tests {
 pub use self::S3_SETTINGS as KNOWN;
 #[deprecated(note = "renamed to `S3Setting`")]
 #[doc(hidden)]
-pub use self::S3Setting as Static;
+pub use self::S3Setting as Known;
