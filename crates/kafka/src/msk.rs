@@ -36,17 +36,16 @@ pub struct RoleOptions {
 }
 
 /// Adds an AWS Signature Version 4 to the query of `GET https://HOST/`.
-pub type Presigner = fn(
-    role: Option<&RoleOptions>,
-    host: &str,
-    region: &str,
-    service: &str,
-    query: &mut Query,
-) -> io::Result<()>;
+pub type Presigner = fn(host: &str, region: &str, service: &str, query: &mut Query) -> io::Result<()>;
+
+/// Like [`Presigner`], but signs with the credentials of `role`.
+pub type RolePresigner =
+    fn(role: &RoleOptions, host: &str, region: &str, service: &str, query: &mut Query) -> io::Result<()>;
 
 #[derive(Clone)]
 pub(crate) struct Iam {
     pub(crate) presigner: Option<Presigner>,
+    pub(crate) role_presigner: Option<RolePresigner>,
     role: Option<RoleOptions>,
 }
 
@@ -69,7 +68,7 @@ impl Iam {
             sts_region: jaas_option(jaas, "awsStsRegion"),
         });
         match UNSUPPORTED_OPTIONS.into_iter().find(|name| jaas_option(jaas, name).is_some()) {
-            None => Ok(Some(Self { presigner: None, role })),
+            None => Ok(Some(Self { presigner: None, role_presigner: None, role })),
             Some(name) => Err(Error::Settings(format!(
                 "'{name}' in Kafka's property 'sasl.jaas.config' is not supported: IAM authentication uses \
                  the process's AWS credentials. Select them with AWS_PROFILE, or with AWS_ROLE_ARN and \
@@ -105,8 +104,14 @@ impl Iam {
             ("Action".to_owned(), format!("{SERVICE}:Connect")),
             ("X-Amz-Expires".to_owned(), "900".to_owned()),
         ]);
-        let presign = self.presigner.ok_or_else(unavailable)?;
-        presign(self.role.as_ref(), host, region, SERVICE, &mut query).map_err(|error| {
+
+        let signed = match &self.role {
+            Some(role) => {
+                self.role_presigner.ok_or_else(unavailable)?(role, host, region, SERVICE, &mut query)
+            }
+            None => self.presigner.ok_or_else(unavailable)?(host, region, SERVICE, &mut query),
+        };
+        signed.map_err(|error| {
             let reason = format!("cannot get AWS credentials for IAM authentication: {error}");
             match error.kind() {
                 ErrorKind::PermissionDenied | ErrorKind::InvalidInput | ErrorKind::Unsupported => {

@@ -8,7 +8,7 @@ use streamkeeper_net::failure::ServiceId;
 
 use crate::Error;
 use crate::compression::Compression;
-use crate::msk::Presigner;
+use crate::msk::{Presigner, RolePresigner};
 use crate::sasl::Sasl;
 use crate::tls::Tls;
 
@@ -273,6 +273,16 @@ impl Settings {
     pub fn with_presigner(mut self, presigner: Presigner) -> Self {
         if let Some(iam) = self.sasl.as_mut().and_then(|sasl| sasl.iam.as_mut()) {
             iam.presigner = Some(presigner);
+        }
+        self
+    }
+
+    /// Supplies the signer that IAM authentication with `awsRoleArn` needs.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_role_presigner(mut self, presigner: RolePresigner) -> Self {
+        if let Some(iam) = self.sasl.as_mut().and_then(|sasl| sasl.iam.as_mut()) {
+            iam.role_presigner = Some(presigner);
         }
         self
     }

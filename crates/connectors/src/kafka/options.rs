@@ -149,7 +149,12 @@ fn settings(table: &TableDescriptor, options: &Options<'_>) -> Result<Settings, 
              certificates contain their names"
         ));
     }
-    Ok(settings.with_cancellation(|| interrupt::check().is_err()).with_presigner(presign))
+    Ok(settings
+        .with_cancellation(|| interrupt::check().is_err())
+        .with_presigner(|host, region, service, query| presign(None, host, region, service, query))
+        .with_role_presigner(|role, host, region, service, query| {
+            presign(Some(role), host, region, service, query)
+        }))
 }
 
 /// Signs for Amazon MSK with the process's AWS credentials, or with those of a role that it assumes.
