@@ -345,7 +345,7 @@ impl KeyedLogic for NormalizeState {
             }
         }
 
-        freed_slots.into_iter().for_each(|slot| self.rows.remove(slot));
+        self.rows.remove_all(&freed_slots);
         let mut deleted_keys = keys;
         deleted_keys.retain(|key| self.last[*key as usize] == NO_ROW);
         deleted_keys.sort_unstable();

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use arrow::array::{ArrayRef, Int32Array, RecordBatch, new_empty_array};
 use arrow::datatypes::SchemaRef;
-use streamkeeper_dataflow::read_ahead::{self, from_here, read_ahead};
+use streamkeeper_dataflow::read_ahead::{self, PREFETCH_ROWS, from_here, read_ahead};
 use streamkeeper_dataflow::renumbering::Renumbering;
 use streamkeeper_dataflow::spill::memory::vector_bytes;
 use streamkeeper_dataflow::time::{Clock, Timestamp};
@@ -25,6 +25,9 @@ use crate::change_buffer::is_retraction;
 use crate::expr::equality::{holds_maps, in_order};
 use crate::keyed::KeyedStateDescriptor;
 use crate::write_times::{WriteTimes, stored_write_times, timed_fingerprint, timed_schema};
+
+/// Maximum number of rows that are prefetched for each key.
+const MAX_PREFETCHED_LIST_ROWS: usize = 32;
 
 /// Rows stored by key, such as those of one join input.
 pub(crate) struct KeyedRows {
@@ -324,6 +327,44 @@ impl KeyedRows {
         read_ahead(&self.ends, read_ahead::places(keys));
         let last = |key: usize| self.ends.get(key).map_or(NO_ROW, |ends| ends.1) as usize;
         self.links.read_ahead(read_ahead::places(keys).map(last));
+    }
+
+    /// Prefetches the lists of at most [`PREFETCH_ROWS`] keys. A walk along one list would wait for a cache
+    /// miss at each row, so all lists advance together.
+    pub(super) fn read_ahead_lists(&self, keys: &[u32]) {
+        read_ahead(&self.ends, read_ahead::places(keys));
+        if !self.links.is_large() {
+            return;
+        }
+
+        let mut cursors = [NO_ROW; PREFETCH_ROWS];
+        for (cursor, key) in cursors.iter_mut().zip(keys) {
+            *cursor = self.ends.get(*key as usize).map_or(NO_ROW, |ends| ends.0);
+        }
+        let mut count = keys.len();
+        for _ in 0..MAX_PREFETCHED_LIST_ROWS {
+            for index in 0..std::mem::take(&mut count) {
+                let cursor = cursors[index];
+                cursors[count] = cursor;
+                count += usize::from(cursor != NO_ROW);
+            }
+            if count == 0 {
+                break;
+            }
+            cursors[..count].iter_mut().for_each(|cursor| *cursor = self.links[*cursor as usize].1);
+        }
+    }
+
+    /// Prefetches the match counts of the first of these rows.
+    pub(super) fn read_ahead_associations(&self, slots: &[u32]) {
+        let slots = read_ahead::places(slots).take(PREFETCH_ROWS * MAX_PREFETCHED_LIST_ROWS);
+        read_ahead(&self.associations, slots);
+    }
+
+    /// Prefetches the removal of the last row of each key, which is often its only row.
+    pub(super) fn read_ahead_retractions(&self, keys: &[u32]) {
+        let last_rows = keys.iter().map(|key| self.ends.get(*key as usize).map_or(NO_ROW, |ends| ends.1));
+        self.rows.prefetch_removals(last_rows);
     }
 
     /// In a loop over a batch, prefetches the lookups of the rows from `row` on, at regular intervals.

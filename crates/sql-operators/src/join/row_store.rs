@@ -4,6 +4,7 @@
 //! are merged and batches with mostly dead rows are rewritten; each row is copied at most a constant number
 //! of times.
 
+use std::hint::black_box;
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -13,6 +14,7 @@ use arrow::array::{
 use arrow::compute::{interleave, interleave_record_batch, take_record_batch};
 use arrow::datatypes::{DataType as ArrowType, Field as ArrowField, Int32Type, Schema, SchemaRef};
 use streamkeeper_dataflow::batch::Rows;
+use streamkeeper_dataflow::read_ahead::{PREFETCH_ROWS, is_large, read_ahead};
 use streamkeeper_dataflow::renumbering::Renumbering;
 use streamkeeper_dataflow::spill::memory::vector_bytes;
 use streamkeeper_dataflow::spill::reservation::Reservation;
@@ -81,6 +83,16 @@ pub(crate) struct RowStore {
     has_short_pauses: bool,
     /// Set if rows expire individually.
     pub(crate) write_times: Option<WriteTimes>,
+}
+
+/// Where some stored rows are.
+struct LocatedRows<'a> {
+    /// The batches that contain the rows, numbered from 1. Source 0 is the row of NULLs.
+    sources: Vec<&'a RecordBatch>,
+    /// The source and the offset of each row.
+    positions: Vec<(usize, usize)>,
+    /// Whether any slot was [`NO_ROW`], which stands for the row of NULLs.
+    has_padding: bool,
 }
 
 /// The snapshot of a chunk for a checkpoint.
@@ -219,6 +231,35 @@ impl RowStore {
         }
     }
 
+    /// Removes many live rows, faster than repeated calls to [`RowStore::remove`].
+    pub(crate) fn remove_all(&mut self, slots: &[u32]) {
+        for slots in slots.chunks(PREFETCH_ROWS) {
+            self.prefetch_removals(slots.iter().copied());
+            slots.iter().for_each(|slot| self.remove(*slot));
+        }
+    }
+
+    /// Prefetches the positions of these rows. A slot may be free, or [`NO_ROW`].
+    #[inline]
+    pub(crate) fn prefetch_positions(&self, slots: impl Iterator<Item = u32>) {
+        read_ahead(&self.positions, slots.map(|slot| slot as usize));
+    }
+
+    /// Prefetches what the removal of these rows writes. A slot may be free, or [`NO_ROW`].
+    #[inline]
+    pub(crate) fn prefetch_removals(&self, slots: impl Iterator<Item = u32> + Clone) {
+        if !is_large(&self.positions) {
+            return;
+        }
+
+        self.prefetch_positions(slots.clone());
+        for (chunk, row) in slots.filter_map(|slot| self.positions.get(slot as usize)) {
+            if let Some(chunk) = &self.chunks[*chunk as usize] {
+                black_box(chunk.slots.get(*row as usize).copied());
+            }
+        }
+    }
+
     fn take_chunk(&mut self, id: u32) -> Option<Chunk> {
         let chunk = self.chunks[id as usize].take()?;
         self.rows -= chunk.slots.len();
@@ -265,37 +306,47 @@ impl RowStore {
         Ok(new)
     }
 
-    /// Returns the batches that contain these rows, and each row's batch number and offset. The batches are
-    /// numbered from 1: number 0 is the row of NULLs that [`NO_ROW`] stands for.
-    fn locate(&self, slots: &[u32]) -> (Vec<&RecordBatch>, Vec<(usize, usize)>) {
+    /// Finds the batches and the offsets of these rows.
+    fn locate(&self, slots: &[u32]) -> LocatedRows<'_> {
         crate::work::count(slots.len());
-        let mut source_of = hashbrown::HashMap::<usize, usize, foldhash::fast::RandomState>::default();
-        let mut sources: Vec<&RecordBatch> = Vec::new();
         // A separate pass without unpredictable branches lets the cache misses overlap.
         let position =
             |slot: &u32| if *slot == NO_ROW { (NO_ROW, 0) } else { self.positions[*slot as usize] };
         let mut positions: Vec<_> =
             slots.iter().map(position).map(|(chunk, row)| (chunk as usize, row as usize)).collect();
 
-        source_of.insert(NO_ROW as usize, 0);
+        // A direct-mapped cache of chunks with their source numbers. A collision only lists a batch twice.
+        let cache_len = self.chunks.len().min(4 * slots.len()).next_power_of_two();
+        let mut cache = vec![(usize::MAX, 0); cache_len];
+        let mut sources = Vec::new();
+        let mut has_padding = false;
         for (source, _) in &mut positions {
-            *source = *source_of.entry(*source).or_insert_with(|| {
-                sources.push(&self.chunks[*source].as_ref().expect("a live row's chunk is kept").batch);
-                sources.len()
-            });
+            let chunk = *source;
+            if chunk == NO_ROW as usize {
+                has_padding = true;
+                *source = 0;
+                continue;
+            }
+
+            let cached = &mut cache[chunk & (cache_len - 1)];
+            if cached.0 != chunk {
+                sources.push(&self.chunks[chunk].as_ref().expect("a live row's chunk is kept").batch);
+                *cached = (chunk, sources.len());
+            }
+            *source = cached.1;
         }
-        (sources, positions)
+        LocatedRows { sources, positions, has_padding }
     }
 
-    fn interleave_column(
-        &self,
-        column: usize,
-        sources: &[&RecordBatch],
-        positions: &[(usize, usize)],
-    ) -> OperatorResult<ArrayRef> {
-        let mut arrays: Vec<&dyn Array> = vec![self.nulls[column].as_ref()];
-        arrays.extend(sources.iter().map(|batch| batch.column(column).as_ref()));
-        Ok(interleave(&arrays, positions)?)
+    fn interleave_column(&self, column: usize, rows: &LocatedRows<'_>) -> OperatorResult<ArrayRef> {
+        // Arrow computes the validity of every row if any source has a NULL, even an unused one.
+        let padding = match rows.sources.first() {
+            Some(first) if !rows.has_padding => first.column(column),
+            _ => &self.nulls[column],
+        };
+        let mut arrays: Vec<&dyn Array> = vec![padding.as_ref()];
+        arrays.extend(rows.sources.iter().map(|batch| batch.column(column).as_ref()));
+        Ok(interleave(&arrays, &rows.positions)?)
     }
 
     /// Copies the rows in these slots into columns. [`NO_ROW`] yields NULLs.
@@ -306,14 +357,14 @@ impl RowStore {
     /// Some columns of the rows in these slots.
     pub(crate) fn gather_columns(&self, columns: &[usize], slots: &[u32]) -> OperatorResult<Vec<ArrayRef>> {
         let _reservation = self.reserve(columns, slots)?;
-        let (sources, positions) = self.locate(slots);
-        if let [only] = sources.as_slice()
-            && positions.iter().all(|(source, _)| *source == 1)
+        let located = self.locate(slots);
+        if let [only] = located.sources.as_slice()
+            && !located.has_padding
         {
-            let rows = UInt32Array::from_iter_values(positions.iter().map(|(_, row)| *row as u32));
+            let rows = UInt32Array::from_iter_values(located.positions.iter().map(|(_, row)| *row as u32));
             return columns.iter().map(|column| Ok(take(only.column(*column), &rows)?)).collect();
         }
-        columns.iter().map(|column| self.interleave_column(*column, &sources, &positions)).collect()
+        columns.iter().map(|column| self.interleave_column(*column, &located)).collect()
     }
 
     /// Sorts `(owner, sequence number, slot)` entries and gathers their rows, with the sequence numbers as
@@ -340,8 +391,7 @@ impl RowStore {
     /// One column of the rows in these slots.
     pub(crate) fn column(&self, column: usize, slots: &[u32]) -> OperatorResult<ArrayRef> {
         let _reservation = self.reserve(&[column], slots)?;
-        let (sources, positions) = self.locate(slots);
-        self.interleave_column(column, &sources, &positions)
+        self.interleave_column(column, &self.locate(slots))
     }
 
     /// Captures all live rows. `extra` maps a slot to its value of [`EXTRA_COLUMN`], if there is one.
@@ -588,6 +638,27 @@ mod tests {
     }
 
     #[test]
+    fn few_rows_are_gathered_from_many_batches_with_and_without_padding() {
+        let schema = Arc::new(Schema::new(vec![ArrowField::new("v", ArrowType::Int64, true)]));
+        let value_of = |slot: u32| (slot != NO_ROW && slot != 5).then_some(i64::from(slot));
+        let mut store = RowStore::new(&schema);
+        for first in (0..120).step_by(2) {
+            let values = Int64Array::from_iter([first, first + 1].map(value_of));
+            store.add(RecordBatch::try_new(schema.clone(), vec![Arc::new(values)]).unwrap()).unwrap();
+        }
+
+        // These batches collide in a small cache.
+        let choices = [0, 1, 5, 32, 65, 96, NO_ROW];
+        for seed in streamkeeper_test_rounds::seeds(200, 2000) {
+            let random = &mut crate::packed_rows::tests::Random::new(seed);
+            let slots: Vec<u32> = (0..random.below(6)).map(|_| random.pick(&choices)).collect();
+            let expected: ArrayRef = Arc::new(Int64Array::from_iter(slots.iter().copied().map(value_of)));
+            assert_eq!(&store.column(0, &slots).unwrap(), &expected, "{slots:?}");
+            assert_eq!(store.gather(&slots).unwrap(), [expected], "{slots:?}");
+        }
+    }
+
+    #[test]
     fn compaction_frees_the_memory_of_removed_rows() {
         let schema = Arc::new(Schema::new(vec![ArrowField::new("v", ArrowType::Int64, true)]));
         let mut store = RowStore::new(&schema);
@@ -602,7 +673,7 @@ mod tests {
         }
         let before = store.bytes;
         assert!(before > 2 * REWRITTEN_BYTES);
-        slots.iter().step_by(2).for_each(|slot| store.remove(*slot));
+        store.remove_all(&Vec::from_iter(slots.iter().copied().step_by(2)));
         store.compact().unwrap();
         assert!(store.bytes <= before * 9 / 16, "{} of {before} bytes", store.bytes);
         let remaining: Vec<u32> = slots.into_iter().skip(1).step_by(2).collect();

@@ -245,10 +245,9 @@ impl JoinChangelogRules {
         if self.is_left_only() {
             return;
         }
-        for slot in matches {
-            pending.push(UPDATE_BEFORE, new.row - 1, *slot);
-            pending.push(UPDATE_AFTER, new.row, *slot);
-        }
+        pending.kinds.extend(matches.iter().flat_map(|_| [UPDATE_BEFORE, UPDATE_AFTER]));
+        pending.own.extend(matches.iter().flat_map(|_| [new.row - 1, new.row]));
+        pending.other.extend(matches.iter().flat_map(|slot| [*slot; 2]));
     }
 
     /// [`Self::join_matches`] for a change on the right input of a semi or anti join.
@@ -359,7 +358,7 @@ impl JoinChangelogRules {
             let kinds_column = self.output_changelog.then_some(kinds);
             out.emit(self.joined.batch(left, right, kinds.len(), kinds_column)?)?;
         }
-        *pending = PendingJoinOutput::default();
+        pending.clear();
         Ok(())
     }
 }
@@ -367,6 +366,12 @@ impl JoinChangelogRules {
 impl PendingJoinOutput {
     pub(super) fn len(&self) -> usize {
         self.kinds.len()
+    }
+
+    fn clear(&mut self) {
+        self.kinds.clear();
+        self.own.clear();
+        self.other.clear();
     }
 
     #[inline]

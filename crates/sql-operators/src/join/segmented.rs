@@ -55,11 +55,17 @@ impl<T: Copy> SegmentedVec<T> {
         }
     }
 
+    /// Whether the values are too many to be in the CPU caches anyway.
+    #[inline]
+    pub(super) fn is_large(&self) -> bool {
+        self.segments.len() > 1 || self.segments.first().is_some_and(|first| is_large(first))
+    }
+
     /// [Prefetches](streamkeeper_dataflow::read_ahead) the values at these indexes, which may be out of
     /// bounds.
     #[inline]
     pub(super) fn read_ahead(&self, indexes: impl IntoIterator<Item = usize>) {
-        if self.segments.len() > 1 || self.segments.first().is_some_and(|first| is_large(first)) {
+        if self.is_large() {
             for index in indexes {
                 black_box(self[index.min(self.len - 1)]);
             }

@@ -96,10 +96,13 @@ impl RegularJoinState {
         let chunk_rows = if is_final { FINAL_MATCH_CHUNK_ROWS } else { MATCH_CHUNK_ROWS };
         let other = &self.sides[1 - input];
         let wide = &self.wide[1 - input].spilled;
+        let has_index = self.not_in.is_some() || !queries.is_empty();
         let mut matches = JoinMatches::default();
         for (row, key) in (first..).zip(&changes.keys[first..]).take_while(|(_, key)| !wide.has(**key)) {
-            if let Some(keys) = from_here(&changes.keys, row) {
-                other.read_ahead(keys);
+            match from_here(&changes.keys, row) {
+                Some(keys) if has_index => other.read_ahead(keys),
+                Some(keys) => other.read_ahead_lists(keys),
+                None => {}
             }
             if let (Some(indexes), Some(Some(value))) = (&self.not_in, values.get(row)) {
                 indexes[1 - input].candidates(*value, &mut matches.slots);

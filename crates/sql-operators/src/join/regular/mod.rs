@@ -346,6 +346,11 @@ impl RegularJoinState {
                 if let Some(keys) = from_here(&changes.keys, row) {
                     own.read_ahead(keys);
                     own.read_ahead_contents(&changes.keys, &changes.content, row);
+                    if changes.kinds.is_some() {
+                        own.read_ahead_retractions(keys);
+                    }
+                    let last = (index + keys.len()).min(matches.ends.len()) - 1;
+                    other.read_ahead_associations(&matches.slots[start..matches.ends[last]]);
                 }
                 let change = changes.change(row);
                 let mut row_matches = &matches.slots[start..*end];
