@@ -52,6 +52,7 @@ pub mod project;
 pub mod rank;
 pub mod sink_kinds;
 pub mod sort;
+mod sorted_map;
 #[doc(hidden)]
 pub mod temporal_filter;
 mod unmatched;

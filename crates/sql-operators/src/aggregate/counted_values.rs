@@ -1,13 +1,13 @@
 //! The encoded values of one group, in order, each with its count.
 //!
 //! Many groups have a single value, such as the latest result of an upstream aggregation. It is stored
-//! inline, which saves a tree node and a cache miss per access.
+//! inline, which saves an allocation and a cache miss per access.
 
-use std::collections::btree_map::{BTreeMap, Entry};
-
+use streamkeeper_dataflow::read_ahead::{from_here, places, read_ahead_by};
 use streamkeeper_dataflow::time::Timestamp;
 
 use crate::keys::EncodedSortKey;
+use crate::sorted_map::SortedMap;
 
 /// How a value's write time is stored: as a [`Timestamp`] under a state TTL, and otherwise as `()`, which
 /// takes no memory.
@@ -39,7 +39,7 @@ impl WriteTime for Timestamp {
 pub(super) struct CountedValues<T> {
     /// Set only while `several` is empty.
     single: Option<(EncodedSortKey, (i64, T))>,
-    several: BTreeMap<EncodedSortKey, (i64, T)>,
+    several: SortedMap<EncodedSortKey, (i64, T)>,
 }
 
 impl<T: WriteTime> CountedValues<T> {
@@ -50,28 +50,32 @@ impl<T: WriteTime> CountedValues<T> {
         let time = T::from_timestamp(time);
         match self.single.take() {
             None if self.several.is_empty() => {
-                *self = Self { single: Some((value, (count, time))), several: BTreeMap::new() };
+                *self = Self { single: Some((value, (count, time))), several: SortedMap::default() };
                 return 1;
             }
             Some((only, (total, _))) if only == value => {
                 self.single = (total + count != 0).then_some((only, (total + count, time)));
                 return -isize::from(self.single.is_none());
             }
-            other => self.several.extend(other),
+            Some((other, entry)) => self.several.insert(other, entry),
+            None => {}
         }
-        match self.several.entry(value) {
-            Entry::Occupied(entry) if entry.get().0 + count == 0 => {
-                entry.remove();
-                -1
-            }
-            Entry::Occupied(mut entry) => {
-                entry.insert((entry.get().0 + count, time));
-                0
-            }
-            Entry::Vacant(entry) => {
-                entry.insert((count, time));
-                1
-            }
+
+        let len_before = self.several.len();
+        self.several.update(value, |entry| match entry {
+            Some((total, _)) if total + count == 0 => None,
+            Some((total, _)) => Some((total + count, time)),
+            None => Some((count, time)),
+        });
+        self.several.len() as isize - len_before as isize
+    }
+
+    /// For a loop over these groups: prefetches their values from `index` on, at regular intervals.
+    #[inline]
+    pub(super) fn prefetch(all: &[Self], groups: &[u32], index: usize) {
+        if let Some(groups) = from_here(groups, index) {
+            read_ahead_by(all, places(groups), |values| (values.single.is_some(), values.several.is_tree()));
+            read_ahead_by(all, places(groups), |values| values.several.prefetch());
         }
     }
 
@@ -88,8 +92,8 @@ impl<T: WriteTime> CountedValues<T> {
 
     /// The write times, in the order of [`iter`](Self::iter).
     pub(super) fn write_times(&self) -> impl Iterator<Item = T> {
-        let single = self.single.iter().map(|(_, entry)| entry);
-        single.chain(self.several.values()).map(|(_, time)| *time)
+        let single = self.single.iter().map(|(_, (_, time))| *time);
+        single.chain(self.several.iter().map(|(_, (_, time))| *time))
     }
 
     /// Retains the values for which `keep` holds. It may change their write times.

@@ -187,6 +187,7 @@ impl<T: WriteTime> ValueCountAccumulator<T> {
         let now = self.now();
         let rows = self.prepare(groups, values)?;
         for (row, group) in groups.iter().enumerate() {
+            CountedValues::prefetch(&self.groups, groups, row);
             if values.is_valid(row) {
                 let time = write_times.map_or(now, |times| times.value(row));
                 self.step(*group, rows.row(row).data(), count(row), time);
@@ -378,11 +379,15 @@ impl<T: WriteTime> Accumulator for ValueCountAccumulator<T> {
     }
 
     fn evaluate(&self, groups: &[u32]) -> OperatorResult<ArrayRef> {
+        let mut groups = groups.iter().enumerate().map(|(index, group)| {
+            CountedValues::prefetch(&self.groups, groups, index);
+            *group
+        });
         if let Some(extreme) = self.extreme() {
-            return self.codec.decode(groups.iter().map(|group| extreme(self, *group)));
+            return self.codec.decode(groups.map(|group| extreme(self, group)));
         }
         let mut results = Multisets::default();
-        groups.iter().try_for_each(|group| self.write_multiset(*group, &mut results))?;
+        groups.try_for_each(|group| self.write_multiset(group, &mut results))?;
         self.finish_multisets(results)
     }
 
@@ -457,6 +462,7 @@ impl<T: WriteTime> Accumulator for ValueCountAccumulator<T> {
         let mut multisets = Multisets::default();
 
         for (row, group) in groups.iter().enumerate() {
+            CountedValues::prefetch(&self.groups, groups, row);
             let step = steps.map_or(1, |steps| steps[row]);
             if step != 0 && values.is_valid(row) {
                 self.step(*group, rows.row(row).data(), i64::from(step), now);

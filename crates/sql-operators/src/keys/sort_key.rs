@@ -38,12 +38,14 @@ impl Deref for EncodedSortKey {
 }
 
 impl PartialOrd for EncodedSortKey {
+    #[inline]
     fn partial_cmp(&self, other: &Self) -> Option<std::cmp::Ordering> {
         Some(self.cmp(other))
     }
 }
 
 impl Ord for EncodedSortKey {
+    #[inline]
     fn cmp(&self, other: &Self) -> std::cmp::Ordering {
         crate::work::count(1);
         match (self, other) {

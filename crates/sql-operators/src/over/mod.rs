@@ -1,8 +1,9 @@
 //! OVER aggregation: appends to each row aggregates over a frame of neighboring rows.
 //!
 //! - [`timed`]: ordered by a time attribute; each row is emitted once, when its time is reached
-//! - [`sorted`]: any other order or frame; results are updated when rows arrive. [`neighborhood`],
-//!   [`stored_peers`] and [`top_ranks`] find the affected rows, and [`changes`] derives the changelog
+//! - [`sorted`]: any other order or frame; results are updated when rows arrive. [`sorted_rows`] orders the
+//!   rows; [`neighborhood`], [`stored_peers`] and [`top_ranks`] find the affected ones, and [`changes`]
+//!   derives the changelog
 //! - [`whole`]: batch mode, on complete partitions
 //! - [`partitions`]: the window functions of a complete partition; [`range_keys`]: their RANGE frames;
 //!   [`extended_frames`]: GROUPS and EXCLUDE; [`frame_tree`]: aggregates without subtraction
@@ -18,6 +19,7 @@ mod neighborhood;
 mod partitions;
 mod range_keys;
 pub mod sorted;
+mod sorted_rows;
 mod stored_peers;
 #[cfg(test)]
 mod tests;

@@ -8,23 +8,18 @@
 //! Invariant: a row whose frame is truncated by the selection has no change in its frame. Its old and new
 //! results are wrong but equal, so they are not emitted.
 
-use std::collections::BTreeMap;
 use std::ops::Bound::{Excluded, Unbounded};
 
 use arrow::array::{AsArray, RecordBatch};
 use arrow::datatypes::Int32Type;
 
 use super::frame_tree::is_floating_point;
-use crate::keys::EncodedSortKey;
+use super::sorted_rows::{Partition, SortPosition};
 use crate::spec::{AggregateCall, AggregateFunction as F, Bound, Frame};
 
 /// Floating-point aggregates must be computed row by row to be repeatable, which wider frames make too slow.
 pub(super) const MAX_FLOATING_POINT_FRAME_ROWS: usize = 1024;
 
-/// A row's position: its sort key, and a sequence number that breaks ties.
-pub(super) type SortPosition = (EncodedSortKey, i64);
-/// The rows of a partition: the slot and the content hash of each.
-pub(super) type Partition = BTreeMap<SortPosition, (u32, u128)>;
 /// A row's partition key, position and slot.
 pub(super) type SortedRow<'a> = (u32, &'a SortPosition, u32);
 

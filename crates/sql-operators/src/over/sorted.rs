@@ -7,7 +7,6 @@
 //! Invariant: the emitted changelog materializes to the current rows, each with the aggregates over its
 //! frame. A batch updates each result at most once.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,17 +18,17 @@ use arrow::row::{RowConverter, Rows, SortField};
 use foldhash::HashMap;
 use streamkeeper_dataflow::operator::Output;
 use streamkeeper_dataflow::renumbering::Renumbering;
-use streamkeeper_dataflow::spill::memory::vector_bytes;
 use streamkeeper_dataflow::time::{Clock, Timestamp};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_types::row_kind::{INSERT, UPDATE_AFTER};
 
 use super::OverSpec;
 use super::changes::{PendingOverOutput, Results, changes};
-use super::neighborhood::{Edit, MAX_FLOATING_POINT_FRAME_ROWS, Neighborhoods, Partition, Reach, SortedRow};
+use super::neighborhood::{Edit, MAX_FLOATING_POINT_FRAME_ROWS, Neighborhoods, Reach, SortedRow};
 use super::partitions::SortedPartitions;
+use super::sorted_rows::SortedRows;
 use super::stored_peers::StoredPeers;
-use super::top_ranks::{RankChanges, TopRanks, evict_after};
+use super::top_ranks::{RankChanges, TopRanks};
 use crate::aggregate::Aggregates;
 use crate::calc::{changelog_schema, missing_row_kind};
 use crate::join::keyed_rows::{KeyedRows, LoadedRows};
@@ -43,9 +42,6 @@ const ROWS: &str = "over-sorted";
 const OUTPUT_ROWS: usize = 8192;
 /// First sequence number for newly arriving rows. Restored rows are numbered from 0.
 const FIRST_ARRIVAL: i64 = 1 << 32;
-/// Approximate size of a row's tree entry, including its sort key.
-const SORTED_ENTRY_BYTES: usize = 128;
-const CONTENT_ENTRY_BYTES: usize = 56;
 
 /// Operator that keeps the results of an OVER aggregation up to date.
 pub type SortedOver = KeyedOperator<SortedOverState>;
@@ -65,11 +61,7 @@ pub struct SortedOverState {
     changelog: bool,
     keys: GroupTable,
     store: KeyedRows,
-    /// The sorted rows of each partition, indexed by key id.
-    sorted: Vec<Partition>,
-    /// The content hash and the sequence number of each row, so that a retraction need not search its peers.
-    /// Empty for insert-only input.
-    by_content: BTreeSet<(u128, i64)>,
+    sorted: SortedRows,
     /// The running aggregates over all rows of each partition.
     aggregates: Aggregates,
     converter: Option<RowConverter>,
@@ -175,8 +167,7 @@ impl SortedOverState {
             changelog,
             keys: no_keys(),
             store: KeyedRows::new(ROWS, &spec.input, &spec.partition, false, changelog, true),
-            sorted: Vec::new(),
-            by_content: BTreeSet::new(),
+            sorted: SortedRows::new(changelog),
             aggregates: Aggregates::default(),
             calls: spec.aggregates.clone(),
             recomputed: None,
@@ -195,7 +186,7 @@ impl SortedOverState {
 
         let mut keys = Vec::new();
         self.keys.intern(&key_columns(rows, &self.store.keys)?, rows.num_rows(), &mut keys)?;
-        self.sorted.resize_with(self.keys.capacity().max(self.sorted.len()), BTreeMap::new);
+        self.sorted.reserve_keys(self.keys.capacity());
         Ok(keys)
     }
 
@@ -249,11 +240,12 @@ impl SortedOverState {
 
     /// The rows of some partitions, in order.
     fn rows_of(&self, keys: &[u32]) -> Vec<SortedRow<'_>> {
-        let rows = |key: &u32| {
-            let key = *key;
-            self.sorted[key as usize].iter().map(move |(position, (slot, _))| (key, position, *slot))
-        };
-        keys.iter().flat_map(rows).collect()
+        let mut rows = Vec::new();
+        for (index, &key) in keys.iter().enumerate() {
+            self.sorted.prefetch(keys, index);
+            rows.extend(self.sorted[key].iter().map(|(position, (slot, _))| (key, position, *slot)));
+        }
+        rows
     }
 
     fn decode(&mut self, batch: &RecordBatch) -> OperatorResult<Input> {
@@ -274,28 +266,21 @@ impl SortedOverState {
         let inserted = applied.clone().filter(|row| input.is_insert(*row)).map(|row| row as u32);
         let inserted = take_record_batch(&input.rows, &UInt32Array::from_iter_values(inserted))?;
         let mut slots = self.store.rows.add(inserted)?.into_iter();
-        let mut edits = Vec::new();
+        let keys: Vec<u32> = applied.clone().map(|row| input.keys[row]).collect();
+        let mut edits = Vec::with_capacity(keys.len());
 
-        for row in applied {
-            let key = input.keys[row];
+        for (index, row) in applied.enumerate() {
+            self.sorted.prefetch(&keys, index);
+            let key = keys[index];
             let order = EncodedSortKey::from(input.order.of(row));
             let content = input.content.get(row).copied().unwrap_or_default();
-            let partition = &mut self.sorted[key as usize];
             if input.is_insert(row) {
                 let Some(slot) = slots.next() else { break };
                 self.arrivals += 1;
                 let position = (order, self.arrivals);
-                partition.insert(position.clone(), (slot, content));
-                self.by_content.extend(self.changelog.then_some((content, self.arrivals)));
+                self.sorted.insert(key, position.clone(), slot, content);
                 edits.push(Edit { key, position, slot, is_insert: true });
-                continue;
-            }
-
-            let oldest = self.by_content.range((content, i64::MIN)..=(content, i64::MAX)).next().copied();
-            if let Some((position, (slot, _))) =
-                oldest.and_then(|(_, arrival)| partition.remove_entry(&(order, arrival)))
-            {
-                self.by_content.remove(&(content, position.1));
+            } else if let Some((position, slot)) = self.sorted.retract(key, order, content) {
                 edits.push(Edit { key, position, slot, is_insert: false });
             } else {
                 self.store.unmatched_retractions += 1;
@@ -308,11 +293,14 @@ impl SortedOverState {
 
     /// The sorted keys of the partitions in which running aggregates cannot simply continue.
     fn recomputed_keys(&self, input: &Input) -> Vec<u32> {
+        if self.recomputed.is_some() {
+            return sorted_distinct(input.keys.clone());
+        }
+
         let is_appended = |row: usize, key: u32| {
-            let last = || self.sorted[key as usize].last_key_value();
-            self.recomputed.is_none()
-                && input.is_insert(row)
-                && last().is_none_or(|((last, _), _)| input.order.of(row) >= &**last)
+            self.sorted.prefetch(&input.keys, row);
+            input.is_insert(row)
+                && self.sorted[key].last_key().is_none_or(|(last, _)| input.order.of(row) >= &**last)
         };
         let keys = input.keys.iter().enumerate().filter(|(row, key)| !is_appended(*row, **key));
         sorted_distinct(keys.map(|(_, key)| *key).collect())
@@ -337,17 +325,21 @@ impl SortedOverState {
         let mut rows = self.rows_of(whole);
         if let Some(reach) = &self.reach {
             let mut neighborhoods = Neighborhoods::new(reach.margin(), self.recomputed.is_none());
-            for edits in changed {
+            let keys = keys_of(&changed);
+            for (index, edits) in changed.into_iter().enumerate() {
+                self.sorted.prefetch(&keys, index);
                 aggregates.reset(edits[0].key);
-                neighborhoods.add(&self.sorted[edits[0].key as usize], edits);
+                neighborhoods.add(&self.sorted[edits[0].key], edits);
             }
             (before, rows) = (self.results(&mut scratch, &neighborhoods.before)?, neighborhoods.after);
         }
 
         let mut peers = StoredPeers::default();
-        for edits in appended {
+        let keys = keys_of(&appended);
+        for (index, edits) in appended.into_iter().enumerate() {
             if !self.rows_clause {
-                peers.add(&self.sorted[edits[0].key as usize], &edits[0], rows.len());
+                self.sorted.prefetch(&keys, index);
+                peers.add(&self.sorted[edits[0].key], &edits[0], rows.len());
             }
             rows.extend(edits.iter().map(|edit| (edit.key, &edit.position, edit.slot)));
         }
@@ -368,11 +360,12 @@ impl SortedOverState {
     ) -> OperatorResult<[Results; 2]> {
         // By key: its groups in `old`, and whether they fill all ranks.
         let mut old = Vec::new();
-        let mut partitions = HashMap::default();
+        let mut partitions = HashMap::with_capacity_and_hasher(input.keys.len(), Default::default());
         let is_beyond = |(row, key): (usize, &u32)| {
+            self.sorted.prefetch(&input.keys, row);
             let (groups, is_full): &(Range<usize>, bool) = partitions.entry(*key).or_insert_with(|| {
                 let start = old.len();
-                let is_full = top.groups(&self.sorted[*key as usize], &mut old);
+                let is_full = top.groups(&self.sorted[*key], &mut old);
                 (start..old.len(), is_full)
             });
             *is_full && old[groups.clone()].last().is_none_or(|(last, _)| input.order.of(row) > &**last)
@@ -387,13 +380,16 @@ impl SortedOverState {
 
         let mut changes = RankChanges::default();
         let mut new = Vec::new();
-        for edits in edits.chunk_by(|a, b| a.key == b.key) {
-            let partition = &mut self.sorted[edits[0].key as usize];
+        let by_key: Vec<&[Edit]> = edits.chunk_by(|a, b| a.key == b.key).collect();
+        let keys = keys_of(&by_key);
+        for (index, (&key, edits)) in keys.iter().zip(by_key).enumerate() {
+            self.sorted.prefetch(&keys, index);
+            let partition = &self.sorted[key];
             new.clear();
             top.groups(partition, &mut new);
-            changes.add(partition, edits, [&old[partitions[&edits[0].key].0.clone()], &new], first_arrival);
+            changes.add(partition, edits, [&old[partitions[&key].0.clone()], &new], first_arrival);
             if evicts {
-                evict_after(&new, partition, removed);
+                self.sorted.evict_after(key, new.last().map(|(order, _)| order), removed);
             }
         }
         Ok(changes.finish())
@@ -447,11 +443,10 @@ impl SortedOverState {
     /// Drops the rows of a partition that were written before `cutoff`. Returns whether there were any.
     fn expire_rows(&mut self, key: u32, cutoff: Timestamp) -> bool {
         let rows_before = self.store.rows.len();
-        self.sorted[key as usize].retain(|(_, arrival), (slot, content)| {
-            let is_expired = self.store.rows.is_expired(*slot, cutoff);
+        self.sorted.retain(key, |slot| {
+            let is_expired = self.store.rows.is_expired(slot, cutoff);
             if is_expired {
-                self.store.rows.remove(*slot);
-                self.by_content.remove(&(*content, *arrival));
+                self.store.rows.remove(slot);
             }
             !is_expired
         });
@@ -459,9 +454,14 @@ impl SortedOverState {
     }
 
     fn forget_empty_partitions(&mut self, keys: &[u32]) {
-        let empty = keys.iter().copied().filter(|key| self.sorted[*key as usize].is_empty());
+        let empty = keys.iter().copied().filter(|key| self.sorted[*key].is_empty());
         self.forget(&sorted_distinct(empty.collect()));
     }
+}
+
+/// The key of each of these groups of edits.
+fn keys_of(by_key: &[&[Edit]]) -> Vec<u32> {
+    by_key.iter().map(|edits| edits[0].key).collect()
 }
 
 fn sorted_distinct(mut keys: Vec<u32>) -> Vec<u32> {
@@ -477,7 +477,7 @@ impl KeyedLogic for SortedOverState {
 
     fn clear(&mut self) -> OperatorResult<()> {
         self.keys = GroupTable::new(&key_types(&self.store.columns, &self.store.keys))?;
-        (self.sorted, self.by_content) = Default::default();
+        self.sorted = SortedRows::new(self.changelog);
         self.aggregates = Aggregates::new(&self.calls, false)?;
         if self.converter.is_none() {
             let fields = self.order.iter().map(|&SortKey { column, descending, nulls_first }| {
@@ -508,10 +508,8 @@ impl KeyedLogic for SortedOverState {
     fn bytes(&self, more: usize) -> usize {
         let keys = self.keys.capacity_with(more);
         self.keys.bytes(more)
-            + vector_bytes(&self.sorted, keys)
+            + self.sorted.bytes(keys, self.store.rows.len())
             + self.store.bytes()
-            + self.store.rows.len() * SORTED_ENTRY_BYTES
-            + self.by_content.len() * CONTENT_ENTRY_BYTES
             + self.aggregates.bytes(keys)
     }
 
@@ -519,9 +517,9 @@ impl KeyedLogic for SortedOverState {
         let mut slots = Vec::new();
         let mut all = Vec::new();
         for (owner, id) in (0u32..).zip(ids) {
-            let sorted = &self.sorted[*id as usize];
-            slots.extend(sorted.values().map(|(slot, _)| *slot));
-            all.extend(numbers(sorted.keys()));
+            let sorted = &self.sorted[*id];
+            slots.extend(sorted.iter().map(|(_, (slot, _))| *slot));
+            all.extend(numbers(sorted.iter().map(|(position, _)| position)));
             owners.resize(slots.len(), owner);
         }
         self.store.stored_rows(&slots, || all)
@@ -529,8 +527,9 @@ impl KeyedLogic for SortedOverState {
 
     fn captured(&self, _state: usize) -> Option<Vec<CapturedChunk>> {
         let mut all = vec![0i32; self.store.rows.capacity()];
-        for sorted in &self.sorted {
-            for ((slot, _), number) in sorted.values().zip(numbers(sorted.keys())) {
+        for sorted in self.sorted.partitions() {
+            let positions = sorted.iter().map(|(position, _)| position);
+            for ((_, (slot, _)), number) in sorted.iter().zip(numbers(positions)) {
                 all[*slot as usize] = number;
             }
         }
@@ -545,22 +544,19 @@ impl KeyedLogic for SortedOverState {
         for (row, slot) in slots.into_iter().enumerate() {
             let position = (order.of(row).into(), i64::from(sequence_numbers[row]));
             let content = content.get(row).copied().unwrap_or_default();
-            self.sorted[keys[row] as usize].insert(position, (slot, content));
-            self.by_content.extend(self.changelog.then_some((content, i64::from(sequence_numbers[row]))));
+            self.sorted.insert(keys[row], position, slot, content);
         }
         self.rebuild_aggregates(keys)
     }
 
     fn forget(&mut self, ids: &[u32]) {
         self.aggregates.grow(self.keys.capacity());
+        let mut removed = Vec::new();
         for id in ids {
-            let rows = std::mem::take(&mut self.sorted[*id as usize]);
-            for ((_, arrival), (slot, content)) in rows {
-                self.store.rows.remove(slot);
-                self.by_content.remove(&(content, arrival));
-            }
+            self.sorted.clear_key(*id, &mut removed);
             self.aggregates.reset(*id);
         }
+        self.store.rows.remove_all(&removed);
         self.keys.remove_all(ids);
     }
 
@@ -599,9 +595,9 @@ impl KeyedLogic for SortedOverState {
         let mut new_groups = Vec::new();
         for &key in ids {
             old_groups.clear();
-            top.groups(&self.sorted[key as usize], &mut old_groups);
+            top.groups(&self.sorted[key], &mut old_groups);
             if self.expire_rows(key, cutoff) {
-                let partition = &self.sorted[key as usize];
+                let partition = &self.sorted[key];
                 new_groups.clear();
                 top.groups(partition, &mut new_groups);
                 changes.add(partition, &[], [&old_groups, &new_groups], self.arrivals + 1);
@@ -616,13 +612,10 @@ impl KeyedLogic for SortedOverState {
     }
 
     fn renumber(&mut self, keys: &Renumbering) -> OperatorResult<()> {
-        self.aggregates.grow(self.sorted.len());
+        self.aggregates.grow(self.sorted.partitions().len());
         self.aggregates.renumber(keys)?;
-        keys.apply(&mut self.sorted);
-        let rows = self.sorted.iter().filter(|_| self.changelog).flatten();
-        self.by_content = rows.map(|((_, arrival), (_, content))| (*content, *arrival)).collect();
-        let slots = self.sorted.iter_mut().flat_map(BTreeMap::values_mut).map(|(slot, _)| slot);
-        self.store.rows.keep(slots).map(drop)
+        self.sorted.renumber(keys);
+        self.store.rows.keep(self.sorted.slots_mut()).map(drop)
     }
 
     fn on_batch(
@@ -643,7 +636,7 @@ impl KeyedLogic for SortedOverState {
 
         self.forget_empty_partitions(&input.keys);
         self.emit(&before, &after, out)?;
-        removed.into_iter().for_each(|slot| self.store.rows.remove(slot));
+        self.store.rows.remove_all(&removed);
         Ok(())
     }
 }

@@ -6,7 +6,8 @@ use arrow::compute::concat;
 use streamkeeper_dataflow::OperatorResult;
 
 use super::changes::Results;
-use super::neighborhood::{Edit, Partition};
+use super::neighborhood::Edit;
+use super::sorted_rows::Partition;
 use crate::aggregate::Aggregates;
 
 /// The stored peers of the first appended row of each partition.

@@ -9,7 +9,8 @@ use std::sync::Arc;
 use arrow::array::Int64Array;
 
 use super::changes::Results;
-use super::neighborhood::{Edit, Partition};
+use super::neighborhood::Edit;
+use super::sorted_rows::Partition;
 use crate::keys::EncodedSortKey;
 
 /// The sort key and the rank of a peer group.
@@ -26,7 +27,7 @@ impl TopRanks {
     /// Appends the groups up to the last rank. Returns whether a group after them would be beyond it.
     pub(super) fn groups(self, partition: &Partition, groups: &mut Vec<RankedGroup>) -> bool {
         let mut rank = 1;
-        let mut rows = partition.range(..).peekable();
+        let mut rows = partition.iter().peekable();
         while rank <= self.last {
             let Some(((order, _), _)) = rows.next() else { return false };
             groups.push((order.clone(), rank));
@@ -40,15 +41,6 @@ impl TopRanks {
             }
         }
         true
-    }
-}
-
-/// Removes the rows after `groups` from a partition, and appends their slots to `evicted`.
-pub(super) fn evict_after(groups: &[RankedGroup], partition: &mut Partition, evicted: &mut Vec<u32>) {
-    while let Some(row) = partition.last_entry()
-        && groups.last().is_none_or(|(order, _)| row.key().0 > *order)
-    {
-        evicted.push(row.remove().0);
     }
 }
 
