@@ -7,6 +7,7 @@
 //! evicted, including its record of emitted rows.
 
 use std::collections::{BTreeSet, VecDeque};
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -16,6 +17,7 @@ use arrow::datatypes::{DataType as ArrowType, Field as ArrowField, Int64Type, Sc
 use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::metrics::TaskMetrics;
 use streamkeeper_dataflow::operator::{OperatorContext, Output};
+use streamkeeper_dataflow::read_ahead::{PREFETCH_ROWS, places, read_ahead_by};
 use streamkeeper_dataflow::renumbering::Renumbering;
 use streamkeeper_dataflow::spill::memory::vector_bytes;
 use streamkeeper_dataflow::time::{Clock, MIN_WATERMARK, Timestamp};
@@ -184,16 +186,45 @@ impl TimedOverState {
     ) -> OperatorResult<()> {
         let mut updates = FrameUpdates::default();
         let mut rows = Vec::new();
-        while let Some(time) = self.pending.pop_due(now, &mut rows) {
-            self.enter(time, &rows, &mut updates)?;
-            if updates.slots.len() >= OUTPUT_ROWS {
-                self.emit(&mut updates, last_access, out)?;
+        let mut times = Vec::new();
+        while self.pop_due(now, &mut rows, &mut times) {
+            let keys = || rows.iter().take(2 * PREFETCH_ROWS).map(|(key, _)| *key as usize);
+            read_ahead_by(&self.frames, keys(), |frame| (frame.rows.len(), frame.last));
+            read_ahead_by(&self.frames, keys(), |frame| {
+                (frame.rows.front().copied(), frame.rows.back().copied())
+            });
+
+            for (time, peers) in &times {
+                self.enter(*time, &rows[peers.clone()], &mut updates)?;
+                if updates.slots.len() >= OUTPUT_ROWS {
+                    self.emit(&mut updates, last_access, out)?;
+                }
             }
         }
 
         self.emit(&mut updates, last_access, out)?;
         self.drop_past_frames(now);
         Ok(())
+    }
+
+    /// Replaces `rows` by enough due rows to prefetch their frames together, and `times` by the range of each
+    /// time among them. Returns whether any row was due.
+    fn pop_due(
+        &mut self,
+        now: Timestamp,
+        rows: &mut Vec<(u32, u32)>,
+        times: &mut Vec<(Timestamp, Range<usize>)>,
+    ) -> bool {
+        rows.clear();
+        times.clear();
+        let mut peers = Vec::new();
+        while rows.len() < PREFETCH_ROWS
+            && let Some(time) = self.pending.pop_due(now, &mut peers)
+        {
+            times.push((time, rows.len()..rows.len() + peers.len()));
+            rows.append(&mut peers);
+        }
+        !times.is_empty()
     }
 
     /// Buffers rows until they are due. Returns the number of late rows, which are dropped.
@@ -322,7 +353,7 @@ impl TimedOverState {
         let batch = RecordBatch::try_new(to_arrow_schema(&self.columns), self.rows.gather(&updates.slots)?)?;
         let leaves = updates.leaves.contains(&true).then_some(updates.leaves.as_slice());
         let results = self.aggregates.running(self.keys.capacity(), &updates.keys, &batch, leaves)?;
-        updates.freed_slots.iter().for_each(|slot| self.rows.remove(*slot));
+        self.rows.remove_all(&updates.freed_slots);
 
         let width = schema.fields().len() - results.len();
         for output_rows in updates.output_rows.chunks(OUTPUT_ROWS) {
@@ -337,13 +368,24 @@ impl TimedOverState {
     }
 
     fn drop_past_frames(&mut self, now: Timestamp) {
+        let mut keys = Vec::new();
         while let Some((_, key)) = self.expiring.first().copied().filter(|(time, _)| *time <= now) {
             self.expiring.pop_first();
-            let frame = std::mem::take(&mut self.frames[key as usize]);
-            frame.rows.iter().for_each(|(_, slot)| self.rows.remove(*slot));
-            self.aggregates.reset(key);
-            self.keys.remove(key);
+            keys.push(key);
         }
+
+        let mut slots = Vec::new();
+        for keys in keys.chunks(PREFETCH_ROWS) {
+            read_ahead_by(&self.frames, places(keys), |frame| frame.rows.front().copied());
+            slots.clear();
+            for key in keys {
+                let frame = std::mem::take(&mut self.frames[*key as usize]);
+                slots.extend(frame.rows.iter().map(|(_, slot)| *slot));
+                self.aggregates.reset(*key);
+            }
+            self.rows.remove_all(&slots);
+        }
+        self.keys.remove_all(&keys);
     }
 
     /// All rows with sequence numbers that restore their order: negative for rows in frames, and non-negative
