@@ -60,8 +60,15 @@ impl PartialMatchQueue {
     }
 
     /// Removes all entries, and returns them in the order of [`PartialMatchQueue::iter`].
-    pub(super) fn take(&mut self) -> Vec<PartialMatch> {
-        std::mem::take(&mut self.0)
+    pub(super) fn drain(&mut self) -> std::vec::Drain<'_, PartialMatch> {
+        self.0.drain(..)
+    }
+
+    /// Frees the spare capacity of a queue that has become much shorter.
+    pub(super) fn shrink(&mut self) {
+        if self.0.capacity() > 4 * self.0.len() {
+            self.0.shrink_to(2 * self.0.len());
+        }
     }
 
     /// All entries.

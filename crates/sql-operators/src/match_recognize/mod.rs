@@ -2,7 +2,7 @@
 //!
 //! - [`pattern`]: the NFA, without I/O; [`attempts`]: the queue of partial matches
 //! - [`values`]: evaluates conditions and measures on a match; [`row_condition`]: common conditions, faster
-//! - [`stored`]: the checkpoint format
+//! - [`stored`]: the checkpoint format; [`prefetch`]: hides the cache misses of many partitions
 //!
 //! Invariants: rows are buffered until the watermark reaches them, and are matched in time order. A row that
 //! arrives after the watermark has passed it is late. A row is retained while it can still be part of a
@@ -10,9 +10,12 @@
 
 pub mod attempts;
 pub mod pattern;
+mod prefetch;
 #[doc(hidden)]
 pub mod row_condition;
 mod stored;
+#[cfg(test)]
+mod tests;
 pub mod values;
 
 use std::collections::{BTreeSet, VecDeque};
@@ -24,14 +27,14 @@ use arrow::datatypes::SchemaRef;
 use arrow::row::{RowConverter, SortField};
 use streamkeeper_dataflow::metrics::TaskMetrics;
 use streamkeeper_dataflow::operator::{OperatorContext, Output};
-use streamkeeper_dataflow::read_ahead::{PREFETCH_ROWS, read_ahead_by};
+use streamkeeper_dataflow::read_ahead::PREFETCH_ROWS;
 use streamkeeper_dataflow::renumbering::Renumbering;
 use streamkeeper_dataflow::spill::memory::vector_bytes;
 use streamkeeper_dataflow::time::{Clock, MIN_WATERMARK, Timestamp};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_types::schema::{Field, to_arrow_schema};
 
-use self::pattern::{Nfa, NfaState, PartialMatch};
+use self::pattern::{Nfa, NfaState, PartialMatch, StepBuffers};
 use self::row_condition::RowCondition;
 use self::stored::corrupt_state;
 use self::values::{MatchExpr, MatchView};
@@ -116,6 +119,16 @@ impl Events {
     fn slot(&self, number: u64) -> u32 {
         self.get(number).map_or(NO_ROW, |event| event.slot)
     }
+
+    /// Drops the rows before row `first`, or all for `None`, and appends their slots to `slots`.
+    fn drop_before(&mut self, first: Option<u64>, slots: &mut Vec<u32>) {
+        while first.is_none_or(|first| self.first < first)
+            && let Some(event) = self.rows.pop_front()
+        {
+            slots.push(event.slot);
+            self.first += 1;
+        }
+    }
 }
 
 struct Partition {
@@ -123,7 +136,7 @@ struct Partition {
     search: NfaState,
     /// This partition's contribution to [`MatchRecognizeState::attempts`].
     counted: usize,
-    /// The latest of this partition's entries in [`MatchRecognizeState::deadlines`], while it is there.
+    /// The time of this partition's entry in [`MatchRecognizeState::deadlines`], while it is there.
     deadline: Option<Timestamp>,
 }
 
@@ -131,6 +144,14 @@ impl Partition {
     fn new(nfa: &Nfa) -> Self {
         Self { events: Events::default(), search: NfaState::new(nfa), counted: 0, deadline: None }
     }
+}
+
+/// The partitions that a watermark may have changed. A key can be repeated.
+#[derive(Default)]
+struct TouchedKeys {
+    all: Vec<u32>,
+    /// Those in which a partial match may time out.
+    overdue: Vec<u32>,
 }
 
 /// A restored partial match, with its partition and the time of its first row.
@@ -145,7 +166,10 @@ pub struct MatchRecognizeState {
     spec: MatchSpec,
     /// By variable: a faster form of its [`Condition::Computed`], if there is one.
     row_conditions: Vec<Option<RowCondition>>,
+    /// The columns that the conditions read from earlier rows.
+    condition_columns: Vec<usize>,
     nfa: Nfa,
+    step_buffers: StepBuffers,
     keys: GroupTable,
     rows: RowStore,
     converter: Option<RowConverter>,
@@ -154,8 +178,8 @@ pub struct MatchRecognizeState {
     partitions: Vec<Partition>,
     /// The number of partial matches in all partitions, as of their last [pruning](Self::prune).
     attempts: usize,
-    /// When the oldest partial match of each partition times out. The entry remains if the match ends
-    /// earlier.
+    /// For each partition, a time before which none of its partial matches times out. The entry remains if
+    /// the oldest match ends earlier, and is renewed when it is due.
     deadlines: BTreeSet<(Timestamp, u32)>,
     watermark: Timestamp,
     /// Restored or reloaded rows, with their sequence numbers, and partial matches that await
@@ -174,7 +198,9 @@ impl MatchRecognize {
             metrics: Arc::default(),
             max_attempts: MAX_ATTEMPTS,
             row_conditions: Vec::new(),
+            condition_columns: prefetch::condition_columns(&spec.conditions),
             nfa: Nfa::new(&spec.elements),
+            step_buffers: StepBuffers::default(),
             keys: no_keys(),
             rows: RowStore::new(&to_arrow_schema(&spec.input)),
             converter: None,
@@ -268,7 +294,8 @@ impl MatchRecognizeState {
             }
             _ => Ok(event.accepted & (1 << variable) != 0),
         };
-        let complete_matches = search.step(&self.nfa, spec.skip, number, accepts)?;
+        let complete_matches =
+            search.step_with(&mut self.step_buffers, &self.nfa, spec.skip, number, accepts)?;
 
         if search.size() > self.max_attempts {
             return Err(OperatorError::fatal(format!(
@@ -284,19 +311,20 @@ impl MatchRecognizeState {
     }
 
     /// Drains `events` into their partitions, whose keys are added to `touched`.
-    fn search_all(&mut self, events: &mut Vec<(u32, Event)>, touched: &mut Vec<u32>) -> OperatorResult<()> {
+    fn search_all(
+        &mut self,
+        events: &mut Vec<(u32, Event)>,
+        now: Timestamp,
+        touched: &mut TouchedKeys,
+    ) -> OperatorResult<()> {
         for events in events.chunks(PREFETCH_ROWS) {
-            let keys = || events.iter().map(|(key, _)| *key as usize);
-            read_ahead_by(&self.partitions, keys(), |partition| {
-                (partition.events.first, partition.search.size())
-            });
-            read_ahead_by(&self.partitions, keys(), |Partition { events, search, .. }| {
-                (events.rows.front().map(|event| event.time), search.first_row())
-            });
-
+            self.prefetch_steps(events.iter().map(|(key, _)| *key));
             for (key, event) in events {
                 self.search(*key, *event)?;
-                touched.push(*key);
+                touched.all.push(*key);
+                if self.deadline(*key).is_some_and(|deadline| deadline <= now) {
+                    touched.overdue.push(*key);
+                }
             }
         }
         events.clear();
@@ -341,30 +369,39 @@ impl MatchRecognizeState {
         self.complete_matches.extend(complete_matches.into_iter().map(|rows| (key, rows, now)));
     }
 
-    /// Drops the rows that no match can contain any more, and the partition itself if it becomes empty.
-    fn prune(&mut self, key: u32) {
-        let Partition { events, search, .. } = &mut self.partitions[key as usize];
-        let first = search.first_row().unwrap_or(u64::MAX);
-        while events.first < first
-            && let Some(event) = events.rows.pop_front()
-        {
-            self.rows.remove(event.slot);
-            events.first += 1;
-        }
+    /// Drops the rows that no match can contain any more from these distinct partitions, and the partitions
+    /// that become empty.
+    fn prune(&mut self, keys: &[u32]) {
+        let mut unused_slots = Vec::new();
+        let mut empty_keys = Vec::new();
+        for keys in keys.chunks(PREFETCH_ROWS) {
+            self.prefetch_partitions(keys.iter().copied());
+            for &key in keys {
+                let partition = &mut self.partitions[key as usize];
+                partition.events.drop_before(partition.search.first_row(), &mut unused_slots);
 
-        let partition = &mut self.partitions[key as usize];
-        let is_over = partition.events.rows.is_empty() && self.pending.count(key) == 0;
-        let attempts = if is_over { 0 } else { partition.search.size() };
-        self.attempts = self.attempts + attempts - std::mem::replace(&mut partition.counted, attempts);
-        if is_over {
-            self.partitions[key as usize] = Partition::new(&self.nfa);
-            self.keys.remove(key);
-            return;
+                let is_empty = partition.events.rows.is_empty() && self.pending.count(key) == 0;
+                let attempts = if is_empty { 0 } else { partition.search.size() };
+                self.attempts =
+                    self.attempts + attempts - std::mem::replace(&mut partition.counted, attempts);
+                if is_empty {
+                    *partition = Partition::new(&self.nfa);
+                    empty_keys.push(key);
+                } else {
+                    self.schedule_timeout(key);
+                }
+            }
         }
+        self.rows.remove_all(&unused_slots);
+        self.keys.remove_all(&empty_keys);
+    }
 
-        if let Some(deadline) = self.deadline(key)
-            && self.partitions[key as usize].deadline.replace(deadline) != Some(deadline)
-        {
+    /// Adds a partition to `deadlines`, unless it has an entry that is early enough.
+    fn schedule_timeout(&mut self, key: u32) {
+        let Some(deadline) = self.deadline(key) else { return };
+        let scheduled = &mut self.partitions[key as usize].deadline;
+        if scheduled.is_none_or(|scheduled| scheduled > deadline) {
+            *scheduled = Some(deadline);
             self.deadlines.insert((deadline, key));
         }
     }
@@ -379,7 +416,7 @@ impl MatchRecognizeState {
 
     /// Matches the rows that are due, and returns the partitions that may have changed.
     fn advance(&mut self, now: Timestamp) -> OperatorResult<Vec<u32>> {
-        let mut touched = Vec::new();
+        let mut touched = TouchedKeys::default();
         let mut events = Vec::new();
         let mut due = Vec::new();
         while self.pending.pop_due(now, &mut events).is_some() {
@@ -396,24 +433,30 @@ impl MatchRecognizeState {
 
             due.append(&mut events);
             if due.len() >= PREFETCH_ROWS {
-                self.search_all(&mut due, &mut touched)?;
+                self.search_all(&mut due, now, &mut touched)?;
             }
         }
-        self.search_all(&mut due, &mut touched)?;
+        self.search_all(&mut due, now, &mut touched)?;
 
         while let Some((_, key)) = self.deadlines.first().copied().filter(|(deadline, _)| *deadline <= now) {
             self.deadlines.pop_first();
             self.partitions[key as usize].deadline = None;
             // The deadline of a partition without rows is stale, and its key id may have been freed.
             if !self.partitions[key as usize].events.rows.is_empty() {
-                touched.push(key);
+                touched.all.push(key);
+                touched.overdue.push(key);
             }
         }
 
-        touched.sort_unstable();
-        touched.dedup();
-        touched.iter().for_each(|key| self.time_out(*key, now));
-        Ok(touched)
+        for keys in [&mut touched.all, &mut touched.overdue] {
+            keys.sort_unstable();
+            keys.dedup();
+        }
+        for keys in touched.overdue.chunks(PREFETCH_ROWS) {
+            self.prefetch_partitions(keys.iter().copied());
+            keys.iter().for_each(|key| self.time_out(*key, now));
+        }
+        Ok(touched.all)
     }
 
     /// Evaluates the measures of the complete matches, and emits them.
@@ -551,7 +594,7 @@ impl KeyedLogic for MatchRecognizeState {
             }
         }
 
-        touched.into_iter().for_each(|key| self.prune(key));
+        self.prune(&Vec::from_iter(touched));
         Ok(())
     }
 
@@ -610,13 +653,16 @@ impl KeyedLogic for MatchRecognizeState {
         let Some(time) = self.spec.time else {
             let times = vec![self.now(); batch.num_rows()];
             let events = self.events(batch, &times)?;
-            let keys: BTreeSet<u32> = events.iter().map(|(key, _)| *key).collect();
-            last_access.touch(0, &Vec::from_iter(keys.iter().copied()));
-            for (key, event) in events {
-                self.search(key, event)?;
+            let mut keys: Vec<u32> = events.iter().map(|(key, _)| *key).collect();
+            keys.sort_unstable();
+            keys.dedup();
+            last_access.touch(0, &keys);
+            for events in events.chunks(PREFETCH_ROWS) {
+                self.prefetch_steps(events.iter().map(|(key, _)| *key));
+                events.iter().try_for_each(|(key, event)| self.search(*key, *event))?;
             }
             self.emit(out)?;
-            keys.into_iter().for_each(|key| self.prune(key));
+            self.prune(&keys);
             return Ok(());
         };
 
@@ -645,7 +691,7 @@ impl KeyedLogic for MatchRecognizeState {
             let touched = self.advance(watermark)?;
             self.emit(out)?;
             last_access.touch(0, &touched);
-            touched.into_iter().for_each(|key| self.prune(key));
+            self.prune(&touched);
             self.watermark = self.watermark.max(watermark);
         }
         Ok(())

@@ -192,6 +192,27 @@ fn guard_holds<E>(
 /// The first-row number of a partial match that has no rows yet.
 pub const NO_ROW: u64 = u64::MAX;
 
+/// Maximum number of allocations that [`StepBuffers`] retains for new partial matches.
+const MAX_SPARE_MATCHES: usize = 256;
+
+/// Memory that the steps of all partitions reuse. It is in the CPU caches, unlike that from the allocator.
+#[derive(Default)]
+pub(super) struct StepBuffers {
+    /// The partial matches before the step.
+    previous: Vec<PartialMatch>,
+    /// The matches that the step has completed.
+    completed: PartialMatchQueue,
+    /// The row counts of failed partial matches.
+    spare_rows: Vec<Vec<u32>>,
+}
+
+/// Clones a partial match into a spare allocation, if there is one.
+fn clone_into_spare(partial: &PartialMatch, spare_rows: &mut Vec<Vec<u32>>) -> PartialMatch {
+    let mut rows = spare_rows.pop().unwrap_or_default();
+    rows.clone_from(&partial.rows);
+    PartialMatch { rows, ..*partial }
+}
+
 /// The partial and complete matches of one partition.
 #[derive(Debug, Clone)]
 pub struct NfaState {
@@ -248,33 +269,52 @@ impl NfaState {
         graph: &Nfa,
         skip: SkipStrategy,
         number: u64,
+        accepts: impl FnMut(&PartialMatch, usize) -> Result<bool, E>,
+    ) -> Result<Vec<PartialMatch>, E> {
+        self.step_with(&mut StepBuffers::default(), graph, skip, number, accepts)
+    }
+
+    /// Like [`NfaState::step`], but usually without allocating.
+    pub(super) fn step_with<E>(
+        &mut self,
+        buffers: &mut StepBuffers,
+        graph: &Nfa,
+        skip: SkipStrategy,
+        number: u64,
         mut accepts: impl FnMut(&PartialMatch, usize) -> Result<bool, E>,
     ) -> Result<Vec<PartialMatch>, E> {
-        let mut complete = PartialMatchQueue::default();
-        for mut attempt in self.partial.take() {
+        let StepBuffers { previous, completed, spare_rows } = buffers;
+        previous.extend(self.partial.drain());
+        for mut attempt in previous.drain(..) {
             let is_fresh = attempt.start == NO_ROW;
             if is_fresh {
                 attempt.start = number;
             }
 
             let mut push = |attempt: PartialMatch, (variable, state)| {
-                let queue = if state == FINAL { &mut complete } else { &mut self.partial };
+                let queue = if state == FINAL { &mut *completed } else { &mut self.partial };
                 queue.push(attempt.with_row(variable, state));
             };
             // The last successor, which is usually the only one, reuses the attempt's allocation.
             let mut last = None;
             graph.next(&mut attempt, &mut accepts, |attempt, successor| {
-                last.replace(successor).into_iter().for_each(|earlier| push(attempt.clone(), earlier));
+                if let Some(earlier) = last.replace(successor) {
+                    push(clone_into_spare(attempt, spare_rows), earlier);
+                }
             })?;
             if is_fresh {
-                last.into_iter().for_each(|last| push(attempt.clone(), last));
+                if let Some(last) = last {
+                    push(clone_into_spare(&attempt, spare_rows), last);
+                }
                 self.partial.push(PartialMatch { start: NO_ROW, ..attempt });
             } else if let Some(last) = last {
                 push(attempt, last);
+            } else if spare_rows.len() < MAX_SPARE_MATCHES {
+                spare_rows.push(attempt.rows);
             }
         }
 
-        complete.take().into_iter().for_each(|complete| self.complete.push(complete));
+        completed.drain().for_each(|complete| self.complete.push(complete));
         Ok(self.take_ready(skip))
     }
 
@@ -319,6 +359,7 @@ impl NfaState {
             self.complete.retain(survives);
             found.push(complete);
         }
+        self.partial.shrink();
         found
     }
 }

@@ -8,6 +8,7 @@
 //! evaluator.
 
 use std::cmp::Ordering;
+use std::hint::black_box;
 
 use arrow::array::{Array, ArrayRef, AsArray};
 use arrow::datatypes::{
@@ -83,6 +84,13 @@ fn reader(data_type: &ArrowType) -> Option<Reader> {
 
 fn value_at(array: &ArrayRef, row: usize) -> Option<Value<'_>> {
     if array.is_null(row) { None } else { Some(reader(array.data_type())?(array, row)) }
+}
+
+/// Prefetches the values of a column in these rows.
+pub(super) fn prefetch_values(store: &RowStore, column: usize, slots: &[u32]) {
+    for slot in slots {
+        black_box(store.cell(*slot, column).and_then(|(array, row)| value_at(array, row)));
+    }
 }
 
 impl RowCondition {
