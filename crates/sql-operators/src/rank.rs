@@ -5,7 +5,8 @@
 //! stored.
 //!
 //! - [`partitions`]: the algorithm; [`ranked`]: the sorted rows of a partition; [`position`]: sort keys
-//! - [`rest`]: the rows beyond the last rank; [`mini_batch`]: net changes per batch
+//! - [`rest`]: the rows beyond the last rank
+//! - [`mini_batch`]: net changes per batch; [`deduplicate`]: a Top-1 as a filter of its input
 //! - [`stored`]: the rows and their checkpoint format; [`output`]: the changelog; [`expiry`]: state TTL
 
 use std::sync::Arc;
@@ -31,6 +32,7 @@ use super::keys::{GroupTable, key_columns};
 use super::write_times::WriteTimes;
 use crate::spec::SortKey;
 
+mod deduplicate;
 mod expiry;
 mod mini_batch;
 #[cfg(test)]

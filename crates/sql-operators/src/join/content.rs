@@ -16,7 +16,7 @@ use foldhash::quality::RandomState;
 use crate::integer_columns::widen;
 
 /// Computes the contents of rows. Only those from the same hasher can be compared.
-pub(super) struct ContentHasher {
+pub(crate) struct ContentHasher {
     lanes: [Lane; 2],
 }
 
@@ -48,12 +48,12 @@ impl Lane {
 }
 
 impl ContentHasher {
-    pub(super) fn new() -> Self {
+    pub(crate) fn new() -> Self {
         Self { lanes: [Lane::new(), Lane::new()] }
     }
 
     /// The content of each row of these columns.
-    pub(super) fn hash_rows(&self, columns: &[ArrayRef], row_count: usize) -> Result<Vec<u128>, ArrowError> {
+    pub(crate) fn hash_rows(&self, columns: &[ArrayRef], row_count: usize) -> Result<Vec<u128>, ArrowError> {
         let [high, low] = &self.lanes;
         let mut hashes = vec![[high.initial, low.initial]; row_count];
         for column in columns {

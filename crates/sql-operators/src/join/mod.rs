@@ -18,7 +18,7 @@
 //! - [`matching`]: matches retractions to stored rows; [`netting`]: cancels opposite changes
 //! - [`rekey`]: restores rows that were stored under other keys
 
-mod content;
+pub(crate) mod content;
 mod content_index;
 mod final_versions;
 #[doc(hidden)]

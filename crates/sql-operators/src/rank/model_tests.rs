@@ -155,14 +155,34 @@ fn sorted_by_key(changes: &RecordBatch) -> RecordBatch {
     arrow::compute::take_record_batch(changes, &UInt32Array::from(rows)).unwrap()
 }
 
+/// The path of the operator that a run must take.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Path {
+    Any,
+    MiniBatch,
+    Deduplication,
+}
+
 /// Runs one random query within a memory budget. Returns the memory that it uses at the end.
-fn check(seed: u64, budget: usize, is_mini_batch: bool) -> usize {
+fn check(seed: u64, budget: usize, path: Path) -> usize {
+    let is_mini_batch = path == Path::MiniBatch;
     let random = &mut Random::new(seed);
     let mut spec = random_spec(random);
     if is_mini_batch {
         spec.input_changelog = false;
         spec.rank_start = if spec.output_rank { spec.rank_start } else { 2 };
         spec.rank_end = spec.rank_end.max(spec.rank_start);
+    }
+    if path == Path::Deduplication {
+        spec = RankSpec {
+            output: spec.input.clone(),
+            rank_start: 1,
+            rank_end: 1,
+            output_rank: false,
+            input_changelog: false,
+            emit_update_before: false,
+            ..spec
+        };
     }
     let key_count = random.pick(&[2, 12, 150]);
     let keys: Vec<i64> = (0..POOL_ROWS).map(|_| random.below(key_count) as i64).collect();
@@ -230,13 +250,21 @@ fn check(seed: u64, budget: usize, is_mini_batch: bool) -> usize {
 fn changelog_equals_that_of_a_naive_model_through_spills_and_restores() {
     let seeds = streamkeeper_test_rounds::seeds(24, 3000);
     let seed_count = seeds.clone().count();
-    let spill_count = seeds.filter(|seed| check(*seed, 1, false) < check(*seed, usize::MAX, false)).count();
+    let spill_count =
+        seeds.filter(|seed| check(*seed, 1, Path::Any) < check(*seed, usize::MAX, Path::Any)).count();
     assert!(spill_count >= seed_count / 10, "only {spill_count} of {seed_count} runs have spilled");
 }
 
 #[test]
 fn mini_batch_emits_the_net_changes_of_the_naive_model() {
     for seed in streamkeeper_test_rounds::seeds(16, 3000) {
-        check(seed, [1, usize::MAX][seed as usize % 2], true);
+        check(seed, [1, usize::MAX][seed as usize % 2], Path::MiniBatch);
+    }
+}
+
+#[test]
+fn deduplication_as_a_filter_emits_the_changelog_of_the_naive_model() {
+    for seed in streamkeeper_test_rounds::seeds(16, 3000) {
+        check(seed, [1, usize::MAX][seed as usize % 2], Path::Deduplication);
     }
 }

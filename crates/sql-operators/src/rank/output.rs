@@ -11,6 +11,7 @@ use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_types::row_kind::{INSERT, UPDATE_AFTER, UPDATE_BEFORE};
 
 use super::RankSpec;
+use crate::gather::take_rows;
 use crate::packed_rows::PackedRows;
 
 const OUTPUT_ROWS: usize = 8192;
@@ -63,13 +64,37 @@ impl<'a> RankOutput<'a> {
         self.flush(rows)
     }
 
-    /// Emits the changes, and frees the dead rows.
-    pub(super) fn flush(&mut self, rows: &mut PackedRows) -> OperatorResult<()> {
-        if !self.spec.output_changelog && self.kinds.iter().any(|kind| *kind != INSERT) {
+    fn check_kinds(&self, kinds: &[i8]) -> OperatorResult<()> {
+        if !self.spec.output_changelog && kinds.iter().any(|kind| *kind != INSERT) {
             return Err(OperatorError::fatal(
                 "a Top-N planned as insert-only has to retract a row; this is a planner bug",
             ));
         }
+        Ok(())
+    }
+
+    /// Emits some rows of the input with these kinds. The output must have no rank column.
+    pub(super) fn emit_input_rows(
+        &mut self,
+        input: &RecordBatch,
+        rows: &[u32],
+        kinds: Vec<i8>,
+    ) -> OperatorResult<()> {
+        self.check_kinds(&kinds)?;
+        if rows.is_empty() {
+            return Ok(());
+        }
+
+        let mut columns = take_rows(input.columns(), rows)?;
+        if self.spec.output_changelog {
+            columns.push(Arc::new(Int8Array::from(kinds)));
+        }
+        self.out.emit(RecordBatch::try_new(Arc::clone(self.schema), columns)?)
+    }
+
+    /// Emits the changes, and frees the dead rows.
+    pub(super) fn flush(&mut self, rows: &mut PackedRows) -> OperatorResult<()> {
+        self.check_kinds(&self.kinds)?;
 
         for start in (0..self.slots.len()).step_by(OUTPUT_ROWS) {
             let changes = start..self.slots.len().min(start + OUTPUT_ROWS);

@@ -123,7 +123,7 @@ impl<P: Position> Partitions<P> {
     }
 
     /// Whether a row beyond the last rank can be needed later.
-    fn keeps_rest(&self) -> bool {
+    pub(super) fn keeps_rest(&self) -> bool {
         self.spec.input_changelog || self.limit_column.is_some()
     }
 
@@ -132,7 +132,7 @@ impl<P: Position> Partitions<P> {
     }
 
     /// The sequence number that breaks ties for a row of the current batch.
-    fn sequence_number(&self, row: usize) -> i64 {
+    pub(super) fn sequence_number(&self, row: usize) -> i64 {
         let arrival = self.arrivals + row as i64;
         if self.spec.newest_first { -arrival } else { arrival }
     }
@@ -199,7 +199,7 @@ impl<P: Position> Partitions<P> {
 
     /// For a loop over rows with these keys: prefetches the partitions of the next rows.
     #[inline]
-    fn prefetch(&self, keys: &[u32], row: usize) {
+    pub(super) fn prefetch(&self, keys: &[u32], row: usize) {
         if let Some(keys) = from_here(keys, row) {
             read_ahead_by(&self.tops, places(keys), std::mem::discriminant);
             read_ahead_by(&self.rests, places(keys), std::mem::discriminant);
@@ -359,18 +359,20 @@ impl<P: Position> Partitions<P> {
         &mut self,
         input: &RankInput<'_>,
         sort_keys: &P::SortKeys,
-        mut additions: impl Iterator<Item = (u32, u32)>,
+        mut additions: impl Iterator<Item = (u32, u32)> + Clone,
         stored: &mut StoredRows,
         output: &mut RankOutput<'_>,
     ) -> OperatorResult<()> {
-        let mut next_addition = additions.next();
         let contents = stored.content_hashes(input.rows)?;
+        stored.set_contents(additions.clone().map(|(row, slot)| (slot, contents[row as usize])));
+
+        let mut next_addition = additions.next();
         for (row, (key, content)) in input.keys.iter().zip(contents.iter().copied()).enumerate() {
             self.prefetch(input.keys, row);
             self.prefetch_contents(input.keys, &contents, row);
             if let Some((_, slot)) = next_addition.filter(|(added_row, _)| *added_row as usize == row) {
                 next_addition = additions.next();
-                stored.set_content(slot, content);
+                stored.register_write(slot);
                 let position = P::new(sort_keys, row, self.sequence_number(row));
                 self.insert(*key, RankEntry { position, slot }, &stored.contents, output);
             } else if let Some(slot) =
@@ -409,6 +411,11 @@ impl<P: Position> Ranking for Partitions<P> {
         output: &mut RankOutput<'_>,
     ) -> OperatorResult<Vec<u32>> {
         let sort_keys = P::sort_keys(&self.spec.order, input.rows)?;
+        if self.is_filter() {
+            let stored_rows = self.deduplicate(input, &sort_keys, &mut stored.packed, output)?;
+            self.arrivals += input.keys.len() as i64;
+            return Ok(stored_rows);
+        }
         self.raise_limits(input.rows, input.keys, &stored.contents)?;
 
         let candidates = self.candidates(input, &sort_keys);

@@ -1,15 +1,11 @@
 //! The rows that a Top-N stores, with the content hashes by which retractions find them, and their format in
 //! checkpoints and spill files: the input columns, a sequence number, and the write time if rows expire.
 //!
-//! Invariant: insert-only input has no content hashes. The seeds are random, so input cannot be crafted to
-//! collide.
+//! Invariant: insert-only input has no content hashes.
 
-use std::hash::BuildHasher;
 use std::sync::Arc;
 
 use arrow::array::{ArrayRef, Int32Array, RecordBatch};
-use arrow::row::{RowConverter, SortField};
-use foldhash::quality::RandomState;
 use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::spill::memory::vector_bytes;
 use streamkeeper_types::schema::to_arrow_schema;
@@ -17,6 +13,7 @@ use streamkeeper_types::schema::to_arrow_schema;
 use super::RankSpec;
 use super::ranked::ContentHash;
 use crate::expr::equality::in_order;
+use crate::join::content::ContentHasher;
 use crate::join::fingerprint;
 use crate::join::row_store::{RowStore, split_extra};
 use crate::keyed::KeyedStateDescriptor;
@@ -31,7 +28,7 @@ pub(super) struct StoredRows {
     /// The content hash of each row, by slot.
     pub(super) contents: Vec<ContentHash>,
     /// Set if the input has retractions.
-    seeds: Option<[RandomState; 2]>,
+    hasher: Option<ContentHasher>,
     /// The number of retractions that found no row, until the operator reports them.
     pub(super) unmatched_retractions: u64,
 }
@@ -48,7 +45,7 @@ impl StoredRows {
         Self {
             packed: PackedRows::new(&spec.input),
             contents: Vec::new(),
-            seeds: spec.input_changelog.then(Default::default),
+            hasher: spec.input_changelog.then(ContentHasher::new),
             unmatched_retractions: 0,
         }
     }
@@ -83,23 +80,23 @@ impl StoredRows {
 
     /// The content hash of each row. The result is empty for insert-only input.
     pub(super) fn content_hashes(&self, rows: &RecordBatch) -> OperatorResult<Vec<ContentHash>> {
-        let Some(seeds) = &self.seeds else { return Ok(Vec::new()) };
-        if rows.num_columns() == 0 {
-            return Ok(vec![ContentHash::default(); rows.num_rows()]);
-        }
-
+        let Some(hasher) = &self.hasher else { return Ok(Vec::new()) };
         let columns = rows.columns().iter().map(in_order).collect::<Result<Vec<_>, _>>()?;
-        let fields = columns.iter().map(|column| SortField::new(column.data_type().clone())).collect();
-        let encoded = RowConverter::new(fields)?.convert_columns(&columns)?;
-        Ok(encoded.iter().map(|row| seeds.each_ref().map(|seed| seed.hash_one(row.data()))).collect())
+        let contents = hasher.hash_rows(&columns, rows.num_rows())?;
+        Ok(contents.into_iter().map(|content| [content as u64, (content >> 64) as u64]).collect())
     }
 
-    /// Registers a row of a changelog, so that a retraction can find it, or renew it if it is a duplicate.
-    pub(super) fn set_content(&mut self, slot: u32, content: ContentHash) {
+    /// Sets the content hashes of new rows of a changelog, by slot, so that retractions can find them.
+    pub(super) fn set_contents(&mut self, contents: impl Iterator<Item = (u32, ContentHash)>) {
         self.contents.resize(self.packed.capacity(), ContentHash::default());
-        self.contents[slot as usize] = content;
+        contents.for_each(|(slot, content)| self.contents[slot as usize] = content);
+    }
+
+    /// Indexes the write time of a row by its content, so that a duplicate renews it.
+    #[inline]
+    pub(super) fn register_write(&mut self, slot: u32) {
         if let Some(times) = &mut self.packed.write_times {
-            times.index(slot, u128::from(content[0]));
+            times.index(slot, u128::from(self.contents[slot as usize][0]));
         }
     }
 
@@ -132,8 +129,9 @@ impl StoredRows {
         if let (Some(times), Some(stored_times)) = (&mut self.packed.write_times, stored_times) {
             slots.iter().zip(stored_times.values()).for_each(|(slot, time)| times.set(*slot, *time));
         }
-        for (slot, content) in slots.iter().zip(self.content_hashes(&rows)?) {
-            self.set_content(*slot, content);
+        if self.hasher.is_some() {
+            self.set_contents(slots.iter().copied().zip(self.content_hashes(&rows)?));
+            slots.iter().for_each(|slot| self.register_write(*slot));
         }
         Ok(LoadedRows { rows, slots, sequence_numbers })
     }

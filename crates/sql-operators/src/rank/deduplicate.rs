@@ -1,0 +1,78 @@
+//! The fast path for deduplication: a Top-1 of insert-only input, whose consumer needs no `-U`.
+//!
+//! Its changelog has only rows of the input batch, so it is a filter of that batch. Only the best row of each
+//! key in the batch is stored, and the others never get a slot.
+//!
+//! Invariant: the output and the state are those of inserting one row at a time.
+
+use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_types::row_kind::{INSERT, UPDATE_AFTER};
+
+use super::output::RankOutput;
+use super::partitions::{Partitions, RankInput};
+use super::position::Position;
+use super::ranked::{RankEntry, RankedRows};
+use crate::gather::{NO_ROW, retain_branchless};
+use crate::packed_rows::PackedRows;
+
+impl<P: Position> Partitions<P> {
+    /// Whether [`Self::deduplicate`] applies.
+    pub(super) fn is_filter(&self) -> bool {
+        self.spec.rank_end == 1
+            && !self.spec.emit_update_before
+            && !self.exposes_ranks()
+            && !self.keeps_rest()
+    }
+
+    /// Applies a batch, and emits the changes. Returns the indices of the rows that were stored.
+    pub(super) fn deduplicate(
+        &mut self,
+        input: &RankInput<'_>,
+        sort_keys: &P::SortKeys,
+        packed: &mut PackedRows,
+        output: &mut RankOutput<'_>,
+    ) -> OperatorResult<Vec<u32>> {
+        let mut emitted_rows = Vec::with_capacity(input.keys.len());
+        let mut kinds = Vec::with_capacity(input.keys.len());
+        let mut replaced_slots = Vec::with_capacity(input.keys.len());
+
+        // Until it is stored, a row of this batch has the slot `NO_ROW`.
+        for (row, key) in input.keys.iter().enumerate() {
+            self.prefetch(input.keys, row);
+            let number = self.sequence_number(row);
+            let top = &mut self.tops[*key as usize];
+            if let RankedRows::One(old) = top {
+                if !old.position.follows(sort_keys, row, number) {
+                    continue;
+                }
+                replaced_slots.push(old.slot);
+                kinds.push(UPDATE_AFTER);
+            } else {
+                debug_assert!(top.is_empty(), "a partition has at most one row");
+                kinds.push(INSERT);
+            }
+            *top = RankedRows::One(RankEntry { position: P::new(sort_keys, row, number), slot: NO_ROW });
+            emitted_rows.push(row as u32);
+        }
+
+        let mut stored_rows = emitted_rows.clone();
+        retain_branchless(&mut stored_rows, |row| {
+            let top = &self.tops[input.keys[row as usize] as usize];
+            top.last().map(P::number) == Some(self.sequence_number(row as usize))
+        });
+
+        // Replaced rows are freed first, so that the new rows take their place.
+        retain_branchless(&mut replaced_slots, |slot| slot != NO_ROW);
+        packed.remove_all(&replaced_slots);
+        let slots = packed.stage(input.rows.columns(), &stored_rows)?;
+        packed.commit()?;
+        for (row, slot) in stored_rows.iter().zip(slots) {
+            if let RankedRows::One(entry) = &mut self.tops[input.keys[*row as usize] as usize] {
+                entry.slot = slot;
+            }
+        }
+
+        output.emit_input_rows(input.rows, &emitted_rows, kinds)?;
+        Ok(stored_rows)
+    }
+}
