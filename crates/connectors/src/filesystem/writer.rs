@@ -79,10 +79,13 @@ impl FileWriter {
         }
         let stages = options.is_partitioned && matches!(options.format, FileFormat::Parquet(_));
         let staged = stages.then(Vec::new);
-        let encoder = match options.avro_codec {
+        let mut encoder = match options.avro_codec {
             Some(codec) => FileEncoder::Records(codec.file_encoder(&options.columns)),
             None => options.format.encoder(&options.columns),
         };
+        if let FileEncoder::Parquet(encoder) = &mut encoder {
+            encoder.emit_blocks();
+        }
         Ok(Self { options, directory, staged, encoder, buffer: Vec::new(), current: None })
     }
 
@@ -142,7 +145,7 @@ impl FileWriter {
 
     /// Writes the buffer to the file, and closes the file if it has reached the rolling size.
     fn flush(&mut self, pending: &mut PendingFiles) -> OperatorResult<()> {
-        self.write_buffer(pending)?;
+        self.write_output(pending)?;
         let is_full = self.current.as_ref().is_some_and(|file| file.written >= self.options.roll_bytes);
         if is_full { self.close(pending) } else { Ok(()) }
     }
@@ -159,6 +162,17 @@ impl FileWriter {
         };
         let target = target.map_err(|e| failed("create", &path, &e))?;
         Ok(CurrentFile { path, target, written: 0, opened_ms: self.options.clock.steady_ms() })
+    }
+
+    /// Writes the buffer to the current file, followed by the encoder's remaining output.
+    fn write_output(&mut self, pending: &mut PendingFiles) -> OperatorResult<()> {
+        self.write_buffer(pending)?;
+        while let FileEncoder::Parquet(encoder) = &mut self.encoder
+            && encoder.next_block(&mut self.buffer)
+        {
+            self.write_buffer(pending)?;
+        }
+        Ok(())
     }
 
     /// Writes the buffer to the current file, and creates the file if necessary.
@@ -190,7 +204,7 @@ impl FileWriter {
     pub(super) fn close(&mut self, pending: &mut PendingFiles) -> OperatorResult<()> {
         self.encode_staged()?;
         self.encoder.end_file(&mut self.buffer)?;
-        self.write_buffer(pending)?;
+        self.write_output(pending)?;
         let Some(CurrentFile { path, target, written, .. }) = self.current.take() else { return Ok(()) };
         let closed = match target {
             Target::File(file) => {

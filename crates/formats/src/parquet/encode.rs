@@ -1,11 +1,11 @@
 //! Writes rows as a Parquet file. Rows are buffered by column and written one row group at a time.
 //!
-//! The `parquet` crate cannot write INT96, Flink's default type for timestamps. But INT96 is stored like a
-//! fixed 12-byte value, so such columns are encoded as that, and relabelled INT96 when they are appended to
-//! the file.
+//! The most common columns have [writers of their own](super::write), and the `parquet` crate writes the
+//! others. It cannot write INT96, Flink's default type for timestamps. But INT96 is stored like a fixed
+//! 12-byte value, so it encodes such columns as that, and they are relabelled when they are appended to the file.
 
-use std::io::{self, Write};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::io;
+use std::sync::Arc;
 
 use arrow::array::RecordBatch;
 use arrow::datatypes::{Field as ArrowField, Schema, SchemaRef};
@@ -24,59 +24,57 @@ use super::dictionary::without_useless_dictionaries;
 use super::local::LocalClock;
 use super::stored::{stored, stored_type};
 use super::types::{Timestamps, file_schema};
-
-/// A footer with its page indexes is usually smaller than this fraction (1/n) of a row group.
-const FOOTER_DIVISOR: usize = 32;
+use super::write::{FlatColumnWriter, OutputBlocks, PageCompressor};
 
 /// Writes files of rows with the same columns, one after the other.
 pub struct ParquetEncoder {
     options: ParquetOptions,
     columns: Vec<Field>,
     file: Option<OpenFile>,
+    output: OutputBlocks,
+    /// Whether the caller fetches the output with [`ParquetEncoder::next_block`].
+    emits_blocks: bool,
+    has_flat_writers: bool,
 }
 
 struct OpenFile {
-    written: SharedOutputBuffer,
-    writer: SerializedFileWriter<SharedOutputBuffer>,
+    writer: SerializedFileWriter<OutputBlocks>,
+    /// `None` if the crate writes all columns.
+    compressor: Option<PageCompressor>,
     /// The file's schema as the column writers see it, without INT96.
     writer_type: TypePtr,
     schema: SchemaRef,
     file_type: SchemaDescriptor,
     /// The writers of the current row group; empty before its first row.
-    columns: Vec<ArrowColumnWriter>,
+    columns: Vec<ColumnWriter>,
     rows: usize,
     timestamps: Timestamps,
 }
 
-/// Buffers the file writer's output until it is taken.
-#[derive(Clone, Default)]
-struct SharedOutputBuffer(Arc<Mutex<Vec<u8>>>);
+/// The writer of one leaf column.
+enum ColumnWriter {
+    Flat(Box<FlatColumnWriter>),
+    General(Box<ArrowColumnWriter>),
+}
 
-impl SharedOutputBuffer {
-    fn bytes(&self) -> MutexGuard<'_, Vec<u8>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+impl ColumnWriter {
+    fn memory_bytes(&self) -> usize {
+        match self {
+            Self::Flat(writer) => writer.memory_bytes(),
+            Self::General(writer) => writer.memory_size(),
+        }
     }
 
-    /// Appends the output to `out`. A row group is large, so it is moved there if possible.
-    fn take_into(&self, out: &mut Vec<u8>) {
-        let bytes = std::mem::take(&mut *self.bytes());
-        if out.is_empty() && bytes.len() > out.capacity() {
-            *out = bytes;
-        } else {
-            out.extend_from_slice(&bytes);
+    fn estimated_bytes(&self) -> usize {
+        match self {
+            Self::Flat(writer) => writer.estimated_bytes(),
+            Self::General(writer) => writer.get_estimated_total_bytes(),
         }
     }
 }
 
-impl Write for SharedOutputBuffer {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.bytes().extend_from_slice(bytes);
-        Ok(bytes.len())
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        Ok(())
-    }
+fn column_mismatch() -> ParquetError {
+    ParquetError::General("the batch has other columns than the schema".into())
 }
 
 fn operator_error(error: &ParquetError) -> OperatorError {
@@ -85,7 +83,53 @@ fn operator_error(error: &ParquetError) -> OperatorError {
 
 impl ParquetEncoder {
     pub(crate) fn new(options: ParquetOptions, columns: &[Field]) -> Self {
-        Self { options, columns: columns.to_vec(), file: None }
+        Self {
+            options,
+            columns: columns.to_vec(),
+            file: None,
+            output: OutputBlocks::default(),
+            emits_blocks: false,
+            has_flat_writers: true,
+        }
+    }
+
+    /// Leaves all columns to the crate, as a reference.
+    #[cfg(test)]
+    pub(super) fn without_flat_writers(self) -> Self {
+        Self { has_flat_writers: false, ..self }
+    }
+
+    /// Limits the output of each call to one block of 512 KiB, so that a row group is not in memory twice. The
+    /// caller must fetch the others with [`ParquetEncoder::next_block`].
+    #[doc(hidden)]
+    pub fn emit_blocks(&mut self) {
+        self.emits_blocks = true;
+    }
+
+    /// Appends the next block of output to `out`. Returns false if there is none.
+    #[doc(hidden)]
+    pub fn next_block(&mut self, out: &mut Vec<u8>) -> bool {
+        self.output.take_block(out)
+    }
+
+    fn emit(&mut self, out: &mut Vec<u8>) {
+        if self.emits_blocks {
+            self.next_block(out);
+        } else {
+            self.output.take_all(out);
+        }
+    }
+
+    fn open_file(&mut self) -> OperatorResult<OpenFile> {
+        // A file that has failed may have left bytes behind.
+        self.output = OutputBlocks::default();
+        let mut file = OpenFile::new(&self.options, &self.columns, self.output.clone())
+            .map_err(|e| operator_error(&e))?;
+        if self.has_flat_writers {
+            file.compressor =
+                PageCompressor::new(self.options.compression).map_err(|e| operator_error(&e))?;
+        }
+        Ok(file)
     }
 
     /// Adds rows to the current file, starting one if necessary, and appends the completed output to `out`.
@@ -95,17 +139,19 @@ impl ParquetEncoder {
     pub fn encode(&mut self, batch: &RecordBatch, out: &mut Vec<u8>) -> OperatorResult<()> {
         let mut file = match self.file.take() {
             Some(file) => file,
-            None => OpenFile::new(&self.options, &self.columns).map_err(|e| operator_error(&e))?,
+            None => self.open_file()?,
         };
         file.add(batch, &self.options).map_err(|e| operator_error(&e))?;
-        file.written.take_into(out);
+        self.emit(out);
         self.file = Some(file);
         Ok(())
     }
 
     /// The memory of the unfinished row group, in bytes.
     pub fn buffered_bytes(&self) -> usize {
-        self.file.iter().flat_map(|file| &file.columns).map(ArrowColumnWriter::memory_size).sum()
+        let Some(file) = &self.file else { return 0 };
+        let scratch_bytes = file.compressor.as_ref().map_or(0, PageCompressor::memory_bytes);
+        scratch_bytes + file.columns.iter().map(ColumnWriter::memory_bytes).sum::<usize>()
     }
 
     /// Begins a file, which may stay without rows.
@@ -113,7 +159,7 @@ impl ParquetEncoder {
     /// # Errors
     /// When a file cannot have these columns.
     pub(crate) fn begin_file(&mut self) -> OperatorResult<()> {
-        self.file = Some(OpenFile::new(&self.options, &self.columns).map_err(|e| operator_error(&e))?);
+        self.file = Some(self.open_file()?);
         Ok(())
     }
 
@@ -124,13 +170,13 @@ impl ParquetEncoder {
     pub fn end_file(&mut self, out: &mut Vec<u8>) -> OperatorResult<()> {
         let Some(mut file) = self.file.take() else { return Ok(()) };
         file.end_row_group().and_then(|()| file.writer.finish().map(drop)).map_err(|e| operator_error(&e))?;
-        file.written.take_into(out);
+        self.emit(out);
         Ok(())
     }
 }
 
 impl OpenFile {
-    fn new(options: &ParquetOptions, columns: &[Field]) -> Result<Self> {
+    fn new(options: &ParquetOptions, columns: &[Field], output: OutputBlocks) -> Result<Self> {
         let int64 =
             options.int64.map(|unit| Timestamps::Int64(if options.keeps_nanos { None } else { Some(unit) }));
         let timestamps = int64.unwrap_or(Timestamps::Int96);
@@ -140,15 +186,14 @@ impl OpenFile {
             ArrowField::new(field.name(), stored_type(field.data_type(), timestamps), true)
         };
         let schema = Arc::new(Schema::new(fields.iter().map(stored).collect::<Vec<_>>()));
-        let written = SharedOutputBuffer::default();
         let file_type = file_schema(columns, timestamps)?;
         let described = SchemaDescriptor::new(file_type.clone());
         let properties = Arc::new(properties(options, &described));
-        let writer = SerializedFileWriter::new(written.clone(), file_type, properties)?;
+        let writer = SerializedFileWriter::new(output, file_type, properties)?;
         let writer_type = file_schema(columns, given)?;
         Ok(Self {
-            written,
             writer,
+            compressor: None,
             writer_type,
             schema,
             file_type: described,
@@ -166,7 +211,21 @@ impl OpenFile {
         // Only its schema and properties are used.
         let template = SerializedFileWriter::new(io::sink(), self.writer_type.clone(), Arc::new(properties))?;
         let factory = ArrowRowGroupWriterFactory::new(&template, self.schema.clone());
-        self.columns = factory.create_column_writers(self.writer.flushed_row_groups().len())?;
+        let writers = factory.create_column_writers(self.writer.flushed_row_groups().len())?;
+
+        self.columns.clear();
+        for (leaf, general) in writers.into_iter().enumerate() {
+            let root = self.schema.field(self.file_type.get_column_root_idx(leaf));
+            let writer = match FlatColumnWriter::new(
+                self.file_type.column(leaf),
+                root.data_type(),
+                template.properties(),
+            ) {
+                Some(flat) if self.compressor.is_some() => ColumnWriter::Flat(Box::new(flat)),
+                _ => ColumnWriter::General(Box::new(general)),
+            };
+            self.columns.push(writer);
+        }
         Ok(())
     }
 
@@ -176,14 +235,21 @@ impl OpenFile {
         }
 
         let mut clock = (!options.utc).then(LocalClock::to_instants);
-        let mut writers = self.columns.iter_mut();
+        let mut writers = self.columns.iter_mut().peekable();
         for (field, column) in self.schema.fields().iter().zip(batch.columns()) {
             reject_null_keys(column, "Parquet").map_err(ParquetError::General)?;
             let column = stored(column, self.timestamps, &mut clock)?;
+            if let (Some(ColumnWriter::Flat(writer)), Some(compressor)) =
+                (writers.peek_mut(), &mut self.compressor)
+            {
+                writer.write(&column, compressor)?;
+                writers.next();
+                continue;
+            }
             for leaf in compute_leaves(field, &column)? {
-                let writer = writers.next().ok_or_else(|| {
-                    ParquetError::General("the batch has more columns than the schema".into())
-                })?;
+                let Some(ColumnWriter::General(writer)) = writers.next() else {
+                    return Err(column_mismatch());
+                };
                 writer.write(&leaf)?;
             }
         }
@@ -193,20 +259,24 @@ impl OpenFile {
 
     /// The encoded size of the current row group.
     fn estimated_bytes(&self) -> usize {
-        self.columns.iter().map(ArrowColumnWriter::get_estimated_total_bytes).sum()
+        self.columns.iter().map(ColumnWriter::estimated_bytes).sum()
     }
 
     fn end_row_group(&mut self) -> Result<()> {
         if std::mem::take(&mut self.rows) == 0 {
             return Ok(());
         }
-        // One allocation, with room for a footer, saves the copies of a growing vector.
-        let bytes = self.estimated_bytes();
-        self.written.bytes().reserve(bytes + bytes / FOOTER_DIVISOR);
 
         let mut row_group = self.writer.next_row_group()?;
         for (leaf, column) in std::mem::take(&mut self.columns).into_iter().enumerate() {
-            let mut chunk = column.close()?;
+            let mut chunk = match (column, &mut self.compressor) {
+                (ColumnWriter::General(writer), _) => writer.close()?,
+                (ColumnWriter::Flat(writer), Some(compressor)) => {
+                    writer.append_to(compressor, &mut row_group)?;
+                    continue;
+                }
+                (ColumnWriter::Flat(_), None) => return Err(column_mismatch()),
+            };
             let descriptor = self.file_type.column(leaf);
             if chunk.close().metadata.column_descr() != descriptor.as_ref() {
                 let close = chunk.close_mut();

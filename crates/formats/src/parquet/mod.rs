@@ -7,6 +7,7 @@
 //! - [`chunk`]: reads a column chunk; [`brotli`]: decompresses Brotli pages
 //! - [`coerce`]: converts decoded columns to the table's types
 //! - [`encode`]: writes a file; [`stored`]: converts columns to their storage types
+//! - [`write`]: the writers of top-level integer, timestamp and string columns
 //! - [`dictionary`]: decides which columns get a dictionary
 //! - [`statistics`]: the footer's bounds and counts; [`skip`]: row group pruning
 //! - [`int96`]: the unit and range of INT96 timestamps; [`local`]: their time zone
@@ -29,6 +30,7 @@ mod skip;
 mod statistics;
 mod stored;
 mod types;
+mod write;
 
 use arrow::datatypes::TimeUnit;
 use parquet::basic::Compression;
