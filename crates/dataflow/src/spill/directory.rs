@@ -59,7 +59,10 @@ impl Registry {
             return Ok(file);
         }
         let file = match tempfile::tempfile_in(directory) {
-            Ok(file) => Arc::new(SharedFile { file, slots: Mutex::default() }),
+            Ok(file) => {
+                system::disable_access_times(&file);
+                Arc::new(SharedFile { file, slots: Mutex::default() })
+            }
             Err(error) if matches!(Errno::from_io_error(&error), Some(Errno::MFILE | Errno::NFILE)) => {
                 return least_used().ok_or(error);
             }
@@ -183,8 +186,13 @@ mod system {
     use std::io::IoSliceMut;
     use std::num::NonZeroU64;
 
-    use rustix::fs::{Advice, FallocateFlags, fadvise, fallocate};
+    use rustix::fs::{Advice, FallocateFlags, OFlags, fadvise, fallocate, fcntl_setfl};
     use rustix::io::{ReadWriteFlags, preadv2};
+
+    pub(super) fn disable_access_times(file: &File) {
+        // Only an optimization: each read would otherwise check whether the access time is outdated.
+        let _ = fcntl_setfl(file, OFlags::NOATIME);
+    }
 
     pub(super) fn read_cached(file: &File, into: &mut [u8], offset: u64) -> bool {
         let bytes = into.len();
@@ -205,6 +213,8 @@ mod system {
 #[cfg(not(target_os = "linux"))]
 mod system {
     use std::fs::File;
+
+    pub(super) fn disable_access_times(_: &File) {}
 
     pub(super) fn read_cached(_: &File, _: &mut [u8], _: u64) -> bool {
         false
