@@ -160,7 +160,8 @@ impl<'a> StateWriter<'a> {
         !self.without_keyed
     }
 
-    /// Sets the history that an incremental snapshot builds on. All of its state must be keyed.
+    /// Sets the history that an incremental snapshot builds on. The checkpoint fails unless all of the
+    /// snapshot's state is keyed.
     pub fn builds_on(&mut self, history: IncrementHistory) {
         self.history = Some(history);
     }
@@ -168,6 +169,24 @@ impl<'a> StateWriter<'a> {
     /// Takes the history that [`Self::builds_on`] has set.
     pub fn take_history(&mut self) -> Option<IncrementHistory> {
         self.history.take()
+    }
+
+    /// Like [`Self::take_history`], once the snapshot is written.
+    ///
+    /// # Errors
+    /// When an incremental snapshot has list or union state. A restore would read that from the base, and
+    /// ignore its later versions.
+    #[doc(hidden)]
+    pub fn take_checked_history(&mut self) -> OperatorResult<Option<IncrementHistory>> {
+        let Some(history) = self.history.take() else { return Ok(None) };
+        match self.segments.iter().find(|segment| segment.kind != StateKind::Keyed) {
+            None => Ok(Some(history)),
+            Some(segment) => Err(OperatorError::fatal(format!(
+                "cannot write an incremental snapshot of operator {}: its state `{}` is not keyed. Set \
+                 execution.checkpointing.incremental to false, and report this bug",
+                self.uid, segment.name
+            ))),
+        }
     }
 
     /// Adds a frame of keyed state with one row, such as a key and its value. A key group can have any number

@@ -272,7 +272,7 @@ impl CheckpointStorage {
             let mut take = |state| object.add(state).map_err(OperatorError::recoverable);
             let mut writer = StateWriter::streaming(uid, &mut take, !self.durable);
             snapshot(&mut writer).map_err(|e| fail(e.to_string()))?;
-            let history = writer.take_history();
+            let history = writer.take_checked_history().map_err(|e| fail(e.to_string()))?;
             writer.into_segments().into_iter().try_for_each(|state| object.add(state)).map_err(fail)?;
             operators.push((object.len(), history));
         }

@@ -251,7 +251,7 @@ impl Harness {
         self.operator.builds_on(self.latest);
         let checkpoint = self.next_checkpoint;
         let mut writer = self.take_snapshot()?;
-        let Some(history) = writer.take_history() else { return Ok(writer.into_segments()) };
+        let Some(history) = writer.take_checked_history()? else { return Ok(writer.into_segments()) };
 
         let mut own = Vec::new();
         for (at, segment) in writer.into_segments().into_iter().enumerate() {

@@ -183,6 +183,26 @@ fn state_is_found_with_special_characters_in_writer_and_directory_names() {
 }
 
 #[test]
+fn incremental_snapshot_with_operator_state_fails() {
+    let directory = tempfile::tempdir().expect("temp dir");
+    let storage = CheckpointStorage::directory(directory.path(), "l").expect("a directory");
+    for checkpoint in [1, 2] {
+        let history = IncrementTracker::default().history(checkpoint, None, Vec::new());
+        let write: SnapshotFn = Box::new(move |writer| {
+            writer.builds_on(history);
+            if checkpoint == 1 {
+                writer.list("ids", "f", vec![1]);
+            } else {
+                writer.union("ids", "f", vec![1]);
+            }
+            Ok(())
+        });
+        let error = storage.write_state(checkpoint, "w", vec![("op".into(), write)]).expect_err("rejected");
+        assert!(error.to_string().contains("its state `ids` is not keyed"), "{error}");
+    }
+}
+
+#[test]
 fn files_of_earlier_checkpoints_are_retained_while_referenced() {
     let directory = tempfile::tempdir().expect("temp dir");
     let storage = CheckpointStorage::directory(directory.path(), "l").expect("a directory");
