@@ -12,19 +12,34 @@
 //! 4            c=2                 delta: tombstone b, c=2    1, 2, 4, which yields a=2, c=2
 //! ```
 //!
-//! Invariant: a checkpoint builds on the latest completed one, whose files are retained until the next one
-//! completes. Changes captured for a checkpoint that did not complete are captured again. After a restart, a
-//! checkpoint builds on the restored one if that stores this subtask's state separately.
+//! When there are [`MAX_DELTAS`], the next delta builds on an earlier checkpoint of the chain, the *anchor*. It
+//! merges all deltas after the anchor, just as if their checkpoints had been aborted. The anchor starts as the
+//! full checkpoint, and advances so that a merged delta stays small.
+//!
+//! Invariant: a checkpoint refers only to files of the latest completed one, which are retained until the next
+//! one completes. Changes captured for a checkpoint that did not complete are captured again. After a restart,
+//! a checkpoint builds on the restored one if that stores this subtask's state separately.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
 use super::manifest::{Manifest, StateEntry};
 use crate::channel::lock;
 use crate::element::CheckpointId;
 
-/// Maximum number of deltas before a full checkpoint is written. A restore has to read each of them.
+/// Maximum number of deltas in a checkpoint. A restore has to read each of them.
 const MAX_DELTAS: usize = 64;
+
+/// A full checkpoint is written if fewer deltas than this can be merged.
+const MIN_MERGED_DELTAS: usize = MAX_DELTAS / 4;
+
+/// Deltas that add up to more than this fraction (1/n) of the full checkpoint are not merged. The next full
+/// checkpoint then costs a small multiple of their size.
+const MERGED_BYTES_DIVISOR: u64 = 4;
+
+/// The first delta after the anchor becomes the anchor if it has this fraction (1/n) of the full checkpoint's
+/// size, so that it is not rewritten by each merge.
+const ANCHOR_BYTES_DIVISOR: u64 = 32;
 
 /// State smaller than this is always written in full, because an additional file costs as much.
 const MIN_INCREMENTAL_BYTES: u64 = 1 << 20;
@@ -100,9 +115,40 @@ struct WrittenEntries(Arc<Mutex<BTreeMap<CheckpointId, Vec<StateEntry>>>>);
 #[derive(Debug, Default)]
 pub struct IncrementTracker {
     written: WrittenEntries,
-    /// The last turn that each checkpoint includes.
-    ends: BTreeMap<CheckpointId, u32>,
+    started: BTreeMap<CheckpointId, StartedCheckpoint>,
     turn: u32,
+    /// The latest [`DeltaScope::done`].
+    done: u32,
+}
+
+/// A checkpoint that a delta can build on.
+#[doc(hidden)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct DeltaBase {
+    /// The checkpoint.
+    pub checkpoint: CheckpointId,
+    /// The last turn that it includes.
+    pub last_turn: u32,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct StartedCheckpoint {
+    own: DeltaBase,
+    anchor: DeltaBase,
+}
+
+/// What a started checkpoint must contain, and what later ones may build on.
+#[doc(hidden)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct DeltaPlan {
+    /// The range of changes.
+    pub scope: DeltaScope,
+    /// The checkpoint that a delta builds on: `latest` or `anchor`.
+    pub base: CheckpointId,
+    /// The latest completed checkpoint. If it cannot be a base, its last turn is [`DeltaScope::done`].
+    pub latest: DeltaBase,
+    /// The earliest checkpoint that a later delta may build on.
+    pub anchor: CheckpointId,
 }
 
 /// The range of changes that a checkpoint must contain.
@@ -120,25 +166,58 @@ impl IncrementTracker {
         self.turn
     }
 
-    /// Starts a snapshot and a new turn. `builds_on` is the latest completed checkpoint, or 0.
+    /// Starts a snapshot and a new turn. `builds_on` is the latest completed checkpoint, or 0. A delta always
+    /// builds on that one.
     pub fn begin(&mut self, checkpoint: CheckpointId, builds_on: CheckpointId) -> DeltaScope {
-        let end = self.ends.get(&builds_on).copied();
-        let since = end.filter(|_| self.written.is_delta_cheaper(builds_on));
+        self.plan(checkpoint, builds_on, |_| false).scope
+    }
 
-        // Without a base all changes so far are `done`, so no later checkpoint can build on an earlier one.
-        let oldest = if end.is_some() { builds_on } else { checkpoint };
-        self.ends.retain(|earlier, _| *earlier >= oldest);
-        lock(&self.written.0).retain(|earlier, _| *earlier >= oldest);
+    /// Like [`IncrementTracker::begin`], for a store that can merge deltas. `can_build_on` returns whether the
+    /// store can afford to track its changes since an anchor. Otherwise the anchor advances.
+    #[doc(hidden)]
+    pub fn plan(
+        &mut self,
+        checkpoint: CheckpointId,
+        latest: CheckpointId,
+        can_build_on: impl FnOnce(DeltaBase) -> bool,
+    ) -> DeltaPlan {
+        let own = DeltaBase { checkpoint, last_turn: self.turn };
+        let mut written = lock(&self.written.0);
+        let (latest, anchor, base) = match self.started.get(&latest) {
+            Some(started) => {
+                let chain = ChainSizes::of(written.get(&latest).map_or(&[][..], Vec::as_slice));
+                let keeps_anchor = started.anchor.last_turn >= self.done
+                    && written.contains_key(&started.anchor.checkpoint)
+                    && chain.is_cheap_to_merge_after(started.anchor.checkpoint)
+                    && can_build_on(started.anchor);
+                let anchor = if keeps_anchor { started.anchor } else { started.own };
+                (started.own, anchor, chain.cheapest_base(started.own, anchor))
+            }
+            // All changes so far are `done`, so no later checkpoint can build on an earlier one.
+            None => (DeltaBase { checkpoint: latest, ..own }, own, None),
+        };
 
-        self.ends.insert(checkpoint, self.turn);
+        let oldest = if anchor == own { checkpoint } else { latest.checkpoint };
+        self.started.retain(|earlier, _| *earlier >= oldest);
+        written.retain(|earlier, _| *earlier >= oldest || *earlier == anchor.checkpoint);
+
+        let next_anchor = if base.is_some() { anchor } else { own };
+        self.started.insert(checkpoint, StartedCheckpoint { own, anchor: next_anchor });
         self.turn += 1;
-        DeltaScope { since, done: end.unwrap_or(self.turn - 1) }
+        self.done = anchor.last_turn;
+        DeltaPlan {
+            scope: DeltaScope { since: base.map(|base| base.last_turn), done: self.done },
+            base: base.unwrap_or(latest).checkpoint,
+            latest,
+            anchor: anchor.checkpoint,
+        }
     }
 
     /// Registers the restored checkpoint as a base for later deltas.
     pub fn restored(&mut self, from: CheckpointParts) {
+        let own = DeltaBase { checkpoint: from.checkpoint, last_turn: self.turn };
         lock(&self.written.0).insert(from.checkpoint, from.entries);
-        self.ends.insert(from.checkpoint, self.turn);
+        self.started.insert(from.checkpoint, StartedCheckpoint { own, anchor: own });
         self.turn += 1;
     }
 
@@ -155,21 +234,49 @@ impl IncrementTracker {
         base: Option<CheckpointId>,
         keys: Vec<(&'static str, Vec<usize>)>,
     ) -> IncrementHistory {
-        IncrementHistory { written: self.written.clone(), checkpoint, base, keys }
+        let inherited = base.map(|base| lock(&self.written.0).get(&base).cloned().unwrap_or_default());
+        IncrementHistory { written: self.written.clone(), checkpoint, inherited, keys }
     }
 }
 
-impl WrittenEntries {
-    /// Whether another delta on top of `checkpoint` is cheaper than a full snapshot.
-    fn is_delta_cheaper(&self, checkpoint: CheckpointId) -> bool {
-        let written = lock(&self.0);
-        let Some(entries) = written.get(&checkpoint) else { return false };
-        let bytes = |layers: bool| -> u64 {
-            entries.iter().filter(|entry| (entry.layer > 0) == layers).map(|entry| entry.length).sum()
-        };
-        let layers: BTreeSet<CheckpointId> =
-            entries.iter().map(|entry| entry.layer).filter(|layer| *layer > 0).collect();
-        layers.len() < MAX_DELTAS && bytes(false) >= MIN_INCREMENTAL_BYTES.max(bytes(true))
+/// The sizes of a full checkpoint and of the deltas on top of it.
+#[derive(Default)]
+struct ChainSizes {
+    full_bytes: u64,
+    delta_bytes: BTreeMap<CheckpointId, u64>,
+}
+
+impl ChainSizes {
+    fn of(entries: &[StateEntry]) -> Self {
+        let mut sizes = Self::default();
+        for entry in entries {
+            match entry.layer {
+                0 => sizes.full_bytes += entry.length,
+                layer => *sizes.delta_bytes.entry(layer).or_default() += entry.length,
+            }
+        }
+        sizes
+    }
+
+    fn deltas_after(&self, anchor: CheckpointId) -> impl Iterator<Item = u64> {
+        self.delta_bytes.range(anchor + 1..).map(|(_, bytes)| *bytes)
+    }
+
+    fn is_cheap_to_merge_after(&self, anchor: CheckpointId) -> bool {
+        let is_single = self.deltas_after(anchor).count() == 1;
+        let divisor = if is_single { ANCHOR_BYTES_DIVISOR } else { MERGED_BYTES_DIVISOR };
+        self.deltas_after(anchor).sum::<u64>() <= self.full_bytes / divisor
+    }
+
+    /// The base for the next checkpoint, or `None` if a full one is cheaper than a delta.
+    fn cheapest_base(&self, latest: DeltaBase, anchor: DeltaBase) -> Option<DeltaBase> {
+        if self.full_bytes < MIN_INCREMENTAL_BYTES.max(self.delta_bytes.values().sum()) {
+            None
+        } else if self.delta_bytes.len() < MAX_DELTAS {
+            Some(latest)
+        } else {
+            (self.deltas_after(anchor.checkpoint).count() >= MIN_MERGED_DELTAS).then_some(anchor)
+        }
     }
 }
 
@@ -178,7 +285,8 @@ impl WrittenEntries {
 pub struct IncrementHistory {
     written: WrittenEntries,
     checkpoint: CheckpointId,
-    base: Option<CheckpointId>,
+    /// The entries of the base. `None` for a full checkpoint.
+    inherited: Option<Vec<StateEntry>>,
     keys: Vec<(&'static str, Vec<usize>)>,
 }
 
@@ -186,17 +294,15 @@ impl IncrementHistory {
     /// Records the durable entries `own` that this checkpoint wrote. Returns the base's entries followed by
     /// them.
     pub fn complete(&self, mut own: Vec<StateEntry>) -> Vec<StateEntry> {
-        let mut written = lock(&self.written.0);
         for entry in &mut own {
             let keys = self.keys.iter().find(|(name, _)| *name == entry.name);
             entry.keys = keys.map(|(_, keys)| keys.clone()).unwrap_or_default();
-            entry.layer = if self.base.is_some() { self.checkpoint } else { 0 };
+            entry.layer = if self.inherited.is_some() { self.checkpoint } else { 0 };
         }
 
-        let base = self.base.and_then(|base| written.get(&base));
-        let mut all = base.cloned().unwrap_or_default();
+        let mut all = self.inherited.clone().unwrap_or_default();
         all.extend(own);
-        written.insert(self.checkpoint, all.clone());
+        lock(&self.written.0).insert(self.checkpoint, all.clone());
         all
     }
 }
@@ -337,6 +443,69 @@ mod tests {
             }
         }
         assert_eq!(simulate(100, 100, 0).1, 1, "small changes need no full checkpoint");
+    }
+
+    /// What a simulated store has written.
+    #[derive(Default)]
+    struct MergeTotals {
+        full_checkpoints: u64,
+        largest_delta: u64,
+    }
+
+    /// Takes checkpoints of a store in which each turn changes `turn_bytes`. One in `failure_period` fails,
+    /// and the store drops its anchor at one in `drop_period`. Checks that each chain has every turn once.
+    fn run_merges(turn_bytes: u64, failure_period: u64, drop_period: u64) -> MergeTotals {
+        let is_drawn = |checkpoint: u64, period| {
+            crate::key_group::hash_i64((checkpoint * period) as i64).is_multiple_of(period)
+        };
+        let mut increments = IncrementTracker::default();
+        let mut totals = MergeTotals::default();
+        let mut latest = (0, Vec::new());
+        let mut done = 0;
+        for checkpoint in 1..=1_500 {
+            let turn = u64::from(increments.turn());
+            let plan = increments.plan(checkpoint, latest.0, |_| !is_drawn(checkpoint, drop_period));
+            assert!(plan.scope.since.is_none_or(|since| since >= done && since >= plan.scope.done));
+            done = done.max(plan.scope.done);
+
+            // An entry has the turns from `offset` on, and `rows` of them.
+            let first = plan.scope.since.map_or(0, |since| u64::from(since) + 1);
+            let turns = turn + 1 - first;
+            let bytes = if first == 0 { 32 << 20 } else { turns * turn_bytes };
+            let own = StateEntry { offset: first, rows: Some(turns), ..entry(bytes) };
+            let history = increments.history(checkpoint, plan.scope.since.and(Some(plan.base)), Vec::new());
+            let entries = history.complete(vec![own]);
+
+            assert!(entries.len() <= MAX_DELTAS + 1);
+            assert!(latest.1.starts_with(&entries[..entries.len() - 1]), "the inherited files exist");
+            let next = |next: u64, entry: &StateEntry| (entry.offset == next).then_some(next + entry.rows?);
+            assert_eq!(entries.iter().try_fold(0, next), Some(turn + 1));
+
+            if first == 0 {
+                totals.full_checkpoints += 1;
+            } else {
+                totals.largest_delta = totals.largest_delta.max(bytes);
+            }
+            if checkpoint == 1 || !is_drawn(checkpoint, failure_period) {
+                latest = (checkpoint, entries);
+            }
+        }
+        totals
+    }
+
+    #[test]
+    fn small_deltas_are_merged_instead_of_rewriting_the_state() {
+        const NEVER: u64 = 1 << 40;
+        for failure_period in [2, 10, NEVER] {
+            for turn_bytes in [1, 2_000, 10_000] {
+                let totals = run_merges(turn_bytes, failure_period, NEVER);
+                assert_eq!(totals.full_checkpoints, 1, "{turn_bytes} bytes per turn");
+                assert!(totals.largest_delta < 3 << 20, "{} bytes", totals.largest_delta);
+            }
+            for (turn_bytes, drop_period) in [(100, 5), (100, 100), (100_000, NEVER), (1 << 20, NEVER)] {
+                assert!(run_merges(turn_bytes, failure_period, drop_period).largest_delta < 16 << 20);
+            }
+        }
     }
 
     #[test]

@@ -14,6 +14,10 @@ const PAGE_BLOCKS: usize = 64;
 /// Rows that were read are passed on once they total this many bytes.
 const READ_BUFFER_BYTES: usize = 32 << 10;
 
+/// While a run is in the page cache, only one read in this many checks that it still is. The others use a
+/// cheaper system call, which would block on a miss.
+const READS_PER_CACHE_CHECK: usize = 8;
+
 #[derive(Debug, Clone)]
 pub(super) struct LiveRun {
     pub(super) run: Arc<Run>,
@@ -25,12 +29,14 @@ pub(super) struct LiveRun {
     pub(super) number: u64,
     /// The block and position at which [`LiveRun::take_before`] resumes.
     first: (usize, u64),
+    /// Whether the last lookup found its blocks in the page cache.
+    is_cached: bool,
 }
 
 impl LiveRun {
     pub(super) fn new(run: Run, turn: u32, number: u64) -> Self {
         let gone = RowBitmap::new(run.rows());
-        Self { run: Arc::new(run), gone, turn, number, first: (0, 0) }
+        Self { run: Arc::new(run), gone, turn, number, first: (0, 0), is_cached: true }
     }
 
     /// The number of rows that are not removed.
@@ -45,20 +51,24 @@ impl LiveRun {
         buffer: &mut Vec<u8>,
         mut each: impl FnMut(u64, &[u8]),
     ) -> io::Result<()> {
-        let Self { run, gone, .. } = self;
+        let Self { run, gone, is_cached, .. } = self;
         let candidates = run.candidates(places);
-        let mut blocks = candidates.chunk_by(|one, other| one.1 == other.1);
-        let mut has_prefetched = false;
+        let mut blocks = candidates.chunk_by(|one, other| one.1 == other.1).enumerate();
+        let check_interval = if *is_cached { READS_PER_CACHE_CHECK } else { 1 };
+        *is_cached = true;
+
         let mut found = CandidateRows::default();
-        while let Some(places) = blocks.next() {
+        while let Some((read_count, places)) = blocks.next() {
             let at = places[0].1;
-            if has_prefetched || !run.read_cached(at, buffer)? {
+            if !*is_cached || !read_count.is_multiple_of(check_interval) {
+                run.read(at..at + 1, buffer)?;
+            } else if !run.read_cached(at, buffer)? {
                 // Prefetch the remaining blocks: concurrent reads take little longer than one.
-                if !std::mem::replace(&mut has_prefetched, true) {
-                    blocks.clone().for_each(|places| run.prefetch(places[0].1));
-                }
+                *is_cached = false;
+                blocks.clone().for_each(|(_, places)| run.prefetch(places[0].1));
                 run.read(at..at + 1, buffer)?;
             }
+
             let block = run.view(buffer, at, at);
             for (place, _) in places {
                 for row in block.of(*place) {
@@ -165,8 +175,13 @@ impl CandidateRows {
     }
 }
 
-/// Copies the first page of rows in `places` to `into`, in order, and advances the range past them.
-pub(super) fn page(runs: &[LiveRun], places: &mut Range<u64>, into: &mut RowBytes) -> io::Result<()> {
+/// Passes the first page of rows in `places` to `take`, in order and with their positions, and advances the
+/// range past them.
+pub(super) fn page(
+    runs: &[LiveRun],
+    places: &mut Range<u64>,
+    take: impl FnOnce(&[(u64, &[u8])]),
+) -> io::Result<()> {
     let firsts: Vec<usize> = runs.iter().map(|live| live.run.find(places.start).unwrap_or(0)).collect();
     let ends = runs.iter().zip(&firsts).filter_map(|(live, first)| live.run.place_of(first + PAGE_BLOCKS));
     let end = ends.fold(places.end, u64::min);
@@ -189,7 +204,7 @@ pub(super) fn page(runs: &[LiveRun], places: &mut Range<u64>, into: &mut RowByte
     }
 
     rows.sort_by_key(|(place, _)| *place);
-    rows.into_iter().for_each(|(_, row)| into.push(row));
+    take(&rows);
     places.start = end;
     Ok(())
 }

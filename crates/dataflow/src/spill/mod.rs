@@ -194,6 +194,12 @@ impl SpilledRows {
         self.runs.iter().map(LiveRun::rows).sum()
     }
 
+    /// The number of rows in the runs that were written after the turn `since`.
+    #[doc(hidden)]
+    pub fn rows_since(&self, since: u32) -> u64 {
+        self.runs.iter().filter(|live| live.turn > since).map(LiveRun::rows).sum()
+    }
+
     /// The memory in bytes of indexes, filters and bitmaps, including a pending merge and room for a
     /// [snapshot](Self::snapshot).
     pub fn bytes(&self) -> usize {
@@ -344,9 +350,9 @@ impl SpilledRows {
         Ok(until == end)
     }
 
-    /// Copies the first page of rows in `places` to `into`, in order, and advances the range past them.
-    fn page(&self, places: &mut Range<u64>, into: &mut RowBytes) -> OperatorResult<()> {
-        page(&self.runs, places, into).map_err(|error| self.failed(&error))
+    /// Passes the first page of rows in `places` to `take`, in order, and advances the range past them.
+    fn page(&self, places: &mut Range<u64>, take: impl FnOnce(&[(u64, &[u8])])) -> OperatorResult<()> {
+        page(&self.runs, places, take).map_err(|error| self.failed(&error))
     }
 
     /// Deletes the rows in a position range, which must receive no further rows.
@@ -597,9 +603,14 @@ impl Snapshot {
         self.runs.is_empty()
     }
 
-    /// Reads the next page of rows, like [`SpilledRows::page`].
-    fn page(&self, places: &mut Range<u64>, into: &mut RowBytes) -> OperatorResult<()> {
-        page(&self.runs, places, into).map_err(|error| failed(&self.directory, &error))
+    /// Reads the next page of rows, like [`SpilledRows::page`], from the runs that start with `first_run`.
+    fn page_from(
+        &self,
+        first_run: usize,
+        places: &mut Range<u64>,
+        take: impl FnOnce(&[(u64, &[u8])]),
+    ) -> OperatorResult<()> {
+        page(&self.runs[first_run..], places, take).map_err(|error| failed(&self.directory, &error))
     }
 
     /// Passes each row and its position to `each`, in position order.

@@ -5,14 +5,24 @@
 //! Invariants: an entry is either in memory or on disk. A key is wide for as long as it has spilled entries.
 //! Its entries are contiguous in each run, under a number that is never reused, so they can be read and
 //! dropped without touching those of other keys.
+//!
+//! - `chunks`: the entries that have changed since a checkpoint
 
+mod chunks;
+
+use std::hash::BuildHasher;
 use std::ops::Range;
 use std::path::Path;
+use std::sync::{Mutex, Weak};
 
 use foldhash::fast::RandomState;
 use hashbrown::HashMap;
 
-use super::{RowBytes, Snapshot, SpilledRows};
+use self::chunks::{Chunk, entry_of};
+#[doc(hidden)]
+pub use self::chunks::{ChunkBatch, ChunkId, ChunkPiece, ChunkSnapshot, SeriesDelta, SeriesVersion};
+use super::{RowBytes, Snapshot, SpillWriter, SpilledRows};
+use crate::channel::lock;
 use crate::error::{OperatorError, OperatorResult};
 use crate::renumbering::Renumbering;
 
@@ -20,8 +30,11 @@ use crate::renumbering::Renumbering;
 const HASH_BITS: u32 = 36;
 
 /// Number of entries that are encoded or returned at a time.
-const CHUNK_ENTRIES: usize = 1 << 16;
-const CHUNK_BYTES: usize = 8 << 20;
+const MAX_BATCH_ENTRIES: usize = 1 << 16;
+const MAX_BATCH_BYTES: usize = 8 << 20;
+
+/// Number of entries from which the average size of an entry is estimated.
+const SAMPLE_ENTRIES: usize = 64;
 
 /// The spill directory and the memory budget for a state holder's wide keys.
 #[derive(Debug, Clone, Copy)]
@@ -55,21 +68,76 @@ pub struct WideKeyStore {
     next: u64,
     /// The numbers of deleted keys whose entries are not yet removed from the runs.
     dropped: Vec<u64>,
+    /// The number of spills so far.
+    next_generation: u32,
+    /// Provides the random offset between the numbers of keys and the ids of their series.
+    seed: std::hash::RandomState,
 }
 
 /// The number under which one key's entries are spilled, and their count.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug)]
 struct SpilledEntries {
     number: u64,
     count: u64,
+    /// The versions that checkpoints have stored, which must learn of each removed entry.
+    versions: Mutex<Vec<Weak<SeriesVersion>>>,
 }
 
 fn place(number: u64, hash: u64) -> u64 {
-    number << HASH_BITS | hash & ((1 << HASH_BITS) - 1)
+    number << HASH_BITS | hash_of(hash)
+}
+
+/// The hash bits of a position.
+fn hash_of(place: u64) -> u64 {
+    place & ((1 << HASH_BITS) - 1)
 }
 
 fn places(number: u64) -> Range<u64> {
     place(number, 0)..place(number + 1, 0)
+}
+
+/// Appends the entries of a page to `into`.
+fn append_entries(page: &[(u64, &[u8])], into: &mut RowBytes) {
+    page.iter().for_each(|(_, row)| into.push(entry_of(row)));
+}
+
+/// Writes entries that are sorted by position as one generation.
+fn write_generation<T: Copy>(
+    placed: &[(u64, T)],
+    generation: u32,
+    mut encode: impl FnMut(&[T], &mut RowBytes) -> OperatorResult<()>,
+    out: &mut SpillWriter<'_>,
+) -> OperatorResult<()> {
+    let handles = |placed: &[(u64, T)]| placed.iter().map(|(_, handle)| *handle).collect::<Vec<_>>();
+    let mut encoded = RowBytes::default();
+    let sample = &placed[..placed.len().min(SAMPLE_ENTRIES)];
+    encode(&handles(sample), &mut encoded)?;
+    let entry_bytes = encoded.bytes() / sample.len().max(1);
+
+    let keys = placed.chunk_by(|one, other| one.0 >> HASH_BITS == other.0 >> HASH_BITS);
+    let mut headers = keys.flat_map(|entries| {
+        let hash_span = entries[entries.len() - 1].0 - entries[0].0;
+        std::iter::repeat_n(chunks::header(generation, entries.len(), hash_span, entry_bytes), entries.len())
+    });
+
+    let mut rest = placed;
+    let mut row = Vec::new();
+    while !rest.is_empty() {
+        let batch_len =
+            (MAX_BATCH_BYTES * encoded.len() / encoded.bytes().max(1)).clamp(1, MAX_BATCH_ENTRIES);
+        let (batch, others) = rest.split_at(batch_len.min(rest.len()));
+        encoded.clear();
+        encode(&handles(batch), &mut encoded)?;
+
+        for (((place, _), entry), header) in batch.iter().zip(encoded.iter()).zip(&mut headers) {
+            row.clear();
+            row.extend_from_slice(&header);
+            row.extend_from_slice(entry);
+            out.push(*place, &row)?;
+        }
+        rest = others;
+    }
+    Ok(())
 }
 
 /// The remaining entries that [`WideKeyStore::detach`] has detached from a key.
@@ -120,7 +188,7 @@ impl WideKeyStore {
     pub fn put<T: Copy>(
         &mut self,
         entries: Vec<(u32, u64, T)>,
-        mut encode: impl FnMut(&[T], &mut RowBytes) -> OperatorResult<()>,
+        encode: impl FnMut(&[T], &mut RowBytes) -> OperatorResult<()>,
     ) -> OperatorResult<()> {
         self.remove_dropped()?;
         let (spilled, memory) = self
@@ -131,39 +199,40 @@ impl WideKeyStore {
         let mut added: HashMap<u32, SpilledEntries, RandomState> = HashMap::default();
         let placed = entries.into_iter().map(|(key, hash, entry)| {
             let of_key = added.entry(key).or_insert_with(|| {
-                self.keys.get(&key).copied().unwrap_or_else(|| {
+                let number = self.keys.get(&key).map(|known| known.number).unwrap_or_else(|| {
                     self.next += 1;
-                    SpilledEntries { number: self.next, count: 0 }
-                })
+                    self.next
+                });
+                SpilledEntries { number, count: 0, versions: Mutex::default() }
             });
             of_key.count += 1;
             (place(of_key.number, hash), entry)
         });
         let mut placed: Vec<(u64, T)> = placed.collect();
-        if (self.next + 1) >> (u64::BITS - HASH_BITS) > 0 {
+        if (self.next + 1) >> (u64::BITS - HASH_BITS) > 0 || self.next_generation == u32::MAX {
             return Err(OperatorError::recoverable(
                 "the ids for spilled wide keys are exhausted until the task restarts",
             ));
         }
 
         placed.sort_unstable_by_key(|(place, _)| *place);
-        spilled.add(*memory, placed.len() as u64, 0, |out| {
-            // A small first chunk measures the entry size.
-            let mut rest = &placed[..];
-            let mut chunk_len = 64;
-            let mut bytes = RowBytes::default();
-            while !rest.is_empty() {
-                let (chunk, others) = rest.split_at(chunk_len.min(rest.len()));
-                bytes.clear();
-                encode(&chunk.iter().map(|(_, entry)| *entry).collect::<Vec<_>>(), &mut bytes)?;
-                chunk.iter().zip(bytes.iter()).try_for_each(|((place, _), entry)| out.push(*place, entry))?;
-                chunk_len = (CHUNK_BYTES * chunk.len() / bytes.bytes().max(1)).clamp(1, CHUNK_ENTRIES);
-                rest = others;
-            }
-            Ok(())
-        })?;
-        self.keys.extend(added);
+        let generation = self.next_generation;
+        if !placed.is_empty() {
+            let write = |out: &mut SpillWriter<'_>| write_generation(&placed, generation, encode, out);
+            spilled.add(*memory, placed.len() as u64, generation, write)?;
+        }
+
+        self.next_generation += 1;
+        for (key, entries) in added {
+            let count = entries.count;
+            self.keys.entry(key).and_modify(|known| known.count += count).or_insert(entries);
+        }
         Ok(())
+    }
+
+    /// The id under which checkpoints store the entries with this number.
+    fn series_id(&self, number: u64) -> u64 {
+        self.seed.hash_one(()).wrapping_add(number)
     }
 
     /// Removes and returns the entries with these keys and hashes, each with its key. A hash collision can
@@ -179,17 +248,29 @@ impl WideKeyStore {
         wanted.sort_unstable();
         wanted.dedup();
         let (places, keys): (Vec<u64>, Vec<u32>) = wanted.into_iter().unzip();
-        if let Some((spilled, _)) = self.disk.as_mut().filter(|_| !places.is_empty()) {
-            spilled.take_placed(&places, |place, entry| {
+        let mut chunks = Vec::new();
+        if let Some((spilled, _)) = &mut self.disk
+            && !places.is_empty()
+        {
+            spilled.take_placed(&places, |place, row| {
+                let (chunk, entry) = Chunk::parse(place, row);
                 owners.push(keys[places.partition_point(|known| *known < place)]);
+                chunks.push(chunk);
                 found.push(entry);
             })?;
         }
 
-        for key in &owners {
-            self.keys.entry(*key).and_replace_entry_with(|_, SpilledEntries { number, count }| {
-                (count > 1).then(|| SpilledEntries { number, count: count - 1 })
-            });
+        let mut last_chunk = None;
+        for (key, chunk) in owners.iter().zip(chunks) {
+            let Some(entries) = self.keys.get_mut(key) else { continue };
+            if last_chunk.replace((*key, chunk)) != Some((*key, chunk)) {
+                let versions = lock(&entries.versions);
+                versions.iter().filter_map(Weak::upgrade).for_each(|version| version.record_removal(chunk));
+            }
+            entries.count -= 1;
+            if entries.count == 0 {
+                self.keys.remove(key);
+            }
         }
         Ok((owners, found))
     }
@@ -201,11 +282,8 @@ impl WideKeyStore {
     pub fn read(&self, key: u32, mut each: impl FnMut(&[u8])) -> OperatorResult<()> {
         let (Some((spilled, _)), Some(entries)) = (&self.disk, self.keys.get(&key)) else { return Ok(()) };
         let mut rest = places(entries.number);
-        let mut page = RowBytes::default();
         while !rest.is_empty() {
-            page.clear();
-            spilled.page(&mut rest, &mut page)?;
-            page.iter().for_each(&mut each);
+            spilled.page(&mut rest, |page| page.iter().for_each(|(_, row)| each(entry_of(row))))?;
         }
         Ok(())
     }
@@ -228,7 +306,7 @@ impl WideKeyStore {
         let Some((spilled, _)) = &self.disk else { return Ok(None) };
         let mut page = RowBytes::default();
         while page.is_empty() && !rest.is_empty() {
-            spilled.page(rest, &mut page)?;
+            spilled.page(rest, |rows| append_entries(rows, &mut page))?;
         }
         if page.is_empty() {
             self.dropped.push((rest.end - 1) >> HASH_BITS);
@@ -286,7 +364,7 @@ pub struct WideSnapshot {
 }
 
 impl WideSnapshot {
-    /// Reads the entries in chunks, key by key. Each entry comes with its key's index in the snapshot
+    /// Reads the entries in batches, key by key. Each entry comes with its key's index in the snapshot
     /// request.
     ///
     /// # Errors
@@ -297,9 +375,9 @@ impl WideSnapshot {
         for (number, owner) in self.numbers {
             let mut rest = places(number);
             while !rest.is_empty() {
-                self.rows.page(&mut rest, &mut part)?;
+                self.rows.page_from(0, &mut rest, |rows| append_entries(rows, &mut part))?;
                 owners.resize(part.len(), owner);
-                if part.len() >= CHUNK_ENTRIES || part.bytes() >= CHUNK_BYTES {
+                if part.len() >= MAX_BATCH_ENTRIES || part.bytes() >= MAX_BATCH_BYTES {
                     each(&owners, &part)?;
                     owners.clear();
                     part.clear();
@@ -322,7 +400,8 @@ pub use self::WideKeyStore as Wide;
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeSet;
+    use std::collections::{BTreeMap, BTreeSet};
+    use std::sync::Arc;
 
     use super::*;
     use crate::key_group::hash_i64;
@@ -388,6 +467,65 @@ mod tests {
             Some(9_501),
             "the files know what is gone"
         );
+    }
+
+    /// The chunks that a chain of checkpoints holds for a key, and their version.
+    #[derive(Default, Clone)]
+    struct StoredKey {
+        chunks: BTreeMap<ChunkId, Vec<i64>>,
+        version: Option<Arc<SeriesVersion>>,
+    }
+
+    /// Applies the delta of key 0 to `base`. Also returns the number of entries in the delta.
+    fn checkpoint(wide: &WideKeyStore, base: &StoredKey) -> (StoredKey, usize) {
+        let (snapshot, deltas) = wide.deltas(&[0], |_| base.version.as_deref()).expect("the key is wide");
+        let mut chunks = base.chunks.clone();
+        for chunk in deltas[0].replaced_chunks() {
+            assert!(chunks.remove(&chunk).is_some(), "the base has the chunk");
+        }
+
+        let mut written = 0;
+        let add = |batch: ChunkBatch| {
+            written += batch.entries.len();
+            let mut values = batch.entries.iter().map(value);
+            for piece in &batch.pieces {
+                chunks.entry(piece.chunk).or_default().extend(values.by_ref().take(piece.len));
+            }
+            Ok(())
+        };
+        snapshot.read(&deltas, add).expect("readable");
+        (StoredKey { chunks, version: Some(Arc::clone(&deltas[0].version)) }, written)
+    }
+
+    #[test]
+    fn delta_on_any_retained_version_holds_only_new_and_shrunk_chunks() {
+        for hash in [hash_i64, i64::cast_unsigned] {
+            let mut wide = wide();
+            put(&mut wide, 0, 0..20_000, hash);
+            let mut bases = [(); 2].map(|()| checkpoint(&wide, &StoredKey::default()).0);
+            for round in 0..30 {
+                let end = 20_000 + (round + 1) * 300;
+                put(&mut wide, 0, end - 300..end, hash);
+                put(&mut wide, 1, end - 300..end, hash);
+                let reloaded = [hash_i64(round) % end as u64, end as u64 - 350];
+                wide.take(reloaded.map(|value| (0, hash(value as i64))).into_iter()).expect("readable");
+
+                // The second base is renewed only in every seventh round.
+                for (base, period) in bases.iter_mut().zip([1, 7]).filter(|(_, period)| round % period == 0) {
+                    let (next, written) = checkpoint(&wide, base);
+                    let mut stored: Vec<i64> = next.chunks.values().flatten().copied().collect();
+                    stored.sort_unstable();
+                    assert!(stored.iter().eq(&all(&wide, 0)), "round {round}");
+                    assert!(written <= 1_000 * period as usize, "{written} entries in round {round}");
+                    *base = next;
+                }
+            }
+
+            let version = bases[0].version.take().expect("there was a checkpoint");
+            assert!(version.is_live());
+            wide.forget(0);
+            assert!(!version.is_live());
+        }
     }
 
     #[test]

@@ -5,18 +5,18 @@
 
 use std::sync::Arc;
 
-use arrow::array::{ArrayRef, RecordBatch, UInt32Array};
+use arrow::array::{ArrayRef, UInt32Array};
 use arrow::compute::take;
 use arrow::datatypes::DataType as ArrowType;
 use arrow::row::{RowConverter, SortField};
 use streamkeeper_dataflow::spill::RowBytes;
 use streamkeeper_dataflow::spill::wide::{WideKeyBudget, WideKeyStore, WideSnapshot};
-use streamkeeper_dataflow::store::ChunkReader;
 use streamkeeper_dataflow::time::Timestamp;
 use streamkeeper_dataflow::{OperatorResult, interrupt};
 
 use super::distinct::GroupedDistinctValues;
-use super::{Aggregates, Layout};
+use super::{Aggregates, Call, Layout};
+use crate::keyed::{EntryRun, WideSource};
 
 /// The encoding of spilled entries.
 #[derive(Clone)]
@@ -82,37 +82,48 @@ impl SpilledValueFormat {
         Ok((args, entries.iter().flat_map(|entry| self.parts(entry).0).collect()))
     }
 
-    /// Reads the spilled values of `groups` in chunks. Each row of a chunk has an index into `groups`, and
-    /// the state of each call.
-    fn states(
-        &self,
-        wide: &WideKeyStore,
-        groups: &[u32],
-    ) -> Option<ChunkReader<(UInt32Array, Vec<ArrayRef>)>> {
-        let format = self.clone();
-        let snapshot = wide.snapshot(groups)?;
-        Some(Box::new(move |each| {
-            snapshot.read(|owners, entries| {
-                let (args, counts) = format.read(entries)?;
-                let group_runs = || owners.chunk_by(|one, other| one == other);
-                let ends = group_runs().scan(0, |end, values| {
-                    *end += values.len();
-                    Some(*end)
-                });
-                let times = entries.iter().map(|entry| format.write_time(entry));
-                let write_times = format.has_write_times.then(|| times.collect());
-                let grouped = GroupedDistinctValues {
-                    ends: ends.collect(),
-                    args,
-                    counts,
-                    write_times,
-                    calls: format.calls,
-                };
-                let states = (0..format.calls).map(|call| grouped.state(call));
-                let states = states.collect::<OperatorResult<Vec<_>>>()?.concat();
-                each((group_runs().map(|owners| owners[0]).collect(), states))
-            })
-        }))
+    /// Decodes entries to the state columns of each call, with one row per run.
+    fn states(&self, runs: &[EntryRun], entries: &RowBytes) -> OperatorResult<Vec<ArrayRef>> {
+        let (args, counts) = self.read(entries)?;
+        let ends = runs.iter().scan(0, |end, run| {
+            *end += run.len;
+            Some(*end)
+        });
+        let times = entries.iter().map(|entry| self.write_time(entry));
+        let write_times = self.has_write_times.then(|| times.collect());
+
+        let grouped =
+            GroupedDistinctValues { ends: ends.collect(), args, counts, write_times, calls: self.calls };
+        let states = (0..self.calls).map(|call| grouped.state(call));
+        Ok(states.collect::<OperatorResult<Vec<_>>>()?.concat())
+    }
+
+    /// Decodes the entries of `store` to state rows. `positions` has, for each call that these values belong
+    /// to, its index among those calls.
+    fn into_source<'a>(
+        self,
+        store: &'a WideKeyStore,
+        positions: impl Iterator<Item = (&'a Call, Option<usize>)>,
+        before: &[ArrayRef],
+        layout: &Layout,
+    ) -> WideSource<'a> {
+        let columns = |(call, position): (&Call, Option<usize>)| {
+            let width = call.state_columns + usize::from(self.has_write_times);
+            let first = before.len() + position? * width;
+            Some(first..first + width)
+        };
+        let found: Vec<_> = positions.map(columns).collect();
+
+        let before = before.to_vec();
+        let layout = layout.clone();
+        let decode = move |runs: &[EntryRun], entries: &RowBytes| {
+            let owners = UInt32Array::from_iter_values(runs.iter().map(|run| run.owner));
+            let columns = before.iter().map(|column| take(column, &owners, None));
+            let mut columns = columns.collect::<Result<Vec<_>, _>>()?;
+            columns.extend(self.states(runs, entries)?);
+            layout.adapt(&columns, &found)
+        };
+        WideSource { store, decode: Box::new(decode), has_row_per_entry: false }
     }
 }
 
@@ -140,50 +151,38 @@ impl Aggregates {
             .collect()
     }
 
-    /// Reads the spilled values of `groups` as additional state rows, in which all other functions are empty.
-    /// `before` has the layout's leading columns, with one row per group.
-    pub(crate) fn wide_rows(
+    /// The spilled values as additional state rows, in which all other functions are empty. `before` has the
+    /// layout's leading columns, with one row for each group that is read.
+    pub(crate) fn wide_sources(
         &self,
-        groups: &[u32],
         before: &[ArrayRef],
         layout: &Layout,
-    ) -> OperatorResult<Vec<ChunkReader<RecordBatch>>> {
-        let mut readers: Vec<ChunkReader<RecordBatch>> = Vec::new();
-        // `number` maps a call to its index among the calls that share these values, if it is one of them.
-        let mut add =
-            |wide: &WideKeyStore, format: SpilledValueFormat, number: &dyn Fn(usize) -> Option<usize>| {
-                let Some(parts) = format.states(wide, groups) else { return };
-                let columns = |(at, call): (usize, &super::Call)| {
-                    let width = call.state_columns + usize::from(format.has_write_times);
-                    let first = before.len() + number(at)? * width;
-                    Some(first..first + width)
-                };
-                let found: Vec<_> = self.calls.iter().enumerate().map(columns).collect();
-                let before = before.to_vec();
-                let layout = layout.clone();
-                readers.push(Box::new(move |each| {
-                    parts(&mut |(rows, states)| {
-                        let mut columns = before
-                            .iter()
-                            .map(|column| take(column, &rows, None))
-                            .collect::<Result<Vec<_>, _>>()?;
-                        columns.extend(states);
-                        each(layout.adapt(&columns, &found)?)
-                    })
-                }));
-            };
-
+    ) -> OperatorResult<Vec<WideSource<'_>>> {
+        let mut sources = Vec::new();
         for (at, distinct) in self.distinct.iter().enumerate() {
-            let number = |call: usize| {
-                self.calls[call].distinct.filter(|(set, _)| *set == at).map(|(_, number)| number)
-            };
-            add(&distinct.values.wide, distinct.values.format()?, &number);
+            if distinct.values.wide.is_empty() {
+                continue;
+            }
+            let position =
+                |call: &Call| call.distinct.filter(|(set, _)| *set == at).map(|(_, number)| number);
+            let positions = self.calls.iter().map(|call| (call, position(call)));
+            sources.push(distinct.values.format()?.into_source(
+                &distinct.values.wide,
+                positions,
+                before,
+                layout,
+            ));
         }
+
         for (at, call) in self.calls.iter().enumerate() {
-            if let Some((wide, format)) = call.accumulator.wide() {
-                add(wide, format, &|call| (call == at).then_some(0));
+            if let Some((store, format)) = call.accumulator.wide()
+                && !store.is_empty()
+            {
+                let positions =
+                    self.calls.iter().enumerate().map(|(other, call)| (call, (other == at).then_some(0)));
+                sources.push(format.into_source(store, positions, before, layout));
             }
         }
-        Ok(readers)
+        Ok(sources)
     }
 }

@@ -17,7 +17,7 @@ use arrow::datatypes::{DataType as ArrowType, Field as ArrowField, Int8Type, Int
 use streamkeeper_dataflow::operator::Output;
 use streamkeeper_dataflow::renumbering::Renumbering;
 use streamkeeper_dataflow::spill::wide::WideKeyBudget;
-use streamkeeper_dataflow::store::{ChunkReader, KeyedShare};
+use streamkeeper_dataflow::store::KeyedShare;
 use streamkeeper_dataflow::time::{Clock, Timestamp};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_types::row_kind::{DELETE, INSERT, UPDATE_AFTER, UPDATE_BEFORE};
@@ -32,7 +32,9 @@ use super::calc::changelog_schema;
 use super::deferred_errors::DeferredErrors;
 use super::group_rows::{GroupChange, GroupRows, GroupSlots};
 use super::join::{key_types, no_keys};
-use super::keyed::{DeferredColumns, KeyedLogic, KeyedOperator, KeyedStateDescriptor, LastAccess};
+use super::keyed::{
+    DeferredColumns, KeyedLogic, KeyedOperator, KeyedStateDescriptor, LastAccess, WideSource,
+};
 use super::keys::{GroupTable, key_columns};
 use crate::batch_size;
 use crate::spec::GroupAggregateSpec;
@@ -467,8 +469,8 @@ impl KeyedLogic for GroupAggregateState {
         self.aggregates.wide_groups()
     }
 
-    fn wide_rows(&self, _state: usize, ids: &[u32]) -> OperatorResult<Vec<ChunkReader<RecordBatch>>> {
-        self.aggregates.wide_rows(ids, &self.key_and_count_columns(ids)?, &self.layout()?)
+    fn wide_sources(&self, _state: usize, ids: &[u32]) -> OperatorResult<Vec<WideSource<'_>>> {
+        self.aggregates.wide_sources(&self.key_and_count_columns(ids)?, &self.layout()?)
     }
 
     fn add(&mut self, _state: usize, rows: RecordBatch) -> OperatorResult<()> {

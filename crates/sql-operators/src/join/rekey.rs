@@ -25,7 +25,7 @@ use super::output::any_null;
 use super::state::fingerprint;
 use crate::calc::failed;
 use crate::expr::ExprRef;
-use crate::keyed::{AppendedRows, DELETED_KEYS_STATE, EDITS_STATE, EditedKeys};
+use crate::keyed::{AppendedRows, DELETED_KEYS_STATE, EditedKeys};
 use crate::keys::{GroupTable, NO_GROUP, hash_columns, key_columns};
 use crate::spec::JoinSpec;
 use crate::write_times::{WRITE_TIME_COLUMN, untimed_fingerprint};
@@ -89,7 +89,7 @@ impl StoredKeys {
 
     /// The key columns of a stored state, if it has the rows of an input under other keys.
     fn other_keys(&self, state: &str, fingerprint: &str) -> Option<Vec<usize>> {
-        let side = &self.sides[STATES.iter().position(|name| *name == state)?];
+        let side = &self.sides[STATES.iter().position(|name| *name == EditedKeys::state_of(state))?];
         let fingerprint = untimed_fingerprint(fingerprint);
         if fingerprint == side.fingerprint {
             return None;
@@ -100,7 +100,8 @@ impl StoredKeys {
 
     /// Whether every subtask may need this part of a checkpoint, whatever its key groups are.
     pub fn is_needed_by_all(&self, entry: &StateEntry) -> bool {
-        [DELETED_KEYS_STATE, EDITS_STATE].contains(&entry.name.as_str())
+        entry.name == DELETED_KEYS_STATE
+            || EditedKeys::are_listed_in(&entry.name)
             || (entry.name == WATERMARK_STATE && entry.layer > 0)
             || self.other_keys(&entry.name, &entry.fingerprint).is_some()
     }

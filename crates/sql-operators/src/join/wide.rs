@@ -15,11 +15,11 @@ use streamkeeper_dataflow::spill::machine::{self, MemoryLimit};
 use streamkeeper_dataflow::spill::wide::{WideKeyBudget, WideKeyStore};
 use streamkeeper_dataflow::spill::{RETRY_INTERVAL, RowBytes, is_spill_failure};
 use streamkeeper_dataflow::sql_state::SqlState;
-use streamkeeper_dataflow::store::ChunkReader;
 use streamkeeper_dataflow::time::Timestamp;
 use streamkeeper_dataflow::{OperatorError, OperatorResult, interrupt, notice};
 
 use super::keyed_rows::KeyedRows;
+use crate::keyed::WideSource;
 use crate::write_times::stored_write_times;
 
 /// Rows that were reloaded as matches are spilled again when they occupy this fraction (1/n) of the memory.
@@ -183,15 +183,17 @@ impl WideRows {
         self.reloaded_bytes = 0;
     }
 
-    /// Captures the spilled rows of these keys for a checkpoint.
-    pub(super) fn captured(
-        &self,
-        side: &KeyedRows,
-        keys: &[u32],
-    ) -> OperatorResult<Option<ChunkReader<RecordBatch>>> {
-        let Some(snapshot) = self.spilled.snapshot(keys) else { return Ok(None) };
+    /// The spilled rows for a checkpoint, if there are any.
+    pub(super) fn source(&self, side: &KeyedRows) -> OperatorResult<Option<WideSource<'_>>> {
+        if self.spilled.is_empty() {
+            return Ok(None);
+        }
         let format = SpilledRowFormat::of(side)?;
-        Ok(Some(Box::new(move |each| snapshot.read(|_, rows| each(format.read(rows)?)))))
+        Ok(Some(WideSource {
+            store: &self.spilled,
+            decode: Box::new(move |_, rows| format.read(rows)),
+            has_row_per_entry: true,
+        }))
     }
 }
 

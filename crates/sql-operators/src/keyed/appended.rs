@@ -29,6 +29,9 @@ const MEMORY_DIVISOR: usize = 8;
 /// A checkpoint is full if its base and deltas would hold more than this multiple of the buffered rows.
 const MAX_CHAIN_FACTOR: usize = 2;
 
+/// While the log is within this fraction (1/n) of its limit, it retains the rows that a merged delta needs.
+const MERGEABLE_LOG_DIVISOR: usize = 4;
+
 /// The memory of an array apart from its values.
 const ARRAY_OVERHEAD_BYTES: usize = 128;
 
@@ -104,14 +107,15 @@ impl AppendedRows {
         }
 
         let is_enabled = !self.incremental.is_restricted;
-        let Some(in_progress) = self.incremental.begin(checkpoint, is_enabled) else { return };
+        let max_bytes = state_bytes.min(holder.memory().limit() / MEMORY_DIVISOR);
+        let has_room = self.bytes <= max_bytes / MERGEABLE_LOG_DIVISOR;
+        let Some(in_progress) = self.incremental.begin(checkpoint, is_enabled, |_| has_room) else { return };
         if in_progress.scope.since.is_none() {
             self.chain_bytes = state_bytes;
         }
         self.batches.retain(|batch| batch.turn > in_progress.scope.done);
         self.bytes = self.batches.iter().map(LoggedBatch::bytes).sum();
 
-        let max_bytes = state_bytes.min(holder.memory().limit() / MEMORY_DIVISOR);
         let budget = self.budget.insert(Budget { share: holder.beside(), max_bytes });
         budget.share.is_too_large(self.bytes);
     }

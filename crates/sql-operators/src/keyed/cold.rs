@@ -31,7 +31,7 @@ use streamkeeper_dataflow::notice;
 use streamkeeper_dataflow::renumbering::Renumbering;
 use streamkeeper_dataflow::spill::memory::{MemoryShare, StateMemory};
 use streamkeeper_dataflow::spill::wide::WideKeyBudget;
-use streamkeeper_dataflow::spill::{RowBytes, Snapshot, SpilledRows, is_among, place};
+use streamkeeper_dataflow::spill::{RowBytes, Snapshot, SpilledRows, place};
 use streamkeeper_dataflow::store::{CapturedState, ChunkReader, SpillDecoder, captured_spilled};
 use streamkeeper_dataflow::time::Timestamp;
 
@@ -127,6 +127,12 @@ struct ColdRow<'a> {
     data: &'a [u8],
 }
 
+/// The keys of the rows in a batch whose state is not in memory.
+struct MissingKeys {
+    keys: Vec<ArrayRef>,
+    spill_keys: Vec<u64>,
+}
+
 /// Rows of one state that were reloaded from disk.
 #[derive(Default)]
 struct ReloadedRows {
@@ -186,45 +192,53 @@ impl ColdState {
             return Ok(());
         }
 
-        let (missing, spill_keys) = self.find_missing(state, keys, rows)?;
-        if spill_keys.is_empty() {
+        let missing = self.find_missing(state, keys, rows)?;
+        if missing.spill_keys.is_empty() {
             return Ok(());
         }
 
+        let mut wanted = missing.spill_keys.clone();
+        wanted.sort_unstable();
+        wanted.dedup();
         let found =
-            self.reload_with(state, states, access, |spilled, each| spilled.take_latest(&spill_keys, each))?;
+            self.reload_with(state, states, access, |spilled, each| spilled.take_latest(&wanted, each))?;
         if found.is_empty() {
             return Ok(());
         }
 
         // After a hash collision, the reloaded rows can belong to other keys. Search the older runs for the
         // keys that are still missing.
-        let keys = keys.iter().map(|key| take(key, &missing, None)).collect::<Result<Vec<_>, _>>()?;
-        let mut collisions = self.find_missing(state, &keys, missing.len())?.1;
-        let mut is_found = is_among(&found);
-        collisions.retain(|spill_key| is_found(*spill_key));
+        let mut ids = Vec::new();
+        state.table().lookup(&missing.keys, missing.spill_keys.len(), &mut ids)?;
+        let is_missing = BooleanBuffer::collect_bool(ids.len(), |row| ids[row] == NO_GROUP);
+        let mut collisions: Vec<u64> = is_missing.set_indices().map(|row| missing.spill_keys[row]).collect();
+        collisions.retain(|spill_key| found.binary_search(spill_key).is_ok());
+        if collisions.is_empty() {
+            return Ok(());
+        }
+
+        collisions.sort_unstable();
+        collisions.dedup();
         self.reload_with(state, states, access, |spilled, each| spilled.take(&collisions, each))
     }
 
-    /// Returns the indices of the rows whose keys are not in memory, and their sorted, distinct spill keys.
+    /// Selects the rows whose keys are not in memory.
     fn find_missing(
         &self,
         state: &impl KeyedLogic,
         keys: &[ArrayRef],
         rows: usize,
-    ) -> OperatorResult<(UInt32Array, Vec<u64>)> {
+    ) -> OperatorResult<MissingKeys> {
         let mut ids = Vec::new();
-        let mut hashes = Vec::new();
         state.table().lookup(keys, rows, &mut ids)?;
-        hash_columns(keys, rows, &mut hashes)?;
-
         let is_missing = BooleanBuffer::collect_bool(rows, |row| ids[row] == NO_GROUP);
-        let missing: Vec<u32> = is_missing.set_indices().map(|row| row as u32).collect();
-        let mut spill_keys: Vec<u64> =
-            missing.iter().map(|row| place(hashes[*row as usize], self.max_parallelism)).collect();
-        spill_keys.sort_unstable();
-        spill_keys.dedup();
-        Ok((missing.into(), spill_keys))
+        let missing = UInt32Array::from(is_missing.set_indices().map(|row| row as u32).collect::<Vec<_>>());
+        let keys = keys.iter().map(|key| take(key, &missing, None)).collect::<Result<Vec<_>, _>>()?;
+
+        let mut spill_keys = Vec::new();
+        hash_columns(&keys, missing.len(), &mut spill_keys)?;
+        spill_keys.iter_mut().for_each(|hash| *hash = place(*hash, self.max_parallelism));
+        Ok(MissingKeys { keys, spill_keys })
     }
 
     /// Reloads some of the keys that have a timer due by `now`. Returns `false` once there are none left.
@@ -564,6 +578,11 @@ impl ColdState {
 
     fn capture(&self) -> SpillCapture {
         SpillCapture { format: self.format.clone(), now: self.expired_until }
+    }
+
+    /// The number of rows that [`ColdState::captured`] returns for this turn.
+    pub(super) fn row_count_since(&self, since: u32) -> u64 {
+        self.spilled.rows_since(since)
     }
 
     /// Returns the number of spilled rows, and the size of their files in bytes.

@@ -12,11 +12,12 @@
 //! ```
 //!
 //! Restoring checkpoint 3 reads checkpoint 1 and applies the delta, which results in a=2, c=1, d=1. A
-//! checkpoint is full instead when the state is small, or when the deltas have become too many or too large.
-//! A changed key with many entries is written as an [edit](super::edits).
+//! checkpoint is full instead when the state is small, or when the deltas have become too large. Many small
+//! deltas are merged into one, whose base is an earlier checkpoint, the *anchor*. A changed key with many entries
+//! is written as an [edit](super::edits).
 
 use streamkeeper_dataflow::checkpoint::increment::{
-    CheckpointParts, DeltaScope, IncrementHistory, IncrementTracker,
+    CheckpointParts, DeltaBase, DeltaPlan, DeltaScope, IncrementHistory, IncrementTracker,
 };
 use streamkeeper_dataflow::element::CheckpointId;
 
@@ -36,6 +37,10 @@ pub(super) struct CheckpointInProgress {
     pub(super) checkpoint: CheckpointId,
     pub(super) base: CheckpointId,
     pub(super) scope: DeltaScope,
+    /// The latest completed checkpoint.
+    pub(super) latest: DeltaBase,
+    /// The earliest checkpoint that a later delta may build on.
+    pub(super) anchor: CheckpointId,
 }
 
 impl IncrementalTracker {
@@ -55,18 +60,21 @@ impl IncrementalTracker {
     }
 
     /// Starts a checkpoint. Returns `None` if it is self-contained and cannot be the base of another.
+    /// `can_build_on` returns whether the operator can afford to track its changes since an anchor.
     pub(super) fn begin(
         &mut self,
         checkpoint: CheckpointId,
         is_incremental: bool,
+        can_build_on: impl FnOnce(DeltaBase) -> bool,
     ) -> Option<CheckpointInProgress> {
-        let base = self.builds_on.take()?;
+        let latest = self.builds_on.take()?;
         if !is_incremental {
             return None;
         }
 
-        let scope = self.increments.begin(checkpoint, base);
-        self.in_progress = Some(CheckpointInProgress { checkpoint, base, scope });
+        let DeltaPlan { scope, base, latest, anchor } =
+            self.increments.plan(checkpoint, latest, can_build_on);
+        self.in_progress = Some(CheckpointInProgress { checkpoint, base, scope, latest, anchor });
         self.in_progress
     }
 
@@ -93,7 +101,7 @@ impl IncrementalTracker {
     /// Ends the capture, and returns the history for the checkpoint's writer. `keys` lists each state's key
     /// columns.
     pub(super) fn history(&mut self, keys: Vec<(&'static str, Vec<usize>)>) -> Option<IncrementHistory> {
-        let CheckpointInProgress { checkpoint, base, scope } = self.in_progress.take()?;
+        let CheckpointInProgress { checkpoint, base, scope, .. } = self.in_progress.take()?;
         Some(self.increments.history(checkpoint, scope.since.and(Some(base)), keys))
     }
 }

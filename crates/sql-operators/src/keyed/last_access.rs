@@ -31,6 +31,8 @@ pub struct LastAccess {
     turns: Vec<u32>,
     /// Tombstones: a turn, and the columns of the keys that were deleted in it.
     tombstones: Vec<(u32, Vec<ArrayRef>)>,
+    /// The number of keys in `tombstones`.
+    tombstone_count: usize,
     /// The memory of the [images](super::edits) of large keys, measured at the last checkpoint.
     pub(super) image_bytes: usize,
 }
@@ -59,6 +61,7 @@ impl LastAccess {
             turn: 0,
             turns: Vec::new(),
             tombstones: Vec::new(),
+            tombstone_count: 0,
             image_bytes: 0,
         }
     }
@@ -119,7 +122,10 @@ impl LastAccess {
 
     /// Collects the table's deleted keys as tombstones. Call it before a rebuild or a checkpoint.
     pub(super) fn collect_tombstones(&mut self, table: &mut GroupTable) -> OperatorResult<()> {
-        self.tombstones.extend(table.take_tombstones()?.map(|keys| (self.turn, keys)));
+        if let Some(keys) = table.take_tombstones()? {
+            self.tombstone_count += key_count(&keys);
+            self.tombstones.push((self.turn, keys));
+        }
         Ok(())
     }
 
@@ -138,12 +144,14 @@ impl LastAccess {
     }
 
     pub(super) fn tombstone_count(&self) -> usize {
-        self.tombstones.iter().filter_map(|(_, keys)| keys.first()).map(|column| column.len()).sum()
+        self.tombstone_count
     }
 
     /// Drops the tombstones up to this turn, which no future checkpoint needs.
     pub(super) fn prune_tombstones(&mut self, turn: u32) {
-        self.tombstones.retain(|(deleted_in, _)| *deleted_in > turn);
+        for (_, keys) in self.tombstones.extract_if(.., |(deleted_in, _)| *deleted_in <= turn) {
+            self.tombstone_count -= key_count(&keys);
+        }
     }
 
     /// A key's metadata, for [`LastAccess::restore_metadata`].
@@ -202,6 +210,10 @@ impl LastAccess {
             update_by_id(&mut self.turns, ids, |index, _| metadata[index].turn);
         }
     }
+}
+
+fn key_count(keys: &[ArrayRef]) -> usize {
+    keys.first().map_or(0, |column| column.len())
 }
 
 /// Updates the value of each id. `change` receives the id's index in `ids`, and the old value.

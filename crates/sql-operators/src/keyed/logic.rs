@@ -15,8 +15,8 @@ use streamkeeper_dataflow::state::{RestoredState, StateKind};
 use streamkeeper_dataflow::store::{ChunkReader, KeyedShare};
 use streamkeeper_dataflow::time::{Clock, Timestamp};
 
-use super::LastAccess;
 use super::added_columns::AddedColumns;
+use super::{LastAccess, WideSource};
 use crate::aggregate::{Batches, Layout};
 use crate::deferred_errors::DeferredErrors;
 use crate::join::row_store::CapturedChunk;
@@ -252,8 +252,27 @@ pub trait KeyedLogic {
     /// # Errors
     /// When a key cannot be read.
     fn wide_rows(&self, state: usize, ids: &[u32]) -> OperatorResult<Vec<ChunkReader<RecordBatch>>> {
+        let sources = self.wide_sources(state, ids)?;
+        Ok(sources.into_iter().filter_map(|source| source.into_reader(ids)).collect())
+    }
+
+    /// The stores with the spilled entries of a state, and their decoders for these wide keys.
+    ///
+    /// # Errors
+    /// When a key cannot be read.
+    #[doc(hidden)]
+    fn wide_sources(&self, state: usize, ids: &[u32]) -> OperatorResult<Vec<WideSource<'_>>> {
         let _ = (state, ids);
         Ok(Vec::new())
+    }
+
+    /// The columns that identify these keys in a checkpoint: those that identify a pane, and the key columns.
+    ///
+    /// # Errors
+    /// When a key cannot be read.
+    #[doc(hidden)]
+    fn identity_columns(&self, ids: &[u32]) -> OperatorResult<Vec<ArrayRef>> {
+        self.table().key_columns(ids)
     }
 
     /// The time of a key's next event-time timer. A spilled key is reloaded when the watermark reaches it.

@@ -6,6 +6,7 @@
 //!
 //! - [`logic`]: the trait that an operator implements; [`operator`]: the operator that runs it
 //! - [`tiered`]: the memory and disk tiers; [`cold`]: spilling; [`spilled_timers`]: timers of spilled keys
+//! - [`wide_source`]: the spilled entries of keys that stay in memory
 //! - [`last_access`]: last access per key; [`incremental`]: incremental checkpoints; [`lazy_restore`]: lazy restore
 //! - [`edits`]: deltas within large keys; [`appended`]: deltas of operators that only buffer rows
 //! - [`restore`]: restoring within the memory budget; [`added_columns`]: restoring narrower rows
@@ -29,6 +30,7 @@ mod restore;
 mod spilled_timers;
 mod tiered;
 mod ttl;
+mod wide_source;
 
 pub(crate) use self::appended::AppendedRows;
 pub(crate) use self::cold::warn_about_spilling;
@@ -43,6 +45,9 @@ use self::operator::tombstone_fingerprint;
 pub(crate) use self::panes::{PaneId, Panes};
 pub(crate) use self::pending::{MAX_SPILLED_PENDING_ROWS, PendingRows};
 pub(crate) use self::tiered::TieredState;
+pub(crate) use self::wide_source::EntryRun;
+#[doc(hidden)]
+pub use self::wide_source::WideSource;
 
 /// Number of rows that are processed in one chunk.
 const CHUNK_ROWS: usize = 1 << 16;

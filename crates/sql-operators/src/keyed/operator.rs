@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use arrow::array::RecordBatch;
 use arrow::datatypes::{Field, Schema, SchemaRef};
 use streamkeeper_dataflow::OperatorResult;
-use streamkeeper_dataflow::checkpoint::increment::IncrementHistory;
+use streamkeeper_dataflow::checkpoint::increment::{DeltaBase, IncrementHistory};
 use streamkeeper_dataflow::checkpoint::manifest::StateEntry;
 use streamkeeper_dataflow::element::CheckpointId;
 use streamkeeper_dataflow::key_group::KeptKeyGroups;
@@ -18,7 +18,7 @@ use streamkeeper_dataflow::state::{RestoredState, SnapshotFn};
 use streamkeeper_dataflow::store::{CapturedState, KeyedShare, KeyedStore, captured_parts};
 use streamkeeper_dataflow::time::{MAX_WATERMARK, MIN_WATERMARK, Timestamp};
 
-use super::edits::{EDITS_STATE, EditFormat};
+use super::edits::{EDITS_STATE, EditFormat, EditedKeys};
 use super::incremental::IncrementalTracker;
 use super::lazy_restore::LazyRestore;
 use super::{DELETED_KEYS_STATE, KeyedLogic, KeyedStateDescriptor, LastAccess, TieredState, access_times};
@@ -99,11 +99,14 @@ impl<S: KeyedLogic> KeyedOperator<S> {
     /// Makes the restored checkpoint the base of the next one, if its state format and keys are unchanged.
     fn build_on(&mut self, restored: &RestoredState) {
         let is_unchanged = |entry: &StateEntry| {
-            if entry.name == EDITS_STATE {
+            if EditedKeys::are_listed_in(&entry.name) {
                 return !self.incremental.is_restricted;
             }
-            let descriptor = self.tiers.states.iter().find(|descriptor| descriptor.name == entry.name);
-            descriptor.is_none_or(|it| it.fingerprint == entry.fingerprint && it.keys == entry.keys)
+            let name = EditedKeys::state_of(&entry.name);
+            let is_chunked = name != entry.name;
+            let descriptor = self.tiers.states.iter().find(|descriptor| descriptor.name == name);
+            descriptor
+                .is_none_or(|it| it.fingerprint == entry.fingerprint && (is_chunked || it.keys == entry.keys))
         };
         // With a TTL the first checkpoint is full: the restored one may lack access times.
         if !self.is_incremental() || self.tiers.access.ttls.is_enabled() {
@@ -192,7 +195,7 @@ impl<S: KeyedLogic> KeyedStore for KeyedOperator<S> {
             let export = tiers.export(state_index, &self.incremental)?;
             all.push(EditFormat::new(&tiers.states, state_index, 0).captured(export));
         }
-        all.extend(tiers.rows_on_disk(since)?);
+        all.extend(tiers.rows_on_disk(&self.incremental)?);
         all.extend(access_times::capture(tiers, since)?);
 
         if let Some(since) = since {
@@ -357,7 +360,12 @@ impl<S: KeyedLogic> Operator<RecordBatch, RecordBatch> for KeyedOperator<S> {
         }
 
         let is_incremental = self.is_incremental();
-        let in_progress = self.incremental.begin(checkpoint, is_incremental);
+        let tiers = &self.tiers;
+        let can_build_on = |anchor: DeltaBase| {
+            tiers.is_cheap_to_build_on(anchor)
+                && (tiers.has_keys() || tiers.can_edit_only_key(anchor.checkpoint))
+        };
+        let in_progress = self.incremental.begin(checkpoint, is_incremental, can_build_on);
         if let Some(in_progress) = &in_progress {
             self.tiers.begin(in_progress)?;
         }

@@ -136,15 +136,11 @@ impl<S: KeyedLogic> Panes<S> {
         has_released_deltas: bool,
     ) -> OperatorResult<()> {
         let is_incremental = has_released_deltas || !self.incremental.is_restricted;
-        match self.incremental.begin(checkpoint, is_incremental) {
+        let can_build_on = |anchor| self.all.values().all(|pane| pane.is_cheap_to_build_on(anchor));
+        match self.incremental.begin(checkpoint, is_incremental, can_build_on) {
             Some(in_progress) => self.all.values_mut().try_for_each(|pane| pane.begin(&in_progress)),
             None => Ok(()),
         }
-    }
-
-    /// The checkpoint in progress contains the changes after this turn. `None`: it is a full checkpoint.
-    fn since(&self) -> Option<u32> {
-        self.incremental.since()
     }
 
     /// Captures the in-memory rows for the checkpoint in progress. A row starts with its [`PaneId`].
@@ -158,18 +154,18 @@ impl<S: KeyedLogic> Panes<S> {
     }
 
     /// Captures the spilled rows for the checkpoint in progress. Panes have one state, and no TTL.
-    pub(crate) fn rows_on_disk(&self) -> OperatorResult<Vec<CapturedState>> {
+    pub(crate) fn rows_on_disk(&mut self) -> OperatorResult<Vec<CapturedState>> {
         let mut all = Vec::new();
         let mut small = Vec::new();
-        for pane in self.all.values() {
+        for pane in self.all.values_mut() {
             let is_small = pane.on_disk().1 < SMALL_SPILL_BYTES && pane.state.wide_keys().is_empty();
             match &pane.cold {
                 Some(cold) if is_small => {
                     if !cold.is_empty() {
-                        small.push(cold.rows_since(self.since()));
+                        small.push(cold.rows_since(self.incremental.since()));
                     }
                 }
-                _ => all.extend(pane.rows_on_disk(self.since())?),
+                _ => all.extend(pane.rows_on_disk(&self.incremental)?),
             }
         }
 

@@ -5,6 +5,7 @@
 
 use arrow::array::{ArrayRef, RecordBatch};
 use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_dataflow::checkpoint::increment::DeltaBase;
 use streamkeeper_dataflow::key_group::KeptKeyGroups;
 use streamkeeper_dataflow::operator::{OperatorContext, Output};
 use streamkeeper_dataflow::spill::memory::MemoryShare;
@@ -13,10 +14,16 @@ use streamkeeper_dataflow::time::Timestamp;
 
 use super::cold::{self, ColdState};
 use super::edits::KeyImages;
-use super::incremental::CheckpointInProgress;
+use super::incremental::{CheckpointInProgress, IncrementalTracker};
 use super::{KeyedLogic, KeyedStateDescriptor, LastAccess};
 use crate::join::row_store::CapturedChunk;
 use crate::keys::{HashKeys, NO_GROUP, key_columns};
+
+/// Maximum number of tombstones that are retained for a merged delta.
+const MAX_MERGED_TOMBSTONES: usize = 1 << 13;
+
+/// A merged delta may rewrite this fraction (1/n) of the spilled rows.
+const MERGED_SPILL_DIVISOR: u64 = 4;
 
 /// An operator's keyed state, in memory and on disk.
 pub(crate) struct TieredState<S> {
@@ -194,16 +201,23 @@ impl<S: KeyedLogic> TieredState<S> {
         self.state.renumber(&keys)
     }
 
+    /// Whether a delta that builds on `anchor` would be cheap. It has to include all files that were spilled or
+    /// merged since.
+    pub(super) fn is_cheap_to_build_on(&self, anchor: DeltaBase) -> bool {
+        let tombstones = self.access.tombstone_count() + self.state.table().tombstone_count();
+        let spilled_rows = self.cold.as_ref().map_or(0, |cold| cold.row_count_since(anchor.last_turn));
+        tombstones <= MAX_MERGED_TOMBSTONES && spilled_rows <= self.on_disk().0 / MERGED_SPILL_DIVISOR
+    }
+
     /// Starts a checkpoint that is a delta, or may become the base of one.
     pub(super) fn begin(&mut self, checkpoint: &CheckpointInProgress) -> OperatorResult<()> {
         self.access.image_bytes = self.images.bytes();
         self.images.begin(checkpoint);
 
-        let scope = checkpoint.scope;
         self.access.collect_tombstones(self.state.table_mut())?;
-        self.access.prune_tombstones(scope.done);
+        self.access.prune_tombstones(checkpoint.scope.done);
         if let Some(cold) = &mut self.cold {
-            cold.mark_checkpointed(Some(scope.done));
+            cold.mark_checkpointed(Some(checkpoint.latest.last_turn));
         }
         Ok(())
     }
@@ -265,11 +279,19 @@ impl<S: KeyedLogic> TieredState<S> {
         Ok(Some(captured(name, fingerprint.clone(), HashKeys::new(keys.clone()), rows)))
     }
 
-    /// Like [`TieredState::rows`], for the spilled rows of all states.
-    pub(crate) fn rows_on_disk(&self, since: Option<u32>) -> OperatorResult<Vec<CapturedState>> {
+    /// Captures the spilled rows of all states that belong into the checkpoint in progress.
+    pub(super) fn rows_on_disk(
+        &mut self,
+        incremental: &IncrementalTracker,
+    ) -> OperatorResult<Vec<CapturedState>> {
+        let since = incremental.since();
         let mut all = Vec::from_iter(self.cold.as_ref().and_then(|cold| cold.captured(&self.states, since)));
         let mut wide = cold::wide_keys(&self.state);
         wide.retain(|id| since.is_none_or(|since| self.access.is_accessed_after(since, *id)));
+        if let Some(checkpoint) = incremental.editing() {
+            all.extend(self.capture_chunks(&wide, &checkpoint)?);
+            return Ok(all);
+        }
         if wide.is_empty() {
             return Ok(all);
         }

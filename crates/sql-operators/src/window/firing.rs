@@ -19,7 +19,6 @@ use streamkeeper_dataflow::operator::{OperatorContext, Output};
 use streamkeeper_dataflow::renumbering::Renumbering;
 use streamkeeper_dataflow::spill::memory::vector_bytes;
 use streamkeeper_dataflow::spill::wide::WideKeyBudget;
-use streamkeeper_dataflow::store::ChunkReader;
 use streamkeeper_dataflow::time::{Clock, MIN_WATERMARK, SystemClock, Timestamp};
 use streamkeeper_types::row_kind::{DELETE, INSERT, UPDATE_AFTER, UPDATE_BEFORE};
 use streamkeeper_types::schema::{Field, TypeKind, to_arrow_schema};
@@ -31,7 +30,7 @@ use crate::calc::changelog_schema;
 use crate::group_aggregate::GroupAggregateState;
 use crate::join::row_store::{NO_ROW, RowStore};
 use crate::join::{fingerprint, millis};
-use crate::keyed::{KeyedLogic, KeyedOperator, KeyedStateDescriptor, LastAccess};
+use crate::keyed::{KeyedLogic, KeyedOperator, KeyedStateDescriptor, LastAccess, WideSource};
 use crate::keys::{GroupTable, NO_GROUP, key_columns};
 use crate::spec::Firing;
 use crate::spec::{GroupAggregateSpec, WindowAggregateSpec};
@@ -474,8 +473,8 @@ impl KeyedLogic for FiringState {
         self.aggregation.wide_keys()
     }
 
-    fn wide_rows(&self, state: usize, ids: &[u32]) -> OperatorResult<Vec<ChunkReader<RecordBatch>>> {
-        if state == GROUPS { self.aggregation.wide_rows(state, ids) } else { Ok(Vec::new()) }
+    fn wide_sources(&self, state: usize, ids: &[u32]) -> OperatorResult<Vec<WideSource<'_>>> {
+        if state == GROUPS { self.aggregation.wide_sources(state, ids) } else { Ok(Vec::new()) }
     }
 
     fn due(&self, id: u32) -> Timestamp {

@@ -9,14 +9,13 @@ use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::operator::Output;
 use streamkeeper_dataflow::renumbering::Renumbering;
 use streamkeeper_dataflow::spill::wide::WideKeyBudget;
-use streamkeeper_dataflow::store::ChunkReader;
 use streamkeeper_types::schema::{Field, TypeKind, to_arrow_schema};
 
 use super::assign::LocalClock;
 use crate::aggregate::{Aggregates, Layout, SliceState, SlidingAggregates};
 use crate::integer_columns::narrow;
 use crate::join::no_keys;
-use crate::keyed::{KeyedLogic, KeyedStateDescriptor, LastAccess, PaneId};
+use crate::keyed::{KeyedLogic, KeyedStateDescriptor, LastAccess, PaneId, WideSource};
 use crate::keys::{GroupTable, key_columns};
 use crate::spec::{AggregateCall, WindowAggregateSpec, WindowProperty};
 
@@ -280,8 +279,12 @@ impl KeyedLogic for Pane {
         self.aggregates.wide_groups()
     }
 
-    fn wide_rows(&self, _state: usize, ids: &[u32]) -> OperatorResult<Vec<ChunkReader<RecordBatch>>> {
-        self.aggregates.wide_rows(ids, &self.prefix_columns(ids)?, &self.config.layout)
+    fn wide_sources(&self, _state: usize, ids: &[u32]) -> OperatorResult<Vec<WideSource<'_>>> {
+        self.aggregates.wide_sources(&self.prefix_columns(ids)?, &self.config.layout)
+    }
+
+    fn identity_columns(&self, ids: &[u32]) -> OperatorResult<Vec<ArrayRef>> {
+        self.prefix_columns(ids)
     }
 
     fn add(&mut self, _state: usize, rows: RecordBatch) -> OperatorResult<()> {

@@ -137,7 +137,8 @@ fn aggregate(breaks_at: Option<u64>) {
             let [expected, actual] = both.push(0, &batch(&input, true, &lines(&changes)).unwrap());
             assert_eq!(actual, expected, "by {keys:?}, round {round}");
             match round % 25 {
-                10 => drop(both.tasks[1].checkpoint(true).unwrap()),
+                10 | 15 | 22 => drop(both.tasks[1].checkpoint(true).unwrap()),
+                18 => drop(both.tasks[1].checkpoint(false).unwrap()),
                 24 => both.restart(),
                 _ => {}
             }
@@ -194,8 +195,11 @@ fn join(breaks_at: Option<u64>) {
             // With updating input, the order of matches is unspecified.
             let [expected, actual] = actual.map(|rows| if changelog { sorted(rows) } else { rows });
             assert_eq!(actual, expected, "{kind:?}, round {round}");
-            if round % 20 == 17 {
-                both.restart();
+            match round % 20 {
+                11 | 15 | 16 => drop(both.tasks[1].checkpoint(true).unwrap()),
+                13 => drop(both.tasks[1].checkpoint(false).unwrap()),
+                17 => both.restart(),
+                _ => {}
             }
         }
         if breaks_at.is_none() {

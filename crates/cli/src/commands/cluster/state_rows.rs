@@ -17,7 +17,7 @@ use streamkeeper_dataflow::checkpoint::manifest::{Manifest, StateEntry};
 use streamkeeper_dataflow::checkpoint::storage::CheckpointStorage;
 use streamkeeper_dataflow::state::{Frame, RestoredState, StateKind, StateSegment};
 use streamkeeper_formats::encode::{RowEncoder, TextForm, columns_of};
-use streamkeeper_sql::operators::keyed::{EDITS_STATE, EditedKeys};
+use streamkeeper_sql::operators::keyed::EditedKeys;
 
 use crate::Failure;
 use crate::output::print_verbatim;
@@ -56,7 +56,7 @@ pub(super) fn print_rows(
     let entries: Vec<&StateEntry> = manifest.states.iter().filter(belongs_to_operator).collect();
     // A key's rows in a later delta replace its earlier rows.
     let layers: BTreeSet<u64> = entries.iter().map(|entry| entry.layer).collect();
-    let has_edits = entries.iter().any(|entry| entry.name == EDITS_STATE);
+    let has_edits = entries.iter().any(|entry| EditedKeys::are_listed_in(&entry.name));
     let is_appended = !has_edits && entries.iter().all(|entry| entry.keys.is_empty());
     if (name == WINDOW_STATE || is_appended) && layers.len() > 1 {
         eprintln!(
@@ -180,7 +180,12 @@ fn states_with_rows<'a>(
     let mut seen = BTreeSet::new();
     let mut operators = OperatorStates::new();
     for first in manifest.states.iter().filter(|candidate| candidate.kind == StateKind::Keyed) {
-        if first.name == EDITS_STATE || !seen.insert((&first.uid, &first.name)) {
+        if EditedKeys::are_listed_in(&first.name) || !seen.insert((&first.uid, &first.name)) {
+            continue;
+        }
+        let name = EditedKeys::state_of(&first.name);
+        if name != first.name {
+            operators.entry(&first.uid).or_default().insert(name);
             continue;
         }
         for part in storage.parts(manifest, |entry| std::ptr::eq(entry, first)) {

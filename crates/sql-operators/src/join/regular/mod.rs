@@ -31,7 +31,6 @@ use streamkeeper_dataflow::read_ahead::from_here;
 use streamkeeper_dataflow::renumbering::Renumbering;
 use streamkeeper_dataflow::spill::memory::vector_bytes;
 use streamkeeper_dataflow::spill::wide::{WideKeyBudget, is_good_part};
-use streamkeeper_dataflow::store::ChunkReader;
 use streamkeeper_dataflow::time::{Clock, Timestamp};
 use streamkeeper_dataflow::{OperatorResult, interrupt};
 use streamkeeper_types::row_kind::INSERT;
@@ -49,7 +48,7 @@ use super::wide::WideRows;
 use crate::calc::{changelog_schema, missing_row_kind};
 use crate::change_buffer::{is_retraction, split_kinds};
 use crate::deferred_errors::DeferredErrors;
-use crate::keyed::{KeyedLogic, KeyedOperator, KeyedStateDescriptor, LastAccess};
+use crate::keyed::{KeyedLogic, KeyedOperator, KeyedStateDescriptor, LastAccess, WideSource};
 use crate::keys::{GroupTable, NO_GROUP, key_columns};
 use crate::spec::{JoinKind, RegularJoinSpec};
 
@@ -511,8 +510,8 @@ impl KeyedLogic for RegularJoinState {
         self.wide.iter().flat_map(|wide| wide.spilled.keys()).collect()
     }
 
-    fn wide_rows(&self, state: usize, ids: &[u32]) -> OperatorResult<Vec<ChunkReader<RecordBatch>>> {
-        Ok(Vec::from_iter(self.wide[state].captured(&self.sides[state], ids)?))
+    fn wide_sources(&self, state: usize, _ids: &[u32]) -> OperatorResult<Vec<WideSource<'_>>> {
+        Ok(Vec::from_iter(self.wide[state].source(&self.sides[state])?))
     }
 
     fn add(&mut self, state: usize, rows: RecordBatch) -> OperatorResult<()> {

@@ -3,8 +3,9 @@
 //! Each checkpoint has its own set of images, which it derives from that of its base. A failed checkpoint thus
 //! needs no cleanup. Keys are identified by value, so ids may change in between.
 //!
-//! Invariant: an image describes all rows of its key and state in that checkpoint. A key therefore loses its
-//! images when it is spilled, wholly or in part, because its rows are then written from spill files.
+//! Invariant: an image describes all rows of its key and state in that checkpoint, apart from spilled
+//! [chunks](super::chunks). A key therefore loses its images when it is spilled as a whole, because its rows are
+//! then written from spill files.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -18,6 +19,7 @@ use streamkeeper_dataflow::store::ChunkReader;
 
 use super::pages::Pages;
 use super::sequences::EntryCounter;
+use super::series::SeriesVersions;
 use super::write::{ExportedChunk, LargeKey, StateExport};
 use crate::keyed::incremental::{CheckpointInProgress, IncrementalTracker};
 use crate::keyed::{KeyedLogic, TieredState, cold, rows_of};
@@ -30,7 +32,7 @@ const MIN_LARGE_KEY_ENTRIES: usize = 64;
 /// captured without a copy, and each large key is written whole once more.
 const LARGE_KEY_ROWS_DIVISOR: usize = 8;
 
-/// Besides those of the base, the images of this many unconfirmed checkpoints are retained.
+/// Besides those of the possible bases, the images of this many unconfirmed checkpoints are retained.
 const MAX_PENDING_CHECKPOINTS: usize = 2;
 
 /// The pages of each sequence of a key. The checkpoint's writer sets them.
@@ -50,50 +52,69 @@ struct StateImages {
 }
 
 impl StateImages {
-    /// The keys that are in the table and not among the sorted `wide_keys`, by their current ids.
-    fn by_id(&self, table: &GroupTable, wide_keys: &[u32]) -> OperatorResult<HashMap<u32, ImagedKey>> {
+    /// The keys that are in the table, by their current ids.
+    fn by_id(&self, table: &GroupTable) -> OperatorResult<HashMap<u32, ImagedKey>> {
         let mut ids = Vec::new();
         if !self.keys.is_empty() {
             table.lookup(&self.key_columns, self.keys.len(), &mut ids)?;
         }
         let keys = ids.into_iter().zip(self.keys.iter().cloned());
-        Ok(keys.filter(|(id, _)| *id != NO_GROUP && wide_keys.binary_search(id).is_err()).collect())
+        Ok(keys.filter(|(id, _)| *id != NO_GROUP).collect())
     }
 }
 
-/// The images of an operator or a pane, by checkpoint and by state.
+/// What later deltas need to know about one checkpoint.
 #[derive(Default)]
-pub(in crate::keyed) struct KeyImages(BTreeMap<CheckpointId, BTreeMap<usize, StateImages>>);
+struct CheckpointImages {
+    states: BTreeMap<usize, StateImages>,
+    series: SeriesVersions,
+}
+
+/// The images of an operator or a pane, by checkpoint.
+#[derive(Default)]
+pub(in crate::keyed) struct KeyImages(BTreeMap<CheckpointId, CheckpointImages>);
 
 impl KeyImages {
     /// Starts a checkpoint, and drops the images that no later one can build on.
     pub(in crate::keyed) fn begin(&mut self, checkpoint: &CheckpointInProgress) {
-        let pending = self.0.range(checkpoint.base + 1..).rev().map(|(id, _)| *id);
+        let bases = [checkpoint.latest.checkpoint, checkpoint.anchor];
+        let pending = self.0.range(checkpoint.latest.checkpoint + 1..).rev().map(|(id, _)| *id);
         let pending: Vec<CheckpointId> = pending.take(MAX_PENDING_CHECKPOINTS).collect();
-        self.0.retain(|id, _| *id == checkpoint.base || pending.contains(id));
-        self.0.insert(checkpoint.checkpoint, BTreeMap::new());
+        self.0.retain(|id, _| bases.contains(id) || pending.contains(id));
+        self.0.insert(checkpoint.checkpoint, CheckpointImages::default());
+    }
+
+    pub(super) fn series_of(&self, checkpoint: CheckpointId) -> SeriesVersions {
+        self.0.get(&checkpoint).map(|images| images.series.clone()).unwrap_or_default()
+    }
+
+    pub(super) fn set_series(&mut self, checkpoint: CheckpointId, series: SeriesVersions) {
+        self.0.entry(checkpoint).or_default().series = series;
     }
 
     /// The largest sum of `measure` over the keys of one checkpoint.
     fn max_sum(&self, measure: impl Fn(&ImagedKey) -> usize) -> usize {
-        let sum = |states: &BTreeMap<usize, StateImages>| {
-            states.values().flat_map(|state| &state.keys).map(&measure).sum::<usize>()
+        let sum = |images: &CheckpointImages| {
+            images.states.values().flat_map(|state| &state.keys).map(&measure).sum::<usize>()
         };
         self.0.values().map(sum).max().unwrap_or(0)
     }
 
     /// The approximate memory of all images. Unchanged keys share theirs between checkpoints.
     pub(in crate::keyed) fn bytes(&self) -> usize {
-        self.0.len() * self.max_sum(|key| key.image.get().into_iter().flatten().map(Pages::bytes).sum())
+        let page_bytes = self.max_sum(|key| key.image.get().into_iter().flatten().map(Pages::bytes).sum());
+        let versions = self.0.values().flat_map(|images| images.series.values());
+        self.0.len() * page_bytes + versions.map(|version| version.bytes()).sum::<usize>()
     }
 }
 
 impl<S: KeyedLogic> TieredState<S> {
-    /// Whether the only key of a state without key columns would be written as an edit of `base`.
+    /// Whether the only key of a state without key columns would be written as an edit of `base`, or as a wide
+    /// key. Nothing else marks its earlier rows as replaced.
     pub(in crate::keyed) fn can_edit_only_key(&self, base: CheckpointId) -> bool {
-        let states = self.images.0.get(&base).into_iter().flat_map(BTreeMap::values);
+        let states = self.images.0.get(&base).into_iter().flat_map(|images| images.states.values());
         let has_image = states.flat_map(|state| &state.keys).any(|key| key.image.get().is_some());
-        has_image && !self.state.table().is_empty() && self.state.wide_keys().is_empty()
+        (has_image || !self.state.wide_keys().is_empty()) && !self.state.table().is_empty()
     }
 
     /// Whether a full checkpoint should take images, for which it must copy the rows.
@@ -140,12 +161,11 @@ impl<S: KeyedLogic> TieredState<S> {
         }
         self.check_room_to_export(ids.len())?;
 
-        let wide_keys = cold::wide_keys(&self.state);
-        let base = self.images.0.get(&checkpoint.base).and_then(|states| states.get(&state_index));
+        let base = self.images.0.get(&checkpoint.base).and_then(|images| images.states.get(&state_index));
         let mut previous = HashMap::default();
         let mut imaged = Vec::new();
         if let (Some(since), Some(base)) = (since, base) {
-            previous = base.by_id(self.state.table(), &wide_keys)?;
+            previous = base.by_id(self.state.table())?;
             imaged.extend(previous.extract_if(|id, _| !self.access.is_accessed_after(since, *id)));
         }
 
@@ -158,9 +178,6 @@ impl<S: KeyedLogic> TieredState<S> {
             let mut large_keys = Vec::new();
             for (owner, rows) in ranges {
                 let id = ids[owner];
-                if wide_keys.binary_search(&id).is_ok() {
-                    continue;
-                }
                 let image = Image::default();
                 if !rows.is_empty() {
                     imaged.push((id, ImagedKey { image: Arc::clone(&image), rows: rows.len() }));
@@ -176,7 +193,7 @@ impl<S: KeyedLogic> TieredState<S> {
 
         let (ids, keys): (Vec<u32>, Vec<ImagedKey>) = imaged.into_iter().unzip();
         let images = StateImages { key_columns: self.state.table().key_columns(&ids)?, keys };
-        self.images.0.entry(checkpoint.checkpoint).or_default().insert(state_index, images);
+        self.images.0.entry(checkpoint.checkpoint).or_default().states.insert(state_index, images);
         Ok(export)
     }
 }

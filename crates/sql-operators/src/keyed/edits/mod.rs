@@ -19,15 +19,18 @@
 //! - [`sequences`]: views a key's rows and collections as sequences of entries
 //! - [`pages`]: hashes a sequence, and compares two versions; [`script`]: the encoding of the result
 //! - [`images`]: the images of recent checkpoints; [`write`]: writes edits; [`read`]: applies them
+//! - [`chunks`]: the stored form of spilled entries, which have no image; [`series`]: writes them
 //!
 //! Invariants: applying an edit yields exactly the rows that the operator exported, in their order. An edit
 //! refers to the key's rows in the latest earlier delta that names the key, or else in the base.
 
+mod chunks;
 mod images;
 mod pages;
 mod read;
 mod script;
 mod sequences;
+mod series;
 mod write;
 
 use streamkeeper_dataflow::OperatorError;
@@ -40,6 +43,9 @@ pub(super) use self::write::{EditFormat, StateExport};
 /// key, the name of the edited state, the [`script`], and a list of inserted values for each column of each
 /// [sequence](sequences).
 pub const EDITS_STATE: &str = "key-edits";
+
+/// Rows are passed on, to the checkpoint storage or from it, in portions of about this size.
+const BATCH_BYTES: usize = 4 << 20;
 
 /// Starts the fingerprint of [`EDITS_STATE`]. The states follow, as in `left=0,1 right=2,0`.
 const FINGERPRINT_PREFIX: &str = "edits of ";

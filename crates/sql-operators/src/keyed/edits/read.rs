@@ -3,6 +3,8 @@
 //! This happens in the stored layout, before rows are migrated or rekeyed, and needs no operator. A version is
 //! a list of ranges of the stored batches, so entries are copied once however many edits there are.
 //!
+//! A key with spilled [chunks](super::chunks) counts as edited too.
+//!
 //! Invariant: a reader takes the rows of an edited key from here, and skips it in the base and all deltas.
 
 use std::collections::BTreeMap;
@@ -15,17 +17,18 @@ use streamkeeper_dataflow::batch::{Batch, Rows};
 use streamkeeper_dataflow::state::{RestoredState, StateKind, StateWriter};
 use streamkeeper_dataflow::{OperatorResult, interrupt};
 
+use super::chunks::{CHUNKS_SUFFIX, LiveChunks, WIDE_KEYS_STATE};
 use super::script::{Script, Step};
 use super::sequences::{self, Sequence};
-use super::{EDITS_STATE, EditedState, corrupt, parse_fingerprint};
+use super::{BATCH_BYTES, EDITS_STATE, EditedState, corrupt, parse_fingerprint};
 use crate::keyed::DELETED_KEYS_STATE;
 use crate::keyed::restore::key_group_slices;
 use crate::keys::{GroupTable, NO_GROUP, key_columns};
 
-/// The current rows of a key are passed on in batches of about this size.
-const BATCH_BYTES: usize = 4 << 20;
+/// The states whose rows start with the columns that identify an edited key.
+const KEY_STATES: [&str; 2] = [EDITS_STATE, WIDE_KEYS_STATE];
 
-/// The keys that have an edit in any delta of a checkpoint.
+/// The keys that have an edit or spilled chunks in any part of a checkpoint.
 #[doc(hidden)]
 #[derive(Default)]
 pub struct EditedKeys {
@@ -38,16 +41,27 @@ pub struct EditedKeys {
 type KeyVersion = BTreeMap<usize, Version>;
 
 impl EditedKeys {
-    /// Reads the keys of all edits.
+    /// Whether a stored state lists edited keys, instead of holding an operator's rows.
+    pub fn are_listed_in(state: &str) -> bool {
+        KEY_STATES.contains(&state)
+    }
+
+    /// The name of the state to which the rows of a stored state belong. It differs for spilled chunks.
+    pub fn state_of(stored: &str) -> &str {
+        stored.strip_suffix(CHUNKS_SUFFIX).unwrap_or(stored)
+    }
+
+    /// Reads the edited keys.
     ///
     /// # Errors
     /// When the checkpoint cannot be read, or is corrupt.
     pub fn find(restored: &RestoredState) -> OperatorResult<Self> {
         let mut found = Self::default();
-        for delta in restored.layers() {
-            let Some(written) = delta.written_as(EDITS_STATE, StateKind::Keyed) else { continue };
+        let layers = std::iter::once(restored).chain(restored.layers());
+        for (layer, name) in layers.flat_map(|layer| KEY_STATES.map(|name| (layer, name))) {
+            let Some(written) = layer.written_as(name, StateKind::Keyed) else { continue };
             found.states = parse_fingerprint(written).ok_or_else(|| corrupt("its fingerprint is unknown"))?;
-            for edits in stored_rows(delta, EDITS_STATE)? {
+            for edits in stored_rows(layer, name)? {
                 let edits = edits?;
                 let keys = key_columns(&edits, &found.edit_keys())?;
                 let types: Vec<_> = keys.iter().map(|key| key.data_type().clone()).collect();
@@ -74,7 +88,8 @@ impl EditedKeys {
     }
 
     /// Calls `each` with a slice of the key groups of `restored`, and with the current rows of the edited keys
-    /// in it. The size of a slice depends on the `memory` for state.
+    /// in it. The size of a slice depends on the `memory` for state. The rows of a slice may take several
+    /// calls, in which the spilled rows of a key precede its others.
     ///
     /// # Errors
     /// When the checkpoint cannot be read or is corrupt, or when `each` fails.
@@ -90,9 +105,14 @@ impl EditedKeys {
         for key_groups in key_group_slices(restored, memory) {
             let slice = restored.of(&key_groups);
             let keys = Self::find(&slice)?;
-            if keys.table.is_some() {
-                each(&slice, &keys.current_rows(&slice)?)?;
+            if keys.table.is_none() {
+                continue;
             }
+
+            let mut chunks = LiveChunks::default();
+            let rows = keys.current_rows(&slice, &mut chunks)?;
+            chunks.read(&slice, &keys.states, |spilled| each(&slice, spilled))?;
+            each(&slice, &rows)?;
         }
         Ok(())
     }
@@ -111,13 +131,25 @@ impl EditedKeys {
         Ok(ids)
     }
 
-    fn current_rows(&self, restored: &RestoredState) -> OperatorResult<RestoredState> {
+    /// Returns the rows of the edited keys, apart from their spilled ones, which it records in `chunks`.
+    fn current_rows(
+        &self,
+        restored: &RestoredState,
+        chunks: &mut LiveChunks,
+    ) -> OperatorResult<RestoredState> {
         let layers = || std::iter::once(restored).chain(restored.layers());
         let mut versions = BTreeMap::new();
-        for layer in layers() {
+        for (number, layer) in layers().enumerate() {
             let mut replaced = self.whole_versions(layer)?;
             self.apply_edits(layer, &versions, &mut replaced)?;
+            replaced.keys().for_each(|id| chunks.reset(*id));
             versions.extend(replaced);
+
+            let keys = self.edit_keys();
+            for rows in stored_rows(layer, WIDE_KEYS_STATE)? {
+                let rows = rows?;
+                chunks.list(number, &self.ids(&keys, &rows)?, &rows.columns()[keys.len()..])?;
+            }
         }
 
         let mut writer = StateWriter::new(EDITS_STATE);
@@ -137,12 +169,12 @@ impl EditedKeys {
         RestoredState::share(&writer.into_segments(), 0, 1, |_| true)
     }
 
-    /// The edited keys that the base or a delta lists as deleted or has rows of, with those rows.
+    /// The edited keys that the base or a delta lists as deleted or as wide, or has rows of, with those rows.
     fn whole_versions(&self, layer: &RestoredState) -> OperatorResult<BTreeMap<u32, KeyVersion>> {
         let mut versions = BTreeMap::<u32, KeyVersion>::new();
-        for keys in stored_rows(layer, DELETED_KEYS_STATE)? {
-            let deleted = self.ids(&self.edit_keys(), &keys?)?.into_iter().filter(|id| *id != NO_GROUP);
-            versions.extend(deleted.map(|id| (id, KeyVersion::new())));
+        for keys in stored_rows(layer, DELETED_KEYS_STATE)?.chain(stored_rows(layer, WIDE_KEYS_STATE)?) {
+            let listed = self.ids(&self.edit_keys(), &keys?)?.into_iter().filter(|id| *id != NO_GROUP);
+            versions.extend(listed.map(|id| (id, KeyVersion::new())));
         }
 
         for (state_index, state) in self.states.iter().enumerate() {

@@ -12,6 +12,7 @@ use arrow::datatypes::Field;
 use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::store::{CapturedState, RowSelection, captured_parts, captured_picked};
 
+use super::chunks::WIDE_KEYS_STATE;
 use super::images::Image;
 use super::pages::{Pager, Pages};
 use super::sequences::{self, Sequence};
@@ -118,15 +119,25 @@ impl EditFormat {
                 rows.extend(unedited_rows(chunk.rows, &edits));
             }
 
-            let edit_keys: Vec<usize> =
-                (self.identity.len() - self.keys.len()..self.identity.len()).collect();
+            let edit_keys = self.edit_keys();
             let edit_rows = coalesced(vec![in_memory(edit_rows)]);
             let states = [
                 captured_picked(self.name, self.fingerprint, HashKeys::new(self.keys), || Ok(rows)),
-                captured_parts(EDITS_STATE, self.edits_fingerprint, HashKeys::new(edit_keys), edit_rows),
+                captured_parts(EDITS_STATE, self.edits_fingerprint, edit_keys, edit_rows),
             ];
             states.into_iter().try_for_each(|write| write(writer, max_parallelism))
         })
+    }
+
+    /// Captures the rows of [`WIDE_KEYS_STATE`].
+    pub(super) fn captured_series_list(self, rows: RecordBatch) -> CapturedState {
+        let keys = self.edit_keys();
+        captured_parts(WIDE_KEYS_STATE, self.edits_fingerprint, keys, in_memory(vec![rows]))
+    }
+
+    /// The key columns in rows that start with the columns that identify a key.
+    fn edit_keys(&self) -> HashKeys {
+        HashKeys::new((self.identity.len() - self.keys.len()..self.identity.len()).collect::<Vec<_>>())
     }
 
     /// Takes the images of a chunk's large keys, and returns the edits that replace their rows.

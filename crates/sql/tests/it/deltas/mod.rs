@@ -4,6 +4,7 @@
 mod cases;
 mod input;
 
+use std::collections::BTreeSet;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::Duration;
@@ -150,13 +151,20 @@ fn bytes(state: &[StateSegment]) -> usize {
     state.iter().flat_map(|segment| &segment.frames).map(|(_, frame)| frame.len()).sum()
 }
 
-/// Returns the size of the first, full checkpoint, and the most bytes that a later checkpoint wrote after a
-/// few more rows.
-fn checkpoint_bytes(case: &Case) -> (usize, usize) {
+/// The sizes of a job's checkpoints.
+struct CheckpointSizes {
+    full: usize,
+    /// What each later checkpoint wrote after a few more rows, in ascending order.
+    deltas: Vec<usize>,
+}
+
+/// Returns `None` if the memory is limited, and the operator has no wide keys.
+fn checkpoint_sizes(case: &Case, memory: usize) -> Option<CheckpointSizes> {
     const ROWS: usize = 12_000;
     let retention = Retention { span_ms: ROWS as i64, ttl: Duration::ZERO };
     let mut input = Generator::new(case, retention, 2, 0);
     let mut job = Job::new(case, retention, false);
+    job.restart(&[], 1, memory);
     for step in 0..12 {
         let right_rows = if step == 0 && case.inputs == Inputs::Two { 4 } else { 0 };
         job.step(&input.batches([ROWS / 12, right_rows], 0), input.now);
@@ -174,20 +182,31 @@ fn checkpoint_bytes(case: &Case) -> (usize, usize) {
     job.output();
     let mut state = job.checkpoint(true);
     let full = bytes(&state);
-    let mut largest = 0;
+    let is_spilled = memory < usize::MAX;
+    if is_spilled && !has_wide_keys(&state) {
+        return None;
+    }
+
+    let mut deltas = Vec::new();
     let mut has_output = false;
-    for checkpoint in 2..6 {
-        job.step(&input.batches([4, 1], 50), input.now);
+    for checkpoint in 2..7 {
+        // A row for the other side of a wide join key reloads and rewrites all its matches.
+        job.step(&input.batches([4, usize::from(!is_spilled)], 50), input.now);
         has_output |= !job.output().is_empty();
         let next = job.checkpoint(true);
         let mut entries = next.iter().flat_map(|segment| &segment.read_from).flat_map(|parts| &parts.entries);
         let is_delta = entries.any(|entry| !entry.is_written_for(checkpoint));
         let inherited = if is_delta { bytes(&state) } else { 0 };
-        largest = largest.max(bytes(&next) - inherited);
+        deltas.push(bytes(&next) - inherited);
         state = next;
     }
     assert!(has_output || !case.fires_often, "no window has fired");
-    (full, largest)
+    deltas.sort_unstable();
+    Some(CheckpointSizes { full, deltas })
+}
+
+fn has_wide_keys(state: &[StateSegment]) -> bool {
+    state.iter().any(|segment| segment.name == "wide-keys")
 }
 
 #[test]
@@ -197,11 +216,33 @@ fn incremental_checkpoint_stays_small_after_few_changes_to_large_keys() {
     const MIN_STATE_BYTES: usize = 4 * MAX_DELTA_BYTES;
 
     for_each_case(|_, case| {
-        let (full, delta) = checkpoint_bytes(case);
+        let CheckpointSizes { full, deltas } = checkpoint_sizes(case, usize::MAX).unwrap();
+        let delta = deltas[deltas.len() - 1];
         println!("{:40} {full:>9} bytes in full, {delta:>9} after 5 changes", case.name);
         assert!(full >= MIN_STATE_BYTES, "the state has only {full} bytes");
         assert!(delta <= MAX_DELTA_BYTES, "{delta} of {full} bytes");
     });
+}
+
+#[test]
+fn checkpoint_bytes_follow_the_change_in_keys_with_spilled_entries() {
+    const MAX_DELTA_BYTES: usize = 25_000;
+
+    // The quick round takes a third of the operators.
+    let remainders: Vec<u64> = streamkeeper_test_rounds::seeds(1, 3).map(|seed| seed % 3).take(3).collect();
+    let mut wide_cases = 0;
+    for_each_case(|number, case| {
+        if !remainders.contains(&(number % 3)) {
+            return;
+        }
+        let Some(CheckpointSizes { full, deltas }) = checkpoint_sizes(case, 192 << 10) else { return };
+        println!("{:40} {full:>9} bytes in full, {deltas:?} after 4 changes", case.name);
+        wide_cases += 1;
+        assert!(full >= 4 * MAX_DELTA_BYTES, "the state has only {full} bytes");
+        // A delta is larger after a spill, and when it is the first to take an image of the rows in memory.
+        assert!(deltas[deltas.len() / 2] <= MAX_DELTA_BYTES, "{deltas:?} of {full} bytes");
+    });
+    assert!(wide_cases >= 4 * remainders.len(), "{wide_cases} operators had wide keys");
 }
 
 /// Compares a job that is checkpointed, restarted and rescaled with one that is not. Returns the restored
@@ -258,6 +299,65 @@ fn chains_of_deltas_restore_the_state_of_an_uninterrupted_run() {
         }
     });
     assert!(with_edits >= 20 * (seeds.end - seeds.start), "{with_edits} runs restored edits");
+}
+
+/// Takes so many checkpoints of a job that their deltas are merged, and then restores the last one. Returns
+/// whether that has a merged delta.
+fn run_with_merged_deltas(case: &Case, seed: u64) -> bool {
+    const RESTART_STEP: u64 = 80;
+    let mut random = Random(seed);
+    let retention = Retention { span_ms: 400, ttl: Duration::ZERO };
+    let mut input = Generator::new(case, retention, 4, seed);
+    let mut job = Job::new(case, retention, false);
+    let mut reference = Job::new(case, retention, false);
+    job.restart(&[], 1, [usize::MAX, 16 << 10][random.below(2) as usize]);
+
+    let mut layers = BTreeSet::new();
+    let mut is_merged = false;
+    for step in 0..=RESTART_STEP + 3 {
+        let rows = if step == 0 || step > RESTART_STEP { 400 } else { 1 + random.below(4) as usize };
+        let right_rows = usize::from(step > RESTART_STEP || random.below(8) == 0);
+        let batches = input.batches([rows, right_rows], if step == 0 { 0 } else { 30 });
+        for job in [&mut job, &mut reference] {
+            job.step(&batches, input.now);
+            if step == 1 && case.inputs == Inputs::BuildThenProbe {
+                input.end_build();
+                job.end_build();
+            }
+            if step == RESTART_STEP + 3 {
+                job.finish();
+            }
+        }
+        assert!(job.output_rows() == reference.output_rows(), "{}, seed {seed}, step {step}", case.name);
+        if step == 30 {
+            input.pause_a_key();
+        }
+        if step > RESTART_STEP {
+            continue;
+        }
+
+        let state = job.checkpoint(random.below(12) > 0);
+        let earlier = std::mem::replace(&mut layers, state.iter().map(|segment| segment.layer).collect());
+        is_merged = layers.len() > 1 && (is_merged || layers.len() < earlier.len());
+        if step == RESTART_STEP {
+            job.restart(&state, if case.keys.is_empty() { 1 } else { 2 }, usize::MAX);
+        }
+    }
+    is_merged
+}
+
+#[test]
+fn merged_deltas_restore_the_state_of_an_uninterrupted_run() {
+    let mut merged = Vec::new();
+    for_each_case(|number, case| {
+        // Each seed takes a third of the operators.
+        for seed in streamkeeper_test_rounds::seeds(1, 30).filter(|seed| (seed + number) % 3 == 0) {
+            merged.push(run_with_merged_deltas(case, 1_000 * seed + number));
+        }
+    });
+    let merged_count = merged.iter().filter(|is_merged| **is_merged).count();
+    println!("{merged_count} of {} runs restored a merged delta", merged.len());
+    assert!(3 * merged_count >= merged.len());
 }
 
 /// In an unaligned checkpoint, the subtasks can be at different watermarks. A rescale then moves the

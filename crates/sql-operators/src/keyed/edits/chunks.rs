@@ -1,0 +1,172 @@
+//! The stored form of the spilled entries of [wide keys](streamkeeper_dataflow::spill::wide), and its reader.
+//!
+//! Such a key may not fit in memory, so it has no image. Its store instead reports which *chunks* of a *series*
+//! of entries are new or have shrunk. A checkpoint stores them apart from the key's in-memory rows:
+//!
+//! - [`WIDE_KEYS_STATE`] has a row for each series of each key that the checkpoint writes: the columns that
+//!   identify the key, the id of the series, and the ids of the replaced chunks, or NULL if all are replaced.
+//! - A state whose name ends in [`CHUNKS_SUFFIX`] has the rows of the chunks. A frame consists of a piece count
+//!   (u32), of the series (u64), chunk id and row count (u32) of each piece, and of the rows.
+//!
+//! A chunk id is a generation (u32) and a hash (u64). Numbers are little endian.
+//!
+//! Invariant: a key has the series that are listed by the latest delta that names the key, or else by the base.
+
+use std::collections::BTreeMap;
+
+use arrow::array::{ArrayRef, AsArray, BooleanArray, BooleanBufferBuilder, RecordBatch};
+use arrow::compute::filter_record_batch;
+use arrow::datatypes::UInt64Type;
+use foldhash::HashMap;
+use streamkeeper_dataflow::batch::Batch;
+use streamkeeper_dataflow::spill::wide::{ChunkId, ChunkPiece};
+use streamkeeper_dataflow::state::{RestoredState, StateKind, StateWriter};
+use streamkeeper_dataflow::{OperatorResult, interrupt};
+
+use super::{BATCH_BYTES, EditedState, corrupt};
+
+/// The name of the state that lists the series of wide keys.
+pub(super) const WIDE_KEYS_STATE: &str = "wide-keys";
+
+/// Follows the name of a state in that of its chunks. Both have the same fingerprint.
+pub(super) const CHUNKS_SUFFIX: &str = "-chunks";
+
+const CHUNK_ID_BYTES: usize = 12;
+const PIECE_BYTES: usize = 8 + CHUNK_ID_BYTES + 4;
+
+type StoredChunkId = [u8; CHUNK_ID_BYTES];
+
+pub(super) fn encode_chunk_id(chunk: ChunkId) -> StoredChunkId {
+    let mut bytes = [0; CHUNK_ID_BYTES];
+    bytes[..4].copy_from_slice(&chunk.generation.to_le_bytes());
+    bytes[4..].copy_from_slice(&chunk.first_hash.to_le_bytes());
+    bytes
+}
+
+/// Encodes a frame. `row_count` returns the number of rows that a piece was decoded to.
+pub(super) fn encode_frame(
+    pieces: &[ChunkPiece],
+    row_count: impl Fn(&ChunkPiece) -> usize,
+    rows: &RecordBatch,
+) -> OperatorResult<Vec<u8>> {
+    debug_assert_eq!(pieces.iter().map(&row_count).sum::<usize>(), rows.num_rows());
+    let mut frame = (pieces.len() as u32).to_le_bytes().to_vec();
+    for piece in pieces {
+        frame.extend(piece.series.to_le_bytes());
+        frame.extend(encode_chunk_id(piece.chunk));
+        frame.extend((row_count(piece) as u32).to_le_bytes());
+    }
+
+    let mut encoded = Vec::new();
+    rows.encode(&mut encoded)?;
+    Ok([frame, encoded].concat())
+}
+
+/// Determines which stored chunks are current. Layers are numbered from 0, which is the base.
+#[derive(Default)]
+pub(super) struct LiveChunks {
+    series_by_key: BTreeMap<u32, Vec<u64>>,
+    /// By series: the last layer that has replaced all of it.
+    first_layers: HashMap<u64, usize>,
+    /// By series and chunk: the last layer that has replaced it.
+    chunk_layers: HashMap<(u64, StoredChunkId), usize>,
+}
+
+impl LiveChunks {
+    /// Drops the series of a key that a layer names, unless that layer [lists](Self::list) them again.
+    pub(super) fn reset(&mut self, key: u32) {
+        self.series_by_key.remove(&key);
+    }
+
+    /// Applies rows of [`WIDE_KEYS_STATE`]. `columns` follow those that identify the `keys`.
+    pub(super) fn list(&mut self, layer: usize, keys: &[u32], columns: &[ArrayRef]) -> OperatorResult<()> {
+        let missing_column = || corrupt("a wide key lacks a column");
+        let [series, replaced] = columns else { return Err(missing_column()) };
+        let series = series.as_primitive_opt::<UInt64Type>().ok_or_else(missing_column)?;
+        let replaced = replaced.as_binary_opt::<i32>().ok_or_else(missing_column)?;
+
+        for ((key, series), replaced) in keys.iter().zip(series.values()).zip(replaced) {
+            self.series_by_key.entry(*key).or_default().push(*series);
+            match replaced.map(<[u8]>::as_chunks) {
+                None => drop(self.first_layers.insert(*series, layer)),
+                Some((chunks, [])) if self.first_layers.contains_key(series) => {
+                    self.chunk_layers.extend(chunks.iter().map(|chunk| ((*series, *chunk), layer)));
+                }
+                Some(_) => return Err(corrupt("a wide key refers to missing chunks")),
+            }
+        }
+        Ok(())
+    }
+
+    /// Passes the rows of the current chunks to `each`, as plain state and in portions of bounded size.
+    pub(super) fn read(
+        mut self,
+        restored: &RestoredState,
+        states: &[EditedState],
+        mut each: impl FnMut(&RestoredState) -> OperatorResult<()>,
+    ) -> OperatorResult<()> {
+        let live = self.series_by_key.values().flatten();
+        let live = live.filter_map(|series| Some((*series, *self.first_layers.get(series)?))).collect();
+        self.first_layers = live;
+
+        let mut writer = StateWriter::new(WIDE_KEYS_STATE);
+        let mut buffered_bytes = 0;
+        let mut flush = |writer: &mut StateWriter<'static>| {
+            let segments = std::mem::replace(writer, StateWriter::new(WIDE_KEYS_STATE)).into_segments();
+            if segments.is_empty() { Ok(()) } else { each(&RestoredState::share(&segments, 0, 1, |_| true)?) }
+        };
+        for state in states {
+            let name = format!("{}{CHUNKS_SUFFIX}", state.name);
+            for (number, layer) in std::iter::once(restored).chain(restored.layers()).enumerate() {
+                let Some(fingerprint) = layer.written_as(&name, StateKind::Keyed) else { continue };
+                for frame in layer.keyed(&name, fingerprint)? {
+                    interrupt::check()?;
+                    let Some(rows) = self.current_rows(number, &frame?.1)? else { continue };
+                    buffered_bytes += rows.len();
+                    writer.keyed(&state.name, fingerprint, 0, rows);
+                    if buffered_bytes >= BATCH_BYTES {
+                        buffered_bytes = 0;
+                        flush(&mut writer)?;
+                    }
+                }
+            }
+        }
+        flush(&mut writer)
+    }
+
+    /// The encoded rows of a frame's current chunks, or `None` if it has none.
+    fn current_rows(&self, layer: usize, frame: &[u8]) -> OperatorResult<Option<Vec<u8>>> {
+        let truncated = || corrupt("a frame of chunks is truncated");
+        let (count, rest) = frame.split_first_chunk().ok_or_else(truncated)?;
+        let header_bytes = u32::from_le_bytes(*count) as usize * PIECE_BYTES;
+        let (pieces, encoded) = rest.split_at_checked(header_bytes).ok_or_else(truncated)?;
+        let pieces = pieces.as_chunks::<PIECE_BYTES>().0;
+
+        let is_current = |piece: &[u8; PIECE_BYTES]| {
+            let series = u64::from_le_bytes(std::array::from_fn(|at| piece[at]));
+            let chunk = std::array::from_fn(|at| piece[8 + at]);
+            self.first_layers.get(&series).is_some_and(|first| *first <= layer)
+                && self.chunk_layers.get(&(series, chunk)).is_none_or(|last| *last <= layer)
+        };
+        if !pieces.iter().any(is_current) {
+            return Ok(None);
+        }
+        if pieces.iter().all(is_current) {
+            return Ok(Some(encoded.to_vec()));
+        }
+
+        let rows = RecordBatch::decode(encoded)?;
+        let row_count = |piece: &[u8; PIECE_BYTES]| {
+            u32::from_le_bytes(std::array::from_fn(|at| piece[PIECE_BYTES - 4 + at])) as usize
+        };
+        if pieces.iter().map(row_count).sum::<usize>() != rows.num_rows() {
+            return Err(corrupt("a frame of chunks has the wrong number of rows"));
+        }
+
+        let mut mask = BooleanBufferBuilder::new(rows.num_rows());
+        pieces.iter().for_each(|piece| mask.append_n(row_count(piece), is_current(piece)));
+        let mut current = Vec::new();
+        filter_record_batch(&rows, &BooleanArray::new(mask.finish(), None))?.encode(&mut current)?;
+        Ok(Some(current))
+    }
+}

@@ -1,0 +1,45 @@
+//! Gives the framework access to the spilled entries of an operator's [wide keys](streamkeeper_dataflow::spill::wide).
+//!
+//! Invariant: the entries of a key may be decoded in any portions. Adding all resulting rows, followed by the
+//! key's in-memory rows, recreates its state.
+
+use arrow::array::RecordBatch;
+use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_dataflow::spill::RowBytes;
+use streamkeeper_dataflow::spill::wide::WideKeyStore;
+use streamkeeper_dataflow::store::ChunkReader;
+
+/// Consecutive entries of one key.
+#[derive(Clone, Copy)]
+pub(crate) struct EntryRun {
+    /// The index of the key among those that the source was created for.
+    pub(crate) owner: u32,
+    pub(crate) len: usize,
+}
+
+/// Decodes runs of entries to rows of a state.
+pub(crate) type EntryDecoder = Box<dyn Fn(&[EntryRun], &RowBytes) -> OperatorResult<RecordBatch> + Send>;
+
+/// A store of spilled entries, and the decoder for those of some keys.
+#[doc(hidden)]
+pub struct WideSource<'a> {
+    pub(crate) store: &'a WideKeyStore,
+    pub(crate) decode: EntryDecoder,
+    /// Whether each entry becomes a row. Otherwise each run does.
+    pub(crate) has_row_per_entry: bool,
+}
+
+impl WideSource<'_> {
+    /// Captures all entries of `ids`, which must be the keys that the source was created for.
+    pub(super) fn into_reader(self, ids: &[u32]) -> Option<ChunkReader<RecordBatch>> {
+        let snapshot = self.store.snapshot(ids)?;
+        let decode = self.decode;
+        Some(Box::new(move |each| {
+            snapshot.read(|owners, entries| {
+                let runs = owners.chunk_by(|one, other| one == other);
+                let runs: Vec<_> = runs.map(|run| EntryRun { owner: run[0], len: run.len() }).collect();
+                each(decode(&runs, entries)?)
+            })
+        }))
+    }
+}
