@@ -53,6 +53,17 @@ enum FrameExtent {
     Time(i64),
 }
 
+impl FrameExtent {
+    /// The extent as the state's fingerprint has it. Checkpoints store this text, so it must never change.
+    fn stored_text(self) -> String {
+        match self {
+            Self::All { peers } => format!("All {{ equals: {peers} }}"),
+            Self::Rows(count) => format!("Rows({count})"),
+            Self::Time(millis) => format!("Time({millis})"),
+        }
+    }
+}
+
 /// State and logic of a [`TimedOver`].
 pub struct TimedOverState {
     spec: OverSpec,
@@ -423,7 +434,7 @@ impl KeyedLogic for TimedOverState {
         let keys = (0..).map(|i| format!("$key{i}")).zip(&types);
         let mut state: Vec<_> = keys.map(|(name, t)| ArrowField::new(name, t.clone(), true)).collect();
         state.extend(["$last", "$expires"].map(|name| ArrowField::new(name, ArrowType::Int64, true)));
-        let head = format!("over {:?} by {types:?}:", self.extent);
+        let head = format!("over {} by {types:?}:", self.extent.stored_text());
         let layout = Layout::new(head, state, aggregates, self.slides())?;
         let results = KeyedStateDescriptor {
             name: RESULTS,
@@ -672,3 +683,14 @@ impl KeyedLogic for TimedOverState {
 #[deprecated(note = "renamed to `TimedOverState`")]
 #[doc(hidden)]
 pub use self::TimedOverState as Frames;
+
+#[cfg(test)]
+mod tests {
+    use super::FrameExtent;
+
+    #[test]
+    fn frame_extents_have_the_texts_that_the_releases_stored() {
+        let extents = [FrameExtent::All { peers: true }, FrameExtent::Rows(3), FrameExtent::Time(5)];
+        assert_eq!(extents.map(FrameExtent::stored_text), ["All { equals: true }", "Rows(3)", "Time(5)"]);
+    }
+}
