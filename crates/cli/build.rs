@@ -1,12 +1,30 @@
-//! Passes the commit to `--version`, in an optimized build from a clone.
-//!
-//! A debug build omits it, to avoid a rebuild after every commit.
+//! Compiles src/memcmp.c, and passes the commit to `--version`.
 
 use std::env;
 use std::path::Path;
 use std::process::Command;
 
 fn main() {
+    compile_memcmp();
+    pass_commit();
+}
+
+/// The function replaces that of musl. With glibc, only its test calls it.
+fn compile_memcmp() {
+    println!("cargo::rerun-if-changed=src/memcmp.c");
+    if !env::var("CARGO_CFG_TARGET_OS").is_ok_and(|os| os == "linux") {
+        return;
+    }
+
+    let mut build = cc::Build::new();
+    if env::var("CARGO_CFG_TARGET_ENV").is_ok_and(|library| library == "musl") {
+        build.define("REPLACE_LIBC", None);
+    }
+    build.file("src/memcmp.c").opt_level(2).flag("-fno-builtin").flag("-fno-lto").compile("memcmp");
+}
+
+/// Only an optimized build from a clone has the commit, so that a debug build is not rebuilt after each one.
+fn pass_commit() {
     println!("cargo::rerun-if-env-changed=STREAMKEEPER_COMMIT");
 
     let is_optimized = env::var("PROFILE").is_ok_and(|profile| profile == "release");

@@ -14,6 +14,8 @@ mod failure;
 mod flink;
 mod help;
 mod krb5_conf;
+#[cfg(all(test, target_os = "linux"))]
+mod memcmp;
 pub mod output;
 mod program_arguments;
 pub mod rest_client;
