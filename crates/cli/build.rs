@@ -42,7 +42,7 @@ fn pass_commit() {
     }
 }
 
-/// Returns `None` if git is missing or fails: the build does not require it.
+/// The output of `git rev-parse`, or `None` if git is missing or fails. The build does not require git.
 fn rev_parse(arguments: &[&str]) -> Option<String> {
     let output = Command::new("git").arg("rev-parse").args(arguments).output().ok()?;
     if !output.status.success() {

@@ -196,7 +196,8 @@ fn start_logging(is_server: bool) {
     }
 
     let filter = tracing_subscriber::EnvFilter::try_from_env("STREAMKEEPER_LOG")
-        // A task failure is reported on restart, or when the command exits.
+        // By default, hide the executor's warnings about task failures. A failure is reported anyway when the
+        // job restarts or the command exits.
         .unwrap_or_else(|_| {
             tracing_subscriber::EnvFilter::new("warn,streamkeeper_dataflow::executor::deploy=error")
         });

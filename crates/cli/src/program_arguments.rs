@@ -39,10 +39,11 @@ const VALUE_OPTIONS: [&str; 15] = [
 ];
 const FLAGS: [&str; 5] = ["-d", "--detached", "--embedded", "--allow-non-restored-state", "--claim"];
 
-/// The options with a value that only scripts have.
+/// The options that take a value and apply only to SQL scripts.
 const SCRIPT_OPTIONS: [&str; 7] = ["-f", "--file", "-e", "--execute", "--job-id", "--target", "--format"];
 
-/// The process's arguments, with the program after an option and its arguments after `--`.
+/// Rewrites a `run` command line, so that an option names the program and the program's arguments follow
+/// `--`.
 pub(crate) fn normalize(arguments: Vec<OsString>) -> Vec<OsString> {
     if arguments.get(1).is_none_or(|command| command != "run") {
         return arguments;

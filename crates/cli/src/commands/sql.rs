@@ -352,7 +352,7 @@ pub(crate) fn configuration(args: &SqlArgs) -> Result<Config, Failure> {
         None => load_configuration(&args.set)?,
     };
     if let Some(path) = &args.from_checkpoint {
-        // The restored state determines the plan version.
+        // Set the path before planning, because a restored job is planned with its checkpoint's plan version.
         set(&mut config, RECOVERY_PATH, &path.display().to_string())?;
     }
     if let Some(parallelism) = args.parallelism {

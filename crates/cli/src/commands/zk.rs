@@ -54,7 +54,7 @@ fn apply_cluster_defaults(options: &mut Options) -> Result<(), Failure> {
         let config = cluster::configuration(&[])?;
         cluster::zookeeper_with_credentials_source(config, None, None).ok().map(|(config, _)| config)
     } else {
-        // An invalid configuration must not block access to explicit servers.
+        // Ignore an invalid configuration, because the user has named the servers explicitly.
         cluster::configuration(&[]).ok()
     };
 

@@ -8,7 +8,7 @@ use super::facts::{AlertFacts, Facts};
 use super::finding::{Finding, Severity};
 
 /// The rules whose conditions `doctor` also checks itself, in more detail.
-const CHECKED_DIRECTLY: [Rule; 6] =
+const RULES_WITH_OWN_CHECK: [Rule; 6] =
     [NO_LEADER, NO_STANDBY, ZOOKEEPER_DISK, ZOOKEEPER_LATENCY, ZOOKEEPER_QUORUM, ZOOKEEPER_REFUSES];
 
 pub(super) fn run_checks(facts: &Facts) -> Vec<Finding> {
@@ -16,7 +16,7 @@ pub(super) fn run_checks(facts: &Facts) -> Vec<Finding> {
         return Vec::new();
     };
     let other_alerts =
-        alerts.iter().filter(|alert| !CHECKED_DIRECTLY.iter().any(|checked| checked.name == alert.rule));
+        alerts.iter().filter(|alert| !RULES_WITH_OWN_CHECK.iter().any(|checked| checked.name == alert.rule));
     let finding = |alert: &AlertFacts| Finding {
         severity: if alert.is_error { Severity::Error } else { Severity::Warn },
         check: rule(&alert.rule).map_or("alert", |rule| rule.name),
@@ -37,7 +37,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn root_causes_are_reported_without_duplicates() {
+    fn alerts_become_findings_unless_another_check_covers_them() {
         let findings_for = |alerts: Option<Vec<AlertFacts>>| {
             let cluster = Ok(ClusterFacts { alerts, ..ClusterFacts::default() });
             run_checks(&Facts { cluster, ..Facts::new("1") })

@@ -9,7 +9,7 @@ use super::finding::{Finding, count_with_noun};
 
 /// The tolerated lag, in transactions. This many may be committed while the servers are queried one after
 /// another.
-const MAX_LAG: i64 = 1_000;
+const MAX_ZXID_LAG: i64 = 1_000;
 
 /// The response of a server that has no leader.
 const NOT_SERVING: &str = "not currently serving requests";
@@ -139,7 +139,7 @@ fn check_lag(members: &[&ServerFacts]) -> Option<Finding> {
 
     let (address, max_lag) =
         zxids.iter().map(|(address, zxid)| (*address, behind(*zxid))).max_by_key(|(_, lag)| *lag)?;
-    Some(if max_lag > MAX_LAG {
+    Some(if max_lag > MAX_ZXID_LAG {
         let observation = format!("{address} is {max_lag} transactions behind");
         let impact = "its clients read stale data, and if another server fails, writes wait for it";
         Finding::warn("lag", observation, impact, "check its disk (fsync), network and memory")

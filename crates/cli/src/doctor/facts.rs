@@ -23,7 +23,7 @@ pub(super) struct Facts {
     pub(super) task_managers: Vec<TaskManagerFacts>,
     /// The DDL statements of the tables in the catalog and in jobs.
     pub(super) statements: Vec<String>,
-    /// The replication slots in those tables' databases.
+    /// The replication slots in the databases of the tables that `statements` define.
     pub(super) slots: SlotFacts,
     /// The facts from the leading JobManager, or why they are unavailable.
     pub(super) cluster: Result<ClusterFacts, String>,
@@ -137,7 +137,7 @@ pub(super) struct TaskManagerFacts {
     pub(super) zone: Option<String>,
     pub(super) slots: i64,
     pub(super) version: String,
-    /// Why the leader rejects its protocol version.
+    /// Why the leader rejects the TaskManager's protocol version.
     pub(super) rejection: Option<String>,
     /// The start time by the TaskManager's clock minus the registration time by ZooKeeper's. A positive value
     /// means that its clock is ahead.
@@ -156,7 +156,7 @@ pub(super) struct ClusterFacts {
     pub(super) slots: i64,
     pub(super) free_slots: i64,
     pub(super) running_jobs: i64,
-    /// The file system of the checkpoint directory on this machine, if it is there.
+    /// The type of the checkpoint directory's file system, if the directory is on this machine.
     pub(super) checkpoint_file_system: Option<String>,
     /// Why an S3 checkpoint directory is unreachable from this machine.
     pub(super) checkpoint_problem: Option<String>,

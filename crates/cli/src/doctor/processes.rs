@@ -357,7 +357,7 @@ mod tests {
     }
 
     #[test]
-    fn versions_and_clocks_are_compared() {
+    fn version_mismatches_and_clock_skew_are_reported() {
         let mut mixed = facts();
         mixed.task_managers[0].version.clear();
         mixed.task_managers[1].ahead_ms = 5_000;

@@ -154,7 +154,7 @@ impl EnginePair<'_> {
     /// Executes a statement without result rows on Flink.
     fn execute(&mut self, statement: &Statement, translated: &TranslatedStatement) -> Result<(), Error> {
         match statement {
-            // The time zone is sent with each statement instead.
+            // Set the time zone only in the local session. It is sent to the gateway with each statement.
             Statement::Set(Some((key, value))) if key == TIME_ZONE_KEY => {
                 self.session.set(key, value).map_err(Failure::usage)?;
                 return Ok(());

@@ -194,7 +194,7 @@ fn shorten(query: &str) -> String {
     }
 }
 
-/// The indexes of the ORDER BY columns, as far as the result includes them.
+/// The result column indexes of the ORDER BY keys, up to the first key that is not a result column.
 pub(super) fn sort_columns(query: &Query, columns: &[Field]) -> Vec<usize> {
     let Some(OrderByKind::Expressions(keys)) = query.order_by.as_ref().map(|order| &order.kind) else {
         return Vec::new();
@@ -220,7 +220,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sort_order_uses_only_result_columns() {
+    fn sort_columns_end_at_the_first_key_missing_from_the_result() {
         let columns = [Field::new("a", DataType::string()), Field::new("n", TypeKind::Int.into())];
         let sort_columns_of = |query: &str| sort_columns(&parse_query(query).expect("SQL"), &columns);
         assert_eq!(sort_columns_of("SELECT a, n FROM t ORDER BY n DESC, 1, b, a"), [1, 0]);

@@ -312,7 +312,7 @@ impl StatementEdits<'_> {
             let name = format!("`{}`", path.replace('`', "``"));
             self.changes.push((token.start..token.end(), name));
             if !has_alias {
-                // Insert after the hint, if there is one.
+                // Insert the table alias after the hint, if there is one.
                 let rest = &self.source[token.end()..];
                 let hint = scan::pieces(rest)
                     .next()
@@ -446,7 +446,7 @@ mod tests {
     }
 
     #[test]
-    fn files_become_tables() {
+    fn file_references_are_replaced_by_declared_tables() {
         let script = "SELECT 'a', 'b.json'\nFROM 'in/or.csv' JOIN 'b.json' AS c ON f(1), 'b.json' /*+ X(1) */ WHERE x = 'b.json'";
         let result = translated(script).expect("for Flink").remove(0);
         assert_eq!(result.prerequisites, ["declare in/or.csv", "declare b.json"]);

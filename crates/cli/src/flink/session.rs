@@ -131,7 +131,7 @@ impl Script {
             properties.insert(key.trim().into(), value.trim().into());
         }
 
-        // The library gets the address of the cluster's ZooKeeper, but not its credentials.
+        // Streamkeeper's Flink library gets the address of the cluster's ZooKeeper, but not its credentials.
         let value = |key: &str| properties.get(key).map(String::as_str).or(config.get(key));
         if let Some(quorum) = value(ZOOKEEPER_QUORUM).map(str::to_owned) {
             let root = value(ZOOKEEPER_ROOT).unwrap_or(DEFAULT_ROOT);
@@ -141,7 +141,7 @@ impl Script {
             properties.entry(options::LIBRARY_CLUSTER_PATH.into()).or_insert(cluster_path);
         }
 
-        // The time zone is sent with each statement instead.
+        // The time zone is sent with each statement, not as a session property.
         properties.remove(TIME_ZONE_KEY);
         let mut translated = BTreeMap::new();
         for (key, value) in properties {

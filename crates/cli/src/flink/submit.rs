@@ -98,7 +98,7 @@ impl FlinkRun<'_> {
         if let Statement::Set(Some((key, value))) = statement
             && key == TIME_ZONE_KEY
         {
-            // The time zone is sent with each statement instead.
+            // Set the time zone only in the local session. It is sent to the gateway with each statement.
             self.session.set(key, value).map_err(Failure::usage)?;
             return Ok(None);
         }

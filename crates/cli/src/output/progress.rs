@@ -16,7 +16,7 @@ use super::screen::print_message;
 use crate::resource_usage::Usage;
 
 /// Time between two progress lines when the output is not a terminal.
-const NON_TTY_INTERVAL: Duration = Duration::from_secs(10);
+const NON_TTY_PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 
 fn shows_spinner() -> bool {
     std::io::stderr().is_terminal() && !messages::is_json()
@@ -158,7 +158,7 @@ pub(crate) fn wait_with_progress(job: &JobHandle, quiet: bool, should_cancel: im
         if let Some(bar) = &bar {
             bar.set_message(status_line(job, &totals, rate));
             bar.tick();
-        } else if !quiet && last_line.elapsed() >= NON_TTY_INTERVAL {
+        } else if !quiet && last_line.elapsed() >= NON_TTY_PROGRESS_INTERVAL {
             last_line = Instant::now();
             let status = status_line(job, &totals, rate);
             if messages::is_json() {

@@ -75,7 +75,7 @@ pub(crate) fn clear_line() {
 
 fn write_stdout(text: &str) {
     let mut out = std::io::stdout().lock();
-    // The input reader detects a closed terminal.
+    // Ignore write errors. A closed terminal is detected when the next input is read.
     let _ = out.write_all(text.as_bytes()).and_then(|()| out.flush());
 }
 

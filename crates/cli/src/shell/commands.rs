@@ -55,7 +55,7 @@ pub(super) fn parse_command_line(line: &str) -> Option<Result<Command, String>> 
         "\\i" | ".read" => file().map(Command::Source),
         "\\dt" | "\\d" | ".tables" | ".schema" => Ok(Command::Sql(match raw_argument {
             "" => "SHOW TABLES".to_owned(),
-            // Preserve the quotes, which mark a file name.
+            // Pass the argument with its quotes, because a quoted argument is a file name.
             table => format!("DESCRIBE {table}"),
         })),
         other => Err(format!("unknown command {other}; HELP; lists the commands")),

@@ -46,7 +46,7 @@ const PROMPT: &str = "SQL> ";
 const CONTINUATION_PROMPT: &str = "  -> ";
 
 /// Maximum size of a typed statement. Longer ones belong in a script.
-const MAX_TYPED_BYTES: usize = 1 << 20;
+const MAX_INPUT_BYTES: usize = 1 << 20;
 
 /// Maximum nesting depth of SOURCE commands.
 const MAX_SOURCE_DEPTH: usize = 16;
@@ -66,7 +66,7 @@ struct Shell {
     cluster: Option<RemoteCluster>,
     jobs: Jobs,
     /// The INSERTs since BEGIN STATEMENT SET, as text, for a cluster.
-    inserts: Option<Vec<String>>,
+    open_statement_set: Option<Vec<String>>,
     /// The checkpoint from which the first job restores.
     restore_path: Option<PathBuf>,
     /// The terminal, or `None` if the shell is not interactive.
@@ -105,7 +105,7 @@ pub(crate) fn run(args: &SqlArgs, is_interactive: bool) -> Result<(), Failure> {
         session: session.clone(),
         cluster,
         jobs: Jobs::default(),
-        inserts: None,
+        open_statement_set: None,
         restore_path: args.from_checkpoint.clone(),
         terminal: None,
         interrupt,
@@ -186,10 +186,10 @@ impl Shell {
 
     /// Executes the input if it is complete. Returns `None` if more is needed.
     fn execute_if_complete(&mut self, input: &mut String) -> Option<ShellFlow> {
-        if input.len() > MAX_TYPED_BYTES {
+        if input.len() > MAX_INPUT_BYTES {
             print_message(&format!(
                 "error: the input is longer than {} MiB; put it into a file and SOURCE it",
-                MAX_TYPED_BYTES >> 20
+                MAX_INPUT_BYTES >> 20
             ));
             return Some(ShellFlow::Continue);
         }
@@ -328,7 +328,7 @@ impl Shell {
         let consumer = results.clone().map(|results| results as Arc<dyn RowConsumer>);
         let wants_changes = || Settings::new(self.result_format(shape), None, session.config()).changes;
         match consumer {
-            // Collecting only the final rows needs a local plan, and a cluster plans the query itself.
+            // Only a locally planned query can collect just its final rows. A cluster plans the query itself.
             Some(consumer) if self.cluster.is_none() && !wants_changes() => {
                 session.collect_final_rows_into(consumer);
             }
@@ -350,7 +350,7 @@ impl Shell {
             tracing::warn!("{warning}");
         }
         session.take_notes().iter().for_each(|note| print_message(note));
-        match (statement, &mut self.inserts) {
+        match (statement, &mut self.open_statement_set) {
             (Statement::BeginStatementSet, inserts) if result.is_ok() => {
                 *inserts = Some(vec![source.to_owned()])
             }
@@ -398,7 +398,7 @@ impl Shell {
                 (Some(results), _) => self.query(*job, &session, source, shape, &results),
                 (None, Statement::EndStatementSet) => self.insert(*job, &session, source),
                 _ => {
-                    self.inserts = None;
+                    self.open_statement_set = None;
                     self.insert(*job, &session, source)
                 }
             },
@@ -409,13 +409,13 @@ impl Shell {
     /// submitted.
     fn insert(&mut self, planned: PlannedJob, session: &Session, source: &str) -> Result<(), Failure> {
         if let Some(cluster) = &self.cluster {
-            let statements = self.inserts.take().into_iter().flatten().chain([source.to_owned()]).collect();
+            let statements = self.open_statement_set.take().into_iter().flatten().chain([source.to_owned()]).collect();
             let name = planned.name.clone();
             let id = cluster.submit(planned, statements, session)?;
             return self.show(&format!("Job has been submitted with JobID {id}: {name}\n"));
         }
 
-        self.inserts = None;
+        self.open_statement_set = None;
         let config = session.config();
         let started_at = SystemTime::now();
         let restore_path = self.restore_path.take().or(config.job().recovery_path);

@@ -20,7 +20,7 @@ use streamkeeper_sql::session::Session;
 use super::history::{History, MAX_ENTRIES};
 
 /// Maximum number of files of a directory that are offered as completions.
-const MAX_FILES: usize = 200;
+const MAX_FILE_COMPLETIONS: usize = 200;
 
 /// The result of one prompt.
 pub(super) enum PromptResult {
@@ -51,7 +51,7 @@ impl Terminal {
             .and_then(|config| config.history_ignore_dups(true))
             .map_err(unusable)?
             .history_ignore_space(true)
-            // Standard output may be redirected.
+            // If standard output is redirected, the line editor uses the terminal directly.
             .behavior(if std::io::stdout().is_terminal() { Behavior::Stdio } else { Behavior::PreferTerm })
             .build();
         let mut editor = Editor::with_config(config).map_err(unusable)?;
@@ -145,7 +145,7 @@ fn file_candidates(directory: &str, prefix: &str) -> Vec<Pair> {
                 replacement: format!("{}{end}", name.replace('\'', "''")),
             })
         })
-        .take(MAX_FILES)
+        .take(MAX_FILE_COMPLETIONS)
         .collect();
     candidates.sort_unstable_by(|a, b| a.display.cmp(&b.display));
     candidates

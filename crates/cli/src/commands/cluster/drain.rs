@@ -69,7 +69,7 @@ pub(crate) fn drain(args: &DrainArgs) -> Result<(), Failure> {
         return print(&if args.target.json { format!("{state}\n") } else { format_table(&state) });
     };
 
-    let accepted = client.post(&route(name, "drain"), &json!({ "force": args.force }))?;
+    let accepted = client.post(&action_path(name, "drain"), &json!({ "force": args.force }))?;
     if !args.detached {
         wait_until_drained(&client, args, name, &accepted)?;
     }
@@ -84,14 +84,14 @@ pub(crate) fn drain(args: &DrainArgs) -> Result<(), Failure> {
 pub(crate) fn undrain(args: &UndrainArgs) -> Result<(), Failure> {
     let client = Client::new(&args.target, &configuration(&args.target.set)?)?;
     fetch_state(&client)?;
-    let response = client.post(&route(&args.task_manager, "undrain"), &json!({}))?;
+    let response = client.post(&action_path(&args.task_manager, "undrain"), &json!({}))?;
     match args.target.json {
         true => print(&format!("{response}\n")),
         false => print(&format!("TaskManager {} accepts slots again.\n", args.task_manager)),
     }
 }
 
-fn route(name: &str, action: &str) -> String {
+fn action_path(name: &str, action: &str) -> String {
     format!("{TASK_MANAGERS_PATH}/{}/{action}", encode_component(name))
 }
 

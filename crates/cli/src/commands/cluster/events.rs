@@ -19,7 +19,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const OVERLAP_MS: i64 = 5_000;
 
 /// Number of printed events that are remembered for deduplication.
-const MAX_PRINTED: usize = 16_384;
+const MAX_REMEMBERED_EVENTS: usize = 16_384;
 
 /// The arguments of `streamkeeper events`.
 #[derive(Args, Debug)]
@@ -105,7 +105,7 @@ pub(crate) fn events(args: &EventsArgs) -> Result<(), Failure> {
         if !args.follow {
             return Ok(());
         }
-        while printed.len() > MAX_PRINTED {
+        while printed.len() > MAX_REMEMBERED_EVENTS {
             printed.pop_first();
         }
         (has_polled, limit) = (true, FOLLOW_LIMIT);

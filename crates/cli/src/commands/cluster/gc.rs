@@ -57,7 +57,7 @@ pub(crate) fn gc(args: &GcArgs) -> Result<(), Failure> {
         MetadataSource::JobManager(client) if client.find(NEEDED_CHECKPOINTS_PATH)?.is_some() => {
             find_by(|| fetch_needed_checkpoints(&client), &options)?
         }
-        // An older JobManager lacks this route.
+        // An older JobManager lacks the route for needed checkpoints, so read them from ZooKeeper.
         MetadataSource::JobManager(_) => {
             find_orphans_via_zookeeper(discovery::zookeeper(config, None, jobmanager.as_deref())?, &options)?
         }

@@ -62,7 +62,7 @@ impl StateSummary {
         groups.reduce(|one, other| (one.0.min(other.0), one.1.max(other.1)))
     }
 
-    fn bytes(&self) -> u64 {
+    fn total_bytes(&self) -> u64 {
         self.parts.iter().map(|(.., bytes)| bytes).sum()
     }
 }
@@ -125,7 +125,7 @@ fn as_json(manifest: &Manifest, states: &BTreeMap<(String, String), StateSummary
             "kind": state.kind,
             "type": state.fingerprint,
             "rows": state.rows(),
-            "bytes": state.bytes(),
+            "bytes": state.total_bytes(),
             "parts": parts.collect::<Vec<_>>(),
         })
     };
@@ -145,7 +145,7 @@ fn as_json(manifest: &Manifest, states: &BTreeMap<(String, String), StateSummary
 fn as_text(manifest: &Manifest, states: &BTreeMap<(String, String), StateSummary>) -> String {
     let taken_at = chrono::DateTime::from_timestamp_millis(manifest.timestamp_ms)
         .map_or_else(|| "-".into(), |time| time.format("%Y-%m-%d %H:%M:%S").to_string());
-    let bytes: u64 = states.values().map(StateSummary::bytes).sum();
+    let bytes: u64 = states.values().map(StateSummary::total_bytes).sum();
     let mut text = format!(
         "{} {} of job {}, taken {taken_at} (UTC)\n{} operators, {} states, {bytes} bytes, {} key groups\n",
         kind_label(manifest.kind),
@@ -162,7 +162,7 @@ fn as_text(manifest: &Manifest, states: &BTreeMap<(String, String), StateSummary
     for ((uid, name), state) in states {
         let groups = state.key_groups().map_or_else(|| "-".into(), |(first, last)| format!("{first}-{last}"));
         let rows = format_rows(state.rows());
-        let bytes = state.bytes().to_string();
+        let bytes = state.total_bytes().to_string();
         lines.push(vec![uid.clone(), name.clone(), state.kind.clone(), groups, rows, bytes]);
     }
     text.push_str(&table(&columns, &lines));
@@ -177,7 +177,7 @@ fn as_text(manifest: &Manifest, states: &BTreeMap<(String, String), StateSummary
     for uid in operators {
         let states = || states.iter().filter(|((state_uid, _), _)| state_uid == uid).map(|(_, state)| state);
         let rows = states().map(StateSummary::rows).sum();
-        let bytes = states().map(StateSummary::bytes).sum::<u64>();
+        let bytes = states().map(StateSummary::total_bytes).sum::<u64>();
         let task = manifest.names.get(uid).map_or("", String::as_str);
         text.push_str(&format!("{uid}  {} rows, {bytes} bytes: {task}\n", format_rows(rows)));
     }

@@ -105,7 +105,7 @@ pub(crate) fn logs(args: &LogsArgs) -> Result<(), Failure> {
             seek_to_tail(&client, source, args, job).and_then(|()| read_new_lines(&client, source, index));
         match new_lines {
             Ok(new_lines) => lines.extend(new_lines),
-            // One of several processes may be temporarily unavailable.
+            // With several processes, only warn about one whose log cannot be read.
             Err(failure) if prefixed => tracing::warn!("{}: {}", source.name, failure.message),
             Err(failure) => return Err(failure),
         }
@@ -137,7 +137,7 @@ pub(crate) fn logs(args: &LogsArgs) -> Result<(), Failure> {
                 Ok(new_lines) => {
                     lines.extend(new_lines.into_iter().filter(|line| !must_reopen || line.time > latest))
                 }
-                // The process may become reachable again.
+                // Only warn, because the process may be reachable again at the next poll.
                 Err(failure) => tracing::warn!("{}: {}", source.name, failure.message),
             }
         }

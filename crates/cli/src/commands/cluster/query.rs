@@ -159,7 +159,8 @@ impl Query {
     ) {
         let mut last_heartbeat = Instant::now();
         while is_done.recv_timeout(CANCEL_POLL_INTERVAL) == Err(RecvTimeoutError::Timeout) {
-            // The consumer may block for a long time.
+            // Check for cancellation on this thread, because the row consumer may block the fetching thread
+            // for a long time.
             if should_stop() {
                 return self.cancel(client);
             }

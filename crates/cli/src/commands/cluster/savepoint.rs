@@ -217,7 +217,8 @@ pub(super) fn run_async_operation(
         match attempt() {
             Ok(Some(result)) => return Ok(result),
             Ok(None) => {}
-            // The first attempt may have succeeded, and stopped the job.
+            // The outcome is unknown: the retry also fails if the first attempt succeeded and stopped the
+            // job.
             Err(failure) => {
                 let message = unknown_outcome_message(job);
                 return Err(Failure::job(format!("{message}. Repeating it failed: {}", failure.message)));

@@ -216,7 +216,7 @@ fn run_in_flink(args: &RunArgs, gateway: &str) -> Result<(), Failure> {
     args.recovery.apply(&mut config)?;
     let mut set = args.target.set.clone();
     set.extend(args.parallelism.map(|parallelism| format!("parallelism.default={parallelism}")));
-    // This is a Flink savepoint, in any location that Flink can read.
+    // Pass the savepoint path unchanged, because Flink resolves and reads it.
     let savepoint = args.from_savepoint.as_ref();
     set.extend(savepoint.map(|path| format!("execution.state-recovery.path={}", path.display())));
     submit_to_flink(FlinkSubmission {
@@ -241,7 +241,8 @@ fn sets_checkpoint_interval(client: &Client) -> Result<bool, Failure> {
 pub(super) struct Submission {
     /// The job's spec, including the statements that the job depends on.
     pub(super) spec: JobSpec,
-    /// A human-readable note on the defaults that the job implies, unless it or the cluster overrides them.
+    /// A human-readable note on the job's implied default settings. They apply unless the job or the cluster
+    /// overrides them.
     implied_defaults: Option<String>,
     /// The sink locations that already contain rows, which matters if the job starts without state.
     existing_output: BTreeSet<String>,
@@ -331,7 +332,8 @@ pub(super) fn plan_submissions(
             {
                 inserts.push(source);
             }
-            // The spec already captures the current tables, views and configuration.
+            // Other statements need no submission: each job spec captures the session's tables, views and
+            // configuration.
             StatementResult::Ok(_) => {}
         }
     }

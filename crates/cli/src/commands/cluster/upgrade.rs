@@ -113,7 +113,7 @@ pub(crate) fn upgrade(args: &UpgradeArgs) -> Result<(), Failure> {
         return print(&if args.target.json { format!("{response}\n") } else { text() });
     }
     if !args.target.json {
-        // This is a diagnostic, so it goes to standard error.
+        // The state compatibility report is a diagnostic, so it goes to standard error.
         eprint!("{}", crate::output::screen::visible(&state.to_string()));
     }
     if args.detached {
@@ -177,7 +177,8 @@ fn wait_for_outcome(
         let upgrade_status = client.get(path)?;
         let text = |key: &str| upgrade_status.get(key).and_then(Value::as_str).unwrap_or_default();
         if text("id") != id {
-            // The response is slightly stale, or another client has requested a newer upgrade.
+            // The status is of another upgrade. Either the response is slightly stale, or another client has
+            // requested a newer upgrade.
             if started_at.elapsed() > WAIT_NOTICE_DELAY {
                 return Err(Failure::job(format!(
                     "another upgrade of job {job} was requested in the meantime: upgrade {}",

@@ -25,7 +25,7 @@ impl Scale {
 
     /// The position of a value, from 0 to 1.
     pub(super) fn position(&self, value: f64) -> f64 {
-        // Halving keeps the differences finite.
+        // Halve linear values, so that `max - min` cannot overflow to infinity.
         let project = |value: f64| if self.is_logarithmic { value.log10() } else { value / 2.0 };
         let min = project(self.min);
         let max = project(self.max);
@@ -75,7 +75,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn axes_have_round_numbers() {
+    fn axis_ticks_are_round_numbers() {
         assert_eq!(ticks(0.0, 97.0, 5), [0.0, 20.0, 40.0, 60.0, 80.0]);
         assert_eq!(ticks(-1.5, 1.5, 3), [-1.0, 0.0, 1.0]);
         assert_eq!(

@@ -46,7 +46,7 @@ pub(crate) fn overwrites_input(output: &Path, input: &Path) -> bool {
     let identity = |path: &Path| {
         std::fs::metadata(path).ok().filter(std::fs::Metadata::is_file).map(|file| (file.dev(), file.ino()))
     };
-    // The job reports an input that cannot be listed.
+    // Ignore a listing error here, because the job reports it when it reads the input.
     let inputs = || files::list(input).unwrap_or_default();
     let Some(output) = identity(output) else { return false };
     if is_remote(input) {

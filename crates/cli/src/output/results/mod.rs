@@ -199,7 +199,7 @@ pub(crate) fn listing_as_arrow(names: &[String], rows: &[Vec<String>]) -> Operat
 pub(crate) struct Results {
     output: Mutex<Option<QueryOutput>>,
     /// Set once the reader has closed the output, or has received all rows.
-    satisfied: AtomicBool,
+    needs_no_more_rows: AtomicBool,
 }
 
 impl Results {
@@ -217,14 +217,14 @@ impl Results {
             super::messages::Message::Unbounded.emit();
         }
         let output = QueryOutput::new(query, settings, out)?;
-        self.satisfied.store(query.limit == Some(0), Ordering::Relaxed);
+        self.needs_no_more_rows.store(query.limit == Some(0), Ordering::Relaxed);
         *self.lock_output() = Some(output);
         Ok(())
     }
 
     /// Whether no more rows are needed, so that the job can be cancelled and still count as successful.
     pub(crate) fn is_satisfied(&self) -> bool {
-        self.satisfied.load(Ordering::Relaxed)
+        self.needs_no_more_rows.load(Ordering::Relaxed)
     }
 
     /// Completes the output. Call this after the last row.
@@ -244,7 +244,7 @@ impl Results {
     fn handle_error(&self, error: OutputError) -> OperatorResult<()> {
         match error {
             OutputError::Write(error) if error.kind() == ErrorKind::BrokenPipe => {
-                self.satisfied.store(true, Ordering::Relaxed);
+                self.needs_no_more_rows.store(true, Ordering::Relaxed);
                 Ok(())
             }
             OutputError::Write(error) => Err(OperatorError::fatal(format!("cannot write the rows: {error}"))),
@@ -264,7 +264,7 @@ impl RowConsumer for Results {
                 output.rows(&batch).or_else(|error| self.handle_error(error))?;
                 output.remaining_rows = output.remaining_rows.saturating_sub(batch.num_rows() as u64);
                 if output.remaining_rows == 0 {
-                    self.satisfied.store(true, Ordering::Relaxed);
+                    self.needs_no_more_rows.store(true, Ordering::Relaxed);
                 }
                 Ok(())
             }

@@ -12,7 +12,7 @@ use super::grid::{self, Column};
 use crate::output::numbers::count;
 
 /// Number of rows that are buffered to size the columns.
-const SIZING_ROWS: usize = 10_000;
+const WIDTH_SAMPLE_ROWS: usize = 10_000;
 /// Maximum width of a text column when rows are not buffered, as in Flink's SQL client.
 const MAX_WIDTH: usize = 30;
 /// The text shown for NULL, as in Flink's SQL client.
@@ -112,7 +112,7 @@ impl TableWriter {
 
         let mut out = String::new();
         let is_enough =
-            self.pending_cells.len() >= SIZING_ROWS * self.columns.len() || self.total_rows >= self.max_rows;
+            self.pending_cells.len() >= WIDTH_SAMPLE_ROWS * self.columns.len() || self.total_rows >= self.max_rows;
         if self.is_changelog || self.layout.is_some() || is_enough {
             self.draw(&mut out);
         }

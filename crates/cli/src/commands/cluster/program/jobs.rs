@@ -169,7 +169,7 @@ impl Cluster for ProgramJobs<'_> {
         let job = id.clone();
         let timeout = session.config().duration("client.heartbeat.timeout");
         let fetcher: RowFetcher = Box::new(move |rows, is_closed| {
-            query::follow(&client, job, timeout, &Forwarder(rows), is_closed)
+            query::follow(&client, job, timeout, &CallbackRowConsumer(rows), is_closed)
                 .map(drop)
                 .map_err(exception_message)
         });
@@ -233,9 +233,9 @@ impl Cluster for ProgramJobs<'_> {
 }
 
 /// Passes a query's batches to a function.
-struct Forwarder<'a>(&'a (dyn Fn(RecordBatch) + Sync));
+struct CallbackRowConsumer<'a>(&'a (dyn Fn(RecordBatch) + Sync));
 
-impl RowConsumer for Forwarder<'_> {
+impl RowConsumer for CallbackRowConsumer<'_> {
     fn rows(&self, batch: RecordBatch) -> OperatorResult<()> {
         (self.0)(batch);
         Ok(())

@@ -26,7 +26,7 @@ const MEMORY_TOOL: &str = "org.apache.flink.runtime.util.bash.BashJavaUtils";
 const MEMORY_RESULT_PREFIX: &str = "BASH_JAVA_UTILS_EXEC_RESULT:";
 
 /// The JVM option that favors startup time over peak speed, for the JVMs that process no records.
-const QUICK_START: &str = "-XX:TieredStopAtLevel=1";
+const FAST_STARTUP_OPTION: &str = "-XX:TieredStopAtLevel=1";
 
 /// Each JVM writes at most three log files of 50 MB.
 const LOG_CONFIGURATION: &str = "rootLogger.level = INFO\nrootLogger.appenderRef.file.ref = file\n\
@@ -103,7 +103,7 @@ impl JvmEnvironment {
         let mut command = java(&class_path);
         command.args(OPEN_PACKAGES).args(memory.jvm_options);
         if role != Role::TaskManager {
-            command.arg(QUICK_START);
+            command.arg(FAST_STARTUP_OPTION);
         }
         command.args(user_options(role, settings)).args([SUPERVISED_MAIN, main_class]);
         if role != Role::Client {
@@ -179,7 +179,7 @@ impl MemoryOptions {
     /// Derives the options with Flink's memory tool, which also rejects an invalid configuration before any
     /// process has started.
     fn derive(mut java: Command, request: &str, configuration: &Path) -> Result<Self, Failure> {
-        java.args([QUICK_START, MEMORY_TOOL, request, "--configDir"]).arg(configuration);
+        java.args([FAST_STARTUP_OPTION, MEMORY_TOOL, request, "--configDir"]).arg(configuration);
         let output = java.stdin(Stdio::null()).output().map_err(|error| start_error(&java, &error))?;
         let stdout = String::from_utf8_lossy(&output.stdout);
         let results: Vec<&str> =

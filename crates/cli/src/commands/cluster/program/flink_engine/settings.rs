@@ -63,7 +63,7 @@ const DEFAULTS: [(&str, &str); 8] = [
     ("web.submit.enable", "false"),
 ];
 
-const SLOTS: &str = "taskmanager.numberOfTaskSlots";
+const SLOTS_KEY: &str = "taskmanager.numberOfTaskSlots";
 
 /// The minimum default number of task slots. It is generous, because a program may set its parallelism in
 /// code, and there is only one TaskManager.
@@ -111,10 +111,10 @@ pub(super) fn merge(file: Vec<(String, String)>, overrides: &Settings, directory
     for key in ["io.tmp.dirs", "web.tmpdir"] {
         settings.entry(key.to_owned()).or_insert_with(|| directory.display().to_string());
     }
-    if !overrides.contains_key(SLOTS) {
-        let counts = [SLOTS, "parallelism.default"].map(|key| settings.get(key)?.parse().ok());
+    if !overrides.contains_key(SLOTS_KEY) {
+        let counts = [SLOTS_KEY, "parallelism.default"].map(|key| settings.get(key)?.parse().ok());
         let slots = counts.into_iter().flatten().fold(MIN_DEFAULT_SLOTS, u32::max);
-        settings.insert(SLOTS.to_owned(), slots.to_string());
+        settings.insert(SLOTS_KEY.to_owned(), slots.to_string());
     }
     settings
 }
@@ -191,11 +191,11 @@ mod tests {
     #[test]
     fn user_settings_override_defaults() {
         let file =
-            [(SLOTS, "1"), ("taskmanager.memory.flink.size", "1g"), ("state.checkpoints.dir", "s3://b")];
+            [(SLOTS_KEY, "1"), ("taskmanager.memory.flink.size", "1g"), ("state.checkpoints.dir", "s3://b")];
         let merged = |overrides: &[(&str, &str)]| merge(pairs(&file), &pairs(overrides), Path::new("/run"));
-        assert_eq!(merged(&[])[SLOTS], "8");
-        assert_eq!(merged(&[("parallelism.default", "12")])[SLOTS], "12");
-        assert_eq!(merged(&[(SLOTS, "2")])[SLOTS], "2");
+        assert_eq!(merged(&[])[SLOTS_KEY], "8");
+        assert_eq!(merged(&[("parallelism.default", "12")])[SLOTS_KEY], "12");
+        assert_eq!(merged(&[(SLOTS_KEY, "2")])[SLOTS_KEY], "2");
         assert!(!merged(&[]).contains_key("taskmanager.memory.process.size"));
         assert!(!merged(&[]).contains_key("execution.checkpointing.dir"));
     }

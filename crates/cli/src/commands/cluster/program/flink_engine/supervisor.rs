@@ -112,19 +112,19 @@ enum ProgramState {
 /// The recent exits of one JVM, and its pending restart.
 #[derive(Debug, Default)]
 struct Restarts {
-    exits: VecDeque<Duration>,
-    due: Option<Duration>,
+    exit_times: VecDeque<Duration>,
+    restart_at: Option<Duration>,
 }
 
 impl Restarts {
     /// Schedules a restart. Returns false if the limit is reached.
     fn schedule(&mut self, now: Duration) -> bool {
-        self.exits.retain(|exit| now - *exit < RESTART_WINDOW);
-        if self.exits.len() == MAX_RESTARTS {
+        self.exit_times.retain(|exit| now - *exit < RESTART_WINDOW);
+        if self.exit_times.len() == MAX_RESTARTS {
             return false;
         }
-        self.due = Some(now + RESTART_DELAY * (1 << self.exits.len()));
-        self.exits.push_back(now);
+        self.restart_at = Some(now + RESTART_DELAY * (1 << self.exit_times.len()));
+        self.exit_times.push_back(now);
         true
     }
 }
@@ -173,8 +173,8 @@ impl Supervisor {
         for (role, restarts) in
             [(Role::JobManager, &mut self.job_manager), (Role::TaskManager, &mut self.task_manager)]
         {
-            if restarts.due.is_some_and(|due| due <= now) {
-                restarts.due = None;
+            if restarts.restart_at.is_some_and(|due| due <= now) {
+                restarts.restart_at = None;
                 effects.push(Effect::Start(role));
             }
         }
@@ -344,7 +344,7 @@ mod tests {
     }
 
     #[test]
-    fn under_random_crashes_the_program_runs_once_and_the_run_outlives_its_jobs() {
+    fn random_crashes_never_rerun_the_program_or_abandon_unfinished_jobs() {
         let mut outcomes = std::collections::HashSet::new();
         for seed in 0..2_000 {
             let mut simulation = Simulation { random: seed, ..Simulation::default() };
