@@ -79,7 +79,7 @@ pub(crate) fn run(args: &KeeperBenchArgs) -> Result<(), Failure> {
         }
     };
 
-    // The servers may run in another working directory.
+    // Use an absolute path, because the servers may run in another working directory.
     let data = std::path::absolute(&args.data).map_err(Failure::job)?;
     let numbers = |numbers: &[u16]| numbers.iter().copied().map(usize::from).collect();
     let options = Options {

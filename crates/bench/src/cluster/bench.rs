@@ -69,7 +69,7 @@ impl Drop for Bench {
             return;
         }
         for job in &self.jobs {
-            // The job may have ended, or the cluster may be unreachable.
+            // Ignore a failed cancellation: the job may have ended, or the cluster may be unreachable.
             let _ = self.rest.cancel(job);
             let deadline = Instant::now() + DRAIN_TIMEOUT;
             while Instant::now() < deadline
@@ -219,8 +219,8 @@ impl Bench {
         drained.map(drop)
     }
 
-    /// Waits until all of a window's rows are committed. A commit covers all subtasks, so one later row
-    /// proves it.
+    /// Waits until all of a window's rows are committed. A commit covers all subtasks, so it suffices that
+    /// one row scheduled after the window has arrived.
     fn is_committed(&self, load: &RunningLoad, window: MeasurementWindow) -> Result<bool, Failure> {
         let found = self.progress.poll_until(COMMIT_TIMEOUT, || {
             let later = |arrivals: &Arrivals| arrivals.iter().any(|arrival| arrival.due_ms >= window.to_ms);

@@ -207,7 +207,7 @@ fn run_benchmark(
 
     let servers = match &args.jobmanager {
         None => Some(start_cluster(args, &mut bench)?),
-        Some(address) => quorum(&bench.rest.get_from(address, "/jobmanager/config").map_err(Failure::job)?),
+        Some(address) => zookeeper_quorum(&bench.rest.get_from(address, "/jobmanager/config").map_err(Failure::job)?),
     };
     let task_managers = bench.rest.get("/taskmanagers").map_err(Failure::job)?;
     let task_managers = task_managers.get("taskmanagers").and_then(Value::as_array).map(Vec::len);
@@ -250,7 +250,7 @@ fn run_benchmark(
 
     let configuration = match &args.jobmanager {
         Some(_) => args.set.clone(),
-        None => std::iter::once(format!("taskmanager.numberOfTaskSlots={}", slots(args)))
+        None => std::iter::once(format!("taskmanager.numberOfTaskSlots={}", slots_per_task_manager(args)))
             .chain(args.set.iter().cloned())
             .collect(),
     };
@@ -287,7 +287,7 @@ fn run_benchmark(
 }
 
 /// The slots per TaskManager: enough for all tasks of the two concurrent jobs.
-fn slots(args: &ClusterBenchArgs) -> usize {
+fn slots_per_task_manager(args: &ClusterBenchArgs) -> usize {
     usize::from(args.parallelism) * 2
 }
 
@@ -297,7 +297,7 @@ fn start_cluster(args: &ClusterBenchArgs, bench: &mut Bench) -> Result<String, F
     let plan = ClusterTopology {
         job_managers: usize::from(args.job_managers),
         task_managers: usize::from(args.task_managers),
-        slots: slots(args),
+        slots: slots_per_task_manager(args),
         keys: args.set.clone(),
     };
     let mut processes =
@@ -328,7 +328,7 @@ fn start_cluster(args: &ClusterBenchArgs, bench: &mut Bench) -> Result<String, F
 }
 
 /// The ZooKeeper connect string in a JobManager's configuration.
-fn quorum(configuration: &Value) -> Option<String> {
+fn zookeeper_quorum(configuration: &Value) -> Option<String> {
     let all = configuration.as_array()?;
     let text = |entry: &Value, key: &str| entry.get(key).and_then(Value::as_str).map(str::to_owned);
     let found = all

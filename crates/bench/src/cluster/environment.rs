@@ -29,7 +29,7 @@ pub(super) struct CpuTicks {
 impl CpuTicks {
     /// Reads the current counters, or returns `None` if they are unavailable.
     pub(super) fn now() -> Option<Self> {
-        ticks(&std::fs::read_to_string("/proc/stat").ok()?)
+        parse_cpu_ticks(&std::fs::read_to_string("/proc/stat").ok()?)
     }
 
     /// The percentage of CPU time that the hypervisor has stolen since the earlier sample.
@@ -56,7 +56,7 @@ fn percent(part: u64, total: u64) -> Option<f64> {
 }
 
 /// The first line of `/proc/stat`: user, nice, system, idle, iowait, irq, softirq, steal.
-fn ticks(stat: &str) -> Option<CpuTicks> {
+fn parse_cpu_ticks(stat: &str) -> Option<CpuTicks> {
     let line = stat.lines().next()?.strip_prefix("cpu ")?;
     let fields: Vec<u64> = line.split_whitespace().take(8).map(str::parse).collect::<Result<_, _>>().ok()?;
     let column = |index: usize| fields.get(index).copied().unwrap_or(0);
@@ -135,7 +135,7 @@ mod tests {
 
     #[test]
     fn cpu_usage_and_file_system_are_parsed_from_proc() {
-        let ticks = |text: &str| ticks(text).expect("ticks");
+        let ticks = |text: &str| parse_cpu_ticks(text).expect("ticks");
         let before = ticks("cpu  100 0 50 800 50 0 0 0 0 0\ncpu0 1 2");
         let now = ticks("cpu  130 0 60 840 60 0 0 10 0 0\n");
         assert_eq!((now.busy_percent(&before), now.stolen_percent(&before)), (Some(50.0), Some(10.0)));
@@ -144,7 +144,7 @@ mod tests {
             (now.others_percent(&before, 0.3), now.others_percent(&before, 9.0)),
             (Some(20.0), Some(0.0))
         );
-        assert_eq!(super::ticks("nonsense"), None);
+        assert_eq!(super::parse_cpu_ticks("nonsense"), None);
         let mounts = "/dev/a / ext4 rw 0 0\ntmpfs /tmp tmpfs rw 0 0\n/dev/b /tmpfoo xfs rw 0 0\n";
         let kind = |path: &str| file_system(mounts, Path::new(path));
         assert_eq!((kind("/tmp/x").as_deref(), kind("/var").as_deref()), (Some("tmpfs"), Some("ext4")));

@@ -18,7 +18,7 @@ use super::schedule::Schedule;
 use super::sink::{committed_files, now_us};
 
 /// The offered load, as a share of the maximum throughput.
-const SHARE_PERCENT: f64 = 25.0;
+const LOAD_SHARE_PERCENT: f64 = 25.0;
 
 /// How long the verified job may take to finish after its input has ended.
 const CHECK_JOB_TIMEOUT: Duration = Duration::from_secs(60);
@@ -37,7 +37,7 @@ enum FaultAction {
 struct PendingFailover {
     event: usize,
     epoch: u64,
-    since: Instant,
+    leader_killed_at: Instant,
 }
 
 impl Bench {
@@ -48,7 +48,7 @@ impl Bench {
         seconds: u64,
         maximum: Measurement,
     ) -> Result<(FaultPhaseResult, Option<RowConsistency>), Failure> {
-        let per_s = ((maximum.value * SHARE_PERCENT / 100.0) as u64).max(1);
+        let per_s = ((maximum.value * LOAD_SHARE_PERCENT / 100.0) as u64).max(1);
         self.progress.set_stage(&format!("{seconds} s at {per_s} rows/s, with {} faults", plan.len()));
         let load = self.start_load("watched", Some(per_s))?;
 
@@ -133,7 +133,7 @@ impl Bench {
                                 let now = Instant::now();
                                 if let Some(epoch) = epoch {
                                     failover =
-                                        Some(PendingFailover { event: events.len(), epoch, since: now });
+                                        Some(PendingFailover { event: events.len(), epoch, leader_killed_at: now });
                                 }
                                 due.push((
                                     now + Duration::from_secs_f64(planned.downtime_s),
@@ -174,7 +174,7 @@ impl Bench {
                         .is_some_and(|(epoch, _)| epoch > pending.epoch)
                 };
                 if processes.alive(Role::JobManager).iter().any(sees_new_leader) {
-                    events[pending.event].new_leader_s = Some(pending.since.elapsed().as_secs_f64());
+                    events[pending.event].new_leader_s = Some(pending.leader_killed_at.elapsed().as_secs_f64());
                     failover = None;
                 }
             }
@@ -262,7 +262,7 @@ fn choose_victim(
             let leader = processes.find_by_rpc_address(&address)?;
             processes.alive(Role::JobManager).contains(&leader).then_some((leader, Some(epoch)))
         }
-        // Rotate among the TaskManagers.
+        // Kill the TaskManagers in turn.
         Fault::WorkerKill => {
             let alive = processes.alive(Role::TaskManager);
             alive.get(count % alive.len().max(1)).map(|index| (*index, None))
@@ -308,7 +308,7 @@ mod tests {
     }
 
     #[test]
-    fn committed_rows_have_the_name_of_their_table() {
+    fn committed_rows_are_prefixed_with_their_table_name() {
         let directory = tempfile::tempdir().expect("a directory");
         for (table, file, text) in
             [("a", "part-1", "1\n2\n"), ("b", "part-1", "1\n"), ("b", ".pending", "9\n")]

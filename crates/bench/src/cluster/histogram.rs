@@ -106,7 +106,7 @@ mod tests {
     }
 
     #[test]
-    fn quantiles_require_enough_values() {
+    fn quantile_is_none_with_too_few_values() {
         let mut histogram = Histogram::default();
         assert_eq!((histogram.quantile(0.5), histogram.max()), (None, None));
         for us in 1..=100 {

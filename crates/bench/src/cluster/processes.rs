@@ -260,7 +260,7 @@ impl ManagedProcess {
         let usage = self.usage();
         let Some(mut running) = self.running.take() else { return };
         (self.cpu_s, self.peak_bytes) = (usage.cpu_s, usage.peak_bytes);
-        // The process may have exited already.
+        // `kill` fails only if the process has already exited.
         let _ = running.child.kill();
         let _ = running.child.wait();
         self.wall += running.started_at.elapsed();

@@ -20,7 +20,7 @@ use super::measure::{Latency, Measurement, SLICES};
 const MAX_IN_FLIGHT: usize = 256;
 
 /// The payload of the znode.
-const DATA: [u8; 100] = [b'x'; 100];
+const ZNODE_DATA: [u8; 100] = [b'x'; 100];
 
 /// Timeout for the first response, and for the responses that are outstanding at the end.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -42,7 +42,7 @@ pub(super) struct RequestResults {
     pub(super) latency: Latency,
     /// The number of requests scheduled (in an open loop) or completed in the measurement window.
     pub(super) samples: u64,
-    /// The number of those requests that got no response.
+    /// The number of requests in the measurement window that got no response.
     pub(super) missing: u64,
 }
 
@@ -61,7 +61,7 @@ impl BenchZnode {
             let mut client = Client::connect_with(servers, options)?;
             let path = client.create(
                 "/streamkeeper-bench-",
-                Some(&DATA),
+                Some(&ZNODE_DATA),
                 OPEN_ACL_UNSAFE.clone(),
                 Create::EphemeralSequential,
             )?;
@@ -85,7 +85,7 @@ impl BenchZnode {
     fn append_request(&self, number: u64, out: &mut Vec<u8>) {
         let path = self.path.as_str().into();
         let request = match number % 2 {
-            0 => Request::SetData { path, data: Some(&DATA), version: -1 },
+            0 => Request::SetData { path, data: Some(&ZNODE_DATA), version: -1 },
             _ => Request::GetData { path, watch: false },
         };
         let mut frame = Vec::with_capacity(192);
@@ -195,7 +195,7 @@ impl BenchZnode {
                     sent += 1;
                 }
                 if sending.write_all(&out).is_err() {
-                    // The reader counts the missing responses.
+                    // Stop sending. The reader thread counts the unsent requests as missing responses.
                     break;
                 }
                 if sent < total {
@@ -206,7 +206,7 @@ impl BenchZnode {
             let read = reader.join().map_err(|_| "the response reader thread panicked".to_owned())?;
             let (responses, window, arrived, missing) = read?;
             responses.check_no_errors(&self.server)?;
-            // The sender and the reader share one socket.
+            // One shutdown closes the connection, because the sender and the reader share a socket.
             let _ = sending.shutdown(std::net::Shutdown::Both);
             Ok(RequestResults { per_s: arrived.results(0).per_s, ..window.results(missing) })
         })
@@ -363,7 +363,7 @@ mod tests {
     }
 
     #[test]
-    fn benchmarking_a_server_leaves_it_unchanged() {
+    fn benchmark_leaves_no_znodes_on_the_server() {
         use streamkeeper_keeper::server::{Keeper, ServerOptions};
         let keeper = Keeper::start(ServerOptions::default()).expect("a keeper");
         let server = keeper.client_address().expect("an address").to_string();

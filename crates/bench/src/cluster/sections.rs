@@ -326,7 +326,7 @@ fn downtime_text(fault_phase: &FaultPhaseResult) -> String {
     }
     let descriptions = ranges.into_iter().map(|(from, to)| {
         let which = if from == to { format!("second {from}") } else { format!("seconds {from} to {to}") };
-        // A fault during a second may be the cause of that second's downtime.
+        // Attribute the downtime to the latest fault before the end of the range's last second.
         match fault_phase.events.iter().rfind(|event| event.at_s < to as f64 + 1.0) {
             Some(event) => format!("{which} (after {} at {} s)", event.fault, number(event.at_s)),
             None => which,

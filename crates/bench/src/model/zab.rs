@@ -43,7 +43,7 @@ impl Ensemble {
     }
 
     /// The times at which the followers' acknowledgements reach the leader, in ascending order.
-    fn acknowledgements(&self) -> Vec<f64> {
+    fn acknowledgement_times(&self) -> Vec<f64> {
         let mut all: Vec<f64> = self.followers.iter().map(|(rtt, fsync)| rtt + fsync).collect();
         all.sort_by(f64::total_cmp);
         all
@@ -51,7 +51,7 @@ impl Ensemble {
 
     /// The time until a quorum has persisted a write. The leader's own acknowledgement counts like any other.
     pub(super) fn commit_time(&self) -> f64 {
-        let mut all = self.acknowledgements();
+        let mut all = self.acknowledgement_times();
         all.push(self.leader_fsync);
         all.sort_by(f64::total_cmp);
         all[self.quorum() - 1]
@@ -60,7 +60,7 @@ impl Ensemble {
     /// The commit time if the leader synced before proposing: its fsync plus the k-th fastest follower.
     pub(super) fn sequential_commit_time(&self) -> f64 {
         let followers = self.quorum() - 1;
-        let slowest_needed = followers.checked_sub(1).map_or(0.0, |index| self.acknowledgements()[index]);
+        let slowest_needed = followers.checked_sub(1).map_or(0.0, |index| self.acknowledgement_times()[index]);
         self.leader_fsync + slowest_needed
     }
 
@@ -168,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn inputs_need_one_value_or_one_per_server() {
+    fn wrong_number_of_rtt_or_fsync_values_is_rejected() {
         assert!(Ensemble::new(3, &[1.0, 2.0, 3.0], &[1.0]).unwrap_err().contains("--rtt"));
         assert!(Ensemble::new(3, &[1.0], &[1.0, 2.0]).unwrap_err().contains("--fsync"));
     }

@@ -35,7 +35,8 @@ impl Engine {
                 command.arg("--report").arg(path("report")).stdout(create("output")?);
                 command
             }
-            // A small Java program on the distribution's libraries, with a local cluster.
+            // Flink runs the script in a local cluster, through a small Java program that uses the
+            // distribution's libraries.
             Self::Flink(home) => {
                 let mut command = Command::new("java");
                 for package in
@@ -57,7 +58,7 @@ impl Engine {
     pub(super) fn run(&self, script: &str) -> Result<Value, Failure> {
         let mut job = self.start(script)?;
         let status = job.process.wait().map_err(|e| fail("wait for a query", &e))?;
-        // Ctrl-C also ends the child process, so check for it first.
+        // Ctrl-C also ends the child process, so check for an interrupt before checking the exit status.
         check_interrupted()?;
         if !status.success() {
             return Err(job.failure());

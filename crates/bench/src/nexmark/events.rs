@@ -144,7 +144,7 @@ fn write_time(event: u64, events_per_second: u64, row: &mut Vec<u8>) -> std::io:
 }
 
 /// A random price, log-uniform between 1 and 10^8 cents.
-fn price(random: &mut Random) -> u64 {
+fn random_price(random: &mut Random) -> u64 {
     (10f64.powf(random.below(1_000_000) as f64 / 1_000_000.0 * 6.0) * 100.0) as u64
 }
 
@@ -194,8 +194,8 @@ fn write_auction(
     row.push(b',');
     random.push_letters(50, row);
 
-    let initial = price(random);
-    write!(row, ",{initial},{},", initial + price(random))?;
+    let initial = random_price(random);
+    write!(row, ",{initial},{},", initial + random_price(random))?;
     write_time(event, events_per_second, row)?;
     // An auction stays open for up to twice the time in which IN_FLIGHT_AUCTIONS further auctions start.
     let open = random.below(2 * IN_FLIGHT_AUCTIONS * EVENTS_PER_EPOCH / AUCTIONS_PER_EPOCH);
@@ -224,7 +224,7 @@ fn write_bid(
     };
 
     let bidder = if random.below(4) > 0 { epoch / 100 * 100 + 1 } else { active_person(epoch, random) };
-    write!(row, "{},{},{},", FIRST_ID + auction, FIRST_ID + bidder, price(random))?;
+    write!(row, "{},{},{},", FIRST_ID + auction, FIRST_ID + bidder, random_price(random))?;
 
     let channel = if random.below(2) > 0 {
         let hot = random.below(4);

@@ -47,14 +47,14 @@ impl<'a> CopyPipeline<'a> {
         let consumer = open_consumer(to)?;
         let producer = Producer::open(from.settings.clone(), &from.name).map_err(Failure::job)?;
         let mut pipeline = Self { job, producer, consumer, rows };
-        pipeline.load(1.0, 1, |_, _| ())?;
+        pipeline.run_load(1.0, 1, |_, _| ())?;
         Ok(pipeline)
     }
 
     /// Measures the maximum throughput in rows per second.
     pub(super) fn max_throughput(&mut self) -> Result<f64, Failure> {
         let started_at = Instant::now();
-        self.load(f64::INFINITY, THROUGHPUT_ROWS, |_, _| ())?;
+        self.run_load(f64::INFINITY, THROUGHPUT_ROWS, |_, _| ())?;
         Ok(THROUGHPUT_ROWS as f64 / started_at.elapsed().as_secs_f64())
     }
 
@@ -62,7 +62,7 @@ impl<'a> CopyPipeline<'a> {
     pub(super) fn measure_latency(&mut self, per_s: f64) -> Result<Histogram, Failure> {
         let mut latencies = Histogram::default();
         let total = ((WARM_UP + MEASUREMENT_TIME).as_secs_f64() * per_s) as u64;
-        self.load(per_s, total, |due, arrived_at| {
+        self.run_load(per_s, total, |due, arrived_at| {
             if due >= WARM_UP {
                 latencies.record(arrived_at.saturating_sub(due).as_micros() as u64);
             }
@@ -71,7 +71,7 @@ impl<'a> CopyPipeline<'a> {
     }
 
     /// Sends rows through the job, and calls `on_row` with each row's scheduled and arrival times.
-    fn load(
+    fn run_load(
         &mut self,
         per_s: f64,
         total: u64,

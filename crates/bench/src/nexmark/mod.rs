@@ -134,7 +134,7 @@ pub(crate) fn run(args: &BenchArgs) -> Result<(), Failure> {
     );
     let mut topics = Vec::new();
     for query in queries.iter().filter(|query| args.is_selected(query.name)) {
-        let tables = query.tables.iter().map(|table| Ok((*table, bench.source(*table, &mut topics)?)));
+        let tables = query.tables.iter().map(|table| Ok((*table, bench.prepare_source(*table, &mut topics)?)));
         let tables = tables.collect::<Result<Vec<_>, Failure>>()?;
         let rows = query.tables.iter().map(|table| table.rows(args.bids)).sum();
         bench
@@ -143,9 +143,9 @@ pub(crate) fn run(args: &BenchArgs) -> Result<(), Failure> {
 
     match &bench.kafka {
         Some(kafka) if args.is_selected(COPY_QUERY) => {
-            bench.source(Kind::Bid, &mut topics)?;
+            bench.prepare_source(Kind::Bid, &mut topics)?;
             let bids = topics.iter().find(|(table, _)| *table == Kind::Bid);
-            bids.map_or(Ok(()), |(_, bids)| bench.copy(kafka, bids))
+            bids.map_or(Ok(()), |(_, bids)| bench.run_copy_query(kafka, bids))
         }
         _ => Ok(()),
     }
@@ -162,7 +162,7 @@ struct Bench<'a> {
 impl Bench<'_> {
     /// Returns the connector options of a generated table. With Kafka, the first call fills the table's
     /// topic.
-    fn source(&self, table: Kind, topics: &mut Vec<(Kind, Topic)>) -> Result<String, Failure> {
+    fn prepare_source(&self, table: Kind, topics: &mut Vec<(Kind, Topic)>) -> Result<String, Failure> {
         if let Some((_, topic)) = topics.iter().find(|(known, _)| *known == table) {
             return Ok(topic.bounded_source_options());
         }
@@ -203,7 +203,7 @@ impl Bench<'_> {
 
     /// Copies all bids between topics. Then produces them live: at maximum rate, and at half of it to measure
     /// latency.
-    fn copy(&self, kafka: &Kafka, bids: &Topic) -> Result<(), Failure> {
+    fn run_copy_query(&self, kafka: &Kafka, bids: &Topic) -> Result<(), Failure> {
         let script = |checkpoints: &Path, from: String, to: &Topic| {
             let statements = format!(
                 "CREATE TABLE due (due BIGINT) WITH ({from}) LIKE bid (EXCLUDING OPTIONS);\n\
