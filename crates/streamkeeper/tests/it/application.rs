@@ -142,7 +142,7 @@ impl Processes {
 impl Drop for Processes {
     fn drop(&mut self) {
         for process in &mut self.running {
-            // The process may have exited already.
+            // `kill` fails only if the process has already exited.
             let _ = process.kill();
             let _ = process.wait();
         }

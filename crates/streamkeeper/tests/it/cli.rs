@@ -19,7 +19,7 @@ fn tables_are_shown_and_described() {
 }
 
 #[test]
-fn set_options_come_from_file_then_command_line_then_script() {
+fn settings_of_file_command_line_and_script_are_merged_in_that_order() {
     let directory = tempfile::tempdir().expect("temp dir");
     let file = directory.path().join("streamkeeper.yaml");
     std::fs::write(&file, "pipeline:\n  name: from-file\nparallelism.default: 3\n").expect("writable");

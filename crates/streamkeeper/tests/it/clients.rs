@@ -82,7 +82,7 @@ impl Server {
 
 impl Drop for Server {
     fn drop(&mut self) {
-        // The process may have exited already.
+        // `kill` fails only if the process has already exited.
         let _ = self.0.kill();
         let _ = self.0.wait();
     }

@@ -67,7 +67,7 @@ fn run_steps(run: impl Fn(&[&str]) -> Output) -> Vec<String> {
 }
 
 #[test]
-fn documents_are_the_same_with_and_without_a_job_manager() {
+fn config_commands_give_the_same_output_via_zookeeper_and_via_a_job_manager() {
     let directory = tempfile::tempdir().expect("a directory");
     let schema = r#"{"additionalProperties": false, "required": ["threshold"], "properties": {"threshold": {"type": "integer"}, "token": {"secret": true}}}"#;
     std::fs::write(directory.path().join("schema.json"), schema).expect("written");

@@ -48,14 +48,14 @@ fn piped_input_can_be_queried_as_a_table() {
 }
 
 #[test]
-fn ranking_covers_all_rows_of_file_input() {
+fn rank_and_totals_over_piped_input_cover_all_rows() {
     let ranked = "SELECT n, RANK() OVER (ORDER BY n DESC) AS r, SUM(n) OVER () AS s FROM '-' ORDER BY n";
     assert_eq!(query_stdin(ranked, "k,n\na,1\nb,2\n"), "n,r,s\n1,2,3\n2,1,3\n");
     assert_eq!(query_stdin("SELECT COUNT(*) AS n FROM '-'", "k,n\n"), "n\n0\n", "one total of no rows");
 }
 
 #[test]
-fn non_utf8_bytes_late_in_the_input_are_handled() {
+fn non_utf8_bytes_late_in_a_file_are_decoded_as_windows_1252() {
     let directory = tempfile::tempdir().expect("temp dir");
     let lines: String = (0..250_000).map(|n| format!("{n},Berlin\n")).collect();
     let text = [b"id,city\n", lines.as_bytes(), b"250000,M\xfcnchen\n", lines.as_bytes()].concat();

@@ -138,7 +138,7 @@ fn kills_around_commits_preserve_exactly_once_appends_and_upserts() {
         let mut command = command(&arguments[..if index == 0 { 3 } else { 5 }]);
         command.envs(fault.map(|fault| ("STREAMKEEPER_FAULT", fault)));
         let output = run(command, &job);
-        // On a busy machine the first checkpoint may be the last one.
+        // A run with a fault may succeed too: on a busy machine, its first checkpoint may be its last.
         assert!(fault.is_some() || output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
         assert!(index > 0 || !output.status.success() || !cfg!(debug_assertions), "it was killed");
     }
@@ -148,7 +148,7 @@ fn kills_around_commits_preserve_exactly_once_appends_and_upserts() {
 }
 
 #[test]
-fn each_partition_gets_one_file() {
+fn hash_distribution_writes_one_file_per_partition() {
     let lake = Lake::new(
         "CREATE TEMPORARY TABLE numbers (n BIGINT) WITH ('connector' = 'datagen', 'rows-per-second' = '100000000',
            'fields.n.kind' = 'sequence', 'fields.n.start' = '1', 'fields.n.end' = '20000');

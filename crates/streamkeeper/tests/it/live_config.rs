@@ -53,7 +53,7 @@ fn write(store: &ConfigStore, threshold: i64, written: &WrittenRevisions) {
 }
 
 /// The job's script. `copied` reads the configuration in the source's chain, and `joined` after a shuffle.
-fn job(directory: &Path, quorum: &str) -> String {
+fn job_script(directory: &Path, quorum: &str) -> String {
     let config = "CAST(CONFIG('rules', 'limits.threshold') AS BIGINT)";
     format!(
         "SET 'execution.checkpointing.interval' = '150ms';
@@ -168,7 +168,7 @@ fn run_with_kills(rows_per_file: u64, kills: usize, mut seed: u64) {
         })
     };
 
-    let sql = job(directory.path(), &quorum);
+    let sql = job_script(directory.path(), &quorum);
     let mut kills_done = 0;
     for round in 0.. {
         seed = Xorshift(seed).bits();

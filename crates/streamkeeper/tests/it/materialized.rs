@@ -17,7 +17,7 @@ fn add_orders_file(directory: &Path, name: &str, rows: &str) {
 }
 
 #[test]
-fn example_produces_the_documented_numbers() {
+fn dashboard_example_produces_the_documented_numbers() {
     let directory = tempfile::tempdir().unwrap();
     std::os::unix::fs::symlink(root().join("examples"), directory.path().join("examples")).unwrap();
     let cluster = Standalone::start(directory.path());

@@ -4,7 +4,7 @@ use serde_json::Value;
 
 use crate::standalone::Standalone;
 
-const GROUPED: &str = "
+const GROUP_BY_JOB: &str = "
     CREATE TEMPORARY TABLE g (k INT) WITH ('connector' = 'datagen', 'rows-per-second' = '2000', 'fields.k.min' = '1',
       'fields.k.max' = '9');
     CREATE TEMPORARY TABLE b (k INT, n BIGINT) WITH ('connector' = 'blackhole');
@@ -21,7 +21,7 @@ fn printed_output_reaches_only_the_submitting_client() {
     };
     assert_eq!(print("(1, 'a'), (2, 'ä')"), ["+I[1, a]", "+I[2, ä]"]);
     assert_eq!(print("(3, 'b')"), ["+I[3, b]"]);
-    let quiet = cluster.succeed_with(GROUPED, &["--detached", "--json"]);
+    let quiet = cluster.succeed_with(GROUP_BY_JOB, &["--detached", "--json"]);
     assert!(quiet.starts_with('{') && quiet.lines().count() == 1, "{quiet}");
 }
 
@@ -29,7 +29,7 @@ fn printed_output_reaches_only_the_submitting_client() {
 fn savepoint_inspect_shows_rows_and_logs_show_task_epochs() {
     let directory = tempfile::tempdir().expect("a directory");
     let cluster = Standalone::start(directory.path());
-    let submitted = cluster.succeed_with(GROUPED, &["--detached", "-p", "2"]);
+    let submitted = cluster.succeed_with(GROUP_BY_JOB, &["--detached", "-p", "2"]);
     let job = submitted.split("JobID ").nth(1).and_then(|rest| rest.split(':').next()).expect("an id");
 
     let rows = || {
@@ -79,7 +79,7 @@ fn savepoint_inspect_shows_rows_and_logs_show_task_epochs() {
 }
 
 #[test]
-fn model_is_printed_with_server_measurements() {
+fn model_command_includes_measurements_of_the_given_server() {
     let directory = tempfile::tempdir().expect("a directory");
     let cluster = Standalone::start(directory.path());
     for model in ["zab", "election", "znode"] {

@@ -48,67 +48,67 @@ fn check_files(suite: &str, query: &str, input: &Path) {
     }
 }
 
-fn nexmark(query: &str) {
+fn check_nexmark_query(query: &str) {
     check_files("nexmark", query, &data("nexmark"));
 }
 
-fn flights(query: &str) {
+fn check_flights_query(query: &str) {
     check_files("flights", query, &root().join("examples/flights/data"));
 }
 
 #[test]
 fn nexmark_q0_matches_flink() {
-    nexmark("q0");
+    check_nexmark_query("q0");
 }
 
 #[test]
 fn nexmark_q1_matches_flink() {
-    nexmark("q1");
+    check_nexmark_query("q1");
 }
 
 #[test]
 fn nexmark_q2_matches_flink() {
-    nexmark("q2");
+    check_nexmark_query("q2");
 }
 
 #[test]
 fn nexmark_q5_matches_flink() {
-    nexmark("q5");
+    check_nexmark_query("q5");
 }
 
 #[test]
 fn nexmark_q7_as_window_join_matches_flink() {
-    nexmark("q7w");
+    check_nexmark_query("q7w");
 }
 
 #[test]
 fn nexmark_q8_matches_flink() {
-    nexmark("q8");
+    check_nexmark_query("q8");
 }
 
 #[test]
 fn nexmark_q12_matches_flink() {
-    nexmark("q12");
+    check_nexmark_query("q12");
 }
 
 #[test]
 fn nexmark_cumulate_matches_flink() {
-    nexmark("cumul");
+    check_nexmark_query("cumul");
 }
 
 #[test]
 fn flights_hourly_matches_flink() {
-    flights("f1");
+    check_flights_query("f1");
 }
 
 #[test]
 fn flights_top_carriers_matches_flink() {
-    flights("f2");
+    check_flights_query("f2");
 }
 
 #[test]
 fn flights_alerts_with_weather_matches_flink() {
-    flights("f3");
+    check_flights_query("f3");
 }
 
 /// Changes per key, in order, without the print sink's subtask.

@@ -82,7 +82,7 @@ fn assert_output(directory: &Path, expected: &[Vec<String>; 2], what: &str) {
 }
 
 /// Runs to the end, restarting from the latest checkpoint.
-fn finish(sql: &str, directory: &Path) {
+fn run_to_completion(sql: &str, directory: &Path) {
     let output = start(sql, directory, "2", None).wait_with_output().expect("it ends");
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
 }
@@ -114,7 +114,7 @@ fn output_is_exactly_once_after_kills_at_random_moments() {
     }
 
     assert!(kills >= 3, "only {kills} kills hit a running job");
-    finish(&sql, directory.path());
+    run_to_completion(&sql, directory.path());
     assert_output(directory.path(), &expected, "after kills");
 }
 
@@ -132,7 +132,7 @@ fn output_is_exactly_once_after_a_kill_in_each_checkpoint_phase() {
             .wait_with_output()
             .expect("it ends");
         assert!(!output.status.success(), "the process should have died at {point}");
-        finish(&sql, directory.path());
+        run_to_completion(&sql, directory.path());
         assert_output(directory.path(), &expected, &format!("died at {point}, {nth}"));
     }
 }
@@ -178,6 +178,6 @@ fn nested_keys_survive_a_crash() {
     let output =
         start(&sql, directory.path(), "1", Some("pointer-written:4")).wait_with_output().expect("it ends");
     assert!(!output.status.success(), "the process should have died");
-    finish(&sql, directory.path());
+    run_to_completion(&sql, directory.path());
     assert_rows("after a crash", &rows(&directory.path().join("out")), &expected);
 }

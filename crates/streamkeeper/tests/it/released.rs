@@ -40,7 +40,7 @@ fn released_configuration_keys_and_values_are_accepted() {
 }
 
 #[test]
-fn expressions_and_statements_are_planned() {
+fn released_expressions_and_statements_can_still_be_planned() {
     let plan = |expressions: &[String]| {
         let statement = parse_statement(&format!("SELECT {}", expressions.join(", ")))?;
         Session::new(config::new()).execute(&statement.node).map(drop)
@@ -61,7 +61,7 @@ fn expressions_and_statements_are_planned() {
 }
 
 /// The options that the help of a command names.
-fn options(command: &[&str]) -> BTreeSet<String> {
+fn command_options(command: &[&str]) -> BTreeSet<String> {
     let output = Command::new(env!("CARGO_BIN_EXE_streamkeeper")).args(command).arg("--help").output();
     let output = output.expect("the binary starts");
     assert!(output.status.success(), "{command:?} is no command");
@@ -74,7 +74,7 @@ fn options(command: &[&str]) -> BTreeSet<String> {
 fn released_command_options_still_exist() {
     for line in released_lines("options.txt") {
         let (command, released) = line.split_once(':').expect("a command and its options");
-        let known = options(&command.split_whitespace().collect::<Vec<_>>());
+        let known = command_options(&command.split_whitespace().collect::<Vec<_>>());
         for option in released.split_whitespace() {
             assert!(known.contains(option), "`streamkeeper {command}` takes no {option}");
         }
@@ -88,7 +88,8 @@ fn released_rest_routes_still_exist() {
     let client = Client::new(ClientSettings::new(Duration::from_secs(60), trusting(None)), 64 << 20);
     for line in released_lines("routes.txt") {
         let (method, path) = line.split_once(' ').expect("a method and a path");
-        // These resources do not exist, but that response differs from the one for an unknown route.
+        // Fill the placeholders with made-up ids. The response for a missing resource differs from the one
+        // for an unknown route.
         let path =
             path.replace("{jobid}", "00112233445566778899aabbccddeeff").replace("{*scope}", "shared/x");
         let path: String = path

@@ -8,7 +8,7 @@ use super::terminal::Terminal;
 
 const TABLES: &str = "CREATE TABLE departures (carrier STRING, dep_delay INT) WITH ('connector' = 'filesystem', 'path' = 'departures.csv', 'format' = 'csv');";
 
-fn home() -> tempfile::TempDir {
+fn create_home_directory() -> tempfile::TempDir {
     let home = tempfile::tempdir().expect("a directory");
     std::fs::write(home.path().join("departures.csv"), "AA,5\nDL,7\nAA,9\n").expect("written");
     home
@@ -16,7 +16,7 @@ fn home() -> tempfile::TempDir {
 
 #[test]
 fn statements_are_typed_completed_and_remembered() {
-    let home = home();
+    let home = create_home_directory();
     let mut terminal = Terminal::open(home.path(), &["sql"]);
     terminal.wait_until("a first line", |text| text.contains("HELP;") && text.ends_with("SQL>"));
     terminal.enter(TABLES);
@@ -64,7 +64,7 @@ const UNBOUNDED_TABLE: &str = "CREATE TABLE clicks (page INT) WITH ('connector' 
 
 #[test]
 fn live_table_updates_in_place_until_the_query_is_cancelled() {
-    let home = home();
+    let home = create_home_directory();
     let mut terminal = Terminal::open(home.path(), &["sql"]);
     terminal.enter(UNBOUNDED_TABLE);
     terminal.press("SELECT page, COUNT(*) AS visits FROM clicks GROUP BY page;\r");
@@ -90,7 +90,7 @@ fn live_table_updates_in_place_until_the_query_is_cancelled() {
 
 #[test]
 fn shell_writes_results_to_files_and_sources_scripts() {
-    let home = home();
+    let home = create_home_directory();
     std::fs::write(home.path().join("tables.sql"), format!("{TABLES}\nSHOW TABLES;\nSELECT x;"))
         .expect("written");
     let mut terminal = Terminal::open(home.path(), &["sql", "--history", "typed"]);
@@ -123,7 +123,7 @@ fn piped_input_is_run_as_a_script() {
 
 #[test]
 fn asynchronous_jobs_run_in_the_background() {
-    let home = home();
+    let home = create_home_directory();
     let mut terminal = Terminal::open(home.path(), &["sql"]);
     terminal.enter(UNBOUNDED_TABLE);
     terminal.enter("CREATE TABLE nowhere (page INT) WITH ('connector' = 'blackhole');");
@@ -155,7 +155,7 @@ fn asynchronous_jobs_run_in_the_background() {
 
 #[test]
 fn shell_survives_losing_its_cluster() {
-    let home = home();
+    let home = create_home_directory();
     let cluster = Standalone::start(home.path());
     let mut terminal = Terminal::open(home.path(), &["sql", "-m", &cluster.rest]);
     terminal.enter(TABLES);

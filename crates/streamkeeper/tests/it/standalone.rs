@@ -120,7 +120,7 @@ impl Standalone {
 
 impl Drop for Standalone {
     fn drop(&mut self) {
-        // The process may have exited already.
+        // `kill` fails only if the process has already exited.
         let _ = self.process.kill();
         let _ = self.process.wait();
     }

@@ -102,7 +102,7 @@ impl Terminal {
 
 impl Drop for Terminal {
     fn drop(&mut self) {
-        // The process may have exited already.
+        // `kill` fails only if the process has already exited.
         let _ = self.process.kill();
         let _ = self.process.wait();
     }

@@ -11,7 +11,7 @@ use crate::support::rows;
 const UNKNOWN_JOB_ID: &str = "0123456789abcdef0123456789abcdef";
 
 /// The script of a long-running job that writes each sequence number and the expression `result` to `out`.
-fn job(result: &str, out: &str) -> String {
+fn job_script(result: &str, out: &str) -> String {
     format!(
         "SET 'pipeline.name' = 'counts';
          SET 'execution.checkpointing.interval' = '100 ms';
@@ -39,7 +39,7 @@ fn submit(cluster: &Standalone, script: &str) -> String {
 }
 
 /// The numbers of the rows whose second column satisfies `predicate`.
-fn numbers(out: &Path, predicate: impl Fn(i64) -> bool) -> Vec<i64> {
+fn written_numbers(out: &Path, predicate: impl Fn(i64) -> bool) -> Vec<i64> {
     let pairs = rows(out).into_iter().map(|row| {
         let (n, c) = row.split_once(',').expect("two columns");
         (n.parse::<i64>().expect("a number"), c.trim().parse::<i64>().expect("a number"))
@@ -70,7 +70,7 @@ fn rerun_resumes_a_failed_job_from_its_last_checkpoint() {
     let (code, _, error) = run_client(&cluster, &["rerun", &id]);
     assert!(code == Some(2) && error.contains("has not ended"), "{error}");
 
-    // A file is identified by its leading bytes.
+    // The source identifies a file by its leading bytes, so put the malformed row after a long prefix.
     let many = "4\n".repeat(1_000);
     std::fs::write(input.join("b.txt"), format!("{many}five\n")).expect("written");
     cluster.wait_until(|| cluster.jobs()[0]["state"] == "FAILED");
@@ -98,14 +98,14 @@ fn a_job_is_upgraded_and_rolled_back_and_each_row_is_written_once() {
     let directory = tempfile::tempdir().expect("a directory");
     let cluster = Standalone::start(directory.path());
     let out = directory.path().join("out");
-    let id = submit(&cluster, &job("0", "out"));
-    cluster.wait_until(|| !numbers(&out, |_| true).is_empty());
+    let id = submit(&cluster, &job_script("0", "out"));
+    cluster.wait_until(|| !written_numbers(&out, |_| true).is_empty());
 
     let upgrade = |script: &str, extra: &[&str]| {
         run_client(&cluster, &[&["upgrade", &id, "-e", script, "--savepoint-dir", "kept"], extra].concat())
     };
 
-    let (code, stdout, error) = upgrade(&job("n * 0 + 1", "out"), &[]);
+    let (code, stdout, error) = upgrade(&job_script("n * 0 + 1", "out"), &[]);
     assert_eq!(
         (code, stdout.contains("runs the new version. Savepoint of the old one: ")),
         (Some(0), true),
@@ -113,25 +113,25 @@ fn a_job_is_upgraded_and_rolled_back_and_each_row_is_written_once() {
     );
     let savepoint = stdout.split("one: ").nth(1).expect("a path").trim().to_owned();
     assert!(Path::new(&savepoint).join("_metadata").is_file());
-    cluster.wait_until(|| !numbers(&out, |c| c == 1).is_empty());
+    cluster.wait_until(|| !written_numbers(&out, |c| c == 1).is_empty());
 
-    let (code, stdout, _) = upgrade(&job("n * 0 + 1", "out"), &["--json"]);
+    let (code, stdout, _) = upgrade(&job_script("n * 0 + 1", "out"), &["--json"]);
     let shown: Value = serde_json::from_str(&stdout).expect("JSON");
     assert_eq!((code, &shown["already"]), (Some(0), &Value::Bool(true)));
-    let (code, _, error) = upgrade(&job("n * 0 + 2", "/proc/nowhere"), &[]);
+    let (code, _, error) = upgrade(&job_script("n * 0 + 2", "/proc/nowhere"), &[]);
     assert_eq!((code, error.contains("rolled back to the old one: ")), (Some(1), true), "{error}");
     assert!(error.contains("/proc/nowhere"), "{error}");
-    let before = numbers(&out, |c| c == 1).len();
-    cluster.wait_until(|| numbers(&out, |c| c == 1).len() > before);
-    let (code, stdout, error) = upgrade(&job("0", "out"), &["--json"]);
+    let before = written_numbers(&out, |c| c == 1).len();
+    cluster.wait_until(|| written_numbers(&out, |c| c == 1).len() > before);
+    let (code, stdout, error) = upgrade(&job_script("0", "out"), &["--json"]);
     let shown: Value = serde_json::from_str(&stdout).unwrap_or_else(|_| panic!("{error}"));
     assert_eq!((code, &shown["state"]), (Some(0), &Value::from("COMPLETED")));
 
     let (code, _, error) = run_client(&cluster, &["stop", &id, "-p", "kept"]);
     assert_eq!(code, Some(0), "{error}");
-    let written = numbers(&out, |_| true);
+    let written = written_numbers(&out, |_| true);
     assert_eq!(written, (1..=written.len() as i64).collect::<Vec<_>>(), "each number once");
-    let (code, _, error) = upgrade(&job("n * 0 + 3", "out"), &[]);
+    let (code, _, error) = upgrade(&job_script("n * 0 + 3", "out"), &[]);
     assert_eq!((code, error.contains("has ended: FINISHED")), (Some(2), true), "{error}");
 }
 
@@ -139,7 +139,7 @@ fn a_job_is_upgraded_and_rolled_back_and_each_row_is_written_once() {
 fn info_lists_checkpoints_of_a_failed_job_and_savepoint_has_a_location() {
     let directory = tempfile::tempdir().expect("a directory");
     let cluster = Standalone::start(directory.path());
-    let id = submit(&cluster, &job("0", "out"));
+    let id = submit(&cluster, &job_script("0", "out"));
     let (code, stdout, error) = run_client(&cluster, &["savepoint", &id]);
     let path = stdout.split("Path: ").nth(1).unwrap_or_else(|| panic!("{error}")).trim();
     assert!(
@@ -150,7 +150,7 @@ fn info_lists_checkpoints_of_a_failed_job_and_savepoint_has_a_location() {
 
     // The hundredth row divides by zero.
     let (_, stdout, _) =
-        run_client(&cluster, &["run", "-e", &job("1 / (100 - n)", "failing"), "--detached", "--json"]);
+        run_client(&cluster, &["run", "-e", &job_script("1 / (100 - n)", "failing"), "--detached", "--json"]);
     let id =
         serde_json::from_str::<Value>(&stdout).expect("JSON")["jobid"].as_str().expect("an id").to_owned();
     cluster.wait_until(|| cluster.jobs().iter().any(|job| job["jid"] == *id && job["state"] == "FAILED"));
@@ -171,7 +171,7 @@ fn info_lists_checkpoints_of_a_failed_job_and_savepoint_has_a_location() {
 fn invalid_requests_are_rejected_and_the_job_keeps_running() {
     let directory = tempfile::tempdir().expect("a directory");
     let cluster = Standalone::start(directory.path());
-    let id = submit(&cluster, &job("0", "out"));
+    let id = submit(&cluster, &job_script("0", "out"));
     std::fs::write(directory.path().join("huge.sql"), vec![b' '; 5 << 20]).expect("writable");
     std::fs::write(directory.path().join("binary.sql"), [0xff, 0xfe, 0]).expect("writable");
 
@@ -212,7 +212,7 @@ fn invalid_requests_are_rejected_and_the_job_keeps_running() {
 
     assert_rejected(&["upgrade", "xyz", "-e", "SELECT 1"], 2, "`xyz` is not a job id");
     assert_rejected(
-        &["upgrade", UNKNOWN_JOB_ID, "-e", &job("1", "out"), "--savepoint-dir", "kept"],
+        &["upgrade", UNKNOWN_JOB_ID, "-e", &job_script("1", "out"), "--savepoint-dir", "kept"],
         2,
         "not found",
     );
@@ -230,24 +230,24 @@ fn invalid_requests_are_rejected_and_the_job_keeps_running() {
     );
     upgrade(&["-e", "SHOW TABLES"], 2, "a script with one job");
     upgrade(
-        &["-e", &format!("{0} INSERT INTO counts SELECT n, n FROM numbers;", job("1", "out"))],
+        &["-e", &format!("{0} INSERT INTO counts SELECT n, n FROM numbers;", job_script("1", "out"))],
         2,
         "a script with one job",
     );
-    upgrade(&["-e", &job("nothing", "out")], 2, "'nothing'");
-    upgrade(&["-e", &job("1", "out").replace("numbers", "others")], 2, "--allow-non-restored-state");
+    upgrade(&["-e", &job_script("nothing", "out")], 2, "'nothing'");
+    upgrade(&["-e", &job_script("1", "out").replace("numbers", "others")], 2, "--allow-non-restored-state");
 
-    let faster = job("1", "elsewhere").replace("'100'", "'200'");
+    let faster = job_script("1", "elsewhere").replace("'100'", "'200'");
     let (code, state, error) =
         run_client(&cluster, &["upgrade", &id, "-e", &faster, "--savepoint-dir", "kept", "--dry-run"]);
     assert_eq!((code, error.as_str()), (Some(0), ""));
     assert!(state.starts_with("kept: Source(table=[default_catalog.default_database.numbers]) ("), "{state}");
     assert!(!state.contains("lost: "), "{state}");
 
-    upgrade(&["-e", &job("1", "out"), "-p", "9"], 1, "needs 9 slots, which are not available");
-    upgrade(&["-e", &job("1", "out"), "-p", "129"], 2, "not in 1..=128");
+    upgrade(&["-e", &job_script("1", "out"), "-p", "9"], 1, "needs 9 slots, which are not available");
+    upgrade(&["-e", &job_script("1", "out"), "-p", "129"], 2, "not in 1..=128");
     upgrade(
-        &["-e", &job("1", "out"), "--set", "pipeline.max-parallelism=64"],
+        &["-e", &job_script("1", "out"), "--set", "pipeline.max-parallelism=64"],
         2,
         "128 key groups, but the job has 64",
     );

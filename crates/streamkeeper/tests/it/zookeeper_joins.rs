@@ -119,7 +119,7 @@ fn lookups_wait_until_the_server_is_available() {
 }
 
 #[test]
-fn later_rows_join_updated_values() {
+fn lookup_join_uses_the_new_value_after_a_znode_update() {
     let fixture = Fixture::new();
     fixture.put("/app/node", "first");
     let script = format!(
@@ -168,7 +168,8 @@ fn temporal_join_uses_the_version_valid_at_the_row_time() {
         fixture.wait("/joined/at", Some(r#"{"rate":1}"#));
         fixture.wait("/joined/other", Some(r#"{"rate":null}"#));
         assert!(block_on(fixture.zookeeper.exists("/joined/after")).expect("an answer").is_none());
-        // Another key advances event time. This key's new version is then too late for the row.
+        // The USD update advances event time past the waiting row. The new EUR version is later than that
+        // row, so the row joins the old rate.
         fixture.put_after("/rates/USD", r#"{"rate": 5}"#, first + 1);
         fixture.put_after("/rates/EUR", r#"{"rate": 2}"#, first + 1);
         fixture.wait("/joined/after", Some(r#"{"rate":1}"#));

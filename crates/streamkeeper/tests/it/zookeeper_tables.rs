@@ -202,7 +202,7 @@ fn metadata_columns_are_read_where_the_connector_has_them() {
 }
 
 /// The error of the last statement of a script.
-fn error(text: &str) -> String {
+fn script_error(text: &str) -> String {
     let mut session = Session::new(config::new());
     for statement in parse_script(text).unwrap_or_else(|e| panic!("{}", e.render(text, None))) {
         if let Err(error) = session.execute(&statement.node) {
@@ -217,15 +217,15 @@ fn unknown_metadata_column_is_rejected_by_name() {
     let options =
         "WITH ('connector' = 'zookeeper', 'zookeeper.quorum' = 'a', 'path' = '/a', 'format' = 'raw')";
     let table = |column: &str| format!("CREATE TABLE t (v STRING, {column}) {options};");
-    let unknown = error(&table("x BIGINT METADATA FROM 'offset' VIRTUAL"));
+    let unknown = script_error(&table("x BIGINT METADATA FROM 'offset' VIRTUAL"));
     assert!(
         unknown.contains("Invalid metadata key 'offset'") && unknown.contains("ephemeral-owner"),
         "{unknown}"
     );
-    let mistyped = error(&table("version STRING METADATA VIRTUAL"));
+    let mistyped = script_error(&table("version STRING METADATA VIRTUAL"));
     assert!(mistyped.contains("its type is INT, not STRING"), "{mistyped}");
-    let written = error(&(table("version INT METADATA") + "INSERT INTO t VALUES ('x', 1);"));
+    let written = script_error(&(table("version INT METADATA") + "INSERT INTO t VALUES ('x', 1);"));
     assert!(written.contains("metadata key 'version'") && written.contains("VIRTUAL"), "{written}");
-    let elsewhere = error("CREATE TABLE t (x BIGINT, ts BIGINT METADATA) WITH ('connector' = 'datagen');");
+    let elsewhere = script_error("CREATE TABLE t (x BIGINT, ts BIGINT METADATA) WITH ('connector' = 'datagen');");
     assert!(elsewhere.contains("The METADATA column 'ts'"), "{elsewhere}");
 }
