@@ -266,7 +266,7 @@ impl<'a> StreamTableEnvironment<'a> {
         }
     }
 
-    /// Makes the session plan for the current parallelism of `env`, and for the state that it restores.
+    /// Copies the parallelism and the restore path of `env` to the session, because planning depends on both.
     fn sync_with_environment(&self, session: &mut Session) -> Result<(), SqlError> {
         session.set_restore_path(self.env.restore_path());
         session.set("parallelism.default", &self.env.config().parallelism().to_string()).map(drop)

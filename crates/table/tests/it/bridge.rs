@@ -164,7 +164,7 @@ fn retractions_of_a_registered_changelog_are_applied() {
         let mut job = Job::new(parallelism);
         let stream = job.source("log", log.iter().cloned().zip(0..).collect(), 2);
         job.register("accounts", &stream, None).unwrap();
-        // The query projects two of three columns, and the row kind must still follow them.
+        // The query reads two of the three columns. The row kind column must survive this projection.
         let query = job.query("SELECT city, SUM(balance) AS total FROM accounts GROUP BY city").unwrap();
         let totals = add_query::<Changelog<Row>>(&job.session, &mut job.graph, &query).unwrap();
         let mut table: BTreeMap<String, i64> = BTreeMap::new();
@@ -283,7 +283,7 @@ fn narrower_numbers_fit_wider_fields() {
 }
 
 #[test]
-fn two_event_times_are_rejected() {
+fn query_with_two_rowtime_attributes_is_rejected() {
     let message = error_of(
         "SELECT a.auction, a.auction AS n, a.at, b.at AS bt FROM bids a JOIN bids b ON a.auction = b.auction AND a.at BETWEEN b.at - INTERVAL '1' SECOND AND b.at",
     );

@@ -298,7 +298,7 @@ fn unrepresentable_value_fails_the_job_with_the_column_name() {
 }
 
 #[test]
-fn the_key_and_the_time_attribute_are_described() {
+fn describe_shows_the_primary_key_and_rowtime_of_a_record_stream() {
     #[derive(Debug, Clone, Serialize, Deserialize, Record)]
     struct Account {
         #[record(key)]
