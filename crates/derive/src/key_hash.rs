@@ -13,13 +13,13 @@ use crate::attributes::crate_path;
 pub(crate) fn expand(input: &DeriveInput) -> Result<TokenStream> {
     let datastream = crate_path(&input.attrs, "key_hash", "::streamkeeper::datastream")?;
     let arms = match &input.data {
-        Data::Struct(data) => vec![arm(quote!(Self), &data.fields, quote!(0), &datastream)],
+        Data::Struct(data) => vec![hash_match_arm(quote!(Self), &data.fields, quote!(0), &datastream)],
         Data::Enum(data) => {
             let arms = data.variants.iter().map(|variant| {
                 let ident = &variant.ident;
                 let name = variant.ident.unraw().to_string();
                 let seed = quote!(#datastream::KeyHash::key_hash(#name));
-                arm(quote!(Self::#ident), &variant.fields, seed, &datastream)
+                hash_match_arm(quote!(Self::#ident), &variant.fields, seed, &datastream)
             });
             arms.collect()
         }
@@ -44,7 +44,7 @@ pub(crate) fn expand(input: &DeriveInput) -> Result<TokenStream> {
 }
 
 /// Generates the match arm that folds the hashes of `fields` into `seed`.
-fn arm(path: TokenStream, fields: &Fields, seed: TokenStream, datastream: &Path) -> TokenStream {
+fn hash_match_arm(path: TokenStream, fields: &Fields, seed: TokenStream, datastream: &Path) -> TokenStream {
     let members = fields.members();
     let bindings: Vec<_> = (0..fields.len()).map(|i| format_ident!("field_{i}")).collect();
     let hash = fields.iter().zip(&bindings).fold(seed, |hash, (field, binding)| {
