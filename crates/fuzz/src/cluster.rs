@@ -11,7 +11,8 @@ pub(crate) fn manifest(data: &[u8]) {
     let checksum = format!("\ncrc32 {:08x}\n", crc32fast::hash(data));
     if let Ok(manifest) = Manifest::decode([data, checksum.as_bytes()].concat()) {
         let round_tripped = Manifest::decode(manifest.encode().expect("a decoded manifest can be encoded"));
-        // Floats in the configuration may change in their last digit.
+        // Exclude the configuration from the comparison, because a round trip may change a float's last
+        // digit.
         let round_tripped =
             round_tripped.map(|round_tripped| Manifest { config: manifest.config.clone(), ..round_tripped });
         assert_eq!(round_tripped, Ok(manifest));
