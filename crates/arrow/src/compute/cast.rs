@@ -114,18 +114,18 @@ impl WidenedArray {
     /// Narrows the values to `to`. Returns `None` if that is not a numeric type.
     fn narrow(self, to: &DataType) -> Result<Option<ArrayRef>> {
         Ok(Some(match to {
-            DataType::Int8 => Arc::new(self.integers()?.unary_opt::<_, Int8Type>(|v| v.try_into().ok())),
-            DataType::Int16 => Arc::new(self.integers()?.unary_opt::<_, Int16Type>(|v| v.try_into().ok())),
-            DataType::Int32 => Arc::new(self.integers()?.unary_opt::<_, Int32Type>(|v| v.try_into().ok())),
-            DataType::Int64 => Arc::new(self.integers()?),
+            DataType::Int8 => Arc::new(self.into_integers()?.unary_opt::<_, Int8Type>(|v| v.try_into().ok())),
+            DataType::Int16 => Arc::new(self.into_integers()?.unary_opt::<_, Int16Type>(|v| v.try_into().ok())),
+            DataType::Int32 => Arc::new(self.into_integers()?.unary_opt::<_, Int32Type>(|v| v.try_into().ok())),
+            DataType::Int64 => Arc::new(self.into_integers()?),
             DataType::Float32 => match self {
                 // Converting through a double would round twice.
                 Self::Integer(values) => Arc::new(values.unary::<_, Float32Type>(|v| v as f32)),
-                other => Arc::new(other.floats().unary::<_, Float32Type>(|v| v as f32)),
+                other => Arc::new(other.into_floats().unary::<_, Float32Type>(|v| v as f32)),
             },
-            DataType::Float64 => Arc::new(self.floats()),
+            DataType::Float64 => Arc::new(self.into_floats()),
             DataType::Boolean => {
-                Arc::new(self.floats().iter().map(|v| v.map(|v| v != 0.0)).collect::<BooleanArray>())
+                Arc::new(self.into_floats().iter().map(|v| v.map(|v| v != 0.0)).collect::<BooleanArray>())
             }
             DataType::Decimal128(precision, scale) => {
                 let fits = |v: &i128| is_validate_decimal_precision(*v, *precision);
@@ -146,7 +146,7 @@ impl WidenedArray {
         }))
     }
 
-    fn integers(self) -> Result<Int64Array> {
+    fn into_integers(self) -> Result<Int64Array> {
         Ok(match self {
             Self::Integer(values) => values,
             Self::Float(values) => {
@@ -159,7 +159,7 @@ impl WidenedArray {
         })
     }
 
-    fn floats(self) -> Float64Array {
+    fn into_floats(self) -> Float64Array {
         match self {
             Self::Integer(values) => values.unary(|v| v as f64),
             Self::Float(values) => values,

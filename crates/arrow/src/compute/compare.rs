@@ -74,33 +74,33 @@ impl<'a> Operands<'a> {
                     |array: &dyn Array| array.as_boolean().values().iter().map(u8::from).collect::<Vec<_>>();
                 self.pack(&bytes(left), &bytes(right), test, u8::cmp)
             }
-            Int8 => self.native(test, i8::cmp),
-            Int16 => self.native(test, i16::cmp),
-            Int32 | Date32 | Time32(_) => self.native(test, i32::cmp),
-            Int64 | Date64 | Time64(_) | Timestamp(..) | Duration(_) => self.native(test, i64::cmp),
-            Interval(arrow_schema::IntervalUnit::YearMonth) => self.native(test, i32::cmp),
-            UInt8 => self.native(test, u8::cmp),
-            UInt16 => self.native(test, u16::cmp),
-            UInt32 => self.native(test, u32::cmp),
-            UInt64 => self.native(test, u64::cmp),
-            Decimal128(..) => self.native(test, i128::cmp),
-            Float32 => self.native(test, f32::total_cmp),
-            Float64 => self.native(test, f64::total_cmp),
+            Int8 => self.compare_primitives(test, i8::cmp),
+            Int16 => self.compare_primitives(test, i16::cmp),
+            Int32 | Date32 | Time32(_) => self.compare_primitives(test, i32::cmp),
+            Int64 | Date64 | Time64(_) | Timestamp(..) | Duration(_) => self.compare_primitives(test, i64::cmp),
+            Interval(arrow_schema::IntervalUnit::YearMonth) => self.compare_primitives(test, i32::cmp),
+            UInt8 => self.compare_primitives(test, u8::cmp),
+            UInt16 => self.compare_primitives(test, u16::cmp),
+            UInt32 => self.compare_primitives(test, u32::cmp),
+            UInt64 => self.compare_primitives(test, u64::cmp),
+            Decimal128(..) => self.compare_primitives(test, i128::cmp),
+            Float32 => self.compare_primitives(test, f32::total_cmp),
+            Float64 => self.compare_primitives(test, f64::total_cmp),
             Utf8 => {
                 let left = left.as_string::<i32>();
                 let right = right.as_string::<i32>();
-                self.bytes(test, |row| left.value(row).as_bytes(), |row| right.value(row).as_bytes())
+                self.compare_bytes(test, |row| left.value(row).as_bytes(), |row| right.value(row).as_bytes())
             }
             Binary => {
                 let left = left.as_binary::<i32>();
                 let right = right.as_binary::<i32>();
-                self.bytes(test, |row| left.value(row), |row| right.value(row))
+                self.compare_bytes(test, |row| left.value(row), |row| right.value(row))
             }
             other => return Err(ArrowError::NotYetImplemented(format!("{other} cannot be compared"))),
         })
     }
 
-    fn native<T: ArrowNativeType>(
+    fn compare_primitives<T: ArrowNativeType>(
         &self,
         test: CompareOp,
         order: impl Fn(&T, &T) -> Ordering,
@@ -141,7 +141,7 @@ impl<'a> Operands<'a> {
         }
     }
 
-    fn bytes<'b>(
+    fn compare_bytes<'b>(
         &self,
         test: CompareOp,
         left: impl Fn(usize) -> &'b [u8],
