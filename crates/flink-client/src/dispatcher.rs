@@ -10,7 +10,8 @@ use crate::query::Query;
 use crate::session::{ProgramSession, result_types};
 use crate::{Cluster, Launch};
 
-/// Maximum number of table environments. One is closed when Java's garbage collector frees it.
+/// Maximum number of open sessions, one per table environment. A session is closed when Java's garbage
+/// collector frees its environment.
 const MAX_SESSIONS: usize = 10_000;
 
 /// Maximum number of queries whose rows were neither consumed nor closed. Each has two threads.
@@ -20,14 +21,14 @@ pub(crate) struct Dispatcher<'a> {
     launch: &'a Launch,
     cluster: &'a mut dyn Cluster,
     sessions: BTreeMap<u64, ProgramSession>,
-    last_session: u64,
+    last_session_id: u64,
     /// The open queries, by job id.
     queries: BTreeMap<String, Query>,
 }
 
 impl<'a> Dispatcher<'a> {
     pub(crate) fn new(launch: &'a Launch, cluster: &'a mut dyn Cluster) -> Self {
-        Self { launch, cluster, sessions: BTreeMap::new(), last_session: 0, queries: BTreeMap::new() }
+        Self { launch, cluster, sessions: BTreeMap::new(), last_session_id: 0, queries: BTreeMap::new() }
     }
 
     pub(crate) fn poll(&mut self) {
@@ -65,9 +66,9 @@ impl<'a> Dispatcher<'a> {
         if self.sessions.len() >= MAX_SESSIONS {
             return Err(format!("a program can have at most {MAX_SESSIONS} table environments: reuse one"));
         }
-        self.last_session += 1;
-        self.sessions.insert(self.last_session, ProgramSession::new(self.launch.session()));
-        Ok(json!(self.last_session))
+        self.last_session_id += 1;
+        self.sessions.insert(self.last_session_id, ProgramSession::new(self.launch.session()));
+        Ok(json!(self.last_session_id))
     }
 
     fn session(&mut self, id: u64) -> Result<&mut ProgramSession, String> {

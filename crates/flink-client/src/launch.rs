@@ -19,7 +19,7 @@ use tempfile::TempDir;
 use crate::server::Server;
 
 const MAIN_CLASS: &str = "io.streamkeeper.planner.launch.Launcher";
-const FLINK_JARS: &str = "java.flink-jars";
+const FLINK_JARS_KEY: &str = "java.flink-jars";
 const JAVA_EXECUTABLE: &str = "java.executable";
 const PYTHON_EXECUTABLE: &str = "python.executable";
 const PYTHON_CLIENT_EXECUTABLE: &str = "python.client.executable";
@@ -32,7 +32,8 @@ const LOG_TO_STDERR: &str = "rootLogger.level = WARN\nrootLogger.appenderRef.con
     appender.console.name = console\nappender.console.type = Console\nappender.console.target = SYSTEM_ERR\n\
     appender.console.layout.type = PatternLayout\nappender.console.layout.pattern = %p %c{1}: %m%n\n";
 
-/// PyFlink never reads its JVM's standard error, so a log there could fill the pipe and block the JVM.
+/// The Log4j configuration that disables logging. PyFlink never reads its JVM's standard error, so a log
+/// there could fill the pipe and block the JVM.
 const LOG_NOTHING: &str = "rootLogger.level = OFF\n";
 
 /// The entry point of a Flink program.
@@ -84,11 +85,11 @@ impl Launch {
         *path = working_directory.join(&*path);
 
         let mut local_settings = BTreeMap::new();
-        let configured = config.entries().get(FLINK_JARS).map(Path::new);
+        let configured = config.entries().get(FLINK_JARS_KEY).map(Path::new);
         let flink = match &entry_point {
             EntryPoint::Jar { .. } => Flink::find(configured)?,
             EntryPoint::Python { interpreter, .. } => {
-                let python = python(interpreter.as_deref(), &config);
+                let python = python_interpreter(interpreter.as_deref(), &config);
                 local_settings.insert(PYTHON_EXECUTABLE.to_owned(), python.to_owned());
                 Flink::named(configured)?.or_else(|| Flink::of_python(python.as_ref())).ok_or_else(|| {
                     format!(
@@ -107,7 +108,7 @@ impl Launch {
             ));
         }
 
-        local_settings.insert(FLINK_JARS.to_owned(), flink.lib().to_string_lossy().into_owned());
+        local_settings.insert(FLINK_JARS_KEY.to_owned(), flink.lib().to_string_lossy().into_owned());
         local_settings.retain(|key, _| !config.entries().contains_key(key));
         for (key, value) in &local_settings {
             config.set(key, value)?;
@@ -206,7 +207,7 @@ impl Launch {
         self.write("config.yaml", "{}\n")?;
 
         let options = [JVM_OPTIONS.join(" "), OPEN_PACKAGES.join(" "), user_jvm_options()].join(" ");
-        let mut command = Command::new(python(interpreter, &self.config));
+        let mut command = Command::new(python_interpreter(interpreter, &self.config));
         command
             .arg(script)
             .env("FLINK_HOME", self.flink.lib().parent().unwrap_or(self.flink.lib()))
@@ -247,7 +248,7 @@ fn is_set(value: &&str) -> bool {
     !value.is_empty()
 }
 
-fn python<'a>(interpreter: Option<&'a str>, config: &'a Config) -> &'a str {
+fn python_interpreter<'a>(interpreter: Option<&'a str>, config: &'a Config) -> &'a str {
     interpreter
         .or(config.get(PYTHON_CLIENT_EXECUTABLE))
         .or(config.get(PYTHON_EXECUTABLE))

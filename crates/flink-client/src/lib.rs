@@ -50,7 +50,7 @@ pub fn run(
 ) -> Result<ExitStatus, String> {
     let server = Server::start().map_err(|error| format!("cannot listen on a local port: {error}"))?;
     let mut process =
-        ProgramProcess { child: launch.spawn(&server)?, interrupted: None, is_signalled: false };
+        ProgramProcess { child: launch.spawn(&server)?, interrupted_at: None, is_signalled: false };
     let mut dispatcher = Dispatcher::new(launch, cluster);
     loop {
         if let Some(call) = server.next_call(TICK_INTERVAL) {
@@ -66,7 +66,7 @@ pub fn run(
 
 struct ProgramProcess {
     child: Child,
-    interrupted: Option<Instant>,
+    interrupted_at: Option<Instant>,
     is_signalled: bool,
 }
 
@@ -75,7 +75,7 @@ impl ProgramProcess {
     fn poll(&mut self, is_interrupted: bool) -> std::io::Result<Option<ExitStatus>> {
         let status = self.child.try_wait()?;
         if status.is_none() && is_interrupted {
-            let elapsed = self.interrupted.get_or_insert_with(Instant::now).elapsed();
+            let elapsed = self.interrupted_at.get_or_insert_with(Instant::now).elapsed();
             if elapsed > KILL_DELAY {
                 self.child.kill()?;
             } else if elapsed > TERMINATE_DELAY && !std::mem::replace(&mut self.is_signalled, true) {

@@ -1,7 +1,7 @@
 //! Buffers the rows of a running SELECT until the program fetches them.
 //!
-//! Invariants: at most [`MAX_BATCHES`] wait here, so a slow program backpressures its job. A failure follows
-//! the rows that preceded it. Dropping the query cancels its job.
+//! Invariants: at most [`MAX_QUEUED_BATCHES`] batches are buffered, so a slow program backpressures its job.
+//! A failure is reported after the rows that preceded it. Dropping the query cancels its job.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -15,12 +15,12 @@ use streamkeeper_sql::udf::write_java_column;
 use crate::RowFetcher;
 use crate::protocol::Response;
 
-const MAX_BATCHES: usize = 4;
+const MAX_QUEUED_BATCHES: usize = 4;
 
 pub(crate) struct Query {
     batches: Receiver<RecordBatch>,
     /// The number of rows that a LIMIT still allows.
-    remaining: u64,
+    remaining_rows: u64,
     /// The fetcher thread. It must be dropped after `batches`, because closing that channel unblocks the
     /// thread.
     fetcher: FetcherThread,
@@ -49,7 +49,7 @@ impl Drop for FetcherThread {
 
 impl Query {
     pub(crate) fn start(fetch: RowFetcher, limit: Option<u64>) -> Result<Self, String> {
-        let (sender, batches) = sync_channel(MAX_BATCHES);
+        let (sender, batches) = sync_channel(MAX_QUEUED_BATCHES);
         let is_closed = Arc::new(AtomicBool::new(false));
         let flag = Arc::clone(&is_closed);
         let run = move || {
@@ -61,12 +61,12 @@ impl Query {
         let thread = std::thread::Builder::new().name("program-query".into()).spawn(run);
         let thread = thread.map_err(|error| format!("cannot start a thread for the query: {error}"))?;
         let fetcher = FetcherThread { is_closed, thread: Some(thread) };
-        Ok(Self { batches, remaining: limit.unwrap_or(u64::MAX), fetcher })
+        Ok(Self { batches, remaining_rows: limit.unwrap_or(u64::MAX), fetcher })
     }
 
     /// The next batch, which is empty if none is ready. `None` marks the end of the rows.
     pub(crate) fn fetch(&mut self) -> Result<Option<Response>, String> {
-        if self.remaining == 0 {
+        if self.remaining_rows == 0 {
             return Ok(None);
         }
         let batch = match self.batches.try_recv() {
@@ -74,8 +74,8 @@ impl Query {
             Err(TryRecvError::Empty) => return Ok(Some(json!({ "rows": 0 }).into())),
             Err(TryRecvError::Disconnected) => return self.fetcher.join().map(|()| None),
         };
-        let rows = batch.num_rows().min(usize::try_from(self.remaining).unwrap_or(usize::MAX));
-        self.remaining -= rows as u64;
+        let rows = batch.num_rows().min(usize::try_from(self.remaining_rows).unwrap_or(usize::MAX));
+        self.remaining_rows -= rows as u64;
         let mut data = Vec::new();
         for column in batch.slice(0, rows).columns() {
             write_java_column(column, &mut data);

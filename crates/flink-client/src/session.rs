@@ -30,7 +30,7 @@ pub(crate) struct ProgramSession {
     settings: BTreeMap<String, String>,
     /// The warnings that were already logged. A statement may be planned more than once, but each warning is
     /// logged once.
-    logged: BTreeSet<String>,
+    logged_warnings: BTreeSet<String>,
 }
 
 /// The outcome of a statement.
@@ -44,7 +44,7 @@ pub(crate) struct ExecutedStatement {
 
 impl ProgramSession {
     pub(crate) fn new(session: Session) -> Self {
-        Self { session, settings: BTreeMap::new(), logged: BTreeSet::new() }
+        Self { session, settings: BTreeMap::new(), logged_warnings: BTreeSet::new() }
     }
 
     pub(crate) fn sql_session(&self) -> &Session {
@@ -70,7 +70,7 @@ impl ProgramSession {
     /// Returns the statement without its `;`, whether it is a query, and the tables that its job writes to.
     pub(crate) fn classify(&self, sql: &str) -> Result<Value, RequestError> {
         let (statement, text) = self.parse(sql)?;
-        let sinks: Vec<Value> = sinks(&statement).iter().map(|name| self.path(name)).collect();
+        let sinks: Vec<Value> = sink_tables(&statement).iter().map(|name| self.path(name)).collect();
         Ok(json!({
             "text": text,
             "query": matches!(statement, Statement::Query(_)),
@@ -124,7 +124,7 @@ impl ProgramSession {
 
     pub(crate) fn execute(&mut self, sql: &str) -> Result<ExecutedStatement, RequestError> {
         let (statement, text) = self.parse(sql)?;
-        if let Some(reason) = unsupported(&statement) {
+        if let Some(reason) = unsupported_reason(&statement) {
             return Err(RequestError::sql(&SqlError::new(ErrorKind::Unsupported, reason), sql));
         }
         let result = self.run(&statement, sql)?;
@@ -132,7 +132,7 @@ impl ProgramSession {
         let catalog = json!({
             "catalogs": catalog.catalogs(),
             "current": [&catalog.current().catalog, &catalog.current().database],
-            "effect": self.effect(&statement),
+            "effect": self.catalog_effect(&statement),
         });
         Ok(ExecutedStatement { result, text, catalog })
     }
@@ -174,7 +174,7 @@ impl ProgramSession {
         self.session.keep_results(Default::default());
         let result = self.session.execute(statement);
         for warning in [self.session.take_warnings(), self.session.take_notes()].concat() {
-            if self.logged.len() < MAX_WARNINGS && self.logged.insert(warning.clone()) {
+            if self.logged_warnings.len() < MAX_WARNINGS && self.logged_warnings.insert(warning.clone()) {
                 tracing::warn!("{warning}");
             }
         }
@@ -188,7 +188,7 @@ impl ProgramSession {
     }
 
     /// The catalog change that the program must apply to its own catalog after a statement has succeeded.
-    fn effect(&self, statement: &Statement) -> Value {
+    fn catalog_effect(&self, statement: &Statement) -> Value {
         let table = |name: &ObjectName, is_removed: bool| {
             let catalog = self.session.catalog();
             let is_temporary = catalog.path(name).is_ok_and(|path| catalog.is_temporary(&path));
@@ -229,19 +229,19 @@ fn not_a_query() -> RequestError {
 }
 
 /// The tables that a statement's job writes to.
-fn sinks(statement: &Statement) -> Vec<&ObjectName> {
+fn sink_tables(statement: &Statement) -> Vec<&ObjectName> {
     match statement {
         Statement::Insert(insert) => vec![&insert.table],
         Statement::StatementSet(inserts) => inserts.iter().map(|insert| &insert.table).collect(),
         Statement::CreateTable(create) if create.as_query.is_some() => vec![&create.name.0],
-        Statement::Execute(statement) => sinks(statement),
+        Statement::Execute(statement) => sink_tables(statement),
         _ => Vec::new(),
     }
 }
 
 /// The error message for a statement that SQL scripts support but programs do not, or `None` if it is
 /// supported.
-fn unsupported(statement: &Statement) -> Option<&'static str> {
+fn unsupported_reason(statement: &Statement) -> Option<&'static str> {
     match statement {
         Statement::BeginStatementSet | Statement::EndStatementSet => {
             Some("BEGIN STATEMENT SET is not supported in a program: use createStatementSet()")
@@ -252,7 +252,7 @@ fn unsupported(statement: &Statement) -> Option<&'static str> {
         Statement::Explain { details, .. } if details.contains(&ExplainDetail::Analyze) => {
             Some("EXPLAIN ANALYZE is not supported in a program: use `streamkeeper sql`")
         }
-        Statement::Execute(statement) => unsupported(statement),
+        Statement::Execute(statement) => unsupported_reason(statement),
         _ => None,
     }
 }
