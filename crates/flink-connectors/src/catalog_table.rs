@@ -27,7 +27,7 @@ pub struct NewTable {
 pub struct NewColumn {
     /// The column's name and type.
     pub field: Field,
-    /// Where its values come from.
+    /// The source of the column's values.
     pub source: NewColumnSource,
     /// The text of the `COMMENT` clause.
     pub comment: Option<String>,

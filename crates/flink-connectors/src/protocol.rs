@@ -16,7 +16,7 @@ pub(crate) const MAX_FRAME_BYTES: usize = 1 << 30;
 
 /// The tags of frames.
 pub(crate) mod tag {
-    // To the JVM.
+    // Frames sent to the JVM.
     pub(crate) const DESCRIBE: u8 = b'd';
     pub(crate) const CHECK_SOURCE: u8 = b's';
     pub(crate) const CHECK_SINK: u8 = b'k';
@@ -30,9 +30,9 @@ pub(crate) mod tag {
     pub(crate) const SNAPSHOT: u8 = b'p';
     pub(crate) const COMMIT: u8 = b'c';
     pub(crate) const CLOSE: u8 = b'x';
-    // In both directions.
+    // Frames sent in both directions.
     pub(crate) const ROWS: u8 = b'B';
-    // From the JVM.
+    // Frames received from the JVM.
     pub(crate) const DONE: u8 = b'O';
     pub(crate) const REJECTED: u8 = b'R';
     pub(crate) const FAILED: u8 = b'E';
@@ -69,11 +69,11 @@ impl Frame {
 
     /// The error for a frame that the protocol does not allow here.
     pub(crate) fn unexpected(&self) -> OperatorError {
-        mismatch(format_args!("an unexpected frame '{}'", self.tag.escape_ascii()))
+        protocol_mismatch_error(format_args!("an unexpected frame '{}'", self.tag.escape_ascii()))
     }
 }
 
-fn mismatch(what: std::fmt::Arguments<'_>) -> OperatorError {
+fn protocol_mismatch_error(what: std::fmt::Arguments<'_>) -> OperatorError {
     OperatorError::fatal(format!(
         "the connector's JVM sent {what}: streamkeeper-connector-host.jar must be of this binary's release"
     ))
@@ -141,7 +141,7 @@ pub(crate) struct Fields<'a>(&'a [u8]);
 
 impl<'a> Fields<'a> {
     fn take(&mut self, length: usize) -> OperatorResult<&'a [u8]> {
-        self.0.split_off(..length).ok_or_else(|| mismatch(format_args!("a truncated frame")))
+        self.0.split_off(..length).ok_or_else(|| protocol_mismatch_error(format_args!("a truncated frame")))
     }
 
     fn array<const N: usize>(&mut self) -> OperatorResult<[u8; N]> {

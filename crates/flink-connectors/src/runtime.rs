@@ -28,7 +28,7 @@ const JVM_OPTIONS: [&str; 6] = [
     "-Xmx512m",
     "-Xmn96m",
     "-XX:+ExitOnOutOfMemoryError",
-    // A killed JVM would leave its counters in /tmp.
+    // A killed JVM would leave its performance counter file in /tmp.
     "-XX:-UsePerfData",
     "-Dlog4j2.level=WARN",
 ];
@@ -60,7 +60,7 @@ pub struct JarSettings {
     pub jars: Vec<String>,
     /// The connectors for which Flink's JAR replaces the built-in one.
     pub forced: Vec<String>,
-    /// The session's configuration, as far as connectors see it.
+    /// The session settings that are passed to connectors.
     pub configuration: BTreeMap<String, String>,
 }
 
@@ -234,7 +234,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn built_in_connectors_are_preferred() {
+    fn built_in_connectors_are_preferred_to_jars_unless_overridden() {
         let settings = JarSettings {
             jars: vec!["a.jar".into()],
             forced: vec!["datagen".into()],

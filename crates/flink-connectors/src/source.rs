@@ -128,13 +128,13 @@ struct JarReader {
     mirrors: BTreeSet<String>,
     /// Restored splits that the JVM has not announced yet. They hold back the watermark until the JVM has
     /// started.
-    unconfirmed: BTreeSet<String>,
+    unconfirmed_splits: BTreeSet<String>,
     is_started: bool,
     is_finished: bool,
     request: StateRequest,
-    /// The JVM's id of the latest snapshot. `pending` has these ids for the pending checkpoints.
+    /// The JVM's id of the latest snapshot. `pending_snapshot_ids` has these ids for the pending checkpoints.
     snapshot_id: Option<i64>,
-    pending: BTreeMap<CheckpointId, i64>,
+    pending_snapshot_ids: BTreeMap<CheckpointId, i64>,
 }
 
 impl JarReader {
@@ -151,12 +151,12 @@ impl JarReader {
             frames: VecDeque::new(),
             failure: None,
             mirrors: BTreeSet::new(),
-            unconfirmed: BTreeSet::new(),
+            unconfirmed_splits: BTreeSet::new(),
             is_started: false,
             is_finished: false,
             request: StateRequest::None,
             snapshot_id: None,
-            pending: BTreeMap::new(),
+            pending_snapshot_ids: BTreeMap::new(),
         }
     }
 
@@ -166,7 +166,7 @@ impl JarReader {
         columns.collect::<Vec<_>>().join(", ")
     }
 
-    fn start_if_complete(&mut self) -> OperatorResult<()> {
+    fn start_once_splits_are_restored(&mut self) -> OperatorResult<()> {
         let Some(state) = self.restored.take_if(|state| state.mirrors <= self.mirrors.len()) else {
             return Ok(());
         };
@@ -231,7 +231,7 @@ impl JarReader {
             tag::ROWS => return self.batch(frame).map(Some),
             tag::SPLIT_ENDED => {
                 let id = frame.fields().text()?;
-                self.unconfirmed.remove(&id);
+                self.unconfirmed_splits.remove(&id);
                 return Ok(self.mirrors.remove(&id).then_some(Poll::SplitEnd(id)));
             }
             tag::STATE => self.request = StateRequest::None,
@@ -246,21 +246,21 @@ impl JarReader {
 impl SourceReader<RecordBatch> for JarReader {
     fn add_split(&mut self, split: Split) -> OperatorResult<()> {
         if self.worker.is_none() {
-            self.unconfirmed.insert(split.id.clone());
+            self.unconfirmed_splits.insert(split.id.clone());
         }
         if split.id == STATE_SPLIT {
             self.restored = Some(decode(&split.payload)?);
         } else {
             self.mirrors.insert(split.id);
         }
-        self.start_if_complete()
+        self.start_once_splits_are_restored()
     }
 
     fn found(&mut self) -> Option<Split> {
         while self.next_tag() == Some(tag::SPLIT_ADDED) {
             let id = self.frames.pop_front()?.fields().text();
             let id = id.map_err(|error| self.failure = Some(error)).ok()?;
-            self.unconfirmed.remove(&id);
+            self.unconfirmed_splits.remove(&id);
             if !self.mirrors.contains(&id) {
                 return Some(split(&id, Vec::new()));
             }
@@ -271,7 +271,7 @@ impl SourceReader<RecordBatch> for JarReader {
     fn poll(&mut self, now_ms: Timestamp) -> OperatorResult<Poll<RecordBatch>> {
         loop {
             if self.is_started
-                && let Some(id) = self.unconfirmed.pop_first()
+                && let Some(id) = self.unconfirmed_splits.pop_first()
             {
                 self.mirrors.remove(&id);
                 return Ok(Poll::SplitEnd(id));
@@ -301,7 +301,7 @@ impl SourceReader<RecordBatch> for JarReader {
     }
 
     fn defers_checkpoint(&mut self) -> bool {
-        // A finished task no longer polls, so it could never consume the frames before the state.
+        // A finished task no longer polls, so it would never consume the frames that precede the STATE frame.
         if self.is_finished {
             return false;
         }
@@ -343,15 +343,15 @@ impl SourceReader<RecordBatch> for JarReader {
     }
 
     fn on_checkpoint(&mut self, checkpoint: CheckpointId) {
-        self.pending.extend(self.snapshot_id.map(|id| (checkpoint, id)));
-        if self.pending.len() > MAX_PENDING_CHECKPOINTS {
-            self.pending.pop_first();
+        self.pending_snapshot_ids.extend(self.snapshot_id.map(|id| (checkpoint, id)));
+        if self.pending_snapshot_ids.len() > MAX_PENDING_CHECKPOINTS {
+            self.pending_snapshot_ids.pop_first();
         }
     }
 
     fn on_checkpoint_complete(&mut self, checkpoint: CheckpointId) {
-        self.pending = self.pending.split_off(&checkpoint);
-        if let Some(id) = self.pending.remove(&checkpoint) {
+        self.pending_snapshot_ids = self.pending_snapshot_ids.split_off(&checkpoint);
+        if let Some(id) = self.pending_snapshot_ids.remove(&checkpoint) {
             self.with_worker(|worker| worker.send(tag::COMMIT, &Payload::default().long(id)));
         }
     }
@@ -381,11 +381,11 @@ mod tests {
         reader
     }
 
-    fn fresh() -> Vec<Split> {
+    fn initial_splits() -> Vec<Split> {
         vec![split(STATE_SPLIT, encode(&SourceState::default()).unwrap())]
     }
 
-    fn named(tag: u8, split: &str) -> (u8, Payload) {
+    fn split_frame(tag: u8, split: &str) -> (u8, Payload) {
         (tag, Payload::default().bytes(split))
     }
 
@@ -421,9 +421,9 @@ mod tests {
     }
 
     #[test]
-    fn a_barrier_is_deferred_until_the_rows_before_the_state_are_emitted() {
-        let frames = [empty(tag::DONE), named(tag::SPLIT_ADDED, "a"), rows("a", 2), state(), rows("a", 3)];
-        let mut reader = reader(&frames, fresh());
+    fn barrier_is_deferred_until_rows_preceding_the_state_frame_are_emitted() {
+        let frames = [empty(tag::DONE), split_frame(tag::SPLIT_ADDED, "a"), rows("a", 2), state(), rows("a", 3)];
+        let mut reader = reader(&frames, initial_splits());
         let events = drive(&mut reader, |reader| !reader.defers_checkpoint());
         assert_eq!(events, ["end $flink-source", "add a", "2 of a"]);
         let stored: SourceState = decode(&reader.snapshot().unwrap()[0].payload).unwrap();
@@ -432,9 +432,9 @@ mod tests {
 
     #[test]
     fn rows_that_were_not_emitted_before_a_barrier_are_restored() {
-        let frames = [empty(tag::DONE), named(tag::SPLIT_ADDED, "a"), rows("a", 2), state(), rows("a", 3)];
-        let splits = reader(&frames, fresh()).snapshot().unwrap();
-        let frames = [named(tag::SPLIT_ADDED, "a"), empty(tag::DONE), rows("a", 3), empty(tag::FINISHED)];
+        let frames = [empty(tag::DONE), split_frame(tag::SPLIT_ADDED, "a"), rows("a", 2), state(), rows("a", 3)];
+        let splits = reader(&frames, initial_splits()).snapshot().unwrap();
+        let frames = [split_frame(tag::SPLIT_ADDED, "a"), empty(tag::DONE), rows("a", 3), empty(tag::FINISHED)];
         let events = drive(&mut reader(&frames, splits), |_| false);
         assert_eq!(events, ["add a", "2 of a", "end $flink-source", "3 of a"]);
     }
@@ -444,7 +444,7 @@ mod tests {
         let state = SourceState { mirrors: 2, ..SourceState::default() };
         let splits =
             vec![split(STATE_SPLIT, encode(&state).unwrap()), split("a", vec![]), split("b", vec![])];
-        let frames = [named(tag::SPLIT_ADDED, "b"), empty(tag::DONE), empty(tag::FINISHED)];
+        let frames = [split_frame(tag::SPLIT_ADDED, "b"), empty(tag::DONE), empty(tag::FINISHED)];
         assert_eq!(drive(&mut reader(&frames, splits), |_| false), ["end $flink-source", "end a"]);
     }
 }

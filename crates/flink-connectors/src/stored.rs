@@ -29,7 +29,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_encoding_is_stable_and_other_state_is_rejected() {
+    fn state_encoding_is_stable_and_state_without_the_header_is_rejected() {
         assert_eq!(encode(&(7_u64, "a")).unwrap(), b"flink-jar 1\n\x07\x01a");
         assert_eq!(decode(b"flink-jar 1\n\x07"), Ok(7_u64));
         assert!(decode::<u64>(b"\x07").unwrap_err().to_string().contains("built-in connector"));

@@ -236,7 +236,7 @@ impl JarTable {
         readers: usize,
         tags_splits: bool,
     ) -> Result<ScanTable, ConnectorError> {
-        let schema = projected(table, projection, self.produces.any.then(row_kind))?;
+        let schema = projected_schema(table, projection, self.produces.any.then(row_kind_field))?;
         let spec = self.spec.with(|request| request.list(projection.iter().copied(), Payload::count));
         let is_bounded = spec.plan(tag::CHECK_SOURCE).and_then(|response| response.fields().flag());
         let is_bounded = is_bounded.map_err(|cause| self.error("read", cause))?;
@@ -266,7 +266,7 @@ impl JarTable {
                 .list(keys.iter().copied(), Payload::count)
         });
         spec.plan(tag::CHECK_LOOKUP).map_err(|cause| self.error("look up rows in", cause))?;
-        let schema = projected(table, projection, Some(Field::new("$key", TypeKind::Int.into())))?;
+        let schema = projected_schema(table, projection, Some(Field::new("$key", TypeKind::Int.into())))?;
         Ok(Arc::new(JarLookup { spec, schema }))
     }
 
@@ -290,12 +290,12 @@ impl JarTable {
     }
 }
 
-fn row_kind() -> Field {
+fn row_kind_field() -> Field {
     Field::new(ROW_KIND_COLUMN, TypeKind::TinyInt.into())
 }
 
 /// The schema of the projected physical and metadata columns, followed by `last`.
-fn projected(
+fn projected_schema(
     table: &TableDescriptor,
     projection: &[usize],
     last: Option<Field>,

@@ -23,7 +23,8 @@ use crate::secrets::Secrets;
 const MAX_BUFFERED_FRAMES: usize = 8;
 /// How often a waiting task checks whether it was cancelled.
 const CANCEL_POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// The JVM reads its socket on a dedicated thread, so a write blocks only if the whole process is stuck.
+/// The timeout of a write to the JVM. The JVM reads its socket on a dedicated thread, so a write blocks only
+/// if the whole process is stuck.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(120);
 /// How long a connector may take to close before its JVM is killed.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -101,7 +102,7 @@ impl Worker {
                 Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::Interrupted) => {
                     interrupt::check()?;
                     if last_progress.elapsed() > WRITE_TIMEOUT {
-                        return Err(timed_out(WRITE_TIMEOUT));
+                        return Err(timeout_error(WRITE_TIMEOUT));
                     }
                 }
                 // The JVM has closed the socket. Its last frame may say why.
@@ -127,7 +128,7 @@ impl Worker {
             }
             interrupt::check()?;
             if let Some(timeout) = self.timeout.filter(|timeout| started.elapsed() > *timeout) {
-                return Err(timed_out(timeout));
+                return Err(timeout_error(timeout));
             }
         }
     }
@@ -169,7 +170,7 @@ impl Worker {
         }
     }
 
-    /// Ends the process, and returns its exit status. A process that is exiting keeps its own status.
+    /// Kills the JVM, and returns its exit status. A JVM that is already exiting keeps its own status.
     fn kill(&mut self) -> String {
         let status = self.process.kill().and_then(|()| self.process.wait());
         status.map_or_else(|error| error.to_string(), |status| status.to_string())
@@ -180,7 +181,8 @@ impl Drop for Worker {
     fn drop(&mut self) {
         let deadline = Instant::now() + CLOSE_TIMEOUT;
         if self.socket.write_all(&[tag::CLOSE, 0, 0, 0, 0]).is_ok() {
-            // The frames end when the JVM exits. Discarding them unblocks its readers.
+            // Wait for the JVM to exit, which closes the channel. Discard its remaining frames, so that it
+            // does not block on sending them.
             while let Some(left) = deadline.checked_duration_since(Instant::now())
                 && self.frames.recv_timeout(left).is_ok()
             {}
@@ -189,7 +191,7 @@ impl Drop for Worker {
     }
 }
 
-fn timed_out(timeout: Duration) -> OperatorError {
+fn timeout_error(timeout: Duration) -> OperatorError {
     OperatorError::recoverable(format!("the connector's JVM did not respond within {} s", timeout.as_secs()))
 }
 
@@ -223,29 +225,29 @@ mod tests {
     use super::*;
 
     /// A worker whose process is a shell script.
-    fn scripted(script: &str) -> Worker {
+    fn start_shell_worker(script: &str) -> Worker {
         let mut command = Command::new("sh");
         command.args(["-c", script]);
         Worker::start(command, None).unwrap()
     }
 
     #[test]
-    fn a_failure_is_recoverable_and_redacted() {
-        let mut worker = scripted(r"head -c 5 >/dev/null; printf 'E\012\0\0\0bad sesame' >&0");
+    fn failure_frame_becomes_a_recoverable_error_with_secrets_redacted() {
+        let mut worker = start_shell_worker(r"head -c 5 >/dev/null; printf 'E\012\0\0\0bad sesame' >&0");
         worker.secrets.add(&[("password".to_owned(), "sesame".to_owned())].into());
         worker.send(tag::SNAPSHOT, &Payload::default()).unwrap();
         assert_eq!(worker.receive(), Err(OperatorError::recoverable("bad ******")));
     }
 
     #[test]
-    fn an_exit_is_reported_with_its_status() {
-        let error = scripted("exit 3").receive().unwrap_err();
+    fn jvm_exit_is_a_recoverable_error_with_the_exit_status() {
+        let error = start_shell_worker("exit 3").receive().unwrap_err();
         assert!(error.is_recoverable() && error.to_string().contains("exit status: 3"), "{error}");
     }
 
     #[test]
     fn a_silent_process_times_out() {
-        let mut worker = scripted("head -c 5");
+        let mut worker = start_shell_worker("head -c 5");
         worker.timeout = Some(Duration::ZERO);
         assert!(worker.receive().unwrap_err().to_string().contains("did not respond"));
     }
