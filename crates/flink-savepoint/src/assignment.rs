@@ -87,7 +87,7 @@ impl FlinkSavepoint {
             for (source, offsets) in
                 sources.iter().zip(&mut offsets).filter(|(source, _)| (source.reads)(topic))
             {
-                offsets.extend_from_slice(take(topic, &mut candidates, source, &readers)?);
+                offsets.extend_from_slice(take_topic_offsets(topic, &mut candidates, source, &readers)?);
             }
             non_restored.extend(candidates.iter().filter(|candidate| !candidate.is_taken).map(|candidate| {
                 NonRestoredState {
@@ -117,7 +117,7 @@ impl FlinkSavepoint {
 }
 
 /// The offsets of `source` in a topic. `readers` are all of the job's sources that read the topic.
-fn take<'a>(
+fn take_topic_offsets<'a>(
     topic: &str,
     candidates: &mut [Candidate<'a>],
     source: &JobSource<'_>,

@@ -33,7 +33,7 @@ pub(crate) struct OperatorState<'a> {
     pub(crate) stream: Stream<'a>,
 }
 
-fn unknown(handle: &str, code: u8) -> String {
+fn unknown_type_error(handle: &str, code: u8) -> String {
     format!("{handle} handle has the unknown type {code}")
 }
 
@@ -45,9 +45,9 @@ fn nested_depth(depth: usize) -> Result<usize> {
 /// Parses a stream handle. An absent stream is an empty one.
 pub(crate) fn stream<'a>(input: &mut Input<'a>) -> Result<Stream<'a>> {
     let mut code = input.byte()?;
-    // Key groups wrap another stream handle.
+    // Type 3 is a key groups handle, which wraps another stream handle.
     while code == 3 {
-        key_groups(input)?;
+        skip_key_groups(input)?;
         code = input.byte()?;
     }
     Ok(match code {
@@ -67,12 +67,12 @@ pub(crate) fn stream<'a>(input: &mut Input<'a>) -> Result<Stream<'a>> {
             let _id = input.text()?;
             Stream::File(StateFile { path, start, length })
         }
-        code => return Err(unknown("a stream", code)),
+        code => return Err(unknown_type_error("a stream", code)),
     })
 }
 
 /// Skips a range of key groups with their offsets. Returns whether any offset is set.
-fn key_groups(input: &mut Input<'_>) -> Result<bool> {
+fn skip_key_groups(input: &mut Input<'_>) -> Result<bool> {
     input.int()?;
     let count = input.count()?;
     Ok(input.take(count.saturating_mul(8))?.iter().any(|byte| *byte != 0))
@@ -84,7 +84,7 @@ pub(crate) fn operator_state<'a>(input: &mut Input<'a>) -> Result<Option<Operato
     match code {
         0 => return Ok(None),
         4 | 17 => {}
-        code => return Err(unknown("an operator state", code)),
+        code => return Err(unknown_type_error("an operator state", code)),
     }
     let lists = input.list(|input| {
         let name = input.text()?;
@@ -105,33 +105,33 @@ pub(crate) fn keyed_state(input: &mut Input<'_>, depth: usize) -> Result<bool> {
         0 => return Ok(false),
         // The canonical format sets no offset for an empty key group.
         7 => {
-            let has_state = key_groups(input)?;
+            let has_state = skip_key_groups(input)?;
             stream(input)?;
             return Ok(has_state);
         }
         code @ (3 | 12) => {
-            key_groups(input)?;
+            skip_key_groups(input)?;
             stream(input)?;
             if code == 12 {
                 input.text()?;
             }
         }
-        code @ (5 | 11) => incremental_state(input, code == 11)?,
-        code @ (8 | 14) => changelog_backend(input, code == 14, nested_depth(depth)?)?,
-        // State changes in memory.
+        code @ (5 | 11) => skip_incremental_state(input, code == 11)?,
+        code @ (8 | 14) => skip_changelog_backend(input, code == 14, nested_depth(depth)?)?,
+        // A changelog handle that holds its state changes inline.
         9 => {
             input.skip(24)?;
             input.list(|input| input.versioned().map(drop))?;
             input.text()?;
         }
-        code @ (10 | 13) => changelog_files(input, code == 13)?,
-        code => return Err(unknown("a keyed state", code)),
+        code @ (10 | 13) => skip_changelog_files(input, code == 13)?,
+        code => return Err(unknown_type_error("a keyed state", code)),
     }
     Ok(true)
 }
 
 /// Skips the files of RocksDB or ForSt.
-fn incremental_state(input: &mut Input<'_>, is_v2: bool) -> Result<()> {
+fn skip_incremental_state(input: &mut Input<'_>, is_v2: bool) -> Result<()> {
     let _checkpoint = input.long()?;
     let _backend = input.text()?;
     input.skip(if is_v2 { 16 } else { 8 })?;
@@ -145,7 +145,7 @@ fn incremental_state(input: &mut Input<'_>, is_v2: bool) -> Result<()> {
     Ok(())
 }
 
-fn changelog_backend(input: &mut Input<'_>, is_v2: bool, depth: usize) -> Result<()> {
+fn skip_changelog_backend(input: &mut Input<'_>, is_v2: bool, depth: usize) -> Result<()> {
     input.skip(16)?;
     for _ in ["materialized", "changes"] {
         input.list(|input| keyed_state(input, depth).map(drop))?;
@@ -154,7 +154,7 @@ fn changelog_backend(input: &mut Input<'_>, is_v2: bool, depth: usize) -> Result
     input.text().map(drop)
 }
 
-fn changelog_files(input: &mut Input<'_>, is_v2: bool) -> Result<()> {
+fn skip_changelog_files(input: &mut Input<'_>, is_v2: bool) -> Result<()> {
     input.skip(8)?;
     input.list(|input| input.long().and_then(|_| stream(input)).map(drop))?;
     input.skip(16)?;
@@ -181,7 +181,7 @@ pub(crate) fn channel_state(input: &mut Input<'_>, metadata_version: i32) -> Res
             stream(input)?;
             input.bytes().map(drop)
         }
-        code => Err(unknown("a channel state", code)),
+        code => Err(unknown_type_error("a channel state", code)),
     })?;
     Ok(!handles.is_empty())
 }

@@ -17,17 +17,17 @@ const KRYO_NEW_OBJECT: u32 = 1;
 
 /// Parses an element of [`OFFSETS_STATE`].
 pub(crate) fn partition_offset(input: &mut Input<'_>) -> Result<PartitionOffset> {
-    if varint(input)? == KRYO_CLASS_NAME {
-        let _name_id = varint(input)?;
-        let _name = string(input)?;
+    if read_varint(input)? == KRYO_CLASS_NAME {
+        let _name_id = read_varint(input)?;
+        let _name = read_string(input)?;
     }
 
     // Kryo writes the fields in the order of their names.
-    let object_marker = varint(input)?;
-    let hash = zigzag(input)?;
-    let partition = zigzag(input)?;
-    let topic_marker = varint(input)?;
-    let topic = string(input)?;
+    let object_marker = read_varint(input)?;
+    let hash = read_zigzag_int(input)?;
+    let partition = read_zigzag_int(input)?;
+    let topic_marker = read_varint(input)?;
+    let topic = read_string(input)?;
 
     let combine = |hash: i32, next: i32| hash.wrapping_mul(31).wrapping_add(next);
     let expected_hash = topic.bytes().map(i32::from).chain([partition]).fold(0, combine);
@@ -47,7 +47,7 @@ pub(crate) fn partition_offset(input: &mut Input<'_>) -> Result<PartitionOffset>
     PartitionOffset::new(topic, partition, start)
 }
 
-fn varint(input: &mut Input<'_>) -> Result<u32> {
+fn read_varint(input: &mut Input<'_>) -> Result<u32> {
     let mut value = 0;
     for shift in (0..32).step_by(7) {
         let byte = input.byte()?;
@@ -59,18 +59,18 @@ fn varint(input: &mut Input<'_>) -> Result<u32> {
     Err("an integer is too long".into())
 }
 
-fn zigzag(input: &mut Input<'_>) -> Result<i32> {
-    varint(input).map(|value| (value >> 1).cast_signed() ^ -(value & 1).cast_signed())
+fn read_zigzag_int(input: &mut Input<'_>) -> Result<i32> {
+    read_varint(input).map(|value| (value >> 1).cast_signed() ^ -(value & 1).cast_signed())
 }
 
 /// An ASCII string. A short one marks its last character; the others start with their length plus one.
-fn string(input: &mut Input<'_>) -> Result<String> {
+fn read_string(input: &mut Input<'_>) -> Result<String> {
     let bytes = if input.0.first().is_some_and(|first| *first < 0x80) {
         let last = input.0.iter().position(|byte| *byte >= 0x80).ok_or("a string has no end")?;
         input.take(last + 1)?
     } else {
         let first = input.byte()?;
-        let high_bits = if first & 0x40 == 0 { 0 } else { varint(input)? as usize };
+        let high_bits = if first & 0x40 == 0 { 0 } else { read_varint(input)? as usize };
         let length = (high_bits.saturating_mul(64) | usize::from(first & 0x3f)).checked_sub(1);
         input.take(
             length.filter(|length| *length <= MAX_TOPIC_LENGTH).ok_or("a string is null or too long")?,

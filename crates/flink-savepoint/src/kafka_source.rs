@@ -75,10 +75,10 @@ impl PartitionOffset {
 /// Parses an element of [`READER_STATE`].
 pub(crate) fn reader_split(input: &mut Input<'_>) -> Result<PartitionOffset> {
     let (version, bytes) = Input::parse(input.bytes()?, Input::versioned)?;
-    split(version, bytes)
+    parse_split(version, bytes)
 }
 
-fn split(version: i32, bytes: &[u8]) -> Result<PartitionOffset> {
+fn parse_split(version: i32, bytes: &[u8]) -> Result<PartitionOffset> {
     if version != 0 {
         return Err(format!("a Kafka split has the unknown version {version}"));
     }
@@ -106,10 +106,10 @@ pub(crate) fn enumerator_partitions(coordinator: &[u8]) -> Option<Vec<PartitionO
     let mut input = Input(coordinator);
     let (0..=1) = input.int().ok()? else { return None };
     let (version, state) = input.versioned().ok()?;
-    Input::parse(state, |input| enumerator(input, version)).ok()
+    Input::parse(state, |input| read_enumerator_state(input, version)).ok()
 }
 
-fn enumerator(input: &mut Input<'_>, version: i32) -> Result<Vec<PartitionOffset>> {
+fn read_enumerator_state(input: &mut Input<'_>, version: i32) -> Result<Vec<PartitionOffset>> {
     let partition =
         |input: &mut Input<'_>| PartitionOffset::new(input.text()?, input.int()?, StartOffset::StartupMode);
     let with_status = |partition: PartitionOffset, status: i32| match status {
@@ -119,10 +119,10 @@ fn enumerator(input: &mut Input<'_>, version: i32) -> Result<Vec<PartitionOffset
     let count = input.count()?;
     let mut partitions = Vec::new();
     let split_version = if matches!(version, 0 | 3) { input.int()? } else { 0 };
-    let split = |input: &mut Input<'_>| split(split_version, input.bytes()?);
+    let split = |input: &mut Input<'_>| parse_split(split_version, input.bytes()?);
     for _ in 0..count {
         match version {
-            // The splits of each subtask.
+            // Version 0 stores a subtask index, followed by that subtask's splits.
             0 => {
                 input.int()?;
                 partitions.extend(input.list(split)?.into_iter().map(|split| with_status(split, ASSIGNED)));

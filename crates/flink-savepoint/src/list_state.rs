@@ -54,7 +54,7 @@ impl<'a> ListStateReader<'a> {
                 continue;
             }
             let stream = self.load(&subtask.stream)?;
-            let boundaries = boundaries(subtask);
+            let boundaries = element_boundaries(subtask);
             let mut header = Input(&stream);
             let is_compressed = header.int()? >= COMPRESSION_VERSION && header.byte()? != 0;
             for start in starts {
@@ -93,7 +93,8 @@ impl<'a> ListStateReader<'a> {
         let mut element = Vec::new();
         let decoder = snap::read::FrameDecoder::new(SNAPPY_IDENTIFIER.chain(frames));
         let read = decoder.take(self.remaining_bytes + 1).read_to_end(&mut element);
-        // Charge a corrupt element too. Otherwise each operator could decompress up to the whole limit.
+        // Count a corrupt element against the read limit too. Otherwise each operator could decompress up to
+        // the whole limit.
         let charged = self.charge(element.len() as u64);
         charged.inspect_err(|_| self.remaining_bytes = 0)?;
         read.map_err(|error| format!("cannot decompress an element: {error}"))?;
@@ -102,7 +103,7 @@ impl<'a> ListStateReader<'a> {
 }
 
 /// The sorted positions of the elements of all of a subtask's states. An element ends where the next starts.
-fn boundaries(subtask: &OperatorState<'_>) -> Vec<u64> {
+fn element_boundaries(subtask: &OperatorState<'_>) -> Vec<u64> {
     let mut starts: Vec<u64> = subtask.lists.iter().flat_map(|(_, starts)| starts).copied().collect();
     starts.sort_unstable();
     starts

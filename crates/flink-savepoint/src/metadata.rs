@@ -16,7 +16,7 @@ pub const MAGIC: [u8; 4] = 0x4960_672d_u32.to_be_bytes();
 /// The maximum size of `_metadata`, which includes all small state.
 pub const MAX_METADATA_BYTES: u64 = 256 << 20;
 
-const VERSIONS: RangeInclusive<i32> = 3..=6;
+const SUPPORTED_VERSIONS: RangeInclusive<i32> = 3..=6;
 
 /// The maximum number of operators, and of subtasks in all operators.
 const MAX_OPERATORS: usize = 100_000;
@@ -102,13 +102,13 @@ impl<'a> Metadata<'a> {
         }
         let version = input.int();
         if let Ok(version) = version
-            && !VERSIONS.contains(&version)
+            && !SUPPORTED_VERSIONS.contains(&version)
         {
             return Err(format!(
                 "_metadata has Flink's version {version}, but only versions {} to {} (Flink 1.11 to 2.3) are \
                  supported",
-                VERSIONS.start(),
-                VERSIONS.end()
+                SUPPORTED_VERSIONS.start(),
+                SUPPORTED_VERSIONS.end()
             ));
         }
         version.and_then(|version| Self::read(&mut input, version)).map_err(|reason| {

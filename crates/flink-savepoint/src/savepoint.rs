@@ -34,7 +34,7 @@ pub struct FlinkSavepoint {
 pub struct KafkaSourceState {
     /// The source's operator.
     pub operator: OperatorName,
-    /// Its partitions, ordered by topic and number.
+    /// The source's partition offsets, ordered by topic and partition number.
     pub partitions: Vec<PartitionOffset>,
 }
 

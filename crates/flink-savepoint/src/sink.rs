@@ -19,7 +19,7 @@ const COMMITTED: i32 = 3;
 
 /// Output that a sink has written but not committed.
 pub(crate) struct PendingCommit {
-    /// Set if it is a Kafka transaction.
+    /// The transactional id, if the pending output is a Kafka transaction.
     pub(crate) transactional_id: Option<String>,
 }
 
@@ -33,10 +33,10 @@ pub(crate) fn pending_commits(input: &mut Input<'_>) -> Result<Vec<PendingCommit
     }
     for_each_item(&mut input, |item_version, item| match version {
         1 => {
-            pending.push(committable(item_version, item.0));
+            pending.push(parse_committable(item_version, item.0));
             Ok(())
         }
-        _ => checkpoint(item_version, item, &mut pending),
+        _ => collect_commit_requests(item_version, item, &mut pending),
     })?;
     Ok(pending)
 }
@@ -51,7 +51,7 @@ fn for_each_item<'a>(
 }
 
 /// Collects one checkpoint's commit requests, which are grouped by subtask.
-fn checkpoint(version: i32, input: &mut Input<'_>, pending: &mut Vec<PendingCommit>) -> Result<()> {
+fn collect_commit_requests(version: i32, input: &mut Input<'_>, pending: &mut Vec<PendingCommit>) -> Result<()> {
     match version {
         0 => input.skip(8)?,
         1 => input.skip(12)?,
@@ -67,14 +67,14 @@ fn checkpoint(version: i32, input: &mut Input<'_>, pending: &mut Vec<PendingComm
             let (version, bytes) = request.versioned()?;
             let _retries = request.int()?;
             if request.int()? != COMMITTED {
-                pending.push(committable(version, bytes));
+                pending.push(parse_committable(version, bytes));
             }
             Ok(())
         })
     })
 }
 
-fn committable(version: i32, bytes: &[u8]) -> PendingCommit {
+fn parse_committable(version: i32, bytes: &[u8]) -> PendingCommit {
     // A Kafka committable has the producer's epoch and id, and then the transactional id.
     let id = Input::parse(bytes, |input| input.skip(10).and_then(|()| input.text()));
     PendingCommit { transactional_id: if version == 1 { id.ok() } else { None } }

@@ -92,7 +92,7 @@ fn version_5_differs_from_6_only_in_channel_state() {
 }
 
 #[test]
-fn a_truncated_file_never_changes_the_offsets() {
+fn truncated_file_is_rejected_or_yields_the_same_offsets() {
     for name in ["1.15-legacy-consumer", "2.3-compressed-files"] {
         let whole = parse_changed(name, |_, _| {}).expect(name);
         for file in fixture(name).read_dir().expect(name).map(|file| file.expect(name)) {
@@ -190,7 +190,7 @@ fn sources_are_matched_by_topic() {
 }
 
 #[test]
-fn sources_of_one_topic_need_names_or_equal_offsets() {
+fn sources_sharing_a_topic_are_matched_by_name_unless_their_offsets_are_equal() {
     let job = [("y[Source]", "a"), ("x[Source]", "a"), ("new[Source]", "a")];
     let named = [(Some("Source: x[1]"), "a", 1), (Some("Source: KafkaSource-catalog.db.y"), "a", 2)];
     assert_eq!(assign(&named, &job).expect("names"), ["a/0@2", "a/0@1", ""]);
