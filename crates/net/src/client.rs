@@ -355,7 +355,7 @@ mod tests {
     const RESPONSE: &[u8] = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok";
 
     /// Reads a request's head.
-    async fn head(stream: &mut TcpStream) -> Option<String> {
+    async fn read_request_head(stream: &mut TcpStream) -> Option<String> {
         let mut read = Vec::new();
         while !read.ends_with(b"\r\n\r\n") {
             read.push(stream.read_u8().await.ok()?);
@@ -394,12 +394,12 @@ mod tests {
                 for response_count in [2, 1, 0] {
                     let (mut stream, _) = listener.accept().await.expect("a connection");
                     for _ in 0..response_count {
-                        heads.extend(head(&mut stream).await);
+                        heads.extend(read_request_head(&mut stream).await);
                         stream.write_all(RESPONSE).await.expect("sent");
                     }
                     if response_count == 0 {
-                        heads.extend(head(&mut stream).await);
-                        assert!(head(&mut stream).await.is_none(), "the client gives up");
+                        heads.extend(read_request_head(&mut stream).await);
+                        assert!(read_request_head(&mut stream).await.is_none(), "the client gives up");
                     }
                 }
                 heads

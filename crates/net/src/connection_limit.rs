@@ -31,7 +31,7 @@ pub(crate) struct ConnectionSlots {
     limit: usize,
     /// The timeout for a request's head, from its first byte.
     header_timeout: Duration,
-    next: ConnectionNumber,
+    next_number: ConnectionNumber,
     occupied: BTreeMap<ConnectionNumber, ConnectionSlot>,
 }
 
@@ -47,7 +47,7 @@ pub(crate) struct Admission {
 
 impl ConnectionSlots {
     pub(crate) fn new(limit: usize, header_timeout: Duration) -> Self {
-        Self { limit, header_timeout, next: 0, occupied: BTreeMap::new() }
+        Self { limit, header_timeout, next_number: 0, occupied: BTreeMap::new() }
     }
 
     /// Admits a new connection. Returns `None` at twice the limit.
@@ -61,8 +61,8 @@ impl ConnectionSlots {
         }
 
         let is_over_limit = self.occupied.len() >= self.limit;
-        let number = self.next;
-        self.next += 1;
+        let number = self.next_number;
+        self.next_number += 1;
         self.occupied.insert(
             number,
             ConnectionSlot {
@@ -175,7 +175,7 @@ mod tests {
         }
         assert_eq!(slots.admit(B, at(11)), None, "the room is as crowded as it may be");
 
-        (late.number..slots.next).for_each(|number| slots.release(number));
+        (late.number..slots.next_number).for_each(|number| slots.release(number));
         slots.release(a_connections[0]);
         assert!(!admit(&mut slots, A, at(12)).is_over_limit, "there is room again");
     }

@@ -59,7 +59,7 @@ impl OriginPolicy {
 
         if let Some(host) = host
             && peer.is_some_and(|peer| peer.is_loopback())
-            && !self.is_own_name(split(host).0, in_hosts)
+            && !self.is_own_name(split_host_and_port(host).0, in_hosts)
         {
             return Some(format!(
                 "`{host}` is not a known name of this server, and could be a DNS rebinding attack. \
@@ -108,8 +108,8 @@ impl OriginPolicy {
     fn is_same_origin(&self, origin: &str, host: &str) -> bool {
         let Some((scheme, origin)) = origin.split_once("://") else { return false };
         let default_port = if scheme == "https" { 443 } else { 80 };
-        let origin = split(origin);
-        let host = split(host);
+        let origin = split_host_and_port(origin);
+        let host = split_host_and_port(host);
         // A `Host` header without the listening port comes from a proxy that omits its own port.
         let any_port = host.1.is_none() && ![80, 443].contains(&self.port);
         origin.0.eq_ignore_ascii_case(host.0)
@@ -118,7 +118,7 @@ impl OriginPolicy {
 }
 
 /// Splits an authority into host and port.
-fn split(authority: &str) -> (&str, Option<u16>) {
+fn split_host_and_port(authority: &str) -> (&str, Option<u16>) {
     match authority.rsplit_once(':') {
         // Ignore the colons inside a bracketed IPv6 address.
         Some((host, port)) if !port.contains(']') => (host, port.parse().ok()),

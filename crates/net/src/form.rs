@@ -48,7 +48,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn forms_and_components_differ_only_in_spaces() {
+    fn space_is_encoded_as_plus_in_forms_and_as_percent_20_in_url_components() {
         assert_eq!(encoded("a b&c=é*%20+"), "a+b%26c%3D%C3%A9*%2520%2B");
         assert_eq!(encode_component("a b/é+"), "a%20b%2F%C3%A9%2B");
         let text: String = ('\0'..='\u{ff}').collect();

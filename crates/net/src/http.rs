@@ -290,7 +290,8 @@ async fn serve_tls(
         Ok(stream) => {
             let presented = stream.get_ref().1.peer_certificates().and_then(|presented| presented.first());
             let certificate = presented.map(|presented| ClientCertificate(presented.clone().into_owned()));
-            // The handshake's bytes must not start the header timeout.
+            // Reset the connection to idle, so that the TLS handshake's bytes do not start the header
+            // timeout.
             permit.update_slot(|slots, number, now| slots.on_response_ready(number, now));
             serve_requests(stream, peer, certificate, router, limits, permit).await;
         }
@@ -441,7 +442,7 @@ mod tests {
     }
 
     /// Reads a response's status. Returns `None` if the connection is closed first.
-    async fn status(mut stream: TcpStream) -> Option<u16> {
+    async fn read_status(mut stream: TcpStream) -> Option<u16> {
         let mut response = [0; 12];
         stream.read_exact(&mut response).await.ok()?;
         std::str::from_utf8(&response[9..]).ok()?.parse().ok()
@@ -480,12 +481,12 @@ mod tests {
             let address = start_server(2, Arc::default(), Arc::default()).await;
             let silent = connect(address, "").await;
             let slow = connect(address, "GET / HT").await;
-            assert_eq!(status(connect(address, "GET / HTTP/1.1\r\nHost: a\r\n\r\n").await).await, Some(200));
-            assert_eq!(status(silent).await, None);
+            assert_eq!(read_status(connect(address, "GET / HTTP/1.1\r\nHost: a\r\n\r\n").await).await, Some(200));
+            assert_eq!(read_status(silent).await, None);
             // The slow connection has kept its slot.
             let mut slow = slow;
             slow.write_all(b"TP/1.1\r\nHost: a\r\n\r\n").await.expect("sent");
-            assert_eq!(status(slow).await, Some(200));
+            assert_eq!(read_status(slow).await, Some(200));
         });
     }
 
@@ -498,10 +499,10 @@ mod tests {
             let ask = |path: &str| connect(address, format!("GET {path} HTTP/1.1\r\nHost: a\r\n\r\n"));
             let late = ask("/late").await;
             started.notified().await;
-            assert_eq!(status(ask("/").await).await, Some(503));
-            assert_eq!(status(ask("/health").await).await, Some(200));
+            assert_eq!(read_status(ask("/").await).await, Some(503));
+            assert_eq!(read_status(ask("/health").await).await, Some(200));
             resume.notify_one();
-            assert_eq!(status(late).await, Some(200));
+            assert_eq!(read_status(late).await, Some(200));
         });
     }
 
@@ -510,8 +511,8 @@ mod tests {
         run(async {
             let address = start_server(2, Arc::default(), Arc::default()).await;
             let head = "POST /body HTTP/1.1\r\nHost: a\r\nContent-Length: 4\r\n\r\n";
-            assert_eq!(status(connect(address, format!("{head}abcd")).await).await, Some(200));
-            assert_eq!(status(connect(address, format!("{head}ab")).await).await, Some(400));
+            assert_eq!(read_status(connect(address, format!("{head}abcd")).await).await, Some(200));
+            assert_eq!(read_status(connect(address, format!("{head}ab")).await).await, Some(400));
         });
     }
 }
