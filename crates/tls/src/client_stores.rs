@@ -23,7 +23,7 @@ const CHAIN: &str = "ssl.keystore.certificate.chain";
 #[derive(Clone)]
 enum Source {
     File(Store),
-    /// The text of a property, and the password of its key.
+    /// PEM text given inline in a property, and the password of its private key.
     Pem(Secret, Secret),
 }
 

@@ -76,7 +76,8 @@ impl<T: Clone> Reloadable<T> {
                 tracing::info!("{}: the files have changed, and were reloaded", self.name);
                 (state.value, state.stamps, state.last_logged_error) = (value, stamps, None);
             }
-            // The stamps stay unchanged, so that a partially written file is read again.
+            // After an error, keep the old file stamps, so that a partially written file is read again. Log a
+            // repeated error only once.
             Err(reason) if state.last_logged_error.as_ref() == Some(&reason) => {}
             Err(reason) => {
                 tracing::warn!(

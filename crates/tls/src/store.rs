@@ -92,7 +92,7 @@ pub(super) fn key_pair(what: &'static str, store: &Store) -> Result<KeyPair, Err
 pub(super) fn certificates(what: &'static str, store: &Store) -> Result<Vec<CertificateDer<'static>>, Error> {
     let contents = read(what, store)?;
     let mut certificates = contents.certificates;
-    // Java trusts the certificates of keys as well.
+    // Like Java, also trust the certificates of the store's private key entries.
     certificates.extend(contents.keys.into_iter().flat_map(|(_, chain)| chain));
     match certificates.is_empty() {
         true => Err(content_error(what, store, "it contains no certificate")),

@@ -127,7 +127,7 @@ fn corrupt_stores_are_rejected() {
 }
 
 #[test]
-fn a_java_clients_properties_select_files_or_inline_pem() {
+fn java_ssl_properties_load_stores_from_files_or_inline_pem() {
     let config = |given: &[(&str, &str)]| {
         let get = |name| given.iter().find(|(known, _)| *known == name).map(|(_, value)| (*value).to_owned());
         client_stores::ClientStores::from_properties(get)?.config()

@@ -80,7 +80,7 @@ fn revoked_certificate_is_rejected_by_both_sides() {
     };
     let list = CertificateRevocationListParams {
         this_update: date_time_ymd(2024, 1, 1),
-        // An expired list still applies.
+        // An expired certificate revocation list still applies.
         next_update: date_time_ymd(2024, 2, 1),
         crl_number: SerialNumber::from(1),
         issuing_distribution_point: None,
