@@ -5,7 +5,7 @@ use ::base64::engine::DecodePaddingMode;
 use ::base64::engine::general_purpose::{GeneralPurpose, GeneralPurposeConfig, STANDARD};
 
 /// A Base64 engine that, like Java's, ignores excess bits in the last digit.
-const JAVA: GeneralPurpose = GeneralPurpose::new(
+const JAVA_COMPATIBLE_DECODER: GeneralPurpose = GeneralPurpose::new(
     &::base64::alphabet::STANDARD,
     GeneralPurposeConfig::new()
         .with_decode_allow_trailing_bits(true)
@@ -30,7 +30,7 @@ pub fn encode(bytes: &[u8], out: &mut Vec<u8>) {
 pub fn decode(text: &[u8], out: &mut Vec<u8>) -> bool {
     let start = out.len();
     let has_part = text.ends_with(b"=") && !text.len().is_multiple_of(4);
-    let done = !has_part && JAVA.decode_vec(text, out).is_ok();
+    let done = !has_part && JAVA_COMPATIBLE_DECODER.decode_vec(text, out).is_ok();
     if !done {
         out.truncate(start);
     }

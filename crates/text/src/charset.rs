@@ -72,25 +72,25 @@ pub struct CharsetReader<R> {
     input: R,
     charset: Charset,
     state: State,
-    /// The input buffer. Its first `pending` bytes have not been converted yet.
+    /// The input buffer. Its first `pending_bytes` bytes have not been converted yet.
     raw: Vec<u8>,
-    pending: usize,
-    /// The converted text. The bytes from `at` on have not been returned yet.
+    pending_bytes: usize,
+    /// The converted text. The bytes from `text_offset` on have not been returned yet.
     text: Vec<u8>,
-    at: usize,
+    text_offset: usize,
 }
 
 impl<R: Read> CharsetReader<R> {
     /// Creates a reader. `input` must be at the start of the text.
     pub fn new(input: R, charset: Charset) -> Self {
         let raw = vec![0; CHUNK_BYTES];
-        Self { input, charset, state: State::Unknown, raw, pending: 0, text: Vec::new(), at: 0 }
+        Self { input, charset, state: State::Unknown, raw, pending_bytes: 0, text: Vec::new(), text_offset: 0 }
     }
 
     /// Converts the first `filled` raw bytes, except those that are still too few to determine the encoding.
     fn convert(&mut self, filled: usize, is_end: bool) {
         let bytes = &self.raw[..filled];
-        (self.at, self.pending) = (0, 0);
+        (self.text_offset, self.pending_bytes) = (0, 0);
         self.text.clear();
 
         if let State::Unknown = self.state {
@@ -100,7 +100,7 @@ impl<R: Read> CharsetReader<R> {
                 if !is_end && rest.len() < 4 {
                     self.text.extend_from_slice(&bytes[..ascii]);
                     self.raw.copy_within(ascii..filled, 0);
-                    self.pending = filled - ascii;
+                    self.pending_bytes = filled - ascii;
                     return;
                 }
                 let is_whole = std::str::from_utf8(rest).is_ok();
@@ -124,16 +124,16 @@ impl<R: Read> CharsetReader<R> {
 
 impl<R: Read> Read for CharsetReader<R> {
     fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
-        while self.at == self.text.len() {
-            let read = self.input.read(&mut self.raw[self.pending..])?;
-            if read == 0 && self.pending == 0 {
+        while self.text_offset == self.text.len() {
+            let read = self.input.read(&mut self.raw[self.pending_bytes..])?;
+            if read == 0 && self.pending_bytes == 0 {
                 return Ok(0);
             }
-            self.convert(self.pending + read, read == 0);
+            self.convert(self.pending_bytes + read, read == 0);
         }
-        let given = into.len().min(self.text.len() - self.at);
-        into[..given].copy_from_slice(&self.text[self.at..self.at + given]);
-        self.at += given;
+        let given = into.len().min(self.text.len() - self.text_offset);
+        into[..given].copy_from_slice(&self.text[self.text_offset..self.text_offset + given]);
+        self.text_offset += given;
         Ok(given)
     }
 }
