@@ -43,8 +43,8 @@ pub fn parse(text: &str) -> Result<BTreeMap<String, Vec<Module>>, JaasSyntaxErro
         let name = name.word("the name of a section")?;
         reader.expect('{')?;
         let mut modules = Vec::new();
-        while !reader.take('}') {
-            modules.push(reader.module()?);
+        while !reader.consume_if('}') {
+            modules.push(reader.parse_login_module()?);
         }
         reader.expect(';')?;
         sections.insert(name, modules);
@@ -55,7 +55,7 @@ pub fn parse(text: &str) -> Result<BTreeMap<String, Vec<Module>>, JaasSyntaxErro
 /// A single module without its section, as the value of `sasl.jaas.config` may be.
 pub fn parse_module(text: &str) -> Result<Module, JaasSyntaxError> {
     let tokens = tokens(text)?;
-    Tokens { tokens: &tokens, last_line: text.lines().count().max(1) }.module()
+    Tokens { tokens: &tokens, last_line: text.lines().count().max(1) }.parse_login_module()
 }
 
 #[derive(Debug, Clone)]
@@ -102,7 +102,7 @@ impl Tokens<'_> {
         self.next().ok_or(end)?.word(expected)
     }
 
-    fn take(&mut self, mark: char) -> bool {
+    fn consume_if(&mut self, mark: char) -> bool {
         let is_next = self.tokens.first().is_some_and(|token| token.kind == TokenKind::Punctuation(mark));
         if is_next {
             self.tokens = &self.tokens[1..];
@@ -111,18 +111,18 @@ impl Tokens<'_> {
     }
 
     fn expect(&mut self, mark: char) -> Result<(), JaasSyntaxError> {
-        if self.take(mark) {
+        if self.consume_if(mark) {
             return Ok(());
         }
         let line = self.tokens.first().map_or(self.last_line, |token| token.line);
         Err(JaasSyntaxError { line, text: format!("`{mark}` is missing") })
     }
 
-    fn module(&mut self) -> Result<Module, JaasSyntaxError> {
+    fn parse_login_module(&mut self) -> Result<Module, JaasSyntaxError> {
         let class = self.word("the class of a login module")?;
         self.word("`required`, `requisite`, `sufficient` or `optional`")?;
         let mut options = BTreeMap::new();
-        while !self.take(';') {
+        while !self.consume_if(';') {
             let key = self.word("an option or `;`")?;
             self.expect('=')?;
             options.insert(key, self.word("an option's value")?);

@@ -166,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn ambiguous_principals_are_not_split() {
+    fn principal_is_parsed_into_its_parts_unless_ambiguous() {
         assert_eq!(Principal::parse("a/h@R"), Some(Principal { name: "a", instance: Some("h"), realm: "R" }));
         for ambiguous in ["a", "a/b/c@R", "a\\@R@S", "a\\/b@R"] {
             assert_eq!(Principal::parse(ambiguous), None, "{ambiguous}");

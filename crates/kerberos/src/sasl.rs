@@ -58,7 +58,8 @@ impl Client {
     /// # Errors
     /// When the login fails, or the KDC issues no ticket for the service.
     pub fn start(login: &Login, target: Target<'_>) -> Result<(Self, Vec<u8>)> {
-        // A renewal replaces the tickets of the cache that all exchanges of a login share.
+        // Start one exchange at a time, because a renewal replaces the tickets in the cache that all
+        // exchanges of a login share.
         static TICKET_CACHES: Mutex<()> = Mutex::new(());
         let _guard = TICKET_CACHES.lock().unwrap_or_else(PoisonError::into_inner);
 
