@@ -10,7 +10,7 @@ use crate::path_variable;
 const RUNTIME_PREFIX: &str = "flink-table-runtime-";
 const PLANNER_PREFIX: &str = "flink-table-planner";
 /// Prints PyFlink's directories without importing it, which would take seconds.
-const FIND_PYFLINK: &str = "import importlib.util as u; s = u.find_spec('pyflink'); \
+const FIND_PYFLINK_SCRIPT: &str = "import importlib.util as u; s = u.find_spec('pyflink'); \
     print(*(s.submodule_search_locations if s else []), sep='\\n')";
 
 /// A directory with Flink's JARs: a distribution's `lib`, PyFlink's, or one that Maven filled.
@@ -47,7 +47,7 @@ impl Flink {
             (None, Some(home)) => ("FLINK_HOME", home),
             (None, None) => return Ok(None),
         };
-        Self::at(&directory).map(Some).ok_or_else(|| {
+        Self::from_directory(&directory).map(Some).ok_or_else(|| {
             format!(
                 "{setting} is {}, but neither that directory nor its `lib` contains {RUNTIME_PREFIX}….jar",
                 directory.display()
@@ -57,21 +57,21 @@ impl Flink {
 
     /// Finds the Flink installation that comes with this interpreter's PyFlink. Starts the interpreter.
     pub fn of_python(python: &OsStr) -> Option<Self> {
-        let output = Command::new(python).args(["-c", FIND_PYFLINK]).stdin(Stdio::null()).output().ok()?;
+        let output = Command::new(python).args(["-c", FIND_PYFLINK_SCRIPT]).stdin(Stdio::null()).output().ok()?;
         String::from_utf8_lossy(&output.stdout)
             .lines()
             .filter(|line| !line.is_empty())
-            .find_map(|line| Self::at(line.as_ref()))
+            .find_map(|line| Self::from_directory(line.as_ref()))
     }
 
     fn on_path() -> Option<Self> {
         std::env::split_paths(&std::env::var_os("PATH")?)
             .filter_map(|directory| directory.join("flink").canonicalize().ok())
-            .find_map(|command| Self::at(command.parent()?.parent()?))
+            .find_map(|command| Self::from_directory(command.parent()?.parent()?))
     }
 
     /// Finds the Flink installation whose JARs are in `directory` or in its `lib`.
-    fn at(directory: &Path) -> Option<Self> {
+    fn from_directory(directory: &Path) -> Option<Self> {
         [directory.join("lib"), directory.to_owned()].into_iter().find_map(|lib| {
             let version = jars_in(&lib)
                 .iter()
