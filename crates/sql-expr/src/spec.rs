@@ -47,8 +47,8 @@ pub enum WindowKind {
     },
 }
 
-/// Window start and end as TIMESTAMP(3) columns of the input, in the local time zone of the event-time
-/// column.
+/// How an operator determines the windows of a row. Window starts and ends are TIMESTAMP(3) values in the
+/// local time zone of the event-time column.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum WindowInput {
     /// Windows are assigned from this event-time column.
@@ -143,7 +143,7 @@ pub struct WindowAggregateSpec {
     pub changelog: bool,
     /// The window properties to append to the output.
     pub properties: Vec<WindowProperty>,
-    /// Names of the output columns, in order.
+    /// The output columns, in order.
     pub output: Vec<Field>,
 }
 

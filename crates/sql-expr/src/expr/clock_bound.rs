@@ -32,7 +32,7 @@ const SEARCH_HORIZON_MS: i64 = 3_600_000;
 /// several years.
 const SAMPLES_FROM_MS: i64 = 1_700_000_000_000;
 const SAMPLE_STEPS_MS: [i64; 2] = [25_997_123, 3_200_000_000];
-const SAMPLES: i64 = 40;
+const SAMPLE_COUNT: i64 = 40;
 
 fn is_clock(expr: &ScalarExpr) -> bool {
     matches!(expr, ScalarExpr::Call { function, args, .. } if args.is_empty() && CLOCK_FUNCTIONS.contains(function))
@@ -104,7 +104,7 @@ impl ClockBound {
     pub fn is_nondecreasing(&self) -> bool {
         SAMPLE_STEPS_MS.iter().all(|step| {
             let samples: OperatorResult<Vec<_>> =
-                (0..SAMPLES).map(|n| self.at(SAMPLES_FROM_MS + n * step)).collect();
+                (0..SAMPLE_COUNT).map(|n| self.at(SAMPLES_FROM_MS + n * step)).collect();
             samples.is_ok_and(|samples| samples.is_sorted())
         })
     }

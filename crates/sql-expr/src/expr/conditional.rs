@@ -58,8 +58,8 @@ pub(super) fn compile_in(
     {
         return Ok(test);
     }
-    // Fall back to equalities, so that an element that cannot be evaluated fails at run time, as it would
-    // alone.
+    // Fall back to an OR of equalities, so that a list element that cannot be evaluated fails at run time, as
+    // it would outside the list.
     let equal = |value: &ScalarExpr| typed_call("=", vec![args[0].clone(), value.clone()], data_type.clone());
     let tests: Vec<ScalarExpr> = args[1..].iter().map(equal).collect();
     compile_and_or("OR", &tests.iter().collect::<Vec<_>>(), data_type, ctx)

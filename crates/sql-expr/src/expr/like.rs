@@ -54,7 +54,7 @@ impl LikeMatcher {
             Self::Equal => text == pattern,
             Self::Regex(regex) => regex.is_match(text),
             Self::Parts { begin, within, end } => {
-                // Comparing with an empty string would still call `memcmp`.
+                // Skip an empty prefix or suffix, because comparing with it would still call `memcmp`.
                 let mut rest = Some(text.as_bytes());
                 if !begin.is_empty() {
                     rest = rest.and_then(|rest| rest.strip_prefix(begin.as_bytes()));

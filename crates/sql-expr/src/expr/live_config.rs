@@ -28,7 +28,7 @@ pub const TABLE: &[Function] = &[
         "SS",
         string,
         ResultNullability::Always,
-        unbound,
+        fail_without_config,
     )
     .form("CONFIG('document', 'key')")
     .varies(ByBatch),
@@ -38,13 +38,13 @@ pub const TABLE: &[Function] = &[
         "S",
         |_| TypeKind::BigInt,
         ResultNullability::Always,
-        unbound,
+        fail_without_config,
     )
     .form("CONFIG_REVISION('document')")
     .varies(ByBatch),
 ];
 
-fn unbound(_: &Args<'_>) -> Result<ArrayRef, EvalError> {
+fn fail_without_config(_: &Args<'_>) -> Result<ArrayRef, EvalError> {
     Err(EvalError("CONFIG cannot be evaluated here: no live configuration is available".into()))
 }
 
@@ -165,7 +165,7 @@ mod tests {
     use crate::expr::{call, literal_string};
 
     #[test]
-    fn keys_are_dotted_or_json_pointers() {
+    fn values_are_looked_up_by_dotted_key_or_json_pointer() {
         let data = json!({"a": {"b.c": 1.50, "list": [{"x": "y"}, null]}, "flag": true, "a/b": "slash"});
         for (key, expected) in [
             ("flag", Some("true")),

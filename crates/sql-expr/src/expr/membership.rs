@@ -28,7 +28,7 @@ const MIN_SET_SIZE: usize = 16;
 pub(super) fn any_of(x: &ScalarExpr, list: &[ScalarExpr]) -> Result<ScalarExpr, FunctionError> {
     let equal = |value: &ScalarExpr| call("=", vec![x.clone(), value.clone()]);
     if list.len() <= MAX_CHAIN || !supports_hash_set(&x.data_type().to_arrow()) {
-        return one_of(list.iter().map(equal).collect::<Result<_, _>>()?);
+        return disjunction(list.iter().map(equal).collect::<Result<_, _>>()?);
     }
     let mut groups = InListGroups::default();
     let mut others = Vec::new();
@@ -39,10 +39,10 @@ pub(super) fn any_of(x: &ScalarExpr, list: &[ScalarExpr]) -> Result<ScalarExpr, 
         let nullable = args.iter().any(|arg| arg.data_type().nullable);
         typed_call("IN", args, DataType::from(TypeKind::Boolean).with_nullable(nullable))
     });
-    one_of(sets.chain(others).collect())
+    disjunction(sets.chain(others).collect())
 }
 
-fn one_of(conditions: Vec<ScalarExpr>) -> Result<ScalarExpr, FunctionError> {
+fn disjunction(conditions: Vec<ScalarExpr>) -> Result<ScalarExpr, FunctionError> {
     join_conditions("OR", conditions).ok_or_else(|| FunctionError::Unknown("IN ()".into()))
 }
 
@@ -153,7 +153,7 @@ enum ValueSet {
 }
 
 /// The bit pattern of a float, with -0.0 normalized to 0.0 to match Java's `==`.
-fn bits(value: f64) -> u64 {
+fn normalized_bits(value: f64) -> u64 {
     (value + 0.0).to_bits()
 }
 
@@ -166,7 +166,7 @@ impl ValueSet {
         }
 
         let floats = |values: &mut dyn Iterator<Item = f64>| {
-            Self::Floats(values.filter(|v| !v.is_nan()).map(bits).collect())
+            Self::Floats(values.filter(|v| !v.is_nan()).map(normalized_bits).collect())
         };
         Some(match values.data_type() {
             ArrowType::Decimal128(..) => {
@@ -200,11 +200,11 @@ impl ValueSet {
             }
             Self::Floats(set) if *values.data_type() == ArrowType::Float32 => {
                 let values = values.as_primitive::<Float32Type>();
-                BooleanBuffer::collect_bool(rows, |i| set.contains(&bits(values.value(i).into())))
+                BooleanBuffer::collect_bool(rows, |i| set.contains(&normalized_bits(values.value(i).into())))
             }
             Self::Floats(set) => {
                 let values = values.as_primitive::<Float64Type>();
-                BooleanBuffer::collect_bool(rows, |i| set.contains(&bits(values.value(i))))
+                BooleanBuffer::collect_bool(rows, |i| set.contains(&normalized_bits(values.value(i))))
             }
             Self::Texts(set) => {
                 let values = values.as_string::<i32>();

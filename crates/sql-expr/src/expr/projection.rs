@@ -129,18 +129,18 @@ impl<'a> Sharing<'a> {
     fn new(roots: impl Iterator<Item = &'a ScalarExpr>) -> Self {
         let mut sharing = Self::default();
         for root in roots {
-            let id = sharing.number(root);
+            let id = sharing.assign_value_id(root);
             sharing.values[id].uses += 1;
         }
         sharing
     }
 
-    fn number(&mut self, expr: &'a ScalarExpr) -> usize {
+    fn assign_value_id(&mut self, expr: &'a ScalarExpr) -> usize {
         let children = match expr {
             ScalarExpr::Call { function: function @ ("AND" | "OR"), .. } => operands(function, expr),
             _ => expr.children().iter().collect(),
         };
-        let operands: Vec<usize> = children.into_iter().map(|child| self.number(child)).collect();
+        let operands: Vec<usize> = children.into_iter().map(|child| self.assign_value_id(child)).collect();
         let operation = match expr {
             ScalarExpr::Column { index, .. } | ScalarExpr::Outer { index, .. } => {
                 self.width = self.width.max(index + 1);
@@ -260,7 +260,7 @@ impl<'a> Sharing<'a> {
 fn can_be_shared(expr: &ScalarExpr) -> bool {
     match expr {
         ScalarExpr::Column { .. } | ScalarExpr::Outer { .. } | ScalarExpr::Literal { .. } => false,
-        // Whether this cast saturates or fails depends on its parent.
+        // Whether a cast to a nanosecond timestamp saturates or fails depends on the parent expression.
         ScalarExpr::Cast { data_type, .. }
             if matches!(data_type.kind, TypeKind::Timestamp(7..) | TypeKind::TimestampLtz(7..)) =>
         {
@@ -284,7 +284,7 @@ mod tests {
     }
 
     /// The number of shared columns before and after the filter, and the columns that are read after it.
-    fn shape(filter: &ScalarExpr, outputs: &[ScalarExpr]) -> (usize, usize, Vec<usize>) {
+    fn sharing_summary(filter: &ScalarExpr, outputs: &[ScalarExpr]) -> (usize, usize, Vec<usize>) {
         let program =
             FilteredProjection::compile(Some(filter), Some(outputs), &EvalContext::default()).unwrap();
         let [before, after] =
@@ -297,14 +297,14 @@ mod tests {
         let sum = apply("+", [&column(0), &column(1)]);
         let product = apply("*", [&column(2), &column(2)]);
         let filter = apply(">", [&sum, &literal_int(0)]);
-        assert_eq!(shape(&filter, &[apply("-", [&sum, &product]), product]), (1, 1, vec![2, 3]));
+        assert_eq!(sharing_summary(&filter, &[apply("-", [&sum, &product]), product]), (1, 1, vec![2, 3]));
     }
 
     #[test]
     fn random_values_are_not_shared() {
         let random = apply("RAND_INTEGER", [&column(0)]);
         assert_eq!(
-            shape(&apply(">", [&random, &literal_int(0)]), &[random.clone(), random]),
+            sharing_summary(&apply(">", [&random, &literal_int(0)]), &[random.clone(), random]),
             (0, 0, vec![0])
         );
     }

@@ -25,7 +25,7 @@ pub const TABLE: &[Function] = &[function(
     "A",
     result_type,
     ResultNullability::Always,
-    unbound,
+    fail_without_watermark,
 )
 .form("CURRENT_WATERMARK(rowtime)")
 .varies(Volatility::ByBatch)];
@@ -37,7 +37,7 @@ fn result_type(args: &[ScalarExpr]) -> TypeKind {
     }
 }
 
-fn unbound(_: &Args<'_>) -> Result<ArrayRef, EvalError> {
+fn fail_without_watermark(_: &Args<'_>) -> Result<ArrayRef, EvalError> {
     Err(EvalError("CURRENT_WATERMARK cannot be evaluated here: no watermark is available".into()))
 }
 

@@ -99,7 +99,8 @@ pub trait Accumulate {
     /// Describes the serialization format of the accumulators.
     fn layout(&self) -> &str;
 
-    /// Applies the rows. Returns the updated accumulators, and the aggregate value after each row.
+    /// Accumulates or retracts `rows`. Returns the updated accumulators, and the aggregate value after each
+    /// row.
     fn change(&self, accumulators: ArrayRef, rows: AccumulatorInput<'_>) -> Result<[ArrayRef; 2], EvalError>;
 
     /// The aggregate value of each accumulator.
@@ -178,7 +179,7 @@ impl UserFunction {
                 |(arg, wanted): (&ScalarExpr, &DataType)| arg.data_type().nullable && !wanted.nullable;
             data_type.nullable |= given.iter().zip(wanted).any(is_null);
             let types: Vec<DataType> = given.iter().map(|arg| arg.data_type().clone()).collect();
-            let coerced = given.into_iter().zip(wanted).map(|(arg, wanted)| coerced(arg, wanted));
+            let coerced = given.into_iter().zip(wanted).map(|(arg, wanted)| coerce_losslessly(arg, wanted));
             given = coerced
                 .collect::<Option<Result<_, _>>>()
                 .ok_or_else(|| self.signature_mismatch(&types, wanted))??;
@@ -217,7 +218,7 @@ impl UserFunction {
 }
 
 /// Casts the argument to the expected type. Returns `None` if the cast would be lossy.
-fn coerced(arg: ScalarExpr, wanted: &DataType) -> Option<Result<ScalarExpr, FunctionError>> {
+fn coerce_losslessly(arg: ScalarExpr, wanted: &DataType) -> Option<Result<ScalarExpr, FunctionError>> {
     let given = arg.data_type().clone();
     if given.to_arrow() == wanted.to_arrow() {
         return Some(Ok(arg));

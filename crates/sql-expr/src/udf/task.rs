@@ -96,7 +96,8 @@ impl TaskWorkers {
         let mut worker = pool.take_idle().map_or_else(start, Ok).map_err(Failure::Worker)?;
         let Subtask { index, parallelism, max_parallelism, attempt } = self.subtask;
         let task = format!("{index}\n{parallelism}\n{max_parallelism}\n{attempt}\n{}", self.name);
-        // A new worker may still be starting, which the call timeout does not cover.
+        // Send this as a planning request, because the call timeout does not allow for a new worker's
+        // startup.
         worker.request(RequestPurpose::Planning, b'T', &[task.as_bytes()])?;
         Ok(Lease { pool: pool.clone(), worker, has_failed: false })
     }

@@ -88,7 +88,7 @@ impl WorkerPool {
         locked(&self.0).push(worker);
     }
 
-    /// Whether both are handles of the same pool.
+    /// Whether `self` and `other` are handles of the same pool.
     pub(super) fn is_same_pool(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.0, &other.0)
     }

@@ -75,7 +75,7 @@ pub(super) fn build(name: &str, mut args: Vec<ScalarExpr>) -> CallResult {
         ("||", one, other) if is_string(&one) || is_string(&other) => {
             call(name, vec![text(first)?, text(last)?])
         }
-        // Flink's quotient may have as few as six decimals.
+        // Widen the dividend, because Flink's quotient may have as few as six decimals.
         ("/", one, other)
             if [&one, &other].iter().any(|kind| matches!(kind, T::Decimal { .. }))
                 && !is_approximate(&other) =>
@@ -165,7 +165,8 @@ fn date_trunc(unit: &str, time: ScalarExpr) -> CallResult {
     if unit != "WEEK" {
         return call("FLOOR", vec![time, literal_string(unit)]);
     }
-    // PostgreSQL's weeks begin on Monday. The shift uses local time, in which all days are equally long.
+    // PostgreSQL's weeks begin on Monday and Flink's on Sunday, so shift by a day before and after FLOOR. The
+    // shift uses local time, in which all days are equally long.
     let input_kind = kind(&time).clone();
     let day = || literal_interval_day_time(DAY_MS);
     let sunday = call(

@@ -19,7 +19,7 @@ pub(crate) const TABLE: &[Function] = &[
     }),
     inferred("ARRAY_CONCAT", "the concatenation of the arrays", "R*", common_collection, lists::concat_all),
     inferred("ARRAY_CONTAINS", "whether the element is in the array", "RA", contains, lists::contains),
-    inferred("ARRAY_DISTINCT", "the array without duplicate elements", "R", same, |a| {
+    inferred("ARRAY_DISTINCT", "the array without duplicate elements", "R", first_argument_type, |a| {
         lists::set(a, |_, _| true)
     }),
     inferred(
@@ -52,7 +52,7 @@ pub(crate) const TABLE: &[Function] = &[
         lists::concat(a, &[1, 0])
     }),
     inferred("ARRAY_REMOVE", "the array without this element", "RA", remove, lists::remove),
-    inferred("ARRAY_REVERSE", "the array in reverse order", "R", same, lists::reverse),
+    inferred("ARRAY_REVERSE", "the array in reverse order", "R", first_argument_type, lists::reverse),
     inferred(
         "ARRAY_SLICE",
         "the part of the array between two positions",
@@ -120,14 +120,14 @@ fn array_of(item: DataType) -> TypeKind {
     TypeKind::Array(Box::new(item))
 }
 
-fn item_of(arg: &ScalarExpr) -> Option<DataType> {
+fn element_type_of(arg: &ScalarExpr) -> Option<DataType> {
     match &arg.data_type().kind {
         TypeKind::Array(item) => Some((**item).clone()),
         _ => None,
     }
 }
 
-fn entry_of(arg: &ScalarExpr) -> Option<(DataType, DataType)> {
+fn key_and_value_types(arg: &ScalarExpr) -> Option<(DataType, DataType)> {
     match &arg.data_type().kind {
         TypeKind::Map(key, value) => Some(((**key).clone(), (**value).clone())),
         _ => None,
@@ -135,7 +135,7 @@ fn entry_of(arg: &ScalarExpr) -> Option<(DataType, DataType)> {
 }
 
 /// Coerces all arguments to their least restrictive common type.
-fn unified(args: Vec<ScalarExpr>) -> InferenceResult {
+fn coerce_to_common_type(args: Vec<ScalarExpr>) -> InferenceResult {
     let types: Vec<_> = args.iter().map(|a| a.data_type().clone()).collect();
     let Some(common) = common_type(&types) else { return Ok(None) };
     let args = args.into_iter().map(|a| coerce(a, &common.kind)).collect::<Result<_, _>>()?;
@@ -147,7 +147,7 @@ fn all_match(args: &[ScalarExpr], holds: impl Fn(&TypeKind) -> bool) -> bool {
 }
 
 fn array(args: Vec<ScalarExpr>) -> InferenceResult {
-    match unified(args)? {
+    match coerce_to_common_type(args)? {
         Some((args, item)) => typed(args, array_of(item), false),
         None => Ok(None),
     }
@@ -166,7 +166,7 @@ fn map(args: Vec<ScalarExpr>) -> InferenceResult {
             got: keys.len() + values.len(),
         });
     }
-    let (Some((keys, key)), Some((values, value))) = (unified(keys)?, unified(values)?) else {
+    let (Some((keys, key)), Some((values, value))) = (coerce_to_common_type(keys)?, coerce_to_common_type(values)?) else {
         return Ok(None);
     };
     let args = keys.into_iter().zip(values).flat_map(|(k, v)| [k, v]).collect();
@@ -197,7 +197,7 @@ fn choose(mut args: Vec<ScalarExpr>) -> InferenceResult {
     if negative || !all_match(&args, is_integer) || !all_match(&choices, |k| is_string(k) || is_binary(k)) {
         return Ok(None);
     }
-    let Some((choices, common)) = unified(choices)? else { return Ok(None) };
+    let Some((choices, common)) = coerce_to_common_type(choices)? else { return Ok(None) };
     let mut all = vec![coerce(args.remove(0), &TypeKind::BigInt)?];
     all.extend(choices);
     typed(all, common.kind, true)
@@ -218,7 +218,7 @@ fn item(mut args: Vec<ScalarExpr>) -> InferenceResult {
     }
 
     let subscript = args.remove(1);
-    let (wanted, result) = match (item_of(&args[0]), entry_of(&args[0])) {
+    let (wanted, result) = match (element_type_of(&args[0]), key_and_value_types(&args[0])) {
         (Some(item), _) if all_match(std::slice::from_ref(&subscript), is_integer) => (TypeKind::Int, item),
         (_, Some((key, value))) => (key.kind, value),
         _ => return Ok(None),
@@ -242,7 +242,7 @@ fn cardinality(args: Vec<ScalarExpr>) -> InferenceResult {
 }
 
 fn element(args: Vec<ScalarExpr>) -> InferenceResult {
-    let Some(item) = item_of(&args[0]) else { return Ok(None) };
+    let Some(item) = element_type_of(&args[0]) else { return Ok(None) };
     let nullable = nullable(&args) || item.nullable;
     typed(args, item.kind, nullable)
 }
@@ -250,7 +250,7 @@ fn element(args: Vec<ScalarExpr>) -> InferenceResult {
 /// The type of MAP_KEYS, MAP_VALUES and MAP_ENTRIES: an array of one `part` of each entry.
 fn entry_array_type(args: Vec<ScalarExpr>, part: fn(DataType, DataType) -> DataType) -> InferenceResult {
     let nullable = nullable(&args);
-    match entry_of(&args[0]) {
+    match key_and_value_types(&args[0]) {
         Some((key, value)) => typed(args, array_of(part(key, value)), nullable),
         None => Ok(None),
     }
@@ -272,23 +272,23 @@ fn entries(args: Vec<ScalarExpr>) -> InferenceResult {
 
 fn from_arrays(args: Vec<ScalarExpr>) -> InferenceResult {
     let nullable = nullable(&args);
-    let (Some(key), Some(value)) = (item_of(&args[0]), item_of(&args[1])) else { return Ok(None) };
+    let (Some(key), Some(value)) = (element_type_of(&args[0]), element_type_of(&args[1])) else { return Ok(None) };
     typed(args, TypeKind::Map(Box::new(key), Box::new(value)), nullable)
 }
 
 /// Coerces arrays or maps to a common type. The first argument must not be an untyped NULL.
 fn common_collection(args: Vec<ScalarExpr>) -> InferenceResult {
-    if args[0].data_type().kind == TypeKind::Null { Ok(None) } else { unified(args) }
+    if args[0].data_type().kind == TypeKind::Null { Ok(None) } else { coerce_to_common_type(args) }
 }
 
-fn same(args: Vec<ScalarExpr>) -> InferenceResult {
+fn first_argument_type(args: Vec<ScalarExpr>) -> InferenceResult {
     let data_type = args[0].data_type().clone();
     Ok((data_type.kind != TypeKind::Null).then_some((args, data_type)))
 }
 
 fn ordered_element_type(args: Vec<ScalarExpr>) -> InferenceResult {
     // Maps have no order.
-    match item_of(&args[0]).filter(|item| !matches!(item.kind, TypeKind::Map(..) | TypeKind::Multiset(_))) {
+    match element_type_of(&args[0]).filter(|item| !matches!(item.kind, TypeKind::Map(..) | TypeKind::Multiset(_))) {
         Some(item) => typed(args, item.kind, true),
         None => Ok(None),
     }
@@ -302,13 +302,13 @@ fn same_array_type(args: Vec<ScalarExpr>) -> InferenceResult {
 
 fn join(args: Vec<ScalarExpr>) -> InferenceResult {
     let nullable = nullable(&args);
-    let texts = item_of(&args[0]).is_some_and(|item| is_string(&item.kind));
+    let texts = element_type_of(&args[0]).is_some_and(|item| is_string(&item.kind));
     if texts { typed(args, TypeKind::Varchar(MAX_LENGTH), nullable) } else { Ok(None) }
 }
 
 /// Coerces an array and the element to search for to a common element type.
 fn coerce_search_arguments(mut args: Vec<ScalarExpr>) -> Result<Option<Vec<ScalarExpr>>, FunctionError> {
-    let Some(item) = item_of(&args[0]) else { return Ok(None) };
+    let Some(item) = element_type_of(&args[0]) else { return Ok(None) };
     let wanted = args.remove(1);
     let Some(common) = common_type(&[item, wanted.data_type().clone()]) else { return Ok(None) };
     let array = coerce(args.remove(0), &array_of(common.clone()))?;
@@ -333,7 +333,7 @@ fn remove(args: Vec<ScalarExpr>) -> InferenceResult {
 
 fn extended_array_type(mut args: Vec<ScalarExpr>) -> InferenceResult {
     let nullable = nullable(&args);
-    let Some(item) = item_of(&args[0]) else { return Ok(None) };
+    let Some(item) = element_type_of(&args[0]) else { return Ok(None) };
     let added = args.remove(1);
     let item = DataType { nullable: item.nullable || added.data_type().nullable, kind: item.kind };
     let same = added.data_type().kind == item.kind;

@@ -520,7 +520,7 @@ fn json_string(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
 
 /// Builds a JSON array or object. The first argument is the ON NULL behaviour, `ABSENT` or `NULL`. The second
 /// has a letter per value: `R` for raw JSON, otherwise `V`. The entries follow, with `width` arguments each.
-fn construct(a: &Args<'_>, brackets: [char; 2], width: usize) -> Result<ArrayRef, EvalError> {
+fn build_container(a: &Args<'_>, brackets: [char; 2], width: usize) -> Result<ArrayRef, EvalError> {
     let on_null = a.str(0);
     let raw = a.str(1);
     let mut failed = None;
@@ -573,9 +573,9 @@ fn list_entries<'a>(args: &Args<'a>, row: usize, width: usize, entries: &mut Vec
 }
 
 fn object(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
-    construct(args, ['{', '}'], 2)
+    build_container(args, ['{', '}'], 2)
 }
 
 fn array(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
-    construct(args, ['[', ']'], 1)
+    build_container(args, ['[', ']'], 1)
 }

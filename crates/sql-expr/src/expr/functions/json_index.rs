@@ -294,14 +294,14 @@ impl Scanner<'_> {
     fn name(&mut self) -> Option<()> {
         self.take().filter(|byte| *byte == b'"')?;
         let start = self.at as u32 - 1;
-        self.plain_text().filter(|byte| *byte == b'"')?;
+        self.skip_to_special_byte().filter(|byte| *byte == b'"')?;
         self.entries.push(Entry { start, end: self.at as u32, next: self.entries.len() as u32 + 1 });
         (self.take()? == b':').then_some(())
     }
 
     /// Skips past the next quote, backslash or control character, and returns it.
     #[inline(always)]
-    fn plain_text(&mut self) -> Option<u8> {
+    fn skip_to_special_byte(&mut self) -> Option<u8> {
         const ONES: u64 = u64::from_le_bytes([1; 8]);
         // Sets the high bit of the first byte that is below `limit`, and perhaps of later ones.
         let below = |word: u64, limit: u8| word.wrapping_sub(ONES * u64::from(limit)) & !word & (ONES << 7);
@@ -323,10 +323,10 @@ impl Scanner<'_> {
 
     fn string(&mut self) -> Option<()> {
         loop {
-            self.at += match (self.plain_text()?, &self.text[self.at..]) {
+            self.at += match (self.skip_to_special_byte()?, &self.text[self.at..]) {
                 (b'"', _) => return Some(()),
                 (b'\\', [b'"' | b'\\' | b'/' | b'b' | b'f' | b'n' | b'r' | b't', ..]) => 1,
-                // Surrogates start with a D.
+                // Leave escapes that start with a D, which include the surrogates, to the full parser.
                 (b'\\', [b'u', digits @ ..])
                     if digits.get(..4)?.iter().all(u8::is_ascii_hexdigit)
                         && !matches!(digits[0], b'd' | b'D') =>

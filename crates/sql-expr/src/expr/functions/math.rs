@@ -254,7 +254,7 @@ fn not_a_number_error(args: &Args<'_>) -> EvalError {
     EvalError(format!("{} is not a number", args.types[0].kind))
 }
 
-fn decimals(args: &Args<'_>, values: impl Iterator<Item = Option<i128>>) -> Result<ArrayRef, EvalError> {
+fn decimal_column(args: &Args<'_>, values: impl Iterator<Item = Option<i128>>) -> Result<ArrayRef, EvalError> {
     let TypeKind::Decimal { precision, scale } = args.data_type.kind else {
         return Err(not_a_number_error(args));
     };
@@ -281,7 +281,7 @@ fn abs(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
         ArrowType::Float32 => Arc::new(args.prim::<Float32Type>(0).array.unary::<_, Float32Type>(f32::abs)),
         ArrowType::Float64 => Arc::new(args.prim::<Float64Type>(0).array.unary::<_, Float64Type>(f64::abs)),
         ArrowType::Decimal128(..) => {
-            return decimals(args, args.prim::<Decimal128Type>(0).array.iter().map(|v| v.map(i128::abs)));
+            return decimal_column(args, args.prim::<Decimal128Type>(0).array.iter().map(|v| v.map(i128::abs)));
         }
         _ => return Err(not_a_number_error(args)),
     })
@@ -309,7 +309,7 @@ fn sign(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
         ArrowType::Float64 => Arc::new(args.prim::<Float64Type>(0).array.unary::<_, Float64Type>(signum)),
         ArrowType::Decimal128(..) => {
             let unit = rescale(1, 0, scale_of(&args.types[0])).unwrap_or(1);
-            return decimals(
+            return decimal_column(
                 args,
                 args.prim::<Decimal128Type>(0).array.iter().map(|v| v.map(|v| v.signum() * unit)),
             );
@@ -331,7 +331,7 @@ fn floor_or_ceil(
         ArrowType::Float64 => Arc::new(args.prim::<Float64Type>(0).array.unary::<_, Float64Type>(float)),
         ArrowType::Decimal128(..) => {
             let unit = rescale(1, 0, scale_of(&args.types[0])).unwrap_or(i128::MAX);
-            return decimals(
+            return decimal_column(
                 args,
                 args.prim::<Decimal128Type>(0).array.iter().map(|v| v.map(|v| exact(v, unit))),
             );
@@ -422,10 +422,10 @@ fn round_or_truncate(args: &Args<'_>, half_up: bool) -> Result<ArrayRef, EvalErr
                 {
                     return Ok(Arc::new(rounded));
                 }
-                return decimals(args, (0..args.rows).map(|i| rescale(x.get(i)?, from, to)));
+                return decimal_column(args, (0..args.rows).map(|i| rescale(x.get(i)?, from, to)));
             }
             let eval_row = |i| rescale(round_unscaled(x.get(i)?, from, digits.get(i)?, half_up)?, from, to);
-            return decimals(args, (0..args.rows).map(eval_row));
+            return decimal_column(args, (0..args.rows).map(eval_row));
         }
         _ => return Err(not_a_number_error(args)),
     })
@@ -512,7 +512,7 @@ fn random_u64() -> u64 {
 }
 
 /// Draws one random number per row. A seeded sequence continues across batches.
-fn draw<T>(
+fn random_per_row<T>(
     args: &Args<'_>,
     seed: Option<usize>,
     mut next: impl FnMut(&mut JavaRandom, usize) -> Result<Option<T>, EvalError>,
@@ -543,7 +543,7 @@ fn draw<T>(
 
 fn rand(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
     let seed = (args.len() == 1).then_some(0);
-    Ok(Arc::new(Float64Array::from(draw(args, seed, |random, _| Ok(Some(random.double())))?)))
+    Ok(Arc::new(Float64Array::from(random_per_row(args, seed, |random, _| Ok(Some(random.double())))?)))
 }
 
 fn rand_integer(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
@@ -554,7 +554,7 @@ fn rand_integer(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
         Some(bound) if bound <= 0 => Err(EvalError(format!("the bound {bound} must be positive"))),
         Some(bound) => Ok(Some(random.next_int(bound))),
     };
-    Ok(Arc::new(Int32Array::from(draw(args, seed, eval_row)?)))
+    Ok(Arc::new(Int32Array::from(random_per_row(args, seed, eval_row)?)))
 }
 
 fn random_uuid() -> String {

@@ -17,10 +17,10 @@ use crate::expr::budget;
 /// the cache is cleared.
 const MAX_CACHED_PATTERNS: usize = 256;
 /// Maximum size of a compiled pattern, in bytes.
-const SIZE_LIMIT: usize = 8 << 20;
+const MAX_COMPILED_BYTES: usize = 8 << 20;
 
 thread_local! {
-    static COMPILED: RefCell<HashMap<String, Option<CompiledPattern>>> = RefCell::new(HashMap::new());
+    static PATTERN_CACHE: RefCell<HashMap<String, Option<CompiledPattern>>> = RefCell::new(HashMap::new());
 }
 
 /// A regular expression, compiled for the `regex` crate and, if it is simple, for the faster matcher.
@@ -110,20 +110,20 @@ impl RegexCache {
     }
 }
 
-/// Requests memory for a pattern's syntax tree, which is built before [`SIZE_LIMIT`] applies.
+/// Requests memory for a pattern's syntax tree, which is built before [`MAX_COMPILED_BYTES`] applies.
 pub(crate) fn require_compilation(pattern: &str) -> Result<(), EvalError> {
     const NODE_BYTES: usize = 128;
     budget::require(pattern.len().saturating_mul(NODE_BYTES))
 }
 
 fn compile_cached(pattern: &str) -> Result<Option<CompiledPattern>, EvalError> {
-    COMPILED.with_borrow_mut(|cache| {
+    PATTERN_CACHE.with_borrow_mut(|cache| {
         if let Some(regex) = cache.get(pattern) {
             return Ok(regex.clone());
         }
         require_compilation(pattern)?;
         let translated = translate_java_pattern(pattern);
-        let regex = match RegexBuilder::new(&translated).crlf(true).size_limit(SIZE_LIMIT).build() {
+        let regex = match RegexBuilder::new(&translated).crlf(true).size_limit(MAX_COMPILED_BYTES).build() {
             Ok(regex) => {
                 let simple = SimplePattern::new(&translated).map(Rc::new);
                 Some(CompiledPattern { regex, simple, groups: None })

@@ -245,7 +245,7 @@ fn replace_class(text: &str, class: &ByteClass, replacement: Option<u8>, out: &m
         let mut replaced = [0; REPLACED_CHUNK_BYTES];
         let mut length = 0;
         for byte in chunk {
-            // Without a branch: a removed character is overwritten by the next.
+            // Branch-free: a removed byte is written too, and then overwritten by the next byte.
             let is_member = class[usize::from(*byte)];
             replaced[length] = select_unpredictable(is_member, replacement.unwrap_or(0), *byte);
             length += usize::from(!is_member | replacement.is_some());

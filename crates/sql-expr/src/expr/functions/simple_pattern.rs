@@ -517,7 +517,7 @@ mod tests {
     }
 
     #[test]
-    fn common_patterns_are_simple() {
+    fn common_patterns_are_matched_without_the_regex_crate() {
         let text = "https://shop.example.com/item/17?ref=Mail&user=ann@example.com";
         for (pattern, expected) in [
             ("(?:&|^)user=([^&]*)", "ann@example.com"),

@@ -63,7 +63,7 @@ pub(crate) const TABLE: &[Function] = &[
         Ok(Arc::new(StringArray::from(vec![a.ctx.database.as_str(); a.rows])))
     }),
     function("ENDSWITH", "whether the first value ends with the second", "EE", boolean, OfArguments, |a| {
-        affix(a, |s, x| s.ends_with(x))
+        test_affix(a, |s, x| s.ends_with(x))
     })
     .total(),
     function(
@@ -221,7 +221,7 @@ pub(crate) const TABLE: &[Function] = &[
         "EE",
         boolean,
         OfArguments,
-        |a| affix(a, |s, x| s.starts_with(x)),
+        |a| test_affix(a, |s, x| s.starts_with(x)),
     )
     .total(),
     function(
@@ -407,7 +407,7 @@ fn concat_ws(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
     })
 }
 
-fn affix(args: &Args<'_>, holds: impl Fn(&[u8], &[u8]) -> bool) -> Result<ArrayRef, EvalError> {
+fn test_affix(args: &Args<'_>, holds: impl Fn(&[u8], &[u8]) -> bool) -> Result<ArrayRef, EvalError> {
     let bytes = |i: usize| {
         let array = args.values[i].array();
         if *array.data_type() == ArrowType::Binary {
@@ -443,7 +443,7 @@ fn initcap(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
 
 /// Appends the first `length` UTF-16 code units, as Java counts them. A split surrogate pair becomes a
 /// question mark.
-fn push_units(text: &str, length: usize, out: &mut String) {
+fn push_utf16_prefix(text: &str, length: usize, out: &mut String) {
     let mut left = length;
     for c in text.chars() {
         if c.len_utf16() > left {
@@ -476,7 +476,7 @@ fn pad(args: &Args<'_>, left: bool) -> Result<ArrayRef, EvalError> {
         if left {
             out.extend(padding.chars().cycle().take(missing));
         }
-        push_units(text, length, out);
+        push_utf16_prefix(text, length, out);
         if !left {
             out.extend(padding.chars().cycle().take(missing));
         }

@@ -31,7 +31,8 @@ use crate::expr::{
 };
 use crate::parser;
 
-/// Internal functions for `value operator ANY (array)` and `ALL`. Their arguments are those three parts.
+/// Internal functions for `value operator ANY (array)` and `ALL`. Their arguments are the value, the operator
+/// and the array.
 pub const ANY: &str = "$any";
 pub const ALL: &str = "$all";
 /// The function that returns the rows of `generate_series` as an array.
@@ -128,7 +129,7 @@ impl Expressions<'_> {
         resolve(args)
     }
 
-    /// Removes `char(n)` padding from the operands of a comparison, if the plan version has that fix.
+    /// Removes `char(n)` padding from the operands of a comparison. Earlier plan versions leave it in.
     fn trim_char_padding(&self, operands: Vec<ScalarExpr>) -> Result<Vec<ScalarExpr>, SqlError> {
         if has_corrections(self.ctx) { operators::without_padding(operands, self.ctx) } else { Ok(operands) }
     }

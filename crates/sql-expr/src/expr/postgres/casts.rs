@@ -202,7 +202,7 @@ pub fn assign(expr: ScalarExpr, column: &TypeKind, ctx: &EvalContext) -> Bound {
     let to = PgType::of(column);
     let is_same_category = from.is_number() && to.is_number() || from.is_datetime() && to.is_datetime();
     match to {
-        // The sink enforces the length.
+        // Cast to text without a length limit, because the sink enforces the column's length.
         PgType::Text if !matches!(from, PgType::Text | PgType::Other) => {
             cast_to(expr, &Target::Plain(to), ctx)
         }

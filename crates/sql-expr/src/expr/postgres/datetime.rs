@@ -149,7 +149,7 @@ pub(super) const TABLE: &[Overload] = &[
         "to_timestamp.epoch",
         "D",
         TIMESTAMPTZ,
-        // PostgreSQL rounds relative to its own epoch.
+        // PostgreSQL rounds to microseconds relative to its own epoch, 2000-01-01.
         strict!(|a, seconds: f64| {
             let since =
                 round_to_i64((seconds - 946_684_800.0) * 1e6).map_err(|_| out_of_range(PgType::Timestamp))?;
@@ -355,7 +355,8 @@ fn difference(x: i64, y: i64) -> Result<Interval> {
     Interval::of_micros(i128::from(x) - i128::from(y))
 }
 
-/// Subtracts field by field. A borrowed month has the length of the earlier timestamp's.
+/// `age`: subtracts two timestamps field by field. A borrowed month is as long as the month of the earlier
+/// timestamp.
 fn age(zone: Zone, x: i64, y: i64) -> Result<Interval> {
     if x < y {
         return age(zone, y, x)?.negated();
@@ -489,7 +490,7 @@ fn extract_from_interval(unit: Unit, x: Interval) -> Result<Numeric> {
     let months = i64::from(x.months);
     let value = match (unit, unit.months()) {
         (Unit::Epoch, _) => {
-            // A year has 365.25 days here.
+            // EXTRACT(EPOCH) counts a year as 365.25 days.
             let length = Interval { months: x.months % 12, ..x }.length();
             return Ok(Numeric::new(length + i128::from(months / 12) * 1461 * i128::from(DAY / 4), 6));
         }

@@ -30,7 +30,7 @@ const MAX_SCALE: u32 = 8;
 
 /// Minimum magnitude of an exact product or quotient. A smaller one would have fewer significant digits as a
 /// DECIMAL than as a float.
-const MIN_PRODUCT: f64 = 1e-5;
+const MIN_EXACT_MAGNITUDE: f64 = 1e-5;
 
 const FLOAT: &str = "$float";
 
@@ -141,7 +141,7 @@ pub(super) fn apply(
 }
 
 fn fits(x: f64, is_product: bool) -> bool {
-    let is_too_small = is_product && x != 0.0 && x.abs() < MIN_PRODUCT;
+    let is_too_small = is_product && x != 0.0 && x.abs() < MIN_EXACT_MAGNITUDE;
     x.abs() < pow10(MAX_WHOLE_DIGITS) as f64 && !is_too_small
 }
 

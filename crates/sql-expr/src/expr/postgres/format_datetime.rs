@@ -239,7 +239,7 @@ fn fraction_digits(pattern: &str) -> Option<usize> {
     }
 }
 
-fn cased(text: &str, case: Case) -> String {
+fn apply_case(text: &str, case: Case) -> String {
     match case {
         Case::Upper => text.to_ascii_uppercase(),
         Case::Title => text.to_owned(),
@@ -325,13 +325,13 @@ impl Template {
                             None => width + usize::from(value < 0 && pattern != "DD"),
                         };
                         out += &format!("{value:0width$}");
-                        out.extend(ordinal.map(|case| cased(ordinal_suffix(value), case)));
+                        out.extend(ordinal.map(|case| apply_case(ordinal_suffix(value), case)));
                     }
                     None => {
                         let (text, width) = fields.text(pattern, is_compact)?;
                         out += &format!(
                             "{:width$}",
-                            cased(&text, case),
+                            apply_case(&text, case),
                             width = if is_compact { 0 } else { width }
                         );
                     }

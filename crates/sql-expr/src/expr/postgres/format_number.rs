@@ -20,8 +20,8 @@ pub(super) const TABLE: &[Overload] = &[
 
 fn format_exact(a: &crate::expr::eval::Args<'_>) -> Result<ArrayRef> {
     strict!(|a, x: Numeric, template: Rc<Template>| {
-        let rounded = x.rescaled(x.scale.min(template.places() as u32))?;
-        template.format(&decimal_text(rounded.unscaled, rounded.scale), template.places())
+        let rounded = x.rescaled(x.scale.min(template.decimal_places() as u32))?;
+        template.format(&decimal_text(rounded.unscaled, rounded.scale), template.decimal_places())
     })(a)
 }
 
@@ -32,7 +32,7 @@ fn format_float(a: &crate::expr::eval::Args<'_>) -> Result<ArrayRef> {
         if !x.is_finite() {
             return fail("to_char of NaN or infinity is not supported");
         }
-        let places = template.places().min(significant.saturating_sub(format!("{:.0}", x.abs()).len()));
+        let places = template.decimal_places().min(significant.saturating_sub(format!("{:.0}", x.abs()).len()));
         template.format(&format!("{x:.places$}"), places)
     })(a)
 }
@@ -107,7 +107,7 @@ impl Template {
         part.iter().filter_map(|item| if let Item::Digit(is_zero) = item { Some(*is_zero) } else { None })
     }
 
-    fn places(&self) -> usize {
+    fn decimal_places(&self) -> usize {
         self.digits(true).count()
     }
 
@@ -157,11 +157,11 @@ impl Template {
             match item {
                 Item::Literal(c) => out.push(*c),
                 Item::Group => out += if sign.is_some() { padding } else { "," },
-                // PostgreSQL's result ends here, without the text that follows.
+                // On overflow, PostgreSQL stops when the digits run out, and omits the rest of the template.
                 Item::Digit(_) if overflows && digits.as_str().is_empty() => break,
                 Item::Digit(_) if blanks > 0 => (blanks, out) = (blanks - 1, out + padding),
                 Item::Digit(_) => out.extend(sign.take().unwrap_or_default().chars().chain(digits.next())),
-                Item::Point if places == 0 && !overflows && !self.is_compact && self.places() > 0 => {}
+                Item::Point if places == 0 && !overflows && !self.is_compact && self.decimal_places() > 0 => {}
                 Item::Point => out.extend([sign.take().unwrap_or_default(), "."]),
             }
         }

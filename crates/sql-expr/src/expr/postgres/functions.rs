@@ -9,7 +9,7 @@ use super::{Bound, flink, invalid};
 use crate::expr::{EvalContext, ScalarExpr, literal_int, literal_null, literal_string};
 
 /// Maps an alias to the function's name in the overload table.
-fn canonical(name: &str) -> &str {
+fn canonical_name(name: &str) -> &str {
     match name {
         "char_length" | "character_length" => "length",
         "ceiling" => "ceil",
@@ -64,7 +64,7 @@ pub(super) fn bind(name: &str, args: Vec<ScalarExpr>, ctx: &EvalContext) -> Resu
                 _ => call(&name.replace("array_", "$"), vec![array, value], ctx),
             })
         }
-        // The server passes the session's values as arguments.
+        // The server passes the session's user, schema or database as the argument.
         (
             "current_user" | "session_user" | "user" | "current_schema" | "current_database"
             | "current_catalog",
@@ -75,7 +75,7 @@ pub(super) fn bind(name: &str, args: Vec<ScalarExpr>, ctx: &EvalContext) -> Resu
             return Err(args);
         }
         ("cast", _) => return Err(args),
-        _ => return resolve(canonical(name), args, ctx),
+        _ => return resolve(canonical_name(name), args, ctx),
     })
 }
 

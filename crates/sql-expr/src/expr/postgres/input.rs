@@ -332,11 +332,11 @@ pub(super) fn interval(text: &str, bare: Unit) -> Result<Interval> {
                     }),
                 )
             }
-            ("", None) if precedes_clock() => (Unit::Day, quantity(number, Unit::Day)),
-            ("", None) if rest.trim().is_empty() => (bare, quantity(number, bare)),
-            ("m", None) if is_iso && !is_iso_time => (Unit::Month, quantity(number, Unit::Month)),
+            ("", None) if precedes_clock() => (Unit::Day, parse_quantity(number, Unit::Day)),
+            ("", None) if rest.trim().is_empty() => (bare, parse_quantity(number, bare)),
+            ("m", None) if is_iso && !is_iso_time => (Unit::Month, parse_quantity(number, Unit::Month)),
             (name, None) => {
-                Unit::named(name).map(|unit| (unit, quantity(number, unit))).map_err(|_| invalid())?
+                Unit::named(name).map(|unit| (unit, parse_quantity(number, unit))).map_err(|_| invalid())?
             }
             _ => return Err(invalid()),
         };
@@ -352,7 +352,7 @@ pub(super) fn interval(text: &str, bare: Unit) -> Result<Interval> {
 }
 
 /// Parses `number` as a quantity of `unit`. A fraction cascades to the smaller parts.
-fn quantity(number: &str, unit: Unit) -> Option<Result<Interval>> {
+fn parse_quantity(number: &str, unit: Unit) -> Option<Result<Interval>> {
     let (count, fraction) = number.split_once('.').unwrap_or((number, ""));
     let count: i128 =
         if count.is_empty() && !fraction.is_empty() { 0 } else { count.parse::<i64>().ok()?.into() };

@@ -107,30 +107,31 @@ pub(super) fn parsed<T>(array: &ArrayRef, parse: fn(&str) -> Result<T>) -> Resul
     array.as_string::<i32>().iter().map(|text| text.map(parse).transpose()).collect()
 }
 
-fn mapped<T: ArrowPrimitiveType, V>(array: &ArrayRef, convert: impl Fn(T::Native) -> V) -> Vec<Option<V>> {
+fn map_values<T: ArrowPrimitiveType, V>(array: &ArrayRef, convert: impl Fn(T::Native) -> V) -> Vec<Option<V>> {
     array.as_primitive::<T>().iter().map(|value| value.map(&convert)).collect()
 }
 
 impl Input<'_> for i64 {
     fn read(array: &ArrayRef) -> Result<Vec<Option<Self>>> {
         Ok(match array.data_type() {
-            ArrowType::Int8 => mapped::<Int8Type, _>(array, Self::from),
-            ArrowType::Int16 => mapped::<Int16Type, _>(array, Self::from),
-            ArrowType::Int32 => mapped::<Int32Type, _>(array, Self::from),
+            ArrowType::Int8 => map_values::<Int8Type, _>(array, Self::from),
+            ArrowType::Int16 => map_values::<Int16Type, _>(array, Self::from),
+            ArrowType::Int32 => map_values::<Int32Type, _>(array, Self::from),
             ArrowType::Int64 => array.as_primitive::<Int64Type>().iter().collect(),
-            ArrowType::Date32 => mapped::<Date32Type, _>(array, Self::from),
-            ArrowType::Time32(_) => mapped::<Time32MillisecondType, _>(array, |ms| Self::from(ms) * 1000),
+            ArrowType::Date32 => map_values::<Date32Type, _>(array, Self::from),
+            ArrowType::Time32(_) => map_values::<Time32MillisecondType, _>(array, |ms| Self::from(ms) * 1000),
             ArrowType::Timestamp(TimeUnit::Millisecond, _) => {
-                // The bound leaves room for calendar arithmetic, whose result is then out of range.
+                // Clamp to just beyond the supported range, so that calendar arithmetic cannot overflow and
+                // reports its result as out of range.
                 let limit = (SUPPORTED_DAYS.end + 1000) * (DAY / 1000);
-                mapped::<TimestampMillisecondType, _>(array, |ms| ms.clamp(-limit, limit) * 1000)
+                map_values::<TimestampMillisecondType, _>(array, |ms| ms.clamp(-limit, limit) * 1000)
             }
             ArrowType::Timestamp(TimeUnit::Microsecond, _) => {
                 let limit = (SUPPORTED_DAYS.end + 1000) * DAY;
-                mapped::<TimestampMicrosecondType, _>(array, |micros| micros.clamp(-limit, limit))
+                map_values::<TimestampMicrosecondType, _>(array, |micros| micros.clamp(-limit, limit))
             }
             ArrowType::Timestamp(TimeUnit::Nanosecond, _) => {
-                mapped::<TimestampNanosecondType, _>(array, |nanos| nanos.div_euclid(1000))
+                map_values::<TimestampNanosecondType, _>(array, |nanos| nanos.div_euclid(1000))
             }
             other => return fail(format!("expected an integer or a time, found {other}")),
         })
@@ -140,7 +141,7 @@ impl Input<'_> for i64 {
 impl Input<'_> for f64 {
     fn read(array: &ArrayRef) -> Result<Vec<Option<Self>>> {
         Ok(match array.data_type() {
-            ArrowType::Float32 => mapped::<Float32Type, _>(array, Self::from),
+            ArrowType::Float32 => map_values::<Float32Type, _>(array, Self::from),
             _ => array.as_primitive::<Float64Type>().iter().collect(),
         })
     }
@@ -199,11 +200,11 @@ impl Input<'_> for Numeric {
         let ArrowType::Decimal128(_, scale) = array.data_type() else {
             return Ok(i64::read(array)?.into_iter().map(|value| Some(Self::new(value?, 0))).collect());
         };
-        Ok(mapped::<Decimal128Type, _>(array, |unscaled| Self::new(unscaled, scale.unsigned_abs().into())))
+        Ok(map_values::<Decimal128Type, _>(array, |unscaled| Self::new(unscaled, scale.unsigned_abs().into())))
     }
 }
 
-fn narrowed<T: ArrowPrimitiveType>(
+fn narrow_to_array<T: ArrowPrimitiveType>(
     values: Vec<Option<i64>>,
     data_type: &DataType,
     narrow: impl Fn(i64) -> Option<T::Native>,
@@ -226,12 +227,12 @@ fn rounded_timestamp(micros: i64, precision: u8) -> Option<i64> {
 impl Output for i64 {
     fn finish(values: Vec<Option<Self>>, to: &DataType) -> Result<ArrayRef> {
         match to.kind {
-            TypeKind::TinyInt => narrowed::<Int8Type>(values, to, |value| value.try_into().ok()),
-            TypeKind::SmallInt => narrowed::<Int16Type>(values, to, |value| value.try_into().ok()),
+            TypeKind::TinyInt => narrow_to_array::<Int8Type>(values, to, |value| value.try_into().ok()),
+            TypeKind::SmallInt => narrow_to_array::<Int16Type>(values, to, |value| value.try_into().ok()),
             TypeKind::Int | TypeKind::IntervalYearMonth => {
-                narrowed::<Int32Type>(values, to, |value| value.try_into().ok())
+                narrow_to_array::<Int32Type>(values, to, |value| value.try_into().ok())
             }
-            TypeKind::Date => narrowed::<Date32Type>(values, to, |days| {
+            TypeKind::Date => narrow_to_array::<Date32Type>(values, to, |days| {
                 SUPPORTED_DAYS.contains(&days).then_some(days as i32)
             }),
             TypeKind::Time(precision) => {
@@ -239,22 +240,22 @@ impl Output for i64 {
                 // A TIME has at most millisecond precision. Finer digits are truncated, so that they cannot
                 // carry into the next day.
                 let half = if precision < 3 { unit / 2 } else { 0 };
-                narrowed::<Time32MillisecondType>(values, to, |micros| {
+                narrow_to_array::<Time32MillisecondType>(values, to, |micros| {
                     ((micros + half) / unit * unit / 1000).try_into().ok()
                 })
             }
             TypeKind::Timestamp(digits @ ..=3) | TypeKind::TimestampLtz(digits @ ..=3) => {
-                narrowed::<TimestampMillisecondType>(values, to, |at| {
+                narrow_to_array::<TimestampMillisecondType>(values, to, |at| {
                     Some(rounded_timestamp(at, digits)? / 1000)
                 })
             }
             TypeKind::Timestamp(digits @ ..=6) | TypeKind::TimestampLtz(digits @ ..=6) => {
-                narrowed::<TimestampMicrosecondType>(values, to, |at| rounded_timestamp(at, digits))
+                narrow_to_array::<TimestampMicrosecondType>(values, to, |at| rounded_timestamp(at, digits))
             }
             TypeKind::Timestamp(_) | TypeKind::TimestampLtz(_) => {
-                narrowed::<TimestampNanosecondType>(values, to, |at| at.checked_mul(1000))
+                narrow_to_array::<TimestampNanosecondType>(values, to, |at| at.checked_mul(1000))
             }
-            _ => narrowed::<Int64Type>(values, to, Some),
+            _ => narrow_to_array::<Int64Type>(values, to, Some),
         }
     }
 }

@@ -46,9 +46,9 @@ pub(super) const TABLE: &[Overload] = &[
         "/.integer",
         "II",
         WIDEST_INTEGER,
-        strict!(|a, x: i64, y: i64| bigint(x.checked_div(divisor(y)?))?),
+        strict!(|a, x: i64, y: i64| bigint(x.checked_div(check_divisor(y)?))?),
     ),
-    overload("%.integer", "II", WIDEST_INTEGER, strict!(|a, x: i64, y: i64| x.wrapping_rem(divisor(y)?))),
+    overload("%.integer", "II", WIDEST_INTEGER, strict!(|a, x: i64, y: i64| x.wrapping_rem(check_divisor(y)?))),
     overload("+.numeric", "NN", SUM, |a| decimal_arithmetic(a, '+')),
     overload("-.numeric", "NN", SUM, |a| decimal_arithmetic(a, '-')),
     overload("*.numeric", "NN", PRODUCT, |a| decimal_arithmetic(a, '*')),
@@ -99,7 +99,7 @@ pub(super) const TABLE: &[Overload] = &[
         ResultTypeRule::Derived(|args| decimal_result(args, |a, b| (a.0 + b.1, 0))),
         strict!(|a, x: Numeric, y: Numeric| {
             let scale = x.scale.max(y.scale);
-            Numeric::new(x.rescaled(scale)?.unscaled / divisor(y.rescaled(scale)?.unscaled)?, 0)
+            Numeric::new(x.rescaled(scale)?.unscaled / check_divisor(y.rescaled(scale)?.unscaled)?, 0)
         }),
     ),
     overload("$compare", "NN", INTEGER, strict!(|a, x: Numeric, y: Numeric| compare(x, y) as i64)),
@@ -113,15 +113,15 @@ pub(super) const TABLE: &[Overload] = &[
         DOUBLE,
         strict!(|a, x: f64| check_overflow(check_underflow(x.exp(), x.is_finite())?, [x, x])?),
     ),
-    overload("ln", "D", DOUBLE, strict!(|a, x: f64| positive(x)?.ln())),
-    overload("log", "D", DOUBLE, strict!(|a, x: f64| positive(x)?.log10())),
+    overload("ln", "D", DOUBLE, strict!(|a, x: f64| check_log_argument(x)?.ln())),
+    overload("log", "D", DOUBLE, strict!(|a, x: f64| check_log_argument(x)?.log10())),
     overload(
         "log.base",
         "DD",
         DOUBLE,
-        strict!(|a, base: f64, x: f64| match (positive(base)?, positive(x)?) {
+        strict!(|a, base: f64, x: f64| match (check_log_argument(base)?, check_log_argument(x)?) {
             (2.0, x) => x.log2(),
-            (base, x) => x.log10() / divisor(base.log10())?,
+            (base, x) => x.log10() / check_divisor(base.log10())?,
         }),
     ),
     overload("power", "DD", DOUBLE, strict!(|a, x: f64, y: f64| power(x, y)?)),
@@ -160,14 +160,14 @@ fn bigint(value: Option<i64>) -> Result<i64> {
     value.ok_or_else(|| out_of_range(PgType::BigInt))
 }
 
-fn divisor<T: Default + PartialEq>(value: T) -> Result<T> {
+fn check_divisor<T: Default + PartialEq>(value: T) -> Result<T> {
     if value == T::default() { fail(SqlState::DivisionByZero.tag("division by zero")) } else { Ok(value) }
 }
 
 fn decimal_arithmetic(a: &Args<'_>, operator: char) -> Result<ArrayRef> {
     let (precision, scale) = exact_digits(&a.data_type.kind).ok_or_else(overflow)?;
     strict!(|a, x: Numeric, y: Numeric| {
-        let y = (if operator == '%' { divisor(y.unscaled)? } else { y.unscaled }, y.scale);
+        let y = (if operator == '%' { check_divisor(y.unscaled)? } else { y.unscaled }, y.scale);
         let result = apply(operator, (x.unscaled, x.scale), y, (precision as u8, scale as u8));
         Numeric::new(result.ok_or_else(overflow)?, scale)
     })(a)
@@ -190,7 +190,7 @@ fn quotient(a: &Args<'_>) -> Result<ArrayRef> {
         let (dividend, by) = (leading_digit(x), leading_digit(y));
         let weight = dividend.0 - by.0 - i64::from(dividend.1 <= by.1);
         let scale = ((16 - 4 * weight).max(0) as u32).max(x.scale).max(y.scale).min(max_scale);
-        let result = divide((x.unscaled, x.scale), (divisor(y.unscaled)?, y.scale), scale);
+        let result = divide((x.unscaled, x.scale), (check_divisor(y.unscaled)?, y.scale), scale);
         Numeric::new(result.ok_or_else(overflow)?, scale)
     })(a)
 }
@@ -248,7 +248,7 @@ fn multiply(a: &Args<'_>) -> Result<ArrayRef> {
 
 fn float_quotient(a: &Args<'_>) -> Result<ArrayRef> {
     strict!(|a, x: f64, y: f64| {
-        let result = if x.is_nan() { x } else { x / divisor(y)? };
+        let result = if x.is_nan() { x } else { x / check_divisor(y)? };
         check_overflow(check_underflow(result, x != 0.0 && y.is_finite())?, [x, y])?
     })(a)
 }
@@ -265,7 +265,7 @@ fn partial_function(a: &Args<'_>, function: fn(f64) -> f64, message: &str) -> Re
     })(a)
 }
 
-fn positive(x: f64) -> Result<f64> {
+fn check_log_argument(x: f64) -> Result<f64> {
     match x {
         0.0 => fail("cannot take logarithm of zero"),
         ..0.0 => fail("cannot take logarithm of a negative number"),

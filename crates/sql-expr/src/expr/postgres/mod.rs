@@ -47,7 +47,7 @@ use crate::expr::{EvalContext, FunctionError, ScalarExpr};
 /// A bound expression. The caller adds the source location to an error.
 type Bound = Result<ScalarExpr, SqlError>;
 
-/// Whether the plan version has the results that earlier versions got wrong.
+/// Whether the job's plan version includes the corrections to expressions in the PostgreSQL dialect.
 fn has_corrections(ctx: &EvalContext) -> bool {
     !ctx.functions.has_earlier_postgres_results
 }

@@ -15,7 +15,7 @@ use crate::zone::Zone;
 
 /// Formats each value in PostgreSQL's text format.
 pub(super) fn texts(array: &ArrayRef, data_type: &DataType, zone: Zone) -> Result<Vec<Option<String>>> {
-    fn each<'a, T: Input<'a>>(
+    fn format_each<'a, T: Input<'a>>(
         array: &'a ArrayRef,
         text: impl Fn(T) -> String,
     ) -> Result<Vec<Option<String>>> {
@@ -38,20 +38,20 @@ pub(super) fn texts(array: &ArrayRef, data_type: &DataType, zone: Zone) -> Resul
 
     match PgType::of(&data_type.kind) {
         PgType::Unknown => Ok(vec![None; array.len()]),
-        PgType::Boolean => each(array, |value: bool| if value { "t" } else { "f" }.to_owned()),
-        PgType::SmallInt | PgType::Integer | PgType::BigInt => each(array, |value: i64| value.to_string()),
-        PgType::Numeric => each(array, |value: Numeric| decimal_text(value.unscaled, value.scale)),
-        PgType::Real => each(array, |value: f64| float_text(value, &format!("{:e}", value as f32), 6)),
-        PgType::Double => each(array, |value: f64| float_text(value, &format!("{value:e}"), 15)),
-        PgType::Text => each(array, |value: &str| value.to_owned()),
-        PgType::Bytea => each(array, |value: &[u8]| format!("\\x{}", hex(value))),
-        PgType::Date => each(array, |days: i64| WallClockTime { days, time: None, offset: None }.to_string()),
-        PgType::Timestamp => each(array, |at: i64| WallClockTime::new(at, None).to_string()),
+        PgType::Boolean => format_each(array, |value: bool| if value { "t" } else { "f" }.to_owned()),
+        PgType::SmallInt | PgType::Integer | PgType::BigInt => format_each(array, |value: i64| value.to_string()),
+        PgType::Numeric => format_each(array, |value: Numeric| decimal_text(value.unscaled, value.scale)),
+        PgType::Real => format_each(array, |value: f64| float_text(value, &format!("{:e}", value as f32), 6)),
+        PgType::Double => format_each(array, |value: f64| float_text(value, &format!("{value:e}"), 15)),
+        PgType::Text => format_each(array, |value: &str| value.to_owned()),
+        PgType::Bytea => format_each(array, |value: &[u8]| format!("\\x{}", hex(value))),
+        PgType::Date => format_each(array, |days: i64| WallClockTime { days, time: None, offset: None }.to_string()),
+        PgType::Timestamp => format_each(array, |at: i64| WallClockTime::new(at, None).to_string()),
         PgType::TimestampTz => {
-            each(array, |at: i64| WallClockTime::new(at, Some(offset_at(zone, at))).to_string())
+            format_each(array, |at: i64| WallClockTime::new(at, Some(offset_at(zone, at))).to_string())
         }
-        PgType::Time => each(array, |micros: i64| Interval { months: 0, days: 0, micros }.to_string()),
-        PgType::Interval => each(array, |value: Interval| value.to_string()),
+        PgType::Time => format_each(array, |micros: i64| Interval { months: 0, days: 0, micros }.to_string()),
+        PgType::Interval => format_each(array, |value: Interval| value.to_string()),
         PgType::Array | PgType::Other => {
             let one = |row| array.is_valid(row).then(|| value_text(array, data_type, row, zone));
             Ok((0..array.len()).map(one).collect())

@@ -19,14 +19,14 @@ use crate::expr::{EvalError, budget};
 /// Maximum number of compiled patterns per thread.
 const MAX_CACHED_PATTERNS: usize = 32;
 /// Maximum size of a compiled pattern, in bytes.
-const SIZE_LIMIT: usize = 8 << 20;
+const MAX_COMPILED_BYTES: usize = 8 << 20;
 
 pub(super) const TABLE: &[Overload] = &[
     overload(
         "regexp_like",
         "SSS",
         BOOLEAN,
-        strict!(|a, s: &str, pattern: &str, flags: &str| compiled(pattern, reject_global_flag(flags)?)?
+        strict!(|a, s: &str, pattern: &str, flags: &str| compile_cached(pattern, reject_global_flag(flags)?)?
             .is_match(s)),
     )
     .defaults(&[""]),
@@ -35,7 +35,7 @@ pub(super) const TABLE: &[Overload] = &[
         "SSSS",
         TEXT,
         strict!(|a, s: &str, pattern: &str, by: &str, flags: &str| {
-            replace(s, &*compiled(pattern, flags)?, by, if flags.contains('g') { usize::MAX } else { 1 })?
+            replace(s, &*compile_cached(pattern, flags)?, by, if flags.contains('g') { usize::MAX } else { 1 })?
         }),
     )
     .defaults(&[""]),
@@ -44,7 +44,7 @@ pub(super) const TABLE: &[Overload] = &[
         "SSS",
         TEXTS,
         strict!(|a, s: &str, pattern: &str, flags: &str| {
-            compiled(pattern, reject_global_flag(flags)?)?
+            compile_cached(pattern, reject_global_flag(flags)?)?
                 .captures(s)
                 .map(|found| groups(&found).collect::<Vec<_>>())
         }),
@@ -55,7 +55,7 @@ pub(super) const TABLE: &[Overload] = &[
         "SSS",
         ResultTypeRule::Derived(|_| array_of(array_of(PgType::Text.kind()))),
         strict!(|a, s: &str, pattern: &str, flags: &str| {
-            all_groups(s, &*compiled(pattern, flags)?, if flags.contains('g') { usize::MAX } else { 1 })?
+            all_groups(s, &*compile_cached(pattern, flags)?, if flags.contains('g') { usize::MAX } else { 1 })?
         }),
     )
     .defaults(&[""]),
@@ -64,7 +64,7 @@ pub(super) const TABLE: &[Overload] = &[
         "SSIS",
         INTEGER,
         strict!(|a, s: &str, pattern: &str, start: i64, flags: &str| {
-            let (regex, mut count) = (compiled(pattern, reject_global_flag(flags)?)?, 0i64);
+            let (regex, mut count) = (compile_cached(pattern, reject_global_flag(flags)?)?, 0i64);
             for found in matches(s, &regex, start) {
                 count += found.map(|_| 1)?;
             }
@@ -77,7 +77,7 @@ pub(super) const TABLE: &[Overload] = &[
         "SSIIS",
         TEXT,
         strict!(|a, s: &str, pattern: &str, start: i64, n: i64, flags: &str| {
-            nth_match(s, &*compiled(pattern, reject_global_flag(flags)?)?, start, n)?
+            nth_match(s, &*compile_cached(pattern, reject_global_flag(flags)?)?, start, n)?
                 .map(|found| found.as_str())
         }),
     )
@@ -87,7 +87,7 @@ pub(super) const TABLE: &[Overload] = &[
         "SSII",
         INTEGER,
         strict!(|a, s: &str, pattern: &str, start: i64, n: i64| {
-            nth_match(s, &*compiled(pattern, "")?, start, n)?
+            nth_match(s, &*compile_cached(pattern, "")?, start, n)?
                 .map_or(0, |found| length(&s[..found.start()]) + 1)
         }),
     )
@@ -98,7 +98,7 @@ pub(super) const TABLE: &[Overload] = &[
         TEXTS,
         strict!(|a, s: &str, pattern: &str, flags: &str| split_at_matches(
             s,
-            &*compiled(pattern, reject_global_flag(flags)?)?
+            &*compile_cached(pattern, reject_global_flag(flags)?)?
         )?),
     )
     .defaults(&[""]),
@@ -106,7 +106,7 @@ pub(super) const TABLE: &[Overload] = &[
         "$substring",
         "SS",
         TEXT,
-        strict!(|a, s: &str, pattern: &str| compiled(pattern, "")?
+        strict!(|a, s: &str, pattern: &str| compile_cached(pattern, "")?
             .captures(s)
             .and_then(|found| groups(&found).next()?)),
     ),
@@ -120,15 +120,15 @@ pub(super) const TABLE: &[Overload] = &[
 ];
 
 thread_local! {
-    static COMPILED: RefCell<Vec<(String, String, Rc<Regex>)>> = const { RefCell::new(Vec::new()) };
+    static PATTERN_CACHE: RefCell<Vec<(String, String, Rc<Regex>)>> = const { RefCell::new(Vec::new()) };
 }
 
 fn reject_global_flag(flags: &str) -> Result<&str> {
     if flags.contains('g') { fail("this function does not support the \"global\" option") } else { Ok(flags) }
 }
 
-fn compiled(pattern: &str, flags: &str) -> Result<Rc<Regex>> {
-    COMPILED.with_borrow_mut(|cache| {
+fn compile_cached(pattern: &str, flags: &str) -> Result<Rc<Regex>> {
+    PATTERN_CACHE.with_borrow_mut(|cache| {
         if let Some((.., regex)) = cache.iter().find(|known| known.0 == pattern && known.1 == flags) {
             return Ok(Rc::clone(regex));
         }
@@ -143,11 +143,11 @@ fn compiled(pattern: &str, flags: &str) -> Result<Rc<Regex>> {
                 other => return fail(format!("the regular expression option \"{other}\" is not supported")),
             }
         }
-        let regex = RegexBuilder::new(&translated(pattern, is_multiline)?)
+        let regex = RegexBuilder::new(&translate_pattern(pattern, is_multiline)?)
             .case_insensitive(ignores_case)
             .multi_line(is_multiline)
             .dot_matches_new_line(!is_multiline)
-            .size_limit(SIZE_LIMIT)
+            .size_limit(MAX_COMPILED_BYTES)
             .build();
         let regex =
             Rc::new(regex.map_err(|error| invalid(error.to_string().lines().last().unwrap_or_default()))?);
@@ -164,7 +164,7 @@ fn invalid(reason: &str) -> EvalError {
     )
 }
 
-fn translated(pattern: &str, is_multiline: bool) -> Result<String> {
+fn translate_pattern(pattern: &str, is_multiline: bool) -> Result<String> {
     const CLASSES: [(&str, &str); 5] = [
         ("[:alpha:]", r"\p{Alphabetic}"),
         ("[:alnum:]", r"\p{Alphabetic}0-9"),

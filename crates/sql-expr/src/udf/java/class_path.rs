@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 /// The runtime jar, which also contains the Janino compiler.
 const RUNTIME: &str = "flink-table-runtime";
-/// Artifacts that the Maven cache must have in one Flink version. The next constant lists the optional ones.
+/// The artifacts that the Maven repository must have, all in the same Flink version.
 const REQUIRED_ARTIFACTS: [&str; 4] = [RUNTIME, "flink-table-common", "flink-table-api-java", "flink-core"];
 const OPTIONAL_ARTIFACTS: [&str; 6] = [
     "flink-core-api",

@@ -48,11 +48,11 @@ const PROGRAM: [(&str, &str); 9] = sources!(
     "Progress.java",
     "Worker.java"
 );
-/// The Janino class, shipped in Flink's jars, that executes the Java statements passed to it, with its
-/// arguments.
+/// The class name and options of Janino's script runner, which is in Flink's jars and executes the Java
+/// statements on its command line.
 const SCRIPT_RUNNER_ARGS: [&str; 3] =
     ["org.codehaus.commons.compiler.samples.ScriptDemo", "-te", "java.lang.Exception"];
-/// Reads the program from the socket, and runs it.
+/// The bootstrap script, which reads the worker's program from the socket and runs it.
 const LOADER: &str = "java.io.DataInputStream in = new java.io.DataInputStream(new java.io.BufferedInputStream(\
     new java.io.FileInputStream(java.io.FileDescriptor.in))); java.util.Map files = new java.util.HashMap(); \
     for (String name = in.readUTF(); !name.isEmpty(); name = in.readUTF()) files.put(name, in.readNBytes(in.readInt())); \
@@ -210,7 +210,7 @@ impl JavaRuntime {
             )
         };
 
-        let started = program().and_then(|program| Worker::start(&mut command, &[&program], JAVA, *timeout));
+        let started = encode_worker_sources().and_then(|program| Worker::start(&mut command, &[&program], JAVA, *timeout));
         let mut worker = started.map_err(|error| start_error(&error))?;
         match worker.request(RequestPurpose::Planning, b'R', &[]) {
             Ok(_) => Ok(worker),
@@ -227,7 +227,7 @@ pub fn write_java_column(column: &ArrayRef, out: &mut Vec<u8>) {
 }
 
 /// The worker's source files, encoded for the [`LOADER`].
-fn program() -> std::io::Result<Vec<u8>> {
+fn encode_worker_sources() -> std::io::Result<Vec<u8>> {
     let mut program = Vec::new();
     for (name, text) in PROGRAM {
         program.extend(

@@ -54,7 +54,7 @@ impl Default for Settings {
 pub struct PythonRuntime {
     pub settings: Settings,
     workers: WorkerPool,
-    /// Declared after `workers`, so that they exit before the directory is deleted.
+    /// The workers' directory. It is declared after `workers`, so that they exit before it is deleted.
     working_directory: WorkingDirectory,
     loaded_functions: Mutex<BTreeMap<String, PythonUdfMetadata>>,
 }

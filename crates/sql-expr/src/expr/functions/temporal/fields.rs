@@ -205,7 +205,7 @@ pub(crate) fn floor(args: &Args<'_>, ceil: bool) -> Result<ArrayRef, EvalError> 
     let field = field_at(args, 1)?;
     let kind = &args.types[0].kind;
     let ms = match millis(args.values[0].array())? {
-        // This is the only case in which Flink considers sub-millisecond digits.
+        // Flink considers sub-millisecond digits only in CEIL of a TIMESTAMP to MILLISECOND.
         (ms, Some(sub_ms_nanos))
             if ceil && field == Field::Millisecond && matches!(kind, TypeKind::Timestamp(_)) =>
         {
@@ -243,9 +243,9 @@ pub(crate) fn floor(args: &Args<'_>, ceil: bool) -> Result<ArrayRef, EvalError> 
 
 /// The number of whole months from `b` to `a`.
 fn months_between(a: i64, b: i64) -> i64 {
-    fn between_days(a: i64, b: i64) -> i64 {
+    fn months_between_days(a: i64, b: i64) -> i64 {
         if a < b {
-            return -between_days(b, a);
+            return -months_between_days(b, a);
         }
         let (y1, m1, _) = civil_from_days(a);
         let (y2, m2, _) = civil_from_days(b);
@@ -254,7 +254,7 @@ fn months_between(a: i64, b: i64) -> i64 {
     }
     let day_a = a.div_euclid(DAY_MS);
     let day_b = b.div_euclid(DAY_MS);
-    let months = between_days(day_a, day_b);
+    let months = months_between_days(day_a, day_b);
     let late = a.rem_euclid(DAY_MS) < b.rem_euclid(DAY_MS);
     if late && add_months(day_b, months) == day_a { months - 1 } else { months }
 }

@@ -197,7 +197,7 @@ pub(super) fn timestamp_diff_type(args: Vec<ScalarExpr>) -> Result<TypedCall, Fu
     let all_are = |test: fn(&TypeKind) -> bool| {
         args[1..].iter().map(|a| &a.data_type().kind).all(|k| test(k) || *k == TypeKind::Null)
     };
-    // An instant can only be compared with an instant. A time of day is on 1970-01-01.
+    // A TIMESTAMP_LTZ can only be compared with another one. A TIME counts as a time on 1970-01-01.
     let same = all_are(|k| matches!(k, TypeKind::TimestampLtz(_)))
         || all_are(|k| matches!(k, TypeKind::Date | TypeKind::Time(_) | TypeKind::Timestamp(_)));
     if !known || !same {

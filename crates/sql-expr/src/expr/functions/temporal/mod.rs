@@ -235,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn seeded_sequence_continues_in_the_next_batch() {
+    fn seeded_random_sequence_continues_in_the_next_batch() {
         let rand = compile_in_berlin(&call("RAND_INTEGER", vec![literal_int(7), literal_int(1000)]).unwrap());
         let rows = |n| Arc::new(Int32Array::from(vec![0; n])) as ArrayRef;
         let first = evaluate(&rand, vec![rows(2)]);

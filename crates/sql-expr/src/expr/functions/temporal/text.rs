@@ -105,7 +105,7 @@ impl DatePatternCache<'_> {
     }
 
     /// Fast path for a batch whose rows all format to the same short text, as is common in a stream.
-    fn format_as_one(&mut self, times_ms: &Int64Array, rows: usize) -> Result<Option<ArrayRef>, EvalError> {
+    fn format_uniform_batch(&mut self, times_ms: &Int64Array, rows: usize) -> Result<Option<ArrayRef>, EvalError> {
         if !self.constant || rows < 2 || times_ms.len() != rows || times_ms.null_count() > 0 {
             return Ok(None);
         }
@@ -186,7 +186,7 @@ pub(super) fn date_format(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
     let ms = a.col(0, &ms);
     let sub_ms_nanos = sub_ms_nanos.as_ref().map(|b| a.col(0, b));
     let mut patterns = DatePatternCache::new(a, 1, Style::Formatter, DEFAULT_PATTERN)?;
-    if let Some(texts) = patterns.format_as_one(ms.array, a.rows)? {
+    if let Some(texts) = patterns.format_uniform_batch(ms.array, a.rows)? {
         return Ok(texts);
     }
     collect_strings(a.rows, |row, out| {
@@ -364,7 +364,7 @@ fn epochs_to_instants(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
         arrow::datatypes::TimeUnit::Nanosecond => 9,
         _ => 3,
     };
-    // Converts a count of 10^-digits seconds.
+    // Converts an epoch time whose unit is 10^-digits seconds.
     let convert = |count: i128, digits: u32| {
         let with_digits = |wanted: u32| match wanted.checked_sub(digits) {
             Some(more) => count.saturating_mul(10i128.pow(more)),
