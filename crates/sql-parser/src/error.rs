@@ -329,7 +329,7 @@ mod tests {
     use sqlparser::tokenizer::Location as At;
 
     #[test]
-    fn carets_align_with_the_construct() {
+    fn carets_align_with_the_error_span_after_tabs_and_wide_characters() {
         let text = "SELECT 1;\n\tSELECT '日本', nope FROM t\n";
         let span = Span::new(At::new(2, 15), At::new(2, 19));
         let error = SqlError::validation("column `nope` does not exist", span);

@@ -165,11 +165,11 @@ pub(crate) fn primary_key(cursor: &mut Cursor) -> Result<PrimaryKey> {
     }
     cursor.expect(&["PRIMARY", "KEY"])?;
     let columns = cursor.idents()?;
-    Ok(PrimaryKey { name, columns, enforced: enforced(cursor) })
+    Ok(PrimaryKey { name, columns, enforced: parse_enforced(cursor) })
 }
 
 /// Parses `[NOT] ENFORCED`. The default is enforced, which the catalog rejects, as Flink does.
-fn enforced(cursor: &mut Cursor) -> bool {
+fn parse_enforced(cursor: &mut Cursor) -> bool {
     if cursor.take(&["NOT", "ENFORCED"]) {
         return false;
     }
@@ -198,7 +198,7 @@ pub(crate) fn column(cursor: &mut Cursor) -> Result<(ColumnDef, Option<PrimaryKe
     let constraint = if cursor.take(&["CONSTRAINT"]) { Some(cursor.ident()?) } else { None };
     let mut key = None;
     if cursor.take(&["PRIMARY", "KEY"]) {
-        let enforced = enforced(cursor);
+        let enforced = parse_enforced(cursor);
         key = Some(PrimaryKey { name: constraint, columns: vec![name.clone()], enforced });
     } else if constraint.is_some() {
         return Err(cursor.expected("PRIMARY KEY"));

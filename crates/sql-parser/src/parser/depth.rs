@@ -16,7 +16,7 @@ pub(super) const MAX_UNBALANCED_CHAIN: usize = 500;
 const MAX_CHAIN_LENGTH: usize = 100_000;
 
 /// A set operation uses as much stack as this many operators.
-const SET_WEIGHT: usize = 2;
+const SET_OPERATION_WEIGHT: usize = 2;
 
 /// Operator counts at one level of parentheses, by precedence. An operator resets the counts of those with
 /// higher precedence.
@@ -83,7 +83,7 @@ pub(crate) fn check(tokens: &[TokenWithSpan]) -> Result<(), SqlError> {
 fn count_keyword(level: &mut OperatorCounts, value: &str) {
     let is = |words: &[&str]| words.iter().any(|w| value.eq_ignore_ascii_case(w));
     if is(&["UNION", "EXCEPT", "INTERSECT", "MINUS"]) {
-        *level = OperatorCounts { sets: level.sets + SET_WEIGHT, ..OperatorCounts::default() };
+        *level = OperatorCounts { sets: level.sets + SET_OPERATION_WEIGHT, ..OperatorCounts::default() };
     } else if is(&[
         "SELECT", "FROM", "WHERE", "HAVING", "ON", "WHEN", "THEN", "ELSE", "GROUP", "ORDER", "JOIN",
     ]) {

@@ -67,7 +67,7 @@ impl VisitorMut for PrintRewriter {
                 }
             }
             TableFactor::MatchRecognize { pattern, .. } => {
-                if let Some(within) = within_mut(pattern) {
+                if let Some(within) = within_clause_mut(pattern) {
                     within.value = format!("{OPEN_MARKER}{}{CLOSE_MARKER}", within.value);
                 }
             }
@@ -89,10 +89,10 @@ impl VisitorMut for PrintRewriter {
     }
 }
 
-fn within_mut(pattern: &mut MatchRecognizePattern) -> Option<&mut Ident> {
+fn within_clause_mut(pattern: &mut MatchRecognizePattern) -> Option<&mut Ident> {
     let last = match pattern {
         MatchRecognizePattern::Concat(patterns) => patterns.last_mut()?,
-        MatchRecognizePattern::Alternation(patterns) => return within_mut(patterns.last_mut()?),
+        MatchRecognizePattern::Alternation(patterns) => return within_clause_mut(patterns.last_mut()?),
         other => other,
     };
     match last {

@@ -76,7 +76,7 @@ pub(super) fn bind(tokens: Vec<TokenWithSpan>, values: &ParameterValues) -> Resu
             Parameter::Integer(number) if BEFORE_BARE_LITERAL.into_iter().any(follows) => {
                 Ok(integer(*number))
             }
-            Parameter::List(items) if follows("IN") => list(items).map(|items| enclosed(&[], items)),
+            Parameter::List(items) if follows("IN") => list(items).map(|items| parenthesized(&[], items)),
             value => value.tokens(),
         };
         let literal = literal.map_err(|error| SqlError::validation(error.message, token.span))?;
@@ -144,8 +144,8 @@ impl Parameter {
         Ok(match self {
             Self::Null => vec![word("NULL")],
             Self::Boolean(value) => vec![word(if *value { "TRUE" } else { "FALSE" })],
-            // The parentheses keep ORDER BY from reading it as a column position.
-            Self::Integer(value) => enclosed(&[], integer(*value)),
+            // The parentheses keep ORDER BY from reading the integer as a column position.
+            Self::Integer(value) => parenthesized(&[], integer(*value)),
             Self::String(text) => vec![string(text)],
             Self::Binary(digits) if digits.bytes().all(|digit| digit.is_ascii_hexdigit()) => {
                 vec![Token::HexStringLiteral(digits.clone())]
@@ -153,17 +153,17 @@ impl Parameter {
             Self::Binary(_) => return Err(invalid("a binary parameter must consist of hexadecimal digits")),
             Self::Instant { value, precision } => {
                 let args = [integer(*value), integer(i64::from(*precision))].join(&Token::Comma);
-                enclosed(&[word("TO_TIMESTAMP_LTZ")], args)
+                parenthesized(&[word("TO_TIMESTAMP_LTZ")], args)
             }
             Self::Interval(millis) => {
                 let sign = if *millis < 0 { "-" } else { "" };
                 let millis = millis.unsigned_abs();
                 let seconds = format!("{sign}{}.{:03}", millis / 1000, millis % 1000);
-                enclosed(&[], vec![word("INTERVAL"), string(&seconds), word("SECOND")])
+                parenthesized(&[], vec![word("INTERVAL"), string(&seconds), word("SECOND")])
             }
             Self::Typed { data_type, text } => {
                 let cast = [vec![string(text), word("AS")], type_tokens(data_type)?].concat();
-                enclosed(&[word("CAST")], cast)
+                parenthesized(&[word("CAST")], cast)
             }
             Self::List(items) => {
                 [vec![word("ARRAY"), Token::LBracket], list(items)?, vec![Token::RBracket]].concat()
@@ -182,7 +182,7 @@ fn integer(value: i64) -> Vec<Token> {
 }
 
 /// `prefix(inner)`.
-fn enclosed(prefix: &[Token], inner: Vec<Token>) -> Vec<Token> {
+fn parenthesized(prefix: &[Token], inner: Vec<Token>) -> Vec<Token> {
     prefix.iter().cloned().chain([Token::LParen]).chain(inner).chain([Token::RParen]).collect()
 }
 

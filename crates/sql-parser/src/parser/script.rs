@@ -90,12 +90,12 @@ fn parse_tokens(original: &[TokenWithSpan]) -> Result<Statement> {
     let tokens = rewrite(tokens)?;
     let mut cursor = Cursor::new(tokens.clone());
     let result = if is_block { statement::inserts(&mut cursor) } else { statement::parse(&mut cursor) };
-    result.map_err(|error| locate_error(inner_error(error, &tokens), original))
+    result.map_err(|error| locate_error(recover_subquery_error(error, &tokens), original))
 }
 
 /// Recovers the error inside a subquery. If a parenthesis after FROM or IN fails to parse as a subquery,
 /// `sqlparser` retries it as a join or a list, and reports that less useful error.
-fn inner_error(error: SqlError, tokens: &[TokenWithSpan]) -> SqlError {
+fn recover_subquery_error(error: SqlError, tokens: &[TokenWithSpan]) -> SqlError {
     let hidden = [
         "expected joined table",
         "expected an expression, found SELECT",
@@ -116,7 +116,7 @@ fn inner_error(error: SqlError, tokens: &[TokenWithSpan]) -> SqlError {
     let inner = &tokens[open + 1..];
     let mut cursor = Cursor::new(inner.to_vec());
     match cursor.query() {
-        Err(error) => inner_error(error, inner),
+        Err(error) => recover_subquery_error(error, inner),
         Ok(_) if cursor.peek_token(&Token::RParen) => error,
         Ok(_) => cursor.expected("`)`"),
     }

@@ -30,7 +30,7 @@ pub(super) fn expand(tokens: Vec<TokenWithSpan>) -> Vec<TokenWithSpan> {
     if !tokens.iter().any(|token| is_any(token, &["TABLE", "VALUES"])) {
         return tokens;
     }
-    // For each token, how many rows start before it and end after it.
+    // The number of parentheses to insert before and after each token, to enclose bare VALUES rows.
     let mut opens = vec![0; tokens.len()];
     let mut closes = vec![0; tokens.len()];
     let mut out = Vec::with_capacity(tokens.len());
@@ -45,7 +45,7 @@ pub(super) fn expand(tokens: Vec<TokenWithSpan>) -> Vec<TokenWithSpan> {
             continue;
         }
         if starts("VALUES") && starts_rows(&tokens[at..]) {
-            for row in rows(&tokens, at + 1).into_iter().filter(|row| is_bare(&tokens[row.clone()])) {
+            for row in row_ranges(&tokens, at + 1).into_iter().filter(|row| is_bare_row(&tokens[row.clone()])) {
                 opens[row.start] += 1;
                 closes[row.end - 1] += 1;
             }
@@ -94,7 +94,7 @@ fn starts_rows(tokens: &[TokenWithSpan]) -> bool {
 }
 
 /// The token ranges of the rows of a VALUES clause that start at `first`.
-fn rows(tokens: &[TokenWithSpan], first: usize) -> Vec<std::ops::Range<usize>> {
+fn row_ranges(tokens: &[TokenWithSpan], first: usize) -> Vec<std::ops::Range<usize>> {
     let mut rows = Vec::new();
     let mut start = first;
     let mut depth = 0usize;
@@ -121,7 +121,7 @@ fn rows(tokens: &[TokenWithSpan], first: usize) -> Vec<std::ops::Range<usize>> {
 }
 
 /// Whether a row is a single expression: neither `(…)` nor `ROW(…)`, but possibly `(1 + 2) * 3`.
-fn is_bare(row: &[TokenWithSpan]) -> bool {
+fn is_bare_row(row: &[TokenWithSpan]) -> bool {
     let skipped = usize::from(row.first().is_some_and(|first| is_word(first, "ROW")));
     if row.get(skipped).is_none_or(|token| token.token != Token::LParen) {
         return !row.is_empty();

@@ -136,7 +136,7 @@ fn other_statement(cursor: &mut Cursor) -> Result<Statement> {
     }
     if cursor.take(&["DELETE", "FROM"]) {
         let table = cursor.name()?;
-        return Ok(Statement::Delete { table, selection: selection(cursor)? });
+        return Ok(Statement::Delete { table, selection: where_clause(cursor)? });
     }
     if cursor.take(&["UPDATE"]) {
         let table = cursor.name()?;
@@ -146,7 +146,7 @@ fn other_statement(cursor: &mut Cursor) -> Result<Statement> {
             cursor.expect_token(&Token::Eq)?;
             Ok((column, cursor.expr()?))
         })?;
-        return Ok(Statement::Update { table, assignments, selection: selection(cursor)? });
+        return Ok(Statement::Update { table, assignments, selection: where_clause(cursor)? });
     }
 
     if cursor.take(&["CALL"]) {
@@ -180,7 +180,7 @@ fn other_statement(cursor: &mut Cursor) -> Result<Statement> {
     Err(cursor.expected("a statement (SELECT, INSERT, CREATE, …)"))
 }
 
-fn selection(cursor: &mut Cursor) -> Result<Option<Expr>> {
+fn where_clause(cursor: &mut Cursor) -> Result<Option<Expr>> {
     if cursor.take(&["WHERE"]) { Ok(Some(cursor.expr()?)) } else { Ok(None) }
 }
 

@@ -355,7 +355,7 @@ fn end_of_alias(tokens: &[TokenWithSpan], at: usize) -> usize {
     let mut end = at;
     if word_at(tokens, end, "FOR") && word_at(tokens, end + 1, "SYSTEM_TIME") {
         end += 4;
-        // The time is a column or a call.
+        // Skip the AS OF expression: a possibly qualified column name, or a function call.
         while matches!(tokens.get(end + 1).map(|t| &t.token), Some(Token::Period)) {
             end += 2;
         }

@@ -55,7 +55,7 @@ pub fn bounded<T: Send>(work: impl FnOnce() -> T + Send) -> Result<T, SqlError> 
     if REMAINING_STEPS.get().is_some() {
         return Ok(work());
     }
-    // A spawn that fails drops its closure, which therefore only borrows the work.
+    // A failed spawn drops its closure, so the closure only borrows `work`, which a retry still needs.
     let work = Mutex::new(Some(work));
     let run = || {
         REMAINING_STEPS.set(Some(MAX_STEPS));

@@ -14,7 +14,7 @@ const INTERVAL: &str = "ROW<`$length` BIGINT, `$months` INT, `$days` INT, `$micr
 const CLAUSES: [&str; 7] = ["not", "null", "primary", "constraint", "comment", "metadata", "default"];
 
 /// The constraints that no table enforces, by their keyword.
-const UNSUPPORTED: [(&str, &str); 5] = [
+const UNSUPPORTED_CONSTRAINTS: [(&str, &str); 5] = [
     ("unique", "UNIQUE"),
     ("check", "CHECK"),
     ("references", "REFERENCES"),
@@ -59,10 +59,10 @@ fn element(all: &[Lexeme<'_>], is_plain: bool, requote: Requote<'_>) -> Result<S
         return Ok(requote(all));
     }
 
-    // The first word may be a column's name.
+    // The first word starts a constraint only if `(` or KEY follows. Otherwise it may be a column's name.
     let starts_constraint = rest.first().is_some_and(|next| is_any(next, &["(", "key"]));
     let keywords = if starts_constraint { all } else { rest };
-    let constraint = UNSUPPORTED.iter().find(|(keyword, _)| keywords.iter().any(|word| word.is(keyword)));
+    let constraint = UNSUPPORTED_CONSTRAINTS.iter().find(|(keyword, _)| keywords.iter().any(|word| word.is(keyword)));
     if is_plain && let Some((_, constraint)) = constraint {
         return Err(unsupported(constraint, "a table enforces only its PRIMARY KEY and NOT NULL"));
     }

@@ -22,7 +22,7 @@ pub(super) enum Kind {
 pub(super) struct Lexeme<'a> {
     pub(super) kind: Kind,
     pub(super) text: &'a str,
-    /// The byte offset of its start.
+    /// The byte offset at which the lexeme starts.
     pub(super) start: usize,
 }
 

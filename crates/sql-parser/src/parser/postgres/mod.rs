@@ -85,7 +85,7 @@ fn absolute_span(span: Span, origin: Location) -> Span {
     Span::new(absolute_location(span.start, origin), absolute_location(span.end, origin))
 }
 
-/// Parses and marks a query whose text starts at `origin`.
+/// Parses a query whose text starts at `origin`, and marks it as being in the PostgreSQL dialect.
 pub(super) fn parse(text: &str, origin: Location) -> Result<Box<Query>> {
     let dialect = PostgreSqlDialect {};
     let mut tokens = Tokenizer::new(&dialect, text).tokenize_with_location().map_err(|error| {

@@ -11,17 +11,17 @@ pub fn folded(name: &Ident) -> String {
 
 /// The name that PostgreSQL gives a result column without an alias.
 pub fn column_name(expr: &Expr) -> String {
-    own_name(expr).or_else(|| type_name(expr)).unwrap_or_else(|| "?column?".to_owned())
+    implied_name(expr).or_else(|| type_name(expr)).unwrap_or_else(|| "?column?".to_owned())
 }
 
 /// The column name that an expression implies, looking through casts.
-fn own_name(expr: &Expr) -> Option<String> {
+fn implied_name(expr: &Expr) -> Option<String> {
     let word = match expr {
         Expr::Identifier(name) => return Some(folded(name)),
         Expr::CompoundIdentifier(parts) => return parts.last().map(folded),
         Expr::CompoundFieldAccess { root, access_chain } => {
             return match access_chain.last()? {
-                AccessExpr::Subscript(_) => own_name(root),
+                AccessExpr::Subscript(_) => implied_name(root),
                 step => field_name(step).map(|name| match name.strip_prefix('"') {
                     Some(quoted) => quoted.trim_end_matches('"').to_owned(),
                     None => name.to_lowercase(),
@@ -29,8 +29,8 @@ fn own_name(expr: &Expr) -> Option<String> {
             };
         }
         Expr::Function(function) => return function.name.0.last()?.as_ident().map(folded),
-        Expr::Nested(expr) | Expr::Cast { expr, .. } | Expr::Collate { expr, .. } => return own_name(expr),
-        Expr::Case { else_result, .. } => return own_name(else_result.as_ref()?),
+        Expr::Nested(expr) | Expr::Cast { expr, .. } | Expr::Collate { expr, .. } => return implied_name(expr),
+        Expr::Case { else_result, .. } => return implied_name(else_result.as_ref()?),
         Expr::Subquery(query) => {
             let SetExpr::Select(select) = &*query.body else { return None };
             return match select.projection.first()? {

@@ -15,7 +15,7 @@
 use sqlparser::ast::{Expr, Ident, ObjectName, Value};
 use sqlparser::tokenizer::{Token, TokenWithSpan};
 
-/// The qualifier of the alias among the columns of USING.
+/// The qualifier that marks the alias of `USING (…) AS alias`, which is passed in the column list.
 const ALIAS_QUALIFIER: &str = "$alias";
 
 /// The words that a marker stands for, such as `EXCLUDE TIES`. `None` for any other expression.

@@ -43,8 +43,8 @@ pub fn canonical_statement(text: &str, spelling: &(dyn Fn(&str) -> Option<String
 
 pub(super) fn rewrite(text: &str, all: &[Lexeme<'_>], spelling: Spelling<'_>) -> Result<CanonicalStatement> {
     let all = without_data_clause(all)?;
-    if let Some(name) = after(all, &["refresh", "materialized", "view"]) {
-        let name = after(name, &["concurrently"]).unwrap_or(name);
+    if let Some(name) = strip_keywords(all, &["refresh", "materialized", "view"]) {
+        let name = strip_keywords(name, &["concurrently"]).unwrap_or(name);
         let head = format!("ALTER MATERIALIZED TABLE {} REFRESH", flink_text(text, name, Some(0), spelling));
         return Ok(CanonicalStatement { head, query: None, tail: String::new() });
     }
@@ -57,7 +57,7 @@ pub(super) fn rewrite(text: &str, all: &[Lexeme<'_>], spelling: Spelling<'_>) ->
         return Ok(CanonicalStatement { head, query: None, tail: String::new() });
     }
 
-    let existing = existing_name(all);
+    let existing = target_name_position(all);
     let Some(range) = query_range(all).filter(|range| is_postgres(text, &all[range.clone()])) else {
         return Ok(CanonicalStatement {
             head: flink_text(text, all, existing, spelling),
@@ -83,7 +83,7 @@ pub(super) fn rewrite(text: &str, all: &[Lexeme<'_>], spelling: Spelling<'_>) ->
 
 /// Whether the statement is an UPDATE, a DELETE, or an INSERT with clauses that Flink's lacks.
 fn is_postgres_write(text: &str, all: &[Lexeme<'_>]) -> bool {
-    let has = |words: &[&str]| top_level(all).any(|at| after(&all[at..], words).is_some());
+    let has = |words: &[&str]| top_level_positions(all).any(|at| strip_keywords(&all[at..], words).is_some());
     let is_write = match all.first() {
         Some(first) if first.is("update") || first.is("delete") => true,
         Some(first) if first.is("insert") => {
@@ -98,7 +98,7 @@ fn is_postgres_write(text: &str, all: &[Lexeme<'_>]) -> bool {
         }
         _ => false,
     };
-    // If neither grammar accepts it, PostgreSQL's error is reported.
+    // A statement that neither grammar accepts counts as PostgreSQL's, so that its parser reports the error.
     let source = slice(text, all);
     is_write
         && all.iter().all(|lexeme| lexeme.kind != Kind::FlinkOnly)
@@ -109,11 +109,11 @@ fn is_postgres_write(text: &str, all: &[Lexeme<'_>]) -> bool {
 fn create_table(text: &str, all: &[Lexeme<'_>], spelling: Spelling<'_>) -> Result<Option<String>> {
     let kinds: [&[&str]; 3] =
         [&["create", "table"], &["create", "temp", "table"], &["create", "temporary", "table"]];
-    if kinds.iter().all(|words| after(all, words).is_none()) || query_range(all).is_some() {
+    if kinds.iter().all(|words| strip_keywords(all, words).is_none()) || query_range(all).is_some() {
         return Ok(None);
     }
     let Some(open) = all.iter().position(|lexeme| lexeme.is("(")) else { return Ok(None) };
-    let end = top_level(all).find(|at| *at > open).unwrap_or(all.len());
+    let end = top_level_positions(all).find(|at| *at > open).unwrap_or(all.len());
     if all[open - 1].is("with") || !all[end - 1].is(")") || end - 1 == open {
         return Ok(None);
     }
@@ -134,14 +134,14 @@ fn slice<'a>(text: &'a str, lexemes: &[Lexeme<'_>]) -> &'a str {
 }
 
 /// The lexemes after these leading keywords.
-fn after<'l, 'a>(all: &'l [Lexeme<'a>], words: &[&str]) -> Option<&'l [Lexeme<'a>]> {
+fn strip_keywords<'l, 'a>(all: &'l [Lexeme<'a>], words: &[&str]) -> Option<&'l [Lexeme<'a>]> {
     let (first, rest) = all.split_at_checked(words.len())?;
     first.iter().zip(words).all(|(lexeme, word)| lexeme.is(word)).then_some(rest)
 }
 
 /// Whether the statement's leading keywords include `MATERIALIZED` followed by `kind`.
 fn is_materialized(all: &[Lexeme<'_>], kind: &str) -> bool {
-    (1..all.len().min(4)).any(|at| after(&all[at..], &["materialized", kind]).is_some())
+    (1..all.len().min(4)).any(|at| strip_keywords(&all[at..], &["materialized", kind]).is_some())
 }
 
 fn without_data_clause<'l, 'a>(all: &'l [Lexeme<'a>]) -> Result<&'l [Lexeme<'a>]> {
@@ -167,7 +167,7 @@ fn starts_query(all: &[Lexeme<'_>]) -> bool {
 }
 
 /// The positions of the lexemes outside of parentheses.
-fn top_level<'l>(all: &'l [Lexeme<'_>]) -> impl Iterator<Item = usize> + 'l {
+fn top_level_positions<'l>(all: &'l [Lexeme<'_>]) -> impl Iterator<Item = usize> + 'l {
     let depths = all.iter().scan(0i64, |depth, lexeme| {
         let before = *depth;
         *depth += i64::from(lexeme.is("(")) - i64::from(lexeme.is(")"));
@@ -182,14 +182,14 @@ fn query_range(all: &[Lexeme<'_>]) -> Option<Range<usize>> {
     let start = if starts_query(all) {
         0
     } else if is_any(&["explain", "insert", "execute", "compile"]) {
-        top_level(all).find(|at| starts_query(&all[*at..]))?
+        top_level_positions(all).find(|at| starts_query(&all[*at..]))?
     } else if is_any(&["create", "alter"]) && !is_materialized(all, "table") {
-        top_level(all).find(|at| all[*at].is("as") && starts_query(&all[at + 1..]))? + 1
+        top_level_positions(all).find(|at| all[*at].is("as") && starts_query(&all[at + 1..]))? + 1
     } else {
         return None;
     };
-    let is_conflict = |at: &usize| *at > start && after(&all[*at..], &["on", "conflict", "do"]).is_some();
-    Some(start..top_level(all).find(is_conflict).unwrap_or(all.len()))
+    let is_conflict = |at: &usize| *at > start && strip_keywords(&all[*at..], &["on", "conflict", "do"]).is_some();
+    Some(start..top_level_positions(all).find(is_conflict).unwrap_or(all.len()))
 }
 
 /// Whether to parse a query in the PostgreSQL dialect. True if neither grammar accepts it, so that
@@ -212,7 +212,7 @@ fn materialized_columns(head: &[Lexeme<'_>]) -> Option<Range<usize>> {
 }
 
 /// The position of the name of an existing table or view that the statement acts on.
-fn existing_name(all: &[Lexeme<'_>]) -> Option<usize> {
+fn target_name_position(all: &[Lexeme<'_>]) -> Option<usize> {
     const KEYWORDS: [&str; 14] = [
         "truncate",
         "drop",
@@ -232,7 +232,7 @@ fn existing_name(all: &[Lexeme<'_>]) -> Option<usize> {
     let keywords = all.iter().take_while(|lexeme| KEYWORDS.iter().any(|word| lexeme.is(word))).count();
     let names_table =
         all[..keywords].iter().any(|word| ["into", "view", "table", "truncate"].iter().any(|w| word.is(w)));
-    let replaces = after(all, &["create", "or", "replace", "view"]).map(|_| 4);
+    let replaces = strip_keywords(all, &["create", "or", "replace", "view"]).map(|_| 4);
     names_table.then_some(keywords).or(replaces)
 }
 
@@ -284,7 +284,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn statements_have_a_canonical_form() {
+    fn postgres_statements_are_rewritten_to_canonical_flink_sql() {
         let spelling = |name: &str| name.eq_ignore_ascii_case("sales").then(|| "Sales".to_owned());
         for (written, canonical) in [
             ("SELECT 'a' /*+ note */ || 1", "POSTGRES 'SELECT ''a'' /*+ note */ || 1'"),
