@@ -38,7 +38,7 @@ pub struct BoundAggregate {
     distinct: bool,
     filter: Option<ScalarExpr>,
     data_type: DataType,
-    /// The function that replaces ARRAY_AGG; see [`AggregateCall::built_in`].
+    /// The built-in aggregate that replaces ARRAY_AGG in the plan; see [`AggregateCall::built_in`].
     built_in: Option<Arc<UserFunction>>,
 }
 
@@ -462,7 +462,8 @@ pub(crate) fn aggregate_plan(
         if let Some(key) = unique.iter().find(|k| role(**k, property) && is_property(k)) {
             properties.push(property);
             let name = input.schema[*key].name.clone();
-            // A window that is emitted several times is not complete for a downstream window operator.
+            // With early or late firing, a window is emitted several times, so downstream window operators
+            // must not treat this column as a window property.
             let role = window.firing.is_none().then_some((property, window));
             schema.push(Column { name, window: role, ..property_column(property, window) });
         }

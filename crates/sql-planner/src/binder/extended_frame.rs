@@ -52,7 +52,7 @@ pub(super) fn offset(bound: &WindowFrameBound) -> Option<&Expr> {
 }
 
 /// Converts a frame bound, using `distance` as its offset if it has one.
-fn at_distance(bound: &WindowFrameBound, distance: i64) -> Bound {
+fn bound_with_offset(bound: &WindowFrameBound, distance: i64) -> Bound {
     if sign(bound) != 0 && offset(bound).is_none() {
         Bound::Unbounded
     } else {
@@ -85,7 +85,8 @@ impl Binder<'_> {
                 [WindowFrameBound::Following(None), _] | [_, WindowFrameBound::Preceding(None)]
             )
         {
-            // The binder for Flink's frames rejects such a frame, unless all its offsets are 0.
+            // Without EXCLUDE, leave the frame to the binder for Flink's frames, which rejects it unless all
+            // its offsets are 0.
             if exclusion == FrameExclusion::NoOthers {
                 return Ok(None);
             }
@@ -103,13 +104,13 @@ impl Binder<'_> {
         let [start, end] = bounds.map(|bound| {
             let distance =
                 offset(bound).map(|offset| self.frame_offset(offset, units != FrameUnits::Range, scale));
-            Ok::<_, SqlError>(at_distance(bound, distance.transpose()?.unwrap_or(0)))
+            Ok::<_, SqlError>(bound_with_offset(bound, distance.transpose()?.unwrap_or(0)))
         });
         if let (FrameUnits::Range, [key]) = (units, &spec.order_by[..])
             && bounds.into_iter().any(|bound| offset(bound).is_some())
         {
             let key_type = PgType::of_expr(&self.scalar(&key.expr, scope)?);
-            // A time wraps around at midnight, so its bounds cannot be computed.
+            // A TIME key wraps around at midnight, so the frame's bounds cannot be computed from it.
             if key_type == PgType::Interval || key_type != PgType::Time && (start.is_err() || end.is_err()) {
                 return self.computed_range(key, bounds, exclusion, scope).map(Some);
             }
@@ -148,7 +149,7 @@ impl Binder<'_> {
             keys.push(self.scalar(&binary(&key.expr, operator, offset), scope)?);
         }
 
-        let [start, end] = bounds.map(|bound| at_distance(bound, 1));
+        let [start, end] = bounds.map(|bound| bound_with_offset(bound, 1));
         Ok(BoundExtendedFrame {
             frame: ExtendedFrame { units: FrameUnits::ComputedRange, start, end, exclusion },
             computed_keys: unify("RANGE", keys, self.ctx).map_err(|error| error.at(key.span()))?,

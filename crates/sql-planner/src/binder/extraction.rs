@@ -29,8 +29,8 @@ pub(super) struct ExtractedSubquery {
     pub(super) column: String,
     pub(super) subquery: Subquery,
     pub(super) span: Span,
-    /// The result that a row must have to pass, if the subquery is a whole conjunct of a condition. A semi
-    /// join or an anti join can then drop the other rows.
+    /// The value that the subquery must have for a row to pass, if it is a whole conjunct of a condition. A
+    /// semi join or an anti join can then drop the other rows.
     pub(super) required: Option<bool>,
 }
 
@@ -139,7 +139,8 @@ pub(super) fn mark_required(condition: &Expr, subqueries: &mut [ExtractedSubquer
         }
         let Expr::Identifier(name) = part else { continue };
         if let Some(found) = subqueries.iter_mut().find(|found| found.column == name.value)
-            // Earlier releases plan IN with a literal operand as a column, so it is not marked.
+            // Earlier releases plan IN with a literal operand as a boolean column, so that subquery is not
+            // marked as required.
             && found.operand().is_some_and(|operand| !matches!(operand, Expr::Value(_)))
         {
             found.required = Some(value);

@@ -75,7 +75,7 @@ impl Binder<'_> {
     /// Binds an INSERT whose target table is already resolved.
     pub fn insert_into(&mut self, table: Arc<Table>, insert: &Insert) -> Result<SinkPlan, SqlError> {
         let span = insert.table.span();
-        // The PostgreSQL dialect needs the types of the target columns.
+        // A PostgreSQL query is bound later, because it needs the types of the target columns.
         let is_flink = crate::parser::postgres_source(&insert.source).is_none();
         let plan = if is_flink { Some(self.query(&insert.source)?) } else { None };
         let query_width = plan.as_ref().map(|plan| plan.schema.len());

@@ -47,18 +47,18 @@ impl Binder<'_> {
             Ok::<_, SqlError>(self.join_condition(condition, &all)?.is_empty())
         };
         if kind == JoinKind::Inner || (kind == JoinKind::Left && is_unconditional()?) {
-            // A subquery with exactly one row for each left row appends columns.
+            // A subquery that yields exactly one row per left row only appends columns to that row.
             let is_padded = |group: &EmptyGroup| kind == JoinKind::Left && group.can_substitute(self.ctx);
             let group = EmptyGroup::of(&right).filter(|group| group.is_unfiltered() || is_padded(group));
             if let Some(row) = computed_row(&right)
                 && is_correlated
             {
                 let values = row.iter().map(|value| on_joined_row(value, 0)).collect();
-                return self.with_values((left, &scope), values, (name, names), condition);
+                return self.append_as_relation((left, &scope), values, (name, names), condition);
             }
             if let Some(group) = group {
-                let (plan, values) = self.with_defaults(left, right, &group, span)?;
-                return self.with_values((plan, &scope), values, (name, names), condition);
+                let (plan, values) = self.left_join_with_defaults(left, right, &group, span)?;
+                return self.append_as_relation((plan, &scope), values, (name, names), condition);
             }
         }
 
@@ -72,7 +72,7 @@ impl Binder<'_> {
 
     /// Left-joins an aggregating subquery. Returns the join and the subquery's values, which default to those
     /// of `group` for an unmatched left row.
-    fn with_defaults(
+    fn left_join_with_defaults(
         &self,
         mut left: Plan,
         right: Plan,
@@ -92,7 +92,7 @@ impl Binder<'_> {
     }
 
     /// Appends `values` to the columns of `scope`, as a relation with the given name and column names.
-    fn with_values(
+    fn append_as_relation(
         &self,
         (plan, scope): (Plan, &Scope),
         values: Vec<ScalarExpr>,
@@ -119,7 +119,8 @@ impl Binder<'_> {
         let span = condition.span();
         let product =
             |kind| join_plans(left.0.clone(), right.0.clone(), left.1.join(&right.1), kind, Vec::new());
-        // For an outer join, this only validates the names, which must be unambiguous in both inputs.
+        // Bind the inner join. For an outer join, that only checks that the names in ON are unambiguous
+        // across both inputs.
         let (inner, scope) = product(JoinKind::Inner);
         let inner = self.filter(inner, &scope, condition, "ON")?;
 

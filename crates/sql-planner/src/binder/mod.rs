@@ -131,7 +131,7 @@ const MAX_DEPTH: usize = 64;
 
 struct BoundView {
     plan: Plan,
-    /// The [lookups](RelationResolver::lookup_count) that binding its query has made.
+    /// The range of the [lookups](RelationResolver::lookup_count) made while binding the view's query.
     lookups: Range<usize>,
 }
 

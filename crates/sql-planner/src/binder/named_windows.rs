@@ -29,7 +29,7 @@ fn inline_window(over: &mut WindowType, windows: &[NamedWindowDefinition]) -> Re
         WindowType::WindowSpec(spec) => merge_with_base_window(spec, windows)?,
         WindowType::NamedWindow(name) => named_window(name, windows)?,
     };
-    // Copies of nested subqueries would grow exponentially.
+    // Charge the copy to the planning budget, because copies of nested subqueries grow exponentially.
     spend(spec.to_string().len());
     reject_subquery_bounds(&spec)?;
     *over = WindowType::WindowSpec(spec);

@@ -29,7 +29,7 @@ pub(super) fn lift(subqueries: &mut [ExtractedSubquery], scope: &Scope, with_sub
         let _: ControlFlow<()> = walk::expressions_mut(query, |expr| {
             if matches!(expr, Expr::Function(function) if is_aggregate(function))
                 && (with_subqueries || !has_subquery(expr))
-                && reads_only(expr, scope, &inner)
+                && reads_only_outer_columns(expr, scope, &inner)
             {
                 let name = Expr::Identifier(Ident::with_span(expr.span(), column_name(calls.len())));
                 calls.push(std::mem::replace(expr, name));
@@ -55,7 +55,7 @@ pub(super) fn expose(calls: &[Expr], groups: &Scope, visible: &mut Scope) {
 
 /// Whether an expression reads columns, all of which are qualified by a relation of `scope` that is not
 /// hidden by one of the `inner` names. The relations of its own subqueries do not count.
-fn reads_only(expr: &Expr, scope: &Scope, inner: &[String]) -> bool {
+fn reads_only_outer_columns(expr: &Expr, scope: &Scope, inner: &[String]) -> bool {
     let own = relation_names(expr);
     let mut reads_any = false;
     let other = walk::expressions(expr, |part| match part {

@@ -273,7 +273,8 @@ impl Binder<'_> {
             self.substitute(expr, scope, (&keys, has_rows), &mut aggregates)?;
         }
 
-        // An aggregation without keys needs a column. Earlier releases run one without it only on streams.
+        // An aggregation without keys or aggregates needs an output column, so add COUNT(*). Streaming plans
+        // of earlier plan versions run without that column.
         let features = self.names.settings().features;
         let is_global = keys.is_empty() && grouping.sets.is_none();
         if aggregates.is_empty()

@@ -21,7 +21,7 @@ pub(super) fn with_advice(mut error: SqlError, select: &Select) -> SqlError {
         && let Some(advice) = alias_advice(select, span)
     {
         error.edit_message(|text| {
-            // The advice replaces a suggestion of a similar column.
+            // The advice replaces the "did you mean" suggestion, if there is one.
             text.truncate(text.find("; did you mean").unwrap_or(text.len()));
             text.push_str(&advice);
         });

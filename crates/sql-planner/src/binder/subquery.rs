@@ -118,7 +118,7 @@ impl Binder<'_> {
         decorrelate(left, right, requirements, self.ctx).map_err(|error| error.at(span))
     }
 
-    fn equals_at(&self, left: ScalarExpr, right: ScalarExpr, span: Span) -> Result<ScalarExpr, SqlError> {
+    fn bind_equality(&self, left: ScalarExpr, right: ScalarExpr, span: Span) -> Result<ScalarExpr, SqlError> {
         self.equals(left, right).map_err(|error| SqlError::validation(error.to_string(), span))
     }
 
@@ -149,8 +149,9 @@ impl Binder<'_> {
         for (at, value) in values.iter().enumerate() {
             let right_column = column(&right.schema, at).remap_columns(&|at| at + width);
             let nullable = value.data_type().nullable || right_column.data_type().nullable;
-            let equal = self.equals_at(value.clone(), right_column, span)?;
-            // NOT IN is not true if a comparison is unknown.
+            let equal = self.bind_equality(value.clone(), right_column, span)?;
+            // An unknown comparison must count as a match of the anti join, because NOT IN is not true for
+            // it.
             condition.push(if negated && nullable {
                 apply("IS NOT FALSE", vec![equal], span)?
             } else {
@@ -302,8 +303,8 @@ impl Binder<'_> {
         let (totals, totals_on) = aggregate_per_outer_row(right.clone(), &on, &counts, span)?;
         let (plan, _, counted) = left_join(left, totals, &totals_on);
 
-        // The number of matches.
-        let equal = self.equals_at(right_column, as_correlated(value), span)?;
+        // Count the subquery's rows that equal the operand.
+        let equal = self.bind_equality(right_column, as_correlated(value), span)?;
         let (matches, matches_on) = if is_correlated(&equal) {
             on.push(equal);
             aggregate_per_outer_row(right, &on, &[count(None)], span)?
@@ -341,7 +342,7 @@ impl Binder<'_> {
     ) -> Result<(Plan, ScalarExpr), SqlError> {
         let pairs = values.iter().zip(all_columns(&right.schema));
         let equal =
-            pairs.map(|(value, right_column)| self.equals_at(right_column, as_correlated(value), span));
+            pairs.map(|(value, right_column)| self.bind_equality(right_column, as_correlated(value), span));
         let equal = equal.collect::<Result<Vec<_>, _>>()?;
 
         let (plan, found) = self.exists(left, right.clone().filter(equal.clone()), span)?;

@@ -281,14 +281,14 @@ fn check_unused(table: &CatalogTable, column: &Ident) -> Result<()> {
     } else if table
         .watermark
         .as_ref()
-        .is_some_and(|w| w.column.first().is_some_and(|c| c.value == name) || mentions(&w.expr, name))
+        .is_some_and(|w| w.column.first().is_some_and(|c| c.value == name) || references_column(&w.expr, name))
     {
         "the watermark"
     } else if table.partition_keys.iter().any(|key| key.value == name) {
         "the partition keys"
     } else if table.distribution.iter().flat_map(|d| &d.columns).any(|key| key.value == name) {
         "the distribution"
-    } else if table.columns.iter().any(|c| matches!(&c.source, Computed(expr) if mentions(expr, name))) {
+    } else if table.columns.iter().any(|c| matches!(&c.source, Computed(expr) if references_column(expr, name))) {
         "a computed column"
     } else {
         return Ok(());
@@ -296,7 +296,7 @@ fn check_unused(table: &CatalogTable, column: &Ident) -> Result<()> {
     Err(SqlError::validation(format!("column `{name}` is used by {user}"), column.span))
 }
 
-fn mentions(expr: &sqlparser::ast::Expr, column: &str) -> bool {
+fn references_column(expr: &sqlparser::ast::Expr, column: &str) -> bool {
     use std::ops::ControlFlow;
     walk::expressions(expr, |expr| {
         let first = match expr {

@@ -36,7 +36,7 @@ impl JarBacked<'_> {
         let stored = self.catalog.object(&path.database, &path.object);
         let Some(stored) = stored.map_err(|error| unusable(&error.to_string()))? else { return Ok(None) };
 
-        // The error's location is in the generated statement, which the user has not written.
+        // Drop the error's location: it refers to a generated statement, which the user has not written.
         let object =
             parse_object(path, stored).map_err(|error| unusable(&SqlState::untagged(&error.message)))?;
         Ok(Some(object))

@@ -43,7 +43,8 @@ pub(super) fn merge(
     merge_watermark(&mut table, base, create, strategies.of(LikeFeature::Watermarks))?;
     merge_primary_key(&mut table, base, create, strategies.of(LikeFeature::Constraints), span)?;
 
-    // As in Flink, EXCLUDING only lets the new table declare its own keys. Otherwise it still inherits them.
+    // As in Flink, EXCLUDING only lets the new table declare its own partition keys. If it declares none, it
+    // still inherits those of the base table.
     let has_conflict = !base.partition_keys.is_empty() && !create.partitioned_by.is_empty();
     if has_conflict && strategies.of(LikeFeature::Partitions) == LikeStrategy::Including {
         return Err(conflict_error("partitions", "PARTITIONS", span));

@@ -18,7 +18,7 @@ struct PartitionSpec {
 
 impl PartitionSpec {
     /// The values of a specification that names exactly one partition.
-    fn complete(&self, name: &ObjectName) -> Result<Vec<String>> {
+    fn require_all_values(&self, name: &ObjectName) -> Result<Vec<String>> {
         let value = |(key, value): &(String, Option<String>)| {
             let missing =
                 || format!("the partition of table `{}` needs a value for its key `{key}`", self.table);
@@ -66,7 +66,7 @@ impl Catalog {
         allow_unchanged: bool,
     ) -> Result<()> {
         let spec = self.partition_spec(name, given)?;
-        let partition = spec.complete(name)?;
+        let partition = spec.require_all_values(name)?;
         let table = &spec.table;
         let shown = spec.partition_name(&partition);
 
@@ -117,7 +117,7 @@ impl Catalog {
         partition: &[PartitionValue],
         columns: &AnalyzeColumns,
     ) -> Result<()> {
-        let (path, table) = self.table_for("ANALYZE TABLE", name)?;
+        let (path, table) = self.resolve_table_for("ANALYZE TABLE", name)?;
         if !partition.is_empty() {
             self.partition_spec(name, partition)?;
         }
@@ -131,7 +131,7 @@ impl Catalog {
         Ok(())
     }
 
-    fn table_for(&self, statement: &str, name: &ObjectName) -> Result<(ObjectPath, CatalogTable)> {
+    fn resolve_table_for(&self, statement: &str, name: &ObjectName) -> Result<(ObjectPath, CatalogTable)> {
         let (path, object) = self.resolve(name)?;
         match object.into_owned() {
             CatalogObject::Table(table) => Ok((path, table)),
@@ -143,7 +143,7 @@ impl Catalog {
     }
 
     fn partition_spec(&self, name: &ObjectName, given: &[PartitionValue]) -> Result<PartitionSpec> {
-        let (path, table) = self.table_for("a partition statement", name)?;
+        let (path, table) = self.resolve_table_for("a partition statement", name)?;
         if table.partition_keys.is_empty() {
             return Err(SqlError::validation(format!("table `{path}` is not partitioned"), name.span()));
         }

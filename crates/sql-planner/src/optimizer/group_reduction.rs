@@ -25,7 +25,7 @@ use crate::plan::keys::Keys;
 use crate::plan::spec::{AggregateCall, AggregateFunction, JoinKind};
 use crate::plan::{Column, Node, Plan, PlanRef, all_columns, same};
 
-/// Reduces the aggregations below all joins of a plan that qualify.
+/// Restricts each eligible aggregation below a join to the groups that the join can match.
 pub(super) fn reduce_groups(plan: Plan, decisions: &mut Decisions) -> Plan {
     plan.rewrite_up(&mut |plan| {
         let reduced = [1, 0].into_iter().find_map(|side| with_reduced_input(&plan, side, decisions));

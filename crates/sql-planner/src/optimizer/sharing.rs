@@ -99,7 +99,7 @@ pub(super) fn apply<R: TopDownRule>(
 
 /// The subplans with several consumers, by digest. A table with its projections is left out: it holds no state.
 pub(super) fn common_subplans(plans: &[Plan]) -> BTreeMap<String, &Plan> {
-    // A single chain, such as a lookup by key, is planned without computing any digest.
+    // A plan without branches, such as a lookup by key, shares nothing, so skip computing digests.
     if let [plan] = plans
         && plan.size().tree_nodes == plan.size().height
     {

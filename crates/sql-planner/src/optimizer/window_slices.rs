@@ -44,7 +44,7 @@ fn slice_aggregation(mut plan: Plan) -> Plan {
     if !calls.iter().all(ignores_order) {
         return plan;
     }
-    let Some(Unwindowed { plan: rows, roles }) = unwindowed(input, *window) else { return plan };
+    let Some(Unwindowed { plan: rows, roles }) = remove_window_functions(input, *window) else { return plan };
 
     let mut read = keys.iter().chain(calls.iter().flat_map(|call| call.args.iter().chain(&call.filter)));
     let reads_no_window = read.all(|column| roles[*column] == WindowRole::Independent);
@@ -68,7 +68,7 @@ fn ignores_order(call: &AggregateCall) -> bool {
 
 /// Removes the table functions that assign `window`. Returns `None` if the rows would then differ in more than
 /// their windows.
-fn unwindowed(plan: &Plan, window: Window) -> Option<Unwindowed> {
+fn remove_window_functions(plan: &Plan, window: Window) -> Option<Unwindowed> {
     match &plan.node {
         Node::WindowTvf { input, time, window: assigned, .. } if *assigned == window => {
             let mut projection = all_columns(&input.schema);
@@ -82,10 +82,10 @@ fn unwindowed(plan: &Plan, window: Window) -> Option<Unwindowed> {
             Some(Unwindowed { plan: calc_over(Plan::clone(input), None, projection, schema), roles })
         }
         Node::Calc { input, filter, projection } => {
-            unwindowed_calc(plan, unwindowed(input, window)?, filter.as_ref(), projection)
+            unwindowed_calc(plan, remove_window_functions(input, window)?, filter.as_ref(), projection)
         }
         Node::Union { inputs } => {
-            let branches = inputs.iter().map(|input| unwindowed(input, window)).collect::<Option<_>>()?;
+            let branches = inputs.iter().map(|input| remove_window_functions(input, window)).collect::<Option<_>>()?;
             unwindowed_union(plan, branches)
         }
         _ => None,

@@ -63,7 +63,7 @@ impl Plan {
                 }
                 copied.into_iter().map(|at| vec![at]).collect()
             }
-            // The columns of the operands come first; a semi join has none of the right.
+            // These nodes emit their inputs' columns first. A semi join emits none of its right input.
             Node::WindowTvf { .. }
             | Node::RowNumber { .. }
             | Node::Over { .. }
@@ -134,7 +134,7 @@ impl Plan {
                 let needed = or_first(keys.len(), calls.len());
                 retain(calls, keys.len(), needed, &mut retained);
             }
-            // The matches do not depend on the measures.
+            // Unused measures can be dropped, because they do not affect which rows match.
             Node::Match { partition, pattern, .. } => {
                 retain(&mut pattern.measures, partition.len(), needed, &mut retained);
             }

@@ -287,7 +287,7 @@ pub fn window_text(window: Window) -> String {
         (false, true) => "ltz",
         (false, false) => "local",
     };
-    // The delays are the same throughout a job, and the state does not depend on them.
+    // The digest omits the firing delays: they are the same throughout a job, and do not affect the state.
     let clock = if window.firing.is_some() { format!("{clock} firing") } else { clock.to_owned() };
     match window.kind {
         WindowKind::Tumble { size_ms, offset_ms } => format!("tumble {size_ms} {offset_ms} {clock}"),

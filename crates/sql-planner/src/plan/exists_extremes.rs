@@ -24,7 +24,7 @@ use crate::expr::{ScalarExpr, call};
 
 const EXTREME_COLUMN: &str = "$extreme";
 
-/// Rewrites all joins of a plan that qualify.
+/// Reduces the subquery of each eligible semi or anti join to its minimum or maximum.
 pub fn rewrite(plan: Plan, analysis: RetractionAnalysis) -> Plan {
     plan.rewrite_up(&mut |plan| with_extreme(&plan, analysis).unwrap_or(plan))
 }

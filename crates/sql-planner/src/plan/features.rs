@@ -129,7 +129,7 @@ impl PlanFeatures {
         Self { disabled: self.disabled | 1 << rule as u32, ..self }
     }
 
-    /// The version that names this set. Rules ask [`Self::has`] instead.
+    /// The plan version. Planner rules test [`Self::has`] instead of comparing versions.
     pub fn version(self) -> u32 {
         self.version
     }

@@ -114,7 +114,7 @@ impl IndexedInput {
     }
 }
 
-/// Whether both are numbers or times whose stored values have the same unit.
+/// Whether `a` and `b` are numbers or times whose stored values have the same unit.
 fn have_comparable_encoding(a: &ScalarExpr, b: &ScalarExpr) -> bool {
     match (a.data_type().to_arrow(), b.data_type().to_arrow()) {
         (ArrowType::Decimal128(_, a_scale), ArrowType::Decimal128(_, b_scale)) => a_scale == b_scale,

@@ -40,7 +40,7 @@ pub fn computed_keys(plan: &Plan) -> Option<JoinKeys> {
         Node::Join { left, right, .. } => {
             let join = classify(plan)?;
             let width = left.schema.len();
-            let mut found = extract(join.residual, width, !join.left_keys.is_empty(), Some)?;
+            let mut found = extract_keys(join.residual, width, !join.left_keys.is_empty(), Some)?;
             for (side, (input, columns)) in
                 [(left, join.left_keys), (right, join.right_keys)].iter().enumerate()
             {
@@ -48,7 +48,8 @@ pub fn computed_keys(plan: &Plan) -> Option<JoinKeys> {
             }
             Some(found)
         }
-        // A table can be queried only by its columns, so further keys would force it to be cached whole.
+        // A lookup can use only plain columns as keys, and a computed key forces the whole table to be
+        // cached. So derive keys only if the condition has no column equality.
         Node::LookupJoin { input, condition, .. } => {
             let width = input.schema.len();
             let (equal, residual) = equalities(condition, width);
@@ -64,7 +65,7 @@ pub fn lookup_keys(conditions: Vec<ScalarExpr>, width: usize) -> Option<JoinKeys
         Some(sides) => Some(KeyPair { sides, is_exact: false }),
         None => matches!(pair.sides[1], ScalarExpr::Column { .. }).then_some(pair),
     };
-    extract(conditions.clone(), width, false, by_column).or_else(|| extract(conditions, width, false, Some))
+    extract_keys(conditions.clone(), width, false, by_column).or_else(|| extract_keys(conditions, width, false, Some))
 }
 
 /// For `left = CAST(column AS wider integer)`: the right column, and `CAST(left AS its type) = column`. The
@@ -76,8 +77,8 @@ pub(crate) fn narrowed_equality(condition: &ScalarExpr, width: usize) -> Option<
     Some((column, call("=", sides.into()).ok()?))
 }
 
-/// Whether a join compares each row with all rows of the other input. It is not reported if one input
-/// has few rows by construction.
+/// Whether a join compares each row with all rows of the other input. False if one input has few rows by
+/// construction.
 pub fn is_nested_loop(plan: &Plan) -> bool {
     let Node::Join { left, right, kind, condition, .. } = &plan.node else { return false };
     let Some(join) = classify(plan) else { return false };
@@ -131,7 +132,7 @@ fn has_few_rows(plan: &Plan) -> bool {
 ///
 /// A key is evaluated on every row, but a condition only on pairs that the keys and the preceding conditions
 /// accept. An expression that can fail therefore becomes a key only if the join has no other.
-fn extract(
+fn extract_keys(
     mut conditions: Vec<ScalarExpr>,
     width: usize,
     has_keys: bool,
@@ -196,7 +197,7 @@ pub(super) fn side_of(expr: &ScalarExpr, width: usize) -> Option<usize> {
 fn key_of_disjunction(condition: &ScalarExpr, width: usize) -> Option<KeyPair> {
     let branches: Vec<_> =
         operands("OR", condition).into_iter().map(|branch| operands("AND", branch)).collect();
-    // A branch that tests for NULL has no equality.
+    // Take the candidates from the first branch with an equality. A branch of NULL tests has none.
     let candidates = branches.iter().find(|branch| branch.iter().any(|part| equality(part).is_some()))?;
     candidates.iter().filter(|candidate| !can_fail(candidate)).find_map(|candidate| {
         let (_, a, b) = equality(candidate)?;

@@ -84,7 +84,8 @@ pub struct Window {
     /// The early and late firing settings. With `None`, an aggregation emits each window once, when it
     /// closes.
     pub firing: Option<Firing>,
-    /// Whether the query writes it as `GROUP BY TUMBLE(…)`, which Flink accepts on more inputs.
+    /// Whether the window is written as `GROUP BY TUMBLE(…)`, which Flink accepts on more inputs than a
+    /// window TVF.
     pub is_group_window: bool,
 }
 
@@ -273,7 +274,7 @@ pub enum Node {
         ttl: [Option<Duration>; 2],
         /// The build side of a hash join, if a hint or the statistics determine it.
         build: Option<BuildSide>,
-        /// [`batch`] chooses the algorithm, after optimization.
+        /// The join algorithm, which [`batch`] chooses after optimization.
         algorithm: JoinAlgorithm,
     },
     /// Joins each left row with the version of the right row that was valid at its event time. If `left_time`

@@ -26,7 +26,8 @@ pub fn is_replay_safe(plan: &Plan, key: &[usize]) -> bool {
         }
         Node::Scan { table, .. } => replays_changes(table),
         Node::Calc { input, filter, projection } => {
-            // Whether a key is emitted depends on the filter's columns as well as on its own.
+            // Whether a row is emitted for a key depends on the filter's columns as well as on the key
+            // columns.
             let deciding: Vec<_> = key.iter().map(|column| &projection[*column]).chain(filter).collect();
             let input_key: Vec<usize> = deciding.iter().flat_map(|expression| expression.columns()).collect();
             deciding.iter().all(|expression| expression.is_deterministic())

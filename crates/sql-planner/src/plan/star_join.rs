@@ -154,7 +154,7 @@ impl Star {
         }
 
         let stored: Vec<usize> = self.key.iter().chain(&reference).copied().collect();
-        // A narrow join can match a retraction only by these columns.
+        // A narrow join stores only these columns, so retractions must be exact in them.
         if !(RetractionAnalysis { normalizes_sources: false }).of(&self.fact).is_exact_in(&stored) {
             return None;
         }
@@ -216,7 +216,7 @@ impl Star {
         let read = projection.iter().chain(&filter).flat_map(ScalarExpr::columns);
         let needed: BTreeSet<Origin> = read.map(|read| self.columns[read]).collect();
 
-        let mut joined_schema: Schema = self.fact.schema.iter().map(plain).collect();
+        let mut joined_schema: Schema = self.fact.schema.iter().map(without_attributes).collect();
         // `None` marks a column that the chain does not have.
         let mut origins: Vec<Option<Origin>> = (0..joined_schema.len()).map(Origin::Fact).map(Some).collect();
         let mut inputs = vec![self.fact];
@@ -237,7 +237,7 @@ impl Star {
             joined_schema.extend_from_slice(&matches.schema[first_added..]);
             origins.resize(joined_schema.len(), None);
             if dimension.is_inner {
-                // The flag is NULL in the retraction of an expired row.
+                // Test with IS NOT FALSE, because the match flag is NULL in the retraction of an expired row.
                 let has_match = column(&joined_schema, joined_schema.len() - 1);
                 match_conditions.push(call("IS NOT FALSE", vec![has_match]).ok()?);
             }
@@ -260,7 +260,7 @@ impl Star {
 fn select_matches(join: Plan, width: usize, added: &[usize], is_inner: bool) -> Option<Plan> {
     let selected = || (0..width).chain(added.iter().copied());
     let mut projection: Vec<ScalarExpr> = selected().map(|index| column(&join.schema, index)).collect();
-    let mut schema: Schema = selected().map(|index| plain(&join.schema[index])).collect();
+    let mut schema: Schema = selected().map(|index| without_attributes(&join.schema[index])).collect();
 
     if is_inner || added.is_empty() {
         let flag = call("IS NOT NULL", vec![column(&join.schema, join.schema.len() - 1)]).ok()?;
@@ -273,7 +273,7 @@ fn select_matches(join: Plan, width: usize, added: &[usize], is_inner: bool) -> 
 /// Projects a plan to `columns` without their time attributes, which could change the strategy of a join.
 fn plain_columns(input: &PlanRef, columns: &[usize]) -> Plan {
     let projection = columns.iter().map(|index| column(&input.schema, *index)).collect();
-    let schema = columns.iter().map(|index| plain(&input.schema[*index])).collect();
+    let schema = columns.iter().map(|index| without_attributes(&input.schema[*index])).collect();
     Plan { node: Node::Calc { input: input.clone(), filter: None, projection }, schema }
 }
 
@@ -287,7 +287,7 @@ fn with_marker(input: &PlanRef) -> PlanRef {
     PlanRef::new(Plan { node: Node::Calc { input: input.clone(), filter: None, projection }, schema })
 }
 
-fn plain(column: &Column) -> Column {
+fn without_attributes(column: &Column) -> Column {
     Column::new(&column.name, column.data_type.clone())
 }
 
@@ -303,7 +303,8 @@ fn is_lookup(plan: &Plan) -> bool {
         _ => false,
     };
 
-    // The condition is also evaluated for rows that an earlier inner join discards.
+    // The condition must not be able to fail: a star join also evaluates it for rows that an earlier inner
+    // join discards.
     retains_rows
         && is_changelog(left)
         && condition.iter().all(|conjunct| conjunct.is_deterministic() && !conjunct.can_fail())

@@ -17,20 +17,20 @@ use crate::expr::ScalarExpr;
 use crate::expr::types::is_integer;
 
 /// Maximum number of expressions that the warning lists.
-const MAX_LISTED: usize = 3;
+const MAX_LISTED_EXPRESSIONS: usize = 3;
 
 /// Stands for an operand that is too complex to quote.
 const ELIDED: &str = "…";
 
 /// One warning for all truncating expressions of a statement. The plans are not changed.
 pub fn warning<'a>(plans: impl IntoIterator<Item = &'a mut Plan>) -> Option<String> {
-    let mut search = Search::default();
+    let mut search = TruncationFinder::default();
     for plan in plans.into_iter().filter(|plan| reads_inferred_table(plan)) {
         search.plan(plan, &mut Rewrites::default());
     }
     let fix = &search.found.first()?.fix;
-    let mut listed: Vec<&str> = search.found.iter().take(MAX_LISTED).map(|found| &*found.text).collect();
-    if search.found.len() > MAX_LISTED {
+    let mut listed: Vec<&str> = search.found.iter().take(MAX_LISTED_EXPRESSIONS).map(|found| &*found.text).collect();
+    if search.found.len() > MAX_LISTED_EXPRESSIONS {
         listed.push(ELIDED);
     }
     Some(format!(
@@ -68,14 +68,14 @@ struct Truncation {
 }
 
 #[derive(Default)]
-struct Search {
+struct TruncationFinder {
     found: Vec<Truncation>,
 }
 
-impl Search {
+impl TruncationFinder {
     fn add(&mut self, text: String, fix: String) {
         let truncation = Truncation { text, fix };
-        if self.found.len() <= MAX_LISTED && !self.found.contains(&truncation) {
+        if self.found.len() <= MAX_LISTED_EXPRESSIONS && !self.found.contains(&truncation) {
             self.found.push(truncation);
         }
     }

@@ -54,13 +54,13 @@ struct Normalizer<'a, 'b> {
 /// The error is boxed because a visitor's result takes stack space at every level of the tree.
 type Flow = ControlFlow<Box<SqlError>>;
 
-fn flow(done: Result<()>) -> Flow {
+fn to_control_flow(done: Result<()>) -> Flow {
     done.map_or_else(|error| ControlFlow::Break(Box::new(error)), ControlFlow::Continue)
 }
 
 impl Normalizer<'_, '_> {
     /// Evaluates the count of LIMIT or OFFSET. NULL is the same as omitting the clause.
-    fn count(&self, expr: &Expr) -> Result<Option<Expr>> {
+    fn evaluate_row_count(&self, expr: &Expr) -> Result<Option<Expr>> {
         let binder = self.binder;
         let at = |error: SqlError| error.at(expr.span());
         let count = binder.postgres_scalar(expr, &Scope::default(), Some(PgType::BigInt))?;
@@ -81,13 +81,13 @@ impl Normalizer<'_, '_> {
 
     fn normalize_limits(&self, query: &mut Query) -> Result<()> {
         if let Some(LimitClause::LimitOffset { limit, offset, .. }) = &mut query.limit_clause {
-            *limit = limit.as_ref().map(|limit| self.count(limit)).transpose()?.flatten();
+            *limit = limit.as_ref().map(|limit| self.evaluate_row_count(limit)).transpose()?.flatten();
             if let Some(offset) = offset {
-                offset.value = self.count(&offset.value)?.unwrap_or_else(|| number(0));
+                offset.value = self.evaluate_row_count(&offset.value)?.unwrap_or_else(|| number(0));
             }
         }
         if let Some(quantity) = query.fetch.as_mut().and_then(|fetch| fetch.quantity.as_mut()) {
-            match self.count(quantity)? {
+            match self.evaluate_row_count(quantity)? {
                 Some(count) => *quantity = count,
                 None => query.fetch = None,
             }
@@ -272,7 +272,7 @@ impl VisitorMut for Normalizer<'_, '_> {
 
     fn pre_visit_query(&mut self, query: &mut Query) -> Flow {
         if !query.locks.is_empty() {
-            return flow(Err(SqlError::unsupported("FOR UPDATE or FOR SHARE", query.span())));
+            return to_control_flow(Err(SqlError::unsupported("FOR UPDATE or FOR SHARE", query.span())));
         }
         self.ctes
             .extend(query.with.iter().flat_map(|with| &with.cte_tables).map(|cte| folded(&cte.alias.name)));
@@ -280,7 +280,7 @@ impl VisitorMut for Normalizer<'_, '_> {
     }
 
     fn post_visit_query(&mut self, query: &mut Query) -> Flow {
-        flow(values_as_union(&mut query.body).and_then(|()| self.normalize_limits(query)))
+        to_control_flow(values_as_union(&mut query.body).and_then(|()| self.normalize_limits(query)))
     }
 
     fn pre_visit_select(&mut self, select: &mut Select) -> Flow {
@@ -346,7 +346,7 @@ impl VisitorMut for Normalizer<'_, '_> {
             {
                 *expr = call(name, [take(left), text(&compare_op.to_string()), take(right)]);
             }
-            _ => return flow(self.normalize_function(expr)),
+            _ => return to_control_flow(self.normalize_function(expr)),
         }
         ControlFlow::Continue(())
     }
@@ -358,7 +358,7 @@ impl VisitorMut for Normalizer<'_, '_> {
                 ">" => OrderBySort::Desc,
                 other => {
                     let message = format!("operator {other} is not a valid ordering operator; use < or >");
-                    return flow(Err(SqlError::validation(message, key.span())));
+                    return to_control_flow(Err(SqlError::validation(message, key.span())));
                 }
             });
         }

@@ -45,10 +45,10 @@ fn top_sort(plan: &Plan) -> Option<(&[SortKey], bool)> {
 }
 
 /// Appends the keys of the plan's [`top_sort`] to its columns.
-fn with_keys(plan: &mut Plan, prefix: &str) {
+fn append_sort_keys(plan: &mut Plan, prefix: &str) {
     if let Node::Calc { input, projection, .. } = &mut plan.node {
         let width = input.schema.len();
-        with_keys(input, prefix);
+        append_sort_keys(input, prefix);
         projection.extend(all_columns(&input.schema).drain(width..));
         plan.schema.extend_from_slice(&input.schema[width..]);
         return;
@@ -71,7 +71,7 @@ pub(super) fn inherit(plan: &mut Plan, scope: &mut Scope, if_limited: bool) -> V
     let sort =
         top_sort(plan).filter(|(_, is_limited)| (if_limited || !is_limited) && plan.schema.len() == start);
     let Some(keys) = sort.map(|(keys, _)| keys.to_vec()) else { return Vec::new() };
-    with_keys(plan, PREFIX);
+    append_sort_keys(plan, PREFIX);
     scope.schema.extend_from_slice(&plan.schema[start..]);
     scope.relations.push(Relation { name: Vec::new(), start, len: keys.len() });
     scope.unexpanded.extend(start..plan.schema.len());

@@ -30,7 +30,7 @@ use crate::plan::Plan;
 use crate::plan::spec::JoinKind;
 use crate::planning::spend;
 
-/// The name of the column of a set-returning function. Each enclosing one appends a `$`.
+/// The name of a set-returning function's result column. Each level of nested calls appends a `$`.
 const ELEMENT_COLUMN: &str = "$element";
 
 /// The select list, as expressions over the input.
@@ -43,14 +43,15 @@ struct ResultColumns<'a> {
 }
 
 impl ResultColumns<'_> {
-    fn is_input(&self, name: &Ident) -> bool {
+    fn is_input_column(&self, name: &Ident) -> bool {
         self.scope.resolve(&[with_declared_case(name, [self.scope])]).is_ok()
     }
 
     fn expr(&self, item: &SelectListItem) -> Expr {
         match &item.expr {
             SelectListExpr::Text(expr) => {
-                // Copies of nested subqueries would grow exponentially.
+                // Charge the copy to the planning budget, because copies of nested subqueries grow
+                // exponentially.
                 spend(expr.to_string().len());
                 (**expr).clone()
             }
@@ -85,7 +86,7 @@ impl ResultColumns<'_> {
                 };
                 Some(item.ok_or_else(missing)?)
             }
-            Expr::Identifier(name) if !(prefers_input && self.is_input(name)) => {
+            Expr::Identifier(name) if !(prefers_input && self.is_input_column(name)) => {
                 self.items.iter().find(|item| item.name == name.value)
             }
             _ => None,
@@ -129,10 +130,10 @@ impl ResultColumns<'_> {
 
     /// Rewrites input column names to compound identifiers, so that the shared binder does not resolve them
     /// as select list aliases. It does that only for simple names.
-    fn protect_inputs(&self, expr: &mut Expr) {
+    fn make_input_names_compound(&self, expr: &mut Expr) {
         let _ = visit_own_expressions(expr, Order::InnermostFirst, |part| {
             if let Expr::Identifier(name) = part
-                && self.is_input(name)
+                && self.is_input_column(name)
             {
                 *part = Expr::CompoundIdentifier(vec![name.clone()]);
             }
@@ -144,7 +145,7 @@ impl ResultColumns<'_> {
     fn distinct_on(&self, mut keys: Vec<Expr>, mut order_by: Vec<OrderByExpr>) -> Result<Expr> {
         for key in keys.iter_mut().chain(order_by.iter_mut().map(|key| &mut key.expr)) {
             self.substitute(key, "DISTINCT ON", false)?;
-            self.protect_inputs(key);
+            self.make_input_names_compound(key);
         }
         order_by.retain(|key| !keys.contains(&key.expr));
         if order_by.is_empty() {
@@ -219,7 +220,7 @@ impl Binder<'_> {
             select.qualify = Some(columns.distinct_on(keys, order_by.clone())?);
         }
         for key in order_by.iter_mut().filter(|key| !matches!(key.expr, Expr::Identifier(_))) {
-            columns.protect_inputs(&mut key.expr);
+            columns.make_input_names_compound(&mut key.expr);
         }
         Ok((select, order_by))
     }
@@ -241,7 +242,7 @@ impl Binder<'_> {
         for item in items.iter_mut() {
             let SelectListExpr::Text(expr) = &mut item.expr else { continue };
             let _ = visit_own_expressions(expr, Order::OutermostFirst, |part| {
-                if let Some(mut array) = returned_set(part)
+                if let Some(mut array) = set_function_as_array(part)
                     && !returns_set(&mut array)
                 {
                     arrays.extend((!arrays.contains(&array)).then_some(array));
@@ -285,7 +286,7 @@ fn own_expressions(projection: &mut [SelectItem]) -> impl Iterator<Item = &mut E
 
 /// Whether an expression calls a set-returning function.
 fn returns_set(expr: &mut Expr) -> bool {
-    let found = visit_own_expressions(expr, Order::OutermostFirst, |part| match returned_set(part) {
+    let found = visit_own_expressions(expr, Order::OutermostFirst, |part| match set_function_as_array(part) {
         Some(_) => ControlFlow::Break(()),
         None => ControlFlow::Continue(()),
     });
@@ -293,7 +294,7 @@ fn returns_set(expr: &mut Expr) -> bool {
 }
 
 /// Rewrites a call of a set-returning function to an array of its rows.
-fn returned_set(expr: &Expr) -> Option<Expr> {
+fn set_function_as_array(expr: &Expr) -> Option<Expr> {
     let Expr::Function(function) = expr else { return None };
     let FunctionArguments::List(list) = &function.args else { return None };
     match (&*function.name.to_string(), &arguments(&list.args)?[..]) {

@@ -21,7 +21,8 @@ use crate::expr::{ScalarExpr, call};
 use crate::parser::walk;
 use crate::plan::{Plan, all_columns, column};
 
-/// Rewrites `t.*`, as this expression or as an argument of this call, to the hidden column.
+/// Rewrites `t.*` to the hidden whole-row column of `t`, if it is `expr` itself or an argument of the call
+/// `expr`.
 pub(super) fn normalize_wildcards(expr: &mut Expr) {
     let whole_row = |relation: &ObjectName| {
         let name = relation.0.last().and_then(|part| part.as_ident()).cloned();
@@ -77,8 +78,8 @@ impl Binder<'_> {
         };
         let columns = relation.start..relation.start + relation.len;
         let has_column = |name: &str| scope.schema[columns.clone()].iter().any(|column| column.name == name);
-        // The name may instead refer to a column of another relation. Earlier releases can run such a query,
-        // so the plan version decides.
+        // The relation's name may also be a column of another relation. Earlier releases resolve it to that
+        // column, so it denotes the whole row only in plan versions with PostgreSQL's results.
         let is_named = self.whole_rows.contains(&name) && !has_column(&name) && self.has_postgres_results();
         let is_read = is_named || self.whole_rows.contains(&wildcard_key(&name));
         if !is_read || has_column(WHOLE_ROW) || columns.end != plan.schema.len() {

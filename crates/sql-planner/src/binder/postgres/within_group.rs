@@ -90,7 +90,7 @@ impl Binder<'_> {
         let ([fraction], [key]) = (&original.args[..], &original.order[..]) else { return Ok(None) };
         let is_continuous = name == "percentile_cont";
         if let Expr::Array(fractions) = fraction {
-            // One accumulator of Flink's PERCENTILE serves a list of numbers.
+            // Flink's PERCENTILE computes an array of literal fractions with a single accumulator.
             let is_plain = !is_descending(key) && fractions.elem.iter().all(is_number_literal);
             if is_continuous && is_plain && pg_type.is_number() {
                 return Ok(original.rewritten(name, pg_type));
@@ -118,7 +118,8 @@ impl Binder<'_> {
         } else {
             Some(original.built_in_call(name, [key.expr.clone(), direction(key), fraction]))
         };
-        // A NULL result still has the type of a percentile, and makes the query an aggregation.
+        // Retain the call even if the result is always NULL: it determines the result type, and makes the
+        // query an aggregation.
         Ok(if is_null { result.map(|result| only_if(boolean(false), result)) } else { result })
     }
 }

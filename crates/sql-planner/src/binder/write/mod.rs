@@ -136,7 +136,7 @@ impl Binder<'_> {
         let is_postgres = postgres_source(source).is_some();
         let mut targets = target_columns(&table, columns, is_postgres)?;
         let plan = match is_postgres {
-            true => self.postgres_query(&postgres::without_defaults(source), &kinds(&table, &targets))?,
+            true => self.postgres_query(&postgres::without_defaults(source), &column_type_kinds(&table, &targets))?,
             false => self.query(source)?,
         };
 
@@ -151,7 +151,7 @@ impl Binder<'_> {
 
         let parses_text = !is_postgres && matches!(*source.body, SetExpr::Values(_));
         let values = targets.into_iter().zip(all_columns(&plan.schema));
-        let inserted = self.new_row(&table, nulls(&table), values, parses_text, span)?;
+        let inserted = self.new_row(&table, null_row(&table), values, parses_text, span)?;
         Ok(BoundWrite { inserted: Some(inserted), ..BoundWrite::new(table, Some(plan)) })
     }
 
@@ -163,7 +163,7 @@ impl Binder<'_> {
             fields.iter().map(|field| Column::new(&field.name, DataType::string())).collect();
 
         let values = targets.into_iter().zip(all_columns(&texts));
-        let inserted = self.new_row(&table, nulls(&table), values, true, Span::empty())?;
+        let inserted = self.new_row(&table, null_row(&table), values, true, Span::empty())?;
         Ok((BoundWrite { inserted: Some(inserted), ..BoundWrite::new(table, None) }, fields))
     }
 
@@ -208,7 +208,7 @@ impl Binder<'_> {
         let width = table.physical.len();
         let selected: Vec<usize> = (0..width).chain(targets.iter().copied()).collect();
         let plan = if is_postgres {
-            self.postgres_query(&query, &kinds(&table, &selected))?
+            self.postgres_query(&query, &column_type_kinds(&table, &selected))?
         } else {
             self.query(&query)?
         };
@@ -216,7 +216,7 @@ impl Binder<'_> {
         let span = alias.span;
         let mut old = all_columns(&plan.schema);
         let new = old.split_off(width);
-        let old = self.new_row(&table, nulls(&table), old.into_iter().enumerate(), false, span)?;
+        let old = self.new_row(&table, null_row(&table), old.into_iter().enumerate(), false, span)?;
         let inserted = match is_update {
             true => {
                 Some(self.new_row(&table, old.clone(), targets.into_iter().zip(new), !is_postgres, span)?)
@@ -238,7 +238,7 @@ impl Binder<'_> {
     ) -> Result<Vec<ScalarExpr>> {
         for (at, value) in values {
             let field = &table.physical[at];
-            let target = unconstrained(&field.data_type);
+            let target = unconstrained_type(&field.data_type);
             let converted = match PgType::of_expr(&value) {
                 PgType::Text if parses_text => cast_to(value, &Target::Exact(target.kind.clone()), self.ctx),
                 _ => assign(value, &target.kind, self.ctx),
@@ -278,7 +278,7 @@ impl Plan {
 
 /// A column's type without NOT NULL and without a maximum length. The write checks these, where a cast would
 /// truncate a value.
-fn unconstrained(data_type: &DataType) -> DataType {
+fn unconstrained_type(data_type: &DataType) -> DataType {
     match data_type.kind {
         TypeKind::Char(_) | TypeKind::Varchar(_) => DataType::string(),
         TypeKind::Binary(_) | TypeKind::Varbinary(_) => TypeKind::Varbinary(MAX_LENGTH).into(),
@@ -286,12 +286,12 @@ fn unconstrained(data_type: &DataType) -> DataType {
     }
 }
 
-fn nulls(table: &Table) -> Vec<ScalarExpr> {
-    table.physical.iter().map(|field| literal_null(unconstrained(&field.data_type))).collect()
+fn null_row(table: &Table) -> Vec<ScalarExpr> {
+    table.physical.iter().map(|field| literal_null(unconstrained_type(&field.data_type))).collect()
 }
 
-fn kinds(table: &Table, columns: &[usize]) -> Vec<TypeKind> {
-    columns.iter().map(|at| unconstrained(&table.physical[*at].data_type).kind).collect()
+fn column_type_kinds(table: &Table, columns: &[usize]) -> Vec<TypeKind> {
+    columns.iter().map(|at| unconstrained_type(&table.physical[*at].data_type).kind).collect()
 }
 
 /// The positions of the listed columns. An empty list stands for all.

@@ -11,7 +11,7 @@ use sqlparser::ast::{
 use sqlparser::tokenizer::Span;
 use streamkeeper_dataflow::sql_state::SqlState;
 
-use super::{BoundWrite, ConflictAction, Result, RowChange, invalid, nulls, positions, query_of};
+use super::{BoundWrite, ConflictAction, Result, RowChange, invalid, null_row, positions, query_of};
 use crate::binder::Binder;
 use crate::binder::scope::Scope;
 use crate::error::SqlError;
@@ -267,7 +267,7 @@ impl Binder<'_> {
             assigned.push((at, self.standalone_expression(value, &scope)?));
         }
         let unchanged = all_columns(&existing.schema).into_iter().enumerate();
-        let columns = self.new_row(table, nulls(table), unchanged.chain(assigned), false, span)?;
+        let columns = self.new_row(table, null_row(table), unchanged.chain(assigned), false, span)?;
 
         let condition = update
             .selection

@@ -15,7 +15,7 @@ const ENTRY_BYTES: usize = 16;
 const NEGLIGIBLE_BYTES: f64 = 32_768.0;
 
 /// The assumed size of an input without statistics, if the other input has them.
-const UNKNOWN_BYTES: f64 = 64e6;
+const DEFAULT_INPUT_BYTES: f64 = 64e6;
 
 const MAX_BROADCAST_BYTES: f64 = 4e6;
 
@@ -24,7 +24,7 @@ const MAX_BROADCAST_BYTES: f64 = 4e6;
 const MIN_BROADCAST_RATIO: f64 = 8.0;
 
 /// The stored form of each choice.
-const CHOICES: [(&str, BuildSide); 4] = [
+const BUILD_SIDES_BY_NAME: [(&str, BuildSide); 4] = [
     ("left", BuildSide { side: JoinSide::Left, is_broadcast: false }),
     ("right", BuildSide { side: JoinSide::Right, is_broadcast: false }),
     ("broadcast left", BuildSide { side: JoinSide::Left, is_broadcast: true }),
@@ -46,12 +46,12 @@ fn with_build_side(mut plan: Plan, estimator: &mut Estimator<'_>, decisions: &mu
     let Node::Join { left, right, build: None, .. } = &plan.node else { return plan };
     let by_size = || {
         let chosen = choose([estimated_bytes(left, estimator), estimated_bytes(right, estimator)])?;
-        CHOICES.iter().find(|(_, choice)| *choice == chosen).map(|(text, _)| (*text).to_owned())
+        BUILD_SIDES_BY_NAME.iter().find(|(_, choice)| *choice == chosen).map(|(text, _)| (*text).to_owned())
     };
     let decided = decisions.decide("build", &shape(&plan), &plan, by_size);
 
     if let Node::Join { build, .. } = &mut plan.node {
-        *build = CHOICES.iter().find(|(text, _)| decided.as_deref() == Some(text)).map(|(_, choice)| *choice);
+        *build = BUILD_SIDES_BY_NAME.iter().find(|(text, _)| decided.as_deref() == Some(text)).map(|(_, choice)| *choice);
     }
     plan
 }
@@ -61,7 +61,7 @@ fn choose(bytes: [Option<f64>; 2]) -> Option<BuildSide> {
         return None;
     }
 
-    let [left, right] = bytes.map(|bytes| bytes.unwrap_or(UNKNOWN_BYTES));
+    let [left, right] = bytes.map(|bytes| bytes.unwrap_or(DEFAULT_INPUT_BYTES));
     let stores_left = left < right && right > NEGLIGIBLE_BYTES;
     let (side, build, probe) =
         if stores_left { (JoinSide::Left, left, right) } else { (JoinSide::Right, right, left) };

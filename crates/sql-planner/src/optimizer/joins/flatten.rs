@@ -14,8 +14,8 @@ use crate::plan::{BuildSide, Node, Plan, PlanRef};
 /// Whether the node is a join that can be reordered without changing the result.
 pub(super) fn is_reorderable(plan: &Plan) -> bool {
     let Node::Join { left, right, kind, condition, ttl, .. } = &plan.node else { return false };
-    // A key that can fail is evaluated on all rows of the inputs, so a join with only such keys must keep its
-    // inputs.
+    // A key that can fail is evaluated on all input rows, so a join with only such keys is not reordered:
+    // other inputs could make it fail.
     let mut keys = condition.iter().filter(|condition| key_operands(condition).is_some()).peekable();
     let has_only_fallible_keys = keys.peek().is_some() && keys.all(ScalarExpr::can_fail);
 

@@ -122,7 +122,7 @@ impl JoinGraph {
         left: RelationSet,
         right: RelationSet,
     ) -> impl Iterator<Item = &Predicate> {
-        // The predicates on a dependent relation also apply to its padded rows.
+        // Predicates on a dependent relation must also see its NULL-padded rows, so they apply at the join.
         let is_right_filtered = self.dependency(right).is_none();
         self.predicates.iter().filter(move |predicate| {
             let is_of_input = is_subset(predicate.required, left)

@@ -45,9 +45,9 @@ impl Cost {
 /// The order with the lowest estimated cost.
 pub(super) fn cheapest(graph: &JoinGraph, model: &CostModel) -> JoinTree {
     let best = if graph.relations.len() <= MAX_EXHAUSTIVE_RELATIONS {
-        exhaustive(graph, model)
+        exhaustive_search(graph, model)
     } else {
-        greedy(graph, |left, right| model.rows(left | right))
+        greedy_search(graph, |left, right| model.rows(left | right))
     };
     let Some(best) = best else { return graph.written.clone() };
 
@@ -76,7 +76,7 @@ pub(super) fn connected(graph: &JoinGraph) -> JoinTree {
     };
 
     let tree =
-        greedy(graph, |left, right| (!is_filter(right), right.trailing_zeros(), left.trailing_zeros()));
+        greedy_search(graph, |left, right| (!is_filter(right), right.trailing_zeros(), left.trailing_zeros()));
     tree.filter(|tree| flaws(tree) < flaws(&graph.written)).unwrap_or_else(|| graph.written.clone())
 }
 
@@ -90,7 +90,7 @@ fn oriented_connection(graph: &JoinGraph, left: RelationSet, right: RelationSet)
 }
 
 /// Finds the cheapest join tree by dynamic programming over all subsets of the relations.
-fn exhaustive(graph: &JoinGraph, model: &CostModel) -> Option<JoinTree> {
+fn exhaustive_search(graph: &JoinGraph, model: &CostModel) -> Option<JoinTree> {
     let all = graph.all();
     let rows: Vec<f64> = (0..=all).map(|set| model.rows(set)).collect();
     // For each set of relations: its lowest cost, and the left input that achieves it.
@@ -128,7 +128,7 @@ fn best_tree(set: RelationSet, best: &[Option<(Cost, RelationSet)>]) -> Option<J
 }
 
 /// Repeatedly joins the two subtrees with the best connection, and among those the lowest `rank`.
-fn greedy<K: PartialOrd>(
+fn greedy_search<K: PartialOrd>(
     graph: &JoinGraph,
     rank: impl Fn(RelationSet, RelationSet) -> K,
 ) -> Option<JoinTree> {

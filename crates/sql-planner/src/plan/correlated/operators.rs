@@ -188,7 +188,7 @@ impl Decorrelator<'_> {
 
         let mut plan = input.plan.calc((!own.is_empty()).then(|| and_all(own)), projection, names);
         if self.keeps_uncorrelated {
-            // The projection of a scan declares the table's time attribute.
+            // Preserve the rowtime flags, because a scan's projection is what declares the time attribute.
             plan.schema.iter_mut().zip(schema).for_each(|(new, old)| new.rowtime |= old.rowtime);
         }
         Ok(LinkedRows { plan, width, link })

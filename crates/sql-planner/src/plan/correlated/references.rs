@@ -13,15 +13,15 @@ use crate::plan::{Plan, PlanRef};
 /// Decrements the levels of a bound subquery's outer references, so that level 0 is the query that contains
 /// it.
 pub(crate) fn enter_subquery(plan: Plan) -> Plan {
-    with_levels(plan, &|level| level.saturating_sub(1))
+    map_outer_levels(plan, &|level| level.saturating_sub(1))
 }
 
 /// Increments the levels of a plan's outer references, for its use inside `depth` more subqueries.
 pub(crate) fn nest_in_subqueries(plan: Plan, depth: usize) -> Plan {
-    if depth == 0 { plan } else { with_levels(plan, &|level| level + depth) }
+    if depth == 0 { plan } else { map_outer_levels(plan, &|level| level + depth) }
 }
 
-fn with_levels(mut plan: Plan, change: &dyn Fn(usize) -> usize) -> Plan {
+fn map_outer_levels(mut plan: Plan, change: &dyn Fn(usize) -> usize) -> Plan {
     let changed = |expr| match expr {
         ScalarExpr::Outer { level, index, name, data_type } => {
             ScalarExpr::Outer { level: change(level), index, name, data_type }

@@ -76,7 +76,7 @@ fn scan_keys(table: &Table, columns: &[usize]) -> Keys {
 }
 
 fn calc_keys(input: &Plan, mut keys: Keys, filter: Option<&ScalarExpr>, projection: &[ScalarExpr]) -> Keys {
-    // The values of CONFIG are stored with each row, after an exchange by its key.
+    // On a changelog, CONFIG values are stored per row, which requires an exchange by the row key.
     if projection.iter().chain(filter).any(|expr| !documents(expr).is_empty()) && is_changelog(input) {
         keys = keys.exchanged(&row_key(input).unwrap_or_default());
     }
@@ -141,7 +141,7 @@ fn rank_keys(input: Keys, partition: &[usize], [first, last]: [u64; 2], output_r
 /// The keys of a union. It has keys only if some column has a different constant in each input.
 fn union_keys(width: usize, inputs: &[PlanRef], input_keys: &[Keys]) -> Keys {
     let mut keys = Keys::none(width);
-    for tag in (0..width).filter(|column| is_tag(inputs, *column)) {
+    for tag in (0..width).filter(|column| identifies_union_branch(inputs, *column)) {
         let combined = |select: fn(&Keys) -> &[Key]| {
             let mut key = Key::from([tag]);
             for input in input_keys {
@@ -155,7 +155,7 @@ fn union_keys(width: usize, inputs: &[PlanRef], input_keys: &[Keys]) -> Keys {
     keys
 }
 
-fn is_tag(inputs: &[PlanRef], column: usize) -> bool {
+fn identifies_union_branch(inputs: &[PlanRef], column: usize) -> bool {
     let mut seen = Vec::new();
     for input in inputs {
         let Node::Calc { projection, .. } = &input.node else { return false };
@@ -193,7 +193,7 @@ fn is_lossless(from: &TypeKind, to: &TypeKind) -> bool {
     const MAX_TEXT_LENGTH: u32 = 41;
 
     if let (Some((digits, scale)), Some((to_digits, to_scale))) = (exact_digits(from), exact_digits(to)) {
-        // An integer type cannot hold all decimals of its length.
+        // An integer type cannot hold every DECIMAL with as many digits, so require one spare digit.
         let spare_digit = u32::from(is_integer(to) && !is_integer(from));
         return scale <= to_scale && digits - scale + spare_digit <= to_digits - to_scale;
     }

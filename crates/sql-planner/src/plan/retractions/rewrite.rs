@@ -35,16 +35,16 @@ impl RetractionAnalysis {
     /// Rewrites the plan so that each of its operators can match retractions. Returns the retractions of the
     /// plan's output.
     pub fn protect_operators(self, plan: &mut Plan) -> Retractions {
-        self.protect(plan, &mut Rewrites::default())
+        self.ensure_exact_retractions(plan, &mut Rewrites::default())
     }
 
-    fn protect(self, plan: &mut Plan, rewrites: &mut Rewrites<(PlanRef, Retractions)>) -> Retractions {
+    fn ensure_exact_retractions(self, plan: &mut Plan, rewrites: &mut Rewrites<(PlanRef, Retractions)>) -> Retractions {
         let mut inputs = Vec::new();
         for side in 0..retracting_inputs(plan) {
             let slot = plan.node.operand_refs_mut().swap_remove(side);
             let input = std::mem::replace(slot, PlanRef::new(Plan::placeholder()));
             let (protected, mut retractions) = rewrites.of(input, |mut input, rewrites| {
-                let retractions = self.protect(&mut input, rewrites);
+                let retractions = self.ensure_exact_retractions(&mut input, rewrites);
                 (PlanRef::new(input), retractions)
             });
             *slot = protected;
