@@ -230,7 +230,7 @@ impl Pattern {
             'u' if simple => number(out, (weekday(at.days) + 6) % 7 + 1, count),
             'y' if year < 1 => year_text(out, 1 - year),
             'u' | 'y' => year_text(out, year),
-            'Y' => year_text(out, week(at.days).0),
+            'Y' => year_text(out, year_and_week(at.days).0),
             'M' | 'L' if count > 2 => name(out, MONTHS[month as usize - 1]),
             'M' | 'L' => number(out, i64::from(month), count),
             'd' => number(out, i64::from(day), count),
@@ -238,7 +238,7 @@ impl Pattern {
             'E' => name(out, DAYS[weekday(at.days) as usize]),
             'e' | 'c' if count > 2 => name(out, DAYS[weekday(at.days) as usize]),
             'e' | 'c' => number(out, weekday(at.days) + 1, count),
-            'w' => number(out, week(at.days).1, count),
+            'w' => number(out, year_and_week(at.days).1, count),
             'W' => {
                 let start = weekday(days_from_civil(year, month, 1));
                 number(out, (i64::from(day) - 1 + start) / 7 + 1, count);
@@ -328,7 +328,7 @@ impl Pattern {
         {
             return None;
         }
-        Some((days.checked_mul(DAY_MS)?.checked_add(parsed.clock(hour))?, parsed.nanos % 1_000_000))
+        Some((days.checked_mul(DAY_MS)?.checked_add(parsed.millis_of_day(hour))?, parsed.nanos % 1_000_000))
     }
 
     /// Parses a prefix of a text as a lenient `SimpleDateFormat` does, and returns the instant in
@@ -346,7 +346,7 @@ impl Pattern {
         };
 
         let hour = parsed.hour()?;
-        let local = days.checked_mul(DAY_MS)?.checked_add(parsed.clock(hour))?;
+        let local = days.checked_mul(DAY_MS)?.checked_add(parsed.millis_of_day(hour))?;
         Some(match parsed.offset_seconds {
             Some(offset) => local.saturating_sub(offset * 1000),
             None => zone.last_instant(local),
@@ -508,7 +508,7 @@ impl ParsedDateFields {
         }
     }
 
-    fn clock(&self, hour: i64) -> i64 {
+    fn millis_of_day(&self, hour: i64) -> i64 {
         ((hour * 60 + self.minute) * 60 + self.second) * 1000 + self.nanos / 1_000_000
     }
 }
@@ -537,7 +537,7 @@ fn read_offset(text: &str) -> Option<(i64, &str)> {
 }
 
 /// The week-based year and the week number. Weeks start on Sunday, and week 1 contains January 1.
-fn week(days: i64) -> (i64, i64) {
+fn year_and_week(days: i64) -> (i64, i64) {
     let year = civil_from_days(days).0;
     let sunday = days - weekday(days);
     let next = days_from_civil(year + 1, 1, 1);

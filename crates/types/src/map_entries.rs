@@ -123,7 +123,8 @@ impl MapEntries {
             selection.pairs.extend(with_keys.map(|at| (Some(at), Some(at))));
             selection.ends.push(selection.pairs.len());
         }
-        // The buffers under a new NULL are zeroed.
+        // Build a zero-valued placeholder key by removing the null mask from a new NULL, whose buffers are
+        // zeroed.
         let placeholder = new_null_array(self.keys.data_type(), 1).to_data().into_builder().nulls(None);
         selection.apply(self, &make_array(placeholder.build()?))
     }

@@ -32,7 +32,7 @@ fn domains_behave_like_sets() {
 }
 
 #[test]
-fn boundaries_outside_the_column_type_are_respected() {
+fn range_with_bounds_outside_the_column_type_selects_the_values_within_it() {
     let members = |start, end| {
         let domain = Domain::range(Some(Value::Integer(start)), Some(Value::Integer(end)));
         domain.contains_each(&Int8Array::from(vec![-128, 0, 127])).iter().collect::<Vec<_>>()

@@ -152,7 +152,7 @@ pub struct Timestamps {
 impl Timestamps {
     fn new(column: &ArrayRef, parent: Option<&NullBuffer>, expected: &DataType, zoned: bool) -> Result<Self> {
         let (unit, values) = match column.data_type() {
-            ArrowType::Timestamp(unit, zone) if zone.is_some() == zoned => (*unit, raw(column, *unit)),
+            ArrowType::Timestamp(unit, zone) if zone.is_some() == zoned => (*unit, raw_timestamps(column, *unit)),
             _ => return Err(mismatch(expected, column)),
         };
         let Some(values) = values else { return Err(mismatch(expected, column)) };
@@ -177,7 +177,7 @@ impl Timestamps {
     }
 }
 
-fn raw(column: &ArrayRef, unit: TimeUnit) -> Option<ScalarBuffer<i64>> {
+fn raw_timestamps(column: &ArrayRef, unit: TimeUnit) -> Option<ScalarBuffer<i64>> {
     match unit {
         TimeUnit::Second => None,
         TimeUnit::Millisecond => Some(column.as_primitive::<TimestampMillisecondType>().values().clone()),

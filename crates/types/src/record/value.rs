@@ -180,7 +180,7 @@ fn typed<T: FieldValue>(
     make: impl Fn(T) -> Value,
     push: impl FnMut(usize, Value),
 ) -> Result<()> {
-    // Rows that are NULL are never read.
+    // Pass the column's own null mask as the parent's, so that NULLs are accepted. They are never read.
     let reader = T::reader(column, column.nulls())?;
     read_each(column, push, |row| Ok(make(T::read(&reader, row))))
 }

@@ -95,7 +95,7 @@ pub fn number(text: &[u8], decimal: u8, out: &mut Vec<u8>) -> Option<Unit> {
         (is_negative, rest) = (true, inner.trim());
     }
 
-    // Each side has at most a sign and a currency.
+    // Strip the sign and the currency before the digits, in either order.
     for _ in 0..2 {
         if rest.starts_with(|c: char| c.is_ascii_digit()) {
             break;
@@ -296,7 +296,7 @@ impl<'a> Cursor<'a> {
 
         let (first, length) = self.number(1..=8)?;
         if length == 8 && self.0.starts_with('T') {
-            return days(first / 10_000, first / 100 % 100, first % 100);
+            return epoch_days(first / 10_000, first / 100 % 100, first % 100);
         }
         let separator =
             self.0.chars().next().filter(|separator| matches!(separator, '-' | '/' | '.' | ' '))?;
@@ -325,7 +325,7 @@ impl<'a> Cursor<'a> {
         match (length, order) {
             (4, _) => {
                 let (day, _) = self.number(1..=2)?;
-                days(first, second, day)
+                epoch_days(first, second, day)
             }
             (1 | 2, _) if is_named || separator == '.' => {
                 self.trailing_year(first, second, allows_short_year)
@@ -349,7 +349,7 @@ impl<'a> Cursor<'a> {
             (year, 4) => year,
             _ => return None,
         };
-        days(year, month, day)
+        epoch_days(year, month, day)
     }
 
     /// Parses a time into nanoseconds of the day.
@@ -414,7 +414,7 @@ impl<'a> Cursor<'a> {
             (both, 4) => (both / 100, both % 100),
             _ => return None,
         };
-        // Java adds the zone's name.
+        // Skip the zone name in brackets that Java's `ZonedDateTime` appends.
         if self.0.starts_with('[') && self.0.ends_with(']') {
             self.0 = "";
         }
@@ -423,7 +423,7 @@ impl<'a> Cursor<'a> {
 }
 
 /// The days since 1970, if the date is valid.
-fn days(year: u32, month: u32, day: u32) -> Option<i64> {
+fn epoch_days(year: u32, month: u32, day: u32) -> Option<i64> {
     let is_valid = (1..=9999).contains(&year) && (1..=12).contains(&month) && (1..=31).contains(&day);
     if !is_valid {
         return None;
@@ -509,7 +509,7 @@ mod tests {
     }
 
     #[test]
-    fn accounting_dash_is_not_a_number() {
+    fn accounting_dash_is_distinguished_from_a_minus_sign() {
         assert!(["-", " -   € ", "$ -", "\u{2013}"].iter().all(|text| is_dash(text.as_bytes())));
         assert!(!["", "-5", "--", "€"].iter().any(|text| is_dash(text.as_bytes())));
     }

@@ -146,7 +146,7 @@ impl Digits {
     fn new(mut value: u128) -> Self {
         let mut buffer = [b'0'; 40];
         let mut start = 40;
-        // Division is much slower with 128 bits, so only the digits that need it use it.
+        // 128-bit division is much slower, so use it only until the value fits in 64 bits.
         while value > u128::from(u64::MAX) {
             start -= 1;
             buffer[start] += (value % 10) as u8;

@@ -235,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn timestamps_are_written_with_the_fraction_they_need() {
+    fn written_timestamps_omit_redundant_fraction_digits() {
         let write = |value, format| {
             let mut out = Vec::new();
             write_timestamp(value, 1000, format, false, &mut out);

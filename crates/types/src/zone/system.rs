@@ -8,7 +8,7 @@ use std::sync::{LazyLock, Mutex, PoisonError};
 use super::rules::{MAX_BYTES, Rules};
 
 /// Maximum number of cached names, including those without rules. About 600 zones exist.
-const MAX_NAMES: usize = 2000;
+const MAX_CACHED_NAMES: usize = 2000;
 
 static CACHE: LazyLock<Mutex<HashMap<String, Option<&'static Rules>>>> = LazyLock::new(Mutex::default);
 static DIRECTORY: LazyLock<Option<PathBuf>> = LazyLock::new(directory);
@@ -20,7 +20,7 @@ pub(super) fn rules(name: &str) -> Option<&'static Rules> {
     if let Some(rules) = known.get(name) {
         return *rules;
     }
-    if known.len() >= MAX_NAMES {
+    if known.len() >= MAX_CACHED_NAMES {
         return None;
     }
     let rules = read(directory, name).map(|rules| &*Box::leak(Box::new(rules)));

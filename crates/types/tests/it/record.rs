@@ -237,7 +237,7 @@ struct Bid {
 }
 
 #[test]
-fn attributes_name_columns_the_key_and_the_event_time() {
+fn derive_attributes_set_column_names_key_and_event_time() {
     let columns: Vec<String> = Bid::fields().iter().map(|f| format!("{} {}", f.name, f.data_type)).collect();
     assert_eq!(
         columns,
