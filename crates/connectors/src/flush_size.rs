@@ -4,9 +4,9 @@
 use std::time::Duration;
 
 /// The time that a flush should take, beyond its fixed cost.
-const FLUSH_TARGET: Duration = Duration::from_millis(200);
+const TARGET_FLUSH_DURATION: Duration = Duration::from_millis(200);
 
-/// The initial and lowest limit.
+/// The initial and minimum number of rows per flush.
 const MIN_ROWS: usize = 32;
 
 /// The limit grows to at most this multiple of a measured flush.
@@ -35,7 +35,7 @@ impl FlushSize {
         }
 
         self.fixed_cost = self.fixed_cost.min(elapsed);
-        let target = FLUSH_TARGET + 2 * self.fixed_cost;
+        let target = TARGET_FLUSH_DURATION + 2 * self.fixed_cost;
         let fitting = (rows as f64 * target.div_duration_f64(elapsed).min(MAX_GROWTH)) as usize;
         self.rows = fitting.max(if elapsed <= target { self.rows } else { MIN_ROWS });
     }

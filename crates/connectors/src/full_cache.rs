@@ -427,7 +427,7 @@ mod tests {
     }
 
     #[test]
-    fn cached_rows_are_charged_until_deleted_and_fail_when_memory_is_exhausted() {
+    fn cache_fails_when_memory_is_exhausted_and_releases_the_memory_of_deleted_rows() {
         let exhausted = || Some(MemoryLimit { all: 1 << 30, free: 0 });
         let memory = Arc::new(StateMemory::new(1 << 20, std::env::temp_dir()).on(exhausted));
         let mut cache = CachedRows::new("rates".into(), MemoryShare::new(memory.clone()));

@@ -120,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn distinct_count_is_extrapolated_by_the_layout_of_the_chunks() {
+    fn distinct_count_is_extrapolated_for_repeated_sorted_and_random_chunks() {
         let estimate = |chunks: &[ChunkStatistics]| column_statistics(chunks, 1e4).distinct_count.unwrap();
         assert_eq!(estimate(&[chunk(0, 9, 10), chunk(0, 9, 10)]), 10.0);
         assert_eq!(estimate(&[chunk(0, 249, 250), chunk(2250, 2499, 250)]), 2500.0);

@@ -137,7 +137,7 @@ pub fn statistics(table: &TableDescriptor) -> Option<TableStatistics> {
         _ => return None,
     };
 
-    // The scan reports the warnings about the options.
+    // Discard warnings about the options, because planning the scan already reports them.
     let options = options(table, connector).with_warnings(Warnings::default());
     estimate(table, &options).unwrap_or_else(|error| {
         tracing::debug!("table `{}` has no statistics: {error}", table.name);

@@ -74,7 +74,7 @@ mod tests {
             [10_000, 10_000, 10_001, 10_002].map(Some)
         );
 
-        // Rows 1, 3 and 5 are due by then.
+        // Rows 1, 3 and 5 are due by 10,001 ms.
         assert_eq!(split.due_rows(10_001, rate), Some(Ok(3)));
         split.next = 7;
         assert_eq!(split.due_rows(10_001, rate), Some(Err(10_002)));

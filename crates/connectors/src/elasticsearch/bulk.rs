@@ -106,7 +106,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn actions_on_one_document_are_merged() {
+    fn bulk_actions_on_the_same_document_are_merged() {
         let mut bulk = Bulk::default();
         let changes = [
             (BulkActionType::Update, "a", "1"),

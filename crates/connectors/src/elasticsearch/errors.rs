@@ -77,7 +77,7 @@ impl Pattern {
     }
 }
 
-/// An error and its first causes.
+/// Iterates over an error and at most two levels of its `caused_by` chain.
 fn causes(error: &Value) -> impl Iterator<Item = &Value> {
     std::iter::successors(Some(error), |error| error.get("caused_by")).take(3)
 }

@@ -183,7 +183,7 @@ fn table_sink(
             .map_or(MAX_ACTIONS, |limit| limit.min(MAX_ACTIONS)),
         max_bytes: if max_bytes == 0 { MAX_BYTES } else { max_bytes.min(MAX_BYTES) } as usize,
         interval: options.duration("sink.bulk-flush.interval", Duration::from_secs(1))?,
-        backoff: backoff(options)?,
+        backoff: parse_retry_policy(options)?,
         ignores_failures: match options
             .get("failure-handler")
             .map(|name| name.to_ascii_lowercase().replace('_', "-"))
@@ -222,7 +222,7 @@ fn index_contents(table: &TableDescriptor, options: &Options<'_>) -> Result<Inde
     Ok(IndexContents { servers: servers(&table.name, options)?, index: index.to_owned() })
 }
 
-fn backoff(options: &Options<'_>) -> Result<RetryPolicy, ConnectorError> {
+fn parse_retry_policy(options: &Options<'_>) -> Result<RetryPolicy, ConnectorError> {
     let options = options.within("sink.bulk-flush.backoff.");
     let retries = options.number("max-retries")?.unwrap_or(8);
     let delay = options.duration("delay", Duration::from_millis(100))?;

@@ -212,11 +212,11 @@ impl Writer {
                 }
             }
         };
-        self.remainder(server, actions, outcomes).map_err(fatal)
+        self.actions_to_resend(server, actions, outcomes).map_err(fatal)
     }
 
     /// Selects the actions to resend. Returns an error message if the job cannot continue.
-    fn remainder(
+    fn actions_to_resend(
         &self,
         server: &Server,
         actions: &[Action],
@@ -300,7 +300,8 @@ impl SinkWriter<RecordBatch> for Writer {
             bytes.extend_from_slice(&documents[document]);
             actions.push(Action { action_type, target: first..second, document: second..bytes.len() });
 
-            // The new row of an update usually comes next. Waiting for it hides the deletion from readers.
+            // Double the flush limits after a retraction. The update's new row usually comes next, and
+            // sending both together hides the deletion from readers.
             let slack = if action_type == BulkActionType::Retract { 2 } else { 1 };
             let is_due = !sink.interval.is_zero() && actions.len() >= self.flush_size.rows() * slack;
             if is_due || actions.len() >= sink.max_actions * slack || bytes.len() >= sink.max_bytes * slack {

@@ -115,10 +115,10 @@ impl Parser {
 
         let text = match (key.as_str(), arguments) {
             ("regexify", [pattern]) => Some(self.regex(pattern)?),
-            ("numerify", [text]) => Some(self.placeholders(text, "[0-9]", "\\?")?),
+            ("numerify", [text]) => Some(self.placeholder_template(text, "[0-9]", "\\?")?),
             ("letterify" | "bothify", [text, rest @ ..]) if rest.len() < 2 => {
                 let letter = if rest == ["true"] { "[A-Z]" } else { "[a-z]" };
-                Some(self.placeholders(text, if key == "bothify" { "[0-9]" } else { "#" }, letter)?)
+                Some(self.placeholder_template(text, if key == "bothify" { "[0-9]" } else { "#" }, letter)?)
             }
             ("options.option", [_, ..]) => Some(TextTemplate::OneOf(
                 arguments.iter().map(|text| self.text(text)).collect::<Result<_, _>>()?,
@@ -146,7 +146,7 @@ impl Parser {
     }
 
     /// A template in which `#` expands to the pattern `digit`, and `?` to `letter`.
-    fn placeholders(&mut self, text: &str, digit: &str, letter: &str) -> Result<TextTemplate, String> {
+    fn placeholder_template(&mut self, text: &str, digit: &str, letter: &str) -> Result<TextTemplate, String> {
         let part = |c: char| match c {
             '#' => digit.to_owned(),
             '?' => letter.to_owned(),
@@ -190,7 +190,8 @@ impl Parser {
                 let ranges = class.iter().flat_map(|class| class.ranges());
                 let mut all: Vec<char> =
                     ranges.flat_map(|range| range.start()..=range.end()).take(MAX_CHARACTERS).collect();
-                // `.`, `\d` and `\w` cover all of Unicode here. Restrict them to ASCII, as in Java.
+                // In `regex_syntax`, `.`, `\d` and `\w` match Unicode characters. Restrict them to ASCII, as
+                // in Java.
                 let is_plain = |c: &char| (' '..='~').contains(c);
                 if all.len() > 256 && all.iter().any(is_plain) {
                     all.retain(is_plain);

@@ -47,7 +47,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn files_are_ordered_as_they_were_written() {
+    fn changelog_files_are_sorted_in_write_order() {
         for written in [
             ["events-2.json", "events-9.json", "events-10.json"],
             ["day=9/1", "day=9/11", "day=10/0"],

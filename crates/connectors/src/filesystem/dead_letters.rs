@@ -16,7 +16,7 @@ use streamkeeper_files::path::is_remote;
 use streamkeeper_text::base64;
 
 /// Maximum size of the write buffer, plus one record.
-const MAX_BYTES: usize = 1 << 20;
+const MAX_BUFFER_BYTES: usize = 1 << 20;
 
 pub(super) struct DeadLetters {
     directory: PathBuf,
@@ -24,7 +24,7 @@ pub(super) struct DeadLetters {
     name: String,
     /// The local file, created on the first write.
     file: Option<File>,
-    /// How many objects were written.
+    /// The number of objects written to the object store.
     objects: u64,
     lines: Vec<u8>,
     /// The number of records added since the last flush.
@@ -33,9 +33,9 @@ pub(super) struct DeadLetters {
 
 impl DeadLetters {
     pub(super) fn new(directory: PathBuf) -> Self {
-        static WRITERS: AtomicU64 = AtomicU64::new(0);
+        static NEXT_WRITER_ID: AtomicU64 = AtomicU64::new(0);
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis();
-        let writer = WRITERS.fetch_add(1, Ordering::Relaxed);
+        let writer = NEXT_WRITER_ID.fetch_add(1, Ordering::Relaxed);
         let name = format!("unreadable-{now}-{:x}-{writer}", std::process::id());
         Self { directory, name, file: None, objects: 0, lines: Vec::new(), count: 0 }
     }
@@ -66,7 +66,7 @@ impl DeadLetters {
         self.lines.extend_from_slice(letter.to_string().as_bytes());
         self.lines.push(b'\n');
         self.count += 1;
-        if self.lines.len() > MAX_BYTES { self.write() } else { Ok(()) }
+        if self.lines.len() > MAX_BUFFER_BYTES { self.write() } else { Ok(()) }
     }
 
     /// Writes the buffered records durably, and returns the number added since the last flush.

@@ -192,7 +192,7 @@ fn decode_chunk(
         at += used;
         if decoder.rows() > 0 {
             batches.push((decoder.finish().ok()?, at as u64));
-            // Warnings about a whole batch need no fallback, and are reported as usual.
+            // Warnings about a whole batch are reported directly, without a fallback to sequential decoding.
             decoder
                 .take_doubts()
                 .iter()
@@ -229,7 +229,7 @@ mod tests {
         let Some(mut parallel) =
             ParallelDecoder::new(&format, &columns, &[0], &range, &ReportedWarnings::default())
         else {
-            // The machine has only one core.
+            // Skip the test on a single-core machine, which has no parallel decoder.
             return;
         };
 

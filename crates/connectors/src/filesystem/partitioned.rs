@@ -58,7 +58,7 @@ pub(super) struct PartitionedWriter {
     /// The sum of [`FileWriter::buffered_bytes`].
     buffered: usize,
     /// No file rolls by age before this time, on the steady clock.
-    next_roll: Option<i64>,
+    next_roll_at: Option<i64>,
 }
 
 impl PartitionedWriter {
@@ -80,7 +80,7 @@ impl PartitionedWriter {
             commit_tracker,
             budget,
             buffered: 0,
-            next_roll: None,
+            next_roll_at: None,
         }
     }
 
@@ -103,7 +103,7 @@ impl PartitionedWriter {
         let before = writer.buffered_bytes();
         writer.write(rows, &mut self.pending)?;
         self.buffered = self.buffered - before + writer.buffered_bytes();
-        self.next_roll = self.next_roll.into_iter().chain(writer.rolls_at()).min();
+        self.next_roll_at = self.next_roll_at.into_iter().chain(writer.rolls_at()).min();
         if self.buffered > self.budget { self.release_largest() } else { Ok(()) }
     }
 
@@ -132,7 +132,7 @@ impl PartitionedWriter {
             self.writers.remove(directory);
         }
         self.buffered = self.writers.values().map(FileWriter::buffered_bytes).sum();
-        self.next_roll = self.writers.values().filter_map(FileWriter::rolls_at).min();
+        self.next_roll_at = self.writers.values().filter_map(FileWriter::rolls_at).min();
     }
 }
 
@@ -192,7 +192,7 @@ impl SinkWriter<RecordBatch> for PartitionedWriter {
     }
 
     fn prepare_commit(&mut self, checkpoint: CheckpointId) -> OperatorResult<Vec<Committable>> {
-        (self.buffered, self.next_roll) = (0, None);
+        (self.buffered, self.next_roll_at) = (0, None);
         for mut writer in std::mem::take(&mut self.writers).into_values() {
             writer.close(&mut self.pending)?;
         }
@@ -221,7 +221,7 @@ impl SinkWriter<RecordBatch> for PartitionedWriter {
     }
 
     fn next_processing_time(&self) -> Option<Timestamp> {
-        self.next_roll.map(|at| self.options.clock.at_steady(at))
+        self.next_roll_at.map(|at| self.options.clock.at_steady(at))
     }
 
     fn on_processing_time(&mut self, now_ms: Timestamp) -> OperatorResult<()> {

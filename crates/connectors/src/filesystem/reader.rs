@@ -320,7 +320,7 @@ impl FileReader {
         if *left > 0 {
             return;
         }
-        // Try only once per file.
+        // Try to start parallel decoding only once per file.
         self.batches_until_parallel = None;
         if let Some(parallel) = ParallelDecoder::new(
             format,

@@ -176,7 +176,8 @@ impl OpenSplit {
                 (Ok(used), _) => {
                     self.skips_header &= used == 0;
                     self.advance(used, buffer);
-                    // The buffer still has data, from the invalid line onward.
+                    // Decode again without refilling: the buffer still holds the data from the invalid line
+                    // onward.
                     if used > 0 && invalid_utf8.is_some() {
                         continue;
                     }

@@ -16,7 +16,7 @@ use super::tail::Tail;
 /// The magic bytes at the start of a share's payload.
 const MAGIC: &[u8] = b"share2";
 /// The magic bytes of earlier builds, which did not tail files.
-const MAGIC_1: &[u8] = b"share1";
+const MAGIC_V1: &[u8] = b"share1";
 
 /// Identifies a file by a hash of its name.
 pub(super) type FileNameHash = [u8; 16];
@@ -106,7 +106,7 @@ impl FileShare {
     /// Decodes a share. Returns `None` if the split is a file range instead.
     pub(super) fn of(split: &Split) -> OperatorResult<Option<Self>> {
         let corrupt = |e| OperatorError::fatal(format!("split {} is corrupt: {e}", split.id));
-        if let Some(payload) = split.payload.strip_prefix(MAGIC_1) {
+        if let Some(payload) = split.payload.strip_prefix(MAGIC_V1) {
             let share: FileShareV1 = postcard::from_bytes(payload).map_err(corrupt)?;
             return share.upgrade().map(Some);
         }

@@ -254,7 +254,8 @@ impl FileSource {
         }
 
         let quoting_bytes: Vec<u8> = format.hides_line_ends().into_iter().flatten().collect();
-        // Scanning a remote object for quoting bytes would take as long as reading it.
+        // Do not split a remote object that may contain quotes: scanning it for them would take as long as
+        // reading it.
         if is_remote(path) && !quoting_bytes.is_empty() {
             return Ok(false);
         }

@@ -58,7 +58,7 @@ pub(crate) fn statistics(
 
     let mut sampled_rows = 0.0;
     for file in sample {
-        // Opening a workbook parses all of it.
+        // Estimate a workbook's rows from its size, because opening it would parse the whole file.
         sampled_rows += if content == Content::Bytes || is_workbook(&file.path) {
             file.length as f64 / (VALUE_BYTES * table.columns.len().max(1) as f64)
         } else {

@@ -14,7 +14,7 @@ use super::commit::failed;
 /// Maximum number of extra fsync threads in the process. Each holds one file descriptor.
 const MAX_THREADS: usize = 16;
 
-/// An extra thread is started for this many paths.
+/// The number of paths to sync per extra thread.
 const PATHS_PER_THREAD: usize = 8;
 
 static THREADS: AtomicUsize = AtomicUsize::new(0);

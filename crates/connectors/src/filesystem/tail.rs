@@ -80,7 +80,8 @@ impl Tail {
         Ok(match is_same {
             false => Change::Replaced(range(0, None)),
             true if length == position => Change::None,
-            // Skip the remainder of a line that was treated as complete: resume after the next line end.
+            // An unterminated line was already emitted as complete, so skip its remainder and resume after
+            // the next line end.
             true if self.took_rest => Change::Grown(range(position, None)),
             true => Change::Grown(FileRange { position: Some(position), ..range(position, None) }),
         })

@@ -48,7 +48,7 @@ impl PendingObject {
         marker_path(table.unwrap_or(self.directory()), &self.writer)
     }
 
-    /// Creates its writer's commit marker, if there is none.
+    /// Creates the commit marker of this object's writer, if it is missing.
     pub(super) fn ensure_marker(&self) -> OperatorResult<()> {
         ensure_marker(&self.marker())
     }
@@ -166,7 +166,8 @@ fn commit_objects(objects: &[PendingObject]) -> OperatorResult<()> {
             Ok(true) => {}
             Ok(false) => match check_was_committed(object, &markers[&object.marker()]) {
                 Ok(Some(written_at)) if object.replaces => {
-                    // An earlier commit may have failed before it removed the old objects. Newer ones stay.
+                    // An earlier commit may have failed before it removed the old objects. Remove them now,
+                    // but retain objects that are newer than this one.
                     replaced.entry(target).or_insert(Some(written_at));
                 }
                 Ok(_) => {}

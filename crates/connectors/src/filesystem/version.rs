@@ -50,7 +50,7 @@ impl Version {
     /// Whether the file at `path` still has this version.
     pub(super) fn matches_file(&self, path: &Path, tag: Option<&str>) -> io::Result<bool> {
         Ok(match self {
-            // The table may have moved to S3, or from there.
+            // A checksum of a local file is not verified on S3, where the table may have moved.
             Self::Begins(..) if is_remote(path) => true,
             Self::Begins(bytes, hash) => prefix_checksum(path, *bytes)? == (*bytes, *hash),
             Self::Tagged(known) => tag.is_none_or(|tag| tag == known),

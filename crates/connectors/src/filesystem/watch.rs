@@ -198,7 +198,7 @@ impl MonitoredShare {
                 ));
                 None
             }
-            // The file may have just been deleted.
+            // Only log the error, because the file may have just been deleted.
             Err(error) => {
                 tracing::warn!("cannot check {} for changes: {error}", path.display());
                 None
@@ -239,7 +239,7 @@ impl SourceReader<RecordBatch> for WatchingReader {
         for payload in std::mem::take(&mut share.open) {
             let of_range = Split { id: split.id.clone(), payload, watermark: split.watermark };
             let mut range = decode_split(&of_range)?;
-            // The table may have moved.
+            // If the table's directory has moved since the checkpoint, look for the file under the new root.
             if let (false, Ok(name)) = (range.path.exists(), range.path.strip_prefix(&share.root)) {
                 range.path = root.join(name);
             }
@@ -517,7 +517,7 @@ mod tests {
     }
 
     #[test]
-    fn positions_of_earlier_builds_are_read() {
+    fn splits_checkpointed_by_earlier_builds_are_decoded() {
         let share = b"share1\x00\x01\x02/d\x01ABCDEFGHIJKLMNOP\x01\x04/d/a\x00\x00\x01\xac\x02";
         let split = Split { id: "files 1 of 1".into(), payload: share.to_vec(), watermark: 0 };
         let share = FileShare::of(&split).unwrap().expect("it is one");

@@ -27,7 +27,7 @@ pub(super) struct KeyMap {
     key_bytes: Vec<u8>,
     /// Each row is a little-endian sequence number, followed by the key.
     spilled: SpilledRows,
-    share: MemoryShare,
+    memory_share: MemoryShare,
     max_bytes: usize,
 }
 
@@ -42,7 +42,7 @@ impl KeyMap {
             slots: HashMap::default(),
             key_bytes: Vec::new(),
             spilled: SpilledRows::new(memory.directory(), false),
-            share: MemoryShare::new(memory),
+            memory_share: MemoryShare::new(memory),
             max_bytes,
         }
     }
@@ -69,9 +69,9 @@ impl KeyMap {
             slot.sequence = slot.sequence.max(sequence);
         }
 
-        // Twice the size, because growing and spilling both make a copy.
+        // Charge twice the map's size, because growing and spilling both make a copy.
         let bytes = 2 * (self.key_bytes.len() + self.slots.capacity() * size_of::<(u64, Slot)>());
-        let is_over_budget = self.share.is_too_large(bytes + self.spilled.bytes());
+        let is_over_budget = self.memory_share.is_too_large(bytes + self.spilled.bytes());
         if bytes > self.max_bytes || is_over_budget && bytes > MIN_SPILL_BYTES {
             self.spill()?;
         }
@@ -85,7 +85,7 @@ impl KeyMap {
         slots.sort_unstable_by_key(|(hash, _)| *hash);
 
         let mut row = Vec::new();
-        self.spilled.add(self.share.part(), slots.len() as u64, 0, |run| {
+        self.spilled.add(self.memory_share.part(), slots.len() as u64, 0, |run| {
             for (hash, slot) in slots {
                 row.clear();
                 row.extend_from_slice(&slot.sequence.to_le_bytes());
@@ -94,7 +94,7 @@ impl KeyMap {
             }
             Ok(())
         })?;
-        self.share.is_too_large(self.spilled.bytes());
+        self.memory_share.is_too_large(self.spilled.bytes());
         Ok(())
     }
 

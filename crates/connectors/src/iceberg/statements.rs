@@ -221,8 +221,8 @@ impl ExternalCatalog for IcebergCatalog {
         for _ in 0..MAX_ALTER_ATTEMPTS {
             let update = match change {
                 ColumnChange::Rename { from, to } => SchemaUpdate::rename(&table.metadata, from, to),
-                // Require the same schema: on a newer one, the definition would drop the columns that were
-                // added meanwhile.
+                // Require an unchanged schema id. Applied to a newer schema, the new definition would drop
+                // the columns that were added meanwhile.
                 ColumnChange::Redefine { before, after }
                     if before.options.get("schema-id") == Some(&base_schema.to_string()) =>
                 {

@@ -47,7 +47,7 @@ impl Table {
         ))
     }
 
-    /// The schema of this id, as long as the table has it; otherwise the current one.
+    /// The schema with this id if the table still has it, otherwise the current schema.
     pub(super) fn schema(&self, id: Option<i32>) -> &Schema {
         self.metadata.schemas.iter().find(|schema| Some(schema.id) == id).unwrap_or(&self.metadata.schema)
     }

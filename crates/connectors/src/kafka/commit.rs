@@ -45,7 +45,7 @@ struct IdPoolState {
     /// until that checkpoint is taken.
     ids: Vec<(String, Option<CheckpointId>)>,
     /// The latest completed checkpoint.
-    complete: CheckpointId,
+    completed_checkpoint: CheckpointId,
 }
 
 impl TransactionalIdPool {
@@ -53,9 +53,9 @@ impl TransactionalIdPool {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn committed(&self, checkpoint: CheckpointId, id: String) {
+    fn on_committed(&self, checkpoint: CheckpointId, id: String) {
         let mut state = self.state();
-        state.complete = state.complete.max(checkpoint);
+        state.completed_checkpoint = state.completed_checkpoint.max(checkpoint);
         state.ids.push((id, None));
     }
 
@@ -75,7 +75,7 @@ impl TransactionalIdPool {
     /// Takes a reusable id of the writer with this prefix from the pool.
     pub(super) fn take(&self, prefix: &str) -> Option<String> {
         let mut state = self.state();
-        let complete = state.complete;
+        let complete = state.completed_checkpoint;
         let is_free = |absent: Option<CheckpointId>| absent.is_some_and(|absent| absent <= complete);
         let at =
             state.ids.iter().position(|(id, absent)| belongs_to_writer(id, prefix) && is_free(*absent))?;
@@ -152,7 +152,7 @@ impl KafkaCommitter {
 
 impl Committer for KafkaCommitter {
     fn commit(&self, committables: &[Committable]) -> OperatorResult<()> {
-        self.commit_transactions(committables, |checkpoint, id| self.id_pool.committed(checkpoint, id))
+        self.commit_transactions(committables, |checkpoint, id| self.id_pool.on_committed(checkpoint, id))
     }
 
     fn recover(
@@ -281,8 +281,8 @@ mod tests {
         let dead = |subtask: usize| alive.replace(process, &format!("{process}{subtask}"));
         let open = [
             (format!("{}-1", dead(1)), true),
-            // These may be in a checkpoint, because their writer has begun another transaction, with or
-            // without records.
+            // The first transactions of writers 2 and 3 may be in a checkpoint, because each writer has begun
+            // another transaction, with or without records.
             (format!("{}-1", dead(2)), true),
             (format!("{}-2", dead(2)), false),
             (format!("{}-3", dead(3)), true),
@@ -297,13 +297,13 @@ mod tests {
     #[test]
     fn transactional_id_is_reused_by_its_writer_once_no_checkpoint_needs_it() {
         let id_pool = TransactionalIdPool::default();
-        id_pool.committed(1, "p-0-1".into());
-        id_pool.committed(1, "p-01-1".into());
+        id_pool.on_committed(1, "p-0-1".into());
+        id_pool.on_committed(1, "p-01-1".into());
         assert_eq!(id_pool.take("p-0"), None, "a restore of checkpoint 1 commits it again");
         id_pool.snapshot("p-0", 3);
-        id_pool.committed(2, "p-0-2".into());
+        id_pool.on_committed(2, "p-0-2".into());
         assert_eq!(id_pool.take("p-0"), None, "and so may one of checkpoint 2");
-        id_pool.committed(3, "p-0-3".into());
+        id_pool.on_committed(3, "p-0-3".into());
         assert_eq!(id_pool.take("p-0").as_deref(), Some("p-0-1"));
         assert_eq!((id_pool.take("p-0"), id_pool.take("p-01")), (None, None));
     }

@@ -17,7 +17,7 @@ pub(super) fn run_prefix(prefix: &str, lineage: &str, uid: &str) -> String {
 pub(super) fn writer_prefix(run: &str, attempt: u32, subtask: usize, now: Timestamp) -> String {
     static COUNT: AtomicU64 = AtomicU64::new(0);
     let pid = std::process::id();
-    let process = process(pid).unwrap_or_else(|| format!("{pid:x}"));
+    let process = process_identity(pid).unwrap_or_else(|| format!("{pid:x}"));
     let count = COUNT.fetch_add(1, Ordering::Relaxed);
     format!("{run}{attempt}-{subtask}-{process}-{:x}-{count:x}", now.unsigned_abs())
 }
@@ -33,13 +33,13 @@ pub(super) fn writer(id: &str) -> Option<(&str, bool)> {
         if here != pid_scope()? {
             return None;
         }
-        Some(self::process(pid).is_none_or(|now| now != process))
+        Some(self::process_identity(pid).is_none_or(|now| now != process))
     };
     Some((writer, is_dead().unwrap_or(false)))
 }
 
 /// A globally unique process identity: the machine, the pid and the start time.
-fn process(pid: u32) -> Option<String> {
+fn process_identity(pid: u32) -> Option<String> {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
     // The program's name, in parentheses, may have anything in it.
     let (_, after_name) = stat.rsplit_once(')')?;
@@ -68,7 +68,7 @@ mod tests {
         assert!(own.starts_with("shop-a-0123456789abcdef-my-sink-a3-1-"), "{own}");
         let id = format!("{own}-17");
         assert_eq!(writer(&id), Some((own.as_str(), false)));
-        let process = process(std::process::id()).unwrap();
+        let process = process_identity(std::process::id()).unwrap();
         let is_dead = |other: &str| writer(&id.replace(&process, other)).unwrap().1;
         assert!(is_dead(&format!("{process}0")), "another one has its number now");
         assert!(is_dead(&format!("{}.{:x}.1", pid_scope().unwrap(), u32::MAX)));

@@ -53,7 +53,7 @@ impl Source<RecordBatch> for KafkaSource {
                 })?;
                 match splits.first().map(Payload::of).transpose()? {
                     Some(Payload::Flink(offsets)) => self.initial_splits(Some(&offsets))?,
-                    // New partitions are found by the readers.
+                    // Restore the splits as they are, because the readers discover new partitions themselves.
                     _ => splits,
                 }
             }
@@ -429,7 +429,8 @@ impl SourceReader<RecordBatch> for Reader {
     }
 
     fn poll(&mut self, now_ms: Timestamp) -> OperatorResult<Poll<RecordBatch>> {
-        // The share ends once all its partitions have been unpacked.
+        // A share (a split that bundles partitions) ends once each partition has been reported as its own
+        // split.
         if let Some((id, _)) = self.share.take_if(|(_, partitions)| partitions.is_empty()) {
             return Ok(Poll::SplitEnd(id));
         }

@@ -117,7 +117,7 @@ impl<T: Record + 'static> Source<Records<T>> for KafkaSource<T> {
     }
 
     fn kafka_successor(&self) -> Option<Box<dyn KafkaSuccessor>> {
-        // The enumerator reports invalid options.
+        // Ignore invalid options here, because creating the enumerator reports them.
         self.source().ok()?.kafka_successor()
     }
 }

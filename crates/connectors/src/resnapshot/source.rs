@@ -31,7 +31,8 @@ impl Source<RecordBatch> for ResnapshotSource {
         if !context.is_fresh_start() {
             return Ok(inner);
         }
-        // The first subtask receives the only split with its deployment, before any barrier.
+        // Drop the replication slot in subtask 0, which receives the only split when it is deployed, before
+        // any barrier.
         #[cfg(feature = "db")]
         if context.subtask == 0 && !self.is_bounded() {
             crate::db::postgres::cdc::resnapshot::drop_slot(&self.options, context.attempt == 0)?;

@@ -102,7 +102,7 @@ pub(crate) async fn bump_fence_epoch(zookeeper: &ZooKeeper, path: &str) -> Opera
         let raised = Fence::new(fence.epoch + 1, (0, 0)).encode()?;
         match zookeeper.set(path, raised, Some(version)).await {
             Ok(_) => return Ok(()),
-            // Retry: an extra increment is harmless.
+            // Retry even if the write may have succeeded, because an extra epoch increment is harmless.
             Err(Error::BadVersion { .. } | Error::ConnectionLost { .. }) => {}
             Err(error) => return Err(failure(error)),
         }

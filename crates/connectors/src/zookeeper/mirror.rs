@@ -151,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn only_differences_are_emitted() {
+    fn read_emits_only_the_znodes_that_differ_from_the_mirror() {
         let mut mirror = Mirror::default();
         let first = vec![znode("/a", "1", 1, 1), znode("/b", "2", 2, 2)];
         assert_eq!(apply_read(&mut mirror, ZNodeRead::Everything(first.clone())), ["+/a=1", "+/b=2"]);

@@ -84,7 +84,7 @@ impl Shared {
         }
     }
 
-    fn fences(&self, lineage: &str) -> String {
+    fn fence_parent_path(&self, lineage: &str) -> String {
         format!("{}/{lineage}", self.options.fence)
     }
 }
@@ -119,7 +119,7 @@ impl Sink<RecordBatch> for ZooKeeperSink {
     fn writer(&self, context: &OperatorContext) -> OperatorResult<Box<dyn SinkWriter<RecordBatch>>> {
         let options = &self.shared.options;
         let zookeeper = self.shared.zookeeper()?;
-        let fence = format!("{}/{}-{}", self.shared.fences(&context.lineage), options.uid, context.subtask);
+        let fence = format!("{}/{}-{}", self.shared.fence_parent_path(&context.lineage), options.uid, context.subtask);
         let (state, _) = block_on(read_fence(&zookeeper, &fence))?;
         let encoder = match &options.format {
             Format::Raw(_) => None,
@@ -173,7 +173,7 @@ impl Writer {
     }
 
     /// Encodes each row of a batch as a document.
-    fn documents(&mut self, batch: &RecordBatch) -> OperatorResult<Vec<Vec<u8>>> {
+    fn encode_documents(&mut self, batch: &RecordBatch) -> OperatorResult<Vec<Vec<u8>>> {
         let columns = &self.shared.options.value_columns;
         let Some(encoder) = &mut self.encoder else {
             let array = batch.column(columns[0]);
@@ -185,7 +185,7 @@ impl Writer {
             };
             return (0..batch.num_rows()).map(value).collect();
         };
-        // A JSON document has no line end in it.
+        // The encoder writes one line per row, because an encoded JSON document contains no newline.
         let mut lines = Vec::new();
         encoder.encode(&batch.project(columns)?, &mut lines)?;
         Ok(lines.split_inclusive(|byte| *byte == b'\n').map(|line| line[..line.len() - 1].to_vec()).collect())
@@ -239,7 +239,7 @@ impl Writer {
 
 impl SinkWriter<RecordBatch> for Writer {
     fn write(&mut self, batch: RecordBatch) -> OperatorResult<()> {
-        let documents = self.documents(&batch)?;
+        let documents = self.encode_documents(&batch)?;
         let kinds =
             self.shared.options.changelog.map(|at| batch.column(at).as_primitive::<Int8Type>().clone());
         for (row, document) in documents.into_iter().enumerate() {
@@ -324,7 +324,7 @@ impl Committer for ZooKeeperCommitter {
     fn recover(&self, lineage: &str, _: Option<u32>, committables: &[Committable]) -> OperatorResult<()> {
         self.commit(committables)?;
         let zookeeper = self.shared.zookeeper()?;
-        let fences = self.shared.fences(lineage);
+        let fences = self.shared.fence_parent_path(lineage);
         let own_prefix = format!("{}-", self.shared.options.uid);
         block_on(async {
             let children = match zookeeper.children(&fences).await {

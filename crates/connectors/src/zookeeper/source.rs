@@ -15,7 +15,7 @@ use crate::zookeeper::mirror::{Change, Limits};
 use crate::zookeeper::subscription::ZNodeSubscription;
 use crate::zookeeper::znode::{Mode, ZNode};
 
-const SPLIT: &str = "zookeeper";
+const SPLIT_ID: &str = "zookeeper";
 
 /// An unbounded source that watches a znode, its children or its subtree. It emits the current state, and
 /// then each change. A [`ZNode`]'s event time is its modification time. If the znode does not exist, the
@@ -142,7 +142,7 @@ impl Source<Records<ZNode>> for ZooKeeperSource {
 
 /// Creates the enumerator of the source's single split.
 pub(crate) fn enumerator(restored: Option<&[u8]>) -> OperatorResult<Box<dyn SplitEnumerator>> {
-    let fresh = Split { id: SPLIT.to_owned(), payload: Vec::new(), watermark: MIN_WATERMARK };
+    let fresh = Split { id: SPLIT_ID.to_owned(), payload: Vec::new(), watermark: MIN_WATERMARK };
     let split = match restored {
         None => Some(fresh),
         Some(bytes) => postcard::from_bytes(bytes).map_err(|e| {
@@ -188,7 +188,7 @@ impl<B, R> Reader<B, R> {
             return Ok(Poll::WaitUntil(Timestamp::MAX));
         }
         if self.subscription.take_if(|subscription| subscription.is_complete()).is_some() {
-            return Ok(Poll::SplitEnd(SPLIT.to_owned()));
+            return Ok(Poll::SplitEnd(SPLIT_ID.to_owned()));
         }
         let timeout = self.source.options.session_timeout;
         let timeout_ms = i64::try_from(timeout.as_millis()).unwrap_or(i64::MAX);
@@ -226,7 +226,7 @@ impl<B, R: ZNodeBatchBuilder<B>> SourceReader<B> for Reader<B, R> {
             changes.retain(|change| change.before.is_none());
         }
         match self.rows.batch(&changes)? {
-            Some(batch) => Ok(Poll::Batch { split: SPLIT.to_owned(), batch }),
+            Some(batch) => Ok(Poll::Batch { split: SPLIT_ID.to_owned(), batch }),
             // Poll again immediately, since more changes may be ready.
             None => Ok(Poll::WaitUntil(Timestamp::MIN)),
         }
@@ -242,6 +242,6 @@ impl<B, R: ZNodeBatchBuilder<B>> SourceReader<B> for Reader<B, R> {
         let payload = postcard::to_allocvec(&subscription.emitted()).map_err(|e| {
             OperatorError::fatal(format!("cannot serialize the state of {}: {e}", self.source.location()))
         })?;
-        Ok(vec![Split { id: SPLIT.to_owned(), payload, watermark: MIN_WATERMARK }])
+        Ok(vec![Split { id: SPLIT_ID.to_owned(), payload, watermark: MIN_WATERMARK }])
     }
 }

@@ -73,7 +73,7 @@ impl ZNodeSubscription {
                     self.pending = self.mirror.diff(read_result).into();
                 }
                 Ok(Err(error)) => return Err(failure(&self.source.location(), &error)),
-                // The watcher wakes the task's thread when it has more.
+                // The watcher wakes the task's thread when it sends the next read result.
                 Err(TryRecvError::Empty) => return Ok(None),
                 Err(TryRecvError::Disconnected) => {
                     let location = self.source.location();

@@ -83,7 +83,7 @@ fn random_values_stay_within_their_bounds() {
 }
 
 #[test]
-fn invalid_options_are_rejected_by_name() {
+fn invalid_options_are_rejected_with_an_error_that_names_them() {
     assert!(error_for(&[("fields.idd.min", "1")]).starts_with("Unsupported options found for 'datagen'"));
     assert!(error_for(&[("fields.id.kind", "sequence")]).contains("'fields.id.start'"));
     assert!(error_for(&[("fields.id.min", "2"), ("fields.id.max", "1")]).contains("'fields.id.max'"));

@@ -96,7 +96,7 @@ fn recovery_distinguishes_a_consumed_file_from_a_lost_one() {
     assert!(!lost.is_recoverable() && lost.to_string().starts_with("neither "), "{lost}");
     assert!(lost.to_string().contains("-2-0 exists: rows of the completed checkpoint 2 "), "{lost}");
 
-    // A checkpoint from a release without commit markers cannot distinguish the two cases.
+    // A checkpoint from a release without commit markers cannot distinguish a consumed file from a lost one.
     let mut old: serde_json::Value = serde_json::from_slice(&second[0]).unwrap();
     old.as_object_mut().unwrap().retain(|key, _| key == "pending" || key == "visible");
     committer.recover(LINEAGE, Some(1), &[old.to_string().into_bytes()]).unwrap();

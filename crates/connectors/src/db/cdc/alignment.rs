@@ -24,7 +24,7 @@ pub(super) struct CheckpointAlignment {
     max_bytes: usize,
     phase: Phase,
     /// The size of the rows emitted for the current transaction.
-    bytes: usize,
+    transaction_bytes: usize,
     waiting_since: Option<Instant>,
     /// Whether the delay or size limit was exceeded. No barrier is then deferred before the next transaction
     /// boundary.
@@ -34,7 +34,7 @@ pub(super) struct CheckpointAlignment {
 impl CheckpointAlignment {
     pub(super) fn new(max_delay: Duration, max_bytes: usize) -> Self {
         let phase = Phase::Boundary;
-        Self { max_delay, max_bytes, phase, bytes: 0, waiting_since: None, has_given_up: false }
+        Self { max_delay, max_bytes, phase, transaction_bytes: 0, waiting_since: None, has_given_up: false }
     }
 
     /// Records that the source has emitted `bytes` of rows, and is now in `phase`.
@@ -42,8 +42,9 @@ impl CheckpointAlignment {
         self.phase = phase;
         match phase {
             Phase::Boundary => *self = Self::new(self.max_delay, self.max_bytes),
-            Phase::InTransaction => self.bytes += bytes,
-            // Snapshot rows are only inserts, so a table retains no old row versions for them.
+            Phase::InTransaction => self.transaction_bytes += bytes,
+            // Snapshot rows do not count toward `max_bytes`: they are only inserts, so a table retains no old
+            // row versions for them.
             Phase::Snapshot => {}
         }
     }
@@ -59,7 +60,7 @@ impl CheckpointAlignment {
         }
         let reason = if now - *self.waiting_since.get_or_insert(now) >= self.max_delay {
             format!("takes longer than '{}'", MAX_CHECKPOINT_DELAY.name)
-        } else if self.bytes > self.max_bytes {
+        } else if self.transaction_bytes > self.max_bytes {
             "is larger than half of taskmanager.memory.managed.size".to_owned()
         } else {
             return true;
@@ -80,7 +81,7 @@ mod tests {
     const MINUTE: Duration = Duration::from_secs(60);
 
     #[test]
-    fn barrier_waits_for_a_transaction_boundary_within_the_limits() {
+    fn barrier_waits_for_a_transaction_boundary_until_the_delay_or_size_limit() {
         let mut alignment = CheckpointAlignment::new(MINUTE, 100);
         let start = Instant::now();
         alignment.advance(Phase::Snapshot, 1000);

@@ -19,13 +19,13 @@ use super::follow::{ChangeLogReader, ChangeSender, Event, ReaderSignals, run};
 use crate::split_queue::SplitQueue;
 use streamkeeper_dataflow::notice::Notices;
 
-const SPLIT: &str = "log";
+const SPLIT_ID: &str = "log";
 
 pub(crate) struct CdcSource<L>(pub(crate) Arc<L>);
 
 fn encode(progress: &impl serde::Serialize) -> OperatorResult<Split> {
     let payload = serde_json::to_vec(progress).map_err(OperatorError::fatal)?;
-    Ok(Split { id: SPLIT.to_owned(), payload, watermark: MIN_WATERMARK })
+    Ok(Split { id: SPLIT_ID.to_owned(), payload, watermark: MIN_WATERMARK })
 }
 
 fn phase<L: ChangeLogReader>(progress: &L::Progress) -> Phase {
@@ -126,7 +126,7 @@ impl<L: ChangeLogReader> SourceReader<RecordBatch> for Reader<L> {
                     self.alignment.advance(phase::<L>(&progress), bytes);
                     thread.progress = progress;
                     if let Some(batch) = batch {
-                        return Ok(Poll::Batch { split: SPLIT.to_owned(), batch });
+                        return Ok(Poll::Batch { split: SPLIT_ID.to_owned(), batch });
                     }
                     // Yield, so that the waiting barrier is emitted before the rows of the next transaction.
                     if was_waiting && !self.alignment.is_barrier_waiting() {
@@ -136,7 +136,7 @@ impl<L: ChangeLogReader> SourceReader<RecordBatch> for Reader<L> {
                 Err(TryRecvError::Empty) => return Ok(Poll::WaitUntil(Timestamp::MAX)),
                 Err(TryRecvError::Disconnected) => {
                     self.thread = None;
-                    return Ok(Poll::SplitEnd(SPLIT.to_owned()));
+                    return Ok(Poll::SplitEnd(SPLIT_ID.to_owned()));
                 }
             }
         }

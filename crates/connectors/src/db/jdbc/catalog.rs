@@ -17,7 +17,7 @@ type Rows = Vec<Vec<Option<String>>>;
 
 /// MySQL's system databases.
 const MYSQL_SYSTEM_DATABASES: [&str; 4] = ["information_schema", "mysql", "performance_schema", "sys"];
-/// Tables, also partitioned and foreign ones, and views.
+/// The `FROM` clause that lists PostgreSQL's views and tables, including partitioned and foreign tables.
 const POSTGRES_TABLES: &str = "pg_catalog.pg_class AS t JOIN pg_catalog.pg_namespace AS s ON s.oid = t.relnamespace \
                                AND t.relkind IN ('r', 'p', 'f', 'v', 'm')";
 
@@ -89,7 +89,7 @@ impl JdbcCatalog {
         rows.map_err(|failure| ConnectorError::invalid(failure.during(location).to_string()))
     }
 
-    fn names(&self, database: &str, query: &str) -> Result<Vec<String>, ConnectorError> {
+    fn query_names(&self, database: &str, query: &str) -> Result<Vec<String>, ConnectorError> {
         Ok(self.query(database, query)?.into_iter().filter_map(|row| row.into_iter().next()?).collect())
     }
 
@@ -139,9 +139,9 @@ impl ExternalCatalog for JdbcCatalog {
     fn databases(&self) -> Result<Vec<String>, ConnectorError> {
         if !self.is_mysql() {
             let query = "SELECT datname::text FROM pg_catalog.pg_database WHERE NOT datistemplate";
-            return self.names(&self.default_database, query);
+            return self.query_names(&self.default_database, query);
         }
-        let mut names = self.names(&self.default_database, "SHOW DATABASES")?;
+        let mut names = self.query_names(&self.default_database, "SHOW DATABASES")?;
         names.retain(|name| !MYSQL_SYSTEM_DATABASES.contains(&name.as_str()));
         Ok(names)
     }
@@ -151,12 +151,12 @@ impl ExternalCatalog for JdbcCatalog {
             return Ok(Vec::new());
         }
         if self.is_mysql() {
-            return self.names(database, "SHOW TABLES");
+            return self.query_names(database, "SHOW TABLES");
         }
         let query = format!(
             "SELECT s.nspname || '.' || t.relname FROM {POSTGRES_TABLES} WHERE s.nspname !~ '^pg_' AND s.nspname <> 'information_schema'"
         );
-        self.names(database, &query)
+        self.query_names(database, &query)
     }
 
     fn table(&self, database: &str, name: &str) -> Result<Option<ExternalTable>, ConnectorError> {

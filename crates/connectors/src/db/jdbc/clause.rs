@@ -143,7 +143,7 @@ impl Clause {
     }
 }
 
-/// The hash of this text is stored in checkpoints, so it must not change.
+/// A hash of the formatted clause is stored in checkpoints, so the format must not change.
 impl fmt::Display for Clause {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {

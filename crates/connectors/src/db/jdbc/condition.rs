@@ -18,7 +18,7 @@ use streamkeeper_types::text::time::{TimestampFormat, from_epoch, write_date, wr
 /// The range of epoch days in which timestamps are written and read unchanged.
 /// [`Infinity`](streamkeeper_formats::infinity::InfinityMode) maps those outside it.
 const EXACT_DAY_RANGE: std::ops::Range<i64> = -719_161..2_932_896;
-/// The corresponding range for a column of 64-bit nanosecond timestamps.
+/// Like [`EXACT_DAY_RANGE`], for a column of 64-bit nanosecond timestamps.
 const EXACT_NANOSECOND_DAY_RANGE: std::ops::Range<i64> = -106_000..106_000;
 
 /// A constant that a column is compared with. Key values are stored in checkpoints in this form.
@@ -74,7 +74,7 @@ impl SqlBounds {
     }
 }
 
-/// This text is stored in checkpoints, so it must not change.
+/// The formatted condition is stored in checkpoints, so the format must not change.
 impl fmt::Display for Condition {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let comparison = match self.comparison {

@@ -99,7 +99,7 @@ fn write_value(cells: &TypedArray<'_>, row: usize, out: &mut Vec<u8>) -> Operato
             out.extend_from_slice(b"\\\\x");
             super::append_hex(c.value(row), out);
         }
-        // Spelled out, so that the value can also be read back from a text column.
+        // Write `true` and `false` in full, so that the value can also be read back from a text column.
         TypedArray::Boolean(c) => out.extend_from_slice(if c.value(row) { b"true" } else { b"false" }),
         TypedArray::TinyInt(c) => write_i64(i64::from(c.value(row)), out),
         TypedArray::SmallInt(c) => write_i64(i64::from(c.value(row)), out),
@@ -186,7 +186,7 @@ pub(super) fn text(line: &[u8]) -> impl Iterator<Item = Option<String>> {
     })
 }
 
-/// Appends a value of a line as an element of an array.
+/// Appends a value from a `COPY` line as an element of an array literal.
 pub(super) fn write_item(value: &[u8], out: &mut Vec<u8>) {
     if value == NULL {
         return out.extend_from_slice(b"NULL");

@@ -106,7 +106,7 @@ impl JdbcTable {
     fn decode_error(&self, rows: &[u8], columns: &[Field], reason: &str) -> OperatorError {
         let row = rows.split(|byte| *byte == b'\n').next().unwrap_or_default();
         let row = shorten(row);
-        let advice = advice(rows, columns);
+        let advice = decoding_advice(rows, columns);
         let redacted_url = &self.redacted_url;
         let table = &self.table;
         OperatorError::fatal(format!("{redacted_url}, table {table}: {reason}{advice}; the row is {row}"))
@@ -173,7 +173,7 @@ impl JdbcTable {
 }
 
 /// The remedy to append to a decoding error, if the first of the CSV `rows` has a value with a known one.
-fn advice(rows: &[u8], columns: &[Field]) -> &'static str {
+fn decoding_advice(rows: &[u8], columns: &[Field]) -> &'static str {
     let mut is_quoted = false;
     let values = rows.split(|byte| {
         is_quoted ^= *byte == b'"';
@@ -216,10 +216,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn advice_depends_on_the_values_and_types_of_the_first_row() {
+    fn decoding_error_advice_depends_on_the_values_and_types_of_the_first_row() {
         let kinds = [TypeKind::Varchar(20), TypeKind::Double, TypeKind::Date, TypeKind::BigInt];
         let columns = kinds.map(|kind| Field::new("c", kind.into()));
-        let advice_for = |rows: &str| advice(rows.as_bytes(), &columns);
+        let advice_for = |rows: &str| decoding_advice(rows.as_bytes(), &columns);
 
         assert!(advice_for("\"a,\"\"\nb\",1,0000-00-00,1\n").contains("zeroDateTimeBehavior"));
         assert!(advice_for("a,1,2026-01-01,\"NaN\"\n").contains("DOUBLE"));

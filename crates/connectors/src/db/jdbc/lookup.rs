@@ -153,7 +153,7 @@ impl LookupSource for JdbcLookup {
         let (key_lookup, cache) = self.key_lookup.as_ref()?;
         let keys: Vec<Field> = keys.iter().map(|at| key_lookup.columns[*at].clone()).collect();
         if keys.iter().any(|key| matches!(key.data_type.kind, TypeKind::Array(_))) {
-            // A query's keys are themselves sent as arrays, which cannot nest.
+            // Array keys are unsupported, because a lookup query sends its keys as arrays, which cannot nest.
             return None;
         }
         Some((

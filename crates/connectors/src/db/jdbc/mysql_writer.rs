@@ -45,7 +45,7 @@ pub(super) fn write(
         }
     }
 
-    message.end();
+    message.end_statement();
     message.bytes.extend_from_slice(b"COMMIT");
     message.statements.push(Statement::default());
     message.send(connection, table)
@@ -69,7 +69,7 @@ impl<'a> StatementBatch<'a> {
     /// Appends a row to the last statement if it has the same template, and otherwise starts a new statement.
     fn add(&mut self, template: (&'a str, &'a str), line: &'a [u8]) {
         if self.statements.last().is_none_or(|last| last.template != template || last.rows.is_empty()) {
-            self.end();
+            self.end_statement();
             self.bytes.extend_from_slice(template.0.as_bytes());
             self.statements.push(Statement { template, rows: Vec::new() });
         } else {
@@ -81,7 +81,7 @@ impl<'a> StatementBatch<'a> {
         }
     }
 
-    fn end(&mut self) {
+    fn end_statement(&mut self) {
         if let Some(last) = self.statements.last().filter(|last| !last.rows.is_empty()) {
             self.bytes.extend_from_slice(last.template.1.as_bytes());
             self.bytes.push(b';');
@@ -96,7 +96,7 @@ impl<'a> StatementBatch<'a> {
         if self.bytes.len() <= MAX_MESSAGE_BYTES {
             return Ok(());
         }
-        self.end();
+        self.end_statement();
         self.bytes.pop();
         self.send(connection, table)
     }
@@ -160,7 +160,7 @@ mod tests {
         ] {
             message.add(template, line.as_bytes());
         }
-        message.end();
+        message.end_statement();
         assert_eq!(String::from_utf8_lossy(&message.bytes), "I (1),(2) U;D ((1));I (3) U;");
         assert_eq!(
             message.statements.iter().map(|statement| statement.rows.len()).collect::<Vec<_>>(),

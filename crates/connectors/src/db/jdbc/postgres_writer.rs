@@ -35,7 +35,7 @@ pub(super) fn write(
         Rows::Added { lines, count } => copy_rows(connection, table, lines, count),
         Rows::Changed(changes) => {
             // The table may have been altered since the last write.
-            let layout = layout(connection, table)?;
+            let layout = query_layout(connection, table)?;
             let written = match connection.run_all(&statements(table, &layout, changes)) {
                 // A column may have a domain type that rejects NULL. A row literal with omitted columns is
                 // then invalid.
@@ -50,7 +50,7 @@ pub(super) fn write(
                 return Err(failure);
             }
             connection.settle()?;
-            if failure.is(MALFORMED_ROW) && self::layout(connection, table)? != layout {
+            if failure.is(MALFORMED_ROW) && self::query_layout(connection, table)? != layout {
                 // A column was added concurrently, so retry with the new layout.
                 return Err(DatabaseError { is_transient: true, ..failure });
             }
@@ -102,7 +102,7 @@ fn copy_statement(JdbcWriteTarget { name, columns, .. }: &JdbcWriteTarget) -> St
     format!("COPY {name} ({}) FROM STDIN", columns.join(", "))
 }
 
-fn layout(connection: &mut Connection, table: &JdbcWriteTarget) -> Result<Layout, DatabaseError> {
+fn query_layout(connection: &mut Connection, table: &JdbcWriteTarget) -> Result<Layout, DatabaseError> {
     let query = format!(
         "SELECT a.attname, format('%I.%I', n.nspname, c.relname) FROM pg_attribute AS a JOIN pg_class AS c ON c.oid = a.attrelid JOIN pg_namespace \
          AS n ON n.oid = c.relnamespace WHERE c.oid = {}::regclass AND a.attnum > 0 AND NOT a.attisdropped ORDER BY a.attnum",
@@ -118,7 +118,7 @@ fn layout(connection: &mut Connection, table: &JdbcWriteTarget) -> Result<Layout
 }
 
 /// Converts the values of a `COPY` line to SQL literals.
-fn literals(line: &[u8]) -> Vec<String> {
+fn to_sql_literals(line: &[u8]) -> Vec<String> {
     text(line).map(|value| value.map_or_else(|| "NULL".to_owned(), |value| literal(&value))).collect()
 }
 
@@ -130,11 +130,11 @@ fn statement_per_change(
     let on_conflict = on_conflict(columns, keys);
     let one = |change: &Change<'_>| match change.row {
         Some(row) => {
-            let values = literals(row).join(", ");
+            let values = to_sql_literals(row).join(", ");
             format!("INSERT INTO {name} ({}) VALUES ({values}){on_conflict};", columns.join(", "))
         }
         None => {
-            let same = keys.iter().zip(literals(change.key)).map(|(key, value)| format!("{key} = {value}"));
+            let same = keys.iter().zip(to_sql_literals(change.key)).map(|(key, value)| format!("{key} = {value}"));
             format!("DELETE FROM {name} WHERE {};", same.collect::<Vec<_>>().join(" AND "))
         }
     };
@@ -218,7 +218,7 @@ fn upsert_statement(JdbcWriteTarget { name, columns, keys }: &JdbcWriteTarget, l
          WITH ORDINALITY AS g ({}, gone, place) ORDER BY {order}) AS last WHERE NOT gone{}",
         list(columns),
         layout.row,
-        aliases(layout),
+        field_aliases(layout),
         on_conflict(columns, keys)
     )
 }
@@ -230,12 +230,12 @@ fn delete_statement(JdbcWriteTarget { name, keys, .. }: &JdbcWriteTarget, layout
     format!(
         "DELETE FROM {name} AS t USING unnest($1::{}[]) AS g ({}) WHERE {same}",
         layout.row,
-        aliases(layout)
+        field_aliases(layout)
     )
 }
 
 /// Positional aliases for the fields of a row, which avoid collisions with column names.
-fn aliases(layout: &Layout) -> String {
+fn field_aliases(layout: &Layout) -> String {
     (0..layout.columns.len()).map(|at| format!("c{at}")).collect::<Vec<_>>().join(", ")
 }
 
@@ -259,8 +259,8 @@ fn with_offending_row(
     changes: &[Change<'_>],
     failure: DatabaseError,
 ) -> DatabaseError {
-    // Only data exceptions (class 22) need the replay. Other errors include their row, or come from a
-    // trigger.
+    // Replay the changes to find the offending row only for data exceptions (class 22). Other errors include
+    // their row, or come from a trigger.
     if !failure.code.as_ref().is_some_and(|code| code.starts_with("22")) {
         let context = failure.context.as_deref().and_then(|context| context.lines().next());
         let context = context.map_or_else(String::new, |context| format!(" ({context})"));
@@ -290,7 +290,8 @@ fn with_copy_context<'a>(
 /// Extracts the line number and the text after it from a `COPY` error context, in any server locale.
 fn parse_copy_context(context: &str) -> Option<(usize, &str)> {
     let context = context.lines().next()?;
-    // The table name may contain digits, and the value may contain anything.
+    // Take the first number after the table name, because the name and the quoted value may contain digits
+    // too.
     let (_, after_table) = context.split_once(", ")?;
     let begin = after_table.find(|c: char| c.is_ascii_digit())?;
     let length =
@@ -314,7 +315,7 @@ mod tests {
     }
 
     #[test]
-    fn delete_and_upsert_statements_are_built_only_when_needed() {
+    fn delete_and_upsert_statements_are_built_only_for_changes_of_their_kind() {
         let names = |names: &[&str]| names.iter().map(|name| quoted(name)).collect::<Vec<_>>();
         let table = JdbcWriteTarget { name: quoted("t"), columns: names(&["v", "k"]), keys: names(&["k"]) };
         let layout = Layout { row: "public.t".into(), columns: names(&["k", "other", "v"]) };

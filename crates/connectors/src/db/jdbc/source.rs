@@ -181,7 +181,7 @@ impl JdbcSource {
         let value = |(name, constant): &(String, Constant)| {
             let column = stored.get(name).filter(|column| column.is_primary_key)?;
             let range = dialect.bounds_for(name, &column.column_type(), constant)?;
-            // A UUID may sort differently as text.
+            // Do not resume by a `uuid` key, because it may sort differently from its text form.
             let is_exact =
                 range.column == dialect.quoted(name) && range.low == range.high && column.data_type != "uuid";
             is_exact.then_some((range.column, range.low))

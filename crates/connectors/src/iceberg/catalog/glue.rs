@@ -46,7 +46,7 @@ impl Glue {
     }
 
     /// The names of the items of a paginated list that `is_wanted` accepts.
-    fn names(
+    fn list_names(
         &self,
         action: &str,
         mut input: Value,
@@ -124,7 +124,7 @@ impl Metastore for Glue {
     const SHARES_FILES: bool = false;
 
     fn databases(&self) -> OperatorResult<Vec<String>> {
-        self.names("GetDatabases", json!({}), "DatabaseList", |_| true)
+        self.list_names("GetDatabases", json!({}), "DatabaseList", |_| true)
     }
 
     fn database(&self, database: &str) -> OperatorResult<Option<OptionMap>> {
@@ -147,7 +147,7 @@ impl Metastore for Glue {
 
     fn drop_database(&self, database: &str) -> OperatorResult<()> {
         // Glue would delete all tables, including those of other formats.
-        let tables = self.names("GetTables", json!({"DatabaseName": database}), "TableList", |_| true)?;
+        let tables = self.list_names("GetTables", json!({"DatabaseName": database}), "TableList", |_| true)?;
         if let Some(table) = tables.first() {
             return Err(OperatorError::fatal(format!(
                 "the Glue database `{database}` is not empty: it contains `{table}`"
@@ -157,7 +157,7 @@ impl Metastore for Glue {
     }
 
     fn tables(&self, database: &str) -> OperatorResult<Vec<String>> {
-        self.names("GetTables", json!({"DatabaseName": database}), "TableList", is_iceberg)
+        self.list_names("GetTables", json!({"DatabaseName": database}), "TableList", is_iceberg)
     }
 
     fn database_directory(&self, database: &str) -> String {

@@ -93,7 +93,7 @@ impl GlueClient {
         loop {
             let result = self
                 .send(action, input.to_string())
-                .and_then(|response| self.output(action, &response, expected_error));
+                .and_then(|response| self.parse_output(action, &response, expected_error));
             match delays.next() {
                 Some(delay) if is_read_only && result.as_ref().is_err_and(OperatorError::is_recoverable) => {
                     interrupt::sleep(Duration::from_millis(*delay))?;
@@ -120,7 +120,7 @@ impl GlueClient {
             .map_err(|error| self.failure(action, &error.reason, FailureKind::of_request(&error)))
     }
 
-    fn output(
+    fn parse_output(
         &self,
         action: &str,
         response: &BufferedResponse,

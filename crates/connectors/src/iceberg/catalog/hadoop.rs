@@ -21,7 +21,7 @@ use crate::api::connector::OptionMap;
 /// Suffixes of metadata files. New files use the first.
 const METADATA_SUFFIXES: [&str; 2] = [".metadata.json", ".gz.metadata.json"];
 /// Marker file that represents a database, because S3 has no empty directories.
-const MARKER: &str = ".database";
+const DATABASE_MARKER: &str = ".database";
 
 pub(super) struct HadoopCatalog {
     warehouse: String,
@@ -119,7 +119,7 @@ impl Catalog for HadoopCatalog {
                 "a Hadoop catalog does not support database comments or options",
             ));
         }
-        let marker = self.directory(&[database, MARKER])?;
+        let marker = self.directory(&[database, DATABASE_MARKER])?;
         self.storage.write(&marker, Vec::new())?;
         if is_remote(&marker) { Ok(()) } else { self.storage.remove(&marker) }
     }
@@ -128,7 +128,7 @@ impl Catalog for HadoopCatalog {
         let directory = self.directory(&[database])?;
         let mut left = self.storage.list(&directory, Kind::Directory)?;
         left.extend(self.storage.list(&directory, Kind::File)?);
-        match left.iter().find(|name| *name != MARKER) {
+        match left.iter().find(|name| *name != DATABASE_MARKER) {
             Some(name) => {
                 Err(OperatorError::fatal(format!("{directory} is not empty: it contains `{name}`")))
             }

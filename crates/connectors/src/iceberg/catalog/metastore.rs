@@ -34,7 +34,7 @@ pub(super) trait Metastore: Send + Sync {
     /// The properties of a database, if it exists.
     fn database(&self, database: &str) -> OperatorResult<Option<OptionMap>>;
 
-    /// Succeeds if the database exists already.
+    /// Creates a database. Succeeds if it already exists.
     fn create_database(&self, database: &str, properties: &OptionMap) -> OperatorResult<()>;
 
     /// Rejects a database that is not empty.
@@ -60,7 +60,7 @@ pub(super) trait Metastore: Send + Sync {
         metadata: &Metadata,
     ) -> OperatorResult<bool>;
 
-    /// Leaves the table's files in place.
+    /// Removes a table from the metastore, and leaves its files in place.
     fn drop_table(&self, database: &str, name: &str) -> OperatorResult<()>;
 }
 

@@ -40,7 +40,7 @@ impl RestCatalog {
         if response.status == 404 { Ok(None) } else { self.client.document(what, &response).map(Some) }
     }
 
-    /// Returns the size of the response; `None` for a conflict.
+    /// Sends a POST request. Returns the size of the response, or `None` for a conflict.
     fn post(
         &self,
         what: &str,
@@ -154,7 +154,8 @@ impl Catalog for RestCatalog {
 
         let path = format!("{}/tables", self.namespace(database));
         let mut response = self.client.request(&Method::POST, &path, &body, None)?;
-        // AWS Glue assigns no location, whereas other servers reject one that they have not chosen.
+        // Send a location only after the server has asked for one: AWS Glue assigns none, whereas other
+        // servers reject a location that they have not chosen.
         if response.status == 400
             && table.location.is_none()
             && response.text().to_lowercase().contains("location")

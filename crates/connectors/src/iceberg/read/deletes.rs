@@ -48,7 +48,7 @@ pub(in crate::iceberg) struct LoadedDeletes {
 struct EqualityDeleteSet {
     key: KeyColumns,
     deleted: KeyMap,
-    newest: i64,
+    newest_sequence: i64,
 }
 
 /// The columns that an equality delete file compares, and their encoding as one key.
@@ -101,7 +101,7 @@ impl Deletes {
 
     fn keys(&self, task: &FileScanTask) -> impl Iterator<Item = &EqualityDeleteSet> {
         let current_partition = self.current_partition.iter().flat_map(|(_, loaded)| &loaded.keys);
-        self.global.keys.iter().chain(current_partition).filter(|keys| keys.newest > task.sequence)
+        self.global.keys.iter().chain(current_partition).filter(|keys| keys.newest_sequence > task.sequence)
     }
 
     /// The key columns that must be read from a task's file to apply the equality deletes.
@@ -125,7 +125,7 @@ impl Deletes {
                 .for_each(|(position, is_live)| *is_live &= !positions.contains(position));
         }
         for keys in self.keys(task) {
-            let sequences = keys.sequences(&chunk.columns[width..width + keys.key.columns.len()])?;
+            let sequences = keys.delete_sequences(&chunk.columns[width..width + keys.key.columns.len()])?;
             width += keys.key.columns.len();
             for (sequence, is_live) in sequences.into_iter().zip(&mut is_live) {
                 *is_live &= sequence <= task.sequence;
@@ -170,12 +170,12 @@ impl LoadedDeletes {
             self.keys.push(EqualityDeleteSet {
                 key: KeyColumns::of(table, file)?,
                 deleted,
-                newest: sequence,
+                newest_sequence: sequence,
             });
         }
 
         let keys = &mut self.keys[at];
-        keys.newest = keys.newest.max(sequence);
+        keys.newest_sequence = keys.newest_sequence.max(sequence);
         let mut reader = DataFileReader::open_whole(table, &file.path, &keys.key.columns)?;
         while let Some(chunk) = reader.next()? {
             interrupt::check()?;
@@ -202,10 +202,10 @@ impl LoadedDeletes {
         data: &Entry,
     ) -> OperatorResult<RoaringTreemap> {
         let mut positions = RoaringTreemap::new();
-        for keys in self.keys.iter().filter(|keys| keys.newest > data.sequence) {
+        for keys in self.keys.iter().filter(|keys| keys.newest_sequence > data.sequence) {
             let mut reader = DataFileReader::of_entry(table, data, &keys.key.columns)?;
             while let Some(chunk) = reader.next()? {
-                let rows = (chunk.first..).zip(keys.sequences(&chunk.columns)?);
+                let rows = (chunk.first..).zip(keys.delete_sequences(&chunk.columns)?);
                 positions.extend(
                     rows.filter(|(_, sequence)| *sequence > data.sequence).map(|(position, _)| position),
                 );
@@ -244,7 +244,7 @@ pub(in crate::iceberg) fn read_positions(
 
 impl EqualityDeleteSet {
     /// The sequence number of the latest delete of each row's key.
-    fn sequences(&self, columns: &[ArrayRef]) -> OperatorResult<Vec<i64>> {
+    fn delete_sequences(&self, columns: &[ArrayRef]) -> OperatorResult<Vec<i64>> {
         let rows = self.key.converter.convert_columns(columns)?;
         self.deleted.get(&Vec::from_iter(&rows))
     }

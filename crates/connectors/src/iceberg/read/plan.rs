@@ -91,7 +91,7 @@ pub(super) fn check_readable(table: &Table, file: &ContentFile) -> OperatorResul
 }
 
 impl Scan {
-    /// Loads the table.
+    /// Loads the table, and resolves the projected columns against its schema.
     pub(super) fn new(config: &IcebergScanConfig) -> OperatorResult<Self> {
         let table = config.table_ref.load(History::All)?;
         let schema = table.schema(config.table_ref.schema);

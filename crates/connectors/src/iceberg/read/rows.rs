@@ -186,7 +186,8 @@ impl DataFileReader {
             Some((_, Some(constant))) => Predicate::constant(domain.may_overlap(&Bounds::exactly(constant))),
             _ => Predicate::Column(column, domain.clone()),
         });
-        // Position deletes are applied to chunks of consecutive rows.
+        // Do not filter rows in the reader if there are deletes, because position deletes need chunks of
+        // consecutive rows.
         pushdown.filters_rows &= task.is_some_and(|(task, _)| task.deletes.is_none());
 
         let config =

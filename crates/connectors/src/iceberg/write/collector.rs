@@ -171,7 +171,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn deletes_of_a_later_round_come_in_a_later_snapshot() {
+    fn deletes_of_a_later_write_round_are_committed_in_a_later_snapshot() {
         let round = |subtask, path: &str, content| WriteRound {
             subtask,
             table: String::new(),

@@ -331,7 +331,7 @@ impl IcebergCommitter {
             compactor.on_commit(snapshot.sequence, files);
         }
 
-        // The expiry loads the table again, and its metadata may be large.
+        // Free the table metadata first: it may be large, and snapshot expiry loads it again.
         drop((state, base));
         if expires && let Err(error) = expire_snapshots(&self.target.table_ref, options) {
             notice::warn(format_args!(

@@ -119,7 +119,7 @@ pub(super) fn check_not_copied(table: &Table) -> OperatorResult<()> {
 fn unused_files(table: &Table, expired: &[&Snapshot]) -> OperatorResult<Vec<String>> {
     let metadata = &table.metadata;
     let lists = map_concurrently(table, expired, |snapshot| {
-        // A concurrent expiry may have deleted it.
+        // A concurrent expiry may have deleted the manifest list.
         let bytes = table.storage.read_if_exists(&snapshot.manifest_list)?;
         let list = bytes.map_or(Ok(Vec::new()), |bytes| read_list(&bytes));
         list.map_err(|reason| table.invalid(format!("{} cannot be read: {reason}", snapshot.manifest_list)))
@@ -129,7 +129,7 @@ fn unused_files(table: &Table, expired: &[&Snapshot]) -> OperatorResult<Vec<Stri
         manifests.map(|manifest| (manifest.path.clone(), manifest)).collect();
     let mut files = removed_files(table, expired, &manifests)?;
 
-    // A file can be added again, so the heads of all branches and tags are checked too.
+    // A removed file can be added to the table again, so the heads of all branches and tags are checked too.
     let heads: HashSet<i64> = metadata.references().iter().map(|reference| reference.snapshot).collect();
     let is_root = |snapshot: &Snapshot| snapshot.parent.is_none_or(|parent| metadata.find(parent).is_none());
     let mut checked = HashSet::new();

@@ -188,7 +188,7 @@ fn add_metrics(file: &mut ContentFile, footer: &ParquetMetaData, schema: &Schema
         let with_values = chunks().filter(|chunk| {
             chunk.statistics().and_then(Statistics::null_count_opt) != Some(chunk.num_values().unsigned_abs())
         });
-        let ranges: Option<Vec<_>> = with_values.map(|chunk| range(chunk.statistics()?, data_type)).collect();
+        let ranges: Option<Vec<_>> = with_values.map(|chunk| value_range(chunk.statistics()?, data_type)).collect();
         let (lows, highs): (Vec<_>, Vec<_>) = ranges.unwrap_or_default().into_iter().unzip();
         file.lower.extend(lows.iter().min().map(|low| (*id, low.to_bound(data_type))));
         file.upper.extend(highs.iter().max().map(|high| (*id, high.to_bound(data_type))));
@@ -196,7 +196,7 @@ fn add_metrics(file: &mut ContentFile, footer: &ParquetMetaData, schema: &Schema
 }
 
 /// The smallest and the largest value of a column in a row group.
-fn range<'a>(statistics: &'a Statistics, data_type: &Type) -> Option<(Literal<'a>, Literal<'a>)> {
+fn value_range<'a>(statistics: &'a Statistics, data_type: &Type) -> Option<(Literal<'a>, Literal<'a>)> {
     let value = |bytes: Option<&'a [u8]>| match (statistics, data_type) {
         // Short decimals are stored as integers.
         (Statistics::Int32(_) | Statistics::Int64(_), Type::Decimal(..)) => {

@@ -30,7 +30,7 @@ impl FileListing {
         if manifests.iter().map(Manifest::live_files).fold(0, i64::saturating_add) > MAX_FILES {
             return Err(table.invalid(format!("it has more than {MAX_FILES} files: compact it with Spark")));
         }
-        // Delete files come first, because they name key columns.
+        // Read delete manifests first, because their equality deletes add to `key_ids`.
         manifests.sort_by_key(|manifest| !manifest.has_deletes);
         self.key_ids.extend(&table.metadata.schema.identifiers);
 
@@ -97,7 +97,8 @@ pub(super) fn may_share_keys(table: &Metadata, data: &ContentFile, deletes: &Con
         let data_type = &table.column(id)?.data_type;
         Some(of_bound(bound(&low.upper, id)?, data_type)? < of_bound(bound(&high.lower, id)?, data_type)?)
     };
-    // Bounds do not cover NULL, which matches NULL here.
+    // Compare only key columns without NULL deletes: bounds do not cover NULL, and a NULL in an equality
+    // delete matches a NULL in the data.
     let mut non_null_ids = deletes.equality_ids.iter().filter(|id| deletes.nulls.contains(&(**id, 0)));
     !non_null_ids
         .any(|id| is_below(data, deletes, *id) == Some(true) || is_below(deletes, data, *id) == Some(true))

@@ -22,7 +22,7 @@ use crate::iceberg::table::Table;
 /// Maximum number of old files that are compared with the metadata.
 const MAX_CANDIDATES: usize = 5_000_000;
 /// The suffixes of the files that Iceberg writes.
-const SUFFIXES: [&str; 6] = [".parquet", ".avro", ".orc", ".json", ".stats", ".puffin"];
+const ICEBERG_FILE_SUFFIXES: [&str; 6] = [".parquet", ".avro", ".orc", ".json", ".stats", ".puffin"];
 
 /// Deletes the orphans that were last modified before `cutoff`, and returns their number.
 pub(super) fn remove_orphan_files(table_ref: &IcebergTableRef, cutoff: SystemTime) -> OperatorResult<usize> {
@@ -75,7 +75,7 @@ fn files_modified_before(table: &Table, cutoff: SystemTime) -> OperatorResult<Ve
             // Only plain names are candidates, because metadata and listings may escape special characters
             // differently.
             let is_plain = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte));
-            let is_iceberg_file = is_plain && SUFFIXES.iter().any(|suffix| name.ends_with(suffix));
+            let is_iceberg_file = is_plain && ICEBERG_FILE_SUFFIXES.iter().any(|suffix| name.ends_with(suffix));
             match about.kind {
                 Kind::Directory if name.contains('=') => directories.push(path),
                 Kind::File if is_old && is_iceberg_file => files.push(ListedFile { name, path }),

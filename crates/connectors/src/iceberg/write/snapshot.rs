@@ -214,7 +214,8 @@ impl PendingSnapshot {
         for manifest in changed {
             let listed = listing.manifest_entries(&manifest);
             let mut entries = Vec::new();
-            // The listing lacks statistics, which only the remaining files need.
+            // The cached listing lacks statistics, so read the manifest again unless all its files are
+            // removed.
             if listed.iter().all(|entry| removed.contains(&entry.file.path)) {
                 entries.extend_from_slice(listed);
             } else {

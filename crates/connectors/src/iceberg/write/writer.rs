@@ -183,7 +183,7 @@ impl OpenTableWriter {
         &self.shared.rows
     }
 
-    /// Ends the round.
+    /// Closes the files of all partitions, which ends the current write round.
     pub(super) fn close_files(&mut self) -> OperatorResult<()> {
         self.shared.key_bytes = 0;
         self.partitions.drain().try_for_each(|(partition, files)| files.end(&mut self.shared, &partition))
@@ -470,7 +470,8 @@ impl SharedWriterState {
     fn open_file(&self, partition: &Partition, layout: &Arc<Layout>) -> OperatorResult<OpenFile> {
         let metadata = &self.table.metadata;
         let mut location = data_directory(&self.table);
-        // Readers do not agree on what `%` means in a path.
+        // Replace special characters instead of percent-encoding them, because readers disagree on what `%`
+        // means in a path.
         let sanitize = |text: &str| -> String {
             text.chars()
                 .take(64)

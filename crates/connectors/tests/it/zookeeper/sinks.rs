@@ -130,7 +130,7 @@ fn restore_commits_the_checkpoint_and_fences_the_previous_attempt() {
     committer.commit(&second).unwrap();
     assert_eq!(client.get("/out/a").as_deref(), Some(r#"{"n":3}"#));
 
-    // Restored once more, before it was known that the commit had happened.
+    // A second restore repeats a commit that has already succeeded.
     committer.recover(LINEAGE, None, &second).unwrap();
     let version = streamkeeper_zookeeper::block_on(client.0.get("/out/a")).unwrap().1.version;
     assert_eq!(version, 1);
@@ -142,7 +142,7 @@ fn restore_commits_the_checkpoint_and_fences_the_previous_attempt() {
 }
 
 #[test]
-fn a_large_checkpoint_is_written_in_parts() {
+fn large_checkpoint_is_committed_in_several_chunks() {
     let keeper = server(None, None);
     let client = ExternalClient::at(&keeper);
     let sink = sink(&keeper, &[]);

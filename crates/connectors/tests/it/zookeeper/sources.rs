@@ -12,7 +12,7 @@ fn follow(source: &ZooKeeperSource) -> ReaderDriver<Records<ZNode>> {
 }
 
 #[test]
-fn rapid_changes_arrive_in_order_and_end_with_the_latest() {
+fn rapid_updates_arrive_in_order_and_end_with_the_latest_value() {
     let keeper = server(None, None);
     let client = ExternalClient::at(&keeper);
     client.create("/flink-demo", "0");

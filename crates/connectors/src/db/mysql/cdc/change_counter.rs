@@ -82,7 +82,7 @@ mod tests {
             let mut progress = Progress::default();
             let mut remaining = vec![0, 1, 2, 3];
             let mut emitted = Vec::new();
-            // Each reader gets any of the remaining transactions, and may fail inside it.
+            // Each restored reader reads a random remaining transaction, and may fail partway through it.
             while !remaining.is_empty() {
                 let mut counter = ChangeCounter::new(&progress);
                 let at = random(remaining.len() as u64) as usize;

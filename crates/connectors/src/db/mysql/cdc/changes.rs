@@ -169,7 +169,7 @@ impl ChangeEmitter {
     /// Records which rows of a table the snapshot has emitted. Must be called between transactions.
     pub(super) fn set_snapshot_progress(&mut self, table: usize, read: SnapshotProgress) {
         let table = &mut Arc::make_mut(&mut self.tables).read[table];
-        // The binlog was read to its end, so the layout is valid at this position.
+        // The binlog was read to its end, so an assumed layout is now known to be valid.
         (table.read, table.assumed) = (read, None);
         self.maps.clear();
     }

@@ -88,7 +88,7 @@ pub(super) fn inflate_event(event: &[u8]) -> Result<Option<Vec<u8>>, String> {
     let compressed = match events::decode(&plain)?.body {
         Body::Query(query) => query.text.len(),
         Body::Rows(events::RowsEvent { rows: Ok(rows), .. }) => rows.0.len(),
-        // Incomplete row images are never decoded.
+        // Incomplete row images are never decoded, so they stay compressed.
         _ => return Ok(Some(plain)),
     };
     plain.truncate(event.len() - compressed);

@@ -7,7 +7,7 @@ pub(super) const HEADER_BYTES: usize = 19;
 const ROTATE_EVENT: u8 = 4;
 const FORMAT_DESCRIPTION_EVENT: u8 = 15;
 /// Header flag of an event that a reader may skip if it does not know the type.
-const IGNORABLE: u64 = 0x80;
+const IGNORABLE_FLAG: u64 = 0x80;
 /// Flags of MariaDB's GTID event that announce optional fields.
 const HAS_COMMIT_ID: u64 = 2;
 const HAS_XID: u64 = 64 | 128;
@@ -105,7 +105,7 @@ pub(super) fn decode(event: &[u8]) -> Result<Event<'_>, String> {
     let code = header[4];
     let body = match code {
         26 => return Err("the server logged an incident event: changes are missing from the binlog".into()),
-        43..=159 | 165.. if field(17, 2) & IGNORABLE == 0 => {
+        43..=159 | 165.. if field(17, 2) & IGNORABLE_FLAG == 0 => {
             return Err(format!("unknown event type {code}"));
         }
         _ => decode_body(code, field(5, 4) as u32, Reader(body))
@@ -116,7 +116,7 @@ pub(super) fn decode(event: &[u8]) -> Result<Event<'_>, String> {
 
 fn decode_body(code: u8, server: u32, mut body: Reader<'_>) -> Option<Body<'_>> {
     Some(match code {
-        2 => Body::Query(query(body)?),
+        2 => Body::Query(decode_query(body)?),
         ROTATE_EVENT => {
             let offset = body.number(8)?;
             Body::Rotate(body.0, offset)
@@ -155,11 +155,11 @@ fn decode_body(code: u8, server: u32, mut body: Reader<'_>) -> Option<Body<'_>> 
             begin(Some(Gtid::MySql { server, tag: String::new(), number }))
         }
         34 => begin(None),
-        42 => begin(Some(tagged_gtid(body)?)),
+        42 => begin(Some(decode_tagged_gtid(body)?)),
         40 => Body::Payload(body.0),
         38 if body.number(1)? == 0 => Body::Prepare,
         38 => Body::Commit,
-        162 => mariadb_begin(server, body)?,
+        162 => decode_mariadb_begin(server, body)?,
         _ => Body::Other,
     })
 }
@@ -168,7 +168,7 @@ fn begin(gtid: Option<Gtid>) -> Body<'static> {
     Body::Begin { gtid, is_single_statement: true, has_no_effect: false }
 }
 
-fn mariadb_begin(server: u32, mut body: Reader<'_>) -> Option<Body<'static>> {
+fn decode_mariadb_begin(server: u32, mut body: Reader<'_>) -> Option<Body<'static>> {
     let number = body.number(8)?;
     let domain = body.number(4)? as u32;
     let flags = body.number(1)?;
@@ -185,24 +185,24 @@ fn mariadb_begin(server: u32, mut body: Reader<'_>) -> Option<Body<'static>> {
 }
 
 /// Decodes the start of a tagged GTID event: a header of three numbers, and then numbered fields.
-fn tagged_gtid(mut body: Reader<'_>) -> Option<Gtid> {
+fn decode_tagged_gtid(mut body: Reader<'_>) -> Option<Gtid> {
     for _ in 0..3 {
-        varint(&mut body)?;
+        read_varint(&mut body)?;
     }
     let mut server = [0; 16];
     let mut number = 0;
     loop {
-        match varint(&mut body)? {
-            0 => _ = varint(&mut body)?,
+        match read_varint(&mut body)? {
+            0 => _ = read_varint(&mut body)?,
             1 => {
                 for byte in &mut server {
-                    *byte = varint(&mut body)? as u8;
+                    *byte = read_varint(&mut body)? as u8;
                 }
             }
             // The lowest bit is the sign.
-            2 => number = varint(&mut body)? >> 1,
+            2 => number = read_varint(&mut body)? >> 1,
             3 => {
-                let length = varint(&mut body)? as usize;
+                let length = read_varint(&mut body)? as usize;
                 return Some(Gtid::MySql { server, tag: parse_tag(body.take(length)?)?, number });
             }
             _ => return None,
@@ -212,14 +212,14 @@ fn tagged_gtid(mut body: Reader<'_>) -> Option<Gtid> {
 
 /// Reads a varint in MySQL's serialization format: the trailing one bits of the first byte count the bytes
 /// that follow.
-fn varint(body: &mut Reader<'_>) -> Option<u64> {
+fn read_varint(body: &mut Reader<'_>) -> Option<u64> {
     match body.0.first()?.trailing_ones() as usize {
         8 => body.take(1).and_then(|_| body.number(8)),
         more => Some(body.number(more + 1)? >> (more + 1)),
     }
 }
 
-fn query(mut body: Reader<'_>) -> Option<Query<'_>> {
+fn decode_query(mut body: Reader<'_>) -> Option<Query<'_>> {
     body.take(8)?;
     let length = body.number(1)? as usize;
     body.take(2)?;

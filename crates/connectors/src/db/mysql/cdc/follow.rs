@@ -67,7 +67,8 @@ impl ChangeLogReader for Settings {
         let mut changes = Changes::new(&self.spec, zone, emitted, sender.memory.clone());
         changes.emitter.is_restored = is_restored;
         if emitted.at.gtids.is_some() {
-            // With GTIDs, the server reports the matching offset in its own files.
+            // Clear the stored offset: with GTIDs, the server reports the matching offset in its own binlog
+            // files.
             changes.log.at.offset = Offset::default();
         }
 

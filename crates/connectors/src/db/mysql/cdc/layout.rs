@@ -310,7 +310,7 @@ fn parse_column(mut words: TokenCursor<'_>, table_charset: &str) -> Option<(Colu
         if is_long_bytes { "blob".to_owned() } else { words.unqualified_name()?.to_ascii_lowercase() };
     words.take_any(&["PRECISION", "VARYING", "VARCHAR"]);
     let arguments = words.take_parenthesized().map(TokenCursor::list).unwrap_or_default();
-    let labels = || arguments.iter().map(|argument| label(*argument)).collect::<Option<Vec<String>>>();
+    let labels = || arguments.iter().map(|argument| parse_label(*argument)).collect::<Option<Vec<String>>>();
 
     let mut charset = find_charset(words);
     let mut is_unsigned = false;
@@ -383,7 +383,7 @@ fn parse_column(mut words: TokenCursor<'_>, table_charset: &str) -> Option<(Colu
     Some((Column { name, kind }, position))
 }
 
-fn label(argument: TokenCursor<'_>) -> Option<String> {
+fn parse_label(argument: TokenCursor<'_>) -> Option<String> {
     match argument.0 {
         [Token::Word(x), Token::Quoted(digits)] if x.eq_ignore_ascii_case("x") => {
             String::from_utf8(hex::decode(digits.as_bytes()).ok()?).ok()

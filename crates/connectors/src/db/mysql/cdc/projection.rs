@@ -253,22 +253,22 @@ impl ProjectedColumn {
                 &scratch[..]
             }
             (Kind::Bits(bits), Column::Binary(_)) => {
-                scratch.extend(parsed::<u64>(text)?.to_le_bytes().into_iter().take(bits.div_ceil(8).into()));
+                scratch.extend(parse_text::<u64>(text)?.to_le_bytes().into_iter().take(bits.div_ceil(8).into()));
                 &scratch[..]
             }
             // The server stores an invalid ENUM value as index 0, which reads as the empty string.
-            (Kind::Enum(labels), _) => match parsed::<usize>(text)?.checked_sub(1) {
+            (Kind::Enum(labels), _) => match parse_text::<usize>(text)?.checked_sub(1) {
                 Some(at) => labels.get(at)?.as_bytes(),
                 None => b"",
             },
             (Kind::Set(labels), Column::List { item, .. }) => {
                 let Column::Text(items) = &mut **item else { return None };
-                set_labels(labels, parsed(text)?).for_each(|label| items.push(label));
+                labels_in_set(labels, parse_text(text)?).for_each(|label| items.push(label));
                 into.close_row();
                 return Some(());
             }
             (Kind::Set(labels), _) => {
-                for (at, label) in set_labels(labels, parsed(text)?).enumerate() {
+                for (at, label) in labels_in_set(labels, parse_text(text)?).enumerate() {
                     scratch.extend((at > 0).then_some(b','));
                     scratch.extend_from_slice(label);
                 }
@@ -327,11 +327,11 @@ impl ProjectedColumn {
     }
 }
 
-fn parsed<T: std::str::FromStr>(text: &[u8]) -> Option<T> {
+fn parse_text<T: std::str::FromStr>(text: &[u8]) -> Option<T> {
     std::str::from_utf8(text).ok()?.parse().ok()
 }
 
-fn set_labels(labels: &[String], bits: u64) -> impl Iterator<Item = &[u8]> {
+fn labels_in_set(labels: &[String], bits: u64) -> impl Iterator<Item = &[u8]> {
     labels.iter().zip(0..64).filter(move |(_, at)| bits >> at & 1 == 1).map(|(label, _)| label.as_bytes())
 }
 

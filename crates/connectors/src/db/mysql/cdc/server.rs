@@ -182,7 +182,7 @@ impl Server {
         let is_renamed = !self.is_mariadb() && self.version() >= (8, 2);
         let query = if is_renamed { "SHOW BINARY LOG STATUS" } else { "SHOW MASTER STATUS" };
         let [file, bytes, only, without] = self.row("cannot query the current binlog position", query)?;
-        Ok((Offset { file, bytes: self.number(&bytes)? }, only, without))
+        Ok((Offset { file, bytes: self.parse_number(&bytes)? }, only, without))
     }
 
     /// The current end of the binlog. Every change that a query has seen precedes it.
@@ -190,7 +190,7 @@ impl Server {
         Ok(self.status()?.0)
     }
 
-    fn number(&self, text: &str) -> OperatorResult<u64> {
+    fn parse_number(&self, text: &str) -> OperatorResult<u64> {
         text.parse().map_err(|_| self.fatal(format!("expected a number, but the server returned '{text}'")))
     }
 
@@ -203,7 +203,7 @@ impl Server {
             let [[_, file], [_, bytes]] = &rows[..] else {
                 return Err(self.fatal(format!("{what}: the query returned no result")));
             };
-            return Ok(Offset { file: file.clone(), bytes: self.number(bytes)? }.is_at_or_after(at));
+            return Ok(Offset { file: file.clone(), bytes: self.parse_number(bytes)? }.is_at_or_after(at));
         }
         // Transactions commit in binlog order, so those still in flight are the last ones.
         let in_flight = if self.variable("gtid_mode").starts_with("ON") {
@@ -212,7 +212,7 @@ impl Server {
         } else {
             let [_, count] =
                 self.row(what, "SHOW GLOBAL STATUS LIKE 'Ongoing\\_anonymous\\_transaction\\_count'")?;
-            self.number(&count)?
+            self.parse_number(&count)?
         };
         Ok(in_flight <= later)
     }
@@ -296,7 +296,7 @@ impl Catalog for Server {
             literal(name)
         );
         let Some([known, max_bytes]) = self.rows(&what, &query)?.pop() else { return Ok(None) };
-        let max_bytes = self.number(&max_bytes)?;
+        let max_bytes = self.parse_number(&max_bytes)?;
 
         let codes = self.rows(&what, &CodeTable::query(&known, max_bytes))?;
         let table = CodeTable::new(&known, max_bytes, &codes)

@@ -67,7 +67,7 @@ impl Settings {
                     self.names
                 )));
             }
-            at = end(server)?;
+            at = end_position(server)?;
             let before = std::mem::replace(&mut tables, self.tables(server)?);
             (is_settled, attempts) = (before == tables, attempts + 1);
         }
@@ -120,7 +120,7 @@ impl Settings {
         Ok(rows.filter(|[name, _]| self.spec.pattern.database.is_match(name)).map(Into::into).collect())
     }
 
-    fn names(&self, server: &mut Server) -> OperatorResult<Vec<Name>> {
+    fn query_table_names(&self, server: &mut Server) -> OperatorResult<Vec<Name>> {
         let query = "SELECT TABLE_SCHEMA, TABLE_NAME, TABLE_TYPE FROM information_schema.TABLES WHERE TABLE_TYPE NOT LIKE '%VIEW' ORDER BY 1, 2";
         let mut rows = server.rows("cannot list tables", query)?;
         rows.retain(|[database, table, _]| self.spec.pattern.matches_table(database, table));
@@ -134,7 +134,7 @@ impl Settings {
 
     fn tables(&self, server: &mut Server) -> OperatorResult<Vec<Table>> {
         let mut tables = Vec::new();
-        for name in self.names(server)? {
+        for name in self.query_table_names(server)? {
             let layout = server.current_layout(&name)?.map(Arc::new);
             tables.extend(layout.map(|layout| Table {
                 name,
@@ -221,7 +221,7 @@ impl Settings {
             )));
         }
         if self.adds_tables && self.start == MySqlStartupMode::Initial {
-            for name in self.names(server)? {
+            for name in self.query_table_names(server)? {
                 if tables.iter().all(|table| table.name != name)
                     && let Some((layout, at)) = server.layout(&name)?
                 {
@@ -236,7 +236,7 @@ impl Settings {
             }
             uncaptured.clear();
         } else if has_other_patterns {
-            *uncaptured = self.names(server)?;
+            *uncaptured = self.query_table_names(server)?;
             uncaptured.retain(|name| tables.iter().all(|table| table.name != *name));
         }
         self.check_added_columns(Arc::make_mut(&mut progress.tables), server)
@@ -244,7 +244,7 @@ impl Settings {
 }
 
 /// The end of the binlog. If there are GTIDs they take precedence, and the offset is at or after them.
-fn end(server: &mut Server) -> OperatorResult<BinlogPosition> {
+fn end_position(server: &mut Server) -> OperatorResult<BinlogPosition> {
     let what = "cannot query the current binlog position";
     let gtids = if server.is_mariadb() {
         Gtids::parse_mariadb(&server.row::<1>(what, "SELECT @@global.gtid_binlog_pos")?[0])
@@ -353,7 +353,7 @@ fn has_transaction(gtid: &Gtid, set: &Gtids, server: &mut Server) -> OperatorRes
         let query = format!("SELECT GTID_SUBSET({}, @@global.gtid_executed)", literal(&set.to_string()));
         return Ok(server.row(what, &query)? == ["1"]);
     };
-    // The state has the last transaction of each server in each domain.
+    // `gtid_binlog_state` lists the last transaction of each server in each replication domain.
     let [state] = server.row(what, "SELECT @@global.gtid_binlog_state")?;
     let Some(Gtids::MariaDb(state)) = Gtids::parse_mariadb(&state) else { return Ok(false) };
     Ok(state.iter().any(|last| (last.0, last.1) == (domain, origin) && last.2 >= number))
@@ -379,7 +379,7 @@ fn check_position(at: &BinlogPosition, is_other_server: bool, server: &mut Serve
                 ))),
             }
         }
-        // MariaDB itself reports missing GTIDs.
+        // No check is needed, because a MariaDB server itself reports missing GTIDs.
         Some(Gtids::MariaDb(_)) if server.is_mariadb() => Ok(()),
         Some(gtids) => {
             Err(server

@@ -1,6 +1,6 @@
 //! Buffers the events of one transaction: in memory, and beyond [`MAX_MEMORY_BYTES`] in a temporary file.
 //!
-//! Invariant: the content is the first `spilled` bytes of the file, followed by `tail`. Each event is
+//! Invariant: the content is the first `spilled_bytes` bytes of the file, followed by `tail`. Each event is
 //! preceded by its length, as in the prepared XA transactions of a checkpoint.
 
 use std::fs::File;
@@ -16,7 +16,7 @@ const MAX_MEMORY_BYTES: usize = if cfg!(test) { 256 } else { 16 << 20 };
 pub(super) struct Spool {
     memory: Arc<StateMemory>,
     file: Option<File>,
-    spilled: u64,
+    spilled_bytes: u64,
     tail: Vec<u8>,
     /// The offset of the next event to read.
     cursor: u64,
@@ -26,11 +26,11 @@ pub(super) struct Spool {
 
 impl Spool {
     pub(super) fn new(memory: Arc<StateMemory>) -> Self {
-        Self { memory, file: None, spilled: 0, tail: Vec::new(), cursor: 0, event: Vec::new() }
+        Self { memory, file: None, spilled_bytes: 0, tail: Vec::new(), cursor: 0, event: Vec::new() }
     }
 
     pub(super) fn len(&self) -> u64 {
-        self.spilled + self.tail.len() as u64
+        self.spilled_bytes + self.tail.len() as u64
     }
 
     pub(super) fn push(&mut self, event: &[u8]) -> OperatorResult<()> {
@@ -47,8 +47,8 @@ impl Spool {
             Some(file) => file,
             none => none.insert(self.memory.temporary_file()?),
         };
-        file.write_all_at(&self.tail, self.spilled)?;
-        self.spilled += self.tail.len() as u64;
+        file.write_all_at(&self.tail, self.spilled_bytes)?;
+        self.spilled_bytes += self.tail.len() as u64;
         self.tail.clear();
         Ok(())
     }
@@ -63,20 +63,20 @@ impl Spool {
 
     /// Discards everything after the first `length` bytes, an earlier value of [`Spool::len`].
     pub(super) fn truncate(&mut self, length: u64) {
-        self.spilled = self.spilled.min(length);
-        self.tail.truncate((length - self.spilled) as usize);
+        self.spilled_bytes = self.spilled_bytes.min(length);
+        self.tail.truncate((length - self.spilled_bytes) as usize);
     }
 
     /// Discards all events, and frees the disk space.
     pub(super) fn clear(&mut self) {
-        (self.file, self.spilled, self.cursor, self.event) = (None, 0, 0, Vec::new());
+        (self.file, self.spilled_bytes, self.cursor, self.event) = (None, 0, 0, Vec::new());
         self.tail.clear();
         self.tail.shrink_to(MAX_MEMORY_BYTES);
     }
 
     /// The content, unless a part of it was spilled.
     pub(super) fn bytes(&self) -> Option<&[u8]> {
-        (self.spilled == 0).then_some(&self.tail)
+        (self.spilled_bytes == 0).then_some(&self.tail)
     }
 
     /// Replaces the content with the result of [`Spool::bytes`].
@@ -90,9 +90,9 @@ impl Spool {
     }
 
     pub(super) fn next(&mut self) -> OperatorResult<&[u8]> {
-        let spill_file = if self.cursor < self.spilled { self.file.as_ref() } else { None };
+        let spill_file = if self.cursor < self.spilled_bytes { self.file.as_ref() } else { None };
         let Some(file) = spill_file else {
-            let rest = self.tail.get((self.cursor - self.spilled) as usize..).unwrap_or_default();
+            let rest = self.tail.get((self.cursor - self.spilled_bytes) as usize..).unwrap_or_default();
             let event = rest
                 .split_first_chunk()
                 .and_then(|(length, rest)| rest.get(..u32::from_le_bytes(*length) as usize))
@@ -114,7 +114,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_spool_holds_the_same_events_as_a_vector() {
+    fn spool_behaves_like_an_in_memory_vector_of_events() {
         let mut spool = Spool::new(StateMemory::of_process());
         for seed in 1..200u64 {
             let mut state = seed;

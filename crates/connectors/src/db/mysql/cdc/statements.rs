@@ -199,7 +199,7 @@ impl DdlApplier<'_> {
     }
 
     /// Completes a layout with the character set that its database has at this position.
-    fn resolve(
+    fn resolve_charset(
         &mut self,
         layout: Option<TableLayout>,
         database: &str,
@@ -287,7 +287,7 @@ impl DdlApplier<'_> {
         let mut inner = { words }.take_parenthesized().unwrap_or(words);
         let layout = match inner.take("LIKE") {
             true => self.name(&mut inner).and_then(|model| self.layout(&model)),
-            false => self.resolve(TableLayout::parse_create_table(words), &name.database)?,
+            false => self.resolve_charset(TableLayout::parse_create_table(words), &name.database)?,
         };
         if self.remove(&name)?.is_some_and(|table| !self.has_later_layout(&table)) {
             self.report_unretracted(&name, "replaced")?;
@@ -311,7 +311,7 @@ impl DdlApplier<'_> {
         } else if let Some(layout) = self.layout(&name) {
             self.remove(&name)?;
             let altered =
-                self.resolve(layout.altered(&clauses, self.statement.syntax.is_mariadb), &name.database)?;
+                self.resolve_charset(layout.altered(&clauses, self.statement.syntax.is_mariadb), &name.database)?;
             self.add(name.clone(), altered, SnapshotProgress::All)?;
         }
 
@@ -381,7 +381,7 @@ impl DdlApplier<'_> {
         }
 
         let altered = table.layout.altered(clauses, self.statement.syntax.is_mariadb);
-        let (layout, assumed) = match self.resolve(altered, &table.name.database)? {
+        let (layout, assumed) = match self.resolve_charset(altered, &table.name.database)? {
             Some(layout) => (layout, None),
             // The server's current layout is right unless the columns change again, which
             // `check_later_layout_unused` detects. If the table is gone, only rows with column names can be
@@ -425,7 +425,8 @@ impl DdlApplier<'_> {
             if original.is_some_and(|table| table.read != SnapshotProgress::Nothing) {
                 self.check_identical_copy(&from, &format!("table {to} was replaced by {from}"))?;
             } else if is_read && read.is_none() {
-                // The original may have been renamed or dropped by an earlier statement.
+                // The table that previously had the name `to` may have been renamed or dropped by an earlier
+                // statement.
                 self.check_identical_copy(&from, &format!("table {from} was renamed to {to}"))?;
             }
             self.add(to, layout, read.unwrap_or(SnapshotProgress::All))?;
@@ -600,7 +601,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn only_an_identical_copy_may_take_a_captured_name() {
+    fn only_an_identical_copy_may_be_renamed_to_a_captured_table_name() {
         for swap in [
             "RENAME TABLE t TO old, COPY TO t",
             "RENAME TABLE t TO old; RENAME TABLE COPY TO t",

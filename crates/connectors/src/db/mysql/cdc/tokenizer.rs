@@ -41,7 +41,8 @@ pub(super) fn tokens(statement: &str, syntax: Syntax, limit: usize) -> Vec<Token
         let is_dashes = rest.strip_prefix("--").is_some_and(|text| !text.starts_with(|c: char| c > ' '));
         let for_mariadb = if syntax.is_mariadb { rest.strip_prefix("/*M!") } else { None };
         rest = if let Some(code) = rest.strip_prefix("/*!").or(for_mariadb) {
-            // The server executed this conditional comment. One that it skipped is logged as a plain comment.
+            // Tokenize the content of a conditional comment, because the server executed it. Skipped
+            // conditional comments are logged as plain comments.
             code.trim_start_matches(|c: char| c.is_ascii_digit())
         } else if let Some(comment) = rest.strip_prefix("/*") {
             comment.split_once("*/").map_or("", |(_, rest)| rest)

@@ -47,7 +47,7 @@ struct OpenTransaction {
     has_rows: bool,
     /// Whether [`Step::Begin`] was yielded.
     has_yielded_begin: bool,
-    /// The end offset of its last event, once that was read.
+    /// The end offset of the transaction's last event, once that event was read.
     end: Option<u32>,
     /// The table ids from the transaction's table map events, and whether each table is captured.
     tables: Vec<(u64, bool)>,
@@ -125,7 +125,7 @@ impl Transactions {
                 (open.gtid, open.is_single_statement) = (gtid, is_single_statement);
                 open.is_skipped |= has_no_effect;
             }
-            Body::Query(query) => self.query(query.text, bytes, time, end)?,
+            Body::Query(query) => self.apply_query(query.text, bytes, time, end)?,
             Body::Commit => self.open(time).end = Some(end),
             Body::Prepare => {
                 let open = self.open(time);
@@ -183,7 +183,7 @@ impl Transactions {
         self.spool.clear();
     }
 
-    fn query(&mut self, text: &[u8], event: &[u8], time: u32, end: u32) -> OperatorResult<()> {
+    fn apply_query(&mut self, text: &[u8], event: &[u8], time: u32, end: u32) -> OperatorResult<()> {
         let after = |prefix: &str| text.strip_prefix(prefix.as_bytes());
         let xid = |prefix: &str| after(prefix).map(|xid| String::from_utf8_lossy(xid).into_owned());
         let buffered = self.spool.len();
@@ -198,7 +198,8 @@ impl Transactions {
         } else if let Some(name) = after("SAVEPOINT ") {
             open.savepoints.insert(name.to_ascii_lowercase(), buffered);
         } else if let Some(name) = after("ROLLBACK TO ") {
-            // A savepoint that was set before the first change is not logged.
+            // A savepoint that was set before the first change is not logged, so an unknown savepoint means
+            // the start of the transaction.
             let length = open.savepoints.get(&name.to_ascii_lowercase()).copied().unwrap_or(0);
             self.spool.truncate(length);
         } else if let Some(xid) = xid("XA END ") {
@@ -371,10 +372,10 @@ pub(super) mod tests {
 
     /// The values of the committed rows.
     fn committed_values(transactions: &mut Transactions, words: &str) -> Result<Vec<u8>, String> {
-        yielded(transactions, &log(words))
+        yielded_values(transactions, &log(words))
     }
 
-    fn yielded(transactions: &mut Transactions, events: &[Vec<u8>]) -> Result<Vec<u8>, String> {
+    fn yielded_values(transactions: &mut Transactions, events: &[Vec<u8>]) -> Result<Vec<u8>, String> {
         let mut values = Vec::new();
         for event in events {
             transactions.take(event).map_err(|e| e.to_string())?;
@@ -425,7 +426,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn the_events_of_a_payload_are_unpacked() {
+    fn transaction_payload_event_is_unpacked_and_rejected_if_truncated() {
         let mut events = log("{|t|+4|+5|}");
         let mut payload = [&events[0][..19], b"\x02\x03\xfc\xff\0\0"].concat();
         payload[4] = 40;
@@ -435,10 +436,10 @@ pub(super) mod tests {
             payload.extend(event);
         }
         events.push(payload);
-        assert_eq!(yielded(&mut reader(BinlogPosition::default()), &events), Ok(vec![4, 5]));
+        assert_eq!(yielded_values(&mut reader(BinlogPosition::default()), &events), Ok(vec![4, 5]));
         events[1].pop();
         assert!(
-            yielded(&mut reader(BinlogPosition::default()), &events).is_err_and(|e| e.contains("corrupt"))
+            yielded_values(&mut reader(BinlogPosition::default()), &events).is_err_and(|e| e.contains("corrupt"))
         );
     }
 
@@ -464,7 +465,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn start_timestamp_skips_whole_transactions_and_start_inside_one_fails() {
+    fn earlier_transactions_are_skipped_by_timestamp_and_starting_mid_transaction_fails() {
         let mut log = reader(BinlogPosition { not_before: Some(2500), ..BinlogPosition::default() });
         assert_eq!(committed_values(&mut log, "{|t|+1|}|{|t|+2|}"), Ok(vec![2]));
         assert!(

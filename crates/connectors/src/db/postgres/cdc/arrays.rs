@@ -15,7 +15,7 @@ pub(super) fn push_array(
     push_dimension(column, text, &mut Vec::new(), push_element).is_some_and(<[u8]>::is_empty)
 }
 
-/// Returns the text after the closing brace.
+/// Appends one dimension of an array literal to `column`, and returns the text after its closing brace.
 fn push_dimension<'a>(
     column: &mut Column,
     text: &'a [u8],

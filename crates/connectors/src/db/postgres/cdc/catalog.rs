@@ -142,7 +142,7 @@ impl Catalog {
 }
 
 impl TableDefinition {
-    /// The quoted name.
+    /// The table's quoted, schema-qualified name.
     pub(super) fn path(&self) -> String {
         format!("{}.{}", quoted(&self.schema), quoted(&self.name))
     }

@@ -444,7 +444,7 @@ mod tests {
     }
 
     #[test]
-    fn unchanged_toast_values_are_fetched_without_a_snapshot() {
+    fn unchanged_toast_values_are_fetched_if_the_snapshot_is_skipped() {
         let mut changes = changes(Mode::Upsert, tables());
         let mut projection = (*changes.spec.projection).clone();
         projection.marks_unchanged = true;
@@ -479,7 +479,7 @@ mod tests {
     }
 
     #[test]
-    fn shifted_deferrable_keys_stay_unique_wherever_the_reader_resumes() {
+    fn updates_of_deferrable_keys_emit_no_duplicate_key_wherever_the_reader_resumes() {
         let shift = |v, from, to| update(3, Some(&[Some(v), Some(from)]), &[Some(v), Some(to)]);
         let messages = log(9, 100, &[shift("a", "1", "2"), shift("b", "2", "3"), shift("b", "3", "1")]);
         let mut progress = tables();

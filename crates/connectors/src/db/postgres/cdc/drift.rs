@@ -24,7 +24,7 @@ impl Settings {
         let stored = Arc::clone(&progress.catalog);
         self.check_publication(&stored, &catalog)?;
 
-        // A transient error must leave the progress unchanged.
+        // Work on a copy, because a transient error must leave the progress unchanged.
         let mut tables = progress.tables.clone();
         for table in &mut tables {
             let Some(current) = self.locate(table, &stored, &catalog)? else { continue };

@@ -21,7 +21,7 @@ const WRITER_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The changes to the set of captured tables that wait for the stream to catch up.
 pub(super) struct PendingTables {
     added: Vec<TableDefinition>,
-    /// The position at which all of them take effect; `None` if there are none.
+    /// The LSN at which all pending changes take effect, or `None` if there are none.
     pub(super) due: Option<Lsn>,
 }
 
@@ -57,8 +57,8 @@ impl Settings {
             }
 
             if let Err(error) = self.prepare_table(connection, server, table) {
-                // An empty table is retried later, because the next statement usually sets its replica
-                // identity.
+                // An empty table is retried later, because its owner usually sets the replica identity right
+                // after `CREATE TABLE`.
                 let is_strict = self.spec.divergence == DivergenceMode::Fail;
                 if error.is_recoverable() || (is_strict && self.has_row(connection, table, "true")?) {
                     return Err(error);

@@ -181,7 +181,7 @@ impl TransactionSnapshot {
         self.next >= other.next && !self.running.iter().any(|running| is_finished(*running))
     }
 
-    /// Whether all transactions that had started at `other` have finished.
+    /// Whether all transactions that had started when `other` was taken have finished in this snapshot.
     pub(super) fn is_entirely_after(&self, other: &Self) -> bool {
         self.xmin >= other.next
     }
@@ -229,7 +229,7 @@ mod tests {
     }
 
     #[test]
-    fn partial_transaction_is_cleared_once_its_commit_is_passed() {
+    fn position_within_a_transaction_is_cleared_after_its_commit_lsn() {
         let mut progress = Progress { within: Some((100, 7)), ..Progress::default() };
         progress.advance_to(90);
         assert_eq!((progress.next, progress.within), (90, Some((100, 7))));

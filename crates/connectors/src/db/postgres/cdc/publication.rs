@@ -266,7 +266,7 @@ impl Settings {
             if error.is_some() {
                 connection.settle()?;
             }
-            // This also releases the table's lock.
+            // Rolling back to the savepoint also releases the table's lock.
             connection.query("ROLLBACK TO probe; RELEASE probe")?;
 
             let Some(error) = error else { continue };

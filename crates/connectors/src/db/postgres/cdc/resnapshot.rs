@@ -38,7 +38,8 @@ pub(crate) fn drop_slot(table_options: &OptionMap, is_first_attempt: bool) -> Op
         interrupt::sleep(RETRY_INTERVAL)?;
     }
 
-    // After a restart, the client may be this job's own earlier attempt.
+    // After a restart the error is recoverable, because this job's own earlier attempt may still hold the
+    // slot.
     let message = format!("{operation}: it is in use. Cancel the job that reads it first");
     Err(if is_first_attempt { OperatorError::fatal(message) } else { OperatorError::recoverable(message) })
 }

@@ -307,7 +307,7 @@ mod tests {
     }
 
     #[test]
-    fn rows_without_a_key_are_counted() {
+    fn changes_of_a_keyless_table_are_undone_by_counting_rows() {
         let table = Table::new("public".into(), "t".into(), false);
         let row = |v| [Some(v), Some("1")];
         let changes = [

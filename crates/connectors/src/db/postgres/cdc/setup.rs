@@ -78,7 +78,8 @@ impl Settings {
         let slot = self.wait_for_inactive_slot(connection, is_first_attempt)?;
         let next = match slot.map(|slot| slot.confirmed) {
             None => self.create_slot(connection, &server)?,
-            // Recreate the slot: the snapshot of the current rows makes such a large backlog unnecessary.
+            // Recreate a slot with a large backlog: the initial snapshot reads the current rows, so the
+            // backlog is not needed.
             Some(confirmed)
                 if self.start == PostgresStartupMode::Initial
                     && end.saturating_sub(confirmed) > MAX_BACKLOG_BYTES =>

@@ -284,7 +284,7 @@ fn emit_original(
     match original {
         OriginalRow::Absent => Ok(()),
         OriginalRow::Row(row) => push(rows, row, INSERT, name),
-        // The row has since been deleted, so its placeholders are only temporary.
+        // Unknown values get placeholders. These are only temporary, because the row has since been deleted.
         OriginalRow::Incomplete(row) => {
             for (at, text) in row.iter().enumerate() {
                 match text {

@@ -98,7 +98,8 @@ impl<'a> Stream<'a> {
                         status_requests: (0, 0),
                     });
                 }
-                // The previous consumer may have failed without closing its connection.
+                // The slot is in use. Wait, because its previous consumer may have failed without closing its
+                // connection.
                 Err(failure) if failure.is("55006") && started.elapsed() < SLOT_TIMEOUT => {
                     if !has_warned && started.elapsed() > Duration::from_secs(2) {
                         has_warned = true;
