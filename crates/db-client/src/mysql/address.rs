@@ -132,7 +132,8 @@ impl Address {
                     key_store.password = Some(Secret(value));
                 }
                 "keyPassword" => key_store.key_password = Some(Secret(value)),
-                // The file's first bytes show its format.
+                // The store type is only validated, because the format is detected from the file's first
+                // bytes.
                 "trustCertificateKeyStoreType"
                 | "clientCertificateKeyStoreType"
                 | "trustStoreType"
@@ -158,7 +159,7 @@ impl Address {
                         .map_err(|_| format!("valid: {name} must be a number of milliseconds"))?;
                     let timeout = Duration::from_millis(millis);
                     match (millis, name.as_str()) {
-                        // No limit.
+                        // A timeout of 0 leaves the default unchanged.
                         (0, _) => {}
                         (_, "socketTimeout") => address.answer_timeout = Some(timeout),
                         _ => address.connect_timeout = timeout,

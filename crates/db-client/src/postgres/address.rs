@@ -103,7 +103,7 @@ impl Address {
                         value.parse().map_err(|_| format!("valid: {name} must be a number of seconds"))?;
                     let timeout = Duration::from_secs(seconds);
                     match (seconds, name.as_str()) {
-                        // No limit.
+                        // A timeout of 0 leaves the default unchanged.
                         (0, _) => {}
                         (_, "socketTimeout") => address.answer_timeout = Some(timeout),
                         _ => address.connect_timeout = timeout,

@@ -91,7 +91,7 @@ impl Connection {
         extra_parameters: &[(&str, &str)],
     ) -> Result<Self, DatabaseError> {
         let open = |host: &str, port: u16, mode| Self::open_host(host, port, address, mode, extra_parameters);
-        // This setting is also on for a standby.
+        // `transaction_read_only` is also on for a standby.
         let is_read_only = |connection: &mut Self| {
             let rows = connection.query("SHOW transaction_read_only")?;
             Ok(rows.into_iter().flatten().flatten().any(|value| value == "on"))
