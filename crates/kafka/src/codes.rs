@@ -170,7 +170,7 @@ mod tests {
     const DEVIATING_CODES: [i16; 3] = [-1, 8, 52];
 
     #[test]
-    fn the_table_agrees_with_kafkas_protocol_guide() {
+    fn error_code_table_matches_the_kafka_protocol_guide() {
         let mut known = CODES.iter().peekable();
         for line in include_str!("codes.txt").lines() {
             let parts: Vec<&str> = line.split(' ').collect();

@@ -11,11 +11,11 @@ use zstd::zstd_safe::DCtx;
 use crate::Error;
 
 /// Maximum decompressed size of a batch, many times what a broker accepts.
-const MAX_BYTES: u64 = 256 << 20;
+const MAX_DECOMPRESSED_BYTES: u64 = 256 << 20;
 /// The magic bytes of the Java client's Snappy framing. Two version numbers follow.
 const SNAPPY_MAGIC: &[u8] = b"\x82SNAPPY\0";
-const SNAPPY_HEADER: usize = 16;
-const SNAPPY_BLOCK: usize = 32 << 10;
+const SNAPPY_HEADER_BYTES: usize = 16;
+const SNAPPY_BLOCK_BYTES: usize = 32 << 10;
 /// A zstd context grows with a frame's window size. A context above this size is not reused.
 const MAX_ZSTD_CONTEXT_BYTES: usize = 16 << 20;
 
@@ -94,9 +94,9 @@ impl Compression {
 
 fn read_limited(from: impl Read) -> io::Result<Vec<u8>> {
     let mut out = Vec::new();
-    from.take(MAX_BYTES + 1).read_to_end(&mut out)?;
-    if out.len() as u64 > MAX_BYTES {
-        return Err(io::Error::other(format!("a batch has more than {} MiB", MAX_BYTES >> 20)));
+    from.take(MAX_DECOMPRESSED_BYTES + 1).read_to_end(&mut out)?;
+    if out.len() as u64 > MAX_DECOMPRESSED_BYTES {
+        return Err(io::Error::other(format!("a batch has more than {} MiB", MAX_DECOMPRESSED_BYTES >> 20)));
     }
     Ok(out)
 }
@@ -127,7 +127,7 @@ fn decompress_zstd(bytes: &[u8]) -> io::Result<Vec<u8>> {
 fn compress_snappy(bytes: &[u8]) -> io::Result<Vec<u8>> {
     let mut out = SNAPPY_MAGIC.to_vec();
     out.extend_from_slice(&[0, 0, 0, 1, 0, 0, 0, 1]);
-    for block in bytes.chunks(SNAPPY_BLOCK) {
+    for block in bytes.chunks(SNAPPY_BLOCK_BYTES) {
         let compressed = snap::raw::Encoder::new().compress_vec(block).map_err(io::Error::other)?;
         out.extend_from_slice(&(compressed.len() as u32).to_be_bytes());
         out.extend_from_slice(&compressed);
@@ -139,7 +139,7 @@ fn decompress_snappy(bytes: &[u8]) -> io::Result<Vec<u8>> {
     if !bytes.starts_with(SNAPPY_MAGIC) {
         return decompress_snappy_block(bytes, 0);
     }
-    let mut rest = bytes.get(SNAPPY_HEADER..).unwrap_or_default();
+    let mut rest = bytes.get(SNAPPY_HEADER_BYTES..).unwrap_or_default();
     let mut out = Vec::new();
     while let Some((length, tail)) = rest.split_first_chunk::<4>() {
         let length = u32::from_be_bytes(*length) as usize;
@@ -152,8 +152,8 @@ fn decompress_snappy(bytes: &[u8]) -> io::Result<Vec<u8>> {
 
 fn decompress_snappy_block(block: &[u8], decompressed_bytes: usize) -> io::Result<Vec<u8>> {
     let length = snap::raw::decompress_len(block).map_err(io::Error::other)?;
-    if (length + decompressed_bytes) as u64 > MAX_BYTES {
-        return Err(io::Error::other(format!("a batch has more than {} MiB", MAX_BYTES >> 20)));
+    if (length + decompressed_bytes) as u64 > MAX_DECOMPRESSED_BYTES {
+        return Err(io::Error::other(format!("a batch has more than {} MiB", MAX_DECOMPRESSED_BYTES >> 20)));
     }
     snap::raw::Decoder::new().decompress_vec(block).map_err(io::Error::other)
 }

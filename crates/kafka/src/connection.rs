@@ -166,7 +166,8 @@ impl Connection {
             BufWriter::with_capacity(WRITE_BUFFER_BYTES.min(prefix.len() + length), &mut self.stream);
         let mut parts = [&prefix[..], &head.0].into_iter().chain(body.iter().map(|part| &**part));
         let sent = parts.try_for_each(|part| out.write_all(part)).and_then(|()| out.flush());
-        // Dropping the writer would repeat a write that has timed out.
+        // Discard the buffer: dropping a `BufWriter` flushes it, which would repeat a write that has timed
+        // out.
         drop(out.into_parts());
         sent.map_err(|e| Error::connection(&self.address, e))
     }

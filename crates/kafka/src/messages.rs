@@ -131,7 +131,7 @@ fn topic_metadata(reader: &mut Reader<'_>, version: i16) -> Result<Topic, Error>
     let is_flexible = Api::Metadata.is_flexible(version);
     let code = Code(reader.i16()?);
     let name = reader.name(is_flexible)?.unwrap_or_default().to_owned();
-    // A topic from before there were ids has the id zero.
+    // A topic that predates topic ids has the id zero.
     let id = if version >= 10 { Some(reader.topic_id()?).filter(|id| id.0 != 0) } else { None };
     let is_internal = reader.i8()? != 0;
 
@@ -252,7 +252,8 @@ pub(crate) fn fetch<'a>(
         // No fetch session: each request is complete.
         let body = body.bool(limits.read_committed).when(version >= 7, |out| out.i32(0).i32(-1));
 
-        // A topic may be named several times.
+        // Group only consecutive partitions by topic, which preserves their order. A request may list a topic
+        // several times.
         let runs: Vec<&[FetchPartition]> =
             requested.chunk_by(|a, b| a.topic_partition.topic == b.topic_partition.topic).collect();
         let body = runs.iter().fold(body.count(runs.len(), is_flexible), |out, run| {

@@ -62,7 +62,7 @@ impl Iam {
         let jaas = p.get("sasl.jaas.config").unwrap_or_default();
         let role = jaas_option(jaas, "awsRoleArn").map(|arn| RoleOptions {
             arn,
-            // The name is part of the principal, which must not change when credentials are renewed.
+            // The session name is part of the principal, which must not change when credentials are renewed.
             session_name: jaas_option(jaas, "awsRoleSessionName").unwrap_or_else(|| "streamkeeper".into()),
             external_id: jaas_option(jaas, "awsRoleExternalId"),
             sts_region: jaas_option(jaas, "awsStsRegion"),
@@ -152,7 +152,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_region_comes_from_the_brokers_name() {
+    fn region_is_parsed_from_msk_broker_host_names_only() {
         for (host, region) in [
             ("b-1.shop.a1b2c3.c4.kafka.eu-west-1.amazonaws.com", Some("eu-west-1")),
             ("boot-a1b2.c1.kafka-serverless.us-east-2.amazonaws.com", Some("us-east-2")),

@@ -20,7 +20,7 @@ use crate::settings::{Properties, invalid};
 use crate::tls::Tls;
 
 /// Timeout of a request to the token endpoint.
-const TIMEOUT: Duration = Duration::from_secs(30);
+const TOKEN_REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 const MAX_TOKEN_RESPONSE_BYTES: usize = 1 << 20;
 
 /// A token cache, shared by all connections with the same settings.
@@ -102,7 +102,7 @@ impl Tokens {
                 let login = if is_encoded { [id, secret].map(|text| encoded(&text)) } else { [id, secret] };
                 let tls = Tls::from_login_module(jaas)?;
                 let tls = Arc::new(move || tls.config().map_err(io::Error::from));
-                let client = Client::new(ClientSettings::new(TIMEOUT, tls), MAX_TOKEN_RESPONSE_BYTES);
+                let client = Client::new(ClientSettings::new(TOKEN_REQUEST_TIMEOUT, tls), MAX_TOKEN_RESPONSE_BYTES);
                 let server = Server::new(url, Some(&login.join(":")), client)
                     .ok_or_else(|| invalid(name, url, "of the form https://HOST:PORT/PATH"))?;
                 let scope = scope.map(|scope| format!("&scope={}", encoded(&scope))).unwrap_or_default();

@@ -301,7 +301,8 @@ impl Producer {
         }
 
         self.seal_batch(partition)?;
-        // Small batches of several partitions go out together.
+        // Wait for half a request's worth of bytes, so that small batches of several partitions are sent
+        // together.
         if self.sealed_bytes >= self.client.settings.max_request_size / 2 {
             self.dispatch_within_memory()?;
         }

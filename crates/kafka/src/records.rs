@@ -555,7 +555,7 @@ mod tests {
     }
 
     #[test]
-    fn compression_makes_no_batch_larger() {
+    fn compression_never_increases_the_size_of_a_batch() {
         let mut state = 1u64;
         let noise = std::iter::repeat_with(|| {
             state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);

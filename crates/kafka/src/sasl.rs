@@ -193,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn extensions_are_sent_beside_the_token() {
+    fn sasl_extensions_are_sent_with_the_oauth_token() {
         let jaas = r#"Module required clientId="a" extension_logicalCluster="lkc-1" extension_pool='p 2';"#;
         assert_eq!(extensions(jaas).unwrap(), "\x01logicalCluster=lkc-1\x01pool=p 2");
         assert_eq!(extensions("Module required;").unwrap(), "");

@@ -57,7 +57,7 @@ pub(super) fn run_control_loop(shared: &Arc<Shared>, discover: Option<&(Duration
         {
             match client.commit(group, &commit) {
                 Ok(()) => commits_fail_since = None,
-                // The next checkpoint commits newer offsets.
+                // A failed commit is not retried, because the next checkpoint commits newer offsets.
                 Err(error)
                     if commits_fail_since.get_or_insert_with(Instant::now).elapsed() < WAIT_REPORT_DELAY =>
                 {
@@ -274,7 +274,8 @@ fn resolve_leaders(
             resolve_offsets(shared, client, leader, unresolved)
         });
         match started {
-            // The partitions of other brokers continue.
+            // Return a transient error only after the loop, so that the partitions of other brokers still
+            // start.
             Err(error) if error.is_transient() => result = Err(error),
             started => started?,
         }

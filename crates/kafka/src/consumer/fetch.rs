@@ -222,7 +222,7 @@ mod tests {
     fn oversized_batch_is_fetched_and_raises_the_partition_limit() {
         let mut state = partitions(4);
         let size = |requested: &FetchPartition| if requested.topic_partition.partition == 0 { 5 } else { 30 };
-        // Larger batches come one at a time, until it is known how large they are.
+        // Each response has only one oversized batch, until the partitions' fetch limits have been raised.
         assert_eq!(fetch(&mut state, size), [0]);
         assert_eq!(fetch(&mut state, size), [1, 0]);
         assert_eq!(fetch(&mut state, size), [2, 1, 0]);

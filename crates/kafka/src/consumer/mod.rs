@@ -295,7 +295,8 @@ impl Consumer {
         let mut has_prefetched = false;
         for (partition, read) in offsets {
             let Some(position) = state.partitions.get(partition) else { continue };
-            // Until its first record, the caller may know only `EARLIEST` or `LATEST`.
+            // Until the partition's first record, the caller's offset may be the placeholder `EARLIEST` or
+            // `LATEST`.
             let read = if read < 0 { position.next } else { read };
             let is_prefetched = read < position.delivered_offset;
             has_prefetched |= is_prefetched;

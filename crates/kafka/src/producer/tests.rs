@@ -132,7 +132,7 @@ fn requests_are_pipelined_up_to_the_limit_without_blocking() {
 }
 
 #[test]
-fn rejected_first_batch_of_a_producer_id_is_not_overtaken() {
+fn records_stay_in_order_when_the_first_batch_of_a_producer_id_is_retried() {
     let mock = Mock::start(&[1]);
     let mut producer = Producer::open(mock.settings(&[("batch.size", "0")]), "t").unwrap();
     for transaction in ["first", "second"] {
