@@ -118,7 +118,7 @@ pub(crate) fn remove_native_directory(path: &Path, is_recursive: bool) -> io::Re
 pub(crate) fn bucket(path: &Path) -> io::Result<(Bucket, Key)> {
     let (authority, key) = parse(path)?;
     let service = service(path).unwrap_or(Service::S3);
-    let bucket = cached(service, authority).map_err(|error| {
+    let bucket = cached_bucket(service, authority).map_err(|error| {
         let name = match service {
             Service::S3 => format!("bucket `{}`", logins::of(authority).1),
             Service::Gcs | Service::Azure => format!("bucket `{authority}`"),
@@ -137,7 +137,7 @@ pub(crate) fn s3_bucket(path: &Path) -> io::Result<(Arc<S3Bucket>, Key)> {
 }
 
 /// Returns the client for a path's authority, and creates it on first use.
-fn cached(service: Service, authority: &str) -> io::Result<Bucket> {
+fn cached_bucket(service: Service, authority: &str) -> io::Result<Bucket> {
     let mut buckets = BUCKETS.lock().unwrap_or_else(PoisonError::into_inner);
     let id = (service, authority.to_owned());
     if let Some(known) = buckets.get(&id) {
@@ -166,7 +166,7 @@ fn new_s3_bucket(authority: &str, settings: &Settings) -> io::Result<AmazonS3> {
 
 pub(crate) fn process_credentials() -> io::Result<AwsKeys> {
     // `AWS` is not a valid bucket name, so no per-bucket settings apply. The client sends no request to S3.
-    let Bucket::S3(store) = cached(Service::S3, "AWS")? else { return Err(ErrorKind::Unsupported.into()) };
+    let Bucket::S3(store) = cached_bucket(Service::S3, "AWS")? else { return Err(ErrorKind::Unsupported.into()) };
     let found = wait(async move { store.credentials().get_credential().await })?;
     Ok(to_aws_keys(&found))
 }

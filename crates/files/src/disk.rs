@@ -115,7 +115,7 @@ pub fn enforces_write_conditions(probe: &Path) -> io::Result<bool> {
     let stale = object_store::UpdateVersion { e_tag: Some("\"0\"".into()), version: Some("1".into()) };
     let options = PutMode::Update(stale).into();
     let replaced = wait(async move { store.put_opts(&key, Vec::new().into(), options).await });
-    // An empty object that stays behind does no harm.
+    // Ignore a failed removal, because a leftover empty probe object is harmless.
     let _ = remove_file(probe);
 
     match replaced {

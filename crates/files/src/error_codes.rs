@@ -229,7 +229,7 @@ mod tests {
             (403, "AccessDenied", Some(RetryAction::Credentials)),
             (400, "EntityTooLarge", None),
             (404, "NoSuchBucket", None),
-            // `object_store` retries this because of its status.
+            // No action is needed, because `object_store` itself retries status 503.
             (503, "SlowDown", None),
         ] {
             let body =

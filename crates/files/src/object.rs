@@ -87,7 +87,7 @@ fn read_local(file: &File, start: u64, length: usize) -> io::Result<Vec<u8>> {
 }
 
 /// A local file or an S3 object that supports range reads.
-// Its released variants name the S3 client, so `RangeFile` serves the other object stores.
+// The variants are released API and name the S3 client, so the other object stores use `RangeFile` instead.
 #[derive(Debug)]
 pub enum RangeReader {
     /// A local file.
@@ -152,7 +152,7 @@ struct Object {
     start: u64,
     /// The prefetch of the range after `bytes`.
     next: Option<Range>,
-    size: u64,
+    next_range_bytes: u64,
 }
 
 struct Range {
@@ -176,14 +176,14 @@ impl Object {
             bytes: Bytes::new(),
             start: 0,
             next: None,
-            size: INITIAL_RANGE_BYTES,
+            next_range_bytes: INITIAL_RANGE_BYTES,
         };
         Ok((object, about))
     }
 
     /// Requests the range at `start`.
     fn request_range(&self, start: u64) -> io::Result<Range> {
-        let end = self.length.min(start + self.size);
+        let end = self.length.min(start + self.next_range_bytes);
         let receiver = request_range(&self.store, &self.key, &self.version, start..end)?;
         Ok(Range { start, receiver })
     }
@@ -209,8 +209,8 @@ impl Object {
         self.start = self.position;
         let buffer_end = self.start + self.bytes.len() as u64;
         // A reader that finishes a range is probably sequential, so grow the next request.
-        self.size = (self.size * 4).min(MAX_RANGE_BYTES);
-        if buffer_end < self.length && self.size > INITIAL_RANGE_BYTES * 4 {
+        self.next_range_bytes = (self.next_range_bytes * 4).min(MAX_RANGE_BYTES);
+        if buffer_end < self.length && self.next_range_bytes > INITIAL_RANGE_BYTES * 4 {
             self.next = Some(self.request_range(buffer_end)?);
         }
         Ok(())

@@ -361,7 +361,7 @@ pub(crate) mod tests {
         assert_eq!(ineffective(&[token]), ["session.token"]);
         assert_eq!(ineffective(&[key, file]), ["auth.profile.file"]);
 
-        // Setting both is common.
+        // Disabling SSL together with a plain HTTP endpoint is common, and is not reported.
         assert!(ineffective(&[plain, ("s3.endpoint", "http://a:9000")]).is_empty());
         assert!(ineffective(&[plain, ("s3.endpoint", "a:9000")]).is_empty());
         assert_eq!(ineffective(&[plain, ("s3.endpoint", "https://a:9000")]), ["connection.ssl.enabled"]);

@@ -27,7 +27,7 @@ use crate::xml::{elements, text};
 /// The exact size of each part but the last, since Cloudflare R2 rejects unequal parts.
 const PART_BYTES: usize = 8 << 20;
 /// S3 allows 10,000 parts. After this many (39 GiB) the size increases, so that an object can reach 1 TiB.
-const SMALL_PARTS: usize = 5_000;
+const MAX_SMALL_PARTS: usize = 5_000;
 const LARGE_PART_BYTES: usize = 202 << 20;
 
 /// An object that is being written.
@@ -37,7 +37,7 @@ pub struct Upload {
     pending: PendingUpload,
     buffer: Vec<u8>,
     /// The part that is in flight.
-    sent: Option<mpsc::Receiver<object_store::Result<PartId>>>,
+    part_in_flight: Option<mpsc::Receiver<object_store::Result<PartId>>>,
 }
 
 /// An upload whose parts are all sent, and which only has to be completed.
@@ -66,7 +66,7 @@ impl Upload {
         let owned_key = key.clone();
         let upload = wait(async move { store.create_multipart(&owned_key).await })?;
         let pending = PendingUpload { path: path.to_owned(), bytes: 0, upload, parts: Vec::new() };
-        Ok(Self { bucket, key, pending, buffer: Vec::new(), sent: None })
+        Ok(Self { bucket, key, pending, buffer: Vec::new(), part_in_flight: None })
     }
 
     /// Appends bytes. One part is uploaded while the next is filled.
@@ -77,7 +77,7 @@ impl Upload {
         self.pending.bytes += bytes.len() as u64;
         loop {
             let part_bytes =
-                if self.pending.parts.len() < SMALL_PARTS { PART_BYTES } else { LARGE_PART_BYTES };
+                if self.pending.parts.len() < MAX_SMALL_PARTS { PART_BYTES } else { LARGE_PART_BYTES };
             let Some((head, rest)) = bytes.split_at_checked(part_bytes - self.buffer.len()) else {
                 self.buffer.extend_from_slice(bytes);
                 return Ok(());
@@ -95,12 +95,12 @@ impl Upload {
         let upload = self.pending.upload.clone();
         let part = std::mem::take(&mut self.buffer);
         let number = self.pending.parts.len();
-        self.sent = Some(begin(async move { store.put_part(&key, &upload, number, part.into()).await })?);
+        self.part_in_flight = Some(begin(async move { store.put_part(&key, &upload, number, part.into()).await })?);
         Ok(())
     }
 
     fn await_part(&mut self) -> io::Result<()> {
-        if let Some(sent) = self.sent.take() {
+        if let Some(sent) = self.part_in_flight.take() {
             self.pending.parts.push(await_result(&sent)?.content_id);
         }
         Ok(())

@@ -184,7 +184,7 @@ pub(super) fn sts_endpoint(environment: &dyn Fn(&str) -> Option<String>, region:
 
 fn read(path: &PathBuf) -> io::Result<String> {
     std::fs::read_to_string(path).map_err(|error| {
-        // The token may be in the middle of a rotation.
+        // Use a transient error kind, because the token file may be in the middle of a rotation.
         io::Error::other(format!("the token in {} cannot be read: {error}", path.display()))
     })
 }

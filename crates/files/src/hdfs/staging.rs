@@ -136,7 +136,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn hidden_path_identifies_its_target() {
+    fn hidden_path_parses_back_to_its_target_and_id() {
         let id = unique_id();
         for target in ["/a", "/a/b.c", "/a/.b"] {
             let hidden = hidden_path(target, &id, SUFFIX);

@@ -143,7 +143,7 @@ impl MultipartUpload for OrderedUpload {
         Box::pin(async move {
             await_part(previous, &id).await?;
             store.continue_upload(&id, Some(data)).await?;
-            // The upload may have been dropped.
+            // The receiver is gone if the upload was dropped.
             let _ = appended.send(());
             Ok(())
         })
