@@ -95,7 +95,7 @@ impl ReadColumn {
             self.to_query_value(&of_bound(bytes, &self.column.data_type)?)
         });
         let null_count = file.nulls.iter().find(|(id, _)| *id == self.column.id).map(|(_, count)| *count);
-        // The counts of a nested column are those of its elements.
+        // Ignore the null count of a nested column, because it counts the column's elements.
         let null_count = if self.read_type.is_nested() { None } else { null_count };
         Bounds {
             min,

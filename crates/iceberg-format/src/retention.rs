@@ -110,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn retention_follows_the_table_and_each_reference() {
+    fn snapshots_expire_by_table_properties_and_branch_and_tag_settings() {
         let age = |ms: &str| json!({"history.expire.max-snapshot-age-ms": ms});
         let count =
             json!({"history.expire.max-snapshot-age-ms": "0", "history.expire.min-snapshots-to-keep": "3"});
