@@ -197,7 +197,7 @@ impl Model {
             ResponseClass::Again(_) if json["error"]["code"] == "insufficient_quota" => None,
             ResponseClass::Again(pause) => Some(pause),
             ResponseClass::Wrong if response.status == 409 => Some(Duration::ZERO),
-            // The API itself, not a gateway, rejects the model or the text.
+            // Do not retry if the API itself, not a gateway, rejects the model or the text.
             _ if response.status != 401 && !json["error"].is_null() => None,
             ResponseClass::Wrong | ResponseClass::Refused => {
                 self.retry_delay(FailureKind::of_status(response.status))
