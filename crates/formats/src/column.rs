@@ -120,7 +120,7 @@ impl Bytes {
     /// Ends a value whose bytes were appended to `values`.
     #[inline]
     pub fn close(&mut self) {
-        // A batch is bounded far below 2 GiB: 8192 rows of at most the reader's record limit, checked there.
+        // The cast is lossless: a batch stays far below 2 GiB, with 8192 rows whose size the reader limits.
         self.offsets.push(self.values.len() as i32);
     }
 

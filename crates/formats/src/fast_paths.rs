@@ -86,7 +86,7 @@ impl Backoff {
 mod tests {
     use super::*;
 
-    fn attempts(backoff: &mut Backoff, fails: impl Fn(usize) -> bool) -> usize {
+    fn count_attempts(backoff: &mut Backoff, fails: impl Fn(usize) -> bool) -> usize {
         let mut count = 0;
         for record in 0..100_000 {
             if !backoff.should_attempt() {
@@ -101,9 +101,9 @@ mod tests {
     #[test]
     fn fast_path_backs_off_after_failures_and_then_recovers() {
         let mut backoff = Backoff::new(16);
-        assert!(attempts(&mut backoff, |_| true) < 200);
+        assert!(count_attempts(&mut backoff, |_| true) < 200);
         let rarely_fails = |record: usize| record.is_multiple_of(100);
-        attempts(&mut backoff, rarely_fails);
-        assert_eq!(attempts(&mut backoff, rarely_fails), 100_000);
+        count_attempts(&mut backoff, rarely_fails);
+        assert_eq!(count_attempts(&mut backoff, rarely_fails), 100_000);
     }
 }

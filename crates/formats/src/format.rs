@@ -38,7 +38,7 @@ pub struct NamedFormat {
 
 /// All formats, by name.
 pub const FORMATS: [NamedFormat; 15] = [
-    log("apache"),
+    log_format("apache"),
     NamedFormat { name: "arrow", options: &[], create: |name, _| Err(files_only_error(name)) },
     NamedFormat {
         name: "avro",
@@ -50,21 +50,21 @@ pub const FORMATS: [NamedFormat; 15] = [
         options: &[avro::CONFLUENT_OPTIONS],
         create: |name, options| Ok(Format::Avro(name, avro::AvroOptions::from_options(name, options)?)),
     },
-    change_log("canal-json", &[json::CANAL_OPTIONS, json::OPTIONS]),
+    changelog_format("canal-json", &[json::CANAL_OPTIONS, json::OPTIONS]),
     NamedFormat {
         name: "csv",
         options: &[csv::OPTIONS],
         create: |_, options| Ok(Format::Csv(csv::CsvOptions::from_options(options)?)),
     },
-    change_log("debezium-json", &[json::DEBEZIUM_OPTIONS, json::OPTIONS]),
+    changelog_format("debezium-json", &[json::DEBEZIUM_OPTIONS, json::OPTIONS]),
     NamedFormat {
         name: "json",
         options: &[json::OPTIONS],
         create: |name, options| Ok(Format::Json(json::JsonOptions::from_options(options, name)?)),
     },
-    change_log("maxwell-json", &[json::OPTIONS]),
-    log("nginx"),
-    change_log("ogg-json", &[json::OPTIONS]),
+    changelog_format("maxwell-json", &[json::OPTIONS]),
+    log_format("nginx"),
+    changelog_format("ogg-json", &[json::OPTIONS]),
     NamedFormat {
         name: "parquet",
         options: &[parquet::OPTIONS],
@@ -81,19 +81,19 @@ pub const FORMATS: [NamedFormat; 15] = [
         options: &[raw::OPTIONS],
         create: |_, options| Ok(Format::Raw(raw::RawOptions::from_options(options)?)),
     },
-    log("syslog"),
+    log_format("syslog"),
 ];
 
 fn files_only_error(name: &str) -> ConnectorError {
     ConnectorError::invalid(format!("the {name} format is only supported by the connector 'filesystem'"))
 }
 
-const fn log(name: &'static str) -> NamedFormat {
+const fn log_format(name: &'static str) -> NamedFormat {
     let create = |name, options: &Options<'_>| Ok(Format::Log(log::LogOptions::from_options(name, options)?));
     NamedFormat { name, options: &[log::OPTIONS], create }
 }
 
-const fn change_log(name: &'static str, options: &'static [&'static [OptionSpec]]) -> NamedFormat {
+const fn changelog_format(name: &'static str, options: &'static [&'static [OptionSpec]]) -> NamedFormat {
     let create =
         |name, options: &Options<'_>| Ok(Format::Changes(json::ChangeOptions::from_options(name, options)?));
     NamedFormat { name, options, create }
@@ -246,7 +246,7 @@ impl Format {
     pub fn hides_line_ends(&self) -> [Option<u8>; 2] {
         match self {
             Self::Csv(options) => [options.quote, options.escape],
-            // Any line end may be within a record.
+            // A multi-line record can contain line ends, and every record has a `{`.
             Self::Json(options) if options.multi_line => [Some(b'{'), None],
             Self::Json(_)
             | Self::Raw(_)

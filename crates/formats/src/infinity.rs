@@ -62,7 +62,7 @@ impl InfinityMode {
         if matches!(column, Column::Decimal { .. } | Column::Double(_)) {
             return parse_money(text).is_some_and(|number| column.push_number(&number));
         }
-        let Some(read) = read(text) else { return false };
+        let Some(read) = parse_postgres_time(text) else { return false };
         let value = match (&*column, read) {
             (Column::Date(_), ParsedTime::Time(days, _)) => {
                 Some(days).filter(|days| i32::try_from(*days).is_ok())
@@ -131,7 +131,7 @@ fn time_limit(column: &Column, is_last: bool) -> i64 {
 }
 
 /// Reads what PostgreSQL writes: `infinity`, `24:00:00`, `12345-01-01 00:00:00`, `0044-03-15 BC`; with a zone that is UTC, or without.
-fn read(text: &[u8]) -> Option<ParsedTime> {
+fn parse_postgres_time(text: &[u8]) -> Option<ParsedTime> {
     let text = text.strip_suffix(b"Z").unwrap_or(text);
     let (text, is_before_christ) = text.strip_suffix(b" BC").map_or((text, false), |text| (text, true));
     let text = text.strip_suffix(b"+00").unwrap_or(text);
@@ -170,15 +170,15 @@ mod tests {
 
     #[test]
     fn postgresql_time_notations_are_parsed() {
-        assert_eq!(read(b"infinityZ"), Some(ParsedTime::Last));
-        assert_eq!(read(b"-infinity"), Some(ParsedTime::First));
-        assert_eq!(read(b"0001-01-01"), Some(ParsedTime::Time(FIRST_DAY, 0)));
-        assert_eq!(read(b"9999-12-31 00:00:01+00"), Some(ParsedTime::Time(LAST_DAY, 1_000_000_000)));
-        assert_eq!(read(b"10000-01-01 00:00:00Z"), Some(ParsedTime::Time(LAST_DAY + 1, 0)));
-        assert_eq!(read(b"0001-12-31 00:00:00+00 BC"), Some(ParsedTime::Time(FIRST_DAY - 1, 0)));
-        assert_eq!(read(b"0005-02-29 BC"), Some(ParsedTime::Time(days_from_civil(-4, 2, 29), 0)));
+        assert_eq!(parse_postgres_time(b"infinityZ"), Some(ParsedTime::Last));
+        assert_eq!(parse_postgres_time(b"-infinity"), Some(ParsedTime::First));
+        assert_eq!(parse_postgres_time(b"0001-01-01"), Some(ParsedTime::Time(FIRST_DAY, 0)));
+        assert_eq!(parse_postgres_time(b"9999-12-31 00:00:01+00"), Some(ParsedTime::Time(LAST_DAY, 1_000_000_000)));
+        assert_eq!(parse_postgres_time(b"10000-01-01 00:00:00Z"), Some(ParsedTime::Time(LAST_DAY + 1, 0)));
+        assert_eq!(parse_postgres_time(b"0001-12-31 00:00:00+00 BC"), Some(ParsedTime::Time(FIRST_DAY - 1, 0)));
+        assert_eq!(parse_postgres_time(b"0005-02-29 BC"), Some(ParsedTime::Time(days_from_civil(-4, 2, 29), 0)));
         for other in [&b"0000-00-00"[..], b"2024-13-01", b"today", b"", b"2024-01-01 x"] {
-            assert_eq!(read(other), None, "{}", String::from_utf8_lossy(other));
+            assert_eq!(parse_postgres_time(other), None, "{}", String::from_utf8_lossy(other));
         }
     }
 

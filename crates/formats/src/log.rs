@@ -125,7 +125,7 @@ struct Line<'a>(&'a [u8]);
 
 impl<'a> Line<'a> {
     /// Returns the bytes before `end`, and consumes `end` too.
-    fn until(&mut self, end: u8) -> Option<&'a [u8]> {
+    fn read_until(&mut self, end: u8) -> Option<&'a [u8]> {
         let at = memchr::memchr(end, self.0)?;
         let (taken, rest) = self.0.split_at(at);
         self.0 = &rest[1..];
@@ -133,12 +133,12 @@ impl<'a> Line<'a> {
     }
 
     /// Reads up to the next space or the end of the line.
-    fn word(&mut self) -> &'a [u8] {
-        self.until(b' ').unwrap_or_else(|| std::mem::take(&mut self.0))
+    fn read_word(&mut self) -> &'a [u8] {
+        self.read_until(b' ').unwrap_or_else(|| std::mem::take(&mut self.0))
     }
 
     /// Reads a quoted string with backslash-escaped quotes, and the space after it.
-    fn quoted(&mut self) -> Option<&'a [u8]> {
+    fn read_quoted(&mut self) -> Option<&'a [u8]> {
         let text = self.0.strip_prefix(b"\"")?;
         let is_end =
             |at: &usize| text[..*at].iter().rev().take_while(|byte| **byte == b'\\').count() % 2 == 0;
@@ -151,24 +151,24 @@ impl<'a> Line<'a> {
 /// The parts of a line of a web server's log, in the order of [`ACCESS_COLUMNS`].
 fn parse_access_line(line: &[u8]) -> Option<Vec<&[u8]>> {
     let mut line = Line(line);
-    let address = line.word();
-    let before = line.until(b'[')?;
+    let address = line.read_word();
+    let before = line.read_until(b'[')?;
     // The user follows the unused identity field, and may contain spaces.
     let user = before.trim_ascii().splitn(2, |byte| *byte == b' ').nth(1)?;
-    let time = line.until(b']')?;
+    let time = line.read_until(b']')?;
     line.0 = line.0.strip_prefix(b" ")?;
 
-    let request = line.quoted()?;
+    let request = line.read_quoted()?;
     let mut parts = request.splitn(3, |byte| *byte == b' ');
     let method = parts.next().unwrap_or_default();
     let path = parts.next();
     // An invalid HTTP request line has no method.
     let method = if path.is_some() { method } else { b"-" };
 
-    let status = line.word();
-    let bytes = line.word();
-    let referer = line.quoted().unwrap_or(b"-");
-    let agent = line.quoted().unwrap_or(b"-");
+    let status = line.read_word();
+    let bytes = line.read_word();
+    let referer = line.read_quoted().unwrap_or(b"-");
+    let agent = line.read_quoted().unwrap_or(b"-");
     Some(vec![
         address,
         user.trim_ascii(),
@@ -187,15 +187,15 @@ fn parse_access_line(line: &[u8]) -> Option<Vec<&[u8]>> {
 fn parse_syslog_line(line: &[u8]) -> Option<Vec<&[u8]>> {
     let mut rest = Line(line);
     if line.starts_with(b"<") {
-        rest.until(b'>')?;
+        rest.read_until(b'>')?;
     }
     if let Some(modern) = rest.0.strip_prefix(b"1 ") {
         let mut rest = Line(modern);
-        let time = rest.word();
-        let host = rest.word();
-        let program = rest.word();
-        let pid = rest.word();
-        rest.word();
+        let time = rest.read_word();
+        let host = rest.read_word();
+        let program = rest.read_word();
+        let pid = rest.read_word();
+        rest.read_word();
         let data = rest.0;
         let message = match data.strip_prefix(b"- ") {
             Some(message) => message,
@@ -211,12 +211,12 @@ fn parse_syslog_line(line: &[u8]) -> Option<Vec<&[u8]>> {
     }
 
     // The legacy timestamp has three words, and pads a single-digit day with a space.
-    let time = if rest.0.first()?.is_ascii_digit() { rest.word() } else { rest.0.get(..15)? };
+    let time = if rest.0.first()?.is_ascii_digit() { rest.read_word() } else { rest.0.get(..15)? };
     if !time[0].is_ascii_digit() {
         rest.0 = rest.0[15..].strip_prefix(b" ")?;
     }
 
-    let host = rest.word();
+    let host = rest.read_word();
     let tag = memchr::memmem::find(rest.0, b": ").filter(|end| !rest.0[..*end].contains(&b' '));
     let Some(end) = tag else { return Some(vec![time, host, b"-", b"-", rest.0]) };
     let tag = &rest.0[..end];
@@ -264,7 +264,7 @@ impl LogDecoder {
     }
 
     /// Parses a line and appends its row.
-    fn line(&mut self, line: &[u8]) -> Result<(), String> {
+    fn decode_line(&mut self, line: &[u8]) -> Result<(), String> {
         let (parts, form) = match self.options.is_syslog() {
             true => (parse_syslog_line(line), "TIME HOST PROGRAM[PID]: MESSAGE"),
             false => (
@@ -339,7 +339,7 @@ impl Decoder for LogDecoder {
             };
             let line = bytes[at..end].strip_suffix(b"\r").unwrap_or(&bytes[at..end]);
             if !line.trim_ascii().is_empty() {
-                match self.line(line) {
+                match self.decode_line(line) {
                     Ok(()) => self.rows += 1,
                     Err(reason) => {
                         let rows = self.rows;
@@ -385,7 +385,7 @@ impl Decoder for LogDecoder {
 mod tests {
     use super::*;
 
-    fn texts(parts: Option<Vec<&[u8]>>) -> String {
+    fn join_fields(parts: Option<Vec<&[u8]>>) -> String {
         let parts = parts.unwrap_or_default();
         parts.iter().map(|part| String::from_utf8_lossy(part)).collect::<Vec<_>>().join("|")
     }
@@ -394,13 +394,13 @@ mod tests {
     fn access_log_lines_are_parsed_into_columns() {
         let combined = br#"203.0.113.1 - Ann Lee [20/Dec/2025:00:00:01 +0100] "GET /a?b=\"c\" HTTP/1.1" 200 512 "-" "Mozilla/5.0 (X11; Linux)""#;
         assert_eq!(
-            texts(parse_access_line(combined)),
+            join_fields(parse_access_line(combined)),
             r#"203.0.113.1|Ann Lee|20/Dec/2025:00:00:01 +0100|GET /a?b=\"c\" HTTP/1.1|GET|/a?b=\"c\"|200|512|-|Mozilla/5.0 (X11; Linux)"#
         );
 
         let common = br#"::1 - - [20/Dec/2025:00:00:01 +0100] "\x16\x03" 400 -"#;
         assert_eq!(
-            texts(parse_access_line(common)),
+            join_fields(parse_access_line(common)),
             r"::1|-|20/Dec/2025:00:00:01 +0100|\x16\x03|-|-|400|-|-|-"
         );
         assert_eq!(parse_access_line(b"started"), None);
@@ -425,15 +425,15 @@ mod tests {
     #[test]
     fn syslog_lines_are_parsed_into_columns() {
         assert_eq!(
-            texts(parse_syslog_line(b"Dec  2 10:00:00 web app[12]: it is: done")),
+            join_fields(parse_syslog_line(b"Dec  2 10:00:00 web app[12]: it is: done")),
             "Dec  2 10:00:00|web|app|12|it is: done"
         );
         assert_eq!(
-            texts(parse_syslog_line(b"2025-12-02T10:00:00.5+01:00 web kernel: up")),
+            join_fields(parse_syslog_line(b"2025-12-02T10:00:00.5+01:00 web kernel: up")),
             "2025-12-02T10:00:00.5+01:00|web|kernel|-|up"
         );
         assert_eq!(
-            texts(parse_syslog_line(b"<34>1 2025-10-11T22:14:15Z web su 7 ID47 [a b=\"c\"] failed")),
+            join_fields(parse_syslog_line(b"<34>1 2025-10-11T22:14:15Z web su 7 ID47 [a b=\"c\"] failed")),
             "2025-10-11T22:14:15Z|web|su|7|failed"
         );
         let (days, nanos, _) = parse_syslog_time(b"Dec  2 10:00:00", 2020).unwrap();

@@ -282,7 +282,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rows_print_with_their_kind_and_javas_timestamps() {
+    fn rows_are_printed_with_their_row_kind_and_java_style_timestamps() {
         let columns: Vec<(&str, ArrayRef)> = vec![
             ("a", Arc::new(Int64Array::from(vec![Some(1), None]))),
             ("b", Arc::new(StringArray::from(vec![Some("x y"), Some("")]))),

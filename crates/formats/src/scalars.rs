@@ -28,14 +28,14 @@ static POWERS_OF_TEN: [u64; 20] = {
 };
 
 #[inline(always)]
-fn word(bytes: &[u8], at: usize) -> Option<u64> {
+fn load_word(bytes: &[u8], at: usize) -> Option<u64> {
     Some(u64::from_le_bytes(*bytes.get(at..)?.first_chunk()?))
 }
 
 /// The number of leading bytes whose value is from 0 to 9.
 #[inline(always)]
 fn leading_digits(digits: u64) -> usize {
-    // The high bit of each byte above 9. A carry can only affect bytes after the first of them.
+    // Set the high bit of each byte above 9. A carry can only affect the bytes after the first such byte.
     let others = (digits.wrapping_add(EACH_BYTE * 0x76) | digits) & HIGH_BITS;
     others.trailing_zeros() as usize / 8
 }
@@ -44,7 +44,7 @@ fn leading_digits(digits: u64) -> usize {
 #[inline(always)]
 fn append_digits(bytes: &[u8], mut at: usize, mut value: u64) -> Option<(u64, usize)> {
     loop {
-        let digits = word(bytes, at)? ^ ZEROS;
+        let digits = load_word(bytes, at)? ^ ZEROS;
         let count = leading_digits(digits);
         if count == 0 {
             return Some((value, at));
@@ -73,7 +73,7 @@ struct Number {
 impl Number {
     /// The sign and the digits before the point, which have no leading zero.
     #[inline(always)]
-    fn integer_part(bytes: &[u8], at: usize) -> Option<Self> {
+    fn parse_integer_part(bytes: &[u8], at: usize) -> Option<Self> {
         let is_negative = *bytes.get(at)? == b'-';
         let start = at + usize::from(is_negative);
         let (mantissa, end) = append_digits(bytes, start, 0)?;
@@ -89,16 +89,16 @@ impl Number {
 
     /// A number with a point, no sign and fewer than eight digits, which fit one word.
     #[inline(always)]
-    fn short_fraction(bytes: &[u8], at: usize) -> Option<Self> {
+    fn parse_short_fraction(bytes: &[u8], at: usize) -> Option<Self> {
         let text: &[u8; 9] = bytes.get(at..)?.first_chunk()?;
-        let front = word(text, 0)? ^ ZEROS;
+        let front = load_word(text, 0)? ^ ZEROS;
         let point = leading_digits(front);
         if !(1..7).contains(&point) || text[point] != b'.' || (point > 1) & (text[0] == b'0') {
             return None;
         }
 
         let before_point = (1 << (8 * point)) - 1;
-        let joined = front & before_point | (word(text, 1)? ^ ZEROS) & !before_point;
+        let joined = front & before_point | (load_word(text, 1)? ^ ZEROS) & !before_point;
         let digits = leading_digits(joined);
         if digits == point || digits == 8 {
             return None;
@@ -110,11 +110,11 @@ impl Number {
     /// Parses the sign, the integer part and an optional fraction.
     #[inline(always)]
     fn parse(bytes: &[u8], at: usize) -> Option<Self> {
-        if let Some(number) = Self::short_fraction(bytes, at) {
+        if let Some(number) = Self::parse_short_fraction(bytes, at) {
             return Some(number);
         }
 
-        let whole = Self::integer_part(bytes, at)?;
+        let whole = Self::parse_integer_part(bytes, at)?;
         if *bytes.get(whole.end)? != b'.' {
             return Some(whole);
         }
@@ -142,7 +142,7 @@ pub(crate) fn number_end(bytes: &[u8], at: usize) -> Option<usize> {
 /// An integer that fits `T`.
 #[inline(always)]
 pub(crate) fn integer<T: TryFrom<i64>>(bytes: &[u8], at: usize) -> Option<(T, usize)> {
-    let number = Number::integer_part(bytes, at)?;
+    let number = Number::parse_integer_part(bytes, at)?;
     Some((T::try_from(number.unscaled()?).ok()?, number.end))
 }
 
@@ -205,7 +205,7 @@ pub(crate) fn double(bytes: &[u8], at: usize, may_round: bool) -> Option<(f64, u
 /// `true` or `false`.
 #[inline(always)]
 pub(crate) fn boolean(bytes: &[u8], at: usize) -> Option<(bool, usize)> {
-    let word = word(bytes, at)?;
+    let word = load_word(bytes, at)?;
     let is_true = word as u32 == u32::from_le_bytes(*b"true");
     let is_false = word << 24 == u64::from_le_bytes(*b"\0\0\0false");
     (is_true | is_false).then_some((is_true, at + 4 + usize::from(is_false)))
@@ -225,24 +225,24 @@ fn digit_pairs(word: u64, pattern: [u8; 8]) -> Option<[u8; 8]> {
 #[inline(always)]
 pub(crate) fn date(bytes: &[u8], at: usize) -> Option<(i32, usize)> {
     /// The days of a common year before each month, and in all.
-    const DAYS_BEFORE: [u32; 13] = [0, 31, 59, 90, 120, 151, 181, 212, 243, 273, 304, 334, 365];
+    const DAYS_BEFORE_MONTH: [u32; 13] = [0, 31, 59, 90, 120, 151, 181, 212, 243, 273, 304, 334, 365];
     /// The days from 0001-01-01 to 1970-01-01.
-    const EPOCH: i32 = 719_162;
+    const DAYS_BEFORE_EPOCH: i32 = 719_162;
 
     let text: &[u8; 10] = bytes.get(at..)?.first_chunk()?;
-    let [century, _, year, _, _, month, _, _] = digit_pairs(word(text, 0)?, *b"0000-00-")?;
-    let [.., day, _] = digit_pairs(word(text, 2)?, *b"00-00-00")?;
+    let [century, _, year, _, _, month, _, _] = digit_pairs(load_word(text, 0)?, *b"0000-00-")?;
+    let [.., day, _] = digit_pairs(load_word(text, 2)?, *b"00-00-00")?;
 
     let is_leap = (if year == 0 { century } else { year }).is_multiple_of(4);
     let years = (u32::from(century) * 100 + u32::from(year)).checked_sub(1)?;
-    let before = |month: u8| Some(DAYS_BEFORE.get(usize::from(month))? + u32::from(is_leap & (month >= 2)));
+    let before = |month: u8| Some(DAYS_BEFORE_MONTH.get(usize::from(month))? + u32::from(is_leap & (month >= 2)));
     let day_of_year = before(month.checked_sub(1)?)? + u32::from(day.checked_sub(1)?);
     if day_of_year >= before(month)? {
         return None;
     }
 
     let days = years * 365 + years / 4 - years / 100 + years / 400 + day_of_year;
-    Some((days as i32 - EPOCH, at + 10))
+    Some((days as i32 - DAYS_BEFORE_EPOCH, at + 10))
 }
 
 /// The latest `yyyy-MM-dd HH:mm` that was parsed, and its seconds since 1970.
@@ -262,7 +262,7 @@ impl TimestampSyntax {
     /// `1 / per_second` since 1970.
     #[inline(always)]
     pub(crate) fn parse(self, bytes: &[u8], at: usize, per_second: i64, zoned: bool) -> Option<(i64, usize)> {
-        self.after_minute(self.minute(bytes.get(at..)?.first_chunk()?)?, bytes, at, per_second, zoned)
+        self.parse_after_minute(self.parse_up_to_minute(bytes.get(at..)?.first_chunk()?)?, bytes, at, per_second, zoned)
     }
 
     /// [`parse`](Self::parse) for a sequence of events, which mostly share their minute with the previous one.
@@ -277,23 +277,23 @@ impl TimestampSyntax {
         let text = bytes.get(at..)?.first_chunk()?;
         let minute = match *latest {
             Some((known, minute)) if known == *text => minute,
-            _ => latest.insert((*text, self.minute(text)?)).1,
+            _ => latest.insert((*text, self.parse_up_to_minute(text)?)).1,
         };
-        self.after_minute(minute, bytes, at, per_second, zoned)
+        self.parse_after_minute(minute, bytes, at, per_second, zoned)
     }
 
     /// The seconds since 1970 of `yyyy-MM-dd HH:mm`.
     #[inline(always)]
-    fn minute(self, text: &[u8; 16]) -> Option<i64> {
+    fn parse_up_to_minute(self, text: &[u8; 16]) -> Option<i64> {
         let (days, _) = date(text, 0)?;
-        let [hour, _, _, minute, ..] = digit_pairs(word(text, 8)? >> 24, *b"00:00\0\0\0")?;
+        let [hour, _, _, minute, ..] = digit_pairs(load_word(text, 8)? >> 24, *b"00:00\0\0\0")?;
         let is_valid = self.separators.contains(&text[10]) && hour < 24 && minute < 60;
         is_valid.then(|| i64::from(days) * 86_400 + i64::from(hour) * 3600 + i64::from(minute) * 60)
     }
 
     /// Completes the timestamp at `at`, whose `minute` is known.
     #[inline(always)]
-    fn after_minute(
+    fn parse_after_minute(
         self,
         minute: i64,
         bytes: &[u8],
@@ -306,7 +306,7 @@ impl TimestampSyntax {
         let seconds = minute + i64::from((tens - b'0') * 10 + (ones - b'0'));
 
         let (fraction, end) =
-            if text[19] == b'.' { self.fraction(bytes, at + 20, per_second)? } else { (0, at + 19) };
+            if text[19] == b'.' { self.parse_fraction(bytes, at + 20, per_second)? } else { (0, at + 19) };
         if zoned && *bytes.get(end)? != b'Z' {
             return None;
         }
@@ -317,7 +317,7 @@ impl TimestampSyntax {
     }
 
     #[inline(always)]
-    fn fraction(self, bytes: &[u8], at: usize, per_second: i64) -> Option<(i64, usize)> {
+    fn parse_fraction(self, bytes: &[u8], at: usize, per_second: i64) -> Option<(i64, usize)> {
         // Milliseconds are by far the most common fraction.
         if per_second == 1_000
             && let Some(&[a @ b'0'..=b'9', b @ b'0'..=b'9', c @ b'0'..=b'9', next]) = bytes.get(at..at + 4)

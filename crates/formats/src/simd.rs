@@ -175,8 +175,8 @@ pub(crate) fn merge_digits(digits: u64) -> u64 {
 /// A mask that selects the last `count` bytes.
 #[inline(always)]
 fn last_bytes_mask(count: usize) -> Option<[u8; MAX_DIGITS]> {
-    static WINDOWS: [[u8; MAX_DIGITS]; 2] = [[0; MAX_DIGITS], [0xFF; MAX_DIGITS]];
-    WINDOWS.as_flattened().get(count..)?.first_chunk().copied()
+    static ZEROS_THEN_ONES: [[u8; MAX_DIGITS]; 2] = [[0; MAX_DIGITS], [0xFF; MAX_DIGITS]];
+    ZEROS_THEN_ONES.as_flattened().get(count..)?.first_chunk().copied()
 }
 
 /// Hides a mask's origin from LLVM, which would merge several into one wide vector and assemble it bytewise.
@@ -393,7 +393,7 @@ mod tests {
         [InstructionSet::Baseline, InstructionSet::detect()]
     }
 
-    fn bits(is_set: impl Fn(usize) -> bool) -> u32 {
+    fn mask_where(is_set: impl Fn(usize) -> bool) -> u32 {
         (0..BLOCK_BYTES).map(|i| u32::from(is_set(i)) << i).sum()
     }
 
@@ -408,7 +408,7 @@ mod tests {
             let a: Block = std::array::from_fn(|_| byte());
             let b: Block = std::array::from_fn(|_| byte());
             let needles = [byte(), byte()];
-            let expected = (bits(|i| needles.contains(&a[i])), bits(|i| a[i] == b[i]));
+            let expected = (mask_where(|i| needles.contains(&a[i])), mask_where(|i| a[i] == b[i]));
             assert_eq!((portable::any_of(&a, needles), portable::equal(&a, &b)), expected);
             for set in instruction_sets() {
                 assert_eq!(with_simd!(set, |simd| (simd.any_of(&a, needles), simd.equal(&a, &b))), expected);
@@ -421,13 +421,13 @@ mod tests {
         for first in (0..=u8::MAX).step_by(BLOCK_BYTES) {
             let block: Block = std::array::from_fn(|i| first + i as u8);
             for set in instruction_sets() {
-                assert_eq!(with_simd!(set, |simd| simd.digits(&block)), bits(|i| block[i].is_ascii_digit()));
+                assert_eq!(with_simd!(set, |simd| simd.digits(&block)), mask_where(|i| block[i].is_ascii_digit()));
             }
         }
     }
 
     #[test]
-    fn digits_are_parsed_with_any_byte_at_any_position() {
+    fn simd_digit_parsing_matches_a_scalar_loop_for_any_byte_at_any_position() {
         for (position, byte) in (0..MAX_DIGITS).flat_map(|at| (0..=255).map(move |byte| (at, byte))) {
             let mut text = *b"9876543210999999";
             text[position] = byte;

@@ -164,7 +164,8 @@ impl TypeCandidates {
         let precision = match self.fraction {
             0..=3 => 3,
             4..=6 => 6,
-            // No unit holds both distant dates and nanoseconds. The decoder warns if it has to drop a digit.
+            // No timestamp unit holds both distant dates and nanoseconds. The decoder warns if it has to drop
+            // a digit.
             _ if self.has_distant_date => 6,
             _ => 9,
         };
@@ -258,7 +259,7 @@ fn localized_time(text: &[u8], order: DateOrder) -> Option<ValueTypes> {
 fn types_of(text: &[u8]) -> ValueTypes {
     let trimmed = trim(text);
     let found = match trimmed.first() {
-        Some(b'0'..=b'9' | b'-' | b'.') => number(trimmed).or_else(|| time(text)),
+        Some(b'0'..=b'9' | b'-' | b'.') => number_types(trimmed).or_else(|| temporal_types(text)),
         Some(b't' | b'T' | b'f' | b'F') => {
             is_boolean(trimmed).then(|| ValueTypes { types: BOOLEAN, ..ValueTypes::default() })
         }
@@ -276,7 +277,7 @@ fn is_boolean(text: &[u8]) -> bool {
     text.eq_ignore_ascii_case(b"true") || text.eq_ignore_ascii_case(b"false")
 }
 
-fn number(text: &[u8]) -> Option<ValueTypes> {
+fn number_types(text: &[u8]) -> Option<ValueTypes> {
     let digits = text.strip_prefix(b"-").unwrap_or(text);
     let integer_digits = digits.iter().take_while(|byte| byte.is_ascii_digit()).count();
     if integer_digits > 1 && digits[0] == b'0' {
@@ -328,7 +329,7 @@ pub(crate) fn calendar_date(text: &[u8]) -> Option<i64> {
     (day <= 28 || civil_from_days(days).2 == u32::from(day)).then_some(days)
 }
 
-fn time(text: &[u8]) -> Option<ValueTypes> {
+fn temporal_types(text: &[u8]) -> Option<ValueTypes> {
     let days = calendar_date(text.get(..10)?)?;
     if text.len() == 10 {
         return Some(ValueTypes { types: DATE, days, ..ValueTypes::default() });
@@ -407,7 +408,7 @@ pub(crate) fn nanoseconds_warning(column: &str, text: &[u8]) -> String {
 mod tests {
     use super::*;
 
-    fn csv(texts: &[&str]) -> String {
+    fn inferred_csv_type(texts: &[&str]) -> String {
         let mut seen = TypeCandidates::default();
         texts.iter().for_each(|text| seen.add(text.as_bytes(), ValueContext::Csv));
         seen.data_type(TimestampFormat::Sql).to_string()
@@ -445,7 +446,7 @@ mod tests {
             (&["1,5"], "STRING"),
             (&[], "STRING"),
         ] {
-            assert_eq!(csv(texts), expected, "{texts:?}");
+            assert_eq!(inferred_csv_type(texts), expected, "{texts:?}");
         }
     }
 

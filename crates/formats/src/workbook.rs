@@ -14,11 +14,11 @@ const MAX_ROWS: u32 = 1_048_576;
 /// Maximum number of characters in a cell.
 const MAX_CHARS: usize = 32_767;
 /// Maximum display width of a column.
-const MAX_WIDTH: usize = 60;
+const MAX_COLUMN_WIDTH: usize = 60;
 /// The serial date number of 1970-01-01.
 const EPOCH_DAYS: i64 = 25_569;
 /// The first of March 1900: earlier dates have no number that all programs agree on.
-const FIRST_DAY: i64 = 61;
+const FIRST_PORTABLE_DAY: i64 = 61;
 /// Larger integers are not exact in a cell.
 const MAX_EXACT_INTEGER: u64 = 1 << 53;
 
@@ -76,7 +76,7 @@ impl WorkbookEncoder {
                 let column = at as u16;
                 let Some(text) = text else { continue };
                 self.widths[at] = self.widths[at].max(text.chars().count());
-                let written = match (number(&cells.cells, row), &cells.cells) {
+                let written = match (numeric_cell_value(&cells.cells, row), &cells.cells) {
                     (_, TypedArray::Boolean(values)) => sheet.write_boolean(line, column, values.value(row)),
                     (Some(number), _) => sheet.write_number_with_format(line, column, number, format),
                     (None, _) if text.chars().count() > MAX_CHARS => {
@@ -99,7 +99,7 @@ impl WorkbookEncoder {
     pub(crate) fn finish(&mut self, out: &mut Vec<u8>) -> OperatorResult<()> {
         let sheet = self.book.worksheet_from_index(0).map_err(write_error)?;
         for (at, width) in self.widths.iter().enumerate() {
-            sheet.set_column_width(at as u16, (*width).min(MAX_WIDTH) as f64 + 2.0).map_err(write_error)?;
+            sheet.set_column_width(at as u16, (*width).min(MAX_COLUMN_WIDTH) as f64 + 2.0).map_err(write_error)?;
         }
         out.append(&mut self.book.save_to_buffer().map_err(write_error)?);
         Ok(())
@@ -121,8 +121,8 @@ fn column_format(column: &Field) -> Format {
 }
 
 /// The numeric cell value; `None` if there is no exact one.
-fn number(cells: &TypedArray<'_>, row: usize) -> Option<f64> {
-    let day = |days: i64| (days + EPOCH_DAYS >= FIRST_DAY).then_some((days + EPOCH_DAYS) as f64);
+fn numeric_cell_value(cells: &TypedArray<'_>, row: usize) -> Option<f64> {
+    let day = |days: i64| (days + EPOCH_DAYS >= FIRST_PORTABLE_DAY).then_some((days + EPOCH_DAYS) as f64);
     let integer = |value: i64| (value.unsigned_abs() <= MAX_EXACT_INTEGER).then_some(value as f64);
     match cells {
         TypedArray::TinyInt(c) => integer(i64::from(c.value(row))),
@@ -132,7 +132,7 @@ fn number(cells: &TypedArray<'_>, row: usize) -> Option<f64> {
         TypedArray::Float(c) => c.value(row).to_string().parse().ok().filter(|value: &f64| value.is_finite()),
         TypedArray::Double(c) => Some(c.value(row)).filter(|value| value.is_finite()),
         TypedArray::Decimal(c, scale) => {
-            // A cell has 15 significant digits.
+            // A cell holds only 15 significant digits, so a longer decimal has no exact numeric value.
             let value = c.value(row);
             (value.unsigned_abs() < 10u128.pow(15)).then(|| value as f64 / 10f64.powi(*scale))
         }

@@ -61,14 +61,14 @@ impl<'a> Input<'a> {
         self.0.split_off(..length).ok_or_else(|| "it is truncated".to_owned())
     }
 
-    fn array<const N: usize>(&mut self) -> Result<[u8; N], String> {
+    fn read_array<const N: usize>(&mut self) -> Result<[u8; N], String> {
         self.take(N)?.try_into().map_err(|_| "it is truncated".to_owned())
     }
 
-    fn long(&mut self) -> Result<i64, String> {
+    fn read_long(&mut self) -> Result<i64, String> {
         let mut value = 0u64;
         for shift in (0..64).step_by(7) {
-            let [byte] = self.array()?;
+            let [byte] = self.read_array()?;
             value |= u64::from(byte & 0x7f) << shift;
             if byte < 0x80 {
                 return Ok((value >> 1) as i64 ^ -((value & 1) as i64));
@@ -77,22 +77,22 @@ impl<'a> Input<'a> {
         Err("a number is too long".to_owned())
     }
 
-    fn length(&mut self) -> Result<usize, String> {
-        usize::try_from(self.long()?).map_err(|_| "a length is negative".to_owned())
+    fn read_length(&mut self) -> Result<usize, String> {
+        usize::try_from(self.read_long()?).map_err(|_| "a length is negative".to_owned())
     }
 
-    fn bytes(&mut self) -> Result<&'a [u8], String> {
-        let length = self.length()?;
+    fn read_bytes(&mut self) -> Result<&'a [u8], String> {
+        let length = self.read_length()?;
         self.take(length)
     }
 
     /// Calls `item` for each item of an array or a map. Avro stores the items in blocks.
     fn for_each_item(&mut self, mut item: impl FnMut(&mut Self) -> Result<(), String>) -> Result<(), String> {
         loop {
-            let count = self.long()?;
+            let count = self.read_long()?;
             match count {
                 0 => return Ok(()),
-                ..0 => drop(self.long()?),
+                ..0 => drop(self.read_long()?),
                 _ => {}
             }
             (0..count.unsigned_abs()).try_for_each(|_| item(self))?;
@@ -100,7 +100,7 @@ impl<'a> Input<'a> {
     }
 
     /// Decodes one value. `remaining_values` is the number of further values that the record may contain.
-    fn datum<'s>(
+    fn read_datum<'s>(
         &mut self,
         (written, schema): (&'s WriterSchema, &'s Schema),
         depth: usize,
@@ -112,17 +112,17 @@ impl<'a> Input<'a> {
         *remaining_values -= 1;
 
         let mut inner =
-            |input: &mut Self, schema| input.datum((written, schema), depth + 1, remaining_values);
+            |input: &mut Self, schema| input.read_datum((written, schema), depth + 1, remaining_values);
         Ok(match written.resolve(schema) {
             Schema::Null | Schema::Named(_) => Datum::Null,
-            Schema::Boolean => Datum::Boolean(self.array()? != [0]),
-            Schema::Int(_) | Schema::Long(_) | Schema::Enum(_) => Datum::Long(self.long()?),
-            Schema::Float => Datum::Double(f32::from_le_bytes(self.array()?).into()),
-            Schema::Double => Datum::Double(f64::from_le_bytes(self.array()?)),
-            Schema::Bytes(_) | Schema::Text => Datum::Bytes(self.bytes()?.to_vec()),
+            Schema::Boolean => Datum::Boolean(self.read_array()? != [0]),
+            Schema::Int(_) | Schema::Long(_) | Schema::Enum(_) => Datum::Long(self.read_long()?),
+            Schema::Float => Datum::Double(f32::from_le_bytes(self.read_array()?).into()),
+            Schema::Double => Datum::Double(f64::from_le_bytes(self.read_array()?)),
+            Schema::Bytes(_) | Schema::Text => Datum::Bytes(self.read_bytes()?.to_vec()),
             Schema::Fixed(length, _) => Datum::Bytes(self.take(*length)?.to_vec()),
             Schema::Union(branches) => {
-                let branch = branches.get(self.length()?).ok_or("a union has no such branch")?;
+                let branch = branches.get(self.read_length()?).ok_or("a union has no such branch")?;
                 inner(self, branch)?
             }
             Schema::Array(item) => {
@@ -133,7 +133,7 @@ impl<'a> Input<'a> {
             Schema::Map(value) => {
                 let mut entries = Vec::new();
                 self.for_each_item(|input| {
-                    let key = Datum::Bytes(input.bytes()?.to_vec());
+                    let key = Datum::Bytes(input.read_bytes()?.to_vec());
                     entries.push(Datum::Record(vec![("key", key), ("value", inner(input, value)?)]));
                     Ok(())
                 })?;
@@ -153,7 +153,7 @@ pub fn read(file: &[u8], mut take: impl FnMut(&Datum<'_>) -> Result<(), String>)
     let mut schema = &b""[..];
     let mut codec = &b"null"[..];
     input.for_each_item(|input| {
-        match (input.bytes()?, input.bytes()?) {
+        match (input.read_bytes()?, input.read_bytes()?) {
             (b"avro.schema", value) => schema = value,
             (b"avro.codec", value) => codec = value,
             _ => {}
@@ -163,14 +163,14 @@ pub fn read(file: &[u8], mut take: impl FnMut(&Datum<'_>) -> Result<(), String>)
     let written = WriterSchema::parse(&String::from_utf8_lossy(schema), Names::default())?;
     let sync = input.take(SYNC_BYTES)?;
     while !input.0.is_empty() {
-        let count = input.length()?;
-        let block = decompress_block(codec, input.bytes()?)?;
+        let count = input.read_length()?;
+        let block = decompress_block(codec, input.read_bytes()?)?;
         if input.take(SYNC_BYTES)? != sync || count > block.len() {
             return Err("a block is corrupt".to_owned());
         }
         let mut records = Input(&block);
         for _ in 0..count {
-            take(&records.datum((&written, &written.root), 0, &mut { MAX_VALUES })?)?;
+            take(&records.read_datum((&written, &written.root), 0, &mut { MAX_VALUES })?)?;
         }
     }
     Ok(())

@@ -21,7 +21,7 @@ const MAX_DEPTH: usize = 1000;
 /// Maximum size of a variable-length integer.
 const MAX_LONG_BYTES: usize = 10;
 
-const TRUNCATED: &str = "it ends too early";
+const TRUNCATED_MESSAGE: &str = "it ends too early";
 
 pub(crate) struct AvroDecoder {
     options: AvroOptions,
@@ -90,7 +90,7 @@ impl AvroDecoder {
         }
     }
 
-    fn record(&mut self, bytes: &[u8]) -> Result<(), String> {
+    fn decode_record(&mut self, bytes: &[u8]) -> Result<(), String> {
         let (id, bytes) = self.schema(bytes)?;
         let Some(ResolvedSchema { writer_schema, targets, missing }) = self.schemas_by_id.get(&id) else {
             return Err("its schema is not known".into());
@@ -139,16 +139,16 @@ struct Input<'a> {
 impl<'a> Input<'a> {
     #[inline]
     fn take(&mut self, count: usize) -> Result<&'a [u8], &'static str> {
-        let (taken, rest) = self.bytes.split_at_checked(count).ok_or(TRUNCATED)?;
+        let (taken, rest) = self.bytes.split_at_checked(count).ok_or(TRUNCATED_MESSAGE)?;
         self.bytes = rest;
         Ok(taken)
     }
 
     #[inline]
-    fn long(&mut self) -> Result<i64, &'static str> {
+    fn read_long(&mut self) -> Result<i64, &'static str> {
         let mut value = 0u64;
         for at in 0..MAX_LONG_BYTES {
-            let byte = *self.bytes.get(at).ok_or(TRUNCATED)?;
+            let byte = *self.bytes.get(at).ok_or(TRUNCATED_MESSAGE)?;
             value |= u64::from(byte & 0x7f) << (7 * at);
             if byte < 0x80 {
                 self.bytes = &self.bytes[at + 1..];
@@ -160,17 +160,17 @@ impl<'a> Input<'a> {
 
     #[inline]
     fn bytes(&mut self) -> Result<&'a [u8], &'static str> {
-        let length = usize::try_from(self.long()?).map_err(|_| "a length is negative")?;
+        let length = usize::try_from(self.read_long()?).map_err(|_| "a length is negative")?;
         self.take(length)
     }
 
     /// Calls `item` for each item of an array or a map.
     fn for_each_item(&mut self, mut item: impl FnMut(&mut Self) -> Result<(), String>) -> Result<(), String> {
         loop {
-            let count = self.long()?;
+            let count = self.read_long()?;
             if count < 0 {
                 // Skip the block's size in bytes.
-                self.long()?;
+                self.read_long()?;
             }
             // Bound the work by the input size. Only arrays of NULLs can have more items than bytes.
             if count.unsigned_abs() > self.bytes.len() as u64 {
@@ -189,7 +189,7 @@ impl<'a> Input<'a> {
     #[inline]
     fn read(&mut self, mut schema: &Schema, column: Option<&mut Column>) -> Result<(), String> {
         while let Schema::Union(branches) = schema {
-            let branch = usize::try_from(self.long()?).ok().and_then(|at| branches.get(at));
+            let branch = usize::try_from(self.read_long()?).ok().and_then(|at| branches.get(at));
             schema = branch.ok_or("a union has no such branch")?;
         }
         match schema {
@@ -219,7 +219,7 @@ impl<'a> Input<'a> {
                 }
             }
             Schema::Int(ticks) | Schema::Long(ticks) => {
-                let value = self.long()?;
+                let value = self.read_long()?;
                 match column {
                     None => {}
                     Some(Column::BigInt(c)) => c.values.push(value),
@@ -247,7 +247,7 @@ impl<'a> Input<'a> {
             Schema::Bytes(scale) => push_bytes(column, self.bytes()?, *scale)?,
             Schema::Fixed(size, scale) => push_bytes(column, self.take(*size)?, *scale)?,
             Schema::Enum(symbols) => {
-                let symbol = usize::try_from(self.long()?).ok().and_then(|at| symbols.get(at));
+                let symbol = usize::try_from(self.read_long()?).ok().and_then(|at| symbols.get(at));
                 push_bytes(column, symbol.ok_or("an enum has no such symbol")?.as_bytes(), None)?;
             }
             Schema::Union(_) | Schema::Named(_) | Schema::Array(_) | Schema::Map(_) | Schema::Record(_) => {
@@ -306,7 +306,7 @@ impl<'a> Input<'a> {
                     column.close_row();
                 }
             },
-            // A named enum or fixed type.
+            // A reference to a named type can resolve to an enum or a fixed, which are scalars.
             _ => self.read_scalar(schema, column)?,
         }
         Ok(())
@@ -344,7 +344,7 @@ impl Decoder for AvroDecoder {
 
     /// Decodes `bytes` as one record.
     fn decode(&mut self, bytes: &[u8], _: bool, _: usize, _: usize) -> Result<usize, RecordError> {
-        match self.record(bytes) {
+        match self.decode_record(bytes) {
             Ok(()) => {
                 self.rows += 1;
                 Ok(bytes.len())
@@ -450,7 +450,7 @@ mod tests {
         let read = |bytes: &[u8]| {
             let mut items = Vec::new();
             let item =
-                |input: &mut Input<'_>| input.long().map(|item| items.push(item)).map_err(String::from);
+                |input: &mut Input<'_>| input.read_long().map(|item| items.push(item)).map_err(String::from);
             let writer_schema = WriterSchema { root: Schema::Null, named: Vec::new() };
             Input { bytes, writer_schema: &writer_schema, depth: 0 }.for_each_item(item).map(|()| items)
         };

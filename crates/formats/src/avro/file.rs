@@ -22,7 +22,7 @@ use crate::file::ranges::RandomAccessFile;
 /// The size of one read, which is one request in S3.
 const READ_BYTES: usize = 1 << 20;
 
-fn corrupt(reason: impl Into<String>) -> io::Error {
+fn corruption_error(reason: impl Into<String>) -> io::Error {
     io::Error::new(ErrorKind::InvalidData, reason.into())
 }
 
@@ -66,20 +66,20 @@ impl Container {
         let input = BufReader::with_capacity(READ_BYTES, reader);
         let mut file = Self { input, schema: String::new(), codec: b"null".to_vec(), sync: [0; SYNC_BYTES] };
         if file.array::<4>()? != MAGIC {
-            return Err(corrupt("it does not start with the header of an object container file"));
+            return Err(corruption_error("it does not start with the header of an object container file"));
         }
         loop {
-            let count = file.long()?;
+            let count = file.read_long()?;
             if count == 0 {
                 break;
             }
             if count < 0 {
-                // The size of the entries in bytes.
-                file.long()?;
+                // A negative count is followed by the size of the entries in bytes, which is not needed.
+                file.read_long()?;
             }
             for _ in 0..count.unsigned_abs() {
-                let key = file.bytes()?;
-                let value = file.bytes()?;
+                let key = file.read_bytes()?;
+                let value = file.read_bytes()?;
                 match key.as_slice() {
                     b"avro.schema" => file.schema = String::from_utf8_lossy(&value).into_owned(),
                     b"avro.codec" => file.codec = value,
@@ -87,32 +87,32 @@ impl Container {
                 }
             }
         }
-        file.sync = file.array()?;
+        file.sync = file.read_array()?;
         Ok(file)
     }
 
-    fn array<const N: usize>(&mut self) -> io::Result<[u8; N]> {
+    fn read_array<const N: usize>(&mut self) -> io::Result<[u8; N]> {
         let mut bytes = [0; N];
         self.input.read_exact(&mut bytes)?;
         Ok(bytes)
     }
 
-    fn long(&mut self) -> io::Result<i64> {
+    fn read_long(&mut self) -> io::Result<i64> {
         let mut value = 0u64;
         for shift in (0..64).step_by(7) {
-            let [byte] = self.array()?;
+            let [byte] = self.read_array()?;
             value |= u64::from(byte & 0x7f) << shift;
             if byte < 0x80 {
                 return Ok((value >> 1) as i64 ^ -((value & 1) as i64));
             }
         }
-        Err(corrupt("a number is too long"))
+        Err(corruption_error("a number is too long"))
     }
 
-    fn bytes(&mut self) -> io::Result<Vec<u8>> {
-        let length = u64::try_from(self.long()?).ok().filter(|length| *length <= MAX_BLOCK_BYTES as u64);
+    fn read_bytes(&mut self) -> io::Result<Vec<u8>> {
+        let length = u64::try_from(self.read_long()?).ok().filter(|length| *length <= MAX_BLOCK_BYTES as u64);
         let length =
-            length.ok_or_else(|| corrupt(format!("a length exceeds {} MiB", MAX_BLOCK_BYTES >> 20)))?;
+            length.ok_or_else(|| corruption_error(format!("a length exceeds {} MiB", MAX_BLOCK_BYTES >> 20)))?;
         let mut bytes = Vec::new();
         if (&mut self.input).take(length).read_to_end(&mut bytes)? as u64 != length {
             return Err(ErrorKind::UnexpectedEof.into());
@@ -125,21 +125,21 @@ impl Container {
         if self.input.fill_buf()?.is_empty() {
             return Ok(None);
         }
-        let count = self.long()?;
-        let block = self.bytes()?;
+        let count = self.read_long()?;
+        let block = self.read_bytes()?;
         let has_marker = self.array::<SYNC_BYTES>()? == self.sync;
         match u64::try_from(count) {
             Ok(count) if has_marker => Ok(Some((count, block))),
-            _ => Err(corrupt("a block is corrupt")),
+            _ => Err(corruption_error("a block is corrupt")),
         }
     }
 
     fn writer_schema(&self) -> io::Result<WriterSchema> {
         let writer_schema = WriterSchema::parse(&self.schema, Names::default())
-            .map_err(|reason| corrupt(format!("its schema is invalid: {reason}")))?;
+            .map_err(|reason| corruption_error(format!("its schema is invalid: {reason}")))?;
         match writer_schema.root {
             Schema::Record(_) => Ok(writer_schema),
-            _ => Err(corrupt("its values are not records")),
+            _ => Err(corruption_error("its values are not records")),
         }
     }
 
@@ -171,7 +171,7 @@ pub struct AvroRows {
     /// The current block, the offset of its next record, and the number of its unread records.
     block: Vec<u8>,
     offset: usize,
-    unread: u64,
+    unread_records: u64,
     position: u64,
 }
 
@@ -197,7 +197,7 @@ impl AvroRows {
             writer_schema,
             block: Vec::new(),
             offset: 0,
-            unread: 0,
+            unread_records: 0,
             position: 0,
         };
         rows.skip_to(position)?;
@@ -221,7 +221,7 @@ impl AvroRows {
     pub fn next(&mut self, max_rows: usize) -> OperatorResult<Option<RecordBatch>> {
         let mut rows = 0;
         let mut bytes = 0;
-        while rows < max_rows.min(BATCH_ROWS) && bytes < MAX_BATCH_BYTES && self.has_record(0)? {
+        while rows < max_rows.min(BATCH_ROWS) && bytes < MAX_BATCH_BYTES && self.ensure_block_loaded(0)? {
             bytes += self.read_record(true)?;
             rows += 1;
         }
@@ -241,7 +241,7 @@ impl AvroRows {
     }
 
     fn skip_to(&mut self, position: u64) -> OperatorResult<()> {
-        while self.position < position && self.has_record(position)? {
+        while self.position < position && self.ensure_block_loaded(position)? {
             if self.position < position {
                 self.read_record(false)?;
             }
@@ -257,22 +257,22 @@ impl AvroRows {
     }
 
     /// Loads the next block if necessary. Blocks that end at or before row `skip_to` are not decompressed.
-    fn has_record(&mut self, skip_to: u64) -> OperatorResult<bool> {
+    fn ensure_block_loaded(&mut self, skip_to: u64) -> OperatorResult<bool> {
         let read_error = |error: io::Error| read_error(&self.path, &error);
-        while self.unread == 0 {
+        while self.unread_records == 0 {
             if self.offset < self.block.len() {
-                return Err(read_error(corrupt("a block has more bytes than records")));
+                return Err(read_error(corruption_error("a block has more bytes than records")));
             }
             let Some((count, stored)) = self.file.next_block().map_err(read_error)? else { return Ok(false) };
             if count > 0 && count <= skip_to.saturating_sub(self.position) {
                 self.position += count;
                 continue;
             }
-            self.block = decompress_block(&self.file.codec, &stored).map_err(corrupt).map_err(read_error)?;
+            self.block = decompress_block(&self.file.codec, &stored).map_err(corruption_error).map_err(read_error)?;
             if count > self.block.len() as u64 {
-                return Err(read_error(corrupt("a block has more records than bytes")));
+                return Err(read_error(corruption_error("a block has more records than bytes")));
             }
-            (self.offset, self.unread) = (0, count);
+            (self.offset, self.unread_records) = (0, count);
         }
         Ok(true)
     }
@@ -290,7 +290,7 @@ impl AvroRows {
         }
         let size = self.block.len() - self.offset - rest.len();
         self.offset += size;
-        self.unread -= 1;
+        self.unread_records -= 1;
         self.position += 1;
         Ok(size)
     }
@@ -317,7 +317,7 @@ mod tests {
         write(SCHEMA, &[], (0..rows).map(record)).unwrap()
     }
 
-    fn numbers(path: &Path, position: u64) -> OperatorResult<Vec<i64>> {
+    fn read_numbers(path: &Path, position: u64) -> OperatorResult<Vec<i64>> {
         let columns = [Field::new("n", streamkeeper_types::schema::TypeKind::BigInt.into())];
         let mut rows = AvroRows::open(path, &columns, position)?;
         let mut numbers = Vec::new();
@@ -335,9 +335,9 @@ mod tests {
         // Four records per block.
         std::fs::write(&path, file(10, 20_000)).unwrap();
         for position in 0..=10 {
-            assert_eq!(numbers(&path, position).unwrap(), (position as i64..10).collect::<Vec<_>>());
+            assert_eq!(read_numbers(&path, position).unwrap(), (position as i64..10).collect::<Vec<_>>());
         }
-        assert!(numbers(&path, 11).unwrap_err().to_string().contains("fewer than the 11 rows"));
+        assert!(read_numbers(&path, 11).unwrap_err().to_string().contains("fewer than the 11 rows"));
     }
 
     #[test]
@@ -348,7 +348,7 @@ mod tests {
         let header = file(0, 0).len();
         for length in (0..whole.len()).filter(|length| *length != header) {
             std::fs::write(&path, &whole[..length]).unwrap();
-            let error = numbers(&path, 0).unwrap_err().to_string();
+            let error = read_numbers(&path, 0).unwrap_err().to_string();
             assert!(error.contains("not a readable Avro file"), "{length}: {error}");
         }
     }

@@ -165,7 +165,7 @@ impl Encoder for AvroFileEncoder {
         for end in ends {
             self.block.extend_from_slice(&records[start..end]);
             self.block_rows += 1;
-            // A line end follows each record.
+            // Skip the line end that follows each encoded record.
             start = end + 1;
             if self.block.len() >= BLOCK_BYTES {
                 self.end_block(out)?;

@@ -25,14 +25,14 @@ use crate::options::Options;
 const RETRY_DELAYS_MS: [u64; 6] = [100, 200, 500, 1000, 2000, 4000];
 
 /// Timeout of a registry request.
-const TIMEOUT: Duration = Duration::from_secs(30);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 const MAX_REGISTRY_RESPONSE_BYTES: usize = 16 << 20;
 
 /// The content type of requests.
 const REGISTRY_CONTENT_TYPE: &str = "application/vnd.schemaregistry.v1+json";
 
 /// The registry's error code for an unknown schema, sent with status 404.
-const UNKNOWN_SCHEMA: u64 = 40403;
+const UNKNOWN_SCHEMA_CODE: u64 = 40403;
 
 /// Maximum number of schemas that a schema references, transitively.
 const MAX_REFERENCES: usize = 200;
@@ -126,7 +126,7 @@ impl Registry {
             options.warn_ignored("basic-auth.credentials-source");
         }
 
-        let client = Client::new(ClientSettings::new(TIMEOUT, tls(&options)?), MAX_REGISTRY_RESPONSE_BYTES);
+        let client = Client::new(ClientSettings::new(REQUEST_TIMEOUT, tls_settings(&options)?), MAX_REGISTRY_RESPONSE_BYTES);
         let server = |url: &str| {
             let http = blocking::Server::new(url, login, client.clone());
             let http = http.ok_or_else(|| options.invalid("url", url, "http://HOST:PORT"))?;
@@ -166,7 +166,8 @@ impl Registry {
 
             let error = RegistryError::new(name, response.status.as_u16(), &response.text());
             let kind = match error.code {
-                // The registry itself reports a missing subject, version or schema.
+                // With these codes, the registry reports a missing subject, version or schema. A retry cannot
+                // help.
                 Some(40401..=40499) => FailureKind::Permanent,
                 _ => FailureKind::of_status(response.status),
             };
@@ -189,7 +190,7 @@ impl Registry {
         let started_at = Instant::now();
         for pause in RETRY_DELAYS_MS {
             match self.request_once(path, body) {
-                Err(error) if error.is_recoverable() && started_at.elapsed() < TIMEOUT => {
+                Err(error) if error.is_recoverable() && started_at.elapsed() < REQUEST_TIMEOUT => {
                     tracing::warn!("{error}; retrying");
                 }
                 result => return result,
@@ -206,8 +207,9 @@ impl Registry {
             .map_err(DocumentError::Unavailable)?
         {
             Ok(response) => response,
-            // A record can contain any id. Other 404 responses mean that the URL is not a registry.
-            Err(RegistryError { server, code: Some(UNKNOWN_SCHEMA), .. }) => {
+            // An unknown schema id makes the record malformed. Other 404 responses mean that the URL is not a
+            // registry.
+            Err(RegistryError { server, code: Some(UNKNOWN_SCHEMA_CODE), .. }) => {
                 return Err(DocumentError::Malformed(format!(
                     "the schema registry at {server} has no schema {id}, which the record refers to"
                 )));
@@ -219,7 +221,7 @@ impl Registry {
         };
         let mut names = Names::default();
         self.add_references(&response, &mut names, &mut Vec::new())?;
-        WriterSchema::parse(text(&response).map_err(wrong)?, names).map_err(wrong)
+        WriterSchema::parse(schema_text(&response).map_err(wrong)?, names).map_err(wrong)
     }
 
     /// Adds the types of the referenced schemas. `known` tracks their subjects and versions.
@@ -246,7 +248,7 @@ impl Registry {
             let response = self.request_with_retries(&path, None).map_err(DocumentError::Unavailable)?;
             let response = response.map_err(|rejection| DocumentError::Unavailable(rejection.failure()))?;
             self.add_references(&response, names, known)?;
-            let parsed = text(&response).and_then(|text| Schema::parse(text, names));
+            let parsed = schema_text(&response).and_then(|text| Schema::parse(text, names));
             parsed.map_err(|reason| {
                 DocumentError::Malformed(format!("schema `{subject}`, version {version}: {reason}"))
             })?;
@@ -272,7 +274,7 @@ impl Registry {
 }
 
 /// The TLS configuration of the `ssl.*` options. A store's format is detected from its content.
-fn tls(options: &Options<'_>) -> Result<Tls, ConnectorError> {
+fn tls_settings(options: &Options<'_>) -> Result<Tls, ConnectorError> {
     let get = |name: &str| match name.rsplit('.').next() {
         Some("location") => options.path(name).map(|path| path.to_string_lossy().into_owned()),
         Some("password") => options.get(name).map(str::to_owned),
@@ -284,7 +286,7 @@ fn tls(options: &Options<'_>) -> Result<Tls, ConnectorError> {
 }
 
 /// Extracts the schema text from a response.
-fn text(response: &Value) -> Result<&str, String> {
+fn schema_text(response: &Value) -> Result<&str, String> {
     match response.get("schemaType").and_then(Value::as_str) {
         None | Some("AVRO") => {
             response.get("schema").and_then(Value::as_str).ok_or("the response contains no schema".into())
@@ -346,7 +348,7 @@ mod tests {
         (registry(&format!("http://al:secret@{address}")), address, serve(listener, responses))
     }
 
-    fn malformed(result: Result<WriterSchema, DocumentError>) -> String {
+    fn malformed_reason(result: Result<WriterSchema, DocumentError>) -> String {
         match result {
             Err(DocumentError::Malformed(reason)) => reason,
             other => panic!("{other:?}"),
@@ -366,7 +368,7 @@ mod tests {
         assert_eq!(client.schema(7).expect("a schema").root, Schema::Text);
         server.join().expect("all was asked");
 
-        // A second server responds immediately.
+        // If the first server is down, the client fails over to the second.
         let closed = TcpListener::bind("127.0.0.1:0").and_then(|port| port.local_addr()).expect("a port");
         let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
         let address = listener.local_addr().expect("an address");
@@ -403,7 +405,7 @@ mod tests {
 
         let (registry, address, server) = mock_registry(responses);
         let begin = format!("the schema registry at {address}");
-        let unknown = malformed(registry.schema(7));
+        let unknown = malformed_reason(registry.schema(7));
         assert_eq!(unknown, format!("{begin} has no schema 7, which the record refers to"));
 
         let failure = || match registry.schema(7) {
@@ -433,7 +435,7 @@ mod tests {
             (format!("{begin} returned 422: Invalid schema"), false)
         );
 
-        assert!(malformed(registry.schema(9)).ends_with("its type is PROTOBUF, not Avro"));
+        assert!(malformed_reason(registry.schema(9)).ends_with("its type is PROTOBUF, not Avro"));
         server.join().expect("all was asked");
     }
 

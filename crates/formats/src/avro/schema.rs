@@ -230,10 +230,10 @@ impl Schema {
 
 /// The JSON schema that Flink derives from a table's columns.
 pub(super) fn schema_json(columns: &[Field]) -> String {
-    record(columns, "org.apache.flink.avro.generated.record").to_string()
+    record_json(columns, "org.apache.flink.avro.generated.record").to_string()
 }
 
-fn record(fields: &[Field], name: &str) -> Value {
+fn record_json(fields: &[Field], name: &str) -> Value {
     let field = |field: &Field| {
         let data_type = type_json(&field.data_type, &format!("{name}_{}", field.name));
         match field.data_type.nullable {
@@ -263,7 +263,7 @@ fn type_json(data_type: &DataType, name: &str) -> Value {
         }
         TypeKind::Array(item) => json!({"type": "array", "items": type_json(item, name)}),
         TypeKind::Map(_, value) => json!({"type": "map", "values": type_json(value, name)}),
-        TypeKind::Row(fields) => record(fields, name),
+        TypeKind::Row(fields) => record_json(fields, name),
         _ => json!("string"),
     };
     if data_type.nullable { json!(["null", value]) } else { value }

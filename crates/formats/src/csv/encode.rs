@@ -238,7 +238,7 @@ fn write_value(cells: &TypedArray<'_>, row: usize, options: &CsvOptions, out: &m
             }
             return true;
         }
-        // Rejected during planning.
+        // Columns of these types were rejected during planning.
         TypedArray::Map(..) | TypedArray::Null => {}
     }
     false

@@ -95,7 +95,7 @@ enum HeaderRecordRead {
     Malformed,
 }
 
-fn read(
+fn read_record(
     options: &CsvOptions,
     bytes: &[u8],
     mut at: usize,
@@ -138,7 +138,7 @@ pub(super) fn find(options: &CsvOptions, columns: &[Field], bytes: &[u8], eof: b
     // The records above the header, with their offsets.
     let mut above: Vec<(Vec<Vec<u8>>, usize)> = Vec::new();
     for _ in 0..MAX_HEADER_SEARCH_RECORDS {
-        let (record, next) = match read(options, bytes, at, eof, &mut scratch) {
+        let (record, next) = match read_record(options, bytes, at, eof, &mut scratch) {
             HeaderRecordRead::Record(record, next) => (record, next),
             HeaderRecordRead::Incomplete => return HeaderSearch::Incomplete,
             HeaderRecordRead::Malformed => return HeaderSearch::None,
@@ -146,7 +146,7 @@ pub(super) fn find(options: &CsvOptions, columns: &[Field], bytes: &[u8], eof: b
 
         let names = column_names(record.iter().map(Vec::as_slice));
         if matches_column_names(&names, &record, columns) {
-            return match read(options, bytes, next, eof, &mut scratch) {
+            return match read_record(options, bytes, next, eof, &mut scratch) {
                 HeaderRecordRead::Record(units, after_units) if is_unit_row(&names, &units, columns) => {
                     HeaderSearch::Header(names, after_units)
                 }

@@ -17,7 +17,7 @@ pub(super) const SKIP_HEADER_HINT: &str = "'csv.ignore-first-line' = 'true' skip
 const DELIMITERS: [(u8, &str); 4] = [(b',', ","), (b';', ";"), (b'\t', "\\t"), (b'|', "|")];
 
 /// The values of a record, as far as they can be parsed.
-fn values(options: &CsvOptions, record: &[u8]) -> Vec<Vec<u8>> {
+fn parse_values(options: &CsvOptions, record: &[u8]) -> Vec<Vec<u8>> {
     let mut values = Vec::new();
     let mut at = 0;
     let mut scratch = Vec::new();
@@ -47,7 +47,7 @@ fn matches_column_names(columns: &[Field], values: &[Vec<u8>]) -> bool {
 
 /// Whether a first line is a header: it names columns, or has words where numbers and times should be.
 pub(super) fn is_header(options: &CsvOptions, columns: &[Field], record: &[u8]) -> bool {
-    let values = values(options, record);
+    let values = parse_values(options, record);
     let is_text = |kind: &TypeKind| {
         matches!(
             kind,
@@ -123,7 +123,7 @@ pub(super) fn advice(options: &CsvOptions, columns: &[Field], record: &[u8], is_
     if record.starts_with(b"#") && !options.allow_comments {
         return ": it looks like a comment ('csv.allow-comments' = 'true' skips it)".into();
     }
-    let divided = |delimiter| values(&CsvOptions { delimiter, ..options.clone() }, record);
+    let divided = |delimiter| parse_values(&CsvOptions { delimiter, ..options.clone() }, record);
     let own = divided(options.delimiter);
     let is_better = |values: Vec<Vec<u8>>| match (values.len(), own.len()) {
         (1, _) => false,

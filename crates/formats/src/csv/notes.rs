@@ -185,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn a_totals_row_must_add_up() {
+    fn totals_row_is_skipped_only_if_it_can_be_the_sum_of_the_rows() {
         let skipped = |text: &str, coverage| {
             let options = CsvOptions { delimiter: b';', ..CsvOptions::default() };
             footer(&options, text.as_bytes(), 2, coverage).records

@@ -28,7 +28,7 @@ impl Records {
         let mut at = 0;
         let mut scratch = Vec::new();
         while at < bytes.len() && self.len() < max_records {
-            match self.record(options, bytes, at, end, &mut scratch) {
+            match self.add_record(options, bytes, at, end, &mut scratch) {
                 Ok(Some(next)) => {
                     at = next;
                     self.input_ends.push(next);
@@ -60,7 +60,7 @@ impl Records {
     }
 
     /// Adds the record at `at`. Returns the offset of the next one, or `None` if the record is incomplete.
-    fn record(
+    fn add_record(
         &mut self,
         options: &CsvOptions,
         bytes: &[u8],

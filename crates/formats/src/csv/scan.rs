@@ -69,7 +69,7 @@ pub(super) fn scan_field(
         return Ok((incomplete(eof), false));
     }
     if options.quote == Some(bytes[at]) {
-        return quoted_field(options, bytes, at, eof, scratch).map(|scan| (scan, true));
+        return scan_quoted_field(options, bytes, at, eof, scratch).map(|scan| (scan, true));
     }
 
     let Some(escape) = options.escape else {
@@ -144,7 +144,7 @@ fn unescape(options: &CsvOptions, byte: u8, value: &mut Vec<u8>) {
     }
 }
 
-fn quoted_field(
+fn scan_quoted_field(
     options: &CsvOptions,
     bytes: &[u8],
     at: usize,

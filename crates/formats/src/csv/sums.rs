@@ -13,7 +13,7 @@ use super::Records;
 const EPSILON: f64 = 1e-9;
 
 /// Parses a field, and returns its value and its number of fractional digits.
-fn parse(field: &[u8], decimal: u8, plain: &mut Vec<u8>) -> Option<(f64, usize)> {
+fn parse_number(field: &[u8], decimal: u8, plain: &mut Vec<u8>) -> Option<(f64, usize)> {
     plain.clear();
     number(field, decimal, plain)?;
     let scale = plain.iter().position(|byte| *byte == b'.').map_or(0, |point| plain.len() - point - 1);
@@ -52,7 +52,7 @@ impl Totals<'_> {
     fn any_column(&self, test: impl Fn(f64, usize, &[f64]) -> bool) -> bool {
         let mut plain = Vec::new();
         let mut passes = |column: usize, decimal: u8| {
-            let mut value = |row: usize| parse(self.records.field(row, column)?, decimal, &mut plain);
+            let mut value = |row: usize| parse_number(self.records.field(row, column)?, decimal, &mut plain);
             let Some((total, scale)) = value(self.row).filter(|(total, _)| *total != 0.0) else {
                 return false;
             };

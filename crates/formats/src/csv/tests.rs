@@ -11,7 +11,7 @@ fn columns(types: &[TypeKind]) -> Vec<Field> {
     types.iter().zip("abcdefghij".chars()).map(|(t, n)| Field::new(n, t.clone().into())).collect()
 }
 
-fn strings(n: usize) -> Vec<Field> {
+fn string_columns(n: usize) -> Vec<Field> {
     columns(&vec![DataType::string().kind; n])
 }
 
@@ -38,24 +38,24 @@ fn read(types: &[TypeKind], text: &str) -> String {
     read_with(&columns(types), CsvOptions::default(), text)
 }
 
-fn text(options: CsvOptions, text: &str) -> String {
-    read_with(&strings(2), options, text)
+fn read_string_pairs(options: CsvOptions, text: &str) -> String {
+    read_with(&string_columns(2), options, text)
 }
 
 #[test]
 fn quotes_spaces_and_line_ends_are_parsed_as_in_flink() {
     let plain = CsvOptions::default;
-    assert_eq!(text(plain(), "\"a\"\"b\",\"c\nd\"\n\"x,y\",\" z \"\n"), "+I[a\"b, c\nd] +I[x,y,  z ]");
-    assert_eq!(text(plain(), "a\"b,c \"d\"\n x, y \n"), "+I[a\"b, c \"d\"] +I[ x,  y ]");
-    assert_eq!(text(plain(), "\"a\" ,b\n \"c\",d"), "+I[a, b] +I[ \"c\", d]");
-    assert_eq!(text(plain(), "a,b\r\nc,d\re,f"), "+I[a, b] +I[c, d] +I[e, f]");
-    assert_eq!(text(plain(), ",\n"), "+I[, ]");
-    assert!(text(plain(), "\"a\"x,b\n").starts_with("ERROR column `a`: expected the delimiter ','"));
-    assert!(text(plain(), "\"a,b\n").starts_with("ERROR column `a`: a quoted value is never closed"));
+    assert_eq!(read_string_pairs(plain(), "\"a\"\"b\",\"c\nd\"\n\"x,y\",\" z \"\n"), "+I[a\"b, c\nd] +I[x,y,  z ]");
+    assert_eq!(read_string_pairs(plain(), "a\"b,c \"d\"\n x, y \n"), "+I[a\"b, c \"d\"] +I[ x,  y ]");
+    assert_eq!(read_string_pairs(plain(), "\"a\" ,b\n \"c\",d"), "+I[a, b] +I[ \"c\", d]");
+    assert_eq!(read_string_pairs(plain(), "a,b\r\nc,d\re,f"), "+I[a, b] +I[c, d] +I[e, f]");
+    assert_eq!(read_string_pairs(plain(), ",\n"), "+I[, ]");
+    assert!(read_string_pairs(plain(), "\"a\"x,b\n").starts_with("ERROR column `a`: expected the delimiter ','"));
+    assert!(read_string_pairs(plain(), "\"a,b\n").starts_with("ERROR column `a`: a quoted value is never closed"));
     let unquoted = CsvOptions { quote: None, ..plain() };
-    assert_eq!(text(unquoted, "\"a\",b\"\n"), "+I[\"a\", b\"]");
+    assert_eq!(read_string_pairs(unquoted, "\"a\",b\"\n"), "+I[\"a\", b\"]");
     let bars = CsvOptions { delimiter: b'|', quote: Some(b'\''), ..plain() };
-    assert_eq!(text(bars, "'a|b'|c\n"), "+I[a|b, c]");
+    assert_eq!(read_string_pairs(bars, "'a|b'|c\n"), "+I[a|b, c]");
 }
 
 #[test]
@@ -63,27 +63,27 @@ fn escapes_comments_and_null_literals_are_parsed_as_in_flink() {
     let plain = CsvOptions::default;
     let escape = CsvOptions { escape: Some(b'\\'), ..plain() };
     assert_eq!(
-        text(escape.clone(), "a\\,b,c\\\\d\n\"q\\\"r\",\\n\nx\\\"y,z\n"),
+        read_string_pairs(escape.clone(), "a\\,b,c\\\\d\n\"q\\\"r\",\\n\nx\\\"y,z\n"),
         "+I[a,b, c\\d] +I[q\"r, \n] +I[x\"y, z]"
     );
-    assert_eq!(text(escape, "\"a\"\"b\",x\n"), "+I[a\"b, x]");
+    assert_eq!(read_string_pairs(escape, "\"a\"\"b\",x\n"), "+I[a\"b, x]");
 
     let comments = CsvOptions { allow_comments: true, ..plain() };
     assert_eq!(
-        text(comments.clone(), "#c,d\na,b\n #x,y\n\"#q\",r\n  \n\r\n\n  c, d\n\n "),
+        read_string_pairs(comments.clone(), "#c,d\na,b\n #x,y\n\"#q\",r\n  \n\r\n\n  c, d\n\n "),
         "+I[a, b] +I[#q, r] +I[c,  d]"
     );
-    assert_eq!(text(comments, "\n#c"), "");
+    assert_eq!(read_string_pairs(comments, "\n#c"), "");
 
     let empty = CsvOptions { null_literal: Some(Vec::new()), ..plain() };
-    assert_eq!(text(empty.clone(), "\"\",x\n,\"\"\n"), "+I[null, x] +I[null, null]");
+    assert_eq!(read_string_pairs(empty.clone(), "\"\",x\n,\"\"\n"), "+I[null, x] +I[null, null]");
     assert_eq!(
         read_with(&columns(&[TypeKind::Int, TypeKind::Double]), empty, ",\n1,2\n"),
         "+I[null, null] +I[1, 2.0]"
     );
 
     let null = CsvOptions { null_literal: Some(b"NULL".to_vec()), ..plain() };
-    assert_eq!(text(null, "\"NULL\",x\nNULL,\n"), "+I[null, x] +I[null, ]");
+    assert_eq!(read_string_pairs(null, "\"NULL\",x\nNULL,\n"), "+I[null, x] +I[null, ]");
     let number = CsvOptions { null_literal: Some(b"-1".to_vec()), ..plain() };
     assert_eq!(read_with(&columns(&[TypeKind::BigInt]), number, "-1\n-12\n"), "+I[null] +I[-12]");
 }
@@ -272,7 +272,7 @@ fn write_with(columns: &[Field], options: CsvOptions, input: &str) -> String {
 fn strings_are_quoted_where_jackson_quotes() {
     let values =
         "p q,,NULL,aaaaaaaaaaaaaaaaaaaaaaaa,aaaaaaaaaaaaaaaaaaaaaaaaa,\"a\"\"b\",\"a,b\",a+b,a-b,é€\n";
-    let write = |options| write_with(&strings(10), options, values);
+    let write = |options| write_with(&string_columns(10), options, values);
     let plain = CsvOptions::default;
 
     let usual = "\"p q\",,,aaaaaaaaaaaaaaaaaaaaaaaa,\"aaaaaaaaaaaaaaaaaaaaaaaaa\",\"a\"\"b\",\"a,b\",\"a+b\",a-b,é€\n";
@@ -292,7 +292,7 @@ fn strings_are_quoted_where_jackson_quotes() {
     );
 
     let escaped = CsvOptions { escape: Some(b'\\'), ..plain() };
-    assert_eq!(write_with(&strings(1), escaped, "\"a\\b\"\"c\"\n"), "\"a\\\\b\"\"c\"\n");
+    assert_eq!(write_with(&string_columns(1), escaped, "\"a\\b\"\"c\"\n"), "\"a\\\\b\"\"c\"\n");
 }
 
 #[test]

@@ -293,7 +293,7 @@ mod tests {
     }
 
     #[test]
-    fn would_read_detects_directories_that_the_path_covers() {
+    fn directory_counts_as_read_only_if_the_source_path_covers_it() {
         let read = |path: &str, directory: &str| would_read(Path::new(path), Path::new(directory));
         assert!(
             read("data", "data") && read("data", "data/bad") && read("*", "bad") && read("/a/?", "/a/b/c")

@@ -242,7 +242,7 @@ fn open_at(path: &Path, position: u64, content: Content) -> io::Result<Input> {
         return Ok(Input { text: Box::new(stored), position, at_start, is_plain: true, tag: about.tag });
     }
 
-    let mut text = decoded(Cursor::new(start.split_off(mark)).chain(stored), encoding, charset);
+    let mut text = utf8_reader(Cursor::new(start.split_off(mark)).chain(stored), encoding, charset);
     let skipped = io::copy(&mut (&mut text).take(position - first), &mut io::sink())?;
     if skipped < position - first {
         return Err(ErrorKind::UnexpectedEof.into());
@@ -265,7 +265,7 @@ fn detect_encoding(start: &[u8], content: Content) -> io::Result<(Encoding, usiz
     Ok((encoding, mark, Some(charset).filter(|charset| *charset != Charset::UTF_8 && mark == 0)))
 }
 
-fn decoded(
+fn utf8_reader(
     bytes: impl Read + Send + 'static,
     encoding: Encoding,
     charset: Option<Charset>,
@@ -296,7 +296,7 @@ pub(super) fn decode_stream(
     }
 
     let (encoding, mark, charset) = detect_encoding(&start, content)?;
-    let text = decoded(Cursor::new(start.split_off(mark)).chain(bytes), encoding, charset);
+    let text = utf8_reader(Cursor::new(start.split_off(mark)).chain(bytes), encoding, charset);
     Ok(if matches!(content, Content::Lines(_)) {
         Box::new(LineFeeds { text, has_cr_line_ends: None })
     } else {

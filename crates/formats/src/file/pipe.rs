@@ -130,8 +130,8 @@ fn open(path: &Path) -> io::Result<Box<dyn Read + Send>> {
 /// # Errors
 /// When the pipe cannot be read, or was read before, or the disk is full.
 pub(super) fn spooled(path: &Path) -> io::Result<File> {
-    static SPOOLED: Mutex<BTreeMap<PathBuf, File>> = Mutex::new(BTreeMap::new());
-    let mut spooled = SPOOLED.lock().unwrap_or_else(PoisonError::into_inner);
+    static SPOOL_FILES: Mutex<BTreeMap<PathBuf, File>> = Mutex::new(BTreeMap::new());
+    let mut spooled = SPOOL_FILES.lock().unwrap_or_else(PoisonError::into_inner);
     if let Some(file) = spooled.get(path) {
         return file.try_clone();
     }

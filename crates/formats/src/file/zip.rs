@@ -27,7 +27,7 @@ struct Member {
     stored_bytes: u64,
 }
 
-fn invalid(message: impl Into<String>) -> io::Error {
+fn invalid_data_error(message: impl Into<String>) -> io::Error {
     io::Error::new(ErrorKind::InvalidData, message.into())
 }
 
@@ -35,7 +35,7 @@ fn invalid(message: impl Into<String>) -> io::Error {
 fn io_error(error: ZipError) -> io::Error {
     match error {
         ZipError::Io(error) if error.kind() != ErrorKind::UnexpectedEof => error,
-        error => invalid(format!("the ZIP archive is incomplete or corrupt: {error}")),
+        error => invalid_data_error(format!("the ZIP archive is incomplete or corrupt: {error}")),
     }
 }
 
@@ -90,10 +90,10 @@ pub(super) fn open(mut file: Box<dyn SeekableRead>, path: &Path) -> io::Result<B
         Some((_, name)) => members.retain(|member| Path::new(&member.name) == name),
         None => check_unique_names(&archive)?,
     }
-    let Some(member) = members.pop() else { return Err(invalid("the ZIP archive holds no such file")) };
+    let Some(member) = members.pop() else { return Err(invalid_data_error("the ZIP archive holds no such file")) };
 
     if let Some(other) = members.last() {
-        return Err(invalid(format!(
+        return Err(invalid_data_error(format!(
             "the ZIP archive holds {} files, such as {} and {}: set 'path' to one of them, as in '{}/{}'",
             members.len() + 1,
             other.name,
@@ -103,11 +103,11 @@ pub(super) fn open(mut file: Box<dyn SeekableRead>, path: &Path) -> io::Result<B
         )));
     }
     if member.is_encrypted {
-        return Err(invalid(format!("{} in the ZIP archive is encrypted: unpack it", member.name)));
+        return Err(invalid_data_error(format!("{} in the ZIP archive is encrypted: unpack it", member.name)));
     }
 
     let start = archive.by_index_raw(member.index).map_err(io_error)?.data_start();
-    let start = start.ok_or_else(|| invalid("the ZIP archive is corrupt: a file has no data"))?;
+    let start = start.ok_or_else(|| invalid_data_error("the ZIP archive is corrupt: a file has no data"))?;
     drop(archive);
     file.seek(SeekFrom::Start(start))?;
 
@@ -116,13 +116,13 @@ pub(super) fn open(mut file: Box<dyn SeekableRead>, path: &Path) -> io::Result<B
         CompressionMethod::Stored => Box::new(stored),
         CompressionMethod::Deflated => Box::new(DeflateDecoder::new(stored)),
         other => {
-            return Err(invalid(format!(
+            return Err(invalid_data_error(format!(
                 "{} in the ZIP archive is compressed with method {other}, not with deflate: unpack it",
                 member.name
             )));
         }
     };
-    Ok(Box::new(CrcReader { bytes, hasher: crc32fast::Hasher::new(), expected: member.crc }))
+    Ok(Box::new(CrcReader { bytes, hasher: crc32fast::Hasher::new(), expected_crc: member.crc }))
 }
 
 fn parse(file: &mut dyn SeekableRead) -> io::Result<ZipArchive<MetadataReader<'_>>> {
@@ -134,7 +134,7 @@ fn parse(file: &mut dyn SeekableRead) -> io::Result<ZipArchive<MetadataReader<'_
 /// lost.
 fn check_unique_names<R: Read + Seek>(archive: &ZipArchive<R>) -> io::Result<()> {
     if archive.has_duplicate_names() {
-        return Err(invalid("the ZIP archive holds several files with the same name: unpack it"));
+        return Err(invalid_data_error("the ZIP archive holds several files with the same name: unpack it"));
     }
     Ok(())
 }
@@ -169,7 +169,7 @@ struct MetadataReader<'a> {
 impl Read for MetadataReader<'_> {
     fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
         if self.remaining == 0 {
-            return Err(invalid(
+            return Err(invalid_data_error(
                 "the ZIP archive holds thousands of files: unpack it, and set 'path' to their directory",
             ));
         }
@@ -194,15 +194,15 @@ impl Seek for MetadataReader<'_> {
 struct CrcReader {
     bytes: Box<dyn Read + Send>,
     hasher: crc32fast::Hasher,
-    expected: u32,
+    expected_crc: u32,
 }
 
 impl Read for CrcReader {
     fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
         let read = self.bytes.read(into)?;
         self.hasher.update(&into[..read]);
-        if read == 0 && !into.is_empty() && self.hasher.clone().finalize() != self.expected {
-            return Err(invalid("the file in the ZIP archive is corrupt: checksum mismatch"));
+        if read == 0 && !into.is_empty() && self.hasher.clone().finalize() != self.expected_crc {
+            return Err(invalid_data_error("the file in the ZIP archive is corrupt: checksum mismatch"));
         }
         Ok(read)
     }

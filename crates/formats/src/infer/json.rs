@@ -10,7 +10,7 @@ use crate::value_types::JsonTimestampFormat;
 pub(super) fn infer(samples: &[Sample], mut scan_budget: u64) -> Result<InferredFormat, String> {
     let mut records = Shape::default();
     let mut multi_line = false;
-    if let Err(ShapeError { reason, spans_lines }) = lines(samples, &mut records) {
+    if let Err(ShapeError { reason, spans_lines }) = add_json_lines(samples, &mut records) {
         (records, multi_line) = (Shape::default(), true);
         let add = |sample: &Sample| records.add_text(&sample.bytes, sample.whole).map(drop);
         let all = samples.iter().try_for_each(add);
@@ -55,12 +55,12 @@ pub(super) fn infer(samples: &[Sample], mut scan_budget: u64) -> Result<Inferred
 }
 
 /// Adds the records of JSON lines files to `records`.
-fn lines(samples: &[Sample], records: &mut Shape) -> Result<(), ShapeError> {
+fn add_json_lines(samples: &[Sample], records: &mut Shape) -> Result<(), ShapeError> {
     for sample in samples {
         let mut lines = sample.bytes.split(|byte| *byte == b'\n').enumerate().peekable();
         while let Some((at, line)) = lines.next() {
             if lines.peek().is_none() && !sample.whole {
-                // The line is truncated. If it fills the sample, all records are on one line.
+                // The sample ends within this line. If it is the first line, all records are on one line.
                 if at == 0 {
                     let reason = "its first line is longer than the sample".into();
                     return Err(ShapeError { reason, spans_lines: false });

@@ -153,7 +153,7 @@ pub fn infer_table_with_warnings(
         Some(kind) => self_described::infer(kind, &files, user_options.scan_size),
         None => {
             let scan_budget = scan::budget(&files, user_options.scan_size);
-            let (samples, charset) = samples(&files, base_dir, &user_options, scan_budget > 0)?;
+            let (samples, charset) = read_samples(&files, base_dir, &user_options, scan_budget > 0)?;
             infer(&samples, &user_options, scan_budget).map(|inferred| inferred.record_charset(charset))
         }
     };
@@ -237,7 +237,7 @@ impl InferredFormat {
 }
 
 /// Samples the first non-empty files, and detects the charset of those that are not Unicode.
-fn samples(
+fn read_samples(
     files: &[InputFile],
     base_dir: &Path,
     user_options: &UserOptions,
@@ -265,7 +265,7 @@ fn samples(
         }
 
         if !bytes.is_empty() {
-            // A pipe has no length.
+            // A pipe, whose length is reported as 0, cannot be read again for a scan.
             let can_scan = is_scanned && !whole && file.length > 0;
             let source = can_scan.then(|| ScanSource { path: file.path.clone(), content: content(charset) });
             samples.push(Sample { name, bytes, whole, tail, source });
@@ -302,17 +302,17 @@ fn infer(samples: &[Sample], user_options: &UserOptions, scan_budget: u64) -> Re
             });
         }
         Some(other) => return Err(format!("columns cannot be inferred for format '{other}'")),
-        None if user_options.csv.is_some() => match layout(first) {
+        None if user_options.csv.is_some() => match detect_layout(first) {
             Ok(csv @ Layout::Csv(_)) => csv,
             _ => Layout::Csv(None),
         },
-        None => layout(first)?,
+        None => detect_layout(first)?,
     };
     for other in &samples[1..] {
         if user_options.has("format") {
             break;
         }
-        let found = self::layout(other)?;
+        let found = self::detect_layout(other)?;
         if found != layout && (found == Layout::Json || layout == Layout::Json) {
             return Err(format!(
                 "{} and {} are of different formats; select one format with a pattern, such as \
@@ -339,7 +339,7 @@ fn infer(samples: &[Sample], user_options: &UserOptions, scan_budget: u64) -> Re
 }
 
 /// Detects the layout from the file name, or else from the content.
-fn layout(sample: &Sample) -> Result<Layout, String> {
+fn detect_layout(sample: &Sample) -> Result<Layout, String> {
     let name = sample.name.to_ascii_lowercase();
     let name = [".gz", ".gzip", ".zst", ".zstd", ".bz2", ".zip"]
         .iter()

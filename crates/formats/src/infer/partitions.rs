@@ -10,7 +10,7 @@ use crate::file::partition_path::{DEFAULT_PARTITION, unescaped};
 use crate::value_types::{TypeCandidates, ValueContext};
 
 /// How Hive, Spark and pandas name the partition of NULL.
-const HIVE_DEFAULT: &str = "__HIVE_DEFAULT_PARTITION__";
+const HIVE_NULL_PARTITION: &str = "__HIVE_DEFAULT_PARTITION__";
 
 /// The partition columns common to all files below `path`, and the NULL partition's name if it differs from
 /// Flink's.
@@ -34,7 +34,7 @@ pub(super) fn find(files: &[InputFile], path: &Path) -> (Vec<Field>, Option<&'st
         for (name, value) in &values {
             let column = columns.iter_mut().find(|(known, _)| known == name);
             match (column, value.as_str()) {
-                (Some(_), HIVE_DEFAULT) => null = Some(HIVE_DEFAULT),
+                (Some(_), HIVE_NULL_PARTITION) => null = Some(HIVE_NULL_PARTITION),
                 (Some(_), DEFAULT_PARTITION) | (None, _) => {}
                 (Some((_, seen)), value) => seen.add(value.as_bytes(), ValueContext::Csv),
             }

@@ -14,7 +14,7 @@ use crate::file::files::InputFile;
 use crate::file::input;
 use crate::options::Options;
 
-const SCAN_SIZE: &str = "source.inference.scan-size";
+const SCAN_SIZE_OPTION: &str = "source.inference.scan-size";
 /// A larger input is only sampled by default, because scanning it would noticeably delay every query.
 pub(super) const DEFAULT_SCAN_BYTES: u64 = 32 << 20;
 const CHUNK_BYTES: u64 = 1 << 20;
@@ -27,13 +27,13 @@ const MAX_RECORD_BYTES: usize = 16 << 20;
 /// When it is neither a size nor `all`.
 #[doc(hidden)]
 pub fn scan_size(options: &Options<'_>) -> Result<Option<u64>, ConnectorError> {
-    match options.get(SCAN_SIZE) {
+    match options.get(SCAN_SIZE_OPTION) {
         None => Ok(None),
         Some(text) if text.eq_ignore_ascii_case("all") => Ok(Some(u64::MAX)),
         Some(text) => options
-            .memory_size(SCAN_SIZE, 0)
+            .memory_size(SCAN_SIZE_OPTION, 0)
             .map(Some)
-            .map_err(|_| options.invalid(SCAN_SIZE, text, "a size such as '128MB', or 'all'")),
+            .map_err(|_| options.invalid(SCAN_SIZE_OPTION, text, "a size such as '128MB', or 'all'")),
     }
 }
 

@@ -109,7 +109,7 @@ pub(super) fn infer(
 
     let mut schema = MergedSchema::default();
     let mut int96_budget = scan_size.unwrap_or(DEFAULT_SCAN_BYTES);
-    // A pipe has no length.
+    // Skip empty files, unless there is only one file: it may be a pipe, whose length is reported as 0.
     for file in files.iter().filter(|file| file.length > 0 || files.len() == 1).take(max_files) {
         schema.add(kind, file, &mut int96_budget)?;
     }

@@ -140,11 +140,11 @@ impl Messages {
         let bytes = self.ranges.read(self.at + PREFIX_BYTES + length, body as usize)?;
         self.at += PREFIX_BYTES + length + body;
         // Arrow's reader can panic on a corrupt column. Nothing is read after an error.
-        catch_unwind(AssertUnwindSafe(|| self.take(message, &Buffer::from_vec(bytes))))
+        catch_unwind(AssertUnwindSafe(|| self.decode_message(message, &Buffer::from_vec(bytes))))
             .unwrap_or_else(|_| corrupt("a column is inconsistent with its metadata"))
     }
 
-    fn take(&mut self, message: Message<'_>, body: &Buffer) -> Result<Option<RecordBatch>, IpcReadError> {
+    fn decode_message(&mut self, message: Message<'_>, body: &Buffer) -> Result<Option<RecordBatch>, IpcReadError> {
         let version = message.version();
         if let Some(schema) = message.header_as_schema() {
             self.schema = Some(Arc::new(try_fb_to_schema(schema)?));
@@ -153,21 +153,21 @@ impl Messages {
         let schema = self.schema()?;
         if let Some(dictionary) = message.header_as_dictionary_batch() {
             let Some(values) = dictionary.data() else { return corrupt("a dictionary has no values") };
-            check(values, body)?;
+            check_buffers(values, body)?;
             read_dictionary(body, dictionary, &schema, &mut self.dictionaries, &version)?;
             return Ok(None);
         }
         let Some(batch) = message.header_as_record_batch() else {
             return corrupt("it has a message of an unknown kind");
         };
-        check(batch, body)?;
+        check_buffers(batch, body)?;
         let decoder = RecordBatchDecoder::try_new(body, batch, schema, &self.dictionaries, &version)?;
         Ok(Some(decoder.read_record_batch()?))
     }
 }
 
 /// Rejects buffers that lie outside the body or claim an impossible size, before memory is allocated for them.
-fn check(header: Header<'_>, body: &[u8]) -> Result<(), IpcReadError> {
+fn check_buffers(header: Header<'_>, body: &[u8]) -> Result<(), IpcReadError> {
     let is_zstd =
         header.compression().is_some_and(|compression| compression.codec() == CompressionType::ZSTD);
     let max_ratio = if is_zstd { MAX_ZSTD_RATIO } else { MAX_LZ4_RATIO };
@@ -197,7 +197,7 @@ fn check(header: Header<'_>, body: &[u8]) -> Result<(), IpcReadError> {
         }
     }
 
-    // Zstandard's ratio alone would let a small file claim all memory.
+    // Zstandard's maximum compression ratio is so high that a small file could still claim all memory.
     if is_zstd && uncompressed_bytes > MAX_MESSAGE_BYTES {
         return corrupt("it has a record batch of more than 2 GiB: write it in smaller ones");
     }

@@ -35,7 +35,7 @@ pub(super) fn to_sql_array(array: &ArrayRef) -> Result<ArrayRef, ArrowError> {
         ArrowType::BinaryView => Arc::new(array.as_binary_view().iter().collect::<BinaryArray>()),
         ArrowType::LargeList(field) => {
             let list = array.as_list::<i64>();
-            let offsets = offsets(list.value_offsets())?;
+            let offsets = to_i32_offsets(list.value_offsets())?;
             let start = list.value_offsets()[0] as usize;
             let end = list.value_offsets()[list.len()] as usize;
             let items = to_sql_array(&list.values().slice(start, end - start))?;
@@ -79,7 +79,7 @@ pub(super) fn to_sql_array(array: &ArrayRef) -> Result<ArrayRef, ArrowError> {
             let days = cast(array, &ArrowType::Int64)?.as_primitive::<Int64Type>().clone();
             cast(&days.unary::<_, Int64Type>(|ms| ms.div_euclid(86_400_000)), &ArrowType::Date32)?
         }
-        // As milliseconds, which both INTERVAL and BIGINT columns store.
+        // Durations are converted to milliseconds, which both INTERVAL and BIGINT columns store.
         ArrowType::Duration(unit) => {
             let values = cast(array, &ArrowType::Int64)?.as_primitive::<Int64Type>().clone();
             let per_milli = match unit {
@@ -104,17 +104,17 @@ fn with_value_type(field: &Field, values: &ArrayRef) -> FieldRef {
     Arc::new(field.clone().with_data_type(values.data_type().clone()))
 }
 
-type Parts = (OffsetBuffer<i32>, Buffer, Option<NullBuffer>);
+type ByteArrayParts = (OffsetBuffer<i32>, Buffer, Option<NullBuffer>);
 
 /// The parts of an array, with its 64-bit offsets narrowed to 32 bits.
-fn narrow_offsets<T: ByteArrayType<Offset = i64>>(array: &GenericByteArray<T>) -> Result<Parts, ArrowError> {
+fn narrow_offsets<T: ByteArrayType<Offset = i64>>(array: &GenericByteArray<T>) -> Result<ByteArrayParts, ArrowError> {
     let all = array.value_offsets();
     let start = all[0] as usize;
     let end = all[array.len()] as usize;
-    Ok((offsets(all)?, array.values().slice_with_length(start, end - start), array.nulls().cloned()))
+    Ok((to_i32_offsets(all)?, array.values().slice_with_length(start, end - start), array.nulls().cloned()))
 }
 
-fn offsets(from: &[i64]) -> Result<OffsetBuffer<i32>, ArrowError> {
+fn to_i32_offsets(from: &[i64]) -> Result<OffsetBuffer<i32>, ArrowError> {
     let first = from[0];
     if i32::try_from(from[from.len() - 1] - first).is_err() {
         return Err(ArrowError::CastError("its values take more than 2 GiB".to_owned()));

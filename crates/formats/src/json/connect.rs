@@ -102,7 +102,7 @@ impl Parser<'_> {
         form: ConnectType,
     ) -> Result<(), String> {
         let start = self.at;
-        let error = match self.logical_value(column, form) {
+        let error = match self.push_logical_value(column, form) {
             Ok(true) => return Ok(()),
             Ok(false) => return self.field(column, name, row, 4),
             Err(error) => error,
@@ -123,11 +123,11 @@ impl Parser<'_> {
 
     /// Appends a value of this logical type. Returns false, without consuming it, if the value or the column
     /// does not match.
-    fn logical_value(&mut self, column: &mut Column, form: ConnectType) -> Result<bool, String> {
+    fn push_logical_value(&mut self, column: &mut Column, form: ConnectType) -> Result<bool, String> {
         let is_number = matches!(column, Column::Decimal { .. } | Column::Float(_) | Column::Double(_));
         let is_time = matches!(column, Column::Time(_) | Column::Timestamp { .. });
         match (form, self.peek()) {
-            (ConnectType::Decimal(scale), Some(b'"')) if is_number => self.decimal(column, scale)?,
+            (ConnectType::Decimal(scale), Some(b'"')) if is_number => self.push_base64_decimal(column, scale)?,
             (ConnectType::VariableScaleDecimal, Some(b'{')) if is_number => {
                 let mut scale = None;
                 let mut value = None;
@@ -149,7 +149,7 @@ impl Parser<'_> {
                     return Err("a decimal lacks its `scale` or its `value`".into());
                 };
                 let end = std::mem::replace(&mut self.at, value);
-                self.decimal(column, scale)?;
+                self.push_base64_decimal(column, scale)?;
                 self.at = end;
             }
             (ConnectType::Days, Some(b'-' | b'0'..=b'9')) if matches!(column, Column::Date(_)) => {
@@ -165,7 +165,7 @@ impl Parser<'_> {
         Ok(true)
     }
 
-    fn decimal(&mut self, column: &mut Column, scale: i64) -> Result<(), String> {
+    fn push_base64_decimal(&mut self, column: &mut Column, scale: i64) -> Result<(), String> {
         let text = self.string()?;
         let mut bytes = Vec::new();
         if !base64::decode(self.text(&text), &mut bytes) {

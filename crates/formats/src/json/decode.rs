@@ -97,7 +97,7 @@ impl JsonDecoder {
     }
 
     /// Appends the lines from `at` on that match the template, and returns the offset after the last one.
-    fn regular_lines(&mut self, bytes: &[u8], at: usize, stop_at: usize, max_rows: usize) -> usize {
+    fn decode_regular_lines(&mut self, bytes: &[u8], at: usize, stop_at: usize, max_rows: usize) -> usize {
         let Some(template_decoder) = &mut self.template_decoder else { return at };
         if !template_decoder.backoff.should_attempt() {
             return at;
@@ -130,7 +130,7 @@ impl JsonDecoder {
 
     /// Appends the rows of the line `bytes[from..to]`, up to a total of `max_rows`. Returns the number of
     /// bytes consumed, and whether the line is finished.
-    fn line(
+    fn decode_line(
         &mut self,
         bytes: &[u8],
         (from, to): (usize, usize),
@@ -271,7 +271,8 @@ impl Parser<'_> {
                     *self.skipped += 1;
                     continue;
                 }
-                // As in Flink, trailing text after a record is skipped. It is still counted.
+                // As in Flink, trailing text after a record is skipped. It is added to the count of skipped
+                // input.
                 Some(_) if *line_position == JsonLinePosition::Within && !rest.contains(&b'{') => {
                     if end == BufferEnd::Open {
                         return Ok(JsonLineItem::Incomplete);
@@ -309,7 +310,7 @@ impl Decoder for JsonDecoder {
                 break;
             }
             if at_start && !self.reads_documents {
-                at = self.regular_lines(bytes, at, stop_at, max_rows);
+                at = self.decode_regular_lines(bytes, at, stop_at, max_rows);
                 if self.rows >= max_rows || at >= stop_at.min(bytes.len()) {
                     break;
                 }
@@ -324,7 +325,7 @@ impl Decoder for JsonDecoder {
                 None => (bytes.len(), if eof { BufferEnd::File } else { BufferEnd::Open }),
             };
             let (used, ended) = self
-                .line(bytes, (at, to), end, max_rows)
+                .decode_line(bytes, (at, to), end, max_rows)
                 .inspect_err(|_| self.line_position = JsonLinePosition::Start)?;
             at += used;
             if !ended {

@@ -106,7 +106,7 @@ pub(crate) fn write_array(
     Ok(())
 }
 
-fn quoted(out: &mut Vec<u8>, write: impl FnOnce(&mut Vec<u8>)) {
+fn write_quoted(out: &mut Vec<u8>, write: impl FnOnce(&mut Vec<u8>)) {
     out.push(b'"');
     write(out);
     out.push(b'"');
@@ -114,7 +114,7 @@ fn quoted(out: &mut Vec<u8>, write: impl FnOnce(&mut Vec<u8>)) {
 
 /// Appends a number. Non-finite numbers are quoted, because JSON cannot represent them.
 fn write_number(out: &mut Vec<u8>, finite: bool, write: impl FnOnce(&mut Vec<u8>)) {
-    if finite { write(out) } else { quoted(out, write) }
+    if finite { write(out) } else { write_quoted(out, write) }
 }
 
 pub(super) fn write_value(
@@ -145,10 +145,10 @@ pub(super) fn write_value(
             }
         }
         TypedArray::Text(c) => write_string(c.value(row).as_bytes(), out),
-        TypedArray::Binary(c) => quoted(out, |out| base64::encode(c.value(row), out)),
-        TypedArray::Date(c) => quoted(out, |out| write_date(i64::from(c.value(row)), out)),
-        TypedArray::Time(c) => quoted(out, |out| write_time(i64::from(c.value(row)) * 1_000_000, out)),
-        TypedArray::Timestamp(values, per_second, zoned) => quoted(out, |out| {
+        TypedArray::Binary(c) => write_quoted(out, |out| base64::encode(c.value(row), out)),
+        TypedArray::Date(c) => write_quoted(out, |out| write_date(i64::from(c.value(row)), out)),
+        TypedArray::Time(c) => write_quoted(out, |out| write_time(i64::from(c.value(row)) * 1_000_000, out)),
+        TypedArray::Timestamp(values, per_second, zoned) => write_quoted(out, |out| {
             write_timestamp(values[row], *per_second, options.timestamps, *zoned, out);
         }),
         TypedArray::List(list, items) => {
@@ -239,7 +239,7 @@ pub fn write_string(mut text: &[u8], out: &mut Vec<u8>) {
 /// The length of the prefix that needs no escaping.
 pub(super) fn plain_length(text: &[u8]) -> usize {
     let escaped = |byte: &u8| (*byte < b' ') | (*byte == b'"') | (*byte == b'\\');
-    // A whole chunk is tested at once.
+    // Test all 16 bytes of a chunk for escapes at once, without an early exit.
     let is_plain = |chunk: &[u8; 16]| !chunk.iter().fold(false, |found, byte| found | escaped(byte));
     let (chunks, _) = text.as_chunks();
     let plain = chunks.iter().take_while(|chunk| is_plain(chunk)).count();

@@ -135,8 +135,8 @@ impl<'a> FastPath<'a> {
     /// Appends the scalar at `at` to a column that has `row` rows, and returns the position after it.
     #[inline(always)]
     pub(super) fn value(&self, column: &mut Column, at: usize, row: usize) -> Option<usize> {
-        self.non_null(column, at, row).or_else(|| {
-            let end = self.null(at)?;
+        self.push_non_null(column, at, row).or_else(|| {
+            let end = self.skip_null(at)?;
             if column.len() != row {
                 return None;
             }
@@ -146,7 +146,7 @@ impl<'a> FastPath<'a> {
     }
 
     #[inline(always)]
-    fn non_null(&self, column: &mut Column, at: usize, row: usize) -> Option<usize> {
+    fn push_non_null(&self, column: &mut Column, at: usize, row: usize) -> Option<usize> {
         let bytes = self.bytes;
         match column {
             Column::Text(c) if c.rows() == row && self.has_byte_at(at, b'"') => {
@@ -154,20 +154,20 @@ impl<'a> FastPath<'a> {
                 c.push_range(bytes, at + 1, end);
                 Some(end + 1)
             }
-            Column::BigInt(c) => push(c, row, self.number(scalars::integer(bytes, at)?)?),
-            Column::Int(c) => push(c, row, self.number(scalars::integer(bytes, at)?)?),
-            Column::SmallInt(c) => push(c, row, self.number(scalars::integer(bytes, at)?)?),
-            Column::TinyInt(c) => push(c, row, self.number(scalars::integer(bytes, at)?)?),
-            Column::Double(c) => push(c, row, self.number(scalars::double(bytes, at, self.may_round)?)?),
+            Column::BigInt(c) => push(c, row, self.require_number_end(scalars::integer(bytes, at)?)?),
+            Column::Int(c) => push(c, row, self.require_number_end(scalars::integer(bytes, at)?)?),
+            Column::SmallInt(c) => push(c, row, self.require_number_end(scalars::integer(bytes, at)?)?),
+            Column::TinyInt(c) => push(c, row, self.require_number_end(scalars::integer(bytes, at)?)?),
+            Column::Double(c) => push(c, row, self.require_number_end(scalars::double(bytes, at, self.may_round)?)?),
             Column::Decimal { values, precision, scale } => {
-                push(values, row, self.number(scalars::decimal(bytes, at, *precision, *scale)?)?)
+                push(values, row, self.require_number_end(scalars::decimal(bytes, at, *precision, *scale)?)?)
             }
             Column::Boolean(c) => push(c, row, scalars::boolean(bytes, at)?),
             Column::Date(c) if self.has_byte_at(at, b'"') => {
-                push(c, row, self.quoted(scalars::date(bytes, at + 1)?)?)
+                push(c, row, self.require_closing_quote(scalars::date(bytes, at + 1)?)?)
             }
             Column::Timestamp { values, per_second, zoned } if self.has_byte_at(at, b'"') => {
-                push(values, row, self.quoted(self.timestamps.parse(bytes, at + 1, *per_second, *zoned)?)?)
+                push(values, row, self.require_closing_quote(self.timestamps.parse(bytes, at + 1, *per_second, *zoned)?)?)
             }
             _ => None,
         }
@@ -180,18 +180,18 @@ impl<'a> FastPath<'a> {
 
     /// Rejects a parsed number that continues with a fraction or an exponent.
     #[inline(always)]
-    fn number<T>(&self, (value, end): (T, usize)) -> Option<(T, usize)> {
+    fn require_number_end<T>(&self, (value, end): (T, usize)) -> Option<(T, usize)> {
         (!matches!(self.bytes.get(end)?, b'.' | b'e' | b'E')).then_some((value, end))
     }
 
     /// Consumes the closing quote after a value.
     #[inline(always)]
-    fn quoted<T>(&self, (value, end): (T, usize)) -> Option<(T, usize)> {
+    fn require_closing_quote<T>(&self, (value, end): (T, usize)) -> Option<(T, usize)> {
         self.has_byte_at(end, b'"').then_some((value, end + 1))
     }
 
     #[inline(always)]
-    fn null(&self, at: usize) -> Option<usize> {
+    fn skip_null(&self, at: usize) -> Option<usize> {
         self.bytes.get(at..)?.starts_with(b"null").then_some(at + 4)
     }
 
@@ -229,9 +229,9 @@ impl<'a> FastPath<'a> {
     fn skip_scalar(&self, at: usize) -> Option<usize> {
         match self.bytes.get(at)? {
             b'"' => self.skip_string(at),
-            b'n' => self.null(at),
+            b'n' => self.skip_null(at),
             b't' | b'f' => Some(scalars::boolean(self.bytes, at)?.1),
-            _ => Some(self.number(((), scalars::number_end(self.bytes, at)?))?.1),
+            _ => Some(self.require_number_end(((), scalars::number_end(self.bytes, at)?))?.1),
         }
     }
 

@@ -133,7 +133,7 @@ impl<'a> ObjectWriter<'a> {
             }
         }
 
-        // The opening brace replaces the first comma.
+        // Each member was written with a leading comma. The opening brace replaces the first of these commas.
         match out.get_mut(start) {
             Some(comma) => *comma = b'{',
             None => out.push(b'{'),

@@ -148,7 +148,7 @@ impl Parser<'_> {
             }
             (None, Some(b'"')) if matches!(column, Column::Timestamp { .. }) => {
                 let start = self.at;
-                if self.time_without_zone(column)? {
+                if self.push_time_without_zone(column)? {
                     return Ok(());
                 }
                 self.at = start;
@@ -159,7 +159,7 @@ impl Parser<'_> {
     }
 
     /// Appends a GoldenGate timestamp, which Flink interprets as UTC. Returns false if the value is not one.
-    fn time_without_zone(&mut self, column: &mut Column) -> Result<bool, String> {
+    fn push_time_without_zone(&mut self, column: &mut Column) -> Result<bool, String> {
         let Column::Timestamp { values, per_second, .. } = column else { return Ok(false) };
         let text = self.string()?;
         let text = self.text(&text);

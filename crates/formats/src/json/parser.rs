@@ -98,7 +98,7 @@ impl Parser<'_> {
                 "; JSON supports Infinity only as the string \"Infinity\""
             }
             b'T' | b'F' | b'N' => "; JSON requires true, false and null in lower case",
-            _ if expected == NAME && byte.is_ascii_alphabetic() => {
+            _ if expected == EXPECTED_NAME && byte.is_ascii_alphabetic() => {
                 "; JSON requires double quotes around names"
             }
             _ => "",
@@ -136,7 +136,7 @@ impl Parser<'_> {
     pub(super) fn name(&mut self) -> Result<Text, String> {
         match self.peek() {
             Some(b'"') => {}
-            found => return Err(self.unexpected(found, NAME)),
+            found => return Err(self.unexpected(found, EXPECTED_NAME)),
         }
         let name = self.string()?;
         self.expect(b':')?;
@@ -163,7 +163,7 @@ impl Parser<'_> {
         Err(self.unexpected(rest.first().copied(), "a value"))
     }
 
-    fn digits(&mut self) -> bool {
+    fn skip_digits(&mut self) -> bool {
         let start = self.at;
         while self.bytes.get(self.at).is_some_and(u8::is_ascii_digit) {
             self.at += 1;
@@ -175,19 +175,19 @@ impl Parser<'_> {
         let start = self.at;
         self.at += usize::from(self.bytes.get(start) == Some(&b'-'));
         let first = self.at;
-        let mut is_valid = self.digits();
+        let mut is_valid = self.skip_digits();
         if is_valid && self.bytes[first] == b'0' && self.at > first + 1 {
             return Err(format!("character {}: a JSON number must not have a leading zero", first + 1));
         }
 
         if is_valid && self.bytes.get(self.at) == Some(&b'.') {
             self.at += 1;
-            is_valid = self.digits();
+            is_valid = self.skip_digits();
         }
         if is_valid && matches!(self.bytes.get(self.at), Some(b'e' | b'E')) {
             self.at += 1;
             self.at += usize::from(matches!(self.bytes.get(self.at), Some(b'+' | b'-')));
-            is_valid = self.digits();
+            is_valid = self.skip_digits();
         }
 
         if is_valid {
@@ -227,11 +227,11 @@ impl Parser<'_> {
             if rest[special] == b'"' {
                 return Ok(Text::Unescaped);
             }
-            self.escape()?;
+            self.parse_escape()?;
         }
     }
 
-    fn escape(&mut self) -> Result<(), String> {
+    fn parse_escape(&mut self) -> Result<(), String> {
         let Some(byte) = self.bytes.get(self.at).copied() else {
             return Err(self.truncated_error("a text"));
         };
@@ -244,7 +244,7 @@ impl Parser<'_> {
             b't' => b'\t',
             b'u' => {
                 self.at += 1;
-                return self.unicode();
+                return self.parse_unicode_escape();
             }
             _ => {
                 let expected = "one of \" \\ / b f n r t u after a backslash";
@@ -256,13 +256,13 @@ impl Parser<'_> {
         Ok(())
     }
 
-    fn unicode(&mut self) -> Result<(), String> {
-        let high = self.hex4()?;
+    fn parse_unicode_escape(&mut self) -> Result<(), String> {
+        let high = self.parse_hex4()?;
         let mut code = high;
         if (0xD800..0xDC00).contains(&high) && self.bytes[self.at..].starts_with(b"\\u") {
             let before = self.at;
             self.at += 2;
-            let low = self.hex4()?;
+            let low = self.parse_hex4()?;
             if (0xDC00..0xE000).contains(&low) {
                 code = 0x10000 + ((high - 0xD800) << 10) + (low - 0xDC00);
             } else {
@@ -275,7 +275,7 @@ impl Parser<'_> {
         Ok(())
     }
 
-    fn hex4(&mut self) -> Result<u32, String> {
+    fn parse_hex4(&mut self) -> Result<u32, String> {
         let Some(digits) = self.bytes.get(self.at..self.at + 4) else {
             return Err(self.truncated_error("a text"));
         };
@@ -399,7 +399,7 @@ impl Parser<'_> {
     }
 }
 
-const NAME: &str = "a name in double quotes";
+const EXPECTED_NAME: &str = "a name in double quotes";
 
 /// Finds the first quote or backslash. Most strings are so short that the setup of a vectorized search would
 /// cost more than the search.

@@ -76,7 +76,7 @@ impl Shape {
         loop {
             let consumed = parser.at;
             let read = match parser.find_record(&mut line_position, end, true) {
-                Ok(JsonLineItem::Row) => self.value(&mut parser, 1),
+                Ok(JsonLineItem::Row) => self.add_value(&mut parser, 1),
                 Ok(_) => return Ok(consumed),
                 Err(reason) => Err(reason),
             };
@@ -98,7 +98,7 @@ impl Shape {
         }
     }
 
-    fn value(&mut self, parser: &mut Parser<'_>, depth: usize) -> Result<(), String> {
+    fn add_value(&mut self, parser: &mut Parser<'_>, depth: usize) -> Result<(), String> {
         match parser.peek() {
             Some(b'n') => parser.literal(b"null").map(drop),
             Some(b'"') => {
@@ -130,9 +130,9 @@ impl Shape {
                 let mut more = parser.open(open, depth)?;
                 while more {
                     if open == b'{' {
-                        self.field(parser, depth + 1)?;
+                        self.add_field(parser, depth + 1)?;
                     } else {
-                        self.item.get_or_insert_default().value(parser, depth + 1)?;
+                        self.item.get_or_insert_default().add_value(parser, depth + 1)?;
                     }
                     more = parser.has_next(if open == b'{' { b'}' } else { b']' })?;
                 }
@@ -142,7 +142,7 @@ impl Shape {
         }
     }
 
-    fn field(&mut self, parser: &mut Parser<'_>, depth: usize) -> Result<(), String> {
+    fn add_field(&mut self, parser: &mut Parser<'_>, depth: usize) -> Result<(), String> {
         let key = parser.name()?;
         let key = parser.text(&key);
         let is_key = |(name, _): &(String, Self)| name.as_bytes() == key;
@@ -159,7 +159,7 @@ impl Shape {
             }
         };
         self.next_field = at + 1;
-        self.fields[at].1.value(parser, depth)
+        self.fields[at].1.add_value(parser, depth)
     }
 
     /// The path of the first field that has both numbers and strings, and therefore becomes a STRING.
@@ -196,10 +196,10 @@ impl Shape {
 
     /// The columns of records; `None`: there are too many.
     pub(crate) fn columns(&self, times: JsonTimestampFormat) -> Option<Vec<Field>> {
-        (self.fields.len() <= MAX_FIELDS).then(|| self.row(times, 1))
+        (self.fields.len() <= MAX_FIELDS).then(|| self.row_fields(times, 1))
     }
 
-    fn row(&self, times: JsonTimestampFormat, depth: usize) -> Vec<Field> {
+    fn row_fields(&self, times: JsonTimestampFormat, depth: usize) -> Vec<Field> {
         self.fields
             .iter()
             .map(|(name, shape)| Field::new(name.clone(), shape.data_type(times, depth)))
@@ -214,7 +214,7 @@ impl Shape {
             (false, false, true, false)
                 if !self.fields.is_empty() && self.fields.len() <= MAX_FIELDS && depth < MAX_ROW_DEPTH =>
             {
-                TypeKind::Row(self.row(times, depth + 1)).into()
+                TypeKind::Row(self.row_fields(times, depth + 1)).into()
             }
             (false, false, false, true) if depth < MAX_ROW_DEPTH => {
                 let item =

@@ -152,7 +152,7 @@ impl Parser<'_> {
             return Ok(());
         }
 
-        let Err(error) = self.value(column, name, layout, depth) else { return Ok(()) };
+        let Err(error) = self.push_value(column, name, layout, depth) else { return Ok(()) };
         if !self.options.ignore_parse_errors {
             return Err(format!("column `{name}`: {error}"));
         }
@@ -167,7 +167,7 @@ impl Parser<'_> {
         Ok(())
     }
 
-    fn value(
+    fn push_value(
         &mut self,
         column: &mut Column,
         name: &str,
@@ -190,7 +190,7 @@ impl Parser<'_> {
                 column.close_row();
             }
             (Column::Map { key, value, .. }, Some(b'{')) => {
-                self.map(key, value, layout, depth)?;
+                self.push_map(key, value, layout, depth)?;
                 column.close_row();
             }
             (Column::Row { names, fields, len, .. }, Some(b'{')) => {
@@ -201,13 +201,13 @@ impl Parser<'_> {
                 self.compact(&mut c.values, depth)?;
                 c.close();
             }
-            _ => return self.scalar(column, name, first, depth),
+            _ => return self.push_scalar(column, name, first, depth),
         }
         Ok(())
     }
 
     /// Appends a map's entries. For duplicate keys, the last entry wins.
-    fn map(
+    fn push_map(
         &mut self,
         key: &mut Column,
         value: &mut Column,
@@ -216,7 +216,7 @@ impl Parser<'_> {
     ) -> Result<(), String> {
         let start = self.at;
         let first_row = key.len();
-        self.entries(key, value, layout.as_deref_mut(), depth, &[])?;
+        self.push_entries(key, value, layout.as_deref_mut(), depth, &[])?;
 
         // The last duplicate key wins, so parse the map again without the overridden entries.
         let replaced = overridden_entries(key, first_row);
@@ -225,13 +225,13 @@ impl Parser<'_> {
             self.at = start;
             key.truncate(first_row);
             value.truncate(first_row);
-            self.entries(key, value, layout, depth, &replaced)?;
+            self.push_entries(key, value, layout, depth, &replaced)?;
             *self.skipped = skipped;
         }
         Ok(())
     }
 
-    fn entries(
+    fn push_entries(
         &mut self,
         key: &mut Column,
         value: &mut Column,
@@ -258,7 +258,7 @@ impl Parser<'_> {
         Ok(())
     }
 
-    fn scalar(
+    fn push_scalar(
         &mut self,
         column: &mut Column,
         name: &str,

@@ -13,7 +13,7 @@ pub(super) struct BrotliPageReader<P> {
 }
 
 impl<P> BrotliPageReader<P> {
-    fn decompressed(&self, stored: &[u8], level_bytes: usize) -> Result<Vec<u8>> {
+    fn decompress_page(&self, stored: &[u8], level_bytes: usize) -> Result<Vec<u8>> {
         let corrupt = |e: &dyn std::fmt::Display| ParquetError::General(format!("Brotli: {e}"));
         let (levels, compressed) = stored
             .split_at_checked(level_bytes)
@@ -36,12 +36,12 @@ impl<P: PageReader> PageReader for BrotliPageReader<P> {
         let Some(mut page) = self.pages.get_next_page()? else { return Ok(None) };
         match &mut page {
             Page::DataPage { buf, .. } | Page::DictionaryPage { buf, .. } => {
-                *buf = self.decompressed(buf, 0)?.into();
+                *buf = self.decompress_page(buf, 0)?.into();
             }
             Page::DataPageV2 { buf, def_levels_byte_len, rep_levels_byte_len, is_compressed, .. } => {
                 if *is_compressed {
                     let levels = *def_levels_byte_len as usize + *rep_levels_byte_len as usize;
-                    *buf = self.decompressed(buf, levels)?.into();
+                    *buf = self.decompress_page(buf, levels)?.into();
                 }
             }
         }

@@ -121,7 +121,7 @@ impl ParquetEncoder {
     }
 
     fn open_file(&mut self) -> OperatorResult<OpenFile> {
-        // A file that has failed may have left bytes behind.
+        // Discard any bytes that remain from a file whose write failed.
         self.output = OutputBlocks::default();
         let mut file = OpenFile::new(&self.options, &self.columns, self.output.clone())
             .map_err(|e| operator_error(&e))?;
@@ -208,7 +208,7 @@ impl OpenFile {
         let names = self.schema.fields().iter().map(|field| field.name().as_str());
         let properties =
             without_useless_dictionaries(self.writer.properties(), names, std::slice::from_ref(batch));
-        // Only its schema and properties are used.
+        // This writer writes nothing: it only supplies the schema and the properties to the factory.
         let template = SerializedFileWriter::new(io::sink(), self.writer_type.clone(), Arc::new(properties))?;
         let factory = ArrowRowGroupWriterFactory::new(&template, self.schema.clone());
         let writers = factory.create_column_writers(self.writer.flushed_row_groups().len())?;

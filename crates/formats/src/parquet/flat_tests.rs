@@ -113,7 +113,7 @@ fn scan_of(path: &Path) -> Arc<ParquetScanConfig> {
 }
 
 #[test]
-fn filtered_rows_equal_those_written_after_any_restore() {
+fn filtered_read_returns_the_matching_rows_across_restores() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("a.parquet");
     for seed in streamkeeper_test_rounds::seeds(60, 3_000) {
@@ -176,7 +176,7 @@ fn common_types_have_a_flat_reader() {
 }
 
 #[test]
-fn unneeded_fields_are_null_but_their_row_is_not() {
+fn unneeded_nested_fields_are_read_as_null_without_nulling_the_enclosing_row() {
     let row = |fields: Vec<(&str, ArrayRef)>, is_valid: [bool; 3]| -> ArrayRef {
         let (fields, arrays): (Vec<_>, Vec<_>) = fields
             .into_iter()

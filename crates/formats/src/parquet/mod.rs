@@ -120,8 +120,8 @@ impl ParquetOptions {
         };
         let parsed = Self {
             compression: compression(&options)?,
-            block_bytes: size(&options, "block.size", defaults.block_bytes)?,
-            page_bytes: size(&options, "page.size", defaults.page_bytes)?,
+            block_bytes: positive_size_option(&options, "block.size", defaults.block_bytes)?,
+            page_bytes: positive_size_option(&options, "page.size", defaults.page_bytes)?,
             dictionary: options.bool("enable.dictionary", true)?,
             utc: options.bool("utc-timezone", false)?,
             int64: options.bool("write.int64.timestamp", false)?.then_some(unit),
@@ -137,7 +137,7 @@ impl ParquetOptions {
     }
 }
 
-fn size(options: &Options<'_>, name: &str, default: usize) -> Result<usize, ConnectorError> {
+fn positive_size_option(options: &Options<'_>, name: &str, default: usize) -> Result<usize, ConnectorError> {
     let size = options.memory_size(name, default as u64)?;
     match usize::try_from(size) {
         Ok(size @ 1..) => Ok(size),

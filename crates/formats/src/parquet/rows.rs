@@ -199,7 +199,8 @@ impl ParquetRows {
                 self.reader.insert(RowGroupReader::open(&group, &self.scan, &self.projection, skipped)?)
             }
         };
-        // There is no position within a filtered batch, so it must be returned as a whole.
+        // A read cannot resume within a filtered batch, so rows are filtered only if the whole batch can be
+        // returned.
         let filters_rows = self.pushdown.filters_rows && reader.batch_rows <= max_rows;
         let all_rows = Predicate::TRUE;
         let predicate = if filters_rows { &self.pushdown.predicate } else { &all_rows };

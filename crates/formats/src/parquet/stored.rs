@@ -16,7 +16,7 @@ use super::types::{INT96_BYTES, Timestamps};
 
 const DAY_SECONDS: i64 = 86_400;
 /// The Julian day of 1970-01-01, as used by INT96.
-const EPOCH_DAY: i64 = 2_440_588;
+const EPOCH_JULIAN_DAY: i64 = 2_440_588;
 
 /// The type in which values of type `of` are passed to the writer.
 pub(super) fn stored_type(of: &DataType, timestamps: Timestamps) -> DataType {
@@ -121,7 +121,7 @@ fn encode_int96(
             Some(clock) => time.saturating_add(clock.offset(*time, per_second)),
         };
         bytes.extend_from_slice(&(time.rem_euclid(day) * nanos).to_le_bytes());
-        bytes.extend_from_slice(&((time.div_euclid(day) + EPOCH_DAY) as i32).to_le_bytes());
+        bytes.extend_from_slice(&((time.div_euclid(day) + EPOCH_JULIAN_DAY) as i32).to_le_bytes());
     }
     let nulls = times.nulls().cloned();
     Ok(Arc::new(FixedSizeBinaryArray::try_new(INT96_BYTES, Buffer::from_vec(bytes), nulls)?))

@@ -65,7 +65,7 @@ impl Decoder for ProtobufDecoder {
         });
         let mut reader =
             Reader { bytes, occurrences: &mut self.occurrences, reads_defaults: self.reads_defaults };
-        match reader.message(&self.plan, 0..1, &mut self.columns) {
+        match reader.read_message(&self.plan, 0..1, &mut self.columns) {
             Ok(()) => self.rows += 1,
             Err(reason) => {
                 self.take_back(self.rows);
@@ -119,7 +119,7 @@ struct Reader<'a> {
 
 impl Reader<'_> {
     /// Collects the fields in the parts of a message, grouped by member.
-    fn find(
+    fn collect_fields(
         &mut self,
         parts: Range<usize>,
         member: impl Fn(u32) -> Option<usize>,
@@ -146,10 +146,10 @@ impl Reader<'_> {
     }
 
     /// Decodes a message from its parts. An absent message has none.
-    fn message(&mut self, plan: &Plan, parts: Range<usize>, columns: &mut [Column]) -> Result<(), String> {
+    fn read_message(&mut self, plan: &Plan, parts: Range<usize>, columns: &mut [Column]) -> Result<(), String> {
         let is_present = !parts.is_empty();
         let fields = self
-            .find(parts, |number| plan.members.binary_search_by_key(&number, |member| member.number).ok())?;
+            .collect_fields(parts, |number| plan.members.binary_search_by_key(&number, |member| member.number).ok())?;
         let mut members = plan.members.iter().enumerate();
         if let Some((_, member)) = members.find(|(at, member)| {
             is_present && member.is_required && self.member_range(&fields, *at).is_empty()
@@ -160,7 +160,8 @@ impl Reader<'_> {
             let member = &plan.members[slot.member];
             let mut own = self.member_range(&fields, slot.member);
             if member.oneof_index.is_some() {
-                // A later field of the same `oneof` replaces this one.
+                // A later occurrence of another member of the `oneof` discards this member's earlier
+                // occurrences.
                 let is_rival = |occurrences: &&FieldOccurrence| {
                     occurrences.member != slot.member
                         && plan.members[occurrences.member].oneof_index == member.oneof_index
@@ -173,28 +174,28 @@ impl Reader<'_> {
                 own.start += self.occurrences[own.clone()]
                     .partition_point(|occurrences| Some(occurrences.order) < last);
             }
-            self.column(slot, own, column).map_err(|why| format!("field `{}`: {why}", member.name))?;
+            self.read_column(slot, own, column).map_err(|why| format!("field `{}`: {why}", member.name))?;
         }
         self.occurrences.truncate(fields.start);
         Ok(())
     }
 
-    fn column(&mut self, slot: &Slot, own: Range<usize>, column: &mut Column) -> Result<(), String> {
+    fn read_column(&mut self, slot: &Slot, own: Range<usize>, column: &mut Column) -> Result<(), String> {
         let reads_default = self.reads_defaults || slot.is_never_null;
         let has_items = match (&slot.shape, &mut *column) {
             (Shape::One(item), column) => return self.read_item(item, own, reads_default, column),
             (Shape::List { item, .. }, Column::List { item: items, .. }) => {
                 let first = items.len();
-                own.into_iter().try_for_each(|at| self.items(item, at, items))?;
+                own.into_iter().try_for_each(|at| self.read_items(item, at, items))?;
                 items.len() > first
             }
             (Shape::Map(key, value), Column::Map { key: keys, value: values, .. }) => {
                 let first = keys.len();
                 // For duplicate keys, the last value wins.
-                if !self.entries((key, value), own.clone(), keys, values)? {
+                if !self.read_entries((key, value), own.clone(), keys, values)? {
                     keys.truncate(first);
                     values.truncate(first);
-                    self.entries((key, value), own.rev(), keys, values)?;
+                    self.read_entries((key, value), own.rev(), keys, values)?;
                 }
                 keys.len() > first
             }
@@ -227,7 +228,7 @@ impl Reader<'_> {
                 None => column.push_null(),
             },
             (Item::Message(plan), Column::Row { fields, .. }) if reads_default || !own.is_empty() => {
-                self.message(plan, own, fields)?;
+                self.read_message(plan, own, fields)?;
                 column.close_row();
             }
             (Item::Message(_), _) => column.push_null(),
@@ -236,7 +237,7 @@ impl Reader<'_> {
     }
 
     /// Appends one occurrence of a repeated field: a single item or packed numbers.
-    fn items(&mut self, item: &Item, at: usize, items: &mut Column) -> Result<(), String> {
+    fn read_items(&mut self, item: &Item, at: usize, items: &mut Column) -> Result<(), String> {
         let raw = self.occurrences[at].raw.clone();
         match item {
             Item::Scalar(scalar)
@@ -258,7 +259,7 @@ impl Reader<'_> {
     }
 
     /// Appends a map's entries, skipping repeated keys. Returns false if a key was repeated.
-    fn entries(
+    fn read_entries(
         &mut self,
         (key, value): (&Item, &Item),
         entries: impl Iterator<Item = usize>,
@@ -268,7 +269,7 @@ impl Reader<'_> {
         let first = keys.len();
         let mut are_new = true;
         for at in entries {
-            let fields = self.find(at..at + 1, |number| Some(number as usize))?;
+            let fields = self.collect_fields(at..at + 1, |number| Some(number as usize))?;
             self.read_item(key, self.member_range(&fields, 1), true, keys)?;
             if keys.repeats_since(first) {
                 keys.truncate(keys.len() - 1);

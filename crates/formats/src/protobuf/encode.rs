@@ -34,7 +34,7 @@ impl Encoder for ProtobufEncoder {
             batch.columns().iter().take(self.plan.columns.len()).map(|array| Column::new(array.as_ref()));
         let columns = columns.collect::<OperatorResult<Vec<_>>>()?;
         for row in 0..batch.num_rows() {
-            self.message(&self.plan, &columns, row, out)
+            self.write_message(&self.plan, &columns, row, out)
                 .map_err(|why| OperatorError::fatal(format!("format 'protobuf': {why}")))?;
             ends.push(out.len());
             out.push(b'\n');
@@ -44,14 +44,14 @@ impl Encoder for ProtobufEncoder {
 }
 
 impl ProtobufEncoder {
-    fn message(
+    fn write_message(
         &self,
         plan: &Plan,
         columns: &[Column<'_>],
         row: usize,
         out: &mut Vec<u8>,
     ) -> Result<(), String> {
-        // The members that have a value, from this column on.
+        // Returns the members of the non-NULL columns, starting at column `first`.
         let given = |first: usize| {
             let given =
                 plan.columns.iter().zip(columns).skip(first).filter(|(_, column)| !column.is_null(row));
@@ -72,14 +72,14 @@ impl ProtobufEncoder {
             if member.oneof_index.is_none()
                 || !given(at + 1).any(|later| plan.members[later].oneof_index == member.oneof_index)
             {
-                self.field(slot, member.number, &columns[at].cells, row, out)
+                self.write_field(slot, member.number, &columns[at].cells, row, out)
                     .map_err(|why| format!("field `{}`: {why}", member.name))?;
             }
         }
         Ok(())
     }
 
-    fn field(
+    fn write_field(
         &self,
         slot: &Slot,
         number: u32,
@@ -91,14 +91,14 @@ impl ProtobufEncoder {
         let non_null_index = |array: &dyn Array, at: usize| (!array.is_null(at)).then_some(at);
         match (&slot.shape, cells) {
             (Shape::One(Item::Scalar(scalar)), _) if !slot.has_presence => {
-                let value = self.value(scalar, cells, Some(row))?;
+                let value = self.wire_value(scalar, cells, Some(row))?;
                 if value != (0, &[]) {
                     write_tag(number, scalar.wire_type, out);
                     write_value(scalar.wire_type, value, out);
                 }
                 Ok(())
             }
-            (Shape::One(item), _) => self.item(item, number, cells, Some(row), out),
+            (Shape::One(item), _) => self.write_item(item, number, cells, Some(row), out),
             (Shape::List { item, is_packed }, TypedArray::List(list, items)) => {
                 let mut item_indices =
                     row_range(list.value_offsets()).map(|at| non_null_index(list.values(), at));
@@ -106,20 +106,20 @@ impl ProtobufEncoder {
                     Item::Scalar(scalar) if *is_packed && item_indices.len() > 0 => {
                         write_length_delimited(number, out, |out| {
                             item_indices.try_for_each(|at| {
-                                self.value(scalar, items, at)
+                                self.wire_value(scalar, items, at)
                                     .map(|value| write_value(scalar.wire_type, value, out))
                             })
                         })
                     }
-                    item => item_indices.try_for_each(|at| self.item(item, number, items, at, out)),
+                    item => item_indices.try_for_each(|at| self.write_item(item, number, items, at, out)),
                 }
             }
             (Shape::Map(key, value), TypedArray::Map(map, keys, values)) => {
                 // The placeholder of a NULL key is the default of its type.
                 EntryRange::of(map, row).all.try_for_each(|at| {
                     write_length_delimited(number, out, |out| {
-                        self.item(key, 1, keys, non_null_index(map.keys(), at), out)?;
-                        self.item(value, 2, values, non_null_index(map.values(), at), out)
+                        self.write_item(key, 1, keys, non_null_index(map.keys(), at), out)?;
+                        self.write_item(value, 2, values, non_null_index(map.values(), at), out)
                     })
                 })
             }
@@ -128,7 +128,7 @@ impl ProtobufEncoder {
     }
 
     /// Writes one value as a field. Protobuf has no NULL in arrays and maps, so it becomes the default.
-    fn item(
+    fn write_item(
         &self,
         item: &Item,
         number: u32,
@@ -139,17 +139,17 @@ impl ProtobufEncoder {
         match (item, cells) {
             (Item::Scalar(scalar), _) => {
                 write_tag(number, scalar.wire_type, out);
-                self.value(scalar, cells, at).map(|value| write_value(scalar.wire_type, value, out))
+                self.wire_value(scalar, cells, at).map(|value| write_value(scalar.wire_type, value, out))
             }
             (Item::Message(plan), TypedArray::Row(_, fields)) => write_length_delimited(number, out, |out| {
-                at.map_or(Ok(()), |at| self.message(plan, fields, at, out))
+                at.map_or(Ok(()), |at| self.write_message(plan, fields, at, out))
             }),
             _ => Err(unsupported_type()),
         }
     }
 
     /// A value's wire representation: a number or bytes.
-    fn value<'a>(
+    fn wire_value<'a>(
         &'a self,
         scalar: &'a Scalar,
         cells: &'a TypedArray<'_>,

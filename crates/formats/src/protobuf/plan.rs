@@ -148,15 +148,15 @@ fn shape(field: &FieldDescriptor, data_type: &DataType) -> Result<Shape, String>
     match (&data_type.kind, field.kind()) {
         _ if field.is_group() => Err(format!("field {name} is a group, which is not supported")),
         (TypeKind::Map(key, value), Kind::Message(entry)) if field.is_map() => Ok(Shape::Map(
-            item(&entry.map_entry_key_field(), key)?,
-            item(&entry.map_entry_value_field(), value)?,
+            plan_item(&entry.map_entry_key_field(), key)?,
+            plan_item(&entry.map_entry_value_field(), value)?,
         )),
         _ if field.is_map() => Err(format!("field {name} is read as MAP, and not as {data_type}")),
         (TypeKind::Array(of), _) if field.is_list() => {
-            Ok(Shape::List { item: item(field, of)?, is_packed: is_packed(field) })
+            Ok(Shape::List { item: plan_item(field, of)?, is_packed: is_packed(field) })
         }
         _ if field.is_list() => Err(format!("field {name} is read as ARRAY, and not as {data_type}")),
-        _ => item(field, data_type).map(Shape::One),
+        _ => plan_item(field, data_type).map(Shape::One),
     }
 }
 
@@ -167,7 +167,7 @@ fn is_packed(field: &FieldDescriptor) -> bool {
     given.and_then(|given| given.as_bool()).unwrap_or_else(|| field.is_packed())
 }
 
-fn item(field: &FieldDescriptor, data_type: &DataType) -> Result<Item, String> {
+fn plan_item(field: &FieldDescriptor, data_type: &DataType) -> Result<Item, String> {
     let kind = &data_type.kind;
     let is_text = matches!(kind, TypeKind::Varchar(_) | TypeKind::Char(_));
     let is_integer =
@@ -198,7 +198,7 @@ fn item(field: &FieldDescriptor, data_type: &DataType) -> Result<Item, String> {
             LENGTH_DELIMITED,
             (matches!(kind, TypeKind::Varbinary(_) | TypeKind::Binary(_)), "BYTES"),
         ),
-        Kind::Enum(of) => (enumeration(&of), VARINT, (is_text || is_integer, "STRING or INT")),
+        Kind::Enum(of) => (enum_encoding(&of), VARINT, (is_text || is_integer, "STRING or INT")),
     };
     if !fits {
         return Err(format!("field {} is read as {expected}, and not as {data_type}", field.full_name()));
@@ -227,7 +227,7 @@ fn item(field: &FieldDescriptor, data_type: &DataType) -> Result<Item, String> {
     Ok(Item::Scalar(Scalar { encoding, wire_type, default }))
 }
 
-fn enumeration(of: &EnumDescriptor) -> ScalarEncoding {
+fn enum_encoding(of: &EnumDescriptor) -> ScalarEncoding {
     let names =
         of.enum_descriptor_proto().value.iter().map(|value| (value.number(), value.name().to_owned()));
     ScalarEncoding::Enum { names: names.collect(), is_closed: of.parent_file().syntax() == Syntax::Proto2 }

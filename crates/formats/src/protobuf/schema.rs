@@ -128,7 +128,7 @@ fn load_file(path: &Path) -> Result<(DescriptorPool, Option<String>), String> {
 fn compile(name: &str, text: String, directories: Vec<PathBuf>) -> Result<DescriptorPool, String> {
     let mut files = ChainFileResolver::new();
     files.add(GoogleFileResolver::new());
-    files.add(Files { first: (name.to_owned(), text), directories, count: Cell::new(0) });
+    files.add(ProtoFileResolver { root_file: (name.to_owned(), text), directories, count: Cell::new(0) });
     let mut compiler = protox::Compiler::with_file_resolver(files);
     // Only this rendering of the error includes the line number.
     compiler
@@ -137,21 +137,21 @@ fn compile(name: &str, text: String, directories: Vec<PathBuf>) -> Result<Descri
     Ok(compiler.descriptor_pool())
 }
 
-struct Files {
+struct ProtoFileResolver {
     /// The name and the text of the root file.
-    first: (String, String),
+    root_file: (String, String),
     directories: Vec<PathBuf>,
     count: Cell<usize>,
 }
 
-impl FileResolver for Files {
+impl FileResolver for ProtoFileResolver {
     fn open_file(&self, name: &str) -> Result<File, protox::Error> {
         let wrong = |why: String| protox::Error::new(io::Error::other(format!("{name}: {why}")));
         if self.count.replace(self.count.get() + 1) >= MAX_FILES {
             return Err(wrong(format!("more than {MAX_FILES} files are imported")));
         }
-        let text = if name == self.first.0 {
-            self.first.1.clone()
+        let text = if name == self.root_file.0 {
+            self.root_file.1.clone()
         } else {
             let is_below = name.ends_with(".proto")
                 && Path::new(name).components().all(|part| matches!(part, Component::Normal(_)));
@@ -163,7 +163,7 @@ impl FileResolver for Files {
             let path = paths.find(|path| path.exists()).ok_or_else(|| protox::Error::file_not_found(name))?;
             read_text(&path).map_err(|e| wrong(e.to_string()))?
         };
-        if depth(&text) > MAX_DEPTH {
+        if nesting_depth(&text) > MAX_DEPTH {
             return Err(wrong(format!("its braces are nested more than {MAX_DEPTH} deep")));
         }
         File::from_source(name, &text)
@@ -171,7 +171,7 @@ impl FileResolver for Files {
 }
 
 /// The maximum nesting depth of braces and brackets, outside comments and strings.
-fn depth(text: &str) -> usize {
+fn nesting_depth(text: &str) -> usize {
     let mut rest = text.as_bytes();
     let mut depth = 0usize;
     let mut max_depth = 0;

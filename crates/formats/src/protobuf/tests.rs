@@ -82,7 +82,7 @@ fn proto3_defaults_apply_to_nested_proto2_messages() {
 }
 
 #[test]
-fn a_message_is_found_by_its_class() {
+fn message_type_is_found_by_its_java_class_name() {
     for (class, expected) in [
         ("com.acme.Order", "shop.Order"),
         ("com.acme.ShopProto$Order", "shop.Order"),

@@ -9,7 +9,7 @@ const BEGIN_GROUP: u8 = 3;
 const END_GROUP: u8 = 4;
 pub(super) const FIXED32: u8 = 5;
 
-const TRUNCATED: &str = "it ends too early";
+const TRUNCATED_MESSAGE: &str = "it ends too early";
 
 pub(super) fn zigzag(number: i64) -> u64 {
     (number << 1 ^ number >> 63) as u64
@@ -39,10 +39,10 @@ impl<'a> Input<'a> {
         self.at == self.bytes.len()
     }
 
-    fn varint(&mut self) -> Result<u64, &'static str> {
+    fn read_varint(&mut self) -> Result<u64, &'static str> {
         let mut number = 0;
         for shift in (0..64).step_by(7) {
-            let byte = *self.bytes.get(self.at).ok_or(TRUNCATED)?;
+            let byte = *self.bytes.get(self.at).ok_or(TRUNCATED_MESSAGE)?;
             self.at += 1;
             number |= u64::from(byte & 0x7f) << shift;
             if byte < 0x80 {
@@ -54,7 +54,7 @@ impl<'a> Input<'a> {
 
     fn take(&mut self, count: u64) -> Result<Range<usize>, &'static str> {
         if count > (self.bytes.len() - self.at) as u64 {
-            return Err(TRUNCATED);
+            return Err(TRUNCATED_MESSAGE);
         }
         self.at += count as usize;
         Ok(self.at - count as usize..self.at)
@@ -62,12 +62,12 @@ impl<'a> Input<'a> {
 
     pub(super) fn value(&mut self, wire_type: u8) -> Result<RawField, &'static str> {
         let (number, bytes) = match wire_type {
-            VARINT => (self.varint()?, 0..0),
+            VARINT => (self.read_varint()?, 0..0),
             FIXED32 | FIXED64 => {
                 let bytes = &self.bytes[self.take(if wire_type == FIXED32 { 4 } else { 8 })?];
                 (bytes.iter().rev().fold(0, |number, byte| number << 8 | u64::from(*byte)), 0..0)
             }
-            LENGTH_DELIMITED => (0, self.varint().and_then(|length| self.take(length))?),
+            LENGTH_DELIMITED => (0, self.read_varint().and_then(|length| self.take(length))?),
             _ => return Err("a field has an unknown wire type"),
         };
         Ok(RawField { wire_type, number, bytes })
@@ -77,7 +77,7 @@ impl<'a> Input<'a> {
     pub(super) fn field(&mut self) -> Result<Option<(u32, RawField)>, &'static str> {
         let mut groups = 0usize;
         while !self.is_empty() {
-            let tag = u32::try_from(self.varint()?).map_err(|_| "a field number is too large")?;
+            let tag = u32::try_from(self.read_varint()?).map_err(|_| "a field number is too large")?;
             match (tag >> 3, tag as u8 & 7) {
                 (0, _) => {
                     return Err(
@@ -92,7 +92,7 @@ impl<'a> Input<'a> {
                 (_, wire_type) => _ = self.value(wire_type)?,
             }
         }
-        if groups == 0 { Ok(None) } else { Err(TRUNCATED) }
+        if groups == 0 { Ok(None) } else { Err(TRUNCATED_MESSAGE) }
     }
 }
 

@@ -170,7 +170,7 @@ impl CsvDecoder {
         let delimiter = self.options.delimiter;
         if let Some(length) = is_blank(&bytes[start..], delimiter) {
             let end = start + length;
-            let next = if end == bytes.len() && !eof { None } else { self.line_end(bytes, end, eof) };
+            let next = if end == bytes.len() && !eof { None } else { self.after_line_end(bytes, end, eof) };
             return Some(next.map_or(Record::Incomplete, Record::Comment));
         }
         match self.options.by_name.then(|| self.is_at_footer(&bytes[start..], eof)) {
@@ -186,7 +186,7 @@ impl CsvDecoder {
         }
     }
 
-    fn record(&mut self, bytes: &[u8], start: usize, eof: bool) -> Result<Record, RecordError> {
+    fn decode_record(&mut self, bytes: &[u8], start: usize, eof: bool) -> Result<Record, RecordError> {
         let mut at = start;
         let begins_empty =
             || matches!(bytes[start], b'\n' | b'\r' | b' ' | b'\t') || bytes[start] == self.options.delimiter;
@@ -209,7 +209,7 @@ impl CsvDecoder {
         while index < count {
             let end = match self.plain_field(bytes, at, index, eof) {
                 Some(end) => end,
-                None => match self.field(bytes, start, at, index, eof)? {
+                None => match self.decode_field(bytes, start, at, index, eof)? {
                     Scan::Field(end) => end,
                     Scan::Incomplete => return Ok(Record::Incomplete),
                 },
@@ -218,7 +218,7 @@ impl CsvDecoder {
             let last = index + 1 == count;
             if end < bytes.len() && bytes[end] == delimiter {
                 if last {
-                    let record = self.extra_fields(bytes, start, end, eof)?;
+                    let record = self.handle_extra_fields(bytes, start, end, eof)?;
                     if let Record::Row(_) = record {
                         self.columns[count..].iter_mut().flatten().for_each(Column::push_null);
                     }
@@ -228,9 +228,9 @@ impl CsvDecoder {
                 continue;
             }
 
-            let Some(next) = self.line_end(bytes, end, eof) else { return Ok(Record::Incomplete) };
+            let Some(next) = self.after_line_end(bytes, end, eof) else { return Ok(Record::Incomplete) };
             if !last {
-                self.missing_fields(bytes, start, end, index + 1)?;
+                self.handle_missing_fields(bytes, start, end, index + 1)?;
             } else if count < self.columns.len() {
                 self.columns[count..].iter_mut().flatten().for_each(Column::push_null);
             }
@@ -250,7 +250,7 @@ impl CsvDecoder {
             None => None,
         };
         match end {
-            Some(end) => self.line_end(bytes, end, eof).map_or(LineStart::Incomplete, LineStart::Skipped),
+            Some(end) => self.after_line_end(bytes, end, eof).map_or(LineStart::Incomplete, LineStart::Skipped),
             None if eof => LineStart::Skipped(bytes.len()),
             None => LineStart::Incomplete,
         }
@@ -258,11 +258,11 @@ impl CsvDecoder {
 
     /// Inspects a file's first line that is not a comment. Returns the offset at which to continue, or `None`
     /// if the line is incomplete.
-    fn first_line(&mut self, bytes: &[u8], eof: bool) -> Result<Option<usize>, RecordError> {
+    fn inspect_first_line(&mut self, bytes: &[u8], eof: bool) -> Result<Option<usize>, RecordError> {
         if self.options.by_name {
             return self.find_header(bytes, eof);
         }
-        Ok(self.plain_first_line(bytes, eof))
+        Ok(self.inspect_plain_first_line(bytes, eof))
     }
 
     /// Finds the header, and returns where the rows begin.
@@ -291,7 +291,7 @@ impl CsvDecoder {
         }
     }
 
-    fn plain_first_line(&mut self, bytes: &[u8], eof: bool) -> Option<usize> {
+    fn inspect_plain_first_line(&mut self, bytes: &[u8], eof: bool) -> Option<usize> {
         let mut start = 0;
         while self.options.allow_comments && start < bytes.len() {
             match self.scan_line_start(bytes, start, eof) {
@@ -333,7 +333,7 @@ impl CsvDecoder {
                 }
             };
             if bytes.get(end) != Some(&self.options.delimiter) {
-                return self.line_end(bytes, end, eof);
+                return self.after_line_end(bytes, end, eof);
             }
             at = end + 1;
         }
@@ -352,7 +352,7 @@ impl CsvDecoder {
     }
 
     /// The position after the line end at `end`, which may be the end of the input.
-    fn line_end(&mut self, bytes: &[u8], end: usize, eof: bool) -> Option<usize> {
+    fn after_line_end(&mut self, bytes: &[u8], end: usize, eof: bool) -> Option<usize> {
         self.at_line_start = true;
         match bytes.get(end) {
             Some(b'\n') => Some(end + 1),
@@ -369,7 +369,7 @@ impl CsvDecoder {
     }
 
     /// Handles a record that ended after only `found` fields.
-    fn missing_fields(
+    fn handle_missing_fields(
         &mut self,
         bytes: &[u8],
         start: usize,
@@ -399,7 +399,7 @@ impl CsvDecoder {
     }
 
     /// Handles a delimiter after the last column. The rest of the record must be empty.
-    fn extra_fields(
+    fn handle_extra_fields(
         &mut self,
         bytes: &[u8],
         start: usize,
@@ -413,13 +413,13 @@ impl CsvDecoder {
         };
 
         if end == delimiter + 1 && bytes.get(end) != Some(&self.options.delimiter) {
-            return Ok(self.line_end(bytes, end, eof).map_or(Record::Incomplete, Record::Row));
+            return Ok(self.after_line_end(bytes, end, eof).map_or(Record::Incomplete, Record::Row));
         }
         if self.options.by_name
             && let Some(length) = is_blank(&bytes[delimiter..], self.options.delimiter)
         {
             let end = delimiter + length;
-            let next = if end == bytes.len() && !eof { None } else { self.line_end(bytes, end, eof) };
+            let next = if end == bytes.len() && !eof { None } else { self.after_line_end(bytes, end, eof) };
             return Ok(next.map_or(Record::Incomplete, Record::Row));
         }
 
@@ -428,7 +428,7 @@ impl CsvDecoder {
     }
 
     /// The general field parser: finds the field's end and appends its value.
-    fn field(
+    fn decode_field(
         &mut self,
         bytes: &[u8],
         start: usize,
@@ -504,7 +504,7 @@ impl Decoder for CsvDecoder {
     ) -> Result<usize, RecordError> {
         let mut at = 0;
         if self.file == CsvFilePosition::Start {
-            let Some(first) = self.first_line(bytes, eof)? else { return Ok(0) };
+            let Some(first) = self.inspect_first_line(bytes, eof)? else { return Ok(0) };
             at = first;
         }
         loop {
@@ -513,7 +513,7 @@ impl Decoder for CsvDecoder {
                 break;
             }
             let was_at_line_start = self.at_line_start;
-            match self.record(bytes, at, eof) {
+            match self.decode_record(bytes, at, eof) {
                 Ok(Record::Row(next)) => {
                     self.rows += 1;
                     at = next;
@@ -539,7 +539,7 @@ impl Decoder for CsvDecoder {
                     let rest = &bytes[error.end.min(bytes.len())..];
                     match memchr::memchr2(b'\n', b'\r', rest) {
                         Some(found) => {
-                            let Some(next) = self.line_end(bytes, error.end + found, eof) else { break };
+                            let Some(next) = self.after_line_end(bytes, error.end + found, eof) else { break };
                             at = next;
                         }
                         None if eof => at = bytes.len(),

@@ -176,7 +176,7 @@ impl CsvDecoder {
     fn convert_field(&mut self, bytes: &[u8], starts: &[u32], index: usize, row: usize) -> bool {
         let skipped = self.skipped;
         let warning_count = self.parse_warnings.pending.len();
-        let scan = self.field(bytes, starts[0] as usize, starts[index] as usize, index, false);
+        let scan = self.decode_field(bytes, starts[0] as usize, starts[index] as usize, index, false);
         if std::mem::replace(&mut self.skipped, skipped) != skipped {
             self.runs.skipped_in.push(row);
         }

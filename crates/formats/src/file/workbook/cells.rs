@@ -34,7 +34,7 @@ pub(super) fn read(bytes: Vec<u8>, name: Option<SheetName>) -> io::Result<Sheet>
             ))
         })?;
         let range = book.worksheet_range(found).map_err(|e| unreadable(&e))?;
-        return Ok(Sheet { name: found.clone(), others: Vec::new(), text: Arc::new(text(&range)) });
+        return Ok(Sheet { name: found.clone(), others: Vec::new(), text: Arc::new(to_csv(&range)) });
     }
 
     let mut chosen: Option<(String, Range<Data>)> = None;
@@ -54,10 +54,10 @@ pub(super) fn read(bytes: Vec<u8>, name: Option<SheetName>) -> io::Result<Sheet>
 
     let (name, range) = chosen.ok_or_else(|| invalid_workbook("all of its sheets are empty"))?;
     non_empty.retain(|other| *other != name);
-    Ok(Sheet { name, others: non_empty, text: Arc::new(text(&range)) })
+    Ok(Sheet { name, others: non_empty, text: Arc::new(to_csv(&range)) })
 }
 
-fn text(range: &Range<Data>) -> Vec<u8> {
+fn to_csv(range: &Range<Data>) -> Vec<u8> {
     let mut out = Vec::new();
     for row in range.rows() {
         for (at, cell) in row.iter().enumerate() {

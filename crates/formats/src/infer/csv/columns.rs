@@ -128,7 +128,7 @@ impl StrayWords {
         if self.words.iter().all(|known| known != value) {
             self.words.push(value.to_vec());
         }
-        // Digits that are not a number are an id or a postal code, which should be a string.
+        // Digits that were not inferred as a number are an id or a postal code, so the column is a string.
         self.is_text = self.words.len() > MAX_STRAY_WORDS || value.iter().all(u8::is_ascii_digit);
         !self.is_text
     }

@@ -101,7 +101,7 @@ pub(super) fn find(records: &Records, rows: &Range<usize>, common_width: usize) 
     first.filter(|at| *at >= rows.start + titles)
 }
 
-fn year(field: &[u8]) -> Option<u32> {
+fn parse_year(field: &[u8]) -> Option<u32> {
     let year = std::str::from_utf8(trim(field)).ok().filter(|text| text.len() == 4)?.parse().ok()?;
     YEARS.contains(&year).then_some(year)
 }
@@ -113,7 +113,7 @@ fn is_year_header(record: &[&[u8]], records: &Records, rows: Range<usize>, below
         |field: &[u8]| below.0.iter().any(|(seen, written)| seen.is_typed() && seen.accepts(field, *written));
     let mut years = Vec::new();
     for (column, field) in record.iter().enumerate() {
-        match year(field) {
+        match parse_year(field) {
             Some(year) => years.push((column, year)),
             None if is_number(field) => return false,
             None => {}
@@ -131,13 +131,13 @@ fn is_year_header(record: &[&[u8]], records: &Records, rows: Range<usize>, below
     match years.len() {
         0 => false,
         1 => values().next().is_some() && values().all(|field| field.iter().any(|byte| b".,".contains(byte))),
-        _ => is_ordered && values().filter(|field| year(field).is_some()).count() * 2 < values().count(),
+        _ => is_ordered && values().filter(|field| parse_year(field).is_some()).count() * 2 < values().count(),
     }
 }
 
 /// Whether one of a header's names is a year, so that it could also be a row.
 pub(super) fn has_year(names: &[String]) -> bool {
-    names.iter().any(|name| year(name.as_bytes()).is_some())
+    names.iter().any(|name| parse_year(name.as_bytes()).is_some())
 }
 
 /// Whether the first of these rows is a row of units.

@@ -23,7 +23,8 @@ pub(super) fn detect<'a>(
     if error.is_some() {
         let escaped = CsvOptions { escape: Some(b'\\'), ..options.clone() };
         let files = read(&escaped);
-        // Require more records than before: the sample may simply end inside the malformed value.
+        // The escape character must yield more records than standard quoting did. The absence of an error is
+        // not enough, because the sample may end inside the malformed value.
         let reads_further = |(file, before): (&File<'_>, &File<'_>)| {
             file.records.malformed.is_none()
                 && (before.records.malformed.is_none() || file.records.len() > before.records.len())

@@ -188,7 +188,7 @@ fn infer_date_order(names: &[String], columns: &[(usize, Column)], spelling: &mu
     }
     let unclear = dates().find(|(_, column)| is_unclear(column));
     if let Some((at, column)) = unclear {
-        // This column's date order is not guessed, so the order of other ambiguous columns is not either.
+        // If one column's date order cannot be guessed, no other ambiguous column's order is guessed either.
         spelling.written.dates = dates().any(|(_, column)| !is_unclear(column)).then_some(DateOrder::Ymd);
         let example = String::from_utf8_lossy(&column.example).into_owned();
         let remark = format!(

@@ -82,7 +82,7 @@ impl RecordGroup {
         self.records.clear();
 
         let bytes = matcher.bytes;
-        // An update has two images.
+        // Leave room for two images, because the next record may be an update.
         let has_room = |at: usize, image_count: usize| {
             image_count + 2 <= MAX_GROUP_OBJECTS
                 && at - first < MAX_GROUP_BYTES

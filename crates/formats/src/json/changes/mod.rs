@@ -114,7 +114,7 @@ impl ChangeOptions {
     }
 
     /// The names of the fields with the before image, the after image and the change type.
-    fn fields(&self) -> [&'static str; 3] {
+    fn envelope_field_names(&self) -> [&'static str; 3] {
         match self.dialect {
             Dialect::Canal { .. } | Dialect::Maxwell => ["old", "data", "type"],
             Dialect::Debezium { .. } => ["before", "after", "op"],
@@ -246,7 +246,7 @@ impl ChangeDecoder {
     }
 
     /// Appends the rows of the record on the line `bytes[from..to]`.
-    fn record(&mut self, bytes: &[u8], from: usize, to: usize) -> Result<(), String> {
+    fn decode_record(&mut self, bytes: &[u8], from: usize, to: usize) -> Result<(), String> {
         let line = &bytes[from..to];
         let mut parser = Parser {
             bytes: line,
@@ -271,7 +271,7 @@ impl ChangeDecoder {
             }
         };
 
-        let mut record = parser.record(&self.options, &mut |name, at| on_field(name, at, in_envelope))?;
+        let mut record = parser.scan_record(&self.options, &mut |name, at| on_field(name, at, in_envelope))?;
         let (rows, metadata) = self.columns.split_at_mut(self.names.len());
         if in_envelope {
             let name = &self.options.json.name;
@@ -281,10 +281,10 @@ impl ChangeDecoder {
             if let Some((start, end)) = record.schema {
                 self.connect_types.read(&line[start..end], &self.names, rows)?;
             }
-            record = parser.record(&self.options, &mut |name, at| on_field(name, at, false))?;
+            record = parser.scan_record(&self.options, &mut |name, at| on_field(name, at, false))?;
         }
 
-        let [before_name, after_name, change_name] = self.options.fields();
+        let [before_name, after_name, change_name] = self.options.envelope_field_names();
         let change = match record.change {
             _ if record.is_other_table => return Ok(()),
             Some(Change::Nothing) => return Ok(()),
@@ -305,8 +305,8 @@ impl ChangeDecoder {
         self.rows.clear();
         // Canal and Maxwell store the new row, and separately the old values of its changed fields.
         if let Dialect::Canal { .. } | Dialect::Maxwell = self.options.dialect {
-            let changed = record.before.map_or(Ok(Vec::new()), |at| parser.elements(at))?;
-            for (i, row) in parser.elements(after()?)?.into_iter().enumerate() {
+            let changed = record.before.map_or(Ok(Vec::new()), |at| parser.element_offsets(at))?;
+            for (i, row) in parser.element_offsets(after()?)?.into_iter().enumerate() {
                 match change {
                     Change::Insert => self.rows.push((0, None, row)),
                     Change::Delete => self.rows.push((3, None, row)),
@@ -323,7 +323,7 @@ impl ChangeDecoder {
 
         for (kind, changed, at) in &self.rows {
             let row = self.kinds.len();
-            parser.row(
+            parser.push_merged_row(
                 rows,
                 &self.names,
                 &self.connect_types.columns,
@@ -345,12 +345,12 @@ impl ChangeDecoder {
 impl Parser<'_> {
     /// Scans a record for the offsets of its parts. `on_field` receives the offset of each field's value, or
     /// `None` if it is null.
-    fn record(
+    fn scan_record(
         &mut self,
         options: &ChangeOptions,
         on_field: &mut dyn FnMut(&[u8], Option<usize>),
     ) -> Result<Record, String> {
-        let [before, after, change] = options.fields();
+        let [before, after, change] = options.envelope_field_names();
         let mut record = Record::default();
         let mut more = self.open(b'{', 1)?;
         while more {
@@ -399,7 +399,7 @@ impl Parser<'_> {
     }
 
     /// The offsets of an array's elements, or the value's own offset if it is not an array.
-    fn elements(&mut self, at: usize) -> Result<Vec<usize>, String> {
+    fn element_offsets(&mut self, at: usize) -> Result<Vec<usize>, String> {
         self.at = at;
         if self.peek() != Some(b'[') {
             return Ok(vec![at]);
@@ -416,7 +416,7 @@ impl Parser<'_> {
     }
 
     /// Appends a row merged from the objects at these offsets. Fields of earlier objects take precedence.
-    fn row(
+    fn push_merged_row(
         &mut self,
         columns: &mut [Column],
         names: &[String],
@@ -428,7 +428,7 @@ impl Parser<'_> {
         for at in objects.into_iter().flatten() {
             self.at = at;
             let mut more = self.open(b'{', IMAGE_DEPTH)?;
-            // Columns are not counted, since every field is read.
+            // Every field must be read, so the count of missing columns must never reach zero.
             let mut cursor = ObjectCursor { previous: SlotId::START, missing: usize::MAX };
             while more {
                 let is_plain = |index: usize| connect_types[index].is_none();
@@ -495,7 +495,7 @@ impl Decoder for ChangeDecoder {
             let warning_count = self.parse_warnings.pending.len();
             let line = &bytes[at..end];
             if !line.trim_ascii().is_empty()
-                && let Err(reason) = self.record(bytes, at, end)
+                && let Err(reason) = self.decode_record(bytes, at, end)
             {
                 self.take_back(rows);
                 if !self.options.json.ignore_parse_errors {

@@ -61,7 +61,7 @@ impl Matcher<'_> {
         first_row: usize,
         depth: usize,
     ) -> usize {
-        // By object: the offset of its next field, and the end of its line once that is known.
+        // For each object: the offset of its next field, and the end of its line once that is known.
         let mut offsets = [0; MAX_GROUP_OBJECTS];
         let mut line_ends = [0; MAX_GROUP_OBJECTS];
         offsets.iter_mut().zip(objects).for_each(|(at, object)| *at = object.start);
@@ -72,14 +72,14 @@ impl Matcher<'_> {
             let mut next = 0;
             while next < count {
                 let remaining = &mut offsets[next..count];
-                next += self.canonical_fields(simd, step, position == 0, column.as_deref_mut(), remaining);
+                next += self.match_canonical_fields(simd, step, position == 0, column.as_deref_mut(), remaining);
                 if next == count {
                     break;
                 }
 
                 self.line_end = line_ends[next];
                 let read = objects[next].start..offsets[next];
-                match self.any_field(simd, step, column.as_deref_mut(), read, first_row + next, depth) {
+                match self.match_any_field(simd, step, column.as_deref_mut(), read, first_row + next, depth) {
                     Some(end) if self.skipped == 0 => offsets[next] = end,
                     _ => count = next,
                 }
@@ -98,7 +98,7 @@ impl Matcher<'_> {
     /// Matches the step's field at each of the `offsets`, and advances the offset. Stops at the first field
     /// that is absent or not canonical. Returns the number of matched fields.
     #[inline(always)]
-    fn canonical_fields(
+    fn match_canonical_fields(
         &self,
         simd: impl Simd,
         step: &mut Step,
@@ -155,7 +155,7 @@ impl Matcher<'_> {
     /// The general path for one field: matches the step's field after the part of the object that has been
     /// `read`. It accepts any value, and an absent field. Returns the offset after the field.
     #[inline(never)]
-    fn any_field(
+    fn match_any_field(
         &mut self,
         simd: impl Simd,
         step: &mut Step,
@@ -180,7 +180,7 @@ impl Matcher<'_> {
     }
 }
 
-/// Skips the short fields with this `prefix` at the `offsets`, like [`Matcher::canonical_fields`].
+/// Skips the short fields with this `prefix` at the `offsets`, like [`Matcher::match_canonical_fields`].
 #[inline(always)]
 fn skip_fields(
     simd: impl Simd,

@@ -22,7 +22,8 @@ impl LengthPredictor {
     #[inline(always)]
     pub(super) fn predict(&mut self, length: usize) -> usize {
         let previous = self.length;
-        // If the compiler saw that the two are equal, it could return `length` in both cases.
+        // Without `black_box`, the compiler would see that `previous` equals `length`, and could return
+        // `length` in both cases.
         if self.repetitions >= MIN_REPETITIONS && black_box(previous) == length {
             return previous;
         }

@@ -66,7 +66,8 @@ impl<'a> Matcher<'a> {
     ) -> Option<usize> {
         let bytes = self.bytes;
         let mut at = start;
-        // Like the general parser, try to skip the rest only once, and only if every column has a value.
+        // Like the general parser, try to skip the rest of the record only once, and only if every column has
+        // a value.
         let mut may_skip_rest = true;
         let mut steps = template.steps.as_mut_slice();
 
@@ -100,7 +101,7 @@ impl<'a> Matcher<'a> {
 
     /// A non-inlined [`Matcher::object`], for recursive calls.
     #[inline(never)]
-    fn nested_object(
+    fn match_nested_object(
         &mut self,
         simd: impl Simd,
         template: &mut Template,
@@ -147,7 +148,7 @@ impl<'a> Matcher<'a> {
                 push_quoted(values, bytes, parsed)
             }
             Column::Row { fields, .. } if first == b'{' => {
-                let end = self.nested_object(simd, step.object.as_mut()?, fields, at, row, depth + 1)?;
+                let end = self.match_nested_object(simd, step.object.as_mut()?, fields, at, row, depth + 1)?;
                 column.close_row();
                 Some(end)
             }
@@ -161,7 +162,7 @@ impl<'a> Matcher<'a> {
             column.push_null();
             return Some(at + 4);
         }
-        self.general_value(step, Some(column), at, row, depth)
+        self.parse_with_general_parser(step, Some(column), at, row, depth)
     }
 
     /// Validates the value at `at` of an object at `depth`, and returns the offset after it.
@@ -184,7 +185,7 @@ impl<'a> Matcher<'a> {
             }
             b'{' => match &mut step.object {
                 Some(object) if !object.is_sparse => {
-                    return self.nested_object(simd, object, &mut [], at, 0, depth + 1);
+                    return self.match_nested_object(simd, object, &mut [], at, 0, depth + 1);
                 }
                 _ => None,
             },
@@ -194,13 +195,13 @@ impl<'a> Matcher<'a> {
         };
         match end {
             Some(end) if ends_value(bytes, end) => Some(end),
-            _ => self.general_value(step, None, at, 0, depth),
+            _ => self.parse_with_general_parser(step, None, at, 0, depth),
         }
     }
 
     /// Appends or skips a value with the general parser.
     #[inline(never)]
-    fn general_value(
+    fn parse_with_general_parser(
         &mut self,
         step: &mut Step,
         column: Option<&mut Column>,

@@ -83,7 +83,7 @@ impl Bounds {
         mut values: impl Iterator<Item = &'a [u8]>,
         bound: fn(Vec<u8>) -> Bound,
     ) -> Option<Self> {
-        // The first byte usually decides, which saves a call to `memcmp`.
+        // Comparing the first bytes usually determines the order, which saves a call to `memcmp`.
         let is_less = |one: &[u8], other: &[u8]| one.first() <= other.first() && one < other;
         let mut min = values.next()?;
         let mut max = min;

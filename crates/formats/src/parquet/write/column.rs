@@ -35,7 +35,7 @@ enum Layout {
 impl Layout {
     fn of(physical_type: PhysicalType, data_type: &DataType) -> Option<Self> {
         Some(match (physical_type, data_type) {
-            // Fixed-width values are copied as they are in memory.
+            // Fixed-width values are copied from memory unchanged, which requires a little-endian target.
             _ if cfg!(target_endian = "big") => return None,
             (PhysicalType::INT32, DataType::Int32 | DataType::Date32 | DataType::Time32(_)) => Self::Int32,
             (PhysicalType::INT64, DataType::Int64 | DataType::Timestamp(..)) => Self::Int64,

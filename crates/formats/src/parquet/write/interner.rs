@@ -7,7 +7,7 @@ use std::hash::{BuildHasher, Hasher};
 
 use foldhash::fast::RandomState;
 
-const FREE: u32 = u32::MAX;
+const FREE_SLOT: u32 = u32::MAX;
 const INITIAL_SLOTS: usize = 64;
 
 /// The size of the length that precedes each byte array.
@@ -16,7 +16,7 @@ pub(super) const LENGTH_BYTES: usize = 4;
 #[derive(Clone, Copy)]
 struct Slot {
     hash: u32,
-    /// The index of the value, or [`FREE`].
+    /// The index of the value, or [`FREE_SLOT`].
     index: u32,
 }
 
@@ -41,7 +41,7 @@ pub(super) fn push_byte_array(value: &[u8], out: &mut Vec<u8>) {
 
 impl Interner {
     pub(super) fn new() -> Self {
-        let slots = vec![Slot { hash: 0, index: FREE }; INITIAL_SLOTS];
+        let slots = vec![Slot { hash: 0, index: FREE_SLOT }; INITIAL_SLOTS];
         Self { plain: Vec::new(), starts: vec![0], len: 0, slots, hasher: RandomState::default() }
     }
 
@@ -104,7 +104,7 @@ impl Interner {
         let mut at = hash as usize & mask;
         loop {
             let slot = self.slots[at];
-            if slot.index == FREE {
+            if slot.index == FREE_SLOT {
                 return Err(at);
             }
             if slot.hash == hash && is_match(slot.index) {
@@ -126,9 +126,9 @@ impl Interner {
 
     #[cold]
     fn grow(&mut self) {
-        let larger = vec![Slot { hash: 0, index: FREE }; 2 * self.slots.len()];
+        let larger = vec![Slot { hash: 0, index: FREE_SLOT }; 2 * self.slots.len()];
         for slot in std::mem::replace(&mut self.slots, larger) {
-            if slot.index != FREE
+            if slot.index != FREE_SLOT
                 && let Err(free_slot) = self.find(slot.hash, |_| false)
             {
                 self.slots[free_slot] = slot;

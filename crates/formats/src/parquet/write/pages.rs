@@ -99,7 +99,7 @@ pub(super) struct PageSummary {
 }
 
 impl PageSummary {
-    fn levels(&self) -> Option<LevelHistogram> {
+    fn level_histogram(&self) -> Option<LevelHistogram> {
         Some(vec![self.null_count as i64, (self.row_count - self.null_count) as i64].into())
     }
 }
@@ -239,7 +239,7 @@ impl ChunkPages {
             builder = builder
                 .set_statistics(statistics(physical_type, total.bounds.as_ref(), total.null_count as u64))
                 .set_unencoded_byte_array_data_bytes(self.byte_array_bytes(&total))
-                .set_definition_level_histogram(total.levels());
+                .set_definition_level_histogram(total.level_histogram());
         }
         builder.build()
     }
@@ -250,7 +250,7 @@ impl ChunkPages {
             let bounds = page.bounds.as_ref().map(|bounds| (bounds.stored_min(), bounds.stored_max()));
             let (min, max) = bounds.unwrap_or_default();
             index.append(page.bounds.is_none(), min, max, page.null_count as i64, None);
-            index.append_histograms(&None, &page.levels());
+            index.append_histograms(&None, &page.level_histogram());
         }
 
         let bounds = || self.summaries.iter().filter_map(|page| page.bounds.as_ref());

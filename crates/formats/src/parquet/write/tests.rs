@@ -57,7 +57,7 @@ fn fields() -> Vec<Field> {
 }
 
 fn random_rows(random: &mut Random, count: usize) -> RecordBatch {
-    // Statistics truncate some of these, at or within a character that may have no successor.
+    // Statistics truncate the longer strings, at or within a character that may have no successor.
     let unit = random.pick(&["", "a", "é", "\u{7f}", "\u{10ffff}", "a\u{ffff}"]);
     let prefix = unit.repeat(random.pick(&[1, 16, 31, 60, 70]));
     let text = |number: i64| if number == 0 { String::new() } else { format!("{prefix}{number}") };
@@ -128,7 +128,7 @@ fn compare_metadata(actual: &Bytes, expected: &Bytes, seed: u64) -> usize {
 }
 
 #[test]
-fn files_have_the_values_and_statistics_of_the_crate_and_are_not_larger() {
+fn flat_writer_matches_the_parquet_crate_in_values_and_statistics_without_larger_files() {
     let mut paged_count = 0;
     for seed in streamkeeper_test_rounds::seeds(24, 1_000) {
         let mut random = Random((seed << 32) as i64);
@@ -163,7 +163,7 @@ fn files_have_the_values_and_statistics_of_the_crate_and_are_not_larger() {
 }
 
 #[test]
-fn long_strings_end_their_pages_early() {
+fn pages_of_long_strings_stay_within_the_size_limit() {
     let fields = [Field::new("text", DataType::string())];
     let texts = StringArray::from_iter_values((0..40).map(|row| format!("{row}").repeat(200_000)));
     let rows = RecordBatch::try_new(to_arrow_schema(&fields), vec![Arc::new(texts.clone())]).unwrap();
