@@ -20,8 +20,8 @@ use crate::expr::postgres::{ClockSeries, evaluate};
 use crate::operators::one_split::one_split;
 use crate::plan::{Plan, fields};
 
-const NAME: &str = "ClockSeries";
-const SPLIT: &str = "series";
+const OPERATOR_NAME: &str = "ClockSeries";
+const SPLIT_ID: &str = "series";
 const MAX_BATCH_ROWS: usize = 1024;
 
 impl Builder<'_> {
@@ -35,12 +35,12 @@ impl Builder<'_> {
             bound: ClockBound(self.compile(series.bound)?),
         };
 
-        let uid = self.plan_uid(NAME, plan, &[]);
+        let uid = self.plan_uid(OPERATOR_NAME, plan, &[]);
         self.graph.meanings.insert(uid.clone(), meaning::of_values(plan));
         self.graph.descriptions.insert(uid.clone(), meaning::description(plan));
         self.merging.has_unbounded_table = true;
         let head = ChainHead::Source {
-            name: NAME.to_owned(),
+            name: OPERATOR_NAME.to_owned(),
             uid: uid.clone(),
             source: Arc::new(source),
             watermarks: None,
@@ -84,7 +84,7 @@ impl ClockSeriesSource {
 
 impl Source<RecordBatch> for ClockSeriesSource {
     fn enumerator(&self, _: usize, restored: Option<&[u8]>) -> OperatorResult<Box<dyn SplitEnumerator>> {
-        Ok(one_split(SPLIT, restored))
+        Ok(one_split(SPLIT_ID, restored))
     }
 
     fn reader(&self, _: &OperatorContext) -> OperatorResult<Box<dyn SourceReader<RecordBatch>>> {
@@ -125,7 +125,7 @@ impl SourceReader<RecordBatch> for Reader {
         if elements.is_empty() {
             return Ok(Poll::WaitUntil(self.series.bound.reaches(self.next, now_ms)?));
         }
-        Ok(Poll::Batch { split: SPLIT.to_owned(), batch: self.series.batch(elements)? })
+        Ok(Poll::Batch { split: SPLIT_ID.to_owned(), batch: self.series.batch(elements)? })
     }
 
     fn snapshot(&mut self) -> OperatorResult<Vec<Split>> {

@@ -69,7 +69,7 @@ impl Builder<'_> {
     /// How long the operator of `plan` may defer an error. `None` if it must fail at once.
     pub(super) fn error_timeout(&self, plan: &Plan) -> Option<ErrorTimeout> {
         let may_defer = match plan.node {
-            // An aggregation withholds no row while it defers an error.
+            // An aggregation may always defer an error, because it withholds no row in the meantime.
             Node::Aggregate { .. } => true,
             Node::Calc { .. } | Node::Join { .. } | Node::Unnest { .. } => {
                 self.visible_history.is_empty() || !self.visible_history.contains(&digest(plan))

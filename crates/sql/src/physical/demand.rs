@@ -80,13 +80,13 @@ impl Demands {
 fn demand_on_inputs(plan: &Plan, demand: Demand) -> Demand {
     let of_stateful = if demand == Demand::Preview { Demand::FinalRows } else { demand };
     match &plan.node {
-        Node::Calc { filter, projection, .. } => demand.max(of_expressions(projection.iter().chain(filter))),
-        Node::Unnest { collection, .. } => demand.max(of_expressions([collection])),
+        Node::Calc { filter, projection, .. } => demand.max(demand_of_expressions(projection.iter().chain(filter))),
+        Node::Unnest { collection, .. } => demand.max(demand_of_expressions([collection])),
         Node::Union { .. } | Node::ExactRetractions { .. } => demand,
         Node::Shared { .. } | Node::LookupJoin { .. } => demand.max(Demand::CurrentRows),
-        Node::Join { condition, .. } if is_regular_join(plan) => of_stateful.max(of_expressions(condition)),
+        Node::Join { condition, .. } if is_regular_join(plan) => of_stateful.max(demand_of_expressions(condition)),
         Node::MultiJoin { .. } => of_stateful,
-        Node::Aggregate { calls, .. } => calls.iter().map(of_call).fold(of_stateful, Demand::max),
+        Node::Aggregate { calls, .. } => calls.iter().map(demand_of_call).fold(of_stateful, Demand::max),
         Node::Rank { order, newest_first: false, .. } if !order.is_empty() => of_stateful,
         Node::Sort { order, .. } if order.is_empty() && demand == Demand::OrderedChanges => demand,
         Node::Sort { input, .. } if is_changelog(input) => Demand::FinalRows,
@@ -100,7 +100,7 @@ fn is_regular_join(plan: &Plan) -> bool {
 }
 
 /// The minimum demand on the input of these expressions. Non-deterministic expressions raise it.
-fn of_expressions<'a>(expressions: impl IntoIterator<Item = &'a ScalarExpr>) -> Demand {
+fn demand_of_expressions<'a>(expressions: impl IntoIterator<Item = &'a ScalarExpr>) -> Demand {
     let of_one = |expression: &ScalarExpr| {
         if expression.is_deterministic() {
             Demand::FinalRows
@@ -114,7 +114,7 @@ fn of_expressions<'a>(expressions: impl IntoIterator<Item = &'a ScalarExpr>) -> 
 }
 
 /// The minimum demand on the input of an aggregate function.
-fn of_call(call: &AggregateCall) -> Demand {
+fn demand_of_call(call: &AggregateCall) -> Demand {
     if depends_on_order(call) {
         return Demand::OrderedChanges;
     }
@@ -132,7 +132,7 @@ pub(super) fn depends_on_order(call: &AggregateCall) -> bool {
 }
 
 /// The demand of a SELECT's client. Any other sink is assumed to need every change.
-fn of_client(sink: &SinkPlan, config: &PhysicalConfig) -> Demand {
+fn demand_of_client(sink: &SinkPlan, config: &PhysicalConfig) -> Demand {
     let shows_final_rows = matches!(sink.collect, Some(ResultDestination::Reader(_)))
         && is_changelog(&sink.plan)
         && sort::has_bounded_input(&sink.plan, &config.base_dir) == Ok(true);
@@ -145,7 +145,7 @@ pub(super) fn of_sink(sink: &SinkPlan, delivery: &Delivery, config: &PhysicalCon
         return Demand::OrderedChanges;
     }
     if matches!(delivery.kind, SinkKind::InsertOnly | SinkKind::Changelog) {
-        return of_client(sink, config);
+        return demand_of_client(sink, config);
     }
 
     // Of several rows with one primary key, the sink retains the last.
@@ -170,7 +170,8 @@ pub(super) fn of_sink(sink: &SinkPlan, delivery: &Delivery, config: &PhysicalCon
 
 /// Makes the aggregations and joins of a streaming job emit each result once, if only their final rows are needed.
 pub(super) fn emit_final_results_once(sinks: &mut [SinkPlan], config: &PhysicalConfig) {
-    // With a TTL, the rows that a result would join could expire before the end of the input.
+    // A TTL disables this rewrite: the rows that a result would join could expire before the end of the
+    // input.
     if !config.features.has(Feature::FinalAggregation)
         || config.mini_batch == Some(false)
         || sinks.iter().any(|sink| config.ttl_options(&sink.plan).has_upstream_ttl)
@@ -180,7 +181,7 @@ pub(super) fn emit_final_results_once(sinks: &mut [SinkPlan], config: &PhysicalC
 
     let mut demands = Demands::default();
     for sink in sinks.iter() {
-        demands.add(&sink.plan, of_client(sink, config));
+        demands.add(&sink.plan, demand_of_client(sink, config));
     }
     if demands.by_digest.values().any(|demand| *demand == Demand::FinalRows) {
         let mut rewrites = Rewrites::default();

@@ -73,7 +73,7 @@ impl EventTimeUse {
             (Self::Partners, other) | (other, Self::Partners) => other,
             (Self::Shown, _) | (_, Self::Shown) => Self::Shown,
             (Self::Late { step_ms: a, rows }, Self::Late { step_ms: b, rows: others }) => {
-                Self::Late { step_ms: common_divisor(a, b), rows: rows.max(others) }
+                Self::Late { step_ms: greatest_common_divisor(a, b), rows: rows.max(others) }
             }
         }
     }
@@ -112,18 +112,18 @@ impl EventTimeUse {
         let (step_ms, offset_ms) = match kind {
             WindowKind::Tumble { size_ms, offset_ms } => (size_ms, offset_ms),
             WindowKind::Hop { slide_ms, size_ms, offset_ms } => {
-                (common_divisor(slide_ms, size_ms), offset_ms)
+                (greatest_common_divisor(slide_ms, size_ms), offset_ms)
             }
             WindowKind::Cumulate { step_ms, offset_ms, .. } => (step_ms, offset_ms),
             WindowKind::Session { .. } => return Self::ANY,
         };
         // TIMESTAMP_LTZ windows are aligned to the local time of the session's time zone.
-        let offset_ms = if ltz { common_divisor(offset_ms, QUARTER_HOUR_MS) } else { offset_ms };
-        Self::Late { step_ms: common_divisor(step_ms, offset_ms).max(1), rows: LateRows::Reached }
+        let offset_ms = if ltz { greatest_common_divisor(offset_ms, QUARTER_HOUR_MS) } else { offset_ms };
+        Self::Late { step_ms: greatest_common_divisor(step_ms, offset_ms).max(1), rows: LateRows::Reached }
     }
 }
 
-fn common_divisor(a: i64, b: i64) -> i64 {
+fn greatest_common_divisor(a: i64, b: i64) -> i64 {
     let mut a = a.saturating_abs();
     let mut b = b.saturating_abs();
     while b != 0 {

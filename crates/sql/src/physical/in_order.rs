@@ -37,7 +37,7 @@ impl MergingOperators {
             "Rank" | "GroupAggregate" | "OverAggregate" | "ChangelogNormalize" | "ExactRetractions" => {
                 self.forwarding_late_rows.insert(uid.to_owned())
             }
-            // These hold back the watermark until their input ends.
+            // These operators hold back the watermark until their input ends.
             "Sort" | "HashJoin" => self.delaying.insert(uid.to_owned()),
             "IntervalJoin" => self.joins.insert(uid.to_owned()) && self.delaying.insert(uid.to_owned()),
             _ => false,

@@ -50,14 +50,14 @@ pub(super) fn has_key(table: &Table) -> bool {
     !shape(table).key.is_empty()
 }
 
-fn reader(table: &Table, shape: &Shape, columns: &[usize], rows: &SessionRows) -> Result<Reader, SqlError> {
+fn table_reader(table: &Table, shape: &Shape, columns: &[usize], rows: &SessionRows) -> Result<Reader, SqlError> {
     let name = TableName { database: table.path[1].clone(), name: table.path[2].clone() };
     rows.adapt(Reader::new(name, shape, columns), table, shape)
 }
 
 /// Enumerates the keys that satisfy the IN-list predicates. Returns `None` if the whole table must be
 /// scanned.
-fn keys(shape: &Shape, in_lists: &[InListPredicate]) -> Option<Vec<ArrayRef>> {
+fn enumerate_keys(shape: &Shape, in_lists: &[InListPredicate]) -> Option<Vec<ArrayRef>> {
     let values_of = |column: &usize| {
         in_lists.iter().find(|in_lists| in_lists.column == *column).map(|in_lists| &in_lists.values)
     };
@@ -155,14 +155,14 @@ impl Builder<'_> {
         }
 
         let fields: Vec<_> = read.iter().map(|at| shape.columns[*at].clone()).collect();
-        let mut reader = reader(table, &shape, &read, &self.config.session_rows)?;
+        let mut reader = table_reader(table, &shape, &read, &self.config.session_rows)?;
         let TableReads { snapshot, followed } = &self.table_reads;
         let reads = if table.is_changelog() {
             let followed = (followed.clone(), followed.add(reader.name().clone()));
             ReadMode::Changes { schema: TableChangelogOperator::input(&fields), followed }
         } else {
             reader.join_snapshot(snapshot);
-            keys(&shape, &in_lists).map_or(ReadMode::All, ReadMode::Keys)
+            enumerate_keys(&shape, &in_lists).map_or(ReadMode::All, ReadMode::Keys)
         };
 
         let uid = self.plan_uid("Source", plan, &[]);
@@ -208,7 +208,7 @@ pub(super) fn lookup_source(
     let key_position = |key: &usize| lookup_key?.iter().position(|at| columns[*at] == *key);
     match shape.key.iter().map(key_position).collect::<Option<Vec<_>>>().filter(|key| !key.is_empty()) {
         Some(key) => {
-            let mut reader = reader(table, &shape, columns, rows)?;
+            let mut reader = table_reader(table, &shape, columns, rows)?;
             // A lookup that replaces a scan must read the same snapshot as the query's other reads.
             if table.options.contains_key(key_reads::KEY_READ) {
                 reader.join_snapshot(&reads.snapshot);

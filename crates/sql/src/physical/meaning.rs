@@ -501,7 +501,8 @@ fn derive_relation(plan: &Plan, inputs: &[Relation]) -> Relation {
     let expression_ids = |columns: &[String], exprs: &[ScalarExpr]| {
         list(exprs.iter().map(|expr| expression_id(expr, columns)))
     };
-    // The node's own contribution: the exact description, and the part that survives a changed filter.
+    // Describe the node itself: `exact` in full, and `coarse` without the parts that a changed filter
+    // affects.
     let (exact, coarse) = match &plan.node {
         Node::Scan { table, columns: read } => {
             let name = quoted(&table.name());
@@ -636,7 +637,7 @@ fn derive_relation(plan: &Plan, inputs: &[Relation]) -> Relation {
     };
 
     let kind = kind(&plan.node);
-    // Columns that the node appends, in order.
+    // Identify each column that the node appends by the node and by the column's distance from the end.
     columns.truncate(plan.schema.len());
     for at in columns.len()..plan.schema.len() {
         columns.push(hash(kind, &[exact.clone(), (plan.schema.len() - at).to_string()]));

@@ -164,7 +164,7 @@ pub(crate) fn plan_sinks(
     builder.visible_history =
         deferred_errors::nodes_with_visible_history(sinks.iter().map(|sink| &sink.plan));
     builder.scan_pushdowns = pushdown::of_scans(sinks.iter().map(|sink| &sink.plan), ctx.time_zone);
-    // A sink may commit partitions by their time.
+    // A sink that commits partitions by partition time needs watermarks.
     let commits_by_partition_time = |sink: &SinkPlan| {
         sink.table
             .options

@@ -44,7 +44,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_key_is_shown_with_its_columns() {
+    fn key_is_shown_with_its_column_names_and_values() {
         let columns: [(&str, arrow::array::ArrayRef); 3] = [
             ("delay", Arc::new(Int64Array::from(vec![1, 2]))),
             ("origin", Arc::new(StringArray::from(vec![Some("JFK"), None]))),

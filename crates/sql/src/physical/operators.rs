@@ -53,7 +53,7 @@ impl Builder<'_> {
         self.note_read_join_columns(plan);
         match &plan.node {
             Node::Scan { table, columns } => self.source(plan, table, columns),
-            Node::Values { rows } => self.values(plan, rows),
+            Node::Values { rows } => self.build_values(plan, rows),
             Node::Calc { input, filter, projection } => {
                 // A filter may drop one half of an update, so the other half must arrive as a separate row.
                 let need_before =
@@ -72,7 +72,7 @@ impl Builder<'_> {
                 };
                 let stream = self.build_with_watermarks(input, need_before)?;
                 (self.pushed_filters, self.in_lists, self.rank_limit) = Default::default();
-                self.calc(plan, input, stream, filter.clone(), projection, need_before)
+                self.append_calc(plan, input, stream, filter.clone(), projection, need_before)
             }
             Node::WindowTvf { input, time, window, keys } => {
                 if let WindowKind::Session { .. } = window.kind {
@@ -118,7 +118,7 @@ impl Builder<'_> {
                 Ok(self.distribute(plan, vec![stream], node))
             }
             Node::Join { algorithm: JoinAlgorithm::Hash, .. } => self.hash_join(plan),
-            Node::Join { left, right, kind, ttl, .. } => self.join(plan, left, right, *kind, *ttl),
+            Node::Join { left, right, kind, ttl, .. } => self.build_join(plan, left, right, *kind, *ttl),
             Node::MultiJoin { inputs, key, references, ttl } => {
                 self.multi_join(plan, inputs, key, references, *ttl)
             }
@@ -195,7 +195,7 @@ impl Builder<'_> {
                 Some(_) => self.build_with_watermarks(input, need_before),
                 None => self.build(input, need_before),
             },
-            Node::Union { inputs } => self.union(plan, inputs, changes, need_before),
+            Node::Union { inputs } => self.build_union(plan, inputs, changes, need_before),
             Node::RowNumber { function, .. } => Err(SqlError::validation(
                 format!("{}() cannot be planned in this position", function.sql_name()),
                 Span::empty(),
@@ -204,7 +204,7 @@ impl Builder<'_> {
     }
 
     /// Appends the Calc operator of `plan` to `stream`.
-    fn calc(
+    fn append_calc(
         &mut self,
         plan: &Plan,
         input: &Plan,
@@ -292,7 +292,7 @@ impl Builder<'_> {
         WindowInput::TimeColumn { column, time_zone: self.window_zone(Some(window)), kind: window.kind }
     }
 
-    fn join(
+    fn build_join(
         &mut self,
         plan: &Plan,
         left: &Plan,
@@ -381,7 +381,7 @@ impl Builder<'_> {
         Ok(self.join_output(&keyed, plan, stream))
     }
 
-    fn union(
+    fn build_union(
         &mut self,
         plan: &Plan,
         inputs: &[PlanRef],
@@ -411,7 +411,7 @@ impl Builder<'_> {
         Ok(self.merge(streams, node, changes))
     }
 
-    fn values(&mut self, plan: &Plan, rows: &[Vec<ScalarExpr>]) -> Result<Stream, SqlError> {
+    fn build_values(&mut self, plan: &Plan, rows: &[Vec<ScalarExpr>]) -> Result<Stream, SqlError> {
         let single_row = RecordBatch::try_new_with_options(
             Arc::new(arrow::datatypes::Schema::empty()),
             vec![],

@@ -69,7 +69,7 @@ impl Builder<'_> {
         }
 
         let mut filtered_keys = Vec::new();
-        // A computed key is not a column of the input.
+        // Skip computed keys, which are not columns of the probe input.
         for (key, &column) in
             probe_keys.iter().enumerate().filter(|(_, column)| **column < probe.schema.len())
         {
@@ -80,7 +80,8 @@ impl Builder<'_> {
             };
 
             let channel = Arc::new(KeyChannel::default());
-            // Directly before a join with one subtask, the filter would only repeat its lookups.
+            // Directly upstream of a join with one subtask, the filter would only repeat the join's own
+            // lookups.
             if upstream.is_some() || self.config.parallelism > 1 {
                 filtered_keys.push(FilteredKey { key, channel: Arc::clone(&channel) });
             }

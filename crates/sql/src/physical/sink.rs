@@ -124,7 +124,7 @@ impl Builder<'_> {
     ) -> Stream {
         let mut specification = format!("{on_conflict:?}");
         if self.config.features.has(Feature::UpsertKeys) {
-            // A sink with another primary key must not inherit the state.
+            // The key is part of the uid, so that a sink with another primary key does not inherit the state.
             specification += &format!(" {:?}", delivery.key);
         }
         let uid = self.uid("OnConflict", &specification, &[&stream.uid]);

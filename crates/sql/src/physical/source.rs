@@ -33,7 +33,7 @@ impl Builder<'_> {
     ) -> Result<Stream, SqlError> {
         if let Some(stream) = table.stream {
             self.merging.has_unbounded_table = true;
-            return self.stream(plan, table, columns, stream);
+            return self.read_registered_stream(plan, table, columns, stream);
         }
         if table.is_materialized() {
             return self.scan_materialized_table(plan, table, columns);
@@ -245,7 +245,7 @@ table.name()));
     }
 
     /// Reads `columns` of a registered DataStream, which is already in the graph.
-    fn stream(
+    fn read_registered_stream(
         &mut self,
         plan: &Plan,
         table: &Table,

@@ -74,7 +74,7 @@ impl Builder<'_> {
         let streams = vec![self.build(left, need_before)?, self.build(&rows, false)?];
         let ttl = self.config.ttl(None);
         let node = self.node(plan, "TemporalJoin", move || match is_processing_time {
-            // No TTL: nothing would renew the rows of the view.
+            // This join has no TTL, because no update would renew the rows of the view.
             true => Box::new(FinalVersionJoin::new(spec.clone())),
             false => Box::new(TemporalJoin::new(spec.clone()).with_ttl(ttl)),
         });

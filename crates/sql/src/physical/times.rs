@@ -116,7 +116,7 @@ impl TimeTracker<'_> {
         for (column, _) in plan.schema.iter_mut().zip(&lost).filter(|(_, lost)| **lost) {
             column.rowtime = false;
             column.grouped_time = false;
-            // This turns a window join on the column into a regular join.
+            // Dropping the window property turns a window join on the column into a regular join.
             if self.policy == (Policy::Remedy { allows_updates: true }) {
                 column.window = None;
             }
@@ -166,7 +166,7 @@ impl TimeTracker<'_> {
             return Ok(is_held);
         };
 
-        // The time of a NULL-padded row is invalid.
+        // A side that the join pads with NULLs cannot retain its time attribute.
         let (left_is_held, right_is_held) = is_held.split_at_mut(left.schema.len());
         let is_left_padded = matches!(kind, JoinKind::Right | JoinKind::Full);
         let is_right_complete = matches!(kind, JoinKind::Inner | JoinKind::Right);
@@ -197,7 +197,7 @@ impl TimeTracker<'_> {
     fn apply_remedy(&self, plan: &mut Plan, is_lost: &dyn Fn(usize) -> bool) -> Result<bool, SqlError> {
         let Policy::Remedy { allows_updates } = self.policy else { return Err(lost_time_error()) };
 
-        // Flink also emits updates for such a deduplication.
+        // A deduplication may always emit updates, as it does in Flink when its time attribute is lost.
         let may_update = allows_updates || matches!(plan.node, Node::Deduplicate { .. });
         if may_update && let Some(updating) = updating_form(plan) {
             *plan = updating;

@@ -14,7 +14,7 @@ pub(crate) struct ValuesSource {
     pub(crate) rows: RecordBatch,
 }
 
-const SPLIT: &str = "values";
+const SPLIT_ID: &str = "values";
 
 impl Source<RecordBatch> for ValuesSource {
     fn enumerator(
@@ -22,7 +22,7 @@ impl Source<RecordBatch> for ValuesSource {
         _parallelism: usize,
         restored: Option<&[u8]>,
     ) -> OperatorResult<Box<dyn SplitEnumerator>> {
-        Ok(one_split(SPLIT, restored))
+        Ok(one_split(SPLIT_ID, restored))
     }
 
     fn reader(&self, _context: &OperatorContext) -> OperatorResult<Box<dyn SourceReader<RecordBatch>>> {
@@ -58,11 +58,11 @@ impl SourceReader<RecordBatch> for Reader {
             State::Reading(split, done) if !*done => {
                 *done = true;
                 split.payload = vec![1];
-                Ok(Poll::Batch { split: SPLIT.to_owned(), batch: self.rows.clone() })
+                Ok(Poll::Batch { split: SPLIT_ID.to_owned(), batch: self.rows.clone() })
             }
             State::Reading(..) => {
                 self.state = State::Empty;
-                Ok(Poll::SplitEnd(SPLIT.to_owned()))
+                Ok(Poll::SplitEnd(SPLIT_ID.to_owned()))
             }
         }
     }

@@ -55,7 +55,7 @@ pub(super) fn read(table: &Table, warnings: &Warnings) -> Result<WatermarkOption
                     _ => return Err(invalid("expected on-event or on-periodic")),
                 }
             }
-            // A gap is ignored, because fewer watermarks would only delay results.
+            // A gap of more than one row is ignored, because fewer watermarks would only delay results.
             "emit.on-event.gap" => match value.parse::<u32>() {
                 Ok(1) => {}
                 Ok(2..) => warnings.add_ignored(&table.name(), key),

@@ -168,7 +168,7 @@ impl Builder<'_> {
             return true;
         }
         if spec.retains_retractions {
-            // Any column may decide where the sink stores a row.
+            // Any column may determine where the sink stores a row, so all columns must be replay-safe.
             return !is_replay_safe(&sink.plan, &Vec::from_iter(0..spec.columns.len()));
         }
         !is_replay_safe(&sink.plan, &spec.primary_key)

@@ -90,11 +90,11 @@ impl Session {
     }
 
     pub(super) fn query_job(&mut self, query: &Query) -> Result<PlannedJob> {
-        let job = self.in_runtime_mode_of(query, |session| session.select(query));
+        let job = self.in_runtime_mode_of(query, |session| session.plan_select(query));
         job.or_else(|error| self.select_from_files(query).ok_or(error))
     }
 
-    fn select(&mut self, query: &Query) -> Result<PlannedJob> {
+    fn plan_select(&mut self, query: &Query) -> Result<PlannedJob> {
         self.choose_job_plan(|| Ok(vec![self.collect(query)?]))?;
         let sink = self.collect(query)?;
         if reads_only_files(&sink.plan)
@@ -121,7 +121,7 @@ impl Session {
         }
         self.in_batch_mode(|session| {
             let reads_files = session.bind_query(query).is_ok_and(|plan| reads_only_files(&plan));
-            if reads_files { session.select(query).ok() } else { None }
+            if reads_files { session.plan_select(query).ok() } else { None }
         })
     }
 

@@ -88,7 +88,7 @@ pub(super) fn show(show: &Show, catalog: &Catalog) -> Result<StatementResult> {
         }
         ShowKind::CurrentDatabase => list("current database name", vec![catalog.current().database.clone()]),
         ShowKind::CreateCatalog => {
-            let Some(name) = &show.name else { return Err(unsupported(show)) };
+            let Some(name) = &show.name else { return Err(unsupported_show_error(show)) };
             let (name, entry) = catalog.named_catalog(name)?;
             let statement = Statement::CreateCatalog {
                 if_not_exists: false,
@@ -111,7 +111,7 @@ pub(super) fn show(show: &Show, catalog: &Catalog) -> Result<StatementResult> {
             )
         }
         ShowKind::CreateMaterializedTable => {
-            let Some(name) = &show.name else { return Err(unsupported(show)) };
+            let Some(name) = &show.name else { return Err(unsupported_show_error(show)) };
             let (path, table, _) = catalog.materialized(name)?;
             Ok(StatementResult::Text(hidden(&table.show_create(&path, false)).into_owned()))
         }
@@ -127,11 +127,11 @@ pub(super) fn show(show: &Show, catalog: &Catalog) -> Result<StatementResult> {
             list("procedure name", procedures.iter().map(|(name, _)| (*name).to_owned()).collect())
         }
         ShowKind::Partitions => {
-            let Some(name) = &show.name else { return Err(unsupported(show)) };
+            let Some(name) = &show.name else { return Err(unsupported_show_error(show)) };
             list("partition name", catalog.partitions(name, &show.partition)?)
         }
         ShowKind::CreateTable | ShowKind::CreateView => {
-            let Some(name) = &show.name else { return Err(unsupported(show)) };
+            let Some(name) = &show.name else { return Err(unsupported_show_error(show)) };
             let (path, object) = catalog.resolve(name)?;
             let temporary = catalog.is_temporary(&path);
             match (&*object, show.kind) {
@@ -152,10 +152,10 @@ pub(super) fn show(show: &Show, catalog: &Catalog) -> Result<StatementResult> {
             }
         }
         ShowKind::Columns => {
-            let Some(name) = &show.name else { return Err(unsupported(show)) };
+            let Some(name) = &show.name else { return Err(unsupported_show_error(show)) };
             Ok(matching_columns(show, describe(catalog, name)?))
         }
-        _ => Err(unsupported(show)),
+        _ => Err(unsupported_show_error(show)),
     }
 }
 
@@ -190,7 +190,7 @@ pub(super) fn show_files(show: &Show, catalog: &Catalog, declared: &str) -> Resu
     }
 }
 
-fn unsupported(show: &Show) -> SqlError {
+fn unsupported_show_error(show: &Show) -> SqlError {
     let span = show.name.as_ref().map_or(Span::empty(), Spanned::span);
     SqlError::unsupported(format!("`{show}`"), span)
 }

@@ -69,7 +69,8 @@ impl Session {
         )?;
         let mut table = tables::resolve(&path, &definition, &BTreeMap::new(), &ctx, &self.jar_connectors())?;
         if self.catalog.is_external(&path.catalog) && !create.temporary {
-            // An external catalog chooses the connector and its options when it creates the table.
+            // An external catalog chooses the connector and its options when it creates the table, so
+            // `blackhole` stands in for them.
             table.options = BTreeMap::from([("connector".to_owned(), "blackhole".to_owned())]);
             table.jar = None;
         }

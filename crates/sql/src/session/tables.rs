@@ -184,7 +184,7 @@ impl CatalogResolver<'_> {
             return Err(SqlError::validation(SqlState::FeatureNotSupported.tag(message), span));
         }
 
-        // A hint may supply the connector.
+        // A table whose connector comes from a hint is not read as a plain table.
         if !table.is_plain() || hints.contains_key("connector") {
             return Ok(None);
         }
@@ -291,7 +291,7 @@ pub(super) fn set_computed_types(
 ) -> Result<(), SqlError> {
     let metadata =
         resolve_metadata(table, if is_deferred { MetadataTypes::Declared } else { MetadataTypes::BuiltIn })?;
-    let columns = columns(table, &metadata, ctx)?;
+    let columns = resolve_columns(table, &metadata, ctx)?;
     for column in &columns {
         table.set_type(&column.field.name, column.field.data_type.clone());
     }
@@ -317,7 +317,7 @@ pub(super) fn resolve(
     };
 
     let metadata = resolve_metadata(table, types)?;
-    let columns = columns(table, &metadata, ctx)?;
+    let columns = resolve_columns(table, &metadata, ctx)?;
     let watermark = resolve_watermark(table, &columns, ctx)?;
 
     let position = |name: &String| columns.iter().position(|c| c.field.name == *name);
@@ -441,7 +441,7 @@ fn is_castable(provided: &TypeKind, declared: &TypeKind) -> bool {
 }
 
 /// Resolves the table's columns. Computed columns are bound over the physical and metadata columns.
-fn columns(
+fn resolve_columns(
     table: &CatalogTable,
     metadata: &[Metadata],
     ctx: &EvalContext,

@@ -291,7 +291,7 @@ fn a_mini_batch_emits_the_net_change_of_each_group() {
                 "seed {seed}: {changes:?}"
             );
             if random.below(3) == 0 {
-                // The state is the same in both modes.
+                // The state is the same with and without mini-batch, so one operator can restore the other's.
                 let state = by_row.snapshot().unwrap();
                 by_batch = Harness::restore(make().with_mini_batch(true), &state, 0, 1).unwrap();
             }

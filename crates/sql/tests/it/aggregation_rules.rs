@@ -158,7 +158,7 @@ fn intermediate_updates_are_omitted_only_if_no_consumer_observes_them() {
 }
 
 /// The names of the operators of a job that is planned at parallelism 2, but never run.
-fn operators(settings: &str, insert: &str) -> String {
+fn operator_names(settings: &str, insert: &str) -> String {
     let mut scripts = Scripts::new(&format!("SET 'parallelism.default' = '2'; {settings}"));
     scripts.table("t", "k INT, v BIGINT, f DOUBLE", "csv", "");
     scripts.changes(
@@ -174,7 +174,7 @@ fn operators(settings: &str, insert: &str) -> String {
 
 #[test]
 fn local_phase_is_planned_only_if_it_preserves_the_results() {
-    let is_local = |settings: &str, insert: &str| operators(settings, insert).contains("LocalGroupAggregate");
+    let is_local = |settings: &str, insert: &str| operator_names(settings, insert).contains("LocalGroupAggregate");
     let upsert = "INSERT INTO documents SELECT k, SUM(v) FROM t GROUP BY k";
     let print = upsert.replace("documents", "printed");
     let batch = "SET 'execution.runtime-mode' = 'batch'";
@@ -204,14 +204,14 @@ fn local_phase_is_planned_only_if_it_preserves_the_results() {
 fn a_join_below_a_sorted_aggregation_stores_one_input() {
     let insert =
         "INSERT INTO printed SELECT a.k, COUNT(b.v) FROM t a LEFT JOIN t b ON a.v = b.k GROUP BY a.k";
-    assert!(!operators("", insert).contains("HashJoin"));
+    assert!(!operator_names("", insert).contains("HashJoin"));
 
     let sorted = format!("{insert} ORDER BY 2 LIMIT 3");
-    assert!(operators("", &sorted).contains("HashJoin"));
+    assert!(operator_names("", &sorted).contains("HashJoin"));
     for setting in
         ["'table.exec.state.ttl' = '1 h'", "'table.optimizer.disabled-rules' = 'final-aggregation'"]
     {
-        assert!(!operators(&format!("SET {setting}"), &sorted).contains("HashJoin"), "{setting}");
+        assert!(!operator_names(&format!("SET {setting}"), &sorted).contains("HashJoin"), "{setting}");
     }
 }
 
@@ -292,7 +292,7 @@ fn the_global_phase_accepts_rows_and_partial_results_in_one_state() {
 }
 
 #[test]
-fn a_mini_batch_can_rewrite_a_result_that_its_rows_leave_unchanged() {
+fn mini_batch_emits_an_unchanged_result_again_when_configured() {
     let columns = [bigint("k"), bigint("v")];
     let spec = GroupAggregateSpec { output_changelog: true, ..spec_of(&columns, &[0], &[(Sum, 1)]) };
     let operator = GroupAggregate::new(spec).with_mini_batch(true).with_unchanged_results(true);

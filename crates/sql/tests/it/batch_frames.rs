@@ -7,7 +7,7 @@ const ROWS: usize = 30;
 
 /// Creates a session with the table `t (id, k, back)`. Also returns the values of `k`, in multiples of 0.25,
 /// and of `back`. Some values are NULL.
-fn table(seed: u64) -> (Scripts, Vec<Option<i64>>, Vec<Option<i64>>) {
+fn session_with_random_table(seed: u64) -> (Scripts, Vec<Option<i64>>, Vec<Option<i64>>) {
     let mut random = Random(seed);
     let mut column = |count: u64, least: i64| -> Vec<Option<i64>> {
         (0..ROWS).map(|_| (random.below(5) > 0).then(|| random.below(count) as i64 + least)).collect()
@@ -34,7 +34,7 @@ fn sorted(rows: impl Iterator<Item = String>) -> Vec<String> {
 }
 
 /// The SQL of a frame bound whose offset is given in multiples of 0.25. `None` means unbounded.
-fn bound(quarters: Option<i64>, unbounded: &str, distance: fn(i64) -> String) -> String {
+fn frame_bound_sql(quarters: Option<i64>, unbounded: &str, distance: fn(i64) -> String) -> String {
     match quarters {
         None => format!("UNBOUNDED {unbounded}"),
         Some(0) => "CURRENT ROW".to_owned(),
@@ -64,12 +64,12 @@ fn range_frame_holds_rows_within_its_offsets_and_null_keys_match_only_nulls() {
         }),
     ];
     for (seed, (key, distance)) in (1..).zip(types) {
-        let (mut scripts, keys, _) = table(seed);
+        let (mut scripts, keys, _) = session_with_random_table(seed);
         for (direction, sign) in [("ASC", 1), ("DESC", -1)] {
             for (nulls, null_position) in [("FIRST", -1_000), ("LAST", 1_000)] {
                 let call = |(start, end)| {
-                    let start = bound(start, "PRECEDING", distance);
-                    let end = bound(end, "FOLLOWING", distance);
+                    let start = frame_bound_sql(start, "PRECEDING", distance);
+                    let end = frame_bound_sql(end, "FOLLOWING", distance);
                     format!(
                         "COUNT(*) OVER (ORDER BY v {direction} NULLS {nulls} RANGE BETWEEN {start} AND {end})"
                     )
@@ -93,7 +93,7 @@ fn range_frame_holds_rows_within_its_offsets_and_null_keys_match_only_nulls() {
 
 #[test]
 fn lag_and_lead_use_the_offset_of_each_row() {
-    let (mut scripts, _, backs) = table(9);
+    let (mut scripts, _, backs) = session_with_random_table(9);
     let shifted = |id: usize, direction: i64| match backs[id].map(|back| id as i64 + back * direction) {
         None => "null".to_owned(),
         Some(at) => (if (0..ROWS as i64).contains(&at) { at } else { -1 }).to_string(),
@@ -108,7 +108,7 @@ fn lag_and_lead_use_the_offset_of_each_row() {
 
 #[test]
 fn fractional_offset_is_allowed_only_in_a_numeric_range_frame() {
-    let (mut scripts, ..) = table(1);
+    let (mut scripts, ..) = session_with_random_table(1);
     let count = |start: &str| {
         format!("SELECT id, COUNT(*) OVER (ORDER BY k RANGE BETWEEN {start} AND 1 FOLLOWING) FROM t")
     };
@@ -122,7 +122,7 @@ fn fractional_offset_is_allowed_only_in_a_numeric_range_frame() {
 
 #[test]
 fn streaming_top_n_with_a_column_limit_matches_batch_mode() {
-    let (mut scripts, ..) = table(3);
+    let (mut scripts, ..) = session_with_random_table(3);
     for (order, bound) in [("id DESC", "n <= back"), ("k, id", "back > n"), ("k DESC, id", "n = back")] {
         let query = format!(
             "SELECT id, n FROM (SELECT *, ROW_NUMBER() OVER (PARTITION BY MOD(id, 7) ORDER BY {order}) AS n FROM t) WHERE {bound}"

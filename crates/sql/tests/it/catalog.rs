@@ -29,7 +29,7 @@ fn run(catalog: &mut Catalog, script: &str) -> Result<(), String> {
     statements.iter().try_for_each(|s| execute(catalog, &s.node)).map_err(|e| e.render(script, None))
 }
 
-fn show(catalog: &Catalog, name: &str) -> String {
+fn show_create_table(catalog: &Catalog, name: &str) -> String {
     let text = format!("SHOW CREATE TABLE {name}");
     let Statement::Show(show) = streamkeeper_sql::parser::parse_statement(&text).unwrap().node else {
         panic!()
@@ -109,15 +109,15 @@ fn show_create_table_matches_flink() {
           'connector' = 'datagen'
         )
     "#]];
-    flink.assert_eq(&show(&catalog_with_table(), "t"));
+    flink.assert_eq(&show_create_table(&catalog_with_table(), "t"));
 }
 
 #[test]
 fn show_create_table_can_be_run_again() {
     let catalog = catalog_with_table();
     let mut again = Catalog::new();
-    run(&mut again, &show(&catalog, "t")).unwrap();
-    assert_eq!(show(&again, "t"), show(&catalog, "t"));
+    run(&mut again, &show_create_table(&catalog, "t")).unwrap();
+    assert_eq!(show_create_table(&again, "t"), show_create_table(&catalog, "t"));
 }
 
 #[test]
@@ -141,14 +141,14 @@ fn describe_matches_flink() {
 fn create_table_like_inherits_the_same_features_as_in_flink() {
     let mut catalog = catalog_with_table();
     run(&mut catalog, "CREATE TABLE l2 (z INT) WITH ('connector'='print') LIKE t").unwrap();
-    let text = show(&catalog, "l2");
+    let text = show_create_table(&catalog, "l2");
     assert!(text.contains("  `nn` INT NOT NULL,\n  `z` INT,\n  WATERMARK FOR `ts`"), "{text}");
     assert!(text.contains("'a' = 'it''s',\n  'connector' = 'print'"), "{text}");
     assert!(!text.contains("\nCOMMENT"), "Flink does not take the comment over: {text}");
     let l6 = "CREATE TABLE l6 (c AS a * 2, WATERMARK FOR ts AS ts) LIKE t (OVERWRITING GENERATED OVERWRITING WATERMARKS
         EXCLUDING CONSTRAINTS EXCLUDING OPTIONS EXCLUDING METADATA)";
     run(&mut catalog, l6).unwrap();
-    let text = show(&catalog, "l6");
+    let text = show_create_table(&catalog, "l6");
     assert!(text.contains("`ts` TIMESTAMP(3),\n  `c` AS `a` * 2,\n  `v` "), "{text}");
     assert!(text.contains("WATERMARK FOR `ts` AS `ts`\n)"), "{text}");
     assert!(!text.contains("WITH (") && !text.contains("METADATA") && !text.contains("PRIMARY"), "{text}");
@@ -234,21 +234,21 @@ fn drop_statements_behave_as_in_flink() {
         DROP DATABASE IF EXISTS d; CREATE TABLE IF NOT EXISTS t (other INT); CREATE TEMPORARY TABLE t (hides INT);";
     run(&mut catalog, valid_script).unwrap();
     assert!(
-        show(&catalog, "t")
+        show_create_table(&catalog, "t")
             .starts_with("CREATE TEMPORARY TABLE `default_catalog`.`default_database`.`t` (\n  `hides`")
     );
     run(&mut catalog, "DROP TEMPORARY TABLE t").unwrap();
-    assert!(show(&catalog, "t").contains("`nn` INT NOT NULL"));
+    assert!(show_create_table(&catalog, "t").contains("`nn` INT NOT NULL"));
     assert_eq!(catalog.names(&DatabasePath::of_default("default_database")), [("t".to_string(), false)]);
 }
 
 #[test]
-fn names_have_one_to_three_parts() {
+fn object_names_resolve_with_one_two_or_three_parts() {
     let mut catalog = catalog_with_table();
     run(&mut catalog, "CREATE DATABASE d; USE d; CREATE TABLE u (a INT); CREATE VIEW v AS SELECT 1 AS x")
         .unwrap();
     for name in ["u", "d.u", "`default_catalog`.d.`u`", "default_database.t"] {
-        assert!(!show(&catalog, name).is_empty());
+        assert!(!show_create_table(&catalog, name).is_empty());
     }
     assert_eq!(
         catalog.names(&DatabasePath::of_default("d")),
@@ -293,7 +293,7 @@ fn alter_table_applies_valid_changes_and_rejects_invalid_ones_atomically() {
           'x' = 'y'
         )
     "#]];
-    flink.assert_eq(&show(&catalog, "t2"));
+    flink.assert_eq(&show_create_table(&catalog, "t2"));
     let before = catalog.clone();
     for (script, hint) in [
         ("ALTER TABLE t2 RESET ('connector')", "'connector'"),

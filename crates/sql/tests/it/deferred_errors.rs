@@ -43,7 +43,7 @@ fn declare_tables(scripts: &mut Scripts, seed: u64) {
 }
 
 #[test]
-fn retracted_rows_do_not_fail_a_query() {
+fn errors_of_retracted_rows_do_not_fail_the_query() {
     for (seed, parallelism, mini_batch) in [(1, 1, false), (2, 3, false), (3, 4, true)] {
         let mut scripts = Scripts::new(&format!(
             "SET 'parallelism.default' = '{parallelism}'; SET 'table.exec.mini-batch.enabled' = '{mini_batch}'"
@@ -58,7 +58,7 @@ fn retracted_rows_do_not_fail_a_query() {
 }
 
 #[test]
-fn error_that_remains_at_the_end_fails_the_query() {
+fn error_of_a_row_that_is_never_retracted_fails_the_query_at_the_end() {
     let mut scripts = Scripts::new("");
     let events = [[None, Some((1, 0))], [None, Some((2, 0))], [None, Some((3, 0))], [Some((3, 0)), None]];
     scripts.table("t", COLUMNS, "debezium-json", &debezium(&events));
@@ -68,7 +68,7 @@ fn error_that_remains_at_the_end_fails_the_query() {
 }
 
 #[test]
-fn error_that_remains_fails_an_unbounded_job_without_checkpoints() {
+fn persistent_error_fails_an_unbounded_job_without_checkpoints() {
     let mut scripts = Scripts::new(
         "SET 'table.exec.deferred-errors.timeout' = '100 ms';
          CREATE TABLE t (n INT) WITH ('connector' = 'datagen', 'rows-per-second' = '100', 'fields.n.min' = '0', 'fields.n.max' = '0')",

@@ -195,7 +195,7 @@ fn a_cancelled_query_stops_computing() {
         let mut session = session();
         let (report, reports) = mpsc::sync_channel(1);
         let started = move |n: i32| {
-            // One report is enough.
+            // The test waits only for the first call, so later reports may be dropped.
             let _ = report.try_send(());
             n
         };

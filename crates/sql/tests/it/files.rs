@@ -27,20 +27,20 @@ fn execute(session: &mut Session, script: &str) -> Result<Vec<StatementResult>, 
     statements.iter().map(|s| session.execute(&s.node).map_err(|e| e.message)).collect()
 }
 
-fn job(session: &mut Session, script: &str) -> PlannedJob {
+fn plan_job(session: &mut Session, script: &str) -> PlannedJob {
     match execute(session, script).map(|mut results| results.pop()) {
         Ok(Some(StatementResult::Job(job))) => *job,
         other => panic!("no job: {other:?}"),
     }
 }
 
-fn sink(columns: &str) -> String {
+fn sink_ddl(columns: &str) -> String {
     format!(
         "CREATE TABLE out ({columns}) WITH ('connector' = 'filesystem', 'path' = 'out', 'format' = 'csv')"
     )
 }
 
-fn output(directory: &Path) -> Vec<String> {
+fn output_lines(directory: &Path) -> Vec<String> {
     lines(&directory.join("out"))
 }
 
@@ -52,17 +52,17 @@ fn files_are_tables_in_joins_views_and_inserts() {
     let script = format!(
         "{}; CREATE VIEW named AS SELECT o.id, c.name, amount FROM 'orders.csv' AS o JOIN 'customers.json' c ON o.customer = c.id;
          INSERT INTO out SELECT orders.id, name, named.amount FROM 'orders.csv' JOIN named ON orders.id = named.id",
-        sink("id BIGINT, name STRING, amount DOUBLE")
+        sink_ddl("id BIGINT, name STRING, amount DOUBLE")
     );
 
-    let planned = job(&mut session, &script);
+    let planned = plan_job(&mut session, &script);
     let notes = session.take_notes();
     assert_eq!(notes.len(), 2, "each file is told once: {notes:?}");
     assert!(notes[0].contains("id BIGINT, customer BIGINT, amount DOUBLE, at TIMESTAMP(3)"), "{notes:?}");
 
     let definitions = planned.definitions.join(";\n");
     run_job(planned);
-    assert_eq!(output(directory.path()), ["1,Ann,9.5", "2,Bob,"]);
+    assert_eq!(output_lines(directory.path()), ["1,Ann,9.5", "2,Bob,"]);
 
     // Replanning the job from its definitions does not read the files.
     for file in ["orders.csv", "customers.json"] {
@@ -71,7 +71,7 @@ fn files_are_tables_in_joins_views_and_inserts() {
     let mut elsewhere = Session::new(config::new());
     elsewhere.set_base_directory(directory.path().to_owned());
     let insert = "INSERT INTO out SELECT orders.id, name, named.amount FROM 'orders.csv' JOIN named ON orders.id = named.id";
-    assert_eq!(job(&mut elsewhere, &format!("{definitions}; {insert}")).definitions.join(";\n"), definitions);
+    assert_eq!(plan_job(&mut elsewhere, &format!("{definitions}; {insert}")).definitions.join(";\n"), definitions);
 }
 
 #[test]
@@ -104,8 +104,8 @@ fn schema_inference_handles_common_real_world_file_layouts() {
         let script = format!(
             "CREATE TABLE out WITH ('connector' = 'filesystem', 'path' = 'out', 'format' = 'csv') AS SELECT {columns} FROM '{name}'"
         );
-        run_job(job(&mut session, &script));
-        assert_eq!(output(directory.path()).join("|"), expected, "{name}: {:?}", session.take_notes());
+        run_job(plan_job(&mut session, &script));
+        assert_eq!(output_lines(directory.path()).join("|"), expected, "{name}: {:?}", session.take_notes());
         // The DDL from SHOW CREATE TABLE reads the same rows.
         let shown = execute(&mut session, &format!("SHOW CREATE TABLE '{name}'")).expect("inferred");
         let [StatementResult::Text(statement)] = shown.as_slice() else { panic!("{shown:?}") };
@@ -113,7 +113,7 @@ fn schema_inference_handles_common_real_world_file_layouts() {
         let script = format!(
             "{statement} CREATE TABLE again WITH ('connector' = 'filesystem', 'path' = 'again', 'format' = 'csv') AS SELECT {columns} FROM `{table}`"
         );
-        run_job(job(&mut session, &script));
+        run_job(plan_job(&mut session, &script));
         assert_eq!(lines(&directory.path().join("again")).join("|"), expected, "{statement}");
     }
 }
@@ -135,14 +135,14 @@ fn directory_is_read_as_one_table() {
 
     let script = format!(
         "{}; INSERT INTO out SELECT id, n, note FROM 'months'",
-        sink("id BIGINT, n BIGINT, note STRING")
+        sink_ddl("id BIGINT, n BIGINT, note STRING")
     );
-    run_job(job(&mut session, &script));
-    assert_eq!(output(directory.path()), ["1,5,", "2,6,late"]);
+    run_job(plan_job(&mut session, &script));
+    assert_eq!(output_lines(directory.path()), ["1,5,", "2,6,late"]);
 
     let script = "CREATE TABLE p WITH ('connector' = 'filesystem', 'path' = 'p', 'format' = 'csv') AS
                   SELECT n, `year`, city FROM 'parts' WHERE `year` > 2025";
-    run_job(job(&mut session, script));
+    run_job(plan_job(&mut session, script));
     assert_eq!(lines(&directory.path().join("p")), ["2,2026,Rom"]);
 }
 
@@ -169,10 +169,10 @@ WITH (
 
     let script = format!(
         "{statement} {}; INSERT INTO out SELECT id, `at` FROM `my orders`",
-        sink("id BIGINT, t TIMESTAMP(3)")
+        sink_ddl("id BIGINT, t TIMESTAMP(3)")
     );
-    run_job(job(&mut session, &script));
-    assert_eq!(output(directory.path()), ["1,\"2024-01-01 10:00:00\"", "2,\"2024-01-01 11:00:00\""]);
+    run_job(plan_job(&mut session, &script));
+    assert_eq!(output_lines(directory.path()), ["1,\"2024-01-01 10:00:00\"", "2,\"2024-01-01 11:00:00\""]);
 
     let described = execute(&mut session, "DESCRIBE 'my orders.csv'").expect("inferred");
     let [StatementResult::Table { rows, .. }] = described.as_slice() else { panic!("{described:?}") };
@@ -203,7 +203,7 @@ fn missing_file_error_suggests_similar_names() {
     assert!(error.contains("relative paths are resolved against /"), "{error}");
 
     // A quoted name still resolves to an existing table of that name.
-    job(&mut session, "SELECT * FROM 'customers'");
+    plan_job(&mut session, "SELECT * FROM 'customers'");
 }
 
 #[test]
@@ -212,9 +212,9 @@ fn unbounded_job_with_a_file_sink_gets_a_default_checkpoint_interval() {
         let (_directory, mut session) = session_with_files(&[]);
         let script = format!(
             "{set}; {}; CREATE TABLE s (a INT) WITH ('connector' = 'datagen' {rows}); INSERT INTO out SELECT a FROM s",
-            sink("a INT")
+            sink_ddl("a INT")
         );
-        let planned = job(&mut session, &script);
+        let planned = plan_job(&mut session, &script);
         let (settings, note) = session.config().job_of(&planned.graph);
         assert_eq!(note.is_some(), rows.is_empty() && !set.contains("checkpointing"), "{note:?}");
         settings.checkpoint_interval
@@ -232,12 +232,12 @@ fn unbounded_job_with_a_file_sink_gets_a_default_checkpoint_interval() {
 #[test]
 fn output_of_an_earlier_run_is_reported() {
     let (directory, mut session) = session_with_files(&[("orders.csv", ORDERS)]);
-    execute(&mut session, &sink("id BIGINT")).expect("valid");
+    execute(&mut session, &sink_ddl("id BIGINT")).expect("valid");
     let insert = "INSERT INTO out SELECT id FROM 'orders.csv'";
-    let first = job(&mut session, insert);
+    let first = plan_job(&mut session, insert);
     assert!(first.earlier_output().is_empty());
     run_job(first);
-    let notice: Vec<String> = job(&mut session, insert).earlier_output().into_iter().collect();
+    let notice: Vec<String> = plan_job(&mut session, insert).earlier_output().into_iter().collect();
     let [notice] = notice.as_slice() else { panic!("{notice:?}") };
     let output_dir = directory.path().join("out");
     assert!(notice.starts_with(&format!("{} has 1 file already (part-", output_dir.display())), "{notice}");
@@ -266,16 +266,16 @@ fn ignored_options_warn_once_per_statement() {
 #[test]
 fn insert_overwrite_replaces_the_written_partitions() {
     let (directory, mut session) = session_with_files(&[("orders.csv", ORDERS)]);
-    let partitioned = sink("id BIGINT, k BIGINT").replace(") WITH", ") PARTITIONED BY (k) WITH");
+    let partitioned = sink_ddl("id BIGINT, k BIGINT").replace(") WITH", ") PARTITIONED BY (k) WITH");
     execute(&mut session, &partitioned).expect("valid");
-    run_job(job(&mut session, "INSERT INTO out SELECT id, customer FROM 'orders.csv'"));
+    run_job(plan_job(&mut session, "INSERT INTO out SELECT id, customer FROM 'orders.csv'"));
 
     let overwrite = "INSERT OVERWRITE out SELECT id + 100, 7 FROM 'orders.csv'";
     let error = execute(&mut session, overwrite).expect_err("not while it streams");
     assert!(error.starts_with("Streaming mode not support overwrite"), "{error}");
 
     execute(&mut session, "SET 'execution.runtime-mode' = 'batch'").expect("valid");
-    let planned = job(&mut session, overwrite);
+    let planned = plan_job(&mut session, overwrite);
     assert!(planned.earlier_output().is_empty(), "nobody has to be told");
     run_job(planned);
 
@@ -292,12 +292,12 @@ fn a_compiled_plan_runs_in_another_session() {
     let orders = "CREATE TABLE orders (id BIGINT, customer BIGINT, amount DOUBLE, at TIMESTAMP(3)) WITH \
                   ('connector' = 'filesystem', 'path' = 'orders.csv', 'format' = 'csv', 'csv.ignore-first-line' = 'true')";
     let compile = "COMPILE PLAN 'plan.json' FOR INSERT INTO out SELECT id + 1 FROM orders";
-    execute(&mut session, &format!("{orders}; {}; {compile}", sink("id BIGINT"))).expect("valid");
+    execute(&mut session, &format!("{orders}; {}; {compile}", sink_ddl("id BIGINT"))).expect("valid");
     assert!(execute(&mut session, compile).expect_err("it is there").starts_with("Cannot overwrite"));
     let mut other = Session::new(config::new());
     other.set_base_directory(directory.path().to_owned());
-    run_job(job(&mut other, "EXECUTE PLAN 'plan.json'"));
-    assert_eq!(output(directory.path()), ["2", "3"]);
+    run_job(plan_job(&mut other, "EXECUTE PLAN 'plan.json'"));
+    assert_eq!(output_lines(directory.path()), ["2", "3"]);
     let error = execute(&mut other, "EXECUTE PLAN 'orders.csv'").expect_err("no plan");
     assert!(error.contains("is not a plan file written by Streamkeeper's"), "{error}");
 }

@@ -97,7 +97,7 @@ fn apply(task: &mut Harness, change: &str) -> Vec<String> {
 }
 
 #[test]
-fn plain_state_becomes_exact_and_survives_spills_and_restores() {
+fn inexact_float_sum_state_is_restored_as_exact_and_survives_spills() {
     for seed in 0..8 {
         let mut random = Random(seed);
         let mut task = restore("", &[]);

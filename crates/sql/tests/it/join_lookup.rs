@@ -80,7 +80,7 @@ fn look_up(join: &mut Harness, rows: &[&str]) -> Vec<String> {
 }
 
 #[test]
-fn rows_join_the_table_contents_at_their_arrival() {
+fn row_joins_the_table_as_it_is_when_the_row_arrives() {
     let script = ScriptedTable::default();
     script.complete();
     let mut join = Harness::open(LookupJoin::new(spec(JoinKind::Left, &script, true))).unwrap();
@@ -227,7 +227,7 @@ fn lookup_results_are_cached_according_to_the_cache_options() {
     }
     assert_eq!(*recorder.requests.lock().unwrap(), ["x", "a", "x"]);
 
-    // The harness's clock does not advance.
+    // The harness's clock does not advance, so only entries with a lifetime of zero expire.
     for (limit, expected) in [(Duration::ZERO, vec!["a", "a"]), (Duration::from_millis(1), vec!["a"])] {
         for (after_write, after_access) in [(Some(limit), None), (None, Some(limit))] {
             let (recorder, mut join) =

@@ -23,13 +23,13 @@ fn matching_ids(condition: &str) -> String {
     lines(&output).join(" ")
 }
 
-fn joined(range: std::ops::Range<i32>, by: &str, one: impl Fn(i32) -> String) -> String {
+fn join_range(range: std::ops::Range<i32>, by: &str, one: impl Fn(i32) -> String) -> String {
     range.map(one).collect::<Vec<_>>().join(by)
 }
 
 #[test]
 fn long_in_lists_are_evaluated() {
-    let list = |range| joined(range, ", ", |i| i.to_string());
+    let list = |range| join_range(range, ", ", |i| i.to_string());
     assert_eq!(matching_ids(&format!("id IN ({})", list(5..3_300))), "5 6 7 8 9");
     let long = list(5..20_000);
     assert_eq!(matching_ids(&format!("id IN ({long})")), "5 6 7 8 9");
@@ -40,19 +40,19 @@ fn long_in_lists_are_evaluated() {
 #[test]
 fn long_operator_chains_are_evaluated() {
     assert_eq!(
-        matching_ids(&format!("({})", joined(5..3_000, " OR ", |i| format!("id = {i}")))),
+        matching_ids(&format!("({})", join_range(5..3_000, " OR ", |i| format!("id = {i}")))),
         "5 6 7 8 9"
     );
-    assert_eq!(matching_ids(&joined(5..3_000, " AND ", |i| format!("id <> {i}"))), "1 2 3 4");
-    assert_eq!(matching_ids(&format!("id + {} < 603", joined(0..600, " + ", |_| "1".into()))), "1 2");
+    assert_eq!(matching_ids(&join_range(5..3_000, " AND ", |i| format!("id <> {i}"))), "1 2 3 4");
+    assert_eq!(matching_ids(&format!("id + {} < 603", join_range(0..600, " + ", |_| "1".into()))), "1 2");
     assert_eq!(
         matching_ids(&format!(
             "CHAR_LENGTH('' || {}) > 300 + id",
-            joined(0..303, " || ", |_| "CAST(id AS STRING)".into())
+            join_range(0..303, " || ", |_| "CAST(id AS STRING)".into())
         )),
         "1 2"
     );
-    let cases = joined(0..1_000, " ", |i| format!("WHEN {i} THEN {}", i % 2));
+    let cases = join_range(0..1_000, " ", |i| format!("WHEN {i} THEN {}", i % 2));
     assert_eq!(matching_ids(&format!("CASE id {cases} END = 1")), "1 3 5 7 9");
 }
 
@@ -69,12 +69,12 @@ fn planned_task_count(script: &str) -> Result<Option<usize>, String> {
 
 #[test]
 fn large_values_unions_and_cte_chains_are_planned() {
-    let rows = joined(0..20_000, ", ", |i| format!("({i}, 'a{i}')"));
+    let rows = join_range(0..20_000, ", ", |i| format!("({i}, 'a{i}')"));
     assert_eq!(planned_task_count(&format!("SELECT * FROM (VALUES {rows})")), Ok(Some(1)));
-    let parts = joined(0..200, " UNION ALL ", |i| format!("SELECT {i}"));
+    let parts = join_range(0..200, " UNION ALL ", |i| format!("SELECT {i}"));
     assert!(planned_task_count(&parts).is_ok());
     let steps =
-        joined(1..100, ", ", |i| format!("c{i} AS (SELECT a + 1 AS a FROM c{} WHERE a > {i})", i - 1));
+        join_range(1..100, ", ", |i| format!("c{i} AS (SELECT a + 1 AS a FROM c{} WHERE a > {i})", i - 1));
     assert_eq!(
         planned_task_count(&format!("WITH c0 AS (SELECT 1 AS a), {steps} SELECT * FROM c99")),
         Ok(Some(1))
@@ -93,13 +93,13 @@ fn statements_that_exceed_plan_size_limits_are_rejected() {
     (0..40).for_each(|i| calls = format!("COALESCE({calls}, {i})"));
     assert_rejected(&format!("SELECT {calls} FROM (VALUES (1)) AS t (a)"), "4000000 nodes");
 
-    let steps = joined(1..700, ", ", |i| format!("c{i} AS (SELECT a + RAND() AS a FROM c{})", i - 1));
+    let steps = join_range(1..700, ", ", |i| format!("c{i} AS (SELECT a + RAND() AS a FROM c{})", i - 1));
     assert_rejected(
         &format!("WITH c0 AS (SELECT 1 AS a), {steps} SELECT * FROM c699"),
         "more than 500 consecutive operators",
     );
 
-    let long = joined(0..40, " || ", |_| "REPEAT('x', 16000000)".into());
+    let long = join_range(0..40, " || ", |_| "REPEAT('x', 16000000)".into());
     assert_rejected(&format!("SELECT * FROM (VALUES ({long}))"), "4000000 nodes");
     assert_rejected(&format!("SELECT REPLACE('{0}', 'a', '{0}')", "a".repeat(100_000)), "4000000 nodes");
 }

@@ -36,7 +36,7 @@ fn run(text: &str) -> Result<StatementResult, SqlError> {
 }
 
 /// The documents that the job of `query` reads.
-fn documents(query: &str) -> Result<Vec<String>, String> {
+fn config_documents_of(query: &str) -> Result<Vec<String>, String> {
     // With a sink that takes only final rows, an outer join of bounded tables would not update its rows.
     let sink = if query.contains("COUNT") || query.contains("LEFT JOIN") { "changes" } else { "files" };
     let text = format!("INSERT INTO {sink} {query}");
@@ -51,20 +51,20 @@ fn documents(query: &str) -> Result<Vec<String>, String> {
 fn planned_job_lists_its_config_documents() {
     let query = "SELECT auction, CAST(CONFIG('limits', 'deep.x') AS BIGINT) FROM bid \
                  WHERE price > CAST(CONFIG('rules', '/threshold') AS BIGINT) AND CONFIG_REVISION('rules') > 0";
-    assert_eq!(documents(query), Ok(vec!["limits".to_owned(), "rules".to_owned()]));
+    assert_eq!(config_documents_of(query), Ok(vec!["limits".to_owned(), "rules".to_owned()]));
     let below =
         "SELECT auction, SUM(price * CAST(CONFIG('job', 'factor') AS BIGINT)) FROM bid GROUP BY auction";
-    assert_eq!(documents(below), Ok(vec!["job".to_owned()]));
+    assert_eq!(config_documents_of(below), Ok(vec!["job".to_owned()]));
     let joined = "SELECT b.auction, b.price FROM bid b JOIN auction a ON a.id = b.auction \
                   WHERE b.price > CAST(CONFIG('rules', 'threshold') AS BIGINT)";
-    assert_eq!(documents(joined), Ok(vec!["rules".to_owned()]));
+    assert_eq!(config_documents_of(joined), Ok(vec!["rules".to_owned()]));
     let having = "SELECT auction, COUNT(*) FROM bid GROUP BY auction \
                   HAVING COUNT(*) > CAST(CONFIG('rules', 'threshold') AS BIGINT)";
-    assert_eq!(documents(having), Ok(vec!["rules".to_owned()]));
+    assert_eq!(config_documents_of(having), Ok(vec!["rules".to_owned()]));
 }
 
 #[test]
-fn config_is_rejected_where_it_has_no_single_value() {
+fn config_function_is_rejected_with_invalid_arguments_or_in_unsupported_clauses() {
     for (query, reason) in [
         (
             "SELECT auction, CAST(CONFIG('rules', channel) AS BIGINT) FROM bid",
@@ -84,7 +84,7 @@ fn config_is_rejected_where_it_has_no_single_value() {
         ),
         ("SELECT * FROM (VALUES (1, CONFIG_REVISION('rules')))", "CONFIG"),
     ] {
-        let error = documents(query).expect_err(query);
+        let error = config_documents_of(query).expect_err(query);
         assert!(error.contains(reason), "{query}: {error}");
     }
 }

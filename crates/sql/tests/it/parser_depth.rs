@@ -72,7 +72,7 @@ fn deep_nesting_is_an_error() {
 }
 
 #[test]
-fn long_chains_are_an_error() {
+fn overlong_operator_chains_are_rejected() {
     for link in [
         " + 1",
         " || a",

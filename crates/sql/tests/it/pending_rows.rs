@@ -20,10 +20,10 @@ use streamkeeper_sql::operators::spec::{Bound, Frame, JoinKind, JoinSpec, Tempor
 use crate::join_support::{Random, at, lines, sorted};
 use crate::{match_recognize, over};
 
-const BUDGET: usize = 256 << 10;
+const MEMORY_BUDGET: usize = 256 << 10;
 const TTL_MS: i64 = 5_000;
 const TTL: Duration = Duration::from_millis(TTL_MS as u64);
-const KEYS: u64 = 2_500;
+const KEY_COUNT: u64 = 2_500;
 const BACKLOG_BATCHES: u64 = 120;
 const BATCH_ROWS: u64 = 50;
 /// The event times of the backlog are below this.
@@ -39,7 +39,7 @@ struct Input {
 impl Input {
     fn push(&self, task: &mut Harness, random: &mut Random) {
         let row = |_| {
-            let key = random.below(KEYS);
+            let key = random.below(KEY_COUNT);
             let time = at(random.below(SPAN_MS) as i64);
             format!("{key:0>400}|{time}|{}", (self.values)(random))
         };
@@ -92,13 +92,13 @@ where
 
 fn assert_spills<O: Operator<RecordBatch, RecordBatch> + 'static>(input: &Input, make: impl Fn() -> O) {
     let [(expected, unlimited), (spilled, limited)] =
-        [usize::MAX, BUDGET].map(|budget| run(budget, input, &make));
+        [usize::MAX, MEMORY_BUDGET].map(|budget| run(budget, input, &make));
     assert!(expected.iter().map(Vec::len).sum::<usize>() > 50, "the case emits too little");
     assert!(spilled == expected, "spilling has changed the output");
-    assert!(unlimited > 8 * BUDGET && limited < 2 * BUDGET, "{limited} bytes in place of {unlimited}");
+    assert!(unlimited > 8 * MEMORY_BUDGET && limited < 2 * MEMORY_BUDGET, "{limited} bytes in place of {unlimited}");
 }
 
-fn numbers(inputs: u64) -> Input {
+fn numeric_input(inputs: u64) -> Input {
     Input {
         columns: over::columns(),
         inputs,
@@ -108,7 +108,7 @@ fn numbers(inputs: u64) -> Input {
 
 #[test]
 fn first_row_deduplication_spills_pending_rows() {
-    assert_spills(&numbers(1), || FirstRows::new(over::columns(), vec![0], 1).with_ttl(TTL));
+    assert_spills(&numeric_input(1), || FirstRows::new(over::columns(), vec![0], 1).with_ttl(TTL));
 }
 
 #[test]
@@ -117,7 +117,7 @@ fn event_time_over_spills_pending_rows() {
         [(false, Bound::Unbounded), (true, Bound::Offset(-2)), (false, Bound::Offset(-15_000))]
     {
         let spec = over::spec(Some(1), Frame { rows, start, end: Bound::Offset(0) });
-        assert_spills(&numbers(1), || TimedOver::new(spec.clone()).with_ttl(TTL));
+        assert_spills(&numeric_input(1), || TimedOver::new(spec.clone()).with_ttl(TTL));
     }
 }
 
@@ -141,7 +141,7 @@ fn temporal_join_spills_pending_rows() {
         last_rows: false,
     };
     for ttl in [Duration::ZERO, TTL] {
-        assert_spills(&numbers(2), || TemporalJoin::new(spec.clone()).with_ttl(ttl));
+        assert_spills(&numeric_input(2), || TemporalJoin::new(spec.clone()).with_ttl(ttl));
     }
 }
 

@@ -47,7 +47,7 @@ fn session() -> Session {
 }
 
 /// The section of EXPLAIN under `heading`, or the rendered error.
-fn explained(query: &str, heading: &str) -> String {
+fn explain_section(query: &str, heading: &str) -> String {
     let mut session = session();
     let text = format!("EXPLAIN {query}");
     let parsed = parse_script(&text).unwrap_or_else(|e| panic!("{}", e.render(&text, None)));
@@ -62,7 +62,7 @@ fn explained(query: &str, heading: &str) -> String {
 }
 
 fn check(query: &str, expected: expect_test::Expect) {
-    expected.assert_eq(&explained(query, "== Optimized Execution Plan =="));
+    expected.assert_eq(&explain_section(query, "== Optimized Execution Plan =="));
 }
 
 #[test]
@@ -161,7 +161,7 @@ fn invalid_temporal_joins_report_the_cause_and_location() {
         "SELECT * FROM orders AS a JOIN orders AS b ON a.id = b.id AND a.p BETWEEN b.p - INTERVAL '1' SECOND AND b.p",
     ] {
         let text_of = match parse_script(&format!("EXPLAIN {query}")) {
-            Ok(_) => explained(query, "== Optimized Execution Plan =="),
+            Ok(_) => explain_section(query, "== Optimized Execution Plan =="),
             Err(error) => error.render(&format!("EXPLAIN {query}"), None),
         };
         text.push_str(&text_of);

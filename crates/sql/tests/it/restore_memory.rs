@@ -15,8 +15,8 @@ use streamkeeper_types::schema::Field;
 use crate::join_support::{at, lines, sorted};
 use crate::{match_recognize, over};
 
-const KEYS: usize = 3_000;
-const BUDGET: usize = 512 << 10;
+const KEY_COUNT: usize = 3_000;
+const MEMORY_BUDGET: usize = 512 << 10;
 
 /// Every key gets two rows, is restored, and gets a third. `values` are the columns after the key and the
 /// time.
@@ -27,7 +27,7 @@ where
     let round = |operator: &mut Harness, round: usize, every: usize| {
         let time = 1 + round as i64;
         let row = |key| format!("{key:0>500}|{}|{}", at(time), values[round]);
-        let rows: Vec<String> = (0..KEYS).step_by(every).map(row).collect();
+        let rows: Vec<String> = (0..KEY_COUNT).step_by(every).map(row).collect();
         operator.push(0, batch(columns, false, &lines(&rows)).unwrap()).unwrap();
         operator.watermark(time).unwrap();
     };
@@ -47,9 +47,9 @@ where
     for state in states {
         let bytes: usize =
             state.iter().flat_map(|segment| &segment.frames).map(|(_, bytes)| bytes.len()).sum();
-        let memory = Arc::new(StateMemory::new(BUDGET, std::env::temp_dir()));
+        let memory = Arc::new(StateMemory::new(MEMORY_BUDGET, std::env::temp_dir()));
         let mut restored = Harness::restore_within(memory.clone(), make(), &state, 0, 1).unwrap();
-        assert!(bytes > 8 * BUDGET && memory.used() < 3 * BUDGET, "{} bytes for {bytes}", memory.used());
+        assert!(bytes > 8 * MEMORY_BUDGET && memory.used() < 3 * MEMORY_BUDGET, "{} bytes for {bytes}", memory.used());
         round(&mut restored, 2, 10);
         assert_eq!(sorted(restored.take()), expected);
     }

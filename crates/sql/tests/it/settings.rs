@@ -42,7 +42,7 @@ fn scripts_accepted_by_an_earlier_release_warn_instead_of_failing() {
 }
 
 /// Copies JSON rows of type `from` into a column of type `to`, with these `table.exec.sink.…` settings.
-fn copy(from: &str, to: &str, values: &[&str], settings: &[(&str, &str)]) -> (Scripts, &'static str) {
+fn prepare_copy_job(from: &str, to: &str, values: &[&str], settings: &[(&str, &str)]) -> (Scripts, &'static str) {
     let set = |(key, value): &(&str, &str)| format!("SET 'table.exec.sink.{key}-enforcer' = '{value}';");
     let mut scripts = Scripts::new(&format!(
         "{} CREATE TABLE out (c {to}) WITH ('connector' = 'filesystem', 'path' = 'out', 'format' = 'json')",
@@ -53,7 +53,7 @@ fn copy(from: &str, to: &str, values: &[&str], settings: &[(&str, &str)]) -> (Sc
     (scripts, "INSERT INTO out SELECT * FROM input")
 }
 
-fn written((mut scripts, insert): (Scripts, &str)) -> Vec<String> {
+fn written_values((mut scripts, insert): (Scripts, &str)) -> Vec<String> {
     scripts.changes(insert);
     let values = lines(&scripts.directory.path().join("out"));
     values.iter().map(|line| line["{\"c\":".len()..line.len() - 1].to_owned()).collect()
@@ -71,36 +71,36 @@ fn not_null_is_enforced_as_deep_as_requested() {
     ];
     for (depth, kept) in [("IGNORE", 4), ("rows", 3), ("ROWS_AND_COLLECTIONS", 2)] {
         let settings = [("nested-constraint", depth), ("not-null", "drop")];
-        assert_eq!(written(copy(from, to, &rows, &settings)), rows[..kept], "{depth}");
+        assert_eq!(written_values(prepare_copy_job(from, to, &rows, &settings)), rows[..kept], "{depth}");
     }
     for (depth, column) in [("ROWS", "c.a"), ("ROWS_AND_COLLECTIONS", "c.b[1].x")] {
-        let (mut scripts, insert) = copy(from, to, &rows, &[("nested-constraint", depth)]);
+        let (mut scripts, insert) = prepare_copy_job(from, to, &rows, &[("nested-constraint", depth)]);
         scripts.fails(insert, &format!("Column '{column}' is NOT NULL"));
     }
     let settings = [("nested-constraint", "ROWS_AND_COLLECTIONS")];
     let (mut scripts, insert) =
-        copy("MAP<STRING, INT>", "MAP<STRING, INT NOT NULL>", &[r#"{"k":null}"#], &settings);
+        prepare_copy_job("MAP<STRING, INT>", "MAP<STRING, INT NOT NULL>", &[r#"{"k":null}"#], &settings);
     scripts.fails(insert, "Column 'c[value]' is NOT NULL");
 }
 
 #[test]
-fn lengths_are_enforced_on_request() {
+fn type_lengths_are_enforced_when_the_enforcer_is_configured() {
     let row = "ROW<f CHAR(3), v VARCHAR(2)>";
     let rows = [r#"{"f":"é","v":"abc"}"#, "null"];
     let trim = [("type-length", "TRIM_PAD"), ("nested-constraint", "ROWS")];
-    assert_eq!(written(copy(row, row, &rows, &trim)), ["null", r#"{"f":"é  ","v":"ab"}"#]);
-    assert_eq!(written(copy(row, row, &rows, &trim[..1])), ["null", rows[0]]);
-    assert_eq!(written(copy("VARCHAR(2)", "VARCHAR(2)", &["\"abc\""], &trim[..1])), ["\"ab\""]);
+    assert_eq!(written_values(prepare_copy_job(row, row, &rows, &trim)), ["null", r#"{"f":"é  ","v":"ab"}"#]);
+    assert_eq!(written_values(prepare_copy_job(row, row, &rows, &trim[..1])), ["null", rows[0]]);
+    assert_eq!(written_values(prepare_copy_job("VARCHAR(2)", "VARCHAR(2)", &["\"abc\""], &trim[..1])), ["\"ab\""]);
     let array = "ARRAY<VARCHAR(2)>";
     let deep = ("nested-constraint", "ROWS_AND_COLLECTIONS");
-    let (mut scripts, insert) = copy(array, array, &[r#"["a","abc"]"#], &[("type-length", "ERROR"), deep]);
+    let (mut scripts, insert) = prepare_copy_job(array, array, &[r#"["a","abc"]"#], &[("type-length", "ERROR"), deep]);
     scripts.fails(insert, "Column 'c[1]' is VARCHAR(2), however, a string of length 3");
-    let (mut scripts, insert) = copy(array, array, &[], &[trim[0], deep]);
+    let (mut scripts, insert) = prepare_copy_job(array, array, &[], &[trim[0], deep]);
     scripts.fails(insert, "Trimming and/or padding is not supported");
 }
 
 #[test]
-fn an_upsert_sink_with_another_key_is_materialized_or_rejected_on_request() {
+fn upsert_sink_with_another_key_is_materialized_or_rejected_as_configured() {
     let mut scripts = Scripts::new(
         "CREATE TABLE out (n INT, id INT, PRIMARY KEY (n) NOT ENFORCED)
          WITH ('connector' = 'jdbc', 'url' = 'jdbc:postgresql://127.0.0.1/unused', 'table-name' = 'out')",

@@ -50,7 +50,7 @@ fn key(column: usize, descending: bool) -> SortKey {
     SortKey { column, descending, nulls_first: !descending }
 }
 
-fn pad(id: u64) -> String {
+fn padding_text(id: u64) -> String {
     format!("{id:x}").repeat(1 + id as usize % 90)
 }
 
@@ -71,7 +71,7 @@ fn a_sort_is_stable_through_spills_merges_and_restores() {
         let mut rows = Vec::new();
         for round in 0..110 {
             let new =
-                (0..random.below(200)).map(|_| (random.below(50).checked_sub(1), pad(random.below(9999))));
+                (0..random.below(200)).map(|_| (random.below(50).checked_sub(1), padding_text(random.below(9999))));
             let new: Vec<_> = new.collect();
             let show = |(v, pad): &(Option<u64>, String)| {
                 format!("{}|{pad}", v.map_or("null".into(), |v| v.to_string()))
@@ -131,7 +131,7 @@ fn changelog_sort_emits_the_same_rows_when_spilled() {
                     live.push(random.below(1500));
                     (["+I", "+U"][random.below(2) as usize], live[live.len() - 1])
                 };
-                changes.push(format!("{kind}|{v}|{}", pad(v)));
+                changes.push(format!("{kind}|{v}|{}", padding_text(v)));
             }
             // Retractions may overtake their rows.
             if round % 7 == 0 {
@@ -154,7 +154,7 @@ fn changelog_sort_emits_the_same_rows_when_spilled() {
             }
         }
         live.sort_unstable();
-        let expected: Vec<_> = live.iter().map(|v| format!("+I[{v}, {}]", pad(*v))).collect();
+        let expected: Vec<_> = live.iter().map(|v| format!("+I[{v}, {}]", padding_text(*v))).collect();
         sort.watermark(MAX_WATERMARK).unwrap();
         sort.finish().unwrap();
         let is_same =
@@ -174,7 +174,7 @@ fn a_sort_by_event_time_emits_spilled_rows_when_they_are_due() {
         for round in 0..80 {
             // Half of the rows are due much later, so that partly read runs are merged.
             let mut row =
-                |horizon| (round * 10 + 1 + 2 * random.below(horizon) as i64, pad(random.below(999)));
+                |horizon| (round * 10 + 1 + 2 * random.below(horizon) as i64, padding_text(random.below(999)));
             let new: Vec<_> = [20, 2000].repeat(60).into_iter().map(&mut row).collect();
             let text: Vec<_> = new.iter().map(|(ms, pad)| format!("{}|{pad}", at(*ms))).collect();
             sort.push(0, batch(&spec.input, false, &lines(&text)).unwrap()).unwrap();

@@ -37,7 +37,7 @@ fn partitions_are_added_listed_and_dropped() {
 }
 
 #[test]
-fn analyze_table_checks_its_arguments() {
+fn analyze_table_rejects_views_missing_tables_and_non_physical_columns() {
     let mut scripts = Scripts::new(TABLES);
     scripts.changes(
         "ANALYZE TABLE sales PARTITION (region = 'west', shop) COMPUTE STATISTICS FOR COLUMNS n, ts",
@@ -70,7 +70,7 @@ fn explain_of_create_table_as_creates_nothing() {
 }
 
 #[test]
-fn a_compiled_plan_is_overwritten_on_request() {
+fn compiled_plan_is_overwritten_only_with_force_recompile() {
     let mut scripts = Scripts::new("CREATE TABLE out (n INT) WITH ('connector' = 'blackhole')");
     let compile = |n: i32| format!("COMPILE PLAN 'plan.json' FOR INSERT INTO out VALUES ({n})");
     scripts.fails(&format!("{}; {}", compile(1), compile(2)), "Cannot overwrite");
@@ -91,7 +91,7 @@ fn a_view_is_described_with_its_time_attributes() {
 }
 
 #[test]
-fn unsupported_features_are_named() {
+fn errors_name_the_unsupported_feature() {
     let mut scripts = Scripts::new(TABLES);
     for (statement, expected) in [
         ("UPDATE sales SET n = 1", "UPDATE of a table with a connector is not supported"),

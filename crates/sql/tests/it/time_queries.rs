@@ -58,7 +58,7 @@ fn a_lookup_join_takes_changelogs_on_both_sides() {
 }
 
 #[test]
-fn a_lookup_join_retracts_its_stored_results_on_request() {
+fn lookup_join_retracts_its_stored_results_with_the_try_resolve_strategy() {
     let mut scripts = Scripts::new("SET 'table.optimizer.non-deterministic-update.strategy' = 'TRY_RESOLVE'");
     // The retractions have different lookup keys from the rows that they retract, which simulates a changed
     // table.

@@ -17,7 +17,7 @@ use crate::session::start_job_on;
 const TIMEOUT: Duration = Duration::from_secs(60);
 const COLUMNS: &str = "k INT, v INT, ts TIMESTAMP(3), pt AS PROCTIME()";
 const UNBOUNDED: &str = ", 'source.monitor-interval' = '10 ms'";
-const SLOW: &str = ", 'source.max-rows-per-second' = '100'";
+const RATE_LIMIT_OPTION: &str = ", 'source.max-rows-per-second' = '100'";
 const LATE_ROWS_WARNING: &str = "misses the rows that the join emits or retracts later";
 
 /// Rows with a timestamp in this year only advance the watermark. Their own windows never close.
@@ -167,7 +167,7 @@ impl RunningQuery {
 }
 
 /// Applies an operator to a relation. Consecutive seeds cover all pairs.
-fn composition(seed: u64, operators: &[[&str; 2]]) -> String {
+fn composed_query(seed: u64, operators: &[[&str; 2]]) -> String {
     let seed = seed as usize;
     let [events, query] = operators[seed % operators.len()];
     let relation = RELATIONS[(seed + seed / operators.len()) % RELATIONS.len()];
@@ -182,7 +182,7 @@ fn results_are_updated_when_an_unbounded_input_changes_old_rows() {
         tables.streaming.changes(&format!("SET 'parallelism.default' = '{}'", 1 + 2 * random.below(2)));
         tables.add_events(&mut random);
 
-        let running = tables.start(&composition(seed, OPERATORS));
+        let running = tables.start(&composed_query(seed, OPERATORS));
         assert!(!tables.has_late_rows_warning(), "{}", running.query);
         for _ in 0..3 {
             tables.add_settings(&mut random);
@@ -197,11 +197,11 @@ fn windows_wait_for_the_end_of_a_bounded_input() {
     let operators = [&[SESSIONS], OPERATORS].concat();
     for seed in streamkeeper_test_rounds::seeds(8, 224) {
         let mut random = Random(seed);
-        let mut tables = Tables::new(SLOW, random.below(3) > 0);
+        let mut tables = Tables::new(RATE_LIMIT_OPTION, random.below(3) > 0);
         tables.add_events(&mut random);
         tables.add_settings(&mut random);
 
-        let running = tables.start(&composition(seed, &operators));
+        let running = tables.start(&composed_query(seed, &operators));
         assert!(!tables.has_late_rows_warning(), "{}", running.query);
         running.await_batch_rows(&mut tables);
         if !running.query.contains("ORDER BY ts") {

@@ -104,7 +104,7 @@ fn modified_queries_restore_only_compatible_state() {
                            SECOND)) WHERE price > 1 GROUP BY customer, window_start, window_end";
     const JOIN: &str = "INSERT INTO p SELECT c.name FROM (SELECT customer FROM orders WHERE price > 1) AS o JOIN customers AS c ON \
                         o.customer = c.id";
-    const TWO: &str = "EXECUTE STATEMENT SET BEGIN \
+    const TWO_INSERTS: &str = "EXECUTE STATEMENT SET BEGIN \
                        INSERT INTO p SELECT CAST(COUNT(*) AS STRING) FROM orders WHERE price > 1 GROUP BY customer; \
                        INSERT INTO p SELECT CAST(COUNT(*) AS STRING) FROM orders WHERE price > 2 GROUP BY customer; END";
 
@@ -135,12 +135,12 @@ fn modified_queries_restore_only_compatible_state() {
         ("a column behind a join that it did not keep", JOIN, replace(JOIN, "c.name", "c.name || c.city"), &[]),
         ("how long a join keeps rows", JOIN, replace(JOIN, "SELECT c.name", "SELECT /*+ STATE_TTL('c' = '1d') */ c.name"), &[]),
         ("an outer join", JOIN, replace(JOIN, "JOIN", "LEFT JOIN"), &[]),
-        ("one of two filters", TWO, replace(TWO, "price > 1", "price > 3"), elsewhere),
-        ("both filters: they cannot be told apart", TWO, replace(&replace(TWO, "price > 1", "price > 3"), "price > 2", "price > 4"), &[]),
+        ("one of two filters", TWO_INSERTS, replace(TWO_INSERTS, "price > 1", "price > 3"), elsewhere),
+        ("both filters: they cannot be told apart", TWO_INSERTS, replace(&replace(TWO_INSERTS, "price > 1", "price > 3"), "price > 2", "price > 4"), &[]),
         (
             "a statement is added before the others",
-            TWO,
-            replace(TWO, "BEGIN", "BEGIN INSERT INTO p SELECT CAST(COUNT(*) AS STRING) FROM orders WHERE price > 9 GROUP BY customer;"),
+            TWO_INSERTS,
+            replace(TWO_INSERTS, "BEGIN", "BEGIN INSERT INTO p SELECT CAST(COUNT(*) AS STRING) FROM orders WHERE price > 9 GROUP BY customer;"),
             elsewhere,
         ),
         (
@@ -330,7 +330,7 @@ fn write(directory: &Path, name: &str, numbers: std::ops::Range<u64>) {
 }
 
 /// The job's expected output for this count of numbers.
-fn expected(numbers: u64) -> [Vec<String>; 2] {
+fn expected_output(numbers: u64) -> [Vec<String>; 2] {
     let mut sums: BTreeMap<(u64, u64), (u64, u64)> = BTreeMap::new();
     for n in 0..numbers {
         // Windows are aligned to the epoch, and the data starts on a boundary: second 1767225600 = 252460800
@@ -352,13 +352,13 @@ fn start(directory: &Path, script: &str, from: Option<&Path>) -> Result<JobHandl
     launch(job.graph, &job.name, &settings, from, Arc::default()).map_err(|error| error.to_string())
 }
 
-fn savepoint(directory: &Path, stop: bool) -> PathBuf {
-    savepoint_of(directory, JOB, stop)
+fn take_savepoint(directory: &Path, stop: bool) -> PathBuf {
+    take_savepoint_of(directory, JOB, stop)
 }
 
 /// Runs a job partway and takes a savepoint. With `stop`, the job stops at the savepoint; otherwise it is
 /// cancelled afterwards.
-fn savepoint_of(directory: &Path, script: &str, stop: bool) -> PathBuf {
+fn take_savepoint_of(directory: &Path, script: &str, stop: bool) -> PathBuf {
     for (name, numbers) in [("1.csv", 0..2000), ("2.csv", 2000..4000), ("3.csv", 4000..6000)] {
         write(&directory.join("in"), name, numbers);
     }
@@ -402,9 +402,9 @@ fn job_resumes_after_its_table_paths_change() {
     for stop in [true, false] {
         let directory = tempfile::tempdir().expect("a directory");
         let at = directory.path();
-        let savepoint = savepoint(at, stop);
+        let savepoint = take_savepoint(at, stop);
         std::fs::rename(at.join("in"), at.join("archive")).expect("ours");
-        // A file that the job has not seen.
+        // Add a file that the job has not seen before the savepoint.
         write(&at.join("archive"), "4.csv", 6000..7000);
         let moved = JOB
             .replace("'in'", "'archive'")
@@ -413,7 +413,7 @@ fn job_resumes_after_its_table_paths_change() {
             .replace("'sums'", "'sums-2'");
         finish(start(at, &moved, Some(&savepoint)));
         let written = [rows(at, &["plain", "plain-2"]), rows(at, &["sums", "sums-2"])];
-        assert!(written == expected(7000), "{stop}: {:?}", written.map(|rows| rows.len()));
+        assert!(written == expected_output(7000), "{stop}: {:?}", written.map(|rows| rows.len()));
         assert!(!rows(at, &["plain-2"]).is_empty());
     }
 }
@@ -422,11 +422,11 @@ fn job_resumes_after_its_table_paths_change() {
 fn job_resumes_with_a_new_filter_on_a_previously_unread_column() {
     let directory = tempfile::tempdir().expect("a directory");
     let at = directory.path();
-    let savepoint = savepoint(at, true);
+    let savepoint = take_savepoint(at, true);
     // The query now also reads the first column, which shifts the positions of all others.
     let changed = JOB.replace("GROUP BY k", "WHERE a < 1 GROUP BY k");
     finish(start(at, &changed, Some(&savepoint)));
-    assert!([rows(at, &["plain"]), rows(at, &["sums"])] == expected(6000));
+    assert!([rows(at, &["plain"]), rows(at, &["sums"])] == expected_output(6000));
 }
 
 #[test]
@@ -441,14 +441,14 @@ fn group_aggregation_resumes_with_and_without_a_local_phase() {
         let directory = tempfile::tempdir().expect("a directory");
         let at = directory.path();
         let job = |parallelism| format!("SET 'parallelism.default' = '{parallelism}'; {JOB}");
-        let savepoint = savepoint_of(at, &job(before), true);
+        let savepoint = take_savepoint_of(at, &job(before), true);
         finish(start(at, &job(after), Some(&savepoint)));
         assert_eq!(rows(at, &["sums"]), ["0,2000,5997000", "1,2000,5999000", "2,2000,6001000"]);
     }
 }
 
 /// The sorted rows without their last column.
-fn counts(rows: &[String]) -> Vec<&str> {
+fn without_last_column(rows: &[String]) -> Vec<&str> {
     let mut counts: Vec<&str> = rows.iter().map(|row| row.rsplit_once(',').expect("columns").0).collect();
     counts.sort_unstable();
     counts
@@ -459,7 +459,7 @@ fn modified_aggregation_restores_the_state_of_its_remaining_functions() {
     for (function, gained) in [("COUNT(*)", false), ("MAX(a)", true)] {
         let directory = tempfile::tempdir().expect("a directory");
         let at = directory.path();
-        let savepoint = savepoint(at, true);
+        let savepoint = take_savepoint(at, true);
         let changed = JOB.replace("SELECT k, COUNT(*), SUM(n)", &format!("SELECT k, COUNT(*), {function}"));
         let started = start(at, &changed, Some(&savepoint));
         if gained {
@@ -471,9 +471,9 @@ fn modified_aggregation_restores_the_state_of_its_remaining_functions() {
         } else {
             finish(started);
         }
-        let expected = expected(6000);
+        let expected = expected_output(6000);
         assert!(rows(at, &["plain"]) == expected[0]);
-        assert_eq!(counts(&rows(at, &["sums"])), counts(&expected[1]), "{function}");
+        assert_eq!(without_last_column(&rows(at, &["sums"])), without_last_column(&expected[1]), "{function}");
     }
 }
 
@@ -481,7 +481,7 @@ fn modified_aggregation_restores_the_state_of_its_remaining_functions() {
 fn incompatible_state_is_rejected_and_named() {
     let directory = tempfile::tempdir().expect("a directory");
     let at = directory.path();
-    let savepoint = savepoint(at, true);
+    let savepoint = take_savepoint(at, true);
 
     let changed = JOB.replace("GROUP BY k", "GROUP BY a").replace("SELECT k, COUNT", "SELECT a, COUNT");
     let error = start(at, &changed, Some(&savepoint)).err().expect("refused");
@@ -495,7 +495,7 @@ fn incompatible_state_is_rejected_and_named() {
 
     let allowed = format!("SET 'execution.state-recovery.ignore-unclaimed-state' = 'true';{changed}");
     finish(start(at, &allowed, Some(&savepoint)));
-    assert!(rows(at, &["plain"]) == expected(6000)[0], "the source has kept its place");
+    assert!(rows(at, &["plain"]) == expected_output(6000)[0], "the source has kept its place");
 
     let explained = format!(
         "SET 'execution.state-recovery.path' = '{}';{}",

@@ -13,7 +13,7 @@ use streamkeeper_sql::session::{Session, StatementResult};
 
 use crate::session::run_job;
 
-const FILES: usize = 3;
+const FILE_COUNT: usize = 3;
 const ROWS_PER_FILE: usize = 400;
 
 /// `on-event` makes every row advance the watermark, as on an unbounded table.
@@ -22,7 +22,7 @@ const TABLES: &str = "
         'connector' = 'filesystem', 'path' = 'in', 'format' = 'csv', 'scan.watermark.emit.strategy' = 'on-event');
     CREATE VIEW unnested AS SELECT t.* FROM t CROSS JOIN UNNEST(ARRAY[id]) AS u (x);";
 
-const TIMES: [&str; 2] = ["TO_TIMESTAMP_LTZ(ms, 3)", "CAST(TO_TIMESTAMP_LTZ(ms, 3) AS TIMESTAMP(3))"];
+const TIME_EXPRESSIONS: [&str; 2] = ["TO_TIMESTAMP_LTZ(ms, 3)", "CAST(TO_TIMESTAMP_LTZ(ms, 3) AS TIMESTAMP(3))"];
 
 /// Queries of one string column over `INPUT`.
 const QUERIES: [&str; 6] = [
@@ -88,11 +88,11 @@ fn sorted_rows(batches: &[RecordBatch]) -> Vec<Option<&str>> {
 }
 
 #[test]
-fn current_watermark_keeps_batches_whole() {
+fn current_watermark_does_not_cut_batches_unless_downstream_of_unnest() {
     let directory = tempfile::tempdir().expect("a directory");
     write_input(directory.path(), 1);
     for query in &QUERIES[..4] {
-        let batch_count = |input| run(directory.path(), TIMES[0], &query.replace("INPUT", input)).len();
+        let batch_count = |input| run(directory.path(), TIME_EXPRESSIONS[0], &query.replace("INPUT", input)).len();
         assert!(batch_count("t") <= 2, "{query}");
         assert!(batch_count("unnested") > 20, "downstream of UNNEST, the function needs cuts: {query}");
     }
@@ -100,7 +100,7 @@ fn current_watermark_keeps_batches_whole() {
 
 #[test]
 fn watermark_column_equals_the_operators_watermark() {
-    for (files, time) in [(1, TIMES[0]), (FILES, TIMES[1])] {
+    for (files, time) in [(1, TIME_EXPRESSIONS[0]), (FILE_COUNT, TIME_EXPRESSIONS[1])] {
         let directory = tempfile::tempdir().expect("a directory");
         write_input(directory.path(), files);
         for query in QUERIES {

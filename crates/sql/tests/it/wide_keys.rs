@@ -79,22 +79,22 @@ fn columns(side: &str) -> Vec<Field> {
 
 #[test]
 fn distinct_values_and_extremes_of_few_groups_need_little_memory() {
-    aggregate(None);
+    check_aggregation(None);
 }
 
 #[test]
 fn join_key_with_very_many_rows_needs_little_memory() {
-    join(None);
+    check_join(None);
 }
 
 #[test]
 fn wide_keys_stay_in_memory_when_the_spill_directory_breaks() {
-    aggregate(Some(60));
-    join(Some(30));
+    check_aggregation(Some(60));
+    check_join(Some(30));
 }
 
 /// Checks an aggregation. The spill directory becomes unusable in round `breaks_at`.
-fn aggregate(breaks_at: Option<u64>) {
+fn check_aggregation(breaks_at: Option<u64>) {
     use AggregateFunction::{Count, Max, Min, Sum};
     let input = columns("");
     let calls: Vec<AggregateCall> =
@@ -151,7 +151,7 @@ fn aggregate(breaks_at: Option<u64>) {
 }
 
 /// Checks a regular join. The spill directory becomes unusable in round `breaks_at`.
-fn join(breaks_at: Option<u64>) {
+fn check_join(breaks_at: Option<u64>) {
     let sides = [columns("l"), columns("r")];
     for (kind, changelog) in
         [(JoinKind::Inner, false), (JoinKind::Left, false), (JoinKind::Full, true), (JoinKind::Anti, true)]

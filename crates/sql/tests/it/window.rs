@@ -236,7 +236,7 @@ fn null_time_fails_the_job_and_names_the_column() {
 }
 
 #[test]
-fn table_functions_append_the_windows() {
+fn window_table_functions_append_the_window_columns() {
     let input = vec![field("k", TypeKind::BigInt), field("ts", TypeKind::Timestamp(3))];
     let run = |kind, lines: &[&str]| {
         let mut output = input.clone();

@@ -11,8 +11,8 @@ use streamkeeper_types::schema::{DataType, Field, TypeKind};
 use crate::join_support::{Random, at, lines, sorted};
 use crate::window::{call, field};
 
-const SLIDE: i64 = 10;
-const SIZE: i64 = 8 * SLIDE;
+const SLIDE_MS: i64 = 10;
+const SIZE_MS: i64 = 8 * SLIDE_MS;
 
 fn columns() -> Vec<Field> {
     vec![
@@ -75,11 +75,11 @@ fn push(operator: &mut Harness, changelog: bool, rows: &[(i64, String)]) {
 }
 
 /// Recomputes the window that ends at `end` from all rows that have arrived.
-fn window(end: i64, changelog: bool, rows: &[(i64, String)]) -> Vec<String> {
+fn recompute_window(end: i64, changelog: bool, rows: &[(i64, String)]) -> Vec<String> {
     let mut rows: Vec<_> =
-        rows.iter().filter(|(time, _)| (end - SIZE..end).contains(time)).cloned().collect();
-    rows.sort_by_key(|(time, _)| time.div_euclid(SLIDE));
-    let kind = WindowKind::Tumble { size_ms: SIZE, offset_ms: end.rem_euclid(SIZE) };
+        rows.iter().filter(|(time, _)| (end - SIZE_MS..end).contains(time)).cloned().collect();
+    rows.sort_by_key(|(time, _)| time.div_euclid(SLIDE_MS));
+    let kind = WindowKind::Tumble { size_ms: SIZE_MS, offset_ms: end.rem_euclid(SIZE_MS) };
     let mut tumble = Harness::open(operator(kind, changelog)).unwrap();
     push(&mut tumble, changelog, &rows);
     tumble.watermark(end - 1).unwrap();
@@ -104,7 +104,7 @@ fn incremental_hop_matches_recomputation_with_late_rows_retractions_and_restores
     for seed in streamkeeper_test_rounds::seeds(4, 40) {
         let mut random = Random(seed);
         let changelog = seed % 2 == 1;
-        let make = || operator(WindowKind::Hop { slide_ms: SLIDE, size_ms: SIZE, offset_ms: 0 }, changelog);
+        let make = || operator(WindowKind::Hop { slide_ms: SLIDE_MS, size_ms: SIZE_MS, offset_ms: 0 }, changelog);
         let mut hop = Harness::open(make()).unwrap();
         let mut all = Vec::new();
         let mut live = Vec::<(i64, String)>::new();
@@ -127,7 +127,7 @@ fn incremental_hop_matches_recomputation_with_late_rows_retractions_and_restores
             push(&mut hop, changelog, &rows);
             all.extend(rows);
             if step == 0 {
-                // Earlier windows are not compared.
+                // Fire and discard the windows that end before the first compared one.
                 hop.watermark(end - 1).unwrap();
                 hop.take();
             }
@@ -136,8 +136,8 @@ fn incremental_hop_matches_recomputation_with_late_rows_retractions_and_restores
             }
             let mut expected = Vec::new();
             for _ in 0..=random.below(2) {
-                end += SLIDE;
-                expected.extend(window(end, changelog, &all));
+                end += SLIDE_MS;
+                expected.extend(recompute_window(end, changelog, &all));
             }
             hop.watermark(end - 1).unwrap();
             assert_eq!(sorted(hop.take()), sorted(expected), "seed {seed}, window end {end}");

@@ -34,7 +34,7 @@ fn fire_timers(task: &mut Harness) {
     }
 }
 
-fn emitted(task: &mut Harness) -> Vec<String> {
+fn fire_timers_and_take_output(task: &mut Harness) -> Vec<String> {
     fire_timers(task);
     task.take()
 }
@@ -45,10 +45,10 @@ fn last_change_before_the_barrier_is_emitted_when_the_checkpoint_completes() {
     push(&mut task, &["+I|a|1", "+I|b|1", "-D|b|1", "-D|a|1", "+I|a|2"]);
     task.snapshot().unwrap();
     push(&mut task, &["+U|a|3"]);
-    assert!(emitted(&mut task).is_empty());
+    assert!(fire_timers_and_take_output(&mut task).is_empty());
 
     task.complete().unwrap();
-    assert_eq!(emitted(&mut task), ["-D[b, 1]", "+I[a, 2]"]);
+    assert_eq!(fire_timers_and_take_output(&mut task), ["-D[b, 1]", "+I[a, 2]"]);
 
     task.finish().unwrap();
     assert_eq!(task.take(), ["+U[a, 3]"]);
@@ -56,7 +56,7 @@ fn last_change_before_the_barrier_is_emitted_when_the_checkpoint_completes() {
 }
 
 #[test]
-fn restored_changes_fit_other_settings_and_columns() {
+fn buffered_changes_are_restored_after_the_columns_change_or_the_buffer_is_disabled() {
     let mut task = open(&["k", "v"], true, &[]);
     push(&mut task, &["+I|a|1"]);
     let state = task.snapshot().unwrap();
@@ -65,9 +65,9 @@ fn restored_changes_fit_other_settings_and_columns() {
     push(&mut disabled, &["+U|a|2"]);
     assert_eq!(disabled.take(), ["+I[a, 1]", "+U[a, 2]"]);
 
-    assert_eq!(emitted(&mut open(&["k", "added", "v"], true, &state)), ["+I[a, null, 1]"]);
-    assert_eq!(emitted(&mut open(&["k", "renamed"], true, &state)), ["+I[a, 1]"]);
-    assert_eq!(emitted(&mut open(&["k"], true, &state)), ["+I[a]"]);
+    assert_eq!(fire_timers_and_take_output(&mut open(&["k", "added", "v"], true, &state)), ["+I[a, null, 1]"]);
+    assert_eq!(fire_timers_and_take_output(&mut open(&["k", "renamed"], true, &state)), ["+I[a, 1]"]);
+    assert_eq!(fire_timers_and_take_output(&mut open(&["k"], true, &state)), ["+I[a]"]);
 
     let mut retyped = spec(&["k", "v"]);
     retyped.columns[1].data_type = TypeKind::Int.into();

@@ -8,7 +8,7 @@
 
 use std::sync::Arc;
 
-use super::{MAX_LOOKUP_KEYS, keys, shape};
+use super::{MAX_LOOKUP_KEYS, enumerate_keys, shape};
 use crate::expr::live_config::documents;
 use crate::expr::{ScalarExpr, call};
 use crate::optimizer::calc_over;
@@ -31,7 +31,7 @@ pub(crate) fn read_by_key(plan: Plan) -> Plan {
 }
 
 fn rewrite(plan: Plan, references: &mut usize) -> Plan {
-    // All copies of a shared plan must stay identical.
+    // A shared plan is not rewritten, because all its copies must stay identical.
     if matches!(plan.node, Node::Shared { .. }) {
         return plan;
     }
@@ -79,7 +79,7 @@ impl<'a> TableAccess<'a> {
     }
 
     fn lists_keys(&self) -> bool {
-        self.filter.is_some_and(|filter| keys(&shape(self.table), &in_lists(filter, self.columns)).is_some())
+        self.filter.is_some_and(|filter| enumerate_keys(&shape(self.table), &in_lists(filter, self.columns)).is_some())
     }
 
     /// The scanned column that an output column copies.

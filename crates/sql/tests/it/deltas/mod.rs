@@ -147,7 +147,7 @@ fn for_each_case(mut check: impl FnMut(u64, &Case)) {
     assert!(failed.is_empty(), "{failed:?}");
 }
 
-fn bytes(state: &[StateSegment]) -> usize {
+fn state_size_bytes(state: &[StateSegment]) -> usize {
     state.iter().flat_map(|segment| &segment.frames).map(|(_, frame)| frame.len()).sum()
 }
 
@@ -181,7 +181,7 @@ fn checkpoint_sizes(case: &Case, memory: usize) -> Option<CheckpointSizes> {
 
     job.output();
     let mut state = job.checkpoint(true);
-    let full = bytes(&state);
+    let full = state_size_bytes(&state);
     let is_spilled = memory < usize::MAX;
     if is_spilled && !has_wide_keys(&state) {
         return None;
@@ -190,14 +190,15 @@ fn checkpoint_sizes(case: &Case, memory: usize) -> Option<CheckpointSizes> {
     let mut deltas = Vec::new();
     let mut has_output = false;
     for checkpoint in 2..7 {
-        // A row for the other side of a wide join key reloads and rewrites all its matches.
+        // With spilled state, the second input gets no rows: a row that matches a wide join key would reload
+        // and rewrite all rows of that key.
         job.step(&input.batches([4, usize::from(!is_spilled)], 50), input.now);
         has_output |= !job.output().is_empty();
         let next = job.checkpoint(true);
         let mut entries = next.iter().flat_map(|segment| &segment.read_from).flat_map(|parts| &parts.entries);
         let is_delta = entries.any(|entry| !entry.is_written_for(checkpoint));
-        let inherited = if is_delta { bytes(&state) } else { 0 };
-        deltas.push(bytes(&next) - inherited);
+        let inherited = if is_delta { state_size_bytes(&state) } else { 0 };
+        deltas.push(state_size_bytes(&next) - inherited);
         state = next;
     }
     assert!(has_output || !case.fires_often, "no window has fired");
@@ -225,10 +226,10 @@ fn incremental_checkpoint_stays_small_after_few_changes_to_large_keys() {
 }
 
 #[test]
-fn checkpoint_bytes_follow_the_change_in_keys_with_spilled_entries() {
+fn incremental_checkpoint_stays_small_after_few_changes_to_keys_with_spilled_entries() {
     const MAX_DELTA_BYTES: usize = 25_000;
 
-    // The quick round takes a third of the operators.
+    // A quick test run covers only a third of the operators.
     let remainders: Vec<u64> = streamkeeper_test_rounds::seeds(1, 3).map(|seed| seed % 3).take(3).collect();
     let mut wide_cases = 0;
     for_each_case(|number, case| {
@@ -239,7 +240,8 @@ fn checkpoint_bytes_follow_the_change_in_keys_with_spilled_entries() {
         println!("{:40} {full:>9} bytes in full, {deltas:?} after 4 changes", case.name);
         wide_cases += 1;
         assert!(full >= 4 * MAX_DELTA_BYTES, "the state has only {full} bytes");
-        // A delta is larger after a spill, and when it is the first to take an image of the rows in memory.
+        // Check the median: a delta is larger after a spill, and when it is the first to copy the rows in
+        // memory.
         assert!(deltas[deltas.len() / 2] <= MAX_DELTA_BYTES, "{deltas:?} of {full} bytes");
     });
     assert!(wide_cases >= 4 * remainders.len(), "{wide_cases} operators had wide keys");
@@ -452,7 +454,7 @@ fn deltas_restore_the_match_flags_of_a_hash_join() {
 }
 
 #[test]
-fn deltas_of_a_join_are_restored_under_other_keys() {
+fn join_deltas_are_restored_after_the_join_keys_change() {
     let retention = Retention { span_ms: 1_000, ttl: Duration::ZERO };
     let rekeyed = rekeyable_joins(&[KEY, FIRST_ALWAYS_NEVER[1]]);
     for (old, new) in rekeyable_joins(&[KEY]).iter().zip(&rekeyed) {

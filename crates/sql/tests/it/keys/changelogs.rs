@@ -109,7 +109,7 @@ fn non_deterministic_values_are_retracted_as_they_were_added() {
 }
 
 #[test]
-fn a_lookup_is_retracted_although_its_matches_have_changed() {
+fn lookup_join_retracts_its_original_result_after_the_matches_change() {
     let mut scripts = Scripts::new("");
     // The retractions have different lookup keys from the rows that they retract, which simulates a changed
     // table.

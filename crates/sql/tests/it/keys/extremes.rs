@@ -7,7 +7,7 @@ use crate::optimizer::job;
 use crate::script_support::Scripts;
 
 /// Relations with the columns `k` and `v`. The last has more rows of one key than a join scans without its index.
-const OUTER: &[&str] = &[
+const OUTER_RELATIONS: &[&str] = &[
     "SELECT MOD(id, 3) AS k, n AS v FROM a",
     "SELECT NULLIF(MOD(id, 3), 1) AS k, NULLIF(n, 2) AS v FROM a",
     "SELECT MOD(a.id, 2) AS k, NULLIF(a.n + c.n - 3, 1) AS v FROM a, c",
@@ -23,7 +23,7 @@ const SUBQUERIES: &[&str] = &[
     "SELECT MOD(id, 3) AS k, CAST(origin AS INT) - 6 AS v FROM b",
 ];
 
-const KEYS: &[&str] = &["", "s.k = o.k AND", "s.k + 1 = o.k AND"];
+const KEY_CONDITIONS: &[&str] = &["", "s.k = o.k AND", "s.k + 1 = o.k AND"];
 
 fn is_rewritten(scripts: &mut Scripts, query: &str) -> bool {
     job(scripts, query).graph.descriptions.values().any(|operator| operator.contains("$extreme"))
@@ -38,10 +38,10 @@ fn random_inequality_subqueries_over_changelogs_match_the_result_over_final_rows
         let [mut changing, mut settled] = random_sessions(&mut random);
         let query = format!(
             "SELECT * FROM ({}) o WHERE {} EXISTS (SELECT 1 FROM ({}) s WHERE {} {})",
-            choose(&mut random, OUTER),
+            choose(&mut random, OUTER_RELATIONS),
             choose(&mut random, &["", "NOT"]),
             choose(&mut random, SUBQUERIES),
-            choose(&mut random, KEYS),
+            choose(&mut random, KEY_CONDITIONS),
             choose(&mut random, &["s.v < o.v", "s.v <= o.v", "o.v < s.v", "s.v >= o.v + 1"]),
         );
 

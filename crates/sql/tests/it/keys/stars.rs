@@ -178,10 +178,10 @@ fn aggregation_of_joined_columns_is_retracted_exactly_after_a_ttl_is_added() {
 
 #[test]
 fn star_join_applies_an_added_ttl_only_if_its_sink_retracts_by_the_columns_of_the_fact() {
-    let star = chain("a", "LEFT JOIN b", 4);
+    let star = join_chain_query("a", "LEFT JOIN b", 4);
     for (query, expires) in [
         (star.clone(), true),
-        (chain("a", "JOIN b", 4), true),
+        (join_chain_query("a", "JOIN b", 4), true),
         (format!("{star} WHERE d1.n IS NULL OR d3.n > d2.n"), false),
         (format!("SELECT COALESCE(n, 0), MAX(id) FROM ({star}) GROUP BY COALESCE(n, 0)"), false),
     ] {
@@ -211,7 +211,7 @@ fn tables() -> Scripts {
     scripts
 }
 
-fn chain(fact: &str, join: &str, count: usize) -> String {
+fn join_chain_query(fact: &str, join: &str, count: usize) -> String {
     let joins: Vec<String> = (0..count).map(|at| format!("{join} d{at} ON d{at}.id = f.n + {at}")).collect();
     format!("SELECT f.id, d0.n FROM {fact} f {}", joins.join(" "))
 }
@@ -228,7 +228,7 @@ fn only_long_chains_of_lookups_by_enforced_keys_become_star_joins() {
         ("a", "LEFT JOIN inserts", 4, false),
         ("inserts", "LEFT JOIN b", 4, false),
     ] {
-        let query = chain(fact, join, count);
+        let query = join_chain_query(fact, join, count);
         assert_eq!(has_multi_join(&job(&mut scripts, &query).graph), expected, "{query}");
     }
 }
@@ -238,7 +238,7 @@ fn job_keeps_its_join_strategy_when_its_ttl_changes() {
     for [first_ttl, later_ttl] in [["0 s", "1 h"], ["1 h", "0 s"]] {
         let mut scripts = tables();
         let with_ttl =
-            |ttl: &str| format!("SET 'table.exec.state.ttl' = '{ttl}'; {}", chain("a", "LEFT JOIN b", 4));
+            |ttl: &str| format!("SET 'table.exec.state.ttl' = '{ttl}'; {}", join_chain_query("a", "LEFT JOIN b", 4));
         let first = job(&mut scripts, &with_ttl(first_ttl)).graph;
         assert_eq!(has_multi_join(&first), first_ttl == "0 s");
 

@@ -84,7 +84,7 @@ impl Generator {
         for index in 0..self.random.below(3) {
             let view = self.select(1);
             views.push(format!("v{index} AS ({})", view.text));
-            // Listed repeatedly, so that a view often has several consumers.
+            // The view is listed four times, so that it often has several consumers.
             self.relations.extend(vec![Relation { text: format!("v{index}"), rows: view.rows }; 4]);
         }
 
@@ -202,7 +202,8 @@ impl Generator {
             1 => format!("({} AND {} OR {} AND {})", parts[0], parts[1], parts[2], parts[3]),
             2 => format!("NOT ({} AND {})", parts[0], parts[1]),
             3 => format!("{x}.a <= {y}.c"),
-            // Fails on a zero. In streaming mode, that would depend on the order in which rows arrive.
+            // This division can fail. In streaming mode, whether it fails would depend on the order in which
+            // rows arrive.
             4 if self.is_batch => format!("{x}.id / {y}.b < 9"),
             _ => parts[0].clone(),
         }

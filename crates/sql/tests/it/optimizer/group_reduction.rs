@@ -88,7 +88,7 @@ fn group_reduction_applies_only_if_the_join_preserves_whole_groups() {
 }
 
 #[test]
-fn reused_join_is_built_once_and_not_with_a_ttl() {
+fn group_reduction_shares_its_join_and_is_disabled_by_a_ttl() {
     let mut scripts = session(0);
     let (query, _) = &queries()[0];
     assert_eq!(super::join_count(&super::job(&mut scripts, query).graph), 2);

@@ -127,7 +127,7 @@ fn without_statistics_semi_joins_come_first_and_cross_products_are_avoided() {
 }
 
 #[test]
-fn consumers_of_a_view_filter_one_join() {
+fn consumers_of_a_view_share_one_join_despite_different_filters() {
     let query = "WITH v AS (SELECT * FROM sales JOIN products ON item = product)
         SELECT sale FROM v WHERE price = 1 AND amount > 0 UNION ALL SELECT buyer FROM v WHERE price = 2 AND amount > 0";
     check(

@@ -36,7 +36,7 @@ fn equivalent_spellings_process_similar_row_counts() {
         let mut counts = Vec::new();
         for _ in 0..6 {
             let filter = filter[random.below(2) as usize];
-            let query = spelling(&mut random, filter);
+            let query = random_equivalent_query(&mut random, filter);
             counts.push((processed_rows(&mut scripts, &query), query));
         }
         counts.sort();
@@ -45,7 +45,7 @@ fn equivalent_spellings_process_similar_row_counts() {
 }
 
 /// Lists the tables in a random order, with commas or JOIN, and may wrap the first ones in a subquery or a view.
-fn spelling(random: &mut Random, filter: &str) -> String {
+fn random_equivalent_query(random: &mut Random, filter: &str) -> String {
     let mut order: Vec<usize> = (0..TABLES.len()).collect();
     (1..order.len()).for_each(|at| order.swap(at, random.below(at as u64 + 1) as usize));
 

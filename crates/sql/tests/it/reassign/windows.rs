@@ -100,37 +100,37 @@ fn session_window_state_survives_reassignment() {
 }
 
 fn partials(batch: RecordBatch) -> Vec<RecordBatch> {
-    let mut local = Harness::open(LocalWindowAggregate::new(two_phase())).unwrap();
+    let mut local = Harness::open(LocalWindowAggregate::new(two_phase_spec())).unwrap();
     local.push(0, batch).unwrap();
     local.finish().unwrap();
     local.take_batches()
 }
 
-fn two_phase() -> WindowAggregateSpec {
+fn two_phase_spec() -> WindowAggregateSpec {
     spec(by_time(HOP), &[0, 2], calls(&fields(), true))
 }
 
 #[test]
 fn global_window_aggregate_panes_survive_reassignment() {
     let input = Input {
-        keys: LocalWindowAggregate::output_keys(&two_phase()),
+        keys: LocalWindowAggregate::output_keys(&two_phase_spec()),
         preprocess: partials,
         ..Input::new(fields(), false, &[], row)
     };
     let case = Case::new(vec![input]);
-    check("two phases", &case, || WindowAggregate::of_groups(two_phase()));
+    check("two phases", &case, || WindowAggregate::of_groups(two_phase_spec()));
 }
 
 /// A rescale from or to one subtask adds or removes the local phase.
 #[test]
 fn a_reused_window_aggregate_accepts_the_input_of_the_other_phase_layout() {
     let input = Input {
-        keys: LocalWindowAggregate::output_keys(&two_phase()),
+        keys: LocalWindowAggregate::output_keys(&two_phase_spec()),
         preprocess: partials,
         ..Input::new(fields(), false, &[], row)
     };
-    check("one phase to two", &Case::new(vec![input]), || WindowAggregate::new(two_phase()));
-    check("two phases to one", &case(&[0, 2]), || WindowAggregate::of_groups(two_phase()));
+    check("one phase to two", &Case::new(vec![input]), || WindowAggregate::new(two_phase_spec()));
+    check("two phases to one", &case(&[0, 2]), || WindowAggregate::of_groups(two_phase_spec()));
 }
 
 #[test]

@@ -107,7 +107,7 @@ struct Change {
 #[derive(Clone, Copy)]
 struct Entry {
     value: i64,
-    written: i64,
+    written_at: i64,
     /// The matches of a row, or the occurrences of a value.
     count: i64,
 }
@@ -116,7 +116,7 @@ struct Entry {
 #[derive(Default, Clone)]
 struct State {
     entries: Vec<Entry>,
-    renewed: i64,
+    renewed_at: i64,
     /// The accumulators of an aggregation.
     rows: i64,
     distinct_count: i64,
@@ -125,22 +125,22 @@ struct State {
 
 impl State {
     fn expire(&mut self, now: i64) {
-        self.entries.retain(|entry| entry.written >= cutoff(now, TTL_MS));
+        self.entries.retain(|entry| entry.written_at >= cutoff(now, TTL_MS));
     }
 
     /// Expires all entries but the one with this value.
     fn expire_except(&mut self, value: Option<i64>, now: i64) {
         if let Some(entry) = self.entries.iter_mut().find(|entry| Some(entry.value) == value) {
-            entry.written = entry.written.max(cutoff(now, TTL_MS));
+            entry.written_at = entry.written_at.max(cutoff(now, TTL_MS));
         }
         self.expire(now);
     }
 
     /// Inserts a row, or retracts the oldest equal one.
     fn apply(&mut self, change: Change, count: i64) {
-        self.renewed = change.now;
+        self.renewed_at = change.now;
         if change.sign > 0 {
-            self.entries.push(Entry { value: change.value, written: change.now, count });
+            self.entries.push(Entry { value: change.value, written_at: change.now, count });
         } else if let Some(at) = self.entries.iter().position(|entry| entry.value == change.value) {
             self.entries.remove(at);
         }
@@ -152,12 +152,12 @@ impl State {
             self.entries.iter().find(|entry| entry.value == change.value).map_or(0, |entry| entry.count);
         let count = before + change.sign;
         self.entries.retain(|entry| entry.value != change.value);
-        self.entries.push(Entry { value: change.value, written: change.now, count });
+        self.entries.push(Entry { value: change.value, written_at: change.now, count });
 
         let step = i64::from(count > 0) - i64::from(before > 0);
         self.distinct_count += step;
         self.distinct_sum += step * change.value;
-        self.renewed = change.now;
+        self.renewed_at = change.now;
         self.rows += change.sign;
         if self.rows <= 0 {
             *self = Self::default();
@@ -221,11 +221,11 @@ fn check<O: Operator<RecordBatch, RecordBatch> + 'static>(
                 rows.push(format!("{kind}{key}|{value}"));
 
                 let states = keys.entry(key).or_default();
-                for state in states.iter_mut().filter(|state| state.renewed + TTL_MS <= now) {
+                for state in states.iter_mut().filter(|state| state.renewed_at + TTL_MS <= now) {
                     *state = State::default();
                 }
                 expired +=
-                    states[0].entries.iter().filter(|entry| entry.written < cutoff(now, TTL_MS)).count();
+                    states[0].entries.iter().filter(|entry| entry.written_at < cutoff(now, TTL_MS)).count();
                 for (sign, row) in model(states, Change { input, key, value, sign, now }) {
                     *difference.entry(format!("[{key}, {row}]")).or_default() += sign;
                 }
@@ -359,7 +359,7 @@ fn values_of_max_expire_except_for_the_maximum() {
 }
 
 #[test]
-fn rows_of_lag_expire_individually() {
+fn rows_stored_for_lag_expire_individually() {
     let results = |state: &State, sign: i64| -> Emitted {
         let values = state.descending();
         let row = |(at, value)| (sign, format!("{value}, {}", nullable(values.get(at + 1_usize).copied())));

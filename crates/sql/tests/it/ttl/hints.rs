@@ -13,7 +13,7 @@ CREATE VIEW pairs AS SELECT orders.id FROM orders JOIN items ON orders.id = item
 ";
 
 /// The TTL hint of each stateful operator of a query, or the error message.
-fn hints(query: &str) -> String {
+fn ttl_hints_of(query: &str) -> String {
     let mut session = Session::new(config::new());
     let text = format!("{TABLES} EXPLAIN {query}");
     let mut result = Ok(StatementResult::Ok(String::new()));
@@ -79,7 +79,7 @@ fn state_ttl_hint_sets_the_ttl_of_each_named_input() {
         ("/*+ BROADCAST(orders) */ * FROM orders JOIN items ON orders.id = items.id", "-"),
     ];
     for (query, expected) in cases {
-        assert_eq!(hints(&format!("SELECT {query}")), expected, "{query}");
+        assert_eq!(ttl_hints_of(&format!("SELECT {query}")), expected, "{query}");
     }
 }
 
@@ -95,7 +95,7 @@ fn invalid_state_ttl_hints_are_rejected() {
         ("orders", join, "Invalid STATE_TTL hint, only support key-value options".into()),
     ];
     for (options, query, expected) in cases {
-        let message = hints(&format!("SELECT /*+ STATE_TTL({options}) */ {query}"));
+        let message = ttl_hints_of(&format!("SELECT /*+ STATE_TTL({options}) */ {query}"));
         assert!(message.starts_with(&expected), "{options}: {message}");
     }
 }
