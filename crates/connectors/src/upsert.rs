@@ -66,7 +66,7 @@ struct UpsertWriter {
     has_input_ended: bool,
 }
 
-/// The `-U`s with which the last batch ended.
+/// The trailing `-U` rows of the last batch, which wait for their `+U` rows.
 struct DeferredRows {
     rows: RecordBatch,
     write_at: Timestamp,

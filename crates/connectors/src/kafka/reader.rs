@@ -194,7 +194,7 @@ struct PartitionReadState {
 /// Fetched records that have not all been returned yet.
 struct CurrentFetch {
     fetched: FetchedBatches,
-    /// Where the next batch begins.
+    /// The byte offset of the next batch in the fetched records.
     at: usize,
     committed: Option<ReadCommittedFilter>,
 }

@@ -25,7 +25,7 @@ const MAX_DIRTY_PATHS: usize = 10_000;
 /// The delay before retrying after an error response.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 
-/// A message to the task. An error is the last one.
+/// A read result that the watcher sends to the task. No message follows an error.
 pub(crate) type ZNodeReadResult = Result<ZNodeRead, Error>;
 
 /// Watches a path until the task disconnects or a permanent error occurs.

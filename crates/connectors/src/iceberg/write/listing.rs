@@ -87,7 +87,7 @@ pub(super) fn is_global_delete(table: &Metadata, file: &ContentFile) -> bool {
         && table.spec_of(file.spec).is_ok_and(|spec| !spec.is_partitioned())
 }
 
-/// Whether a data file can have a key of an equality delete file.
+/// Whether a data file may contain a key that an equality delete file deletes.
 pub(super) fn may_share_keys(table: &Metadata, data: &ContentFile, deletes: &ContentFile) -> bool {
     if data.spec == deletes.spec && data.partition != deletes.partition {
         return false;

@@ -79,7 +79,7 @@ pub(super) fn check_overwritable(table: &Table, branch: &str, spec: i32) -> Oper
 }
 
 impl PendingSnapshot {
-    /// A successor of the head of `branch`, without manifests.
+    /// Starts a snapshot whose parent is the head of `branch`. It has no manifests yet.
     fn begin(table: &Table, branch: &str, summary: OptionMap) -> OperatorResult<Self> {
         let metadata = &table.metadata;
         let parent = table.head(branch)?;
@@ -382,7 +382,7 @@ impl CompactionManifests {
         self.replaced.iter().all(|path| listing.has_manifest(path))
     }
 
-    /// The compaction as a successor of the head of `branch`.
+    /// Writes the compaction's snapshot, with the head of `branch` as its parent.
     pub(super) fn write_snapshot(&self, table: &Table, branch: &str) -> OperatorResult<PendingSnapshot> {
         let mut draft = PendingSnapshot::begin(table, branch, OptionMap::new())?;
         draft.snapshot.id = self.template.snapshot.id;
