@@ -23,7 +23,7 @@ const DEFAULT_SERVICE_NAME: &str = "kafka";
 #[derive(Clone)]
 pub(crate) struct Gssapi {
     service_name: Option<String>,
-    /// The module of `sasl.jaas.config`.
+    /// The login module from `sasl.jaas.config`.
     module: Option<Module>,
 }
 
@@ -56,7 +56,8 @@ impl Gssapi {
         Ok(Self { service_name: p.get(SERVICE_NAME).map(str::to_owned), module })
     }
 
-    /// The login, and the first component of the brokers' principals.
+    /// Returns the Kerberos login and the service name, which is the first component of the brokers'
+    /// principals.
     fn resolve(&self) -> Result<(Login, String), Error> {
         let process = Settings::current();
         let modules = match &self.module {

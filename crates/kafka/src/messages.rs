@@ -59,7 +59,7 @@ pub(crate) struct Metadata {
 #[derive(Debug, Clone)]
 pub(crate) struct Topic {
     pub(crate) name: String,
-    /// `None` if the broker does not support topic ids.
+    /// The topic id, or `None` if the broker does not support topic ids.
     pub(crate) id: Option<TopicId>,
     pub(crate) code: Code,
     pub(crate) is_internal: bool,

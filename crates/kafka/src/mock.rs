@@ -35,7 +35,7 @@ pub(crate) struct State {
     pub(crate) logs: BTreeMap<i32, PartitionLog>,
     /// The random generator that injects errors, leader changes and closed connections.
     pub(crate) faults: Option<Random64>,
-    /// Whether produce requests wait.
+    /// Whether the broker holds back its responses to produce requests.
     pub(crate) is_paused: bool,
     /// The latest producer id.
     producer_id: i64,

@@ -128,7 +128,7 @@ fn host_name(address: &str) -> &str {
     address.rsplit_once(':').map_or(address, |(host, _)| host)
 }
 
-/// The region in a broker's name, or else the process's.
+/// The AWS region from a broker's host name, or else from `AWS_REGION` or `AWS_DEFAULT_REGION`.
 fn region(host: &str) -> Result<String, Error> {
     let variable = |name| std::env::var(name).ok().filter(|value| !value.is_empty());
     let found = parse_region(host).map(str::to_owned);

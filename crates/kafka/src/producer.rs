@@ -41,7 +41,7 @@ pub struct Transaction {
 pub struct Producer {
     client: Client,
     topic: String,
-    /// Indexed by partition number.
+    /// The topic's partitions, indexed by partition number.
     partitions: Vec<Partition>,
     /// The producer id, once it is assigned.
     producer: Option<ProducerId>,

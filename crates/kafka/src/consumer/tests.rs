@@ -17,7 +17,7 @@ use crate::wire::{Reader, Writer};
 struct MockPartition {
     /// The leader: 1 is the mock broker, 2 is an unreachable broker, and -1 is none.
     leader: i32,
-    /// The error code of its fetch responses.
+    /// The error code in the partition's fetch responses.
     code: i16,
     /// The offset of the first record.
     first: i64,
