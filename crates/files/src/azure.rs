@@ -80,7 +80,7 @@ fn with_credentials(
     }
 }
 
-/// `get` returns a setting by its name after `fs.azure.account.oauth2.`.
+/// Configures OAuth credentials. `get` returns a setting by its name after `fs.azure.account.oauth2.`.
 fn with_oauth(
     builder: MicrosoftAzureBuilder,
     provider: &str,
@@ -139,7 +139,7 @@ mod tests {
     use super::*;
     use crate::settings::tests::settings;
 
-    /// Creating a client sends no request.
+    /// The error from creating a client with these settings, if any. No request is sent.
     fn creation_error(authority: &str, set: &[(&str, &str)]) -> Option<String> {
         container(authority, &settings(set), &|_| None).err().map(|error| error.to_string())
     }

@@ -23,7 +23,7 @@ pub struct AwsKeys {
     pub key_id: String,
     pub secret_key: String,
     pub token: Option<String>,
-    /// When they expire, in epoch milliseconds, if that is known.
+    /// When the credentials expire, in epoch milliseconds, if that is known.
     pub expires_ms: Option<i64>,
 }
 
@@ -40,7 +40,8 @@ pub struct AwsRole {
 /// A source of temporary credentials, such as a catalog.
 #[doc(hidden)]
 pub trait CredentialVendor: Send + Sync {
-    /// Vendors with the same identity are interchangeable, so it must cover their own credentials.
+    /// Identifies the vendor. Vendors with the same identity are interchangeable, so the identity must depend
+    /// on the vendor's own credentials.
     fn identity(&self) -> &str;
 
     /// Returns current credentials, and may block. It is called again before they expire, and when S3
@@ -55,7 +56,7 @@ pub(crate) struct Login {
     pub(crate) vendor: Option<Arc<dyn CredentialVendor>>,
 }
 
-/// The most recently used login comes first.
+/// The registered logins, most recently used first.
 static LOGINS: Mutex<VecDeque<Login>> = Mutex::new(VecDeque::new());
 
 fn logins() -> MutexGuard<'static, VecDeque<Login>> {

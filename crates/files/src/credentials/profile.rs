@@ -74,7 +74,7 @@ impl Profile {
         Ok(has("aws_access_key_id") && has("aws_secret_access_key") || has(CREDENTIAL_PROCESS))
     }
 
-    /// Reads the files, or runs the program that they name.
+    /// Reads the credentials from the profile files, or runs the profile's `credential_process` command.
     pub(super) async fn find(&self) -> io::Result<ExpiringCredential> {
         let mut entries = self.entries()?;
         let mut take = |name: &str| entries.remove(name);
