@@ -152,7 +152,7 @@ fn list<T>(value: &Datum<'_>, item: impl Fn(&Datum<'_>) -> Option<T>) -> Vec<T> 
     value.items().unwrap_or_default().iter().filter_map(item).collect()
 }
 
-/// The manifests of a snapshot.
+/// Decodes a snapshot's manifest list.
 pub fn read_list(bytes: &[u8]) -> Result<Vec<Manifest>, String> {
     let boolean = |value: &Datum<'_>| if let Datum::Boolean(value) = value { Some(*value) } else { None };
     let summary = |field: &Datum<'_>| {
@@ -183,17 +183,17 @@ pub fn read_list(bytes: &[u8]) -> Result<Vec<Manifest>, String> {
 }
 
 impl Manifest {
-    /// Whether it may list files that are in the table.
+    /// Whether the manifest may list added or existing files.
     pub fn has_live_files(&self) -> bool {
         self.counts[..2] != [Some(0); 2]
     }
 
-    /// Whether it may list files that its snapshot added.
+    /// Whether the manifest may list files that its snapshot added.
     pub fn has_added_files(&self) -> bool {
         self.counts[0] != Some(0)
     }
 
-    /// Whether it may list files that its snapshot removed.
+    /// Whether the manifest may list files that its snapshot removed.
     pub fn has_removed_files(&self) -> bool {
         self.counts[2] != Some(0)
     }
@@ -209,7 +209,7 @@ impl Manifest {
         Some(self.counts[3]?.saturating_add(self.counts[4]?))
     }
 
-    /// Whether it has all counts, as a version 2 manifest list requires.
+    /// Whether all file and row counts are known, as a version 2 manifest list requires.
     pub fn is_counted(&self) -> bool {
         self.counts.iter().all(Option::is_some)
     }

@@ -19,7 +19,7 @@ const DAY_MICROS: i64 = 24 * HOUR_MICROS;
 /// Maximum number of values that are hashed to prune a bucket.
 const MAX_HASHED_VALUES: usize = 256;
 
-/// A predicate, with the table's columns that it refers to.
+/// Prunes manifests and files by a predicate on the table's columns.
 #[doc(hidden)]
 #[derive(Debug, Clone)]
 pub struct Pruner {
