@@ -7,7 +7,7 @@ MUTATIONS = [
     ("a task waits for capacity before it begins", "dataflow/src/task/operator.rs",
      "return self.pause(WaitFor::Room);", "return self.shared.wait(WaitFor::Room, None);"),
     ("an ordered gate ignores a pending checkpoint", "dataflow/src/gate.rs",
-     "self.is_aligning() || self.announced > self.closed", "self.is_aligning()"),
+     "self.is_aligning() || self.announced_checkpoint > self.closed_checkpoint", "self.is_aligning()"),
     ("a channel is read after its barrier", "dataflow/src/gate.rs",
      "if is_ahead || channel.aligned ||", "if is_ahead ||"),
     ("a watermark overtakes buffered rows", "dataflow/src/exchange.rs",

@@ -86,7 +86,7 @@ impl Batch for RecordBatch {
             out[*first as usize] = Some(self);
             return out;
         }
-        rows_by_partition(targets, parts).into_iter().map(|rows| part(&self, rows)).collect()
+        rows_by_partition(targets, parts).into_iter().map(|rows| select_rows(&self, rows)).collect()
     }
 
     fn gather(batches: &[&Self], rows: &[(usize, usize)]) -> Result<Self, OperatorError> {
@@ -185,7 +185,7 @@ fn rows_by_partition(targets: &[u32], parts: usize) -> Vec<Vec<u32>> {
     rows
 }
 
-fn part(batch: &RecordBatch, rows: Vec<u32>) -> Option<RecordBatch> {
+fn select_rows(batch: &RecordBatch, rows: Vec<u32>) -> Option<RecordBatch> {
     if rows.is_empty() {
         return None;
     }

@@ -59,21 +59,21 @@ impl BatchCodec<RecordBatch> for ArrowCodec {
 impl ArrowCodec {
     fn read(&mut self, mut frame: Buffer) -> Result<RecordBatch, OperatorError> {
         loop {
-            let (metadata, after) = split(&frame)?;
+            let (metadata, after) = split_metadata(&frame)?;
             let message = root_as_message(&metadata).map_err(corrupt)?;
             let length = usize::try_from(message.bodyLength()).map_err(corrupt)?;
             if length > after.len() {
                 return Err(corrupt("truncated IPC message"));
             }
             let body = after.slice_with_length(0, length);
-            if let Some(batch) = self.take(message, &body)? {
+            if let Some(batch) = self.read_message(message, &body)? {
                 return Ok(batch);
             }
             frame = after.slice(length);
         }
     }
 
-    fn take(&mut self, message: Message<'_>, body: &Buffer) -> Result<Option<RecordBatch>, OperatorError> {
+    fn read_message(&mut self, message: Message<'_>, body: &Buffer) -> Result<Option<RecordBatch>, OperatorError> {
         let version = message.version();
         if let Some(schema) = message.header_as_schema() {
             self.schema = Some(Arc::new(try_fb_to_schema(schema)?));
@@ -83,7 +83,7 @@ impl ArrowCodec {
         let schema = self.schema.as_ref().ok_or_else(|| corrupt("a message precedes the schema"))?;
         if let Some(dictionary) = message.header_as_dictionary_batch() {
             let values = dictionary.data().ok_or_else(|| corrupt("a dictionary batch has no values"))?;
-            check(values, body)?;
+            check_bounds(values, body)?;
             read_dictionary(body, dictionary, schema, &mut self.dictionaries, &version)?;
             return Ok(None);
         }
@@ -91,14 +91,14 @@ impl ArrowCodec {
             let kind: MessageHeader = message.header_type();
             return Err(corrupt(format_args!("unexpected IPC message type {kind:?}")));
         };
-        check(batch, body)?;
+        check_bounds(batch, body)?;
         let decoder = RecordBatchDecoder::try_new(body, batch, schema.clone(), &self.dictionaries, &version)?;
         Ok(Some(decoder.read_record_batch()?))
     }
 }
 
 /// Splits a frame into the metadata of its first IPC message and the remaining bytes.
-fn split(frame: &Buffer) -> Result<(Buffer, Buffer), OperatorError> {
+fn split_metadata(frame: &Buffer) -> Result<(Buffer, Buffer), OperatorError> {
     let (Some((marker, after)), Some(prefix)) =
         (frame.split_first_chunk::<4>(), frame.first_chunk::<PREFIX_BYTES>())
     else {
@@ -113,7 +113,7 @@ fn split(frame: &Buffer) -> Result<(Buffer, Buffer), OperatorError> {
 }
 
 /// Validates the lengths and offsets that Arrow's reader trusts.
-fn check(batch: arrow::ipc::RecordBatch<'_>, body: &Buffer) -> Result<(), OperatorError> {
+fn check_bounds(batch: arrow::ipc::RecordBatch<'_>, body: &Buffer) -> Result<(), OperatorError> {
     if batch.compression().is_some() {
         return Err(corrupt("compressed batches are not supported"));
     }

@@ -63,7 +63,7 @@ pub struct CallTracker {
     /// running.
     since: AtomicU64,
     /// Each operator's self time in nanoseconds, excluding the operators that it calls.
-    spent: Box<[AtomicU64]>,
+    self_time_ns: Box<[AtomicU64]>,
     origin: Instant,
     /// The last observed call, and when it was first observed.
     last_observed: Mutex<Option<(u64, Instant)>>,
@@ -89,7 +89,7 @@ impl CallTracker {
         Self {
             current_call: AtomicU64::new(0),
             since: AtomicU64::new(PAUSED),
-            spent: std::iter::repeat_with(AtomicU64::default).take(operators).collect(),
+            self_time_ns: std::iter::repeat_with(AtomicU64::default).take(operators).collect(),
             origin: Instant::now(),
             last_observed: Mutex::default(),
         }
@@ -117,25 +117,26 @@ impl CallTracker {
     }
 
     fn switch_to(&self, before: u64, call_site: u64) {
-        let at = self.nanos();
+        let at = self.elapsed_ns();
         if self.since.load(Ordering::Relaxed) != PAUSED {
             self.charge_time(before, at);
         }
-        // There is a single writer. Readers load these fields in the opposite order.
+        // Only the task's thread writes here. It stores the time before `current_call`, and readers load them
+        // in the opposite order.
         self.current_call.store(
             ((before >> CALL_SITE_BITS).wrapping_add(1) << CALL_SITE_BITS) | call_site,
             Ordering::Release,
         );
     }
 
-    fn nanos(&self) -> u64 {
+    fn elapsed_ns(&self) -> u64 {
         u64::try_from(self.origin.elapsed().as_nanos()).unwrap_or(PAUSED - 1)
     }
 
     /// Charges the time until `at` to the call site's operator, and starts the next interval.
     fn charge_time(&self, call_site: u64, at: u64) {
         let since = self.since.swap(at, Ordering::Release);
-        if let Some(spent) = self.spent.get(usize::from(call_site as u16)) {
+        if let Some(spent) = self.self_time_ns.get(usize::from(call_site as u16)) {
             spent.store(spent.load(Ordering::Relaxed) + at.saturating_sub(since), Ordering::Release);
         }
     }
@@ -143,7 +144,7 @@ impl CallTracker {
     /// Stops charging time to operators, because the task waits or has ended.
     pub(crate) fn pause(&self) {
         if self.since.load(Ordering::Relaxed) != PAUSED {
-            self.charge_time(self.current_call.load(Ordering::Relaxed), self.nanos());
+            self.charge_time(self.current_call.load(Ordering::Relaxed), self.elapsed_ns());
             self.since.store(PAUSED, Ordering::Release);
         }
     }
@@ -151,19 +152,19 @@ impl CallTracker {
     /// Resumes charging time to the current operator.
     pub(crate) fn resume(&self) {
         if self.since.load(Ordering::Relaxed) == PAUSED {
-            self.since.store(self.nanos(), Ordering::Release);
+            self.since.store(self.elapsed_ns(), Ordering::Release);
         }
     }
 
     /// How long each operator has worked until now, in milliseconds.
     pub(crate) fn spent_ms(&self) -> impl Iterator<Item = i64> {
         let call = usize::from(self.current_call.load(Ordering::Acquire) as u16);
-        let mut spent: Vec<u64> = self.spent.iter().map(|spent| spent.load(Ordering::Acquire)).collect();
+        let mut spent: Vec<u64> = self.self_time_ns.iter().map(|spent| spent.load(Ordering::Acquire)).collect();
         let since = self.since.load(Ordering::Acquire);
         if since != PAUSED
             && let Some(spent) = spent.get_mut(call)
         {
-            *spent += self.nanos().saturating_sub(since);
+            *spent += self.elapsed_ns().saturating_sub(since);
         }
         spent.into_iter().map(|nanos| i64::try_from(nanos / 1_000_000).unwrap_or(i64::MAX))
     }
@@ -230,7 +231,7 @@ mod tests {
         std::thread::sleep(Duration::from_millis(5));
         assert_eq!(spent(), ended);
 
-        // An operator index without a counter.
+        // Entering an operator that has no time counter must not panic.
         calls.resume();
         calls.enter(9, CallPurpose::Rows);
         calls.back_to(outer);

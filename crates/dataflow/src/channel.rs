@@ -122,7 +122,7 @@ pub fn in_memory<B: Rows + Send>(
 struct MemorySender<B>(Arc<SharedChannel<B>>);
 struct MemoryReceiver<B>(Arc<SharedChannel<B>>);
 
-fn cost<B: Rows>(element: &Element<B>) -> u64 {
+fn accounted_bytes<B: Rows>(element: &Element<B>) -> u64 {
     let bytes = match element {
         Element::Batch(batch) => batch.num_bytes() + CONTROL_BYTES,
         _ => CONTROL_BYTES,
@@ -132,7 +132,7 @@ fn cost<B: Rows>(element: &Element<B>) -> u64 {
 
 impl<B: Rows + Send> Sender<B> for MemorySender<B> {
     fn send(&mut self, element: Element<B>) -> OperatorResult<()> {
-        let bytes = cost(&element);
+        let bytes = accounted_bytes(&element);
         let now = monotonic::now();
         let was_empty = {
             let mut queue = lock(&self.0.queue);
@@ -160,7 +160,7 @@ impl<B: Rows + Send> Receiver<B> for MemoryReceiver<B> {
     fn receive(&mut self) -> OperatorResult<Option<Element<B>>> {
         let mut queue = lock(&self.0.queue);
         let Some(element) = queue.elements.pop_front() else { return Ok(None) };
-        let room_again = queue.in_flight.taken(cost(&element), monotonic::now());
+        let room_again = queue.in_flight.taken(accounted_bytes(&element), monotonic::now());
         debug_assert!(
             !queue.elements.is_empty() || queue.in_flight.is_empty(),
             "an empty channel counts {:?}",

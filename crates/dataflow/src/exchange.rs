@@ -256,7 +256,7 @@ impl<B: Batch> PendingChannel<B> {
     }
 
     fn add(&mut self, batch: B) -> OperatorResult<()> {
-        // The watermark decides which of these rows are late.
+        // Send the pending watermark first, because it determines which of these rows are late.
         self.flush_watermark()?;
         let rows = batch.num_rows();
         if self.pending.is_empty() && rows >= COALESCE_ROWS {
@@ -541,7 +541,7 @@ mod tests {
     }
 
     #[test]
-    fn a_wide_edge_sends_one_watermark_per_channel_and_timeout() {
+    fn wide_edge_sends_each_channel_one_watermark_per_buffer_timeout() {
         let mut shuffle = Shuffle::new(64);
         let start = Instant::now();
         for ms in 0..1000 {
@@ -569,7 +569,7 @@ mod tests {
     }
 
     #[test]
-    fn a_peer_in_another_process_needs_a_network() {
+    fn channel_to_a_remote_peer_is_rejected_without_a_network() {
         let peers = [Peer::Local(Arc::default()), Peer::Remote("host:1".into())];
         let ends = |producers: &[Peer], consumers: &[Peer]| {
             let setup = EdgeSetup {

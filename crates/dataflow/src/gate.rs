@@ -138,9 +138,9 @@ pub(crate) struct Gate<B> {
     /// When the barrier arrived on the first channel.
     alignment_started_at: Instant,
     /// The latest checkpoint that was aligned or aborted. Late barriers up to this id are ignored.
-    closed: CheckpointId,
+    closed_checkpoint: CheckpointId,
     /// The latest checkpoint that is known to have been triggered.
-    announced: CheckpointId,
+    announced_checkpoint: CheckpointId,
     /// Every channel has delivered its first element.
     begun: bool,
 }
@@ -177,8 +177,8 @@ impl<B: Rows> Gate<B> {
             watermark_is_stale: false,
             barrier: None,
             alignment_started_at: Instant::now(),
-            closed: 0,
-            announced: 0,
+            closed_checkpoint: 0,
+            announced_checkpoint: 0,
             begun: false,
         }
     }
@@ -220,11 +220,11 @@ impl<B: Rows> Gate<B> {
 
     /// Records that this checkpoint was triggered, so its barriers are expected.
     pub(crate) fn announce(&mut self, checkpoint: CheckpointId) {
-        self.announced = self.announced.max(checkpoint);
+        self.announced_checkpoint = self.announced_checkpoint.max(checkpoint);
     }
 
     fn expects_barrier(&self) -> bool {
-        self.is_aligning() || self.announced > self.closed
+        self.is_aligning() || self.announced_checkpoint > self.closed_checkpoint
     }
 
     /// Aborts the alignment of this checkpoint and of earlier ones.
@@ -232,13 +232,13 @@ impl<B: Rows> Gate<B> {
         if self.barrier.as_ref().is_some_and(|barrier| barrier.checkpoint <= checkpoint) {
             self.unblock_channels(checkpoint);
         }
-        self.closed = self.closed.max(checkpoint);
+        self.closed_checkpoint = self.closed_checkpoint.max(checkpoint);
     }
 
     fn unblock_channels(&mut self, checkpoint: CheckpointId) {
         self.channels.iter_mut().for_each(|c| c.aligned = false);
         self.barrier = None;
-        self.closed = self.closed.max(checkpoint);
+        self.closed_checkpoint = self.closed_checkpoint.max(checkpoint);
     }
 
     /// The watermark above which an ordered gate blocks a channel.
@@ -273,10 +273,10 @@ impl<B: Rows> Gate<B> {
     /// When a channel is broken.
     pub(crate) fn next(&mut self) -> OperatorResult<GateEvent<B>> {
         if std::mem::take(&mut self.watermark_is_stale) {
-            return Ok(self.advance());
+            return Ok(self.advance_watermark());
         }
         if let Some((channel, element)) = self.received.pop_front() {
-            return Ok(self.take(channel, element));
+            return Ok(self.handle_element(channel, element));
         }
         let limit = self.watermark_limit();
         let only_input = if self.begun { self.first_input } else { None };
@@ -309,23 +309,23 @@ impl<B: Rows> Gate<B> {
                     self.begun = self.channels.iter().all(|c| c.begun);
                 }
                 return match element {
-                    Element::Batch(batch) if self.coalesces() => {
+                    Element::Batch(batch) if self.should_coalesce() => {
                         self.coalesce(current, batch)?;
                         self.next()
                     }
-                    element => Ok(self.take(current, element)),
+                    element => Ok(self.handle_element(current, element)),
                 };
             }
         }
         Ok(GateEvent::Empty)
     }
 
-    fn coalesces(&self) -> bool {
+    fn should_coalesce(&self) -> bool {
         self.channels.len() >= WIDE_GATE_CHANNELS && self.begun && !self.in_order
     }
 
-    /// Queues a batch from channel `first`, coalesced with those that wait in it and in the following
-    /// channels of the same input.
+    /// Queues a batch from channel `first`, coalesced with the batches that wait in that channel and in the
+    /// following channels of the same input.
     fn coalesce(&mut self, first: usize, batch: B) -> OperatorResult<()> {
         let mut rows = batch.num_rows();
         let mut bytes = batch.num_bytes();
@@ -361,7 +361,7 @@ impl<B: Rows> Gate<B> {
         Ok(())
     }
 
-    fn take(&mut self, current: usize, element: Element<B>) -> GateEvent<B> {
+    fn handle_element(&mut self, current: usize, element: Element<B>) -> GateEvent<B> {
         debug_assert!(
             !self.channels[current].aligned,
             "read from a channel that is blocked by barrier alignment"
@@ -377,11 +377,11 @@ impl<B: Rows> Gate<B> {
         match control {
             Control::Watermark(watermark) => {
                 channel.watermark = channel.watermark.max(watermark);
-                self.advance()
+                self.advance_watermark()
             }
             Control::Idle | Control::Active => {
                 channel.idle = matches!(control, Control::Idle);
-                self.advance()
+                self.advance_watermark()
             }
             Control::End => {
                 channel.ended = true;
@@ -394,10 +394,10 @@ impl<B: Rows> Gate<B> {
                     }
                     self.ended_input = Some(input);
                 }
-                self.advance()
+                self.advance_watermark()
             }
             Control::Barrier(barrier) => {
-                if barrier.checkpoint <= self.closed {
+                if barrier.checkpoint <= self.closed_checkpoint {
                     return GateEvent::Nothing;
                 }
                 if self.barrier.as_ref().is_some_and(|earlier| earlier.checkpoint < barrier.checkpoint) {
@@ -421,7 +421,7 @@ impl<B: Rows> Gate<B> {
     }
 
     /// Reports a change of idleness, or else of the watermark.
-    fn advance(&mut self) -> GateEvent<B> {
+    fn advance_watermark(&mut self) -> GateEvent<B> {
         let combined = combined_watermark(self.channels.iter());
         if combined.is_none() != self.idle {
             self.idle = combined.is_none();

@@ -38,7 +38,7 @@ const MAX_KEY_CHARS: usize = 80;
 pub struct HotKey {
     /// The human-readable key.
     pub key: String,
-    /// Its share of the subtask's rows, in percent.
+    /// The key's share of the subtask's rows, in percent.
     pub percent: u8,
 }
 
@@ -50,7 +50,7 @@ pub struct HotKeys(Mutex<KeyCounts>);
 struct KeyCounts {
     samples: u32,
     keys: Vec<(String, u32)>,
-    /// The rows since the last sample, and its time.
+    /// The number of rows since the last sample, which was taken at `sampled_at`.
     skipped_rows: usize,
     sampled_at: Option<Instant>,
 }

@@ -117,7 +117,7 @@ mod tests {
 
     /// The steady-state bytes in flight when the producer fills the channel and the consumer takes one
     /// element per `pause`.
-    fn settled(channel: &mut InFlight, piece: u64, pause: Duration, now: &mut Instant) -> u64 {
+    fn steady_state_bytes(channel: &mut InFlight, piece: u64, pause: Duration, now: &mut Instant) -> u64 {
         for _ in 0..2000 {
             while channel.has_room() {
                 channel.sent(piece, *now);
@@ -132,14 +132,14 @@ mod tests {
     fn in_flight_limit_follows_the_consumer_rate() {
         let mut channel = InFlight::new(1 << 20);
         let mut now = Instant::now();
-        let fast = settled(&mut channel, 1 << 10, Duration::from_micros(10), &mut now);
+        let fast = steady_state_bytes(&mut channel, 1 << 10, Duration::from_micros(10), &mut now);
         assert!(fast >= (1 << 20) - (1 << 10), "{fast}");
-        let slow = settled(&mut channel, 1 << 10, Duration::from_millis(10), &mut now);
+        let slow = steady_state_bytes(&mut channel, 1 << 10, Duration::from_millis(10), &mut now);
         assert!((15 << 10..=20 << 10).contains(&slow), "about 20 pieces in 200 ms: {slow}");
-        let slowest = settled(&mut channel, 1 << 10, Duration::from_secs(3), &mut now);
+        let slowest = steady_state_bytes(&mut channel, 1 << 10, Duration::from_secs(3), &mut now);
         assert_eq!(slowest, 0, "one piece at a time");
         assert!(channel.has_room());
-        let again = settled(&mut channel, 1 << 10, Duration::from_micros(10), &mut now);
+        let again = steady_state_bytes(&mut channel, 1 << 10, Duration::from_micros(10), &mut now);
         assert!(again >= (1 << 20) - (1 << 10), "{again}");
     }
 
@@ -147,7 +147,7 @@ mod tests {
     fn in_flight_limit_starts_low_for_a_burst_after_low_traffic() {
         let mut channel = InFlight::new(1 << 20);
         let mut now = Instant::now();
-        let left = settled(&mut channel, 1 << 10, Duration::from_micros(10), &mut now);
+        let left = steady_state_bytes(&mut channel, 1 << 10, Duration::from_micros(10), &mut now);
         channel.taken(left, now);
 
         now += Duration::from_secs(1);

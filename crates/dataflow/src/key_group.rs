@@ -151,7 +151,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn test_vectors_never_change() {
+    fn key_hashes_match_the_fixed_test_vectors() {
         assert_eq!(hash_i64(0), 0xc77b_3abb_6f87_acd9);
         assert_eq!(hash_i64(1001), xxh3_64(&[0xe9, 3, 0, 0, 0, 0, 0, 0]));
         assert_eq!(hash_f64(-0.0), hash_f64(0.0));

@@ -183,21 +183,21 @@ mod tests {
     }
 
     #[test]
-    fn a_shared_document_has_two_names() {
+    fn document_is_found_with_or_without_the_shared_prefix() {
         let known = snapshot(&[("a", 5), ("shared/b", 2), ("job", 1)]);
         let revisions = ["shared/a", "b", "shared/job"].map(|name| known.revision(name));
         assert_eq!(revisions, [Some(5), Some(2), None]);
     }
 
     #[test]
-    fn a_deleted_document_is_absent_for_programs() {
+    fn deleted_document_is_read_as_none() {
         let deleted = ConfigDocument { revision: 3, data: Value::Null };
         let config = ConfigSnapshot::from_iter([("a".to_owned(), deleted)]);
         assert_eq!(config.get::<BTreeMap<String, u8>>("a"), Ok(None));
     }
 
     #[test]
-    fn ignored_documents_are_reported() {
+    fn documents_with_an_older_revision_are_reported_as_ignored() {
         let known = snapshot(&[("a", 5), ("b", 2)]);
         let newer = snapshot(&[("a", 4), ("b", 2), ("c", 1)]);
         assert_eq!(known.not_taken(&newer).collect::<Vec<_>>(), [("a", 4, 5)]);

@@ -12,8 +12,8 @@ use crate::key_group::{DEFAULT_MAX_PARALLELISM, MAX_MAX_PARALLELISM};
 /// The configuration key.
 pub const KEY: &str = "pipeline.max-parallelism";
 
-/// The number of key groups with which a graph is built. If the key is not set, it allows any parallelism
-/// until [`resolve`] has run.
+/// The number of key groups with which a graph is built. If no max parallelism is configured, this is the
+/// upper limit, so that any parallelism is allowed until [`resolve`] has run.
 pub fn for_planning(config: &Config) -> u16 {
     if config.get(KEY).is_some() { config.max_parallelism() } else { MAX_MAX_PARALLELISM }
 }

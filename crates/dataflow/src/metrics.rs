@@ -322,7 +322,7 @@ mod tests {
 
     #[test]
     #[expect(deprecated, reason = "released programs read these fields")]
-    fn deprecated_fields_follow_the_activity() {
+    fn deprecated_fields_are_updated_when_the_task_activity_changes() {
         let metrics = TaskMetrics::default();
         metrics.turn_to(Some(TaskActivity::Busy));
         std::thread::sleep(Duration::from_millis(1));

@@ -12,7 +12,7 @@ type PrintListener = Box<dyn Fn(&str, &[u8]) + Send + Sync>;
 static PRINT_LISTENER: OnceLock<PrintListener> = OnceLock::new();
 
 thread_local! {
-    static JOB: RefCell<String> = const { RefCell::new(String::new()) };
+    static CURRENT_JOB: RefCell<String> = const { RefCell::new(String::new()) };
 }
 
 /// Registers a listener that receives all further output in order, with the id of the printing job (empty if
@@ -23,7 +23,7 @@ pub fn copy_to(copy: impl Fn(&str, &[u8]) + Send + Sync + 'static) {
 
 /// Attributes this thread's further output to a job.
 pub(crate) fn set_thread_job(job: &str) {
-    JOB.with_borrow_mut(|known| job.clone_into(known));
+    CURRENT_JOB.with_borrow_mut(|known| job.clone_into(known));
 }
 
 /// Prints whole lines, with one call under the stream's lock, so that lines of different subtasks never mix.
@@ -33,7 +33,7 @@ pub(crate) fn set_thread_job(job: &str) {
 pub fn print(lines: &[u8]) -> io::Result<()> {
     let mut out = io::stdout().lock();
     if let Some(copy) = PRINT_LISTENER.get() {
-        JOB.with_borrow(|job| copy(job, lines));
+        CURRENT_JOB.with_borrow(|job| copy(job, lines));
     }
     // A terminal would interpret control characters in the data.
     let written = if out.is_terminal() { Visible(&mut out).write_all(lines) } else { out.write_all(lines) };

@@ -67,7 +67,8 @@ pub enum ShardQuery {
     Keys(RecordBatch),
     /// All rows.
     All,
-    /// All rows, [`ShardChunk::Whole`], and then the rows of all keys that change.
+    /// A snapshot of all rows, then [`ShardChunk::Whole`], then the rows of every key that changes
+    /// afterwards.
     Follow,
 }
 

@@ -58,7 +58,7 @@ pub enum Reply {
 struct ResultBuffer {
     attempt: Option<u32>,
     /// Position of the first frame.
-    first: u64,
+    first_position: u64,
     frames: VecDeque<Vec<u8>>,
     bytes: usize,
     has_end: bool,
@@ -87,12 +87,12 @@ impl Results {
                 "the query was restarted, and its rows would be duplicated; run it again".into(),
             );
         }
-        let next = buffer.first + buffer.frames.len() as u64;
-        if !(buffer.first..=next).contains(&request.from) {
+        let next = buffer.first_position + buffer.frames.len() as u64;
+        if !(buffer.first_position..=next).contains(&request.from) {
             return Reply::Refused(format!(
                 "cannot fetch rows from position {}: positions {} to {next} are available; the \
                  results of a query can be fetched only once, by one client",
-                request.from, buffer.first
+                request.from, buffer.first_position
             ));
         }
 
@@ -110,13 +110,13 @@ impl Results {
 impl ResultBuffer {
     /// Drops the frames before `from`, which the client has received.
     fn acknowledge(&mut self, from: u64) {
-        if from == self.first {
+        if from == self.first_position {
             return;
         }
-        while self.first < from
+        while self.first_position < from
             && let Some(frame) = self.frames.pop_front()
         {
-            self.first += 1;
+            self.first_position += 1;
             self.bytes -= frame.len();
         }
         if let Some(waker) = &self.waker {

@@ -59,7 +59,7 @@ pub trait SinkWriter<B> {
         true
     }
 
-    /// Called at the end of input. At most one more `prepare_commit` has something to commit.
+    /// Called at the end of input. Afterwards, at most one call of `prepare_commit` has output to commit.
     fn finish(&mut self) {}
 
     /// Called when a checkpoint is complete, and all committables up to it are committed.

@@ -65,7 +65,7 @@ pub enum Poll<B> {
     Batch {
         /// The split's id.
         split: String,
-        /// Its records.
+        /// The records read from the split.
         batch: B,
     },
     /// This split has been read to its end.

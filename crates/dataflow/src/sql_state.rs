@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn unknown_or_incomplete_tag_is_text() {
+    fn unknown_or_incomplete_tag_is_left_in_the_message() {
         for message in ["a [SQLSTATE XXXXX]", "a [SQLSTATE 22012", "out of memory"] {
             assert_eq!(SqlState::of(message), None);
             assert_eq!(SqlState::untagged(message), message);

@@ -226,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn a_long_cycle_is_abbreviated() {
+    fn description_of_a_long_wait_cycle_is_abbreviated() {
         let cycle = WaitCycle((0..20).map(|subtask| ((0, subtask), Input)).collect());
         let text = cycle.describe(|(_, subtask)| subtask.to_string());
         assert!(text.ends_with("from 12 more tasks, the last of which waits for 0"), "{text}");

@@ -69,7 +69,7 @@ impl<K: Ord + Clone + Serialize + DeserializeOwned> Timers<K> {
             for (key_group, key) in timers {
                 let bytes = postcard::to_allocvec(&(time, key))
                     .map_err(|e| OperatorError::fatal(format!("cannot encode a timer of `{name}`: {e}")))?;
-                writer.keyed(name, TIMER, *key_group, bytes);
+                writer.keyed(name, TIMER_FINGERPRINT, *key_group, bytes);
             }
         }
         Ok(())
@@ -90,7 +90,7 @@ impl<K: Ord + Clone + Serialize + DeserializeOwned> Timers<K> {
     /// # Errors
     /// As for [`Timers::read`].
     pub fn adopt(&mut self, name: &str, restored: &RestoredState) -> OperatorResult<()> {
-        for frame in restored.keyed(name, TIMER)? {
+        for frame in restored.keyed(name, TIMER_FINGERPRINT)? {
             let (key_group, bytes) = &frame?;
             let (time, key) = postcard::from_bytes(bytes).map_err(|e| {
                 OperatorError::fatal(format!("a timer of `{name}` in the checkpoint is corrupt: {e}"))
@@ -109,7 +109,7 @@ impl<K: Ord + Clone + Serialize + DeserializeOwned> Timers<K> {
     }
 }
 
-const TIMER: &str = "timer v1";
+const TIMER_FINGERPRINT: &str = "timer v1";
 
 #[cfg(test)]
 mod tests {

@@ -29,7 +29,7 @@ MUTATIONS = [
     ("a job deletes what it began with and did not claim", "checkpoint/deletion.rs", "with_claimed && origin.claimed", "with_claimed"),
     ("who is ahead waits for nobody", "gate.rs", "if is_ahead || channel.aligned", "if channel.aligned"),
     ("a checkpoint waits for who is ahead", "gate.rs", "if !self.in_order || self.is_aligning() {", "if !self.in_order {"),
-    ("the watermark of the first split is told before the others are there", "task/source.rs", "        if until.is_some() {\n            self.advance()?;", "        {\n            self.advance()?;"),
+    ("the watermark of the first split is told before the others are there", "task/source.rs", "        if until.is_some() {\n            self.advance_watermark()?;", "        {\n            self.advance_watermark()?;"),
     ("a task that hangs holds its job up", "executor/mod.rs", "if has_timed_out\n", "if false\n"),
     ("a slow task has as much before it as a fast one", "in_flight.rs", "            self.limit = self.limit_for_rate(queued_bytes, latency).min(self.limit.max(2 * queued_bytes));\n", "            let _ = (queued_bytes, latency);\n            self.limit = self.capacity;\n"),
     ("a restore counts as the time of a checkpoint", "executor/mod.rs", "                    self.report(Report::Restoring);\n", ""),

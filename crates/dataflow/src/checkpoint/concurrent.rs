@@ -101,7 +101,8 @@ mod tests {
         within(1, "the marker", &|| storage.write_marker(full.checkpoint, Vec::new()).is_ok());
         within(1, "the search for the latest checkpoint", &|| storage.list().is_ok());
 
-        // A file takes two requests. Threads that are scheduled late overlap less than they could.
+        // Reading a file takes two requests. The factor 4 allows for threads that are scheduled late, whose
+        // requests overlap less.
         let read_budget = 4 * 2 * WORKERS * CHAIN_LENGTH / MAX_CONCURRENT_REQUESTS as u64;
         within(read_budget, "a restore", &|| storage.read(chain.checkpoint).is_ok());
         within(read_budget, "a verification", &|| storage.verify(&chain).is_ok());

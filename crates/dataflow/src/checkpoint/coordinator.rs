@@ -621,7 +621,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_triggered_while_a_region_restarts() {
+    fn no_checkpoint_is_triggered_while_a_region_restarts() {
         let mut c = coordinator(0);
         c.step(Event::Tick, 100);
         assert!(matches!(c.step(Event::Suspended, 101)[..], [Effect::Aborted(1, _)]));
@@ -648,7 +648,7 @@ mod tests {
         assert_eq!((c.step(Event::Tick, 9999), c.next_tick()), (vec![], None));
     }
 
-    fn configured(checkpoint: CheckpointId, kind: BarrierKind, revision: u64) -> Barrier {
+    fn barrier_at_revision(checkpoint: CheckpointId, kind: BarrierKind, revision: u64) -> Barrier {
         Barrier { checkpoint, kind, config: snapshot(revision), savepoint: None, builds_on: None }
     }
 
@@ -668,13 +668,13 @@ mod tests {
         let mut c = coordinator(0);
         c.config.interval_ms = None;
         c.next_trigger = None;
-        let first = configured(1, BarrierKind::Reconfigure, 1);
+        let first = barrier_at_revision(1, BarrierKind::Reconfigure, 1);
         assert_eq!(c.step(Event::Reconfigured(snapshot(1)), 10), [Effect::Trigger(first.clone())]);
         assert_eq!(c.step(Event::Reconfigured(snapshot(2)), 20), []);
         assert_eq!(complete(&mut c, 1, 30), [Effect::Completed(first)]);
         assert_eq!(c.step(Event::Reconfigured(snapshot(3)), 40), []);
         assert_eq!(c.next_tick(), Some(260));
-        let second = configured(2, BarrierKind::Reconfigure, 3);
+        let second = barrier_at_revision(2, BarrierKind::Reconfigure, 3);
         assert_eq!(c.step(Event::Tick, 260), [Effect::Trigger(second)]);
         complete(&mut c, 2, 270);
         assert_eq!(c.step(Event::Reconfigured(snapshot(2)), 600), [], "an older one changes nothing");
@@ -689,10 +689,10 @@ mod tests {
         c.step(Event::Reconfigured(snapshot(1)), 10);
         assert!(matches!(c.step(Event::Tick, 60)[..], [Effect::Aborted(1, _)]));
         assert_eq!(c.next_tick(), Some(60 + RECONFIGURE_RETRY_DELAY_MS));
-        let again = configured(2, BarrierKind::Reconfigure, 1);
+        let again = barrier_at_revision(2, BarrierKind::Reconfigure, 1);
         assert_eq!(c.step(Event::Tick, 60 + RECONFIGURE_RETRY_DELAY_MS), [Effect::Trigger(again)]);
         assert!(matches!(c.step(Event::Suspended, 1070)[..], [Effect::Aborted(2, _)]));
-        let third = configured(3, BarrierKind::Reconfigure, 1);
+        let third = barrier_at_revision(3, BarrierKind::Reconfigure, 1);
         let mut effects = c.step(Event::Resumed, 2000);
         assert_eq!(effects.pop(), Some(Effect::Trigger(third)));
     }
@@ -703,7 +703,7 @@ mod tests {
         c.step(Event::Tick, 100);
         c.step(Event::Reconfigured(snapshot(1)), 101);
         complete(&mut c, 1, 140);
-        let periodic = configured(2, BarrierKind::Checkpoint, 1);
+        let periodic = barrier_at_revision(2, BarrierKind::Checkpoint, 1);
         assert_eq!(c.step(Event::Tick, 200), [Effect::Trigger(periodic)]);
         complete(&mut c, 2, 206);
         assert_eq!(c.next_tick(), Some(300), "the change is done with");

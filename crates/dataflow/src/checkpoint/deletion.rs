@@ -67,7 +67,7 @@ impl CheckpointStorage {
         Ok(found.common_prefixes.iter().filter_map(id).collect())
     }
 
-    /// Deletes a checkpoint of a terminated job, except the files that its other checkpoints reference.
+    /// Deletes a checkpoint of a terminated job, except the files that the job's other checkpoints reference.
     pub(super) fn delete_one(&self, checkpoint: CheckpointId) -> Result<(), Error> {
         let mut others = self.list()?.manifests;
         others.remove(&checkpoint);

@@ -137,7 +137,7 @@ impl FlinkRestore {
             "it was written by Apache Flink, so only its Kafka offsets can be restored, but it also holds: {}.\
              {advice} To continue without that state, use --allow-non-restored-state \
              (execution.state-recovery.ignore-unclaimed-state); see docs/operations/flink-savepoints.md",
-            listed(&plan.lost)
+            abbreviated_list(&plan.lost)
         )))
     }
 
@@ -168,13 +168,13 @@ impl FlinkRestore {
             self.checked_plan(graph, job.allow_non_restored_state)?;
         let location = self.directory.display();
         if !lost.is_empty() {
-            tracing::warn!("the job continues without this state in Flink's {location}: {}", listed(&lost));
+            tracing::warn!("the job continues without this state in Flink's {location}: {}", abbreviated_list(&lost));
         }
         if !fresh.is_empty() {
             tracing::warn!(
                 "Flink's {location} has no offsets for these Kafka sources, which start as their \
                  'scan.startup.mode' says: {}",
-                listed(&fresh)
+                abbreviated_list(&fresh)
             );
         }
 
@@ -213,7 +213,7 @@ fn source_name(vertex: &Vertex) -> &str {
     vertex.chain.first().map_or(&vertex.name, |source| &source.name)
 }
 
-fn listed(items: &[String]) -> String {
+fn abbreviated_list(items: &[String]) -> String {
     let (shown, rest) = items.split_at(items.len().min(MAX_LISTED_STATES));
     match rest.len() {
         0 => shown.join("; "),

@@ -25,7 +25,7 @@ use crate::element::{BarrierKind, CheckpointId};
 use crate::error::Error;
 
 /// Chunk size for copying state.
-const COPY_BYTES: u64 = 8 << 20;
+const COPY_CHUNK_BYTES: u64 = 8 << 20;
 
 /// Imports the savepoint or checkpoint at `path` (see [`find`]) as the first checkpoint of the lineage.
 /// Idempotent. With `claim`, the job owns the source, and deletes it once it is no longer needed.
@@ -144,7 +144,7 @@ impl CheckpointStorage {
             let mut upload = ChunkedUpload::new(self, self.path(name));
             loop {
                 let mut part = Vec::new();
-                if (&mut file).take(COPY_BYTES).read_to_end(&mut part).map_err(fail)? == 0 {
+                if (&mut file).take(COPY_CHUNK_BYTES).read_to_end(&mut part).map_err(fail)? == 0 {
                     break;
                 }
                 upload.put(part.into()).await.map_err(upload_error)?;
@@ -156,7 +156,7 @@ impl CheckpointStorage {
 
 /// Creates a hard link, and syncs its directories.
 fn link(from: &FilePath, to: &FilePath) -> io::Result<()> {
-    // The checkpoint, lineage and root directories may all be new.
+    // Sync three levels, because the checkpoint, lineage and root directories may all be new.
     let directories = || to.ancestors().skip(1).take(3);
     directories().next().map_or(Ok(()), private::create_dir_all)?;
     match std::fs::hard_link(from, to) {

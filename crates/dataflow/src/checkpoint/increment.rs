@@ -45,7 +45,7 @@ const ANCHOR_BYTES_DIVISOR: u64 = 32;
 const MIN_INCREMENTAL_BYTES: u64 = 1 << 20;
 
 /// The state in which a delta lists the keys that were deleted.
-const TOMBSTONES: &str = "gone-keys";
+const TOMBSTONES_STATE: &str = "gone-keys";
 
 /// The text with which a job's notice begins when files of its checkpoints are missing. A notice has no code
 /// in the released protocol, so alerts recognize it by this text.
@@ -83,7 +83,7 @@ fn live_bytes(entries: &[StateEntry]) -> u64 {
         if entry.layer == 0 {
             totals.base_bytes += entry.length;
             totals.base_rows += rows;
-        } else if entry.name == TOMBSTONES {
+        } else if entry.name == TOMBSTONES_STATE {
             totals.tombstones += rows;
         } else {
             totals.delta_rows += rows;
@@ -127,7 +127,7 @@ pub struct IncrementTracker {
 pub struct DeltaBase {
     /// The checkpoint.
     pub checkpoint: CheckpointId,
-    /// The last turn that it includes.
+    /// The last turn that the checkpoint includes.
     pub last_turn: u32,
 }
 
@@ -193,7 +193,8 @@ impl IncrementTracker {
                 let anchor = if keeps_anchor { started.anchor } else { started.own };
                 (started.own, anchor, chain.cheapest_base(started.own, anchor))
             }
-            // All changes so far are `done`, so no later checkpoint can build on an earlier one.
+            // The tracker does not know `latest`, so this checkpoint is full. All changes so far count as
+            // `done`, so no later checkpoint can build on an earlier one.
             None => (DeltaBase { checkpoint: latest, ..own }, own, None),
         };
 
@@ -383,7 +384,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_builds_on_a_checkpoint_from_before_a_forced_full_one() {
+    fn checkpoint_after_an_aborted_forced_full_one_is_full_too() {
         let mut increments = IncrementTracker::default();
         take(&mut increments, 1, 0, MIN_INCREMENTAL_BYTES);
         assert_eq!(take(&mut increments, 2, 0, MIN_INCREMENTAL_BYTES), (None, 1));
@@ -418,7 +419,7 @@ mod tests {
                 own.push(part("op", "rows", 0, rows, ROW_BYTES));
             } else {
                 own.push(part("op", "rows", checkpoint, updated_rows, ROW_BYTES));
-                own.push(part("op", TOMBSTONES, checkpoint, deleted_rows, 8));
+                own.push(part("op", TOMBSTONES_STATE, checkpoint, deleted_rows, 8));
             }
             stored += own.iter().map(|entry| entry.length).sum::<u64>();
             manifest.checkpoint = checkpoint;
@@ -468,7 +469,8 @@ mod tests {
             assert!(plan.scope.since.is_none_or(|since| since >= done && since >= plan.scope.done));
             done = done.max(plan.scope.done);
 
-            // An entry has the turns from `offset` on, and `rows` of them.
+            // The simulated entry records which turns it covers: `offset` is the first, and `rows` is their
+            // count.
             let first = plan.scope.since.map_or(0, |since| u64::from(since) + 1);
             let turns = turn + 1 - first;
             let bytes = if first == 0 { 32 << 20 } else { turns * turn_bytes };
@@ -509,12 +511,12 @@ mod tests {
     }
 
     #[test]
-    fn delta_count_is_bounded() {
+    fn full_checkpoint_is_taken_after_the_maximum_number_of_deltas() {
         let mut increments = IncrementTracker::default();
         take(&mut increments, 1, 0, MIN_INCREMENTAL_BYTES);
         let whole: Vec<u64> =
             (2..200).filter(|id| take(&mut increments, *id, id - 1, 1).0.is_none()).collect();
-        // The checkpoint after a small one is also full.
+        // The first full checkpoint follows `MAX_DELTAS` deltas. It is small, so the later ones are full too.
         assert_eq!(whole[0], MAX_DELTAS as u64 + 2);
     }
 }

@@ -162,7 +162,7 @@ pub struct StateCompatibility {
     pub kept: Vec<String>,
     /// Operators that the job does not have, and the names of their state.
     pub lost: Vec<String>,
-    /// Functions that begin empty in an operator that keeps the rest of its state.
+    /// The functions that start without state, although their operator restores the rest of its state.
     pub partial: Vec<String>,
     /// The operators that start without state, among those that declare state semantics.
     pub fresh: Vec<String>,
@@ -185,7 +185,8 @@ impl StateCompatibility {
         let mut states: Vec<_> = states.into_iter().collect();
         states.sort_by_key(|(uid, _)| position_of(uid));
 
-        // Operators of compiled programs are matched by uid only.
+        // Missing state semantics matter only if the graph declares some. A compiled program declares none,
+        // and its operators are matched by uid only.
         let unexplained = manifest.meanings.is_empty() && !graph.meanings.is_empty();
         let mut fit = Self { unexplained, ..Self::default() };
         let mut taken: BTreeSet<&String> = state_mapping.values().collect();

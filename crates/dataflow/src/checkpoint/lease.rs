@@ -82,7 +82,8 @@ impl Lease {
 impl Drop for Lease {
     fn drop(&mut self) {
         if let Self::Lock { file, .. } = self {
-            // A child process shares the lock between fork and exec. If this fails, closing the file unlocks it.
+            // Unlock explicitly, because a child process shares the lock between fork and exec. If unlocking
+            // fails, closing the file releases the lock.
             let _ = file.unlock();
         }
     }

@@ -14,7 +14,7 @@ use super::storage::{CheckpointStorage, MANIFEST};
 use crate::element::CheckpointId;
 use crate::error::Error;
 
-const MARKER: &str = "_completed";
+const COMPLETION_MARKER_FILE: &str = "_completed";
 
 /// The contents of a lineage's directory.
 #[derive(Debug, Default)]
@@ -50,7 +50,7 @@ impl CheckpointStorage {
             let checkpoint = checkpoint_of(&lineage, &object.location);
             match object.location.filename() {
                 Some(MANIFEST) => listing.manifests.extend(checkpoint),
-                Some(MARKER) => listing.marked.extend(checkpoint),
+                Some(COMPLETION_MARKER_FILE) => listing.marked.extend(checkpoint),
                 _ => {}
             }
             listing.files.insert(object.location, ListedFile { checkpoint, bytes: object.size });
@@ -64,7 +64,7 @@ impl CheckpointStorage {
     /// When the storage fails.
     #[doc(hidden)]
     pub fn write_marker(&self, checkpoint: CheckpointId, content: Vec<u8>) -> Result<(), Error> {
-        let path = self.path(&self.object(checkpoint, MARKER));
+        let path = self.path(&self.object(checkpoint, COMPLETION_MARKER_FILE));
         let written = self.runtime.block_on(self.store.put(&path, content.into()));
         written.map(drop).map_err(|error| Error::CheckpointWrite {
             checkpoint,
@@ -79,7 +79,7 @@ impl CheckpointStorage {
     /// When the storage fails.
     #[doc(hidden)]
     pub fn read_marker(&self, checkpoint: CheckpointId) -> Result<Option<Vec<u8>>, Error> {
-        self.get(&self.object(checkpoint, MARKER))
+        self.get(&self.object(checkpoint, COMPLETION_MARKER_FILE))
     }
 }
 

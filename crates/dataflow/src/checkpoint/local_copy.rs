@@ -68,7 +68,8 @@ impl LocalCopies {
             pending.retain(|other, _| *other > checkpoint);
             needed
         };
-        // An earlier process wrote this checkpoint, and its copies may be about to be restored.
+        // An unknown checkpoint was written by an earlier process. Delete nothing, because its copies may be
+        // about to be restored.
         let Some(needed) = needed else { return };
         lock(&self.logged).clear();
         for entry in fs::read_dir(&self.directory).into_iter().flatten().flatten() {

@@ -15,7 +15,7 @@ use crate::graph::{JobGraph, VertexId};
 use crate::plan::{ChangelogConsumer, LAST_UNRECORDED_VERSION, PlanRecord};
 
 /// The key of the plan in [`Manifest::names`]. Earlier releases ignore it, and retain it when they copy a manifest.
-const KEY: &str = "$plan";
+const PLAN_KEY: &str = "$plan";
 
 /// The part of a [`PlanInfo`](crate::plan::PlanInfo) that a manifest stores.
 #[derive(Serialize, Deserialize)]
@@ -29,7 +29,7 @@ struct StoredPlan {
 
 impl StoredPlan {
     fn of(manifest: &Manifest) -> Option<Self> {
-        serde_json::from_str(manifest.names.get(KEY)?).ok()
+        serde_json::from_str(manifest.names.get(PLAN_KEY)?).ok()
     }
 }
 
@@ -37,7 +37,7 @@ impl StoredPlan {
 pub(crate) fn manifest_entry(graph: &JobGraph) -> Option<(String, String)> {
     let info = graph.plan_info()?.clone();
     let stored = StoredPlan { record: info.record, sinks: info.sinks, sink_state: info.sink_state };
-    Some((KEY.to_owned(), serde_json::to_string(&stored).ok()?))
+    Some((PLAN_KEY.to_owned(), serde_json::to_string(&stored).ok()?))
 }
 
 /// The plan that a checkpoint was written with, if its manifest records one.
@@ -151,7 +151,7 @@ fn empty_consumers<'a>(graph: &'a JobGraph, restored: &BTreeSet<&String>) -> Vec
             if continues && !restored.contains(uid) && info.changelog_consumers.contains_key(uid) {
                 found.push(OperatorPosition { uid, vertex: id, index });
             }
-            // An empty operator starts a new changelog.
+            // An operator without restored state starts a new changelog instead of continuing the old one.
             continues = restored.contains(uid);
         }
         output_continues.push(continues);

@@ -99,7 +99,8 @@ pub(super) struct Ownership {
 #[derive(Default)]
 struct OwnershipState {
     lease: Option<Lease>,
-    /// The version of the pointer file that this storage wrote last; `None`: it is not the owner.
+    /// The version of the pointer file that this storage wrote last, or `None` if the storage is not the
+    /// owner.
     version: Option<UpdateVersion>,
     /// The value to write as [`PointerFile::last_id`].
     last_id: CheckpointId,
@@ -125,14 +126,14 @@ impl Ownership {
     /// Records that another process owns the lineage, and returns the error message.
     fn fence(&self) -> String {
         self.is_fenced.store(true, Ordering::Relaxed);
-        FENCED.into()
+        FENCED_MESSAGE.into()
     }
 }
 
-const FENCED: &str = "another process has resumed this run and owns its checkpoints; this process is fenced";
+const FENCED_MESSAGE: &str = "another process has resumed this run and owns its checkpoints; this process is fenced";
 
 /// Extracts the cause of a read error, without its checkpoint context.
-fn reason(error: Error) -> String {
+fn read_error_cause(error: Error) -> String {
     match error {
         Error::CheckpointRead { reason, .. } => reason,
         other => other.to_string(),
@@ -149,7 +150,7 @@ impl CheckpointStorage {
     pub(crate) fn fenced(&self) -> Option<Error> {
         let error = || Error::CheckpointDirectory {
             location: self.location.clone(),
-            reason: io::Error::other(FENCED),
+            reason: io::Error::other(FENCED_MESSAGE),
         };
         self.ownership.is_fenced.load(Ordering::Relaxed).then(error)
     }
@@ -181,7 +182,7 @@ impl CheckpointStorage {
                     reason: io::Error::new(error.kind(), message),
                 });
             }
-            // The first checkpoint reports an outage, and the restart strategy applies.
+            // Only logged: an outage also fails the first checkpoint, where the restart strategy applies.
             Err(error) => tracing::debug!("cannot probe {location} for conditional writes: {error}"),
         }
         Ok(())
@@ -215,7 +216,7 @@ impl CheckpointStorage {
             return Ok(());
         }
         // No process can take over from a pointer file that is missing or corrupt.
-        let Some(text) = self.get(POINTER).map_err(reason)? else { return Ok(()) };
+        let Some(text) = self.get(POINTER).map_err(read_error_cause)? else { return Ok(()) };
         match serde_json::from_slice::<PointerFile>(&text) {
             Ok(file) if file.writer != self.ownership.writer => Err(self.ownership.fence()),
             _ => Ok(()),
@@ -283,7 +284,7 @@ impl CheckpointStorage {
             let lease = self.try_lease()?.ok_or_else(|| self.ownership.fence())?;
             self.ownership.state().lease = Some(lease);
         }
-        // In S3 the write itself checks the fence.
+        // In S3 the conditional write checks the fence, so only a directory needs a separate check.
         if self.is_remote { Ok(()) } else { self.check_fence() }
     }
 
@@ -314,7 +315,7 @@ impl CheckpointStorage {
                 // Read the version before the content: if this storage wrote the content, it also wrote that
                 // version.
                 let current = self.version_of(path)?;
-                match (self.get(name).map_err(reason)?, current) {
+                match (self.get(name).map_err(read_error_cause)?, current) {
                     // The response to an earlier attempt was lost.
                     (Some(found), Some(current)) if found == text => Ok(current),
                     // An earlier pointer was written although its request failed.

@@ -63,7 +63,7 @@ impl CheckpointStorage {
         if self.is_remote && ends.len() > MAX_HEAD_REQUESTS {
             listed = self.list()?.files;
         }
-        // Files of a savepoint are outside the listing.
+        // Request the size of each file that the listing lacks, such as a savepoint's files.
         let objects: Vec<&str> = ends.keys().copied().collect();
         let sizes = self.request_all(&objects, |object| match listed.get(&self.path(object)) {
             Some(file) => Ok(Some(file.bytes)),

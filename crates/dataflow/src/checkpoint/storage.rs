@@ -42,7 +42,7 @@ const MAX_VERIFIED_BYTES: u64 = 256 << 20;
 const MIN_LAZY_READ_BYTES: u64 = 1 << 20;
 
 /// Chunk size for reading state lazily.
-const READ_BYTES: u64 = 16 << 20;
+const LAZY_READ_CHUNK_BYTES: u64 = 16 << 20;
 
 /// The state to restore a job from.
 #[derive(Debug, Clone)]
@@ -478,7 +478,7 @@ impl CheckpointStorage {
         let store = directory.and_then(|directory| LocalFileSystem::new_with_prefix(directory).ok());
         Ok(match (store, name.and_then(|name| Path::parse(name).ok())) {
             (Some(store), Some(name)) => (Arc::new(store), name),
-            // There is no such directory.
+            // The directory does not exist. An empty store reports the file as missing.
             _ => (Arc::new(InMemory::new()), Path::default()),
         })
     }
@@ -547,7 +547,7 @@ impl CheckpointStorage {
     }
 }
 
-/// Groups adjacent parts of the same state into reads of up to [`READ_BYTES`].
+/// Groups adjacent parts of the same state into reads of up to [`LAZY_READ_CHUNK_BYTES`].
 fn group_reads(entries: &[&StateEntry]) -> Vec<Vec<StateEntry>> {
     let mut all: Vec<Vec<StateEntry>> = Vec::new();
     for entry in entries {
@@ -556,7 +556,7 @@ fn group_reads(entries: &[&StateEntry]) -> Vec<Vec<StateEntry>> {
             let of = |entry: &StateEntry| {
                 (entry.uid.clone(), entry.name.clone(), entry.fingerprint.clone(), entry.layer)
             };
-            of(&before[0]) == of(entry) && bytes + entry.length <= READ_BYTES
+            of(&before[0]) == of(entry) && bytes + entry.length <= LAZY_READ_CHUNK_BYTES
         };
         match all.last_mut().filter(|before| fits(before)) {
             Some(before) => before.push((*entry).clone()),

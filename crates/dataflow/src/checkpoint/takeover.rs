@@ -177,7 +177,7 @@ impl CheckpointStorage {
     /// of the `needed` checkpoints.
     fn delete_garbage(&self, garbage: &[CheckpointId], needed: &[CheckpointId]) {
         for checkpoint in garbage.iter().filter(|id| needed.iter().all(|needed| needed < id)) {
-            // The store does not list partially written files.
+            // Remove the whole directory, because the object store does not list partially written files.
             let Some(directory) = self.absolute(&format!("chk-{checkpoint}")) else { break };
             if let Err(error) = std::fs::remove_dir_all(&directory) {
                 tracing::warn!("cannot delete the unfinished checkpoint {}: {error}", directory.display());

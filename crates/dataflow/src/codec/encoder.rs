@@ -72,7 +72,7 @@ impl<'a, const TAGGED: bool> Encoder<'a, TAGGED> {
 
     /// Starts a sequence or map.
     #[inline]
-    fn collection(&mut self, tag: Tag, length: Option<usize>) -> Result {
+    fn begin_collection(&mut self, tag: Tag, length: Option<usize>) -> Result {
         self.tag(tag);
         match length {
             _ if TAGGED => Ok(()),
@@ -94,7 +94,7 @@ impl<'a, const TAGGED: bool> Encoder<'a, TAGGED> {
     }
 
     #[inline]
-    fn named_tuple(&mut self, name: &'static str, length: usize) {
+    fn check_tuple_arity(&mut self, name: &'static str, length: usize) {
         if self.arities.tuples.iter().any(|(known, count)| length != *count && *known == name) {
             self.is_regular = false;
         }
@@ -185,7 +185,7 @@ impl<const TAGGED: bool> Serializer for &mut Encoder<'_, TAGGED> {
 
     #[inline]
     fn serialize_seq(self, length: Option<usize>) -> Result<Self> {
-        self.collection(Tag::Seq, length)?;
+        self.begin_collection(Tag::Seq, length)?;
         Ok(self)
     }
 
@@ -197,7 +197,7 @@ impl<const TAGGED: bool> Serializer for &mut Encoder<'_, TAGGED> {
 
     #[inline]
     fn serialize_tuple_struct(self, name: &'static str, length: usize) -> Result<Self> {
-        self.named_tuple(name, length);
+        self.check_tuple_arity(name, length);
         Ok(self)
     }
 
@@ -211,13 +211,13 @@ impl<const TAGGED: bool> Serializer for &mut Encoder<'_, TAGGED> {
     ) -> Result<Self> {
         self.tag(Tag::Map);
         self.variant(name, index, variant)?;
-        self.named_tuple(variant, length);
+        self.check_tuple_arity(variant, length);
         Ok(self)
     }
 
     #[inline]
     fn serialize_map(self, length: Option<usize>) -> Result<Self> {
-        self.collection(Tag::Map, length)?;
+        self.begin_collection(Tag::Map, length)?;
         Ok(self)
     }
 

@@ -42,7 +42,7 @@ const MAGIC: [u8; 8] = [0xf7, 0x9d, 0xc1, 0xb5, 0xe8, 0x8a, 0xd3, 0x01];
 enum Strategy {
     /// Positional without verification, unless the value omits a field.
     Trusted,
-    /// Positional if the value reads back from it, else tagged.
+    /// Positional if the value survives a round trip in that format, and tagged otherwise.
     Verified,
     /// Always tagged: the type needs a self-describing format.
     Tagged,

@@ -145,7 +145,7 @@ impl<'a> Probe<'a> {
     }
 
     /// Records a primitive, and returns the index of the sample value to supply.
-    fn leaf(self, kind: &'static str) -> Result<usize, ProbeAbort> {
+    fn record_leaf(self, kind: &'static str) -> Result<usize, ProbeAbort> {
         let now = self.trace.count_request()?;
         if let Shape::Leaf { attempt, asked, .. } = self.shape {
             *asked = now;
@@ -155,16 +155,16 @@ impl<'a> Probe<'a> {
         Ok(0)
     }
 
-    fn number(self, kind: &'static str) -> Result<u8, ProbeAbort> {
-        Ok(SAMPLE_NUMBERS[self.leaf(kind)? % SAMPLE_NUMBERS.len()])
+    fn sample_number(self, kind: &'static str) -> Result<u8, ProbeAbort> {
+        Ok(SAMPLE_NUMBERS[self.record_leaf(kind)? % SAMPLE_NUMBERS.len()])
     }
 
-    fn text(self) -> Result<&'static str, ProbeAbort> {
-        Ok(SAMPLE_STRINGS[self.leaf("String")? % SAMPLE_STRINGS.len()])
+    fn sample_string(self) -> Result<&'static str, ProbeAbort> {
+        Ok(SAMPLE_STRINGS[self.record_leaf("String")? % SAMPLE_STRINGS.len()])
     }
 
     /// Probes the type that `V` produces with `visit`, unless that type is already being probed.
-    fn within<V, R>(
+    fn probe_nested<V, R>(
         self,
         name: &'static str,
         first: impl FnOnce() -> Shape,
@@ -200,7 +200,7 @@ impl<'a> Probe<'a> {
             true => Shape::Array(Box::new(Shape::Unseen), length),
             false => Shape::Tuple(name, vec![Shape::Unseen; length]),
         };
-        self.within::<V, _>(name, first, |shape, trace| match shape {
+        self.probe_nested::<V, _>(name, first, |shape, trace| match shape {
             Shape::Tuple(_, parts) => visitor.visit_seq(TupleElements { parts: parts.iter_mut(), trace }),
             Shape::Array(inner, length) => {
                 visitor.visit_seq(UniformElements { shape: inner, left: *length, trace })
@@ -216,8 +216,8 @@ impl<'a> Probe<'a> {
         visitor: V,
     ) -> Result<V::Value, ProbeAbort> {
         let first = || Shape::Struct(name, fields.iter().map(|field| (*field, Shape::Unseen)).collect());
-        self.within::<V, _>(name, first, |shape, trace| match shape {
-            Shape::Struct(_, parts) if trace.by_name => named(fields, parts, trace, visitor),
+        self.probe_nested::<V, _>(name, first, |shape, trace| match shape {
+            Shape::Struct(_, parts) if trace.by_name => supply_fields_by_name(fields, parts, trace, visitor),
             Shape::Struct(_, parts) => {
                 visitor.visit_seq(TupleElements { parts: parts.iter_mut().map(|(_, part)| part), trace })
             }
@@ -228,7 +228,7 @@ impl<'a> Probe<'a> {
 
 /// Supplies a struct's fields by name. Serde lists all aliases of a field, and rejects a field that is
 /// supplied under two of them.
-fn named<'de, V: Visitor<'de>>(
+fn supply_fields_by_name<'de, V: Visitor<'de>>(
     fields: &'static [&'static str],
     parts: &mut Vec<(&'static str, Shape)>,
     trace: &mut ProbeTrace,
@@ -418,7 +418,7 @@ impl<'de> VariantAccess<'de> for ProbedVariant<'_> {
 macro_rules! numbers {
     ($($method:ident $visit:ident $kind:ty),*) => {$(
         fn $method<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, ProbeAbort> {
-            visitor.$visit(<$kind>::from(self.number(stringify!($kind))?))
+            visitor.$visit(<$kind>::from(self.sample_number(stringify!($kind))?))
         }
     )*};
 }
@@ -434,29 +434,29 @@ impl<'de> Deserializer<'de> for Probe<'_> {
     }
 
     fn deserialize_i8<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, ProbeAbort> {
-        visitor.visit_i8(self.number("i8")? as i8)
+        visitor.visit_i8(self.sample_number("i8")? as i8)
     }
 
     fn deserialize_bool<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, ProbeAbort> {
-        visitor.visit_bool(self.leaf("bool")? == 0)
+        visitor.visit_bool(self.record_leaf("bool")? == 0)
     }
 
     fn deserialize_char<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, ProbeAbort> {
-        visitor.visit_char(char::from(b'a' + self.number("char")?))
+        visitor.visit_char(char::from(b'a' + self.sample_number("char")?))
     }
 
     fn deserialize_str<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, ProbeAbort> {
-        visitor.visit_borrowed_str(self.text()?)
+        visitor.visit_borrowed_str(self.sample_string()?)
     }
 
     fn deserialize_string<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, ProbeAbort> {
-        visitor.visit_borrowed_str(self.text()?)
+        visitor.visit_borrowed_str(self.sample_string()?)
     }
 
     fn deserialize_bytes<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, ProbeAbort> {
         // A UUID needs 16 bytes. Fingerprints have always been computed with an empty slice.
         let bytes: &[u8] = if self.trace.by_name { &[0; 16] } else { &[] };
-        self.leaf("bytes")?;
+        self.record_leaf("bytes")?;
         visitor.visit_borrowed_bytes(bytes)
     }
 
@@ -466,7 +466,7 @@ impl<'de> Deserializer<'de> for Probe<'_> {
 
     fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, ProbeAbort> {
         let first = || Shape::Option(Box::new(Shape::Unseen));
-        self.within::<V, _>("", first, |shape, trace| match shape {
+        self.probe_nested::<V, _>("", first, |shape, trace| match shape {
             Shape::Option(inner) if inner.is_infinite() => visitor.visit_none(),
             Shape::Option(inner) => visitor.visit_some(Probe { shape: inner, trace }),
             _ => Err(ProbeAbort::Unsupported),
@@ -493,7 +493,7 @@ impl<'de> Deserializer<'de> for Probe<'_> {
         visitor: V,
     ) -> Result<V::Value, ProbeAbort> {
         let first = || Shape::Tuple(name, vec![Shape::Unseen]);
-        self.within::<V, _>(name, first, |shape, trace| match shape {
+        self.probe_nested::<V, _>(name, first, |shape, trace| match shape {
             Shape::Tuple(_, parts) => match parts.first_mut() {
                 Some(shape) => visitor.visit_newtype_struct(Probe { shape, trace }),
                 None => Err(ProbeAbort::Unsupported),
@@ -504,7 +504,7 @@ impl<'de> Deserializer<'de> for Probe<'_> {
 
     fn deserialize_seq<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, ProbeAbort> {
         let first = || Shape::Sequence(Box::new(Shape::Unseen));
-        self.within::<V, _>("", first, |shape, trace| match shape {
+        self.probe_nested::<V, _>("", first, |shape, trace| match shape {
             Shape::Sequence(inner) => {
                 let left = usize::from(!inner.is_infinite());
                 visitor.visit_seq(UniformElements { shape: inner, left, trace })
@@ -515,7 +515,7 @@ impl<'de> Deserializer<'de> for Probe<'_> {
 
     fn deserialize_map<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, ProbeAbort> {
         let first = || Shape::Map(Box::new((Shape::Unseen, Shape::Unseen)));
-        self.within::<V, _>("", first, |shape, trace| match shape {
+        self.probe_nested::<V, _>("", first, |shape, trace| match shape {
             Shape::Map(entry) => {
                 let left = usize::from(!(entry.0.is_infinite() || entry.1.is_infinite()));
                 visitor.visit_map(Entry { entry, left, trace })
@@ -560,7 +560,7 @@ impl<'de> Deserializer<'de> for Probe<'_> {
             return visitor.visit_enum(ProbedVariant { index, shape: &mut shape, trace: self.trace });
         }
         let first = || Shape::Enum(name, variants.iter().map(|variant| (*variant, Shape::Unseen)).collect());
-        self.within::<V, _>(name, first, |shape, trace| {
+        self.probe_nested::<V, _>(name, first, |shape, trace| {
             let Shape::Enum(_, parts) = shape else { return Err(ProbeAbort::Unsupported) };
             if let Some(known) = trace.aliased.get(identity) {
                 parts.truncate(known.variants);

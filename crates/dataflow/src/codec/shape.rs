@@ -116,7 +116,7 @@ fn sample_count(kind: &str) -> usize {
     }
 }
 
-fn list<'a, T: 'a>(
+fn write_list<'a, T: 'a>(
     f: &mut Formatter<'_>,
     parts: impl IntoIterator<Item = &'a T>,
     separator: &str,
@@ -145,17 +145,17 @@ impl Display for Shape {
             Self::Unit(name) => write!(f, "{name}()"),
             Self::Tuple(name, parts) => {
                 write!(f, "{name}(")?;
-                list(f, parts, ", ", |f, part| part.fmt(f))?;
+                write_list(f, parts, ", ", |f, part| part.fmt(f))?;
                 f.write_str(")")
             }
             Self::Struct(name, fields) => {
                 write!(f, "{name}{{")?;
-                list(f, fields, ", ", |f, (field, part)| write!(f, "{field}: {part}"))?;
+                write_list(f, fields, ", ", |f, (field, part)| write!(f, "{field}: {part}"))?;
                 f.write_str("}")
             }
             Self::Enum(name, variants) => {
                 write!(f, "{name}(")?;
-                list(f, variants, " | ", |f, (variant, part)| match part {
+                write_list(f, variants, " | ", |f, (variant, part)| match part {
                     Self::Unit(_) => f.write_str(variant),
                     Self::Tuple("", _) | Self::Struct("", _) => write!(f, "{variant}{part}"),
                     other => write!(f, "{variant}: {other}"),

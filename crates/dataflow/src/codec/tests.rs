@@ -200,7 +200,7 @@ fn types_that_postcard_cannot_read_round_trip() {
     assert_round_trip(&[TaggedStruct { count: 1 }]);
     assert_round_trip(&[NotWritten { secret: 0, count: 1 }]);
     assert_round_trip(&[SkippedVariant::First, SkippedVariant::Third, SkippedVariant::Fourth]);
-    // Its positional bytes would be taken for the start of a tagged value.
+    // This value's positional encoding could be mistaken for the start of a tagged value.
     assert_round_trip(&[MAGIC]);
 
     let bytes = encode(&NotRead { derived: vec![4], count: 1 }).expect("it is supported");
@@ -280,7 +280,7 @@ fn tagged_values_are_read_by_name_as_a_changed_type() {
 }
 
 #[test]
-fn dropped_fields_are_found_inside_buffered_values_and_aliases_are_not() {
+fn dropped_fields_of_a_tagged_enum_are_reported_but_aliased_fields_are_not() {
     types! {
         #[serde(tag = "type")]
         enum Before {

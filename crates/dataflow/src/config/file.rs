@@ -71,25 +71,26 @@ pub fn yaml_as_json(text: &str) -> Result<Value, String> {
         }
     }
     match YamlLoader::load_from_str(text).map_err(|e| e.to_string())?.as_slice() {
-        [document] => json(document),
+        [document] => to_json(document),
         documents => Err(format!("expected one document, but found {}", documents.len())),
     }
 }
 
-fn json(value: &Yaml) -> Result<Value, String> {
+fn to_json(value: &Yaml) -> Result<Value, String> {
     Ok(match value {
         Yaml::Null => Value::Null,
         Yaml::Boolean(flag) => (*flag).into(),
         Yaml::Integer(number) => (*number).into(),
         Yaml::Real(text) => match value.as_f64().filter(|number| number.is_finite()) {
-            // JSON's own syntax keeps all digits of a large integer.
+            // Prefer parsing the text as JSON, which preserves all digits of an integer that `f64` would
+            // round.
             Some(number) => text.parse().unwrap_or_else(|_| number.into()),
             None => return Err(format!("`{text}` is not a finite number; quote it")),
         },
         Yaml::String(text) => text.as_str().into(),
-        Yaml::Array(items) => items.iter().map(json).collect::<Result<_, _>>()?,
+        Yaml::Array(items) => items.iter().map(to_json).collect::<Result<_, _>>()?,
         Yaml::Hash(map) => {
-            let entry = |(key, value)| Ok((scalar(key).ok_or("a key is not a string")?, json(value)?));
+            let entry = |(key, value)| Ok((scalar_text(key).ok_or("a key is not a string")?, to_json(value)?));
             Value::Object(map.iter().map(entry).collect::<Result<_, String>>()?)
         }
         Yaml::Alias(_) | Yaml::BadValue => return Err("a value does not match its tag".to_owned()),
@@ -110,7 +111,7 @@ fn flatten(prefix: &str, value: &Yaml, into: &mut Vec<(String, String)>) -> Resu
     let text = match value {
         Yaml::Hash(map) => {
             for (key, value) in map {
-                let key = scalar(key).ok_or_else(|| format!("a key below `{prefix}` is not a string"))?;
+                let key = scalar_text(key).ok_or_else(|| format!("a key below `{prefix}` is not a string"))?;
                 let path = if prefix.is_empty() { key } else { format!("{prefix}.{key}") };
                 flatten(&path, value, into)?;
             }
@@ -118,10 +119,10 @@ fn flatten(prefix: &str, value: &Yaml, into: &mut Vec<(String, String)>) -> Resu
         }
         Yaml::Null if prefix.is_empty() => return Ok(()),
         Yaml::Array(items) => {
-            let items: Option<Vec<String>> = items.iter().map(scalar).collect();
+            let items: Option<Vec<String>> = items.iter().map(scalar_text).collect();
             items.map(|items| items.join(";"))
         }
-        other => scalar(other),
+        other => scalar_text(other),
     };
     match text {
         Some(text) if !prefix.is_empty() => into.push((prefix.to_owned(), text)),
@@ -130,7 +131,7 @@ fn flatten(prefix: &str, value: &Yaml, into: &mut Vec<(String, String)>) -> Resu
     Ok(())
 }
 
-fn scalar(value: &Yaml) -> Option<String> {
+fn scalar_text(value: &Yaml) -> Option<String> {
     match value {
         Yaml::String(text) | Yaml::Real(text) => Some(text.clone()),
         Yaml::Integer(number) => Some(number.to_string()),

@@ -23,7 +23,7 @@ pub const SETTINGS: &[Setting] = &[
     ).or_by(&["taskmanager.memory.size"]),
     setting(
         FRACTION,
-        Kind::Checked(|text| fraction(text).map(drop)),
+        Kind::Checked(|text| parse_fraction(text).map(drop)),
         "0.4",
         "the budget as a fraction of the machine's or the container's memory",
     ),
@@ -72,7 +72,7 @@ pub fn parse_memory_size(text: &str) -> Result<u64, String> {
     bytes.ok_or_else(|| "it must be a size such as `512m`, `1 gb` or `1048576`".to_owned())
 }
 
-fn fraction(text: &str) -> Result<f64, String> {
+fn parse_fraction(text: &str) -> Result<f64, String> {
     let fraction = text.trim().parse::<f64>().ok().filter(|fraction| (0.0..=1.0).contains(fraction));
     fraction.ok_or_else(|| "it must be a number from 0 to 1".to_owned())
 }
@@ -80,7 +80,7 @@ fn fraction(text: &str) -> Result<f64, String> {
 /// The configured state memory of a process. `directory` is the default spill directory.
 pub fn state_memory(config: &Config, directory: Option<PathBuf>) -> StateMemory {
     let size = config.get(SIZE).and_then(|size| parse_memory_size(size).ok());
-    let fraction = config.get(FRACTION).and_then(|text| fraction(text).ok()).unwrap_or_default();
+    let fraction = config.get(FRACTION).and_then(|text| parse_fraction(text).ok()).unwrap_or_default();
     let limit = match size {
         _ if config.get(BACKEND).is_some_and(is_all_in_memory) => 0,
         Some(size) => usize::try_from(size).unwrap_or(usize::MAX),

@@ -29,7 +29,7 @@ pub const SCHEDULER: &[Setting] = &[
     .otherwise("10 s; 0 in reactive mode"),
     setting(
         "jobmanager.adaptive-scheduler.submission.resource-wait-timeout",
-        Kind::Checked(duration_or_negative),
+        Kind::Checked(check_signed_duration),
         "5 min",
         "a job that has waited this long starts as soon as it has enough slots for its lower bound; -1: no limit",
     )
@@ -46,7 +46,7 @@ pub const SCHEDULER: &[Setting] = &[
 ];
 
 const PARALLELISM: Kind = Kind::Integer(1, i32::MAX as i64);
-const FRACTION: Kind = Kind::Checked(fraction);
+const FRACTION: Kind = Kind::Checked(check_fraction);
 
 /// The autoscaler's settings.
 pub const AUTOSCALER: &[Setting] = &[
@@ -119,7 +119,7 @@ pub const AUTOSCALER: &[Setting] = &[
     ),
     setting(
         "job.autoscaler.scale-up.max-factor",
-        Kind::Checked(non_negative),
+        Kind::Checked(check_non_negative),
         "100000",
         "the most subtasks that one step adds, as a multiple of the current parallelism",
     ),
@@ -167,21 +167,21 @@ pub const AUTOSCALER: &[Setting] = &[
     ),
 ];
 
-fn fraction(value: &str) -> Result<(), String> {
+fn check_fraction(value: &str) -> Result<(), String> {
     match value.trim().parse::<f64>() {
         Ok(number) if (0.0..=1.0).contains(&number) => Ok(()),
         _ => Err("it must be a number from 0 to 1".into()),
     }
 }
 
-fn non_negative(value: &str) -> Result<(), String> {
+fn check_non_negative(value: &str) -> Result<(), String> {
     match value.trim().parse::<f64>() {
         Ok(number) if number >= 0.0 => Ok(()),
         _ => Err("it must be a number of at least 0".into()),
     }
 }
 
-fn duration_or_negative(value: &str) -> Result<(), String> {
+fn check_signed_duration(value: &str) -> Result<(), String> {
     let value = value.trim();
     parse_duration(value.strip_prefix('-').unwrap_or(value)).map(drop)
 }

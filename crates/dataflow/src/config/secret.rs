@@ -117,7 +117,7 @@ fn is_secret_entry_name(name: &str) -> bool {
 /// `change`, unless that is `None`. To be found again, a replacement must not contain `@`, `/`, `?`, `#` or
 /// `&`.
 pub fn with_passwords(value: &str, change: &dyn Fn(&str) -> Option<String>) -> String {
-    replace_ranges(value, passwords(value), change)
+    replace_ranges(value, url_password_ranges(value), change)
 }
 
 fn replace_ranges(
@@ -165,7 +165,7 @@ pub fn secrets(text: &str) -> Vec<Range<usize>> {
             // Quotes and brackets end a URL in a text.
             for part in word.split_inclusive(['\'', '"', '`', '<', '>', ')', ';']) {
                 let url = part.trim_end_matches(|c: char| c.is_whitespace() || "'\"`<>);".contains(c));
-                found.extend(passwords(url).into_iter().map(|at| begin + at.start..begin + at.end));
+                found.extend(url_password_ranges(url).into_iter().map(|at| begin + at.start..begin + at.end));
                 begin += part.len();
             }
         } else {
@@ -212,7 +212,8 @@ fn secret_value_ranges(text: &str) -> Vec<Range<usize>> {
         };
         let start = text.len() - value.len();
         let length = match value.chars().next() {
-            // The user may have forgotten the `=`.
+            // A quoted value after a single-quoted key is secret even without `=`, which the user may have
+            // forgotten.
             Some(open @ ('\'' | '"')) if is_assigned || quote == Some('\'') => {
                 found.extend(Some(start + 1..start + 1 + quoted_length(&value[1..], open)).filter(is_hidden));
                 continue;
@@ -266,7 +267,7 @@ pub fn names_secret(option: &str) -> bool {
 }
 
 /// Returns the ranges of the URL passwords in a text, in order.
-fn passwords(text: &str) -> Vec<Range<usize>> {
+fn url_password_ranges(text: &str) -> Vec<Range<usize>> {
     let mut found = Vec::new();
     for (at, _) in text.match_indices("://") {
         let begin = at + 3;
@@ -379,7 +380,7 @@ mod tests {
     fn redaction_matches_the_shared_cases() {
         let cases: serde_json::Value = serde_json::from_str(include_str!("secret_cases.json")).unwrap();
         let mut names = secret_names();
-        // Other tests declare options in this process.
+        // Ignore the declared options, because other tests in this process add to them.
         names["declared_options"] = serde_json::json!([]);
         assert_eq!(cases["names"], names, "the web UI's tests need the current names");
         for case in cases["redacted"].as_array().unwrap() {

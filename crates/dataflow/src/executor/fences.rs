@@ -7,7 +7,8 @@ use crate::pacing::fence;
 
 impl ExecutorLoop {
     pub(super) fn move_fences(&mut self, checkpoint: CheckpointId) {
-        // A new master repeats the notification, perhaps for the checkpoint that the tasks have restored.
+        // Ignore a repeated completion: a new master sends it again, perhaps for the checkpoint that the
+        // tasks have restored.
         if checkpoint <= self.completed_checkpoint || self.tasks.values().all(|task| task.fence.is_none()) {
             return;
         }

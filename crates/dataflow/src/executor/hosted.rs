@@ -48,9 +48,9 @@ pub(super) struct HostedTask {
     thread: Option<JoinHandle<()>>,
     /// The ids of assigned splits, keyed by the latest checkpoint triggered before the assignment.
     splits: BTreeMap<CheckpointId, Vec<String>>,
-    triggered: CheckpointId,
+    last_triggered_checkpoint: CheckpointId,
     /// When the task was cancelled.
-    cancelled: Option<Instant>,
+    cancelled_at: Option<Instant>,
     /// When the cancellation was last checked.
     checked_at: Option<Instant>,
 }
@@ -87,8 +87,8 @@ impl HostedTask {
             mailbox,
             thread: None,
             splits: BTreeMap::new(),
-            triggered: restored,
-            cancelled: None,
+            last_triggered_checkpoint: restored,
+            cancelled_at: None,
             checked_at: None,
         }
     }
@@ -129,13 +129,13 @@ impl HostedTask {
     }
 
     pub(super) fn cancel(&mut self) {
-        self.cancelled.get_or_insert_with(Instant::now);
+        self.cancelled_at.get_or_insert_with(Instant::now);
         self.mailbox.cancel();
     }
 
     /// When a cancelled task is next due for a warning, or to be abandoned.
     pub(super) fn next_due(&self, limits: &CancellationConfig) -> Option<Instant> {
-        let (Some(at), Some(_)) = (self.cancelled, &self.thread) else { return None };
+        let (Some(at), Some(_)) = (self.cancelled_at, &self.thread) else { return None };
         let checked_at = self.checked_at.unwrap_or(at);
         let warn_at = checked_at + limits.interval;
         let abandon_at =
@@ -147,18 +147,18 @@ impl HostedTask {
     pub(super) fn overdue(&mut self, limits: &CancellationConfig, now: Instant) -> Option<Duration> {
         self.next_due(limits).filter(|due| *due <= now)?;
         self.checked_at = Some(now);
-        self.cancelled.map(|at| now.duration_since(at))
+        self.cancelled_at.map(|at| now.duration_since(at))
     }
 
     pub(super) fn trigger(&mut self, barrier: &Barrier) {
-        self.triggered = self.triggered.max(barrier.checkpoint);
+        self.last_triggered_checkpoint = self.last_triggered_checkpoint.max(barrier.checkpoint);
         self.send(Mail::Trigger(barrier.clone()));
     }
 
     pub(super) fn assign(&mut self, assignment: Assignment) {
         self.wants_split = false;
         if let Assignment::Split(split) = &assignment {
-            self.splits.entry(self.triggered).or_default().push(split.id.clone());
+            self.splits.entry(self.last_triggered_checkpoint).or_default().push(split.id.clone());
         }
         self.send(Mail::Assign(assignment));
     }
@@ -186,7 +186,7 @@ impl HostedTask {
         describe: impl FnOnce() -> (String, String),
     ) -> CancellationOutcome {
         let Some(thread) = self.thread.take() else { return CancellationOutcome::Ended };
-        let began = self.cancelled.unwrap_or_else(Instant::now);
+        let began = self.cancelled_at.unwrap_or_else(Instant::now);
         if has_ended(&thread, limits.timeout.map(|timeout| began + timeout)) {
             return CancellationOutcome::Ended;
         }

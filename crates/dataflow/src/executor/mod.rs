@@ -162,7 +162,7 @@ impl TaskExecutor {
     }
 
     fn send(&self, event: Event) {
-        // The event loop runs until this handle is closed or dropped.
+        // The send fails only after this handle has closed the event loop.
         let _ = self.events.send(event);
     }
 
@@ -214,7 +214,7 @@ impl TaskExecutor {
     fn stop(&mut self, max_wait: Option<Duration>) {
         self.send(Event::Close(max_wait));
         if let Some(thread) = self.thread.take() {
-            // The thread has no result.
+            // The event loop's thread returns no result to check.
             let _ = thread.join();
         }
     }

@@ -95,7 +95,7 @@ pub enum Report {
     Exited(TaskId, Option<OperatorError>),
     /// The task has forwarded this checkpoint's barrier. Its state is written once all local tasks have.
     Passed(TaskId, CheckpointId, BarrierTimings),
-    /// All tasks here have passed the barrier, and their state is written.
+    /// All of this worker's tasks have passed the barrier, and their state is written.
     Snapshot {
         /// The checkpoint.
         checkpoint: CheckpointId,
@@ -105,7 +105,7 @@ pub enum Report {
         /// The locations of the tasks' state.
         states: Vec<StateEntry>,
     },
-    /// The state of tasks here could not be written.
+    /// The state of this worker's tasks could not be written.
     SnapshotFailed {
         /// The checkpoint.
         checkpoint: CheckpointId,

@@ -49,7 +49,7 @@ mod tests {
     use super::*;
     use crate::key_group::range_of;
 
-    fn choice(operators: &[String], old: &[(usize, usize)], new: &[(usize, usize)]) -> Vec<Option<usize>> {
+    fn matched_tasks(operators: &[String], old: &[(usize, usize)], new: &[(usize, usize)]) -> Vec<Option<usize>> {
         let sides = |tasks: &[(usize, usize)]| -> Vec<MatchCandidate<'_>> {
             let side = |(subtask, parallelism): &(usize, usize)| MatchCandidate {
                 operators,
@@ -63,17 +63,17 @@ mod tests {
     #[test]
     fn matching_prefers_the_largest_key_group_overlap() {
         let operators = ["a".to_owned(), "b".to_owned()];
-        let up = choice(&operators, &[(0, 2), (1, 2)], &[(0, 4), (1, 4), (2, 4), (3, 4)]);
+        let up = matched_tasks(&operators, &[(0, 2), (1, 2)], &[(0, 4), (1, 4), (2, 4), (3, 4)]);
         assert_eq!(up, [Some(0), None, Some(1), None], "the second half of each begins anew");
-        let down = choice(&operators, &[(0, 4), (1, 4), (2, 4), (3, 4)], &[(0, 2), (1, 2)]);
+        let down = matched_tasks(&operators, &[(0, 4), (1, 4), (2, 4), (3, 4)], &[(0, 2), (1, 2)]);
         assert_eq!(down, [Some(0), Some(2)]);
         assert_eq!(
-            choice(&operators, &[(0, 3), (2, 3)], &[(2, 3), (0, 3)]),
+            matched_tasks(&operators, &[(0, 3), (2, 3)], &[(2, 3), (0, 3)]),
             [Some(1), Some(0)],
             "a pure move"
         );
-        assert_eq!(choice(&operators, &[(0, 2)], &[(1, 2)]), [None], "nothing in common");
-        assert_eq!(choice(&operators, &[], &[(0, 1)]), [None]);
+        assert_eq!(matched_tasks(&operators, &[(0, 2)], &[(1, 2)]), [None], "nothing in common");
+        assert_eq!(matched_tasks(&operators, &[], &[(0, 1)]), [None]);
     }
 
     #[test]

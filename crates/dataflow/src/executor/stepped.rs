@@ -84,7 +84,7 @@ impl SteppedTask {
         self.schedule == Schedule::Never
     }
 
-    /// Takes one step if it is runnable. Returns whether it was.
+    /// Takes one step if the task is runnable. Returns whether a step was taken.
     pub fn step(&mut self) -> bool {
         if !self.is_runnable() {
             return false;

@@ -1,8 +1,8 @@
 use super::*;
 use crate::element::BarrierKind;
 
-struct Script<B>(VecDeque<Element<B>>);
-impl<B: Send> Receiver<B> for Script<B> {
+struct ScriptedReceiver<B>(VecDeque<Element<B>>);
+impl<B: Send> Receiver<B> for ScriptedReceiver<B> {
     fn receive(&mut self) -> OperatorResult<Option<Element<B>>> {
         Ok(self.0.pop_front())
     }
@@ -20,14 +20,14 @@ impl Rows for &'static str {
 
 fn gate(channels: Vec<Vec<Element<&'static str>>>, in_order: bool) -> Gate<&'static str> {
     let receivers = channels.into_iter().enumerate();
-    Gate::new(receivers.map(|(i, c)| (i, Box::new(Script(c.into())) as Box<dyn Receiver<_>>)), in_order)
+    Gate::new(receivers.map(|(i, c)| (i, Box::new(ScriptedReceiver(c.into())) as Box<dyn Receiver<_>>)), in_order)
 }
 
 fn run(channels: Vec<Vec<Element<&'static str>>>) -> Vec<String> {
-    all(gate(channels, false))
+    drain_events(gate(channels, false))
 }
 
-fn all(mut gate: Gate<&'static str>) -> Vec<String> {
+fn drain_events(mut gate: Gate<&'static str>) -> Vec<String> {
     let mut seen = Vec::new();
     loop {
         match gate.next().expect("no channel is broken") {
@@ -59,7 +59,7 @@ fn first_input_blocks_the_other_until_it_ends_except_during_a_checkpoint() {
     let active = || Element::Control(Control::Active);
     let probe = vec![active(), Element::Batch("p1"), barrier(1), Element::Batch("p2")];
     let build = || vec![active(), Element::Batch("b1"), Element::Batch("b2")];
-    let read = |build| all(gate(vec![probe.clone(), build], false).with_first_input(Some(1)));
+    let read = |build| drain_events(gate(vec![probe.clone(), build], false).with_first_input(Some(1)));
     assert_eq!(read(build()), ["1:b1", "1:b2"]);
 
     let rest = vec![barrier(1), Element::Batch("b3"), Element::Control(Control::End)];
@@ -69,8 +69,8 @@ fn first_input_blocks_the_other_until_it_ends_except_during_a_checkpoint() {
 #[test]
 fn channels_are_blocked_until_all_deliver_a_first_element() {
     let (sender, scripts) = std::sync::mpsc::channel();
-    struct Late(std::sync::mpsc::Receiver<Element<&'static str>>);
-    impl Receiver<&'static str> for Late {
+    struct DelayedReceiver(std::sync::mpsc::Receiver<Element<&'static str>>);
+    impl Receiver<&'static str> for DelayedReceiver {
         fn receive(&mut self) -> OperatorResult<Option<Element<&'static str>>> {
             Ok(self.0.try_recv().ok())
         }
@@ -78,7 +78,7 @@ fn channels_are_blocked_until_all_deliver_a_first_element() {
 
     let first = vec![Element::Control(Control::Active), watermark(5), Element::Batch("late by 5")];
     let receivers: [(usize, Box<dyn Receiver<_>>); 2] =
-        [(0, Box::new(Script(first.into()))), (1, Box::new(Late(scripts)))];
+        [(0, Box::new(ScriptedReceiver(first.into()))), (1, Box::new(DelayedReceiver(scripts)))];
     let mut gate = Gate::new(receivers, false);
 
     assert!(matches!(gate.next(), Ok(GateEvent::Nothing)));
@@ -160,7 +160,7 @@ fn ordered_gate_blocks_a_channel_whose_watermark_is_ahead() {
     let ahead = vec![Batch("a"), watermark(9), Batch("late by 9"), watermark(20), Batch("c"), end()];
     let behind = vec![Batch("d"), watermark(3), Batch("e"), watermark(8), Batch("f"), watermark(30), end()];
     let read = |channels| {
-        let seen = all(gate(channels, true));
+        let seen = drain_events(gate(channels, true));
         let position_of = |suffix: &str| seen.iter().position(|s| s.ends_with(suffix)).expect("it came");
         (
             position_of("late by 9") > position_of("Watermark(9)"),
@@ -187,7 +187,7 @@ fn ordered_gate_reads_ahead_during_alignment() {
     use Element::{Batch, Control as Told};
     let ahead = vec![watermark(9), Batch("a"), barrier(1), Batch("b")];
     let behind = vec![watermark(3), barrier(1), Batch("c"), Told(Control::Idle)];
-    let seen = all(gate(vec![ahead, behind], true));
+    let seen = drain_events(gate(vec![ahead, behind], true));
     assert_eq!(seen, ["Watermark(3)", "0:a", "barrier 1", "1:c", "Watermark(9)", "0:b"]);
 }
 
@@ -252,7 +252,7 @@ fn coalescing_moves_no_row_past_a_watermark_or_barrier_of_its_channel() {
                 elements.push_back(barrier(barriers + 1));
             }
 
-            (input_of(channel), Box::new(Script(elements)) as Box<dyn Receiver<Mergeable>>)
+            (input_of(channel), Box::new(ScriptedReceiver(elements)) as Box<dyn Receiver<Mergeable>>)
         };
         let mut gate = Gate::new((0..channels).map(&mut script).collect::<Vec<_>>(), false);
         let mut rows = vec![0; channels];

@@ -44,11 +44,11 @@ impl AlignmentGroups {
         let Some(group) = self.members.get(&subtask).map(|member| member.group.clone()) else {
             return Vec::new();
         };
-        let before = self.slowest(&group);
+        let before = self.min_watermark(&group);
         if let Some(member) = self.members.get_mut(&subtask) {
             member.watermark = watermark.unwrap_or(MAX_WATERMARK);
         }
-        if self.slowest(&group) == before { Vec::new() } else { self.limits(&group) }
+        if self.min_watermark(&group) == before { Vec::new() } else { self.limits(&group) }
     }
 
     /// The members that `subtask` has to wait for. None if it is idle, since its watermark is then unknown.
@@ -63,13 +63,13 @@ impl AlignmentGroups {
         self.members.iter().filter(move |(_, other)| blocks(other)).map(|(subtask, _)| *subtask)
     }
 
-    fn slowest(&self, group: &str) -> Timestamp {
+    fn min_watermark(&self, group: &str) -> Timestamp {
         let members = self.members.values().filter(|member| member.group == group);
         members.map(|member| member.watermark).min().unwrap_or(MAX_WATERMARK)
     }
 
     fn limits(&self, group: &str) -> WatermarkLimits {
-        let slowest = self.slowest(group);
+        let slowest = self.min_watermark(group);
         let members = self.members.iter().filter(|(_, member)| member.group == group);
         members.map(|(subtask, member)| (*subtask, slowest.saturating_add(member.max_drift_ms))).collect()
     }

@@ -124,7 +124,7 @@ fn resume_or_fork(
 
     let mut fork = import_into_new_lineage(path, settings);
     if matches!(resume, ResumePoint::Latest) {
-        // The live run may replace its latest checkpoint during the import.
+        // Retry after a read error, because the live run may replace its latest checkpoint during the import.
         for _ in 1..MAX_FORK_ATTEMPTS {
             if matches!(fork, Err(Error::CheckpointRead { .. })) {
                 fork = import_into_new_lineage(&location.directory.join(&location.lineage), settings);

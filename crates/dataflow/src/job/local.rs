@@ -120,7 +120,7 @@ pub fn start(
         }),
     })?;
     let master = events.clone();
-    // A failed send is ignored here too, because the master has exited.
+    // The send fails only if the master has exited.
     executor
         .on_blocked(move |blocked| drop(master.send(MasterEvent::Blocked(LOCAL_WORKER_ID.into(), blocked))));
 

@@ -100,9 +100,9 @@ mod tests {
     use super::*;
     use crate::batch::Records;
 
-    struct Script(Vec<(FrameKind, Buffer)>);
+    struct ScriptedFrames(Vec<(FrameKind, Buffer)>);
 
-    impl FrameReceiver for Script {
+    impl FrameReceiver for ScriptedFrames {
         fn receive(&mut self) -> OperatorResult<Option<(FrameKind, Buffer)>> {
             Ok(self.0.pop())
         }
@@ -111,7 +111,7 @@ mod tests {
     #[test]
     fn corrupt_frame_is_a_recoverable_error_that_names_the_peer() {
         for kind in [FrameKind::Data, FrameKind::Control] {
-            let frames = Script(vec![(kind, Buffer::from(&[0xff; 9]))]);
+            let frames = ScriptedFrames(vec![(kind, Buffer::from(&[0xff; 9]))]);
             let mut receiver = RemoteReceiver::<Records<u64>>::new(Box::new(frames), "host:1".into());
             let error = receiver.receive().expect_err("damaged");
             assert!(error.is_recoverable() && error.to_string().contains("host:1"), "{error}");

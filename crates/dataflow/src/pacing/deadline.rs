@@ -12,7 +12,7 @@ const CALLS_PER_CLOCK_READ: u32 = 8;
 
 thread_local! {
     static DEADLINE: Cell<Option<Instant>> = const { Cell::new(None) };
-    static CALLS: Cell<u32> = const { Cell::new(0) };
+    static CALL_COUNT: Cell<u32> = const { Cell::new(0) };
     static HAS_YIELDED: Cell<bool> = const { Cell::new(false) };
 }
 
@@ -20,7 +20,7 @@ thread_local! {
 pub(crate) fn with_deadline<T>(call: impl FnOnce() -> T) -> (T, bool) {
     let outer_deadline = DEADLINE.replace(Some(monotonic::now() + SLICE_TARGET));
     let outer_has_yielded = HAS_YIELDED.replace(false);
-    CALLS.set(0);
+    CALL_COUNT.set(0);
 
     let result = call();
     DEADLINE.set(outer_deadline);
@@ -32,8 +32,8 @@ pub(crate) fn with_deadline<T>(call: impl FnOnce() -> T) -> (T, bool) {
 /// before the next row. Always false for an operator that is not paced.
 #[inline]
 pub fn should_yield() -> bool {
-    let calls = CALLS.get().wrapping_add(1);
-    CALLS.set(calls);
+    let calls = CALL_COUNT.get().wrapping_add(1);
+    CALL_COUNT.set(calls);
     if calls.is_multiple_of(CALLS_PER_CLOCK_READ) && DEADLINE.get().is_some_and(|at| at <= monotonic::now()) {
         HAS_YIELDED.set(true);
     }

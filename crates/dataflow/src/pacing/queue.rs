@@ -219,7 +219,8 @@ impl<I: QueuedRows> InputQueue<I> {
         }
     }
 
-    /// Records the cost of a slice. If the operator `is_busy` with it, the time until the next slice counts too.
+    /// Records the cost of a slice. With `is_busy`, the operator is still working on the slice, so the time
+    /// until the next slice counts too.
     pub(crate) fn finish_slice(&mut self, input: usize, cost: SliceCost, is_busy: bool) {
         if !is_busy {
             self.sizes[input].record(cost);

@@ -101,7 +101,8 @@ pub(crate) fn restore<I: QueuedRows>(
     batches.sort_by_key(|(subtask, batch)| (batch.watermark, *subtask));
 
     for (subtask, batch) in batches {
-        // The edges of a union share an input. Its rows are keyed only if all edges are.
+        // The edges of a union share one input, whose rows count as keyed only if all of these edges are
+        // keyed.
         let of_input = decoders.iter().filter(|decoder| decoder.input == batch.input);
         let decoder = of_input.min_by_key(|decoder| decoder.is_keyed).ok_or_else(corrupt)?;
         let share = if decoder.is_keyed {

@@ -17,7 +17,7 @@ use crate::time::Timestamp;
 pub(crate) const IN_FLIGHT: &str = "$in-flight";
 
 /// The name of the empty state by which a fenced task asks the master for further checkpoints.
-const FENCED: &str = "fenced";
+const FENCED_STATE: &str = "fenced";
 
 /// The kind of content in a stored queue.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -95,7 +95,7 @@ impl StoredQueue {
 /// The snapshot that marks a task as fenced.
 pub(crate) fn fenced_marker() -> (String, SnapshotFn) {
     let write: SnapshotFn = Box::new(|writer| {
-        writer.list(FENCED, "", Vec::new());
+        writer.list(FENCED_STATE, "", Vec::new());
         Ok(())
     });
     (IN_FLIGHT.to_owned(), write)
@@ -104,7 +104,7 @@ pub(crate) fn fenced_marker() -> (String, SnapshotFn) {
 /// Removes the entries that a restore has no use for, so that a checkpoint whose queues were all empty is an
 /// ordinary one. Returns whether a task was fenced.
 pub(crate) fn remove_markers(states: &mut Vec<StateEntry>) -> bool {
-    let is_fenced = states.iter().any(|entry| entry.uid == IN_FLIGHT && entry.name == FENCED);
+    let is_fenced = states.iter().any(|entry| entry.uid == IN_FLIGHT && entry.name == FENCED_STATE);
     let operators: Vec<String> = states.iter().filter_map(overtaken_operator).cloned().collect();
 
     states.retain(|entry| entry.uid != IN_FLIGHT || operators.contains(&entry.name));

@@ -37,7 +37,7 @@ impl WriteId {
 /// How staged rows are applied to the table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum StagedRows {
-    /// The write is rejected if the table has one of their keys.
+    /// The staged rows are inserted. The write is rejected if the table already has one of their keys.
     New,
     /// The staged rows replace the rows with the same keys. Without a key, their counts are added to the
     /// table's.

@@ -25,7 +25,7 @@ pub(super) fn mounts(mountinfo: &str) -> Vec<Mount> {
         let (mount, file_system) = line.split_once(" - ")?;
         let version = match file_system.split(' ').collect::<Vec<_>>()[..] {
             ["cgroup2", ..] => Version::V2,
-            ["cgroup", _, options] if has_memory(options) => Version::V1,
+            ["cgroup", _, options] if has_memory_controller(options) => Version::V1,
             _ => return None,
         };
         let mut paths =
@@ -41,7 +41,7 @@ pub(super) fn mounts(mountinfo: &str) -> Vec<Mount> {
     mounts
 }
 
-fn has_memory(controllers: &str) -> bool {
+fn has_memory_controller(controllers: &str) -> bool {
     controllers.split(',').any(|controller| controller == "memory")
 }
 
@@ -72,7 +72,7 @@ fn own_group(membership: &str, version: Version) -> Option<&Path> {
     membership.lines().find_map(|line| {
         let (controllers, path) = line.split_once(':')?.1.split_once(':')?;
         let matches = match version {
-            Version::V1 => has_memory(controllers),
+            Version::V1 => has_memory_controller(controllers),
             Version::V2 => controllers.is_empty(),
         };
         matches.then(|| Path::new(path))

@@ -123,7 +123,7 @@ impl RunFile {
 
     /// Splits `len` bytes from `start` on at slot boundaries. Yields the file offset of each piece, and its
     /// range within the `len` bytes.
-    fn pieces(&self, start: u64, len: usize) -> impl Iterator<Item = (u64, Range<usize>)> {
+    fn split_at_slots(&self, start: u64, len: usize) -> impl Iterator<Item = (u64, Range<usize>)> {
         let mut done = 0;
         std::iter::from_fn(move || {
             (done < len).then(|| {
@@ -139,27 +139,27 @@ impl RunFile {
 
     /// Fills `into` with the bytes from `start` on.
     pub(super) fn read(&self, into: &mut [u8], start: u64) -> io::Result<()> {
-        self.pieces(start, into.len())
+        self.split_at_slots(start, into.len())
             .try_for_each(|(offset, piece)| self.shared.file.read_exact_at(&mut into[piece], offset))
     }
 
     /// Like [`RunFile::read`], but only from the page cache. Returns false if the read would block, or the
     /// system cannot tell.
     pub(super) fn read_cached(&self, into: &mut [u8], start: u64) -> bool {
-        self.pieces(start, into.len())
+        self.split_at_slots(start, into.len())
             .all(|(offset, piece)| system::read_cached(&self.shared.file, &mut into[piece], offset))
     }
 
     /// Asks the system to load some bytes into the page cache in the background.
     pub(super) fn prefetch(&self, bytes: Range<u64>) {
-        for (offset, piece) in self.pieces(bytes.start, (bytes.end - bytes.start) as usize) {
+        for (offset, piece) in self.split_at_slots(bytes.start, (bytes.end - bytes.start) as usize) {
             system::prefetch(&self.shared.file, offset, piece.len() as u64);
         }
     }
 
     #[cfg(test)]
     pub(super) fn corrupt(&self, at: u64) {
-        for (offset, _) in self.pieces(at, 1) {
+        for (offset, _) in self.split_at_slots(at, 1) {
             self.shared.file.write_all_at(b"!", offset).expect("written");
         }
     }
@@ -167,7 +167,7 @@ impl RunFile {
 
 impl Drop for RunFile {
     fn drop(&mut self) {
-        // Closing the file frees all of it at once.
+        // The file's last user punches no holes, because closing the file frees all of its space.
         if Arc::strong_count(&self.shared) > 1 {
             for slots in self.slots.chunk_by(|slot, next| slot + 1 == *next) {
                 let offset = slots[0] * SLOT_BYTES as u64;
@@ -205,7 +205,7 @@ mod system {
     }
 
     pub(super) fn punch_hole(file: &File, offset: u64, len: u64) {
-        // Where this is unsupported, the space is reused by the next run or freed with the file.
+        // If the file system cannot punch holes, the space is reused by the next run or freed with the file.
         let _ = fallocate(file, FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE, offset, len);
     }
 }
@@ -238,7 +238,7 @@ mod tests {
         files.filter_map(|(_, file)| file.upgrade()).collect()
     }
 
-    fn written(directory: &Path, bytes: &[u8]) -> RunFile {
+    fn run_file_with(directory: &Path, bytes: &[u8]) -> RunFile {
         let mut file = RunFile::create(directory).expect("a file");
         file.append(bytes).expect("written");
         file
@@ -254,7 +254,7 @@ mod tests {
         for step in 0..900 {
             let len = 1 + if step % 30 == 0 { SLOT_BYTES + below(2 * SLOT_BYTES) } else { below(5_000) };
             let bytes = &noise[below(SLOT_BYTES)..][..len];
-            runs.push((written(directory.path(), bytes), bytes));
+            runs.push((run_file_with(directory.path(), bytes), bytes));
             if below(2) == 0 {
                 runs.swap_remove(below(runs.len()));
             }
@@ -277,9 +277,9 @@ mod tests {
     #[test]
     fn a_dropped_run_frees_its_space_in_a_shared_file() {
         let directory = tempfile::tempdir().expect("a directory");
-        let residents: Vec<RunFile> = (0..MAX_FILES).map(|_| written(directory.path(), b"a")).collect();
+        let residents: Vec<RunFile> = (0..MAX_FILES).map(|_| run_file_with(directory.path(), b"a")).collect();
         let bytes = vec![7; 2 * SLOT_BYTES];
-        (0..5).for_each(|_| drop(written(directory.path(), &bytes)));
+        (0..5).for_each(|_| drop(run_file_with(directory.path(), &bytes)));
         for resident in &residents {
             let metadata = resident.shared.file.metadata().expect("metadata");
             assert!(metadata.len() <= 3 * SLOT_BYTES as u64, "slots are reused");
@@ -293,14 +293,14 @@ mod tests {
         let parent = home.path().join("data");
         let directory = home.path().join("data/spill");
         prepare(&directory).expect("it is created");
-        let before = written(&directory, b"abc");
+        let before = run_file_with(&directory, b"abc");
         std::fs::remove_dir_all(&parent).expect("removed");
-        written(&directory, b"d");
+        run_file_with(&directory, b"d");
         std::fs::remove_dir(&directory).expect("it was recreated");
         std::fs::write(&directory, "").expect("a file takes its name");
         assert_eq!(RunFile::create(&directory).expect_err("unusable").kind(), ErrorKind::NotADirectory);
         std::fs::remove_file(&directory).expect("removed");
-        written(&directory, b"e");
+        run_file_with(&directory, b"e");
         let mut read = [0; 3];
         before.read(&mut read, 0).expect("readable");
         assert_eq!(&read, b"abc");

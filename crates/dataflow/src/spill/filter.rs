@@ -47,7 +47,7 @@ impl BloomFilter {
         for places in places.chunks(PREFETCH_ROWS) {
             self.read_ahead(places);
             for place in places {
-                let (line, bits) = self.bits(*place);
+                let (line, bits) = self.line_and_bits(*place);
                 let Some(line) = self.0.get_mut(line) else { return };
                 line.0.iter_mut().zip(bits).for_each(|(word, bit)| *word |= bit);
             }
@@ -56,7 +56,7 @@ impl BloomFilter {
 
     fn read_ahead(&self, places: &[u64]) {
         let mut lines = [0; PREFETCH_ROWS];
-        lines.iter_mut().zip(places).for_each(|(line, place)| *line = self.bits(*place).0);
+        lines.iter_mut().zip(places).for_each(|(line, place)| *line = self.line_and_bits(*place).0);
         read_ahead_by(&self.0, lines[..places.len()].iter().copied(), |line| line.0[0]);
     }
 
@@ -69,9 +69,9 @@ impl BloomFilter {
         let mut count = 0;
         for places in places.chunks(PREFETCH_ROWS) {
             self.read_ahead(places);
-            // Branch-free, because the outcome is unpredictable.
+            // This loop is branch-free, because the CPU cannot predict which positions pass the filter.
             for place in places {
-                let (line, bits) = self.bits(*place);
+                let (line, bits) = self.line_and_bits(*place);
                 let missing =
                     self.0[line].0.iter().zip(bits).fold(0, |missing, (word, bit)| missing | bit & !word);
                 kept[count] = *place;
@@ -107,7 +107,7 @@ impl BloomFilter {
 
     /// The filter line for a key position, and the bit to set in each of its words. Folding halves the line
     /// index.
-    fn bits(&self, place: u64) -> (usize, [u64; WORDS_PER_LINE]) {
+    fn line_and_bits(&self, place: u64) -> (usize, [u64; WORDS_PER_LINE]) {
         let mixed = place.wrapping_mul(0x9E37_79B9_7F4A_7C15);
         let mixed = (mixed ^ mixed >> 32).wrapping_mul(0x9E37_79B9_7F4A_7C15);
         let line = ((mixed >> 32) * self.0.len() as u64) >> 32;

@@ -22,7 +22,7 @@ const READS_PER_CACHE_CHECK: usize = 8;
 pub(super) struct LiveRun {
     pub(super) run: Arc<Run>,
     pub(super) gone: RowBitmap,
-    /// The last turn in which any of its rows was written.
+    /// The last turn in which any of the run's rows was written.
     pub(super) turn: u32,
     /// The run's sequence number. The inputs of a merge share their highest number, so that they are searched
     /// together and a position is removed from all of them or none.

@@ -147,7 +147,7 @@ impl StateMemory {
 pub struct MemoryShare {
     memory: Arc<StateMemory>,
     /// The usage that all parts of the holder share.
-    holder: Arc<HolderUsage>,
+    holder_usage: Arc<HolderUsage>,
     used: usize,
 }
 
@@ -163,13 +163,13 @@ impl MemoryShare {
     /// Registers a state holder with no memory usage yet.
     pub fn new(memory: Arc<StateMemory>) -> Self {
         memory.holders.fetch_add(1, Ordering::Relaxed);
-        Self { memory, holder: Arc::default(), used: 0 }
+        Self { memory, holder_usage: Arc::default(), used: 0 }
     }
 
     /// Creates another part of the same holder, for a holder with several stores. The original share may
     /// account for one of them, or only create parts.
     pub fn beside(&self) -> Self {
-        Self { memory: self.memory.clone(), holder: self.holder.clone(), used: 0 }
+        Self { memory: self.memory.clone(), holder_usage: self.holder_usage.clone(), used: 0 }
     }
 
     /// The memory budget that this share belongs to.
@@ -182,7 +182,7 @@ impl MemoryShare {
     pub fn is_too_large(&mut self, bytes: usize) -> bool {
         // One wrapping addition, so that other threads never see the sum of the old and new usage.
         let more = bytes.wrapping_sub(std::mem::replace(&mut self.used, bytes));
-        self.holder.used.fetch_add(more, Ordering::Relaxed);
+        self.holder_usage.used.fetch_add(more, Ordering::Relaxed);
         let all = self.memory.used.fetch_add(more, Ordering::Relaxed).wrapping_add(more);
         if all > self.memory.limit / 2 {
             self.memory
@@ -198,17 +198,17 @@ impl MemoryShare {
     /// # Errors
     /// When memory is nearly exhausted.
     pub fn check_growth(&self, more: usize) -> OperatorResult<()> {
-        let used = self.holder.used.load(Ordering::Relaxed);
+        let used = self.holder_usage.used.load(Ordering::Relaxed);
         if used
             < self
-                .holder
+                .holder_usage
                 .lowest_since_check
                 .fetch_min(used, Ordering::Relaxed)
                 .saturating_add(CHECK_INTERVAL_BYTES)
         {
             return Ok(());
         }
-        self.holder.lowest_since_check.store(used, Ordering::Relaxed);
+        self.holder_usage.lowest_since_check.store(used, Ordering::Relaxed);
         self.check(more)
     }
 
@@ -224,7 +224,7 @@ impl MemoryShare {
         else {
             return Ok(());
         };
-        let used = self.holder.used.load(Ordering::Relaxed);
+        let used = self.holder_usage.used.load(Ordering::Relaxed);
         let reserve = all / RESERVE_DIVISOR;
         let is_at_least_average =
             used.saturating_mul(memory.holders.load(Ordering::Relaxed)) >= memory.used();
@@ -263,7 +263,7 @@ impl MemoryShare {
 
     /// This part's fair share in bytes: the budget per holder, divided by the number of this holder's parts.
     pub fn part(&self) -> usize {
-        let parts = Arc::strong_count(&self.holder).saturating_sub(1).max(1);
+        let parts = Arc::strong_count(&self.holder_usage).saturating_sub(1).max(1);
         self.memory.limit / self.memory.holders.load(Ordering::Relaxed).max(1) / parts
     }
 }
@@ -271,8 +271,8 @@ impl MemoryShare {
 impl Drop for MemoryShare {
     fn drop(&mut self) {
         self.memory.used.fetch_sub(self.used, Ordering::Relaxed);
-        self.holder.used.fetch_sub(self.used, Ordering::Relaxed);
-        if Arc::strong_count(&self.holder) == 1 {
+        self.holder_usage.used.fetch_sub(self.used, Ordering::Relaxed);
+        if Arc::strong_count(&self.holder_usage) == 1 {
             self.memory.holders.fetch_sub(1, Ordering::Relaxed);
         }
     }

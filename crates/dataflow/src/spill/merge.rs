@@ -10,7 +10,7 @@ use super::run::Block;
 /// Number of blocks that are read at once.
 const MERGE_READ_BLOCKS: usize = 32;
 
-/// The merged rows of several runs, excluding those that had been removed when this was created.
+/// The merged rows of several runs, excluding the rows that were removed before the merge began.
 pub(super) struct MergedRuns {
     /// The cursors of the runs that are not exhausted.
     cursors: Vec<Cursor>,

@@ -118,7 +118,7 @@ fn places(key_groups: &Range<u16>) -> Range<u64> {
 pub struct SpilledRows {
     directory: PathBuf,
     /// Each row starts with its expiry time, a little-endian `i64`.
-    has_ends: bool,
+    has_ttl: bool,
     now: Timestamp,
     /// The last turn that the latest checkpoint includes. Older and newer runs are not merged together, so
     /// that the next checkpoint writes only new rows.
@@ -127,11 +127,11 @@ pub struct SpilledRows {
     memory: usize,
     runs: Vec<LiveRun>,
     /// The number of runs added so far.
-    added: u64,
+    added_run_count: u64,
     /// The estimated memory of a merge that is due but has not started.
-    planned: Option<usize>,
+    planned_merge_bytes: Option<usize>,
     merging: Option<PendingMerge>,
-    merges_from: Option<Instant>,
+    next_merge_at: Option<Instant>,
     buffer: Vec<u8>,
 }
 
@@ -145,17 +145,17 @@ struct PendingMerge {
     taken: Vec<u64>,
     /// The position ranges deleted since the merge started.
     removed: Vec<Range<u64>>,
-    is_given_up: Arc<AtomicBool>,
+    is_cancelled: Arc<AtomicBool>,
     work: BackgroundWork<io::Result<Option<LiveRun>>>,
 }
 
 impl PendingMerge {
-    fn has(&self, live: &LiveRun) -> bool {
+    fn has_input(&self, live: &LiveRun) -> bool {
         self.from.iter().any(|run| Arc::ptr_eq(run, &live.run))
     }
 
     /// Records that the row at this position was removed during the merge.
-    fn note(&mut self, place: u64) {
+    fn record_removal(&mut self, place: u64) {
         if self.taken.last() != Some(&place) {
             self.taken.push(place);
         }
@@ -163,23 +163,23 @@ impl PendingMerge {
 }
 
 impl SpilledRows {
-    /// Creates an empty store in `directory`. With `has_ends`, each row starts with its expiry time, a
+    /// Creates an empty store in `directory`. With `has_ttl`, each row starts with its expiry time, a
     /// little-endian `i64`.
-    pub fn new(directory: &Path, has_ends: bool) -> Self {
+    pub fn new(directory: &Path, has_ttl: bool) -> Self {
         let directory = directory.to_owned();
         let runs = Vec::new();
         let buffer = Vec::new();
         Self {
             directory,
-            has_ends,
+            has_ttl,
             now: Timestamp::MIN,
             saved: None,
             memory: 0,
             runs,
-            added: 0,
-            planned: None,
+            added_run_count: 0,
+            planned_merge_bytes: None,
             merging: None,
-            merges_from: None,
+            next_merge_at: None,
             buffer,
         }
     }
@@ -205,7 +205,7 @@ impl SpilledRows {
     pub fn bytes(&self) -> usize {
         let of_merging = |merging: &PendingMerge| merging.bytes + merging.taken.capacity() * size_of::<u64>();
         let of_runs = self.runs.iter().map(|live| live.run.bytes() + 2 * live.gone.bytes());
-        self.planned.unwrap_or(0) + self.merging.as_ref().map_or(0, of_merging) + of_runs.sum::<usize>()
+        self.planned_merge_bytes.unwrap_or(0) + self.merging.as_ref().map_or(0, of_merging) + of_runs.sum::<usize>()
     }
 
     /// The size of the run files in bytes.
@@ -243,16 +243,16 @@ impl SpilledRows {
         write: impl FnOnce(&mut SpillWriter<'_>) -> OperatorResult<()>,
     ) -> OperatorResult<()> {
         self.memory = memory;
-        let run = self.writer(rows, self.rows() + rows).map_err(|error| self.failed(&error))?;
+        let run = self.writer(rows, self.rows() + rows).map_err(|error| self.spill_error(&error))?;
         let mut rows = SpillWriter { run, directory: &self.directory };
         write(&mut rows)?;
-        let run = rows.run.finish().map_err(|error| self.failed(&error))?;
-        self.insert_run(LiveRun::new(run, turn, self.added));
-        self.added += 1;
+        let run = rows.run.finish().map_err(|error| self.spill_error(&error))?;
+        self.insert_run(LiveRun::new(run, turn, self.added_run_count));
+        self.added_run_count += 1;
 
         let settled = self.finish_merge(self.runs.len() >= MAX_SPILL_RUNS);
         self.back_off_on_error(settled);
-        self.planned =
+        self.planned_merge_bytes =
             self.due_runs().map(|runs| runs.iter().map(|live| live.run.bytes() + live.gone.bytes()).sum());
         Ok(())
     }
@@ -263,7 +263,7 @@ impl SpilledRows {
         let for_filters = self.memory / FILTER_MEMORY_DIVISOR;
         let part = (for_filters as f64 * rows as f64 / all.max(1) as f64) as usize;
         let bytes = BloomFilter::bytes_for(rows).min(part.max(for_filters / MAX_SPILL_RUNS));
-        RunWriter::new(&self.directory, bytes, block_bytes(self.memory, self.disk_bytes()), self.has_ends)
+        RunWriter::new(&self.directory, bytes, block_bytes(self.memory, self.disk_bytes()), self.has_ttl)
     }
 
     /// Adds a run, and folds the Bloom filters that suffer least until all fit their budget.
@@ -282,7 +282,7 @@ impl SpilledRows {
     /// # Errors
     /// As [`SpilledRows::take`].
     pub fn get(&self, places: &[u64], mut each: impl FnMut(u64, &[u8])) -> OperatorResult<()> {
-        self.runs.iter().try_for_each(|live| live.get(places, &mut each)).map_err(|error| self.failed(&error))
+        self.runs.iter().try_for_each(|live| live.get(places, &mut each)).map_err(|error| self.spill_error(&error))
     }
 
     /// Removes the rows at these sorted, distinct positions, and passes them to `each`. After a hash
@@ -340,9 +340,9 @@ impl SpilledRows {
         let until = near.map_or(end, |near| near.min(end));
         let Self { runs, merging, buffer, .. } = self;
         let taken = runs.iter_mut().try_for_each(|live| {
-            let mut merging = merging.as_mut().filter(|merging| merging.has(live));
+            let mut merging = merging.as_mut().filter(|merging| merging.has_input(live));
             live.take_before(until, buffer, |place, row| {
-                merging.iter_mut().for_each(|merging| merging.note(place));
+                merging.iter_mut().for_each(|merging| merging.record_removal(place));
                 each(row);
             })
         });
@@ -352,7 +352,7 @@ impl SpilledRows {
 
     /// Passes the first page of rows in `places` to `take`, in order, and advances the range past them.
     fn page(&self, places: &mut Range<u64>, take: impl FnOnce(&[(u64, &[u8])])) -> OperatorResult<()> {
-        page(&self.runs, places, take).map_err(|error| self.failed(&error))
+        page(&self.runs, places, take).map_err(|error| self.spill_error(&error))
     }
 
     /// Deletes the rows in a position range, which must receive no further rows.
@@ -369,7 +369,7 @@ impl SpilledRows {
     }
 
     fn taken(&mut self, taken: io::Result<()>) -> OperatorResult<()> {
-        taken.map_err(|error| self.failed(&error))?;
+        taken.map_err(|error| self.spill_error(&error))?;
         self.runs.retain(|live| live.rows() > 0);
         let settled = self.finish_merge(false);
         self.back_off_on_error(settled);
@@ -384,7 +384,7 @@ impl SpilledRows {
         self.cancel_merge();
         let places = places(key_groups);
         let retained = self.runs.iter_mut().try_for_each(|live| live.retain(&places));
-        retained.map_err(|error| self.failed(&error))?;
+        retained.map_err(|error| self.spill_error(&error))?;
         self.runs.retain(|live| live.rows() > 0);
         Ok(())
     }
@@ -406,20 +406,20 @@ impl SpilledRows {
         self.saved = turn;
     }
 
-    fn failed(&self, error: &io::Error) -> OperatorError {
+    fn spill_error(&self, error: &io::Error) -> OperatorError {
         failed(&self.directory, error)
     }
 
     /// Cancels the pending merge. Its input runs remain valid.
     fn cancel_merge(&mut self) {
         if let Some(merging) = self.merging.take() {
-            merging.is_given_up.store(true, Ordering::Relaxed);
+            merging.is_cancelled.store(true, Ordering::Relaxed);
         }
     }
 
-    /// Begins to merge runs, if there were many when the last one was added.
+    /// Starts a merge, if one became due when the last run was added.
     pub fn merge(&mut self) {
-        if self.planned.take().is_some() {
+        if self.planned_merge_bytes.take().is_some() {
             let begun = self.begin_merging();
             self.back_off_on_error(begun);
         }
@@ -428,17 +428,17 @@ impl SpilledRows {
     /// Warns and backs off if a merge has failed. Its input runs still hold all rows.
     fn back_off_on_error(&mut self, merged: io::Result<()>) {
         if let Err(error) = merged {
-            let error = self.failed(&error);
+            let error = self.spill_error(&error);
             notice::warn(format_args!(
                 "{error}. Until then, spill files are not merged and lookups are slower"
             ));
-            self.merges_from = Some(Instant::now() + MERGE_RETRY_DELAY);
+            self.next_merge_at = Some(Instant::now() + MERGE_RETRY_DELAY);
         }
     }
 
     /// The runs that are to be merged now.
     fn due_runs(&mut self) -> Option<&[LiveRun]> {
-        if self.merging.is_some() || self.merges_from.is_some_and(|from| Instant::now() < from) {
+        if self.merging.is_some() || self.next_merge_at.is_some_and(|from| Instant::now() < from) {
             return None;
         }
         let is_new = |live: &LiveRun| self.saved.is_some_and(|saved| live.turn > saved);
@@ -454,19 +454,19 @@ impl SpilledRows {
         let Some(runs) = self.due_runs().map(<[LiveRun]>::to_vec) else { return Ok(()) };
         let rows = runs.iter().map(LiveRun::rows).sum();
         let mut writer = self.writer(rows, self.rows())?;
-        let is_given_up = Arc::new(AtomicBool::new(false));
+        let is_cancelled = Arc::new(AtomicBool::new(false));
         let bytes = writer.reserve(runs.iter().map(|live| live.run.file_bytes()).sum())
             + runs.iter().map(|live| live.gone.bytes()).sum::<usize>();
         let from = runs.iter().map(|live| live.run.clone()).collect();
-        let cancel_flag = is_given_up.clone();
-        let expiry_cutoff = self.has_ends.then_some(self.now);
+        let cancel_flag = is_cancelled.clone();
+        let expiry_cutoff = self.has_ttl.then_some(self.now);
         let number = runs.iter().map(|live| live.number).max().unwrap_or_default();
         let is_merged = |live: &&mut LiveRun| runs.iter().any(|merged| Arc::ptr_eq(&merged.run, &live.run));
         self.runs.iter_mut().filter(is_merged).for_each(|live| live.number = number);
 
-        let work = spawn(move || merged(runs, writer, expiry_cutoff, &cancel_flag))?;
+        let work = spawn(move || merge_runs(runs, writer, expiry_cutoff, &cancel_flag))?;
         self.merging =
-            Some(PendingMerge { from, bytes, taken: Vec::new(), removed: Vec::new(), is_given_up, work });
+            Some(PendingMerge { from, bytes, taken: Vec::new(), removed: Vec::new(), is_cancelled, work });
         Ok(())
     }
 
@@ -474,19 +474,19 @@ impl SpilledRows {
     /// finished.
     fn finish_merge(&mut self, waits: bool) -> io::Result<()> {
         while let Some(merging) = self.merging.take_if(|merging| waits || merging.work.is_finished()) {
-            let PendingMerge { from, mut taken, removed, is_given_up, work, .. } = merging;
+            let PendingMerge { from, mut taken, removed, is_cancelled, work, .. } = merging;
             let Some(mut merged) = work.wait()?? else { return Ok(()) };
             taken.sort_unstable();
             taken.dedup();
             if taken.len() > MAX_MARKED_ROWS && !waits {
                 let bytes = merged.run.bytes() + merged.gone.bytes() + taken.capacity() * size_of::<u64>();
-                let work = spawn(move || mark(&mut merged, &taken).map(|()| Some(merged)))?;
+                let work = spawn(move || mark_removed(&mut merged, &taken).map(|()| Some(merged)))?;
                 self.merging =
-                    Some(PendingMerge { from, bytes, taken: Vec::new(), removed, is_given_up, work });
+                    Some(PendingMerge { from, bytes, taken: Vec::new(), removed, is_cancelled, work });
                 return Ok(());
             }
 
-            mark(&mut merged, &taken)?;
+            mark_removed(&mut merged, &taken)?;
             removed.iter().try_for_each(|places| merged.remove(places))?;
             self.runs.retain(|live| !from.iter().any(|run| Arc::ptr_eq(run, &live.run)));
             // Frees the Bloom filters: a snapshot may hold these runs for long, but needs no filter.
@@ -513,9 +513,9 @@ fn take(
     mut each: impl FnMut(u64, &[u8]),
 ) -> io::Result<()> {
     runs.iter_mut().try_for_each(|live| {
-        let mut merging = merging.as_mut().filter(|merging| merging.has(live));
+        let mut merging = merging.as_mut().filter(|merging| merging.has_input(live));
         live.take(places, buffer, |place, row| {
-            merging.iter_mut().for_each(|merging| merging.note(place));
+            merging.iter_mut().for_each(|merging| merging.record_removal(place));
             each(place, row);
         })
     })
@@ -531,7 +531,7 @@ fn block_bytes(memory: usize, disk_bytes: u64) -> usize {
 }
 
 /// Marks the rows at these positions as removed, in chunks to bound the lookup's memory.
-fn mark(run: &mut LiveRun, places: &[u64]) -> io::Result<()> {
+fn mark_removed(run: &mut LiveRun, places: &[u64]) -> io::Result<()> {
     let mut buffer = Vec::new();
     places.chunks(MAX_MARKED_ROWS).try_for_each(|places| run.take(places, &mut buffer, |_, _| ()))
 }
@@ -553,11 +553,11 @@ fn worth_merging(sizes: &[u64]) -> Option<Range<usize>> {
 }
 
 /// Merges runs, dropping the rows that have expired by `expiry_cutoff`. Returns `None` if cancelled.
-fn merged(
+fn merge_runs(
     runs: Vec<LiveRun>,
     mut writer: RunWriter,
     expiry_cutoff: Option<Timestamp>,
-    is_given_up: &AtomicBool,
+    is_cancelled: &AtomicBool,
 ) -> io::Result<Option<LiveRun>> {
     let turn = runs.iter().map(|live| live.turn).max().unwrap_or_default();
     let number = runs.iter().map(|live| live.number).max().unwrap_or_default();
@@ -568,7 +568,7 @@ fn merged(
     };
     while let Some(written) = rows.next(&mut write)? {
         written?;
-        if is_given_up.load(Ordering::Relaxed) {
+        if is_cancelled.load(Ordering::Relaxed) {
             return Ok(None);
         }
     }

@@ -100,7 +100,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_limit_must_have_room_and_the_allocator_decides_for_the_address_space() {
+    fn reservation_must_fit_every_limit_but_pooled_memory_needs_no_address_space() {
         let machine = MemoryLimit { all: 64_000, free: 16_000 };
         let container = MemoryLimit { all: 3_200, free: 1_600 };
         let addresses = MemoryLimit { all: 6_400, free: 300 };

@@ -156,7 +156,7 @@ fn runs_that_cannot_be_merged_keep_their_rows() {
         bytes: 0,
         taken: Vec::new(),
         removed: Vec::new(),
-        is_given_up: Arc::default(),
+        is_cancelled: Arc::default(),
         work,
     });
     while both.spilled.merging.as_ref().is_some_and(|merging| !merging.work.is_finished()) {
@@ -168,7 +168,7 @@ fn runs_that_cannot_be_merged_keep_their_rows() {
     assert!(both.spilled.merging.is_none() && both.spilled.runs.len() == 12, "it is not tried at once");
     both.check();
 
-    both.spilled.merges_from = None;
+    both.spilled.next_merge_at = None;
     both.add(500..600, "d");
     assert!(both.spilled.merging.is_some());
     both.take(0..12_000);
@@ -258,7 +258,7 @@ fn blocks_grow_so_that_indexes_stay_within_their_memory_budget() {
 }
 
 #[test]
-fn runs_of_about_one_size_are_merged() {
+fn runs_of_similar_size_are_selected_for_merging() {
     assert_eq!(worth_merging(&[]), None);
     assert_eq!(worth_merging(&[1, 1, 2, 8, 100, 1_000]), None);
     assert_eq!(worth_merging(&[1, 3, 100, 100, 150, 200, 300, 400, 10_000]), Some(2..8));

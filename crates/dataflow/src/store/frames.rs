@@ -105,7 +105,7 @@ struct PendingFrame<'a, B> {
 
 impl<B: Batch> PendingFrame<'_, B> {
     fn take(&mut self) -> OperatorResult<B> {
-        // The columns of the copy may grow by doubling.
+        // Reserve twice the size, because the gathered batch's buffers may grow by doubling.
         let _reservation = Reservation::new(2 * self.bytes, FRAME_PURPOSE)?;
         let frame = B::gather(&self.sources, &self.rows);
         self.sources.clear();

@@ -26,7 +26,7 @@ impl CatchUpTracker {
         self.waiting_since = Some(now);
     }
 
-    /// The task takes a step. `now` is called only if it had been waiting.
+    /// Ends the current wait, if any, because the task takes a step. `now` is called only in that case.
     pub(super) fn on_step(&mut self, now: impl FnOnce() -> Instant) {
         if let Some(since) = self.waiting_since.take() {
             self.waited += now().saturating_duration_since(since);

@@ -23,7 +23,7 @@ struct OperatorTask<I, O> {
     /// The producer of each of the gate's channels.
     producers: Vec<Subtask>,
     /// The task has sent its first element to its consumers.
-    began: bool,
+    has_begun: bool,
     /// All channels have ended, but the head operator may still have records in flight.
     draining: bool,
     /// The barrier of a stop with drain. It is held until the records in flight have been emitted.
@@ -67,7 +67,7 @@ pub(crate) fn operator_body<I: QueuedRows, O: Batch>(
         shared,
         gate,
         producers,
-        began: false,
+        has_begun: false,
         draining: false,
         drain_barrier: None,
         is_paused_for_rescale: false,
@@ -76,7 +76,7 @@ pub(crate) fn operator_body<I: QueuedRows, O: Batch>(
 
 impl<I: QueuedRows, O: Batch> OperatorTask<I, O> {
     fn begin(&mut self) -> OperatorResult<()> {
-        if std::mem::replace(&mut self.began, true) { Ok(()) } else { self.shared.begin() }
+        if std::mem::replace(&mut self.has_begun, true) { Ok(()) } else { self.shared.begin() }
     }
 
     /// Waits for something other than input. The task first sends its initial element, because its consumers
@@ -131,8 +131,8 @@ impl<I: QueuedRows, O: Batch> OperatorTask<I, O> {
     fn read(&mut self) -> OperatorResult<bool> {
         self.shared.note_reading();
         let event = self.gate.next()?;
-        // A first watermark is forwarded before the task begins. Otherwise consumers would read on without
-        // it, and accept rows that are late.
+        // If the event is a watermark, forward it before calling `begin`. Otherwise consumers would start
+        // reading without it, and accept rows that are late.
         if self.gate.has_begun() && !matches!(event, GateEvent::Watermark(_)) {
             self.begin()?;
         }

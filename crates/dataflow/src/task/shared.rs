@@ -204,7 +204,8 @@ impl<I: QueuedRows, O: Batch> TaskCore<I, O> {
             || self.chain.0.iter().any(|link| link.operator.declines_checkpoint())
     }
 
-    /// Ends a step with a wait: until the task is notified, `until` by its clock, or the buffer timeout.
+    /// Ends a step with a wait, which lasts until the task is notified, its clock reaches `until`, or the
+    /// buffer timeout expires.
     pub(super) fn wait(&mut self, reason: WaitFor, until: Option<Timestamp>) -> OperatorResult<Step> {
         match reason {
             WaitFor::Room => {

@@ -49,7 +49,7 @@ struct SourceTask<S, B> {
     aligned: Option<SourceAlignment>,
     /// The consumers have received the watermark of the reader's initial splits, or know that it has none.
     /// They block their channels until then, so that lateness does not depend on the tasks' start order.
-    began: bool,
+    has_begun: bool,
     /// Barriers that were triggered before the task began.
     early_barriers: Vec<Barrier>,
     /// Barriers that the reader [defers](SourceReader::defers_checkpoint), and when to report that next.
@@ -104,7 +104,7 @@ pub(crate) fn source_body<S: Batch, B: Batch>(
         // Bounded splits are read sequentially, so quiet splits are normal.
         quiet_check_at: (is_waited_for && idle_timeout.is_none() && !source.source.is_bounded())
             .then(|| monotonic::now() + QUIET_SPLIT_TIMEOUT),
-        began: false,
+        has_begun: false,
         early_barriers: Vec::new(),
         deferred: Vec::new(),
         report_deferral_at: None,
@@ -168,7 +168,7 @@ impl<S: Batch, B: Batch> SourceTask<S, B> {
                     self.is_split_requested = false;
                     self.no_more_splits = true;
                 }
-                Mail::Trigger(barrier) if !self.began => self.early_barriers.push(barrier),
+                Mail::Trigger(barrier) if !self.has_begun => self.early_barriers.push(barrier),
                 Mail::Trigger(barrier) => {
                     self.shared.announce(&barrier);
                     self.deferred.push(barrier);
@@ -185,7 +185,7 @@ impl<S: Batch, B: Batch> SourceTask<S, B> {
                 }
                 Mail::Aborted(checkpoint) => self.on_aborted(checkpoint)?,
                 Mail::Pause(pause) => self.paused = pause,
-                // A source has no input to order.
+                // Announcements concern barriers that arrive on input channels, and a source has none.
                 Mail::Announce(_) => {}
                 Mail::MoveFence(fence) => self.shared.move_fence(fence),
                 Mail::Resume => self.is_paused_for_rescale = false,
@@ -202,7 +202,7 @@ impl<S: Batch, B: Batch> SourceTask<S, B> {
 
     /// Unblocks the consumers, and forwards the barriers that were triggered before.
     fn begin(&mut self) -> OperatorResult<()> {
-        self.began = true;
+        self.has_begun = true;
         self.shared.begin()?;
         self.deferred.append(&mut self.early_barriers);
         self.check_deferred()
@@ -221,7 +221,8 @@ impl<S: Batch, B: Batch> SourceTask<S, B> {
         let now = monotonic::now();
         if *self.report_deferral_at.get_or_insert(now + DEFERRAL_REPORT_INTERVAL) <= now {
             self.report_deferral_at = Some(now + DEFERRAL_REPORT_INTERVAL);
-            // As during a restore, the checkpoint is late but not stuck.
+            // Report restore progress to reset the checkpoint's timeout: the checkpoint is delayed, not
+            // stuck.
             self.shared.report(TaskEvent::Restoring);
         }
         Ok(())
@@ -277,7 +278,7 @@ impl<S: Batch, B: Batch> SourceTask<S, B> {
             barrier,
             alignment_duration: Duration::ZERO,
             state: vec![(self.uid.clone(), write)],
-            // Readers are recreated from their splits.
+            // A rescale reuses nothing here, because source readers are recreated from their splits.
             reusable_uids: BTreeSet::new(),
         })
     }
@@ -341,10 +342,10 @@ impl<S: Batch, B: Batch> SourceTask<S, B> {
         if let Some(seen) = seen {
             self.splits.update_watermark(split, seen);
         }
-        self.advance()
+        self.advance_watermark()
     }
 
-    fn advance(&mut self) -> OperatorResult<()> {
+    fn advance_watermark(&mut self) -> OperatorResult<()> {
         match self.splits.advance() {
             Some(watermark) => self.shared.on_watermark(watermark),
             None => Ok(()),
@@ -401,10 +402,11 @@ impl<S: Batch, B: Batch> SourceTask<S, B> {
         if self.quiet_check_at.is_some() {
             self.check_quiet_splits(monotonic::now());
         }
-        // A reader that requests a split may be assigned one that lags in event time.
+        // Do not advance the watermark while the reader waits for a split (`until` is `None`): the new split
+        // may lag in event time.
         if until.is_some() {
-            self.advance()?;
-            if !self.began {
+            self.advance_watermark()?;
+            if !self.has_begun {
                 return self.begin().map(|()| Step::Continue);
             }
         }
@@ -428,7 +430,7 @@ impl<S: Batch, B: Batch> SourceTask<S, B> {
     /// Waits for something other than records. That time does not count towards the splits' idle timeout.
     fn pause(&mut self, reason: WaitFor) -> OperatorResult<Step> {
         // Consumers block their input channels until this task has sent its first element.
-        if !self.began {
+        if !self.has_begun {
             return self.begin().map(|()| Step::Continue);
         }
         self.paused_at = Some(monotonic::now());
@@ -468,9 +470,9 @@ impl<S: Batch, B: Batch> SourceTask<S, B> {
                 self.shared.note_change();
                 // Emit a restored watermark just before the first record after it, and no sooner: until then,
                 // the reader may still be waiting for a split with a lower watermark.
-                self.advance()?;
+                self.advance_watermark()?;
                 self.on_batch(&split, batch)?;
-                if !self.began {
+                if !self.has_begun {
                     self.begin()?;
                 }
             }
@@ -494,7 +496,7 @@ impl<S: Batch, B: Batch> SourceTask<S, B> {
                 if let Some(last) = self.splits.finish() {
                     self.shared.on_watermark(last)?;
                 }
-                if !self.began {
+                if !self.has_begun {
                     self.begin()?;
                 } else if self.shared.is_drained() {
                     self.shared.on_end()?;
@@ -510,7 +512,8 @@ impl<S: Batch, B: Batch> SourceTask<S, B> {
                 if self.early_barriers.is_empty() {
                     return self.wait(None);
                 }
-                // A checkpoint does not wait for the enumerator's response.
+                // Barriers are pending, so begin now: a checkpoint must not wait for the enumerator's
+                // response.
                 self.begin()?;
             }
         }

@@ -80,7 +80,7 @@ impl SplitWatermarks {
         self.splits.iter_mut().for_each(|split| split.active_at += duration);
     }
 
-    /// Marks the splits as idle that have timed out and have no unread records. Returns the reader's idleness
+    /// Marks each split as idle that has timed out and has no unread records. Returns the reader's idleness
     /// if it has changed.
     pub(super) fn check_idle(&mut self, now: Instant, has_unread: impl Fn(&str) -> bool) -> Option<bool> {
         let timeout = self.timeout?;

@@ -45,11 +45,11 @@ struct World {
     suspended: bool,
     all_finished: bool,
     failures_in_a_row: u32,
-    /// Before this time no checkpoint may begin but the final one.
+    /// The earliest time at which any checkpoint but the final one may begin.
     not_before: Timestamp,
-    /// Before this time no checkpoint may begin because of a configuration change.
+    /// The earliest time at which a configuration change may trigger a checkpoint.
     change_not_before: Timestamp,
-    /// The newest configuration, and the one of the last completed checkpoint.
+    /// The newest configuration revision. `checkpointed_revision` is that of the last completed checkpoint.
     revision: u64,
     checkpointed_revision: u64,
     ended: bool,
@@ -116,7 +116,7 @@ impl World {
                 self.end_write(random.chance(80))
             }
             16 if random.chance(30) => self.step(Event::Suspended),
-            // A region restarts only when nothing is being written.
+            // The master restarts a region only while no checkpoint is being written.
             17 if self.suspended && !self.is_writing() => self.step(Event::Resumed),
             18 if self.suspended && !self.is_writing() => self.step(Event::Adopted),
             20 if random.chance(50) => {

@@ -27,7 +27,7 @@ pub(crate) type Pairs = Records<(i64, i64)>;
 
 pub(crate) const SPLITS: u64 = 7;
 pub(crate) const PER_SPLIT: u64 = 3_000;
-const BATCH: u64 = 50;
+const BATCH_ROWS: u64 = 50;
 const KEYS: i64 = 11;
 
 /// Numbers `0 .. SPLITS * PER_SPLIT`, a range per split.
@@ -94,7 +94,7 @@ impl SourceReader<Pairs> for RangeReader {
             return Ok(Poll::SplitEnd(self.splits.pop().expect("just seen").0));
         }
         std::thread::sleep(self.pause);
-        let until = (*next + BATCH).min(*end);
+        let until = (*next + BATCH_ROWS).min(*end);
         let numbers = *next as i64..until as i64;
         *next = until;
         self.work.read.fetch_add(numbers.end.abs_diff(numbers.start), Ordering::SeqCst);
@@ -285,7 +285,7 @@ pub(crate) struct Setup {
 
 pub(crate) fn graph(setup: &Setup, committed: &Committed) -> JobGraph {
     let (sources, counters, sinks) = setup.parallelism;
-    let fuse = Arc::new(AtomicU64::new(setup.fuse.saturating_mul(BATCH)));
+    let fuse = Arc::new(AtomicU64::new(setup.fuse.saturating_mul(BATCH_ROWS)));
     let panics = setup.panics;
     let work = committed.1.clone();
 
@@ -499,7 +499,7 @@ fn nothing_is_committed_while_the_pointer_cannot_be_written() {
     };
 
     let lineage = new_lineage();
-    // A file cannot replace a non-empty directory.
+    // Make pointer writes fail: the pointer file cannot replace a non-empty directory.
     std::fs::create_dir_all(directory.path().join(&lineage).join("_latest/in-the-way")).expect("writable");
     let storage = CheckpointStorage::directory(directory.path(), &lineage).expect("writable");
     let mut config = config(&lineage, RestartStrategy::None);

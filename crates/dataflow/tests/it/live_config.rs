@@ -29,7 +29,7 @@ fn revision(revision: u64) -> Arc<ConfigSnapshot> {
 /// Decides whether to inject a failure. Called for each batch downstream of the shuffle.
 type Fuse = Arc<dyn Fn() -> bool + Send + Sync>;
 
-fn never() -> Fuse {
+fn disarmed_fuse() -> Fuse {
     Arc::new(|| false)
 }
 
@@ -93,7 +93,7 @@ impl RevisionTagger {
 fn graph(parallelism: (usize, usize), pause: Duration, fuse: &Fuse, committed: &Committed) -> JobGraph {
     let mut graph = JobGraph::new(128);
     let stamp = |name: &str, is_first: bool| {
-        let fuse = if is_first { never() } else { fuse.clone() };
+        let fuse = if is_first { disarmed_fuse() } else { fuse.clone() };
         let make = move || {
             Box::new(RevisionTagger { is_first, buffered: None, revision: -1, fails: fuse.clone() })
                 as Box<dyn Operator<Pairs, Pairs>>
@@ -187,7 +187,7 @@ fn config_change_applies_without_a_checkpoint_interval() {
     let storage = CheckpointStorage::in_memory(&lineage).expect("memory");
     let mut config = config(&lineage, RestartStrategy::None);
     config.checkpointing.interval_ms = None;
-    let graph = graph((1, 2), Duration::from_millis(1), &never(), &committed);
+    let graph = graph((1, 2), Duration::from_millis(1), &disarmed_fuse(), &committed);
     let job = start(graph, config, storage, None).expect("valid");
     job.reconfigure(revision(7)).expect("small");
     assert_eq!(wait(job).0.expect("no failure"), JobStatus::Finished);
@@ -226,7 +226,7 @@ fn restore_starts_with_the_checkpointed_revision() {
         let seen = committed.clone();
         let once_committed: Fuse = Arc::new(move || !seen.0.lock().expect("no panic while held").is_empty());
         run_in(directory.path(), false, revision(5), &once_committed, &committed).expect_err("the fuse");
-        let resumed = run_in(directory.path(), true, revision(at_restore), &never(), &committed);
+        let resumed = run_in(directory.path(), true, revision(at_restore), &disarmed_fuse(), &committed);
         assert_eq!(resumed.expect("no failure"), JobStatus::Finished);
         let revisions = check(&committed);
         assert_eq!(revisions.last(), Some(&last));

@@ -68,7 +68,7 @@ fn step_with_unbounded_output_is_backpressured_and_cancellable() {
 
     let consumer = move |batch: Pairs, _: &mut dyn Output<Pairs>| {
         std::thread::sleep(Duration::from_millis(10));
-        // The test stops listening before it cancels.
+        // The send may fail, because the test stops receiving before it cancels the job.
         let _ = report.send(in_flight.fetch_sub(batch.num_bytes(), Ordering::SeqCst));
         Ok(())
     };

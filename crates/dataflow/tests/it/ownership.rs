@@ -35,7 +35,7 @@ fn settings(directory: &Path, num_retained: usize) -> JobSettings {
     }
 }
 
-fn counting(committed: &Committed, pause: Duration) -> JobGraph {
+fn counting_graph(committed: &Committed, pause: Duration) -> JobGraph {
     let restart = RestartStrategy::None;
     graph(&Setup { parallelism: (1, 2, 1), fuse: u64::MAX, panics: false, pause, restart }, committed)
 }
@@ -100,7 +100,7 @@ fn only_the_newest_checkpoint_of_an_ended_run_is_resumed_in_its_lineage() {
         let first = tempfile::tempdir().expect("temp dir");
         let second = tempfile::tempdir().expect("temp dir");
         let committed = Committed::default();
-        let job = run(counting(&committed, LONG_PAUSE), &settings(first.path(), 2), None).expect("valid");
+        let job = run(counting_graph(&committed, LONG_PAUSE), &settings(first.path(), 2), None).expect("valid");
         assert_eq!([checkpoint(&job), checkpoint(&job)], [Ok(1), Ok(2)]);
         let lineage = job.checkpoints().expect("durable").to_owned();
         let mut job = Some(job);
@@ -111,12 +111,12 @@ fn only_the_newest_checkpoint_of_an_ended_run_is_resumed_in_its_lineage() {
         let settings = settings(second.path(), 1);
         let claiming = JobSettings { claim: true, ..settings.clone() };
         if is_alive && !name.is_empty() {
-            let refused = run(counting(&committed, LONG_PAUSE), &claiming, Some(&from)).map(drop);
+            let refused = run(counting_graph(&committed, LONG_PAUSE), &claiming, Some(&from)).map(drop);
             assert!(refused.is_err_and(|error| error.to_string().contains("cannot be claimed")));
         }
         // A fork of the older checkpoint commits the same rows again, so it needs a separate sink.
         let sink = if name == "chk-1" { Committed::default() } else { committed.clone() };
-        let next = run(counting(&sink, Duration::ZERO), &settings, Some(&from)).expect("restorable");
+        let next = run(counting_graph(&sink, Duration::ZERO), &settings, Some(&from)).expect("restorable");
         assert_eq!(next.wait().expect("no failure"), JobStatus::Finished);
         check(&sink);
 
@@ -136,13 +136,13 @@ fn fenced_owner_fails_without_changing_the_checkpoints() {
     let committed = Committed::default();
     let settings = settings(directory.path(), 1);
     let tolerant = JobSettings { tolerable_failures: 1_000, ..settings.clone() };
-    let old = run(counting(&committed, LONG_PAUSE), &tolerant, None).expect("valid");
+    let old = run(counting_graph(&committed, LONG_PAUSE), &tolerant, None).expect("valid");
     assert_eq!(checkpoint(&old), Ok(1));
     let lineage = old.checkpoints().expect("durable").to_owned();
     // Simulate a file server that drops the lock of a frozen client, which had begun checkpoint 7.
     std::fs::remove_file(lineage.join("_lock")).expect("it is locked");
     std::fs::create_dir(lineage.join("chk-7")).expect("writable");
-    let new = run(counting(&committed, Duration::ZERO), &settings, Some(&lineage)).expect("restorable");
+    let new = run(counting_graph(&committed, Duration::ZERO), &settings, Some(&lineage)).expect("restorable");
     assert_eq!(new.wait().expect("no failure"), JobStatus::Finished);
     assert_eq!(locate(&lineage).expect("a checkpoint").checkpoint, 8);
 
@@ -243,7 +243,7 @@ fn job_survives_the_loss_of_its_checkpoint_disk_and_finishes_once_it_is_replaced
     let directory = tempfile::tempdir().expect("temp dir");
     let disk = directory.path().join("disk");
     let committed = Committed::default();
-    let job = run(counting(&committed, LONG_PAUSE / 10), &settings(&disk, 1), None).expect("valid");
+    let job = run(counting_graph(&committed, LONG_PAUSE / 10), &settings(&disk, 1), None).expect("valid");
     checkpoint(&job).expect("complete");
 
     std::fs::rename(&disk, directory.path().join("lost")).expect("writable");
@@ -294,7 +294,7 @@ impl Operator<Pairs, Pairs> for Unrestorable {
 }
 
 #[test]
-fn a_job_that_cannot_restore_is_never_running() {
+fn job_whose_restore_fails_never_reports_the_running_status() {
     let directory = tempfile::tempdir().expect("temp dir");
     let restart = RestartStrategy::FixedDelay { attempts: 3, delay_ms: 1 };
     let settings = JobSettings { restart, ..settings(directory.path(), 1) };

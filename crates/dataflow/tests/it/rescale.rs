@@ -255,7 +255,7 @@ fn inventory(executor: &TaskExecutor) -> Inventory {
 }
 
 /// Sends a barrier, and waits until all tasks have passed it.
-fn pass(executor: &TaskExecutor, inbox: &mpsc::Receiver<Report>, checkpoint: u64, kind: BarrierKind) {
+fn pass_barrier(executor: &TaskExecutor, inbox: &mpsc::Receiver<Report>, checkpoint: u64, kind: BarrierKind) {
     executor.order(Order::Trigger(Barrier {
         checkpoint,
         kind,
@@ -271,16 +271,16 @@ fn pass(executor: &TaskExecutor, inbox: &mpsc::Receiver<Report>, checkpoint: u64
 #[test]
 fn tasks_do_not_stay_paused_after_checkpoint_abort_or_leader_loss() {
     let (executor, inbox) = one_worker();
-    pass(&executor, &inbox, 1, BarrierKind::Rescale);
+    pass_barrier(&executor, &inbox, 1, BarrierKind::Rescale);
     executor.order(Order::Aborted(1));
 
-    pass(&executor, &inbox, 2, BarrierKind::Rescale);
+    pass_barrier(&executor, &inbox, 2, BarrierKind::Rescale);
     executor.order(Order::Completed(2));
     executor.leader_lost();
     // Other workers may have seen checkpoint 3. Its barrier pauses no task here, and its id is not reused.
     assert_eq!(inventory(&executor).highest_checkpoint, 3);
 
-    pass(&executor, &inbox, 4, BarrierKind::Rescale);
+    pass_barrier(&executor, &inbox, 4, BarrierKind::Rescale);
     executor.order(Order::Completed(4));
     // Aborting a later checkpoint does not affect the completed one.
     executor.order(Order::Aborted(5));
@@ -288,6 +288,6 @@ fn tasks_do_not_stay_paused_after_checkpoint_abort_or_leader_loss() {
     assert!(inventory.tasks.iter().all(|task| task.standing == Some(4)), "{inventory:?}");
 
     executor.order(Order::Resume((0..3).collect()));
-    pass(&executor, &inbox, 6, BarrierKind::Checkpoint);
+    pass_barrier(&executor, &inbox, 6, BarrierKind::Checkpoint);
     executor.close();
 }

@@ -98,7 +98,7 @@ pub(crate) struct Cluster {
     pub(crate) storage: Arc<CheckpointStorage>,
     pointer: Arc<dyn CheckpointStore>,
     lineage: String,
-    wires: InProcessNetwork,
+    network: InProcessNetwork,
     pub(crate) shared: Arc<Shared>,
     reports: mpsc::Sender<ReportEnvelope>,
     started_workers: usize,
@@ -163,7 +163,7 @@ fn serializing_reporter(
     Box::new(move |report| {
         let bytes = postcard::to_allocvec(&report).expect("a report can be sent");
         let report = postcard::from_bytes(&bytes).expect("and read");
-        // The run may have ended.
+        // The send fails if the test run has ended.
         let _ = to.send((worker.clone(), term.load(Ordering::SeqCst), report));
     })
 }
@@ -212,7 +212,7 @@ impl Cluster {
             pointer: storage.clone(),
             storage,
             lineage,
-            wires: InProcessNetwork(Arc::default()),
+            network: InProcessNetwork(Arc::default()),
             shared: Arc::default(),
             reports,
             started_workers: 0,
@@ -233,7 +233,7 @@ impl Cluster {
             lineage: self.lineage.clone(),
             worker: worker.clone(),
             storage: self.storage.clone(),
-            network: Some(Arc::new(self.wires.clone())),
+            network: Some(Arc::new(self.network.clone())),
             channel_capacity_bytes: 4096,
             buffer_timeout: Duration::from_millis(1),
             cancellation: Default::default(),

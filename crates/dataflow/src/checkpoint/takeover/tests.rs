@@ -128,7 +128,7 @@ fn an_owner_that_lost_its_lease_is_fenced() {
 }
 
 #[test]
-fn an_owner_recreates_its_pointer_and_lock_file() {
+fn owner_recreates_its_deleted_pointer_and_lock_file() {
     for backend in Backend::all() {
         let owner = owner(&backend);
         [POINTER, LOCK].into_iter().for_each(|name| owner.delete_object(&owner.path(name)));

@@ -47,7 +47,7 @@ impl Master {
         if latest.as_ref().is_some_and(|latest| latest.ends_job) {
             return Some(match self.commit_last() {
                 Err(error) if !error.is_recoverable() => StopReason::Failed(error),
-                // No region was adopted, so `end` repeats the commit.
+                // After a recoverable error, `end` retries the commit, because no region was adopted.
                 Ok(()) | Err(_) => StopReason::Finished,
             });
         }
@@ -68,7 +68,7 @@ impl Master {
             self.broadcast(&Order::Resume(vertices.iter().copied().collect()));
             for v in vertices {
                 if let Err(error) = self.adopt_vertex(v, latest.as_deref(), &adoption) {
-                    // The event that ends this master is already in its inbox.
+                    // Return no stop reason: the event that stops this master is already in its inbox.
                     if self.is_stopping() {
                         return None;
                     }

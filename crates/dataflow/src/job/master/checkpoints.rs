@@ -39,7 +39,7 @@ pub(in crate::job) enum WriteOutcome {
 }
 
 /// The writer name of the state object that holds the enumerators' state.
-const MASTER: &str = "master";
+const MASTER_WRITER_NAME: &str = "master";
 
 /// Maximum number of consecutive retries of a checkpoint that refers to lost files. Several are allowed,
 /// because an external cleanup may still be deleting files.
@@ -181,7 +181,7 @@ impl Master {
             config: (*pending.barrier.config).clone(),
             origin: None,
             operators: self.graph.vertices.iter().flat_map(|v| v.operators.clone()).collect(),
-            names: names(&self.graph),
+            names: task_names_by_uid(&self.graph),
             meanings: self.graph.meanings.clone(),
             finished: std::mem::take(&mut pending.finished),
             states: std::mem::take(&mut pending.states),
@@ -204,7 +204,7 @@ impl Master {
                     references => references.intact()?,
                 };
 
-                let own = target.write_state(checkpoint, MASTER, snapshots)?;
+                let own = target.write_state(checkpoint, MASTER_WRITER_NAME, snapshots)?;
                 stored_bytes += own.iter().map(|entry| entry.length).sum::<u64>();
                 manifest.states.extend(own);
                 manifest.v = manifest.min_format_version();
@@ -313,7 +313,7 @@ impl Master {
     }
 }
 
-fn names(graph: &JobGraph) -> BTreeMap<String, String> {
+fn task_names_by_uid(graph: &JobGraph) -> BTreeMap<String, String> {
     let of_vertex = |vertex: &crate::graph::Vertex| {
         let name = vertex.name.clone();
         vertex.operators.clone().into_iter().map(move |uid| (uid, name.clone()))

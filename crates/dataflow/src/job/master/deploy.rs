@@ -109,7 +109,8 @@ impl Master {
 
         let latest = match self.latest {
             None => None,
-            // The tasks read the remaining state on their workers.
+            // The master reads only the states whose names start with `$`. The tasks read the others on their
+            // workers.
             Some(checkpoint) => {
                 Some(self.storage.read_for(&self.graph, checkpoint, |entry| entry.name.starts_with('$'))?)
             }
@@ -122,7 +123,8 @@ impl Master {
             self.confirm_before_restore(manifest.checkpoint)?;
 
             if vertices.iter().any(|v| fence::after_restore(&self.graph, manifest, *v).is_some()) {
-                // Other regions may already run with a newer configuration.
+                // Replay with the checkpoint's configuration only if the whole job restarts: other regions
+                // may already run with a newer one.
                 let config =
                     (vertices.len() == self.graph.vertices.len()).then(|| manifest.config.clone().into());
                 self.coordinator.start_replay(config, self.clock.steady_ms());
@@ -256,7 +258,8 @@ impl Master {
             self.enumerators.insert(v, enumerator);
         }
 
-        // After a start from a checkpoint, attempt 0 may follow any number of attempts of earlier runs.
+        // Attempt 0 sets no bound on the attempts to recover: after a start from a checkpoint, it may follow
+        // any number of attempts of earlier runs.
         let before = (attempt > 0).then_some(attempt);
         if restored.is_some() || attempt > 0 {
             for (uid, committer) in &vertex.committers {
@@ -294,7 +297,8 @@ impl Master {
         Ok(())
     }
 
-    /// Returns false if some of the output is lost, and the job may continue without it.
+    /// Commits a savepoint's committables. Returns false if some of the output is lost and
+    /// `allow_non_restored_state` lets the job continue without it.
     fn commit_or_drop(
         &self,
         committer: &Arc<dyn Committer>,

@@ -235,7 +235,8 @@ impl Master {
         let (retained, kept) = lost_commits::initial_checkpoints(begin, known);
         let handover = workers.handover();
         let kept = handover.pin(&kept);
-        // A job that is alone in its process needs no label.
+        // Only a cluster job has a notice listener. Any other job is alone in its process, so its notices
+        // need no job label.
         let listener = workers.notices();
         let notices = Notices::new(listener.is_some().then(|| label(&*workers, &job)), listener);
 
@@ -343,7 +344,7 @@ impl Master {
 
     /// The next deadline of the coordinator or of a pending restart.
     fn next_tick(&self) -> Option<Timestamp> {
-        // A restart that was already due is waiting for an event, not for a deadline.
+        // Skip restarts that were already due at the last check: they wait for an event, not for a deadline.
         let later = |r: &&PendingRestart| !r.waits_for_slots && r.due > self.restarts_checked_at;
         let starts = self.restarting.values().filter(later).map(|r| r.due);
         self.coordinator.next_tick().into_iter().chain(starts).min()

@@ -64,7 +64,7 @@ impl Master {
 
     /// Commits the output of the last completed checkpoint, and aborts the sinks' other pending output.
     pub(super) fn conclude(&self) {
-        let cleanups = match self.cleanups() {
+        let cleanups = match self.plan_sink_cleanups() {
             Ok(cleanups) => cleanups,
             Err(error) => {
                 let what =
@@ -118,7 +118,7 @@ impl Master {
     }
 
     /// The cleanup work of each sink, with the name of its task.
-    fn cleanups(&self) -> Result<Vec<(String, SinkCleanup)>, Error> {
+    fn plan_sink_cleanups(&self) -> Result<Vec<(String, SinkCleanup)>, Error> {
         let sinks =
             || self.graph.vertices.iter().enumerate().filter(|(_, vertex)| !vertex.committers.is_empty());
         if sinks().next().is_none() {

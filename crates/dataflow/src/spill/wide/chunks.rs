@@ -39,7 +39,7 @@ pub struct ChunkId {
     pub first_hash: u64,
 }
 
-/// A chunk, which has the hashes that differ from its first one only in the lowest `hash_bits`.
+/// A range of entry hashes that differ only in their lowest `hash_bits` bits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) struct Chunk {
     id: ChunkId,

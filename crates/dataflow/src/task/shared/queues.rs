@@ -107,7 +107,8 @@ impl<I: QueuedRows, O: Batch> TaskCore<I, O> {
     pub(super) fn fenced_operator_count(&self) -> usize {
         match self.pacing.fence {
             Some((vertex, _)) if vertex > self.id.vertex => self.chain.0.len() + 1,
-            // A source with a head operator precedes it in the vertex's chain.
+            // The fence's index counts the source itself if a separate head operator follows it, so subtract
+            // the source.
             Some((vertex, index)) if vertex == self.id.vertex => {
                 index - usize::from(self.pacing.is_source && !self.head.uid.is_empty())
             }
