@@ -81,7 +81,7 @@ mod tests {
     use crate::StreamExecutionEnvironment;
 
     #[test]
-    fn main_prints_the_message_of_a_failed_job() {
+    fn debug_output_of_a_job_error_is_its_plain_message() {
         let main = || -> Result {
             let env = StreamExecutionEnvironment::new();
             env.from_sequence(0, 1).for_each(|_| Err(OperatorError::fatal("no \"price\"").into()));

@@ -206,7 +206,7 @@ impl<I: Data, F: AsyncFunction<I>> AsyncLogic<I, F> {
     }
 
     fn handle_outcome(&mut self, sequence_number: u64, outcome: Outcome<F::Out>) -> OperatorResult<()> {
-        // A record that has timed out already has its results.
+        // Ignore the outcome if the record has timed out, since the timeout has already produced its results.
         let Some(record) = self.in_flight.get_mut(&sequence_number) else { return Ok(()) };
         let result = outcome
             .map_err(|panic| OperatorError::recoverable(format!("the async function panicked: {panic}")))?;

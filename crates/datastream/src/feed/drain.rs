@@ -41,7 +41,7 @@ pub(super) struct Feeder {
     /// Incremented before and after each pull, so it is odd while the thread is in the iterator.
     steps: AtomicU64,
     /// The thread's `stat` file in `/proc`.
-    stat: OnceLock<PathBuf>,
+    stat_path: OnceLock<PathBuf>,
     has_job_stopped: AtomicBool,
 }
 
@@ -49,7 +49,7 @@ impl Feeder {
     /// Called on the feeder thread when it starts.
     pub(super) fn register_thread(&self) {
         if let Ok(task) = std::fs::read_link("/proc/thread-self") {
-            self.stat.get_or_init(|| Path::new("/proc").join(task).join("stat"));
+            self.stat_path.get_or_init(|| Path::new("/proc").join(task).join("stat"));
         }
     }
 
@@ -77,7 +77,7 @@ impl Feeder {
 
     /// Returns whether the thread is blocked, or `None` if the OS does not report it.
     fn is_sleeping(&self) -> Option<bool> {
-        let stat = std::fs::read_to_string(self.stat.get()?).ok()?;
+        let stat = std::fs::read_to_string(self.stat_path.get()?).ok()?;
         Some(stat.rsplit_once(") ")?.1.starts_with('S'))
     }
 }

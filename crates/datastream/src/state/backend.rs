@@ -126,7 +126,7 @@ impl<K: Key + Sync> StateBackend<K> {
     {
         self.resident.keys.check_owned(key_group)?;
         self.clean_up(1);
-        // The lookup may move keys, even if it fails.
+        // Clear the current key first, because the lookup may move keys even if it fails.
         self.current = None;
         let key_slot = self.resident.keys.find_and_retain(key)?;
         self.current = Some(key_slot);

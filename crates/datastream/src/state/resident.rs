@@ -80,7 +80,7 @@ impl<K: Key> ResidentState<K> {
 
 impl<K: Key> MemoryUsage for ResidentState<K> {
     fn keys(&self) -> usize {
-        // A key with timers and nothing else has no slot.
+        // A key that has only timers occupies no slot, so the timer count is used if it is larger.
         self.keys.len().max(self.timers.len())
     }
 

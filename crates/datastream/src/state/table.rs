@@ -202,7 +202,7 @@ pub(crate) struct RestoreSettings<'a> {
     pub(crate) migration: Option<&'a Migration>,
 }
 
-/// A restored value with its stamps. They are `None` if it has none, or its TTL restarts.
+/// A restored value with its TTL timestamps, which are `None` if none were stored or the TTL restarts.
 pub(crate) type Restored<V, L> = (V, Option<<L as ExpiryGranularity<V>>::Stamps>);
 
 impl<V: Data, L: ExpiryGranularity<V>> Table<V, L> {

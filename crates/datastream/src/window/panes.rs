@@ -123,14 +123,14 @@ impl<K: Key, C: Data> Spillable for HashedPane<'_, K, C> {
 pub(crate) struct Panes<K, C> {
     pub(crate) panes: VecDeque<Pane<K, C>>,
     /// The index of the previous record's first pane, which the next record probably shares.
-    hint: usize,
+    last_pane_index: usize,
     /// The key count of the last dropped pane, as a capacity hint for the next.
     capacity_hint: usize,
 }
 
 impl<K, C> Default for Panes<K, C> {
     fn default() -> Self {
-        Self { panes: VecDeque::new(), hint: 0, capacity_hint: 0 }
+        Self { panes: VecDeque::new(), last_pane_index: 0, capacity_hint: 0 }
     }
 }
 
@@ -141,17 +141,17 @@ impl<K, C> Panes<K, C> {
     pub(crate) fn locate(&mut self, first: Timestamp, count: usize, slide: i64) -> usize {
         let starts_at = |at: usize| self.panes.get(at).map(|pane| pane.start);
         let last = first + (count as i64 - 1) * slide;
-        if starts_at(self.hint) == Some(first) && starts_at(self.hint + count - 1) == Some(last) {
-            return self.hint;
+        if starts_at(self.last_pane_index) == Some(first) && starts_at(self.last_pane_index + count - 1) == Some(last) {
+            return self.last_pane_index;
         }
         self.create_missing(first, count, slide)
     }
 
     #[cold]
     fn create_missing(&mut self, first: Timestamp, count: usize, slide: i64) -> usize {
-        self.hint = self.panes.partition_point(|pane| pane.start < first);
+        self.last_pane_index = self.panes.partition_point(|pane| pane.start < first);
         for n in 0..count {
-            let at = self.hint + n;
+            let at = self.last_pane_index + n;
             let start = first + n as i64 * slide;
             if self.panes.get(at).is_none_or(|pane| pane.start != start) {
                 let entries = Vec::with_capacity(self.capacity_hint);
@@ -161,13 +161,13 @@ impl<K, C> Panes<K, C> {
                 );
             }
         }
-        self.hint
+        self.last_pane_index
     }
 
     /// Keeps the panes for which `keep` is true.
     pub(crate) fn retain(&mut self, keep: impl FnMut(&mut Pane<K, C>) -> bool) {
         self.panes.retain_mut(keep);
-        self.hint = 0;
+        self.last_pane_index = 0;
         self.capacity_hint = 0;
     }
 
@@ -175,7 +175,7 @@ impl<K, C> Panes<K, C> {
     pub(crate) fn drop_first(&mut self) {
         if let Some(pane) = self.panes.pop_front() {
             self.capacity_hint = pane.entries.len();
-            self.hint = self.hint.saturating_sub(1);
+            self.last_pane_index = self.last_pane_index.saturating_sub(1);
         }
     }
 }

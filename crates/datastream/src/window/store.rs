@@ -278,7 +278,7 @@ impl<K: Key + Sync, W: Window, C: Data, S: Data> MemoryUsage for Store<K, W, C, 
 
     fn bytes(&self, additional: usize) -> usize {
         let keys = self.index.len() + additional;
-        // Ascending inserts leave B-tree nodes half full.
+        // Timers count twice, because ascending inserts leave B-tree nodes half full.
         let timers =
             2 * (self.timers.event.len() + self.timers.processing.len()) * size_of::<WindowTimer<W>>();
         table_bytes(self.index.allocation_size(), self.index.capacity(), keys)
@@ -408,7 +408,7 @@ mod tests {
     }
 
     #[test]
-    fn a_snapshot_moves_keys_with_windows_and_timers() {
+    fn keys_are_restored_with_their_windows_and_timers() {
         let mut store = Sums::default();
         for n in 0..100i64 {
             let slot = store.slot(format!("{n}").as_str());

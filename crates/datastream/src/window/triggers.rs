@@ -45,7 +45,8 @@ impl<T, W: Window> Trigger<T, W> for EventTimeTrigger {
     }
 
     fn on_merge(&mut self, window: &W, _: Vec<()>, context: &mut TriggerContext<'_, W, ()>) -> Result {
-        // If the watermark is past the end, the record that caused the merge fires the window.
+        // If the watermark is past the window's end, no timer is needed: the record that caused the merge
+        // fires the window.
         if window.max_timestamp() > context.current_watermark() {
             context.register_event_time_timer(window.max_timestamp());
         }
@@ -160,7 +161,7 @@ impl<G> PurgingTrigger<G> {
     }
 }
 
-fn purging(result: TriggerResult) -> TriggerResult {
+fn purge_on_fire(result: TriggerResult) -> TriggerResult {
     if result.is_fire() { TriggerResult::FireAndPurge } else { result }
 }
 
@@ -174,7 +175,7 @@ impl<T, W: Window, G: Trigger<T, W>> Trigger<T, W> for PurgingTrigger<G> {
         window: &W,
         context: &mut TriggerContext<'_, W, G::State>,
     ) -> Result<TriggerResult> {
-        self.0.on_element(element, timestamp, window, context).map(purging)
+        self.0.on_element(element, timestamp, window, context).map(purge_on_fire)
     }
 
     fn on_event_time(
@@ -183,7 +184,7 @@ impl<T, W: Window, G: Trigger<T, W>> Trigger<T, W> for PurgingTrigger<G> {
         window: &W,
         context: &mut TriggerContext<'_, W, G::State>,
     ) -> Result<TriggerResult> {
-        self.0.on_event_time(time_ms, window, context).map(purging)
+        self.0.on_event_time(time_ms, window, context).map(purge_on_fire)
     }
 
     fn on_processing_time(
@@ -192,7 +193,7 @@ impl<T, W: Window, G: Trigger<T, W>> Trigger<T, W> for PurgingTrigger<G> {
         window: &W,
         context: &mut TriggerContext<'_, W, G::State>,
     ) -> Result<TriggerResult> {
-        self.0.on_processing_time(time_ms, window, context).map(purging)
+        self.0.on_processing_time(time_ms, window, context).map(purge_on_fire)
     }
 
     fn can_merge(&self) -> bool {
@@ -214,7 +215,7 @@ impl<T, W: Window, G: Trigger<T, W>> Trigger<T, W> for PurgingTrigger<G> {
 }
 
 /// Returns a continuous trigger's next firing time after `time`, capped at the window's end.
-fn next_fire<W: Window>(time: Timestamp, interval: i64, window: &W) -> Timestamp {
+fn next_firing_time<W: Window>(time: Timestamp, interval: i64, window: &W) -> Timestamp {
     time.saturating_add(interval).min(window.max_timestamp())
 }
 
@@ -246,7 +247,7 @@ impl<T, W: Window> Trigger<T, W> for ContinuousEventTimeTrigger {
         }
         context.register_event_time_timer(window.max_timestamp());
         if context.state().is_none() {
-            let next = next_fire(timestamp - timestamp % self.0, self.0, window);
+            let next = next_firing_time(timestamp - timestamp % self.0, self.0, window);
             *context.state() = Some(next);
             context.register_event_time_timer(next);
         }
@@ -266,7 +267,7 @@ impl<T, W: Window> Trigger<T, W> for ContinuousEventTimeTrigger {
             return Ok(TriggerResult::Continue);
         }
 
-        let next = next_fire(time_ms, self.0, window);
+        let next = next_firing_time(time_ms, self.0, window);
         *context.state() = Some(next);
         context.register_event_time_timer(next);
         Ok(TriggerResult::Fire)
@@ -322,7 +323,7 @@ impl<T, W: Window> Trigger<T, W> for ContinuousProcessingTimeTrigger {
     ) -> Result<TriggerResult> {
         if context.state().is_none() {
             let now = context.current_processing_time();
-            let next = next_fire(now - now % self.0, self.0, window);
+            let next = next_firing_time(now - now % self.0, self.0, window);
             *context.state() = Some(next);
             context.register_processing_time_timer(next);
         }
@@ -338,7 +339,7 @@ impl<T, W: Window> Trigger<T, W> for ContinuousProcessingTimeTrigger {
         if *context.state() != Some(time_ms) {
             return Ok(TriggerResult::Continue);
         }
-        let next = next_fire(time_ms, self.0, window);
+        let next = next_firing_time(time_ms, self.0, window);
         // Register no timer after the window's end: it would be due immediately, in an endless loop.
         if next > time_ms {
             *context.state() = Some(next);

@@ -151,7 +151,7 @@ fn run(aligned: bool, failures: u32) -> i64 {
 const MAX_LEAD: i64 = MAX_DRIFT + 2 * BATCH_SIZE;
 
 #[test]
-fn a_fast_source_waits_for_a_slow_one() {
+fn fast_source_waits_for_a_slow_one_only_with_watermark_alignment() {
     let lead = run(true, 0);
     assert!((1..=MAX_LEAD).contains(&lead), "{lead}");
     let lead = run(false, 0);
@@ -159,7 +159,7 @@ fn a_fast_source_waits_for_a_slow_one() {
 }
 
 #[test]
-fn alignment_survives_restarts() {
+fn watermark_alignment_limits_drift_across_restarts() {
     let lead = run(true, 3);
     assert!((1..=MAX_LEAD).contains(&lead), "{lead}");
 }

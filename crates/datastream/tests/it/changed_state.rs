@@ -248,7 +248,7 @@ fn dropped_fields_are_reported_in_both_formats() {
 }
 
 #[test]
-fn an_enum_with_aliases_keeps_evolving() {
+fn enum_state_with_variant_aliases_is_restored_across_two_type_changes() {
     types! {
         enum First {
             Open,

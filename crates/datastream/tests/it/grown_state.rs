@@ -92,7 +92,7 @@ fn all_states_harness<A: Data + Sync>(ttl: Option<StateTtlConfig>) -> Harness<A,
 }
 
 #[test]
-fn declared_states_are_read_by_the_names_of_fields() {
+fn value_list_and_map_state_of_a_changed_struct_is_restored_by_field_name() {
     for ttl in [None, Some(StateTtlConfig::new(Duration::from_secs(60)))] {
         let mut old = all_states_harness::<before::Account>(ttl);
         old.push(("ann", 7).into(), 0).expect("runs");

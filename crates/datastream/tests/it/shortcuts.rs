@@ -9,7 +9,7 @@ use streamkeeper_datastream::metrics::Counter;
 use streamkeeper_datastream::{StreamExecutionEnvironment, WatermarkStrategy};
 
 #[test]
-fn a_channel_is_read_again_from_the_latest_checkpoint() {
+fn channel_source_replays_from_the_latest_checkpoint_after_a_failure() {
     let directory = tempfile::tempdir().expect("a directory");
     let (numbers, received) = mpsc::channel::<u64>();
     let env = StreamExecutionEnvironment::new();

@@ -11,7 +11,7 @@ use HarnessOutput::{Active, Idle, Record, Watermark};
 
 const MAX: i64 = i64::MAX;
 
-fn seconds()
+fn strategy_for_seconds()
 -> WatermarkStrategy<i64, impl WatermarkGenerator<i64>, impl Fn(&i64, i64) -> i64 + Clone + Send + Sync> {
     WatermarkStrategy::for_bounded_out_of_orderness(Duration::from_secs(2))
         .with_timestamp_assigner(|second: &i64, _| second * 1_000)
@@ -20,7 +20,7 @@ fn seconds()
 #[test]
 fn operator_assigns_timestamps_and_ignores_all_but_the_final_upstream_watermark() {
     let mut harness =
-        OperatorHarness::new(|stream| stream.assign_timestamps_and_watermarks(seconds())).expect("opens");
+        OperatorHarness::new(|stream| stream.assign_timestamps_and_watermarks(strategy_for_seconds())).expect("opens");
 
     harness.push(10, 77).expect("runs");
     harness.watermark(9_500).expect("runs");
@@ -45,7 +45,7 @@ fn operator_assigns_timestamps_and_ignores_all_but_the_final_upstream_watermark(
 #[test]
 fn earlier_records_in_a_batch_can_make_a_record_late() {
     let mut harness = OperatorHarness::new(|stream| {
-        stream.assign_timestamps_and_watermarks(seconds()).map(|n| n).process(EmitTimes)
+        stream.assign_timestamps_and_watermarks(strategy_for_seconds()).map(|n| n).process(EmitTimes)
     })
     .expect("opens");
     harness.push_all([10, 14, 12, 11, 13, 9, 17, 15, 16].map(|n| (n, 0))).expect("runs");
@@ -67,7 +67,7 @@ fn earlier_records_in_a_batch_can_make_a_record_late() {
 
     let env = StreamExecutionEnvironment::new();
     let records = env.from_collection([10i64, 14, 12, 11, 13, 9, 17, 15, 16]);
-    let times = records.assign_timestamps_and_watermarks(seconds()).process(EmitTimes).collect();
+    let times = records.assign_timestamps_and_watermarks(strategy_for_seconds()).process(EmitTimes).collect();
     env.execute("late").expect("runs");
     let expected = expected.into_iter().filter_map(|output| Some(output.into_record()?.0));
     assert_eq!(times.take(), expected.collect::<Vec<_>>());
@@ -75,7 +75,7 @@ fn earlier_records_in_a_batch_can_make_a_record_late() {
 
 #[test]
 fn idle_operator_becomes_active_on_its_next_record() {
-    let strategy = seconds().with_idleness(Duration::from_secs(5));
+    let strategy = strategy_for_seconds().with_idleness(Duration::from_secs(5));
     let mut harness =
         OperatorHarness::new(|stream| stream.map(|n: i64| n).assign_timestamps_and_watermarks(strategy))
             .expect("opens");
@@ -98,7 +98,7 @@ fn idle_operator_becomes_active_on_its_next_record() {
 #[test]
 fn operator_watermark_is_restored_at_any_parallelism() {
     let first =
-        OperatorHarness::new(|stream| stream.assign_timestamps_and_watermarks(seconds())).expect("opens");
+        OperatorHarness::new(|stream| stream.assign_timestamps_and_watermarks(strategy_for_seconds())).expect("opens");
     let mut subtasks = [first.subtask(0, 2).expect("opens"), first.subtask(1, 2).expect("opens")];
     subtasks[0].push(100, 0).expect("runs");
     subtasks[1].push(50, 0).expect("runs");
@@ -129,7 +129,7 @@ impl WatermarkGenerator<i64> for PunctuateOnNines {
 fn last_watermark_strategy_in_a_chain_wins() {
     let mut harness = OperatorHarness::new(|stream| {
         stream
-            .assign_timestamps_and_watermarks(seconds())
+            .assign_timestamps_and_watermarks(strategy_for_seconds())
             .map(|n| n)
             .assign_timestamps_and_watermarks(WatermarkStrategy::for_generator(PunctuateOnNines))
     })
@@ -143,7 +143,7 @@ fn last_watermark_strategy_in_a_chain_wins() {
 
     let mut none = OperatorHarness::new(|stream| {
         stream
-            .assign_timestamps_and_watermarks(seconds())
+            .assign_timestamps_and_watermarks(strategy_for_seconds())
             .assign_timestamps_and_watermarks(WatermarkStrategy::<i64>::no_watermarks())
     })
     .expect("opens");
@@ -176,7 +176,7 @@ fn source_emits_watermarks_between_batches_when_no_record_is_late() {
     let env = StreamExecutionEnvironment::new();
     let times = env
         .from_collection(0..20_000i64)
-        .assign_timestamps_and_watermarks(seconds())
+        .assign_timestamps_and_watermarks(strategy_for_seconds())
         .process(EmitTimes)
         .collect();
     env.execute("times").expect("runs");

@@ -123,7 +123,7 @@ fn late_records_are_counted_or_sent_to_side_output() {
 }
 
 #[test]
-fn windows_can_follow_windows() {
+fn window_results_can_be_windowed_again() {
     let env = StreamExecutionEnvironment::new();
     env.set_parallelism(2);
     let rows: Vec<Event> = (0..100).map(|time| ((time % 7) as u32, time, time)).collect();
@@ -147,7 +147,7 @@ fn windows_can_follow_windows() {
 }
 
 #[test]
-fn window_join_inputs_are_tagged() {
+fn window_assigner_of_a_join_sees_records_tagged_with_their_input() {
     let late = OutputTag::new("late");
     let env = StreamExecutionEnvironment::new();
     let first = events(&env, &[(1, 5, 1)]);

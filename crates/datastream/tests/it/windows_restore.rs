@@ -63,7 +63,7 @@ fn run(first: &Sums, late: &OutputTag<Row>, steps: &[Step], restores: bool) -> V
                     subtasks.iter_mut().filter(|subtask| subtask.takes(&row).expect("has a key"));
                 let taker = takers.next().expect("some subtask takes it");
                 taker.push(row, timestamp).expect("takes it");
-                // A timer may be due at once.
+                // Fire any processing-time timer that the row has registered and that is already due.
                 taker.set_processing_time(now_ms).expect("advances");
             }
             Step::Watermark(time) => {
@@ -234,8 +234,8 @@ where
     let late = &OutputTag::new("late");
     let harness: Sums = sums!(late, assigner);
     for seed in 1..=3 {
-        // All rows are clearly ahead of the watermark. A row just after it would merge with a session that
-        // has just fired.
+        // All rows are at least 2 ms ahead of the watermark. A closer row would merge with a session that has
+        // just fired.
         let steps = script(seed, -1);
         let out = run(&harness, late, &steps, true);
         assert!(out.iter().all(|(_, late)| late.is_empty()));

@@ -67,7 +67,7 @@ fn emitted(harness: &mut Harness) -> Vec<(u8, u32, u64)> {
 }
 
 #[test]
-fn state_is_per_key_or_per_window_and_outlives_a_restore() -> Result {
+fn per_key_and_per_window_state_survive_a_restore() -> Result {
     let mut windows = harness(TumblingEventTimeWindows::of(TEN_MS), &["own", "all"])?;
     windows.push_all([(1, 3), (2, 4), (1, 12)])?;
     windows.watermark(9)?;

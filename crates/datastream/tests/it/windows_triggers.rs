@@ -175,7 +175,7 @@ fn delta_trigger_fires_when_the_delta_exceeds_the_threshold() {
     );
 }
 
-/// Fires with every number that is negative, and purges with 0.
+/// A trigger that fires on each negative number, and purges on 0.
 #[derive(Clone)]
 struct SignTrigger;
 
@@ -228,7 +228,7 @@ fn custom_triggers_and_evictors_are_applied() {
     assert_eq!(push_and_take(&mut harness, &[0, 4]), Vec::<Vec<i64>>::new());
     harness.watermark(1000).expect("advances");
     assert_eq!(push_and_take(&mut harness, &[-1]), [vec![4], vec![-1]]);
-    // The window holds nothing now: its timer fires without an effect.
+    // The window is empty now, so its timer fires without output.
     assert_eq!(push_and_take(&mut harness, &[0]), Vec::<Vec<i64>>::new());
     harness.watermark(2000).expect("advances");
     assert_eq!(push_and_take(&mut harness, &[]), Vec::<Vec<i64>>::new());

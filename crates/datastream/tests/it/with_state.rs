@@ -49,7 +49,7 @@ impl KeyedProcessFunction<char, char> for ReadCount {
 }
 
 #[test]
-fn a_process_function_takes_over_the_state_of_a_closure() -> Result {
+fn process_function_restores_the_state_of_map_with_state() -> Result {
     let mut closure =
         OperatorHarness::new(|keys| keys.key_by(|key: &char| *key).map_with_state(count).uid("count"))?;
     "aa".chars().try_for_each(|key| closure.push(key, 0))?;

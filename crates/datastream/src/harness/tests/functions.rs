@@ -164,7 +164,7 @@ impl ProcessFunction<i64> for BufferedPairs {
 }
 
 #[test]
-fn chained_operators_retain_their_state_or_are_reopened() {
+fn chained_operators_retain_their_state_or_are_reopened_on_rescale() {
     let harness = OperatorHarness::new(|rows| {
         rows.key_by(|(key, _): &Row| *key)
             .process(AllStatesAndTimers::default())

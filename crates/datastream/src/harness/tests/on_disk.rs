@@ -117,7 +117,8 @@ pub(super) fn check<B: ConcatBatches, O: Data + Debug>(
             let snapshots = both.each_mut().map(|tasks| {
                 HarnessSnapshot::merge(tasks.iter_mut().map(|task| task.snapshot().expect("is captured")))
             });
-            // Frame boundaries differ when keys are spilled.
+            // Restore each snapshot and take it again before comparing, because spilling changes frame
+            // boundaries.
             let [tight, free] = snapshots.each_ref().map(|snapshot| {
                 state(
                     &templates[1].restore(snapshot, 0, 1).and_then(|mut all| all.snapshot()).expect("opens"),

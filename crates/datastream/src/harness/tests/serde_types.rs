@@ -115,7 +115,7 @@ impl KeyedProcessFunction<Id, Row> for Collect {
 }
 
 #[test]
-fn keyed_state_timers_and_windows_spill_and_restore() {
+fn keyed_state_timers_and_windows_with_serde_attributes_are_spilled_and_restored() {
     let directory = tempfile::tempdir().expect("a directory");
     let key = |(id, _): &Row| id.clone();
     let second = Duration::from_secs(1);
@@ -185,7 +185,7 @@ fn echo_harness<V: Data + Sync>() -> OperatorHarness<Records<V>, V> {
 }
 
 #[test]
-fn operator_state_restores() {
+fn operator_state_with_serde_attributes_is_restored() {
     let mut task = echo_harness();
     task.push(row(1, 0), 0).expect("runs");
     let snapshot = task.snapshot().expect("is captured");
@@ -195,7 +195,7 @@ fn operator_state_restores() {
 }
 
 #[test]
-fn broadcast_state_restores() {
+fn broadcast_state_with_serde_attributes_is_restored() {
     let descriptor = MapStateDescriptor::<Id, Vec<Event>>::new("rules");
     let mut state = descriptor.restore(&RestoredState::default()).expect("is empty");
     let (id, events) = row(1, 0);
@@ -207,7 +207,7 @@ fn broadcast_state_restores() {
 }
 
 #[test]
-fn records_of_asynchronous_calls_restore() {
+fn in_flight_async_records_with_serde_attributes_are_restored() {
     let harness = |is_answered: bool| {
         let call = move |row: Row| async move {
             if !is_answered {

@@ -118,7 +118,7 @@ impl ProcessWindowFunction<String, TimeWindow, Row> for StatefulWindowFunction {
 }
 
 #[test]
-fn window_functions_retain_their_state() {
+fn window_functions_retain_their_state_on_rescale() {
     let harness = OperatorHarness::new(|rows| {
         rows.key_by_ref(|(key, _): &Row| key.as_str())
             .window(SlidingEventTimeWindows::of(ms(20), ms(10)))

@@ -42,7 +42,7 @@ fn retry() -> AsyncRetryStrategy<Row> {
     })
 }
 
-fn twice(numbers: &[Number]) -> Vec<Row> {
+fn each_number_twice(numbers: &[Number]) -> Vec<Row> {
     numbers.iter().flat_map(|number| [*number; 2]).collect()
 }
 
@@ -51,17 +51,17 @@ fn unordered_async_calls_recover() {
     fn job(numbers: DataStream<Number>) -> DataStream<Row> {
         AsyncDataStream::unordered_wait_with_retry(numbers, service(), TIMEOUT, 8, retry()).shared()
     }
-    Case::new(job, twice).in_any_order().run();
+    Case::new(job, each_number_twice).in_any_order().run();
 }
 
 #[test]
 fn ordered_async_calls_recover() {
     fn job(numbers: DataStream<Number>) -> DataStream<Row> {
         let results = AsyncDataStream::ordered_wait_with_retry(numbers, service(), TIMEOUT, 30, retry());
-        // Between subtasks there is no order when the parallelism changes.
+        // Use one subtask, because records of different subtasks have no defined order after a rescale.
         results.set_parallelism(1).shared()
     }
-    Case::new(job, twice).run();
+    Case::new(job, each_number_twice).run();
 }
 
 #[test]
@@ -69,7 +69,7 @@ fn ordered_async_calls_recover_in_order_per_subtask() {
     fn job(numbers: DataStream<Number>) -> DataStream<Row> {
         AsyncDataStream::ordered_wait_with_retry(numbers, service(), TIMEOUT, 30, retry()).shared()
     }
-    Case::new(job, twice).without_rescaling().run();
+    Case::new(job, each_number_twice).without_rescaling().run();
 }
 
 #[test]
@@ -81,5 +81,5 @@ fn consecutive_async_operators_recover() {
             .ordered_wait(|(key, n)| async move { Ok([(key, n - 1); 2]) }, TIMEOUT, 100)
             .shared()
     }
-    Case::new(job, twice).in_any_order().run();
+    Case::new(job, each_number_twice).in_any_order().run();
 }

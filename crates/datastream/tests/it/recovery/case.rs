@@ -243,7 +243,7 @@ fn verify(numbers: &[Number], expected: fn(&[Number]) -> Vec<Row>, ledger: &Ledg
 }
 
 /// The total number of records that the job's tasks have received and emitted.
-fn records(job: &JobHandle) -> u64 {
+fn record_count(job: &JobHandle) -> u64 {
     let vertices = job.vertices();
     let subtasks = vertices.iter().flat_map(|vertex| &vertex.subtasks);
     subtasks.map(|subtask| subtask.num_records_in.get() + subtask.num_records_out.get()).sum()
@@ -264,11 +264,11 @@ fn drive(job: JobHandle, plan: &Plan, end: impl FnOnce(&JobHandle)) -> Result<Jo
         }
         if moved_at.elapsed() > timeout {
             // A job on a busy machine may be slow, but must make progress.
-            if records(&job) == moved {
+            if record_count(&job) == moved {
                 job.cancel();
                 panic!("the job hangs: {plan:?}");
             }
-            (moved_at, moved) = (Instant::now(), records(&job));
+            (moved_at, moved) = (Instant::now(), record_count(&job));
         }
         std::thread::sleep(Duration::from_micros(200));
     }

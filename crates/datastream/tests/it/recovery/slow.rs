@@ -81,7 +81,7 @@ fn sum((key, a): Row, (_, b): Row) -> Row {
 }
 
 #[test]
-fn queued_rows_follow_their_keys() {
+fn queued_rows_are_redistributed_by_key_on_rescale() {
     check(
         |rows, slow| rows.key_by(|row| row.0).reduce(sum).map(move |row| slow.pass(row)).shared(),
         &[1, 3, 103, 106],
@@ -97,7 +97,7 @@ fn rows_that_are_queued_after_a_keyed_operator_stay_in_order() {
 }
 
 #[test]
-fn firing_of_a_pane_is_interrupted() {
+fn checkpoint_interrupts_slow_firing_of_a_tumbling_window() {
     fn job(rows: DataStream<Row>, slow: SlowCall) -> DataStream<Row> {
         let windows = rows.key_by(|row| row.0).window(TumblingEventTimeWindows::of(WINDOW));
         windows.reduce(sum).map(move |row| slow.pass(row)).shared()
@@ -106,7 +106,7 @@ fn firing_of_a_pane_is_interrupted() {
 }
 
 #[test]
-fn firing_of_sessions_is_interrupted() {
+fn checkpoint_interrupts_slow_firing_of_session_windows() {
     fn job(rows: DataStream<Row>, slow: SlowCall) -> DataStream<Row> {
         let windows = rows.key_by(|row| row.0).window(EventTimeSessionWindows::with_gap(WINDOW));
         windows.reduce(sum).map(move |row| slow.pass(row)).shared()
@@ -147,6 +147,6 @@ impl KeyedProcessFunction<u64, Row> for SlowCall {
 }
 
 #[test]
-fn timers_are_interrupted() {
+fn checkpoint_interrupts_slow_timers() {
     check(|rows, slow| rows.key_by(|row| row.0).process(slow).shared(), &[1, 2, 3, 100]);
 }

@@ -8,7 +8,7 @@ use super::ledger::Row;
 use super::numbers::{KEYS, Number};
 
 /// Expects the input unchanged.
-fn all(numbers: &[Number]) -> Vec<Row> {
+fn unchanged(numbers: &[Number]) -> Vec<Row> {
     numbers.to_vec()
 }
 
@@ -35,7 +35,7 @@ fn rebalance_rescale_and_shuffle_recover() {
     fn job(numbers: DataStream<Number>) -> DataStream<Row> {
         numbers.rebalance().map(|n| n).rescale().map(|n| n).shuffle().map(|n| n).shared()
     }
-    Case::new(job, all).in_any_order().run();
+    Case::new(job, unchanged).in_any_order().run();
 }
 
 #[test]
@@ -44,7 +44,7 @@ fn global_and_custom_partitioning_recover() {
         let one = numbers.global().map(|n| n);
         one.partition_custom(|(key, _), parallelism| *key as usize % parallelism).map(|n| n).shared()
     }
-    Case::new(job, all).run();
+    Case::new(job, unchanged).run();
 }
 
 /// Retains only the records that this subtask is responsible for.
@@ -77,7 +77,7 @@ fn broadcast_reaches_every_subtask() {
     fn job(numbers: DataStream<Number>) -> DataStream<Row> {
         numbers.broadcast().process(FilterOwned(0, 0)).shared()
     }
-    Case::new(job, all).run();
+    Case::new(job, unchanged).run();
 }
 
 #[test]
@@ -101,7 +101,7 @@ fn task_with_different_parallelism_recovers() {
     fn job(numbers: DataStream<Number>) -> DataStream<Row> {
         numbers.map(|n| n).map(|n| n).set_parallelism(3).uid("three").map(|n| n).set_parallelism(2).shared()
     }
-    Case::new(job, all).in_any_order().run();
+    Case::new(job, unchanged).in_any_order().run();
 }
 
 /// Emits even numbers to the main output, and odd ones to a side output.
@@ -145,5 +145,5 @@ fn region_failover_does_not_restart_an_independent_region() {
     fn job(numbers: DataStream<Number>) -> DataStream<Row> {
         numbers.map(|n| n).shared()
     }
-    Case::new(job, all).with_independent_region().run();
+    Case::new(job, unchanged).with_independent_region().run();
 }

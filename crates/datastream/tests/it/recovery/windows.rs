@@ -26,7 +26,8 @@ fn with_watermarks(numbers: Source) -> DataStream<Number> {
         .shared()
 }
 
-/// A row for each window of ten numbers, or fewer at the end, that begins at one of `starts`.
+/// The expected rows: one per key and window. A window begins at one of `starts`, and holds up to ten
+/// numbers.
 fn windows(numbers: &[Number], starts: impl Fn(i64) -> Vec<i64>, result: impl Fn(&[u64]) -> u64) -> Vec<Row> {
     let rounds = numbers.len() as i64 / KEYS as i64;
     let of_key = |key| {
@@ -99,7 +100,7 @@ fn sliding_window_aggregate_recovers() {
 #[test]
 fn merging_session_windows_recover() {
     fn job(numbers: Source) -> DataStream<Row> {
-        // A pause after every seventh number.
+        // Event time jumps by one second after every seventh number, which ends the session.
         let times = |(_, n): &Number, _| *n as i64 * STEP_MS + (*n / 7) as i64 * 1_000;
         numbers
             .assign_timestamps_and_watermarks(
