@@ -278,7 +278,7 @@ impl Column {
         }
     }
 
-    /// Whether its values are numbers.
+    /// Whether the column has a numeric type.
     pub(crate) fn is_number(&self) -> bool {
         use Column as C;
         matches!(

@@ -34,7 +34,7 @@ pub struct RawOptions {
     /// A value is a line, not a message.
     has_lines: bool,
     is_little_endian: bool,
-    /// The table was inferred.
+    /// Whether the table's schema was inferred.
     pub(crate) exact: bool,
 }
 

@@ -40,7 +40,8 @@ fn common_number(first: &TypeKind, second: &TypeKind) -> Option<TypeKind> {
     }
 }
 
-/// The narrowest type that holds the values of both, if there is one. Where two are equivalent, the first.
+/// The narrowest type that holds the values of both types, if there is one. If they are equivalent, it is
+/// `first`.
 pub(crate) fn common_type(first: &DataType, second: &DataType) -> Option<DataType> {
     use TypeKind as T;
     let boxed = |a: &DataType, b: &DataType| common_type(a, b).map(Box::new);

@@ -19,7 +19,7 @@ const MAX_COLUMN_WIDTH: usize = 60;
 const EPOCH_DAYS: i64 = 25_569;
 /// The first of March 1900: earlier dates have no number that all programs agree on.
 const FIRST_PORTABLE_DAY: i64 = 61;
-/// Larger integers are not exact in a cell.
+/// The largest integer that a cell holds exactly.
 const MAX_EXACT_INTEGER: u64 = 1 << 53;
 
 pub(crate) struct WorkbookEncoder {

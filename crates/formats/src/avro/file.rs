@@ -143,7 +143,8 @@ impl Container {
         }
     }
 
-    /// Call [`Container::writer_schema`] first, which rejects invalid JSON.
+    /// The file's columns, and the names of the fields that have no SQL type. Call
+    /// [`Container::writer_schema`] first, which rejects invalid JSON.
     fn columns(&self) -> (Vec<Field>, Vec<String>) {
         sql_types::columns(&serde_json::from_str(&self.schema).unwrap_or_default())
     }

@@ -99,7 +99,7 @@ impl RegistryError {
 }
 
 impl fmt::Debug for Registry {
-    /// Omits passwords.
+    /// Formats the registry without its passwords.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Registry").field("subject", &self.subject).finish_non_exhaustive()
     }

@@ -18,7 +18,7 @@ use super::CsvOptions;
 use crate::cells::{Column, TypedArray};
 use crate::codec::{Encoder, shorten};
 
-/// Longer strings, in UTF-16 units, are always quoted.
+/// Strings with more UTF-16 units than this are always quoted.
 const MAX_UNQUOTED_CHARS: usize = 24;
 
 /// What to do with a string that a spreadsheet would evaluate as a formula.

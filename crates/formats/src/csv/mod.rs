@@ -126,7 +126,8 @@ pub struct CsvOptions {
     pub by_name: bool,
     /// With `by_name`, totals and notes at the end of a file are not rows.
     pub skips_footer: bool,
-    /// The markers that mean NULL in columns that are not strings. If set, so does a blank field.
+    /// The markers that mean NULL in columns that are not strings. If they are set, a blank field means NULL
+    /// too.
     pub missing_values: Option<Vec<String>>,
     /// Whether whitespace around values is trimmed.
     pub trims: bool,

@@ -81,9 +81,9 @@ pub(crate) enum Coverage {
 /// The totals and notes at the end of a file.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Footer {
-    /// The offset of its first record, if there is one.
+    /// The offset of the footer's first record, if the file has a footer.
     pub(crate) start: Option<usize>,
-    /// The number of its records.
+    /// The number of records in the footer.
     pub(crate) records: usize,
     /// The label of the last row, if that row calls itself a total but does not add up.
     pub(crate) unverified_total: Option<String>,

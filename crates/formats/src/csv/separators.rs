@@ -102,7 +102,7 @@ fn mask_of<const N: usize>(simd: impl Simd, bytes: &[u8; MASK_BYTES], needles: [
 }
 
 impl Syntax {
-    /// `None` if a character has two roles.
+    /// Derives the syntax from the options. Returns `None` if one character has two roles.
     pub(super) fn new(options: &CsvOptions) -> Option<Self> {
         let CsvOptions { delimiter, quote, escape, trims, .. } = *options;
         let roles = [Some(delimiter), quote, escape, Some(b'\n'), Some(b'\r'), trims.then_some(b' ')];

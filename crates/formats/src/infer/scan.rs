@@ -18,7 +18,7 @@ const SCAN_SIZE_OPTION: &str = "source.inference.scan-size";
 /// A larger input is only sampled by default, because scanning it would noticeably delay every query.
 pub(super) const DEFAULT_SCAN_BYTES: u64 = 32 << 20;
 const CHUNK_BYTES: u64 = 1 << 20;
-/// The readers reject longer records.
+/// Maximum size of a scanned record. The readers reject longer ones.
 const MAX_RECORD_BYTES: usize = 16 << 20;
 
 /// Parses the option `source.inference.scan-size`, in bytes.

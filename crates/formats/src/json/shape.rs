@@ -189,12 +189,12 @@ impl Shape {
         nested.map(Self::count_times).fold(own, |sum, more| [0, 1, 2].map(|form| sum[form] + more[form]))
     }
 
-    /// Whether there was no field.
+    /// Whether no object field has been seen.
     pub(crate) fn is_empty(&self) -> bool {
         self.fields.is_empty()
     }
 
-    /// The columns of records; `None`: there are too many.
+    /// The columns of the records, or `None` if they have too many fields.
     pub(crate) fn columns(&self, times: JsonTimestampFormat) -> Option<Vec<Field>> {
         (self.fields.len() <= MAX_FIELDS).then(|| self.row_fields(times, 1))
     }

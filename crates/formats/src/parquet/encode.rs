@@ -39,7 +39,7 @@ pub struct ParquetEncoder {
 
 struct OpenFile {
     writer: SerializedFileWriter<OutputBlocks>,
-    /// `None` if the crate writes all columns.
+    /// The compressor of the flat writers. `None` if the `parquet` crate writes all columns.
     compressor: Option<PageCompressor>,
     /// The file's schema as the column writers see it, without INT96.
     writer_type: TypePtr,
@@ -93,7 +93,7 @@ impl ParquetEncoder {
         }
     }
 
-    /// Leaves all columns to the crate, as a reference.
+    /// Lets the `parquet` crate write all columns, as a reference for tests.
     #[cfg(test)]
     pub(super) fn without_flat_writers(self) -> Self {
         Self { has_flat_writers: false, ..self }
@@ -163,7 +163,7 @@ impl ParquetEncoder {
         Ok(())
     }
 
-    /// Adds what is left of the file to `out`. The next row begins another one.
+    /// Appends the rest of the file to `out`. The next row starts a new file.
     ///
     /// # Errors
     /// When a value could not be written.

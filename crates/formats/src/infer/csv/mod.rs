@@ -376,7 +376,7 @@ fn numbered_columns(files: &[File<'_>]) -> Vec<String> {
     column_names((0..width).map(|_| &b""[..]))
 }
 
-/// The names of all columns; `None`: the files have no header.
+/// The names of all columns, or `None` if the files have no header.
 fn names(files: &mut [File<'_>], user_options: &UserOptions) -> Result<Option<Vec<String>>, String> {
     let first = &files[0];
     let header = match user_options.value("csv.ignore-first-line") {

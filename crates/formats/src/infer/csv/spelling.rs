@@ -41,7 +41,7 @@ struct Column {
     candidates: u8,
     /// A value that is valid in several notations.
     example: Vec<u8>,
-    /// The year comes first in its dates.
+    /// Whether the column's dates begin with the year.
     begins_with_year: bool,
     /// The minimum and maximum number of fractional digits, and whether a fraction ends with zero.
     fractions: (usize, usize, bool),

@@ -11,7 +11,7 @@ use crate::column::Column;
 use crate::json::template::{Matcher, Step, Template, TemplateDecoder, after_line_end, after_object};
 use crate::simd::{Simd, with_simd};
 
-/// The indices of the envelope's fields in [`ChangeOptions::fields`].
+/// The indices of the envelope's fields in [`ChangeOptions::envelope_field_names`].
 const BEFORE: usize = 0;
 const AFTER: usize = 1;
 const CHANGE_TYPE: usize = 2;
@@ -121,9 +121,9 @@ impl ChangeDecoder {
 
 /// Where [`ChangeDecoder::regular_records`] stopped.
 pub(super) struct RecordsEnd {
-    /// The offset of the first record that it did not decode.
+    /// The offset of the first record that was not decoded.
     pub(super) at: usize,
-    /// It stopped only because groups are no longer paused.
+    /// Whether decoding stopped only because group matching is no longer paused.
     is_group_due: bool,
 }
 

@@ -197,7 +197,7 @@ impl Template {
         field_count.map(drop)
     }
 
-    /// Returns the number of the object's fields.
+    /// Adapts the steps to the object's fields, and returns the number of those fields.
     fn learn_fields(
         &mut self,
         parser: &mut Parser<'_>,

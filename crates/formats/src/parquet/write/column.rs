@@ -46,7 +46,7 @@ impl Layout {
         })
     }
 
-    /// Makes a bound of a value, if the values are byte arrays.
+    /// The function that converts a value to a [`Bound`], if the values are byte arrays.
     fn byte_array_bound(self) -> Option<fn(Vec<u8>) -> Bound> {
         match self {
             Self::Text => Some(Bound::Text),
@@ -207,7 +207,7 @@ impl FlatColumnWriter {
         }
     }
 
-    /// Returns the bounds of the values, unless they are in the dictionary.
+    /// Adds byte array values. Returns their bounds, unless they went into the dictionary.
     fn add_byte_arrays(
         &mut self,
         values: &ArrayData,

@@ -27,7 +27,7 @@ pub(super) struct Interner {
     /// For byte arrays, the offset of each one's length, and finally the end of the last one.
     starts: Vec<usize>,
     len: u32,
-    /// Their number is a power of two.
+    /// The hash table's slots, whose number is a power of two.
     slots: Vec<Slot>,
     hasher: RandomState,
 }

@@ -41,7 +41,7 @@ enum Codec {
 }
 
 impl PageCompressor {
-    /// Returns `None` if only the crate supports this compression.
+    /// Creates a compressor. Returns `None` if only the `parquet` crate supports this compression.
     pub(in crate::parquet) fn new(compression: Compression) -> Result<Option<Self>> {
         let codec = match compression {
             Compression::UNCOMPRESSED => Codec::Uncompressed,
@@ -93,7 +93,7 @@ struct StoredPage {
 pub(super) struct PageSummary {
     pub(super) row_count: usize,
     pub(super) null_count: usize,
-    /// The total length of its byte arrays.
+    /// The total length of the page's byte array values.
     pub(super) byte_array_bytes: usize,
     pub(super) bounds: Option<Bounds>,
 }
@@ -197,7 +197,7 @@ impl ChunkPages {
         row_group.append_column(&PageSource { pages: Mutex::new(pages), bytes: chunk.bytes_written }, chunk)
     }
 
-    /// INT96 has no defined sort order.
+    /// Whether the chunk gets statistics. An INT96 column gets none, because it has no defined sort order.
     fn has_statistics(&self) -> bool {
         self.descriptor.physical_type() != PhysicalType::INT96
     }
