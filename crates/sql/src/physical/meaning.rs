@@ -453,7 +453,7 @@ fn grouping_text(plan: &Plan, inputs: &[Relation]) -> Option<String> {
     }
 }
 
-/// The rows of both sides of a join.
+/// Describes the stored rows of both sides of a join.
 fn join_inputs_text(left: &Plan, right: &Plan, inputs: &[Relation]) -> String {
     let side =
         |plan, relation| format!("{} {}", stored_rows_text(plan, relation), changelog::is_changelog(plan));

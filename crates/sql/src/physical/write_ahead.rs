@@ -22,7 +22,7 @@ use crate::plan::replay::is_replay_safe;
 use crate::plan::sink::SinkPlan;
 use crate::plan::versions::projected_table;
 
-/// A longer checkpoint interval gets a warning about the sink's latency.
+/// The longest checkpoint interval that causes no warning about the sink's latency.
 const MAX_SILENT_INTERVAL: Duration = Duration::from_secs(10);
 
 /// `table.exec.sink.upsert-write-ahead`: when the changes for an upsert sink wait for their checkpoint.

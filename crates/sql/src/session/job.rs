@@ -28,7 +28,7 @@ pub struct PlannedJob {
     pub sinks: Vec<String>,
     /// The descriptors of the sink tables, for [`PlannedJob::earlier_output`].
     pub(super) outputs: Vec<TableDescriptor>,
-    /// The paths of the `filesystem` tables that it reads.
+    /// The paths of the `filesystem` tables that the job reads.
     pub(super) input_paths: Vec<PathBuf>,
     /// The live configuration documents that the job reads, as named in CONFIG calls.
     pub config_documents: BTreeSet<String>,

@@ -77,7 +77,8 @@ fn stored_query(statement: &Statement) -> Option<&Query> {
 }
 
 impl Session {
-    /// Returns the rows that queries in the PostgreSQL dialect build in the text form of a `record`.
+    /// Declares that the client speaks PostgreSQL's protocol. Queries in the PostgreSQL dialect then return
+    /// ROW values in the text form of a `record`.
     #[doc(hidden)]
     pub fn serve_postgres_client(&mut self) {
         self.has_postgres_client = true;

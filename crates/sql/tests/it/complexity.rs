@@ -89,7 +89,7 @@ const BATCHED_QUERIES: &[&str] = &[
 ];
 const SMALL_BATCH_ROWS: u64 = 20;
 
-/// One row per second. A batch holds rows of one file only.
+/// Writes a table with one row per second. A batch holds rows of one file only.
 fn write_table(directory: &Path, rows: u64, rows_per_file: u64) {
     let mut random = Random(7);
     let mut text = String::new();

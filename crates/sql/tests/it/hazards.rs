@@ -227,7 +227,7 @@ const HAZARDS: &[Hazard] = &[
     },
 ];
 
-/// Plans a script without running its job.
+/// Plans a script without running its job, and returns the warnings.
 fn warnings_of(script: &str) -> Result<Vec<String>, String> {
     let mut scripts = Scripts::new(TABLES);
     scripts.session.set_materializing(MaterializedTableMode::Planned);

@@ -22,7 +22,8 @@ use crate::plan::{Column, Node, Plan, PlanRef, Table, all_columns, column};
 /// they are not merged into one scan.
 pub(super) const KEY_READ: &str = "scan.key-read";
 
-/// Rewrites an optimized batch plan.
+/// Rewrites an optimized batch plan to read materialized tables by key instead of scanning them, where
+/// possible.
 pub(crate) fn read_by_key(plan: Plan) -> Plan {
     if !crate::physical::sort::tables(&plan).iter().any(|table| table.is_materialized()) {
         return plan;

@@ -183,7 +183,7 @@ impl Translator {
 
 /// How a date or timestamp type represents time.
 struct TimeScale {
-    /// The unit of its values.
+    /// The unit of the type's values, in nanoseconds.
     unit_nanos: i128,
     /// A cast to the type rounds down to a multiple of this.
     step_nanos: i128,

@@ -154,11 +154,11 @@ fn state_size_bytes(state: &[StateSegment]) -> usize {
 /// The sizes of a job's checkpoints.
 struct CheckpointSizes {
     full: usize,
-    /// What each later checkpoint wrote after a few more rows, in ascending order.
+    /// The bytes that each later checkpoint wrote after a few more rows, in ascending order.
     deltas: Vec<usize>,
 }
 
-/// Returns `None` if the memory is limited, and the operator has no wide keys.
+/// Measures a case's checkpoints. Returns `None` if the memory is limited and the operator has no wide keys.
 fn checkpoint_sizes(case: &Case, memory: usize) -> Option<CheckpointSizes> {
     const ROWS: usize = 12_000;
     let retention = Retention { span_ms: ROWS as i64, ttl: Duration::ZERO };

@@ -108,7 +108,7 @@ struct Change {
 struct Entry {
     value: i64,
     written_at: i64,
-    /// The matches of a row, or the occurrences of a value.
+    /// The number of matches of a row, or of occurrences of a value.
     count: i64,
 }
 
