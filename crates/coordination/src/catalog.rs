@@ -219,7 +219,7 @@ impl CatalogStore {
             return Err(Error::TooMany { what: "catalog changes in one transaction", limit: MAX_CHANGES });
         }
 
-        let multi = self.transaction(changes).await?;
+        let multi = self.build_transaction(changes).await?;
         match self.cluster.zookeeper().multi(multi).await {
             Ok(_) => Ok(()),
             Err(error) if error.is_outcome_unknown() => {
@@ -237,7 +237,7 @@ impl CatalogStore {
         }
     }
 
-    async fn transaction(&self, changes: &[Change]) -> Result<Multi> {
+    async fn build_transaction(&self, changes: &[Change]) -> Result<Multi> {
         let mut multi = Multi::new();
         let mut seen_databases = BTreeSet::new();
         for change in changes {

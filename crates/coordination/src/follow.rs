@@ -21,7 +21,7 @@ const MAX_ZNODES: usize = 100_000;
 
 /// Maximum number of read rounds that concurrent changes may interrupt. After that, the view is published as
 /// read, so that constant changes cannot starve the watcher.
-const MAX_ROUNDS: usize = 20;
+const MAX_REREAD_ROUNDS: usize = 20;
 
 /// Number of znodes that are requested at once.
 const READ_BATCH_SIZE: usize = 256;
@@ -123,7 +123,8 @@ pub(crate) async fn follow<T: SubtreeView>(
     let task_end_reason = end_reason.clone();
     let spawned = spawn(async move {
         if let Err(error) = watcher.run(&sender).await {
-            // `WatchedSubtree::changed` reports the reason. It is set only here, so `set` cannot fail.
+            // Store the error for `WatchedSubtree::changed` to report. Only this task sets it, so `set`
+            // cannot fail.
             let _ = task_end_reason.set(error.to_string());
         }
     })?;
@@ -175,9 +176,10 @@ impl<T: SubtreeView> SubtreeWatcher<T> {
         }
     }
 
-    /// Rereads changed znodes until a round passes without a notification, for at most [`MAX_ROUNDS`].
+    /// Rereads changed znodes until a round passes without a notification, for at most
+    /// [`MAX_REREAD_ROUNDS`] rounds.
     async fn read(&mut self) -> Result<()> {
-        for _ in 0..MAX_ROUNDS {
+        for _ in 0..MAX_REREAD_ROUNDS {
             let paths = if self.needs_full_read {
                 self.zookeeper.sync(&self.root).await?;
                 let mut paths = self.walk().await?;

@@ -103,7 +103,7 @@ impl Guard {
             let failure = if *revoked.borrow() {
                 deposed()
             } else {
-                let transaction = self.transaction(cluster, writes);
+                let transaction = self.build_transaction(cluster, writes);
                 let response = tokio::select! {
                     biased;
                     response = cluster.zookeeper().multi(transaction) => Some(response),
@@ -155,7 +155,7 @@ impl Guard {
         }
     }
 
-    fn transaction(self, cluster: &Cluster, writes: &[Write]) -> Multi {
+    fn build_transaction(self, cluster: &Cluster, writes: &[Write]) -> Multi {
         let mut multi = Multi::new().check(&cluster.layout().epoch(), self.version);
         for write in writes {
             multi = match write {
@@ -218,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn outcome_is_inferred_from_data_and_version() {
+    fn write_outcome_is_inferred_from_the_znodes_data_and_version() {
         for (found, expected) in [
             (znode("new", 4), WriteOutcome::Done),
             (znode("old", 3), WriteOutcome::NotDone),
@@ -239,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn one_conclusive_write_decides_the_outcome() {
+    fn transaction_outcome_is_inferred_from_any_conclusive_write() {
         assert_eq!(infer_outcome(&[set(3), create()], &[znode("new", 4), None]), WriteOutcome::NotDone);
         assert_eq!(
             infer_outcome(&[set(3), create()], &[znode("newer", 9), znode("b", 0)]),

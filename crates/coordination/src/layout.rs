@@ -189,7 +189,7 @@ impl JobPart {
         }
     }
 
-    /// The part whose znode has this name.
+    /// Returns the job document whose znode has this name.
     pub fn of(name: &str) -> Option<Self> {
         Self::LIVE.into_iter().chain([Self::Result]).find(|part| part.name() == name)
     }

@@ -112,7 +112,8 @@ fn next_step(found: Option<(&[u8], i64)>, own: (&TaskManagerDocument, i64)) -> S
     match found {
         Some(found) if owner == own_session && found == *own_document => Step::Nothing,
         _ if owner == own_session => Step::Write,
-        // The details may have changed since the earlier session.
+        // Replace a znode from an earlier session of this TaskManager. Only the identity must match, because
+        // the details may have changed since.
         Some(found) if identity(&found) == identity(own_document) => Step::Replace,
         _ => Step::Conflict,
     }

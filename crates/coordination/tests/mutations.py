@@ -39,7 +39,7 @@ MUTATIONS = [
     ("the pointer's znode is replaced whatever it holds", "jobs/lead.rs", 'Err(Error::Changed { path }) => tracing::warn!("{path} was modified externally"),', 'Err(Error::Changed { .. }) => { let v = self.cluster().zookeeper().get(&path).await?.1.version; cache.checkpoint = Some(Versioned { value: CheckpointPointer::default(), version: v }); }'),
     ("a client's wish is overwritten", "jobs/lead.rs", "document.path == path && document.version.is_some()", "document.path == path && false"),
     ("documents stay when a job ends", "jobs/lead.rs", "writes.extend(live.iter().map(", "writes.extend(live.iter().take(0).map("),
-    ("results are kept for ever", "jobs/results.rs", "retained.iter().take(excess.min(MAX_REMOVED))", "retained.iter().take(excess.min(0))"),
+    ("results are kept for ever", "jobs/results.rs", "retained.iter().take(excess.min(MAX_REMOVALS_PER_TRANSACTION))", "retained.iter().take(excess.min(0))"),
     ("a job that has ended is run again", "jobs/store.rs", "&[JobPart::Result, JobPart::Spec]", "&[JobPart::Assignment.min(JobPart::Status), JobPart::Spec]"),
     ("another spec is taken for the same", "jobs/store.rs", "if !stored.is_same_as(spec) {", "if false {"),
     ("a spoilt document is taken for none", "jobs/view.rs", "Some((text, version)) => Some(Versioned { value: decode(text)?, version }),", "Some((text, version)) => decode(text).ok().map(|value| Versioned { value, version }),"),

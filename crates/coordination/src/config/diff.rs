@@ -33,16 +33,16 @@ impl fmt::Display for Change {
 /// then of `new`.
 pub fn diff(old: &Value, new: &Value) -> Vec<Change> {
     let mut changes = Vec::new();
-    collect(Some(old), Some(new), &mut String::new(), &mut changes);
+    collect_changes(Some(old), Some(new), &mut String::new(), &mut changes);
     changes
 }
 
-fn collect(old: Option<&Value>, new: Option<&Value>, path: &mut String, into: &mut Vec<Change>) {
+fn collect_changes(old: Option<&Value>, new: Option<&Value>, path: &mut String, into: &mut Vec<Change>) {
     let mut child = |name: &str, old, new| {
         let length = path.len();
         path.push('/');
         path.push_str(&escape(name));
-        collect(old, new, path, into);
+        collect_changes(old, new, path, into);
         path.truncate(length);
     };
     match (old, new) {
@@ -89,7 +89,7 @@ mod tests {
     }
 
     #[test]
-    fn type_change_is_a_single_change() {
+    fn value_of_another_type_is_reported_as_one_change() {
         let lines: Vec<String> = diff(&json!({}), &json!([])).iter().map(Change::to_string).collect();
         assert_eq!(lines, ["~ /: {} -> []"]);
     }

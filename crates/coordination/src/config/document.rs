@@ -41,7 +41,7 @@ pub struct Document {
 }
 
 /// The only key in the data of a tombstone.
-const DELETED: &str = "$deleted";
+const TOMBSTONE_KEY: &str = "$deleted";
 
 impl Document {
     /// The data of a tombstone: the revision that deletes a document. The znode stays, so that revisions keep
@@ -49,13 +49,13 @@ impl Document {
     /// keys.
     #[doc(hidden)]
     pub fn tombstone() -> Value {
-        serde_json::json!({ DELETED: true })
+        serde_json::json!({ TOMBSTONE_KEY: true })
     }
 
     /// Whether this revision is a tombstone.
     #[doc(hidden)]
     pub fn is_deleted(&self) -> bool {
-        self.data.as_object().is_some_and(|data| data.len() == 1) && self.data[DELETED] == true
+        self.data.as_object().is_some_and(|data| data.len() == 1) && self.data[TOMBSTONE_KEY] == true
     }
 
     /// Validates and serializes the document for its znode.

@@ -17,7 +17,7 @@ use crate::error::{Error, Result};
 pub const MAX_REVISIONS: usize = 100;
 
 /// Maximum number of old revisions that one transaction deletes. Later transactions delete the rest.
-const MAX_DELETES: usize = 50;
+const MAX_DELETES_PER_TRANSACTION: usize = 50;
 
 /// The current content and history of a document, as read from ZooKeeper.
 #[derive(Debug, Clone, Default)]
@@ -138,7 +138,7 @@ pub fn plan(scope: &Scope, found: &StoredRevisions, edit: Edit, kept: &BTreeSet<
     let mut revisions: BTreeSet<u64> = found.revisions.iter().copied().collect();
     revisions.extend(archive.iter().map(|(revision, _)| *revision));
     let excess = revisions.len().saturating_sub(MAX_REVISIONS);
-    let delete = revisions.into_iter().take(excess).filter(|r| !kept.contains(r)).take(MAX_DELETES).collect();
+    let delete = revisions.into_iter().take(excess).filter(|r| !kept.contains(r)).take(MAX_DELETES_PER_TRANSACTION).collect();
 
     let warning = (text.len() > WARN_BYTES).then(|| {
         format!(
@@ -196,22 +196,22 @@ mod tests {
     }
 
     /// The stored state after `revisions` were written.
-    fn written(revisions: std::ops::RangeInclusive<u64>) -> StoredRevisions {
+    fn state_with_revisions(revisions: std::ops::RangeInclusive<u64>) -> StoredRevisions {
         let newest = document(*revisions.end());
         let current = Some((newest.encode().expect("valid"), 3));
         StoredRevisions { current, revisions: revisions.collect(), newest: Some(newest) }
     }
 
-    fn planned(found: &StoredRevisions, edit: Edit) -> WritePlan {
+    fn plan_write(found: &StoredRevisions, edit: Edit) -> WritePlan {
         plan(&scope(), found, edit, &BTreeSet::new()).expect("valid")
     }
 
     #[test]
     fn first_write_creates_the_znode_and_later_writes_check_its_version() {
-        let first = planned(&StoredRevisions::default(), edit(json!({"threshold": 5})));
+        let first = plan_write(&StoredRevisions::default(), edit(json!({"threshold": 5})));
         assert_eq!((first.document.revision, first.version), (1, None));
         assert_eq!(first.archive, [(1, first.text.clone())]);
-        let next = planned(&written(1..=1), edit(json!({"threshold": 6})));
+        let next = plan_write(&state_with_revisions(1..=1), edit(json!({"threshold": 6})));
         assert_eq!((next.document.revision, next.version, next.delete), (2, Some(3), vec![]));
         assert_eq!(next.archive.len(), 1, "revision 1 is in the history");
     }
@@ -220,7 +220,7 @@ mod tests {
     fn write_with_stale_expected_revision_is_rejected() {
         let expecting = |expected| {
             let edit = Edit { expected: Some(expected), ..edit(json!({})) };
-            plan(&scope(), &written(1..=7), edit, &BTreeSet::new())
+            plan(&scope(), &state_with_revisions(1..=7), edit, &BTreeSet::new())
         };
         assert!(expecting(7).is_ok());
         assert!(matches!(expecting(6), Err(Error::Conflict { expected: 6, found: 7, .. })));
@@ -230,7 +230,7 @@ mod tests {
     #[test]
     fn the_schema_stays_until_it_is_replaced_or_dropped() {
         let schema = json!({"properties": {"threshold": {"type": "integer"}}});
-        let first = planned(
+        let first = plan_write(
             &StoredRevisions::default(),
             Edit { schema: SchemaEdit::Replace(schema.clone()), ..edit(json!({"threshold": 5})) },
         );
@@ -245,48 +245,48 @@ mod tests {
             matches!(rejected, Err(Error::InvalidDocument { reason, .. }) if reason.contains("/threshold"))
         );
 
-        let next = planned(&found, edit(json!({"threshold": 6})));
+        let next = plan_write(&found, edit(json!({"threshold": 6})));
         assert_eq!(next.document.schema, Some(schema));
 
-        let dropped = planned(&found, Edit { schema: SchemaEdit::Drop, ..edit(json!({"threshold": "x"})) });
+        let dropped = plan_write(&found, Edit { schema: SchemaEdit::Drop, ..edit(json!({"threshold": "x"})) });
         assert_eq!(dropped.document.schema, None);
     }
 
     #[test]
     fn revision_is_not_reused_after_znode_is_corrupted_or_deleted() {
-        let mut corrupt = written(1..=7);
+        let mut corrupt = state_with_revisions(1..=7);
         corrupt.current = Some((b"oops".to_vec(), 9));
-        let repaired = planned(&corrupt, edit(json!({})));
+        let repaired = plan_write(&corrupt, edit(json!({})));
         assert_eq!((repaired.document.revision, repaired.version, repaired.archive.len()), (8, Some(9), 1));
-        let deleted = StoredRevisions { current: None, ..written(1..=7) };
-        assert_eq!(planned(&deleted, edit(json!({}))).document.revision, 8);
+        let deleted = StoredRevisions { current: None, ..state_with_revisions(1..=7) };
+        assert_eq!(plan_write(&deleted, edit(json!({}))).document.revision, 8);
     }
 
     #[test]
     fn valid_external_edit_is_archived() {
-        let mut found = written(1..=7);
+        let mut found = state_with_revisions(1..=7);
         let external_edit = document(12).encode().expect("valid");
         found.current = Some((external_edit.clone(), 9));
-        let plan = planned(&found, edit(json!({})));
+        let plan = plan_write(&found, edit(json!({})));
         assert_eq!(plan.document.revision, 13);
         assert_eq!(plan.archive, [(13, plan.text.clone()), (12, external_edit)]);
     }
 
     #[test]
     fn history_retains_last_hundred_and_checkpointed_revisions() {
-        let full = planned(&written(1..=100), edit(json!({})));
+        let full = plan_write(&state_with_revisions(1..=100), edit(json!({})));
         assert_eq!(full.delete, [1]);
         let kept =
-            plan(&scope(), &written(1..=103), edit(json!({})), &BTreeSet::from([2, 4])).expect("valid");
+            plan(&scope(), &state_with_revisions(1..=103), edit(json!({})), &BTreeSet::from([2, 4])).expect("valid");
         assert_eq!(kept.delete, [1, 3]);
-        let backlog = planned(&written(1..=1000), edit(json!({})));
+        let backlog = plan_write(&state_with_revisions(1..=1000), edit(json!({})));
         assert_eq!((backlog.delete.len(), backlog.delete[0]), (50, 1), "bounded");
     }
 
     #[test]
     fn a_rollback_is_a_new_revision_with_the_old_content() {
         let plan =
-            planned(&written(1..=7), rollback(&document(3), "ada".into(), String::new(), String::new()));
+            plan_write(&state_with_revisions(1..=7), rollback(&document(3), "ada".into(), String::new(), String::new()));
         assert_eq!((plan.document.revision, &plan.document.data), (8, &json!({"threshold": 3})));
         assert_eq!(plan.document.comment, "rollback to revision 3");
     }
@@ -294,7 +294,7 @@ mod tests {
     #[test]
     fn large_document_causes_a_warning() {
         let warning =
-            planned(&StoredRevisions::default(), edit(json!({"x": "y".repeat(WARN_BYTES)}))).warning;
+            plan_write(&StoredRevisions::default(), edit(json!({"x": "y".repeat(WARN_BYTES)}))).warning;
         assert!(warning.expect("a warning").contains("sends the whole document"));
     }
 }

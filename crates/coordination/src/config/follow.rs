@@ -110,7 +110,7 @@ pub use self::WatchedDocument as Followed;
 mod tests {
     use super::*;
 
-    fn text(revision: u64, threshold: u64) -> Vec<u8> {
+    fn encoded_document(revision: u64, threshold: u64) -> Vec<u8> {
         format!(r#"{{"v":1,"revision":{revision},"data":{{"threshold":{threshold}}}}}"#).into_bytes()
     }
 
@@ -124,28 +124,28 @@ mod tests {
         let mut followed = WatchedDocument::default();
         assert_eq!((followed.observe(None), in_force(&followed)), (UpdateOutcome::Unchanged, None));
         assert_eq!(
-            (followed.observe(Some(&text(1, 5))), in_force(&followed)),
+            (followed.observe(Some(&encoded_document(1, 5))), in_force(&followed)),
             (UpdateOutcome::Changed, Some((1, 5)))
         );
         assert_eq!(
-            (followed.observe(Some(&text(1, 5))), in_force(&followed)),
+            (followed.observe(Some(&encoded_document(1, 5))), in_force(&followed)),
             (UpdateOutcome::Unchanged, Some((1, 5)))
         );
         assert_eq!(
-            (followed.observe(Some(&text(9, 6))), in_force(&followed)),
+            (followed.observe(Some(&encoded_document(9, 6))), in_force(&followed)),
             (UpdateOutcome::Changed, Some((9, 6)))
         );
     }
 
     #[test]
     fn an_invalid_edit_is_ignored_and_the_last_good_revision_stays() {
-        let mut followed = WatchedDocument::new(Document::decode(&text(4, 5)).ok());
+        let mut followed = WatchedDocument::new(Document::decode(&encoded_document(4, 5)).ok());
         let with_schema =
             br#"{"v":1,"revision":5,"schema":{"properties":{"threshold":{"maximum":9}}},"data":{"threshold":10}}"#;
         for (edit, reason) in [
             (Some(b"threshold = 6".to_vec()), "not a configuration document"),
-            (Some(text(3, 6)), "older than 4"),
-            (Some(text(4, 6)), "with different content"),
+            (Some(encoded_document(3, 6)), "older than 4"),
+            (Some(encoded_document(4, 6)), "with different content"),
             (Some(with_schema.to_vec()), "more than the maximum 9"),
             (None, "deleted"),
         ] {
@@ -154,7 +154,7 @@ mod tests {
             assert!(problem.contains(reason) && problem.contains("revision 4 stays in effect"), "{problem}");
             assert_eq!(in_force(&followed), Some((4, 5)));
         }
-        followed.observe(Some(&text(5, 7)));
+        followed.observe(Some(&encoded_document(5, 7)));
         assert_eq!((in_force(&followed), followed.problem()), (Some((5, 7)), None));
     }
 }

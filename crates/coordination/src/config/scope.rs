@@ -23,7 +23,7 @@ pub enum Scope {
 }
 
 impl Scope {
-    /// Reads `cluster`, `alerts`, `job/<name>`, or a shared document's `shared/<doc>` or `<doc>`.
+    /// Parses `cluster`, `alerts`, `job/<name>`, or a shared document's `shared/<doc>` or `<doc>`.
     ///
     /// # Errors
     /// [`Error::InvalidName`] for anything else.
@@ -101,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn job_resolves_short_document_names() {
+    fn short_document_names_resolve_to_scopes_within_a_job() {
         let resolve = |doc| Scope::of_job("etl", doc).expect("valid").to_string();
         assert_eq!(
             (resolve("rules"), resolve("job"), resolve("cluster")),

@@ -34,7 +34,7 @@ const SECRET_MARKER: &str = "$secret";
 const MAX_BYTES: u64 = 64 * 1024;
 
 /// The associated data of the encryption, which binds a ciphertext to this purpose.
-const PURPOSE: &[u8] = b"streamkeeper secret v1";
+const ASSOCIATED_DATA: &[u8] = b"streamkeeper secret v1";
 
 /// A reference to a secret, or its ciphertext. Use it as the type of a secret field in a typed configuration.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -98,7 +98,7 @@ impl Secret {
     /// If the secret is too long, or the system's random number generator fails.
     pub fn seal(plain: &Plain, key: &Key) -> Result<Self> {
         if plain.0.len() as u64 > MAX_BYTES {
-            return Err(too_long());
+            return Err(too_long_error());
         }
 
         let mut nonce = [0; NONCE_LEN];
@@ -200,7 +200,7 @@ impl Key {
     fn seal(&self, plain: &Plain, nonce: [u8; NONCE_LEN]) -> Result<String> {
         let mut bytes = plain.0.clone().into_bytes();
         self.cipher
-            .seal_in_place_append_tag(Nonce::assume_unique_for_key(nonce), Aad::from(PURPOSE), &mut bytes)
+            .seal_in_place_append_tag(Nonce::assume_unique_for_key(nonce), Aad::from(ASSOCIATED_DATA), &mut bytes)
             .map_err(|_| Error::Secret("encryption failed".into()))?;
         Ok(hex::encode(nonce) + &hex::encode(&bytes))
     }
@@ -211,7 +211,7 @@ impl Key {
     /// If the secret is too long.
     pub fn seal_alike(&self, plain: &Plain) -> Result<String> {
         if plain.0.len() as u64 > MAX_BYTES {
-            return Err(too_long());
+            return Err(too_long_error());
         }
         let mut nonce = [0; NONCE_LEN];
         // Two plaintexts share a nonce only if their truncated HMACs collide.
@@ -235,7 +235,7 @@ impl Key {
         let mut bytes = hex::decode(sealed).map_err(|_| fail())?;
         let (nonce, sealed) = bytes.split_at_mut_checked(NONCE_LEN).ok_or_else(fail)?;
         let nonce = Nonce::try_assume_unique_for_key(nonce).map_err(|_| fail())?;
-        let plain = self.cipher.open_in_place(nonce, Aad::from(PURPOSE), sealed).map_err(|_| fail())?;
+        let plain = self.cipher.open_in_place(nonce, Aad::from(ASSOCIATED_DATA), sealed).map_err(|_| fail())?;
         String::from_utf8(plain.to_vec()).map(Plain).map_err(|_| fail())
     }
 
@@ -320,7 +320,7 @@ fn read_file(path: &std::path::Path) -> Result<String> {
     let fail = |reason: &dyn fmt::Display| Error::Secret(format!("file {}: {reason}", path.display()));
     let mut text = match streamkeeper_text::read_file(path, MAX_BYTES) {
         Ok(text) => text,
-        Err(e) if e.kind() == ErrorKind::FileTooLarge => return Err(too_long()),
+        Err(e) if e.kind() == ErrorKind::FileTooLarge => return Err(too_long_error()),
         // Replace the error, which could quote part of the secret.
         Err(e) if e.kind() == ErrorKind::InvalidData => {
             return Err(fail(&"the text is not UTF-8: save it as UTF-8"));
@@ -333,7 +333,7 @@ fn read_file(path: &std::path::Path) -> Result<String> {
     Ok(text)
 }
 
-fn too_long() -> Error {
+fn too_long_error() -> Error {
     Error::Secret(format!("it is longer than {MAX_BYTES} bytes"))
 }
 

@@ -58,7 +58,7 @@ impl ConfigStore {
         let revisions = self.revisions(scope).await?;
         let mut newest = None;
         for revision in revisions.iter().rev() {
-            newest = self.archived(scope, *revision).await?;
+            newest = self.read_archived(scope, *revision).await?;
             if newest.is_some() {
                 break;
             }
@@ -88,7 +88,7 @@ impl ConfigStore {
     }
 
     /// Reads a revision from the history. Returns `None` if it is missing or corrupt.
-    async fn archived(&self, scope: &Scope, revision: u64) -> Result<Option<Document>> {
+    async fn read_archived(&self, scope: &Scope, revision: u64) -> Result<Option<Document>> {
         let path = self.layout.config_revision(scope, revision);
         let Some((text, _)) = absent_is_none(self.zookeeper.get(&path).await)? else { return Ok(None) };
         match Document::decode(&text) {
@@ -109,7 +109,7 @@ impl ConfigStore {
     /// # Errors
     /// [`Error::NotFound`], [`Error::ZooKeeper`].
     pub async fn revision(&self, scope: &Scope, revision: u64) -> Result<Document> {
-        if let Some(document) = self.archived(scope, revision).await? {
+        if let Some(document) = self.read_archived(scope, revision).await? {
             return Ok(document);
         }
 
@@ -137,12 +137,12 @@ impl ConfigStore {
             if documents.len() >= limit {
                 break;
             }
-            documents.extend(self.archived(scope, *revision).await?);
+            documents.extend(self.read_archived(scope, *revision).await?);
         }
         Ok(documents)
     }
 
-    /// All documents, in order.
+    /// Lists the scopes of all documents, in order.
     ///
     /// # Errors
     /// [`Error::ZooKeeper`].
@@ -181,7 +181,7 @@ impl ConfigStore {
                 self.zookeeper.create_all(&self.layout.config_history(scope)).await?;
             }
 
-            match self.zookeeper.multi(self.transaction(scope, &planned)).await {
+            match self.zookeeper.multi(self.build_transaction(scope, &planned)).await {
                 Ok(_) => return Ok(planned),
                 Err(ZkError::Multi { source, .. }) if is_race(&source) => {}
                 Err(error) if error.is_outcome_unknown() => {
@@ -198,7 +198,7 @@ impl ConfigStore {
         Err(Error::Contended { scope: scope.to_string(), attempts: MAX_WRITE_ATTEMPTS })
     }
 
-    fn transaction(&self, scope: &Scope, planned: &WritePlan) -> Multi {
+    fn build_transaction(&self, scope: &Scope, planned: &WritePlan) -> Multi {
         let path = self.layout.config(scope);
         let mut multi = match planned.version {
             None => Multi::new().create(&path, planned.text.clone(), CreateMode::Persistent),

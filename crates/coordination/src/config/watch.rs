@@ -24,7 +24,7 @@ pub const MAX_DOCUMENTS: usize = 256;
 
 /// Maximum number of read rounds that concurrent changes may interrupt. After that, the documents are
 /// published as read, so that constant changes cannot starve the watcher.
-const MAX_ROUNDS: usize = 20;
+const MAX_REREAD_ROUNDS: usize = 20;
 
 /// Delay before a failed read is retried.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
@@ -109,10 +109,11 @@ impl Watcher {
         }
     }
 
-    /// Rereads changed documents until a round passes without a notification, for at most [`MAX_ROUNDS`].
+    /// Rereads changed documents until a round passes without a notification, for at most
+    /// [`MAX_REREAD_ROUNDS`] rounds.
     async fn read(&mut self) -> Result<Vec<(Scope, UpdateOutcome)>> {
         let mut texts: BTreeMap<Scope, Option<Vec<u8>>> = BTreeMap::new();
-        for _ in 0..MAX_ROUNDS {
+        for _ in 0..MAX_REREAD_ROUNDS {
             if self.needs_sync {
                 self.store.sync().await?;
                 self.needs_sync = false;

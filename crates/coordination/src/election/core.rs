@@ -98,7 +98,7 @@ pub(super) struct Candidate {
     template: LeaderDocument,
     /// The prefix of the candidate's latch node names, across all its sessions.
     guid: String,
-    /// The session, unless it is lost.
+    /// The number of the current session, or `None` while there is no session.
     session: Option<u64>,
     connected: bool,
     /// Whether an action is in flight.
@@ -215,7 +215,7 @@ impl Candidate {
         self.confirmed |= self.connected && self.read_on_current_connection;
 
         let mut latches: Vec<&str> = snapshot.latches.iter().map(String::as_str).collect();
-        latches.sort_unstable_by_key(|name| (sequence(name), *name));
+        latches.sort_unstable_by_key(|name| (sequence_number(name), *name));
         let mut own: Vec<&str> = latches.iter().copied().filter(|name| name.starts_with(&prefix)).collect();
         // If the candidate has several latch nodes, keep the one that the leader document names.
         own.sort_by_key(|name| *name != document.latch);
@@ -255,7 +255,7 @@ impl Candidate {
 }
 
 /// Parses the sequence number that ZooKeeper appends to a latch node's name. Names without one sort last.
-fn sequence(name: &str) -> u64 {
+fn sequence_number(name: &str) -> u64 {
     name.rsplit_once('-').and_then(|(_, number)| number.parse().ok()).unwrap_or(u64::MAX)
 }
 
@@ -263,7 +263,7 @@ fn sequence(name: &str) -> u64 {
 mod tests {
     use super::*;
 
-    const OWN: &str = "own-1-0000000002";
+    const OWN_LATCH: &str = "own-1-0000000002";
 
     fn template(leader: &str) -> LeaderDocument {
         LeaderDocument { leader: leader.into(), rpc_address: "a:1".into(), ..LeaderDocument::default() }
@@ -288,13 +288,13 @@ mod tests {
     /// The leader of epoch 8, at znode version 8.
     fn leader() -> Candidate {
         let mut candidate = candidate();
-        assert_eq!(candidate.step(state_read(led_by("me", 8, OWN), 8, &[OWN])), None);
+        assert_eq!(candidate.step(state_read(led_by("me", 8, OWN_LATCH), 8, &[OWN_LATCH])), None);
         assert_eq!(candidate.role(), leading(8));
         candidate
     }
 
     fn leading(version: i32) -> CandidateRole {
-        CandidateRole::Leading(HeldLeadership { document: led_by("me", 8, OWN), version })
+        CandidateRole::Leading(HeldLeadership { document: led_by("me", 8, OWN_LATCH), version })
     }
 
     #[test]
@@ -307,11 +307,11 @@ mod tests {
         );
         assert_eq!(candidate.step(Event::Changed), None, "one thing at a time");
         assert_eq!(candidate.step(Event::ActionFinished), Some(Action::ReadState));
-        let transaction = AcquireTransaction { document: led_by("me", 1, OWN), version: 0, delete: None };
-        assert_eq!(candidate.step(state_read(no_leader, 0, &[OWN])), Some(Action::Acquire(transaction)));
+        let transaction = AcquireTransaction { document: led_by("me", 1, OWN_LATCH), version: 0, delete: None };
+        assert_eq!(candidate.step(state_read(no_leader, 0, &[OWN_LATCH])), Some(Action::Acquire(transaction)));
         assert_eq!(candidate.step(Event::ActionFinished), Some(Action::ReadState));
-        assert_eq!(candidate.step(state_read(led_by("me", 1, OWN), 1, &[OWN])), None);
-        let held = HeldLeadership { document: led_by("me", 1, OWN), version: 1 };
+        assert_eq!(candidate.step(state_read(led_by("me", 1, OWN_LATCH), 1, &[OWN_LATCH])), None);
+        let held = HeldLeadership { document: led_by("me", 1, OWN_LATCH), version: 1 };
         assert_eq!(candidate.role(), CandidateRole::Leading(held));
     }
 
@@ -319,7 +319,7 @@ mod tests {
     fn duplicate_latch_node_is_removed() {
         let mut candidate = candidate();
         let late = "own-1-0000000009";
-        let seen = state_read(led_by("a", 7, "a-1-0000000001"), 7, &[late, "a-1-0000000001", OWN]);
+        let seen = state_read(led_by("a", 7, "a-1-0000000001"), 7, &[late, "a-1-0000000001", OWN_LATCH]);
         assert_eq!(candidate.step(seen), Some(Action::Remove(late.into())));
     }
 
@@ -328,13 +328,13 @@ mod tests {
         let a = "a-1-0000000001";
         let b = "b-1-0000000003";
         let mut behind = candidate();
-        assert_eq!(behind.step(state_read(led_by("a", 7, a), 7, &[b, OWN, a])), None);
+        assert_eq!(behind.step(state_read(led_by("a", 7, a), 7, &[b, OWN_LATCH, a])), None);
         assert_eq!(behind.watched(), Some(a));
         let mut before = candidate();
-        assert_eq!(before.step(state_read(led_by("b", 7, b), 7, &[b, OWN])), None, "b has deposed somebody");
+        assert_eq!(before.step(state_read(led_by("b", 7, b), 7, &[b, OWN_LATCH])), None, "b has deposed somebody");
         assert_eq!(before.watched(), Some(b));
         assert_eq!(before.step(Event::Changed), Some(Action::ReadState));
-        assert!(matches!(before.step(state_read(led_by("b", 7, b), 7, &[OWN])), Some(Action::Acquire(_))));
+        assert!(matches!(before.step(state_read(led_by("b", 7, b), 7, &[OWN_LATCH])), Some(Action::Acquire(_))));
     }
 
     #[test]
@@ -345,7 +345,7 @@ mod tests {
         assert_eq!(CandidateRole::Leading(held), leading(8));
         assert_eq!(leader.step(Event::Connected(1)), Some(Action::ReadState));
         assert!(matches!(leader.role(), CandidateRole::Suspended(_)), "not before it has looked");
-        leader.step(state_read(led_by("me", 8, OWN), 8, &[OWN]));
+        leader.step(state_read(led_by("me", 8, OWN_LATCH), 8, &[OWN_LATCH]));
         assert_eq!(leader.role(), leading(8));
     }
 
@@ -355,9 +355,9 @@ mod tests {
         assert_eq!(leader.step(Event::Changed), Some(Action::ReadState));
         leader.step(Event::Suspended);
         assert_eq!(leader.step(Event::Connected(1)), None, "it looks already");
-        assert_eq!(leader.step(state_read(led_by("me", 8, OWN), 8, &[OWN])), Some(Action::ReadState));
+        assert_eq!(leader.step(state_read(led_by("me", 8, OWN_LATCH), 8, &[OWN_LATCH])), Some(Action::ReadState));
         assert!(matches!(leader.role(), CandidateRole::Suspended(_)));
-        leader.step(state_read(led_by("me", 8, OWN), 8, &[OWN]));
+        leader.step(state_read(led_by("me", 8, OWN_LATCH), 8, &[OWN_LATCH]));
         assert_eq!(leader.role(), leading(8));
     }
 
@@ -368,7 +368,7 @@ mod tests {
         assert_eq!(leader.role(), CandidateRole::Standby);
         assert_eq!(leader.step(Event::Connected(2)), Some(Action::ReadState));
         let join = Some(Action::Join("own-2-".into()));
-        assert_eq!(leader.step(state_read(led_by("me", 8, OWN), 8, &[OWN])), join);
+        assert_eq!(leader.step(state_read(led_by("me", 8, OWN_LATCH), 8, &[OWN_LATCH])), join);
         assert_eq!(leader.role(), CandidateRole::Standby);
     }
 
@@ -376,7 +376,7 @@ mod tests {
     fn read_from_expired_session_does_not_grant_leadership() {
         let mut candidate = candidate();
         candidate.step(Event::Lost);
-        assert_eq!(candidate.step(state_read(led_by("me", 8, OWN), 8, &[OWN])), None);
+        assert_eq!(candidate.step(state_read(led_by("me", 8, OWN_LATCH), 8, &[OWN_LATCH])), None);
         assert_eq!(candidate.role(), CandidateRole::Standby);
     }
 
@@ -394,27 +394,27 @@ mod tests {
         let a = "a-1-0000000001";
         let b = "b-1-0000000003";
         let mut candidate = candidate();
-        candidate.step(state_read(led_by("a", 7, a), 7, &[a, OWN]));
+        candidate.step(state_read(led_by("a", 7, a), 7, &[a, OWN_LATCH]));
 
         assert_eq!(candidate.step(Event::Depose("a".into())), Some(Action::ReadState));
         let transaction =
-            AcquireTransaction { document: led_by("me", 8, OWN), version: 7, delete: Some(a.into()) };
+            AcquireTransaction { document: led_by("me", 8, OWN_LATCH), version: 7, delete: Some(a.into()) };
         assert_eq!(
-            candidate.step(state_read(led_by("a", 7, a), 7, &[a, OWN])),
+            candidate.step(state_read(led_by("a", 7, a), 7, &[a, OWN_LATCH])),
             Some(Action::Acquire(transaction))
         );
 
         candidate.step(Event::ActionFinished);
-        assert_eq!(candidate.step(state_read(led_by("b", 8, b), 8, &[b, OWN])), None, "another was faster");
+        assert_eq!(candidate.step(state_read(led_by("b", 8, b), 8, &[b, OWN_LATCH])), None, "another was faster");
         candidate.step(Event::Changed);
-        assert_eq!(candidate.step(state_read(led_by("a", 9, a), 9, &[a, OWN])), None, "and that is over");
+        assert_eq!(candidate.step(state_read(led_by("a", 9, a), 9, &[a, OWN_LATCH])), None, "and that is over");
     }
 
     #[test]
     fn corrupt_leader_document_is_replaced_with_a_higher_epoch() {
         let mut leader = leader();
         leader.step(Event::Changed);
-        let corrupt = ElectionSnapshot { document: None, version: 9, latches: vec![OWN.into()] };
+        let corrupt = ElectionSnapshot { document: None, version: 9, latches: vec![OWN_LATCH.into()] };
         let Some(Action::Acquire(transaction)) = leader.step(Event::StateRead(corrupt)) else {
             panic!("takes the leadership")
         };
@@ -426,7 +426,7 @@ mod tests {
     fn leader_reacquires_leadership_after_external_edit() {
         let mut leader = leader();
         leader.step(Event::Changed);
-        let action = leader.step(state_read(led_by("me", 8, OWN), 9, &["a-1-0000000001", OWN]));
+        let action = leader.step(state_read(led_by("me", 8, OWN_LATCH), 9, &["a-1-0000000001", OWN_LATCH]));
         assert!(
             matches!(action, Some(Action::Acquire(transaction)) if transaction.version == 9 && transaction.document.epoch == 10)
         );

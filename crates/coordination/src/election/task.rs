@@ -366,7 +366,7 @@ async fn wait_for_latch(watched: &mut Option<(String, Watch)>) {
     match watched {
         Some((_, watch)) => match watch.next().await {
             Some(Ok(_)) => {}
-            // The watch on `leader/epoch` ends as well, and that stops the task.
+            // This watch has ended. The watch on `leader/epoch` then ends as well, and that stops the task.
             _ => pending().await,
         },
         None => pending().await,

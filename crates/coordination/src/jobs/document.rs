@@ -46,11 +46,11 @@ pub struct JobSpec {
 impl JobSpec {
     /// Whether `other` describes the same job.
     pub fn is_same_as(&self, other: &Self) -> bool {
-        // A cluster's ACL setting can change without changing its jobs.
-        const ACL: &str = "high-availability.zookeeper.client.acl";
+        // Ignore the ACL setting, which can change for a cluster without changing its jobs.
+        const ACL_KEY: &str = "high-availability.zookeeper.client.acl";
         let normalize = |spec: &Self| {
             let mut spec = Self { submitted_ms: 0, ..spec.clone() };
-            spec.configuration.remove(ACL);
+            spec.configuration.remove(ACL_KEY);
             spec
         };
         normalize(self) == normalize(other)
@@ -178,8 +178,8 @@ pub struct JobStatus {
     pub details: Value,
 }
 
-/// Where a job's checkpoints are: `jobs/<job>/checkpoint`, written by the leader, once for each completed
-/// checkpoint.
+/// The pointer to a job's checkpoints, stored at `jobs/<job>/checkpoint`. The leader writes it once for each
+/// completed checkpoint.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct CheckpointPointer {
     /// Identifies the checkpoint sequence to which the retained checkpoints belong.
@@ -210,9 +210,9 @@ impl CheckpointPointer {
 pub struct JobResult {
     /// A terminal state.
     pub state: JobState,
-    /// The spec's name.
+    /// The job's name, copied from its spec.
     pub name: String,
-    /// The spec's kind.
+    /// Whether the job was a SQL script or a program, copied from its spec.
     pub kind: JobKind,
     /// The error that failed the job.
     #[serde(default, skip_serializing_if = "Option::is_none")]

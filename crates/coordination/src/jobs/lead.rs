@@ -22,7 +22,7 @@ use crate::layout::{JobPart, checked};
 const MAX_WRITE_ATTEMPTS: usize = 5;
 
 /// The size of a request without its operations, in bytes.
-const REQUEST_OVERHEAD: usize = 1024;
+const REQUEST_OVERHEAD_BYTES: usize = 1024;
 
 /// Number of job results that are requested at once.
 const READ_BATCH_SIZE: usize = 256;
@@ -134,7 +134,7 @@ impl Leadership {
             sorted.entry(&update.job).or_default().push(update);
         }
 
-        let limit = self.cluster().zookeeper().options().max_request_bytes.saturating_sub(REQUEST_OVERHEAD);
+        let limit = self.cluster().zookeeper().options().max_request_bytes.saturating_sub(REQUEST_OVERHEAD_BYTES);
         let mut batch = Vec::new();
         let mut batch_bytes = 0;
         for (job, updates) in sorted {
@@ -220,7 +220,7 @@ impl Leadership {
             return Ok(());
         }
 
-        for (part, found) in unknown.iter().zip(self.documents(job, &unknown).await?) {
+        for (part, found) in unknown.iter().zip(self.sync_and_read_documents(job, &unknown).await?) {
             let Some((_, version)) = found else {
                 self.evict_job_cache(job);
                 return Err(Error::NoJob { job: job.to_owned() });
@@ -230,7 +230,8 @@ impl Leadership {
         Ok(())
     }
 
-    /// Restores a job's spec to `spec` if it was modified or deleted externally. Returns whether it was.
+    /// Restores a job's spec to `spec` if it was modified or deleted externally. Returns whether it had to be
+    /// restored.
     ///
     /// # Errors
     /// [`Error::NoJob`] when the job has ended; [`Error::Deposed`], [`Error::Contended`],
@@ -243,7 +244,7 @@ impl Leadership {
         let cache = self.job_cache(job);
         let mut cache = cache.lock().await;
         for _ in 0..MAX_WRITE_ATTEMPTS {
-            let found = self.documents(job, &[JobPart::Spec, JobPart::Assignment]).await?;
+            let found = self.sync_and_read_documents(job, &[JobPart::Spec, JobPart::Assignment]).await?;
             let [spec_found, Some(_)] = &found[..] else {
                 self.evict_job_cache(job);
                 return Err(Error::NoJob { job: job.to_owned() });
@@ -291,7 +292,7 @@ impl Leadership {
             let stored = match cache.checkpoint.take() {
                 Some(stored) => stored,
                 None => {
-                    let found = self.documents(job, &[JobPart::Checkpoint]).await?;
+                    let found = self.sync_and_read_documents(job, &[JobPart::Checkpoint]).await?;
                     let Some(Some((text, version))) = found.into_iter().next() else {
                         self.evict_job_cache(job);
                         return Err(Error::NoJob { job: job.to_owned() });
@@ -356,7 +357,7 @@ impl Leadership {
         for _ in 0..MAX_WRITE_ATTEMPTS {
             let mut parts = vec![JobPart::Result];
             parts.extend(JobPart::LIVE);
-            let found = self.documents(job, &parts).await?;
+            let found = self.sync_and_read_documents(job, &parts).await?;
             if let Some(Some((text, _))) = found.first() {
                 let stored: JobResult = read(&path, text)?;
                 self.evict_job_cache(job);
@@ -409,7 +410,7 @@ impl Leadership {
     }
 
     /// Syncs, then reads the content and version of the given documents of a job.
-    async fn documents(&self, job: &str, parts: &[JobPart]) -> Result<Vec<Option<(Vec<u8>, i32)>>> {
+    async fn sync_and_read_documents(&self, job: &str, parts: &[JobPart]) -> Result<Vec<Option<(Vec<u8>, i32)>>> {
         let read = || async {
             self.cluster().sync().await?;
             documents(self.cluster(), job, parts).await

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 pub const MAX_RESULTS: usize = 1000;
 
 /// Maximum number of results that one transaction removes. Later transactions remove the rest.
-const MAX_REMOVED: usize = 20;
+const MAX_REMOVALS_PER_TRANSACTION: usize = 20;
 
 /// The end time and job id of each retained result, or `None` until they are read.
 pub(crate) type ResultCache = Option<BTreeSet<(u64, String)>>;
@@ -15,7 +15,7 @@ pub(crate) type ResultCache = Option<BTreeSet<(u64, String)>>;
 /// Returns the oldest results, which must be evicted to make room for one more.
 pub(super) fn to_remove(retained: &BTreeSet<(u64, String)>, limit: usize) -> Vec<(u64, String)> {
     let excess = (retained.len() + 1).saturating_sub(limit);
-    retained.iter().take(excess.min(MAX_REMOVED)).cloned().collect()
+    retained.iter().take(excess.min(MAX_REMOVALS_PER_TRANSACTION)).cloned().collect()
 }
 
 #[cfg(test)]
@@ -28,6 +28,6 @@ mod tests {
         assert_eq!(to_remove(&retained, 4), []);
         assert_eq!(to_remove(&retained, 3), [(10, "b".to_owned())]);
         let many: BTreeSet<_> = (0..100).map(|n| (n, n.to_string())).collect();
-        assert_eq!(to_remove(&many, 3).len(), MAX_REMOVED, "bounded");
+        assert_eq!(to_remove(&many, 3).len(), MAX_REMOVALS_PER_TRANSACTION, "bounded");
     }
 }

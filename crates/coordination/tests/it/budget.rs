@@ -11,15 +11,15 @@ use streamkeeper_zookeeper::block_on;
 
 use crate::{cluster, granted, join_election, server};
 
-fn zxid(keeper: &Keeper) -> i64 {
+fn last_zxid(keeper: &Keeper) -> i64 {
     keeper.core().ask(|core| core.last_proposed_zxid()).unwrap()
 }
 
 /// How many transactions `work` costs.
-async fn cost<T>(keeper: &Keeper, work: impl Future<Output = T>) -> (T, i64) {
-    let before = zxid(keeper);
+async fn count_transactions<T>(keeper: &Keeper, work: impl Future<Output = T>) -> (T, i64) {
+    let before = last_zxid(keeper);
     let done = work.await;
-    (done, zxid(keeper) - before)
+    (done, last_zxid(keeper) - before)
 }
 
 #[test]
@@ -28,23 +28,23 @@ fn operations_stay_within_their_transaction_budget() {
     let address = keeper.client_address().unwrap();
     block_on(async {
         let client = cluster(address).await;
-        let (_, opening) = cost(&keeper, cluster(address)).await;
+        let (_, opening) = count_transactions(&keeper, cluster(address)).await;
         assert_eq!(opening, 1, "opening a cluster that is there costs its session");
 
         let leading = cluster(address).await;
         let start = streamkeeper_coordination::election::Election::start;
         let mut election = start(leading.clone(), crate::candidate("jm-a")).unwrap();
         let leader = granted(&mut election).await;
-        let before_standby = zxid(&keeper);
+        let before_standby = last_zxid(&keeper);
         let (standby, mut next) = join_election(address, "jm-b").await;
         while standby.zookeeper().children(&standby.layout().latches()).await.unwrap().0.len() < 2 {
             tokio::task::yield_now().await;
         }
-        assert_eq!(zxid(&keeper) - before_standby, 2, "a session and a latch node");
+        assert_eq!(last_zxid(&keeper) - before_standby, 2, "a session and a latch node");
 
         let worker = cluster(address).await;
         let document = TaskManagerDocument { id: "tm-1".into(), ..TaskManagerDocument::default() };
-        let (registration, joining) = cost(&keeper, async {
+        let (registration, joining) = count_transactions(&keeper, async {
             let mut registration = worker.register_task_manager(&document).unwrap();
             registration.registered().await.unwrap();
             registration
@@ -54,7 +54,7 @@ fn operations_stay_within_their_transaction_budget() {
 
         let jobs = JobStore::new(client.clone());
         let mut view = leading.watch_jobs().await.unwrap();
-        let (_, running) = cost(&keeper, async {
+        let (_, running) = count_transactions(&keeper, async {
             jobs.submit("j1", &JobSpec::default()).await.unwrap();
             view.wait_for(|view| view.live().count() == 1).await.unwrap();
             let at = |state| JobStatus { state, ..JobStatus::default() };
@@ -65,7 +65,7 @@ fn operations_stay_within_their_transaction_budget() {
         .await;
         assert!(running <= 3, "{running} from submission to running");
 
-        let (_, checkpoints) = cost(&keeper, async {
+        let (_, checkpoints) = count_transactions(&keeper, async {
             for n in 1..=10 {
                 let pointer = CheckpointPointer { retained: vec![n], ..CheckpointPointer::default() };
                 leader.complete_checkpoint("j1", &pointer).await.unwrap();
@@ -75,7 +75,7 @@ fn operations_stay_within_their_transaction_budget() {
         assert_eq!(checkpoints, 10, "one a checkpoint");
 
         // Reads and watches cost no transactions.
-        let (_, idle) = cost(&keeper, async {
+        let (_, idle) = count_transactions(&keeper, async {
             for cluster in [&client, &leading, &standby, &worker] {
                 Cluster::open(cluster.zookeeper().clone(), cluster.layout().clone()).await.unwrap();
                 cluster.watch_leader().await.unwrap();
@@ -90,21 +90,21 @@ fn operations_stay_within_their_transaction_budget() {
         .await;
         assert_eq!(idle, 0, "an idle cluster writes nothing");
 
-        let (new, change) = cost(&keeper, async {
+        let (new, change) = count_transactions(&keeper, async {
             leading.zookeeper().close().await;
             granted(&mut next).await
         })
         .await;
         assert_eq!(change, 2, "a leader change: the old session's end, and the new leadership");
         let result = JobResult { state: JobState::Finished, ..JobResult::default() };
-        let (_, ending) = cost(&keeper, async { new.end_job("j1", &result).await.unwrap() }).await;
+        let (_, ending) = count_transactions(&keeper, async { new.end_job("j1", &result).await.unwrap() }).await;
         assert_eq!(ending, 1, "a job's end");
         drop(registration);
     });
 }
 
 #[test]
-fn deposing_costs_one_transaction() {
+fn deposing_a_leader_costs_one_transaction() {
     let keeper = server(None, None);
     let address = keeper.client_address().unwrap();
     block_on(async {
@@ -114,7 +114,7 @@ fn deposing_costs_one_transaction() {
         while latch_count(&_second).await < 2 {
             tokio::task::yield_now().await;
         }
-        let (_, change) = cost(&keeper, async {
+        let (_, change) = count_transactions(&keeper, async {
             b.depose("jm-a");
             granted(&mut b).await
         })

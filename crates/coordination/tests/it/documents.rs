@@ -10,7 +10,7 @@ use streamkeeper_zookeeper::{CreateMode, block_on};
 use crate::{edit, scope, server, store};
 
 #[test]
-fn revisions_are_written_read_and_rolled_back_to() {
+fn revisions_can_be_written_read_and_restored_by_rollback() {
     let keeper = server(None, None);
     let store = store(keeper.client_address().unwrap());
     let rules = scope("shared/rules");
@@ -40,7 +40,7 @@ fn revisions_are_written_read_and_rolled_back_to() {
 
 /// With two concurrent writers, every write gets its own revision, and none is lost.
 #[test]
-fn writers_do_not_overwrite_each_other() {
+fn concurrent_writers_do_not_overwrite_each_other() {
     let keeper = server(None, None);
     let address = keeper.client_address().unwrap();
     let writers: Vec<_> = (0..2)
@@ -104,7 +104,7 @@ fn corrupt_document_is_ignored_and_repaired() {
         let followed = store.find(&rules).await.unwrap().followed();
         assert_eq!((followed.in_force().unwrap().revision, followed.problem()), (2, None));
 
-        // A corrupt history entry is harmless too.
+        // A corrupt history entry does not prevent a write, which skips its revision number.
         let corrupt = store.layout().config_revision(&rules, 3);
         store.zookeeper().create(&corrupt, "nonsense", CreateMode::Persistent).await.unwrap();
         let written = store.write(&rules, edit(json!({"threshold": 8})), &BTreeSet::new()).await.unwrap();

@@ -234,7 +234,7 @@ fn externally_modified_spec_is_restored() {
 
 /// Updates that exceed the request size limit are split into several transactions.
 #[test]
-fn many_large_assignments_are_written() {
+fn many_large_assignments_can_be_written_in_one_update() {
     let keeper = server(None, None);
     let address = keeper.client_address().unwrap();
     block_on(async {

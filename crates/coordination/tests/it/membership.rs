@@ -16,7 +16,7 @@ fn document(id: &str) -> TaskManagerDocument {
     }
 }
 
-async fn owner(cluster: &Cluster, id: &str) -> Option<i64> {
+async fn owning_session(cluster: &Cluster, id: &str) -> Option<i64> {
     cluster.sync().await.unwrap();
     let found = cluster.zookeeper().exists(&cluster.layout().task_manager(id)).await.unwrap();
     found.map(|stat| stat.ephemeral_owner)
@@ -46,7 +46,7 @@ fn watcher_sees_task_managers_join_and_leave() {
 }
 
 #[test]
-fn duplicate_id_does_not_replace_existing_registration() {
+fn duplicate_task_manager_id_does_not_replace_existing_registration() {
     let keeper = server(None, None);
     let address = keeper.client_address().unwrap();
     block_on(async {
@@ -77,10 +77,10 @@ fn registration_is_recreated_after_session_expiry() {
         let mut registration = member.register_task_manager(&document("tm-a")).unwrap();
         registration.registered().await.unwrap();
 
-        let before = owner(&observer, "tm-a").await;
+        let before = owning_session(&observer, "tm-a").await;
         member.zookeeper().expire_session().await.unwrap();
         let after = loop {
-            match owner(&observer, "tm-a").await {
+            match owning_session(&observer, "tm-a").await {
                 Some(owner) if Some(owner) != before => break owner,
                 _ => tokio::task::yield_now().await,
             }
@@ -89,7 +89,7 @@ fn registration_is_recreated_after_session_expiry() {
 
         // The registration is also recreated after an external deletion.
         observer.zookeeper().delete(&observer.layout().task_manager("tm-a"), None).await.unwrap();
-        while owner(&observer, "tm-a").await.is_none() {
+        while owning_session(&observer, "tm-a").await.is_none() {
             tokio::task::yield_now().await;
         }
     });
