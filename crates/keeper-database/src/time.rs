@@ -1,21 +1,21 @@
 //! Formats dates as text.
 
 /// Converts days since 1970 to the year, zero-based month and day of the month.
-fn civil(days: i64) -> (i64, i64, i64) {
+fn civil_date(days: i64) -> (i64, i64, i64) {
     let (year, month, day) = streamkeeper_text::calendar::civil_from_days(days);
     (year, i64::from(month) - 1, i64::from(day))
 }
 
 /// A time in the form of Java's `Date.toString`, in UTC.
 pub fn date(ms: i64) -> String {
-    const DAYS: [&str; 7] = ["Thu", "Fri", "Sat", "Sun", "Mon", "Tue", "Wed"];
+    const WEEKDAYS: [&str; 7] = ["Thu", "Fri", "Sat", "Sun", "Mon", "Tue", "Wed"];
     const MONTHS: [&str; 12] =
         ["Jan", "Feb", "Mar", "Apr", "May", "Jun", "Jul", "Aug", "Sep", "Oct", "Nov", "Dec"];
     let seconds = ms.div_euclid(1000);
     let days = seconds.div_euclid(86_400);
     let second = seconds.rem_euclid(86_400);
-    let weekday = DAYS[days.rem_euclid(7) as usize];
-    let (year, month, day_of_month) = civil(days);
+    let weekday = WEEKDAYS[days.rem_euclid(7) as usize];
+    let (year, month, day_of_month) = civil_date(days);
     format!(
         "{weekday} {} {day_of_month:02} {:02}:{:02}:{:02} UTC {year}",
         MONTHS[month as usize],
@@ -27,14 +27,14 @@ pub fn date(ms: i64) -> String {
 
 /// Formats a time to the minute in UTC, like ZooKeeper's build date.
 pub fn minute(seconds: i64) -> String {
-    let (year, month, day) = civil(seconds.div_euclid(86_400));
+    let (year, month, day) = civil_date(seconds.div_euclid(86_400));
     let minute = seconds.rem_euclid(86_400) / 60;
     format!("{year}-{:02}-{day:02} {:02}:{:02} UTC", month + 1, minute / 60, minute % 60)
 }
 
 /// Formats a time to the second in ISO 8601: `2026-12-24T18:00:00Z`.
 pub fn second(seconds: i64) -> String {
-    let (year, month, day) = civil(seconds.div_euclid(86_400));
+    let (year, month, day) = civil_date(seconds.div_euclid(86_400));
     let second = seconds.rem_euclid(86_400);
     let hour = second / 3600;
     let minute = second / 60 % 60;
@@ -44,13 +44,13 @@ pub fn second(seconds: i64) -> String {
 #[cfg(test)]
 mod tests {
     #[test]
-    fn second_is_formatted_as_iso_8601() {
+    fn time_with_seconds_is_formatted_as_iso_8601() {
         assert_eq!(super::second(1_755_633_239), "2025-08-19T19:53:59Z");
         assert_eq!(super::second(951_825_599), "2000-02-29T11:59:59Z");
     }
 
     #[test]
-    fn minute_is_formatted_like_zookeepers_build_date() {
+    fn time_without_seconds_is_formatted_like_zookeepers_build_date() {
         assert_eq!(super::minute(1_755_633_239), "2025-08-19 19:53 UTC");
         assert_eq!(super::minute(1_709_164_800), "2024-02-29 00:00 UTC");
         assert_eq!(super::minute(-1), "1969-12-31 23:59 UTC");

@@ -23,13 +23,13 @@ pub struct TxnHeader {
 /// The kind of a create transaction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CreateKind {
-    /// Persistent or ephemeral, by `create`.
+    /// A persistent or ephemeral znode, created by `create`.
     Plain,
-    /// Persistent or ephemeral, by `create2`, whose response includes the stat.
+    /// A persistent or ephemeral znode, created by `create2`, whose response includes the stat.
     Plain2,
     /// A container: removed by the server once its last child is gone.
     Container,
-    /// Removed by the server when unchanged for this long and without children, in ms.
+    /// A TTL node, which the server removes once it is childless and unchanged for this many ms.
     Ttl(i64),
 }
 
@@ -55,7 +55,7 @@ pub struct CreateTxn {
 #[allow(missing_docs)]
 pub enum Txn {
     Create(CreateTxn),
-    /// `container` is set when the server itself deletes a container or a TTL node.
+    /// Deletes a znode. `container` is set when the server itself deletes a container or a TTL node.
     Delete {
         path: Box<str>,
         container: bool,
@@ -83,7 +83,7 @@ pub enum Txn {
     CreateSession {
         timeout_ms: i32,
     },
-    /// `paths` lists the session's ephemerals. It is `None` in logs that do not record them.
+    /// Closes a session. `paths` lists its ephemerals, and is `None` in logs that do not record them.
     CloseSession {
         paths: Option<Vec<Box<str>>>,
     },

@@ -23,9 +23,9 @@ use super::{DataDirs, LogRange, RealDisk, StorageError, names};
 const MANIFEST_FILE: &str = "backup.json";
 const MAX_MANIFEST_BYTES: u64 = 64 << 10;
 /// The byte range of the time in a logged transaction, after the zxid.
-const TIME_RANGE: std::ops::Range<usize> = 20..28;
+const TIME_FIELD_RANGE: std::ops::Range<usize> = 20..28;
 /// Number of log bytes that are written per sync.
-const SYNC_BYTES: usize = 16 << 20;
+const BYTES_PER_SYNC: usize = 16 << 20;
 const MAX_LOG_BYTES: u64 = 1 << 30;
 /// Maximum number of attempts to read a directory that a running server modifies concurrently.
 const MAX_READ_ATTEMPTS: u32 = 5;
@@ -279,7 +279,8 @@ impl BackupManifest {
     }
 }
 
-/// The directories of a server that may be running, or of a backup.
+/// Returns the data directories of a backup or a possibly running server, without locking them. Fails if they
+/// do not exist.
 fn existing_dirs(data_dir: &Path, data_log_dir: Option<&Path>) -> Result<DataDirs> {
     let dirs = DataDirs::unlocked_in(data_dir, data_log_dir);
     for path in [&dirs.snapshots, &dirs.logs] {
@@ -314,7 +315,8 @@ fn create_backup(
     });
 
     if result.is_err() {
-        // The directory was empty before. Without a manifest, leftovers cannot be mistaken for a backup.
+        // Remove the partial backup: the directory was empty before. If that fails, the leftovers have no
+        // manifest and cannot be mistaken for a backup.
         let _ = fs::remove_dir_all(&dirs.snapshots);
     }
     result
@@ -342,7 +344,7 @@ fn copy(
             since_ms = since_ms.or_else(|| time_of(txn));
             log.append(zxid, txn)?;
         }
-        if log.buffered_bytes() > SYNC_BYTES {
+        if log.buffered_bytes() > BYTES_PER_SYNC {
             log.commit()?;
         }
     }
@@ -370,7 +372,7 @@ fn has_zxid_and_digest(state: &RecoveredState, zxid: i64, digest: i64) -> bool {
 }
 
 fn time_of(txn: &[u8]) -> Option<i64> {
-    Some(i64::from_be_bytes(txn.get(TIME_RANGE)?.try_into().ok()?))
+    Some(i64::from_be_bytes(txn.get(TIME_FIELD_RANGE)?.try_into().ok()?))
 }
 
 /// Retries a read that can fail because a running server writes or removes the files.

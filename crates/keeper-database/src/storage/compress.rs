@@ -104,7 +104,7 @@ impl<W: Write> Compressor<W> {
             Compressor::None(file) => file.into_inner().map_err(io::IntoInnerError::into_error),
             Compressor::Gzip(file) => (*file).into_inner().map_err(io::IntoInnerError::into_error)?.finish(),
             Compressor::Snappy(mut snappy) => {
-                snappy.block()?;
+                snappy.write_block()?;
                 snappy.file.into_inner().map_err(io::IntoInnerError::into_error)
             }
         }
@@ -138,12 +138,12 @@ impl<W: Write> SnappyWriter<W> {
         let taken = bytes.len().min(SNAPPY_BLOCK_BYTES - self.uncompressed.len());
         self.uncompressed.extend_from_slice(&bytes[..taken]);
         if self.uncompressed.len() == SNAPPY_BLOCK_BYTES {
-            self.block()?;
+            self.write_block()?;
         }
         Ok(taken)
     }
 
-    fn block(&mut self) -> io::Result<()> {
+    fn write_block(&mut self) -> io::Result<()> {
         if !self.is_past_header {
             self.is_past_header = true;
             self.file.write_all(SNAPPY_MAGIC)?;
@@ -151,7 +151,7 @@ impl<W: Write> SnappyWriter<W> {
         }
         if !self.uncompressed.is_empty() {
             let length = self.encoder.compress(&self.uncompressed, &mut self.compressed)?;
-            // A block is far below 4 GiB.
+            // The cast cannot truncate, because a block is far below 4 GiB.
             self.file.write_all(&(length as u32).to_be_bytes())?;
             self.file.write_all(&self.compressed[..length])?;
             self.uncompressed.clear();
@@ -173,7 +173,7 @@ fn invalid_data(what: impl Into<String>) -> io::Error {
 }
 
 impl<R: Read> SnappyReader<R> {
-    fn versions(&mut self) -> io::Result<()> {
+    fn check_versions(&mut self) -> io::Result<()> {
         let mut versions = [0; 8];
         self.file.read_exact(&mut versions)?;
         match versions[4..] {
@@ -184,7 +184,7 @@ impl<R: Read> SnappyReader<R> {
     }
 
     /// Reads the next block; false at the end.
-    fn block(&mut self) -> io::Result<bool> {
+    fn read_block(&mut self) -> io::Result<bool> {
         self.uncompressed.clear();
         self.position = 0;
         if !self.is_past_header {
@@ -193,7 +193,7 @@ impl<R: Read> SnappyReader<R> {
             if magic != *SNAPPY_MAGIC {
                 return Err(invalid_data("it has no Snappy stream header"));
             }
-            self.versions()?;
+            self.check_versions()?;
             self.is_past_header = true;
         }
 
@@ -206,7 +206,7 @@ impl<R: Read> SnappyReader<R> {
         if length == SNAPPY_MAGIC[..4] {
             // Streams may be concatenated.
             self.file.read_exact(&mut [0; 4])?;
-            self.versions()?;
+            self.check_versions()?;
             return Ok(true);
         }
 
@@ -235,7 +235,7 @@ impl<R: Read> SnappyReader<R> {
 impl<R: Read> Read for SnappyReader<R> {
     fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
         while self.position == self.uncompressed.len() {
-            if out.is_empty() || !self.block()? {
+            if out.is_empty() || !self.read_block()? {
                 return Ok(0);
             }
         }

@@ -145,7 +145,7 @@ fn lock_file(file: File, dir: &Path, path: PathBuf) -> Result<File> {
     }
 }
 
-// `File::try_lock` came with Rust 1.89.
+// Other systems take no lock, because `File::try_lock` requires Rust 1.89.
 #[cfg(not(unix))]
 fn lock_file(file: File, _: &Path, _: PathBuf) -> Result<File> {
     Ok(file)
@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn swapped_directories_are_rejected() {
+    fn swapped_log_and_snapshot_directories_are_rejected() {
         let dir = tempfile::tempdir().unwrap();
         let data = dir.path().join("data");
         let logs = dir.path().join("logs");

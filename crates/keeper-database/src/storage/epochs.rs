@@ -17,7 +17,7 @@ const TEMPORARY_SUFFIX: &str = ".tmp";
 /// A marker file by which ZooKeeper 3.4 indicates that `currentEpoch` may be stale.
 const UPDATING_EPOCH_FILE: &str = "updatingEpoch";
 /// Maximum size of an epoch file.
-const MAX_BYTES: u64 = 64;
+const MAX_FILE_BYTES: u64 = 64;
 
 /// A server's persistent epochs: the files `acceptedEpoch` and `currentEpoch`.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -107,7 +107,7 @@ fn read_file(disk: &dyn Disk, path: &Path) -> Result<Option<i64>> {
         Err(source) => return Err(StorageError::Io { action: "open", path: path.into(), source }),
     };
     let mut bytes = Vec::new();
-    file.take(MAX_BYTES).read_to_end(&mut bytes).context("read", path)?;
+    file.take(MAX_FILE_BYTES).read_to_end(&mut bytes).context("read", path)?;
     let text = String::from_utf8_lossy(&bytes);
     let number = text.lines().next().unwrap_or_default();
     match number.parse() {
@@ -135,10 +135,10 @@ mod tests {
     use crate::storage::sim::SimDisk;
     use crate::storage::testing::{DIR, dirs};
 
-    const LAST: i64 = (4 << 32) + 9;
+    const LAST_ZXID: i64 = (4 << 32) + 9;
 
     /// The accepted and current epoch that are read from these files, or `None` on an error.
-    fn recovered(files: &[(&str, &str)], last_zxid: i64) -> Option<(i64, i64)> {
+    fn recover_epochs(files: &[(&str, &str)], last_zxid: i64) -> Option<(i64, i64)> {
         let disk = SimDisk::new();
         files.iter().for_each(|(name, text)| disk.put(&Path::new(DIR).join(name), text.as_bytes()));
         let epochs = read(&disk, &dirs(), last_zxid);
@@ -146,7 +146,7 @@ mod tests {
             assert!(error.to_string().contains("Epoch"), "{error}");
         }
         let epochs = epochs.ok()?;
-        // The epochs are durable.
+        // The recovered epochs must survive a power loss.
         let disk = disk.power_loss(0);
         for (name, epoch) in [(ACCEPTED_EPOCH_FILE, epochs.accepted), (CURRENT_EPOCH_FILE, epochs.current)] {
             assert_eq!(read_file(&disk, &Path::new(DIR).join(name)).unwrap(), Some(epoch));
@@ -157,32 +157,32 @@ mod tests {
 
     #[test]
     fn epoch_files_left_by_apache_are_read() {
-        assert_eq!(recovered(&[], 0), Some((0, 0)));
-        assert_eq!(recovered(&[], LAST), Some((4, 4)));
-        assert_eq!(recovered(&[(ACCEPTED_EPOCH_FILE, "6"), (CURRENT_EPOCH_FILE, "5\n")], LAST), Some((6, 5)));
-        assert_eq!(recovered(&[(CURRENT_EPOCH_FILE, "5")], LAST), Some((5, 5)));
+        assert_eq!(recover_epochs(&[], 0), Some((0, 0)));
+        assert_eq!(recover_epochs(&[], LAST_ZXID), Some((4, 4)));
+        assert_eq!(recover_epochs(&[(ACCEPTED_EPOCH_FILE, "6"), (CURRENT_EPOCH_FILE, "5\n")], LAST_ZXID), Some((6, 5)));
+        assert_eq!(recover_epochs(&[(CURRENT_EPOCH_FILE, "5")], LAST_ZXID), Some((5, 5)));
         // The server crashed while recording the epoch.
         assert_eq!(
-            recovered(
+            recover_epochs(
                 &[(ACCEPTED_EPOCH_FILE, "4"), (CURRENT_EPOCH_FILE, "3"), ("currentEpoch.tmp", "4")],
-                LAST
+                LAST_ZXID
             ),
             Some((4, 4))
         );
         assert_eq!(
-            recovered(&[(ACCEPTED_EPOCH_FILE, "4"), (CURRENT_EPOCH_FILE, "3"), ("updatingEpoch", "")], LAST),
+            recover_epochs(&[(ACCEPTED_EPOCH_FILE, "4"), (CURRENT_EPOCH_FILE, "3"), ("updatingEpoch", "")], LAST_ZXID),
             Some((4, 4))
         );
-        assert_eq!(recovered(&[(ACCEPTED_EPOCH_FILE, "5"), (CURRENT_EPOCH_FILE, "3")], LAST), Some((5, 4)));
+        assert_eq!(recover_epochs(&[(ACCEPTED_EPOCH_FILE, "5"), (CURRENT_EPOCH_FILE, "3")], LAST_ZXID), Some((5, 4)));
     }
 
     #[test]
     fn invalid_epochs_are_rejected() {
         for text in ["", "four", "-1", "99999999999", "4 4"] {
-            assert_eq!(recovered(&[(ACCEPTED_EPOCH_FILE, text)], LAST), None, "{text:?}");
+            assert_eq!(recover_epochs(&[(ACCEPTED_EPOCH_FILE, text)], LAST_ZXID), None, "{text:?}");
         }
-        assert_eq!(recovered(&[(ACCEPTED_EPOCH_FILE, "4"), (CURRENT_EPOCH_FILE, "5")], LAST), None);
-        assert_eq!(recovered(&[(ACCEPTED_EPOCH_FILE, "3"), (CURRENT_EPOCH_FILE, "3")], LAST), None);
+        assert_eq!(recover_epochs(&[(ACCEPTED_EPOCH_FILE, "4"), (CURRENT_EPOCH_FILE, "5")], LAST_ZXID), None);
+        assert_eq!(recover_epochs(&[(ACCEPTED_EPOCH_FILE, "3"), (CURRENT_EPOCH_FILE, "3")], LAST_ZXID), None);
     }
 
     #[test]

@@ -71,7 +71,7 @@ pub enum StorageError {
         /// Directory of the snapshots.
         snapshots: PathBuf,
     },
-    /// No snapshot is old enough.
+    /// No snapshot is old enough to recover the state at the requested transaction.
     #[error(
         "the state as of transaction 0x{zxid:x} is not in {}: no snapshot there is that old; if this \
          server is a member of an ensemble, stop it, move its version-2 away, and restart it to \
@@ -79,7 +79,7 @@ pub enum StorageError {
         .snapshots.display()
     )]
     NoSnapshotBefore {
-        /// The transaction.
+        /// The zxid of the requested transaction.
         zxid: i64,
         /// Directory of the snapshots.
         snapshots: PathBuf,
@@ -135,7 +135,7 @@ pub enum StorageError {
     /// Another server has the directory open.
     #[error("{} is in use by another server: stop that one, or use another directory", .0.display())]
     InUse(PathBuf),
-    /// A transaction cannot be logged as it is.
+    /// A transaction is invalid, and cannot be logged.
     #[error("transaction 0x{zxid:x} cannot be logged: {what}")]
     BadTxn {
         /// The transaction's zxid.

@@ -100,9 +100,9 @@ mod tests {
     use crate::storage::testing::{Server, options, zxid};
 
     #[test]
-    fn a_power_loss_leaves_the_old_state_or_the_new_one() {
+    fn power_loss_during_install_leaves_the_old_state_or_the_new_one() {
         let old: Vec<i64> = (1..=9).map(|counter| zxid(1, counter)).collect();
-        // The snapshot is newer than all local transactions, or older than most.
+        // Install a snapshot that is newer than all local transactions, then one that is older than most.
         for last in [zxid(2, 3), zxid(1, 4)] {
             for stop_at in 0.. {
                 let mut new = Server::start(&SimDisk::new()).unwrap();
@@ -121,7 +121,7 @@ mod tests {
                 let done = installed.is_ok();
                 disk.stop_at(u64::MAX);
                 if let Ok(log) = installed {
-                    // Later transactions are not lost either.
+                    // A transaction that is logged after the install must survive the power loss too.
                     (server.tree, server.log) = (new.tree, log);
                     server.create(&[last + 1]);
                 }
@@ -143,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn installed_snapshot_may_be_fuzzy() {
+    fn digest_difference_after_an_installed_snapshot_is_not_a_mismatch() {
         let mut busy = Server::start(&SimDisk::new()).unwrap();
         busy.create(&[zxid(1, 1), zxid(1, 2)]);
         let disk = SimDisk::new();
@@ -157,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn a_full_disk_leaves_the_old_state() {
+    fn install_on_a_full_disk_leaves_the_old_state() {
         let mut new = Server::start(&SimDisk::new()).unwrap();
         new.create(&[zxid(2, 1), zxid(2, 2)]);
         let disk = SimDisk::new();

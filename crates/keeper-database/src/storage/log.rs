@@ -97,7 +97,8 @@ impl std::fmt::Debug for TxnLog {
 }
 
 impl TxnLog {
-    /// A log in `dir`, whose newest transaction is `last_zxid`. The first commit begins a new file.
+    /// Creates a log in `dir` that continues after the transaction `last_zxid`. The first commit begins a new
+    /// file.
     pub fn new(disk: Arc<dyn Disk>, dir: &Path, last_zxid: i64, options: LogOptions) -> Self {
         TxnLog {
             disk,

@@ -66,23 +66,23 @@ impl LogRange {
         })
     }
 
-    fn batch(&mut self) -> Result<Option<Txns>> {
+    fn read_batch(&mut self) -> Result<Option<Txns>> {
         let mut batch = Proposals::default();
         while !self.done && batch.bytes.len() < BATCH_BYTES {
             let Some(file) = &mut self.file else {
                 match self.files.pop_front() {
                     Some((_, path)) => self.file = self.open_file(path)?,
-                    None => self.end(None)?,
+                    None => self.on_end_of_log(None)?,
                 }
                 continue;
             };
             match file.read_entry(&mut self.entry).context("read the transaction log", &file.path)? {
-                ReadOutcome::Entry => self.entry(&mut batch)?,
+                ReadOutcome::Entry => self.add_entry_to(&mut batch)?,
                 ReadOutcome::End => self.file = None,
                 ReadOutcome::Broken(what) => {
                     let broken = StorageError::DamagedLog { path: file.path.clone(), offset: file.at, what };
                     match self.files.is_empty() {
-                        true => self.end(Some(broken))?,
+                        true => self.on_end_of_log(Some(broken))?,
                         false => return Err(broken),
                     }
                 }
@@ -103,7 +103,7 @@ impl LogRange {
     }
 
     /// Adds the entry that was just read to `batch`, if it is in the range.
-    fn entry(&mut self, batch: &mut Proposals) -> Result<()> {
+    fn add_entry_to(&mut self, batch: &mut Proposals) -> Result<()> {
         let Some(file) = &mut self.file else { return Ok(()) };
         let Some(zxid) = self.entry.get(ZXID_RANGE).and_then(|bytes| bytes.try_into().ok()) else {
             let what = "the entry contains no transaction".into();
@@ -133,7 +133,7 @@ impl LogRange {
     }
 
     /// Handles the end of the log, or an entry that is still being written.
-    fn end(&mut self, broken: Option<StorageError>) -> Result<()> {
+    fn on_end_of_log(&mut self, broken: Option<StorageError>) -> Result<()> {
         self.done = true;
         // No transaction has counter 0, so a range up to such a zxid ends with the last transaction of the
         // earlier epochs.
@@ -153,7 +153,7 @@ impl Iterator for LogRange {
 
     /// The next batch.
     fn next(&mut self) -> Option<Result<Txns>> {
-        let batch = self.batch();
+        let batch = self.read_batch();
         // An error ends the iteration.
         self.done |= batch.is_err();
         batch.transpose()

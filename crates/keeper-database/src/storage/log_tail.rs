@@ -157,7 +157,7 @@ mod tests {
     use std::sync::Arc;
 
     /// A log of `count` transactions of about 300 bytes, and where each ends.
-    fn log(count: i64) -> (SimDisk, Vec<u64>) {
+    fn write_log(count: i64) -> (SimDisk, Vec<u64>) {
         let disk = SimDisk::new();
         let options = LogOptions { preallocate_bytes: 64 << 10, ..LogOptions::default() };
         let mut log = TxnLog::new(Arc::new(disk.clone()), Path::new("/"), 0, options);
@@ -174,7 +174,7 @@ mod tests {
         (disk, ends)
     }
 
-    fn tail(disk: &SimDisk, bytes: &[u8], at: u64) -> Tail {
+    fn inspect_tail(disk: &SimDisk, bytes: &[u8], at: u64) -> Tail {
         let path = Path::new("/log.1");
         disk.put(path, bytes);
         inspect(disk, path, at, bytes.len() as u64, 0).unwrap()
@@ -182,49 +182,49 @@ mod tests {
 
     #[test]
     fn unwritten_page_is_a_torn_write_and_not_corruption() {
-        let (disk, ends) = log(40);
+        let (disk, ends) = write_log(40);
         let whole = disk.bytes(Path::new("/log.1")).unwrap();
-        assert_eq!(tail(&disk, &whole, ends[40]), Tail::Zeros);
+        assert_eq!(inspect_tail(&disk, &whole, ends[40]), Tail::Zeros);
 
         // The second page is lost, but the third contains complete entries.
         let mut lost = whole.clone();
         lost[4096..8192].fill(0);
         let before = ends.iter().rposition(|end| *end <= 4096).unwrap();
-        assert_eq!(tail(&disk, &lost, ends[before]), Tail::Torn);
+        assert_eq!(inspect_tail(&disk, &lost, ends[before]), Tail::Torn);
 
         // The first page is lost from the end of a valid entry on.
         let mut lost = whole.clone();
         lost[ends[5] as usize..4096].fill(0);
-        assert_eq!(tail(&disk, &lost, ends[5]), Tail::Torn);
+        assert_eq!(inspect_tail(&disk, &lost, ends[5]), Tail::Torn);
 
         // Zeros that stop before the end of the page indicate corruption, not a lost write.
         let mut corrupt = whole.clone();
         corrupt[ends[5] as usize..3000].fill(0);
         assert!(
-            matches!(tail(&disk, &corrupt, ends[5]), Tail::Corrupt(what) if what.contains("a complete transaction"))
+            matches!(inspect_tail(&disk, &corrupt, ends[5]), Tail::Corrupt(what) if what.contains("a complete transaction"))
         );
 
         // The last entry is partially written.
         let cut = &whole[..ends[40] as usize - 100];
-        assert_eq!(tail(&disk, cut, ends[39]), Tail::Torn);
+        assert_eq!(inspect_tail(&disk, cut, ends[39]), Tail::Torn);
     }
 
     #[test]
     fn preallocated_space_is_not_read() {
-        let (disk, ends) = log(40);
+        let (disk, ends) = write_log(40);
         let mut whole = disk.bytes(Path::new("/log.1")).unwrap();
         whole.resize(8 << 20, 0);
-        assert_eq!(tail(&disk, &whole, ends[40]), Tail::Zeros);
+        assert_eq!(inspect_tail(&disk, &whole, ends[40]), Tail::Zeros);
         assert!(disk.bytes_read() < 1 << 20, "{} bytes were read", disk.bytes_read());
 
         // Data after the hole is still found.
         whole[6 << 20] = 1;
-        assert_eq!(tail(&disk, &whole, ends[40]), Tail::Torn);
+        assert_eq!(inspect_tail(&disk, &whole, ends[40]), Tail::Torn);
         let entry = whole[ends[39] as usize..ends[40] as usize].to_vec();
         whole[7 << 20..(7 << 20) + entry.len()].copy_from_slice(&entry);
         whole[6 << 20] = 0;
         whole[ends[38] as usize] = 1;
-        assert!(matches!(tail(&disk, &whole, ends[38]), Tail::Corrupt(_)));
+        assert!(matches!(inspect_tail(&disk, &whole, ends[38]), Tail::Corrupt(_)));
         assert!(disk.bytes_read() < 16 << 20, "{} bytes were read", disk.bytes_read());
     }
 

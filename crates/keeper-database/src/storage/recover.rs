@@ -131,7 +131,7 @@ fn recover_without_snapshot(
     replay(disk.clone(), dirs, options, base, i64::MAX)?.repair_and_sync(&*disk)
 }
 
-/// The state as of the transaction `up_to`, or of the last one before it. Nothing is written.
+/// Loads the state after the last transaction whose zxid is at most `up_to`. Nothing is written.
 pub(super) fn load(
     disk: Arc<dyn Disk>,
     dirs: &DataDirs,
@@ -235,7 +235,7 @@ fn replay(
     let ReplayBase { snapshot, path, newer_corrupt, newer_snapshots } = base;
     let Snapshot { mut tree, mut sessions, digest, .. } = snapshot;
     let mut check = DigestCheck::new(options.check_digest, digest, path.is_none());
-    check.snapshot(&tree);
+    check.compare_with_snapshot(&tree);
 
     let mut since = tree.last_zxid();
     let mut ranges = Vec::new();
@@ -258,17 +258,17 @@ fn replay(
             Txn::CloseSession { .. } => drop(sessions.remove(&header.client_id)),
             _ => {}
         }
-        // Ignore a failure: it is expected over a fuzzy snapshot, and otherwise the transaction failed
-        // originally too.
+        // Ignore a transaction that fails to apply: either a fuzzy snapshot already contains its changes, or
+        // it also failed when it was first applied.
         tree.apply(&header, txn, |_| {});
         replayed += 1;
 
-        check.snapshot(&tree);
+        check.compare_with_snapshot(&tree);
         if let Some(logged) = logged {
-            check.logged(&tree, logged.version, logged.tree_digest);
+            check.compare_with_logged(&tree, logged.version, logged.tree_digest);
         }
     }
-    check.end(&tree);
+    check.finish(&tree);
 
     if let Some((damaged, zxid)) = newer_corrupt {
         let what = match complete {
@@ -336,19 +336,20 @@ impl DigestCheck {
         }
     }
 
-    fn snapshot(&mut self, tree: &Tree) {
+    fn compare_with_snapshot(&mut self, tree: &Tree) {
         let Some(SnapshotDigest { zxid, version, digest }) = self.snapshot else { return };
         if tree.last_zxid() < zxid {
             return;
         }
         self.snapshot = None;
-        // A digest as of an earlier zxid, or of zxid 0, does not describe this snapshot.
+        // Compare only a digest that was computed at the tree's current zxid. One from an earlier zxid, or
+        // from zxid 0, does not describe this snapshot.
         if tree.last_zxid() == zxid && zxid > 0 && self.differs(tree, version, digest) {
             self.suspected_mismatch = Some((zxid, tree.digest(), digest));
         }
     }
 
-    fn logged(&mut self, tree: &Tree, version: i32, digest: i64) {
+    fn compare_with_logged(&mut self, tree: &Tree, version: i32, digest: i64) {
         if self.snapshot.is_some() || self.fuzzy || version != digest::VERSION {
             return;
         }
@@ -374,7 +375,7 @@ impl DigestCheck {
         }
     }
 
-    fn end(&mut self, tree: &Tree) {
+    fn finish(&mut self, tree: &Tree) {
         if let Some((zxid, found, written)) = self.suspected_mismatch.take() {
             self.record_mismatch(zxid, found, written);
         }
@@ -417,7 +418,7 @@ mod tests {
         assert_eq!(found(), (zxid(2, 1), vec![]));
         server.create(&[zxid(2, 2), zxid(2, 3), zxid(5, 1)]);
         assert_eq!(found(), (zxid(2, 1), vec![(zxid(2, 2), zxid(2, 3)), (zxid(5, 1), zxid(5, 1))]));
-        // Leave a gap.
+        // Skip zxid (5, 2), to leave a gap in the log.
         server.create(&[zxid(5, 3), zxid(5, 4)]);
         assert_eq!(found(), (zxid(5, 2), vec![(zxid(5, 3), zxid(5, 4))]));
     }

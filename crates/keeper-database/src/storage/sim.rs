@@ -189,7 +189,7 @@ impl SimDisk {
     }
 
     /// Counts a change and locks the state, or fails if the power is cut.
-    fn change(&self) -> io::Result<MutexGuard<'_, State>> {
+    fn begin_change(&self) -> io::Result<MutexGuard<'_, State>> {
         let mut state = self.lock();
         if state.stop_at.is_some_and(|stop_at| state.operations >= stop_at) {
             return Err(io::Error::other("simulated power loss"));
@@ -260,7 +260,7 @@ impl Disk for SimDisk {
     }
 
     fn create(&self, path: &Path) -> io::Result<Box<dyn DiskFile>> {
-        let mut state = self.change()?;
+        let mut state = self.begin_change()?;
         let file = match state.names.get(path) {
             Some(file) => *file,
             None => {
@@ -287,7 +287,7 @@ impl Disk for SimDisk {
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        let mut state = self.change()?;
+        let mut state = self.begin_change()?;
         let file = state.names.remove(from).ok_or_else(not_found)?;
         state.names.insert(to.into(), file);
         state
@@ -300,14 +300,14 @@ impl Disk for SimDisk {
         if !self.lock().names.contains_key(path) {
             return Err(not_found());
         }
-        let mut state = self.change()?;
+        let mut state = self.begin_change()?;
         state.names.remove(path).ok_or_else(not_found)?;
         state.unsynced_name_changes.push(NameChange { removed: Some(path.into()), added: None });
         Ok(())
     }
 
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
-        let mut state = self.change()?;
+        let mut state = self.begin_change()?;
         let State { unsynced_name_changes, durable_names, .. } = &mut *state;
         unsynced_name_changes.retain(|change| {
             let now = change.is_in(dir);
@@ -353,7 +353,7 @@ impl SimFile {
 
 impl DiskFile for SimFile {
     fn write_at(&mut self, offset: u64, bytes: &[u8]) -> io::Result<()> {
-        let mut state = self.disk.change()?;
+        let mut state = self.disk.begin_change()?;
         let free_bytes = state.free_bytes.unwrap_or(u64::MAX);
         let fits = bytes.len().min(usize::try_from(free_bytes).unwrap_or(usize::MAX));
         if state.free_bytes.is_some() {
@@ -364,7 +364,7 @@ impl DiskFile for SimFile {
     }
 
     fn sync_data(&mut self) -> io::Result<()> {
-        let mut state = self.disk.change()?;
+        let mut state = self.disk.begin_change()?;
         let contents = state.files.entry(self.file).or_default();
         contents.durable.clone_from(&contents.current);
         contents.pending.clear();
@@ -372,7 +372,7 @@ impl DiskFile for SimFile {
     }
 
     fn set_len(&mut self, length: u64) -> io::Result<()> {
-        let mut state = self.disk.change()?;
+        let mut state = self.disk.begin_change()?;
         self.pending(&mut state, UnsyncedChange::SetLen(length as usize));
         Ok(())
     }

@@ -144,7 +144,8 @@ fn write_compressed<W: io::Write>(
     out.seal()?;
 
     if exact {
-        // ZooKeeper treats a digest as of zxid 0 as absent.
+        // Write the digest with the zxid at which it was computed. ZooKeeper treats it as absent if that zxid
+        // is 0.
         out.buffer.long(frozen.zxid());
         out.buffer.int(digest::VERSION);
         out.buffer.long(if frozen.zxid() > 0 { frozen.digest() } else { 0 });
@@ -162,13 +163,13 @@ fn write_contents<W: io::Write>(
     frozen: &FrozenTree,
     sessions: &[(i64, i32)],
 ) -> io::Result<()> {
-    out.buffer.int(count(sessions.len())?);
+    out.buffer.int(count_as_int(sessions.len())?);
     for (id, timeout_ms) in sessions {
         out.buffer.long(*id);
         out.buffer.int(*timeout_ms);
     }
 
-    out.buffer.int(count(frozen.acls().count())?);
+    out.buffer.int(count_as_int(frozen.acls().count())?);
     for (number, acls) in frozen.acls() {
         out.buffer.long(number);
         write_acls(acls, &mut out.buffer);
@@ -192,7 +193,7 @@ fn write_node(out: &mut Vec<u8>, path: &str, data: Option<&[u8]>, acl: i64, stat
     stat.write(out);
 }
 
-fn count(length: usize) -> io::Result<i32> {
+fn count_as_int(length: usize) -> io::Result<i32> {
     i32::try_from(length).map_err(|_| io::Error::new(io::ErrorKind::InvalidInput, "more than 2^31 records"))
 }
 

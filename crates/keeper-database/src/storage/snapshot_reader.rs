@@ -127,7 +127,7 @@ impl From<LoadError> for SnapshotReadError {
     }
 }
 
-fn broken<T>(what: impl Into<String>) -> std::result::Result<T, SnapshotReadError> {
+fn corruption_error<T>(what: impl Into<String>) -> std::result::Result<T, SnapshotReadError> {
     Err(SnapshotReadError::Contents(what.into()))
 }
 
@@ -135,11 +135,11 @@ type ParseResult<T> = std::result::Result<T, SnapshotReadError>;
 
 fn parse(input: &mut ChecksumReader<impl Read>, zxid: i64, extended_types: bool) -> ParseResult<Snapshot> {
     if input.array()? != *MAGIC {
-        return broken("it does not begin with ZKSN");
+        return corruption_error("it does not begin with ZKSN");
     }
     match input.int()? {
         VERSION => {}
-        version => return broken(format!("it has an unknown version, {version}")),
+        version => return corruption_error(format!("it has an unknown version, {version}")),
     }
     input.long()?;
     let (sessions, loader) = read_contents(input, extended_types)?;
@@ -156,7 +156,7 @@ fn parse_stream(
     let (sessions, loader) = read_contents(input, extended_types)?;
     match &*input.text()? {
         SIGNATURE => Ok(ReceivedSnapshot { tree: loader.finish(zxid)?, sessions }),
-        other => broken(format!("it ends with {other:?} instead of {SIGNATURE:?}")),
+        other => corruption_error(format!("it ends with {other:?} instead of {SIGNATURE:?}")),
     }
 }
 
@@ -166,12 +166,12 @@ fn read_contents(
     extended_types: bool,
 ) -> ParseResult<(BTreeMap<i64, i32>, Loader)> {
     let mut sessions = BTreeMap::new();
-    for _ in 0..input.count("sessions")? {
+    for _ in 0..input.read_count("sessions")? {
         sessions.insert(input.long()?, input.int()?);
     }
 
     let mut loader = Loader::new(extended_types);
-    for _ in 0..input.count("ACLs")? {
+    for _ in 0..input.read_count("ACLs")? {
         let number = input.long()?;
         loader.acl(number, input.acls()?);
     }
@@ -189,7 +189,7 @@ fn read_contents(
         let acl = input.long()?;
         let stat: [u8; StatPersisted::ENCODED_BYTES] = input.array()?;
         let stat =
-            StatPersisted::read(&mut jute::Reader::new(&stat)).or_else(|error| broken(error.to_string()))?;
+            StatPersisted::read(&mut jute::Reader::new(&stat)).or_else(|error| corruption_error(error.to_string()))?;
         match loader.node(&path, data, acl, stat) {
             // The znode and its ACL were created after ZooKeeper had written the snapshot's ACL table.
             // Replaying the transaction sets the ACL again. Until then, or if it is not in the log, deny all
@@ -214,7 +214,7 @@ fn read_trailer(input: &mut ChecksumReader<impl Read>) -> ParseResult<(Option<Sn
     let mut rest = Vec::new();
     (&mut input.stream).take(MAX_TRAILER_BYTES as u64 + 1).read_to_end(&mut rest)?;
     if rest.len() > MAX_TRAILER_BYTES {
-        return broken("too much data follows its end");
+        return corruption_error("too much data follows its end");
     }
 
     let mut input = ChecksumReader { stream: &*rest, sum: input.sum, at: input.at };
@@ -242,7 +242,7 @@ fn read_trailer(input: &mut ChecksumReader<impl Read>) -> ParseResult<(Option<Sn
     }
     match input.stream.is_empty() {
         true => Ok((digest, last_zxid)),
-        false => broken("unexpected data follows its end"),
+        false => corruption_error("unexpected data follows its end"),
     }
 }
 
@@ -273,9 +273,9 @@ impl<R: Read> ChecksumReader<R> {
         self.array().map(i64::from_be_bytes)
     }
 
-    fn count(&mut self, of: &str) -> ParseResult<u32> {
+    fn read_count(&mut self, of: &str) -> ParseResult<u32> {
         let count = self.int()?;
-        u32::try_from(count).or_else(|_| broken(format!("it has {count} {of}")))
+        u32::try_from(count).or_else(|_| corruption_error(format!("it has {count} {of}")))
     }
 
     /// Reads a buffer into `out`; false if it is null.
@@ -286,7 +286,7 @@ impl<R: Read> ChecksumReader<R> {
             length => match u64::try_from(length) {
                 // No field can be larger than the transaction that wrote it.
                 Ok(length) if length <= MAX_TXN_BYTES as u64 => length,
-                _ => return broken(format!("invalid field length {length}")),
+                _ => return corruption_error(format!("invalid field length {length}")),
             },
         };
         if (&mut self.stream).take(length).read_to_end(out)? < length as usize {
@@ -304,7 +304,7 @@ impl<R: Read> ChecksumReader<R> {
     }
 
     fn acls(&mut self) -> ParseResult<Acls> {
-        let count = self.count("entries in an ACL")?;
+        let count = self.read_count("entries in an ACL")?;
         let mut acls = Vec::new();
         for _ in 0..count {
             acls.push(Acl { perms: self.int()?, id: Id { scheme: self.text()?, id: self.text()? } });
@@ -318,7 +318,7 @@ impl<R: Read> ChecksumReader<R> {
         let mut end = Vec::new();
         self.buffer(&mut end)?;
         if sealed != sum || end != b"/" {
-            return broken(format!("its contents have the checksum {sum:x}, expected {sealed:x}"));
+            return corruption_error(format!("its contents have the checksum {sum:x}, expected {sealed:x}"));
         }
         Ok(())
     }

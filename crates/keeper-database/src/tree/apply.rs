@@ -17,7 +17,7 @@ pub struct Change<'a> {
     pub path: &'a str,
     /// The znode's ACL. Clients without read permission are not notified.
     pub acls: &'a Acls,
-    /// Length of the data that was written to it.
+    /// The length of the data that the transaction wrote to the znode.
     pub data_bytes: usize,
 }
 

@@ -226,7 +226,7 @@ impl Tree {
         node
     }
 
-    /// Changes a znode's stat, and the digest with it.
+    /// Changes a znode's stat, and updates the tree's digest.
     fn update_stat(&mut self, id: NodeId, change: impl FnOnce(&mut StatPersisted)) {
         let node = self.nodes.get_mut(id);
         let before = digest::node_digest(&node.path, node.content_crc, &node.stat);
@@ -235,7 +235,7 @@ impl Tree {
         self.digest = self.digest.wrapping_sub(before).wrapping_add(after);
     }
 
-    /// Replaces a znode's data, and the digest with it.
+    /// Replaces a znode's data, and updates the tree's digest.
     fn update_data(&mut self, id: NodeId, data: Option<Box<[u8]>>) {
         let node = self.nodes.get_mut(id);
         let before = digest::node_digest(&node.path, node.content_crc, &node.stat);
