@@ -121,7 +121,7 @@ impl Generator {
     }
 
     /// An operation of a multi. Before 3.9 a multi supported only plain creates.
-    fn part(&mut self) -> Request<'static> {
+    fn multi_operation(&mut self) -> Request<'static> {
         loop {
             match self.write() {
                 Request::Create(create)
@@ -146,7 +146,7 @@ impl Generator {
                     write => break write,
                 }
             },
-            38..46 => Request::Multi((0..self.random.below(5)).map(|_| self.part()).collect()),
+            38..46 => Request::Multi((0..self.random.below(5)).map(|_| self.multi_operation()).collect()),
             46..49 => Request::SetAcl { path, acl: self.acls(), version: self.version() },
             49..56 => Request::Exists { path, watch },
             56..63 => Request::GetData { path, watch },
@@ -192,7 +192,7 @@ impl Generator {
                 Request::Auth { scheme: "digest".into(), auth }
             }
             93 => Request::Reconfig(Default::default()),
-            94 => return self.raw(),
+            94 => return self.malformed_request(),
             95 | 96 => return Step::Reconnect,
             97 => return Step::Close,
             98 => return if self.random.one_in(200) { Step::Silence } else { Step::Expire },
@@ -201,7 +201,7 @@ impl Generator {
     }
 
     /// A request with a truncated body or an unknown opcode.
-    fn raw(&mut self) -> Step {
+    fn malformed_request(&mut self) -> Step {
         let mut body = Vec::new();
         match self.random.below(6) {
             0 => Step::Raw(77, body),
@@ -350,7 +350,7 @@ impl Server {
         match reply {
             Ok(reply) => {
                 let closes = matches!(reply.err, -6 | -115) && matches!(reply.op, 77 | op::AUTH);
-                let text = format!("zxid {:x} err {} {}", reply.zxid, reply.err, self.answer(&reply.answer));
+                let text = format!("zxid {:x} err {} {}", reply.zxid, reply.err, self.describe_body(&reply.answer));
                 if closes {
                     self.clients[session_index].reconnect()?;
                 }
@@ -364,24 +364,24 @@ impl Server {
         }
     }
 
-    fn answer(&self, answer: &ResponseBody) -> String {
+    fn describe_body(&self, answer: &ResponseBody) -> String {
         let sorted = |list: &[String]| {
             let mut list = list.to_vec();
             list.sort_unstable();
             list
         };
         match answer {
-            ResponseBody::Stat(stat) => self.stat(stat),
-            ResponseBody::Created(path, stat) => format!("{path} {}", self.stat(stat)),
-            ResponseBody::Data(data, stat) => format!("{data:?} {}", self.stat(stat)),
-            ResponseBody::Acl(acls, stat) => format!("{acls:?} {}", self.stat(stat)),
+            ResponseBody::Stat(stat) => self.describe_stat(stat),
+            ResponseBody::Created(path, stat) => format!("{path} {}", self.describe_stat(stat)),
+            ResponseBody::Data(data, stat) => format!("{data:?} {}", self.describe_stat(stat)),
+            ResponseBody::Acl(acls, stat) => format!("{acls:?} {}", self.describe_stat(stat)),
             ResponseBody::Children(names) => format!("{:?}", sorted(names)),
-            ResponseBody::ChildrenAndStat(names, stat) => format!("{:?} {}", sorted(names), self.stat(stat)),
+            ResponseBody::ChildrenAndStat(names, stat) => format!("{:?} {}", sorted(names), self.describe_stat(stat)),
             ResponseBody::Paths(paths) => format!("{:?}", sorted(paths)),
             ResponseBody::Parts(parts) => {
                 let parts: Vec<String> = parts
                     .iter()
-                    .map(|part| format!("({} {} {})", part.op, part.err, self.answer(&part.answer)))
+                    .map(|part| format!("({} {} {})", part.op, part.err, self.describe_body(&part.answer)))
                     .collect();
                 parts.join(" ")
             }
@@ -394,7 +394,7 @@ impl Server {
         }
     }
 
-    fn stat(&self, stat: &Stat) -> String {
+    fn describe_stat(&self, stat: &Stat) -> String {
         let owner = match self.sessions.get(&stat.ephemeral_owner) {
             Some(number) => format!("session {number}"),
             None => format!("{:x}", stat.ephemeral_owner),

@@ -260,7 +260,7 @@ mod tests {
     }
 
     /// Scheme, id, and the result of `isValid` in Apache's providers.
-    const VALIDITY: &[(&str, &str, bool)] = &[
+    const ID_VALIDITY_CASES: &[(&str, &str, bool)] = &[
         ("world", "x", false),
         ("foo", "x", false),
         ("super", "", false),
@@ -335,7 +335,7 @@ mod tests {
     }
 
     #[test]
-    fn schemes_have_their_own_super_users() {
+    fn super_user_of_a_scheme_matches_every_acl_of_that_scheme() {
         let access = Access {
             x509_super_user: Some("CN=root".to_owned()),
             any_sasl_user: Some("any".to_owned()),
@@ -360,7 +360,7 @@ mod tests {
     }
 
     #[test]
-    fn fixup_validates_acls_and_expands_auth() {
+    fn acl_fixup_validates_entries_and_expands_the_auth_scheme() {
         let access = Access::default();
         let ids = [Id::new("ip", "::1"), Id::new("digest", "u:h"), Id::new("digest", "v:i")];
         let fixup = |list: &[(i32, &str, &str)]| access.fixup(&acls(list), &ids);
@@ -371,7 +371,7 @@ mod tests {
             Ok(acls(&[(1, "world", "anyone")]))
         );
 
-        for (scheme, id, valid) in VALIDITY {
+        for (scheme, id, valid) in ID_VALIDITY_CASES {
             let list = [(31, *scheme, *id)];
             let wanted = if *valid { Ok(acls(&list)) } else { Err(Code::InvalidAcl) };
             assert_eq!(fixup(&list), wanted, "{scheme}:{id}");

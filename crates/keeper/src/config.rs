@@ -128,19 +128,21 @@ pub struct Limits {
 /// The token bucket that throttles new sessions: Apache ZooKeeper's "BLUE" throttle.
 #[derive(Debug, Clone)]
 pub struct ConnectionThrottle {
-    /// `connectionMaxTokens`; `None`: no throttling.
+    /// The bucket's capacity in tokens (`connectionMaxTokens`). `None` disables the throttle.
     pub max_tokens: Option<u32>,
-    /// `connectionTokenFillTime`.
+    /// The refill interval (`connectionTokenFillTime`).
     pub fill_time: Duration,
-    /// `connectionTokenFillCount`.
+    /// The number of tokens added per refill interval (`connectionTokenFillCount`).
     pub fill_count: u32,
-    /// `connectionFreezeTime`. `None` disables random drops.
+    /// The interval between adjustments of the drop probability (`connectionFreezeTime`). `None` disables
+    /// random drops.
     pub freeze_time: Option<Duration>,
-    /// `connectionDropIncrease`.
+    /// The increase of the drop probability when the bucket is empty (`connectionDropIncrease`).
     pub drop_increase: f64,
-    /// `connectionDropDecrease`.
+    /// The decrease of the drop probability when the bucket recovers (`connectionDropDecrease`).
     pub drop_decrease: f64,
-    /// `connectionDecreaseRatio`.
+    /// The drop probability decreases when at most this fraction of the tokens is used
+    /// (`connectionDecreaseRatio`).
     pub decrease_ratio: f64,
     /// The token costs of a new and a renewed session (`connection_throttle_…_session_weight`).
     pub weights: Option<(u32, u32)>,
@@ -222,13 +224,13 @@ impl FourLetterWords {
 /// The AdminServer's settings.
 #[derive(Debug, Clone)]
 pub struct Admin {
-    /// `admin.serverAddress`, `admin.serverPort`.
+    /// The listen address (`admin.serverAddress`, `admin.serverPort`).
     pub listen: ListenAddress,
     /// The path prefix of the commands (`admin.commandURL`).
     pub command_url: String,
-    /// `admin.snapshot.enabled`.
+    /// Whether the `snapshot` command is enabled (`admin.snapshot.enabled`).
     pub snapshot: bool,
-    /// `admin.restore.enabled`.
+    /// Whether the `restore` command is enabled (`admin.restore.enabled`).
     pub restore: bool,
     /// The rate limit of the `snapshot` and `restore` commands (`admin.rateLimiterIntervalInMS`).
     pub rate_limit_interval: Duration,
@@ -239,7 +241,7 @@ pub struct Admin {
 /// The AdminServer's HTTPS settings.
 #[derive(Debug, Clone)]
 pub struct Https {
-    /// Keys and certificates; `admin.needClientAuth`.
+    /// The keys and certificates, and whether clients need a certificate (`admin.needClientAuth`).
     pub tls: TlsSettings,
     /// Whether plain HTTP is answered as well (`admin.portUnification` without `admin.forceHttps`).
     pub takes_plain: bool,

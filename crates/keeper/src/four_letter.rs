@@ -124,7 +124,7 @@ fn write_response(
     match word {
         "ruok" => out.write_str("imok"),
         "isro" => out.write_str(if core.read_only() || core.serves_readers() { "ro" } else { "rw" }),
-        // The trace mask has no effect.
+        // The trace mask is only stored and reported. It does not affect logging.
         "gtmk" | "stmk" => write!(out, "{}", core.trace_mask()),
         "srst" => {
             core.reset_counters();
@@ -202,7 +202,7 @@ fn write_server(core: &Core, out: &mut String, clients: Option<Option<Connection
     }
 
     let Traffic { received, sent, .. } = core.counters().traffic;
-    writeln!(out, "Latency min/avg/max: {}", latencies(&core.counters().traffic))?;
+    writeln!(out, "Latency min/avg/max: {}", format_latencies(&core.counters().traffic))?;
     writeln!(out, "Received: {received}")?;
     writeln!(out, "Sent: {sent}")?;
     writeln!(out, "Connections: {}", core.connections().count())?;
@@ -247,7 +247,7 @@ pub(crate) fn member_state_entries(core: &Core) -> Vec<(&'static str, String)> {
     std::iter::once(("peer_state", format!("{state} - broadcast"))).chain(master).collect()
 }
 
-fn latencies(traffic: &Traffic) -> String {
+fn format_latencies(traffic: &Traffic) -> String {
     let avg = traffic.latency_rounded_ms();
     format!("{}/{avg:?}/{}", traffic.latency_min_ms.unwrap_or(0), traffic.latency_max_ms)
 }
@@ -508,7 +508,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn member_responses_match_apaches() {
+    fn four_letter_responses_of_ensemble_members_match_apache() {
         let recorded = recorded();
         let info = ServerInfo::default();
         let names = |text: &str| -> Vec<String> {

@@ -18,7 +18,7 @@ use streamkeeper_tls::{Error, SettingNames, Settings};
 use crate::acl::Id;
 
 /// The names of the server's TLS settings for client connections.
-const CLIENTS: SettingNames = SettingNames {
+const CLIENT_SETTING_NAMES: SettingNames = SettingNames {
     key_store: "ssl.keyStore.location",
     trust_store: "ssl.trustStore.location",
     revoked: "ssl.crl.location",
@@ -29,10 +29,10 @@ const CLIENTS: SettingNames = SettingNames {
 };
 
 /// The names of the AdminServer's TLS settings.
-const ADMIN: SettingNames = SettingNames { client_auth: "admin.needClientAuth", ..peers::SERVERS };
+const ADMIN_SETTING_NAMES: SettingNames = SettingNames { client_auth: "admin.needClientAuth", ..peers::SERVERS };
 
 /// The names of the Prometheus endpoint's TLS settings.
-const METRICS: SettingNames = SettingNames {
+const METRICS_SETTING_NAMES: SettingNames = SettingNames {
     key_store: "metricsProvider.ssl.keyStore.location",
     trust_store: "metricsProvider.ssl.trustStore.location",
     revoked: "metricsProvider.ssl.crl.location",
@@ -52,7 +52,7 @@ impl ServerTls {
     /// # Errors
     /// When a file or a setting is invalid.
     pub fn of_clients(settings: &Settings) -> Result<ServerTls, Error> {
-        Self::new("TLS with clients", CLIENTS, settings)
+        Self::new("TLS with clients", CLIENT_SETTING_NAMES, settings)
     }
 
     /// Builds the configuration for the AdminServer.
@@ -60,7 +60,7 @@ impl ServerTls {
     /// # Errors
     /// As [`Self::of_clients`].
     pub fn of_admin(settings: &Settings) -> Result<ServerTls, Error> {
-        Self::new("TLS of the AdminServer", ADMIN, settings)
+        Self::new("TLS of the AdminServer", ADMIN_SETTING_NAMES, settings)
     }
 
     /// Builds the configuration for the Prometheus endpoint.
@@ -68,7 +68,7 @@ impl ServerTls {
     /// # Errors
     /// As [`Self::of_clients`].
     pub fn of_metrics(settings: &Settings) -> Result<ServerTls, Error> {
-        Self::new("TLS of the Prometheus endpoint", METRICS, settings)
+        Self::new("TLS of the Prometheus endpoint", METRICS_SETTING_NAMES, settings)
     }
 
     fn new(what: &str, names: SettingNames, settings: &Settings) -> Result<ServerTls, Error> {
@@ -103,11 +103,11 @@ pub fn identities(certificates: Option<&[CertificateDer]>, super_user: Option<&s
 ///
 /// A ZooKeeper packet with the same first bytes would be 350 MiB long.
 pub fn is_tls_client_hello(first_bytes: &[u8]) -> Option<bool> {
-    const HANDSHAKE: u8 = 22;
+    const HANDSHAKE_RECORD_TYPE: u8 = 22;
     const MAJOR_VERSION: u8 = 3;
     match first_bytes {
-        [] | [HANDSHAKE] => None,
-        [HANDSHAKE, MAJOR_VERSION, ..] => Some(true),
+        [] | [HANDSHAKE_RECORD_TYPE] => None,
+        [HANDSHAKE_RECORD_TYPE, MAJOR_VERSION, ..] => Some(true),
         _ => Some(false),
     }
 }

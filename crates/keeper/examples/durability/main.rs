@@ -24,11 +24,11 @@ fn argument(name: &str) -> Option<String> {
     std::env::args().skip_while(|argument| argument != name).nth(1)
 }
 
-fn number(name: &str, default: u64) -> Result<u64> {
+fn numeric_argument(name: &str, default: u64) -> Result<u64> {
     Ok(argument(name).map_or(Ok(default), |text| text.parse()).map_err(|error| format!("{name}: {error}"))?)
 }
 
-fn options() -> Result<Options> {
+fn parse_options() -> Result<Options> {
     let check = argument("--check").unwrap_or_else(|| "both".to_owned());
     let (durable, linearizable) = match check.as_str() {
         "both" => (true, true),
@@ -43,19 +43,19 @@ fn options() -> Result<Options> {
         return Err("--life-ms: the first number is the smaller one".into());
     }
     Ok(Options {
-        seed: number("--seed", 1)?,
-        kills: number("--kills", 100)?,
-        writers: if durable { number("--writers", 6)?.max(1) } else { 0 },
-        racers: if linearizable { u32::try_from(number("--racers", 5)?)?.clamp(1, 200) } else { 0 },
+        seed: numeric_argument("--seed", 1)?,
+        kills: numeric_argument("--kills", 100)?,
+        writers: if durable { numeric_argument("--writers", 6)?.max(1) } else { 0 },
+        racers: if linearizable { u32::try_from(numeric_argument("--racers", 5)?)?.clamp(1, 200) } else { 0 },
         life,
-        expiry_every: number("--expiry-every", 25)?.max(1),
+        expiry_every: numeric_argument("--expiry-every", 25)?.max(1),
         restart_timeout: Duration::from_secs(60),
     })
 }
 
 /// Builds the server command, with `{data}` and `{port}` replaced. Its output goes to a file next to its data
 /// directory.
-fn start(command: &str, data: &Path, port: u16) -> Result<Start> {
+fn server_launcher(command: &str, data: &Path, port: u16) -> Result<Start> {
     let quoted = format!("'{}'", data.display().to_string().replace('\'', r"'\''"));
     let line = format!("exec {}", command.replace("{data}", &quoted).replace("{port}", &port.to_string()));
     let log = std::fs::File::options().create(true).append(true).open(data.with_extension("log"))?;
@@ -71,7 +71,7 @@ fn start(command: &str, data: &Path, port: u16) -> Result<Start> {
 }
 
 fn run() -> Result<bool> {
-    let options = options()?;
+    let options = parse_options()?;
     let command = argument("--server").ok_or("--server COMMAND is missing")?;
     let dir = match argument("--data") {
         Some(dir) => PathBuf::from(dir),
@@ -80,7 +80,7 @@ fn run() -> Result<bool> {
     let data = dir.join("data");
     std::fs::create_dir_all(&data)?;
     let port = std::net::TcpListener::bind("127.0.0.1:0")?.local_addr()?.port();
-    match driver::run(&options, &format!("127.0.0.1:{port}"), &start(&command, &data, port)?) {
+    match driver::run(&options, &format!("127.0.0.1:{port}"), &server_launcher(&command, &data, port)?) {
         Ok(summary) => {
             println!("seed {}: {summary}", options.seed);
             if argument("--data").is_none() {

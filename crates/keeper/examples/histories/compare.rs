@@ -13,7 +13,7 @@ use super::world::{Stop, World, violation};
 type Znodes = BTreeMap<String, (Option<Vec<u8>>, Stat)>;
 
 /// All of a member's znodes, except those below `/zookeeper`.
-fn znodes(member: &str) -> Result<Znodes, Stop> {
+fn read_znodes(member: &str) -> Result<Znodes, Stop> {
     let options = Options { timeout: Duration::from_secs(20), ..Options::default() };
     let mut client = Client::connect_with(member, options)?;
     client.sync("/")?;
@@ -44,7 +44,7 @@ pub(crate) fn all_members(world: &World) -> Result<usize, Stop> {
     for member in &world.members {
         let until = Instant::now() + RECOVERY_TIMEOUT;
         let there = loop {
-            match znodes(member) {
+            match read_znodes(member) {
                 // An earlier partition may still cause a new election.
                 Err(Stop::Lost) if Instant::now() < until => thread::sleep(Duration::from_millis(500)),
                 Err(Stop::Lost) => return violation(format!("{member} does not serve")),

@@ -28,7 +28,7 @@ pub(crate) fn hold(visitor: &mut Visitor) -> Result<(), Stop> {
         let Err(Stop::Lost) = held else { return held };
         visitor.recover()?;
         // The lost request may have created a lock znode.
-        match clear(visitor) {
+        match delete_own_lock_znodes(visitor) {
             Err(Stop::Lost) => {}
             cleared => return cleared,
         }
@@ -40,7 +40,7 @@ fn own_prefix(visitor: &Visitor) -> String {
 }
 
 /// The names of the lock znodes, by sequence number.
-fn waiters(visitor: &mut Visitor) -> Result<Vec<String>, Stop> {
+fn list_waiters(visitor: &mut Visitor) -> Result<Vec<String>, Stop> {
     let list = Request::GetChildren { path: BASE.into(), watch: false, with_stat: false };
     let ResponseBody::Children(mut names) = visitor.read(&list)?.answer else {
         return violation(format!("{BASE} is not there"));
@@ -52,9 +52,9 @@ fn waiters(visitor: &mut Visitor) -> Result<Vec<String>, Stop> {
 }
 
 /// Deletes this client's lock znodes. A client sees its own writes without a `sync`.
-fn clear(visitor: &mut Visitor) -> Result<(), Stop> {
+fn delete_own_lock_znodes(visitor: &mut Visitor) -> Result<(), Stop> {
     let own_prefix = own_prefix(visitor);
-    for name in waiters(visitor)?.into_iter().filter(|name| name.starts_with(&own_prefix)) {
+    for name in list_waiters(visitor)?.into_iter().filter(|name| name.starts_with(&own_prefix)) {
         let path = format!("{BASE}/{name}");
         let reply = visitor.write(&Request::Delete { path: path.as_str().into(), version: -1 })?;
         // The znode is missing if its session has expired meanwhile.
@@ -73,21 +73,21 @@ fn try_hold(visitor: &mut Visitor) -> Result<(), Stop> {
         return violation(format!("{prefix} was answered {reply:?}"));
     };
     for _ in 0..MAX_POLLS {
-        let waiters = waiters(visitor)?;
+        let waiters = list_waiters(visitor)?;
         if !waiters.iter().any(|name| own.ends_with(name.as_str())) {
             return violation(format!("{own} is gone, and session 0x{:x} lives", visitor.session()));
         }
         if own.ends_with(waiters[0].as_str()) {
-            add(visitor, &own)?;
+            increment_guarded(visitor, &own)?;
             break;
         }
         thread::sleep(Duration::from_millis(20));
     }
-    clear(visitor)
+    delete_own_lock_znodes(visitor)
 }
 
 /// Increments the guarded number, on condition that the client still holds the lock.
-fn add(visitor: &mut Visitor, own: &str) -> Result<(), Stop> {
+fn increment_guarded(visitor: &mut Visitor, own: &str) -> Result<(), Stop> {
     let reply = visitor.read(&Request::GetData { path: GUARDED.into(), watch: false })?;
     let data = (number(&reply.answer)?.0 + 1).to_string();
     let set = Request::SetData { path: GUARDED.into(), data: Some(data.as_bytes()), version: -1 };

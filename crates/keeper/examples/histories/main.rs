@@ -45,12 +45,12 @@ fn argument(name: &str) -> Option<String> {
     std::env::args().skip_while(|argument| argument != name).nth(1)
 }
 
-fn number(name: &str, default: u64) -> Result<u64> {
+fn numeric_argument(name: &str, default: u64) -> Result<u64> {
     Ok(argument(name).map_or(Ok(default), |text| text.parse()).map_err(|error| format!("{name}: {error}"))?)
 }
 
 /// Runs one client until the test ends.
-fn work(world: &World, number: u32, records: &Mutex<Records>) -> std::result::Result<(), Stop> {
+fn run_client(world: &World, number: u32, records: &Mutex<Records>) -> std::result::Result<(), Stop> {
     let mut visitor = Visitor::connect(world, number)?;
     let mut own = Records::default();
     while !world.is_over() {
@@ -82,7 +82,7 @@ fn run_and_verify(world: &World, clients: u32) -> std::result::Result<String, St
         for number in 1..=clients {
             let records = &records;
             scope.spawn(move || {
-                if let Err(stop) = work(world, number, records) {
+                if let Err(stop) = run_client(world, number, records) {
                     world.fail(stop);
                 }
             });
@@ -135,11 +135,11 @@ fn run() -> Result<bool> {
     let world = World::new(
         list(&servers),
         argument("--apache").map(|servers| list(&servers)).unwrap_or_default(),
-        number("--seed", 1)?,
-        Duration::from_millis(number("--pause-ms", 5)?),
+        numeric_argument("--seed", 1)?,
+        Duration::from_millis(numeric_argument("--pause-ms", 5)?),
         plant.is_some(),
     );
-    let clients = u32::try_from(number("--clients", 8)?)?.clamp(1, 200);
+    let clients = u32::try_from(numeric_argument("--clients", 8)?)?.clamp(1, 200);
 
     match run_and_verify(&world, clients) {
         Ok(summary) => println!("seed {}: {summary}", world.seed),

@@ -31,7 +31,7 @@ pub(crate) type Items = BTreeMap<u32, Item>;
 pub(crate) fn enqueue_or_dequeue(visitor: &mut Visitor) -> Result<(), Stop> {
     match visitor.random.one_in(2) {
         true => put(visitor),
-        false => take(visitor),
+        false => dequeue(visitor),
     }
 }
 
@@ -55,7 +55,7 @@ fn put(visitor: &mut Visitor) -> Result<(), Stop> {
     Ok(())
 }
 
-fn first(visitor: &mut Visitor) -> Result<Option<(String, u32)>, Stop> {
+fn read_head(visitor: &mut Visitor) -> Result<Option<(String, u32)>, Stop> {
     let list = Request::GetChildren { path: BASE.into(), watch: false, with_stat: false };
     let ResponseBody::Children(names) = visitor.read(&list)?.answer else {
         return violation(format!("{BASE} is not there"));
@@ -72,9 +72,9 @@ fn first(visitor: &mut Visitor) -> Result<Option<(String, u32)>, Stop> {
     }
 }
 
-fn take(visitor: &mut Visitor) -> Result<(), Stop> {
+fn dequeue(visitor: &mut Visitor) -> Result<(), Stop> {
     let items = &visitor.world.items;
-    let Some((path, item)) = first(visitor)? else { return Ok(()) };
+    let Some((path, item)) = read_head(visitor)? else { return Ok(()) };
     if !lock(items).contains_key(&item) {
         return violation(format!("nobody put {item} into {path}"));
     }
@@ -99,11 +99,11 @@ fn take(visitor: &mut Visitor) -> Result<(), Stop> {
 /// Checks that each item was dequeued once or is still queued, and that the items are in zxid order.
 pub(crate) fn verify(visitor: &mut Visitor) -> Result<String, Stop> {
     let mut left = 0;
-    while let Some((path, item)) = first(visitor)? {
+    while let Some((path, item)) = read_head(visitor)? {
         if lock(&visitor.world.items).get(&item).is_none_or(|item| item.taken) {
             return violation(format!("{path} ({item}) was taken, and is still there"));
         }
-        take(visitor)?;
+        dequeue(visitor)?;
         left += 1;
     }
     let items = lock(&visitor.world.items);

@@ -71,7 +71,7 @@ pub(crate) struct World {
     /// The addresses of the members that run Apache ZooKeeper.
     pub(crate) apache: Vec<String>,
     pub(crate) seed: u64,
-    pub(crate) began: Instant,
+    pub(crate) started_at: Instant,
     /// The delay between a client's operations.
     pub(crate) pause: Duration,
     /// Whether to inject stale reads by omitting `sync`.
@@ -98,7 +98,7 @@ impl World {
             members,
             apache,
             seed,
-            began: Instant::now(),
+            started_at: Instant::now(),
             pause,
             stale,
             counts: Counts::default(),
@@ -129,7 +129,7 @@ impl World {
 
     /// The time since the start of the run, in ns.
     pub(crate) fn now(&self) -> u64 {
-        u64::try_from(self.began.elapsed().as_nanos()).unwrap_or(u64::MAX)
+        u64::try_from(self.started_at.elapsed().as_nanos()).unwrap_or(u64::MAX)
     }
 
     pub(crate) fn end(&self) {

@@ -160,7 +160,7 @@ pub fn run(
                 put(name, value.parse::<i64>().map_or_else(|_| value.into(), Value::from));
             }
             for (name, value) in metrics::lines(&metrics::of(core)) {
-                put(&name, number(value));
+                put(&name, number_to_json(value));
             }
         }
         "server_stats" | "stats" => {
@@ -169,7 +169,7 @@ pub fn run(
             put("server_stats", server_stats(core, info));
             put("client_response", client_responses(core));
             if core.standing().is_some_and(|standing| standing.state == State::Leading) {
-                put("proposal_stats", sizes(core.counters().figures.ensemble.proposal_sizes));
+                put("proposal_stats", sizes_to_json(core.counters().figures.ensemble.proposal_sizes));
             }
             put("node_count", metrics::node_count(core).into());
             if command == "stats" {
@@ -200,7 +200,7 @@ pub fn run(
             put("num_paths", summary.paths.into());
             put("num_total_watches", summary.watches.into());
         }
-        // `ruok`, and the commands that were handled above.
+        // `ruok` has no fields of its own, and the remaining commands were handled above.
         _ => {}
     }
 
@@ -289,14 +289,14 @@ fn newest_snapshot(directory: &std::path::Path) -> Option<(i64, i64)> {
 }
 
 fn client_responses(core: &Core) -> Value {
-    sizes(core.counters().figures.client_responses)
+    sizes_to_json(core.counters().figures.client_responses)
 }
 
-fn sizes(sizes: ResponseSizes) -> Value {
+fn sizes_to_json(sizes: ResponseSizes) -> Value {
     json!({"last_buffer_size": sizes.last, "min_buffer_size": sizes.min, "max_buffer_size": sizes.max})
 }
 
-fn number(value: Number) -> Value {
+fn number_to_json(value: Number) -> Value {
     match value {
         Number::Whole(value) => value.into(),
         Number::Fraction(value) => value.into(),

@@ -241,7 +241,7 @@ async fn run_get(
     headers: HeaderMap,
 ) -> Response {
     let Some(command) = commands::primary_name(&name) else {
-        // Apache responds with status 200 in this case.
+        // Apache also responds to an unknown command with status 200.
         return json_response((
             StatusCode::OK,
             commands::failure(&name, &format!("Unknown command: {name}")),
@@ -334,7 +334,7 @@ impl Admin {
             |limits| &mut limits.snapshot,
             self.options.restore_interval / SNAPSHOT_RATE_FACTOR,
         ) {
-            self.count(|figures| figures.snapshots_rate_limited += 1).await;
+            self.update_storage_metrics(|figures| figures.snapshots_rate_limited += 1).await;
             return json_response((
                 StatusCode::TOO_MANY_REQUESTS,
                 commands::failure("snapshot", "rate limited"),
@@ -401,7 +401,7 @@ impl Admin {
             return (StatusCode::CONFLICT, commands::failure("restore", RESTORE_ON_MEMBER_ERROR));
         }
         if !self.try_acquire_rate_limit(|limits| &mut limits.restore, self.options.restore_interval) {
-            self.count(|figures| figures.restores_rate_limited += 1).await;
+            self.update_storage_metrics(|figures| figures.restores_rate_limited += 1).await;
             return (StatusCode::TOO_MANY_REQUESTS, commands::failure("restore", "rate limited"));
         }
 
@@ -440,7 +440,7 @@ impl Admin {
         }
     }
 
-    async fn count(&self, count: fn(&mut StorageMetrics)) {
+    async fn update_storage_metrics(&self, count: fn(&mut StorageMetrics)) {
         let core = self.core.clone();
         run_blocking(move || core.ask(move |core| count(&mut core.counters().figures.storage()))).await;
     }

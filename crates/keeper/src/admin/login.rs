@@ -90,7 +90,8 @@ pub(super) fn authorize(core: &Core, client: &Client, authorization: &str) -> Re
 
     let named: Acls = root.acls().iter().filter(|acl| !acl.id.is_anyone()).cloned().collect();
     let is_named = !named.is_empty() && grants_all(&named);
-    // A verified certificate counts, even if the header uses another scheme.
+    // A verified client certificate authenticates the client, even if the `Authorization` header uses another
+    // scheme.
     let is_known = ids.iter().chain(&client.ids).any(|id| matches!(&*id.scheme, "super" | "sasl" | "x509"));
     match skip_acl || is_named || is_known {
         true => Ok(()),
@@ -139,7 +140,7 @@ mod tests {
     use crate::txn::{CreateKind, CreateTxn, Txn, TxnHeader};
 
     /// Whether a local and a remote client with this header are authorized, if one znode has this ACL.
-    fn admitted(acls: &Acls, authorization: &str) -> (bool, bool) {
+    fn authorize_local_and_remote(acls: &Acls, authorization: &str) -> (bool, bool) {
         let authentication = Authentication {
             super_digest: Some("super:g9oN2HttPfn8MMWJZ2r45Np/LIA=".to_owned()),
             sasl: Some(SaslSettings {
@@ -181,16 +182,16 @@ mod tests {
         let hidden: Acls =
             [Acl { perms: perms::WRITE, id: Id::new("world", "anyone") }].into_iter().collect();
         for unverified in ["digest a:b", "ip -"] {
-            assert_eq!(admitted(&OPEN_ACL_UNSAFE, unverified), (true, false), "{unverified}");
-            assert_eq!(admitted(&READ_ACL_UNSAFE, unverified), (true, false), "{unverified}");
-            assert_eq!(admitted(&private, unverified), (false, false), "{unverified}");
-            assert_eq!(admitted(&hidden, unverified), (false, false), "{unverified}");
+            assert_eq!(authorize_local_and_remote(&OPEN_ACL_UNSAFE, unverified), (true, false), "{unverified}");
+            assert_eq!(authorize_local_and_remote(&READ_ACL_UNSAFE, unverified), (true, false), "{unverified}");
+            assert_eq!(authorize_local_and_remote(&private, unverified), (false, false), "{unverified}");
+            assert_eq!(authorize_local_and_remote(&hidden, unverified), (false, false), "{unverified}");
         }
         for known in ["digest super:superpw", "sasl ann:pw"] {
-            assert_eq!(admitted(&private, known), (true, true), "{known}");
+            assert_eq!(authorize_local_and_remote(&private, known), (true, true), "{known}");
         }
         for wrong in ["sasl ann:x", "sasl bob:pw", "sasl", "", "world anyone", "super -", "x509 -"] {
-            assert_eq!(admitted(&OPEN_ACL_UNSAFE, wrong), (false, false), "{wrong}");
+            assert_eq!(authorize_local_and_remote(&OPEN_ACL_UNSAFE, wrong), (false, false), "{wrong}");
         }
     }
 }

@@ -13,9 +13,9 @@ use crate::proto::{ReplyHeader, Request, op, xid};
 /// The size of each znode's data, in bytes.
 pub(super) const DATA_BYTES: usize = 100;
 /// Number of znodes that are read and written.
-const KEYS: u64 = 1000;
+const KEY_COUNT: u64 = 1000;
 /// The number of children of the znode that the `Children` case lists.
-const CHILDREN: usize = 20;
+const CHILD_COUNT: usize = 20;
 
 static DATA: [u8; DATA_BYTES] = [b'x'; DATA_BYTES];
 
@@ -87,8 +87,8 @@ pub(super) fn prepare(server: &str) -> Result<()> {
     {
         client.create_all(parent)?;
     }
-    let keys = (0..KEYS).map(key);
-    let children = (0..CHILDREN).map(|index| format!("/bench/list/child-{index:010}"));
+    let keys = (0..KEY_COUNT).map(key);
+    let children = (0..CHILD_COUNT).map(|index| format!("/bench/list/child-{index:010}"));
     for path in keys.chain(children) {
         client.create(&path, Some(&DATA), OPEN_ACL_UNSAFE.clone(), Create::Persistent)?;
     }
@@ -111,7 +111,7 @@ pub(super) fn measure(
 ) -> Result<Measurements> {
     match case {
         Case::Connect => return connect::measure(server, connections, seconds, mark),
-        Case::Watch => return watch(server, connections, seconds, mark),
+        Case::Watch => return measure_watches(server, connections, seconds, mark),
         _ => {}
     }
 
@@ -170,10 +170,10 @@ impl CaseRequests {
         self.random ^= self.random << 13;
         self.random ^= self.random >> 7;
         self.random ^= self.random << 17;
-        key(self.random % KEYS)
+        key(self.random % KEY_COUNT)
     }
 
-    fn number(&mut self, connection: usize) -> u64 {
+    fn next_znode_number(&mut self, connection: usize) -> u64 {
         let number = self.created[connection];
         self.created[connection] += 1;
         number
@@ -192,7 +192,7 @@ impl Load for CaseRequests {
                 Request::GetChildren { path: "/bench/list".into(), watch: false, with_stat: true }
             }
             Case::Multi => {
-                path = format!("/bench/multi/{connection}-{}", self.number(connection));
+                path = format!("/bench/multi/{connection}-{}", self.next_znode_number(connection));
                 key = self.random_key();
                 Request::Multi(vec![
                     create_request(&path, Some(&DATA), acl(), Create::Persistent, false),
@@ -204,7 +204,7 @@ impl Load for CaseRequests {
                 create_request("/bench/ephemeral/n-", Some(&DATA), acl(), Create::EphemeralSequential, false)
             }
             Case::Create | Case::Watch | Case::Connect => {
-                path = format!("/bench/create/{connection}/znode-{:010}", self.number(connection));
+                path = format!("/bench/create/{connection}/znode-{:010}", self.next_znode_number(connection));
                 create_request(&path, Some(&DATA), acl(), Create::Persistent, false)
             }
         };
@@ -217,7 +217,8 @@ impl Load for CaseRequests {
     }
 
     fn on_response(&mut self, _connection: usize, body: &[u8], out: &mut Vec<u8>) -> Option<i32> {
-        // The create's response has a path. The delete's is empty, which ends the operation.
+        // Delete the path that the create returned. The delete's response has no path, which ends the
+        // operation.
         let path = Reader::new(body).string().ok()?;
         let request = Request::Delete { path, version: -1 };
         request.write(out);
@@ -226,7 +227,7 @@ impl Load for CaseRequests {
 }
 
 /// Sets one znode repeatedly, each time as soon as all connections have received the previous notification.
-fn watch(server: &str, count: usize, seconds: f64, mark: &mut dyn FnMut()) -> Result<Measurements> {
+fn measure_watches(server: &str, count: usize, seconds: f64, mark: &mut dyn FnMut()) -> Result<Measurements> {
     const PATH: &str = "/bench/watch";
     let mut connections = Connections::open(server, count)?;
     let mut writer = Connections::open(server, 1)?;

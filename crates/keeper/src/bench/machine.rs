@@ -9,9 +9,9 @@ use super::Result;
 
 /// Describes the processor, memory and kernel, and the fsync latency in `data`.
 pub(super) fn describe(data: &Path) -> Result<String> {
-    let processor = field("/proc/cpuinfo", "model name").unwrap_or_else(|| "unknown processor".to_owned());
+    let processor = read_proc_field("/proc/cpuinfo", "model name").unwrap_or_else(|| "unknown processor".to_owned());
     let cores = std::thread::available_parallelism().map_or(0, usize::from);
-    let memory_kib: u64 = field("/proc/meminfo", "MemTotal")
+    let memory_kib: u64 = read_proc_field("/proc/meminfo", "MemTotal")
         .and_then(|text| text.split_whitespace().next()?.parse().ok())
         .unwrap_or(0);
     let kernel = std::fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
@@ -24,7 +24,7 @@ pub(super) fn describe(data: &Path) -> Result<String> {
     ))
 }
 
-fn field(path: &str, name: &str) -> Option<String> {
+fn read_proc_field(path: &str, name: &str) -> Option<String> {
     let text = std::fs::read_to_string(path).ok()?;
     let line = text.lines().find(|line| line.starts_with(name))?;
     Some(line.split_once(':')?.1.trim().to_owned())

@@ -66,7 +66,7 @@ pub(super) fn row(
     let other = rows.get(1).map(CaseStats::of);
     for (index, row) in rows.iter().enumerate() {
         let own = CaseStats::of(row);
-        // The ratios are printed on A's line.
+        // When two servers are compared, the ratios are printed on the first server's line.
         let ratio = |value: fn(&CaseStats, &CaseStats) -> f64| match (&other, index) {
             (Some(other), 0) => format!("{:.2}", value(&own, other)),
             _ => String::new(),
@@ -163,7 +163,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn percentiles_are_by_nearest_rank() {
+    fn percentiles_use_the_nearest_rank_method() {
         let sorted: Vec<u64> = (1..=200).map(|ms| ms * 1_000_000).collect();
         assert_eq!(percentile_ms(&sorted, 50), 100.0);
         assert_eq!(percentile_ms(&sorted, 99), 198.0);

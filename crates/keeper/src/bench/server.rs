@@ -103,13 +103,13 @@ impl Server {
     /// User and system CPU time used so far, of all processes of the command.
     pub(super) fn cpu(&self) -> Duration {
         let group = self.child.id();
-        let ticks: u64 = processes(group).filter_map(|fields| Some(fields.get(11)? + fields.get(12)?)).sum();
+        let ticks: u64 = process_stats(group).filter_map(|fields| Some(fields.get(11)? + fields.get(12)?)).sum();
         Duration::from_secs_f64(ticks as f64 / TICKS_PER_SECOND)
     }
 
     /// Resident memory in MiB, of all processes of the command.
     pub(super) fn rss_mib(&self) -> f64 {
-        let pages: u64 = processes(self.child.id()).filter_map(|fields| fields.get(21).copied()).sum();
+        let pages: u64 = process_stats(self.child.id()).filter_map(|fields| fields.get(21).copied()).sum();
         pages as f64 * 4096.0 / f64::from(1 << 20)
     }
 }
@@ -136,7 +136,7 @@ impl Drop for Server {
 
 /// The fields of `/proc/PID/stat` after the name, for each process in a group. Field 11 is `utime`, 12 is
 /// `stime`, and 21 is `rss`.
-fn processes(group: u32) -> impl Iterator<Item = Vec<u64>> {
+fn process_stats(group: u32) -> impl Iterator<Item = Vec<u64>> {
     let entries = std::fs::read_dir("/proc").into_iter().flatten().flatten();
     entries.filter_map(move |entry| {
         entry.file_name().to_str()?.parse::<u32>().ok()?;

@@ -66,17 +66,17 @@ impl KeyDeclaration {
 
 /// All keys that have an effect, grouped under their headings in the manual.
 pub const DECLARED: &[(&str, &[KeyDeclaration])] = &[
-    ("a server", SERVER),
-    ("limits", LIMITS),
-    ("files", FILES),
+    ("a server", SERVER_KEYS),
+    ("limits", LIMIT_KEYS),
+    ("files", STORAGE_KEYS),
     ("ensembles", ENSEMBLES),
-    ("security", SECURITY),
-    ("admin", ADMIN),
+    ("security", SECURITY_KEYS),
+    ("admin", ADMIN_KEYS),
     ("prometheus", PROMETHEUS),
 ];
 
 /// Directories, ports, and session settings.
-const SERVER: &[KeyDeclaration] = &[
+const SERVER_KEYS: &[KeyDeclaration] = &[
     key("dataDir", Other("must be set"), "directory for snapshots and the file `myid`"),
     key("dataLogDir", Other("`dataDir`"), "directory for the transaction log"),
     port("clientPort", "none", "port for client connections. This or `secureClientPort` must be set"),
@@ -127,7 +127,7 @@ const SERVER: &[KeyDeclaration] = &[
 ];
 
 /// Resource limits, per client and in total.
-const LIMITS: &[KeyDeclaration] = &[
+const LIMIT_KEYS: &[KeyDeclaration] = &[
     key("maxClientCnxns", Limit(60), "connections from one address; 0: no limit"),
     key("maxCnxns", Limit(0), "connections to each port; 0: no limit"),
     key("jute.maxbuffer", Number(0xf_ffff, 1, MAX_INT), "maximum size of a request in bytes"),
@@ -183,7 +183,7 @@ const LIMITS: &[KeyDeclaration] = &[
 ];
 
 /// The keys of the transaction log and snapshots.
-const FILES: &[KeyDeclaration] = &[
+const STORAGE_KEYS: &[KeyDeclaration] = &[
     key(
         "snapCount",
         Number(100_000, i32::MIN as i64, MAX_INT),
@@ -358,7 +358,7 @@ pub(super) const ENSEMBLES: &[KeyDeclaration] = &[
 ];
 
 /// Encryption, authentication and authorization.
-const SECURITY: &[KeyDeclaration] = &[
+const SECURITY_KEYS: &[KeyDeclaration] = &[
     key("skipACL", Other("no"), "only `yes` disables ACL checks"),
     key("DigestAuthenticationProvider.enabled", Flag(true), "enable the `digest` scheme in ACLs"),
     key(
@@ -446,7 +446,7 @@ const SECURITY: &[KeyDeclaration] = &[
 ];
 
 /// The keys of the AdminServer.
-const ADMIN: &[KeyDeclaration] = &[
+const ADMIN_KEYS: &[KeyDeclaration] = &[
     key("admin.enableServer", Flag(true), "enable the [AdminServer](keeper-monitoring.md#adminserver)"),
     key("admin.serverAddress", Other("0.0.0.0"), "the address of the AdminServer"),
     port("admin.serverPort", "8080", "the port of the AdminServer"),

@@ -31,13 +31,13 @@ impl DynamicFiles {
         name.into()
     }
 
-    fn next(&self) -> PathBuf {
+    fn proposed_path(&self) -> PathBuf {
         self.path_with_suffix(".dynamic.next")
     }
 
     /// The members that were proposed when the server stopped.
     pub(super) fn proposed(&self) -> Option<Members> {
-        Members::parse(&fs::read_to_string(self.next()).ok()?).ok()
+        Members::parse(&fs::read_to_string(self.proposed_path()).ok()?).ok()
     }
 
     /// Persists the current and the proposed membership. `id` is this server's id.
@@ -55,11 +55,11 @@ impl DynamicFiles {
                 lines.sort_unstable();
                 replace(&path, &lines.join("\n"), &self.0)?;
             }
-            self.point_to(&path, current.get(id).is_some_and(|own| own.client.iter().any(Option::is_some)))?;
+            self.point_config_to(&path, current.get(id).is_some_and(|own| own.client.iter().any(Option::is_some)))?;
         }
         match proposed {
-            Some(proposed) => replace(&self.next(), &proposed.to_string(), &self.0),
-            None => match fs::remove_file(self.next()) {
+            Some(proposed) => replace(&self.proposed_path(), &proposed.to_string(), &self.0),
+            None => match fs::remove_file(self.proposed_path()) {
                 Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
                 _ => Ok(()),
             },
@@ -68,7 +68,7 @@ impl DynamicFiles {
 
     /// Rewrites `zoo.cfg` to refer to a dynamic file instead of listing the members. Other lines are
     /// preserved.
-    fn point_to(&self, dynamic: &Path, names_client_port: bool) -> io::Result<()> {
+    fn point_config_to(&self, dynamic: &Path, names_client_port: bool) -> io::Result<()> {
         let original = String::from_utf8_lossy(&streamkeeper_text::to_utf8(fs::read(&self.0)?)).into_owned();
         let dynamic = fs::canonicalize(dynamic)?;
         let pointer = format!("dynamicConfigFile={}", dynamic.display().to_string().replace('\\', "/"));

@@ -224,7 +224,7 @@ impl Ensemble {
             local_sessions: s.flag("localSessionsEnabled")?,
             upgrade_sessions: s.flag("localSessionsUpgradingEnabled")?,
             read_only_mode: s.flag("readonlymode.enabled")?,
-            // Only `no` disables it, as in Apache.
+            // As in Apache, the leader serves clients unless the value is exactly `no`.
             leader_serves: s.text("leaderServes").is_none_or(|serves| serves != "no"),
             max_syncs: [s.int("maxConcurrentSnapSyncs")? as u32, s.int("maxConcurrentDiffSyncs")? as u32],
             observer_port: u16::try_from(observer_port).ok().filter(|port| *port > 0),

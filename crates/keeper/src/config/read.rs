@@ -15,7 +15,7 @@ use super::*;
 pub(super) fn config(mut settings: Settings, path: Option<&Path>) -> Result<(Config, Vec<Warning>)> {
     let s = &mut settings;
     let version = add_dynamic_file(s)?;
-    let written = s.written();
+    let written = s.redacted_values();
     consume_fixed_flags(s)?;
 
     let data_dir = s.path("dataDir").ok_or(ConfigError::Missing {
@@ -26,9 +26,10 @@ pub(super) fn config(mut settings: Settings, path: Option<&Path>) -> Result<(Con
     let my_id = my_id(&data_dir)?;
 
     let login = JaasConfig::take(s)?;
-    // Read this first: it uses the `ssl.quorum.*` keys, which the ensemble consumes.
-    let admin = admin(s)?;
-    let (servers, ensemble) = servers(s, my_id, &data_dir, login.as_ref())?;
+    // Read the AdminServer's settings first: they use the `ssl.quorum.*` keys, which reading the ensemble's
+    // settings consumes.
+    let admin = read_admin(s)?;
+    let (servers, ensemble) = read_servers(s, my_id, &data_dir, login.as_ref())?;
     let ensemble = ensemble.map(|mut ensemble| {
         ensemble.members.version = version;
         ensemble.files = path.map(DynamicFiles::of);
@@ -59,8 +60,8 @@ pub(super) fn config(mut settings: Settings, path: Option<&Path>) -> Result<(Con
         });
     }
 
-    let (tick, min_session_timeout, max_session_timeout) = timeouts(s)?;
-    let containers = containers(s, my_id)?;
+    let (tick, min_session_timeout, max_session_timeout) = read_timeouts(s)?;
+    let containers = read_containers(s, my_id)?;
 
     let port_unification = s.flag("client.portUnification")?;
     let secure = secure_client.is_some() || port_unification;
@@ -89,12 +90,12 @@ pub(super) fn config(mut settings: Settings, path: Option<&Path>) -> Result<(Con
         tick,
         min_session_timeout,
         max_session_timeout,
-        limits: limits(s)?,
+        limits: read_limits(s)?,
         containers,
-        storage: storage(s)?,
+        storage: read_storage(s)?,
         four_letter_words: four_letter_words(s),
         admin,
-        metrics: metrics(s)?,
+        metrics: read_metrics(s)?,
         security,
         tls,
         port_unification,
@@ -148,7 +149,7 @@ fn consume_fixed_flags(s: &mut Settings) -> Result<()> {
 }
 
 /// Reads the `server.N` lines, and the ensemble's settings if they define one.
-fn servers(
+fn read_servers(
     s: &mut Settings,
     my_id: Option<i64>,
     data_dir: &Path,
@@ -245,7 +246,7 @@ fn my_id(data_dir: &Path) -> Result<Option<i64>> {
     }
 }
 
-fn timeouts(s: &mut Settings) -> Result<(Duration, Duration, Duration)> {
+fn read_timeouts(s: &mut Settings) -> Result<(Duration, Duration, Duration)> {
     let ticks = |ms: i64| Duration::from_millis(ms as u64);
     let tick = s.int("tickTime")?;
     let mut timeout = |key: &str, ticks: i64| -> Result<i64> {
@@ -262,7 +263,7 @@ fn timeouts(s: &mut Settings) -> Result<(Duration, Duration, Duration)> {
     Ok((ticks(tick), ticks(min), ticks(max)))
 }
 
-fn limits(s: &mut Settings) -> Result<Limits> {
+fn read_limits(s: &mut Settings) -> Result<Limits> {
     let count = |value: Option<u64>| value.map(|value| u32::try_from(value).unwrap_or(u32::MAX));
     let weighted = s.flag("connection_throttle_weight_enabled")?;
     let global = s.u32("connection_throttle_global_session_weight")?;
@@ -292,7 +293,7 @@ fn limits(s: &mut Settings) -> Result<Limits> {
     })
 }
 
-fn containers(s: &mut Settings, my_id: Option<i64>) -> Result<Containers> {
+fn read_containers(s: &mut Settings, my_id: Option<i64>) -> Result<Containers> {
     if let Some(setting) = s.take("emulate353TTLNodes")
         && setting.flag()?
     {
@@ -318,7 +319,7 @@ fn containers(s: &mut Settings, my_id: Option<i64>) -> Result<Containers> {
     })
 }
 
-fn storage(s: &mut Settings) -> Result<Storage> {
+fn read_storage(s: &mut Settings) -> Result<Storage> {
     let bytes = |kib: u64| kib.saturating_mul(1024);
     Ok(Storage {
         pre_alloc_bytes: bytes(s.int("preAllocSize")? as u64),
@@ -329,7 +330,7 @@ fn storage(s: &mut Settings) -> Result<Storage> {
         snap_retain_count: snap_retain_count(s)?,
         force_sync: force_sync(s),
         fsync_warning: s.millis("fsync.warningthresholdms")?,
-        compression: compression(s)?,
+        compression: read_compression(s)?,
         trust_empty: s.flag("snapshot.trust.empty")?,
         digest: s.flag("digest.enabled")?,
         close_session_paths: s.flag("closeSessionTxn.enabled")?,
@@ -391,7 +392,7 @@ fn force_sync(s: &mut Settings) -> bool {
     }
 }
 
-fn compression(s: &mut Settings) -> Result<Compression> {
+fn read_compression(s: &mut Settings) -> Result<Compression> {
     let Some(setting) = s.take("snapshot.compression.method") else { return Ok(Compression::None) };
     match setting.value.as_str() {
         "" => Ok(Compression::None),
@@ -420,7 +421,7 @@ fn four_letter_words(s: &mut Settings) -> FourLetterWords {
     FourLetterWords::These(words)
 }
 
-fn admin(s: &mut Settings) -> Result<Option<Admin>> {
+fn read_admin(s: &mut Settings) -> Result<Option<Admin>> {
     let is_admin_enabled = s.flag("admin.enableServer")?;
     let admin = Admin {
         listen: ListenAddress {
@@ -431,13 +432,13 @@ fn admin(s: &mut Settings) -> Result<Option<Admin>> {
         snapshot: s.flag("admin.snapshot.enabled")?,
         restore: s.flag("admin.restore.enabled")?,
         rate_limit_interval: s.millis("admin.rateLimiterIntervalInMS")?,
-        https: https(s, is_admin_enabled)?,
+        https: read_https(s, is_admin_enabled)?,
     };
     Ok(is_admin_enabled.then_some(admin))
 }
 
 /// Reads the AdminServer's HTTPS settings, or returns `None` for plain HTTP.
-fn https(s: &mut Settings, is_admin_enabled: bool) -> Result<Option<Https>> {
+fn read_https(s: &mut Settings, is_admin_enabled: bool) -> Result<Option<Https>> {
     let forced = s.flag("admin.forceHttps")?;
     let unified = s.flag("admin.portUnification")?;
     let needs_certificate = s.take("admin.needClientAuth");
@@ -455,7 +456,7 @@ fn https(s: &mut Settings, is_admin_enabled: bool) -> Result<Option<Https>> {
     s.iter()
         .filter(|setting| setting.key.to_ascii_lowercase().contains("ssl"))
         .for_each(|setting| quorum_settings.add(setting.clone()));
-    // This key applies only between servers.
+    // Drop this key, which applies only to connections between servers.
     quorum_settings.take("ssl.quorum.clientHostnameVerification");
     let mut tls = security::tls(&mut quorum_settings, "ssl.quorum.", quorum::RELOAD_CERTS_KEY)?;
     if tls.key_store.is_none() {
@@ -469,7 +470,7 @@ fn https(s: &mut Settings, is_admin_enabled: bool) -> Result<Option<Https>> {
     Ok(Some(Https { tls, takes_plain: !forced }))
 }
 
-fn metrics(s: &mut Settings) -> Result<Option<Metrics>> {
+fn read_metrics(s: &mut Settings) -> Result<Option<Metrics>> {
     let class = s.take("metricsProvider.className");
     let prometheus = class.as_ref().is_some_and(|class| class.value.ends_with(".PrometheusMetricsProvider"));
     if !prometheus {
@@ -524,7 +525,7 @@ fn is_secret(key: &str) -> bool {
 
 impl Settings {
     /// All settings as written, with secrets redacted.
-    fn written(&self) -> BTreeMap<String, String> {
+    fn redacted_values(&self) -> BTreeMap<String, String> {
         let redact = |setting: &Setting| match is_secret(&setting.key) {
             true => super::properties::HIDDEN.to_owned(),
             false => setting.value.clone(),

@@ -15,13 +15,13 @@ use crate::authentication::DigestAlgorithm;
 pub struct Security {
     /// Disables all ACL checks (`skipACL`).
     pub skip_acl: bool,
-    /// `DigestAuthenticationProvider.superDigest`.
+    /// The super user's `super:<hash>` (`DigestAuthenticationProvider.superDigest`).
     pub super_digest: Option<String>,
-    /// `DigestAuthenticationProvider.enabled`.
+    /// Whether the `digest` scheme is enabled (`DigestAuthenticationProvider.enabled`).
     pub digest: bool,
-    /// `DigestAuthenticationProvider.digestAlg`.
+    /// How passwords are hashed (`DigestAuthenticationProvider.digestAlg`).
     pub digest_algorithm: DigestAlgorithm,
-    /// `X509AuthenticationProvider.superUser`.
+    /// The certificate subject of the super user (`X509AuthenticationProvider.superUser`).
     pub x509_super_user: Option<String>,
     /// Whether ACLs may use the `x509` scheme: with TLS, or with `authProvider.x509`.
     pub x509: bool,
@@ -30,16 +30,16 @@ pub struct Security {
     pub sasl_acls: bool,
     /// The SASL users, or `None` if SASL is disabled.
     pub sasl_users: Option<BTreeMap<String, Secret>>,
-    /// `superUser`, `superUser.…`.
+    /// The SASL users that bypass all ACLs (`superUser`, `superUser.…`).
     pub sasl_super_users: Vec<String>,
     /// A SASL user whose permissions are granted to every SASL user (`letAnySaslUserDoX`).
     pub any_sasl_user: Option<String>,
-    /// `allowSaslFailedClients`.
+    /// Whether a client stays connected, unauthenticated, after SASL fails (`allowSaslFailedClients`).
     pub allow_sasl_failed_clients: bool,
-    /// `enforce.auth.schemes` with `enforce.auth.enabled`, or `sasl` with `sessionRequireClientSASLAuth`.
-    /// Empty if authentication is optional.
+    /// The schemes of which a client must use one: `enforce.auth.schemes` with `enforce.auth.enabled`, or
+    /// `sasl` with `sessionRequireClientSASLAuth`. Empty if authentication is optional.
     pub enforced_schemes: Vec<String>,
-    /// `ensembleAuthName`.
+    /// The names that the `ensemble` scheme accepts (`ensembleAuthName`).
     pub ensemble_names: Option<Vec<String>>,
 }
 

@@ -1,10 +1,10 @@
 use super::*;
 use crate::authentication::DigestAlgorithm;
 
-const BASE: [(&str, &str); 2] = [("dataDir", "/nowhere/zk"), ("clientPort", "2181")];
+const MINIMAL_SETTINGS: [(&str, &str); 2] = [("dataDir", "/nowhere/zk"), ("clientPort", "2181")];
 
 fn parse_with(pairs: &[(&str, &str)]) -> Result<(Config, Vec<Warning>)> {
-    Config::from_pairs(BASE.iter().chain(pairs).copied())
+    Config::from_pairs(MINIMAL_SETTINGS.iter().chain(pairs).copied())
 }
 
 fn valid_config(pairs: &[(&str, &str)]) -> Config {
@@ -69,7 +69,8 @@ fn defaults_match_zookeeper() {
 fn default_core_options_match_a_minimal_configuration() {
     let defaults = CoreOptions::default();
     let mut configured = valid_config(&[]).core_options();
-    // A configuration disables the schemes that have no provider. An embedding program has to do that itself.
+    // Exclude the disabled schemes from the comparison. A configuration disables those that have no provider,
+    // while the defaults leave that to the embedding program.
     configured.access.disabled_schemes.clone_from(&defaults.access.disabled_schemes);
     configured.authentication.disabled_schemes.clone_from(&defaults.authentication.disabled_schemes);
     assert_eq!(format!("{configured:#?}"), format!("{defaults:#?}"));
@@ -221,7 +222,7 @@ fn invalid_values_are_rejected_with_an_explanation() {
 }
 
 #[test]
-fn ignored_keys_warn_with_their_effect_in_apache() {
+fn warning_for_an_ignored_key_describes_its_effect_in_apache() {
     let option = "given as an option: ";
     for (key, value, expected) in [
         (

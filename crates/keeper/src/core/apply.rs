@@ -72,7 +72,7 @@ impl Core {
 
         self.count_applied(bytes);
         self.counters.transactions += 1;
-        // The clock may have been set back.
+        // Skip a negative latency, which occurs if the clock was set back.
         if let Ok(latency_ms) = u64::try_from(self.now.wall_ms - header.time_ms) {
             let member_role = self.member_status.is_some().then_some(self.write_role);
             self.counters.figures.applied(latency_ms, member_role);

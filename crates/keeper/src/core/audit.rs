@@ -161,7 +161,7 @@ fn acls_text(acls: &[Acl]) -> String {
 }
 
 /// Logs the start or stop of the server.
-pub(crate) fn server(operation: &'static str, result: &'static str) {
+pub(crate) fn audit_server(operation: &'static str, result: &'static str) {
     // The operating system user, if the environment names one.
     let user = std::env::var("USER").unwrap_or_default();
     tracing::info!(target: "audit", user = %user, operation, result);

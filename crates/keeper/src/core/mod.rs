@@ -33,7 +33,7 @@ mod responses;
 mod sasl;
 mod throttle;
 
-pub(crate) use audit::server as audit_server;
+pub(crate) use audit::audit_server;
 pub use connection::{Connection, Phase, Traffic};
 pub use ensemble::{Learner, LinkTraffic, MemberStatus, WriteRole};
 pub use limits::Limits;
@@ -108,7 +108,7 @@ pub struct Counters {
     pub large_requests_rejected: u64,
     pub slow_clients_closed: u64,
     pub watches_refused: u64,
-    /// Metrics that are more than a single counter.
+    /// The latency and size summaries, and the metrics of the ensemble and the storage threads.
     pub figures: CoreMetrics,
 }
 
@@ -118,7 +118,7 @@ pub struct Core {
     tree: Tree,
     prep: Prep,
     sessions: Sessions,
-    /// Sessions as of the applied transactions, for snapshots.
+    /// The ids and timeouts of the sessions that the applied transactions have left open, for snapshots.
     durable_sessions: BTreeMap<i64, i32>,
     watches: Watches,
     access: Access,

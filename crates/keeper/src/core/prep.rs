@@ -206,7 +206,7 @@ impl Prep {
             }
             Request::DeleteContainer { path } => {
                 let parent_path = parent_of_deletable(path)?;
-                // Apache allows this for any client. Here it requires the DELETE permission.
+                // Apache lets any client delete a container. This server requires the DELETE permission.
                 access.check(&self.find(tree, parent_path)?.acls, perms::DELETE, requester.ids)?;
                 let node = self.find(tree, path)?;
                 if node.children > 0 {

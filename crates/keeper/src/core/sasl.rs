@@ -177,7 +177,7 @@ mod tests {
 
     #[test]
     fn unconfigured_sasl_returns_neither_error_nor_token() {
-        // As recorded from ZooKeeper 3.9.4 without a JAAS configuration.
+        // The expected response was recorded from ZooKeeper 3.9.4 without a JAAS configuration.
         let (mut core, id) = server(Authentication::default());
         assert_eq!(send(&mut core, id, b""), (0, None, true));
         assert_eq!(ids(&core, id), []);

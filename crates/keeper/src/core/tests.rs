@@ -436,7 +436,7 @@ impl tracing::Subscriber for LogCapture {
 }
 
 /// Returns the lines logged by `run` that contain `pattern`.
-fn logged(pattern: &str, run: impl FnOnce()) -> Vec<String> {
+fn capture_log_lines(pattern: &str, run: impl FnOnce()) -> Vec<String> {
     let lines = LogCapture::default();
     tracing::subscriber::with_default(lines.clone(), run);
     let lines = lines.0.lock().unwrap().clone();
@@ -444,8 +444,8 @@ fn logged(pattern: &str, run: impl FnOnce()) -> Vec<String> {
 }
 
 #[test]
-fn session_rejection_is_logged_once_per_full_disk() {
-    let lines = logged("new session", || {
+fn session_rejection_is_logged_once_each_time_the_disk_fills() {
+    let lines = capture_log_lines("new session", || {
         let mut harness = Harness::new();
         for _ in 0..2 {
             harness.core.set_read_only(true);
@@ -470,7 +470,7 @@ fn audit_log_records_successful_and_failed_operations() {
         })
     };
     let delete = |path: &'static str| Request::Delete { path: path.into(), version: -1 };
-    let lines = logged("audit:", || {
+    let lines = capture_log_lines("audit:", || {
         let mut harness = Harness::with(|options| options.audit = true);
         let client = harness.client();
         let acl = OPEN_ACL_UNSAFE.clone();
@@ -509,7 +509,7 @@ fn audit_log_records_successful_and_failed_operations() {
     ];
     assert_eq!(lines, expected.map(|line| format!("{ip}{line}")));
     assert!(
-        logged("audit:", || {
+        capture_log_lines("audit:", || {
             Harness::new().client();
         })
         .is_empty()

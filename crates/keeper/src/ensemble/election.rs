@@ -33,7 +33,7 @@ use super::notification::{Notification, State, Vote};
 const FINALIZE_WAIT_MS: i64 = 200;
 /// The initial and maximum delay before an unanswered vote is resent, in ms. Apache's servers back off for up
 /// to a minute, but a partitioned server rejoins only when it sends a vote.
-const RESEND_MS: (i64, i64) = (200, 1000);
+const RESEND_DELAY_RANGE_MS: (i64, i64) = (200, 1000);
 /// The placeholder id in the vote of a server that has no vote.
 const NO_SERVER: i64 = i64::MIN;
 const NO_VOTE: Vote = Vote { leader: NO_SERVER, zxid: NO_SERVER, epoch: NO_SERVER };
@@ -87,7 +87,7 @@ impl Election {
             decided_too_early: false,
             finalize_at_ms: None,
             resend_at_ms: i64::MAX,
-            resend_delay_ms: RESEND_MS.0,
+            resend_delay_ms: RESEND_DELAY_RANGE_MS.0,
             resend_count: 0,
         }
     }
@@ -151,7 +151,7 @@ impl Election {
         self.decided_votes.clear();
         self.current_voters_only = false;
         self.resend_count = 0;
-        self.resend_delay_ms = RESEND_MS.0;
+        self.resend_delay_ms = RESEND_DELAY_RANGE_MS.0;
         self.begin_round(self.own_vote);
         self.decide(servers, &|_| false, now_ms, true)
     }
@@ -187,7 +187,7 @@ impl Election {
             // The sender has no candidate yet, and ignores votes of earlier rounds. Join its round, because a
             // quorum may need its vote.
             self.round = notification.round;
-            self.resend_delay_ms = RESEND_MS.0;
+            self.resend_delay_ms = RESEND_DELAY_RANGE_MS.0;
             self.begin_round(self.own_vote);
             return self.decide(servers, is_reachable, now_ms, true);
         }
@@ -213,7 +213,7 @@ impl Election {
         let mut changed = false;
         if notification.round > self.round {
             self.round = notification.round;
-            self.resend_delay_ms = RESEND_MS.0;
+            self.resend_delay_ms = RESEND_DELAY_RANGE_MS.0;
             let own_vote = self.own_vote;
             self.begin_round(if self.is_better(notification.vote, own_vote, servers) {
                 notification.vote
@@ -258,8 +258,8 @@ impl Election {
         };
         let leads = |id| matches!(self.decided_votes.get(&id), Some((_, _, State::Leading)));
         let leader = notification.vote.leader;
-        // If the others name this server while it is looking, it has lost that leadership, unless
-        // they elected it in this round.
+        // Votes for this server count only if they are from the current round. Those of another round refer
+        // to a leadership that it has lost, since it is looking.
         let can_lead = if leader == self.id { notification.round == self.round } else { leads(leader) };
         if servers.suffices_to_join_leader(agree) && can_lead {
             return self.join(notification);
@@ -333,7 +333,7 @@ impl Election {
 
         let broadcast_vote = self.resend_at_ms <= now_ms;
         if broadcast_vote {
-            self.resend_delay_ms = (2 * self.resend_delay_ms).min(RESEND_MS.1);
+            self.resend_delay_ms = (2 * self.resend_delay_ms).min(RESEND_DELAY_RANGE_MS.1);
             self.resend_at_ms = now_ms + self.resend_delay_ms;
             self.resend_count += 1;
 

@@ -10,7 +10,7 @@ use crate::txns::Txns;
 
 /// Size of the in-memory cache of recent transactions, so that a briefly disconnected learner is not served
 /// from disk.
-const RECENT_BYTES: usize = 4 << 20;
+const MAX_RECENT_BYTES: usize = 4 << 20;
 
 /// How a learner is synchronized: DIFF, TRUNC or SNAP.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -63,13 +63,13 @@ impl History {
         match self.epochs.last_mut() {
             Some(epoch) if zxid::epoch(epoch.1) == zxid::epoch(last) => epoch.1 = last,
             _ if zxid::epoch(first) == zxid::epoch(last) => self.epochs.push((first, last)),
-            // Rarely, a batch spans two epochs.
+            // The batch spans two epochs, which is rare, so add its zxids one by one.
             _ => txns.iter().for_each(|(zxid, _)| self.add_one(zxid)),
         }
 
         self.recent_bytes += txns.byte_len();
         self.recent.push_back(txns.clone());
-        while self.recent_bytes > RECENT_BYTES
+        while self.recent_bytes > MAX_RECENT_BYTES
             && let Some(oldest) = self.recent.front().filter(|oldest| oldest.last_zxid() <= durable)
         {
             self.recent_bytes -= oldest.byte_len();
@@ -238,12 +238,12 @@ mod tests {
     #[test]
     fn cache_is_bounded_except_for_transactions_not_yet_durable() {
         let mut history = History::new(0, vec![]);
-        let last = 3 * RECENT_BYTES as i64 / 100;
+        let last = 3 * MAX_RECENT_BYTES as i64 / 100;
         (1..=last).for_each(|counter| history.add(&txns(&[counter]), last / 2));
-        assert!(history.recent_bytes > RECENT_BYTES);
+        assert!(history.recent_bytes > MAX_RECENT_BYTES);
         assert_eq!(history.recent.front().unwrap().first_zxid(), last / 2 + 1);
         history.add(&txns(&[last + 1]), last);
-        assert!(history.recent_bytes <= RECENT_BYTES);
+        assert!(history.recent_bytes <= MAX_RECENT_BYTES);
         assert_eq!(history.between(0, last).0.unwrap().0, 0);
     }
 }

@@ -273,7 +273,7 @@ impl Leader {
                 }
             }
             Packet::Acks { last, .. } if zxid::counter(last) == 0 => {
-                // This acknowledges NEWLEADER. The duplicate after UPTODATE is ignored.
+                // An ACK with counter 0 acknowledges NEWLEADER. Its duplicate after UPTODATE is ignored.
                 if step == Step::Synchronizing && last == zxid::first_of(self.epoch) {
                     learner.step = Step::Synchronized;
                     if self.phase == Phase::Broadcast {

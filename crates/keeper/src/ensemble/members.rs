@@ -392,7 +392,7 @@ impl fmt::Display for Members {
 mod tests {
     use super::*;
 
-    fn quorum(members: &Members, ids: &[ServerId]) -> bool {
+    fn forms_quorum(members: &Members, ids: &[ServerId]) -> bool {
         members.is_quorum(|id| ids.contains(&id))
     }
 
@@ -433,8 +433,8 @@ mod tests {
         let members =
             Members::parse("server.1=a:1:2\nserver.2=b:1:2\nserver.3=c:1:2\nserver.4=d:1:2:observer")
                 .unwrap();
-        assert!(quorum(&members, &[1, 3]));
-        assert!(!quorum(&members, &[1, 4]));
+        assert!(forms_quorum(&members, &[1, 3]));
+        assert!(!forms_quorum(&members, &[1, 4]));
     }
 
     #[test]
@@ -444,9 +444,9 @@ mod tests {
             "{servers}group.1=1:2:3\ngroup.2=4:5:6\ngroup.3=7:8:9\nweight.1=0\nweight.7=3"
         ))
         .unwrap();
-        assert!(quorum(&members, &[2, 3, 4, 5]));
-        assert!(quorum(&members, &[7, 4, 5]));
-        assert!(!quorum(&members, &[1, 2, 8, 9, 4, 5]), "1 has no weight, and 8 and 9 have less than 7");
+        assert!(forms_quorum(&members, &[2, 3, 4, 5]));
+        assert!(forms_quorum(&members, &[7, 4, 5]));
+        assert!(!forms_quorum(&members, &[1, 2, 8, 9, 4, 5]), "1 has no weight, and 8 and 9 have less than 7");
         assert_eq!(
             Members::parse(&members.to_string()).unwrap(),
             Members {

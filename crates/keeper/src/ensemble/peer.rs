@@ -303,7 +303,8 @@ impl Peer {
                     }
                     return learner.dialled(link, &mut self.common);
                 }
-                // The attempt is obsolete: this server has given up, or has another leader.
+                // The connection is no longer needed: this server has stopped dialling, or has another
+                // leader.
                 (_, Some(link)) => self.common.effects.push(Effect::HangUp(link)),
                 (_, None) => {}
             },
@@ -347,7 +348,8 @@ impl Peer {
                 self.disconnect_waiting_learners();
                 self.role = PeerRole::DiskFull;
                 self.common.effects.push(Effect::Role(Role::Looking));
-                // This also repeats a truncation that failed for lack of space.
+                // Cut the history back to what was logged. This also repeats a truncation that failed for
+                // lack of space.
                 let last = zxid.min(self.common.history.last_zxid());
                 self.common.durable = last;
                 self.common.truncated(last);

@@ -11,14 +11,14 @@ use crate::txn::{LoggedTxn, Txn};
 use crate::txns::Txns;
 
 /// The byte range of the type in an encoded transaction.
-const OP: std::ops::Range<usize> = 28..32;
+const OPCODE_RANGE: std::ops::Range<usize> = 28..32;
 
 /// Returns the zxid and membership of the last reconfig transaction in `txns`, if any.
 ///
 /// # Errors
 /// If that transaction or its membership cannot be decoded.
 pub(super) fn proposed(txns: &Txns) -> Result<Option<(i64, Members)>, String> {
-    let is_reconfig = |txn: &[u8]| txn.get(OP) == Some(&op::RECONFIG.to_be_bytes());
+    let is_reconfig = |txn: &[u8]| txn.get(OPCODE_RANGE) == Some(&op::RECONFIG.to_be_bytes());
     let Some((zxid, txn)) = txns.iter().filter(|(_, txn)| is_reconfig(txn)).last() else { return Ok(None) };
 
     let invalid = |error: &dyn std::fmt::Display| {

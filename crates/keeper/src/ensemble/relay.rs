@@ -60,7 +60,7 @@ impl Relay {
                 common.effects.push(Effect::Send(link, Packet::NewLeader { epoch, config }));
             }
             Packet::Acks { last, .. } if zxid::counter(last) == 0 => {
-                // This acknowledges NEWLEADER. The duplicate after UPTODATE is ignored.
+                // An ACK with counter 0 acknowledges NEWLEADER. Its duplicate after UPTODATE is ignored.
                 if learner.step == Step::Synchronizing {
                     learner.step = Step::Serving;
                     common.effects.push(Effect::Send(link, Packet::UpToDate));

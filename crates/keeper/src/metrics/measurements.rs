@@ -23,7 +23,7 @@ pub struct CoreMetrics {
     /// The time from a request's receipt to its response, in ms.
     pub read_latency: Summary,
     pub update_latency: Summary,
-    /// From proposal to application, in ms.
+    /// The time from a transaction's proposal to its application, in ms.
     pub propagation_latency: Summary,
     /// The number of watchers notified per event, for each event type.
     pub created_watchers: Summary,

@@ -68,7 +68,7 @@ pub fn node_count(core: &Core) -> usize {
 }
 
 /// The number of global sessions. A learner's session tracker has only its own clients, so it cannot be used.
-fn global_sessions(core: &Core) -> usize {
+fn global_session_count(core: &Core) -> usize {
     if core.standing().is_some() { core.global_sessions().len() } else { core.sessions().len() }
 }
 
@@ -79,7 +79,7 @@ fn gauges(core: &Core) -> Vec<Metric> {
     let tree = core.tree();
     let traffic = &counters.traffic;
     let responses = &counters.figures.client_responses;
-    let files = open_files();
+    let files = file_descriptor_counts();
 
     let mut metrics = vec![
         gauge("avg_latency", Number::Fraction(traffic.latency_rounded_ms())),
@@ -94,7 +94,7 @@ fn gauges(core: &Core) -> Vec<Metric> {
         whole("watch_count", core.watches().len()),
         whole("ephemerals_count", tree.ephemerals_count()),
         whole("approximate_data_size", tree.data_bytes() as usize),
-        whole("global_sessions", global_sessions(core)),
+        whole("global_sessions", global_session_count(core)),
         whole("local_sessions", 0),
         gauge("open_file_descriptor_count", Number::Whole(files.0)),
         gauge("max_file_descriptor_count", Number::Whole(files.1)),
@@ -137,7 +137,7 @@ fn counters(core: &Core) -> Vec<Metric> {
         counter("outstanding_changes_removed", changes_removed),
         counter("proposal_count", figures.proposals),
         counter("sync_processor_request_queued", figures.proposals + figures.ensemble.logged()),
-        // Only commits as a leader or a standalone server count.
+        // Count only the transactions that this server committed as a leader or standalone.
         counter("commit_count", counters.transactions.saturating_sub(figures.ensemble.learner_commits)),
         counter("snapshot_error_count", storage.snapshot_errors),
         counter("snapshot_rate_limited_count", storage.snapshots_rate_limited),
@@ -296,7 +296,7 @@ fn write_summary(text: &mut String, name: &str, label: &str, figures: &SummarySn
 }
 
 /// The open and maximum file descriptors of this process, or -1 if unknown.
-fn open_files() -> (i64, i64) {
+fn file_descriptor_counts() -> (i64, i64) {
     let open = std::fs::read_dir("/proc/self/fd").map_or(-1, |entries| entries.count() as i64);
     let limits = std::fs::read_to_string("/proc/self/limits").unwrap_or_default();
     let allowed = limits

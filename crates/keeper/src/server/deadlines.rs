@@ -37,7 +37,7 @@ impl Deadlines {
         self.closing.push_back((Instant::now() + CLOSE_TIMEOUT, id));
     }
 
-    /// The next connection that should have a session by now.
+    /// Removes and returns the next connection whose deadline for establishing a session has passed.
     pub(super) fn next_sessionless(&mut self, now: Instant) -> Option<ConnectionId> {
         pop_due(&mut self.sessionless, now)
     }

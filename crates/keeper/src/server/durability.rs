@@ -113,7 +113,7 @@ pub(super) struct DurableLog {
     metrics: Arc<Mutex<StorageMetrics>>,
 }
 
-/// When the next snapshot is due, and the one being written.
+/// The schedule of snapshots and purges, and the thread that is writing a snapshot.
 struct Snapshots {
     options: StorageOptions,
     transactions: u64,
@@ -296,7 +296,7 @@ impl DurableLog {
             measurements::lock(&metrics).snapshot.add(begin.elapsed().as_millis() as u64);
             match written {
                 Ok(path) => tracing::info!(path = %path.display(), znodes = frozen.len(), "took a snapshot"),
-                // Nothing is lost, because the log since the last snapshot is retained.
+                // A failed snapshot loses no data, because the log since the last snapshot is retained.
                 Err(error) => {
                     measurements::lock(&metrics).snapshot_errors += 1;
                     tracing::error!(zxid = format_args!("0x{zxid:x}"), %error, "cannot take a snapshot")
@@ -444,7 +444,7 @@ fn write_log(
             Err(error) => {
                 failed = true;
                 if log.committed_zxid() > reported_zxid {
-                    // A roll has already committed the earlier transactions.
+                    // Report the transactions that a log roll committed before the failure.
                     let _ = outcomes.send(Outcome::Committed(log.committed_zxid()));
                 }
                 Outcome::Failed(log.committed_zxid(), error)

@@ -42,7 +42,7 @@ const FIRST_MEMBER_TOKEN: usize = 3;
 /// The first token of the client sockets.
 const FIRST_SOCKET_TOKEN: usize = 256;
 /// Size of the read buffer, in bytes.
-const READ_BYTES: usize = 64 * 1024;
+const READ_BUFFER_BYTES: usize = 64 * 1024;
 /// Maximum time for which the loop waits before it checks the clock.
 const MAX_POLL_WAIT_MS: i64 = 60_000;
 /// Maximum number of events per iteration.
@@ -176,7 +176,7 @@ impl EventLoop {
             options,
             info,
             started,
-            buffer: vec![0; READ_BYTES].into(),
+            buffer: vec![0; READ_BUFFER_BYTES].into(),
             plaintext: Vec::new(),
             stopping: false,
         })
@@ -205,7 +205,7 @@ impl EventLoop {
         self.publish_status();
 
         while !self.stopping {
-            let timeout = self.timeout();
+            let timeout = self.poll_timeout();
             match self.poll.poll(&mut events, Some(timeout)) {
                 Err(error) if error.kind() == ErrorKind::Interrupted => continue,
                 result => {
@@ -278,7 +278,7 @@ impl EventLoop {
         Ok(())
     }
 
-    fn timeout(&mut self) -> Duration {
+    fn poll_timeout(&mut self) -> Duration {
         if !self.pending_reads.is_empty() || self.replica.core.has_dirty() {
             return Duration::ZERO;
         }
@@ -318,7 +318,7 @@ impl EventLoop {
                 Command::Query(query) => query(&mut self.replica.core),
                 Command::Restore(tree, sessions, answer) => {
                     let restored = self.restore(*tree, sessions);
-                    // The requesting thread may have exited.
+                    // Ignore a send error: the requesting thread may have exited.
                     let _ = answer.send(restored);
                 }
                 Command::Stop => self.stopping = true,

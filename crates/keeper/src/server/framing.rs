@@ -164,9 +164,9 @@ mod tests {
     }
 
     #[test]
-    fn commands_are_recognized_only_at_the_start() {
+    fn four_letter_words_are_recognized_only_at_the_start_of_a_connection() {
         assert_eq!(split_items(b"ruok", 4), ["ruok"]);
-        // After a packet, the same bytes are an implausible length.
+        // After a packet, `ruok` is read as a length, which is implausibly large.
         assert_eq!(split_items(b"\0\0\0\x01xruok12345678", 32), ["packet [120]", "garbage"]);
         assert_eq!(split_items(&[0xff, 0xff, 0xff, 0xff], 4), ["garbage"]);
     }

@@ -19,12 +19,12 @@ impl Keeper {
     /// # Errors
     /// See [`Keeper::start`]; or an address cannot be resolved.
     pub fn from_config(config: &Config, text: &str) -> Result<Keeper, ServerError> {
-        Keeper::start(options(config, text)?)
+        Keeper::start(server_options(config, text)?)
     }
 }
 
 /// Converts a configuration to server options.
-fn options(config: &Config, text: &str) -> Result<ServerOptions, ServerError> {
+fn server_options(config: &Config, text: &str) -> Result<ServerOptions, ServerError> {
     let mut core = config.core_options();
     core.authentication.nonce_seed = random_bytes()?;
     let addresses = |listen: &Option<ListenAddress>| match listen {
@@ -75,8 +75,8 @@ fn options(config: &Config, text: &str) -> Result<ServerOptions, ServerError> {
         max_connections_per_address: config.limits.max_client_cnxns.unwrap_or(0) as usize,
         max_connections: config.limits.max_cnxns.unwrap_or(0) as usize,
         sessionless_timeout: config.limits.sessionless_timeout,
-        commands: commands(&config.four_letter_words),
-        storage: Some(storage(config)),
+        commands: allowed_commands(&config.four_letter_words),
+        storage: Some(storage_options(config)),
         admin: admin.transpose()?,
         metrics: metrics.transpose()?,
         secure_metrics: secure_metrics.transpose()?,
@@ -127,7 +127,7 @@ fn ensemble(config: &Config, ensemble: &Ensemble) -> Result<EnsembleOptions, Ser
     })
 }
 
-fn storage(config: &Config) -> StorageOptions {
+fn storage_options(config: &Config) -> StorageOptions {
     let storage = &config.storage;
     StorageOptions {
         data_dir: config.data_dir.clone(),
@@ -154,7 +154,7 @@ fn storage(config: &Config) -> StorageOptions {
     }
 }
 
-fn commands(words: &FourLetterWords) -> Vec<String> {
+fn allowed_commands(words: &FourLetterWords) -> Vec<String> {
     FourLetterWords::KNOWN.iter().filter(|word| words.allows(word)).map(|word| (*word).to_owned()).collect()
 }
 

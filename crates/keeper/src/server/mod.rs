@@ -220,7 +220,7 @@ impl CoreHandle {
     pub fn ask<T: Send + 'static>(&self, query: impl FnOnce(&mut Core) -> T + Send + 'static) -> Option<T> {
         let (result_sender, result_receiver) = mpsc::sync_channel(1);
         let query: CoreQuery = Box::new(move |core| {
-            // The requesting thread may have exited.
+            // Ignore a send error: the requesting thread may have exited.
             let _ = result_sender.send(query(core));
         });
         self.send_command(Command::Query(query))?;
@@ -240,7 +240,7 @@ impl CoreHandle {
 
     /// Asks the server to stop. [`Keeper::wait`] returns once it has.
     pub fn stop(&self) {
-        // The event loop may have stopped already.
+        // Ignore a send error: the event loop may have stopped already.
         let _ = self.send_command(Command::Stop);
     }
 

@@ -233,7 +233,7 @@ impl<L: Log> Replica<L> {
         for effect in effects.drain(..) {
             match self.execute(effect) {
                 Ok(()) => {}
-                // The remaining effects depend on the failed write.
+                // Skip the remaining effects, because they depend on the failed write.
                 Err(error) if error.is_disk_full() && !self.is_handling_full_disk => {
                     failed = Some(error);
                     break;

@@ -32,7 +32,7 @@ pub(super) struct Socket {
 pub(super) enum Transport {
     Plain,
     Tls(Box<TlsSession>),
-    /// Not known yet. Holds the first bytes until there are enough to detect TLS.
+    /// The transport is not known yet. Holds the first bytes until there are enough to detect TLS.
     Undecided(Vec<u8>),
 }
 

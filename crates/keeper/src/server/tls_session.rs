@@ -88,7 +88,7 @@ impl TlsSession {
     /// Notifies the client that no more data follows.
     pub(super) fn send_close_notify(&mut self, socket: &mut impl Write) {
         self.connection.send_close_notify();
-        // The socket is closed next in any case.
+        // Ignore a write error, because the socket is closed next in any case.
         let _ = self.connection.write_tls(socket);
     }
 }

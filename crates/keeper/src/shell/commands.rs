@@ -62,12 +62,12 @@ const fn offline(
     Command { name, usage, options, operands: (1, 1), run: Some(run), offline: true }
 }
 
-const RECONFIG: &[OptionSpec] =
+const RECONFIG_OPTIONS: &[OptionSpec] =
     &[("s", false), ("v", true), ("file", true), ("members", true), ("add", true), ("remove", true)];
-const REMOVE_WATCHES: &[OptionSpec] =
+const REMOVE_WATCHES_OPTIONS: &[OptionSpec] =
     &[("c", false), ("d", false), ("p", false), ("r", false), ("a", false), ("l", false)];
-const LIMITS: &[OptionSpec] = &[("n", true), ("b", true), ("N", true), ("B", true)];
-const LIMIT_NAMES: &[OptionSpec] = &[("n", false), ("b", false), ("N", false), ("B", false)];
+const SET_QUOTA_OPTIONS: &[OptionSpec] = &[("n", true), ("b", true), ("N", true), ("B", true)];
+const DELETE_QUOTA_OPTIONS: &[OptionSpec] = &[("n", false), ("b", false), ("N", false), ("B", false)];
 
 /// All commands, by name.
 #[rustfmt::skip]
@@ -81,7 +81,7 @@ pub(super) const COMMANDS: &[Command] = &[
     command("create", "[-s] [-e] [-c] [-t ttl_ms] path [data] [acl]", &[("s", false), ("e", false), ("c", false), ("t", true)], (1, 3), znodes::create),
     command("delete", "[-v version] path", &[("v", true)], (1, 2), znodes::delete),
     command("deleteall", "[-b batch_size] path", &[("b", true)], (1, 1), znodes::delete_all),
-    command("delquota", "[-n|-b|-N|-B] path", LIMIT_NAMES, (1, 1), quota::delete),
+    command("delquota", "[-n|-b|-N|-B] path", DELETE_QUOTA_OPTIONS, (1, 1), quota::delete),
     builtin("exit", "", (0, 0)),
     command("get", "[-s] [-w] [-b] [-x] path", &[("s", false), ("w", false), ("b", false), ("x", false)], (1, 2), znodes::get),
     command("getAcl", "[-s] path", &[("s", false)], (1, 1), access::get_acl),
@@ -93,13 +93,13 @@ pub(super) const COMMANDS: &[Command] = &[
     command("ls", "[-s] [-w] [-R] path", &[("s", false), ("w", false), ("R", false)], (1, 2), znodes::ls),
     builtin("printwatches", "[on|off]", (0, 1)),
     builtin("quit", "", (0, 0)),
-    command("reconfig", "[-s] [-v version] ([-file path] | [-members server.N=host:port:port;port[,…]] | [-add server.N=…[,…]] [-remove N[,…]])", RECONFIG, (0, 0), access::reconfig),
+    command("reconfig", "[-s] [-v version] ([-file path] | [-members server.N=host:port:port;port[,…]] | [-add server.N=…[,…]] [-remove N[,…]])", RECONFIG_OPTIONS, (0, 0), access::reconfig),
     builtin("redo", "number", (1, 1)),
-    command("removewatches", "path [-c|-d|-p|-r|-a] [-l]", REMOVE_WATCHES, (1, 1), watching::remove_watches),
+    command("removewatches", "path [-c|-d|-p|-r|-a] [-l]", REMOVE_WATCHES_OPTIONS, (1, 1), watching::remove_watches),
     offline("restore", "[--to zxid|time] (--admin host:port [--auth scheme:proof] | --data-dir dir [--data-log-dir dir]) backup", backup::RESTORE, backup::restore),
     command("set", "[-s] [-v version] [-b] path data", &[("s", false), ("v", true), ("b", false)], (2, 2), znodes::set),
     command("setAcl", "[-s] [-v version] [-R] path acl", &[("s", false), ("v", true), ("R", false)], (2, 2), access::set_acl),
-    command("setquota", "-n|-b|-N|-B limit path", LIMITS, (1, 1), quota::set),
+    command("setquota", "-n|-b|-N|-B limit path", SET_QUOTA_OPTIONS, (1, 1), quota::set),
     command("stat", "[-w] path", &[("w", false)], (1, 2), znodes::stat),
     command("sync", "path", &[], (1, 1), znodes::sync),
     command("version", "", &[], (0, 0), access::version),

@@ -26,7 +26,7 @@ pub(super) fn stat(stat: &Stat) -> String {
 }
 
 /// The letter of each permission.
-const LETTERS: [(char, i32); 5] = [
+const PERMISSION_LETTERS: [(char, i32); 5] = [
     ('c', perms::CREATE),
     ('d', perms::DELETE),
     ('r', perms::READ),
@@ -36,7 +36,7 @@ const LETTERS: [(char, i32); 5] = [
 
 /// An entry of an access control list, as `getAcl` shows it.
 pub(super) fn acl(acl: &Acl) -> String {
-    let letters = LETTERS.iter().filter(|(_, bit)| acl.perms & bit != 0).map(|(letter, _)| letter);
+    let letters = PERMISSION_LETTERS.iter().filter(|(_, bit)| acl.perms & bit != 0).map(|(letter, _)| letter);
     format!("'{},'{}\n: {}\n", acl.id.scheme, acl.id.id, letters.collect::<String>())
 }
 
@@ -45,7 +45,7 @@ pub(super) fn parse_acls(text: &str) -> Result<Acls, String> {
     let parse = |entry: &str| {
         let (scheme, rest) = entry.split_once(':')?;
         let (id, letters) = rest.rsplit_once(':')?;
-        let bit = |letter: char| LETTERS.iter().find(|(known, _)| *known == letter).map(|(_, bit)| bit);
+        let bit = |letter: char| PERMISSION_LETTERS.iter().find(|(known, _)| *known == letter).map(|(_, bit)| bit);
         let bits = letters.chars().map(bit).try_fold(0, |bits, bit| Some(bits | bit?))?;
         Some(Acl { perms: bits, id: Id::new(scheme, id) })
     };

@@ -103,7 +103,7 @@ impl Input {
             None => text.to_owned(),
         };
         let mut out = std::io::stdout();
-        // If the terminal is closed, the input ends too.
+        // Ignore a write error: if the terminal is closed, the input ends too.
         let _ = out.write_all(shown.as_bytes()).and_then(|()| out.flush());
     }
 
@@ -143,7 +143,7 @@ fn edit_lines(
             }
             InputRequest::Line(prompt) => match editor.readline(&prompt) {
                 Ok(line) => {
-                    // The history is not persisted.
+                    // Ignore an error, because the history is only kept in memory.
                     let _ = editor.add_history_entry(&line);
                     Some(line)
                 }

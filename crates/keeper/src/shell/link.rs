@@ -57,7 +57,7 @@ impl Link {
         if let Some(client) = self.client.take()
             && !self.is_disconnected
         {
-            // If the request is lost, the session expires.
+            // Ignore an error: if the close request is lost, the session expires instead.
             let _ = client.close();
         }
         self.identities.clear();

@@ -9,15 +9,17 @@ use crate::proto::Code;
 use crate::tree::StatsTrack;
 
 const QUOTA_ROOT: &str = "/zookeeper/quota";
+/// The name of the znode that holds a quota's limits.
 const LIMITS: &str = "zookeeper_limits";
+/// The name of the znode that holds a quota's current usage.
 const STATS: &str = "zookeeper_stats";
 
 /// The command options and their quota keys: the soft and hard limits on znode count and bytes.
-const KEYS: [(&str, &str); 4] =
+const QUOTA_KEYS_BY_OPTION: [(&str, &str); 4] =
     [("n", "count"), ("b", "bytes"), ("N", "countHardLimit"), ("B", "byteHardLimit")];
 
 fn selected_limit(arguments: &Arguments) -> Result<Option<(&'static str, &'static str, &str)>, CommandError> {
-    let mut given = KEYS.iter().filter_map(|(option, key)| Some((*option, *key, arguments.value(option)?)));
+    let mut given = QUOTA_KEYS_BY_OPTION.iter().filter_map(|(option, key)| Some((*option, *key, arguments.value(option)?)));
     let first = given.next();
     match given.next() {
         Some((option, ..)) => {
@@ -77,7 +79,7 @@ pub(super) fn set(context: &mut Context, arguments: &Arguments) -> Result<(), Co
     let limits_path = format!("{QUOTA_ROOT}{path}/{LIMITS}");
     let stats_path = format!("{QUOTA_ROOT}{path}/{STATS}");
     let mut limits = StatsTrack::default();
-    for (_, key) in KEYS {
+    for (_, key) in QUOTA_KEYS_BY_OPTION {
         limits.set(key, -1);
     }
     let acl = || OPEN_ACL_UNSAFE.clone();

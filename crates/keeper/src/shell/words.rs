@@ -50,7 +50,7 @@ impl Arguments {
             }
             match word.strip_prefix('-') {
                 Some(name) if !name.is_empty() && word.parse::<f64>().is_err() => {
-                    arguments.option(specs, word, name, &mut words)?;
+                    arguments.parse_option(specs, word, name, &mut words)?;
                 }
                 _ => arguments.operands.push(word.clone()),
             }
@@ -58,7 +58,7 @@ impl Arguments {
         Ok(arguments)
     }
 
-    fn option<'a>(
+    fn parse_option<'a>(
         &mut self,
         specs: &[OptionSpec],
         word: &str,

@@ -32,7 +32,7 @@ fn authority(name: &str) -> Issuer {
     CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap()
 }
 
-fn own(name: &str, names: &[&str], issuer: Option<&Issuer>) -> TestIdentity {
+fn issue_identity(name: &str, names: &[&str], issuer: Option<&Issuer>) -> TestIdentity {
     let key = KeyPair::generate().unwrap();
     let params = params(name, names);
     let certificate = match issuer {
@@ -56,7 +56,7 @@ impl Fixture {
     fn new() -> Fixture {
         let dir = tempfile::tempdir().unwrap();
         let authority = authority("authority");
-        let server = own("server", &["localhost"], Some(&authority));
+        let server = issue_identity("server", &["localhost"], Some(&authority));
         let mut fixture = Fixture { settings: TlsSettings::default(), dir, authority };
         fixture.settings.key_store =
             Some(fixture.file("key.pem", (server.key_pem + &server.certificate_pem).as_bytes()));
@@ -91,7 +91,7 @@ impl Fixture {
     fn handshake(&self, client: ClientConfig) -> Result<ServerConnection, rustls::Error> {
         let name = ServerName::try_from("localhost").unwrap();
         let mut client = ClientConnection::new(Arc::new(client), name).unwrap();
-        let mut server = ServerConnection::new(server(CLIENTS, &self.settings).unwrap()).unwrap();
+        let mut server = ServerConnection::new(server(CLIENT_SETTING_NAMES, &self.settings).unwrap()).unwrap();
         while server.is_handshaking() || client.is_handshaking() {
             let mut bytes = Vec::new();
             client.write_tls(&mut bytes).unwrap();
@@ -112,14 +112,14 @@ impl Fixture {
     }
 
     fn error(&self) -> String {
-        server(CLIENTS, &self.settings).unwrap_err().to_string()
+        server(CLIENT_SETTING_NAMES, &self.settings).unwrap_err().to_string()
     }
 }
 
 #[test]
 fn a_clients_certificate_is_its_identity() {
     let fixture = Fixture::new();
-    let client = own("client", &[], Some(&fixture.authority));
+    let client = issue_identity("client", &[], Some(&fixture.authority));
     let server = fixture.connect(Some(&client)).unwrap();
     let certificates = server.peer_certificates();
     assert_eq!(identities(certificates, None), [Id::new("x509", "CN=client,C=DE")]);
@@ -176,9 +176,9 @@ fn x509_v1_certificates_are_presented_and_accepted() {
 #[test]
 fn client_auth_mode_and_trust_store_decide_who_can_connect() {
     let mut fixture = Fixture::new();
-    let known = own("known", &[], Some(&fixture.authority));
-    let untrusted = own("alien", &[], Some(&authority("elsewhere")));
-    let alone = own("alone", &[], None);
+    let known = issue_identity("known", &[], Some(&fixture.authority));
+    let untrusted = issue_identity("alien", &[], Some(&authority("elsewhere")));
+    let alone = issue_identity("alone", &[], None);
 
     for (auth, accepts_anonymous, known_is_shown) in
         [(ClientAuth::Need, false, true), (ClientAuth::Want, true, true), (ClientAuth::None, true, false)]
@@ -199,7 +199,8 @@ fn client_auth_mode_and_trust_store_decide_who_can_connect() {
     assert_eq!(identities(server.peer_certificates(), None), [Id::new("x509", "CN=alone,C=DE")]);
     assert!(fixture.connect(Some(&known)).is_err());
 
-    // This includes one that is marked as a CA, as by `openssl req -x509`, but not an expired one.
+    // A trusted self-signed certificate is also accepted if it is marked as a CA, as by `openssl req -x509`,
+    // but not if it has expired.
     for (year, accepted) in [(4000, true), (2001, false)] {
         let mut params = params("alone", &[]);
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
@@ -218,7 +219,7 @@ fn client_auth_mode_and_trust_store_decide_who_can_connect() {
 }
 
 #[test]
-fn versions_and_suites_are_chosen_by_javas_names() {
+fn tls_versions_and_cipher_suites_are_selected_by_their_java_names() {
     let mut fixture = Fixture::new();
     fixture.settings.client_auth = ClientAuth::None;
 
@@ -260,7 +261,7 @@ fn invalid_stores_are_rejected_with_an_explanation() {
     fixture.settings.key_store = Some(fixture.file("key.pem", b"-----BEGIN CERTIFICATE-----\n"));
     assert!(fixture.error().contains("malformed PEM"), "{}", fixture.error());
 
-    let server = own("server", &["localhost"], Some(&fixture.authority));
+    let server = issue_identity("server", &["localhost"], Some(&fixture.authority));
     fixture.settings.key_store = Some(fixture.file("key.pem", server.certificate_pem.as_bytes()));
     assert!(fixture.error().ends_with("it contains no private key"));
 
@@ -269,7 +270,7 @@ fn invalid_stores_are_rejected_with_an_explanation() {
         Some(fixture.file("key.pem", (encrypted.to_owned() + &server.certificate_pem).as_bytes()));
     assert!(fixture.error().ends_with("an encrypted section is corrupt"), "{}", fixture.error());
 
-    let other = own("other", &[], None);
+    let other = issue_identity("other", &[], None);
     fixture.settings.key_store =
         Some(fixture.file("key.pem", (other.key_pem + &server.certificate_pem).as_bytes()));
     assert!(fixture.error().contains("does not match its first certificate"), "{}", fixture.error());

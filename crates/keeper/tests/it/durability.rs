@@ -15,22 +15,22 @@ use crate::driver::{self, Options, Summary};
 use crate::port::free_address;
 
 /// The environment variables that pass the port, directory and snapshot interval to the server process.
-const PORT: &str = "KEEPER_UNDER_TEST_PORT";
-const DIR: &str = "KEEPER_UNDER_TEST_DIR";
-const SNAPSHOT: &str = "KEEPER_UNDER_TEST_SNAPSHOT";
+const PORT_ENV: &str = "KEEPER_UNDER_TEST_PORT";
+const DIR_ENV: &str = "KEEPER_UNDER_TEST_DIR";
+const SNAPSHOT_INTERVAL_ENV: &str = "KEEPER_UNDER_TEST_SNAPSHOT";
 
 #[test]
 #[ignore = "is the server that the other tests here start"]
 fn server() {
-    let Ok(port) = std::env::var(PORT) else { return };
+    let Ok(port) = std::env::var(PORT_ENV) else { return };
     let storage = StorageOptions {
         recover: RecoverOptions {
             log: LogOptions { preallocate_bytes: 64 << 10, ..LogOptions::default() },
             ..RecoverOptions::default()
         },
-        snapshot_transactions: std::env::var(SNAPSHOT).unwrap().parse().unwrap(),
+        snapshot_transactions: std::env::var(SNAPSHOT_INTERVAL_ENV).unwrap().parse().unwrap(),
         purge: Some((3, Duration::from_millis(100))),
-        ..StorageOptions::new(std::env::var_os(DIR).unwrap())
+        ..StorageOptions::new(std::env::var_os(DIR_ENV).unwrap())
     };
     let keeper = Keeper::start(ServerOptions {
         client_addresses: vec![SocketAddr::from(([127, 0, 0, 1], port.parse().unwrap()))],
@@ -55,7 +55,7 @@ fn kill_under_load(
         before_start(dir.path());
         let mut command = Command::new(std::env::current_exe().unwrap());
         command.args(["durability::server", "--exact", "--ignored", "--nocapture"]);
-        command.env(PORT, port.to_string()).env(DIR, dir.path()).env(SNAPSHOT, snapshot.to_string());
+        command.env(PORT_ENV, port.to_string()).env(DIR_ENV, dir.path()).env(SNAPSHOT_INTERVAL_ENV, snapshot.to_string());
         command.stdout(Stdio::null()).stderr(Stdio::null());
         command
     };

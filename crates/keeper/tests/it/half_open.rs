@@ -101,7 +101,7 @@ fn ten_thousand_half_open_connections_cost_little_and_others_are_served() {
         }
     }
 
-    // The server has accepted all connections.
+    // Check with `mntr` that the server has accepted all connections.
     let mut wire = Wire::connect(&server.address, TIMEOUT).unwrap();
     wire.send_bytes(b"mntr").unwrap();
     let text = String::from_utf8(wire.read_to_end(TIMEOUT).unwrap()).unwrap();

@@ -213,7 +213,8 @@ fn mutated_logs_do_not_panic() {
     }
     log.roll().unwrap();
     let whole = disk.bytes(Path::new("/log.1")).unwrap();
-    // The target also interprets its input as short, numbered parts, from which it builds a valid log.
+    // The fuzz target also reads its input as a sequence of tagged, length-prefixed transactions, from which
+    // it builds a valid log. Seed that format too.
     let parts = transactions().into_iter().flat_map(|txn| {
         let body = &txn[28..];
         [&[1, body.len() as u8][..], body].concat()

@@ -23,7 +23,7 @@ fn connect(address: &str) -> Client {
     Client::connect(address, TIMEOUT).unwrap()
 }
 
-fn code<T: std::fmt::Debug>(result: streamkeeper_zk_client::client::Result<T>) -> Option<Code> {
+fn error_code<T: std::fmt::Debug>(result: streamkeeper_zk_client::client::Result<T>) -> Option<Code> {
     result.unwrap_err().code()
 }
 
@@ -35,7 +35,7 @@ fn oversized_frame_is_rejected_without_closing_the_connection() {
 
     for _ in 0..3 {
         let refused = client.set_data("/", Some(&too_long), -1);
-        assert_eq!(code(refused), Some(Code::BadArguments));
+        assert_eq!(error_code(refused), Some(Code::BadArguments));
         client.set_data("/", Some(b"x"), -1).unwrap();
     }
 
@@ -103,7 +103,7 @@ fn very_deep_and_long_paths_are_supported() {
 
     let deep = "/a".repeat(10_000);
     assert_eq!(
-        code(client.create(&deep, None, OPEN_ACL_UNSAFE.clone(), Create::Persistent)),
+        error_code(client.create(&deep, None, OPEN_ACL_UNSAFE.clone(), Create::Persistent)),
         Some(Code::NoNode)
     );
     assert_eq!(client.exists(&deep, true).unwrap(), None);

@@ -240,7 +240,7 @@ fn auth_acl_expansion_is_limited() {
 }
 
 #[test]
-fn watches_have_a_limit() {
+fn watches_beyond_the_memory_limit_are_rejected() {
     let mut server = Server::with_limits(Limits { watch_bytes: 10_000, ..Limits::default() });
     let id = server.connect();
 
@@ -346,7 +346,7 @@ fn new_sessions_are_limited_by_the_token_bucket() {
 }
 
 #[test]
-fn restores_and_http_connections_have_a_limit() {
+fn admin_server_limits_restore_size_and_connection_count() {
     let admin = AdminOptions {
         addresses: vec![([127, 0, 0, 1], 0).into()],
         command_url: "/commands".into(),

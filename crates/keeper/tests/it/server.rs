@@ -21,7 +21,7 @@ fn connect(address: Option<SocketAddr>) -> (TcpStream, bool) {
 }
 
 #[test]
-fn each_port_has_its_own_count_of_connections() {
+fn connection_limit_applies_to_each_port_separately() {
     let dir = tempfile::tempdir().unwrap();
     let path = |name: &str| dir.path().join(name).display().to_string();
     let own = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();

@@ -197,7 +197,7 @@ fn recovery_works_on_the_real_file_system() {
 }
 
 /// A copy of a directory that Apache ZooKeeper wrote, on a simulated disk.
-fn apache(name: &str) -> SimDisk {
+fn load_apache_directory(name: &str) -> SimDisk {
     let disk = SimDisk::new();
     let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/data").join(name).join("version-2");
     for entry in std::fs::read_dir(dir).unwrap() {
@@ -210,7 +210,7 @@ fn apache(name: &str) -> SimDisk {
 
 /// The state that kazoo read from the server before it was killed: a line with the open session, then each
 /// znode's path, hexadecimal data and stat.
-fn expected(name: &str) -> (String, BTreeMap<String, String>) {
+fn read_expected_state(name: &str) -> (String, BTreeMap<String, String>) {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/data").join(name).join("expected");
     let text = std::fs::read_to_string(path).unwrap();
     let (session, nodes) = text.split_once('\n').unwrap();
@@ -221,7 +221,7 @@ fn expected(name: &str) -> (String, BTreeMap<String, String>) {
 #[test]
 fn apache_zookeeper_directories_are_recovered() {
     for name in ["apache-3.8", "apache-3.9", "apache-3.9-gz", "apache-3.9-snappy"] {
-        let disk = apache(name);
+        let disk = load_apache_directory(name);
         let mut oldest_first = disk.list(Path::new(DIR)).unwrap();
         oldest_first.retain(|file| file.starts_with("snapshot."));
         oldest_first.sort_by_key(|file| file.len());
@@ -248,7 +248,7 @@ fn apache_zookeeper_directories_are_recovered() {
                 .map(|field| field.to_string());
                 found.insert(node.path().to_string(), format!("{data}\t{}", stat.join(" ")));
             }
-            let (session, nodes) = expected(name);
+            let (session, nodes) = read_expected_state(name);
             assert_eq!(found, nodes, "{name}, from {oldest_first:?}");
             assert!(
                 sessions.iter().any(|(id, timeout_ms)| session == format!("session {id:x} {timeout_ms}"))
@@ -326,7 +326,8 @@ fn flipped_byte_in_a_snapshot_is_detected() {
             match snapshot::read(&disk, &path, true) {
                 Err(StorageError::DamagedSnapshot { path: named, .. }) => assert_eq!(named, path),
                 Err(error) => panic!("{compression:?}, offset {at}: {error}"),
-                // Some bits of a compressed stream are ignored, and so is the database id.
+                // The read may succeed if the change is in the database id, or in unused bits of a compressed
+                // stream.
                 Ok(read) => {
                     assert!(compression != Compression::None || (8..16).contains(&at));
                     assert_eq!(contents(&read.tree), expected);
@@ -454,7 +455,7 @@ fn three_logs() -> SimDisk {
     disk
 }
 
-fn at(name: &str) -> PathBuf {
+fn data_path(name: &str) -> PathBuf {
     Path::new(DIR).join(name)
 }
 
@@ -463,19 +464,19 @@ fn torn_tail_of_an_earlier_log_is_dropped_only_if_its_zxid_was_reused() {
     let torn = b"\0\0\0\0\x12\x34\x56\x78\0\0\0\x20partly written";
     let disk = three_logs();
     for name in ["snapshot.a", "snapshot.14", "snapshot.1e"] {
-        disk.remove(&at(name)).unwrap();
+        disk.remove(&data_path(name)).unwrap();
     }
-    let log = disk.bytes(&at("log.1")).unwrap();
-    disk.put(&at("log.1"), &[&log, &torn[..], &[0; 5000]].concat());
+    let log = disk.bytes(&data_path("log.1")).unwrap();
+    disk.put(&data_path("log.1"), &[&log, &torn[..], &[0; 5000]].concat());
     assert_eq!(contents(&Store::open(&disk).unwrap().tree), reference(30).0);
-    assert_eq!(disk.bytes(&at("log.1")).unwrap(), log);
+    assert_eq!(disk.bytes(&data_path("log.1")).unwrap(), log);
 
     // Without this log's last transaction, there is a gap before the next log.
     let cut = log.len() - 40;
-    disk.put(&at("log.1"), &log[..cut]);
+    disk.put(&data_path("log.1"), &log[..cut]);
     match Store::open(&disk) {
         Err(StorageError::DamagedLog { path, offset, what }) => {
-            assert_eq!(path, at("log.1"));
+            assert_eq!(path, data_path("log.1"));
             assert!((offset as usize) < cut && what.contains("0xb"), "{offset} {what}");
         }
         other => panic!("{:?}", other.map(|store| store.tree.last_zxid())),
@@ -486,18 +487,18 @@ fn torn_tail_of_an_earlier_log_is_dropped_only_if_its_zxid_was_reused() {
 fn a_last_log_without_a_header_is_removed() {
     for header in [&b""[..], b"ZKLG\0\0", &[0; 70_000]] {
         let disk = three_logs();
-        disk.put(&at("log.1f"), header);
+        disk.put(&data_path("log.1f"), header);
         assert_eq!(contents(&Store::open(&disk).unwrap().tree), reference(30).0);
-        assert!(disk.bytes(&at("log.1f")).is_none());
+        assert!(disk.bytes(&data_path("log.1f")).is_none());
     }
 }
 
 #[test]
 fn decreasing_zxids_are_rejected() {
     let disk = three_logs();
-    let first = disk.bytes(&at("log.1")).unwrap();
-    let second = disk.bytes(&at("log.b")).unwrap();
-    disk.put(&at("log.15"), &[&second, &first[16..]].concat());
+    let first = disk.bytes(&data_path("log.1")).unwrap();
+    let second = disk.bytes(&data_path("log.b")).unwrap();
+    disk.put(&data_path("log.15"), &[&second, &first[16..]].concat());
     let read = Store::open(&disk);
     assert!(matches!(read, Err(StorageError::DamagedLog { offset, .. }) if offset == second.len() as u64));
 }
@@ -505,15 +506,15 @@ fn decreasing_zxids_are_rejected() {
 #[test]
 fn corrupt_snapshot_falls_back_to_an_older_one_only_with_complete_logs() {
     let disk = three_logs();
-    disk.put(&at("snapshot.1e"), b"ZKSN");
+    disk.put(&data_path("snapshot.1e"), b"ZKSN");
     assert_eq!(contents(&Store::open(&disk).unwrap().tree), reference(30).0);
-    disk.put(&at("snapshot.14"), b"");
+    disk.put(&data_path("snapshot.14"), b"");
     assert_eq!(contents(&Store::open(&disk).unwrap().tree), reference(30).0);
 
     // Remove a log from the middle, and one from the end.
     for missing in ["log.b", "log.15"] {
         let disk = disk.power_loss(0);
-        disk.remove(&at(missing)).unwrap();
+        disk.remove(&data_path(missing)).unwrap();
         let refused = Store::open(&disk).err().unwrap().to_string();
         assert!(
             refused.contains("snapshot.1e is corrupt") && refused.contains("snapshot.a cannot replace"),
@@ -526,7 +527,7 @@ fn corrupt_snapshot_falls_back_to_an_older_one_only_with_complete_logs() {
 fn logs_without_a_snapshot_require_trust_empty() {
     let disk = three_logs();
     for name in ["snapshot.0", "snapshot.a", "snapshot.14", "snapshot.1e"] {
-        disk.remove(&at(name)).unwrap();
+        disk.remove(&data_path(name)).unwrap();
     }
     assert!(matches!(Store::open(&disk), Err(StorageError::NoSnapshot { .. })));
     let trusting = RecoverOptions { trust_empty_snapshot: true, ..options() };
@@ -537,10 +538,10 @@ fn logs_without_a_snapshot_require_trust_empty() {
 fn purge_retains_the_logs_that_retained_snapshots_need() {
     let disk = three_logs();
     let dirs = DataDirs::unlocked(Path::new(DIR), Path::new(DIR));
-    disk.put(&at("snapshot.1f"), b"");
-    disk.put(&at("myid"), b"1");
-    assert_eq!(purge(&disk, &dirs, 1).unwrap(), [at("snapshot.0")]);
-    disk.remove(&at("snapshot.1f")).unwrap();
+    disk.put(&data_path("snapshot.1f"), b"");
+    disk.put(&data_path("myid"), b"1");
+    assert_eq!(purge(&disk, &dirs, 1).unwrap(), [data_path("snapshot.0")]);
+    disk.remove(&data_path("snapshot.1f")).unwrap();
 
     let mut store = Store::open(&disk).unwrap();
     for n in 31..=50 {
@@ -555,7 +556,7 @@ fn purge_retains_the_logs_that_retained_snapshots_need() {
 
     assert_eq!(
         purge(&disk, &dirs, 3).unwrap(),
-        [at("snapshot.a"), at("snapshot.14"), at("log.1"), at("log.b")]
+        [data_path("snapshot.a"), data_path("snapshot.14"), data_path("log.1"), data_path("log.b")]
     );
     let mut remaining = disk.list(Path::new(DIR)).unwrap();
     remaining.sort();
@@ -564,8 +565,8 @@ fn purge_retains_the_logs_that_retained_snapshots_need() {
         ["log.15", "log.1f", "myid", "snapshot.1e", "snapshot.2d.snappy", "snapshot.32.gz"]
     );
 
-    disk.remove(&at("snapshot.2d.snappy")).unwrap();
-    disk.remove(&at("snapshot.32.gz")).unwrap();
+    disk.remove(&data_path("snapshot.2d.snappy")).unwrap();
+    disk.remove(&data_path("snapshot.32.gz")).unwrap();
     assert_eq!(contents(&Store::open(&disk).unwrap().tree), reference(50).0);
 }
 

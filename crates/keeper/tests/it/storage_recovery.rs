@@ -29,7 +29,7 @@ fn data(n: i64) -> Vec<u8> {
     vec![n as u8; if n % 10 == 7 { 9000 } else { 30 + n as usize % 7 }]
 }
 
-fn expected(last: i64) -> Znodes {
+fn expected_znodes(last: i64) -> Znodes {
     (1..=last).map(|n| (format!("/{n}"), data(n))).collect()
 }
 
@@ -93,7 +93,7 @@ fn check(disk: &SimDisk, acknowledged: i64, appended: i64, what: &str) -> Server
     let server = start(disk).unwrap_or_else(|error| panic!("{what}: {error}"));
     let last = server.tree.last_zxid();
     assert!((acknowledged..=appended).contains(&last), "{what}: {last} of {acknowledged}..={appended}");
-    assert!(server.znodes() == expected(last), "{what}: the znodes are not those of transaction {last}");
+    assert!(server.znodes() == expected_znodes(last), "{what}: the znodes are not those of transaction {last}");
     server
 }
 
@@ -144,7 +144,7 @@ fn log_cut_at_any_offset_is_truncated_after_its_last_complete_entry() {
     let whole = disk.bytes(&path).unwrap();
 
     let mut last = 0;
-    // The lengths include truncations within the header.
+    // Cut the log at every length, including within its header.
     for length in 0..=whole.len() {
         for padding in [0, 7, 600] {
             let copy = disk.power_loss(0);
@@ -189,7 +189,7 @@ fn snapshot_of(zxid: i64) -> Vec<u8> {
     disk.bytes(&path).unwrap()
 }
 
-fn directory(files: &[(&str, &[u8])]) -> SimDisk {
+fn disk_with_files(files: &[(&str, &[u8])]) -> SimDisk {
     let disk = SimDisk::new();
     for (name, bytes) in files {
         disk.put(&Path::new(DIR).join(name), bytes);
@@ -198,10 +198,10 @@ fn directory(files: &[(&str, &[u8])]) -> SimDisk {
 }
 
 #[test]
-fn leader_snapshot_covers_the_torn_tail_of_an_earlier_log() {
+fn torn_log_tail_before_a_leader_snapshot_does_not_fail_recovery() {
     for snapshot_zxid in [0x50, EPOCH + 0x50] {
         let torn = log_of(1..=5);
-        let disk = directory(&[
+        let disk = disk_with_files(&[
             ("snapshot.0", &snapshot_of(0)),
             ("log.1", &torn[..torn.len() - 3]),
             (&format!("snapshot.{snapshot_zxid:x}"), &snapshot_of(snapshot_zxid)),
@@ -216,7 +216,7 @@ fn corrupt_leader_snapshot_fails_recovery_across_an_epoch_change() {
     // The transactions between zxid 4 and the second log are only in the corrupt snapshot.
     for snapshot_zxid in [EPOCH + 5, EPOCH] {
         let logs = log_of(snapshot_zxid + 1..snapshot_zxid + 4);
-        let disk = directory(&[
+        let disk = disk_with_files(&[
             ("snapshot.0", &snapshot_of(0)),
             ("log.1", &log_of(1..=4)),
             (&format!("snapshot.{snapshot_zxid:x}"), b"ZKSN"),
@@ -230,7 +230,7 @@ fn corrupt_leader_snapshot_fails_recovery_across_an_epoch_change() {
 #[test]
 fn epoch_that_does_not_start_at_counter_1_is_a_gap() {
     let disk = |second: i64| {
-        directory(&[
+        disk_with_files(&[
             ("snapshot.0", &snapshot_of(0)),
             ("log.1", &log_of(1..=4)),
             (&format!("log.{second:x}"), &log_of(second..second + 2)),
@@ -257,7 +257,7 @@ fn a_digest_from_before_the_last_transaction_in_a_fuzzy_snapshot_is_no_mismatch(
     assert_eq!(server.tree.get("/a/b").unwrap().data(), Some(&b"last"[..]));
 
     // Without the log, no later transaction can resolve the digest mismatch.
-    let disk = directory(&[("snapshot.2d", &disk.bytes(&Path::new(DIR).join("snapshot.2d")).unwrap())]);
+    let disk = disk_with_files(&[("snapshot.2d", &disk.bytes(&Path::new(DIR).join("snapshot.2d")).unwrap())]);
     let dirs = DataDirs::unlocked(Path::new(DIR), Path::new(DIR));
     let recovered = recover(Arc::new(disk), &dirs, &RecoverOptions::default()).unwrap();
     assert_eq!(recovered.digest_mismatches, 1);
@@ -308,5 +308,5 @@ fn a_real_directory_with_snapshots_of_every_compression_opens_again() {
 
     let server = open();
     assert_eq!(server.tree.last_zxid(), 80);
-    assert!(server.znodes() == expected(80));
+    assert!(server.znodes() == expected_znodes(80));
 }

@@ -16,17 +16,17 @@ fn zookeeper_client_crate_works_against_the_keeper() {
     let cluster = keeper.client_address().unwrap().to_string();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let suite = async {
-        znodes(&cluster).await;
-        multis(&cluster).await;
-        watches(&cluster).await;
-        permissions(&cluster).await;
-        sessions(&cluster).await;
+        check_znodes(&cluster).await;
+        check_multis(&cluster).await;
+        check_watches(&cluster).await;
+        check_permissions(&cluster).await;
+        check_sessions(&cluster).await;
     };
     runtime.block_on(async { tokio::time::timeout(Duration::from_secs(60), suite).await.unwrap() });
     keeper.stop().unwrap();
 }
 
-async fn znodes(cluster: &str) {
+async fn check_znodes(cluster: &str) {
     let client = zk::Client::connect(cluster).await.unwrap();
 
     let (created, _) = client.create("/z", b"one", PERSISTENT).await.unwrap();
@@ -56,7 +56,7 @@ async fn znodes(cluster: &str) {
     assert_eq!(client.check_stat("/nope").await.unwrap(), None);
 }
 
-async fn multis(cluster: &str) {
+async fn check_multis(cluster: &str) {
     let client = zk::Client::connect(cluster).await.unwrap();
     let mut writer = client.new_multi_writer();
     writer.add_create("/m", b"1", PERSISTENT).unwrap();
@@ -73,7 +73,7 @@ async fn multis(cluster: &str) {
     assert_eq!(reader.commit().await.unwrap().len(), 2);
 }
 
-async fn watches(cluster: &str) {
+async fn check_watches(cluster: &str) {
     let client = zk::Client::connect(cluster).await.unwrap();
     let other = zk::Client::connect(cluster).await.unwrap();
 
@@ -101,7 +101,7 @@ async fn watches(cluster: &str) {
     drop(below);
 }
 
-async fn permissions(cluster: &str) {
+async fn check_permissions(cluster: &str) {
     let client = zk::Client::connect(cluster).await.unwrap();
     let stranger = zk::Client::connect(cluster).await.unwrap();
     client.auth("digest", b"ann:secret").await.unwrap();
@@ -111,7 +111,7 @@ async fn permissions(cluster: &str) {
     assert_eq!(client.list_auth_users().await.unwrap().len(), 2);
 }
 
-async fn sessions(cluster: &str) {
+async fn check_sessions(cluster: &str) {
     let client = zk::Client::connect(cluster).await.unwrap();
     client.create("/e", b"", EPHEMERAL).await.unwrap();
     let detached = zk::Client::connector().with_detached().connect(cluster).await.unwrap();

@@ -60,7 +60,7 @@ pub(crate) fn run(options: &Options, address: &str, start: &Start) -> Result<Sum
     let operations = AtomicU64::new(0);
 
     let mut process = Process::start(start).map_err(|error| format!("cannot start the server: {error}"))?;
-    let began = Instant::now();
+    let started_at = Instant::now();
     thread::scope(|scope| -> Result<(), String> {
         let workers = Workers { scope, world: &world, failed: &failed };
         let set_up = set_up(&world, options.writers);
@@ -106,7 +106,7 @@ pub(crate) fn run(options: &Options, address: &str, start: &Start) -> Result<Sum
     }
 
     let mut summary = summary.into_inner().unwrap_or_else(PoisonError::into_inner);
-    summary.seconds = began.elapsed().as_secs_f64();
+    summary.seconds = started_at.elapsed().as_secs_f64();
     check_histories(records.into_inner().unwrap_or_else(PoisonError::into_inner), &mut summary)?;
     Ok(summary)
 }

@@ -90,11 +90,11 @@ impl Outcome {
     pub(crate) fn is(&self, reply: &Reply) -> bool {
         match self {
             Outcome::Refused(code) => reply.err == *code,
-            outcome => reply.err == 0 && outcome.is_answer(&reply.answer),
+            outcome => reply.err == 0 && outcome.matches_body(&reply.answer),
         }
     }
 
-    fn is_answer(&self, answer: &ResponseBody) -> bool {
+    fn matches_body(&self, answer: &ResponseBody) -> bool {
         match (self, answer) {
             (Outcome::Created(path), ResponseBody::Path(answered) | ResponseBody::Created(answered, _)) => {
                 path == answered
@@ -106,7 +106,7 @@ impl Outcome {
                 parts.len() == answered.len()
                     && parts.iter().zip(answered).all(|(part, answered)| {
                         matches!(part, Outcome::Refused(_)) == (answered.op == op::ERROR)
-                            && part.is_answer(&answered.answer)
+                            && part.matches_body(&answered.answer)
                     })
             }
             _ => false,
@@ -284,7 +284,7 @@ mod tests {
         Write::Create(format!("/w/{name}"), b"0".as_slice().into(), Create::Persistent)
     }
 
-    fn after(writes: &[Write]) -> Model {
+    fn model_after(writes: &[Write]) -> Model {
         let mut model = Model::new("/w".into());
         writes.iter().for_each(|write| drop(model.apply(write, 0)));
         model
@@ -292,7 +292,7 @@ mod tests {
 
     #[test]
     fn recovered_state_must_be_a_prefix_of_whole_writes() {
-        let answered = after(&[create("a"), create("b")]);
+        let answered = model_after(&[create("a"), create("b")]);
         let multi = Write::Multi(vec![set("a", "1"), set("b", "1")]);
         let unanswered = [set("a", "x"), multi, set("b", "y")];
         for count in 0..=3 {
@@ -310,13 +310,13 @@ mod tests {
             &[create("a"), create("b"), set("a", "x"), set("a", "x")],
         ];
         for found in violation {
-            assert_eq!(explain(&answered, &unanswered, &after(found)), None, "{found:?}");
+            assert_eq!(explain(&answered, &unanswered, &model_after(found)), None, "{found:?}");
         }
     }
 
     #[test]
     fn multi_is_atomic() {
-        let mut model = after(&[create("a")]);
+        let mut model = model_after(&[create("a")]);
         let before = model.clone();
         let missing = set("c", "1");
         let outcome = model.apply(&Write::Multi(vec![set("a", "1"), missing, set("a", "2")]), 0);

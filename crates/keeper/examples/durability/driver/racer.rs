@@ -15,9 +15,9 @@ use super::world::{Stop, World, client_options, violation};
 /// The parent of the shared znodes. It must exist.
 pub(crate) const BASE: &str = "/races";
 /// The number of shared znodes in use at a time.
-const ZNODES: u64 = 2;
+const ZNODES_PER_ROUND: u64 = 2;
 /// The racers switch to new znodes after this many operations, to keep the histories short enough to check.
-const OPERATIONS: u64 = 4000;
+const OPERATIONS_PER_ROUND: u64 = 4000;
 const TIMEOUT: Duration = Duration::from_secs(40);
 
 /// The number of a shared znode, and an operation on it.
@@ -47,8 +47,8 @@ pub(crate) fn run(world: &World, number: u32, operations: &AtomicU64) -> Result<
         records: Vec::new(),
     };
     while !world.is_over() {
-        let round = operations.fetch_add(1, Ordering::Relaxed) / OPERATIONS;
-        let znode = round * ZNODES + racer.random.bits() % ZNODES;
+        let round = operations.fetch_add(1, Ordering::Relaxed) / OPERATIONS_PER_ROUND;
+        let znode = round * ZNODES_PER_ROUND + racer.random.bits() % ZNODES_PER_ROUND;
         racer.race(znode)?;
     }
     Ok(racer.records)
@@ -107,7 +107,7 @@ impl Racer<'_> {
     }
 
     fn nanos(&self, moment: Instant) -> u64 {
-        u64::try_from(moment.saturating_duration_since(self.world.began).as_nanos()).unwrap_or(u64::MAX)
+        u64::try_from(moment.saturating_duration_since(self.world.started_at).as_nanos()).unwrap_or(u64::MAX)
     }
 
     fn execute(&mut self, znode: u64, register_op: RegisterOp) -> Result<(OpResult, i64), Stop> {

@@ -216,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn search_agrees_with_brute_force() {
+    fn linearizability_search_agrees_with_brute_force() {
         let random = &mut streamkeeper_test_rounds::Random(1);
         let mut counts = [0; 2];
         for _ in 0..4000 {

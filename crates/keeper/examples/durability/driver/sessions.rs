@@ -168,7 +168,7 @@ impl<'a> Sessions<'a> {
         let resumed =
             self.world.try_connect(Some(life), &client_options(LONG_TIMEOUT, Some(session.clone()), 0))?;
         let count = loop {
-            match self.count(&name) {
+            match self.count_ephemerals(&name) {
                 Err(Stop::Lost) => self.reconnect()?,
                 count => break count?,
             }
@@ -210,7 +210,7 @@ impl<'a> Sessions<'a> {
     }
 
     /// Counts the existing ephemerals of a session.
-    fn count(&mut self, name: &str) -> Result<usize, Stop> {
+    fn count_ephemerals(&mut self, name: &str) -> Result<usize, Stop> {
         self.watcher.sync(BASE)?;
         let children = self.watcher.get_children(BASE, false)?;
         Ok(children.iter().filter(|child| child.starts_with(name)).count())
@@ -227,7 +227,7 @@ impl<'a> Sessions<'a> {
         }
         for EndedSession(session, name, ended_in) in std::mem::take(&mut self.ended) {
             let options = client_options(LONG_TIMEOUT, Some(session), 0);
-            if self.count(&name)? > 0 || self.world.try_connect(None, &options)?.is_some() {
+            if self.count_ephemerals(&name)? > 0 || self.world.try_connect(None, &options)?.is_some() {
                 return violation(format!("session {name} ended in life {ended_in} and is there in {life}"));
             }
             self.seen.ended += 1;
@@ -240,7 +240,7 @@ impl<'a> Sessions<'a> {
             let survived = self.silent[at].account_for_restarts(self.life, self.world);
             let name = self.silent[at].name.clone();
             let before = Instant::now();
-            let count = self.count(&name)?;
+            let count = self.count_ephemerals(&name)?;
             let seen = self.silent[at].verify(count, before, Instant::now())?;
             self.seen.survived += u64::from(survived && count > 0);
             if seen {

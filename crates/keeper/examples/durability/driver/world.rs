@@ -46,7 +46,7 @@ struct State {
 pub(crate) struct World {
     pub(crate) address: String,
     pub(crate) seed: u64,
-    pub(crate) began: Instant,
+    pub(crate) started_at: Instant,
     /// The time within which a restarted server must serve again.
     restart_timeout: Duration,
     state: Mutex<State>,
@@ -56,7 +56,7 @@ pub(crate) struct World {
 impl World {
     pub(crate) fn new(address: String, seed: u64, restart_timeout: Duration) -> Self {
         let (state, changed) = Default::default();
-        World { address, seed, began: Instant::now(), restart_timeout, state, changed }
+        World { address, seed, started_at: Instant::now(), restart_timeout, state, changed }
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {

@@ -13,7 +13,7 @@ use super::model::{Model, Node, Outcome, Write, explain};
 use super::world::{Stop, World, client_options, violation};
 
 /// The maximum number of writes in flight.
-const DEPTH: usize = 8;
+const MAX_WRITES_IN_FLIGHT: usize = 8;
 const TIMEOUT: Duration = Duration::from_secs(40);
 
 /// A writer's counts.
@@ -83,7 +83,7 @@ pub(crate) fn run(world: &World, number: u64) -> Result<Written, Stop> {
 
 impl Writer<'_> {
     fn turn(&mut self) -> Result<(), Stop> {
-        while self.in_flight.len() < DEPTH && !self.world.is_over() {
+        while self.in_flight.len() < MAX_WRITES_IN_FLIGHT && !self.world.is_over() {
             self.unique += 16;
             let unique = self.number << 48 | self.unique;
             let write = self.ahead.next_write(&mut self.random, unique);
@@ -132,7 +132,7 @@ impl Writer<'_> {
 
         let unanswered: Vec<Write> = self.in_flight.drain(..).map(|in_flight| in_flight.write).collect();
         let Some(took_effect) = explain(&self.answered, &unanswered, &found) else {
-            return violation(unexplained(&self.answered, &unanswered, &found, self.life));
+            return violation(describe_mismatch(&self.answered, &unanswered, &found, self.life));
         };
 
         found.nodes.values().for_each(|node| self.world.saw_zxid(node.mzxid));
@@ -145,7 +145,7 @@ impl Writer<'_> {
     }
 }
 
-fn unexplained(answered: &Model, unanswered: &[Write], found: &Model, life: usize) -> String {
+fn describe_mismatch(answered: &Model, unanswered: &[Write], found: &Model, life: usize) -> String {
     let unanswered: Vec<String> =
         unanswered.iter().map(|write| format!("  {}\n", write.describe())).collect();
     format!(

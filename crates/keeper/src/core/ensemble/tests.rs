@@ -2,9 +2,9 @@ use super::*;
 use crate::acl::OPEN_ACL_UNSAFE;
 use crate::proto::{CreateRequest, ReplyHeader};
 
-const LINK: LinkId = 3;
+const LEARNER_LINK: LinkId = 3;
 /// The link of an observer that replicates from the learner.
-const OBSERVER: LinkId = 4;
+const OBSERVER_LINK: LinkId = 4;
 
 /// A leader and a learner, connected without Zab: every proposal is committed.
 struct Pair {
@@ -37,9 +37,9 @@ impl Pair {
                     self.commit();
                     self.learner.synced();
                 }
-                Packet::Request(request) => self.leader.requested(LINK, &request),
+                Packet::Request(request) => self.leader.requested(LEARNER_LINK, &request),
                 Packet::Revalidate { session_id, timeout_ms } => {
-                    let valid = self.leader.revalidate(LINK, session_id, timeout_ms).unwrap();
+                    let valid = self.leader.revalidate(LEARNER_LINK, session_id, timeout_ms).unwrap();
                     self.learner.revalidated(session_id, valid);
                 }
                 packet => panic!("{packet:?}"),
@@ -52,9 +52,9 @@ impl Pair {
     fn exchange_with(&mut self, observer: &mut Core) {
         for packet in observer.take_packets() {
             match packet {
-                Packet::Request(request) => self.learner.requested(OBSERVER, &request),
+                Packet::Request(request) => self.learner.requested(OBSERVER_LINK, &request),
                 Packet::Revalidate { session_id, timeout_ms } => {
-                    assert_eq!(self.learner.revalidate(OBSERVER, session_id, timeout_ms), None);
+                    assert_eq!(self.learner.revalidate(OBSERVER_LINK, session_id, timeout_ms), None);
                 }
                 packet => panic!("{packet:?}"),
             }
@@ -64,14 +64,14 @@ impl Pair {
                 Packet::Request(ForwardedRequest { op: op::SYNC, .. }) => {
                     self.commit_with(observer);
                     if let Some(link) = self.learner.synced() {
-                        assert_eq!((link, observer.synced()), (OBSERVER, None));
+                        assert_eq!((link, observer.synced()), (OBSERVER_LINK, None));
                     }
                 }
-                Packet::Request(request) => self.leader.requested(LINK, &request),
+                Packet::Request(request) => self.leader.requested(LEARNER_LINK, &request),
                 Packet::Revalidate { session_id, timeout_ms } => {
-                    let valid = self.leader.revalidate(LINK, session_id, timeout_ms).unwrap();
+                    let valid = self.leader.revalidate(LEARNER_LINK, session_id, timeout_ms).unwrap();
                     if let Some(link) = self.learner.revalidated(session_id, valid) {
-                        assert_eq!((link, observer.revalidated(session_id, valid)), (OBSERVER, None));
+                        assert_eq!((link, observer.revalidated(session_id, valid)), (OBSERVER_LINK, None));
                     }
                 }
                 packet => panic!("{packet:?}"),

@@ -8,7 +8,7 @@ use crate::txns::{Proposals, Txns};
 /// Maximum size of a packet, which is also that of a transaction.
 const MAX_PACKET_BYTES: usize = 256 << 20;
 /// A run of proposals is emitted once it reaches this size.
-const RUN_BYTES: usize = 1 << 20;
+const TARGET_RUN_BYTES: usize = 1 << 20;
 
 /// A packet as it is on the wire.
 #[derive(Debug, Clone, Copy)]
@@ -59,7 +59,7 @@ impl Decoder {
                 break;
             }
             self.offset += length;
-            if run.txns.bytes.len() >= RUN_BYTES {
+            if run.txns.bytes.len() >= TARGET_RUN_BYTES {
                 break;
             }
         }
@@ -69,7 +69,7 @@ impl Decoder {
     /// Decodes a run of PROPOSAL and COMMIT pairs, as a learner receives them during synchronization.
     fn next_committed_run(&mut self) -> Result<Option<Packet>, JuteError> {
         let mut txns = Proposals::default();
-        while txns.bytes.len() < RUN_BYTES {
+        while txns.bytes.len() < TARGET_RUN_BYTES {
             let rest = &self.bytes[self.offset..];
             let Some((RawPacket { kind: kind::PROPOSAL, zxid, data: Some(txn), .. }, length)) =
                 read_raw(rest)?

@@ -11,7 +11,7 @@ use super::super::members::ServerId;
 const DIAL_TIMEOUT_MS: i64 = 4_000;
 
 /// Maximum number of times that the timeout doubles. `initLimit` also bounds it.
-const MAX_DOUBLINGS: u32 = 8;
+const MAX_TIMEOUT_DOUBLINGS: u32 = 8;
 
 /// A follower's attempts to connect to its leader.
 #[derive(Debug, Default)]
@@ -41,14 +41,15 @@ impl LeaderDials {
     /// followers give up meanwhile.
     pub(super) fn give_up(&mut self, now_ms: i64) {
         if now_ms >= self.deadline_ms() {
-            self.timeouts = MAX_DOUBLINGS.min(self.timeouts + 1);
+            self.timeouts = MAX_TIMEOUT_DOUBLINGS.min(self.timeouts + 1);
         }
         if let Some((leader, since_ms)) = self.pending.take() {
             self.ignored = Some((leader, now_ms + (now_ms - since_ms) * 3 / 2));
         }
     }
 
-    /// A new election connection shows that the server has restarted, or that the network has changed.
+    /// Stops ignoring `server`: a new election connection shows that it has restarted, or that the network
+    /// has changed.
     pub(super) fn on_reachable(&mut self, server: ServerId) {
         self.ignored.take_if(|(ignored, _)| *ignored == server);
     }

@@ -65,8 +65,8 @@ impl Peer {
             PeerRole::Leading(leader)
                 if !leader.is_established() && self.election.loses_to(notification, &self.common.servers) =>
             {
-                // This server's supporters may have changed their votes before deciding. Waiting for them
-                // would take `initLimit`.
+                // Step down now: this server's supporters may have switched to the better candidate, and
+                // waiting for them would take `initLimit`.
                 tracing::info!(
                     server = notification.from,
                     "stepping down as leader: a better candidate appeared before a quorum formed"

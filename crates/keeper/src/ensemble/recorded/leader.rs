@@ -136,7 +136,7 @@ fn replay_as(
 
 /// Splits packets into those up to NEWLEADER, later proposals, and the rest. The interleaving of the last two
 /// depends on timing.
-fn parts(sent: &[String]) -> [Vec<&str>; 3] {
+fn group_packets(sent: &[String]) -> [Vec<&str>; 3] {
     let new_leader = sent.iter().position(|packet| packet.starts_with("10 ")).map_or(sent.len(), |at| at + 1);
     let is_proposal = |packet: &&str| packet.starts_with("2 ") || packet.starts_with("8 ");
     let rest = || sent[new_leader..].iter().map(String::as_str);
@@ -200,7 +200,7 @@ fn leader_sends_the_packets_recorded_from_apache() {
 
                 compared += 1;
                 let is_same =
-                    parts(&recorded).iter().zip(parts(&own)).all(|(recorded, own)| own.starts_with(recorded));
+                    group_packets(&recorded).iter().zip(group_packets(&own)).all(|(recorded, own)| own.starts_with(recorded));
                 let differs = DIFFERENCES.iter().find(|of| (of.0, of.1) == (name, link));
                 if let Some((_, _, begin, why)) = differs {
                     assert!(!is_same, "{name} {link} does not differ any more: {why}");

@@ -7,8 +7,8 @@ use super::{batch, elect};
 use crate::proto::op;
 
 /// The follower's link to its leader, and an observer's to the follower.
-const LEADER: LinkId = 7;
-const OBSERVER: LinkId = 8;
+const LEADER_LINK: LinkId = 7;
+const OBSERVER_LINK: LinkId = 8;
 
 struct Follower(Peer);
 
@@ -23,7 +23,7 @@ impl Follower {
             for effect in effects {
                 match effect {
                     Effect::Log(txns) => events.push(Event::Logged(txns.last_zxid())),
-                    Effect::Send(LEADER, _) => {}
+                    Effect::Send(LEADER_LINK, _) => {}
                     Effect::Send(..) | Effect::SendLogged(..) | Effect::HangUp(_) | Effect::Request(..) => {
                         outputs.push(effect);
                     }
@@ -57,7 +57,7 @@ fn observers_replicate_from_a_follower() {
     let txns = |zxid| batch([(&zxid, &vec![0; 40])].into_iter()).unwrap();
 
     assert!(matches!(follower.connect_learner(9, true)[..], [Effect::HangUp(9)]), "it has no leader yet");
-    follower.deliver(Event::Dialled(2, Some(LEADER)));
+    follower.deliver(Event::Dialled(2, Some(LEADER_LINK)));
     for packet in [
         Packet::LeaderInfo { epoch: 2 },
         Packet::Diff(at(1, 3)),
@@ -65,14 +65,14 @@ fn observers_replicate_from_a_follower() {
         Packet::UpToDate,
         Packet::Proposals(txns(at(2, 1))),
     ] {
-        assert!(follower.deliver(Event::Packet(LEADER, packet)).is_empty());
+        assert!(follower.deliver(Event::Packet(LEADER_LINK, packet)).is_empty());
     }
     assert!(matches!(follower.connect_learner(9, false)[..], [Effect::HangUp(9)]), "it has a vote");
 
-    let sent = follower.connect_learner(OBSERVER, true);
-    assert!(matches!(sent[..], [Effect::Send(OBSERVER, Packet::LeaderInfo { epoch: 2 })]), "{sent:?}");
+    let sent = follower.connect_learner(OBSERVER_LINK, true);
+    assert!(matches!(sent[..], [Effect::Send(OBSERVER_LINK, Packet::LeaderInfo { epoch: 2 })]), "{sent:?}");
     let promise = Packet::AckEpoch { last_zxid: at(1, 2), current_epoch: Some(1) };
-    let sent = follower.deliver(Event::Packet(OBSERVER, promise));
+    let sent = follower.deliver(Event::Packet(OBSERVER_LINK, promise));
     let [Effect::Send(_, Packet::Diff(to)), Effect::SendLogged(_, after, up_to), Effect::Send(_, last)] =
         &sent[..]
     else {
@@ -80,29 +80,29 @@ fn observers_replicate_from_a_follower() {
     };
     assert_eq!((*to, *after, *up_to), (at(1, 3), at(1, 2), at(1, 3)), "what is not committed waits");
     assert_eq!(*last, Packet::NewLeader { epoch: 2, config });
-    let ack = || Event::Packet(OBSERVER, Packet::Acks { first: at(2, 0), last: at(2, 0) });
-    assert!(matches!(follower.deliver(ack())[..], [Effect::Send(OBSERVER, Packet::UpToDate)]));
+    let ack = || Event::Packet(OBSERVER_LINK, Packet::Acks { first: at(2, 0), last: at(2, 0) });
+    assert!(matches!(follower.deliver(ack())[..], [Effect::Send(OBSERVER_LINK, Packet::UpToDate)]));
     assert!(follower.deliver(ack()).is_empty());
 
     let commits = Packet::Commits { first: at(2, 1), last: at(2, 1) };
-    let sent = follower.deliver(Event::Packet(LEADER, commits));
+    let sent = follower.deliver(Event::Packet(LEADER_LINK, commits));
     assert!(
-        matches!(&sent[..], [Effect::Send(OBSERVER, Packet::Informs(informs))] if *informs == txns(at(2, 1)))
+        matches!(&sent[..], [Effect::Send(OBSERVER_LINK, Packet::Informs(informs))] if *informs == txns(at(2, 1)))
     );
 
     let request =
         ForwardedRequest { session_id: 1, cxid: 1, op: op::SYNC, request: Box::default(), ids: vec![] };
-    let sent = follower.deliver(Event::Packet(OBSERVER, Packet::Request(request)));
-    assert!(matches!(sent[..], [Effect::Request(OBSERVER, _)]));
+    let sent = follower.deliver(Event::Packet(OBSERVER_LINK, Packet::Request(request)));
+    assert!(matches!(sent[..], [Effect::Request(OBSERVER_LINK, _)]));
 
     let learners: Vec<_> =
         follower.0.learners().map(|(link, info, synced)| (link, info.id, synced)).collect();
-    assert_eq!(learners, [(OBSERVER, 4, true)]);
+    assert_eq!(learners, [(OBSERVER_LINK, 4, true)]);
 
     assert!(
         follower
-            .deliver(Event::Closed(LEADER))
+            .deliver(Event::Closed(LEADER_LINK))
             .iter()
-            .any(|effect| matches!(effect, Effect::HangUp(OBSERVER)))
+            .any(|effect| matches!(effect, Effect::HangUp(OBSERVER_LINK)))
     );
 }

@@ -86,7 +86,7 @@ fn parse_zxid(text: &str) -> i64 {
     zxid::first_of(epoch.parse().unwrap()) + counter.parse::<i64>().unwrap()
 }
 
-fn ranges(text: &str) -> Vec<(i64, i64)> {
+fn parse_ranges(text: &str) -> Vec<(i64, i64)> {
     let range = |text: &str| {
         let (first, last) = text.split_once('-').unwrap();
         (parse_zxid(first), parse_zxid(&format!("{}:{last}", first.split_once(':').unwrap().0)))
@@ -99,7 +99,7 @@ fn format_zxid(zxid: i64) -> String {
 }
 
 /// Describes the packets that a leader with this history sends to this learner before NEWLEADER.
-fn sent(since: i64, log: &[(i64, i64)], learner_zxid: i64) -> String {
+fn describe_sync_packets(since: i64, log: &[(i64, i64)], learner_zxid: i64) -> String {
     let members = Members::parse("server.1=a:1:2\nserver.2=b:1:2\nserver.3=c:1:2").unwrap();
     let last = log.last().map_or(since, |(_, last)| *last);
     let epochs = Epochs { accepted: 20, current: 20 };
@@ -145,7 +145,7 @@ fn sent(since: i64, log: &[(i64, i64)], learner_zxid: i64) -> String {
 #[test]
 fn synchronization_matches_apache_leader() {
     for (test, since, log, learner_zxid, apaches, ours) in CASES {
-        let sent = sent(parse_zxid(since), &ranges(log), parse_zxid(learner_zxid));
+        let sent = describe_sync_packets(parse_zxid(since), &parse_ranges(log), parse_zxid(learner_zxid));
         let (expected, why) = ours.map_or((*apaches, None), |(ours, why)| (ours, Some(why)));
         assert_eq!(sent, expected, "{test}: {learner_zxid} {why:?}");
         assert!(why.is_none() || sent != *apaches, "{test}: {learner_zxid} does not differ");

@@ -28,9 +28,9 @@ const MAX_ELECTION_MS: i64 = 2_000;
 const REGRESSION_SEEDS: [u64; 4] = [2405, 3641, 5760, 6125];
 
 /// A guard that reports the seed when a simulation fails.
-struct Seed(u64);
+struct SeedReporter(u64);
 
-impl Drop for Seed {
+impl Drop for SeedReporter {
     fn drop(&mut self) {
         if std::thread::panicking() {
             eprintln!(
@@ -80,7 +80,7 @@ fn states(world: &World) -> Vec<(i64, Role, i64, i64)> {
 
 /// Simulates one ensemble, and returns the number of delivered transactions.
 fn run(seed: u64) -> usize {
-    let _seed = Seed(seed);
+    let _seed = SeedReporter(seed);
     // Some seeds enable reconfiguration, weighted groups, or early exhaustion of the zxid counter.
     let reconfig = seed % 4 == 1;
     let (voters, observers) = match seed % 6 {
@@ -159,7 +159,7 @@ fn assert_quick_election(world: &mut World) {
 #[test]
 fn elections_after_a_first_start_and_after_crashes_are_quick() {
     for seed in streamkeeper_test_rounds::seeds(500, 50_000) {
-        let _seed = Seed(seed);
+        let _seed = SeedReporter(seed);
         let settings = Settings { tick_ms: 2_000, init_limit: 10, sync_limit: 5, ..Settings::default() };
         let mut world = World::new(seed, if seed % 4 == 3 { 5 } else { 3 }, 0, "", settings);
         // Stagger the starts, because the races occur only if a server starts while the others are deciding.

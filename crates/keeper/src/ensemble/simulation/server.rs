@@ -168,7 +168,7 @@ impl Server {
                     parent_cversion: -1,
                 }),
             };
-            self.make(txn, &mut batch, ledger);
+            self.add_to_batch(txn, &mut batch, ledger);
         }
         self.publish(batch)
     }
@@ -178,11 +178,11 @@ impl Server {
         members.version = self.next_zxid;
         let data = Some(members.to_string().into_bytes().into());
         let mut batch = Proposals::default();
-        self.make(Txn::Reconfig { path: "/zookeeper/config".into(), data, version: -1 }, &mut batch, ledger);
+        self.add_to_batch(Txn::Reconfig { path: "/zookeeper/config".into(), data, version: -1 }, &mut batch, ledger);
         self.publish(batch)
     }
 
-    fn make(&mut self, txn: Txn, batch: &mut Proposals, ledger: &mut Ledger) {
+    fn add_to_batch(&mut self, txn: Txn, batch: &mut Proposals, ledger: &mut Ledger) {
         let zxid = self.next_zxid;
         self.next_zxid += 1;
         let header = TxnHeader { client_id: 1, cxid: 0, zxid, time_ms: zxid };

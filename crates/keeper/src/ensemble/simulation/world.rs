@@ -173,7 +173,7 @@ impl World {
                 self.schedule_after(20, ScheduledEvent::Connect(index, other));
             }
             ScheduledEvent::Written(index, incarnation) if self.is_alive(index, incarnation) => {
-                self.written(index)
+                self.complete_log_write(index)
             }
             ScheduledEvent::Written(..) => {}
             ScheduledEvent::Write => self.write(),
@@ -341,7 +341,7 @@ impl World {
     }
 
     /// Completes a server's next log write.
-    fn written(&mut self, index: usize) {
+    fn complete_log_write(&mut self, index: usize) {
         let server = &mut self.servers[index];
         if server.paused_until_ms > self.now_ms {
             let delay_ms = server.paused_until_ms - self.now_ms;

@@ -57,7 +57,8 @@ struct Connection {
 /// The notification that is written next.
 #[derive(Default)]
 struct NextNotification {
-    /// Empty while nothing is pending, and `None` once the connection is closed.
+    /// The encoded notification. It is empty while nothing is pending, and `None` once the connection is
+    /// closed.
     bytes: Mutex<Option<Vec<u8>>>,
     changed: Condvar,
 }
@@ -284,7 +285,7 @@ impl ElectionConnections {
         let Some(other) = config.and_then(|text| Members::parse(text).ok()) else { return };
         let difference = {
             let own = &self.state().members;
-            if own.version == other.version { difference(own, &other) } else { None }
+            if own.version == other.version { describe_difference(own, &other) } else { None }
         };
         if let Some(difference) = difference {
             self.warn_once(
@@ -340,7 +341,7 @@ impl ElectionConnections {
 
 /// Describes the first conflict between two configurations. Host names are ignored, since a host can have
 /// several.
-fn difference(own: &Members, other: &Members) -> Option<String> {
+fn describe_difference(own: &Members, other: &Members) -> Option<String> {
     for (id, member) in own.iter() {
         let Some(other_member) = other.get(id) else { return Some(format!("server.{id} is missing there")) };
         let ports = |member: &Member| -> BTreeSet<(u16, u16)> {
@@ -387,7 +388,7 @@ mod tests {
                 Some("server.1=a:1:2:observer there, and server.1=a:1:2:participant here"),
             ),
         ] {
-            assert_eq!(difference(&own, &Members::parse(text).unwrap()).as_deref(), wanted);
+            assert_eq!(describe_difference(&own, &Members::parse(text).unwrap()).as_deref(), wanted);
         }
     }
 }

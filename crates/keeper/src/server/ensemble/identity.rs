@@ -16,7 +16,7 @@ const TEMPORARY_FILE: &str = ".streamkeeper.member.tmp";
 const VERSION_DIR: &str = "version-2";
 const ID_PREFIX: &str = "myid=";
 /// Maximum size of [`OWNER_FILE`].
-const MAX_BYTES: u64 = 1 << 20;
+const MAX_OWNER_FILE_BYTES: u64 = 1 << 20;
 
 fn io_error(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> StorageError {
     let path = path.to_owned();
@@ -29,14 +29,14 @@ fn read(disk: &dyn Disk, path: &Path) -> Result<Option<String>, StorageError> {
         file => file.map_err(io_error("open", path))?,
     };
     let mut bytes = Vec::new();
-    file.take(MAX_BYTES).read_to_end(&mut bytes).map_err(io_error("read", path))?;
+    file.take(MAX_OWNER_FILE_BYTES).read_to_end(&mut bytes).map_err(io_error("read", path))?;
     Ok(Some(String::from_utf8_lossy(&bytes).into_owned()))
 }
 
 /// Rejects a `dataDir` whose data belongs to another server or ensemble.
 pub(super) fn check(disk: &dyn Disk, dir: &Path, id: ServerId, members: &Members) -> Result<(), ServerError> {
     let path = dir.join(OWNER_FILE);
-    // A directory without data has no owner.
+    // Any server may use a directory that holds no data.
     if !disk.list(&dir.join(VERSION_DIR)).is_ok_and(|names| !names.is_empty()) {
         return Ok(());
     }
@@ -47,7 +47,7 @@ pub(super) fn check(disk: &dyn Disk, dir: &Path, id: ServerId, members: &Members
     }
 }
 
-/// Describes the data's owner, unless it is this server.
+/// Describes the owner that `text` records, or returns `None` if the data belongs to this server.
 fn other_owner(text: &str, id: ServerId, members: &Members) -> Option<String> {
     let stored_id: Option<ServerId> =
         text.lines().find_map(|line| line.strip_prefix(ID_PREFIX)?.trim().parse().ok());

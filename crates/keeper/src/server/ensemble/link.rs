@@ -18,9 +18,9 @@ use crate::storage::{DataDirs, Disk, LogRange, StorageError, snapshot};
 use crate::tree::FrozenTree;
 
 /// Size of the read buffer.
-const READ_BYTES: usize = 64 * 1024;
+const READ_BUFFER_BYTES: usize = 64 * 1024;
 /// Size of the write buffer.
-const WRITE_BYTES: usize = 64 * 1024;
+const WRITE_BUFFER_BYTES: usize = 64 * 1024;
 /// A learner with more queued bytes than this is too slow. It is disconnected, and synchronizes when it
 /// reconnects.
 const MAX_QUEUED_BYTES: usize = 256 << 20;
@@ -127,7 +127,7 @@ impl Link {
     /// Queues an item for the writer thread.
     pub(super) fn send(&self, outgoing: Outgoing) {
         let bytes = match &outgoing {
-            Outgoing::Packet(packet) => length(packet),
+            Outgoing::Packet(packet) => txn_bytes(packet),
             _ => 0,
         };
         self.traffic.waiting.fetch_add(1, Ordering::Relaxed);
@@ -143,7 +143,7 @@ impl Link {
     }
 }
 
-fn length(packet: &Packet) -> usize {
+fn txn_bytes(packet: &Packet) -> usize {
     match packet {
         Packet::Proposals(txns) | Packet::Committed(txns) | Packet::Informs(txns) => txns.byte_len(),
         _ => 0,
@@ -168,7 +168,7 @@ fn read(
     traffic: &LinkTraffic,
 ) -> io::Result<()> {
     let mut decoder = Decoder::default();
-    let mut buffer = vec![0; READ_BYTES];
+    let mut buffer = vec![0; READ_BUFFER_BYTES];
     loop {
         while let Some(packet) = decoder.next_packet().map_err(io::Error::other)? {
             let snapshot_zxid = if let Packet::Snap(zxid) = packet { Some(zxid) } else { None };
@@ -178,7 +178,7 @@ fn read(
             if let Some(zxid) = snapshot_zxid {
                 events.wake();
                 let buffered = io::Cursor::new(decoder.take_rest());
-                let mut source = io::BufReader::with_capacity(READ_BYTES, buffered.chain(&mut *stream));
+                let mut source = io::BufReader::with_capacity(READ_BUFFER_BYTES, buffered.chain(&mut *stream));
                 let snapshot = snapshot::read_stream(&mut source, zxid, extended_types)?;
                 // The bytes after the snapshot are packets again.
                 decoder.feed(source.buffer());
@@ -203,7 +203,7 @@ fn write(
     traffic: &LinkTraffic,
     log: Option<&LogFiles>,
 ) -> io::Result<()> {
-    let mut out = BufWriter::with_capacity(WRITE_BYTES, stream.clone());
+    let mut out = BufWriter::with_capacity(WRITE_BUFFER_BYTES, stream.clone());
     let mut bytes = Vec::new();
     while let Ok(first) = queue.recv() {
         let mut next = Some(first);
@@ -217,7 +217,7 @@ fn write(
             traffic.sent.fetch_add(1, Ordering::Relaxed);
             match outgoing {
                 Outgoing::Packet(packet) => {
-                    traffic.waiting_bytes.fetch_sub(length(&packet), Ordering::Relaxed);
+                    traffic.waiting_bytes.fetch_sub(txn_bytes(&packet), Ordering::Relaxed);
                     if let Some(zxid) = newest_zxid(&packet) {
                         traffic.last_zxid.store(zxid, Ordering::Relaxed);
                     }

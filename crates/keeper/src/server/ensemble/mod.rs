@@ -36,7 +36,7 @@ use crate::ensemble::{Address, Configuration, Event, LinkId, Members, ServerId};
 use crate::tls::peers::PeerTls;
 
 /// Capacity of the event loop's queue. Each event may hold a run of transactions.
-const MAX_EVENTS: usize = 64;
+const EVENT_QUEUE_CAPACITY: usize = 64;
 /// Maximum number of incoming connections per port that are still in their handshake. Members are few, and
 /// identify themselves immediately.
 const MAX_PENDING_HANDSHAKES: usize = 64;
@@ -98,7 +98,7 @@ pub(super) struct EventSender {
 
 impl EventSender {
     pub(super) fn new(waker: Arc<Waker>) -> (EventSender, Receiver<Event>) {
-        let (sender, receiver) = sync_channel(MAX_EVENTS);
+        let (sender, receiver) = sync_channel(EVENT_QUEUE_CAPACITY);
         (EventSender { sender, waker }, receiver)
     }
 
@@ -246,7 +246,7 @@ impl Network {
                 self.dial(to, self.links.connect_timeout.min(RELAY_CONNECT_TIMEOUT), move |_| port);
             }
             NetworkAction::HangUp(link) => {
-                if let Some(link) = self.links.open().remove(&link) {
+                if let Some(link) = self.links.lock_open_links().remove(&link) {
                     link.send(Outgoing::HangUp);
                 }
             }
@@ -269,7 +269,7 @@ impl Network {
                 most,
                 "rejected a learner: too many others are synchronizing (maxConcurrent…Syncs)"
             );
-            if let Some(link) = self.links.open().get(&link) {
+            if let Some(link) = self.links.lock_open_links().get(&link) {
                 link.send(Outgoing::HangUp);
             }
             return;
@@ -322,32 +322,32 @@ impl Network {
 
     /// A link's traffic counters.
     pub(super) fn traffic(&self, link: LinkId) -> Option<Arc<LinkTraffic>> {
-        self.links.open().get(&link).map(|link| link.traffic().clone())
+        self.links.lock_open_links().get(&link).map(|link| link.traffic().clone())
     }
 
     /// Removes a closed link.
     pub(super) fn closed(&self, link: LinkId) {
-        self.links.open().remove(&link);
+        self.links.lock_open_links().remove(&link);
     }
 }
 
 impl Drop for Network {
     fn drop(&mut self) {
         self.elections.stop();
-        for (_, link) in self.links.open().drain() {
+        for (_, link) in self.links.lock_open_links().drain() {
             link.send(Outgoing::HangUp);
         }
     }
 }
 
 impl Links {
-    fn open(&self) -> std::sync::MutexGuard<'_, HashMap<LinkId, Link>> {
+    fn lock_open_links(&self) -> std::sync::MutexGuard<'_, HashMap<LinkId, Link>> {
         self.open.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
     }
 
     fn send(&self, link: LinkId, outgoing: Outgoing) {
         // If the link is closed, the event loop has been or will be notified.
-        if let Some(link) = self.open().get(&link) {
+        if let Some(link) = self.lock_open_links().get(&link) {
             link.send(outgoing);
         }
     }
@@ -362,7 +362,7 @@ impl Links {
     fn start_link(&self, stream: Stream, first: impl Fn(LinkId) -> Option<Event>) -> io::Result<()> {
         let id = self.next.fetch_add(1, Ordering::Relaxed);
         // Hold the lock until the link is inserted, so that a response to its first packet finds it.
-        let mut open = self.open();
+        let mut open = self.lock_open_links();
         open.insert(
             id,
             Link::start(id, stream, first(id), &self.events, self.log.clone(), self.extended_types)?,

@@ -74,7 +74,7 @@ impl Stream {
     }
 
     fn handshake(mut socket: TcpStream, tls: Option<Connection>, time: Duration) -> io::Result<Stream> {
-        // Messages are small and latency-sensitive.
+        // Disable Nagle's algorithm, because messages are small and latency-sensitive.
         socket.set_nodelay(true)?;
         socket.set_read_timeout(Some(time))?;
         socket.set_write_timeout(Some(time))?;
@@ -147,7 +147,7 @@ impl Stream {
 
     /// Closes the connection for both threads.
     pub(super) fn shut_down(&self) {
-        // The socket may be closed already.
+        // Ignore the error: the socket may be closed already.
         let _ = self.socket.shutdown(Shutdown::Both);
     }
 }

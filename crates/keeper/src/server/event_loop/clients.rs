@@ -63,7 +63,7 @@ impl EventLoop {
             Some(_) if self.options.port_unification => Transport::Undecided(Vec::new()),
             _ => Transport::Plain,
         };
-        // Responses are small and latency-sensitive.
+        // Disable Nagle's algorithm, because responses are small and latency-sensitive.
         let _ = stream.set_nodelay(true);
         if self.options.tcp_keep_alive {
             keep_alive(&stream);
@@ -107,7 +107,7 @@ impl EventLoop {
 
             socket.is_throttled = self.replica.core.throttled(id);
             if socket.is_throttled {
-                // `flush` checks again once output has been sent.
+                // Stop reading. `flush` checks the throttle again once output has been sent.
                 return;
             }
 
@@ -173,7 +173,7 @@ impl EventLoop {
             self.replica.core.secured(socket.id, identities);
         }
 
-        // Send the handshake messages, or the alert if it failed.
+        // Send the pending handshake messages, or the TLS alert if decryption failed.
         session.flush(&mut socket.stream)?;
         if let Err(error) = decrypted {
             if session.is_handshaking() {
@@ -221,7 +221,8 @@ impl EventLoop {
             *sent = 0;
             if out.capacity() > MAX_RETAINED_OUTPUT_BYTES { *out = Vec::new() } else { out.clear() }
         } else if *sent > out.len() / 2 {
-            // Compact only when half is sent, so that a slow reader causes little copying.
+            // Compact the output buffer only once half of it is sent, so that a slow reader causes little
+            // copying.
             out.drain(..*sent);
             *sent = 0;
         }

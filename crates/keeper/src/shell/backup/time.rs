@@ -6,11 +6,11 @@ use streamkeeper_text::calendar::{days_from_civil, days_in_month};
 /// are optional, and a space may replace `T`.
 pub(super) fn parse(text: &str) -> Option<i64> {
     let (date, time) = text.split_once(['T', ' '])?;
-    let [year, month, day] = numbers(date, '-')?;
+    let [year, month, day] = parse_numbers(date, '-')?;
     let time = time.strip_suffix('Z').unwrap_or(time);
     let (time, fraction) = time.split_once('.').unwrap_or((time, "0"));
-    let [hour, minute, second] = numbers(time, ':').or_else(|| {
-        let [hour, minute] = numbers(time, ':')?;
+    let [hour, minute, second] = parse_numbers(time, ':').or_else(|| {
+        let [hour, minute] = parse_numbers(time, ':')?;
         Some([hour, minute, 0])
     })?;
     let is_valid = (1970..=9999).contains(&year)
@@ -29,7 +29,7 @@ pub(super) fn parse(text: &str) -> Option<i64> {
     Some((((days * 24 + hour) * 60 + minute) * 60 + second) * 1000 + i64::from(milliseconds))
 }
 
-fn numbers<const N: usize>(text: &str, separator: char) -> Option<[i64; N]> {
+fn parse_numbers<const N: usize>(text: &str, separator: char) -> Option<[i64; N]> {
     let number =
         |part: &str| if part.starts_with('+') { None } else { part.parse::<u16>().ok().map(i64::from) };
     let numbers: Option<Vec<i64>> = text.split(separator).map(number).collect();

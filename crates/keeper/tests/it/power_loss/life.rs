@@ -397,7 +397,7 @@ impl Clients {
             while let (Some(client), Some((length, rest))) = (at, left.split_first_chunk()) {
                 let (frame, rest) = rest.split_at(u32::from_be_bytes(*length) as usize);
                 left = rest;
-                self.take(client, frame)?;
+                self.handle_response(client, frame)?;
             }
             let closing = |phase| phase == Phase::Closing;
             if server.core.connection(connection).is_some_and(|connection| closing(connection.phase)) {
@@ -413,7 +413,7 @@ impl Clients {
         Ok(())
     }
 
-    fn take(&mut self, client: usize, frame: &[u8]) -> Result<(), StopReason> {
+    fn handle_response(&mut self, client: usize, frame: &[u8]) -> Result<(), StopReason> {
         let unreadable = |error| StopReason::Wrong(format!("cannot read an answer: {error}"));
         let state = &mut self.clients[client];
         let reader = &mut Reader::new(frame);
