@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_token_resolves_to_registered_settings() {
+    fn registered_settings_are_found_by_token_but_not_by_user_name() {
         let kerberos = with_role(Role::Client { server_principal: "zookeeper/_HOST".into() });
         let (user, token) = kerberos.clone().into_reference().unwrap();
         assert_eq!(kerberos.clone().into_reference().unwrap().1, token);

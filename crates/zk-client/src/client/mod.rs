@@ -360,7 +360,7 @@ fn open(servers: &Servers, options: &Options) -> Result<(Wire, NegotiatedSession
     let mut failure = None;
     for server in servers.hosts() {
         match Wire::connect_by(server, options.connect_timeout, options.security.tls.as_ref()) {
-            Ok(mut wire) => match greet(&mut wire, options).and_then(|granted| {
+            Ok(mut wire) => match negotiate_session(&mut wire, options).and_then(|granted| {
                 authenticate(&mut wire, server, options)?;
                 Ok(granted)
             }) {
@@ -382,9 +382,9 @@ fn open(servers: &Servers, options: &Options) -> Result<(Wire, NegotiatedSession
 
 /// Whether the error suggests a TLS port, which sends an alert or silently closes the connection.
 fn suggests_tls_port(error: &Error) -> bool {
-    const ALERT: i32 = 0x1503;
+    const TLS_ALERT_PREFIX: i32 = 0x1503;
     match error {
-        Error::Malformed(JuteError::Length { length, .. }) => length >> 16 == ALERT,
+        Error::Malformed(JuteError::Length { length, .. }) => length >> 16 == TLS_ALERT_PREFIX,
         error => matches!(error, Error::Closed),
     }
 }
@@ -402,7 +402,7 @@ fn authenticate(wire: &mut Wire, server: &str, options: &Options) -> Result<()> 
     Ok(())
 }
 
-fn greet(wire: &mut Wire, options: &Options) -> Result<NegotiatedSession> {
+fn negotiate_session(wire: &mut Wire, options: &Options) -> Result<NegotiatedSession> {
     let (session_id, passwd) = match &options.session {
         Some(session) => (session.id, session.passwd.as_slice()),
         None => (0, &[0; 16][..]),

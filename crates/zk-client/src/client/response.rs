@@ -92,9 +92,9 @@ impl ResponseBody {
                 ResponseBody::Data(reader.buffer()?.map(<[u8]>::to_vec), Stat::read(reader)?)
             }
             op::GET_ACL => ResponseBody::Acl(read_acls(reader)?.to_vec(), Stat::read(reader)?),
-            op::GET_CHILDREN => ResponseBody::Children(strings(reader)?),
-            op::GET_CHILDREN2 => ResponseBody::ChildrenAndStat(strings(reader)?, Stat::read(reader)?),
-            op::GET_EPHEMERALS => ResponseBody::Paths(strings(reader)?),
+            op::GET_CHILDREN => ResponseBody::Children(read_strings(reader)?),
+            op::GET_CHILDREN2 => ResponseBody::ChildrenAndStat(read_strings(reader)?, Stat::read(reader)?),
+            op::GET_EPHEMERALS => ResponseBody::Paths(read_strings(reader)?),
             op::GET_ALL_CHILDREN_NUMBER => ResponseBody::Number(reader.int()?),
             op::ADD_WATCH | op::ERROR => ResponseBody::Error(reader.int()?),
             op::MULTI | op::MULTI_READ => ResponseBody::Parts(read_parts(reader)?),
@@ -124,7 +124,7 @@ impl ResponseBody {
     }
 }
 
-fn strings(reader: &mut Reader) -> Result<Vec<String>> {
+fn read_strings(reader: &mut Reader) -> Result<Vec<String>> {
     Ok(reader.strings()?.into_iter().map(String::from).collect())
 }
 

@@ -267,7 +267,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn plaintext_port_is_distinguished_from_a_silent_one() {
+    fn tls_handshake_error_distinguishes_a_plaintext_port_from_a_timeout() {
         let tls = Tls::new(&TlsSettings::default()).unwrap();
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let server = listener.local_addr().unwrap().to_string();

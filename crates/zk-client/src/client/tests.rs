@@ -94,7 +94,7 @@ fn notifications_before_a_response_are_queued_and_the_chroot_is_stripped() {
 }
 
 #[test]
-fn only_typed_helpers_turn_error_codes_into_errors() {
+fn error_code_fails_a_typed_method_but_not_a_raw_request() {
     let (address, _thread) =
         scripted_server(|frame| vec![reply(xid_of(frame), 9, Code::NoNode as i32, |_| {})]);
     let mut client = connect(&address);

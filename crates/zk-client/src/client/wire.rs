@@ -30,7 +30,7 @@ pub struct Wire {
 /// The TLS state of a connection. It is locked while sending or receiving, but not while waiting for data.
 type TlsSession = Arc<Mutex<ClientConnection>>;
 
-/// The sending half.
+/// The sending half of a connection, with the time of the last send.
 #[derive(Debug, Clone)]
 pub(super) struct Writer(Arc<Mutex<(TcpStream, Instant)>>, Option<TlsSession>);
 
@@ -165,7 +165,7 @@ impl Wire {
 
     /// Closes the socket without sending anything.
     pub fn shut_down(&self) {
-        // The socket may be closed already.
+        // Ignore the error: the socket may be closed already.
         let _ = self.stream.shutdown(Shutdown::Both);
     }
 

@@ -23,7 +23,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn users_are_the_options_of_the_digest_module() {
+    fn users_are_read_from_the_digest_module_options() {
         let sections = parse(
             "// a comment\nServer {\n  org.apache.zookeeper.server.auth.DigestLoginModule required /* a\nb */\n  \
              user_super=\"adminsecret\"\n  user_bob='b\\'ob';\n};\nClient { x.Y required username=\"bob\" password=p; };\n",

@@ -129,8 +129,8 @@ pub fn tls(settings: &mut Settings, prefix: &str) -> Result<TlsSettings> {
         },
     };
     Ok(TlsSettings {
-        key_store: store(settings, &format!("{prefix}keyStore"))?,
-        trust_store: store(settings, &format!("{prefix}trustStore"))?,
+        key_store: read_store(settings, &format!("{prefix}keyStore"))?,
+        trust_store: read_store(settings, &format!("{prefix}trustStore"))?,
         revoked,
         cipher_suites: settings.list(&format!("{prefix}ciphersuites")).unwrap_or_default(),
         protocols: settings.list(&format!("{prefix}enabledProtocols")).unwrap_or_default(),
@@ -149,7 +149,7 @@ fn client_auth(settings: &mut Settings, prefix: &str) -> Result<ClientAuth> {
     }
 }
 
-fn store(settings: &mut Settings, prefix: &str) -> Result<Option<Store>> {
+fn read_store(settings: &mut Settings, prefix: &str) -> Result<Option<Store>> {
     let kind = match settings.take(&format!("{prefix}.type")) {
         None => None,
         Some(setting) => match setting.value.to_ascii_uppercase().as_str() {

@@ -109,7 +109,7 @@ pub enum Request<'a> {
     GetAcl {
         path: Cow<'a, str>,
     },
-    /// `with_stat` selects `getChildren2`.
+    /// Lists a znode's children. `with_stat` selects `getChildren2`.
     GetChildren {
         path: Cow<'a, str>,
         watch: bool,
