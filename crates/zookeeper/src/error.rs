@@ -54,7 +54,7 @@ pub enum Error {
         /// The znode's path.
         path: String,
     },
-    /// The znode's ACL does not permit it.
+    /// The znode's ACL does not permit the operation.
     #[error("{path}: not permitted by the znode's ACL; provide credentials that it permits")]
     NoAuth {
         /// The znode's path.

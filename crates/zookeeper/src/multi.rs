@@ -8,7 +8,7 @@ use crate::options::Access;
 use crate::session::ZooKeeper;
 
 /// The encoded size of an operation without its path and data, in bytes.
-const OPERATION_OVERHEAD: usize = 128;
+const OPERATION_OVERHEAD_BYTES: usize = 128;
 
 /// Writes that are applied atomically and in order. Each sees the effects of the earlier ones.
 #[derive(Debug, Clone, Default)]
@@ -56,12 +56,12 @@ impl Multi {
 
     /// An upper bound of the length of the request, in bytes.
     pub fn request_bytes(&self) -> usize {
-        self.bytes + OPERATION_OVERHEAD
+        self.bytes + OPERATION_OVERHEAD_BYTES
     }
 
     /// The size that an operation with this path and `data` bytes adds to the request.
     pub fn operation_bytes(path: &str, data: usize) -> usize {
-        path.len() + data + OPERATION_OVERHEAD
+        path.len() + data + OPERATION_OVERHEAD_BYTES
     }
 
     /// Makes the multi fail unless the znode has this version.

@@ -118,7 +118,7 @@ impl OneShotWatches<'_> {
     async fn arm_data(&mut self, path: &str) -> Result<bool, WatchEnd> {
         let client = self.client()?;
         let watched = client.check_and_watch_stat(path).await;
-        let (stat, watcher) = watched.map_err(|error| ended(path, error))?;
+        let (stat, watcher) = watched.map_err(|error| watch_end_for(path, error))?;
         if stat.is_none() && path != self.root {
             self.armed.remove(path);
             return Ok(false);
@@ -140,12 +140,12 @@ impl OneShotWatches<'_> {
             }
             // The znode's data watch reports the deletion.
             Err(zk::Error::NoNode) => Ok(Vec::new()),
-            Err(error) => Err(ended(path, error)),
+            Err(error) => Err(watch_end_for(path, error)),
         }
     }
 }
 
-fn ended(path: &str, error: zk::Error) -> WatchEnd {
+fn watch_end_for(path: &str, error: zk::Error) -> WatchEnd {
     match Error::of("watch", path, error) {
         error if error.is_transient() => WatchEnd::Retry,
         error => WatchEnd::Failed(error),

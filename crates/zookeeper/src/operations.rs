@@ -6,7 +6,7 @@ use crate::error::Error;
 use crate::session::ZooKeeper;
 
 /// Size of a request in addition to its path and data: header, version, flags, lengths, and one ACL entry.
-const REQUEST_OVERHEAD: usize = 128;
+const REQUEST_OVERHEAD_BYTES: usize = 128;
 
 impl ZooKeeper {
     /// Creates a znode with the handle's [`crate::Access`]. Returns its path, including any sequence number,
@@ -66,7 +66,7 @@ impl ZooKeeper {
         .await
     }
 
-    /// Deletes a znode that has no children; with a version, only if it still has this one.
+    /// Deletes a znode that has no children. If `version` is given, the znode must be at that version.
     ///
     /// # Errors
     /// [`Error::NoNode`], [`Error::BadVersion`], [`Error::NotEmpty`].
@@ -148,7 +148,7 @@ impl ZooKeeper {
         .inspect(|(_, stat)| self.inner.zxid_tracker.add(stat))
     }
 
-    /// Replaces a znode's data; with a version, only if it still has this one.
+    /// Replaces a znode's data. If `version` is given, the znode must be at that version.
     ///
     /// # Errors
     /// [`Error::NoNode`], [`Error::BadVersion`], [`Error::TooLarge`].
@@ -193,7 +193,7 @@ impl ZooKeeper {
     }
 
     fn check_size(&self, operation: &str, path: &str, data: usize) -> Result<(), Error> {
-        self.check_request_size(operation, path, path.len() + data + REQUEST_OVERHEAD)
+        self.check_request_size(operation, path, path.len() + data + REQUEST_OVERHEAD_BYTES)
     }
 
     pub(crate) fn check_request_size(&self, operation: &str, path: &str, bytes: usize) -> Result<(), Error> {

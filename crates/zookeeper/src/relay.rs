@@ -216,7 +216,7 @@ impl Upstream {
             ended = tokio::io::copy(&mut from_server, &mut to_client) => ended,
         };
         debug!(?ended, "a relayed connection has ended");
-        // The server may have disconnected.
+        // Ignore an error: the server may have disconnected already.
         let _ = timeout(TOKEN_TIMEOUT, to_server.shutdown()).await;
     }
 
@@ -252,7 +252,8 @@ impl Upstream {
         let response =
             ConnectResponse::read(&mut Reader::new(&connect_response)).map_err(|error| error.to_string())?;
 
-        // An expired session gets no further response.
+        // A timeout of 0 means that the session has expired, in which case no authentication response
+        // follows.
         if response.timeout_ms > 0 {
             let rejection = self.authenticate(&mut stream, exchange).await.map_err(describe)?;
             let mut reply = Vec::new();

@@ -25,7 +25,7 @@ use crate::status::{Event, NextAction, SessionMachine, State, Status};
 const STALE_CHECK_INTERVAL: Duration = Duration::from_secs(4);
 
 /// Maximum number of operations in flight per handle. Further operations wait.
-const MAX_OPERATIONS: usize = 1024;
+const MAX_OPERATIONS_IN_FLIGHT: usize = 1024;
 
 /// A handle to one session. Clones share it; when the last is dropped, the session is closed in the
 /// background.
@@ -59,7 +59,7 @@ impl ZooKeeper {
             status: watch::Sender::new(machine.status()),
             client: Mutex::new(None),
             closing: watch::Sender::new(false),
-            operations: Semaphore::new(MAX_OPERATIONS),
+            operations: Semaphore::new(MAX_OPERATIONS_IN_FLIGHT),
             counters: Arc::default(),
             zxid_tracker: Arc::default(),
             options,
@@ -209,7 +209,7 @@ async fn on_runtime<T: Send + 'static>(
 }
 
 impl Inner {
-    /// The client, once it is connected.
+    /// Waits up to `max_wait` for a connection, and returns the client.
     pub(crate) async fn client(&self, max_wait: Duration, operation: &str) -> Result<zk::Client, Error> {
         let mut status = self.status.subscribe();
         let usable = timeout(
@@ -245,7 +245,7 @@ impl Inner {
         if *self.closing.borrow() { Error::Closed } else { Error::AuthFailed }
     }
 
-    /// The client, connected or not.
+    /// Returns the current client without waiting, whether or not it is connected.
     pub(crate) fn peek_client(&self) -> Option<zk::Client> {
         self.client.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }

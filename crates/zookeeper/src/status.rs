@@ -97,9 +97,9 @@ impl SessionMachine {
                     self.status.session_id = session_id;
                     self.status.generation += 1;
                 }
-                self.connected()
+                self.on_connected()
             }
-            Event::Client(SessionState::SyncConnected | SessionState::ConnectedReadOnly) => self.connected(),
+            Event::Client(SessionState::SyncConnected | SessionState::ConnectedReadOnly) => self.on_connected(),
             Event::Client(SessionState::Disconnected) => {
                 self.status.state = State::Suspended;
                 NextAction::Follow
@@ -124,7 +124,7 @@ impl SessionMachine {
         }
     }
 
-    fn connected(&mut self) -> NextAction {
+    fn on_connected(&mut self) -> NextAction {
         self.failures = 0;
         self.status.state = State::Connected;
         self.status.connections += 1;
@@ -163,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn without_renewal_expiry_ends_the_session_task() {
+    fn expiry_ends_the_session_task_when_renewal_is_off() {
         let mut machine = SessionMachine::new(false, Duration::from_secs(1));
         machine.step(Event::Attached(7));
         assert_eq!(machine.step(Event::Expired), NextAction::End);

@@ -39,8 +39,8 @@ pub enum WatchMode {
 /// An event of a watch.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum WatchEvent {
-    /// The watch was set, or set again. Read everything, after a `sync` if other clients' writes must be
-    /// visible.
+    /// The watch was set, or set again, so changes may have been missed. The receiver must read the watched
+    /// znodes, after a `sync` if other clients' writes must be visible.
     Watching,
     /// A znode has changed.
     Changed {
@@ -51,7 +51,7 @@ pub enum WatchEvent {
     },
 }
 
-/// A stream of events; it ends with the handle, or with an error.
+/// A stream of watch events. It ends when the ZooKeeper handle is closed or dropped, or after an error.
 #[derive(Debug)]
 pub struct Watch {
     receiver: mpsc::Receiver<Result<WatchEvent, Error>>,
@@ -62,18 +62,18 @@ impl Watch {
     /// The next event; `None` once the handle was closed or all its clones dropped.
     pub async fn next(&mut self) -> Option<Result<WatchEvent, Error>> {
         let event = self.receiver.recv().await;
-        self.count(event.as_ref());
+        self.count_event(event.as_ref());
         event
     }
 
     /// The next event if there is one already.
     pub fn try_next(&mut self) -> Option<Result<WatchEvent, Error>> {
         let event = self.receiver.try_recv().ok();
-        self.count(event.as_ref());
+        self.count_event(event.as_ref());
         event
     }
 
-    fn count(&self, event: Option<&Result<WatchEvent, Error>>) {
+    fn count_event(&self, event: Option<&Result<WatchEvent, Error>>) {
         if matches!(event, Some(Ok(WatchEvent::Changed { .. }))) {
             self.counters.record_watch_event();
         }
@@ -122,7 +122,7 @@ impl WatchTask {
         loop {
             let Some(client) = self.client().await else { return };
             let ended = if persistent {
-                self.persistent(client).await
+                self.follow_persistent_watch(client).await
             } else {
                 drop(client);
                 one_shot::follow(&self.inner, &self.path, self.mode, &EventSender(&self.sender)).await
@@ -168,7 +168,7 @@ impl WatchTask {
     }
 
     /// Sets a persistent watch, and follows it until the connection is lost.
-    async fn persistent(&self, client: zk::Client) -> WatchEnd {
+    async fn follow_persistent_watch(&self, client: zk::Client) -> WatchEnd {
         let mode = match self.mode {
             WatchMode::Node => zk::AddWatchMode::Persistent,
             WatchMode::Recursive => zk::AddWatchMode::PersistentRecursive,

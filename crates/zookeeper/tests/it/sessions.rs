@@ -54,7 +54,7 @@ fn server_outage_longer_than_the_timeout_does_not_expire_the_session() {
 }
 
 #[test]
-fn a_session_that_the_server_ended_is_lost_and_a_new_one_begins() {
+fn session_ended_by_the_server_is_reported_lost_and_replaced() {
     let keeper = server(None, None);
     let zookeeper = connect(&keeper);
     block_on(zookeeper.create("/e", "", CreateMode::Ephemeral)).unwrap();
@@ -66,7 +66,7 @@ fn a_session_that_the_server_ended_is_lost_and_a_new_one_begins() {
 }
 
 #[test]
-fn without_renewal_a_lost_session_stays_lost() {
+fn lost_session_is_not_replaced_when_renewal_is_off() {
     let keeper = server(None, None);
     let zookeeper =
         block_on(ZooKeeper::connect(Options { renew: false, ..options(address(&keeper)) })).unwrap();
@@ -102,7 +102,7 @@ fn request_without_a_server_fails_as_not_sent() {
     let zookeeper = ZooKeeper::open(short).unwrap();
     let suspended = block_on(zookeeper.get("/a")).unwrap_err();
     assert!(matches!(suspended, Error::Suspended { .. }) && suspended.is_transient(), "{suspended}");
-    // The server starts later.
+    // The handle connects once a server starts at that address.
     let _keeper = server(Some(at), None);
     wait_for(&zookeeper, connected);
 }

@@ -50,7 +50,7 @@ fn recursive_watch_reports_changes_in_the_subtree() {
 
 /// The client crate loses its watches on a reconnect. A change after `Watching` must still be delivered.
 #[test]
-fn a_watch_is_set_again_after_a_restart() {
+fn watch_is_restored_after_a_server_restart() {
     let directory = tempfile::tempdir().unwrap();
     let keeper = server(None, Some(directory.path()));
     let at = address(&keeper);
@@ -116,7 +116,7 @@ fn queue_overflow_triggers_a_full_reread() {
 }
 
 #[test]
-fn a_watch_ends_with_its_handle() {
+fn watch_ends_when_its_zookeeper_handle_is_closed() {
     let keeper = server(None, None);
     let zookeeper = connect(&keeper);
     let mut watch = zookeeper.watch("/n", WatchMode::Node).unwrap();
