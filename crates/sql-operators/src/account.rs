@@ -91,11 +91,11 @@ struct RejectingOutput<'a>(&'a str);
 
 impl Output<RecordBatch> for RejectingOutput<'_> {
     fn emit(&mut self, _batch: RecordBatch) -> OperatorResult<()> {
-        Err(not_stateless(self.0))
+        Err(not_stateless_error(self.0))
     }
 }
 
-fn not_stateless(name: &str) -> OperatorError {
+fn not_stateless_error(name: &str) -> OperatorError {
     OperatorError::fatal(format!(
         "operator {name} is declared stateless, but retains rows without a memory account; this is a bug, \
          please report it"
@@ -159,7 +159,7 @@ impl AccountedOperator {
     }
 
     fn check_snapshot(&self, has_state: bool) -> OperatorResult<()> {
-        if has_state && self.is_stateless() { Err(not_stateless(&self.name)) } else { Ok(()) }
+        if has_state && self.is_stateless() { Err(not_stateless_error(&self.name)) } else { Ok(()) }
     }
 }
 

@@ -120,7 +120,8 @@ impl KeyedLogic for RetractableRows {
     }
 
     fn track_write_times(&mut self, _state: usize, clock: &Arc<dyn Clock>) -> bool {
-        // With any other multiplicity, the rows of a key are written together, and expire with the key.
+        // Only `Multiplicity::Many` needs a write time per row. Otherwise the rows of a key are written
+        // together, and expire with the key.
         let expires_rows = self.multiplicity == Multiplicity::Many;
         if expires_rows {
             self.stored.track_write_times(clock);
@@ -184,8 +185,9 @@ impl KeyedLogic for RetractableRows {
                 self.stored.link(slots[row], keys[row], Some(identities[row]), 0);
                 changes.push(if is_matched { UPDATE_AFTER } else { kind }, RowLocation::Input(row));
             } else if !is_matched && self.multiplicity != Multiplicity::Group {
-                // An unmatched retraction may still match a row in the sink. In a group, all retractions but
-                // the first are unmatched by design.
+                // Forward an unmatched retraction, because it may still match a row in the sink.
+                // `Multiplicity::Group` is exempt: all retractions of a group but the first are unmatched by
+                // design.
                 self.stored.unmatched_retractions += 1;
                 changes.push(kind, RowLocation::Input(row));
             }

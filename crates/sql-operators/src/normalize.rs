@@ -130,7 +130,8 @@ impl NormalizeState {
                         slots.push(slot);
                         (1, slots.len() - 1)
                     }
-                    // With the flag after the bitmap, the values in the row itself are the fallback.
+                    // No previous row is known. If the byte after the bitmap is 1, the source has queried the
+                    // unchanged values, so the row's own values are used.
                     _ if unchanged.value(at).get(rows.num_columns().div_ceil(8)) == Some(&1) => {
                         newest.insert(*key, is_new(&row).then_some(at));
                         continue;
@@ -299,7 +300,8 @@ impl KeyedLogic for NormalizeState {
         let mut changes = Vec::new();
         let mut freed_slots = Vec::new();
         for (row, key) in (0u32..).zip(&keys) {
-            // An old row is a deletion only if the update changes the key.
+            // Skip an UPDATE_BEFORE whose UPDATE_AFTER has the same key. It is a deletion only if the key
+            // changes.
             let at = row as usize;
             if self.has_update_before
                 && kinds.value(at) == UPDATE_BEFORE
@@ -392,8 +394,8 @@ mod tests {
         let mut rows = Harness::open(open()).expect("it opens");
         rows.push(0, marked(&columns, &[("+U|1|a|large", None), ("+U|2|b|other", None)])).expect("rows");
         assert_eq!(rows.take(), ["+I[1, a, large]", "+I[2, b, other]"]);
-        // The value is inherited twice in one batch, after a new value, and from a row first seen in this
-        // batch.
+        // An unchanged value is inherited in three ways: twice in one batch, from a value that was just
+        // updated, and from a row first seen in this batch.
         let changes = [
             ("+U|1|A|null", Some(4)),
             ("+U|1|AA|null", Some(4)),

@@ -72,15 +72,15 @@ pub struct Predict {
     client: ModelClient,
     context: Option<OperatorContext>,
     waiting: VecDeque<PendingBatch>,
-    /// One request per waiting row, in order, except for the last `unsent` rows. The first is for row number
-    /// `first`.
+    /// One request per waiting row, in order, except for the last `unsent_rows` rows. The first request is for
+    /// the row with the number `first_request_number`.
     requests: VecDeque<Request>,
-    first: u64,
-    unsent: usize,
+    first_request_number: u64,
+    unsent_rows: usize,
     in_flight: usize,
     responses: Arc<ResponseQueue>,
     /// The end of the current rate-limit minute, and the tokens used in it.
-    minute: (Timestamp, u64),
+    rate_limit_window: (Timestamp, u64),
     /// The last emitted watermark.
     watermark: Timestamp,
     /// Whether the input is idle. Idleness is forwarded only after the waiting rows have been emitted.
@@ -97,11 +97,11 @@ impl Predict {
             context: None,
             waiting: VecDeque::new(),
             requests: VecDeque::new(),
-            first: 0,
-            unsent: 0,
+            first_request_number: 0,
+            unsent_rows: 0,
             in_flight: 0,
             responses: Arc::default(),
-            minute: (Timestamp::MIN, 0),
+            rate_limit_window: (Timestamp::MIN, 0),
             watermark: MIN_WATERMARK,
             holds_idle: false,
             failed: 0,
@@ -113,7 +113,7 @@ impl Predict {
     }
 
     fn is_rate_limited(&self) -> bool {
-        self.spec.model.budget.per_minute.is_some_and(|limit| self.minute.1 >= limit)
+        self.spec.model.budget.per_minute.is_some_and(|limit| self.rate_limit_window.1 >= limit)
     }
 
     /// Processes responses, emits finished rows and sends new requests, without blocking.
@@ -121,25 +121,25 @@ impl Predict {
         let context = self.context.as_ref().ok_or_else(|| OperatorError::fatal("ML_PREDICT is not open"))?;
         let now_ms = context.clock.now_ms();
         let waker = context.waker.clone();
-        if now_ms >= self.minute.0 {
+        if now_ms >= self.rate_limit_window.0 {
             // Tokens used beyond one minute's budget count against the next minute.
-            let excess = self.minute.1.saturating_sub(self.spec.model.budget.per_minute.unwrap_or(u64::MAX));
-            self.minute = (now_ms + MINUTE_MS, excess);
+            let excess = self.rate_limit_window.1.saturating_sub(self.spec.model.budget.per_minute.unwrap_or(u64::MAX));
+            self.rate_limit_window = (now_ms + MINUTE_MS, excess);
         }
 
         self.take_replies()?;
         loop {
             self.emit(out)?;
-            if self.unsent == 0 || !self.has_capacity() || self.is_rate_limited() || !self.has_budget()? {
+            if self.unsent_rows == 0 || !self.has_capacity() || self.is_rate_limited() || !self.has_budget()? {
                 return Ok(());
             }
 
             let Some(PendingBatch { rows, .. }) = self.waiting.back() else { return Ok(()) };
             let texts = rows.column(self.spec.text).as_string::<i32>();
-            while self.unsent > 0 && self.has_capacity() {
-                let row = texts.len() - self.unsent;
-                let number = self.first + self.requests.len() as u64;
-                self.unsent -= 1;
+            while self.unsent_rows > 0 && self.has_capacity() {
+                let row = texts.len() - self.unsent_rows;
+                let number = self.first_request_number + self.requests.len() as u64;
+                self.unsent_rows -= 1;
                 if texts.is_null(row) {
                     self.requests.push_back(Request::Done(Reply::nothing()));
                     continue;
@@ -177,7 +177,7 @@ impl Predict {
         let tokens = replies.iter().fold(0, |sum: u64, (_, reply)| sum.saturating_add(reply.tokens));
         let has_replies = |used: u64| Some(used.saturating_add(tokens));
         let _ = self.spec.used.fetch_update(Ordering::Relaxed, Ordering::Relaxed, has_replies);
-        self.minute.1 = self.minute.1.saturating_add(tokens);
+        self.rate_limit_window.1 = self.rate_limit_window.1.saturating_add(tokens);
 
         for (number, reply) in replies {
             if let Err(failure) = &reply.predictions {
@@ -195,7 +195,7 @@ impl Predict {
                     tracing::warn!("{message}; such failures are ignored ({} so far)", self.failed);
                 }
             }
-            self.requests[(number - self.first) as usize] = Request::Done(reply);
+            self.requests[(number - self.first_request_number) as usize] = Request::Done(reply);
             self.in_flight -= 1;
         }
         Ok(())
@@ -212,7 +212,7 @@ impl Predict {
 
             let reply = |request| if let Request::Done(reply) = request { Some(reply) } else { None };
             let replies: Vec<Reply> = self.requests.drain(..done).filter_map(reply).collect();
-            self.first += done as u64;
+            self.first_request_number += done as u64;
             let (input_rows, predicted) = self.spec.model.rows(&replies);
             let columns =
                 [take_record_batch(rows, &UInt32Array::from(input_rows))?.columns(), &predicted].concat();
@@ -256,7 +256,7 @@ impl Operator<RecordBatch, RecordBatch> for Predict {
         out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
         if rows.num_rows() > 0 {
-            self.unsent = rows.num_rows();
+            self.unsent_rows = rows.num_rows();
             self.waiting.push_back(PendingBatch { rows, watermark: MIN_WATERMARK });
         }
         self.advance(out)
@@ -272,7 +272,7 @@ impl Operator<RecordBatch, RecordBatch> for Predict {
     }
 
     fn wants_input(&self) -> bool {
-        self.unsent == 0 && self.has_capacity()
+        self.unsent_rows == 0 && self.has_capacity()
     }
 
     fn is_drained(&self) -> bool {
@@ -292,7 +292,7 @@ impl Operator<RecordBatch, RecordBatch> for Predict {
         if !self.responses.replies().is_empty() || (self.holds_idle && self.is_drained()) {
             return Some(0);
         }
-        (self.unsent > 0 && self.is_rate_limited()).then_some(self.minute.0)
+        (self.unsent_rows > 0 && self.is_rate_limited()).then_some(self.rate_limit_window.0)
     }
 
     fn on_processing_time(&mut self, _: Timestamp, out: &mut dyn Output<RecordBatch>) -> OperatorResult<()> {

@@ -67,7 +67,7 @@ impl SqlOperator for ProcessingTimeAdapter {
 impl Operator<RecordBatch, RecordBatch> for ProcessingTimeAdapter {
     fn open(&mut self, context: &OperatorContext) -> OperatorResult<()> {
         self.clock = Arc::clone(&context.clock);
-        // Restored state may already be due.
+        // Tick immediately, because timers of the restored state may already be due.
         self.next_tick = Some(self.clock.now_ms());
         self.inner.open(context)
     }
@@ -115,7 +115,7 @@ impl Operator<RecordBatch, RecordBatch> for ProcessingTimeAdapter {
             self.inner.on_processing_time(now, out)?;
         }
 
-        // More rows may come in this millisecond.
+        // The watermark stays below `now`, because more rows may arrive in this millisecond.
         self.inner.on_watermark(now - 1, out).map(drop)
     }
 

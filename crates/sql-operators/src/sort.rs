@@ -229,7 +229,7 @@ impl KeyedStore for Sort {
 
         let count: CapturedState = Box::new(move |writer, max_parallelism| {
             if passed > 0 {
-                // Rows without a key have the hash 0.
+                // Store the count in the key group of hash 0, which is the hash of rows without a key.
                 let group = key_group(0, max_parallelism);
                 writer.keyed_rows(
                     PASSED_ROWS_STATE.0,

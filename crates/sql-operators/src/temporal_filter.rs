@@ -323,7 +323,8 @@ impl KeyedLogic for UnpassedRows {
             (0..values.len()).map(|row| compared.is_valid(row) && !self.expires).collect();
         for (row, id) in (0..values.len()).filter(|row| unpassed[*row]).zip(&ids) {
             let count = self.entries[*id as usize].1 + if kinds.value(row) == INSERT { 1 } else { -1 };
-            // If a retracted row is not stored, the bound passed it before the clock was set back.
+            // A negative count means that the retracted row is not stored: the bound passed it before the
+            // clock was set back.
             if count >= 0 {
                 self.set(*id, values[row], count);
                 emitted[row] = self.expires;

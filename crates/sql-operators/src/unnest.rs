@@ -43,7 +43,7 @@ pub struct Unnest {
     errors: Option<DeferredErrors>,
     /// The table function that computes the collection, if it has a `finish` method.
     finishing: Option<Arc<UserFunction>>,
-    /// The last input row, until that function has finished.
+    /// The last input row, retained until the table function has finished.
     last_row: Option<RecordBatch>,
 }
 
@@ -66,7 +66,7 @@ struct PendingUnnestOutput {
     /// An upper bound of the bytes of an output row.
     max_row_bytes: usize,
     rows: Vec<u32>,
-    /// [`NO_ROW`] for the NULL row of an outer UNNEST.
+    /// The element index of each output row, or [`NO_ROW`] for the NULL row of an outer UNNEST.
     elements: Vec<u32>,
     positions: Vec<Option<i32>>,
 }

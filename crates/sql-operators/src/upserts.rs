@@ -344,7 +344,7 @@ mod tests {
     }
 
     #[test]
-    fn copied_changelog_retains_its_order_and_its_deletes_at_any_batch_size() {
+    fn adjacent_update_halves_become_upserts_and_deletes_in_order_at_any_batch_size() {
         let changes = ["-U|1|0", "+U|1|1", "-U|1|1", "+U|2|1", "-D|2|1", "+I|2|2", "-U|3|0"];
         for batch_rows in 1..=changes.len() {
             let [immediate, delayed] = upserts(UpdateHalves::Adjacent, &changes, batch_rows);

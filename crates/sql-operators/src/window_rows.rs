@@ -260,7 +260,7 @@ impl WindowRows {
     pub(crate) fn make_room(&mut self, spill_context: &WindowSpillContext) -> OperatorResult<()> {
         let disk = &mut self.disk;
         if !spill_context.by_key {
-            // Closing the window copies its rows.
+            // Charge twice the size, because closing the window copies its rows.
             disk.share.is_too_large(2 * self.bytes);
             return disk.share.check_growth(self.bytes);
         }

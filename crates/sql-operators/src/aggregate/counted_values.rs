@@ -37,7 +37,7 @@ impl WriteTime for Timestamp {
 /// A sorted multiset whose counts may be negative.
 #[derive(Default)]
 pub(super) struct CountedValues<T> {
-    /// Set only while `several` is empty.
+    /// The only value, stored inline. Set only while `several` is empty.
     single: Option<(EncodedSortKey, (i64, T))>,
     several: SortedMap<EncodedSortKey, (i64, T)>,
 }

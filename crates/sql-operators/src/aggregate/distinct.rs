@@ -28,9 +28,9 @@ const RENUMBER_CHUNK_PAIRS: usize = 1 << 16;
 /// The distinct values of all groups, shared by one or more calls.
 pub(super) struct DistinctValues {
     args: Vec<ArrowType>,
-    /// Copied on write while a [snapshot](Self::snapshot) shares it.
+    /// The in-memory values. The table is copied on write while a [snapshot](Self::snapshot) shares it.
     table: Arc<PairTable>,
-    /// Set if values [expire](super::expiry).
+    /// The clock for write times. Set if values [expire](super::expiry).
     clock: Option<Arc<dyn Clock>>,
     /// The time of each pair's last occurrence. Empty unless values expire.
     write_times: Vec<Timestamp>,
@@ -185,7 +185,8 @@ impl DistinctValues {
             let mut hashes = Vec::new();
             hash_columns(&format.read(expired)?.0, expired.len(), &mut hashes)?;
             let mut pairs = self.reload(hashes.into_iter().map(|hash| (group, hash)))?;
-            // A hash collision also reloads unexpired values.
+            // After a hash collision, the reloaded pairs can include unexpired values, which must not be
+            // dropped.
             pairs.retain(|pair| self.write_times[*pair as usize] < cutoff);
             self.drop_all(pairs);
             Ok(())

@@ -43,12 +43,12 @@ pub fn sums_floats(call: &AggregateCall) -> bool {
 #[derive(Debug, Clone, Default, PartialEq)]
 struct ExactSums {
     count: i64,
-    /// A NaN counts as an infinity of each sign.
+    /// The number of positive infinities. A NaN counts as an infinity of each sign.
     positive_infinities: i64,
     negative_infinities: i64,
     negative_zeros: i64,
     sum: ExactNumber,
-    /// Zero unless the function is a variance.
+    /// The sum of squares. It stays zero unless the function is a variance.
     squares: ExactNumber,
 }
 

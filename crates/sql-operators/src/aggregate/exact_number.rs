@@ -194,7 +194,7 @@ impl ExactNumber {
     }
 }
 
-/// Removes the first bytes of a slice.
+/// Removes and returns the first `N` bytes of a slice.
 pub(super) fn take_bytes<const N: usize>(bytes: &mut &[u8]) -> Option<[u8; N]> {
     let (first, rest) = bytes.split_first_chunk()?;
     *bytes = rest;

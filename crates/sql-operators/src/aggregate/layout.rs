@@ -163,7 +163,8 @@ impl Layout {
         let first = UInt32Array::from(vec![0; rows.first().map_or(0, |column| column.len())]);
         for ((own, empty), found) in self.calls.iter().zip(found) {
             let known = found.clone().and_then(|found| rows.get(found)).unwrap_or_default();
-            // Besides the write times, this drops the accumulator state of a DISTINCT call.
+            // If the stored call has more than one extra column, the restore drops not only the write times
+            // but also the accumulator state of a DISTINCT call.
             if known.len() > empty.len() + 1 {
                 notice::warn(
                     "an aggregation was restored without its state TTL or with an older plan version, so its \
@@ -175,7 +176,7 @@ impl Layout {
             for (at, empty) in empty.iter().enumerate() {
                 columns.push(match known.get(at) {
                     Some(column) => Arc::clone(column),
-                    // The values were stored without write times.
+                    // The checkpoint has no write times for this call, so fill their column with NULLs.
                     None if at == own.len() => new_null_array(empty.data_type(), first.len()),
                     None => take(empty, &first, None)?,
                 });

@@ -163,7 +163,7 @@ impl<T: ArrowPrimitiveType> Accumulator for MinMaxAccumulator<T> {
 /// MIN and MAX for strings and booleans, using an order-preserving encoding.
 struct EncodedMinMaxAccumulator {
     codec: ValueCodec,
-    /// Shared with the results after each row.
+    /// The encoded minimum or maximum of each group. It is shared with the running results of each row.
     values: Vec<Option<Arc<[u8]>>>,
     /// The heap memory of `values`.
     heap_bytes: usize,

@@ -22,7 +22,7 @@ const MAX_SCANNED_VALUES: usize = 16;
 /// The values of a group, encoded as order-preserving integers.
 #[derive(Default)]
 struct SortedValues {
-    /// A negative count records a retraction that arrived before its insert.
+    /// The count of each value. A negative count records a retraction that arrived before its insert.
     counts: BTreeMap<i64, i64>,
     total: i64,
     negative_counts: usize,

@@ -25,7 +25,7 @@ const SUMS_PER_GROUP: usize = 5;
 struct Variable {
     sum: ExactNumber,
     squares: ExactNumber,
-    /// A NaN counts as an infinity of each sign.
+    /// The number of positive infinities. A NaN counts as an infinity of each sign.
     positive_infinities: i64,
     negative_infinities: i64,
 }

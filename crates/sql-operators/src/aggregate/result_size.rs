@@ -30,16 +30,16 @@ impl ResultSize {
 #[derive(Default)]
 pub(super) struct GrowthGuard {
     bytes: usize,
-    checked: usize,
+    checked_bytes: usize,
 }
 
 impl GrowthGuard {
     /// Counts one more result. Fails when memory has no room for a copy of all results so far.
     pub(super) fn add(&mut self, bytes: usize) -> OperatorResult<()> {
         self.bytes += bytes;
-        if self.bytes > self.checked + MAX_BATCH_BYTES {
+        if self.bytes > self.checked_bytes + MAX_BATCH_BYTES {
             drop(batch_size::reserve(self.bytes, RESULTS)?);
-            self.checked = self.bytes;
+            self.checked_bytes = self.bytes;
         }
         Ok(())
     }

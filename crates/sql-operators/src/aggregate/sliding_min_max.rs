@@ -97,12 +97,12 @@ impl SlidingMinMax {
     }
 
     /// Reverses the order for MIN. It is its own inverse.
-    fn oriented(&self, value: Rank) -> Rank {
+    fn invert_for_min(&self, value: Rank) -> Rank {
         if self.is_max { value } else { !value }
     }
 
     fn ranks(&self, values: &ArrayRef) -> Vec<Rank> {
-        let rank = |value: i64| self.oriented(value.into());
+        let rank = |value: i64| self.invert_for_min(value.into());
         match widen(values) {
             Some(integers) => integers.iter().copied().map(rank).collect(),
             None if self.data_type == ArrowType::Float64 => {
@@ -110,7 +110,7 @@ impl SlidingMinMax {
                 doubles.map(|value| rank(total_order(value.to_bits().cast_signed()))).collect()
             }
             None => {
-                values.as_primitive::<Decimal128Type>().values().iter().map(|v| self.oriented(*v)).collect()
+                values.as_primitive::<Decimal128Type>().values().iter().map(|v| self.invert_for_min(*v)).collect()
             }
         }
     }
@@ -118,7 +118,7 @@ impl SlidingMinMax {
     fn array(&self, ranks: &[Option<Rank>]) -> ArrayRef {
         let nulls =
             Some(ranks.iter().map(Option::is_some).collect::<NullBuffer>()).filter(|n| n.null_count() > 0);
-        let values = ranks.iter().map(|rank| rank.map_or(0, |rank| self.oriented(rank)));
+        let values = ranks.iter().map(|rank| rank.map_or(0, |rank| self.invert_for_min(rank)));
         match self.data_type {
             ArrowType::Decimal128(..) => {
                 Arc::new(Decimal128Array::new(values.collect(), nulls).with_data_type(self.data_type.clone()))

@@ -366,7 +366,7 @@ impl<T: ArrowPrimitiveType> Avg<T>
 where
     T::Native: ArrowNativeTypeOp,
 {
-    fn widened(&self, args: &[ArrayRef]) -> OperatorResult<ArrayRef> {
+    fn widen_argument(&self, args: &[ArrayRef]) -> OperatorResult<ArrayRef> {
         let widen = args[0].data_type() != &T::DATA_TYPE && !matches!(self.result, ArrowType::Decimal128(..));
         Ok(if widen { cast(&args[0], &T::DATA_TYPE)? } else { args[0].clone() })
     }
@@ -391,11 +391,11 @@ where
     }
 
     fn update(&mut self, groups: &[u32], args: &[ArrayRef]) -> OperatorResult<()> {
-        self.sum.add(groups, &self.widened(args)?, false)
+        self.sum.add(groups, &self.widen_argument(args)?, false)
     }
 
     fn retract(&mut self, groups: &[u32], args: &[ArrayRef]) -> OperatorResult<()> {
-        self.sum.add(groups, &self.widened(args)?, true)
+        self.sum.add(groups, &self.widen_argument(args)?, true)
     }
 
     fn reset(&mut self, group: u32) {
@@ -432,7 +432,7 @@ where
         args: &[ArrayRef],
         steps: Option<&[i8]>,
     ) -> OperatorResult<ArrayRef> {
-        let values = self.widened(args)?;
+        let values = self.widen_argument(args)?;
         let values = values.as_primitive::<T>();
         let mut pairs = Vec::with_capacity(groups.len());
         for (row, (group, value)) in groups.iter().zip(values.values()).enumerate() {

@@ -45,7 +45,7 @@ type FindExtreme<T> = fn(&ValueCountAccumulator<T>, u32) -> Option<&[u8]>;
 pub(super) struct ValueCountAccumulator<T = ()> {
     codec: RowCodec,
     groups: Vec<CountedValues<T>>,
-    /// Set if values have write times.
+    /// The clock for write times. Set if values have write times.
     clock: Option<Arc<dyn Clock>>,
     /// The heap memory of the values, in bytes.
     heap: usize,
@@ -277,7 +277,7 @@ impl<T: WriteTime> Accumulator for ValueCountAccumulator<T> {
             if time.timestamp() >= cutoff {
                 return true;
             }
-            // The current result expires only with its group.
+            // The value that is the current minimum or maximum is retained until its whole group expires.
             if result.as_deref() == Some(value) {
                 *time = T::from_timestamp(cutoff);
                 return true;

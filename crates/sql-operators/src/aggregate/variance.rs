@@ -149,7 +149,8 @@ impl Accumulator for Variance {
             let m = &mut self.groups[*group as usize];
             let count = m.count + counts[row];
             if m.count == 0.0 {
-                // Copy the moments, because the merge formula would add rounding errors.
+                // The group is empty, so copy the incoming moments. The merge formula would add rounding
+                // errors.
                 *m = Moments { count, mean: means[row], squares: squares[row] };
             } else if counts[row] > 0.0 {
                 let delta = means[row] - m.mean;

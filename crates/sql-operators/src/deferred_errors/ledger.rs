@@ -192,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn error_of_a_key_ages_across_updates() {
+    fn persistent_error_of_a_key_times_out_despite_updates() {
         let update = |ledger: &mut Ledger, _| {
             ledger.replace(1, None)?;
             ledger.replace(1, Some(error()))
@@ -201,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn overlapping_transient_errors_of_keys_never_fail() {
+    fn overlapping_errors_that_each_clear_before_the_timeout_do_not_fail_the_job() {
         let next_key = |ledger: &mut Ledger, second| {
             ledger.replace(second + 1, Some(error()))?;
             ledger.replace(second, None)
@@ -222,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn errors_between_barriers_never_fail() {
+    fn errors_of_rows_retracted_before_each_barrier_do_not_fail_the_job() {
         let update = |ledger: &mut Ledger, second| {
             retract_previous(ledger, second);
             ledger.on_barrier()?;
@@ -233,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn rows_beyond_the_limit_are_counted() {
+    fn errors_beyond_the_entry_limit_stay_pending_until_all_are_retracted() {
         let mut ledger = Ledger::new(SECOND);
         let error = error();
         let ids = 0..MAX_ENTRIES as u64 + 10;

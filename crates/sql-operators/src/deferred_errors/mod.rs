@@ -130,7 +130,7 @@ pub(crate) struct ErrorMonitor {
     /// The processing time of the latest check. `None` while there is nothing to check.
     checked_at: Option<Timestamp>,
     /// How long errors have been pending at every consecutive check.
-    pending_for: Duration,
+    pending_duration: Duration,
     has_warned: bool,
 }
 
@@ -142,7 +142,7 @@ impl ErrorMonitor {
             clock: Arc::clone(&context.clock),
             idle_time: IdleTimeMeter::new(&context.lineage),
             checked_at: None,
-            pending_for: Duration::ZERO,
+            pending_duration: Duration::ZERO,
             has_warned: false,
         }
     }
@@ -174,8 +174,8 @@ impl ErrorMonitor {
         ledger.advance(idle.max(elapsed / self.timeout.backlog_factor))?;
         self.checked_at = ledger.needs_checks().then(|| self.clock.now_ms());
 
-        self.pending_for = if ledger.is_empty() { Duration::ZERO } else { self.pending_for + elapsed };
-        if self.pending_for / 2 > self.timeout.idle
+        self.pending_duration = if ledger.is_empty() { Duration::ZERO } else { self.pending_duration + elapsed };
+        if self.pending_duration / 2 > self.timeout.idle
             && !self.has_warned
             && let Err(error) = ledger.require_empty()
         {

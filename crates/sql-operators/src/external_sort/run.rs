@@ -14,7 +14,7 @@ use streamkeeper_dataflow::{OperatorResult, interrupt};
 use super::order::SortedBatches;
 use super::record::{BatchWriter, Codec, Record};
 
-/// A merge holds one page of each run in memory.
+/// The target size of a page. A merge holds one page of each run in memory.
 const PAGE_BYTES: usize = 32 << 10;
 
 /// Records in sorted order. Reading consumes them.

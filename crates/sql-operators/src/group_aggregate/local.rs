@@ -53,7 +53,7 @@ pub struct LocalGroupAggregate {
     spec: GroupAggregateSpec,
     /// Whether partial results accumulate over several batches. Otherwise no row is delayed.
     is_buffering: bool,
-    /// `None` if the hash table is never bypassed.
+    /// The sampler that decides when rows bypass the hash table, or `None` if they never do.
     bypass: Option<Bypass>,
     schema: SchemaRef,
     table: GroupTable,
@@ -269,7 +269,8 @@ impl Operator<RecordBatch, RecordBatch> for LocalGroupAggregate {
         watermark: Timestamp,
         out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<Timestamp> {
-        // The global phase emits its results at the last watermark.
+        // The global phase emits its results at `MAX_WATERMARK`, so it must receive all partial results
+        // first.
         if watermark == MAX_WATERMARK {
             self.flush(out)?;
         }

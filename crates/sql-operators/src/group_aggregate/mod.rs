@@ -58,11 +58,11 @@ pub struct GroupAggregateState {
     table: GroupTable,
     aggregates: Aggregates,
     rows: GroupRows,
-    /// Set if the values of a group expire individually.
+    /// The clock for write times. Set if the values of a group expire individually.
     write_clock: Option<Arc<dyn Clock>>,
     /// The number of retractions for absent groups, until they are reported.
     unmatched_retractions: u64,
-    /// Set if the errors of groups are deferred, and a function can have any.
+    /// The deferred errors of groups. Set if errors are deferred and an aggregate function can fail.
     errors: Option<DeferredErrors>,
 }
 
@@ -268,7 +268,7 @@ impl GroupAggregateState {
             return Ok(());
         }
         let changed = self.aggregates.changes(self.rows.capacity(), ids, batch, retract)?;
-        let is_unchanged = if self.emits_unchanged { None } else { unchanged(&changed, ids.len())? };
+        let is_unchanged = if self.emits_unchanged { None } else { find_unchanged_rows(&changed, ids.len())? };
 
         // For each output change: its input row and its row kind.
         let max_changes = 2 * ids.len();
@@ -316,7 +316,7 @@ impl GroupAggregateState {
 }
 
 /// Whether each row leaves all results unchanged. `None` if every row changes one.
-fn unchanged(changed: &RunningResults, rows: usize) -> OperatorResult<Option<Vec<bool>>> {
+fn find_unchanged_rows(changed: &RunningResults, rows: usize) -> OperatorResult<Option<Vec<bool>>> {
     if changed.counts_every_row {
         return Ok(None);
     }

@@ -15,12 +15,12 @@ use foldhash::quality::RandomState;
 
 use crate::integer_columns::widen;
 
-/// Computes the contents of rows. Only those from the same hasher can be compared.
+/// Computes content hashes of rows. Only hashes from the same hasher can be compared.
 pub(crate) struct ContentHasher {
     lanes: [Lane; 2],
 }
 
-/// The seeds of one half of a content.
+/// The seeds of one 64-bit half of a content hash.
 struct Lane {
     initial: u64,
     multiplier: u64,
@@ -52,7 +52,7 @@ impl ContentHasher {
         Self { lanes: [Lane::new(), Lane::new()] }
     }
 
-    /// The content of each row of these columns.
+    /// The content hash of each row of these columns.
     pub(crate) fn hash_rows(&self, columns: &[ArrayRef], row_count: usize) -> Result<Vec<u128>, ArrowError> {
         let [high, low] = &self.lanes;
         let mut hashes = vec![[high.initial, low.initial]; row_count];
@@ -60,7 +60,7 @@ impl ContentHasher {
             self.mix_column(column, &mut hashes)?;
         }
 
-        // Without a last round, consecutive integers would cluster in a hash table.
+        // Without a final mixing round, the hashes of consecutive integers would cluster in a hash table.
         let finish = |[first, second]: [u64; 2]| {
             u128::from(high.mix(first, high.initial)) << 64 | u128::from(low.mix(second, low.initial))
         };
@@ -129,7 +129,7 @@ pub(super) fn first_equal<T: Eq + Hash>(values: &[T]) -> Vec<usize> {
     first_equal_by(values, |value| hasher.hash_one(value))
 }
 
-/// [`first_equal`] for contents, which are hashes already.
+/// [`first_equal`] for content hashes, which need no further hashing.
 pub(super) fn first_equal_content(contents: &[u128]) -> Vec<usize> {
     first_equal_by(contents, |content| *content as u64)
 }
@@ -184,7 +184,7 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(streamkeeper_test_rounds::count(64, 2000) as u32))]
 
         #[test]
-        fn contents_are_equal_exactly_when_the_row_encodings_are(
+        fn content_hashes_are_equal_exactly_when_the_row_encodings_are_equal(
             draws in prop::collection::vec((0..6usize, prop::collection::vec(0..4u32, 100)), 1..5),
         ) {
             let draw = |(kind, rows): (usize, Vec<u32>)| {

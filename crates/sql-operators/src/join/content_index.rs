@@ -55,13 +55,13 @@ pub(super) struct ContentIndex {
     /// The filter of each key.
     filters: Vec<KeyFilter>,
     tops: Index,
-    /// The content of each row, by slot.
+    /// The content hash of each row, by slot.
     contents: SegmentedVec<u128>,
     /// The row below in the stack of equal rows, by slot.
     below: SegmentedVec<u32>,
 }
 
-/// The part of a content that the hash table stores.
+/// The part of a content hash that the hash table stores.
 fn short_hash(content: u128) -> u32 {
     content as u32
 }

@@ -110,7 +110,8 @@ impl Operator<RecordBatch, RecordBatch> for FinalVersionJoin {
     }
 
     fn next_processing_time(&self) -> Option<Timestamp> {
-        // The task calls `take_watermark` after each timer.
+        // Request an immediate timer to release the pending rows: the task calls `take_watermark` after each
+        // timer.
         let is_release_due = self.has_right_ended && self.has_pending;
         if is_release_due { Some(MIN_WATERMARK) } else { self.join.next_processing_time() }
     }

@@ -68,7 +68,7 @@ struct Side {
 
 #[derive(Debug, Clone, Copy)]
 struct Row {
-    /// [`NO_GROUP`] if the slot is vacant.
+    /// The row's key id, or [`NO_GROUP`] if the slot is vacant.
     key: u32,
     time: i64,
     matched: bool,

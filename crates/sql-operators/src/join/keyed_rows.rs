@@ -212,7 +212,7 @@ impl KeyedRows {
     /// Detaches a key's list, so that other rows can be linked before it. Pass the result to
     /// [`KeyedRows::attach`].
     pub(crate) fn detach(&mut self, key: u32) -> (u32, u32) {
-        // No scan can find the detached rows.
+        // Index the key's rows by content first, because a scan of its list cannot find detached rows.
         if let Some(index) = &mut self.index {
             index.index_key(key, reversed_list(&self.ends, &self.links, key));
         }

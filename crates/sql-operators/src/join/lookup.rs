@@ -36,7 +36,7 @@ pub struct LookupJoin {
     rows: KeyedRows,
     calcs: Vec<Calc>,
     table: Option<Box<dyn LookupTable>>,
-    /// Set instead of `table` if the table is queried by key.
+    /// The cache of lookup results. Set instead of `table` if the table is queried by key.
     result_cache: Option<LookupResultCache>,
     is_loaded: bool,
     /// Keys that may have lost their last row.

@@ -23,7 +23,7 @@ use crate::keys::{GroupTable, NO_GROUP, key_columns};
 use crate::spec::JoinSpec;
 
 /// Interval between sweeps for expired entries.
-const SWEEP_MS: i64 = 1000;
+const SWEEP_INTERVAL_MS: i64 = 1000;
 
 pub(super) struct LookupResultCache {
     table: Box<dyn KeyLookupTable>,
@@ -42,7 +42,7 @@ pub(super) struct LookupResultCache {
 struct LookupCacheEntry {
     /// The input batch for which the key was queried.
     batch: u64,
-    written: Timestamp,
+    written_at: Timestamp,
     last_access: Timestamp,
 }
 
@@ -95,7 +95,7 @@ impl LookupResultCache {
                     continue;
                 }
                 other => {
-                    *other = Some(LookupCacheEntry { batch: self.batch, written: now, last_access: now })
+                    *other = Some(LookupCacheEntry { batch: self.batch, written_at: now, last_access: now })
                 }
             }
             rows.clear_key(*id);
@@ -151,7 +151,7 @@ impl LookupResultCache {
         };
         self.entries[id as usize].is_some_and(|entry| {
             *max_keys > 0
-                && is_fresh(entry.written, after_write)
+                && is_fresh(entry.written_at, after_write)
                 && is_fresh(entry.last_access, after_access)
                 && (*missing || rows.has_rows(id))
         })
@@ -165,7 +165,7 @@ impl LookupResultCache {
             return;
         }
 
-        self.next_sweep = now + SWEEP_MS;
+        self.next_sweep = now + SWEEP_INTERVAL_MS;
         for id in keys.ids() {
             if !self.is_valid(id, rows, now) {
                 self.evict(keys, rows, id);

@@ -29,10 +29,11 @@ pub struct ChangeHandling {
 }
 
 impl ChangeHandling {
-    /// `None` if the retractions of the input can be joined as they are.
+    /// How the retractions of an input are matched, or `None` if they can be joined as they are.
     pub(super) fn matching(&self, input: usize) -> Option<RetractionMatching> {
         let identity = self.identities[input].as_ref();
-        // Netting also requires matching. Otherwise an unmatched retraction would cancel a new row.
+        // Netting also requires retractions to be matched with stored rows. Otherwise an unmatched retraction
+        // would cancel a new row.
         if identity.is_none() && self.netting != Some(Netting::All) {
             return None;
         }
@@ -100,7 +101,7 @@ impl RetractionMatching {
             }
 
             match (is_retraction(kind), retracted) {
-                // Copying a stored row costs cache misses.
+                // The input row equals the stored row, so use it: copying a stored row costs cache misses.
                 (true, Some(_)) if is_exact => changes.push(kind, input),
                 (true, Some(old)) => changes.push(kind, old),
                 (true, None) if !self.forwards_unmatched => dropped += 1,

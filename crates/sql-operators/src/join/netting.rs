@@ -45,7 +45,7 @@ impl Netting {
         hash_columns(&keys, kinds.len(), &mut key_hashes)?;
         let contents = ContentHasher::new().hash_rows(rows.columns(), kinds.len())?;
         let survivors = self.survivors(kinds, &first_equal_content(&contents), null_keys.as_deref());
-        let (picked, kinds): (Vec<u32>, Vec<i8>) = survivors.paired(kinds, &key_hashes).into_iter().unzip();
+        let (picked, kinds): (Vec<u32>, Vec<i8>) = survivors.pair_into_updates(kinds, &key_hashes).into_iter().unzip();
 
         let is_unchanged = picked.iter().copied().eq(0..rows.num_rows() as u32);
         let mut columns =
@@ -108,7 +108,7 @@ struct Survivors {
 impl Survivors {
     /// The surviving rows with their kinds. The two ends of a chain become one update, unless another change
     /// of their join key lies between them.
-    fn paired(&self, kinds: &[i8], key_hashes: &[u64]) -> Vec<(u32, i8)> {
+    fn pair_into_updates(&self, kinds: &[i8], key_hashes: &[u64]) -> Vec<(u32, i8)> {
         let surviving = || (0..kinds.len()).filter(|row| self.survives[*row]);
         let keys = first_equal(key_hashes);
         let mut latest_of_key = vec![None; kinds.len()];

@@ -88,7 +88,7 @@ impl StoredKeys {
     }
 
     /// The key columns of a stored state, if it has the rows of an input under other keys.
-    fn other_keys(&self, state: &str, fingerprint: &str) -> Option<Vec<usize>> {
+    fn stored_keys_if_different(&self, state: &str, fingerprint: &str) -> Option<Vec<usize>> {
         let side = &self.sides[STATES.iter().position(|name| *name == EditedKeys::state_of(state))?];
         let fingerprint = untimed_fingerprint(fingerprint);
         if fingerprint == side.fingerprint {
@@ -103,39 +103,39 @@ impl StoredKeys {
         entry.name == DELETED_KEYS_STATE
             || EditedKeys::are_listed_in(&entry.name)
             || (entry.name == WATERMARK_STATE && entry.layer > 0)
-            || self.other_keys(&entry.name, &entry.fingerprint).is_some()
+            || self.stored_keys_if_different(&entry.name, &entry.fingerprint).is_some()
     }
 
     /// Whether the operator's checkpoint has other keys, so that it needs [`StoredKeys::rekey`].
     pub(crate) fn differ_from(&self, context: &OperatorContext) -> bool {
         let mut own = context.segments.iter().filter(|segment| segment.uid == context.uid);
-        own.any(|segment| self.other_keys(&segment.name, &segment.fingerprint).is_some())
+        own.any(|segment| self.stored_keys_if_different(&segment.name, &segment.fingerprint).is_some())
     }
 
     /// Passes the subtask's rows to `add`, with their new keys. Returns the restored watermark.
     pub(crate) fn rekey(&self, context: &OperatorContext, add: RowConsumer<'_>) -> OperatorResult<Timestamp> {
         let all = state_of_all_subtasks(context)?;
         let mut add_share = |input: usize, rows: RecordBatch| {
-            let rows = self.share_of(input, &rows, context)?;
+            let rows = self.rekey_owned_rows(input, &rows, context)?;
             if rows.num_rows() > 0 { add(input, rows) } else { Ok(()) }
         };
 
         let edited = EditedKeys::find(&all)?;
         edited.for_each_slice(&all, context.memory.limit(), |_, rows| {
-            self.each_batch(rows, |input, _, rows| add_share(input, rows))
+            self.for_each_stored_batch(rows, |input, _, rows| add_share(input, rows))
         })?;
 
         let layers: Vec<&RestoredState> = std::iter::once(&all).chain(all.layers()).collect();
         // A delta replaces or deletes whole keys, so the newest delta that names a key has all its rows.
         let mut superseded = KeySet::default();
         for (at, layer) in layers.into_iter().enumerate().rev() {
-            self.each_batch(layer, |input, keys, rows| {
+            self.for_each_stored_batch(layer, |input, keys, rows| {
                 add_share(input, superseded.exclude(keys, edited.exclude(keys, rows)?)?)
             })?;
             if at == 0 {
                 continue;
             }
-            self.each_batch(layer, |_, keys, rows| {
+            self.for_each_stored_batch(layer, |_, keys, rows| {
                 superseded.add(&key_columns(&rows, keys)?, rows.num_rows())
             })?;
             if let Some(written) = layer.written_as(DELETED_KEYS_STATE, StateKind::Keyed) {
@@ -159,14 +159,15 @@ impl StoredKeys {
         for (input, state) in STATES.into_iter().enumerate() {
             let mut layers = std::iter::once(&all).chain(all.layers());
             let written = layers.find_map(|layer| layer.written_as(state, StateKind::Keyed));
-            // The restore rejects any other layout.
+            // Accept the stored fingerprint if only its keys differ. Otherwise pass this operator's
+            // fingerprint, so that the restore rejects an incompatible layout.
             let fingerprint = match written {
-                Some(written) if self.other_keys(state, written).is_some() => written,
+                Some(written) if self.stored_keys_if_different(state, written).is_some() => written,
                 _ => &self.sides[input].fingerprint,
             };
             AppendedRows::restore(&all, state, fingerprint, |rows, watermark| {
                 interrupt::check()?;
-                let rows = self.share_of(input, &rows, context)?;
+                let rows = self.rekey_owned_rows(input, &rows, context)?;
                 if rows.num_rows() > 0 { add(input, rows, watermark) } else { Ok(()) }
             })?;
         }
@@ -174,17 +175,17 @@ impl StoredKeys {
     }
 
     /// Visits the rows of the base or of one delta, with their input and their stored key columns.
-    fn each_batch(
+    fn for_each_stored_batch(
         &self,
         layer: &RestoredState,
         mut visit: impl FnMut(usize, &[usize], RecordBatch) -> OperatorResult<()>,
     ) -> OperatorResult<()> {
         for (input, state) in STATES.into_iter().enumerate() {
             let Some(written) = layer.written_as(state, StateKind::Keyed) else { continue };
-            let keys = match self.other_keys(state, written) {
+            let keys = match self.stored_keys_if_different(state, written) {
                 Some(keys) => keys,
                 None => {
-                    // Fails unless the state has this operator's layout.
+                    // If the stored layout is not this operator's, `keyed` returns the incompatibility error.
                     if untimed_fingerprint(written) != self.sides[input].fingerprint {
                         drop(layer.keyed(state, &self.sides[input].fingerprint)?);
                     }
@@ -200,7 +201,7 @@ impl StoredKeys {
     }
 
     /// Replaces the computed keys of stored rows, and keeps the rows that the subtask owns.
-    fn share_of(
+    fn rekey_owned_rows(
         &self,
         input: usize,
         stored: &RecordBatch,

@@ -29,14 +29,14 @@ use crate::write_times::{WriteTimes, timed_schema};
 
 /// Batches below both this row count and the byte limit are merged. Merging temporarily doubles their memory,
 /// so batches of a few wide rows are left alone.
-const SMALL_ROWS: usize = 4096;
-const SMALL_BYTES: usize = 256 << 10;
+const SMALL_BATCH_ROW_LIMIT: usize = 4096;
+const SMALL_BATCH_BYTE_LIMIT: usize = 256 << 10;
 /// How many small batches are merged at once.
-const SMALL_BATCHES: usize = 64;
+const SMALL_BATCHES_PER_MERGE: usize = 64;
 /// Maximum number of rows in a rewritten batch.
-const MERGED_ROWS: usize = 1 << 16;
+const MAX_REWRITTEN_BATCH_ROWS: usize = 1 << 16;
 /// Compaction rewrites batches up to this total size, and frees them before it continues.
-const REWRITTEN_BYTES: usize = 4 << 20;
+const REWRITE_CHUNK_BYTES: usize = 4 << 20;
 /// With short pauses, adding a batch rewrites sparse batches of about this many rows, plus four per added
 /// row.
 const REWRITE_STEP_ROWS: usize = 1 << 12;
@@ -58,7 +58,7 @@ struct Chunk {
 
 impl Chunk {
     fn is_small(&self) -> bool {
-        self.slots.len() < SMALL_ROWS && self.bytes < SMALL_BYTES
+        self.slots.len() < SMALL_BATCH_ROW_LIMIT && self.bytes < SMALL_BATCH_BYTE_LIMIT
     }
 }
 
@@ -81,11 +81,11 @@ pub(crate) struct RowStore {
     widest: usize,
     /// Whether sparse batches are rewritten a few at a time.
     has_short_pauses: bool,
-    /// Set if rows expire individually.
+    /// The write time of each row. Set if rows expire individually.
     pub(crate) write_times: Option<WriteTimes>,
 }
 
-/// Where some stored rows are.
+/// The source batches and offsets of selected stored rows.
 struct LocatedRows<'a> {
     /// The batches that contain the rows, numbered from 1. Source 0 is the row of NULLs.
     sources: Vec<&'a RecordBatch>,
@@ -465,7 +465,7 @@ impl RowStore {
 
     /// Merges small batches, and rewrites sparse ones until they add up to `max_rows` live and dead rows.
     fn compact_if_needed(&mut self, max_rows: usize) -> OperatorResult<()> {
-        if self.rows > 2 * self.live + MERGED_ROWS {
+        if self.rows > 2 * self.live + MAX_REWRITTEN_BATCH_ROWS {
             let mut rows = 0;
             self.rewrite_all(|chunk| {
                 let is_chosen = chunk.live * 2 <= chunk.slots.len() && rows < max_rows;
@@ -474,7 +474,7 @@ impl RowStore {
             })?;
         }
 
-        let merge_threshold = if self.has_short_pauses { MERGE_STEP_BATCHES } else { SMALL_BATCHES };
+        let merge_threshold = if self.has_short_pauses { MERGE_STEP_BATCHES } else { SMALL_BATCHES_PER_MERGE };
         if self.small_chunks.len() >= merge_threshold {
             let mut ids = std::mem::take(&mut self.small_chunks);
             ids.sort_unstable();
@@ -492,7 +492,7 @@ impl RowStore {
             let Some(chunk) = self.take_chunk(*id) else { continue };
             bytes += chunk.bytes;
             old.push(chunk);
-            if bytes >= REWRITTEN_BYTES {
+            if bytes >= REWRITE_CHUNK_BYTES {
                 self.merge(&std::mem::take(&mut old))?;
                 bytes = 0;
             }
@@ -509,7 +509,7 @@ impl RowStore {
         }
 
         let sources = old.iter().map(|chunk| &chunk.batch).collect::<Vec<_>>();
-        for part in live.chunks(MERGED_ROWS) {
+        for part in live.chunks(MAX_REWRITTEN_BATCH_ROWS) {
             let (positions, slots): (Vec<_>, Vec<_>) = part.iter().copied().unzip();
             let batch = interleave_record_batch(&sources, &positions)?;
             self.insert_chunk(batch, slots);
@@ -570,7 +570,8 @@ impl CapturedChunk {
             batch = RecordBatch::try_new(timed_schema(&batch.schema()), columns)?;
         }
         Ok(match rows {
-            // The writer hashes the keys of whole batches.
+            // Copy a sparse selection out of its batch, because the state writer hashes the keys of the whole
+            // batch.
             Some(rows) if rows.len() * SPARSE_SELECTION_DIVISOR < batch.num_rows() => {
                 take_record_batch(&batch, &UInt32Array::from(rows))?.into()
             }
@@ -617,8 +618,8 @@ mod tests {
             }
         }
         assert_eq!(store.len(), live.len());
-        assert!(store.rows <= 2 * store.live + 2 * MERGED_ROWS);
-        assert!(store.chunks.iter().flatten().count() < 2 * SMALL_BATCHES);
+        assert!(store.rows <= 2 * store.live + 2 * MAX_REWRITTEN_BATCH_ROWS);
+        assert!(store.chunks.iter().flatten().count() < 2 * SMALL_BATCHES_PER_MERGE);
         let slots = live.iter().map(|(slot, _)| *slot).chain([NO_ROW]).collect::<Vec<_>>();
         let column = store.gather(&slots).unwrap().remove(0);
         let column = column.as_primitive::<Int64Type>();
@@ -672,7 +673,7 @@ mod tests {
             );
         }
         let before = store.bytes;
-        assert!(before > 2 * REWRITTEN_BYTES);
+        assert!(before > 2 * REWRITE_CHUNK_BYTES);
         store.remove_all(&Vec::from_iter(slots.iter().copied().step_by(2)));
         store.compact().unwrap();
         assert!(store.bytes <= before * 9 / 16, "{} of {before} bytes", store.bytes);

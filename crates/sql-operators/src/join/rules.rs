@@ -47,7 +47,7 @@ pub(super) struct InputChange {
     pub(super) kind: i8,
     row: u32,
     pub(super) key: u32,
-    /// [`NO_ROW`] if the row is not stored.
+    /// The row's slot, or [`NO_ROW`] if the row is not stored.
     slot: u32,
     content: Option<u128>,
 }

@@ -458,7 +458,7 @@ impl KeyedLogic for TemporalJoinState {
 
         let (rows, deleted) = self.without_update_before(batch)?;
         let deletions_after = self.right_watermark.max(self.watermark);
-        // A late version applies to all left rows that are still pending.
+        // With an insert-only left input, a late version still applies to all pending left rows.
         let versions_after = if self.spec.left_changelog { self.watermark } else { MIN_WATERMARK };
         let validity_of =
             |deleted: &bool| VersionValidity::after(if *deleted { deletions_after } else { versions_after });

@@ -36,7 +36,7 @@ pub(super) struct WideRows {
     reloaded_keys: Vec<u32>,
     reloaded_bytes: usize,
     /// After a failed spill, when to retry, and the error.
-    retry: Option<(Instant, OperatorError)>,
+    spill_retry: Option<(Instant, OperatorError)>,
 }
 
 /// Encodes rows, with their checkpoint schema, in Arrow's row format.
@@ -161,7 +161,7 @@ impl WideRows {
     fn spill_reloaded(&mut self, side: &mut KeyedRows) -> OperatorResult<()> {
         let mut keys = std::mem::take(&mut self.reloaded_keys);
         self.reloaded_bytes = 0;
-        if let Some((_, cause)) = self.retry.as_ref().filter(|(at, _)| Instant::now() < *at) {
+        if let Some((_, cause)) = self.spill_retry.as_ref().filter(|(at, _)| Instant::now() < *at) {
             return check_memory(machine::scarcest(), cause);
         }
 
@@ -170,7 +170,7 @@ impl WideRows {
         match self.spill(side, &keys) {
             Err(error) if is_spill_failure(&error.to_string()) => {
                 notice::warn(format_args!("{error}. The state stays in memory until spilling succeeds"));
-                self.retry = Some((Instant::now() + RETRY_INTERVAL, error));
+                self.spill_retry = Some((Instant::now() + RETRY_INTERVAL, error));
                 Ok(())
             }
             result => result,

@@ -104,7 +104,7 @@ impl Encoder {
     }
 
     fn push(&mut self, writer: &mut StateWriter<'_>, spill_key: u64, time: Timestamp) -> OperatorResult<()> {
-        // Every spilled row of a key repeats its time.
+        // Every spilled row of a key carries the key's access time, so skip the duplicates.
         if self.last == Some((spill_key, time)) {
             return Ok(());
         }
@@ -206,7 +206,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn spill_keys_are_part_of_the_checkpoint_format() {
+    fn spill_key_of_a_hash_is_stable_because_checkpoints_store_it() {
         assert_eq!(place(0x0123_4567_89ab_cdef, 128), 0x0067_4567_89ab_cdef);
     }
 }

@@ -140,7 +140,7 @@ impl AppendedRows {
         fingerprint: &str,
         mut add: impl FnMut(RecordBatch, Timestamp) -> OperatorResult<()>,
     ) -> OperatorResult<()> {
-        // A full checkpoint has no released rows.
+        // Only deltas need the watermarks, because a full checkpoint contains no released rows.
         let has_deltas = restored.layers().next().is_some();
         let watermarks = if has_deltas { watermarks(restored)? } else { BTreeMap::new() };
 

@@ -339,8 +339,8 @@ impl ColdState {
             return Ok(());
         }
 
-        // This excludes the index of the spilled keys, which a merge grows regardless of how many were
-        // spilled.
+        // `bytes_before` excludes the index of the spilled keys, because merging runs grows that index
+        // regardless of how many keys were spilled.
         let bytes_before = state.bytes(more);
         let started = Instant::now();
         let is_first_spill = self.is_empty() && state.wide_keys().is_empty();
@@ -351,7 +351,8 @@ impl ColdState {
         };
 
         let has_freed_enough = match has_spilled {
-            // The process may still have enough memory to continue.
+            // A recoverable spill failure does not fail the job, because the process may still have enough
+            // memory.
             Err(error) if error.is_recoverable() => {
                 notice::warn(format_args!("{error}. The state stays in memory until spilling succeeds"));
                 self.next_spill_at = Some(Instant::now() + SPILL_RETRY_DELAY);
@@ -453,7 +454,8 @@ impl ColdState {
         access: &mut LastAccess,
         more: usize,
     ) -> OperatorResult<bool> {
-        // Mostly empty tables would otherwise leave room for fewer keys after each spill.
+        // Also shrink a mostly empty key table, which would otherwise leave room for fewer keys after each
+        // spill.
         let is_sparse = state.table().len() < state.table().capacity() / 3;
         if !self.share.is_too_large(self.required_bytes(state, access, more)) && !is_sparse {
             return Ok(true);
@@ -463,7 +465,7 @@ impl ColdState {
         if state.wide_keys().is_empty() {
             rebuild(state, states, access)?;
         } else {
-            // A wide key cannot be rebuilt from its in-memory rows alone.
+            // Renumber the keys in place, because a wide key cannot be rebuilt from its in-memory rows alone.
             let all = KeptKeyGroups::new(0..self.max_parallelism, self.max_parallelism);
             let keys = state.table_mut().retain(&all)?;
             state.table_mut().track_tombstones(access.turn > 0);

@@ -34,7 +34,7 @@ pub(super) struct LazyRestore {
     slices: Vec<Range<u16>>,
     /// When the next slice is restored in the background.
     due: Timestamp,
-    started: Instant,
+    started_at: Instant,
 }
 
 impl LazyRestore {
@@ -56,7 +56,7 @@ impl LazyRestore {
             max_parallelism,
             slices,
             due: Timestamp::MIN,
-            started: Instant::now(),
+            started_at: Instant::now(),
         })
     }
 
@@ -94,7 +94,7 @@ impl LazyRestore {
         if self.slices.is_empty() {
             tracing::info!(
                 "lazy state restore completed after {:.1} s",
-                self.started.elapsed().as_secs_f64()
+                self.started_at.elapsed().as_secs_f64()
             );
         }
         self.slices.is_empty()
@@ -124,7 +124,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn slices_are_as_narrow_as_the_pieces_allow() {
+    fn restore_slices_span_as_few_key_groups_as_the_checkpoint_pieces_allow() {
         let pieces = |width: u16, groups: Range<u16>, bytes| {
             groups.step_by(usize::from(width)).map(move |group| (group..=group + width - 1, bytes))
         };

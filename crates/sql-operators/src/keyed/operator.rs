@@ -40,7 +40,8 @@ pub struct KeyedOperator<S> {
     pub(super) incremental: IncrementalTracker,
     lazy_restore: Option<LazyRestore>,
     pub(super) unmatched: UnmatchedRetractions,
-    /// Set by joins, which can restore rows that were stored under other keys.
+    /// The key layout of a join, which can restore rows that were stored under other keys. `None` for other
+    /// operators.
     pub(crate) stored_keys: Option<Arc<StoredKeys>>,
 }
 

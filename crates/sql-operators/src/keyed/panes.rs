@@ -77,7 +77,7 @@ impl<S: KeyedLogic> Panes<S> {
             }
         };
         add(pane)?;
-        // A pane charges its size before it adds rows, and these rows may be its last.
+        // Charge the pane's new size now: a pane charges only before it adds rows, and may receive no more.
         if let Some(cold) = &mut pane.cold {
             cold.charge(&pane.state, &pane.access);
         }

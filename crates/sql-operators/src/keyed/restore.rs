@@ -139,7 +139,7 @@ impl<S: KeyedLogic> TieredState<S> {
         self.state.table().lookup(&keys, count, &mut ids)?;
         access_times.apply(&mut self.access.ttls, state_index, &keys, &ids)?;
         if self.access.has_turns() {
-            // These ids may have been reused from keys that changed.
+            // A restored key is unchanged, but may have reused the id of a key that was marked as changed.
             self.access.mark_unchanged(&ids);
         }
         Ok(())
@@ -189,7 +189,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn slices_cover_all_key_groups_within_their_size() {
+    fn restore_slices_cover_all_key_groups_and_are_split_at_the_byte_limit() {
         assert_eq!(slices(&[(64..=71, 80), (64..=67, 40)], 40), [64..66, 66..68, 68..72]);
         assert_eq!(slices(&[(0..=0, 5), (1..=1, 500), (2..=2, 5), (9..=9, 0)], 40), [0..1, 1..2, 2..10]);
         assert_eq!(slices(&[(0..=32_767, 1 << 20)], 1 << 19), [0..16_384, 16_384..32_768]);

@@ -107,7 +107,7 @@ impl<S: KeyedLogic> TieredState<S> {
     /// Adds rows of a state.
     pub(crate) fn add(&mut self, state_index: usize, rows: RecordBatch) -> OperatorResult<()> {
         if self.cold.is_some() {
-            // Earlier rows of the same key may already be spilled.
+            // Reload the keys first, because their earlier rows may already be spilled.
             let keys = key_columns(&rows, &self.states[state_index].keys)?;
             self.make_room(rows.num_rows())?;
             self.reload_keys(&keys, rows.num_rows())?;

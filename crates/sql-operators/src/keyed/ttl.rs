@@ -43,7 +43,7 @@ struct Ttl {
     /// The access time of each key, indexed by key id.
     accessed: Vec<Timestamp>,
     /// When the subtask was opened. This is the access time of the keys that have not been written yet.
-    opened: Timestamp,
+    opened_at: Timestamp,
     next_sweep: Timestamp,
     /// Entries that were written before this time have expired. `None`: entries have no write times.
     cutoff: Option<Timestamp>,
@@ -57,7 +57,7 @@ impl Ttl {
     }
 
     fn accessed(&self, id: u32) -> Timestamp {
-        self.accessed.get(id as usize).copied().unwrap_or(self.opened)
+        self.accessed.get(id as usize).copied().unwrap_or(self.opened_at)
     }
 
     fn expiry(&self, id: u32) -> Timestamp {
@@ -68,7 +68,7 @@ impl Ttl {
         if let Some(accessed) = self.accessed.get_mut(id as usize) {
             *accessed = time;
         } else if id != NO_GROUP {
-            self.accessed.resize(id as usize, self.opened);
+            self.accessed.resize(id as usize, self.opened_at);
             self.accessed.push(time);
         }
     }
@@ -116,8 +116,8 @@ impl Ttl {
         let mut expired = Vec::new();
         for &id in ids {
             if id != NO_GROUP && self.expiry(id) <= now {
-                // A key with pending rows starts a new TTL period, as in Flink. For other keys, the new
-                // access time causes repeated ids to be skipped.
+                // Reset the access time. A key with pending rows thereby starts a new TTL period, as in
+                // Flink, and any other key is skipped if its id repeats in `ids`.
                 self.set(id, now);
                 if !state.has_pending_rows(id) {
                     expired.push(id);
@@ -135,7 +135,7 @@ impl Ttls {
         let ttl = |ttl: &Duration| Ttl {
             millis: ttl.as_millis().min(i64::MAX as u128 / 2) as i64,
             accessed: Vec::new(),
-            opened: 0,
+            opened_at: 0,
             next_sweep: Timestamp::MAX,
             cutoff: None,
             is_scanned: Vec::new(),
@@ -176,8 +176,8 @@ impl Ttls {
     pub(super) fn open(&mut self, clock: &Arc<dyn Clock>) {
         self.clock = Arc::clone(clock);
         for ttl in self.ttls.iter_mut().filter(|ttl| ttl.is_enabled()) {
-            ttl.opened = clock.now_ms();
-            ttl.next_sweep = ttl.next_sweep.min(ttl.opened.saturating_add(ttl.millis));
+            ttl.opened_at = clock.now_ms();
+            ttl.next_sweep = ttl.next_sweep.min(ttl.opened_at.saturating_add(ttl.millis));
         }
     }
 

@@ -25,7 +25,7 @@ const MAX_LOAD_PER_BUCKET: usize = SLOTS / 4 * 3;
 #[repr(align(64))]
 struct Bucket {
     hashes: [u32; SLOTS],
-    /// [`NO_GROUP`] where the slot is free.
+    /// The id in each slot, or [`NO_GROUP`] where the slot is free.
     ids: [u32; SLOTS],
 }
 
@@ -65,7 +65,7 @@ impl Bucket {
 /// A bit for each slot that has this value.
 #[inline]
 fn slots_of(values: &[u32; SLOTS], value: u32) -> u32 {
-    // This form is auto-vectorized, four slots at a time, on any CPU.
+    // Summing masked constants is auto-vectorized, four slots at a time, on any CPU.
     const BITS: [u32; SLOTS] = [1, 2, 4, 8, 16, 32, 64, 128];
     values.iter().zip(BITS).map(|(stored, bit)| u32::from(*stored == value).wrapping_neg() & bit).sum()
 }
@@ -79,7 +79,7 @@ fn slot_of(values: &[u32; SLOTS], value: u32) -> usize {
 /// A hash table from 32-bit key hashes to ids.
 #[derive(Debug, Clone)]
 pub(crate) struct Index {
-    /// The number of buckets is a power of two.
+    /// The buckets. Their number is a power of two.
     buckets: Vec<Bucket>,
     len: usize,
 }
@@ -109,7 +109,7 @@ impl Index {
     }
 
     #[inline]
-    fn wrapped(&self, at: usize) -> usize {
+    fn wrap_bucket_index(&self, at: usize) -> usize {
         at & (self.buckets.len() - 1)
     }
 
@@ -154,7 +154,7 @@ impl Index {
             if !bucket.is_full() {
                 return NO_GROUP;
             }
-            at = self.wrapped(at + 1);
+            at = self.wrap_bucket_index(at + 1);
         }
     }
 
@@ -170,7 +170,7 @@ impl Index {
     fn put(&mut self, hash: u32, id: u32) {
         let mut at = self.home(hash);
         while self.buckets[at].is_full() {
-            at = self.wrapped(at + 1);
+            at = self.wrap_bucket_index(at + 1);
         }
         self.buckets[at].push((hash, id));
         self.len += 1;
@@ -193,7 +193,7 @@ impl Index {
             if !was_full {
                 return;
             }
-            at = self.wrapped(at + 1);
+            at = self.wrap_bucket_index(at + 1);
         }
     }
 
@@ -202,8 +202,8 @@ impl Index {
     fn shift_back(&mut self, mut gap: usize) {
         let mut at = gap;
         loop {
-            at = self.wrapped(at + 1);
-            let distance = |from: usize| self.wrapped(at.wrapping_sub(from));
+            at = self.wrap_bucket_index(at + 1);
+            let distance = |from: usize| self.wrap_bucket_index(at.wrapping_sub(from));
             let has_passed = |(hash, _)| distance(self.home(hash)) >= distance(gap);
             let slot = self.buckets[at].entries().position(has_passed);
             let was_full = self.buckets[at].is_full();

@@ -59,7 +59,8 @@ impl Repeats {
         let mut positions = vec![0; values.len()];
         let mut runs = 1;
         for row in 1..values.len() {
-            // Without a branch: the entry is overwritten unless the row starts a run.
+            // To avoid a branch, always write the entry. The next row overwrites it unless this row starts a
+            // run.
             representatives[runs] = row as u32;
             runs += usize::from(values[row] != values[row - 1]);
             positions[row] = runs as u32 - 1;

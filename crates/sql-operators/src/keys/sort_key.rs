@@ -49,7 +49,7 @@ impl Ord for EncodedSortKey {
     fn cmp(&self, other: &Self) -> std::cmp::Ordering {
         crate::work::count(1);
         match (self, other) {
-            // The padding is zeros, so a prefix differs only by its length.
+            // Inline keys are padded with zeros, so the lengths break the tie between a key and its prefix.
             (Self::Short(a_length, a), Self::Short(b_length, b)) => {
                 (words(a), a_length).cmp(&(words(b), b_length))
             }

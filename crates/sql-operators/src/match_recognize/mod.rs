@@ -49,7 +49,7 @@ use crate::spec::SortKey;
 
 const ROWS: &str = "match-rows";
 const ATTEMPTS: &str = "match-attempts";
-const TIME: &str = "the time attribute of MATCH_RECOGNIZE";
+const TIME_ATTRIBUTE_LABEL: &str = "the time attribute of MATCH_RECOGNIZE";
 const OUTPUT_ROWS: usize = 8192;
 /// Approximate size of a partial match.
 const ATTEMPT_BYTES: usize = 96;
@@ -80,7 +80,7 @@ pub struct MatchSpec {
     pub order: Vec<SortKey>,
     /// The pattern.
     pub elements: Vec<PatternElement>,
-    /// Which rows each of its variables accepts.
+    /// The DEFINE condition of each pattern variable.
     pub conditions: Vec<Condition>,
     /// The AFTER MATCH SKIP strategy.
     pub skip: SkipStrategy,
@@ -135,14 +135,14 @@ struct Partition {
     events: Events,
     search: NfaState,
     /// This partition's contribution to [`MatchRecognizeState::attempts`].
-    counted: usize,
+    counted_attempts: usize,
     /// The time of this partition's entry in [`MatchRecognizeState::deadlines`], while it is there.
     deadline: Option<Timestamp>,
 }
 
 impl Partition {
     fn new(nfa: &Nfa) -> Self {
-        Self { events: Events::default(), search: NfaState::new(nfa), counted: 0, deadline: None }
+        Self { events: Events::default(), search: NfaState::new(nfa), counted_attempts: 0, deadline: None }
     }
 }
 
@@ -150,7 +150,7 @@ impl Partition {
 #[derive(Default)]
 struct TouchedKeys {
     all: Vec<u32>,
-    /// Those in which a partial match may time out.
+    /// The keys of the partitions in which a partial match may time out.
     overdue: Vec<u32>,
 }
 
@@ -383,7 +383,7 @@ impl MatchRecognizeState {
                 let is_empty = partition.events.rows.is_empty() && self.pending.count(key) == 0;
                 let attempts = if is_empty { 0 } else { partition.search.size() };
                 self.attempts =
-                    self.attempts + attempts - std::mem::replace(&mut partition.counted, attempts);
+                    self.attempts + attempts - std::mem::replace(&mut partition.counted_attempts, attempts);
                 if is_empty {
                     *partition = Partition::new(&self.nfa);
                     empty_keys.push(key);
@@ -560,7 +560,7 @@ impl KeyedLogic for MatchRecognizeState {
 
         let (rows, numbers) = split_extra(&rows)?;
         let times = match self.spec.time {
-            Some(time) => millis(rows.column(time), TIME)?,
+            Some(time) => millis(rows.column(time), TIME_ATTRIBUTE_LABEL)?,
             None => vec![self.now(); rows.num_rows()],
         };
         let events = self.events(rows, &times)?;
@@ -606,9 +606,9 @@ impl KeyedLogic for MatchRecognizeState {
         self.pending.remove_keys(ids, |event| self.rows.remove(event.slot));
         for id in ids {
             let partition = &mut self.partitions[*id as usize];
-            let Partition { events, counted, .. } = std::mem::replace(partition, Partition::new(&self.nfa));
+            let Partition { events, counted_attempts, .. } = std::mem::replace(partition, Partition::new(&self.nfa));
             events.rows.iter().for_each(|event| self.rows.remove(event.slot));
-            self.attempts -= counted;
+            self.attempts -= counted_attempts;
         }
         self.keys.remove_all(ids);
     }
@@ -627,7 +627,7 @@ impl KeyedLogic for MatchRecognizeState {
 
     fn renumber(&mut self, keys: &Renumbering) -> OperatorResult<()> {
         keys.apply(&mut self.partitions);
-        self.attempts = self.partitions.iter().map(|partition| partition.counted).sum();
+        self.attempts = self.partitions.iter().map(|partition| partition.counted_attempts).sum();
         self.pending.renumber(keys);
         let deadlines = std::mem::take(&mut self.deadlines).into_iter();
         self.deadlines = deadlines.filter_map(|(time, key)| Some((time, keys.get(key)?))).collect();
@@ -666,7 +666,7 @@ impl KeyedLogic for MatchRecognizeState {
             return Ok(());
         };
 
-        let mut times = millis(batch.column(time), TIME)?;
+        let mut times = millis(batch.column(time), TIME_ATTRIBUTE_LABEL)?;
         let late = times.iter().filter(|time| **time <= self.watermark).count();
         if late > 0 {
             self.metrics.num_late_records_dropped.add(late as u64);

@@ -261,7 +261,7 @@ fn aggregate<'a>(call: &AggregateCall, mut values: impl Iterator<Item = Value<'a
             let shift = u32::from(*scale).saturating_sub(exact_digits(&call.arg_types.first()?.kind)?.1);
             Value::Exact(decimal::divide((exact(sum)?, 0), (divisor.into(), 0), shift)?)
         }
-        // Integers wrap, and are averaged in 64 bits.
+        // Integer sums wrap on overflow, and the average is computed in 64 bits.
         (_, TypeKind::Int) => Value::Exact(((exact(sum)? as i64 / divisor) as i32).into()),
         _ => Value::Exact((exact(sum)? as i64 / divisor).into()),
     })
@@ -297,7 +297,7 @@ fn arithmetic<'a>(
         TypeKind::Decimal { precision, scale } => {
             decimal::apply(op, (x, scales[0]), (y, scales[1]), (*precision, *scale))?
         }
-        // Integers wrap.
+        // Integer arithmetic wraps on overflow.
         TypeKind::Int => (apply(op, x, y) as i32).into(),
         _ => (apply(op, x, y) as i64).into(),
     }))

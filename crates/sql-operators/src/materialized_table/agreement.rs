@@ -112,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn the_newest_versions_that_agree_are_chosen() {
+    fn newest_table_versions_with_consistent_input_versions_are_chosen() {
         let base = table("t", &[(9, &[]), (8, &[]), (7, &[])]);
         let a = table("a", &[(3, &[("t", Some(9))]), (2, &[("t", Some(7))])]);
         let b = table("b", &[(6, &[("t", None)]), (5, &[("t", Some(8))]), (4, &[("t", Some(7))])]);

@@ -78,7 +78,8 @@ impl Positions {
             events.push(AlignmentEvent::Boundary(None));
         } else if let ShardPosition::At(first) = &self.shards[0]
             && self.shards.iter().all(|shard| matches!(shard, ShardPosition::At(at) if at.version == first.version))
-            // A heartbeat repeats a version, while another shard may be sending the next one.
+            // Report each version only once: a heartbeat repeats a version while another shard may already be
+            // sending the next one.
             && self.reported.replace(first.version) != Some(first.version)
         {
             events.push(AlignmentEvent::Boundary(Some(first.clone())));

@@ -29,7 +29,7 @@ const MAX_PENDING_BARRIERS: usize = 4;
 const MAX_KEY_LOG_BYTES: usize = 64 << 20;
 
 /// How long a superseded version is retained. It must outlast the checkpoint intervals of derived tables.
-const RETENTION: Duration = Duration::from_secs(30);
+const VERSION_RETENTION: Duration = Duration::from_secs(30);
 
 /// How long a reader may take to request a version after it has listed them.
 const LISTING_TIMEOUT: Duration = Duration::from_secs(2);
@@ -140,7 +140,7 @@ impl History {
             || self.latest_version().is_some_and(|shown| !shown.inputs.is_empty())
             || self.listed_at.is_some_and(|at| at.elapsed() < LISTING_TIMEOUT);
         while let Some(next) = self.completed.get(1) {
-            let is_within_limits = next.at.elapsed() < RETENTION
+            let is_within_limits = next.at.elapsed() < VERSION_RETENTION
                 && self.completed.len() <= MAX_VERSIONS
                 && self.replaced.bytes <= self.retention_bytes;
             if is_wanted && is_within_limits {

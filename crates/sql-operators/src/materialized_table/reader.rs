@@ -58,7 +58,7 @@ pub(super) type ShardResponses = Vec<Box<dyn ShardResponse>>;
 /// Returns whether the caller still wants the rows.
 pub(super) type ShouldContinue<'a> = &'a (dyn Fn() -> bool + Sync);
 
-fn unfit(error: impl ToString) -> ShardError {
+fn unfit_error(error: impl ToString) -> ShardError {
     ShardError::Unfit(error.to_string())
 }
 
@@ -234,7 +234,7 @@ impl Reader {
                 {
                     std::thread::sleep(pause)
                 }
-                // A job that an ALTER has just replaced still serves the old columns.
+                // Retry once, because a job that an ALTER has just replaced may still serve the old columns.
                 Err(ShardError::Unfit(_)) if pause.is_zero() => std::thread::sleep(RELOCATE_DELAY),
                 done => return done,
             }
@@ -306,7 +306,7 @@ impl Reader {
         });
 
         let emit_chunk = |chunk: ReceivedChunk<'_>| match chunk.chunk {
-            ShardChunk::Rows(rows) => self.emit_stored(&rows, &mut |rows| each(rows)).map_err(unfit),
+            ShardChunk::Rows(rows) => self.emit_stored(&rows, &mut |rows| each(rows)).map_err(unfit_error),
             ShardChunk::Whole => Ok(true),
         };
         responses
@@ -400,7 +400,7 @@ fn partition_by_shard(
         }
     };
     let mut hashes = Vec::new();
-    hash_columns(keys.columns(), keys.num_rows(), &mut hashes).map_err(unfit)?;
+    hash_columns(keys.columns(), keys.num_rows(), &mut hashes).map_err(unfit_error)?;
     let targets: Vec<u32> =
         hashes.iter().map(|hash| subtask_of(key_group(*hash, groups), shards, groups) as u32).collect();
     Ok(keys.clone().partition(&targets, shards))

@@ -49,7 +49,7 @@ const RETENTION_BYTES_BOUNDS: (usize, usize) = (8 << 20, 256 << 20);
 pub(super) struct ShardState {
     pub(super) rows: KeyedOperator<TableRows>,
     pub(super) history: History,
-    /// Empty unless this is a plain table.
+    /// The write lock and the recent writes. Empty unless this is a plain table.
     pub(super) writes: WriteQueue,
 }
 
@@ -101,7 +101,7 @@ impl ShardState {
 /// One subtask's part of a materialized table.
 pub(super) struct Shard {
     pub(super) shape: Shape,
-    /// Set if this is a plain table.
+    /// Makes writes durable and visible. Set if this is a plain table.
     committer: Option<Committer>,
     /// All columns, as readers name them.
     columns: ExpectedSchema,

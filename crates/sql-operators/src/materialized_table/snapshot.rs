@@ -30,7 +30,7 @@ pub struct QuerySnapshot(Mutex<SnapshotState>);
 
 #[derive(Debug, Default)]
 struct SnapshotState {
-    /// One per reference to a table.
+    /// The readers, one per reference to a table.
     readers: Vec<Reader>,
     chosen: Option<ChosenVersions>,
 }

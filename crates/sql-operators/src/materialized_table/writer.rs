@@ -40,7 +40,7 @@ pub struct ShardWriter {
     /// The schema of rows with their counts.
     schema: SchemaRef,
     followed: Arc<FollowedTables>,
-    /// Set if this is a plain table.
+    /// Makes writes durable and visible. Set if this is a plain table.
     committer: Option<Committer>,
     open: Option<OpenShard>,
     builds_on: Option<CheckpointId>,

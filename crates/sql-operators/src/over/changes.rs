@@ -48,7 +48,7 @@ pub(super) fn changes(before: &Results, after: &Results) -> OperatorResult<Pendi
     let pairs = old_rows.iter().zip(&after.ends).filter_map(|(old, end)| Some((before.ends[(*old)?], *end)));
     let (old_ends, new_ends): (Vec<u32>, Vec<u32>) = pairs.unzip();
 
-    // A row that is in both sets is updated only if one of its results differs.
+    // A row that is in both `before` and `after` is updated only if one of its results differs.
     let mut same = vec![true; old_ends.len()];
     for (old, new) in take_rows(&before.values, &old_ends)?.iter().zip(&take_rows(&after.values, &new_ends)?)
     {

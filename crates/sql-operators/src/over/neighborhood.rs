@@ -33,7 +33,7 @@ pub(super) struct Reach {
 }
 
 impl Reach {
-    /// `None` if a result can depend on any row of the partition.
+    /// The reach of these calls, or `None` if a result can depend on any row of the partition.
     pub(super) fn of(frame: Frame, calls: &[AggregateCall]) -> Option<Self> {
         let mut reach = Self::default();
         for call in calls {

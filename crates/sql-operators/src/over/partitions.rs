@@ -24,7 +24,7 @@ use crate::spec::{AggregateCall, AggregateFunction as F, Bound, ExtendedFrame, F
 const SEQUENTIAL_FRAME_ROWS: usize = 32;
 
 /// The rows per update of an accumulator. Memory and cancellation are checked between updates.
-const UPDATE_ROWS: usize = 8192;
+const ROWS_PER_UPDATE: usize = 8192;
 
 /// The distance between two NULLs in a RANGE frame.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -214,7 +214,7 @@ impl<'a> SortedPartitions<'a> {
                 Arc::new(Int32Array::from_iter_values(number.values().iter().map(|n| *n as i32)))
             }
             F::Lag | F::Lead => self.lag_or_lead(call)?,
-            _ => self.aggregated(call)?,
+            _ => self.evaluate_aggregate(call)?,
         })
     }
 
@@ -244,7 +244,7 @@ impl<'a> SortedPartitions<'a> {
         gather_from(&[&values, defaults.as_ref().unwrap_or(&nulls), &nulls], &sources)
     }
 
-    fn aggregated(&self, call: &AggregateCall) -> OperatorResult<ArrayRef> {
+    fn evaluate_aggregate(&self, call: &AggregateCall) -> OperatorResult<ArrayRef> {
         let args = call.args.iter().map(|column| self.column(*column)).collect::<OperatorResult<Vec<_>>>()?;
         let call = AggregateCall { args: (0..args.len()).collect(), ..call.clone() };
         if let Some(frame) = self.extended_frame
@@ -284,8 +284,8 @@ impl<'a> SortedPartitions<'a> {
         }
 
         let mut aggregates = Aggregates::of_frames(&[call], false)?;
-        for (index, chunk) in groups.chunks(UPDATE_ROWS).enumerate() {
-            aggregates.update(self.partitions.len(), chunk, &args.slice(index * UPDATE_ROWS, chunk.len()))?;
+        for (index, chunk) in groups.chunks(ROWS_PER_UPDATE).enumerate() {
+            aggregates.update(self.partitions.len(), chunk, &args.slice(index * ROWS_PER_UPDATE, chunk.len()))?;
         }
 
         let all_groups: Vec<u32> = (0..).take(self.partitions.len()).collect();

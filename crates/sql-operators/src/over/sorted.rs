@@ -56,7 +56,7 @@ pub struct SortedOverState {
     recomputed: Option<RecomputedWindow>,
     /// The ranks that a Top-N emits; see [`SortedOver::with_last_rank`].
     top_ranks: Option<TopRanks>,
-    /// `None` if a change can affect any row of its partition.
+    /// How far a change affects neighboring rows, or `None` if it can affect any row of its partition.
     reach: Option<Reach>,
     changelog: bool,
     keys: GroupTable,
@@ -87,7 +87,7 @@ impl SortKeys {
 /// A decoded input batch.
 struct Input {
     rows: RecordBatch,
-    /// `None` if all rows are inserts.
+    /// The row kinds, or `None` if all rows are inserts.
     kinds: Option<Int8Array>,
     keys: Vec<u32>,
     order: SortKeys,
@@ -134,7 +134,7 @@ impl SortedOver {
         self
     }
 
-    /// The reference for the recomputation of neighborhoods.
+    /// Recomputes whole partitions. Tests use this as the reference for recomputing only neighborhoods.
     #[cfg(test)]
     pub(super) fn recomputing_whole_partitions(mut self) -> Self {
         self.tiers.state.reach = None;
@@ -358,7 +358,8 @@ impl SortedOverState {
         input: &Input,
         removed: &mut Vec<u32>,
     ) -> OperatorResult<[Results; 2]> {
-        // By key: its groups in `old`, and whether they fill all ranks.
+        // `partitions` maps each key to the range of its groups in `old`, and to whether these groups fill
+        // all ranks.
         let mut old = Vec::new();
         let mut partitions = HashMap::with_capacity_and_hasher(input.keys.len(), Default::default());
         let is_beyond = |(row, key): (usize, &u32)| {
@@ -429,7 +430,7 @@ impl SortedOverState {
                 columns.push(interleave(&[old.as_ref(), value.as_ref()], &results[rows.clone()])?);
             }
             if after.values.is_empty() {
-                // All rows were deleted.
+                // All rows were deleted, so the results come from `before` alone.
                 for value in &before.values {
                     columns.push(interleave(&[value.as_ref()], &results[rows.clone()])?);
                 }
@@ -569,7 +570,8 @@ impl KeyedLogic for SortedOverState {
     }
 
     fn track_write_times(&mut self, _state: usize, clock: &Arc<dyn Clock>) -> bool {
-        // An unbounded frame needs all rows of its partition: a running total must not drop.
+        // Rows do not expire individually under an unbounded frame, because a running total must not
+        // decrease.
         if self.top_ranks.is_none() && self.reach.is_none() {
             return false;
         }

@@ -20,7 +20,8 @@ pub(super) struct StoredPeers {
 }
 
 impl StoredPeers {
-    /// `row` is the index of `first` in the new results. It must increase from call to call.
+    /// Records the stored peers of the appended row `first`. `row` is its index in the new results, and must
+    /// increase from call to call.
     pub(super) fn add(&mut self, partition: &Partition, first: &Edit, row: usize) {
         let start = self.slots.len();
         let (order, _) = &first.position;

@@ -89,7 +89,7 @@ fn assert_same_changelog(make: impl Fn() -> SortedOver, batches: &[(Vec<Change>,
 const RUNNING: Frame = Frame { rows: false, start: Bound::Unbounded, end: Bound::Offset(0) };
 
 #[test]
-fn expired_rows_of_a_top_n_by_rank_are_not_retracted_and_the_others_move_up() {
+fn top_n_by_rank_reranks_remaining_rows_without_retracting_expired_ones() {
     let spec = spec(RUNNING, vec![number_call(F::Rank)]);
     let top = SortedOver::recomputing(&spec, &[ORDER], 0, true).with_last_rank(Some(2));
     let mut task = Harness::open(top.with_ttl(Duration::from_secs(8))).unwrap();

@@ -138,7 +138,7 @@ impl TimedOver {
         let by_distance = !spec.frame.rows && spec.frame.start != Bound::Unbounded;
         let appends_arrival_time = spec.order.is_none() && by_distance;
         let extent = match spec.frame.start {
-            // In arrival order, no row has peers.
+            // Without an order column, rows are processed in arrival order and have no peers.
             Bound::Unbounded => FrameExtent::All { peers: !spec.frame.rows && spec.order.is_some() },
             Bound::Offset(offset) if spec.frame.rows => {
                 FrameExtent::Rows(usize::try_from(offset.saturating_neg()).unwrap_or(0))
@@ -206,7 +206,7 @@ impl TimedOverState {
             });
 
             for (time, peers) in &times {
-                self.enter(*time, &rows[peers.clone()], &mut updates)?;
+                self.add_peers_to_frames(*time, &rows[peers.clone()], &mut updates)?;
                 if updates.slots.len() >= OUTPUT_ROWS {
                     self.emit(&mut updates, last_access, out)?;
                 }
@@ -303,8 +303,8 @@ impl TimedOverState {
         }
     }
 
-    /// Rows of the same time enter the frames of their partitions.
-    fn enter(
+    /// Adds rows of the same time to the frames of their partitions.
+    fn add_peers_to_frames(
         &mut self,
         time: Timestamp,
         rows: &[(u32, u32)],
@@ -341,7 +341,7 @@ impl TimedOverState {
             for (row, end) in updates.output_rows[first..].iter_mut().rev() {
                 *end = *updates.last_peers.entry(updates.keys[*row as usize]).or_insert(*end);
             }
-            // Clearing takes time in proportion to the capacity.
+            // Shrink the map too, because clearing it takes time in proportion to its capacity.
             updates.last_peers.clear();
             updates.last_peers.shrink_to(4 * rows.len());
         }
@@ -637,7 +637,7 @@ impl KeyedLogic for TimedOverState {
         let slots = self.rows.add(batch)?;
         let mut updates = FrameUpdates::default();
         for row in keys.into_iter().zip(slots) {
-            self.enter(0, &[row], &mut updates)?;
+            self.add_peers_to_frames(0, &[row], &mut updates)?;
         }
         self.emit(&mut updates, last_access, out)
     }

@@ -40,7 +40,7 @@ pub(crate) struct PackedRows {
     /// The columns of the current batch, and the slots that were allocated for its rows.
     staged_columns: Vec<ArrayRef>,
     staged_slots: Vec<u32>,
-    /// Set if rows expire individually.
+    /// The write time of each row. Set if rows expire individually.
     pub(crate) write_times: Option<WriteTimes>,
 }
 

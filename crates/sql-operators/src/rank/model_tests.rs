@@ -48,7 +48,7 @@ impl Model {
         let before = rows[..rows.len().min(last_rank)].to_vec();
 
         if is_retraction(kind) {
-            // Among equal rows, one beyond the top is removed first.
+            // Among equal rows, a row outside the top N is removed first.
             let mut indices = (before.len()..rows.len()).chain(0..before.len());
             if let Some(index) = indices.find(|index| rows[*index].0 == row) {
                 rows.remove(index);

@@ -28,7 +28,7 @@ const FIRST_ARRIVAL: i64 = 1 << 32;
 pub(super) struct RankInput<'a> {
     pub(super) rows: &'a RecordBatch,
     pub(super) keys: &'a [u32],
-    /// `None` for insert-only input.
+    /// The row kinds, or `None` for insert-only input.
     pub(super) kinds: Option<&'a [i8]>,
     /// Whether the net changes of the batch suffice.
     pub(super) is_mini_batch: bool,
@@ -38,7 +38,7 @@ pub(super) struct RankInput<'a> {
 #[derive(Default)]
 pub(super) struct ListedRows {
     pub(super) slots: Vec<u32>,
-    /// These preserve the order of ties across a restore.
+    /// The sequence number of each row, which preserves the order of ties across a restore.
     pub(super) sequence_numbers: Vec<i32>,
 }
 
@@ -100,7 +100,7 @@ pub(super) struct Partitions<P> {
     pub(super) rests: Vec<RestRows<P>>,
     arrivals: i64,
     /// A buffer for the slots of the rows whose rank changes.
-    shifted: Vec<u32>,
+    shifted_slots: Vec<u32>,
 }
 
 impl<P: Position> Partitions<P> {
@@ -113,7 +113,7 @@ impl<P: Position> Partitions<P> {
             tops: Vec::new(),
             rests: Vec::new(),
             arrivals: FIRST_ARRIVAL,
-            shifted: Vec::new(),
+            shifted_slots: Vec::new(),
         }
     }
 
@@ -283,11 +283,11 @@ impl<P: Position> Partitions<P> {
         let displaced_slot = displaced.as_ref().map(|displaced| displaced.slot);
         match displaced_slot {
             _ if exposes_ranks => {
-                top.slots_from(&entry.position, &mut self.shifted);
-                let mut rank = top.len() - self.shifted.len() + 1;
+                top.slots_from(&entry.position, &mut self.shifted_slots);
+                let mut rank = top.len() - self.shifted_slots.len() + 1;
                 let mut moving = entry.slot;
-                self.shifted.extend(displaced_slot);
-                for old in &self.shifted {
+                self.shifted_slots.extend(displaced_slot);
+                for old in &self.shifted_slots {
                     output.update(*old, moving, rank);
                     moving = *old;
                     rank += 1;
@@ -329,11 +329,11 @@ impl<P: Position> Partitions<P> {
 
         if self.exposes_ranks() {
             let top = &self.tops[key as usize];
-            top.slots_from(&removed.position, &mut self.shifted);
-            let mut rank = top.len() - self.shifted.len() + 1;
+            top.slots_from(&removed.position, &mut self.shifted_slots);
+            let mut rank = top.len() - self.shifted_slots.len() + 1;
             let mut leaving = removed.slot;
-            self.shifted.extend(promoted_slot);
-            for next in &self.shifted {
+            self.shifted_slots.extend(promoted_slot);
+            for next in &self.shifted_slots {
                 output.update(leaving, *next, rank);
                 leaving = *next;
                 rank += 1;

@@ -69,7 +69,7 @@ impl<P: Position> RankTree<P> {
                 self.slots.iter().map(|(position, slot)| (contents[*slot as usize], position.number()));
             self.by_content = Some(entries.collect());
         }
-        // The content includes the sort key.
+        // The content hash covers the sort key, so a lookup by content alone finds the equal row.
         let equal = self.by_content.as_ref()?.range((content, MIN_NUMBER)..).next();
         equal.filter(|(other, _)| *other == content).map(|(_, number)| *number)
     }
@@ -277,7 +277,7 @@ mod tests {
     use crate::spec::SortKey;
 
     #[test]
-    fn a_partition_of_one_row_is_small() {
+    fn sort_key_and_ranked_rows_types_have_compact_inline_sizes() {
         assert_eq!(size_of::<EncodedSortKey>(), 24);
         assert_eq!(size_of::<RankedRows<IntegerPosition<2>>>(), 32);
         assert_eq!(size_of::<RankedRows<EncodedPosition>>(), 40);
@@ -316,7 +316,8 @@ mod tests {
                     2 => prop_assert_eq!(plain(ranked.pop_first(&contents)), tree.pop_first()),
                     3 => prop_assert_eq!(plain(ranked.pop_last(&contents)), tree.pop_last()),
                     _ => {
-                        // Rows that compare equal may differ.
+                        // Rows with the same sort key may differ in content, so find the expected row by its
+                        // content.
                         let content = contents[slot as usize];
                         let target = tree.iter().find(|(_, slot)| contents[**slot as usize] == content);
                         let expected = target.map(|(position, _)| position.clone()).and_then(|position| tree.remove_entry(&position));

@@ -18,7 +18,7 @@ use super::position::Position;
 use super::ranked::{ContentHash, MAX_FEW_ROWS, RankEntry, RankedRows};
 use crate::gather::NO_ROW;
 
-/// Rows of which only the first is needed in order.
+/// The rows beyond the last rank. Only the first of them must be found quickly.
 pub(super) enum RestRows<P> {
     Few(RankedRows<P>),
     Many(Box<RankHeap<P>>),
@@ -210,7 +210,8 @@ impl<P: Position> RankHeap<P> {
                 entry.insert(row);
             }
             Entry::Occupied(entry) => {
-                // The content includes the sort key, so the numbers order its rows.
+                // Rows with equal content have the same sort key, so their numbers alone determine their
+                // order.
                 let first = entry.into_mut();
                 let later = if row.number < first.number { std::mem::replace(first, row) } else { row };
                 self.duplicates.insert((later.content, later.number), later.handle);
@@ -294,7 +295,7 @@ mod tests {
     const STEPS: u32 = 1200;
 
     #[test]
-    fn rows_leave_in_the_same_order_as_from_sorted_rows() {
+    fn heap_yields_rows_in_the_same_order_as_a_sorted_collection() {
         let values: ArrayRef = Arc::new(Int64Array::from_iter_values(0..40));
         let order = [SortKey { column: 0, descending: false, nulls_first: false }];
         let keys =

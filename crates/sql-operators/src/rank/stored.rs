@@ -27,7 +27,7 @@ pub(super) struct StoredRows {
     pub(super) packed: PackedRows,
     /// The content hash of each row, by slot.
     pub(super) contents: Vec<ContentHash>,
-    /// Set if the input has retractions.
+    /// Computes content hashes. Set if the input has retractions.
     hasher: Option<ContentHasher>,
     /// The number of retractions that found no row, until the operator reports them.
     pub(super) unmatched_retractions: u64,

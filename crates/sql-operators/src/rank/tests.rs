@@ -169,7 +169,7 @@ fn restored_rows_expire_by_their_write_times() {
 }
 
 #[test]
-fn replaced_rows_take_at_most_twice_their_size() {
+fn state_memory_stays_within_twice_the_row_data_as_rows_are_replaced() {
     const KEYS: usize = 15_000;
     const BATCH_ROWS: usize = 1000;
     const TEXT_BYTES: usize = 120;

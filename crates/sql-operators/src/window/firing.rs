@@ -251,7 +251,8 @@ impl FiringState {
         self.table().lookup(&keys, rows, &mut ids)?;
         ids.sort_unstable();
         ids.dedup();
-        // A job may be restored with different firing delays.
+        // Emit the pending changes first. They can exist if the job was restored with different firing
+        // delays.
         let pending: Vec<u32> = ids.iter().copied().filter(|id| self.pending(*id).is_some()).collect();
         self.fire(&pending, used, out)?;
         if self.spec.aggregate.changelog {

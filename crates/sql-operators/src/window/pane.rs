@@ -39,7 +39,7 @@ pub(crate) struct PaneConfig {
     pub(crate) keys: Vec<usize>,
     key_types: Vec<ArrowType>,
     calls: Vec<AggregateCall>,
-    /// The row kinds, if the input has any.
+    /// The index of the row kind column, if the input has one.
     kinds: Option<usize>,
     output: SchemaRef,
     output_fields: Vec<Field>,
@@ -91,7 +91,7 @@ impl PaneConfig {
         })
     }
 
-    /// Empty accumulators.
+    /// Creates empty accumulators.
     pub(crate) fn aggregates(&self) -> OperatorResult<Aggregates> {
         Aggregates::new(&self.calls, self.kinds.is_some())
     }

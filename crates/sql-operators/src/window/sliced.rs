@@ -116,7 +116,7 @@ impl SlicedAggregate {
     }
 
     /// The first pane of a kind.
-    fn first(&self, kind: i64) -> Option<PaneId> {
+    fn first_pane(&self, kind: i64) -> Option<PaneId> {
         self.panes
             .all
             .range([kind, i64::MIN, i64::MIN]..)
@@ -165,7 +165,7 @@ impl SlicedAggregate {
         if let Some(sliding) = &mut self.sliding {
             sliding.invalidate(name[1]);
         }
-        // A pane emits nothing while it accumulates.
+        // A pane emits nothing while it accumulates, so its output can be a throwaway vector.
         let stored_name = self.stored_name(name, self.watermark);
         self.panes.update(
             name,
@@ -273,7 +273,7 @@ impl SlicedAggregate {
         watermark: Timestamp,
         out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
-        while let Some(name) = self.first(WINDOW).filter(|[_, end, _]| clock.fires_at(*end) <= watermark) {
+        while let Some(name) = self.first_pane(WINDOW).filter(|[_, end, _]| clock.fires_at(*end) <= watermark) {
             let Some(pane) = self.panes.all.remove(&name) else { break };
             self.emit_window(&pane, (name[2], name[1]), clock, out)?;
         }
@@ -288,7 +288,7 @@ impl SlicedAggregate {
         watermark: Timestamp,
         out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
-        while let Some(name) = self.first(SLICE) {
+        while let Some(name) = self.first_pane(SLICE) {
             let first = name[1];
             let mut end = slices.first_end(first).max(self.last_fired_end.saturating_add(slices.step_ms));
             while clock.fires_at(end) <= self.watermark {
@@ -447,7 +447,8 @@ impl Operator<RecordBatch, RecordBatch> for SlicedAggregate {
         batch: RecordBatch,
         _out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
-        // A rescale can add or remove the local phase, and still reuse this operator.
+        // Accept both raw rows and partial aggregates, because a rescale can add or remove the local phase
+        // and still reuse this operator.
         if holds_partial_aggregates(&batch) {
             split_by_pane(&batch)
                 .into_iter()

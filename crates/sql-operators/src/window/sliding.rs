@@ -30,7 +30,7 @@ const MAX_SLICE_BYTES: usize = 256 << 20;
 const CACHE_FACTOR: usize = 3;
 
 /// The cache may take this fraction (1/n) of the memory budget even if other state has to spill for it.
-const GUARANTEED_DIVISOR: usize = 32;
+const GUARANTEED_MEMORY_DIVISOR: usize = 32;
 
 /// The approximate size of a cached slice without its groups.
 const SLICE_OVERHEAD_BYTES: usize = 512;
@@ -49,7 +49,7 @@ pub(super) struct SlidingWindow {
     /// The starts of the window's slices that late rows have changed or created.
     changed: BTreeSet<i64>,
     share: MemoryShare,
-    charged: usize,
+    charged_bytes: usize,
 }
 
 /// Whether a slice can be cached.
@@ -57,11 +57,11 @@ pub(super) fn is_cacheable(pane: &TieredState<Pane>) -> bool {
     pane.is_in_memory() && pane.state.wide_keys().is_empty() && pane.state.bytes(0) <= MAX_SLICE_BYTES
 }
 
-/// The memory limit of a cache that has already been charged `charged` bytes.
-fn allowance(share: &MemoryShare, charged: usize) -> usize {
+/// The memory limit of a cache that has already been charged `charged_bytes` bytes.
+fn cache_memory_limit(share: &MemoryShare, charged_bytes: usize) -> usize {
     let limit = share.memory().limit();
-    let others = share.memory().used().saturating_sub(charged);
-    (limit / 4 * 3).saturating_sub(others).max(limit / GUARANTEED_DIVISOR)
+    let others = share.memory().used().saturating_sub(charged_bytes);
+    (limit / 4 * 3).saturating_sub(others).max(limit / GUARANTEED_MEMORY_DIVISOR)
 }
 
 fn bytes_of(slice: &SliceState) -> usize {
@@ -77,7 +77,7 @@ impl SlidingWindow {
         share: &MemoryShare,
         pane_bytes: usize,
     ) -> OperatorResult<Option<Self>> {
-        if pane_bytes.saturating_mul(CACHE_FACTOR) > allowance(share, 0) {
+        if pane_bytes.saturating_mul(CACHE_FACTOR) > cache_memory_limit(share, 0) {
             return Ok(None);
         }
         Ok(Some(Self {
@@ -90,13 +90,13 @@ impl SlidingWindow {
             end: i64::MIN,
             changed: BTreeSet::new(),
             share: share.beside(),
-            charged: 0,
+            charged_bytes: 0,
         }))
     }
 
     /// Whether the cache still fits its memory allowance.
     pub(super) fn fits(&self) -> bool {
-        self.charged <= allowance(&self.share, self.charged)
+        self.charged_bytes <= cache_memory_limit(&self.share, self.charged_bytes)
     }
 
     /// Notes that a slice has received rows.
@@ -141,7 +141,7 @@ impl SlidingWindow {
         Ok(())
     }
 
-    /// Emits the window `[start, end)`, all of whose slices have been put.
+    /// Emits the window `[start, end)`. All its slices must already be cached.
     pub(super) fn emit(
         &mut self,
         (start, end): (i64, i64),
@@ -152,8 +152,8 @@ impl SlidingWindow {
         self.aggregates.settle(self.slices.values())?;
 
         let groups = self.table.bytes(0) + vector_bytes(&self.occurrences, self.occurrences.len());
-        self.charged = groups + self.aggregates.bytes() + self.slice_bytes;
-        self.share.is_too_large(self.charged);
+        self.charged_bytes = groups + self.aggregates.bytes() + self.slice_bytes;
+        self.share.is_too_large(self.charged_bytes);
 
         for ids in self.table.ids().chunks(OUTPUT_ROWS) {
             let starts = vec![start; ids.len()];

@@ -154,7 +154,8 @@ impl Operator<RecordBatch, RecordBatch> for WindowTableFunction {
     }
 
     fn builds_on(&mut self, checkpoint: CheckpointId) {
-        // Earlier releases would ignore the deltas here.
+        // Write no deltas if they are restricted, because earlier releases would ignore this operator's
+        // deltas.
         if let (Some(Windows::Session(sessions)), false) = (&mut self.windows, self.has_restricted_deltas) {
             sessions.builds_on(checkpoint);
         }

@@ -39,7 +39,7 @@ impl LocalWindowAggregate {
     }
 }
 
-fn not_open() -> OperatorError {
+fn not_open_error() -> OperatorError {
     OperatorError::fatal("the operator was not opened")
 }
 
@@ -64,11 +64,11 @@ impl Operator<RecordBatch, RecordBatch> for LocalWindowAggregate {
     ) -> OperatorResult<()> {
         self.rows += batch.num_rows();
         // The global phase decides which rows are late.
-        let slices = self.slices.as_mut().ok_or_else(not_open)?;
+        let slices = self.slices.as_mut().ok_or_else(not_open_error)?;
         slices.add(&batch)?;
 
         // Under memory pressure, this operator flushes its partial results instead of spilling.
-        let is_too_large = self.share.as_mut().ok_or_else(not_open)?.is_too_large(slices.bytes());
+        let is_too_large = self.share.as_mut().ok_or_else(not_open_error)?.is_too_large(slices.bytes());
         if is_too_large || self.rows >= MAX_LOCAL_ROWS { self.flush(out) } else { Ok(()) }
     }
 
@@ -85,8 +85,8 @@ impl Operator<RecordBatch, RecordBatch> for LocalWindowAggregate {
 
     fn flush(&mut self, out: &mut dyn Output<RecordBatch>) -> OperatorResult<()> {
         self.rows = 0;
-        self.share.as_mut().ok_or_else(not_open)?.is_too_large(0);
-        self.slices.as_mut().ok_or_else(not_open)?.take_groups(out)
+        self.share.as_mut().ok_or_else(not_open_error)?.is_too_large(0);
+        self.slices.as_mut().ok_or_else(not_open_error)?.take_groups(out)
     }
 
     fn finish(&mut self, out: &mut dyn Output<RecordBatch>) -> OperatorResult<()> {

@@ -37,7 +37,7 @@ const KEYS_PER_STEP: usize = 2048;
 /// Its checkpoints are never incremental, because a change rarely outlives one.
 pub struct WriteAheadBuffer {
     changes: KeyedOperator<BufferedChanges>,
-    /// If false, new changes pass through, after those that were restored.
+    /// Whether new changes are buffered. If not, they pass through after the restored changes.
     is_enabled: bool,
     /// The rows of a resnapshot pass through until the first barrier. A replay replaces them all.
     is_in_resnapshot: bool,

@@ -70,7 +70,7 @@ pub(super) struct BufferedChanges {
     schema: SchemaRef,
     table: GroupTable,
     rows: RowStore,
-    /// Indexed by the slots of `rows`.
+    /// The buffered changes, indexed by the slots of `rows`.
     changes: Vec<Change>,
     /// The slot of each key's newest change, or [`NO_ROW`].
     newest: Vec<u32>,

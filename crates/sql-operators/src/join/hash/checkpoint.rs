@@ -125,7 +125,8 @@ pub(super) fn restore(
 ) -> OperatorResult<()> {
     let fingerprint = &joiner.build.fingerprint;
     if joiner.spec.is_broadcast {
-        // Requesting the subtask's own share marks the state as used.
+        // Request this subtask's share of the build state only to mark the state as used. A broadcast join
+        // restores the shares of all subtasks.
         drop(context.restored.keyed(BUILD_STATE, fingerprint)?);
         let segments = context.segments.iter().filter(|segment| segment.uid == context.uid);
         let all = RestoredState::share(segments, 0, 1, |_| true)?;

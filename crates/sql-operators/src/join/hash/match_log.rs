@@ -62,7 +62,7 @@ pub(super) struct RestoredMatches<'a> {
 }
 
 impl<'a> RestoredMatches<'a> {
-    /// Reads the copies of all deltas, and charges their hashes to `share`.
+    /// Reads the logged copies of matched build rows from all deltas, and charges their hashes to `share`.
     pub(super) fn read(
         build: &'a JoinInput,
         restored: &RestoredState,
@@ -84,7 +84,7 @@ impl<'a> RestoredMatches<'a> {
         Ok(encoded.iter().map(|row| self.seeds.each_ref().map(|seed| seed.hash_one(row.data()))).collect())
     }
 
-    /// Sets the flags of the restored build rows that have a copy.
+    /// Sets the match flag of each restored build row that has a logged copy.
     pub(super) fn flag(&mut self, rows: RecordBatch) -> OperatorResult<RecordBatch> {
         if self.counts.is_empty() {
             return Ok(rows);
@@ -93,7 +93,7 @@ impl<'a> RestoredMatches<'a> {
         let mut columns = rows.columns().to_vec();
         let stored_flags = columns.pop();
         let stored_flags =
-            stored_flags.as_ref().and_then(|flags| flags.as_boolean_opt()).ok_or_else(corrupt)?;
+            stored_flags.as_ref().and_then(|flags| flags.as_boolean_opt()).ok_or_else(corrupt_state_error)?;
         let mut flags: Vec<bool> = stored_flags.values().iter().collect();
         for (flag, hash) in flags.iter_mut().zip(self.hashes(&rows)?) {
             if let Some(count @ 1..) = self.counts.get_mut(&hash) {
@@ -106,13 +106,13 @@ impl<'a> RestoredMatches<'a> {
         new_batch(&self.build.stored_schema, columns, rows.num_rows())
     }
 
-    /// Fails unless each copy has flagged a build row.
+    /// Fails unless each logged copy has set the match flag of a build row.
     pub(super) fn finish(self) -> OperatorResult<()> {
-        if self.counts.values().any(|count| *count > 0) { Err(corrupt()) } else { Ok(()) }
+        if self.counts.values().any(|count| *count > 0) { Err(corrupt_state_error()) } else { Ok(()) }
     }
 }
 
-fn corrupt() -> OperatorError {
+fn corrupt_state_error() -> OperatorError {
     OperatorError::fatal(format!(
         "cannot restore state `{MATCHES_STATE}`: it is corrupt, a match has no build row; restore another \
          checkpoint"

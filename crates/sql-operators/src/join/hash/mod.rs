@@ -100,7 +100,7 @@ struct JoinState {
     share: MemoryShare,
     owner: StateOwner,
     attempt: Attempt,
-    /// Runtime filters can use these keys until they are dropped.
+    /// The published build keys. Runtime filters can use them until they are dropped.
     published_keys: Vec<Arc<BuildKeys>>,
     build: BuildRows,
     /// The probe rows that have not been joined yet.
@@ -121,7 +121,7 @@ impl HashJoin {
     }
 }
 
-fn opened(state: &mut Option<JoinState>) -> OperatorResult<&mut JoinState> {
+fn require_open_state(state: &mut Option<JoinState>) -> OperatorResult<&mut JoinState> {
     state.as_mut().ok_or_else(|| OperatorError::fatal("the hash join was called before it was opened"))
 }
 
@@ -185,7 +185,7 @@ impl Operator<RecordBatch, RecordBatch> for HashJoin {
         out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
         let joiner = &self.joiner;
-        let state = opened(&mut self.state)?;
+        let state = require_open_state(&mut self.state)?;
         match (&mut state.build, input == joiner.build.input) {
             (BuildRows::Indexed(table), false) => table.probe_once(joiner, &batch, out),
             (BuildRows::Buffered(_), false) => {
@@ -210,7 +210,7 @@ impl Operator<RecordBatch, RecordBatch> for HashJoin {
         if input != self.joiner.build.input {
             return Ok(());
         }
-        opened(&mut self.state)?.end_build(&self.joiner, out)
+        require_open_state(&mut self.state)?.end_build(&self.joiner, out)
     }
 
     fn on_watermark(&mut self, _: Timestamp, _: &mut dyn Output<RecordBatch>) -> OperatorResult<Timestamp> {
@@ -224,12 +224,12 @@ impl Operator<RecordBatch, RecordBatch> for HashJoin {
     }
 
     fn snapshot(&mut self, checkpoint: CheckpointId) -> OperatorResult<Option<SnapshotFn>> {
-        Ok(Some(checkpoint::snapshot(&self.joiner, opened(&mut self.state)?, checkpoint)?))
+        Ok(Some(checkpoint::snapshot(&self.joiner, require_open_state(&mut self.state)?, checkpoint)?))
     }
 
     fn finish(&mut self, out: &mut dyn Output<RecordBatch>) -> OperatorResult<()> {
         let joiner = &self.joiner;
-        let state = opened(&mut self.state)?;
+        let state = require_open_state(&mut self.state)?;
         state.appended.force_full_checkpoint();
         state.end_build(joiner, out)?;
 

@@ -27,7 +27,7 @@ const MAX_LEVELS: u32 = 32 / PARTITION_BITS;
 /// The join of all buffered rows of one subtask.
 pub(super) struct PartitionedJoin<'a> {
     joiner: &'a Joiner,
-    holder: &'a MemoryShare,
+    parent_share: &'a MemoryShare,
     /// The size of the largest table that is built while memory is short.
     block_bytes: usize,
     out: &'a mut dyn Output<RecordBatch>,
@@ -44,17 +44,17 @@ struct BlockProbe<'a> {
 impl<'a> PartitionedJoin<'a> {
     pub(super) fn new(
         joiner: &'a Joiner,
-        holder: &'a MemoryShare,
+        parent_share: &'a MemoryShare,
         out: &'a mut dyn Output<RecordBatch>,
     ) -> Self {
-        Self { joiner, holder, block_bytes: BuildTable::guaranteed_bytes(holder), out }
+        Self { joiner, parent_share, block_bytes: BuildTable::guaranteed_bytes(parent_share), out }
     }
 
     /// Emits the join of `build` and `probe`, and empties `probe`. Broadcast build rows stay in their buffer.
     pub(super) fn join(&mut self, build: &mut RowBuffer, probe: &mut RowBuffer) -> OperatorResult<()> {
         if self.joiner.build.keys.is_empty() {
             self.join_in_blocks(build, probe)?;
-            *probe = RowBuffer::new(self.holder);
+            *probe = RowBuffer::new(self.parent_share);
             return Ok(());
         }
         self.join_in_partitions(build, probe, 0)
@@ -82,7 +82,7 @@ impl<'a> PartitionedJoin<'a> {
         for (mut build, mut probe) in builds.into_iter().zip(probes) {
             let bytes = BuildTable::estimated_bytes(joiner, build.row_count(), build.data_bytes());
             let is_skewed = build.row_count() > row_count / 4 * 3;
-            if bytes <= self.block_bytes || BuildTable::fits(joiner, &build, self.holder) {
+            if bytes <= self.block_bytes || BuildTable::fits(joiner, &build, self.parent_share) {
                 self.join_block(build.take_batches()?, &mut self.block_probe(&probe), true)?;
             } else if is_skewed || level + 1 == MAX_LEVELS {
                 self.join_in_blocks(&build, &probe)?;
@@ -94,11 +94,11 @@ impl<'a> PartitionedJoin<'a> {
     }
 
     fn new_partitions(&self) -> Vec<RowBuffer> {
-        (0..PARTITIONS).map(|_| RowBuffer::new(self.holder)).collect()
+        (0..PARTITIONS).map(|_| RowBuffer::new(self.parent_share)).collect()
     }
 
     fn block_probe<'p>(&self, rows: &'p RowBuffer) -> BlockProbe<'p> {
-        BlockProbe { rows, matched: Vec::new(), share: self.holder.beside() }
+        BlockProbe { rows, matched: Vec::new(), share: self.parent_share.beside() }
     }
 
     fn join_in_blocks(&mut self, build: &RowBuffer, probe: &RowBuffer) -> OperatorResult<()> {
@@ -125,7 +125,7 @@ impl<'a> PartitionedJoin<'a> {
         is_last: bool,
     ) -> OperatorResult<()> {
         let joiner = self.joiner;
-        let mut table = BuildTable::new(joiner, build, self.holder.beside())?;
+        let mut table = BuildTable::new(joiner, build, self.parent_share.beside())?;
         let retains_matches = !is_last && joiner.probe.single_rows != SingleRows::None;
         if retains_matches {
             probe.share.is_too_large(probe.rows.row_count() / 8);

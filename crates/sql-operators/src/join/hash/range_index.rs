@@ -39,7 +39,7 @@ impl MaxTree {
         let leaves = self.nodes.len() / 2;
         let mut node = leaves + span.start as usize;
         while self.nodes[node] < threshold {
-            // Move to the largest subtree that begins after this one.
+            // Move to the largest subtree that begins right after the subtree of `node`.
             node += 1;
             node >>= node.trailing_zeros();
             if node == 1 {

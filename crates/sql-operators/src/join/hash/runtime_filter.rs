@@ -90,7 +90,7 @@ enum KeySet {
         min: i64,
         words: Vec<u64>,
     },
-    /// The number of words is a power of two.
+    /// A Bloom filter. Its number of words is a power of two.
     Bloom {
         words: Vec<u64>,
     },

@@ -29,7 +29,7 @@ use crate::keys::key_columns;
 /// A table of this size is built even if memory is short.
 const MIN_TABLE_BYTES: usize = if cfg!(test) { 8 << 10 } else { 1 << 20 };
 
-/// The columns of a table are single arrays, whose offsets have 32 bits.
+/// The size limit of a table, because each of its columns is a single array with 32-bit offsets.
 const MAX_TABLE_BYTES: usize = i32::MAX as usize;
 
 /// The estimated memory of the indexes, for each build row.
@@ -98,7 +98,7 @@ pub(super) struct BuildTable {
     positions: Vec<u32>,
     /// Whether each row has matched. Empty unless the join emits single build rows.
     matched: Vec<bool>,
-    /// The flags at the last call of [`BuildTable::take_new_matches`].
+    /// The match flags at the last call of [`BuildTable::take_new_matches`].
     reported_matches: BooleanBuffer,
     _share: MemoryShare,
 }

@@ -175,7 +175,8 @@ impl MultiJoinState {
             unused.push(slot);
             if previous == NO_ROW {
                 self.unmatched_retractions += 1;
-                // The result of an expired row may still be in the sink.
+                // With a TTL, the retracted row may have expired while its result is still in the sink, so
+                // forward the delete.
                 if !self.spec.ttl.is_zero() {
                     pending.push(DELETE, key, slot, self.matches.iter().map(|_| NO_ROW));
                 }

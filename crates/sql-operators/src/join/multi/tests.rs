@@ -147,7 +147,7 @@ fn row_is_emitted_once_it_has_all_matches_and_updated_in_place() {
 }
 
 #[test]
-fn retraction_without_a_row_is_forwarded_only_with_a_ttl() {
+fn unmatched_retraction_is_forwarded_only_with_a_ttl() {
     for (ttl, expected) in [(0, &[][..]), (60, &["-D[7, 1, x, null, null, null]"])] {
         let mut task = Harness::open(join(Duration::from_secs(ttl))).unwrap();
         push(&mut task, 0, &["-D|7|1|x"]);

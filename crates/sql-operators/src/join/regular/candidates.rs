@@ -46,7 +46,7 @@ impl RegularJoinState {
         self.ranges[other].prepare(&self.sides[other], changes)
     }
 
-    /// Drops the indexes that only batches keep up to date.
+    /// Drops the indexes that are maintained only while input batches are processed.
     pub(super) fn drop_indexes(&mut self) {
         self.not_in = None;
         self.ranges.iter_mut().for_each(RangeTrees::clear);

@@ -43,7 +43,8 @@ impl RegularJoinState {
         changes: &InputChanges,
         out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
-        // Left rows that were reloaded may be spilled again at any time in this batch.
+        // Reloaded left rows may be spilled again at any time in this batch, so `floor` is not recomputed
+        // once `has_reloaded` is set.
         let mut pending = PendingJoinOutput::default();
         let mut has_reloaded = false;
         for row in (0..changes.keys.len()).filter(|row| changes.keys[*row] != NO_GROUP) {
@@ -72,7 +73,7 @@ impl RegularJoinState {
             }
 
             if let Some(count) = &mut self.counts[key as usize].right_rows {
-                // A retraction may not find its row.
+                // A retraction decrements the count only if it removed a stored row.
                 *count =
                     if retracts { *count - u32::from(self.sides[1].rows.len() < stored) } else { *count + 1 };
             }

@@ -198,7 +198,7 @@ impl RegularJoinState {
             return Ok((batch, None));
         }
 
-        // A key is interned only if it will have a row.
+        // With retractions, only look the keys up, so that no key is interned that may never get a row.
         let mut keys = Vec::new();
         if has_retractions {
             self.keys.lookup(&key_columns(&rows, &self.sides[input].keys)?, kinds.len(), &mut keys)?;

@@ -32,7 +32,7 @@ const MIN_LARGE_KEY_ENTRIES: usize = 64;
 /// captured without a copy, and each large key is written whole once more.
 const LARGE_KEY_ROWS_DIVISOR: usize = 8;
 
-/// Besides those of the possible bases, the images of this many unconfirmed checkpoints are retained.
+/// How many unconfirmed checkpoints retain their images, in addition to the possible delta bases.
 const MAX_PENDING_CHECKPOINTS: usize = 2;
 
 /// The pages of each sequence of a key. The checkpoint's writer sets them.

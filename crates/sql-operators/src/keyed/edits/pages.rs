@@ -31,7 +31,7 @@ const MAX_PAGE_BYTES: usize = 2048;
 const WINDOW_ENTRIES: u32 = 8;
 
 /// The number of entries that are encoded at a time.
-const ENCODED_ENTRIES: usize = 4096;
+const ENCODE_CHUNK_ENTRIES: usize = 4096;
 
 static SEEDS: LazyLock<[RandomState; 2]> = LazyLock::new(Default::default);
 
@@ -87,7 +87,7 @@ impl Pages {
                 continue;
             };
 
-            // The script merges adjacent entries that have the same shift.
+            // Push one copy step per entry. The edit script merges adjacent steps that have the same shift.
             for (position, start) in (position..end).zip(starts[found]..) {
                 let shift = self.number(position).wrapping_sub(previous.number(start));
                 script.push(Step::Copy { start, len: 1, shift });
@@ -100,7 +100,7 @@ impl Pages {
 
 /// Decides where pages start.
 #[derive(Default)]
-struct Cutter {
+struct PageSplitter {
     /// A rolling hash of the last [`WINDOW_ENTRIES`] entries.
     window: u64,
     last_hash: u64,
@@ -109,15 +109,16 @@ struct Cutter {
     page_bytes: usize,
 }
 
-impl Cutter {
+impl PageSplitter {
     fn starts_page(&mut self, entry: &[u8]) -> bool {
         let hash = FixedState::default().hash_one(entry);
         self.window = (self.window << (u64::BITS / WINDOW_ENTRIES)).wrapping_add(hash);
 
-        // The window is constant in a run of equal entries, so such a run is cut where it ends.
+        // The rolling hash is constant in a run of equal entries, so the page is cut at the end of such a
+        // run.
         let is_repeat = std::mem::replace(&mut self.last_hash, hash) == hash;
-        let is_drawn = self.window / (u64::MAX / AVERAGE_PAGE_BYTES) < entry.len() as u64;
-        let is_natural_cut = !is_repeat && (is_drawn || self.repeats >= WINDOW_ENTRIES);
+        let is_hash_boundary = self.window / (u64::MAX / AVERAGE_PAGE_BYTES) < entry.len() as u64;
+        let is_natural_cut = !is_repeat && (is_hash_boundary || self.repeats >= WINDOW_ENTRIES);
         self.repeats = if is_repeat { self.repeats + 1 } else { 0 };
 
         let starts_page = is_natural_cut || self.page_bytes >= MAX_PAGE_BYTES;
@@ -144,16 +145,16 @@ impl Pager {
         let new_hashers = || SEEDS.each_ref().map(BuildHasher::build_hasher);
 
         let mut pages = Vec::new();
-        let mut cutter = Cutter::default();
+        let mut splitter = PageSplitter::default();
         let mut hashers = new_hashers();
         let mut page = Page { hash: [0; 2], len: 0 };
-        for start in (0..len).step_by(ENCODED_ENTRIES) {
-            let count = ENCODED_ENTRIES.min(len - start);
+        for start in (0..len).step_by(ENCODE_CHUNK_ENTRIES) {
+            let count = ENCODE_CHUNK_ENTRIES.min(len - start);
             let columns = values(sequence, self.number_column).map(|column| column.slice(start, count));
             let entries = self.converter.convert_columns(&columns.collect::<Vec<_>>())?;
 
             for entry in &entries {
-                if cutter.starts_page(entry.data()) && page.len > 0 {
+                if splitter.starts_page(entry.data()) && page.len > 0 {
                     pages.push(Page { hash: hashers.each_ref().map(Hasher::finish), ..page });
                     hashers = new_hashers();
                     page.len = 0;
@@ -199,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn one_change_costs_few_pages_however_often_values_repeat() {
+    fn small_edits_rewrite_few_pages_even_with_repeated_values() {
         let scrambled = |n: i64| n.wrapping_mul(0x1E37_79B9_7F4A_7C15) >> 32;
         let shapes: [&dyn Fn(i64) -> i64; 5] =
             [&|n| n, &|_| 1, &|n| n / 100, &|n| scrambled(scrambled(n)) % 3, &|n| {

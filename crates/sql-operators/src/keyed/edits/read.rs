@@ -33,7 +33,7 @@ const KEY_STATES: [&str; 2] = [EDITS_STATE, WIDE_KEYS_STATE];
 #[derive(Default)]
 pub struct EditedKeys {
     states: Vec<EditedState>,
-    /// `None` if the checkpoint has no edits.
+    /// The table of edited keys, or `None` if the checkpoint has no edits.
     table: Option<GroupTable>,
 }
 
@@ -243,7 +243,7 @@ struct Piece {
     columns: Arc<[ArrayRef]>,
     start: usize,
     len: usize,
-    /// Is added to the numbers of the entries.
+    /// The offset that is added to the numbers of the entries.
     shift: i32,
 }
 

@@ -20,7 +20,7 @@ pub(super) enum Step {
     Insert { len: u32 },
 }
 
-/// The script of one sequence.
+/// The edit script of one sequence.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Script {
     pub(super) previous_len: u32,

@@ -40,7 +40,7 @@ impl SeriesList {
         self.replaced_chunks.append_option(has_base.then(replaced));
     }
 
-    /// `identity` has the columns that identify each owner.
+    /// Builds the list's batch. `identity` has the columns that identify each owner.
     fn finish(mut self, identity: &[ArrayRef]) -> OperatorResult<RecordBatch> {
         let owners = UInt32Array::from(self.owners);
         let mut columns =
@@ -58,7 +58,7 @@ struct CapturedChunks {
     name: String,
     fingerprint: String,
     snapshot: ChunkSnapshot,
-    /// Sorted by key group.
+    /// The delta of each series, sorted by key group.
     deltas: Vec<SeriesDelta>,
     /// The key group of each owner.
     key_groups: Arc<[u16]>,
@@ -119,7 +119,7 @@ impl<S: KeyedLogic> TieredState<S> {
         Ok(captured)
     }
 
-    /// Captures the series of `ids` as deltas of their `versions`, and updates those.
+    /// Captures the series of `ids` as deltas of their `versions`, and updates `versions`.
     fn capture_series(
         &self,
         ids: &[u32],

@@ -172,7 +172,8 @@ impl EditFormat {
             positions.push(UInt32Array::from(script.inserted_positions()));
         }
 
-        // Without key columns, only an edit marks the earlier rows as replaced.
+        // Skip the edit if it would insert more than half of the entries. A state without identity columns
+        // always needs the edit, because nothing else marks its earlier rows as replaced.
         let inserted_count: usize = positions.iter().map(UInt32Array::len).sum();
         let entry_count: usize = pages.iter().map(Pages::entry_count).sum();
         if 2 * inserted_count > entry_count && !self.identity.is_empty() {

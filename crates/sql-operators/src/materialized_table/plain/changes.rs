@@ -202,7 +202,8 @@ impl TableChanges {
     fn gather(&self, entries: &[Entry]) -> OperatorResult<Vec<RecordBatch>> {
         let mut batches = Vec::new();
         for entries in entries.chunks(BATCH_ROWS) {
-            // Only the chunks in use are passed on, so that many small statements cost no more than a large one.
+            // Gather only from the chunks that these entries refer to, so that many small statements cost no
+            // more than a large one.
             let mut used: Vec<usize> = entries.iter().map(|entry| entry.row.0).collect();
             used.sort_unstable();
             used.dedup();

@@ -14,7 +14,7 @@ use crate::materialized_table::rows::Epoch;
 pub(super) const LOCK_LEASE: Duration = Duration::from_secs(10);
 
 /// How long an applied write is remembered if its client does not close it. It must outlast the client's retries.
-const RETENTION: Duration = Duration::from_secs(600);
+const APPLIED_WRITE_RETENTION: Duration = Duration::from_secs(600);
 
 /// Maximum number of writes that wait for the lock or are remembered.
 const MAX_WRITES: usize = 10_000;
@@ -58,7 +58,7 @@ impl WriteQueue {
     /// Adds a session to the queue, in place of any earlier session of the write. `None` if the queue is full.
     pub(super) fn join(&mut self, write: WriteId, now: Instant) -> Option<SessionId> {
         self.waiters.retain(|waiter| waiter.write != write);
-        self.applied.retain(|_, applied| now - applied.at < RETENTION);
+        self.applied.retain(|_, applied| now - applied.at < APPLIED_WRITE_RETENTION);
         if self.waiters.len() + self.applied.len() >= MAX_WRITES {
             return None;
         }

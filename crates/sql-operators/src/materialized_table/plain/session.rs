@@ -49,7 +49,7 @@ pub(in crate::materialized_table) struct ShardWriteSession {
     outcome: Option<Outcome>,
 }
 
-fn transient(error: OperatorError) -> ShardError {
+fn transient_error(error: OperatorError) -> ShardError {
     ShardError::Passing(error.to_string())
 }
 
@@ -67,7 +67,7 @@ impl ShardWriteSession {
         committer: Committer,
         write: WriteId,
     ) -> Result<Self, ShardError> {
-        let session = shard.with(|state| Ok(state.writes.join(write, Instant::now()))).map_err(transient)?;
+        let session = shard.with(|state| Ok(state.writes.join(write, Instant::now()))).map_err(transient_error)?;
         let session = session.ok_or_else(|| ShardError::Passing("too many writes are in progress".into()))?;
 
         // The new session may have displaced the one that held the lock.
@@ -233,7 +233,7 @@ impl WriteSession for ShardWriteSession {
             let rows = RecordBatch::try_new(self.schema.clone(), rows.columns().to_vec());
             self.staged.push((kind, rows.map_err(|error| ShardError::Unfit(error.to_string()))?));
         }
-        self.execute(request).map_err(transient)
+        self.execute(request).map_err(transient_error)
     }
 }
 

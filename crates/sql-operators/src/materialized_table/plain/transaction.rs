@@ -158,7 +158,7 @@ impl TableTransaction {
         if rows.num_rows() == 0 {
             return Ok(());
         }
-        lock(&self.changes).insert(rows).map_err(|error| self.failure(&error.to_string()))
+        lock(&self.changes).insert(rows).map_err(|error| self.write_error(&error.to_string()))
     }
 
     /// Deletes rows that were read under the lock.
@@ -190,7 +190,7 @@ impl TableTransaction {
         let reader = self.reader.clone().with_uncommitted(&self.shape, self.uncommitted());
         let found = concat_batches(&self.schema, &reader.look_up(keys.clone(), &|| true)?)?;
 
-        // The found rows have distinct keys, so each id stands for one of them.
+        // The found rows have distinct keys, so each key id maps to exactly one row position.
         let mut found_keys = KeySet::new(&self.shape)?;
         let mut positions = vec![0; found.num_rows()];
         (0..).zip(found_keys.intern(&found)?).for_each(|(position, id)| positions[id as usize] = position);
@@ -229,7 +229,7 @@ impl TableTransaction {
         let Some(key) = self.shape.key.first() else { return Ok(()) };
         let found = self.find(rows)?;
         match (0..found.num_rows()).find(|row| found.column(*key).is_valid(*row)) {
-            Some(row) => Err(self.failure(&duplicate_key(&self.shape, rows, row))),
+            Some(row) => Err(self.write_error(&duplicate_key(&self.shape, rows, row))),
             None => Ok(()),
         }
     }
@@ -243,7 +243,7 @@ impl TableTransaction {
             let name = &field.name;
             if !field.data_type.nullable && column.logical_null_count() > 0 {
                 let message = format!("null value in column \"{name}\" violates not-null constraint");
-                return Err(self.failure(&SqlState::NotNullViolation.tag(message)));
+                return Err(self.write_error(&SqlState::NotNullViolation.tag(message)));
             }
 
             let is_too_long = match &field.data_type.kind {
@@ -260,7 +260,7 @@ impl TableTransaction {
             if is_too_long {
                 let message =
                     format!("value too long for column \"{name}\" of type {}", field.data_type.kind);
-                return Err(self.failure(&SqlState::StringDataRightTruncation.tag(message)));
+                return Err(self.write_error(&SqlState::StringDataRightTruncation.tag(message)));
             }
         }
         Ok(())
@@ -280,7 +280,7 @@ impl TableTransaction {
             Ok(outcome) => {
                 // If this call fails, the shard expires its record of the write later.
                 let _ = self.call(WriteRequest::Close, None);
-                outcome.map_err(|reason| self.failure(&reason))
+                outcome.map_err(|reason| self.write_error(&reason))
             }
             Err(error) if self.is_in_doubt => {
                 let cause = error.to_string();
@@ -302,7 +302,7 @@ impl TableTransaction {
             }
             host.check_cancelled().map_err(OperatorError::fatal)?;
             if started_at.elapsed() > UNAVAILABLE_TIMEOUT {
-                return Err(self.failure("its job does not complete a checkpoint").into());
+                return Err(self.write_error("its job does not complete a checkpoint").into());
             }
             response = self.call(WriteRequest::Await, None)?;
         }
@@ -340,13 +340,13 @@ impl TableTransaction {
 
     /// Opens a session, and waits for the lock. Returns `true` instead if the write is already applied.
     fn acquire(&mut self, host: &dyn TableHost, reads: bool) -> Result<bool, Interruption> {
-        let location = self.reader.locate(self.has_retried).map_err(|error| self.interruption(error))?;
+        let location = self.reader.locate(self.has_retried).map_err(|error| self.to_interruption(error))?;
         let Some(shard) = location.shards.first() else {
-            host.start_table(self.reader.name()).map_err(|reason| self.failure(&reason))?;
+            host.start_table(self.reader.name()).map_err(|reason| self.write_error(&reason))?;
             return Err(Interruption::Transient("its job has not been started".into()));
         };
         let session = shard.open_write(self.id, self.reader.expected_schema());
-        self.session = Some((session.map_err(|error| self.interruption(error))?, Instant::now()));
+        self.session = Some((session.map_err(|error| self.to_interruption(error))?, Instant::now()));
 
         let started_at = Instant::now();
         loop {
@@ -357,7 +357,7 @@ impl TableTransaction {
             if started_at.elapsed() > LOCK_TIMEOUT {
                 let message =
                     format!("other transactions have held its lock for {} s", LOCK_TIMEOUT.as_secs());
-                return Err(self.failure(&SqlState::LockNotAvailable.tag(message)).into());
+                return Err(self.write_error(&SqlState::LockNotAvailable.tag(message)).into());
             }
         }
     }
@@ -369,7 +369,7 @@ impl TableTransaction {
         rows: Option<&RecordBatch>,
     ) -> Result<WriteResponse, Interruption> {
         let (mut session, _) = self.session.take().ok_or_else(lock_lost)?;
-        let response = session.call(request, rows).map_err(|error| self.interruption(error))?;
+        let response = session.call(request, rows).map_err(|error| self.to_interruption(error))?;
         if response == WriteResponse::LockLost {
             return Err(lock_lost());
         }
@@ -396,7 +396,7 @@ impl TableTransaction {
             };
 
             if failing_since.get_or_insert_with(Instant::now).elapsed() > UNAVAILABLE_TIMEOUT {
-                return Err(self.failure(&reason));
+                return Err(self.write_error(&reason));
             }
             host.check_cancelled().map_err(OperatorError::fatal)?;
             self.has_retried = true;
@@ -404,21 +404,21 @@ impl TableTransaction {
         }
     }
 
-    fn interruption(&self, error: ShardError) -> Interruption {
+    fn to_interruption(&self, error: ShardError) -> Interruption {
         match error {
             ShardError::Passing(reason) => Interruption::Transient(reason),
             ShardError::Gone(reason) | ShardError::Unfit(reason) => {
-                Interruption::Final(self.failure(&reason))
+                Interruption::Final(self.write_error(&reason))
             }
         }
     }
 
     fn serialization_failure(&self, reason: &str) -> OperatorError {
         let message = format!("{}; nothing was changed, so run it again", SqlState::untagged(reason));
-        self.failure(&SqlState::SerializationFailure.tag(message))
+        self.write_error(&SqlState::SerializationFailure.tag(message))
     }
 
-    fn failure(&self, reason: &str) -> OperatorError {
+    fn write_error(&self, reason: &str) -> OperatorError {
         let message = format!("cannot write to table `{}`: {reason}", self.reader.name());
         match SqlState::of(&message) {
             Some(_) => OperatorError::fatal(message),

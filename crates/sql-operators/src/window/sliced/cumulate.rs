@@ -86,7 +86,8 @@ impl SlicedAggregate {
 
     /// The stored name of a pane that is created at `watermark`.
     pub(super) fn stored_name(&self, id: PaneId, watermark: Timestamp) -> PaneId {
-        // The local phase emits its panes under their ids.
+        // The local phase, which has no metrics, does not use relative names: it emits its panes under their
+        // ids.
         let has_relative_names = self.metrics.is_some() && !self.panes.has_restricted_deltas();
         match (self.steps(), id) {
             (Some(steps), [SLICE, start, _]) if has_relative_names => {
@@ -132,11 +133,11 @@ impl SlicedAggregate {
 
     /// The bounds of the next window that has rows.
     fn next_window(&self, steps: Steps) -> Option<(i64, i64)> {
-        let from_slices = self.first(SLICE).map(|[_, first, _]| {
+        let from_slices = self.first_pane(SLICE).map(|[_, first, _]| {
             let end = steps.next_end(first, self.watermark);
             (steps.slices.window_start(end), end)
         });
-        let from_running = self.first(RUNNING).map(|[_, start, end]| (start, end + steps.slices.step_ms));
+        let from_running = self.first_pane(RUNNING).map(|[_, start, end]| (start, end + steps.slices.step_ms));
         [from_slices, from_running].into_iter().flatten().min()
     }
 
@@ -157,7 +158,7 @@ impl SlicedAggregate {
                 Some(running) => self.rename(running, name)?,
                 None => self.panes.new_pane(Pane::new(&self.config, name))?,
             };
-            while let Some(slice_id) = self.first(SLICE).filter(|[_, slice_start, _]| *slice_start < end)
+            while let Some(slice_id) = self.first_pane(SLICE).filter(|[_, slice_start, _]| *slice_start < end)
                 && let Some(slice) = self.panes.all.remove(&slice_id)
             {
                 debug_assert!([slice_id, [RELATIVE_SLICE, slice_id[1], end]].contains(&slice.state.name));

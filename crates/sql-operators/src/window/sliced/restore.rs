@@ -27,7 +27,7 @@ struct Progress {
     /// The distinct watermarks, in ascending order. There is at least one.
     watermarks: Vec<Timestamp>,
     by_key_group: BTreeMap<u16, Timestamp>,
-    /// Without deltas, a checkpoint has only open panes.
+    /// Whether the checkpoint has deltas. Without deltas, it has only open panes.
     has_deltas: bool,
 }
 
@@ -79,7 +79,7 @@ impl SlicedAggregate {
 
     fn restore_groups(&mut self, rows: RecordBatch, progress: &Progress) -> OperatorResult<()> {
         for (id, rows) in self.split_by_open_pane(rows, progress)? {
-            // The subtask continues at the lowest watermark.
+            // Name the pane by the lowest restored watermark, at which the subtask resumes.
             let name = self.restored_name(id, progress.watermarks[0]);
             self.panes.update(id, || Pane::new(&self.config, name), |pane| pane.add(0, rows))?;
         }
