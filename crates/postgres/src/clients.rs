@@ -60,7 +60,7 @@ impl ClientState {
 
     fn terminate(&self) {
         self.interrupt.cancel();
-        // The socket may be closed already.
+        // Ignore the error: the socket may be closed already.
         let _ = self.interrupt.socket.shutdown(Shutdown::Both);
     }
 }

@@ -26,12 +26,12 @@ pub(crate) struct Connection {
     wire: MessageStream,
     session: Session,
     /// The settings that were last reported to the client.
-    reported: Option<Settings>,
+    reported_settings: Option<Settings>,
 }
 
 impl Connection {
     pub(crate) fn new(wire: MessageStream, session: Session) -> Self {
-        Self { wire, session, reported: None }
+        Self { wire, session, reported_settings: None }
     }
 
     /// Serves the client until it disconnects. `key` is its key for cancel requests.
@@ -92,11 +92,11 @@ impl Connection {
     fn send_ready_for_query(&mut self) -> io::Result<()> {
         self.session.sync();
         self.session.set_idle();
-        if self.reported.as_ref() != Some(self.session.settings()) {
-            for (name, value) in self.session.settings().changes_to_report(self.reported.as_ref()) {
+        if self.reported_settings.as_ref() != Some(self.session.settings()) {
+            for (name, value) in self.session.settings().changes_to_report(self.reported_settings.as_ref()) {
                 self.wire.put(&ParameterStatus::new(name, value))?;
             }
-            self.reported = Some(self.session.settings().clone());
+            self.reported_settings = Some(self.session.settings().clone());
         }
         self.wire.put(&ReadyForQuery::new(match self.session.has_failed() {
             None => TransactionStatus::Idle,

@@ -51,7 +51,7 @@ fn postgres_wording(state: SqlState, text: &str) -> Option<String> {
         }
         SqlState::UndefinedFunction => {
             let call = text.strip_prefix("No match found for function signature ")?;
-            // Strip the advice, which applies only to Flink SQL.
+            // Strip the advice at the end of the engine's message, because it applies only to Flink SQL.
             let advice = ["; in Flink SQL", "; did you mean"].iter().find_map(|advice| call.find(advice));
             let call = &call[..advice.unwrap_or(call.len())];
             Some(format!("function {} does not exist", call.replace(['<', '>'], "").to_lowercase()))

@@ -24,7 +24,7 @@ const IDLE_TIMEOUT_DIVISOR: u32 = 5;
 
 /// A running query with a LIMIT over an unbounded source.
 pub(crate) struct Preview {
-    /// `None` once the preview has ended.
+    /// The running query, or `None` once the preview has ended.
     query: Option<RunningQuery>,
     /// How long to wait for rows in total. Zero disables the timeout.
     timeout: Duration,

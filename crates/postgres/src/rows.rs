@@ -257,7 +257,7 @@ impl Rows {
         matches!(&self.source, RowSource::Batches(batches) if batches.is_live())
     }
 
-    /// Sends at most `max_rows` rows, and returns their number.
+    /// Sends at most `max_rows` rows, and returns the number of rows sent.
     pub(crate) fn send(&mut self, max_rows: u64, context: SendContext<'_>) -> Result<u64, Failure> {
         context.interrupt.require_role(self.planned_as)?;
         self.notices.drain(..).try_for_each(|notice| context.wire.put_notice(&notice))?;

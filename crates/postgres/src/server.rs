@@ -94,7 +94,7 @@ impl Drop for Server {
 }
 
 fn close(socket: &TcpStream) {
-    // The socket may be closed already.
+    // Ignore the error: the socket may be closed already.
     let _ = socket.shutdown(Shutdown::Both);
 }
 

@@ -239,7 +239,7 @@ fn zone_name(value: &str) -> String {
 
 /// Converts a Flink time zone to a value of the `TimeZone` setting.
 pub(crate) fn zone_value(zone: Zone) -> String {
-    // Flipping the sign of the offset is its own inverse.
+    // `zone_name` flips the sign of the offset, so it converts in both directions.
     zone_name(&zone.to_string())
 }
 

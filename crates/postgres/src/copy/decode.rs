@@ -59,7 +59,7 @@ pub(crate) struct CopyDecoder {
     batches: Vec<DecodedBatch>,
 }
 
-fn malformed(message: impl Into<String>) -> Error {
+fn malformed_data_error(message: impl Into<String>) -> Error {
     error("22P04", message)
 }
 
@@ -117,9 +117,9 @@ impl CopyDecoder {
         let decoded = match self.format.format {
             _ if self.has_ended => Ok(()),
             Format::Binary if self.is_at_start || !last.is_empty() => {
-                Err(malformed("unexpected end of the data"))
+                Err(malformed_data_error("unexpected end of the data"))
             }
-            Format::Csv if self.scan.is_quoted => Err(malformed("unterminated CSV quoted field")),
+            Format::Csv if self.scan.is_quoted => Err(malformed_data_error("unterminated CSV quoted field")),
             Format::Text | Format::Csv if !last.is_empty() => self.add_line(&last),
             _ => Ok(()),
         };
@@ -175,7 +175,7 @@ impl CopyDecoder {
 
         let mut rest = Some(line);
         for (at, (name, _)) in self.columns.iter().enumerate() {
-            let data = rest.ok_or_else(|| malformed(format!("missing data for column \"{name}\"")))?;
+            let data = rest.ok_or_else(|| malformed_data_error(format!("missing data for column \"{name}\"")))?;
             let (value, length) = match self.format.format {
                 Format::Csv => csv_field(data, &self.format),
                 _ => text_field(data, self.format.delimiter),
@@ -192,7 +192,7 @@ impl CopyDecoder {
             }
         }
         if rest.is_some() {
-            return Err(malformed("extra data after last expected column"));
+            return Err(malformed_data_error("extra data after last expected column"));
         }
         self.end_row(line.len())
     }
@@ -208,7 +208,7 @@ impl CopyDecoder {
             return Ok(Some(2));
         };
         if count != self.columns.len() {
-            return Err(malformed(format!("row field count is {count}, expected {}", self.columns.len())));
+            return Err(malformed_data_error(format!("row field count is {count}, expected {}", self.columns.len())));
         }
 
         let tuple = rest;
@@ -230,7 +230,7 @@ impl CopyDecoder {
     fn binary_header(&mut self, data: &[u8]) -> Result<Option<usize>> {
         let Some(fixed) = data.get(..BINARY_HEADER.len()) else { return Ok(None) };
         if fixed[..SIGNATURE_BYTES] != BINARY_HEADER[..SIGNATURE_BYTES] {
-            return Err(malformed("COPY file signature not recognized"));
+            return Err(malformed_data_error("COPY file signature not recognized"));
         }
 
         let extension = fixed.last_chunk().map_or(0, |length| u32::from_be_bytes(*length) as usize);

@@ -66,7 +66,7 @@ pub(crate) struct CopyEncoder {
     is_always_quoted: Vec<bool>,
 }
 
-fn invalid(message: impl Into<String>) -> Error {
+fn invalid_option_error(message: impl Into<String>) -> Error {
     error("22023", message)
 }
 
@@ -138,12 +138,12 @@ impl Options {
                     "text" => Format::Text,
                     "csv" => Format::Csv,
                     "binary" => Format::Binary,
-                    other => return Err(invalid(format!("COPY format \"{other}\" not recognized"))),
+                    other => return Err(invalid_option_error(format!("COPY format \"{other}\" not recognized"))),
                 }
             }
             "csv" => self.format = Format::Csv,
             "binary" => self.format = Format::Binary,
-            // A hint for PostgreSQL's storage, which loaders such as pgbench send.
+            // FREEZE is ignored. It is a hint for PostgreSQL's storage, which loaders such as pgbench send.
             "freeze" => drop(cursor.boolean()),
             "header" => self.has_header = cursor.boolean().unwrap_or(true),
             "delimiter" => self.delimiter = Some(parse_character(cursor, &name)?),
@@ -197,7 +197,7 @@ fn unescaped(token: Token<'_>) -> Option<String> {
 
 fn parse_character(cursor: &mut Cursor<'_, '_>, option: &str) -> Result<u8> {
     match parse_string(cursor)?.as_bytes() {
-        [b'\n' | b'\r'] => Err(invalid(format!("COPY {option} cannot be newline or carriage return"))),
+        [b'\n' | b'\r'] => Err(invalid_option_error(format!("COPY {option} cannot be newline or carriage return"))),
         [byte] => Ok(*byte),
         _ => Err(error("0A000", format!("COPY {option} must be a single one-byte character"))),
     }
@@ -234,10 +234,10 @@ impl CopyCommand {
         let starts_escape = matches!(delimiter, b'\\' | b'.' | b'a'..=b'z' | b'0'..=b'9');
         let is_ambiguous = if is_csv { delimiter == quote } else { starts_escape };
         if is_ambiguous {
-            return Err(invalid(format!("COPY delimiter cannot be \"{}\"", char::from(delimiter))));
+            return Err(invalid_option_error(format!("COPY delimiter cannot be \"{}\"", char::from(delimiter))));
         }
         if null.bytes().any(|byte| [delimiter, b'\n', b'\r'].contains(&byte) || is_csv && byte == quote) {
-            return Err(invalid("COPY NULL must not contain the delimiter, the quote or a line break"));
+            return Err(invalid_option_error("COPY NULL must not contain the delimiter, the quote or a line break"));
         }
         Ok(CopyFormat { format, has_header, delimiter, null, quote, escape: escape.unwrap_or(quote) })
     }
@@ -325,7 +325,7 @@ impl CopyEncoder {
     }
 
     fn csv_value(&self, value: &[u8], is_quoted: bool, out: &mut Vec<u8>) {
-        // A line that consists of `\.` would end the data.
+        // An unquoted line that consists of `\.` would be read as the end-of-data marker.
         let is_end_marker = self.is_always_quoted.len() == 1 && value == b"\\.";
         let is_special =
             |byte: &u8| [self.options.delimiter, self.options.quote, b'\n', b'\r'].contains(byte);

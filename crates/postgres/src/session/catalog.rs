@@ -33,7 +33,7 @@ struct CatalogQueryContext<'a> {
     settings: RefCell<Settings>,
     engine: &'a mut dyn Engine,
     tables: &'a Tables,
-    /// `None` while the query runs without a permit.
+    /// The query's memory share, or `None` while the query runs without a permit.
     memory: RefCell<Option<MemoryShare>>,
     exceeds_allowance: std::cell::Cell<bool>,
 }

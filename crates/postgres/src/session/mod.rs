@@ -325,7 +325,7 @@ impl Session {
     }
 
     pub(crate) fn close(&mut self, name: &str) -> Result<Portal> {
-        self.portals.remove(name).ok_or_else(|| no_portal(name))
+        self.portals.remove(name).ok_or_else(|| unknown_portal_error(name))
     }
 
     /// The result columns of a statement. Those of a FETCH are its cursor's.
@@ -340,7 +340,7 @@ impl Session {
 
     /// The result columns of a portal, with their formats.
     pub(crate) fn describe(&self, name: &str) -> Result<Option<(&[Column], &Formats)>> {
-        let portal = self.portals.get(name).ok_or_else(|| no_portal(name))?;
+        let portal = self.portals.get(name).ok_or_else(|| unknown_portal_error(name))?;
         Ok(self.columns(&portal.statement).map(|columns| (columns, &portal.formats)))
     }
 
@@ -458,7 +458,7 @@ impl Session {
             && lexer::tokens(text).any(|token| token.is("select"))
         {
             let _planner = self.shared.admission.planners.take(&self.client.interrupt)?;
-            // An invalid statement is reported when it is executed.
+            // Parse errors are ignored here, because an invalid statement is reported when it is executed.
             self.engine.with_tables(&mut |session| {
                 notice = bounded(|| session.dialect_notice(&parse_statement(text).ok()?.node)).ok().flatten();
             })?;
@@ -467,7 +467,7 @@ impl Session {
     }
 }
 
-fn no_portal(name: &str) -> Error {
+fn unknown_portal_error(name: &str) -> Error {
     error("34000", format!("cursor \"{name}\" does not exist"))
 }
 

@@ -73,7 +73,7 @@ impl Session {
     fn start_with_role(&mut self, start: impl FnOnce(&mut Self) -> Result<Rows>) -> Result<Rows> {
         let before = self.client.interrupt.role()?;
         let mut rows = start(self)?;
-        // The role may have been raised or lowered during planning, so record the higher one.
+        // The user's role may have changed during planning, so record the more privileged of the two roles.
         rows.planned_as = before.max(self.client.interrupt.role()?);
         Ok(rows)
     }

@@ -106,7 +106,7 @@ fn rows_are_fetched_in_parts_and_an_error_aborts_only_the_transaction() {
 }
 
 #[test]
-fn a_statement_ends_when_it_is_cancelled_or_takes_too_long() {
+fn statement_is_aborted_by_a_cancel_request_or_a_timeout() {
     let server = server(1, 1);
     let mut client = Client::new(&server);
     assert_eq!(client.query(LARGE_TABLE_DDL), NO_OUTPUT);
