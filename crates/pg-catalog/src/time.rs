@@ -5,14 +5,14 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use streamkeeper_text::calendar::civil_from_days;
 
-const SECOND: i64 = 1_000_000;
-const DAY: i64 = 86_400 * SECOND;
+const SECOND_MICROS: i64 = 1_000_000;
+const DAY_MICROS: i64 = 86_400 * SECOND_MICROS;
 
 /// Days from the Unix epoch to PostgreSQL's.
 const EPOCH_DAYS: i64 = 10_957;
 
 pub(crate) fn micros(instant: SystemTime) -> i64 {
-    instant.duration_since(UNIX_EPOCH).unwrap_or_default().as_micros() as i64 - EPOCH_DAYS * DAY
+    instant.duration_since(UNIX_EPOCH).unwrap_or_default().as_micros() as i64 - EPOCH_DAYS * DAY_MICROS
 }
 
 /// Parses a duration of the form `5 minutes`.
@@ -20,30 +20,30 @@ pub(crate) fn parse_interval(text: &str) -> Option<i64> {
     let (count, unit) = text.split_at(text.find(|c: char| !c.is_ascii_digit())?);
     let unit = match unit.trim().to_lowercase().as_str() {
         "ms" | "millisecond" | "milliseconds" => 1_000,
-        "s" | "sec" | "second" | "seconds" => SECOND,
-        "min" | "minute" | "minutes" => 60 * SECOND,
-        "h" | "hour" | "hours" => 3_600 * SECOND,
-        "d" | "day" | "days" => DAY,
+        "s" | "sec" | "second" | "seconds" => SECOND_MICROS,
+        "min" | "minute" | "minutes" => 60 * SECOND_MICROS,
+        "h" | "hour" | "hours" => 3_600 * SECOND_MICROS,
+        "d" | "day" | "days" => DAY_MICROS,
         _ => return None,
     };
     count.parse::<i64>().ok()?.checked_mul(unit)
 }
 
 fn clock_text(micros: i64) -> String {
-    let seconds = micros / SECOND;
-    let fraction = format!(".{:06}", micros % SECOND);
+    let seconds = micros / SECOND_MICROS;
+    let fraction = format!(".{:06}", micros % SECOND_MICROS);
     let fraction = fraction.trim_end_matches('0').trim_end_matches('.');
     format!("{:02}:{:02}:{:02}{fraction}", seconds / 3_600, seconds / 60 % 60, seconds % 60)
 }
 
 pub(crate) fn instant_text(micros: i64) -> String {
-    let (year, month, day) = civil_from_days(micros.div_euclid(DAY) + EPOCH_DAYS);
-    format!("{year:04}-{month:02}-{day:02} {}+00", clock_text(micros.rem_euclid(DAY)))
+    let (year, month, day) = civil_from_days(micros.div_euclid(DAY_MICROS) + EPOCH_DAYS);
+    format!("{year:04}-{month:02}-{day:02} {}+00", clock_text(micros.rem_euclid(DAY_MICROS)))
 }
 
 pub(crate) fn interval_text(micros: i64) -> String {
-    let days = micros / DAY;
-    let rest = micros % DAY;
+    let days = micros / DAY_MICROS;
+    let rest = micros % DAY_MICROS;
     let clock = format!("{}{}", if rest < 0 { "-" } else { "" }, clock_text(rest.abs()));
     let unit = if days == 1 { "day" } else { "days" };
     match (days, rest) {
@@ -55,8 +55,8 @@ pub(crate) fn interval_text(micros: i64) -> String {
 
 /// The binary format: microseconds, days and months.
 pub(crate) fn write_interval(micros: i64, out: &mut Vec<u8>) {
-    out.extend((micros % DAY).to_be_bytes());
-    out.extend(((micros / DAY) as i32).to_be_bytes());
+    out.extend((micros % DAY_MICROS).to_be_bytes());
+    out.extend(((micros / DAY_MICROS) as i32).to_be_bytes());
     out.extend([0; 4]);
 }
 
@@ -67,10 +67,10 @@ mod tests {
     #[test]
     fn instants_and_intervals_are_formatted_as_in_postgresql() {
         assert_eq!(instant_text(-1), "1999-12-31 23:59:59.999999+00");
-        assert_eq!(instant_text(8_825 * DAY + 10 * SECOND), "2024-02-29 00:00:10+00");
-        assert_eq!(instant_text(8_826 * DAY + SECOND / 2), "2024-03-01 00:00:00.5+00");
+        assert_eq!(instant_text(8_825 * DAY_MICROS + 10 * SECOND_MICROS), "2024-02-29 00:00:10+00");
+        assert_eq!(instant_text(8_826 * DAY_MICROS + SECOND_MICROS / 2), "2024-03-01 00:00:00.5+00");
         assert_eq!(
-            [DAY, -90 * SECOND, 2 * DAY + 1_000].map(interval_text),
+            [DAY_MICROS, -90 * SECOND_MICROS, 2 * DAY_MICROS + 1_000].map(interval_text),
             ["1 day", "-00:01:30", "2 days 00:00:00.001"]
         );
     }

@@ -23,7 +23,7 @@ const SET_RETURNING_FUNCTIONS: &[&str] = &[
     "regexp_split_to_table",
 ];
 
-fn no_function(name: &str, args: &[Expr]) -> Error {
+fn undefined_function_error(name: &str, args: &[Expr]) -> Error {
     let types: Vec<_> = args.iter().map(|arg| arg.data_type.name()).collect();
     error("42883", format!("function {name}({}) does not exist", types.join(", ")))
 }
@@ -166,7 +166,7 @@ impl Binder {
             }
             _ => None,
         };
-        let data_type = data_type.ok_or_else(|| no_function(&name, &args))?;
+        let data_type = data_type.ok_or_else(|| undefined_function_error(&name, &args))?;
 
         // In PostgreSQL, an aggregate that reads only outer columns belongs to the enclosing query.
         let reads: Ids = args.iter().flat_map(Expr::reads).collect();
@@ -204,7 +204,7 @@ impl Binder {
             };
             function.has_name(name) && args.len() >= function.required && args.iter().enumerate().all(fits)
         };
-        let function = functions().find(accepts_arguments).ok_or_else(|| no_function(name, &args))?;
+        let function = functions().find(accepts_arguments).ok_or_else(|| undefined_function_error(name, &args))?;
         self.needs_system_table |= function.result == Type::TIMESTAMPTZ;
 
         let first = args.first().map_or(Type::TEXT, |arg| arg.data_type);

@@ -16,7 +16,7 @@ fn boolean(kind: ExprKind, args: impl Into<Vec<Expr>>) -> Expr {
     Expr::new(kind, args, Type::BOOL)
 }
 
-fn no_operator(left: Type, operator: &str, right: Type) -> Error {
+fn undefined_operator_error(left: Type, operator: &str, right: Type) -> Error {
     error("42883", format!("operator does not exist: {} {operator} {}", left.name(), right.name()))
 }
 
@@ -109,7 +109,7 @@ impl Binder {
             Ast::IsDistinctFrom(left, right) | Ast::IsNotDistinctFrom(left, right) => {
                 let left = self.expr(left)?;
                 let right = self.expr(right)?;
-                let both = self.comparable(left, "=", right)?;
+                let both = self.cast_for_comparison(left, "=", right)?;
                 Ok(self.call("_is_same", both.into())?.negated_if(matches!(whole, Ast::IsDistinctFrom(..))))
             }
             Ast::Between { expr, negated, low, high } => {
@@ -124,7 +124,7 @@ impl Binder {
                 let value = self.expr(expr)?;
                 let list = self.exprs(list)?;
                 let both = |to: Type, item: &Expr| {
-                    to.common(item.data_type).ok_or_else(|| no_operator(to, "=", item.data_type))
+                    to.common(item.data_type).ok_or_else(|| undefined_operator_error(to, "=", item.data_type))
                 };
                 let to = super::unknown_as_text(list.iter().try_fold(value.data_type, both)?);
                 let list = list.into_iter().map(|item| self.cast(item, to)).collect::<Result<Vec<_>>>()?;
@@ -331,7 +331,7 @@ impl Binder {
             let to = value
                 .data_type
                 .common(element)
-                .ok_or_else(|| no_operator(value.data_type, operator, element))?;
+                .ok_or_else(|| undefined_operator_error(value.data_type, operator, element))?;
             let value = self.cast(value, to)?;
             let array = self.cast(array, array_of(to)?)?;
             return Ok(boolean(ExprKind::In(array.reads().is_empty().then_some(id)), [value, array])
@@ -342,10 +342,10 @@ impl Binder {
         Ok(boolean(ExprKind::Any(id), [array, test.negated_if(is_all)]).negated_if(is_all))
     }
 
-    fn comparable(&mut self, left: Expr, operator: &str, right: Expr) -> Result<[Expr; 2]> {
+    fn cast_for_comparison(&mut self, left: Expr, operator: &str, right: Expr) -> Result<[Expr; 2]> {
         let to = left.data_type.common(right.data_type).filter(|to| *to != Type::JSON);
         let to =
-            super::unknown_as_text(to.ok_or_else(|| no_operator(left.data_type, operator, right.data_type))?);
+            super::unknown_as_text(to.ok_or_else(|| undefined_operator_error(left.data_type, operator, right.data_type))?);
         // Values of the same type family compare directly, which saves a cast per row.
         let mut side = |expr: Expr| {
             let from = expr.data_type;
@@ -358,11 +358,11 @@ impl Binder {
     pub(super) fn operator(&mut self, left: Expr, operator: &str, right: Expr) -> Result<Expr> {
         let left_type = left.data_type;
         let right_type = right.data_type;
-        let missing = || no_operator(left_type, operator, right_type);
+        let missing = || undefined_operator_error(left_type, operator, right_type);
         match operator {
             "=" | "<>" | "<" | "<=" | ">" | ">=" => {
                 let outcomes = ['<', '=', '>'].map(|sign| operator.contains(sign));
-                Ok(boolean(ExprKind::Compare(outcomes), self.comparable(left, operator, right)?))
+                Ok(boolean(ExprKind::Compare(outcomes), self.cast_for_comparison(left, operator, right)?))
             }
             "+" | "-"
                 if left_type == Type::TIMESTAMPTZ

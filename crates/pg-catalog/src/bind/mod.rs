@@ -30,7 +30,8 @@ struct ScopeTable {
 #[derive(Default)]
 struct Scope {
     tables: Vec<ScopeTable>,
-    /// Set while binding the clauses that may contain aggregates.
+    /// The calls that are computed before the output expressions. Set while binding the clauses that may
+    /// contain aggregates.
     computed: Option<PrecomputedCalls>,
 }
 
@@ -45,7 +46,7 @@ enum CteBinding {
 struct Binder {
     ids: usize,
     depth: usize,
-    copied: usize,
+    copied_nodes: usize,
     parameters: Vec<Type>,
     scopes: Vec<Scope>,
     ctes: Vec<(String, Columns, CteBinding)>,
@@ -127,8 +128,8 @@ impl Binder {
     }
 
     fn charge_nodes(&mut self, nodes: usize) -> Result<()> {
-        self.copied += nodes;
-        if self.copied > MAX_COPIED_NODES {
+        self.copied_nodes += nodes;
+        if self.copied_nodes > MAX_COPIED_NODES {
             Err(error("54001", "the statement is too complex"))
         } else {
             Ok(())

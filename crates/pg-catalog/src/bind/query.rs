@@ -356,7 +356,7 @@ impl Binder {
                 ));
             }
             if let Some(ungrouped_column) =
-                select.outputs.iter().chain(&select.having).find_map(|expr| ungrouped(expr, keys, &local_ids))
+                select.outputs.iter().chain(&select.having).find_map(|expr| find_ungrouped_column(expr, keys, &local_ids))
             {
                 let mut columns = scope
                     .tables
@@ -418,10 +418,10 @@ fn output_position(what: &str, key: &ast::Expr, outputs: &[(String, Expr)]) -> R
 }
 
 /// Finds a column that `expr` reads but that is not grouped.
-fn ungrouped<'a>(expr: &'a Expr, keys: &[Expr], local_ids: &Ids) -> Option<&'a Expr> {
+fn find_ungrouped_column<'a>(expr: &'a Expr, keys: &[Expr], local_ids: &Ids) -> Option<&'a Expr> {
     match expr.kind {
         _ if keys.contains(expr) => None,
         ExprKind::Column(id, _) | ExprKind::IfRow(id) => local_ids.contains(&id).then_some(expr),
-        _ => expr.args.iter().find_map(|arg| ungrouped(arg, keys, local_ids)),
+        _ => expr.args.iter().find_map(|arg| find_ungrouped_column(arg, keys, local_ids)),
     }
 }

@@ -344,7 +344,7 @@ impl Executor<'_> {
         Ok(outcome(items.is_empty(), &|value| items.contains(value)))
     }
 
-    /// Reads the text form of any type.
+    /// Parses the text representation of a value of any type.
     fn read(&mut self, text: &str, to: Type) -> Result<Value> {
         let Some(element) = to.element() else {
             return if to.is_reg() { self.object(text, to) } else { Value::read(text, to) };
