@@ -72,8 +72,8 @@ pub struct Predict {
     client: ModelClient,
     context: Option<OperatorContext>,
     waiting: VecDeque<PendingBatch>,
-    /// One request per waiting row, in order, except for the last `unsent_rows` rows. The first request is for
-    /// the row with the number `first_request_number`.
+    /// One request per waiting row, in order, except for the last `unsent_rows` rows. The first request is
+    /// for the row with the number `first_request_number`.
     requests: VecDeque<Request>,
     first_request_number: u64,
     unsent_rows: usize,
