@@ -32,8 +32,8 @@ const GC_INTERVAL_KEY: &str = "streamkeeper.checkpoint-gc.interval";
 
 const SHUTDOWN_WITH_APPLICATION_KEY: &str = "execution.shutdown-on-application-finish";
 
-/// The key that selects whether the cluster uses a shared ZooKeeper. Unlike in Flink, it does unless the
-/// value is NONE.
+/// The key that selects whether the cluster uses a shared ZooKeeper. Unlike in Flink, ZooKeeper is used
+/// unless the value is NONE.
 pub const HA_TYPE: &str = "high-availability.type";
 
 const PORT: Kind = Kind::Integer(0, 65_535);
@@ -336,7 +336,8 @@ impl ClusterConfig {
         Some((!configured.eq_ignore_ascii_case("none")).then(|| PathBuf::from(configured)))
     }
 
-    /// `env.log.max-file-bytes` and `env.log.max`: the size of a log file, and how many older ones are kept.
+    /// `env.log.max-file-bytes` and `env.log.max`: the maximum size of a log file, and the number of rotated
+    /// files to retain.
     pub fn log_size(&self) -> (u64, usize) {
         let unsigned = |key| self.0.integer(key).unsigned_abs();
         (unsigned("env.log.max-file-bytes"), usize::try_from(unsigned("env.log.max")).unwrap_or(usize::MAX))

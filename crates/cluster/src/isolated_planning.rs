@@ -79,7 +79,8 @@ impl IsolatedPlanner {
             Ok(Err(panic)) => Err(format!("the planner panicked: {}", panic_message(&*panic)).into()),
             Err(RecvTimeoutError::Disconnected) => Err("the planner exited without a result".into()),
             Err(RecvTimeoutError::Timeout) => {
-                // Increment before the channel closes, because that makes the thread decrement the count.
+                // Increment before the receiver is dropped, because the planner thread then decrements the
+                // count.
                 self.abandoned_threads.fetch_add(1, Ordering::Relaxed);
                 let seconds = self.timeout.as_secs();
                 Err(retryable(format!("planning exceeded the limit of {seconds} seconds")))
@@ -136,7 +137,7 @@ impl Planner for IsolatedPlanner {
     }
 
     fn follow(&self, spec: &JobSpec, job: Reconfigurer, journal: JobJournal) -> Option<Box<dyn Send + Sync>> {
-        // The job was planned, so its passwords can be decrypted.
+        // Decryption is not expected to fail, because it succeeded when the job was planned.
         let (spec, name) = (sealed::open_job(spec).unwrap_or_else(|_| spec.clone()), spec.name.clone());
         self.run(move |planner| planner.follow(&spec, job, journal)).unwrap_or_else(|error| {
             tracing::error!(job = name, "cannot watch the job's configuration documents: {error}");

@@ -26,7 +26,7 @@ pub(crate) const PLAN_DECISIONS: &str = "plan_decisions";
 pub(crate) const CONFIG_KEY: &str = "table.plan.version";
 
 /// The plan version of a spec that stores no version, unless the job's state needs an older one.
-const UNVERSIONED: u32 = 1;
+const UNVERSIONED_SPEC_VERSION: u32 = 1;
 
 fn version_in(details: &Value) -> Option<u32> {
     details[PLAN_VERSION].as_u64().map(|version| u32::try_from(version).unwrap_or(u32::MAX))
@@ -34,7 +34,7 @@ fn version_in(details: &Value) -> Option<u32> {
 
 /// The plan that a job's spec prescribes.
 pub fn plan_record(spec: &JobSpec) -> PlanRecord {
-    let mut record = PlanRecord::of_version(version_in(&spec.details).unwrap_or(UNVERSIONED));
+    let mut record = PlanRecord::of_version(version_in(&spec.details).unwrap_or(UNVERSIONED_SPEC_VERSION));
     record.decisions = serde_json::from_value(spec.details[PLAN_DECISIONS].clone()).unwrap_or_default();
     record
 }
@@ -63,7 +63,8 @@ pub(crate) fn is_versioned(spec: &JobSpec) -> bool {
     version_in(&spec.details).is_some()
 }
 
-/// Whether a [resolved](Planner::resolve) spec leaves the choice of its version to the cluster.
+/// Whether the cluster may choose the spec's plan version. The spec must already have the defaults that
+/// [`Planner::resolve`] fills in.
 pub(crate) fn leaves_version_to_cluster(spec: &JobSpec) -> bool {
     is_versioned(spec) && !spec.configuration.contains_key(CONFIG_KEY)
 }
@@ -102,16 +103,16 @@ pub(crate) fn inherit_from_path(
     path: &Path,
 ) -> std::result::Result<bool, String> {
     let Some(newest) = version_in(&spec.details) else { return Ok(false) };
-    let chosen = choose_plan(path, newest, |version| graph_at(planner, spec, version));
+    let chosen = choose_plan(path, newest, |version| graph_at_version(planner, spec, version));
     Ok(chosen.map_err(|error| error.to_string())?.is_some_and(|record| inherit(spec, &record)))
 }
 
 /// The plan of a running job whose spec stores no version, given its latest checkpoint.
 pub(crate) fn of_unversioned(planner: &dyn Planner, spec: &JobSpec, manifest: &Manifest) -> PlanRecord {
-    choose(manifest, UNVERSIONED, |version| graph_at(planner, spec, version))
+    choose(manifest, UNVERSIONED_SPEC_VERSION, |version| graph_at_version(planner, spec, version))
 }
 
-fn graph_at(planner: &dyn Planner, spec: &JobSpec, version: u32) -> Option<JobGraph> {
+fn graph_at_version(planner: &dyn Planner, spec: &JobSpec, version: u32) -> Option<JobGraph> {
     let mut trial = spec.clone();
     store(&mut trial, &PlanRecord::of_version(version));
     planner.plan(&trial).ok().map(|plan| plan.graph)

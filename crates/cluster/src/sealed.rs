@@ -173,7 +173,7 @@ fn redact_json(value: &mut Value) -> bool {
 }
 
 fn map_job_secrets(spec: &mut JobSpec, change: &dyn Fn(&str) -> Option<String>) {
-    // The statements of a program are its arguments.
+    // Only SQL statements are scanned for secrets. For a compiled program, `statements` holds its arguments.
     if spec.kind != JobKind::Sql {
         return;
     }
@@ -220,8 +220,8 @@ fn decrypt(key: Option<&Key>, value: &str) -> Option<String> {
 fn map_secrets(statement: &str, change: &dyn Fn(&str) -> Option<String>) -> String {
     let mut out = String::with_capacity(statement.len());
     let mut rest = statement;
-    // `last_literal` is the last string literal, if at most `=` has followed it. `has_equals` is whether `=`
-    // has.
+    // State for matching `'key' = 'value'`: the preceding string literal, and whether `=` has followed it.
+    // Any other token resets both.
     let mut last_literal = None::<String>;
     let mut has_equals = false;
     while let Some(first) = rest.chars().next() {
@@ -335,7 +335,7 @@ mod tests {
     }
 
     #[test]
-    fn documents_are_shown_without_secrets() {
+    fn secrets_are_redacted_from_displayed_documents() {
         let text = r#"{ "n": 1.50, "spec": ["CREATE TABLE t WITH ('password' = 'hunter2', 'a' = 'b')"], "s3.secret-key": "hunter2",
             "error": "no answer of http://al:hunter2@h?token=hunter2 within 3 s", "url": "WITH ('url' = 'http://al:hunter2@h?token=hunter2', 'a' = 'b')" }"#;
         let shown = redact_document(text.to_owned());

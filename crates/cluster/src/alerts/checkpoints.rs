@@ -35,7 +35,7 @@ pub(super) fn evaluate(job: &JobView, since: i64, settings: &Settings, now: i64)
     let ms_without_checkpoint =
         now - completed.unwrap_or(since).max(since).max(idle_until(job, now).unwrap_or(since));
 
-    // A checkpoint that takes longer than the interval delays the next.
+    // Checkpoints that outlast the interval are further apart, so use their duration as the interval.
     let took = job.history.latest_completed().map_or(0, |checkpoint| checkpoint.duration_ms());
     let intervals = ms_without_checkpoint as f64 / interval.max(took).max(1) as f64;
     if intervals >= settings.threshold(&NO_CHECKPOINT).max(1.0) {
@@ -148,7 +148,7 @@ fn describe_longest_phase(job: &JobView, checkpoint: &CheckpointView, end: i64) 
     let (ms, prefix, suffix, (vertex, subtask)) = longest;
     let prefix = if prefix.is_empty() { String::new() } else { format!("{prefix} ") };
 
-    // Only the write runs outside of the tasks' threads, where no operator can delay it.
+    // A slow operator can delay every phase except the write, which runs outside the task threads.
     let is_write = ms == checkpoint.times((vertex, subtask), end).written;
     let cause = match slowest_operator(job) {
         Some(operator) if !is_write => format!("; {operator}"),
@@ -217,7 +217,7 @@ mod tests {
         let slow = evaluate(&end, 21_000);
         assert!(slow[0].1.ends_with(": 14 s were spent writing the state of v1 [0]"), "{slow:?}");
 
-        // The tasks of a process wait for the last one's barrier, and then write quickly.
+        // The tasks of a process wait until the barrier reaches the last of them, and then write quickly.
         let delayed = |history: &mut CheckpointHistory| {
             history.triggered(2, BarrierKind::Checkpoint, None, 30_000);
             for (task, at_ms) in [((0, 0), 30_001), ((1, 0), 30_002), ((1, 1), 50_000)] {

@@ -135,7 +135,7 @@ impl TaskManagerTracker {
         now: i64,
     ) -> Option<AlertCondition> {
         let window_ms = settings.time_ms(&TASKMANAGERS_DIE);
-        // A TaskManager that still has its znode may only be cut off from the leader.
+        // A TaskManager that still has its znode may be alive, and merely partitioned from the leader.
         let is_member = |departed: &DepartedTaskManager| {
             view.task_managers.iter().any(|worker| worker.id == departed.worker)
         };
@@ -170,7 +170,7 @@ impl TaskManagerTracker {
     }
 }
 
-fn gib(bytes: u64) -> f64 {
+fn bytes_to_gib(bytes: u64) -> f64 {
     bytes as f64 / f64::from(1 << 30)
 }
 
@@ -192,9 +192,9 @@ fn low_memory_condition(worker: &TaskManagerView, settings: &Settings) -> Option
             "TaskManager {}: {free_percent:.0} % of memory is free, {:.1} of {:.1} GiB; the process uses \
              {:.1} GiB",
             worker.id,
-            gib(process.free_bytes),
-            gib(process.physical_bytes),
-            gib(process.resident_bytes)
+            bytes_to_gib(process.free_bytes),
+            bytes_to_gib(process.physical_bytes),
+            bytes_to_gib(process.resident_bytes)
         )
     };
     is_low.then(|| AlertCondition::new(&MEMORY, &*worker.id, Some(text())))
@@ -249,7 +249,7 @@ pub(super) fn detect_full_disks(disks: &[DiskUsage], settings: &Settings) -> Vec
         let directory = disk.directory.display();
         let text = format!(
             "the checkpoint disk is {percent:.0} % full: {:.1} GiB are free in {directory}",
-            gib(disk.free)
+            bytes_to_gib(disk.free)
         );
         (percent >= settings.threshold(&CHECKPOINT_DISK) && disk.free < AMPLE_DISK_BYTES)
             .then(|| AlertCondition::of_cluster(&CHECKPOINT_DISK, text))

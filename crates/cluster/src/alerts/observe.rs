@@ -32,7 +32,7 @@ const MAX_EVENT_TIME_LEAD_SECONDS: i64 = 60;
 const PACE_WINDOW_MS: i64 = 5_000;
 
 /// How long a job's problems are attributed to the loss of a TaskManager, at most.
-const LOSS_IMPACT_MS: i64 = 3_600_000;
+const LOSS_ATTRIBUTION_WINDOW_MS: i64 = 3_600_000;
 
 /// Number of samples retained for a rate, spread evenly over its window.
 const SAMPLES_PER_WINDOW: i64 = 20;
@@ -167,7 +167,7 @@ impl JobObservations {
 /// Whether a job has recently lost a TaskManager, or is still waiting for slots to replace it.
 fn has_lost_task_manager(job: &JobView, now: i64) -> bool {
     let is_loss = |failure: &Failure| {
-        failure.task.is_none() && !failure.worker.is_empty() && now - failure.at_ms < LOSS_IMPACT_MS
+        failure.task.is_none() && !failure.worker.is_empty() && now - failure.at_ms < LOSS_ATTRIBUTION_WINDOW_MS
     };
     let waits = job.slot_shortage().is_some();
     job.failures.entries.iter().any(is_loss) || (waits && job.started_ms > 0)
@@ -274,7 +274,7 @@ impl JobObservation {
     }
 
     fn evaluate_event_time(&mut self, job: &JobView, settings: &Settings, now: i64) -> RuleMatches {
-        // The notice is repeated for as long as the watermark is held back.
+        // The `HeldBack` notice is repeated while the watermark is held back, so only a recent one counts.
         let held_back = job.notices.iter().filter(|notice| notice.kind == Kind::HeldBack);
         if let Some(notice) =
             held_back.filter(|notice| now - notice.last_ms < HELD_BACK_REPORT_INTERVAL_MS).last()
@@ -290,7 +290,8 @@ impl JobObservation {
 
         let lag_growth_s = lag_ms.saturating_sub(min_lag_ms) / 1_000;
         if (lag_growth_s as f64) < settings.threshold(&EVENT_TIME).max(1.0) {
-            // The watermark may have stalled before this leader took over.
+            // If the watermark has not advanced under this leader, it may have stalled earlier, so leave the
+            // alert's state unchanged.
             return if slowest <= first { vec![(&EVENT_TIME, None)] } else { Vec::new() };
         }
 

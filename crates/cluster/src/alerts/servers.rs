@@ -69,7 +69,7 @@ pub(super) struct EnsembleMonitor {
     current: Vec<ServerSample>,
     previous: Vec<ServerSample>,
     /// The mean fsync time between the last two samples, by address.
-    sync_ms: BTreeMap<String, f64>,
+    mean_fsync_ms: BTreeMap<String, f64>,
 }
 
 impl EnsembleMonitor {
@@ -81,13 +81,13 @@ impl EnsembleMonitor {
             let (Some((count, sum)), Some((count_before, sum_before))) =
                 (server.fsync_totals, earlier.and_then(|earlier| earlier.fsync_totals))
             else {
-                self.sync_ms.remove(&server.address);
+                self.mean_fsync_ms.remove(&server.address);
                 continue;
             };
             // The server may have restarted, which resets its counters.
             let mean =
                 if count > count_before { (sum - sum_before).max(0.0) / (count - count_before) } else { 0.0 };
-            self.sync_ms.insert(server.address.clone(), mean);
+            self.mean_fsync_ms.insert(server.address.clone(), mean);
         }
     }
 
@@ -112,7 +112,7 @@ impl EnsembleMonitor {
             conditions.push(AlertCondition::of_cluster(&ZOOKEEPER_QUORUM, text));
         }
 
-        let slow = self.sync_ms.iter().filter(|(_, ms)| **ms >= settings.threshold(&ZOOKEEPER_DISK).max(1.0));
+        let slow = self.mean_fsync_ms.iter().filter(|(_, ms)| **ms >= settings.threshold(&ZOOKEEPER_DISK).max(1.0));
         conditions.extend(slow.map(|(address, ms)| {
             let text =
                 format!("ZooKeeper server {address}: an fsync of its transaction log takes {ms:.0} ms");

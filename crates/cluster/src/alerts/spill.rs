@@ -12,7 +12,7 @@ use super::observe::job_label;
 use crate::jobmanager::view::{JobView, NoticeView};
 
 /// TaskManagers replay their old warnings to a new leader within this time, in milliseconds.
-const REPLAY_MS: i64 = 15_000;
+const NOTICE_REPLAY_WINDOW_MS: i64 = 15_000;
 
 /// Maximum number of jobs that the alert lists.
 const MAX_LISTED_JOBS: usize = 3;
@@ -33,11 +33,11 @@ pub(super) fn evaluate(
     let mut is_unknown = false;
     for job in jobs {
         match job.notices.iter().filter(is_recent).max_by_key(|notice| notice.last_ms) {
-            Some(notice) if !is_adopted(job) || notice.last_ms - leads_since >= REPLAY_MS => {
+            Some(notice) if !is_adopted(job) || notice.last_ms - leads_since >= NOTICE_REPLAY_WINDOW_MS => {
                 failures.push((job, notice));
             }
             Some(_) => is_unknown = true,
-            None => is_unknown |= is_adopted(job) && now - leads_since < REPLAY_MS,
+            None => is_unknown |= is_adopted(job) && now - leads_since < NOTICE_REPLAY_WINDOW_MS,
         }
     }
 
@@ -87,7 +87,7 @@ mod tests {
     }
 
     #[test]
-    fn a_leader_change_neither_raises_nor_ends_the_alert() {
+    fn leader_change_neither_raises_nor_resolves_the_spill_alert() {
         let fires = |job: JobView, now| {
             evaluate(&[job], 500_000, &Settings::default(), now).map(|cause| cause.text.is_some())
         };

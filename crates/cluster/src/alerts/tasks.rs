@@ -284,7 +284,7 @@ mod tests {
     }
 
     #[test]
-    fn hot_key_is_named_and_a_slow_host_is_not_skew() {
+    fn skew_alert_names_the_hot_key_and_does_not_fire_for_a_slow_host() {
         let mut job = job_of(&[(&[], &[&[]]), (&[0], &[&[], &[], &[]])]);
         with_load(&mut job, 1, &[(10.0, 0.0, 50.0), (100.0, 0.0, 900.0), (10.0, 0.0, 50.0)]);
         job.vertices[1].subtasks[1].hot_key = Some(HotKey { key: "EWR".into(), percent: 97 });
@@ -327,7 +327,7 @@ mod tests {
     }
 
     #[test]
-    fn a_function_that_makes_its_source_slow_is_named() {
+    fn alert_names_the_udf_that_throttles_its_chained_source() {
         let mut job = job_of(&[(&[], &[&[]])]);
         let operator =
             |name: &str| OperatorDescription { name: name.into(), ..OperatorDescription::default() };

@@ -297,8 +297,8 @@ impl AlertingThread {
         }
     }
 
-    /// Polls the ZooKeeper servers periodically. It uses a separate thread, because an unavailable server
-    /// blocks it.
+    /// Polls the ZooKeeper servers periodically, on a separate thread because an unavailable server blocks
+    /// the poll.
     fn poll_servers(&mut self, settings: &Settings, now: i64) {
         if now - self.servers_polled_ms
             < settings.time_ms(&ZOOKEEPER_QUORUM).clamp(1_000, SERVER_POLL_INTERVAL_MS)
@@ -318,8 +318,8 @@ impl AlertingThread {
         }
     }
 
-    /// Checks the usage of the checkpoint disks. It uses a separate thread, because an unavailable file
-    /// server blocks it.
+    /// Checks the usage of the checkpoint disks, on a separate thread because an unavailable file server
+    /// blocks the check.
     fn poll_disks(&mut self, now: i64) {
         let Some(directory) = self.options.checkpoints.clone().filter(|directory| !is_remote(directory))
         else {
@@ -412,7 +412,7 @@ impl AlertingThread {
         }
 
         let managers = self.candidates.len();
-        // No JobManager is known before the first poll.
+        // The candidate list is empty until the first poll, which must not count as a lost standby.
         if managers > 0
             && let Some(expected) =
                 leading.evaluator.fewer(&NO_STANDBY, managers as u64, BASELINE_RESET_MS, now)
@@ -507,7 +507,8 @@ impl AlertingThread {
                     (MessageOrigin::Leader(epoch), Some(leading)) if leading.epoch == epoch => {
                         leading.evaluator.delivered(&receiver, id)
                     }
-                    // The message belongs to an earlier epoch, so the next leader resends it.
+                    // The message belongs to an earlier epoch, so its delivery is not recorded. The next
+                    // leader resends it.
                     _ => {}
                 }
             }

@@ -204,13 +204,13 @@ pub const SETTINGS: &[Setting] = &[
 /// Whether a key is local to its process, and never sent with a job. Such keys include passwords.
 pub fn is_own(key: &str) -> bool {
     // Earlier releases submitted these keys with each job, so they are part of such a job's identity.
-    const SENT_WITH_JOBS: [&str; 4] = [
+    const KEYS_SENT_WITH_JOBS: [&str; 4] = [
         "security.ssl.internal.enabled",
         "security.ssl.internal.cert",
         "security.ssl.internal.key",
         "security.ssl.internal.ca",
     ];
-    key.starts_with("security.") && !SENT_WITH_JOBS.contains(&key)
+    key.starts_with("security.") && !KEYS_SENT_WITH_JOBS.contains(&key)
 }
 
 /// The credentials that a REST client sends.

@@ -55,7 +55,8 @@ impl LineageClaim {
                     self.files.extend(files);
                     continue;
                 }
-                // The job has ended, and a user or a job that claimed the checkpoint has deleted it.
+                // The job has ended, and its checkpoint was deleted by a user, or by another job that claimed
+                // it.
                 Ok(None) if self.live_from.is_none() => {
                     self.kept.remove(&checkpoint);
                     continue;
@@ -163,7 +164,8 @@ fn add_job_claims(id: &str, job: &Job, claims: &mut BTreeMap<LineageLocation, Li
             let restored: Vec<u64> =
                 if has_checkpoint { Vec::new() } else { details.restored.into_iter().collect() };
             add(location.clone(), &restored, protection_reason.map(|_| 0), protection_reason);
-            // After a move, the pointer names the old directory until the next checkpoint.
+            // After the checkpoint directory has moved, the pointer names the old one until the next
+            // checkpoint.
             if let Some(pointer) = pointer.filter(|pointer| pointer.lineage == location.lineage) {
                 add(location, &retained_checkpoints(pointer), pointer.latest(), None);
             }

@@ -206,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn unclear_checkpoint_is_retained_even_if_its_lineage_is_named() {
+    fn checkpoint_with_an_unreadable_claim_is_retained_even_if_the_user_names_its_lineage() {
         let unclear = LineageClaim { untouchable: Some("damaged".into()), ..claim(&[5], &[], Some(5)) };
         assert_eq!(
             verdicts(&[listing("a", 1, COMPLETE_FILES, 0)], unclear.clone(), &["a"]),

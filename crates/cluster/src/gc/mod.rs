@@ -91,7 +91,8 @@ pub fn find_by<E: From<Error>>(
         found.extend(files::list(directory).map_err(|reason| gc_error(directory, reason))?);
     }
 
-    // A running job replaces its checkpoints, so an unreadable one is corrupt only if it is still needed.
+    // A running job deletes its old checkpoints, so retry with fresh claims before treating an unreadable
+    // checkpoint as corrupt.
     let mut claims = BTreeMap::new();
     for _ in 0..MAX_READ_ATTEMPTS {
         claims = needs()?.into_iter().map(NeededCheckpoints::into_claim).collect();

@@ -10,7 +10,7 @@ use streamkeeper_files::disk::{self, Kind};
 use super::files::{self, modified_ms};
 
 /// The file that is written last, and marks a checkpoint as complete.
-const METADATA: &str = "_metadata";
+const METADATA_FILE_NAME: &str = "_metadata";
 
 /// A complete savepoint or checkpoint.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -36,7 +36,7 @@ pub fn restorable(
 ) -> io::Result<Vec<RestorePoint>> {
     let mut found = Vec::new();
     for checkpoint in checkpoints.map(files::list).transpose()?.into_iter().flatten() {
-        if let Some(file) = checkpoint.files.iter().find(|file| file.name == METADATA) {
+        if let Some(file) = checkpoint.files.iter().find(|file| file.name == METADATA_FILE_NAME) {
             found.push((file.modified_ms, checkpoint.path, false));
         }
     }
@@ -44,7 +44,7 @@ pub fn restorable(
     let directories = savepoints.map(files::entries).transpose()?.into_iter().flatten();
     for (name, _) in directories.filter(|(_, metadata)| metadata.kind == Kind::Directory) {
         let path = savepoints.unwrap_or(Path::new("")).join(name);
-        if let Ok(metadata) = disk::about(&path.join(METADATA)) {
+        if let Ok(metadata) = disk::about(&path.join(METADATA_FILE_NAME)) {
             found.push((modified_ms(&metadata), path, true));
         }
     }
@@ -52,7 +52,7 @@ pub fn restorable(
     found.sort_by(|a, b| b.cmp(a));
     found.truncate(limit);
     let with_name = |(completed_ms, path, is_savepoint): (i64, PathBuf, bool)| {
-        let text = disk::read_to_string(&path.join(METADATA)).unwrap_or_default();
+        let text = disk::read_to_string(&path.join(METADATA_FILE_NAME)).unwrap_or_default();
         let job = Manifest::decode(&text).map(|manifest| manifest.job).unwrap_or_default();
         RestorePoint { path, is_savepoint, completed_ms, job }
     };
@@ -80,7 +80,7 @@ mod tests {
             std::fs::create_dir_all(path).expect("a directory");
         }
         for (at, path) in [&all[0], &all[2]].into_iter().enumerate() {
-            let file = std::fs::File::create(path.join(METADATA)).expect("a file");
+            let file = std::fs::File::create(path.join(METADATA_FILE_NAME)).expect("a file");
             let time = std::time::UNIX_EPOCH + std::time::Duration::from_secs(at as u64 + 1);
             file.set_modified(time).expect("a time");
         }

@@ -62,19 +62,19 @@ impl JobFile {
     /// When a chunk is missing or corrupt, or the copy cannot be written.
     pub fn extract(&self, store: &Path, directory: &Path) -> io::Result<PathBuf> {
         if self.kind != FileKind::PythonModules {
-            let copy = directory.join(self.path.file_name().ok_or_else(|| corrupt("it has no file name"))?);
+            let copy = directory.join(self.path.file_name().ok_or_else(|| corruption_error("it has no file name"))?);
             self.copy(store, &mut File::create(&copy)?)?;
             return Ok(copy);
         }
 
         let mut content = Vec::new();
         self.copy(store, &mut content)?;
-        let files: Vec<(&str, &[u8])> = postcard::from_bytes(&content).map_err(corrupt)?;
+        let files: Vec<(&str, &[u8])> = postcard::from_bytes(&content).map_err(corruption_error)?;
         for (name, bytes) in files {
             if name.is_empty()
                 || !Path::new(name).components().all(|part| matches!(part, Component::Normal(_)))
             {
-                return Err(corrupt(format!("`{name}` is not a path within the directory")));
+                return Err(corruption_error(format!("`{name}` is not a path within the directory")));
             }
             let path = directory.join(name);
             std::fs::create_dir_all(path.parent().unwrap_or(directory))?;
@@ -89,7 +89,7 @@ impl JobFile {
             let chunk = disk::read(&path)
                 .map_err(|error| io::Error::new(error.kind(), format!("{}: {error}", path.display())))?;
             if digest(&chunk) != *name {
-                return Err(corrupt(format!("{} does not match its digest", path.display())));
+                return Err(corruption_error(format!("{} does not match its digest", path.display())));
             }
             to.write_all(&chunk)?;
         }
@@ -97,7 +97,7 @@ impl JobFile {
     }
 }
 
-fn corrupt(reason: impl ToString) -> io::Error {
+fn corruption_error(reason: impl ToString) -> io::Error {
     io::Error::new(ErrorKind::InvalidData, reason.to_string())
 }
 
@@ -105,7 +105,7 @@ fn corrupt(reason: impl ToString) -> io::Error {
 mod tests {
     use super::*;
 
-    fn extracted(packed: &PackedFile, damage: &[u8]) -> io::Result<(tempfile::TempDir, PathBuf)> {
+    fn store_and_extract(packed: &PackedFile, damage: &[u8]) -> io::Result<(tempfile::TempDir, PathBuf)> {
         let store = tempfile::tempdir()?;
         let directory = tempfile::tempdir()?;
         for (name, chunk) in packed.chunks() {
@@ -120,9 +120,9 @@ mod tests {
         let content = [vec![1; MAX_CHUNK_BYTES], vec![2; 5]].concat();
         let packed = PackedFile::new(FileKind::Jar, "/home/ann/shop.jar".into(), content.clone());
         assert_eq!(packed.file().chunks.len(), 2);
-        let (_directory, copy) = extracted(&packed, b"").expect("intact");
+        let (_directory, copy) = store_and_extract(&packed, b"").expect("intact");
         assert!(copy.ends_with("shop.jar") && std::fs::read(copy).expect("written") == content);
-        assert_eq!(extracted(&packed, b"x").expect_err("corrupt").kind(), ErrorKind::InvalidData);
+        assert_eq!(store_and_extract(&packed, b"x").expect_err("corrupt").kind(), ErrorKind::InvalidData);
     }
 
     #[test]
@@ -130,10 +130,10 @@ mod tests {
         let pack = |name: &str| {
             PackedFile::modules("/jobs".into(), &BTreeMap::from([(name.to_owned(), b"x = 1".to_vec())]))
         };
-        let (_directory, copy) = extracted(&pack("shop/tax.py").expect("packed"), b"").expect("intact");
+        let (_directory, copy) = store_and_extract(&pack("shop/tax.py").expect("packed"), b"").expect("intact");
         assert_eq!(std::fs::read(copy.join("shop/tax.py")).expect("written"), b"x = 1");
         for name in ["", "..", "shop/../.."] {
-            let error = extracted(&pack(name).expect("packed"), b"").expect_err("rejected");
+            let error = store_and_extract(&pack(name).expect("packed"), b"").expect_err("rejected");
             assert_eq!(error.kind(), ErrorKind::InvalidData, "{name}");
         }
     }

@@ -25,7 +25,7 @@ use crate::error::{Error, Result};
 use crate::lock::lock;
 use crate::spec_details::set_detail;
 
-const DIRECTORY: &str = "job-files";
+const STORE_DIRECTORY_NAME: &str = "job-files";
 
 /// How long an uploaded chunk waits for the submission of its job.
 const UPLOAD_TIMEOUT: Duration = Duration::from_secs(600);
@@ -38,7 +38,7 @@ const MIN_CHUNK_COST: u64 = 16 << 10;
 
 /// The minimum age of a chunk before it is deleted: a standby may have written it for a job that it is about
 /// to submit.
-const MIN_AGE: Duration = Duration::from_secs(10);
+const MIN_AGE_FOR_DELETION: Duration = Duration::from_secs(10);
 
 /// The store is listed at this interval even if the jobs' needs are unchanged.
 const FULL_SWEEP_INTERVAL: Duration = Duration::from_secs(600);
@@ -98,7 +98,7 @@ impl ChunkStore {
             .map_err(streamkeeper_coordination::Error::from)?;
         let identity = format!("{base} {:?}", root.map(|stat| (stat.czxid, stat.ctime)));
         let name = format!("{:016x}", xxhash_rust::xxh3::xxh3_64(identity.as_bytes()));
-        Ok(self.checkpoint_directory.join(DIRECTORY).join(name))
+        Ok(self.checkpoint_directory.join(STORE_DIRECTORY_NAME).join(name))
     }
 
     /// Stores a chunk from a client, which then has [`UPLOAD_TIMEOUT`] to submit its job.
@@ -195,7 +195,8 @@ impl ChunkStore {
     /// Deletes the chunks that no job needs. `cached` is a recent view of the jobs, which only avoids work.
     pub(crate) fn sweep(&self, cached: &JobsView) -> Result<()> {
         let Some(needed) = chunks_needed_by(cached) else { return Ok(()) };
-        // Record the sweep before deleting, so that a concurrent write clears the record.
+        // Record the sweep before deleting, so that a concurrent write resets `last_sweep` and forces another
+        // sweep.
         {
             let mut last_sweep = lock(&self.last_sweep);
             if last_sweep
@@ -249,7 +250,7 @@ impl ChunkStore {
         let is_pending =
             lock(&self.pending).get(name).is_some_and(|chunk| chunk.since.elapsed() < UPLOAD_TIMEOUT);
         let age = || disk::about(&directory.join(name)).ok()?.modified?.elapsed().ok();
-        is_pending || age().is_none_or(|age| age < MIN_AGE)
+        is_pending || age().is_none_or(|age| age < MIN_AGE_FOR_DELETION)
     }
 }
 
@@ -265,7 +266,7 @@ fn storage_error(directory: &Path, reason: io::Error) -> Error {
 pub(crate) fn relocated(mut spec: JobSpec, checkpoint_directory: &Path) -> JobSpec {
     let moved = || {
         let stored = store_of(&spec)?;
-        let new_store = absolute(checkpoint_directory).ok()?.join(DIRECTORY).join(stored.file_name()?);
+        let new_store = absolute(checkpoint_directory).ok()?.join(STORE_DIRECTORY_NAME).join(stored.file_name()?);
         if new_store == stored {
             return None;
         }

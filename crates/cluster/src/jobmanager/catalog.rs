@@ -76,7 +76,8 @@ impl CatalogCache {
         block_on(async {
             self.store.apply(changes).await?;
             let mut known = self.known.clone();
-            // A later change may overwrite this one before it is seen, so a timeout is not an error.
+            // A later change may overwrite this one before it reaches the cache, so a timeout is not an
+            // error.
             let seen = known.wait_for(|known| known.as_ref().is_some_and(|known| known.raw.shows(changes)));
             let _ = tokio::time::timeout(SYNC_TIMEOUT, seen).await;
             Ok(())

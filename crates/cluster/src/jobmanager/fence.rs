@@ -10,7 +10,7 @@ use std::sync::{Condvar, Mutex, PoisonError};
 #[derive(Debug, Default)]
 pub(crate) struct Fence {
     closed: Mutex<bool>,
-    waiting: Condvar,
+    closed_signal: Condvar,
 }
 
 impl Fence {
@@ -30,14 +30,14 @@ impl Fence {
     /// Closes the fence. Call this only after notifying the master that it is replaced.
     pub(crate) fn close(&self) {
         *lock(&self.closed) = true;
-        self.waiting.notify_all();
+        self.closed_signal.notify_all();
     }
 
     /// Blocks until the fence is closed.
     pub(crate) fn wait(&self) {
         let mut closed = lock(&self.closed);
         while !*closed {
-            closed = self.waiting.wait(closed).unwrap_or_else(PoisonError::into_inner);
+            closed = self.closed_signal.wait(closed).unwrap_or_else(PoisonError::into_inner);
         }
     }
 }

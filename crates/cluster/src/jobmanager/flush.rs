@@ -109,14 +109,15 @@ impl JobManagerHandle {
                     reflected.lineage == required.lineage && reflected.version >= required.version
                 }
                 (Some(_), None) => true,
-                // The table is between two versions of an input, whose own inputs are then not listed.
+                // The table is between two versions of this input, so it has not caught up. In that case the
+                // input's own inputs are not listed.
                 (None, _) => false,
             };
         if !inputs.iter().all(is_reflected) {
             return Ok(false);
         }
 
-        // This second request passes the version on to the shards that have not been notified of it yet.
+        // Request the version again, which propagates it to the shards that have not been notified of it yet.
         self.latest_version(table, false).map(|_| true)
     }
 

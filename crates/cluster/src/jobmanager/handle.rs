@@ -633,7 +633,8 @@ fn check_claim(store: &JobStore, path: &Path) -> std::result::Result<(), String>
         Err(error) => return Err(error.to_string()),
     };
 
-    // The owner file is updated after the result is written.
+    // Also check the job's result, because the owner file is marked as ended only after the result is
+    // written.
     let has_result = |owner: &LineageOwner| {
         result.as_ref().is_some_and(|result| result.submitted_ms == owner.submitted_ms)
     };

@@ -67,7 +67,7 @@ impl IoExecutor {
     pub(crate) fn run(&self, job: JobId, work: impl FnOnce() + Send + 'static) {
         #[cfg(test)]
         if let IoBackend::Simulated(inbox) = &self.0 {
-            // The simulation outlives the executor.
+            // The send cannot fail, because the simulation outlives the executor.
             let _ = inbox.send(Box::new(work));
             return;
         }

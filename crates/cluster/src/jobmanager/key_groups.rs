@@ -27,7 +27,7 @@ pub(super) fn plan_submission(
     unlimited.configuration.insert(KEY.to_owned(), MAX_MAX_PARALLELISM.to_string());
     let mut plan = planner.plan(&unlimited)?;
     if plan.graph.max_parallelism != MAX_MAX_PARALLELISM {
-        // The job's own statements set the number of key groups.
+        // The job's own statements have overridden the max parallelism, so there is nothing to derive.
         return Ok(plan);
     }
 

@@ -60,7 +60,7 @@ impl LeaderStore for Leadership {
 
     fn read(&self, job: &str) -> Result<Job, StoreError> {
         let store = JobStore::new(self.cluster().clone());
-        persist(self, || async {
+        retry_while_leading(self, || async {
             self.cluster().sync().await?;
             store.get(job).await
         })
@@ -68,24 +68,24 @@ impl LeaderStore for Leadership {
 
     fn update(&self, update: JobUpdate) -> Result<(), StoreError> {
         let updates = [update];
-        persist(self, || self.update_jobs(&updates))
+        retry_while_leading(self, || self.update_jobs(&updates))
     }
 
     fn restore_modified_spec(&self, job: &str, spec: &JobSpec) -> Result<bool, StoreError> {
-        persist(self, || self.put_back_spec(job, spec))
+        retry_while_leading(self, || self.put_back_spec(job, spec))
     }
 
     fn complete_checkpoint(&self, job: &str, pointer: &CheckpointPointer) -> Result<(), StoreError> {
-        persist(self, || self.complete_checkpoint(job, pointer)).map(|_| ())
+        retry_while_leading(self, || self.complete_checkpoint(job, pointer)).map(|_| ())
     }
 
     fn end(&self, job: &str, result: &JobResult) -> Result<(), StoreError> {
-        persist(self, || self.end_job(job, result))
+        retry_while_leading(self, || self.end_job(job, result))
     }
 }
 
 /// Retries an idempotent operation, blocking until its outcome is known or leadership is lost.
-fn persist<T, F>(leadership: &Leadership, mut act: impl FnMut() -> F) -> Result<T, StoreError>
+fn retry_while_leading<T, F>(leadership: &Leadership, mut act: impl FnMut() -> F) -> Result<T, StoreError>
 where
     F: Future<Output = Coordinated<T>>,
 {

@@ -125,7 +125,7 @@ impl MainThread {
                 Err(RecvTimeoutError::Timeout) => self.handle_event_or_tick(None),
             }
         }
-        // An orderly shutdown is no loss of leadership, which would be logged as a warning.
+        // Bypass `step_down`, which would log an orderly shutdown as a loss of leadership.
         self.abandon_leadership();
         self.record(JournalEntry::new(Kind::JobmanagerStopped).subject(&self.setup.id));
     }
@@ -153,17 +153,17 @@ impl MainThread {
             Event::TaskManagers(task_managers) => {
                 self.task_managers = Some(task_managers.clone());
                 self.check_leader();
-                self.lead();
+                self.start_leading_if_ready();
                 return dispatcher::Event::TaskManagers(task_managers);
             }
             Event::Jobs(jobs) => {
                 self.jobs = Some(jobs.clone());
-                self.lead();
+                self.start_leading_if_ready();
                 return dispatcher::Event::Jobs(jobs);
             }
             Event::Drains(drains) => {
                 self.drains = Some(drains.clone());
-                self.lead();
+                self.start_leading_if_ready();
                 return dispatcher::Event::Drains(drains);
             }
 
@@ -307,11 +307,11 @@ impl MainThread {
     fn grant(&mut self, store: Arc<dyn LeaderStore>) {
         self.pending_leadership = Some(store);
         self.suspended = false;
-        self.lead();
+        self.start_leading_if_ready();
     }
 
     /// Becomes the leader, once leadership is granted and the TaskManagers, jobs and drains are loaded.
-    fn lead(&mut self) {
+    fn start_leading_if_ready(&mut self) {
         let (Some(task_managers), Some(jobs)) = (self.task_managers.clone(), self.jobs.clone()) else {
             return;
         };

@@ -305,7 +305,7 @@ impl JobManager {
 
     /// Leaves the cluster. A standby, if any, takes over immediately, and tasks keep running.
     pub fn stop(mut self) {
-        self.end();
+        self.stop_and_join();
         block_on(self.zookeeper.close());
     }
 
@@ -322,7 +322,7 @@ impl JobManager {
         let _ = self.events.send(Event::BreakConnections);
     }
 
-    fn end(&mut self) {
+    fn stop_and_join(&mut self) {
         (self.server, self.periodic_tasks) = (None, Vec::new());
         // The main thread may already have exited.
         let _ = self.events.send(Event::Stop);
@@ -334,7 +334,7 @@ impl JobManager {
 
 impl Drop for JobManager {
     fn drop(&mut self) {
-        self.end();
+        self.stop_and_join();
     }
 }
 

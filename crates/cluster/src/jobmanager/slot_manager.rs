@@ -325,7 +325,7 @@ mod tests {
     }
 
     #[test]
-    fn a_dead_process_is_lost_at_once_but_not_while_it_is_connected() {
+    fn task_manager_reported_dead_is_lost_at_once_unless_it_is_still_connected() {
         let mut slots = SlotManager::default();
         slots.registered(worker("a"), 2);
         assert!(!slots.died(&"a".into()));

@@ -52,7 +52,8 @@ impl JobManagerHandle {
         let notice = |(table, job): &(TableName, JobId)| {
             let notice = match self.start_state(table, *job) {
                 Ok(StartState::Running) => {
-                    // Until a replaced job has ended, readers with a cached location still find it.
+                    // Wait for replaced jobs to end, because readers with a cached location can reach them
+                    // until then.
                     for (_, replaced) in previous.iter().filter(|(previous_table, _)| previous_table == table)
                     {
                         self.await_end_if_replaced(table, *replaced);

@@ -80,7 +80,7 @@ impl JobManagerHandle {
                 )),
             };
             let stale = stale.remove(&table);
-            all.push(report(table, details, stale, self.job(id)?, heads));
+            all.push(build_table_report(table, details, stale, self.job(id)?, heads));
         }
         Ok(all)
     }
@@ -104,7 +104,7 @@ impl JobManagerHandle {
     }
 }
 
-fn report(
+fn build_table_report(
     table: TableName,
     details: TableDetails,
     stale: Option<String>,

@@ -51,7 +51,7 @@ struct AffectedJobs {
 /// The spec that a change requests for its table's job.
 fn requested_spec(change: &Change) -> Option<JobSpec> {
     let Change::Object { content: Some(content), .. } = change else { return None };
-    // An invalid request is rejected when it is carried out.
+    // Ignore an invalid request here, because applying the change rejects it.
     take_refresh_request(&mut content.clone()).ok()?.map(|order| order.spec)
 }
 
@@ -163,7 +163,8 @@ impl JobManagerHandle {
                 (job, Some(inputs))
             }
         };
-        // A job that starts with this change expects the new definitions of its inputs.
+        // If the same change starts a job that reads this table, that job expects the new definition, so the
+        // old job cannot keep serving the table.
         let can_serve = documents.as_ref().is_some_and(has_rows) && !jobs.inputs.contains(&table);
         let job = job.to_string();
         *content = match (order.wish, known) {
@@ -403,7 +404,8 @@ fn next_spec(table: &TableName, known: Option<&Job>, order: &RefreshRequest) -> 
 
     if matches!(order.wish, RefreshAction::Create | RefreshAction::Refresh) {
         generation::renew(&mut spec);
-        // A job without state need not keep the plan version that its predecessor was given.
+        // The new job starts without state, so it uses the requested plan version instead of its
+        // predecessor's.
         let key = crate::plan_version::CONFIG_KEY;
         match order.spec.configuration.get(key) {
             Some(version) => spec.configuration.insert(key.to_owned(), version.clone()),

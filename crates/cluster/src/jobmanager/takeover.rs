@@ -143,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn unshared_storage_causes_one_takeover() {
+    fn unshared_checkpoint_storage_causes_only_one_takeover() {
         let lacking = |count: usize, epoch: u64| {
             members(|n| json!({ UNSHARED_STORAGE_KEY: (n < count).then_some(epoch) }))
         };

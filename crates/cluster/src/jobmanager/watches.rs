@@ -29,7 +29,8 @@ pub(super) struct JobManagerWatches {
 impl JobManagerWatches {
     /// Deposes a dead leader.
     pub(super) fn depose(&self, leader: String) {
-        // There is only one leader, so a request can be dropped if the queue is full.
+        // Drop the request if the queue is full: there is only one leader, so queued requests are mostly
+        // duplicates.
         let _ = self.depose.try_send(leader);
     }
 }

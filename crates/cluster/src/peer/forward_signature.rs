@@ -22,7 +22,7 @@ pub(crate) const FORWARDED_BY: HeaderName = HeaderName::from_static("x-streamkee
 pub(crate) const FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
 
 /// The header that holds the HMAC, or [`NO_SIGNATURE`].
-const SIGNATURE: HeaderName = HeaderName::from_static("x-streamkeeper-proof");
+const SIGNATURE_HEADER: HeaderName = HeaderName::from_static("x-streamkeeper-proof");
 
 /// Sent instead of a signature by a JobManager that cannot load the key.
 const NO_SIGNATURE: HeaderValue = HeaderValue::from_static("none");
@@ -42,13 +42,13 @@ impl ForwardSigner {
             .get()
             .await
             .and_then(|key| sign_message(&key, &signed_bytes(method, uri, headers)).parse().ok());
-        headers.insert(SIGNATURE, signature.unwrap_or(NO_SIGNATURE));
+        headers.insert(SIGNATURE_HEADER, signature.unwrap_or(NO_SIGNATURE));
     }
 
     /// Strips the forwarding headers from a request, unless it comes from another JobManager.
     async fn strip_unverified_headers(&self, method: &Method, uri: &Uri, headers: &mut HeaderMap) {
         let is_forwarded = headers.contains_key(FORWARDED_BY);
-        let (Some(signature), true) = (headers.remove(SIGNATURE), is_forwarded) else {
+        let (Some(signature), true) = (headers.remove(SIGNATURE_HEADER), is_forwarded) else {
             headers.remove(FORWARDED_BY);
             headers.remove(FORWARDED_FOR);
             return;

@@ -51,7 +51,7 @@ pub(super) fn statistics(api: &ApiState, call: &RestRequest) -> Result<Reply, Re
             "end_to_end_duration": summary(completed().map(CheckpointView::duration_ms)),
             "alignment_buffered": zero(),
             "processed_data": zero(),
-            "persisted_data": summary(completed().map(|c| persisted(&job, c, |_| true))),
+            "persisted_data": summary(completed().map(|c| persisted_bytes(&job, c, |_| true))),
         },
         "latest": {
             "completed": history.latest_completed().map(|c| checkpoint_json(&job, c, false)),
@@ -112,7 +112,7 @@ pub(super) fn subtasks(api: &ApiState, call: &RestRequest) -> Result<Reply, Rest
     let (index, vertex) = vertex_of(&job, call)?;
     let mut details = vertex_statistics(&job, found, index, vertex);
 
-    let persisted_by = |subtask| persisted(&job, found, |task| task == (index, subtask));
+    let persisted_by = |subtask| persisted_bytes(&job, found, |task| task == (index, subtask));
     let acknowledged = || (0..vertex.subtasks.len()).filter_map(|s| found.acknowledged.get(&(index, s)));
     let size = |measure: fn(&CheckpointedSize) -> u64| {
         summary(acknowledged().map(|task| saturating_i64(measure(&task.state))))
@@ -178,7 +178,7 @@ pub(super) fn path(job: &JobView, checkpoint: u64) -> String {
 }
 
 /// The bytes of in-flight rows that the selected subtasks have stored in a checkpoint.
-fn persisted(job: &JobView, checkpoint: &CheckpointView, is_selected: impl Fn(Subtask) -> bool) -> i64 {
+fn persisted_bytes(job: &JobView, checkpoint: &CheckpointView, is_selected: impl Fn(Subtask) -> bool) -> i64 {
     saturating_i64(job.notices.unaligned.persisted_bytes(checkpoint.id, is_selected))
 }
 
@@ -203,7 +203,7 @@ fn checkpoint_json(job: &JobView, checkpoint: &CheckpointView, with_tasks: bool)
         Map::new()
     };
 
-    let persisted_data = persisted(job, checkpoint, |_| true);
+    let persisted_data = persisted_bytes(job, checkpoint, |_| true);
     let mut object = json!({
         "className": status_name(&checkpoint.outcome).to_lowercase(),
         "id": checkpoint.id,
@@ -273,7 +273,7 @@ fn vertex_statistics(
         "end_to_end_duration": latest.map_or(-1, |at| at - checkpoint.triggered_ms),
         "alignment_buffered": 0,
         "processed_data": 0,
-        "persisted_data": persisted(job, checkpoint, |(v, _)| v == index),
+        "persisted_data": persisted_bytes(job, checkpoint, |(v, _)| v == index),
         "num_subtasks": vertex.subtasks.len(),
         "num_acknowledged_subtasks": count,
     });

@@ -46,7 +46,7 @@ pub(super) fn submit(api: &ApiState, call: &RestRequest) -> Result<Reply, RestEr
     Ok(Reply::Json(StatusCode::CREATED, json!({ "jobid": id.to_string(), "already": already })))
 }
 
-/// `GET /v1/streamkeeper/jobs`: all jobs, with what they wait for.
+/// `GET /v1/streamkeeper/jobs`: a summary of each job, including its problems.
 pub(super) fn jobs(api: &ApiState, _: &RestRequest) -> Result<Reply, RestError> {
     let jobs: Vec<Value> = api.handle.view()?.jobs.iter().map(job_summary_json).collect();
     Ok(json!({ "jobs": jobs }).into())

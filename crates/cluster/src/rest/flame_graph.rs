@@ -97,7 +97,7 @@ mod tests {
     use crate::jobmanager::view::{OperatorDescription, OperatorView};
 
     #[test]
-    fn operators_are_stacked_on_their_callers() {
+    fn flame_graph_nests_each_chained_operator_under_its_predecessor() {
         let mut vertex = job_of(&[(&[], &[&[]])]).vertices.remove(0);
         let operator =
             |name: &str| OperatorDescription { name: name.into(), ..OperatorDescription::default() };

@@ -71,7 +71,7 @@ pub(super) async fn to_leader(State(api): State<Arc<ApiState>>, request: Request
     let (leads, leader) = match leadership {
         Ok(Ok(leadership)) => leadership,
         Ok(Err(error)) => return RestError::from(error).into_response(),
-        Err(_) => return no_leader("this JobManager is shutting down").into_response(),
+        Err(_) => return no_leader_error("this JobManager is shutting down").into_response(),
     };
     if leads {
         return next.run(request).await;
@@ -83,14 +83,14 @@ pub(super) async fn to_leader(State(api): State<Arc<ApiState>>, request: Request
             || "no leader has been elected yet".into(),
             |why| format!("there is no leader: {} {why}", api.handle.id()),
         );
-        return no_leader(&why).into_response();
+        return no_leader_error(&why).into_response();
     };
 
     if request.headers().contains_key(FORWARDED_BY) {
-        return no_leader("the leader is changing").into_response();
+        return no_leader_error("the leader is changing").into_response();
     }
     if leader.rest_address.is_empty() {
-        return no_leader(&format!("the leader {} has no REST API", leader.leader)).into_response();
+        return no_leader_error(&format!("the leader {} has no REST API", leader.leader)).into_response();
     }
     if has_only_certificate {
         return redirect_to(&api, request.uri(), &leader.rest_address);
@@ -99,7 +99,7 @@ pub(super) async fn to_leader(State(api): State<Arc<ApiState>>, request: Request
     match forward(&api, request, &leader.rest_address).await {
         Ok(response) => response,
         Err(reason) => {
-            no_leader(&format!("{} at {}: {reason}", leader.leader, leader.rest_address)).into_response()
+            no_leader_error(&format!("{} at {}: {reason}", leader.leader, leader.rest_address)).into_response()
         }
     }
 }
@@ -122,7 +122,7 @@ fn is_job_manager_log(path: &str) -> bool {
 }
 
 /// Flink's error message for a missing leader, with the reason.
-fn no_leader(reason: &str) -> RestError {
+fn no_leader_error(reason: &str) -> RestError {
     let message = format!(
         "Service temporarily unavailable due to an ongoing leader election. Please refresh. ({reason})"
     );

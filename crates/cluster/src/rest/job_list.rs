@@ -84,7 +84,7 @@ const SORTS: [(&str, JobSortKey); 7] = [
 ];
 
 /// Rounds a rate to one decimal, beyond which it is noise. Also normalizes the -0 of an empty sum.
-fn rounded(rate: f64) -> f64 {
+fn round_rate(rate: f64) -> f64 {
     (rate * 10.0).round() / 10.0 + 0.0
 }
 
@@ -121,7 +121,7 @@ pub(super) fn list(api: &ApiState, call: &RestRequest) -> Result<Reply, RestErro
     Ok(json!({ "summary": summary(&entries), "matching": matching, "jobs": shown }).into())
 }
 
-/// Totals over all jobs, regardless of the filter. For interactive queries, it counts the running ones.
+/// Totals over all jobs, regardless of the filter. Interactive queries are counted only while they run.
 fn summary(all: &[JobListEntry<'_>]) -> Value {
     let (queries, entries): (Vec<&JobListEntry<'_>>, Vec<_>) =
         all.iter().partition(|entry| entry.job.is_query);
@@ -140,7 +140,7 @@ fn summary(all: &[JobListEntry<'_>]) -> Value {
         "running": count(&|entry| !entry.job.state.is_terminal()),
         "ended": count(&|entry| entry.job.state.is_terminal()),
         "queries": queries.iter().filter(|entry| !entry.job.state.is_terminal()).count(),
-        "rows_per_s": rounded(all.iter().filter_map(|entry| entry.rows_per_s).sum()),
+        "rows_per_s": round_rate(all.iter().filter_map(|entry| entry.rows_per_s).sum()),
         "largest_lag": lag.map(|(entry, lag)| json!({ "jobid": entry.job.id, "name": entry.job.name, "lag_ms": lag.round() })),
     })
 }
@@ -248,7 +248,7 @@ impl JobListEntry<'_> {
     fn to_json(&self, trends: &Trends) -> Value {
         let Self { job, attention, .. } = self;
         let curve = trends.downsample(&job.id, "rows_in_per_s", SPARKLINE_POINTS);
-        let curve = curve.into_iter().map(|value| value.map(|value| rounded(value.into())));
+        let curve = curve.into_iter().map(|value| value.map(|value| round_rate(value.into())));
         json!({
             "jobid": job.id,
             "name": job.name,
@@ -258,9 +258,9 @@ impl JobListEntry<'_> {
             "parallelism": job.parallelism,
             "restarts": job.restarts,
             "attention": attention.as_ref().map(|attention| json!({ "severity": attention.severity.name(), "text": attention.text })),
-            "rows_per_s": self.rows_per_s.map(rounded),
+            "rows_per_s": self.rows_per_s.map(round_rate),
             "rows_per_s_before": curve.collect::<Vec<_>>(),
-            "busiest_task": self.busiest.as_ref().map(|(task, busy)| json!({ "name": task, "busy_percent": rounded(*busy) })),
+            "busiest_task": self.busiest.as_ref().map(|(task, busy)| json!({ "name": task, "busy_percent": round_rate(*busy) })),
             "lag_ms": self.lag_ms.map(f64::round),
         })
     }

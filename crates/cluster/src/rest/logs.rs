@@ -79,7 +79,7 @@ fn task_manager_log_reader(
         api.handle.task_manager_log(&id, request, CHUNK_TIMEOUT)?.ok_or_else(|| {
             let message =
                 format!("TaskManager {id} is not connected, or does not respond; its log is on its host.");
-            // Not 503: there is a leader, and retrying does not help.
+            // Return 504 rather than 503, because there is a leader and retrying does not help.
             RestError::new(StatusCode::GATEWAY_TIMEOUT, message)
         })
     })

@@ -16,7 +16,7 @@ use crate::lock::lock;
 use crate::planner::is_query;
 
 /// The key of the owner in a spec's details.
-const OWNER: &str = "owner";
+const OWNER_KEY: &str = "owner";
 
 /// How long an owner stays cached after the latest fetch. Rows keep flowing while ZooKeeper is unavailable.
 const CACHE_TTL: Duration = Duration::from_secs(60);
@@ -26,7 +26,7 @@ pub(super) fn assign(mut spec: JobSpec, call: &RestRequest) -> JobSpec {
     if let Some(user) = call.user.as_deref()
         && is_query(&spec.details)
     {
-        spec.details[OWNER] = user.into();
+        spec.details[OWNER_KEY] = user.into();
     }
     spec
 }
@@ -64,7 +64,7 @@ fn owner(api: &ApiState, job: JobId, user: &str) -> Result<Option<String>, RestE
 
     // A job that has ended has neither a spec nor rows.
     let Some(spec) = spec else { return Ok(None) };
-    let owner = spec.value.details[OWNER].as_str().map(str::to_owned);
+    let owner = spec.value.details[OWNER_KEY].as_str().map(str::to_owned);
     lock(&api.query_owners).insert(job, (owner.clone(), Instant::now()));
     Ok(owner)
 }

@@ -88,7 +88,7 @@ pub(super) fn html(_: &ApiState, _: &RestRequest) -> Result<Reply, RestError> {
 pub(super) fn file(_: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
     let name = call.param("file");
     if name == "secret_names.js" {
-        // Generated, so that the editor redacts exactly the names that the server does.
+        // This script is generated, so that the editor redacts exactly the same names as the server.
         return Ok(Reply::Text(JAVASCRIPT, Body::from(format!("export default {};\n", secret_names()))));
     }
     let found = FILES.iter().find(|(known, _)| *known == name);

@@ -374,7 +374,7 @@ mod tests {
     }
 
     #[test]
-    fn names_labels_and_values_are_those_of_flinks_reporter() {
+    fn names_labels_and_values_match_flinks_prometheus_reporter() {
         let text = page(&view(true), MAX_BYTES);
         let job = "12".repeat(16);
         let task = "ab".repeat(16);

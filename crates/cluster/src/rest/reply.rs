@@ -47,7 +47,7 @@ impl IntoResponse for Reply {
                     (header::CONTENT_TYPE, kind),
                     (header::CONTENT_SECURITY_POLICY, PAGE_POLICY),
                     (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
-                    // The files change between builds.
+                    // The web UI's files change between builds, so browsers must revalidate them.
                     (header::CACHE_CONTROL, "no-cache"),
                 ];
                 (headers, text).into_response()

@@ -56,7 +56,7 @@ pub(super) fn requirements(api: &ApiState, call: &RestRequest) -> Result<Reply, 
         };
         (shape.id.clone(), json!({ "parallelism": { "lowerBound": lower, "upperBound": upper } }))
     };
-    Ok(Value::Object(vertices(&job, scaling.as_ref()).map(vertex_entry).collect()).into())
+    Ok(Value::Object(vertices_with_scalability(&job, scaling.as_ref()).map(vertex_entry).collect()).into())
 }
 
 /// `PUT /jobs/:jobid/resource-requirements`.
@@ -80,7 +80,7 @@ pub(super) fn scaling_of(api: &ApiState, call: &RestRequest) -> Result<Option<Jo
 
 /// A job's vertices, each with whether its parallelism follows the job's. If that is unknown, the vertices
 /// with the highest parallelism are assumed to follow it.
-fn vertices<'a>(
+fn vertices_with_scalability<'a>(
     job: &'a JobView,
     scaling: Option<&'a JobScalingView>,
 ) -> impl Iterator<Item = (&'a VertexDescription, bool)> {
@@ -106,7 +106,7 @@ fn scalable_bounds(
         _ => u32::try_from(value).ok().filter(|value| (1..=max).contains(value)),
     };
     let mut bounds = BTreeMap::new();
-    for (shape, is_scalable) in vertices(job, scaling) {
+    for (shape, is_scalable) in vertices_with_scalability(job, scaling) {
         let Some(Requirement { parallelism }) = requested.get(&shape.id) else {
             return Err(format!("the requirements of vertex {} ({}) are missing", shape.id, shape.name));
         };

@@ -17,8 +17,8 @@ use axum::http::StatusCode;
 /// connection.
 const DEFAULT_BYTES: u64 = 1 << 20;
 
-/// Timeout of a fetch from a TaskManager, after which it is repeated. Other requests wait for this thread
-/// meanwhile.
+/// Timeout of a fetch from a TaskManager, after which the fetch is retried. It is short because the fetch
+/// occupies a thread that other requests wait for.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Returns the available rows from a position, without waiting. The request acknowledges all earlier rows.

@@ -257,7 +257,7 @@ pub(super) fn router(api: Arc<ApiState>) -> Router {
     router
         .fallback(async |uri: Uri| file_not_found(&uri))
         .method_not_allowed_fallback(async |method: Method, uri: Uri| {
-            // Flink treats such a request as one for a web UI file.
+            // Flink treats a GET without a handler as a request for a web UI file.
             if method == Method::GET && !uri.path().starts_with("/v1/streamkeeper/") {
                 return file_not_found(&uri);
             }

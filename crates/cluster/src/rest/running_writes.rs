@@ -16,9 +16,10 @@ use crate::job_id::JobId;
 use crate::lock::lock;
 use crate::tables::plain::WriteSummary;
 
-/// Maximum number of concurrent writes. [`MAX_REMEMBERED`] limits how many writes are retained for polling.
+/// Maximum number of concurrent writes. [`MAX_RETAINED_WRITES`] limits how many writes are retained for
+/// polling.
 const MAX_RUNNING: usize = 32;
-const MAX_REMEMBERED: usize = 1024;
+const MAX_RETAINED_WRITES: usize = 1024;
 
 /// How long a request waits for the outcome. Most writes end within this time.
 pub(super) const RESPONSE_DELAY: Duration = Duration::from_millis(100);
@@ -31,7 +32,7 @@ type Outcome = Result<WriteSummary, String>;
 /// A write that is running or has ended.
 pub(super) struct Write {
     outcome: Mutex<Option<Outcome>>,
-    has_ended: Condvar,
+    end_signal: Condvar,
     is_cancelled: AtomicBool,
     polled_at: Mutex<Instant>,
 }
@@ -41,7 +42,7 @@ impl Write {
     pub(super) fn poll(&self, timeout: Duration) -> Result<Option<WriteSummary>, RestError> {
         *lock(&self.polled_at) = Instant::now();
         let waited =
-            self.has_ended.wait_timeout_while(lock(&self.outcome), timeout, |outcome| outcome.is_none());
+            self.end_signal.wait_timeout_while(lock(&self.outcome), timeout, |outcome| outcome.is_none());
         let outcome = waited.unwrap_or_else(PoisonError::into_inner).0.clone();
         outcome.transpose().map_err(|reason| RestError::bad_request(hidden(&reason).into_owned()))
     }
@@ -71,7 +72,7 @@ impl Drop for Completion {
         let panicked =
             || Err(SqlState::StatementCompletionUnknown.tag("the write has ended with an internal error"));
         *lock(&self.0.outcome) = Some(self.1.take().unwrap_or_else(panicked));
-        self.0.has_ended.notify_all();
+        self.0.end_signal.notify_all();
     }
 }
 
@@ -110,7 +111,7 @@ impl Writes {
                 format!("{MAX_RUNNING} writes to tables are running, which is the limit: retry later");
             return Err(RestError::new(StatusCode::TOO_MANY_REQUESTS, message));
         }
-        if all.len() >= MAX_REMEMBERED {
+        if all.len() >= MAX_RETAINED_WRITES {
             let ended = all.iter().filter(|(_, write)| !write.is_running());
             let oldest = ended.min_by_key(|(_, write)| *lock(&write.polled_at)).map(|(id, _)| *id);
             all.retain(|id, _| Some(*id) != oldest);
@@ -118,7 +119,7 @@ impl Writes {
 
         let write = Write {
             outcome: Mutex::default(),
-            has_ended: Condvar::new(),
+            end_signal: Condvar::new(),
             is_cancelled: AtomicBool::new(false),
             polled_at: Mutex::new(Instant::now()),
         };

@@ -21,7 +21,7 @@ use crate::jobmanager::view::JobView;
 use crate::jobmanager::{Operation, OperationKind};
 
 /// The exception class under which Flink's clients see a failure.
-const EXCEPTION: &str = "org.apache.flink.runtime.checkpoint.CheckpointException";
+const EXCEPTION_CLASS: &str = "org.apache.flink.runtime.checkpoint.CheckpointException";
 
 #[derive(Deserialize, Default)]
 #[serde(default, rename_all = "kebab-case")]
@@ -118,7 +118,7 @@ pub(super) fn checkpoint_status(api: &ApiState, call: &RestRequest) -> Result<Re
 
 /// `POST /savepoint-disposal`.
 pub(super) fn dispose(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
-    let DisposalRequest { savepoint_path } = serde_json::from_slice(&call.body).map_err(malformed)?;
+    let DisposalRequest { savepoint_path } = serde_json::from_slice(&call.body).map_err(malformed_body_error)?;
     let path = parse_absolute_path(&savepoint_path, "savepoint-path")?;
     let id = random_id();
     if !api.handle.dispose(&id, &path)? {
@@ -189,9 +189,9 @@ fn status_reply(outcome: &OperationOutcome, done: impl FnOnce(u64) -> Value) -> 
         Some(Ok(checkpoint)) => ("COMPLETED", done(*checkpoint)),
         Some(Err(reason)) => {
             let cause = json!({
-                "class": EXCEPTION,
+                "class": EXCEPTION_CLASS,
                 "stack-trace": reason,
-                "serialized-throwable": throwable::serialized(EXCEPTION, reason),
+                "serialized-throwable": throwable::serialized(EXCEPTION_CLASS, reason),
             });
             ("COMPLETED", json!({ "failure-cause": cause }))
         }
@@ -251,12 +251,12 @@ fn parse_body<T: DeserializeOwned + Default>(call: &RestRequest) -> Result<T, Re
     if call.body.is_empty() {
         Ok(T::default())
     } else {
-        serde_json::from_slice(&call.body).map_err(malformed)
+        serde_json::from_slice(&call.body).map_err(malformed_body_error)
     }
 }
 
 #[expect(clippy::needless_pass_by_value, reason = "for map_err")]
-fn malformed(error: serde_json::Error) -> RestError {
+fn malformed_body_error(error: serde_json::Error) -> RestError {
     RestError::bad_request(format!("Request did not match expected format: {error}"))
 }
 

@@ -84,7 +84,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn percentiles_are_those_of_flink() {
+    fn percentiles_match_flink() {
         assert_eq!(percentile(&[], 0.5), None);
         assert_eq!(percentile(&[7], 0.999), Some(7.0));
         assert_eq!(percentile(&[1, 2, 3, 4], 0.5), Some(2.5));

@@ -28,7 +28,7 @@ const TC_ENDBLOCKDATA: u8 = 0x78;
 const SERIALIZABLE: u8 = 2;
 /// The handle of the stream's first string, which is the type of the first field. The outermost class has the
 /// preceding handle.
-const STRING_TYPE: [u8; 4] = [0, 0x7e, 0, 1];
+const STRING_TYPE_HANDLE: [u8; 4] = [0, 0x7e, 0, 1];
 
 /// An exception of this class with this message, in Base64.
 pub(super) fn serialized(class: &str, message: &str) -> String {
@@ -70,7 +70,7 @@ fn write_class_descriptor(stream: &mut Vec<u8>, name: &str, version: i64, fields
             write_utf(stream, "Ljava/lang/String;");
         } else {
             stream.push(TC_REFERENCE);
-            stream.extend(STRING_TYPE);
+            stream.extend(STRING_TYPE_HANDLE);
         }
     }
     stream.push(TC_ENDBLOCKDATA);
@@ -114,7 +114,7 @@ mod tests {
 
     /// `tests/foreign/flink_cli.py` checks that Flink's Java clients can read this stream.
     #[test]
-    fn a_throwable_is_an_object_stream() {
+    fn throwable_is_serialized_as_a_java_object_stream() {
         let stream = STANDARD.decode(serialized("a.B", "no")).expect("Base64");
         assert_eq!(stream[..8], [0xac, 0xed, 0, 5, TC_OBJECT, TC_CLASSDESC, 0, 41]);
         assert!(stream.ends_with(b"\x78\x70\x74\0\x02no\x74\0\x02no\x74\0\x03a.B"));

@@ -48,7 +48,7 @@ pub(super) fn upgrade(api: &ApiState, call: &RestRequest) -> Result<Reply, RestE
     }
 
     let savepoint_directory = match dry_run {
-        // No savepoint is taken.
+        // A dry run takes no savepoint, so it needs no directory.
         true => PathBuf::new(),
         false => savepoints::directory(api, &job, savepoint_directory, "savepoint_directory")?,
     };

@@ -79,7 +79,7 @@ pub(super) fn details(api: &ApiState, call: &RestRequest) -> Result<Reply, RestE
         "maxParallelism": job.max_parallelism,
         "now": now,
         "subtasks": subtasks.collect::<Vec<_>>(),
-        "aggregated": aggregated(&vertex.subtasks.iter().collect::<Vec<_>>(), now),
+        "aggregated": aggregated_json(&vertex.subtasks.iter().collect::<Vec<_>>(), now),
     })
     .into())
 }
@@ -134,7 +134,7 @@ pub(super) fn task_managers(api: &ApiState, call: &RestRequest) -> Result<Reply,
             "metrics": io_metrics(&here.subtasks),
             "status-counts": task_state_counts(&here.subtasks),
             "taskmanager-id": if worker.is_empty() { "(unassigned)" } else { worker },
-            "aggregated": aggregated(&here.subtasks.iter().collect::<Vec<_>>(), now),
+            "aggregated": aggregated_json(&here.subtasks.iter().collect::<Vec<_>>(), now),
         })
     });
 
@@ -289,7 +289,7 @@ fn time_in_state(subtask: &SubtaskView, state: &str, now: i64) -> i64 {
     (end - subtask.since[at].1).max(0)
 }
 
-fn aggregated(subtasks: &[&SubtaskView], now: i64) -> Value {
+fn aggregated_json(subtasks: &[&SubtaskView], now: i64) -> Value {
     let metrics: Map<String, Value> = IO_METRICS
         .iter()
         .map(|(name, metric)| {

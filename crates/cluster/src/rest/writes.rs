@@ -25,7 +25,7 @@ pub(super) fn start(
     Ok((id, write))
 }
 
-fn status(id: &str, write: &Write) -> Result<Reply, RestError> {
+fn status_reply(id: &str, write: &Write) -> Result<Reply, RestError> {
     Ok(json!({ "writeid": id, "result": write.poll(RESPONSE_DELAY)? }).into())
 }
 
@@ -44,17 +44,17 @@ pub(super) fn submit(api: &ApiState, call: &RestRequest) -> Result<Reply, RestEr
     }
 
     let (id, write) = start(api, call, spec)?;
-    status(&id.to_string(), &write)
+    status_reply(&id.to_string(), &write)
 }
 
 /// `GET /v1/streamkeeper/writes/:writeid`.
 pub(super) fn poll(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
-    status(call.param("writeid"), &*api.writes.get(call.param("writeid"))?)
+    status_reply(call.param("writeid"), &*api.writes.get(call.param("writeid"))?)
 }
 
 /// `DELETE /v1/streamkeeper/writes/:writeid`.
 pub(super) fn cancel(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
     let write = api.writes.get(call.param("writeid"))?;
     write.cancel();
-    status(call.param("writeid"), &write)
+    status_reply(call.param("writeid"), &write)
 }

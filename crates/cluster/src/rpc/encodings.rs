@@ -23,7 +23,7 @@ use super::version::{Message, PROTOCOL};
 struct Sampler {
     /// For each enum in the value, the chosen variant and the number of variants.
     choices: Vec<(u32, usize)>,
-    enums: usize,
+    visited_enums: usize,
     counter: u8,
 }
 
@@ -35,7 +35,7 @@ impl Sampler {
 
     /// Moves on to the next combination of variants. Returns `false` after the last.
     fn advance(&mut self) -> bool {
-        (self.enums, self.counter) = (0, 0);
+        (self.visited_enums, self.counter) = (0, 0);
         while let Some((variant, count)) = self.choices.pop() {
             if variant as usize + 1 < count {
                 self.choices.push((variant + 1, count));
@@ -61,7 +61,7 @@ impl<'de> Deserializer<'de> for &mut Sampler {
     samples! {
         deserialize_any() => |s, v| v.visit_u8(s.number());
         deserialize_bool() => |_s, v| v.visit_bool(true);
-        // Some strings hold JSON.
+        // Some string fields must hold JSON, so every sample string is valid JSON.
         deserialize_str() => |_s, v| v.visit_str("{}");
         deserialize_string() => |s, v| s.deserialize_str(v);
         deserialize_bytes() => |s, v| v.visit_bytes(&[s.number()]);
@@ -101,10 +101,10 @@ impl<'de> Deserializer<'de> for &mut Sampler {
         variants: &'static [&'static str],
         visitor: V,
     ) -> Result<V::Value, Error> {
-        if self.enums == self.choices.len() {
+        if self.visited_enums == self.choices.len() {
             self.choices.push((0, variants.len()));
         }
-        self.enums += 1;
+        self.visited_enums += 1;
         visitor.visit_enum(self)
     }
 
@@ -118,7 +118,7 @@ impl<'de> EnumAccess<'de> for &mut Sampler {
     type Variant = Self;
 
     fn variant_seed<S: DeserializeSeed<'de>>(self, seed: S) -> Result<(S::Value, Self), Error> {
-        let (variant, _) = self.choices.get(self.enums - 1).ok_or_else(|| Error::custom("no choice"))?;
+        let (variant, _) = self.choices.get(self.visited_enums - 1).ok_or_else(|| Error::custom("no choice"))?;
         Ok((seed.deserialize(U32Deserializer::new(*variant))?, self))
     }
 }

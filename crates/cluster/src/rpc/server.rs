@@ -100,7 +100,8 @@ impl Server {
                 let registered = stream
                     .and_then(|stream| Ok((HandshakeGuard::register(number, &stream, &pending)?, stream)));
                 let Ok((guard, stream)) = registered else {
-                    // Too many open files, most likely: the next attempt must not spin.
+                    // The process has most likely run out of file descriptors, so back off before accepting
+                    // again.
                     std::thread::sleep(Duration::from_millis(10));
                     continue;
                 };
@@ -281,7 +282,7 @@ pub(crate) fn responds(address: &str, tls: &RpcTls) -> bool {
 
 /// Whether a JobManager has rejected the protocol version.
 pub(crate) fn is_protocol_rejection(error: &io::Error) -> bool {
-    // The JobManager may be of any release, and a rejection holds only text.
+    // Match on the text, because a rejection carries no error code and may come from any release.
     error.to_string().starts_with(PROTOCOL_REFUSAL)
 }
 

@@ -160,7 +160,8 @@ impl queryable::Directory for TableDirectory {
         let mut entries = lock(&self.cache);
         let cached = entries.remove(table);
         let assignment = assignment?;
-        // A plain table's first write may come at any time, and every later read must see it.
+        // Do not cache an empty assignment: a plain table's first write may come at any time, and every later
+        // read must see it.
         if assignment.workers.is_empty() {
             return Ok(Arc::new(TableLocation::new(Vec::new())));
         }

@@ -15,10 +15,10 @@ use streamkeeper_dataflow::queryable::TableName;
 use crate::job_id::JobId;
 
 /// The key of a materialized table's state, or of a refresh request, in a catalog object's details.
-const MATERIALIZED: &str = "materialized";
+const MATERIALIZED_KEY: &str = "materialized";
 
 /// The key of the [`TableMarker`] in a job spec's details.
-const TABLE: &str = "table";
+const TABLE_MARKER_KEY: &str = "table";
 
 /// Marks a job spec as the refresh job of a materialized table.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -34,17 +34,17 @@ pub struct TableMarker {
 impl TableMarker {
     /// Reads a spec's marker; `None` if the job is not a refresh job.
     pub fn of(spec: &JobSpec) -> Option<Self> {
-        Self::deserialize(spec.details.get(TABLE)?).ok()
+        Self::deserialize(spec.details.get(TABLE_MARKER_KEY)?).ok()
     }
 
     /// Whether the details of a spec contain a marker.
     pub(crate) fn is_in(details: &Value) -> bool {
-        details.get(TABLE).is_some()
+        details.get(TABLE_MARKER_KEY).is_some()
     }
 
     /// Stores the marker in a spec.
     pub fn mark(&self, spec: &mut JobSpec) {
-        spec.details[TABLE] = json!(self);
+        spec.details[TABLE_MARKER_KEY] = json!(self);
     }
 }
 
@@ -80,7 +80,7 @@ pub struct RefreshRequest {
 impl RefreshRequest {
     /// Attaches the request to a catalog object.
     pub fn attach(&self, object: &mut CatalogObject) {
-        object.details[MATERIALIZED] = json!(self);
+        object.details[MATERIALIZED_KEY] = json!(self);
     }
 }
 
@@ -91,7 +91,7 @@ impl RefreshRequest {
 pub(crate) fn take_refresh_request(
     object: &mut CatalogObject,
 ) -> Result<Option<RefreshRequest>, serde_json::Error> {
-    let request = object.details.as_object_mut().and_then(|details| details.remove(MATERIALIZED));
+    let request = object.details.as_object_mut().and_then(|details| details.remove(MATERIALIZED_KEY));
     request.map(RefreshRequest::deserialize).transpose()
 }
 
@@ -131,12 +131,12 @@ pub(crate) struct Replacement {
 impl TableDetails {
     /// Reads the details of a catalog object; `None` if it is not a materialized table.
     pub(crate) fn of(object: &CatalogObject) -> Option<Self> {
-        Self::deserialize(object.details.get(MATERIALIZED)?).ok().filter(|details| !details.job.is_empty())
+        Self::deserialize(object.details.get(MATERIALIZED_KEY)?).ok().filter(|details| !details.job.is_empty())
     }
 
     /// Stores these details in a catalog object, and returns the object.
     pub(crate) fn attach(&self, mut object: CatalogObject) -> CatalogObject {
-        object.details[MATERIALIZED] = json!(self);
+        object.details[MATERIALIZED_KEY] = json!(self);
         object
     }
 
@@ -154,5 +154,5 @@ pub(crate) fn is_materialized(object: &CatalogObject) -> bool {
 
 /// An object's refresh job; `None` if the object is not a materialized table.
 pub fn job_of(object: &CatalogObject) -> Option<JobId> {
-    object.details.get(MATERIALIZED)?.get("job").and_then(Value::as_str)?.parse().ok()
+    object.details.get(MATERIALIZED_KEY)?.get("job").and_then(Value::as_str)?.parse().ok()
 }

@@ -7,23 +7,23 @@ use streamkeeper_coordination::jobs::JobSpec;
 use crate::job_id::JobId;
 
 /// The key of the generation in a job spec's details.
-const GENERATION: &str = "generation";
+const GENERATION_KEY: &str = "generation";
 const GENERATION_CHARS: usize = 8;
 
 /// The generation of a job. The jobs of earlier releases have none.
 pub fn of(spec: &JobSpec) -> Option<&str> {
-    spec.details.get(GENERATION)?.as_str()
+    spec.details.get(GENERATION_KEY)?.as_str()
 }
 
 /// Starts a new generation.
 pub(crate) fn renew(spec: &mut JobSpec) {
     let id: String = JobId::random().to_string().chars().take(GENERATION_CHARS).collect();
-    spec.details[GENERATION] = Value::String(id);
+    spec.details[GENERATION_KEY] = Value::String(id);
 }
 
 /// Gives the next version of a job the generation of the current one.
 pub(crate) fn inherit(next: &mut JobSpec, current: &JobSpec) {
     if let Some(generation) = of(current) {
-        next.details[GENERATION] = generation.into();
+        next.details[GENERATION_KEY] = generation.into();
     }
 }

@@ -13,18 +13,18 @@ use streamkeeper_dataflow::queryable::TableName;
 use super::{TableMarker, is_materialized, job_of};
 
 /// The key that marks the spec of a plain table's job.
-const PLAIN: &str = "plain";
+const PLAIN_MARKER_KEY: &str = "plain";
 
 /// The key that marks a spec as a write, which runs once and is not a job.
-const WRITE: &str = "write";
+const WRITE_MARKER_KEY: &str = "write";
 
 /// The settings of a plain table's job, which override the cluster's.
 const SETTINGS: [(&str, &str); 10] = [
     ("parallelism.default", "1"),
     ("execution.runtime-mode", "streaming"),
-    // An idle job takes no checkpoints, so this only limits how often writes are committed.
+    // An idle job takes no checkpoints, so the interval only limits how often writes are committed.
     ("execution.checkpointing.interval", "1 ms"),
-    // The job reports that it is idle within this pause, which saves a checkpoint without changes.
+    // The pause gives the job time to report that it is idle, which avoids a checkpoint without changes.
     ("execution.checkpointing.min-pause", "2 ms"),
     ("execution.checkpointing.externalized-checkpoint-retention", "RETAIN_ON_CANCELLATION"),
     ("restart-strategy.type", "exponential-delay"),
@@ -49,7 +49,7 @@ pub(crate) fn job_spec(table: &TableName, definition: &CatalogObject, from: Opti
         kind: JobKind::Sql,
         statements: vec![definition.statement.clone()],
         configuration: settings.map(|(key, value)| (key.to_owned(), value.to_owned())).collect(),
-        details: json!({ PLAIN: true }),
+        details: json!({ PLAIN_MARKER_KEY: true }),
         ..JobSpec::default()
     };
     TableMarker { table: table.clone(), is_suspended: false }.mark(&mut spec);
@@ -58,7 +58,7 @@ pub(crate) fn job_spec(table: &TableName, definition: &CatalogObject, from: Opti
 
 /// The plain table whose rows a job holds.
 pub fn table_of(spec: &JobSpec) -> Option<TableName> {
-    spec.details.get(PLAIN)?;
+    spec.details.get(PLAIN_MARKER_KEY)?;
     TableMarker::of(spec).map(|marker| marker.table)
 }
 
@@ -74,12 +74,12 @@ pub struct WriteMarker {
 impl WriteMarker {
     /// Reads a spec's marker; `None` if the spec is that of a job.
     pub fn of(spec: &JobSpec) -> Option<Self> {
-        Self::deserialize(spec.details.get(WRITE)?).ok()
+        Self::deserialize(spec.details.get(WRITE_MARKER_KEY)?).ok()
     }
 
     /// Stores the marker in a spec.
     pub fn mark(&self, spec: &mut JobSpec) {
-        spec.details[WRITE] = json!(self);
+        spec.details[WRITE_MARKER_KEY] = json!(self);
     }
 }
 

@@ -54,7 +54,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn staleness_spreads_from_frozen_and_dropped_inputs_only() {
+    fn staleness_propagates_only_from_frozen_and_dropped_inputs() {
         let table = |input: Option<&str>, stale| {
             let inputs = Vec::from_iter(input.map(|name| json!({ "database": "d", "name": name })));
             let details = json!({ "materialized": { "job": "1", "inputs": inputs, "stale": stale } });

@@ -44,7 +44,8 @@ pub(super) struct HostedJob {
     pub(super) open: OpenJob,
     /// Distinguishes this instance from closed ones with the same job id.
     pub(super) instance: u64,
-    /// The connection attempt on which the inventory was sent. Reports may follow on it.
+    /// The connection attempt on which the inventory was sent. The job's reports are sent only on that
+    /// connection.
     pub(super) inventory_attempt: Option<u64>,
     /// The job master's part of the latest checkpoint, which the next leader may be unable to read.
     pub(super) master_snapshot: Option<Box<MasterSnapshot>>,
@@ -75,7 +76,7 @@ impl HostedJob {
         let graph = Arc::new(planned.graph);
 
         let storage = CheckpointStorage::directory(&open.checkpoint_directory, &open.lineage);
-        let mut storage = storage.map_err(failure)?;
+        let mut storage = storage.map_err(to_task_error)?;
         let local_copies =
             local_state.and_then(|local| local.directory(open.job, &open.checkpoint_directory));
         if let Some(directory) = &local_copies {
@@ -103,7 +104,7 @@ impl HostedJob {
             reports: Box::new(move |report| drop(events.send(Event::Report(job, instance, report)))),
         };
 
-        let executor = TaskExecutor::start(setup).map_err(failure)?;
+        let executor = TaskExecutor::start(setup).map_err(to_task_error)?;
         let listener = sender.clone();
         executor.on_idle(move |since| drop(listener.send(Event::Idle(job, instance, since))));
         executor.on_blocked(move |blocked| drop(sender.send(Event::Blocked(job, blocked))));
@@ -245,7 +246,7 @@ impl HostedJob {
 }
 
 /// Converts a failure to open the job into a task error.
-fn failure(error: RuntimeError) -> OperatorError {
+fn to_task_error(error: RuntimeError) -> OperatorError {
     if error.is_recoverable() { OperatorError::recoverable(error) } else { OperatorError::fatal(error) }
 }
 

@@ -169,7 +169,7 @@ impl LeaderLink {
             self.state = LeaderConnectionState::Connecting;
             effects.push(Effect::Connect { attempt: self.attempt, address: address.clone() });
         }
-        self.pause(now, &mut effects);
+        self.update_source_pause(now, &mut effects);
         effects
     }
 
@@ -192,7 +192,7 @@ impl LeaderLink {
         self.state = LeaderConnectionState::Waiting(now + pause);
     }
 
-    fn pause(&mut self, now: Millis, effects: &mut Vec<Effect>) {
+    fn update_source_pause(&mut self, now: Millis, effects: &mut Vec<Effect>) {
         if self.zookeeper || self.is_connected() {
             self.isolated_since = None;
         } else {
@@ -222,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn link_registers_and_reconnects_immediately() {
+    fn closed_leader_connection_is_retried_at_once_and_then_with_backoff() {
         let mut link = link();
         assert_eq!(link.step(leader(1, "a"), 0), [connect(1, "a")]);
         assert_eq!(link.step(Event::Connected(1, 1), 5), [Effect::Register]);

@@ -57,7 +57,7 @@ impl LocalState {
     /// Locks the first directory of this name that no other process uses.
     fn claim(&self) -> io::Result<(PathBuf, File)> {
         fs::create_dir_all(&self.root)?;
-        let user = own_user(&self.root)?;
+        let user = own_user_id(&self.root)?;
         for number in 0..MAX_PROCESSES {
             let directory = self.root.join(format!("streamkeeper-state-{}-{number}", self.name));
             match DirBuilder::new().mode(0o700).create(&directory) {
@@ -94,7 +94,7 @@ impl LocalState {
 }
 
 /// The id of the user as whom this process creates files in `directory`.
-fn own_user(directory: &Path) -> io::Result<u32> {
+fn own_user_id(directory: &Path) -> io::Result<u32> {
     let path = directory.join(format!(".streamkeeper-{}", JobId::random()));
     let user = File::create_new(&path)?.metadata().map(|found| found.uid());
     fs::remove_file(path)?;

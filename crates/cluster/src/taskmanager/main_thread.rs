@@ -133,9 +133,9 @@ pub(super) struct TaskManagerThread {
     pending: BTreeMap<JobId, PendingJob>,
     /// The jobs that this TaskManager failed to open or replan, each with the error.
     failed: BTreeMap<JobId, OperatorError>,
-    instances: u64,
-    next_progress: u64,
-    next_sweep: u64,
+    last_instance_id: u64,
+    next_progress_report_at: u64,
+    next_sweep_at: u64,
     process: ProcessMeter,
     /// The process shuts down once the leader has released it.
     is_leaving: bool,
@@ -160,9 +160,9 @@ impl TaskManagerThread {
             jobs: BTreeMap::new(),
             pending: BTreeMap::new(),
             failed: BTreeMap::new(),
-            instances: 0,
-            next_progress: 0,
-            next_sweep: 0,
+            last_instance_id: 0,
+            next_progress_report_at: 0,
+            next_sweep_at: 0,
             process: ProcessMeter::default(),
             is_leaving: false,
             is_released: false,
@@ -176,7 +176,7 @@ impl TaskManagerThread {
     pub(super) fn run(mut self, inbox: &Receiver<Event>) {
         loop {
             let now = monotonic_ms();
-            let progress = self.connection.as_ref().map(|_| self.next_progress);
+            let progress = self.connection.as_ref().map(|_| self.next_progress_report_at);
             let due = self.link.next_tick().into_iter().chain(progress).min();
             let event = match due {
                 None => inbox.recv().map_err(|_| RecvTimeoutError::Disconnected),
@@ -250,7 +250,8 @@ impl TaskManagerThread {
                     return;
                 };
                 hosted.idle = since.map(|_| false);
-                // Without a connection the job gets a new master, which assumes that the job is active.
+                // Drop the report if there is no connection: the job then gets a new master, which assumes
+                // that the job is active.
                 if let Some(attempt) = hosted.inventory_attempt {
                     self.send(attempt, &FromTaskManager::Idle(job, since));
                 }
@@ -310,11 +311,11 @@ impl TaskManagerThread {
 
     /// Deletes orphaned local state at intervals, on a thread of its own because the disk may be slow.
     fn sweep_local_state(&mut self, now: u64) {
-        if now < self.next_sweep {
+        if now < self.next_sweep_at {
             return;
         }
         let Some(local) = self.setup.local_state.clone() else { return };
-        self.next_sweep = now + SWEEP_INTERVAL_MS;
+        self.next_sweep_at = now + SWEEP_INTERVAL_MS;
         let hosted: Vec<JobId> = self.jobs.keys().chain(self.pending.keys()).copied().collect();
         let sweep = move || local.sweep(&hosted, ORPHAN_TIMEOUT);
         if let Err(error) = std::thread::Builder::new().name("local-state".into()).spawn(sweep) {
@@ -450,7 +451,7 @@ impl TaskManagerThread {
             self.send(attempt, &FromTaskManager::Leaving);
         }
 
-        self.next_progress = 0;
+        self.next_progress_report_at = 0;
         for job in self.jobs.values_mut() {
             job.reset_reported_progress();
             job.take_inventory(attempt, 0, &self.events);
@@ -501,11 +502,11 @@ impl TaskManagerThread {
     fn report_progress(&mut self) {
         let now = monotonic_ms();
         let Some((attempt, _)) = self.connection else { return };
-        if now < self.next_progress {
+        if now < self.next_progress_report_at {
             return;
         }
         let interval = u64::try_from(self.setup.heartbeat.interval.as_millis()).unwrap_or(1000);
-        self.next_progress = now + interval.max(1);
+        self.next_progress_report_at = now + interval.max(1);
         self.publish_abandoned_tasks();
         self.sweep_local_state(now);
         if self.surveys.is_report_stale(now) {
@@ -617,8 +618,8 @@ impl TaskManagerThread {
             return;
         }
 
-        self.instances += 1;
-        let instance = self.instances;
+        self.last_instance_id += 1;
+        let instance = self.last_instance_id;
         let host = JobHost {
             worker: self.setup.worker.clone(),
             network: self.setup.network.clone(),

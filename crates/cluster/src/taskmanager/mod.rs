@@ -260,7 +260,7 @@ impl TaskManager {
 
     /// Stops its tasks and leaves the cluster.
     pub fn stop(mut self) {
-        self.end();
+        self.stop_and_join();
         block_on(self.zookeeper.close());
     }
 
@@ -270,7 +270,7 @@ impl TaskManager {
         &self.zookeeper
     }
 
-    fn end(&mut self) {
+    fn stop_and_join(&mut self) {
         // The main thread may already have exited.
         let _ = self.events.send(Event::Stop);
         if let Some(thread) = self.thread.take() {
@@ -281,6 +281,6 @@ impl TaskManager {
 
 impl Drop for TaskManager {
     fn drop(&mut self) {
-        self.end();
+        self.stop_and_join();
     }
 }

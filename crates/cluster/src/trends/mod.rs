@@ -71,7 +71,8 @@ impl TrendState {
     fn history_mut(&mut self, subject: TrendSubject) -> Option<&mut SubjectHistory> {
         if self.histories.len() >= MAX_ENTITIES && !self.histories.contains_key(&subject) {
             let oldest = self.histories.iter().min_by_key(|(_, history)| history.last_round);
-            // An entity from the previous round may still appear later in this one.
+            // Do not evict an entity that was sampled in the previous round, because it may still appear in
+            // this one.
             let evicted = oldest
                 .filter(|(_, history)| history.last_round + 1 < self.round)
                 .map(|(subject, _)| subject.clone())?;
@@ -186,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn only_departed_entities_are_evicted() {
+    fn at_capacity_only_histories_of_departed_entities_are_evicted() {
         let trends = Trends::default();
         let process = ProcessStatus::default();
         let at = |ms| ClockReading { ms, unix_ms: 1_000_000 };

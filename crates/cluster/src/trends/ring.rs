@@ -157,7 +157,7 @@ mod tests {
         &[("mean", StepAggregation::Mean), ("highest", StepAggregation::Highest)];
 
     #[test]
-    fn older_values_have_coarser_steps_and_all_are_bounded() {
+    fn longer_windows_have_coarser_steps_and_every_ring_is_bounded() {
         let mut samples = TimeSeries::new(MEAN_AND_HIGHEST);
         for at in 0..40_000 {
             samples.add(at * 5_000, &[Some(at as f64), Some((at % 6) as f64)]);
@@ -169,7 +169,7 @@ mod tests {
 
         let hour = samples.window(60);
         assert_eq!((hour.step_ms, hour.values[0].len()), (30_000, 120));
-        // The last two steps average six samples from 39,990 on, and the final four samples.
+        // The second-to-last step averages the six samples from 39,990 on, and the last step the final four.
         assert_eq!(hour.values[0][118..], [Some(39_992.5), Some(39_997.5)]);
         assert_eq!(hour.values[1][117], Some(5.0));
 
@@ -197,7 +197,7 @@ mod tests {
         let mut samples = TimeSeries::new(MEAN_AND_HIGHEST);
         samples.add(100_000, &[Some(1.0), None]);
         samples.add(115_000, &[Some(4.0), Some(f64::INFINITY)]);
-        // A sample from the past counts for the latest step.
+        // A sample with an earlier timestamp is added to the latest step.
         samples.add(50_000, &[Some(6.0), None]);
         let window = samples.window(1);
         assert_eq!(window.values, [[Some(1.0), None, None, Some(5.0)], [None; 4]]);

@@ -106,7 +106,7 @@ pub(super) fn sample_job(
     [
         rows_in,
         rows_out,
-        checkpoint.and_then(|checkpoint| latency(job, checkpoint)),
+        checkpoint.and_then(|checkpoint| estimate_latency(job, checkpoint)),
         job.lag_ms(now_ms).map(|lag| lag as f64),
         busiest("busyTimeMsPerSecond"),
         busiest("backPressuredTimeMsPerSecond"),
@@ -119,7 +119,7 @@ pub(super) fn sample_job(
 
 /// Estimates latency from a barrier's travel time from sources to sinks, which bounds that of the preceding
 /// rows. It excludes the sinks' handling of the barrier and their state writes.
-fn latency(job: &JobView, checkpoint: &CheckpointView) -> Option<f64> {
+fn estimate_latency(job: &JobView, checkpoint: &CheckpointView) -> Option<f64> {
     let is_sink = |vertex: usize| job.vertices.get(vertex).is_some_and(|vertex| vertex.shape.is_sink);
     let arrived = checkpoint.passed.iter().filter(|((vertex, _), _)| is_sink(*vertex));
     let last =

@@ -93,6 +93,6 @@ fn import_cycles_have_at_most_three_files() {
 }
 
 #[test]
-fn indirect_imports_are_found() {
+fn transitive_imports_are_detected() {
     assert!(transitive_imports("cluster")["jobmanager::leader"].contains("jobmanager::job::phase"));
 }

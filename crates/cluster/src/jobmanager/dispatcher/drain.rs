@@ -134,7 +134,8 @@ impl Dispatcher {
             let is_deploying = progress.jobs.contains(id) && !job.all_tasks_run() && !is_stuck;
             let is_endless_query =
                 job.last_fetch_ms.is_some() && job.graph.vertices.iter().any(|v| v.is_unbounded);
-            // Under a graceful drain, the job's next placement might keep its slots on this TaskManager.
+            // Only a forced drain can stop waiting for a restarting job: under a graceful drain, the job's
+            // next placement might keep its slots on this TaskManager.
             let is_done = mode == DrainMode::Forced && will_be_placed_again(job, worker, self.now.unix_ms);
             let depends = (is_on_worker || is_deploying) && !is_done;
             if is_unreported || depends && !(is_leaving && is_endless_query) {
@@ -171,7 +172,7 @@ impl Dispatcher {
                 None => PlacementState::Active,
             };
             let jobs = known.drain.iter().flat_map(|progress| &progress.jobs);
-            let waits = jobs.filter_map(|id| Some(obstacle(&slots, *id, self.jobs.get(id)?, worker)));
+            let waits = jobs.filter_map(|id| Some(describe_drain_obstacle(&slots, *id, self.jobs.get(id)?, worker)));
             TaskManagerPlacement {
                 id: worker.clone(),
                 resource_id: resource_id(worker).map(str::to_owned),
@@ -207,7 +208,7 @@ fn will_be_placed_again(job: &ManagedJob, worker: &WorkerId, unix_ms: i64) -> bo
 }
 
 /// Why a job still depends on a draining TaskManager, as a sentence.
-fn obstacle(slots: &SlotManager, id: JobId, job: &ManagedJob, worker: &WorkerId) -> String {
+fn describe_drain_obstacle(slots: &SlotManager, id: JobId, job: &ManagedJob, worker: &WorkerId) -> String {
     let needed = slots.reserved(id).len();
     let room = slots.preferred_room(id);
     let why = if job.last_fetch_ms.is_some() {

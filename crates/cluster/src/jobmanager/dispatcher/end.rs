@@ -47,7 +47,7 @@ impl Dispatcher {
             return;
         }
         let Some(job) = self.jobs.get_mut(&id) else { return };
-        // If the master is still starting, `on_started` calls this again.
+        // If the master is still starting, the job is finalized later, from `on_started`.
         if matches!(job.phase, Phase::Running(_)) {
             job.phase = Phase::Ending(None);
             self.effects.push(Effect::Finalize {

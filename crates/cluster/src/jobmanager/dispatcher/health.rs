@@ -56,7 +56,7 @@ impl Dispatcher {
         }
         slots.health.unreachable.insert(worker.clone(), addresses);
         let new = slots.path_problems(worker).into_iter().filter(|problem| !known.contains(problem));
-        self.effects.extend(new.map(|problem| Effect::Record(entry(Kind::JobWarning, worker, problem))));
+        self.effects.extend(new.map(|problem| Effect::Record(journal_entry(Kind::JobWarning, worker, problem))));
     }
 
     /// Has both ends of a broken pair probe other TaskManagers, which shows whether one end is isolated.
@@ -96,7 +96,7 @@ impl Dispatcher {
             if !known.contains(worker) {
                 let reason = "it is alive, but cannot reach the leader: check the network and the firewall between \
                               them (jobmanager.rpc.port)";
-                self.effects.push(Effect::Record(entry(
+                self.effects.push(Effect::Record(journal_entry(
                     Kind::TaskmanagerDisconnected,
                     worker,
                     reason.into(),
@@ -186,12 +186,12 @@ impl Dispatcher {
             if is_shared && unshared.remove(&worker) {
                 let reason =
                     format!("unblocked: it shares the checkpoint directory {} again", directory.display());
-                self.effects.push(Effect::Record(entry(Kind::AssignmentChanged, &worker, reason)));
+                self.effects.push(Effect::Record(journal_entry(Kind::AssignmentChanged, &worker, reason)));
                 self.health.offer_at = Some(self.now.ms);
                 self.rebalance_at = Some(self.now.ms + self.stabilization_ms);
             } else if !is_shared && unshared.insert(worker.clone()) {
                 let reason = format!("blocked: {}", describe_unshared(&worker, directory));
-                self.effects.push(Effect::Record(entry(Kind::JobWarning, &worker, reason)));
+                self.effects.push(Effect::Record(journal_entry(Kind::JobWarning, &worker, reason)));
                 self.health.offer_at.get_or_insert(self.now.ms);
             } else if is_shared {
                 continue;
@@ -213,6 +213,6 @@ impl Dispatcher {
     }
 }
 
-fn entry(kind: Kind, worker: &str, reason: String) -> JournalEntry {
+fn journal_entry(kind: Kind, worker: &str, reason: String) -> JournalEntry {
     JournalEntry::new(kind).actor("leader").subject(worker).reason(reason)
 }

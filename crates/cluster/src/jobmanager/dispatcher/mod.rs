@@ -114,7 +114,8 @@ pub(crate) struct Dispatcher {
 /// A registered TaskManager.
 #[derive(Debug, Default)]
 pub(crate) struct TaskManager {
-    /// The outstanding inventories by job, with the master that needs each; 0 if it follows the registration.
+    /// The outstanding inventories by job, each with the id of the master that requested it. The id is 0 for
+    /// an inventory that the TaskManager sends on its own after registering.
     pending: BTreeMap<JobId, MasterId>,
     /// When the last message arrived, in Unix milliseconds.
     pub(crate) last_message_ms: i64,

@@ -71,7 +71,7 @@ impl Dispatcher {
         let now = self.now.ms;
         let busy_time = busy_time_index();
         let running = self.jobs.iter().filter(|(_, job)| job.all_tasks_run());
-        let samples = running.map(|(id, job)| (*id, sample(job, busy_time, now))).collect();
+        let samples = running.map(|(id, job)| (*id, sample_slots(job, busy_time, now))).collect();
         lock(&self.slots).loads.add(processes, &samples, elapsed_ms, self.stabilization_ms);
     }
 
@@ -161,7 +161,7 @@ impl Dispatcher {
 }
 
 /// Measures each slot of a job. `busy_time` is the index of that metric.
-fn sample(job: &ManagedJob, busy_time: usize, now: u64) -> Vec<SlotSample<'_>> {
+fn sample_slots(job: &ManagedJob, busy_time: usize, now: u64) -> Vec<SlotSample<'_>> {
     let checkpoint = job.graph.checkpoints.latest_completed();
     let mut slots: BTreeMap<usize, SlotSample<'_>> = BTreeMap::new();
     for (subtask, task) in &job.graph.executions {

@@ -14,7 +14,7 @@ use crate::rpc::message::FromTaskManager;
 use crate::storage_probe::ProbeResponse;
 
 /// Maximum number of reports that are buffered for a job master. Beyond it, the job is recovered again.
-const MAX_UNDELIVERED: usize = 65_536;
+const MAX_UNDELIVERED_REPORTS: usize = 65_536;
 
 impl Dispatcher {
     pub(super) fn on_message(&mut self, worker: &WorkerId, message: FromTaskManager) {
@@ -42,7 +42,8 @@ impl Dispatcher {
                 self.on_inventory(worker, id, request, inventory);
             }
             FromTaskManager::MasterSnapshot(id, snapshot) => {
-                // Like an unexpected inventory, an unexpected snapshot may be of an earlier job with this id.
+                // Ignore a snapshot unless an inventory is pending, because it may belong to an earlier job
+                // with this id.
                 let is_expected =
                     self.task_managers.get(worker).is_some_and(|known| known.pending.contains_key(&id));
                 if is_expected && let Some(job) = self.jobs.get(&id) {
@@ -124,7 +125,7 @@ impl Dispatcher {
             self.effects.push(Effect::SendToMaster(id, report));
         } else if let Some(undelivered) = job.phase.undelivered() {
             undelivered.push(report);
-            if undelivered.len() >= MAX_UNDELIVERED {
+            if undelivered.len() >= MAX_UNDELIVERED_REPORTS {
                 self.take_over(id, None, "too many reports arrived before the job had a master");
             }
         }

@@ -28,8 +28,8 @@ impl Dispatcher {
         for (id, job) in &mut self.jobs {
             job.rescale.slot_shortage = None;
             if matches!(job.rescale.step, RescaleStep::Checkpoint(_)) && job.waits_for_slots() {
-                // Abandon the rescale: the master would hold its trigger until it has slots, and the job
-                // could not shrink meanwhile.
+                // Abandon the rescale: the master would defer the checkpoint until the job has slots, and the
+                // job could not scale down meanwhile.
                 job.rescale.interrupted();
                 starved.push(*id);
                 continue;
@@ -52,7 +52,8 @@ impl Dispatcher {
             }
 
             if !master.all_tasks_run {
-                // Tasks that are starting on a draining TaskManager may have emitted rows. They move once they run.
+                // Tasks that are starting on a draining TaskManager may have emitted rows, so they are moved
+                // only once they are running.
                 let is_draining = slots.reserved(*id).iter().any(|slot| slots.drain_mode(slot).is_some());
                 if wanted > 0
                     && (!is_draining || lock(&master.slot_shortage).is_some())

@@ -15,17 +15,17 @@ use streamkeeper_dataflow::element::CheckpointId;
 const PARALLELISM: &str = "parallelism";
 
 /// The key of the lowest parallelism that the adaptive scheduler may choose.
-const MIN_PARALLELISM: &str = "min_parallelism";
+const MIN_PARALLELISM_KEY: &str = "min_parallelism";
 
 /// The key of the requested bounds by vertex id. They are stored only to be returned: Flink's autoscaler
 /// repeats its request until it reads the same bounds back.
-const VERTEX_BOUNDS: &str = "vertex_bounds";
+const VERTEX_BOUNDS_KEY: &str = "vertex_bounds";
 
 /// The key of the upgrade request in `desired`, and of its outcome in `status`.
 const UPGRADE: &str = "upgrade";
 
 /// The key that requests deleting all checkpoints on cancellation, regardless of the job's retention setting.
-const DISCARD: &str = "discard";
+const DISCARD_KEY: &str = "discard";
 
 /// A request to upgrade a job to a new spec.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -99,12 +99,12 @@ pub(crate) fn parallelism(desired: &Desired) -> u32 {
 
 /// The requested lower bound of the parallelism; 0: none.
 pub(crate) fn min_parallelism(desired: &Desired) -> u32 {
-    desired.details.get(MIN_PARALLELISM).and_then(|lower| u32::deserialize(lower).ok()).unwrap_or(0)
+    desired.details.get(MIN_PARALLELISM_KEY).and_then(|lower| u32::deserialize(lower).ok()).unwrap_or(0)
 }
 
 /// The requested bounds by vertex id; empty if they are outdated because the job's upper bound has changed.
 pub(crate) fn vertex_bounds(desired: &Desired, upper_bound: u32) -> BTreeMap<String, (u32, u32)> {
-    let stored = desired.details.get(VERTEX_BOUNDS);
+    let stored = desired.details.get(VERTEX_BOUNDS_KEY);
     let stored = stored.and_then(|bounds| BTreeMap::<String, (u32, u32)>::deserialize(bounds).ok());
     stored
         .filter(|bounds| bounds.values().map(|(_, upper)| *upper).max() == Some(upper_bound))
@@ -114,26 +114,26 @@ pub(crate) fn vertex_bounds(desired: &Desired, upper_bound: u32) -> BTreeMap<Str
 /// The details of `desired` with these lower and upper bounds, by vertex id, in place of earlier ones.
 pub(crate) fn with_vertex_bounds(mut details: Value, bounds: &BTreeMap<String, (u32, u32)>) -> Value {
     if let Some(details) = details.as_object_mut() {
-        details.retain(|key, _| key != MIN_PARALLELISM && key != VERTEX_BOUNDS);
+        details.retain(|key, _| key != MIN_PARALLELISM_KEY && key != VERTEX_BOUNDS_KEY);
     }
     if let Some(lower) = bounds.values().map(|(lower, _)| *lower).max().filter(|lower| *lower > 1) {
-        details = with_detail(details, MIN_PARALLELISM, lower.into());
+        details = with_detail(details, MIN_PARALLELISM_KEY, lower.into());
     }
     if bounds.values().min() != bounds.values().max() {
-        details = with_detail(details, VERTEX_BOUNDS, serde_json::json!(bounds));
+        details = with_detail(details, VERTEX_BOUNDS_KEY, serde_json::json!(bounds));
     }
     details
 }
 
 /// A cancellation request, which optionally discards the job's checkpoints.
 pub(crate) fn cancelled(discards: bool) -> Desired {
-    let details = if discards { with_detail(Value::Null, DISCARD, true.into()) } else { Value::Null };
+    let details = if discards { with_detail(Value::Null, DISCARD_KEY, true.into()) } else { Value::Null };
     Desired { state: DesiredState::Canceled, details }
 }
 
 /// Whether the job is cancelled and its checkpoints are to be deleted.
 pub(crate) fn discards_checkpoints(desired: &Desired) -> bool {
-    desired.state == DesiredState::Canceled && desired.details.get(DISCARD).is_some_and(|said| said == true)
+    desired.state == DesiredState::Canceled && desired.details.get(DISCARD_KEY).is_some_and(|said| said == true)
 }
 
 /// The upgrade request, if any.

@@ -100,13 +100,13 @@ impl AssignmentDetails {
 
 /// A message for each invalid document of a job.
 pub(crate) fn problems(job: &Job) -> Vec<String> {
-    let known = job.problems.iter().map(|(part, reason)| unreadable(*part, reason));
+    let known = job.problems.iter().map(|(part, reason)| unreadable_document_message(*part, reason));
     let request = if job.problems.contains_key(&JobPart::Desired) { None } else { job.desired.as_ref() };
     let wrong = request.and_then(|desired| desired::check(&desired.value).err());
-    known.chain(wrong.map(|reason| unreadable(JobPart::Desired, &reason))).collect()
+    known.chain(wrong.map(|reason| unreadable_document_message(JobPart::Desired, &reason))).collect()
 }
 
-fn unreadable(part: JobPart, reason: &str) -> String {
+fn unreadable_document_message(part: JobPart, reason: &str) -> String {
     format!("the job's `{part}` in ZooKeeper is not valid: {reason}")
 }
 
@@ -127,7 +127,7 @@ impl RecoveredJob {
     pub(crate) fn of(documents: Job) -> Result<Self, String> {
         for part in [JobPart::Spec, JobPart::Assignment, JobPart::Checkpoint] {
             if let Some(reason) = documents.problems.get(&part) {
-                return Err(unreadable(part, reason));
+                return Err(unreadable_document_message(part, reason));
             }
         }
         let spec = documents.spec.as_ref().ok_or("the job's `spec` in ZooKeeper is missing")?.value.clone();
@@ -276,7 +276,7 @@ mod tests {
         let worker = |id: &str| Worker { id: id.into(), exchange_address: format!("{id}:1") };
         let slots = [worker("a"), worker("b"), worker("a")];
         let attempts = BTreeMap::from([(0, 2), (1, 2)]);
-        let mut written = assignment(&JobGraph::new(8), &slots, &attempts, &place(), Some(7), 3, None);
+        let mut written = assignment(&JobGraph::new(8), &slots, &attempts, &checkpoint_location(), Some(7), 3, None);
         assert_eq!(AssignmentDetails::of(&written), Ok(None), "no regions: never placed");
         written.regions.push(RegionAssignment::default());
         let details = AssignmentDetails::of(&written).expect("readable").expect("placed");
@@ -290,18 +290,18 @@ mod tests {
 
     #[test]
     fn corrupt_or_missing_document_fails_recovery_of_a_started_job() {
-        fn found<T>(value: T) -> Option<Versioned<T>> {
+        fn versioned<T>(value: T) -> Option<Versioned<T>> {
             Some(Versioned { value, version: 0 })
         }
 
         let status = JobStatus { started_ms: 5, ..JobStatus::default() };
-        let placed = assignment(&JobGraph::new(8), &[], &BTreeMap::new(), &place(), None, 0, None);
+        let placed = assignment(&JobGraph::new(8), &[], &BTreeMap::new(), &checkpoint_location(), None, 0, None);
         let placed = Assignment { regions: vec![RegionAssignment::default()], ..placed };
         let job = Job {
-            spec: found(JobSpec::default()),
-            assignment: found(placed),
-            status: found(status),
-            checkpoint: found(CheckpointPointer::default()),
+            spec: versioned(JobSpec::default()),
+            assignment: versioned(placed),
+            status: versioned(status),
+            checkpoint: versioned(CheckpointPointer::default()),
             ..Job::default()
         };
 
@@ -316,7 +316,7 @@ mod tests {
 
         assert!(read(Job { spec: None, ..job.clone() }).is_err());
         assert!(read(Job { checkpoint: None, ..job.clone() }).is_err());
-        assert!(read(Job { assignment: found(Assignment::default()), ..job.clone() }).is_err());
+        assert!(read(Job { assignment: versioned(Assignment::default()), ..job.clone() }).is_err());
 
         let new = Job { assignment: None, status: None, checkpoint: None, ..job };
         assert!(read(new).is_ok_and(|job| job.details.is_none()), "it was never placed");
@@ -343,7 +343,7 @@ mod tests {
         );
     }
 
-    fn place() -> JobCheckpointLocation {
+    fn checkpoint_location() -> JobCheckpointLocation {
         JobCheckpointLocation { directory: "/c".into(), lineage: "l".into() }
     }
 }

@@ -9,13 +9,13 @@ use streamkeeper_dataflow::config::RECOVERY_PATH;
 use crate::tables::TableMarker;
 
 /// The key of the spec in a result's details.
-const KEY: &str = "spec";
+const SPEC_KEY: &str = "spec";
 
 /// Maximum size of a retained spec. A result holds other data too, and a thousand results are stored.
 const MAX_BYTES: usize = 64 << 10;
 
-const CLAIM: &str = "execution.state-recovery.claim-mode";
-const DEPRECATED_CLAIM: &str = "execution.savepoint-restore-mode";
+const CLAIM_MODE_KEY: &str = "execution.state-recovery.claim-mode";
+const DEPRECATED_CLAIM_MODE_KEY: &str = "execution.savepoint-restore-mode";
 
 /// Stores the spec in a result's details, if the job can be rerun.
 pub(crate) fn store(details: &mut Value, spec: &JobSpec, state: JobState) {
@@ -24,18 +24,18 @@ pub(crate) fn store(details: &mut Value, spec: &JobSpec, state: JobState) {
     }
     let text = serde_json::to_value(spec).ok();
     if let Some(text) = text.filter(|text| text.to_string().len() <= MAX_BYTES) {
-        details[KEY] = text;
+        details[SPEC_KEY] = text;
     }
 }
 
 /// The spec that a result retains.
 pub(crate) fn load(result: &JobResult) -> Option<JobSpec> {
-    serde_json::from_value(result.details.get(KEY)?.clone()).ok()
+    serde_json::from_value(result.details.get(SPEC_KEY)?.clone()).ok()
 }
 
 /// Whether the job can be run again.
 pub(crate) fn is_retained(result: &JobResult) -> bool {
-    result.details.get(KEY).is_some_and(|spec| !TableMarker::is_in(&spec["details"]))
+    result.details.get(SPEC_KEY).is_some_and(|spec| !TableMarker::is_in(&spec["details"]))
 }
 
 /// The spec for a rerun: from the checkpoint `from`, or else with the original restore settings.
@@ -43,8 +43,8 @@ pub(crate) fn for_rerun(spec: JobSpec, from: Option<&str>) -> JobSpec {
     let mut next = JobSpec { submitted_ms: 0, ..spec };
     if let Some(from) = from {
         next.configuration.insert(RECOVERY_PATH.to_owned(), from.to_owned());
-        next.configuration.remove(CLAIM);
-        next.configuration.remove(DEPRECATED_CLAIM);
+        next.configuration.remove(CLAIM_MODE_KEY);
+        next.configuration.remove(DEPRECATED_CLAIM_MODE_KEY);
     }
     next
 }
@@ -55,7 +55,7 @@ mod tests {
 
     #[test]
     fn unfinished_job_retains_its_spec_and_reruns_from_its_checkpoint() {
-        let configuration = [(RECOVERY_PATH, "/old"), (CLAIM, "CLAIM"), ("parallelism.default", "2")];
+        let configuration = [(RECOVERY_PATH, "/old"), (CLAIM_MODE_KEY, "CLAIM"), ("parallelism.default", "2")];
         let configuration = configuration.map(|(key, value)| (key.to_owned(), value.to_owned())).into();
         let spec = JobSpec { name: "a".into(), submitted_ms: 5, configuration, ..JobSpec::default() };
         let spec = JobSpec { statements: vec!["INSERT".into()], ..spec };

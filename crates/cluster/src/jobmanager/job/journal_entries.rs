@@ -34,7 +34,7 @@ pub(crate) fn report_entry(
             Some(failed.subject(subject).reason(error))
         }
         Report::SnapshotFailed { checkpoint, reason } => {
-            let failed = checkpoint_failed(id, job, *checkpoint, reason)?;
+            let failed = checkpoint_failure_entry(id, job, *checkpoint, reason)?;
             Some(failed.actor(format!("taskmanager {worker}")))
         }
         Report::Notice(notice) => {
@@ -48,7 +48,7 @@ pub(crate) fn report_entry(
 pub(crate) fn action_entry(id: JobId, job: &ManagedJob, action: &MasterAction) -> Option<JournalEntry> {
     match action {
         MasterAction::AbortCheckpoint(checkpoint) => {
-            checkpoint_failed(id, job, *checkpoint, "aborted: a task failed, or the checkpoint timed out")
+            checkpoint_failure_entry(id, job, *checkpoint, "aborted: a task failed, or the checkpoint timed out")
         }
         MasterAction::CompleteCheckpoint(checkpoint) => {
             let known = job.graph.checkpoints.checkpoint(*checkpoint)?;
@@ -78,7 +78,7 @@ fn notice_entry(id: JobId, job: &ManagedJob, notice: &Notice) -> Option<JournalE
     Some(JournalEntry::new(kind).job(id).subject(&job.name).reason(notice))
 }
 
-fn checkpoint_failed(id: JobId, job: &ManagedJob, checkpoint: u64, reason: &str) -> Option<JournalEntry> {
+fn checkpoint_failure_entry(id: JobId, job: &ManagedJob, checkpoint: u64, reason: &str) -> Option<JournalEntry> {
     let known = job.graph.checkpoints.checkpoint(checkpoint)?;
     if known.outcome != CheckpointOutcome::InProgress {
         return None;

@@ -128,7 +128,7 @@ impl ManagedJob {
     pub(crate) fn recover(&mut self, master: MasterId) {
         self.master = master;
         self.phase = Phase::Recovering(BufferedReports::default());
-        // Recovery reads from ZooKeeper whether a pending spec was written.
+        // Drop a spec whose write is unconfirmed. Recovery reads from ZooKeeper which spec is stored.
         self.documents.spec.take_if(|spec| !spec.is_written);
     }
 
@@ -177,7 +177,8 @@ impl ManagedJob {
         notices.unaligned.aligned_timeout = started.aligned_timeout;
         self.last_fetch_ms = started.is_query.then_some(now.ms);
         if let Some(latest) = started.replanned {
-            // The master may already have reported tasks of the new plan.
+            // Drop only the old plan's executions, because the master may already have reported tasks of the
+            // new plan.
             self.graph.executions.retain(|_, task| task.attempt > latest);
         }
 

@@ -96,7 +96,7 @@ impl JobScaling {
     }
 
     /// The parallelism that the autoscaler sets, unless it only recommends one.
-    fn autoscaled(&self) -> Option<u32> {
+    fn autoscaled_parallelism(&self) -> Option<u32> {
         self.autoscaler
             .as_ref()
             .filter(|autoscaler| autoscaler.settings().applies_decisions)
@@ -108,7 +108,7 @@ impl JobScaling {
         let elasticity = self.elasticity.as_ref()?;
         let requested = self.request.map(|request| request.upper).filter(|upper| *upper > 0);
         let default = if self.is_reactive() { elasticity.max_parallelism } else { elasticity.submitted };
-        let upper = self.autoscaled().or(requested).unwrap_or(default);
+        let upper = self.autoscaled_parallelism().or(requested).unwrap_or(default);
         Some(Bounds::new(self.lower_bound(), upper.min(elasticity.max_parallelism)))
     }
 
@@ -136,7 +136,7 @@ impl JobScaling {
             () if is_short => {
                 format!("{parallelism} of the {} slots that it wants are available", job.bounds.upper)
             }
-            () if self.autoscaled().is_some() => "the autoscaler has chosen that".to_owned(),
+            () if self.autoscaled_parallelism().is_some() => "the autoscaler has chosen that".to_owned(),
             () => "that is its upper bound, and enough slots are available".to_owned(),
         });
     }

@@ -211,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn stored_upgrade_step_is_not_repeated() {
+    fn upgrade_step_is_not_repeated_once_its_status_is_stored() {
         let mut upgrade = Upgrade { wanted: Some(request("b")), ..Upgrade::default() };
         let outcome = |id, state| UpgradeStatus::failed(id, state, None, "");
         upgrade.step = UpgradeStep::Switch(Some("/s/1".into()));

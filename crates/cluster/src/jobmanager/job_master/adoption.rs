@@ -99,9 +99,9 @@ pub(super) fn adopt(
         true => restored.into_iter().collect(),
         false => pointer.retained,
     };
-    let mut slots = slots(context, job, assignment, graph);
+    let mut slots = preferred_slot_hosts(context, job, assignment, graph);
     if is_paused {
-        // Running tasks would lose progress, so they stay until the dispatcher has paused them.
+        // Move only paused tasks off draining TaskManagers, because running tasks would lose progress.
         let manager = lock(&context.slots);
         for slot in &mut slots {
             // A drained TaskManager may have exited since it sent its inventory.
@@ -153,7 +153,7 @@ fn remove_outdated_tasks(
 }
 
 /// Returns each slot's previous TaskManager or, after a rescale, the one that holds most of the slot's state.
-fn slots(
+fn preferred_slot_hosts(
     context: &LeaderContext,
     job: JobId,
     assignment: &AssignmentDetails,

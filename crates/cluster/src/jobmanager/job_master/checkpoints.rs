@@ -169,7 +169,8 @@ fn check_owner(
             path.display(),
             other.cluster
         ))),
-        // The job has been using the lineage, and must not stop for a full disk or a corrupt owner file.
+        // Only warn: the job already uses the lineage, and a full disk or a corrupt owner file must not stop
+        // it.
         Err(error) => {
             tracing::warn!("cannot verify the owner of {}: {error}", path.display());
             Ok(())

@@ -57,7 +57,7 @@ pub(crate) fn start(context: &LeaderContext, order: StartRequest, fence: Arc<Fen
 }
 
 /// Updates `recovered` to the checkpoint that the job resumes from. Returns whether its pointer was outdated.
-fn locate(
+fn resolve_restore_checkpoint(
     context: &LeaderContext,
     job: JobId,
     recovered: &mut RecoveredJob,
@@ -93,7 +93,7 @@ fn try_start(
     };
     let may_adopt_all = tasks == ExistingTasks::Running && version.is_none() && parallelism.is_none();
 
-    let (mut is_pointer_outdated, storage_error) = match locate(context, job, &mut recovered, tasks) {
+    let (mut is_pointer_outdated, storage_error) = match resolve_restore_checkpoint(context, job, &mut recovered, tasks) {
         Ok(is_pointer_outdated) => (is_pointer_outdated, None),
         Err(error) if may_adopt_all => (false, Some(error)),
         Err(error) => return Err(error),

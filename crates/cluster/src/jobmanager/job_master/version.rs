@@ -51,7 +51,7 @@ pub(super) fn choose(
     status: &SharedStatus,
     next: Option<NextVersion>,
 ) -> JobVersion {
-    let mut version = match next.and_then(|next| switch(context, job, recovered, status, next)) {
+    let mut version = match next.and_then(|next| prepare_switch(context, job, recovered, status, next)) {
         Some(VersionSwitch { spec, parallelism, previous, upgraded }) => JobVersion {
             spec: spec.clone(),
             parallelism,
@@ -128,7 +128,7 @@ fn adopt_checkpoint_plan(context: &LeaderContext, recovered: &RecoveredJob, spec
 }
 
 /// Prepares the switch to `next`. Returns `None` if the current version continues.
-fn switch(
+fn prepare_switch(
     context: &LeaderContext,
     job: JobId,
     recovered: &RecoveredJob,
@@ -139,7 +139,7 @@ fn switch(
         NextVersion::Wanted(wanted, parallelism, savepoint) => {
             let spec = JobSpec { submitted_ms: recovered.spec.submitted_ms, ..wanted.spec };
             let compatibility = check_compatible(context, recovered, &spec, parallelism);
-            if let Err(reason) = compatibility.and_then(|()| commit(context, recovered)) {
+            if let Err(reason) = compatibility.and_then(|()| commit_pending_transactions(context, recovered)) {
                 tracing::error!("job {job} ({}) was not upgraded: {reason}", spec.name);
                 let stays =
                     JournalEntry::new(Kind::JobUpgradeFailed).job(job).actor("leader").subject(&spec.name);
@@ -187,7 +187,7 @@ fn check_compatible(
 
 /// Commits the latest checkpoint's output with the current plan, because the next version may have other
 /// sinks.
-fn commit(context: &LeaderContext, recovered: &RecoveredJob) -> Result<(), String> {
+fn commit_pending_transactions(context: &LeaderContext, recovered: &RecoveredJob) -> Result<(), String> {
     let (Some(at), Some(checkpoint)) = (&recovered.details, recovered.latest()) else { return Ok(()) };
     let mut spec = recovered.spec.clone();
     adopt_checkpoint_plan(context, recovered, &mut spec);

@@ -65,7 +65,7 @@ pub(super) struct JobWorkers {
 
 impl JobWorkers {
     /// The action to report to the dispatcher for an order, if any.
-    fn action(&self, worker: &WorkerId, order: &Order) -> Option<MasterAction> {
+    fn action_for_order(&self, worker: &WorkerId, order: &Order) -> Option<MasterAction> {
         match order {
             Order::Deploy(deployment) => Some(MasterAction::Deploy {
                 worker: worker.clone(),
@@ -256,7 +256,7 @@ impl Workers for JobWorkers {
                 );
                 self.context.connections.send(worker, Command::Open(Box::new(self.open.clone())));
             }
-            if let Some(action) = self.action(worker, &order) {
+            if let Some(action) = self.action_for_order(worker, &order) {
                 // The dispatcher uses the action only for monitoring.
                 self.context.notify_dispatcher(Event::Action(self.job, action));
             }

@@ -106,8 +106,8 @@ fn simulate_rollbacks_with(mut world: Simulation, marker_fault: Option<WriteFaul
     for _ in 0..3 * STEPS {
         world.step(true);
         match world.random.below(STEPS) {
-            // Back up only a marked checkpoint: if neither it nor a later one is marked, the restored job
-            // waits for the user.
+            // Back up only if the latest checkpoint has its completion marker. Without a marker for it or for
+            // a later checkpoint, the restored job waits for the user.
             0 | 1 if marker_fault.is_none() || world.is_pointer_marked() => backup = world.back_up(),
             2 => world.restore(&backup),
             3..=7 => lock(&world.zookeeper).loses_pointer_response = true,
@@ -144,7 +144,7 @@ fn simulate_storage_loss(mut world: Simulation) {
         world.set_storage_down(true);
         (0..world.random.below(STEPS / 2)).for_each(|_| world.step(false));
         for _ in 0..world.random.below(3) {
-            // The TaskManagers must have learned of the latest checkpoint.
+            // Step until the TaskManagers have been notified of the latest checkpoint.
             (0..STEPS / 4).for_each(|_| world.step(false));
             world.replace_master();
         }
@@ -152,13 +152,13 @@ fn simulate_storage_loss(mut world: Simulation) {
         world.complete_checkpoint();
     }
 
-    // The checkpoint on the new disk is sufficient by itself.
+    // After a ZooKeeper rollback, the job must recover from the checkpoint on the new disk alone.
     world.restore(&backup);
     world.settle();
 }
 
 /// Asserts that a scenario fails with the `expected` message for one of the first seeds.
-fn assert_finds(expected: &str, scenario: fn(Simulation)) {
+fn assert_some_seed_fails_with(expected: &str, scenario: fn(Simulation)) {
     let is_found = (0..16).any(|seed| {
         let failure = std::panic::catch_unwind(|| scenario(Simulation::new(seed, false))).err();
         failure.is_some_and(|failure| {
@@ -180,20 +180,20 @@ fn zookeeper_rollbacks_duplicate_no_rows_when_marker_writes_fail() {
 
 #[test]
 fn rollback_forgets_commits_if_a_failed_marker_write_is_ignored() {
-    assert_finds("has already committed", |world| {
+    assert_some_seed_fails_with("has already committed", |world| {
         world.configure("execution.checkpointing.num-retained", "30");
         simulate_rollbacks_with(world, Some(WriteFault::Dropped));
     });
 }
 
 #[test]
-fn healthy_tasks_outlive_their_checkpoint_storage() {
+fn healthy_tasks_keep_running_when_checkpoint_storage_is_lost() {
     for_each_seed(12, 2, simulate_storage_loss);
 }
 
 #[test]
 fn rollback_duplicates_rows_if_the_pointer_is_trusted() {
-    assert_finds("is committed twice", |mut world| {
+    assert_some_seed_fails_with("is committed twice", |mut world| {
         world.job.trusts_pointer = true;
         world.configure("execution.checkpointing.num-retained", "30");
         simulate_rollbacks(world);
@@ -202,7 +202,7 @@ fn rollback_duplicates_rows_if_the_pointer_is_trusted() {
 
 #[test]
 fn storage_loss_discards_tasks_if_the_restore_point_is_not_checked() {
-    assert_finds("healthy tasks are discarded", |mut world| {
+    assert_some_seed_fails_with("healthy tasks are discarded", |mut world| {
         let lineage = lock(&world.zookeeper).id.to_string();
         world.storage =
             Arc::new(CheckpointStorage::simulated(&world.object_store, &lineage, false).expect("opened"));

@@ -167,7 +167,7 @@ impl JobManager {
         let what = random.below(4);
         let master = &mut masters[n];
         if what == 0 && master.has_chore() {
-            write(master);
+            write_pending_checkpoint(master);
         } else if !master.step() && master.next_tick().is_some_and(|due| due <= self.runtime.now_ms()) {
             master.tick();
         }
@@ -191,7 +191,7 @@ impl JobManager {
         for master in &mut masters {
             while master.step() {}
             if master.is_abandoned() && master.has_chore() {
-                write(master);
+                write_pending_checkpoint(master);
             }
         }
         masters.retain(|master| !master.is_abandoned());
@@ -248,7 +248,7 @@ impl JobManager {
 }
 
 /// Lets a master perform its pending checkpoint write. A deposed leader's write is abandoned.
-fn write(master: &SteppedMaster) {
+fn write_pending_checkpoint(master: &SteppedMaster) {
     if let Err(reason) = catch_unwind(AssertUnwindSafe(|| master.do_chore()))
         && !reason.is::<DeposedWrite>()
     {

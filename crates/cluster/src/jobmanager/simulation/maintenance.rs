@@ -136,7 +136,7 @@ fn load_balancing_separates_busy_subtasks_and_converges() {
 }
 
 #[test]
-fn a_job_leaves_a_broken_task_manager() {
+fn job_moves_off_a_task_manager_that_keeps_failing_its_tasks() {
     for_each_seed(10, 2, |mut world| {
         world.tms.iter_mut().for_each(|tm| tm.is_broken = true);
         world.run_until("the job is placed", |_| true);
@@ -148,7 +148,7 @@ fn a_job_leaves_a_broken_task_manager() {
 }
 
 #[test]
-fn a_reactive_job_shrinks_away_from_a_broken_task_manager() {
+fn reactive_job_scales_down_to_avoid_a_failing_task_manager() {
     for seed in [3, 7, 11] {
         let mut world = Simulation::new(seed, false);
         world.run_until("the job uses all slots", |slots| slots.len() == 6);

@@ -85,7 +85,7 @@ struct Executor {
     /// By checkpoint, the snapshots of the slots that have passed the barrier; `None` once they are written.
     snapshots: BTreeMap<u64, Option<BTreeMap<usize, Snapshot>>>,
     closed: u64,
-    highest: u64,
+    highest_checkpoint: u64,
     completed: u64,
 }
 
@@ -138,7 +138,7 @@ impl TaskManager {
                 Effect::Register => self.register(),
                 Effect::LeaderLost => {
                     if let Some(executor) = &mut self.executor {
-                        executor.closed = executor.closed.max(executor.highest);
+                        executor.closed = executor.closed.max(executor.highest_checkpoint);
                         let closed = executor.closed;
                         executor.snapshots.retain(|id, pending| *id > closed || pending.is_none());
                         executor.slots.values_mut().for_each(|slot| slot.paused_at = None);
@@ -262,7 +262,7 @@ impl TaskManager {
                 }
             }
             Order::Trigger(barrier) => {
-                executor.highest = executor.highest.max(barrier.checkpoint);
+                executor.highest_checkpoint = executor.highest_checkpoint.max(barrier.checkpoint);
                 for slot in executor.slots.values_mut().filter(|slot| !slot.exited) {
                     slot.triggered = slot.triggered.max(barrier.checkpoint);
                     let pauses = barrier.kind == BarrierKind::Rescale;
@@ -286,7 +286,7 @@ impl TaskManager {
                 executor.complete(checkpoint);
             }
             Order::Aborted(checkpoint) => {
-                executor.highest = executor.highest.max(checkpoint);
+                executor.highest_checkpoint = executor.highest_checkpoint.max(checkpoint);
                 executor.closed = executor.closed.max(checkpoint);
                 executor.snapshots.retain(|id, _| *id > checkpoint);
                 let completed = executor.completed;
@@ -295,7 +295,7 @@ impl TaskManager {
                 }
             }
             Order::Resume(_) => executor.slots.values_mut().for_each(|slot| slot.paused_at = None),
-            // An abort follows `Kept`, since the simulation takes no savepoints.
+            // `Kept` needs no handling: the simulation takes no savepoints, so an abort always follows it.
             Order::LimitWatermark(..) | Order::Kept(_) | Order::Exit => {}
         }
     }
@@ -352,7 +352,7 @@ impl TaskManager {
     fn pass_barrier(&mut self, s: usize, checkpoint: u64, pauses: bool) {
         let Some(executor) = &mut self.executor else { return };
         let Some(slot) = executor.slots.get_mut(&s) else { return };
-        executor.highest = executor.highest.max(checkpoint);
+        executor.highest_checkpoint = executor.highest_checkpoint.max(checkpoint);
 
         let attempt = slot.attempt;
         let numbers = std::mem::take(&mut slot.numbers);
@@ -398,13 +398,13 @@ impl Executor {
             slots: BTreeMap::new(),
             snapshots: BTreeMap::new(),
             closed: 0,
-            highest: 0,
+            highest_checkpoint: 0,
             completed: 0,
         }
     }
 
     fn complete(&mut self, checkpoint: u64) {
-        self.highest = self.highest.max(checkpoint);
+        self.highest_checkpoint = self.highest_checkpoint.max(checkpoint);
         self.completed = self.completed.max(checkpoint);
         self.closed = self.closed.max(checkpoint);
         self.snapshots.retain(|id, _| *id > checkpoint);
@@ -445,7 +445,7 @@ impl Executor {
         Inventory {
             fingerprint,
             tasks: self.slots.iter().flat_map(slot_tasks).collect(),
-            highest_checkpoint: self.highest,
+            highest_checkpoint: self.highest_checkpoint,
             completed_checkpoint: self.completed,
             notices: Vec::new(),
         }

@@ -159,7 +159,8 @@ impl Simulation {
             _ => self.elect(false),
         }
 
-        // A stepped master cannot report its end, so the next leader retries the restore.
+        // A stepped master cannot report a failed restore, so replace its JobManager. The next leader
+        // retries.
         if lock(&self.jms[j].runtime.masters).iter().any(SteppedMaster::cannot_restore) {
             self.trace(|| format!("{} cannot read the latest checkpoint, and is replaced", self.jms[j].id));
             self.jms[j] = self.job_manager();

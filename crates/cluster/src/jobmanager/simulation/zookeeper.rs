@@ -47,9 +47,9 @@ pub(super) struct ZooKeeper {
 impl ZooKeeper {
     pub(super) fn new(id: JobId, spec: JobSpec) -> Self {
         let mut job = Job::default();
-        put(&mut job.spec, spec);
-        put(&mut job.assignment, Assignment::default());
-        put(&mut job.checkpoint, CheckpointPointer::default());
+        set_document(&mut job.spec, spec);
+        set_document(&mut job.assignment, Assignment::default());
+        set_document(&mut job.checkpoint, CheckpointPointer::default());
         Self {
             id,
             leader: LeaderDocument::default(),
@@ -85,7 +85,7 @@ impl ZooKeeper {
     pub(super) fn request(&mut self, lower: usize, upper: usize) {
         let bounds = BTreeMap::from([(String::new(), (lower as u32, upper as u32))]);
         let details = with_vertex_bounds(with_parallelism(serde_json::Value::Null, upper as u32), &bounds);
-        put(&mut self.job.desired, Desired { details, ..Desired::default() });
+        set_document(&mut self.job.desired, Desired { details, ..Desired::default() });
     }
 
     pub(super) fn details(&self) -> Option<AssignmentDetails> {
@@ -93,7 +93,7 @@ impl ZooKeeper {
     }
 }
 
-fn put<T>(place: &mut Option<Versioned<T>>, value: T) {
+fn set_document<T>(place: &mut Option<Versioned<T>>, value: T) {
     let version = place.as_ref().map_or(0, |old| old.version + 1);
     *place = Some(Versioned { value, version });
 }
@@ -161,7 +161,7 @@ impl LeaderStore for SimulatedStore {
     fn update(&self, update: JobUpdate) -> Result<(), StoreError> {
         self.write(|zookeeper| {
             if let Some(spec) = update.spec {
-                put(&mut zookeeper.job.spec, spec);
+                set_document(&mut zookeeper.job.spec, spec);
             }
             if let Some(assignment) = update.assignment {
                 let new = AssignmentDetails::of(&assignment).expect("readable").expect("placed");
@@ -175,10 +175,10 @@ impl LeaderStore for SimulatedStore {
                     "attempt {committed:?} has already committed"
                 );
                 zookeeper.rescales += u64::from(![0, new.slots.len()].contains(&zookeeper.parallelism()));
-                put(&mut zookeeper.job.assignment, assignment);
+                set_document(&mut zookeeper.job.assignment, assignment);
             }
             if let Some(status) = update.status {
-                put(&mut zookeeper.job.status, status);
+                set_document(&mut zookeeper.job.status, status);
             }
         })
     }
@@ -196,7 +196,7 @@ impl LeaderStore for SimulatedStore {
                 zookeeper.pointer()
             );
             self.take_checkpoint(latest, zookeeper.details().as_ref());
-            put(&mut zookeeper.job.checkpoint, pointer.clone());
+            set_document(&mut zookeeper.job.checkpoint, pointer.clone());
             if std::mem::take(&mut zookeeper.loses_pointer_response) {
                 zookeeper.version += 1;
                 zookeeper.leader.leader.clear();

@@ -192,7 +192,8 @@ impl SlotManager {
                 PlacementCandidate {
                     worker: worker.clone(),
                     slots,
-                    // The job keeps its reserved slots, even during a swap.
+                    // Cap the other jobs' usage, so that this job keeps its reserved slots even during a
+                    // swap.
                     used: others
                         .count(is_shared)
                         .min(slots.saturating_sub(self.reserved_count(job, is_shared, worker))),
@@ -273,7 +274,7 @@ mod tests {
     }
 
     #[test]
-    fn the_default_resource_id_drains_nothing() {
+    fn drain_request_for_the_default_resource_id_matches_no_task_manager() {
         let mut slots = cluster(&["taskmanager-1"]);
         drain(&mut slots, "taskmanager", true);
         assert_eq!(slots.drain_mode(&"taskmanager-1".into()), None);

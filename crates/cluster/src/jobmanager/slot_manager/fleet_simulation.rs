@@ -26,7 +26,7 @@ struct Fleet {
     hosts: BTreeMap<WorkerId, u64>,
     /// The true CPU use of each slot of each job, and its state size.
     jobs: BTreeMap<JobId, (Vec<f64>, u64)>,
-    moved_in: BTreeMap<JobId, usize>,
+    last_move_round: BTreeMap<JobId, usize>,
 }
 
 impl Fleet {
@@ -51,7 +51,7 @@ impl Fleet {
             let count = slots.used(id) + spare;
             slots.registered(Worker { id: id.clone(), exchange_address: String::new() }, count);
         }
-        Self { random, slots, hosts, jobs, moved_in: BTreeMap::new() }
+        Self { random, slots, hosts, jobs, last_move_round: BTreeMap::new() }
     }
 
     /// The true CPU use of each host.
@@ -95,12 +95,12 @@ impl Fleet {
     /// Runs one round of balancing, and returns the number of jobs that moved.
     fn round(&mut self, round: usize) -> usize {
         self.measure();
-        let is_rested = |job: &&JobId| self.moved_in.get(*job).is_none_or(|at| round >= at + COOLDOWN_ROUNDS);
+        let is_rested = |job: &&JobId| self.last_move_round.get(*job).is_none_or(|at| round >= at + COOLDOWN_ROUNDS);
         let movable: MovableJobs = self.jobs.keys().filter(is_rested).map(|job| (*job, 1_200.0)).collect();
         let moves = self.slots.plan_moves(&movable);
         for (job, planned) in &moves {
             assert!(self.slots.reserve_move(*job, &planned.slots, planned.is_swap), "{planned:?}");
-            self.moved_in.insert(*job, round);
+            self.last_move_round.insert(*job, round);
         }
         for (id, usage) in self.slots.usage(None) {
             assert!(usage.slots <= self.slots.members[id].slots, "{id} is overcommitted");

@@ -141,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn unshared_directory_excludes_only_its_jobs() {
+    fn unshared_directory_excludes_a_task_manager_only_for_jobs_that_use_it() {
         let mut slots = cluster(&[1, 1]);
         slots.health.unshared.insert("/a".into(), ["0".into()].into());
         slots.health.directories.insert(JOB, "/a".into());

@@ -39,7 +39,7 @@ impl SlotManager {
         let mut moves = Vec::new();
         for is_shared in [false, true] {
             let mut zones: BTreeMap<&str, BTreeMap<WorkerId, usize>> = BTreeMap::new();
-            for (worker, _) in self.healthy() {
+            for (worker, _) in self.healthy_task_managers() {
                 let capacity = self.members[worker].capacity(is_shared);
                 zones.entry(self.zone(worker)).or_default().insert(worker.clone(), capacity);
             }
@@ -65,7 +65,7 @@ impl SlotManager {
         let is_overcommitted =
             |(worker, slots): &(&WorkerId, usize)| usage.get(worker).is_some_and(|of| of.slots > *slots);
         let overcommitted: BTreeSet<&WorkerId> =
-            self.healthy().filter(is_overcommitted).map(|(id, _)| id).collect();
+            self.healthy_task_managers().filter(is_overcommitted).map(|(id, _)| id).collect();
         let repair = |(job, pause_ms): (&JobId, &f64)| {
             let planned =
                 self.relieve_overcommitted(*job, &overcommitted).or_else(|| self.regroup(*job, *pause_ms))?;
@@ -99,7 +99,7 @@ impl SlotManager {
     }
 
     /// The TaskManagers that are connected, and neither draining nor blocked for all jobs, with their slots.
-    fn healthy(&self) -> impl Iterator<Item = (&WorkerId, usize)> {
+    fn healthy_task_managers(&self) -> impl Iterator<Item = (&WorkerId, usize)> {
         let is_healthy = |worker: &WorkerId| {
             self.is_connected(worker)
                 && self.drain_mode(worker).is_none()
@@ -118,7 +118,7 @@ impl SlotManager {
         let host = candidates.iter_mut().find(|host| host.worker == *worker)?;
         host.used = host.slots.min(host.used + 1);
         let reason = format!("TaskManager {worker} has too few slots for its jobs");
-        Some(PlannedMove { slots: place(&self.current(job), &candidates)?, reason, is_swap: false })
+        Some(PlannedMove { slots: place(&self.current_placement(job), &candidates)?, reason, is_swap: false })
     }
 
     /// Moves a job that spans zones into one of them.
@@ -129,14 +129,14 @@ impl SlotManager {
             return None;
         }
         let candidates = self.preferred(job, false);
-        let slots = zones::regroup(&self.current(job), &candidates)?;
+        let slots = zones::regroup(&self.current_placement(job), &candidates)?;
         let moved = self.loads.slots(job).iter().zip(before.iter().zip(&slots)).filter(|(_, (a, b))| a != b);
         let cost_ms = pause_ms + moved.map(|(load, _)| balance::restore_ms(*load)).sum::<f64>();
         let reason = format!("the job now fits into zone `{}`", self.zone(slots.first()?));
         (cost_ms <= MAX_REGROUP_COST_MS).then_some(PlannedMove { slots, reason, is_swap: false })
     }
 
-    fn current(&self, job: JobId) -> Vec<Option<WorkerId>> {
+    fn current_placement(&self, job: JobId) -> Vec<Option<WorkerId>> {
         self.reserved(job).iter().cloned().map(Some).collect()
     }
 
@@ -182,7 +182,7 @@ impl SlotManager {
     /// The healthy TaskManagers that have reported their capacity, ordered by id.
     fn balance_hosts(&self) -> Vec<(&WorkerId, BalanceHost<'_>)> {
         let usage = self.usage(None);
-        let measured = self.healthy().filter(|(worker, _)| self.loads.process(worker).cores > 0);
+        let measured = self.healthy_task_managers().filter(|(worker, _)| self.loads.process(worker).cores > 0);
         measured
             .map(|(worker, slots)| {
                 let process = self.loads.process(worker);

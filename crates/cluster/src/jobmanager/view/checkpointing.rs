@@ -9,7 +9,7 @@ use streamkeeper_coordination::jobs::JobResult;
 use streamkeeper_dataflow::config::{JobSettings, Retention};
 
 /// The key of the settings in a result's details.
-const KEY: &str = "checkpointing";
+const SETTINGS_KEY: &str = "checkpointing";
 
 /// A job's checkpoint settings. Times are in milliseconds.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -45,13 +45,13 @@ impl From<&JobSettings> for CheckpointSettingsView {
 impl CheckpointSettingsView {
     /// Serializes the settings for a result's details.
     pub(crate) fn to_details(&self) -> Value {
-        json!({ KEY: self })
+        json!({ SETTINGS_KEY: self })
     }
 
     /// Reads the settings from a result. `None` if the job was never planned, or an earlier release wrote the
     /// result.
     pub(crate) fn of_result(result: &JobResult) -> Option<Self> {
-        serde_json::from_value(result.details.get(KEY)?.clone()).ok()
+        serde_json::from_value(result.details.get(SETTINGS_KEY)?.clone()).ok()
     }
 }
 

@@ -91,12 +91,12 @@ fn describe_vertex(graph: &JobGraph, vertex: &Vertex) -> VertexDescription {
         is_unbounded: vertex.unbounded,
         is_sink: vertex.is_sink(),
         operators: vertex.operators.clone(),
-        chain: chain(graph, vertex),
+        chain: describe_chain(graph, vertex),
         inputs: vertex.inputs().iter().map(|edge| (edge.from, edge.exchange)).collect(),
     }
 }
 
-fn chain(graph: &JobGraph, vertex: &Vertex) -> Vec<OperatorDescription> {
+fn describe_chain(graph: &JobGraph, vertex: &Vertex) -> Vec<OperatorDescription> {
     let operators = vertex.chain.iter().enumerate();
     let shape = |(index, operator): (usize, &ChainedOperator)| {
         let repeated = vertex.chain[..index].iter().any(|earlier| earlier.name == operator.name);

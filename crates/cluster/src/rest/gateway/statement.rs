@@ -34,7 +34,7 @@ pub(super) fn plan(
     let to_rest_error = |StatementError { message, place: position, is_unfinished }| {
         let position =
             position.map(|(line, column)| format!("At line {line}, column {column}: ")).unwrap_or_default();
-        // This text makes Flink's SQL client read more lines.
+        // Flink's SQL client reads more input lines if the error message contains this text.
         let more = if is_unfinished { " (Encountered \"<EOF>\")" } else { "" };
         RestError::bad_request(format!("{position}{message}{more}"))
     };

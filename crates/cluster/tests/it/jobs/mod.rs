@@ -328,7 +328,7 @@ fn assert_takeover(remove_leader: impl FnOnce(JobManager) -> Option<JobManager>)
 }
 
 #[test]
-fn a_leader_that_leaves_is_replaced_and_no_task_restarts() {
+fn stopped_leader_is_replaced_without_restarting_tasks() {
     assert_takeover(|leader| {
         leader.stop();
         None

@@ -45,7 +45,7 @@ fn collect_garbage(handle: &JobManagerHandle, shared: &Path) {
 }
 
 #[test]
-fn clusters_with_one_job_id_leave_each_others_checkpoints_alone() {
+fn clusters_sharing_a_job_id_do_not_delete_each_others_checkpoints() {
     for staging_ends_first in [false, true] {
         let shared = tempfile::tempdir().unwrap();
         let production = TestCluster::start();
@@ -88,7 +88,7 @@ fn clusters_with_one_job_id_leave_each_others_checkpoints_alone() {
 }
 
 #[test]
-fn a_job_whose_state_is_lost_is_not_running_until_the_files_are_back() {
+fn job_with_missing_checkpoint_files_does_not_run_until_they_are_restored() {
     let cluster = TestCluster::start();
     let shared = tempfile::tempdir().unwrap();
     let mut manager = start_leader(&cluster, shared.path());

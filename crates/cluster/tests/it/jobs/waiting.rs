@@ -149,7 +149,7 @@ fn a_leader_that_finds_a_corrupt_spec_keeps_the_tasks_running_until_it_is_repair
     let _workers = [cluster.task_manager("a", 2), cluster.task_manager("b", 2)];
     let (first, before) = start_job(&cluster);
 
-    // Without a leader, no process knows the original spec.
+    // Corrupt the spec while there is no leader, so that no process can restore the original.
     let shell = first.zookeeper().clone();
     drop(first);
     let path = Layout::default().job_document(&JOB.to_string(), JobPart::Spec);

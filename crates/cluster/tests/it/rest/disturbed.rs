@@ -51,7 +51,7 @@ fn wait_for_no_alerts(at: SocketAddr) {
 }
 
 #[test]
-fn hung_database_and_lost_task_manager_each_raise_one_root_cause() {
+fn hung_database_and_lost_task_manager_each_raise_one_root_cause_alert() {
     let cluster = TestCluster::start();
     let served = ServedJobManager::with_alerting(&cluster, "jm");
     let at = served.address();

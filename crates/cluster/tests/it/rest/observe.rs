@@ -80,7 +80,7 @@ fn any_job_manager_returns_the_merged_journals_in_order() {
     assert_eq!(events(&format!("since={}", i64::MAX))["events"], json!([]));
     assert_eq!(kinds(&events("local=true")), ["jobmanager-started"], "the standby's own");
 
-    // The leader's journal is lost with it. The next leader's journal has its own observations.
+    // The leader's journal is lost when it stops. The next leader's journal holds only its own events.
     let ServedJobManager { manager, rest } = first;
     manager.stop();
     drop(rest);

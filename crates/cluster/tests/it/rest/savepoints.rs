@@ -61,7 +61,7 @@ fn job_stops_with_a_savepoint_and_is_restored_at_another_parallelism() {
     served.wait_for_leadership();
     let _workers = [cluster.task_manager("a", 2), cluster.task_manager("b", 2)];
     let savepoints = cluster.directory.path().join("savepoints");
-    // Release so little input that no subtask runs out of splits.
+    // Limit the input, so that no subtask runs out of splits.
     cluster.numbers.allow(TOTAL_NUMBERS / 10);
     let mut job = submit(at, None, "numbers", 2).json()["jobid"].as_str().unwrap().to_owned();
 
