@@ -217,7 +217,7 @@ mod tests {
                 && rejected_log.lines().all(|line| line.len() < 1_200 && line.contains("ü…\""))
         );
 
-        // Recent files are retained, although the limit is one rotated file.
+        // Rotation retains recent files, even beyond the configured limit of one rotated file.
         for _ in 0..60 {
             audit.write(&entry("/jobs".into()), false);
         }

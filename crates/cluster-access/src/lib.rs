@@ -105,7 +105,8 @@ impl Authenticator {
             let subject = certificate.and_then(|certificate| subject_name(certificate));
             let Some(subject) = subject else { return Err(AuthenticationError::Unknown) };
             let role = users.as_ref().and_then(|users| users.certificate_role(&subject));
-            // A browser that presented an unrelated certificate can still authenticate in another way.
+            // An unrelated certificate counts as no credentials, so the browser can still try a password or
+            // token.
             return role.map(|role| User { name: subject, role }).ok_or(AuthenticationError::Unknown);
         };
 

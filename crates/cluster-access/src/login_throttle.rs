@@ -82,7 +82,8 @@ impl<T> LoginThrottle<T> {
         )
     }
 
-    /// Queues a verification. If the queue is full, an entry is dropped, which its requester notices.
+    /// Queues a verification. If the queue is full, the entry with the most failures is dropped with its
+    /// notifier.
     pub(super) fn enqueue(&mut self, client: LoginClient, notifier: T, now: Instant) {
         let address = client.address;
         self.waiting.push(QueuedLogin { client, notifier });

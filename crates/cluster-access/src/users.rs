@@ -132,7 +132,7 @@ mod tests {
     const STORED_HASH: &str = "$pbkdf2-sha256$1000$c2FsdCtzYWx0$SoqmdMTLvsmM9wUU9DXdbzV85NZuqE3dykxvpqL6bpQ";
 
     #[test]
-    fn users_are_read_and_written() {
+    fn users_file_round_trips_and_invalid_names_are_rejected() {
         let text = format!("# ours\n\nbob:see:{STORED_HASH}\nCN=a\\:b,O=c:Operate:certificate\n");
         let mut users: Users = text.parse().expect("well formed");
         assert_eq!(users.password_user("bob").map(|(role, _)| role), Some(Role::See));
