@@ -79,7 +79,7 @@ impl AlertEvaluator {
         for alert in &resolved {
             let Alert { rule, subject, told_ms, .. } = alert;
             self.pending.remove(&(rule.clone(), subject.clone()));
-            // The current count becomes the expected count.
+            // Reset the rule's baseline, so that the current number of processes becomes the expected number.
             state.expected.remove(rule);
             state.mended.retain(|resolution| (&resolution.rule, &resolution.subject) != (rule, subject));
             state.mended.push(ManualResolution { rule: rule.clone(), subject: subject.clone(), at_ms: now });

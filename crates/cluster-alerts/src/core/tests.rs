@@ -223,7 +223,7 @@ fn errors_only_receiver_gets_no_warnings() {
 }
 
 #[test]
-fn reduced_count_is_reported_until_it_becomes_the_baseline() {
+fn drop_in_task_manager_count_is_reported_until_the_baseline_resets() {
     let mut evaluator = AlertEvaluator::default();
     let settings = settings("warning");
     let hour = 3_600_000;
