@@ -80,7 +80,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn name_is_exclusive_and_reused_after_release() {
+    fn log_name_is_leased_exclusively_and_reused_after_release() {
         let directory = tempfile::tempdir().expect("a directory");
         let take = |kind: &str| LogNameLease::take(&directory.path().join("log"), kind).expect("a name");
         let first = take("jobmanager");

@@ -63,7 +63,7 @@ impl LogFiles {
     pub fn list(&self) -> Vec<LogFile> {
         let mut files = Vec::new();
         for entry in std::fs::read_dir(&self.directory).into_iter().flatten().flatten() {
-            // This does not follow symbolic links.
+            // `DirEntry::metadata` does not follow symbolic links, so links are skipped below.
             let Ok(data) = entry.metadata() else { continue };
             let (Ok(name), true) = (entry.file_name().into_string(), data.is_file()) else { continue };
             if !name.starts_with(&self.prefix) {
