@@ -18,7 +18,7 @@ use super::frame::ProtocolViolation;
 pub(super) const CONTROL_COST: u64 = 64;
 
 /// Maximum number of control messages that a receiver buffers beyond its window.
-const MAX_CONTROLS: u64 = 4096;
+const MAX_CONTROL_FRAMES: u64 = 4096;
 
 /// Maximum total size of the control messages that a receiver buffers.
 const MAX_CONTROL_BYTES: u64 = 64 << 20;
@@ -101,7 +101,7 @@ impl ReceiveWindow {
             FrameKind::Control => {
                 self.control_count += 1;
                 self.control_bytes += length as u64;
-                let limit = self.window / CONTROL_COST + MAX_CONTROLS;
+                let limit = self.window / CONTROL_COST + MAX_CONTROL_FRAMES;
                 if self.control_count > limit || self.control_bytes > MAX_CONTROL_BYTES {
                     return Err(ProtocolViolation(format!(
                         "received more than {limit} control messages, or more than \
@@ -153,7 +153,7 @@ mod tests {
         let mut window = ReceiveWindow::new(1000);
         window.on_arrival(FrameKind::Data, 5000).expect("nothing else is held");
         assert!(window.on_arrival(FrameKind::Data, 1).is_err());
-        for _ in 0..MAX_CONTROLS + 1000 / CONTROL_COST {
+        for _ in 0..MAX_CONTROL_FRAMES + 1000 / CONTROL_COST {
             window.on_arrival(FrameKind::Control, 10).expect("no credit needed");
         }
         assert!(window.on_arrival(FrameKind::Control, 10).is_err());

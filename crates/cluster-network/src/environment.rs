@@ -311,7 +311,7 @@ impl ExchangeState {
     }
 
     fn configure_socket(&self, socket: &TcpStream) -> io::Result<()> {
-        // An earlier release sends no heartbeats, but its host acknowledges ours.
+        // A peer of an earlier release sends no heartbeats, so rely on its TCP acknowledgements of ours.
         set_ack_timeout(socket, self.heartbeat_timeout());
         socket.set_nodelay(true)
     }
@@ -433,7 +433,7 @@ impl ExchangeState {
 
         let shared = Arc::downgrade(self);
         let on_error = move |link: &Arc<Link>, error: &connection::ConnectionError| {
-            // Dropping the environment has failed all links.
+            // If the environment was dropped, all of its links have already been failed.
             let Some(shared) = shared.upgrade() else { return };
             if error.suggests_broken_path() {
                 shared.mark_unreachable(&link.peer);

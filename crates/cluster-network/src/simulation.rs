@@ -159,7 +159,7 @@ impl ExchangeSimulation {
     }
 
     fn run(&mut self, step: &Step) {
-        // Time passes, so that slow channels get a small in-flight limit.
+        // Advance the clock, so that slow channels get a small in-flight limit.
         self.now += Duration::from_millis(30);
         match *step {
             Step::Send(channel, size) => self.send(channel, FrameKind::Data, size),

@@ -98,7 +98,7 @@ fn consume<B: KeyedBatch>(
     }
 }
 
-fn hash_partitioned<B: KeyedBatch>() {
+fn assert_hash_partitioning<B: KeyedBatch>() {
     let processes: [NetworkEnvironment; 2] = [exchange(), exchange()];
     let addresses = processes.each_ref().map(|process| process.address());
     let document = ConfigDocument { revision: 4, data: "a limit".into() };
@@ -141,12 +141,12 @@ fn hash_partitioned<B: KeyedBatch>() {
 
 #[test]
 fn typed_rows_reach_the_owners_of_their_keys_in_order() {
-    hash_partitioned::<Records<(i64, String)>>();
+    assert_hash_partitioning::<Records<(i64, String)>>();
 }
 
 #[test]
 fn arrow_rows_reach_the_owners_of_their_keys_in_order() {
-    hash_partitioned::<RecordBatch>();
+    assert_hash_partitioning::<RecordBatch>();
 }
 
 #[test]

@@ -47,7 +47,7 @@ fn unread_channel_buffers_a_bounded_amount_and_blocks_no_other_channel() {
     let (mut blocked, mut unread) = pair(&a, &b, channel(1, 0), CAPACITY);
     let (mut neighbour, mut read) = pair(&a, &b, channel(1, 1), CAPACITY);
 
-    // The first task of b has its barrier and waits for the other channel's.
+    // Simulate barrier alignment: the task on `b` stops reading this channel after the barrier.
     blocked.send(Control, b"barrier");
     unread.expect(Control, b"barrier");
     let mut sent = 0;

@@ -143,7 +143,7 @@ fn peer_that_stops_sending_heartbeats_is_reported_before_its_channels_fail() {
     let a = exchange();
     let (reports, reported) = std::sync::mpsc::channel();
     a.monitor(std::time::Duration::from_secs(1), move |peers| drop(reports.send(peers)));
-    // The host name makes the peer's address the larger one, so `a` connects.
+    // The side with the smaller address connects. `localhost` sorts after `127.0.0.1`, so `a` connects.
     let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
     let peer = format!("localhost:{}", listener.local_addr().expect("bound").port());
     let mut receiver = receiver(&a, &peer, channel(1, 0), CAPACITY);

@@ -68,8 +68,8 @@ fn frames_are_delivered_over_tls() {
 
 #[test]
 fn x509_version_1_certificates_are_accepted() {
-    // `openssl x509 -req` creates such certificates. The exchange at 127.0.0.1 connects, so that its
-    // certificate's name does not matter.
+    // `openssl x509 -req` creates version 1 certificates. The exchange at 127.0.0.1 is the TLS client, so the
+    // name in its certificate does not matter.
     let data = Path::new(env!("CARGO_MANIFEST_DIR")).join("../net/tests/data");
     let [a, b] = [("127.0.0.1", "client"), ("localhost", "server")].map(|(host, name)| {
         let file = |name: String| data.join(name);

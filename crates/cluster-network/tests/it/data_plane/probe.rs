@@ -26,16 +26,16 @@ use super::source::{Input, Rows};
 pub(crate) const INJECTED: &str = "injected";
 
 const KEY_GROUPS: u16 = 128;
-const STATE: (&str, &str) = ("digests", "v1");
-const WATERMARK: (&str, &str) = ("watermark", "v1");
+const DIGESTS_STATE: (&str, &str) = ("digests", "v1");
+const WATERMARK_STATE: (&str, &str) = ("watermark", "v1");
 
 /// The wrapping sums of the ids on each of up to three inputs, and of the emitted ids. The ids are random, so a lost
 /// or duplicated row changes a sum. Last is the number of emitted rows.
 type Digests = [u64; 5];
-const EMITTED: usize = 3;
-const EMITTED_COUNT: usize = 4;
+const EMITTED_INDEX: usize = 3;
+const EMITTED_COUNT_INDEX: usize = 4;
 
-fn add(total: &mut Digests, other: &Digests) {
+fn add_digests(total: &mut Digests, other: &Digests) {
     total.iter_mut().zip(other).for_each(|(total, other)| *total = total.wrapping_add(*other));
 }
 
@@ -71,7 +71,7 @@ impl Ledger {
     pub(crate) fn check_cut(&self, scenario: &Scenario, checkpoint: CheckpointId) -> Result<(), String> {
         for (vertex, operator) in (scenario.sources.len()..).zip(&scenario.operators) {
             for (input, (from, _)) in operator.inputs.iter().enumerate() {
-                if self.digests(checkpoint, vertex)?[input] != self.digests(checkpoint, *from)?[EMITTED] {
+                if self.digests(checkpoint, vertex)?[input] != self.digests(checkpoint, *from)?[EMITTED_INDEX] {
                     return Err(format!(
                         "checkpoint {checkpoint} is inconsistent between vertex {from} and {vertex}"
                     ));
@@ -84,7 +84,7 @@ impl Ledger {
     /// Checks that the sources had emitted each of their rows once.
     pub(crate) fn check_end(&self, scenario: &Scenario, checkpoint: CheckpointId) -> Result<(), String> {
         for input in inputs(scenario) {
-            if self.digests(checkpoint, input.vertex)?[EMITTED] != input.ids().fold(0, u64::wrapping_add) {
+            if self.digests(checkpoint, input.vertex)?[EMITTED_INDEX] != input.ids().fold(0, u64::wrapping_add) {
                 return Err(format!("source {} has lost or repeated rows", input.vertex));
             }
         }
@@ -233,16 +233,16 @@ impl Probe {
     fn restore(&mut self, context: &OperatorContext, kept: &Range<u16>) -> OperatorResult<()> {
         self.digests.retain(|group, _| kept.contains(group));
         let decode = |bytes: &[u8]| postcard::from_bytes::<Digests>(bytes).expect("digests");
-        for frame in context.restored.keyed(STATE.0, STATE.1)? {
+        for frame in context.restored.keyed(DIGESTS_STATE.0, DIGESTS_STATE.1)? {
             let (group, bytes) = frame?;
-            add(self.digests.entry(group).or_default(), &decode(&bytes));
+            add_digests(self.digests.entry(group).or_default(), &decode(&bytes));
         }
-        for item in context.restored.list(STATE.0, STATE.1)? {
-            add(self.digests.entry(0).or_default(), &decode(item));
+        for item in context.restored.list(DIGESTS_STATE.0, DIGESTS_STATE.1)? {
+            add_digests(self.digests.entry(0).or_default(), &decode(item));
         }
 
         (self.watermark, self.input_watermarks) = (MIN_WATERMARK, [MIN_WATERMARK; 3]);
-        let watermarks = context.restored.union(WATERMARK.0, WATERMARK.1)?;
+        let watermarks = context.restored.union(WATERMARK_STATE.0, WATERMARK_STATE.1)?;
         let lowest = watermarks.map(|item| Timestamp::from_le_bytes(item.try_into().expect("8 bytes"))).min();
         self.restored_watermark = lowest.or(self.restored_watermark);
 
@@ -293,9 +293,9 @@ impl Operator<Rows, Rows> for Probe {
 
             let copies = if (id >> 8).is_multiple_of(self.spec.selectivity) { self.spec.fan_out } else { 0 };
             for id in (0..copies).map(|copy| id ^ mix(copy)) {
-                digests[EMITTED] = digests[EMITTED].wrapping_add(id);
-                digests[EMITTED_COUNT] += 1;
-                let sequence = group.map_or(0, |group| slow_stage::sequence(group, digests[EMITTED_COUNT]));
+                digests[EMITTED_INDEX] = digests[EMITTED_INDEX].wrapping_add(id);
+                digests[EMITTED_COUNT_INDEX] += 1;
+                let sequence = group.map_or(0, |group| slow_stage::sequence(group, digests[EMITTED_COUNT_INDEX]));
                 values.push((id, was_late, sequence));
                 times.push(time);
             }
@@ -334,19 +334,19 @@ impl Operator<Rows, Rows> for Probe {
     fn snapshot(&mut self, checkpoint: CheckpointId) -> OperatorResult<Option<SnapshotFn>> {
         let mut entries = self.ledger.entries();
         let total = entries.snapshots.entry((checkpoint, self.vertex)).or_default();
-        self.digests.values().for_each(|digests| add(total, digests));
+        self.digests.values().for_each(|digests| add_digests(total, digests));
         let state = self.digests.clone();
         let is_keyed = self.is_keyed();
         let watermark = self.restored_watermark.map(|restored| restored.max(self.watermark));
         Ok(Some(Box::new(move |writer| {
             if let Some(watermark) = watermark {
-                writer.union(WATERMARK.0, WATERMARK.1, watermark.to_le_bytes().to_vec());
+                writer.union(WATERMARK_STATE.0, WATERMARK_STATE.1, watermark.to_le_bytes().to_vec());
             }
             for (group, digests) in state {
                 let bytes = postcard::to_allocvec(&digests).expect("digests can be encoded");
                 match is_keyed {
-                    true => writer.keyed(STATE.0, STATE.1, group, bytes),
-                    false => writer.list(STATE.0, STATE.1, bytes),
+                    true => writer.keyed(DIGESTS_STATE.0, DIGESTS_STATE.1, group, bytes),
+                    false => writer.list(DIGESTS_STATE.0, DIGESTS_STATE.1, bytes),
                 }
             }
             Ok(())

@@ -24,7 +24,7 @@ const TIMED_ROUNDS: usize = 1_500;
 
 /// A job counts as hung if all its tasks sleep for this many time units without progress. No source or
 /// operator pauses for that long.
-const MAX_SLEEP: i64 = 2_000;
+const MAX_SLEEP_TIME_UNITS: i64 = 2_000;
 
 /// The hang timeout for a job with slow operators, one call of which can take this long.
 const MAX_SLOW_SLEEP_MS: i64 = 120_000;
@@ -126,7 +126,7 @@ impl World {
                 slept_ms += ms;
                 let is_slow = !self.scenario.costs.is_empty();
                 let max_sleep_ms =
-                    if is_slow { MAX_SLOW_SLEEP_MS } else { MAX_SLEEP * self.scenario.time_unit_ms };
+                    if is_slow { MAX_SLOW_SLEEP_MS } else { MAX_SLEEP_TIME_UNITS * self.scenario.time_unit_ms };
                 if slept_ms > max_sleep_ms {
                     return Err(self.describe_hang("hangs"));
                 }
