@@ -94,14 +94,14 @@ pub fn rebalance<J: Ord + Copy>(
 
     balance.even_out();
     let moved = movable.into_iter().zip(balance.jobs).map(|((job, placed), counts)| {
-        let better = with_counts(placed, &ids, counts);
+        let better = placement_with_counts(placed, &ids, counts);
         (job, better, placed)
     });
     moved.filter(|(_, better, placed)| better != *placed).map(|(job, better, _)| (job, better)).collect()
 }
 
 /// A placement with `counts` slots per host that moves as few slots as possible.
-fn with_counts(placed: &[WorkerId], ids: &[&WorkerId], mut counts: Vec<usize>) -> Vec<WorkerId> {
+fn placement_with_counts(placed: &[WorkerId], ids: &[&WorkerId], mut counts: Vec<usize>) -> Vec<WorkerId> {
     let mut better = vec![None; placed.len()];
     for (slot, worker) in better.iter_mut().zip(placed) {
         let host = ids.binary_search(&worker).ok().filter(|host| counts[*host] > 0);
@@ -130,7 +130,7 @@ struct SlotBalance {
 
 impl SlotBalance {
     fn even_out(&mut self) {
-        // One move may free the slot that another job needs.
+        // Repeat until nothing moves, because one move may free the slot that another job needs.
         while self.even_out_jobs() | self.even_out_hosts() {}
     }
 

@@ -4,15 +4,15 @@
 //! the higher utilization of the two TaskManagers, assumed to last for [`HORIZON_MS`]. Its cost is the time for
 //! which the jobs pause, which grows with the state that moves.
 //!
-//! Invariants: a round begins only for a TaskManager outside the [`TOLERANCE`]. A transfer gains more than it
-//! costs. It lowers the higher utilization of its pair, so under a constant load balancing ends. No job is spread less
-//! evenly over the TaskManagers, or over more zones, than before.
+//! Invariants: a round begins only for a TaskManager outside the [`IMBALANCE_TOLERANCE`]. A transfer gains
+//! more than it costs. It lowers the higher utilization of its pair, so under a constant load balancing ends.
+//! No job is spread less evenly over the TaskManagers, or over more zones, than before.
 
 use super::load::SlotLoad;
 
 /// A balancing round starts only if a TaskManager's utilization deviates from the mean by more than this
 /// fraction.
-const TOLERANCE: f64 = 0.13;
+const IMBALANCE_TOLERANCE: f64 = 0.13;
 
 /// Once started, a round continues until the deviation is this small, so that noise does not trigger another.
 const TARGET_DEVIATION: f64 = 0.05;
@@ -104,7 +104,7 @@ pub fn plan(
     while transfers.len() < limit {
         let deviation = |host: &usize| (round.hosts[*host].utilization() - mean).abs();
         let worst = candidates.iter().copied().max_by(|a, b| deviation(a).total_cmp(&deviation(b)));
-        let band = if transfers.is_empty() { TOLERANCE } else { TARGET_DEVIATION };
+        let band = if transfers.is_empty() { IMBALANCE_TOLERANCE } else { TARGET_DEVIATION };
         let Some(worst) = worst.filter(|host| deviation(host) > band * mean) else { break };
         // A swap pauses two jobs, so it is the last resort.
         match round.best_transfer(worst, false).or_else(|| round.best_transfer(worst, true)) {
@@ -277,7 +277,7 @@ mod tests {
     const TWO_BUSY: &[&[(usize, f64)]] = &[&[(0, 1.0)], &[(0, 1.0)], &[(1, 0.0)], &[(1, 0.0)]];
 
     #[test]
-    fn busy_jobs_separate_by_a_move_or_by_a_swap() {
+    fn busy_jobs_on_one_host_are_separated_by_a_move_or_a_swap() {
         assert_eq!(moved_slots(TWO_BUSY, 0, |_| ()), [((0, 0), None)]);
         assert_eq!(moved_slots(TWO_BUSY, 0, |host| host.free_slots = 0), [((0, 0), Some((2, 0)))]);
         let skewed: &[&[_]] = &[&[(0, 1.0), (1, 0.0), (0, 1.0), (1, 0.0)]];

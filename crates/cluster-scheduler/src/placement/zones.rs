@@ -78,7 +78,7 @@ mod tests {
     }
 
     #[test]
-    fn a_split_job_regroups_with_the_fewest_moves() {
+    fn job_split_over_zones_regroups_with_the_fewest_moves() {
         assert_eq!(regroup(&slots("acd"), &hosts([0; 4])).expect("room").concat(), "ccd");
         assert_eq!(regroup(&slots("acd"), &hosts([1; 4])), None);
     }

@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn a_running_job_grows_after_the_cooldown_and_when_slots_are_stable() {
+    fn running_job_scales_up_after_the_cooldown_once_slots_are_stable() {
         let fresh = |job| first_decision(&mut AdaptiveScheduler::default(), job, 0);
         assert_eq!(fresh(job(3, true, 9)), Some((8, 30)));
         assert_eq!(fresh(job(3, true, 5)), Some((5, 60)));

@@ -231,8 +231,8 @@ impl Autoscaler {
     }
 
     fn on_overload(&mut self, load: &JobLoad, current: u32, bounds: Bounds, now_ms: u64) -> Option<Decision> {
-        // A second sample must confirm the overload, and the external calls of the first must have returned:
-        // a sink that is about to count as blocked looks like an overload.
+        // Wait until a second sample confirms the overload, and any external call from the first sample has
+        // returned. A blocked sink looks like an overload until it is detected as blocked.
         let since_ms = *self.overloaded_since_ms.get_or_insert(now_ms);
         let call_ms = self.window.back()?.job.external_call.as_ref().map_or(0, |(_, ms)| *ms);
         if call_ms >= now_ms - since_ms {
@@ -242,7 +242,8 @@ impl Autoscaler {
             return self.report_obstacle(Obstacle::Ineffective(reason));
         }
 
-        // After a jump in the input, the window's average is still below the new rate.
+        // Also use the last third of the window: after a jump in the input, the full window's average is
+        // still below the new rate.
         let recent = self.load_since(now_ms - self.settings.window_ms / 3)?;
         if !recent.is_overloaded(&self.settings) || recent.unscalable_bottleneck().is_some() {
             return None;
@@ -311,7 +312,7 @@ impl Autoscaler {
         let required = required.max(self.measured_minimum(load));
         let (since_ms, highest) =
             self.underutilized.map_or((now_ms, required), |(since, n)| (since, n.max(required)));
-        // A period in which no subtask could have been spared does not count.
+        // Restart the scale-down interval if the job required its current parallelism at any time in it.
         self.underutilized = (highest < current).then_some((since_ms, highest));
         if highest >= current || now_ms - since_ms < self.settings.scale_down_interval_ms {
             return None;

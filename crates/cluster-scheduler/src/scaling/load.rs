@@ -130,7 +130,8 @@ struct VertexLoad {
     demand: f64,
     /// How many seconds the vertex would need for its share of the backlog, at its measured rate.
     backlog_s: f64,
-    /// How many subtasks of a source can have work, if that is known. A forward exchange passes it on.
+    /// How many subtasks of a source can have work, if known. A vertex after a forward exchange inherits this
+    /// limit.
     splits: Option<u32>,
     /// The most frequent key of the vertex's busiest subtask.
     hot_key: Option<HotKey>,
@@ -218,17 +219,17 @@ impl JobLoad {
         self.vertices.iter().filter(|vertex| vertex.role != VertexRole::Excluded)
     }
 
-    fn scalable(&self) -> impl Iterator<Item = &VertexLoad> {
+    fn scalable_vertices(&self) -> impl Iterator<Item = &VertexLoad> {
         self.vertices.iter().filter(|vertex| vertex.role == VertexRole::Scalable)
     }
 
-    fn busiest(&self) -> Option<&VertexLoad> {
-        self.scalable().max_by(|a, b| a.busy.total_cmp(&b.busy))
+    fn busiest_vertex(&self) -> Option<&VertexLoad> {
+        self.scalable_vertices().max_by(|a, b| a.busy.total_cmp(&b.busy))
     }
 
     /// The operator that takes most of the busiest vertex's time.
     pub(super) fn slowest_operator(&self) -> Option<&OperatorLoad> {
-        operators::slowest(&self.busiest()?.operators)
+        operators::slowest(&self.busiest_vertex()?.operators)
     }
 
     pub(super) fn operator(&self, id: &str) -> Option<&OperatorLoad> {
@@ -237,7 +238,7 @@ impl JobLoad {
 
     /// The share of time that the busiest scalable vertex was busy.
     pub fn utilization(&self) -> f64 {
-        self.busiest().map_or(0.0, |vertex| vertex.busy)
+        self.busiest_vertex().map_or(0.0, |vertex| vertex.busy)
     }
 
     /// Whether a vertex, rather than the input, limits the throughput.
@@ -247,10 +248,11 @@ impl JobLoad {
 
     /// Whether the job cannot handle its input and its backlog at the maximum utilization.
     pub(crate) fn is_overloaded(&self, settings: &AutoscalerSettings) -> bool {
-        // A backlog of an idle job has another cause, such as watermark alignment or a rate limit.
+        // Below the target utilization, a backlog has another cause, such as watermark alignment or a rate
+        // limit.
         self.utilization() >= settings.target_utilization
             && self
-                .scalable()
+                .scalable_vertices()
                 .any(|vertex| vertex.required_capacity(settings.max_utilization, 0.0, settings) > 1.0)
     }
 
@@ -260,12 +262,12 @@ impl JobLoad {
         let is_below = |vertex: &VertexLoad| {
             vertex.required_capacity(settings.min_utilization, settings.restart_s, settings) < 1.0
         };
-        settings.min_utilization > 0.0 && !is_behind && self.scalable().all(is_below)
+        settings.min_utilization > 0.0 && !is_behind && self.scalable_vertices().all(is_below)
     }
 
     /// The parallelism at which all vertices reach the target utilization, as far as more subtasks help them.
     pub(crate) fn required_parallelism(&self, settings: &AutoscalerSettings) -> u32 {
-        self.scalable().map(|vertex| vertex.required_parallelism(settings)).max().unwrap_or(1)
+        self.scalable_vertices().map(|vertex| vertex.required_parallelism(settings)).max().unwrap_or(1)
     }
 
     /// Why more subtasks would not relieve the job's bottleneck, if that is so.
@@ -277,7 +279,7 @@ impl JobLoad {
 
     /// Describes the measurements behind a scaling decision, for the journal.
     pub fn describe(&self) -> String {
-        let name = self.busiest().map_or("", |vertex| &vertex.name);
+        let name = self.busiest_vertex().map_or("", |vertex| &vertex.name);
         let operator = self.slowest_operator();
         let detail = operator.map(|slow| format!(", mostly in {} at {:.0} records/s", slow.name, slow.rate));
         let busy = format!(
@@ -351,7 +353,7 @@ impl VertexLoad {
                 splits / ((splits / current).ceil() / load).floor().max(1.0)
             }
             (Some(splits), _) => (current * load).min(splits),
-            // Only the other keys of the busiest subtask can move elsewhere.
+            // The hot key stays on one subtask, so scaling up moves only that subtask's other keys.
             (None, Some(hot)) if hot.percent > 0 => {
                 let others = 100.0 / f64::from(hot.percent) - 1.0;
                 current * load.min((others * MAX_KEY_SHARE / (1.0 - MAX_KEY_SHARE)).max(1.0))

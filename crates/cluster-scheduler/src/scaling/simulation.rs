@@ -39,9 +39,9 @@ struct Model {
     reports_calls: bool,
     has_fixed_sink: bool,
     /// The keyed operator's subtasks each feed one subtask of the sink.
-    forwards: bool,
+    forwards_to_sink: bool,
     /// At parallelism 1, all operators share a thread, as in a SQL job.
-    chains: bool,
+    chains_operators: bool,
     slots: u32,
     /// If set, vertices count their records in batches of this size, and only operators count each record.
     batch_rows: Option<f64>,
@@ -71,8 +71,8 @@ impl Model {
             blocked: 0..0,
             reports_calls: true,
             has_fixed_sink: false,
-            forwards: false,
-            chains: false,
+            forwards_to_sink: false,
+            chains_operators: false,
             slots: u32::MAX,
             batch_rows: None,
             autoscaler: Autoscaler::new(settings, 1),
@@ -124,7 +124,7 @@ impl Model {
             VertexSample {
                 name: format!("v{index}"),
                 role: if is_fixed { VertexRole::Fixed } else { VertexRole::Scalable },
-                is_forwarded: index == SINK && self.forwards,
+                is_forwarded: index == SINK && self.forwards_to_sink,
                 inputs: index.checked_sub(1).into_iter().collect(),
                 subtasks: vec![SubtaskSample::default(); if is_fixed { 1 } else { parallelism as usize }],
             }
@@ -134,7 +134,7 @@ impl Model {
     }
 
     fn is_chained(&self) -> bool {
-        self.chains && self.parallelism == 1
+        self.chains_operators && self.parallelism == 1
     }
 
     fn partitions_of(&self, subtask: usize) -> u32 {
@@ -146,12 +146,13 @@ impl Model {
         let even = 1.0 / self.sample.vertices[vertex].subtasks.len() as f64;
         match vertex {
             SOURCE => f64::from(self.partitions_of(subtask)) / f64::from(self.partitions),
-            SINK if !self.forwards => even,
+            SINK if !self.forwards_to_sink => even,
             _ => (1.0 - self.hot_share) * even + if subtask == 0 { self.hot_share } else { 0.0 },
         }
     }
 
-    /// Runs for some seconds at the input rate that `multiple` returns for the elapsed fraction of them.
+    /// Runs for `seconds`. `multiple` maps the elapsed fraction of that time to the input rate, as a multiple
+    /// of [`RATE`].
     fn run(&mut self, seconds: u64, multiple: impl Fn(f64) -> f64) {
         for elapsed in 0..seconds {
             self.second += 1;
@@ -321,8 +322,8 @@ fn bursts_within_the_scale_down_interval_cause_no_scale_down() {
 fn a_hot_key_is_reported_instead_of_scaled() {
     for_each_seed(&[], |job| {
         (job.costs, job.hot_share) = ([0.1, 2.0, 0.1].map(|cost| cost / RATE), job.uniform(0.65, 1.0));
-        job.forwards = job.uniform(0.0, 1.0) < 0.5;
-        if job.forwards {
+        job.forwards_to_sink = job.uniform(0.0, 1.0) < 0.5;
+        if job.forwards_to_sink {
             job.costs.swap(KEYED, SINK);
         }
         job.start_at(2);
@@ -371,7 +372,7 @@ fn a_task_that_is_busy_without_progress_is_not_scaled() {
 }
 
 #[test]
-fn a_throttled_sink_stops_the_scaling() {
+fn scaling_stops_after_a_throttled_sink_makes_a_scale_up_ineffective() {
     for_each_seed(&[], |job| {
         job.start();
         job.sink_limit = 0.5 * RATE;
@@ -395,7 +396,7 @@ fn a_source_is_not_scaled_beyond_its_partitions() {
 #[test]
 fn a_job_does_not_return_to_a_chained_plan_that_was_too_slow() {
     for_each_seed(&[], |job| {
-        (job.costs, job.chains, job.has_fixed_sink) = ([0.2, 0.3, 0.6].map(|cost| cost / RATE), true, true);
+        (job.costs, job.chains_operators, job.has_fixed_sink) = ([0.2, 0.3, 0.6].map(|cost| cost / RATE), true, true);
         job.start_at(1);
         job.run(3_400, |_| 1.0);
         assert!(job.parallelism > 1 && job.reversals() <= 1, "{:?}", job.history);
