@@ -38,7 +38,7 @@ async fn check(cluster: Cluster, conflict: Arc<OnceLock<String>>) {
                 conflict.get_or_init(|| error.to_string());
                 return signals::request_shutdown();
             }
-            // The JobManager reports the same failure for its own requests.
+            // Log only at debug level, because the JobManager reports the same failure for its own requests.
             Err(error) => tracing::debug!("cannot check for Flink's znodes: {error}"),
         }
         tokio::time::sleep(RETRY_INTERVAL).await;

@@ -55,7 +55,8 @@ impl EnsembleCredentials {
         let users = [(user.clone(), password.clone())].into();
         ensemble.sasl = Some(QuorumSasl { users, required: true, login: Some((user, password)) });
 
-        // The members do not know a new host's name, so the secret authenticates it instead.
+        // The members do not know a new host's name, so the shared secret authenticates it instead of its
+        // certificate's name.
         let quorum_tls = |settings| QuorumTls {
             settings,
             dials: true,

@@ -72,14 +72,14 @@ pub type PlannerFactory<'a> = &'a dyn Fn(&Config, bool) -> Arc<dyn Planner>;
 pub struct ClusterProcess {
     config: Config,
     announcement: String,
-    job_manager: Option<Coordinator>,
-    worker: Option<Worker>,
+    job_manager: Option<JobManagerRole>,
+    worker: Option<TaskManagerRole>,
     keeper: Option<HostKeeper>,
     _logs: LogDestination,
 }
 
 /// A JobManager, with its REST API.
-struct Coordinator {
+struct JobManagerRole {
     job_manager: JobManager,
     rest: RestServer,
     flink_check: FlinkNeighborCheck,
@@ -241,7 +241,7 @@ impl ClusterProcess {
                     None => None,
                 };
 
-                // Once the keeper runs, this process has exclusive use of the directory.
+                // Start the keeper first, because it gives this process exclusive use of the data directory.
                 let keeper = start_keeper(&config, &directory, zookeeper_port, hosts, shared_secret.clone())?;
                 secret_key::init_from_directory(&directory, shared_secret.as_ref(), hosts.is_none())?;
                 let has_explicit_credentials = znode_acls::is_configured_explicitly(&config);
@@ -337,7 +337,7 @@ impl ClusterProcess {
         // Stop the JobManager first. If it saw its own TaskManager leave, it would fail the jobs that have no
         // restart strategy.
         let mut conflict = None;
-        if let Some(Coordinator { job_manager, rest, flink_check }) = self.job_manager {
+        if let Some(JobManagerRole { job_manager, rest, flink_check }) = self.job_manager {
             conflict = flink_check.conflict();
             drop(flink_check);
             drop(rest);
@@ -407,7 +407,7 @@ fn start_job_manager(
     logs: &LogDestination,
     warning: Option<String>,
     planner: PlannerFactory<'_>,
-) -> Result<Coordinator, Error> {
+) -> Result<JobManagerRole, Error> {
     let cluster = ClusterConfig::new(config.clone());
     let checkpoints = cluster.checkpoint_directory().or_else(|| Some(data_dir?.join("checkpoints")));
     let Some(checkpoints) = checkpoints else {
@@ -496,7 +496,7 @@ fn start_job_manager(
     let rest = rest.serve(job_manager.handle(), rest_options).map_err(Error::failed)?;
     let flink_check =
         FlinkNeighborCheck::start(job_manager.handle().cluster().clone()).map_err(Error::failed)?;
-    Ok(Coordinator { job_manager, rest, flink_check })
+    Ok(JobManagerRole { job_manager, rest, flink_check })
 }
 
 /// Where the process writes its log, besides standard error. The output of jobs goes there too.
@@ -557,7 +557,7 @@ impl LogDestination {
 }
 
 /// A TaskManager, with its data exchange and runtime.
-struct Worker {
+struct TaskManagerRole {
     task_manager: TaskManager,
     slots: usize,
     exchange: Arc<NetworkEnvironment>,
@@ -570,7 +570,7 @@ fn start_task_manager(
     logs: &LogDestination,
     warning: Option<String>,
     planner: PlannerFactory<'_>,
-) -> Result<Worker, Error> {
+) -> Result<TaskManagerRole, Error> {
     let cluster = ClusterConfig::new(config.clone());
     let memory = state_memory(config, data_dir.map(Path::to_owned));
     let host_options = cluster.host_options(memory.directory());
@@ -613,7 +613,7 @@ fn start_task_manager(
         TaskManager::start_with(options, host_options, planner(config, false)).map_err(Error::failed)?;
     task_manager.monitor(&exchange);
     task_manager.serve_tables(&exchange);
-    Ok(Worker { task_manager, slots, exchange, _runtime: runtime })
+    Ok(TaskManagerRole { task_manager, slots, exchange, _runtime: runtime })
 }
 
 /// Starts the data exchange on the first of these ports that is free.

@@ -17,11 +17,11 @@ use super::job_spec;
 
 /// The key, in a view's details, of the database in which its unqualified names are resolved, if that is not
 /// the view's own database.
-const VIEW_DATABASE: &str = "database";
+const VIEW_DATABASE_KEY: &str = "database";
 
 /// Converts a catalog object to a session's definition.
 pub(super) fn to_definition(database: &str, object: &CatalogObject) -> Definition {
-    let view_database = object.details.get(VIEW_DATABASE).and_then(Value::as_str);
+    let view_database = object.details.get(VIEW_DATABASE_KEY).and_then(Value::as_str);
     Definition {
         is_view: object.kind == ObjectKind::View,
         statement: object.statement.clone(),
@@ -43,7 +43,7 @@ fn to_catalog_object(database: &str, definition: &Definition) -> CatalogObject {
         kind: if definition.is_view { ObjectKind::View } else { ObjectKind::Table },
         statement: definition.statement.clone(),
         details: if uses_other_database {
-            json!({ VIEW_DATABASE: definition.database })
+            json!({ VIEW_DATABASE_KEY: definition.database })
         } else {
             Value::Null
         },
@@ -68,7 +68,8 @@ pub(super) fn load_from(catalog: &Catalog, session: &mut Session) -> LoadedCatal
     define(databases, objects, session)
 }
 
-/// Replaces a session's databases, tables and views with these. Each comes with the version of its znode.
+/// Replaces a session's databases, tables and views with `databases` and `objects`. Each item includes the
+/// version of its znode.
 pub fn define(
     databases: impl Iterator<Item = (String, DatabaseContent, i32)>,
     objects: impl Iterator<Item = (ObjectName, CatalogObject, i32)>,

@@ -201,7 +201,7 @@ impl CursorContext<'_> {
         }
         if KEYWORDS_BEFORE_TABLE_NAME.iter().any(|word| last.is(word)) {
             let mut tables = self.complete_name();
-            // CREATE TABLE IF NOT EXISTS
+            // Also offer `IF`, as in `CREATE TABLE IF NOT EXISTS`.
             tables.extend(self.complete_keyword(["IF"]));
             return tables;
         }
@@ -356,7 +356,7 @@ mod tests {
     }
 
     #[test]
-    fn tables_and_columns_complete_by_position() {
+    fn table_and_column_completions_depend_on_the_cursor_position() {
         assert_eq!(completions("SELECT * FROM w|"), ["weather", "windy"]);
         assert_eq!(completions("SELECT * FROM |"), ["IF", "flights", "other", "weather", "windy"]);
         assert_eq!(completions("SELECT | FROM flights"), ["`time`", "carrier", "dep_delay"]);

@@ -25,7 +25,7 @@ const CLIENT_TIMEOUT_KEY: &str = "client.heartbeat.timeout";
 /// Maximum length of a job name that is derived from the query's text.
 const MAX_NAME_CHARS: usize = 80;
 
-/// The session settings that apply to its jobs.
+/// The settings of a session that apply to the jobs that it submits.
 fn job_configuration(config: &Config) -> BTreeMap<String, String> {
     let mut configuration: BTreeMap<String, String> = config.entries().clone();
     // Each process uses its own ZooKeeper and S3 credentials.

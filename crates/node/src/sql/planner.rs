@@ -95,7 +95,7 @@ impl SqlPlanner {
     /// Plans a job in a fresh session. All of its statements share one planning limit.
     pub(super) fn plan_in_new_session(spec: &JobSpec) -> Result<(Session, PlannedJob), PlanError> {
         let copies = LocalCopies::for_job(spec)?;
-        // `bounded` reports a thread that cannot be started as a configuration error. That is transient.
+        // `bounded` reports a failure to spawn its thread as a configuration error, which is retryable.
         let planned = bounded(|| Self::plan_on_this_thread(spec, &copies)).map_err(|error| PlanError {
             may_pass: error.kind == ErrorKind::Configuration,
             reason: error.message,
@@ -237,7 +237,8 @@ impl Planner for SqlPlanner {
         session.declare(definitions.iter().map(|(name, definition)| (name.clone(), definition)));
 
         let lock = || self.validated.lock().unwrap_or_else(PoisonError::into_inner);
-        // A concurrent caller finds the cache empty and validates everything.
+        // Take the cache instead of holding its lock. A concurrent caller finds it empty and validates
+        // everything.
         let mut validated = std::mem::take(&mut *lock());
         validated.retain(|name, cached| {
             definitions.get(name).is_some_and(|current| cached.is_up_to_date(current, &definitions))

@@ -472,7 +472,7 @@ impl Engine for PostgresClient {
         if output.is_err() {
             self.session.take_write();
         }
-        // A write is audited when it has run.
+        // A pending write is audited later, once it has run.
         if !self.session.has_write() {
             self.audit_statement(if output.is_ok() { 200 } else { 400 });
         }

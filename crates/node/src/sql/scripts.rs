@@ -325,7 +325,7 @@ mod tests {
     }
 
     #[test]
-    fn a_job_is_shown_as_a_script_that_can_be_planned_again() {
+    fn script_generated_from_a_job_can_be_planned_again() {
         let script = "SET 'pipeline.name' = 'n'; SET 'parallelism.default' = '2';
             CREATE TABLE g (n INT, t STRING) WITH ('connector' = 'datagen'); CREATE VIEW v AS SELECT n FROM g;
             CREATE TABLE s (n INT) WITH ('connector' = 'blackhole'); INSERT INTO s SELECT n FROM v";

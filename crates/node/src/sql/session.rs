@@ -127,7 +127,8 @@ impl ClientSession {
             Statement::Drop(drop) if drop.kind == DropKind::Catalog => {
                 return Some(format!("catalog {}", drop.name.to_string().replace('`', "")));
             }
-            // These statements accumulate, so each counts separately.
+            // `ALTER CATALOG` statements accumulate, so each one counts separately towards the session's
+            // size.
             Statement::AlterCatalog { .. } => return Some(statement.to_string()),
             Statement::CreateDatabase { name, .. } if has_other_catalogs => name,
             Statement::Set(Some((key, _))) | Statement::Reset(Some(key)) => return Some(format!("'{key}")),
@@ -173,7 +174,7 @@ impl ClientSession {
             return Err(SqlError::new(ErrorKind::Configuration, size_limit_message()));
         }
 
-        // Do not undo the effect of SET or RESET after the statement.
+        // Skip the per-statement settings for SET and RESET, because restoring them would undo the statement.
         let settings = if matches!(statement, Statement::Set(Some(_)) | Statement::Reset(_)) {
             &Settings::new()
         } else {

@@ -71,7 +71,7 @@ fn is_within_statement_set(statement: &[InputToken<'_>]) -> bool {
 mod tests {
     use super::*;
 
-    fn complete(text: &str) -> (Vec<&str>, Option<&str>) {
+    fn split_into_texts(text: &str) -> (Vec<&str>, Option<&str>) {
         let (complete, rest) = split(text);
         (complete.iter().map(|part| &text[part.start..part.end]).collect(), rest.map(|rest| &text[rest..]))
     }
@@ -79,17 +79,17 @@ mod tests {
     #[test]
     fn input_is_split_at_the_same_boundaries_as_a_script() {
         assert_eq!(
-            complete("SELECT ';' -- ;\n;; SELECT `;`"),
+            split_into_texts("SELECT ';' -- ;\n;; SELECT `;`"),
             (vec!["SELECT ';' -- ;\n"], Some("SELECT `;`"))
         );
-        assert_eq!(complete(" -- nothing; at all\n /* yet */"), (vec![], None));
-        assert_eq!(complete("/* more"), (vec![], Some("/* more")));
-        assert_eq!(complete("SELECT 'it''s; "), (vec![], Some("SELECT 'it''s; ")));
+        assert_eq!(split_into_texts(" -- nothing; at all\n /* yet */"), (vec![], None));
+        assert_eq!(split_into_texts("/* more"), (vec![], Some("/* more")));
+        assert_eq!(split_into_texts("SELECT 'it''s; "), (vec![], Some("SELECT 'it''s; ")));
         let set = "EXECUTE STATEMENT SET BEGIN INSERT INTO a SELECT 1; INSERT INTO b SELECT CASE WHEN x THEN 1 END; END";
-        assert_eq!(complete(&format!("{set}; SELECT 1;")), (vec![set, "SELECT 1"], None));
-        assert_eq!(complete("EXECUTE STATEMENT SET BEGIN INSERT INTO a SELECT 1;").0, Vec::<&str>::new());
-        // In this syntax, each INSERT is a separate statement.
-        assert_eq!(complete("BEGIN STATEMENT SET; INSERT INTO a SELECT 1; END;").0.len(), 3);
+        assert_eq!(split_into_texts(&format!("{set}; SELECT 1;")), (vec![set, "SELECT 1"], None));
+        assert_eq!(split_into_texts("EXECUTE STATEMENT SET BEGIN INSERT INTO a SELECT 1;").0, Vec::<&str>::new());
+        // With `BEGIN STATEMENT SET;`, each INSERT is a separate statement.
+        assert_eq!(split_into_texts("BEGIN STATEMENT SET; INSERT INTO a SELECT 1; END;").0.len(), 3);
     }
 
     #[test]

@@ -48,7 +48,7 @@ impl UdfDependencies {
 
     fn add(&mut self, statement: Statement) {
         match statement {
-            // A job's statements add jars only if a UDF or a connector uses them.
+            // A job has `ADD JAR` statements only if a UDF or a connector uses the jars, so it needs Java.
             Statement::AddJar(jar) => {
                 self.has_java = true;
                 self.jars.push(jar);
@@ -336,7 +336,7 @@ mod tests {
     }
 
     #[test]
-    fn the_size_limit_names_the_file_and_the_key() {
+    fn size_limit_error_names_the_file_and_the_config_key() {
         let content = "x".repeat(2_000);
         let function = "'a.B' USING JAR 'a.jar'";
         assert_eq!(collect_and_list(&[("a.jar", &content)], function, "", 2_000).unwrap(), "a.jar");

@@ -48,7 +48,8 @@ impl LocalCopy {
     fn extract(file: JobFile, store: &Path) -> io::Result<Self> {
         let directory = ScratchDirectory::create(StateMemory::of_process().directory(), DIRECTORY_PREFIX)?;
 
-        // The directory has the default permissions, but the files are the submitter's.
+        // The scratch directory has default permissions, so extract the submitter's files into a private
+        // subdirectory.
         let private = directory.path().join("files");
         streamkeeper_files::private::create_dir_all(&private)?;
         let path = file.extract(store, &private)?;
