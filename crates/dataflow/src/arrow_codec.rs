@@ -73,7 +73,11 @@ impl ArrowCodec {
         }
     }
 
-    fn read_message(&mut self, message: Message<'_>, body: &Buffer) -> Result<Option<RecordBatch>, OperatorError> {
+    fn read_message(
+        &mut self,
+        message: Message<'_>,
+        body: &Buffer,
+    ) -> Result<Option<RecordBatch>, OperatorError> {
         let version = message.version();
         if let Some(schema) = message.header_as_schema() {
             self.schema = Some(Arc::new(try_fb_to_schema(schema)?));

@@ -159,7 +159,8 @@ impl CallTracker {
     /// How long each operator has worked until now, in milliseconds.
     pub(crate) fn spent_ms(&self) -> impl Iterator<Item = i64> {
         let call = usize::from(self.current_call.load(Ordering::Acquire) as u16);
-        let mut spent: Vec<u64> = self.self_time_ns.iter().map(|spent| spent.load(Ordering::Acquire)).collect();
+        let mut spent: Vec<u64> =
+            self.self_time_ns.iter().map(|spent| spent.load(Ordering::Acquire)).collect();
         let since = self.since.load(Ordering::Acquire);
         if since != PAUSED
             && let Some(spent) = spent.get_mut(call)

@@ -166,7 +166,9 @@ fn new_s3_bucket(authority: &str, settings: &Settings) -> io::Result<AmazonS3> {
 
 pub(crate) fn process_credentials() -> io::Result<AwsKeys> {
     // `AWS` is not a valid bucket name, so no per-bucket settings apply. The client sends no request to S3.
-    let Bucket::S3(store) = cached_bucket(Service::S3, "AWS")? else { return Err(ErrorKind::Unsupported.into()) };
+    let Bucket::S3(store) = cached_bucket(Service::S3, "AWS")? else {
+        return Err(ErrorKind::Unsupported.into());
+    };
     let found = wait(async move { store.credentials().get_credential().await })?;
     Ok(to_aws_keys(&found))
 }

@@ -95,7 +95,8 @@ impl Upload {
         let upload = self.pending.upload.clone();
         let part = std::mem::take(&mut self.buffer);
         let number = self.pending.parts.len();
-        self.part_in_flight = Some(begin(async move { store.put_part(&key, &upload, number, part.into()).await })?);
+        self.part_in_flight =
+            Some(begin(async move { store.put_part(&key, &upload, number, part.into()).await })?);
         Ok(())
     }
 

@@ -422,7 +422,8 @@ mod tests {
 
     #[test]
     fn barrier_is_deferred_until_rows_preceding_the_state_frame_are_emitted() {
-        let frames = [empty(tag::DONE), split_frame(tag::SPLIT_ADDED, "a"), rows("a", 2), state(), rows("a", 3)];
+        let frames =
+            [empty(tag::DONE), split_frame(tag::SPLIT_ADDED, "a"), rows("a", 2), state(), rows("a", 3)];
         let mut reader = reader(&frames, initial_splits());
         let events = drive(&mut reader, |reader| !reader.defers_checkpoint());
         assert_eq!(events, ["end $flink-source", "add a", "2 of a"]);
@@ -432,9 +433,11 @@ mod tests {
 
     #[test]
     fn rows_that_were_not_emitted_before_a_barrier_are_restored() {
-        let frames = [empty(tag::DONE), split_frame(tag::SPLIT_ADDED, "a"), rows("a", 2), state(), rows("a", 3)];
+        let frames =
+            [empty(tag::DONE), split_frame(tag::SPLIT_ADDED, "a"), rows("a", 2), state(), rows("a", 3)];
         let splits = reader(&frames, initial_splits()).snapshot().unwrap();
-        let frames = [split_frame(tag::SPLIT_ADDED, "a"), empty(tag::DONE), rows("a", 3), empty(tag::FINISHED)];
+        let frames =
+            [split_frame(tag::SPLIT_ADDED, "a"), empty(tag::DONE), rows("a", 3), empty(tag::FINISHED)];
         let events = drive(&mut reader(&frames, splits), |_| false);
         assert_eq!(events, ["add a", "2 of a", "end $flink-source", "3 of a"]);
     }

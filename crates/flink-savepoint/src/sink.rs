@@ -51,7 +51,11 @@ fn for_each_item<'a>(
 }
 
 /// Collects one checkpoint's commit requests, which are grouped by subtask.
-fn collect_commit_requests(version: i32, input: &mut Input<'_>, pending: &mut Vec<PendingCommit>) -> Result<()> {
+fn collect_commit_requests(
+    version: i32,
+    input: &mut Input<'_>,
+    pending: &mut Vec<PendingCommit>,
+) -> Result<()> {
     match version {
         0 => input.skip(8)?,
         1 => input.skip(12)?,

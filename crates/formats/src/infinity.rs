@@ -173,10 +173,19 @@ mod tests {
         assert_eq!(parse_postgres_time(b"infinityZ"), Some(ParsedTime::Last));
         assert_eq!(parse_postgres_time(b"-infinity"), Some(ParsedTime::First));
         assert_eq!(parse_postgres_time(b"0001-01-01"), Some(ParsedTime::Time(FIRST_DAY, 0)));
-        assert_eq!(parse_postgres_time(b"9999-12-31 00:00:01+00"), Some(ParsedTime::Time(LAST_DAY, 1_000_000_000)));
+        assert_eq!(
+            parse_postgres_time(b"9999-12-31 00:00:01+00"),
+            Some(ParsedTime::Time(LAST_DAY, 1_000_000_000))
+        );
         assert_eq!(parse_postgres_time(b"10000-01-01 00:00:00Z"), Some(ParsedTime::Time(LAST_DAY + 1, 0)));
-        assert_eq!(parse_postgres_time(b"0001-12-31 00:00:00+00 BC"), Some(ParsedTime::Time(FIRST_DAY - 1, 0)));
-        assert_eq!(parse_postgres_time(b"0005-02-29 BC"), Some(ParsedTime::Time(days_from_civil(-4, 2, 29), 0)));
+        assert_eq!(
+            parse_postgres_time(b"0001-12-31 00:00:00+00 BC"),
+            Some(ParsedTime::Time(FIRST_DAY - 1, 0))
+        );
+        assert_eq!(
+            parse_postgres_time(b"0005-02-29 BC"),
+            Some(ParsedTime::Time(days_from_civil(-4, 2, 29), 0))
+        );
         for other in [&b"0000-00-00"[..], b"2024-13-01", b"today", b"", b"2024-01-01 x"] {
             assert_eq!(parse_postgres_time(other), None, "{}", String::from_utf8_lossy(other));
         }

@@ -235,7 +235,8 @@ pub(crate) fn date(bytes: &[u8], at: usize) -> Option<(i32, usize)> {
 
     let is_leap = (if year == 0 { century } else { year }).is_multiple_of(4);
     let years = (u32::from(century) * 100 + u32::from(year)).checked_sub(1)?;
-    let before = |month: u8| Some(DAYS_BEFORE_MONTH.get(usize::from(month))? + u32::from(is_leap & (month >= 2)));
+    let before =
+        |month: u8| Some(DAYS_BEFORE_MONTH.get(usize::from(month))? + u32::from(is_leap & (month >= 2)));
     let day_of_year = before(month.checked_sub(1)?)? + u32::from(day.checked_sub(1)?);
     if day_of_year >= before(month)? {
         return None;
@@ -262,7 +263,13 @@ impl TimestampSyntax {
     /// `1 / per_second` since 1970.
     #[inline(always)]
     pub(crate) fn parse(self, bytes: &[u8], at: usize, per_second: i64, zoned: bool) -> Option<(i64, usize)> {
-        self.parse_after_minute(self.parse_up_to_minute(bytes.get(at..)?.first_chunk()?)?, bytes, at, per_second, zoned)
+        self.parse_after_minute(
+            self.parse_up_to_minute(bytes.get(at..)?.first_chunk()?)?,
+            bytes,
+            at,
+            per_second,
+            zoned,
+        )
     }
 
     /// [`parse`](Self::parse) for a sequence of events, which mostly share their minute with the previous one.

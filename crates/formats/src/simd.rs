@@ -421,7 +421,10 @@ mod tests {
         for first in (0..=u8::MAX).step_by(BLOCK_BYTES) {
             let block: Block = std::array::from_fn(|i| first + i as u8);
             for set in instruction_sets() {
-                assert_eq!(with_simd!(set, |simd| simd.digits(&block)), mask_where(|i| block[i].is_ascii_digit()));
+                assert_eq!(
+                    with_simd!(set, |simd| simd.digits(&block)),
+                    mask_where(|i| block[i].is_ascii_digit())
+                );
             }
         }
     }

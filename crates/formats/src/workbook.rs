@@ -99,7 +99,9 @@ impl WorkbookEncoder {
     pub(crate) fn finish(&mut self, out: &mut Vec<u8>) -> OperatorResult<()> {
         let sheet = self.book.worksheet_from_index(0).map_err(write_error)?;
         for (at, width) in self.widths.iter().enumerate() {
-            sheet.set_column_width(at as u16, (*width).min(MAX_COLUMN_WIDTH) as f64 + 2.0).map_err(write_error)?;
+            sheet
+                .set_column_width(at as u16, (*width).min(MAX_COLUMN_WIDTH) as f64 + 2.0)
+                .map_err(write_error)?;
         }
         out.append(&mut self.book.save_to_buffer().map_err(write_error)?);
         Ok(())

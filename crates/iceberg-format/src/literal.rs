@@ -151,7 +151,10 @@ pub fn literals(array: &dyn Array) -> Option<Vec<Literal<'_>>> {
     ) -> Vec<Literal<'a>> {
         values.map(|value| value.map_or(Literal::Null, &one)).collect()
     }
-    fn long_literals<T: ArrowPrimitiveType<Native: Into<i64>>>(array: &dyn Array, factor: i64) -> Vec<Literal<'_>> {
+    fn long_literals<T: ArrowPrimitiveType<Native: Into<i64>>>(
+        array: &dyn Array,
+        factor: i64,
+    ) -> Vec<Literal<'_>> {
         of(array.as_primitive::<T>().iter(), |value| Literal::Long(value.into().saturating_mul(factor)))
     }
     Some(match array.data_type() {
@@ -163,7 +166,9 @@ pub fn literals(array: &dyn Array) -> Option<Vec<Literal<'_>>> {
         DataType::Date32 => long_literals::<Date32Type>(array, 1),
         DataType::Time32(TimeUnit::Millisecond) => long_literals::<Time32MillisecondType>(array, 1_000),
         DataType::Time64(TimeUnit::Microsecond) => long_literals::<Time64MicrosecondType>(array, 1),
-        DataType::Timestamp(TimeUnit::Millisecond, _) => long_literals::<TimestampMillisecondType>(array, 1_000),
+        DataType::Timestamp(TimeUnit::Millisecond, _) => {
+            long_literals::<TimestampMillisecondType>(array, 1_000)
+        }
         DataType::Timestamp(TimeUnit::Microsecond, _) => long_literals::<TimestampMicrosecondType>(array, 1),
         DataType::Float32 => {
             of(array.as_primitive::<Float32Type>().iter(), |value| Literal::double(value.into()))

@@ -57,7 +57,8 @@ impl Flink {
 
     /// Finds the Flink installation that comes with this interpreter's PyFlink. Starts the interpreter.
     pub fn of_python(python: &OsStr) -> Option<Self> {
-        let output = Command::new(python).args(["-c", FIND_PYFLINK_SCRIPT]).stdin(Stdio::null()).output().ok()?;
+        let output =
+            Command::new(python).args(["-c", FIND_PYFLINK_SCRIPT]).stdin(Stdio::null()).output().ok()?;
         String::from_utf8_lossy(&output.stdout)
             .lines()
             .filter(|line| !line.is_empty())

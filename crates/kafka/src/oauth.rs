@@ -102,7 +102,8 @@ impl Tokens {
                 let login = if is_encoded { [id, secret].map(|text| encoded(&text)) } else { [id, secret] };
                 let tls = Tls::from_login_module(jaas)?;
                 let tls = Arc::new(move || tls.config().map_err(io::Error::from));
-                let client = Client::new(ClientSettings::new(TOKEN_REQUEST_TIMEOUT, tls), MAX_TOKEN_RESPONSE_BYTES);
+                let client =
+                    Client::new(ClientSettings::new(TOKEN_REQUEST_TIMEOUT, tls), MAX_TOKEN_RESPONSE_BYTES);
                 let server = Server::new(url, Some(&login.join(":")), client)
                     .ok_or_else(|| invalid(name, url, "of the form https://HOST:PORT/PATH"))?;
                 let scope = scope.map(|scope| format!("&scope={}", encoded(&scope))).unwrap_or_default();

@@ -350,7 +350,8 @@ impl Server {
         match reply {
             Ok(reply) => {
                 let closes = matches!(reply.err, -6 | -115) && matches!(reply.op, 77 | op::AUTH);
-                let text = format!("zxid {:x} err {} {}", reply.zxid, reply.err, self.describe_body(&reply.answer));
+                let text =
+                    format!("zxid {:x} err {} {}", reply.zxid, reply.err, self.describe_body(&reply.answer));
                 if closes {
                     self.clients[session_index].reconnect()?;
                 }
@@ -376,7 +377,9 @@ impl Server {
             ResponseBody::Data(data, stat) => format!("{data:?} {}", self.describe_stat(stat)),
             ResponseBody::Acl(acls, stat) => format!("{acls:?} {}", self.describe_stat(stat)),
             ResponseBody::Children(names) => format!("{:?}", sorted(names)),
-            ResponseBody::ChildrenAndStat(names, stat) => format!("{:?} {}", sorted(names), self.describe_stat(stat)),
+            ResponseBody::ChildrenAndStat(names, stat) => {
+                format!("{:?} {}", sorted(names), self.describe_stat(stat))
+            }
             ResponseBody::Paths(paths) => format!("{:?}", sorted(paths)),
             ResponseBody::Parts(parts) => {
                 let parts: Vec<String> = parts

@@ -29,7 +29,8 @@ const CLIENT_SETTING_NAMES: SettingNames = SettingNames {
 };
 
 /// The names of the AdminServer's TLS settings.
-const ADMIN_SETTING_NAMES: SettingNames = SettingNames { client_auth: "admin.needClientAuth", ..peers::SERVERS };
+const ADMIN_SETTING_NAMES: SettingNames =
+    SettingNames { client_auth: "admin.needClientAuth", ..peers::SERVERS };
 
 /// The names of the Prometheus endpoint's TLS settings.
 const METRICS_SETTING_NAMES: SettingNames = SettingNames {

@@ -211,7 +211,9 @@ mod tests {
     }
 
     /// Starts a server that sends one of these responses per connection. Its thread returns the requests.
-    fn start_mock_server(responses: &'static [&'static str]) -> (String, std::thread::JoinHandle<Vec<String>>) {
+    fn start_mock_server(
+        responses: &'static [&'static str],
+    ) -> (String, std::thread::JoinHandle<Vec<String>>) {
         let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
         let url = format!("http://{}", listener.local_addr().expect("bound"));
         let server_thread = std::thread::spawn(move || {
@@ -235,7 +237,8 @@ mod tests {
 
     #[test]
     fn requests_use_the_base_url_and_basic_authentication() {
-        let (url, server_thread) = start_mock_server(&["HTTP/1.0 200 OK\r\n\r\n{}", "HTTP/1.1 204 No Content\r\n\r\n"]);
+        let (url, server_thread) =
+            start_mock_server(&["HTTP/1.0 200 OK\r\n\r\n{}", "HTTP/1.1 204 No Content\r\n\r\n"]);
 
         let with_login = url.replace("://", "://ada:a%b@") + "/base/";
         let server = Server::new(&with_login, None, client(Duration::from_secs(20))).expect("a URL");
@@ -260,7 +263,8 @@ mod tests {
 
     #[test]
     fn oversized_or_late_responses_are_errors() {
-        let (url, _server_thread) = start_mock_server(&["HTTP/1.1 200 OK\r\nContent-Length: 11\r\n\r\n01234567890", ""]);
+        let (url, _server_thread) =
+            start_mock_server(&["HTTP/1.1 200 OK\r\nContent-Length: 11\r\n\r\n01234567890", ""]);
         let ask = |time| client(time).ask(Request::get(&url).body(Body::empty()).expect("a request"));
         let long = ask(Duration::from_secs(20)).expect_err("it is too long");
         assert!(!long.is_transient() && long.to_string().contains("larger than 10 bytes"), "{long}");

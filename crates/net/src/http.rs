@@ -481,7 +481,10 @@ mod tests {
             let address = start_server(2, Arc::default(), Arc::default()).await;
             let silent = connect(address, "").await;
             let slow = connect(address, "GET / HT").await;
-            assert_eq!(read_status(connect(address, "GET / HTTP/1.1\r\nHost: a\r\n\r\n").await).await, Some(200));
+            assert_eq!(
+                read_status(connect(address, "GET / HTTP/1.1\r\nHost: a\r\n\r\n").await).await,
+                Some(200)
+            );
             assert_eq!(read_status(silent).await, None);
             // The slow connection has kept its slot.
             let mut slow = slow;

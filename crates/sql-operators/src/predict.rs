@@ -123,14 +123,21 @@ impl Predict {
         let waker = context.waker.clone();
         if now_ms >= self.rate_limit_window.0 {
             // Tokens used beyond one minute's budget count against the next minute.
-            let excess = self.rate_limit_window.1.saturating_sub(self.spec.model.budget.per_minute.unwrap_or(u64::MAX));
+            let excess = self
+                .rate_limit_window
+                .1
+                .saturating_sub(self.spec.model.budget.per_minute.unwrap_or(u64::MAX));
             self.rate_limit_window = (now_ms + MINUTE_MS, excess);
         }
 
         self.take_replies()?;
         loop {
             self.emit(out)?;
-            if self.unsent_rows == 0 || !self.has_capacity() || self.is_rate_limited() || !self.has_budget()? {
+            if self.unsent_rows == 0
+                || !self.has_capacity()
+                || self.is_rate_limited()
+                || !self.has_budget()?
+            {
                 return Ok(());
             }
 

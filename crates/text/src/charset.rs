@@ -84,7 +84,15 @@ impl<R: Read> CharsetReader<R> {
     /// Creates a reader. `input` must be at the start of the text.
     pub fn new(input: R, charset: Charset) -> Self {
         let raw = vec![0; CHUNK_BYTES];
-        Self { input, charset, state: State::Unknown, raw, pending_bytes: 0, text: Vec::new(), text_offset: 0 }
+        Self {
+            input,
+            charset,
+            state: State::Unknown,
+            raw,
+            pending_bytes: 0,
+            text: Vec::new(),
+            text_offset: 0,
+        }
     }
 
     /// Converts the first `filled` raw bytes, except those that are still too few to determine the encoding.

@@ -99,7 +99,9 @@ impl SessionMachine {
                 }
                 self.on_connected()
             }
-            Event::Client(SessionState::SyncConnected | SessionState::ConnectedReadOnly) => self.on_connected(),
+            Event::Client(SessionState::SyncConnected | SessionState::ConnectedReadOnly) => {
+                self.on_connected()
+            }
             Event::Client(SessionState::Disconnected) => {
                 self.status.state = State::Suspended;
                 NextAction::Follow

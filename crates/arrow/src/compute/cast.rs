@@ -115,8 +115,12 @@ impl WidenedArray {
     fn narrow(self, to: &DataType) -> Result<Option<ArrayRef>> {
         Ok(Some(match to {
             DataType::Int8 => Arc::new(self.into_integers()?.unary_opt::<_, Int8Type>(|v| v.try_into().ok())),
-            DataType::Int16 => Arc::new(self.into_integers()?.unary_opt::<_, Int16Type>(|v| v.try_into().ok())),
-            DataType::Int32 => Arc::new(self.into_integers()?.unary_opt::<_, Int32Type>(|v| v.try_into().ok())),
+            DataType::Int16 => {
+                Arc::new(self.into_integers()?.unary_opt::<_, Int16Type>(|v| v.try_into().ok()))
+            }
+            DataType::Int32 => {
+                Arc::new(self.into_integers()?.unary_opt::<_, Int32Type>(|v| v.try_into().ok()))
+            }
             DataType::Int64 => Arc::new(self.into_integers()?),
             DataType::Float32 => match self {
                 // Converting through a double would round twice.

@@ -77,7 +77,9 @@ impl<'a> Operands<'a> {
             Int8 => self.compare_primitives(test, i8::cmp),
             Int16 => self.compare_primitives(test, i16::cmp),
             Int32 | Date32 | Time32(_) => self.compare_primitives(test, i32::cmp),
-            Int64 | Date64 | Time64(_) | Timestamp(..) | Duration(_) => self.compare_primitives(test, i64::cmp),
+            Int64 | Date64 | Time64(_) | Timestamp(..) | Duration(_) => {
+                self.compare_primitives(test, i64::cmp)
+            }
             Interval(arrow_schema::IntervalUnit::YearMonth) => self.compare_primitives(test, i32::cmp),
             UInt8 => self.compare_primitives(test, u8::cmp),
             UInt16 => self.compare_primitives(test, u16::cmp),

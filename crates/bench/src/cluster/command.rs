@@ -207,7 +207,9 @@ fn run_benchmark(
 
     let servers = match &args.jobmanager {
         None => Some(start_cluster(args, &mut bench)?),
-        Some(address) => zookeeper_quorum(&bench.rest.get_from(address, "/jobmanager/config").map_err(Failure::job)?),
+        Some(address) => {
+            zookeeper_quorum(&bench.rest.get_from(address, "/jobmanager/config").map_err(Failure::job)?)
+        }
     };
     let task_managers = bench.rest.get("/taskmanagers").map_err(Failure::job)?;
     let task_managers = task_managers.get("taskmanagers").and_then(Value::as_array).map(Vec::len);

@@ -132,8 +132,11 @@ impl Bench {
                                 processes.kill(member);
                                 let now = Instant::now();
                                 if let Some(epoch) = epoch {
-                                    failover =
-                                        Some(PendingFailover { event: events.len(), epoch, leader_killed_at: now });
+                                    failover = Some(PendingFailover {
+                                        event: events.len(),
+                                        epoch,
+                                        leader_killed_at: now,
+                                    });
                                 }
                                 due.push((
                                     now + Duration::from_secs_f64(planned.downtime_s),
@@ -174,7 +177,8 @@ impl Bench {
                         .is_some_and(|(epoch, _)| epoch > pending.epoch)
                 };
                 if processes.alive(Role::JobManager).iter().any(sees_new_leader) {
-                    events[pending.event].new_leader_s = Some(pending.leader_killed_at.elapsed().as_secs_f64());
+                    events[pending.event].new_leader_s =
+                        Some(pending.leader_killed_at.elapsed().as_secs_f64());
                     failover = None;
                 }
             }

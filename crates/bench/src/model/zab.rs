@@ -60,7 +60,8 @@ impl Ensemble {
     /// The commit time if the leader synced before proposing: its fsync plus the k-th fastest follower.
     pub(super) fn sequential_commit_time(&self) -> f64 {
         let followers = self.quorum() - 1;
-        let slowest_needed = followers.checked_sub(1).map_or(0.0, |index| self.acknowledgement_times()[index]);
+        let slowest_needed =
+            followers.checked_sub(1).map_or(0.0, |index| self.acknowledgement_times()[index]);
         self.leader_fsync + slowest_needed
     }
 

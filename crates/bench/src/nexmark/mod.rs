@@ -134,7 +134,8 @@ pub(crate) fn run(args: &BenchArgs) -> Result<(), Failure> {
     );
     let mut topics = Vec::new();
     for query in queries.iter().filter(|query| args.is_selected(query.name)) {
-        let tables = query.tables.iter().map(|table| Ok((*table, bench.prepare_source(*table, &mut topics)?)));
+        let tables =
+            query.tables.iter().map(|table| Ok((*table, bench.prepare_source(*table, &mut topics)?)));
         let tables = tables.collect::<Result<Vec<_>, Failure>>()?;
         let rows = query.tables.iter().map(|table| table.rows(args.bids)).sum();
         bench

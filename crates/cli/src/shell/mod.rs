@@ -409,7 +409,8 @@ impl Shell {
     /// submitted.
     fn insert(&mut self, planned: PlannedJob, session: &Session, source: &str) -> Result<(), Failure> {
         if let Some(cluster) = &self.cluster {
-            let statements = self.open_statement_set.take().into_iter().flatten().chain([source.to_owned()]).collect();
+            let statements =
+                self.open_statement_set.take().into_iter().flatten().chain([source.to_owned()]).collect();
             let name = planned.name.clone();
             let id = cluster.submit(planned, statements, session)?;
             return self.show(&format!("Job has been submitted with JobID {id}: {name}\n"));

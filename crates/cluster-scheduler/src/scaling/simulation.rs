@@ -396,7 +396,8 @@ fn a_source_is_not_scaled_beyond_its_partitions() {
 #[test]
 fn a_job_does_not_return_to_a_chained_plan_that_was_too_slow() {
     for_each_seed(&[], |job| {
-        (job.costs, job.chains_operators, job.has_fixed_sink) = ([0.2, 0.3, 0.6].map(|cost| cost / RATE), true, true);
+        (job.costs, job.chains_operators, job.has_fixed_sink) =
+            ([0.2, 0.3, 0.6].map(|cost| cost / RATE), true, true);
         job.start_at(1);
         job.run(3_400, |_| 1.0);
         assert!(job.parallelism > 1 && job.reversals() <= 1, "{:?}", job.history);

@@ -167,7 +167,9 @@ impl JobObservations {
 /// Whether a job has recently lost a TaskManager, or is still waiting for slots to replace it.
 fn has_lost_task_manager(job: &JobView, now: i64) -> bool {
     let is_loss = |failure: &Failure| {
-        failure.task.is_none() && !failure.worker.is_empty() && now - failure.at_ms < LOSS_ATTRIBUTION_WINDOW_MS
+        failure.task.is_none()
+            && !failure.worker.is_empty()
+            && now - failure.at_ms < LOSS_ATTRIBUTION_WINDOW_MS
     };
     let waits = job.slot_shortage().is_some();
     job.failures.entries.iter().any(is_loss) || (waits && job.started_ms > 0)

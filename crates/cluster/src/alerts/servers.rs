@@ -112,7 +112,8 @@ impl EnsembleMonitor {
             conditions.push(AlertCondition::of_cluster(&ZOOKEEPER_QUORUM, text));
         }
 
-        let slow = self.mean_fsync_ms.iter().filter(|(_, ms)| **ms >= settings.threshold(&ZOOKEEPER_DISK).max(1.0));
+        let slow =
+            self.mean_fsync_ms.iter().filter(|(_, ms)| **ms >= settings.threshold(&ZOOKEEPER_DISK).max(1.0));
         conditions.extend(slow.map(|(address, ms)| {
             let text =
                 format!("ZooKeeper server {address}: an fsync of its transaction log takes {ms:.0} ms");

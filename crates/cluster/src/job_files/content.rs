@@ -62,7 +62,8 @@ impl JobFile {
     /// When a chunk is missing or corrupt, or the copy cannot be written.
     pub fn extract(&self, store: &Path, directory: &Path) -> io::Result<PathBuf> {
         if self.kind != FileKind::PythonModules {
-            let copy = directory.join(self.path.file_name().ok_or_else(|| corruption_error("it has no file name"))?);
+            let copy =
+                directory.join(self.path.file_name().ok_or_else(|| corruption_error("it has no file name"))?);
             self.copy(store, &mut File::create(&copy)?)?;
             return Ok(copy);
         }
@@ -130,7 +131,8 @@ mod tests {
         let pack = |name: &str| {
             PackedFile::modules("/jobs".into(), &BTreeMap::from([(name.to_owned(), b"x = 1".to_vec())]))
         };
-        let (_directory, copy) = store_and_extract(&pack("shop/tax.py").expect("packed"), b"").expect("intact");
+        let (_directory, copy) =
+            store_and_extract(&pack("shop/tax.py").expect("packed"), b"").expect("intact");
         assert_eq!(std::fs::read(copy.join("shop/tax.py")).expect("written"), b"x = 1");
         for name in ["", "..", "shop/../.."] {
             let error = store_and_extract(&pack(name).expect("packed"), b"").expect_err("rejected");

@@ -266,7 +266,8 @@ fn storage_error(directory: &Path, reason: io::Error) -> Error {
 pub(crate) fn relocated(mut spec: JobSpec, checkpoint_directory: &Path) -> JobSpec {
     let moved = || {
         let stored = store_of(&spec)?;
-        let new_store = absolute(checkpoint_directory).ok()?.join(STORE_DIRECTORY_NAME).join(stored.file_name()?);
+        let new_store =
+            absolute(checkpoint_directory).ok()?.join(STORE_DIRECTORY_NAME).join(stored.file_name()?);
         if new_store == stored {
             return None;
         }

@@ -98,9 +98,8 @@ pub(super) async fn to_leader(State(api): State<Arc<ApiState>>, request: Request
 
     match forward(&api, request, &leader.rest_address).await {
         Ok(response) => response,
-        Err(reason) => {
-            no_leader_error(&format!("{} at {}: {reason}", leader.leader, leader.rest_address)).into_response()
-        }
+        Err(reason) => no_leader_error(&format!("{} at {}: {reason}", leader.leader, leader.rest_address))
+            .into_response(),
     }
 }
 

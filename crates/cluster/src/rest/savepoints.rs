@@ -118,7 +118,8 @@ pub(super) fn checkpoint_status(api: &ApiState, call: &RestRequest) -> Result<Re
 
 /// `POST /savepoint-disposal`.
 pub(super) fn dispose(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
-    let DisposalRequest { savepoint_path } = serde_json::from_slice(&call.body).map_err(malformed_body_error)?;
+    let DisposalRequest { savepoint_path } =
+        serde_json::from_slice(&call.body).map_err(malformed_body_error)?;
     let path = parse_absolute_path(&savepoint_path, "savepoint-path")?;
     let id = random_id();
     if !api.handle.dispose(&id, &path)? {

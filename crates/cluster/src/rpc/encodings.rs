@@ -118,7 +118,8 @@ impl<'de> EnumAccess<'de> for &mut Sampler {
     type Variant = Self;
 
     fn variant_seed<S: DeserializeSeed<'de>>(self, seed: S) -> Result<(S::Value, Self), Error> {
-        let (variant, _) = self.choices.get(self.visited_enums - 1).ok_or_else(|| Error::custom("no choice"))?;
+        let (variant, _) =
+            self.choices.get(self.visited_enums - 1).ok_or_else(|| Error::custom("no choice"))?;
         Ok((seed.deserialize(U32Deserializer::new(*variant))?, self))
     }
 }

@@ -131,7 +131,9 @@ pub(crate) struct Replacement {
 impl TableDetails {
     /// Reads the details of a catalog object; `None` if it is not a materialized table.
     pub(crate) fn of(object: &CatalogObject) -> Option<Self> {
-        Self::deserialize(object.details.get(MATERIALIZED_KEY)?).ok().filter(|details| !details.job.is_empty())
+        Self::deserialize(object.details.get(MATERIALIZED_KEY)?)
+            .ok()
+            .filter(|details| !details.job.is_empty())
     }
 
     /// Stores these details in a catalog object, and returns the object.

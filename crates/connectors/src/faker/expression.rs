@@ -146,7 +146,12 @@ impl Parser {
     }
 
     /// A template in which `#` expands to the pattern `digit`, and `?` to `letter`.
-    fn placeholder_template(&mut self, text: &str, digit: &str, letter: &str) -> Result<TextTemplate, String> {
+    fn placeholder_template(
+        &mut self,
+        text: &str,
+        digit: &str,
+        letter: &str,
+    ) -> Result<TextTemplate, String> {
         let part = |c: char| match c {
             '#' => digit.to_owned(),
             '?' => letter.to_owned(),

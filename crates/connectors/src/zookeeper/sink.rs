@@ -119,7 +119,12 @@ impl Sink<RecordBatch> for ZooKeeperSink {
     fn writer(&self, context: &OperatorContext) -> OperatorResult<Box<dyn SinkWriter<RecordBatch>>> {
         let options = &self.shared.options;
         let zookeeper = self.shared.zookeeper()?;
-        let fence = format!("{}/{}-{}", self.shared.fence_parent_path(&context.lineage), options.uid, context.subtask);
+        let fence = format!(
+            "{}/{}-{}",
+            self.shared.fence_parent_path(&context.lineage),
+            options.uid,
+            context.subtask
+        );
         let (state, _) = block_on(read_fence(&zookeeper, &fence))?;
         let encoder = match &options.format {
             Format::Raw(_) => None,

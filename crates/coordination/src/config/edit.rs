@@ -138,7 +138,12 @@ pub fn plan(scope: &Scope, found: &StoredRevisions, edit: Edit, kept: &BTreeSet<
     let mut revisions: BTreeSet<u64> = found.revisions.iter().copied().collect();
     revisions.extend(archive.iter().map(|(revision, _)| *revision));
     let excess = revisions.len().saturating_sub(MAX_REVISIONS);
-    let delete = revisions.into_iter().take(excess).filter(|r| !kept.contains(r)).take(MAX_DELETES_PER_TRANSACTION).collect();
+    let delete = revisions
+        .into_iter()
+        .take(excess)
+        .filter(|r| !kept.contains(r))
+        .take(MAX_DELETES_PER_TRANSACTION)
+        .collect();
 
     let warning = (text.len() > WARN_BYTES).then(|| {
         format!(
@@ -248,7 +253,8 @@ mod tests {
         let next = plan_write(&found, edit(json!({"threshold": 6})));
         assert_eq!(next.document.schema, Some(schema));
 
-        let dropped = plan_write(&found, Edit { schema: SchemaEdit::Drop, ..edit(json!({"threshold": "x"})) });
+        let dropped =
+            plan_write(&found, Edit { schema: SchemaEdit::Drop, ..edit(json!({"threshold": "x"})) });
         assert_eq!(dropped.document.schema, None);
     }
 
@@ -276,8 +282,8 @@ mod tests {
     fn history_retains_last_hundred_and_checkpointed_revisions() {
         let full = plan_write(&state_with_revisions(1..=100), edit(json!({})));
         assert_eq!(full.delete, [1]);
-        let kept =
-            plan(&scope(), &state_with_revisions(1..=103), edit(json!({})), &BTreeSet::from([2, 4])).expect("valid");
+        let kept = plan(&scope(), &state_with_revisions(1..=103), edit(json!({})), &BTreeSet::from([2, 4]))
+            .expect("valid");
         assert_eq!(kept.delete, [1, 3]);
         let backlog = plan_write(&state_with_revisions(1..=1000), edit(json!({})));
         assert_eq!((backlog.delete.len(), backlog.delete[0]), (50, 1), "bounded");
@@ -285,8 +291,10 @@ mod tests {
 
     #[test]
     fn a_rollback_is_a_new_revision_with_the_old_content() {
-        let plan =
-            plan_write(&state_with_revisions(1..=7), rollback(&document(3), "ada".into(), String::new(), String::new()));
+        let plan = plan_write(
+            &state_with_revisions(1..=7),
+            rollback(&document(3), "ada".into(), String::new(), String::new()),
+        );
         assert_eq!((plan.document.revision, &plan.document.data), (8, &json!({"threshold": 3})));
         assert_eq!(plan.document.comment, "rollback to revision 3");
     }

@@ -200,7 +200,11 @@ impl Key {
     fn seal(&self, plain: &Plain, nonce: [u8; NONCE_LEN]) -> Result<String> {
         let mut bytes = plain.0.clone().into_bytes();
         self.cipher
-            .seal_in_place_append_tag(Nonce::assume_unique_for_key(nonce), Aad::from(ASSOCIATED_DATA), &mut bytes)
+            .seal_in_place_append_tag(
+                Nonce::assume_unique_for_key(nonce),
+                Aad::from(ASSOCIATED_DATA),
+                &mut bytes,
+            )
             .map_err(|_| Error::Secret("encryption failed".into()))?;
         Ok(hex::encode(nonce) + &hex::encode(&bytes))
     }
@@ -235,7 +239,8 @@ impl Key {
         let mut bytes = hex::decode(sealed).map_err(|_| fail())?;
         let (nonce, sealed) = bytes.split_at_mut_checked(NONCE_LEN).ok_or_else(fail)?;
         let nonce = Nonce::try_assume_unique_for_key(nonce).map_err(|_| fail())?;
-        let plain = self.cipher.open_in_place(nonce, Aad::from(ASSOCIATED_DATA), sealed).map_err(|_| fail())?;
+        let plain =
+            self.cipher.open_in_place(nonce, Aad::from(ASSOCIATED_DATA), sealed).map_err(|_| fail())?;
         String::from_utf8(plain.to_vec()).map(Plain).map_err(|_| fail())
     }
 

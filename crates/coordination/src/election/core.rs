@@ -307,8 +307,12 @@ mod tests {
         );
         assert_eq!(candidate.step(Event::Changed), None, "one thing at a time");
         assert_eq!(candidate.step(Event::ActionFinished), Some(Action::ReadState));
-        let transaction = AcquireTransaction { document: led_by("me", 1, OWN_LATCH), version: 0, delete: None };
-        assert_eq!(candidate.step(state_read(no_leader, 0, &[OWN_LATCH])), Some(Action::Acquire(transaction)));
+        let transaction =
+            AcquireTransaction { document: led_by("me", 1, OWN_LATCH), version: 0, delete: None };
+        assert_eq!(
+            candidate.step(state_read(no_leader, 0, &[OWN_LATCH])),
+            Some(Action::Acquire(transaction))
+        );
         assert_eq!(candidate.step(Event::ActionFinished), Some(Action::ReadState));
         assert_eq!(candidate.step(state_read(led_by("me", 1, OWN_LATCH), 1, &[OWN_LATCH])), None);
         let held = HeldLeadership { document: led_by("me", 1, OWN_LATCH), version: 1 };
@@ -331,10 +335,17 @@ mod tests {
         assert_eq!(behind.step(state_read(led_by("a", 7, a), 7, &[b, OWN_LATCH, a])), None);
         assert_eq!(behind.watched(), Some(a));
         let mut before = candidate();
-        assert_eq!(before.step(state_read(led_by("b", 7, b), 7, &[b, OWN_LATCH])), None, "b has deposed somebody");
+        assert_eq!(
+            before.step(state_read(led_by("b", 7, b), 7, &[b, OWN_LATCH])),
+            None,
+            "b has deposed somebody"
+        );
         assert_eq!(before.watched(), Some(b));
         assert_eq!(before.step(Event::Changed), Some(Action::ReadState));
-        assert!(matches!(before.step(state_read(led_by("b", 7, b), 7, &[OWN_LATCH])), Some(Action::Acquire(_))));
+        assert!(matches!(
+            before.step(state_read(led_by("b", 7, b), 7, &[OWN_LATCH])),
+            Some(Action::Acquire(_))
+        ));
     }
 
     #[test]
@@ -355,7 +366,10 @@ mod tests {
         assert_eq!(leader.step(Event::Changed), Some(Action::ReadState));
         leader.step(Event::Suspended);
         assert_eq!(leader.step(Event::Connected(1)), None, "it looks already");
-        assert_eq!(leader.step(state_read(led_by("me", 8, OWN_LATCH), 8, &[OWN_LATCH])), Some(Action::ReadState));
+        assert_eq!(
+            leader.step(state_read(led_by("me", 8, OWN_LATCH), 8, &[OWN_LATCH])),
+            Some(Action::ReadState)
+        );
         assert!(matches!(leader.role(), CandidateRole::Suspended(_)));
         leader.step(state_read(led_by("me", 8, OWN_LATCH), 8, &[OWN_LATCH]));
         assert_eq!(leader.role(), leading(8));
@@ -405,9 +419,17 @@ mod tests {
         );
 
         candidate.step(Event::ActionFinished);
-        assert_eq!(candidate.step(state_read(led_by("b", 8, b), 8, &[b, OWN_LATCH])), None, "another was faster");
+        assert_eq!(
+            candidate.step(state_read(led_by("b", 8, b), 8, &[b, OWN_LATCH])),
+            None,
+            "another was faster"
+        );
         candidate.step(Event::Changed);
-        assert_eq!(candidate.step(state_read(led_by("a", 9, a), 9, &[a, OWN_LATCH])), None, "and that is over");
+        assert_eq!(
+            candidate.step(state_read(led_by("a", 9, a), 9, &[a, OWN_LATCH])),
+            None,
+            "and that is over"
+        );
     }
 
     #[test]

@@ -134,7 +134,8 @@ impl Leadership {
             sorted.entry(&update.job).or_default().push(update);
         }
 
-        let limit = self.cluster().zookeeper().options().max_request_bytes.saturating_sub(REQUEST_OVERHEAD_BYTES);
+        let limit =
+            self.cluster().zookeeper().options().max_request_bytes.saturating_sub(REQUEST_OVERHEAD_BYTES);
         let mut batch = Vec::new();
         let mut batch_bytes = 0;
         for (job, updates) in sorted {
@@ -410,7 +411,11 @@ impl Leadership {
     }
 
     /// Syncs, then reads the content and version of the given documents of a job.
-    async fn sync_and_read_documents(&self, job: &str, parts: &[JobPart]) -> Result<Vec<Option<(Vec<u8>, i32)>>> {
+    async fn sync_and_read_documents(
+        &self,
+        job: &str,
+        parts: &[JobPart],
+    ) -> Result<Vec<Option<(Vec<u8>, i32)>>> {
         let read = || async {
             self.cluster().sync().await?;
             documents(self.cluster(), job, parts).await

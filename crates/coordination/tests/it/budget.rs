@@ -97,7 +97,8 @@ fn operations_stay_within_their_transaction_budget() {
         .await;
         assert_eq!(change, 2, "a leader change: the old session's end, and the new leadership");
         let result = JobResult { state: JobState::Finished, ..JobResult::default() };
-        let (_, ending) = count_transactions(&keeper, async { new.end_job("j1", &result).await.unwrap() }).await;
+        let (_, ending) =
+            count_transactions(&keeper, async { new.end_job("j1", &result).await.unwrap() }).await;
         assert_eq!(ending, 1, "a job's end");
         drop(registration);
     });

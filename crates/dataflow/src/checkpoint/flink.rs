@@ -168,7 +168,10 @@ impl FlinkRestore {
             self.checked_plan(graph, job.allow_non_restored_state)?;
         let location = self.directory.display();
         if !lost.is_empty() {
-            tracing::warn!("the job continues without this state in Flink's {location}: {}", abbreviated_list(&lost));
+            tracing::warn!(
+                "the job continues without this state in Flink's {location}: {}",
+                abbreviated_list(&lost)
+            );
         }
         if !fresh.is_empty() {
             tracing::warn!(

@@ -130,7 +130,8 @@ impl Ownership {
     }
 }
 
-const FENCED_MESSAGE: &str = "another process has resumed this run and owns its checkpoints; this process is fenced";
+const FENCED_MESSAGE: &str =
+    "another process has resumed this run and owns its checkpoints; this process is fenced";
 
 /// Extracts the cause of a read error, without its checkpoint context.
 fn read_error_cause(error: Error) -> String {

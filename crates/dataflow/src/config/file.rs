@@ -90,7 +90,8 @@ fn to_json(value: &Yaml) -> Result<Value, String> {
         Yaml::String(text) => text.as_str().into(),
         Yaml::Array(items) => items.iter().map(to_json).collect::<Result<_, _>>()?,
         Yaml::Hash(map) => {
-            let entry = |(key, value)| Ok((scalar_text(key).ok_or("a key is not a string")?, to_json(value)?));
+            let entry =
+                |(key, value)| Ok((scalar_text(key).ok_or("a key is not a string")?, to_json(value)?));
             Value::Object(map.iter().map(entry).collect::<Result<_, String>>()?)
         }
         Yaml::Alias(_) | Yaml::BadValue => return Err("a value does not match its tag".to_owned()),
@@ -111,7 +112,8 @@ fn flatten(prefix: &str, value: &Yaml, into: &mut Vec<(String, String)>) -> Resu
     let text = match value {
         Yaml::Hash(map) => {
             for (key, value) in map {
-                let key = scalar_text(key).ok_or_else(|| format!("a key below `{prefix}` is not a string"))?;
+                let key =
+                    scalar_text(key).ok_or_else(|| format!("a key below `{prefix}` is not a string"))?;
                 let path = if prefix.is_empty() { key } else { format!("{prefix}.{key}") };
                 flatten(&path, value, into)?;
             }

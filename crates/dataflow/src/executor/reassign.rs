@@ -49,7 +49,11 @@ mod tests {
     use super::*;
     use crate::key_group::range_of;
 
-    fn matched_tasks(operators: &[String], old: &[(usize, usize)], new: &[(usize, usize)]) -> Vec<Option<usize>> {
+    fn matched_tasks(
+        operators: &[String],
+        old: &[(usize, usize)],
+        new: &[(usize, usize)],
+    ) -> Vec<Option<usize>> {
         let sides = |tasks: &[(usize, usize)]| -> Vec<MatchCandidate<'_>> {
             let side = |(subtask, parallelism): &(usize, usize)| MatchCandidate {
                 operators,

@@ -20,7 +20,10 @@ impl Rows for &'static str {
 
 fn gate(channels: Vec<Vec<Element<&'static str>>>, in_order: bool) -> Gate<&'static str> {
     let receivers = channels.into_iter().enumerate();
-    Gate::new(receivers.map(|(i, c)| (i, Box::new(ScriptedReceiver(c.into())) as Box<dyn Receiver<_>>)), in_order)
+    Gate::new(
+        receivers.map(|(i, c)| (i, Box::new(ScriptedReceiver(c.into())) as Box<dyn Receiver<_>>)),
+        in_order,
+    )
 }
 
 fn run(channels: Vec<Vec<Element<&'static str>>>) -> Vec<String> {

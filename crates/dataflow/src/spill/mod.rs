@@ -205,7 +205,9 @@ impl SpilledRows {
     pub fn bytes(&self) -> usize {
         let of_merging = |merging: &PendingMerge| merging.bytes + merging.taken.capacity() * size_of::<u64>();
         let of_runs = self.runs.iter().map(|live| live.run.bytes() + 2 * live.gone.bytes());
-        self.planned_merge_bytes.unwrap_or(0) + self.merging.as_ref().map_or(0, of_merging) + of_runs.sum::<usize>()
+        self.planned_merge_bytes.unwrap_or(0)
+            + self.merging.as_ref().map_or(0, of_merging)
+            + of_runs.sum::<usize>()
     }
 
     /// The size of the run files in bytes.
@@ -282,7 +284,10 @@ impl SpilledRows {
     /// # Errors
     /// As [`SpilledRows::take`].
     pub fn get(&self, places: &[u64], mut each: impl FnMut(u64, &[u8])) -> OperatorResult<()> {
-        self.runs.iter().try_for_each(|live| live.get(places, &mut each)).map_err(|error| self.spill_error(&error))
+        self.runs
+            .iter()
+            .try_for_each(|live| live.get(places, &mut each))
+            .map_err(|error| self.spill_error(&error))
     }
 
     /// Removes the rows at these sorted, distinct positions, and passes them to `each`. After a hash

@@ -100,7 +100,8 @@ fn only_the_newest_checkpoint_of_an_ended_run_is_resumed_in_its_lineage() {
         let first = tempfile::tempdir().expect("temp dir");
         let second = tempfile::tempdir().expect("temp dir");
         let committed = Committed::default();
-        let job = run(counting_graph(&committed, LONG_PAUSE), &settings(first.path(), 2), None).expect("valid");
+        let job =
+            run(counting_graph(&committed, LONG_PAUSE), &settings(first.path(), 2), None).expect("valid");
         assert_eq!([checkpoint(&job), checkpoint(&job)], [Ok(1), Ok(2)]);
         let lineage = job.checkpoints().expect("durable").to_owned();
         let mut job = Some(job);

@@ -141,7 +141,9 @@ impl<K, C> Panes<K, C> {
     pub(crate) fn locate(&mut self, first: Timestamp, count: usize, slide: i64) -> usize {
         let starts_at = |at: usize| self.panes.get(at).map(|pane| pane.start);
         let last = first + (count as i64 - 1) * slide;
-        if starts_at(self.last_pane_index) == Some(first) && starts_at(self.last_pane_index + count - 1) == Some(last) {
+        if starts_at(self.last_pane_index) == Some(first)
+            && starts_at(self.last_pane_index + count - 1) == Some(last)
+        {
             return self.last_pane_index;
         }
         self.create_missing(first, count, slide)

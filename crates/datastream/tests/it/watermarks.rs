@@ -20,7 +20,8 @@ fn strategy_for_seconds()
 #[test]
 fn operator_assigns_timestamps_and_ignores_all_but_the_final_upstream_watermark() {
     let mut harness =
-        OperatorHarness::new(|stream| stream.assign_timestamps_and_watermarks(strategy_for_seconds())).expect("opens");
+        OperatorHarness::new(|stream| stream.assign_timestamps_and_watermarks(strategy_for_seconds()))
+            .expect("opens");
 
     harness.push(10, 77).expect("runs");
     harness.watermark(9_500).expect("runs");
@@ -98,7 +99,8 @@ fn idle_operator_becomes_active_on_its_next_record() {
 #[test]
 fn operator_watermark_is_restored_at_any_parallelism() {
     let first =
-        OperatorHarness::new(|stream| stream.assign_timestamps_and_watermarks(strategy_for_seconds())).expect("opens");
+        OperatorHarness::new(|stream| stream.assign_timestamps_and_watermarks(strategy_for_seconds()))
+            .expect("opens");
     let mut subtasks = [first.subtask(0, 2).expect("opens"), first.subtask(1, 2).expect("opens")];
     subtasks[0].push(100, 0).expect("runs");
     subtasks[1].push(50, 0).expect("runs");

@@ -111,8 +111,8 @@ impl Container {
 
     fn read_bytes(&mut self) -> io::Result<Vec<u8>> {
         let length = u64::try_from(self.read_long()?).ok().filter(|length| *length <= MAX_BLOCK_BYTES as u64);
-        let length =
-            length.ok_or_else(|| corruption_error(format!("a length exceeds {} MiB", MAX_BLOCK_BYTES >> 20)))?;
+        let length = length
+            .ok_or_else(|| corruption_error(format!("a length exceeds {} MiB", MAX_BLOCK_BYTES >> 20)))?;
         let mut bytes = Vec::new();
         if (&mut self.input).take(length).read_to_end(&mut bytes)? as u64 != length {
             return Err(ErrorKind::UnexpectedEof.into());
@@ -269,7 +269,8 @@ impl AvroRows {
                 self.position += count;
                 continue;
             }
-            self.block = decompress_block(&self.file.codec, &stored).map_err(corruption_error).map_err(read_error)?;
+            self.block =
+                decompress_block(&self.file.codec, &stored).map_err(corruption_error).map_err(read_error)?;
             if count > self.block.len() as u64 {
                 return Err(read_error(corruption_error("a block has more records than bytes")));
             }

@@ -126,7 +126,10 @@ impl Registry {
             options.warn_ignored("basic-auth.credentials-source");
         }
 
-        let client = Client::new(ClientSettings::new(REQUEST_TIMEOUT, tls_settings(&options)?), MAX_REGISTRY_RESPONSE_BYTES);
+        let client = Client::new(
+            ClientSettings::new(REQUEST_TIMEOUT, tls_settings(&options)?),
+            MAX_REGISTRY_RESPONSE_BYTES,
+        );
         let server = |url: &str| {
             let http = blocking::Server::new(url, login, client.clone());
             let http = http.ok_or_else(|| options.invalid("url", url, "http://HOST:PORT"))?;

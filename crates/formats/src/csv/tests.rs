@@ -45,13 +45,20 @@ fn read_string_pairs(options: CsvOptions, text: &str) -> String {
 #[test]
 fn quotes_spaces_and_line_ends_are_parsed_as_in_flink() {
     let plain = CsvOptions::default;
-    assert_eq!(read_string_pairs(plain(), "\"a\"\"b\",\"c\nd\"\n\"x,y\",\" z \"\n"), "+I[a\"b, c\nd] +I[x,y,  z ]");
+    assert_eq!(
+        read_string_pairs(plain(), "\"a\"\"b\",\"c\nd\"\n\"x,y\",\" z \"\n"),
+        "+I[a\"b, c\nd] +I[x,y,  z ]"
+    );
     assert_eq!(read_string_pairs(plain(), "a\"b,c \"d\"\n x, y \n"), "+I[a\"b, c \"d\"] +I[ x,  y ]");
     assert_eq!(read_string_pairs(plain(), "\"a\" ,b\n \"c\",d"), "+I[a, b] +I[ \"c\", d]");
     assert_eq!(read_string_pairs(plain(), "a,b\r\nc,d\re,f"), "+I[a, b] +I[c, d] +I[e, f]");
     assert_eq!(read_string_pairs(plain(), ",\n"), "+I[, ]");
-    assert!(read_string_pairs(plain(), "\"a\"x,b\n").starts_with("ERROR column `a`: expected the delimiter ','"));
-    assert!(read_string_pairs(plain(), "\"a,b\n").starts_with("ERROR column `a`: a quoted value is never closed"));
+    assert!(
+        read_string_pairs(plain(), "\"a\"x,b\n").starts_with("ERROR column `a`: expected the delimiter ','")
+    );
+    assert!(
+        read_string_pairs(plain(), "\"a,b\n").starts_with("ERROR column `a`: a quoted value is never closed")
+    );
     let unquoted = CsvOptions { quote: None, ..plain() };
     assert_eq!(read_string_pairs(unquoted, "\"a\",b\"\n"), "+I[\"a\", b\"]");
     let bars = CsvOptions { delimiter: b'|', quote: Some(b'\''), ..plain() };

@@ -90,7 +90,9 @@ pub(super) fn open(mut file: Box<dyn SeekableRead>, path: &Path) -> io::Result<B
         Some((_, name)) => members.retain(|member| Path::new(&member.name) == name),
         None => check_unique_names(&archive)?,
     }
-    let Some(member) = members.pop() else { return Err(invalid_data_error("the ZIP archive holds no such file")) };
+    let Some(member) = members.pop() else {
+        return Err(invalid_data_error("the ZIP archive holds no such file"));
+    };
 
     if let Some(other) = members.last() {
         return Err(invalid_data_error(format!(
@@ -103,7 +105,10 @@ pub(super) fn open(mut file: Box<dyn SeekableRead>, path: &Path) -> io::Result<B
         )));
     }
     if member.is_encrypted {
-        return Err(invalid_data_error(format!("{} in the ZIP archive is encrypted: unpack it", member.name)));
+        return Err(invalid_data_error(format!(
+            "{} in the ZIP archive is encrypted: unpack it",
+            member.name
+        )));
     }
 
     let start = archive.by_index_raw(member.index).map_err(io_error)?.data_start();

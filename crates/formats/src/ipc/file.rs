@@ -144,7 +144,11 @@ impl Messages {
             .unwrap_or_else(|_| corrupt("a column is inconsistent with its metadata"))
     }
 
-    fn decode_message(&mut self, message: Message<'_>, body: &Buffer) -> Result<Option<RecordBatch>, IpcReadError> {
+    fn decode_message(
+        &mut self,
+        message: Message<'_>,
+        body: &Buffer,
+    ) -> Result<Option<RecordBatch>, IpcReadError> {
         let version = message.version();
         if let Some(schema) = message.header_as_schema() {
             self.schema = Some(Arc::new(try_fb_to_schema(schema)?));

@@ -107,7 +107,9 @@ fn with_value_type(field: &Field, values: &ArrayRef) -> FieldRef {
 type ByteArrayParts = (OffsetBuffer<i32>, Buffer, Option<NullBuffer>);
 
 /// The parts of an array, with its 64-bit offsets narrowed to 32 bits.
-fn narrow_offsets<T: ByteArrayType<Offset = i64>>(array: &GenericByteArray<T>) -> Result<ByteArrayParts, ArrowError> {
+fn narrow_offsets<T: ByteArrayType<Offset = i64>>(
+    array: &GenericByteArray<T>,
+) -> Result<ByteArrayParts, ArrowError> {
     let all = array.value_offsets();
     let start = all[0] as usize;
     let end = all[array.len()] as usize;

@@ -127,7 +127,9 @@ impl Parser<'_> {
         let is_number = matches!(column, Column::Decimal { .. } | Column::Float(_) | Column::Double(_));
         let is_time = matches!(column, Column::Time(_) | Column::Timestamp { .. });
         match (form, self.peek()) {
-            (ConnectType::Decimal(scale), Some(b'"')) if is_number => self.push_base64_decimal(column, scale)?,
+            (ConnectType::Decimal(scale), Some(b'"')) if is_number => {
+                self.push_base64_decimal(column, scale)?
+            }
             (ConnectType::VariableScaleDecimal, Some(b'{')) if is_number => {
                 let mut scale = None;
                 let mut value = None;

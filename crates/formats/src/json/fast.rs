@@ -158,7 +158,9 @@ impl<'a> FastPath<'a> {
             Column::Int(c) => push(c, row, self.require_number_end(scalars::integer(bytes, at)?)?),
             Column::SmallInt(c) => push(c, row, self.require_number_end(scalars::integer(bytes, at)?)?),
             Column::TinyInt(c) => push(c, row, self.require_number_end(scalars::integer(bytes, at)?)?),
-            Column::Double(c) => push(c, row, self.require_number_end(scalars::double(bytes, at, self.may_round)?)?),
+            Column::Double(c) => {
+                push(c, row, self.require_number_end(scalars::double(bytes, at, self.may_round)?)?)
+            }
             Column::Decimal { values, precision, scale } => {
                 push(values, row, self.require_number_end(scalars::decimal(bytes, at, *precision, *scale)?)?)
             }
@@ -166,9 +168,11 @@ impl<'a> FastPath<'a> {
             Column::Date(c) if self.has_byte_at(at, b'"') => {
                 push(c, row, self.require_closing_quote(scalars::date(bytes, at + 1)?)?)
             }
-            Column::Timestamp { values, per_second, zoned } if self.has_byte_at(at, b'"') => {
-                push(values, row, self.require_closing_quote(self.timestamps.parse(bytes, at + 1, *per_second, *zoned)?)?)
-            }
+            Column::Timestamp { values, per_second, zoned } if self.has_byte_at(at, b'"') => push(
+                values,
+                row,
+                self.require_closing_quote(self.timestamps.parse(bytes, at + 1, *per_second, *zoned)?)?,
+            ),
             _ => None,
         }
     }

@@ -146,10 +146,16 @@ impl Reader<'_> {
     }
 
     /// Decodes a message from its parts. An absent message has none.
-    fn read_message(&mut self, plan: &Plan, parts: Range<usize>, columns: &mut [Column]) -> Result<(), String> {
+    fn read_message(
+        &mut self,
+        plan: &Plan,
+        parts: Range<usize>,
+        columns: &mut [Column],
+    ) -> Result<(), String> {
         let is_present = !parts.is_empty();
-        let fields = self
-            .collect_fields(parts, |number| plan.members.binary_search_by_key(&number, |member| member.number).ok())?;
+        let fields = self.collect_fields(parts, |number| {
+            plan.members.binary_search_by_key(&number, |member| member.number).ok()
+        })?;
         let mut members = plan.members.iter().enumerate();
         if let Some((_, member)) = members.find(|(at, member)| {
             is_present && member.is_required && self.member_range(&fields, *at).is_empty()

@@ -159,7 +159,10 @@ mod tests {
     fn epoch_files_left_by_apache_are_read() {
         assert_eq!(recover_epochs(&[], 0), Some((0, 0)));
         assert_eq!(recover_epochs(&[], LAST_ZXID), Some((4, 4)));
-        assert_eq!(recover_epochs(&[(ACCEPTED_EPOCH_FILE, "6"), (CURRENT_EPOCH_FILE, "5\n")], LAST_ZXID), Some((6, 5)));
+        assert_eq!(
+            recover_epochs(&[(ACCEPTED_EPOCH_FILE, "6"), (CURRENT_EPOCH_FILE, "5\n")], LAST_ZXID),
+            Some((6, 5))
+        );
         assert_eq!(recover_epochs(&[(CURRENT_EPOCH_FILE, "5")], LAST_ZXID), Some((5, 5)));
         // The server crashed while recording the epoch.
         assert_eq!(
@@ -170,10 +173,16 @@ mod tests {
             Some((4, 4))
         );
         assert_eq!(
-            recover_epochs(&[(ACCEPTED_EPOCH_FILE, "4"), (CURRENT_EPOCH_FILE, "3"), ("updatingEpoch", "")], LAST_ZXID),
+            recover_epochs(
+                &[(ACCEPTED_EPOCH_FILE, "4"), (CURRENT_EPOCH_FILE, "3"), ("updatingEpoch", "")],
+                LAST_ZXID
+            ),
             Some((4, 4))
         );
-        assert_eq!(recover_epochs(&[(ACCEPTED_EPOCH_FILE, "5"), (CURRENT_EPOCH_FILE, "3")], LAST_ZXID), Some((5, 4)));
+        assert_eq!(
+            recover_epochs(&[(ACCEPTED_EPOCH_FILE, "5"), (CURRENT_EPOCH_FILE, "3")], LAST_ZXID),
+            Some((5, 4))
+        );
     }
 
     #[test]

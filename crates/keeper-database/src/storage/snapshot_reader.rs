@@ -188,8 +188,8 @@ fn read_contents(
         let data = input.buffer(&mut data)?.then_some(&*data);
         let acl = input.long()?;
         let stat: [u8; StatPersisted::ENCODED_BYTES] = input.array()?;
-        let stat =
-            StatPersisted::read(&mut jute::Reader::new(&stat)).or_else(|error| corruption_error(error.to_string()))?;
+        let stat = StatPersisted::read(&mut jute::Reader::new(&stat))
+            .or_else(|error| corruption_error(error.to_string()))?;
         match loader.node(&path, data, acl, stat) {
             // The znode and its ACL were created after ZooKeeper had written the snapshot's ACL table.
             // Replaying the transaction sets the ACL again. Until then, or if it is not in the log, deny all

@@ -182,8 +182,16 @@ mod tests {
         let hidden: Acls =
             [Acl { perms: perms::WRITE, id: Id::new("world", "anyone") }].into_iter().collect();
         for unverified in ["digest a:b", "ip -"] {
-            assert_eq!(authorize_local_and_remote(&OPEN_ACL_UNSAFE, unverified), (true, false), "{unverified}");
-            assert_eq!(authorize_local_and_remote(&READ_ACL_UNSAFE, unverified), (true, false), "{unverified}");
+            assert_eq!(
+                authorize_local_and_remote(&OPEN_ACL_UNSAFE, unverified),
+                (true, false),
+                "{unverified}"
+            );
+            assert_eq!(
+                authorize_local_and_remote(&READ_ACL_UNSAFE, unverified),
+                (true, false),
+                "{unverified}"
+            );
             assert_eq!(authorize_local_and_remote(&private, unverified), (false, false), "{unverified}");
             assert_eq!(authorize_local_and_remote(&hidden, unverified), (false, false), "{unverified}");
         }

@@ -9,7 +9,8 @@ use super::Result;
 
 /// Describes the processor, memory and kernel, and the fsync latency in `data`.
 pub(super) fn describe(data: &Path) -> Result<String> {
-    let processor = read_proc_field("/proc/cpuinfo", "model name").unwrap_or_else(|| "unknown processor".to_owned());
+    let processor =
+        read_proc_field("/proc/cpuinfo", "model name").unwrap_or_else(|| "unknown processor".to_owned());
     let cores = std::thread::available_parallelism().map_or(0, usize::from);
     let memory_kib: u64 = read_proc_field("/proc/meminfo", "MemTotal")
         .and_then(|text| text.split_whitespace().next()?.parse().ok())

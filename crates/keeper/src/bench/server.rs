@@ -103,7 +103,8 @@ impl Server {
     /// User and system CPU time used so far, of all processes of the command.
     pub(super) fn cpu(&self) -> Duration {
         let group = self.child.id();
-        let ticks: u64 = process_stats(group).filter_map(|fields| Some(fields.get(11)? + fields.get(12)?)).sum();
+        let ticks: u64 =
+            process_stats(group).filter_map(|fields| Some(fields.get(11)? + fields.get(12)?)).sum();
         Duration::from_secs_f64(ticks as f64 / TICKS_PER_SECOND)
     }
 

@@ -55,7 +55,10 @@ impl DynamicFiles {
                 lines.sort_unstable();
                 replace(&path, &lines.join("\n"), &self.0)?;
             }
-            self.point_config_to(&path, current.get(id).is_some_and(|own| own.client.iter().any(Option::is_some)))?;
+            self.point_config_to(
+                &path,
+                current.get(id).is_some_and(|own| own.client.iter().any(Option::is_some)),
+            )?;
         }
         match proposed {
             Some(proposed) => replace(&self.proposed_path(), &proposed.to_string(), &self.0),

@@ -446,7 +446,10 @@ mod tests {
         .unwrap();
         assert!(forms_quorum(&members, &[2, 3, 4, 5]));
         assert!(forms_quorum(&members, &[7, 4, 5]));
-        assert!(!forms_quorum(&members, &[1, 2, 8, 9, 4, 5]), "1 has no weight, and 8 and 9 have less than 7");
+        assert!(
+            !forms_quorum(&members, &[1, 2, 8, 9, 4, 5]),
+            "1 has no weight, and 8 and 9 have less than 7"
+        );
         assert_eq!(
             Members::parse(&members.to_string()).unwrap(),
             Members {

@@ -45,7 +45,8 @@ pub(super) fn parse_acls(text: &str) -> Result<Acls, String> {
     let parse = |entry: &str| {
         let (scheme, rest) = entry.split_once(':')?;
         let (id, letters) = rest.rsplit_once(':')?;
-        let bit = |letter: char| PERMISSION_LETTERS.iter().find(|(known, _)| *known == letter).map(|(_, bit)| bit);
+        let bit =
+            |letter: char| PERMISSION_LETTERS.iter().find(|(known, _)| *known == letter).map(|(_, bit)| bit);
         let bits = letters.chars().map(bit).try_fold(0, |bits, bit| Some(bits | bit?))?;
         Some(Acl { perms: bits, id: Id::new(scheme, id) })
     };

@@ -19,7 +19,9 @@ const QUOTA_KEYS_BY_OPTION: [(&str, &str); 4] =
     [("n", "count"), ("b", "bytes"), ("N", "countHardLimit"), ("B", "byteHardLimit")];
 
 fn selected_limit(arguments: &Arguments) -> Result<Option<(&'static str, &'static str, &str)>, CommandError> {
-    let mut given = QUOTA_KEYS_BY_OPTION.iter().filter_map(|(option, key)| Some((*option, *key, arguments.value(option)?)));
+    let mut given = QUOTA_KEYS_BY_OPTION
+        .iter()
+        .filter_map(|(option, key)| Some((*option, *key, arguments.value(option)?)));
     let first = given.next();
     match given.next() {
         Some((option, ..)) => {

@@ -91,7 +91,8 @@ impl Fixture {
     fn handshake(&self, client: ClientConfig) -> Result<ServerConnection, rustls::Error> {
         let name = ServerName::try_from("localhost").unwrap();
         let mut client = ClientConnection::new(Arc::new(client), name).unwrap();
-        let mut server = ServerConnection::new(server(CLIENT_SETTING_NAMES, &self.settings).unwrap()).unwrap();
+        let mut server =
+            ServerConnection::new(server(CLIENT_SETTING_NAMES, &self.settings).unwrap()).unwrap();
         while server.is_handshaking() || client.is_handshaking() {
             let mut bytes = Vec::new();
             client.write_tls(&mut bytes).unwrap();

@@ -55,7 +55,10 @@ fn kill_under_load(
         before_start(dir.path());
         let mut command = Command::new(std::env::current_exe().unwrap());
         command.args(["durability::server", "--exact", "--ignored", "--nocapture"]);
-        command.env(PORT_ENV, port.to_string()).env(DIR_ENV, dir.path()).env(SNAPSHOT_INTERVAL_ENV, snapshot.to_string());
+        command
+            .env(PORT_ENV, port.to_string())
+            .env(DIR_ENV, dir.path())
+            .env(SNAPSHOT_INTERVAL_ENV, snapshot.to_string());
         command.stdout(Stdio::null()).stderr(Stdio::null());
         command
     };

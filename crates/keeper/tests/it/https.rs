@@ -22,7 +22,10 @@ const SETTING_NAMES: SettingNames = SettingNames {
 /// The status of a GET request, or `None` if there is no response.
 fn get_status(url: &str, trusted: &std::path::Path) -> Option<u16> {
     let store = Store { location: trusted.to_owned(), ..Store::default() };
-    let tls = streamkeeper_tls::client(SETTING_NAMES, &Settings { trust_store: Some(store), ..Settings::default() });
+    let tls = streamkeeper_tls::client(
+        SETTING_NAMES,
+        &Settings { trust_store: Some(store), ..Settings::default() },
+    );
     let tls = tls.unwrap();
     let settings = ClientSettings::new(Duration::from_secs(20), Arc::new(move || Ok(tls.clone())));
     let request = Request::get(url).body(Body::empty()).unwrap();
@@ -57,7 +60,8 @@ fn admin_server_and_metrics_are_served_over_https() {
         assert!(warnings.is_empty(), "{warnings:?}");
         let keeper = Keeper::from_config(&config, "").unwrap();
         let port = keeper.admin_address().unwrap().port();
-        let admin = |scheme: &str| get_status(&format!("{scheme}://localhost:{port}/commands/ruok"), &trusted);
+        let admin =
+            |scheme: &str| get_status(&format!("{scheme}://localhost:{port}/commands/ruok"), &trusted);
         assert_eq!((admin("http"), admin("https")), (Some(plain), Some(secure)), "{how}");
         assert_eq!(keeper.metrics_address(), None);
         let port = keeper.secure_metrics_address().unwrap().port();

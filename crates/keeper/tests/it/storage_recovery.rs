@@ -93,7 +93,10 @@ fn check(disk: &SimDisk, acknowledged: i64, appended: i64, what: &str) -> Server
     let server = start(disk).unwrap_or_else(|error| panic!("{what}: {error}"));
     let last = server.tree.last_zxid();
     assert!((acknowledged..=appended).contains(&last), "{what}: {last} of {acknowledged}..={appended}");
-    assert!(server.znodes() == expected_znodes(last), "{what}: the znodes are not those of transaction {last}");
+    assert!(
+        server.znodes() == expected_znodes(last),
+        "{what}: the znodes are not those of transaction {last}"
+    );
     server
 }
 

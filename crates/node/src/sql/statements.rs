@@ -87,7 +87,10 @@ mod tests {
         assert_eq!(split_into_texts("SELECT 'it''s; "), (vec![], Some("SELECT 'it''s; ")));
         let set = "EXECUTE STATEMENT SET BEGIN INSERT INTO a SELECT 1; INSERT INTO b SELECT CASE WHEN x THEN 1 END; END";
         assert_eq!(split_into_texts(&format!("{set}; SELECT 1;")), (vec![set, "SELECT 1"], None));
-        assert_eq!(split_into_texts("EXECUTE STATEMENT SET BEGIN INSERT INTO a SELECT 1;").0, Vec::<&str>::new());
+        assert_eq!(
+            split_into_texts("EXECUTE STATEMENT SET BEGIN INSERT INTO a SELECT 1;").0,
+            Vec::<&str>::new()
+        );
         // With `BEGIN STATEMENT SET;`, each INSERT is a separate statement.
         assert_eq!(split_into_texts("BEGIN STATEMENT SET; INSERT INTO a SELECT 1; END;").0.len(), 3);
     }

@@ -204,7 +204,8 @@ impl Binder {
             };
             function.has_name(name) && args.len() >= function.required && args.iter().enumerate().all(fits)
         };
-        let function = functions().find(accepts_arguments).ok_or_else(|| undefined_function_error(name, &args))?;
+        let function =
+            functions().find(accepts_arguments).ok_or_else(|| undefined_function_error(name, &args))?;
         self.needs_system_table |= function.result == Type::TIMESTAMPTZ;
 
         let first = args.first().map_or(Type::TEXT, |arg| arg.data_type);

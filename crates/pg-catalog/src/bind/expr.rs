@@ -344,8 +344,9 @@ impl Binder {
 
     fn cast_for_comparison(&mut self, left: Expr, operator: &str, right: Expr) -> Result<[Expr; 2]> {
         let to = left.data_type.common(right.data_type).filter(|to| *to != Type::JSON);
-        let to =
-            super::unknown_as_text(to.ok_or_else(|| undefined_operator_error(left.data_type, operator, right.data_type))?);
+        let to = super::unknown_as_text(
+            to.ok_or_else(|| undefined_operator_error(left.data_type, operator, right.data_type))?,
+        );
         // Values of the same type family compare directly, which saves a cast per row.
         let mut side = |expr: Expr| {
             let from = expr.data_type;

@@ -355,8 +355,11 @@ impl Binder {
                     "aggregate, window and set-returning functions are not allowed in GROUP BY",
                 ));
             }
-            if let Some(ungrouped_column) =
-                select.outputs.iter().chain(&select.having).find_map(|expr| find_ungrouped_column(expr, keys, &local_ids))
+            if let Some(ungrouped_column) = select
+                .outputs
+                .iter()
+                .chain(&select.having)
+                .find_map(|expr| find_ungrouped_column(expr, keys, &local_ids))
             {
                 let mut columns = scope
                     .tables

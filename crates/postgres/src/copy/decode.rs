@@ -175,7 +175,8 @@ impl CopyDecoder {
 
         let mut rest = Some(line);
         for (at, (name, _)) in self.columns.iter().enumerate() {
-            let data = rest.ok_or_else(|| malformed_data_error(format!("missing data for column \"{name}\"")))?;
+            let data =
+                rest.ok_or_else(|| malformed_data_error(format!("missing data for column \"{name}\"")))?;
             let (value, length) = match self.format.format {
                 Format::Csv => csv_field(data, &self.format),
                 _ => text_field(data, self.format.delimiter),
@@ -208,7 +209,10 @@ impl CopyDecoder {
             return Ok(Some(2));
         };
         if count != self.columns.len() {
-            return Err(malformed_data_error(format!("row field count is {count}, expected {}", self.columns.len())));
+            return Err(malformed_data_error(format!(
+                "row field count is {count}, expected {}",
+                self.columns.len()
+            )));
         }
 
         let tuple = rest;

@@ -138,7 +138,9 @@ impl Options {
                     "text" => Format::Text,
                     "csv" => Format::Csv,
                     "binary" => Format::Binary,
-                    other => return Err(invalid_option_error(format!("COPY format \"{other}\" not recognized"))),
+                    other => {
+                        return Err(invalid_option_error(format!("COPY format \"{other}\" not recognized")));
+                    }
                 }
             }
             "csv" => self.format = Format::Csv,
@@ -197,7 +199,9 @@ fn unescaped(token: Token<'_>) -> Option<String> {
 
 fn parse_character(cursor: &mut Cursor<'_, '_>, option: &str) -> Result<u8> {
     match parse_string(cursor)?.as_bytes() {
-        [b'\n' | b'\r'] => Err(invalid_option_error(format!("COPY {option} cannot be newline or carriage return"))),
+        [b'\n' | b'\r'] => {
+            Err(invalid_option_error(format!("COPY {option} cannot be newline or carriage return")))
+        }
         [byte] => Ok(*byte),
         _ => Err(error("0A000", format!("COPY {option} must be a single one-byte character"))),
     }
@@ -234,10 +238,15 @@ impl CopyCommand {
         let starts_escape = matches!(delimiter, b'\\' | b'.' | b'a'..=b'z' | b'0'..=b'9');
         let is_ambiguous = if is_csv { delimiter == quote } else { starts_escape };
         if is_ambiguous {
-            return Err(invalid_option_error(format!("COPY delimiter cannot be \"{}\"", char::from(delimiter))));
+            return Err(invalid_option_error(format!(
+                "COPY delimiter cannot be \"{}\"",
+                char::from(delimiter)
+            )));
         }
         if null.bytes().any(|byte| [delimiter, b'\n', b'\r'].contains(&byte) || is_csv && byte == quote) {
-            return Err(invalid_option_error("COPY NULL must not contain the delimiter, the quote or a line break"));
+            return Err(invalid_option_error(
+                "COPY NULL must not contain the delimiter, the quote or a line break",
+            ));
         }
         Ok(CopyFormat { format, has_header, delimiter, null, quote, escape: escape.unwrap_or(quote) })
     }

@@ -109,9 +109,12 @@ impl SlidingMinMax {
                 let doubles = values.as_primitive::<Float64Type>().values().iter();
                 doubles.map(|value| rank(total_order(value.to_bits().cast_signed()))).collect()
             }
-            None => {
-                values.as_primitive::<Decimal128Type>().values().iter().map(|v| self.invert_for_min(*v)).collect()
-            }
+            None => values
+                .as_primitive::<Decimal128Type>()
+                .values()
+                .iter()
+                .map(|v| self.invert_for_min(*v))
+                .collect(),
         }
     }
 

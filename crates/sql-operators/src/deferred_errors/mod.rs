@@ -174,7 +174,8 @@ impl ErrorMonitor {
         ledger.advance(idle.max(elapsed / self.timeout.backlog_factor))?;
         self.checked_at = ledger.needs_checks().then(|| self.clock.now_ms());
 
-        self.pending_duration = if ledger.is_empty() { Duration::ZERO } else { self.pending_duration + elapsed };
+        self.pending_duration =
+            if ledger.is_empty() { Duration::ZERO } else { self.pending_duration + elapsed };
         if self.pending_duration / 2 > self.timeout.idle
             && !self.has_warned
             && let Err(error) = ledger.require_empty()

@@ -268,7 +268,8 @@ impl GroupAggregateState {
             return Ok(());
         }
         let changed = self.aggregates.changes(self.rows.capacity(), ids, batch, retract)?;
-        let is_unchanged = if self.emits_unchanged { None } else { find_unchanged_rows(&changed, ids.len())? };
+        let is_unchanged =
+            if self.emits_unchanged { None } else { find_unchanged_rows(&changed, ids.len())? };
 
         // For each output change: its input row and its row kind.
         let max_changes = 2 * ids.len();

@@ -45,7 +45,8 @@ impl Netting {
         hash_columns(&keys, kinds.len(), &mut key_hashes)?;
         let contents = ContentHasher::new().hash_rows(rows.columns(), kinds.len())?;
         let survivors = self.survivors(kinds, &first_equal_content(&contents), null_keys.as_deref());
-        let (picked, kinds): (Vec<u32>, Vec<i8>) = survivors.pair_into_updates(kinds, &key_hashes).into_iter().unzip();
+        let (picked, kinds): (Vec<u32>, Vec<i8>) =
+            survivors.pair_into_updates(kinds, &key_hashes).into_iter().unzip();
 
         let is_unchanged = picked.iter().copied().eq(0..rows.num_rows() as u32);
         let mut columns =

@@ -474,7 +474,8 @@ impl RowStore {
             })?;
         }
 
-        let merge_threshold = if self.has_short_pauses { MERGE_STEP_BATCHES } else { SMALL_BATCHES_PER_MERGE };
+        let merge_threshold =
+            if self.has_short_pauses { MERGE_STEP_BATCHES } else { SMALL_BATCHES_PER_MERGE };
         if self.small_chunks.len() >= merge_threshold {
             let mut ids = std::mem::take(&mut self.small_chunks);
             ids.sort_unstable();

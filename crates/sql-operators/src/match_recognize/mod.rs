@@ -606,7 +606,8 @@ impl KeyedLogic for MatchRecognizeState {
         self.pending.remove_keys(ids, |event| self.rows.remove(event.slot));
         for id in ids {
             let partition = &mut self.partitions[*id as usize];
-            let Partition { events, counted_attempts, .. } = std::mem::replace(partition, Partition::new(&self.nfa));
+            let Partition { events, counted_attempts, .. } =
+                std::mem::replace(partition, Partition::new(&self.nfa));
             events.rows.iter().for_each(|event| self.rows.remove(event.slot));
             self.attempts -= counted_attempts;
         }

@@ -285,7 +285,11 @@ impl<'a> SortedPartitions<'a> {
 
         let mut aggregates = Aggregates::of_frames(&[call], false)?;
         for (index, chunk) in groups.chunks(ROWS_PER_UPDATE).enumerate() {
-            aggregates.update(self.partitions.len(), chunk, &args.slice(index * ROWS_PER_UPDATE, chunk.len()))?;
+            aggregates.update(
+                self.partitions.len(),
+                chunk,
+                &args.slice(index * ROWS_PER_UPDATE, chunk.len()),
+            )?;
         }
 
         let all_groups: Vec<u32> = (0..).take(self.partitions.len()).collect();

@@ -273,7 +273,8 @@ impl SlicedAggregate {
         watermark: Timestamp,
         out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
-        while let Some(name) = self.first_pane(WINDOW).filter(|[_, end, _]| clock.fires_at(*end) <= watermark) {
+        while let Some(name) = self.first_pane(WINDOW).filter(|[_, end, _]| clock.fires_at(*end) <= watermark)
+        {
             let Some(pane) = self.panes.all.remove(&name) else { break };
             self.emit_window(&pane, (name[2], name[1]), clock, out)?;
         }

@@ -45,7 +45,8 @@ pub(super) fn expand(tokens: Vec<TokenWithSpan>) -> Vec<TokenWithSpan> {
             continue;
         }
         if starts("VALUES") && starts_rows(&tokens[at..]) {
-            for row in row_ranges(&tokens, at + 1).into_iter().filter(|row| is_bare_row(&tokens[row.clone()])) {
+            for row in row_ranges(&tokens, at + 1).into_iter().filter(|row| is_bare_row(&tokens[row.clone()]))
+            {
                 opens[row.start] += 1;
                 closes[row.end - 1] += 1;
             }

@@ -278,17 +278,19 @@ fn check_unused(table: &CatalogTable, column: &Ident) -> Result<()> {
     let name = column.value.as_str();
     let user = if table.primary_key.as_ref().is_some_and(|key| key.columns.iter().any(|c| c == name)) {
         "the primary key"
-    } else if table
-        .watermark
-        .as_ref()
-        .is_some_and(|w| w.column.first().is_some_and(|c| c.value == name) || references_column(&w.expr, name))
-    {
+    } else if table.watermark.as_ref().is_some_and(|w| {
+        w.column.first().is_some_and(|c| c.value == name) || references_column(&w.expr, name)
+    }) {
         "the watermark"
     } else if table.partition_keys.iter().any(|key| key.value == name) {
         "the partition keys"
     } else if table.distribution.iter().flat_map(|d| &d.columns).any(|key| key.value == name) {
         "the distribution"
-    } else if table.columns.iter().any(|c| matches!(&c.source, Computed(expr) if references_column(expr, name))) {
+    } else if table
+        .columns
+        .iter()
+        .any(|c| matches!(&c.source, Computed(expr) if references_column(expr, name)))
+    {
         "a computed column"
     } else {
         return Ok(());

@@ -85,7 +85,8 @@ fn remove_window_functions(plan: &Plan, window: Window) -> Option<Unwindowed> {
             unwindowed_calc(plan, remove_window_functions(input, window)?, filter.as_ref(), projection)
         }
         Node::Union { inputs } => {
-            let branches = inputs.iter().map(|input| remove_window_functions(input, window)).collect::<Option<_>>()?;
+            let branches =
+                inputs.iter().map(|input| remove_window_functions(input, window)).collect::<Option<_>>()?;
             unwindowed_union(plan, branches)
         }
         _ => None,

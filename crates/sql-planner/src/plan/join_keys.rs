@@ -65,7 +65,8 @@ pub fn lookup_keys(conditions: Vec<ScalarExpr>, width: usize) -> Option<JoinKeys
         Some(sides) => Some(KeyPair { sides, is_exact: false }),
         None => matches!(pair.sides[1], ScalarExpr::Column { .. }).then_some(pair),
     };
-    extract_keys(conditions.clone(), width, false, by_column).or_else(|| extract_keys(conditions, width, false, Some))
+    extract_keys(conditions.clone(), width, false, by_column)
+        .or_else(|| extract_keys(conditions, width, false, Some))
 }
 
 /// For `left = CAST(column AS wider integer)`: the right column, and `CAST(left AS its type) = column`. The

@@ -29,7 +29,8 @@ pub fn warning<'a>(plans: impl IntoIterator<Item = &'a mut Plan>) -> Option<Stri
         search.plan(plan, &mut Rewrites::default());
     }
     let fix = &search.found.first()?.fix;
-    let mut listed: Vec<&str> = search.found.iter().take(MAX_LISTED_EXPRESSIONS).map(|found| &*found.text).collect();
+    let mut listed: Vec<&str> =
+        search.found.iter().take(MAX_LISTED_EXPRESSIONS).map(|found| &*found.text).collect();
     if search.found.len() > MAX_LISTED_EXPRESSIONS {
         listed.push(ELIDED);
     }

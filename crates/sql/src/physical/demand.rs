@@ -80,11 +80,15 @@ impl Demands {
 fn demand_on_inputs(plan: &Plan, demand: Demand) -> Demand {
     let of_stateful = if demand == Demand::Preview { Demand::FinalRows } else { demand };
     match &plan.node {
-        Node::Calc { filter, projection, .. } => demand.max(demand_of_expressions(projection.iter().chain(filter))),
+        Node::Calc { filter, projection, .. } => {
+            demand.max(demand_of_expressions(projection.iter().chain(filter)))
+        }
         Node::Unnest { collection, .. } => demand.max(demand_of_expressions([collection])),
         Node::Union { .. } | Node::ExactRetractions { .. } => demand,
         Node::Shared { .. } | Node::LookupJoin { .. } => demand.max(Demand::CurrentRows),
-        Node::Join { condition, .. } if is_regular_join(plan) => of_stateful.max(demand_of_expressions(condition)),
+        Node::Join { condition, .. } if is_regular_join(plan) => {
+            of_stateful.max(demand_of_expressions(condition))
+        }
         Node::MultiJoin { .. } => of_stateful,
         Node::Aggregate { calls, .. } => calls.iter().map(demand_of_call).fold(of_stateful, Demand::max),
         Node::Rank { order, newest_first: false, .. } if !order.is_empty() => of_stateful,

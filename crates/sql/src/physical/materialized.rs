@@ -50,7 +50,12 @@ pub(super) fn has_key(table: &Table) -> bool {
     !shape(table).key.is_empty()
 }
 
-fn table_reader(table: &Table, shape: &Shape, columns: &[usize], rows: &SessionRows) -> Result<Reader, SqlError> {
+fn table_reader(
+    table: &Table,
+    shape: &Shape,
+    columns: &[usize],
+    rows: &SessionRows,
+) -> Result<Reader, SqlError> {
     let name = TableName { database: table.path[1].clone(), name: table.path[2].clone() };
     rows.adapt(Reader::new(name, shape, columns), table, shape)
 }

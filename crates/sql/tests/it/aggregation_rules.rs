@@ -174,7 +174,8 @@ fn operator_names(settings: &str, insert: &str) -> String {
 
 #[test]
 fn local_phase_is_planned_only_if_it_preserves_the_results() {
-    let is_local = |settings: &str, insert: &str| operator_names(settings, insert).contains("LocalGroupAggregate");
+    let is_local =
+        |settings: &str, insert: &str| operator_names(settings, insert).contains("LocalGroupAggregate");
     let upsert = "INSERT INTO documents SELECT k, SUM(v) FROM t GROUP BY k";
     let print = upsert.replace("documents", "printed");
     let batch = "SET 'execution.runtime-mode' = 'batch'";

@@ -71,7 +71,10 @@ fn files_are_tables_in_joins_views_and_inserts() {
     let mut elsewhere = Session::new(config::new());
     elsewhere.set_base_directory(directory.path().to_owned());
     let insert = "INSERT INTO out SELECT orders.id, name, named.amount FROM 'orders.csv' JOIN named ON orders.id = named.id";
-    assert_eq!(plan_job(&mut elsewhere, &format!("{definitions}; {insert}")).definitions.join(";\n"), definitions);
+    assert_eq!(
+        plan_job(&mut elsewhere, &format!("{definitions}; {insert}")).definitions.join(";\n"),
+        definitions
+    );
 }
 
 #[test]

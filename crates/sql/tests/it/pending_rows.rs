@@ -95,7 +95,10 @@ fn assert_spills<O: Operator<RecordBatch, RecordBatch> + 'static>(input: &Input,
         [usize::MAX, MEMORY_BUDGET].map(|budget| run(budget, input, &make));
     assert!(expected.iter().map(Vec::len).sum::<usize>() > 50, "the case emits too little");
     assert!(spilled == expected, "spilling has changed the output");
-    assert!(unlimited > 8 * MEMORY_BUDGET && limited < 2 * MEMORY_BUDGET, "{limited} bytes in place of {unlimited}");
+    assert!(
+        unlimited > 8 * MEMORY_BUDGET && limited < 2 * MEMORY_BUDGET,
+        "{limited} bytes in place of {unlimited}"
+    );
 }
 
 fn numeric_input(inputs: u64) -> Input {

@@ -49,7 +49,11 @@ where
             state.iter().flat_map(|segment| &segment.frames).map(|(_, bytes)| bytes.len()).sum();
         let memory = Arc::new(StateMemory::new(MEMORY_BUDGET, std::env::temp_dir()));
         let mut restored = Harness::restore_within(memory.clone(), make(), &state, 0, 1).unwrap();
-        assert!(bytes > 8 * MEMORY_BUDGET && memory.used() < 3 * MEMORY_BUDGET, "{} bytes for {bytes}", memory.used());
+        assert!(
+            bytes > 8 * MEMORY_BUDGET && memory.used() < 3 * MEMORY_BUDGET,
+            "{} bytes for {bytes}",
+            memory.used()
+        );
         round(&mut restored, 2, 10);
         assert_eq!(sorted(restored.take()), expected);
     }

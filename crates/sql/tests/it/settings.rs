@@ -42,7 +42,12 @@ fn scripts_accepted_by_an_earlier_release_warn_instead_of_failing() {
 }
 
 /// Copies JSON rows of type `from` into a column of type `to`, with these `table.exec.sink.…` settings.
-fn prepare_copy_job(from: &str, to: &str, values: &[&str], settings: &[(&str, &str)]) -> (Scripts, &'static str) {
+fn prepare_copy_job(
+    from: &str,
+    to: &str,
+    values: &[&str],
+    settings: &[(&str, &str)],
+) -> (Scripts, &'static str) {
     let set = |(key, value): &(&str, &str)| format!("SET 'table.exec.sink.{key}-enforcer' = '{value}';");
     let mut scripts = Scripts::new(&format!(
         "{} CREATE TABLE out (c {to}) WITH ('connector' = 'filesystem', 'path' = 'out', 'format' = 'json')",
@@ -90,10 +95,14 @@ fn type_lengths_are_enforced_when_the_enforcer_is_configured() {
     let trim = [("type-length", "TRIM_PAD"), ("nested-constraint", "ROWS")];
     assert_eq!(written_values(prepare_copy_job(row, row, &rows, &trim)), ["null", r#"{"f":"é  ","v":"ab"}"#]);
     assert_eq!(written_values(prepare_copy_job(row, row, &rows, &trim[..1])), ["null", rows[0]]);
-    assert_eq!(written_values(prepare_copy_job("VARCHAR(2)", "VARCHAR(2)", &["\"abc\""], &trim[..1])), ["\"ab\""]);
+    assert_eq!(
+        written_values(prepare_copy_job("VARCHAR(2)", "VARCHAR(2)", &["\"abc\""], &trim[..1])),
+        ["\"ab\""]
+    );
     let array = "ARRAY<VARCHAR(2)>";
     let deep = ("nested-constraint", "ROWS_AND_COLLECTIONS");
-    let (mut scripts, insert) = prepare_copy_job(array, array, &[r#"["a","abc"]"#], &[("type-length", "ERROR"), deep]);
+    let (mut scripts, insert) =
+        prepare_copy_job(array, array, &[r#"["a","abc"]"#], &[("type-length", "ERROR"), deep]);
     scripts.fails(insert, "Column 'c[1]' is VARCHAR(2), however, a string of length 3");
     let (mut scripts, insert) = prepare_copy_job(array, array, &[], &[trim[0], deep]);
     scripts.fails(insert, "Trimming and/or padding is not supported");

@@ -70,8 +70,8 @@ fn a_sort_is_stable_through_spills_merges_and_restores() {
         let mut sort = open(&memory, Sort::new(spec.clone()));
         let mut rows = Vec::new();
         for round in 0..110 {
-            let new =
-                (0..random.below(200)).map(|_| (random.below(50).checked_sub(1), padding_text(random.below(9999))));
+            let new = (0..random.below(200))
+                .map(|_| (random.below(50).checked_sub(1), padding_text(random.below(9999))));
             let new: Vec<_> = new.collect();
             let show = |(v, pad): &(Option<u64>, String)| {
                 format!("{}|{pad}", v.map_or("null".into(), |v| v.to_string()))
@@ -173,8 +173,9 @@ fn a_sort_by_event_time_emits_spilled_rows_when_they_are_due() {
         let mut waiting = Vec::new();
         for round in 0..80 {
             // Half of the rows are due much later, so that partly read runs are merged.
-            let mut row =
-                |horizon| (round * 10 + 1 + 2 * random.below(horizon) as i64, padding_text(random.below(999)));
+            let mut row = |horizon| {
+                (round * 10 + 1 + 2 * random.below(horizon) as i64, padding_text(random.below(999)))
+            };
             let new: Vec<_> = [20, 2000].repeat(60).into_iter().map(&mut row).collect();
             let text: Vec<_> = new.iter().map(|(ms, pad)| format!("{}|{pad}", at(*ms))).collect();
             sort.push(0, batch(&spec.input, false, &lines(&text)).unwrap()).unwrap();

@@ -473,7 +473,11 @@ fn modified_aggregation_restores_the_state_of_its_remaining_functions() {
         }
         let expected = expected_output(6000);
         assert!(rows(at, &["plain"]) == expected[0]);
-        assert_eq!(without_last_column(&rows(at, &["sums"])), without_last_column(&expected[1]), "{function}");
+        assert_eq!(
+            without_last_column(&rows(at, &["sums"])),
+            without_last_column(&expected[1]),
+            "{function}"
+        );
     }
 }
 

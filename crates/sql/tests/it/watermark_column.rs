@@ -22,7 +22,8 @@ const TABLES: &str = "
         'connector' = 'filesystem', 'path' = 'in', 'format' = 'csv', 'scan.watermark.emit.strategy' = 'on-event');
     CREATE VIEW unnested AS SELECT t.* FROM t CROSS JOIN UNNEST(ARRAY[id]) AS u (x);";
 
-const TIME_EXPRESSIONS: [&str; 2] = ["TO_TIMESTAMP_LTZ(ms, 3)", "CAST(TO_TIMESTAMP_LTZ(ms, 3) AS TIMESTAMP(3))"];
+const TIME_EXPRESSIONS: [&str; 2] =
+    ["TO_TIMESTAMP_LTZ(ms, 3)", "CAST(TO_TIMESTAMP_LTZ(ms, 3) AS TIMESTAMP(3))"];
 
 /// Queries of one string column over `INPUT`.
 const QUERIES: [&str; 6] = [
@@ -92,7 +93,8 @@ fn current_watermark_does_not_cut_batches_unless_downstream_of_unnest() {
     let directory = tempfile::tempdir().expect("a directory");
     write_input(directory.path(), 1);
     for query in &QUERIES[..4] {
-        let batch_count = |input| run(directory.path(), TIME_EXPRESSIONS[0], &query.replace("INPUT", input)).len();
+        let batch_count =
+            |input| run(directory.path(), TIME_EXPRESSIONS[0], &query.replace("INPUT", input)).len();
         assert!(batch_count("t") <= 2, "{query}");
         assert!(batch_count("unnested") > 20, "downstream of UNNEST, the function needs cuts: {query}");
     }

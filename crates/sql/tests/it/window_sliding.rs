@@ -104,7 +104,8 @@ fn incremental_hop_matches_recomputation_with_late_rows_retractions_and_restores
     for seed in streamkeeper_test_rounds::seeds(4, 40) {
         let mut random = Random(seed);
         let changelog = seed % 2 == 1;
-        let make = || operator(WindowKind::Hop { slide_ms: SLIDE_MS, size_ms: SIZE_MS, offset_ms: 0 }, changelog);
+        let make =
+            || operator(WindowKind::Hop { slide_ms: SLIDE_MS, size_ms: SIZE_MS, offset_ms: 0 }, changelog);
         let mut hop = Harness::open(make()).unwrap();
         let mut all = Vec::new();
         let mut live = Vec::<(i64, String)>::new();

@@ -65,7 +65,10 @@ fn buffered_changes_are_restored_after_the_columns_change_or_the_buffer_is_disab
     push(&mut disabled, &["+U|a|2"]);
     assert_eq!(disabled.take(), ["+I[a, 1]", "+U[a, 2]"]);
 
-    assert_eq!(fire_timers_and_take_output(&mut open(&["k", "added", "v"], true, &state)), ["+I[a, null, 1]"]);
+    assert_eq!(
+        fire_timers_and_take_output(&mut open(&["k", "added", "v"], true, &state)),
+        ["+I[a, null, 1]"]
+    );
     assert_eq!(fire_timers_and_take_output(&mut open(&["k", "renamed"], true, &state)), ["+I[a, 1]"]);
     assert_eq!(fire_timers_and_take_output(&mut open(&["k"], true, &state)), ["+I[a]"]);
 

@@ -226,6 +226,7 @@ fn unknown_metadata_column_is_rejected_by_name() {
     assert!(mistyped.contains("its type is INT, not STRING"), "{mistyped}");
     let written = script_error(&(table("version INT METADATA") + "INSERT INTO t VALUES ('x', 1);"));
     assert!(written.contains("metadata key 'version'") && written.contains("VIRTUAL"), "{written}");
-    let elsewhere = script_error("CREATE TABLE t (x BIGINT, ts BIGINT METADATA) WITH ('connector' = 'datagen');");
+    let elsewhere =
+        script_error("CREATE TABLE t (x BIGINT, ts BIGINT METADATA) WITH ('connector' = 'datagen');");
     assert!(elsewhere.contains("The METADATA column 'ts'"), "{elsewhere}");
 }

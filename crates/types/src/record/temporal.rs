@@ -152,7 +152,9 @@ pub struct Timestamps {
 impl Timestamps {
     fn new(column: &ArrayRef, parent: Option<&NullBuffer>, expected: &DataType, zoned: bool) -> Result<Self> {
         let (unit, values) = match column.data_type() {
-            ArrowType::Timestamp(unit, zone) if zone.is_some() == zoned => (*unit, raw_timestamps(column, *unit)),
+            ArrowType::Timestamp(unit, zone) if zone.is_some() == zoned => {
+                (*unit, raw_timestamps(column, *unit))
+            }
             _ => return Err(mismatch(expected, column)),
         };
         let Some(values) = values else { return Err(mismatch(expected, column)) };

@@ -122,7 +122,10 @@ fn local_times_in_overlaps_and_gaps_are_resolved() {
 
     let berlin = chrono_tz::Europe::Berlin;
     let same = |text| (epoch_ms(text), epoch_ms(text), None);
-    assert_eq!(local(berlin, "2026-10-25 02:30"), (epoch_ms("2026-10-25 00:30"), epoch_ms("2026-10-25 01:30"), None));
+    assert_eq!(
+        local(berlin, "2026-10-25 02:30"),
+        (epoch_ms("2026-10-25 00:30"), epoch_ms("2026-10-25 01:30"), None)
+    );
     assert_eq!(local(berlin, "2026-10-25 01:59"), same("2026-10-24 23:59"));
     assert_eq!(local(berlin, "2026-10-25 03:00"), same("2026-10-25 02:00"));
 
@@ -132,7 +135,10 @@ fn local_times_in_overlaps_and_gaps_are_resolved() {
 
     // Transitions of half an hour and of a whole day.
     let howe = chrono_tz::Australia::Lord_Howe;
-    assert_eq!(local(howe, "2026-04-05 01:45"), (epoch_ms("2026-04-04 14:45"), epoch_ms("2026-04-04 15:15"), None));
+    assert_eq!(
+        local(howe, "2026-04-05 01:45"),
+        (epoch_ms("2026-04-04 14:45"), epoch_ms("2026-04-04 15:15"), None)
+    );
     let skipped = epoch_ms("2011-12-30 22:00");
     assert_eq!(
         local(chrono_tz::Pacific::Apia, "2011-12-30 12:00"),

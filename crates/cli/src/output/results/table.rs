@@ -111,8 +111,8 @@ impl TableWriter {
         }
 
         let mut out = String::new();
-        let is_enough =
-            self.pending_cells.len() >= WIDTH_SAMPLE_ROWS * self.columns.len() || self.total_rows >= self.max_rows;
+        let is_enough = self.pending_cells.len() >= WIDTH_SAMPLE_ROWS * self.columns.len()
+            || self.total_rows >= self.max_rows;
         if self.is_changelog || self.layout.is_some() || is_enough {
             self.draw(&mut out);
         }

@@ -71,7 +71,8 @@ impl Ledger {
     pub(crate) fn check_cut(&self, scenario: &Scenario, checkpoint: CheckpointId) -> Result<(), String> {
         for (vertex, operator) in (scenario.sources.len()..).zip(&scenario.operators) {
             for (input, (from, _)) in operator.inputs.iter().enumerate() {
-                if self.digests(checkpoint, vertex)?[input] != self.digests(checkpoint, *from)?[EMITTED_INDEX] {
+                if self.digests(checkpoint, vertex)?[input] != self.digests(checkpoint, *from)?[EMITTED_INDEX]
+                {
                     return Err(format!(
                         "checkpoint {checkpoint} is inconsistent between vertex {from} and {vertex}"
                     ));
@@ -84,7 +85,9 @@ impl Ledger {
     /// Checks that the sources had emitted each of their rows once.
     pub(crate) fn check_end(&self, scenario: &Scenario, checkpoint: CheckpointId) -> Result<(), String> {
         for input in inputs(scenario) {
-            if self.digests(checkpoint, input.vertex)?[EMITTED_INDEX] != input.ids().fold(0, u64::wrapping_add) {
+            if self.digests(checkpoint, input.vertex)?[EMITTED_INDEX]
+                != input.ids().fold(0, u64::wrapping_add)
+            {
                 return Err(format!("source {} has lost or repeated rows", input.vertex));
             }
         }
@@ -295,7 +298,8 @@ impl Operator<Rows, Rows> for Probe {
             for id in (0..copies).map(|copy| id ^ mix(copy)) {
                 digests[EMITTED_INDEX] = digests[EMITTED_INDEX].wrapping_add(id);
                 digests[EMITTED_COUNT_INDEX] += 1;
-                let sequence = group.map_or(0, |group| slow_stage::sequence(group, digests[EMITTED_COUNT_INDEX]));
+                let sequence =
+                    group.map_or(0, |group| slow_stage::sequence(group, digests[EMITTED_COUNT_INDEX]));
                 values.push((id, was_late, sequence));
                 times.push(time);
             }

@@ -125,8 +125,11 @@ impl World {
                 let ms = self.time_to_next_deadline().ok_or_else(|| self.describe_hang("hangs"))?;
                 slept_ms += ms;
                 let is_slow = !self.scenario.costs.is_empty();
-                let max_sleep_ms =
-                    if is_slow { MAX_SLOW_SLEEP_MS } else { MAX_SLEEP_TIME_UNITS * self.scenario.time_unit_ms };
+                let max_sleep_ms = if is_slow {
+                    MAX_SLOW_SLEEP_MS
+                } else {
+                    MAX_SLEEP_TIME_UNITS * self.scenario.time_unit_ms
+                };
                 if slept_ms > max_sleep_ms {
                     return Err(self.describe_hang("hangs"));
                 }

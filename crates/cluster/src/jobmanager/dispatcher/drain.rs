@@ -172,7 +172,8 @@ impl Dispatcher {
                 None => PlacementState::Active,
             };
             let jobs = known.drain.iter().flat_map(|progress| &progress.jobs);
-            let waits = jobs.filter_map(|id| Some(describe_drain_obstacle(&slots, *id, self.jobs.get(id)?, worker)));
+            let waits =
+                jobs.filter_map(|id| Some(describe_drain_obstacle(&slots, *id, self.jobs.get(id)?, worker)));
             TaskManagerPlacement {
                 id: worker.clone(),
                 resource_id: resource_id(worker).map(str::to_owned),

@@ -56,7 +56,8 @@ impl Dispatcher {
         }
         slots.health.unreachable.insert(worker.clone(), addresses);
         let new = slots.path_problems(worker).into_iter().filter(|problem| !known.contains(problem));
-        self.effects.extend(new.map(|problem| Effect::Record(journal_entry(Kind::JobWarning, worker, problem))));
+        self.effects
+            .extend(new.map(|problem| Effect::Record(journal_entry(Kind::JobWarning, worker, problem))));
     }
 
     /// Has both ends of a broken pair probe other TaskManagers, which shows whether one end is isolated.

@@ -133,7 +133,8 @@ pub(crate) fn cancelled(discards: bool) -> Desired {
 
 /// Whether the job is cancelled and its checkpoints are to be deleted.
 pub(crate) fn discards_checkpoints(desired: &Desired) -> bool {
-    desired.state == DesiredState::Canceled && desired.details.get(DISCARD_KEY).is_some_and(|said| said == true)
+    desired.state == DesiredState::Canceled
+        && desired.details.get(DISCARD_KEY).is_some_and(|said| said == true)
 }
 
 /// The upgrade request, if any.

@@ -276,7 +276,8 @@ mod tests {
         let worker = |id: &str| Worker { id: id.into(), exchange_address: format!("{id}:1") };
         let slots = [worker("a"), worker("b"), worker("a")];
         let attempts = BTreeMap::from([(0, 2), (1, 2)]);
-        let mut written = assignment(&JobGraph::new(8), &slots, &attempts, &checkpoint_location(), Some(7), 3, None);
+        let mut written =
+            assignment(&JobGraph::new(8), &slots, &attempts, &checkpoint_location(), Some(7), 3, None);
         assert_eq!(AssignmentDetails::of(&written), Ok(None), "no regions: never placed");
         written.regions.push(RegionAssignment::default());
         let details = AssignmentDetails::of(&written).expect("readable").expect("placed");
@@ -295,7 +296,8 @@ mod tests {
         }
 
         let status = JobStatus { started_ms: 5, ..JobStatus::default() };
-        let placed = assignment(&JobGraph::new(8), &[], &BTreeMap::new(), &checkpoint_location(), None, 0, None);
+        let placed =
+            assignment(&JobGraph::new(8), &[], &BTreeMap::new(), &checkpoint_location(), None, 0, None);
         let placed = Assignment { regions: vec![RegionAssignment::default()], ..placed };
         let job = Job {
             spec: versioned(JobSpec::default()),

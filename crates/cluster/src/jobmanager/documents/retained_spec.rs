@@ -55,7 +55,8 @@ mod tests {
 
     #[test]
     fn unfinished_job_retains_its_spec_and_reruns_from_its_checkpoint() {
-        let configuration = [(RECOVERY_PATH, "/old"), (CLAIM_MODE_KEY, "CLAIM"), ("parallelism.default", "2")];
+        let configuration =
+            [(RECOVERY_PATH, "/old"), (CLAIM_MODE_KEY, "CLAIM"), ("parallelism.default", "2")];
         let configuration = configuration.map(|(key, value)| (key.to_owned(), value.to_owned())).into();
         let spec = JobSpec { name: "a".into(), submitted_ms: 5, configuration, ..JobSpec::default() };
         let spec = JobSpec { statements: vec!["INSERT".into()], ..spec };

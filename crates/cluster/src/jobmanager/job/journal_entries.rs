@@ -47,9 +47,12 @@ pub(crate) fn report_entry(
 /// The journal entry for a master's action, if any. An action is reported once per TaskManager.
 pub(crate) fn action_entry(id: JobId, job: &ManagedJob, action: &MasterAction) -> Option<JournalEntry> {
     match action {
-        MasterAction::AbortCheckpoint(checkpoint) => {
-            checkpoint_failure_entry(id, job, *checkpoint, "aborted: a task failed, or the checkpoint timed out")
-        }
+        MasterAction::AbortCheckpoint(checkpoint) => checkpoint_failure_entry(
+            id,
+            job,
+            *checkpoint,
+            "aborted: a task failed, or the checkpoint timed out",
+        ),
         MasterAction::CompleteCheckpoint(checkpoint) => {
             let known = job.graph.checkpoints.checkpoint(*checkpoint)?;
             if known.outcome != CheckpointOutcome::InProgress {
@@ -78,7 +81,12 @@ fn notice_entry(id: JobId, job: &ManagedJob, notice: &Notice) -> Option<JournalE
     Some(JournalEntry::new(kind).job(id).subject(&job.name).reason(notice))
 }
 
-fn checkpoint_failure_entry(id: JobId, job: &ManagedJob, checkpoint: u64, reason: &str) -> Option<JournalEntry> {
+fn checkpoint_failure_entry(
+    id: JobId,
+    job: &ManagedJob,
+    checkpoint: u64,
+    reason: &str,
+) -> Option<JournalEntry> {
     let known = job.graph.checkpoints.checkpoint(checkpoint)?;
     if known.outcome != CheckpointOutcome::InProgress {
         return None;

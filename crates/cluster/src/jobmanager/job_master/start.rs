@@ -93,11 +93,12 @@ fn try_start(
     };
     let may_adopt_all = tasks == ExistingTasks::Running && version.is_none() && parallelism.is_none();
 
-    let (mut is_pointer_outdated, storage_error) = match resolve_restore_checkpoint(context, job, &mut recovered, tasks) {
-        Ok(is_pointer_outdated) => (is_pointer_outdated, None),
-        Err(error) if may_adopt_all => (false, Some(error)),
-        Err(error) => return Err(error),
-    };
+    let (mut is_pointer_outdated, storage_error) =
+        match resolve_restore_checkpoint(context, job, &mut recovered, tasks) {
+            Ok(is_pointer_outdated) => (is_pointer_outdated, None),
+            Err(error) if may_adopt_all => (false, Some(error)),
+            Err(error) => return Err(error),
+        };
 
     let mut version = version::choose(context, job, &recovered, &status, version);
     if version.unwritten_spec.is_some() {

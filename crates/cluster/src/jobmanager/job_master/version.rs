@@ -139,7 +139,8 @@ fn prepare_switch(
         NextVersion::Wanted(wanted, parallelism, savepoint) => {
             let spec = JobSpec { submitted_ms: recovered.spec.submitted_ms, ..wanted.spec };
             let compatibility = check_compatible(context, recovered, &spec, parallelism);
-            if let Err(reason) = compatibility.and_then(|()| commit_pending_transactions(context, recovered)) {
+            if let Err(reason) = compatibility.and_then(|()| commit_pending_transactions(context, recovered))
+            {
                 tracing::error!("job {job} ({}) was not upgraded: {reason}", spec.name);
                 let stays =
                     JournalEntry::new(Kind::JobUpgradeFailed).job(job).actor("leader").subject(&spec.name);

@@ -95,7 +95,8 @@ impl Fleet {
     /// Runs one round of balancing, and returns the number of jobs that moved.
     fn round(&mut self, round: usize) -> usize {
         self.measure();
-        let is_rested = |job: &&JobId| self.last_move_round.get(*job).is_none_or(|at| round >= at + COOLDOWN_ROUNDS);
+        let is_rested =
+            |job: &&JobId| self.last_move_round.get(*job).is_none_or(|at| round >= at + COOLDOWN_ROUNDS);
         let movable: MovableJobs = self.jobs.keys().filter(is_rested).map(|job| (*job, 1_200.0)).collect();
         let moves = self.slots.plan_moves(&movable);
         for (job, planned) in &moves {

@@ -182,7 +182,8 @@ impl SlotManager {
     /// The healthy TaskManagers that have reported their capacity, ordered by id.
     fn balance_hosts(&self) -> Vec<(&WorkerId, BalanceHost<'_>)> {
         let usage = self.usage(None);
-        let measured = self.healthy_task_managers().filter(|(worker, _)| self.loads.process(worker).cores > 0);
+        let measured =
+            self.healthy_task_managers().filter(|(worker, _)| self.loads.process(worker).cores > 0);
         measured
             .map(|(worker, slots)| {
                 let process = self.loads.process(worker);

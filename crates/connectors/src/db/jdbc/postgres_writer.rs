@@ -134,7 +134,8 @@ fn statement_per_change(
             format!("INSERT INTO {name} ({}) VALUES ({values}){on_conflict};", columns.join(", "))
         }
         None => {
-            let same = keys.iter().zip(to_sql_literals(change.key)).map(|(key, value)| format!("{key} = {value}"));
+            let same =
+                keys.iter().zip(to_sql_literals(change.key)).map(|(key, value)| format!("{key} = {value}"));
             format!("DELETE FROM {name} WHERE {};", same.collect::<Vec<_>>().join(" AND "))
         }
     };

@@ -147,7 +147,8 @@ impl Metastore for Glue {
 
     fn drop_database(&self, database: &str) -> OperatorResult<()> {
         // Glue would delete all tables, including those of other formats.
-        let tables = self.list_names("GetTables", json!({"DatabaseName": database}), "TableList", |_| true)?;
+        let tables =
+            self.list_names("GetTables", json!({"DatabaseName": database}), "TableList", |_| true)?;
         if let Some(table) = tables.first() {
             return Err(OperatorError::fatal(format!(
                 "the Glue database `{database}` is not empty: it contains `{table}`"

@@ -188,7 +188,8 @@ fn add_metrics(file: &mut ContentFile, footer: &ParquetMetaData, schema: &Schema
         let with_values = chunks().filter(|chunk| {
             chunk.statistics().and_then(Statistics::null_count_opt) != Some(chunk.num_values().unsigned_abs())
         });
-        let ranges: Option<Vec<_>> = with_values.map(|chunk| value_range(chunk.statistics()?, data_type)).collect();
+        let ranges: Option<Vec<_>> =
+            with_values.map(|chunk| value_range(chunk.statistics()?, data_type)).collect();
         let (lows, highs): (Vec<_>, Vec<_>) = ranges.unwrap_or_default().into_iter().unzip();
         file.lower.extend(lows.iter().min().map(|low| (*id, low.to_bound(data_type))));
         file.upper.extend(highs.iter().max().map(|high| (*id, high.to_bound(data_type))));

@@ -75,7 +75,8 @@ fn files_modified_before(table: &Table, cutoff: SystemTime) -> OperatorResult<Ve
             // Only plain names are candidates, because metadata and listings may escape special characters
             // differently.
             let is_plain = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte));
-            let is_iceberg_file = is_plain && ICEBERG_FILE_SUFFIXES.iter().any(|suffix| name.ends_with(suffix));
+            let is_iceberg_file =
+                is_plain && ICEBERG_FILE_SUFFIXES.iter().any(|suffix| name.ends_with(suffix));
             match about.kind {
                 Kind::Directory if name.contains('=') => directories.push(path),
                 Kind::File if is_old && is_iceberg_file => files.push(ListedFile { name, path }),

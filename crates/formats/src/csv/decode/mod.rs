@@ -250,7 +250,9 @@ impl CsvDecoder {
             None => None,
         };
         match end {
-            Some(end) => self.after_line_end(bytes, end, eof).map_or(LineStart::Incomplete, LineStart::Skipped),
+            Some(end) => {
+                self.after_line_end(bytes, end, eof).map_or(LineStart::Incomplete, LineStart::Skipped)
+            }
             None if eof => LineStart::Skipped(bytes.len()),
             None => LineStart::Incomplete,
         }
@@ -539,7 +541,9 @@ impl Decoder for CsvDecoder {
                     let rest = &bytes[error.end.min(bytes.len())..];
                     match memchr::memchr2(b'\n', b'\r', rest) {
                         Some(found) => {
-                            let Some(next) = self.after_line_end(bytes, error.end + found, eof) else { break };
+                            let Some(next) = self.after_line_end(bytes, error.end + found, eof) else {
+                                break;
+                            };
                             at = next;
                         }
                         None if eof => at = bytes.len(),

@@ -131,7 +131,9 @@ fn is_year_header(record: &[&[u8]], records: &Records, rows: Range<usize>, below
     match years.len() {
         0 => false,
         1 => values().next().is_some() && values().all(|field| field.iter().any(|byte| b".,".contains(byte))),
-        _ => is_ordered && values().filter(|field| parse_year(field).is_some()).count() * 2 < values().count(),
+        _ => {
+            is_ordered && values().filter(|field| parse_year(field).is_some()).count() * 2 < values().count()
+        }
     }
 }
 

@@ -27,7 +27,10 @@ pub(super) fn template(
         return None;
     }
     let image = |field: usize| (field != CHANGE_TYPE).then(|| Template::of_columns(names, columns));
-    TemplateDecoder::new(&options.json, Template::new(&options.envelope_field_names().map(str::to_owned), image))
+    TemplateDecoder::new(
+        &options.json,
+        Template::new(&options.envelope_field_names().map(str::to_owned), image),
+    )
 }
 
 impl ChangeDecoder {

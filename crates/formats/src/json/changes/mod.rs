@@ -271,7 +271,8 @@ impl ChangeDecoder {
             }
         };
 
-        let mut record = parser.scan_record(&self.options, &mut |name, at| on_field(name, at, in_envelope))?;
+        let mut record =
+            parser.scan_record(&self.options, &mut |name, at| on_field(name, at, in_envelope))?;
         let (rows, metadata) = self.columns.split_at_mut(self.names.len());
         if in_envelope {
             let name = &self.options.json.name;

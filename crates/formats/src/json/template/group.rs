@@ -72,7 +72,8 @@ impl Matcher<'_> {
             let mut next = 0;
             while next < count {
                 let remaining = &mut offsets[next..count];
-                next += self.match_canonical_fields(simd, step, position == 0, column.as_deref_mut(), remaining);
+                next +=
+                    self.match_canonical_fields(simd, step, position == 0, column.as_deref_mut(), remaining);
                 if next == count {
                     break;
                 }

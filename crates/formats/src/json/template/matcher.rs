@@ -148,7 +148,8 @@ impl<'a> Matcher<'a> {
                 push_quoted(values, bytes, parsed)
             }
             Column::Row { fields, .. } if first == b'{' => {
-                let end = self.match_nested_object(simd, step.object.as_mut()?, fields, at, row, depth + 1)?;
+                let end =
+                    self.match_nested_object(simd, step.object.as_mut()?, fields, at, row, depth + 1)?;
                 column.close_row();
                 Some(end)
             }

@@ -199,8 +199,10 @@ fn leader_sends_the_packets_recorded_from_apache() {
                 let own = sent.get(&link).cloned().unwrap_or_default();
 
                 compared += 1;
-                let is_same =
-                    group_packets(&recorded).iter().zip(group_packets(&own)).all(|(recorded, own)| own.starts_with(recorded));
+                let is_same = group_packets(&recorded)
+                    .iter()
+                    .zip(group_packets(&own))
+                    .all(|(recorded, own)| own.starts_with(recorded));
                 let differs = DIFFERENCES.iter().find(|of| (of.0, of.1) == (name, link));
                 if let Some((_, _, begin, why)) = differs {
                     assert!(!is_same, "{name} {link} does not differ any more: {why}");

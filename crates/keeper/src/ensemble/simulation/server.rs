@@ -178,7 +178,11 @@ impl Server {
         members.version = self.next_zxid;
         let data = Some(members.to_string().into_bytes().into());
         let mut batch = Proposals::default();
-        self.add_to_batch(Txn::Reconfig { path: "/zookeeper/config".into(), data, version: -1 }, &mut batch, ledger);
+        self.add_to_batch(
+            Txn::Reconfig { path: "/zookeeper/config".into(), data, version: -1 },
+            &mut batch,
+            ledger,
+        );
         self.publish(batch)
     }
 

@@ -178,7 +178,8 @@ fn read(
             if let Some(zxid) = snapshot_zxid {
                 events.wake();
                 let buffered = io::Cursor::new(decoder.take_rest());
-                let mut source = io::BufReader::with_capacity(READ_BUFFER_BYTES, buffered.chain(&mut *stream));
+                let mut source =
+                    io::BufReader::with_capacity(READ_BUFFER_BYTES, buffered.chain(&mut *stream));
                 let snapshot = snapshot::read_stream(&mut source, zxid, extended_types)?;
                 // The bytes after the snapshot are packets again.
                 decoder.feed(source.buffer());

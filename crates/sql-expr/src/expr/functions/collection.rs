@@ -166,7 +166,9 @@ fn map(args: Vec<ScalarExpr>) -> InferenceResult {
             got: keys.len() + values.len(),
         });
     }
-    let (Some((keys, key)), Some((values, value))) = (coerce_to_common_type(keys)?, coerce_to_common_type(values)?) else {
+    let (Some((keys, key)), Some((values, value))) =
+        (coerce_to_common_type(keys)?, coerce_to_common_type(values)?)
+    else {
         return Ok(None);
     };
     let args = keys.into_iter().zip(values).flat_map(|(k, v)| [k, v]).collect();
@@ -272,7 +274,9 @@ fn entries(args: Vec<ScalarExpr>) -> InferenceResult {
 
 fn from_arrays(args: Vec<ScalarExpr>) -> InferenceResult {
     let nullable = nullable(&args);
-    let (Some(key), Some(value)) = (element_type_of(&args[0]), element_type_of(&args[1])) else { return Ok(None) };
+    let (Some(key), Some(value)) = (element_type_of(&args[0]), element_type_of(&args[1])) else {
+        return Ok(None);
+    };
     typed(args, TypeKind::Map(Box::new(key), Box::new(value)), nullable)
 }
 
@@ -288,7 +292,9 @@ fn first_argument_type(args: Vec<ScalarExpr>) -> InferenceResult {
 
 fn ordered_element_type(args: Vec<ScalarExpr>) -> InferenceResult {
     // Maps have no order.
-    match element_type_of(&args[0]).filter(|item| !matches!(item.kind, TypeKind::Map(..) | TypeKind::Multiset(_))) {
+    match element_type_of(&args[0])
+        .filter(|item| !matches!(item.kind, TypeKind::Map(..) | TypeKind::Multiset(_)))
+    {
         Some(item) => typed(args, item.kind, true),
         None => Ok(None),
     }

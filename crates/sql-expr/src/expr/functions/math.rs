@@ -254,7 +254,10 @@ fn not_a_number_error(args: &Args<'_>) -> EvalError {
     EvalError(format!("{} is not a number", args.types[0].kind))
 }
 
-fn decimal_column(args: &Args<'_>, values: impl Iterator<Item = Option<i128>>) -> Result<ArrayRef, EvalError> {
+fn decimal_column(
+    args: &Args<'_>,
+    values: impl Iterator<Item = Option<i128>>,
+) -> Result<ArrayRef, EvalError> {
     let TypeKind::Decimal { precision, scale } = args.data_type.kind else {
         return Err(not_a_number_error(args));
     };
@@ -281,7 +284,10 @@ fn abs(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
         ArrowType::Float32 => Arc::new(args.prim::<Float32Type>(0).array.unary::<_, Float32Type>(f32::abs)),
         ArrowType::Float64 => Arc::new(args.prim::<Float64Type>(0).array.unary::<_, Float64Type>(f64::abs)),
         ArrowType::Decimal128(..) => {
-            return decimal_column(args, args.prim::<Decimal128Type>(0).array.iter().map(|v| v.map(i128::abs)));
+            return decimal_column(
+                args,
+                args.prim::<Decimal128Type>(0).array.iter().map(|v| v.map(i128::abs)),
+            );
         }
         _ => return Err(not_a_number_error(args)),
     })

@@ -32,7 +32,8 @@ fn format_float(a: &crate::expr::eval::Args<'_>) -> Result<ArrayRef> {
         if !x.is_finite() {
             return fail("to_char of NaN or infinity is not supported");
         }
-        let places = template.decimal_places().min(significant.saturating_sub(format!("{:.0}", x.abs()).len()));
+        let places =
+            template.decimal_places().min(significant.saturating_sub(format!("{:.0}", x.abs()).len()));
         template.format(&format!("{x:.places$}"), places)
     })(a)
 }
@@ -161,7 +162,8 @@ impl Template {
                 Item::Digit(_) if overflows && digits.as_str().is_empty() => break,
                 Item::Digit(_) if blanks > 0 => (blanks, out) = (blanks - 1, out + padding),
                 Item::Digit(_) => out.extend(sign.take().unwrap_or_default().chars().chain(digits.next())),
-                Item::Point if places == 0 && !overflows && !self.is_compact && self.decimal_places() > 0 => {}
+                Item::Point if places == 0 && !overflows && !self.is_compact && self.decimal_places() > 0 => {
+                }
                 Item::Point => out.extend([sign.take().unwrap_or_default(), "."]),
             }
         }

@@ -107,7 +107,10 @@ pub(super) fn parsed<T>(array: &ArrayRef, parse: fn(&str) -> Result<T>) -> Resul
     array.as_string::<i32>().iter().map(|text| text.map(parse).transpose()).collect()
 }
 
-fn map_values<T: ArrowPrimitiveType, V>(array: &ArrayRef, convert: impl Fn(T::Native) -> V) -> Vec<Option<V>> {
+fn map_values<T: ArrowPrimitiveType, V>(
+    array: &ArrayRef,
+    convert: impl Fn(T::Native) -> V,
+) -> Vec<Option<V>> {
     array.as_primitive::<T>().iter().map(|value| value.map(&convert)).collect()
 }
 
@@ -200,7 +203,9 @@ impl Input<'_> for Numeric {
         let ArrowType::Decimal128(_, scale) = array.data_type() else {
             return Ok(i64::read(array)?.into_iter().map(|value| Some(Self::new(value?, 0))).collect());
         };
-        Ok(map_values::<Decimal128Type, _>(array, |unscaled| Self::new(unscaled, scale.unsigned_abs().into())))
+        Ok(map_values::<Decimal128Type, _>(array, |unscaled| {
+            Self::new(unscaled, scale.unsigned_abs().into())
+        }))
     }
 }
 

@@ -48,7 +48,12 @@ pub(super) const TABLE: &[Overload] = &[
         WIDEST_INTEGER,
         strict!(|a, x: i64, y: i64| bigint(x.checked_div(check_divisor(y)?))?),
     ),
-    overload("%.integer", "II", WIDEST_INTEGER, strict!(|a, x: i64, y: i64| x.wrapping_rem(check_divisor(y)?))),
+    overload(
+        "%.integer",
+        "II",
+        WIDEST_INTEGER,
+        strict!(|a, x: i64, y: i64| x.wrapping_rem(check_divisor(y)?)),
+    ),
     overload("+.numeric", "NN", SUM, |a| decimal_arithmetic(a, '+')),
     overload("-.numeric", "NN", SUM, |a| decimal_arithmetic(a, '-')),
     overload("*.numeric", "NN", PRODUCT, |a| decimal_arithmetic(a, '*')),

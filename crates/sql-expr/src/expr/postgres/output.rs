@@ -39,13 +39,17 @@ pub(super) fn texts(array: &ArrayRef, data_type: &DataType, zone: Zone) -> Resul
     match PgType::of(&data_type.kind) {
         PgType::Unknown => Ok(vec![None; array.len()]),
         PgType::Boolean => format_each(array, |value: bool| if value { "t" } else { "f" }.to_owned()),
-        PgType::SmallInt | PgType::Integer | PgType::BigInt => format_each(array, |value: i64| value.to_string()),
+        PgType::SmallInt | PgType::Integer | PgType::BigInt => {
+            format_each(array, |value: i64| value.to_string())
+        }
         PgType::Numeric => format_each(array, |value: Numeric| decimal_text(value.unscaled, value.scale)),
         PgType::Real => format_each(array, |value: f64| float_text(value, &format!("{:e}", value as f32), 6)),
         PgType::Double => format_each(array, |value: f64| float_text(value, &format!("{value:e}"), 15)),
         PgType::Text => format_each(array, |value: &str| value.to_owned()),
         PgType::Bytea => format_each(array, |value: &[u8]| format!("\\x{}", hex(value))),
-        PgType::Date => format_each(array, |days: i64| WallClockTime { days, time: None, offset: None }.to_string()),
+        PgType::Date => {
+            format_each(array, |days: i64| WallClockTime { days, time: None, offset: None }.to_string())
+        }
         PgType::Timestamp => format_each(array, |at: i64| WallClockTime::new(at, None).to_string()),
         PgType::TimestampTz => {
             format_each(array, |at: i64| WallClockTime::new(at, Some(offset_at(zone, at))).to_string())

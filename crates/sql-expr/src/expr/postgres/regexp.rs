@@ -26,8 +26,11 @@ pub(super) const TABLE: &[Overload] = &[
         "regexp_like",
         "SSS",
         BOOLEAN,
-        strict!(|a, s: &str, pattern: &str, flags: &str| compile_cached(pattern, reject_global_flag(flags)?)?
-            .is_match(s)),
+        strict!(|a, s: &str, pattern: &str, flags: &str| compile_cached(
+            pattern,
+            reject_global_flag(flags)?
+        )?
+        .is_match(s)),
     )
     .defaults(&[""]),
     overload(
@@ -35,7 +38,12 @@ pub(super) const TABLE: &[Overload] = &[
         "SSSS",
         TEXT,
         strict!(|a, s: &str, pattern: &str, by: &str, flags: &str| {
-            replace(s, &*compile_cached(pattern, flags)?, by, if flags.contains('g') { usize::MAX } else { 1 })?
+            replace(
+                s,
+                &*compile_cached(pattern, flags)?,
+                by,
+                if flags.contains('g') { usize::MAX } else { 1 },
+            )?
         }),
     )
     .defaults(&[""]),
@@ -55,7 +63,11 @@ pub(super) const TABLE: &[Overload] = &[
         "SSS",
         ResultTypeRule::Derived(|_| array_of(array_of(PgType::Text.kind()))),
         strict!(|a, s: &str, pattern: &str, flags: &str| {
-            all_groups(s, &*compile_cached(pattern, flags)?, if flags.contains('g') { usize::MAX } else { 1 })?
+            all_groups(
+                s,
+                &*compile_cached(pattern, flags)?,
+                if flags.contains('g') { usize::MAX } else { 1 },
+            )?
         }),
     )
     .defaults(&[""]),

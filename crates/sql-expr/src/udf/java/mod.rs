@@ -210,7 +210,8 @@ impl JavaRuntime {
             )
         };
 
-        let started = encode_worker_sources().and_then(|program| Worker::start(&mut command, &[&program], JAVA, *timeout));
+        let started = encode_worker_sources()
+            .and_then(|program| Worker::start(&mut command, &[&program], JAVA, *timeout));
         let mut worker = started.map_err(|error| start_error(&error))?;
         match worker.request(RequestPurpose::Planning, b'R', &[]) {
             Ok(_) => Ok(worker),

@@ -67,7 +67,8 @@ impl ShardWriteSession {
         committer: Committer,
         write: WriteId,
     ) -> Result<Self, ShardError> {
-        let session = shard.with(|state| Ok(state.writes.join(write, Instant::now()))).map_err(transient_error)?;
+        let session =
+            shard.with(|state| Ok(state.writes.join(write, Instant::now()))).map_err(transient_error)?;
         let session = session.ok_or_else(|| ShardError::Passing("too many writes are in progress".into()))?;
 
         // The new session may have displaced the one that held the lock.

@@ -137,7 +137,8 @@ impl SlicedAggregate {
             let end = steps.next_end(first, self.watermark);
             (steps.slices.window_start(end), end)
         });
-        let from_running = self.first_pane(RUNNING).map(|[_, start, end]| (start, end + steps.slices.step_ms));
+        let from_running =
+            self.first_pane(RUNNING).map(|[_, start, end]| (start, end + steps.slices.step_ms));
         [from_slices, from_running].into_iter().flatten().min()
     }
 

@@ -62,7 +62,8 @@ fn element(all: &[Lexeme<'_>], is_plain: bool, requote: Requote<'_>) -> Result<S
     // The first word starts a constraint only if `(` or KEY follows. Otherwise it may be a column's name.
     let starts_constraint = rest.first().is_some_and(|next| is_any(next, &["(", "key"]));
     let keywords = if starts_constraint { all } else { rest };
-    let constraint = UNSUPPORTED_CONSTRAINTS.iter().find(|(keyword, _)| keywords.iter().any(|word| word.is(keyword)));
+    let constraint =
+        UNSUPPORTED_CONSTRAINTS.iter().find(|(keyword, _)| keywords.iter().any(|word| word.is(keyword)));
     if is_plain && let Some((_, constraint)) = constraint {
         return Err(unsupported(constraint, "a table enforces only its PRIMARY KEY and NOT NULL"));
     }

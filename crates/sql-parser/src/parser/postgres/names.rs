@@ -29,7 +29,9 @@ fn implied_name(expr: &Expr) -> Option<String> {
             };
         }
         Expr::Function(function) => return function.name.0.last()?.as_ident().map(folded),
-        Expr::Nested(expr) | Expr::Cast { expr, .. } | Expr::Collate { expr, .. } => return implied_name(expr),
+        Expr::Nested(expr) | Expr::Cast { expr, .. } | Expr::Collate { expr, .. } => {
+            return implied_name(expr);
+        }
         Expr::Case { else_result, .. } => return implied_name(else_result.as_ref()?),
         Expr::Subquery(query) => {
             let SetExpr::Select(select) = &*query.body else { return None };

@@ -188,7 +188,8 @@ fn query_range(all: &[Lexeme<'_>]) -> Option<Range<usize>> {
     } else {
         return None;
     };
-    let is_conflict = |at: &usize| *at > start && strip_keywords(&all[*at..], &["on", "conflict", "do"]).is_some();
+    let is_conflict =
+        |at: &usize| *at > start && strip_keywords(&all[*at..], &["on", "conflict", "do"]).is_some();
     Some(start..top_level_positions(all).find(is_conflict).unwrap_or(all.len()))
 }
 

@@ -286,10 +286,11 @@ fn own_expressions(projection: &mut [SelectItem]) -> impl Iterator<Item = &mut E
 
 /// Whether an expression calls a set-returning function.
 fn returns_set(expr: &mut Expr) -> bool {
-    let found = visit_own_expressions(expr, Order::OutermostFirst, |part| match set_function_as_array(part) {
-        Some(_) => ControlFlow::Break(()),
-        None => ControlFlow::Continue(()),
-    });
+    let found =
+        visit_own_expressions(expr, Order::OutermostFirst, |part| match set_function_as_array(part) {
+            Some(_) => ControlFlow::Break(()),
+            None => ControlFlow::Continue(()),
+        });
     found.is_break()
 }
 

@@ -136,7 +136,8 @@ impl Binder<'_> {
         let is_postgres = postgres_source(source).is_some();
         let mut targets = target_columns(&table, columns, is_postgres)?;
         let plan = match is_postgres {
-            true => self.postgres_query(&postgres::without_defaults(source), &column_type_kinds(&table, &targets))?,
+            true => self
+                .postgres_query(&postgres::without_defaults(source), &column_type_kinds(&table, &targets))?,
             false => self.query(source)?,
         };
 

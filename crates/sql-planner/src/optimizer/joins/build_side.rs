@@ -51,7 +51,10 @@ fn with_build_side(mut plan: Plan, estimator: &mut Estimator<'_>, decisions: &mu
     let decided = decisions.decide("build", &shape(&plan), &plan, by_size);
 
     if let Node::Join { build, .. } = &mut plan.node {
-        *build = BUILD_SIDES_BY_NAME.iter().find(|(text, _)| decided.as_deref() == Some(text)).map(|(_, choice)| *choice);
+        *build = BUILD_SIDES_BY_NAME
+            .iter()
+            .find(|(text, _)| decided.as_deref() == Some(text))
+            .map(|(_, choice)| *choice);
     }
     plan
 }

@@ -75,8 +75,9 @@ pub(super) fn connected(graph: &JoinGraph) -> JoinTree {
         (missing_keys, unfiltered)
     };
 
-    let tree =
-        greedy_search(graph, |left, right| (!is_filter(right), right.trailing_zeros(), left.trailing_zeros()));
+    let tree = greedy_search(graph, |left, right| {
+        (!is_filter(right), right.trailing_zeros(), left.trailing_zeros())
+    });
     tree.filter(|tree| flaws(tree) < flaws(&graph.written)).unwrap_or_else(|| graph.written.clone())
 }
 

@@ -38,7 +38,11 @@ impl RetractionAnalysis {
         self.ensure_exact_retractions(plan, &mut Rewrites::default())
     }
 
-    fn ensure_exact_retractions(self, plan: &mut Plan, rewrites: &mut Rewrites<(PlanRef, Retractions)>) -> Retractions {
+    fn ensure_exact_retractions(
+        self,
+        plan: &mut Plan,
+        rewrites: &mut Rewrites<(PlanRef, Retractions)>,
+    ) -> Retractions {
         let mut inputs = Vec::new();
         for side in 0..retracting_inputs(plan) {
             let slot = plan.node.operand_refs_mut().swap_remove(side);

@@ -80,7 +80,9 @@ impl<'a> TableAccess<'a> {
     }
 
     fn lists_keys(&self) -> bool {
-        self.filter.is_some_and(|filter| enumerate_keys(&shape(self.table), &in_lists(filter, self.columns)).is_some())
+        self.filter.is_some_and(|filter| {
+            enumerate_keys(&shape(self.table), &in_lists(filter, self.columns)).is_some()
+        })
     }
 
     /// The scanned column that an output column copies.

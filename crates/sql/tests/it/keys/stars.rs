@@ -237,8 +237,9 @@ fn only_long_chains_of_lookups_by_enforced_keys_become_star_joins() {
 fn job_keeps_its_join_strategy_when_its_ttl_changes() {
     for [first_ttl, later_ttl] in [["0 s", "1 h"], ["1 h", "0 s"]] {
         let mut scripts = tables();
-        let with_ttl =
-            |ttl: &str| format!("SET 'table.exec.state.ttl' = '{ttl}'; {}", join_chain_query("a", "LEFT JOIN b", 4));
+        let with_ttl = |ttl: &str| {
+            format!("SET 'table.exec.state.ttl' = '{ttl}'; {}", join_chain_query("a", "LEFT JOIN b", 4))
+        };
         let first = job(&mut scripts, &with_ttl(first_ttl)).graph;
         assert_eq!(has_multi_join(&first), first_ttl == "0 s");
 

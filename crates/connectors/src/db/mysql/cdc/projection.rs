@@ -253,7 +253,8 @@ impl ProjectedColumn {
                 &scratch[..]
             }
             (Kind::Bits(bits), Column::Binary(_)) => {
-                scratch.extend(parse_text::<u64>(text)?.to_le_bytes().into_iter().take(bits.div_ceil(8).into()));
+                scratch
+                    .extend(parse_text::<u64>(text)?.to_le_bytes().into_iter().take(bits.div_ceil(8).into()));
                 &scratch[..]
             }
             // The server stores an invalid ENUM value as index 0, which reads as the empty string.

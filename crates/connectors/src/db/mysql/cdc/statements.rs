@@ -310,8 +310,10 @@ impl DdlApplier<'_> {
             self.affected_tables.push(name.clone());
         } else if let Some(layout) = self.layout(&name) {
             self.remove(&name)?;
-            let altered =
-                self.resolve_charset(layout.altered(&clauses, self.statement.syntax.is_mariadb), &name.database)?;
+            let altered = self.resolve_charset(
+                layout.altered(&clauses, self.statement.syntax.is_mariadb),
+                &name.database,
+            )?;
             self.add(name.clone(), altered, SnapshotProgress::All)?;
         }
 

@@ -439,7 +439,8 @@ pub(super) mod tests {
         assert_eq!(yielded_values(&mut reader(BinlogPosition::default()), &events), Ok(vec![4, 5]));
         events[1].pop();
         assert!(
-            yielded_values(&mut reader(BinlogPosition::default()), &events).is_err_and(|e| e.contains("corrupt"))
+            yielded_values(&mut reader(BinlogPosition::default()), &events)
+                .is_err_and(|e| e.contains("corrupt"))
         );
     }
 

@@ -105,7 +105,11 @@ impl DatePatternCache<'_> {
     }
 
     /// Fast path for a batch whose rows all format to the same short text, as is common in a stream.
-    fn format_uniform_batch(&mut self, times_ms: &Int64Array, rows: usize) -> Result<Option<ArrayRef>, EvalError> {
+    fn format_uniform_batch(
+        &mut self,
+        times_ms: &Int64Array,
+        rows: usize,
+    ) -> Result<Option<ArrayRef>, EvalError> {
         if !self.constant || rows < 2 || times_ms.len() != rows || times_ms.null_count() > 0 {
             return Ok(None);
         }
