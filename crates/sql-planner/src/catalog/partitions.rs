@@ -109,7 +109,7 @@ impl Catalog {
         Ok(found.map(|partition| spec.partition_name(partition)).collect())
     }
 
-    /// Validates `ANALYZE TABLE`. The planner uses no statistics, so none are computed.
+    /// Validates `ANALYZE TABLE`, which stores nothing: the planner gets its statistics from the connectors.
     #[doc(hidden)]
     pub fn check_analyze(
         &self,
