@@ -65,7 +65,7 @@ impl Container {
         let reader = SequentialReader { file: RandomAccessFile::open(path)?, offset: 0 };
         let input = BufReader::with_capacity(READ_BYTES, reader);
         let mut file = Self { input, schema: String::new(), codec: b"null".to_vec(), sync: [0; SYNC_BYTES] };
-        if file.array::<4>()? != MAGIC {
+        if file.read_array::<4>()? != MAGIC {
             return Err(corruption_error("it does not start with the header of an object container file"));
         }
         loop {
@@ -127,7 +127,7 @@ impl Container {
         }
         let count = self.read_long()?;
         let block = self.read_bytes()?;
-        let has_marker = self.array::<SYNC_BYTES>()? == self.sync;
+        let has_marker = self.read_array::<SYNC_BYTES>()? == self.sync;
         match u64::try_from(count) {
             Ok(count) if has_marker => Ok(Some((count, block))),
             _ => Err(corruption_error("a block is corrupt")),
