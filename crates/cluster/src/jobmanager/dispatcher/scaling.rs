@@ -72,7 +72,7 @@ impl Dispatcher {
             let room = if healthy >= bounds.lower.max(elasticity.fixed_slots) {
                 healthy
             } else {
-                saturating_u32(slots.room(*id)).max(u32::from(slots.has_room(*id, 1)))
+                saturating_u32(slots.room(*id))
             };
             // A materialized table at parallelism 1 may need no slot.
             let room = room.max(u32::from(slots.has_room(*id, 1)));
