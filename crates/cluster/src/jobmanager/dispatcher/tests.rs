@@ -188,14 +188,14 @@ fn slots_rebalance_onto_an_added_task_manager_but_onto_a_replacement_only_under_
     lock(&steps.0.slots).reserve(JOB, vec!["a".into(); 4]);
 
     steps.register_slots("b", 4, &[]);
-    assert!(plans_move(&mut steps, 100), "somebody has added one");
+    assert!(plans_move(&mut steps, 100), "slots should move to an added TaskManager");
 
     steps.step(Event::Disconnected("b".into()));
     steps.1.ms += 10_000;
     steps.step(Event::Tick);
     steps.register_slots("c", 4, &[]);
-    assert!(!plans_move(&mut steps, 100), "all goes well as it is");
-    assert!(plans_move(&mut steps, 3_000), "the others have much to do");
+    assert!(!plans_move(&mut steps, 100), "slots should not move to a replacement under low load");
+    assert!(plans_move(&mut steps, 3_000), "slots should move to a replacement under overload");
 }
 
 /// Lets a minute pass with this load on every TaskManager. Returns whether a move of the job was planned.
