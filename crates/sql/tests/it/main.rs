@@ -15,6 +15,7 @@ mod expanding_queries;
 mod fast_paths;
 mod files;
 mod float_sums;
+mod frozen_texts;
 mod functions;
 mod hazards;
 mod join_hash;
