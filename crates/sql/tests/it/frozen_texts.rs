@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use arrow::datatypes::{DataType, Field, TimeUnit};
 use streamkeeper_sql::operators::spec::{AggregateFunction, WindowInput, WindowKind};
-use streamkeeper_sql::parser::ast::OnConflict;
+use streamkeeper_sql::parser::OnConflict;
 
 /// Asserts the text of each expression. The texts are literals, so that renaming a variant leaves them unchanged.
 macro_rules! assert_texts {
