@@ -138,8 +138,8 @@ pub trait Decoder: Send {
     }
 
     /// Appends the complete records of `bytes` that start before `stop_at`, while fewer than `max_rows` rows
-    /// are buffered. If that stops within a line, it continues to the line end. Returns the number of bytes
-    /// consumed. With `eof`, the last record may lack its line end.
+    /// are buffered. If a limit is reached within a line, decoding continues to the end of that line. Returns
+    /// the number of bytes consumed. If `eof` is true, the last record may lack its line end.
     ///
     /// # Errors
     /// At a malformed record, unless those are skipped; the rows before it stay collected.
@@ -158,16 +158,16 @@ pub trait Decoder: Send {
         false
     }
 
-    /// Rows collected since the last `finish`.
+    /// The number of rows buffered since the last `finish`.
     fn rows(&self) -> usize;
 
     /// Discards all but the first `rows` buffered rows.
     fn take_back(&mut self, rows: usize);
 
-    /// Bytes held by the rows collected.
+    /// The size of the buffered rows in bytes.
     fn num_bytes(&self) -> usize;
 
-    /// The rows collected, in the order of the projection.
+    /// Takes the buffered rows, with their columns in projection order.
     ///
     /// # Errors
     /// When a string is not UTF-8.
@@ -243,7 +243,7 @@ pub trait Encoder: Send {
     }
 }
 
-/// At most 200 bytes of malformed text for a message, with invisible characters escaped.
+/// Shortens malformed text to at most 200 bytes for an error message, and escapes invisible characters.
 pub fn shorten(value: &[u8]) -> String {
     let text = String::from_utf8_lossy(&value[..value.len().min(200)]);
     let is_unseen = |c: char| {

@@ -20,7 +20,7 @@ use streamkeeper_types::text::time;
 
 use crate::simd::{self, BLOCK_BYTES};
 
-/// The indices of NULL rows, ascending, so that a non-NULL value costs nothing.
+/// The indices of the NULL rows, in ascending order. Appending a non-NULL value needs no update.
 #[derive(Default)]
 pub struct Nulls(Vec<u32>);
 
@@ -340,13 +340,13 @@ impl Column {
         }
     }
 
-    /// Whether the last value duplicates one at or after `first`. Always false for types that cannot be map
-    /// keys.
+    /// Whether the last value duplicates an earlier value at index `first` or later. Always false for types
+    /// that cannot be map keys.
     pub fn repeats_since(&self, first: usize) -> bool {
         self.repeated_since(first).is_some()
     }
 
-    /// Finds the value at or after `first` that the last value duplicates.
+    /// Finds an earlier value, at index `first` or later, that equals the last value.
     pub fn repeated_since(&self, first: usize) -> Option<usize> {
         fn find_duplicate<T: PartialEq>(values: &[T]) -> Option<usize> {
             let (last, others) = values.split_last()?;
@@ -452,8 +452,8 @@ impl Column {
         }
     }
 
-    /// Parses and appends a date or timestamp in any notation; a date alone means midnight. Returns false if
-    /// `text` is invalid, or would lose precision without `may_cut`.
+    /// Parses and appends a date or timestamp in any notation. A date alone means midnight. Returns false if
+    /// `text` is invalid, or if it would lose precision and `may_cut` is false.
     pub(crate) fn push_localized_time(&mut self, text: &[u8], order: DateOrder, may_cut: bool) -> bool {
         let Some((days, nanos, is_zoned)) = notation::moment(text, order) else { return false };
         match self {
@@ -474,7 +474,7 @@ impl Column {
         }
     }
 
-    /// The values so far as an array; the column is empty afterwards.
+    /// Takes the buffered values as an array, and leaves the column empty.
     ///
     /// Strings are checked to be UTF-8 here, once for all of them.
     pub fn finish(&mut self) -> Result<ArrayRef, ArrowError> {

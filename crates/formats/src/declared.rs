@@ -49,7 +49,7 @@ pub const fn flag(name: &'static str, default: &'static str, help: &'static str)
     OptionSpec { name, kind: Kind::Boolean, default, help }
 }
 
-/// An option with a few values, of which the first is the default.
+/// Declares an option with a fixed set of values. The first value is the default.
 pub const fn choice(name: &'static str, values: &'static [&'static str], help: &'static str) -> OptionSpec {
     OptionSpec { name, kind: Kind::OneOf(values), default: values[0], help }
 }

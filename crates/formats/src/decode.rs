@@ -53,7 +53,7 @@ mod tests {
     use crate::encode::{RowEncoder, TextForm};
 
     #[test]
-    fn decoding_preserves_all_digits() {
+    fn decoding_preserves_precision() {
         let columns = [
             Field::new("d", TypeKind::Decimal { precision: 38, scale: 18 }.into()),
             Field::new("t", TypeKind::TimestampLtz(3).into()),

@@ -34,7 +34,8 @@ struct Generator {
     rarity: usize,
     /// One in this many objects has its fields changed.
     shuffle_rarity: usize,
-    /// In half of all strings, one in this many pieces is a special character.
+    /// The rarity of special characters: one in this many pieces of a string is special. It applies to half
+    /// of all strings.
     special_rarity: usize,
 }
 
@@ -306,7 +307,7 @@ struct Case {
 /// How a reader passes a file to its decoder.
 #[derive(Debug, Clone, Copy)]
 struct ReadSettings {
-    /// The number of further bytes in each call.
+    /// The number of additional bytes that each call receives.
     step: usize,
     /// The offset at which the split ends.
     split_end: usize,
@@ -332,7 +333,7 @@ impl Case {
         Self { format: table.0, columns, projection: table.1, records }
     }
 
-    /// Everything that a decoder reports for the records as one file.
+    /// Decodes the records as one file, and returns everything that the decoder reports.
     fn file_transcript(&self, reading: ReadSettings) -> Transcript {
         let text = self.records.concat();
         let mut decoder = self.format.decoder(&self.columns, &self.projection);
@@ -361,7 +362,8 @@ impl Case {
         transcript
     }
 
-    /// Everything that a decoder reports for the records as messages, of which most lack their line end.
+    /// Decodes each record as a message, and returns everything that the decoder reports. Most messages lack
+    /// their line end.
     fn message_transcript(&self) -> Transcript {
         let mut decoder = DocumentDecoder::new(&self.format, &self.columns, &self.projection);
         let mut transcript = Transcript::default();

@@ -22,7 +22,7 @@ pub struct DocumentDecoder {
 }
 
 enum Values {
-    /// The whole document is the value of the only column, which may be projected any number of times.
+    /// Each document is the value of the table's only column. The projection may repeat that column.
     Raw {
         options: RawOptions,
         column: Option<Column>,
@@ -142,7 +142,7 @@ impl DocumentDecoder {
         std::mem::take(&mut self.parse_warnings)
     }
 
-    /// Bytes held by the rows collected.
+    /// The size of the buffered rows in bytes.
     pub fn num_bytes(&self) -> usize {
         match &self.values {
             Values::Raw { column, .. } => column.as_ref().map_or(0, Column::num_bytes),

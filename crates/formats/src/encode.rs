@@ -28,8 +28,8 @@ pub enum TextForm {
     Csv,
     /// Like CSV, but tab-separated.
     Tsv,
-    /// CSV as Excel opens it where a number has a decimal comma: with `;` between the values, and a byte order mark.
-    /// A string that Excel would evaluate as a formula gets a leading apostrophe.
+    /// CSV for Excel in locales with a decimal comma. It has `;` as the delimiter, and a byte order mark. A
+    /// string that Excel would evaluate as a formula gets a leading apostrophe.
     ExcelCsv,
     /// An object per line.
     Json,

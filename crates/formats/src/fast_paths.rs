@@ -44,14 +44,15 @@ pub(crate) fn are_enabled() -> bool {
 pub(crate) struct Backoff {
     /// The number of decoded records that make up for one failure.
     failure_cost: usize,
-    /// The cost of the failures that successes have not made up for.
+    /// The accumulated cost of failures, minus the records that were decoded successfully since.
     debt: usize,
     /// The number of records that the general parser decodes before the next attempt.
     pause: usize,
 }
 
 impl Backoff {
-    /// The number of consecutive failures that cause no pause, which lets a fast path learn its input.
+    /// The number of consecutive failures that cause no pause. This allowance lets a fast path learn its
+    /// input.
     const FREE_FAILURES: usize = 16;
     /// Maximum length of a pause, in multiples of a failure's cost.
     const MAX_PAUSE: usize = 64;

@@ -100,7 +100,8 @@ const fn changelog_format(name: &'static str, options: &'static [&'static [Optio
 }
 
 impl Format {
-    /// The format that the option `format` names; takes all options that begin with its name.
+    /// Creates the format that the option `format` names. Consumes all options that are prefixed with the
+    /// format's name.
     pub fn from_options(options: &Options<'_>) -> Result<Self, ConnectorError> {
         let name = options.required("format")?;
         let known = FORMATS.iter().find(|known| known.name == name).ok_or_else(|| {
@@ -242,7 +243,8 @@ impl Format {
         )))
     }
 
-    /// The bytes whose presence in a file means that a line end may be part of a value, such as a CSV quote.
+    /// The bytes, such as a CSV quote, that can put a line end inside a record. In a file that contains one
+    /// of them, a line end is not always a record boundary.
     pub fn hides_line_ends(&self) -> [Option<u8>; 2] {
         match self {
             Self::Csv(options) => [options.quote, options.escape],

@@ -41,9 +41,9 @@ enum ParsedTime {
     /// Days since 1970, and nanoseconds of the day.
     Time(i64, i64),
     /// Positive infinity.
-    Last,
+    PositiveInfinity,
     /// Negative infinity.
-    First,
+    NegativeInfinity,
 }
 
 impl InfinityMode {
@@ -72,7 +72,7 @@ impl InfinityMode {
             }
             (
                 Column::Date(_) | Column::Time(_) | Column::Timestamp { .. },
-                ParsedTime::First | ParsedTime::Last,
+                ParsedTime::NegativeInfinity | ParsedTime::PositiveInfinity,
             ) => None,
             _ => return false,
         };
@@ -80,8 +80,8 @@ impl InfinityMode {
             Some(value) => Some(value),
             None if self == Self::Fail => return false,
             None => {
-                let is_last = read == ParsedTime::Last || matches!(read, ParsedTime::Time(1.., _));
-                let becomes = match (self, is_last) {
+                let is_max = read == ParsedTime::PositiveInfinity || matches!(read, ParsedTime::Time(1.., _));
+                let becomes = match (self, is_max) {
                     (Self::Null, _) => "NULL",
                     (_, true) => "the maximum of its type",
                     (_, false) => "the minimum of its type",
@@ -91,7 +91,7 @@ impl InfinityMode {
                     "column `{name}` has {text}, which is read as {becomes}; set '{OPTION}' to \
                      change this"
                 ));
-                (self == Self::Limit).then(|| time_limit(column, is_last))
+                (self == Self::Limit).then(|| time_limit(column, is_max))
             }
         };
         match (column, value) {
@@ -115,8 +115,8 @@ fn parse_money(text: &[u8]) -> Option<Vec<u8>> {
 }
 
 /// The maximum or minimum time of a column's type.
-fn time_limit(column: &Column, is_last: bool) -> i64 {
-    match (column, is_last) {
+fn time_limit(column: &Column, is_max: bool) -> i64 {
+    match (column, is_max) {
         (Column::Timestamp { per_second, .. }, true) => {
             to_epoch(LAST_DAY, NANOS_PER_DAY - 1, *per_second).unwrap_or(i64::MAX)
         }
@@ -130,14 +130,15 @@ fn time_limit(column: &Column, is_last: bool) -> i64 {
     }
 }
 
-/// Reads what PostgreSQL writes: `infinity`, `24:00:00`, `12345-01-01 00:00:00`, `0044-03-15 BC`; with a zone that is UTC, or without.
+/// Parses a time as PostgreSQL writes it: `infinity`, `24:00:00`, `12345-01-01 00:00:00`, `0044-03-15 BC`.
+/// The zone must be UTC or absent.
 fn parse_postgres_time(text: &[u8]) -> Option<ParsedTime> {
     let text = text.strip_suffix(b"Z").unwrap_or(text);
     let (text, is_before_christ) = text.strip_suffix(b" BC").map_or((text, false), |text| (text, true));
     let text = text.strip_suffix(b"+00").unwrap_or(text);
     match text {
-        b"infinity" | b"24:00:00" => return Some(ParsedTime::Last),
-        b"-infinity" => return Some(ParsedTime::First),
+        b"infinity" | b"24:00:00" => return Some(ParsedTime::PositiveInfinity),
+        b"-infinity" => return Some(ParsedTime::NegativeInfinity),
         _ => {}
     }
 
@@ -170,8 +171,8 @@ mod tests {
 
     #[test]
     fn postgresql_time_notations_are_parsed() {
-        assert_eq!(parse_postgres_time(b"infinityZ"), Some(ParsedTime::Last));
-        assert_eq!(parse_postgres_time(b"-infinity"), Some(ParsedTime::First));
+        assert_eq!(parse_postgres_time(b"infinityZ"), Some(ParsedTime::PositiveInfinity));
+        assert_eq!(parse_postgres_time(b"-infinity"), Some(ParsedTime::NegativeInfinity));
         assert_eq!(parse_postgres_time(b"0001-01-01"), Some(ParsedTime::Time(FIRST_DAY, 0)));
         assert_eq!(
             parse_postgres_time(b"9999-12-31 00:00:01+00"),
@@ -197,7 +198,7 @@ mod tests {
         assert!(InfinityMode::Fail.push(&mut column, "c", b"-$1,234.50"));
         assert!(InfinityMode::Fail.push(&mut column, "c", b"$0.05"));
         assert!(!InfinityMode::Limit.push(&mut column, "c", b"1.234,50 \xe2\x82\xac"));
-        let Column::Decimal { values, .. } = column else { panic!("it is one") };
+        let Column::Decimal { values, .. } = column else { panic!("expected a decimal column") };
         assert_eq!(values.values, [-123_450, 5]);
     }
 
@@ -218,7 +219,7 @@ mod tests {
         assert_eq!(read(TypeKind::Date, Limit, b"-infinity"), Some(FIRST_DAY));
         assert_eq!(read(TypeKind::Date, Null, b"infinity"), Some(-1));
         assert_eq!(read(TypeKind::Date, Fail, b"infinity"), None);
-        assert_eq!(read(TypeKind::Date, Fail, b"10000-01-01"), Some(LAST_DAY + 1), "it is held");
+        assert_eq!(read(TypeKind::Date, Fail, b"10000-01-01"), Some(LAST_DAY + 1), "the DATE column can store this day");
         assert_eq!(read(TypeKind::Time(0), Limit, b"24:00:00"), Some(86_399_999));
         assert_eq!(read(TypeKind::TimestampLtz(3), Limit, b"infinityZ"), Some(253_402_300_799_999));
         assert_eq!(read(TypeKind::Timestamp(9), Limit, b"infinity"), Some(i64::MAX));

@@ -9,7 +9,7 @@ use crate::codec::{ParseWarning, ParseWarnings, RecordError};
 /// Converts each non-UTF-8 value of a column to UTF-8. Used for inferred tables.
 pub(super) fn transcode_to_utf8(
     column: &mut Column,
-    known: &mut Option<Charset>,
+    detected_charset: &mut Option<Charset>,
     parse_warnings: &mut ParseWarnings,
 ) {
     let Column::Text(texts) = column else { return };
@@ -19,7 +19,7 @@ pub(super) fn transcode_to_utf8(
 
     let rows = texts.rows();
     let is_not_utf8 = |texts: &Bytes, row: usize| std::str::from_utf8(texts.value(row)).is_err();
-    let charset = *known.get_or_insert_with(|| {
+    let charset = *detected_charset.get_or_insert_with(|| {
         let invalid_rows = (0..rows).filter(|row| is_not_utf8(texts, *row));
         let lines: Vec<&[u8]> = invalid_rows.map(|row| texts.value(row)).collect();
         Charset::guess(&lines.join(&b'\n'))
@@ -62,9 +62,9 @@ mod tests {
             .iter()
             .for_each(|text| texts.push(text));
         column.push_null();
-        let mut known = None;
+        let mut detected_charset = None;
         let mut parse_warnings = ParseWarnings::default();
-        transcode_to_utf8(&mut column, &mut known, &mut parse_warnings);
+        transcode_to_utf8(&mut column, &mut detected_charset, &mut parse_warnings);
         let array = column.finish().unwrap();
         let values: Vec<_> = array.as_string::<i32>().iter().collect();
         assert_eq!(values, [Some("Münchner Straße"), Some("Zürich"), Some("Ulm"), Some(""), None]);

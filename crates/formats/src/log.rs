@@ -316,10 +316,10 @@ fn parse_syslog_time(text: &[u8], year: i64) -> Option<(i64, Option<i64>, bool)>
     let text = std::str::from_utf8(text).ok()?;
     let date = text.get(..6)?.trim();
     let time = text.get(7..)?;
-    let of = |year: i64| moment(format!("{date} {year} {time}").as_bytes(), DateOrder::Ymd);
+    let parse_in_year = |year: i64| moment(format!("{date} {year} {time}").as_bytes(), DateOrder::Ymd);
     let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).ok()?;
     let tomorrow = now.as_secs() as i64 / 86_400 + 1;
-    of(year).filter(|(days, ..)| *days <= tomorrow).or_else(|| of(year - 1))
+    parse_in_year(year).filter(|(days, ..)| *days <= tomorrow).or_else(|| parse_in_year(year - 1))
 }
 
 impl Decoder for LogDecoder {

@@ -17,7 +17,7 @@ use crate::warnings::Warnings;
 pub struct Options<'a> {
     connector: &'a str,
     table: &'a str,
-    /// What `connector` names in messages: a connector or a provider.
+    /// The kind of object that has the options, for messages: `table` or `model`.
     noun: &'static str,
     given: &'a BTreeMap<String, String>,
     /// The prefix of each option name.
@@ -65,8 +65,8 @@ impl KnownOptions {
         self.declared.iter().any(is_in)
     }
 
-    /// Whether an option is known. One that matches a wildcard must have been read, so that the typo in
-    /// `fields.nmae.kind` is detected.
+    /// Whether an option is known. An option that matches a wildcard is known only if it was read, so that
+    /// the typo in `fields.nmae.kind` is detected.
     fn is_known(&self, name: &str) -> bool {
         name == "connector"
             || self.read_names.contains(name)
@@ -142,8 +142,8 @@ impl<'a> Options<'a> {
         }
     }
 
-    /// Declares the valid options, each prefixed with `begin`. They need not be read, so a source accepts
-    /// sink options and vice versa.
+    /// Declares the valid options, each prefixed with `begin`. A declared option is accepted even if it is
+    /// never read, so a source accepts sink options and vice versa.
     #[doc(hidden)]
     pub fn declare(&self, begin: &str, lists: &'static [&'static [OptionSpec]]) {
         let begin = format!("{}{begin}", self.prefix);
@@ -265,7 +265,7 @@ impl<'a> Options<'a> {
         parse_duration(text).ok_or_else(|| self.invalid(name, text, "a duration such as '30 min'"))
     }
 
-    /// Bytes, in Flink's form: `128MB`, `1 kb`, `4096`.
+    /// Parses a size in Flink's syntax, such as `128MB`, `1 kb` or `4096`, into bytes.
     ///
     /// # Errors
     /// When the value is not a valid size.

@@ -23,18 +23,18 @@ pub fn spelled(batch: RecordBatch, columns: &[TypeKind]) -> OperatorResult<Recor
 /// Like [`spelled`], but also converts the intervals and bitmaps inside arrays, maps and rows.
 #[doc(hidden)]
 pub fn spelled_recursively(batch: RecordBatch, columns: &[TypeKind]) -> OperatorResult<RecordBatch> {
-    stringify_columns(batch, columns, contains_text_printed)
+    stringify_columns(batch, columns, contains_type_printed_as_text)
 }
 
 fn is_printed_as_text(kind: &TypeKind) -> bool {
     matches!(kind, TypeKind::IntervalDayTime | TypeKind::IntervalYearMonth | TypeKind::Bitmap)
 }
 
-fn contains_text_printed(kind: &TypeKind) -> bool {
+fn contains_type_printed_as_text(kind: &TypeKind) -> bool {
     match kind {
-        TypeKind::Array(item) | TypeKind::Multiset(item) => contains_text_printed(&item.kind),
-        TypeKind::Map(key, value) => contains_text_printed(&key.kind) || contains_text_printed(&value.kind),
-        TypeKind::Row(fields) => fields.iter().any(|field| contains_text_printed(&field.data_type.kind)),
+        TypeKind::Array(item) | TypeKind::Multiset(item) => contains_type_printed_as_text(&item.kind),
+        TypeKind::Map(key, value) => contains_type_printed_as_text(&key.kind) || contains_type_printed_as_text(&value.kind),
+        TypeKind::Row(fields) => fields.iter().any(|field| contains_type_printed_as_text(&field.data_type.kind)),
         other => is_printed_as_text(other),
     }
 }

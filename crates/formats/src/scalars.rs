@@ -40,7 +40,7 @@ fn leading_digits(digits: u64) -> usize {
     others.trailing_zeros() as usize / 8
 }
 
-/// Appends the digits at `at`, if any, to `value`, which wraps around.
+/// Appends the decimal digits at `at`, if any, to `value`. The arithmetic wraps on overflow.
 #[inline(always)]
 fn append_digits(bytes: &[u8], mut at: usize, mut value: u64) -> Option<(u64, usize)> {
     loop {
@@ -87,7 +87,8 @@ impl Number {
         })
     }
 
-    /// A number with a point, no sign and fewer than eight digits, which fit one word.
+    /// Parses an unsigned number with a decimal point and fewer than eight digits, so that the digits fit one
+    /// word.
     #[inline(always)]
     fn parse_short_fraction(bytes: &[u8], at: usize) -> Option<Self> {
         let text: &[u8; 9] = bytes.get(at..)?.first_chunk()?;
@@ -146,7 +147,7 @@ pub(crate) fn integer<T: TryFrom<i64>>(bytes: &[u8], at: usize) -> Option<(T, us
     Some((T::try_from(number.unscaled()?).ok()?, number.end))
 }
 
-/// The integer `bytes[start..end]`, if it fits `T`. Knowing its end saves all branches on its length.
+/// Parses the integer `bytes[start..end]`, if it fits `T`. The known end avoids all branches on the length.
 #[inline(always)]
 pub(crate) fn integer_between<T: TryFrom<i64>>(
     simd: impl Simd,
@@ -187,7 +188,7 @@ pub(crate) fn decimal(bytes: &[u8], at: usize, precision: u8, scale: u8) -> Opti
     Some((i128::from(number.unscaled()?) * i128::from(*POWERS_OF_TEN.get(zeros)?), number.end))
 }
 
-/// A double. Unless it `may_round`, it has at most as many digits as every double preserves.
+/// Parses a double. If `may_round` is false, rejects a number with more than [`MAX_DOUBLE_DIGITS`] digits.
 #[inline(always)]
 pub(crate) fn double(bytes: &[u8], at: usize, may_round: bool) -> Option<(f64, usize)> {
     let number = Number::parse(bytes, at)?;
@@ -224,7 +225,7 @@ fn digit_pairs(word: u64, pattern: [u8; 8]) -> Option<[u8; 8]> {
 /// The days since 1970 of `yyyy-MM-dd`, if the calendar has that day.
 #[inline(always)]
 pub(crate) fn date(bytes: &[u8], at: usize) -> Option<(i32, usize)> {
-    /// The days of a common year before each month, and in all.
+    /// The number of days before each month of a non-leap year, followed by the length of the year.
     const DAYS_BEFORE_MONTH: [u32; 13] = [0, 31, 59, 90, 120, 151, 181, 212, 243, 273, 304, 334, 365];
     /// The days from 0001-01-01 to 1970-01-01.
     const DAYS_BEFORE_EPOCH: i32 = 719_162;
@@ -259,8 +260,8 @@ pub(crate) struct TimestampSyntax {
 }
 
 impl TimestampSyntax {
-    /// `yyyy-MM-dd HH:mm:ss` with up to nine digits of fraction, and with `Z` if it is `zoned`, in units of
-    /// `1 / per_second` since 1970.
+    /// Parses `yyyy-MM-dd HH:mm:ss` with up to nine fractional digits. If `zoned` is true, a `Z` must follow.
+    /// The result is in units of `1 / per_second` seconds since 1970.
     #[inline(always)]
     pub(crate) fn parse(self, bytes: &[u8], at: usize, per_second: i64, zoned: bool) -> Option<(i64, usize)> {
         self.parse_after_minute(
@@ -272,7 +273,8 @@ impl TimestampSyntax {
         )
     }
 
-    /// [`parse`](Self::parse) for a sequence of events, which mostly share their minute with the previous one.
+    /// Like [`parse`](Self::parse), but faster if the timestamp is in the same minute as the previous one, as
+    /// is common for events.
     #[inline(always)]
     pub(crate) fn parse_next(
         self,

@@ -164,7 +164,7 @@ impl Simd for Baseline {
     }
 }
 
-/// The value of eight bytes from 0 to 9, of which the lowest is the most significant digit.
+/// Combines eight digits, one per byte, into a number. The lowest byte holds the most significant digit.
 #[inline(always)]
 pub(crate) fn merge_digits(digits: u64) -> u64 {
     let pairs = (digits * 10 + (digits >> 8)) & 0x00FF_00FF_00FF_00FF;
@@ -179,7 +179,8 @@ fn last_bytes_mask(count: usize) -> Option<[u8; MAX_DIGITS]> {
     ZEROS_THEN_ONES.as_flattened().get(count..)?.first_chunk().copied()
 }
 
-/// Hides a mask's origin from LLVM, which would merge several into one wide vector and assemble it bytewise.
+/// Hides a mask's origin from LLVM. Otherwise LLVM would merge several masks into one wide vector, and
+/// assemble it byte by byte.
 #[cfg(target_arch = "x86_64")]
 #[inline(always)]
 fn opaque_mask(mut bits: i32) -> u32 {

@@ -50,7 +50,7 @@ pub(crate) enum ValueContext {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum JsonTimestampFormat {
     /// All timestamps use this one of Flink's formats.
-    As(TimestampFormat),
+    Uniform(TimestampFormat),
     /// The formats are mixed, or have an offset.
     Any,
 }
@@ -146,7 +146,7 @@ impl TypeCandidates {
     /// The type of a JSON column, given the file's timestamp format.
     pub(crate) fn json_type(&self, times: JsonTimestampFormat) -> DataType {
         match times {
-            JsonTimestampFormat::As(format) => self.data_type(format),
+            JsonTimestampFormat::Uniform(format) => self.data_type(format),
             JsonTimestampFormat::Any if self.has_values && self.any_notation_types != 0 => {
                 Self { types: self.any_notation_types, ..self.clone() }.data_type(TimestampFormat::Sql)
             }
@@ -160,7 +160,7 @@ impl TypeCandidates {
             TimestampFormat::Sql => (TIMESTAMP, TIMESTAMP_LTZ),
             TimestampFormat::Iso8601 => (ISO_TIMESTAMP, ISO_TIMESTAMP_LTZ),
         };
-        let has = |of: Types| self.has_values && self.types & of != 0;
+        let has = |wanted: Types| self.has_values && self.types & wanted != 0;
         let precision = match self.fraction {
             0..=3 => 3,
             4..=6 => 6,
@@ -381,8 +381,8 @@ pub(crate) fn is_lossless(column: &Column, text: &[u8], may_truncate: bool) -> b
     }
 }
 
-/// Whether a timestamp has nanoseconds that its microsecond column drops. Inference chooses such a column
-/// when it also has dates that nanoseconds cannot reach, such as `9999-12-31 23:59:59.9999999`.
+/// Whether a timestamp has nanoseconds that its microsecond column drops. Inference chooses microseconds for
+/// a column that has dates outside the nanosecond range, such as `9999-12-31 23:59:59.9999999`.
 pub(crate) fn drops_nanoseconds(column: &Column, text: &[u8]) -> bool {
     matches!(column, Column::Timestamp { per_second: 1_000_000, .. })
         && memchr::memrchr2(b'.', b',', text).is_some_and(|point| {
@@ -453,7 +453,7 @@ mod tests {
     #[test]
     fn types_of_localized_numbers_and_dates_are_inferred() {
         let german = Notation { decimal: Some(b','), dates: Some(DateOrder::Dmy) };
-        let of = |texts: &[&str]| {
+        let inferred_type = |texts: &[&str]| {
             let mut seen = TypeCandidates::default();
             let mut normalized = Vec::new();
             texts.iter().for_each(|text| seen.add_localized(text.as_bytes(), german, &mut normalized));
@@ -472,27 +472,27 @@ mod tests {
             (&["2025-01-01T10:00:00+01:00"], "TIMESTAMP_LTZ(3)"),
             (&["007"], "STRING"),
         ] {
-            assert_eq!(of(texts), expected, "{texts:?}");
+            assert_eq!(inferred_type(texts), expected, "{texts:?}");
         }
     }
 
     #[test]
     fn json_strings_are_not_inferred_as_numbers() {
-        let of = |text: &str, context| {
+        let inferred_type = |text: &str, context| {
             let mut seen = TypeCandidates::default();
             seen.add(text.as_bytes(), context);
             let [_, iso, any] = seen.times();
             let times = match (iso, any) {
-                (true, _) => JsonTimestampFormat::As(TimestampFormat::Iso8601),
+                (true, _) => JsonTimestampFormat::Uniform(TimestampFormat::Iso8601),
                 (_, true) => JsonTimestampFormat::Any,
-                _ => JsonTimestampFormat::As(TimestampFormat::Sql),
+                _ => JsonTimestampFormat::Uniform(TimestampFormat::Sql),
             };
             seen.json_type(times).to_string()
         };
-        assert_eq!(of("12", ValueContext::JsonNumber), "BIGINT");
-        assert_eq!(of("12", ValueContext::JsonString), "STRING");
-        assert_eq!(of("2024-01-01T10:00:00Z", ValueContext::JsonString), "TIMESTAMP_LTZ(3)");
-        assert_eq!(of("2024-01-01T10:00:00+02:00", ValueContext::JsonString), "TIMESTAMP_LTZ(3)");
-        assert_eq!(of("2024-01-01", ValueContext::JsonString), "DATE");
+        assert_eq!(inferred_type("12", ValueContext::JsonNumber), "BIGINT");
+        assert_eq!(inferred_type("12", ValueContext::JsonString), "STRING");
+        assert_eq!(inferred_type("2024-01-01T10:00:00Z", ValueContext::JsonString), "TIMESTAMP_LTZ(3)");
+        assert_eq!(inferred_type("2024-01-01T10:00:00+02:00", ValueContext::JsonString), "TIMESTAMP_LTZ(3)");
+        assert_eq!(inferred_type("2024-01-01", ValueContext::JsonString), "DATE");
     }
 }

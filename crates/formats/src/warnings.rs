@@ -55,12 +55,12 @@ mod tests {
         }
         shared.add_ignored("u", "b");
         shared.add("something else");
-        let told = [
+        let expected = [
             "table `t`: 'a', 'sink.parallelism' change nothing here",
             "table `u`: 'b' changes nothing here",
             "something else",
         ];
-        assert_eq!(warnings.take(), told);
+        assert_eq!(warnings.take(), expected);
         assert!(warnings.take().is_empty());
     }
 }

@@ -67,8 +67,8 @@ pub(crate) fn common_type(first: &DataType, second: &DataType) -> Option<DataTyp
     Some(kind.into())
 }
 
-/// Adds new columns to `columns`, and widens those that both have. Returns false if a column has no common
-/// type; that column is left unchanged.
+/// Adds the new columns to `columns`, and widens the types of the existing ones. Returns false if a column
+/// has no common type. That column is left unchanged.
 pub(crate) fn merge_columns(columns: &mut Vec<Field>, more: &[Field]) -> bool {
     let mut is_compatible = true;
     for field in more {

@@ -17,7 +17,7 @@ const MAX_CHARS: usize = 32_767;
 const MAX_COLUMN_WIDTH: usize = 60;
 /// The serial date number of 1970-01-01.
 const EPOCH_DAYS: i64 = 25_569;
-/// The first of March 1900: earlier dates have no number that all programs agree on.
+/// The serial number of 1900-03-01. Spreadsheet programs disagree on the numbers of earlier dates.
 const FIRST_PORTABLE_DAY: i64 = 61;
 /// The largest integer that a cell holds exactly.
 const MAX_EXACT_INTEGER: u64 = 1 << 53;
@@ -35,7 +35,7 @@ fn write_error(error: XlsxError) -> OperatorError {
 }
 
 impl WorkbookEncoder {
-    /// A workbook with one sheet, whose first row has the names.
+    /// Creates a workbook with one sheet. The first row holds the column names.
     ///
     /// # Errors
     /// When there are more columns than a sheet has.

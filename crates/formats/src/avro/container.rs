@@ -320,7 +320,7 @@ mod tests {
             Datum::Record(vec![("a", a), ("b", Datum::Array(vec![Datum::Bytes(vec![b'x'; 999]); 9]))])
         };
 
-        let file = write(schema, &[], (0..20).map(record)).expect("written");
+        let file = write(schema, &[], (0..20).map(record)).expect("the records are encoded");
         let mut count = 0;
         let check = |found: &Datum<'_>| {
             assert_eq!(format!("{found:?}"), format!("{:?}", record(count)));
@@ -331,7 +331,7 @@ mod tests {
         assert_eq!(count, 20);
 
         assert!(read(&file[..file.len() - 1], |_| Ok(())).is_err());
-        let small = write(schema, &[], (1..2).map(record)).expect("written");
+        let small = write(schema, &[], (1..2).map(record)).expect("the records are encoded");
         let refused = (0..small.len()).filter(|at| {
             let mut corrupt = small.clone();
             corrupt[*at] ^= 0xff;

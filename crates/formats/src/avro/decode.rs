@@ -35,12 +35,13 @@ pub(crate) struct AvroDecoder {
     rows: usize,
 }
 
-/// A writer schema whose fields are matched to the table's columns, so that no record compares names.
+/// A writer schema whose fields are mapped to the table's columns once, so that decoding a record needs no
+/// name lookup.
 struct ResolvedSchema {
     writer_schema: WriterSchema,
     /// The column of each field, if the table has one.
     targets: Vec<Option<usize>>,
-    /// The columns that have no field.
+    /// The table columns that the writer schema lacks.
     missing: Vec<usize>,
 }
 

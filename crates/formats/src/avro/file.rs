@@ -19,7 +19,7 @@ use crate::codec::BATCH_ROWS;
 use crate::column::Column;
 use crate::file::ranges::RandomAccessFile;
 
-/// The size of one read, which is one request in S3.
+/// The size of one read. On S3, each read is one request.
 const READ_BYTES: usize = 1 << 20;
 
 fn corruption_error(reason: impl Into<String>) -> io::Error {
@@ -215,7 +215,7 @@ impl AvroRows {
         self.position
     }
 
-    /// At most `max_rows` rows; `None` at the end.
+    /// Reads at most `max_rows` rows. Returns `None` at the end of the file.
     ///
     /// # Errors
     /// When the file is corrupt, or a value does not fit its column.
@@ -343,7 +343,7 @@ mod tests {
     }
 
     #[test]
-    fn a_truncated_file_is_an_error() {
+    fn truncated_file_is_an_error() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("a.avro");
         let whole = file(3, 5);

@@ -227,7 +227,8 @@ impl Registry {
         WriterSchema::parse(schema_text(&response).map_err(wrong)?, names).map_err(wrong)
     }
 
-    /// Adds the types of the referenced schemas. `known` tracks their subjects and versions.
+    /// Adds the named types of the referenced schemas. `known` holds the subject and version of each schema
+    /// that was already added.
     fn add_references(
         &self,
         response: &Value,
@@ -332,7 +333,7 @@ mod tests {
                     "HTTP/1.1 {status} X\r\nContent-Length: {}\r\nConnection: close\r\n\r\n",
                     body.len()
                 );
-                stream.write_all((head + &body).as_bytes()).expect("written");
+                stream.write_all((head + &body).as_bytes()).expect("the response is sent");
             }
         })
     }
@@ -369,7 +370,7 @@ mod tests {
 
         let (client, _, server) = mock_registry(responses);
         assert_eq!(client.schema(7).expect("a schema").root, Schema::Text);
-        server.join().expect("all was asked");
+        server.join().expect("the mock registry received all expected requests");
 
         // If the first server is down, the client fails over to the second.
         let closed = TcpListener::bind("127.0.0.1:0").and_then(|port| port.local_addr()).expect("a port");
@@ -378,10 +379,10 @@ mod tests {
         let server = serve(listener, vec![("GET /schemas/ids/8 ", 200, schema)]);
         let both = registry(&format!("http://{closed},http://{address}"));
         assert_eq!(both.schema(8).expect("a schema").root, Schema::Text);
-        server.join().expect("all was asked");
+        server.join().expect("the mock registry received all expected requests");
 
         let away =
-            registry(&format!("http://{closed}")).request_once("/", None).map(|_| ()).expect_err("closed");
+            registry(&format!("http://{closed}")).request_once("/", None).map(|_| ()).expect_err("the port is closed");
         let away = away.to_string();
         assert!(away.starts_with(&format!("no response from the schema registry at {closed}: ")), "{away}");
     }
@@ -422,24 +423,24 @@ mod tests {
         let login = "'avro-confluent.basic-auth.user-info' must be credentials that permit this request";
         assert_eq!(failure(), format!("{begin} returned 401: Unauthorized; {login}"));
 
-        let refused = || registry.register("\"string\"").expect_err("refused");
+        let registration_error = || registry.register("\"string\"").expect_err("the registry rejects the schema");
         let begin = format!("cannot register the table's schema for `orders-value`: {begin}");
         assert_eq!(
-            refused().to_string(),
+            registration_error().to_string(),
             format!(
                 "{begin} returned 409: The field 'extra' has no default value; the table's columns are incompatible with the subject's earlier \
                  schemas, under its compatibility setting"
             )
         );
 
-        let invalid = refused();
+        let invalid = registration_error();
         assert_eq!(
             (invalid.to_string(), invalid.is_recoverable()),
             (format!("{begin} returned 422: Invalid schema"), false)
         );
 
         assert!(malformed_reason(registry.schema(9)).ends_with("its type is PROTOBUF, not Avro"));
-        server.join().expect("all was asked");
+        server.join().expect("the mock registry received all expected requests");
     }
 
     #[test]
@@ -466,7 +467,7 @@ mod tests {
 
         let (registry, _, server) = mock_registry(responses);
         let written = registry.schema(1).expect("a schema");
-        server.join().expect("all was asked");
+        server.join().expect("the mock registry received all expected requests");
 
         let Schema::Record(order) = &written.root else { panic!("{written:?}") };
         let Schema::Record(customer) = written.resolve(&order[0].1) else { panic!("{written:?}") };

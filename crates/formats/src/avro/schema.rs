@@ -76,7 +76,8 @@ impl WriterSchema {
 }
 
 impl Schema {
-    /// Reads a schema's text, which may use the types in `names`, and adds its own to them.
+    /// Parses a schema's text, which may reference the types in `names`. Adds the schema's own named types to
+    /// `names`.
     pub(super) fn parse(text: &str, names: &mut Names) -> Result<Self, String> {
         let value: Value = serde_json::from_str(text).or_else(|error| {
             // A primitive type may be unquoted.

@@ -7,7 +7,8 @@ use streamkeeper_types::schema::{DataType, Field, MAX_LENGTH, TypeKind};
 
 use crate::widening::common_type;
 
-/// Maximum number of types that a schema may expand to. Named types can make that exponential in its size.
+/// Maximum number of types that a schema may expand to. Named types can make the expansion exponential in the
+/// size of the schema.
 const MAX_TYPES: usize = 100_000;
 /// Maximum nesting depth of a column's type. It also ends the expansion of a recursive type.
 const MAX_DEPTH: usize = 64;

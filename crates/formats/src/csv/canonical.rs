@@ -15,8 +15,8 @@ use crate::simd::{self, BLOCK_BYTES, Simd};
 #[derive(Clone, Copy)]
 pub(super) struct Fields<'a> {
     pub(super) bytes: &'a [u8],
-    /// The start offsets of the fields of all columns, from the first field of this column on. A field ends
-    /// one byte before the next one starts.
+    /// The start offsets of the fields of all columns. The first offset belongs to this column. A field ends
+    /// one byte before the next field starts.
     pub(super) starts: &'a [u32],
     /// The number of offsets per record.
     pub(super) stride: usize,
@@ -52,7 +52,8 @@ impl Fields<'_> {
         count
     }
 
-    /// Appends the values that `parse` consumes entirely. It receives their start, and returns their end.
+    /// Appends values for as long as `parse` consumes each one entirely. `parse` receives a value's start
+    /// offset, and returns the parsed value and its end offset.
     #[inline(always)]
     fn push_parsed<T>(
         self,

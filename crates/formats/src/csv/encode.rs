@@ -172,7 +172,7 @@ fn write_double(value: f64, options: &CsvOptions, out: &mut Vec<u8>) {
     if options.plain_doubles { write_plain_f64(value, out) } else { write_f64(value, out) }
 }
 
-/// Appends the text of a value that is not NULL; true when it may have to be quoted.
+/// Appends the text of a non-NULL value. Returns true if the text may need quoting.
 fn write_value(cells: &TypedArray<'_>, row: usize, options: &CsvOptions, out: &mut Vec<u8>) -> bool {
     match cells {
         TypedArray::Boolean(c) => out.extend_from_slice(if c.value(row) { b"true" } else { b"false" }),

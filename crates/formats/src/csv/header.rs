@@ -39,8 +39,8 @@ pub(crate) fn column_names<'a>(header: impl Iterator<Item = &'a [u8]>) -> Vec<St
     unique
 }
 
-/// Whether a record is the header of these columns: most of its names must match, and at least two if there
-/// are that many.
+/// Whether a record is the header of these columns. Most of its fields must be column names. At least two
+/// must match, unless the record or the table has only one column.
 pub(crate) fn matches_column_names(names: &[String], record: &[Vec<u8>], columns: &[Field]) -> bool {
     let filled = record.iter().filter(|text| !trim(text).is_empty()).count();
     let known = names
@@ -51,8 +51,9 @@ pub(crate) fn matches_column_names(names: &[String], record: &[Vec<u8>], columns
     known * 2 > filled && (known >= 2 || record.len() == 1 || columns.len() == 1)
 }
 
-/// Counts the leading records of a headerless file that are not rows of `width` columns: a `sep=;` line,
-/// lines without a delimiter, and a title followed by an empty line. Also returns whether a row follows them.
+/// Counts the title lines at the start of a headerless file with `width` columns. These are a `sep=;` line,
+/// lines without a delimiter, and a title followed by an empty line. Also returns whether a data row follows
+/// them.
 pub(crate) fn count_titles<'a>(
     records: impl Iterator<Item = impl ExactSizeIterator<Item = &'a [u8]>>,
     width: usize,
@@ -128,7 +129,7 @@ fn read_record(
     HeaderRecordRead::Record(record, at.min(bytes.len()))
 }
 
-/// Looks for the header of these columns.
+/// Searches for a header that names these columns.
 pub(super) fn find(options: &CsvOptions, columns: &[Field], bytes: &[u8], eof: bool) -> HeaderSearch {
     let mut at = 0;
     let mut scratch = Vec::new();

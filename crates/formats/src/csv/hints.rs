@@ -45,7 +45,8 @@ fn matches_column_names(columns: &[Field], values: &[Vec<u8>]) -> bool {
     values.iter().filter(is_name).count() * 2 > values.len()
 }
 
-/// Whether a first line is a header: it names columns, or has words where numbers and times should be.
+/// Whether a file's first line is a header. A header names the columns, or has words in numeric or time
+/// columns.
 pub(super) fn is_header(options: &CsvOptions, columns: &[Field], record: &[u8]) -> bool {
     let values = parse_values(options, record);
     let is_text = |kind: &TypeKind| {
@@ -98,7 +99,7 @@ pub(super) fn footer(footer: &[u8]) -> String {
     )
 }
 
-/// The warning for a header that names a column which the inferred schema lacks.
+/// The warning for a header column that is missing from the inferred schema.
 pub(super) fn unknown_column(header: &[String], columns: &[Field]) -> Option<String> {
     let is_unknown = |(at, name): &(usize, &String)| {
         **name != format!("column{at}") && columns.iter().all(|column| column.name != **name)
@@ -123,16 +124,16 @@ pub(super) fn advice(options: &CsvOptions, columns: &[Field], record: &[u8], is_
     if record.starts_with(b"#") && !options.allow_comments {
         return ": it looks like a comment ('csv.allow-comments' = 'true' skips it)".into();
     }
-    let divided = |delimiter| parse_values(&CsvOptions { delimiter, ..options.clone() }, record);
-    let own = divided(options.delimiter);
-    let is_better = |values: Vec<Vec<u8>>| match (values.len(), own.len()) {
+    let split_with = |delimiter| parse_values(&CsvOptions { delimiter, ..options.clone() }, record);
+    let configured_values = split_with(options.delimiter);
+    let is_better = |values: Vec<Vec<u8>>| match (values.len(), configured_values.len()) {
         (1, _) => false,
         (count, found) if count == columns.len() && found == count => {
-            count_matching_types(options, columns, &values) > count_matching_types(options, columns, &own)
+            count_matching_types(options, columns, &values) > count_matching_types(options, columns, &configured_values)
         }
         (count, found) => count == columns.len() || found == 1,
     };
-    let other = DELIMITERS.iter().find(|(byte, _)| *byte != options.delimiter && is_better(divided(*byte)));
+    let other = DELIMITERS.iter().find(|(byte, _)| *byte != options.delimiter && is_better(split_with(*byte)));
     match other {
         Some((_, shown)) => {
             format!(": its fields seem to be separated by '{shown}' (set 'csv.field-delimiter' = '{shown}')")
@@ -140,7 +141,7 @@ pub(super) fn advice(options: &CsvOptions, columns: &[Field], record: &[u8], is_
         None if is_first && is_header(options, columns, record) => {
             format!(": it looks like a header ({SKIP_HEADER_HINT})")
         }
-        None if !is_first && matches_column_names(columns, &own) => {
+        None if !is_first && matches_column_names(columns, &configured_values) => {
             ": it looks like a header, and is not the first line of its file: remove it and the \
              lines before it"
                 .into()

@@ -102,7 +102,7 @@ pub(crate) const OPTIONS: &[OptionSpec] = &[
     flag("write-bigdecimal-in-scientific-notation", "true", ""),
 ];
 
-/// The option that names columns with the other decimal separator.
+/// The option that lists the columns whose decimal separator differs from the table's.
 pub(crate) const OTHER_DECIMAL_OPTION: &str = "csv.decimal-separator.except";
 /// The option that lists the markers of missing values.
 pub(crate) const MISSING_VALUES_OPTION: &str = "csv.missing-values";
@@ -124,7 +124,7 @@ pub struct CsvOptions {
     pub plain_doubles: bool,
     /// Columns are found by the names in each file's header.
     pub by_name: bool,
-    /// With `by_name`, totals and notes at the end of a file are not rows.
+    /// Whether totals and notes at the end of a file are skipped. Applies only with `by_name`.
     pub skips_footer: bool,
     /// The markers that mean NULL in columns that are not strings. If they are set, a blank field means NULL
     /// too.
@@ -133,7 +133,7 @@ pub struct CsvOptions {
     pub trims: bool,
     /// How numbers and dates are written.
     pub written: Notation,
-    /// The columns that have the other decimal separator.
+    /// The columns whose decimal separator differs from the table's.
     pub other_decimal: Vec<String>,
     pub charset: Charset,
     /// The workbook sheet to read; `None` selects the first that contains a table.
@@ -143,7 +143,7 @@ pub struct CsvOptions {
     pub exact: bool,
     /// Despite `exact`, a time may be truncated to its column's precision.
     pub cuts_times: bool,
-    /// For rows from a database, how to handle times outside a column's range.
+    /// How to handle times outside a column's range. It is set only for rows from a database.
     pub infinity: Option<InfinityMode>,
 }
 

@@ -67,7 +67,7 @@ fn is_marked_as_note(text: &[u8]) -> bool {
     is_sentence(text) && (has_colon || matches!(text.first(), Some(b'*' | b'(')))
 }
 
-/// Which rows of a file a footer is searched in. This determines how a totals row is verified.
+/// The rows of a file that the footer search can see. They determine how a totals row is verified.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Coverage {
     /// All rows, without the header: a totals row must be their sum.
@@ -85,7 +85,7 @@ pub(crate) struct Footer {
     pub(crate) start: Option<usize>,
     /// The number of records in the footer.
     pub(crate) records: usize,
-    /// The label of the last row, if that row calls itself a total but does not add up.
+    /// The label of the last row, if that row is labelled as a total but is not the sum of the rows above.
     pub(crate) unverified_total: Option<String>,
 }
 
@@ -144,7 +144,8 @@ fn is_labelled_total(records: &Records, row: usize, coverage: Coverage) -> bool 
         || coverage == Coverage::LastRows && all.may_be_sum()
 }
 
-/// Whether a row has no first value, unlike the rows above it, and adds them up.
+/// Whether a row is a totals row without a label. Its first field must be empty, unlike in the rows above,
+/// and it must hold their sum.
 fn is_unlabelled_total(records: &Records, row: usize, follows_gap: bool, coverage: Coverage) -> bool {
     let has_key = |at: usize| records.field(at, 0).is_some_and(|field| !trim(field).is_empty());
     let above = (0..row).rev().filter(|at| !records.is_blank(*at));

@@ -126,7 +126,7 @@ mod tests {
         };
         let text = "a,\"b,\n\"\"c\"\"\"\r\n,\nlast,x";
         assert_eq!(read(text, true), [vec!["a", "b,\n\"c\""], vec!["", ""], vec!["last", "x"]]);
-        assert_eq!(read(text, false).len(), 2, "the last one may go on");
+        assert_eq!(read(text, false).len(), 2, "an unterminated last record is excluded");
         assert_eq!(read("a,b\r", false).len(), 0);
     }
 }

@@ -47,7 +47,8 @@ impl fmt::Display for QuotingError {
 /// Where scanning stopped, and why.
 pub(super) type ScanError = (usize, QuotingError);
 
-/// Finds the end of the field at `at`. The flag is true if its unquoted, unescaped value is in `scratch`.
+/// Finds the end of the field at `at`. The returned flag is true if the unquoted, unescaped value was written
+/// to `scratch`.
 pub(super) fn scan_field(
     options: &CsvOptions,
     bytes: &[u8],

@@ -11,7 +11,7 @@ use crate::simd::{self, BLOCK_BYTES, Simd};
 
 /// The number of bytes that one mask describes.
 const MASK_BYTES: usize = 2 * BLOCK_BYTES;
-/// Maximum length of a run, which should stay in the processor's cache until its last column is converted.
+/// Maximum size of a run. A run should stay in the CPU cache until its last column is converted.
 const MAX_RUN_BYTES: usize = 128 << 10;
 /// Offsets are written in groups of this size, which avoids a hard-to-predict branch on their count.
 const GROUP_OFFSETS: usize = 8;

@@ -40,7 +40,8 @@ impl Totals<'_> {
         })
     }
 
-    /// Whether one of the row's numbers can be the sum of its column, of which only the end is available.
+    /// Whether one of the row's numbers may be the sum of its column. Used when only the last rows of the
+    /// column are available.
     pub(super) fn may_be_sum(&self) -> bool {
         self.any_column(|total, _, values| {
             values.iter().any(|value| *value < 0.0) || values.iter().sum::<f64>() <= total * (1.0 + EPSILON)

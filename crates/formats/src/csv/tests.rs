@@ -107,7 +107,7 @@ fn wrong_field_counts_are_handled_as_in_flink() {
 }
 
 #[test]
-fn ignored_errors_null_a_field_or_skip_the_record() {
+fn ignored_parse_error_yields_a_null_field_or_a_skipped_record() {
     let types = columns(&[TypeKind::Int, DataType::string().kind]);
     let ignore = CsvOptions { ignore_parse_errors: true, ..CsvOptions::default() };
     let read = |text| read_with(&types, ignore.clone(), text);
@@ -143,8 +143,8 @@ fn numbers_and_times_are_parsed_as_in_flink() {
         (T::Decimal { precision: 5, scale: 2 }, " 7 "),
         (T::Binary(3), "!!!"),
     ] {
-        let answer = read(&[kind], &format!("{bad}\n"));
-        assert!(answer.starts_with(&format!("ERROR column `a`: '{bad}' is not ")), "{answer}");
+        let output = read(&[kind], &format!("{bad}\n"));
+        assert!(output.starts_with(&format!("ERROR column `a`: '{bad}' is not ")), "{output}");
     }
 
     assert_eq!(read(&[T::Boolean], "true\nTRUE\n1\n\"\"\n"), "+I[true] +I[true] +I[false] +I[false]");
@@ -248,16 +248,16 @@ fn rows_do_not_depend_on_input_chunking() {
         assert_eq!(whole.decode(input.as_bytes(), true, usize::MAX, 99).unwrap(), input.len());
         let whole = whole.finish().unwrap();
         assert_eq!(whole.num_rows(), 4);
-        for portion in 1..input.len() {
+        for chunk_bytes in 1..input.len() {
             let mut decoder = CsvDecoder::new(CsvOptions::default(), &types, &projection);
             let mut at = 0;
             let mut filled = 0;
             while at < input.len() {
-                filled = (filled + portion).min(input.len());
+                filled = (filled + chunk_bytes).min(input.len());
                 let bytes = &input.as_bytes()[at..filled];
                 at += decoder.decode(bytes, filled == input.len(), usize::MAX, 99).unwrap();
             }
-            assert_eq!(decoder.finish().unwrap(), whole, "portions of {portion}");
+            assert_eq!(decoder.finish().unwrap(), whole, "chunk size {chunk_bytes}");
         }
     }
 }

@@ -43,7 +43,7 @@ pub(super) fn push_localized(
 /// Whether a field is NULL because of `csv.null-literal` or `csv.missing-values`.
 pub(super) fn is_null(column: &Column, value: &[u8], options: &CsvOptions) -> bool {
     match column {
-        // In an array or a row, the null literal stands for an element.
+        // In an ARRAY or ROW column, the null literal means a NULL element, not a NULL array or row.
         Column::List { .. } | Column::Row { .. } => false,
         Column::Text(_) | Column::Binary(_) => options.null_literal.as_deref() == Some(value),
         _ => options.null_literal.as_deref() == Some(value) || options.is_missing_value(value),

@@ -64,11 +64,11 @@ fn expand_archives(files: Vec<InputFile>) -> Vec<InputFile> {
     for file in files {
         let is_archive = file.path.extension().is_some_and(|end| end.eq_ignore_ascii_case("zip"));
         // An invalid archive is reported when it is read.
-        let within = if is_archive { zip::list(&file.path).unwrap_or_default() } else { Vec::new() };
-        if within.is_empty() {
+        let members = if is_archive { zip::list(&file.path).unwrap_or_default() } else { Vec::new() };
+        if members.is_empty() {
             all.push(file);
         }
-        all.extend(within.into_iter().map(|(path, length)| InputFile { path, length }));
+        all.extend(members.into_iter().map(|(path, length)| InputFile { path, length }));
     }
     all
 }
@@ -123,16 +123,16 @@ fn list_remote(path: &Path) -> Result<Vec<InputFile>, ConnectorError> {
 /// Whether reading `path` would include files in `directory`.
 pub fn would_read(path: &Path, directory: &Path) -> bool {
     let names = |path: &Path| -> Vec<String> {
-        let whole = absolute(path).unwrap_or_else(|_| path.to_owned());
-        whole.iter().map(|name| name.to_string_lossy().into_owned()).collect()
+        let absolute_path = absolute(path).unwrap_or_else(|_| path.to_owned());
+        absolute_path.iter().map(|name| name.to_string_lossy().into_owned()).collect()
     };
-    let wanted = names(path);
+    let patterns = names(path);
     let found = names(directory);
-    let fits = |(at, name): (usize, &String)| match wanted.get(at) {
+    let fits = |(at, name): (usize, &String)| match patterns.get(at) {
         Some(pattern) => matches(pattern.as_bytes(), name.as_bytes()),
         None => !is_hidden(name),
     };
-    found.len() >= wanted.len() && found.iter().enumerate().all(fits)
+    found.len() >= patterns.len() && found.iter().enumerate().all(fits)
 }
 
 fn io_error(action: &'static str, path: &Path, reason: io::Error) -> ConnectorError {
@@ -261,7 +261,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn directories_globs_and_files_are_listed_by_name_without_hidden_ones() {
+    fn listing_is_sorted_by_name_and_omits_hidden_files() {
         let dir = tempfile::tempdir().unwrap();
         std::fs::create_dir_all(dir.path().join("b/c")).unwrap();
         std::fs::create_dir_all(dir.path().join("_tmp")).unwrap();
@@ -285,7 +285,7 @@ mod tests {
         std::fs::create_dir_all(dir.path().join("wasn")).unwrap();
         std::fs::write(dir.path().join("was?/1.csv"), "x").unwrap();
         std::fs::write(dir.path().join("wasn/1.csv"), "x").unwrap();
-        assert_eq!(names(dir.path().join("was?/*.csv")), ["was?/1.csv"], "a directory of this very name");
+        assert_eq!(names(dir.path().join("was?/*.csv")), ["was?/1.csv"], "a literal name takes precedence over the pattern");
 
         // Tests run in the crate's directory.
         assert_eq!(list(Path::new("Cargo.t?ml")).unwrap()[0].path, Path::new("Cargo.toml"));
@@ -293,7 +293,7 @@ mod tests {
     }
 
     #[test]
-    fn directory_counts_as_read_only_if_the_source_path_covers_it() {
+    fn source_reads_a_directory_only_if_its_path_covers_it() {
         let read = |path: &str, directory: &str| would_read(Path::new(path), Path::new(directory));
         assert!(
             read("data", "data") && read("data", "data/bad") && read("*", "bad") && read("/a/?", "/a/b/c")

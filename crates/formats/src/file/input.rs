@@ -100,7 +100,7 @@ pub struct Input {
     pub at_start: bool,
     /// The text is the file's raw bytes, so appending to the file appends to the text.
     pub is_plain: bool,
-    /// The ETag of an object.
+    /// The ETag, if the file is in an object store.
     pub tag: Option<String>,
 }
 
@@ -155,7 +155,8 @@ pub(crate) fn magic(path: &Path) -> Option<[u8; 4]> {
     begins.first_chunk().copied()
 }
 
-/// The complete lines in the last `max_bytes` bytes of a file. Empty if that requires reading the whole file.
+/// The complete lines in the last `max_bytes` bytes of a file. Empty if they cannot be reached without
+/// reading the whole file.
 pub(crate) fn last_bytes(file: &InputFile, max_bytes: usize, charset: Charset) -> Vec<u8> {
     // A pipe has no known length, and can be read only once.
     let is_plain = file.length > 0
@@ -255,8 +256,8 @@ fn is_stored_as_workbook(start: &[u8]) -> bool {
     start.starts_with(b"PK\x03\x04") || start.starts_with(&[0xd0, 0xcf, 0x11, 0xe0])
 }
 
-/// Detects a file's encoding from its first bytes. Also returns the length of its byte order mark, and the
-/// fallback charset if it may not be Unicode.
+/// Detects a file's encoding from its first bytes. Also returns the length of the byte order mark, and the
+/// fallback charset if the text may not be Unicode.
 fn detect_encoding(start: &[u8], content: Content) -> io::Result<(Encoding, usize, Option<Charset>)> {
     let Some(charset) = content.charset() else { return Ok((Encoding::Utf8, 0, None)) };
     check_text(start)?;

@@ -45,7 +45,7 @@ mod tests {
     use crate::file::content::Content;
 
     #[test]
-    fn cr_ends_lines_only_in_text_without_lf_at_any_start_offset() {
+    fn cr_is_a_line_end_only_if_the_text_has_no_lf() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("log");
         let lines = Content::Lines(Charset::UTF_8);

@@ -38,8 +38,8 @@ enum PipeRemainder {
     Taken,
 }
 
-/// Peeks at the first raw bytes of a pipe, and returns whether they are all of it. The whole pipe can still
-/// be read once.
+/// Peeks at the first raw bytes of a pipe, and returns whether they are its entire content. A reader can
+/// still read the whole pipe once.
 ///
 /// # Errors
 /// When it cannot be read, or was read before.

@@ -57,8 +57,8 @@ pub(super) fn is_archive_member(path: &Path) -> bool {
     split_archive_path(path).is_some()
 }
 
-/// Lists the paths and stored sizes of an archive's files. Empty if there is only one, which needs no path of
-/// its own.
+/// Lists the paths and stored sizes of an archive's files. Returns an empty list for a single file, which is
+/// read through the archive's own path.
 ///
 /// # Errors
 /// When it cannot be read.

@@ -34,8 +34,8 @@ pub(super) fn infer(samples: &[Sample], mut scan_budget: u64) -> Result<Inferred
 
     let mut options = vec![("format", "json".to_owned())];
     let times = match times {
-        JsonTimestampFormat::As(TimestampFormat::Sql) => None,
-        JsonTimestampFormat::As(TimestampFormat::Iso8601) => Some("ISO-8601"),
+        JsonTimestampFormat::Uniform(TimestampFormat::Sql) => None,
+        JsonTimestampFormat::Uniform(TimestampFormat::Iso8601) => Some("ISO-8601"),
         JsonTimestampFormat::Any => Some("ANY"),
     };
     options.extend(times.map(|times| ("json.timestamp-format.standard", times.to_owned())));

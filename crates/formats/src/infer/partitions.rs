@@ -69,7 +69,7 @@ mod tests {
         assert_eq!(found("/a=b/ds", &files), "year BIGINT, city STRING__HIVE_DEFAULT_PARTITION__");
         assert_eq!(found("/a=b/ds/*/*/*.parquet", &files[..1]), "year BIGINT, city STRING");
         assert_eq!(found("/a=b/ds/year=2025", &files[..1]), "city STRING");
-        assert_eq!(found("/d", &["/d/x=1/a", "/d/b"]), "", "not all files are in such a directory");
+        assert_eq!(found("/d", &["/d/x=1/a", "/d/b"]), "", "one file is outside the partition directories");
         assert_eq!(found("/d", &["/d/m=01/a", "/d/m=02/b"]), "m STRING");
     }
 }

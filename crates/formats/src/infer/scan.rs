@@ -52,9 +52,9 @@ pub(super) struct ScanSource {
 }
 
 impl ScanSource {
-    /// Passes the text after `offset` to `consume` in chunks, with whether the chunk ends the file, and
-    /// deducts them from `budget`. `consume` returns how many bytes it has used, or `None` to stop. The
-    /// unused bytes start the next chunk.
+    /// Passes the text after `offset` to `consume` in chunks, and deducts the bytes read from `budget`. The
+    /// flag is true for the chunk that ends the file. `consume` returns how many bytes it has used, or `None`
+    /// to stop. The unused bytes start the next chunk.
     pub(super) fn read(
         &self,
         offset: usize,

@@ -39,7 +39,7 @@ struct MergedSchema {
     /// The names of columns without a SQL type, and of those that occur twice in a file.
     unsupported: Vec<String>,
     duplicated: Vec<String>,
-    /// The names of INT96 columns with dates that nanoseconds cannot reach.
+    /// The names of the INT96 columns with dates outside the range of nanosecond timestamps.
     with_distant_dates: Vec<String>,
 }
 
@@ -91,7 +91,7 @@ fn add_names(names: &mut Vec<String>, more: impl IntoIterator<Item = String>) {
     }
 }
 
-/// All columns that are in any of the files, each with the type that holds its values in all of them.
+/// Infers the union of the files' columns. Each column gets a type that holds its values from all files.
 ///
 /// # Errors
 /// When a file is corrupt, or has no column that a table can have.

@@ -296,7 +296,7 @@ fn user_options_override_inference() {
     };
 
     let unclear = "a,n\n01/02/2025,1\n";
-    assert_eq!(inferred_with(unclear, &[]), ("a STRING, n BIGINT".into(), 1), "and says so");
+    assert_eq!(inferred_with(unclear, &[]), ("a STRING, n BIGINT".into(), 1), "an ambiguous date causes one warning");
     assert_eq!(inferred_with(unclear, &[("csv.date-order", "DMY")]), ("a DATE, n BIGINT".into(), 0));
     assert_eq!(
         inferred_with("a b\n1 2\n", &[("csv.field-delimiter", " ")]),
@@ -325,7 +325,7 @@ fn files_of_one_table_must_have_the_same_format() {
 }
 
 #[test]
-fn a_value_that_an_inferred_type_would_change_is_an_error() {
+fn lossy_conversion_to_an_inferred_type_is_an_error() {
     use streamkeeper_types::schema::TypeKind;
 
     use crate::csv::CsvOptions;

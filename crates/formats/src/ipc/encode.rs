@@ -20,8 +20,8 @@ pub(crate) enum IpcForm {
     File,
     /// The streaming format, which can be read while it is written.
     Stream,
-    /// A stream with the row kind in a first column `op`. The schema metadata marks it, because a query's
-    /// column may have the same name.
+    /// A stream with the row kind in a first column `op`. The schema metadata identifies that column, because
+    /// a query's column may have the same name.
     Changes,
 }
 

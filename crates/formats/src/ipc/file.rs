@@ -298,7 +298,7 @@ impl IpcRows {
         self.position
     }
 
-    /// At most `max_rows` rows; `None` at the end.
+    /// Reads at most `max_rows` rows. Returns `None` at the end of the file.
     ///
     /// # Errors
     /// When the file is corrupt, or a value does not fit its column.

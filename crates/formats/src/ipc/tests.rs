@@ -82,7 +82,8 @@ fn corrupt_or_truncated_file_fails_without_panicking() {
     for at in (0..stream.len()).step_by(7) {
         let mut corrupt = stream.clone();
         corrupt[at] ^= 0x55;
-        // With any result, the read must terminate, and its memory must be bounded by the file size.
+        // The read may succeed or fail, but it must terminate, and its memory must be bounded by the file
+        // size.
         let _ = read(&corrupt);
     }
 }

@@ -65,7 +65,7 @@ pub(super) fn type_mismatch_message(column: &Column, value: &[u8], options: &Jso
     format!("{} is not {form}{hint}", shorten(value))
 }
 
-/// What an invalid line holds, if it looks like a part of a record.
+/// The kind of record fragment that an invalid line seems to hold.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum PartialRecord {
     /// A record whose end is missing.

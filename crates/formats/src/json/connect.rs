@@ -121,8 +121,8 @@ impl Parser<'_> {
         Ok(())
     }
 
-    /// Appends a value of this logical type. Returns false, without consuming it, if the value or the column
-    /// does not match.
+    /// Appends a value of this logical type. If the value or the column does not match the type, returns
+    /// false and does not consume the value.
     fn push_logical_value(&mut self, column: &mut Column, form: ConnectType) -> Result<bool, String> {
         let is_number = matches!(column, Column::Decimal { .. } | Column::Float(_) | Column::Double(_));
         let is_time = matches!(column, Column::Time(_) | Column::Timestamp { .. });

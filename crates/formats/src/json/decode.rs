@@ -39,8 +39,8 @@ pub(super) enum BufferEnd {
 /// The next item on a line.
 pub(super) enum JsonLineItem {
     Row,
-    /// A record that is left unread.
-    More,
+    /// A record that is not read, because the row limit is reached.
+    UnreadRecord,
     /// A record that needs more input.
     Incomplete,
     /// The end of the line.
@@ -62,15 +62,15 @@ pub(crate) struct JsonDecoder {
     line_position: JsonLinePosition,
     parse_warnings: ParseWarnings,
     layout: Layout,
-    /// The input consists of documents, which are only decoded as lines after the template has failed to
-    /// match.
+    /// Whether the input consists of documents. A document is decoded as lines only after it has failed to
+    /// match the template.
     reads_documents: bool,
     /// The template fast path, or `None` if it is disabled.
     template_decoder: Option<TemplateDecoder>,
 }
 
 impl JsonDecoder {
-    /// A decoder of the columns in `projection`, in its order.
+    /// Creates a decoder that outputs the columns in `projection`, in that order.
     pub(crate) fn new(options: JsonOptions, columns: &[Field], projection: &[usize]) -> Self {
         let mut read_columns = projection.to_vec();
         read_columns.sort_unstable();
@@ -189,7 +189,7 @@ impl JsonDecoder {
                     }
                     continue;
                 }
-                Ok(JsonLineItem::More) => return Ok((at, false)),
+                Ok(JsonLineItem::UnreadRecord) => return Ok((at, false)),
                 Ok(JsonLineItem::End) => return Ok((line.len(), true)),
                 Ok(JsonLineItem::Incomplete) | Err(_) => {}
             }
@@ -245,7 +245,7 @@ impl Parser<'_> {
             let rest = &self.bytes[self.at..];
             match found {
                 Some(b'{') if may_read => return Ok(JsonLineItem::Row),
-                Some(b'{') => return Ok(JsonLineItem::More),
+                Some(b'{') => return Ok(JsonLineItem::UnreadRecord),
                 None if end == BufferEnd::Open => return Ok(JsonLineItem::Incomplete),
                 None if *line_position == JsonLinePosition::Array
                     && (end == BufferEnd::File || !(comma || opened)) =>

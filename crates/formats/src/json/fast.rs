@@ -86,8 +86,8 @@ impl<'a> FastPath<'a> {
         Self { bytes, line_end, timestamps: options.timestamp_syntax(), may_round: !options.exact }
     }
 
-    /// Reads fields from the name at `at` on, as row `row` of their columns. It skips the fields of columns
-    /// beyond `columns`, and stops at those for which `is_plain` is false.
+    /// Reads an object's fields, starting with the name at `at`, and appends them as row `row`. Skips a field
+    /// whose column index is beyond `columns`. Stops at a field for whose column `is_plain` is false.
     // As a separate function, the loop does not compete for registers with the rare cases.
     #[inline(never)]
     pub(super) fn fields(
@@ -257,7 +257,8 @@ impl<'a> FastPath<'a> {
 
     /// The position after the valid value at `at`.
     pub(super) fn skip(&self, mut at: usize) -> Option<usize> {
-        // One bit for each open value, innermost lowest: whether it is an object.
+        // A stack with one bit per open object or array, which is set for an object. The lowest bit is the
+        // innermost.
         let mut objects = 0u64;
         let mut depth = 0;
         loop {
@@ -303,7 +304,7 @@ impl<'a> FastPath<'a> {
     }
 }
 
-/// Appends a value, unless the row has one already.
+/// Appends a value, unless the column already has a value for this row.
 #[inline(always)]
 fn push<T>(column: &mut Fixed<T>, row: usize, (value, end): (T, usize)) -> Option<usize> {
     if column.values.len() != row {

@@ -114,8 +114,8 @@ impl Layout {
         None
     }
 
-    /// Records that the field with `prefix` follows `previous`, and advances `previous` to it. Returns its
-    /// column, for which `find_column` is called unless the field is known.
+    /// Records that the field with `prefix` follows `previous`, and advances `previous` to that field.
+    /// Returns the field's column. `find_column` is called only for a new field.
     pub(super) fn learn(
         &mut self,
         previous: &mut SlotId,
@@ -142,7 +142,7 @@ impl Layout {
         self.slots[usize::from(id.0)].column
     }
 
-    /// The layout of the rows in `column`, whether they are its values or those of its arrays and maps.
+    /// The layout of the ROW values in `column`, including those inside arrays and maps.
     pub(super) fn nested(&mut self, column: usize) -> &mut Self {
         if self.nested.len() <= column {
             self.nested.resize_with(column + 1, Self::default);

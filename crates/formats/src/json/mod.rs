@@ -73,8 +73,8 @@ pub struct JsonOptions {
     pub(crate) ignore_null_fields: bool,
     /// The types were inferred: a value that cannot be stored losslessly is malformed.
     pub(crate) exact: bool,
-    /// The query reads all columns, as `SELECT *` does, so a top-level field without a column is data that it
-    /// misses.
+    /// Whether the query reads all columns, as `SELECT *` does. If so, the query misses the data of any
+    /// top-level field that has no column.
     pub(crate) reads_all_columns: bool,
     /// A time may have more digits than its inferred column.
     pub cuts_times: bool,

@@ -60,7 +60,7 @@ struct Member<'a> {
 enum Values<'a> {
     Int(&'a [i32]),
     BigInt(&'a [i64]),
-    /// Strings of which none needs an escape.
+    /// A string column in which no value needs escaping.
     PlainText {
         offsets: &'a [i32],
         bytes: &'a [u8],
@@ -143,8 +143,8 @@ impl<'a> ObjectWriter<'a> {
     }
 }
 
-/// Splits a number below [`EIGHT_DIGITS`] into one digit per byte, of which the lowest is the most
-/// significant.
+/// Splits a number below [`EIGHT_DIGITS`] into one digit per byte. The lowest byte holds the most significant
+/// digit.
 #[inline(always)]
 fn split_digits(value: u64) -> u64 {
     // Each product and shift divides all lanes at once: by 100, and then by 10.

@@ -28,7 +28,7 @@ pub(super) struct ChangelogMetadataColumn {
     pub(super) field: Field,
 }
 
-/// The type of the metadata of this key, whichever format has it.
+/// The type of the metadata column with this key, in any changelog format.
 pub fn metadata_type(key: &str) -> Option<DataType> {
     let map_to = |kind| TypeKind::Map(Box::new(DataType::string()), Box::new(DataType::from(kind)));
     Some(match key {

@@ -7,7 +7,7 @@ use super::JsonOptions;
 use super::fast::{FastPath, MAX_SKIPPED_DEPTH};
 use crate::codec::{ParseWarning, ParseWarnings, SCAN_ADVICE, shorten};
 
-/// How deep objects and arrays may be nested, the record itself included: as deep as in Flink.
+/// Maximum nesting depth of objects and arrays, including the record itself. Flink has the same limit.
 const MAX_DEPTH: usize = 1000;
 
 /// A single-pass parser of one line.
@@ -115,7 +115,8 @@ impl Parser<'_> {
         format!("the line ends within {within}")
     }
 
-    /// After a value: true when another follows, false at the closing `end`.
+    /// Consumes the separator after a value. Returns true if another value follows, and false at the closing
+    /// `end`.
     #[inline]
     pub(super) fn has_next(&mut self, end: u8) -> Result<bool, String> {
         match self.peek() {
@@ -291,8 +292,8 @@ impl Parser<'_> {
         Ok(code)
     }
 
-    /// Enters the object or array that the current byte `open` starts. Returns false if it is empty, and has
-    /// been consumed.
+    /// Enters the object or array that starts with the current byte, `open`. An empty container is consumed
+    /// entirely, and the result is false.
     #[inline]
     pub(super) fn open(&mut self, open: u8, depth: usize) -> Result<bool, String> {
         if depth > MAX_DEPTH {
@@ -338,8 +339,9 @@ impl Parser<'_> {
         }
     }
 
-    /// Skips the rest of the line's last record without validating it, if the line ends with a brace that is outside
-    /// strings and closes no other object. Much faster than [`Self::skip`], which handles all other records.
+    /// Skips the rest of the line's last record without validating it. The line must end with a brace that is
+    /// outside strings and closes no nested object. This is much faster than [`Self::skip`], which handles
+    /// all other records.
     pub(super) fn skip_flat(&mut self) -> bool {
         if !self.is_line_complete {
             return false;
@@ -357,7 +359,8 @@ impl Parser<'_> {
         is_flat
     }
 
-    /// Appends a value as text without white space, numbers with a point as Java prints them.
+    /// Appends a value as JSON text without white space. Fractional numbers are formatted as Java prints
+    /// them.
     pub(super) fn compact(&mut self, out: &mut Vec<u8>, depth: usize) -> Result<(), String> {
         match self.peek() {
             Some(open @ (b'{' | b'[')) => {

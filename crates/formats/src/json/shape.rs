@@ -173,13 +173,13 @@ impl Shape {
         })
     }
 
-    /// The timestamp format of the columns: one of Flink's formats if they all use it.
+    /// The timestamp format of the columns. It is one of Flink's formats if all columns use that format.
     pub(crate) fn times(&self) -> JsonTimestampFormat {
         let [sql, iso, any] = self.count_times();
         match (sql.max(iso) < any, iso > sql) {
             (true, _) => JsonTimestampFormat::Any,
-            (_, true) => JsonTimestampFormat::As(TimestampFormat::Iso8601),
-            _ => JsonTimestampFormat::As(TimestampFormat::Sql),
+            (_, true) => JsonTimestampFormat::Uniform(TimestampFormat::Iso8601),
+            _ => JsonTimestampFormat::Uniform(TimestampFormat::Sql),
         }
     }
 

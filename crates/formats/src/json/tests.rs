@@ -118,12 +118,12 @@ fn escapes_round_trip_at_every_position() {
             [("\"", "\\\""), ("\\", "\\\\"), ("\n", "\\n"), ("\u{1}", "\\u0001"), ("é", "é")]
         {
             let before = "x".repeat(length);
-            let behind = "y".repeat(40 - length);
+            let after = "y".repeat(40 - length);
             let mut out = Vec::new();
-            super::encode::write_string(format!("{before}{escaped}{behind}{escaped}").as_bytes(), &mut out);
+            super::encode::write_string(format!("{before}{escaped}{after}{escaped}").as_bytes(), &mut out);
             let text = String::from_utf8(out).unwrap();
-            assert_eq!(text, format!("\"{before}{written}{behind}{written}\""));
-            let expected = format!("+I[{before}{escaped}{behind}{escaped}, 7]");
+            assert_eq!(text, format!("\"{before}{written}{after}{written}\""));
+            let expected = format!("+I[{before}{escaped}{after}{escaped}, 7]");
             let columns = [field("a", string()), field("b", TypeKind::BigInt)];
             assert_eq!(read(&columns, &format!("{{\"a\":{text},\"b\":7}}")), expected);
         }
@@ -156,9 +156,9 @@ fn nested_values_are_decoded_as_in_flink() {
     let map = &columns[1..2];
     assert_eq!(read(map, "{\"m\":{\"k\":1,\"l\":2,\"k\":3}}"), "+I[{k=3, l=2}]");
     let many: Vec<_> = (0..40).map(|i| format!("\"{}\":{i}", i % 20)).collect();
-    let answer = read(map, &format!("{{\"m\":{{{}}}}}", many.join(",")));
-    assert!((0..20).all(|i| answer.contains(&format!("{i}={}", i + 20))), "{answer}");
-    assert_eq!(answer.matches('=').count(), 20);
+    let output = read(map, &format!("{{\"m\":{{{}}}}}", many.join(",")));
+    assert!((0..20).all(|i| output.contains(&format!("{i}={}", i + 20))), "{output}");
+    assert_eq!(output.matches('=').count(), 20);
 }
 
 #[test]
@@ -214,13 +214,13 @@ fn truncated_record_produces_no_row() {
         [nested, flat].into_iter().flat_map(|whole| (1..whole.len()).map(move |n| (whole, n)))
     {
         let cut = &whole[..length];
-        let behind = format!("{whole}{}", &whole[..length]);
-        for text in [cut.to_owned(), format!("{cut}\n"), behind.clone(), format!("[{whole},{cut}")] {
-            let answer = read(&int, &text);
-            assert!(answer.starts_with("ERROR") && answer.contains("the line ends"), "{text}: {answer}");
+        let after_record = format!("{whole}{}", &whole[..length]);
+        for text in [cut.to_owned(), format!("{cut}\n"), after_record.clone(), format!("[{whole},{cut}")] {
+            let output = read(&int, &text);
+            assert!(output.starts_with("ERROR") && output.contains("the line ends"), "{text}: {output}");
         }
         assert_eq!(read_with(&int, ignore.clone(), &format!("{cut}\n{whole}")), "+I[12]");
-        assert_eq!(read_with(&int, ignore.clone(), &behind), "+I[12]");
+        assert_eq!(read_with(&int, ignore.clone(), &after_record), "+I[12]");
     }
     assert!(read(&int, "[{\"a\":1},").starts_with("ERROR the line ends within an array of records"));
 }
@@ -245,7 +245,7 @@ fn decoding_does_not_depend_on_buffer_boundaries() {
 }
 
 #[test]
-fn errors_name_what_was_expected_and_the_cause() {
+fn errors_name_the_expected_input_and_the_cause() {
     use TypeKind as T;
     let columns = [
         field("a", T::Int),

@@ -125,7 +125,7 @@ impl Parser<'_> {
         Ok((key, column))
     }
 
-    /// Appends a field's value; NULL when it is malformed and that is to be ignored.
+    /// Appends a field's value. A malformed value becomes NULL if parse errors are ignored.
     pub(super) fn field(
         &mut self,
         column: &mut Column,

@@ -85,8 +85,8 @@ impl ParquetFile {
         self.metadata.row_group(row_group).num_rows().unsigned_abs()
     }
 
-    /// The names of the columns with INT96 values outside the range of nanoseconds. Stops at the first row
-    /// group after `budget` bytes of values, and deducts what it has inspected.
+    /// The names of the columns with INT96 values outside the range of nanosecond timestamps. Deducts the
+    /// inspected bytes from `budget`, and reads no further row group once the budget is exhausted.
     pub(crate) fn columns_with_distant_dates(&self, budget: &mut u64) -> Vec<String> {
         let mut leaves: Vec<usize> = int96::leaves(self.schema()).collect();
         let mut names = Vec::new();

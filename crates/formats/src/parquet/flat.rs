@@ -25,8 +25,8 @@ use super::plain::{NULL_POSITION, PlainType, PlainValues};
 use super::rle::{RleDecoder, truncated_page};
 
 pub(super) enum FlatError {
-    /// The `parquet` crate must read the column instead: the column has another encoding, or an invalid value
-    /// for the crate to report.
+    /// The `parquet` crate must read the column instead. Either the encoding is unsupported, or the column
+    /// has an invalid value that the crate should report.
     Unsupported,
     File(ParquetError),
 }
@@ -51,7 +51,7 @@ pub(super) struct FlatColumn {
     data_type: DataType,
     is_optional: bool,
     dictionary: Option<Arc<PlainValues>>,
-    /// For each domain that was tested, by its id, whether each dictionary entry is a member.
+    /// The cached membership of each dictionary entry in each domain that was tested, by domain id.
     dictionary_members: Vec<(usize, Vec<bool>)>,
     page: Option<DataPage>,
     /// The current batch, in one slice per page.

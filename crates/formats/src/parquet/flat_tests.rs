@@ -176,7 +176,7 @@ fn common_types_have_a_flat_reader() {
 }
 
 #[test]
-fn unneeded_nested_fields_are_read_as_null_without_nulling_the_enclosing_row() {
+fn pruned_nested_fields_are_null_but_their_parent_row_is_not() {
     let row = |fields: Vec<(&str, ArrayRef)>, is_valid: [bool; 3]| -> ArrayRef {
         let (fields, arrays): (Vec<_>, Vec<_>) = fields
             .into_iter()

@@ -15,8 +15,8 @@ use parquet::schema::types::{ColumnDescPtr, SchemaDescriptor};
 
 use crate::codec::BATCH_ROWS;
 
-/// The range and precision of the values in an INT96 column chunk, which decide the time units that can hold
-/// them.
+/// The range and precision of the values in an INT96 column chunk. They determine which time units can hold
+/// the values.
 #[derive(Debug, Default, Clone, Copy)]
 pub(super) struct Int96Range {
     /// Whether any value is outside the years 1678 to 2261, the range of 64-bit nanoseconds.
@@ -85,7 +85,8 @@ impl<'a> UnitHints<'a> {
         Self { schema, next_leaf: 0, units: Vec::new() }
     }
 
-    /// The file's fields, with the units that the fields of the same names in `requested` have.
+    /// Converts the file's fields. Each INT96 leaf gets the time unit of the field with the same name in
+    /// `requested`.
     pub(super) fn fields(&mut self, stored: &Fields, requested: Option<&Fields>) -> Fields {
         let requested = |name: &str| requested?.find(name).map(|(_, field)| field.data_type());
         stored.iter().map(|field| self.field(field, requested(field.name()))).collect()

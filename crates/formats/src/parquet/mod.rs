@@ -127,7 +127,8 @@ impl ParquetOptions {
             int64: options.bool("write.int64.timestamp", false)?.then_some(unit),
             ..defaults
         };
-        // Settings of Hadoop's writer that change how a file is laid out, but not what is in it.
+        // Accept the remaining settings of Hadoop's writer, which affect only a file's layout. Encryption is
+        // the exception.
         for (name, _) in options.rest() {
             if name.starts_with("crypto.") || name.starts_with("encryption.") {
                 options.refuse(&format!("parquet.{name}"), "encryption is not implemented")?;

@@ -148,7 +148,8 @@ fn needed_leaves(
     }
 
     if leaves.is_empty() {
-        // A part of an array or a map cannot be read alone, so the first field is read as a whole.
+        // No nested field is needed, so read the first one. Read all its leaves, because a part of an array
+        // or a map cannot be read alone.
         let count = stored_fields.first().map_or(0, |field| leaf_count(field.data_type()));
         leaves.extend(first_leaf..first_leaf + count);
     }

@@ -174,7 +174,8 @@ impl RowGroupReader {
         Ok(row_count)
     }
 
-    /// Evaluates a predicate on the current batch. It stops at the operand that decides all rows.
+    /// Evaluates a predicate on the current batch. Skips the remaining operands once the result of every row
+    /// is known.
     fn evaluate(&mut self, predicate: &Predicate, row_count: usize) -> Result<BooleanBuffer, ReadError> {
         match predicate {
             Predicate::Column(index, domain) => match &mut self.columns[*index] {

@@ -34,7 +34,7 @@ pub struct ParquetRows {
     pushdown: Box<Pushdown>,
     schema: SchemaRef,
     projection: FileProjection,
-    /// The columns that the flat reader has turned out not to support.
+    /// The columns that the `parquet` crate decodes, because the flat reader turned out not to support them.
     decoded_columns: BTreeSet<usize>,
     /// The position of each row group's first row, followed by the file's row count.
     group_starts: Vec<u64>,
@@ -143,7 +143,8 @@ impl ParquetRows {
         self.position
     }
 
-    /// At most `max_rows` rows; `None` at the end. A batch is empty if the predicate has dropped all its rows.
+    /// Reads at most `max_rows` rows. Returns `None` at the end. A batch is empty if the predicate has
+    /// dropped all its rows.
     ///
     /// # Errors
     /// When the file is corrupt, or a value does not fit its column.
@@ -216,7 +217,8 @@ impl ParquetRows {
         Ok(())
     }
 
-    /// Rejects INT96 values that would wrap around in their unit, and reports those that it truncates.
+    /// Rejects INT96 values that would overflow in their time unit. Warns about values that the unit
+    /// truncates.
     fn check_int96(&self, group: usize) -> OperatorResult<()> {
         let is_inferred = self.scan.options.reports_truncation;
         for &(leaf, unit) in &self.projection.int96_units {

@@ -52,7 +52,7 @@ fn file_type(
         let group = Type::group_type_builder(name).with_repetition(repetition);
         group.with_logical_type(logical).with_fields(fields).build().map(Arc::new)
     };
-    let child = |name, of: &DataType| file_type(name, of, Repetition::OPTIONAL, timestamps);
+    let child = |name, data_type: &DataType| file_type(name, data_type, Repetition::OPTIONAL, timestamps);
     let pairs = |key: &DataType, value: &DataType| {
         let key = file_type("key", key, Repetition::REQUIRED, timestamps)?;
         let pairs = Type::group_type_builder("key_value").with_repetition(Repetition::REPEATED);
@@ -138,7 +138,7 @@ pub(crate) fn sql_type(arrow: &ArrowType) -> Option<TypeKind> {
         TimeUnit::Microsecond => 6,
         TimeUnit::Nanosecond => 9,
     };
-    let of = |field: &arrow::datatypes::Field| sql_type(field.data_type()).map(DataType::from);
+    let field_type = |field: &arrow::datatypes::Field| sql_type(field.data_type()).map(DataType::from);
     Some(match arrow {
         ArrowType::Boolean => TypeKind::Boolean,
         ArrowType::Int8 => TypeKind::TinyInt,
@@ -157,13 +157,13 @@ pub(crate) fn sql_type(arrow: &ArrowType) -> Option<TypeKind> {
         ArrowType::Decimal128(precision, scale) => {
             TypeKind::Decimal { precision: *precision, scale: u8::try_from(*scale).ok()? }
         }
-        ArrowType::List(item) => TypeKind::Array(Box::new(of(item)?)),
+        ArrowType::List(item) => TypeKind::Array(Box::new(field_type(item)?)),
         ArrowType::Map(entries, _) => {
             let ArrowType::Struct(pair) = entries.data_type() else { return None };
-            TypeKind::Map(Box::new(of(pair.first()?)?), Box::new(of(pair.get(1)?)?))
+            TypeKind::Map(Box::new(field_type(pair.first()?)?), Box::new(field_type(pair.get(1)?)?))
         }
         ArrowType::Struct(fields) => {
-            let fields = fields.iter().map(|field| Some(Field::new(field.name(), of(field)?)));
+            let fields = fields.iter().map(|field| Some(Field::new(field.name(), field_type(field)?)));
             TypeKind::Row(fields.collect::<Option<Vec<_>>>()?)
         }
         _ => return None,

@@ -164,44 +164,44 @@ impl Reader<'_> {
         }
         for (slot, column) in plan.columns.iter().zip(columns) {
             let member = &plan.members[slot.member];
-            let mut own = self.member_range(&fields, slot.member);
+            let mut member_occurrences = self.member_range(&fields, slot.member);
             if member.oneof_index.is_some() {
                 // A later occurrence of another member of the `oneof` discards this member's earlier
                 // occurrences.
-                let is_rival = |occurrences: &&FieldOccurrence| {
+                let is_other_oneof_member = |occurrences: &&FieldOccurrence| {
                     occurrences.member != slot.member
                         && plan.members[occurrences.member].oneof_index == member.oneof_index
                 };
                 let last = self.occurrences[fields.clone()]
                     .iter()
-                    .filter(is_rival)
+                    .filter(is_other_oneof_member)
                     .map(|occurrences| occurrences.order)
                     .max();
-                own.start += self.occurrences[own.clone()]
+                member_occurrences.start += self.occurrences[member_occurrences.clone()]
                     .partition_point(|occurrences| Some(occurrences.order) < last);
             }
-            self.read_column(slot, own, column).map_err(|why| format!("field `{}`: {why}", member.name))?;
+            self.read_column(slot, member_occurrences, column).map_err(|why| format!("field `{}`: {why}", member.name))?;
         }
         self.occurrences.truncate(fields.start);
         Ok(())
     }
 
-    fn read_column(&mut self, slot: &Slot, own: Range<usize>, column: &mut Column) -> Result<(), String> {
+    fn read_column(&mut self, slot: &Slot, occurrence_range: Range<usize>, column: &mut Column) -> Result<(), String> {
         let reads_default = self.reads_defaults || slot.is_never_null;
         let has_items = match (&slot.shape, &mut *column) {
-            (Shape::One(item), column) => return self.read_item(item, own, reads_default, column),
+            (Shape::One(item), column) => return self.read_item(item, occurrence_range, reads_default, column),
             (Shape::List { item, .. }, Column::List { item: items, .. }) => {
                 let first = items.len();
-                own.into_iter().try_for_each(|at| self.read_items(item, at, items))?;
+                occurrence_range.into_iter().try_for_each(|at| self.read_items(item, at, items))?;
                 items.len() > first
             }
             (Shape::Map(key, value), Column::Map { key: keys, value: values, .. }) => {
                 let first = keys.len();
                 // For duplicate keys, the last value wins.
-                if !self.read_entries((key, value), own.clone(), keys, values)? {
+                if !self.read_entries((key, value), occurrence_range.clone(), keys, values)? {
                     keys.truncate(first);
                     values.truncate(first);
-                    self.read_entries((key, value), own.rev(), keys, values)?;
+                    self.read_entries((key, value), occurrence_range.rev(), keys, values)?;
                 }
                 keys.len() > first
             }
@@ -218,12 +218,12 @@ impl Reader<'_> {
     fn read_item(
         &mut self,
         item: &Item,
-        own: Range<usize>,
+        occurrence_range: Range<usize>,
         reads_default: bool,
         column: &mut Column,
     ) -> Result<(), String> {
         match (item, &mut *column) {
-            (Item::Scalar(scalar), _) => match self.occurrences[own]
+            (Item::Scalar(scalar), _) => match self.occurrences[occurrence_range]
                 .iter()
                 .rfind(|occurrences| scalar.is_valid_value(&occurrences.raw))
             {
@@ -233,8 +233,8 @@ impl Reader<'_> {
                 None if reads_default => scalar.push(scalar.default.0, &scalar.default.1, column)?,
                 None => column.push_null(),
             },
-            (Item::Message(plan), Column::Row { fields, .. }) if reads_default || !own.is_empty() => {
-                self.read_message(plan, own, fields)?;
+            (Item::Message(plan), Column::Row { fields, .. }) if reads_default || !occurrence_range.is_empty() => {
+                self.read_message(plan, occurrence_range, fields)?;
                 column.close_row();
             }
             (Item::Message(_), _) => column.push_null(),

@@ -52,15 +52,15 @@ impl ProtobufEncoder {
         out: &mut Vec<u8>,
     ) -> Result<(), String> {
         // Returns the members of the non-NULL columns, starting at column `first`.
-        let given = |first: usize| {
-            let given =
+        let members_with_value = |first: usize| {
+            let non_null_columns =
                 plan.columns.iter().zip(columns).skip(first).filter(|(_, column)| !column.is_null(row));
-            given.map(|(slot, _)| slot.member)
+            non_null_columns.map(|(slot, _)| slot.member)
         };
 
         let mut members = plan.members.iter().enumerate();
         if let Some((_, member)) =
-            members.find(|(at, member)| member.is_required && !given(0).any(|member| member == *at))
+            members.find(|(at, member)| member.is_required && !members_with_value(0).any(|member| member == *at))
         {
             return Err(format!("the required field `{}` has no value", member.name));
         }
@@ -70,7 +70,7 @@ impl ProtobufEncoder {
             let member = &plan.members[plan.columns[at].member];
             // Within a `oneof`, the last non-NULL column wins.
             if member.oneof_index.is_none()
-                || !given(at + 1).any(|later| plan.members[later].oneof_index == member.oneof_index)
+                || !members_with_value(at + 1).any(|later| plan.members[later].oneof_index == member.oneof_index)
             {
                 self.write_field(slot, member.number, &columns[at].cells, row, out)
                     .map_err(|why| format!("field `{}`: {why}", member.name))?;
@@ -115,7 +115,7 @@ impl ProtobufEncoder {
                 }
             }
             (Shape::Map(key, value), TypedArray::Map(map, keys, values)) => {
-                // The placeholder of a NULL key is the default of its type.
+                // A NULL key is written as the default value of its type.
                 EntryRange::of(map, row).all.try_for_each(|at| {
                     write_length_delimited(number, out, |out| {
                         self.write_item(key, 1, keys, non_null_index(map.keys(), at), out)?;

@@ -70,18 +70,18 @@ pub(super) fn message(options: &Options<'_>) -> Result<MessageDescriptor, Connec
     })
 }
 
-/// Whether `class` is the message's Java class: directly in its package, or nested in an outer class of any
-/// name.
+/// Whether `class` names the message's Java class. The class may be directly in the package, or nested in an
+/// outer class of any name.
 fn is_class(message: &MessageDescriptor, class: &str) -> bool {
     let file = message.parent_file();
     let options = file.file_descriptor_proto().options.as_ref();
     let package = options.and_then(|options| options.java_package.as_deref()).unwrap_or(file.package_name());
-    let within = |name: &'_ str, package: &str| match package {
+    let strip_package = |name: &'_ str, package: &str| match package {
         "" => Some(name.to_owned()),
         _ => Some(name.strip_prefix(package)?.strip_prefix('.')?.to_owned()),
     };
     let (Some(class), Some(name)) =
-        (within(&class.replace('$', "."), package), within(message.full_name(), file.package_name()))
+        (strip_package(&class.replace('$', "."), package), strip_package(message.full_name(), file.package_name()))
     else {
         return false;
     };
@@ -118,10 +118,10 @@ fn load_file(path: &Path) -> Result<(DescriptorPool, Option<String>), String> {
         return Ok((pool.map_err(why)?, None));
     }
     let text = read_text(path).map_err(|e| e.to_string())?;
-    let whole = std::path::absolute(path).map_err(|e| e.to_string())?;
-    let name = whole.file_name().unwrap_or_default().to_string_lossy().into_owned();
+    let absolute_path = std::path::absolute(path).map_err(|e| e.to_string())?;
+    let name = absolute_path.file_name().unwrap_or_default().to_string_lossy().into_owned();
     // Imports are relative to the project root, which is one of the ancestor directories.
-    let directories = whole.ancestors().skip(1).map(Path::to_owned).collect();
+    let directories = absolute_path.ancestors().skip(1).map(Path::to_owned).collect();
     Ok((compile(&name, text, directories)?, Some(name)))
 }
 

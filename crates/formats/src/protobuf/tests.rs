@@ -26,7 +26,7 @@ fn options(given: &[(&str, &str)]) -> Result<ProtobufOptions, String> {
 }
 
 fn order() -> ProtobufOptions {
-    options(&[("schema", SCHEMA), ("message-class-name", "shop.Order")]).expect("a definition")
+    options(&[("schema", SCHEMA), ("message-class-name", "shop.Order")]).expect("the schema is valid")
 }
 
 fn columns() -> Vec<Field> {
@@ -56,7 +56,7 @@ fn repeated_occurrences_of_a_field_are_merged() {
     let mut decoder = decoder();
     let mut text = Vec::new();
     for message in [&message.concat()[..], b""] {
-        decoder.decode(message, true, message.len(), usize::MAX).expect("a message");
+        decoder.decode(message, true, message.len(), usize::MAX).expect("the message is valid");
     }
     JsonEncoder::new(JsonOptions::default(), &columns())
         .encode(&decoder.finish().expect("rows"), &mut text)
@@ -70,12 +70,12 @@ fn repeated_occurrences_of_a_field_are_merged() {
 fn proto3_defaults_apply_to_nested_proto2_messages() {
     let schema = r#"syntax = "proto3"; import "google/protobuf/descriptor.proto";
         message Outer { google.protobuf.DescriptorProto.ReservedRange range = 1; }"#;
-    let options = options(&[("schema", schema), ("message-class-name", "Outer")]).expect("a definition");
+    let options = options(&[("schema", schema), ("message-class-name", "Outer")]).expect("the schema is valid");
     let range = TypeKind::Row(vec![Field::new("start", TypeKind::Int.into())]);
     let columns = [Field::new("range", range.into())];
     let mut decoder = ProtobufDecoder::new(&options, &columns, &[0]);
     let mut text = Vec::new();
-    decoder.decode(b"\x0a\x00", true, 2, usize::MAX).expect("a message");
+    decoder.decode(b"\x0a\x00", true, 2, usize::MAX).expect("the message is valid");
     let mut encoder = JsonEncoder::new(JsonOptions::default(), &columns);
     encoder.encode(&decoder.finish().expect("rows"), &mut text).expect("JSON");
     assert_eq!(String::from_utf8_lossy(&text), "{\"range\":{\"start\":0}}\n");
@@ -126,6 +126,6 @@ proptest! {
     fn arbitrary_bytes_yield_a_complete_row_or_none(messages in prop::collection::vec(prop::collection::vec(prop::sample::select(&b"\0\x01\x02\x04\x08\x0a\x10\x12\x1a\x22\x2a\x30\xff"[..]), 0..12), 40)) {
         let mut decoder = decoder();
         let rows = messages.iter().filter(|message| decoder.decode(message, true, message.len(), usize::MAX).is_ok()).count();
-        prop_assert_eq!(decoder.finish().expect("whole rows").num_rows(), rows);
+        prop_assert_eq!(decoder.finish().expect("all columns have the same length").num_rows(), rows);
     }
 }

@@ -41,7 +41,7 @@ pub struct CsvDecoder {
     normalized: Vec<u8>,
     /// The last record decoded ended with `\n`.
     at_line_start: bool,
-    file: CsvFilePosition,
+    file_position: CsvFilePosition,
     /// The number of fields per record. Later columns are absent from this file.
     width: usize,
     /// The file continues after the input of this decoder.
@@ -61,9 +61,9 @@ enum CsvFilePosition {
     /// The first line has not been inspected.
     Start,
     /// Only comments precede the record.
-    First,
+    FirstRecord,
     /// Any later position.
-    Within,
+    Later,
 }
 
 /// The result of scanning the start of a line, in a file that allows comments.
@@ -101,7 +101,7 @@ impl CsvDecoder {
             scratch: Vec::new(),
             normalized: Vec::new(),
             at_line_start: true,
-            file: CsvFilePosition::Within,
+            file_position: CsvFilePosition::Later,
             width: columns.len(),
             is_mid_file: false,
             footer_bytes: None,
@@ -279,7 +279,7 @@ impl CsvDecoder {
                 }
                 self.reorder_columns(names);
                 self.coverage = Coverage::AllRows;
-                self.file = CsvFilePosition::Within;
+                self.file_position = CsvFilePosition::Later;
                 Ok(Some(next))
             }
             header::HeaderSearch::Incomplete => Ok(None),
@@ -304,7 +304,7 @@ impl CsvDecoder {
         }
         if self.options.ignore_first_line {
             let next = self.skip_record(bytes, start, eof)?;
-            self.file = CsvFilePosition::Within;
+            self.file_position = CsvFilePosition::Later;
             return Some(next);
         }
         let line = &bytes[start..];
@@ -313,7 +313,7 @@ impl CsvDecoder {
             None if eof => line,
             None => return None,
         };
-        self.file = CsvFilePosition::First;
+        self.file_position = CsvFilePosition::FirstRecord;
         if is_header(&self.options, &self.fields, line) {
             self.parse_warnings.add(ParseWarning::Header, start, start + line.len(), || {
                 format!("the line looks like a header, and is read as a row; {}", hints::SKIP_HEADER_HINT)
@@ -349,11 +349,12 @@ impl CsvDecoder {
             &self.options,
             &self.fields,
             &record[..end],
-            self.file == CsvFilePosition::First && self.rows == 0,
+            self.file_position == CsvFilePosition::FirstRecord && self.rows == 0,
         )
     }
 
-    /// The position after the line end at `end`, which may be the end of the input.
+    /// The offset after the line end at `end`. At the end of the file, `end` may be `bytes.len()`. Returns
+    /// `None` if more input is needed.
     fn after_line_end(&mut self, bytes: &[u8], end: usize, eof: bool) -> Option<usize> {
         self.at_line_start = true;
         match bytes.get(end) {
@@ -505,7 +506,7 @@ impl Decoder for CsvDecoder {
         max_rows: usize,
     ) -> Result<usize, RecordError> {
         let mut at = 0;
-        if self.file == CsvFilePosition::Start {
+        if self.file_position == CsvFilePosition::Start {
             let Some(first) = self.inspect_first_line(bytes, eof)? else { return Ok(0) };
             at = first;
         }
@@ -573,7 +574,7 @@ impl Decoder for CsvDecoder {
     }
 
     fn finish(&mut self) -> OperatorResult<RecordBatch> {
-        self.file = CsvFilePosition::Within;
+        self.file_position = CsvFilePosition::Later;
         let mut arrays: Vec<Option<ArrayRef>> = Vec::with_capacity(self.columns.len());
         if self.options.exact {
             let Self { columns, charset, parse_warnings, .. } = self;
@@ -600,7 +601,7 @@ impl Decoder for CsvDecoder {
     }
 
     fn start_file(&mut self) {
-        self.file = CsvFilePosition::Start;
+        self.file_position = CsvFilePosition::Start;
     }
 
     fn stay_within(&mut self) {

@@ -14,7 +14,8 @@ use crate::csv::separators::{MAX_TERMINATOR_BYTES, Run, Syntax};
 use crate::fast_paths::{self, Backoff};
 use crate::simd::{Baseline, InstructionSet, with_simd};
 
-/// Maximum number of separators in a run, unless it would have fewer than [`MIN_RUN_RECORDS`].
+/// Maximum number of separators in a run. The limit is raised if it would allow fewer than
+/// [`MIN_RUN_RECORDS`] records.
 const MAX_RUN_SEPARATORS: usize = 4096;
 const MIN_RUN_RECORDS: usize = 8;
 /// The cost of an interrupted run, as the number of fast-path records that make up for it.
@@ -26,13 +27,13 @@ pub(super) struct Runs {
     syntax: Option<Syntax>,
     instruction_set: InstructionSet,
     backoff: Backoff,
-    /// The number of records to index next. It follows the length of the previous run, which bounds the work
-    /// that an irregular record wastes.
+    /// The number of records to index next. It adapts to the length of the previous run, so that an irregular
+    /// record wastes little work.
     expected_records: usize,
     /// A buffer for the offsets of the fields.
     starts: Vec<u32>,
-    /// For each malformed field of the run that became NULL, the index of its record.
-    skipped_in: Vec<usize>,
+    /// The record index of each malformed field in the run that became NULL.
+    malformed_field_rows: Vec<usize>,
 }
 
 impl Runs {
@@ -43,7 +44,7 @@ impl Runs {
             backoff: Backoff::new(FAILURE_COST),
             expected_records: MIN_RUN_RECORDS,
             starts: Vec::new(),
-            skipped_in: Vec::new(),
+            malformed_field_rows: Vec::new(),
         }
     }
 }
@@ -96,8 +97,8 @@ impl CsvDecoder {
         at
     }
 
-    /// Appends field `index` of a record outside a run, such as a message, if it is unquoted and canonical.
-    /// Returns its end.
+    /// The fast path for a record outside a run, such as a message. Appends field `index` if it is unquoted
+    /// and canonical, and returns the field's end offset.
     #[inline(always)]
     pub(super) fn plain_field(&mut self, bytes: &[u8], at: usize, index: usize, eof: bool) -> Option<usize> {
         let end = self.runs.syntax?.plain_field_end(bytes, at, eof)?;
@@ -140,7 +141,7 @@ impl CsvDecoder {
     /// Appends at most `row_count` records of a run to the columns, and returns their number.
     fn convert_columns(&mut self, bytes: &[u8], starts: &[u32], run: &Run, mut row_count: usize) -> usize {
         let Run { stride, quote, .. } = *run;
-        self.runs.skipped_in.clear();
+        self.runs.malformed_field_rows.clear();
         for index in 0..self.width {
             let mut row = 0;
             while row < row_count
@@ -167,7 +168,7 @@ impl CsvDecoder {
         for column in self.columns.iter_mut().flatten() {
             column.truncate(self.rows + row_count);
         }
-        self.skipped += self.runs.skipped_in.iter().filter(|row| **row < row_count).count() as u64;
+        self.skipped += self.runs.malformed_field_rows.iter().filter(|row| **row < row_count).count() as u64;
         row_count
     }
 
@@ -178,7 +179,7 @@ impl CsvDecoder {
         let warning_count = self.parse_warnings.pending.len();
         let scan = self.decode_field(bytes, starts[0] as usize, starts[index] as usize, index, false);
         if std::mem::replace(&mut self.skipped, skipped) != skipped {
-            self.runs.skipped_in.push(row);
+            self.runs.malformed_field_rows.push(row);
         }
         let has_warned = self.parse_warnings.discard_after(warning_count);
         matches!(scan, Ok(Scan::Field(_))) && !has_warned

@@ -67,7 +67,7 @@ pub fn is_workbook(path: &Path) -> bool {
     matches!(extension.as_deref(), Some("xlsx" | "xlsm" | "xlsb" | "xls" | "ods"))
 }
 
-/// The sheet of this name, or the first one that has a table.
+/// Reads the named sheet. Without a name, reads the first sheet that contains a table.
 ///
 /// # Errors
 /// When the workbook cannot be read, or has no such sheet.

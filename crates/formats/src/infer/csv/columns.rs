@@ -9,7 +9,8 @@ use crate::codec::shorten;
 use crate::csv::{CsvOptions, MISSING_VALUES_OPTION, is_missing_marker};
 use crate::value_types::TypeCandidates;
 
-/// Maximum number of distinct markers per column. The decoder reports any further one itself.
+/// Maximum number of distinct missing-value markers per column. The decoder reports further markers when it
+/// reads them.
 const MAX_MARKERS: usize = 32;
 /// A column with more distinct words than this is a string column by design.
 const MAX_STRAY_WORDS: usize = 3;

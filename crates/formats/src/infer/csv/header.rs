@@ -49,8 +49,8 @@ impl ColumnTypesBelow {
         Self((0..width).map(&mut column).collect())
     }
 
-    /// Counts a record's fields in number and date columns, and those among them that match the column's
-    /// type.
+    /// Counts a record's fields that are in number or date columns. Also counts how many of these fields
+    /// match their column's type.
     fn count_matching_types(&self, record: &[&[u8]]) -> (usize, usize) {
         let typed = record
             .iter()
@@ -106,8 +106,8 @@ fn parse_year(field: &[u8]) -> Option<u32> {
     YEARS.contains(&year).then_some(year)
 }
 
-/// Whether a record names its number columns by years, as in `country,2022,2023`: they are in order, and the
-/// values below are not years. A single year is too weak a sign, unless the values below have fractions.
+/// Whether a record names its number columns by years, as in `country,2022,2023`. The years must be in order,
+/// and the values below must not be years. A single year counts only if the values below have fractions.
 fn is_year_header(record: &[&[u8]], records: &Records, rows: Range<usize>, below: &ColumnTypesBelow) -> bool {
     let is_number =
         |field: &[u8]| below.0.iter().any(|(seen, written)| seen.is_typed() && seen.accepts(field, *written));
@@ -137,7 +137,7 @@ fn is_year_header(record: &[&[u8]], records: &Records, rows: Range<usize>, below
     }
 }
 
-/// Whether one of a header's names is a year, so that it could also be a row.
+/// Whether one of a header's names is a year. Such a header could also be a data row.
 pub(super) fn has_year(names: &[String]) -> bool {
     names.iter().any(|name| parse_year(name.as_bytes()).is_some())
 }

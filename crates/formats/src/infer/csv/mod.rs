@@ -275,7 +275,8 @@ struct TypedTable<'a> {
 }
 
 impl TypedTable<'_> {
-    /// Scans the files after their samples. Returns whether the inference must be repeated with `remainders`.
+    /// Scans the part of each file that follows its sample. Returns whether the inference must be repeated
+    /// with `remainders`.
     fn scan(&self, samples: &[Sample], remainders: &mut [Remainder], budget: u64) -> bool {
         let SampledTable { options, files, positions, .. } = &self.sampled;
         let columns = self.columns.clone();
@@ -334,8 +335,8 @@ impl TypedTable<'_> {
     }
 }
 
-/// Infers the table from the samples, and from up to `scan_budget` bytes of the rest of their files.
-/// `delimiter` is the one that the file's extension implies.
+/// Infers the table from the samples, and from up to `scan_budget` further bytes of their files. `delimiter`
+/// is the delimiter that the file extension implies.
 pub(super) fn infer(
     samples: &[Sample],
     delimiter: Option<u8>,

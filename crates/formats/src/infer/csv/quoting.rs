@@ -6,8 +6,8 @@
 use super::File;
 use crate::csv::{CsvOptions, QuotingError, Records};
 
-/// Detects quoting options with which the files parse, if they are malformed with `options`. `standard` holds
-/// the files as parsed with `options`, and `read` parses them with other options.
+/// If the files are malformed under `options`, finds quoting options that can parse them. `standard` holds
+/// the files as parsed with `options`. `read` parses the files with other options.
 pub(super) fn detect<'a>(
     options: &CsvOptions,
     standard: &[File<'a>],

@@ -27,7 +27,7 @@ pub(super) struct Scanner<'a> {
     pub(super) notations: &'a [Notation],
     pub(super) columns: Vec<ColumnSummary>,
     pub(super) budget: u64,
-    /// A footer or doubtful quoting was found, which the columns' summaries do not show.
+    /// Whether the scan found a footer or suspicious quoting. The column summaries do not reflect either.
     pub(super) has_layout_change: bool,
 }
 

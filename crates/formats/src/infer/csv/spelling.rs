@@ -108,8 +108,8 @@ impl InferredNotation {
     }
 }
 
-/// Infers the notation from all values of the non-empty columns. `seen` has their types in the standard
-/// notation. `delimiter` is the field delimiter, if the file's author chose it.
+/// Infers the notation from all values of the non-empty columns. `seen` holds each column's type candidates
+/// in the standard notation. `delimiter` is the field delimiter, if the file's author chose it.
 pub(super) fn find(
     names: &[String],
     seen: &[TypeCandidates],
@@ -163,19 +163,19 @@ pub(super) fn find(
         }
     }
 
-    let mut spelling = InferredNotation::default();
-    infer_date_order(names, &columns, &mut spelling);
-    infer_decimal_separator(names, seen, &columns, delimiter, &mut spelling);
-    spelling
+    let mut inferred = InferredNotation::default();
+    infer_date_order(names, &columns, &mut inferred);
+    infer_decimal_separator(names, seen, &columns, delimiter, &mut inferred);
+    inferred
 }
 
-fn infer_date_order(names: &[String], columns: &[(usize, Column)], spelling: &mut InferredNotation) {
+fn infer_date_order(names: &[String], columns: &[(usize, Column)], inferred: &mut InferredNotation) {
     let dates = || columns.iter().filter(|(_, column)| column.candidates & DATES != 0);
     let count_unambiguous = |way: u8| {
         dates().any(|(_, column)| column.candidates & way != 0 && column.candidates & (DMY | MDY) == way)
     };
     let is_unclear = |column: &Column| column.candidates & DATES == DMY | MDY;
-    spelling.written.dates = match (count_unambiguous(DMY), count_unambiguous(MDY)) {
+    inferred.written.dates = match (count_unambiguous(DMY), count_unambiguous(MDY)) {
         _ if dates().next().is_none() => None,
         (true, false) => Some(DateOrder::Dmy),
         (false, true) => Some(DateOrder::Mdy),
@@ -189,14 +189,14 @@ fn infer_date_order(names: &[String], columns: &[(usize, Column)], spelling: &mu
     let unclear = dates().find(|(_, column)| is_unclear(column));
     if let Some((at, column)) = unclear {
         // If one column's date order cannot be guessed, no other ambiguous column's order is guessed either.
-        spelling.written.dates = dates().any(|(_, column)| !is_unclear(column)).then_some(DateOrder::Ymd);
+        inferred.written.dates = dates().any(|(_, column)| !is_unclear(column)).then_some(DateOrder::Ymd);
         let example = String::from_utf8_lossy(&column.example).into_owned();
         let remark = format!(
             "`{}` stays text, since {example} may begin with a day or a month: choose with /*+ \
              OPTIONS('csv.date-order' = 'DMY') */ or 'MDY'",
             names[*at]
         );
-        spelling.remarks.push((ResolvingOption::DateOrder, remark));
+        inferred.remarks.push((ResolvingOption::DateOrder, remark));
     }
 }
 
@@ -205,7 +205,7 @@ fn infer_decimal_separator(
     seen: &[TypeCandidates],
     columns: &[(usize, Column)],
     delimiter: Option<u8>,
-    spelling: &mut InferredNotation,
+    inferred: &mut InferredNotation,
 ) {
     let numbers = || {
         columns
@@ -219,7 +219,7 @@ fn infer_decimal_separator(
     let comma = count_unambiguous(COMMA);
     let point = count_unambiguous(POINT);
 
-    let has_days_first = spelling.written.dates == Some(DateOrder::Dmy);
+    let has_days_first = inferred.written.dates == Some(DateOrder::Dmy);
     // A decimal comma requires a delimiter other than a comma.
     let suits_comma = delimiter.is_some_and(|delimiter| delimiter != b',');
     let is_comma = match comma.cmp(&point) {
@@ -244,7 +244,7 @@ fn infer_decimal_separator(
             names[*at],
             if is_comma { '.' } else { ',' }
         );
-        spelling.remarks.push((ResolvingOption::DecimalSeparator, remark));
+        inferred.remarks.push((ResolvingOption::DecimalSeparator, remark));
     }
 
     let has_comma = |column: &Column| is_ambiguous(column) && column.example.contains(&b',');
@@ -255,23 +255,23 @@ fn infer_decimal_separator(
             "{example} in `{name}` is read with a decimal comma, as in other columns: /*+ \
              OPTIONS('{OTHER_DECIMAL_OPTION}' = '{name}') */ selects the other separator"
         );
-        spelling.remarks.push((ResolvingOption::OtherDecimal, remark));
+        inferred.remarks.push((ResolvingOption::OtherDecimal, remark));
     }
 
     if !is_needed && (!is_comma || numbers().next().is_none()) {
         return;
     }
-    spelling.written.decimal = Some(if is_comma { b',' } else { b'.' });
+    inferred.written.decimal = Some(if is_comma { b',' } else { b'.' });
     for (at, column) in numbers().filter(|(_, column)| column.candidates & NUMBERS != NUMBERS) {
         let name = &names[*at];
         let notation = column.candidates & NUMBERS;
         if !(name.contains(';') || notation == POINT && column.may_be_outline()) {
-            spelling.unambiguous.push((name.clone(), if notation == COMMA { b',' } else { b'.' }));
+            inferred.unambiguous.push((name.clone(), if notation == COMMA { b',' } else { b'.' }));
         } else if notation == other {
             let remark = format!(
                 "`{name}` stays text, since the numbers of other columns have a decimal {separator}: /*+ OPTIONS('{OTHER_DECIMAL_OPTION}' = '{name}') */ reads it as numbers"
             );
-            spelling.remarks.push((ResolvingOption::OtherDecimal, remark));
+            inferred.remarks.push((ResolvingOption::OtherDecimal, remark));
         }
     }
 }

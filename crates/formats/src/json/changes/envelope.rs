@@ -56,8 +56,8 @@ impl ChangeDecoder {
         }
     }
 
-    /// Appends the rows of the records from `at` on, one at a time, as long as they match the template and
-    /// groups are paused.
+    /// Appends the rows of the records from `at` on, one record at a time. Continues while the records match
+    /// the template and group matching is paused.
     ///
     /// `next_record` maps the end of a record to the start of the next, or rejects it. `wants_more` receives
     /// that start and the number of rows.
@@ -143,8 +143,8 @@ impl<'a> Framing<'a> {
         Self { bytes, schema: matches!(dialect, Dialect::Debezium { with_schema: true }).then_some(schema) }
     }
 
-    /// The offset of the envelope of the record at `at`. `None` if that does not begin with the cached
-    /// schema.
+    /// The offset of the envelope in the record at `at`. Returns `None` if the record does not begin with the
+    /// cached schema.
     #[inline]
     pub(super) fn envelope_start(self, at: usize) -> Option<usize> {
         let Some(schema) = self.schema else { return Some(at) };
@@ -162,8 +162,8 @@ impl<'a> Framing<'a> {
     }
 }
 
-/// Matches the envelope at `start`, and returns the row kinds of its images and the offset after it.
-/// `image_end` receives the step and the offset of each image, and returns the offset after it.
+/// Matches the envelope at `start`. Returns the row kinds of its images, and the offset after the envelope.
+/// `image_end` receives the step and the offset of each image, and returns the offset after that image.
 #[inline(always)]
 pub(super) fn match_envelope<'a>(
     simd: impl Simd,

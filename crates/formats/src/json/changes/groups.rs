@@ -26,7 +26,7 @@ pub(super) struct RecordGroup {
     /// The row kind of each image.
     kinds: Vec<i8>,
     records: Vec<RecordEnd>,
-    /// The envelope field of the last image, whose template all images are matched against.
+    /// The envelope field of the last image. All images are matched against this field's template.
     image_field: usize,
 }
 
@@ -38,8 +38,8 @@ struct RecordEnd {
     image_count: usize,
 }
 
-/// The text around the only image of a group's first record. Without metadata, the next records tend to
-/// repeat it.
+/// The text around the only image of a group's first record. Records without metadata tend to repeat this
+/// text.
 struct ConstantEnvelope {
     head: Prefix,
     /// The text after the image, including the line end.
@@ -110,8 +110,8 @@ impl RecordGroup {
         self.images.truncate(self.kinds.len());
     }
 
-    /// Adds the images of the record at `at`, and their kinds if it matches. Returns the offset of the next
-    /// line.
+    /// Adds the images of the record at `at`. If the record matches, also adds their row kinds. Returns the
+    /// offset of the next line.
     #[inline(always)]
     fn add(
         &mut self,

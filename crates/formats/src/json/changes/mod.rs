@@ -129,7 +129,7 @@ enum Change {
     Update,
     Delete,
     /// A record that changes no row.
-    Nothing,
+    Ignored,
 }
 
 impl Change {
@@ -150,7 +150,7 @@ impl Change {
             | (Dialect::Ogg, b"D") => Self::Delete,
             (Dialect::Canal { .. }, b"CREATE")
             | (Dialect::Maxwell, b"bootstrap-start" | b"bootstrap-complete")
-            | (Dialect::Ogg, b"T") => Self::Nothing,
+            | (Dialect::Ogg, b"T") => Self::Ignored,
             _ => return None,
         })
     }
@@ -190,8 +190,8 @@ pub(crate) struct ChangeDecoder {
     scratch: Vec<u8>,
     padded: Vec<u8>,
     layout: Layout,
-    /// The input consists of documents, which are only decoded as lines after the template has failed to
-    /// match.
+    /// Whether the input consists of documents. A document is decoded as lines only after it has failed to
+    /// match the template.
     reads_documents: bool,
     /// The template fast path, or `None` if it is disabled.
     template_decoder: Option<TemplateDecoder>,
@@ -200,7 +200,7 @@ pub(crate) struct ChangeDecoder {
 }
 
 impl ChangeDecoder {
-    /// A decoder of the columns in `projection`, in its order, and the row kind.
+    /// Creates a decoder that outputs the columns in `projection`, in that order, and the row kind.
     pub(crate) fn new(options: ChangeOptions, columns: &[Field], projection: &[usize]) -> Self {
         let mut read_columns = projection.to_vec();
         read_columns.sort_unstable();
@@ -288,7 +288,7 @@ impl ChangeDecoder {
         let [before_name, after_name, change_name] = self.options.envelope_field_names();
         let change = match record.change {
             _ if record.is_other_table => return Ok(()),
-            Some(Change::Nothing) => return Ok(()),
+            Some(Change::Ignored) => return Ok(()),
             Some(change) => change,
             None if record.payload.is_some() => {
                 let name = &self.options.json.name;

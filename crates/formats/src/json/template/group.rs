@@ -153,8 +153,8 @@ impl Matcher<'_> {
         }
     }
 
-    /// The general path for one field: matches the step's field after the part of the object that has been
-    /// `read`. It accepts any value, and an absent field. Returns the offset after the field.
+    /// The general path for one field. Matches the step's field after `read`, the part of the object that is
+    /// already matched. Accepts any value, and also an absent field. Returns the offset after the field.
     #[inline(never)]
     fn match_any_field(
         &mut self,

@@ -314,7 +314,8 @@ pub(super) fn push_string(simd: impl Simd, column: &mut Bytes, bytes: &[u8], at:
     Some(end + 1)
 }
 
-/// Like [`push_string`], for a string that stops at `stop`. It leaves `\u` to the general parser.
+/// Like [`push_string`], for a string with escapes. `stop` is the offset that [`string_stop`] has found.
+/// Leaves `\u` to the general parser.
 #[inline(never)]
 fn push_escaped_string(column: &mut Bytes, bytes: &[u8], mut at: usize, mut stop: usize) -> Option<usize> {
     let old_length = column.values.len();

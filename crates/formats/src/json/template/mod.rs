@@ -33,11 +33,13 @@ use crate::simd::{self, BLOCK_BYTES, InstructionSet, Simd};
 const NO_COLUMN: usize = usize::MAX;
 /// Maximum number of fields without a column in one template.
 const MAX_SKIPPED_FIELDS: usize = 256;
-/// The number of absent fields without a column that a template retains, beyond two per present field.
+/// A template retains at most this many skipped fields, plus two per field of the object that it has just
+/// learned.
 const MAX_ABSENT_FIELDS: usize = 16;
-/// With fewer fields after a record's last column, matching them is as fast as skipping them all at once.
+/// Minimum number of fields after a record's last column for skipping them all at once. Matching fewer fields
+/// is just as fast.
 const MIN_FLAT_FIELDS: usize = 3;
-/// The cost of a mismatch and the relearning after it, as the number of matches that make up for it.
+/// The cost of a mismatch and of relearning the template, as the number of matches that make up for it.
 const MISMATCH_COST: usize = 32;
 /// Maximum length of a document that is copied for padding. Longer documents take the general parser.
 const MAX_DOCUMENT_BYTES: usize = 64 << 10;
@@ -65,7 +67,8 @@ impl TemplateDecoder {
         })
     }
 
-    /// Learns the fields of the record at the start of `bytes`, which did not match, as far as it is valid.
+    /// Learns the fields of a record that did not match the template. The record is at the start of `bytes`,
+    /// and learning stops at its first error.
     #[cold]
     pub(super) fn learn_from_mismatch(
         &mut self,
@@ -176,7 +179,8 @@ impl Template {
         })
     }
 
-    /// Adapts the steps to the object at the parser's position. Returns `None` if it stops within the object.
+    /// Adapts the steps to the object at the parser's position. Returns `None` if parsing stops before the
+    /// end of the object.
     fn learn(&mut self, parser: &mut Parser<'_>, depth: usize, has_reported_unknown: bool) -> Option<()> {
         let field_count = self.learn_fields(parser, depth, has_reported_unknown);
         let max_skipped = field_count.map_or(MAX_SKIPPED_FIELDS, |count| 2 * count + MAX_ABSENT_FIELDS);
@@ -235,8 +239,8 @@ impl Template {
         Some(field_count)
     }
 
-    /// Reads a field's key, and returns the index of its step. A new step, or one before `next`, is moved to
-    /// `next`.
+    /// Reads a field's key, and returns the index of its step. If the step is new or precedes `next`, it is
+    /// placed at `next`.
     fn learn_key(&mut self, parser: &mut Parser<'_>, mut next: usize, may_skip: bool) -> Option<usize> {
         parser.peek();
         let start = parser.at;

@@ -10,7 +10,7 @@ use std::ops::Range;
 
 use crate::simd::{self, BLOCK_BYTES, Block, Simd};
 
-/// The number of groups for which a field has no pattern, after one has failed.
+/// The number of groups for which a field is matched without a pattern, after its pattern has failed.
 const PAUSE_GROUPS: u32 = 32;
 
 /// A fixed-length pattern for a field's text, with a range of allowed bytes at each position.
@@ -23,7 +23,8 @@ pub(super) struct FieldPattern {
 }
 
 impl FieldPattern {
-    /// Generalizes a valid field with the range `value`, at the start of `example`. `None` if it is too long.
+    /// Derives a pattern from the valid field at the start of `example`. `value` is the range of the field's
+    /// value. Returns `None` if the field is too long.
     fn new(example: &Block, value: Range<usize>) -> Option<Self> {
         let mut pattern = Self { lowest: [0; BLOCK_BYTES], spans: [u8::MAX; BLOCK_BYTES], length: value.end };
         let is_string = *example.get(value.start)? == b'"';
@@ -66,8 +67,8 @@ pub(super) struct PatternLearner {
 }
 
 impl PatternLearner {
-    /// The pattern for the next group. `example` returns the block at its first field, and the range of the
-    /// value.
+    /// The pattern for the next group. `example` returns the block at the group's first field, and the range
+    /// of that field's value.
     #[inline(always)]
     pub(super) fn next_pattern<'a>(
         &mut self,
@@ -83,7 +84,7 @@ impl PatternLearner {
         self.pattern.as_ref()
     }
 
-    /// Drops the pattern, which has not admitted a field.
+    /// Drops the pattern after a field has failed to match it.
     pub(super) fn reject(&mut self) {
         self.pattern = None;
     }
@@ -97,7 +98,7 @@ mod tests {
     use crate::simd::{Baseline, InstructionSet, with_simd};
 
     #[test]
-    fn pattern_accepts_only_valid_fields_after_any_single_byte_change() {
+    fn field_with_one_changed_byte_matches_the_pattern_only_if_valid() {
         let prefix = Prefix::new(br#","a":"#);
         for value in ["0", "7", "10", "0.5", "12.25", r#""""#, r#""A z-9""#, r#""é!""#, r#""2024-02-29""#] {
             let field = format!(r#","a":{value},{:100}"#, "").into_bytes();

@@ -14,8 +14,8 @@ type Window = [u8; 3 * BLOCK_BYTES + 2];
 /// The part of a [`Window`] from the value on.
 type ValueWindow = [u8; 2 * BLOCK_BYTES + 2];
 
-/// Skips the fields of the first `steps`, of which the first begins with the comma at `at`. Returns the remaining
-/// steps, and the offset of their text.
+/// Skips the short fields of the leading `steps`, starting with the comma at `at`. Returns the remaining
+/// steps, and the offset at which their fields start.
 #[inline(always)]
 pub(super) fn short_fields<'a>(
     simd: impl Simd,

@@ -28,7 +28,7 @@ impl Bound {
         }
     }
 
-    /// The prefix that statistics have room for, or `None` if the whole value fits.
+    /// Truncates the value to the size limit of statistics. Returns `None` if the whole value fits.
     fn prefix(&self) -> Option<Vec<u8>> {
         match self {
             Self::Text(bytes) if bytes.len() > MAX_BOUND_BYTES => {
@@ -39,7 +39,8 @@ impl Bound {
         }
     }
 
-    /// A greater value that statistics have room for, or `None` if the whole value fits or there is none.
+    /// A greater value that is within the size limit of statistics. Returns `None` if the whole value fits,
+    /// or if no such value exists.
     fn short_successor(&self) -> Option<Vec<u8>> {
         let mut prefix = self.prefix()?;
         if let Self::Binary(_) = self {
@@ -70,7 +71,7 @@ pub(super) struct Bounds {
 }
 
 impl Bounds {
-    /// `None` if there are no values.
+    /// The bounds of integers. Returns `None` if `values` is empty.
     pub(super) fn of_integers<T: Copy + Ord>(values: &[T], bound: fn(T) -> Bound) -> Option<Self> {
         let first = *values.first()?;
         let (min, max) =
@@ -78,7 +79,7 @@ impl Bounds {
         Some(Self { min: bound(min), max: bound(max) })
     }
 
-    /// `None` if there are no values.
+    /// The bounds of byte arrays. Returns `None` if there are no values.
     pub(super) fn of_byte_arrays<'a>(
         mut values: impl Iterator<Item = &'a [u8]>,
         bound: fn(Vec<u8>) -> Bound,

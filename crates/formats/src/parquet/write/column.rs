@@ -95,7 +95,7 @@ impl FlatColumnWriter {
         })
     }
 
-    /// The size of the chunk in the file, if its unfinished pages were not compressed.
+    /// The estimated size of the chunk in the file. Unfinished pages count with their uncompressed size.
     pub(in crate::parquet) fn estimated_bytes(&self) -> usize {
         self.pages.bytes() + self.page_bytes() + self.dictionary_bytes()
     }

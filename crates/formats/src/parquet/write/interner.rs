@@ -24,7 +24,8 @@ struct Slot {
 pub(super) struct Interner {
     /// The values in PLAIN encoding.
     plain: Vec<u8>,
-    /// For byte arrays, the offset of each one's length, and finally the end of the last one.
+    /// The offset of each byte array's length prefix, followed by the end of the last array. Unused for
+    /// fixed-width values.
     starts: Vec<usize>,
     len: u32,
     /// The hash table's slots, whose number is a power of two.
@@ -97,7 +98,8 @@ impl Interner {
         (hasher.finish().wrapping_mul(0x9E37_79B9_7F4A_7C15) >> 32) as u32
     }
 
-    /// The index that `is_match` accepts, or else the slot for a new value with this hash.
+    /// Finds the index of the value that `is_match` accepts. If there is none, the error is the free slot for
+    /// a new value with this hash.
     #[inline]
     fn find(&self, hash: u32, is_match: impl Fn(u32) -> bool) -> Result<u32, usize> {
         let mask = self.slots.len() - 1;

@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 const BLOCK_BYTES: usize = 512 << 10;
 
-/// A queue of bytes that its clones share. All blocks but the last are full.
+/// A byte queue that is shared between clones. All blocks but the last are full.
 #[derive(Clone, Default)]
 pub(in crate::parquet) struct OutputBlocks(Arc<Mutex<VecDeque<Vec<u8>>>>);
 

@@ -56,7 +56,7 @@ impl PageCompressor {
         self.body.capacity() + self.compressed.capacity()
     }
 
-    /// Compresses the body, and serializes the page that `page` makes of the result.
+    /// Compresses the body, builds a page from it with `page`, and serializes that page.
     fn finish_page(&mut self, page: impl FnOnce(Bytes) -> Page) -> Result<StoredPage> {
         let Self { codec, body, compressed, .. } = self;
         let mut grow = |bytes: usize| compressed.resize(bytes.max(compressed.len()), 0);
@@ -304,7 +304,7 @@ impl ChunkReader for PageSource {
     }
 }
 
-/// Reads pages, none of which is empty, and frees each one after its last byte.
+/// Reads a sequence of non-empty pages, and frees each page after its last byte.
 struct PageReader(VecDeque<Bytes>);
 
 impl Read for PageReader {

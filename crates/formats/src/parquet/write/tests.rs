@@ -101,8 +101,8 @@ fn read(file: &Bytes, first: usize) -> RecordBatch {
     concat_batches(&schema, &batches.collect::<Result<Vec<_>, _>>().unwrap()).unwrap()
 }
 
-/// Checks that both files have the same statistics, and the same column index where they have the same pages.
-/// Returns the number of columns with several equal pages.
+/// Checks that both files have the same statistics. Where a column has the same pages in both, also compares
+/// its column index. Returns the number of such columns that have several pages.
 fn compare_metadata(actual: &Bytes, expected: &Bytes, seed: u64) -> usize {
     let [actual, expected] = [actual, expected].map(|file| reader(file).metadata().clone());
     let indexes = [&actual, &expected].map(|metadata| metadata.page_index_for_row_group(0));
@@ -128,7 +128,7 @@ fn compare_metadata(actual: &Bytes, expected: &Bytes, seed: u64) -> usize {
 }
 
 #[test]
-fn flat_writer_matches_the_parquet_crate_in_values_and_statistics_without_larger_files() {
+fn flat_writer_output_matches_the_parquet_crate_and_is_no_larger() {
     let mut paged_count = 0;
     for seed in streamkeeper_test_rounds::seeds(24, 1_000) {
         let mut random = Random((seed << 32) as i64);
