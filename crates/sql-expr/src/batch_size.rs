@@ -17,8 +17,8 @@ use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 const MAX_BATCH_ROWS: usize = 8192;
 
-/// Rows up to this size are not measured individually. Assuming that each is as wide as the widest still
-/// gives large batches.
+/// Rows up to this size are not measured individually. Each is assumed to be as wide as the widest row, which
+/// still allows large batches.
 pub(crate) const NARROW_ROW_BYTES: usize = 16 << 10;
 
 /// The maximum size of one array's data, because Arrow's offsets have 32 bits.

@@ -29,7 +29,8 @@ pub fn take_rows(columns: &[ArrayRef], rows: &[u32]) -> OperatorResult<Vec<Array
     columns.iter().map(|column| Ok(take(column, &indices)?)).collect()
 }
 
-/// Reserves memory and copies the values at `places`, each a pair of an index into `arrays` and a row.
+/// Reserves memory and copies the values at `places`. Each entry is an index into `arrays`, and a row of that
+/// array.
 pub fn gather_from(arrays: &[&ArrayRef], places: &[(usize, usize)]) -> OperatorResult<ArrayRef> {
     let arrays: Vec<&dyn Array> = arrays.iter().map(|array| array.as_ref()).collect();
     let bytes = match arrays.first().and_then(|array| array.data_type().primitive_width()) {
@@ -54,13 +55,13 @@ pub fn take(array: &ArrayRef, indices: &UInt32Array) -> Result<ArrayRef, ArrowEr
 
 /// Like [`Vec::retain`], but several times faster if `keep` is unpredictable.
 pub fn retain_branchless(indices: &mut Vec<u32>, keep: impl Fn(u32) -> bool) {
-    let mut kept = 0;
+    let mut retained_count = 0;
     for position in 0..indices.len() {
         let index = indices[position];
-        indices[kept] = index;
-        kept += usize::from(keep(index));
+        indices[retained_count] = index;
+        retained_count += usize::from(keep(index));
     }
-    indices.truncate(kept);
+    indices.truncate(retained_count);
 }
 
 #[cfg(test)]

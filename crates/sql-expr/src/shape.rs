@@ -20,8 +20,8 @@ impl Shape {
         if self.key.is_empty() { (0..self.columns.len()).collect() } else { self.key.clone() }
     }
 
-    /// Whether a table of this shape is compatible with a reader of `columns` of the `old` shape: the key is
-    /// the same, and those columns still exist with their types.
+    /// Whether a reader that was planned for `columns` of the `old` shape can read a table of this shape. The
+    /// key must be the same, and those columns must still exist with the same types.
     #[doc(hidden)]
     pub fn serves(&self, old: &Self, columns: &[usize]) -> bool {
         let wanted = old.wanted(columns);

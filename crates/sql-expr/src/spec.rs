@@ -335,7 +335,8 @@ pub struct JoinSpec {
     pub output: Vec<Field>,
 }
 
-/// Join of two inputs that carry windows: rows of equal window and key, when the window closes. Insert-only.
+/// Window join: joins the rows that have the same window and key when the window closes. Both inputs already
+/// have window columns. It is insert-only.
 #[derive(Debug, Clone)]
 pub struct WindowJoinSpec {
     /// The keys (excluding the window columns), the condition and the output columns.
@@ -391,8 +392,8 @@ pub struct LookupJoinSpec {
     pub table: Arc<dyn LookupSource>,
     /// The projections and filters to apply to the table's rows, in order.
     pub calcs: Vec<CalcSpec>,
-    /// The positions of the right keys among the columns read from the table. `None` if a key is computed, so
-    /// the table cannot be queried by it.
+    /// The positions of the right keys among the columns read from the table. `None` if a key is computed,
+    /// because the table cannot be queried by such a key.
     pub asks_by: Option<Vec<usize>>,
 }
 
@@ -452,8 +453,8 @@ pub struct UnnestSpec {
 /// A combined projection and filter. It preserves the row-kind column, if there is one.
 #[derive(Debug, Clone)]
 pub struct CalcSpec {
-    /// The source expressions, if they read the configuration or the watermark. `filter` and `projection` are
-    /// recompiled from them when that changes.
+    /// The uncompiled expressions, if they read the configuration or the watermark. `filter` and `projection`
+    /// are recompiled when the configuration or the watermark changes.
     pub live: Option<Arc<LiveCalc>>,
     /// The filter. Rows for which it is not true are dropped.
     pub filter: Option<ExprRef>,

@@ -301,7 +301,7 @@ impl Binder<'_> {
         build("OR", vec![upward, downward], span)
     }
 
-    /// `(a, b) OVERLAPS (c, d)`: each pair is two ends in any order, or a start and a length.
+    /// Binds `(a, b) OVERLAPS (c, d)`. Each pair holds two endpoints in any order, or a start and a length.
     fn overlaps(&self, left: &Ast, right: &Ast, span: Span) -> Result<ScalarExpr, SqlError> {
         let ordered_ends = |pair: &Ast| -> Result<[ScalarExpr; 2], SqlError> {
             let Ast::Tuple(pair) = pair else {
@@ -482,8 +482,8 @@ impl Binder<'_> {
     }
 }
 
-/// The path to the least deeply nested field called `name` in a ROW. Returns `None` if there is none, or
-/// several at that depth. As in Flink, `r.city` is short for `r.address.city`.
+/// The path to the least deeply nested field called `name` in a ROW. Returns `None` if there is no such
+/// field, or if there are several at that depth. As in Flink, `r.city` is short for `r.address.city`.
 fn path_to_field(row: &streamkeeper_types::schema::DataType, name: &str) -> Option<Vec<String>> {
     let mut level = vec![(Vec::new(), row)];
     while !level.is_empty() {

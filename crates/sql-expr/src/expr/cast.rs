@@ -24,7 +24,7 @@ use streamkeeper_types::schema::{DataType, MAX_LENGTH, TypeKind, time_unit};
 use streamkeeper_types::text::number::{write_decimal_plain, write_i64};
 
 use super::cast_text::{double_text, parse_date, parse_decimal, parse_time, parse_timestamp, value_text};
-use super::columns::{primitives, written_strings};
+use super::columns::{primitives, build_string_column};
 use super::decimal::{fits, pow10, rescale, rescale_narrow};
 use super::functions::bitmap;
 use super::temporal::{DAY_MS, millis, out_of_range, timestamp_at};
@@ -140,13 +140,13 @@ fn exact_number_strings(array: &ArrayRef, from: &TypeKind) -> Result<ArrayRef, E
     let expected_bytes = array.len() * 8;
     if let TypeKind::Decimal { scale, .. } = *from {
         let values = array.as_primitive::<Decimal128Type>().values();
-        return written_strings(array, expected_bytes, |row, out| {
+        return build_string_column(array, expected_bytes, |row, out| {
             write_decimal_plain(values[row], scale.into(), out)
         });
     }
     let wide = arrow_cast(array, &ArrowType::Int64)?;
     let values = wide.as_primitive::<Int64Type>().values();
-    written_strings(array, expected_bytes, |row, out| write_i64(values[row], out))
+    build_string_column(array, expected_bytes, |row, out| write_i64(values[row], out))
 }
 
 fn to_string(array: &ArrayRef, from: &DataType, to: &DataType, ctx: &EvalContext) -> ArrayRef {
@@ -492,8 +492,8 @@ fn cast_numbers(array: &ArrayRef, from: &DataType, to: &DataType) -> Result<Arra
     match (&from.kind, &to.kind) {
         (TypeKind::Decimal { precision, scale }, TypeKind::Float | TypeKind::Double) => {
             let divisor = pow10(u32::from(*scale)) as f64;
-            // Up to a precision of 18, Flink uses floating-point division. Above that it rounds correctly, as
-            // the division also does if both operands are exact doubles.
+            // Up to a precision of 18, Flink uses floating-point division. Above that, Flink rounds
+            // correctly. The division also rounds correctly if both operands are exact doubles.
             let convert = |v: i128| match *precision <= 18 || (v.unsigned_abs() <= 1 << 53 && *scale <= 22) {
                 true => Some(v as f64 / divisor),
                 false => format!("{v}e-{scale}").parse().ok(),

@@ -27,9 +27,9 @@ const CLOCK_FUNCTIONS: [&str; 8] = [
 /// How far ahead [`ClockBound::reaches`] searches.
 const SEARCH_HORIZON_MS: i64 = 3_600_000;
 
-/// The start time for sampling a bound at each of [`SAMPLE_STEPS_MS`]. The first step covers all times of
-/// day, and exceeds the hour by which local time goes back when daylight saving time ends. The second covers
-/// several years.
+/// The first time at which a bound is sampled. One series of samples is taken for each of
+/// [`SAMPLE_STEPS_MS`]. The first series covers all times of day, and its step exceeds the hour that repeats
+/// when daylight saving time ends. The second series covers several years.
 const SAMPLES_FROM_MS: i64 = 1_700_000_000_000;
 const SAMPLE_STEPS_MS: [i64; 2] = [25_997_123, 3_200_000_000];
 const SAMPLE_COUNT: i64 = 40;
@@ -83,8 +83,8 @@ impl ClockBound {
         }
     }
 
-    /// The first time after `now_ms` at which the bound is at least `value`. The search ends one hour ahead,
-    /// and returns that time if the bound is still smaller.
+    /// The first time after `now_ms` at which the bound is at least `value`. If the bound does not reach
+    /// `value` within one hour, returns the end of that hour.
     pub fn reaches(&self, value: i64, now_ms: i64) -> OperatorResult<i64> {
         let mut before = now_ms;
         let mut after = now_ms + SEARCH_HORIZON_MS;

@@ -19,8 +19,9 @@ pub(super) fn coerce_comparison(
 }
 
 /// Casts a TIMESTAMP and a TIMESTAMP_LTZ to the type in which Flink tests their equality. IN uses the first
-/// operand's type. So does `=`, unless the precisions differ: then it uses the second's. The choice matters
-/// in the hour that repeats when daylight saving time ends. Other comparisons convert both to instants.
+/// operand's type. `=` uses the first operand's type if the precisions are equal, and otherwise the second
+/// operand's. The choice matters in the hour that repeats when daylight saving time ends. Other comparisons
+/// convert both operands to instants.
 fn coerce_timestamps(function: &str, mut args: Vec<ScalarExpr>) -> Result<Vec<ScalarExpr>, FunctionError> {
     use TypeKind::{Timestamp, TimestampLtz};
     let is_in = matches!(function, "IN" | "NOT IN");

@@ -26,7 +26,7 @@ pub(super) fn primitives<T: ArrowPrimitiveType>(
 ///
 /// # Errors
 /// When the strings exceed 2 GiB together, or are not UTF-8.
-pub(super) fn written_strings(
+pub(super) fn build_string_column(
     input: &dyn Array,
     expected_bytes: usize,
     mut write: impl FnMut(usize, &mut Vec<u8>),

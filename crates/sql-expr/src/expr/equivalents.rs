@@ -85,8 +85,8 @@ pub(super) fn advice(name: &str) -> String {
         let comma = if remark.is_empty() { "" } else { ", " };
         return format!("; in Flink SQL, use {replacement}{comma}{remark}");
     }
-    let near = nearest(name, built_in_names(), (name.chars().count() / 3).min(2));
-    near.filter(|near| *near != name).map_or_else(String::new, |near| format!("; did you mean {near}?"))
+    let suggestion = nearest(name, built_in_names(), (name.chars().count() / 3).min(2));
+    suggestion.filter(|suggestion| *suggestion != name).map_or_else(String::new, |suggestion| format!("; did you mean {suggestion}?"))
 }
 
 fn equivalent(name: &str) -> Option<(&'static str, &'static str)> {

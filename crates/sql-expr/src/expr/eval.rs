@@ -279,8 +279,8 @@ fn compile_cast(
 }
 
 /// Compiles the arguments of a call. In a comparison, one cast to a nanosecond timestamp saturates, so that
-/// the value can be compared with a time in any year. Only one does, preferably a literal, because two
-/// saturated operands could make different times equal.
+/// the value can be compared with a time in any year. A cast of a constant is preferred. The other cast must
+/// not saturate, because that could make different times equal.
 fn compile_arguments(
     function: &str,
     args: &[ScalarExpr],

@@ -151,8 +151,8 @@ pub fn cast(input: ScalarExpr, data_type: DataType, try_cast: bool) -> Result<Sc
     Ok(ScalarExpr::Cast { input: Box::new(input), data_type, try_cast })
 }
 
-/// Limits a call of `TO_TIMESTAMP_LTZ` that parses a string to milliseconds. Earlier releases gave all such
-/// calls this type, so the uid of a query that needs no finer precision stays the same.
+/// Limits the result of a `TO_TIMESTAMP_LTZ` call on a string to millisecond precision. Earlier releases gave
+/// all such calls this precision, so a query that needs no finer one keeps its uid.
 pub(super) fn limit_to_millis(mut expr: ScalarExpr) -> ScalarExpr {
     if let ScalarExpr::Call { function: "TO_TIMESTAMP_LTZ", args, data_type } = &mut expr
         && is_string(&args[0].data_type().kind)

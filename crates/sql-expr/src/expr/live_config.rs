@@ -85,7 +85,7 @@ pub fn missing(expr: &ScalarExpr, config: &ConfigSnapshot) -> BTreeSet<String> {
             )),
             (Some(data), Some(key)) if find(data, key).is_none() => Some(format!(
                 "configuration document '{name}' has no key '{key}', so CONFIG returns NULL{}",
-                similar_key(data, key).map(|near| format!("; did you mean '{near}'?")).unwrap_or_default()
+                similar_key(data, key).map(|similar| format!("; did you mean '{similar}'?")).unwrap_or_default()
             )),
             _ => None,
         });
@@ -98,9 +98,9 @@ pub fn missing(expr: &ScalarExpr, config: &ConfigSnapshot) -> BTreeSet<String> {
 fn similar_key(data: &Value, key: &str) -> Option<String> {
     let separator = if key.starts_with('/') { '/' } else { '.' };
     let (parent, last) = key.rsplit_once(separator).unwrap_or(("", key));
-    let near =
+    let suggestion =
         nearest(last, find(data, parent)?.as_object()?.keys().map(String::as_str), last.len().div_ceil(4))?;
-    Some(format!("{}{near}", &key[..key.len() - last.len()]))
+    Some(format!("{}{suggestion}", &key[..key.len() - last.len()]))
 }
 
 /// Replaces the configuration calls in `expr` with their values in `config`.
@@ -187,7 +187,7 @@ mod tests {
         let document = ConfigDocument { revision: 1, data: json!({"limits": {"maximum": 5}, "none": null}) };
         let config = ConfigSnapshot::from_iter([("rules".to_owned(), document)]);
         let warnings = |name, key| {
-            let read = call("CONFIG", vec![literal_string(name), literal_string(key)]).expect("typed");
+            let read = call("CONFIG", vec![literal_string(name), literal_string(key)]).expect("valid arguments");
             missing(&read, &config).into_iter().collect::<String>()
         };
         assert_eq!(warnings("shared/rules", "limits.maximum") + &warnings("rules", "none"), "");
@@ -199,8 +199,8 @@ mod tests {
     #[test]
     fn config_calls_are_replaced_by_their_values() {
         let threshold =
-            call("CONFIG", vec![literal_string("rules"), literal_string("threshold")]).expect("typed");
-        let revision = call("CONFIG_REVISION", vec![literal_string("rules")]).expect("typed");
+            call("CONFIG", vec![literal_string("rules"), literal_string("threshold")]).expect("valid arguments");
+        let revision = call("CONFIG_REVISION", vec![literal_string("rules")]).expect("valid arguments");
         assert!(!threshold.is_constant() && !revision.is_constant());
         assert_eq!(documents(&threshold), BTreeSet::from(["rules".to_owned()]));
         let document = ConfigDocument { revision: 7, data: json!({"threshold": 5}) };

@@ -267,9 +267,9 @@ mod tests {
         let field = arrow::datatypes::Field::new("x", column.data_type().clone(), true);
         let batch =
             RecordBatch::try_new(Arc::new(Schema::new(vec![field])), vec![column.clone()]).expect("a batch");
-        let compiled = compile(test, &EvalContext::default()).expect("it is known");
+        let compiled = compile(test, &EvalContext::default()).expect("the expression compiles");
         let values = compiled.eval(&batch).and_then(|values| values.into_array(column.len()));
-        values.expect("values").as_boolean().iter().collect()
+        values.expect("evaluation succeeds").as_boolean().iter().collect()
     }
 
     #[test]
@@ -295,8 +295,8 @@ mod tests {
             let mut values: Vec<ScalarExpr> = texts.iter().map(value).collect();
             values.push(literal_null(kind.clone().into()));
             let arrays: Vec<&dyn Array> =
-                values.iter().map(|value| literal_value(value).expect("folded").as_ref()).collect();
-            let column = arrow::compute::concat(&arrays).expect("of one type");
+                values.iter().map(|value| literal_value(value).expect("the value is a literal").as_ref()).collect();
+            let column = arrow::compute::concat(&arrays).expect("all arrays have the same type");
             let x = ScalarExpr::Column { index: 0, name: "x".into(), data_type: kind.clone().into() };
             let mut list: Vec<ScalarExpr> = values[..texts.len()].iter().step_by(2).cloned().collect();
             for _ in 0..2 {

@@ -82,19 +82,19 @@ fn arithmetic(args: &Args<'_>, op: char) -> Result<ArrayRef, EvalError> {
 }
 
 fn negate(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
-    fn each<T: ArrowPrimitiveType>(array: &ArrayRef) -> ArrayRef {
+    fn negate_values<T: ArrowPrimitiveType>(array: &ArrayRef) -> ArrayRef {
         let values = array.as_primitive::<T>().unary::<_, T>(ArrowNativeTypeOp::neg_wrapping);
         Arc::new(values.with_data_type(array.data_type().clone()))
     }
     let array = args.values[0].array();
     Ok(match array.data_type() {
-        ArrowType::Int8 => each::<Int8Type>(array),
-        ArrowType::Int16 => each::<Int16Type>(array),
-        ArrowType::Int32 => each::<Int32Type>(array),
-        ArrowType::Int64 => each::<Int64Type>(array),
-        ArrowType::Float32 => each::<Float32Type>(array),
-        ArrowType::Float64 => each::<Float64Type>(array),
-        ArrowType::Decimal128(..) => each::<Decimal128Type>(array),
+        ArrowType::Int8 => negate_values::<Int8Type>(array),
+        ArrowType::Int16 => negate_values::<Int16Type>(array),
+        ArrowType::Int32 => negate_values::<Int32Type>(array),
+        ArrowType::Int64 => negate_values::<Int64Type>(array),
+        ArrowType::Float32 => negate_values::<Float32Type>(array),
+        ArrowType::Float64 => negate_values::<Float64Type>(array),
+        ArrowType::Decimal128(..) => negate_values::<Decimal128Type>(array),
         other => return Err(EvalError(format!("cannot negate a value of type {other}"))),
     })
 }
@@ -205,7 +205,7 @@ fn narrow_decimal(
     precision: u8,
     scale: u32,
 ) -> Result<Option<Decimal128Array>, EvalError> {
-    fn each(
+    fn apply_if_exact(
         args: &Args<'_>,
         limit: u128,
         op: impl Fn(i64, i64) -> i128,
@@ -223,10 +223,10 @@ fn narrow_decimal(
     let limit = super::decimal::pow10(precision.into()).unsigned_abs();
     let product = |x: i64, y: i64| i128::from(x) * i128::from(y);
     match (op, scales.map(|from| 10_i64.checked_pow(scale.checked_sub(from)?))) {
-        ('*', _) if scale == scales[0] + scales[1] => each(a, limit, product),
+        ('*', _) if scale == scales[0] + scales[1] => apply_if_exact(a, limit, product),
         ('+' | '-', [Some(left), Some(right)]) => {
             let right = if op == '-' { -right } else { right };
-            each(a, limit, |x, y| product(x, left) + product(y, right))
+            apply_if_exact(a, limit, |x, y| product(x, left) + product(y, right))
         }
         _ => Ok(None),
     }

@@ -71,7 +71,7 @@ fn casts_match_flink() {
 }
 
 #[test]
-fn a_branch_that_is_not_taken_cannot_fail() {
+fn untaken_branch_cannot_fail() {
     let bad = call("/", vec![literal_int(1), literal_int(0)]).unwrap();
     let case = call("CASE", vec![literal_boolean(true), literal_int(5), bad.clone()]).unwrap();
     assert_eq!(run(&case), "INT NOT NULL => 5");

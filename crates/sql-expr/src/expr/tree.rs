@@ -85,7 +85,7 @@ impl ScalarExpr {
 
     /// Whether the expression always returns the same result for the same row.
     pub fn is_deterministic(&self) -> bool {
-        let own = match self {
+        let is_node_deterministic = match self {
             // Without arguments, the function returns the current time.
             Self::Call { function: "UNIX_TIMESTAMP", args, .. } => !args.is_empty(),
             Self::Call { function, .. } => {
@@ -94,7 +94,7 @@ impl ScalarExpr {
             Self::User { function, .. } => function.deterministic,
             _ => true,
         };
-        own && self.children().iter().all(Self::is_deterministic)
+        is_node_deterministic && self.children().iter().all(Self::is_deterministic)
     }
 
     /// Whether the expression can be evaluated at planning time: it reads no column, is deterministic, and
@@ -234,8 +234,8 @@ pub fn or_all(conditions: Vec<ScalarExpr>) -> ScalarExpr {
     join_conditions("OR", conditions).unwrap_or_else(|| literal_boolean(false))
 }
 
-/// Replaces constant parts by their values. A part whose evaluation fails is kept: it fails at run time, on a
-/// row.
+/// Replaces constant subexpressions with their values. A subexpression whose evaluation fails is left
+/// unchanged, so that it fails at run time.
 #[must_use]
 pub fn fold(expr: &ScalarExpr, ctx: &EvalContext) -> ScalarExpr {
     expr.rewrite(&|node| {

@@ -81,8 +81,8 @@ pub(crate) fn is_binary(kind: &TypeKind) -> bool {
     matches!(kind, TypeKind::Binary(_) | TypeKind::Varbinary(_))
 }
 
-/// The least restrictive type that holds every value of `types` (of CASE, UNION, IN, COALESCE), or `None`
-/// when there is none. Nullable when one of them is.
+/// The least restrictive type that holds every value of `types`, as needed for CASE, UNION, IN and COALESCE.
+/// It is nullable if any of `types` is. Returns `None` if there is no such type.
 pub fn common_type(types: &[DataType]) -> Option<DataType> {
     let nullable = types.iter().any(|t| t.nullable || t.kind == TypeKind::Null);
     let mut kinds = types.iter().map(|t| &t.kind).filter(|k| **k != TypeKind::Null);

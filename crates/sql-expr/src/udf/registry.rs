@@ -53,7 +53,7 @@ struct RegisteredFunction {
 
 #[derive(Debug, Clone)]
 enum Source {
-    Program(Arc<UserFunction>),
+    Rust(Arc<UserFunction>),
     Python(CreateFunction),
     /// A Java or Scala UDF. Its jar paths are absolute.
     Java(CreateFunction),
@@ -107,7 +107,7 @@ impl UserFunctions {
         function: impl ScalarFunction<Args>,
     ) -> Result<(), SqlError> {
         let name = name.to_lowercase();
-        let source = Source::Program(Arc::new(closure::function(&name, function)));
+        let source = Source::Rust(Arc::new(closure::function(&name, function)));
         self.register(name, RegisteredFunction { system: false, source }, false)
     }
 
@@ -185,8 +185,9 @@ impl UserFunctions {
         self.named.keys()
     }
 
-    /// The statements that create the functions called so far, and add the jars that they or a connector
-    /// need. `connector_jars` is `None` if the job uses no connector from a JAR.
+    /// The CREATE FUNCTION statements of the functions called so far. They follow the ADD JAR statements for
+    /// the jars that these functions or a connector need. `connector_jars` is `None` if the job uses no
+    /// connector from a JAR.
     #[doc(hidden)]
     pub fn statements(&self, connector_jars: Option<&[String]>) -> Vec<String> {
         let LanguageRuntimes { python, java } = &self.languages;
@@ -237,7 +238,7 @@ impl UserFunctions {
         let last = unqualified_name(name);
         let Some(named) = self.named.get(&last) else { return Ok(None) };
         let function = match &named.source {
-            Source::Program(function) => return Ok(Some(Arc::clone(function))),
+            Source::Rust(function) => return Ok(Some(Arc::clone(function))),
             Source::Python(create) => self.languages.python.function(&last, &create.class_name),
             Source::Java(create) => {
                 let jars = [self.jars.as_slice(), &create.jars].concat();
@@ -256,7 +257,7 @@ impl UserFunctions {
             RegisteredFunction { system, source: Source::Python(create) | Source::Java(create) } => {
                 (*system, create.class_name.clone(), create.language.as_deref().unwrap_or("JAVA"))
             }
-            RegisteredFunction { system, source: Source::Program(function) } => {
+            RegisteredFunction { system, source: Source::Rust(function) } => {
                 (*system, function.identity.clone(), "RUST")
             }
         };

@@ -29,7 +29,8 @@ impl ScratchDirectory {
 
         let directory = tempfile::Builder::new().prefix(prefix).tempdir_in(parent)?;
         let lock = File::open(directory.path())?;
-        // On a file system without locks, no other process gets the lock either, so it removes nothing.
+        // Ignore a failure. On a file system without locks, other processes cannot lock the directory either,
+        // so they do not remove it.
         let _ = lock.try_lock();
         Ok(Self { directory, _lock: lock })
     }

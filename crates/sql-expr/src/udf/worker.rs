@@ -27,8 +27,8 @@ const HEARTBEAT: u8 = b'.';
 const HEARTBEAT_DELAY: Duration = Duration::from_millis(500);
 /// Time that a worker gets to start and load a function, even if the call timeout is shorter.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(120);
-/// A worker that was only used for planning exits after being idle for this long, so that a JobManager does
-/// not keep one per job.
+/// A worker that was only used for planning exits after being idle for this long. Otherwise a JobManager
+/// would retain one worker per job.
 const PLANNING_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// How often a task that waits for a response checks whether it was cancelled.
 const CANCEL_POLL_INTERVAL: Duration = Duration::from_millis(100);

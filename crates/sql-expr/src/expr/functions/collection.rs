@@ -39,8 +39,8 @@ pub(crate) const TABLE: &[Function] = &[
         join,
         lists::join,
     ),
-    inferred("ARRAY_MAX", "the greatest element", "R", ordered_element_type, |a| lists::extreme(a, true)),
-    inferred("ARRAY_MIN", "the least element", "R", ordered_element_type, |a| lists::extreme(a, false)),
+    inferred("ARRAY_MAX", "the greatest element", "R", ordered_element_type, |a| lists::min_or_max(a, true)),
+    inferred("ARRAY_MIN", "the least element", "R", ordered_element_type, |a| lists::min_or_max(a, false)),
     inferred(
         "ARRAY_POSITION",
         "the 1-based position of the element's first occurrence; 0 if it is not found",

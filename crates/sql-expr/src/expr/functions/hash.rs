@@ -15,7 +15,7 @@ use streamkeeper_types::schema::TypeKind;
 use super::signature::ResultNullability::{Always, OfArguments};
 use super::signature::{Function, bytes, function, string};
 use super::string::texts;
-use crate::expr::columns::written_strings;
+use crate::expr::columns::build_string_column;
 use crate::expr::eval::Args;
 use crate::expr::{EvalError, budget};
 
@@ -110,7 +110,7 @@ pub(crate) const TABLE: &[Function] = &[
         let offsets = input.value_offsets();
         let bytes = ((offsets[input.len()] - offsets[0]) as usize / 3 + input.len()) * 4;
         budget::require(bytes)?;
-        written_strings(&input, bytes, |row, out| base64::encode(input.value(row), out))
+        build_string_column(&input, bytes, |row, out| base64::encode(input.value(row), out))
     }),
     function("UNHEX", "the bytes decoded from hexadecimal", "S", bytes, Always, unhex),
     function("URL_DECODE", "the URL-decoded string", "S", string, Always, |a| {
@@ -202,8 +202,8 @@ fn hex(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
     })
 }
 
-/// NULL if a character is not a hexadecimal digit. As in Flink, the first digit of an odd number of digits
-/// becomes a zero byte.
+/// `UNHEX`. Returns NULL if a character is not a hexadecimal digit. If the number of digits is odd, the first
+/// digit becomes a zero byte, as in Flink.
 fn unhex(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
     let text = a.str(0);
     let mut result = BinaryBuilder::new();

@@ -300,7 +300,7 @@ pub(crate) fn pick(
     Ok(crate::gather::take(values, &selected)?)
 }
 
-pub(crate) fn extreme(args: &Args<'_>, greatest: bool) -> Result<ArrayRef, EvalError> {
+pub(crate) fn min_or_max(args: &Args<'_>, greatest: bool) -> Result<ArrayRef, EvalError> {
     let lists = ListArg::new(args, 0);
     let values = lists.values();
     let rows = encoded(&[values])?.remove(0);
@@ -362,7 +362,7 @@ pub(crate) fn choose(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
     Ok(interleave(&sources, &selected)?)
 }
 
-/// Builds an array whose length is the argument.
+/// Builds a placeholder array for each row. The argument is the array's length.
 pub(crate) fn repeated(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
     let times = args.prim::<arrow::datatypes::Int64Type>(0);
     let mut lists = arrow::array::ListBuilder::new(arrow::array::BooleanBuilder::new());

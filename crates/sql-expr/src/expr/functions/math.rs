@@ -366,10 +366,10 @@ fn round_float(value: f64, text: impl Fn() -> String, digits: i32, half_up: bool
         let unit = 10f64.powi(digits);
         let scaled = value * unit;
         let rest = scaled.abs().fract();
-        let far = |from: f64| (rest - from).abs() > 1e-4;
+        let is_far_from = |from: f64| (rest - from).abs() > 1e-4;
         // Both operands are exact, so the quotient is the double nearest to the decimal result. Only values
         // near a rounding boundary need their decimal text.
-        if scaled.abs() < 1e11 && if half_up { far(0.5) } else { far(0.0) && far(1.0) } {
+        if scaled.abs() < 1e11 && if half_up { is_far_from(0.5) } else { is_far_from(0.0) && is_far_from(1.0) } {
             return (if half_up { scaled.round() } else { scaled.trunc() }) / unit + 0.0;
         }
     }
@@ -443,7 +443,8 @@ fn greatest_or_least(args: &Args<'_>, wanted: Ordering) -> Result<ArrayRef, Eval
     let null = arrow::array::new_null_array(&args.data_type.to_arrow(), 1);
     let mut parts: Vec<&dyn Array> = columns.iter().map(|c| c.array.as_ref() as &dyn Array).collect();
 
-    // One comparator per pair of arguments. That of `(i, j)` with `j < i` is at `i * (i - 1) / 2 + j`.
+    // One comparator per pair of arguments. The comparator for `(i, j)` with `j < i` is at
+    // `i * (i - 1) / 2 + j`.
     let mut compare = Vec::new();
     for (i, left) in parts.iter().enumerate() {
         for right in &parts[..i] {

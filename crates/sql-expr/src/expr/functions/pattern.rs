@@ -13,8 +13,8 @@ use super::simple_pattern::{ByteClass, Match, SimplePattern, SimpleSearcher};
 use crate::expr::EvalError;
 use crate::expr::budget;
 
-/// Maximum number of compiled patterns per thread. When it is reached, as with patterns that come from data,
-/// the cache is cleared.
+/// Maximum number of compiled patterns per thread. The cache is cleared when it is full, which can happen if
+/// patterns come from data.
 const MAX_CACHED_PATTERNS: usize = 256;
 /// Maximum size of a compiled pattern, in bytes.
 const MAX_COMPILED_BYTES: usize = 8 << 20;
@@ -92,7 +92,7 @@ pub(crate) struct RegexCache {
 }
 
 impl RegexCache {
-    /// The compiled pattern, `None` when it is malformed.
+    /// The compiled pattern, or `None` if the pattern is malformed.
     ///
     /// # Errors
     /// When it uses look-around or a back reference, which only `java.util.regex` has.

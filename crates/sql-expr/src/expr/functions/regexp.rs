@@ -103,8 +103,8 @@ fn interruptible<T>(matches: impl Iterator<Item = T>, text: &str) -> impl Iterat
     matches.take_while(move |_| budget::poll(bytes).is_some())
 }
 
-/// All matches, with one of their groups, as Java's `Matcher.find` returns them. Unlike in the `regex` crate,
-/// an empty match can directly follow another match.
+/// Iterates over the matches in the same way as Java's `Matcher.find`, with one capture group of each. Unlike
+/// in the `regex` crate, an empty match can directly follow another match.
 fn matches<'a>(pattern: &'a mut CompiledPattern, text: &'a str, group: usize) -> impl Iterator<Item = Match> {
     let mut searcher = pattern.searcher(text, group);
     let mut from = Some(0);
@@ -256,7 +256,8 @@ fn replace_class(text: &str, class: &ByteClass, replacement: Option<u8>, out: &m
     }
 }
 
-/// The ESCAPE clause of LIKE or SIMILAR TO in a row: empty without the clause, `None` if it is NULL.
+/// A row's ESCAPE argument of LIKE or SIMILAR TO. It is empty if the clause is omitted, and `None` if it is
+/// NULL.
 fn escape<'a>(args: &Args<'a>, row: usize) -> Option<&'a str> {
     if args.len() < 3 { Some("") } else { args.str(2).get(row) }
 }

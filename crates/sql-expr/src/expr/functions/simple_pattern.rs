@@ -10,7 +10,7 @@
 
 use std::ops::Range;
 
-/// Bounds the depth of recursion, in the parser and in a search.
+/// Maximum length of a simple pattern. It bounds the recursion depth of the parser and of a search.
 const MAX_PATTERN_BYTES: usize = 256;
 /// Maximum length of a searched string. On longer ones, the `regex` crate's vectorized prefilters are faster.
 const MAX_TEXT_BYTES: usize = 1024;
@@ -65,7 +65,7 @@ enum StartPositions {
     Nowhere,
     AtByte(u8),
     /// A match can start with several different bytes, or can be empty.
-    Various,
+    Anywhere,
 }
 
 impl StartPositions {
@@ -96,14 +96,14 @@ impl StartPositions {
             }
         }
         if is_reached[program.len()] {
-            return Self::Various;
+            return Self::Anywhere;
         }
 
         let members: Vec<u8> = (0..=u8::MAX).filter(|byte| class[usize::from(*byte)]).collect();
         match members[..] {
             [] => Self::Nowhere,
             [byte] => Self::AtByte(byte),
-            _ => Self::Various,
+            _ => Self::Anywhere,
         }
     }
 
@@ -111,7 +111,7 @@ impl StartPositions {
     #[inline]
     fn next(&self, text: &[u8], from: usize) -> Result<Option<usize>, TooCostly> {
         match self {
-            Self::Various => Err(TooCostly),
+            Self::Anywhere => Err(TooCostly),
             _ if from == 0 => Ok(Some(0)),
             Self::Nowhere => Ok(None),
             Self::AtByte(byte) => {

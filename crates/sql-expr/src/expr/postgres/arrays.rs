@@ -131,7 +131,7 @@ fn join(args: &Args<'_>, is_aggregate: bool) -> Result<ArrayRef> {
     String::finish((0..args.rows).map(eval_row).collect::<Result<_>>()?, args.data_type)
 }
 
-/// `string_agg` of rows with a value and the separator that precedes it.
+/// `string_agg` over rows that each hold a value and the separator before that value.
 fn join_pairs(args: &Args<'_>) -> Result<ArrayRef> {
     let lists = ListArg::new(args, 0);
     let Some([values, separators]) = lists.values().as_struct_opt().map(|rows| rows.columns()) else {
@@ -176,7 +176,7 @@ fn concatenate(args: &Args<'_>) -> Result<ArrayRef> {
     })
 }
 
-/// Compares an element of the first argument with the second argument of a row. NULLs are equal.
+/// Returns a comparator of an array element (by index) and the second argument (by row). NULLs are equal.
 fn comparison(args: &Args<'_>, elements: &ArrayRef) -> Result<impl Fn(usize, usize) -> Ordering + use<>> {
     let values = args.values[1].array();
     let compare = make_comparator(elements, values, SortOptions::default())?;

@@ -21,7 +21,7 @@ use super::operators::{
 };
 use super::table::{call, resolve};
 use super::types::{PARAMETER, PgType, Target, kind_of, literal_text, no_match};
-use super::{Bound, flink, functions, has_corrections, input, invalid, rejected};
+use super::{Bound, flink, functions, has_corrections, input, invalid, to_sql_error};
 use crate::error::{ErrorKind, SqlError};
 use crate::expr::bind::{Scope, bind_expr};
 use crate::expr::functions::lookup;
@@ -504,7 +504,7 @@ impl Expressions<'_> {
         };
         if let Some(udf) = self.ctx.functions.find(&function.name)? {
             let args = self.bind_all(args)?.into_iter().map(|arg| narrowed_interval(folded(arg, self.ctx)));
-            return udf.call(args.collect()).map(Some).map_err(rejected);
+            return udf.call(args.collect()).map(Some).map_err(to_sql_error);
         }
 
         if name == "row" && args.iter().any(|arg| is_whole_row(arg)) {

@@ -19,7 +19,7 @@ use super::table::{FIRST, Overload, overload};
 use super::types::{
     PARAMETER, PgType, Target, array_of, decimal, digits, kind_of, literal_integer, literal_text,
 };
-use super::{Bound, flink, has_corrections, input, invalid, output, rejected};
+use super::{Bound, flink, has_corrections, input, invalid, output, to_sql_error};
 use crate::error::SqlError;
 use crate::expr::cast_text::decimal_text;
 use crate::expr::eval::Args;
@@ -42,7 +42,7 @@ pub fn evaluate(expr: &ScalarExpr, ctx: &EvalContext) -> std::result::Result<Arr
     let options = RecordBatchOptions::new().with_row_count(Some(1));
     let row = RecordBatch::try_new_with_options(Arc::new(Schema::empty()), vec![], &options);
     let row = row.map_err(|error| invalid(error.to_string()))?;
-    let value = compile(expr, ctx).map_err(rejected)?.eval(&row).map_err(|error| invalid(error.0))?;
+    let value = compile(expr, ctx).map_err(to_sql_error)?.eval(&row).map_err(|error| invalid(error.0))?;
     Ok(Arc::clone(value.array()))
 }
 
@@ -190,7 +190,7 @@ pub fn cast_to(expr: ScalarExpr, target: &Target, ctx: &EvalContext) -> Bound {
             Ok(value) => Ok(literal(value, to)),
             Err(error) => Err(invalid(error.0)),
         },
-        _ if is_lossless(kind_of(&expr), &to.kind) => cast(expr, to, false).map_err(rejected),
+        _ if is_lossless(kind_of(&expr), &to.kind) => cast(expr, to, false).map_err(to_sql_error),
         _ => Ok(typed_call(CAST, vec![expr], to)),
     }
 }

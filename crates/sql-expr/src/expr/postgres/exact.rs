@@ -82,7 +82,8 @@ pub(super) fn has_exact_form(name: &str) -> bool {
     matches!(name, "power" | "pow" | "sqrt" | "log" | "log10")
 }
 
-/// Adds the exact form to `float`, the call of the function `name`, if PostgreSQL computes that in `numeric`.
+/// Adds an exact form to `float`, which is a call of the function `name`. The call is unchanged unless
+/// PostgreSQL computes it in `numeric`.
 pub(super) fn with_exact_form(
     name: &str,
     args: &[ScalarExpr],
@@ -106,7 +107,8 @@ pub(super) fn with_exact_form(
     flink("CASE", vec![is_exact, call(FLOAT, vec![numeric], ctx)?, float])
 }
 
-/// Applies `operation` to `args`. If some have an exact form, it is applied to both of their forms.
+/// Applies `operation` to `args`. If an argument has an exact form, the operation is applied to both the
+/// `numeric` and the floating-point forms.
 pub(super) fn apply(
     args: Vec<ScalarExpr>,
     magnitude: Magnitude,

@@ -102,7 +102,8 @@ impl Template {
         Ok(template)
     }
 
-    /// For each digit pattern before the decimal point, or after it with `is_fraction`, whether it is `0`.
+    /// Yields a flag per digit pattern, which is true for `0`. `is_fraction` selects the patterns after the
+    /// decimal point instead of those before it.
     fn digits(&self, is_fraction: bool) -> impl Iterator<Item = bool> + '_ {
         let part = self.items.split(|item| *item == Item::Point).nth(is_fraction.into()).unwrap_or_default();
         part.iter().filter_map(|item| if let Item::Digit(is_zero) = item { Some(*is_zero) } else { None })

@@ -95,7 +95,8 @@ pub fn is_interval(kind: &TypeKind) -> bool {
     matches!(kind, TypeKind::Row(fields) if fields.len() == FIELDS.len() && fields.iter().zip(FIELDS).all(is_same))
 }
 
-/// The length of an expression of type `interval`, by which its values are compared.
+/// An expression for the length of an `interval`. Intervals are compared by their length. Returns `None` if
+/// `value` has another type.
 pub fn interval_length(value: &ScalarExpr) -> Option<ScalarExpr> {
     if !is_interval(&value.data_type().kind) {
         return None;
@@ -114,13 +115,13 @@ pub fn intervals(array: &ArrayRef) -> Vec<Option<Interval>> {
     (0..rows.len()).map(|row| rows.is_valid(row).then(|| value(row))).collect()
 }
 
-fn too_long() -> EvalError {
+fn interval_out_of_range() -> EvalError {
     out_of_range(PgType::Interval)
 }
 
 /// Rounds to the nearest integer.
 pub(super) fn round_to_i64(value: f64) -> Result<i64> {
-    if value.abs() < 9.2e18 { Ok(value.round_ties_even() as i64) } else { Err(too_long()) }
+    if value.abs() < 9.2e18 { Ok(value.round_ties_even() as i64) } else { Err(interval_out_of_range()) }
 }
 
 impl Interval {
@@ -131,7 +132,7 @@ impl Interval {
     ) -> Result<Self> {
         match (months.into().try_into(), days.into().try_into(), micros.into().try_into()) {
             (Ok(months), Ok(days), Ok(micros)) => Ok(Self { months, days, micros }),
-            _ => Err(too_long()),
+            _ => Err(interval_out_of_range()),
         }
     }
 
@@ -259,7 +260,7 @@ impl Output for Interval {
             return i64::finish(values.collect::<Result<_>>()?, to);
         };
         let all = || values.iter().map(|value| value.unwrap_or_default());
-        let lengths = all().map(|value| i64::try_from(value.length()).map_err(|_| too_long()));
+        let lengths = all().map(|value| i64::try_from(value.length()).map_err(|_| interval_out_of_range()));
         let columns: Vec<ArrayRef> = vec![
             Arc::new(Int64Array::from(lengths.collect::<Result<Vec<_>>>()?)),
             Arc::new(Int32Array::from_iter_values(all().map(|value| value.months))),

@@ -21,18 +21,18 @@ const QUOTIENT_SCALE: u32 = 20;
 
 const WIDEST_INTEGER: ResultTypeRule =
     ResultTypeRule::Derived(|args| args.iter().map(PgType::of_expr).max().unwrap_or(PgType::Integer).kind());
-const SUM: ResultTypeRule =
+const SUM_TYPE: ResultTypeRule =
     ResultTypeRule::Derived(|args| decimal_result(args, |a, b| (a.0.max(b.0) + 1, a.1.max(b.1))));
-const PRODUCT: ResultTypeRule =
+const PRODUCT_TYPE: ResultTypeRule =
     ResultTypeRule::Derived(|args| decimal_result(args, |a, b| (a.0 + b.0, a.1 + b.1)));
-const REMAINDER: ResultTypeRule =
+const REMAINDER_TYPE: ResultTypeRule =
     ResultTypeRule::Derived(|args| decimal_result(args, |a, b| (a.0.min(b.0), a.1.max(b.1))));
-const QUOTIENT: ResultTypeRule = ResultTypeRule::Derived(|args| {
+const QUOTIENT_TYPE: ResultTypeRule = ResultTypeRule::Derived(|args| {
     decimal_result(args, |a, b| ((a.0 + b.1).min(20), QUOTIENT_SCALE.max(a.1)))
 });
-const MEAN: ResultTypeRule = ResultTypeRule::Derived(|args| decimal(38, digits(&args[0]).1.max(MIN_SCALE)));
-const WHOLE: ResultTypeRule = ResultTypeRule::Derived(|args| decimal(digits(&args[0]).0 + 1, 0));
-const ROUNDED: ResultTypeRule = ResultTypeRule::Derived(|args| {
+const MEAN_TYPE: ResultTypeRule = ResultTypeRule::Derived(|args| decimal(38, digits(&args[0]).1.max(MIN_SCALE)));
+const INTEGRAL_TYPE: ResultTypeRule = ResultTypeRule::Derived(|args| decimal(digits(&args[0]).0 + 1, 0));
+const ROUNDED_TYPE: ResultTypeRule = ResultTypeRule::Derived(|args| {
     let (whole, scale) = digits(&args[0]);
     let places = literal_integer(&args[1]).map_or(scale, |places| places.clamp(0, 38) as u32);
     decimal((whole + 1).min(38 - places), places)
@@ -54,12 +54,12 @@ pub(super) const TABLE: &[Overload] = &[
         WIDEST_INTEGER,
         strict!(|a, x: i64, y: i64| x.wrapping_rem(check_divisor(y)?)),
     ),
-    overload("+.numeric", "NN", SUM, |a| decimal_arithmetic(a, '+')),
-    overload("-.numeric", "NN", SUM, |a| decimal_arithmetic(a, '-')),
-    overload("*.numeric", "NN", PRODUCT, |a| decimal_arithmetic(a, '*')),
-    overload("%.numeric", "NN", REMAINDER, |a| decimal_arithmetic(a, '%')),
-    overload("/.numeric", "NN", QUOTIENT, quotient),
-    overload("$mean", "NN", MEAN, quotient),
+    overload("+.numeric", "NN", SUM_TYPE, |a| decimal_arithmetic(a, '+')),
+    overload("-.numeric", "NN", SUM_TYPE, |a| decimal_arithmetic(a, '-')),
+    overload("*.numeric", "NN", PRODUCT_TYPE, |a| decimal_arithmetic(a, '*')),
+    overload("%.numeric", "NN", REMAINDER_TYPE, |a| decimal_arithmetic(a, '%')),
+    overload("/.numeric", "NN", QUOTIENT_TYPE, quotient),
+    overload("$mean", "NN", MEAN_TYPE, quotient),
     overload("+.real", "FF", FIRST, add),
     overload("-.real", "FF", FIRST, subtract),
     overload("*.real", "FF", FIRST, multiply),
@@ -79,23 +79,23 @@ pub(super) const TABLE: &[Overload] = &[
     overload("abs.numeric", "N", FIRST, strict!(|a, x: Numeric| Numeric::new(x.unscaled.abs(), x.scale))),
     overload("abs.real", "F", FIRST, |a| total_function(a, f64::abs)),
     overload("abs.double", "D", FIRST, |a| total_function(a, f64::abs)),
-    overload("sign.numeric", "N", WHOLE, strict!(|a, x: Numeric| Numeric::new(x.unscaled.signum(), 0))),
+    overload("sign.numeric", "N", INTEGRAL_TYPE, strict!(|a, x: Numeric| Numeric::new(x.unscaled.signum(), 0))),
     overload("sign.double", "D", DOUBLE, |a| {
         total_function(a, |x| f64::from(i8::from(x > 0.0) - i8::from(x < 0.0)))
     }),
-    overload("floor.numeric", "N", WHOLE, strict!(|a, x: Numeric| Numeric::new(floor(x), 0))),
+    overload("floor.numeric", "N", INTEGRAL_TYPE, strict!(|a, x: Numeric| Numeric::new(floor(x), 0))),
     overload("floor.double", "D", DOUBLE, |a| total_function(a, f64::floor)),
     overload(
         "ceil.numeric",
         "N",
-        WHOLE,
+        INTEGRAL_TYPE,
         strict!(|a, x: Numeric| Numeric::new(-floor(Numeric::new(-x.unscaled, x.scale)), 0)),
     ),
     overload("ceil.double", "D", DOUBLE, |a| total_function(a, f64::ceil)),
-    overload("round.numeric", "NI", ROUNDED, strict!(|a, x: Numeric, places: i64| round(x, places, true)?))
+    overload("round.numeric", "NI", ROUNDED_TYPE, strict!(|a, x: Numeric, places: i64| round(x, places, true)?))
         .defaults(&["0"]),
     overload("round.double", "D", DOUBLE, |a| total_function(a, f64::round_ties_even)),
-    overload("trunc.numeric", "NI", ROUNDED, strict!(|a, x: Numeric, places: i64| round(x, places, false)?))
+    overload("trunc.numeric", "NI", ROUNDED_TYPE, strict!(|a, x: Numeric, places: i64| round(x, places, false)?))
         .defaults(&["0"]),
     overload("trunc.double", "D", DOUBLE, |a| total_function(a, f64::trunc)),
     overload(

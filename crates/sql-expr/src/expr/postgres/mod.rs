@@ -56,11 +56,11 @@ fn invalid(message: impl Into<String>) -> SqlError {
     SqlError::new(ErrorKind::Validation, message)
 }
 
-fn rejected(error: FunctionError) -> SqlError {
+fn to_sql_error(error: FunctionError) -> SqlError {
     invalid(error.to_string())
 }
 
 /// Calls one of Flink's operators or functions.
 fn flink(name: &str, args: Vec<ScalarExpr>) -> Bound {
-    crate::expr::call(name, args).map_err(rejected)
+    crate::expr::call(name, args).map_err(to_sql_error)
 }

@@ -55,8 +55,8 @@ fn row_fields(expr: &ScalarExpr) -> Option<&[ScalarExpr]> {
     if let ScalarExpr::Call { function: "ROW", args, .. } = expr { Some(args) } else { None }
 }
 
-/// Trims trailing blanks, which are not significant, from a `char(n)` column and the literals that it is
-/// compared with. Does nothing unless a literal has trailing blanks.
+/// Trims insignificant trailing blanks in a comparison of a `char(n)` column with literals. Does nothing
+/// unless a literal has trailing blanks.
 pub(super) fn without_padding(
     operands: Vec<ScalarExpr>,
     ctx: &EvalContext,

@@ -97,8 +97,8 @@ fn array_text(elements: &[Option<String>]) -> String {
     format!("{{{}}}", elements.iter().map(element).collect::<Vec<_>>().join(","))
 }
 
-/// Formats a float whose shortest scientific notation is `shortest`. That notation is used for exponents
-/// below -4 or at least `large`.
+/// Formats a float. `shortest` is its shortest scientific notation, which is used if the exponent is below -4
+/// or at least `large`.
 fn float_text(value: f64, shortest: &str, large: i32) -> String {
     let parts =
         shortest.split_once('e').and_then(|(digits, exponent)| Some((digits, exponent.parse().ok()?)));

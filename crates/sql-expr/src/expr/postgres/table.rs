@@ -153,7 +153,7 @@ pub(crate) fn kernel(id: &str) -> Option<Kernel> {
     overloads(id.split('.').next()?).iter().find(|overload| overload.id == id).map(|overload| overload.kernel)
 }
 
-/// Calls the overload that fits the arguments best; the arguments are returned if none fits.
+/// Calls the overload that fits the arguments best. Returns the arguments if no overload fits.
 pub(super) fn resolve(
     name: &str,
     args: Vec<ScalarExpr>,

@@ -179,8 +179,9 @@ pub(super) fn digits(expr: &ScalarExpr) -> (u32, u32) {
     }
 }
 
-/// The DECIMAL with `whole` integer digits and `scale` decimal places. Beyond 38 digits, the places after the
-/// 16th are dropped first, and then integer digits, whose overflow is an error.
+/// The DECIMAL with `whole` integer digits and `scale` decimal places. If that exceeds 38 digits, the scale
+/// is reduced first, but not below 16. Then the integer digits are reduced, and a value that overflows them
+/// is an error.
 pub(super) fn decimal(whole: u32, scale: u32) -> TypeKind {
     let max_precision = u32::from(MAX_PRECISION);
     let scale = scale.min(max_precision.saturating_sub(whole).max(MIN_SCALE));

@@ -108,8 +108,8 @@ impl AsyncOptions {
     }
 }
 
-/// A request to an asynchronous function has this many rows per concurrent call. Such a function is slow, so
-/// a whole batch would delay cancellation.
+/// The number of rows per concurrent call in one request to an asynchronous function. Such a function is
+/// slow, so sending a whole batch would delay cancellation.
 const ASYNC_ROWS_PER_CALL: usize = 16;
 
 /// The worker pool for one JVM configuration.
@@ -304,8 +304,8 @@ struct JavaCall {
     /// The start of each request: the call site, and the length-prefixed call as `Call.java` reads it.
     head: Vec<u8>,
     result: ArrowType,
-    /// For an aggregate function, `-` if it supports retraction or else `+`, followed by its accumulator
-    /// type. Empty for other functions.
+    /// The accumulator layout of an aggregate function: `-` if it supports retraction and `+` otherwise,
+    /// followed by the accumulator type. Empty for other functions.
     accumulators: String,
     /// Whether this is a table function that overrides `finish`.
     has_finish: bool,
@@ -409,7 +409,7 @@ mod tests {
                 ..Settings::default()
             };
             let error =
-                Arc::new(JavaRuntime::new(settings)).function("f", "com.acme.F", &[]).expect_err("no Java");
+                Arc::new(JavaRuntime::new(settings)).function("f", "com.acme.F", &[]).expect_err("the JVM cannot start");
             assert!(error.starts_with(&format!("cannot start Java with `{executable}`")), "{error}");
             assert!(error.contains("need a JRE"), "{error}");
         }

@@ -47,7 +47,7 @@ impl WorkingDirectory {
         &self.archives
     }
 
-    /// The content of the request that moves a worker into the directory, or `None` without archives.
+    /// The payload of the request that changes a worker's working directory. `None` if there are no archives.
     pub(super) fn request(&self) -> Result<Option<String>, String> {
         if self.archives.is_empty() {
             return Ok(None);

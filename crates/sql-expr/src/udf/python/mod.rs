@@ -73,7 +73,8 @@ impl PythonRuntime {
         Self { settings, ..Self::default() }
     }
 
-    /// A runtime whose workers find these archives unpacked in their working directory, below `parent`.
+    /// Creates a runtime that unpacks `archives` into the workers' working directory. That directory is
+    /// created below `parent`.
     #[doc(hidden)]
     pub fn with_archives(settings: Settings, archives: Vec<Archive>, parent: PathBuf) -> Self {
         Self { working_directory: WorkingDirectory::new(archives, parent), ..Self::new(settings) }
@@ -222,7 +223,7 @@ mod tests {
             executable: "/no/python".to_owned(),
             ..Settings::default()
         }));
-        let error = python.function("f", "module.f").expect_err("no Python");
+        let error = python.function("f", "module.f").expect_err("the Python executable is missing");
         assert!(
             error.contains("`/no/python` (set 'python.executable' to use another interpreter)"),
             "{error}"

@@ -97,8 +97,8 @@ pub(super) fn to_timestamp_ltz_type(args: Vec<ScalarExpr>) -> Result<TypedCall, 
     Ok(Some((vec![value, digits], TypeKind::TimestampLtz(precision).into())))
 }
 
-/// `TO_TIMESTAMP_LTZ(text [, pattern [, zone]])`. The precision is the number of letters `S` that end a
-/// literal pattern, and at least 3.
+/// Infers the type of `TO_TIMESTAMP_LTZ(text [, pattern [, zone]])`. The precision is the number of trailing
+/// `S` letters in a literal pattern, but at least 3.
 fn parsed_instant_type(args: Vec<ScalarExpr>) -> Result<TypedCall, FunctionError> {
     if !args.iter().all(|arg| is_text_or_null(&arg.data_type().kind)) {
         return Ok(None);
