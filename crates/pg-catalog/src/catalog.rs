@@ -143,7 +143,8 @@ impl Catalog {
         catalog
     }
 
-    /// Lists these tables in `pg_matviews`. The map has their queries, by schema and name.
+    /// Lists materialized tables in `pg_matviews`. `materialized` maps each table's schema and name to its
+    /// query.
     #[doc(hidden)]
     #[must_use]
     pub fn with_materialized(self, materialized: BTreeMap<(String, String), String>) -> Self {

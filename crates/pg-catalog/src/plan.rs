@@ -32,7 +32,7 @@ pub(crate) enum ExprKind {
     Parameter(usize),
     /// A register, and a column position in its row.
     Column(usize, usize),
-    /// The argument, or NULL where an outer join has found no row for the register.
+    /// Evaluates to its argument, or to NULL if an outer join has found no row for this register.
     IfRow(usize),
     Cast,
     Call(&'static Function),
@@ -47,8 +47,8 @@ pub(crate) enum ExprKind {
     Case,
     Coalesce,
     Array,
-    /// Whether the array in the second argument contains the first. With an id, the array is constant and
-    /// hashed once.
+    /// Whether the array in the second argument contains the first argument. A constant array has an id, and
+    /// is hashed only once.
     In(Option<usize>),
     /// Whether the second argument is true for any element of the array in the first argument. Each element
     /// is loaded into this register in turn.

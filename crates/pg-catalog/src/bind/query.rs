@@ -405,8 +405,8 @@ fn set_operation_types(what: &str, left: &Columns, right: &Columns) -> Result<Ve
         .collect()
 }
 
-/// The position of the output column to which a GROUP BY, ORDER BY or DISTINCT ON key refers by number or
-/// name.
+/// Resolves a GROUP BY, ORDER BY or DISTINCT ON key that is an output column's number or name. Returns that
+/// column's position.
 fn output_position(what: &str, key: &ast::Expr, outputs: &[(String, Expr)]) -> Result<Option<usize>> {
     match key {
         ast::Expr::Value(ast::ValueWithSpan { value: ast::Value::Number(digits, _), .. }) => {

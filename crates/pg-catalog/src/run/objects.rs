@@ -85,7 +85,7 @@ pub(super) static FUNCTIONS: &[Function] = &[
     }).with_required_args(1),
     function("col_description", &[T::OID, T::INT4], T::TEXT, |c| {
         let class = c.class().filter(|class| class.table.is_none());
-        Ok(class.and_then(|class| class.relation.columns.get(zero_based(c.int(1))?)?.comment.as_deref()).into())
+        Ok(class.and_then(|class| class.relation.columns.get(to_zero_based(c.int(1))?)?.comment.as_deref()).into())
     }),
     function("pg_get_viewdef", &[T::REGCLASS, T::ANY], T::TEXT, |c| {
         Ok(c.class().and_then(|class| class.relation.view.as_deref()).into())
@@ -131,7 +131,7 @@ pub(super) static FUNCTIONS: &[Function] = &[
     })),
 ];
 
-fn zero_based(number: i64) -> Option<usize> {
+fn to_zero_based(number: i64) -> Option<usize> {
     usize::try_from(number).ok()?.checked_sub(1)
 }
 
@@ -152,7 +152,7 @@ impl<'b> Call<'_, 'b> {
 
 fn index_definition(call: &mut Call) -> Result<Value> {
     let Some(index) = call.index() else { return Ok(Value::Null) };
-    if let Some(position) = zero_based(call.int(1)) {
+    if let Some(position) = to_zero_based(call.int(1)) {
         return Ok(index.columns().get(position).map_or(String::new(), |column| quote(&column.name)).into());
     }
     let is_short = call.get(2).is_true() && call.run.is_visible(index);
