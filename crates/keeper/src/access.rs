@@ -24,7 +24,8 @@ pub struct Access {
 }
 
 impl Access {
-    /// Whether one of `ids` has one of the permissions `perm`.
+    /// Checks that `acls` grants at least one of the permission bits in `perm` to one of the identities
+    /// `ids`.
     pub fn check(&self, acls: &Acls, perm: i32, ids: &[Id]) -> Result<(), Code> {
         if self.skip_acl || acls.is_empty() || ids.iter().any(|id| &*id.scheme == "super") {
             return Ok(());

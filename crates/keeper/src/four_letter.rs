@@ -540,8 +540,8 @@ pub(crate) mod tests {
 
     #[test]
     fn version_includes_the_release_date() {
-        assert_eq!(RELEASED.0, env!("CARGO_PKG_VERSION"), "another version has another date");
-        let (version, built) = full_version().split_once(", built on ").expect("as ZooKeeper writes it");
+        assert_eq!(RELEASED.0, env!("CARGO_PKG_VERSION"), "update RELEASED for the new version");
+        let (version, built) = full_version().split_once(", built on ").expect("ZooKeeper's version format");
         assert_eq!(version, VERSION);
         // The expected format is `2025-08-19 19:53 UTC`.
         assert!(built.len() == 20 && built.ends_with(" UTC"), "{built}");

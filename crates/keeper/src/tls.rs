@@ -30,7 +30,7 @@ const CLIENT_SETTING_NAMES: SettingNames = SettingNames {
 
 /// The names of the AdminServer's TLS settings.
 const ADMIN_SETTING_NAMES: SettingNames =
-    SettingNames { client_auth: "admin.needClientAuth", ..peers::SERVERS };
+    SettingNames { client_auth: "admin.needClientAuth", ..peers::QUORUM_SETTING_NAMES };
 
 /// The names of the Prometheus endpoint's TLS settings.
 const METRICS_SETTING_NAMES: SettingNames = SettingNames {
@@ -102,7 +102,8 @@ pub fn identities(certificates: Option<&[CertificateDer]>, super_user: Option<&s
 
 /// Whether a connection that starts with these bytes uses TLS, or `None` if more bytes are needed.
 ///
-/// A ZooKeeper packet with the same first bytes would be 350 MiB long.
+/// The test is unambiguous, because a plaintext ZooKeeper packet with the same first bytes would be 350 MiB
+/// long.
 pub fn is_tls_client_hello(first_bytes: &[u8]) -> Option<bool> {
     const HANDSHAKE_RECORD_TYPE: u8 = 22;
     const MAJOR_VERSION: u8 = 3;

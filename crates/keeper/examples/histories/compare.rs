@@ -43,24 +43,24 @@ pub(crate) fn all_members(world: &World) -> Result<usize, Stop> {
     let mut first: Option<(&String, Znodes)> = None;
     for member in &world.members {
         let until = Instant::now() + RECOVERY_TIMEOUT;
-        let there = loop {
+        let member_znodes = loop {
             match read_znodes(member) {
                 // An earlier partition may still cause a new election.
-                Err(Stop::Lost) if Instant::now() < until => thread::sleep(Duration::from_millis(500)),
-                Err(Stop::Lost) => return violation(format!("{member} does not serve")),
-                there => break there?,
+                Err(Stop::ConnectionLost) if Instant::now() < until => thread::sleep(Duration::from_millis(500)),
+                Err(Stop::ConnectionLost) => return violation(format!("{member} does not serve")),
+                member_znodes => break member_znodes?,
             }
         };
         let Some((other, wanted)) = &first else {
-            first = Some((member, there));
+            first = Some((member, member_znodes));
             continue;
         };
-        for path in wanted.keys().chain(there.keys()) {
-            if wanted.get(path) != there.get(path) {
+        for path in wanted.keys().chain(member_znodes.keys()) {
+            if wanted.get(path) != member_znodes.get(path) {
                 return violation(format!(
                     "{path} is {:?} at {other} and {:?} at {member}",
                     wanted.get(path),
-                    there.get(path)
+                    member_znodes.get(path)
                 ));
             }
         }

@@ -38,9 +38,9 @@ pub(crate) fn count(visitor: &mut Visitor) -> Result<(), Stop> {
         Ok(reply) if reply.err == 0 => counts.increments.fetch_add(1, Relaxed),
         Ok(reply) if reply.err == Code::BadVersion as i32 => 0,
         Ok(reply) => return violation(format!("{PATH}: adding was answered {reply:?}")),
-        Err(Stop::Lost) => {
+        Err(Stop::ConnectionLost) => {
             counts.increments_unanswered.fetch_add(1, Relaxed);
-            return Err(Stop::Lost);
+            return Err(Stop::ConnectionLost);
         }
         Err(stop) => return Err(stop),
     };

@@ -17,7 +17,7 @@ use super::world::{Stop, violation};
 /// The lock's znode.
 pub(crate) const BASE: &str = "/lock";
 /// The znode that the lock guards.
-pub(crate) const GUARDED: &str = "/guarded";
+pub(crate) const GUARDED_PATH: &str = "/guarded";
 /// The maximum number of polls for the lock.
 const MAX_POLLS: usize = 40;
 
@@ -25,11 +25,11 @@ const MAX_POLLS: usize = 40;
 pub(crate) fn hold(visitor: &mut Visitor) -> Result<(), Stop> {
     loop {
         let held = try_hold(visitor);
-        let Err(Stop::Lost) = held else { return held };
+        let Err(Stop::ConnectionLost) = held else { return held };
         visitor.recover()?;
         // The lost request may have created a lock znode.
         match delete_own_lock_znodes(visitor) {
-            Err(Stop::Lost) => {}
+            Err(Stop::ConnectionLost) => {}
             cleared => return cleared,
         }
     }
@@ -88,12 +88,12 @@ fn try_hold(visitor: &mut Visitor) -> Result<(), Stop> {
 
 /// Increments the guarded number, on condition that the client still holds the lock.
 fn increment_guarded(visitor: &mut Visitor, own: &str) -> Result<(), Stop> {
-    let reply = visitor.read(&Request::GetData { path: GUARDED.into(), watch: false })?;
+    let reply = visitor.read(&Request::GetData { path: GUARDED_PATH.into(), watch: false })?;
     let data = (number(&reply.answer)?.0 + 1).to_string();
-    let set = Request::SetData { path: GUARDED.into(), data: Some(data.as_bytes()), version: -1 };
+    let set = Request::SetData { path: GUARDED_PATH.into(), data: Some(data.as_bytes()), version: -1 };
     let reply = visitor.write(&Request::Multi(vec![check_request(own, 0), set]))?;
     let ResponseBody::Parts(parts) = &reply.answer else {
-        return violation(format!("{GUARDED} was answered {reply:?}"));
+        return violation(format!("{GUARDED_PATH} was answered {reply:?}"));
     };
     match parts.get(1).map(|part| &part.answer) {
         Some(ResponseBody::Stat(stat)) if stat.version.to_string() == data => {
@@ -101,7 +101,7 @@ fn increment_guarded(visitor: &mut Visitor, own: &str) -> Result<(), Stop> {
             Ok(())
         }
         Some(ResponseBody::Stat(stat)) => {
-            violation(format!("{GUARDED} is {data} at version {}: two had the lock at once", stat.version))
+            violation(format!("{GUARDED_PATH} is {data} at version {}: two had the lock at once", stat.version))
         }
         _ => violation(format!("{own} holds the lock, and may not write: {reply:?}")),
     }
@@ -109,10 +109,10 @@ fn increment_guarded(visitor: &mut Visitor, own: &str) -> Result<(), Stop> {
 
 /// Checks that the guarded number equals its version.
 pub(crate) fn verify(visitor: &mut Visitor) -> Result<String, Stop> {
-    let (reply, _) = visitor.read_newest(&Request::GetData { path: GUARDED.into(), watch: false })?;
+    let (reply, _) = visitor.read_newest(&Request::GetData { path: GUARDED_PATH.into(), watch: false })?;
     let (number, version) = number(&reply.answer)?;
     if number != version {
-        return violation(format!("{GUARDED} is {number} at version {version}: two had the lock at once"));
+        return violation(format!("{GUARDED_PATH} is {number} at version {version}: two had the lock at once"));
     }
     let holders = visitor.world.counts.lock_holders.load(Relaxed);
     Ok(format!("a lock held {holders} times"))

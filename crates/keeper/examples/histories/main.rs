@@ -63,7 +63,7 @@ fn run_client(world: &World, number: u32, records: &Mutex<Records>) -> std::resu
             _ => visitor.switch_member(),
         };
         match done {
-            Err(Stop::Lost) => visitor.recover()?,
+            Err(Stop::ConnectionLost) => visitor.recover()?,
             done => done?,
         }
         thread::sleep(world.pause);

@@ -14,7 +14,7 @@ use super::world::{Stop, violation};
 /// The parent of the registers.
 pub(crate) const BASE: &str = "/registers";
 /// The number of registers in use at a time.
-const REGISTERS: u64 = 2;
+const REGISTERS_PER_ROUND: u64 = 2;
 /// Clients switch to new registers after this many responses, to keep the histories short enough to check.
 const RESPONSES_PER_ROUND: u64 = 4000;
 
@@ -33,7 +33,7 @@ pub(crate) struct Records {
 pub(crate) fn race(visitor: &mut Visitor, records: &mut Records) -> Result<(), Stop> {
     let world = visitor.world;
     let round = world.counts.operations.load(std::sync::atomic::Ordering::Relaxed) / RESPONSES_PER_ROUND;
-    let number = round * REGISTERS + visitor.random.bits() % REGISTERS;
+    let number = round * REGISTERS_PER_ROUND + visitor.random.bits() % REGISTERS_PER_ROUND;
     let path = format!("{BASE}/{number}");
     let data = visitor.unique();
     let get = Request::GetData { path: path.as_str().into(), watch: false };
@@ -79,7 +79,7 @@ pub(crate) fn race(visitor: &mut Visitor, records: &mut Records) -> Result<(), S
         Ok((reply, newest)) => {
             let op_result = parse_result(register_op, &reply)?;
             match (&op_result, &reply.answer) {
-                (OpResult::Saw(_), ResponseBody::Data(_, Stat { mzxid, .. })) => {
+                (OpResult::Observed(_), ResponseBody::Data(_, Stat { mzxid, .. })) => {
                     records.read.push((number, *mzxid, reply.zxid));
                 }
                 (OpResult::Done(_), _) => records.written.entry(number).or_default().push(reply.zxid),
@@ -90,10 +90,10 @@ pub(crate) fn race(visitor: &mut Visitor, records: &mut Records) -> Result<(), S
             }
             op_result
         }
-        Err(Stop::Lost) if register_op == RegisterOp::Get => return Err(Stop::Lost),
-        Err(Stop::Lost) => {
+        Err(Stop::ConnectionLost) if register_op == RegisterOp::Get => return Err(Stop::ConnectionLost),
+        Err(Stop::ConnectionLost) => {
             visitor.recover()?;
-            OpResult::Nothing
+            OpResult::NoResponse
         }
         Err(stop) => return Err(stop),
     };
@@ -111,11 +111,11 @@ fn parse_result(register_op: RegisterOp, reply: &Reply) -> Result<OpResult, Stop
         (Some(Code::Ok), ResponseBody::Data(data, stat), RegisterOp::Get) => {
             let text = std::str::from_utf8(data.as_deref().unwrap_or_default());
             match text.map(str::parse) {
-                Ok(Ok(number)) => OpResult::Saw(Some((number, stat.version))),
+                Ok(Ok(number)) => OpResult::Observed(Some((number, stat.version))),
                 _ => return violation(format!("nobody wrote {data:?}")),
             }
         }
-        (Some(Code::NoNode), _, RegisterOp::Get) => OpResult::Saw(None),
+        (Some(Code::NoNode), _, RegisterOp::Get) => OpResult::Observed(None),
         (Some(Code::NoNode), _, RegisterOp::Set(..) | RegisterOp::Delete(_)) => OpResult::Missing,
         (Some(Code::NodeExists), _, RegisterOp::Create(_)) => OpResult::Exists,
         (Some(Code::BadVersion), _, RegisterOp::Set(..) | RegisterOp::Delete(_)) => OpResult::VersionMismatch,
@@ -152,7 +152,7 @@ impl Records {
         for (number, history) in &mut self.histories {
             history.sort_by_key(|operation| operation.called);
             operations += history.len();
-            unanswered += history.iter().filter(|operation| operation.what.1 == OpResult::Nothing).count();
+            unanswered += history.iter().filter(|operation| operation.what.1 == OpResult::NoResponse).count();
             match check_register(history) {
                 Ok(()) => {}
                 Err(CheckFailure::TooLong(steps)) => {
@@ -161,14 +161,14 @@ impl Records {
                     ));
                 }
                 Err(CheckFailure::NotLinearizable { ordered, at }) => {
-                    let around = &history[at.saturating_sub(20)..history.len().min(at + 10)];
-                    let around: Vec<String> = around.iter().map(|one| format!("  {one:?}\n")).collect();
+                    let nearby_operations = &history[at.saturating_sub(20)..history.len().min(at + 10)];
+                    let nearby_operations: Vec<String> = nearby_operations.iter().map(|one| format!("  {one:?}\n")).collect();
                     return violation(format!(
                         "the history of {BASE}/{number} is not linearizable: {ordered} of {} operations in order; then there is no \
                          place for {:?}\n{}",
                         history.len(),
                         history[at],
-                        around.concat()
+                        nearby_operations.concat()
                     ));
                 }
             }

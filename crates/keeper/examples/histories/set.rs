@@ -18,11 +18,11 @@ const MAX_ELEMENTS_PER_CLIENT: usize = 20;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ElementState {
     /// The element is in the set.
-    There,
+    Present,
     /// A write of the element is in flight, or its outcome is unknown.
-    Open,
+    Unknown,
     /// The element was removed.
-    Gone,
+    Removed,
 }
 
 /// Every element of the run, with its state.
@@ -32,19 +32,19 @@ pub(crate) type Elements = BTreeMap<String, ElementState>;
 pub(crate) fn change(visitor: &mut Visitor) -> Result<(), Stop> {
     let elements = &visitor.world.elements;
     let own_prefix = format!("{}-", visitor.number);
-    let mine: Vec<String> = lock(elements)
+    let own_elements: Vec<String> = lock(elements)
         .range(own_prefix.clone()..)
         .take_while(|(name, _)| name.starts_with(&own_prefix))
-        .filter(|(_, known)| **known == ElementState::There)
+        .filter(|(_, known)| **known == ElementState::Present)
         .map(|(name, _)| name.clone())
         .collect();
     if visitor.random.one_in(4) {
         return check_contents(visitor);
     }
 
-    let (name, add) = match mine.len() < MAX_ELEMENTS_PER_CLIENT {
+    let (name, add) = match own_elements.len() < MAX_ELEMENTS_PER_CLIENT {
         true => (format!("{own_prefix}{}", visitor.unique()), true),
-        false => (visitor.random.pick(&mine.iter().collect::<Vec<_>>()).clone(), false),
+        false => (visitor.random.pick(&own_elements.iter().collect::<Vec<_>>()).clone(), false),
     };
     let path = format!("{BASE}/{name}");
     let request = match add {
@@ -52,12 +52,12 @@ pub(crate) fn change(visitor: &mut Visitor) -> Result<(), Stop> {
         false => Request::Delete { path: path.as_str().into(), version: 0 },
     };
 
-    lock(elements).insert(name.clone(), ElementState::Open);
+    lock(elements).insert(name.clone(), ElementState::Unknown);
     let reply = visitor.write(&request)?;
     if reply.err != 0 {
         return violation(format!("{path}: adding ({add}) was answered {reply:?}"));
     }
-    lock(elements).insert(name, if add { ElementState::There } else { ElementState::Gone });
+    lock(elements).insert(name, if add { ElementState::Present } else { ElementState::Removed });
     Ok(())
 }
 
@@ -79,8 +79,8 @@ fn check_contents(visitor: &mut Visitor) -> Result<(), Stop> {
         // Skip elements that changed concurrently with the read.
         let unchanged = after.get(name) == Some(known);
         if unchanged
-            && (*known == ElementState::There && !names.contains(name)
-                || *known == ElementState::Gone && names.contains(name))
+            && (*known == ElementState::Present && !names.contains(name)
+                || *known == ElementState::Removed && names.contains(name))
         {
             return violation(format!("{BASE}/{name} is {known:?}, but a read after sync says otherwise"));
         }
@@ -96,7 +96,7 @@ fn check_contents(visitor: &mut Visitor) -> Result<(), Stop> {
 pub(crate) fn verify(visitor: &mut Visitor) -> Result<String, Stop> {
     check_contents(visitor)?;
     let elements = lock(&visitor.world.elements);
-    let open = elements.values().filter(|known| **known == ElementState::Open).count();
+    let open = elements.values().filter(|known| **known == ElementState::Unknown).count();
     Ok(format!("a set of {} elements ever ({open} unanswered)", elements.len()))
 }
 

@@ -66,7 +66,7 @@ impl<'a> Visitor<'a> {
                 self.world.counts.expired.fetch_add(1, Relaxed);
             }
             match self.write_barrier() {
-                Err(Stop::Lost) => {}
+                Err(Stop::ConnectionLost) => {}
                 settled => return settled,
             }
         }
@@ -76,7 +76,7 @@ impl<'a> Visitor<'a> {
     pub(crate) fn with_retries<T>(&mut self, work: fn(&mut Self) -> Result<T, Stop>) -> Result<T, Stop> {
         loop {
             match work(self) {
-                Err(Stop::Lost) => self.recover()?,
+                Err(Stop::ConnectionLost) => self.recover()?,
                 done => return done,
             }
         }
@@ -116,9 +116,9 @@ impl<'a> Visitor<'a> {
         self.receive()
     }
 
-    /// Reads after a `sync`, and returns whether the result includes all earlier acknowledged writes. It may
-    /// not on a partitioned leader that has not noticed its deposal, because `sync` needs no quorum. Such a
-    /// leader's zxids have an older epoch.
+    /// Reads after a `sync`. Returns the response, and whether it reflects all earlier acknowledged writes. A
+    /// partitioned leader that has been replaced can still serve stale reads, because `sync` needs no quorum.
+    /// Such a leader's zxids have an older epoch.
     pub(crate) fn read_newest(&mut self, request: &Request) -> Result<(Reply, bool), Stop> {
         let newest_before = self.world.newest_zxid();
         if !self.world.stale {
@@ -150,7 +150,7 @@ impl<'a> Visitor<'a> {
             Code::from_int(reply.err),
             Some(Code::SessionMoved | Code::SessionExpired | Code::ConnectionLoss)
         ) {
-            return Err(Stop::Lost);
+            return Err(Stop::ConnectionLost);
         }
         if reply.zxid < before {
             return violation(format!(
@@ -170,7 +170,7 @@ impl<'a> Visitor<'a> {
         let request = create_request(path, Some(b"0"), OPEN_ACL_UNSAFE.clone(), Create::Persistent, false);
         loop {
             match self.write(&request) {
-                Err(Stop::Lost) => self.recover()?,
+                Err(Stop::ConnectionLost) => self.recover()?,
                 Ok(reply) if [0, Code::NodeExists as i32].contains(&reply.err) => return Ok(()),
                 Ok(reply) => return violation(format!("{path} is not there, and cannot be: {reply:?}")),
                 Err(stop) => return Err(stop),
@@ -181,7 +181,7 @@ impl<'a> Visitor<'a> {
     /// Ends the session.
     pub(crate) fn leave(mut self) -> Result<(), Stop> {
         while let Err(stop) = self.write(&Request::CloseSession) {
-            let Stop::Lost = stop else { return Err(stop) };
+            let Stop::ConnectionLost = stop else { return Err(stop) };
             let session = self.client.session().clone();
             let zxid = self.client.last_zxid();
             let (client, expired) =

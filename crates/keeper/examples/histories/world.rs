@@ -16,16 +16,16 @@ use super::visitor::Visitor;
 #[derive(Debug)]
 pub(crate) enum Stop {
     /// The connection was lost before the response.
-    Lost,
+    ConnectionLost,
     /// An invariant is violated.
-    Wrong(String),
+    Violation(String),
 }
 
 impl From<Error> for Stop {
     fn from(error: Error) -> Self {
         match error {
-            Error::Closed | Error::Io(_) | Error::TimedOut(_) | Error::Connect { .. } => Stop::Lost,
-            error => Stop::Wrong(error.to_string()),
+            Error::Closed | Error::Io(_) | Error::TimedOut(_) | Error::Connect { .. } => Stop::ConnectionLost,
+            error => Stop::Violation(error.to_string()),
         }
     }
 }
@@ -33,15 +33,15 @@ impl From<Error> for Stop {
 impl fmt::Display for Stop {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Stop::Lost => f.write_str("a connection was lost when all members should serve"),
-            Stop::Wrong(what) => f.write_str(what),
+            Stop::ConnectionLost => f.write_str("a connection was lost when all members should serve"),
+            Stop::Violation(what) => f.write_str(what),
         }
     }
 }
 
 /// Reports a violation, which ends the run.
 pub(crate) fn violation<T>(what: impl Into<String>) -> Result<T, Stop> {
-    Err(Stop::Wrong(what.into()))
+    Err(Stop::Violation(what.into()))
 }
 
 /// Locks a mutex, ignoring poisoning. The panic is reported separately.
@@ -120,7 +120,7 @@ impl World {
             super::set::BASE,
             super::queue::BASE,
             super::lock::BASE,
-            super::lock::GUARDED,
+            super::lock::GUARDED_PATH,
         ] {
             visitor.ensure_exists(path)?;
         }
@@ -159,8 +159,8 @@ impl World {
         self.newest_zxid.fetch_max(zxid, Relaxed);
     }
 
-    /// Checks an acknowledged write's zxid. It must be unique, and above `newest_before`, the newest at send
-    /// time.
+    /// Checks that an acknowledged write's zxid is unique and greater than `newest_before`. `newest_before`
+    /// is the newest zxid that any client had seen when the write was sent.
     pub(crate) fn wrote(&self, zxid: i64, newest_before: i64) -> Result<(), Stop> {
         if zxid <= newest_before {
             return violation(format!(

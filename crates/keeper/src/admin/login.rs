@@ -139,7 +139,8 @@ mod tests {
     use crate::tree::Tree;
     use crate::txn::{CreateKind, CreateTxn, Txn, TxnHeader};
 
-    /// Whether a local and a remote client with this header are authorized, if one znode has this ACL.
+    /// Sends this `Authorization` header from a local and a remote client, and returns whether each is
+    /// authorized. One znode of the tree has the given ACL.
     fn authorize_local_and_remote(acls: &Acls, authorization: &str) -> (bool, bool) {
         let authentication = Authentication {
             super_digest: Some("super:g9oN2HttPfn8MMWJZ2r45Np/LIA=".to_owned()),
@@ -177,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn unverified_user_is_authorized_only_locally_and_without_private_znodes() {
+    fn unverified_user_is_authorized_only_if_local_and_no_znode_is_private() {
         let private: Acls = [Acl { perms: 31, id: Id::new("digest", "bob:x") }].into_iter().collect();
         let hidden: Acls =
             [Acl { perms: perms::WRITE, id: Id::new("world", "anyone") }].into_iter().collect();

@@ -69,10 +69,10 @@ pub const DECLARED: &[(&str, &[KeyDeclaration])] = &[
     ("a server", SERVER_KEYS),
     ("limits", LIMIT_KEYS),
     ("files", STORAGE_KEYS),
-    ("ensembles", ENSEMBLES),
+    ("ensembles", ENSEMBLE_KEYS),
     ("security", SECURITY_KEYS),
     ("admin", ADMIN_KEYS),
-    ("prometheus", PROMETHEUS),
+    ("prometheus", PROMETHEUS_KEYS),
 ];
 
 /// Directories, ports, and session settings.
@@ -222,7 +222,7 @@ const STORAGE_KEYS: &[KeyDeclaration] = &[
 ];
 
 /// Keys that apply only to members of an ensemble.
-pub(super) const ENSEMBLES: &[KeyDeclaration] = &[
+pub(super) const ENSEMBLE_KEYS: &[KeyDeclaration] = &[
     key(
         "server.N",
         NO_DEFAULT,
@@ -469,7 +469,7 @@ const ADMIN_KEYS: &[KeyDeclaration] = &[
 ];
 
 /// The keys of the Prometheus endpoint.
-pub(super) const PROMETHEUS: &[KeyDeclaration] = &[
+pub(super) const PROMETHEUS_KEYS: &[KeyDeclaration] = &[
     key(
         "metricsProvider.className",
         NO_DEFAULT,

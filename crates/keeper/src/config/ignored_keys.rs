@@ -1,27 +1,27 @@
 //! Apache ZooKeeper keys that have no effect here, with a description of what they do in Apache ZooKeeper.
 
-use super::declared::{ENSEMBLES, PROMETHEUS};
+use super::declared::{ENSEMBLE_KEYS, PROMETHEUS_KEYS};
 
 /// Describes what an unconsumed key would do in Apache ZooKeeper, or returns `None` for an unknown key.
 /// `is_member` is whether this server belongs to an ensemble.
 pub(super) fn effect_in_apache(key: &str, is_member: bool) -> Option<&'static str> {
     let matches = |name: &str| name.strip_suffix('*').map_or(name == key, |prefix| key.starts_with(prefix));
 
-    if PROMETHEUS.iter().any(|declared| declared.matches(key)) {
+    if PROMETHEUS_KEYS.iter().any(|declared| declared.matches(key)) {
         return Some(PROMETHEUS_DISABLED);
     }
     if let Some((_, effect)) = IGNORED_KEYS.iter().find(|(names, _)| names.iter().any(|name| matches(name))) {
         return Some(effect);
     }
-    (!is_member && ENSEMBLES.iter().any(|declared| declared.matches(key))).then_some(ENSEMBLE_ONLY)
+    (!is_member && ENSEMBLE_KEYS.iter().any(|declared| declared.matches(key))).then_some(ENSEMBLE_ONLY)
 }
 
 const PROMETHEUS_DISABLED: &str = "configures Prometheus metrics, which are disabled: to enable them, set \
  metricsProvider.className=org.apache.zookeeper.metrics.prometheus.PrometheusMetricsProvider";
 const ENSEMBLE_ONLY: &str = "applies to the servers of an ensemble, and this server is standalone";
 
-/// Keys that are ignored without a warning. They select behavior that is always on here, or are set by
-/// `zoo_sample.cfg` for ensembles.
+/// Keys that are ignored without a warning. Each either enables a behavior that is always on in this server,
+/// or is an ensemble setting from `zoo_sample.cfg`.
 pub(super) const SILENTLY_IGNORED_KEYS: &[&str] = &["serverCnxnFactory", "initLimit", "syncLimit"];
 
 /// Boolean keys whose value is fixed here: the key, its value, and the warning if it is set otherwise.

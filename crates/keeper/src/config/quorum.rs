@@ -27,7 +27,8 @@ pub struct QuorumTls {
     pub verify_clients: bool,
 }
 
-/// SASL between servers. Kerberos settings take the place of a password, as an opaque reference.
+/// The SASL settings for connections between servers. For Kerberos, a password field holds an opaque
+/// reference to the Kerberos settings.
 #[derive(Debug, Clone)]
 pub struct QuorumSasl {
     /// The users that may connect, with their passwords.

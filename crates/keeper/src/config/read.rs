@@ -26,8 +26,8 @@ pub(super) fn config(mut settings: Settings, path: Option<&Path>) -> Result<(Con
     let my_id = my_id(&data_dir)?;
 
     let login = JaasConfig::take(s)?;
-    // Read the AdminServer's settings first: they use the `ssl.quorum.*` keys, which reading the ensemble's
-    // settings consumes.
+    // Read the AdminServer's settings before the ensemble's. Both use the `ssl.quorum.*` keys, and reading
+    // the ensemble's settings consumes those keys.
     let admin = read_admin(s)?;
     let (servers, ensemble) = read_servers(s, my_id, &data_dir, login.as_ref())?;
     let ensemble = ensemble.map(|mut ensemble| {

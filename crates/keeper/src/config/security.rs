@@ -36,8 +36,9 @@ pub struct Security {
     pub any_sasl_user: Option<String>,
     /// Whether a client stays connected, unauthenticated, after SASL fails (`allowSaslFailedClients`).
     pub allow_sasl_failed_clients: bool,
-    /// The schemes of which a client must use one: `enforce.auth.schemes` with `enforce.auth.enabled`, or
-    /// `sasl` with `sessionRequireClientSASLAuth`. Empty if authentication is optional.
+    /// A client must authenticate with one of these schemes. The list is empty if authentication is optional.
+    /// It comes from `enforce.auth.schemes` if `enforce.auth.enabled` is set, and
+    /// `sessionRequireClientSASLAuth` sets it to `sasl`.
     pub enforced_schemes: Vec<String>,
     /// The names that the `ensemble` scheme accepts (`ensembleAuthName`).
     pub ensemble_names: Option<Vec<String>>,

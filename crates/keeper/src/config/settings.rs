@@ -9,7 +9,8 @@ pub(super) use streamkeeper_zk_client::config::settings::{Setting, canonical};
 use super::Result;
 use super::declared::{Kind, declared};
 
-/// The settings that have not been read yet. Adds the getters for declared keys to the untyped ones.
+/// The settings that have not been read yet. This wrapper adds typed getters, which take defaults and ranges
+/// from the key declarations.
 #[derive(Debug, Default)]
 pub(super) struct Settings(Untyped);
 

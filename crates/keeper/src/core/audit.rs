@@ -8,17 +8,17 @@ use crate::proto::{Code, CreateMode, Request, op};
 use crate::tree::TxnResult;
 use crate::txn::Txn;
 
-/// The subject of an audit line. It is captured when the request arrives, so that a rejected write is also
-/// logged with its znode.
+/// The operations and znodes of a request, for the audit log. They are captured when the request arrives, so
+/// that a rejected write is also logged with its znode.
 #[derive(Debug)]
 pub(super) enum AuditRecord {
-    /// A write.
+    /// A single write operation.
     One(Entry),
     /// The operations of a multi, with `None` for those that change nothing.
     Multi(Vec<Option<Entry>>),
 }
 
-/// One operation.
+/// One audited operation, with its znode.
 #[derive(Debug)]
 pub(super) struct Entry {
     operation: &'static str,

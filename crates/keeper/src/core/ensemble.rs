@@ -102,7 +102,8 @@ impl LinkTraffic {
     }
 }
 
-/// A learner's packets to forward to the leader, and its requests that wait for the leader's response.
+/// A learner's forwarding state: the packets to send to the leader, and the requests that wait for the
+/// leader's response.
 #[derive(Debug, Default)]
 pub(super) struct LeaderForwarding {
     packets: Vec<Packet>,

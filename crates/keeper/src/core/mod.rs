@@ -79,7 +79,8 @@ pub struct Now {
 struct ProposedTxn {
     header: TxnHeader,
     txn: Txn,
-    /// Whether a client requested the transaction. If connected to this server, it awaits a response.
+    /// Whether a client requested the transaction. If that client is connected to this server, it awaits a
+    /// response.
     from_client: bool,
     /// The transaction's encoded size.
     bytes: usize,

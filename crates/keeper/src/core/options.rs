@@ -20,8 +20,8 @@ pub struct CoreOptions {
     pub container_max_per_minute: usize,
     /// The age at which a container that never had a child is removed, in ms. 0 disables this.
     pub container_max_never_used_ms: i64,
-    /// The number of pending requests at which a client is backpressured. If the whole server has this many,
-    /// every client with a pending request is.
+    /// The number of pending requests at which a client is backpressured. If the server's total reaches this
+    /// number, every client with a pending request is backpressured.
     pub max_outstanding: usize,
     /// The size of queued reads and unsent responses at which a client is backpressured.
     pub max_queued_bytes: usize,

@@ -460,8 +460,8 @@ fn is_special(path: &str) -> bool {
     matches!(path, "/" | "/zookeeper" | "/zookeeper/quota" | "/zookeeper/config")
 }
 
-/// Checks `current` against `expected` (-1 matches any), and returns the next version. It skips -1, which a
-/// client could not match exactly (ZOOKEEPER-4743).
+/// Checks `current` against `expected` (-1 matches any), and returns the next version. The next version is
+/// never -1, because a client could not request that version exactly (ZOOKEEPER-4743).
 fn next_version(current: i32, expected: i32) -> Result<i32, Code> {
     if expected != -1 && expected != current {
         return Err(Code::BadVersion);

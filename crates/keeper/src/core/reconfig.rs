@@ -132,7 +132,7 @@ mod tests {
         assert_eq!(
             validate_reconfig(&core, None, Some("3"), None, -1),
             Err(Code::Unimplemented),
-            "it stands alone"
+            "a standalone server rejects reconfig"
         );
 
         let text = "server.1=a:1:2;5\nserver.2=b:1:2;5\nserver.3=c:1:2;5\nversion=100000000";

@@ -148,7 +148,7 @@ fn write_is_not_acknowledged_or_visible_before_it_is_durable() {
     harness.send(a, 1, &create("/a", 0));
     harness.send(b, 2, &get("/a", false));
     assert_eq!(harness.received(a), [""; 0]);
-    assert_eq!(harness.received(b), [format!("2:{NO_NODE}")], "a read of another session waits for nothing");
+    assert_eq!(harness.received(b), [format!("2:{NO_NODE}")], "other sessions' reads are not blocked");
 
     harness.commit();
     assert_eq!(harness.received(a), ["1:0"]);
@@ -164,7 +164,7 @@ fn responses_follow_request_order_except_pings() {
     harness.send(a, 3, &set("/a"));
     harness.send(a, 4, &Request::Exists { path: "/b".into(), watch: false });
     harness.send(a, -2, &Request::Ping);
-    assert_eq!(harness.received(a), ["-2:0"], "a ping waits for nothing");
+    assert_eq!(harness.received(a), ["-2:0"], "a ping bypasses the pending requests");
 
     harness.commit();
     // The read's watch fires before the response to the following write.
@@ -191,7 +191,7 @@ fn pipelined_auth_response_follows_connect_response() {
 
     harness.core.packet(id, &frame);
     harness.send(id, -4, &Request::Auth { scheme: "digest".into(), auth: b"ann:secret" });
-    assert_eq!(harness.frames(id).len(), 0, "the session is not there yet");
+    assert_eq!(harness.frames(id).len(), 0, "the session is not committed yet");
 
     harness.commit();
     let frames = harness.frames(id);
@@ -270,8 +270,8 @@ fn invalid_or_expired_session_is_rejected_not_replaced() {
     assert!(harness.core.tree().get("/e").is_some());
     harness.advance_clock(1002);
     harness.commit();
-    assert!(harness.core.tree().get("/e").is_none(), "its ephemeral goes with it");
-    assert_eq!(harness.connect(session_id, &passwd, 0).1.unwrap().0, 0, "and it does not come back");
+    assert!(harness.core.tree().get("/e").is_none(), "expiry deletes the session's ephemeral");
+    assert_eq!(harness.connect(session_id, &passwd, 0).1.unwrap().0, 0, "an expired session is rejected");
 }
 
 #[test]
@@ -308,8 +308,8 @@ fn a_session_moves_to_its_newest_connection() {
     harness.send(a, 2, &create("/late", 0));
     harness.send(b, 1, &get("/a", false));
     harness.commit();
-    assert_eq!(harness.received(b), ["1:0"], "what it had asked before is done");
-    assert!(harness.core.tree().get("/late").is_none(), "what the old connection sends afterwards is not");
+    assert_eq!(harness.received(b), ["1:0"], "the write before the move is applied");
+    assert!(harness.core.tree().get("/late").is_none(), "the old connection's later write is ignored");
 }
 
 #[test]

@@ -37,8 +37,9 @@ const RESEND_DELAY_RANGE_MS: (i64, i64) = (200, 1000);
 /// The placeholder id in the vote of a server that has no vote.
 const NO_SERVER: i64 = i64::MIN;
 const NO_VOTE: Vote = Vote { leader: NO_SERVER, zxid: NO_SERVER, epoch: NO_SERVER };
-/// After this many resends, a server that would become a voter only under a proposed configuration is no
-/// longer eligible, because servers that have not seen the proposal do not know that candidate.
+/// The number of vote resends after which only voters of the current configuration are eligible as leader.
+/// Until then, a voter of the proposed configuration is eligible too, but servers that have not seen the
+/// proposal do not know that candidate.
 const MAX_PROPOSED_VOTER_RESENDS: u32 = 3;
 
 /// The actions that an election step requests.
@@ -62,9 +63,10 @@ pub(super) struct Election {
     current_voters_only: bool,
     /// Votes of this round.
     votes: BTreeMap<ServerId, (Vote, State)>,
-    /// Votes of servers that have a leader, with their rounds.
+    /// The votes of the servers that are already following or leading, each with its election round.
     decided_votes: BTreeMap<ServerId, (Vote, i64, State)>,
-    /// Whether a better candidate, which this server cannot reach directly, appeared after the last decision.
+    /// Whether a better candidate appeared after the last election was decided. This happens if this server
+    /// cannot reach that candidate directly.
     decided_too_early: bool,
     /// When the election is decided, unless a better vote arrives first.
     finalize_at_ms: Option<i64>,
@@ -97,7 +99,8 @@ impl Election {
         self.vote
     }
 
-    /// Whether the sender is also looking for a leader, and votes for a better candidate.
+    /// Whether the sender of `notification` is also looking for a leader, and votes for a better candidate
+    /// than this server does.
     pub(super) fn loses_to(&self, notification: &Notification, servers: &Configuration) -> bool {
         notification.state == State::Looking
             && notification.round >= self.round
@@ -106,8 +109,8 @@ impl Election {
             && self.is_better(notification.vote, self.vote, servers)
     }
 
-    /// Whether the sender has moved on from the election that this server has decided: to a later round, or to a
-    /// better candidate.
+    /// Whether `notification` supersedes the election that this server has decided. It does if it belongs to
+    /// a later round, or votes for a better candidate.
     pub(super) fn is_superseded_by(&self, notification: &Notification, servers: &Configuration) -> bool {
         let Notification { from, state, vote, round, .. } = *notification;
         if !servers.is_voter(from) || !servers.is_voter(vote.leader) {
@@ -119,8 +122,8 @@ impl Election {
         round > self.round || round == self.round && self.is_better(vote, self.vote, servers)
     }
 
-    /// Whether the sender must have missed this server's vote, as it would otherwise have adopted it. It may
-    /// still have had a leader when the vote arrived.
+    /// Whether the sender of `notification` has missed this server's vote, which would have replaced its own.
+    /// A server misses the votes that arrive while it still has a leader.
     pub(super) fn sender_missed_vote(&self, notification: &Notification, servers: &Configuration) -> bool {
         notification.round < self.round
             || notification.round == self.round && self.is_better(self.vote, notification.vote, servers)
@@ -157,10 +160,10 @@ impl Election {
     }
 
     /// Whether a candidate wins over another.
-    fn is_better(&self, new: Vote, than: Vote, servers: &Configuration) -> bool {
+    fn is_better(&self, new: Vote, incumbent: Vote, servers: &Configuration) -> bool {
         let key = |vote: Vote| (vote.epoch, vote.zxid, vote.leader);
         let can_lead = !self.current_voters_only || servers.current.is_voter(new.leader);
-        can_lead && servers.current.weight(new.leader) > 0 && key(new) > key(than)
+        can_lead && servers.current.weight(new.leader) > 0 && key(new) > key(incumbent)
     }
 
     fn begin_round(&mut self, vote: Vote) {
@@ -258,8 +261,8 @@ impl Election {
         };
         let leads = |id| matches!(self.decided_votes.get(&id), Some((_, _, State::Leading)));
         let leader = notification.vote.leader;
-        // Votes for this server count only if they are from the current round. Those of another round refer
-        // to a leadership that it has lost, since it is looking.
+        // Votes for this server count only if they are from the current round. A vote of another round refers
+        // to an earlier leadership of this server, which has ended.
         let can_lead = if leader == self.id { notification.round == self.round } else { leads(leader) };
         if servers.suffices_to_join_leader(agree) && can_lead {
             return self.join(notification);

@@ -138,8 +138,8 @@ impl History {
         if learner_zxid <= newest { SyncPlan::Diff(learner_zxid) } else { SyncPlan::Trunc(newest) }
     }
 
-    /// Locates the transactions in `(after, up_to]`. Returns the range that must be read from the log, if
-    /// any, in the same form, and the cached transactions that follow it.
+    /// Locates the transactions in `(after, up_to]`. Returns the zxid range that must be read from the log,
+    /// if any, and the cached transactions that follow it. The returned range also excludes its start.
     pub(super) fn between(&self, after: i64, up_to: i64) -> (Option<(i64, i64)>, Vec<Txns>) {
         let recent: Vec<Txns> = self
             .recent
@@ -181,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn sync_plan_is_the_cheapest_that_reconciles_the_learner() {
+    fn diff_trunc_or_snap_is_chosen_by_the_learners_last_zxid() {
         let history = history();
         let committed = history.last_zxid();
         for (learner_zxid, plan) in [
@@ -224,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn truncated_or_purged_transactions_are_not_offered() {
+    fn sync_plan_does_not_use_truncated_or_purged_transactions() {
         let mut history = history();
         history.truncate(zxid(1, 8));
         assert_eq!((history.last_zxid(), history.between(0, i64::MAX).1), (zxid(1, 8), vec![]));

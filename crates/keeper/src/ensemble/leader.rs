@@ -121,8 +121,8 @@ impl Leader {
         if self.phase == Phase::Discovery && is_quorum(&self.voters[VOTERS_CONNECTED], common) {
             self.phase = Phase::EpochProposal;
             if !common.servers.is_majority(|id| self.voters[VOTERS_CONNECTED].contains(&id)) {
-                // With an oracle, the other server may also have started an epoch alone. One uses even epochs
-                // and the other odd ones, so that they never collide.
+                // With an oracle, the other server may also have started an epoch alone. One server uses even
+                // epochs and the other uses odd epochs, so that they never choose the same epoch.
                 let is_first = common.servers.current.voters().next() == Some(common.id);
                 self.epoch += i64::from((self.epoch % 2 == 0) != is_first);
             }
@@ -172,12 +172,12 @@ impl Leader {
         }
     }
 
-    /// Whether so many current voters lack the proposed configuration that it cannot have been committed. A
-    /// quorum of the current voters then has every committed transaction, and a proposed voter with a newer
-    /// history can safely be truncated.
+    /// Whether the proposed configuration cannot have been committed, because too many current voters lack
+    /// it. In that case a quorum of the current voters has every committed transaction. The log of a proposed
+    /// voter with a newer history can then be truncated safely.
     ///
-    /// Apache's leader steps down here, and no other server can lead: the one with the newest history is not
-    /// a candidate for servers that lack the proposal.
+    /// Apache's leader steps down in this case, and then no server can lead. The server with the newest
+    /// history cannot be elected, because servers without the proposal do not accept it as a candidate.
     fn reconfig_was_never_committed(&self, common: &CommonPeerState) -> bool {
         let Some(next) = &common.servers.next else { return false };
         let lacks_reconfig = |id: ServerId| {

@@ -10,8 +10,8 @@ use super::{Effect, LinkId, Role, Snapshot, reconfig, zxid};
 use crate::txns::Txns;
 
 /// Delay before reconnecting to a leader that does not respond, in ms. The leader may not know yet that it
-/// was elected, but it may also have died, so the number of attempts is limited. An observer first tries as
-/// many followers.
+/// was elected. It may also have died, so the attempts are limited to [`MAX_CONNECT_ATTEMPTS`]. An observer
+/// that replicates from followers first makes the same number of attempts with followers.
 const RECONNECT_DELAY_MS: i64 = 100;
 const MAX_CONNECT_ATTEMPTS: u32 = 5;
 
@@ -343,7 +343,7 @@ impl Learner {
         Ok(())
     }
 
-    /// Starts synchronization from `zxid`, up to which the local history is committed and matches the
+    /// Starts synchronization after `zxid`. The local history up to `zxid` is committed, and matches the
     /// leader's.
     fn begin_synchronization(&mut self, zxid: i64) {
         self.received = zxid;

@@ -37,7 +37,7 @@ pub struct Member {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 struct Groups {
     groups: BTreeMap<i64, BTreeSet<ServerId>>,
-    /// Weights that are not 1.
+    /// The vote weight of each server whose weight differs from the default of 1.
     weights: BTreeMap<ServerId, u64>,
 }
 
@@ -273,15 +273,15 @@ impl Configuration {
     /// Whether enough voters satisfy `agrees` for a late server to join their leader. With an oracle, one
     /// suffices.
     pub(super) fn suffices_to_join_leader(&self, agrees: impl Fn(ServerId) -> bool) -> bool {
-        let one_is_enough = self.oracle.is_some() && self.current.supports_oracle();
-        self.current.is_quorum(&agrees) || one_is_enough && self.current.voters().any(&agrees)
+        let has_oracle = self.oracle.is_some() && self.current.supports_oracle();
+        self.current.is_quorum(&agrees) || has_oracle && self.current.voters().any(&agrees)
     }
 }
 
 impl Member {
-    /// Reads what follows `server.N=`:
-    /// `host:port:port[:participant|observer][;[host:]port[;[host:]port]]`, with `|` between several
-    /// addresses.
+    /// Parses the value of a `server.N` line:
+    /// `host:port:port[:participant|observer][;[host:]port[;[host:]port]]`. Several addresses are separated
+    /// by `|`.
     ///
     /// # Errors
     /// Describes the syntax error.
@@ -448,7 +448,7 @@ mod tests {
         assert!(forms_quorum(&members, &[7, 4, 5]));
         assert!(
             !forms_quorum(&members, &[1, 2, 8, 9, 4, 5]),
-            "1 has no weight, and 8 and 9 have less than 7"
+            "server 1 has weight 0, and servers 8 and 9 together weigh less than server 7"
         );
         assert_eq!(
             Members::parse(&members.to_string()).unwrap(),

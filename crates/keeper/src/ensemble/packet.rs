@@ -32,7 +32,7 @@ pub struct ForwardedRequest {
     pub ids: Vec<Id>,
 }
 
-/// One packet, or a run of them.
+/// A Zab packet, or a run of consecutive packets of the same type.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Packet {
     /// A learner's first packet: FOLLOWERINFO or OBSERVERINFO.
@@ -113,7 +113,7 @@ pub enum Packet {
     Ping {
         /// The leader's last proposed zxid.
         zxid: i64,
-        /// Sessions and their timeouts in ms, from a learner.
+        /// In a learner's response, the active sessions with their timeouts in ms.
         touched: Option<Vec<(i64, i32)>>,
     },
     /// A request of a learner's client.

@@ -19,12 +19,12 @@ use super::notification::{Notification, State};
 use super::packet::Packet;
 use super::{Effect, Epochs, Event, LinkId, Role, Settings, Stored};
 
-/// Maximum number of learners that wait until this server knows whether it leads. It also bounds the number
-/// of servers whose last notification is cached.
+/// Maximum number of learner connections that are queued while this server's election is undecided. The same
+/// limit applies to the number of servers whose last notification is cached.
 const MAX_WAITING_PEERS: usize = 256;
 
-/// How long connected learners wait for this server's election to end, in ms. They no longer vote, so the
-/// election may stall without them. Without this timeout they would wait for `initLimit`.
+/// How long connected learners wait for this server's election to end, in ms. A waiting learner no longer
+/// votes, so the election may stall. Without this timeout, the learners would wait for `initLimit`.
 const WAITING_TIMEOUT_MS: i64 = 500;
 
 /// The information that a learner sends about itself when it connects.
@@ -45,7 +45,7 @@ enum PeerRole {
     Flushing,
     /// Taking part in an election.
     Looking,
-    /// Out of the ensemble until the disk has free space.
+    /// The server has left the ensemble until its disk has free space.
     DiskFull,
     Leading(Box<Leader>),
     Learning(Learner),
@@ -198,8 +198,9 @@ impl Peer {
         learners.map(|(link, learner)| (*link, &learner.info, learner.step >= Step::Synchronized))
     }
 
-    /// Whether the oracle (`oraclePath`) must be consulted, because this is one of two voters and lacks the
-    /// other. If so, call [`Peer::hear_oracle`] before each event.
+    /// Whether the oracle (`oraclePath`) must be consulted. This is the case if the ensemble has two voters,
+    /// and this server is looking for a leader or leads without the other voter. If so, call
+    /// [`Peer::hear_oracle`] before each event.
     pub fn asks_oracle(&self) -> bool {
         let servers = &self.common.servers;
         let oracle_applies =
@@ -441,8 +442,8 @@ impl Peer {
             let info = LearnerInfo { id, observer, accepted_epoch, config_version };
             let for_relay = self.pending_relay_links.remove(&link);
             let accepted = match &mut self.role {
-                // The observer port exists to offload the leader, which accepts observers there only if it
-                // has no follower to serve them.
+                // The observer port exists to offload the leader. The leader therefore accepts observers on
+                // that port only if it has no follower to serve them.
                 PeerRole::Leading(leader)
                     if !for_relay || observer && !leader.has_synchronized_voter(&self.common) =>
                 {
@@ -532,7 +533,7 @@ mod tests {
         step(Event::Start);
         step(Event::Reachable(1, true));
         assert_eq!(step(votes(1, 2)), (State::Leading, 2));
-        assert_eq!(step(votes(1, 1)), (State::Leading, 2), "a worse one changes nothing");
+        assert_eq!(step(votes(1, 1)), (State::Leading, 2), "a worse candidate is ignored");
         assert_eq!(step(votes(3, 3)).0, State::Looking);
     }
 
@@ -593,7 +594,7 @@ mod tests {
         step(&mut peer, false, Event::Start, 0);
         step(&mut peer, false, Event::Tick, 3000);
         assert_eq!(peer.state(), State::Looking);
-        assert!(peer.next_tick_ms() <= 4000, "it looks again soon");
+        assert!(peer.next_tick_ms() <= 4000, "the oracle is polled again soon");
         for (permits, now_ms, state) in [
             (true, 4000, State::Looking),
             (false, 4100, State::Looking),
@@ -622,6 +623,6 @@ mod tests {
         assert!(matches!(effects[..], [Effect::Dial(1)]), "{effects:?}");
 
         step(&mut peer, false, Event::Tick, 9000);
-        assert_eq!(peer.state(), State::Looking, "the oracle has taken its word back");
+        assert_eq!(peer.state(), State::Looking, "the oracle has revoked its permission");
     }
 }

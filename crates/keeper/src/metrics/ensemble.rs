@@ -17,8 +17,8 @@ pub struct EnsembleMetrics {
     pub looked: u64,
     /// The time from the start of an election until the member knew its result.
     pub election: Summary,
-    /// The duration of each period without service. `leader_unavailable` has those after which this member
-    /// led.
+    /// The duration of each period in which this member served no clients. `leader_unavailable` records only
+    /// the periods after which this member became the leader.
     pub unavailable: Summary,
     pub leader_unavailable: Summary,
     /// The time from the election until the member was synchronized with the leader.
@@ -29,13 +29,14 @@ pub struct EnsembleMetrics {
     informed: u64,
     /// Transactions that this learner has applied.
     pub learner_commits: u64,
-    /// The number of learners that were synchronized with a diff. `snapshots` counts the others.
+    /// The number of learners that were synchronized with a diff. `snapshots` counts the learners that were
+    /// synchronized with a snapshot.
     pub diffs: u64,
     pub snapshots: u64,
     /// Sessions that were revalidated after moving to another server.
     pub revalidated: u64,
-    /// The latency from a transaction's proposal to its quorum acknowledgement, and to its application on a
-    /// learner.
+    /// The latency from a transaction's proposal to its quorum acknowledgement. `commit_propagation` is the
+    /// latency from the proposal until a learner applies the transaction.
     pub quorum_ack: Summary,
     pub commit_propagation: Summary,
     /// Lengths of this leader's proposals.

@@ -15,7 +15,7 @@ use crate::txns::Txns;
 /// A transaction log on disk, or its in-memory substitute.
 pub(super) enum AnyLog {
     Disk(Box<DurableLog>),
-    /// Holds the newest zxid that has not been reported as committed yet.
+    /// The in-memory substitute. It holds the newest appended zxid until that is reported as committed.
     Memory(Option<i64>),
 }
 

@@ -92,8 +92,8 @@ enum Request {
     Resume,
     /// The next transaction begins a new file.
     Roll,
-    /// Closes the log so that its files can be changed, and signals that by dropping the sender. `Open`
-    /// follows.
+    /// Closes the log so that its files can be changed. The log thread drops the sender once the log is
+    /// closed. The next request is `Open`.
     Close(Sender<()>),
     Open(Box<TxnLog>),
     Stop,
@@ -373,9 +373,9 @@ impl Snapshots {
 }
 
 /// Creates the storage metrics, with the recovery times filled in.
-fn startup_metrics(recovered: &RecoveredState, took: Duration) -> StorageMetrics {
+fn startup_metrics(recovered: &RecoveredState, startup_time: Duration) -> StorageMetrics {
     let mut metrics = StorageMetrics::default();
-    metrics.start.add(took.as_millis() as u64);
+    metrics.start.add(startup_time.as_millis() as u64);
     metrics.start_snapshot.add(recovered.took.0.as_millis() as u64);
     metrics.start_replay.add(recovered.took.1.as_millis() as u64);
     metrics.start_transactions.add(recovered.replayed as u64);

@@ -146,10 +146,10 @@ impl EventLoop {
         if let (Some(ensemble), Some(ports)) = (&options.ensemble, ports) {
             let EnsembleOptions { network: others, settings, oracle: file, .. } = ensemble.clone();
             oracle = file;
-            let this = Peer::new(others.id, others.members.clone(), settings, stored.unwrap_or_default());
+            let own_peer = Peer::new(others.id, others.members.clone(), settings, stored.unwrap_or_default());
             peer = Some(match others.proposed.clone() {
-                Some(proposed) => this.with_proposed_members(proposed),
-                None => this,
+                Some(proposed) => own_peer.with_proposed_members(proposed),
+                None => own_peer,
             });
             let (events, events_in) = EventSender::new(waker.clone());
             let registry = poll.registry().try_clone().map_err(system("wait for other servers"))?;

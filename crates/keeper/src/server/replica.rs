@@ -71,7 +71,8 @@ pub(super) struct Replica<L> {
     now_ms: i64,
     /// The log is durable up to this zxid.
     durable_zxid: i64,
-    /// Whether the peer is currently handling a full disk. A second failure during that is fatal.
+    /// Whether the peer is currently handling a full disk. A second disk-full error during that handling is
+    /// fatal.
     is_handling_full_disk: bool,
     /// Whether the ensemble status may have changed since it was last published.
     is_status_stale: bool,

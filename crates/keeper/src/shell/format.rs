@@ -81,7 +81,7 @@ pub(super) fn watcher(notification: &Notification) -> String {
     )
 }
 
-/// An event's name.
+/// The name of a watch event type.
 pub(super) fn event(event_type: Option<EventType>) -> &'static str {
     match event_type {
         Some(EventType::NodeCreated) => "NodeCreated",

@@ -64,7 +64,8 @@ fn explain(error: &Error) -> String {
     }
 }
 
-/// Builds the TLS settings for AdminServers, and the session security, which offline commands do not need.
+/// Builds the TLS settings for AdminServers, and the TLS and SASL settings for sessions. Offline commands do
+/// not need the session settings.
 fn security(options: &Options, is_offline: bool) -> Result<(TlsSettings, Security), String> {
     let flags = std::env::var("CLIENT_JVMFLAGS").unwrap_or_default();
     let settings = options.client_settings(&flags).map_err(|error| error.to_string())?;

@@ -10,9 +10,9 @@ use crate::tree::StatsTrack;
 
 const QUOTA_ROOT: &str = "/zookeeper/quota";
 /// The name of the znode that holds a quota's limits.
-const LIMITS: &str = "zookeeper_limits";
+const LIMITS_ZNODE: &str = "zookeeper_limits";
 /// The name of the znode that holds a quota's current usage.
-const STATS: &str = "zookeeper_stats";
+const STATS_ZNODE: &str = "zookeeper_stats";
 
 /// The command options and their quota keys: the soft and hard limits on znode count and bytes.
 const QUOTA_KEYS_BY_OPTION: [(&str, &str); 4] =
@@ -42,11 +42,11 @@ fn is_missing(problem: &CommandError) -> bool {
 
 pub(super) fn list(context: &mut Context, arguments: &Arguments) -> Result<(), CommandError> {
     let path = arguments.path()?;
-    let limits = format!("{QUOTA_ROOT}{path}/{LIMITS}");
+    let limits = format!("{QUOTA_ROOT}{path}/{LIMITS_ZNODE}");
     writeln!(context.err, "absolute path is {limits}")?;
     let client = context.link.client()?;
     let both = read(client, &limits)
-        .and_then(|limits| Ok((limits, read(client, &format!("{QUOTA_ROOT}{path}/{STATS}"))?)));
+        .and_then(|limits| Ok((limits, read(client, &format!("{QUOTA_ROOT}{path}/{STATS_ZNODE}"))?)));
     match both {
         Ok((limits, stats)) => {
             writeln!(context.out, "Output quota for {path} {limits}")?;
@@ -78,8 +78,8 @@ pub(super) fn set(context: &mut Context, arguments: &Arguments) -> Result<(), Co
     reject_nested(client, path)?;
 
     client.create_all(&format!("{QUOTA_ROOT}{path}"))?;
-    let limits_path = format!("{QUOTA_ROOT}{path}/{LIMITS}");
-    let stats_path = format!("{QUOTA_ROOT}{path}/{STATS}");
+    let limits_path = format!("{QUOTA_ROOT}{path}/{LIMITS_ZNODE}");
+    let stats_path = format!("{QUOTA_ROOT}{path}/{STATS_ZNODE}");
     let mut limits = StatsTrack::default();
     for (_, key) in QUOTA_KEYS_BY_OPTION {
         limits.set(key, -1);
@@ -114,13 +114,13 @@ pub(super) fn set(context: &mut Context, arguments: &Arguments) -> Result<(), Co
 fn reject_nested(client: &mut Client, path: &str) -> Result<(), CommandError> {
     let ends = path.match_indices('/').map(|(at, _)| at).filter(|at| *at > 0);
     for parent in ends.map(|end| &path[..end]) {
-        if client.exists(&format!("{QUOTA_ROOT}{parent}/{LIMITS}"), false)?.is_some() {
+        if client.exists(&format!("{QUOTA_ROOT}{parent}/{LIMITS_ZNODE}"), false)?.is_some() {
             return Err(CommandError::Other(format!("{path} has a parent {parent} which has a quota")));
         }
     }
     let quota_path = format!("{QUOTA_ROOT}{path}");
     let visited = super::znodes::subtree(client, &quota_path, false, &mut |_, descendant| match descendant
-        .strip_suffix(LIMITS)
+        .strip_suffix(LIMITS_ZNODE)
         .and_then(|descendant| descendant.strip_suffix('/'))
     {
         Some(limited) if limited != quota_path => {
@@ -140,7 +140,7 @@ pub(super) fn delete(context: &mut Context, arguments: &Arguments) -> Result<(),
     let limit = selected_limit(arguments)?;
     let client = context.link.client()?;
     let quota_path = format!("{QUOTA_ROOT}{path}");
-    let limits_path = format!("{quota_path}/{LIMITS}");
+    let limits_path = format!("{quota_path}/{LIMITS_ZNODE}");
     let mut limits = match read(client, &limits_path) {
         Err(problem) if is_missing(&problem) => {
             writeln!(context.out, "Quota does not exist for {path}")?;
@@ -155,7 +155,7 @@ pub(super) fn delete(context: &mut Context, arguments: &Arguments) -> Result<(),
         return Ok(());
     }
 
-    for name in [LIMITS, STATS] {
+    for name in [LIMITS_ZNODE, STATS_ZNODE] {
         client.delete(&format!("{quota_path}/{name}"), -1)?;
     }
     // Delete the ancestors that existed only for this quota.

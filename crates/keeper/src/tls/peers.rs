@@ -16,7 +16,7 @@ use streamkeeper_tls::{Error, HostCheck, SettingNames, Settings};
 use crate::config::QuorumTls;
 
 /// The names of the TLS settings for connections between servers.
-pub(super) const SERVERS: SettingNames = SettingNames {
+pub(super) const QUORUM_SETTING_NAMES: SettingNames = SettingNames {
     key_store: "ssl.quorum.keyStore.location",
     trust_store: "ssl.quorum.trustStore.location",
     revoked: "ssl.quorum.crl.location",
@@ -95,6 +95,6 @@ impl PeerTls {
 
 fn load_configs(quorum: &QuorumTls) -> Result<TlsConfigPair, Error> {
     let host = if quorum.verify_servers { quorum.settings.host } else { HostCheck::Never };
-    let client = streamkeeper_tls::client(SERVERS, &Settings { host, ..quorum.settings.clone() })?;
-    Ok((client, streamkeeper_tls::server(SERVERS, &quorum.settings)?))
+    let client = streamkeeper_tls::client(QUORUM_SETTING_NAMES, &Settings { host, ..quorum.settings.clone() })?;
+    Ok((client, streamkeeper_tls::server(QUORUM_SETTING_NAMES, &quorum.settings)?))
 }

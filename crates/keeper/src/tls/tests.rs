@@ -118,7 +118,7 @@ impl Fixture {
 }
 
 #[test]
-fn a_clients_certificate_is_its_identity() {
+fn client_certificate_subject_becomes_the_x509_identity() {
     let fixture = Fixture::new();
     let client = issue_identity("client", &[], Some(&fixture.authority));
     let server = fixture.connect(Some(&client)).unwrap();

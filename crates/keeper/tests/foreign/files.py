@@ -101,7 +101,7 @@ def main():
     root = tempfile.mkdtemp(prefix="keeper-files-")
     written = os.environ.get("KEEPER_FILES_DIR", os.path.join(root, "written"))
     if not os.path.exists(written):
-        test = "a_real_directory_with_snapshots_of_every_compression_opens_again"
+        test = "real_directory_is_recovered_with_each_snapshot_compression"
         # Of the whole workspace: what its tests were built with is there already.
         subprocess.run(
             ["cargo", "test", "-q", "--workspace", "--test", "it", test],

@@ -48,7 +48,7 @@ fn full_disk_rejects_writes_but_serves_reads_and_expires_no_session() {
         assert_eq!(refused.unwrap_err().code(), Some(Code::NotReadOnly));
         let (data, stat) = client.get_data("/a", false).unwrap();
         assert_eq!(stat.version, i32::from(count));
-        assert_ne!(data.as_deref(), Some(&[count; 60][..]), "what was refused is not there");
+        assert_ne!(data.as_deref(), Some(&[count; 60][..]), "a rejected write must not be visible");
         assert!(client.exists("/mine", false).unwrap().is_some());
     }
     assert_eq!(keeper.core().ask(|core| core.read_only()), Some(true));

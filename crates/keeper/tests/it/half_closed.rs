@@ -17,7 +17,8 @@ use streamkeeper_keeper::storage::Compression;
 use streamkeeper_keeper::tls;
 use streamkeeper_zk_client::proto::{ConnectRequest, op};
 
-/// Repetitions per case. A server that closes before it responds fails only four attempts in five.
+/// Repetitions per case. A server that closes the connection before it responds is detected in only about
+/// four of five attempts.
 const REPETITIONS: usize = 20;
 const ANY_LOOPBACK_PORT: [SocketAddr; 1] =
     [SocketAddr::V4(std::net::SocketAddrV4::new(std::net::Ipv4Addr::LOCALHOST, 0))];

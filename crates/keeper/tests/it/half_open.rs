@@ -74,7 +74,7 @@ impl Drop for Server {
 }
 
 #[test]
-fn ten_thousand_half_open_connections_cost_little_and_others_are_served() {
+fn half_open_connections_use_little_memory_and_do_not_block_other_clients() {
     let count = raise_open_files().saturating_sub(500).min(10_000);
     assert!(count > 1000, "the system allows too few open files");
 
@@ -133,7 +133,7 @@ fn ten_thousand_half_open_connections_cost_little_and_others_are_served() {
 
     client.set_data("/a", Some(b"y"), -1).unwrap();
     let bytes_per_connection = server.memory_bytes().saturating_sub(before) / 50;
-    assert!(bytes_per_connection < 600_000, "{bytes_per_connection} bytes for half a packet of 200 kB");
+    assert!(bytes_per_connection < 600_000, "{bytes_per_connection} bytes are buffered for a partial packet of 200 kB");
 
     clients.iter().for_each(Wire::shut_down);
     assert_eq!(client.get_data("/a", false).unwrap().0.as_deref(), Some(&b"y"[..]));

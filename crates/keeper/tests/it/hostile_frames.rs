@@ -76,7 +76,7 @@ fn truncated_request_affects_only_its_own_connection() {
         assert!(client.wire().is_closed_within(TIMEOUT), "{bytes:?}");
         let mut wire = Wire::connect(&address, TIMEOUT).unwrap();
         wire.send_bytes(bytes).unwrap();
-        assert!(wire.is_closed_within(TIMEOUT), "{bytes:?} first");
+        assert!(wire.is_closed_within(TIMEOUT), "{bytes:?} as the first packet");
     }
 
     let mut wire = Wire::connect(&address, TIMEOUT).unwrap();
@@ -207,7 +207,7 @@ fn throttled_requests_are_not_lost() {
 }
 
 #[test]
-fn client_that_never_reads_is_throttled_or_closed_and_others_are_served() {
+fn client_that_never_reads_does_not_exhaust_memory_or_block_other_clients() {
     let (keeper, address) = start(ServerOptions::default());
     let mut other = connect(&address);
     let data = vec![7; 500_000];
@@ -245,7 +245,7 @@ fn client_that_never_reads_is_throttled_or_closed_and_others_are_served() {
     }
 
     assert!(peak_bytes < 20 << 20, "{peak_bytes} bytes are held for one client");
-    assert!(peak_bytes > 8 << 20, "the test does not come to the limits: {peak_bytes}");
+    assert!(peak_bytes > 8 << 20, "the test did not reach the output limit: {peak_bytes}");
     assert_eq!(keeper.core().ask(|core| core.counters().slow_clients_closed), Some(1));
 
     // The throttled client gets its responses once it reads.
@@ -274,7 +274,7 @@ fn throttled_client_causes_no_busy_loop() {
     let before = used();
     std::thread::sleep(Duration::from_secs(1));
     // The CPU time is in hundredths of a second.
-    assert!(used() - before < 20, "the server spins");
+    assert!(used() - before < 20, "the server busy-loops");
 }
 
 /// This thread's CPU time, in hundredths of a second.

@@ -127,7 +127,7 @@ fn response_over_the_size_limit_is_rejected() {
 }
 
 #[test]
-fn a_client_that_reads_no_notifications_is_closed() {
+fn client_that_reads_no_notifications_is_disconnected() {
     let mut server = Server::with_limits(Limits { unread_notification_bytes: 2000, ..Limits::default() });
     let slow = server.connect();
     let other = server.connect();

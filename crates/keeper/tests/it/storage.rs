@@ -392,7 +392,7 @@ fn acknowledged_transactions_survive_a_power_loss() {
             let what = format!("stopped at operation {stop_at}, seed {seed}");
             let store = Store::open(&left).unwrap_or_else(|error| panic!("{what}: {error}"));
             let found = store.tree.last_zxid();
-            assert!(found >= acknowledged, "{what}: {acknowledged} were acknowledged, {found} are there");
+            assert!(found >= acknowledged, "{what}: {acknowledged} were acknowledged, {found} were recovered");
             assert!((contents(&store.tree), store.sessions.clone()) == references[found as usize], "{what}");
             torn += usize::from(found > acknowledged);
             if seed % 4 == 0 {
@@ -424,7 +424,7 @@ fn full_disk_leaves_no_partial_transaction() {
                 Err(error) => {
                     assert!(error.is_disk_full(), "{error}");
                     let again = Store::open(&disk.power_loss(room)).unwrap();
-                    assert!(contents(&again.tree) == references[n - 1].0, "room {room}");
+                    assert!(contents(&again.tree) == references[n - 1].0, "{room} free bytes");
                     // The server rolls back the failed transaction, and the disk has space again.
                     disk.set_room(Some(1 << 20));
                     let dirs = DataDirs::unlocked(Path::new(DIR), Path::new(DIR));
@@ -437,7 +437,7 @@ fn full_disk_leaves_no_partial_transaction() {
             }
         }
         let again = Store::open(&disk.power_loss(room)).unwrap();
-        assert!(contents(&again.tree) == references[40].0, "room {room}");
+        assert!(contents(&again.tree) == references[40].0, "{room} free bytes");
     }
 }
 
@@ -484,7 +484,7 @@ fn torn_tail_of_an_earlier_log_is_dropped_only_if_its_zxid_was_reused() {
 }
 
 #[test]
-fn a_last_log_without_a_header_is_removed() {
+fn recovery_removes_the_last_log_if_it_has_no_header() {
     for header in [&b""[..], b"ZKLG\0\0", &[0; 70_000]] {
         let disk = three_logs();
         disk.put(&data_path("log.1f"), header);
@@ -524,7 +524,7 @@ fn corrupt_snapshot_falls_back_to_an_older_one_only_with_complete_logs() {
 }
 
 #[test]
-fn logs_without_a_snapshot_require_trust_empty() {
+fn logs_without_a_snapshot_are_recovered_only_if_trust_empty_is_set() {
     let disk = three_logs();
     for name in ["snapshot.0", "snapshot.a", "snapshot.14", "snapshot.1e"] {
         disk.remove(&data_path(name)).unwrap();

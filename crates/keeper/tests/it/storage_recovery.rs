@@ -246,7 +246,7 @@ fn epoch_that_does_not_start_at_counter_1_is_a_gap() {
 }
 
 #[test]
-fn a_digest_from_before_the_last_transaction_in_a_fuzzy_snapshot_is_no_mismatch() {
+fn fuzzy_snapshot_with_a_stale_digest_loads_without_a_mismatch() {
     // ZooKeeper 3.8 wrote part of transaction 0x2e into snapshot.2d, followed by the digest of 0x2d.
     let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/data/apache-3.8-fuzzy/version-2");
     let disk = SimDisk::new();
@@ -279,9 +279,9 @@ fn digest_mismatches_at_startup_are_counted_in_the_metrics() {
     keeper.stop().unwrap();
 }
 
-/// Leaves the directory behind for `tests/foreign/files.py` if `KEEPER_FILES_DIR` names one.
+/// If `KEEPER_FILES_DIR` is set, the test writes to that directory and keeps it for `tests/foreign/files.py`.
 #[test]
-fn a_real_directory_with_snapshots_of_every_compression_opens_again() {
+fn real_directory_is_recovered_with_each_snapshot_compression() {
     let temporary = tempfile::tempdir().unwrap();
     let data = std::env::var_os("KEEPER_FILES_DIR").map_or(temporary.path().into(), std::path::PathBuf::from);
     let disk: Arc<dyn Disk> = Arc::new(RealDisk);

@@ -122,5 +122,5 @@ async fn check_sessions(cluster: &str) {
     assert_eq!(stat.ephemeral_owner, again.session_id().0);
     let (_, _, gone) = again.get_and_watch_data("/e").await.unwrap();
     drop(client);
-    assert_eq!(gone.changed().await.event_type, zk::EventType::NodeDeleted, "a closed session's znodes go");
+    assert_eq!(gone.changed().await.event_type, zk::EventType::NodeDeleted, "the ephemeral is deleted");
 }

@@ -38,11 +38,12 @@ pub(crate) struct Options {
     pub(crate) kills: u64,
     /// The number of clients with private znodes. If it is not 0, the session checks run too.
     pub(crate) writers: u64,
-    /// Clients that share znodes.
+    /// The number of clients that race on shared znodes.
     pub(crate) racers: u32,
     /// The minimum and maximum time between a server's start and its kill.
     pub(crate) life: (Duration, Duration),
-    /// Once per this many kills, the server runs until sessions have expired.
+    /// The number of kills between session expiry checks. For such a check, the server keeps running until
+    /// silent sessions have expired.
     pub(crate) expiry_every: u64,
     /// The time within which a killed server must serve clients again.
     pub(crate) restart_timeout: Duration,
@@ -172,7 +173,7 @@ fn check_histories(records: Vec<Record>, summary: &mut Summary) -> Result<(), St
     let mut histories: BTreeMap<u64, Vec<_>> = BTreeMap::new();
     for (znode, operation) in records {
         summary.operations += 1;
-        summary.operations_unanswered += u64::from(operation.what.1 == OpResult::Nothing);
+        summary.operations_unanswered += u64::from(operation.what.1 == OpResult::NoResponse);
         histories.entry(znode).or_default().push(operation);
     }
     for (znode, history) in &mut histories {
@@ -194,7 +195,7 @@ fn check_histories(records: Vec<Record>, summary: &mut Summary) -> Result<(), St
             Err(CheckFailure::NotLinearizable { ordered, at }) => {
                 let begin = at.saturating_sub(20);
                 let end = history.len().min(at + 10);
-                let around: Vec<String> =
+                let nearby_operations: Vec<String> =
                     history[begin..end].iter().map(|one| format!("  {one:?}\n")).collect();
                 return Err(format!(
                     "the history of {}/{znode} is not linearizable: {ordered} of {} operations in order; then there is no place for \
@@ -202,7 +203,7 @@ fn check_histories(records: Vec<Record>, summary: &mut Summary) -> Result<(), St
                     racer::BASE,
                     history.len(),
                     history[at],
-                    around.concat()
+                    nearby_operations.concat()
                 ));
             }
         }
@@ -232,8 +233,8 @@ impl<'scope, 'env> Workers<'scope, 'env> {
 
 fn describe(stop: Stop) -> String {
     match stop {
-        Stop::Lost => "a connection was lost where none may be".to_owned(),
-        Stop::Wrong(what) => what,
+        Stop::ConnectionLost => "a connection was lost where none may be".to_owned(),
+        Stop::Violation(what) => what,
     }
 }
 

@@ -12,7 +12,7 @@ use streamkeeper_zk_client::acl::OPEN_ACL_UNSAFE;
 use streamkeeper_zk_client::client::{Create, Reply, ResponseBody, create_request};
 use streamkeeper_zk_client::proto::{Code, Request, op};
 
-/// Names below the writer's znode; those with an `e` are ephemerals.
+/// The names of the children of a writer's base znode. A name with an `e` is an ephemeral.
 const NAMES: [&str; 6] = ["a", "b", "e0", "c", "e1", "d"];
 
 /// A write below the writer's own znode.
@@ -208,8 +208,8 @@ impl Model {
         let free = NAMES.iter().map(named).find(|path| !self.nodes.contains_key(path));
         // Usually pick an existing znode, or a free name for a create.
         let any = random.one_in(8).then(|| named(&random.pick(&NAMES)));
-        let there = self.nodes.keys().nth(random.below(self.nodes.len())).cloned();
-        let path = any.clone().or(there).unwrap_or_else(|| named(&NAMES[0]));
+        let existing = self.nodes.keys().nth(random.below(self.nodes.len())).cloned();
+        let path = any.clone().or(existing).unwrap_or_else(|| named(&NAMES[0]));
         let known = self.nodes.get(&path).map_or(0, |node| node.version);
         let version = if random.one_in(15) { known + 1 } else { random.pick(&[-1, known]) };
         match random.below(20) {
@@ -260,7 +260,8 @@ fn payload(random: &mut Random, unique: u64) -> Arc<[u8]> {
     format!("{unique:016x}.").into_bytes().into_iter().cycle().take(length).collect()
 }
 
-/// The length of the prefix of unacknowledged writes that explains the state found, if there is one.
+/// Returns how many of the `unanswered` writes must be applied to `answered`, in order, to get the state
+/// `found`. Returns `None` if no prefix of the writes yields that state.
 pub(crate) fn explain(answered: &Model, unanswered: &[Write], found: &Model) -> Option<usize> {
     let mut state = answered.clone();
     for (at, write) in unanswered.iter().enumerate() {

@@ -80,23 +80,23 @@ impl Racer<'_> {
                 }
                 (op_result, returned)
             }
-            Err(Stop::Lost) => {
+            Err(Stop::ConnectionLost) => {
                 let session = self.client.session().clone();
                 let zxid = self.client.last_zxid();
                 let options = client_options(TIMEOUT, Some(session), zxid);
                 let lost = self.life;
                 (self.client, self.life) = self.world.connect(Some(lost), &options)?;
                 let died = self.world.death_of(lost).unwrap_or_else(Instant::now);
-                (OpResult::Nothing, self.nanos(died))
+                (OpResult::NoResponse, self.nanos(died))
             }
             Err(stop) => return Err(stop),
         };
 
         match op_result {
-            OpResult::Done(version) | OpResult::Saw(Some((_, version))) => self.seen = (znode, version),
+            OpResult::Done(version) | OpResult::Observed(Some((_, version))) => self.seen = (znode, version),
             _ => {}
         }
-        if (register_op, op_result) != (RegisterOp::Get, OpResult::Nothing) {
+        if (register_op, op_result) != (RegisterOp::Get, OpResult::NoResponse) {
             self.records.push((znode, Operation { called, returned, what: (register_op, op_result) }));
         }
         Ok(())
@@ -144,9 +144,9 @@ fn parse_result(register_op: RegisterOp, reply: &Reply) -> Result<OpResult, Stop
         (Some(Code::Ok), ResponseBody::Path(_), RegisterOp::Create(_))
         | (Some(Code::Ok), ResponseBody::None, RegisterOp::Delete(_)) => OpResult::Done(0),
         (Some(Code::Ok), ResponseBody::Data(data, stat), RegisterOp::Get) => {
-            OpResult::Saw(parse_state(data.as_deref(), stat.version)?)
+            OpResult::Observed(parse_state(data.as_deref(), stat.version)?)
         }
-        (Some(Code::NoNode), _, RegisterOp::Get) => OpResult::Saw(None),
+        (Some(Code::NoNode), _, RegisterOp::Get) => OpResult::Observed(None),
         (Some(Code::NoNode), _, RegisterOp::Set(..) | RegisterOp::Delete(_)) => OpResult::Missing,
         (Some(Code::NodeExists), _, RegisterOp::Create(_)) => OpResult::Exists,
         (Some(Code::BadVersion), _, RegisterOp::Set(..) | RegisterOp::Delete(_)) => OpResult::VersionMismatch,

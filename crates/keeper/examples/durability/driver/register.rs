@@ -24,7 +24,7 @@ pub(crate) enum OpResult {
     /// Success, with the new version for a set.
     Done(i32),
     /// The state that a read returned.
-    Saw(State),
+    Observed(State),
     /// `NodeExists`.
     Exists,
     /// `NoNode`.
@@ -32,7 +32,7 @@ pub(crate) enum OpResult {
     /// `BadVersion`.
     VersionMismatch,
     /// No response, because the server died.
-    Nothing,
+    NoResponse,
 }
 
 /// An operation with its result.
@@ -42,7 +42,7 @@ pub(crate) type Event = (RegisterOp, OpResult);
 fn run(state: State, register_op: RegisterOp) -> (State, OpResult) {
     let matches = |version: i32, expected: i32| expected == -1 || expected == version;
     match (register_op, state) {
-        (RegisterOp::Get, state) => (state, OpResult::Saw(state)),
+        (RegisterOp::Get, state) => (state, OpResult::Observed(state)),
         (RegisterOp::Create(data), None) => (Some((data, 0)), OpResult::Done(0)),
         (RegisterOp::Create(_), some) => (some, OpResult::Exists),
         (RegisterOp::Set(..) | RegisterOp::Delete(_), None) => (None, OpResult::Missing),
@@ -60,8 +60,8 @@ fn run(state: State, register_op: RegisterOp) -> (State, OpResult) {
 fn step(state: &State, (register_op, op_result): &Event) -> Vec<State> {
     let (after, answer) = run(*state, *register_op);
     match op_result {
-        OpResult::Nothing if after == *state => vec![after],
-        OpResult::Nothing => vec![after, *state],
+        OpResult::NoResponse if after == *state => vec![after],
+        OpResult::NoResponse => vec![after, *state],
         op_result if *op_result == answer => vec![after],
         _ => Vec::new(),
     }
@@ -93,21 +93,21 @@ mod tests {
         }
     }
 
-    use OpResult::{Done, Exists, Missing, Nothing, Saw, VersionMismatch};
+    use OpResult::{Done, Exists, Missing, NoResponse, Observed, VersionMismatch};
     use RegisterOp::{Create, Delete, Get, Set};
 
     #[test]
     fn sequential_history_is_linearizable() {
         let history = [
-            operation(0, 1, Get, Saw(None)),
+            operation(0, 1, Get, Observed(None)),
             operation(2, 3, Create(1), Done(0)),
             operation(4, 5, Create(2), Exists),
             operation(6, 7, Set(2, 1), VersionMismatch),
             operation(8, 9, Set(2, 0), Done(1)),
-            operation(10, 11, Get, Saw(Some((2, 1)))),
+            operation(10, 11, Get, Observed(Some((2, 1)))),
             operation(12, 13, Delete(-1), Done(0)),
             operation(14, 15, Set(3, -1), Missing),
-            operation(16, 17, Get, Saw(None)),
+            operation(16, 17, Get, Observed(None)),
         ];
         assert!(is_linearizable(&history));
         assert!(is_linearizable(&[]));
@@ -126,14 +126,14 @@ mod tests {
                 operation(0, 1, Create(1), Done(0)),
                 operation(2, 9, Set(2, -1), Done(2)),
                 operation(2, 9, Set(3, -1), Done(1)),
-                operation(3, 6, Get, Saw(first)),
-                operation(7, 10, Get, Saw(second)),
+                operation(3, 6, Get, Observed(first)),
+                operation(7, 10, Get, Observed(second)),
             ])
         };
         assert!(both(Some((3, 1)), Some((2, 2))));
         assert!(both(Some((1, 0)), Some((3, 1))));
-        assert!(!both(Some((2, 2)), Some((3, 1))), "reads go back in time");
-        assert!(!both(Some((2, 1)), Some((2, 2))), "the versions say otherwise");
+        assert!(!both(Some((2, 2)), Some((3, 1))), "the second read returns an older version");
+        assert!(!both(Some((2, 1)), Some((2, 2))), "the first read has the wrong version for its data");
     }
 
     #[test]
@@ -141,7 +141,7 @@ mod tests {
         assert!(!is_linearizable(&[
             operation(0, 1, Create(1), Done(0)),
             operation(2, 3, Set(2, -1), Done(1)),
-            operation(4, 5, Get, Saw(Some((1, 0)))),
+            operation(4, 5, Get, Observed(Some((1, 0)))),
         ]));
         // No client reads the lost write, but the next write reuses its version.
         assert!(!is_linearizable(&[
@@ -157,8 +157,8 @@ mod tests {
             [
                 operation(0, 1, Create(1), Done(0)),
                 operation(2, 10, Set(2, 0), Done(1)),
-                operation(3, 5, Get, Saw(Some((2, 1)))),
-                operation(called, 8, Get, Saw(Some((1, 0)))),
+                operation(3, 5, Get, Observed(Some((2, 1)))),
+                operation(called, 8, Get, Observed(Some((1, 0)))),
             ]
         };
         // The set is still pending, but a read has already returned its data.
@@ -168,21 +168,21 @@ mod tests {
 
     #[test]
     fn unacknowledged_write_takes_effect_at_most_once() {
-        let unknown = |saw: State| {
+        let unknown = |observed: State| {
             is_linearizable(&[
                 operation(0, 1, Create(1), Done(0)),
-                operation(2, 10, Set(2, -1), Nothing),
-                operation(11, 12, Get, Saw(saw)),
+                operation(2, 10, Set(2, -1), NoResponse),
+                operation(11, 12, Get, Observed(observed)),
             ])
         };
         assert!(unknown(Some((1, 0))) && unknown(Some((2, 1))));
         assert!(!unknown(Some((2, 2))) && !unknown(None));
         let twice = [
             operation(0, 1, Create(1), Done(0)),
-            operation(2, 10, Set(2, -1), Nothing),
-            operation(3, 4, Get, Saw(Some((2, 1)))),
+            operation(2, 10, Set(2, -1), NoResponse),
+            operation(3, 4, Get, Observed(Some((2, 1)))),
             operation(5, 6, Set(3, -1), Done(2)),
-            operation(7, 8, Get, Saw(Some((2, 3)))),
+            operation(7, 8, Get, Observed(Some((2, 3)))),
         ];
         assert!(is_linearizable(&twice[..4]));
         assert!(!is_linearizable(&twice), "it took effect twice");
@@ -193,14 +193,14 @@ mod tests {
         let late = |first, second| {
             is_linearizable(&[
                 operation(0, 1, Create(1), Done(0)),
-                operation(2, 10, Delete(0), Nothing),
-                operation(11, 12, Get, Saw(first)),
-                operation(13, 14, Get, Saw(second)),
+                operation(2, 10, Delete(0), NoResponse),
+                operation(11, 12, Get, Observed(first)),
+                operation(13, 14, Get, Observed(second)),
             ])
         };
         assert!(late(None, None));
-        assert!(!late(Some((1, 0)), None), "it came back to life");
-        assert!(!late(None, Some((1, 0))), "it was seen and then lost");
+        assert!(!late(Some((1, 0)), None), "the delete took effect after the server died");
+        assert!(!late(None, Some((1, 0))), "the delete was observed and then lost");
     }
 
     /// Tries every order that the call and return times permit.
@@ -236,14 +236,14 @@ mod tests {
                     Operation {
                         called: moment - random.below(40) as u64,
                         returned: moment + random.below(40) as u64,
-                        what: (register_op, if lost { Nothing } else { op_result }),
+                        what: (register_op, if lost { NoResponse } else { op_result }),
                     }
                 })
                 .collect();
             if random.one_in(2) {
                 let at = random.below(history.len());
                 let op_result =
-                    [Done(0), Done(1), Saw(None), Saw(Some((1, 1))), Exists, Missing, VersionMismatch];
+                    [Done(0), Done(1), Observed(None), Observed(Some((1, 1))), Exists, Missing, VersionMismatch];
                 history[at].what.1 = random.pick(&op_result);
             }
             let found = is_linearizable(&history);

@@ -16,7 +16,7 @@ use super::world::{Stop, World, client_options, violation};
 /// The parent of the sessions' ephemerals. It must exist.
 pub(crate) const BASE: &str = "/sessions";
 /// The number of ephemerals per session.
-const EPHEMERALS: usize = 3;
+const EPHEMERALS_PER_SESSION: usize = 3;
 /// The maximum number of concurrent silent sessions.
 const MAX_SILENT_SESSIONS: usize = 3;
 /// The timeout of sessions that must not expire during a run.
@@ -123,7 +123,7 @@ impl<'a> Sessions<'a> {
             }
             // Ping, so that the watcher's own session does not expire.
             match self.watcher.ping().map_err(Stop::from).and_then(|()| turn(&mut self)) {
-                Err(Stop::Lost) => self.reconnect()?,
+                Err(Stop::ConnectionLost) => self.reconnect()?,
                 result => result?,
             }
         }
@@ -146,7 +146,7 @@ impl<'a> Sessions<'a> {
         self.next_name += 1;
         let name = format!("{}{}-", self.prefix, self.next_name);
         match create_ephemerals(&mut client, &name) {
-            Err(Stop::Lost) => Ok(None),
+            Err(Stop::ConnectionLost) => Ok(None),
             result => result.map(|()| Some((client, name, life))),
         }
     }
@@ -159,7 +159,7 @@ impl<'a> Sessions<'a> {
                 self.ended.push(EndedSession(session, name, life));
                 return Ok(());
             }
-            Err(Stop::Lost) => {}
+            Err(Stop::ConnectionLost) => {}
             Err(stop) => return Err(stop),
         }
 
@@ -169,14 +169,14 @@ impl<'a> Sessions<'a> {
             self.world.try_connect(Some(life), &client_options(LONG_TIMEOUT, Some(session.clone()), 0))?;
         let count = loop {
             match self.count_ephemerals(&name) {
-                Err(Stop::Lost) => self.reconnect()?,
+                Err(Stop::ConnectionLost) => self.reconnect()?,
                 count => break count?,
             }
         };
 
-        if count != if resumed.is_some() { EPHEMERALS } else { 0 } {
+        if count != if resumed.is_some() { EPHEMERALS_PER_SESSION } else { 0 } {
             return violation(format!(
-                "session 0x{:x} was closed without an answer; that it is there now is {}, with {count} of {EPHEMERALS} ephemerals",
+                "session 0x{:x} was closed without an answer; that it is there now is {}, with {count} of {EPHEMERALS_PER_SESSION} ephemerals",
                 session.id,
                 resumed.is_some(),
             ));
@@ -308,10 +308,10 @@ impl SilentSession {
     fn verify(&mut self, count: usize, before: Instant, after: Instant) -> Result<bool, Stop> {
         let SilentSession { session: Session { id, .. }, timeout, last_touch, .. } = self;
         match count {
-            EPHEMERALS if before > last_touch.1 + *timeout * 2 + EXPIRY_SLACK => {
+            EPHEMERALS_PER_SESSION if before > last_touch.1 + *timeout * 2 + EXPIRY_SLACK => {
                 violation(format!("session 0x{id:x} with timeout {timeout:?} does not expire"))
             }
-            EPHEMERALS => {
+            EPHEMERALS_PER_SESSION => {
                 self.may_have_expired = false;
                 Ok(false)
             }
@@ -323,17 +323,17 @@ impl SilentSession {
                 "session 0x{id:x} with timeout {timeout:?} is gone {:?} after it was heard of",
                 after - last_touch.0
             )),
-            count => violation(format!("of session 0x{id:x} there are {count} of {EPHEMERALS} ephemerals")),
+            count => violation(format!("of session 0x{id:x} there are {count} of {EPHEMERALS_PER_SESSION} ephemerals")),
         }
     }
 }
 
 fn create_ephemerals(client: &mut Client, name: &str) -> Result<(), Stop> {
-    for at in 0..EPHEMERALS {
+    for at in 0..EPHEMERALS_PER_SESSION {
         let path = format!("{BASE}/{name}{at}");
         client.send(&create_request(&path, None, OPEN_ACL_UNSAFE.clone(), Create::Ephemeral, false))?;
     }
-    for at in 0..EPHEMERALS {
+    for at in 0..EPHEMERALS_PER_SESSION {
         let reply = client.receive()?;
         if reply.err != 0 {
             return violation(format!("{BASE}/{name}{at} cannot be created: error {}", reply.err));

@@ -23,8 +23,8 @@ pub(crate) struct Operation<O> {
 /// Why a history is not known to be linearizable.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum CheckFailure {
-    /// The search got no further than `ordered` operations. No order explains the result of the one at index
-    /// `at`.
+    /// The longest valid linearization has `ordered` operations. The operation at index `at` cannot be added
+    /// to it.
     NotLinearizable { ordered: usize, at: usize },
     /// The search was aborted after this many steps.
     TooLong(usize),
@@ -143,7 +143,7 @@ pub(crate) fn check<S: Clone + Eq + Hash, O>(
 
     while !events.is_empty() {
         let Event { operation, is_call, next, .. } = events.events[at];
-        let (operation, mut states, otherwise) = if is_call {
+        let (operation, mut states, fallback_index) = if is_call {
             (operation, step(&state, &history[operation].what), next)
         } else {
             // An operation has returned without being linearized, so backtrack.
@@ -159,7 +159,7 @@ pub(crate) fn check<S: Clone + Eq + Hash, O>(
             (operation, others, events.events[events.positions[operation].0].next)
         };
 
-        at = otherwise;
+        at = fallback_index;
         while let Some(new) = states.pop() {
             ordered.flip(operation);
             if tried.insert((ordered.clone(), new.clone())) {

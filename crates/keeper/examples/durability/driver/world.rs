@@ -10,23 +10,23 @@ use streamkeeper_zk_client::client::{Client, Error, Options, Session};
 #[derive(Debug)]
 pub(crate) enum Stop {
     /// The connection is lost.
-    Lost,
+    ConnectionLost,
     /// An invariant is violated.
-    Wrong(String),
+    Violation(String),
 }
 
 impl From<Error> for Stop {
     fn from(error: Error) -> Self {
         match error {
-            Error::Closed | Error::Io(_) => Stop::Lost,
-            error => Stop::Wrong(error.to_string()),
+            Error::Closed | Error::Io(_) => Stop::ConnectionLost,
+            error => Stop::Violation(error.to_string()),
         }
     }
 }
 
 /// Reports a violation, which ends the run.
 pub(crate) fn violation<T>(what: impl Into<String>) -> Result<T, Stop> {
-    Err(Stop::Wrong(what.into()))
+    Err(Stop::Violation(what.into()))
 }
 
 #[derive(Debug, Default)]
@@ -102,8 +102,9 @@ impl World {
         }
     }
 
-    /// Opens a new session or resumes one that must exist, and returns the server's incarnation number too.
-    /// `lost` is the incarnation to which a connection was lost, which must have been killed.
+    /// Opens a new session, or resumes one that must exist. Returns the client and the server's incarnation
+    /// number. After a connection loss, `lost` is the incarnation that the client was connected to. It is a
+    /// violation if that incarnation was not killed.
     pub(crate) fn connect(&self, lost: Option<usize>, options: &Options) -> Result<(Client, usize), Stop> {
         let id = options.session.as_ref().map_or(0, |session| session.id);
         match self.try_connect(lost, options)? {
@@ -112,7 +113,7 @@ impl World {
         }
     }
 
-    /// As [`World::connect`], and `None` if the server does not know the session.
+    /// Like [`World::connect`], but returns `None` if the server does not know the session.
     pub(crate) fn try_connect(
         &self,
         lost: Option<usize>,
@@ -173,8 +174,8 @@ impl World {
         state.newest_zxid = state.newest_zxid.max(zxid);
     }
 
-    /// Checks an acknowledged write's zxid. It must be unique, and above `newest_before`, the newest at send
-    /// time.
+    /// Checks that an acknowledged write's zxid is unique and greater than `newest_before`. `newest_before`
+    /// is the newest zxid that any client had seen when the write was sent.
     pub(crate) fn wrote(&self, zxid: i64, newest_before: i64) -> Result<(), Stop> {
         if zxid <= newest_before {
             return violation(format!(

@@ -74,7 +74,7 @@ pub(crate) fn run(world: &World, number: u64) -> Result<Written, Stop> {
     };
     while !world.is_over() || !writer.in_flight.is_empty() {
         match writer.turn() {
-            Err(Stop::Lost) => writer.recover()?,
+            Err(Stop::ConnectionLost) => writer.recover()?,
             result => result?,
         }
     }
@@ -125,7 +125,7 @@ impl Writer<'_> {
                 client_options(TIMEOUT, Some(self.client.session().clone()), self.client.last_zxid());
             (self.client, self.life) = self.world.connect(Some(self.life), &options)?;
             match read_back(&mut self.client, &self.answered.base) {
-                Err(Stop::Lost) => {}
+                Err(Stop::ConnectionLost) => {}
                 result => break result?,
             }
         };

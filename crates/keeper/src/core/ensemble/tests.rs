@@ -223,7 +223,7 @@ fn learner_responds_in_order_after_the_leader_commits() {
 }
 
 #[test]
-fn digests_are_compared_once_a_learner_serves() {
+fn learner_counts_digest_mismatches_only_while_serving_clients() {
     let mut pair = Pair::new();
     pair.learner.look();
     let client = connect(&mut pair.leader, 0, &[0; 16]);
@@ -333,7 +333,7 @@ fn local_session_must_be_upgraded_to_create_an_ephemeral() {
                 id = session(core, client).0;
                 create(core, client, 1, &format!("/{on_leader}"));
             });
-            assert_ne!(id, 0, "it needs nobody's word");
+            assert_ne!(id, 0, "a local session is created without the leader");
             pair.exchange();
             assert_eq!(pair.leader.durable_sessions.len(), global_sessions.len());
 
@@ -383,11 +383,11 @@ fn leaderless_server_serves_read_only_clients() {
     let rejected = [connect(core, 0, &[0; 16]), connect_as(core, known, &passwd, true)];
     assert!(
         rejected.iter().all(|id| !is_open(core, *id)),
-        "who wants to write, and who may have lost its session"
+        "read-write clients and global sessions must be rejected"
     );
 
     let reader = connect_as(core, 0, &[0; 16], true);
-    assert_eq!(core.output(reader).unwrap().last(), Some(&1), "it is told that the server is read-only");
+    assert_eq!(core.output(reader).unwrap().last(), Some(&1), "the response has the read-only flag");
     let (id, passwd) = session(core, reader);
     send(core, reader, 1, &Request::Exists { path: "/a".into(), watch: false });
     create(core, reader, 2, "/b");
@@ -407,7 +407,7 @@ fn leaderless_server_serves_read_only_clients() {
 }
 
 #[test]
-fn leader_rejects_clients_when_leader_serves_is_off() {
+fn leader_rejects_clients_if_configured_not_to_serve_them() {
     let options = CoreOptions { leader_serves: false, ..CoreOptions::default() };
     let mut pair = Pair::with(&options);
     let [rejected, served] =

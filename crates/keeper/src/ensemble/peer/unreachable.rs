@@ -6,8 +6,8 @@
 
 use super::super::members::ServerId;
 
-/// How long a follower first tries to connect, in ms. It doubles with each failure, for slow DNS or
-/// handshakes.
+/// The initial timeout for a follower's connection to its leader, in ms. The timeout doubles each time it
+/// expires, to allow for slow DNS lookups or handshakes.
 const DIAL_TIMEOUT_MS: i64 = 4_000;
 
 /// Maximum number of times that the timeout doubles. `initLimit` also bounds it.
@@ -37,8 +37,9 @@ impl LeaderDials {
         self.pending.map_or(i64::MAX, |(_, since_ms)| since_ms + (DIAL_TIMEOUT_MS << self.timeouts))
     }
 
-    /// Ends the attempt, if any. The candidate is ignored for longer than the attempt took, so that the other
-    /// followers give up meanwhile.
+    /// Abandons the pending connection attempt, if any, and ignores votes for that leader for a while. They
+    /// are ignored for longer than the attempt took, so that the other followers also give up in the
+    /// meantime.
     pub(super) fn give_up(&mut self, now_ms: i64) {
         if now_ms >= self.deadline_ms() {
             self.timeouts = MAX_TIMEOUT_DOUBLINGS.min(self.timeouts + 1);

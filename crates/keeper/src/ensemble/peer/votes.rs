@@ -32,8 +32,8 @@ impl Peer {
         self.apply_election_outcome(outcome);
     }
 
-    /// Handles another server's vote. A sender that is looking gets a reply if this server has a leader, or
-    /// if the sender is not a voter or has missed this server's vote.
+    /// Handles another server's vote. A sender that is looking for a leader gets a reply in three cases: this
+    /// server has a leader, the sender is not a voter, or the sender has missed this server's vote.
     pub(super) fn on_notification(&mut self, notification: &Notification) {
         if notification.from == self.common.id {
             return;

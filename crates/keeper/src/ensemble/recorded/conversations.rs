@@ -89,7 +89,7 @@ fn run_exchange(name: &str, id: i64, leader: i64, steps: Vec<Step>) {
                 None => break,
                 Some(Receives(packet)) => Event::Packet(LINK, packet),
                 Some(Sends(packet)) => {
-                    assert!(!sent.is_empty(), "{name}: silent instead of {packet:?}");
+                    assert!(!sent.is_empty(), "{name}: expected {packet:?}, but nothing was sent");
                     assert_eq!(sent.remove(0), packet, "{name}");
                     continue;
                 }
@@ -126,7 +126,7 @@ fn run_exchange(name: &str, id: i64, leader: i64, steps: Vec<Step>) {
         };
         peer.step(event, now_ms, &mut effects);
     }
-    assert!(sent.is_empty(), "{name}: also says {sent:?}");
+    assert!(sent.is_empty(), "{name}: unexpected packets {sent:?}");
 }
 
 #[test]
@@ -241,7 +241,7 @@ fn leader_exchanges_match_apache_tests() {
     let greeting = |accepted_epoch| {
         Receives(Packet::LearnerInfo { id: 2, observer: false, accepted_epoch, config_version: 0 })
     };
-    let promise = |current_epoch| Receives(Packet::AckEpoch { last_zxid: 0, current_epoch });
+    let ack_epoch = |current_epoch| Receives(Packet::AckEpoch { last_zxid: 0, current_epoch });
     let run = |accepted: i64| {
         let epoch = accepted + 1;
         vec![
@@ -249,7 +249,7 @@ fn leader_exchanges_match_apache_tests() {
             greeting(accepted),
             Sends(Packet::LeaderInfo { epoch }),
             Epochs(epoch, 0),
-            promise(Some(0)),
+            ack_epoch(Some(0)),
             Sends(Packet::Diff(0)),
             Sends(new_leader(epoch)),
             Epochs(epoch, epoch),
@@ -276,7 +276,7 @@ fn leader_exchanges_match_apache_tests() {
         "a promise counts once",
         1,
         1,
-        vec![greeting(0), Sends(Packet::LeaderInfo { epoch: 1 }), promise(None), HungUp, Epochs(1, 0)],
+        vec![greeting(0), Sends(Packet::LeaderInfo { epoch: 1 }), ack_epoch(None), HungUp, Epochs(1, 0)],
     );
 
     // The writes before and after a `sync` reach a quorum at the same time.
@@ -313,7 +313,7 @@ fn leader_exchanges_match_apache_tests() {
 
 /// A snapshot from a leader that was never established can contain uncommitted transactions.
 #[test]
-fn learner_requests_new_snapshot_if_it_cannot_truncate_its_own() {
+fn learner_requests_a_snapshot_if_its_local_snapshot_cannot_be_truncated() {
     let [snapshot_zxid, common] = [zxid::first_of(1) + 5, zxid::first_of(1) + 3];
     let stored = Stored { epochs: Epochs { accepted: 1, current: 1 }, since: snapshot_zxid, ranges: vec![] };
     let mut peer = Peer::new(1, members(), Settings::default(), stored);
@@ -323,20 +323,20 @@ fn learner_requests_new_snapshot_if_it_cannot_truncate_its_own() {
         peer.step(event, 1000, &mut effects);
         std::mem::take(&mut effects)
     };
-    let greets = |effects: Vec<Effect>, link| matches!(effects[..], [Effect::Send(to, Packet::LearnerInfo { id: 1, .. })] if to == link);
-    let promises = |effects: &[Effect]| match effects.last() {
+    let sends_learner_info = |effects: Vec<Effect>, link| matches!(effects[..], [Effect::Send(to, Packet::LearnerInfo { id: 1, .. })] if to == link);
+    let ack_epoch_fields = |effects: &[Effect]| match effects.last() {
         Some(Effect::Send(_, Packet::AckEpoch { last_zxid, current_epoch })) => (*last_zxid, *current_epoch),
         other => panic!("{other:?}"),
     };
 
-    assert!(greets(step(Event::Dialled(2, Some(1))), 1));
-    assert_eq!(promises(&step(Event::Packet(1, Packet::LeaderInfo { epoch: 2 }))), (snapshot_zxid, Some(1)));
+    assert!(sends_learner_info(step(Event::Dialled(2, Some(1))), 1));
+    assert_eq!(ack_epoch_fields(&step(Event::Packet(1, Packet::LeaderInfo { epoch: 2 }))), (snapshot_zxid, Some(1)));
     let effects = step(Event::Packet(1, Packet::Trunc(common)));
     assert!(matches!(effects[..], [Effect::HangUp(1), Effect::Dial(2)]), "{effects:?}");
 
-    assert!(greets(step(Event::Dialled(2, Some(2))), 2));
+    assert!(sends_learner_info(step(Event::Dialled(2, Some(2))), 2));
     // No leader has this zxid in its log, so it forces a snapshot.
-    assert_eq!(promises(&step(Event::Packet(2, Packet::LeaderInfo { epoch: 2 }))), (zxid::first_of(3), None));
+    assert_eq!(ack_epoch_fields(&step(Event::Packet(2, Packet::LeaderInfo { epoch: 2 }))), (zxid::first_of(3), None));
     step(Event::Packet(2, Packet::Snap(common)));
     let mut tree = Tree::new(false);
     tree.set_last_zxid(common);

@@ -8,8 +8,8 @@ use super::{
     text, transactions, wire_packets,
 };
 
-/// The known differences between a peer and a recorded leader: the recording, the connection, how each starts
-/// to synchronize the learner, and why that is acceptable.
+/// The known differences between this implementation and a recorded Apache leader. Each entry holds the
+/// recording, the connection, the synchronization mode of both leaders, and why the difference is acceptable.
 const DIFFERENCES: [(&str, u64, [&str; 2], &str); 10] = [
     ("busy", 11, ["DIFF 100000004", "DIFF 100000004"], PROPOSAL_TIMING_REASON),
     ("observer", 9, ["SNAP 0", "DIFF 100000002"], DIFF_FROM_LOG_REASON),
@@ -203,7 +203,7 @@ fn leader_sends_the_packets_recorded_from_apache() {
                     .iter()
                     .zip(group_packets(&own))
                     .all(|(recorded, own)| own.starts_with(recorded));
-                let differs = DIFFERENCES.iter().find(|of| (of.0, of.1) == (name, link));
+                let differs = DIFFERENCES.iter().find(|known| (known.0, known.1) == (name, link));
                 if let Some((_, _, begin, why)) = differs {
                     assert!(!is_same, "{name} {link} does not differ any more: {why}");
                     assert_eq!([sync_mode(&recorded), sync_mode(&own)], *begin, "{name} {link}: {why}");

@@ -6,7 +6,7 @@ use super::super::{
 use super::{batch, elect};
 use crate::proto::op;
 
-/// The follower's link to its leader, and an observer's to the follower.
+/// The follower's link to its leader. `OBSERVER_LINK` is an observer's link to the follower.
 const LEADER_LINK: LinkId = 7;
 const OBSERVER_LINK: LinkId = 8;
 
@@ -56,7 +56,7 @@ fn observers_replicate_from_a_follower() {
     let mut follower = Follower(peer);
     let txns = |zxid| batch([(&zxid, &vec![0; 40])].into_iter()).unwrap();
 
-    assert!(matches!(follower.connect_learner(9, true)[..], [Effect::HangUp(9)]), "it has no leader yet");
+    assert!(matches!(follower.connect_learner(9, true)[..], [Effect::HangUp(9)]), "the follower has no leader");
     follower.deliver(Event::Dialled(2, Some(LEADER_LINK)));
     for packet in [
         Packet::LeaderInfo { epoch: 2 },
@@ -67,18 +67,18 @@ fn observers_replicate_from_a_follower() {
     ] {
         assert!(follower.deliver(Event::Packet(LEADER_LINK, packet)).is_empty());
     }
-    assert!(matches!(follower.connect_learner(9, false)[..], [Effect::HangUp(9)]), "it has a vote");
+    assert!(matches!(follower.connect_learner(9, false)[..], [Effect::HangUp(9)]), "a voter is rejected");
 
     let sent = follower.connect_learner(OBSERVER_LINK, true);
     assert!(matches!(sent[..], [Effect::Send(OBSERVER_LINK, Packet::LeaderInfo { epoch: 2 })]), "{sent:?}");
-    let promise = Packet::AckEpoch { last_zxid: at(1, 2), current_epoch: Some(1) };
-    let sent = follower.deliver(Event::Packet(OBSERVER_LINK, promise));
+    let ack_epoch = Packet::AckEpoch { last_zxid: at(1, 2), current_epoch: Some(1) };
+    let sent = follower.deliver(Event::Packet(OBSERVER_LINK, ack_epoch));
     let [Effect::Send(_, Packet::Diff(to)), Effect::SendLogged(_, after, up_to), Effect::Send(_, last)] =
         &sent[..]
     else {
         panic!("{sent:?}")
     };
-    assert_eq!((*to, *after, *up_to), (at(1, 3), at(1, 2), at(1, 3)), "what is not committed waits");
+    assert_eq!((*to, *after, *up_to), (at(1, 3), at(1, 2), at(1, 3)), "only committed zxids are sent");
     assert_eq!(*last, Packet::NewLeader { epoch: 2, config });
     let ack = || Event::Packet(OBSERVER_LINK, Packet::Acks { first: at(2, 0), last: at(2, 0) });
     assert!(matches!(follower.deliver(ack())[..], [Effect::Send(OBSERVER_LINK, Packet::UpToDate)]));

@@ -107,9 +107,9 @@ fn describe_sync_packets(since: i64, log: &[(i64, i64)], learner_zxid: i64) -> S
     elect(&mut peer, Vote { leader: 1, zxid: last, epoch: 20 });
 
     let info = Packet::LearnerInfo { id: 2, observer: false, accepted_epoch: 20, config_version: 0 };
-    let promise = Packet::AckEpoch { last_zxid: learner_zxid, current_epoch: Some(0) };
+    let ack_epoch = Packet::AckEpoch { last_zxid: learner_zxid, current_epoch: Some(0) };
     let mut effects = Vec::new();
-    for packet in [info, promise] {
+    for packet in [info, ack_epoch] {
         peer.step(Event::Packet(7, packet), 1000, &mut effects);
     }
 

@@ -4,7 +4,7 @@ use super::super::{Event, Role};
 use super::world::{ScheduledEvent, World};
 
 /// Maximum duration of a fault, in ms.
-pub(super) const FAULT_MS: i64 = 3000;
+pub(super) const MAX_FAULT_MS: i64 = 3000;
 
 /// A fault that has a duration.
 #[derive(Debug, Clone, Copy)]
@@ -33,7 +33,7 @@ impl World {
             index = leader;
         }
 
-        let duration_ms = self.random.within(10..FAULT_MS);
+        let duration_ms = self.random.within(10..MAX_FAULT_MS);
         match self.random.below(12) {
             0..=2 => self.servers[index].crash_after_effects = Some(self.random.below(12)),
             3 => {

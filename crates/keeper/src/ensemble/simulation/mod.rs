@@ -13,13 +13,13 @@ mod server;
 mod world;
 
 use super::{Role, Settings};
-use faults::FAULT_MS;
+use faults::MAX_FAULT_MS;
 use world::{ScheduledEvent, World};
 
 /// How long faults are injected, in ms.
 const FAULT_PHASE_MS: i64 = 12_000;
 /// How long an ensemble may take to recover after the faults stop, in ms.
-const RECOVERY_MS: i64 = 60_000;
+const RECOVERY_TIMEOUT_MS: i64 = 60_000;
 
 /// How long an election may take once all servers are up and connected, in ms: a tenth of `initLimit`.
 const MAX_ELECTION_MS: i64 = 2_000;
@@ -65,7 +65,7 @@ fn has_converged(world: &World) -> bool {
 
 /// Runs until the ensemble has converged.
 fn recover(world: &mut World) {
-    let until_ms = world.now_ms + RECOVERY_MS;
+    let until_ms = world.now_ms + RECOVERY_TIMEOUT_MS;
     while !has_converged(world) {
         assert!(world.now_ms < until_ms, "the ensemble does not recover: {:?}", states(world));
         world.run_until(world.now_ms + 50);
@@ -116,7 +116,7 @@ fn run(seed: u64) -> usize {
         .servers
         .iter_mut()
         .for_each(|server| (server.paused_until_ms, server.crash_after_effects) = (0, None));
-    world.run_until(FAULT_PHASE_MS + FAULT_MS);
+    world.run_until(FAULT_PHASE_MS + MAX_FAULT_MS);
     recover(&mut world);
 
     // The recovered ensemble must also accept new writes.
@@ -141,7 +141,7 @@ fn ensemble_keeps_invariants_and_recovers_under_random_faults() {
     let delivered: usize = seeds.map(run).sum();
     assert!(
         delivered as u64 >= 10 * count,
-        "only {delivered} transactions in {count} ensembles: too much goes wrong"
+        "only {delivered} transactions were delivered in {count} ensembles: the faults prevent progress"
     );
 }
 

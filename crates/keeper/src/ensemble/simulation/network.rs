@@ -12,7 +12,7 @@ pub(super) enum Item {
     Bytes(Vec<u8>),
     /// A snapshot, represented by the zxids that it contains.
     Snapshot(Vec<i64>),
-    /// The other end hangs up.
+    /// The sender has closed the connection.
     End,
 }
 
@@ -80,7 +80,7 @@ impl World {
             link.in_flight[other].push_back(item);
             link.last_due_ms[other] = link.last_due_ms[other].max(self.now_ms + delay_ms);
             let due_ms = link.last_due_ms[other];
-            self.schedule_at(due_ms, ScheduledEvent::Arrive(number, other));
+            self.schedule_at(due_ms, ScheduledEvent::ItemArrives(number, other));
         }
     }
 
@@ -90,7 +90,7 @@ impl World {
             return;
         }
         if self.is_blocked(from, to) || self.servers[to].paused_until_ms > self.now_ms {
-            return self.schedule_after(10, ScheduledEvent::Arrive(number, end));
+            return self.schedule_after(10, ScheduledEvent::ItemArrives(number, end));
         }
 
         let link = &mut self.links[number];
@@ -199,7 +199,7 @@ impl World {
         if self.election_connections[index][other].up {
             let delay_ms = self.random.within(0..20);
             let number = self.election_connections[index][other].number;
-            self.schedule_after(delay_ms, ScheduledEvent::Cut(index, other, number));
+            self.schedule_after(delay_ms, ScheduledEvent::ElectionConnectionLost(index, other, number));
         }
     }
 }

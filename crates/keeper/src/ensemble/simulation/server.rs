@@ -227,9 +227,9 @@ impl Server {
             }
             Effect::Members(members) => self.members = *members,
             Effect::Truncate(zxid) => {
-                assert!(self.writes.is_empty(), "the log is cut while it is written");
-                assert!(self.disk.snapshot.last().is_none_or(|of| *of <= zxid), "a snapshot cannot be cut");
-                self.disk.log.retain(|of| *of <= zxid);
+                assert!(self.writes.is_empty(), "the log is truncated during a write");
+                assert!(self.disk.snapshot.last().is_none_or(|snapshot_zxid| *snapshot_zxid <= zxid), "a snapshot cannot be truncated");
+                self.disk.log.retain(|logged_zxid| *logged_zxid <= zxid);
                 self.recover(self.disk.history(), ledger);
             }
             Effect::Install(snapshot) => {
@@ -282,7 +282,7 @@ impl Server {
                 break;
             }
         }
-        assert_eq!(self.tree.last_zxid(), up_to, "{} does not know what it is to apply", self.id);
+        assert_eq!(self.tree.last_zxid(), up_to, "server {} lacks a committed transaction", self.id);
         ledger.applied(self.id, up_to, self.tree.digest());
     }
 
@@ -303,13 +303,13 @@ impl Server {
     /// Reads the transactions in `(after, up_to]` from the log.
     pub(super) fn logged(&self, after: i64, up_to: i64, ledger: &Ledger) -> Txns {
         assert!(
-            self.disk.snapshot.last().is_none_or(|of| *of <= after),
-            "the log does not reach back so far"
+            self.disk.snapshot.last().is_none_or(|snapshot_zxid| *snapshot_zxid <= after),
+            "the requested range was purged from the log"
         );
         let mut batch = Proposals::default();
         let wanted = self.disk.log.iter().filter(|zxid| (after + 1..=up_to).contains(zxid));
         wanted.for_each(|zxid| batch.push(*zxid, ledger.txn(*zxid)));
-        Txns::new(batch).expect("the log has nothing of what is to be sent")
+        Txns::new(batch).expect("the log lacks the requested range")
     }
 }
 

@@ -24,14 +24,14 @@ pub(super) enum ScheduledEvent {
         relay: bool,
     },
     /// The next item arrives at this end of a link.
-    Arrive(usize, usize),
+    ItemArrives(usize, usize),
     /// A server's next notification to another one arrives.
     NotificationArrives(usize, usize, u64),
-    /// Two election ports are connected, if that is possible.
+    /// Two servers try to establish an election connection.
     Connect(usize, usize),
     /// A server notices that its connection to another one's election port is gone.
-    Cut(usize, usize, u64),
-    Written(usize, u64),
+    ElectionConnectionLost(usize, usize, u64),
+    LogWriteCompleted(usize, u64),
     Write,
     Fault,
     /// A fault's duration has elapsed.
@@ -157,12 +157,12 @@ impl World {
                 self.step(from, Event::Dialled(id, link));
             }
             ScheduledEvent::Dial { .. } => {}
-            ScheduledEvent::Arrive(link, end) => self.arrive(link, end),
+            ScheduledEvent::ItemArrives(link, end) => self.arrive(link, end),
             ScheduledEvent::NotificationArrives(from, to, number) => {
                 self.deliver_notification(from, to, number)
             }
             ScheduledEvent::Connect(one, other) => self.connect(one, other),
-            ScheduledEvent::Cut(index, other, number) => {
+            ScheduledEvent::ElectionConnectionLost(index, other, number) => {
                 let connection = &mut self.election_connections[index][other];
                 if connection.up && connection.number == number {
                     connection.up = false;
@@ -172,10 +172,10 @@ impl World {
                 }
                 self.schedule_after(20, ScheduledEvent::Connect(index, other));
             }
-            ScheduledEvent::Written(index, incarnation) if self.is_alive(index, incarnation) => {
+            ScheduledEvent::LogWriteCompleted(index, incarnation) if self.is_alive(index, incarnation) => {
                 self.complete_log_write(index)
             }
-            ScheduledEvent::Written(..) => {}
+            ScheduledEvent::LogWriteCompleted(..) => {}
             ScheduledEvent::Write => self.write(),
             ScheduledEvent::Fault => self.inject_fault(),
             ScheduledEvent::FaultEnded(fault) => self.end_fault(fault),
@@ -304,7 +304,7 @@ impl World {
                 let server = &mut self.servers[index];
                 server.last_write_due_ms = server.last_write_due_ms.max(due_ms);
                 let due_ms = server.last_write_due_ms;
-                self.schedule_at(due_ms, ScheduledEvent::Written(index, incarnation));
+                self.schedule_at(due_ms, ScheduledEvent::LogWriteCompleted(index, incarnation));
             }
             Effect::TellTouched(link, zxid) => {
                 self.send(link, Packet::Ping { zxid, touched: Some(Vec::new()) })
@@ -346,7 +346,7 @@ impl World {
         if server.paused_until_ms > self.now_ms {
             let delay_ms = server.paused_until_ms - self.now_ms;
             let incarnation = server.incarnation;
-            return self.schedule_after(delay_ms, ScheduledEvent::Written(index, incarnation));
+            return self.schedule_after(delay_ms, ScheduledEvent::LogWriteCompleted(index, incarnation));
         }
 
         let Some(txns) = server.writes.pop_front() else { return };
@@ -427,7 +427,7 @@ impl World {
         server.up = false;
 
         for number in 0..self.links.len() {
-            if let Some(end) = self.links[number].servers.iter().position(|of| *of == index)
+            if let Some(end) = self.links[number].servers.iter().position(|endpoint| *endpoint == index)
                 && self.links[number].open[end]
             {
                 self.cut(number, end);

@@ -48,8 +48,8 @@ fn send_logged(log: &LogFiles, after: i64, up_to: i64, out: &mut impl Write) -> 
     Ok(())
 }
 
-/// If the transactions to send were purged, returns an event with the log's new start. Without it, the leader
-/// would offer the learner the same range again.
+/// Returns an event with the log's new start if the transactions to send were purged. Without this event, the
+/// leader would try to send the same range to the learner again.
 fn purged_log_event(error: &io::Error, log: &LogFiles) -> Option<Event> {
     match error.get_ref()?.downcast_ref() {
         Some(StorageError::MissingTxns { .. }) => {
@@ -254,7 +254,7 @@ mod tests {
     use crate::storage::sim::SimDisk;
 
     #[test]
-    fn sending_purged_transactions_reports_the_start_of_the_log() {
+    fn attempt_to_send_purged_transactions_reports_the_new_log_start() {
         let disk = SimDisk::new();
         disk.put(Path::new("/v/snapshot.100000007"), b"");
         let dirs = DataDirs::unlocked(Path::new("/v"), Path::new("/v"));

@@ -37,8 +37,8 @@ use crate::tls::peers::PeerTls;
 
 /// Capacity of the event loop's queue. Each event may hold a run of transactions.
 const EVENT_QUEUE_CAPACITY: usize = 64;
-/// Maximum number of incoming connections per port that are still in their handshake. Members are few, and
-/// identify themselves immediately.
+/// Maximum number of incoming connections per port that are still in their handshake. A small limit suffices,
+/// because an ensemble has few members and each identifies itself immediately.
 const MAX_PENDING_HANDSHAKES: usize = 64;
 
 /// A connection attempt that gets no response for this long is restarted. TCP's own retransmissions back off,
@@ -263,10 +263,10 @@ impl Network {
     /// Synchronizes a learner. If too many syncs are in progress, disconnects it instead, and it retries.
     fn synchronize(&self, link: LinkId, kind: usize, outgoing: impl FnOnce(Arc<()>) -> Outgoing) {
         let permits = &self.sync_permits[kind];
-        let most = self.options.max_syncs[kind];
-        if Arc::strong_count(permits) > most {
+        let max_syncs = self.options.max_syncs[kind];
+        if Arc::strong_count(permits) > max_syncs {
             tracing::warn!(
-                most,
+                most = max_syncs,
                 "rejected a learner: too many others are synchronizing (maxConcurrent…Syncs)"
             );
             if let Some(link) = self.links.lock_open_links().get(&link) {

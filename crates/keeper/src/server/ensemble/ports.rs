@@ -16,7 +16,7 @@ use super::{NetworkOptions, identity};
 use crate::ensemble::{Members, ServerId};
 use crate::storage::Disk;
 
-/// Delay before a failed bind is retried. The value is Apache's.
+/// Delay before a failed bind is retried. Apache ZooKeeper uses the same delay.
 const BIND_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// The purpose of a port.
@@ -34,7 +34,7 @@ struct Binding {
     host: Option<String>,
     port: u16,
     /// The purpose of the port.
-    of: Port,
+    purpose: Port,
 }
 
 /// The listeners on which other servers connect.
@@ -93,7 +93,7 @@ impl Ports {
             let host = if self.listen_on_all { None } else { Some(address.host.clone()) };
             let ports = [(address.election_port, Port::Election), (address.quorum_port, Port::Quorum)];
             let all = ports.into_iter().chain(observers.map(|port| (port, Port::Observer)));
-            bindings.extend(all.map(|(port, of)| Binding { host: host.clone(), port, of }));
+            bindings.extend(all.map(|(port, purpose)| Binding { host: host.clone(), port, purpose }));
             if self.listen_on_all {
                 break;
             }
@@ -114,7 +114,7 @@ impl Ports {
 
     /// The listener with this index.
     pub(super) fn get(&self, index: usize) -> Option<(&TcpListener, Port)> {
-        self.listeners.get(index)?.as_ref().map(|(binding, listener)| (listener, binding.of))
+        self.listeners.get(index)?.as_ref().map(|(binding, listener)| (listener, binding.purpose))
     }
 
     /// Rebinds the listeners to match this server's line in `members`.
@@ -178,13 +178,13 @@ impl Ports {
 
 /// Binds an address. If it is not available yet, makes up to `tries` attempts, where 0 is unlimited.
 fn listen(binding: &Binding, tries: u32) -> Result<TcpListener, ServerError> {
-    let mut tried = 1;
+    let mut attempt = 1;
     loop {
         match listen_once(binding) {
-            Err(error) if is_transient(&error) && (tries == 0 || tried < tries) => {
+            Err(error) if is_transient(&error) && (tries == 0 || attempt < tries) => {
                 tracing::warn!(%error, "cannot bind the port; retrying in a second");
                 std::thread::sleep(BIND_RETRY_DELAY);
-                tried = tried.saturating_add(1);
+                attempt = attempt.saturating_add(1);
             }
             result => return result,
         }
@@ -256,7 +256,7 @@ mod tests {
 
         ports.apply_members(&members(&format!("127.0.0.1:{other}:{election}:observer")));
         assert_eq!([quorum, election, observers, other].map(is_listening), [false, true, false, true]);
-        assert_eq!(ports.listeners.len(), 3, "places are taken again");
+        assert_eq!(ports.listeners.len(), 3, "free listener slots are reused");
 
         // A removed member keeps listening, and can rejoin.
         ports.apply_members(&Members::parse("server.2=b:1:2").unwrap());

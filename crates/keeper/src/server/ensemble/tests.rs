@@ -41,7 +41,7 @@ fn connect(from: Side, to: Side) -> (std::io::Result<Stream>, std::io::Result<St
     (dialled, accepted.join().unwrap())
 }
 
-/// Certificates of two servers that trust each other, and of a third one.
+/// The certificates of two servers that trust each other, and of a third, untrusted server.
 struct Certificates(tempfile::TempDir);
 
 impl Certificates {
@@ -105,7 +105,7 @@ fn tls_can_be_enabled_in_a_rolling_restart() {
             assert!(can_communicate(connect(side("one", from), side("two", to))), "{from:?} to {to:?}");
         }
     }
-    assert!(!can_communicate(connect(Side::default(), side("two", steps[3]))), "encrypted alone");
+    assert!(!can_communicate(connect(Side::default(), side("two", steps[3]))), "TLS is required");
 }
 
 #[test]

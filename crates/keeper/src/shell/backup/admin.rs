@@ -108,8 +108,7 @@ impl Admin {
         Err(CommandError::Other(failures.join("; ")))
     }
 
-    /// The server's role, if it is an ensemble member. A server that does not report it may still accept a
-    /// restore.
+    /// Returns the server's role if it is an ensemble member. A failed query does not prevent a restore.
     fn ensemble_role(&self, url: &str) -> Option<String> {
         let request = Request::get(format!("{url}/server_stats")).body(Body::empty());
         let response: Value = serde_json::from_slice(&self.client.ask(request.ok()?).ok()?.body).ok()?;

@@ -26,22 +26,22 @@ const TURN_MS: i64 = 500;
 #[derive(Debug)]
 pub(crate) enum StopReason {
     /// The simulated power loss.
-    Power,
+    PowerLoss,
     /// An invariant is violated.
-    Wrong(String),
+    Violation(String),
 }
 
 impl From<StorageError> for StopReason {
     fn from(error: StorageError) -> Self {
         match error {
-            StorageError::Io { .. } => StopReason::Power,
-            error => StopReason::Wrong(error.to_string()),
+            StorageError::Io { .. } => StopReason::PowerLoss,
+            error => StopReason::Violation(error.to_string()),
         }
     }
 }
 
 fn violation<T>(what: String) -> Result<T, StopReason> {
-    Err(StopReason::Wrong(what))
+    Err(StopReason::Violation(what))
 }
 
 /// A core and a log, driven as the event loop and the log thread would drive them.
@@ -414,7 +414,7 @@ impl Clients {
     }
 
     fn handle_response(&mut self, client: usize, frame: &[u8]) -> Result<(), StopReason> {
-        let unreadable = |error| StopReason::Wrong(format!("cannot read an answer: {error}"));
+        let unreadable = |error| StopReason::Violation(format!("cannot read an answer: {error}"));
         let state = &mut self.clients[client];
         let reader = &mut Reader::new(frame);
         if let Some(zxid) = state.connecting.take() {

@@ -76,8 +76,8 @@ fn start(disk: &SimDisk, clients: &mut Clients, defect: Defect) -> Result<Server
 /// Runs a server until the power fails at disk operation `stop`, and checks the following restarts.
 fn crash_and_recover(load: u64, stop: u64, loss: u64, defect: Defect) -> Result<Counts, String> {
     let ignore_power_loss = |end| match end {
-        StopReason::Power => Ok(()),
-        StopReason::Wrong(what) => Err(what),
+        StopReason::PowerLoss => Ok(()),
+        StopReason::Violation(what) => Err(what),
     };
     let disk = SimDisk::new();
     disk.stop_at(stop);
