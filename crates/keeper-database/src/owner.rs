@@ -16,19 +16,19 @@ const RESERVED_MASK: u64 = 0x00ff_ff00_0000_0000;
 pub enum Owner {
     /// No owner: a persistent znode.
     None,
-    /// A container.
+    /// The znode is a container.
     Container,
-    /// A time to live in ms.
+    /// The znode is a TTL node with this time to live, in ms.
     Ttl(i64),
-    /// A session.
+    /// The znode is an ephemeral of the session with this id.
     Session(i64),
 }
 
 impl Owner {
     /// The owner of a znode whose `ephemeralOwner` is `value`.
     ///
-    /// `extended`: whether TTL nodes are enabled. An extended value of a kind that ZooKeeper does not define
-    /// counts as a session that no client can have.
+    /// `extended` is true if TTL nodes are enabled. An extended value of a type that ZooKeeper does not
+    /// define is decoded as a session id, which no client can have.
     pub fn of(value: i64, extended: bool) -> Owner {
         let bits = value as u64;
         if extended && bits & EXTENDED_MASK == EXTENDED_MASK && bits & RESERVED_MASK == 0 {

@@ -302,8 +302,9 @@ impl LoggedTxn {
 
     /// Reads header, body and, if there is one, digest.
     ///
-    /// The type of a `closeSession` does not show whether it has paths. Without paths, the rest is empty or a
-    /// digest: 12 bytes that start with version 2. A list of two paths would be longer.
+    /// The header of a `closeSession` does not show whether a list of paths follows. Without that list, the
+    /// remaining bytes are empty or a digest, which has 12 bytes and starts with version 2. A list of two
+    /// paths also starts with 2, but is longer.
     pub fn read(bytes: &[u8]) -> Result<LoggedTxn> {
         let mut reader = Reader::new(bytes);
         let header = TxnHeader {

@@ -43,8 +43,8 @@ impl DataDirs {
         Ok(DataDirs { snapshots, logs, initialize: log_dir.join(INITIALIZE_FILE), _locks: locks })
     }
 
-    /// Opens the directories without locking them: to read those of a running server, or if no server uses
-    /// them.
+    /// Opens the directories without locking them. Use this to read a running server's directories, or
+    /// directories that no server uses.
     pub(super) fn unlocked_in(data_dir: &Path, data_log_dir: Option<&Path>) -> Self {
         let logs = data_log_dir.unwrap_or(data_dir);
         DataDirs::unlocked(&data_dir.join(VERSION_DIR), &logs.join(VERSION_DIR))

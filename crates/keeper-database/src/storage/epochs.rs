@@ -22,17 +22,17 @@ const MAX_FILE_BYTES: u64 = 64;
 /// A server's persistent epochs: the files `acceptedEpoch` and `currentEpoch`.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Epochs {
-    /// The server has promised not to follow a leader of an older epoch.
+    /// The accepted epoch. The server has promised not to follow a leader of an older epoch.
     pub accepted: i64,
-    /// The latest epoch whose initial history the server has.
+    /// The current epoch: the newest one for which this server has stored the leader's initial history.
     pub current: i64,
 }
 
 /// Reads the epochs of a server whose newest transaction is `last_zxid`, and rewrites missing or stale files.
 ///
-/// A server that has never been an ensemble member takes its epochs from `last_zxid`. A server may also have
-/// crashed after logging an epoch's first transaction, but before recording the epoch. It has that epoch's
-/// initial history, because transactions are logged in order.
+/// A server that has never been an ensemble member takes its epochs from `last_zxid`. So does a server that
+/// crashed after logging an epoch's first transaction, but before recording the epoch. Such a server has the
+/// epoch's initial history, because transactions are logged in order.
 pub fn read(disk: &dyn Disk, dirs: &DataDirs, last_zxid: i64) -> Result<Epochs> {
     let dir = &dirs.snapshots;
     let log_epoch = zxid::epoch(last_zxid);

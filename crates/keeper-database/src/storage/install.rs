@@ -21,8 +21,8 @@ use super::recover::RecoverOptions;
 use super::{names, snapshot};
 use crate::tree::FrozenTree;
 
-/// An additional name prefix of a snapshot that is being installed. It means that the old files are deleted
-/// instead of renamed, because files from an earlier installation are still retained.
+/// A second prefix in the name of a snapshot that is being installed. It is added if the files that an
+/// earlier installation replaced still exist. The current files are then deleted instead of renamed.
 const REINSTALL_PREFIX: &str = "again.";
 
 /// Replaces all stored data with a snapshot, and returns the log for later transactions. `sessions` holds ids
@@ -85,7 +85,7 @@ fn has_replaced_files(disk: &dyn Disk, dirs: &DataDirs) -> Result<bool> {
     Ok(!replaced(disk, &dirs.logs)?.is_empty() || !replaced(disk, &dirs.snapshots)?.is_empty())
 }
 
-/// The files in `dir` that an installation has set aside.
+/// Lists the files in `dir` that an installed snapshot has replaced.
 pub(super) fn replaced(disk: &dyn Disk, dir: &Path) -> Result<Vec<PathBuf>> {
     let names = disk.list(dir).context("list the directory", dir)?;
     let replaced = names.iter().filter(|name| name.starts_with(names::REPLACED_PREFIX));

@@ -31,7 +31,7 @@ pub(super) const ENTRY_HEAD_BYTES: usize = 12;
 pub(super) const ENTRY_END: u8 = b'B';
 /// Maximum size of a transaction. `jute.maxbuffer` keeps them far below it.
 pub(super) const MAX_TXN_BYTES: usize = 256 << 20;
-/// More space is preallocated when less than this remains. The value is ZooKeeper's.
+/// The log file is extended when less preallocated space than this remains. ZooKeeper uses the same value.
 const PREALLOCATE_AHEAD_BYTES: u64 = 4096;
 
 /// Options for writing the transaction log.

@@ -18,11 +18,10 @@ const BATCH_BYTES: usize = 256 << 10;
 /// The byte range of the zxid in a transaction, after the client id and the cxid.
 const ZXID_RANGE: std::ops::Range<usize> = 12..20;
 
-/// The logged transactions after one zxid and up to another. The log may be appended to, and old files
-/// removed, while it is read.
+/// An iterator over the logged transactions in a zxid range. Appends and purges may run concurrently with it.
 ///
-/// It yields either all of them in order, or an error: [`StorageError::MissingTxns`] if the log no longer
-/// holds them.
+/// The iterator yields all transactions of the range in order, or fails. The error is
+/// [`StorageError::MissingTxns`] if the log no longer holds them.
 pub struct LogRange {
     disk: Arc<dyn Disk>,
     logs: PathBuf,

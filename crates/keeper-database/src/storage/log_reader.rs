@@ -89,7 +89,7 @@ pub(super) enum ReadOutcome {
     Broken(String),
 }
 
-/// Whether `next` directly follows `last`: it is the next zxid, or the first of a later epoch.
+/// Whether zxid `next` directly follows zxid `last`. The first zxid of any later epoch does too.
 pub(super) fn follows(last: i64, next: i64) -> bool {
     next == last.wrapping_add(1) || next >> 32 > last >> 32 && next & 0xffff_ffff == 1
 }

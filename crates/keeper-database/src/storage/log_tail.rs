@@ -70,16 +70,16 @@ fn end_of_data(disk: &dyn Disk, path: &Path, at: u64) -> io::Result<Option<u64>>
     let mut stream = disk.read(path, position)?;
     let mut chunk = vec![0; 128 << 10];
     loop {
-        let got = match stream.read(&mut chunk) {
+        let bytes_read = match stream.read(&mut chunk) {
             Ok(0) => return Ok(end),
-            Ok(got) => got,
+            Ok(bytes_read) => bytes_read,
             Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
             Err(error) => return Err(error),
         };
 
-        let last = chunk[..got].iter().rposition(|byte| *byte != 0);
+        let last = chunk[..bytes_read].iter().rposition(|byte| *byte != 0);
         let begin = position;
-        position += got as u64;
+        position += bytes_read as u64;
         if let Some(last) = last {
             end = Some(begin + last as u64 + 1);
             continue;
@@ -156,7 +156,7 @@ mod tests {
     use crate::txn::{Txn, TxnHeader};
     use std::sync::Arc;
 
-    /// A log of `count` transactions of about 300 bytes, and where each ends.
+    /// Writes a log of `count` transactions of about 300 bytes each, and returns their end offsets.
     fn write_log(count: i64) -> (SimDisk, Vec<u64>) {
         let disk = SimDisk::new();
         let options = LogOptions { preallocate_bytes: 64 << 10, ..LogOptions::default() };

@@ -9,8 +9,8 @@ use super::snapshot::Compression;
 /// The prefix of a snapshot that is still being written. ZooKeeper does not treat such a file as a snapshot.
 pub(super) const TEMPORARY_PREFIX: &str = ".snapshot.";
 
-/// The prefix of a snapshot that replaces all other files. They are set aside or removed before it gets its
-/// final name.
+/// The prefix of a snapshot that is being installed. All other data files are renamed or removed before the
+/// snapshot gets its final name.
 pub(super) const INSTALLED_PREFIX: &str = ".installed.";
 /// The prefix of files that a snapshot has replaced. No server reads them, but an administrator may want to
 /// recover them.
@@ -67,7 +67,8 @@ pub(super) fn snapshots(disk: &dyn Disk, dir: &Path) -> Result<Vec<(i64, PathBuf
     Ok(snapshots)
 }
 
-/// The logs with the transactions after `zxid`: the newest that starts at or before it, and all later ones.
+/// Selects the logs that contain the transactions after `zxid`. These are the newest log that starts at or
+/// before `zxid`, and all later logs.
 pub(super) fn logs_after(logs: Vec<(i64, PathBuf)>, zxid: i64) -> Vec<(i64, PathBuf)> {
     let begin = logs.iter().rposition(|(first, _)| *first <= zxid).unwrap_or(0);
     logs.into_iter().skip(begin).collect()

@@ -44,7 +44,8 @@ pub fn purge(disk: &dyn Disk, dirs: &DataDirs, keep: usize) -> Result<Vec<PathBu
     Ok(removed)
 }
 
-/// The zxid after which all transactions are still in the logs despite [`purge`], for `Event::Forgotten`.
+/// Returns the zxid of the oldest snapshot, or 0 if there is none. [`purge`] retains all transactions after
+/// this zxid. An ensemble member reports it in `Event::Forgotten`.
 pub fn kept_since(disk: &dyn Disk, dirs: &DataDirs) -> Result<i64> {
     Ok(names::snapshots(disk, &dirs.snapshots)?.last().map_or(0, |(oldest, _)| *oldest))
 }

@@ -311,8 +311,9 @@ fn extend_ranges(since: &mut i64, ranges: &mut Vec<(i64, i64)>, last: i64, zxid:
     }
 }
 
-/// Verifies the tree against the digests in the snapshot and the log, as soon as they can match. A fuzzy
-/// snapshot contains parts of the transactions up to its digest's zxid.
+/// Verifies the tree against the digests in the snapshot and the log. A fuzzy snapshot contains parts of
+/// later transactions, so the comparison starts only once the replay reaches the zxid of the snapshot's
+/// digest.
 struct DigestCheck {
     enabled: bool,
     snapshot: Option<SnapshotDigest>,

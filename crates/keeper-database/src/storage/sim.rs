@@ -206,11 +206,11 @@ impl Contents {
             0 => {}
             1 => surviving.clone_from(&self.current),
             2 => {
-                let whole = random.below(self.pending.len() + 1);
-                for pending in &self.pending[..whole] {
+                let complete_changes = random.below(self.pending.len() + 1);
+                for pending in &self.pending[..complete_changes] {
                     pending.apply(&mut surviving, usize::MAX);
                 }
-                if let Some(torn @ UnsyncedChange::Write(_, bytes)) = self.pending.get(whole) {
+                if let Some(torn @ UnsyncedChange::Write(_, bytes)) = self.pending.get(complete_changes) {
                     torn.apply(&mut surviving, random.below(bytes.len()));
                 }
             }

@@ -29,7 +29,7 @@ pub struct ReceivedSnapshot {
 /// The digest in a snapshot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SnapshotDigest {
-    /// The zxid that the digest refers to. In a fuzzy snapshot, this is the newest that may be included.
+    /// The zxid at which the digest was computed. A fuzzy snapshot may contain changes up to this zxid.
     pub zxid: i64,
     /// The version of the digest algorithm.
     pub version: i32,
@@ -273,9 +273,9 @@ impl<R: Read> ChecksumReader<R> {
         self.array().map(i64::from_be_bytes)
     }
 
-    fn read_count(&mut self, of: &str) -> ParseResult<u32> {
+    fn read_count(&mut self, item_name: &str) -> ParseResult<u32> {
         let count = self.int()?;
-        u32::try_from(count).or_else(|_| corruption_error(format!("it has {count} {of}")))
+        u32::try_from(count).or_else(|_| corruption_error(format!("it has {count} {item_name}")))
     }
 
     /// Reads a buffer into `out`; false if it is null.
@@ -314,11 +314,11 @@ impl<R: Read> ChecksumReader<R> {
 
     fn verify_seal(&mut self) -> ParseResult<()> {
         let sum = i64::from(self.sum.checksum());
-        let sealed = self.long()?;
+        let stored_checksum = self.long()?;
         let mut end = Vec::new();
         self.buffer(&mut end)?;
-        if sealed != sum || end != b"/" {
-            return corruption_error(format!("its contents have the checksum {sum:x}, expected {sealed:x}"));
+        if stored_checksum != sum || end != b"/" {
+            return corruption_error(format!("its contents have the checksum {sum:x}, expected {stored_checksum:x}"));
         }
         Ok(())
     }

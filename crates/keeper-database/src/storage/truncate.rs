@@ -9,9 +9,9 @@ use super::error::{Context, Result};
 use super::log;
 use super::recover::{LoadedState, RecoverOptions, RecoveredState, load};
 
-/// Durably removes every transaction after `zxid`, and every snapshot that may contain their changes. After a
-/// power loss during the call some of them may remain, but without a gap. The log must not be written
-/// concurrently.
+/// Durably removes every transaction after `zxid`, and every snapshot that may contain their changes. A power
+/// loss during the call may leave some of these transactions, but never a gap in the log. The log must not be
+/// written concurrently.
 ///
 /// Changes nothing if the state as of `zxid` cannot be recovered.
 pub fn truncate(

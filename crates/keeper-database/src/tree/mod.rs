@@ -102,7 +102,7 @@ impl Tree {
         self.last_zxid
     }
 
-    /// Declares that all transactions up to `zxid` are in the tree.
+    /// Sets the zxid of the last applied transaction. The tree must contain all transactions up to `zxid`.
     pub fn set_last_zxid(&mut self, zxid: i64) {
         self.last_zxid = zxid;
     }

@@ -11,8 +11,8 @@ use hashbrown::HashTable;
 
 use streamkeeper_zk_client::proto::StatPersisted;
 
-/// Number of znodes per page, which the first write after a freeze copies. With its reference counts, a page
-/// just fits a size class of the allocator.
+/// Number of znodes per copy-on-write page. The first write to a page after a freeze copies the whole page.
+/// With this value, a page and its reference counts just fit a size class of the allocator.
 const PAGE_NODES: usize = 34;
 const _: () = assert!(size_of::<Page>() + 2 * size_of::<usize>() <= 4096);
 

@@ -15,8 +15,8 @@ pub(super) const LIMIT_NODE: &str = "zookeeper_limits";
 /// The name of the znode that holds a quota's usage.
 const STAT_NODE: &str = "zookeeper_stats";
 const QUOTA_ROOT: &str = "/zookeeper/quota";
-/// Maximum length of the text of limits or usage. It is parsed on every write in the subtree, so a longer
-/// text would slow writes down.
+/// Maximum size of the data of a quota's limit or usage znode. Every write in the quota's subtree parses this
+/// data, so a longer text would slow writes down.
 const MAX_STATS_TEXT_BYTES: usize = 1024;
 
 /// The path of the subtree that a znode below `/zookeeper/quota` applies to.
