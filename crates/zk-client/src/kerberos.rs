@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn only_principals_of_the_own_realm_are_shortened() {
+    fn only_principals_in_the_server_realm_are_shortened() {
         for (removes_host, removes_realm, expected) in
             [(false, false, "a/h@R"), (true, false, "a@R"), (false, true, "a/h"), (true, true, "a")]
         {
@@ -157,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn quorum_accepts_only_principals_of_its_hosts() {
+    fn quorum_peer_principal_must_name_a_member_host() {
         let server = with_role(Role::QuorumServer { hosts: vec!["Zk1".into()] });
         for (client, is_accepted) in [
             ("learner/zk1@R", true),

@@ -1,8 +1,8 @@
 //! Validates znode paths, like ZooKeeper's `PathUtils.validatePath`.
 
-/// Whether `path` names a znode: absolute, no empty, `.` or `..` component, no trailing slash, no control
-/// characters and none of the code points that Java's UTF-16 keeps for surrogates (so none beyond U+FFFF),
-/// private use or specials.
+/// Whether `path` is a valid znode path. It must be absolute, with no empty, `.` or `..` component and no
+/// trailing slash. It must not contain control characters, or code points from the surrogate, private use and
+/// specials ranges. Code points above U+FFFF are invalid too, because Java stores them as surrogates.
 #[inline]
 pub fn is_valid(path: &str) -> bool {
     let Some(rest) = path.strip_prefix('/') else { return false };

@@ -10,17 +10,17 @@ use crate::proto::{Code, CreateRequest, Request, SetWatches, Stat, WatcherType, 
 /// What kind of znode to create.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Create {
-    /// Stays until it is deleted.
+    /// A znode that exists until a client deletes it.
     Persistent,
     /// Like `Persistent`, with a sequence number appended to the name.
     PersistentSequential,
-    /// Is deleted with the session.
+    /// A znode that is deleted when its session ends.
     Ephemeral,
     /// Like `Ephemeral`, with a sequence number appended to the name.
     EphemeralSequential,
-    /// Is deleted after its last child.
+    /// A znode that the server deletes after its last child is deleted.
     Container,
-    /// Is deleted when it has no children and has not changed for this long, in ms.
+    /// A znode that the server deletes once it has no children and has not changed for this many ms.
     Ttl(i64),
     /// Like `Ttl`, with a sequence number appended to the name.
     TtlSequential(i64),

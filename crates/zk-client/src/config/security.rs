@@ -21,7 +21,7 @@ pub struct JaasConfig {
     sectionless_modules: Option<Vec<jaas::Module>>,
 }
 
-/// The modules of a section that are for DIGEST-MD5.
+/// The DIGEST-MD5 login modules of a JAAS section.
 pub struct DigestModules(Vec<jaas::Module>);
 
 impl DigestModules {
