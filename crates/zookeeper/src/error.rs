@@ -262,7 +262,7 @@ mod tests {
             let error = Error::of("set", "/a", error);
             let multi = Error::Multi { index: 1, source: Box::new(error.clone()) };
             assert_eq!(multi.is_transient(), error.is_transient(), "{multi}");
-            assert!(!multi.is_outcome_unknown(), "nothing of a refused multi happens");
+            assert!(!multi.is_outcome_unknown(), "a rejected multi has no effect");
             (error.is_outcome_unknown(), error.is_transient())
         };
         for error in [zk::Error::NotReadOnly, zk::Error::Throttled, zk::Error::UnexpectedErrorCode(-14)] {

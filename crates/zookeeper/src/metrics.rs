@@ -48,7 +48,7 @@ impl Counters {
         self.outstanding.fetch_add(1, Relaxed);
     }
 
-    pub(crate) fn record_request_end<T>(&self, took: Duration, outcome: &Result<T, Error>) {
+    pub(crate) fn record_request_end<T>(&self, latency: Duration, outcome: &Result<T, Error>) {
         self.outstanding.fetch_sub(1, Relaxed);
         self.requests.fetch_add(1, Relaxed);
         match outcome {
@@ -58,7 +58,7 @@ impl Counters {
             Err(_) => drop(self.refused.fetch_add(1, Relaxed)),
         }
         let mut latencies = self.latencies.lock().unwrap_or_else(PoisonError::into_inner);
-        latencies.push_back(took);
+        latencies.push_back(latency);
         if latencies.len() > MAX_LATENCY_SAMPLES {
             latencies.pop_front();
         }
@@ -110,10 +110,10 @@ mod tests {
         assert_eq!(counters.snapshot(), Metrics::default());
 
         let lost = || Error::ConnectionLost { operation: "get".into(), reason: "closed".into() };
-        let long_ago = Duration::from_secs(9);
+        let slow_latency = Duration::from_secs(9);
         for outcome in [Ok(()), Err(lost()), Err(Error::NoNode { path: "/a".into() })] {
             counters.record_request_start();
-            counters.record_request_end(long_ago, &outcome);
+            counters.record_request_end(slow_latency, &outcome);
         }
         counters.record_request_start();
         let metrics = counters.snapshot();
@@ -126,7 +126,7 @@ mod tests {
             counters.record_request_start();
             counters.record_request_end(Duration::from_millis(ms), &Ok(()));
         }
-        let latencies = counters.snapshot().latency_ms.expect("there are some");
+        let latencies = counters.snapshot().latency_ms.expect("latencies were recorded");
         assert_eq!((latencies[0], latencies[1], latencies[4]), (1.0, 513.0, 1024.0));
     }
 }

@@ -90,8 +90,9 @@ impl Options {
         }
     }
 
-    /// The connect string for the client crate. It names the relay, or spells IPv4 addresses in a form that
-    /// needs a resolver (`0x7f.0.0.1`, see `inet_aton(3)`).
+    /// Returns the connect string for the client crate. If there is a relay, the string names the relay.
+    /// Otherwise IPv4 addresses are rewritten to a form that needs a resolver (`0x7f.0.0.1`, see
+    /// `inet_aton(3)`).
     ///
     /// The crate polls its timeout only after the connection attempt. If the attempt is refused immediately,
     /// as on the same host, it would retry in a busy loop. A name lookup makes the attempt yield first.
@@ -100,7 +101,7 @@ impl Options {
             return relay.hosts(self.chroot());
         }
         let (hosts, chroot) = self.quorum.split_at(self.quorum.find('/').unwrap_or(self.quorum.len()));
-        let spelled = hosts.split(',').map(|host| {
+        let rewritten_hosts = hosts.split(',').map(|host| {
             let (name, port) = host.split_at(host.find(':').unwrap_or(host.len()));
             match name.parse::<Ipv4Addr>() {
                 Ok(address) => {
@@ -110,7 +111,7 @@ impl Options {
                 Err(_) => host.to_owned(),
             }
         });
-        spelled.collect::<Vec<_>>().join(",") + chroot
+        rewritten_hosts.collect::<Vec<_>>().join(",") + chroot
     }
 
     /// The chroot of the connect string, such as `/a/b`, or an empty string.

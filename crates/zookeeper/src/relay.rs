@@ -336,13 +336,13 @@ mod tests {
 
     #[test]
     fn relay_rejects_connections_without_the_token() {
-        let keeper = Keeper::start(ServerOptions::default()).expect("a keeper");
+        let keeper = Keeper::start(ServerOptions::default()).expect("start the server");
         let login = Login { user: "ann".into(), password: Secret("x".into()) };
         let options = Options {
             security: Security { sasl: Some(login), ..Security::default() },
             ..Options::new(keeper.client_address().expect("an address").to_string())
         };
-        let relay = Relay::open(&options).expect("open").expect("one is needed");
+        let relay = Relay::open(&options).expect("open the relay").expect("the options require a relay");
 
         let frame = |scheme: &str, token: &str| {
             let mut auth = Vec::new();
@@ -358,18 +358,18 @@ mod tests {
         let wrong = relay.token().replace(|_| true, "0");
         let long = [&(MAX_FIRST_PACKET_BYTES as u32 + 1).to_be_bytes()[..], &[0; 8]].concat();
         for bytes in [frame(SCHEME, &wrong), frame("digest", relay.token()), frame(SCHEME, ""), long] {
-            let mut stream = std::net::TcpStream::connect(("127.0.0.1", relay.port)).expect("connected");
-            stream.write_all(&bytes).expect("sent");
+            let mut stream = std::net::TcpStream::connect(("127.0.0.1", relay.port)).expect("connect");
+            stream.write_all(&bytes).expect("write to the socket");
             // The relay closes the connection, possibly with a reset if data is unread.
             let _ = stream.read_to_end(&mut Vec::new()).map(|read| assert_eq!(read, 0));
-            assert_eq!(relay.failure(), None, "no server was asked");
+            assert_eq!(relay.failure(), None, "no server was contacted");
         }
 
         // Unauthenticated connections cannot lock out a client that has the token.
-        let connect = || std::net::TcpStream::connect(("127.0.0.1", relay.port)).expect("connected");
+        let connect = || std::net::TcpStream::connect(("127.0.0.1", relay.port)).expect("connect");
         let _silent: Vec<_> = (0..2 * MAX_UNAUTHENTICATED_CONNECTIONS).map(|_| connect()).collect();
         let mut stream = connect();
-        stream.write_all(&frame(SCHEME, relay.token())).expect("sent");
-        assert!(stream.read(&mut [0; 4]).expect("answered") > 0);
+        stream.write_all(&frame(SCHEME, relay.token())).expect("write to the socket");
+        assert!(stream.read(&mut [0; 4]).expect("read the response") > 0);
     }
 }

@@ -3,8 +3,7 @@
 
 use std::collections::HashMap;
 
-/// The number of transactions whose digests several servers reported, and the number of those whose digests
-/// all match.
+/// The result of comparing the tree digests that several servers report.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct DigestComparison {
     /// The number of transactions that more than one server reported.

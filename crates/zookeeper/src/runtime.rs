@@ -13,7 +13,7 @@ use crate::error::Error;
 /// Returns the I/O runtime. Fails only if the system cannot start another thread.
 pub(crate) fn runtime() -> Result<&'static Runtime, Error> {
     static RUNTIME: OnceLock<Result<Runtime, String>> = OnceLock::new();
-    let made = RUNTIME.get_or_init(|| {
+    let build_result = RUNTIME.get_or_init(|| {
         Builder::new_multi_thread()
             .worker_threads(1)
             .thread_name("zookeeper-io")
@@ -21,7 +21,7 @@ pub(crate) fn runtime() -> Result<&'static Runtime, Error> {
             .build()
             .map_err(|error| error.to_string())
     });
-    made.as_ref().map_err(|reason| Error::Runtime { reason: reason.clone() })
+    build_result.as_ref().map_err(|reason| Error::Runtime { reason: reason.clone() })
 }
 
 /// Runs `task` on the I/O thread until it completes or the returned guard is dropped. It must not block.

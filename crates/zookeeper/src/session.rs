@@ -102,8 +102,8 @@ impl ZooKeeper {
         self.inner.zxid_tracker.stale_server()
     }
 
-    /// Subscribes to status changes. Quick changes coalesce, so also compare the generation and connection
-    /// count.
+    /// Subscribes to status changes. Changes in quick succession are coalesced, so a receiver should compare
+    /// the generation and connection count as well as the state.
     pub fn watch_status(&self) -> watch::Receiver<Status> {
         self.inner.status.subscribe()
     }
@@ -174,7 +174,7 @@ impl ZooKeeper {
         let name = format!("{operation} {path}");
         let counters = inner.counters.clone();
 
-        let began = Instant::now();
+        let started_at = Instant::now();
         counters.record_request_start();
         let outcome = on_runtime(operation, async move {
             let max_wait = inner.options.operation_timeout;
@@ -190,7 +190,7 @@ impl ZooKeeper {
             }
         })
         .await;
-        counters.record_request_end(began.elapsed(), &outcome);
+        counters.record_request_end(started_at.elapsed(), &outcome);
         outcome
     }
 }
@@ -270,17 +270,17 @@ struct SessionTask {
 
 impl SessionTask {
     async fn run(mut self, options: Options, mut closing: watch::Receiver<bool>) {
-        let mut next = NextAction::Begin;
+        let mut next = NextAction::CreateSession;
         let mut states = None;
         loop {
             next = match next {
                 NextAction::End => break,
-                NextAction::Follow => match &mut states {
+                NextAction::AwaitStateChange => match &mut states {
                     Some(states) => self.follow(states).await,
-                    None => NextAction::Begin,
+                    None => NextAction::CreateSession,
                 },
-                NextAction::Begin | NextAction::Attach(_) => {
-                    if let NextAction::Attach(pause) = next {
+                NextAction::CreateSession | NextAction::ResumeSession(_) => {
+                    if let NextAction::ResumeSession(pause) = next {
                         // Add jitter, so that the clients of a failed server do not all reconnect at once.
                         let jittered = pause.mul_f64(0.5 + fastrand::f64() / 2.0);
                         let _ = timeout(jittered, closing.wait_for(|closing| *closing)).await;
@@ -359,7 +359,7 @@ impl SessionTask {
                     "{} rejected the credentials{why}; restart this process with valid ones",
                     options.quorum
                 );
-                self.publish(Event::Refused)
+                self.publish(Event::CredentialsRejected)
             }
             Err(error) => {
                 let next = self.publish(Event::Unreachable);

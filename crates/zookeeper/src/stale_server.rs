@@ -58,10 +58,10 @@ impl ZxidTracker {
     }
 
     /// Sets or clears the stale server. Returns whether one is newly detected.
-    pub(crate) fn set(&self, behind: Option<StaleServer>) -> bool {
+    pub(crate) fn set(&self, detected: Option<StaleServer>) -> bool {
         let mut known = self.stale_server.lock().unwrap_or_else(PoisonError::into_inner);
-        let is_newly_stale = known.is_none() && behind.is_some();
-        *known = behind;
+        let is_newly_stale = known.is_none() && detected.is_some();
+        *known = detected;
         is_newly_stale
     }
 

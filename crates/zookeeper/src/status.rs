@@ -46,7 +46,7 @@ pub(crate) enum Event {
     /// A server reported that the session has expired.
     Expired,
     /// A server rejected the credentials.
-    Refused,
+    CredentialsRejected,
     /// The client crate reported a state change.
     Client(SessionState),
     /// The handle is being closed.
@@ -57,11 +57,11 @@ pub(crate) enum Event {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum NextAction {
     /// Wait for the client's next state change.
-    Follow,
+    AwaitStateChange,
     /// Try to resume the session after this delay.
-    Attach(Duration),
+    ResumeSession(Duration),
     /// Begin a new session.
-    Begin,
+    CreateSession,
     /// End the task.
     End,
 }
@@ -104,22 +104,22 @@ impl SessionMachine {
             }
             Event::Client(SessionState::Disconnected) => {
                 self.status.state = State::Suspended;
-                NextAction::Follow
+                NextAction::AwaitStateChange
             }
             // The client crate only assumes that the session has expired. A server has to confirm it.
             Event::Client(SessionState::Expired | SessionState::Closed) => {
                 self.status.state = State::Suspended;
-                NextAction::Attach(Duration::ZERO)
+                NextAction::ResumeSession(Duration::ZERO)
             }
             Event::Unreachable => {
                 self.failures = self.failures.saturating_add(1);
-                NextAction::Attach(self.backoff_delay())
+                NextAction::ResumeSession(self.backoff_delay())
             }
             Event::Expired => {
                 self.status.state = State::Lost;
-                if self.renew { NextAction::Begin } else { NextAction::End }
+                if self.renew { NextAction::CreateSession } else { NextAction::End }
             }
-            Event::Client(SessionState::AuthFailed) | Event::Refused | Event::Closing => {
+            Event::Client(SessionState::AuthFailed) | Event::CredentialsRejected | Event::Closing => {
                 self.status.state = State::Closed;
                 NextAction::End
             }
@@ -130,7 +130,7 @@ impl SessionMachine {
         self.failures = 0;
         self.status.state = State::Connected;
         self.status.connections += 1;
-        NextAction::Follow
+        NextAction::AwaitStateChange
     }
 
     /// The backoff starts at a twentieth of the maximum, and doubles after each failure.
@@ -150,15 +150,15 @@ mod tests {
     #[test]
     fn session_is_lost_only_when_the_server_reports_expiry() {
         let mut machine = machine();
-        assert_eq!(machine.step(Event::Attached(7)), NextAction::Follow);
-        assert_eq!(machine.step(Event::Client(SessionState::Disconnected)), NextAction::Follow);
+        assert_eq!(machine.step(Event::Attached(7)), NextAction::AwaitStateChange);
+        assert_eq!(machine.step(Event::Client(SessionState::Disconnected)), NextAction::AwaitStateChange);
         assert_eq!(machine.status().state, State::Suspended);
-        assert_eq!(machine.step(Event::Client(SessionState::Expired)), NextAction::Attach(Duration::ZERO));
+        assert_eq!(machine.step(Event::Client(SessionState::Expired)), NextAction::ResumeSession(Duration::ZERO));
         assert_eq!(machine.status().state, State::Suspended);
-        assert_eq!(machine.step(Event::Attached(7)), NextAction::Follow);
+        assert_eq!(machine.step(Event::Attached(7)), NextAction::AwaitStateChange);
         let status = machine.status();
         assert_eq!((status.state, status.generation, status.connections), (State::Connected, 1, 2));
-        assert_eq!(machine.step(Event::Expired), NextAction::Begin);
+        assert_eq!(machine.step(Event::Expired), NextAction::CreateSession);
         assert_eq!(machine.status().state, State::Lost);
         machine.step(Event::Attached(8));
         assert_eq!((machine.status().generation, machine.status().session_id), (2, 8));
@@ -177,15 +177,15 @@ mod tests {
         let mut machine = machine();
         let pauses: Vec<_> = (0..7).map(|_| machine.step(Event::Unreachable)).collect();
         let expected = [100, 200, 400, 800, 1600, 2000, 2000];
-        assert_eq!(pauses, expected.map(|ms| NextAction::Attach(Duration::from_millis(ms))));
+        assert_eq!(pauses, expected.map(|ms| NextAction::ResumeSession(Duration::from_millis(ms))));
         machine.step(Event::Attached(1));
-        assert_eq!(machine.step(Event::Unreachable), NextAction::Attach(Duration::from_millis(100)));
+        assert_eq!(machine.step(Event::Unreachable), NextAction::ResumeSession(Duration::from_millis(100)));
     }
 
     #[test]
     fn rejected_credentials_close_the_handle() {
         let mut machine = machine();
-        assert_eq!(machine.step(Event::Refused), NextAction::End);
+        assert_eq!(machine.step(Event::CredentialsRejected), NextAction::End);
         assert_eq!(machine.status().state, State::Closed);
     }
 }
