@@ -214,8 +214,8 @@ mod tests {
     fn start_mock_server(
         responses: &'static [&'static str],
     ) -> (String, std::thread::JoinHandle<Vec<String>>) {
-        let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
-        let url = format!("http://{}", listener.local_addr().expect("bound"));
+        let listener = TcpListener::bind("127.0.0.1:0").expect("bind a port");
+        let url = format!("http://{}", listener.local_addr().expect("the local address"));
         let server_thread = std::thread::spawn(move || {
             let answer = |answer: &&str| {
                 let (mut stream, _) = listener.accept().expect("a connection");
@@ -225,7 +225,7 @@ mod tests {
                     stream.read_exact(&mut byte).expect("a request");
                     request.extend(byte);
                 }
-                stream.write_all(answer.as_bytes()).expect("sent");
+                stream.write_all(answer.as_bytes()).expect("write to the socket");
                 // For an empty response, keep the connection open until the client times out.
                 let _ = answer.is_empty() && stream.read(&mut [0]).is_ok();
                 String::from_utf8_lossy(&request).into_owned()
@@ -243,13 +243,13 @@ mod tests {
         let with_login = url.replace("://", "://ada:a%b@") + "/base/";
         let server = Server::new(&with_login, None, client(Duration::from_secs(20))).expect("a URL");
         assert_eq!(server.to_string(), format!("{url}/base/"));
-        let answer = server.ask(Method::GET, "/a?b=c", "text/plain", String::new()).expect("an answer");
+        let answer = server.ask(Method::GET, "/a?b=c", "text/plain", String::new()).expect("a response");
         assert_eq!((answer.status.as_u16(), answer.text().as_str()), (200, "{}"));
 
         let server = Server::new(&url, Some("bob:x"), client(Duration::from_secs(20))).expect("a URL");
-        assert_eq!(server.ask(Method::GET, "", "text/plain", String::new()).expect("one").status, 204);
+        assert_eq!(server.ask(Method::GET, "", "text/plain", String::new()).expect("the request succeeds").status, 204);
 
-        let requests = server_thread.join().expect("it has ended");
+        let requests = server_thread.join().expect("join the server");
         let login = |login| format!("authorization: Basic {}\r\n", STANDARD.encode(login));
         assert!(requests[0].starts_with("GET /base/a?b=c HTTP/1.1\r\n"), "{}", requests[0]);
         assert!(requests[0].contains(&login("ada:a%b")), "{}", requests[0]);
@@ -266,9 +266,9 @@ mod tests {
         let (url, _server_thread) =
             start_mock_server(&["HTTP/1.1 200 OK\r\nContent-Length: 11\r\n\r\n01234567890", ""]);
         let ask = |time| client(time).ask(Request::get(&url).body(Body::empty()).expect("a request"));
-        let long = ask(Duration::from_secs(20)).expect_err("it is too long");
+        let long = ask(Duration::from_secs(20)).expect_err("the response is too large");
         assert!(!long.is_transient() && long.to_string().contains("larger than 10 bytes"), "{long}");
-        let late = ask(Duration::from_millis(200)).expect_err("it is too late");
+        let late = ask(Duration::from_millis(200)).expect_err("the response times out");
         assert!(late.is_transient() && late.is_sent && late.reason.kind() == ErrorKind::TimedOut, "{late}");
     }
 }

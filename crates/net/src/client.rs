@@ -385,8 +385,8 @@ mod tests {
     fn connections_are_reused_until_closed_or_timed_out() {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
         runtime.block_on(async {
-            let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
-            let url = format!("http://{}/a?b=c", listener.local_addr().expect("bound"));
+            let listener = TcpListener::bind("127.0.0.1:0").await.expect("bind a port");
+            let url = format!("http://{}/a?b=c", listener.local_addr().expect("the local address"));
             let host = url[7..].split('/').next().expect("a host").to_owned();
             let server = tokio::spawn(async move {
                 let mut heads = Vec::new();
@@ -395,7 +395,7 @@ mod tests {
                     let (mut stream, _) = listener.accept().await.expect("a connection");
                     for _ in 0..response_count {
                         heads.extend(read_request_head(&mut stream).await);
-                        stream.write_all(RESPONSE).await.expect("sent");
+                        stream.write_all(RESPONSE).await.expect("write to the socket");
                     }
                     if response_count == 0 {
                         heads.extend(read_request_head(&mut stream).await);
@@ -406,15 +406,15 @@ mod tests {
             });
             let client = client();
             for _ in 0..3 {
-                ask(&client, &url).await.expect("an answer");
+                ask(&client, &url).await.expect("a response");
             }
-            let silent = ask(&client, &url).await.expect_err("no answer");
+            let silent = ask(&client, &url).await.expect_err("the request times out");
             assert!(silent.is_sent && silent.reason.kind() == ErrorKind::TimedOut, "{silent:?}");
-            let heads = server.await.expect("it has ended");
+            let heads = server.await.expect("join the server");
             assert_eq!(heads.len(), 4);
             assert!(heads[0].starts_with("GET /a?b=c HTTP/1.1\r\n"), "{}", heads[0]);
             assert!(heads[0].contains(&format!("host: {host}\r\n")), "{}", heads[0]);
-            let failure = ask(&client, &url).await.expect_err("nobody listens");
+            let failure = ask(&client, &url).await.expect_err("the server has stopped");
             assert!(!failure.is_sent && failure.to_string().contains("cannot be reached"), "{failure}");
         });
     }

@@ -146,7 +146,7 @@ mod tests {
         let start = Instant::now();
         let at = |seconds| start + Duration::from_secs(seconds);
         let mut slots = ConnectionSlots::new(4, Duration::from_secs(10));
-        let admit = |slots: &mut ConnectionSlots, client, now| slots.admit(client, now).expect("a place");
+        let admit = |slots: &mut ConnectionSlots, client, now| slots.admit(client, now).expect("a free slot");
 
         // B has been idle longest, but has only one connection.
         let b_connection = admit(&mut slots, B, at(0)).number;
@@ -173,11 +173,11 @@ mod tests {
             assert!(next.is_over_limit);
             slots.on_request_complete(next.number);
         }
-        assert_eq!(slots.admit(B, at(11)), None, "the room is as crowded as it may be");
+        assert_eq!(slots.admit(B, at(11)), None, "twice the limit is reached");
 
         (late.number..slots.next_number).for_each(|number| slots.release(number));
         slots.release(a_connections[0]);
-        assert!(!admit(&mut slots, A, at(12)).is_over_limit, "there is room again");
+        assert!(!admit(&mut slots, A, at(12)).is_over_limit, "a slot is free again");
     }
 
     #[test]
@@ -185,7 +185,7 @@ mod tests {
         let start = Instant::now();
         let at = |seconds| start + Duration::from_secs(seconds);
         let mut slots = ConnectionSlots::new(4, Duration::from_secs(10));
-        let admit = |slots: &mut ConnectionSlots, client, now| slots.admit(client, now).expect("a place");
+        let admit = |slots: &mut ConnectionSlots, client, now| slots.admit(client, now).expect("a free slot");
 
         let slow = admit(&mut slots, A, at(0)).number;
         let silent = admit(&mut slots, A, at(0)).number;
@@ -204,13 +204,13 @@ mod tests {
 
         assert_eq!(slots.overdue(at(11)), []);
         assert_eq!(slots.overdue(at(12)), [slow]);
-        assert_eq!(slots.overdue(at(99)), [slow], "an answer may take its time");
+        assert_eq!(slots.overdue(at(99)), [slow], "request processing has no timeout");
 
         slots.on_response_ready(quick, at(13));
         slots.on_bytes(quick, at(14));
         slots.release(slow);
         assert_eq!(slots.overdue(at(24)), []);
         assert_eq!(slots.overdue(at(25)), [quick]);
-        assert!(slots.occupied.contains_key(&silent), "who says nothing may keep the connection");
+        assert!(slots.occupied.contains_key(&silent), "a silent connection has no header timeout");
     }
 }

@@ -169,7 +169,7 @@ mod tests {
             assert!(is_allowed(Method::POST, &format!("Host: {host}")), "{host}");
         }
         assert!(is_allowed(Method::POST, ""), "HTTP/1.0 needs no Host");
-        assert!(is_allowed(Method::GET, "Host: flink.example.org"), "it is configured");
+        assert!(is_allowed(Method::GET, "Host: flink.example.org"), "the host name is configured");
     }
 
     #[test]
@@ -212,6 +212,6 @@ mod tests {
         }
         let link = "Host: localhost:8081\nSec-Fetch-Site: cross-site\nSec-Fetch-Mode: navigate\nSec-Fetch-Dest: document";
         assert!(is_allowed(Method::GET, link));
-        assert!(!is_allowed(Method::POST, link), "a form of another page");
+        assert!(!is_allowed(Method::POST, link), "a cross-origin form submission");
     }
 }

@@ -53,8 +53,8 @@ impl FailureKind {
     }
 }
 
-/// Identifies a service together with the credentials for it. Its history belongs to the process, so it
-/// outlives connections and restarts.
+/// Identifies a service together with its credentials. Whether the service has ever worked is recorded per
+/// process, so the record outlives connections and job restarts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct ServiceId(u64);
 
@@ -96,7 +96,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn unknown_failures_are_transient_once_the_same_settings_have_worked() {
+    fn unknown_failure_is_transient_after_a_success_with_the_same_settings() {
         let transient_statuses = |password: &str| {
             let service = ServiceId::new(("host", password));
             let mut statuses = vec![302, 400, 401, 404, 429, 499, 501, 503];

@@ -3,7 +3,7 @@
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
 
 /// The characters that Java's `URLEncoder` escapes.
-const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'*');
+const ESCAPED_CHARACTERS: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'*');
 
 /// Encodes a form value, in which a space becomes `+`.
 pub fn encoded(text: &str) -> String {
@@ -15,7 +15,7 @@ pub fn encoded(text: &str) -> String {
 /// Appends an encoded form value to `out`.
 #[doc(hidden)]
 pub fn encode_into(text: &str, out: &mut String) {
-    out.extend(utf8_percent_encode(text, ESCAPED).map(|part| if part == "%20" { "+" } else { part }));
+    out.extend(utf8_percent_encode(text, ESCAPED_CHARACTERS).map(|part| if part == "%20" { "+" } else { part }));
 }
 
 /// Decodes a form value. Invalid escapes stay unchanged, and invalid UTF-8 becomes U+FFFD.
@@ -27,7 +27,7 @@ pub fn decoded(text: &str) -> String {
 /// Encodes a URL component, such as a path segment, in which a space becomes `%20`.
 #[doc(hidden)]
 pub fn encode_component(text: &str) -> String {
-    utf8_percent_encode(text, ESCAPED).to_string()
+    utf8_percent_encode(text, ESCAPED_CHARACTERS).to_string()
 }
 
 /// Decodes a URL component. Invalid escapes and `+` stay unchanged.

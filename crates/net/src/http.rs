@@ -436,8 +436,8 @@ mod tests {
     const BODY_TIMEOUT: Duration = Duration::from_millis(50);
 
     async fn connect(address: SocketAddr, sent: impl Into<String>) -> TcpStream {
-        let mut stream = TcpStream::connect(address).await.expect("connected");
-        stream.write_all(sent.into().as_bytes()).await.expect("sent");
+        let mut stream = TcpStream::connect(address).await.expect("connect");
+        stream.write_all(sent.into().as_bytes()).await.expect("write to the socket");
         stream
     }
 
@@ -464,8 +464,8 @@ mod tests {
             .route("/health", get(async || ()))
             .route("/late", get(late))
             .route("/body", post(async |_: Bytes| ()));
-        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
-        let address = listener.local_addr().expect("bound");
+        let listener = TcpListener::bind("127.0.0.1:0").await.expect("bind a port");
+        let address = listener.local_addr().expect("the local address");
         let limits = Limits { connections, idleness: None, body: Some(BODY_TIMEOUT), always: &["/health"] };
         tokio::spawn(serve(listener, router, limits, None));
         address
@@ -488,7 +488,7 @@ mod tests {
             assert_eq!(read_status(silent).await, None);
             // The slow connection has kept its slot.
             let mut slow = slow;
-            slow.write_all(b"TP/1.1\r\nHost: a\r\n\r\n").await.expect("sent");
+            slow.write_all(b"TP/1.1\r\nHost: a\r\n\r\n").await.expect("write to the socket");
             assert_eq!(read_status(slow).await, Some(200));
         });
     }

@@ -26,8 +26,9 @@ pub fn monitor<'a>(socket: impl Into<SockRef<'a>>) -> io::Result<()> {
     Ok(())
 }
 
-/// Sets `TCP_USER_TIMEOUT`, where the system has it. The timeout also expires while the peer's receive buffer
-/// stays full, so a client lifts it during a large request that the server may stop reading.
+/// Sets `TCP_USER_TIMEOUT`, if the system supports it. The timeout also expires while the peer's receive
+/// buffer stays full. A client therefore disables it while sending a large request that the server may stop
+/// reading.
 pub fn set_ack_timeout<'a>(socket: impl Into<SockRef<'a>>, timeout: Option<Duration>) {
     #[cfg(target_os = "linux")]
     if let Err(error) = socket.into().set_tcp_user_timeout(timeout) {

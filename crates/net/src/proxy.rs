@@ -137,8 +137,8 @@ mod tests {
     fn connect_opens_a_tunnel_or_reports_the_proxy_status() {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
         runtime.block_on(async {
-            let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a port");
-            let url = format!("http://{}", listener.local_addr().expect("bound"));
+            let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("bind a port");
+            let url = format!("http://{}", listener.local_addr().expect("the local address"));
             let server = tokio::spawn(async move {
                 for response in ["200 OK\r\n\r\nhello", "403 Forbidden\r\n\r\n"] {
                     let (mut stream, _) = listener.accept().await.expect("a connection");
@@ -147,17 +147,17 @@ mod tests {
                         head.push(stream.read_u8().await.expect("a request"));
                     }
                     assert!(head.starts_with(b"CONNECT far:81 HTTP/1.1\r\nHost: far:81\r\n"));
-                    stream.write_all(format!("HTTP/1.1 {response}").as_bytes()).await.expect("sent");
+                    stream.write_all(format!("HTTP/1.1 {response}").as_bytes()).await.expect("write to the socket");
                 }
             });
             let proxy = from_variables(&[("HTTP_PROXY", &url)]).expect("a proxy");
             let mut received = String::new();
             let mut stream = proxy.connect("far:81").await.expect("a connection");
-            stream.read_to_string(&mut received).await.expect("text");
+            stream.read_to_string(&mut received).await.expect("read the tunnel's data");
             assert_eq!(received, "hello");
-            let refused = proxy.connect("far:81").await.expect_err("refused");
+            let refused = proxy.connect("far:81").await.expect_err("the proxy rejects CONNECT");
             assert!(refused.to_string().ends_with("it responded with 403 Forbidden"), "{refused}");
-            server.await.expect("it has ended");
+            server.await.expect("join the server");
         });
     }
 }

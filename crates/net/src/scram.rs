@@ -84,7 +84,7 @@ pub struct Client {
     first_bare: String,
 }
 
-/// The client's final message, and the means to authenticate the server's response.
+/// The client's final message, and the expected response by which the client authenticates the server.
 pub struct ClientFinal {
     /// The message to send.
     pub message: String,
@@ -195,7 +195,7 @@ mod tests {
 
     const SERVER_NONCE: &str = "%hvYDpWUa2RaTCAfuxFIlj)hNlF$k0";
 
-    /// The parties of the example in RFC 7677.
+    /// Creates the client and the server's verifier for the example in RFC 7677.
     fn parties() -> (Client, Verifier) {
         let salt = STANDARD.decode("W22ZaJ0SNY7soEsUEjb6gQ==").unwrap();
         let salted = Mechanism::Sha256.salted_password("pencil", &salt, 4096.try_into().unwrap());

@@ -129,7 +129,7 @@ mod tests {
         let mut read = Vec::new();
         while !read.ends_with(end) {
             let mut byte = [0];
-            stream.read_exact(&mut byte).expect("more");
+            stream.read_exact(&mut byte).expect("read the next byte");
             read.push(byte[0]);
         }
         read
@@ -137,8 +137,8 @@ mod tests {
 
     #[test]
     fn body_is_streamed_after_100_continue_and_the_response_is_streamed_back() {
-        let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
-        let url = format!("http://{}/", listener.local_addr().expect("bound"));
+        let listener = TcpListener::bind("127.0.0.1:0").expect("bind a port");
+        let url = format!("http://{}/", listener.local_addr().expect("the local address"));
         let server = thread::spawn(move || {
             for is_accepted in [false, true] {
                 let (mut stream, _) = listener.accept().expect("a connection");
@@ -147,14 +147,14 @@ mod tests {
                 let (status, length) =
                     if is_accepted { ("200 OK", BODY_BYTES) } else { ("403 Forbidden", 2) };
                 if is_accepted {
-                    stream.write_all(b"HTTP/1.1 100 Continue\r\n\r\n").expect("sent");
+                    stream.write_all(b"HTTP/1.1 100 Continue\r\n\r\n").expect("write to the socket");
                     let body = read(&mut stream, b"\r\n0\r\n\r\n");
                     assert_eq!(body.iter().filter(|byte| **byte == b'x').count(), BODY_BYTES);
                 }
                 let head =
                     format!("HTTP/1.1 {status}\r\nContent-Length: {length}\r\nConnection: close\r\n\r\n");
-                stream.write_all(head.as_bytes()).expect("sent");
-                stream.write_all(&vec![b'y'; length]).expect("sent");
+                stream.write_all(head.as_bytes()).expect("write to the socket");
+                stream.write_all(&vec![b'y'; length]).expect("write to the socket");
             }
         });
         let client = Client::new(ClientSettings::new(Duration::from_secs(60), trusting(None)), 1);
@@ -162,14 +162,14 @@ mod tests {
             let (request, mut out) = written(Request::post(&url).body(()).expect("a request"));
             // The write may fail if the server rejects the request.
             let writing = thread::spawn(move || drop(out.write_all(&vec![b'x'; BODY_BYTES])));
-            let (head, mut body) = client.open(request).expect("an answer");
+            let (head, mut body) = client.open(request).expect("a response");
             let mut text = Vec::new();
-            body.read_to_end(&mut text).expect("all of it");
+            body.read_to_end(&mut text).expect("read the body");
             drop(body);
-            writing.join().expect("it ends");
+            writing.join().expect("join the writer thread");
             (head.status.as_u16(), text.len())
         };
         assert_eq!([send(), send()], [(403, 2), (200, BODY_BYTES)]);
-        server.join().expect("it has ended");
+        server.join().expect("join the server");
     }
 }

@@ -30,7 +30,7 @@ const YEAR_2024: u64 = 1_704_067_200;
 
 fn roots(authority: &[u8]) -> Arc<RootCertStore> {
     let mut roots = RootCertStore::empty();
-    roots.add(certificate(authority)).expect("an authority");
+    roots.add(certificate(authority)).expect("a valid CA");
     Arc::new(roots)
 }
 
@@ -55,13 +55,13 @@ fn version_1_client_certificates_are_verified_like_version_3() {
     let verify = |pem, intermediates: &[CertificateDer], seconds| {
         verifier.verify_client_cert(&certificate(pem), intermediates, unix_time(seconds))
     };
-    verify(CLIENT, &[], YEAR_2024).expect("its authority is trusted");
+    verify(CLIENT, &[], YEAR_2024).expect("the issuing CA is trusted");
     assert!(matches!(expect_rejected(verify(CLIENT, &[], 0)), CertificateError::NotValidYetContext { .. }));
     assert!(matches!(expect_rejected(verify(CLIENT, &[], 1 << 36)), CertificateError::ExpiredContext { .. }));
     assert_eq!(expect_rejected(verify(SIGNED_BY_OLD_CA, &[], YEAR_2024)), CertificateError::UnknownIssuer);
     // One byte of the name differs from what was signed.
     let mut forged = certificate(CLIENT).to_vec();
-    let name = forged.windows(6).rposition(|bytes| bytes == b"client").expect("its name");
+    let name = forged.windows(6).rposition(|bytes| bytes == b"client").expect("the subject name");
     forged[name] = b'C';
     let forged = verifier.verify_client_cert(&forged.into(), &[], unix_time(YEAR_2024));
     assert_eq!(expect_rejected(forged), CertificateError::BadSignature);
@@ -77,10 +77,10 @@ fn version_1_certificate_signs_others_only_as_a_configured_ca() {
     }
     client_verifier(CLIENT)
         .verify_client_cert(&leaf, &[], unix_time(YEAR_2024))
-        .expect("configured as an authority");
+        .expect("the issuer is a configured CA");
     let old = client_verifier(OLD_CA);
     old.verify_client_cert(&certificate(SIGNED_BY_OLD_CA), &[], unix_time(YEAR_2024))
-        .expect("its authority is trusted");
+        .expect("the issuing CA is trusted");
     assert_eq!(
         expect_rejected(old.verify_client_cert(&certificate(CLIENT), &[], unix_time(YEAR_2024))),
         CertificateError::UnknownIssuer
@@ -94,9 +94,9 @@ fn version_1_server_certificate_is_valid_for_its_common_name() {
         let name = ServerName::try_from(name).expect("a name");
         verifier.verify_server_cert(&certificate(pem), &[], &name, &[], unix_time(YEAR_2024))
     };
-    verify(SERVER, "localhost").expect("its own name");
+    verify(SERVER, "localhost").expect("the host name matches");
     for other in ["127.0.0.1", "elsewhere.example", "client"] {
-        let error = verify(SERVER, other).expect_err("another host").to_string();
+        let error = verify(SERVER, other).expect_err("the host name differs").to_string();
         assert!(error.ends_with(&format!("is for localhost, not for {other}")), "{error}");
     }
     assert_eq!(expect_rejected(verify(SIGNED_BY_OLD_CA, "localhost")), CertificateError::UnknownIssuer);
@@ -119,12 +119,12 @@ fn self_signed_server_certificate_is_accepted_if_it_is_in_the_trust_store() {
     let mut trust = Trust::from(roots(CA));
     expect_rejected(verify(&trust, "localhost", YEAR_2024));
 
-    trust.add(own.clone()).expect("it can be read");
+    trust.add(own.clone()).expect("the certificate can be parsed");
     for (host, elsewhere) in
         [(HostCheck::Always, false), (HostCheck::UnlessKnown, true), (HostCheck::Never, true)]
     {
         trust.host = host;
-        verify(&trust, "localhost", YEAR_2024).expect("it is trusted");
+        verify(&trust, "localhost", YEAR_2024).expect("the certificate is in the trust store");
         assert_eq!(verify(&trust, "elsewhere.example", YEAR_2024).is_ok(), elsewhere, "{host:?}");
         let expired = expect_rejected(verify(&trust, "localhost", 1 << 36));
         assert!(matches!(expired, CertificateError::ExpiredContext { .. }), "{expired:?}");
@@ -137,7 +137,7 @@ fn private_key_must_match_its_certificate() {
     let key = |pem: &[u8]| PrivateKeyDer::from_pem_slice(pem).expect("a key");
     let server_key = include_bytes!("../../tests/data/server.key");
     let client_key = include_bytes!("../../tests/data/client.key");
-    own(vec![certificate(SERVER)], key(server_key), &provider).expect("they go together");
+    own(vec![certificate(SERVER)], key(server_key), &provider).expect("the key matches the certificate");
     let error = own(vec![certificate(SERVER)], key(client_key), &provider).err();
     assert_eq!(error, Some(Error::InconsistentKeys(InconsistentKeys::KeyMismatch)));
 }
@@ -165,7 +165,7 @@ fn nonconforming_field_does_not_prevent_parsing_the_other_fields() {
     params.distinguished_name.push(rcgen::DnType::CommonName, "name");
     let signed = params.self_signed(&rcgen::KeyPair::generate().expect("a key")).expect("a certificate");
 
-    let parsed = x509::Certificate::parse(signed.der()).expect("it is well formed");
+    let parsed = x509::Certificate::parse(signed.der()).expect("the certificate can be parsed");
     assert_eq!(parsed.subject().common_name().as_deref(), Some("name"));
     assert_eq!(parsed.not_after(), Some(Duration::from_secs(YEAR_2024)));
     assert_eq!(hosts::Hosts::of(signed.der()).to_string(), "a.example.com");

@@ -31,8 +31,8 @@ pub enum HostCheck {
     /// The host name must always match.
     #[default]
     Always,
-    /// The host name must match unless the certificate itself is trusted, which identifies its key's owner on
-    /// any host.
+    /// The host name must match, unless the server's certificate is itself in the trust store. Such a
+    /// certificate identifies the server on any host.
     UnlessKnown,
     /// The host name is not verified.
     Never,
@@ -220,8 +220,8 @@ impl TrustVerifier {
     }
 }
 
-/// Whether this is an error that a directly trusted, self-signed certificate causes. Its validity period has
-/// been checked by then.
+/// Whether chain verification failed only because of the issuer, as it does for a self-signed certificate in
+/// the trust store. The verifier checks the validity period before it reports such an error.
 fn is_issuer_error(error: &Error) -> bool {
     matches!(error, Error::InvalidCertificate(CertificateError::Other(_) | CertificateError::UnknownIssuer))
 }
