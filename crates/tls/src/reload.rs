@@ -110,7 +110,7 @@ mod tests {
     fn valid_file_is_reloaded_and_an_invalid_one_is_ignored() {
         let directory = tempfile::tempdir().expect("a directory");
         let path = directory.path().join("number");
-        std::fs::write(&path, "1").expect("written");
+        std::fs::write(&path, "1").expect("write the file");
 
         let read = {
             let path = path.clone();
@@ -121,17 +121,17 @@ mod tests {
                     .map_err(|e| e.to_string())
             }
         };
-        let reloadable = Reloadable::new("a number", vec![path.clone()], read).expect("read");
+        let reloadable = Reloadable::new("a number", vec![path.clone()], read).expect("load the file");
 
         let now = |text: &str| {
-            std::fs::write(&path, text).expect("written");
-            reloadable.state.lock().expect("whole").last_check -= MIN_CHECK_INTERVAL;
+            std::fs::write(&path, text).expect("write the file");
+            reloadable.state.lock().expect("the lock is not poisoned").last_check -= MIN_CHECK_INTERVAL;
             reloadable.current()
         };
         assert_eq!((now("x"), now("22"), now("yyy"), now("3")), (1, 22, 22, 3));
 
-        std::fs::remove_file(&path).expect("removed");
-        reloadable.state.lock().expect("whole").last_check -= MIN_CHECK_INTERVAL;
+        std::fs::remove_file(&path).expect("remove the file");
+        reloadable.state.lock().expect("the lock is not poisoned").last_check -= MIN_CHECK_INTERVAL;
         assert_eq!(reloadable.current(), 3);
 
         assert!(Reloadable::new("gone", vec![], || Err::<(), _>("gone")).is_err());

@@ -44,7 +44,7 @@ fn trusted(name: &str, password: &str) -> Vec<CertificateDer<'static>> {
 }
 
 #[test]
-fn stores_of_java_and_openssl_are_read() {
+fn java_and_openssl_key_stores_are_read() {
     let server = trusted("trust.jks", "secret");
     assert_eq!(server.len(), 1);
     assert_eq!(subject::subject_name(&server[0]).as_deref(), Some("CN=server,O=Example\\, Inc."));

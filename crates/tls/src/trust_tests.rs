@@ -94,7 +94,7 @@ fn revoked_certificate_is_rejected_by_both_sides() {
     for bytes in [list.pem().unwrap().into_bytes(), list.der().to_vec()] {
         std::fs::write(&path, bytes).unwrap();
         assert_eq!(handshake(&with_list(&good), &with_list(&good)), Ok(()));
-        assert_eq!(handshake(&bad, &good), Ok(()), "nobody looks");
+        assert_eq!(handshake(&bad, &good), Ok(()), "no revocation list is configured");
         let error =
             [handshake(&bad, &with_list(&good)), handshake(&with_list(&good), &bad)].map(Result::unwrap_err);
         assert!(error[0].starts_with("server") && error[1].starts_with("client"), "{error:?}");
