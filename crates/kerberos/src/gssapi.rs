@@ -79,7 +79,8 @@ struct Store {
     elements: *const StoreEntry,
 }
 
-/// Declares the library's functions. Each takes a pointer to the minor status first, and returns the major one.
+/// Declares the library's functions. Each takes a pointer to the minor status code as its first argument, and
+/// returns the major status code.
 macro_rules! functions {
     ($($name:ident($($argument:ty),*);)*) => {
         struct Library {

@@ -140,7 +140,8 @@ impl Server {
         Ok(Self { context: Context::new(login.service_credential()?, None), phase: Phase::Establishing })
     }
 
-    /// Whether a client's first token is one of GSSAPI, and not of another mechanism (RFC 2743, 3.1).
+    /// Whether a client's first token is a GSSAPI token (RFC 2743, 3.1), as opposed to a token of another
+    /// SASL mechanism.
     pub fn is_initial_token(token: &[u8]) -> bool {
         token.first() == Some(&0x60)
     }
