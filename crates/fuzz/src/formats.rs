@@ -109,7 +109,8 @@ fn select_table(tables: &[Table], selector: u8) -> (&Table, Vec<usize>) {
     (table, (0..table.columns.len()).step_by(1 + usize::from(selector >> 7)).collect())
 }
 
-/// Checks that the fast paths agree with the general parser. The input follows `header_bytes` bytes.
+/// Checks that the fast paths agree with the general parser. The first `header_bytes` bytes of `data` are not
+/// decoded. The first byte selects the table.
 fn check_fast_paths(tables: &[Table], data: &[u8], header_bytes: usize) {
     let Some(([selector, ..], input)) = data.split_at_checked(header_bytes) else { return };
     let (table, projection) = select_table(tables, *selector);

@@ -106,10 +106,10 @@ pub(crate) fn requests(data: &[u8]) {
 
     assert_eq!(core.sessions().len(), 0, "all sessions have expired");
     assert!(core.watches().is_empty(), "no client is left to own a watch");
-    assert_eq!(core.tree().ephemerals_count(), 0, "no session is there that owns them");
+    assert_eq!(core.tree().ephemerals_count(), 0, "ephemerals outlived their sessions");
     assert_eq!(core.counters().digest_mismatches, 0);
     let opcodes: BTreeSet<&i32> = core.counters().requests_by_op.keys().collect();
-    assert!(opcodes.len() < 50, "requests are counted by types that are none: {opcodes:?}");
+    assert!(opcodes.len() < 50, "unknown opcodes must share one counter: {opcodes:?}");
 }
 
 fn commit(core: &mut Core, log_write_fails: bool) {
@@ -119,7 +119,7 @@ fn commit(core: &mut Core, log_write_fails: bool) {
             return core.set_read_only(false);
         }
         for (zxid, bytes) in proposals.iter() {
-            LoggedTxn::read(bytes).expect("what is logged can be read again");
+            LoggedTxn::read(bytes).expect("a logged transaction can be decoded");
             core.committed(zxid);
         }
     }
@@ -131,7 +131,7 @@ fn commit(core: &mut Core, log_write_fails: bool) {
             while let Some((length, tail)) = rest.split_first_chunk() {
                 rest = &tail[i32::from_be_bytes(*length) as usize..];
             }
-            assert!(rest.is_empty(), "answers are whole");
+            assert!(rest.is_empty(), "the output ends with a partial frame");
             out.clear();
         }
         if core.connection(id).is_some_and(|client| client.phase == streamkeeper_keeper::core::Phase::Closing)
@@ -214,10 +214,10 @@ fn check_log(bytes: &[u8]) {
     }
     let _ = log.repair();
 
-    // The range that is read to sync another server must hold the same transactions, or fail.
+    // `LogRange`, which a leader uses to synchronize learners, must return the same transactions or fail.
     let Some(last) = zxids.last().copied() else { return };
     let dirs = DataDirs::unlocked(Path::new("/"), Path::new("/"));
-    let range = LogRange::open(disk, &dirs, 0, last).expect("a log on a disk in memory");
+    let range = LogRange::open(disk, &dirs, 0, last).expect("the in-memory log can be opened");
     if let Ok(batches) = range.collect::<Result<Vec<_>, _>>() {
         let range_zxids: Vec<i64> =
             batches.iter().flat_map(|batch| batch.iter().map(|(zxid, _)| zxid)).collect();
@@ -238,7 +238,7 @@ pub(crate) fn snapshot(data: &[u8]) {
         let frozen = snapshot.tree.freeze();
         let dir = Path::new("/");
         streamkeeper_keeper::storage::snapshot::write(&disk, dir, &frozen, &sessions, Default::default())
-            .expect("what was read can be written");
+            .expect("a decoded snapshot can be encoded");
     }
 }
 
@@ -247,9 +247,9 @@ pub(crate) fn snapshot_stream(data: &[u8]) {
     let Ok(snapshot) = snapshot_reader::read_stream(data, 1, true) else { return };
     let sessions: Vec<_> = snapshot.sessions.into_iter().collect();
     let mut written = Vec::new();
-    write_stream(&snapshot.tree.freeze(), &sessions, &mut written).expect("what was read can be written");
+    write_stream(&snapshot.tree.freeze(), &sessions, &mut written).expect("a decoded snapshot can be encoded");
     let round_tripped =
-        snapshot_reader::read_stream(&*written, 1, true).expect("what was written can be read");
+        snapshot_reader::read_stream(&*written, 1, true).expect("an encoded snapshot can be decoded");
     assert_eq!(round_tripped.tree.digest(), snapshot.tree.digest());
 }
 
@@ -289,12 +289,12 @@ pub(crate) fn first_bytes(data: &[u8]) {
 pub(crate) fn sasl(data: &[u8]) {
     let users = BTreeMap::from([("bob".to_owned(), Secret("pw".to_owned()))]);
     let mut server = SaslServer::default();
-    let challenge = server.step(b"", &users, || "nonce".to_owned()).expect("a challenge");
+    let challenge = server.step(b"", &users, || "nonce".to_owned()).expect("the server sends a challenge");
     let _ = server.step(data, &users, String::new);
     let mut client = SaslClient::new("bob", "pw");
     let _ = client.respond(data, "cnonce");
-    client.respond(&challenge.token, "cnonce").expect("our own challenge");
-    assert!(client.finish(data).is_err(), "a proof that was made up");
+    client.respond(&challenge.token, "cnonce").expect("the client accepts the server's challenge");
+    assert!(client.finish(data).is_err(), "a forged server proof was accepted");
 }
 
 /// Parses the input as a client certificate and as a distinguished name.

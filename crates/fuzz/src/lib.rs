@@ -48,7 +48,8 @@ pub const TARGETS: [(&str, Target); 23] = [
     ("zoo_cfg", keeper::zoo_cfg),
 ];
 
-/// Splits an input into messages. A separator survives insertions and deletions, which a length would not.
+/// Splits an input into messages at a separator. Length prefixes are not used, because the fuzzer's
+/// insertions and deletions would invalidate them.
 fn split_messages(mut data: &[u8]) -> Vec<&[u8]> {
     const SEPARATOR: &[u8] = b"<|>";
     let mut messages = Vec::new();

@@ -7,8 +7,8 @@ use streamkeeper_types::schema::TypeKind;
 use crate::columns::{BYTES, STRING, array, fields};
 use crate::{assert_valid, split_messages};
 
-/// Decodes the input as the record batches of a fetch response. Then repeats this with each of the input's
-/// messages as a batch, with its length and checksum repaired.
+/// Decodes the input as the record batches of a fetch response. Then splits the input into messages, repairs
+/// the length and checksum of each, and decodes it as one batch.
 pub(crate) fn kafka_records(data: &[u8]) {
     let mut repaired = Vec::new();
     for batch in split_messages(data) {
@@ -31,7 +31,7 @@ pub(crate) fn kafka_records(data: &[u8]) {
     }
 }
 
-/// The records of a batch, up to the first malformed one, must survive being written and read again.
+/// Checks that a batch's records are unchanged by encoding and decoding. Stops at the first malformed record.
 fn check_round_trip(batch: &Batch<'_>) {
     let Ok(payload) = batch.payload() else { return };
     let contents = |batch: &Batch<'_>, payload| -> Vec<_> {

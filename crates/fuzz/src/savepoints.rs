@@ -17,7 +17,7 @@ pub(crate) fn flink_savepoint(data: &[u8]) {
         assert!(!state.to_string().contains(char::is_control));
     }
 
-    // A job that reads all topics loses no offsets.
+    // The source reads all topics, so that no offset in the savepoint is dropped.
     let source = JobSource { name: "all", uid: "all", reads: Box::new(|_| true) };
     if let (Ok(assignment), [only]) = (savepoint.assign(&[source]), savepoint.kafka_sources.as_slice()) {
         assert_eq!(assignment.offsets.concat(), only.partitions);
