@@ -105,7 +105,7 @@ mod tests {
     }
 
     #[test]
-    fn the_quick_round_uses_each_value_and_the_long_round_each_combination() {
+    fn pairs_cover_each_value_in_quick_rounds_and_all_combinations_in_long_rounds() {
         let pairs = |text| Round::parse(text).pairs(&[1, 2, 3], &['a', 'b']);
         assert_eq!(pairs("999"), [(1, 'a'), (2, 'b'), (3, 'a')]);
         assert_eq!(pairs("1000"), [(1, 'a'), (1, 'b'), (2, 'a'), (2, 'b'), (3, 'a'), (3, 'b')]);
