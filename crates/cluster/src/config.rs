@@ -51,7 +51,7 @@ pub fn is_of_processes(key: &str) -> bool {
     KEYS.iter().copied().flatten().any(|setting| setting.is(key))
 }
 
-/// The settings that are not about security.
+/// The process settings, excluding the security settings.
 pub const PROCESSES: &[Setting] = &[
     setting(
         HA_TYPE,

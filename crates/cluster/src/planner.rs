@@ -29,9 +29,9 @@ pub(crate) fn is_query(details: &Value) -> bool {
     details.get(QUERY).is_some_and(|query| query == true)
 }
 
-/// The key, in the details of a spec, of the version of the planner's rules with which the job is planned. It is
-/// fixed at submission, so that later releases build the same graph. The details of a process hold its newest
-/// version under the same key.
+/// The key of the plan version in a spec's details. The plan version selects the planner's rules. It is fixed
+/// at submission, so that later releases build the same graph. A process advertises its newest plan version
+/// under the same key.
 pub const PLAN_VERSION: &str = "plan_version";
 
 /// Part of the error of a TaskManager whose graph differs from the leader's. It is the same in every later release.

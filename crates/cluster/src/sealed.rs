@@ -205,7 +205,7 @@ fn encrypt(key: &Key, value: &str) -> Option<String> {
         return None;
     }
 
-    // A value that exceeds the size limit of secrets is not treated as one.
+    // A value that exceeds the size limit of secrets stays unencrypted.
     let sealed = key.seal_alike(&Plain::new(value)).ok()?;
     Some(format!("{CIPHERTEXT_PREFIX}{sealed}"))
 }
@@ -289,8 +289,8 @@ mod tests {
             (3, 3)
         );
 
-        assert_eq!(map_secrets(statement, &|value| encrypt(&key, value)), sealed, "it is known again");
-        assert_eq!(map_secrets(&sealed, &|value| encrypt(&key, value)), sealed, "it is sealed once");
+        assert_eq!(map_secrets(statement, &|value| encrypt(&key, value)), sealed, "encryption should be deterministic");
+        assert_eq!(map_secrets(&sealed, &|value| encrypt(&key, value)), sealed, "a ciphertext should not be encrypted again");
         assert_eq!(map_secrets(&sealed, &|value| decrypt(Some(&key), value)), statement);
         assert_eq!(map_secrets(&sealed, &|value| decrypt(None, value)), sealed);
 
@@ -313,7 +313,7 @@ mod tests {
                 && sealed.contains("&a=b'"),
             "{sealed}"
         );
-        assert_eq!(map_secrets(&sealed, &|value| encrypt(&key, value)), sealed, "it is sealed once");
+        assert_eq!(map_secrets(&sealed, &|value| encrypt(&key, value)), sealed, "a ciphertext should not be encrypted again");
         assert_eq!(map_secrets(&sealed, &|value| decrypt(Some(&key), value)), statement);
 
         let shown = "'jdbc:mysql://al:******@h/d?user=al&password=******&a=b', 'path' = 'x')";
@@ -350,7 +350,7 @@ mod tests {
         assert_eq!(
             shown_script(&script),
             script.replace("ada:x", HIDDEN),
-            "what is sealed can be submitted again"
+            "encrypted values should remain, for resubmission"
         );
         for text in [r#"{ "n": 1.50 }"#, "it's no JSON, 'password' = 'x'"] {
             assert_eq!(super::redact_document(text.to_owned()), text);

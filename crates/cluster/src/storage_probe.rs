@@ -70,8 +70,8 @@ impl StorageProbe {
     }
 }
 
-/// Looks for the probe file on a TaskManager, and blocks. Only its absence counts: other errors may be transient,
-/// and the blocklist handles them if they fail tasks.
+/// Checks whether this TaskManager sees the probe file. Blocks. Only `NotFound` means that the directory is
+/// not shared. Other errors may be transient, and the blocklist handles them if they fail tasks.
 pub(crate) fn is_shared(file: &Path) -> bool {
     !disk::about(file).is_err_and(|error| error.kind() == ErrorKind::NotFound)
 }

@@ -45,7 +45,7 @@ pub(super) struct JobObservations(BTreeMap<String, JobObservation>);
 struct JobObservation {
     /// When the job was first observed.
     first_seen_ms: i64,
-    /// The job's watermark at the first observation, and its lowest event-time lag since.
+    /// The job's watermark at the first observation, and the lowest event-time lag observed since then.
     event_time: Option<(i64, i64)>,
     pace: EventTimePace,
     restarts: CounterWindow,
@@ -413,14 +413,14 @@ mod tests {
         assert_eq!(evaluate(vec![failed.clone()], 6_000), ["job-failed"]);
         assert!(evaluate(vec![failed.clone()], 25 * 3_600_000).is_empty());
         let query = JobView { is_query: true, ..failed.clone() };
-        assert!(evaluate(vec![query], 6_000).is_empty(), "whoever made it has seen that");
+        assert!(evaluate(vec![query], 6_000).is_empty(), "a failed query should raise no alert");
         let again = JobView { submitted_ms: 7_000, ..job("b") };
         assert!(evaluate(vec![failed.clone(), again.clone()], 8_000).is_empty());
         assert_eq!(evaluate(vec![failed, JobView { name: "other".into(), ..again }], 8_000), ["job-failed"]);
     }
 
     #[test]
-    fn a_deadlock_is_alerted_for_ten_minutes() {
+    fn deadlock_alert_fires_for_ten_minutes() {
         let mut stalled = job("a");
         let message = format!("{STALL_MESSAGE}: a is backpressured by b");
         Arc::make_mut(&mut stalled.failures).add(Failure {
@@ -441,7 +441,7 @@ mod tests {
         let mut observations = JobObservations::default();
         let mut matches = Vec::new();
         for minute in 0..40 {
-            let restarts = u32::try_from(minute).expect("few").min(5);
+            let restarts = u32::try_from(minute).expect("the minute should fit in u32").min(5);
             let found = matching_rules(
                 &mut observations,
                 vec![JobView { restarts, ..job("a") }],
@@ -499,7 +499,7 @@ mod tests {
             let job = with_metrics(&[("numRecordsIn", rows_read), ("numLateRecordsDropped", late)], 0.0);
             matching_rules(&mut observations, vec![job], second * SECOND)
         };
-        assert!(evaluate(1_000, 900, 0).is_empty(), "what was before this leader is not of late");
+        assert!(evaluate(1_000, 900, 0).is_empty(), "late rows from before the first observation should not count");
         assert!(evaluate(11_000, 950, 10).is_empty());
         assert_eq!(evaluate(12_000, 1_200, 20), ["late-rows"]);
         // The task has restarted, which resets its counters.

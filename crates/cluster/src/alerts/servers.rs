@@ -148,7 +148,7 @@ mod tests {
         };
 
         servers.record(three(false, 5_000.0));
-        assert!(rules(&servers).is_empty(), "what was before is not known");
+        assert!(rules(&servers).is_empty(), "the first sample has no baseline, so it should raise no alert");
 
         let mut slow = three(true, 5_000.0);
         slow[0].fsync_totals = Some((20.0, 7_000.0));

@@ -280,7 +280,7 @@ mod tests {
         job.vertices[1].subtasks[1].call = call(61_000, false);
         assert_eq!(matching_rules(&job).len(), 1);
         std::sync::Arc::make_mut(&mut job.vertices[0].shape).is_unbounded = false;
-        assert!(matching_rules(&job).is_empty(), "a batch may be sorted for long");
+        assert!(matching_rules(&job).is_empty(), "a long computation on bounded input is normal");
     }
 
     #[test]
@@ -296,9 +296,9 @@ mod tests {
             "{skew:?}"
         );
         with_load(&mut job, 1, &[(10.0, 0.0, 50.0), (100.0, 0.0, 50.0), (10.0, 0.0, 50.0)]);
-        assert!(matching_rules(&job).is_empty(), "it has no more rows than others");
+        assert!(matching_rules(&job).is_empty(), "a busy subtask with an even share of the rows is not skewed");
         with_load(&mut job, 1, &[(90.0, 0.0, 50.0), (100.0, 0.0, 900.0), (90.0, 0.0, 50.0)]);
-        assert!(matching_rules(&job).is_empty(), "all have much to do");
+        assert!(matching_rules(&job).is_empty(), "there is no skew if all subtasks are busy");
     }
 
     #[test]
@@ -315,7 +315,7 @@ mod tests {
         };
         assert_eq!(rules(61_000, false, true), ["skew"]);
         assert_eq!(rules(61_000, false, false), ["task-hangs"]);
-        assert_eq!(rules(61_000, true, true), ["task-hangs"], "it waits for somebody else");
+        assert_eq!(rules(61_000, true, true), ["task-hangs"], "a blocked external call is not skew");
         assert_eq!(rules(MAX_BATCH_MS, false, true), ["task-hangs", "skew"]);
     }
 
@@ -348,7 +348,7 @@ mod tests {
         let text = "job hourly (ab) is backpressured: slow() takes 90 % of the time. clicks[Source] could read faster, \
                     but spends that time in Calc(select=[slow(n)])";
         assert_eq!(shares([5.0, 90.0, 4.0]), [("back-pressure", text.to_owned())]);
-        assert!(shares([60.0, 35.0, 4.0]).is_empty(), "it reads as fast as it can");
+        assert!(shares([60.0, 35.0, 4.0]).is_empty(), "a source that mostly reads is not throttled");
     }
 
     #[test]
@@ -361,6 +361,6 @@ mod tests {
         let text = "job hourly (ab) is backpressured: v2 takes 99 % of the time. v0 waits 95 % of the time for v2, \
                     which is busy 99 % of the time";
         assert_eq!(matching_rules(&job), [("back-pressure", text.to_owned())]);
-        assert!(evaluate(&job, &Settings::default(), true).is_empty(), "it makes up for what it has missed");
+        assert!(evaluate(&job, &Settings::default(), true).is_empty(), "backpressure is normal while a job catches up");
     }
 }

@@ -51,8 +51,8 @@ const DUTY_CYCLE_DIVISOR: u32 = 20;
 /// How often the election candidates are read.
 const CANDIDATE_POLL_INTERVAL_MS: i64 = 2_000;
 
-/// How often the ZooKeeper servers are queried; they may log each query. It is shorter only if the alert
-/// settings need an earlier result.
+/// The interval between queries of the ZooKeeper servers. It is long because a server may log each query. A
+/// shorter interval applies if the alert settings need an earlier result.
 const SERVER_POLL_INTERVAL_MS: i64 = 30_000;
 
 /// How often disk usage is checked.

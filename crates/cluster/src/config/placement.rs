@@ -96,8 +96,8 @@ impl ClusterConfig {
         self.0.duration(DRAIN_TIMEOUT_KEY)
     }
 
-    /// The configured zones of the ZooKeeper servers, by host. `cluster` is the configuration of a JobManager,
-    /// which applies if this one names none.
+    /// The configured zones of the ZooKeeper servers, by host. `cluster` is a JobManager's configuration. Its
+    /// zones apply if `self` configures none.
     pub fn zookeeper_zones(&self, cluster: Option<&BTreeMap<String, String>>) -> BTreeMap<String, String> {
         let own = Some(self.text(ZOOKEEPER_ZONES_KEY)).filter(|text| !text.is_empty());
         let text = own.or_else(|| cluster?.get(ZOOKEEPER_ZONES_KEY).map(String::as_str));

@@ -203,7 +203,8 @@ pub const SETTINGS: &[Setting] = &[
 
 /// Whether a key is local to its process, and never sent with a job. Such keys include passwords.
 pub fn is_own(key: &str) -> bool {
-    // Earlier releases submitted these keys with each job, so they are part of such a job's identity.
+    // Earlier releases submitted these keys with each job. They must still be sent, so that a resubmitted job
+    // equals the stored one.
     const KEYS_SENT_WITH_JOBS: [&str; 4] = [
         "security.ssl.internal.enabled",
         "security.ssl.internal.cert",

@@ -27,15 +27,15 @@ pub(super) struct LineageClaim {
     pub(super) kept: BTreeSet<u64>,
     /// The files that the kept checkpoints reference, relative to the lineage.
     pub(super) files: BTreeSet<String>,
-    /// For jobs that have not ended, the id from which checkpoints may be in progress.
+    /// Checkpoints with a higher id than this may be in progress. `None` if the job has ended.
     pub(super) live_from: Option<u64>,
     /// Why nothing in the lineage may be deleted.
     pub(super) untouchable: Option<String>,
 }
 
 impl LineageClaim {
-    /// Also retains the `stored` checkpoints that are newer than the checkpoint pointer. Does nothing for an
-    /// ended job that retains no checkpoint.
+    /// Adds the `stored` checkpoints that are newer than the checkpoint pointer to the retained ones. Does
+    /// nothing for an ended job that retains no checkpoint.
     pub(super) fn keep_newer(&mut self, stored: impl Iterator<Item = u64>) {
         if let Some(latest) = self.live_from.or(self.kept.last().copied()) {
             self.kept.extend(stored.filter(|checkpoint| *checkpoint > latest));

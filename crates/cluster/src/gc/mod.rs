@@ -115,7 +115,8 @@ pub fn find_by<E: From<Error>>(
     Ok(decide::decide(&found, &claims, &options.lineages, now))
 }
 
-/// Removes the orphans among what [`find`] has found. Returns the paths that could not be removed, and why.
+/// Deletes the orphaned checkpoints among the results of [`find`]. Returns each path that could not be
+/// deleted, with the reason.
 pub fn remove(findings: &[GcFinding]) -> BTreeMap<PathBuf, String> {
     let orphans = findings.iter().filter(|finding| finding.verdict == GcVerdict::Orphan);
     let mut failed = BTreeMap::new();

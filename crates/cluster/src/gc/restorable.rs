@@ -92,6 +92,6 @@ mod tests {
         assert_eq!(find(1).len(), 1);
 
         let nowhere = directory.path().join("nowhere");
-        assert_eq!(restorable(Some(&nowhere), None, 9).expect("nothing"), []);
+        assert_eq!(restorable(Some(&nowhere), None, 9).expect("a missing directory is not an error"), []);
     }
 }

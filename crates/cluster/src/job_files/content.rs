@@ -117,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_of_several_chunks_is_restored_unless_it_is_corrupt() {
+    fn multi_chunk_file_is_extracted_unless_a_chunk_is_corrupt() {
         let content = [vec![1; MAX_CHUNK_BYTES], vec![2; 5]].concat();
         let packed = PackedFile::new(FileKind::Jar, "/home/ann/shop.jar".into(), content.clone());
         assert_eq!(packed.file().chunks.len(), 2);

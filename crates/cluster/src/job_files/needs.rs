@@ -76,7 +76,7 @@ mod tests {
     }
 
     #[test]
-    fn a_job_needs_the_files_of_each_version_that_may_still_run() {
+    fn files_of_every_runnable_job_version_are_needed() {
         let mut job = Job { spec: stored(spec("1")), ..Job::default() };
         assert_eq!(needed_digits(&job).as_deref(), Some("1"));
         let next = UpgradeRequest {
@@ -95,7 +95,7 @@ mod tests {
     }
 
     #[test]
-    fn an_ended_job_needs_its_files_if_it_has_failed_or_left_a_checkpoint() {
+    fn ended_job_needs_its_files_after_a_failure_or_with_a_retained_checkpoint() {
         let ended = |state, retained| {
             let mut details = json!({});
             retained_spec::store(&mut details, &spec("1"), state);

@@ -148,7 +148,8 @@ impl ChunkStore {
         let path = directory.join(name);
         let written = match is_remote(directory) {
             true => disk::write_object(&path, chunk.to_vec(), true).map(drop),
-            // As for checkpoints, the directory restricts access. A replaced file keeps its permissions.
+            // The directory's permissions restrict access to the chunks, as they do for checkpoints. A
+            // replaced file keeps its permissions.
             false => private::create_dir_all(directory)
                 .and_then(|()| private::write_new_for_all(&path, chunk))
                 .and_then(|is_new| if is_new { Ok(()) } else { private::write(&path, chunk) }),
@@ -192,7 +193,8 @@ impl ChunkStore {
         });
     }
 
-    /// Deletes the chunks that no job needs. `cached` is a recent view of the jobs, which only avoids work.
+    /// Deletes the chunks that no job needs. `cached` is a recent view of the jobs. It is used only to skip
+    /// an unnecessary sweep.
     pub(crate) fn sweep(&self, cached: &JobsView) -> Result<()> {
         let Some(needed) = chunks_needed_by(cached) else { return Ok(()) };
         // Record the sweep before deleting, so that a concurrent write resets `last_sweep` and forces another

@@ -53,11 +53,11 @@ impl CatalogCache {
     /// [`Error::CatalogUnknown`] if it is not loaded from ZooKeeper in time.
     pub(super) fn current(&self) -> Result<Arc<Catalog>> {
         let mut known = self.known.clone();
-        let told = block_on(async {
+        let catalog = block_on(async {
             let known = tokio::time::timeout(SYNC_TIMEOUT, known.wait_for(Option::is_some)).await;
             known.ok()?.ok()?.as_ref().map(|known| known.valid.clone())
         });
-        told.ok_or(Error::CatalogUnknown)
+        catalog.ok_or(Error::CatalogUnknown)
     }
 
     /// Validates changes, applies them atomically, and waits until the cache shows them.
@@ -198,13 +198,13 @@ mod tests {
         let wrong = [(("db".to_owned(), "c".to_owned()), "no such connector".to_owned())];
         let valid = now.without(wrong.into(), &before);
 
-        let told = format!("{:?}", journal_entries(&before, &now, &before, &valid));
+        let journaled = format!("{:?}", journal_entries(&before, &now, &before, &valid));
         for expected in
             ["table db.c", "created", "table db.b", "dropped", "CatalogRefused", "no such connector"]
         {
-            assert!(told.contains(expected), "{expected}: {told}");
+            assert!(journaled.contains(expected), "{expected}: {journaled}");
         }
-        assert!(!told.contains("secret") && !told.contains("db.a"), "{told}");
+        assert!(!journaled.contains("secret") && !journaled.contains("db.a"), "{journaled}");
         assert!(journal_entries(&now, &now, &valid, &valid).is_empty());
     }
 }

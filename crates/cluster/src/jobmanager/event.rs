@@ -41,7 +41,7 @@ pub(crate) enum Event {
     /// An event on the TaskManager connection with this number.
     Rpc(u64, WorkerId, u64, connection::Event<FromTaskManager>),
     /// This standby has connected to the leader.
-    Watching(u64, String, Stream),
+    ConnectedToLeader(u64, String, Stream),
     /// This standby's connection to the leader has broken.
     WatchBroken(u64, String),
     /// The leader's process is dead.
@@ -53,7 +53,7 @@ pub(crate) enum Event {
     /// A client request for the dispatcher. A standby drops it, which closes the response channel.
     Request(dispatcher::Event),
     /// A request to start an asynchronous operation with this id. The response is whether it has started.
-    Ask(String, OperationKind, Sender<bool>),
+    StartOperation(String, OperationKind, Sender<bool>),
     /// A request for the status of an asynchronous operation.
     Operation(String, Sender<Option<Operation>>),
     /// A request for the current leader, and whether it is this JobManager.

@@ -10,8 +10,9 @@ impl JobManagerHandle {
     /// Makes sure that the store has all files that `spec` lists. The caller must retain the store's chunks until
     /// the spec is in ZooKeeper.
     ///
-    /// A spec without a list comes from the SQL Gateway, the web UI, or a client that uploads nothing. It gets the
-    /// files of `previous`, the version that it replaces, updated with those on this host. Returns the latter.
+    /// A spec without a file list comes from the SQL Gateway, the web UI, or a client that uploads nothing.
+    /// Such a spec inherits the files of `previous`, the version that it replaces. Files found on this host
+    /// override the inherited ones, and are returned.
     pub(super) fn admit_files(
         &self,
         spec: &mut JobSpec,

@@ -523,7 +523,7 @@ impl JobManagerHandle {
         if let OperationKind::Trigger(job, Trigger::Stop { .. }) = &asked {
             self.check_not_plain_table_job(*job)?;
         }
-        self.query_main_thread(|reply| Event::Ask(id.to_owned(), asked, reply))
+        self.query_main_thread(|reply| Event::StartOperation(id.to_owned(), asked, reply))
     }
 
     /// Deletes a savepoint, and records the outcome as operation `id`.

@@ -168,7 +168,7 @@ impl MainThread {
             }
 
             Event::Hello(epoch, hello, stream) => self.on_connected(epoch, hello, stream),
-            Event::Watching(epoch, address, stream) => {
+            Event::ConnectedToLeader(epoch, address, stream) => {
                 if let Some(leader) = self.leader_document.as_ref().filter(|leader| leader.epoch == epoch) {
                     self.presumed_dead.retain(|id| *id != leader.leader);
                 }
@@ -189,12 +189,12 @@ impl MainThread {
                 }
             }
             Event::Request(event) => return event,
-            Event::Ask(id, asked, reply) if self.leader.is_some() => {
-                return dispatcher::Event::Ask(id, asked, reply);
+            Event::StartOperation(id, asked, reply) if self.leader.is_some() => {
+                return dispatcher::Event::StartOperation(id, asked, reply);
             }
 
             // A failed send, here and below, only means that the caller has stopped waiting.
-            Event::Ask(_, _, reply) => drop(reply.send(false)),
+            Event::StartOperation(_, _, reply) => drop(reply.send(false)),
             Event::Operation(id, reply) => {
                 let operation = self.leader.as_ref().and_then(|leader| leader.dispatcher().operation(&id));
                 drop(reply.send(operation.cloned()));
@@ -216,8 +216,9 @@ impl MainThread {
         dispatcher::Event::Tick
     }
 
-    /// Deposes a leader whose port refuses connections. If that process leads again, it was alive, and a firewall
-    /// rejects the connections. Deposing it again would let two JobManagers alternate forever.
+    /// Deposes a leader whose port refuses connections, but only once. If that process leads again, it is
+    /// alive behind a firewall that rejects the connections. Deposing it again would let two JobManagers
+    /// alternate forever.
     fn on_leader_connection_refused(&mut self, epoch: u64) {
         let Some(leader) = self.leader_document.as_ref().filter(|leader| leader.epoch == epoch) else {
             return;

@@ -74,8 +74,8 @@ impl JobManagerHandle {
         }
     }
 
-    /// Drops a table whose `CREATE TABLE … AS` has failed for `reason`, unless it may have its rows after all.
-    /// Returns the error for the user.
+    /// Drops a table whose `CREATE TABLE … AS` has failed for `reason`. The table stays if the outcome of the
+    /// write is unknown. Returns the error for the user.
     #[doc(hidden)]
     pub fn drop_unfilled_table(&self, table: &TableName, reason: String) -> String {
         if SqlState::of(&reason) == Some(SqlState::StatementCompletionUnknown) {

@@ -297,7 +297,7 @@ mod tests {
         assert!(!slots.registered(worker("a"), 2));
         slots.disconnected(&"a".into(), 100);
         assert_eq!((slots.next_tick(), slots.remove_expired(3099)), (Some(3100), vec![]));
-        assert!(slots.registered(worker("a"), 2), "it had been there");
+        assert!(slots.registered(worker("a"), 2), "the registration should count as a reconnect");
         assert_eq!((slots.next_tick(), slots.remove_expired(10_000)), (None, vec![]));
         slots.disconnected(&"a".into(), 700);
         slots.disconnected(&"a".into(), 900);
@@ -317,9 +317,9 @@ mod tests {
         }
         slots.suspend();
         assert_eq!((slots.next_tick(), slots.remove_expired(10_000)), (None, vec![]));
-        assert!(slots.died(&"c".into()), "its host says so");
+        assert!(slots.died(&"c".into()), "a dead TaskManager should be removed even without ZooKeeper");
         slots.resume(20_000);
-        assert!(slots.registered(worker("a"), 1), "it had been there");
+        assert!(slots.registered(worker("a"), 1), "the registration should count as a reconnect");
         assert_eq!((slots.next_tick(), slots.remove_expired(23_999)), (Some(24_000), vec![]));
         assert_eq!(slots.remove_expired(24_000), vec!["b".to_owned()]);
     }
@@ -358,7 +358,7 @@ mod tests {
         assert_eq!(ids(slots.place(job(2), &[None, None])), None);
         assert_eq!(ids(slots.place(job(2), &[None])), Some(vec!["a".into()]));
         slots.disconnected(&"a".into(), 0);
-        assert_eq!(ids(slots.place(job(1), &[None, Some("b".into())])), None, "a is not counted on");
+        assert_eq!(ids(slots.place(job(1), &[None, Some("b".into())])), None, "a disconnected TaskManager should get no slots");
         assert_eq!(slots.jobs_on(&"a".into()), BTreeSet::from([job(1), job(2)]));
         slots.release(job(1));
         assert_eq!(ids(slots.place(job(3), &[None])), Some(vec!["b".into()]));

@@ -98,7 +98,7 @@ impl Standby {
             while watched.load(Ordering::Acquire) == epoch {
                 match negotiate(&address, &tls, &mut hello.clone()) {
                     Ok((stream, _)) => {
-                        let _ = events.send(Event::Watching(epoch, address, stream));
+                        let _ = events.send(Event::ConnectedToLeader(epoch, address, stream));
                         return;
                     }
                     Err(error) if error.kind() == ErrorKind::ConnectionRefused => {

@@ -191,7 +191,8 @@ impl JobManagerHandle {
         ask().unwrap_or(false)
     }
 
-    /// Whether a replacement can only start in the slots of the serving job. It then takes over at once.
+    /// Whether the replacement job `id` can start only if it gets the slots of the serving job. Such a
+    /// replacement takes over at once.
     fn needs_slots_of(&self, id: JobId, serving: &str) -> Result<bool> {
         let Some(job) = self.job(id)? else { return Ok(false) };
         if job.started_ms > 0 || job.slot_shortage().is_none() {

@@ -251,8 +251,8 @@ impl JobManagerHandle {
         }
     }
 
-    /// The job that resumes from the last checkpoint of a job that is not running. A job in a restart loop
-    /// cannot be upgraded, so it is cancelled.
+    /// Chooses the job that resumes a table whose current job is not running, from that job's last
+    /// checkpoint. A job in a restart loop cannot be upgraded, so it is cancelled.
     fn resume_from_checkpoint(
         &self,
         table: &TableName,
@@ -309,8 +309,8 @@ impl JobManagerHandle {
         }
     }
 
-    /// Cancels a job unless its table references it, and returns whether it did. With `discards`, its
-    /// checkpoints are deleted, unless another job may have been restored from them.
+    /// Cancels a job unless its table references it. Returns whether the job was cancelled. If `discards` is
+    /// set, the job's checkpoints are deleted, unless another job may have been restored from them.
     fn cancel_unless_referenced(&self, table: &TableName, job: JobId, discards: bool) -> Result<bool> {
         block_on(self.cluster().sync())?;
         let object = block_on(CatalogStore::new(self.cluster().clone()).get(&table.database, &table.name))?;
@@ -372,8 +372,8 @@ fn is_running(job: &Job) -> bool {
     job.result.is_none() && job.status.as_ref().is_some_and(|status| status.value.state == JobState::Running)
 }
 
-/// The spec of a table's job after a request. `None` if neither the request nor the job's documents have its
-/// statements.
+/// The spec of a table's job after a refresh request. Returns `None` if neither the request nor the job's
+/// documents contain the SQL statements.
 fn next_spec(table: &TableName, known: Option<&Job>, order: &RefreshRequest) -> Option<JobSpec> {
     let of_result = |job: &Job| retained_spec::load(&job.result.as_ref()?.value);
     let old =

@@ -190,7 +190,7 @@ impl RestRequest {
     pub(super) fn from_query(query: &str) -> Self {
         let uri = format!("/?{query}").parse().expect("a URI");
         let no_params = Err(RawPathParamsRejection::MissingPathParams(Default::default()));
-        parse_request(&uri, no_params, Ok(Bytes::new()), String::new()).expect("it is read")
+        parse_request(&uri, no_params, Ok(Bytes::new()), String::new()).expect("the request should parse")
     }
 
     /// All path parameters.
@@ -363,7 +363,7 @@ mod tests {
             Ok(Bytes::new()),
             String::new(),
         );
-        let Ok(call) = call else { panic!("it is read") };
+        let Ok(call) = call else { panic!("the request should parse") };
         assert_eq!(call.query_list("get"), ["0.a", "b", "c", "d"]);
         assert_eq!(
             (call.query("mode"), call.query("flag"), call.query("x")),

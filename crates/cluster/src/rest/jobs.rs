@@ -165,7 +165,7 @@ fn timestamps(job: &JobView) -> Value {
     Value::Object(JOB_STATES.iter().map(|state| ((*state).to_owned(), at(state).into())).collect())
 }
 
-/// A vertex among a job's details.
+/// A vertex's entry in the JSON of `GET /jobs/:jobid`.
 fn vertex_json(vertex: &VertexView, job: &JobView, is_fixed: bool, now: i64) -> Value {
     let shape = &vertex.shape;
     let start = vertex.start_ms();

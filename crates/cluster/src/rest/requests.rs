@@ -126,10 +126,10 @@ mod tests {
 
     #[test]
     fn requests_are_journaled_under_their_cli_names() {
-        let told =
+        let names =
             ["/jobs/ab?mode=cancel", "/v1/jobs/ab/stop", "/v1/streamkeeper/jobs", "/jobs/ab?mode=x", "/new"]
                 .map(operation_name);
-        assert_eq!(told, ["cancel", "stop", "submit", "/jobs/ab?mode=x", "/new"]);
+        assert_eq!(names, ["cancel", "stop", "submit", "/jobs/ab?mode=x", "/new"]);
     }
 
     #[test]

@@ -39,8 +39,8 @@ pub(super) fn find<'a>(view: &'a ClusterView, call: &RestRequest) -> Result<&'a 
 fn task_counts_by_job<'a>(view: &'a ClusterView, worker: &'a str) -> impl Iterator<Item = (&'a str, usize)> {
     view.jobs.iter().filter(|job| !job.state.is_terminal()).map(move |job| {
         let subtasks = job.vertices.iter().flat_map(|vertex| &vertex.subtasks);
-        let here = subtasks.filter(|s| s.worker == worker && matches!(s.state, "RUNNING" | "FINISHED"));
-        (job.id.as_str(), here.count())
+        let hosted = subtasks.filter(|s| s.worker == worker && matches!(s.state, "RUNNING" | "FINISHED"));
+        (job.id.as_str(), hosted.count())
     })
 }
 

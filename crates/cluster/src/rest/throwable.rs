@@ -26,8 +26,8 @@ const TC_STRING: u8 = 0x74;
 const TC_ENDBLOCKDATA: u8 = 0x78;
 /// The flag of a class whose fields use default serialization.
 const SERIALIZABLE: u8 = 2;
-/// The handle of the stream's first string, which is the type of the first field. The outermost class has the
-/// preceding handle.
+/// The stream handle of the `java.lang.String` type signature, which is the first string in the stream. Only
+/// the descriptor of the outermost class has an earlier handle.
 const STRING_TYPE_HANDLE: [u8; 4] = [0, 0x7e, 0, 1];
 
 /// An exception of this class with this message, in Base64.
@@ -54,8 +54,8 @@ pub(super) fn serialized(class: &str, message: &str) -> String {
     STANDARD.encode(stream)
 }
 
-/// Writes the descriptor of a class whose fields are strings. `first` means that the stream has no string
-/// type yet.
+/// Writes the descriptor of a class whose fields are strings. `first` is true if the `java.lang.String` type
+/// signature has not been written yet.
 fn write_class_descriptor(stream: &mut Vec<u8>, name: &str, version: i64, fields: &[&str], first: bool) {
     stream.push(TC_CLASSDESC);
     write_utf(stream, name);

@@ -122,19 +122,19 @@ pub(super) fn task_managers(api: &ApiState, call: &RestRequest) -> Result<Reply,
     }
 
     let entries = workers.into_iter().map(|(worker, subtasks)| {
-        let here = VertexView { shape: vertex.shape.clone(), subtasks };
-        let start = here.start_ms();
-        let end = here.end_ms();
+        let hosted_part = VertexView { shape: vertex.shape.clone(), subtasks };
+        let start = hosted_part.start_ms();
+        let end = hosted_part.end_ms();
         json!({
             "endpoint": endpoints.address_of(worker),
-            "status": here.state(),
+            "status": hosted_part.state(),
             "start-time": start,
             "end-time": end,
             "duration": elapsed(start, end, now),
-            "metrics": io_metrics(&here.subtasks),
-            "status-counts": task_state_counts(&here.subtasks),
+            "metrics": io_metrics(&hosted_part.subtasks),
+            "status-counts": task_state_counts(&hosted_part.subtasks),
             "taskmanager-id": if worker.is_empty() { "(unassigned)" } else { worker },
-            "aggregated": aggregated_json(&here.subtasks.iter().collect::<Vec<_>>(), now),
+            "aggregated": aggregated_json(&hosted_part.subtasks.iter().collect::<Vec<_>>(), now),
         })
     });
 

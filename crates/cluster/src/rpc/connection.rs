@@ -225,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn a_peer_receives_only_the_messages_of_its_protocol_version() {
+    fn messages_newer_than_the_peers_protocol_version_are_dropped() {
         let (a, b) = pair();
         let (a, _) = open(a, Heartbeat::default());
         let (_b, inbox) = open(b, Heartbeat::default());
@@ -267,7 +267,7 @@ mod tests {
         let (a, b) = pair();
         let _silent = a.try_clone();
         let (_b, inbox) = open(b, timing);
-        let closed = inbox.recv().expect("an end");
+        let closed = inbox.recv().expect("the connection should close");
         assert!(matches!(&closed, Event::Closed(reason) if reason.contains("200 ms")), "{closed:?}");
 
         let (a, b) = pair();

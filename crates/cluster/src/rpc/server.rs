@@ -354,7 +354,7 @@ mod tests {
         let server =
             Server::start("127.0.0.1:0", "/c", RpcTls::default(), Arc::new(welcome)).expect("a port");
         let address = server.address().to_string();
-        assert_eq!(connect(&address, &RpcTls::default(), &hello(PROTOCOL, "/c")).expect("welcome").1, 3);
+        assert_eq!(connect(&address, &RpcTls::default(), &hello(PROTOCOL, "/c")).expect("the handshake should succeed").1, 3);
         for (hello, reason) in [(hello(99, "/c"), "not 99"), (hello(PROTOCOL, "/d"), "not /d")] {
             let error = connect(&address, &RpcTls::default(), &hello).err().expect("refused").to_string();
             assert!(error.contains(reason), "{error}");
@@ -376,14 +376,14 @@ mod tests {
     }
 
     #[test]
-    fn a_newer_peer_falls_back_to_the_version_of_the_previous_release() {
+    fn newer_peer_falls_back_to_a_supported_protocol_version() {
         let welcome =
             |_: Hello, mut stream: Stream| drop(send_welcome(&mut stream, &Welcome::Accepted { epoch: 3 }));
         let server =
             Server::start("127.0.0.1:0", "/c", RpcTls::default(), Arc::new(welcome)).expect("a port");
         for (offered, agreed) in [(PROTOCOL, PROTOCOL), (PROTOCOL + 2, PROTOCOL)] {
             let mut hello = hello(offered, "/c");
-            negotiate(&server.address().to_string(), &RpcTls::default(), &mut hello).expect("welcome");
+            negotiate(&server.address().to_string(), &RpcTls::default(), &mut hello).expect("the handshake should succeed");
             assert_eq!(hello.protocol, agreed);
             assert!(server.rejected().current(monotonic_ms()).is_empty());
         }
@@ -399,8 +399,8 @@ mod tests {
         let mut first = connect_silently();
         let _others: Vec<_> = (0..MAX_PENDING_HANDSHAKES).map(|_| connect_silently()).collect();
         let address = server.address().to_string();
-        assert_eq!(connect(&address, &RpcTls::default(), &hello(PROTOCOL, "/c")).expect("welcome").1, 3);
-        assert_eq!(first.read(&mut [0]).expect("closed"), 0, "it has given way");
+        assert_eq!(connect(&address, &RpcTls::default(), &hello(PROTOCOL, "/c")).expect("the handshake should succeed").1, 3);
+        assert_eq!(first.read(&mut [0]).expect("closed"), 0, "the oldest pending handshake should be evicted");
     }
 
     #[test]
@@ -432,8 +432,8 @@ mod tests {
                 Server::start("127.0.0.1:0", "/c", server.clone(), Arc::new(accept)).expect("a port");
             let address = format!("localhost:{}", server.address().port());
             let error = connect(&address, client, &hello(PROTOCOL, "/c")).err().expect("refused");
-            let told = tls_mismatch::explain(&error).unwrap_or_else(|| error.to_string());
-            assert!(told.contains(wanted), "{told}");
+            let explanation = tls_mismatch::explain(&error).unwrap_or_else(|| error.to_string());
+            assert!(explanation.contains(wanted), "{explanation}");
         }
     }
 

@@ -10,7 +10,8 @@ use streamkeeper_dataflow::queryable::TableName;
 
 use super::{TableDetails, plain};
 
-/// The stale tables among a catalog's objects, each with the reason. An object comes with its database and name.
+/// Returns the stale tables among a catalog's objects, each with the reason. Each item of `objects` is a
+/// database name, an object name and the object.
 #[doc(hidden)]
 pub fn stale_tables<'a>(
     objects: impl Iterator<Item = (&'a str, &'a str, &'a CatalogObject)>,

@@ -55,7 +55,8 @@ pub(super) struct HostedJob {
     /// Attempts of the tasks that were deployed here.
     deployed: BTreeMap<Subtask, u32>,
     reported_progress: Vec<TaskProgress>,
-    /// `Some` while the tasks are idle, with whether their metrics have been sent since they became idle.
+    /// `None` while the tasks are active. While they are idle, the flag says whether their metrics have been
+    /// sent since they became idle.
     pub(super) idle: Option<bool>,
     /// The directory with the local copies of the job's state.
     local_copies: Option<PathBuf>,

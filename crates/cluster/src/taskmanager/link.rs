@@ -229,21 +229,21 @@ mod tests {
         assert!(link.accepts_command(1, 1) && !link.accepts_command(1, 0) && !link.accepts_command(0, 1));
         assert_eq!(link.step(Event::Closed(1), 10), [Effect::LeaderLost, connect(2, "a")]);
         assert!(!link.accepts_command(1, 1));
-        assert_eq!(link.step(Event::Closed(2), 11), [], "then it waits");
+        assert_eq!(link.step(Event::Closed(2), 11), [], "the second retry should back off");
         assert_eq!(link.next_tick(), Some(31));
         assert_eq!(link.step(Event::Tick, 31), [connect(3, "a")]);
-        assert_eq!(link.step(Event::Closed(1), 32), [], "that one is long gone");
+        assert_eq!(link.step(Event::Closed(1), 32), [], "an event of an earlier attempt should be ignored");
     }
 
     #[test]
-    fn a_higher_epoch_replaces_the_leader_and_a_lower_one_is_refused() {
+    fn leader_with_a_higher_epoch_is_accepted_and_a_stale_leader_is_rejected() {
         let mut link = link();
         link.step(leader(2, "a"), 0);
         link.step(Event::Connected(1, 2), 0);
         assert_eq!(link.step(leader(1, "z"), 1), []);
         let replaced = link.step(leader(3, "b"), 2);
         assert_eq!(replaced, [Effect::LeaderLost, Effect::Disconnect(1), connect(2, "b")]);
-        assert_eq!(link.step(Event::Closed(1), 3), [], "the old connection is nobody's loss");
+        assert_eq!(link.step(Event::Closed(1), 3), [], "closing the old connection should have no effect");
         // The JobManager at this address does not know yet that it was deposed.
         assert_eq!(link.step(Event::Connected(2, 2), 4), [Effect::Disconnect(2), connect(3, "b")]);
         assert!(!link.accepts_command(2, 2));
@@ -259,7 +259,7 @@ mod tests {
         assert_eq!((link.next_tick(), link.step(Event::Tick, 100_000)), (None, vec![]));
         link.step(leader(1, "a"), 100_000);
         link.step(Event::Connected(1, 1), 100_000);
-        assert_eq!(link.step(Event::ZooKeeper(false), 100_001), [], "the leader is enough");
+        assert_eq!(link.step(Event::ZooKeeper(false), 100_001), [], "sources should not pause while the leader is reachable");
         link.step(Event::Closed(1), 200_000);
         link.step(Event::Closed(2), 200_000);
         assert_eq!(link.step(Event::Tick, 259_999).last(), Some(&connect(3, "a")));

@@ -25,7 +25,8 @@ const MAX_PROCESSES: usize = 1024;
 pub(super) struct LocalState {
     root: PathBuf,
     name: String,
-    /// `execution.state-recovery.from-local`; `None`: only for checkpoints in an object store.
+    /// `execution.state-recovery.from-local`. If it is `None`, local recovery applies only to checkpoints in
+    /// an object store.
     is_enabled: Option<bool>,
     /// The directory and its lock; `None` if it is unusable.
     claimed: OnceLock<Option<(PathBuf, File)>>,
@@ -117,7 +118,7 @@ mod tests {
     const JOB: JobId = JobId([1; 16]);
 
     #[test]
-    fn a_restarted_process_finds_its_directory_and_a_concurrent_one_gets_another() {
+    fn local_state_directory_is_reused_after_a_restart_and_never_shared() {
         let root = tempfile::tempdir().expect("a directory");
         let start = || LocalState::new(root.path().into(), "a/b", None);
         let directory = |state: &LocalState| state.directory(JOB, Path::new("s3://b/c")).expect("usable");

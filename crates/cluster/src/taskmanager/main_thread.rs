@@ -66,7 +66,7 @@ pub(super) enum Event {
     /// An input for the [`LeaderLink`].
     Link(link::Event),
     /// The result of a connection attempt: the stream, the leader's epoch, and the protocol version.
-    Reached(u64, io::Result<(Stream, u64, u32)>),
+    ConnectResult(u64, io::Result<(Stream, u64, u32)>),
     /// An event on the leader connection with this attempt number.
     Rpc(u64, connection::Event<FromLeader>),
     /// A report from an instance of a hosted job.
@@ -204,13 +204,13 @@ impl TaskManagerThread {
     fn on_event(&mut self, event: Event) {
         match event {
             Event::Link(event) => self.step(event),
-            Event::Reached(attempt, Ok((stream, epoch, protocol))) => {
+            Event::ConnectResult(attempt, Ok((stream, epoch, protocol))) => {
                 self.publish_rejection(None);
                 self.pending_stream = Some((stream, protocol));
                 self.step(link::Event::Connected(attempt, epoch));
                 self.pending_stream = None;
             }
-            Event::Reached(attempt, Err(error)) => {
+            Event::ConnectResult(attempt, Err(error)) => {
                 tracing::debug!("cannot connect to the leader: {error}");
                 self.publish_rejection(is_protocol_rejection(&error).then(|| incompatibility(&error)));
                 if !self.link.is_connected() {
@@ -371,10 +371,10 @@ impl TaskManagerThread {
                 tls_mismatch::warn(format!("the JobManager at {address}"), UNAUTHENTICATED_REFUSAL);
             }
             let _ = events
-                .send(Event::Reached(attempt, result.map(|(stream, epoch)| (stream, epoch, hello.protocol))));
+                .send(Event::ConnectResult(attempt, result.map(|(stream, epoch)| (stream, epoch, hello.protocol))));
         };
         if let Err(error) = std::thread::Builder::new().name("rpc-connect".into()).spawn(connect_to_leader) {
-            let _ = failed.send(Event::Reached(attempt, Err(error)));
+            let _ = failed.send(Event::ConnectResult(attempt, Err(error)));
         }
     }
 

@@ -66,7 +66,8 @@ const DATA_HEARTBEAT_GRACE: Duration = Duration::from_secs(3);
 pub struct HostOptions {
     /// `streamkeeper.zone`.
     pub zone: Option<String>,
-    /// `execution.state-recovery.from-local`; `None`: only for checkpoints in an object store.
+    /// `execution.state-recovery.from-local`. If it is `None`, local recovery applies only to checkpoints in
+    /// an object store.
     pub local_recovery: Option<bool>,
     /// The directory below which local copies of state are stored; `None` disables them.
     pub local_state_root: Option<PathBuf>,

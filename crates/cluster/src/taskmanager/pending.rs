@@ -69,12 +69,12 @@ mod tests {
     #[test]
     fn stopping_job_queues_commands_only_after_an_open() {
         let mut job = PendingJob::default();
-        assert!(job.enqueue(1, Command::TakeInventory(JOB, 1)).is_some(), "there is nothing");
+        assert!(job.enqueue(1, Command::TakeInventory(JOB, 1)).is_some(), "a command without a preceding Open should not be queued");
         assert!(job.enqueue(1, open()).is_none() && job.enqueue(1, Command::TakeInventory(JOB, 2)).is_none());
         assert!(job.enqueue(1, Command::Close(JOB)).is_none());
         assert!(
             job.enqueue(1, Command::TakeInventory(JOB, 3)).is_some(),
-            "it was closed before it was opened"
+            "the Close should cancel the queued Open"
         );
         assert!(job.enqueue(2, open()).is_none());
         assert!(matches!(job.into_commands().as_slice(), [(2, Command::Open(_))]));
@@ -83,7 +83,7 @@ mod tests {
     #[test]
     fn all_commands_are_queued_during_planning() {
         let mut job = PendingJob::opening(1);
-        assert!(job.is_known_to(1) && !job.is_known_to(2), "the next connection has not heard of it");
+        assert!(job.is_known_to(1) && !job.is_known_to(2), "only the opening connection should know the job");
         assert!(
             job.enqueue(1, Command::TakeInventory(JOB, 1)).is_none()
                 && job.enqueue(1, Command::Close(JOB)).is_none()

@@ -197,7 +197,7 @@ mod tests {
         trends.record_sample(at(10_000), &view(0..MAX_ENTITIES + 9), &process, None);
         assert!((0..MAX_ENTITIES - 1).all(|id| window_of(id).is_some()) && window_of(MAX_ENTITIES).is_none());
         assert!(trends.window(&TrendSubject::Cluster, 15, at(10_000)).is_some());
-        let (measures, window) = window_of(150).expect("it is kept");
+        let (measures, window) = window_of(150).expect("the history should be retained");
         assert_eq!((measures[0].0, &window.values[0]), ("memory_bytes", &vec![Some(150.0); 2]));
 
         for round in 3..5 {
@@ -218,7 +218,7 @@ mod tests {
             trends.record_sample(at(ms, jump), &view(0..1), &ProcessStatus::default(), None);
         }
         let (_, window) =
-            trends.window(&TrendSubject::TaskManager("0".into()), 15, at(20_000, 0)).expect("it is kept");
+            trends.window(&TrendSubject::TaskManager("0".into()), 15, at(20_000, 0)).expect("the history should be retained");
         assert_eq!((window.from_ms, window.values[0].len()), (1_000_005_000, 4));
     }
 }

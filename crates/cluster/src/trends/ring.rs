@@ -6,7 +6,8 @@
 
 use std::collections::VecDeque;
 
-/// The step in milliseconds and the length of each ring: 15 minutes, two hours, and a day.
+/// The step in milliseconds and the number of steps of each ring. The rings cover 15 minutes, two hours, and
+/// a day.
 const LEVELS: [(i64, usize); 3] = [(5_000, 180), (30_000, 240), (300_000, 288)];
 
 /// How the samples within one step are aggregated.

@@ -86,8 +86,9 @@ impl RowCounts {
     }
 }
 
-/// Samples a job's metrics. `now_ms` is wall-clock time. Rates come from `counted` and `before`, because the
-/// tasks' own rates cover less time when a TaskManager is slow to report.
+/// Samples a job's metrics. `now_ms` is wall-clock time. Rates are computed from the current row counts
+/// (`counted`) and the previous ones (`before`). The tasks' own rates would cover less time when a
+/// TaskManager is slow to report.
 pub(super) fn sample_job(
     job: &JobView,
     now_ms: i64,
@@ -117,8 +118,9 @@ pub(super) fn sample_job(
     ]
 }
 
-/// Estimates latency from a barrier's travel time from sources to sinks, which bounds that of the preceding
-/// rows. It excludes the sinks' handling of the barrier and their state writes.
+/// Estimates latency as the time that a barrier takes from the sources to the sinks. That time bounds the
+/// latency of the rows ahead of the barrier. It excludes the sinks' handling of the barrier and their state
+/// writes.
 fn estimate_latency(job: &JobView, checkpoint: &CheckpointView) -> Option<f64> {
     let is_sink = |vertex: usize| job.vertices.get(vertex).is_some_and(|vertex| vertex.shape.is_sink);
     let arrived = checkpoint.passed.iter().filter(|((vertex, _), _)| is_sink(*vertex));
@@ -155,7 +157,7 @@ mod tests {
         assert_eq!(
             counted(3_000, 7, 60).rates_since(before),
             [None, Some(5.0)],
-            "a source was started again"
+            "a source has restarted"
         );
         assert_eq!(counted(1_000, 300, 50).rates_since(before), [None; 2]);
         assert_eq!(counted(1_000, 300, 50).rates_since(None), [None; 2]);

@@ -27,7 +27,7 @@ impl Dispatcher {
             }
             _ => return,
         };
-        // Tasks that are paused for a move fail when their peers leave.
+        // Ignore the failures of a job that waits for slots: its paused tasks fail when their peers leave.
         let Some(job) = self.jobs.get(&id).filter(|job| !job.waits_for_slots()) else { return };
         if !matches!(job.phase, Phase::Running(_)) {
             return;

@@ -56,9 +56,9 @@ impl Dispatcher {
         self.check_drains_at = Some(self.now.ms);
     }
 
-    /// Handles the disconnection of a TaskManager that shuts down. If it still had tasks, a new master restarts
-    /// them, which uses no restart attempt. A job without a checkpoint would repeat all its output, so there the
-    /// restart strategy decides.
+    /// Handles the disconnection of a TaskManager that is shutting down. If the TaskManager still had tasks,
+    /// a new job master restarts them without using a restart attempt. A job without a checkpoint would
+    /// repeat all its output, so its restart strategy decides whether it restarts.
     pub(super) fn on_left(&mut self, worker: &WorkerId) {
         if !lock(&self.slots).is_leaving(worker) {
             return;

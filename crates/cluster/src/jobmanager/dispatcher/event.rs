@@ -72,7 +72,7 @@ pub(crate) enum Event {
     /// A job with this name was submitted through this JobManager.
     Submitted(JobId, String),
     /// A client requests an asynchronous operation with this id. The response is whether it has started.
-    Ask(String, OperationKind, Sender<bool>),
+    StartOperation(String, OperationKind, Sender<bool>),
     /// A client requests a TaskManager's log.
     ReadLog(WorkerId, LogRequest, Sender<LogReply>),
     /// A client asks for the scaling state of one job, or of all.

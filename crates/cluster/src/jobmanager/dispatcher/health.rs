@@ -60,7 +60,8 @@ impl Dispatcher {
             .extend(new.map(|problem| Effect::Record(journal_entry(Kind::JobWarning, worker, problem))));
     }
 
-    /// Has both ends of a broken pair probe other TaskManagers, which shows whether one end is isolated.
+    /// Builds the probe commands for two TaskManagers that cannot reach each other. Both probe other
+    /// TaskManagers, which shows whether one of the two is isolated.
     fn peer_probes(
         &self,
         slots: &SlotManager,

@@ -61,8 +61,8 @@ impl Dispatcher {
     /// Restores a job's spec if it was modified externally.
     pub(super) fn restore_spec(&mut self, id: JobId) {
         // In other phases a job master may be about to store another version of the job's spec.
-        let is_certain = |job: &&ManagedJob| matches!(job.phase, Phase::Running(_) | Phase::Waiting(_));
-        let job = self.jobs.get(&id).filter(is_certain);
+        let has_settled_spec = |job: &&ManagedJob| matches!(job.phase, Phase::Running(_) | Phase::Waiting(_));
+        let job = self.jobs.get(&id).filter(has_settled_spec);
         if let Some(spec) = job.and_then(|job| job.documents.spec_to_restore()) {
             self.effects.push(Effect::RestoreSpec(id, spec));
         }

@@ -196,7 +196,7 @@ impl Dispatcher {
                 self.on_result_write_failed(termination, &reason)
             }
             Event::Submitted(job, name) => self.on_submitted(job, name),
-            Event::Ask(id, asked, reply) => {
+            Event::StartOperation(id, asked, reply) => {
                 // A failed send, here and below, only means that the caller has stopped waiting.
                 let _ = reply.send(self.start_operation(&id, asked));
             }

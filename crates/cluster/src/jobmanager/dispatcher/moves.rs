@@ -106,7 +106,8 @@ impl Dispatcher {
             let rested = self.jobs.iter().filter(|(id, job)| job.can_move() && is_rested(id));
             let movable: MovableJobs = rested.filter_map(|(id, job)| Some((*id, pause_ms(job)?))).collect();
             let mut moves = slots.plan_moves(&movable);
-            // A region that has restarted on other TaskManagers is separated from the job's other regions.
+            // Move a job whose tasks run outside its reserved slots too. That happens when one region has
+            // restarted on other TaskManagers.
             for id in movable.keys().filter(|id| self.jobs[*id].has_tasks_outside(slots.reserved(**id))) {
                 moves.entry(*id).or_default();
             }
@@ -141,7 +142,8 @@ impl Dispatcher {
 
         let mut slots = lock(&self.slots);
         let Some(workers) = slots.workers(&target_slots) else { return };
-        // Moves that even out slot counts may depend on each other; the job master finds room for them.
+        // A rebalancing move reserves no slots here, because it may depend on the move of another job. The
+        // job master finds room for it later.
         let is_valid = match &planned {
             Some(planned) => slots.reserve_move(id, &target_slots, planned.is_swap),
             None => {

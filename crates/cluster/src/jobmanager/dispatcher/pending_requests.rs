@@ -37,10 +37,10 @@ impl<T> PendingRequests<T> {
 
     /// Delivers a TaskManager's response to the waiting caller.
     pub(crate) fn on_response(&mut self, worker: &WorkerId, number: u64, reply: T) {
-        let asked = self.waiting.iter().position(|(of, asked, _)| *of == number && asked == worker);
-        if let Some((_, _, waits)) = asked.and_then(|at| self.waiting.remove(at)) {
+        let asked = self.waiting.iter().position(|(request_number, asked, _)| *request_number == number && asked == worker);
+        if let Some((_, _, reply_sender)) = asked.and_then(|at| self.waiting.remove(at)) {
             // The caller may have stopped waiting.
-            let _ = waits.send(reply);
+            let _ = reply_sender.send(reply);
         }
     }
 
@@ -76,6 +76,6 @@ mod tests {
 
         assert_eq!(answer.recv(), Ok(1));
         assert!(answer.recv().is_err() && dropped.recv().is_err());
-        assert!(evicted.recv().is_err(), "too many have asked since");
+        assert!(evicted.recv().is_err(), "the oldest request should be evicted");
     }
 }

@@ -30,7 +30,8 @@ impl Dispatcher {
         (is_starting && is_incompatible(error, is_older)).then(|| error.to_string())
     }
 
-    /// Restarts a job's tasks elsewhere. A new master does that without counting a failure.
+    /// Excludes a TaskManager for a job, and restarts the job's tasks on other TaskManagers. A new job master
+    /// performs the restart, so it does not count as a failure.
     pub(super) fn exclude(&mut self, worker: &WorkerId, id: JobId, reason: &str) {
         let reason = format!("TaskManager {worker} cannot run this job: {reason}");
         let is_new = lock(&self.slots).exclude(id, worker.clone(), reason.clone());
@@ -43,8 +44,9 @@ impl Dispatcher {
     }
 }
 
-/// Whether an error is caused by version skew. The previous release reports every missing feature as a fatal
-/// error. If the job itself is at fault, it also fails on a TaskManager of this release.
+/// Whether an error is caused by version skew. Any fatal error of an older TaskManager counts, because the
+/// previous release reports every missing feature that way. If the job itself is at fault, it fails again on
+/// a TaskManager of this release.
 fn is_incompatible(error: &OperatorError, is_older: bool) -> bool {
     // A report has no error code in the released protocol, so the mismatch is recognized by its fixed text.
     error.to_string().contains(PLAN_MISMATCH) || is_older && !error.is_recoverable()

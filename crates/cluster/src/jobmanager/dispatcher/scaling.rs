@@ -149,7 +149,7 @@ fn saturating_u32(slots: usize) -> u32 {
     u32::try_from(slots).unwrap_or(u32::MAX)
 }
 
-/// The highest parallelism that a vertex of the job should have. For a reactive job this is a minimum.
+/// The highest parallelism that any vertex of the job should have. A reactive job can grow beyond this value.
 fn parallelism_wanted(job: &ManagedJob) -> u32 {
     if job.cancelled || matches!(job.phase, Phase::Ending(_)) {
         return 0;

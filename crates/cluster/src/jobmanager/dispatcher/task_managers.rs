@@ -142,7 +142,8 @@ impl Dispatcher {
         }
     }
 
-    /// Plans a better slot assignment once the set of TaskManagers is stable. `rescale` moves the slots.
+    /// Plans a better slot assignment once the set of TaskManagers is stable. The `rescale` module then moves
+    /// the slots.
     ///
     /// A replacement for a lost TaskManager does not justify interrupting jobs a second time, unless a
     /// TaskManager is overloaded.

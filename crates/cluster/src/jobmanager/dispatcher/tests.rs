@@ -44,7 +44,7 @@ impl DispatcherFixture {
             assignment: Some(Versioned { value: assignment, version: 0 }),
             ..Job::default()
         };
-        let recovered = RecoveredJob::of(documents).expect("nothing is damaged");
+        let recovered = RecoveredJob::of(documents).expect("the documents should be valid");
 
         let probes: Vec<String> = workers.iter().map(|id| format!("probe {id}")).collect();
         assert_eq!(steps.step(Event::Recovered(JOB, 1, Ok(Box::new(recovered)))), probes);
@@ -114,11 +114,11 @@ impl DispatcherFixture {
 }
 
 #[test]
-fn a_job_starts_once_each_of_its_task_managers_has_answered_or_is_dead() {
+fn job_starts_once_all_its_task_managers_have_reported_or_died() {
     let mut steps = DispatcherFixture::with_job_on(&["a", "b"]);
     assert_eq!(steps.register("a", &[JOB]), ["admit a"]);
     assert!(steps.inventory("a", 0).is_empty(), "b may have tasks as well");
-    assert!(steps.inventory("a", 0).is_empty(), "it was not asked again");
+    assert!(steps.inventory("a", 0).is_empty(), "a repeated inventory should be ignored");
     assert_eq!(steps.step(Event::Dead("b".into())), [r#"start 1 with ["a"]"#]);
 }
 
@@ -137,7 +137,7 @@ fn buffered_reports_reach_the_new_master_in_order() {
     let mut steps = DispatcherFixture::with_job_on(&["a"]);
     steps.register("a", &[JOB]);
     assert!(steps.finished("a", 7).is_empty());
-    assert_eq!(steps.inventory("a", 0), [r#"start 1 with ["a"]"#], "it contains what was said before it");
+    assert_eq!(steps.inventory("a", 0), [r#"start 1 with ["a"]"#], "the inventory should supersede earlier reports");
     assert!(steps.finished("a", 0).is_empty() && steps.finished("a", 1).is_empty());
     let summaries = ["a has finished 0", "a has finished 1", "ResourcesChanged"];
     assert_eq!(steps.started(1), summaries);
@@ -163,10 +163,10 @@ fn jobs_of_a_reconnected_task_manager_get_new_masters() {
     );
 
     assert_eq!(steps.step(Event::Disconnected("a".into())), ["probe a"]);
-    let anew = steps.register("a", &[JOB]);
-    assert_eq!(anew[0], "recover 2", "the old master is replaced before orders get through: {anew:?}");
-    assert!(anew[1].starts_with("b: TakeInventory") && anew[2] == "admit a", "{anew:?}");
-    assert!(steps.started(1).is_empty(), "that was the one before");
+    let reconnect_effects = steps.register("a", &[JOB]);
+    assert_eq!(reconnect_effects[0], "recover 2", "the old master is replaced before orders get through: {reconnect_effects:?}");
+    assert!(reconnect_effects[1].starts_with("b: TakeInventory") && reconnect_effects[2] == "admit a", "{reconnect_effects:?}");
+    assert!(steps.started(1).is_empty(), "the start of a replaced master should be ignored");
 }
 
 #[test]
@@ -180,7 +180,7 @@ fn report_buffer_is_bounded_while_a_job_has_no_master() {
 }
 
 #[test]
-fn slots_rebalance_onto_an_added_task_manager_but_onto_a_replacement_only_under_overload() {
+fn rebalance_uses_added_task_managers_and_uses_replacements_only_under_overload() {
     let mut steps = DispatcherFixture::with_job_on(&["a"]);
     steps.register_slots("a", 4, &[JOB]);
     steps.inventory("a", 0);
@@ -210,7 +210,7 @@ fn plans_move(steps: &mut DispatcherFixture, load_permille: u64) -> bool {
     steps.0.task_managers.values_mut().for_each(|known| known.process = process);
     steps.1.ms += 60_000;
     steps.step(Event::Tick);
-    steps.0.jobs.get_mut(&JOB).expect("it runs").rescale.target_slots.take().is_some()
+    steps.0.jobs.get_mut(&JOB).expect("the job should exist").rescale.target_slots.take().is_some()
 }
 
 /// How far a master got with a savepoint before it was replaced.

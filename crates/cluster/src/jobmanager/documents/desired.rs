@@ -134,7 +134,7 @@ pub(crate) fn cancelled(discards: bool) -> Desired {
 /// Whether the job is cancelled and its checkpoints are to be deleted.
 pub(crate) fn discards_checkpoints(desired: &Desired) -> bool {
     desired.state == DesiredState::Canceled
-        && desired.details.get(DISCARD_KEY).is_some_and(|said| said == true)
+        && desired.details.get(DISCARD_KEY).is_some_and(|value| value == true)
 }
 
 /// The upgrade request, if any.
@@ -148,8 +148,8 @@ pub(crate) fn upgrade_request(desired: &Desired) -> Option<UpgradeRequest> {
 /// A description of the malformed field.
 pub(crate) fn check(desired: &Desired) -> Result<(), String> {
     match desired.details.get(PARALLELISM) {
-        Some(said) if said.as_u64().is_none_or(|said| u32::try_from(said).is_err()) => {
-            return Err(format!("`{PARALLELISM}` is {said}, which is not a number"));
+        Some(value) if value.as_u64().is_none_or(|value| u32::try_from(value).is_err()) => {
+            return Err(format!("`{PARALLELISM}` is {value}, which is not a number"));
         }
         _ => {}
     }
@@ -232,7 +232,7 @@ mod tests {
         let other = serde_json::json!({ "parallelism": 2, "x": 1 });
         let desired = Desired { details: with_upgrade_request(other, &wish, 4), ..Desired::default() };
         assert_eq!((upgrade_request(&desired), parallelism(&desired)), (Some(wish.clone()), 4));
-        assert_eq!(desired.details["x"], 1, "what others want stays");
+        assert_eq!(desired.details["x"], 1, "unrelated details should be preserved");
         let rescaled =
             Desired { details: with_parallelism(desired.details.clone(), 7), ..Desired::default() };
         assert_eq!(

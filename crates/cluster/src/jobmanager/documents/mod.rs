@@ -253,13 +253,13 @@ mod tests {
     #[test]
     fn first_placement_starts_the_job_and_later_placements_count_as_restarts() {
         let created = JobStatus { state: JobState::Created, since_ms: 1, ..JobStatus::default() };
-        assert_eq!(status_without_slots(&created, 2), None, "it still waits for the first time");
+        assert_eq!(status_without_slots(&created, 2), None, "a job that never ran should stay CREATED");
         let first = status_after_placement(&created, 5);
         assert_eq!(
             (first.state, first.since_ms, first.started_ms, first.restarts),
             (JobState::Running, 5, 5, 0)
         );
-        let waits = status_without_slots(&first, 7).expect("it ran");
+        let waits = status_without_slots(&first, 7).expect("the status of a running job should change");
         assert_eq!(
             (waits.state, waits.since_ms, status_without_slots(&waits, 8)),
             (JobState::Restarting, 7, None)
@@ -321,7 +321,7 @@ mod tests {
         assert!(read(Job { assignment: versioned(Assignment::default()), ..job.clone() }).is_err());
 
         let new = Job { assignment: None, status: None, checkpoint: None, ..job };
-        assert!(read(new).is_ok_and(|job| job.details.is_none()), "it was never placed");
+        assert!(read(new).is_ok_and(|job| job.details.is_none()), "an unplaced job should have no assignment details");
     }
 
     #[test]

@@ -104,6 +104,6 @@ mod tests {
             reason: std::io::Error::from_raw_os_error(code),
         };
         assert!(matches!(StartError::from(directory(28)), StartError::Recoverable(_)), "the disk is full");
-        assert!(matches!(StartError::from(directory(13)), StartError::Fatal(_)), "it is for others");
+        assert!(matches!(StartError::from(directory(13)), StartError::Fatal(_)), "permission is denied");
     }
 }

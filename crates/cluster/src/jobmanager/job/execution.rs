@@ -114,7 +114,7 @@ mod tests {
         for second in 0..20i64 {
             samples.add(vec![second * 100, -second], second.unsigned_abs() * 1000);
         }
-        assert_eq!(samples.rates(19_000), [100.0, 0.0], "what falls is no rate");
+        assert_eq!(samples.rates(19_000), [100.0, 0.0], "a decreasing value should have the rate 0");
         samples.add(vec![19 * 100 + 1_000, 0], 20_000);
         assert!(samples.rates(20_000)[0] > 200.0);
         assert!(samples.rates(120_000)[0] < 20.0);

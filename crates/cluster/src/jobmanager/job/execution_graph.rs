@@ -206,9 +206,9 @@ impl ExecutionGraph {
         }
     }
 
-    /// Moves all tasks of an ended job to a terminal state, even without a report. If the job finished, so
-    /// did the tasks that were ordered to exit: a leader that adopted them may have recorded them as
-    /// cancelled.
+    /// Moves all tasks of an ended job to a terminal state, even without a report. If the job finished,
+    /// cancelled tasks are corrected to finished. A leader that adopted tasks while they were exiting may
+    /// have recorded them as cancelled.
     pub(crate) fn on_end(&mut self, finished: bool, now: ClockReading) {
         for task in self.executions.values_mut() {
             match task.state() {

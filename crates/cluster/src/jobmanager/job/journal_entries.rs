@@ -170,10 +170,10 @@ mod tests {
         }
 
         assert_eq!(action_entry(JOB, &job, &MasterAction::CompleteCheckpoint(1)), None);
-        let failed = action_entry(JOB, &job, &MasterAction::AbortCheckpoint(2)).expect("told");
+        let failed = action_entry(JOB, &job, &MasterAction::AbortCheckpoint(2)).expect("a journal entry");
         assert!(describe_entry(&failed).contains("checkpoint 2"), "{failed:?}");
 
-        let savepoint = action_entry(JOB, &job, &MasterAction::CompleteCheckpoint(3)).expect("told");
+        let savepoint = action_entry(JOB, &job, &MasterAction::CompleteCheckpoint(3)).expect("a journal entry");
         assert!(
             describe_entry(&savepoint).contains("SavepointCompleted")
                 && describe_entry(&savepoint).contains("/s")
@@ -196,15 +196,15 @@ mod tests {
         let text = "the broker has dropped them".to_owned();
         let notice = Notice { source: 1, kind: notice::Kind::Uncommitted, text, times: 1, rows: 7 };
         let report = Report::Notice(notice.clone());
-        let told = report_entry(JOB, &job, &"tm".to_owned(), &report).expect("told");
+        let loss_entry = report_entry(JOB, &job, &"tm".to_owned(), &report).expect("a journal entry");
         assert!(
-            describe_entry(&told).contains("RowsLost")
-                && describe_entry(&told).contains("7 ROWS ARE LOST: the broker"),
-            "{told:?}"
+            describe_entry(&loss_entry).contains("RowsLost")
+                && describe_entry(&loss_entry).contains("7 ROWS ARE LOST: the broker"),
+            "{loss_entry:?}"
         );
         job.graph.on_report(&"tm".to_owned(), &report, ClockReading::default());
         assert_eq!(report_entry(JOB, &job, &"tm".to_owned(), &report), None);
-        assert_eq!(action_entry(JOB, &job, &MasterAction::Notice(notice)), None, "whoever says it");
+        assert_eq!(action_entry(JOB, &job, &MasterAction::Notice(notice)), None, "the master's repeat of a notice should not be journaled");
         assert_eq!(job.graph.notices.rows_lost(), 7);
     }
 
@@ -214,7 +214,7 @@ mod tests {
         let task = TaskId { vertex: 0, subtask: 1, attempt: 4 };
         let report = Report::Exited(task, Some(OperatorError::recoverable("the disk is full")));
 
-        let failed = report_entry(JOB, &job, &"tm".to_owned(), &report).expect("told");
+        let failed = report_entry(JOB, &job, &"tm".to_owned(), &report).expect("a journal entry");
         assert!(
             describe_entry(&failed).contains("(2/0), attempt 4")
                 && describe_entry(&failed).contains("taskmanager tm")
@@ -223,12 +223,12 @@ mod tests {
 
         job.graph.on_report(&"tm".to_owned(), &report, ClockReading::default());
         job.status = JobStatus::Running;
-        let restarting = status_entry(JOB, &job, JobStatus::Restarting).expect("told");
+        let restarting = status_entry(JOB, &job, JobStatus::Restarting).expect("a journal entry");
         assert!(
             describe_entry(&restarting).contains("attempt 4: ")
                 && describe_entry(&restarting).contains("disk is full")
         );
-        assert_eq!(status_entry(JOB, &job, JobStatus::Running), None, "it runs already");
+        assert_eq!(status_entry(JOB, &job, JobStatus::Running), None, "an unchanged status should not be journaled");
     }
 
     #[test]
@@ -238,6 +238,6 @@ mod tests {
         let after = ids(&["a", "b", "c"].map(worker));
         assert_eq!(moves(&before, &after).as_deref(), Some("slot 1: b, slot 2: b -> c"));
         assert_eq!(moves(&[Some("a".to_owned())], &[Some("a".to_owned()), None]), None);
-        assert!(moves(&[], &ids(&vec![worker("a"); 40])).expect("told").ends_with("slot 31: a and 8 more"));
+        assert!(moves(&[], &ids(&vec![worker("a"); 40])).expect("a journal entry").ends_with("slot 31: a and 8 more"));
     }
 }

@@ -117,7 +117,7 @@ mod tests {
 
         rescale.step = RescaleStep::Planned(4);
         rescale.started(2);
-        assert_eq!(rescale.due(4, 99), Some(0), "it could not be planned, and slots move all the same");
+        assert_eq!(rescale.due(4, 99), Some(0), "slots should move even if the rescale cannot be planned");
         rescale.target_slots = None;
         assert_eq!((rescale.due(4, 99), rescale.rejected_parallelism), (None, 4));
 

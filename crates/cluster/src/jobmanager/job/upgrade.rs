@@ -198,11 +198,11 @@ mod tests {
             upgrade.step = UpgradeStep::Savepoint("/s/1".into());
             assert!(upgrade.due(&status, 0).is_none() && upgrade.is_busy());
             assert!(!upgrade.record_trigger_failure(10));
-            assert!(upgrade.due(&status, 10).is_none(), "after a pause");
+            assert!(upgrade.due(&status, 10).is_none(), "the retry should back off");
             assert_eq!(upgrade.next_due(&status, 10), Some(10 + RETRY_DELAY_MS));
             upgrade.not_before_ms = 0;
         }
-        assert!(upgrade.record_trigger_failure(10), "it is given up");
+        assert!(upgrade.record_trigger_failure(10), "the retries should be exhausted");
         let refused =
             with_upgrade_status(status, &UpgradeStatus::failed("a", UpgradeState::Refused, None, "no"));
         assert!(upgrade.due(&refused, u64::MAX).is_none() && upgrade.next_due(&refused, 10).is_none());
@@ -216,7 +216,7 @@ mod tests {
         let outcome = |id, state| UpgradeStatus::failed(id, state, None, "");
         upgrade.step = UpgradeStep::Switch(Some("/s/1".into()));
         upgrade.on_stored_status(&outcome("a", UpgradeState::InProgress));
-        assert!(upgrade.is_busy(), "that was the one before");
+        assert!(upgrade.is_busy(), "the status of an earlier upgrade should be ignored");
         upgrade.on_stored_status(&outcome("b", UpgradeState::InProgress));
         assert!(!upgrade.is_busy());
         upgrade.step = UpgradeStep::RollBack("it fails".into());
@@ -243,7 +243,7 @@ mod tests {
     fn upgrade_trial_ends_at_a_checkpoint_or_the_third_failed_attempt() {
         let task = |attempt| TaskId { vertex: 0, subtask: 0, attempt };
         let mut upgrade = Upgrade::default();
-        assert!(!upgrade.record_task_failure(task(1)), "it is not on trial");
+        assert!(!upgrade.record_task_failure(task(1)), "a failure outside a trial should cause no rollback");
         upgrade.started(Some(Some(4)));
         assert!(!upgrade.completed(Some(4)));
         let failed = [5, 5, 5, 6, 4, 7].map(|attempt| upgrade.record_task_failure(task(attempt)));

@@ -215,13 +215,13 @@ pub(super) fn current(
     stored: JobCheckpointLocation,
     checkpoint: CheckpointId,
 ) -> JobCheckpointLocation {
-    let here = JobCheckpointLocation { directory: own.to_path_buf(), lineage: stored.lineage.clone() };
-    let is_another_jobs = || match (LineageOwner::read(&here), LineageOwner::read(&stored)) {
+    let own_location = JobCheckpointLocation { directory: own.to_path_buf(), lineage: stored.lineage.clone() };
+    let is_another_jobs = || match (LineageOwner::read(&own_location), LineageOwner::read(&stored)) {
         (Ok(Some(theirs)), Ok(Some(ours))) => !theirs.is_submission(&ours.job, ours.submitted_ms),
         _ => false,
     };
-    if here != stored && services.has_checkpoint(&here, checkpoint) && !is_another_jobs() {
-        here
+    if own_location != stored && services.has_checkpoint(&own_location, checkpoint) && !is_another_jobs() {
+        own_location
     } else {
         stored
     }
@@ -281,7 +281,7 @@ mod tests {
         let own = root.path().join("new");
         let stored = location("old");
 
-        let reason = check(&SystemServices, &own, &stored, 6).expect_err("it is nowhere");
+        let reason = check(&SystemServices, &own, &stored, 6).expect_err("the checkpoint exists in neither directory");
         assert!(reason.contains("old/l/chk-6, nor in") && reason.contains("new/l/chk-6;"), "{reason}");
 
         complete("old");

@@ -165,14 +165,16 @@ struct RemainingCheckpoints {
     /// The checkpoint that the job was started from, if it has completed none.
     restored: Option<CheckpointId>,
     owner: LineageOwner,
-    /// The job has no assignment, so no document names a lineage that it may have claimed.
+    /// Whether the job has no assignment. Such a job may have claimed a lineage that none of its documents
+    /// names.
     is_unplaced: bool,
 }
 
 impl RemainingCheckpoints {
     fn of(job: &Job, owner: LineageOwner) -> Self {
         let none = Self { pointer: CheckpointPointer::default(), restored: None, owner, is_unplaced: false };
-        // A corrupt pointer may have referenced any checkpoint. Without a lineage, nothing is deleted.
+        // A corrupt pointer may have referenced any checkpoint. Return no lineage, so that nothing is
+        // deleted.
         if job.problems.contains_key(&JobPart::Checkpoint) {
             return none;
         }

@@ -40,7 +40,8 @@ pub(super) fn placed_job(
     roll_forward(context, job, recovered, details, tasks)
 }
 
-/// Like [`placed_job`], for a job without an assignment. It may have been placed after the backup, in `directory`.
+/// Like [`placed_job`], but for a job without an assignment. The job may have been placed after the ZooKeeper
+/// backup was taken, so its checkpoints are searched for in `directory`.
 ///
 /// # Errors
 /// If the storage is unreadable, or the job cannot safely resume.
@@ -71,7 +72,7 @@ pub(super) fn unplaced_job(
     Ok(false)
 }
 
-/// Whether the job's lineage was moved or copied to the cluster's own directory, and is not outdated there.
+/// Whether the cluster's own checkpoint directory holds an up-to-date copy of the job's lineage.
 fn has_own_copy(
     context: &LeaderContext,
     job: JobId,

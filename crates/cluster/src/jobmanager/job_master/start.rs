@@ -143,7 +143,8 @@ fn try_start(
         (opened, _) => opened?,
     };
     for worker in &hosts_to_stop {
-        // Fenced: closing the job could drop an inventory that a later master is waiting for.
+        // Send `Close` only while the fence is open. Otherwise it could drop an inventory that a later master
+        // is waiting for.
         fence.run_if_open(|| context.connections.send(worker, Command::Close(job)));
     }
 

@@ -94,14 +94,14 @@ impl JobWorkers {
     fn deployed_tasks(&self, deployment: &Deployment, worker: &WorkerId) -> Vec<TaskId> {
         let slots = deployment.slots.iter().enumerate().filter(|(_, slot)| slot.id == *worker);
         let slots: Vec<usize> = slots.map(|(slot, _)| slot).collect();
-        let of = |(vertex, attempt): (&VertexId, &u32)| {
+        let tasks_of_vertex = |(vertex, attempt): (&VertexId, &u32)| {
             let parallelism = self.graph.vertices.get(*vertex).map_or(0, |v| v.parallelism);
             let slots = slots.iter().copied().filter(move |subtask| *subtask < parallelism);
             let vertex = *vertex;
             let attempt = *attempt;
             slots.map(move |subtask| TaskId { vertex, subtask, attempt }).collect::<Vec<_>>()
         };
-        deployment.vertices.iter().flat_map(of).collect()
+        deployment.vertices.iter().flat_map(tasks_of_vertex).collect()
     }
 
     /// Stores an update, and returns whether it succeeded. A permanent error fails the job.

@@ -295,7 +295,8 @@ impl TaskManager {
                 }
             }
             Order::Resume(_) => executor.slots.values_mut().for_each(|slot| slot.paused_at = None),
-            // `Kept` needs no handling: the simulation takes no savepoints, so an abort always follows it.
+            // `Order::Kept` announces a completed savepoint. It needs no handling here: the simulation takes
+            // no savepoints, so an `Order::Aborted` always follows it.
             Order::LimitWatermark(..) | Order::Kept(_) | Order::Exit => {}
         }
     }

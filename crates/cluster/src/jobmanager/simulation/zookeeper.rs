@@ -189,7 +189,7 @@ impl LeaderStore for SimulatedStore {
 
     fn complete_checkpoint(&self, _: &str, pointer: &CheckpointPointer) -> Result<(), StoreError> {
         let written = self.write(|zookeeper| {
-            let latest = pointer.latest().expect("it names one");
+            let latest = pointer.latest().expect("the pointer should name a checkpoint");
             assert!(
                 latest > zookeeper.pointer(),
                 "the pointer goes from {} to {latest}",

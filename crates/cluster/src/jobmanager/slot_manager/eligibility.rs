@@ -144,7 +144,8 @@ impl SlotManager {
     }
 
     /// The placement candidates for `needed` slots: the preferred TaskManagers, plus as few fallback slots as
-    /// necessary. The job's slots on gracefully draining TaskManagers come first, then blocked TaskManagers.
+    /// necessary. The first fallback is the job's own slots on gracefully draining TaskManagers. The second
+    /// is the slots of blocked TaskManagers.
     pub(super) fn candidates_for(&self, job: JobId, needed: usize) -> Vec<PlacementCandidate> {
         let is_shared = self.is_shared(job, needed);
         let mut candidates = self.preferred(job, is_shared);
@@ -210,8 +211,8 @@ impl SlotManager {
         if self.is_sharing(job) == is_shared { held } else { 0 }
     }
 
-    /// Gives each slot whose TaskManager is gone to a restarted process with the same `taskmanager.resource-id`,
-    /// which may have a local copy of its state.
+    /// Reassigns each slot whose TaskManager is gone to a restarted process with the same
+    /// `taskmanager.resource-id`. That process may have a local copy of the slot's state.
     pub(super) fn with_successors(&self, job: JobId, current: &[Option<WorkerId>]) -> Vec<Option<WorkerId>> {
         let reserved = Some(self.reserved(job)).filter(|reserved| reserved.len() == current.len());
         let successor = |slot: usize| {
@@ -267,7 +268,7 @@ mod tests {
         drain(&mut slots, "a", false);
         assert_eq!((slots.room(JOB), slots.preferred_room(JOB)), (2, 2));
         assert_eq!(place(&mut slots, 3).as_deref(), Some("a-1 b-1 b-1"));
-        assert!(slots.place(JobId([2; 16]), &[None]).is_none(), "its free slot is not offered");
+        assert!(slots.place(JobId([2; 16]), &[None]).is_none(), "a draining TaskManager should offer no free slot");
         drain(&mut slots, "a-1", true);
         assert_eq!(place(&mut slots, 3), None);
         assert_eq!(place(&mut slots, 2).as_deref(), Some("b-1 b-1"));
@@ -287,12 +288,12 @@ mod tests {
         slots.blocklist.record_failure(JOB, &"a".into(), Incident::Attempt(0), 0);
         assert_eq!(place(&mut slots, 2).as_deref(), Some("b b"));
         slots.blocklist.record_failure(JOB, &"b".into(), Incident::Attempt(1), 0);
-        assert_eq!(place(&mut slots, 2).as_deref(), Some("b b"), "it fails everywhere, and stays");
+        assert_eq!(place(&mut slots, 2).as_deref(), Some("b b"), "a job that fails on every TaskManager should not move");
         assert_eq!(place(&mut slots, 3).as_deref(), Some("b b a"));
     }
 
     #[test]
-    fn a_slot_returns_to_the_restarted_process_of_its_host() {
+    fn slot_is_placed_on_the_restarted_task_manager_with_the_same_resource_id() {
         let mut slots = cluster(&["a-1", "b-2", "c-1"]);
         slots.reserve(JOB, vec!["b-1".into()]);
         assert_eq!(slots.place(JOB, &[None]).expect("room")[0].id, "b-2");

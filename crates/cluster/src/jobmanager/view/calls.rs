@@ -66,13 +66,13 @@ mod tests {
                 .into(),
             ..VertexDescription::default()
         };
-        let said = |operator, purpose| {
+        let describe_call = |operator, purpose| {
             CallView::new(LongRunningCall { operator, purpose, ms: 59_000 }, 1_500, &shape).sentence()
         };
-        assert_eq!(said(2, CallPurpose::Rows), "writing to table totals for 60 s");
-        assert_eq!(said(2, CallPurpose::Commit), "committing to table totals for 60 s");
-        assert_eq!(said(0, CallPurpose::Read), "reading from table clicks for 60 s");
-        assert_eq!(said(1, CallPurpose::Rows), "computing Calc for 60 s");
-        assert_eq!(said(9, CallPurpose::Rows), "computing clicks[Source] -> Calc -> totals[Sink] for 60 s");
+        assert_eq!(describe_call(2, CallPurpose::Rows), "writing to table totals for 60 s");
+        assert_eq!(describe_call(2, CallPurpose::Commit), "committing to table totals for 60 s");
+        assert_eq!(describe_call(0, CallPurpose::Read), "reading from table clicks for 60 s");
+        assert_eq!(describe_call(1, CallPurpose::Rows), "computing Calc for 60 s");
+        assert_eq!(describe_call(9, CallPurpose::Rows), "computing clicks[Source] -> Calc -> totals[Sink] for 60 s");
     }
 }

@@ -338,7 +338,7 @@ mod tests {
             }
         }
         assert_eq!((history.completed, history.failed, history.checkpoints.len()), (10, 10, MAX_CHECKPOINTS));
-        let latest = history.latest_completed().expect("one");
+        let latest = history.latest_completed().expect("a completed checkpoint");
         assert_eq!(
             (latest.id, latest.bytes(), latest.duration_ms(), latest.latest_ack_ms()),
             (20, 6, 9, 2005)

@@ -14,12 +14,12 @@ pub struct OperatorView {
 impl OperatorView {
     /// Looks up a metric by name.
     pub fn metric(&self, name: &str) -> Option<i64> {
-        self.metrics.iter().find(|(of, _)| *of == name).map(|(_, value)| *value)
+        self.metrics.iter().find(|(metric_name, _)| *metric_name == name).map(|(_, value)| *value)
     }
 
     /// Looks up a rate by name.
     pub fn rate(&self, name: &str) -> Option<f64> {
-        self.rates.iter().find(|(of, _)| *of == name).map(|(_, rate)| *rate)
+        self.rates.iter().find(|(rate_name, _)| *rate_name == name).map(|(_, rate)| *rate)
     }
 }
 
@@ -31,7 +31,7 @@ pub(crate) fn operator_views(values: &[i64], rates: &[f64]) -> Vec<OperatorView>
     }
 
     let names = TaskMetrics::default().snapshot();
-    let at = |name: &str| names.iter().position(|(of, _)| *of == name).unwrap_or(usize::MAX);
+    let at = |name: &str| names.iter().position(|(metric_name, _)| *metric_name == name).unwrap_or(usize::MAX);
     // The task's metric values are followed by two values for each operator except the first, and then by one
     // time value per operator.
     let times = names.len() + values.len().saturating_sub(names.len()) / 3 * 2;
@@ -90,10 +90,10 @@ const RATES: [(&str, &str); 7] = [
 pub(crate) fn rates(values: &[f64]) -> Vec<(&'static str, f64)> {
     let names = TaskMetrics::default().snapshot();
     let rate = |((name, _), value): (&(&str, i64), &f64)| {
-        let (_, rate) = RATES.iter().find(|(of, _)| of == name)?;
+        let (_, rate) = RATES.iter().find(|(counter, _)| counter == name)?;
         // Cap shares of time at 100%, which the timing of the two samples could exceed.
-        let most = if rate.ends_with("TimeMsPerSecond") { 1000.0 } else { f64::INFINITY };
-        Some((*rate, value.min(most)))
+        let max_rate = if rate.ends_with("TimeMsPerSecond") { 1000.0 } else { f64::INFINITY };
+        Some((*rate, value.min(max_rate)))
     };
     names.iter().zip(values).filter_map(rate).collect()
 }
@@ -110,7 +110,7 @@ mod tests {
         task.current_input_watermark.set(9);
         task.current_output_watermark.set(7);
         for (uid, records, watermark) in [("b", 60, 9), ("c", 20, 8)] {
-            let chained = task.of_chained(uid).expect("it is there");
+            let chained = task.of_chained(uid).expect("the operator should be chained");
             chained.num_records_in.add(records);
             chained.current_input_watermark.set(watermark);
         }

@@ -155,7 +155,7 @@ mod tests {
         for (source, times, at) in [(1, 1, 5), (1, 4, 6), (1, 4, 7), (2, 1, 8), (1, 2, 9)] {
             history.add(&notice(source, times, "a"), at);
         }
-        let known = history.iter().next().expect("said");
+        let known = history.iter().next().expect("a notice");
         assert_eq!((known.times, known.rows, known.first_ms, known.last_ms), (5, 50, 5, 8));
         assert_eq!(known.sentence(), "50 ROWS ARE LOST: a (5 times)");
 
@@ -172,7 +172,7 @@ mod tests {
 
         let warning = |text: &str| Notice { kind: Kind::Warning, ..notice(1, 1, text) };
         history.add(&warning("w"), 10);
-        assert!(!history.has(&warning("w")), "no loss gives way to a warning");
+        assert!(!history.has(&warning("w")), "a warning should not evict a notice of lost rows");
 
         let mut history = NoticeHistory::default();
         (0..MAX_NOTICES).for_each(|n| history.add(&warning(&n.to_string()), 1));

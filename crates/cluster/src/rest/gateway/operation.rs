@@ -123,8 +123,8 @@ impl Operation {
         Self::new(OperationState::AwaitingJob(job, event))
     }
 
-    /// A write to a plain table. It is awaited briefly, so that a client that does not wait for the result
-    /// usually finds the rows with its next statement.
+    /// Creates the operation for a write to a plain table, and waits briefly for the write. A client that
+    /// does not poll the result then usually still sees the rows in its next statement.
     pub(super) fn writing(write: Arc<Write>) -> Self {
         let mut operation = Self::new(OperationState::Writing(write));
         operation.poll_write(RESPONSE_DELAY);

@@ -64,7 +64,8 @@ pub(super) fn execute_outcome(
         }
         StatementOutcome::Job { spec, is_awaited } => {
             let job = submit(api, call, spec)?;
-            // A rejected job must leave no table behind, and a rejected table no job.
+            // The job and the catalog changes succeed or fail together. Submit the job first, and cancel it
+            // if the changes are rejected.
             if let Err(error) = change_catalog(api, call, &changes) {
                 cancel(&api.handle, job)?;
                 return Err(error);

@@ -239,7 +239,7 @@ fn invalid_job_is_rejected_and_valid_job_waits_for_slots() {
     let _first = cluster.task_manager("a", 2);
     wait_for("a TaskManager", || handle.view().unwrap().task_managers.iter().any(|t| t.connected));
     let waits = ["waiting for slots: 3 needed, 2 available".to_owned()];
-    wait_for("it says what it waits for", || job(&handle).unwrap().problems == waits);
+    wait_for("the job to report its slot shortage", || job(&handle).unwrap().problems == waits);
     assert_eq!(job(&handle).unwrap().state, JobState::Created);
 
     let _second = cluster.task_manager("b", 1);
@@ -310,15 +310,15 @@ fn assert_takeover(remove_leader: impl FnOnce(JobManager) -> Option<JobManager>)
     wait_for("the standby knows of the job", || job(&handle).is_some());
 
     let kept = remove_leader(first);
-    wait_for("the other leads", || leads(&handle));
-    assert_eq!(placement(&wait_for_tasks(&handle)), before, "nothing was started again");
+    wait_for("the standby to lead", || leads(&handle));
+    assert_eq!(placement(&wait_for_tasks(&handle)), before, "no task should restart");
     wait_for_checkpoint(&handle);
 
     let committed = cluster.numbers.committed();
     let read = cluster.numbers.read.load(Ordering::SeqCst);
     cluster.numbers.allow(TOTAL_NUMBERS / 3);
-    wait_for("it reads on", || cluster.numbers.read.load(Ordering::SeqCst) > read);
-    wait_for("it commits", || cluster.numbers.committed() > committed);
+    wait_for("the sources to keep reading", || cluster.numbers.read.load(Ordering::SeqCst) > read);
+    wait_for("another commit", || cluster.numbers.committed() > committed);
 
     let ended = finish(&cluster, &handle);
     assert_eq!(ended.restarts, 0);
@@ -369,19 +369,19 @@ fn temporary_zookeeper_outage_restarts_nothing() {
     drop(cluster.keeper.take());
     let read = cluster.numbers.read.load(Ordering::SeqCst);
     cluster.numbers.allow(TOTAL_NUMBERS / 6);
-    wait_for("it reads on", || cluster.numbers.read.load(Ordering::SeqCst) > read);
+    wait_for("the sources to keep reading", || cluster.numbers.read.load(Ordering::SeqCst) > read);
 
     let directory = cluster.directory.path().join("zookeeper");
     cluster.keeper = Some(keeper(Some(cluster.address), &directory));
     wait_for_checkpoint(&handle);
-    assert_eq!(placement(&wait_for_tasks(&handle)), before, "nothing was started again");
+    assert_eq!(placement(&wait_for_tasks(&handle)), before, "no task should restart");
 
     let ended = finish(&cluster, &handle);
     assert_eq!(ended.restarts, 0);
 }
 
 #[test]
-fn connections_that_break_restart_nothing() {
+fn broken_connections_restart_no_task() {
     let cluster = TestCluster::start();
     let manager = cluster.job_manager("jm");
     let _workers = [cluster.task_manager("a", 2), cluster.task_manager("b", 2)];
@@ -398,7 +398,7 @@ fn connections_that_break_restart_nothing() {
     }
 
     wait_for_checkpoint(&handle);
-    assert_eq!(placement(&wait_for_tasks(&handle)), before, "nothing was started again");
+    assert_eq!(placement(&wait_for_tasks(&handle)), before, "no task should restart");
     assert_eq!(finish(&cluster, &handle).restarts, 0);
 }
 
@@ -486,8 +486,8 @@ fn sources_pause_without_leader_and_zookeeper_and_then_resume() {
     let handle = manager.handle();
     wait_for("a leader", || leads(&handle));
 
-    assert_eq!(placement(&wait_for_tasks(&handle)), before, "nothing was started again");
-    wait_for("the sources go on", || read() > paused_at);
+    assert_eq!(placement(&wait_for_tasks(&handle)), before, "no task should restart");
+    wait_for("the sources to resume", || read() > paused_at);
     finish(&cluster, &handle);
 }
 
@@ -528,14 +528,14 @@ fn zookeeper_writes_stay_within_their_budget() {
     let before = transaction_count(&cluster);
     // Stopping the JobManager also closes its ZooKeeper session.
     first.stop();
-    wait_for("the other leads", || leads(&second.handle()));
+    wait_for("the standby to lead", || leads(&second.handle()));
     wait_for_tasks(&second.handle());
     finish(&cluster, &second.handle());
     // Five transactions: the session's close, the new leadership, the new leader's checkpoint, the final
     // checkpoint, and the result. If the old leader's exit is detected in two ways, the second takeover fails
     // but also consumes a zxid.
     let cost = transaction_count(&cluster) - before;
-    assert!((5..=6).contains(&cost), "{cost} from one leader to the next, and to the end");
+    assert!((5..=6).contains(&cost), "the failover and the end of the job took {cost} transactions");
 }
 
 #[test]
@@ -556,14 +556,14 @@ fn temporarily_full_zookeeper_disk_fails_no_job() {
     wait_for_checkpoint(&handle);
 
     disk.set_room(Some(0));
-    wait_for("it says why it waits", || {
-        manager.handle().cluster().trouble().is_some_and(|told| told.contains("its disk is full"))
+    wait_for("the full disk to be reported", || {
+        manager.handle().cluster().trouble().is_some_and(|trouble| trouble.contains("its disk is full"))
     });
 
     // A task dies, and its new assignment cannot be persisted yet.
     let worker = before.vertices[0].subtasks[0].worker.clone();
     workers.retain(|kept| *kept.id() != worker);
-    wait_for("it is seen", || {
+    wait_for("the lost TaskManager to be detected", || {
         handle.view().unwrap().task_managers.iter().filter(|t| t.connected).count() == 1
     });
     assert!(!job(&handle).unwrap().state.is_terminal());
@@ -592,5 +592,5 @@ fn process_on_the_previous_leaders_port_does_not_wait_for_session_expiry() {
         second.is_some()
     });
     let handle = second.as_ref().unwrap().handle();
-    wait_for("it leads", || leads(&handle));
+    wait_for("the new JobManager to lead", || leads(&handle));
 }

@@ -58,7 +58,7 @@ fn clusters_sharing_a_job_id_do_not_delete_each_others_checkpoints() {
             let checkpoint = run_checkpointed_job(&staging, &theirs);
             theirs.cancel(JOB).unwrap();
             wait_for_state(&theirs, JobState::Canceled);
-            wait_for("its lineage is deleted", || !checkpoint.parent().unwrap().exists());
+            wait_for("the lineage to be deleted", || !checkpoint.parent().unwrap().exists());
         };
         if staging_ends_first {
             run_and_cancel();
@@ -113,7 +113,7 @@ fn job_with_missing_checkpoint_files_does_not_run_until_they_are_restored() {
         }
         let handle = manager.handle();
         let names_file = |problem: &String| problem.contains("the file is missing");
-        wait_for("the problem", || job(&handle).is_some_and(|job| job.problems.iter().any(names_file)));
+        wait_for("the missing file to be reported", || job(&handle).is_some_and(|job| job.problems.iter().any(names_file)));
         assert_eq!(job(&handle).unwrap().state, JobState::Restarting, "new leader: {is_new_leader}");
     }
 

@@ -59,7 +59,7 @@ fn job_runs_and_is_adopted_over_tls() {
     first.stop();
     let handle = second.handle();
     wait_for("another leader", || leads(&handle));
-    assert_eq!(placement(&wait_for_tasks(&handle)), before, "nothing was started anew");
+    assert_eq!(placement(&wait_for_tasks(&handle)), before, "no task should restart");
     assert_eq!(finish(&cluster, &handle).restarts, 0);
 }
 
@@ -80,7 +80,7 @@ fn peer_without_a_trusted_certificate_cannot_connect() {
         cluster.task_manager_with("stranger", 1, tls("stranger", &theirs, &ours)),
         cluster.task_manager_with("distrusting", 1, tls("distrusting", &ours, &theirs)),
     ];
-    wait_for("they are seen in ZooKeeper", || handle.view().unwrap().task_managers.len() == 3);
+    wait_for("the TaskManagers to appear in ZooKeeper", || handle.view().unwrap().task_managers.len() == 3);
 
     let friend = cluster.task_manager_with("friend", 1, tls("friend", &ours, &ours));
     let connected = || {

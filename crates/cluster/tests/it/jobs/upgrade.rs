@@ -46,7 +46,7 @@ fn upgrade_changes_the_version_and_keeps_the_current_parallelism() {
     assert_eq!((now.name.as_str(), now.parallelism, now.id.as_str()), ("second", 2, &*JOB.to_string()));
     assert!(
         !handle.upgrade(JOB, upgrade_request(&cluster, "b", spec("second", 1))).unwrap(),
-        "it runs so already"
+        "the job already runs this version"
     );
 
     let third = UpgradeRequest { parallelism: 3, ..upgrade_request(&cluster, "c", spec("third", 1)) };
@@ -116,7 +116,7 @@ fn incompatible_upgrade_is_rejected_without_stopping_the_job() {
     assert_eq!(
         cluster.numbers.committed(),
         TOTAL_NUMBERS as usize,
-        "each number, though the counts began anew"
+        "each number should be committed, although the counts were reset"
     );
 }
 

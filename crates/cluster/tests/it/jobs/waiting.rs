@@ -37,14 +37,14 @@ fn wait_for_problem(handle: &JobManagerHandle, problem: &str) {
 fn wait_for_source_progress(cluster: &TestCluster) {
     let read = cluster.numbers.read.load(Ordering::SeqCst);
     cluster.numbers.allow(TOTAL_NUMBERS / 6);
-    wait_for("it reads on", || cluster.numbers.read.load(Ordering::SeqCst) > read);
+    wait_for("the sources to keep reading", || cluster.numbers.read.load(Ordering::SeqCst) > read);
 }
 
 /// Asserts that the job keeps all its tasks, and finishes correctly.
 fn assert_finishes_without_restart(cluster: &TestCluster, handle: &JobManagerHandle, before: &Placement) {
     wait_for_checkpoint(handle);
     let running = wait_for_tasks(handle);
-    assert_eq!((&placement(&running), running.problems), (before, vec![]), "nothing was started again");
+    assert_eq!((&placement(&running), running.problems), (before, vec![]), "no task should restart");
     assert_eq!(finish(cluster, handle).restarts, 0);
 }
 
@@ -96,7 +96,7 @@ fn a_job_that_cannot_be_planned_can_be_canceled() {
     wait_for_state(&handle, JobState::Canceled);
 
     let read = || cluster.numbers.read.load(Ordering::SeqCst);
-    wait_for("its tasks stop", || {
+    wait_for("the job's tasks to stop", || {
         let before = read();
         cluster.numbers.allow(50);
         std::thread::sleep(Duration::from_millis(100));
@@ -135,16 +135,16 @@ fn externally_modified_spec_is_restored() {
     let other = br#"{"v":1,"name":"other","kind":"sql"}"#;
     for (n, text) in [b"broken".as_slice(), other].into_iter().enumerate() {
         let in_force = overwrite_document(&manager, JobPart::Spec, text);
-        wait_for("it is told", || {
+        wait_for("the rejected spec to be journaled", || {
             count_rejected_documents(&handle, |event| event.subject == "spec") == n + 1
         });
-        assert_eq!(overwrite_document(&manager, JobPart::Spec, &in_force), in_force, "it was put back");
+        assert_eq!(overwrite_document(&manager, JobPart::Spec, &in_force), in_force, "the spec should have been restored");
     }
     assert_finishes_without_restart(&cluster, &handle, &before);
 }
 
 #[test]
-fn a_leader_that_finds_a_corrupt_spec_keeps_the_tasks_running_until_it_is_repaired() {
+fn tasks_keep_running_after_a_failover_with_a_corrupt_spec() {
     let cluster = TestCluster::start();
     let _workers = [cluster.task_manager("a", 2), cluster.task_manager("b", 2)];
     let (first, before) = start_job(&cluster);

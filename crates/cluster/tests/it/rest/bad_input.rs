@@ -39,9 +39,9 @@ fn unknown_resources_and_malformed_requests_are_rejected() {
             (response.status, response.error())
         });
         // Ignore digits: submission times differ, and so do the compressed sizes.
-        let alike = |text: &str| text.chars().filter(|c| !c.is_ascii_digit()).collect::<String>();
+        let without_digits = |text: &str| text.chars().filter(|c| !c.is_ascii_digit()).collect::<String>();
         let [(status, error), (other_status, other)] = &responses;
-        assert_eq!((status, alike(error)), (other_status, alike(other)), "{method} {path}: whoever is asked");
+        assert_eq!((status, without_digits(error)), (other_status, without_digits(other)), "{method} {path}: both JobManagers should return the same error");
         responses[0].clone()
     };
 
@@ -114,8 +114,8 @@ fn unknown_resources_and_malformed_requests_are_rejected() {
     });
     let noise: String = noise.take(400_000).collect();
     let large = json!({ "id": UNKNOWN, "spec": { "name": "numbers", "kind": "program", "parallelism": 1, "statements": [noise] } });
-    assert_eq!(refused("POST", jobs, large.to_string().as_bytes()).0, 400, "no document is so large");
-    assert_eq!(get_json(at, "/jobs"), json!({ "jobs": [] }), "nothing of it was taken");
+    assert_eq!(refused("POST", jobs, large.to_string().as_bytes()).0, 400, "an oversized spec should be rejected");
+    assert_eq!(get_json(at, "/jobs"), json!({ "jobs": [] }), "no invalid request should create a job");
 
     // Input that is not HTTP, and empty input.
     let mut stream = TcpStream::connect(at).unwrap();
@@ -136,7 +136,7 @@ fn idle_connections_are_closed() {
     // Exceed the connection limit.
     let silent: Vec<TcpStream> = (0..300).map(|_| TcpStream::connect(served.address()).unwrap()).collect();
     // Idle connections are evicted, even for a slow client.
-    wait_for("an answer", || {
+    wait_for("a response", || {
         let mut stream = TcpStream::connect(served.address()).unwrap();
         let sent = stream.write_all(b"GET /overview HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n");
         sent.is_ok() && try_read(stream).is_some_and(|response| response.status == 200)

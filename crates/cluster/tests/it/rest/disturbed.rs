@@ -26,7 +26,7 @@ fn disable_alert_delays(at: SocketAddr) {
         "no-checkpoint": { "threshold": 50, "for": "0 s" },
     });
     post(at, ALERTS, &json!({ "change": { "rules": rules, "settle": "0 s" } }));
-    wait_for("the settings are in force", || get_json(at, ALERTS)["revision"] == 1);
+    wait_for("the settings to take effect", || get_json(at, ALERTS)["revision"] == 1);
 }
 
 fn submit_job(at: SocketAddr, name: &str, parallelism: u32, details: Value) -> String {
@@ -47,7 +47,7 @@ fn wait_for_root_cause(at: SocketAddr, rule: &str) -> Value {
 }
 
 fn wait_for_no_alerts(at: SocketAddr) {
-    wait_for("all is well", || get_json(at, ALERTS)["causes"] == json!([]));
+    wait_for("all alerts to resolve", || get_json(at, ALERTS)["causes"] == json!([]));
 }
 
 #[test]
@@ -65,9 +65,9 @@ fn hung_database_and_lost_task_manager_each_raise_one_root_cause_alert() {
     let sink_lock = cluster.numbers.sink_lock.clone();
     let hangs = sink_lock.lock().unwrap();
     cluster.numbers.allow(TOTAL_NUMBERS / 3);
-    let told = wait_for_root_cause(at, "task-hangs");
-    assert!(told["text"].as_str().unwrap().contains("has been writing to sink for "), "{told}");
-    wait_for("what follows is told with it", || {
+    let root_cause = wait_for_root_cause(at, "task-hangs");
+    assert!(root_cause["text"].as_str().unwrap().contains("has been writing to sink for "), "{root_cause}");
+    wait_for("the dependent alerts to be listed with their root cause", || {
         wait_for_root_cause(at, "task-hangs")["brings"]["no-checkpoint"] == 1
     });
 
@@ -88,7 +88,7 @@ fn hung_database_and_lost_task_manager_each_raise_one_root_cause_alert() {
     wait_for("the job that has lost its slots", || {
         wait_for_root_cause(at, "taskmanager-lost")["brings"]["slots"] == 1
     });
-    assert_eq!(wait_for_root_cause(at, "taskmanager-lost")["severity"], "error", "as bad as what follows");
+    assert_eq!(wait_for_root_cause(at, "taskmanager-lost")["severity"], "error", "the root cause should take the severity of its dependent alert");
     assert!(get_json(at, ALERTS)["firing"].as_array().unwrap().iter().all(|alert| alert["subject"] != query));
     workers.push(cluster.task_manager("c", 4));
     wait_for_no_alerts(at);

@@ -117,7 +117,7 @@ fn job_can_be_submitted_inspected_and_canceled() {
 
     let canceled = send(at, "PATCH", &format!("/jobs/{job}?mode=cancel"), b"");
     assert_eq!((canceled.status, canceled.json()), (202, json!({})));
-    wait_for("the end", || get_json(at, &format!("/jobs/{job}/status"))["status"] == "CANCELED");
+    wait_for("the job to be canceled", || get_json(at, &format!("/jobs/{job}/status"))["status"] == "CANCELED");
     let ended = submit(at, Some(&job), "numbers", 2);
     assert_eq!((ended.status, ended.error().contains("CANCELED")), (409, true), "{ended:?}");
 }
@@ -146,15 +146,15 @@ fn standby_forwards_to_the_leader_or_reports_that_there_is_none() {
     );
 
     let by = "X-Streamkeeper-Forwarded-By: third\r\n";
-    let said = send_with(second.address(), "GET", "/overview", by, b"");
-    assert_eq!(said.status, 200, "anybody can say that: {said:?}");
+    let spoofed = send_with(second.address(), "GET", "/overview", by, b"");
+    assert_eq!(spoofed.status, 200, "an unsigned forwarding header should be ignored: {spoofed:?}");
     // Act as a JobManager that cannot read the cluster's key.
     let hopped =
         send_with(second.address(), "GET", "/overview", &format!("{by}X-Streamkeeper-Proof: none\r\n"), b"");
     assert_eq!(
         (hopped.status, hopped.error().contains("leader election")),
         (503, true),
-        "one hop: {hopped:?}"
+        "a request should be forwarded only once: {hopped:?}"
     );
 
     // The leader's REST API stops before another leader is elected.
@@ -197,7 +197,7 @@ fn failures_and_restored_checkpoints_are_reported() {
     );
 
     let _other = cluster.task_manager("b", 2);
-    wait_for("it is restored", || checkpoints()["latest"]["restored"]["id"].as_u64() > Some(0));
+    wait_for("the job to be restored", || checkpoints()["latest"]["restored"]["id"].as_u64() > Some(0));
     let running = wait_for_tasks(at, &job);
     let vertex = running["vertices"][0]["id"].as_str().unwrap();
     let subtask = get_json(at, &format!("/jobs/{job}/vertices/{vertex}/subtasks/1"));
@@ -217,7 +217,7 @@ fn ended_job_details_survive_a_leader_change() {
     let job = submit(first.address(), None, "numbers", 2).json()["jobid"].as_str().unwrap().to_owned();
     let path = |page: &str| format!("/jobs/{job}{page}");
     let has_ended = |at| get_json(at, &path("/status"))["status"] == "FINISHED";
-    wait_for("its end", || has_ended(first.address()));
+    wait_for("the job to finish", || has_ended(first.address()));
 
     let pages = |at| {
         const PAGES: &str = " /status /plan /config /exceptions /accumulators /execution-result /metrics /checkpoints \
@@ -234,6 +234,6 @@ fn ended_job_details_survive_a_leader_change() {
     drop(first);
     let second = ServedJobManager::start(&cluster, "second");
     second.wait_for_leadership();
-    wait_for("it knows of the job", || get(second.address(), &path("")).status == 200);
+    wait_for("the new leader to list the job", || get(second.address(), &path("")).status == 200);
     assert_eq!(pages(second.address()), known);
 }

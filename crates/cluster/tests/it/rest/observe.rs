@@ -46,21 +46,21 @@ fn any_job_manager_returns_the_merged_journals_in_order() {
     drop(lost);
     let events = |query: &str| get_json(second.address(), &format!("{EVENTS}?{query}"));
     let of_job = || events(&format!("job={job}"));
-    wait_for("it restarts, and waits for slots", || {
-        let told = of_job();
-        let kinds = kinds(&told);
+    wait_for("the job to restart and wait for slots", || {
+        let job_events = of_job();
+        let kinds = kinds(&job_events);
         kinds.contains(&"job-restarting") && kinds.last() == Some(&"job-waiting")
     });
 
-    let told = of_job();
+    let job_events = of_job();
     let all = events("limit=1000");
-    assert_eq!((&told["missing"], all["jobmanagers"].as_array().unwrap().len()), (&json!([]), 2));
+    assert_eq!((&job_events["missing"], all["jobmanagers"].as_array().unwrap().len()), (&json!([]), 2));
 
     let lifecycle =
         ["request", "job-submitted", "assignment-changed", "job-running", "job-restarting", "job-waiting"];
-    let mut seen = kinds(&told).into_iter();
+    let mut seen = kinds(&job_events).into_iter();
     for kind in lifecycle {
-        assert!(seen.any(|seen| seen == kind), "{kind} in {:?}", kinds(&told));
+        assert!(seen.any(|seen| seen == kind), "{kind} in {:?}", kinds(&job_events));
     }
 
     let find = |kind: &str| {
@@ -78,13 +78,13 @@ fn any_job_manager_returns_the_merged_journals_in_order() {
 
     assert_eq!(events("limit=3")["events"].as_array().unwrap().len(), 3);
     assert_eq!(events(&format!("since={}", i64::MAX))["events"], json!([]));
-    assert_eq!(kinds(&events("local=true")), ["jobmanager-started"], "the standby's own");
+    assert_eq!(kinds(&events("local=true")), ["jobmanager-started"], "only the standby's own events should be listed");
 
     // The leader's journal is lost when it stops. The next leader's journal holds only its own events.
     let ServedJobManager { manager, rest } = first;
     manager.stop();
     drop(rest);
-    wait_for("the other one leads", || kinds(&events("")).contains(&"leadership-granted"));
+    wait_for("the standby to lead", || kinds(&events("")).contains(&"leadership-granted"));
     assert!(!kinds(&events("")).contains(&"job-submitted"));
     for wrong in ["limit=0", "limit=x", "limit=99999", "since=soon", "job=xyz"] {
         assert_eq!(get(second.address(), &format!("{EVENTS}?{wrong}")).status, 400, "{wrong}");
@@ -93,7 +93,7 @@ fn any_job_manager_returns_the_merged_journals_in_order() {
 }
 
 #[test]
-fn a_journal_outlives_its_process() {
+fn journal_survives_a_job_manager_restart() {
     let cluster = TestCluster::start();
     let path = cluster.directory.path().join("jobmanager-0.events.jsonl");
     let start = |name: &str| {
@@ -105,7 +105,7 @@ fn a_journal_outlives_its_process() {
     let first = start("first");
     first.wait_for_leadership();
     first.manager.stop();
-    wait_for("it is written", || {
+    wait_for("the journal to be written", || {
         fs::read_to_string(&path).is_ok_and(|text| text.contains("jobmanager-stopped"))
     });
 
@@ -115,10 +115,10 @@ fn a_journal_outlives_its_process() {
     let second = start("second");
     second.wait_for_leadership();
 
-    let told = get_json(second.address(), EVENTS);
+    let journal_response = get_json(second.address(), EVENTS);
     // Whether the second JobManager detects the first one's closed port before it resigns is a race.
-    let mut told_kinds = kinds(&told);
-    told_kinds.retain(|kind| *kind != "leader-dead");
+    let mut event_kinds = kinds(&journal_response);
+    event_kinds.retain(|kind| *kind != "leader-dead");
     let expected = [
         "jobmanager-started",
         "leadership-granted",
@@ -127,8 +127,8 @@ fn a_journal_outlives_its_process() {
         "jobmanager-started",
         "leadership-granted",
     ];
-    assert_eq!(told_kinds, expected, "{told}");
-    assert_eq!(told["events"].as_array().unwrap().last().unwrap()["epoch"], json!(2));
+    assert_eq!(event_kinds, expected, "{journal_response}");
+    assert_eq!(journal_response["events"].as_array().unwrap().last().unwrap()["epoch"], json!(2));
 }
 
 #[test]
@@ -148,9 +148,9 @@ fn task_manager_logs_are_fetched_over_rpc() {
     let worker = cluster.customized_task_manager("a", |options| options.log_files = Some(files));
     let silent = cluster.task_manager("b", 1);
     let path = |what: &str| format!("/taskmanagers/{}/{what}", worker.id());
-    wait_for("it is registered", || get(at, &path("log")).status == 200);
+    wait_for("the TaskManager to register", || get(at, &path("log")).status == 200);
 
-    assert_eq!(get(at, &path("log")).text, long, "more than one piece");
+    assert_eq!(get(at, &path("log")).text, long, "a log of several chunks should arrive whole");
     assert_eq!(get(at, &path(&format!("log?from={}", long.len() - 8))).text, "the end\n");
     assert_eq!(get(at, &path("stdout")).text, "+I[1]\n");
     assert_eq!(get(at, &path("logs/taskmanager-0.out")).text, "+I[1]\n");
@@ -169,12 +169,12 @@ fn task_manager_logs_are_fetched_over_rpc() {
 
     // A TaskManager without log files reports that it has none.
     let none = |what: &str| get(at, &format!("/taskmanagers/{}/{what}", silent.id()));
-    wait_for("it is registered", || none("log").status != 504);
+    wait_for("the TaskManager to register", || none("log").status != 504);
     assert_eq!((none("log").status, none("logs").json()), (404, json!({ "logs": [] })));
     assert!(none("log").error().contains("env.log.dir"));
 
     // A request for a departed TaskManager fails without waiting.
     let gone = path("log");
     drop(worker);
-    wait_for("it is gone", || get(at, &gone).status != 200);
+    wait_for("the TaskManager to be removed", || get(at, &gone).status != 200);
 }

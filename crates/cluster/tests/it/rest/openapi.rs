@@ -176,12 +176,12 @@ fn responses_conform_to_the_openapi_document() {
         json!({ "spec": spec, "savepoint_directory": directory })
     };
 
-    assert_eq!(request_upgrade(&id, wanted("numbers", "/tmp")).status, 400, "a program is no SQL");
+    assert_eq!(request_upgrade(&id, wanted("numbers", "/tmp")).status, 400, "a compiled program cannot be upgraded to SQL");
     assert_eq!(request_upgrade(&sql_job, json!({})).status, 400);
     assert_eq!(request_upgrade(&sql_job, wanted("wrong", "/tmp")).status, 400);
     assert_eq!(request_upgrade(&sql_job, wanted("numbers", "not/absolute")).status, 400);
     assert_eq!(request_upgrade(&"0".repeat(32), wanted("numbers", "/tmp")).status, 404);
-    assert_eq!(request_upgrade(&sql_job, wanted("numbers", "/tmp")).status, 200, "it runs so already");
+    assert_eq!(request_upgrade(&sql_job, wanted("numbers", "/tmp")).status, 200, "the job already runs this version");
 
     let begun = request_upgrade(&sql_job, wanted("second", "/proc/nowhere"));
     assert_eq!((begun.status, &last_upgrade(&sql_job).json()["id"]), (202, &begun.json()["id"]));
@@ -213,7 +213,7 @@ fn responses_conform_to_the_openapi_document() {
 
     let wrong = json!({ "jobid": id, "already": "no" });
     let schema = json!({ "$ref": "#/components/schemas/Submitted" });
-    assert!(validate_schema(&document, &schema, &wrong, "").is_err(), "the check would pass anything");
+    assert!(validate_schema(&document, &schema, &wrong, "").is_err(), "the validator should reject an invalid value");
 }
 
 fn assert_web_ui_routes_documented(at: std::net::SocketAddr, document: &Value, job: &str) {
@@ -278,7 +278,7 @@ fn assert_config_routes_documented(at: std::net::SocketAddr, document: &Value) {
         "schema": { "type": "object", "properties": { "threshold": { "type": "integer" } } },
     });
     assert_eq!(put("shared/rules", with_schema.clone()).1["revision"], 2);
-    assert_eq!(put("shared/rules", with_schema).0, 409, "another revision is in force");
+    assert_eq!(put("shared/rules", with_schema).0, 409, "the expected revision is outdated");
 
     let wrong = put("shared/rules", json!({ "data": { "threshold": "x" } }));
     assert!(wrong.0 == 400 && wrong.1.to_string().contains("threshold"), "{wrong:?}");
@@ -288,7 +288,7 @@ fn assert_config_routes_documented(at: std::net::SocketAddr, document: &Value) {
 
     let now = read(one, "shared/rules").1;
     assert_eq!((&now["data"]["threshold"], &now["problem"]), (&json!(7), &Value::Null));
-    assert_ne!(now["author"], "ada", "the client's address, since nobody said");
+    assert_ne!(now["author"], "ada", "the author should default to the client's address");
     assert_eq!(read(&format!("{one}?revision=1"), "shared/rules").1["data"]["threshold"], 5);
     assert_eq!(read(&format!("{one}?revision=9"), "shared/rules").0, 404);
     assert_eq!(read(&format!("{one}?revision=x"), "shared/rules").0, 400);
@@ -354,7 +354,7 @@ fn assert_alert_routes_documented(at: std::net::SocketAddr, document: &Value) {
     assert_eq!(post(path, json!({ "change": {}, "expected_revision": 1 })).0, 409);
 
     let mut listed = Value::Null;
-    wait_for("the settings are in force", || {
+    wait_for("the settings to take effect", || {
         listed = get_json(at, path);
         listed["revision"] == 2
     });

@@ -58,7 +58,7 @@ impl Client {
         let lost = lost.json();
         let response = response.json();
         for (index, batch) in response["batches"].as_array().unwrap().iter().enumerate() {
-            assert!(lost["batches"].get(index).is_none_or(|known| known == batch), "another batch");
+            assert!(lost["batches"].get(index).is_none_or(|known| known == batch), "a repeated fetch should return the same batch");
             let rows = Records::<(i64, i64)>::decode(&STANDARD.decode(batch.as_str().unwrap()).unwrap());
             self.numbers.extend(rows.unwrap().values.iter().map(|(number, _)| *number));
         }
@@ -87,12 +87,12 @@ fn query_delivers_each_row_once_across_leader_changes_and_then_ends() {
 
     drop(first);
     cluster.numbers.allow(100 * TOTAL_NUMBERS);
-    wait_for("the end", || client.fetch(at).is_some_and(|response| response["ended"] == true));
+    wait_for("the end of the result", || client.fetch(at).is_some_and(|response| response["ended"] == true));
     client.numbers.sort_unstable();
     assert_eq!(client.numbers, (0..TOTAL_NUMBERS as i64).collect::<Vec<_>>(), "each row once");
 
     let path = format!("/jobs/{}/status", client.job);
-    assert_eq!(get_json(at, &path)["status"], "RUNNING", "the answer may have been lost");
+    assert_eq!(get_json(at, &path)["status"], "RUNNING", "the job should run until its last rows are acknowledged");
     wait_for("the job's end", || {
         client.request_rows(at);
         get_json(at, &path)["status"] == "FINISHED"
@@ -110,7 +110,7 @@ fn query_that_loses_its_client_or_tasks_ends_with_a_reason() {
     cluster.numbers.allow(TOTAL_NUMBERS / 3);
     let state = |job: &str| get_json(at, &format!("/jobs/{job}/status"))["status"].clone();
     let forsaken = submit(at, "100 ms");
-    wait_for("its cancellation", || state(&forsaken) == "CANCELED");
+    wait_for("the query to be canceled", || state(&forsaken) == "CANCELED");
     cluster.numbers.allow(TOTAL_NUMBERS / 3);
 
     let mut client = Client::new(submit(at, "1 min"));
@@ -132,7 +132,7 @@ fn query_that_loses_its_client_or_tasks_ends_with_a_reason() {
     assert!(beyond.status == 409 && beyond.error().contains("can be fetched"), "{beyond:?}");
 
     drop(worker);
-    wait_for("its failure", || client.fetch(at).is_some_and(|response| response["state"] == "FAILED"));
+    wait_for("the query to fail", || client.fetch(at).is_some_and(|response| response["state"] == "FAILED"));
     let response = client.fetch(at).unwrap();
     assert!(response["error"].as_str().is_some_and(|why| why.contains("lost")), "{response}");
     assert_eq!(response["ended"], false);

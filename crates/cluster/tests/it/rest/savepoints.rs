@@ -21,7 +21,7 @@ fn run_operation(at: SocketAddr, path: &str, status_path: &str, body: &Value) ->
     assert!(begun.status == 202 || path == status_path && begun.status == 200, "{begun:?}");
     let id = begun.json()["request-id"].as_str().unwrap().to_owned();
     let path = format!("{status_path}/{id}");
-    wait_for("its end", || get_json(at, &path)["status"]["id"] == "COMPLETED");
+    wait_for("the operation to complete", || get_json(at, &path)["status"]["id"] == "COMPLETED");
     get_json(at, &path)["operation"].clone()
 }
 
@@ -102,7 +102,7 @@ fn job_stops_with_a_savepoint_and_is_restored_at_another_parallelism() {
 
         let body = json!({ "targetDirectory": savepoints, "drain": false });
         let last = location(&run_operation(at, &of_job("stop"), &of_job("savepoints"), &body));
-        wait_for("the end", || get_json(at, &format!("/jobs/{job}/status"))["status"] == "FINISHED");
+        wait_for("the job to end", || get_json(at, &format!("/jobs/{job}/status"))["status"] == "FINISHED");
         let moved = cluster.directory.path().join("moved");
         let _ = std::fs::remove_dir_all(&moved);
         std::fs::rename(&last, &moved).unwrap();
@@ -114,18 +114,18 @@ fn job_stops_with_a_savepoint_and_is_restored_at_another_parallelism() {
         let checkpoints =
             || get_json(at, &format!("/jobs/{job}/checkpoints"))["counts"]["completed"].as_u64();
         wait_for("checkpoints", || checkpoints().is_some_and(|count| count > 1));
-        assert_eq!(moved.exists(), claim == "NO_CLAIM", "a savepoint that is not needed any more");
+        assert_eq!(moved.exists(), claim == "NO_CLAIM", "only a claimed savepoint should be deleted");
         let again = submit_from_savepoint(at, Some(&job), &moved, claim, parallelism);
         assert_eq!((again.status, again.json()["already"].clone()), (201, json!(true)), "{again:?}");
     }
 
     cluster.numbers.allow(100 * TOTAL_NUMBERS);
-    wait_for("the end", || get_json(at, &format!("/jobs/{job}/status"))["status"] == "FINISHED");
+    wait_for("the job to end", || get_json(at, &format!("/jobs/{job}/status"))["status"] == "FINISHED");
     cluster.numbers.check();
 }
 
 #[test]
-fn a_fork_of_a_running_jobs_checkpoint_leaves_that_jobs_checkpoints_alone() {
+fn restoring_from_a_running_jobs_checkpoint_does_not_affect_that_job() {
     let cluster = TestCluster::start();
     let served = ServedJobManager::start(&cluster, "jm");
     let at = served.address();
@@ -214,16 +214,16 @@ fn checkpoints_are_deleted_with_their_job_unless_retained() {
             }
         };
         let end = if stop { "FINISHED" } else { "CANCELED" };
-        wait_for("the end", || get_json(at, &of_job("status"))["status"] == end);
+        wait_for("the job to end", || get_json(at, &of_job("status"))["status"] == end);
         let tasks = get_json(at, &format!("/jobs/{job}"))["vertices"][0]["tasks"].clone();
         assert_eq!(tasks[end], 1, "{tasks}");
         let checkpoints = cluster.directory.path().join("checkpoints").join(&job);
         assert_eq!(retained().is_empty(), !stays, "{retention}, {end}");
         match retained().last() {
             Some(last) => assert!(checkpoints.join(format!("chk-{last}/_metadata")).is_file()),
-            None => wait_for("them to go", || !checkpoints.exists()),
+            None => wait_for("the checkpoints to be deleted", || !checkpoints.exists()),
         }
-        assert!(savepoint.is_none_or(|path| read_state(&path).is_ok()), "it is the user's");
+        assert!(savepoint.is_none_or(|path| read_state(&path).is_ok()), "the savepoint should outlive the job");
     }
 }
 
@@ -317,7 +317,7 @@ fn invalid_savepoint_requests_are_rejected() {
     refused(&manifest, &|bytes| bytes.truncate(bytes.len() - 9), "the manifest");
     refused(&manifest, &Vec::clear, "no completed checkpoint");
 
-    assert_eq!(get_json(at, "/jobs")["jobs"].as_array().unwrap().len(), 1, "nothing of it was taken");
+    assert_eq!(get_json(at, "/jobs")["jobs"].as_array().unwrap().len(), 1, "no job should start from a corrupt savepoint");
     assert_eq!(get_json(at, &format!("/jobs/{job}/status"))["status"], "RUNNING");
 
     let nowhere = submit_from_savepoint(at, None, Path::new("/nowhere/at/all"), "NO_CLAIM", 1);

@@ -151,7 +151,7 @@ fn responses_have_the_same_shape_as_flinks() {
         }
     }
     cluster.numbers.allow(100 * TOTAL_NUMBERS);
-    wait_for("the end", || get_json(at, &format!("/jobs/{job}/status"))["status"] == "FINISHED");
+    wait_for("the job to finish", || get_json(at, &format!("/jobs/{job}/status"))["status"] == "FINISHED");
     compare_with_flink("get_jobs_JOBID__finished.json", &get_json(at, &format!("/jobs/{job}")));
 
     let listed = read_recording("differences.txt");
