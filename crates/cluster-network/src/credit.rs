@@ -151,7 +151,7 @@ mod tests {
     #[test]
     fn exceeding_the_window_or_the_control_limit_is_a_violation() {
         let mut window = ReceiveWindow::new(1000);
-        window.on_arrival(FrameKind::Data, 5000).expect("nothing else is held");
+        window.on_arrival(FrameKind::Data, 5000).expect("an oversized batch is allowed into an empty buffer");
         assert!(window.on_arrival(FrameKind::Data, 1).is_err());
         for _ in 0..MAX_CONTROL_FRAMES + 1000 / CONTROL_COST {
             window.on_arrival(FrameKind::Control, 10).expect("no credit needed");
@@ -171,6 +171,6 @@ mod tests {
         assert_eq!(window.on_consumed(FrameKind::Data, 100), None);
         assert_eq!(window.on_consumed(FrameKind::Data, 100), Some(328));
         assert_eq!(window.on_consumed(FrameKind::Data, 100), None);
-        assert_eq!(window.on_consumed(FrameKind::Data, 100), Some(328), "nothing more may come before");
+        assert_eq!(window.on_consumed(FrameKind::Data, 100), Some(328), "a drained buffer should grant all remaining credit");
     }
 }

@@ -35,14 +35,15 @@ const MAX_HANDSHAKES: usize = 128;
 /// Delay between connection attempts.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 
-/// How long the process with the larger address waits before each attempt to dial back.
+/// Normally the process with the smaller address connects. The other process waits this long before each of
+/// its own attempts to connect.
 const DIAL_BACK_DELAY: Duration = Duration::from_secs(2);
 
 /// The interval and the timeout of the probes of an unreachable peer.
 const PROBE_INTERVAL: Duration = Duration::from_secs(2);
 
-/// The timeout of a requested probe. It is shorter than the default restart delay, so that the restart can use the
-/// result. If the peer was only slow, the next probe corrects it.
+/// The timeout of a probe that a caller has requested. It is shorter than the default restart delay, so that
+/// a restart can use the result. If the peer was only slow, the next probe marks it as reachable again.
 const QUICK_PROBE_TIMEOUT: Duration = Duration::from_millis(400);
 
 /// An unreachable peer is dropped after this time, because it has probably left the cluster.
@@ -311,7 +312,8 @@ impl ExchangeState {
     }
 
     fn configure_socket(&self, socket: &TcpStream) -> io::Result<()> {
-        // A peer of an earlier release sends no heartbeats, so rely on its TCP acknowledgements of ours.
+        // A peer of an earlier release sends no heartbeats. Detect its loss by a TCP timeout instead, when it
+        // fails to acknowledge the heartbeats of this process.
         set_ack_timeout(socket, self.heartbeat_timeout());
         socket.set_nodelay(true)
     }

@@ -188,8 +188,8 @@ impl Link {
         let receivers = std::mem::take(&mut state.receivers);
         let tasks = std::mem::take(&mut state.tasks);
 
-        // Wake the senders, which marks them as having room, before unlocking: `check_connection` reports the
-        // loss only to a sender that has room.
+        // Wake the senders before unlocking. Waking marks a sender as having room, and `check_connection`
+        // reports the lost connection only to such a sender.
         outbox.wakers().for_each(|end| end.wake());
         drop(state);
         for end in receivers.into_values() {

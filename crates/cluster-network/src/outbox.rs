@@ -118,8 +118,8 @@ impl<W: Clone> Outbox<W> {
         }
     }
 
-    /// Queues a heartbeat, unless a flow control frame is waiting, which serves as one. The first is always
-    /// sent, because it announces that this process sends heartbeats.
+    /// Queues a heartbeat, unless a queued flow control frame makes it redundant. The first heartbeat is
+    /// always queued, because it announces that this process sends heartbeats.
     pub(super) fn heartbeat(&mut self, is_first: bool) {
         if is_first || self.flow_control_frames.is_empty() {
             self.flow_control_frames.push_back(FlowControlFrame::Close(HEARTBEAT_HANDLE));

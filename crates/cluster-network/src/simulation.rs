@@ -128,7 +128,7 @@ impl ExchangeSimulation {
         };
 
         let receiver =
-            self.receivers.get_mut(&header.handle).expect("nothing is sent before the receiver is there");
+            self.receivers.get_mut(&header.handle).expect("no frame should be sent before the receiver opens");
         receiver.window.on_arrival(kind, bytes.len()).expect("the sender keeps to its credit");
         receiver.frames.push_back((kind, Buffer::from_vec(bytes)));
 
@@ -239,7 +239,7 @@ fn closing_a_receiver_drops_its_frames_and_blocks_its_sender() {
     assert_eq!(world.producer.wakers().count(), CHANNELS - 1);
 
     world.producer.finish(world.keys[0]);
-    assert!(world.producer.next().is_none(), "nobody is there to be told");
+    assert!(world.producer.next().is_none(), "no frame should be sent to a closed receiver");
 }
 
 #[test]
@@ -247,7 +247,7 @@ fn dropped_sender_finishes_after_its_frames_or_is_discarded_without_a_receiver()
     let mut world = ExchangeSimulation::new();
     world.send(1, FrameKind::Data, 10);
     world.producer.finish(world.keys[1]);
-    world.producer.on_open(9, channel_id(1), CAPACITY).expect("it waits for a sender of its generation");
+    world.producer.on_open(9, channel_id(1), CAPACITY).expect("the receiver should wait for a new sender");
     assert!(world.producer.next().is_none());
 
     world.producer.on_open(4, channel_id(0), CAPACITY).expect("opened");

@@ -167,8 +167,8 @@ fn oversized_batch_is_split_into_several_frames() {
 
     let rows = 300_000;
     let batch = Records::new((0..rows).map(|n| [n; 32]).collect(), vec![0; rows as usize]);
-    let mut producer = producers[0].take().expect("here");
-    let mut consumer = consumers[0].take().expect("here");
+    let mut producer = producers[0].take().expect("a local channel end");
+    let mut consumer = consumers[0].take().expect("a local channel end");
     producer.emit(batch).expect("emitted");
 
     let mut pieces = 0;

@@ -111,7 +111,7 @@ fn sender_buffers_up_to_its_capacity_until_the_receiver_opens() {
 
     other.send_data(b"the connection is there");
     other_receiver.expect(Data, b"the connection is there");
-    assert!(b.stats().bytes_in < 5000, "nothing was sent for which nobody is there");
+    assert!(b.stats().bytes_in < 5000, "no frame should be sent before its receiver opens");
 
     let mut late = receiver(&b, a.address(), channel(1, 0), CAPACITY);
     (0..sent).for_each(|n| late.expect(Data, &[n as u8; 5000]));
@@ -145,12 +145,12 @@ fn dropped_receiver_stops_only_its_own_sender() {
     let (mut other, mut other_receiver) = pair(&a, &b, channel(1, 1), CAPACITY);
     left.send_data(b"x");
     drop(receiver);
-    eventually("the sender is told", || !left.has_room());
+    eventually("the sender is blocked", || !left.has_room());
     other.send_data(b"y");
     other_receiver.expect(Data, b"y");
     drop(b);
     other.wait_for_error();
-    assert!(!left.has_room(), "nobody waits for what it would send, so it does not fail");
+    assert!(!left.has_room(), "a sender whose receiver has closed should stay blocked, and not fail");
 }
 
 #[test]
@@ -172,7 +172,7 @@ fn frames_of_a_finished_sender_survive_the_exit_of_its_process() {
 
     drop(a);
     other_receiver.try_receive().expect_err("lost");
-    assert!(receiver.poll().expect("its sender had left before").is_none());
+    assert!(receiver.poll().expect("the sender finished before the connection was lost").is_none());
 }
 
 #[test]
@@ -204,7 +204,7 @@ fn lost_connection_fails_only_its_channels_and_the_next_generation_reconnects() 
         started = RUNTIME.block_on(streamkeeper_cluster_network::NetworkEnvironment::start(&settings)).ok();
         started.is_some()
     });
-    let b = started.expect("it has begun");
+    let b = started.expect("the exchange should have started");
 
     let (mut to_b, mut at_b) = pair(&a, &b, channel(2, 0), CAPACITY);
     to_b.send_data(b"z");
@@ -220,7 +220,7 @@ fn unreachable_peer_is_named_in_the_error() {
         .expect("started");
     for peer in ["127.0.0.1:1", "127.0.0.2:9", a.address()] {
         let mut receiver = receiver(&a, peer, channel(1, 0), CAPACITY);
-        let error = receiver.try_receive().expect_err("nobody is there");
+        let error = receiver.try_receive().expect_err("the peer is unreachable");
         assert!(error.is_recoverable() && error.to_string().contains(peer), "{error}");
     }
 }

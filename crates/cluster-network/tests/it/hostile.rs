@@ -135,7 +135,7 @@ fn reconnecting_peer_replaces_its_old_connection() {
     let _new = connect(&a);
     let error = old.try_receive().expect_err("lost").to_string();
     assert!(error.contains("reconnected"), "{error}");
-    eventually("the new one is there", || a.stats().connections == 1);
+    eventually("only the new connection remains", || a.stats().connections == 1);
 }
 
 #[test]
@@ -186,7 +186,7 @@ fn garbage_input_does_not_affect_other_connections() {
             eventually("only the other process is connected", || a.stats().connections == 1);
             Ok(())
         })
-        .expect("no harm");
+        .expect("garbage input should not affect other connections");
 
     to_b.send_data(b"still here");
     at_b.expect(Data, b"still here");

@@ -276,7 +276,7 @@ impl Cluster {
         let process = &mut self.processes[index];
         process.handle.with_inventory(move |inventory| {
             control.get().messages[index].clear();
-            reply.send(inventory).expect("it is awaited");
+            reply.send(inventory).expect("the caller should be waiting for the inventory");
         });
         while process.executor.step() {}
         response.try_recv().expect("an inventory")

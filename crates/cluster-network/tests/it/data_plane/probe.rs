@@ -29,8 +29,9 @@ const KEY_GROUPS: u16 = 128;
 const DIGESTS_STATE: (&str, &str) = ("digests", "v1");
 const WATERMARK_STATE: (&str, &str) = ("watermark", "v1");
 
-/// The wrapping sums of the ids on each of up to three inputs, and of the emitted ids. The ids are random, so a lost
-/// or duplicated row changes a sum. Last is the number of emitted rows.
+/// Checksums of an operator's rows. The first three are the wrapping sums of the row ids on each input, and
+/// the fourth is the sum of the emitted ids. The fifth element counts the emitted rows. The ids are random,
+/// so a lost or duplicated row changes a sum.
 type Digests = [u64; 5];
 const EMITTED_INDEX: usize = 3;
 const EMITTED_COUNT_INDEX: usize = 4;
@@ -202,12 +203,12 @@ impl KeySelector<Rows> for Keys {
 
 struct Probe {
     vertex: usize,
-    /// The operator's spec. In a source it has no inputs.
+    /// The operator's spec. The spec of a probe that is chained to a source has no inputs.
     spec: OperatorSpec,
     ledger: Ledger,
     time_unit_ms: i64,
-    /// Whether to assert that no watermark overtakes a row that was on time at its source. With idleness, a
-    /// watermark may.
+    /// Whether to assert that no watermark overtakes a row that was on time at its source. Idle sources can
+    /// break that rule.
     checks_lateness: bool,
     /// Whether to assert that a row that was late at its source is also late at this operator.
     checks_order: bool,
@@ -217,8 +218,9 @@ struct Probe {
     watermark: Timestamp,
     input_watermarks: [Timestamp; 3],
     busy_until: Option<Timestamp>,
-    /// In a source of a paced job, the lowest watermark of its subtasks at the restored checkpoint. Queues replay
-    /// it, so a row that would have been late in any subtask stays late.
+    /// The lowest watermark of the source's subtasks at the restored checkpoint. It is set only for a source
+    /// of a paced job. Input queues replay this watermark, so a row that would have been late in any subtask
+    /// stays late.
     restored_watermark: Option<Timestamp>,
 }
 
@@ -272,7 +274,7 @@ impl Operator<Rows, Rows> for Probe {
             return Err(OperatorError::recoverable(INJECTED));
         }
 
-        let context = self.context.as_ref().expect("it is open");
+        let context = self.context.as_ref().expect("the operator should be open");
         let distribution = self.spec.inputs.get(input).map(|(_, distribution)| *distribution);
         let keys = self.is_keyed().then_some(Keys { vertex: self.vertex, keys: self.spec.keys });
         let mut values = Vec::new();

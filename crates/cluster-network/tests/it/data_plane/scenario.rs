@@ -261,8 +261,9 @@ impl Scenario {
         scenario
     }
 
-    /// How long a checkpoint may take: the aligned timeout, and two slices of each slow operator. There is no bound if a
-    /// queue receives broadcast rows, which no barrier overtakes.
+    /// The maximum duration of a checkpoint: the aligned timeout, plus two time slices for each slow
+    /// operator. There is no bound if an input queue receives broadcast rows, because barriers do not
+    /// overtake them.
     pub(crate) fn max_barrier_latency_ms(&self) -> Option<i64> {
         let mut queued =
             self.operators.iter().filter(|operator| operator.is_paced).flat_map(|operator| &operator.inputs);

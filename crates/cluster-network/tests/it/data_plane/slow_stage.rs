@@ -13,7 +13,8 @@ use super::probe::{Ledger, ensure};
 use super::scenario::RowCost;
 use super::source::Rows;
 
-/// Combines a key group and the number of a row in it, from 1. A row of an unkeyed probe has the sequence 0.
+/// Packs a key group and a row's 1-based number within that group into one sequence number. Rows of an
+/// unkeyed probe have the sequence number 0.
 pub(crate) fn sequence(group: u16, number: u64) -> u32 {
     u32::from(group) << 24 | number as u32
 }
@@ -56,7 +57,7 @@ impl Operator<Rows, Rows> for SlowStage {
         let cost_ms = if is_fast { 0 } else { self.cost.ms * batch.values.len() as u64 };
         monotonic::simulate(Some(monotonic::now() + Duration::from_millis(cost_ms)));
         if self.was_fast && !is_fast {
-            let end_ms = self.clock.as_ref().expect("it is open").now_ms() + cost_ms as i64;
+            let end_ms = self.clock.as_ref().expect("the operator should be open").now_ms() + cost_ms as i64;
             entries.slowdown_end_ms = entries.slowdown_end_ms.max(end_ms);
         }
         self.was_fast = is_fast;

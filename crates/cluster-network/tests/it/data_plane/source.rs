@@ -15,7 +15,8 @@ use streamkeeper_test_rounds::mix;
 
 use super::scenario::SourceSpec;
 
-/// Rows of an id, whether they were late at their source, and a [sequence](super::slow_stage::sequence).
+/// A batch of test rows. Each row holds an id, whether the row was late at its source, and a
+/// [sequence](super::slow_stage::sequence).
 pub(crate) type Rows = Records<(u64, bool, u32)>;
 
 #[derive(Clone)]
@@ -126,7 +127,7 @@ impl SourceReader<Rows> for Reader {
         let Some(ready) = self.splits.iter_mut().position(|at| due(at) <= now_ms) else {
             return Ok(self.splits.iter_mut().map(due).min().map_or(Poll::NeedSplit, Poll::WaitUntil));
         };
-        let Position { split, batch, .. } = self.splits.remove(ready).expect("it was found");
+        let Position { split, batch, .. } = self.splits.remove(ready).expect("the index should be valid");
         if batch == input.batches(split) {
             return Ok(Poll::SplitEnd(split.to_string()));
         }
