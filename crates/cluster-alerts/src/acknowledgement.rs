@@ -11,8 +11,8 @@ use super::state::{ActionAuthor, Alert, AlertChange, AlertPhase, AlertSelector, 
 /// A manually resolved alert whose condition still holds fires again after this long.
 const REFIRE_DELAY_MS: i64 = 600_000;
 
-/// Maximum number of silences, and of manual resolutions. The oldest manual resolutions are evicted beyond
-/// it.
+/// Maximum number of silences, and separately of manual resolutions. At the limit, the oldest manual
+/// resolution is evicted.
 const MAX_ENTRIES: usize = 100;
 
 /// An operator's action on alerts.
@@ -192,7 +192,7 @@ mod tests {
         );
         assert!(world.advance(200, &slots).is_empty());
         assert_eq!(world.advance(2, &[]), notifications(AlertPhase::Resolved, &SLOTS));
-        assert_eq!(world.advance(70, &slots).len(), 2, "another one is told, and told again");
+        assert_eq!(world.advance(70, &slots).len(), 2, "a new alert should be notified and repeated");
     }
 
     #[test]
@@ -204,7 +204,7 @@ mod tests {
         assert_eq!(
             world.advance(10, &slots),
             notifications(AlertPhase::Firing, &SLOTS),
-            "it lasts longer than the silence"
+            "an alert that outlasts the silence should be notified"
         );
         world.apply_action(AlertAction::Silence(i64::MAX), "");
         assert!(world.advance(100, &slots).is_empty());
@@ -224,7 +224,7 @@ mod tests {
         let failed = [condition(&JOB_FAILED, Some(START))];
         assert_eq!(world.advance(3, &failed)[0], notifications(AlertPhase::Firing, &JOB_FAILED)[0]);
         world.apply_action(AlertAction::Resolve, "");
-        assert_eq!(world.advance(500, &failed).len(), 1, "the end of it");
+        assert_eq!(world.advance(500, &failed).len(), 1, "only the resolution should be notified");
         let again = [condition(&JOB_FAILED, Some(world.now))];
         assert_eq!(world.advance(1, &again), notifications(AlertPhase::Firing, &JOB_FAILED));
     }
@@ -247,6 +247,6 @@ mod tests {
             (2, 2)
         );
         assert!(world.evaluator.state().firing.is_empty());
-        assert_eq!(world.evaluator.fewer(&TASKMANAGER_LOST, 1, MINUTE, START), None, "that is all there are");
+        assert_eq!(world.evaluator.fewer(&TASKMANAGER_LOST, 1, MINUTE, START), None, "the current count should become the baseline");
     }
 }

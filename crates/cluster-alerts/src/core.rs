@@ -89,7 +89,7 @@ pub struct AlertEvaluator {
     recently_resolved: BTreeMap<AlertKey, (i64, u32)>,
     /// The latest text of each firing alert. Notifications and the persisted state have the initial text.
     latest_texts: BTreeMap<AlertKey, String>,
-    /// For each root cause, the number of dependent alerts by rule.
+    /// The number of dependent alerts of each root cause, counted by rule.
     dependent_counts: BTreeMap<AlertKey, BTreeMap<String, u32>>,
     /// When the rate limit allows a full burst again.
     full_burst_at: i64,
@@ -154,7 +154,8 @@ impl AlertEvaluator {
     ) -> Vec<AlertChange> {
         let mut pending = BTreeMap::new();
         let mut active: Vec<ActiveCondition<'_>> = Vec::new();
-        // For each active condition: its key, and the condition itself unless its alert already fires.
+        // Each candidate has the key of an active condition. It also has the condition, unless the alert
+        // already fires.
         let mut candidates: Vec<(AlertKey, Option<&AlertCondition>)> = Vec::new();
         for condition in conditions {
             let key = condition.key();

@@ -128,8 +128,8 @@ async fn post_webhook(
     Ok(())
 }
 
-/// Runs a program, which gets the message as JSON on standard input, and the first of its alerts in
-/// environment variables.
+/// Runs a receiver's program. The program gets the message as JSON on standard input. Environment variables
+/// describe the message's first alert.
 fn run_command(
     command: &[String],
     message: &AlertMessage,

@@ -133,29 +133,29 @@ mod tests {
         assert!(!retry.end("a", 7, Err(busy), now) && !retry.is_free(now + 59_999));
 
         assert!(retry.end("a", 7, Ok(None), now) && retry.is_free(now) && retry.error.is_none());
-        assert!(retry.begin(8, now).is_empty(), "another message");
+        assert!(retry.begin(8, now).is_empty(), "a new message should have no delivered parts");
     }
 
     #[test]
     fn rejected_message_is_dropped_and_partial_delivery_is_reported() {
-        let mut way = DeliveryRetry::default();
+        let mut retry = DeliveryRetry::default();
         let refused = || Err(DeliveryError { is_rejected: true, ..DeliveryError::from("no".to_owned()) });
-        (0..9).for_each(|_| assert!(!way.end("a", 1, Err("away".to_owned().into()), 0)));
-        let given_up: Vec<bool> = (0..5).map(|_| way.end("a", 1, refused(), 0)).collect();
+        (0..9).for_each(|_| assert!(!retry.end("a", 1, Err("away".to_owned().into()), 0)));
+        let given_up: Vec<bool> = (0..5).map(|_| retry.end("a", 1, refused(), 0)).collect();
         assert_eq!(given_up, [false, false, false, false, true]);
-        assert!(way.end("a", 2, Ok(Some("bob is unknown".into())), 0) && way.is_free(0));
-        assert_eq!(way.error.as_deref(), Some("bob is unknown"));
+        assert!(retry.end("a", 2, Ok(Some("bob is unknown".into())), 0) && retry.is_free(0));
+        assert_eq!(retry.error.as_deref(), Some("bob is unknown"));
     }
 
     #[test]
     fn firing_alerts_are_resent_every_minute() {
-        let mut way = DeliveryRetry::default();
-        assert!(way.is_forgetting(1_000_000), "a leader before may have told it");
-        way.begin(3, 1_000_000);
-        assert!(!way.is_forgetting(1_059_999));
-        way.begin(4, 1_030_000);
-        assert!(way.is_forgetting(1_060_000), "of what was told before, too");
-        way.begin(RESEND_MESSAGE_ID, 1_060_000);
-        assert!(!way.is_forgetting(1_100_000));
+        let mut retry = DeliveryRetry::default();
+        assert!(retry.is_forgetting(1_000_000), "a new leader should resend the firing alerts at once");
+        retry.begin(3, 1_000_000);
+        assert!(!retry.is_forgetting(1_059_999));
+        retry.begin(4, 1_030_000);
+        assert!(retry.is_forgetting(1_060_000), "a new message should not postpone the resend");
+        retry.begin(RESEND_MESSAGE_ID, 1_060_000);
+        assert!(!retry.is_forgetting(1_100_000));
     }
 }

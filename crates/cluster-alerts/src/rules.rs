@@ -67,8 +67,8 @@ pub struct Rule {
     pub means: &'static str,
     /// The recommended remedy.
     pub change: &'static str,
-    /// The rules that can cause this one, most likely first, for the same job or for the cluster. The
-    /// relation is acyclic.
+    /// The rules whose alerts can cause an alert of this rule, most likely first. A cause concerns the same
+    /// job or the whole cluster. The relation is acyclic.
     pub follows: &'static [&'static str],
 }
 

@@ -323,14 +323,14 @@ mod tests {
         let answering = std::thread::spawn(move || {
             let (stream, _) = listener.accept().expect("a client");
             let mut lines = std::io::BufReader::new(&stream).lines();
-            let mut said = "220 a\r\n";
+            let mut next_reply = "220 a\r\n";
             let mut received = String::new();
             let mut is_text = false;
             loop {
-                (&stream).write_all(said.as_bytes()).expect("sent");
+                (&stream).write_all(next_reply.as_bytes()).expect("sent");
                 let Some(Ok(line)) = lines.next() else { return received };
                 is_text = line == "DATA" || is_text && line != ".";
-                said = match answers.iter().find(|(address, _)| line == format!("RCPT TO:<{address}>")) {
+                next_reply = match answers.iter().find(|(address, _)| line == format!("RCPT TO:<{address}>")) {
                     Some((_, refusal)) => refusal,
                     None if line == "DATA" => "354 go ahead\r\n",
                     None if is_text => "",
@@ -356,7 +356,7 @@ mod tests {
                 &ClusterIdentity::default(),
                 &delivered_parts,
             ));
-            (sent, server_thread.join().expect("it has ended"))
+            (sent, server_thread.join().expect("the mock server should not panic"))
         };
 
         // Later recipients get the message, and the rejected one is reported.

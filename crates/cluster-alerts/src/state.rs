@@ -82,7 +82,8 @@ impl Alert {
         self.rule().map_or(Severity::Warning, |rule| rule.severity)
     }
 
-    /// The alert with the severity that was notified, so that the same receivers get its resolution.
+    /// Returns the alert at the severity of its last notification, so that the same receivers are notified
+    /// when it resolves.
     pub(super) fn with_notified_severity(&self) -> Self {
         Self { worst: self.is_told_worst.then_some(Severity::Error).max(self.worst), ..self.clone() }
     }

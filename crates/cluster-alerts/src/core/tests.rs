@@ -73,7 +73,7 @@ fn alert_is_notified_after_its_delay_and_when_it_resolves() {
     let mut world = Fixture::new();
     world.advance(30, &[condition(&BACK_PRESSURE, "a")]);
     world.advance(1, &[]);
-    assert!(world.notified.is_empty(), "it was short");
+    assert!(world.notified.is_empty(), "a brief condition should not be notified");
     world.advance(400, &[condition(&BACK_PRESSURE, "a")]);
     world.advance(30, &[]);
     assert_eq!(
@@ -107,7 +107,7 @@ fn root_cause_is_notified_once_for_all_dependent_alerts() {
     assert_eq!(
         world.notified,
         notifications(&[(25, AlertPhase::Firing, "")]),
-        "the cause is as bad as what follows"
+        "the root cause should take the severity of its dependent alerts"
     );
     assert_eq!((world.evaluator.dependent_counts.len(), world.evaluator.state().firing.len()), (1, 61));
 
