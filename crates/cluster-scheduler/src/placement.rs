@@ -120,8 +120,8 @@ fn placement_with_counts(placed: &[WorkerId], ids: &[&WorkerId], mut counts: Vec
         .collect()
 }
 
-/// Slot counts per host: total, used, and per job. Each move either evens out a job, or leaves it unchanged
-/// and evens out the hosts, so rebalancing terminates.
+/// The total, used and per-job slot counts of each host. A move either spreads a job more evenly, or evens
+/// out the hosts without changing any job's spread. Rebalancing therefore terminates.
 struct SlotBalance {
     slots: Vec<usize>,
     used: Vec<usize>,
@@ -145,13 +145,14 @@ impl SlotBalance {
         has_moved
     }
 
-    /// The hosts with most and with fewest slots of a job, if these differ by more than one.
+    /// Returns the host with the most slots of a job and the host with the fewest, if their counts differ by
+    /// more than one.
     fn find_job_imbalance(&self, job: usize) -> Option<(usize, usize)> {
         let counts = &self.jobs[job];
-        let most = (0..counts.len()).max_by_key(|host| (counts[*host], self.load(*host), *host))?;
+        let fullest_host = (0..counts.len()).max_by_key(|host| (counts[*host], self.load(*host), *host))?;
         let hosts_with_room = (0..counts.len()).filter(|host| self.has_room(*host));
-        let fewest = hosts_with_room.min_by_key(|host| (counts[*host], self.load(*host), *host))?;
-        (counts[most] > counts[fewest] + 1).then_some((most, fewest))
+        let emptiest_host = hosts_with_room.min_by_key(|host| (counts[*host], self.load(*host), *host))?;
+        (counts[fullest_host] > counts[emptiest_host] + 1).then_some((fullest_host, emptiest_host))
     }
 
     fn even_out_hosts(&mut self) -> bool {
@@ -163,8 +164,8 @@ impl SlotBalance {
         has_moved
     }
 
-    /// Finds a job that can move a slot to the emptiest host, and leave that host less utilized than the
-    /// source was.
+    /// Finds a slot to move to the emptiest host, and returns its job, the source host and the target host.
+    /// After the move, the target must be less utilized than the source was before.
     fn find_host_leveling_move(&self) -> Option<(usize, usize, usize)> {
         let hosts_with_room = (0..self.slots.len()).filter(|host| self.has_room(*host));
         let to = hosts_with_room.min_by_key(|host| (load(self.used[*host] + 1, self.slots[*host]), *host))?;
@@ -201,9 +202,9 @@ fn load(used: usize, slots: usize) -> usize {
     used * 1000 / slots.max(1)
 }
 
-/// Chooses the preferred TaskManager of each slot after a rescale to `new` slots: the one in `current` that
-/// holds most of the slot's state. An entry is `None` if any other TaskManager will do. None of the `hosts`
-/// TaskManagers gets more than its even share.
+/// Chooses the preferred TaskManager of each slot after a rescale to `new` slots. A slot prefers the
+/// TaskManager in `current` that holds most of its state. An entry is `None` if the slot has no preference.
+/// `hosts` is the number of TaskManagers, and no TaskManager gets more than an even share of the slots.
 pub fn rescaled(current: &[WorkerId], new: usize, max_parallelism: u16, hosts: usize) -> Vec<Option<usize>> {
     let max_per_host = new.div_ceil(hosts.max(1));
     let mut assigned: BTreeMap<&WorkerId, usize> = BTreeMap::new();
@@ -289,19 +290,19 @@ mod tests {
     #[test]
     fn rebalance_moves_slots_to_emptier_hosts() {
         let three = [("a", 4), ("b", 4), ("c", 4)];
-        assert_eq!(rebalanced(&["abab"], &three), ["abac"], "one is enough");
+        assert_eq!(rebalanced(&["abab"], &three), ["abac"], "only one slot should move");
         assert_eq!(rebalanced(&["abab"], &three[..2]), ["abab"]);
         assert_eq!(
             rebalanced(&["a", "a", "a", "a"], &three[..2]),
             ["b", "b", "a", "a"],
-            "of small jobs, some"
+            "half of the single-slot jobs should move"
         );
-        assert_eq!(rebalanced(&["aab", "a", "a"], &three[..2]), ["aab", "b", "a"], "of the smallest job");
-        assert_eq!(rebalanced(&["a", "a", "b"], &three[..2]), ["a", "a", "b"], "one more is no reason");
+        assert_eq!(rebalanced(&["aab", "a", "a"], &three[..2]), ["aab", "b", "a"], "the smallest job should move");
+        assert_eq!(rebalanced(&["a", "a", "b"], &three[..2]), ["a", "a", "b"], "a difference of one slot should cause no move");
         assert_eq!(rebalanced(&["aa", "b", "b"], &three[..2]), ["ab", "a", "b"]);
-        assert_eq!(rebalanced(&["a", "a", "a"], &[("a", 8), ("b", 2)]), ["a", "a", "a"], "it is less full");
+        assert_eq!(rebalanced(&["a", "a", "a"], &[("a", 8), ("b", 2)]), ["a", "a", "a"], "a is less utilized than b would be");
         assert_eq!(rebalanced(&["aaaa", "a"], &[("a", 5), ("b", 1)]), ["aaab", "a"], "there is no more room");
-        assert_eq!(rebalanced(&["xa", "a", "a"], &three[..2]), ["xa", "b", "a"], "x may come back");
+        assert_eq!(rebalanced(&["xa", "a", "a"], &three[..2]), ["xa", "b", "a"], "a job with a slot on an unknown host should not move");
     }
 
     #[test]
@@ -314,7 +315,7 @@ mod tests {
         assert_eq!(slots(&["a", "b"], 4, 2), ["a", "a", "b", "b"]);
         assert_eq!(slots(&["a", "b", "a", "b"], 2, 2), ["a", "b"]);
         assert_eq!(slots(&["a", "a", "b", "b"], 2, 2), ["a", "b"]);
-        assert_eq!(slots(&["a"], 3, 3), ["a", "-", "-"], "the others have room, too");
+        assert_eq!(slots(&["a"], 3, 3), ["a", "-", "-"], "slots beyond an even share should have no preferred host");
         assert_eq!(slots(&["a", "b"], 3, 2), ["a", "b", "b"]);
     }
 
@@ -402,9 +403,9 @@ mod tests {
 
             for placed in after.values() {
                 let counts = counts(placed);
-                let most = counts.values().max().copied().unwrap_or(0);
+                let max_count = counts.values().max().copied().unwrap_or(0);
                 for (host, _) in hosts.iter().filter(|(host, slots)| used(&after, host) < **slots) {
-                    prop_assert!(most <= counts.get(host.as_str()).copied().unwrap_or(0) + 1, "each job is even");
+                    prop_assert!(max_count <= counts.get(host.as_str()).copied().unwrap_or(0) + 1, "each job is even");
                 }
             }
 

@@ -189,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn follow_up_infrequent_and_lost_peer_failures_block_no_task_manager() {
+    fn failures_do_not_count_if_repeated_in_one_incident_expired_or_caused_by_a_lost_peer() {
         let mut list = Blocklist::new(3, 1_000);
         for attempt in 0..10 {
             let incident = Incident::Attempt(attempt);
@@ -210,7 +210,7 @@ mod tests {
                 fail_three_attempts(&mut list, n, worker, first);
             }
         }
-        assert!(!list.blocks(job(9), &"a".into()), "they fail everywhere");
+        assert!(!list.blocks(job(9), &"a".into()), "jobs that fail on every TaskManager should cause no global block");
         let mut recover = |n| list.record_checkpoint(job(n), &["c".into()], 3, 200);
         assert!(recover(1).is_empty() && recover(1).is_empty());
         assert_eq!(recover(2), ["a"], "at most half of the TaskManagers");

@@ -75,7 +75,8 @@ impl Loads {
                 *load = JobLoad { slots: vec![SlotLoad::default(); samples.len()], age_ms: 0 };
             }
             load.age_ms += elapsed_ms;
-            // A plain mean until the window is full, and an exponential one from then on.
+            // Use an arithmetic mean until the window is full, and an exponential moving average from then
+            // on.
             let weight = (elapsed_ms as f64 / load.age_ms.min(window_ms).max(1) as f64).min(1.0);
             for (slot, sample) in load.slots.iter_mut().zip(samples) {
                 slot.cores += weight * (cores(sample) - slot.cores);
@@ -133,8 +134,8 @@ mod tests {
     #[test]
     fn cpu_use_is_attributed_by_busy_time() {
         assert_eq!(measure(&mut Loads::default(), 1_000, [0.9, 0.3]), [0.75, 0.25]);
-        assert_eq!(measure(&mut Loads::default(), 0, [1.0, 0.0]), [0.0, 0.0], "it waits for a database");
-        assert_eq!(measure(&mut Loads::default(), 3_000, [0.01, 0.0]), [0.02, 0.0], "other threads work");
+        assert_eq!(measure(&mut Loads::default(), 0, [1.0, 0.0]), [0.0, 0.0], "busy time without CPU use is no load");
+        assert_eq!(measure(&mut Loads::default(), 3_000, [0.01, 0.0]), [0.02, 0.0], "the CPU use of other threads is not charged to a slot");
     }
 
     #[test]

@@ -73,7 +73,7 @@ mod tests {
         assert_eq!(placed("---", [0; 4]), "aba");
         assert_eq!(placed("---", [1, 0, 0, 0]), "cdc", "the less utilized zone");
         assert_eq!(placed("a--", [1, 0, 0, 0]), "abb", "the zone of its other slots");
-        assert_eq!(placed("-----", [0; 4]), "abcda", "it fits into neither");
+        assert_eq!(placed("-----", [0; 4]), "abcda", "a job that fits into no zone should span both");
         assert_eq!(placed("ac-", [0; 4]), "acb", "no slot moves");
     }
 

@@ -160,7 +160,7 @@ mod tests {
     fn job_short_of_slots_starts_at_lower_parallelism_after_the_stabilization_timeout() {
         let fresh = |job| first_decision(&mut AdaptiveScheduler::default(), job, 0);
         assert_eq!(fresh(job(8, false, 3)), Some((3, 10)));
-        assert_eq!(fresh(job(8, false, 8)), None, "it restarts on the slots that it has");
+        assert_eq!(fresh(job(8, false, 8)), None, "a job with enough slots should keep its parallelism");
         assert_eq!(fresh(JobResources { fixed_slots: 4, ..job(8, false, 3) }), None);
         assert_eq!(fresh(job(12, false, 9)), Some((8, 0)), "more slots would be useless");
         let mut scheduler = AdaptiveScheduler::default();

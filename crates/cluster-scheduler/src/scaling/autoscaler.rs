@@ -82,7 +82,8 @@ pub struct Autoscaler {
     window: VecDeque<Observation>,
     load: Option<JobLoad>,
     overloaded_since_ms: Option<u64>,
-    /// Since when the job is underutilized, and the highest parallelism that it has required since.
+    /// The time at which the job became underutilized, and the highest parallelism that it has required since
+    /// then.
     underutilized: Option<(u64, u32)>,
     scale_up: Option<ScaleUp>,
     obstacle: Option<Obstacle>,
@@ -322,8 +323,9 @@ impl Autoscaler {
         self.rescale(bounds.clamp(highest.max(current - removable)), load.describe(), now_ms)
     }
 
-    /// The lowest parallelism that the measurement before the latest scale-up allows for this input. The
-    /// estimate from busy times can be too low: at parallelism 1, for example, all operators share one thread.
+    /// A lower bound of the parallelism for the current input rate, derived from the throughput before the
+    /// latest scale-up. The estimate from busy times alone can be too low: at parallelism 1, for example, all
+    /// operators share one thread.
     fn measured_minimum(&self, load: &JobLoad) -> u32 {
         let Some(before) = self.scale_up.as_ref().filter(|before| before.throughput > 0.0) else { return 1 };
         let busy_subtasks =

@@ -336,8 +336,9 @@ impl VertexLoad {
         }
     }
 
-    /// The capacity that the vertex needs as a multiple of its present one: to handle its input at this
-    /// utilization, and to catch up in time on its backlog and on a pause of `pause_s`.
+    /// The capacity that the vertex needs, as a multiple of its current capacity. The vertex must handle its
+    /// input at the given utilization. It must also catch up in time on its backlog, and on the input that
+    /// arrives during a pause of `pause_s`.
     fn required_capacity(&self, utilization: f64, pause_s: f64, settings: &AutoscalerSettings) -> f64 {
         let behind_s = self.backlog_s + self.demand * pause_s;
         let catch_up = if settings.catch_up_s > 0.0 { behind_s / settings.catch_up_s } else { 0.0 };

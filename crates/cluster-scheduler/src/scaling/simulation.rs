@@ -319,7 +319,7 @@ fn bursts_within_the_scale_down_interval_cause_no_scale_down() {
 }
 
 #[test]
-fn a_hot_key_is_reported_instead_of_scaled() {
+fn hot_key_is_reported_and_causes_no_scale_up() {
     for_each_seed(&[], |job| {
         (job.costs, job.hot_share) = ([0.1, 2.0, 0.1].map(|cost| cost / RATE), job.uniform(0.65, 1.0));
         job.forwards_to_sink = job.uniform(0.0, 1.0) < 0.5;
@@ -394,7 +394,7 @@ fn a_source_is_not_scaled_beyond_its_partitions() {
 }
 
 #[test]
-fn a_job_does_not_return_to_a_chained_plan_that_was_too_slow() {
+fn job_does_not_scale_down_to_a_parallelism_measured_as_too_slow() {
     for_each_seed(&[], |job| {
         (job.costs, job.chains_operators, job.has_fixed_sink) =
             ([0.2, 0.3, 0.6].map(|cost| cost / RATE), true, true);
