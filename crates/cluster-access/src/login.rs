@@ -148,7 +148,8 @@ impl PasswordVerifier {
             cache.retain(|_, (_, expires_at)| *expires_at > now);
         }
 
-        // Failed attempts must not evict successful ones.
+        // If the cache is still full, evict only the cached failures, so that brute-force attempts cannot
+        // evict successful logins.
         if cache.len() >= MAX_CACHED_LOGINS {
             cache.retain(|_, (is_valid, _)| *is_valid);
         }

@@ -40,7 +40,8 @@ struct QueuedLogin<T> {
 /// The number of failed attempts, and the time of the last one.
 type FailedAttempts = (u32, Instant);
 
-/// Failed attempts from an address, and those among them for one user name. Lower ranks are served first.
+/// The number of failed attempts from a client's address, and the number from that address with the client's
+/// user name. Lower ranks are served first.
 type FailureRank = (u32, u32);
 
 /// Identifies one password verification.
@@ -53,7 +54,8 @@ pub(super) struct LoginThrottle<T> {
     waiting: Vec<QueuedLogin<T>>,
     failures_by_address: HashMap<IpAddr, FailedAttempts>,
     failures_by_client: HashMap<LoginClient, FailedAttempts>,
-    /// The running verifications. Each belongs to a client with fewer failures than the preceding ones.
+    /// The running verifications. Another one starts only for a client with fewer failures than their clients
+    /// have.
     running: Vec<(VerificationId, FailureRank)>,
     last_id: VerificationId,
 }
@@ -175,7 +177,7 @@ mod tests {
         assert_eq!(throttle.next(now), Some((1, "guess")));
         assert_eq!(throttle.next(now), None, "one at a time");
         (0..2).for_each(|_| throttle.enqueue(client(2), "login", now));
-        assert_eq!(throttle.next(now), Some((2, "login")), "nobody waits for a guess");
+        assert_eq!(throttle.next(now), Some((2, "login")), "a client without failures should not wait for a failing client");
         assert_eq!(throttle.next(now), None, "one at a time");
 
         throttle.finish(1);

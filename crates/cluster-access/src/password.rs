@@ -147,7 +147,7 @@ mod tests {
 
     #[test]
     fn hash_verifies_only_its_own_password() {
-        let kept: PasswordHash = PASSLIB_HASH.parse().expect("it is well formed");
+        let kept: PasswordHash = PASSLIB_HASH.parse().expect("the hash should parse");
         assert!(kept.is_of("open sesame") && !kept.is_of("open sesam"));
         assert_eq!((kept.to_string(), format!("{kept:?}")), (PASSLIB_HASH.to_owned(), "…".to_owned()));
         let new = PasswordHash::new("x").expect("random bytes");

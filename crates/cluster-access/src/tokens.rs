@@ -113,7 +113,8 @@ impl TokenSettings {
         if self.roles.is_empty() {
             return claimed.parse().ok();
         }
-        // An explicit mapping is exhaustive: the provider's own `administer` may mean something else.
+        // If a role mapping is configured, unmapped values grant no role. A value such as `administer` may
+        // mean something else at the provider.
         self.roles.iter().filter(|(name, _)| name == claimed).map(|(_, role)| *role).max()
     }
 }
@@ -157,7 +158,7 @@ mod tests {
         ] {
             let mut bad = good.clone();
             bad[name] = value;
-            assert!(read(&bad, 950).is_err_and(|told| told.contains(wanted)), "{name}");
+            assert!(read(&bad, 950).is_err_and(|error| error.contains(wanted)), "{name}");
         }
         let unmapped = TokenSettings { roles: Vec::new(), ..settings(None) };
         assert_eq!(unmapped.validate_claims(&good, 950).map(|user| user.role), Ok(Role::See));

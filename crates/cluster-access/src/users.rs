@@ -158,8 +158,8 @@ mod tests {
             ("bob:hunter2:certificate", "line 1: unknown role"),
             ("a:see:certificate\na:see:certificate", "line 2: duplicate user"),
         ] {
-            let told = text.parse::<Users>().expect_err("refused");
-            assert!(told.starts_with(wanted) && !told.contains("hunter2"), "{told}");
+            let error = text.parse::<Users>().expect_err("refused");
+            assert!(error.starts_with(wanted) && !error.contains("hunter2"), "{error}");
         }
     }
 }
