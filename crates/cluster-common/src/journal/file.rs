@@ -114,7 +114,7 @@ mod tests {
         std::fs::write(&path, format!("not json\n{text}{{\"seq\"")).expect("written");
         let again = read(&path, 2).expect("read");
         assert_eq!(again.events.len(), seqs.len());
-        let corruption = again.corruption.expect("it is noticed");
+        let corruption = again.corruption.expect("the corruption should be detected");
         assert!(
             corruption.starts_with("skipped 2 unreadable lines") && corruption.contains("events line"),
             "{corruption}"

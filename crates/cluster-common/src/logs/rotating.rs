@@ -18,7 +18,8 @@ pub struct RotatingFile {
     bytes: u64,
     max_bytes: u64,
     retained_files: usize,
-    /// The age up to which extra files are retained, and the maximum number of files.
+    /// Extends the retention of rotated files: the maximum age of an extra file, and the maximum number of
+    /// files.
     retention: Option<(Duration, usize)>,
 }
 
