@@ -323,8 +323,8 @@ impl CatalogStore {
     }
 }
 
-/// All databases, tables and views. For an unreadable entry, the last valid content is retained, with the
-/// version of the unreadable one.
+/// All databases, tables and views. If an entry's znode is unreadable, the entry keeps its last valid content
+/// and takes the znode's current version.
 #[derive(Debug, Clone, PartialEq, Default)]
 pub struct Catalog {
     databases: BTreeMap<String, Versioned<DatabaseContent>>,

@@ -141,8 +141,8 @@ mod tests {
         let text = serde_json::to_vec(&large).expect("JSON");
         assert!(decode::<Value>(&text).expect_err("too large").contains("the limit is 262144"));
         let fits = BTreeMap::from([("text", "x".repeat(WARN_BYTES + 1))]);
-        assert!(encode("/x", &fits).is_ok(), "only warned of");
-        let packed = encode_large("/x", &large).expect("it fits when it is compressed");
+        assert!(encode("/x", &fits).is_ok(), "a document above the warning size should be accepted");
+        let packed = encode_large("/x", &large).expect("the compressed document should fit");
         assert!(packed.len() < WARN_BYTES);
         assert_eq!(decode::<BTreeMap<String, Value>>(&packed).expect("whole")["text"], large["text"]);
     }

@@ -29,8 +29,8 @@ impl fmt::Display for Change {
     }
 }
 
-/// The changes that lead from `old` to `new`: objects by name, arrays by index, in the order of `old` and
-/// then of `new`.
+/// Returns the changes that lead from `old` to `new`. Objects are compared by key, and arrays by index.
+/// Changes to keys of `old` come first, followed by the keys that only `new` has.
 pub fn diff(old: &Value, new: &Value) -> Vec<Change> {
     let mut changes = Vec::new();
     collect_changes(Some(old), Some(new), &mut String::new(), &mut changes);

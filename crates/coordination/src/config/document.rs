@@ -44,9 +44,9 @@ pub struct Document {
 const TOMBSTONE_KEY: &str = "$deleted";
 
 impl Document {
-    /// The data of a tombstone: the revision that deletes a document. The znode stays, so that revisions keep
-    /// increasing and running jobs see the deletion at a barrier. Earlier releases see a document without its
-    /// keys.
+    /// The data of a tombstone, the revision that deletes a document. The znode stays, so that revisions keep
+    /// increasing and running jobs see the deletion at a barrier. Earlier releases read a tombstone as a
+    /// document whose keys were all removed.
     #[doc(hidden)]
     pub fn tombstone() -> Value {
         serde_json::json!({ TOMBSTONE_KEY: true })

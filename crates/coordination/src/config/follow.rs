@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn an_invalid_edit_is_ignored_and_the_last_good_revision_stays() {
+    fn invalid_edit_leaves_the_last_valid_revision_in_effect() {
         let mut followed = WatchedDocument::new(Document::decode(&encoded_document(4, 5)).ok());
         let with_schema =
             br#"{"v":1,"revision":5,"schema":{"properties":{"threshold":{"maximum":9}}},"data":{"threshold":10}}"#;

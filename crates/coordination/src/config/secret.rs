@@ -374,9 +374,9 @@ mod tests {
         let sealed = key("a").seal_alike(&Plain::new("hunter2")).expect("sealed");
         let both =
             Key::from_hex_digits(&format!("{}\n{}\n", "b".repeat(64), "a".repeat(64))).expect("two keys");
-        assert_eq!(both.open(&sealed).expect("an old one fits").expose(), "hunter2");
+        assert_eq!(both.open(&sealed).expect("a previous key should decrypt").expose(), "hunter2");
         let resealed = both.seal_alike(&Plain::new("hunter2")).expect("sealed");
-        assert!(key("a").open(&resealed).is_err() && key("b").open(&resealed).is_ok(), "the first one seals");
+        assert!(key("a").open(&resealed).is_err() && key("b").open(&resealed).is_ok(), "the first key should encrypt");
         for bad in ["", "abc", &format!("{} x", "a".repeat(64))] {
             assert!(Key::from_hex_digits(bad).is_err(), "{bad}");
         }
@@ -387,7 +387,7 @@ mod tests {
         let secret = Plain::new("a secret of all hosts");
         let [one, other] = ["one", "other"].map(|purpose| secret.derived(purpose));
         assert!(one != other && one == secret.derived("one") && one.expose().len() == 64);
-        assert!(Key::from_hex_digits(one.expose()).is_ok(), "it can be a key");
+        assert!(Key::from_hex_digits(one.expose()).is_ok(), "a derived secret should be a valid key");
     }
 
     #[test]

@@ -35,8 +35,9 @@ pub(super) enum Event {
     Depose(String),
 }
 
-/// The election state that a candidate has read. The epoch must be read before the latch nodes. Then a leader
-/// that is elected in between is not mistaken for one that is gone, because the version has changed.
+/// The election state that a candidate has read. The epoch must be read before the latch nodes. If a leader
+/// is elected between the two reads, the version in the snapshot is outdated, so the candidate cannot replace
+/// that leader by mistake.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct ElectionSnapshot {
     /// The content of `leader/epoch`, or `None` if it is corrupt.
@@ -236,7 +237,7 @@ impl Candidate {
         let predecessor = latches.iter().copied().take_while(|name| *name != latch).last();
         let deposes = self.depose.as_ref().is_some_and(|leader| *leader == document.leader);
         // If `is_own` holds here, the document was edited externally. No other candidate will take over, so
-        // this one acquires leadership again.
+        // this candidate acquires leadership again.
         if deposes || is_own || (incumbent.is_none() && predecessor.is_none()) {
             // Each leadership increments the znode version, so the version keeps the epoch increasing even if
             // the document is corrupt.
@@ -305,7 +306,7 @@ mod tests {
             candidate.step(state_read(no_leader.clone(), 0, &[])),
             Some(Action::Join("own-1-".into()))
         );
-        assert_eq!(candidate.step(Event::Changed), None, "one thing at a time");
+        assert_eq!(candidate.step(Event::Changed), None, "only one action should be pending");
         assert_eq!(candidate.step(Event::ActionFinished), Some(Action::ReadState));
         let transaction =
             AcquireTransaction { document: led_by("me", 1, OWN_LATCH), version: 0, delete: None };
@@ -338,7 +339,7 @@ mod tests {
         assert_eq!(
             before.step(state_read(led_by("b", 7, b), 7, &[b, OWN_LATCH])),
             None,
-            "b has deposed somebody"
+            "b became the leader by deposing its predecessor"
         );
         assert_eq!(before.watched(), Some(b));
         assert_eq!(before.step(Event::Changed), Some(Action::ReadState));
@@ -355,7 +356,7 @@ mod tests {
         let CandidateRole::Suspended(held) = leader.role() else { panic!("{:?}", leader.role()) };
         assert_eq!(CandidateRole::Leading(held), leading(8));
         assert_eq!(leader.step(Event::Connected(1)), Some(Action::ReadState));
-        assert!(matches!(leader.role(), CandidateRole::Suspended(_)), "not before it has looked");
+        assert!(matches!(leader.role(), CandidateRole::Suspended(_)), "the leader should stay suspended until it has read the state");
         leader.step(state_read(led_by("me", 8, OWN_LATCH), 8, &[OWN_LATCH]));
         assert_eq!(leader.role(), leading(8));
     }
@@ -365,7 +366,7 @@ mod tests {
         let mut leader = leader();
         assert_eq!(leader.step(Event::Changed), Some(Action::ReadState));
         leader.step(Event::Suspended);
-        assert_eq!(leader.step(Event::Connected(1)), None, "it looks already");
+        assert_eq!(leader.step(Event::Connected(1)), None, "a read is already pending");
         assert_eq!(
             leader.step(state_read(led_by("me", 8, OWN_LATCH), 8, &[OWN_LATCH])),
             Some(Action::ReadState)
@@ -422,13 +423,13 @@ mod tests {
         assert_eq!(
             candidate.step(state_read(led_by("b", 8, b), 8, &[b, OWN_LATCH])),
             None,
-            "another was faster"
+            "another candidate has taken over first"
         );
         candidate.step(Event::Changed);
         assert_eq!(
             candidate.step(state_read(led_by("a", 9, a), 9, &[a, OWN_LATCH])),
             None,
-            "and that is over"
+            "the request to depose a should not apply to a later epoch"
         );
     }
 
@@ -438,10 +439,10 @@ mod tests {
         leader.step(Event::Changed);
         let corrupt = ElectionSnapshot { document: None, version: 9, latches: vec![OWN_LATCH.into()] };
         let Some(Action::Acquire(transaction)) = leader.step(Event::StateRead(corrupt)) else {
-            panic!("takes the leadership")
+            panic!("the candidate should acquire leadership")
         };
         assert_eq!((transaction.document.epoch, transaction.version), (10, 9));
-        assert_eq!(leader.role(), CandidateRole::Standby, "its writes would not get through");
+        assert_eq!(leader.role(), CandidateRole::Standby, "a leader whose writes would be fenced should step down");
     }
 
     #[test]

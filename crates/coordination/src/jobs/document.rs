@@ -191,8 +191,8 @@ pub struct CheckpointPointer {
     /// The ids of the retained checkpoints, in ascending order. Empty before the first checkpoint.
     #[serde(default)]
     pub retained: Vec<u64>,
-    /// Older checkpoints that are pinned regardless of the job's outcome, because rows lost since then can be
-    /// recovered from them.
+    /// Older checkpoints from which lost rows can be recovered. They are pinned regardless of the job's
+    /// outcome.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub kept: Vec<u64>,
 }

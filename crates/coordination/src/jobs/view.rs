@@ -15,7 +15,8 @@ use crate::error::Result;
 use crate::follow::{SubtreeView, WatchedSubtree, follow};
 use crate::layout::JobPart;
 
-/// The existing documents of a job: all but the result before it ends, and only the result afterwards.
+/// The documents of a job that exist in ZooKeeper. An ended job has only its result. Any other job has all
+/// documents except the result.
 #[derive(Debug, Clone, PartialEq, Default)]
 pub struct Job {
     /// The job's definition.
@@ -187,16 +188,16 @@ mod tests {
         let mut view = JobsView::default();
         observe_znode(&mut view, "j1/desired", Some(r#"{"v":1,"state":"canceled"}"#));
         observe_znode(&mut view, "j1/desired", Some("running please"));
-        let job = view.job("j1").expect("there");
+        let job = view.job("j1").expect("the job should be listed");
         assert_eq!(job.desired.as_ref().map(|desired| desired.version), Some(3));
         assert!(job.problems[&JobPart::Desired].contains("not valid JSON"));
 
         observe_znode(&mut view, "j1/desired", Some(r#"{"v":1,"state":"running"}"#));
-        assert_eq!(view.job("j1").expect("there").problems.len(), 0);
-        assert_eq!(view.live().count(), 0, "it was not submitted");
+        assert_eq!(view.job("j1").expect("the job should be listed").problems.len(), 0);
+        assert_eq!(view.live().count(), 0, "a job without a spec is not live");
 
         observe_znode(&mut view, "j1/spec", Some("SELECT 1"));
-        assert_eq!(view.live().count(), 1, "it was, and may run");
+        assert_eq!(view.live().count(), 1, "a job with a corrupt spec is live");
 
         observe_znode(
             &mut view,

@@ -29,7 +29,7 @@ fn operations_stay_within_their_transaction_budget() {
     block_on(async {
         let client = cluster(address).await;
         let (_, opening) = count_transactions(&keeper, cluster(address)).await;
-        assert_eq!(opening, 1, "opening a cluster that is there costs its session");
+        assert_eq!(opening, 1, "opening an existing cluster should only create a session");
 
         let leading = cluster(address).await;
         let start = streamkeeper_coordination::election::Election::start;
@@ -63,7 +63,7 @@ fn operations_stay_within_their_transaction_budget() {
             leader.update_jobs(&[JobUpdate::new("j1").status(at(JobState::Running))]).await.unwrap();
         })
         .await;
-        assert!(running <= 3, "{running} from submission to running");
+        assert!(running <= 3, "{running} transactions from submission to running");
 
         let (_, checkpoints) = count_transactions(&keeper, async {
             for n in 1..=10 {
@@ -72,7 +72,7 @@ fn operations_stay_within_their_transaction_budget() {
             }
         })
         .await;
-        assert_eq!(checkpoints, 10, "one a checkpoint");
+        assert_eq!(checkpoints, 10, "one transaction per checkpoint");
 
         // Reads and watches cost no transactions.
         let (_, idle) = count_transactions(&keeper, async {

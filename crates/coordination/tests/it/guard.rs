@@ -107,7 +107,7 @@ fn leader_deposed_while_disconnected_is_fenced() {
         let (_cluster, mut next) = join_election(address, "jm-b").await;
         next.depose("jm-a");
         let new = granted(&mut next).await;
-        assert!(!old.is_revoked(), "it cannot know");
+        assert!(!old.is_revoked(), "a disconnected leader cannot know that it was deposed");
 
         let write = tokio::spawn({
             let old = old.clone();

@@ -155,8 +155,8 @@ fn ending_a_job_evicts_the_oldest_results() {
         let retained = view.clone().wait_for(|view| view.jobs().count() == 3).await.unwrap();
         assert_eq!(retained.jobs().map(|(id, _)| id).collect::<Vec<_>>(), ["j3", "j4", "j5"]);
 
-        // The next leader reloads the results. One with an unexpected child znode cannot be evicted, but does
-        // not prevent a job from ending.
+        // The next leader reloads the results. A result with an unexpected child znode cannot be evicted, but
+        // that must not prevent a job from ending.
         let extra_child = format!("{}/note", cluster.layout().job("j3"));
         let zookeeper = cluster.zookeeper();
         zookeeper.create(&extra_child, "", streamkeeper_zookeeper::CreateMode::Persistent).await.unwrap();
@@ -211,7 +211,7 @@ fn externally_modified_spec_is_restored() {
         let jobs = JobStore::new(cluster.clone());
         jobs.submit("j1", &spec("etl")).await.unwrap();
         let in_force = || async { jobs.get("j1").await.unwrap().spec.map(|spec| spec.value) };
-        assert!(!leader.put_back_spec("j1", &spec("etl")).await.unwrap(), "nobody has changed it");
+        assert!(!leader.put_back_spec("j1", &spec("etl")).await.unwrap(), "an unmodified spec should not be restored");
 
         let path = cluster.layout().job_document("j1", JobPart::Spec);
         for text in ["broken", r#"{"v":1,"name":"other","kind":"sql"}"#] {
