@@ -26,7 +26,8 @@ use crate::udf::TaskWorkers;
 pub enum Footprint<'a> {
     /// The operator retains nothing: each batch is processed independently.
     Stateless,
-    /// The operator retains this many bytes, which cannot spill. They are charged on its behalf.
+    /// The operator retains this many bytes, which cannot spill. [`AccountedOperator`] charges them to the
+    /// memory budget.
     Resident(usize),
     /// The operator charges this account itself, because it spills or grows within a single call.
     Managed(&'a MemoryShare),
@@ -40,7 +41,7 @@ impl<'a> Footprint<'a> {
     }
 }
 
-/// The planner's state TTL options, apart from the operator's own TTL.
+/// The state TTL options that the planner sets. They do not include the operator's own TTL.
 #[derive(Debug, Clone, Copy)]
 pub struct TtlOptions {
     /// Whether the rows and values of a key expire individually. Older plan versions expire only whole keys.
@@ -51,8 +52,8 @@ pub struct TtlOptions {
 
 /// An operator that the planner can put into a job.
 pub trait SqlOperator: Operator<RecordBatch, RecordBatch> {
-    /// Allows the operator to record the errors of rows in `errors` instead of failing. Called before it is
-    /// opened. An operator that wraps another one forwards it.
+    /// Allows the operator to record the errors of rows in `errors` instead of failing. It is called before
+    /// the operator is opened. A wrapping operator must forward the call.
     fn defer_errors(&mut self, errors: DeferredErrors) {
         let _ = errors;
     }
@@ -60,14 +61,15 @@ pub trait SqlOperator: Operator<RecordBatch, RecordBatch> {
     /// The memory that the operator currently retains. Called after every batch, so it must be cheap.
     fn footprint(&self) -> Footprint<'_>;
 
-    /// Called before the operator is opened. An operator that wraps a keyed operator must forward it.
+    /// Sets the TTL options before the operator is opened. A wrapper of a keyed operator must forward the
+    /// call.
     fn set_ttl_options(&mut self, options: TtlOptions) {
         let _ = options;
     }
 
-    /// Restricts incremental checkpoints to the deltas that plan version 2 can restore: deltas of whole keys,
-    /// and only from the operators that wrote deltas in that version. Called before the operator is opened. A
-    /// wrapper must forward it.
+    /// Restricts incremental checkpoints to the deltas that plan version 2 can restore. Those deltas contain
+    /// whole keys, and come only from operators that wrote deltas in that version. It is called before the
+    /// operator is opened. A wrapping operator must forward the call.
     fn restrict_deltas(&mut self) {}
 }
 
@@ -85,8 +87,8 @@ pub struct AccountedOperator {
     error_monitor: Option<ErrorMonitor>,
 }
 
-/// An output that rejects all rows, for a stateless operator outside of `on_batch`. It holds the operator's
-/// name.
+/// The output that a stateless operator gets outside of `on_batch`. It rejects all rows. The field is the
+/// operator's name.
 struct RejectingOutput<'a>(&'a str);
 
 impl Output<RecordBatch> for RejectingOutput<'_> {

@@ -78,7 +78,7 @@ impl Calc {
         }
     }
 
-    /// Sets how failed rows are cancelled. With `None`, no error is deferred.
+    /// Sets how a later change cancels a failed row. With `None`, no error is deferred.
     #[doc(hidden)]
     pub fn with_failed_row_match(self, failed_row_match: Option<FailedRowMatch>) -> Self {
         Self { failed_row_match, ..self }
@@ -104,7 +104,7 @@ impl Calc {
         Ok(())
     }
 
-    /// Warns of each document or key that has become missing.
+    /// Logs a warning for each configuration document or key that has become missing.
     fn warn_of_missing_config(&mut self) {
         let (Some(live), Some(reported)) = (&self.spec.live, &mut self.warnings) else { return };
         let expressions = live.projection.iter().flatten().chain(&live.filter);

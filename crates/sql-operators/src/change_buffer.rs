@@ -29,9 +29,9 @@ pub(super) fn split_kinds<'a>(
 /// The location of a change's row.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum RowLocation {
-    /// At this index of the input batch.
+    /// The row is at this index of the input batch.
     Input(usize),
-    /// In this slot of the store.
+    /// The row is in this slot of the store.
     Stored(u32),
 }
 

@@ -169,8 +169,8 @@ impl ChangelogSort {
         })
     }
 
-    /// All rows for a checkpoint. They have row kinds if they come from the external sort or include
-    /// retractions; [`ChangelogSort::push`] takes both forms, as did all earlier releases.
+    /// Captures all rows for a checkpoint. The rows have row kinds if they come from the external sort or
+    /// include retractions. [`ChangelogSort::push`] accepts both forms, as it did in all earlier releases.
     pub(super) fn snapshot(&self) -> ChunkReader<RecordBatch> {
         let Some(indexed) = &self.indexed else { return self.changes.snapshot() };
         let chunks = indexed.capture();

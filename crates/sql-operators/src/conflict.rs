@@ -49,12 +49,11 @@ pub struct ConflictState {
     stored: KeyedRows,
     on_conflict: OnConflict,
     options: MaterializerOptions,
-    /// With `DO ERROR`: the keys that received rows since the last watermark, and must be checked for
-    /// conflicts.
+    /// The keys that received rows since the last watermark. `DO ERROR` checks them for conflicts.
     unchecked: BTreeSet<u32>,
 }
 
-/// How a [`ConflictResolver`] treats retractions. Its stored state does not depend on this.
+/// How a [`ConflictResolver`] treats retractions. The stored state does not depend on these options.
 #[derive(Debug, Clone, Default)]
 #[doc(hidden)]
 pub struct MaterializerOptions {
@@ -62,11 +61,11 @@ pub struct MaterializerOptions {
     pub identity: Option<RowIdentity>,
     /// The sink needs the old row of each update.
     pub emits_update_before: bool,
-    /// A retraction for a key without rows deletes it. The sink can have a row that has expired here, or that
-    /// was written before the job began.
+    /// Whether a retraction for a key without rows emits a delete. The sink can still have a row that has
+    /// expired from this state, or that was written before the job began.
     pub deletes_unknown_keys: bool,
-    /// An unmatched retraction removes the emitted row of its key. A source may send only the key of an old
-    /// row.
+    /// Whether an unmatched retraction removes the emitted row of its key. A source may send only the key of
+    /// an old row.
     pub falls_back_to_key: bool,
 }
 
@@ -197,7 +196,7 @@ impl KeyedLogic for ConflictState {
         self.stored.rows.compact()
     }
 
-    /// A conflict is reported at the next watermark, however late that comes.
+    /// A key with an unchecked conflict is pending until the next watermark, which reports the conflict.
     fn has_pending_rows(&self, id: u32) -> bool {
         self.unchecked.contains(&id) && self.stored.of_key(id).nth(1).is_some()
     }

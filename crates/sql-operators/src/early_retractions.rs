@@ -12,11 +12,11 @@ use streamkeeper_dataflow::OperatorResult;
 use crate::gather::take_rows;
 use crate::join::row_store::RowStore;
 
-/// The waiting retractions of equal rows.
+/// The retractions of one row value that wait for their inserts.
 #[derive(Default)]
 struct WaitingRetractions {
     count: usize,
-    /// The slot of their row; `None` during the batch in which the first of them arrives.
+    /// The slot of the retracted row. It is `None` during the batch in which the first retraction arrives.
     slot: Option<u32>,
 }
 
@@ -42,7 +42,8 @@ impl EarlyRetractions {
         self.by_content.capacity() * size_of::<(u128, WaitingRetractions)>() + self.rows.bytes()
     }
 
-    /// Adds the retraction at index `row` of the current batch, which must end with [`Self::store_rows`].
+    /// Adds the retraction at index `row` of the current batch. Call [`Self::store_rows`] at the end of the
+    /// batch.
     pub(crate) fn add(&mut self, content: u128, row: usize) {
         self.by_content.entry(content).or_default().count += 1;
         self.added.push((content, row as u32));

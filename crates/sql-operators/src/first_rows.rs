@@ -76,8 +76,8 @@ impl FirstRows {
         })
     }
 
-    /// Sets the state TTL, which starts when the row of a key is emitted. Duplicates do not renew it, and the
-    /// first one after it is emitted again. Zero disables it.
+    /// Sets the state TTL, which starts when the row of a key is emitted. Duplicates do not renew the TTL, so
+    /// the first duplicate after expiry is emitted again. Zero disables the TTL.
     #[must_use]
     pub fn with_ttl(self, ttl: Duration) -> Self {
         self.with_state_ttls([ttl])

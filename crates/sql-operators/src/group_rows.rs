@@ -19,76 +19,76 @@ pub(super) enum GroupChange {
 /// The row count of each group, or only whether it has rows, indexed by the ids of a
 /// [`GroupTable`](super::keys::GroupTable).
 pub(super) enum GroupRows {
-    /// For insert-only input: whether each group has rows. With millions of groups, counts would take a tenth
-    /// of all memory.
-    Any(Vec<bool>),
+    /// Whether each group has rows, which suffices for insert-only input. With millions of groups, counts
+    /// would take a tenth of all memory.
+    HasRows(Vec<bool>),
     /// The row count of each group, net of retractions.
-    Number(Vec<i64>),
+    Counts(Vec<i64>),
 }
 
 impl GroupRows {
     /// Creates an empty tracker, which counts rows only if `retract` is set.
     pub(super) fn new(retract: bool) -> Self {
-        if retract { Self::Number(Vec::new()) } else { Self::Any(Vec::new()) }
+        if retract { Self::Counts(Vec::new()) } else { Self::HasRows(Vec::new()) }
     }
 
     /// Resizes to `groups` groups. New groups start with `rows` rows.
     pub(super) fn grow(&mut self, groups: usize, rows: i64) {
         match self {
-            Self::Any(any) => any.resize(groups, rows > 0),
-            Self::Number(counts) => counts.resize(groups, rows),
+            Self::HasRows(any) => any.resize(groups, rows > 0),
+            Self::Counts(counts) => counts.resize(groups, rows),
         }
     }
 
     /// The number of allocated groups.
     pub(super) fn capacity(&self) -> usize {
         match self {
-            Self::Any(any) => any.len(),
-            Self::Number(counts) => counts.len(),
+            Self::HasRows(any) => any.len(),
+            Self::Counts(counts) => counts.len(),
         }
     }
 
     /// The row count of a group. For insert-only input, it is 0 or 1.
     pub(super) fn get(&self, group: u32) -> i64 {
         match self {
-            Self::Any(any) => any[group as usize].into(),
-            Self::Number(counts) => counts[group as usize],
+            Self::HasRows(any) => any[group as usize].into(),
+            Self::Counts(counts) => counts[group as usize],
         }
     }
 
     /// The memory usage with `groups` groups.
     pub(super) fn bytes(&self, groups: usize) -> usize {
         match self {
-            Self::Any(any) => vector_bytes(any, groups),
-            Self::Number(counts) => vector_bytes(counts, groups),
+            Self::HasRows(any) => vector_bytes(any, groups),
+            Self::Counts(counts) => vector_bytes(counts, groups),
         }
     }
 
     pub(super) fn set(&mut self, group: u32, rows: i64) {
         match self {
-            Self::Any(any) => any[group as usize] = rows > 0,
-            Self::Number(counts) => counts[group as usize] = rows,
+            Self::HasRows(any) => any[group as usize] = rows > 0,
+            Self::Counts(counts) => counts[group as usize] = rows,
         }
     }
 
     pub(super) fn renumber(&mut self, groups: &Renumbering) {
         match self {
-            Self::Any(any) => groups.apply(any),
-            Self::Number(counts) => groups.apply(counts),
+            Self::HasRows(any) => groups.apply(any),
+            Self::Counts(counts) => groups.apply(counts),
         }
     }
 
     /// Adds or retracts one row for each entry of `groups`, and returns its effect on the group.
     pub(super) fn count(&mut self, groups: &[u32], retract: Option<&[bool]>) -> Vec<GroupChange> {
         let counts = match self {
-            Self::Any(any) => {
+            Self::HasRows(any) => {
                 let add = |group: &u32| match std::mem::replace(&mut any[*group as usize], true) {
                     false => GroupChange::Created,
                     true => GroupChange::Updated,
                 };
                 return groups.iter().map(add).collect();
             }
-            Self::Number(counts) => counts,
+            Self::Counts(counts) => counts,
         };
 
         let step = |(row, group): (usize, &u32)| {
@@ -151,7 +151,7 @@ mod tests {
         let retract = [false, false, true, true, true, false];
 
         let slots = rows.slots(&[1; 6], &retract, 2);
-        assert_eq!(slots.of_rows, [1, 1, 1, 1, 2, 2], "the group comes back after its end");
+        assert_eq!(slots.of_rows, [1, 1, 1, 1, 2, 2], "a recreated group must continue in a spare slot");
         assert_eq!((slots.spare, slots.moved_groups, slots.moved_slots), (2..3, vec![1], vec![2]));
 
         let changes = rows.count(&[1; 6], Some(&retract));

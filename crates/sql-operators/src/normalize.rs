@@ -25,7 +25,7 @@ use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_types::row_kind::{DELETE, INSERT, UPDATE_AFTER, UPDATE_BEFORE};
 use streamkeeper_types::schema::{Field, to_arrow_schema};
 
-use super::aggregate::keep_equal;
+use super::aggregate::mark_differences;
 use super::calc::{changelog_schema, missing_row_kind};
 use super::join::row_store::{CapturedChunk, NO_ROW, RowStore};
 use super::join::{fingerprint, key_types, no_keys};
@@ -53,7 +53,8 @@ pub struct NormalizeState {
     has_update_before: bool,
     /// An update that changes no value is not emitted.
     skips_unchanged: bool,
-    /// An insert that is directly followed by the deletion of its key is not emitted.
+    /// Whether placeholder rows are dropped. A placeholder is an insert that is directly followed by the
+    /// deletion of its key.
     skips_placeholders: bool,
 }
 
@@ -87,7 +88,8 @@ impl Normalize {
         self
     }
 
-    /// Drops the placeholders of a resumed snapshot.
+    /// Sets whether the placeholder rows of a resumed snapshot are dropped. A placeholder is an insert that
+    /// is directly followed by the deletion of its key.
     #[must_use]
     pub fn skipping_placeholders(mut self, skips: bool) -> Self {
         self.tiers.state.skips_placeholders = skips;
@@ -187,7 +189,7 @@ fn without_unchanged(changes: &RecordBatch) -> OperatorResult<RecordBatch> {
     let after = UInt32Array::from_iter_values(before.values().iter().map(|row| row + 1));
     let mut same = vec![true; before.len()];
     for column in &changes.columns()[..width] {
-        keep_equal(&take(column, &before, None)?, &take(column, &after, None)?, &mut same)?;
+        mark_differences(&take(column, &before, None)?, &take(column, &after, None)?, &mut same)?;
     }
 
     let mut kept = vec![true; changes.num_rows()];
@@ -377,13 +379,13 @@ mod tests {
 
     fn marked_by(columns: &[Field], lines: &[(&str, Option<Vec<u8>>)]) -> RecordBatch {
         let rows =
-            batch(columns, true, &lines.iter().map(|(line, _)| *line).collect::<Vec<_>>()).expect("rows");
+            batch(columns, true, &lines.iter().map(|(line, _)| *line).collect::<Vec<_>>()).expect("invalid test rows");
         let bitmap: ArrayRef =
             Arc::new(lines.iter().map(|(_, bitmap)| bitmap.as_deref()).collect::<BinaryArray>());
         let schema = rows.schema();
         let named =
             schema.fields().iter().map(|field| field.name().clone()).zip(rows.columns().iter().cloned());
-        RecordBatch::try_from_iter(named.chain([(UNCHANGED_COLUMN.to_owned(), bitmap)])).expect("a batch")
+        RecordBatch::try_from_iter(named.chain([(UNCHANGED_COLUMN.to_owned(), bitmap)])).expect("invalid test batch")
     }
 
     #[test]
@@ -391,8 +393,8 @@ mod tests {
         let text = |name| Field::new(name, DataType::string());
         let columns = [Field::new("id", TypeKind::Int.into()), text("title"), text("body")];
         let open = || Normalize::new(columns.to_vec(), vec![0], Duration::ZERO);
-        let mut rows = Harness::open(open()).expect("it opens");
-        rows.push(0, marked(&columns, &[("+U|1|a|large", None), ("+U|2|b|other", None)])).expect("rows");
+        let mut rows = Harness::open(open()).expect("failed to open the operator");
+        rows.push(0, marked(&columns, &[("+U|1|a|large", None), ("+U|2|b|other", None)])).expect("invalid test rows");
         assert_eq!(rows.take(), ["+I[1, a, large]", "+I[2, b, other]"]);
         // An unchanged value is inherited in three ways: twice in one batch, from a value that was just
         // updated, and from a row first seen in this batch.
@@ -404,7 +406,7 @@ mod tests {
             ("+U|3|c|third", None),
             ("+U|3|C|null", Some(4)),
         ];
-        rows.push(0, marked(&columns, &changes)).expect("all are known");
+        rows.push(0, marked(&columns, &changes)).expect("failed to fill in unchanged values");
         assert_eq!(
             rows.take(),
             [
@@ -428,18 +430,18 @@ mod tests {
             ("+U|4|d|asked", Some(vec![4, 1])),
             ("+U|4|D|null", Some(vec![4])),
         ];
-        rows.push(0, marked_by(&columns, &queried)).expect("all are known");
+        rows.push(0, marked_by(&columns, &queried)).expect("failed to fill in unchanged values");
         let expected =
             ["-U[1, AA, large]", "+U[1, AA, large]", "+I[4, d, asked]", "-U[4, d, asked]", "+U[4, D, asked]"];
         assert_eq!(rows.take(), expected);
 
-        let state = rows.snapshot().expect("it is written");
-        let mut rows = Harness::restore(open(), &state, 0, 1).expect("it is read");
-        rows.push(0, marked(&columns, &[("+U|1|B|null", Some(4))])).expect("it is known");
+        let state = rows.snapshot().expect("failed to take a snapshot");
+        let mut rows = Harness::restore(open(), &state, 0, 1).expect("failed to restore");
+        rows.push(0, marked(&columns, &[("+U|1|B|null", Some(4))])).expect("the previous row must be restored");
         assert_eq!(rows.take(), ["-U[1, AA, large]", "+U[1, B, large]"]);
 
         let unknown = [("-D|1|null|null", None), ("+U|1|C|null", Some(4))];
-        let message = rows.push(0, marked(&columns, &unknown)).expect_err("it is gone").to_string();
+        let message = rows.push(0, marked(&columns, &unknown)).expect_err("the previous row was deleted").to_string();
         assert!(message.contains("the previous row with id = 1 is not in state"), "{message}");
     }
 }

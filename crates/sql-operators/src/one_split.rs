@@ -4,7 +4,8 @@ use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::source::{Assignment, Split, SplitEnumerator};
 use streamkeeper_dataflow::time::MIN_WATERMARK;
 
-/// Creates an enumerator that assigns one split, unless the `restored` state shows that it already did.
+/// Creates an enumerator that assigns one split, unless the `restored` state shows that the split was already
+/// assigned.
 pub fn one_split(id: &str, restored: Option<&[u8]>) -> Box<dyn SplitEnumerator> {
     let split = Split { id: id.to_owned(), payload: Vec::new(), watermark: MIN_WATERMARK };
     let splits = if restored.is_some_and(|bytes| bytes == [0]) { vec![] } else { vec![split] };

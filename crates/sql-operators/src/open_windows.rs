@@ -161,7 +161,7 @@ mod tests {
         assert_eq!(
             windows.add(0, 19, ends(&[20, 30]), usize::default, |_, _| Ok(())).unwrap(),
             1,
-            "its input is ahead"
+            "a row must be late by the watermark of its own input"
         );
 
         windows.advance(i64::MAX);

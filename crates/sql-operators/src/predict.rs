@@ -165,8 +165,8 @@ impl Predict {
         }
     }
 
-    /// Whether the token budget allows more requests. Responses that were paid for are emitted before the job
-    /// fails.
+    /// Whether the token budget allows more requests. An exhausted budget fails the job only after the
+    /// responses in flight have been emitted.
     fn has_budget(&self) -> OperatorResult<bool> {
         let used = self.spec.used.load(Ordering::Relaxed);
         match self.spec.model.budget.total.filter(|total| used >= *total) {

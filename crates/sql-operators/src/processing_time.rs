@@ -164,16 +164,16 @@ mod tests {
 
         let input = spec.input.clone();
         let counts = ProcessingTimeAdapter::new(Box::new(WindowAggregate::new(spec)), vec![Some(1)]);
-        let mut counts = Harness::open(counts).expect("it opens");
+        let mut counts = Harness::open(counts).expect("failed to open the operator");
 
         // The rows' own timestamps are ignored.
-        let rows = batch(&input, false, &["a|2030-01-01T00:00:00", "b|2020-01-01T00:00:00"]).expect("rows");
-        counts.push(0, rows).expect("they are taken");
-        counts.watermark(i64::MAX).expect("it goes on");
-        counts.processing_time(999).expect("nothing is due");
+        let rows = batch(&input, false, &["a|2030-01-01T00:00:00", "b|2020-01-01T00:00:00"]).expect("invalid test rows");
+        counts.push(0, rows).expect("failed to process the rows");
+        counts.watermark(i64::MAX).expect("failed to process the watermark");
+        counts.processing_time(999).expect("timers failed before the window end");
         assert!(counts.take().is_empty());
 
-        counts.processing_time(1_000).expect("the window is due");
+        counts.processing_time(1_000).expect("failed to fire the window");
         assert_eq!(counts.take(), ["+I[2, 1970-01-01T00:00:01]"]);
     }
 }

@@ -81,7 +81,7 @@ pub struct RankState {
     spec: RankSpec,
     /// The column with each row's rank limit; see [`Rank::with_limit_column`].
     limit_column: Option<usize>,
-    /// See [`Rank::with_mini_batch`].
+    /// Whether a batch emits only its net changes; see [`Rank::with_mini_batch`].
     is_mini_batch: bool,
     schema: SchemaRef,
     keys: GroupTable,
@@ -111,7 +111,8 @@ impl Rank {
     }
 
     /// Declares that the consumer drops each row whose rank exceeds this integer column. Ranks beyond every
-    /// limit in their partition are then not emitted, so a change costs the limit, not the partition's size.
+    /// limit in their partition are then not emitted. The cost of a change then depends on the limit instead
+    /// of the partition's size.
     pub fn with_limit_column(mut self, column: Option<usize>) -> Self {
         self.tiers.state.limit_column = column;
         self

@@ -51,12 +51,12 @@ pub enum NestedEnforcer {
     #[default]
     Ignore,
     Rows,
-    /// Also the elements of arrays, and the keys and values of maps.
+    /// Checks the fields of rows, the elements of arrays, and the keys and values of maps.
     RowsAndCollections,
 }
 
-/// Finds the values of an array that violate a constraint of their type, without looking inside them. `None`:
-/// the type has no such constraint.
+/// Finds the values of an array that violate a constraint of their type. Nested values are not checked.
+/// Returns `None` if the type has no such constraint.
 type Check = fn(&ArrayRef, &DataType) -> Option<BooleanBuffer>;
 
 /// A part of nested values: its name, its type, and its values.
@@ -88,7 +88,8 @@ impl NestedEnforcer {
         }
     }
 
-    /// The checked parts of nested values. For collections, also the range of each one's entries in them.
+    /// Returns the child arrays to check. For a collection type, it also returns the offsets of each
+    /// collection's entries in them.
     fn children<'t>(
         self,
         array: &ArrayRef,
@@ -111,7 +112,8 @@ impl NestedEnforcer {
         (parts.map(|((name, data_type), array)| (name, data_type, array)).collect(), offsets)
     }
 
-    /// The values that violate a constraint, themselves or in a part. `None`: no value does.
+    /// Finds the values that violate a constraint, directly or in a nested value. Returns `None` if there are
+    /// none.
     fn violations(self, array: &ArrayRef, data_type: &DataType, check: Check) -> Option<BooleanBuffer> {
         let (children, offsets) = self.children(array, data_type);
         let inside =

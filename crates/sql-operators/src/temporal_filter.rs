@@ -46,7 +46,8 @@ const SPILLED_CHECK_INTERVAL_MS: Timestamp = 1_000;
 /// The memory of an entry of the due index, with its share of a half-full B-tree node.
 const INDEX_ENTRY_BYTES: usize = 40;
 
-/// The temporal filter operator. It must be the first of its task, because it delays the end of the input.
+/// The temporal filter operator. It must be the first operator of its task, because it delays the end of the
+/// input.
 pub struct TemporalFilter {
     rows: KeyedOperator<UnpassedRows>,
     bound: ClockBound,
@@ -68,7 +69,7 @@ struct UnpassedRows {
     output: SchemaRef,
     /// The column that is compared.
     compared: usize,
-    /// The rows have been emitted, and are retracted when they are due.
+    /// Whether the stored rows have been emitted, and are retracted when they are due.
     expires: bool,
     /// The bound has passed all rows whose value is at most this.
     threshold: i64,

@@ -46,12 +46,12 @@ const MEMORY_DIVISOR: usize = 8;
 /// Which retractions may be the first half of an update.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum UpdateHalves {
-    /// Only a `-U`, which its `+U` follows directly, as in a source's changelog. The order of all changes is
-    /// preserved.
+    /// Only a `-U` starts an update, and its `+U` follows directly, as in a source's changelog. The order of
+    /// all changes is preserved.
     Adjacent,
     /// The halves are adjacent, but come from a materializer, which emits them as `-D` and `+I`.
     AdjacentDeleteAndInsert,
-    /// Any retraction, as after a join or an aggregation.
+    /// Any retraction may start an update, as after a join or an aggregation.
     Apart,
 }
 
@@ -354,7 +354,7 @@ mod tests {
     }
 
     #[test]
-    fn delete_is_not_overtaken_by_a_key_that_collates_equal() {
+    fn delete_precedes_the_insert_of_a_key_that_is_equal_under_collation() {
         let changes = ["-D|Ann|0", "+I|ann|0", "-D|ann|0", "+I|ann|1"];
         for halves in [UpdateHalves::AdjacentDeleteAndInsert, UpdateHalves::Apart] {
             for batch_rows in 1..=changes.len() {

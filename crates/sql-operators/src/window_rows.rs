@@ -154,7 +154,7 @@ impl SpillDecoder for WindowRowDecoder {
 }
 
 impl WindowRowFormat {
-    /// The rows that a small window has spilled of one input, as a single batch.
+    /// Decodes the spilled rows of one input into a single batch. The window must be small.
     fn rows(self: Arc<Self>, input: usize, spilled: Snapshot) -> ChunkReader<RecordBatch> {
         Box::new(move |emit| {
             let mut rows = RowBytes::default();
@@ -197,7 +197,7 @@ pub(crate) struct WindowRows {
     /// The in-memory rows of each input, in arrival order. All spilled rows are older.
     batches: Vec<Vec<RecordBatch>>,
     bytes: usize,
-    /// For an operator that prunes rows: how many remained when it last [replaced](Self::replace) them.
+    /// The number of rows that remained when the operator last pruned and [replaced](Self::replace) them.
     pub(crate) needed: usize,
     disk: SpilledWindowRows,
 }

@@ -55,7 +55,7 @@ pub(crate) struct WriteTimes {
     by_slot: Vec<Timestamp>,
     /// The content hash, write time and slot of the rows that may have duplicates.
     by_content: BTreeSet<(u64, Timestamp, u32)>,
-    /// By slot: the content hash under which a row is in `by_content`, if it is.
+    /// The content hash under which each slot's row is registered in `by_content`. Unused for other rows.
     contents: Vec<u64>,
 }
 
@@ -118,8 +118,8 @@ impl WriteTimes {
         self.by_content.remove(&(content, self.get(slot), slot)).then_some(content)
     }
 
-    /// Makes a retraction remove the oldest time among equal rows, whichever of them the operator removes.
-    /// Otherwise a duplicate would expire although each of the rows is updated regularly.
+    /// Makes a retraction remove the oldest write time among equal rows, regardless of which row the operator
+    /// removes. Otherwise a duplicate would expire even though every row is updated regularly.
     pub(super) fn retract(&mut self, slot: u32) {
         let Some(content) = self.unindex(slot) else { return };
         let time = self.get(slot);

@@ -18,12 +18,12 @@ use crate::expr::functions::bitmap::{read, write};
 /// The set operation that combines the bitmaps: OR, AND or XOR.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum BitmapOperation {
-    /// OR: the integers that occur in any row.
-    Any,
-    /// AND: the integers that occur in all rows.
-    All,
-    /// XOR: the integers that occur in an odd number of rows.
-    Odd,
+    /// The integers that occur in any row.
+    Or,
+    /// The integers that occur in all rows.
+    And,
+    /// The integers that occur in an odd number of rows.
+    Xor,
 }
 
 #[derive(Debug, Clone, Default)]
@@ -48,7 +48,7 @@ impl BitmapAccumulator {
         Self { operation, returns_cardinality, groups: Vec::new(), entries: 0 }
     }
 
-    /// Adds each row `times` times, and calls `after` with its group.
+    /// Adds each row `times` times. After each row, it calls `after` with the row's group.
     fn add(
         &mut self,
         groups: &[u32],
@@ -92,18 +92,18 @@ impl BitmapAccumulator {
         let numbers = self.numbers(id)?;
         let group = &self.groups[id as usize];
         Some(match self.operation {
-            BitmapOperation::Any => group.positive,
-            BitmapOperation::Odd => group.odd,
-            BitmapOperation::All => numbers.count() as i64,
+            BitmapOperation::Or => group.positive,
+            BitmapOperation::Xor => group.odd,
+            BitmapOperation::And => numbers.count() as i64,
         })
     }
 
     fn numbers(&self, group: u32) -> Option<impl Iterator<Item = u32>> {
         let BitmapGroup { rows, numbers, .. } = &self.groups[group as usize];
         let is_in_result = |count: i64| match self.operation {
-            BitmapOperation::Any => count > 0,
-            BitmapOperation::All => count == *rows,
-            BitmapOperation::Odd => count % 2 != 0,
+            BitmapOperation::Or => count > 0,
+            BitmapOperation::And => count == *rows,
+            BitmapOperation::Xor => count % 2 != 0,
         };
         (*rows > 0).then(|| {
             numbers.iter().filter(move |(_, count)| is_in_result(**count)).map(|(number, _)| *number)

@@ -43,8 +43,8 @@ pub(super) struct CountedValues<T> {
 }
 
 impl<T: WriteTime> CountedValues<T> {
-    /// Adds to the count of a value, and removes the value if that makes it zero. Returns the change of
-    /// [`len`](Self::len).
+    /// Adds `count` to the count of a value. A value whose count becomes zero is removed. Returns the change
+    /// of [`len`](Self::len).
     pub(super) fn add(&mut self, value: &[u8], count: i64, time: Timestamp) -> isize {
         let value = EncodedSortKey::from(value);
         let time = T::from_timestamp(time);
@@ -70,7 +70,8 @@ impl<T: WriteTime> CountedValues<T> {
         self.several.len() as isize - len_before as isize
     }
 
-    /// For a loop over these groups: prefetches their values from `index` on, at regular intervals.
+    /// Prefetches the values of `groups`, starting at `index`. A loop calls it for each index, and it
+    /// prefetches at regular intervals.
     #[inline]
     pub(super) fn prefetch(all: &[Self], groups: &[u32], index: usize) {
         if let Some(groups) = from_here(groups, index) {

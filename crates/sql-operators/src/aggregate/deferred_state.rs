@@ -12,7 +12,8 @@ use crate::keyed::DeferredColumns;
 /// The state of one call.
 enum CallState {
     Columns(Vec<ArrayRef>),
-    /// The index of a value set, and the call's index among those that share it.
+    /// The state of a DISTINCT call: the index of its value set, and its index among the calls that share the
+    /// set.
     Distinct {
         set: usize,
         number: usize,
@@ -20,7 +21,8 @@ enum CallState {
 }
 
 impl Aggregates {
-    /// Captures the state of `groups`. Returns `None` without DISTINCT calls, or if their values expire.
+    /// Captures the state of `groups`. Returns `None` if there are no DISTINCT calls, or if their values
+    /// expire.
     pub(crate) fn deferred_state(&self, groups: &[u32]) -> OperatorResult<Option<DeferredColumns>> {
         let tables: Option<Vec<_>> =
             self.distinct.iter().map(|distinct| distinct.values.snapshot()).collect();

@@ -145,7 +145,7 @@ impl DistinctValues {
         }
     }
 
-    /// Reloads spilled values by their groups and hashes, and returns their pairs.
+    /// Reloads the spilled values with these groups and hashes. Returns the pair id of each reloaded value.
     fn reload(&mut self, wanted: impl Iterator<Item = (u32, u64)>) -> OperatorResult<Vec<u32>> {
         let mut pairs = Vec::new();
         let (owners, entries) = self.wide.take(wanted)?;

@@ -20,12 +20,12 @@ use super::exact_number::{ExactNumber, Scaled, take_bytes};
 use super::{Accumulator, BOX_OVERHEAD_BYTES, variance};
 use crate::spec::{AggregateCall, AggregateFunction as F};
 
-/// The prefix of [`AggregateCall::origin`] by which the planner selects this accumulator's state layout.
+/// The prefix of [`AggregateCall::origin`] that selects this accumulator's state layout. The planner sets it.
 #[doc(hidden)]
 pub const EXACT_ORIGIN_PREFIX: &str = "exact-";
 
-/// The count of infinities for a restored plain sum that is not finite. The finite values in that sum are
-/// lost, so the count must be too high for retractions to bring it to 0.
+/// The infinity count that is assigned to a restored plain sum that is not finite. The finite values in such
+/// a sum are lost. The count is therefore so high that retractions cannot bring it to 0.
 const UNRETRACTABLE_COUNT: i64 = 1 << 40;
 
 fn is_variance(function: F) -> bool {

@@ -50,8 +50,7 @@ pub fn retains_all_values(call: &AggregateCall, retract: bool) -> bool {
     stores_values && !has_expiring_values(call, retract)
 }
 
-/// Reads the write times of `values` values from a state column. It is NULL if they were stored without a
-/// TTL.
+/// Reads `values` write times from a state column. The column is NULL if the state was stored without a TTL.
 pub(super) fn read_write_times(
     column: &ArrayRef,
     groups: &[u32],

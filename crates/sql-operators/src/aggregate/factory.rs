@@ -71,30 +71,30 @@ pub(super) fn accumulator(call: &AggregateCall, retract: bool) -> OperatorResult
         }
         F::FirstValue => first_or_last_accumulator(args, ordered::OrderedResult::First),
         F::LastValue => first_or_last_accumulator(args, ordered::OrderedResult::Last),
-        F::ListAgg => ordered_accumulator(args, ordered::OrderedResult::Joined),
+        F::ListAgg => ordered_accumulator(args, ordered::OrderedResult::ListAgg),
         F::StddevPop | F::StddevSamp | F::VarPop | F::VarSamp => variance_accumulator(args),
         F::Collect => value_count_accumulator(args, by_count::ValueCountResult::All(args.result.clone())),
-        F::ArrayAgg => ordered_accumulator(args, ordered::OrderedResult::All),
+        F::ArrayAgg => ordered_accumulator(args, ordered::OrderedResult::ArrayAgg),
         F::JsonArrayAgg => ordered_accumulator(args, ordered::OrderedResult::JsonArray),
         F::JsonObjectAgg => ordered_accumulator(args, ordered::OrderedResult::JsonObject),
         F::Percentile => Ok(Box::new(percentile::Percentile::new(&args.result)?)),
-        F::BitmapBuild => Ok(Box::new(bitmap::BitmapAccumulator::new(bitmap::BitmapOperation::Any, false))),
+        F::BitmapBuild => Ok(Box::new(bitmap::BitmapAccumulator::new(bitmap::BitmapOperation::Or, false))),
         F::BitmapBuildCardinality => {
-            Ok(Box::new(bitmap::BitmapAccumulator::new(bitmap::BitmapOperation::Any, true)))
+            Ok(Box::new(bitmap::BitmapAccumulator::new(bitmap::BitmapOperation::Or, true)))
         }
-        F::BitmapAnd => Ok(Box::new(bitmap::BitmapAccumulator::new(bitmap::BitmapOperation::All, false))),
+        F::BitmapAnd => Ok(Box::new(bitmap::BitmapAccumulator::new(bitmap::BitmapOperation::And, false))),
         F::BitmapAndCardinality => {
-            Ok(Box::new(bitmap::BitmapAccumulator::new(bitmap::BitmapOperation::All, true)))
+            Ok(Box::new(bitmap::BitmapAccumulator::new(bitmap::BitmapOperation::And, true)))
         }
-        F::BitmapOr => Ok(Box::new(bitmap::BitmapAccumulator::new(bitmap::BitmapOperation::Any, false))),
+        F::BitmapOr => Ok(Box::new(bitmap::BitmapAccumulator::new(bitmap::BitmapOperation::Or, false))),
         F::BitmapOrCardinality => {
-            Ok(Box::new(bitmap::BitmapAccumulator::new(bitmap::BitmapOperation::Any, true)))
+            Ok(Box::new(bitmap::BitmapAccumulator::new(bitmap::BitmapOperation::Or, true)))
         }
-        F::BitmapXor => Ok(Box::new(bitmap::BitmapAccumulator::new(bitmap::BitmapOperation::Odd, false))),
+        F::BitmapXor => Ok(Box::new(bitmap::BitmapAccumulator::new(bitmap::BitmapOperation::Xor, false))),
         F::BitmapXorCardinality => {
-            Ok(Box::new(bitmap::BitmapAccumulator::new(bitmap::BitmapOperation::Odd, true)))
+            Ok(Box::new(bitmap::BitmapAccumulator::new(bitmap::BitmapOperation::Xor, true)))
         }
-        F::SingleValue => ordered_accumulator(args, ordered::OrderedResult::Only { can_retract: retract }),
+        F::SingleValue => ordered_accumulator(args, ordered::OrderedResult::SingleValue { can_retract: retract }),
         F::RowNumber | F::Rank | F::DenseRank => ranking_accumulator(args),
         F::Lag => Ok(Box::new(lag::LagAccumulator::new(args.argument()?)?)),
         F::Lead | F::Ntile | F::PercentRank | F::CumeDist => reject_whole_partition_function(args),
@@ -117,7 +117,7 @@ fn built_in_accumulator(
     })
 }
 
-/// A faster accumulator, if there is one, for rows that are retracted in the order in which they were added.
+/// Creates a faster accumulator for rows that are retracted in insertion order, if the call has one.
 pub(super) fn for_frames(call: &AggregateCall) -> Option<Box<dyn Accumulator>> {
     // DISTINCT retracts a value only when its last occurrence leaves, which is not in insertion order.
     if call.of_user.is_some() || call.distinct || !matches!(call.function, F::Min | F::Max) {

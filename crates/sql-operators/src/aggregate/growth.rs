@@ -31,7 +31,7 @@ const MIN_CHECKED_BUFFER_BYTES: usize = 1 << 10;
 const COPIED_ENTRY_BYTES: usize = 40;
 
 thread_local! {
-    /// The bytes that this task has allocated since the last memory check. They are summed over all groups,
+    /// The bytes that this task has allocated since the last memory check. The count covers all groups,
     /// because groups of equal size grow in the same batch.
     static UNCHECKED_BYTES: Cell<usize> = const { Cell::new(0) };
 }
@@ -142,8 +142,8 @@ impl Aggregates {
         self.reserve_growth(bytes)
     }
 
-    /// Reserves memory for `bytes` of growth, since windows and OVER can add many batches within one step.
-    /// State of a constant size is never checked.
+    /// Reserves memory for `bytes` of state growth. This is necessary because windows and OVER can add many
+    /// batches within one step. State of a constant size is never checked.
     fn reserve_growth(&mut self, bytes: usize) -> OperatorResult<Option<Reservation>> {
         if bytes == 0 {
             return Ok(None);

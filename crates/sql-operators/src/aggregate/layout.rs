@@ -20,8 +20,8 @@ use super::{Aggregates, EXACT_ORIGIN_PREFIX, fingerprint};
 use crate::spec::AggregateCall;
 use crate::write_times::{timed_fingerprint, untimed_fingerprint};
 
-/// Introduces the list of the functions' inputs in a fingerprint. Older checkpoints lack that list, so only
-/// an unchanged operator can restore them.
+/// The separator before the list of function inputs in a fingerprint. Older checkpoints lack that list, so
+/// only an unchanged operator can restore them.
 const INPUTS_SEPARATOR: &str = "; from ";
 
 /// The name prefix of the columns that expiry appends to a function's state.
@@ -75,7 +75,8 @@ impl Layout {
         Ok(Self { head, fingerprint: text, schema: Arc::new(Schema::new(before)), calls: ranges })
     }
 
-    /// The layout of the same calls if their values expire. `aggregates` are empty, and track write times.
+    /// Returns the layout of the same calls with expiring values. `aggregates` must be empty and track write
+    /// times.
     pub(crate) fn with_write_times(mut self, mut aggregates: Aggregates) -> OperatorResult<Self> {
         aggregates.grow(1);
         let mut fields = self.schema.fields()[..self.leading_column_count()].to_vec();
@@ -103,8 +104,8 @@ impl Layout {
         let layout = self.clone();
         let (stored_description, stored_calls) = parse_fingerprint(written);
         let (description, current_calls) = parse_fingerprint(&self.fingerprint);
-        let known = stored_calls.is_some() && current_calls.is_some();
-        if stored_description == description && (!known || stored_calls == current_calls) {
+        let both_list_calls = stored_calls.is_some() && current_calls.is_some();
+        if stored_description == description && (!both_list_calls || stored_calls == current_calls) {
             let found: Vec<_> = self.calls.iter().map(|(columns, _)| Some(columns.clone())).collect();
             return Ok(Box::new(
                 restored.rows(name, written)?.map(move |rows| layout.adapt_stored(&rows?, &found)),
@@ -162,10 +163,10 @@ impl Layout {
         let mut columns = rows[..self.leading_column_count().min(rows.len())].to_vec();
         let first = UInt32Array::from(vec![0; rows.first().map_or(0, |column| column.len())]);
         for ((own, empty), found) in self.calls.iter().zip(found) {
-            let known = found.clone().and_then(|found| rows.get(found)).unwrap_or_default();
+            let stored = found.clone().and_then(|found| rows.get(found)).unwrap_or_default();
             // If the stored call has more than one extra column, the restore drops not only the write times
             // but also the accumulator state of a DISTINCT call.
-            if known.len() > empty.len() + 1 {
+            if stored.len() > empty.len() + 1 {
                 notice::warn(
                     "an aggregation was restored without its state TTL or with an older plan version, so its \
                      DISTINCT results are recomputed without the values that have expired. To retain the \
@@ -174,7 +175,7 @@ impl Layout {
             }
 
             for (at, empty) in empty.iter().enumerate() {
-                columns.push(match known.get(at) {
+                columns.push(match stored.get(at) {
                     Some(column) => Arc::clone(column),
                     // The checkpoint has no write times for this call, so fill their column with NULLs.
                     None if at == own.len() => new_null_array(empty.data_type(), first.len()),
@@ -195,15 +196,16 @@ fn parse_fingerprint(fingerprint: &str) -> (String, Option<Vec<&str>>) {
     }
 }
 
-/// Finds the columns of a call, written as `id:column count`, where `calls` follow `before` other columns.
-/// The count may differ: exact floating-point state has one more column than that of earlier plan versions.
+/// Finds the state columns of `call` among the stored `calls`, which follow `before` other columns. Each call
+/// is written as `id:column count`. The counts may differ, because exact floating-point state has one more
+/// column than the state of earlier plan versions.
 fn find_call_columns(calls: &[&str], call: &str, before: usize) -> Option<Range<usize>> {
     let (id, _) = call.rsplit_once(':')?;
     let mut at = before;
-    for known in calls {
-        let (known_id, columns) = known.rsplit_once(':')?;
+    for stored_call in calls {
+        let (stored_id, columns) = stored_call.rsplit_once(':')?;
         let columns = columns.parse::<usize>().ok()?;
-        if known_id == id {
+        if stored_id == id {
             return Some(at..at + columns);
         }
         at += columns;
@@ -211,8 +213,8 @@ fn find_call_columns(calls: &[&str], call: &str, before: usize) -> Option<Range<
     None
 }
 
-/// Removes the positions of the window columns from a fingerprint. They change when the query reads another
-/// column, and the state does not depend on them.
+/// Removes the positions of the window columns from a fingerprint. The positions change when the query reads
+/// another column, but the state does not depend on them.
 fn without_positions(fingerprint: &str) -> String {
     let mut text = fingerprint.to_owned();
     for name in ["column: ", "start: ", "end: "] {
@@ -247,7 +249,7 @@ mod tests {
         let (text, Some(calls)) =
             parse_fingerprint("groups by [Int64]: Count() Avg(BIGINT); from a:1 b:2 c:1")
         else {
-            panic!("functions are named")
+            panic!("the fingerprint must list its calls")
         };
         assert_eq!(text, "groups by [Int64]: Count() Avg(BIGINT)");
         assert_eq!(

@@ -163,7 +163,7 @@ impl<T: ArrowPrimitiveType> Accumulator for MinMaxAccumulator<T> {
 /// MIN and MAX for strings and booleans, using an order-preserving encoding.
 struct EncodedMinMaxAccumulator {
     codec: ValueCodec,
-    /// The encoded minimum or maximum of each group. It is shared with the running results of each row.
+    /// The encoded minimum or maximum of each group. The running results of the rows share these allocations.
     values: Vec<Option<Arc<[u8]>>>,
     /// The heap memory of `values`.
     heap_bytes: usize,
@@ -226,7 +226,7 @@ impl Accumulator for EncodedMinMaxAccumulator {
     }
 
     fn result_size(&self) -> ResultSize {
-        ResultSize::one_of(&self.codec.data_type)
+        ResultSize::of_single_value(&self.codec.data_type)
     }
 
     fn add_result_bytes(&self, groups: &[u32], bytes: &mut [usize]) {

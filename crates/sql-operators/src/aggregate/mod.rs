@@ -114,13 +114,14 @@ pub(crate) trait Accumulator: Send {
     /// The memory usage with `groups` groups, including heap-allocated values.
     fn bytes(&self, groups: usize) -> usize;
 
-    /// Spills the values of wide groups if they are a significant share of the state. Returns whether it did.
+    /// Spills the values of wide groups if they are a significant share of the state. Returns whether
+    /// anything was spilled.
     fn split(&mut self, budget: &WideKeyBudget<'_>) -> OperatorResult<bool> {
         let _ = budget;
         Ok(false)
     }
 
-    /// The values that [`Accumulator::split`] has spilled, which [`Accumulator::state`] omits.
+    /// The values that [`Accumulator::split`] has spilled. [`Accumulator::state`] omits them.
     fn wide(&self) -> Option<(&WideKeyStore, wide::SpilledValueFormat)> {
         None
     }
@@ -128,8 +129,8 @@ pub(crate) trait Accumulator: Send {
     /// Returns one result per group.
     fn evaluate(&self, groups: &[u32]) -> OperatorResult<ArrayRef>;
 
-    /// Makes a group without a valid result evaluate to a provisional one, since the caller checks
-    /// [`Accumulator::error`]. Returns whether there can be such groups.
+    /// Makes a group without a valid result evaluate to a provisional result. The caller must then check
+    /// [`Accumulator::error`]. Returns whether this accumulator can have such groups.
     fn defer_errors(&mut self) -> bool {
         false
     }
@@ -145,7 +146,8 @@ pub(crate) trait Accumulator: Send {
         ResultSize::Fixed
     }
 
-    /// Adds the approximate size of the result of `groups[i]` to `bytes[i]`, unless it is fixed.
+    /// Adds the approximate result size of `groups[i]` to `bytes[i]`. Does nothing if results have a fixed
+    /// size.
     fn add_result_bytes(&self, groups: &[u32], bytes: &mut [usize]) {
         let _ = (groups, bytes);
     }
@@ -223,10 +225,10 @@ struct Call {
     args: Vec<usize>,
     /// An index into [`Aggregates::filters`].
     filter: usize,
-    /// For a DISTINCT call, the index of its value set and its index among the calls that share the set.
+    /// The index of a DISTINCT call's value set, and the call's index among the calls that share the set.
     distinct: Option<(usize, usize)>,
     state_columns: usize,
-    /// The number of further state columns if its values [expire](expiry).
+    /// The number of additional state columns that the call has if its values [expire](expiry).
     expiry_columns: usize,
     /// Whether the function is COUNT.
     counts: bool,
@@ -238,7 +240,7 @@ struct Call {
 struct SharedDistinct {
     values: DistinctValues,
     args: Vec<usize>,
-    /// The index of the filter that selects this set's rows. Each call uses all or a subset of them.
+    /// The index of the filter that selects this set's rows. Each call uses all of these rows, or a subset.
     filter: usize,
     /// Whether the set belongs to COUNT calls, and so can be shared.
     is_for_count: bool,
@@ -246,7 +248,8 @@ struct SharedDistinct {
 
 /// The results of all calls before and after each row of a batch.
 pub(crate) struct RunningResults {
-    /// For each call, its results and the index of the entry in `result_indices` that maps rows to them.
+    /// The results of each call, with an index into `result_indices`. That entry maps input rows to the
+    /// results.
     pub(crate) results: Vec<(ArrayRef, usize)>,
     pub(crate) result_indices: Vec<ResultIndices>,
     /// Whether there is an unfiltered `COUNT(*)`, so that every row changes a result.
@@ -319,12 +322,12 @@ impl Aggregates {
     /// Registers a DISTINCT call with a value set. Only COUNT calls share a set, because they do not depend
     /// on the order of its values.
     fn register_distinct(&mut self, call: &AggregateCall) -> OperatorResult<(usize, usize)> {
-        let shared = |known: &SharedDistinct| {
-            let filter = self.filters[known.filter];
-            known.is_for_count && known.args == call.args && (filter.is_none() || filter == call.filter)
+        let can_share = |set: &SharedDistinct| {
+            let filter = self.filters[set.filter];
+            set.is_for_count && set.args == call.args && (filter.is_none() || filter == call.filter)
         };
         let is_for_count = call.function == AggregateFunction::Count;
-        let at = match self.distinct.iter().position(|known| is_for_count && shared(known)) {
+        let at = match self.distinct.iter().position(|set| is_for_count && can_share(set)) {
             Some(at) => at,
             None => {
                 let types = call.arg_types.iter().map(|t| t.to_arrow()).collect::<Vec<_>>();
@@ -606,7 +609,7 @@ impl Aggregates {
 }
 
 impl Call {
-    /// The call's arguments for the selected rows. They are omitted for a COUNT without NULLs, which just
+    /// The call's arguments for the selected rows. A COUNT without NULLs gets no arguments, because it just
     /// counts rows.
     fn arguments(&self, selection: &Selection<'_>, batch: &RecordBatch) -> OperatorResult<Vec<ArrayRef>> {
         let has_no_nulls = |arg: &usize| batch.column(*arg).logical_null_count() == 0;
@@ -652,7 +655,7 @@ impl SharedDistinct {
 }
 
 /// Clears `same[i]` if the values in row `i` differ. NULLs compare equal.
-pub(crate) fn keep_equal(before: &ArrayRef, after: &ArrayRef, same: &mut [bool]) -> OperatorResult<()> {
+pub(crate) fn mark_differences(before: &ArrayRef, after: &ArrayRef, same: &mut [bool]) -> OperatorResult<()> {
     if before.data_type().is_nested() {
         let compare = make_comparator(before, after, SortOptions::default())?;
         for (row, same) in same.iter_mut().enumerate().filter(|(_, same)| **same) {

@@ -25,11 +25,11 @@ pub(super) enum OrderedResult {
     /// LAST_VALUE.
     Last,
     /// SINGLE_VALUE. A second value is an immediate error, unless values can be retracted.
-    Only { can_retract: bool },
+    SingleValue { can_retract: bool },
     /// LISTAGG: all strings, joined by the separator.
-    Joined,
+    ListAgg,
     /// ARRAY_AGG: all values as a list, or NULL for an empty group.
-    All,
+    ArrayAgg,
     /// JSON_ARRAYAGG of serialized JSON values.
     JsonArray,
     /// JSON_OBJECTAGG of serialized `"key":value` entries, sorted by key.
@@ -106,7 +106,7 @@ impl Accumulator for FirstLastAccumulator {
     }
 
     fn result_size(&self) -> ResultSize {
-        ResultSize::one_of(&self.codec.data_type)
+        ResultSize::of_single_value(&self.codec.data_type)
     }
 
     fn add_result_bytes(&self, groups: &[u32], bytes: &mut [usize]) {
@@ -190,9 +190,9 @@ impl OrderedAccumulator {
         step: impl Fn(usize) -> i8,
         mut after: impl FnMut(&Self, u32) -> OperatorResult<()>,
     ) -> OperatorResult<()> {
-        self.learn_separator(args);
+        self.record_separator(args);
         let values = self.codec.encode(&args[0])?;
-        let counts_nulls = matches!(self.result_kind, OrderedResult::Only { .. } | OrderedResult::All);
+        let counts_nulls = matches!(self.result_kind, OrderedResult::SingleValue { .. } | OrderedResult::ArrayAgg);
 
         for (row, group) in groups.iter().enumerate() {
             self.prefetch(groups, row);
@@ -205,7 +205,7 @@ impl OrderedAccumulator {
                 _ => {}
             }
             self.heap += list.heap();
-            if self.result_kind == (OrderedResult::Only { can_retract: false }) && list.len() > 1 {
+            if self.result_kind == (OrderedResult::SingleValue { can_retract: false }) && list.len() > 1 {
                 return Err(OperatorError::fatal(MORE_THAN_ONE_ROW));
             }
             after(self, *group)?;
@@ -221,7 +221,7 @@ impl OrderedAccumulator {
         }
     }
 
-    /// The result of a group, unless the result is made of all values.
+    /// The result of a group for the functions that return a single input value.
     fn single_result(&self, group: u32) -> Option<&[u8]> {
         let mut values = self.groups[group as usize].iter();
         if self.result_kind == OrderedResult::Last { values.next_back() } else { values.next() }
@@ -234,7 +234,7 @@ impl OrderedAccumulator {
     }
 
     fn has_too_many_rows(&self, group: u32) -> bool {
-        matches!(self.result_kind, OrderedResult::Only { .. }) && self.groups[group as usize].len() > 1
+        matches!(self.result_kind, OrderedResult::SingleValue { .. }) && self.groups[group as usize].len() > 1
     }
 
     /// Appends the current result of a group.
@@ -251,7 +251,7 @@ impl OrderedAccumulator {
         let bytes = self.joined_bytes(group);
         let out = &mut results.values;
         match self.result_kind {
-            OrderedResult::All => {
+            OrderedResult::ArrayAgg => {
                 results.lengths.push(list.len());
                 list.iter().try_for_each(|value| out.push(Some(value)))
             }
@@ -267,14 +267,14 @@ impl OrderedAccumulator {
 
     fn finish(&self, OrderedResults { values, lengths }: OrderedResults) -> OperatorResult<ArrayRef> {
         let values = self.codec.finish(values)?;
-        if self.result_kind == OrderedResult::All {
+        if self.result_kind == OrderedResult::ArrayAgg {
             list_or_null(values, lengths.into_iter())
         } else {
             Ok(values)
         }
     }
 
-    fn learn_separator(&mut self, args: &[ArrayRef]) {
+    fn record_separator(&mut self, args: &[ArrayRef]) {
         if let Some(separators) = args.get(1).and_then(|arg| arg.as_string_opt::<i32>())
             && let Some(separator) = separators.iter().flatten().next()
         {
@@ -335,7 +335,7 @@ impl Accumulator for OrderedAccumulator {
 
     fn defer_errors(&mut self) -> bool {
         self.defers_errors = true;
-        matches!(self.result_kind, OrderedResult::Only { .. } | OrderedResult::JsonObject)
+        matches!(self.result_kind, OrderedResult::SingleValue { .. } | OrderedResult::JsonObject)
     }
 
     fn error(&self, group: u32) -> Option<OperatorError> {
@@ -347,11 +347,11 @@ impl Accumulator for OrderedAccumulator {
 
     fn result_size(&self) -> ResultSize {
         match self.result_kind {
-            OrderedResult::First | OrderedResult::Last | OrderedResult::Only { .. } => {
-                ResultSize::one_of(&self.codec.data_type)
+            OrderedResult::First | OrderedResult::Last | OrderedResult::SingleValue { .. } => {
+                ResultSize::of_single_value(&self.codec.data_type)
             }
-            OrderedResult::Joined
-            | OrderedResult::All
+            OrderedResult::ListAgg
+            | OrderedResult::ArrayAgg
             | OrderedResult::JsonArray
             | OrderedResult::JsonObject => ResultSize::AllValues,
         }
@@ -370,9 +370,9 @@ impl Accumulator for OrderedAccumulator {
 
     fn changes_with_each(&self, values: &ArrayRef) -> bool {
         match self.result_kind {
-            OrderedResult::All => true,
+            OrderedResult::ArrayAgg => true,
             // With an empty separator, an empty string changes nothing.
-            OrderedResult::Joined | OrderedResult::JsonArray => {
+            OrderedResult::ListAgg | OrderedResult::JsonArray => {
                 let has_text = |text: Option<&str>| text.is_some_and(|text| !text.is_empty());
                 values.as_string_opt::<i32>().is_some_and(|texts| texts.iter().all(has_text))
             }

@@ -25,7 +25,7 @@ type Value = Arc<[u8]>;
 /// Selects the value that an ordered-set aggregate returns.
 #[derive(Clone, Copy, PartialEq)]
 pub(super) enum Choice {
-    /// The first value that at least this fraction of the values precede or equal.
+    /// The discrete percentile: the first value whose cumulative distribution reaches this fraction.
     Percentile(f64),
     /// The first of the most frequent values.
     Mode,
@@ -37,9 +37,9 @@ struct OrderedSet {
     /// The sum of the positive counts.
     total: i64,
     result: Option<Value>,
-    /// For a percentile, the sum of the positive counts of the values below `result`.
+    /// The sum of the positive counts of the values below `result`. Only percentiles use it.
     below_result: i64,
-    /// For the mode, the values that have positive counts.
+    /// The values with positive counts, ordered by count. Only the mode uses them.
     by_count: BTreeSet<(i64, Value)>,
     heap_bytes: usize,
 }
@@ -202,7 +202,7 @@ impl Accumulator for OrderedSetAccumulator {
     }
 
     fn result_size(&self) -> ResultSize {
-        ResultSize::one_of(&self.codec.data_type)
+        ResultSize::of_single_value(&self.codec.data_type)
     }
 
     fn add_result_bytes(&self, groups: &[u32], bytes: &mut [usize]) {

@@ -26,7 +26,8 @@ struct SortedValues {
     counts: BTreeMap<i64, i64>,
     total: i64,
     negative_counts: usize,
-    /// For each percentage, where its search starts. Empty until a running result needs them.
+    /// The position at which the search for each percentage starts. Empty until a running result needs the
+    /// cursors.
     cursors: Box<[Cursor]>,
 }
 
@@ -187,7 +188,7 @@ impl Percentile {
             let sorted = &mut self.groups[group as usize];
             if let Some((value, cursor)) = sorted.percentile(index, percentage) {
                 results.values.push(value);
-                sorted.cursors.get_mut(index).into_iter().for_each(|known| *known = cursor);
+                sorted.cursors.get_mut(index).into_iter().for_each(|stored| *stored = cursor);
             }
         }
         results.lengths.push(results.values.len() - start);

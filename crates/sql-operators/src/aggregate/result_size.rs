@@ -20,13 +20,14 @@ pub(crate) enum ResultSize {
 }
 
 impl ResultSize {
-    /// The size of a result that is one value of this type.
-    pub(super) fn one_of(data_type: &ArrowType) -> Self {
+    /// The size class of a function that returns one input value of this type.
+    pub(super) fn of_single_value(data_type: &ArrowType) -> Self {
         if is_variable(data_type) { Self::OneValue } else { Self::Fixed }
     }
 }
 
-/// Checks the memory for results that are collected row by row, whose total size is not known in advance.
+/// Checks the available memory while results are collected row by row. Their total size is not known in
+/// advance.
 #[derive(Default)]
 pub(super) struct GrowthGuard {
     bytes: usize,

@@ -87,7 +87,7 @@ proptest! {
 
     #[test]
     fn cardinality_results_match_the_bitmap_results(batches in batches()) {
-        for operation in [BitmapOperation::Any, BitmapOperation::Odd] {
+        for operation in [BitmapOperation::Or, BitmapOperation::Xor] {
             let [counts, bitmaps] = [true, false]
                 .map(|only_count| check(|| BitmapAccumulator::new(operation, only_count), &batches, integers));
             for (counts, bitmaps) in counts.iter().zip(bitmaps) {

@@ -83,8 +83,8 @@ impl ResultIndices {
     }
 }
 
-/// The distinct values of `groups`, which are below `end`, in order of first occurrence; and the position of
-/// each of `groups` among them.
+/// Returns the distinct values of `groups` in order of first occurrence. Also returns the index of each
+/// element of `groups` among the distinct values. All group ids must be below `end`.
 pub(crate) fn distinct_groups(groups: &[u32], end: usize) -> (Vec<u32>, Vec<u32>) {
     // A small hash table fits in the CPU cache, unlike a vector indexed by group id.
     let bits = (4 * groups.len().min(end)).next_power_of_two().max(2).ilog2();

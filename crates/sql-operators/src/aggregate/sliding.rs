@@ -32,7 +32,7 @@ pub(crate) struct SliceState {
 enum Strategy {
     /// The state consists of sums and counts, so a slice leaves by merging its negation.
     Subtract,
-    /// The state is one value. The values of the slices are the rows of a sliding frame.
+    /// The state is one value. Each slice's value is treated as a row of a sliding frame.
     Frame,
     /// All slices are merged for each window.
     Merge,
@@ -136,7 +136,7 @@ impl SlidingAggregates {
         Ok(())
     }
 
-    /// Empties a group that no slice has any more.
+    /// Empties a group that no longer occurs in any slice.
     pub(crate) fn reset(&mut self, group: u32) {
         self.calls.iter_mut().for_each(|call| call.aggregates.reset(group));
     }

@@ -206,7 +206,7 @@ impl Accumulator for SlidingMinMax {
         Ok(vec![list(self.array(&values), lengths())?, list(Arc::new(Int64Array::from(counts)), lengths())?])
     }
 
-    /// Merges only into groups that contain nothing but restored values.
+    /// Merges state into groups. The groups must contain only restored values.
     fn merge(&mut self, groups: &[u32], state: &[ArrayRef]) -> OperatorResult<()> {
         let (values, owners) = unlist(&state[0], groups)?;
         let (counts, _) = unlist(&state[1], groups)?;

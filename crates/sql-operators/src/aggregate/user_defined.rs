@@ -124,8 +124,8 @@ impl Accumulator for UdfAccumulator {
         Ok(vec![self.serialized(groups)?])
     }
 
-    /// Merges only into empty groups. A UDF need not implement merging, so the planner uses it only where
-    /// this suffices.
+    /// Merges state into groups, which must be empty, because a UDF need not implement merging. The planner
+    /// uses a UDF only in plans that never merge into a non-empty group.
     fn merge(&mut self, groups: &[u32], state: &[ArrayRef]) -> OperatorResult<()> {
         let state_error =
             |what| OperatorError::fatal(format!("the accumulators of {} {what}", self.function.name));

@@ -57,8 +57,8 @@ pub(super) struct ValueCountAccumulator<T = ()> {
     bounds: BTreeMap<u32, Box<[u8]>>,
 }
 
-/// The fraction (1/n) of a partially spilled group's values that stays in memory or is reloaded at once:
-/// those closest to the minimum or maximum.
+/// The fraction (1/n) of a partially spilled group's values that stays in memory, or that is reloaded at
+/// once. The values closest to the minimum or maximum are chosen.
 const RESIDENT_DIVISOR: usize = 8;
 
 fn heap_bytes(value: &[u8]) -> usize {
@@ -136,7 +136,7 @@ impl<T: WriteTime> ValueCountAccumulator<T> {
         Ok(())
     }
 
-    /// The order in which values become the result.
+    /// Compares two values. The value that would become the result first is ordered first.
     fn result_order(&self, one: &[u8], other: &[u8]) -> Ordering {
         if matches!(self.result_kind, ValueCountResult::Max) { other.cmp(one) } else { one.cmp(other) }
     }
@@ -393,7 +393,7 @@ impl<T: WriteTime> Accumulator for ValueCountAccumulator<T> {
 
     fn result_size(&self) -> ResultSize {
         if self.extreme().is_some() {
-            ResultSize::one_of(&self.codec.data_type)
+            ResultSize::of_single_value(&self.codec.data_type)
         } else {
             ResultSize::AllValues
         }

@@ -156,7 +156,7 @@ impl ResultBuffer {
 /// The values of one group in arrival order. Removing one by value takes logarithmic amortized time.
 #[derive(Default)]
 pub(super) struct ValueList {
-    /// The bytes of the values, and of some that were removed.
+    /// The bytes of the values. Removed values leave their bytes here until the next compaction.
     data: Vec<u8>,
     /// The range of each value in `data`. There are [gaps](GAP) only with an index, and never at either end.
     values: VecDeque<Range<usize>>,
@@ -292,7 +292,7 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(32))]
 
         #[test]
-        fn a_value_list_behaves_like_a_vector(
+        fn value_list_behaves_like_a_vector(
             first in prop::collection::vec(0u8..60, 0..150),
             steps in prop::collection::vec((0u8..3, 0u8..60), 0..400),
         ) {

@@ -98,8 +98,8 @@ impl SpilledValueFormat {
         Ok(states.collect::<OperatorResult<Vec<_>>>()?.concat())
     }
 
-    /// Decodes the entries of `store` to state rows. `positions` has, for each call that these values belong
-    /// to, its index among those calls.
+    /// Creates a source that decodes the entries of `store` to state rows. `positions` lists each call with
+    /// its index among the calls that share these values. The index is `None` for the other calls.
     fn into_source<'a>(
         self,
         store: &'a WideKeyStore,
@@ -151,8 +151,8 @@ impl Aggregates {
             .collect()
     }
 
-    /// The spilled values as additional state rows, in which all other functions are empty. `before` has the
-    /// layout's leading columns, with one row for each group that is read.
+    /// Returns the spilled values as additional state rows. The state of all other functions is empty in
+    /// these rows. `before` holds the layout's leading columns, with one row for each group that is read.
     pub(crate) fn wide_sources(
         &self,
         before: &[ArrayRef],

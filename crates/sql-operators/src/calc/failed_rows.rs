@@ -17,10 +17,11 @@ use crate::keys::key_columns;
 #[derive(Debug, Clone)]
 #[doc(hidden)]
 pub enum FailedRowMatch {
-    /// The row's retraction cancels it. Both have the same values in the columns that the fallible
-    /// expressions read.
+    /// The row's retraction cancels the failed row. They match if they are equal in `columns`, which the
+    /// fallible expressions read.
     Retraction { columns: Vec<usize> },
-    /// The next change of the row's key cancels it, since the input may omit the old rows of updates.
+    /// The next change of the same key cancels the failed row, since the input may omit the old rows of
+    /// updates.
     Upsert {
         key: Vec<usize>,
         /// The projection to emit for a delete whose evaluation fails. `None` marks a computed output that is
@@ -95,7 +96,8 @@ impl Calc {
         Ok(None)
     }
 
-    /// The delete for a row that fails. The consumer may still hold an earlier version under its key.
+    /// Builds the delete to emit for a failed row, because the consumer may still hold an earlier row of the
+    /// same key.
     fn delete_by_key(
         &self,
         row: &RecordBatch,

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
-/// Maximum number of errors that are tracked individually. Beyond it, failed rows are only counted, and a
+/// Maximum number of errors that are tracked individually. Further failed rows are only counted. A further
 /// failed key fails the job.
 const MAX_ENTRIES: usize = 400_000;
 
@@ -21,8 +21,8 @@ const MAX_MESSAGES: usize = 256;
 /// The id of the entry that counts the rows beyond [`MAX_ENTRIES`].
 const OVERFLOW_ID: u64 = u64::MAX;
 
-/// Minimum number of consecutive declined barriers that fails the job. Fewer could each hit a different
-/// transient error by chance.
+/// Minimum number of consecutive declined barriers that fails the job. A smaller number of barriers could
+/// each hit a different transient error by chance.
 const MIN_DECLINED_BARRIERS: u32 = 3;
 
 /// The limit of [`Ledger::net_failing_time`], as a multiple of the timeout.
@@ -85,8 +85,8 @@ impl Ledger {
         self.rows += 1;
     }
 
-    /// Records that a retraction has failed. That is fatal if its row did not fail, since the row may have
-    /// been emitted.
+    /// Records that a retraction has failed. This is fatal unless the retracted row failed too, because that
+    /// row may have been emitted.
     pub(super) fn retract(&mut self, id: u64, error: OperatorError) -> OperatorResult<()> {
         let id = if self.entries.contains_key(&id) { id } else { OVERFLOW_ID };
         let entry = self.entries.get_mut(&id).ok_or(error)?;
@@ -179,7 +179,7 @@ mod tests {
         OperatorError::fatal("division by zero")
     }
 
-    /// The second in which a ledger with a timeout of 5 s fails, if `step` runs before each check.
+    /// Returns the second in which a ledger with a timeout of 5 s fails. `step` runs before each check.
     fn fails_at(step: impl Fn(&mut Ledger, u64) -> OperatorResult<()>) -> Option<u64> {
         let mut ledger = Ledger::new(5 * SECOND);
         (0..100).find(|second| step(&mut ledger, *second).and_then(|()| ledger.advance(SECOND)).is_err())
@@ -210,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn row_whose_every_version_fails_is_reported() {
+    fn row_that_fails_after_every_update_fails_the_job() {
         for (has_barriers, expected) in [(true, 5), (false, 19)] {
             let update = |ledger: &mut Ledger, second| {
                 retract_previous(ledger, second);

@@ -67,7 +67,7 @@ impl DeferredErrors {
         Ok(())
     }
 
-    /// Replaces the error of each key. `None` means that the key has no row, or one that does not fail.
+    /// Replaces the error of each key. `None` means that the key has no failing row.
     #[doc(hidden)]
     pub fn replace(
         &self,
@@ -99,8 +99,9 @@ pub(crate) fn first_row_kind(batch: &RecordBatch) -> OperatorResult<i8> {
     Ok(kinds.ok_or_else(|| missing_row_kind("an expression"))?.value(0))
 }
 
-/// Like [`Slicer::for_each`], but bisects a slice that fails. `consume` receives all rows in order, and each
-/// failed row alone with its error. An error that a row's values do not explain is returned at once.
+/// Like [`Slicer::for_each`], but bisects a slice that fails. `consume` receives all rows in order. It
+/// receives each failed row alone, with its error. An error that is not caused by a row's values is returned
+/// at once.
 pub(crate) fn isolate<T>(
     slicer: &Slicer,
     batch: &RecordBatch,

@@ -37,7 +37,7 @@ use super::keyed::warn_about_spilling;
 use super::parts::{coalesced, in_memory};
 use crate::spec::SortKey;
 
-/// This many runs of one level are merged into one of the next.
+/// The number of runs of one level that are merged into one run of the next level.
 const MERGE_FAN_IN: usize = 32;
 
 /// The memory that sorting needs per row for offsets and positions, excluding the key.
@@ -190,7 +190,7 @@ impl ExternalSort {
     }
 
     /// Removes the rows up to an event time, and passes them to `emit` in sorted order. Only a sort
-    /// [by event time](Self::by_event_time) retains later rows; any other is drained completely.
+    /// [by event time](Self::by_event_time) retains later rows. Any other sort is drained completely.
     pub(crate) fn drain(
         &mut self,
         until: Timestamp,

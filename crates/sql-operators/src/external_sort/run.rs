@@ -74,7 +74,7 @@ impl Run {
         matches!(&self.source, Source::Disk { pages, .. } if self.offset < self.page.len() || !pages.is_empty())
     }
 
-    /// The memory that a run on disk takes: its index, the current page, and the buffer that read it.
+    /// The memory usage of a spilled run: its index, the current page, and the read buffer.
     pub(super) fn bytes(&self) -> usize {
         match &self.source {
             Source::Memory { .. } => 0,
@@ -137,8 +137,8 @@ impl RunSnapshot {
     }
 }
 
-/// Passes the records of `runs` to `accept` in sorted order, until it returns false. The record that it
-/// rejects stays in its run.
+/// Passes the records of `runs` to `accept` in sorted order, until `accept` returns `false`. The rejected
+/// record stays in its run.
 pub(super) fn merge(
     runs: &mut [Run],
     mut accept: impl FnMut(Record<'_>) -> OperatorResult<bool>,

@@ -31,7 +31,7 @@ use crate::spec::{AggregateCall, AggregateFunction as F, GroupAggregateSpec};
 /// The name prefix of the state columns of a partial result.
 const PARTIAL_COLUMN_PREFIX: &str = "$partial_result_";
 
-/// The hash table is flushed at this size, up to which it mostly stays in the CPU's cache.
+/// The size at which the hash table is flushed. A table of this size mostly stays in the CPU cache.
 const MAX_TABLE_BYTES: usize = 4 << 20;
 
 /// The hash table is flushed after this many rows, so that a sum of narrow decimals cannot overflow.
@@ -44,8 +44,8 @@ const NARROW_DECIMAL_DIGITS: u8 = 29;
 /// Minimum number of rows in a sample that measures how well the hash table reduces its input.
 const MIN_SAMPLE_ROWS: usize = 8192;
 
-/// After a sample with too few repeated keys, this multiple of the sample's row count bypasses the hash
-/// table.
+/// The number of rows that bypass the hash table after a sample with too few repeated keys, as a multiple of
+/// the sample's row count.
 const BYPASS_FACTOR: usize = 32;
 
 /// Pre-aggregates the input of a [`GroupAggregate`](super::GroupAggregate) before the shuffle.
@@ -86,7 +86,8 @@ impl LocalGroupAggregate {
         }
     }
 
-    /// Sets whether partial results may wait for a barrier, for an aggregation that emits only at the end.
+    /// Sets whether partial results may be buffered until a barrier. This suits an aggregation that emits
+    /// only at the end of its input.
     #[must_use]
     pub fn with_buffering(self, is_buffering: bool) -> Self {
         Self { is_buffering, ..self }
@@ -165,8 +166,9 @@ impl LocalGroupAggregate {
     }
 }
 
-/// Whether a function's state has a bounded size, and does not depend on the order of its rows. Floating-point
-/// sums round in each step, and the minimum of -0.0 and 0.0 is the first.
+/// Whether a function's state has a bounded size, and does not depend on the order of its rows.
+/// Floating-point arguments do not qualify: their sums round in each step, and MIN returns the first of -0.0
+/// and 0.0.
 fn merges_exactly(call: &AggregateCall) -> bool {
     let is_ordered_totally = |argument: ArrowType| !argument.is_floating() && !argument.is_nested();
     match call.function {
@@ -192,8 +194,8 @@ fn key_width(keys: &[usize]) -> usize {
     keys.iter().max().map_or(0, |last| last + 1)
 }
 
-/// The state columns of a batch of partial results, or `None` if the batch holds input rows. Without functions,
-/// there is no difference.
+/// The state columns of a batch of partial results, or `None` if the batch holds input rows. An aggregation
+/// without functions treats both kinds of batch alike.
 pub(super) fn partial_state<'a>(batch: &'a RecordBatch, keys: &[usize]) -> Option<&'a [ArrayRef]> {
     let first = key_width(keys);
     let is_partial = batch.schema_ref().fields().get(first)?.name().starts_with(PARTIAL_COLUMN_PREFIX);

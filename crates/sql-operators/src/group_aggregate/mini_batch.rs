@@ -11,7 +11,7 @@ use streamkeeper_dataflow::operator::Output;
 use streamkeeper_types::row_kind::{DELETE, INSERT, UPDATE_AFTER, UPDATE_BEFORE};
 
 use super::GroupAggregateState;
-use crate::aggregate::{distinct_groups, keep_equal};
+use crate::aggregate::{distinct_groups, mark_differences};
 use crate::batch_size::MAX_BATCH_BYTES;
 
 impl GroupAggregateState {
@@ -43,7 +43,7 @@ impl GroupAggregateState {
 
         let mut is_unchanged = vec![!self.emits_unchanged || before.is_empty(); groups.len()];
         for (before, after) in before.iter().zip(&after) {
-            keep_equal(before, after, &mut is_unchanged)?;
+            mark_differences(before, after, &mut is_unchanged)?;
         }
 
         let mut kinds = Vec::new();
@@ -69,7 +69,7 @@ impl GroupAggregateState {
         self.emit(columns, kinds, out)
     }
 
-    /// Whether a batch emits the new result of each of its groups, and no old one.
+    /// Whether processing `batch` emits the new result of every group in it, and retracts no old result.
     fn emits_every_new_result(&self, batch: &RecordBatch) -> bool {
         !self.spec.input_changelog
             && !self.spec.emit_update_before

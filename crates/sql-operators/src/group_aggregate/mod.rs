@@ -26,7 +26,7 @@ use streamkeeper_types::row_kind::{DELETE, INSERT, UPDATE_AFTER, UPDATE_BEFORE};
 pub use self::local::LocalGroupAggregate;
 use super::ROW_KIND;
 use super::aggregate::{
-    Aggregates, Layout, RunningResults, distinct_groups, has_expiring_values, keep_equal,
+    Aggregates, Layout, RunningResults, distinct_groups, has_expiring_values, mark_differences,
 };
 use super::calc::changelog_schema;
 use super::deferred_errors::DeferredErrors;
@@ -60,7 +60,7 @@ pub struct GroupAggregateState {
     rows: GroupRows,
     /// The clock for write times. Set if the values of a group expire individually.
     write_clock: Option<Arc<dyn Clock>>,
-    /// The number of retractions for absent groups, until they are reported.
+    /// The number of retractions for absent groups that have not been reported yet.
     unmatched_retractions: u64,
     /// The deferred errors of groups. Set if errors are deferred and an aggregate function can fail.
     errors: Option<DeferredErrors>,
@@ -326,7 +326,7 @@ fn find_unchanged_rows(changed: &RunningResults, rows: usize) -> OperatorResult<
         let positions = &changed.result_indices[*at];
         let before = take(values, &UInt32Array::from(positions.before.clone()), None)?;
         let after = take(values, &UInt32Array::from(positions.after.clone()), None)?;
-        keep_equal(&before, &after, &mut is_unchanged)?;
+        mark_differences(&before, &after, &mut is_unchanged)?;
     }
     Ok(Some(is_unchanged))
 }
@@ -337,7 +337,7 @@ fn take_all(columns: &[ArrayRef], rows: Vec<u32>) -> OperatorResult<Vec<ArrayRef
 }
 
 impl GroupAggregateState {
-    /// Moves the groups that continued in a spare slot back to their own, and empties all spare slots.
+    /// Moves the groups that continued in a spare slot back to their own slots, and empties all spare slots.
     fn release_spare_slots(&mut self, slots: &GroupSlots) -> OperatorResult<()> {
         for (groups, moved) in
             slots.moved_groups.chunks(OUTPUT_ROWS).zip(slots.moved_slots.chunks(OUTPUT_ROWS))

@@ -205,12 +205,12 @@ impl Harness {
         self.operator.finish(&mut self.output)
     }
 
-    /// What was emitted since the last call.
+    /// Returns the batches that were emitted since the last call.
     pub fn take_batches(&mut self) -> Vec<RecordBatch> {
         std::mem::take(&mut self.output)
     }
 
-    /// What was emitted since the last call, a row each, as `+I[1, a]`.
+    /// Returns the rows that were emitted since the last call, each formatted as `+I[1, a]`.
     pub fn take(&mut self) -> Vec<String> {
         rows(&self.take_batches())
     }
@@ -317,8 +317,8 @@ pub fn rows(batches: &[RecordBatch]) -> Vec<String> {
     lines
 }
 
-/// A batch of `fields` from text: a row a line, values separated by `|` and cast to their types, `null` as
-/// NULL. With `changelog`, each line begins with its row kind and a `|`.
+/// Parses a batch of `fields` from one line per row. Values are separated by `|` and cast to their types, and
+/// `null` stands for NULL. With `changelog`, each line begins with its row kind and a `|`.
 ///
 /// # Errors
 /// When a value cannot be cast.

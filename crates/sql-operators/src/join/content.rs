@@ -168,7 +168,7 @@ mod tests {
 
     use super::*;
 
-    /// Four values of each way in which a column is hashed, which a careless hash would confuse.
+    /// Four sample values for each column hashing method. A weak hash would map them to the same value.
     fn samples() -> [ArrayRef; 6] {
         [
             Arc::new(Int32Array::from(vec![None, Some(0), Some(1), Some(-1)])),

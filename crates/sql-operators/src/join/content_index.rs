@@ -19,8 +19,9 @@ use crate::keys::{Index, NO_GROUP};
 
 const _: () = assert!(NO_ROW == NO_GROUP, "the hash table returns NO_GROUP for a missing row");
 
-/// A key is indexed when the scan for a new row meets this many rows. Each row that is added without a scan sets
-/// a bit of the filter, so no scan is longer than this plus the number of bits.
+/// A key is indexed once the scan for a new row visits this many rows. Each row that is added without a scan
+/// sets a bit of the key's Bloom filter. A scan is therefore bounded by this limit plus the number of filter
+/// bits.
 const MAX_SCANNED_ROWS: usize = 8;
 
 /// A Bloom filter of the contents of one key's rows. It may still match rows that were removed.
@@ -33,7 +34,7 @@ impl KeyFilter {
     const CONTENT_BITS: u32 = u32::MAX >> 2;
     /// Marks an indexed key.
     const INDEXED: Self = Self(u32::MAX);
-    /// Marks a uniform key. Like [`Self::INDEXED`], it matches every content.
+    /// Marks a key whose rows are all equal. Like [`Self::INDEXED`], this filter matches every content.
     const UNIFORM: Self = Self(u32::MAX >> 1);
 
     #[inline]
@@ -281,7 +282,7 @@ impl ContentIndex {
         }
     }
 
-    /// Registers a row that was just inserted with the write times of `rows`, if it has a duplicate.
+    /// Registers a newly inserted row in the write time index of `rows`, if the row has a duplicate.
     #[inline]
     pub(super) fn register_duplicate(&self, slot: u32, rows: &mut RowStore) {
         let Some(times) = &mut rows.write_times else { return };
@@ -309,8 +310,8 @@ impl ContentIndex {
         }
     }
 
-    /// Moves the row that was just pushed below the equal rows with higher sequence numbers. If it has
-    /// equal rows, its key must be indexed.
+    /// Moves the row that was just pushed below the equal rows with higher sequence numbers. The key must be
+    /// indexed if equal rows exist.
     pub(super) fn sift_down(&mut self, slot: u32, content: u128, numbers: &[i32]) {
         let number = |slot: u32| numbers[slot as usize];
         let top = self.below[slot as usize];

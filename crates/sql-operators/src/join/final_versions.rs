@@ -29,7 +29,7 @@ pub struct FinalVersionJoin {
     /// Whether the right input has ended. It is not checkpointed, because the input reports its end again
     /// after a restore.
     has_right_ended: bool,
-    /// Rows or a watermark may be waiting for the end of the right input.
+    /// Whether rows or a watermark may be waiting for the end of the right input.
     has_pending: bool,
     /// The latest watermark of both inputs.
     watermark: Timestamp,

@@ -105,7 +105,8 @@ impl IntervalJoin {
         Self::of(IntervalJoinState { joined, keys, sides: [left, right], watermark: MIN_WATERMARK })
     }
 
-    /// Sets how checkpoints describe the keys, so that rows can be restored from other keys.
+    /// Sets how checkpoints describe the join keys, so that rows that were stored under other keys can be
+    /// restored.
     pub fn with_stored_keys(mut self, keys: &Arc<StoredKeys>) -> Self {
         for (input, side) in self.tiers.state.sides.iter_mut().enumerate() {
             side.fingerprint = keys.fingerprint(input);

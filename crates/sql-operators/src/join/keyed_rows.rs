@@ -41,7 +41,7 @@ pub(crate) struct KeyedRows {
     /// The input has a row-kind column.
     pub(crate) changelog: bool,
     pub(crate) rows: RowStore,
-    /// The number of retractions that found no row, until the operator reports them.
+    /// The number of unmatched retractions that the operator has not reported yet.
     pub(crate) unmatched_retractions: u64,
     /// First and last row, by key.
     ends: Vec<(u32, u32)>,
@@ -236,8 +236,8 @@ impl KeyedRows {
         slots
     }
 
-    /// Captures all rows for a checkpoint. `numbers`, by slot, overrides the numbers that they were linked
-    /// with.
+    /// Captures all rows for a checkpoint. `numbers` is indexed by slot, and overrides the rows' stored
+    /// numbers.
     pub(crate) fn captured(&self, numbers: Option<&[i32]>) -> Vec<CapturedChunk> {
         let numbers = numbers.unwrap_or(&self.associations);
         let number = |slot: u32| numbers[slot as usize];
@@ -367,7 +367,8 @@ impl KeyedRows {
         self.rows.prefetch_removals(last_rows);
     }
 
-    /// In a loop over a batch, prefetches the lookups of the rows from `row` on, at regular intervals.
+    /// Prefetches the content lookups of the rows from `row` on. A loop calls it for each row of a batch, and
+    /// it prefetches at regular intervals.
     #[inline]
     pub(crate) fn read_ahead_contents(&self, keys: &[u32], contents: &[u128], row: usize) {
         if let Some(keys) = from_here(keys, row)

@@ -157,7 +157,7 @@ impl LookupResultCache {
         })
     }
 
-    /// Evicts expired and excess entries. While the cache is within its size limit, it runs only
+    /// Evicts expired and excess entries. While the cache is within its size limit, the sweep runs only
     /// periodically.
     fn sweep(&mut self, keys: &mut GroupTable, rows: &mut KeyedRows, now: Timestamp) {
         let max_keys = self.cache.max_keys;

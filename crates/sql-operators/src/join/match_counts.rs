@@ -38,7 +38,8 @@ impl MatchCounts {
         left.add_association(slot, -self.deferred);
     }
 
-    /// Stores the true counts, and defers nothing until the left rows have been visited.
+    /// Writes the true counts to the left rows. No further change is deferred until the left rows have been
+    /// visited.
     pub(super) fn flush(&mut self, left: &mut KeyedRows, key: u32) {
         if self.deferred != 0 {
             let slots: Vec<u32> = left.of_key(key).collect();

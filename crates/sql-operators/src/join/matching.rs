@@ -47,12 +47,13 @@ impl ChangeHandling {
 pub(super) struct RetractionMatching {
     /// The identity of rows is an upsert key, so a repeated insert replaces its row.
     pub(super) is_unique: bool,
-    /// With a TTL, a retraction without a stored row is joined as it is, since its results may still exist.
-    /// Otherwise it repeats an earlier one, or its row was never read, and it is dropped.
+    /// Whether a retraction without a stored row is joined unchanged. This is set with a TTL, because the
+    /// results of an expired row may still exist. Without a TTL, such a retraction is dropped: it is a
+    /// duplicate, or its row was never read.
     pub(super) forwards_unmatched: bool,
 }
 
-/// A batch whose retractions refer to the rows that they retract.
+/// A batch in which each retraction has been replaced by the row that it retracts.
 pub(super) struct MatchedChanges {
     pub(super) changes: ChangeBuffer,
     /// The number of unmatched retractions that were dropped.
@@ -60,8 +61,9 @@ pub(super) struct MatchedChanges {
 }
 
 impl RetractionMatching {
-    /// Matches the retractions of a batch. `keys` has the id of each row's key, if it has one, and
-    /// `identities` its [`KeyedRows::content`]. Stored rows with these hashes must be in memory.
+    /// Matches the retractions of a batch. `keys` has the key id of each row, if the key is known.
+    /// `identities` has the [`KeyedRows::content`] hash of each row. Stored rows with these hashes must be in
+    /// memory.
     pub(super) fn apply(
         self,
         stored: &KeyedRows,
@@ -72,8 +74,8 @@ impl RetractionMatching {
     ) -> OperatorResult<MatchedChanges> {
         let null_keys = any_null(&key_columns(rows, &stored.keys)?, kinds.len());
 
-        // The rows of an identity form a stack: those of this batch, on top of the stored ones. Its top is
-        // at the index of the identity's first row.
+        // Rows with the same identity form a stack, with the rows of this batch on top of the stored rows.
+        // `tops` holds each stack's top at the index of the identity's first row in the batch.
         let first_rows = first_equal_content(identities);
         let mut tops: Vec<Option<RowLocation>> = vec![None; kinds.len()];
         let mut below: Vec<Option<RowLocation>> = vec![None; kinds.len()];

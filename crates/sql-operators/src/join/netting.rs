@@ -27,7 +27,7 @@ use crate::keys::{hash_columns, key_columns};
 pub enum Netting {
     /// Cancels only rows that the batch adds and then retracts. A no-op update must still renew a TTL.
     TransientRows,
-    /// Also cancels rows that the batch retracts and then adds again.
+    /// Cancels transient rows, and also the rows that the batch retracts and then adds again.
     All,
 }
 
@@ -107,8 +107,8 @@ struct Survivors {
 }
 
 impl Survivors {
-    /// The surviving rows with their kinds. The two ends of a chain become one update, unless another change
-    /// of their join key lies between them.
+    /// Returns the surviving rows with their kinds. The first retraction and the last addition of an update
+    /// chain become one update, unless another change of their join key lies between them.
     fn pair_into_updates(&self, kinds: &[i8], key_hashes: &[u64]) -> Vec<(u32, i8)> {
         let surviving = || (0..kinds.len()).filter(|row| self.survives[*row]);
         let keys = first_equal(key_hashes);

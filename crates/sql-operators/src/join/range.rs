@@ -13,7 +13,8 @@ use crate::integer_columns::widen;
 /// For keys with at most this many rows, a scan is faster than an index search.
 pub(super) const MAX_SCANNED_ROWS: usize = if cfg!(test) { 4 } else { 32 };
 
-/// The bounds that a row of one input sets for a number or time in the indexed rows of the other.
+/// A range predicate on a number or time of the indexed rows. Each row of the other input supplies the
+/// bounds.
 #[derive(Debug, Clone)]
 pub struct RangeCondition {
     /// The value of an indexed row.
@@ -105,7 +106,8 @@ fn float_ordinal(value: f64) -> Ordinal {
     }
 }
 
-/// The inclusive lower bound that each row sets. An upper bound is negated, as the values must be too.
+/// The inclusive lower bound for each row. An upper bound is negated, so the compared values must be negated
+/// too.
 pub(super) fn lower_bounds(bound: &RangeBound, batch: &RecordBatch) -> OperatorResult<Vec<Ordinal>> {
     let mut limits = ordinals(&bound.limit, batch)?;
     for limit in &mut limits {

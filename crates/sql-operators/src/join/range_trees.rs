@@ -30,8 +30,9 @@ use crate::keys::NO_GROUP;
 pub struct IndexedRanges {
     /// The bounds that the other input sets. The first two are indexed.
     pub ranges: Vec<RangeCondition>,
-    /// An update of the other input may skip the rows that match both its halves. This requires an inner, semi or
-    /// anti join with netting, whose condition is a single bound, and whose consumer ignores the other input's columns.
+    /// Whether an update of the other input may skip the rows that match both its old and its new row. This
+    /// requires an inner, semi or anti join with netting. The condition must be a single bound, and the
+    /// consumer must ignore the other input's columns.
     pub skips_unchanged_matches: bool,
 }
 
@@ -91,8 +92,8 @@ impl RangeTrees {
         self.roots.capacity() * size_of::<(u32, u32)>() + vector_bytes(&self.nodes, self.nodes.len())
     }
 
-    /// Indexes the large keys of `side` that the other input's `changes` have, and returns a query for each change.
-    /// The result is empty if no key is indexed.
+    /// Indexes the large keys of `side` that occur in the other input's `changes`. Returns a query for each
+    /// change, or nothing if no key is indexed.
     pub(super) fn prepare(
         &mut self,
         side: &KeyedRows,
@@ -244,7 +245,7 @@ impl RangeTrees {
 
         let root = self.without_node(root, slot);
         self.nodes[slot as usize].arrival = 0;
-        // A key whose rows all have a match must not be indexed again.
+        // If matched rows are omitted, retain the empty tree, so that the key is not indexed again.
         if root == NO_ROW && !self.omits_matched_rows {
             self.roots.remove(&key);
         } else {
@@ -469,7 +470,7 @@ mod tests {
         }
 
         #[test]
-        fn skipping_unchanged_matches_leaves_the_same_left_rows(steps in steps(), comparison in comparison()) {
+        fn skipping_unchanged_matches_preserves_the_materialized_left_rows(steps in steps(), comparison in comparison()) {
             let plain = || join(JoinKind::Inner, &[comparison], true);
             let skipping = || {
                 let mut indexes = indexes(&[comparison]);

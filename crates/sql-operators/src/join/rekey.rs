@@ -43,7 +43,7 @@ pub struct StoredKeys {
 
 struct StoredSide {
     fingerprint: String,
-    /// The start of the fingerprint of the same rows under any keys.
+    /// The fingerprint prefix that does not depend on the keys.
     prefix: String,
     /// The columns of the input, followed by the computed keys.
     schema: SchemaRef,
@@ -87,7 +87,7 @@ impl StoredKeys {
         self.sides[input].fingerprint.clone()
     }
 
-    /// The key columns of a stored state, if it has the rows of an input under other keys.
+    /// The key columns of a stored state, if that state holds an input's rows under different keys.
     fn stored_keys_if_different(&self, state: &str, fingerprint: &str) -> Option<Vec<usize>> {
         let side = &self.sides[STATES.iter().position(|name| *name == EditedKeys::state_of(state))?];
         let fingerprint = untimed_fingerprint(fingerprint);

@@ -37,10 +37,10 @@ const SMALL_BATCHES_PER_MERGE: usize = 64;
 const MAX_REWRITTEN_BATCH_ROWS: usize = 1 << 16;
 /// Compaction rewrites batches up to this total size, and frees them before it continues.
 const REWRITE_CHUNK_BYTES: usize = 4 << 20;
-/// With short pauses, adding a batch rewrites sparse batches of about this many rows, plus four per added
-/// row.
+/// The row budget for rewriting sparse batches when a batch is added with
+/// [short pauses](RowStore::with_short_pauses). Each added row raises the budget by four.
 const REWRITE_STEP_ROWS: usize = 1 << 12;
-/// With short pauses, this many small batches are merged at once.
+/// The number of small batches that are merged at once with [short pauses](RowStore::with_short_pauses).
 const MERGE_STEP_BATCHES: usize = 16;
 /// A selection of less than 1/N of a batch is copied before it is written to a checkpoint.
 const SPARSE_SELECTION_DIVISOR: usize = 8;
@@ -126,7 +126,8 @@ impl RowStore {
         }
     }
 
-    /// Spreads compaction over the calls of [`RowStore::add`], for a store whose readers wait meanwhile.
+    /// Spreads compaction over the calls of [`RowStore::add`], to shorten the pauses in which readers are
+    /// blocked.
     pub(crate) fn with_short_pauses(self) -> Self {
         Self { has_short_pauses: true, ..self }
     }
@@ -245,7 +246,7 @@ impl RowStore {
         read_ahead(&self.positions, slots.map(|slot| slot as usize));
     }
 
-    /// Prefetches what the removal of these rows writes. A slot may be free, or [`NO_ROW`].
+    /// Prefetches the memory that removing these rows writes to. A slot may be free, or [`NO_ROW`].
     #[inline]
     pub(crate) fn prefetch_removals(&self, slots: impl Iterator<Item = u32> + Clone) {
         if !is_large(&self.positions) {

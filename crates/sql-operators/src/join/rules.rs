@@ -91,7 +91,7 @@ impl UpdateMatches {
         self.only_old.clear();
         self.both.clear();
         self.only_new.clear();
-        // A row that arrived after the old row had expired was never joined with it.
+        // A row that arrived after the update's old row had expired was never joined with that old row.
         let was_joined = |slot: u32| !other.counts || other.associations(slot) > 0;
         if old == new && old.iter().all(|slot| was_joined(*slot)) {
             return self.both.extend(old);
@@ -218,7 +218,8 @@ impl JoinChangelogRules {
         } else if retracts {
             let kind = if is_outer { DELETE } else { change.kind };
             for slot in matches {
-                // A row that arrived after the retracted one had expired was never joined with it.
+                // A row that arrived after the retracted row had expired was never joined with the retracted
+                // row.
                 if other.associations(*slot) == 0 {
                     continue;
                 }
@@ -239,8 +240,8 @@ impl JoinChangelogRules {
         }
     }
 
-    /// Updates the results of the rows that match both halves of an update, whose second half is `new`. They
-    /// keep their number of matches, so none of them is padded with NULLs in between.
+    /// Updates the results of the rows that match both halves of an update. `new` is the second half. These
+    /// rows retain their match counts, so no null-padded result is emitted between the halves.
     pub(super) fn update_matches(&self, new: &InputChange, matches: &[u32], pending: &mut PendingJoinOutput) {
         if self.is_left_only() {
             return;
@@ -302,8 +303,9 @@ impl JoinChangelogRules {
         pending.push(if self.is_left_only() { change.kind } else { padded_kind }, change.row, NO_ROW);
     }
 
-    /// Completes a change after all its matches were joined: buffers its null-padded, semi or anti result,
-    /// and applies it to its own side. Returns the slot of the row that it retracted, if any.
+    /// Completes a change after all its matches were joined. It buffers the change's null-padded, semi or
+    /// anti result, and applies the change to its own side's state. Returns the slot of the retracted row, if
+    /// any.
     #[inline]
     pub(super) fn finish_change(
         &self,

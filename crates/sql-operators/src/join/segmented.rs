@@ -55,7 +55,7 @@ impl<T: Copy> SegmentedVec<T> {
         }
     }
 
-    /// Whether the values are too many to be in the CPU caches anyway.
+    /// Whether the vector is too large for the CPU caches.
     #[inline]
     pub(super) fn is_large(&self) -> bool {
         self.segments.len() > 1 || self.segments.first().is_some_and(|first| is_large(first))

@@ -101,8 +101,8 @@ impl Default for EventTime {
 }
 
 impl EventTime {
-    /// Creates a converter for windows in `zone`. It is `None` for windows of a TIMESTAMP column, which has
-    /// no zone.
+    /// Creates a converter for windows in `zone`. Pass `None` for windows of a TIMESTAMP column, which has no
+    /// zone.
     pub fn new(zone: Option<&str>) -> OperatorResult<Self> {
         let Some(name) = zone else { return Ok(Self::default()) };
         let zone = name.parse().map_err(|error| {

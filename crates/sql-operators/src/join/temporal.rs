@@ -98,8 +98,8 @@ impl TemporalJoin {
         })
     }
 
-    /// Sets the state TTL of the versions of a key, which rows of both inputs renew. Zero disables it. A left
-    /// row that waits for the watermark is never dropped, and neither are its versions.
+    /// Sets the state TTL of a key's versions. Rows of both inputs renew the TTL, and zero disables it. A
+    /// left row that waits for the watermark never expires, and neither do the versions of its key.
     #[must_use]
     pub fn with_ttl(self, ttl: Duration) -> Self {
         self.with_state_ttls([ttl])
@@ -165,8 +165,8 @@ impl TemporalJoinState {
         self.versions.add(rows, &keys, &times, deleted, validity)?;
 
         for (key, time) in keys.iter().zip(times).filter(|(key, _)| **key != NO_GROUP) {
-            // A key's only version never expires, so a restored one needs no timer, and its key may be
-            // spilled.
+            // A key's only version never expires. A single restored version therefore needs no timer, and its
+            // key may be spilled.
             if are_new || self.versions.has_several_current(*key) {
                 self.register_timer(*key, time);
             }
@@ -276,8 +276,8 @@ impl TemporalJoinState {
         Ok(())
     }
 
-    /// Returns a function that maps a slot to its arrival number relative to the oldest of `slots`, for
-    /// storing it. Only the order within a key matters.
+    /// Returns a function that maps a slot to the arrival number to store, which is relative to the oldest of
+    /// `slots`. Only the order within a key matters.
     fn relative_arrivals(&self, slots: impl Iterator<Item = u32>) -> impl Fn(u32) -> i32 {
         let oldest = slots.map(|slot| self.arrivals[slot as usize]).min().unwrap_or_default();
         move |slot| i32::try_from(self.arrivals[slot as usize] - oldest).unwrap_or(i32::MAX)

@@ -83,7 +83,7 @@ pub(crate) struct Versions {
     by_key: Vec<Vec<Version>>,
     /// By slot: whether the version is a deletion.
     deleted: Vec<bool>,
-    /// For the key whose timer is firing: the times of the versions that lost their last reference.
+    /// The times of the versions that lost their last reference while the current key's timer fires.
     unreferenced: Vec<i64>,
 }
 
@@ -180,8 +180,8 @@ impl Versions {
     }
 
     /// Removes the unreferenced versions of a key that no row after `watermark` can match. Their slots are
-    /// appended to `expired`, for the caller to free. Returns the watermark at which the next version
-    /// expires, unless another arrives.
+    /// appended to `expired`, for the caller to free. Returns the watermark at which the next version expires
+    /// if no newer version arrives.
     pub(crate) fn expire(
         &mut self,
         key: u32,
@@ -246,7 +246,8 @@ impl Versions {
         self.columns.iter().cloned().chain(more).collect()
     }
 
-    /// Describes the two checkpointed states: all versions, and again those with validity metadata.
+    /// Describes the two checkpointed states. The first has all versions. The second repeats the versions
+    /// that have validity metadata.
     pub(crate) fn descriptors(&self) -> [KeyedStateDescriptor; 2] {
         let marked = self.marked_columns();
         let descriptor = |name, columns: &[Field], schema| KeyedStateDescriptor {

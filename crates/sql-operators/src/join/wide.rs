@@ -35,7 +35,7 @@ pub(super) struct WideRows {
     /// The keys whose rows were reloaded as matches during this batch.
     reloaded_keys: Vec<u32>,
     reloaded_bytes: usize,
-    /// After a failed spill, when to retry, and the error.
+    /// The retry time and the error of the last failed spill.
     spill_retry: Option<(Instant, OperatorError)>,
 }
 

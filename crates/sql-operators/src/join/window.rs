@@ -103,7 +103,8 @@ impl WindowJoin {
         self
     }
 
-    /// Sets how checkpoints describe the keys, so that rows can be restored from other keys.
+    /// Sets how checkpoints describe the join keys, so that rows that were stored under other keys can be
+    /// restored.
     #[doc(hidden)]
     pub fn with_stored_keys(mut self, keys: &Arc<StoredKeys>) -> Self {
         for (input, side) in self.sides.iter_mut().enumerate() {

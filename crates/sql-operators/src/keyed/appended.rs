@@ -99,8 +99,8 @@ impl AppendedRows {
         self.incremental.builds_on(checkpoint);
     }
 
-    /// Starts a checkpoint. The log is charged as a part of `holder`, and is dropped once it exceeds the
-    /// `state_bytes` that a full checkpoint would write.
+    /// Starts a checkpoint. The log is charged as a part of `holder`. It is dropped once it exceeds
+    /// `state_bytes`, the size of a full checkpoint.
     pub(crate) fn begin(&mut self, checkpoint: CheckpointId, holder: &MemoryShare, state_bytes: usize) {
         if self.chain_bytes > MAX_CHAIN_FACTOR * state_bytes {
             self.force_full_checkpoint();

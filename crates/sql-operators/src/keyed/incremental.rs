@@ -78,7 +78,7 @@ impl IncrementalTracker {
         self.in_progress
     }
 
-    /// The checkpoint in progress, if it may write edits or become the base of some.
+    /// The checkpoint in progress, if it may write edits or become the base of later edits.
     pub(super) fn editing(&self) -> Option<CheckpointInProgress> {
         if self.is_restricted { None } else { self.in_progress }
     }

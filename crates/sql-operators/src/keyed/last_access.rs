@@ -163,8 +163,8 @@ impl LastAccess {
         }
     }
 
-    /// The metadata of a reloaded key. It counts as changed, because its spill file no longer provides it to
-    /// the next checkpoint.
+    /// The metadata of a reloaded key. The key counts as changed, because the next checkpoint can no longer
+    /// read it from its spill file.
     pub(super) fn reloaded_metadata(&self, expires_at: Timestamp) -> AccessMetadata {
         AccessMetadata { expires_at, turn: self.turn, heat: HEAT_PER_ACCESS / 2 }
     }

@@ -89,7 +89,7 @@ impl LazyRestore {
         self.due = now.saturating_add((elapsed + elapsed / PROCESSING_TIME_DIVISOR).as_millis() as i64);
     }
 
-    /// Whether no slice is pending. If so, it logs that the restore is complete.
+    /// Whether no slice is pending. It also logs the end of the restore in that case.
     pub(super) fn has_ended(&self) -> bool {
         if self.slices.is_empty() {
             tracing::info!(

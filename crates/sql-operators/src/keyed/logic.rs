@@ -185,7 +185,8 @@ pub trait KeyedLogic {
     }
 
     /// Asks the operator to store a write time with each entry (a row or a value) of a state that has a TTL.
-    /// Returns whether it does. It is called before [`KeyedLogic::clear`] and [`KeyedLogic::states`].
+    /// Returns whether the operator supports that. It is called before [`KeyedLogic::clear`] and
+    /// [`KeyedLogic::states`].
     fn track_write_times(&mut self, state: usize, clock: &Arc<dyn Clock>) -> bool {
         let _ = (state, clock);
         false
@@ -212,8 +213,8 @@ pub trait KeyedLogic {
         0
     }
 
-    /// Whether a key has rows that still wait to be processed. Its state does not expire while it has, and
-    /// processing them must renew its TTL. Such a key must be [due](KeyedLogic::due) or
+    /// Whether a key has rows that still wait to be processed. The key's state does not expire until then,
+    /// and processing the rows must renew its TTL. Such a key must be [due](KeyedLogic::due) or
     /// [bound](KeyedLogic::is_bound).
     fn has_pending_rows(&self, id: u32) -> bool {
         let _ = id;
@@ -232,7 +233,7 @@ pub trait KeyedLogic {
     }
 
     /// Spills the entries of [wide keys](streamkeeper_dataflow::spill::wide) if they are a significant part
-    /// of the state. Returns whether it did.
+    /// of the state. Returns whether anything was spilled.
     ///
     /// # Errors
     /// When the spill file cannot be written.
@@ -266,7 +267,8 @@ pub trait KeyedLogic {
         Ok(Vec::new())
     }
 
-    /// The columns that identify these keys in a checkpoint: those that identify a pane, and the key columns.
+    /// The columns that identify these keys in a checkpoint: the pane id columns, if any, and the key
+    /// columns.
     ///
     /// # Errors
     /// When a key cannot be read.

@@ -87,8 +87,9 @@ impl<S: KeyedLogic> KeyedOperator<S> {
         self.tiers.access.ttls.next_sweep()
     }
 
-    /// Drops expired state, in memory and spilled. Spilled keys expire unread, so no delta could list them as
-    /// deleted: the next checkpoint is full, which also frees their space in the checkpoint directory.
+    /// Drops expired state, in memory and spilled. Spilled keys expire without being read, so a delta could
+    /// not list them as deleted. The next checkpoint is therefore full, which also frees their space in the
+    /// checkpoint directory.
     fn sweep(&mut self, now: Timestamp) {
         self.force_full_checkpoint();
         self.tiers.access.ttls.sweep(&mut self.tiers.state, now);
@@ -224,7 +225,7 @@ impl<S: KeyedLogic> KeyedStore for KeyedOperator<S> {
     }
 }
 
-/// The columns of [`DELETED_KEYS_STATE`] keys.
+/// The schema of [`DELETED_KEYS_STATE`].
 fn tombstone_schema(states: &[KeyedStateDescriptor]) -> SchemaRef {
     let types = states[0].keys.iter().map(|key| states[0].schema.field(*key).data_type().clone());
     let fields = (0..).zip(types).map(|(at, data_type)| Field::new(format!("$key{at}"), data_type, true));
@@ -258,7 +259,8 @@ impl<S: KeyedLogic> Operator<RecordBatch, RecordBatch> for KeyedOperator<S> {
     }
 
     fn reassign(&mut self, context: &OperatorContext) -> OperatorResult<()> {
-        // State that moves here from other subtasks is in none of this subtask's checkpoints.
+        // The state that a rescale moves to this subtask is missing from its earlier checkpoints, so the next
+        // checkpoint must be full.
         self.incremental.end();
         self.unmatched.open(context);
         self.tiers.state.adopt(context);

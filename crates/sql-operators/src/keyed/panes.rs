@@ -19,7 +19,7 @@ use super::{KeyedLogic, KeyedStateDescriptor, TieredState};
 use crate::keys::HashKeys;
 use crate::parts::{SMALL_SPILL_BYTES, coalesced};
 
-/// A pane that takes less than this spills as a whole: halving it again and again would write many tiny runs.
+/// A pane below this size is spilled as a whole, because repeated halving would write many tiny runs.
 const SMALL_PANE_BYTES: usize = 1 << 20;
 
 /// The three integers that identify a pane within its operator.
@@ -45,7 +45,8 @@ impl<S: KeyedLogic> Panes<S> {
         match &mut self.spill_context {
             Some((current, _)) => {
                 *current = context.without_state();
-                // State that moves here from other subtasks is in none of this subtask's checkpoints.
+                // The state that a rescale moves to this subtask is missing from its earlier checkpoints, so
+                // the next checkpoint must be full.
                 self.incremental.end();
             }
             none => *none = Some((context.without_state(), MemoryShare::new(context.memory.clone()))),

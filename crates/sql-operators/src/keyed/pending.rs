@@ -11,8 +11,8 @@ use streamkeeper_dataflow::renumbering::Renumbering;
 use streamkeeper_dataflow::spill::memory::vector_bytes;
 use streamkeeper_dataflow::time::Timestamp;
 
-/// A key with more pending rows stays in memory. Each new row of a spilled key reloads all its rows, so the
-/// time to read a backlog with few keys would otherwise be quadratic.
+/// A key with more pending rows than this stays in memory. Each new row of a spilled key reloads all its
+/// rows. Without this limit, reading a backlog with few keys would take quadratic time.
 pub(crate) const MAX_SPILLED_PENDING_ROWS: usize = 256;
 
 /// A row is inserted into the queue only if that shifts at most this many later rows.

@@ -29,8 +29,8 @@ const MIN_SLICE_BYTES: usize = 4 << 10;
 const CONCURRENT_RESTORES: usize = 64;
 
 impl<S: KeyedLogic> TieredState<S> {
-    /// Adds the state of a checkpoint and its deltas. None of its keys may be present yet. They count as
-    /// unchanged, so the next incremental checkpoint may omit them.
+    /// Adds the state of a checkpoint and its deltas. None of the checkpoint's keys may be present yet. The
+    /// restored keys count as unchanged, so the next incremental checkpoint may omit them.
     pub(super) fn restore(&mut self, restored: &RestoredState) -> OperatorResult<()> {
         let states = self.state.states()?;
         if let Some(cold) = &mut self.cold {

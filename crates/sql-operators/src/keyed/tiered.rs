@@ -201,8 +201,8 @@ impl<S: KeyedLogic> TieredState<S> {
         self.state.renumber(&keys)
     }
 
-    /// Whether a delta that builds on `anchor` would be cheap. It has to include all files that were spilled or
-    /// merged since.
+    /// Whether a delta that builds on `anchor` would be cheap. Such a delta must include all files that were
+    /// spilled or merged since `anchor`.
     pub(super) fn is_cheap_to_build_on(&self, anchor: DeltaBase) -> bool {
         let tombstones = self.access.tombstone_count() + self.state.table().tombstone_count();
         let spilled_rows = self.cold.as_ref().map_or(0, |cold| cold.row_count_since(anchor.last_turn));
@@ -259,8 +259,9 @@ impl<S: KeyedLogic> TieredState<S> {
         cold.check_room(self.state.bytes(0) / 2 / self.state.table().len().max(1) * keys)
     }
 
-    /// Captures all rows in memory as [deferred rows](KeyedLogic::deferred_rows), if the operator can. The
-    /// last checkpoint of a job without a checkpoint directory omits keyed state, and then never builds them.
+    /// Captures all in-memory rows as [deferred rows](KeyedLogic::deferred_rows), if the operator supports
+    /// that. A job without a checkpoint directory omits keyed state from its last checkpoint, so it never has
+    /// to build these rows.
     pub(super) fn capture_deferred(&self, state_index: usize) -> OperatorResult<Option<CapturedState>> {
         let ids = self.state.table().ids();
         if ids.is_empty() {

@@ -117,7 +117,7 @@ impl Ttl {
         for &id in ids {
             if id != NO_GROUP && self.expiry(id) <= now {
                 // Reset the access time. A key with pending rows thereby starts a new TTL period, as in
-                // Flink, and any other key is skipped if its id repeats in `ids`.
+                // Flink. The reset also skips any other key if its id repeats in `ids`.
                 self.set(id, now);
                 if !state.has_pending_rows(id) {
                     expired.push(id);

@@ -12,7 +12,7 @@ use streamkeeper_dataflow::store::ChunkReader;
 /// Consecutive entries of one key.
 #[derive(Clone, Copy)]
 pub(crate) struct EntryRun {
-    /// The index of the key among those that the source was created for.
+    /// The key's index in the list of keys for which the source was created.
     pub(crate) owner: u32,
     pub(crate) len: usize,
 }
@@ -20,12 +20,12 @@ pub(crate) struct EntryRun {
 /// Decodes runs of entries to rows of a state.
 pub(crate) type EntryDecoder = Box<dyn Fn(&[EntryRun], &RowBytes) -> OperatorResult<RecordBatch> + Send>;
 
-/// A store of spilled entries, and the decoder for those of some keys.
+/// A store of spilled entries, with a decoder for the entries of selected keys.
 #[doc(hidden)]
 pub struct WideSource<'a> {
     pub(crate) store: &'a WideKeyStore,
     pub(crate) decode: EntryDecoder,
-    /// Whether each entry becomes a row. Otherwise each run does.
+    /// Whether each entry is decoded to one row. Otherwise each [`EntryRun`] is decoded to one row.
     pub(crate) has_row_per_entry: bool,
 }
 

@@ -62,7 +62,8 @@ enum Store {
     },
     /// One text or binary column.
     Bytes { numbered: KeyInterner<ByteKeys>, null: Option<u32> },
-    /// A few integer-like, text or binary columns. The first string that is too long converts it to `Rows`.
+    /// A few integer-like, text or binary columns. The store is converted to `Rows` once a string is too long
+    /// to pack.
     Packed { packer: KeyPacker, numbered: KeyInterner<Vec<PackedKey>> },
     /// Any other key, in Arrow's row format. MAP values are compared with their entries sorted, and
     /// `originals` preserves their original order.

@@ -20,7 +20,7 @@ use crate::integer_columns::{is_integer_like, narrow, widen};
 
 const KEY_BYTES: usize = 32;
 
-/// Keys are not packed if that would leave less room for each string.
+/// Minimum room for each string in a packed key. Keys that would leave less room are not packed.
 const MIN_STRING_BYTES: usize = 4;
 
 /// The marker byte of NULL. The marker of an integer is 1, and that of a string is its length plus one.
@@ -73,7 +73,7 @@ fn integer_width(data_type: &ArrowType) -> Option<usize> {
 }
 
 impl KeyPacker {
-    /// Returns `None` unless the columns are integers and strings, and few enough.
+    /// Returns `None` unless all columns are integers or strings, and fit into a packed key.
     pub(super) fn new(types: &[ArrowType]) -> Option<Self> {
         let mut free_bytes = KEY_BYTES.checked_sub(types.len())?;
         let mut string_count = 0;

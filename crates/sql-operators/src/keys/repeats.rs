@@ -156,7 +156,7 @@ struct PackedColumn<'a> {
 enum PackedValues<'a> {
     /// The code is one more than the distance from the minimum.
     Integers { values: Cow<'a, [i64]>, minimum: i64 },
-    /// The code is a one bit, followed by the bytes.
+    /// The code is a leading 1 bit, followed by the string's bytes.
     Strings(&'a StringArray),
 }
 
@@ -240,7 +240,7 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(streamkeeper_test_rounds::count(64, 2000) as u32))]
 
         #[test]
-        fn a_batch_with_repeats_gets_the_same_ids_as_its_small_slices(
+        fn repeated_keys_get_the_same_ids_in_large_and_small_batches(
             shapes in prop::collection::vec(
                 (any::<bool>(), 1..=6usize, 1..5usize, prop::collection::vec(0..60usize, 700)),
                 1..5,

@@ -136,7 +136,7 @@ struct Partition {
     search: NfaState,
     /// This partition's contribution to [`MatchRecognizeState::attempts`].
     counted_attempts: usize,
-    /// The time of this partition's entry in [`MatchRecognizeState::deadlines`], while it is there.
+    /// The time of this partition's entry in [`MatchRecognizeState::deadlines`], if it has an entry.
     deadline: Option<Timestamp>,
 }
 
@@ -178,8 +178,8 @@ pub struct MatchRecognizeState {
     partitions: Vec<Partition>,
     /// The number of partial matches in all partitions, as of their last [pruning](Self::prune).
     attempts: usize,
-    /// For each partition, a time before which none of its partial matches times out. The entry remains if
-    /// the oldest match ends earlier, and is renewed when it is due.
+    /// A lower bound on the next timeout in each partition. An entry is not updated when the oldest partial
+    /// match ends early. It is recomputed once it is due.
     deadlines: BTreeSet<(Timestamp, u32)>,
     watermark: Timestamp,
     /// Restored or reloaded rows, with their sequence numbers, and partial matches that await
@@ -331,8 +331,8 @@ impl MatchRecognizeState {
         Ok(())
     }
 
-    /// Fails if the target of AFTER MATCH SKIP TO is missing, or is the match's first row, which would find
-    /// the same match again.
+    /// Fails if the target of AFTER MATCH SKIP TO is missing or is the match's first row. Skipping to the
+    /// first row would find the same match again.
     fn check_skip_target(&self, complete_matches: &[PartialMatch]) -> OperatorResult<()> {
         let (SkipStrategy::ToFirst(variable) | SkipStrategy::ToLast(variable)) = self.spec.skip else {
             return Ok(());
@@ -369,8 +369,8 @@ impl MatchRecognizeState {
         self.complete_matches.extend(complete_matches.into_iter().map(|rows| (key, rows, now)));
     }
 
-    /// Drops the rows that no match can contain any more from these distinct partitions, and the partitions
-    /// that become empty.
+    /// Drops the rows of these partitions that can no longer be part of a match, and removes empty
+    /// partitions. `keys` must be distinct.
     fn prune(&mut self, keys: &[u32]) {
         let mut unused_slots = Vec::new();
         let mut empty_keys = Vec::new();

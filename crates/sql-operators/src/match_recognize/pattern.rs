@@ -195,7 +195,7 @@ pub const NO_ROW: u64 = u64::MAX;
 /// Maximum number of allocations that [`StepBuffers`] retains for new partial matches.
 const MAX_SPARE_MATCHES: usize = 256;
 
-/// Memory that the steps of all partitions reuse. It is in the CPU caches, unlike that from the allocator.
+/// Buffers that the NFA steps of all partitions reuse. Unlike new allocations, they stay in the CPU caches.
 #[derive(Default)]
 pub(super) struct StepBuffers {
     /// The partial matches before the step.

@@ -48,7 +48,7 @@ impl MatchRecognizeState {
         });
     }
 
-    /// Prefetches what the next step in each of these partitions reads.
+    /// Prefetches the data that the next NFA step reads in each of these partitions.
     pub(super) fn prefetch_steps(&self, keys: impl Iterator<Item = u32> + Clone) {
         if !is_large(&self.partitions) {
             return;

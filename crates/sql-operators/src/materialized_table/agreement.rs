@@ -11,11 +11,12 @@ use streamkeeper_dataflow::queryable::{TableName, Version};
 /// Maximum number of combinations that are tried.
 const MAX_STEPS: usize = 100_000;
 
-/// The versions that choosing one table version implies: that version, and the versions of the table's
-/// inputs.
+/// The versions that are implied by choosing a table version: that version itself, and the versions of the
+/// table's inputs.
 type Constraints<'a> = BTreeMap<&'a TableName, (&'a str, Version)>;
 
-/// The newest versions that agree, in the order of `tables`. `None` means that there are none at present.
+/// The newest mutually consistent versions, in the order of `tables`. Returns `None` if there is no such
+/// combination at present.
 pub(super) fn choose(tables: &[(TableName, ShardDetails)]) -> Option<Vec<TableVersion>> {
     let candidates = |at: usize| -> Vec<Constraints<'_>> {
         tables[at].1.versions.iter().filter_map(|version| constraints(tables, at, version)).collect()
@@ -118,7 +119,7 @@ mod tests {
         let b = table("b", &[(6, &[("t", None)]), (5, &[("t", Some(8))]), (4, &[("t", Some(7))])]);
         let unrelated = table("u", &[(2, &[("x", None)]), (1, &[("x", Some(1))])]);
         assert_eq!(chosen(&[base.clone(), b.clone()]), Some(vec![8, 5]));
-        assert_eq!(chosen(&[a.clone(), b.clone()]), Some(vec![2, 4]), "siblings agree without their input");
+        assert_eq!(chosen(&[a.clone(), b.clone()]), Some(vec![2, 4]), "tables must agree on a shared input that is not read");
         assert_eq!(chosen(&[base.clone(), unrelated, a, b]), Some(vec![7, 2, 2, 4]));
         let diamond = table("d", &[(1, &[("t", Some(5)), ("t", Some(6))])]);
         assert_eq!(chosen(&[base.clone(), diamond]), Some(vec![9, 1]));

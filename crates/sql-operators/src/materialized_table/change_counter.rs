@@ -3,8 +3,8 @@
 use std::sync::{Condvar, Mutex, PoisonError};
 use std::time::Duration;
 
-/// A counter that threads wait on for changes. To miss none, a thread reads the counter first, then checks
-/// its condition, and then waits.
+/// A counter on which threads wait for changes. To avoid a lost wakeup, a thread reads the counter first,
+/// then checks its condition, and then waits.
 #[derive(Default)]
 pub(super) struct ChangeCounter {
     count: Mutex<u64>,

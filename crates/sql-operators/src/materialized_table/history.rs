@@ -58,7 +58,7 @@ pub(super) enum FollowerStep {
     /// A version, and the keys that have changed in it.
     Changes(Barrier, Vec<RecordBatch>),
     /// The changed keys have been evicted, so the follower must reread the table.
-    Lost,
+    ChangesEvicted,
 }
 
 /// Batches with the epoch in which they arrived, oldest first.
@@ -244,9 +244,10 @@ impl History {
         number
     }
 
-    /// Advances a follower to the next version, or to the latest one if its own is no longer retained.
+    /// Advances a follower to the next version. If the follower's version is no longer retained, it advances
+    /// to the latest version.
     pub(super) fn advance(&mut self, follower: u64) -> FollowerStep {
-        let Some(position) = self.followers.get_mut(&follower) else { return FollowerStep::Lost };
+        let Some(position) = self.followers.get_mut(&follower) else { return FollowerStep::ChangesEvicted };
         let from = *position;
         let next = match self.completed.iter().position(|barrier| barrier.epoch == from) {
             Some(at) => self.completed.get(at + 1),
@@ -254,7 +255,7 @@ impl History {
         };
         let Some(next) = next else { return FollowerStep::UpToDate };
         if from < self.evicted_through {
-            return FollowerStep::Lost;
+            return FollowerStep::ChangesEvicted;
         }
         *position = next.epoch;
         let changed = self.keys.batches.iter().filter(|(epoch, _)| (from + 1..=next.epoch).contains(epoch));

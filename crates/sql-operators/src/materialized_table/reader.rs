@@ -48,7 +48,8 @@ pub struct Reader {
     is_plain: bool,
     /// The rows of a plain table that is not in the cluster.
     local: Option<Arc<LocalTable>>,
-    /// The changes of the reader's transaction. All columns are then requested, and these positions emitted.
+    /// The changes of the reader's transaction, and the positions of the columns to emit. If it is set, the
+    /// reader requests all columns.
     uncommitted: Option<(Uncommitted, Vec<usize>)>,
 }
 
@@ -113,13 +114,13 @@ impl Reader {
         &self.expected_schema
     }
 
-    /// Locates the table. Set `is_doubted` if a cached location may be stale.
-    pub(super) fn locate(&self, is_doubted: bool) -> Result<Arc<TableLocation>, ShardError> {
+    /// Locates the table. Set `may_be_stale` if a cached location may be out of date.
+    pub(super) fn locate(&self, may_be_stale: bool) -> Result<Arc<TableLocation>, ShardError> {
         if let Some(table) = &self.local {
             return Ok(table.location());
         }
 
-        let location = directory()?.find(&self.name, is_doubted)?;
+        let location = directory()?.find(&self.name, may_be_stale)?;
         if location.shards.is_empty() && !self.is_plain {
             return Err(ShardError::Gone(SqlState::UndefinedTable.tag("it has been dropped")));
         }
@@ -153,7 +154,7 @@ impl Reader {
         Ok(())
     }
 
-    /// Makes the readers of one execution of a query read versions that agree.
+    /// Makes all readers of one query execution read mutually consistent versions.
     #[doc(hidden)]
     pub fn share_snapshot(readers: &mut [Self]) {
         let snapshot = Arc::default();
@@ -204,14 +205,14 @@ impl Reader {
     }
 
     /// Converts a shard error to an operator error that names the table.
-    pub(super) fn failure(&self, trouble: &ShardError) -> OperatorError {
+    pub(super) fn failure(&self, shard_error: &ShardError) -> OperatorError {
         let kind = if self.is_plain { "table" } else { "materialized table" };
-        let mut message = format!("{kind} `{}` cannot be read: {trouble}", self.name);
+        let mut message = format!("{kind} `{}` cannot be read: {shard_error}", self.name);
         if SqlState::of(&message).is_none() {
             message = SqlState::ObjectNotInPrerequisiteState.tag(message);
         }
 
-        if matches!(trouble, ShardError::Unfit(_)) {
+        if matches!(shard_error, ShardError::Unfit(_)) {
             OperatorError::fatal(message)
         } else {
             OperatorError::recoverable(message)
@@ -337,8 +338,8 @@ pub(super) struct ReceivedChunk<'a> {
     pub(super) has_ended: &'a dyn Fn() -> bool,
 }
 
-/// Passes the chunks of all responses to `each`, with one thread per response, until it stops the read or an
-/// error occurs.
+/// Passes the chunks of all responses to `each`, with one thread per response. The read ends early if `each`
+/// stops it or an error occurs.
 pub(super) fn read_all(
     responses: ShardResponses,
     each: &(dyn Fn(ReceivedChunk<'_>) -> Result<bool, ShardError> + Sync),

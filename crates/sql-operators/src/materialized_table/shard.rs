@@ -38,7 +38,7 @@ const MAX_SNAPSHOTS: usize = 256;
 /// How often a subscriber gets a heartbeat while the table is unchanged.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
 
-/// For this long after a lookup, the writer expects more of them.
+/// How long after a lookup the writer expects further lookups.
 const LOOKUP_ACTIVITY_PERIOD: Duration = Duration::from_secs(10);
 
 /// The memory that a shard may use for earlier versions: 1/N of the state memory, within these bounds.
@@ -225,8 +225,8 @@ impl Shard {
         Version { attempt: self.attempt, checkpoint: barrier.checkpoint }
     }
 
-    /// The version of a barrier, and the versions of its inputs. A suspended table reports no inputs: it does
-    /// not follow them, so no query should wait for agreement.
+    /// The version of a barrier, and the versions of the table's inputs. A suspended table reports no inputs,
+    /// because it does not follow them. Queries therefore do not wait for it to catch up.
     fn provenance(&self, barrier: &Barrier) -> Provenance {
         let inputs = if self.progress().0.is_suspended { Vec::new() } else { barrier.inputs.clone() };
         Provenance { version: self.version(barrier), inputs }
@@ -334,8 +334,8 @@ impl queryable::Shard for ShardHandle {
     }
 
     fn on_progress(&self, progress: JobProgress) {
-        let mut known = self.0.progress.lock().unwrap_or_else(PoisonError::into_inner);
-        *known = (progress, if known.0.is_idle { Some(Instant::now()) } else { known.1 });
+        let mut latest = self.0.progress.lock().unwrap_or_else(PoisonError::into_inner);
+        *latest = (progress, if latest.0.is_idle { Some(Instant::now()) } else { latest.1 });
     }
 
     fn ask_at(
@@ -512,7 +512,7 @@ impl Scan {
                 }
                 FollowerStep::UpToDate if shard.followers.wait_past(before, HEARTBEAT_INTERVAL) => continue,
                 FollowerStep::UpToDate => {}
-                FollowerStep::Lost => {
+                FollowerStep::ChangesEvicted => {
                     let reason = "the reader has fallen behind the retained change history";
                     return Err(OperatorError::recoverable(reason));
                 }

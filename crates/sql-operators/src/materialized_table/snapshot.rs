@@ -14,11 +14,11 @@ use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use super::agreement::choose;
 use super::reader::{Reader, ShouldContinue};
 
-/// How long a query waits for versions that agree. There are none until a derived table has caught up with a
-/// restarted or refreshed input.
+/// How long a query waits for mutually consistent versions. No such versions exist until a derived table has
+/// caught up with a restarted or refreshed input.
 const AGREEMENT_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// The delay between two attempts to find versions that agree.
+/// The delay between two attempts to find mutually consistent versions.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
 
 type ChosenVersions = Vec<(TableName, TableVersion)>;

@@ -102,7 +102,7 @@ struct BatchSender {
     is_stopped: Arc<AtomicBool>,
 }
 
-/// Wakes the task. It also does so when dropped, so that the task notices a panic of the reader thread.
+/// Wakes the task. Dropping the waker wakes it too, so that the task notices a panic of the reader thread.
 struct TaskWaker(Arc<Signal>);
 
 impl Drop for TaskWaker {

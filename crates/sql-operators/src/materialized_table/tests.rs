@@ -179,7 +179,7 @@ fn check(steps: &[Step], has_key: bool, memory_limit: usize) {
                     match change.split_at(2) {
                         ("+I" | "+U", row) => followed.push(row.to_owned()),
                         (_, row) => drop(followed.swap_remove(
-                            followed.iter().position(|known| known == row).expect("it was given"),
+                            followed.iter().position(|added| added == row).expect("retracted an absent row"),
                         )),
                     }
                 }

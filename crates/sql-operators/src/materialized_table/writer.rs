@@ -24,13 +24,13 @@ use super::shard::{Shard, ShardHandle, ShardState};
 use crate::account::{Footprint, SqlOperator, TtlOptions};
 use crate::unmatched::UnmatchedRetractions;
 
-/// The state of a plain table that lists the writes which a client may retry. It is one keyed frame, because an
-/// incremental checkpoint holds only keyed state.
+/// The name of the state that lists the writes to a plain table that a client may still retry. It is stored
+/// as one keyed frame, because an incremental checkpoint holds only keyed state.
 const WRITES: &str = "table-writes";
 const WRITES_FINGERPRINT: &str = "write ids v1";
 
-/// While clients look up keys, the writer releases the shard's lock after this many rows, which take about
-/// half a millisecond.
+/// While clients look up keys, the writer releases the shard's lock after this many rows. Applying them takes
+/// about half a millisecond.
 const ROWS_PER_LOCK: usize = 512;
 
 /// Operator that maintains and serves one shard of a materialized table.

@@ -5,14 +5,14 @@ use foldhash::HashMap;
 use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_types::row_kind::{DELETE, INSERT, UPDATE_AFTER, UPDATE_BEFORE};
 
-use crate::aggregate::keep_equal;
+use crate::aggregate::mark_differences;
 use crate::gather::take_rows;
 
 /// Stored rows with their results.
 #[derive(Default)]
 pub(super) struct Results {
     pub(super) slots: Vec<u32>,
-    /// By row: the index of its result in `values`. Peers can share one.
+    /// The index of each row's result in `values`. Peers can share a result.
     pub(super) ends: Vec<u32>,
     /// One result column per call. It may be empty if there are no rows.
     pub(super) values: Vec<ArrayRef>,
@@ -52,7 +52,7 @@ pub(super) fn changes(before: &Results, after: &Results) -> OperatorResult<Pendi
     let mut same = vec![true; old_ends.len()];
     for (old, new) in take_rows(&before.values, &old_ends)?.iter().zip(&take_rows(&after.values, &new_ends)?)
     {
-        keep_equal(old, new, &mut same)?;
+        mark_differences(old, new, &mut same)?;
     }
 
     let mut pending = PendingOverOutput::default();

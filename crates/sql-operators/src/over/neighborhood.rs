@@ -102,8 +102,8 @@ pub(super) struct Edit {
 /// The rows near the changes of one batch, in order.
 pub(super) struct Neighborhoods<'a> {
     margin: usize,
-    /// For running aggregates. Peers share a result, so the margin counts peer groups. The end of a partition
-    /// is included, because the accumulators continue from there.
+    /// Whether the calls are running aggregates. If so, the margin counts peer groups, because peers share a
+    /// result. The end of each partition is included too, because the accumulators continue from there.
     is_running: bool,
     pub(super) before: Vec<SortedRow<'a>>,
     pub(super) after: Vec<SortedRow<'a>>,

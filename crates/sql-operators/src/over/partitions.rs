@@ -23,7 +23,7 @@ use crate::spec::{AggregateCall, AggregateFunction as F, Bound, ExtendedFrame, F
 /// By default, floating-point aggregates of frames up to this size are rounded as in Flink, row by row.
 const SEQUENTIAL_FRAME_ROWS: usize = 32;
 
-/// The rows per update of an accumulator. Memory and cancellation are checked between updates.
+/// The number of rows per accumulator update. Memory and cancellation are checked between updates.
 const ROWS_PER_UPDATE: usize = 8192;
 
 /// The distance between two NULLs in a RANGE frame.
@@ -199,15 +199,15 @@ impl<'a> SortedPartitions<'a> {
                 let shares = shares
                     .ok_or_else(|| OperatorError::fatal("NTILE requires a positive number of buckets"))?;
                 let number = by_partition(&|partition, row| {
-                    let least = partition.len() / shares;
+                    let min_rows = partition.len() / shares;
                     let larger = partition.len() % shares;
                     let at = row - partition.start;
                     // The first buckets have one more row than the others.
-                    let in_larger = larger * (least + 1);
+                    let in_larger = larger * (min_rows + 1);
                     let share = if at < in_larger {
-                        at / (least + 1)
+                        at / (min_rows + 1)
                     } else {
-                        larger + (at - in_larger) / least.max(1)
+                        larger + (at - in_larger) / min_rows.max(1)
                     };
                     share as i64 + 1
                 });
@@ -276,7 +276,8 @@ impl<'a> SortedPartitions<'a> {
         self.slide(call, &args, &frames)
     }
 
-    /// Evaluates each partition once. A result after each row would take quadratic time if it grows with the rows.
+    /// Evaluates the aggregate once per partition. Evaluating it after each row would take quadratic time for
+    /// results that grow with the rows.
     fn aggregate_whole(&self, call: AggregateCall, args: &RecordBatch) -> OperatorResult<ArrayRef> {
         let mut groups = Vec::with_capacity(args.num_rows());
         for (group, partition) in (0u32..).zip(&self.partitions) {

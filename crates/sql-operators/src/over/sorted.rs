@@ -148,7 +148,8 @@ impl SortedOver {
     }
 
     /// Declares that the only call is `RANK` or `DENSE_RANK`, and that the consumer drops the rows beyond
-    /// this rank. They are neither computed nor emitted, and are stored only if the input has retractions.
+    /// this rank. Those rows are neither ranked nor emitted. They are stored only if the input has
+    /// retractions.
     pub fn with_last_rank(mut self, last_rank: Option<u64>) -> Self {
         let state = &mut self.tiers.state;
         let mut calls = state.recomputed.iter().flat_map(|window| &window.spec.aggregates);

@@ -54,7 +54,8 @@ impl SortedRows {
         &self.partitions
     }
 
-    /// For a loop over these keys: prefetches the partitions from `index` on, at regular intervals.
+    /// Prefetches the partitions of `keys`, starting at `index`. A loop calls it for each index, and it
+    /// prefetches at regular intervals.
     #[inline]
     pub(super) fn prefetch(&self, keys: &[u32], index: usize) {
         if let Some(keys) = from_here(keys, index) {

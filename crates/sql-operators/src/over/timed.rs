@@ -54,7 +54,8 @@ enum FrameExtent {
 }
 
 impl FrameExtent {
-    /// The extent as the state's fingerprint has it. Checkpoints store this text, so it must never change.
+    /// The text of the extent in the state's fingerprint. Checkpoints store this text, so it must never
+    /// change.
     fn stored_text(self) -> String {
         match self {
             Self::All { peers } => format!("All {{ equals: {peers} }}"),
@@ -111,11 +112,11 @@ struct FrameUpdates {
     slots: Vec<u32>,
     keys: Vec<u32>,
     leaves: Vec<bool>,
-    /// For each output row, its position in this sequence and that of the last row in its frame.
+    /// Two positions in this sequence for each output row: the row itself, and the last row of its frame.
     output_rows: Vec<(u32, u32)>,
     /// The slots to free after these updates.
     freed_slots: Vec<u32>,
-    /// A buffer for the position of each partition's last row of one time.
+    /// A scratch map from each partition to the position of its last row among the current peers.
     last_peers: foldhash::HashMap<u32, u32>,
 }
 
@@ -170,8 +171,8 @@ impl TimedOver {
         })
     }
 
-    /// Sets the state TTL of partitions. Zero disables it. As in Flink it does not apply to a frame that is a
-    /// time interval, whose rows are dropped when the interval has passed.
+    /// Sets the state TTL of partitions. Zero disables it. As in Flink, the TTL does not apply to a frame
+    /// that is a time interval. The rows of such a frame are dropped when the interval has passed.
     #[must_use]
     pub fn with_ttl(self, ttl: Duration) -> Self {
         if matches!(self.tiers.state.extent, FrameExtent::Time(_)) {
@@ -689,7 +690,7 @@ mod tests {
     use super::FrameExtent;
 
     #[test]
-    fn frame_extents_have_the_texts_that_the_releases_stored() {
+    fn frame_extent_fingerprints_match_released_versions() {
         let extents = [FrameExtent::All { peers: true }, FrameExtent::Rows(3), FrameExtent::Time(5)];
         assert_eq!(extents.map(FrameExtent::stored_text), ["All { equals: true }", "Rows(3)", "Time(5)"]);
     }

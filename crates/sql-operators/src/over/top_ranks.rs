@@ -24,7 +24,8 @@ pub(super) struct TopRanks {
 }
 
 impl TopRanks {
-    /// Appends the groups up to the last rank. Returns whether a group after them would be beyond it.
+    /// Appends the peer groups up to the last rank. Returns whether a further group would exceed the last
+    /// rank.
     pub(super) fn groups(self, partition: &Partition, groups: &mut Vec<RankedGroup>) -> bool {
         let mut rank = 1;
         let mut rows = partition.iter().peekable();

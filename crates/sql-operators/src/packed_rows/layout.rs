@@ -45,7 +45,7 @@ enum Placement {
 pub(super) struct RowLayout {
     types: Vec<ArrowType>,
     placements: Vec<Placement>,
-    /// The offset of the ends of the variable-width values.
+    /// The offset of the table that holds the end of each variable-width value.
     ends_offset: usize,
     /// The offset of the first variable-width value.
     header_bytes: usize,

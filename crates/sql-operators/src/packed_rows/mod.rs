@@ -188,8 +188,8 @@ impl PackedRows {
         }
     }
 
-    /// Retains only the rows in `slots`, and renumbers these in place. Returns the mapping from old to new
-    /// slots.
+    /// Retains only the rows in `slots`, and updates those slots in place. Returns the mapping from old to
+    /// new slots.
     pub(crate) fn retain(&mut self, slots: Vec<&mut u32>) -> Renumbering {
         let mut is_retained = vec![false; self.capacity()];
         slots.iter().for_each(|slot| is_retained[**slot as usize] = true);

@@ -30,13 +30,14 @@ pub(super) enum Location {
         offset: u16,
         units: u8,
     },
-    Own {
+    Dedicated {
         page: u32,
     },
 }
 
-/// A page is copied on write while a [snapshot](super::snapshot) shares it. Only its first write after a
-/// snapshot checks that: an atomic operation per string would wait for the cache misses of the previous one.
+/// A page of rows, which is copied on write while a [snapshot](super::snapshot) shares it. Only the first
+/// write after a snapshot checks for sharing. An atomic operation per write would wait for the cache misses
+/// of the previous write.
 pub(super) enum Page {
     Exclusive(Vec<u8>),
     Shared(Buffer),
@@ -88,7 +89,7 @@ impl Page {
 pub(super) fn bytes_at(pages: &[Page], location: Location) -> &[u8] {
     match location {
         Location::Shared { page, offset, units } => &pages[page as usize][byte_range(offset, units)],
-        Location::Own { page } => &pages[page as usize],
+        Location::Dedicated { page } => &pages[page as usize],
         Location::Free | Location::Staged { .. } => unreachable!("only packed rows are read from the slab"),
     }
 }
@@ -138,7 +139,7 @@ impl Slab {
             Location::Shared { page, offset, units } => {
                 &mut self.pages[page as usize].make_mut()[byte_range(offset, units)]
             }
-            Location::Own { page } => self.pages[page as usize].make_mut(),
+            Location::Dedicated { page } => self.pages[page as usize].make_mut(),
             Location::Free | Location::Staged { .. } => {
                 unreachable!("only packed rows are written to the slab")
             }
@@ -153,7 +154,7 @@ impl Slab {
     #[inline]
     pub(super) fn allocate(&mut self, length: usize) -> Location {
         let Ok(units) = u8::try_from(length.div_ceil(UNIT_BYTES).max(1)) else {
-            return Location::Own { page: self.add_page(zeroed_page(length)) };
+            return Location::Dedicated { page: self.add_page(zeroed_page(length)) };
         };
 
         let (page, offset) = match self.holes.get_mut(usize::from(units)).and_then(Vec::pop) {
@@ -205,7 +206,7 @@ impl Slab {
                 self.hole_count += 1;
                 self.hole_bytes += units * UNIT_BYTES;
             }
-            Location::Own { page } => {
+            Location::Dedicated { page } => {
                 self.page_bytes -= std::mem::take(&mut self.pages[page as usize]).len();
                 self.free_pages.push(page);
             }
@@ -221,7 +222,7 @@ impl Slab {
         for (slot, location) in (0u32..).zip(&mut *locations) {
             match location {
                 Location::Shared { page, .. } => shared.push((*page, slot)),
-                Location::Own { page } => {
+                Location::Dedicated { page } => {
                     *page = self.add_page(std::mem::take(&mut old_pages[*page as usize]))
                 }
                 Location::Free | Location::Staged { .. } => {}

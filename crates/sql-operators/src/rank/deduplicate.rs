@@ -17,7 +17,7 @@ use crate::packed_rows::PackedRows;
 
 impl<P: Position> Partitions<P> {
     /// Whether [`Self::deduplicate`] applies.
-    pub(super) fn is_filter(&self) -> bool {
+    pub(super) fn can_deduplicate_by_filter(&self) -> bool {
         self.spec.rank_end == 1
             && !self.spec.emit_update_before
             && !self.exposes_ranks()
@@ -61,7 +61,7 @@ impl<P: Position> Partitions<P> {
             top.last().map(P::number) == Some(self.sequence_number(row as usize))
         });
 
-        // Replaced rows are freed first, so that the new rows take their place.
+        // Free the replaced rows first, so that the new rows reuse their memory.
         retain_branchless(&mut replaced_slots, |slot| slot != NO_ROW);
         packed.remove_all(&replaced_slots);
         let slots = packed.stage(input.rows.columns(), &stored_rows)?;

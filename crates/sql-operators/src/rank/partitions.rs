@@ -47,7 +47,8 @@ pub(super) trait Ranking: Send + Sync {
     /// Makes room for the key ids below `capacity`.
     fn reserve_keys(&mut self, capacity: usize);
 
-    /// The approximate memory with this key capacity, if `extra_rows` are not the first of their partition.
+    /// The approximate memory with this key capacity. `extra_rows` is the number of rows beyond the first of
+    /// each partition.
     fn bytes(&self, key_capacity: usize, extra_rows: usize) -> usize;
 
     /// Applies a batch, and emits the changes. Returns the indices of the rows that were not discarded at once.
@@ -92,7 +93,8 @@ pub(super) struct Partitions<P> {
     rank_end: usize,
     /// The column with each row's rank limit; see [`Rank::with_limit_column`](super::Rank::with_limit_column).
     limit_column: Option<usize>,
-    /// By key, with a limit column: its maximum in the partition so far, which serves as the last rank.
+    /// The largest value of the limit column in each partition so far. It serves as the partition's last
+    /// rank. Unused without a limit column.
     limits: Vec<usize>,
     /// By key: the rows up to the last rank.
     pub(super) tops: Vec<RankedRows<P>>,
@@ -175,8 +177,8 @@ impl<P: Position> Partitions<P> {
         }
     }
 
-    /// Raises the last rank of partitions to the limits of their new rows. The rows that this promotes are
-    /// beyond their own limits, so they are not emitted.
+    /// Raises the last rank of each partition to the largest limit among its new rows. The promoted rows
+    /// exceed their own limits, so they are not emitted.
     fn raise_limits(
         &mut self,
         rows: &RecordBatch,
@@ -197,7 +199,7 @@ impl<P: Position> Partitions<P> {
         Ok(())
     }
 
-    /// For a loop over rows with these keys: prefetches the partitions of the next rows.
+    /// Prefetches the partitions of the upcoming rows, in a loop over `keys` that has reached `row`.
     #[inline]
     pub(super) fn prefetch(&self, keys: &[u32], row: usize) {
         if let Some(keys) = from_here(keys, row) {
@@ -209,7 +211,7 @@ impl<P: Position> Partitions<P> {
         }
     }
 
-    /// For a loop over the rows of a changelog: prefetches the index entries of the next rows.
+    /// Prefetches the content index entries of the upcoming rows, in a loop over a changelog batch.
     #[inline]
     fn prefetch_contents(&self, keys: &[u32], contents: &[ContentHash], row: usize) {
         let Some(keys) = from_here(keys, row) else { return };
@@ -411,7 +413,7 @@ impl<P: Position> Ranking for Partitions<P> {
         output: &mut RankOutput<'_>,
     ) -> OperatorResult<Vec<u32>> {
         let sort_keys = P::sort_keys(&self.spec.order, input.rows)?;
-        if self.is_filter() {
+        if self.can_deduplicate_by_filter() {
             let stored_rows = self.deduplicate(input, &sort_keys, &mut stored.packed, output)?;
             self.arrivals += input.keys.len() as i64;
             return Ok(stored_rows);
@@ -443,7 +445,7 @@ impl<P: Position> Ranking for Partitions<P> {
         }
         self.arrivals += input.keys.len() as i64;
 
-        // Dead rows are freed first, so that the survivors take their place.
+        // Free the dead rows first, so that the surviving rows reuse their memory.
         output.flush(&mut stored.packed)?;
         stored.packed.commit()?;
         Ok(candidates)

@@ -51,8 +51,8 @@ pub(super) trait Position: Ord + Clone + Send + Sync + 'static {
     fn ties_with(&self, other: &Self) -> bool;
 }
 
-/// A position as one big-endian integer, for a sort key of at most `WORDS - 1` integers. Each takes 65 bits,
-/// of which the first orders NULLs. The last [`NUMBER_BITS`] are the sequence number.
+/// A position as one big-endian integer, for a sort key of at most `WORDS - 1` integers. Each key integer
+/// takes 65 bits, and its first bit orders NULLs. The last [`NUMBER_BITS`] are the sequence number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct IntegerPosition<const WORDS: usize>([u64; WORDS]);
 

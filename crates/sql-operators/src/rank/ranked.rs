@@ -32,7 +32,8 @@ pub(super) const MAX_FEW_ROWS: usize = 16;
 #[derive(Debug)]
 pub(super) struct RankTree<P> {
     slots: BTreeMap<P, u32>,
-    /// The content and the sequence number of every row, once a retraction has met many ties.
+    /// An index of all rows by content and sequence number. It is built once a retraction has scanned many
+    /// ties.
     by_content: Option<BTreeSet<(ContentHash, i64)>>,
 }
 

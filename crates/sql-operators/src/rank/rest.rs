@@ -80,7 +80,7 @@ impl<P: Position> RestRows<P> {
         removed
     }
 
-    /// Prefetches what the insertion or removal of a row with this content reads first.
+    /// Prefetches the index entry that inserting or removing a row with this content reads first.
     #[inline]
     pub(super) fn prefetch(&self, content: ContentHash) {
         if let Self::Many(heap) = self {
@@ -153,7 +153,8 @@ impl<P: Position> RestRows<P> {
 /// A min-heap from which any row can be removed. Each row has a *handle*, which is reused once the row has
 /// left `positions`.
 pub(super) struct RankHeap<P> {
-    /// The position and the handle of each row. Up to half are removed rows, but never the first.
+    /// The position and the handle of each row. Up to half of the entries may belong to removed rows. The top
+    /// entry is always live.
     positions: BinaryHeap<Reverse<(P, u32)>>,
     /// By handle: the row's slot, or [`NO_ROW`] if it was removed.
     slots: Vec<u32>,
@@ -250,7 +251,8 @@ impl<P: Position> RankHeap<P> {
         Some(RankEntry { position, slot })
     }
 
-    /// Returns the row's slot, and drops as many removed rows as `positions` requires.
+    /// Marks a row as removed, and returns its slot. Removed rows are dropped from `positions` if they reach
+    /// the top or make up more than half of it.
     #[inline]
     fn mark_removed(&mut self, handle: u32) -> u32 {
         let slot = std::mem::replace(&mut self.slots[handle as usize], NO_ROW);

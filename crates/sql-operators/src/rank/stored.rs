@@ -29,7 +29,7 @@ pub(super) struct StoredRows {
     pub(super) contents: Vec<ContentHash>,
     /// Computes content hashes. Set if the input has retractions.
     hasher: Option<ContentHasher>,
-    /// The number of retractions that found no row, until the operator reports them.
+    /// The number of unmatched retractions that the operator has not reported yet.
     pub(super) unmatched_retractions: u64,
 }
 
@@ -136,7 +136,7 @@ impl StoredRows {
         Ok(LoadedRows { rows, slots, sequence_numbers })
     }
 
-    /// Retains only the rows in `slots`, and renumbers these in place.
+    /// Retains only the rows in `slots`, and updates those slots in place.
     pub(super) fn retain(&mut self, slots: Vec<&mut u32>) {
         self.packed.retain(slots).apply(&mut self.contents);
     }

@@ -25,7 +25,7 @@ use streamkeeper_types::schema::{Field, TypeKind, to_arrow_schema};
 
 use super::assign::LocalClock;
 use super::pane::{OUTPUT_ROWS, property_column};
-use crate::aggregate::keep_equal;
+use crate::aggregate::mark_differences;
 use crate::calc::changelog_schema;
 use crate::group_aggregate::GroupAggregateState;
 use crate::join::row_store::{NO_ROW, RowStore};
@@ -49,7 +49,7 @@ const TIMER_BYTES: usize = 24;
 #[derive(Debug, Clone)]
 #[doc(hidden)]
 pub struct FiringSpec {
-    /// The aggregation. Its input may be a changelog, without the additional COUNT.
+    /// The aggregation. Its input may be a changelog. It does not include an additional COUNT call.
     pub aggregate: WindowAggregateSpec,
     /// The input columns `window_start` and `window_end`.
     pub bounds: [usize; 2],
@@ -69,7 +69,7 @@ pub struct FiringState {
     spec: FiringSpec,
     /// The input columns that identify a group: the keys, then the window's bounds.
     keys: Vec<usize>,
-    /// The columns of the aggregation's rows: those of `keys`, then the results.
+    /// The columns of the aggregation's output: the key columns, then the results.
     columns: Vec<Field>,
     changes_schema: SchemaRef,
     output_schema: SchemaRef,
@@ -333,7 +333,7 @@ impl FiringState {
         let after = self.aggregation.results(ids)?;
         let mut same = vec![true; ids.len()];
         for (before, after) in before.iter().zip(&after).skip(self.keys.len()) {
-            keep_equal(before, after, &mut same)?;
+            mark_differences(before, after, &mut same)?;
         }
         let mut changes = Vec::new();
         for (row, id) in ids.iter().enumerate() {
@@ -363,7 +363,7 @@ impl FiringState {
     }
 }
 
-/// The groups of the first timers up to `time`, at most as many as an output batch has.
+/// The groups whose timers are due by `time`, earliest first. At most one output batch of groups is returned.
 fn due_groups(timers: &BTreeSet<(Timestamp, u32)>, time: Timestamp) -> Vec<u32> {
     timers.range(..=(time, u32::MAX)).take(OUTPUT_ROWS).map(|(_, id)| *id).collect()
 }

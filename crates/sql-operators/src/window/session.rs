@@ -45,8 +45,9 @@ pub(super) struct SessionSet {
     /// The sessions of each key, sorted by start, and therefore also by end.
     by_key: Vec<VecDeque<Session>>,
     change_count: u32,
-    /// `(timer, key)` of every key with an open session. A timer is at most the end of the key's first
-    /// session. It is moved only once it is due, so a row that extends a session does not touch the tree.
+    /// The `(timer, key)` pair of every key with an open session. A timer is no later than the end of the
+    /// key's first session. It is rescheduled only once it is due, so a row that extends a session does not
+    /// touch the tree.
     timers: BTreeSet<(i64, u32)>,
     /// Each key's timer, if it has an open session.
     timer_of: Vec<i64>,

@@ -78,7 +78,8 @@ pub(super) struct SlicedAggregate {
     /// The end of the HOP window that fired last.
     last_fired_end: i64,
     watermark: Timestamp,
-    /// Counts late rows. It is `None` in the local phase, which leaves late rows to the global phase.
+    /// The metrics that count late rows. `None` in the local phase, which leaves late rows to the global
+    /// phase.
     metrics: Option<Arc<TaskMetrics>>,
 }
 

@@ -38,7 +38,7 @@ const SLICE_OVERHEAD_BYTES: usize = 512;
 pub(super) struct SlidingWindow {
     config: Arc<PaneConfig>,
     table: GroupTable,
-    /// The number of slices that have each group.
+    /// The number of slices in which each group occurs.
     occurrences: Vec<u32>,
     aggregates: SlidingAggregates,
     /// The cached slices, keyed by start time.

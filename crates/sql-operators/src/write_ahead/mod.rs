@@ -39,11 +39,12 @@ pub struct WriteAheadBuffer {
     changes: KeyedOperator<BufferedChanges>,
     /// Whether new changes are buffered. If not, they pass through after the restored changes.
     is_enabled: bool,
-    /// The rows of a resnapshot pass through until the first barrier. A replay replaces them all.
+    /// Whether the sink is replacing its contents with a new snapshot. Rows then pass through until the first
+    /// barrier, because a replay would replace them all.
     is_in_resnapshot: bool,
     /// The last change before the barrier of each pending checkpoint.
     barriers: BTreeMap<CheckpointId, Sequence>,
-    /// Committed changes may be waiting, in memory or on disk.
+    /// Whether committed changes may be waiting, in memory or on disk.
     has_backlog: bool,
 }
 

@@ -50,7 +50,7 @@ fn convert(stored: &RecordBatch, schema: &SchemaRef, table: &str) -> OperatorRes
     Ok(RecordBatch::try_new(Arc::clone(schema), columns)?)
 }
 
-/// The stored column of the same name, or the one at the same position if that was renamed.
+/// Finds the stored column with the same name. If the column was renamed, it is found by its position.
 fn stored_column<'a>(stored: &'a RecordBatch, schema: &Schema, position: usize) -> Option<&'a ArrayRef> {
     let field = schema.field(position);
     if let Some(column) = stored.column_by_name(field.name()) {

@@ -39,8 +39,8 @@ pub struct WriteAheadSpec {
     pub columns: Vec<Field>,
     /// The positions of the primary key's columns.
     pub primary_key: Vec<usize>,
-    /// A new row does not replace a retraction, because the sink may store the two rows in different
-    /// locations.
+    /// Whether a retraction is retained when a new row of its key follows. The sink may store the two rows in
+    /// different locations.
     pub retains_retractions: bool,
 }
 
@@ -120,8 +120,8 @@ impl BufferedChanges {
         self.sealed
     }
 
-    /// Lists the keys with changes up to `sequence` as ready. They are emitted in the order of their last
-    /// changes, which a database's other unique constraints may depend on.
+    /// Lists the keys with changes up to `sequence` as ready. The keys are emitted in the order of their last
+    /// changes, because a database's other unique constraints may depend on that order.
     pub(super) fn commit(&mut self, sequence: Sequence) {
         self.committed = self.committed.max(sequence);
 

@@ -57,7 +57,7 @@ pub(super) struct JoinInput {
     pub(super) input: usize,
     pub(super) keys: Vec<usize>,
     pub(super) single_rows: SingleRows,
-    /// Stored rows end with a column that says whether they have matched.
+    /// Whether stored rows end with a column of match flags.
     pub(super) stores_matches: bool,
     pub(super) stored_schema: SchemaRef,
     pub(super) fingerprint: String,

@@ -35,7 +35,7 @@ impl Span {
 /// A set of integers that numbers its members in ascending order.
 struct RankedBitmap {
     min: i64,
-    /// The offset of a bit that is never set, to which keys out of range are mapped.
+    /// The offset of a bit that is never set. Keys outside the bitmap's range are mapped to this bit.
     end: u64,
     words: Vec<u64>,
     /// The number of members before each word.
@@ -253,8 +253,8 @@ impl KeyIndex {
         Ok(spans)
     }
 
-    /// Like [`Self::lookup`], but NULL matches every key, as in NOT IN. The spans are in no order, and a row can
-    /// have two.
+    /// Like [`Self::lookup`], but NULL matches every key, as in NOT IN. The spans are unordered, and a probe
+    /// row can have two spans.
     pub(super) fn lookup_null_aware(&self, keys: &[ArrayRef], row_count: usize) -> OperatorResult<Vec<Span>> {
         let mut spans = self.lookup(keys, row_count)?;
         let nulls = null_rows(keys);

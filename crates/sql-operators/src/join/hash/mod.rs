@@ -79,7 +79,8 @@ pub struct FilteredKey {
     pub channel: Arc<KeyChannel>,
 }
 
-/// Two values of one type. The join's condition implies that they are equal, or that one is NULL.
+/// The two operands of NOT IN, which have the same type. The join's condition implies that they are equal, or
+/// that one of them is NULL.
 #[derive(Debug, Clone)]
 pub struct NotInOperands {
     /// The value of a build row.

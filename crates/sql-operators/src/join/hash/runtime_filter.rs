@@ -20,16 +20,18 @@ use crate::account::{Footprint, SqlOperator};
 use crate::integer_columns::widen;
 use crate::keys::hash_columns;
 
-/// The size limit of a filter. With more keys than fit, every row passes.
+/// The size limit of a filter. If the keys do not fit, every row passes.
 const MAX_FILTER_BITS: usize = 1 << 25;
 
-/// A Bloom filter with two bits per key in one word has about 2 % false positives at this size.
+/// The size of a Bloom filter in bits per key. Setting two bits of one word per key then yields about 2 %
+/// false positives.
 const BLOOM_BITS_PER_KEY: usize = 16;
 
 /// A bitmap is exact and needs no hashing, so it is preferred up to this size.
 const MAX_BITMAP_BITS_PER_KEY: usize = 256;
 
-/// Maximum number of batches that bypass the filter. The number grows while most tested rows pass.
+/// Maximum number of consecutive batches that bypass the filter. The actual number grows while most tested
+/// rows pass.
 const MAX_SKIPPED_BATCHES: usize = 32;
 
 /// One execution attempt of a join and its filters. They are in one failover region, so they restart
@@ -57,7 +59,7 @@ pub(super) struct BuildKeys {
 /// Passes the values of a key column from the subtasks of a join to those of its filter.
 #[derive(Debug, Default)]
 pub struct KeyChannel {
-    /// The keys that each subtask has published. The join owns them, and is charged for them.
+    /// The keys that each subtask has published. The join owns the keys, and is charged for their memory.
     parts: Mutex<BTreeMap<usize, Weak<BuildKeys>>>,
 }
 

@@ -82,7 +82,7 @@ struct Probe<'a> {
     /// For each probe row, the minimum value that a candidate must have in the table's tree. Empty if there
     /// is no such bound.
     thresholds: Vec<Ordinal>,
-    /// Whether each row has matched. It is maintained only if the join emits single probe rows.
+    /// Whether each row has matched. It is maintained only if the join emits probe rows without a partner.
     matched: &'a mut [bool],
 }
 
@@ -92,11 +92,11 @@ pub(super) struct BuildTable {
     index: KeyIndex,
     /// The values of the first range condition, if it is indexed.
     sorted_values: Option<SortedValues>,
-    /// Skips the positions that miss the second range condition, and those that need no further match.
+    /// An index that skips the positions that fail the second range condition or need no further match.
     tree: Option<MaxTree>,
     /// The position of each row, if matched rows are removed from `tree`.
     positions: Vec<u32>,
-    /// Whether each row has matched. Empty unless the join emits single build rows.
+    /// Whether each row has matched. Empty unless the join emits build rows without a partner.
     matched: Vec<bool>,
     /// The match flags at the last call of [`BuildTable::take_new_matches`].
     reported_matches: BooleanBuffer,
@@ -235,8 +235,8 @@ impl BuildTable {
         self.probe(joiner, batch, &mut vec![false; batch.num_rows()], true, out)
     }
 
-    /// Joins probe rows, and records in `matched` which have matched this table or an earlier one. Single probe
-    /// rows are emitted only by the last table.
+    /// Joins probe rows, and records in `matched` which rows have matched this table or an earlier one. Only
+    /// the last table emits probe rows without a partner.
     pub(super) fn probe(
         &mut self,
         joiner: &Joiner,
@@ -283,7 +283,7 @@ impl BuildTable {
         joiner.emit(None, Some(probe.rows.select(&joiner.probe.single_rows.select(probe.matched))), out)
     }
 
-    /// Emits the single build rows, after all probe rows.
+    /// Emits the build rows that the join outputs without a partner. Call it after all probe rows.
     pub(super) fn finish(&self, joiner: &Joiner, out: &mut dyn Output<RecordBatch>) -> OperatorResult<()> {
         joiner.emit(Some(self.rows.select(&joiner.build.single_rows.select(&self.matched))), None, out)
     }

@@ -20,7 +20,8 @@ enum Step {
     Page(i64, bool),
 }
 
-/// Few values give duplicates and uniform keys, and many give keys that are indexed because of their size.
+/// Generates test steps. A small value range produces duplicates and uniform keys. A large range produces
+/// keys with enough rows to be indexed.
 fn steps() -> impl Strategy<Value = Vec<(u32, Step)>> {
     prop_oneof![Just(1i64), Just(2), Just(3), Just(20), Just(200)].prop_flat_map(|values| {
         let step = prop_oneof![

@@ -19,7 +19,8 @@ use crate::join::key_types;
 use crate::join::row_store::{NO_ROW, RowStore};
 
 pub(super) struct Matches {
-    /// The reference, followed by the columns that a match adds.
+    /// The stored matches. Each has its reference columns, followed by the columns that it adds to the
+    /// result.
     pub(super) store: RowStore,
     schema: SchemaRef,
     reference_width: usize,
@@ -27,7 +28,7 @@ pub(super) struct Matches {
     seed: RandomState,
     /// By key: the slot of its first match.
     heads: Vec<u32>,
-    /// By key: the hash of its row's reference. It is meaningless while the key has no row.
+    /// The hash of the reference columns of each key's row. An entry is meaningless while its key has no row.
     selections: Vec<u64>,
     /// By slot: the next match of the same key.
     next: Vec<u32>,

@@ -60,7 +60,7 @@ pub struct MultiJoinSpec {
     pub ttl: Duration,
 }
 
-/// An input of matches. Its rows have the key, then the reference, and then `columns`.
+/// An input that delivers matches. Its rows have the key columns, the reference columns, and then `columns`.
 #[derive(Debug, Clone)]
 pub struct MatchInput {
     /// The columns of input 0 that select a match, besides the key.
@@ -83,7 +83,7 @@ pub type MultiJoin = KeyedOperator<MultiJoinState>;
 pub struct MultiJoinState {
     spec: MultiJoinSpec,
     output_schema: SchemaRef,
-    /// The key columns of an input of matches.
+    /// The indices of the key columns in each [`MatchInput`].
     match_key: Vec<usize>,
     keys: GroupTable,
     rows: RowStore,
@@ -122,7 +122,7 @@ impl MultiJoinState {
         Ok(keys)
     }
 
-    /// For each input of matches, the hash of the reference of each row.
+    /// Hashes the reference columns of each row, separately for each [`MatchInput`].
     fn hash_references(&self, rows: &RecordBatch) -> OperatorResult<Vec<Vec<u64>>> {
         let mut hashes = Vec::with_capacity(self.matches.len());
         for (matches, input) in self.matches.iter().zip(&self.spec.matches) {
@@ -185,7 +185,7 @@ impl MultiJoinState {
         Ok(unused)
     }
 
-    /// Like [`Self::change_rows`], for the input of matches with this index.
+    /// Like [`Self::change_rows`], for the [`MatchInput`] with this index.
     fn change_matches(
         &mut self,
         index: usize,

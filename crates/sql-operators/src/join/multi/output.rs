@@ -17,7 +17,7 @@ use crate::join::row_store::RowStore;
 pub(super) struct PendingResults {
     kinds: Vec<i8>,
     rows: Vec<u32>,
-    /// For each input of matches, the slot of each change.
+    /// The match slot of each change, in one vector per match input.
     matches: Vec<Vec<u32>>,
     last_key: u32,
 }

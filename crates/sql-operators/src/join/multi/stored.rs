@@ -107,7 +107,8 @@ impl MultiJoinState {
         Ok(columns)
     }
 
-    /// Copies the key and the reference of each match without a row into the `columns` of the row.
+    /// Fills in `columns` for the stored matches that have no row of input 0. Their key and reference values
+    /// are copied into the columns of that missing row.
     fn identify_lone_matches(
         &self,
         columns: &mut [ArrayRef],

@@ -10,7 +10,7 @@ use streamkeeper_types::schema::{DataType, TypeKind};
 use super::*;
 use crate::harness::{Harness, batch};
 
-/// The reference of each input of matches, in the columns `id`, `a` and `b`.
+/// The reference columns of each match input, as indices into the columns `id`, `a` and `b`.
 const REFERENCES: [&[usize]; 3] = [&[1], &[1, 2], &[]];
 
 fn row_columns() -> Vec<Field> {
@@ -78,7 +78,8 @@ fn history(random: &mut Random, key_count: usize) -> (Vec<VecDeque<String>>, BTr
     (queues, results)
 }
 
-/// Applies changes by key, as an upsert sink does. They must alternate, and retract what they added.
+/// Applies changes by key, as an upsert sink does. Additions and retractions of a key must alternate, and
+/// each retraction must equal the added row.
 fn apply(sink: &mut BTreeMap<usize, String>, changes: Vec<String>) {
     for change in changes {
         let row = change[3..change.len() - 1].to_owned();

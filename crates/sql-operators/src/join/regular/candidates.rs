@@ -12,7 +12,8 @@ use crate::keys::NO_GROUP;
 /// Number of matching rows that are looked up before they are processed.
 const MATCH_CHUNK_ROWS: usize = 1 << 16;
 
-/// The same for the right rows of a join with final matches. The rows of a chunk can find the same left rows again.
+/// The value of [`MATCH_CHUNK_ROWS`] for the right rows of a join whose matches are never retracted. It is
+/// smaller, because the rows of one chunk can find the same left rows again.
 const FINAL_MATCH_CHUNK_ROWS: usize = 1 << 10;
 
 /// Number of candidates that are tried first, if any one match is enough.

@@ -84,8 +84,8 @@ impl RegularJoinState {
         self.rules.emit(changes, &self.sides[0], &mut pending, out)
     }
 
-    /// Flushes the deferred counts of `keys` and discards their right row counts, for when their rows are
-    /// spilled or restored.
+    /// Flushes the deferred counts of `keys`, and discards their right row counts. Call it when their rows
+    /// are spilled or restored.
     pub(super) fn reset_counts(&mut self, keys: &[u32]) {
         for key in keys {
             if let Some(counts) = self.counts.get_mut(*key as usize) {

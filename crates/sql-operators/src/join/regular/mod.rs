@@ -67,8 +67,8 @@ pub struct RegularJoinState {
     counts: Vec<MatchCounts>,
     /// The columns that NOT IN compares; see [`RegularJoin::with_not_in_columns`].
     not_in_columns: Option<[usize; 2]>,
-    /// The NOT IN index of each side. `None` while rows are spilled, and until the next batch after other
-    /// changes.
+    /// The NOT IN index of each side. It is `None` while rows are spilled. Changes outside of batch
+    /// processing also drop it, and the next batch rebuilds it.
     not_in: Option<[NotInIndex; 2]>,
     /// The range index of each side. It is empty while rows of wide keys are spilled.
     ranges: [RangeTrees; 2],
@@ -146,7 +146,8 @@ impl RegularJoin {
         self
     }
 
-    /// Sets how checkpoints describe the keys, so that rows can be restored from other keys.
+    /// Sets how checkpoints describe the join keys, so that rows that were stored under other keys can be
+    /// restored.
     pub fn with_stored_keys(mut self, keys: &Arc<StoredKeys>) -> Self {
         for (input, side) in self.tiers.state.sides.iter_mut().enumerate() {
             side.fingerprint = keys.fingerprint(input);
@@ -184,8 +185,9 @@ impl RegularJoinState {
         Ok(keys)
     }
 
-    /// Replaces the retractions of a changelog batch by the [rows that they retract](super::matching). A batch
-    /// that only adds new rows is returned as it is, with their identities if those had to be computed.
+    /// Replaces the retractions of a changelog batch by the [rows that they retract](super::matching). A
+    /// batch that only adds new rows is returned unchanged. The row identities are returned too, if they had
+    /// to be computed.
     fn match_retractions(
         &mut self,
         input: usize,
@@ -230,7 +232,7 @@ impl RegularJoinState {
         &mut self,
         input: usize,
         batch: RecordBatch,
-        known: Option<RowIdentities>,
+        identities: Option<RowIdentities>,
         access: &mut LastAccess,
     ) -> OperatorResult<InputChanges> {
         let (rows, kinds) = if self.sides[input].changelog {
@@ -243,8 +245,8 @@ impl RegularJoinState {
             (batch, None)
         };
 
-        let RowIdentities { keys, content } = match known {
-            Some(known) => known,
+        let RowIdentities { keys, content } = match identities {
+            Some(identities) => identities,
             None => RowIdentities {
                 keys: self.keys_of(input, &rows)?,
                 content: self.sides[input].content(&rows)?,

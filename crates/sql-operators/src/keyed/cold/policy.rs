@@ -19,8 +19,9 @@ const SPILL_RETRY_DELAY: Duration = streamkeeper_dataflow::spill::RETRY_INTERVAL
 /// If a spill freed little memory, the next attempt is delayed by this multiple of the time that it took.
 const SPILL_BACKOFF_FACTOR: u32 = 8;
 
-/// Approximate scratch memory per key that is needed to spill half of the keys: their ids and hashes, or the
-/// access metadata of those that stay. A checkpoint may hold its copy at the same time.
+/// Approximate scratch memory per key for spilling half of the keys. It holds the ids and hashes of the
+/// spilled keys, or the access metadata of the remaining keys. A checkpoint may hold its copy of the state at
+/// the same time.
 const SPILL_SCRATCH_BYTES_PER_KEY: usize = 16;
 
 /// Keys that are unchanged since the last checkpoint are spilled separately if they make up at least this
@@ -144,8 +145,8 @@ impl ColdState {
         self.share.is_too_large(self.required_bytes(state, access, 0));
     }
 
-    /// Spills all keys as one run, for a state that has no bound keys and is too small to be worth halving.
-    /// It does nothing where that is not possible now.
+    /// Spills all keys as one run. The state must have no pinned keys, and should be too small for spilling
+    /// half of it to pay off. Does nothing if the state cannot spill now.
     pub(in crate::keyed) fn spill_all(
         &mut self,
         state: &mut impl KeyedLogic,

@@ -29,8 +29,8 @@ pub(in crate::keyed) struct ColdState {
     pub(super) row_data_fraction: f64,
     /// Spilling backs off until this time, after an attempt failed or freed little memory.
     pub(super) next_spill_at: Option<Instant>,
-    /// Rows whose TTL ended by this time have expired. It advances only with a sweep, after which the next
-    /// checkpoint is full.
+    /// Rows whose TTL ended by this time have expired. Only a sweep advances this time, and the checkpoint
+    /// after a sweep is full.
     pub(super) expired_until: Timestamp,
 }
 

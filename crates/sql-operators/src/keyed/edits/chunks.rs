@@ -28,11 +28,12 @@ use super::{BATCH_BYTES, EditedState, corrupt};
 /// The name of the state that lists the series of wide keys.
 pub(super) const WIDE_KEYS_STATE: &str = "wide-keys";
 
-/// Follows the name of a state in that of its chunks. Both have the same fingerprint.
+/// The suffix that turns a state's name into the name of its chunk state. Both states have the same
+/// fingerprint.
 pub(super) const CHUNKS_SUFFIX: &str = "-chunks";
 
 const CHUNK_ID_BYTES: usize = 12;
-const PIECE_BYTES: usize = 8 + CHUNK_ID_BYTES + 4;
+const PIECE_HEADER_BYTES: usize = 8 + CHUNK_ID_BYTES + 4;
 
 type StoredChunkId = [u8; CHUNK_ID_BYTES];
 
@@ -66,19 +67,20 @@ pub(super) fn encode_frame(
 #[derive(Default)]
 pub(super) struct LiveChunks {
     series_by_key: BTreeMap<u32, Vec<u64>>,
-    /// By series: the last layer that has replaced all of it.
+    /// The last layer that has replaced each series completely.
     first_layers: HashMap<u64, usize>,
-    /// By series and chunk: the last layer that has replaced it.
+    /// The last layer that has replaced each chunk, by series and chunk id.
     chunk_layers: HashMap<(u64, StoredChunkId), usize>,
 }
 
 impl LiveChunks {
-    /// Drops the series of a key that a layer names, unless that layer [lists](Self::list) them again.
+    /// Drops the series of a key that occurs in a layer. The layer may then [list](Self::list) them again.
     pub(super) fn reset(&mut self, key: u32) {
         self.series_by_key.remove(&key);
     }
 
-    /// Applies rows of [`WIDE_KEYS_STATE`]. `columns` follow those that identify the `keys`.
+    /// Applies rows of [`WIDE_KEYS_STATE`]. `columns` are the columns after the key: the series id and the
+    /// replaced chunks.
     pub(super) fn list(&mut self, layer: usize, keys: &[u32], columns: &[ArrayRef]) -> OperatorResult<()> {
         let missing_column = || corrupt("a wide key lacks a column");
         let [series, replaced] = columns else { return Err(missing_column()) };
@@ -138,11 +140,11 @@ impl LiveChunks {
     fn current_rows(&self, layer: usize, frame: &[u8]) -> OperatorResult<Option<Vec<u8>>> {
         let truncated = || corrupt("a frame of chunks is truncated");
         let (count, rest) = frame.split_first_chunk().ok_or_else(truncated)?;
-        let header_bytes = u32::from_le_bytes(*count) as usize * PIECE_BYTES;
+        let header_bytes = u32::from_le_bytes(*count) as usize * PIECE_HEADER_BYTES;
         let (pieces, encoded) = rest.split_at_checked(header_bytes).ok_or_else(truncated)?;
-        let pieces = pieces.as_chunks::<PIECE_BYTES>().0;
+        let pieces = pieces.as_chunks::<PIECE_HEADER_BYTES>().0;
 
-        let is_current = |piece: &[u8; PIECE_BYTES]| {
+        let is_current = |piece: &[u8; PIECE_HEADER_BYTES]| {
             let series = u64::from_le_bytes(std::array::from_fn(|at| piece[at]));
             let chunk = std::array::from_fn(|at| piece[8 + at]);
             self.first_layers.get(&series).is_some_and(|first| *first <= layer)
@@ -156,8 +158,8 @@ impl LiveChunks {
         }
 
         let rows = RecordBatch::decode(encoded)?;
-        let row_count = |piece: &[u8; PIECE_BYTES]| {
-            u32::from_le_bytes(std::array::from_fn(|at| piece[PIECE_BYTES - 4 + at])) as usize
+        let row_count = |piece: &[u8; PIECE_HEADER_BYTES]| {
+            u32::from_le_bytes(std::array::from_fn(|at| piece[PIECE_HEADER_BYTES - 4 + at])) as usize
         };
         if pieces.iter().map(row_count).sum::<usize>() != rows.num_rows() {
             return Err(corrupt("a frame of chunks has the wrong number of rows"));

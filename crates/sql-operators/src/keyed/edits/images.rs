@@ -28,8 +28,8 @@ use crate::keys::{GroupTable, NO_GROUP};
 /// A key with fewer entries in a state is written whole, which costs about as much as an edit.
 const MIN_LARGE_KEY_ENTRIES: usize = 64;
 
-/// A full checkpoint takes images if large keys have at least this fraction (1/n) of the rows. Otherwise it is
-/// captured without a copy, and each large key is written whole once more.
+/// A full checkpoint takes images if large keys have at least this fraction (1/n) of the rows. Otherwise the
+/// state is captured without a copy, and each large key is written whole once more.
 const LARGE_KEY_ROWS_DIVISOR: usize = 8;
 
 /// How many unconfirmed checkpoints retain their images, in addition to the possible delta bases.
@@ -63,7 +63,7 @@ impl StateImages {
     }
 }
 
-/// What later deltas need to know about one checkpoint.
+/// The images of one checkpoint, on which later deltas base their edits.
 #[derive(Default)]
 struct CheckpointImages {
     states: BTreeMap<usize, StateImages>,
@@ -75,7 +75,7 @@ struct CheckpointImages {
 pub(in crate::keyed) struct KeyImages(BTreeMap<CheckpointId, CheckpointImages>);
 
 impl KeyImages {
-    /// Starts a checkpoint, and drops the images that no later one can build on.
+    /// Starts a checkpoint, and drops the images that no later checkpoint can build on.
     pub(in crate::keyed) fn begin(&mut self, checkpoint: &CheckpointInProgress) {
         let bases = [checkpoint.latest.checkpoint, checkpoint.anchor];
         let pending = self.0.range(checkpoint.latest.checkpoint + 1..).rev().map(|(id, _)| *id);
@@ -100,7 +100,7 @@ impl KeyImages {
         self.0.values().map(sum).max().unwrap_or(0)
     }
 
-    /// The approximate memory of all images. Unchanged keys share theirs between checkpoints.
+    /// The approximate memory of all images. Checkpoints share the image of an unchanged key.
     pub(in crate::keyed) fn bytes(&self) -> usize {
         let page_bytes = self.max_sum(|key| key.image.get().into_iter().flatten().map(Pages::bytes).sum());
         let versions = self.0.values().flat_map(|images| images.series.values());
@@ -109,8 +109,8 @@ impl KeyImages {
 }
 
 impl<S: KeyedLogic> TieredState<S> {
-    /// Whether the only key of a state without key columns would be written as an edit of `base`, or as a wide
-    /// key. Nothing else marks its earlier rows as replaced.
+    /// Whether the only key of a state without key columns would be written as an edit of `base`, or as a
+    /// wide key. Only these two forms mark the key's earlier rows as replaced.
     pub(in crate::keyed) fn can_edit_only_key(&self, base: CheckpointId) -> bool {
         let states = self.images.0.get(&base).into_iter().flat_map(|images| images.states.values());
         let has_image = states.flat_map(|state| &state.keys).any(|key| key.image.get().is_some());

@@ -37,7 +37,7 @@ pub struct EditedKeys {
     table: Option<GroupTable>,
 }
 
-/// The version of each state in which a key has rows.
+/// One version of a key: its rows in each state, by state index.
 type KeyVersion = BTreeMap<usize, Version>;
 
 impl EditedKeys {
@@ -46,7 +46,8 @@ impl EditedKeys {
         KEY_STATES.contains(&state)
     }
 
-    /// The name of the state to which the rows of a stored state belong. It differs for spilled chunks.
+    /// The name of the operator state that a stored state belongs to. The names differ only for spilled
+    /// chunks.
     pub fn state_of(stored: &str) -> &str {
         stored.strip_suffix(CHUNKS_SUFFIX).unwrap_or(stored)
     }
@@ -87,9 +88,9 @@ impl EditedKeys {
         Ok(filter_record_batch(&rows, &is_plain)?)
     }
 
-    /// Calls `each` with a slice of the key groups of `restored`, and with the current rows of the edited keys
-    /// in it. The size of a slice depends on the `memory` for state. The rows of a slice may take several
-    /// calls, in which the spilled rows of a key precede its others.
+    /// Calls `each` with a slice of the key groups of `restored`, and with the current rows of the edited
+    /// keys in that slice. The size of a slice depends on the `memory` for state. One slice may take several
+    /// calls. A key's spilled rows are passed before its other rows.
     ///
     /// # Errors
     /// When the checkpoint cannot be read or is corrupt, or when `each` fails.
@@ -131,7 +132,7 @@ impl EditedKeys {
         Ok(ids)
     }
 
-    /// Returns the rows of the edited keys, apart from their spilled ones, which it records in `chunks`.
+    /// Returns the rows of the edited keys, except for their spilled rows. Those are recorded in `chunks`.
     fn current_rows(
         &self,
         restored: &RestoredState,
@@ -140,7 +141,7 @@ impl EditedKeys {
         let layers = || std::iter::once(restored).chain(restored.layers());
         let mut versions = BTreeMap::new();
         for (number, layer) in layers().enumerate() {
-            let mut replaced = self.whole_versions(layer)?;
+            let mut replaced = self.replaced_versions(layer)?;
             self.apply_edits(layer, &versions, &mut replaced)?;
             replaced.keys().for_each(|id| chunks.reset(*id));
             versions.extend(replaced);
@@ -169,8 +170,9 @@ impl EditedKeys {
         RestoredState::share(&writer.into_segments(), 0, 1, |_| true)
     }
 
-    /// The edited keys that the base or a delta lists as deleted or as wide, or has rows of, with those rows.
-    fn whole_versions(&self, layer: &RestoredState) -> OperatorResult<BTreeMap<u32, KeyVersion>> {
+    /// Returns the versions of the edited keys that `layer` replaces completely. A key is replaced if the
+    /// layer has rows for it, or lists it as deleted or wide.
+    fn replaced_versions(&self, layer: &RestoredState) -> OperatorResult<BTreeMap<u32, KeyVersion>> {
         let mut versions = BTreeMap::<u32, KeyVersion>::new();
         for keys in stored_rows(layer, DELETED_KEYS_STATE)?.chain(stored_rows(layer, WIDE_KEYS_STATE)?) {
             let listed = self.ids(&self.edit_keys(), &keys?)?.into_iter().filter(|id| *id != NO_GROUP);

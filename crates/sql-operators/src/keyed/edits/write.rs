@@ -156,7 +156,8 @@ impl EditFormat {
         Ok(edits)
     }
 
-    /// Returns `None` if most entries are new, so that the rows are cheaper to restore.
+    /// Computes the edit of a key. Returns `None` if most entries are new, because whole rows are then
+    /// cheaper to restore.
     fn edit(
         &self,
         key: &LargeKey,

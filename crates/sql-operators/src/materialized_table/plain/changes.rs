@@ -28,7 +28,7 @@ use crate::materialized_table::{BATCH_ROWS, Shape};
 /// Maximum length of a value in an error message.
 const MAX_SHOWN_CHARS: usize = 100;
 
-/// The memory of an array besides its values, which dominates in the batch of a single row.
+/// The fixed overhead of an Arrow array. It dominates the size of a single-row batch.
 const ARRAY_OVERHEAD_BYTES: u64 = 256;
 
 /// The size of all uncommitted rows in this process.
@@ -86,10 +86,10 @@ pub(super) fn duplicate_key(shape: &Shape, rows: &RecordBatch, row: usize) -> St
 
 #[derive(Clone, Copy)]
 struct Entry {
-    /// The chunk and the position of the row. For a deleted key, that is its last row.
+    /// The chunk and the position of the row. A deleted key refers to its last row.
     row: (usize, usize),
-    /// The row's count, 1 or 0, in a table with a key. In a table without a key, the change of the row's
-    /// count.
+    /// The row's count (1 or 0) in a table with a key. In a table without a key, it is the change of the
+    /// row's count.
     count: i64,
     kind: StagedRows,
 }
@@ -148,9 +148,9 @@ impl TableChanges {
 
         let chunk = self.chunks.len();
         self.chunks.push(rows);
-        let known = self.entries.len();
+        let previous_len = self.entries.len();
         self.entries.resize(self.index.len(), Entry { row: (chunk, 0), count: 0, kind });
-        for (row, id) in ids.iter().enumerate().filter(|(_, id)| **id as usize >= known) {
+        for (row, id) in ids.iter().enumerate().filter(|(_, id)| **id as usize >= previous_len) {
             self.entries[*id as usize].row = (chunk, row);
         }
         Ok(ids)

@@ -34,11 +34,11 @@ impl KeySet {
     /// # Errors
     /// When the rows do not have the table's columns.
     pub fn add(&mut self, rows: &RecordBatch) -> OperatorResult<BooleanArray> {
-        let known = self.index.len();
+        let previous_len = self.index.len();
         let ids = self.intern(rows)?;
 
-        let mut is_seen = vec![false; self.index.len() - known];
-        let is_first = |id: &u32| match (*id as usize).checked_sub(known) {
+        let mut is_seen = vec![false; self.index.len() - previous_len];
+        let is_first = |id: &u32| match (*id as usize).checked_sub(previous_len) {
             Some(new) => Some(!std::mem::replace(&mut is_seen[new], true)),
             None => Some(false),
         };

@@ -13,7 +13,8 @@ use super::Committer;
 use crate::materialized_table::Shape;
 use crate::materialized_table::shard::{Shard, ShardHandle, ShardState};
 
-/// The rows of a plain table in this process. They share its state memory, and spill as other state does.
+/// The rows of a plain table in this process. They are charged to the process's state memory, and spill like
+/// other state.
 #[doc(hidden)]
 pub struct LocalTable {
     shard: Arc<Shard>,
@@ -21,7 +22,7 @@ pub struct LocalTable {
 }
 
 impl LocalTable {
-    /// Creates a table. `rows` are those that [`LocalTable::export`] has passed on.
+    /// Creates a table from the `rows` that [`LocalTable::export`] has produced.
     ///
     /// # Errors
     /// When the rows cannot be read or stored.

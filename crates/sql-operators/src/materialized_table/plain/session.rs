@@ -29,7 +29,8 @@ const POLL_TIMEOUT: Duration = Duration::from_millis(250);
 /// The mechanism that makes applied writes durable and visible.
 #[derive(Clone)]
 pub(in crate::materialized_table) enum Committer {
-    /// The job's next checkpoint, which this flag requests from its source.
+    /// The job's next checkpoint commits the writes. Setting this flag makes the job's source request that
+    /// checkpoint.
     Checkpoint(Arc<AtomicBool>),
     /// Writes are visible at once and never durable: the table lasts only as long as this process.
     Immediate,
@@ -77,7 +78,8 @@ impl ShardWriteSession {
         Ok(Self { shard, committer, write, session, schema, staged: Vec::new(), outcome: None })
     }
 
-    /// Calls `poll` whenever the queue or the visible version changes, until it responds or the time is up.
+    /// Calls `poll` whenever the queue or the visible version changes, until `poll` returns a response or the
+    /// wait times out.
     fn wait(
         &mut self,
         poll: impl Fn(&mut Self, &mut ShardState) -> WriteResponse,

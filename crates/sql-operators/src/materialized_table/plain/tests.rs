@@ -93,7 +93,7 @@ fn check_retry(last_step: LastStep, restarts: bool) {
 }
 
 #[test]
-fn a_retried_write_is_applied_once_wherever_it_was_interrupted() {
+fn write_retried_after_any_step_is_applied_once() {
     let _lineage = lock_harness_lineage();
     for last_step in [LastStep::Stage, LastStep::Commit, LastStep::Checkpoint] {
         check_retry(last_step, false);

@@ -181,7 +181,8 @@ impl TableTransaction {
         lock(&self.changes).truncate()
     }
 
-    /// For each of these rows, the row with its key as the transaction sees it, or NULLs if there is none.
+    /// Looks up the key of each row, including the transaction's own changes. Returns NULLs for a key that
+    /// has no row.
     ///
     /// # Errors
     /// When the table cannot be read.

@@ -149,7 +149,7 @@ fn each_trigger_emits_the_due_results_across_restores_and_spills() {
 }
 
 #[test]
-fn a_pending_change_survives_a_restore_with_another_delay() {
+fn pending_change_survives_a_restore_with_a_different_delay() {
     let firing = Firing { early_delay_ms: Some(DELAY_MS), late_delay_ms: 0, lateness_ms: 0 };
     let mut operator = open(firing, false, usize::MAX, &[]);
     let row = [line("", 7, 1)];
