@@ -67,7 +67,7 @@ mod tests {
         assert_eq!(within(C::Greater), [true, true, true, false, false]);
         assert_eq!(within(C::GreaterOrEqual), [true, true, true, true, false]);
 
-        assert!(holds(C::Equal, 1, None, Some(9)), "the smallest is unknown");
+        assert!(holds(C::Equal, 1, None, Some(9)), "an unknown minimum must not prune the range");
         assert!(!holds(C::Equal, 10, None, Some(9)));
 
         let float = |value| Arc::new(Float64Array::from(vec![value])) as ArrayRef;

@@ -157,7 +157,8 @@ impl Selection {
     }
 }
 
-/// Checks that no map in a column has a NULL key, at any depth. `destination` names what cannot take one.
+/// Checks that no map in a column has a NULL key, at any depth. `destination` names the target that does not
+/// support NULL keys.
 ///
 /// # Errors
 /// A message for the user.

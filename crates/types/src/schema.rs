@@ -99,14 +99,14 @@ pub enum TypeKind {
 /// A named column or field of a row.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct Field {
-    /// Its name, case-sensitive.
+    /// The field's name, which is case-sensitive.
     pub name: String,
-    /// Its type.
+    /// The field's type.
     pub data_type: DataType,
 }
 
 impl Field {
-    /// A field.
+    /// Creates a field.
     pub fn new(name: impl Into<String>, data_type: DataType) -> Self {
         Self { name: name.into(), data_type }
     }
@@ -139,7 +139,7 @@ impl DataType {
         self
     }
 
-    /// The Arrow type that holds its values.
+    /// The Arrow type that stores values of this type.
     pub fn to_arrow(&self) -> ArrowType {
         match &self.kind {
             TypeKind::Char(_) | TypeKind::Varchar(_) | TypeKind::Variant => ArrowType::Utf8,
@@ -164,7 +164,8 @@ impl DataType {
         }
     }
 
-    /// An Arrow field of this type. Always nullable: nullability is a promise of the plan, not of the array.
+    /// An Arrow field of this type. The field is always nullable, because only the plan guarantees NOT NULL,
+    /// and the array does not.
     pub fn to_arrow_field(&self, name: &str) -> ArrowField {
         ArrowField::new(name, self.to_arrow(), true)
     }
@@ -248,7 +249,7 @@ impl fmt::Display for TypeKind {
 pub struct MetadataColumn {
     /// The column's name.
     pub name: String,
-    /// The connector's name for it (`METADATA FROM`).
+    /// The connector's metadata key (`METADATA FROM`).
     pub key: String,
     /// The column's type.
     pub data_type: DataType,

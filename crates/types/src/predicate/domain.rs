@@ -41,8 +41,8 @@ impl Bounds {
     /// All rows are NULL.
     pub const NULL: Self = Self { may_have_value: false, ..Self::UNKNOWN };
 
-    /// The bounds from a stored minimum and maximum, each as a one-element array. Those of floating-point
-    /// numbers are ignored, because they do not cover NaN.
+    /// Creates bounds from a stored minimum and maximum, each a one-element array. Floating-point bounds are
+    /// ignored, because they do not cover NaN.
     pub fn between(min: &dyn Array, max: &dyn Array) -> Self {
         if min.data_type().is_floating() {
             return Self::UNKNOWN;
@@ -76,8 +76,8 @@ impl Domain {
         Self { has_null: false, starts_inside, boundaries }
     }
 
-    /// The values for which a comparison with the first element of `constant` is true. `None` if that is NULL
-    /// or NaN, or has no order.
+    /// The values for which a comparison with the first element of `constant` is true. Returns `None` if that
+    /// element is NULL or NaN, or if its type has no order.
     pub fn compared(comparison: Comparison, constant: &dyn Array) -> Option<Self> {
         let value = Value::of(constant, 0)?;
         // A comparison with NaN is false.
@@ -104,7 +104,8 @@ impl Domain {
         Self::range(Some(Value::Bytes(prefix.into())), Some(Value::Bytes(end)))
     }
 
-    /// The other values, without NULL: those for which the negation of a comparison is true.
+    /// The complement of the domain, without NULL. It contains the values for which the negated comparison is
+    /// true.
     #[must_use]
     pub fn complement(self) -> Self {
         Self { has_null: false, starts_inside: !self.starts_inside, ..self }

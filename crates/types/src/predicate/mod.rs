@@ -16,7 +16,7 @@ pub use self::value::Value;
 use crate::filter::Filter;
 use crate::schema::Field;
 
-/// A condition on the columns of a row, which it refers to by index.
+/// A condition on the columns of a row. Columns are identified by their index.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Predicate {
     /// The column's value is in the domain.
@@ -115,7 +115,7 @@ impl Predicate {
         self.rewrite(&|column, domain| map(column).map_or(Self::TRUE, |to| Self::Column(to, domain.clone())))
     }
 
-    /// The columns that it restricts.
+    /// The columns that the predicate restricts.
     pub fn columns(&self) -> BTreeSet<usize> {
         match self {
             Self::Column(column, _) => BTreeSet::from([*column]),
@@ -123,8 +123,8 @@ impl Predicate {
         }
     }
 
-    /// Whether a set of rows may contain a match. `may_overlap` tests whether one of their values in a column
-    /// may be in a domain.
+    /// Whether a set of rows may contain a match. `may_overlap` tests whether any of the rows may have a
+    /// column value in a domain.
     pub fn may_match(&self, may_overlap: &impl Fn(usize, &Domain) -> bool) -> bool {
         match self {
             Self::Column(column, domain) => may_overlap(*column, domain),

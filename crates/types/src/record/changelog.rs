@@ -36,7 +36,7 @@ impl RowKind {
         }
     }
 
-    /// Its code in a row-kind column.
+    /// The code of this kind in a row kind column.
     pub fn code(self) -> i8 {
         self as i8
     }

@@ -66,7 +66,7 @@ pub trait FieldValue: Sized {
     /// A validated column from which values are read.
     type Reader;
 
-    /// The type of its column, with its nullability.
+    /// The column type of this field type, including its nullability.
     fn data_type() -> DataType;
 
     /// Builds a column from `values`, where `None` is NULL. `data_type` is [`Self::data_type`], possibly with
@@ -85,7 +85,7 @@ pub trait FieldValue: Sized {
     /// When the column has another type, an unexpected NULL, or a value outside the Rust type's range.
     fn reader(column: &ArrayRef, parent: Option<&NullBuffer>) -> Result<Self::Reader>;
 
-    /// The value of a row.
+    /// Reads the value at `row`.
     fn read(reader: &Self::Reader, row: usize) -> Self;
 }
 
@@ -133,7 +133,7 @@ pub trait Record: Sized {
     /// As [`FieldValue::reader`], and when a column is missing; names the column.
     fn reader(cells: &Cells<'_>) -> Result<Self::Reader>;
 
-    /// The record of a row.
+    /// Reads the record at `row`.
     fn read(reader: &Self::Reader, row: usize) -> Self;
 
     /// The value of the field that is the event time, in milliseconds since the epoch.

@@ -36,7 +36,7 @@ pub struct Row {
 
 /// Identifies a column of a row by name or position.
 pub trait ColumnRef: fmt::Display {
-    /// Its position in `names`.
+    /// The column's position in `names`.
     fn find(&self, names: &[String]) -> Option<usize>;
 }
 

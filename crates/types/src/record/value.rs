@@ -174,7 +174,7 @@ fn read_column(column: &ArrayRef, push: impl FnMut(usize, Value)) -> Result<()> 
     }
 }
 
-/// A value per row of a column that a [`FieldValue`] reads.
+/// Reads each row of a column as the [`FieldValue`] type `T`, and converts it to a [`Value`].
 fn typed<T: FieldValue>(
     column: &ArrayRef,
     make: impl Fn(T) -> Value,

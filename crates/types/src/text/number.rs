@@ -77,7 +77,7 @@ pub fn parse_f32(text: &[u8]) -> Option<f32> {
 pub enum Decimal {
     /// The unscaled value, rounded half up.
     Value(i128),
-    /// It has more digits before the point than the type: NULL in Flink.
+    /// The number has more digits before the point than the type allows. Flink returns NULL in this case.
     Overflow,
 }
 
@@ -379,7 +379,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_decimal_beyond_128_bits_overflows_instead_of_wrapping() {
+    fn decimal_beyond_128_bits_overflows_instead_of_wrapping() {
         for text in ["9".repeat(39), format!("4{}", "0".repeat(38)), "2e38".to_owned(), "-35e37".to_owned()] {
             assert_eq!(parse_decimal(text.as_bytes(), 38, 0), Some(Decimal::Overflow), "{text}");
         }
@@ -402,7 +402,7 @@ mod tests {
 
     /// The texts are from Java 17's `toString`.
     #[test]
-    fn large_floats_and_ties_have_the_digits_of_java_17() {
+    fn large_floats_and_rounding_ties_are_formatted_as_in_java_17() {
         assert_eq!(text(|out| write_f32(1_437_982.0 + 0.25, out)), "1437982.2");
         assert_eq!(text(|out| write_f64(-1_934_672_269_580_607.0 - 0.25, out)), "-1.9346722695806072E15");
         for expected in [

@@ -122,7 +122,8 @@ pub fn parse_timestamp(text: &[u8], format: TimestampFormat, zoned: bool) -> Opt
     Some((parse_date(&text[..10])?, time))
 }
 
-/// Units of `1 / per_second` since the epoch; `None` when they do not fit 64 bits.
+/// Converts days and nanoseconds to units of `1 / per_second` since the epoch. Returns `None` if the result
+/// does not fit 64 bits.
 #[inline]
 pub fn to_epoch(days: i64, nanos_of_day: i64, per_second: i64) -> Option<i64> {
     let fraction = nanos_of_day / (1_000_000_000 / per_second);
@@ -163,7 +164,7 @@ pub fn write_time(nanos_of_day: i64, out: &mut Vec<u8>) {
     }
 }
 
-/// Days and nanoseconds of the day of a timestamp in units of `1 / per_second`.
+/// Splits a timestamp in units of `1 / per_second` into days since 1970 and nanoseconds of the day.
 #[inline]
 pub fn from_epoch(value: i64, per_second: i64) -> (i64, i64) {
     let per_day = 86_400 * per_second;

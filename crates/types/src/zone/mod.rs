@@ -27,7 +27,8 @@ pub struct Zone(Kind);
 enum Kind {
     /// A fixed UTC offset in milliseconds.
     Fixed(i64),
-    Ruled(&'static Rules),
+    /// A named zone whose UTC offset changes over time.
+    Varying(&'static Rules),
 }
 
 /// The error for an invalid time zone name.
@@ -40,13 +41,13 @@ impl Zone {
     pub const UTC: Self = Self(Kind::Fixed(0));
 
     fn new(rules: &'static Rules) -> Self {
-        Self(rules.fixed().map_or(Kind::Ruled(rules), Kind::Fixed))
+        Self(rules.fixed().map_or(Kind::Varying(rules), Kind::Fixed))
     }
 
     fn span(self, instant: i64) -> Span {
         match self.0 {
             Kind::Fixed(offset) => Span { from: i64::MIN, until: i64::MAX, offset },
-            Kind::Ruled(rules) => rules.span(instant),
+            Kind::Varying(rules) => rules.span(instant),
         }
     }
 
@@ -74,8 +75,9 @@ impl Zone {
         utc.checked_add_signed(TimeDelta::milliseconds(offset)).unwrap_or(utc)
     }
 
-    /// The instants of a local time under the offsets before and after a nearby transition. They are equal if
-    /// there is none. The first is earlier in an overlap, and later in a gap.
+    /// The instants of a local time under the offsets before and after a nearby transition. The two instants
+    /// are equal if there is no transition. The first instant is the earlier one in an overlap, and the later
+    /// one in a gap.
     fn candidate_instants(self, local: i64) -> (i64, i64) {
         if let Kind::Fixed(offset) = self.0 {
             let instant = local.saturating_sub(offset);
@@ -163,7 +165,7 @@ impl PartialEq for Zone {
     fn eq(&self, other: &Self) -> bool {
         match (self.0, other.0) {
             (Kind::Fixed(a), Kind::Fixed(b)) => a == b,
-            (Kind::Ruled(a), Kind::Ruled(b)) => std::ptr::eq(a, b),
+            (Kind::Varying(a), Kind::Varying(b)) => std::ptr::eq(a, b),
             _ => false,
         }
     }
@@ -180,7 +182,7 @@ impl fmt::Display for Zone {
                 write!(f, "GMT{sign}{:02}:{:02}", seconds / 3600, seconds / 60 % 60)?;
                 if seconds % 60 == 0 { Ok(()) } else { write!(f, ":{:02}", seconds % 60) }
             }
-            Kind::Ruled(rules) => f.write_str(&rules.name),
+            Kind::Varying(rules) => f.write_str(&rules.name),
         }
     }
 }
