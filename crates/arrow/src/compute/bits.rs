@@ -10,8 +10,8 @@ pub fn pack_bits<T: Copy>(values: &[T], test: impl Fn(T) -> bool) -> BooleanBuff
     BooleanBuffer::new(Buffer::from_vec(words), 0, values.len())
 }
 
-/// Packs up to 64 results into a word of a bitmap. They are first stored as bytes, because that loop
-/// vectorizes, unlike one that shifts each bit into place.
+/// Packs up to 64 results into a bitmap word. The results are first stored as bytes, because that loop
+/// vectorizes. A loop that shifts each bit into place does not.
 #[inline]
 pub(super) fn pack_word(results: impl Iterator<Item = bool>) -> u64 {
     /// Multiplying by this constant gathers the lowest bit of each byte into the highest byte.
