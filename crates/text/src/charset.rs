@@ -95,7 +95,8 @@ impl<R: Read> CharsetReader<R> {
         }
     }
 
-    /// Converts the first `filled` raw bytes, except those that are still too few to determine the encoding.
+    /// Converts the first `filled` raw bytes. Bytes that are too few to determine the encoding stay in the
+    /// buffer.
     fn convert(&mut self, filled: usize, is_end: bool) {
         let bytes = &self.raw[..filled];
         (self.text_offset, self.pending_bytes) = (0, 0);
@@ -177,7 +178,7 @@ mod tests {
         assert_eq!(
             read("Müller, 5 €\n".as_bytes(), "windows-1252"),
             "Müller, 5 €\n",
-            "it is UTF-8 after all"
+            "valid UTF-8 must override the declared charset"
         );
         assert_eq!(read(b"\x93\x8c\x8b\x9e", "Shift_JIS"), "東京");
         assert_eq!(Charset::named("UTF-8"), Some(Charset::UTF_8));
@@ -188,7 +189,7 @@ mod tests {
     fn encoding_is_guessed_from_the_content() {
         let guess = |text: &[u8]| Charset::guess(text).name();
         assert_eq!(guess("Müller".as_bytes()), "UTF-8");
-        assert_eq!(guess(&"Müller".as_bytes()[..2]), "UTF-8", "a character that is cut off");
+        assert_eq!(guess(&"Müller".as_bytes()[..2]), "UTF-8", "a truncated last character must be ignored");
         assert_eq!(guess(b"id;Stra\xdfe\n1;M\xfcnchner Stra\xdfe 5\n"), "windows-1252");
         assert_eq!(
             guess(b"\xcc\xee\xf1\xea\xe2\xe0;\xd1\xe0\xed\xea\xf2-\xcf\xe5\xf2\xe5\xf0\xe1\xf3\xf0\xe3\n"),

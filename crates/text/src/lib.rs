@@ -108,7 +108,8 @@ pub fn to_utf8(bytes: Vec<u8>) -> Vec<u8> {
     decode(bytes.clone()).map_or(bytes, String::into_bytes)
 }
 
-/// The position of the first invalid UTF-8 byte. It shows only that byte, because the text may be secret.
+/// The position of the first invalid UTF-8 byte. The error message shows only that byte, because the text may
+/// be secret.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct NotUtf8 {
     /// The byte offset from the start of the text.

@@ -42,7 +42,7 @@ fn characters_split_across_reads_are_decoded() {
     let bytes = utf16("a🦀é", false, u16::to_le_bytes);
     let read = |bytes: &[u8]| {
         let mut text = String::new();
-        Utf16Reader::new(OneByteReader(bytes), Encoding::Utf16Le).read_to_string(&mut text).expect("text");
+        Utf16Reader::new(OneByteReader(bytes), Encoding::Utf16Le).read_to_string(&mut text).expect("failed to decode UTF-16");
         text
     };
     assert_eq!(read(&bytes), "a🦀é");
@@ -51,7 +51,7 @@ fn characters_split_across_reads_are_decoded() {
 
 #[test]
 fn other_encodings_are_rejected_with_the_invalid_position() {
-    let error = decode(b"\xef\xbb\xbfid,name\n1,Zo\xeb\n".to_vec()).expect_err("Latin-1");
+    let error = decode(b"\xef\xbb\xbfid,name\n1,Zo\xeb\n".to_vec()).expect_err("Latin-1 must be rejected");
     assert_eq!((error.line, error.byte), (2, 15));
     assert_eq!(
         error.to_string(),
@@ -65,6 +65,6 @@ fn other_encodings_are_rejected_with_the_invalid_position() {
 
 #[test]
 fn text_over_the_size_limit_is_rejected() {
-    assert_eq!(read(&b"abc"[..], 3).expect("short enough"), "abc");
-    assert_eq!(read(&b"abcd"[..], 3).expect_err("too long").to_string(), "it is larger than 3 bytes");
+    assert_eq!(read(&b"abc"[..], 3).expect("the text is within the limit"), "abc");
+    assert_eq!(read(&b"abcd"[..], 3).expect_err("the text exceeds the limit").to_string(), "it is larger than 3 bytes");
 }
