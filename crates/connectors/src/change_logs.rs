@@ -5,8 +5,8 @@ use crate::api::connector::OptionMap;
 #[cfg(feature = "db")]
 use crate::db::{self, postgres};
 
-/// Adds the options of a refresh job to those of a CDC table. Other tables are left unchanged.
-/// `slot_suffix` identifies the job; without one it reads the slot that the table names.
+/// Adds a refresh job's options to the options of a CDC table. Other tables are left unchanged. `slot_suffix`
+/// identifies the job. Without a suffix, the job reads the slot that the table names.
 #[cfg_attr(not(feature = "db"), expect(unused_variables))]
 pub fn adapt_to_refresh_job(options: &mut OptionMap, slot_suffix: Option<&str>) {
     #[cfg(feature = "db")]
@@ -16,7 +16,8 @@ pub fn adapt_to_refresh_job(options: &mut OptionMap, slot_suffix: Option<&str>) 
     }
 }
 
-/// Explains what happens to the replication slot of this table when a materialized table over it is dropped.
+/// Describes what happens to this table's replication slot when a materialized table that reads it is
+/// dropped.
 #[cfg_attr(not(feature = "db"), expect(unused_variables))]
 pub fn describe_release(options: &OptionMap) -> Option<String> {
     #[cfg(feature = "db")]

@@ -192,8 +192,8 @@ struct CachedRows {
     share: MemoryShare,
 }
 
-/// The number of copies of a row that were sent, and that the current reload has read. A retraction
-/// decrements `read`, and may be read before its row if it is in another file.
+/// Counts the copies of a row: `sent` were emitted, and `read` were read by the current reload. A retraction
+/// decrements `read`. It may be read before its row, if the two are in different files.
 struct Counts {
     sent: i32,
     read: i32,
@@ -258,7 +258,7 @@ impl CachedRows {
     }
 
     /// Emits inserts for the rows that the last reload has read but not sent. Then emits deletes for the
-    /// cached rows that it has not read, and evicts them.
+    /// cached rows that the reload has not read, and evicts those rows.
     fn send_difference(&mut self, emit: &dyn Fn(ReloadEvent) -> bool) -> OperatorResult<()> {
         let Some((schema, converter)) = &self.encoding else { return Ok(()) };
         let parser = converter.parser();

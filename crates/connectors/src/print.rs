@@ -107,7 +107,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_prefix_names_the_subtask_only_when_there_are_several() {
+    fn prefix_includes_the_subtask_only_if_parallelism_exceeds_one() {
         assert_eq!(prefix("", 0, 1), b"");
         assert_eq!(prefix("", 0, 2), b"1> ");
         assert_eq!(prefix("out", 0, 1), b"out> ");

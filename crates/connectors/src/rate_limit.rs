@@ -5,7 +5,7 @@ use streamkeeper_dataflow::time::Timestamp;
 
 /// Batches per second, if the rate allows that many rows.
 const BATCHES_PER_SECOND: f64 = 20.0;
-/// Maximum time that the limiter catches up on after the source was not polled.
+/// Maximum backlog, in milliseconds, that the limiter makes up for after the source was not polled.
 const CATCH_UP_MS: f64 = 200.0;
 
 /// Makes a source's clock monotonic, so that setting the system clock back does not prolong waits.

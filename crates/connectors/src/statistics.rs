@@ -9,14 +9,14 @@ use streamkeeper_formats::parquet::ChunkStatistics;
 
 use crate::api::statistics::ColumnStatistics;
 
-/// The indices of at most `max_count` of `count` items, evenly spaced and including the first and the last.
-/// These two hold the extremes of a column by which the items are sorted.
+/// The indices of an evenly spaced sample of at most `max_count` out of `count` items. The sample includes
+/// the first and the last item, because they hold the extremes of a sorted column.
 pub(crate) fn sample_indices(count: usize, max_count: usize) -> Vec<usize> {
     let sampled = count.min(max_count);
     (0..sampled).map(|index| index * (count - 1) / (sampled - 1).max(1)).collect()
 }
 
-/// The statistics of a column in a table of `row_count` rows, of which `chunks` are a sample.
+/// Estimates a column's statistics in a table of `row_count` rows. `chunks` is a sample of the table.
 pub(crate) fn column_statistics(chunks: &[ChunkStatistics], row_count: f64) -> ColumnStatistics {
     let sampled_rows: f64 = chunks.iter().map(|chunk| chunk.row_count as f64).sum();
     if sampled_rows == 0.0 {
@@ -50,8 +50,9 @@ fn value_count(chunk: &ChunkStatistics) -> f64 {
     chunk.row_count.saturating_sub(chunk.null_count.unwrap_or(0)) as f64
 }
 
-/// The number of distinct values among `total`, if `distinct` were found in a random sample of `sampled`.
-/// It assumes that all values are equally frequent, and searches for the count that explains the sample.
+/// Estimates the number of distinct values among `total` values, given `distinct` in a random sample of
+/// `sampled` values. Assumes that all values are equally frequent, and searches for the count that explains
+/// the sample.
 fn extrapolate(distinct: f64, sampled: f64, total: f64) -> f64 {
     if sampled >= total || distinct < 1.0 {
         return distinct;

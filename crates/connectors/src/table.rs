@@ -33,7 +33,7 @@ pub fn metadata_type(connector: &str, key: &str) -> Option<DataType> {
     find(connector)?.metadata.and_then(|metadata| (metadata.type_of)(key))
 }
 
-/// The keys that [`metadata_type`] knows, for messages; `None`: the connector has no metadata.
+/// The keys that [`metadata_type`] knows, for messages. `None` if the connector has no metadata.
 pub fn metadata_keys(connector: &str) -> Option<&'static str> {
     find(connector)?.metadata.map(|metadata| metadata.keys)
 }
@@ -70,8 +70,8 @@ pub fn snapshot_option(connector: &str) -> Option<(&'static str, &'static str)> 
     (connector == zookeeper::CONNECTOR.name).then_some(zookeeper::SNAPSHOT)
 }
 
-/// Sets the default quorum of a `zookeeper` table that has none. The table gets none of the process's
-/// credentials, which would give any query access to the cluster's znodes.
+/// Sets the default quorum of a `zookeeper` table that has no quorum. The table does not inherit the
+/// process's credentials, because they would give any query access to the cluster's znodes.
 #[doc(hidden)]
 pub fn default_to_quorum(options: &mut BTreeMap<String, String>, quorum: &str) {
     if options.get("connector").is_some_and(|connector| connector == zookeeper::CONNECTOR.name) {

@@ -68,7 +68,7 @@ impl Generator {
 
     /// The approximate maximum size of a value in bytes.
     pub(super) fn bytes(&self) -> usize {
-        let items = |length: &usize, of: usize| length.saturating_mul(of);
+        let items = |length: &usize, item_bytes: usize| length.saturating_mul(item_bytes);
         match &self.kind {
             Kind::Text { length, .. } => *length,
             Kind::Array { length, item } => items(length, item.bytes()),
@@ -226,10 +226,10 @@ fn random(column: &Field, options: &Options<'_>) -> Result<Kind, ConnectorError>
             let value = Box::new(Generator { kind: count, null_rate: 0.0 });
             Ok(Kind::Map { length, key: key("element", item)?, value })
         }
-        TypeKind::Map(of, to) => Ok(Kind::Map {
+        TypeKind::Map(key_type, value_type) => Ok(Kind::Map {
             length: element_count(&option("length"), options)?,
-            key: key("key", of)?,
-            value: part("value", to)?,
+            key: key("key", key_type)?,
+            value: part("value", value_type)?,
         }),
         TypeKind::Row(fields) => {
             let fields = fields.iter().map(|field| part(&field.name, &field.data_type).map(|part| *part));

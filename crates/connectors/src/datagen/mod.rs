@@ -86,7 +86,7 @@ pub(crate) trait ValueGenerator: Clone + Send + Sync + 'static {
     /// The approximate maximum size of a value in bytes.
     fn bytes(&self) -> usize;
 
-    /// Appends the value of a row: a function of a random number, the row's number and its time.
+    /// Appends a row's value. The value is computed from a random number, the row number and the row's time.
     fn append(&mut self, column: &mut Column, random: u64, row: u64, at: Timestamp) -> OperatorResult<()>;
 }
 
@@ -253,7 +253,8 @@ impl<G: ValueGenerator> SourceReader<RecordBatch> for DataGenReader<G> {
         position.rows = self.rows;
         position.set_rate(self.rows_per_second);
         self.splits.push_back((split.id, position));
-        // After a rescale the splits, which are fixed at the first start, are spread unevenly.
+        // The splits are fixed at the first start, so a rescale can spread them unevenly. Give this reader
+        // its splits' fraction of the total rate.
         let fraction: f64 = self.splits.iter().map(|(_, position)| 1.0 / position.step as f64).sum();
         self.rate_limiter = RateLimiter::new(self.rows_per_second * fraction);
         Ok(())

@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 use streamkeeper_dataflow::time::Timestamp;
 use streamkeeper_formats::codec::BATCH_ROWS;
 
-/// The rows `index`, `index + step`, … below `rows`. `next` is the next row to generate.
+/// A split that generates every `step`-th row number below `rows`. `next` is the next row to generate.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) struct DataGenSplit {
     pub(super) next: u64,
@@ -106,7 +106,7 @@ mod tests {
                 DataGenSplit { next: 0, step: 1, rows: None, seed: 0, began_ms: Some(0), rate: None };
             let mut now = 0;
             while now < 2_000 {
-                match split.due_rows(now, rate).expect("an open loop") {
+                match split.due_rows(now, rate).expect("the split is in open-loop mode") {
                     Ok(rows) => {
                         let last = split.next + rows as u64 - 1;
                         assert_eq!(split.due_ms(split.next, rate), Some(now), "{rate}");

@@ -26,8 +26,8 @@ use ErrorClass::{Configuration, DataStream, Document, IndexName, Transient};
 const CHECK_CREDENTIALS: ErrorClass =
     Configuration("Check 'username' and 'password', and the user's privileges");
 
-/// Known errors, by a part of their type or reason. The first match counts. Servers report many causes as
-/// `illegal_argument_exception`, so those are recognized by how their reason starts or by fixed words in it.
+/// Known errors, recognized by a part of their type or reason. The first match applies. Servers use the type
+/// `illegal_argument_exception` for many causes, so those errors are recognized by their reason.
 const KNOWN_ERRORS: &[(Pattern, ErrorClass)] = &[
     // A full disk, or an index that is read-only or closed.
     (Pattern::Type("cluster_block_exception"), Transient),
@@ -82,7 +82,7 @@ fn causes(error: &Value) -> impl Iterator<Item = &Value> {
     std::iter::successors(Some(error), |error| error.get("caused_by")).take(3)
 }
 
-/// The class of an error with this HTTP status; `None` if neither is known.
+/// Classifies an error by its body, or else by its HTTP status. Returns `None` if neither is recognized.
 pub(super) fn classify(status: u16, error: &Value) -> Option<ErrorClass> {
     let known = KNOWN_ERRORS.iter().find(|(pattern, _)| pattern.matches(error));
     known.map(|(_, class)| *class).or(match status {

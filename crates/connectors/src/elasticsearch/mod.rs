@@ -36,7 +36,7 @@ use crate::contents::ContentsSupport;
 use crate::upsert::merging_updates;
 use streamkeeper_tls::client_settings::{SslMode, TlsClientSettings};
 
-/// The connector under one of its names. All versions use the same `_bulk` API.
+/// Defines the connector under the given name. All Elasticsearch versions use the same `_bulk` API.
 pub(crate) const fn named(name: &'static str) -> Connector {
     Connector { name, ..CONNECTOR }
 }

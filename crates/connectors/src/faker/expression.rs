@@ -107,7 +107,7 @@ impl Parser {
             choices.push(self.text(rest)?);
             let text = TextTemplate::OneOf(choices);
             return Ok(if ["internet.domainword", "internet.username"].contains(&key.as_str()) {
-                TextTemplate::Lower(Box::new(text))
+                TextTemplate::Lowercase(Box::new(text))
             } else {
                 text
             });
@@ -134,7 +134,7 @@ impl Parser {
                 repetition_range(arguments, (3, 3)).map(|(min, _)| {
                     let others = TextTemplate::Repeated(Box::new(others), ((min - 1).max(0), min + 5));
                     TextTemplate::All(vec![
-                        TextTemplate::Capital(Box::new(first)),
+                        TextTemplate::Capitalized(Box::new(first)),
                         others,
                         TextTemplate::Fixed(b".".into()),
                     ])
@@ -386,7 +386,7 @@ mod tests {
                     .all(|value| !value.is_empty() && !value.contains("#{")),
                 "{name}"
             );
-            let (provider, method) = name.split_once('.').expect("a provider");
+            let (provider, method) = name.split_once('.').expect("a name of the form provider.method");
             let line = manual.lines().find(|line| line.starts_with(&format!("| `{provider}` |")));
             assert!(line.is_some_and(|line| line.split([' ', ',']).any(|word| word == method)), "{name}");
         }

@@ -47,17 +47,18 @@ pub(super) enum TextTemplate {
     Character(Vec<char>),
     /// A decimal number: the range of unscaled values, and the scale.
     Number((i64, i64), u8),
-    /// Milliseconds from now, or since the epoch; written as a TIMESTAMP unless there is a pattern.
+    /// A timestamp. `range` is in milliseconds, relative to the current time or to the epoch. Without a
+    /// pattern, the value is formatted as a SQL TIMESTAMP.
     Moment {
         range: (i64, i64),
         is_from_now: bool,
         pattern: Option<Pattern>,
     },
-    /// Milliseconds from now, written as nanoseconds of the day.
+    /// A time of day, written in nanoseconds. The range is in milliseconds relative to the current time.
     TimeOfDay((i64, i64)),
-    Lower(Box<TextTemplate>),
+    Lowercase(Box<TextTemplate>),
     /// Capitalizes the first letter.
-    Capital(Box<TextTemplate>),
+    Capitalized(Box<TextTemplate>),
 }
 
 impl TextTemplate {
@@ -93,11 +94,11 @@ impl TextTemplate {
             Self::TimeOfDay(range) => {
                 write_i64((now_ms + random.between(*range)).rem_euclid(DAY_MS) * 1_000_000, out)
             }
-            Self::Lower(text) => {
+            Self::Lowercase(text) => {
                 text.write(random, now_ms, out);
                 out[begin..].make_ascii_lowercase();
             }
-            Self::Capital(text) => {
+            Self::Capitalized(text) => {
                 text.write(random, now_ms, out);
                 out.get_mut(begin).into_iter().for_each(u8::make_ascii_uppercase);
             }
@@ -115,7 +116,7 @@ impl TextTemplate {
             Self::Character(_) => 4,
             Self::Number(..) | Self::TimeOfDay(_) | Self::Moment { pattern: None, .. } => 32,
             Self::Moment { .. } => 1024,
-            Self::Lower(text) | Self::Capital(text) => text.max_bytes(),
+            Self::Lowercase(text) | Self::Capitalized(text) => text.max_bytes(),
         }
     }
 }

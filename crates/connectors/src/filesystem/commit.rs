@@ -83,7 +83,7 @@ impl PendingFile {
         Some((marker_path(self.visible.parent()?, writer), checkpoint.parse().ok()?))
     }
 
-    /// For an overwrite: the directory to clear, and the name prefix of this sink's files, which must stay.
+    /// The directory that an overwrite clears, and the name prefix of this sink's own files, which must stay.
     fn overwrite_scope(&self) -> Option<(&Path, String)> {
         let name = self.visible.file_name()?.to_str()?;
         let own_prefix = name.split('-').take(3).map(|part| format!("{part}-")).collect();
@@ -111,7 +111,8 @@ impl PendingFile {
         Ok(false)
     }
 
-    /// Verifies that a file that exists under neither name was committed before it was removed.
+    /// Handles a file that has neither its hidden nor its visible name. Verifies that the file was committed
+    /// before it was removed.
     fn check_was_committed(&self) -> OperatorResult<()> {
         let names = format!("neither {} nor {} exists", self.pending.display(), self.visible.display());
         let Some((marker, checkpoint)) = self.marker() else {

@@ -77,8 +77,8 @@ impl FileColumns {
         self.constants.iter().map(|constant| self.value(constant, path)).collect()
     }
 
-    /// Evaluates a pushdown for the output columns on a file's constants. Returns the part that remains for the
-    /// decoder's columns, whose predicate is FALSE if the file has no matching row.
+    /// Evaluates a pushdown on a file's constant columns, and returns the remaining pushdown for the
+    /// decoder's columns. The returned predicate is FALSE if the file has no matching row.
     pub(crate) fn residual_pushdown(&self, pushdown: &Pushdown, constants: &[ArrayRef]) -> Pushdown {
         let predicate = pushdown.predicate.rewrite(&|column, domain| match self.output.get(column) {
             Some(FileColumnSource::File(constant)) => {

@@ -108,7 +108,7 @@ mod tests {
 
     fn read(reader: &mut dyn SourceReader<Records<String>>) -> Vec<String> {
         let mut read = Vec::new();
-        while let Poll::Batch { batch, .. } = reader.poll(0).expect("readable") {
+        while let Poll::Batch { batch, .. } = reader.poll(0).expect("the file is readable") {
             read.extend(batch.values);
         }
         read
@@ -120,24 +120,24 @@ mod tests {
         let path = directory.path().join("text");
         let text: Vec<String> =
             (0..20_000).map(|n| if n == 7 { String::new() } else { n.to_string() }).collect();
-        std::fs::write(&path, text.join("\r\n")).expect("written");
+        std::fs::write(&path, text.join("\r\n")).expect("the file is written");
 
         let source = FileSource::text_lines(&path);
         let context = OperatorContext::detached("lines", 0, 1);
         let mut enumerator = source.enumerator(1, None).expect("a file");
         let streamkeeper_dataflow::source::Assignment::Split(split) = enumerator.next_split(0) else {
-            panic!("no split")
+            panic!("expected a split")
         };
 
         let mut reader = source.reader(&context).expect("a reader");
-        reader.add_split(split).expect("opened");
-        let Poll::Batch { batch, .. } = reader.poll(0).expect("readable") else { panic!("no batch") };
+        reader.add_split(split).expect("the split opens");
+        let Poll::Batch { batch, .. } = reader.poll(0).expect("the file is readable") else { panic!("expected a batch") };
         let mut lines = batch.values;
         assert!(lines.len() < text.len());
 
         let mut resumed = source.reader(&context).expect("a reader");
         for split in reader.snapshot().expect("positions") {
-            resumed.add_split(split).expect("opened");
+            resumed.add_split(split).expect("the split opens");
         }
         lines.extend(read(resumed.as_mut()));
         assert!(lines == text, "{} lines, expected {}", lines.len(), text.len());

@@ -226,7 +226,7 @@ mod tests {
         assert_eq!(writer.state().len(), 3);
         commit(&sink, &mut *writer, 2);
         assert_eq!(take_committed(directory.path()), ["dt=1970-01-01"]);
-        assert_eq!(writer.state().len(), 2, "these are known after a restore");
+        assert_eq!(writer.state().len(), 2, "uncommitted partitions stay in the state");
 
         // A late row causes the partition to be committed again.
         writer.write(rows(&[Some("1970-01-01")])).unwrap();

@@ -13,7 +13,7 @@ pub(crate) struct PartitionTime {
 }
 
 impl PartitionTime {
-    /// The time of a partition; `None`: one of its values is NULL.
+    /// The time of a partition, or `None` if one of its values is NULL.
     ///
     /// # Errors
     /// When the values do not form a timestamp.

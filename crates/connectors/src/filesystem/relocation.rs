@@ -115,7 +115,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn root_is_the_directory_of_a_file_or_glob() {
+    fn table_root_is_the_directory_of_its_file_or_glob() {
         let dir = tempfile::tempdir().unwrap();
         let at = |name: &str| dir.path().join(name);
         std::fs::write(at("a.csv"), "1\n").unwrap();

@@ -21,7 +21,7 @@ const MAGIC_V1: &[u8] = b"share1";
 /// Identifies a file by a hash of its name.
 pub(super) type FileNameHash = [u8; 16];
 
-/// The checkpointed state of a share.
+/// The checkpointed state of a share: the subset of a monitored table's files that one reader handles.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) struct FileShare {
     pub(super) number: u32,
@@ -118,8 +118,8 @@ impl FileShare {
 /// The magic bytes at the start of a payload that bundles several splits.
 pub(super) const BUNDLE_MAGIC: &[u8] = b"several1";
 
-/// Assigns shares, and file ranges that were started before the table was monitored. A reader with a share
-/// never requests another split, so each reader gets all its splits in one bundle.
+/// Assigns shares, and the file ranges that were started before the table was monitored. A reader with a
+/// share never requests another split, so each reader gets all its splits in one bundle.
 pub(super) struct ShareEnumerator {
     /// The unassigned splits of each reader. A split always maps to the same reader.
     splits: Vec<Vec<Split>>,

@@ -48,8 +48,8 @@ use super::watch::WatchingReader;
 /// Maximum size of a split when an uncompressed file is divided among readers.
 const SPLIT_BYTES: u64 = 16 << 20;
 
-/// A byte range of a file, and the read position in it. For a columnar file: a range of row groups, and the
-/// number of the file's rows that were read.
+/// A byte range of a file, and the read position in it. In a columnar file, the range counts row groups, and
+/// the position is the number of the file's rows that were read.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct FileRange {
     pub(crate) path: PathBuf,
@@ -245,8 +245,8 @@ impl FileSource {
         Ok(ranges)
     }
 
-    /// Whether a reader can start at any line end of this file, because no line end is inside a value or a
-    /// multi-byte character.
+    /// Whether a reader can start at any line end of this file. This requires that no line end is inside a
+    /// value or a multi-byte character.
     fn is_splittable(&self, format: &Format, path: &Path) -> OperatorResult<bool> {
         let failed = |e| OperatorError::io(format!("cannot read {}", path.display()), &e);
         if is_workbook(path) {

@@ -110,7 +110,7 @@ fn parquet_statistics(
     Ok(TableStatistics { row_count, columns })
 }
 
-/// Estimates the number of lines in a text file from the length of its first ones.
+/// Estimates the number of lines in a text file from the length of its first lines.
 fn line_count(file: &InputFile, content: Content) -> OperatorResult<f64> {
     let mut text = Vec::new();
     let read = input::open(&file.path, 0, content)?.text.take(SAMPLE_BYTES).read_to_end(&mut text);

@@ -125,7 +125,7 @@ const OPTIONS: &[OptionSpec] = &[
     needless("source.report-statistics"),
 ];
 
-/// Options of tables that are `PARTITIONED BY`.
+/// The options of a table with a `PARTITIONED BY` clause.
 const PARTITION_OPTIONS: &[OptionSpec] = &[
     text(
         "sink.partition-commit.policy.kind",

@@ -51,7 +51,7 @@ pub(super) enum Change {
 }
 
 impl Tail {
-    /// Checks the file for changes. `quiet_ms` is how long it has had this length.
+    /// Checks the file for changes. `quiet_ms` is how long the file has had the length `length`.
     pub(super) fn check(&mut self, path: &Path, length: u64, quiet_ms: i64) -> io::Result<Change> {
         let range = |position, end| FileRange {
             path: path.to_owned(),
@@ -93,7 +93,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn tail_detects_growth_timed_out_lines_and_replacement() {
+    fn tail_detects_appends_partial_line_timeouts_and_file_replacement() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("log");
         let write = |text: &str| {
@@ -113,7 +113,7 @@ mod tests {
         // Data may have been appended since the reader reached the end.
         assert_eq!(grown(check(length, 0)), (4, Some(4)));
         assert_eq!(check(length, PARTIAL_LINE_TIMEOUT_MS - 1), Change::None);
-        let Change::FinalLine(rest) = check(length, PARTIAL_LINE_TIMEOUT_MS) else { panic!("it has a rest") };
+        let Change::FinalLine(rest) = check(length, PARTIAL_LINE_TIMEOUT_MS) else { panic!("expected the unterminated last line") };
         assert_eq!((rest.position, rest.end), (Some(4), Some(5)));
 
         let length = write("a\nb\ncd\ne\n");

@@ -108,10 +108,10 @@ fn utf_16_file_resumes_at_its_decoded_offset() {
 
     let source = source(&path, CsvOptions::default());
     let mut splits = source.enumerator(1, None).unwrap();
-    let Assignment::Split(split) = splits.next_split(0) else { panic!("there is a file") };
+    let Assignment::Split(split) = splits.next_split(0) else { panic!("expected a split") };
     let mut reader = source.reader(&OperatorContext::detached("t", 0, 1)).unwrap();
     reader.add_split(split).unwrap();
-    let Poll::Batch { batch, .. } = reader.poll(0).unwrap() else { panic!("there are rows") };
+    let Poll::Batch { batch, .. } = reader.poll(0).unwrap() else { panic!("expected a batch") };
 
     let mut resumed = source.reader(&OperatorContext::detached("t", 0, 1)).unwrap();
     reader.snapshot().unwrap().into_iter().for_each(|split| resumed.add_split(split).unwrap());
@@ -138,7 +138,7 @@ fn malformed_records_go_to_dead_letters_unchanged() {
     let failing = || {
         let mut splits = table.enumerator(1, None).unwrap();
         let mut reader = table.reader(&OperatorContext::detached("files", 0, 1)).unwrap();
-        let Assignment::Split(split) = splits.next_split(0) else { panic!("no split") };
+        let Assignment::Split(split) = splits.next_split(0) else { panic!("expected a split") };
         reader.add_split(split).unwrap();
         reader.poll(0).map(|_| ()).unwrap_err().to_string()
     };
@@ -160,7 +160,7 @@ fn malformed_records_go_to_dead_letters_unchanged() {
     let field = |name: &str| written.iter().map(|letter| letter[name].clone()).collect::<Vec<_>>();
     assert_eq!(field("line"), [3, 5, 8]);
     assert_eq!(field("record"), [Some("x,2,3,4"), None, Some("\"a\nb\",5,5")].map(serde_json::Value::from));
-    assert_eq!(field("bytes")[1], "TfxuY2hlbiwz", "its bytes are kept");
+    assert_eq!(field("bytes")[1], "TfxuY2hlbiwz", "a non-UTF-8 record is stored as Base64");
     assert_eq!(field("reason")[1], "it is not UTF-8");
     assert!(field("path").iter().all(|found| *found == path.to_string_lossy().as_ref()));
     assert_eq!(context.metrics.num_records_in_errors.get(), 3);

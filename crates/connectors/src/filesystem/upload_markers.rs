@@ -18,8 +18,8 @@ use streamkeeper_files::disk;
 
 use super::commit::failed;
 
-/// If a commit was interrupted less than this long ago, a missing object is assumed to have been consumed. A
-/// lifecycle rule aborts an upload after one day at the earliest, and this is half of that.
+/// If a commit was interrupted less than this long ago, a missing object is assumed to have been consumed.
+/// The value is half a day, because a lifecycle rule aborts an upload after one day at the earliest.
 const MAX_INTERRUPTION_MS: i64 = 12 * 3_600_000;
 
 /// The markers of one writer, as they were before the current commit.
@@ -78,8 +78,8 @@ impl UploadMarkers {
         path.into()
     }
 
-    /// Verifies that an object was committed and then removed by a consumer, when both the object and its
-    /// upload are missing.
+    /// Handles an object that is missing and has no pending upload. Verifies that the object was committed
+    /// and then removed by a consumer.
     pub(super) fn check_was_consumed(&self, object: &Path, checkpoint: CheckpointId) -> OperatorResult<()> {
         if checkpoint <= self.committed {
             return Ok(());
@@ -106,8 +106,8 @@ impl UploadMarkers {
         )))
     }
 
-    /// Withdraws this attempt's start marker, so that the next restore does not blame a consumer for an upload
-    /// that was already missing.
+    /// Removes this attempt's start marker. Otherwise the next restore would assume that an already missing
+    /// upload was committed and consumed.
     pub(super) fn withdraw(&self) {
         if self.interrupted.is_some_and(|start| start.checkpoint >= self.checkpoint) {
             return;

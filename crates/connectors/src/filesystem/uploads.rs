@@ -207,8 +207,8 @@ pub(super) fn write_success_file(complete: &Path, writer: &str) -> OperatorResul
     disk::write_remote(complete, String::new()).map_err(|e| failed("write", complete, &e))
 }
 
-/// Checks that an upload that no longer exists was completed. Returns its object's modification time, unless
-/// a consumer has removed it.
+/// Checks that a missing upload was completed. Returns the object's modification time, or `None` if a
+/// consumer has removed the object.
 fn check_was_committed(
     object: &PendingObject,
     markers: &UploadMarkers,
@@ -229,8 +229,8 @@ fn check_was_committed(
     }
 }
 
-/// Removes a directory's visible objects, except for those with the prefix `own_prefix` or written after
-/// `until`.
+/// Removes a directory's visible objects. Retains the objects that have the prefix `own_prefix`, or were
+/// written after `until`.
 fn remove_overwritten(directory: &Path, own_prefix: &str, until: Option<SystemTime>) -> OperatorResult<()> {
     let found = disk::list(directory).map_err(|e| failed("list", directory, &e))?;
     let others = found.iter().filter(|(name, about)| {

@@ -31,7 +31,7 @@ const MAX_FILES: usize = 10_000_000;
 /// Maximum number of tailed files per share. The most recently changed are kept.
 const MAX_TAILS: usize = 100_000;
 
-/// The reader state of a share.
+/// The reader's state for one [`FileShare`].
 struct MonitoredShare {
     share: FileShare,
     known: HashSet<FileNameHash>,
@@ -77,8 +77,8 @@ impl WatchingReader {
         }
     }
 
-    /// Lists the table's files. A listing is not atomic, so it can show a changelog's new file without the
-    /// last changes before it. A second listing, up to that file, has them all.
+    /// Lists the table's files. A listing is not atomic, so it can show a changelog's new file but miss the
+    /// changes just before it. In that case the files are listed again, up to the new file.
     fn list(&self) -> Result<Vec<InputFile>, ConnectorError> {
         let selection = &self.source.selection;
         let files = selection.list(&self.source.path)?;
@@ -99,7 +99,8 @@ impl WatchingReader {
 
     /// Discovers new and changed files.
     fn discover_files(&mut self, now_ms: Timestamp) -> OperatorResult<()> {
-        // A changelog's open file may have grown since its end was read. Those lines precede all later files.
+        // A changelog's open file may have grown since its end was read. The appended lines must be read
+        // before any later file.
         if self.source.selection.is_changelog && self.shares.iter().any(|share| share.files.has_files()) {
             return Ok(());
         }
@@ -384,7 +385,7 @@ mod tests {
         assert_eq!(all(&mut *splits, 0), ["a", "b", "c", "d"]);
 
         add("e");
-        assert_eq!(all(&mut *splits, 999), Vec::<String>::new(), "it is not time to look");
+        assert_eq!(all(&mut *splits, 999), Vec::<String>::new(), "the next discovery is not due yet");
         assert_eq!(all(&mut *splits, 1_000), ["e"]);
 
         // Rescale from two readers to one. Unassigned splits are in the enumerator's state.
@@ -433,7 +434,7 @@ mod tests {
         let mut splits = table.enumerator(1, None).unwrap();
         let context = OperatorContext::detached("watched", 0, 1);
         let mut reader = table.reader(&context).unwrap();
-        assert_eq!(read(&mut *reader, &mut *splits, 0, 0), ["1"], "a line may be half there");
+        assert_eq!(read(&mut *reader, &mut *splits, 0, 0), ["1"], "an unterminated line is held back");
         assert!(read(&mut *reader, &mut *splits, 0, 1_000).is_empty());
 
         write("x,1\nx,20\nx,3\n");
@@ -445,7 +446,7 @@ mod tests {
         let mut reader = table.reader(&context).unwrap();
         assert_eq!(read(&mut *reader, &mut *splits, 0, 0), ["4"]);
         assert!(read(&mut *reader, &mut *splits, 0, 59_000).is_empty());
-        assert_eq!(read(&mut *reader, &mut *splits, 0, 70_000), ["5"], "nothing more comes");
+        assert_eq!(read(&mut *reader, &mut *splits, 0, 70_000), ["5"], "the unterminated line has timed out");
 
         write("x,1\nx,20\nx,3\nx,4\nx,56\nx,7\n");
         assert_eq!(read(&mut *reader, &mut *splits, 0, 71_000), ["7"]);
@@ -492,7 +493,7 @@ mod tests {
                     Poll::Batch { .. } => return reader.snapshot().unwrap(),
                     Poll::NeedSplit => match splits.next_split(0) {
                         Assignment::Split(split) => reader.add_split(split).unwrap(),
-                        Assignment::NoMoreSplits => panic!("there is a file"),
+                        Assignment::NoMoreSplits => panic!("expected a split"),
                     },
                     _ => {}
                 }
@@ -520,7 +521,7 @@ mod tests {
     fn splits_checkpointed_by_earlier_builds_are_decoded() {
         let share = b"share1\x00\x01\x02/d\x01ABCDEFGHIJKLMNOP\x01\x04/d/a\x00\x00\x01\xac\x02";
         let split = Split { id: "files 1 of 1".into(), payload: share.to_vec(), watermark: 0 };
-        let share = FileShare::of(&split).unwrap().expect("it is one");
+        let share = FileShare::of(&split).unwrap().expect("the split is a share");
         assert_eq!((share.of, share.known.as_slice()), (1, [*b"ABCDEFGHIJKLMNOP"].as_slice()));
         let of_file = Split { payload: share.open[0].clone(), ..split };
         let range =

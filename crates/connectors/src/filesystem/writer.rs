@@ -47,8 +47,8 @@ pub(super) struct WriterOptions {
 pub(super) struct FileWriter {
     options: Arc<WriterOptions>,
     directory: PathBuf,
-    /// Rows that are not encoded yet, each batch less than half as long as the one before. `None` once rows
-    /// go straight to the encoder.
+    /// Rows that are not encoded yet. Each batch is less than half as long as the previous batch. `None` once
+    /// rows go straight to the encoder.
     staged: Option<Vec<RecordBatch>>,
     encoder: FileEncoder,
     buffer: Vec<u8>,

@@ -5,7 +5,7 @@ use super::format::partition::{FIRST_FIELD_ID, PartitionField, PartitionSpec, Tr
 use super::format::schema::Schema;
 use crate::api::catalog::ExternalTable;
 
-/// The table that a statement declares; its options are its properties.
+/// Converts a table's DDL definition to a new Iceberg table. The table options become table properties.
 pub(super) fn new_table(table: &ExternalTable) -> Result<NewTable, String> {
     let (schema, last_column) = Schema::of_sql(&table.columns, &table.primary_key)?;
     let field = |(id, name): (i32, &String)| {

@@ -107,8 +107,8 @@ impl Table {
         Ok(None)
     }
 
-    /// Reads an earlier metadata file. Returns `None` if it was deleted, or the catalog's clients cannot read
-    /// it.
+    /// Reads an earlier metadata file. Returns `None` if the file was deleted, or is not readable by the
+    /// catalog's clients.
     fn earlier_metadata(&self, file: &str) -> OperatorResult<Option<Metadata>> {
         let parsed = match self.storage.read_if_exists(file) {
             Ok(bytes) => bytes.map(Metadata::parse_file).transpose(),

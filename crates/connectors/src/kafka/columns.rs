@@ -41,7 +41,7 @@ pub(super) struct Columns {
 }
 
 impl Columns {
-    /// For `upsert-kafka`: the key is the primary key.
+    /// Creates the columns of an `upsert-kafka` table, whose record key is the primary key.
     pub(super) fn by_primary_key(
         table: &TableDescriptor,
         options: &Options<'_>,
@@ -147,7 +147,8 @@ impl Columns {
     }
 }
 
-/// Describes the record key. All its columns must start with `prefix`, which the format does not see.
+/// Describes the record key. The names of all key columns must start with `prefix`. The prefix is removed
+/// before the names are passed to the format.
 fn key_part(
     table: &TableDescriptor,
     options: &Options<'_>,

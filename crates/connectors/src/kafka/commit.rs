@@ -64,8 +64,8 @@ impl TransactionalIdPool {
         self.state().ids.iter().any(|(committed, _)| committed == id)
     }
 
-    /// Records that the writer with this id prefix has taken a checkpoint, which no longer contains the
-    /// transactions committed so far.
+    /// Records that the writer with this id prefix has taken a checkpoint. That checkpoint does not contain
+    /// the transactions that were committed so far.
     pub(super) fn snapshot(&self, prefix: &str, checkpoint: CheckpointId) {
         let mut state = self.state();
         let own = state.ids.iter_mut().filter(|(id, _)| belongs_to_writer(id, prefix));
@@ -115,8 +115,8 @@ fn decode(committables: &[Committable]) -> OperatorResult<Vec<PendingTransaction
 }
 
 impl KafkaCommitter {
-    /// Commits transactions, and passes each one's checkpoint and id to `done`, even if the broker has
-    /// aborted it.
+    /// Commits transactions, and passes the checkpoint and id of each to `done`. `done` is called even for a
+    /// transaction that the broker has aborted.
     fn commit_transactions(
         &self,
         committables: &[Committable],
@@ -192,8 +192,8 @@ impl KafkaCommitter {
         // The ids are not returned to the pool, because their writers no longer exist.
         self.commit_transactions(committables, |_, _| {})?;
 
-        let kept = decode(committables)?.into_iter().chain(decode(held)?);
-        let kept: BTreeSet<String> = kept.map(|written| written.id).collect();
+        let retained = decode(committables)?.into_iter().chain(decode(held)?);
+        let retained_ids: BTreeSet<String> = retained.map(|transaction| transaction.id).collect();
 
         let mut client = self.client.lock().unwrap_or_else(PoisonError::into_inner);
         let open = match client.open_transactions() {
@@ -212,7 +212,7 @@ impl KafkaCommitter {
         let is_lingering = |id: &String| {
             id.strip_prefix(&ours).is_some_and(|rest| {
                 let writer_attempt = rest.split('-').next().and_then(|number| number.parse::<u32>().ok());
-                !kept.contains(id) && is_stale_output(writer_attempt, attempt)
+                !retained_ids.contains(id) && is_stale_output(writer_attempt, attempt)
             })
         };
         for (id, _) in open.iter().filter(|(id, has_records)| *has_records && is_lingering(id)) {
@@ -299,10 +299,10 @@ mod tests {
         let id_pool = TransactionalIdPool::default();
         id_pool.on_committed(1, "p-0-1".into());
         id_pool.on_committed(1, "p-01-1".into());
-        assert_eq!(id_pool.take("p-0"), None, "a restore of checkpoint 1 commits it again");
+        assert_eq!(id_pool.take("p-0"), None, "a restore of checkpoint 1 would commit the id again");
         id_pool.snapshot("p-0", 3);
         id_pool.on_committed(2, "p-0-2".into());
-        assert_eq!(id_pool.take("p-0"), None, "and so may one of checkpoint 2");
+        assert_eq!(id_pool.take("p-0"), None, "a restore of checkpoint 2 may commit the id again");
         id_pool.on_committed(3, "p-0-3".into());
         assert_eq!(id_pool.take("p-0").as_deref(), Some("p-0-1"));
         assert_eq!((id_pool.take("p-0"), id_pool.take("p-01")), (None, None));

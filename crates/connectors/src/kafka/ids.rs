@@ -28,9 +28,9 @@ pub(super) fn writer(id: &str) -> Option<(&str, bool)> {
     let (writer, _) = id.rsplit_once('-')?;
     let process = writer.rsplit('-').nth(2)?;
     let is_dead = || {
-        let (here, rest) = process.rsplit_once('.')?.0.rsplit_once('.')?;
-        let pid = u32::from_str_radix(rest, 16).ok()?;
-        if here != pid_scope()? {
+        let (scope, pid_hex) = process.rsplit_once('.')?.0.rsplit_once('.')?;
+        let pid = u32::from_str_radix(pid_hex, 16).ok()?;
+        if scope != pid_scope()? {
             return None;
         }
         Some(self::process_identity(pid).is_none_or(|now| now != process))
@@ -70,9 +70,9 @@ mod tests {
         assert_eq!(writer(&id), Some((own.as_str(), false)));
         let process = process_identity(std::process::id()).unwrap();
         let is_dead = |other: &str| writer(&id.replace(&process, other)).unwrap().1;
-        assert!(is_dead(&format!("{process}0")), "another one has its number now");
+        assert!(is_dead(&format!("{process}0")), "another process has reused the pid");
         assert!(is_dead(&format!("{}.{:x}.1", pid_scope().unwrap(), u32::MAX)));
-        assert!(!is_dead(&format!("0{process}")), "another machine");
-        assert!(!is_dead("1a2b"), "a writer from before this was told");
+        assert!(!is_dead(&format!("0{process}")), "a process on another machine counts as alive");
+        assert!(!is_dead("1a2b"), "an old id without a process identity counts as alive");
     }
 }

@@ -64,7 +64,7 @@ pub(crate) const UPSERT_CONTENTS: ContentsSupport = ContentsSupport {
 
 const DEAD_LETTERS: &str = "scan.dead-letter.topic";
 
-/// Options of both connectors.
+/// The options that `kafka` and `upsert-kafka` share.
 const OPTIONS: &[OptionSpec] = &[
     text("properties.bootstrap.servers", "required", "comma-separated list of `HOST:PORT`"),
     text(
@@ -120,7 +120,7 @@ const OPTIONS: &[OptionSpec] = &[
     needless("sink.transaction-naming-strategy"),
 ];
 
-/// Options of `kafka` only.
+/// The options that only the `kafka` connector has.
 const PLAIN_OPTIONS: &[OptionSpec] = &[
     text("format", "required", "any format"),
     choice(
@@ -132,7 +132,7 @@ const PLAIN_OPTIONS: &[OptionSpec] = &[
     text("scan.startup.specific-offsets", "none", "for `specific-offsets`"),
 ];
 
-/// Options of `upsert-kafka` only.
+/// The options that only the `upsert-kafka` connector has.
 const UPSERT_OPTIONS: &[OptionSpec] =
     &[ignored("sink.buffer-flush.interval"), ignored("sink.buffer-flush.max-rows")];
 
@@ -157,7 +157,8 @@ fn settings(table: &TableDescriptor, options: &Options<'_>) -> Result<Settings, 
         }))
 }
 
-/// Signs for Amazon MSK with the process's AWS credentials, or with those of a role that it assumes.
+/// Signs an Amazon MSK request with the process's AWS credentials, or with the credentials of an assumed
+/// role.
 fn presign(
     role: Option<&RoleOptions>,
     host: &str,
@@ -348,8 +349,8 @@ fn warn_if_ineffective(options: &Options<'_>, name: &str, other: &str) {
     }
 }
 
-/// Warns if the changes of one primary key can reach different partitions, between which Kafka keeps no
-/// order.
+/// Warns if the changes of one primary key can reach different partitions. Kafka does not preserve order
+/// across partitions.
 fn warn_of_reordering(options: &Options<'_>, partitioner: Partitioner, columns: &Columns) {
     if partitioner == Partitioner::Fixed {
         options.warn(format_args!(
@@ -468,7 +469,7 @@ mod tests {
     use crate::table::create_sink;
 
     #[test]
-    fn options_ineffective_for_the_delivery_guarantee_warn() {
+    fn options_unused_by_the_delivery_guarantee_cause_a_warning() {
         let warnings = |more: &[(&str, &str)]| {
             let given = [
                 ("connector", "kafka"),

@@ -71,7 +71,7 @@ impl Source<RecordBatch> for KafkaSource {
             share: None,
             readers: 1,
             partitions: BTreeMap::new(),
-            found: VecDeque::new(),
+            discovered_splits: VecDeque::new(),
             finished_splits: VecDeque::new(),
             current: None,
             last_recreated_topic: None,
@@ -103,7 +103,8 @@ impl KafkaSource {
         self.discovery.is_some() && matches!(self.topics, Topics::Pattern(_))
     }
 
-    /// A split for each partition: at Flink's offset, or else where the startup mode says.
+    /// Creates a split for each partition. It starts at the offset imported from Flink, or else at the
+    /// startup mode's offset.
     fn initial_splits(&self, flink: Option<&FlinkOffsets>) -> OperatorResult<Vec<Split>> {
         let notices = Notices::current();
         let mut client = Client::new(self.settings.clone()).on_wait(move |reason| notices.warn(reason));
@@ -163,13 +164,14 @@ struct Reader {
     rows: KafkaBatchBuilder,
     /// The consumer, started on first use.
     consumer: Option<Consumer>,
-    /// The id of the assigned share, and its partition splits that have not been unpacked yet.
+    /// The id of the assigned share (a split that bundles partitions), and its partition splits that have not
+    /// been unpacked yet.
     share: Option<(String, VecDeque<Split>)>,
     /// How many readers have partitions.
     readers: usize,
     partitions: BTreeMap<TopicPartition, PartitionReadState>,
     /// The splits of newly discovered partitions.
-    found: VecDeque<Split>,
+    discovered_splits: VecDeque<Split>,
     /// Ids of splits that were read to their end.
     finished_splits: VecDeque<String>,
     current: Option<CurrentFetch>,
@@ -245,12 +247,12 @@ impl Reader {
                         epoch: None,
                     }
                     .split()?;
-                    let is_waiting = self.found.iter().any(|found| found.id == split.id)
+                    let is_waiting = self.discovered_splits.iter().any(|found| found.id == split.id)
                         || self.share.iter().flat_map(|share| &share.1).any(|waiting| waiting.id == split.id);
                     let is_own = owning_reader(&place, self.readers) == self.context.subtask;
                     if is_own && !is_waiting && !self.partitions.contains_key(&place) {
                         tracing::info!("discovered {place}; reading it from its first record");
-                        self.found.push_back(split);
+                        self.discovered_splits.push_back(split);
                     }
                 }
             }
@@ -425,7 +427,7 @@ impl SourceReader<RecordBatch> for Reader {
 
     fn found(&mut self) -> Option<Split> {
         let shared = self.share.as_mut().and_then(|(_, partitions)| partitions.pop_front());
-        shared.or_else(|| self.found.pop_front())
+        shared.or_else(|| self.discovered_splits.pop_front())
     }
 
     fn poll(&mut self, now_ms: Timestamp) -> OperatorResult<Poll<RecordBatch>> {
@@ -436,7 +438,7 @@ impl SourceReader<RecordBatch> for Reader {
         }
 
         loop {
-            if !self.found.is_empty() {
+            if !self.discovered_splits.is_empty() {
                 return Ok(Poll::WaitUntil(now_ms));
             }
             if let Some(poll) = self.decode()? {
@@ -485,7 +487,7 @@ impl SourceReader<RecordBatch> for Reader {
             position.split()
         });
         let mut splits = own.collect::<OperatorResult<Vec<_>>>()?;
-        splits.extend(self.share.iter().flat_map(|share| &share.1).chain(&self.found).cloned());
+        splits.extend(self.share.iter().flat_map(|share| &share.1).chain(&self.discovered_splits).cloned());
 
         let started = self.partitions.iter().filter(|(_, partition)| partition.next >= 0);
         let offset =

@@ -196,8 +196,8 @@ impl Writer {
         Ok(())
     }
 
-    /// Fails if an existing record is in another partition than the one that this writer chooses for its key.
-    /// A consumer could read that record, or its tombstone, after the new row.
+    /// Fails if an existing record is not in the partition that this writer chooses for its key. A consumer
+    /// could otherwise read that record, or its tombstone, after the new row.
     fn check_partition(&self, partition: usize, key: &[u8]) -> OperatorResult<()> {
         let count = self.producer.partitions();
         let chosen = match self.sink.partitioner {
@@ -235,9 +235,9 @@ impl Writer {
         (self.rows, self.first_row_at) = (0, None);
     }
 
-    /// Fails if a transaction is older than `transaction.timeout.ms`, after which the broker aborts it. A
-    /// checkpoint that contained it would lose its rows, whereas restoring the previous checkpoint replays
-    /// them.
+    /// Fails if a transaction is older than `transaction.timeout.ms`, because the broker then aborts it. A
+    /// checkpoint with that transaction would lose its rows. Failing restores the previous checkpoint, which
+    /// replays the rows.
     fn check_transaction_age(&mut self) -> OperatorResult<()> {
         self.uncommitted.retain(|(id, _)| !self.sink.id_pool.was_committed(id));
         let Some(oldest) =
@@ -440,7 +440,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keys_hash_as_in_kafkas_own_client() {
+    fn key_hash_matches_the_java_client() {
         // From the tests of Kafka's `Utils.murmur2`.
         for (key, hash) in [
             ("21", -973_932_308_i32),

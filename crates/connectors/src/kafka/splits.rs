@@ -157,8 +157,8 @@ impl Topics {
     }
 }
 
-/// Queries the offsets of these partitions. Where possible, a leaderless partition gets a marker that is
-/// resolved later, so it does not block the others.
+/// Queries the offsets of these partitions. Where possible, a leaderless partition gets the placeholder
+/// [`EARLIEST`] or [`LATEST`], so that it does not block the other partitions.
 fn offsets(
     client: &mut Client,
     partitions: &[&Partition],
@@ -296,8 +296,8 @@ impl Enumerator {
         Self { awaits_topics, ..self }
     }
 
-    /// Distributes the partitions over the largest number of readers for which none stays empty, because a
-    /// reader without partitions finishes.
+    /// Distributes the partitions over as many readers as possible without leaving one of them empty. A
+    /// reader without partitions would finish.
     fn distribute(&mut self, partitions: Vec<Split>) -> OperatorResult<()> {
         let mut places = Vec::with_capacity(partitions.len());
         for split in &partitions {
@@ -372,14 +372,14 @@ mod tests {
     }
 
     fn shares(enumerator: &mut Enumerator, parallelism: usize) -> Vec<Vec<String>> {
-        let of = |subtask| match enumerator.next_split(subtask) {
+        let split_ids = |subtask| match enumerator.next_split(subtask) {
             Assignment::NoMoreSplits => Vec::new(),
             Assignment::Split(split) => match Payload::of(&split).unwrap() {
                 Payload::Share { partitions, .. } => partitions.into_iter().map(|split| split.id).collect(),
-                _ => panic!("a share was to come"),
+                _ => panic!("expected a share"),
             },
         };
-        (0..parallelism).map(of).collect()
+        (0..parallelism).map(split_ids).collect()
     }
 
     #[test]
@@ -403,12 +403,12 @@ mod tests {
         // Partition 3 of topic `abc`, at offset 300, with the stop offset 400.
         let split = |payload: &[u8]| Split { id: "abc-3".into(), payload: payload.to_vec(), watermark: 0 };
         let old = split(&[1, 3, b'a', b'b', b'c', 6, 0xd8, 4, 1, 0xa0, 6]);
-        let Payload::Position(position) = Payload::of(&old).unwrap() else { panic!("it is a position") };
+        let Payload::Position(position) = Payload::of(&old).unwrap() else { panic!("expected a position") };
         assert_eq!(
             (position.topic_partition(), position.next, position.stop),
             (TopicPartition::new("abc", 3), 300, Some(400))
         );
-        assert_eq!(position.topic_id, None, "whatever is there now is taken for the same topic");
+        assert_eq!(position.topic_id, None, "an old position has no topic id");
 
         let new = Position { topic_id: Some(u128::MAX - 1), end: Some(350), epoch: Some(9), ..position };
         let split = new.clone().split().unwrap();
@@ -423,9 +423,9 @@ mod tests {
     fn returned_shares_are_redistributed_after_a_rescale() {
         let all = partitions(&[("a", 4)]);
         let mut before = Enumerator::new(2, all).unwrap();
-        let Assignment::Split(share) = before.next_split(0) else { panic!("there is one") };
+        let Assignment::Split(share) = before.next_split(0) else { panic!("expected a split") };
         let stored: Vec<Split> = postcard::from_bytes(&before.snapshot().unwrap()).unwrap();
-        assert_eq!(stored.len(), 2, "the other reader's are still there");
+        assert_eq!(stored.len(), 2, "the other reader's partitions are still unassigned");
         let mut after = Enumerator::new(4, stored).unwrap();
         after.add_splits_back(vec![share]);
         assert_eq!(shares(&mut after, 4).iter().map(Vec::len).collect::<Vec<_>>(), [1, 1, 1, 1]);

@@ -55,14 +55,14 @@ impl<T: Record> KafkaSource<T> {
         Self { options: options(servers.into(), topic.into()), record: PhantomData }
     }
 
-    /// Any option of the SQL connector, such as `scan.bounded.mode` or `properties.isolation.level`.
+    /// Sets any option of the SQL connector, such as `scan.bounded.mode` or `properties.isolation.level`.
     #[must_use]
     pub fn option(mut self, name: impl Into<String>, value: impl Into<String>) -> Self {
         self.options.insert(name.into(), value.into());
         self
     }
 
-    /// The group whose offsets are committed with each checkpoint.
+    /// Sets the consumer group whose offsets are committed with each checkpoint.
     #[must_use]
     pub fn group_id(self, group: impl Into<String>) -> Self {
         self.option("properties.group.id", group)
@@ -199,7 +199,7 @@ impl<T: Record> KafkaSink<T> {
         }
     }
 
-    /// Any option of the SQL connector, such as `key.fields` or `properties.compression.type`.
+    /// Sets any option of the SQL connector, such as `key.fields` or `properties.compression.type`.
     #[must_use]
     pub fn option(mut self, name: impl Into<String>, value: impl Into<String>) -> Self {
         self.options.insert(name.into(), value.into());

@@ -159,12 +159,12 @@ mod tests {
     fn custom_connector_is_registered_and_duplicate_names_are_rejected() {
         static CUSTOM: Connector = Connector::new("mine");
         assert!(find("mine").is_none());
-        register(&CUSTOM).expect("a new name");
+        register(&CUSTOM).expect("the name is unused");
         assert_eq!(find("mine").map(|connector| connector.name), Some("mine"));
         assert!(names(|_| true, str::to_owned).ends_with(", zookeeper, mine"));
         static PRINT: Connector = Connector::new("print");
         for taken in [&CUSTOM, &PRINT] {
-            let error = register(taken).expect_err("it is taken").to_string();
+            let error = register(taken).expect_err("the name is already registered").to_string();
             assert_eq!(error, format!("a connector named '{}' is already registered", taken.name));
         }
     }

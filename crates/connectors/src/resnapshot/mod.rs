@@ -78,7 +78,8 @@ pub fn create_source(table: &TableDescriptor, request: &ScanRequest) -> Result<S
     })
 }
 
-/// Creates a sink that replaces the table's contents. It must have a single subtask, unlike its `writers`.
+/// Creates a sink that replaces the table's contents. The sink must run with a single subtask. Its `writers`
+/// may run in parallel.
 ///
 /// # Errors
 /// As for [`table::create_sink`], and when the connector cannot replace rows.

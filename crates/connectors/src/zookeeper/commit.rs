@@ -67,7 +67,7 @@ impl Fence {
     }
 }
 
-/// For each znode that this process has written: its resulting version, or `None` if it was deleted.
+/// The resulting version of each znode that this process has written, or `None` if the znode was deleted.
 pub(crate) type WrittenVersions = HashMap<String, Option<i32>>;
 
 /// Reads the fence at `path` and its znode version. Creates the fence if it is missing.

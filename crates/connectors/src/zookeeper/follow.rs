@@ -114,12 +114,12 @@ impl ZNodeWatcher {
             if znodes.is_empty() {
                 self.warn_if_root_is_missing().await?;
             }
-            return Ok(vec![ZNodeRead::Everything(znodes)]);
+            return Ok(vec![ZNodeRead::AllZNodes(znodes)]);
         }
         let mut znodes = self.znodes(dirty.paths.iter().cloned().collect()).await?;
         // Sort in write order. Deletions have no zxid.
         znodes.sort_by_key(|(_, znode)| znode.as_ref().map(|znode| znode.mzxid));
-        Ok(znodes.into_iter().map(|(path, znode)| ZNodeRead::One(path, znode)).collect())
+        Ok(znodes.into_iter().map(|(path, znode)| ZNodeRead::SingleZNode(path, znode)).collect())
     }
 
     /// Warns if the root znode does not exist. Otherwise a misspelled path would cause a silent, endless

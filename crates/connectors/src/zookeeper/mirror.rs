@@ -11,9 +11,9 @@ use crate::zookeeper::znode::ZNode;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum ZNodeRead {
     /// All watched znodes. A znode that is not listed does not exist.
-    Everything(Vec<ZNode>),
+    AllZNodes(Vec<ZNode>),
     /// One path, with `None` if its znode does not exist.
-    One(String, Option<ZNode>),
+    SingleZNode(String, Option<ZNode>),
 }
 
 /// A change to one znode. A znode that was deleted and recreated yields two changes.
@@ -64,8 +64,8 @@ impl Mirror {
     pub(crate) fn diff(&self, read_result: ZNodeRead) -> Vec<Change> {
         let mut changes = Vec::new();
         match read_result {
-            ZNodeRead::One(path, after) => compare(self.znodes.get(&path), after, &mut changes),
-            ZNodeRead::Everything(now) => {
+            ZNodeRead::SingleZNode(path, after) => compare(self.znodes.get(&path), after, &mut changes),
+            ZNodeRead::AllZNodes(now) => {
                 let mut now: BTreeMap<String, ZNode> = now.into_iter().map(|z| (z.path.clone(), z)).collect();
                 for (path, before) in &self.znodes {
                     compare(Some(before), now.remove(path), &mut changes);
@@ -154,18 +154,18 @@ mod tests {
     fn read_emits_only_the_znodes_that_differ_from_the_mirror() {
         let mut mirror = Mirror::default();
         let first = vec![znode("/a", "1", 1, 1), znode("/b", "2", 2, 2)];
-        assert_eq!(apply_read(&mut mirror, ZNodeRead::Everything(first.clone())), ["+/a=1", "+/b=2"]);
-        assert_eq!(apply_read(&mut mirror, ZNodeRead::Everything(first)), [""; 0]);
+        assert_eq!(apply_read(&mut mirror, ZNodeRead::AllZNodes(first.clone())), ["+/a=1", "+/b=2"]);
+        assert_eq!(apply_read(&mut mirror, ZNodeRead::AllZNodes(first)), [""; 0]);
         let second = vec![znode("/b", "3", 2, 4), znode("/c", "4", 5, 5)];
-        assert_eq!(apply_read(&mut mirror, ZNodeRead::Everything(second)), ["-/a=1", "/b=3", "+/c=4"]);
-        assert_eq!(apply_read(&mut mirror, ZNodeRead::One("/c".into(), None)), ["-/c=4"]);
-        assert_eq!(apply_read(&mut mirror, ZNodeRead::One("/c".into(), None)), [""; 0]);
+        assert_eq!(apply_read(&mut mirror, ZNodeRead::AllZNodes(second)), ["-/a=1", "/b=3", "+/c=4"]);
+        assert_eq!(apply_read(&mut mirror, ZNodeRead::SingleZNode("/c".into(), None)), ["-/c=4"]);
+        assert_eq!(apply_read(&mut mirror, ZNodeRead::SingleZNode("/c".into(), None)), [""; 0]);
     }
 
     #[test]
     fn recreated_znode_is_emitted_as_a_delete_and_then_a_create() {
         let mut mirror = Mirror::new(vec![znode("/a", "1", 1, 3)]);
-        let again = ZNodeRead::One("/a".into(), Some(znode("/a", "2", 7, 7)));
+        let again = ZNodeRead::SingleZNode("/a".into(), Some(znode("/a", "2", 7, 7)));
         assert_eq!(apply_read(&mut mirror, again), ["-/a=1", "+/a=2"]);
     }
 
@@ -173,10 +173,10 @@ mod tests {
     fn changes_are_emitted_in_write_order() {
         let mut mirror = Mirror::default();
         let first = vec![znode("/a", "1", 1, 9), znode("/b", "2", 2, 2), znode("/c", "3", 3, 5)];
-        assert_eq!(apply_read(&mut mirror, ZNodeRead::Everything(first)), ["+/b=2", "+/c=3", "+/a=1"]);
+        assert_eq!(apply_read(&mut mirror, ZNodeRead::AllZNodes(first)), ["+/b=2", "+/c=3", "+/a=1"]);
         let second = vec![znode("/a", "4", 12, 12), znode("/b", "5", 2, 11), znode("/c", "6", 3, 10)];
         assert_eq!(
-            apply_read(&mut mirror, ZNodeRead::Everything(second)),
+            apply_read(&mut mirror, ZNodeRead::AllZNodes(second)),
             ["-/a=1", "/c=6", "/b=5", "+/a=4"]
         );
     }
@@ -185,11 +185,11 @@ mod tests {
     fn stale_read_from_a_lagging_server_is_ignored() {
         let mut mirror = Mirror::new(vec![znode("/a", "new", 5, 9)]);
         assert_eq!(
-            apply_read(&mut mirror, ZNodeRead::One("/a".into(), Some(znode("/a", "old", 5, 6)))),
+            apply_read(&mut mirror, ZNodeRead::SingleZNode("/a".into(), Some(znode("/a", "old", 5, 6)))),
             [""; 0]
         );
         assert_eq!(
-            apply_read(&mut mirror, ZNodeRead::One("/a".into(), Some(znode("/a", "older", 2, 3)))),
+            apply_read(&mut mirror, ZNodeRead::SingleZNode("/a".into(), Some(znode("/a", "older", 2, 3)))),
             [""; 0]
         );
     }
@@ -197,10 +197,10 @@ mod tests {
     #[test]
     fn restored_mirror_reports_changes_and_deletions_since_the_checkpoint() {
         let mut before = Mirror::default();
-        apply_read(&mut before, ZNodeRead::Everything(vec![znode("/a", "1", 1, 1), znode("/b", "2", 2, 2)]));
+        apply_read(&mut before, ZNodeRead::AllZNodes(vec![znode("/a", "1", 1, 1), znode("/b", "2", 2, 2)]));
         let mut restored = Mirror::new(before.znodes().into_iter().cloned().collect());
         let now = vec![znode("/a", "3", 1, 4)];
-        assert_eq!(apply_read(&mut restored, ZNodeRead::Everything(now)), ["-/b=2", "/a=3"]);
+        assert_eq!(apply_read(&mut restored, ZNodeRead::AllZNodes(now)), ["-/b=2", "/a=3"]);
     }
 
     #[test]
@@ -208,11 +208,11 @@ mod tests {
         let limits = Limits { max_znodes: 1, max_bytes: 1 << 20 };
         let mut mirror = Mirror::new(vec![znode("/a", "1", 1, 1)]);
         assert_eq!(mirror.exceeded_limit(&limits), None);
-        apply_read(&mut mirror, ZNodeRead::One("/b".into(), Some(znode("/b", "", 2, 2))));
+        apply_read(&mut mirror, ZNodeRead::SingleZNode("/b".into(), Some(znode("/b", "", 2, 2))));
         assert!(mirror.exceeded_limit(&limits).unwrap().contains("scan.max-znodes"));
         let limits = Limits { max_znodes: 9, max_bytes: 20 };
         assert!(mirror.exceeded_limit(&limits).unwrap().contains("scan.max-bytes"));
-        apply_read(&mut mirror, ZNodeRead::Everything(Vec::new()));
+        apply_read(&mut mirror, ZNodeRead::AllZNodes(Vec::new()));
         assert_eq!(mirror.bytes, 0);
     }
 }

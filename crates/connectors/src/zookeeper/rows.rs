@@ -241,7 +241,7 @@ impl ZNodeBatchBuilder<RecordBatch> for TableRows {
     }
 }
 
-/// The type of a metadata column, NOT NULL as all of them are.
+/// The type of a metadata column. All metadata columns are NOT NULL.
 pub(crate) fn metadata_type(key: &str) -> Option<DataType> {
     Metadata::of(key).map(|metadata| DataType::from(metadata.kind()).not_null())
 }

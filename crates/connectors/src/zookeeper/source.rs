@@ -71,7 +71,7 @@ impl ZooKeeperSource {
         self
     }
 
-    /// User and password of the `digest` scheme.
+    /// Sets the user and password for `digest` authentication.
     pub fn digest(mut self, user: impl Into<String>, password: impl Into<String>) -> Self {
         self.options.digest = Some((user.into(), password.into()));
         self
@@ -176,7 +176,7 @@ struct Reader<B, R> {
     context: OperatorContext,
     /// The subscription, while the reader has the split.
     subscription: Option<ZNodeSubscription>,
-    /// When a source that reads once stops waiting for ZooKeeper, on the processing-time clock.
+    /// The processing time at which a snapshot read stops waiting for ZooKeeper.
     deadline: Option<Timestamp>,
     batch: PhantomData<fn() -> B>,
 }

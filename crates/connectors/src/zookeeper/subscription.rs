@@ -69,7 +69,7 @@ impl ZNodeSubscription {
         while self.pending.is_empty() {
             match self.read_results.try_recv() {
                 Ok(Ok(read_result)) => {
-                    self.has_full_read |= matches!(read_result, ZNodeRead::Everything(_));
+                    self.has_full_read |= matches!(read_result, ZNodeRead::AllZNodes(_));
                     self.pending = self.mirror.diff(read_result).into();
                 }
                 Ok(Err(error)) => return Err(failure(&self.source.location(), &error)),

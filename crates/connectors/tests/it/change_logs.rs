@@ -7,7 +7,7 @@ use streamkeeper_types::schema::{DataType, Field, MetadataColumn, TypeKind};
 
 use crate::harness::{context, table};
 
-/// The rows of a file with these records, as text; or the error.
+/// Reads a file with these records. Returns its rows as text, or the error.
 fn read(format: &str, columns: &[(&str, TypeKind)], metadata: &[&str], text: &str) -> Result<String, String> {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("log.json");
@@ -21,7 +21,7 @@ fn read(format: &str, columns: &[(&str, TypeKind)], metadata: &[&str], text: &st
     let metadata_columns = metadata.iter().map(|key| MetadataColumn {
         name: format!("m_{key}"),
         key: (*key).to_owned(),
-        data_type: metadata_type("filesystem", key).expect("it is known"),
+        data_type: metadata_type("filesystem", key).expect("a known metadata key"),
     });
     let table = TableDescriptor {
         columns: columns.clone(),
@@ -44,7 +44,7 @@ fn read(format: &str, columns: &[(&str, TypeKind)], metadata: &[&str], text: &st
 
     let mut reader = source.reader(&context(0, 1)).unwrap();
     let Assignment::Split(split) = source.enumerator(1, None).unwrap().next_split(0) else {
-        panic!("no file")
+        panic!("expected a split")
     };
     reader.add_split(split).unwrap();
 

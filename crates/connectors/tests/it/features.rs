@@ -12,7 +12,7 @@ fn names_feature<T>(result: Result<T, ConnectorError>, feature: &str) -> bool {
 }
 
 #[test]
-fn a_disabled_connector_names_its_feature() {
+fn disabled_connector_error_names_the_cargo_feature() {
     for (connector, feature, is_enabled) in [
         ("jdbc", "db", cfg!(feature = "db")),
         ("mysql-cdc", "db", cfg!(feature = "db")),
@@ -28,7 +28,7 @@ fn a_disabled_connector_names_its_feature() {
 }
 
 #[test]
-fn a_disabled_catalog_names_its_feature() {
+fn disabled_catalog_error_names_the_cargo_feature() {
     for (kind, feature, is_enabled) in
         [("jdbc", "db", cfg!(feature = "db")), ("iceberg", "iceberg", cfg!(feature = "iceberg"))]
     {
@@ -43,7 +43,7 @@ fn a_disabled_catalog_names_its_feature() {
 }
 
 #[test]
-fn a_disabled_workbook_encoder_names_its_feature() {
+fn disabled_workbook_encoder_error_names_the_cargo_feature() {
     let is_enabled = cfg!(feature = "xlsx");
     assert_eq!(names_feature(RowEncoder::new(TextForm::Workbook, &[]), "xlsx"), !is_enabled);
 }

@@ -99,7 +99,7 @@ fn rate_limited_source_emits_small_batches_and_waits_between_them() {
             Poll::SplitEnd(_) => break,
             Poll::NeedSplit => {
                 let streamkeeper_dataflow::source::Assignment::Split(split) = enumerator.next_split(0) else {
-                    panic!("there is a file")
+                    panic!("expected a split")
                 };
                 reader.add_split(split).unwrap();
             }
@@ -107,7 +107,7 @@ fn rate_limited_source_emits_small_batches_and_waits_between_them() {
     }
 
     assert_eq!(rows, 3000);
-    assert!((2800..=3200).contains(&now), "1000 rows a second for each of two: {now} ms");
+    assert!((2800..=3200).contains(&now), "each of two readers gets 1000 rows/s: {now} ms");
     assert!(batches >= 30, "{batches}");
 }
 

@@ -117,9 +117,9 @@ fn nested_values_follow_their_field_options_and_size_limits() {
         let source = nested(&options).unwrap_or_else(|e| panic!("{e}")).source;
         let mut enumerator = source.enumerator(1, None).unwrap();
         let mut reader = source.reader(&context(0, 1)).unwrap();
-        let Assignment::Split(split) = enumerator.next_split(0) else { panic!("there is one") };
+        let Assignment::Split(split) = enumerator.next_split(0) else { panic!("expected a split") };
         reader.add_split(split).unwrap();
-        let Poll::Batch { batch, .. } = reader.poll(0).unwrap() else { panic!("rows are due at once") };
+        let Poll::Batch { batch, .. } = reader.poll(0).unwrap() else { panic!("expected a batch on the first poll") };
         batch
     };
 

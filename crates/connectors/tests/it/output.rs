@@ -121,7 +121,7 @@ fn last_commit_removes_the_commit_marker() {
     writer.finish();
     let last = writer.prepare_commit(1).unwrap();
     let names = || std::fs::read_dir(dir.path()).unwrap().map(|entry| entry.unwrap().file_name());
-    assert_eq!(names().count(), 2, "a file and its mark");
+    assert_eq!(names().count(), 2, "a data file and its commit marker");
     sink.committer().unwrap().commit(&last).unwrap();
     assert_eq!((names().count(), visible_rows(dir.path())), (1, 10));
     // A new leader repeats the commit.
@@ -149,7 +149,7 @@ fn recovery_commits_the_checkpoint_and_removes_later_files() {
     assert_eq!(
         (visible_rows(dir.path()), listing(dir.path()).1.len()),
         (10, 3),
-        "files of the attempt and of later ones stay"
+        "files of this attempt and of later attempts are retained"
     );
     one.committer().unwrap().recover(LINEAGE, None, &kept).unwrap();
     assert_eq!(
@@ -169,7 +169,7 @@ fn recovery_commits_the_checkpoint_and_removes_later_files() {
 }
 
 #[test]
-fn ending_job_removes_hidden_files_except_those_of_a_savepoint() {
+fn job_termination_removes_hidden_files_unless_a_savepoint_needs_them() {
     let dir = tempfile::tempdir().unwrap();
     let sink = sink(dir.path(), "s", &[]);
     let committer = sink.committer().unwrap();
@@ -191,7 +191,7 @@ fn ending_job_removes_hidden_files_except_those_of_a_savepoint() {
     assert_eq!(
         (visible_rows(dir.path()), listing(dir.path()).1.len()),
         (20, 0),
-        "another job goes on from it"
+        "a job restored from the savepoint can commit its file"
     );
 }
 
@@ -226,7 +226,7 @@ fn unwritable_directory_is_named_in_the_error() {
     let dir = tempfile::tempdir().unwrap();
     std::fs::write(dir.path().join("file"), "").unwrap();
     let Err(error) = sink(&dir.path().join("file/out"), "s", &[]).writer(&context(0, 1)) else {
-        panic!("a file is no directory")
+        panic!("expected an error for a path below a file")
     };
     assert!(error.to_string().starts_with("cannot create directory "), "{error}");
 }

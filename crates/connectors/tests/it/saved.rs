@@ -191,7 +191,7 @@ fn pipe_is_read_once_and_cannot_be_replayed() {
     let source = source(&table(&path, &[]));
     let split = || match source.enumerator(1, None).unwrap().next_split(0) {
         Assignment::Split(split) => split,
-        Assignment::NoMoreSplits => panic!("there is a pipe"),
+        Assignment::NoMoreSplits => panic!("expected a split for the pipe"),
     };
 
     let context = context(0, 1);

@@ -45,7 +45,8 @@ impl DivergenceMode {
         )))
     }
 
-    /// Reports that a restored job reads a new column whose values are missing from the rows already emitted.
+    /// Reports that a restored job reads a new column. The rows that were already emitted lack that column's
+    /// values.
     pub(crate) fn report_missed_values(self, table: impl Display, column: &str) -> OperatorResult<()> {
         self.report(format_args!(
             "column `{column}` of table {table} has values that the job has not read, from a DEFAULT or from \

@@ -36,7 +36,8 @@ pub(crate) trait ChangeLogReader: Send + Sync + 'static {
     /// Whether only the snapshot is read, and not the change log.
     fn is_bounded(&self) -> bool;
 
-    /// Whether the snapshot is incomplete, in which case more rows will follow however slow the database is.
+    /// Whether the snapshot is incomplete. If so, more rows will follow, even if the database is slow to send
+    /// them.
     fn has_unread(progress: &Self::Progress) -> bool;
 
     /// Whether a transaction is partly emitted. If so, progress must be sent again no later than at the end

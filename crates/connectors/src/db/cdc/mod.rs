@@ -42,6 +42,6 @@ pub(crate) fn align_checkpoints(options: &mut OptionMap) {
     }
 }
 
-pub(crate) fn is_append_only(given: &OptionMap) -> bool {
-    given.get(APPEND_ONLY.name).is_some_and(|value| value.eq_ignore_ascii_case("true"))
+pub(crate) fn is_append_only(options: &OptionMap) -> bool {
+    options.get(APPEND_ONLY.name).is_some_and(|value| value.eq_ignore_ascii_case("true"))
 }

@@ -56,7 +56,7 @@ pub(crate) struct CdcProjection {
     /// The projected physical columns, followed by any extra columns that the connector needs.
     pub(crate) columns: Vec<Field>,
     metadata: Vec<(Metadata, Field)>,
-    /// For each output column, its index into `columns` followed by `metadata`.
+    /// The source of each output column, as an index into the concatenation of `columns` and `metadata`.
     output: Vec<usize>,
     /// The database name of all rows. `None` if the server has no schemas, and the database is passed as the
     /// schema.
@@ -170,8 +170,8 @@ impl ChangeBatchBuilder {
         (&mut self.columns[column], &self.projection.columns[column])
     }
 
-    /// Marks a column of the current row as unchanged. With `has_value`, the appended value applies if the
-    /// previous row is unknown.
+    /// Marks a column of the current row as unchanged. If `has_value` is set, the appended value is a
+    /// fallback for a key whose previous row is unknown.
     pub(crate) fn mark_unchanged(&mut self, column: usize, has_value: bool) {
         let row = self.kinds.len();
         if self.unchanged.last().is_none_or(|(last, _)| *last != row) {
@@ -193,7 +193,7 @@ impl ChangeBatchBuilder {
         }
         self.times.push(time);
         // Search from the end, because consecutive rows usually belong to the same table.
-        let is_same = |(of, name): &(String, String)| of == schema && name == table;
+        let is_same = |(known_schema, name): &(String, String)| known_schema == schema && name == table;
         let number = self.names.iter().rposition(is_same).unwrap_or_else(|| {
             self.names.push((schema.to_owned(), table.to_owned()));
             self.names.len() - 1

@@ -15,7 +15,8 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::condition::{Condition, Constant, SqlBounds};
 use super::database::JdbcTable;
 
-/// Maximum number of values and ranges for one column. For more, only their overall range is pushed down.
+/// Maximum number of values and ranges that are pushed down for one column. Above this limit, only their
+/// overall range is pushed down.
 const MAX_RANGES: usize = 1_000;
 
 /// Returns the SQL bounds for a column and a constant, or `None` if the database compares them differently
@@ -30,7 +31,8 @@ pub(super) enum Clause {
     In(String, Vec<Constant>),
     /// The column starts with the text.
     Prefix(String, String),
-    /// `sample` is any value of the column's declared type, by which its database type is checked.
+    /// An `IS NULL` or `IS NOT NULL` test. `sample` is an arbitrary value of the column's declared type. It
+    /// is used to check the column's database type.
     NullTest {
         column: String,
         sample: Constant,

@@ -45,8 +45,8 @@ pub(super) fn create_staging(
     Ok(JdbcWriteTarget { name: STAGING_TABLE.to_owned(), ..target.clone() })
 }
 
-/// Makes `target` equal to the staging table in one transaction. Rows whose key remains are updated in place,
-/// which preserves their other columns and the foreign keys that refer to them.
+/// Makes `target` equal to the staging table in one transaction. A row whose key is in both tables is updated
+/// in place. This preserves its other columns, and the foreign keys that refer to it.
 pub(super) fn publish_staging(
     dialect: &dyn Dialect,
     session: &mut dyn Session,

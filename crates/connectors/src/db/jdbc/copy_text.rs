@@ -227,7 +227,7 @@ mod tests {
         let bytes: ArrayRef = Arc::new(BinaryArray::from(vec![&b"\0\xff"[..]; texts.len()]));
         let texts: ArrayRef = Arc::new(StringArray::from(texts));
         let batch =
-            RecordBatch::try_from_iter([("id", numbers), ("t", texts), ("b", bytes)]).expect("columns");
+            RecordBatch::try_from_iter([("id", numbers), ("t", texts), ("b", bytes)]).expect("a valid batch");
         let columns = ["id", "t", "b"].map(|name| Field {
             name: name.into(),
             data_type: DataType { kind: TypeKind::BigInt, nullable: true },
@@ -239,7 +239,7 @@ mod tests {
 
     #[test]
     fn special_characters_in_values_are_escaped() {
-        let out = lines(vec![Some("\\."), Some("\\N"), None, Some("a\tb\n\\.\n")]).expect("all have a form");
+        let out = lines(vec![Some("\\."), Some("\\N"), None, Some("a\tb\n\\.\n")]).expect("the values can be encoded");
         let expected =
             "0\t\\\\.\t\\\\x00ff\n1\t\\\\N\t\\\\x00ff\n2\t\\N\t\\\\x00ff\n3\ta\\tb\\n\\\\.\\n\t\\\\x00ff\n";
         assert_eq!(String::from_utf8_lossy(&out), expected);
@@ -254,7 +254,7 @@ mod tests {
 
     #[test]
     fn nul_character_error_names_the_column_and_row() {
-        let error = lines(vec![Some("a"), Some("b\0")]).expect_err("it has no form").to_string();
+        let error = lines(vec![Some("a"), Some("b\0")]).expect_err("NUL cannot be encoded").to_string();
         assert!(error.contains("column `t` contains the character U+0000"), "{error}");
         assert!(error.contains("the row (id, t, b) = (1, b\\0, "), "{error}");
     }

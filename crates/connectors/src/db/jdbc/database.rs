@@ -117,8 +117,8 @@ impl JdbcTable {
         columns.iter().map(|column| self.dialect.select_sql(column)).collect::<Vec<_>>().join(", ")
     }
 
-    /// Runs a query for [`JdbcTable::select_sql`], and passes batches of the first `output_width` columns to
-    /// `consume` until it returns false.
+    /// Runs a query whose SELECT list comes from [`JdbcTable::select_sql`]. Passes batches of the first
+    /// `output_width` columns to `consume`, until `consume` returns false.
     pub(super) fn read(
         &self,
         session: &mut dyn Session,
@@ -172,7 +172,8 @@ impl JdbcTable {
     }
 }
 
-/// The remedy to append to a decoding error, if the first of the CSV `rows` has a value with a known one.
+/// The remedy to append to a decoding error. Empty unless the first CSV row in `rows` has a value with a
+/// known remedy.
 fn decoding_advice(rows: &[u8], columns: &[Field]) -> &'static str {
     let mut is_quoted = false;
     let values = rows.split(|byte| {

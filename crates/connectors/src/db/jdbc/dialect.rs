@@ -49,8 +49,8 @@ pub(super) trait Dialect: Send + Sync {
     /// The statements that create an empty temporary table with the written columns and the key of `target`.
     fn create_staging(&self, staging: &str, target: &JdbcWriteTarget) -> Vec<String>;
 
-    /// The statement that copies `columns` from the rows of `source` to those of `target` that `condition`
-    /// joins.
+    /// An UPDATE statement that joins `source` and `target` on `condition`, and copies `columns` from
+    /// `source` to `target`.
     fn update_from(&self, target: &str, source: &str, columns: &[&String], condition: &str) -> String;
 
     /// An encoder that produces one line per row for [`Session::write`].
@@ -76,9 +76,9 @@ pub(super) trait Session: Send {
         keys: (&[Field], &RecordBatch),
     ) -> Result<LookupQuery, DatabaseError>;
 
-    /// Starts a snapshot transaction, and returns a name by which other sessions can
-    /// [import](Session::import_snapshot) the snapshot while this session is open. `None` if the database
-    /// does not support this.
+    /// Starts a snapshot transaction, and returns the snapshot's name. Other sessions can
+    /// [import](Session::import_snapshot) the snapshot while this session is open. Returns `None` if the
+    /// database cannot export snapshots.
     fn export_snapshot(&mut self) -> Result<Option<String>, DatabaseError> {
         Ok(None)
     }
@@ -117,9 +117,9 @@ pub(super) struct JdbcWriteTarget {
 #[derive(Clone, Copy)]
 pub(super) enum Rows<'a> {
     /// `count` rows to append.
-    Added { lines: &'a [u8], count: usize },
+    Appends { lines: &'a [u8], count: usize },
     /// Keyed changes. They must be applied in order, because the database may treat distinct keys as equal.
-    Changed(&'a [Change<'a>]),
+    KeyedChanges(&'a [Change<'a>]),
 }
 
 /// An upsert or deletion of one key.

@@ -233,7 +233,7 @@ mod tests {
     use crate::table::create_lookup;
 
     #[test]
-    fn partial_cache_options_without_a_partial_cache_warn() {
+    fn partial_cache_options_cause_a_warning_if_the_cache_is_not_partial() {
         let warnings = |more: &[(&str, &str)]| {
             let given = [
                 ("connector", "jdbc"),

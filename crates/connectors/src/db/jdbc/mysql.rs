@@ -345,10 +345,10 @@ mod tests {
             ("b", Arc::new(StringArray::from(vec!["it's", "\\\n"]))),
             ("c", Arc::new(BinaryArray::from(vec![&b"\0\xff"[..], b""]))),
         ];
-        let batch = RecordBatch::try_from_iter(columns).expect("columns");
+        let batch = RecordBatch::try_from_iter(columns).expect("a valid batch");
         let mut out = Vec::new();
         let mut ends = Vec::new();
-        SqlTupleEncoder(3).encode_rows(&batch, &mut out, &mut ends).expect("all have a form");
+        SqlTupleEncoder(3).encode_rows(&batch, &mut out, &mut ends).expect("the values can be encoded");
         assert_eq!(String::from_utf8_lossy(&out), "(-1,'it''s',x'00ff')\n(NULL,_utf8mb4 x'5c0a',x'')\n");
     }
 

@@ -112,7 +112,7 @@ fn write_collated(text: &[u8], collation: &str, out: &mut Vec<u8>) {
     out.extend_from_slice(format!("{value} COLLATE {collation}").as_bytes());
 }
 
-/// The condition that the columns of `fields` have the values of one of the rows.
+/// A SQL condition that matches if the columns in `fields` equal one of the given key rows.
 fn in_list_condition(fields: &[Field], rows: &RecordBatch) -> OperatorResult<String> {
     let mut lines = Vec::new();
     let mut ends = Vec::new();
@@ -138,11 +138,11 @@ mod tests {
             .map(|(name, kind)| Field::new(name, DataType { kind, nullable: true }));
         let ids: ArrayRef = Arc::new(Int64Array::from(vec![1, 2]));
         let texts: ArrayRef = Arc::new(StringArray::from(vec!["a", "é"]));
-        let rows = RecordBatch::try_from_iter([("id", ids), ("Name", texts)]).expect("columns");
+        let rows = RecordBatch::try_from_iter([("id", ids), ("Name", texts)]).expect("a valid batch");
 
         let query_for = |collation: &str| {
             let collations = Collations::from([("name".into(), collation.into())]);
-            lookup_query(&collations, ("t", "v"), (&fields, &rows)).expect("all have a form").query
+            lookup_query(&collations, ("t", "v"), (&fields, &rows)).expect("the values can be encoded").query
         };
 
         let query = query_for("utf8mb4_general_ci");
@@ -154,7 +154,7 @@ mod tests {
             "{query}"
         );
 
-        let plain = lookup_query(&Collations::new(), ("t", "v"), (&fields, &rows)).expect("all have a form");
+        let plain = lookup_query(&Collations::new(), ("t", "v"), (&fields, &rows)).expect("the values can be encoded");
         assert!(!plain.has_key_indices && plain.query.ends_with("WHERE (`id`, `Name`) IN ((1,'a'),(2,'é'))"));
     }
 }

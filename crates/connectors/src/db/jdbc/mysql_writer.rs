@@ -28,13 +28,13 @@ pub(super) fn write(
 
     let mut message = StatementBatch { bytes: b"BEGIN;".to_vec(), statements: vec![Statement::default()] };
     match rows {
-        Rows::Added { lines, .. } => {
+        Rows::Appends { lines, .. } => {
             for line in lines.split_inclusive(|byte| *byte == b'\n') {
                 message.add((&insert, ""), line);
                 message.send_if_full(connection, table)?;
             }
         }
-        Rows::Changed(changes) => {
+        Rows::KeyedChanges(changes) => {
             for Change { key, row } in changes {
                 match row {
                     Some(row) => message.add((&insert, &update), row),

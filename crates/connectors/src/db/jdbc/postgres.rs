@@ -206,11 +206,11 @@ impl Session for PostgresSession {
     }
 
     fn write(&mut self, table: &JdbcWriteTarget, rows: Rows<'_>) -> Result<(), DatabaseError> {
-        if let (Rows::Added { lines, .. }, true) = (rows, self.is_copy_unsupported) {
+        if let (Rows::Appends { lines, .. }, true) = (rows, self.is_copy_unsupported) {
             return postgres_writer::insert(&mut self.connection, table, lines);
         }
         match (postgres_writer::write(&mut self.connection, table, rows), rows) {
-            (Err(failure), Rows::Added { lines, .. }) if postgres_writer::is_copy_unsupported(&failure) => {
+            (Err(failure), Rows::Appends { lines, .. }) if postgres_writer::is_copy_unsupported(&failure) => {
                 self.is_copy_unsupported = true;
                 self.connection.settle()?;
                 postgres_writer::insert(&mut self.connection, table, lines)

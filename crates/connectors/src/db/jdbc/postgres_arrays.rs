@@ -38,7 +38,7 @@ pub(super) fn as_selected(columns: &[Field]) -> Vec<Field> {
     columns.iter().map(selected).collect()
 }
 
-/// Decodes the arrays in a batch of the first columns of [`as_selected`].
+/// Decodes the array columns of a batch. The batch has the leading columns that [`as_selected`] returns.
 pub(super) fn decode(
     batch: RecordBatch,
     columns: &[Field],

@@ -32,8 +32,8 @@ pub(super) fn write(
     rows: Rows<'_>,
 ) -> Result<(), DatabaseError> {
     match rows {
-        Rows::Added { lines, count } => copy_rows(connection, table, lines, count),
-        Rows::Changed(changes) => {
+        Rows::Appends { lines, count } => copy_rows(connection, table, lines, count),
+        Rows::KeyedChanges(changes) => {
             // The table may have been altered since the last write.
             let layout = query_layout(connection, table)?;
             let written = match connection.run_all(&statements(table, &layout, changes)) {
@@ -73,7 +73,7 @@ pub(super) fn insert(
 ) -> Result<(), DatabaseError> {
     let rows = lines.split_inclusive(|byte| *byte == b'\n');
     let rows: Vec<Change<'_>> = rows.map(|row| Change { key: &[], row: Some(row) }).collect();
-    write(connection, table, Rows::Changed(&rows))
+    write(connection, table, Rows::KeyedChanges(&rows))
 }
 
 fn copy_rows(
@@ -274,8 +274,8 @@ fn with_offending_row(
     }
 }
 
-/// Adds the context of a `COPY` error, such as `COPY people, line 2, column name: "Annabel"`, with the row
-/// instead of its line number.
+/// Adds the context of a `COPY` error, such as `COPY people, line 2, column name: "Annabel"`. The line number
+/// is replaced by the row's values.
 fn with_copy_context<'a>(
     failure: DatabaseError,
     table: &JdbcWriteTarget,
@@ -322,7 +322,7 @@ mod tests {
         let layout = Layout { row: "public.t".into(), columns: names(&["k", "other", "v"]) };
 
         let run = |changes: &[Change<'_>]| {
-            let text = |value: Vec<u8>| String::from_utf8(value).expect("it is text");
+            let text = |value: Vec<u8>| String::from_utf8(value).expect("valid UTF-8");
             let statements = statements(&table, &layout, changes);
             statements
                 .into_iter()

@@ -53,7 +53,8 @@ pub(super) struct ScanPartition {
     pub(super) shared: Option<String>,
 }
 
-/// Assigns the scan partitions, and holds the session whose snapshot they share until all are read.
+/// Assigns the scan partitions. It keeps the session that exported their snapshot open until all partitions
+/// have been read.
 pub(super) struct SharedSnapshotEnumerator {
     queue: SplitQueue,
     session: Option<Box<dyn Session>>,
@@ -115,6 +116,6 @@ mod tests {
             wanted: String::new(),
             shared: None,
         };
-        assert_eq!(serde_json::from_str::<ScanPartition>(stored).expect("a part"), part);
+        assert_eq!(serde_json::from_str::<ScanPartition>(stored).expect("a valid partition state"), part);
     }
 }

@@ -184,7 +184,7 @@ impl Writer {
         };
         let target = self.staging.as_ref().unwrap_or(&self.sink.target);
         if self.sink.keys.is_empty() {
-            return session.write(target, Rows::Added { lines: &self.appended_rows, count: self.count });
+            return session.write(target, Rows::Appends { lines: &self.appended_rows, count: self.count });
         }
         let mut changes: Vec<(u64, Change<'_>)> = self
             .latest_changes
@@ -193,7 +193,7 @@ impl Writer {
             .collect();
         changes.sort_unstable_by_key(|(number, _)| *number);
         let changes: Vec<Change<'_>> = changes.into_iter().map(|(_, change)| change).collect();
-        session.write(target, Rows::Changed(&changes))
+        session.write(target, Rows::KeyedChanges(&changes))
     }
 }
 

@@ -49,7 +49,7 @@ impl StoredColumn {
     }
 }
 
-/// Whether values of this type are read exactly as stored, so that a scan can resume after one.
+/// Whether values of this type are read exactly as stored. A scan can resume only after a key of such types.
 fn is_comparable(kind: &TypeKind) -> bool {
     use TypeKind::{BigInt, Date, Int, SmallInt, TinyInt, Varchar};
     matches!(kind, TinyInt | SmallInt | Int | BigInt | Date | Varchar(_))
@@ -166,9 +166,9 @@ impl JdbcSource {
         self.keys.iter().map(value).collect::<Option<_>>().unwrap_or_default()
     }
 
-    /// The condition that selects the rows after the last key read. `None` if the database may compare the
-    /// key differently from how it sorts it, or if it is not the table's real primary key and so may be
-    /// duplicate or NULL.
+    /// The condition that selects the rows after the last key read. Returns `None` if the database may
+    /// compare the key differently from how it sorts it. Also returns `None` if the key is not the table's
+    /// real primary key, because its values may then be duplicated or NULL.
     fn after_key_condition(&self, last: &[(String, Constant)], stored: &Columns) -> Option<String> {
         let is_key = |((name, _), at): (&(String, Constant), &usize)| *name == self.columns[*at].name;
         if last.is_empty() || last.len() != self.keys.len() || !last.iter().zip(&self.keys).all(is_key) {
@@ -312,7 +312,7 @@ impl SourceReader<RecordBatch> for Reader {
         }
     }
 
-    /// A partition has unread rows until it ends, however slow the database is.
+    /// A partition has unread rows until its query ends, even if the database is slow to send them.
     fn has_unread(&self, split: &str) -> bool {
         self.current.iter().any(|(id, ..)| id == split) || self.pending.iter().any(|(id, _)| id == split)
     }
@@ -473,9 +473,9 @@ mod tests {
             options.map(|(name, value)| (name.to_owned(), value.to_owned())).into();
         let options = Options::new("t", "jdbc", &options);
         options.declare("", super::super::CONNECTOR.options);
-        let database = JdbcTable::from_options(&table, &options).expect("it is fine");
+        let database = JdbcTable::from_options(&table, &options).expect("a valid table definition");
         let request = ScanRequest { projection: vec![2], ..ScanRequest::default() };
-        let source = JdbcSource::new(database, &table, &request, None).expect("it is fine");
+        let source = JdbcSource::new(database, &table, &request, None).expect("a valid table definition");
 
         let batch = RecordBatch::try_from_iter([
             ("name", Arc::new(arrow::array::StringArray::from(vec!["a", "it's"])) as arrow::array::ArrayRef),
@@ -485,7 +485,7 @@ mod tests {
         let partition =
             ScanPartition { condition: "TRUE".into(), read: 2, last, wanted: String::new(), shared: None };
         let partition: ScanPartition =
-            serde_json::from_slice(&serde_json::to_vec(&partition).expect("text")).expect("a part");
+            serde_json::from_slice(&serde_json::to_vec(&partition).expect("the partition serializes")).expect("a valid partition state");
 
         let stored = |name: &str| -> Columns {
             let column = |(name, data_type): (&str, &str)| {
@@ -506,7 +506,7 @@ mod tests {
         assert_eq!(
             source.query(&partition, &stored("mood"), &Clause::TRUE),
             by_number,
-            "it has an order of its own"
+            "an enum does not sort like its text"
         );
 
         let mut other = stored("text");
@@ -514,14 +514,14 @@ mod tests {
         assert_eq!(
             source.query(&partition, &other, &Clause::TRUE),
             by_number,
-            "the database has another key"
+            "the declared key is not the real primary key"
         );
 
         let earlier = ScanPartition { last: Vec::new(), ..partition.clone() };
         assert_eq!(source.query(&earlier, &stored("text"), &Clause::TRUE), by_number);
 
         let count = JdbcSource::new(source.database.clone(), &table, &ScanRequest::default(), None)
-            .expect("it is fine");
+            .expect("a valid table definition");
         let (query, _) = count.query(&partition, &stored("text"), &Clause::TRUE);
         assert!(
             query.starts_with("SELECT \"id\" AS \"key id\", \"name\"::text AS \"key name\" FROM"),

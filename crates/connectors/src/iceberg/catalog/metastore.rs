@@ -20,7 +20,7 @@ use crate::api::connector::OptionMap;
 pub(super) struct TablePointer {
     /// `None` if the table does not exist.
     pub(super) metadata_file: Option<String>,
-    /// The server's response, which has the version that a swap is conditional on.
+    /// The server's response. It contains the entry's version, which a swap must still find unchanged.
     pub(super) response: Value,
 }
 

@@ -154,7 +154,8 @@ pub(super) enum MetadataChange<'a> {
 }
 
 impl MetadataChange<'_> {
-    /// The next metadata document, and the earlier metadata files that it no longer lists.
+    /// Returns the next metadata document, and the earlier metadata files that were dropped from its metadata
+    /// log.
     fn apply(self, base: &Table) -> (Vec<u8>, Vec<String>) {
         match self {
             Self::Update(update) => update.apply(&base.metadata, &base.file, SystemClock.now_ms()),

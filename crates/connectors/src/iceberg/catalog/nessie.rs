@@ -129,7 +129,8 @@ impl Nessie {
         Err(OperatorError::fatal(format!("Nessie at {} lists more than {MAX_PAGES} pages", self.client.uri)))
     }
 
-    /// Puts the content of a key, or deletes it if there is none. `base` is the response of [`Self::read`].
+    /// Sets a key's content, or deletes the key if `new_content` is `None`. `base` is the response of
+    /// [`Self::read`].
     fn commit(
         &self,
         names: &[&str],
@@ -210,7 +211,7 @@ impl Metastore for Nessie {
         self.key(&[database]).join(".")
     }
 
-    /// A unique directory, because other branches may have a different table of the same name.
+    /// Returns a unique directory, because other branches may have a different table of the same name.
     fn table_directory(&self, name: &str) -> OperatorResult<String> {
         Ok(format!("{}_{}", name.replace('/', "_"), uuid_text()?))
     }

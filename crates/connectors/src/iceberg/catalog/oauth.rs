@@ -11,7 +11,7 @@ use streamkeeper_net::form;
 
 use crate::api::connector::OptionMap;
 
-/// A token is renewed after nine tenths of its lifetime, but no earlier than this long before its end.
+/// A token is renewed after nine tenths of its lifetime, but at most this long before it expires.
 const MAX_RENEWAL_MARGIN: Duration = Duration::from_secs(300);
 
 pub(super) struct OAuthSession {

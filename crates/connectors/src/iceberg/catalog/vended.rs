@@ -34,7 +34,8 @@ struct TableCredentials {
     initial: Mutex<Option<AwsKeys>>,
 }
 
-/// The options that a response to a table load sets, by location prefix. The first prefix is empty.
+/// The storage options in a load-table response, by location prefix. The first prefix is empty, and so
+/// matches all locations.
 fn options_by_prefix(response: &Value) -> Vec<(String, OptionMap)> {
     let config = texts(&response["config"]);
     let mut all = vec![(String::new(), config.clone())];
@@ -59,7 +60,7 @@ fn aws_keys(options: &OptionMap) -> Option<AwsKeys> {
     })
 }
 
-/// File access for the table at `path`, from the response to its load.
+/// Creates the storage of the table at `path` from the catalog's load-table response.
 pub(super) fn table_storage(
     client: &Arc<RestClient>,
     path: &str,

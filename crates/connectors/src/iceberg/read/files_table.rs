@@ -74,11 +74,11 @@ pub(super) fn columns(table: &Metadata) -> Vec<Field> {
 type ColumnBound = (i32, Vec<u8>);
 
 pub(super) fn values(table: &Metadata, files: &[ContentFile]) -> Result<Vec<ArrayRef>, ArrowError> {
-    let counts = |of: fn(&ContentFile) -> &[(i32, i64)]| {
-        maps(files.iter().map(of), Int64Builder::new(), |values, count| values.append_value(*count))
+    let counts = |select: fn(&ContentFile) -> &[(i32, i64)]| {
+        maps(files.iter().map(select), Int64Builder::new(), |values, count| values.append_value(*count))
     };
-    let bounds = |of: fn(&ContentFile) -> &[ColumnBound]| {
-        maps(files.iter().map(of), BinaryBuilder::new(), |values, bound| values.append_value(bound))
+    let bounds = |select: fn(&ContentFile) -> &[ColumnBound]| {
+        maps(files.iter().map(select), BinaryBuilder::new(), |values, bound| values.append_value(bound))
     };
     let mut values: Vec<ArrayRef> = vec![
         Arc::new(Int32Array::from_iter_values(files.iter().map(|file| file.content as i32))),

@@ -24,8 +24,8 @@ use super::files_table;
 use super::snapshot_selection::{SnapshotRange, SnapshotSelection};
 use crate::split_queue::SplitQueue;
 
-/// The payload of a split that has emitted all rows. A new split's payload is empty, and in between `$files`
-/// stores its snapshot and the index of the next manifest.
+/// The payload of a split that has emitted all rows. A new split's payload is empty. A partly read `$files`
+/// split stores its snapshot and the index of the next manifest.
 const FINISHED_PAYLOAD: &[u8] = b"given";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -151,7 +151,8 @@ impl MetadataSource {
 }
 
 impl MetadataReader {
-    /// The next rows and the payload after them; `None` at the end.
+    /// Reads the next batch, and returns it with the split's new payload. Returns `None` at the end of the
+    /// table.
     fn read(&mut self, payload: &[u8]) -> OperatorResult<Option<(RecordBatch, Vec<u8>)>> {
         if payload == FINISHED_PAYLOAD {
             return Ok(None);

@@ -43,7 +43,7 @@ pub(super) struct StreamingSplit {
     within: Option<(i64, bool)>,
     /// The last started file of the snapshot being read, and the position in that file.
     at: Option<(FileScanTask, u64)>,
-    /// The sequence number of [`ReadPosition`]. It follows the other fields in the payload, where earlier
+    /// The sequence number of [`ReadPosition`]. It is stored after the other fields of the payload. Earlier
     /// releases neither write nor read it.
     #[serde(skip)]
     sequence: Option<i64>,
@@ -99,8 +99,8 @@ struct ActiveSplit {
     table: String,
     state: IcebergSplit,
     rows: Option<DataFileReader>,
-    /// For a streaming split: the remaining files of the current snapshot, once planned. `snapshots` has the
-    /// later snapshots, and `due_ms` is the time of the next poll.
+    /// The remaining files of a streaming split's current snapshot, once they are planned. `snapshots` has
+    /// the later snapshots, and `due_ms` is the time of the next poll.
     tasks: Option<VecDeque<FileScanTask>>,
     snapshots: VecDeque<i64>,
     due_ms: Timestamp,
@@ -126,7 +126,8 @@ impl DataFileOpener {
         Ok(self.scan.insert(scan))
     }
 
-    /// The next rows of a task that are not deleted, which may be none; `None` at its end.
+    /// Reads a task's next rows, and drops the deleted ones. The batch may be empty. Returns `None` at the
+    /// end of the task.
     fn read(
         &mut self,
         (table, task): (&str, &FileScanTask),

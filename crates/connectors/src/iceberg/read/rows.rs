@@ -36,8 +36,8 @@ pub(in crate::iceberg) struct Chunk {
 
 pub(in crate::iceberg) struct DataFileReader {
     rows: ParquetRows,
-    /// Each column's type, and its constant value if the file lacks the column but the partition determines
-    /// it.
+    /// Each column's type and optional constant. A column has a constant if the file lacks it but the
+    /// partition determines its value.
     columns: Vec<(ArrowType, Option<ArrayRef>)>,
 }
 
@@ -128,7 +128,7 @@ impl DataFileReader {
         Self::open(table, location, (columns, &Pushdown::default()), None)
     }
 
-    /// All rows of a data file, including deleted ones.
+    /// Opens a data file for reading all its rows, including deleted ones.
     pub(in crate::iceberg) fn of_entry(
         table: &Table,
         entry: &Entry,

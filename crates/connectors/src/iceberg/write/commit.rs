@@ -36,11 +36,12 @@ pub(super) struct Commit {
     pub(super) branch: String,
     pub(super) overwrites: bool,
     pub(super) files: Vec<ContentFile>,
-    /// A sequence number that the table had reached before the commit was prepared. It follows the other
-    /// fields in the committable, where earlier releases neither write nor read it.
+    /// A sequence number that the table had reached before the commit was prepared. It is stored after the
+    /// other fields of the committable. Earlier releases neither write nor read it.
     #[serde(skip)]
     pub(super) base_sequence: Option<i64>,
-    /// Set if the files replace all others: the index of each file's write round. It follows `base_sequence`.
+    /// The index of each file's write round, if the files replace the table's contents. It is stored after
+    /// `base_sequence`.
     #[serde(skip)]
     pub(super) replacement_rounds: Option<Vec<u32>>,
 }
@@ -96,7 +97,8 @@ impl Commit {
         snapshot.mentions(&self.id) && snapshot.summary().get(COMMIT_KEY) == Some(&self.id)
     }
 
-    /// Whether the same sink created a snapshot for a later checkpoint. A sink commits in order.
+    /// Whether `snapshot` was created by the same sink for a later checkpoint. A sink commits its checkpoints
+    /// in order.
     fn precedes(&self, snapshot: &Snapshot) -> bool {
         if snapshot.sequence <= self.base_sequence.unwrap_or(0) || !snapshot.mentions(SINK_KEY) {
             return false;

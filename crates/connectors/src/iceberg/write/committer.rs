@@ -25,8 +25,8 @@ use super::snapshot::{PendingSnapshot, check_overwritable, has_other_spec};
 use super::{IcebergWriteTarget, UNKNOWN_COMMIT, UnknownCommit, check_writable, isolation, retry_delay};
 use crate::api::connector::OptionMap;
 
-/// Maximum retries of a commit after conflicts, and after transient catalog or storage failures. After that
-/// the job restarts.
+/// Maximum retries of a commit after conflicts. [`MAX_FAILURES`] limits the retries after transient catalog
+/// or storage failures. The job restarts when either limit is exceeded.
 const MAX_CONFLICTS: u32 = 50;
 const MAX_FAILURES: u32 = 4;
 
@@ -119,7 +119,8 @@ impl IcebergCommitter {
         Self { target, state: Mutex::default(), initial_load: Mutex::default(), commit_lock: Arc::default() }
     }
 
-    /// Creates the compactor of a sink task. It is notified of commits until the task drops it.
+    /// Creates the compactor of a sink task. The committer notifies the compactor of each commit, until the
+    /// task drops the compactor.
     pub(super) fn start_compactor(&self) -> Arc<BackgroundCompactor> {
         let IcebergWriteTarget { table_ref, branch, declared, .. } = &*self.target;
         let compactor =
@@ -462,7 +463,7 @@ mod tests {
     use crate::api::catalog::ExternalTable;
     use crate::iceberg::uuid;
 
-    /// The bytes that this thread has read and written, and its read and write calls.
+    /// This thread's I/O so far: the bytes read and written, and the number of read and write calls.
     fn io_counters() -> [u64; 2] {
         let text = std::fs::read_to_string("/proc/thread-self/io").expect("the I/O counters");
         let values: Vec<u64> = text.split_whitespace().filter_map(|word| word.parse().ok()).collect();
@@ -472,7 +473,7 @@ mod tests {
     /// To save time, a few large commits add the files of 100,000 small ones. The tests in `merge` cover the
     /// cost of the manifest merges in between. `STREAMKEEPER_ALL_COMMITS=1` makes every commit.
     #[test]
-    fn with_expiry_commit_cost_at_most_doubles_over_100_000_commits() {
+    fn commit_cost_at_most_doubles_over_100_000_commits_if_snapshots_expire() {
         let directory = tempfile::tempdir().expect("a directory");
         let options = [
             ("catalog-type", "hadoop"),

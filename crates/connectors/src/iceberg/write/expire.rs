@@ -25,8 +25,8 @@ pub(super) const ENABLED: &str = "flink-maintenance.expire-snapshots.enabled";
 pub(super) const MAX_AGE_SECONDS: &str = "flink-maintenance.expire-snapshots.max-snapshot-age-seconds";
 pub(super) const RETAIN_LAST: &str = "flink-maintenance.expire-snapshots.retain-last";
 
-/// Each expiry is a separate commit, so it waits until this many snapshots are due, or a tenth of the
-/// retained snapshots.
+/// Each expiry is a separate commit, so expiries are batched. An expiry waits until this many snapshots are
+/// due, or a tenth of the retained snapshots.
 const BATCH_SNAPSHOTS: usize = 16;
 /// Maximum number of snapshots per expiry, so that a backlog does not stall checkpoints.
 pub(super) const MAX_SNAPSHOTS: usize = 1_000;

@@ -30,7 +30,8 @@ const INDEXED_ROWS_PER_COMMIT: i64 = 2_000_000;
 const INDEXED_ROWS_PER_KEY: i64 = 8;
 /// The initial load ends when a commit would have to index more than this many rows per key.
 const MAX_UNINDEXED_ROWS_PER_KEY: i64 = 1_000;
-/// The initial load ends when more than one in this many of a commit's keys already exist in the table.
+/// The initial load ends when the fraction of a commit's keys that already exist in the table exceeds
+/// `1 / KEYS_PER_UPDATE`.
 const KEYS_PER_UPDATE: i64 = 10;
 /// The initial load ends when a commit would compare the bounds of more than this many pairs of files.
 const MAX_FILE_PAIRS: usize = 10_000_000;

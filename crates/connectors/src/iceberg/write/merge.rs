@@ -9,7 +9,8 @@ use super::super::format::metadata::Metadata;
 /// Maximum number of entries in a written manifest.
 pub(super) const MAX_ENTRIES: usize = 50_000;
 
-/// A manifest joins a merge only if it has at most this many times the files of all smaller ones.
+/// A manifest joins a merge only if its file count is at most this multiple of the total in all smaller
+/// manifests.
 const MAX_SIZE_RATIO: i64 = 2;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -41,8 +42,8 @@ impl MergePolicy {
         }
     }
 
-    /// How many manifests to merge into one, from the start of a list that is sorted by size; 0 or at least
-    /// 2.
+    /// How many manifests to merge, from the start of a list that is sorted by size. The result is 0 or at
+    /// least 2.
     pub(super) fn merge_count(&self, sizes: &[ManifestSize]) -> usize {
         let max_files = MAX_ENTRIES as i64;
         let max_bytes = self.target_bytes;

@@ -253,7 +253,8 @@ impl IcebergWriteTarget {
         }))
     }
 
-    /// Whether an overwrite checks for concurrent commits. Spark's weaker level `snapshot` does too.
+    /// Whether an overwrite checks for concurrent commits. Every isolation level except `none` enables the
+    /// check, including Spark's weaker level `snapshot`.
     fn is_serializable(&self) -> bool {
         let level = self.declared.options.get(ISOLATION_LEVEL);
         self.overwrites && level.is_some_and(|level| !level.eq_ignore_ascii_case("none"))

@@ -65,7 +65,8 @@ pub(super) fn has_other_spec(table: &Table, branch: &str, spec: i32) -> Operator
     Ok(table.manifests(head)?.iter().any(is_other))
 }
 
-/// An overwrite replaces partitions of one spec, so it rejects a table with rows that it would miss.
+/// Rejects an overwrite if the table has rows of another partition spec. An overwrite replaces the partitions
+/// of only one spec, so it would miss those rows.
 pub(super) fn check_overwritable(table: &Table, branch: &str, spec: i32) -> OperatorResult<()> {
     let is_partitioned =
         table.metadata.spec_of(spec).map_err(|reason| table.invalid(reason))?.is_partitioned();
@@ -136,8 +137,8 @@ impl PendingSnapshot {
         Ok(draft)
     }
 
-    /// A snapshot that has only these files. `rounds` orders them: a file's data sequence number grows with
-    /// its round, so that equality deletes apply to the earlier rounds.
+    /// Writes a snapshot that has only these files. `rounds` has each file's write round. The data sequence
+    /// number grows with the round, so that equality deletes apply to the earlier rounds.
     pub(super) fn write_replacement(
         table: &Table,
         branch: &str,
@@ -181,8 +182,9 @@ impl PendingSnapshot {
         Ok(draft)
     }
 
-    /// Writes the manifests that replace files by others with the data sequence number `sequence`. `listing`
-    /// must be at the head of `branch`, and `summary` must name the operation.
+    /// Writes the manifests that replace the `removed` files with the `added` files. The added files get the
+    /// data sequence number `sequence`. `listing` must be at the head of `branch`, and `summary` must name
+    /// the operation.
     pub(super) fn write_compaction(
         table: &Table,
         branch: &str,

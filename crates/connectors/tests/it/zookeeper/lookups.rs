@@ -41,7 +41,7 @@ impl LookupDriver {
         let request = ScanRequest { projection: vec![0, 1], ..ScanRequest::default() };
         let context = context(2, 3);
         let table =
-            create_lookup(&table, &request).expect("a table").follow(&context).expect("it is followed");
+            create_lookup(&table, &request).expect("a table").follow(&context).expect("the subscription starts");
         Self { table, context }
     }
 
@@ -49,7 +49,7 @@ impl LookupDriver {
     fn read_until(&mut self, last: &str) -> Vec<String> {
         let mut all = Vec::new();
         while all.last().is_none_or(|seen| seen != last) {
-            match self.table.changes().expect("it is followed on") {
+            match self.table.changes().expect("the subscription has not failed") {
                 Some(batch) => all.extend(rows(&batch)),
                 None => self.wait(),
             }
@@ -106,7 +106,7 @@ fn each_subtask_receives_the_whole_table_and_then_its_changes() {
 }
 
 #[test]
-fn lookup_table_of_a_missing_path_becomes_complete() {
+fn lookup_table_of_a_missing_path_finishes_its_initial_load() {
     let keeper = server(None, None);
     let client = ExternalClient::at(&keeper);
     let mut lookup = LookupDriver::follow(&quorum(&keeper));
@@ -123,6 +123,6 @@ fn lookup_table_of_a_missing_path_becomes_complete() {
 fn connector_without_lookup_support_is_rejected() {
     let options = BTreeMap::from([("connector".to_owned(), "datagen".to_owned())]);
     let table = TableDescriptor { name: "t".into(), options, ..Default::default() };
-    let Err(error) = create_lookup(&table, &ScanRequest::default()) else { panic!("it is none") };
+    let Err(error) = create_lookup(&table, &ScanRequest::default()) else { panic!("expected an error: the connector has no lookup support") };
     assert!(error.to_string().contains("cannot be used for lookups"), "{error}");
 }

@@ -53,14 +53,14 @@ impl ExternalClient {
         block_on(self.0.delete(path, None)).unwrap();
     }
 
-    /// The data, if there is such a znode.
+    /// The znode's data, or `None` if the znode does not exist.
     pub(super) fn get(&self, path: &str) -> Option<String> {
         let read = block_on(self.0.get_many(vec![path.to_owned()])).unwrap().remove(0);
         read.map(|(data, _)| String::from_utf8(data).unwrap())
     }
 }
 
-/// A reader of the one split.
+/// Drives the reader of a source's only split.
 pub(super) struct ReaderDriver<B> {
     reader: Box<dyn SourceReader<B>>,
     context: OperatorContext,
@@ -76,20 +76,20 @@ impl<B> ReaderDriver<B> {
         let split = match (restored, first) {
             (Some(mut splits), _) => splits.remove(0),
             (None, Assignment::Split(split)) => split,
-            (None, Assignment::NoMoreSplits) => panic!("there is a split"),
+            (None, Assignment::NoMoreSplits) => panic!("expected a split"),
         };
         reader.add_split(split).unwrap();
         Self { reader, context }
     }
 
-    /// The next batch, or the error; waits as a task does.
+    /// Returns the next batch or the error. Blocks as a task does.
     pub(super) fn next(&mut self) -> Result<B, OperatorError> {
         loop {
             match self.reader.poll(0)? {
                 Poll::Batch { batch, .. } => return Ok(batch),
                 Poll::WaitUntil(i64::MAX) => self.context.waker.wait(None),
                 Poll::WaitUntil(_) => {}
-                other => panic!("a source without end has {}", matches!(other, Poll::NeedSplit)),
+                other => panic!("the unbounded source stopped (needs a split: {})", matches!(other, Poll::NeedSplit)),
             }
         }
     }

@@ -55,7 +55,7 @@ fn keyed_columns() -> Vec<Field> {
 }
 
 #[test]
-fn children_are_rows_that_are_updated_and_deleted() {
+fn child_znode_changes_become_row_inserts_updates_and_deletes() {
     let keeper = server(None, None);
     let client = ExternalClient::at(&keeper);
     client.create("/t", "");

@@ -180,19 +180,19 @@ mod tests {
     #[test]
     fn gtids_added_out_of_order_merge_into_intervals() {
         let uuid = "3e11fa47-71ca-11e1-9e33-c80aa9429562";
-        let mut gtids = Gtids::parse_mysql(&format!("{uuid}:1-5:9,\n{uuid}:11")).expect("a set");
+        let mut gtids = Gtids::parse_mysql(&format!("{uuid}:1-5:9,\n{uuid}:11")).expect("a valid GTID set");
         let server = 0x3e11fa47_71ca_11e1_9e33_c80aa9429562_u128.to_be_bytes();
         for number in [7, 10, 6, 3] {
             assert!(gtids.add(Gtid::MySql { server, tag: String::new(), number }));
         }
         assert_eq!(gtids.to_string(), format!("{uuid}:1-7:9-11"));
-        let tagged = Gtids::parse_mysql(&format!("{uuid}:1:Tag:1-2")).expect("a set");
+        let tagged = Gtids::parse_mysql(&format!("{uuid}:1:Tag:1-2")).expect("a valid GTID set");
         assert_eq!(tagged.to_string(), format!("{uuid}:1-1,{uuid}:tag:1-2"));
         let stored = serde_json::to_string(&tagged).expect("JSON");
         assert!(stored.ends_with(r#"[[1,2]],"tag"]]}"#) && stored.contains("[[1,1]]],"), "{stored}");
         assert_eq!(serde_json::from_str::<Gtids>(&stored).ok(), Some(tagged));
 
-        let mut gtids = Gtids::parse_mariadb("0-1-5,1-1-9").expect("a position");
+        let mut gtids = Gtids::parse_mariadb("0-1-5,1-1-9").expect("a valid GTID position");
         assert!(gtids.add(Gtid::MariaDb { domain: 0, server: 2, number: 6 }));
         assert!(!gtids.add(Gtid::MySql { server, tag: String::new(), number: 1 }));
         assert_eq!(gtids.to_string(), "1-1-9,0-2-6");

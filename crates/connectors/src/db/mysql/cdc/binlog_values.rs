@@ -30,18 +30,17 @@ pub(super) enum BinlogColumnType {
     Bits(usize),
     Year,
     Date,
-    /// A TIME with this many fractional digits. The parameter of the next two variants means the same.
+    /// A TIME with this many fractional digits. `DateTime` and `Timestamp` have the same parameter.
     Time(usize),
     DateTime(usize),
     Timestamp(usize),
     /// An ENUM index or a SET bitmask of this many bytes.
-    Choice(usize),
+    EnumOrSet(usize),
     /// A variable-length value, with a length prefix of this many bytes.
     Bytes(usize),
     /// A CHAR or BINARY value of at most this many bytes, stored without padding.
     Fixed(usize),
-    /// A JSON value with a length prefix of this many bytes. The parameter of the next variant means the
-    /// same.
+    /// A JSON value with a length prefix of this many bytes. `Compressed` has the same parameter.
     Json(usize),
     Compressed(usize),
 }
@@ -75,7 +74,7 @@ impl BinlogColumnType {
             140 => Self::Compressed(detail(1)?),
             141 => Self::Compressed(prefix(detail(2)?)),
             254 => match (detail(1)?, detail(1)?) {
-                (247 | 248, bytes) => Self::Choice(bytes),
+                (247 | 248, bytes) => Self::EnumOrSet(bytes),
                 // The two high bits of the length are stored, inverted, in the type byte.
                 (real, low) => Self::Fixed((!real & 0x30) << 4 | low),
             },
@@ -95,7 +94,7 @@ impl BinlogColumnType {
             Self::Time(_) => *kind == Kind::Time,
             Self::DateTime(_) => *kind == Kind::DateTime,
             Self::Timestamp(_) => *kind == Kind::Timestamp,
-            Self::Choice(_) => matches!(kind, Kind::Enum(_) | Kind::Set(_)),
+            Self::EnumOrSet(_) => matches!(kind, Kind::Enum(_) | Kind::Set(_)),
             Self::Bytes(_) | Self::Compressed(_) => {
                 matches!(kind, Kind::Text(_) | Kind::Bytes | Kind::Json | Kind::Geometry)
             }
@@ -109,7 +108,7 @@ impl BinlogColumnType {
     /// Consumes the bytes of a non-NULL value.
     pub(super) fn take<'a>(self, row: &mut Reader<'a>) -> Option<&'a [u8]> {
         let length = match self {
-            Self::Integer(bytes) | Self::Bits(bytes) | Self::Choice(bytes) => bytes,
+            Self::Integer(bytes) | Self::Bits(bytes) | Self::EnumOrSet(bytes) => bytes,
             Self::Float => 4,
             Self::Double => 8,
             Self::Decimal(precision, scale) => decimal_bytes(precision - scale) + decimal_bytes(scale),
@@ -135,7 +134,7 @@ impl BinlogColumnType {
                 let unused = 64 - 8 * size;
                 write_i64((little()? << unused) as i64 >> unused, out);
             }
-            Self::Integer(_) | Self::Choice(_) => write_u64(little()?, out),
+            Self::Integer(_) | Self::EnumOrSet(_) => write_u64(little()?, out),
             Self::Bits(_) => write_u64(big_endian(bytes), out),
             Self::Float => write_f64(f32::from_bits(little()? as u32).into(), out),
             Self::Double => write_f64(f64::from_bits(little()?), out),

@@ -10,10 +10,11 @@ use crate::db::cdc::RESNAPSHOT;
 pub(super) struct ChangeCounter {
     /// The transactions that an earlier reader has partly emitted, each with its number of emitted changes.
     interrupted: Vec<(Option<Gtid>, u64)>,
-    /// The current transaction's GTID. `emitted` counts its changes that any reader has emitted, and `seen`
-    /// counts the changes that this reader has read.
+    /// The current transaction's GTID.
     gtid: Option<Gtid>,
+    /// The number of the transaction's changes that this or an earlier reader has emitted.
     emitted: u64,
+    /// The number of the transaction's changes that this reader has read.
     seen: u64,
 }
 
@@ -107,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn emitted_count_without_a_gtid_applies_to_the_next_transaction_with_rows() {
+    fn restored_change_count_without_a_gtid_applies_to_the_next_transaction_with_rows() {
         let mut counter = ChangeCounter::new(&Progress { within: 2, ..Progress::default() });
         counter.begin(None, false);
         assert!(counter.count() && counter.end().is_ok() && !counter.is_at_boundary());

@@ -57,7 +57,7 @@ struct TableMapDecoder {
     columns: Vec<(BinlogColumnType, Option<Kind>)>,
     /// The columns to decode, or `None` if the table's rows are only counted.
     projection: Option<Arc<TableProjection>>,
-    /// The table's entries in [`Tables::null_columns`], with their positions.
+    /// The table's entries in [`Tables::null_columns`], each with the column's position in a row.
     null_columns: Vec<(usize, (Name, String))>,
 }
 
@@ -108,7 +108,7 @@ impl Changes {
         Self { log: Transactions::new(progress.at.clone(), spec.pattern.clone(), memory), emitter }
     }
 
-    /// Converts one event to rows. Returns false if the log needs another event first.
+    /// Converts one event to rows. Returns false if the caller must first pass another binlog event to `log`.
     pub(super) fn step(&mut self, server: &mut (impl Catalog + KeyComparator)) -> OperatorResult<bool> {
         let emitter = &mut self.emitter;
         match self.log.next()? {
@@ -472,7 +472,7 @@ mod tests {
             ..TableDescriptor::default()
         };
         let request = ScanRequest { projection: vec![0], ..ScanRequest::default() };
-        let projection = Arc::new(CdcProjection::new(&table, &request, None, true).expect("it is there"));
+        let projection = Arc::new(CdcProjection::new(&table, &request, None, true).expect("the projected column exists"));
         let spec = BinlogCaptureSpec {
             pattern: pattern(),
             projection,
@@ -505,7 +505,7 @@ mod tests {
         assert_eq!(read(&mut first, words, 2).expect("rows"), [1, 2]);
         first.store_progress(&mut progress);
         let stored = serde_json::to_string(&progress).expect("JSON");
-        let mut second = changes(&serde_json::from_str(&stored).expect("the same"));
+        let mut second = changes(&serde_json::from_str(&stored).expect("the progress deserializes"));
         assert_eq!(read(&mut second, words, 9).expect("rows"), [3, 4]);
         assert!(second.has_reached(&Offset { file: String::new(), bytes: 600 }));
     }
@@ -524,7 +524,7 @@ mod tests {
         let projection = changes
             .emitter
             .projection(&changes.emitter.tables.read[0], &mut MockCatalog)
-            .expect("it has the column");
+            .expect("the table has the projected column");
         let mut rows: Vec<u8> = Vec::new();
         let finished = std::mem::take(&mut changes.emitter.window).finish(
             &projection,
@@ -536,7 +536,7 @@ mod tests {
             },
         );
 
-        finished.expect("the server answers");
+        finished.expect("the key comparison succeeds");
         rows.sort_unstable();
         assert_eq!(rows, b"456");
     }

@@ -49,7 +49,7 @@ impl CodeTable {
         let double = if max_bytes > 1 { pairs(0, 0x40) } else { String::new() };
         let triple =
             if max_bytes == 3 { pairs(u32::from(THREE_BYTE_PREFIX) << 16, 0x80) } else { String::new() };
-        // Not CHAR(n USING …): MySQL loses that character set when it pushes the condition into the UNION.
+        // Avoid CHAR(n USING …): MySQL loses its character set when it pushes the condition into the UNION.
         let code = format!("CONVERT(CHAR(n) USING {name})");
         format!(
             "SELECT HEX(n), HEX(CONVERT({code} USING utf32)) FROM ({bytes}{double}{triple}) AS codes \

@@ -11,7 +11,7 @@ use super::events::{self, Body, HEADER_BYTES};
 use super::packed::big_endian;
 use crate::db::mysql::client::{MAX_EVENT_BYTES, Reader};
 
-/// The payload header field that holds the compression algorithm. The next two constants are its values.
+/// The payload header field that holds the compression algorithm: [`ZSTD`] or [`UNCOMPRESSED`].
 const ALGORITHM_FIELD: usize = 2;
 const ZSTD: usize = 0;
 const UNCOMPRESSED: usize = 255;

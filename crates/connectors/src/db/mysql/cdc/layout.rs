@@ -163,8 +163,8 @@ impl TableLayout {
     }
 }
 
-/// An ALTER TABLE in progress. As in the server, clauses refer to columns by their old names, and to
-/// positions by the new names.
+/// An ALTER TABLE in progress. As in the server, a clause names the column that it changes by its old name.
+/// An `AFTER` position uses the new names.
 struct Alteration<'a> {
     old: &'a TableLayout,
     charset: String,
@@ -278,7 +278,7 @@ pub(super) fn find_charset(mut words: TokenCursor<'_>) -> Option<String> {
     loop {
         let is_collation = words.take("COLLATE");
         if is_collation || words.take_any(&["CHARACTER SET", "CHAR SET", "CHARSET"]) {
-            words.take_sign('=');
+            words.take_symbol('=');
             let Some(name) = words.name().map(str::to_ascii_lowercase) else { return found };
             let charset = name.split('_').next().unwrap_or_default();
             // MariaDB's `uca1400` collations exist for several character sets, so they do not identify one.

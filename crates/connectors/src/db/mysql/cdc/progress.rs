@@ -38,8 +38,8 @@ pub(super) struct Progress {
     pub(super) tables: Arc<Tables>,
 }
 
-/// Earlier releases would ignore `interrupted` and emit those rows again. They reject a state without
-/// `within`.
+/// Renames `within` if there are interrupted transactions, so that earlier releases reject the state. They
+/// would otherwise ignore `interrupted`, and emit those rows again.
 impl Serialize for Progress {
     fn serialize<S: serde::Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
         if self.interrupted.is_empty() {
@@ -172,7 +172,7 @@ mod tests {
             r#""table":"t"},"layout":{"columns":[{"name":"v","kind":{"Text":"latin1"}}],"charset":"utf8mb4"},"#,
             r#""assumed":null,"read":"All"}],"others":[]}}"#
         );
-        let progress: Progress = serde_json::from_str(stored).expect("it is valid");
+        let progress: Progress = serde_json::from_str(stored).expect("the progress deserializes");
         assert_eq!((progress.within, &progress.within_gtid), (8192, &None));
         assert_eq!(serde_json::to_string(&progress).expect("JSON"), stored);
     }
@@ -182,6 +182,6 @@ mod tests {
         let progress = Progress { within: 3, interrupted: vec![(None, 2)], ..Progress::default() };
         let stored = serde_json::to_string(&progress).expect("JSON");
         assert!(!stored.contains("\"within\""), "{stored}");
-        assert_eq!(serde_json::from_str::<Progress>(&stored).expect("it is valid"), progress);
+        assert_eq!(serde_json::from_str::<Progress>(&stored).expect("the progress deserializes"), progress);
     }
 }

@@ -115,7 +115,7 @@ impl TableProjection {
         }
 
         let names: Vec<String> = self.order.iter().map(|column| quoted(&column.name)).collect();
-        // Expanded column by column, because a row comparison would not use the index.
+        // Compare the key column by column, because a row comparison would not use the index.
         let columns = names.iter().zip(self.literals(last.iter().map(Vec::as_slice))).rev();
         let after_key = columns.fold(None, |rest, (name, value)| {
             Some(match rest {

@@ -123,9 +123,9 @@ mod tests {
                 state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
                 let number = (state >> 33) as usize;
                 if number.is_multiple_of(7) && !expected.is_empty() {
-                    let kept = number / 7 % expected.len();
-                    spool.truncate(expected[kept].0);
-                    expected.truncate(kept);
+                    let retained_count = number / 7 % expected.len();
+                    spool.truncate(expected[retained_count].0);
+                    expected.truncate(retained_count);
                 } else {
                     let event = vec![number as u8; number / 7 % 150];
                     expected.push((spool.len(), event.clone()));

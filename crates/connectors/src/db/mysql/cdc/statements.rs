@@ -37,7 +37,8 @@ pub(super) trait Catalog {
 pub(super) struct Pattern {
     pub(super) database: Regex,
     pub(super) table: Regex,
-    /// Matches the tables that are declared to have the same rows as the captured table that they replace.
+    /// Matches the names of tables that may replace a captured table. The user declares that they have the
+    /// same rows as the captured table.
     pub(super) identical_copies: Regex,
 }
 
@@ -157,10 +158,10 @@ impl DdlApplier<'_> {
 
     fn name(&self, words: &mut TokenCursor<'_>) -> Option<Name> {
         // `.t` is a table of the current database.
-        words.take_sign('.');
+        words.take_symbol('.');
         let first = words.name()?;
         let (database, table) =
-            if words.take_sign('.') { (first, words.name()?) } else { (self.statement.database, first) };
+            if words.take_symbol('.') { (first, words.name()?) } else { (self.statement.database, first) };
         Some(Name { database: self.fold_case(database), table: self.fold_case(table) })
     }
 
@@ -198,7 +199,7 @@ impl DdlApplier<'_> {
         Ok(Some(Arc::make_mut(self.tables).read.remove(at)))
     }
 
-    /// Completes a layout with the character set that its database has at this position.
+    /// Resolves a layout's default character set to its database's character set at this binlog position.
     fn resolve_charset(
         &mut self,
         layout: Option<TableLayout>,
@@ -550,21 +551,21 @@ pub(super) mod tests {
         let mut tables = Arc::default();
         let made = "CREATE TABLE t (a int); CREATE TABLE other.t (x int); CREATE TABLE IF NOT EXISTS t (z int); \
                     /* by a tool */ alter table `shop`.`t` add b int first; CREATE TABLE t2 LIKE t; CREATE TEMPORARY TABLE t3 (a int)";
-        assert_eq!(apply(&mut tables, made).expect("followed"), "shop.t(b a) All, shop.t2(b a) All");
+        assert_eq!(apply(&mut tables, made).expect("the DDL is applied"), "shop.t(b a) All, shop.t2(b a) All");
         Arc::make_mut(&mut tables).read[0].read = SnapshotProgress::Nothing;
         let copied = "CREATE TABLE _new LIKE t; ALTER TABLE _new DROP b; RENAME TABLE t TO _old, _new TO t; DROP TABLE _old, t2";
-        assert_eq!(apply(&mut tables, copied).expect("followed"), "shop.t(a) Nothing");
+        assert_eq!(apply(&mut tables, copied).expect("the DDL is applied"), "shop.t(a) Nothing");
         let refetched = apply(&mut tables, "ALTER TABLE t DROP b").expect("the server is asked");
         assert_eq!(refetched, "shop.t(now) Nothing");
-        assert_eq!(apply(&mut tables, "DROP DATABASE shop").expect("followed"), "");
+        assert_eq!(apply(&mut tables, "DROP DATABASE shop").expect("the DDL is applied"), "");
     }
 
     #[test]
     fn ddl_before_an_assumed_layout_is_skipped_unless_the_layout_was_used() {
         let mut tables = Arc::default();
         let result = apply(&mut tables, "RENAME TABLE unknown TO t; ALTER TABLE t CHANGE old now int");
-        assert_eq!(result.expect("followed"), "shop.t(now) All");
-        Arc::make_mut(&mut tables).read[0].assumed.as_mut().expect("it was asked for").is_used = true;
+        assert_eq!(result.expect("the DDL is applied"), "shop.t(now) All");
+        Arc::make_mut(&mut tables).read[0].assumed.as_mut().expect("the layout was fetched from the server").is_used = true;
         assert!(apply(&mut tables, "ALTER TABLE t ADD INDEX (now)").is_ok());
         for statement in [
             "ALTER TABLE t MODIFY now int FIRST",
@@ -623,7 +624,7 @@ pub(super) mod tests {
         let statements = "CREATE TABLE IF NOT EXISTS model (old int); CREATE TABLE t LIKE model; \
                           CREATE TABLE IF NOT EXISTS t2 (new int)";
         assert_eq!(
-            apply(&mut Arc::default(), statements).expect("followed"),
+            apply(&mut Arc::default(), statements).expect("the DDL is applied"),
             "shop.t(now) All, shop.t2(new) All"
         );
     }
@@ -633,7 +634,7 @@ pub(super) mod tests {
         let mut tables = Arc::default();
         let statements = "CREATE DATABASE shop CHARSET gbk; CREATE TABLE t (a text); \
                           ALTER DATABASE COLLATE koi8r_bin; CREATE TABLE t2 (a text)";
-        apply(&mut tables, statements).expect("followed");
+        apply(&mut tables, statements).expect("the DDL is applied");
         assert_eq!(
             tables.read.iter().map(|table| &table.layout.charset).collect::<Vec<_>>(),
             ["gbk", "koi8r"]

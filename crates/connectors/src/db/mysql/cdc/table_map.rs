@@ -11,7 +11,7 @@ use super::layout::{Column, Kind, TableLayout, text_kind};
 use super::statements::Catalog;
 use crate::db::mysql::client::Reader;
 
-/// The type codes of columns that their storage format alone does not identify.
+/// The codes of column types that share their storage format with other types.
 const BIT: u8 = 16;
 const ENUM: u8 = 247;
 const SET: u8 = 248;
@@ -35,7 +35,8 @@ pub(super) struct LoggedColumn<'a> {
     bits: u8,
     name: Option<&'a [u8]>,
     is_unsigned: Option<bool>,
-    /// Server versions disagree on whether YEAR has a signedness bit, and that matters for this column.
+    /// Whether the column's signedness is uncertain, because server versions disagree on whether a YEAR
+    /// column has a signedness bit.
     is_sign_ambiguous: bool,
     collation: Option<u16>,
     labels: Option<Vec<&'a [u8]>>,
@@ -169,7 +170,7 @@ impl LoggedColumn<'_> {
             (BinlogColumnType::DateTime(_), _) => Some(Kind::DateTime),
             (BinlogColumnType::Timestamp(_), _) => Some(Kind::Timestamp),
             (BinlogColumnType::Json(_), _) => Some(Kind::Json),
-            (BinlogColumnType::Choice(_), _) => self.enum_or_set_kind(charset.as_deref(), catalog)?,
+            (BinlogColumnType::EnumOrSet(_), _) => self.enum_or_set_kind(charset.as_deref(), catalog)?,
             _ if self.code == GEOMETRY => Some(Kind::Geometry),
             // MariaDB logs these types as BINARY.
             (_, Some(Kind::Uuid | Kind::Inet4 | Kind::Inet6 | Kind::Other(_))) => {
@@ -240,7 +241,7 @@ mod tests {
     #[test]
     fn logged_names_and_labels_override_the_tracked_layout() {
         let event = [TYPES, b"\x0a\x01\x2d\x04\x06\x01b\x01a\x01e\x06\x05\x02\x01x\x01y"].concat();
-        let logged = columns(Reader(&event), false).expect("well-formed");
+        let logged = columns(Reader(&event), false).expect("a valid table map event");
         assert!(has_names(&logged));
         let layout =
             layout(&logged, &parse_create_table("(a int unsigned, e enum('old'))"), &mut MockCatalog)
@@ -250,7 +251,7 @@ mod tests {
 
     #[test]
     fn tracked_layout_must_match_the_table_map_event() {
-        let logged = columns(Reader(TYPES), false).expect("well-formed");
+        let logged = columns(Reader(TYPES), false).expect("a valid table map event");
         assert!(fits(&logged, &parse_create_table("(b int unsigned, a bigint, e enum('x'))"), false));
         assert!(!fits(&logged, &parse_create_table("(a bigint, b int unsigned, e enum('x'))"), false));
         assert!(!fits(&logged, &parse_create_table("(b int unsigned, a bigint, e set('x'))"), false));

@@ -7,7 +7,7 @@ pub(super) enum Token {
     Word(String),
     /// A quoted identifier or string. Only the context distinguishes the two.
     Quoted(String),
-    Sign(char),
+    Symbol(char),
 }
 
 /// The bits of `sql_mode` that change how a statement is tokenized.
@@ -59,7 +59,7 @@ pub(super) fn tokens(statement: &str, syntax: Syntax, limit: usize) -> Vec<Token
             tokens.push(Token::Word(word.to_owned()));
             rest
         } else {
-            tokens.extend((first > ' ').then_some(Token::Sign(first)));
+            tokens.extend((first > ' ').then_some(Token::Symbol(first)));
             after
         };
     }
@@ -115,8 +115,8 @@ impl<'a> TokenCursor<'a> {
         choices.iter().any(|keywords| self.take(keywords))
     }
 
-    pub(super) fn take_sign(&mut self, sign: char) -> bool {
-        let is_next = self.0.first() == Some(&Token::Sign(sign));
+    pub(super) fn take_symbol(&mut self, symbol: char) -> bool {
+        let is_next = self.0.first() == Some(&Token::Symbol(symbol));
         self.0 = &self.0[usize::from(is_next)..];
         is_next
     }
@@ -130,9 +130,9 @@ impl<'a> TokenCursor<'a> {
 
     /// Takes a name that may be qualified, such as `t.a` or `.t.a`, and returns its last part.
     pub(super) fn unqualified_name(&mut self) -> Option<&'a str> {
-        self.take_sign('.');
+        self.take_symbol('.');
         let mut name = self.name()?;
-        while self.take_sign('.') {
+        while self.take_symbol('.') {
             name = self.name()?;
         }
         Some(name)
@@ -140,13 +140,13 @@ impl<'a> TokenCursor<'a> {
 
     /// Consumes a parenthesized group, and returns its contents.
     pub(super) fn take_parenthesized(&mut self) -> Option<Self> {
-        if self.0.first() != Some(&Token::Sign('(')) {
+        if self.0.first() != Some(&Token::Symbol('(')) {
             return None;
         }
         let mut depth = 0usize;
         let end = self.0.iter().position(|token| {
-            depth += usize::from(*token == Token::Sign('('));
-            depth -= usize::from(*token == Token::Sign(')'));
+            depth += usize::from(*token == Token::Symbol('('));
+            depth -= usize::from(*token == Token::Symbol(')'));
             depth == 0
         });
         let inner = &self.0[1..end.unwrap_or(self.0.len())];
@@ -165,7 +165,7 @@ impl<'a> TokenCursor<'a> {
         let mut begin = self.0;
         loop {
             let item = Self(&begin[..begin.len() - self.0.len()]);
-            if self.take_sign(',') {
+            if self.take_symbol(',') {
                 items.push(item);
                 begin = self.0;
             } else if !self.skip() {

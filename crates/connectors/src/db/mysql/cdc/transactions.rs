@@ -18,12 +18,12 @@ use super::progress::BinlogPosition;
 use super::spool::Spool;
 use super::statements::Pattern;
 
-/// Maximum total size of the prepared XA transactions in a checkpoint. Others are read again when they
-/// commit.
+/// Maximum total size of the prepared XA transactions in a checkpoint. A transaction that does not fit is
+/// read from the binlog again when it commits.
 const MAX_PREPARED_BYTES: usize = 16 << 20;
 
-/// The placeholder for the events of a prepared XA transaction that are not in the checkpoint. Earlier
-/// releases reject it, whereas they would silently skip a transaction without an entry.
+/// The placeholder for a prepared XA transaction whose events are not in the checkpoint. Earlier releases
+/// reject this placeholder. They would silently skip a transaction that had no entry at all.
 const EVENTS_NOT_STORED: &str = "not stored!";
 
 pub(super) struct Transactions {
@@ -75,7 +75,7 @@ pub(super) enum Step<'a> {
     },
     /// A statement, table map or rows event, and the name of its file.
     Event(Event<'a>, &'a str),
-    /// The transaction is complete, and `at` is after it.
+    /// The transaction is complete, and [`Transactions::at`] is the position after it.
     End,
 }
 
@@ -262,8 +262,8 @@ impl Transactions {
         self.at.offset.bytes.saturating_add(u64::from(end.wrapping_sub(self.at.offset.bytes as u32)))
     }
 
-    /// Skips a transaction that has ended, instead of yielding it. Returns its events if it has prepared
-    /// `xid`.
+    /// Skips a transaction that has ended, instead of yielding it. Returns the transaction's events if it is
+    /// the prepare phase of the XA transaction `xid`.
     pub(super) fn skip_unless_prepared(&mut self, xid: &str) -> Option<Spool> {
         let open = self.open.as_ref()?;
         let end = open.end?;
@@ -393,7 +393,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn a_spilled_transaction_can_still_be_rolled_back() {
+    fn spilled_transaction_can_be_rolled_back() {
         let rows = "+1|".repeat(50);
         let words = format!("{{|t|+2|SAVEPOINT a|{rows}ROLLBACK TO a|+3|}}|{{|t|{rows}{{|t|{rows}}}");
         assert_eq!(
@@ -403,7 +403,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn an_xa_transaction_that_is_not_in_the_checkpoint_is_found_in_the_binlog() {
+    fn xa_transaction_missing_from_the_checkpoint_is_read_from_the_binlog() {
         let words = format!("{{|t|+9|XA END 'a'|xa|[|XA COMMIT 'a'|{{|t|{}XA END 'a'|xa", "+1|".repeat(50));
         let mut main = reader(BinlogPosition::default());
         assert_eq!(committed_values(&mut main, &words), Ok(vec![9]));
@@ -415,13 +415,13 @@ pub(super) mod tests {
         let mut search = reader(BinlogPosition::default());
         let mut found = None;
         for event in log(&words) {
-            search.take(&event).expect("well-formed");
+            search.take(&event).expect("a valid event");
             found = search.skip_unless_prepared("'a'").or(found);
         }
 
-        main.resolve_commit(found.expect("it was prepared"));
+        main.resolve_commit(found.expect("the prepared XA transaction is found"));
         assert_eq!(main.unresolved_commit(), None);
-        let steps = std::iter::from_fn(|| main.next().expect("well-formed").map(drop)).count();
+        let steps = std::iter::from_fn(|| main.next().expect("a valid event").map(drop)).count();
         assert_eq!(steps, 53, "the begin, the table map, the rows and the end");
     }
 
@@ -476,7 +476,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn a_corrupt_event_is_rejected() {
+    fn corrupt_event_is_rejected() {
         let mut log = reader(BinlogPosition::default());
         let format = [&[0, 0, 0, 0, 15][..], &[0; 14], &[1, 0, 0, 0, 0]].concat();
         assert!(log.take(&format).is_ok());

@@ -77,8 +77,8 @@ impl ChunkWindow {
         self.unresolved.len() >= 4096 || self.bytes > MAX_BYTES
     }
 
-    /// Passes each buffered change to `take`, with whether the snapshot has emitted its row, that is, whether
-    /// its key is at most `last`.
+    /// Passes each buffered change to `take`, together with whether the snapshot has already emitted its row.
+    /// The snapshot has emitted the rows whose key is at most `last`.
     pub(super) fn resolve_changes(
         &mut self,
         last: &[Vec<u8>],
@@ -107,8 +107,8 @@ impl ChunkWindow {
         Ok(())
     }
 
-    /// Passes a chunk's rows to `take`, as of the end of the window. All changes must be resolved. `is_last`
-    /// means that no row follows the chunk.
+    /// Passes a chunk's rows to `take`, with the changes up to the end of the window applied. All changes
+    /// must be resolved first. `is_last` means that no row follows the chunk.
     pub(super) fn finish(
         self,
         projection: &TableProjection,

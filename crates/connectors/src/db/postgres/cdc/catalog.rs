@@ -60,7 +60,8 @@ pub(super) struct TableDefinition {
     pub(super) columns: Vec<ColumnDefinition>,
     /// The publication entries that include this table, from the table itself up to its partition root.
     pub(super) entries: Vec<PublicationEntry>,
-    /// The server's count of row changes that the publication omits. At most 1 for an unpublished table.
+    /// The server's count of row changes that the publication omits. The count is capped at 1 for an
+    /// unpublished table.
     pub(super) unpublished_writes: u64,
 }
 
@@ -199,7 +200,7 @@ impl fmt::Display for TableDefinition {
 }
 
 impl Settings {
-    /// Reads the current definitions, and the transactions whose DDL they include.
+    /// Reads the current table definitions. Also returns the transactions that were visible to that query.
     pub(super) fn catalog(
         &self,
         connection: &mut Connection,

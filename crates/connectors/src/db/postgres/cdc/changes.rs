@@ -32,7 +32,7 @@ pub(super) struct Changes {
     deferred: DeferredRows,
 }
 
-/// Fetches the current projected values of the row with the given key (the key of the [`WalCaptureSpec`]);
+/// A callback that fetches a row's current projected values by the key of the [`WalCaptureSpec`]. It returns
 /// `None` if the row does not exist.
 pub(super) type Fetch<'a> = dyn FnMut(&Table, &[&[u8]]) -> OperatorResult<Option<Vec<Option<String>>>> + 'a;
 
@@ -94,7 +94,8 @@ impl Changes {
         self.transaction.as_ref().is_some_and(|transaction| transaction.changes < transaction.emitted)
     }
 
-    /// Whether the next change is the relation's first in this stream, and is not skipped as already emitted.
+    /// Whether the next change is the relation's first in this stream. False if that change was emitted
+    /// before a restart.
     pub(super) fn is_before_first_change(&self, relation: u32) -> bool {
         !self.relations.contains_key(&relation) && !self.is_replaying()
     }
@@ -248,8 +249,9 @@ impl Changes {
             (Mode::All, false) => (DELETE, INSERT),
         };
         let table = &self.progress.tables[captured.table];
-        // Downstream state has this row under its old key, possibly in another subtask, or not at all. So
-        // omitted values are fetched from the table. They are correct once the stream has caught up.
+        // Downstream state cannot supply the omitted values: it has this row under its old key, possibly in
+        // another subtask, or not at all. So fetch them from the table. The fetched values are correct once
+        // the stream has caught up.
         let fetches_omitted =
             (is_key_changed || self.spec.skips_snapshot) && self.spec.projection.marks_unchanged;
         let current_row = match new {
@@ -321,7 +323,7 @@ mod tests {
         let columns = ["id", "v"].map(|name| Field::new(name, DataType::string())).to_vec();
         let table = TableDescriptor { columns, ..TableDescriptor::default() };
         let request = ScanRequest { projection: vec![0, 1], ..ScanRequest::default() };
-        let projection = CdcProjection::new(&table, &request, Some("shop"), true).expect("both are there");
+        let projection = CdcProjection::new(&table, &request, Some("shop"), true).expect("the projected columns exist");
         Changes::new(
             WalCaptureSpec {
                 mode,
@@ -350,8 +352,8 @@ mod tests {
     fn take(changes: &mut Changes, messages: &[Vec<u8>]) -> Vec<String> {
         messages
             .iter()
-            .for_each(|message| changes.take(decode(message).unwrap(), &mut fetch).expect("it is fine"));
-        let Some(batch) = changes.finish().expect("rows") else { return Vec::new() };
+            .for_each(|message| changes.take(decode(message).unwrap(), &mut fetch).expect("the message is accepted"));
+        let Some(batch) = changes.finish().expect("a valid batch") else { return Vec::new() };
         let column = |at: usize| batch.column(at).as_string::<i32>();
         let row = |(row, kind): (usize, &i8)| {
             let value = |at: usize| column(at).iter().nth(row).flatten().unwrap_or("null");
@@ -405,7 +407,7 @@ mod tests {
         let fails = |changes: &mut Changes, messages: &[Vec<u8>]| {
             let failed =
                 messages.iter().find_map(|message| changes.take(decode(message).unwrap(), &mut fetch).err());
-            failed.expect("it is not there").to_string()
+            failed.expect("an omitted value is an error").to_string()
         };
         let message_text = fails(&mut changes, &log(10, 200, &[update(3, None, &new)]));
         assert!(message_text.contains("public.t: column `v`"), "{message_text}");
@@ -417,9 +419,9 @@ mod tests {
         let messages = log(10, 200, &[insert(3, &old), update(3, None, &new)]);
         messages
             .iter()
-            .for_each(|message| marking.take(decode(message).unwrap(), &mut fetch).expect("it is fine"));
-        let batch = marking.finish().expect("rows").expect("some");
-        let marks = batch.column_by_name(UNCHANGED_COLUMN).expect("it is there").as_binary::<i32>();
+            .for_each(|message| marking.take(decode(message).unwrap(), &mut fetch).expect("the message is accepted"));
+        let batch = marking.finish().expect("a valid batch").expect("a non-empty batch");
+        let marks = batch.column_by_name(UNCHANGED_COLUMN).expect("the batch has the unchanged column").as_binary::<i32>();
         assert_eq!(marks.iter().collect::<Vec<_>>(), [None, Some(&[2u8][..])]);
 
         let key_only = [
@@ -433,13 +435,13 @@ mod tests {
         let messages = log(11, 300, &[key_only.concat()]);
         messages
             .iter()
-            .for_each(|message| marking.take(decode(message).unwrap(), &mut fetch).expect("it is fine"));
-        let batch = marking.finish().expect("rows").expect("some");
+            .for_each(|message| marking.take(decode(message).unwrap(), &mut fetch).expect("the message is accepted"));
+        let batch = marking.finish().expect("a valid batch").expect("a non-empty batch");
         let values: Vec<_> = batch.column(1).as_string::<i32>().iter().collect();
         assert_eq!(
             values,
             [None, Some("the value of 2")],
-            "the row with the old key is gone, and the table has the other one"
+            "the old key has no row, and the value of the new key is fetched"
         );
     }
 
@@ -457,16 +459,16 @@ mod tests {
         let messages = log(9, 100, &[update(3, None, &new), update(3, Some(&old), &new)]);
         messages
             .iter()
-            .for_each(|message| changes.take(decode(message).unwrap(), &mut fetch).expect("it is fine"));
+            .for_each(|message| changes.take(decode(message).unwrap(), &mut fetch).expect("the message is accepted"));
 
-        let batch = changes.finish().expect("rows").expect("some");
+        let batch = changes.finish().expect("a valid batch").expect("a non-empty batch");
         let values: Vec<_> = batch.column(1).as_string::<i32>().iter().collect();
         assert_eq!(values, [Some("the value of 1"), Some("large")]);
-        let marks = batch.column_by_name(UNCHANGED_COLUMN).expect("it is there").as_binary::<i32>();
+        let marks = batch.column_by_name(UNCHANGED_COLUMN).expect("the batch has the unchanged column").as_binary::<i32>();
         assert_eq!(
             marks.iter().collect::<Vec<_>>(),
             [Some(&[2u8, 1][..]), None],
-            "who has the row keeps its value"
+            "the previous value takes precedence over the fetched value"
         );
     }
 
@@ -479,7 +481,7 @@ mod tests {
     }
 
     #[test]
-    fn updates_of_deferrable_keys_emit_no_duplicate_key_wherever_the_reader_resumes() {
+    fn deferrable_key_updates_emit_no_duplicate_key_from_any_resume_position() {
         let shift = |v, from, to| update(3, Some(&[Some(v), Some(from)]), &[Some(v), Some(to)]);
         let messages = log(9, 100, &[shift("a", "1", "2"), shift("b", "2", "3"), shift("b", "3", "1")]);
         let mut progress = tables();

@@ -33,7 +33,7 @@ enum StreamEnd {
     /// The next change is the first one of this new table.
     FirstChange(Table),
     /// The stream has reached [`PendingTables::due`].
-    PendingDue,
+    PendingTablesDue,
 }
 
 impl ChangeLogReader for Settings {
@@ -113,7 +113,7 @@ impl Settings {
                 StreamEnd::Closed => return Ok(()),
                 StreamEnd::CatalogChanged => {}
                 StreamEnd::FirstChange(table) => emitted.tables.push(table),
-                StreamEnd::PendingDue => self.apply_pending(&pending, emitted)?,
+                StreamEnd::PendingTablesDue => self.apply_pending(&pending, emitted)?,
             }
             connection = self.connect(&sender.signals)?;
         }
@@ -160,7 +160,7 @@ impl Settings {
 
             if changes.transaction_id().is_none() && changes.progress.within.is_none() {
                 if pending.due.is_some_and(|due| changes.progress.next >= due) {
-                    end = Some(StreamEnd::PendingDue);
+                    end = Some(StreamEnd::PendingTablesDue);
                 } else if checked_at.elapsed() > self.catalog_check_interval {
                     match self.has_catalog_changed(emitted, &mut visible) {
                         Ok(true) => end = Some(StreamEnd::CatalogChanged),

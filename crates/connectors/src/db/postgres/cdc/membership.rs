@@ -161,8 +161,8 @@ impl Settings {
     }
 }
 
-/// The root of a matched partitioned table. It is the placeholder for future partitions while there is no
-/// other table to capture.
+/// The root of a matched partitioned table. While there is no other table to capture, the root is captured as
+/// a placeholder for its future partitions.
 pub(super) fn placeholder_root(catalog: &Catalog) -> Option<&TableDefinition> {
     let table = catalog.tables.iter().find(|table| table.is_matched && table.is_partitioned)?;
     Some(catalog.root(table))

@@ -95,7 +95,7 @@ mod tests {
         let mut table: BTreeMap<String, String> =
             options.map(|(name, value)| (name.to_owned(), value.to_owned())).into();
 
-        let slot = slot_of(&table).expect("it has one");
+        let slot = slot_of(&table).expect("the table has a slot");
         assert_eq!((slot.name.as_str(), slot.place.as_str()), ("orders", "db:5432/shop"));
         assert_eq!(slot.drop, "SELECT pg_drop_replication_slot('orders');");
 

@@ -293,10 +293,10 @@ pub(super) mod tests {
         assert_eq!(decode(&begin), Ok(Message::Begin { commit: 7, time: 1_000_000, transaction: 9 }));
         assert_eq!(decode(&commit(8)), Ok(Message::Commit { end: 8 }));
         let relation = relation(3, "t", b'f', &["a", "b"]);
-        let Ok(Message::Relation(relation)) = decode(&relation) else { panic!("it is one") };
+        let Ok(Message::Relation(relation)) = decode(&relation) else { panic!("expected a relation") };
         assert_eq!((relation.name.as_str(), relation.identity, relation.columns.len()), ("t", b'f', 2));
         let update = update(3, Some(&[Some("1"), None]), &[Some("2"), Some("\u{1}")]);
-        let Ok(Message::Update { old: Some(old), new, .. }) = decode(&update) else { panic!("it is one") };
+        let Ok(Message::Update { old: Some(old), new, .. }) = decode(&update) else { panic!("expected an update") };
         assert_eq!(old.cells().collect::<Vec<_>>(), [Cell::Text(b"1"), Cell::Null]);
         assert_eq!(new.cells().collect::<Vec<_>>(), [Cell::Text(b"2"), Cell::Unchanged]);
     }

@@ -82,7 +82,7 @@ impl fmt::Display for Table {
 }
 
 impl Table {
-    /// A table whose snapshot has not started, or is skipped if `is_read` is set.
+    /// Creates a table whose snapshot has not started. If `is_read` is set, the snapshot is skipped.
     pub(super) fn new(schema: String, name: String, is_read: bool) -> Self {
         Self {
             schema,
@@ -195,7 +195,7 @@ mod tests {
     fn state_of_earlier_releases_is_restored() {
         let stored = "{\"tables\":[{\"schema\":\"public\",\"name\":\"t\",\"key\":[{\"name\":\"id\",\"order\":\"Number\"}],\"last\":[\"7\"],\
                       \"is_read\":false}],\"next\":90,\"within\":[100,7]}";
-        let progress: Progress = serde_json::from_str(stored).expect("it is one");
+        let progress: Progress = serde_json::from_str(stored).expect("the progress deserializes");
         let mut table = Table::new("public".into(), "t".into(), false);
         table.key = vec![KeyColumn { name: "id".into(), order: Order::Number }];
         table.last = Some(vec!["7".into()]);
@@ -205,11 +205,11 @@ mod tests {
     }
 
     #[test]
-    fn snapshot_covers_another_if_it_sees_all_its_transactions() {
-        let snapshot = |text| TransactionSnapshot::parse(text).expect("a moment");
+    fn snapshot_covers_another_if_it_sees_a_superset_of_transactions() {
+        let snapshot = |text| TransactionSnapshot::parse(text).expect("a valid snapshot");
         let other = snapshot("10:20:12");
         assert!(snapshot("10:20:12").covers(&other));
-        assert!(!snapshot("10:20:13").covers(&other), "13 is over there");
+        assert!(!snapshot("10:20:13").covers(&other), "transaction 13 is visible only in `other`");
         assert!(!snapshot("10:18:").covers(&other));
         assert!(
             snapshot("20:25:22").is_entirely_after(&other) && !snapshot("12:25:").is_entirely_after(&other)

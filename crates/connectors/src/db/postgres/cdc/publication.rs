@@ -48,7 +48,8 @@ impl Settings {
         Ok(rows.iter().filter_map(path).collect())
     }
 
-    /// Publishes the tables whose quoted names `unpublished` returns. Returns whether there were any.
+    /// Adds tables to the publication. `unpublished` returns their quoted names. Returns whether the
+    /// publication had to be created or changed.
     pub(super) fn publish(
         &self,
         connection: &mut Connection,
@@ -143,7 +144,8 @@ impl Settings {
         format!("CREATE PUBLICATION {name}{scope}{options}")
     }
 
-    /// Commits `statement`, unless it blocks writes to a table that accepted them. Returns that table.
+    /// Commits `statement`, unless it would make a previously writable table reject writes. In that case,
+    /// returns the blocked table.
     fn try_publish(
         &self,
         connection: &mut Connection,
@@ -215,8 +217,9 @@ impl Settings {
         Ok(())
     }
 
-    /// Unpublishes a blocked table and the other matched tables, to which the same DDL may apply. Returns
-    /// false, and changes nothing, if the publication is not ours or the table would still be blocked.
+    /// Unpublishes a blocked table. The other matched tables are unpublished too, because the same DDL may
+    /// block them. Returns false, and changes nothing, if no job created the publication or the table would
+    /// still be blocked.
     fn unpublish_blocked(&self, table: &TableDefinition, catalog: &Catalog) -> Result<bool, DatabaseError> {
         let mut connection = Connection::open(&self.address)?;
         let comment = connection.query(&format!(

@@ -27,8 +27,8 @@ pub(super) enum OriginalRow {
     /// The row did not exist.
     Absent,
     Row(RowValues),
-    /// The row without the TOAST values that an update left unchanged. The table has them if the row still
-    /// exists.
+    /// The row without the TOAST values that an update left unchanged. Those values can be read from the
+    /// table if the row still exists.
     Incomplete(RowValues),
     /// The row has since been deleted, and only its key is known.
     Deleted(RowValues),
@@ -41,8 +41,8 @@ pub(super) struct TableUndo {
     pub(super) rows: BTreeMap<Vec<u8>, OriginalRow>,
     /// For a table without a key: each row's original count minus its current count.
     pub(super) counts: HashMap<RowValues, i64>,
-    /// Like `counts`, but by key, for a table with a deferrable key. The first change to such a key may come
-    /// from the row that takes the key over.
+    /// Row counts like `counts`, but per key, for a table with a deferrable key. Such a key's first change
+    /// may belong to another row that takes over the key, so it does not reveal the original row.
     keyed_counts: HashMap<(Vec<u8>, RowValues), i64>,
     /// The key after which the snapshot resumes. Rows up to it are ignored.
     resume_after: Option<Vec<u8>>,
@@ -248,7 +248,7 @@ mod tests {
         let descriptor = TableDescriptor { columns, ..TableDescriptor::default() };
         let request = ScanRequest { projection: vec![0, 1], ..ScanRequest::default() };
         let projection =
-            Arc::new(CdcProjection::new(&descriptor, &request, Some("shop"), true).expect("both are there"));
+            Arc::new(CdcProjection::new(&descriptor, &request, Some("shop"), true).expect("the projected columns exist"));
         let spec = WalCaptureSpec {
             mode,
             projection,
@@ -266,7 +266,7 @@ mod tests {
         let again = [commit(105), begin(100, 10)];
         let messages = head.iter().chain(changes).chain(&again).chain(changes);
         for message in messages.chain([&commit(105)]) {
-            rewind.take(message).expect("it is fine");
+            rewind.take(message).expect("the message is accepted");
         }
 
         assert_eq!(rewind.lsn, 100);

@@ -134,7 +134,7 @@ mod tests {
         let metadata = |key: &str| MetadataColumn {
             name: key.into(),
             key: key.into(),
-            data_type: metadata_type(key).expect("it is known"),
+            data_type: metadata_type(key).expect("a known metadata key"),
         };
         TableDescriptor {
             name: "t".into(),
@@ -147,16 +147,16 @@ mod tests {
     #[test]
     fn postgres_text_values_are_parsed_into_typed_columns() {
         let request = ScanRequest { projection: vec![7, 0, 1, 2, 3, 4, 5, 6, 8], ..ScanRequest::default() };
-        let projection = CdcProjection::new(&table(), &request, Some("shop"), true).expect("all are there");
+        let projection = CdcProjection::new(&table(), &request, Some("shop"), true).expect("the projected columns exist");
         let mut rows = ChangeBatchBuilder::new(Arc::new(projection));
 
         let texts: [&[u8]; 6] =
             [b"1", b"t", b"\\x00ff", b"2024-02-29 10:00:00.5+00", b"12.30", b"2024-02-29"];
         for (at, text) in texts.into_iter().enumerate() {
-            rows.push(at, Cell::Text(text)).expect("it fits");
+            rows.push(at, Cell::Text(text)).expect("a valid value");
         }
         rows.end(UPDATE_AFTER, 7, ("public", "orders"));
-        (0..6).for_each(|at| rows.push(at, Cell::Null).expect("all may be NULL"));
+        (0..6).for_each(|at| rows.push(at, Cell::Null).expect("the column is nullable"));
         rows.end(DELETE, 8, ("public", "others"));
         let batch = rows.finish().expect("rows");
 
@@ -169,7 +169,7 @@ mod tests {
         let shown: Vec<Field> = [1, 2, 3, 4, 5, 6].map(|at| table().columns[at - 1].clone()).to_vec();
         let mut text = Vec::new();
         let values = batch.project(&[1, 2, 3, 4, 5, 6]).expect("columns");
-        CsvEncoder::new(CsvOptions::default(), &shown).encode(&values, &mut text).expect("text");
+        CsvEncoder::new(CsvOptions::default(), &shown).encode(&values, &mut text).expect("the batch encodes as CSV");
         assert_eq!(
             String::from_utf8_lossy(&text),
             "1,true,AP8=,\"2024-02-29 10:00:00.5Z\",12.3,2024-02-29\n,,,,,\n"
@@ -183,12 +183,12 @@ mod tests {
     #[test]
     fn conversion_error_names_the_value_and_column() {
         let request = ScanRequest { projection: vec![0, 2], ..ScanRequest::default() };
-        let projection = CdcProjection::new(&table(), &request, Some("shop"), true).expect("all are there");
+        let projection = CdcProjection::new(&table(), &request, Some("shop"), true).expect("the projected columns exist");
         let mut rows = ChangeBatchBuilder::new(Arc::new(projection));
-        let error = rows.push(0, Cell::Text(b"many")).expect_err("no number").to_string();
+        let error = rows.push(0, Cell::Text(b"many")).expect_err("the text is not a number").to_string();
         assert!(error.contains("column `id` of type BIGINT") && error.contains("many"), "{error}");
         assert!(rows.push(1, Cell::Text(b"\\x0")).is_err());
-        let error = rows.push(1, Cell::Unchanged).expect_err("it is not there").to_string();
+        let error = rows.push(1, Cell::Unchanged).expect_err("an omitted value is an error").to_string();
         assert!(error.contains("REPLICA IDENTITY FULL"), "{error}");
     }
 }

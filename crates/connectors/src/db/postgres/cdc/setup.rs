@@ -216,7 +216,8 @@ impl Settings {
         Ok(())
     }
 
-    /// Returns a position after all visible transactions, which the stream reaches even on an idle server.
+    /// Writes a marker to the WAL, and returns its LSN, which follows all visible transactions. The marker
+    /// lets the stream reach that LSN even on an idle server.
     pub(super) fn write_marker(&self, connection: &mut Connection) -> OperatorResult<Lsn> {
         let rows = connection
             .query("SELECT pg_logical_emit_message(true, 'streamkeeper', '')")

@@ -104,8 +104,8 @@ impl Settings {
         format!("{}, so changes are missing. {RESNAPSHOT}{advice}", reason.replace("{slot}", name))
     }
 
-    /// Creates the slot. Returns an LSN after which the stream has every transaction that later snapshots do
-    /// not see.
+    /// Creates the slot, and returns its start LSN. A transaction that a later snapshot does not see is
+    /// streamed after this LSN.
     pub(super) fn create_slot(&self, connection: &mut Connection, server: &Server) -> OperatorResult<Lsn> {
         let failed = self.failed("cannot create the slot");
         let mut replication =

@@ -323,7 +323,7 @@ mod tests {
             ));
             Ok(())
         };
-        for_each_copy_value(line, &mut text, take).expect("it is fine");
+        for_each_copy_value(line, &mut text, take).expect("a valid COPY line");
         let expected = [(0, Some("1")), (1, None), (2, Some("a\tb\\")), (3, Some(""))];
         assert_eq!(found, expected.map(|(at, text)| (at, text.map(str::to_owned))));
     }

@@ -24,8 +24,8 @@ const SLOT_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum interval between status updates. The server disconnects after `wal_sender_timeout`, usually one
 /// minute.
 const STATUS_INTERVAL: Duration = Duration::from_secs(10);
-/// If the server ignores reply requests for this long, it is probed over another connection: it may be busy
-/// with a large transaction.
+/// If the server ignores reply requests for this long, the reader probes it over another connection. The
+/// server may just be busy with a large transaction.
 const IDLE_PROBE_DELAY: Duration = Duration::from_secs(60);
 /// The minimum interval between probes, and the timeout of each.
 const PROBE_INTERVAL: Duration = Duration::from_secs(4);

@@ -189,8 +189,8 @@ impl Compaction {
     }
 }
 
-/// Whether a concurrently added delete file targets rows that the rewrite has moved, and so would no longer
-/// delete them.
+/// Whether a concurrently added delete file targets rows that the rewrite has moved. After the rewrite, that
+/// file would no longer delete those rows.
 fn conflicts(table: &Table, rewrite: &PartitionRewrite, file: &ContentFile) -> OperatorResult<bool> {
     Ok(match (file.content, referenced_file(file)) {
         (Content::Data, _) => false,

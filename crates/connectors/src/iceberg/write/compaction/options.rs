@@ -46,7 +46,8 @@ fn positive<T: FromStr + PartialOrd + Default>(value: &str) -> Result<T, &'stati
 }
 
 impl CompactionOptions {
-    /// Reads table properties and sink options. Invalid ones have their defaults; the planner warns of them.
+    /// Reads table properties and sink options. An invalid value falls back to its default, and the planner
+    /// warns of it.
     pub(in crate::iceberg::write) fn of(options: &OptionMap) -> Self {
         let first = |names: [&str; 2]| names.into_iter().find_map(|name| options.get(name));
         let mut parsed = Self {

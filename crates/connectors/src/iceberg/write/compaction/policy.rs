@@ -9,7 +9,8 @@ use super::options::CompactionOptions;
 const FILE_COST_BYTES: i64 = 16 << 10;
 /// Position delete files of up to this many rows are always merged with new deletes.
 const SMALL_DELETE_ROWS: u64 = 4_096;
-/// A larger position delete file is merged if it has at most this many times the rows of all smaller ones.
+/// A position delete file above [`SMALL_DELETE_ROWS`] is merged only if its row count is at most this
+/// multiple of the total in all smaller files.
 const MAX_DELETE_RATIO: u64 = 4;
 
 #[derive(Debug, Clone, Copy, Default)]

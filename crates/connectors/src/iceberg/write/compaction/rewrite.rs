@@ -168,7 +168,8 @@ impl<'a> Rewriter<'a> {
         Ok(rewrite)
     }
 
-    /// Finds the deleted rows of each data file, and removes all delete files but their `own_deletes`.
+    /// Finds the deleted rows of each data file. Removes all delete files except those in a data file's
+    /// `own_deletes`.
     fn resolve_deletes(
         &self,
         entries: &[&'a Entry],
