@@ -185,7 +185,7 @@ mod tests {
                 assert_eq!(code.is_transient(), is_retriable, "{line}");
             }
         }
-        assert!(known.next().is_none(), "sorted, and of codes that there are");
+        assert!(known.next().is_none(), "the table is sorted, and has only codes from the guide");
     }
 
     #[test]

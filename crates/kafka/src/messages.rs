@@ -10,7 +10,8 @@ use crate::records::ProducerId;
 use crate::wire::{Reader, Writer};
 use crate::{Code, Error, TopicId, TopicPartition};
 
-/// Starts to decode a response, after the throttle time that it has from version `throttled_since`.
+/// Returns a reader for a response, positioned after the throttle time. Responses have that field since
+/// version `throttled_since`.
 fn after_throttle_time(response: &Response, throttled_since: i16) -> Result<Reader<'_>, Error> {
     let mut reader = Reader(&response.body);
     reader.skip_if(response.version >= throttled_since, 4)?;
@@ -143,7 +144,7 @@ fn topic_metadata(reader: &mut Reader<'_>, version: i16) -> Result<Topic, Error>
         if version >= 9 && epoch >= 0 {
             leader_epochs.insert(partition, epoch);
         }
-        // Replicas, those in sync, and those that are offline.
+        // Skip the lists of replicas, in-sync replicas and offline replicas.
         for _ in 0..if version >= 5 { 3 } else { 2 } {
             let count = reader.count(is_flexible)?.unwrap_or(0);
             reader.take(count.saturating_mul(4))?;
@@ -424,7 +425,8 @@ pub(crate) fn decode_add_partitions(response: &Response) -> Result<Code, Error> 
     first_error(after_throttle_time(response, 0)?)
 }
 
-/// The first of the partitions' errors, preferring one that is not merely the consequence of another.
+/// The first partition error in a response. An error that is only the consequence of another error has lower
+/// priority.
 fn first_error(mut reader: Reader<'_>) -> Result<Code, Error> {
     let codes = read_by_topic(&mut reader, |reader| Ok(Code(reader.i16()?)))?;
     let errors = codes.into_iter().map(|(_, code)| code).filter(|code| *code != Code::NONE);

@@ -307,7 +307,8 @@ pub(crate) fn describe_record(key: Option<&[u8]>, value: Option<&[u8]>) -> Strin
     }
 }
 
-/// Describes a rejected batch for an error message: its only record, or the likely cause among several.
+/// Describes a rejected batch for an error message. For a batch of several records, the description has
+/// their count and, if it is known, the likely cause of the rejection.
 pub(crate) fn describe_batch(batch: &[u8], code: Code) -> String {
     describe_batch_records(batch, code).unwrap_or_else(|| format!("a batch of {} bytes", batch.len()))
 }
@@ -519,7 +520,7 @@ mod tests {
             assert_eq!(values(&bytes[..bytes.len() - 1]), ["a", &long]);
             assert_eq!(next_offset(&bytes[..whole]), Some(2));
             bytes[whole - 1] ^= 1;
-            assert!(batches(&bytes).next().unwrap().is_err(), "damage is noticed");
+            assert!(batches(&bytes).next().unwrap().is_err(), "corruption is detected");
         }
         let bytes = batch(&["a", "b"], Compression::None, false);
         let batch = batches(&bytes).next().unwrap().unwrap();
@@ -548,7 +549,7 @@ mod tests {
             assert_eq!(
                 header_fields(&halves[1]),
                 (PRODUCER, 1, 3, attributes),
-                "after the last number comes 0"
+                "the sequence number wraps to 0"
             );
             assert_eq!(values(&halves.concat()), rows);
         }

@@ -233,7 +233,7 @@ impl Settings {
             metadata_max_age: p.millis("metadata.max.age.ms", 5 * 60_000)?,
             max_request_size: p.number("max.request.size", 1 << 20)?,
             delivery_timeout: p.millis("delivery.timeout.ms", 120_000)?,
-            // The maximum that a broker allows by default.
+            // The default is the longest timeout that a broker with default settings allows.
             transaction_timeout: p.millis("transaction.timeout.ms", 15 * 60_000)?,
             without_effect: Vec::new(),
             max_in_flight: p

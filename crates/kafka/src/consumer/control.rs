@@ -35,7 +35,7 @@ pub(super) fn run_control_loop(shared: &Arc<Shared>, discover: Option<&(Duration
         let health = check_health(&mut shared.state(), shared.settings.patience);
         match health {
             ConsumerHealth::Healthy => {}
-            ConsumerHealth::Waits(text) => {
+            ConsumerHealth::Waiting(text) => {
                 if next_report_at <= Instant::now() {
                     next_report_at = Instant::now() + WAIT_REPORT_INTERVAL;
                     shared.report_wait(text);
@@ -165,7 +165,7 @@ enum ConsumerHealth {
     /// There is nothing to report.
     Healthy,
     /// Some partitions have been without a leader for a long time.
-    Waits(String),
+    Waiting(String),
     /// No partition has been readable for the whole timeout, so the job should restart.
     Failed(Error),
     /// These partitions no longer exist, and were unassigned.
@@ -208,7 +208,7 @@ fn check_health(state: &mut State, timeout: Duration) -> ConsumerHealth {
     }
     let reason = state.last_error.as_ref().map_or_else(String::new, |error| format!("{error}; "));
     let all = state.partitions.len();
-    ConsumerHealth::Waits(format!("{reason}{waiting} of {all} partitions of this reader are unavailable"))
+    ConsumerHealth::Waiting(format!("{reason}{waiting} of {all} partitions of this reader are unavailable"))
 }
 
 /// Resolves the partitions' leaders, and their start offsets where those are unknown.

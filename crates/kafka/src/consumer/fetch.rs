@@ -213,7 +213,7 @@ mod tests {
     fn partitions_with_a_backlog_are_read_fairly() {
         let mut state = partitions(25);
         for _ in 0..10 {
-            assert_eq!(fetch(&mut state, |_| 10).len(), 10, "as many as an answer takes");
+            assert_eq!(fetch(&mut state, |_| 10).len(), 10, "ten partitions fill a response");
         }
         assert!(state.partitions.values().all(|position| position.next == 4));
     }

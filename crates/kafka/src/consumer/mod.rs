@@ -138,8 +138,8 @@ struct Position {
     leader: Option<i32>,
     /// The epoch of the current leader. A leader with another epoch rejects the fetch.
     current_epoch: Option<i32>,
-    /// A leader epoch whose log reached `next`, for truncation detection. Usually it is the epoch of the last
-    /// fetched batch.
+    /// A leader epoch whose log contained the records before `next`. It is used to detect log truncation, and
+    /// is usually the epoch of the last fetched batch.
     epoch: Option<i32>,
     /// Whether the leader has reported `next` as out of range.
     is_out_of_range: bool,
@@ -148,7 +148,8 @@ struct Position {
     unavailable_since: Option<Instant>,
     /// When to look up the leader, if it is unknown.
     next_lookup_at: Instant,
-    /// The end offset from the last fetch, or the one that the partition was added with.
+    /// The end offset from the last fetch. Before the first fetch, it is the end offset that the caller
+    /// supplied.
     end: Option<i64>,
     /// The end offset that was last listed. It only serves to measure the backlog.
     listed_end: i64,

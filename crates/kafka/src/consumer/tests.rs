@@ -222,7 +222,7 @@ fn next(consumer: &Consumer) -> String {
             Some(event) => return format!("{event:?}"),
         }
     }
-    panic!("nothing comes")
+    panic!("timed out waiting for an event")
 }
 
 #[test]
@@ -248,7 +248,7 @@ fn unavailable_partition_does_not_block_the_others() {
     std::thread::sleep(Duration::from_millis(500));
     broker.topic_state().partitions[0].records.push("c");
     assert_eq!(next(&consumer), "0:2 c");
-    assert!(consumer.has_unread(&topic_partition(1), EARLIEST), "nobody knows what it has");
+    assert!(consumer.has_unread(&topic_partition(1), EARLIEST), "the end offset is unknown");
 
     broker.topic_state().partitions[1..].iter_mut().for_each(|partition| *partition = records());
     let mut others: Vec<String> = (0..6).map(|_| next(&consumer)).collect();
@@ -368,10 +368,10 @@ fn partition_has_unread_records_until_a_broker_confirms_its_end() {
     );
     let consumer = broker.consumer(&[]);
     consumer.go_on(topic_partition(0), 0, Some(TopicId(7)), Some(0));
-    assert!(consumer.has_unread(&topic_partition(0), 0), "it may have grown since");
+    assert!(consumer.has_unread(&topic_partition(0), 0), "the restored end offset may be stale");
     assert_eq!(next(&consumer), "0:0 a");
     assert!(consumer.has_unread(&topic_partition(0), 1));
     assert_eq!(next(&consumer), "0:1 b");
-    assert!(consumer.has_unread(&topic_partition(0), 1), "its last record was not handed on");
+    assert!(consumer.has_unread(&topic_partition(0), 1), "the caller has not read the last record");
     assert!(!consumer.has_unread(&topic_partition(0), 2));
 }

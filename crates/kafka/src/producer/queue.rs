@@ -18,8 +18,9 @@ use std::time::{Duration, Instant};
 use crate::settings::MAX_IN_FLIGHT;
 use crate::{Code, Error, records};
 
-/// How long after an acknowledgement the broker is assumed to have the producer's state. It expires that
-/// state with `producer.id.expiration.ms`, and before Kafka 3.4 also with the partition's records.
+/// How long after an acknowledgement the broker is assumed to have the producer's state. The broker expires
+/// that state after `producer.id.expiration.ms`. Before Kafka 3.4, the state also expires with the
+/// partition's records.
 const PRODUCER_STATE_LIFETIME: Duration = Duration::from_secs(30);
 
 /// The encoded batches of a partition that no broker has acknowledged, oldest first.

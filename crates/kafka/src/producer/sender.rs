@@ -39,7 +39,8 @@ impl Producer {
         }
     }
 
-    /// Among the brokers whose response blocks an unsent batch, the one with the oldest request.
+    /// The broker to wait for. Its outstanding response blocks an unsent batch. If there are several such
+    /// brokers, returns the one with the oldest request.
     fn blocking_broker(&self) -> Option<i32> {
         let now = Instant::now();
         let waiting = self.partitions.iter().filter(|partition| partition.queue.has_unsent());

@@ -23,7 +23,7 @@ const STEP: Duration = Duration::from_millis(1);
 /// One partition's queue, its connection and its brokers, on a simulated clock.
 struct Simulation {
     random: Random64,
-    /// One in this many opportunities for a fault is taken.
+    /// On average, a fault is injected once in this many opportunities.
     fault_period: u64,
     max_batch_bytes: usize,
     now: Instant,
@@ -33,7 +33,7 @@ struct Simulation {
     leader: i32,
     /// The leader according to the producer's metadata.
     known_leader: i32,
-    /// The batches that the broker has not read yet, each with that broker.
+    /// The batches that were sent but not read yet, each with the id of its destination broker.
     requests: VecDeque<(i32, Vec<u8>)>,
     responses: VecDeque<Code>,
     /// Requests of closed connections, which their broker may still read.

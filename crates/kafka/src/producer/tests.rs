@@ -21,7 +21,7 @@ fn partition_without_a_leader_does_not_block_the_others() {
     mock.with(|state| state.leaders = vec![1, 1, 1, 1]);
     producer.flush().unwrap();
     assert!((0..3).all(|partition| mock.values(partition) == ["a", "b"]));
-    assert_eq!((producer.partitions(), producer.is_settled()), (4, true), "a new one is found");
+    assert_eq!((producer.partitions(), producer.is_settled()), (4, true), "the new partition is discovered");
 }
 
 #[test]
