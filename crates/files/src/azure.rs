@@ -145,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn an_account_needs_its_own_credentials_and_an_azure_domain() {
+    fn account_without_credentials_or_azure_domain_is_rejected() {
         let key = ("fs.azure.account.key.one.dfs.core.windows.net", "a2V5");
         assert_eq!(creation_error("c@one.blob.core.windows.net", &[key]), None);
         let provider = |name| ("fs.azure.account.oauth.provider.type", name);

@@ -332,7 +332,8 @@ pub(crate) fn get_text(url: &str, bearer: Option<&str>) -> io::Result<String> {
     }
 }
 
-/// The outermost I/O error among the causes: a classified response, or a failure to get credentials.
+/// The outermost I/O error among an error's causes. It is either a classified response or a failure to get
+/// credentials.
 fn io_cause(error: &object_store::Error) -> Option<&io::Error> {
     std::iter::successors(error.source(), |&cause| cause.source()).find_map(|cause| cause.downcast_ref())
 }
@@ -424,12 +425,12 @@ mod tests {
 
     #[test]
     fn unreachable_server_is_named_in_the_error() {
-        let nobody = std::net::TcpListener::bind("127.0.0.1:0").expect("a port").local_addr().expect("bound");
+        let nobody = std::net::TcpListener::bind("127.0.0.1:0").expect("a port").local_addr().expect("a local address");
         let endpoint = format!("http://{nobody}");
         let set = [("s3.access-key", "a"), ("s3.secret-key", "b"), ("s3.endpoint", endpoint.as_str())];
         let bucket = builder("b", &settings(&set), None, &|_| None).and_then(build).expect("settings");
         let request = async move { object_store::ObjectStoreExt::head(&bucket, &Key::from("k")).await };
-        let error = wait(request).expect_err("nobody listens");
+        let error = wait(request).expect_err("the port is closed");
         assert!(error.to_string().starts_with(&format!("{endpoint} cannot be reached: ")), "{error}");
     }
 }

@@ -45,7 +45,7 @@ pub(crate) fn remove_native_directory(_path: &Path, _is_recursive: bool) -> io::
     Err(unsupported())
 }
 
-/// The message of an object store's error: that of the I/O error that caused it, if there is one.
+/// The message of an object store error. If an I/O error caused it, that error's message is used.
 pub fn explain(error: &object_store::Error) -> String {
     let mut causes = std::iter::successors(error.source(), |&cause| cause.source());
     causes.find(|cause| cause.is::<io::Error>()).map_or_else(|| error.to_string(), ToString::to_string)
@@ -84,7 +84,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_s3_path_is_an_error_that_names_the_feature() {
+    fn s3_path_fails_with_an_error_that_names_the_cargo_feature() {
         let path = Path::new("s3://bucket/key");
         for error in [store(path).err(), crate::disk::read(path).err(), crate::object::open(path).err()] {
             let error = error.expect("an error");

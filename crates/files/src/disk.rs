@@ -175,8 +175,8 @@ pub fn write_remote(path: &Path, text: String) -> io::Result<()> {
     write_object(path, text.into_bytes(), true).map(drop)
 }
 
-/// Writes bytes as a whole object. Without `replaces`, it returns false if the object exists, even if this
-/// call created it and the response was lost.
+/// Writes bytes as a whole object. Unless `replaces` is set, returns false if the object exists. That also
+/// happens if this call created the object but the response was lost.
 ///
 /// # Errors
 /// When the request fails.

@@ -18,32 +18,32 @@ use crate::xml::text;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum RetryAction {
     /// Retry the same request.
-    Again,
+    Resend,
     /// Sign the request again, with renewed credentials if possible. The error is transient even without
     /// them.
-    Signature,
+    SignAgain,
     /// Retry if renewed credentials are available. Otherwise the error is permanent.
-    Credentials,
+    RenewCredentials,
 }
 
 const RETRY_ACTIONS: [(&str, RetryAction); 12] = [
     // The connection has stalled while the request was sent.
-    ("RequestTimeout", RetryAction::Again),
+    ("RequestTimeout", RetryAction::Resend),
     // A concurrent request is modifying the same resource.
-    ("OperationAborted", RetryAction::Again),
-    ("ConditionalRequestConflict", RetryAction::Again),
+    ("OperationAborted", RetryAction::Resend),
+    ("ConditionalRequestConflict", RetryAction::Resend),
     // A Ceph or MinIO quota is exhausted. As with a full disk, an administrator can free space.
-    ("QuotaExceeded", RetryAction::Again),
-    ("XMinioAdminBucketQuotaExceeded", RetryAction::Again),
-    ("ExpiredToken", RetryAction::Signature),
-    ("TokenRefreshRequired", RetryAction::Signature),
+    ("QuotaExceeded", RetryAction::Resend),
+    ("XMinioAdminBucketQuotaExceeded", RetryAction::Resend),
+    ("ExpiredToken", RetryAction::SignAgain),
+    ("TokenRefreshRequired", RetryAction::SignAgain),
     // More than 15 minutes of clock skew or transit time.
-    ("RequestTimeTooSkewed", RetryAction::Signature),
+    ("RequestTimeTooSkewed", RetryAction::SignAgain),
     // A key or token was revoked after a rotation.
-    ("InvalidAccessKeyId", RetryAction::Credentials),
-    ("InvalidToken", RetryAction::Credentials),
-    ("SignatureDoesNotMatch", RetryAction::Credentials),
-    ("AccessDenied", RetryAction::Credentials),
+    ("InvalidAccessKeyId", RetryAction::RenewCredentials),
+    ("InvalidToken", RetryAction::RenewCredentials),
+    ("SignatureDoesNotMatch", RetryAction::RenewCredentials),
+    ("AccessDenied", RetryAction::RenewCredentials),
 ];
 
 /// Codes of requests that the store will never accept.
@@ -129,12 +129,12 @@ impl Rejection {
 
     /// Whether renewed credentials may help.
     pub(crate) fn concerns_credentials(&self) -> bool {
-        matches!(self.action, Some(RetryAction::Signature | RetryAction::Credentials))
+        matches!(self.action, Some(RetryAction::SignAgain | RetryAction::RenewCredentials))
     }
 
     pub(crate) fn kind(&self) -> FailureKind {
         match FailureKind::of_status(self.status) {
-            _ if matches!(self.action, Some(RetryAction::Again | RetryAction::Signature)) => {
+            _ if matches!(self.action, Some(RetryAction::Resend | RetryAction::SignAgain)) => {
                 FailureKind::Transient
             }
             _ if PERMANENT_CODES.contains(&self.code.as_str()) => FailureKind::Permanent,
@@ -160,8 +160,8 @@ fn is_conditional(request: &HttpRequest) -> bool {
 /// Maximum tolerated clock skew.
 const MAX_SKEW_S: i64 = 15 * 60;
 
-/// The retry action for a response; `None` if there is none, or the response is not an error. A HEAD response
-/// has no body, so the probable error body is filled in.
+/// The retry action for a response. Returns `None` if the response is not an error, or has no retry action. A
+/// HEAD response has no body, so the probable error body is filled in.
 fn retry_action(request: &HttpRequest, response: &mut BufferedResponse) -> Option<RetryAction> {
     if response.body.is_empty() && request.method() == Method::HEAD {
         let text = match response.status {
@@ -171,7 +171,7 @@ fn retry_action(request: &HttpRequest, response: &mut BufferedResponse) -> Optio
             StatusCode::FORBIDDEN if is_skewed(response) => {
                 "<Code>RequestTimeTooSkewed</Code><Message>This machine's clock is wrong</Message>"
             }
-            StatusCode::FORBIDDEN => return Some(RetryAction::Credentials),
+            StatusCode::FORBIDDEN => return Some(RetryAction::RenewCredentials),
             _ => return None,
         };
         response.body = text.into();
@@ -221,12 +221,12 @@ mod tests {
     #[test]
     fn retry_action_follows_the_error_code_or_is_inferred_without_a_body() {
         for (status, code, expected) in [
-            (400, "RequestTimeout", Some(RetryAction::Again)),
-            (409, "OperationAborted", Some(RetryAction::Again)),
-            (403, "QuotaExceeded", Some(RetryAction::Again)),
-            (400, "ExpiredToken", Some(RetryAction::Signature)),
-            (403, "RequestTimeTooSkewed", Some(RetryAction::Signature)),
-            (403, "AccessDenied", Some(RetryAction::Credentials)),
+            (400, "RequestTimeout", Some(RetryAction::Resend)),
+            (409, "OperationAborted", Some(RetryAction::Resend)),
+            (403, "QuotaExceeded", Some(RetryAction::Resend)),
+            (400, "ExpiredToken", Some(RetryAction::SignAgain)),
+            (403, "RequestTimeTooSkewed", Some(RetryAction::SignAgain)),
+            (403, "AccessDenied", Some(RetryAction::RenewCredentials)),
             (400, "EntityTooLarge", None),
             (404, "NoSuchBucket", None),
             // No action is needed, because `object_store` itself retries status 503.
@@ -240,9 +240,9 @@ mod tests {
         let now = chrono::Utc::now();
         let date = |time: chrono::DateTime<chrono::Utc>| time.to_rfc2822();
         let head = |status, time| action_for(Method::HEAD, &[("date", &date(time))], status, "");
-        assert_eq!(head(400, now), Some(RetryAction::Signature));
-        assert_eq!(head(403, now), Some(RetryAction::Credentials));
-        assert_eq!(head(403, now + chrono::TimeDelta::minutes(16)), Some(RetryAction::Signature));
+        assert_eq!(head(400, now), Some(RetryAction::SignAgain));
+        assert_eq!(head(403, now), Some(RetryAction::RenewCredentials));
+        assert_eq!(head(403, now + chrono::TimeDelta::minutes(16)), Some(RetryAction::SignAgain));
         assert_eq!(head(404, now), None);
         assert_eq!(action_for(Method::GET, &[], 403, ""), None);
     }

@@ -11,7 +11,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use crate::path::{Service, service};
 
-/// Maximum number of cached logins. An evicted one is registered again when a path is requested.
+/// Maximum number of cached logins. An evicted login is registered again when a path is requested for it.
 const MAX_LOGINS: usize = 1_024;
 
 type LoginSettings = BTreeMap<String, String>;
@@ -122,8 +122,8 @@ pub fn role_credentials(role: &AwsRole) -> io::Result<AwsKeys> {
     crate::bucket::role_credentials(role)
 }
 
-/// Removes the `LOGIN@` prefixes that [`vended_path`] adds to bucket names from a text, such as an error
-/// message.
+/// Removes the `LOGIN@` prefixes from a text, such as an error message. [`vended_path`] adds these prefixes
+/// to bucket names.
 pub fn hidden(text: &str) -> String {
     logins().iter().fold(text.to_owned(), |text, login| text.replace(&format!("{}@", login.name), ""))
 }

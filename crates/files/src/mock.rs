@@ -10,7 +10,7 @@ pub(crate) fn server<F: FnOnce() -> (&'static str, String) + Send + 'static>(
     responses: Vec<F>,
 ) -> (String, JoinHandle<Vec<String>>) {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
-    let url = format!("http://{}", listener.local_addr().expect("bound"));
+    let url = format!("http://{}", listener.local_addr().expect("a local address"));
     let response = move |response: F| {
         let (mut stream, _) = listener.accept().expect("a connection");
         let mut reader = BufReader::new(stream.try_clone().expect("a socket"));
@@ -27,7 +27,7 @@ pub(crate) fn server<F: FnOnce() -> (&'static str, String) + Send + 'static>(
         let (status, text) = response();
         let head = format!("HTTP/1.1 {status}\r\nContent-Length: {}\r\nConnection: close\r\n", text.len());
         let about = "ETag: \"1\"\r\nLast-Modified: Wed, 21 Oct 2015 07:28:00 GMT\r\n\r\n";
-        stream.write_all(format!("{head}{about}{text}").as_bytes()).expect("sent");
+        stream.write_all(format!("{head}{about}{text}").as_bytes()).expect("the response is sent");
         request + &String::from_utf8_lossy(&body)
     };
 

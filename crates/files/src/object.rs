@@ -164,8 +164,8 @@ impl Object {
     fn open(path: &Path) -> io::Result<(Self, PathMetadata)> {
         let (store, key) = store(path)?;
         let asked = store.clone();
-        let of = key.clone();
-        let found = wait(async move { asked.head(&of).await })?;
+        let head_key = key.clone();
+        let found = wait(async move { asked.head(&head_key).await })?;
         let about = PathMetadata::remote(&found);
         let object = Self {
             store,

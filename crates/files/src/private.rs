@@ -153,7 +153,7 @@ mod tests {
     use super::*;
 
     fn mode(path: &Path) -> u32 {
-        std::fs::metadata(path).expect("there").permissions().mode() & 0o777
+        std::fs::metadata(path).expect("an existing file is not an error").permissions().mode() & 0o777
     }
 
     fn set_mode(path: &Path, mode: u32) {
@@ -166,12 +166,12 @@ mod tests {
         let own = directory.path().join("a/b");
 
         create_dir_all(&own).expect("made");
-        create_dir_all(&own).expect("there");
+        create_dir_all(&own).expect("an existing file is not an error");
         assert_eq!((mode(&own), mode(own.parent().expect("a"))), (0o700, 0o700));
         assert!(!is_open_to_others(&own));
 
         set_mode(&own, 0o755);
-        create_dir_all(&own).expect("there");
+        create_dir_all(&own).expect("an existing file is not an error");
         assert_eq!(mode(&own), 0o755, "what was there stays as it was");
         assert!(!is_open_to_others(&own), "nobody comes so far");
 
@@ -181,7 +181,7 @@ mod tests {
         );
         assert!(is_open_to_others(Path::new("/")));
 
-        std::fs::write(own.join("file"), "").expect("written");
+        std::fs::write(own.join("file"), "").expect("the write succeeds");
         assert!(create_dir_all(&own.join("file")).is_err() && create_dir_all(&own.join("file/c")).is_err());
     }
 
@@ -190,21 +190,21 @@ mod tests {
         let directory = tempfile::tempdir().expect("a directory");
         let path = directory.path().join("secret");
 
-        assert!(write_new(&path, b"a").expect("written") && !write_new(&path, b"b").expect("there"));
-        assert_eq!((std::fs::read(&path).expect("there"), mode(&path)), (b"a".to_vec(), 0o600));
+        assert!(write_new(&path, b"a").expect("the write succeeds") && !write_new(&path, b"b").expect("an existing file is not an error"));
+        assert_eq!((std::fs::read(&path).expect("an existing file is not an error"), mode(&path)), (b"a".to_vec(), 0o600));
 
         set_mode(&path, 0o640);
-        write(&path, b"c").expect("written");
-        assert_eq!((std::fs::read(&path).expect("there"), mode(&path)), (b"c".to_vec(), 0o640));
+        write(&path, b"c").expect("the write succeeds");
+        assert_eq!((std::fs::read(&path).expect("an existing file is not an error"), mode(&path)), (b"c".to_vec(), 0o640));
         assert!(write(&directory.path().join("none/secret"), b"d").is_err());
 
         let plan = directory.path().join("plan");
-        assert!(write_new_for_all(&plan, b"e").expect("written"));
-        std::fs::write(directory.path().join("other"), "").expect("written");
+        assert!(write_new_for_all(&plan, b"e").expect("the write succeeds"));
+        std::fs::write(directory.path().join("other"), "").expect("the write succeeds");
         assert_eq!(mode(&plan), mode(&directory.path().join("other")), "as the umask says");
 
         assert_eq!(
-            std::fs::read_dir(directory.path()).expect("there").count(),
+            std::fs::read_dir(directory.path()).expect("an existing file is not an error").count(),
             3,
             "nothing is left beside them"
         );

@@ -106,7 +106,7 @@ impl HttpService for RequestService {
 }
 
 impl RequestService {
-    /// Sends a request, and once more if its credentials were rejected and have been renewed.
+    /// Sends a request. If the server rejects its credentials, renews them and sends the request once more.
     async fn send_with_renewal(
         &self,
         mut request: HttpRequest,
@@ -125,7 +125,7 @@ impl RequestService {
         // Some stores report expired credentials as unknown ones. That is transient, because a later renewal
         // can succeed.
         if signer.credentials.have_expired() {
-            rejection.action = Some(RetryAction::Signature);
+            rejection.action = Some(RetryAction::SignAgain);
         }
         Ok(Err(rejection))
     }
@@ -201,7 +201,7 @@ impl Signer {
         };
 
         let Ok(credential) = self.credentials.current(&is_used).await else { return false };
-        if action == Some(RetryAction::Credentials) && is_used(&credential) {
+        if action == Some(RetryAction::RenewCredentials) && is_used(&credential) {
             return false;
         }
 
@@ -228,7 +228,7 @@ mod tests {
     fn write(file: &Path, key: &str) {
         let text =
             format!("[default]\naws_access_key_id={key}\naws_secret_access_key=s\naws_session_token=t\n");
-        std::fs::write(file, text).expect("written");
+        std::fs::write(file, text).expect("the file is written");
     }
 
     /// Reads an object from a server that first sends these rejections. Returns the result, and the key id
@@ -251,7 +251,7 @@ mod tests {
         responses.push(Box::new(|| ("200 OK", "all".to_owned())));
         let (url, server_thread) = server(responses);
 
-        let variable = file.to_str().expect("text").to_owned();
+        let variable = file.to_str().expect("a UTF-8 path").to_owned();
         let environment = |name: &str| (name == "AWS_SHARED_CREDENTIALS_FILE").then(|| variable.clone());
         let set = settings(&[("s3.endpoint", &url)]);
         let bucket = builder("b", &set, None, &environment).and_then(build).expect("settings");
@@ -261,15 +261,15 @@ mod tests {
         if read.is_err() {
             // Consume the last response, so that the server thread exits.
             let address = url.trim_start_matches("http://");
-            let mut rest = std::net::TcpStream::connect(address).expect("it listens");
-            std::io::Write::write_all(&mut rest, b"GET / HTTP/1.1\r\n\r\n").expect("sent");
+            let mut rest = std::net::TcpStream::connect(address).expect("the server accepts");
+            std::io::Write::write_all(&mut rest, b"GET / HTTP/1.1\r\n\r\n").expect("the request is sent");
         }
 
         let key = |request: &String| {
             let signed = request.split("Credential=").nth(1);
             signed.and_then(|rest| rest.split('/').next()).unwrap_or_default().to_owned()
         };
-        let keys = server_thread.join().expect("it has ended").iter().map(key).collect();
+        let keys = server_thread.join().expect("the server does not panic").iter().map(key).collect();
         (read.map(|bytes| String::from_utf8_lossy(&bytes).into_owned()), keys)
     }
 
@@ -277,7 +277,7 @@ mod tests {
     fn transient_errors_are_retried_and_rejected_credentials_are_renewed() {
         let (found, keys) =
             read(&[("400 Bad Request", "RequestTimeout"), ("400 Bad Request", "RequestTimeout")]);
-        assert_eq!((found.expect("it passes").as_str(), keys), ("all", ["old"; 3].map(str::to_owned).into()));
+        assert_eq!((found.expect("the retry succeeds").as_str(), keys), ("all", ["old"; 3].map(str::to_owned).into()));
         for (status, code) in [
             ("400 Bad Request", "ExpiredToken"),
             ("403 Forbidden", "RequestTimeTooSkewed"),
@@ -291,12 +291,12 @@ mod tests {
     #[test]
     fn permanent_errors_fail_without_retry() {
         let (found, _) = read(&[("403 Forbidden", "AccessDenied"), ("403 Forbidden", "AccessDenied")]);
-        let error = found.expect_err("it is refused");
+        let error = found.expect_err("the request is rejected");
         assert_eq!(
             (error.kind(), error.to_string().as_str()),
             (std::io::ErrorKind::PermissionDenied, "AccessDenied")
         );
         let (found, _) = read(&[("400 Bad Request", "InvalidRequest")]);
-        assert_eq!(found.expect_err("it is wrong").kind(), std::io::ErrorKind::InvalidInput);
+        assert_eq!(found.expect_err("the request is invalid").kind(), std::io::ErrorKind::InvalidInput);
     }
 }

@@ -275,8 +275,8 @@ impl Settings {
 
     /// A bucket's own setting, or else the global one.
     pub(crate) fn get(&self, bucket: &str, name: &str) -> Option<&str> {
-        let of = |bucket: Option<&str>| self.0.get(&(bucket.map(str::to_owned), name.to_owned()));
-        of(Some(bucket)).or_else(|| of(None)).map(String::as_str)
+        let lookup = |bucket: Option<&str>| self.0.get(&(bucket.map(str::to_owned), name.to_owned()));
+        lookup(Some(bucket)).or_else(|| lookup(None)).map(String::as_str)
     }
 
     /// The global settings whose names have a prefix, without that prefix.

@@ -262,7 +262,7 @@ fn list_in_s3(store: &Arc<AmazonS3>, prefix: &str, query: &[(String, String)]) -
     }
 }
 
-/// Returns the same page from Google's XML API.
+/// Returns one page of a `ListMultipartUploads` response from Google's XML API.
 fn list_in_gcs(bucket: &GcsBucket, query: &[(String, String)]) -> io::Result<String> {
     let store = bucket.store.clone();
     let credential = wait(async move { store.credentials().get_credential().await })?;

@@ -68,7 +68,7 @@ mod tests {
     }
 
     #[test]
-    fn a_value_is_looked_up_only_within_its_element() {
+    fn text_lookup_is_limited_to_the_enclosing_element() {
         let xml = "<R><Upload><Id>1</Id></Upload><Upload></Upload><Id>2</Id></R>";
         let ids: Vec<_> = elements(xml, "Upload").map(|upload| text(upload, "Id")).collect();
         assert_eq!(ids, [Some("1".to_owned()), None]);

@@ -24,10 +24,11 @@ pub(crate) use self::temporary::TemporaryCredentials;
 use self::temporary::{ECS_ENDPOINT, Origin};
 use crate::settings::Settings;
 
-/// The class names of Java's anonymous credential providers. The next two lists have the instance profile
-/// providers, and the providers whose sources are always searched.
+/// The class names of Java's anonymous credential providers.
 const ANONYMOUS_PROVIDERS: &[&str] = &["AnonymousAWSCredentialsProvider", "AnonymousCredentialsProvider"];
+/// The class names of Java's instance profile providers.
 const INSTANCE_PROVIDERS: &[&str] = &["InstanceProfileCredentialsProvider", "IAMInstanceCredentialsProvider"];
+/// The class names of the providers whose credential sources are always searched.
 const DEFAULT_PROVIDERS: &[&str] = &[
     "SimpleAWSCredentialsProvider",
     "TemporaryAWSCredentialsProvider",
@@ -198,14 +199,14 @@ mod tests {
 
     #[test]
     fn instance_credentials_are_used_only_if_their_provider_is_named() {
-        let of = |provider| [("s3.aws.credentials.provider", provider)];
+        let with_provider = |provider| [("s3.aws.credentials.provider", provider)];
         let machine = "com.amazonaws.auth.InstanceProfileCredentialsProvider";
-        assert_eq!(resolve(&of(machine), &[]).unwrap(), "InstanceProfile");
+        assert_eq!(resolve(&with_provider(machine), &[]).unwrap(), "InstanceProfile");
         let chain = format!("org.apache.hadoop.fs.s3a.SimpleAWSCredentialsProvider, {machine}");
-        assert_eq!(resolve(&of(&chain), &[]).unwrap(), "InstanceProfile");
-        let other = resolve(&of("com.amazonaws.auth.DefaultAWSCredentialsProviderChain"), &[]).unwrap_err();
+        assert_eq!(resolve(&with_provider(&chain), &[]).unwrap(), "InstanceProfile");
+        let other = resolve(&with_provider("com.amazonaws.auth.DefaultAWSCredentialsProviderChain"), &[]).unwrap_err();
         assert!(other.contains("not supported"), "{other}");
-        let nobody = "org.apache.hadoop.fs.s3a.AnonymousAWSCredentialsProvider";
-        assert_eq!(resolve(&of(nobody), &[]).unwrap(), "Anonymous");
+        let anonymous = "org.apache.hadoop.fs.s3a.AnonymousAWSCredentialsProvider";
+        assert_eq!(resolve(&with_provider(anonymous), &[]).unwrap(), "Anonymous");
     }
 }

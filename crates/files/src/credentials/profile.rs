@@ -160,11 +160,11 @@ mod tests {
         let home = tempfile::tempdir().expect("a directory");
         let file = home.path().join("config");
         let find = |program: &str| {
-            std::fs::write(&file, format!("[default]\ncredential_process = {program}\n")).expect("written");
-            let file = file.to_str().expect("text").to_owned();
+            std::fs::write(&file, format!("[default]\ncredential_process = {program}\n")).expect("the file is written");
+            let file = file.to_str().expect("a UTF-8 path").to_owned();
             let environment = |name: &str| (name == "AWS_CONFIG_FILE").then(|| file.clone());
             let profile = Profile::of(&|_| None, &environment);
-            assert!(profile.has_credentials().expect("readable"));
+            assert!(profile.has_credentials().expect("the profile is readable"));
             let runtime =
                 tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
             runtime.block_on(profile.find()).map_err(|error| error.to_string())
@@ -178,16 +178,16 @@ mod tests {
             ("a", None, Some(DateTime::<Utc>::MAX_UTC))
         );
 
-        let failed = find("echo no >&2; exit 3").expect_err("it has failed");
+        let failed = find("echo no >&2; exit 3").expect_err("the command fails");
         assert!(failed.contains("credential_process") && failed.contains("3: no"), "{failed}");
-        assert!(find("echo {}").expect_err("there are none").contains("no credentials"));
+        assert!(find("echo {}").expect_err("the output has no credentials").contains("no credentials"));
 
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
         let marker = home.path().join("left");
         let hangs = format!("(sleep 1; touch {}) & sleep 60", marker.display());
         let ended = runtime.block_on(run(&hangs, Duration::from_millis(100)));
-        assert_eq!(ended.expect_err("it hangs").kind(), ErrorKind::TimedOut);
+        assert_eq!(ended.expect_err("the command times out").kind(), ErrorKind::TimedOut);
         std::thread::sleep(Duration::from_millis(1_500));
-        assert!(!marker.exists(), "what it has started ends, too");
+        assert!(!marker.exists(), "child processes are killed too");
     }
 }

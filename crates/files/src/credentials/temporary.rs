@@ -26,7 +26,8 @@ use super::profile::Profile;
 use crate::error_codes;
 use crate::logins::{AwsKeys, AwsRole, CredentialVendor};
 
-/// How long credentials without an expiry are cached, and the minimum for any that were just fetched.
+/// The minimum time for which fetched credentials are cached. Credentials without an expiry are cached for
+/// exactly this long.
 const MIN_REFRESH_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Credentials are renewed this long before they expire.
@@ -39,7 +40,7 @@ const MAX_RESPONSE_BYTES: usize = 1 << 20;
 /// The ECS base URL for `AWS_CONTAINER_CREDENTIALS_RELATIVE_URI`.
 pub(super) const ECS_ENDPOINT: &str = "http://169.254.170.2";
 
-/// The ECS and EKS addresses, which may be contacted without TLS, like this machine's own.
+/// The ECS and EKS credential addresses. Like loopback addresses, they may be contacted without TLS.
 const PLAIN_HTTP_ADDRESSES: [&str; 3] = ["169.254.170.2", "169.254.170.23", "fd00:ec2::23"];
 
 /// A source of temporary credentials.
@@ -48,7 +49,7 @@ pub(crate) enum Origin {
     Profile(Profile),
     /// A catalog that vends credentials for a table.
     Vendor(Arc<dyn CredentialVendor>),
-    /// STS, which issues a role's credentials in exchange for the process's.
+    /// STS, which issues a role's credentials in exchange for the process's own credentials.
     AssumedRole { endpoint: String, role: AwsRole },
     /// The container credentials endpoint.
     Container {
@@ -158,7 +159,7 @@ impl Origin {
         match response.meaning() {
             ResponseClass::Done => {}
             ResponseClass::Again(_) => return Err(io::Error::other(failed(&error_message(&response)))),
-            // STS throttles with status 400.
+            // STS reports throttling with status 400.
             _ if crate::xml::text(&response.text(), "Code").is_some_and(|code| code == "Throttling") => {
                 return Err(io::Error::other(failed(&error_message(&response))));
             }
@@ -276,8 +277,8 @@ impl TemporaryCredentials {
         last.as_ref().and_then(|last| last.expires_at).is_some_and(|expires_at| expires_at <= Utc::now())
     }
 
-    /// Fetches credentials on the request runtime, because the caller's runtime may lack an I/O driver, as
-    /// that of checkpoints does.
+    /// Fetches credentials on the request runtime. The caller's runtime may lack an I/O driver, as the
+    /// checkpoint runtime does.
     async fn find(&self) -> io::Result<ExpiringCredential> {
         let origin = self.origin.clone();
         let client = self.client.clone();
@@ -292,15 +293,15 @@ impl TemporaryCredentials {
         let last = || self.last.lock().unwrap_or_else(PoisonError::into_inner).clone();
         let known = |early: TimeDelta| {
             let last = last().filter(|last| !is_rejected(&last.credential))?;
-            let lasts = last.expires_at.is_some_and(|expires_at| expires_at - early > Utc::now());
-            (lasts || last.fetched_at.elapsed() < MIN_REFRESH_INTERVAL).then_some(last.credential)
+            let is_fresh = last.expires_at.is_some_and(|expires_at| expires_at - early > Utc::now());
+            (is_fresh || last.fetched_at.elapsed() < MIN_REFRESH_INTERVAL).then_some(last.credential)
         };
 
         if let Some(credential) = known(REFRESH_MARGIN) {
             return Ok(credential);
         }
 
-        let _renews = match self.renewal_lock.try_lock() {
+        let _renewal_guard = match self.renewal_lock.try_lock() {
             Ok(renewal_lock) => renewal_lock,
             // Another task is renewing the credentials. Use the cached ones if they remain valid long enough.
             Err(_) => match known(TimeDelta::seconds(30)) {
@@ -362,19 +363,19 @@ mod tests {
 
     #[test]
     fn container_credentials_are_fetched_only_from_the_configured_endpoint() {
-        let of = |set: &[(&str, &str)]| {
+        let endpoint_for = |set: &[(&str, &str)]| {
             let found = Origin::from_container_variables(&variables(set), "http://127.0.0.1:1");
             found.map(|found| match found {
                 Some(Origin::Container { url, .. }) => url,
                 _ => String::new(),
             })
         };
-        let full = |url| of(&[("AWS_CONTAINER_CREDENTIALS_FULL_URI", url)]);
-        assert_eq!(of(&[]).expect("nothing is set"), "");
+        let full = |url| endpoint_for(&[("AWS_CONTAINER_CREDENTIALS_FULL_URI", url)]);
+        assert_eq!(endpoint_for(&[]).expect("unset variables are not an error"), "");
         let relative = ("AWS_CONTAINER_CREDENTIALS_RELATIVE_URI", "/v2/credentials/a?b=c");
-        assert_eq!(of(&[relative]).expect("set"), "http://127.0.0.1:1/v2/credentials/a?b=c");
+        assert_eq!(endpoint_for(&[relative]).expect("the variables select an endpoint"), "http://127.0.0.1:1/v2/credentials/a?b=c");
         for url in ["https://a/b", "http://localhost:1/b", "http://127.1.2.3/b", "http://[::1]/b"] {
-            assert_eq!(full(url).expect("nobody else hears it"), url);
+            assert_eq!(full(url).expect("the URL is HTTPS or loopback"), url);
         }
         for url in ["http://a/b", "http://10.0.0.1/b", "ftp://localhost", "localhost"] {
             assert!(full(url).is_err_and(|error| error.to_string().contains("https://")), "{url}");
@@ -385,7 +386,7 @@ mod tests {
     fn pod_credentials_are_cached_until_they_expire_or_are_rejected() {
         let home = tempfile::tempdir().expect("a directory");
         let token = home.path().join("token");
-        std::fs::write(&token, "first\n").expect("written");
+        std::fs::write(&token, "first\n").expect("the token is written");
 
         let response = |secret: &str, expires_at: TimeDelta| {
             let text = serde_json::json!({"AccessKeyId": "a", "SecretAccessKey": secret, "Token": "t",
@@ -395,20 +396,20 @@ mod tests {
         let hour = TimeDelta::hours(1);
         let (url, server_thread) = server(vec![response("one", hour), response("two", hour)]);
 
-        let file = token.to_str().expect("text");
+        let file = token.to_str().expect("a UTF-8 path");
         let set =
             [("AWS_CONTAINER_CREDENTIALS_FULL_URI", &*url), ("AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE", file)];
-        let origin = Origin::from_container_variables(&variables(&set), "").expect("valid").expect("set");
+        let origin = Origin::from_container_variables(&variables(&set), "").expect("valid variables").expect("the variables select an endpoint");
         let credentials = TemporaryCredentials::new(origin, None);
 
         for _ in 0..3 {
             assert!(current(&credentials, false).expect("credentials").ends_with(" one"));
         }
 
-        std::fs::write(&token, "second").expect("written");
+        std::fs::write(&token, "second").expect("the token is written");
         assert!(current(&credentials, true).expect("credentials").ends_with(" two"));
 
-        let requests = server_thread.join().expect("it has ended");
+        let requests = server_thread.join().expect("the server does not panic");
         assert!(requests[0].contains("authorization: first\r\n"), "{}", requests[0]);
         assert!(requests[1].contains("authorization: second\r\n"), "{}", requests[1]);
 
@@ -420,7 +421,7 @@ mod tests {
     fn web_identity_token_is_exchanged_for_credentials() {
         let home = tempfile::tempdir().expect("a directory");
         let token = home.path().join("token");
-        std::fs::write(&token, "a.b+c").expect("written");
+        std::fs::write(&token, "a.b+c").expect("the token is written");
 
         let xml = "<R><Credentials><AccessKeyId>k</AccessKeyId><SecretAccessKey>s</SecretAccessKey>\
                    <SessionToken>t</SessionToken><Expiration>2999-01-01T00:00:00Z</Expiration></Credentials></R>";
@@ -429,23 +430,23 @@ mod tests {
         let responses = responses.map(|(status, text)| move || (status, text.to_owned()));
         let (url, server_thread) = server(responses.into());
 
-        let file = token.to_str().expect("text");
+        let file = token.to_str().expect("a UTF-8 path");
         let role = "arn:aws:iam::1:role/r";
         let set =
             [("AWS_WEB_IDENTITY_TOKEN_FILE", file), ("AWS_ROLE_ARN", role), ("AWS_ENDPOINT_URL_STS", &url)];
         let credentials = || {
             TemporaryCredentials::new(
-                Origin::from_web_identity_variables(&variables(&set), "eu-west-1").expect("set"),
+                Origin::from_web_identity_variables(&variables(&set), "eu-west-1").expect("the variables select an endpoint"),
                 None,
             )
         };
 
         assert!(current(&credentials(), false).expect("credentials").ends_with(" s"));
-        let refused = current(&credentials(), false).expect_err("refused");
+        let refused = current(&credentials(), false).expect_err("STS rejects the token");
         assert_eq!(refused.kind(), io::ErrorKind::PermissionDenied);
         assert!(refused.to_string().ends_with("not you (AccessDenied)"), "{refused}");
 
-        let request = &server_thread.join().expect("it has ended")[0];
+        let request = &server_thread.join().expect("the server does not panic")[0];
         assert!(
             request.starts_with("POST / HTTP/1.1") && request.contains("Action=AssumeRoleWithWebIdentity")
         );

@@ -4,11 +4,11 @@ use std::io::{self, ErrorKind};
 
 use hdfs_native::HdfsError;
 
-/// Classifies an error. Those of the kind `Other` are transient.
+/// Converts an HDFS error to an I/O error. The kind `Other` marks a transient error.
 pub(super) fn to_io(error: HdfsError) -> io::Error {
     let kind = match &error {
         HdfsError::RPCError(class, message) | HdfsError::FatalRPCError(class, message) => {
-            // The further lines are the NameNode's stack trace.
+            // Use only the first line, because the rest is the NameNode's stack trace.
             let message = message.lines().next().unwrap_or_default();
             let class = class.rsplit('.').next().unwrap_or_default();
             return io::Error::new(exception_kind(class), format!("{message} ({class})"));

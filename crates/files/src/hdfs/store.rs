@@ -34,10 +34,11 @@ const MAX_CONCURRENT_DELETIONS: usize = 8;
 #[derive(Clone)]
 pub(crate) struct HdfsStore {
     pub(super) connection: Arc<Connection>,
-    /// The files of the uploads that this process is writing, by upload id. A write takes its file out,
-    /// and returns it only if it succeeds.
+    /// The files of the uploads that this process is writing, by upload id. A write removes its file from the
+    /// map, and puts it back only on success.
     pub(super) open_uploads: Arc<Mutex<HashMap<String, Option<FileWriter>>>>,
-    /// Directories below this one are removed with their last file. Others may carry permissions and quotas.
+    /// Directories below this one are removed with their last file. Directories elsewhere are retained,
+    /// because they may carry permissions and quotas.
     owned_directory: Option<Key>,
 }
 
