@@ -18,7 +18,8 @@ pub struct SchemaUpdate {
 }
 
 impl SchemaUpdate {
-    /// Gives the table these columns, each with its comment. They are matched to the current ones by name.
+    /// Changes the table's columns to `columns`, each given with its comment. Columns are matched to the
+    /// current schema by name.
     pub fn to_columns(base: &Metadata, columns: &[(Field, Option<String>)]) -> Result<Self, String> {
         let fields: Vec<Field> = columns.iter().map(|(field, _)| field.clone()).collect();
         let mut last_column = int(&base.document, "last-column-id")?;
@@ -78,7 +79,8 @@ impl SchemaUpdate {
         })
     }
 
-    /// The next metadata document, and the files that it no longer lists, like [`Update::apply`].
+    /// Like [`Update::apply`], returns the next metadata document and the files that were dropped from its
+    /// metadata log.
     pub fn apply(&self, base: &Metadata, file: &str, now_ms: i64) -> (Vec<u8>, Vec<String>) {
         let mut next = base.clone();
         let schemas = items(&base.document["schemas"]).iter().cloned();

@@ -28,15 +28,15 @@ pub enum Content {
 /// A data or delete file. It is stored in checkpoints, so the field order must not change.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct ContentFile {
-    /// Whether it holds rows or deletes.
+    /// Whether the file holds rows or deletes.
     pub content: Content,
-    /// Its full URI.
+    /// The file's full URI.
     pub path: String,
     /// The file format, such as `PARQUET`.
     pub format: String,
-    /// The id of its partition spec.
+    /// The id of the file's partition spec.
     pub spec: i32,
-    /// Its partition values.
+    /// The file's partition values.
     pub partition: Partition,
     /// The number of records.
     pub records: i64,
@@ -60,9 +60,9 @@ pub struct ContentFile {
     pub split_offsets: Vec<i64>,
     /// The ids of the columns that equality deletes compare.
     pub equality_ids: Vec<i32>,
-    /// The id of its sort order.
+    /// The id of the file's sort order.
     pub sort_order: Option<i64>,
-    /// The only data file that its position deletes refer to, if there is one.
+    /// The data file that all position deletes in this file refer to, if there is only one.
     pub referenced: Option<String>,
 }
 
@@ -110,14 +110,14 @@ pub struct Manifest {
     pub path: String,
     /// The manifest's size.
     pub bytes: i64,
-    /// The id of its files' partition spec.
+    /// The id of the partition spec of the manifest's files.
     pub spec: i32,
-    /// Whether it lists delete files rather than data files.
+    /// Whether the manifest lists delete files rather than data files.
     pub has_deletes: bool,
-    /// The sequence number of the snapshot that wrote it.
+    /// The sequence number of the snapshot that wrote the manifest.
     pub sequence: i64,
     min_sequence: i64,
-    /// The id of the snapshot that wrote it.
+    /// The id of the snapshot that wrote the manifest.
     pub snapshot: i64,
     /// The numbers of added, existing and deleted files and rows. They are optional in format version 1.
     counts: [Option<i64>; 6],

@@ -25,13 +25,13 @@ pub const MAX_DOCUMENT_BYTES: usize = 512 << 20;
 pub struct Snapshot {
     /// The snapshot id.
     pub id: i64,
-    /// The id of its parent snapshot.
+    /// The id of the parent snapshot.
     pub parent: Option<i64>,
     /// The sequence number, which orders its files relative to those of other snapshots.
     pub sequence: i64,
-    /// When it was committed, in milliseconds since 1970.
+    /// The commit time, in milliseconds since 1970.
     pub time_ms: i64,
-    /// The URI of its manifest list.
+    /// The URI of the snapshot's manifest list.
     pub manifest_list: String,
     pub(super) json: RawJson,
 }
@@ -68,7 +68,7 @@ struct LogEntryFields {
 pub struct Reference<'a> {
     /// The name of the branch or tag.
     pub name: &'a str,
-    /// The id of the snapshot that it points to.
+    /// The id of the snapshot that the branch or tag points to.
     pub snapshot: i64,
     pub(crate) is_tag: bool,
     /// The minimum number of snapshots that the branch retains.
@@ -112,15 +112,15 @@ pub struct Metadata {
 /// The definition of a table to create.
 #[derive(Debug, Clone)]
 pub struct NewTable {
-    /// Its schema.
+    /// The table's schema.
     pub schema: Schema,
     /// The highest field id in the schema.
     pub last_column: i32,
-    /// Its partition spec.
+    /// The table's partition spec.
     pub spec: PartitionSpec,
-    /// Its table properties.
+    /// The table properties.
     pub properties: Properties,
-    /// Its base location; `None` lets the catalog choose.
+    /// The table's base location. `None` lets the catalog choose.
     pub location: Option<String>,
 }
 
@@ -152,7 +152,7 @@ impl Snapshot {
         memchr::memmem::find(self.json.bytes(), text.as_bytes()).is_some()
     }
 
-    /// `append`, `replace`, `overwrite` or `delete`.
+    /// The snapshot's operation: `append`, `replace`, `overwrite` or `delete`.
     pub fn operation(&self) -> String {
         self.summary().remove("operation").unwrap_or_else(|| "overwrite".to_owned())
     }
@@ -281,13 +281,13 @@ impl Metadata {
     }
 
     /// A snapshot and its unexpired ancestors, newest first.
-    pub fn ancestors(&self, of: Option<i64>) -> impl Iterator<Item = &Snapshot> {
+    pub fn ancestors(&self, snapshot_id: Option<i64>) -> impl Iterator<Item = &Snapshot> {
         let find = |id: Option<i64>| self.find(id?);
-        std::iter::successors(find(of), move |snapshot| find(snapshot.parent)).take(self.snapshots.len())
+        std::iter::successors(find(snapshot_id), move |snapshot| find(snapshot.parent)).take(self.snapshots.len())
     }
 
-    /// Whether a snapshot has expired whose sequence number is strictly between these two. Unlike parent ids,
-    /// which some writers clear on expiry, sequence numbers always show the gap.
+    /// Whether any snapshot with a sequence number strictly between these two has expired. Sequence numbers
+    /// always show such a gap. Parent ids may not, because some writers clear them on expiry.
     pub fn has_expired_between(&self, after: i64, before: i64) -> bool {
         let retained = self.snapshots.iter().filter(|s| after < s.sequence && s.sequence < before).count();
         (retained as i64) < before.saturating_sub(after).saturating_sub(1)
@@ -324,11 +324,11 @@ impl Metadata {
 
     /// The types of the values of a partition.
     pub fn partition_types(&self, spec: &PartitionSpec) -> Vec<Type> {
-        let of = |field: &PartitionField| {
+        let result_type = |field: &PartitionField| {
             let unknown = Type::Other("unknown".to_owned());
             field.transform.result(self.column(field.source).map_or(&unknown, |column| &column.data_type))
         };
-        spec.fields.iter().map(of).collect()
+        spec.fields.iter().map(result_type).collect()
     }
 
     /// The table's `last-updated-ms`. A later change must not have an earlier time.

@@ -27,9 +27,9 @@ pub struct PartitionField {
     pub id: i32,
     /// The partition field's name.
     pub name: String,
-    /// The id of the column that it is computed from.
+    /// The id of the source column.
     pub source: i32,
-    /// How its value is derived from the source column.
+    /// How the field's value is derived from the source column.
     pub transform: Transform,
 }
 
@@ -95,7 +95,7 @@ impl Transform {
             .unwrap_or_else(|| Self::Other(name.to_owned()))
     }
 
-    /// Its name in the metadata, such as `bucket[16]`.
+    /// The transform's name in the metadata, such as `bucket[16]`.
     pub fn name(&self) -> String {
         match self {
             Self::Identity => "identity".to_owned(),

@@ -27,7 +27,7 @@ pub struct Pruner {
     columns: Vec<ReadColumn>,
 }
 
-/// A column, and the type as which the query reads it.
+/// A column, and the SQL type that the query declares for it.
 #[derive(Debug, Clone)]
 struct ReadColumn {
     column: Column,
@@ -43,7 +43,8 @@ struct PartitionBounds<'a> {
 }
 
 impl Pruner {
-    /// The predicate refers to `columns`, each of which comes with the type as which the query reads it.
+    /// Creates a pruner for a predicate on `columns`. Each column comes with the SQL type that the query
+    /// declares for it.
     pub fn new(predicate: Predicate, columns: Vec<(Column, DataType)>) -> Self {
         let columns =
             columns.into_iter().map(|(column, read_type)| ReadColumn { column, read_type }).collect();
@@ -138,7 +139,8 @@ impl ReadColumn {
         })
     }
 
-    /// A stored value as the query reads it. `None` if that is unknown, or bounds of its type are unreliable.
+    /// Converts a stored value to the value that the query reads. Returns `None` if that value is unknown, or
+    /// if bounds of this type are unreliable.
     fn to_query_value(&self, stored: &Literal<'_>) -> Option<Value> {
         let integer = match (stored, &self.column.data_type, &self.read_type) {
             (Literal::Bytes(bytes), Type::String | Type::Binary | Type::Fixed(_), _) => {
@@ -160,7 +162,8 @@ impl ReadColumn {
         Some(Value::Integer(integer))
     }
 
-    /// The only stored value that the query reads as `value`, if there is only one.
+    /// The stored value that the query reads as `value`. Returns `None` unless exactly one stored value is
+    /// read that way.
     fn to_stored_literal<'a>(&self, value: &'a Value) -> Option<Literal<'a>> {
         match (value, &self.column.data_type, &self.read_type) {
             (Value::Bytes(bytes), Type::String | Type::Binary | Type::Fixed(_), _) => {
@@ -303,11 +306,11 @@ mod tests {
                 {
                     let value = Arc::new(TimestampMillisecondArray::from(vec![asked_ms]));
                     let range =
-                        ColumnRange::of(&Filter { column: 0, comparison, value }, &column).expect("of use");
+                        ColumnRange::of(&Filter { column: 0, comparison, value }, &column).expect("the filter can prune");
                     for micros in [0, 999] {
                         let stored = Literal::Long(stored_ms * 1_000 + micros);
                         let partition =
-                            vec![transform.apply(&stored, &Type::Timestamp).expect("one").owned()];
+                            vec![transform.apply(&stored, &Type::Timestamp).expect("a partition value").owned()];
                         let is_read =
                             range.may_be_in(&ContentFile { partition, ..ContentFile::default() }, &spec);
                         assert!(

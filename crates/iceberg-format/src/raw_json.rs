@@ -47,7 +47,7 @@ impl RawJson {
         })
     }
 
-    /// The elements of an array, each parsed and as text. `null` has none.
+    /// The elements of an array, each both parsed and as text. `null` counts as an empty array.
     pub(crate) fn elements<T: DeserializeOwned>(&self) -> Result<Vec<(T, Self)>, String> {
         if self.bytes() == b"null" { Ok(Vec::new()) } else { self.items(*b"[]", Self::take) }
     }

@@ -53,11 +53,11 @@ pub struct Column {
     pub id: i32,
     /// The column's name.
     pub name: String,
-    /// Whether it rejects NULL.
+    /// Whether the column rejects NULL.
     pub required: bool,
-    /// Its type.
+    /// The column's type.
     pub data_type: Type,
-    /// Its comment.
+    /// The column's comment.
     pub doc: Option<String>,
     /// Whether files without this column read a non-NULL default, as format version 3 allows.
     pub has_default: bool,

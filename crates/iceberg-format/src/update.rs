@@ -21,13 +21,13 @@ const DEFAULT_PREVIOUS_VERSIONS: usize = 100;
 pub struct NewSnapshot {
     /// The snapshot id.
     pub id: i64,
-    /// The id of its parent snapshot.
+    /// The id of the parent snapshot.
     pub parent: Option<i64>,
-    /// Its sequence number.
+    /// The snapshot's sequence number.
     pub sequence: i64,
-    /// Its commit time, in milliseconds since 1970.
+    /// The commit time, in milliseconds since 1970.
     pub time_ms: i64,
-    /// The URI of its manifest list.
+    /// The URI of the snapshot's manifest list.
     pub manifest_list: String,
     /// The operation and its statistics.
     pub summary: Properties,
@@ -59,7 +59,7 @@ impl NewSnapshot {
     }
 }
 
-/// A branch with a new head, and its previous retention settings.
+/// The JSON of a branch with a new head. The branch retains its previous retention settings.
 fn branch_json(table: &Metadata, name: &str, head: i64) -> Value {
     let mut branch = table.document["refs"][name].as_object().cloned().unwrap_or_default();
     branch.extend([("snapshot-id".to_owned(), json!(head)), ("type".to_owned(), json!("branch"))]);
