@@ -64,8 +64,8 @@ impl TargetServerType {
 
 /// Connects to the first reachable host that has the role.
 ///
-/// An error of `open` carries a flag for TLS failures. In the `Prefer` mode those fall back to plaintext, as
-/// in the JDBC drivers, because old servers support only older TLS versions.
+/// `open` returns each error with a flag that marks a TLS failure. In the `Prefer` mode, a TLS failure falls
+/// back to plaintext as in the JDBC drivers, because old servers support only older TLS versions.
 pub(crate) fn open_first<T>(
     hosts: &[(String, u16)],
     service: ServiceId,
@@ -142,7 +142,7 @@ mod tests {
         assert_eq!(selected_port(TargetServerType::PreferPrimary, &[2, 4]), Ok(2));
         assert_eq!(selected_port(TargetServerType::PreferSecondary, &[1, 3]), Ok(1));
         let failure = selected_port(TargetServerType::Primary, &[2, 9]).expect_err("there is no primary");
-        assert!(failure.is_transient, "one will be promoted");
+        assert!(failure.is_transient, "a standby may be promoted later");
         assert!(
             failure.message.contains("h:2 is read-only") && failure.message.contains("timed out waiting")
         );

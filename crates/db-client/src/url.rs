@@ -64,7 +64,8 @@ fn parse_host(text: &str, default_port: u16) -> Result<(String, u16), String> {
     Ok((if name.is_empty() { "localhost" } else { name }.to_owned(), port))
 }
 
-/// Decodes a percent-encoded component. Errors name it by `what`, because it may be a password.
+/// Decodes a percent-encoded component. An error message contains `what` instead of the text, because the
+/// text may be a password.
 fn decoded(text: &str, what: &str) -> Result<String, String> {
     if !form::has_valid_escapes(text) {
         return Err(format!("valid: % must be encoded as %25 in {what}"));
@@ -78,17 +79,17 @@ mod tests {
 
     #[test]
     fn urls_are_parsed_and_errors_hide_passwords() {
-        let url = JdbcUrl::parse("//a,[::1]:7/shop?user=al&password=p%26%40&x=y", 5).expect("it is one");
+        let url = JdbcUrl::parse("//a,[::1]:7/shop?user=al&password=p%26%40&x=y", 5).expect("a valid URL");
         assert_eq!(url.hosts, [("a".to_owned(), 5), ("::1".to_owned(), 7)]);
         assert_eq!((url.database.as_str(), url.user.as_deref()), ("shop", Some("al")));
         assert_eq!((url.password.as_deref(), url.parameters.len()), (Some("p&@"), 1));
-        let url = JdbcUrl::parse("//al:secret@h:1/db", 5).expect("it is one");
+        let url = JdbcUrl::parse("//al:secret@h:1/db", 5).expect("a valid URL");
         assert_eq!((url.user.as_deref(), url.password.as_deref()), (Some("al"), Some("secret")));
         for wrong in ["//al:hunter2/db", "//al:hunter2%zz@h/db", "//h/db?password=hunter2%zz"] {
-            let message = JdbcUrl::parse(wrong, 5).expect_err("it is none");
+            let message = JdbcUrl::parse(wrong, 5).expect_err("the URL is invalid");
             assert!(!message.contains("hunter2"), "{message}");
         }
-        let url = JdbcUrl::parse("shop", 5).expect("it is one");
+        let url = JdbcUrl::parse("shop", 5).expect("a valid URL");
         assert_eq!((url.hosts, url.database.as_str()), (vec![("localhost".to_owned(), 5)], "shop"));
     }
 }

@@ -74,7 +74,7 @@ pub struct Address {
     pub takes_key: bool,
     /// Whether `0000-00-00` is NULL.
     pub zero_is_null: bool,
-    /// Settings of the session, as in `SET`.
+    /// The session variables to assign with `SET`.
     pub settings: Vec<String>,
     /// The URL parameters that have no effect, for a warning.
     pub ignored: Vec<String>,

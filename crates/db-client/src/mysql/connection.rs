@@ -19,7 +19,7 @@ const CAPABILITIES: u32 = 1 | 4 | 0x200 | 0x2000 | 0x8000 | 0x1_0000 | 0x8_0000;
 const MORE_RESULTS: u64 = 8;
 const CLIENT_CONNECT_WITH_DB: u32 = 8;
 const CLIENT_SSL: u32 = 0x800;
-/// `utf8mb4_general_ci`.
+/// The collation id of `utf8mb4_general_ci`.
 const COLLATION_ID: u8 = 45;
 
 const COM_QUIT: u8 = 1;

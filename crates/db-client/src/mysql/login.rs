@@ -85,7 +85,7 @@ mod tests {
     fn encrypted_password_decrypts_with_the_private_key() {
         let (modulus, _) = public_key(PUBLIC).expect("a key");
         let text = encrypt_password("p\u{e4}ss", b"12345678901234567890", PUBLIC, [9; 20])
-            .expect("it is long enough");
+            .expect("the key is long enough");
         let private = BigUint::parse_bytes(PRIVATE, 16).expect("a number");
         let block = BigUint::from_bytes_be(&text).modpow(&private, &modulus).to_bytes_be();
         let (seed, block) = block.split_at(20);

@@ -173,21 +173,21 @@ mod tests {
     #[test]
     fn long_messages_span_several_packets() {
         let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
-        let address = listener.local_addr().expect("bound");
+        let address = listener.local_addr().expect("a local address");
         let ends = [MAX_PACKET_BYTES - 1, MAX_PACKET_BYTES, MAX_PACKET_BYTES + 5, 2 * MAX_PACKET_BYTES];
         let sender = std::thread::spawn(move || {
-            let mut wire = PacketStream::new(Stream::Plain(TcpStream::connect(address).expect("it listens")));
+            let mut wire = PacketStream::new(Stream::Plain(TcpStream::connect(address).expect("the listener accepts")));
             for length in ends {
-                wire.command(3, &vec![7; length - 1]).expect("sent");
+                wire.command(3, &vec![7; length - 1]).expect("the command is sent");
             }
         });
         let mut wire = PacketStream::new(Stream::Plain(listener.accept().expect("a connection").0));
         for length in ends {
             wire.sequence_id = 0;
-            let message = wire.receive().expect("it is whole");
+            let message = wire.receive().expect("a complete message");
             assert_eq!((message.len(), message[0], message[length - 1]), (length, 3, 7));
         }
-        sender.join().expect("it has ended");
+        sender.join().expect("the sender does not panic");
     }
 
     #[test]

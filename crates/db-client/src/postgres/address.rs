@@ -57,7 +57,7 @@ pub struct Address {
     pub connect_timeout: Duration,
     /// The timeout for a statement's response. `None` waits indefinitely.
     pub answer_timeout: Option<Duration>,
-    /// Settings of the session.
+    /// The session's run-time parameters.
     pub settings: Vec<(&'static str, String)>,
     /// The URL parameters that have no effect, for a warning.
     pub ignored: Vec<String>,

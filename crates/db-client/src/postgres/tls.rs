@@ -78,7 +78,7 @@ impl Tls {
     }
 }
 
-/// A file of `~/.postgresql`, if there is one.
+/// The first of these files that exists in `~/.postgresql`.
 fn default_file(names: &[&str]) -> Option<PathBuf> {
     let directory = Path::new(&std::env::var_os("HOME")?).join(".postgresql");
     names.iter().map(|name| directory.join(name)).find(|path| path.exists())
