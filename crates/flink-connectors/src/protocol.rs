@@ -106,7 +106,7 @@ impl Payload {
         self
     }
 
-    /// Appends the number of items, and then each.
+    /// Appends the number of items, and then each item.
     pub(crate) fn list<T>(self, items: impl ExactSizeIterator<Item = T>, add: fn(Self, T) -> Self) -> Self {
         let counted = self.count(items.len());
         items.fold(counted, add)

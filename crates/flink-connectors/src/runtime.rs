@@ -32,7 +32,8 @@ const JVM_OPTIONS: [&str; 6] = [
     "-XX:-UsePerfData",
     "-Dlog4j2.level=WARN",
 ];
-/// A JVM that only plans or commits runs too little code to repay the optimizing compiler.
+/// Disables the optimizing compiler in a JVM that only plans or commits. Such a JVM runs too little code to
+/// benefit from it.
 const SHORT_LIVED_OPTION: &str = "-XX:TieredStopAtLevel=1";
 /// The timeout of each request to a planning, committing or catalog JVM, including its startup.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(180);

@@ -30,8 +30,9 @@ use crate::worker::Worker;
 /// connector writes.
 const MAX_OPEN_REQUESTS: usize = 4;
 
-/// A connector that takes longer per row gets one request at a time. A barrier waits for all open requests, and
-/// the task can size its batches only by the time that their own write takes.
+/// A connector that takes longer than this per row gets one request at a time. Pipelining would delay
+/// barriers, which wait for all open requests. It would also hide the write time by which the task sizes its
+/// batches.
 const MAX_PIPELINED_ROW_TIME: Duration = Duration::from_micros(50);
 
 thread_local! {
@@ -49,7 +50,8 @@ struct WriterState {
     state: Vec<u8>,
 }
 
-/// The stored committables of one writer and checkpoint. A legacy sink function has none, but is notified.
+/// The stored committables of one writer and checkpoint. A legacy sink function has no committables, but is
+/// still notified of the checkpoint.
 #[derive(Serialize, Deserialize)]
 struct PendingCommit {
     checkpoint: i64,

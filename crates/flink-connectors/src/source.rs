@@ -28,7 +28,8 @@ use crate::worker::Worker;
 const STATE_SPLIT: &str = "$flink-source";
 /// How long an idle reader waits. The worker wakes it earlier for each frame.
 const IDLE_WAIT_MS: Timestamp = 1000;
-/// Maximum number of checkpoints whose completion the connector can still be notified of.
+/// Maximum number of pending checkpoints that are tracked in order to notify the connector of their
+/// completion.
 const MAX_PENDING_CHECKPOINTS: usize = 1000;
 
 /// The payload of the state split.
@@ -36,7 +37,7 @@ const MAX_PENDING_CHECKPOINTS: usize = 1000;
 struct SourceState {
     /// The enumerator and the splits, in the JVM's encoding; empty for a new job.
     connector: Vec<u8>,
-    /// How many mirrored splits the checkpoint has.
+    /// The number of splits in the checkpoint that mirror one of Flink's splits.
     mirrors: usize,
     /// The frames that the state covers, but that were not emitted.
     unemitted: Vec<Frame>,
@@ -121,7 +122,8 @@ struct JarReader {
     /// The state split's payload, until the JVM is started from it.
     restored: Option<SourceState>,
     worker: Option<Worker>,
-    /// Frames that were received and not yet handled. More than one only after a barrier that was not deferred.
+    /// Frames that were received and not yet handled. There are several only after a barrier that was not
+    /// deferred.
     frames: VecDeque<Frame>,
     /// A worker error from a method that cannot return it. The next poll returns it.
     failure: Option<OperatorError>,

@@ -224,8 +224,9 @@ impl JarTable {
         (takes_changes && !table.primary_key.is_empty()).then(|| table.primary_key.clone())
     }
 
-    /// Creates the source, which needs only one subtask: its JVM runs `readers` readers. If `tags_splits`, the
-    /// batches end with an extra column that identifies the split, by which they can be distributed in order.
+    /// Creates the source. It needs only one subtask, because its JVM runs `readers` readers. If
+    /// `tags_splits` is set, each batch ends with an extra column that identifies the split. Partitioning by
+    /// that column preserves the order within each split.
     ///
     /// # Errors
     /// When the connector rejects the table, or needs more of Flink's runtime.

@@ -246,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn a_silent_process_times_out() {
+    fn request_to_an_unresponsive_jvm_times_out() {
         let mut worker = start_shell_worker("head -c 5");
         worker.timeout = Some(Duration::ZERO);
         assert!(worker.receive().unwrap_err().to_string().contains("did not respond"));
