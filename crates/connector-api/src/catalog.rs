@@ -16,7 +16,7 @@ use crate::connector::OptionMap;
 pub struct ExternalTable {
     /// The columns, each with its comment.
     pub columns: Vec<(Field, Option<String>)>,
-    /// The columns of its primary key.
+    /// The names of the primary key columns.
     pub primary_key: Vec<String>,
     /// The columns in the `PARTITIONED BY` clause.
     pub partition_keys: Vec<String>,
@@ -50,9 +50,9 @@ pub enum ColumnChange<'a> {
     },
     /// Renames a column.
     Rename {
-        /// Its current name.
+        /// The column's current name.
         from: &'a str,
-        /// Its new name.
+        /// The column's new name.
         to: &'a str,
     },
 }
@@ -80,7 +80,7 @@ pub enum ProcedureArgument {
     Map(OptionMap),
 }
 
-/// The arguments of a call by parameter name, without those that are omitted or NULL.
+/// The arguments of a call, by parameter name. Omitted and NULL arguments have no entry.
 pub type ProcedureArguments = BTreeMap<&'static str, ProcedureArgument>;
 
 /// The row that a procedure returns: named counts.

@@ -24,7 +24,7 @@ impl Connector {
         self.create_source_with(table, request, |options| source(table, request, options))
     }
 
-    /// Like [`Self::create_source`], with another factory function than the connector's own.
+    /// Like [`Self::create_source`], but uses the given factory function instead of the connector's own.
     #[doc(hidden)]
     pub fn create_source_with(
         &self,

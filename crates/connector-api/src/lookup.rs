@@ -47,7 +47,7 @@ pub trait KeyLookupTable {
     }
 }
 
-/// The rows found, each with the index of its key.
+/// A batch of matching rows, and optionally the index of the key that each row matched.
 pub type Matches = (RecordBatch, Option<UInt32Array>);
 
 /// The size and expiry settings of a lookup cache.

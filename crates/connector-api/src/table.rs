@@ -16,10 +16,10 @@ use streamkeeper_types::pushdown::Pushdown;
 use streamkeeper_types::schema::{Field, MetadataColumn};
 use streamkeeper_types::zone::Zone;
 
-/// The name of an optional column after the row kind in an upsert stream. It marks the columns that are
-/// unchanged and whose values the connector does not know: one bit per column, starting at the lowest bit of
-/// the first byte; NULL marks none. An extra byte with the value 1 means that the values present apply if the
-/// previous row is unknown.
+/// The name of an optional column after the row kind in an upsert stream. The column holds a bitmap of the
+/// unchanged columns, whose values the connector does not know. The bitmap starts at the lowest bit of the
+/// first byte, and NULL marks no column. If an extra byte with the value 1 follows, the row's own values in
+/// the marked columns are a fallback for a key whose previous row is unknown.
 pub const UNCHANGED_COLUMN: &str = "$unchanged";
 
 /// A table's definition in the catalog.
