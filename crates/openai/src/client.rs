@@ -247,8 +247,8 @@ impl Model {
     }
 }
 
-/// The text of a choice. Its content is a string, or a list of parts of which only the `text` parts count.
-/// Returns `None` if there is no text, or if it is empty because the model was stopped.
+/// The text of a choice. The choice's content is a string or a list of parts, and only `text` parts are used.
+/// Returns `None` if there is no text, or if the text is empty because the model was stopped.
 fn completion(choice: &Value) -> Option<String> {
     let text = match &choice["message"]["content"] {
         Value::String(text) => text.clone(),

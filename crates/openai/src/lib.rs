@@ -86,7 +86,8 @@ pub struct Model {
     api_key: String,
     /// The request body without the input text.
     request: Value,
-    /// The server has rejected `max_tokens` in favour of `max_completion_tokens`, which not all servers know.
+    /// Whether the server has rejected `max_tokens`. Requests then use `max_completion_tokens`, which not all
+    /// servers know.
     renames_max_tokens: AtomicBool,
     /// The system prompt of a chat model, or `None` for an embedding model.
     system_prompt: Option<String>,
