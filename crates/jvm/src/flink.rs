@@ -124,7 +124,7 @@ mod tests {
     use crate::touch;
 
     #[test]
-    fn the_class_path_omits_the_planner_and_ends_with_the_distribution() {
+    fn class_path_omits_the_planner_and_ends_with_flink_dist() {
         let home = tempfile::tempdir().unwrap();
         let error = Flink::find(Some(home.path())).unwrap_err();
         assert!(error.starts_with("'java.flink-jars' is "), "{error}");

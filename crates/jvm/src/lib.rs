@@ -33,8 +33,8 @@ pub const OPEN_PACKAGES: [&str; 11] = [
     "--add-opens=java.base/sun.nio.ch=ALL-UNNAMED",
 ];
 
-/// The `java` command: the configured one (`java.executable`), else that of `JAVA_HOME`, else that on the
-/// `PATH`.
+/// The `java` command. It is the configured `java.executable`, or else taken from `JAVA_HOME`, or else from
+/// the `PATH`.
 pub fn java_executable(configured: Option<&str>) -> PathBuf {
     let from_home = || path_variable("JAVA_HOME").map_or("java".into(), |home| home.join("bin/java"));
     configured.map_or_else(from_home, PathBuf::from)
