@@ -19,13 +19,13 @@ use crate::{arrow_codec, read_ahead};
 /// The name of a changelog's last column. Its odd values are retractions.
 const ROW_KIND_COLUMN: &str = "$row_kind";
 
-/// How many rows a slice is extended by at most, to reach the second halves of its updates.
+/// Maximum number of rows by which a slice is extended, so that it includes both halves of each update.
 const MAX_UPDATE_LOOKAHEAD: usize = 512;
 
 /// The key in a schema's metadata that makes [`Batch::encode`] compress its batches.
 const COMPRESSED_KEY: &str = "compressed";
 
-/// Marks the schema of a state whose rows are written with LZ4.
+/// Marks a state's schema, so that checkpoints compress the state's rows with LZ4.
 pub fn compressed_in_checkpoints(schema: &Schema) -> SchemaRef {
     let mut schema = schema.clone();
     schema.metadata.insert(COMPRESSED_KEY.to_owned(), String::new());
@@ -201,7 +201,7 @@ mod tests {
         let ends =
             |kinds: &[i8]| (1..kinds.len()).map(|rows| end_of_updates(kinds, rows)).collect::<Vec<_>>();
         assert_eq!(ends(&[0, 1, 2, 3, 0, 0]), [1, 3, 3, 5, 5]);
-        assert_eq!(ends(&[1, 1, 2, 2, 0]), [4, 4, 4, 4], "an update that a join has multiplied");
+        assert_eq!(ends(&[1, 1, 2, 2, 0]), [4, 4, 4, 4], "the rows of a joined update stay together");
         assert_eq!(ends(&[3, 3, 3]), [1, 2], "deletes have no second half");
     }
 }

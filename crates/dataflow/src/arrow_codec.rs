@@ -201,7 +201,7 @@ mod tests {
             all.slice(3, 500),
             batch(0),
             other,
-            empty.expect("rows of nothing"),
+            empty.expect("a batch without columns"),
             all,
         ];
 
@@ -235,7 +235,7 @@ mod tests {
         let batch = batch(20);
         let frame = encode(&mut ArrowCodec::default(), &batch);
         for length in 0..frame.len() - 64 {
-            assert!(ArrowCodec::default().decode(aligned(&frame[..length])).is_err(), "cut at {length}");
+            assert!(ArrowCodec::default().decode(aligned(&frame[..length])).is_err(), "truncated to {length} bytes");
         }
         for (at, _) in frame.iter().enumerate() {
             for value in [0, 1, 0x7f, 0x80, 0xff, frame[at] ^ 0x10] {
@@ -244,7 +244,7 @@ mod tests {
                 if let Ok(decoded) = ArrowCodec::default().decode(aligned(&corrupt)) {
                     // A decoded batch must be safe to traverse.
                     for column in decoded.columns() {
-                        column.to_data().validate_full().expect("valid");
+                        column.to_data().validate_full().expect("the array is valid");
                     }
                 }
             }
@@ -252,6 +252,6 @@ mod tests {
         let mut late = ArrowCodec::default();
         encode(&mut late, &batch);
         let second = encode(&mut late, &batch);
-        assert!(ArrowCodec::default().decode(aligned(&second)).is_err(), "its schema was in the first frame");
+        assert!(ArrowCodec::default().decode(aligned(&second)).is_err(), "the schema is only in the first frame");
     }
 }

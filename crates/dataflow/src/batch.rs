@@ -35,7 +35,7 @@ pub trait Rows: 'static {
 /// Encodes the batches of one channel for another process. Shared metadata (the Arrow schema) is written only
 /// once, so frames must be decoded in order, with none missing.
 pub trait BatchCodec<B>: Default + Send {
-    /// Appends a batch to a frame. Its parts share the batch's memory where they can.
+    /// Appends a batch to a frame. The frame's parts share the batch's memory where possible.
     ///
     /// # Errors
     /// When a value has no encoding.
@@ -56,15 +56,15 @@ pub trait Batch: Rows + Clone + Send {
     /// Rows `offset .. offset + length`.
     fn slice(&self, offset: usize, length: usize) -> Self;
 
-    /// Removes and returns the first `rows` rows, and any further ones that must stay with them. Returns
-    /// `None`, and removes nothing, if that would be all rows.
+    /// Removes and returns the first `rows` rows, plus any following rows that must stay in the same batch.
+    /// If that would leave no rows, returns `None` and removes nothing.
     #[doc(hidden)]
     fn split_front(&mut self, rows: usize) -> Option<Self> {
         split_by_slicing(self, rows)
     }
 
-    /// Divides a large batch into chunks of `rows` rows, if [`Batch::split_front`] has to move all remaining
-    /// rows.
+    /// Divides a large batch into chunks of `rows` rows. This is for batch types whose [`Batch::split_front`]
+    /// has to move all remaining rows.
     #[doc(hidden)]
     fn into_chunks(self, rows: usize) -> Vec<Self> {
         let _ = rows;

@@ -65,7 +65,7 @@ pub struct CallTracker {
     /// Each operator's self time in nanoseconds, excluding the operators that it calls.
     self_time_ns: Box<[AtomicU64]>,
     origin: Instant,
-    /// The last observed call, and when it was first observed.
+    /// The last observed call, and the time at which it was first observed.
     last_observed: Mutex<Option<(u64, Instant)>>,
 }
 
@@ -211,7 +211,7 @@ mod tests {
             while spent()[operator] < before + min_ms {
                 assert!(
                     started_at.elapsed() < Duration::from_secs(60),
-                    "the time of a call counts while it lasts"
+                    "a running call must accumulate time"
                 );
             }
         };
@@ -255,7 +255,7 @@ mod tests {
         let inner = calls.enter(2, CallPurpose::Rows);
         calls.back_to(inner);
         assert_eq!((poll(true, 70), poll(true, 72)), (None, long_call(1, CallPurpose::Rows, 2_000)));
-        assert_eq!((poll(false, 80), poll(true, 80)), (None, None), "it has waited for input");
+        assert_eq!((poll(false, 80), poll(true, 80)), (None, None), "a wait for input ends the long-running call");
 
         calls.stay(0, CallPurpose::Answer);
         assert_eq!(poll(true, 90), None);

@@ -39,7 +39,7 @@ pub(crate) struct ChainLink<I, O> {
     pub(crate) partial_output: PartialOutput<O>,
     /// The operator has yielded with processing-time timers left to fire.
     pub(crate) has_interrupted_timers: bool,
-    /// The operator's input counts as the input of its task.
+    /// Whether this is the head operator, whose input counts as the input of the task.
     pub(crate) is_head: bool,
 }
 
@@ -122,7 +122,7 @@ impl<I: QueuedRows, O: Batch> ChainLink<I, O> {
     pub(crate) fn on_batch(&mut self, input: usize, batch: I, out: &mut dyn Output<O>) -> OperatorResult<()> {
         let Some(queue) = &mut self.queue else { return self.process_batch(input, batch, out) };
         queue.push_batch(input, batch);
-        // The head's queue is bounded by its task, which stops reading.
+        // The head operator's queue needs no draining here, because the task stops reading when it is full.
         while !self.is_head && self.has_full_queue() {
             interrupt::check()?;
             self.serve_queue(out)?;
@@ -287,12 +287,13 @@ impl<O: Batch> Chain<O> {
         ChainOutput { rest: &mut self.0, out }
     }
 
-    /// Milliseconds until the next timer of the operators from number `first` on.
+    /// Milliseconds until the next timer of any operator whose index is at least `first`.
     pub(crate) fn left_ms(&mut self, first: usize, clock: &dyn Clock) -> Option<i64> {
         self.0.iter_mut().skip(first.saturating_sub(1)).filter_map(|link| link.left_ms(clock)).min()
     }
 
-    /// Fires the due timers of the operators from number `first` on. Returns whether there were any.
+    /// Fires the due timers of the operators whose index is at least `first`. Returns whether any timer
+    /// fired.
     pub(crate) fn on_timers(
         &mut self,
         first: usize,
@@ -307,7 +308,8 @@ impl<O: Batch> Chain<O> {
         Ok(has_fired)
     }
 
-    /// Flushes all operators. Those from number `first_served` on first process their queues, until the deadline.
+    /// Flushes all operators. An operator whose index is at least `first_served` processes its queue before
+    /// the flush, until the deadline.
     pub(crate) fn flush(
         &mut self,
         first_served: usize,

@@ -186,13 +186,13 @@ mod tests {
         let consumer = Arc::new(Signal::default());
         let (mut sender, mut receiver) = in_memory::<Records<u64>>(100, producer.clone(), consumer);
         assert!(sender.has_room());
-        sender.send(Element::Batch(Records::new(vec![7; 100], vec![0; 100]))).expect("sent");
-        assert!(!sender.has_room(), "a batch larger than the bound passes, alone");
+        sender.send(Element::Batch(Records::new(vec![7; 100], vec![0; 100]))).expect("the receiver is alive");
+        assert!(!sender.has_room(), "one oversized batch fills the channel");
         assert!(matches!(receiver.receive(), Ok(Some(Element::Batch(b))) if b.values.len() == 100));
         assert!(sender.has_room());
         producer.wait(None);
         for n in 0..2 {
-            sender.send(Element::Control(Control::Watermark(n))).expect("sent");
+            sender.send(Element::Control(Control::Watermark(n))).expect("the receiver is alive");
         }
         assert!(!sender.has_room(), "control elements are bounded too");
     }

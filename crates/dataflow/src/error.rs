@@ -14,7 +14,7 @@ pub type OperatorResult<T> = Result<T, OperatorError>;
 pub struct OperatorError {
     message: String,
     recoverable: bool,
-    /// The category of the cause. Only the process in which the error occurred needs it.
+    /// The category of the cause. It is only used in the process where the error occurred.
     #[serde(skip)]
     cause: FailureCause,
 }
@@ -189,14 +189,14 @@ mod tests {
 
     #[test]
     fn io_errors_are_transient_unless_the_path_or_input_is_invalid() {
-        let of = |code| OperatorError::io("cannot write to /a", &io::Error::from_raw_os_error(code));
+        let io_error = |code| OperatorError::io("cannot write to /a", &io::Error::from_raw_os_error(code));
         // ENOSPC, EDQUOT, EIO, EROFS, EMFILE, ENFILE, ESTALE, ENOENT, ETIMEDOUT, ENOTCONN, EBUSY
         for code in [28, 122, 5, 30, 24, 23, 116, 2, 110, 107, 16] {
-            assert!(of(code).is_recoverable(), "{}", of(code));
+            assert!(io_error(code).is_recoverable(), "{}", io_error(code));
         }
         // EACCES, ENOTDIR, EISDIR, ENAMETOOLONG, EINVAL
         for code in [13, 20, 21, 36, 22] {
-            assert!(!of(code).is_recoverable(), "{}", of(code));
+            assert!(!io_error(code).is_recoverable(), "{}", io_error(code));
         }
     }
 }

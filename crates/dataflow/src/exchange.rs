@@ -436,7 +436,8 @@ mod tests {
         }
     }
 
-    /// What a consumer has received: each row with the watermark before it, and the latest watermark.
+    /// The input that a consumer has received: each row with its preceding watermark, and the latest
+    /// watermark.
     #[derive(Debug, Default, Clone, PartialEq)]
     struct Received {
         rows: Vec<(u64, Timestamp)>,
@@ -586,7 +587,7 @@ mod tests {
             connect(&Exchange::<Records<u64>>::Forward, &setup)
         };
         let is_here = |ends: &[EdgeEnd]| ends.iter().map(Option::is_some).collect::<Vec<_>>();
-        let (outputs, inputs) = ends(&peers, &peers).expect("no channel leads elsewhere");
+        let (outputs, inputs) = ends(&peers, &peers).expect("all channels are local");
         assert_eq!((is_here(&outputs), is_here(&inputs)), (vec![true, false], vec![true, false]));
         assert!(matches!(ends(&peers[..1], &peers[1..]), Err(Error::InvalidJob(_))));
         assert!(matches!(ends(&peers[1..], &peers[..1]), Err(Error::InvalidJob(_))));

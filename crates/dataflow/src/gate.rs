@@ -124,7 +124,7 @@ pub(crate) struct Gate<B> {
     received: VecDeque<(usize, Element<B>)>,
     /// Channels are read in the order of their watermarks.
     in_order: bool,
-    /// The input that blocks the others, until it has ended.
+    /// The input that is read first. The other inputs are blocked until it has ended.
     first_input: Option<usize>,
     /// The input whose last channel has just ended.
     ended_input: Option<usize>,
@@ -188,7 +188,7 @@ impl<B: Rows> Gate<B> {
         Self { first_input, ..self }
     }
 
-    /// Returns the input that the latest element has ended, unless all have ended.
+    /// Returns the input that has just ended, unless all inputs have ended.
     pub(crate) fn take_ended_input(&mut self) -> Option<usize> {
         self.ended_input.take()
     }
@@ -288,8 +288,8 @@ impl<B: Rows> Gate<B> {
         }
     }
 
-    /// Takes one element from the channels whose watermark is at most `limit`, and that belong to `only_input`
-    /// if it is set.
+    /// Takes one element from a channel whose watermark is at most `limit`. If `only_input` is set, only that
+    /// input's channels are read.
     fn read_up_to(&mut self, limit: Timestamp, only_input: Option<usize>) -> OperatorResult<GateEvent<B>> {
         for _ in 0..self.channels.len() {
             let current = self.next;
@@ -337,7 +337,7 @@ impl<B: Rows> Gate<B> {
 
         for position in (first..count).chain(0..first) {
             let channel = &mut self.channels[position];
-            // Stop at a channel of another input, so that this input does not starve it.
+            // Stop at a channel of another input, so that this input does not starve the other.
             if channel.index != input || !has_room(rows, bytes) {
                 break;
             }

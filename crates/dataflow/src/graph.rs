@@ -483,7 +483,8 @@ impl JobGraph {
         self.push_operator(parallelism, first.chain(second).collect(), head, rest)
     }
 
-    /// The side output `tag` of the vertex that emits at `of`, as batches `X`.
+    /// Returns the port of the side output `tag`, whose batches are of type `X`. `of` is an output port of
+    /// the emitting vertex.
     pub fn side_output<O, X: Batch>(&mut self, of: Port<O>, tag: impl Into<String>) -> Port<X> {
         let tag = tag.into();
         let make: MakeSidePort = Arc::new(move |outputs, edges| side_port::<X>(&tag, outputs, edges));

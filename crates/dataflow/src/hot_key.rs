@@ -177,7 +177,7 @@ mod tests {
         };
 
         keys.sample("EWR".into());
-        assert_eq!(keys.hottest(), None, "one row says nothing");
+        assert_eq!(keys.hottest(), None, "one sample is too few");
 
         rows("EWR", 3);
         let hot = keys.hottest().expect("a hot key");

@@ -58,7 +58,7 @@ impl IdleTimeMeter {
         Self { lineage: lineage.to_owned(), totals: BTreeMap::new() }
     }
 
-    /// The least time that any task was idle since the previous sample. `None` if the job has no tasks.
+    /// The minimum idle time of any task since the previous sample. `None` if the job has no tasks.
     pub fn sample(&mut self) -> Option<Duration> {
         let previous = std::mem::take(&mut self.totals);
         let of_job = (self.lineage.clone(), 0)..=(self.lineage.clone(), u64::MAX);

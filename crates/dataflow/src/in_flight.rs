@@ -135,9 +135,9 @@ mod tests {
         let fast = steady_state_bytes(&mut channel, 1 << 10, Duration::from_micros(10), &mut now);
         assert!(fast >= (1 << 20) - (1 << 10), "{fast}");
         let slow = steady_state_bytes(&mut channel, 1 << 10, Duration::from_millis(10), &mut now);
-        assert!((15 << 10..=20 << 10).contains(&slow), "about 20 pieces in 200 ms: {slow}");
+        assert!((15 << 10..=20 << 10).contains(&slow), "about 20 elements fit in 200 ms: {slow}");
         let slowest = steady_state_bytes(&mut channel, 1 << 10, Duration::from_secs(3), &mut now);
-        assert_eq!(slowest, 0, "one piece at a time");
+        assert_eq!(slowest, 0, "only one element is in flight");
         assert!(channel.has_room());
         let again = steady_state_bytes(&mut channel, 1 << 10, Duration::from_micros(10), &mut now);
         assert!(again >= (1 << 20) - (1 << 10), "{again}");

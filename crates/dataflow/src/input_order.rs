@@ -15,7 +15,7 @@ use crate::graph::{JobGraph, VertexId};
 struct OrderedReader {
     /// The vertices that must finish before the task reads its other inputs.
     awaited: BTreeSet<VertexId>,
-    /// The vertices that it backpressures until then.
+    /// The vertices that the task backpressures until the awaited vertices have finished.
     blocked: BTreeSet<VertexId>,
 }
 
@@ -92,11 +92,11 @@ mod tests {
     }
 
     #[test]
-    fn request_that_would_close_a_cycle_is_rejected() {
+    fn input_order_request_that_could_deadlock_is_rejected() {
         assert_eq!(granted(&[&[], &[], &[], &[0, 1], &[2, 3]]), [3, 4], "a tree");
         assert_eq!(granted(&[&[], &[], &[0, 1], &[0, 2]]), [2], "a table on both sides of a join");
         assert_eq!(granted(&[&[], &[0], &[1, 0]]), [0; 0], "a diamond");
-        assert_eq!(granted(&[&[], &[], &[0, 1], &[0, 1]]), [2, 3], "two joins that agree");
-        assert_eq!(granted(&[&[], &[], &[], &[0, 1], &[1, 2], &[2, 0]]), [3, 4], "a ring of three");
+        assert_eq!(granted(&[&[], &[], &[0, 1], &[0, 1]]), [2, 3], "two joins with the same input order");
+        assert_eq!(granted(&[&[], &[], &[], &[0, 1], &[1, 2], &[2, 0]]), [3, 4], "a cycle of three joins");
     }
 }

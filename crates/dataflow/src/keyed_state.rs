@@ -139,15 +139,15 @@ mod tests {
         let write = state.snapshot("counts", "i64".into(), group);
         *state.entry(&5, || 0).1 = -1;
         let mut writer = StateWriter::new("op");
-        write(&mut writer).expect("plain values");
+        write(&mut writer).expect("the values are serializable");
         let segments = writer.into_segments();
 
         let mut seen = 0;
         for subtask in 0..3 {
             let range = range_of(subtask, 3, 128);
             let restored = RestoredState::share(&segments, subtask, 3, |group| range.contains(&group))
-                .expect("one fingerprint");
-            let mut part = KeyedState::<i64, i64>::restore("counts", "i64", &restored).expect("good");
+                .expect("the fingerprints match");
+            let mut part = KeyedState::<i64, i64>::restore("counts", "i64", &restored).expect("the state is restored");
             seen += part.len();
             for key in (0..1000).filter(|key| range.contains(&group(key))) {
                 let (kept, value) = part.entry(&key, || -1);
@@ -166,7 +166,7 @@ mod tests {
             state.entry(&key, || key * 2);
         }
         let mut writer = StateWriter::new("op");
-        state.snapshot("counts", "i64".into(), group)(&mut writer).expect("plain values");
+        state.snapshot("counts", "i64".into(), group)(&mut writer).expect("the values are serializable");
 
         let kept = KeptKeyGroups::new(10..40, 128);
         state.retain(|key| kept.keeps(hash_i64(*key)));
@@ -175,7 +175,7 @@ mod tests {
 
         let restored =
             RestoredState::share(&writer.into_segments(), 0, 1, |group| !(10..40).contains(&group));
-        state.adopt("counts", "i64", &restored.expect("one fingerprint")).expect("good");
+        state.adopt("counts", "i64", &restored.expect("the fingerprints match")).expect("the state is restored");
         assert_eq!(state.len(), 1000);
         assert!((0..1000).all(|key| *state.entry(&key, || -1).1 == key * 2));
     }

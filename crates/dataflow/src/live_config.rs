@@ -209,14 +209,14 @@ mod tests {
         struct Rules {
             threshold: String,
         }
-        let error = snapshot(&[("rules", 3)]).get::<Rules>("rules").expect_err("a number is no text");
+        let error = snapshot(&[("rules", 3)]).get::<Rules>("rules").expect_err("a number is not a string");
         let text = error.to_string();
         assert!(text.contains("document rules, revision 3") && text.contains("integer `3`"), "{text}");
         assert!(!error.is_recoverable());
         assert!(
             snapshot(&[])
                 .get::<Rules>("rules")
-                .expect("none is no error")
+                .expect("a missing document is not an error")
                 .is_none_or(|(_, r)| r.threshold.is_empty())
         );
     }

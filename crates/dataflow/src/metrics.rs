@@ -269,11 +269,11 @@ impl TaskMetrics {
     /// chained operator, then the busy milliseconds of every operator, including the first.
     pub fn values(&self) -> Vec<i64> {
         let total = |counter: &Counter| i64::try_from(counter.get()).unwrap_or(i64::MAX);
-        let of = |chained: &Arc<ChainedMetrics>| {
+        let chained_values = |chained: &Arc<ChainedMetrics>| {
             [total(&chained.num_records_in), chained.current_input_watermark.get()]
         };
         let own = self.snapshot().into_iter().map(|(_, value)| value);
-        own.chain(self.chained.iter().flat_map(of)).chain(self.calls.spent_ms()).collect()
+        own.chain(self.chained.iter().flat_map(chained_values)).chain(self.calls.spent_ms()).collect()
     }
 
     /// The statistics of every operator in the chain. An operator's output count is the next one's input

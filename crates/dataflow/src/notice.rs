@@ -114,7 +114,7 @@ pub type NoticeListener = Box<dyn Fn(Notice) + Send + Sync>;
 pub struct Notices(Arc<JobNotices>);
 
 struct JobNotices {
-    /// The job's id in the log; `None`: the process has one job.
+    /// The job's id in the log, or `None` if the process has only one job.
     job: Option<String>,
     raised: Mutex<NoticeCounts>,
     listener: Option<NoticeListener>,
@@ -213,7 +213,7 @@ pub(crate) fn committing<T>(commit: impl FnOnce() -> T) -> T {
     result
 }
 
-/// The number of occurrences of each notice. It is pure: the caller supplies the time.
+/// Counts the occurrences of each notice. It reads no clock, because the caller supplies the time.
 struct NoticeCounts {
     source: u64,
     counts: BTreeMap<(Kind, String), NoticeCount>,
@@ -316,7 +316,7 @@ mod tests {
             passed.enter();
             committing(|| lost(1, "timed out"));
         });
-        other.join().expect("it ends");
+        other.join().expect("no panic");
         assert_eq!(
             raised(&notices.all()),
             [("a watched file has grown".to_owned(), 1), ("timed out".to_owned(), 1)]
@@ -328,7 +328,7 @@ mod tests {
     fn notice_texts_are_limited_in_length_and_number_but_all_are_counted() {
         let mut known = NoticeCounts::new(1);
         let now = Instant::now();
-        let first = known.add(Kind::Warning, 0, &"ä".repeat(MAX_TEXT_BYTES), now).expect("told");
+        let first = known.add(Kind::Warning, 0, &"ä".repeat(MAX_TEXT_BYTES), now).expect("the notice is reported");
         assert_eq!(first.text.len(), MAX_TEXT_BYTES);
 
         for n in 0..10 * MAX_TEXTS {
@@ -341,7 +341,7 @@ mod tests {
 
         assert!(
             known.add(Kind::Warning, 0, &"ä".repeat(600), now + REPEAT_INTERVAL).is_some(),
-            "told again after a while"
+            "the notice is reported again after the interval"
         );
     }
 }

@@ -19,9 +19,10 @@ use crate::spill::memory::StateMemory;
 use crate::state::{RestoredState, SnapshotFn, StateSegment};
 use crate::time::{Clock, ManualClock, Timestamp};
 
-/// Where an operator emits to: the next operator of its chain, or the task's channels.
+/// The destination of an operator's output: the next operator of its chain, or the task's channels.
 pub trait Output<O> {
-    /// Emits a batch. Empty batches are dropped. In a step that emits a lot, it blocks under backpressure.
+    /// Emits a batch. Empty batches are dropped. The call blocks under backpressure if the current step has
+    /// emitted a lot of data.
     ///
     /// # Errors
     /// When an operator further down the chain fails, or the task was cancelled.
@@ -66,8 +67,8 @@ pub struct OperatorContext {
     pub kept: Range<u16>,
     /// The attempt number of this subtask, from 0.
     pub attempt: u32,
-    /// Identifies the run and all its restores: fresh when a job starts without a checkpoint, kept in the
-    /// checkpoint.
+    /// Identifies the run and all its restores. It is generated when a job starts without a checkpoint, and
+    /// is stored in each checkpoint.
     pub lineage: String,
     /// The initial configuration. Updates arrive through [`Operator::on_config`].
     pub config: Arc<ConfigSnapshot>,
@@ -172,7 +173,7 @@ pub trait Operator<I, O> {
     }
 
     /// Called when one input has ended while another has not. Only a task's head operator receives this call,
-    /// and not if it is paced. After a restore, it is called again.
+    /// unless that operator is paced. After a restore, the call is repeated.
     ///
     /// # Errors
     /// When a result cannot be computed.

@@ -164,7 +164,8 @@ pub(crate) struct TaskOutput<B> {
     watermark: Timestamp,
     /// Bytes emitted since all channels were last found to have room.
     overdraft: Cell<usize>,
-    /// Every channel has received a control element, so no gate waits for this task to begin.
+    /// Whether every channel has received a control element, so that no consumer waits for this task's first
+    /// element.
     has_broadcast: bool,
     metrics: Arc<TaskMetrics>,
 }
@@ -200,9 +201,9 @@ impl<B: Batch> TaskOutput<B> {
         self.sides.iter_mut().for_each(|side| side.block_until_empty());
     }
 
-    /// Applies backpressure in the middle of a step. To the consumers this looks like a wait between steps:
-    /// every channel has received its first element, and all rows and watermarks so far. It therefore cannot
-    /// cause a new deadlock.
+    /// Applies backpressure in the middle of a step. Before the wait, every channel receives its first
+    /// element, and all rows and watermarks so far. To the consumers this looks like a wait between steps, so
+    /// it cannot cause a new deadlock.
     fn block_until_room(&mut self) -> OperatorResult<()> {
         self.overdraft.set(0);
         if self.edges.has_room() {

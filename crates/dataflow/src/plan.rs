@@ -43,8 +43,8 @@ impl Default for PlanRecord {
 pub enum ChangelogConsumer {
     /// The query specifies the operator. It may start without state in a restored job, with a warning.
     Explicit,
-    /// The planner added the operator. Without its state, it cannot match the retractions of rows that were
-    /// already sent downstream.
+    /// The planner added the operator. Without its state, the operator cannot match retractions to the rows
+    /// that it has already sent downstream.
     Implicit,
 }
 
@@ -56,15 +56,16 @@ pub struct PlanInfo {
     pub record: PlanRecord,
     /// Describes each feature of the newest version that the plan lacks.
     pub withheld_features: Vec<String>,
-    /// Says how the plan can lose rows for lack of a feature, in one sentence for each cause.
+    /// Describes how the plan can lose rows because it lacks a feature. Each cause is one sentence.
     pub loss_causes: BTreeSet<String>,
     /// The stateful operators that read a changelog, by uid.
     pub changelog_consumers: BTreeMap<String, ChangelogConsumer>,
     /// An id of each sink table, which does not depend on the query.
     pub sinks: BTreeSet<String>,
-    /// The operators whose state only serves one of the sinks: the sink's id, by uid.
+    /// Maps the uid of each operator whose state serves only one sink to that sink's id.
     pub sink_state: BTreeMap<String, String>,
-    /// By uid: the semantic ids of other state that the operator can migrate, such as rows with fewer columns.
+    /// Maps an operator's uid to the semantic ids of other state that the operator can migrate, such as rows
+    /// with fewer columns.
     pub migrates_from: BTreeMap<String, BTreeSet<String>>,
     /// Whether a source reads a database, so that a new snapshot can rebuild the state.
     pub has_cdc_source: bool,

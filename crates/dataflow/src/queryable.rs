@@ -134,7 +134,8 @@ pub trait Shard: Send + Sync {
     /// When the request cannot be sent.
     fn ask(&self, request: &Request<'_>) -> Result<Box<dyn ShardResponse>, ShardError>;
 
-    /// As [`Shard::ask`], for an earlier version. A shard that does not retain it serves its latest one.
+    /// Like [`Shard::ask`], but for an earlier version. If the shard no longer has that version, it serves
+    /// its latest version.
     #[doc(hidden)]
     fn ask_at(
         &self,
@@ -179,8 +180,8 @@ pub trait ShardResponse: Send {
         None
     }
 
-    /// Like [`ShardResponse::read`], but [`ShardChunk::Whole`] is passed with the table version that the rows
-    /// so far represent, if they represent a consistent one.
+    /// Like [`ShardResponse::read`], but passes a table version along with [`ShardChunk::Whole`]. It is the
+    /// version that the rows so far represent, or `None` if they represent no consistent version.
     #[doc(hidden)]
     fn read_versions(
         self: Box<Self>,
@@ -221,7 +222,7 @@ impl TableLocation {
         self.ask_at(shard, wanted, question, None)
     }
 
-    /// As [`TableLocation::ask`], for the given version or else the latest one.
+    /// Like [`TableLocation::ask`], but reads the given version. Without a version, it reads the latest.
     #[doc(hidden)]
     pub fn ask_at(
         &self,
@@ -261,7 +262,7 @@ impl TableLocation {
         self.ask_all_at(wanted, question, None)
     }
 
-    /// As [`TableLocation::ask_all`], for the given version or else the latest one.
+    /// Like [`TableLocation::ask_all`], but reads the given version. Without a version, it reads the latest.
     #[doc(hidden)]
     pub fn ask_all_at(
         &self,

@@ -37,7 +37,7 @@ pub fn places(ids: &[u32]) -> impl Iterator<Item = usize> {
     ids.iter().map(|id| *id as usize)
 }
 
-/// The next ids to prefetch in a loop over rows, once every [`PREFETCH_ROWS`] rows.
+/// Returns the next ids to prefetch in a loop over rows. Returns `Some` once every [`PREFETCH_ROWS`] rows.
 #[inline]
 pub fn from_here(ids: &[u32], row: usize) -> Option<&[u32]> {
     row.is_multiple_of(PREFETCH_ROWS).then(|| &ids[row..ids.len().min(row + PREFETCH_ROWS)])

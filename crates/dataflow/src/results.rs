@@ -48,7 +48,7 @@ pub struct Request {
 pub enum Reply {
     /// The attempt, and its frames from the requested position. Empty if none are available yet.
     Frames(u32, Vec<Vec<u8>>),
-    /// The sink has not begun.
+    /// The sink has not started yet.
     NotYet,
     /// The request is rejected for this reason.
     Refused(String),
@@ -218,7 +218,7 @@ mod tests {
         let Reply::Frames(_, frames) = reply else { panic!("{reply:?}") };
         let decode = |frame: Vec<u8>| match frame.is_empty() {
             true => vec!["the end".to_owned()],
-            false => Rows::decode(&frame).expect("rows").values,
+            false => Rows::decode(&frame).expect("the bytes are decoded").values,
         };
         frames.into_iter().flat_map(decode).collect()
     }
@@ -228,17 +228,17 @@ mod tests {
         assert_eq!(ask(&Results::default(), None, 0, 1), Reply::NotYet);
 
         let (results, mut writer) = sink(0);
-        writer.write(batch(&["a", "b"])).expect("taken");
-        writer.write(batch(&["c"])).expect("taken");
+        writer.write(batch(&["a", "b"])).expect("the write succeeds");
+        writer.write(batch(&["c"])).expect("the write succeeds");
 
-        assert_eq!(texts(ask(&results, None, 0, 1)), ["a", "b"], "one frame, however large it is");
-        assert_eq!(texts(ask(&results, Some(0), 0, 1 << 20)), ["a", "b", "c"], "the answer was lost");
-        assert!(texts(ask(&results, Some(0), 0, 0)).is_empty(), "a sign of life");
+        assert_eq!(texts(ask(&results, None, 0, 1)), ["a", "b"], "at least one frame is returned");
+        assert_eq!(texts(ask(&results, Some(0), 0, 1 << 20)), ["a", "b", "c"], "a retry returns the same rows");
+        assert!(texts(ask(&results, Some(0), 0, 0)).is_empty(), "a heartbeat fetches nothing");
         assert!(texts(ask(&results, Some(0), 2, 1 << 20)).is_empty());
 
-        assert!(!writer.is_drained(), "nobody knows of the end yet");
+        assert!(!writer.is_drained(), "the client has not fetched the end marker");
         assert_eq!(texts(ask(&results, Some(0), 2, 1 << 20)), ["the end"]);
-        assert!(!writer.is_drained(), "the answer may be lost");
+        assert!(!writer.is_drained(), "the end marker is not acknowledged yet");
         assert!(texts(ask(&results, Some(0), 3, 1 << 20)).is_empty());
         assert!(writer.is_drained());
 
@@ -252,12 +252,12 @@ mod tests {
     #[test]
     fn results_of_different_attempts_are_not_mixed() {
         let (results, mut writer) = sink(0);
-        writer.write(batch(&["a"])).expect("taken");
+        writer.write(batch(&["a"])).expect("the write succeeds");
         assert_eq!(texts(ask(&results, None, 0, 9)), ["a"]);
         let mut writer = begin(&results, 1);
-        writer.write(batch(&["a"])).expect("taken");
+        writer.write(batch(&["a"])).expect("the write succeeds");
         assert!(matches!(ask(&results, Some(0), 1, 9), Reply::Refused(why) if why.contains("duplicated")));
-        assert_eq!(texts(ask(&results, None, 0, 9)), ["a"], "who has had nothing begins with it");
+        assert_eq!(texts(ask(&results, None, 0, 9)), ["a"], "a client without rows can use the new attempt");
     }
 
     #[test]
@@ -266,7 +266,7 @@ mod tests {
         let long = "x".repeat(CAPACITY_BYTES / 4);
         let mut written = 0;
         while writer.wants_input() {
-            writer.write(batch(&[&long, "y"])).expect("taken");
+            writer.write(batch(&[&long, "y"])).expect("the write succeeds");
             written += 2;
         }
         assert!(written < 12, "{written} rows");
@@ -280,7 +280,7 @@ mod tests {
         ask(&results, Some(0), written / 2, 9);
 
         let long = "x".repeat(MAX_FRAME_BYTES * 2 / 3);
-        writer.write(batch(&["a", &long, &long])).expect("taken, one by one");
+        writer.write(batch(&["a", &long, &long])).expect("the write succeeds");
         assert_eq!(texts(ask(&results, Some(0), written / 2, u64::MAX)).len(), 2);
 
         let longer = "x".repeat(MAX_FRAME_BYTES);

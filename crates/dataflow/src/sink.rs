@@ -200,7 +200,8 @@ pub fn node<B: Batch>(
 struct SinkOperator<B> {
     sink: Arc<dyn Sink<B>>,
     writer: Option<Box<dyn SinkWriter<B>>>,
-    /// Uncommitted output by checkpoint. That of an aborted checkpoint is included in the next snapshot.
+    /// Uncommitted output by checkpoint. The output of an aborted checkpoint is included in the next
+    /// snapshot.
     pending: BTreeMap<CheckpointId, Vec<Committable>>,
     metrics: Option<Arc<TaskMetrics>>,
 }

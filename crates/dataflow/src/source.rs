@@ -16,7 +16,8 @@ use crate::time::Timestamp;
 #[doc(hidden)]
 pub const PENDING_RECORDS: &str = "pendingRecords";
 
-/// The name of the metric that counts the splits of a reader that knows its backlog.
+/// The name of the metric that counts a reader's assigned splits. Only readers that know their backlog report
+/// it.
 #[doc(hidden)]
 pub const ASSIGNED_SPLITS: &str = "numAssignedSplits";
 
@@ -204,7 +205,7 @@ pub struct WatermarkAlignment {
     pub update_interval: Duration,
 }
 
-/// A watermark within a batch. Operators receive it after the records before `row`, and before that record.
+/// A watermark within a batch. Operators receive the watermark just before the record at index `row`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct WatermarkCut {
     /// The index of the first record after the watermark.

@@ -22,8 +22,8 @@ use crate::executor::order::WorkerId;
 use crate::graph::VertexId;
 use crate::task::TaskId;
 
-/// The failure of a stalled region begins with this text, by which alerts recognize it. A job's stored
-/// failures have no code.
+/// The prefix of the failure message of a stalled region. Stored failures have no error code, so alerts match
+/// this text.
 pub const STALL_MESSAGE: &str = "deadlock detected";
 
 /// How long a task must wait for the same thing before it is reported.
@@ -32,8 +32,8 @@ pub(crate) const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// How often an executor reports its blocked tasks.
 pub(crate) const REPORT_INTERVAL: Duration = Duration::from_secs(5);
 
-/// An older report is ignored: its worker may be frozen. This is well below [`STALL_TIMEOUT`], so all the waits in the
-/// current reports overlap in time.
+/// Reports older than this are ignored, because their worker may be frozen. The limit is well below
+/// [`STALL_TIMEOUT`], so all the waits in the current reports overlap in time.
 const MAX_REPORT_AGE_MS: i64 = 12_000;
 
 /// A message names at most this many tasks of a cycle.
@@ -66,7 +66,7 @@ impl WaitReason {
     }
 }
 
-/// What a task waits for, and from which subtasks.
+/// The reason why a task is blocked, and the subtasks that it waits for.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Wait {
     pub(crate) reason: WaitReason,

@@ -279,12 +279,12 @@ struct RestoredShare {
 
 impl RestoredShare {
     fn frames(&self) -> impl Iterator<Item = OperatorResult<Frame>> + use<'_> {
-        let stored = self.stored.iter().flat_map(|(stored, mine)| {
-            let (frames, error) = match (stored.read)(&stored.parts_with(mine)) {
+        let stored = self.stored.iter().flat_map(|(stored, owned_groups)| {
+            let (frames, error) = match (stored.read)(&stored.parts_with(owned_groups)) {
                 Ok(frames) => (frames, None),
                 Err(error) => (Vec::new(), Some(Err(error))),
             };
-            let frames = frames.into_iter().filter(|(group, _)| mine.binary_search(group).is_ok());
+            let frames = frames.into_iter().filter(|(group, _)| owned_groups.binary_search(group).is_ok());
             frames.inspect(|_| stored.on_frame.iter().for_each(|notify| notify())).map(Ok).chain(error)
         });
         self.frames.iter().cloned().map(Ok).chain(stored)
@@ -302,8 +302,8 @@ impl RestoredShare {
         let fingerprint = self.fingerprint.clone();
         let is_claimed = self.is_claimed.clone();
         let mut share = Self { fingerprint, frames, stored: Vec::new(), is_claimed };
-        for (stored, mine) in &self.stored {
-            share.store(stored, mine.iter().copied().filter(|group| key_groups.contains(group)).collect());
+        for (stored, owned_groups) in &self.stored {
+            share.store(stored, owned_groups.iter().copied().filter(|group| key_groups.contains(group)).collect());
         }
         share
     }
@@ -311,10 +311,10 @@ impl RestoredShare {
     /// The owned key-group range and size in bytes of each unit that is read or decoded at once.
     fn pieces(&self) -> impl Iterator<Item = (RangeInclusive<u16>, u64)> + use<'_> {
         let frames = self.frames.iter().map(|(group, bytes)| (*group..=*group, bytes.len() as u64));
-        frames.chain(self.stored.iter().flat_map(|(stored, mine)| {
-            stored.parts_with(mine).into_iter().map(|at| {
+        frames.chain(self.stored.iter().flat_map(|(stored, owned_groups)| {
+            stored.parts_with(owned_groups).into_iter().map(|at| {
                 let (groups, bytes) = &stored.parts[at];
-                (*groups.start().max(&mine[0])..=*groups.end().min(&mine[mine.len() - 1]), *bytes)
+                (*groups.start().max(&owned_groups[0])..=*groups.end().min(&owned_groups[owned_groups.len() - 1]), *bytes)
             })
         }))
     }

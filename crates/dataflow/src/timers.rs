@@ -124,13 +124,13 @@ mod tests {
         timers.delete(30, 0, &1);
 
         let mut writer = StateWriter::new("op");
-        timers.write("timers", &mut writer).expect("plain keys");
+        timers.write("timers", &mut writer).expect("the keys are serializable");
         let segments = writer.into_segments();
 
         let share = |subtask, groups: std::ops::Range<u16>| {
             let restored = RestoredState::share(&segments, subtask, 2, |group| groups.contains(&group))
-                .expect("one fingerprint");
-            let mut timers = Timers::<u32>::read("timers", &restored).expect("the same type");
+                .expect("the fingerprints match");
+            let mut timers = Timers::<u32>::read("timers", &restored).expect("the type is unchanged");
             std::iter::from_fn(|| timers.pop_due(25)).collect::<Vec<_>>()
         };
         assert_eq!(share(0, 0..2), [(10, 1, 9), (20, 1, 7)]);
@@ -138,8 +138,8 @@ mod tests {
         assert_eq!((timers.next(), timers.pop_due(9)), (Some(10), None));
 
         timers.retain(&(1..2));
-        let others = RestoredState::share(&segments, 0, 1, |group| group == 2).expect("one fingerprint");
-        timers.adopt("timers", &others).expect("the same type");
+        let others = RestoredState::share(&segments, 0, 1, |group| group == 2).expect("the fingerprints match");
+        timers.adopt("timers", &others).expect("the type is unchanged");
         let all = std::iter::from_fn(|| timers.pop_due(25)).collect::<Vec<_>>();
         assert_eq!(all, [(10, 1, 9), (10, 2, 8), (20, 1, 7)]);
     }

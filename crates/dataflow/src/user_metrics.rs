@@ -61,7 +61,7 @@ impl Histogram {
         self.count.load(Ordering::Relaxed)
     }
 
-    /// The quantile `q` (0 to 1) of the latest values; `None`: there are none.
+    /// The quantile `q` (0 to 1) of the latest values, or `None` if there are no values.
     pub fn quantile(&self, q: f64) -> Option<f64> {
         quantile(&self.sorted(), q)
     }
@@ -150,8 +150,8 @@ impl UserMetrics {
                 UserMetric::Histogram(histogram) => {
                     values.push((format!("{name}_count"), histogram.count() as f64));
                     let sorted = histogram.sorted();
-                    let of = |(part, q)| Some((format!("{name}_{part}"), quantile(&sorted, q)?));
-                    values.extend(QUANTILES.into_iter().filter_map(of));
+                    let named_quantile = |(part, q)| Some((format!("{name}_{part}"), quantile(&sorted, q)?));
+                    values.extend(QUANTILES.into_iter().filter_map(named_quantile));
                 }
             }
         }

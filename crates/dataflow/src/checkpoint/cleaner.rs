@@ -9,7 +9,8 @@ use super::storage::CheckpointStorage;
 use crate::channel::lock;
 use crate::element::CheckpointId;
 
-/// Maximum number of checkpoints that wait for their deletion. Further ones are left to garbage collection.
+/// Maximum number of checkpoints that are queued for deletion. Further checkpoints are left to garbage
+/// collection.
 const MAX_QUEUED_CHECKPOINTS: usize = 4096;
 
 /// Deletes the expired checkpoints of one job master.
@@ -28,7 +29,8 @@ struct DeletionQueue {
 }
 
 impl CheckpointCleaner {
-    /// Creates a cleaner. Without `has_threads`, and for checkpoints in memory, it deletes on the caller's thread.
+    /// Creates a cleaner. It deletes on the caller's thread if `has_threads` is false or the checkpoints are
+    /// in memory.
     pub(crate) fn new(storage: Arc<CheckpointStorage>, has_threads: bool) -> Arc<Self> {
         let uses_thread = has_threads && storage.is_durable();
         Arc::new(Self { storage, uses_thread, queue: Mutex::default(), drained: Condvar::new() })

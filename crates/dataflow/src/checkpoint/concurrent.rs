@@ -77,17 +77,17 @@ mod tests {
                 });
                 let written =
                     storage.write_state(checkpoint, &worker.to_string(), vec![("op".into(), write)]);
-                manifest.states.extend(written.expect("written"));
+                manifest.states.extend(written.expect("the write succeeds"));
             }
         }
-        storage.write_manifest(&manifest).expect("written");
+        storage.write_manifest(&manifest).expect("the manifest is written");
         manifest
     }
 
     #[test]
     fn operations_stay_within_their_budget_of_sequential_round_trips() {
         let store = SimulatedObjectStore::default();
-        let mut storage = CheckpointStorage::simulated(&store, "l", true).expect("opened");
+        let mut storage = CheckpointStorage::simulated(&store, "l", true).expect("simulated storage");
         storage.has_threads = true;
         let chain = write_chain(&storage, 1..=CHAIN_LENGTH);
         let full = write_chain(&storage, CHAIN_LENGTH + 1..=CHAIN_LENGTH + 1);
@@ -111,32 +111,32 @@ mod tests {
             storage.delete_but_for(&[chain.checkpoint], [full.checkpoint].into_iter(), true);
             true
         });
-        assert_eq!(storage.checkpoint_ids().expect("listed"), [full.checkpoint].into());
+        assert_eq!(storage.checkpoint_ids().expect("the lineage is listed"), [full.checkpoint].into());
     }
 
     #[test]
     fn checkpoints_expire_without_waiting_for_a_blocked_deletion() {
         let store = SimulatedObjectStore::default();
-        let storage = std::sync::Arc::new(CheckpointStorage::simulated(&store, "l", true).expect("opened"));
+        let storage = std::sync::Arc::new(CheckpointStorage::simulated(&store, "l", true).expect("simulated storage"));
         let cleaner = CheckpointCleaner::new(storage.clone(), true);
         store.block_deletions(true);
         for checkpoint in 1..=20 {
             write_chain(&storage, checkpoint..=checkpoint);
             cleaner.expire(vec![checkpoint - 1], vec![checkpoint]);
         }
-        assert_eq!(storage.checkpoint_ids().expect("listed").len(), 20);
+        assert_eq!(storage.checkpoint_ids().expect("the lineage is listed").len(), 20);
 
         store.block_deletions(false);
         cleaner.wait(std::time::Duration::from_secs(60));
-        assert_eq!(storage.checkpoint_ids().expect("listed"), [20].into());
+        assert_eq!(storage.checkpoint_ids().expect("the lineage is listed"), [20].into());
     }
 
     #[test]
     fn late_deletion_by_a_replaced_master_spares_the_files_of_later_checkpoints() {
         let storage =
-            CheckpointStorage::simulated(&SimulatedObjectStore::default(), "l", true).expect("opened");
+            CheckpointStorage::simulated(&SimulatedObjectStore::default(), "l", true).expect("simulated storage");
         let latest = write_chain(&storage, 1..=3);
         storage.delete_but_for(&[1], [2].into_iter(), true);
-        storage.verify(&latest).expect("intact");
+        storage.verify(&latest).expect("the checkpoint is intact");
     }
 }

@@ -142,8 +142,8 @@ const RESTORE_CHECKPOINT_DELAY_MS: i64 = 1_000;
 /// retains its log until a checkpoint confirms that position.
 const IDLE_CHECKPOINT_INTERVAL_MS: i64 = 300_000;
 
-/// The first checkpoint after an idle period waits for 1/N of the interval, up to this maximum, so that a
-/// burst of rows shares one checkpoint.
+/// After an idle period, the first checkpoint waits for 1/N of the interval, so that a burst of rows shares
+/// one checkpoint. `MAX_WAKE_UP_DELAY_MS` caps that wait.
 const WAKE_UP_DIVISOR: i64 = 20;
 const MAX_WAKE_UP_DELAY_MS: i64 = 50;
 
@@ -185,11 +185,12 @@ pub struct CheckpointCoordinator {
     first_checkpoint_after_finish: Option<CheckpointId>,
     /// No task has changed since the latest completed checkpoint.
     is_idle: bool,
-    /// Until a checkpoint completes, the longest delay between a deployment and the next checkpoint.
+    /// The maximum delay between a deployment and the next checkpoint. It applies until a checkpoint
+    /// completes.
     max_first_delay_ms: Option<i64>,
     failures_in_a_row: u32,
     snapshot: Arc<ConfigSnapshot>,
-    /// No completed checkpoint holds `snapshot`.
+    /// Whether the configuration in `snapshot` has changed since the last completed checkpoint.
     changed: bool,
     /// A configuration change triggers no checkpoint before this time.
     change_not_before: Timestamp,
@@ -401,9 +402,9 @@ impl CheckpointCoordinator {
         effects
     }
 
-    /// Aborts a checkpoint that could not be written, and takes another one at once, for the same request if
-    /// there was one. It does not count as a failure, since too many failures restart the job from an earlier
-    /// checkpoint.
+    /// Aborts a checkpoint that could not be written, and triggers a new one at once. The new checkpoint
+    /// inherits the user's request, if any. The abort does not count as a failure, because too many failures
+    /// would restart the job from an earlier checkpoint.
     pub(crate) fn retry(
         &mut self,
         checkpoint: CheckpointId,
@@ -539,7 +540,7 @@ mod tests {
         assert_eq!(
             c.step(Event::Tick, 200),
             [Effect::Trigger(barrier(2, BarrierKind::Checkpoint))],
-            "1 may lack the end"
+            "checkpoint 1 may precede the end of input"
         );
         complete(&mut c, 2, 201);
         assert_eq!(c.next_tick(), None);
@@ -556,7 +557,7 @@ mod tests {
     }
 
     #[test]
-    fn an_idle_job_skips_checkpoints_even_if_the_report_arrives_during_one() {
+    fn idle_job_skips_checkpoints_even_if_idleness_is_reported_during_a_checkpoint() {
         let mut c = coordinator(0).staying(true);
         c.step(Event::Tick, 100);
         c.set_idle(true, 101);
@@ -575,13 +576,13 @@ mod tests {
         assert_eq!(c.step(Event::Tick, 99), []);
         let first = barrier(1, BarrierKind::Checkpoint);
         assert_eq!(c.step(Event::Tick, 100), [Effect::Trigger(first.clone())]);
-        assert_eq!(c.step(Event::Tick, 110), [], "one at a time");
+        assert_eq!(c.step(Event::Tick, 110), [], "only one checkpoint is in flight");
         assert_eq!(c.step(Event::Acknowledged(1, (0, 0)), 111), []);
-        assert_eq!(c.step(Event::Acknowledged(1, (0, 0)), 112), [], "the same task again");
+        assert_eq!(c.step(Event::Acknowledged(1, (0, 0)), 112), [], "a duplicate acknowledgement is ignored");
         assert_eq!(c.step(Event::Acknowledged(1, (1, 0)), 113), [Effect::Write(1)]);
         assert_eq!(c.step(Event::Tick, 1000), [], "a write in progress does not time out here");
         assert_eq!(c.step(Event::Written(1), 1001), [Effect::Completed(first)]);
-        assert_eq!(c.next_tick(), Some(1011), "min-pause after the end");
+        assert_eq!(c.next_tick(), Some(1011), "min-pause starts when the checkpoint ends");
     }
 
     #[test]
@@ -590,7 +591,7 @@ mod tests {
         c.step(Event::Tick, 100);
         assert!(matches!(c.decline(1, 110)[..], [Effect::Aborted(1, _)]));
         assert!(matches!(c.step(Event::Tick, 200)[..], [Effect::Trigger(_)]));
-        assert_eq!(c.decline(1, 201), [], "a second task declines late");
+        assert_eq!(c.decline(1, 201), [], "a second decline is ignored");
     }
 
     #[test]
@@ -601,10 +602,10 @@ mod tests {
         assert!(matches!(c.step(Event::Tick, 200)[..], [Effect::Trigger(_)]));
         assert!(matches!(c.step(Event::Tick, 260)[..], [Effect::Aborted(2, _), Effect::TooManyFailed(_)]));
         assert_eq!(c.step(Event::Acknowledged(2, (0, 0)), 261), [], "late acknowledgements are ignored");
-        assert_eq!(c.step(Event::Tick, 900), [], "tasks start anew first");
+        assert_eq!(c.step(Event::Tick, 900), [], "no checkpoint starts before the tasks restart");
         c.step(Event::Resumed, 1000);
         assert!(matches!(c.step(Event::Tick, 1100)[..], [Effect::Trigger(_)]));
-        assert!(matches!(c.step(Event::Tick, 1150)[..], [Effect::Aborted(3, _)]), "it is counted anew");
+        assert!(matches!(c.step(Event::Tick, 1150)[..], [Effect::Aborted(3, _)]), "the failure count is reset");
     }
 
     #[test]
@@ -616,7 +617,7 @@ mod tests {
         for now in (2040..3000).step_by(40) {
             assert_eq!(c.step(Event::Restoring, now), []);
         }
-        assert_eq!(c.next_tick(), Some(2960 + 50), "one that hangs is given up");
+        assert_eq!(c.next_tick(), Some(2960 + 50), "a stalled restore times out");
         assert!(matches!(c.step(Event::Tick, 3010)[..], [Effect::Aborted(1, _), Effect::TooManyFailed(_)]));
     }
 
@@ -631,7 +632,7 @@ mod tests {
     }
 
     #[test]
-    fn the_final_checkpoint_waits_for_the_one_in_flight_and_is_the_last() {
+    fn final_checkpoint_waits_for_the_pending_checkpoint_and_has_no_successor() {
         let mut c = coordinator(0);
         c.step(Event::Tick, 100);
         assert_eq!(c.step(Event::AllFinished, 101), []);
@@ -677,7 +678,7 @@ mod tests {
         let second = barrier_at_revision(2, BarrierKind::Reconfigure, 3);
         assert_eq!(c.step(Event::Tick, 260), [Effect::Trigger(second)]);
         complete(&mut c, 2, 270);
-        assert_eq!(c.step(Event::Reconfigured(snapshot(2)), 600), [], "an older one changes nothing");
+        assert_eq!(c.step(Event::Reconfigured(snapshot(2)), 600), [], "an older revision is ignored");
         assert_eq!(c.next_tick(), None);
     }
 
@@ -706,6 +707,6 @@ mod tests {
         let periodic = barrier_at_revision(2, BarrierKind::Checkpoint, 1);
         assert_eq!(c.step(Event::Tick, 200), [Effect::Trigger(periodic)]);
         complete(&mut c, 2, 206);
-        assert_eq!(c.next_tick(), Some(300), "the change is done with");
+        assert_eq!(c.next_tick(), Some(300), "no configuration change is pending");
     }
 }

@@ -18,8 +18,8 @@ use crate::element::CheckpointId;
 use crate::error::Error;
 
 impl CheckpointStorage {
-    /// Deletes `checkpoints`, except the files that `others` refer to. With `with_claimed`, it also deletes
-    /// the savepoints that they have claimed.
+    /// Deletes `checkpoints`, except the files that `others` refer to. If `with_claimed` is set, the
+    /// savepoints that the deleted checkpoints have claimed are deleted too.
     pub fn delete_but_for(
         &self,
         checkpoints: &[CheckpointId],
@@ -88,8 +88,8 @@ impl CheckpointStorage {
         let listing = self.list()?;
         let expired: BTreeSet<CheckpointId> = checkpoints.iter().copied().collect();
 
-        // Skip retained checkpoints whose manifest is missing, except the newest: another master may have
-        // replaced it with a checkpoint that inherits its files.
+        // Skip retained checkpoints whose manifest is missing. The newest checkpoint is never skipped,
+        // because another master may have replaced it with a checkpoint that inherits its files.
         let newest = others.iter().chain(checkpoints).max();
         let mut retained = others.to_vec();
         retained.retain(|other| listing.manifests.contains(other) || Some(other) == newest);

@@ -55,7 +55,7 @@ pub struct FlinkRestore {
 
 /// The state that a job would restore from a Flink savepoint.
 struct RestorePlan<'a> {
-    /// The sources that continue, with their enumerator state.
+    /// The sources that resume from Flink's offsets, each with its enumerator state.
     continued: Vec<(&'a Vertex, Vec<u8>)>,
     /// The names of the Kafka sources that have no offsets in the savepoint.
     fresh: Vec<String>,
@@ -126,7 +126,7 @@ impl FlinkRestore {
         Ok(plan)
     }
 
-    /// Builds the restore plan. Fails if it loses state, unless `allow` is set.
+    /// Builds the restore plan. Fails if the plan would lose state, unless `allow` is set.
     fn checked_plan<'a>(&self, graph: &'a JobGraph, allow: bool) -> Result<RestorePlan<'a>, Error> {
         let plan = self.plan(graph)?;
         if plan.lost.is_empty() || allow {

@@ -170,7 +170,8 @@ fn link(from: &FilePath, to: &FilePath) -> io::Result<()> {
     directories().try_for_each(|directory| File::open(directory)?.sync_all())
 }
 
-/// Deletes a claimed savepoint or checkpoint, but not the one from which it was itself imported.
+/// Deletes a claimed savepoint or checkpoint. If that checkpoint has an origin of its own, the origin is not
+/// deleted.
 pub(super) fn dispose(origin: &StateOrigin) -> Result<(), Error> {
     match find(&origin.path)? {
         RestoreSource::Savepoint(path) => savepoint::dispose(&path),

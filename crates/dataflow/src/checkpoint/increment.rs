@@ -33,12 +33,12 @@ const MAX_DELTAS: usize = 64;
 /// A full checkpoint is written if fewer deltas than this can be merged.
 const MIN_MERGED_DELTAS: usize = MAX_DELTAS / 4;
 
-/// Deltas that add up to more than this fraction (1/n) of the full checkpoint are not merged. The next full
-/// checkpoint then costs a small multiple of their size.
+/// Deltas are not merged if their total size exceeds this fraction (1/n) of the full checkpoint. A new full
+/// checkpoint then costs only a small multiple of the deltas' size.
 const MERGED_BYTES_DIVISOR: u64 = 4;
 
-/// The first delta after the anchor becomes the anchor if it has this fraction (1/n) of the full checkpoint's
-/// size, so that it is not rewritten by each merge.
+/// A delta that directly follows the [anchor](DeltaPlan::anchor) becomes the new anchor if it reaches this
+/// fraction (1/n) of the full checkpoint's size. Later merges then do not rewrite that delta.
 const ANCHOR_BYTES_DIVISOR: u64 = 32;
 
 /// State smaller than this is always written in full, because an additional file costs as much.
@@ -47,8 +47,8 @@ const MIN_INCREMENTAL_BYTES: u64 = 1 << 20;
 /// The state in which a delta lists the keys that were deleted.
 const TOMBSTONES_STATE: &str = "gone-keys";
 
-/// The text with which a job's notice begins when files of its checkpoints are missing. A notice has no code
-/// in the released protocol, so alerts recognize it by this text.
+/// The prefix of the notice that reports missing checkpoint files. Notices have no error code in the released
+/// protocol, so alerts match this text.
 #[doc(hidden)]
 pub const FILES_LOST: &str = "checkpoint files are missing or truncated";
 
@@ -137,7 +137,8 @@ struct StartedCheckpoint {
     anchor: DeltaBase,
 }
 
-/// What a started checkpoint must contain, and what later ones may build on.
+/// Describes the changes that a started checkpoint must contain, and the bases that later checkpoints may
+/// use.
 #[doc(hidden)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct DeltaPlan {
@@ -145,7 +146,8 @@ pub struct DeltaPlan {
     pub scope: DeltaScope,
     /// The checkpoint that a delta builds on: `latest` or `anchor`.
     pub base: CheckpointId,
-    /// The latest completed checkpoint. If it cannot be a base, its last turn is [`DeltaScope::done`].
+    /// The latest completed checkpoint. If a delta cannot build on that checkpoint, `last_turn` is
+    /// [`DeltaScope::done`].
     pub latest: DeltaBase,
     /// The earliest checkpoint that a later delta may build on.
     pub anchor: CheckpointId,
@@ -166,8 +168,8 @@ impl IncrementTracker {
         self.turn
     }
 
-    /// Starts a snapshot and a new turn. `builds_on` is the latest completed checkpoint, or 0. A delta always
-    /// builds on that one.
+    /// Starts a snapshot and a new turn. `builds_on` is the latest completed checkpoint, or 0 if there is
+    /// none. A delta always uses that checkpoint as its base.
     pub fn begin(&mut self, checkpoint: CheckpointId, builds_on: CheckpointId) -> DeltaScope {
         self.plan(checkpoint, builds_on, |_| false).scope
     }
@@ -292,8 +294,8 @@ pub struct IncrementHistory {
 }
 
 impl IncrementHistory {
-    /// Records the durable entries `own` that this checkpoint wrote. Returns the base's entries followed by
-    /// them.
+    /// Records the durable entries `own` that this checkpoint wrote. Returns the base's entries, followed by
+    /// `own`.
     pub fn complete(&self, mut own: Vec<StateEntry>) -> Vec<StateEntry> {
         for entry in &mut own {
             let keys = self.keys.iter().find(|(name, _)| *name == entry.name);
@@ -365,26 +367,26 @@ mod tests {
         // Checkpoint 3 does not complete, so checkpoint 4 holds the changes since checkpoint 2.
         assert_eq!(take(&mut increments, 3, 2, half), (Some(1), 3));
         assert_eq!(take(&mut increments, 4, 2, half + 1), (Some(1), 3));
-        assert_eq!(take(&mut increments, 5, 4, half), (None, 1), "there is more in layers than below them");
+        assert_eq!(take(&mut increments, 5, 4, half), (None, 1), "the deltas exceed the base");
         assert_eq!(take(&mut increments, 6, 5, 1), (Some(4), 2));
-        assert_eq!(take(&mut increments, 7, 1, 1), (None, 1), "that is long forgotten");
+        assert_eq!(take(&mut increments, 7, 1, 1), (None, 1), "checkpoint 1 is no longer tracked");
         increments.end();
         assert_eq!(take(&mut increments, 8, 7, 1), (None, 1));
-        assert_eq!(take(&mut increments, 9, 8, 1), (None, 1), "small state is written at once");
+        assert_eq!(take(&mut increments, 9, 8, 1), (None, 1), "small state is written in full");
     }
 
     #[test]
-    fn a_checkpoint_builds_on_the_one_that_was_restored() {
+    fn restored_checkpoint_is_the_base_of_the_next_delta() {
         let mut increments = IncrementTracker::default();
         increments
             .restored(CheckpointParts { checkpoint: 7, entries: vec![entry(2 * MIN_INCREMENTAL_BYTES)] });
-        assert_eq!(increments.turn(), 1, "what was restored has not changed since");
+        assert_eq!(increments.turn(), 1, "a restore starts a new turn");
         assert_eq!(take(&mut increments, 8, 7, 1), (Some(0), 2));
         assert_eq!(take(&mut increments, 9, 8, 1), (Some(1), 3));
     }
 
     #[test]
-    fn checkpoint_after_an_aborted_forced_full_one_is_full_too() {
+    fn aborted_full_checkpoint_forces_the_next_checkpoint_to_be_full() {
         let mut increments = IncrementTracker::default();
         take(&mut increments, 1, 0, MIN_INCREMENTAL_BYTES);
         assert_eq!(take(&mut increments, 2, 0, MIN_INCREMENTAL_BYTES), (None, 1));
@@ -439,22 +441,23 @@ mod tests {
                 let (ratio, _) = simulate(neighbour, updated, deleted);
                 assert!(
                     ratio <= 3.0,
-                    "{ratio} with {neighbour} rows beside, {updated} updates, {deleted} deletions"
+                    "ratio {ratio} with {neighbour} rows in the other operator, {updated} updates, {deleted} deletions"
                 );
             }
         }
         assert_eq!(simulate(100, 100, 0).1, 1, "small changes need no full checkpoint");
     }
 
-    /// What a simulated store has written.
+    /// The totals of the checkpoints that a simulated store has written.
     #[derive(Default)]
     struct MergeTotals {
         full_checkpoints: u64,
         largest_delta: u64,
     }
 
-    /// Takes checkpoints of a store in which each turn changes `turn_bytes`. One in `failure_period` fails,
-    /// and the store drops its anchor at one in `drop_period`. Checks that each chain has every turn once.
+    /// Takes checkpoints of a store in which each turn changes `turn_bytes`. One checkpoint in
+    /// `failure_period` fails. At one checkpoint in `drop_period`, the store drops its anchor. Asserts that
+    /// each chain of deltas covers every turn once.
     fn run_merges(turn_bytes: u64, failure_period: u64, drop_period: u64) -> MergeTotals {
         let is_drawn = |checkpoint: u64, period| {
             crate::key_group::hash_i64((checkpoint * period) as i64).is_multiple_of(period)

@@ -27,7 +27,7 @@ pub(super) enum Lease {
         file: File,
         path: PathBuf,
     },
-    /// The thread that responds to probes ends when the sender is dropped.
+    /// A thread responds to liveness probes. It ends when the sender is dropped.
     Responder {
         _stop: mpsc::Sender<()>,
     },

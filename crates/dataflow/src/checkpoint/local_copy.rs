@@ -19,7 +19,7 @@ use crate::channel::lock;
 use crate::checkpoint::manifest::StateEntry;
 use crate::element::CheckpointId;
 
-/// Copies leave 1/N of the disk free, because spilling may need it.
+/// Local copies leave 1/N of the disk free, because spilling may need the space.
 const FREE_SPACE_DIVISOR: u64 = 10;
 
 /// This much free space suffices on a disk of any size.
@@ -30,7 +30,7 @@ pub(super) struct LocalCopies {
     directory: PathBuf,
     /// The files that this process's part of each pending checkpoint refers to.
     needed: Mutex<BTreeMap<CheckpointId, BTreeSet<String>>>,
-    /// The objects whose use was logged since the last checkpoint.
+    /// The objects for which a read from the local copy was logged since the last checkpoint.
     logged: Mutex<BTreeSet<String>>,
     has_warned: AtomicBool,
 }
@@ -187,12 +187,12 @@ mod tests {
             Ok(())
         });
         let checkpoint = checkpoint.into();
-        let states = storage.write_state(checkpoint, "w", vec![("op".into(), snapshot)]).expect("written");
-        storage.write_manifest(&Manifest { checkpoint, states, ..manifest() }).expect("written");
+        let states = storage.write_state(checkpoint, "w", vec![("op".into(), snapshot)]).expect("the state is written");
+        storage.write_manifest(&Manifest { checkpoint, states, ..manifest() }).expect("the manifest is written");
     }
 
     fn read(storage: &CheckpointStorage, checkpoint: CheckpointId) -> Vec<u8> {
-        storage.read(checkpoint).expect("readable").segments[0].frames[0].1.to_vec()
+        storage.read(checkpoint).expect("the data is readable").segments[0].frames[0].1.to_vec()
     }
 
     fn copies(root: &Path) -> BTreeSet<CheckpointId> {
@@ -204,7 +204,7 @@ mod tests {
     fn restarted_process_restores_from_its_local_copy_alone() {
         let root = tempfile::tempdir().expect("a directory");
         write(&storage(root.path()), 1);
-        fs::remove_file(root.path().join("l/chk-1/state-w")).expect("removed");
+        fs::remove_file(root.path().join("l/chk-1/state-w")).expect("the file is removed");
         let restarted = storage(root.path());
         restarted.checkpoint_completed(1);
         assert_eq!(read(&restarted, 1), [1; 100]);
@@ -217,13 +217,13 @@ mod tests {
         write(&storage, 1);
         write(&storage, 2);
         let copy = |checkpoint: u8| root.path().join(format!("local/chk-{checkpoint}_state-w"));
-        let stale = fs::read(copy(1)).expect("copied");
-        let intact = fs::read(copy(2)).expect("copied");
+        let stale = fs::read(copy(1)).expect("the data is readable");
+        let intact = fs::read(copy(2)).expect("the data is readable");
         let flipped =
             |at: usize| intact.iter().enumerate().map(|(i, byte)| byte ^ u8::from(i == at)).collect();
         let torn = |length: usize| intact[..length].to_vec();
         for bytes in (0..intact.len()).step_by(7).flat_map(|at| [flipped(at), torn(at)]).chain([stale]) {
-            fs::write(copy(2), bytes).expect("written");
+            fs::write(copy(2), bytes).expect("the write succeeds");
             assert_eq!(read(&storage, 2), [2; 100]);
         }
     }
@@ -239,9 +239,9 @@ mod tests {
     }
 
     #[test]
-    fn an_unwritable_directory_fails_no_checkpoint() {
+    fn checkpoint_succeeds_if_the_local_copy_directory_is_unwritable() {
         let root = tempfile::tempdir().expect("a directory");
-        fs::write(root.path().join("local"), "a file").expect("written");
+        fs::write(root.path().join("local"), "a file").expect("the write succeeds");
         let storage = storage(root.path());
         write(&storage, 1);
         assert_eq!(read(&storage, 1), [1; 100]);

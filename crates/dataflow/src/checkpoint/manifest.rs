@@ -51,7 +51,7 @@ pub struct Manifest {
     pub origin: Option<StateOrigin>,
     /// Uids of all operators of the job.
     pub operators: Vec<String>,
-    /// By uid, the name of the task that the operator is in. The key `$plan` holds the plan of a SQL job.
+    /// The name of each operator's task, by operator uid. The key `$plan` holds the plan of a SQL job.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub names: BTreeMap<String, String>,
     /// The state semantics by uid, used to map state to a changed job whose operators have other uids.
@@ -59,7 +59,7 @@ pub struct Manifest {
     pub meanings: BTreeMap<String, StateSemantics>,
     /// Uids of vertices all of whose subtasks had finished.
     pub finished: Vec<String>,
-    /// The pieces of state.
+    /// The state entries of all subtasks.
     pub states: Vec<StateEntry>,
 }
 
@@ -110,8 +110,8 @@ pub struct StateEntry {
 impl StateEntry {
     /// Whether `checkpoint` wrote this entry, rather than inheriting it from an earlier checkpoint.
     pub fn is_written_for(&self, checkpoint: CheckpointId) -> bool {
-        let of = self.object.strip_prefix("chk-").and_then(|rest| rest.split_once('/'));
-        of.is_none_or(|(of, _)| of.parse() == Ok(checkpoint))
+        let id_and_file = self.object.strip_prefix("chk-").and_then(|rest| rest.split_once('/'));
+        id_and_file.is_none_or(|(id, _)| id.parse() == Ok(checkpoint))
     }
 }
 
@@ -269,7 +269,7 @@ pub(super) mod tests {
             read_from: None,
         };
         let bytes = Bytes::from(encode_frames(&segment).expect("short frames"));
-        let frames = decode_frames(&bytes).expect("whole");
+        let frames = decode_frames(&bytes).expect("the frames are intact");
         assert_eq!(frames, segment.frames);
         assert_eq!(frames[0].1.as_ptr(), bytes[6..].as_ptr(), "a restore has state in memory once");
         assert!(decode_frames(&bytes.slice(..bytes.len() - 1)).is_err());

@@ -70,6 +70,6 @@ mod tests {
         let parts: Vec<_> = split(segment(&[1, 0, 1], PART_BYTES)).into_iter().flat_map(frames).collect();
         let order: Vec<(u16, u8)> = parts.iter().map(|(group, bytes)| (*group, bytes[0])).collect();
         assert_eq!(order, [(0, 1), (1, 0), (1, 2)], "the frames of a key group stay in order");
-        assert_eq!(split(segment(&[2, 1], 10))[0].frames.len(), 2, "small state is left as it is");
+        assert_eq!(split(segment(&[2, 1], 10))[0].frames.len(), 2, "small state is not split");
     }
 }

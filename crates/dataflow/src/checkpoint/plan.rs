@@ -72,8 +72,9 @@ pub fn choose(manifest: &Manifest, newest: u32, mut plan: impl FnMut(u32) -> Opt
     PlanRecord::of_version(closest)
 }
 
-/// Chooses the plan of a job that restores only source offsets: the newest version that adds no more empty
-/// operators to the sources' changelogs than an older version does.
+/// Chooses the plan of a job that restores only source offsets. A plan may add operators that read a source's
+/// changelog but start without state. The newest version is chosen that adds no more such operators than an
+/// older version does.
 pub(crate) fn choose_for_offsets(newest: u32, mut plan: impl FnMut(u32) -> Option<JobGraph>) -> PlanRecord {
     let empty_count = |graph: JobGraph| {
         let sources = graph.vertices.iter().filter(|vertex| vertex.is_source());
@@ -84,7 +85,8 @@ pub(crate) fn choose_for_offsets(newest: u32, mut plan: impl FnMut(u32) -> Optio
     PlanRecord::of_version(best.unwrap_or(newest))
 }
 
-/// The uids in a manifest whose state served a sink that the graph no longer has. Dropping it loses nothing.
+/// The uids in a manifest whose state only served a sink that was removed from the graph. That state can be
+/// dropped without losing data.
 pub(super) fn obsolete_state(graph: &JobGraph, manifest: &Manifest) -> BTreeSet<String> {
     let (Some(info), Some(stored)) = (graph.plan_info(), StoredPlan::of(manifest)) else {
         return BTreeSet::new();
@@ -95,7 +97,7 @@ pub(super) fn obsolete_state(graph: &JobGraph, manifest: &Manifest) -> BTreeSet<
 /// Describes the operators that would start without state although their input changelog is restored.
 #[derive(Debug, Default)]
 pub(crate) struct EmptyOperators {
-    /// The operators that the planner added upstream of a sink or of state that already has rows of the
+    /// The operators that the planner added, and whose downstream sink or state already holds rows of the
     /// changelog.
     pub(crate) harmful: Vec<String>,
     /// The operators that the query itself requires, or that serve a new sink.
@@ -159,7 +161,7 @@ fn empty_consumers<'a>(graph: &'a JobGraph, restored: &BTreeSet<&String>) -> Vec
     found
 }
 
-/// Whether restored state, or a sink that the checkpoint's job wrote to, is downstream of an operator.
+/// Whether an operator has restored state downstream, or a sink to which the checkpointed job has written.
 fn feeds_restored_rows(
     graph: &JobGraph,
     manifest: &Manifest,

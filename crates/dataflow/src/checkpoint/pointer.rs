@@ -319,7 +319,7 @@ impl CheckpointStorage {
                 match (self.get(name).map_err(read_error_cause)?, current) {
                     // The response to an earlier attempt was lost.
                     (Some(found), Some(current)) if found == text => Ok(current),
-                    // An earlier pointer was written although its request failed.
+                    // This storage's earlier pointer write succeeded although its request reported a failure.
                     (Some(found), Some(current)) if self.is_own_pointer(&found) && !is_expected(&current) => {
                         self.compare_and_swap(path, name, text, Some(current))
                     }

@@ -66,9 +66,9 @@ mod tests {
     fn request_queue_is_fifo_and_bounded() {
         let request = |id| Request { id, kind: BarrierKind::Savepoint, savepoint: Some("d".into()) };
         let mut requests = RequestQueue::default();
-        let most = MAX_REQUESTS as u64;
-        assert!((0..most).all(|id| requests.add(request(id)).is_none()));
-        assert!(matches!(requests.add(request(most)), Some(Effect::Answered(id, Err(_))) if id == most));
+        let limit = MAX_REQUESTS as u64;
+        assert!((0..limit).all(|id| requests.add(request(id)).is_none()));
+        assert!(matches!(requests.add(request(limit)), Some(Effect::Answered(id, Err(_))) if id == limit));
         assert_eq!(requests.next(), Some(request(0)));
         let mut effects = Vec::new();
         requests.reject_all("no", &mut effects);

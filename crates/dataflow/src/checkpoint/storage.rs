@@ -494,8 +494,8 @@ impl CheckpointStorage {
     fn lazy_reader(self: Arc<Self>, entries: Vec<StateEntry>) -> ReadParts {
         Arc::new(move |wanted: &[usize]| {
             let wanted: Vec<&StateEntry> = wanted.iter().map(|at| &entries[*at]).collect();
-            let gone = || self.state_error(&entries[0], "the file no longer exists".into());
-            let parts = self.get_parts(&entries[0].object, &wanted).and_then(|parts| parts.ok_or_else(gone));
+            let missing_file = || self.state_error(&entries[0], "the file no longer exists".into());
+            let parts = self.get_parts(&entries[0].object, &wanted).and_then(|parts| parts.ok_or_else(missing_file));
             let mut frames = Vec::new();
             for (entry, bytes) in wanted.into_iter().zip(parts.map_err(OperatorError::recoverable)?) {
                 let decode = |bytes| decode_frames(&bytes).map_err(|reason| self.state_error(entry, reason));
@@ -553,10 +553,10 @@ fn group_reads(entries: &[&StateEntry]) -> Vec<Vec<StateEntry>> {
     for entry in entries {
         let fits = |before: &Vec<StateEntry>| {
             let bytes: u64 = before.iter().map(|entry| entry.length).sum();
-            let of = |entry: &StateEntry| {
+            let state_id = |entry: &StateEntry| {
                 (entry.uid.clone(), entry.name.clone(), entry.fingerprint.clone(), entry.layer)
             };
-            of(&before[0]) == of(entry) && bytes + entry.length <= LAZY_READ_CHUNK_BYTES
+            state_id(&before[0]) == state_id(entry) && bytes + entry.length <= LAZY_READ_CHUNK_BYTES
         };
         match all.last_mut().filter(|before| fits(before)) {
             Some(before) => before.push((*entry).clone()),

@@ -28,7 +28,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(if cfg!(test) { 5 } else {
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum ResumePoint {
     Latest,
-    /// A checkpoint that the user specified. With `keep` it is never deleted.
+    /// A checkpoint that the user specified. If `keep` is set, the checkpoint is never deleted.
     Named {
         checkpoint: CheckpointId,
         keep: bool,
@@ -71,7 +71,8 @@ impl CheckpointStorage {
             return Ok(fork);
         }
 
-        // A live owner may delete a named checkpoint at any moment, so its fork must not wait.
+        // Do not wait for the lock if the user specified the checkpoint. A live owner may delete that
+        // checkpoint at any moment, so the fork must start at once.
         let timeout = if named.is_some() { Duration::ZERO } else { LOCK_TIMEOUT };
         let alive = || Takeover::Fork("its run is still alive".into());
         let Some(lease) = self.acquire_lease_from(&seen, timeout).map_err(failed)? else {
@@ -173,8 +174,8 @@ impl CheckpointStorage {
         Ok(responded)
     }
 
-    /// Deletes the checkpoints that the former owner left partly written or partly deleted, except for files
-    /// of the `needed` checkpoints.
+    /// Deletes the checkpoints that the former owner left partly written or partly deleted. Files of the
+    /// `needed` checkpoints remain.
     fn delete_garbage(&self, garbage: &[CheckpointId], needed: &[CheckpointId]) {
         for checkpoint in garbage.iter().filter(|id| needed.iter().all(|needed| needed < id)) {
             // Remove the whole directory, because the object store does not list partially written files.

@@ -29,7 +29,8 @@ pub(super) struct Decoder<'de> {
     ignored_at: usize,
     /// A struct has ignored a stored field.
     pub(super) has_ignored_field: bool,
-    /// A struct ignored one field and lacked another: it may write the field under a name that it does not read.
+    /// Whether a struct ignored one stored field and lacked another. Such a struct may serialize a field
+    /// under a name that it does not deserialize.
     pub(super) may_have_misnamed_field: bool,
 }
 

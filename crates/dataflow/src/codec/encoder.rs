@@ -52,15 +52,15 @@ pub(super) struct Encoder<'a, const TAGGED: bool> {
     out: postcard::Serializer<Append<'a>>,
     arities: &'a Arities,
     /// False once an enum or tuple has contradicted `arities`.
-    pub(super) is_regular: bool,
-    /// Collects the variants that are written in the tagged format, if it is set.
+    pub(super) matches_arities: bool,
+    /// If this is `Some`, it collects the variants that are written in the tagged format.
     pub(super) variants: Option<Vec<VariantName>>,
 }
 
 impl<'a, const TAGGED: bool> Encoder<'a, TAGGED> {
     #[inline]
     pub(super) fn new(into: &'a mut Vec<u8>, arities: &'a Arities) -> Self {
-        Self { out: postcard::Serializer { output: Append(into) }, arities, is_regular: true, variants: None }
+        Self { out: postcard::Serializer { output: Append(into) }, arities, matches_arities: true, variants: None }
     }
 
     #[inline]
@@ -88,7 +88,7 @@ impl<'a, const TAGGED: bool> Encoder<'a, TAGGED> {
             return self.serialize_str(variant);
         }
         if self.arities.enums.iter().any(|(known, count)| index as usize >= *count && *known == name) {
-            self.is_regular = false;
+            self.matches_arities = false;
         }
         Ok(index.serialize(&mut self.out)?)
     }
@@ -96,7 +96,7 @@ impl<'a, const TAGGED: bool> Encoder<'a, TAGGED> {
     #[inline]
     fn check_tuple_arity(&mut self, name: &'static str, length: usize) {
         if self.arities.tuples.iter().any(|(known, count)| length != *count && *known == name) {
-            self.is_regular = false;
+            self.matches_arities = false;
         }
         self.tag(Tag::Seq);
     }

@@ -34,7 +34,8 @@ pub use self::survey::shape_of;
 use self::tag::Tag;
 use crate::channel::lock;
 
-/// Starts a value in the tagged format. A value whose positional encoding would start with it is tagged too.
+/// The prefix of a value in the tagged format. If a value's positional encoding would start with these bytes,
+/// the value is written in the tagged format instead.
 const MAGIC: [u8; 8] = [0xf7, 0x9d, 0xc1, 0xb5, 0xe8, 0x8a, 0xd3, 0x01];
 
 /// How the values of a type are encoded.
@@ -92,10 +93,10 @@ impl Codec {
         let start = into.len();
         let mut is_readable = false;
         if self.strategy != Strategy::Tagged
-            && let Ok(is_regular) = self.encode_positional(value, into)
+            && let Ok(matches_arities) = self.encode_positional(value, into)
             && !is_tagged(&into[start..])
         {
-            if is_regular && self.strategy == Strategy::Trusted {
+            if matches_arities && self.strategy == Strategy::Trusted {
                 return Ok(());
             }
             match (self.round_trips)(&into[start..], false) {
@@ -120,7 +121,7 @@ impl Codec {
     ) -> Result<bool, CodecError> {
         let mut encoder = Encoder::<false>::new(into, &self.arities);
         value.serialize(&mut encoder)?;
-        Ok(encoder.is_regular)
+        Ok(encoder.matches_arities)
     }
 
     #[cold]

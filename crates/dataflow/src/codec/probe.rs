@@ -39,9 +39,10 @@ pub(super) struct ProbeTrace {
     /// Whether struct fields are supplied by name, to discover their aliases.
     by_name: bool,
     names: HashMap<&'static str, FieldNames>,
-    /// The enums that list more names than they have variants, because of aliases. Learned only `by_name`.
+    /// The enums that have aliases, and therefore list more names than variants. They are discovered only if
+    /// `by_name` is set.
     aliased: HashMap<&'static str, AliasedEnum>,
-    /// The shape is known, and variants are chosen in turn.
+    /// Whether the shape is already known, so that probing now samples each variant in turn.
     is_sampling: bool,
 }
 
@@ -108,9 +109,9 @@ pub(super) enum ProbeAbort {
     /// The type requests something that the codec cannot supply, or is too large.
     Unsupported,
     /// The field with this name was supplied twice.
-    Twice(&'static str),
+    DuplicateField(&'static str),
     /// A field alias was discovered. The next run takes it into account.
-    OtherName,
+    AliasFound,
     /// The enum has no variant with this index.
     NoSuchVariant,
 }
@@ -129,7 +130,7 @@ impl Error for ProbeAbort {
     }
 
     fn duplicate_field(field: &'static str) -> Self {
-        Self::Twice(field)
+        Self::DuplicateField(field)
     }
 }
 
@@ -248,11 +249,11 @@ fn supply_fields_by_name<'de, V: Visitor<'de>>(
     let count = access.count;
 
     match result {
-        Err(ProbeAbort::Twice(own)) if count > 0 => {
+        Err(ProbeAbort::DuplicateField(own)) if count > 0 => {
             let names = trace.names.entry(identity).or_default();
             names.aliases.push(name);
             names.primary_names.insert(count - 1, own);
-            Err(ProbeAbort::OtherName)
+            Err(ProbeAbort::AliasFound)
         }
         Ok(value) => {
             parts.truncate(count);
@@ -296,7 +297,7 @@ impl<'de> MapAccess<'de> for &mut NamedFieldAccess<'_> {
     }
 }
 
-/// The parts of a tuple or struct, each with a shape of its own.
+/// Supplies the elements of a tuple or struct, each of which has its own shape.
 struct TupleElements<'a, I> {
     parts: I,
     trace: &'a mut ProbeTrace,
@@ -567,7 +568,7 @@ impl<'de> Deserializer<'de> for Probe<'_> {
             }
             // Choose the least-tried unexplored variant, or else a non-recursive one.
             let tried = trace.tried.entry(identity).or_insert_with(|| vec![0; parts.len()]);
-            let is_wanted = |i: &usize| trace.is_sampling || !parts[*i].1.is_whole();
+            let is_wanted = |i: &usize| trace.is_sampling || !parts[*i].1.is_explored();
             let unknown = (0..parts.len()).filter(is_wanted).min_by_key(|i| tried[*i]);
             let index = unknown.or_else(|| parts.iter().position(|(_, part)| !part.is_infinite()));
             let index = index.ok_or(ProbeAbort::Unsupported)?;
@@ -576,11 +577,11 @@ impl<'de> Deserializer<'de> for Probe<'_> {
             let value = match visitor.visit_enum(ProbedVariant { index, shape: part, trace }) {
                 Err(ProbeAbort::NoSuchVariant) => {
                     trace.aliased.insert(identity, AliasedEnum { name, names: variants, variants: index });
-                    return Err(ProbeAbort::OtherName);
+                    return Err(ProbeAbort::AliasFound);
                 }
                 value => value?,
             };
-            if part.is_whole() && !part.is_infinite() {
+            if part.is_explored() && !part.is_infinite() {
                 trace.non_recursive_variants.entry(identity).or_insert_with(|| (index, part.clone()));
             }
             Ok(value)

@@ -30,14 +30,14 @@ pub enum Shape {
 
 impl Shape {
     /// Returns whether the shape is fully explored.
-    pub(super) fn is_whole(&self) -> bool {
+    pub(super) fn is_explored(&self) -> bool {
         match self {
             Self::Unseen | Self::Unsupported => false,
             Self::Leaf { .. } | Self::Recursive(_) | Self::Unit(_) => true,
-            Self::Option(inner) | Self::Sequence(inner) | Self::Array(inner, _) => inner.is_whole(),
-            Self::Map(entry) => entry.0.is_whole() && entry.1.is_whole(),
-            Self::Tuple(_, parts) => parts.iter().all(Self::is_whole),
-            Self::Struct(_, parts) | Self::Enum(_, parts) => parts.iter().all(|(_, part)| part.is_whole()),
+            Self::Option(inner) | Self::Sequence(inner) | Self::Array(inner, _) => inner.is_explored(),
+            Self::Map(entry) => entry.0.is_explored() && entry.1.is_explored(),
+            Self::Tuple(_, parts) => parts.iter().all(Self::is_explored),
+            Self::Struct(_, parts) | Self::Enum(_, parts) => parts.iter().all(|(_, part)| part.is_explored()),
         }
     }
 
@@ -70,20 +70,21 @@ impl Shape {
         }
     }
 
-    /// Selects the next sample for the rejected primitive of request `asked`. Returns false if none is left.
-    pub(super) fn try_other_value(&mut self, asked: u64) -> bool {
+    /// Selects the next sample value for the primitive that the type has rejected. `asked` is the sequence
+    /// number of that primitive's request. Returns false if no sample is left.
+    pub(super) fn advance_sample(&mut self, asked: u64) -> bool {
         match self {
             Self::Leaf { kind, attempt, asked: at } if *at == asked => {
                 *attempt += 1;
                 *attempt < sample_count(kind)
             }
             Self::Option(inner) | Self::Sequence(inner) | Self::Array(inner, _) => {
-                inner.try_other_value(asked)
+                inner.advance_sample(asked)
             }
-            Self::Map(entry) => entry.0.try_other_value(asked) || entry.1.try_other_value(asked),
-            Self::Tuple(_, parts) => parts.iter_mut().any(|part| part.try_other_value(asked)),
+            Self::Map(entry) => entry.0.advance_sample(asked) || entry.1.advance_sample(asked),
+            Self::Tuple(_, parts) => parts.iter_mut().any(|part| part.advance_sample(asked)),
             Self::Struct(_, parts) | Self::Enum(_, parts) => {
-                parts.iter_mut().any(|(_, part)| part.try_other_value(asked))
+                parts.iter_mut().any(|(_, part)| part.advance_sample(asked))
             }
             _ => false,
         }

@@ -10,7 +10,8 @@ use super::encoder::{Arities, Encoder, VariantName};
 use super::probe::{Probe, ProbeAbort, ProbeTrace};
 use super::{Shape, Strategy, round_trips};
 
-/// Bounds the runs of `Deserialize`: there is one per enum variant, and one per rejected value.
+/// Maximum number of `Deserialize` runs per type. Each enum variant and each rejected sample value takes one
+/// run.
 const MAX_RUNS: usize = 512;
 
 /// One run of a type's `Deserialize`.
@@ -23,7 +24,8 @@ pub(super) struct TypeSurvey {
     pub(super) shape: Option<Shape>,
 }
 
-/// The shape of `T`, and whether all of it was seen. Aliases are not resolved. State fingerprints are made from it, so it must never change.
+/// Returns the shape of `T`, and whether the shape is fully explored. Aliases are not resolved. State
+/// fingerprints are computed from the shape, so the result must never change.
 pub fn shape_of<T: DeserializeOwned>() -> (Shape, bool) {
     explore(&mut ProbeTrace::default(), &mut |probe| T::deserialize(probe).map(drop))
 }
@@ -31,12 +33,12 @@ pub fn shape_of<T: DeserializeOwned>() -> (Shape, bool) {
 /// Decides how values of `T` are encoded. The positional format is trusted if a sample of every variant survives a round trip.
 pub(super) fn survey<T: Serialize + DeserializeOwned>() -> TypeSurvey {
     let mut trace = ProbeTrace::by_name();
-    let (mut shape, is_whole) = explore(&mut trace, &mut |probe| T::deserialize(probe).map(drop));
+    let (mut shape, is_explored) = explore(&mut trace, &mut |probe| T::deserialize(probe).map(drop));
 
     let mut is_symmetric = true;
     let mut variants = Vec::new();
     let mut arities = Arities::default();
-    let is_sampled = is_whole
+    let is_sampled = is_explored
         && sample(&mut shape, &mut trace, &mut |probe| {
             let value = T::deserialize(probe)?;
             let mut bytes = Vec::new();
@@ -76,7 +78,7 @@ pub(super) fn survey<T: Serialize + DeserializeOwned>() -> TypeSurvey {
         true => Strategy::Trusted,
         false => Strategy::Verified,
     };
-    TypeSurvey { strategy, arities, shape: (is_whole && has_names && !needs_tags).then_some(shape) }
+    TypeSurvey { strategy, arities, shape: (is_explored && has_names && !needs_tags).then_some(shape) }
 }
 
 /// Runs the type's `Deserialize` once. A type may also reject a synthetic value by panicking.
@@ -91,11 +93,11 @@ fn explore(trace: &mut ProbeTrace, run: ProbeRun<'_>) -> (Shape, bool) {
     for _ in 0..MAX_RUNS {
         let can_continue = match run_once(&mut shape, trace, run) {
             Ok(()) => true,
-            Err(ProbeAbort::Recursion | ProbeAbort::OtherName) => continue,
-            Err(ProbeAbort::Value | ProbeAbort::Twice(_)) => shape.try_other_value(trace.last_request()),
+            Err(ProbeAbort::Recursion | ProbeAbort::AliasFound) => continue,
+            Err(ProbeAbort::Value | ProbeAbort::DuplicateField(_)) => shape.advance_sample(trace.last_request()),
             Err(ProbeAbort::Unsupported | ProbeAbort::NoSuchVariant) => false,
         };
-        if shape.is_whole() {
+        if shape.is_explored() {
             return (shape, true);
         }
         if !can_continue {
@@ -114,8 +116,8 @@ fn sample(shape: &mut Shape, trace: &mut ProbeTrace, run: ProbeRun<'_>) -> bool 
         match run_once(shape, trace, run) {
             Ok(()) => has_sample = true,
             // A variant that contains its enclosing struct has no finite sample.
-            Err(ProbeAbort::Recursion | ProbeAbort::OtherName) => {}
-            Err(ProbeAbort::Value | ProbeAbort::Twice(_)) if shape.try_other_value(trace.last_request()) => {
+            Err(ProbeAbort::Recursion | ProbeAbort::AliasFound) => {}
+            Err(ProbeAbort::Value | ProbeAbort::DuplicateField(_)) if shape.advance_sample(trace.last_request()) => {
                 trace.tried = tried;
                 continue;
             }

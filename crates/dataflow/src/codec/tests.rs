@@ -131,12 +131,12 @@ where
     T: Debug + Clone + PartialEq + Send + Serialize + DeserializeOwned + 'static,
 {
     for value in values {
-        let bytes = [encode(value).expect("it is supported"), vec![1, 1, 7]].concat();
-        assert_eq!(decode::<T>(&bytes).expect("it is readable"), (value.clone(), &[1, 1, 7][..]));
+        let bytes = [encode(value).expect("the type is supported"), vec![1, 1, 7]].concat();
+        assert_eq!(decode::<T>(&bytes).expect("the bytes are decoded"), (value.clone(), &[1, 1, 7][..]));
     }
     let batch = Records::new(values.to_vec(), vec![5; values.len()]);
     let mut bytes = Vec::new();
-    batch.encode(&mut bytes).expect("it is supported");
+    batch.encode(&mut bytes).expect("the type is supported");
     assert_eq!(Records::decode(&bytes), Ok(batch));
 }
 
@@ -159,15 +159,15 @@ fn postcard_compatible_types_use_its_encoding_without_verification() {
         letter: ('ä', (), [-300, 2]),
         cache: 0,
     };
-    assert_eq!(encode(&order), Ok(postcard::to_allocvec(&order).expect("plain values")));
+    assert_eq!(encode(&order), Ok(postcard::to_allocvec(&order).expect("the values are serializable")));
     assert_eq!(Codec::of::<Order>().strategy, Strategy::Trusted);
     assert_eq!(Codec::of::<Records<Order>>().strategy, Strategy::Trusted);
     assert_round_trip(&[order]);
 
     let full = sparse(Some(1), &[2]);
-    assert_eq!(encode(&full), Ok(postcard::to_allocvec(&full).expect("plain values")));
+    assert_eq!(encode(&full), Ok(postcard::to_allocvec(&full).expect("the values are serializable")));
     let hidden = Hidden { day: Weekday("Monday".into()), value: None };
-    assert_eq!(encode(&hidden), Ok(postcard::to_allocvec(&hidden).expect("plain values")));
+    assert_eq!(encode(&hidden), Ok(postcard::to_allocvec(&hidden).expect("the values are serializable")));
 }
 
 #[test]
@@ -203,15 +203,15 @@ fn types_that_postcard_cannot_read_round_trip() {
     // This value's positional encoding could be mistaken for the start of a tagged value.
     assert_round_trip(&[MAGIC]);
 
-    let bytes = encode(&NotRead { derived: vec![4], count: 1 }).expect("it is supported");
+    let bytes = encode(&NotRead { derived: vec![4], count: 1 }).expect("the type is supported");
     assert_eq!(
-        decode::<NotRead>(&bytes).expect("it is readable").0,
+        decode::<NotRead>(&bytes).expect("the bytes are decoded").0,
         NotRead { derived: Vec::new(), count: 1 }
     );
 }
 
 #[test]
-fn a_value_that_cannot_be_read_back_is_rejected_and_the_attribute_is_named() {
+fn unreadable_value_is_rejected_with_the_name_of_its_serde_attribute() {
     types! {
         struct NoDefault {
             #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -267,16 +267,16 @@ fn tagged_values_are_read_by_name_as_a_changed_type() {
             new: bool,
         }
     }
-    let bytes = encode(&(7u32, sparse(None, &[1]))).expect("it is supported");
+    let bytes = encode(&(7u32, sparse(None, &[1]))).expect("the type is supported");
     assert!(is_tagged(&bytes));
-    let (entry, _) = decode::<(u64, Later)>(&bytes).expect("it fits");
+    let (entry, _) = decode::<(u64, Later)>(&bytes).expect("the bytes are decoded");
     assert_eq!(entry, (7, Later { count: Some(1), new: false }));
     assert!(decode::<(f32, Sparse)>(&bytes).is_err(), "a u32 would be rounded");
 
     let mut tuple = TupleReader::new(&bytes).expect("a tuple");
-    assert_eq!(tuple.element::<u32>().expect("its key"), 7);
-    assert_eq!(tuple.element::<Sparse>().expect("its value"), sparse(None, &[1]));
-    assert!(tuple.finish().expect("its end").is_empty());
+    assert_eq!(tuple.element::<u32>().expect("the key is decoded"), 7);
+    assert_eq!(tuple.element::<Sparse>().expect("the value is decoded"), sparse(None, &[1]));
+    assert!(tuple.finish().expect("the tuple ends").is_empty());
 }
 
 #[test]
@@ -303,21 +303,21 @@ fn dropped_fields_of_a_tagged_enum_are_reported_but_aliased_fields_are_not() {
     }
     let before =
         Before::Paid { id: 1, owner: "ann".into(), extra: json!({ "key": 1 }), inner: sparse(Some(1), &[]) };
-    let bytes = encode(&before).expect("it is supported");
+    let bytes = encode(&before).expect("the type is supported");
     let mut dropped = DroppedFields::default();
-    dropped.compare(&bytes, &before).expect("it is supported");
+    dropped.compare(&bytes, &before).expect("the type is supported");
     assert_eq!(dropped.names, [""; 0]);
     for _ in 0..2 {
-        dropped.compare(&bytes, &decode::<After>(&bytes).expect("it fits").0).expect("it is supported");
+        dropped.compare(&bytes, &decode::<After>(&bytes).expect("the bytes are decoded").0).expect("the type is supported");
         assert_eq!(dropped.names, ["extra", "note"]);
     }
 }
 
 #[test]
 fn corrupt_tagged_values_are_errors() {
-    let bytes = encode(&json!({ "a": [1, "b", null] })).expect("it is supported");
+    let bytes = encode(&json!({ "a": [1, "b", null] })).expect("the type is supported");
     for length in MAGIC.len()..bytes.len() {
-        assert!(decode::<Value>(&bytes[..length]).is_err(), "cut at {length}");
+        assert!(decode::<Value>(&bytes[..length]).is_err(), "truncated to {length} bytes");
     }
     for tag in [3, 4, 5, 200] {
         assert!(decode::<Value>(&[&MAGIC[..], &vec![tag; 1 << 20]].concat()).is_err(), "{tag}");
@@ -327,7 +327,7 @@ fn corrupt_tagged_values_are_errors() {
 /// Existing checkpoints contain these bytes, so the encoding must not change.
 #[test]
 fn the_tagged_format_is_stable() {
-    let bytes = encode(&(Adjacent::One(9), Some(-1i32), Payment::Card("x".into()))).expect("it is supported");
+    let bytes = encode(&(Adjacent::One(9), Some(-1i32), Payment::Card("x".into()))).expect("the type is supported");
     let expected =
         b"\x04\x05\x06\x01t\x06\x03One\x06\x01c\x0f\x09\x00\x03\x0c\x01\x05\x06\x04Card\x06\x01x\x00\x00";
     assert_eq!(bytes, [b"\xf7\x9d\xc1\xb5\xe8\x8a\xd3\x01", &expected[..]].concat());

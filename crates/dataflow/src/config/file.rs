@@ -159,9 +159,9 @@ mod tests {
 
     #[test]
     fn flat_and_nested_keys_are_equivalent() {
-        let flat = parse("parallelism.default: 2\nexecution.checkpointing.interval: 10s\n").expect("valid");
+        let flat = parse("parallelism.default: 2\nexecution.checkpointing.interval: 10s\n").expect("the text is valid");
         let nested = parse("parallelism:\n  default: 2\nexecution:\n  checkpointing:\n    interval: 10s\n")
-            .expect("valid");
+            .expect("the text is valid");
         assert_eq!(flat, nested);
         assert_eq!(flat[0], ("parallelism.default".to_owned(), "2".to_owned()));
         assert_eq!(parse("# nothing\n"), Ok(vec![]));

@@ -116,7 +116,7 @@ mod tests {
         let home = tempfile::tempdir().expect("a directory");
         let memory = |set: &[(&str, &str)]| {
             let mut config = Config::default();
-            set.iter().for_each(|(key, value)| drop(config.set(key, value).expect("valid")));
+            set.iter().for_each(|(key, value)| drop(config.set(key, value).expect("the setting is valid")));
             state_memory(&config, Some(home.path().into()))
         };
 

@@ -175,8 +175,8 @@ impl Config {
 
     fn unknown_key_warning(&self, key: &str) -> String {
         let names = self.settings().map(|setting| setting.name);
-        let near = streamkeeper_text::nearest(key, names, (key.len() / 5).clamp(1, 3));
-        let hint = near.map_or_else(String::new, |near| format!("; did you mean '{near}'?"));
+        let suggestion = streamkeeper_text::nearest(key, names, (key.len() / 5).clamp(1, 3));
+        let hint = suggestion.map_or_else(String::new, |suggestion| format!("; did you mean '{suggestion}'?"));
         format!("Configuration key '{key}' is not known to Streamkeeper and has no effect{hint}")
     }
 
@@ -197,7 +197,8 @@ impl Config {
         }
     }
 
-    /// The entries that a ZooKeeper client reads: its own, and the process's Kerberos credentials.
+    /// The entries that a ZooKeeper client reads: the client settings, and the process's Kerberos
+    /// credentials.
     #[doc(hidden)]
     pub fn zookeeper_client_entries(&self) -> impl Iterator<Item = (&str, &str)> {
         let entries = self.entries.iter().map(|(key, value)| (key.as_str(), value.as_str()));
@@ -336,7 +337,8 @@ impl Config {
     }
 }
 
-/// Whether checkpoints are retained after a cluster job ends. Those of a finished job never are.
+/// Whether checkpoints are retained after a cluster job ends. The checkpoints of a finished job are never
+/// retained.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Retention {
     /// Checkpoints are never retained.
@@ -435,15 +437,15 @@ mod tests {
             assert!(error.contains(key) && error.contains(value), "{error}");
         }
 
-        let error = config.set(ZOOKEEPER_DIGEST, "me:hunter2").expect_err("a secret");
+        let error = config.set(ZOOKEEPER_DIGEST, "me:hunter2").expect_err("a literal secret is rejected");
         assert!(error.contains("env:NAME") && !error.contains("hunter2"), "{error}");
         assert!(config.entries().is_empty());
 
-        assert!(config.set("some.key", "x").expect("kept").is_some());
+        assert!(config.set("some.key", "x").expect("the setting is valid").is_some());
         assert_eq!(
             config.set("taskmanager.memory.process.size", "1728m"),
             Ok(None),
-            "every Flink configuration has it"
+            "a JVM key causes no warning"
         );
 
         assert_eq!(config.set("parallelism.default", "4"), Ok(None));
@@ -454,10 +456,10 @@ mod tests {
     fn the_default_restart_strategy_depends_on_checkpoints() {
         let mut config = Config::default();
         assert_eq!(config.job().restart, RestartStrategy::None);
-        config.set("execution.checkpointing.interval", "1s").expect("valid");
+        config.set("execution.checkpointing.interval", "1s").expect("the setting is valid");
         assert_eq!(config.job().restart, RestartStrategy::default_with_checkpoints());
-        config.set("restart-strategy.type", "fixed-delay").expect("valid");
-        config.set("restart-strategy.fixed-delay.attempts", "3").expect("valid");
+        config.set("restart-strategy.type", "fixed-delay").expect("the setting is valid");
+        config.set("restart-strategy.fixed-delay.attempts", "3").expect("the setting is valid");
         assert_eq!(config.job().restart, RestartStrategy::FixedDelay { attempts: 3, delay_ms: 1000 });
     }
 }

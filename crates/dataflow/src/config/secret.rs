@@ -46,9 +46,9 @@ pub fn shown(key: &str, value: &str) -> String {
     }
 }
 
-/// Replaces the secrets within the value of a key that is not itself secret: the passwords of URLs, and the
-/// secret entries of a parameter list. `change` is as for [`with_passwords`], and must not return commas,
-/// quotes or spaces either.
+/// Replaces the secrets within the value of a key that is not itself secret: URL passwords, and the secret
+/// entries of a parameter list. `change` computes each replacement, as in [`with_passwords`]. In addition, a
+/// replacement must not contain commas, quotes or spaces.
 #[doc(hidden)]
 pub fn with_secret_parts(key: &str, value: &str, change: &dyn Fn(&str) -> Option<String>) -> String {
     with_passwords(&replace_ranges(value, secret_parameters(key, value), change), change)
@@ -244,8 +244,7 @@ fn quoted_length(text: &str, quote: char) -> usize {
     text.len()
 }
 
-/// Secret options that cannot be recognized by their names. They are declared by the custom connectors of
-/// programs.
+/// Secret options that cannot be recognized by their names. A program's custom connectors declare them.
 static DECLARED_SECRET_OPTIONS: RwLock<BTreeSet<String>> = RwLock::new(BTreeSet::new());
 
 /// Declares an option as secret, so that its value is redacted everywhere.
@@ -360,7 +359,7 @@ mod tests {
             ("GET /x?token=a&b=c", "GET /x?token=**&b=c"),
         ] {
             assert_eq!(hidden(text), shown.replace("**", HIDDEN), "{text}");
-            assert_eq!(hidden(&hidden(text)), hidden(text), "once is enough");
+            assert_eq!(hidden(&hidden(text)), hidden(text), "redaction is idempotent");
         }
         for plain in [
             "the password is wrong",

@@ -32,7 +32,7 @@ impl ExecutorLoop {
         self.set_idle((is_caught_up && is_unchanged).then_some(checkpoint));
     }
 
-    /// A task has changed, or is being replaced.
+    /// Ends the idle period, because a task has changed or is being replaced.
     pub(super) fn end_idle(&mut self) {
         if self.activity.progress.is_idle {
             self.set_idle(None);

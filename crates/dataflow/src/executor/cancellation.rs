@@ -33,9 +33,9 @@ impl Default for CancellationConfig {
 }
 
 impl CancellationConfig {
-    /// Returns these settings with the timeout capped at `most`.
-    pub fn at_most(self, most: Duration) -> Self {
-        Self { timeout: Some(self.timeout.map_or(most, |timeout| timeout.min(most))), ..self }
+    /// Returns these settings with the timeout capped at `max_timeout`.
+    pub fn at_most(self, max_timeout: Duration) -> Self {
+        Self { timeout: Some(self.timeout.map_or(max_timeout, |timeout| timeout.min(max_timeout))), ..self }
     }
 }
 
@@ -60,7 +60,7 @@ pub fn left_behind() -> Vec<AbandonedTask> {
     all.iter().map(|(task, _)| task.clone()).collect()
 }
 
-/// Abandons a thread. Returns it as the error if [`MAX_ABANDONED_TASKS`] is reached.
+/// Abandons a thread. If [`MAX_ABANDONED_TASKS`] is reached, the thread is returned as the error.
 pub(super) fn abandon(task: AbandonedTask, thread: JoinHandle<()>) -> Result<(), JoinHandle<()>> {
     let mut all = lock(&ABANDONED_TASKS);
     all.retain(|(_, thread)| !thread.is_finished());

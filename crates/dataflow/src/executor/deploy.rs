@@ -84,7 +84,8 @@ impl ExecutorLoop {
         tasks
     }
 
-    /// Selects the `earlier` tasks to reuse because they hold state of a new local task. Stops all others.
+    /// Selects the `earlier` tasks that hold state of a new local task, so that they can be reused. Stops all
+    /// other tasks.
     fn choose_reused_tasks(
         &self,
         earlier: Vec<HostedTask>,
@@ -189,8 +190,8 @@ impl ExecutorLoop {
             if (self.paused || graph.is_suspended) && vertex.is_source() {
                 hosted.send(Mail::Pause(true));
             }
-            // A reader gets all restored splits up front. Each then holds back its watermark, so the rows of
-            // a split that is read later are not late.
+            // A reader gets all restored splits up front. Each split then holds back the reader's watermark,
+            // so the rows of a split that is read later are not late.
             for (_, assignment) in deployment.splits.iter().filter(|(to, _)| *to == subtask) {
                 hosted.assign(assignment.clone());
             }

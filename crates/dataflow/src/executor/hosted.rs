@@ -60,7 +60,7 @@ pub(super) struct HostedTask {
 pub(super) enum CancellationOutcome {
     Ended,
     Abandoned,
-    /// The thread cannot be abandoned, because too many already are.
+    /// The thread cannot be abandoned, because the limit on abandoned threads is reached.
     NotAbandoned,
 }
 
@@ -123,7 +123,7 @@ impl HostedTask {
         self.mailbox.send(mail);
     }
 
-    /// What the task waits for and since when, if it has stopped making progress.
+    /// Returns the task's published wait and its start time, if the task has stopped making progress.
     pub(super) fn published_wait(&self) -> Option<(Wait, Instant)> {
         self.mailbox.published_wait()
     }

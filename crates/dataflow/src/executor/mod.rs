@@ -247,8 +247,8 @@ struct ExecutorLoop {
     paused: bool,
     stall_reports: Option<StallReports>,
     activity: Activity,
-    /// In a [simulation](stepped), which starts no threads: the deployed tasks that its scheduler has yet to
-    /// take.
+    /// The deployed tasks that the scheduler of a [simulation](stepped) has not taken yet. `None` outside a
+    /// simulation, where each task gets a thread.
     stepped: Option<Vec<(Arc<JobGraph>, TaskSetup)>>,
 }
 

@@ -33,8 +33,8 @@ pub struct Worker {
     pub exchange_address: String,
 }
 
-/// The tasks that a worker must start, as whole regions, and the workers with which they exchange batches. A
-/// task that is paused after the barrier of the restored checkpoint is reused as one of them if that avoids
+/// The tasks that a worker must start, as whole regions, and the workers with which they exchange batches.
+/// The worker may reuse a task that is paused after the barrier of the restored checkpoint, if that avoids
 /// reading state.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Deployment {
@@ -59,7 +59,7 @@ pub struct Deployment {
 pub enum Order {
     /// Start tasks.
     Deploy(Deployment),
-    /// Stop the tasks of these vertices, if they are of these attempts or earlier ones. Each is reported as
+    /// Stop the tasks of these vertices, up to the given attempt of each vertex. Each task is reported as
     /// `Exited`.
     Cancel(BTreeMap<VertexId, u32>),
     /// Send this barrier from all sources that run here.
@@ -93,14 +93,15 @@ pub enum Report {
     Finished(TaskId),
     /// The task's thread has exited, with the error if it failed.
     Exited(TaskId, Option<OperatorError>),
-    /// The task has forwarded this checkpoint's barrier. Its state is written once all local tasks have.
+    /// The task has forwarded this checkpoint's barrier. Its state is written once all local tasks have
+    /// forwarded the barrier.
     Passed(TaskId, CheckpointId, BarrierTimings),
     /// All of this worker's tasks have passed the barrier, and their state is written.
     Snapshot {
         /// The checkpoint.
         checkpoint: CheckpointId,
-        /// The acknowledged tasks. An empty list declines the checkpoint; a master of an earlier release lets
-        /// it time out instead.
+        /// The acknowledged tasks. An empty list declines the checkpoint. A master of an earlier release lets
+        /// such a checkpoint time out instead.
         tasks: Vec<TaskId>,
         /// The locations of the tasks' state.
         states: Vec<StateEntry>,
@@ -125,7 +126,7 @@ pub enum Report {
 pub struct Inventory {
     /// [`crate::graph::JobGraph::fingerprint`] of the plan that runs here.
     pub fingerprint: u64,
-    /// The started tasks whose exit no master has learned of.
+    /// The started tasks whose exit has not been reported to any master.
     pub tasks: Vec<TaskInventory>,
     /// The highest checkpoint id that the worker has seen.
     pub highest_checkpoint: CheckpointId,

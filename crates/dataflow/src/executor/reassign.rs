@@ -68,15 +68,15 @@ mod tests {
     fn matching_prefers_the_largest_key_group_overlap() {
         let operators = ["a".to_owned(), "b".to_owned()];
         let up = matched_tasks(&operators, &[(0, 2), (1, 2)], &[(0, 4), (1, 4), (2, 4), (3, 4)]);
-        assert_eq!(up, [Some(0), None, Some(1), None], "the second half of each begins anew");
+        assert_eq!(up, [Some(0), None, Some(1), None], "each old task is reused only once");
         let down = matched_tasks(&operators, &[(0, 4), (1, 4), (2, 4), (3, 4)], &[(0, 2), (1, 2)]);
         assert_eq!(down, [Some(0), Some(2)]);
         assert_eq!(
             matched_tasks(&operators, &[(0, 3), (2, 3)], &[(2, 3), (0, 3)]),
             [Some(1), Some(0)],
-            "a pure move"
+            "the subtasks only swap places"
         );
-        assert_eq!(matched_tasks(&operators, &[(0, 2)], &[(1, 2)]), [None], "nothing in common");
+        assert_eq!(matched_tasks(&operators, &[(0, 2)], &[(1, 2)]), [None], "the key groups do not overlap");
         assert_eq!(matched_tasks(&operators, &[], &[(0, 1)]), [None]);
     }
 

@@ -59,8 +59,8 @@ impl SteppedTask {
         self.driver.id
     }
 
-    /// Whether its thread would be runnable. A waiting task runs only after a notification or at its deadline, so a
-    /// lost wake-up hangs it here as it would in production.
+    /// Whether the task's thread would be runnable. A waiting task runs only after a notification or at its
+    /// deadline. A lost wake-up therefore hangs the task in a simulation, as it would in production.
     pub fn is_runnable(&mut self) -> bool {
         if let Schedule::OnSignal(deadline) = self.schedule
             && (self.driver.mailbox.signal().take()

@@ -85,10 +85,10 @@ fn channels_are_blocked_until_all_deliver_a_first_element() {
     let mut gate = Gate::new(receivers, false);
 
     assert!(matches!(gate.next(), Ok(GateEvent::Nothing)));
-    assert!(matches!(gate.next(), Ok(GateEvent::Empty)), "the other may hold the watermark back or not");
+    assert!(matches!(gate.next(), Ok(GateEvent::Empty)), "the other channel has sent no element yet");
     assert!(!gate.has_begun());
 
-    sender.send(watermark(MAX_WATERMARK)).expect("it is there");
+    sender.send(watermark(MAX_WATERMARK)).expect("the receiver is alive");
     assert!(matches!(gate.next(), Ok(GateEvent::Nothing)));
     assert!(gate.has_begun());
     assert!(matches!(gate.next(), Ok(GateEvent::Watermark(5))));
@@ -142,7 +142,7 @@ fn the_watermark_is_the_minimum_of_the_channels_that_are_not_idle() {
 }
 
 #[test]
-fn a_finished_channel_does_not_end_event_time_while_another_is_idle() {
+fn finished_channel_does_not_emit_the_final_watermark_while_another_is_idle() {
     let idle = Element::Control(Control::Idle);
     let active = Element::Control(Control::Active);
     let finishes = vec![watermark(5), watermark(6), watermark(MAX_WATERMARK)];
@@ -164,7 +164,7 @@ fn ordered_gate_blocks_a_channel_whose_watermark_is_ahead() {
     let behind = vec![Batch("d"), watermark(3), Batch("e"), watermark(8), Batch("f"), watermark(30), end()];
     let read = |channels| {
         let seen = drain_events(gate(channels, true));
-        let position_of = |suffix: &str| seen.iter().position(|s| s.ends_with(suffix)).expect("it came");
+        let position_of = |suffix: &str| seen.iter().position(|s| s.ends_with(suffix)).expect("the event was delivered");
         (
             position_of("late by 9") > position_of("Watermark(9)"),
             position_of(":c") > position_of("Watermark(20)"),

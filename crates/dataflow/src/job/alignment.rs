@@ -51,7 +51,8 @@ impl AlignmentGroups {
         if self.min_watermark(&group) == before { Vec::new() } else { self.limits(&group) }
     }
 
-    /// The members that `subtask` has to wait for. None if it is idle, since its watermark is then unknown.
+    /// The members that `subtask` has to wait for. An idle subtask waits for no member, since its watermark
+    /// is unknown.
     pub(super) fn blockers(&self, subtask: Subtask) -> impl Iterator<Item = Subtask> {
         let waiting = self.members.get(&subtask).filter(|member| member.watermark < MAX_WATERMARK);
         let blocks = move |other: &Member| {
@@ -92,7 +93,7 @@ mod tests {
     }
 
     #[test]
-    fn the_slowest_member_that_is_not_idle_limits_the_others() {
+    fn slowest_active_source_limits_the_watermarks_of_its_group() {
         let a = (0, 0);
         let b = (0, 1);
         let c = (5, 0);
@@ -100,12 +101,12 @@ mod tests {
         groups.join(a, &alignment("g", 10));
         groups.join(b, &alignment("g", 10));
         assert_eq!(groups.join(c, &alignment("other", 7)), [(c, MIN_WATERMARK + 7)]);
-        assert_eq!(groups.report(a, Some(100)), [], "b has not begun");
+        assert_eq!(groups.report(a, Some(100)), [], "b has no watermark yet");
         assert_eq!(groups.report(b, Some(50)), [(a, 60), (b, 60)]);
         assert_eq!(groups.report(a, Some(120)), []);
         assert_eq!(groups.report(b, None), [(a, 130), (b, 130)]);
         assert_eq!(groups.report(a, None), [(a, MAX_WATERMARK), (b, MAX_WATERMARK)]);
-        assert_eq!(groups.report((9, 9), Some(1)), [], "no member");
+        assert_eq!(groups.report((9, 9), Some(1)), [], "the subtask is in no group");
     }
 
     #[test]

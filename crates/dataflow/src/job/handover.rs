@@ -62,7 +62,8 @@ impl Handover {
         snapshot.suffices_for(graph, *retained.last()?, adoption).then_some(snapshot)
     }
 
-    /// A savepoint that completed after the checkpoint `latest`. Its output is not committed yet.
+    /// Returns the savepoint that completed after the checkpoint `latest`, if any. The savepoint's output is
+    /// not committed yet.
     pub(super) fn savepoint_after(&self, latest: Option<CheckpointId>) -> Option<(CheckpointId, String)> {
         lock(&self.0).savepoint.clone().filter(|(savepoint, _)| Some(*savepoint) > latest)
     }

@@ -16,7 +16,7 @@ const RESTORE_POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// Runs before [`JobHandle::stop`] triggers its savepoint. An error cancels the stop, and the job keeps running.
 pub type BeforeStop = Box<dyn Fn(&JobHandle) -> Result<AfterStop, String> + Send + Sync>;
 
-/// Runs after a stop was attempted, with whether the job has stopped.
+/// Runs after a stop was attempted. Its argument is whether the job has stopped.
 pub type AfterStop = Box<dyn FnOnce(bool)>;
 
 #[derive(Default)]

@@ -21,7 +21,8 @@ use crate::live_config::ConfigSnapshot;
 use crate::pacing::stored::has_in_flight;
 use crate::source::ENUMERATOR;
 
-/// A snapshot with more enumerator state is not sent, since each worker would receive it with each checkpoint.
+/// Maximum size of the enumerator state in a snapshot that is sent to the workers. Each worker receives the
+/// snapshot with each checkpoint.
 const MAX_SENT_BYTES: usize = 256 << 10;
 
 /// The job master's part of a completed checkpoint.
@@ -64,8 +65,8 @@ impl MasterSnapshot {
         self.enumerators.values().map(Vec::len).sum::<usize>() <= MAX_SENT_BYTES
     }
 
-    /// Whether a master can adopt the job from this snapshot, without reading the `latest` checkpoint. That
-    /// requires that no task needs a restore.
+    /// Whether a master can adopt the job from this snapshot, without reading the `latest` checkpoint. This
+    /// is possible only if no task needs a restore.
     pub(super) fn suffices_for(&self, graph: &JobGraph, latest: CheckpointId, adoption: &Adoption) -> bool {
         let vertices: Vec<_> = (0..graph.vertices.len()).collect();
         self.checkpoint == latest

@@ -63,7 +63,8 @@ use crate::time::{Clock, SystemClock};
 pub struct JobConfig {
     /// The job's name.
     pub name: String,
-    /// Identifies the run and its restores: 32 hex digits, fresh or that of the restored checkpoint.
+    /// Identifies the run and its restores, as 32 hex digits. A restored job uses the lineage of its
+    /// checkpoint.
     pub lineage: String,
     /// When to take checkpoints.
     pub checkpointing: CoordinatorConfig,
@@ -265,7 +266,7 @@ impl JobHandle {
     }
 }
 
-/// Changes the configuration of a job: see [`JobHandle::reconfigure`].
+/// A handle that changes a job's live configuration, like [`JobHandle::reconfigure`].
 #[derive(Clone)]
 pub struct Reconfigurer(mpsc::Sender<MasterEvent>);
 
@@ -512,7 +513,7 @@ pub fn check_adoptable_from(
     check_compatible(graph, &manifest, format!("{}/chk-{checkpoint}", manifest.lineage), allow)
 }
 
-/// Checks that the files exist from which the operators of `graph` restore a checkpoint of their job.
+/// Checks that all state files exist that the operators of `graph` need to restore a checkpoint of their job.
 ///
 /// # Errors
 /// Names a file that is missing or truncated.

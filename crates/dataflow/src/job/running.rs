@@ -13,7 +13,7 @@ struct RegisteredJob {
 }
 
 impl RegisteredJob {
-    fn is_over(&self) -> bool {
+    fn has_ended(&self) -> bool {
         let over = |status| matches!(status, JobStatus::Finished | JobStatus::Canceled | JobStatus::Failed);
         self.observed.upgrade().is_none_or(|observed| over(lock(&observed).status))
     }
@@ -37,7 +37,7 @@ pub(super) fn prepare() {
 
 pub(super) fn started(observed: Weak<Mutex<ObservedJobState>>, events: mpsc::Sender<MasterEvent>) {
     let mut jobs = lock(&JOBS);
-    jobs.retain(|job| !job.is_over());
+    jobs.retain(|job| !job.has_ended());
     jobs.push(RegisteredJob { observed, events });
 }
 
@@ -45,7 +45,7 @@ pub(super) fn started(observed: Weak<Mutex<ObservedJobState>>, events: mpsc::Sen
 /// until it returns 0.
 pub fn cancel_all() -> usize {
     let mut jobs = lock(&JOBS);
-    jobs.retain(|job| !job.is_over());
+    jobs.retain(|job| !job.has_ended());
     for job in jobs.iter() {
         if let Some(observed) = job.observed.upgrade() {
             lock(&observed).is_stopping = true;

@@ -155,7 +155,7 @@ mod tests {
         )]));
         let frame = ControlCodec::default().encode(&barrier(9, &config)).expect("encoded");
         for length in 0..frame.len() {
-            assert!(ControlCodec::default().decode(&frame[..length]).is_err(), "cut at {length}");
+            assert!(ControlCodec::default().decode(&frame[..length]).is_err(), "truncated to {length} bytes");
         }
         assert!(ControlCodec::default().decode(&[&frame[..], &[0]].concat()).is_err());
         assert!(ControlCodec::default().decode(&[5]).is_err());

@@ -113,9 +113,9 @@ mod tests {
         for kind in [FrameKind::Data, FrameKind::Control] {
             let frames = ScriptedFrames(vec![(kind, Buffer::from(&[0xff; 9]))]);
             let mut receiver = RemoteReceiver::<Records<u64>>::new(Box::new(frames), "host:1".into());
-            let error = receiver.receive().expect_err("damaged");
+            let error = receiver.receive().expect_err("the data is corrupt");
             assert!(error.is_recoverable() && error.to_string().contains("host:1"), "{error}");
-            assert!(receiver.receive().expect("nothing more").is_none());
+            assert!(receiver.receive().expect("the channel is intact").is_none());
         }
     }
 }

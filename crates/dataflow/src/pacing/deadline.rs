@@ -27,9 +27,9 @@ pub(crate) fn with_deadline<T>(call: impl FnOnce() -> T) -> (T, bool) {
     (result, HAS_YIELDED.replace(outer_has_yielded))
 }
 
-/// Whether the operator must return from `on_watermark` or `on_processing_time`, with its remaining timers
-/// still in its state. The task then ignores the returned watermark, may take a snapshot, and repeats the call
-/// before the next row. Always false for an operator that is not paced.
+/// Whether the operator must return early from `on_watermark` or `on_processing_time`. The operator leaves
+/// its remaining timers in its state. The task then ignores the returned watermark, may take a snapshot, and
+/// repeats the call before the next row. Always false for an operator that is not paced.
 #[inline]
 pub fn should_yield() -> bool {
     let calls = CALL_COUNT.get().wrapping_add(1);

@@ -20,7 +20,7 @@ pub(crate) type Position = (VertexId, usize);
 
 /// The fence of the region of `vertex` after a restore from `manifest`.
 pub(crate) fn after_restore(graph: &JobGraph, manifest: &Manifest, vertex: VertexId) -> Option<Position> {
-    last_displaced(graph, manifest, vertex, |vertex, label| match label.content {
+    last_operator_with_displaced_rows(graph, manifest, vertex, |vertex, label| match label.content {
         Content::ReplayedRows => true,
         Content::Rows => {
             label.parallelism != graph.vertices[vertex].parallelism
@@ -32,11 +32,11 @@ pub(crate) fn after_restore(graph: &JobGraph, manifest: &Manifest, vertex: Verte
 
 /// The new position of `fence` after the checkpoint of `manifest` has completed, or `None` if it is lifted.
 pub(crate) fn after_checkpoint(graph: &JobGraph, manifest: &Manifest, fence: Position) -> Option<Position> {
-    let last = last_displaced(graph, manifest, fence.0, |_, label| label.content == Content::ReplayedRows)?;
+    let last = last_operator_with_displaced_rows(graph, manifest, fence.0, |_, label| label.content == Content::ReplayedRows)?;
     Some(last.min(fence))
 }
 
-fn last_displaced(
+fn last_operator_with_displaced_rows(
     graph: &JobGraph,
     manifest: &Manifest,
     in_region_of: VertexId,

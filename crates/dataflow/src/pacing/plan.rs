@@ -16,7 +16,7 @@ pub struct PacedOperator {
     /// The maximum slice size. It bounds the duration of a call when an operator suddenly becomes slow.
     pub max_rows: usize,
     /// Identifies the kind of operator and its input columns, so that a changed job can inherit queued rows.
-    /// If it is empty, only the uid counts.
+    /// If it is empty, queued rows are matched by uid only.
     pub input_type: String,
 }
 
@@ -49,7 +49,7 @@ pub struct PacingPlan {
     pub planned: BTreeSet<String>,
     /// The uids of the operators whose results depend neither on the order nor on the subtask of their rows.
     pub order_insensitive: BTreeSet<String>,
-    /// Some operator calls user code or an external system. Other jobs run without queues.
+    /// Whether some operator calls user code or an external system. If not, the job runs without queues.
     pub may_be_slow: bool,
     /// Each checkpoint must reflect all input before its barrier, such as whole transactions.
     pub requires_alignment: bool,

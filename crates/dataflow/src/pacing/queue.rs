@@ -76,7 +76,8 @@ impl<A: Batch, B: Batch> QueuedRows for Either<A, B> {
 
 #[derive(Clone)]
 enum QueuedElement<I> {
-    /// `bytes` is the size of the whole batch, whose memory is held until its last slice.
+    /// A batch of rows. `bytes` is the size of the whole batch, whose memory is held until its last slice is
+    /// processed.
     Batch {
         input: usize,
         batch: I,
@@ -101,7 +102,7 @@ pub(crate) enum Work<I> {
     Watermark(Timestamp),
 }
 
-/// The state of a task that is stored with its queues.
+/// The task status that is stored in a checkpoint together with the task's queues.
 #[derive(Clone, Copy)]
 pub(crate) struct TaskStatus {
     pub(crate) is_idle: bool,
@@ -155,7 +156,8 @@ impl<I: QueuedRows> InputQueue<I> {
         self.bytes > self.capacity_bytes
     }
 
-    /// Makes room for reading up to a barrier, even if the restored rows of several subtasks fill the queue.
+    /// Raises the capacity after a restore, so that the task can read up to a barrier. The restored rows of
+    /// several subtasks could otherwise fill the queue.
     pub(super) fn reserve_after_restore(&mut self) {
         self.capacity_bytes = self.capacity_bytes.max(self.bytes + MIN_CAPACITY_BYTES);
     }
@@ -219,8 +221,8 @@ impl<I: QueuedRows> InputQueue<I> {
         }
     }
 
-    /// Records the cost of a slice. With `is_busy`, the operator is still working on the slice, so the time
-    /// until the next slice counts too.
+    /// Records the cost of a slice. If `is_busy` is set, the operator is still working on the slice, so the
+    /// time until the next slice counts too.
     pub(crate) fn finish_slice(&mut self, input: usize, cost: SliceCost, is_busy: bool) {
         if !is_busy {
             self.sizes[input].record(cost);
@@ -237,8 +239,8 @@ impl<I: QueuedRows> InputQueue<I> {
         self.processed_watermark = watermark;
     }
 
-    /// Captures the queue of the operator `uid`. An empty queue still stores its watermark, because that caps
-    /// the watermarks that are replayed with other subtasks' rows.
+    /// Captures the queue of the operator `uid`. An empty queue still stores its watermark. After a restore,
+    /// that watermark caps the watermarks that are replayed with other subtasks' rows.
     pub(crate) fn snapshot(&self, uid: &str, task: TaskStatus) -> Option<(String, SnapshotFn)> {
         let has_rows = self.elements.iter().any(|element| matches!(element, QueuedElement::Batch { .. }));
         let content = if has_rows && task.is_fenced {

@@ -14,7 +14,7 @@ const MAX_ROWS: usize = 8192;
 const MAX_BYTES: usize = 1 << 20;
 const MAX_DELAY: Duration = Duration::from_secs(5);
 
-/// The output of the slices so far.
+/// Buffers the output of the slices that were processed so far from one input batch.
 pub(crate) struct PartialOutput<O> {
     batches: Vec<O>,
     rows: usize,
@@ -44,7 +44,7 @@ impl<O: Batch> PartialOutput<O> {
 
 /// An operator's output during one slice.
 pub(crate) struct SliceOutput<'a, O> {
-    /// `None` if the slice is a whole batch.
+    /// The buffer for the output. `None` if the slice is a whole batch.
     pub(crate) partial: Option<&'a mut PartialOutput<O>>,
     pub(crate) out: &'a mut dyn Output<O>,
     /// The number of rows that the operator has emitted.

@@ -103,8 +103,8 @@ pub(crate) fn restore<I: QueuedRows>(
     for (subtask, batch) in batches {
         // The edges of a union share one input, whose rows count as keyed only if all of these edges are
         // keyed.
-        let of_input = decoders.iter().filter(|decoder| decoder.input == batch.input);
-        let decoder = of_input.min_by_key(|decoder| decoder.is_keyed).ok_or_else(corrupt)?;
+        let input_decoders = decoders.iter().filter(|decoder| decoder.input == batch.input);
+        let decoder = input_decoders.min_by_key(|decoder| decoder.is_keyed).ok_or_else(corrupt)?;
         let share = if decoder.is_keyed {
             Share::OwnKeys
         } else if is_order_insensitive && stored_parallelism != context.parallelism {

@@ -8,10 +8,10 @@ use std::time::Duration;
 
 use super::plan::PacedOperator;
 
-/// The time that the rows of one slice should take.
+/// The target duration for processing one slice.
 pub(crate) const SLICE_TARGET: Duration = Duration::from_millis(200);
 
-/// The number of rows that one slice should expand to. They may end up in the queue of a slow operator.
+/// The target number of output rows per slice. The output may end up in the queue of a slow operator.
 const TARGET_OUTPUT_ROWS: usize = 16_384;
 
 /// The measurements of one operator call.
@@ -91,9 +91,9 @@ mod tests {
     #[test]
     fn size_follows_the_cost_per_row_and_the_fan_out() {
         let size = &mut SliceSize::new(&PacedOperator::default());
-        assert_eq!(run(size, 3, 0, 1, 1), 8, "it starts small");
+        assert_eq!(run(size, 3, 0, 1, 1), 8, "the first slices are small");
         assert_eq!(run(size, 10, 0, 1, 1), 1024);
-        assert!((39..=40).contains(&run(size, 1, 0, 5_000, 1)), "one slow call is enough");
+        assert!((39..=40).contains(&run(size, 1, 0, 5_000, 1)), "one slow call shrinks the slice");
         assert!(run(size, 10, 0, 3_000_000, 1) <= 2);
         assert_eq!(run(size, 20, 0, 1, 200), 81);
     }

@@ -101,8 +101,8 @@ pub(crate) fn fenced_marker() -> (String, SnapshotFn) {
     (IN_FLIGHT.to_owned(), write)
 }
 
-/// Removes the entries that a restore has no use for, so that a checkpoint whose queues were all empty is an
-/// ordinary one. Returns whether a task was fenced.
+/// Removes the marker entries that a restore does not need. If all queues were empty, the result is an
+/// ordinary aligned checkpoint. Returns whether a task was fenced.
 pub(crate) fn remove_markers(states: &mut Vec<StateEntry>) -> bool {
     let is_fenced = states.iter().any(|entry| entry.uid == IN_FLIGHT && entry.name == FENCED_STATE);
     let operators: Vec<String> = states.iter().filter_map(overtaken_operator).cloned().collect();
@@ -122,7 +122,8 @@ pub(crate) fn has_in_flight(manifest: &Manifest) -> bool {
     manifest.states.iter().any(|entry| entry.uid == IN_FLIGHT)
 }
 
-/// The operator that restores a stored queue: the one with its uid, or else the only one with its input type.
+/// Finds the operator that restores a stored queue. That is the operator with the queue's uid, or else the
+/// only operator with the queue's input type.
 pub(crate) fn owner<'a>(plan: &'a PacingPlan, manifest: &Manifest, entry: &StateEntry) -> Option<&'a String> {
     if entry.uid != IN_FLIGHT {
         return None;

@@ -17,8 +17,8 @@ pub struct TableVersion {
     pub version: Version,
 }
 
-/// The tables from which a version was computed, directly or not, each with the version that it reflects.
-/// `None` means that it reflects no single version.
+/// The direct and indirect input tables of a table version, each with the input version that was read. `None`
+/// means that the result reflects no single version of that input.
 pub type InputVersions = Vec<(TableName, Option<TableVersion>)>;
 
 /// A version of a shard, with the versions of its inputs.
@@ -26,16 +26,17 @@ pub type InputVersions = Vec<(TableName, Option<TableVersion>)>;
 pub struct Provenance {
     /// The version.
     pub version: Version,
-    /// The inputs. Only the first shard knows them, because it runs next to the job's table sources.
+    /// The versions of the input tables. Only the first shard knows them, because it runs next to the job's
+    /// table sources.
     pub inputs: InputVersions,
 }
 
-/// What a shard reports in addition to its header.
+/// The details that a shard reports in addition to its header.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ShardDetails {
     /// The lineage of the shard's job.
     pub lineage: String,
-    /// The job's sources in this process have had no backlog at some version up to the visible one.
+    /// Whether the job's sources in this process had no backlog at the visible version or at an earlier one.
     pub is_caught_up: bool,
     /// The versions that the shard can serve, newest first.
     pub versions: Vec<Provenance>,

@@ -49,7 +49,7 @@ pub enum StagedRows {
 pub enum WriteRequest {
     /// Waits for the table's lock.
     Lock {
-        /// Also waits until readers see all earlier writes.
+        /// Whether to also wait until all earlier writes are visible to readers.
         reads: bool,
     },
     /// Stages the request's rows: all columns, followed by a count.
@@ -78,7 +78,8 @@ pub enum WriteResponse {
     LockLost,
     /// An earlier session has applied the write. `Await` follows.
     Applied,
-    /// The write is durable and visible, or was rejected for this reason and has changed nothing.
+    /// The final outcome. `Ok` means that the write is durable and visible. `Err` holds the reason why the
+    /// write was rejected, in which case the table is unchanged.
     Finished(Result<(), String>),
 }
 

@@ -4,8 +4,8 @@ use std::io;
 use std::sync::mpsc::{Receiver, sync_channel};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 
-/// The pending result of a background thread. The thread is detached: a joinable one would keep its stack
-/// until it is joined, and an idle window pane may not collect its merge for a long time.
+/// The pending result of a background thread. The thread is detached, because a joinable thread would keep
+/// its stack until it is joined. An idle window pane may not collect its merge result for a long time.
 #[derive(Debug)]
 pub(super) struct BackgroundWork<T> {
     /// Never locked: the mutex only keeps the public types that contain this one `Sync`.

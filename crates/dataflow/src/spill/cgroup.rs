@@ -129,11 +129,11 @@ mod tests {
         let files = files.iter().map(|(path, text)| (format!("sys/fs/cgroup/{path}"), *text));
         for (path, text) in files.chain([("proc/self/cgroup".to_owned(), membership)]) {
             let path = root.path().join(path);
-            std::fs::create_dir_all(path.parent().expect("a parent")).expect("created");
-            std::fs::write(path, format!("{text}\n")).expect("written");
+            std::fs::create_dir_all(path.parent().expect("a parent")).expect("the directory is created");
+            std::fs::write(path, format!("{text}\n")).expect("the write succeeds");
         }
         let read = |path: &Path| {
-            let path = root.path().join(path.strip_prefix("/").expect("absolute"));
+            let path = root.path().join(path.strip_prefix("/").expect("the path is absolute"));
             std::fs::read_to_string(path).unwrap_or_default()
         };
         limits(&mounts(mountinfo), &read).iter().map(|limit| (limit.all, limit.free)).collect()
@@ -189,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn a_container_sees_its_own_subtree_and_the_limit_of_its_hidden_parent() {
+    fn container_limits_include_its_subtree_and_its_hidden_parent_cgroup() {
         let mountinfo = "40 36 0:36 /pod\\0401/x /sys/fs/cgroup/memory ro - cgroup cgroup rw,memory";
         let files = [
             ("memory/worker/memory.limit_in_bytes", "300"),

@@ -22,8 +22,8 @@ use crate::channel::lock;
 /// Open files per spill directory. A process has one such directory.
 pub(super) const MAX_FILES: usize = 32;
 
-/// Runs are written in aligned pieces of this size: then the page cache uses large folios, in which it finds
-/// a block sooner.
+/// The size and alignment of the slots in which runs are written. Large aligned writes let the page cache use
+/// large folios, which speeds up block lookups.
 pub(super) const SLOT_BYTES: usize = 1 << 20;
 
 static REGISTRY: Mutex<Registry> = Mutex::new(Registry { configured: BTreeSet::new(), files: Vec::new() });
@@ -167,7 +167,7 @@ impl RunFile {
 
 impl Drop for RunFile {
     fn drop(&mut self) {
-        // The file's last user punches no holes, because closing the file frees all of its space.
+        // Punch holes only if other runs share the file. Otherwise, closing the file frees all of its space.
         if Arc::strong_count(&self.shared) > 1 {
             for slots in self.slots.chunk_by(|slot, next| slot + 1 == *next) {
                 let offset = slots[0] * SLOT_BYTES as u64;
@@ -240,15 +240,15 @@ mod tests {
 
     fn run_file_with(directory: &Path, bytes: &[u8]) -> RunFile {
         let mut file = RunFile::create(directory).expect("a file");
-        file.append(bytes).expect("written");
+        file.append(bytes).expect("the write succeeds");
         file
     }
 
     #[test]
-    fn any_number_of_runs_share_few_files_and_read_their_own_bytes() {
+    fn many_runs_share_a_bounded_number_of_files_without_overlap() {
         let directory = tempfile::tempdir().expect("a directory");
         let mut draws = (0..).map(|draw| hash_i64(draw) as usize);
-        let mut below = |end: usize| draws.next().expect("endless") % end;
+        let mut below = |end: usize| draws.next().expect("the iterator is unbounded") % end;
         let noise: Vec<u8> = (0..1 << 19).flat_map(|word| hash_i64(word).to_le_bytes()).collect();
         let mut runs: Vec<(RunFile, &[u8])> = Vec::new();
         for step in 0..900 {
@@ -264,7 +264,7 @@ mod tests {
         for (file, bytes) in &runs {
             for start in [0, below(bytes.len())] {
                 let mut read = vec![0; bytes.len() - start];
-                file.read(&mut read, start as u64).expect("readable");
+                file.read(&mut read, start as u64).expect("the data is readable");
                 assert!(read == bytes[start..]);
                 read.fill(0);
                 assert!(!file.read_cached(&mut read, start as u64) || read == bytes[start..]);
@@ -292,17 +292,17 @@ mod tests {
         let home = tempfile::tempdir().expect("a directory");
         let parent = home.path().join("data");
         let directory = home.path().join("data/spill");
-        prepare(&directory).expect("it is created");
+        prepare(&directory).expect("the directory is created");
         let before = run_file_with(&directory, b"abc");
-        std::fs::remove_dir_all(&parent).expect("removed");
+        std::fs::remove_dir_all(&parent).expect("the directory is removed");
         run_file_with(&directory, b"d");
-        std::fs::remove_dir(&directory).expect("it was recreated");
-        std::fs::write(&directory, "").expect("a file takes its name");
-        assert_eq!(RunFile::create(&directory).expect_err("unusable").kind(), ErrorKind::NotADirectory);
-        std::fs::remove_file(&directory).expect("removed");
+        std::fs::remove_dir(&directory).expect("the directory was recreated");
+        std::fs::write(&directory, "").expect("a file replaces the directory");
+        assert_eq!(RunFile::create(&directory).expect_err("the directory is unusable").kind(), ErrorKind::NotADirectory);
+        std::fs::remove_file(&directory).expect("the file is removed");
         run_file_with(&directory, b"e");
         let mut read = [0; 3];
-        before.read(&mut read, 0).expect("readable");
+        before.read(&mut read, 0).expect("the data is readable");
         assert_eq!(&read, b"abc");
     }
 }

@@ -8,8 +8,8 @@
 
 use crate::read_ahead::{PREFETCH_ROWS, read_ahead_by};
 
-/// Filter bits per row. The false-positive rate is about 1 in 100; with half as many bits it is 1 in 14, and
-/// with a quarter 1 in 3.
+/// Bloom filter bits per row. The false-positive rate is about 1 in 100. It is 1 in 14 with half as many
+/// bits, and 1 in 3 with a quarter.
 const BITS_PER_ROW: usize = 12;
 
 const WORDS_PER_LINE: usize = 4;
@@ -61,7 +61,7 @@ impl BloomFilter {
     }
 
     /// Returns the key positions that pass the filter, and so may be in the run.
-    pub(super) fn sift(&self, places: &[u64]) -> Vec<u64> {
+    pub(super) fn possible_matches(&self, places: &[u64]) -> Vec<u64> {
         let mut kept = places.to_vec();
         if self.0.is_empty() {
             return kept;
@@ -122,15 +122,15 @@ mod tests {
 
     #[test]
     fn folding_causes_no_false_negatives_and_few_false_positives() {
-        let of_keys: fn(i64) -> u64 = |key| hash_i64(key) & 0x007f_ffff_ffff_ffff;
-        for place in [of_keys, i64::cast_unsigned] {
-            let [there, others] = [0..10_000, 10_000..60_000].map(|keys| keys.map(place).collect::<Vec<_>>());
+        let hashed_position: fn(i64) -> u64 = |key| hash_i64(key) & 0x007f_ffff_ffff_ffff;
+        for place in [hashed_position, i64::cast_unsigned] {
+            let [present, absent] = [0..10_000, 10_000..60_000].map(|keys| keys.map(place).collect::<Vec<_>>());
             let mut filter = BloomFilter::new(BloomFilter::bytes_for(10_000));
-            there.chunks(130).for_each(|block| filter.add(block));
-            for most_wrong in [600, 4_000, 17_000, 50_000, 50_000, 50_000, 50_000] {
-                assert_eq!(filter.sift(&there), there);
-                let wrong = filter.sift(&others).len();
-                assert!(wrong <= most_wrong, "{wrong} of 50,000");
+            present.chunks(130).for_each(|block| filter.add(block));
+            for max_false_positives in [600, 4_000, 17_000, 50_000, 50_000, 50_000, 50_000] {
+                assert_eq!(filter.possible_matches(&present), present);
+                let false_positives = filter.possible_matches(&absent).len();
+                assert!(false_positives <= max_false_positives, "{false_positives} false positives of 50,000");
                 filter.fold();
             }
             assert_eq!(filter.bytes(), 0);

@@ -21,27 +21,27 @@ const READS_PER_CACHE_CHECK: usize = 8;
 #[derive(Debug, Clone)]
 pub(super) struct LiveRun {
     pub(super) run: Arc<Run>,
-    pub(super) gone: RowBitmap,
+    pub(super) removed_rows: RowBitmap,
     /// The last turn in which any of the run's rows was written.
     pub(super) turn: u32,
-    /// The run's sequence number. The inputs of a merge share their highest number, so that they are searched
-    /// together and a position is removed from all of them or none.
+    /// The run's sequence number. All inputs of a merge get the highest of their numbers. They are then
+    /// searched together, so a position is removed from all of them or from none.
     pub(super) number: u64,
     /// The block and position at which [`LiveRun::take_before`] resumes.
-    first: (usize, u64),
+    scan_cursor: (usize, u64),
     /// Whether the last lookup found its blocks in the page cache.
     is_cached: bool,
 }
 
 impl LiveRun {
     pub(super) fn new(run: Run, turn: u32, number: u64) -> Self {
-        let gone = RowBitmap::new(run.rows());
-        Self { run: Arc::new(run), gone, turn, number, first: (0, 0), is_cached: true }
+        let removed_rows = RowBitmap::new(run.rows());
+        Self { run: Arc::new(run), removed_rows, turn, number, scan_cursor: (0, 0), is_cached: true }
     }
 
     /// The number of rows that are not removed.
     pub(super) fn rows(&self) -> u64 {
-        self.run.rows() - self.gone.count
+        self.run.rows() - self.removed_rows.count
     }
 
     /// Removes the rows at these sorted, distinct positions. `buffer` is scratch space.
@@ -51,7 +51,7 @@ impl LiveRun {
         buffer: &mut Vec<u8>,
         mut each: impl FnMut(u64, &[u8]),
     ) -> io::Result<()> {
-        let Self { run, gone, is_cached, .. } = self;
+        let Self { run, removed_rows, is_cached, .. } = self;
         let candidates = run.candidates(places);
         let mut blocks = candidates.chunk_by(|one, other| one.1 == other.1).enumerate();
         let check_interval = if *is_cached { READS_PER_CACHE_CHECK } else { 1 };
@@ -77,10 +77,10 @@ impl LiveRun {
                 }
             }
             if found.rows.bytes() >= READ_BUFFER_BYTES {
-                found.take(gone, &mut each);
+                found.take(removed_rows, &mut each);
             }
         }
-        found.take(gone, &mut each);
+        found.take(removed_rows, &mut each);
         Ok(())
     }
 
@@ -92,16 +92,16 @@ impl LiveRun {
             self.run.read(at..at + 1, &mut buffer)?;
             let block = self.run.view(&buffer, at, at);
             for (place, _) in candidates {
-                let rows = block.of(*place).filter(|row| !self.gone.has(block.before + *row as u64));
+                let rows = block.of(*place).filter(|row| !self.removed_rows.has(block.before + *row as u64));
                 rows.for_each(|row| each(*place, block.row(row)));
             }
         }
         Ok(())
     }
 
-    /// The first position of the block that is `blocks` after the scan cursor, if there is one.
-    pub(super) fn place_behind(&self, blocks: usize) -> Option<u64> {
-        self.run.place_of(self.first.0 + blocks)
+    /// The first position of the block that lies `blocks` blocks after the scan cursor, if that block exists.
+    pub(super) fn position_after_cursor(&self, blocks: usize) -> Option<u64> {
+        self.run.place_of(self.scan_cursor.0 + blocks)
     }
 
     /// Removes the rows with positions below `end`, and passes them to `each`.
@@ -111,18 +111,18 @@ impl LiveRun {
         buffer: &mut Vec<u8>,
         mut each: impl FnMut(u64, &[u8]),
     ) -> io::Result<()> {
-        let Self { run, gone, first, .. } = self;
-        while first.1 < end && first.0 < run.blocks() {
-            run.read(first.0..first.0 + 1, buffer)?;
-            let block = run.view(buffer, first.0, first.0);
+        let Self { run, removed_rows, scan_cursor, .. } = self;
+        while scan_cursor.1 < end && scan_cursor.0 < run.blocks() {
+            run.read(scan_cursor.0..scan_cursor.0 + 1, buffer)?;
+            let block = run.view(buffer, scan_cursor.0, scan_cursor.0);
             let due = block.rows_before(end);
-            for row in (0..due).filter(|row| gone.set(block.before + *row as u64)) {
+            for row in (0..due).filter(|row| removed_rows.set(block.before + *row as u64)) {
                 each(block.place(row), block.row(row));
             }
             if due < block.len() {
-                first.1 = block.place(due);
+                scan_cursor.1 = block.place(due);
             } else {
-                *first = (first.0 + 1, run.place_of(first.0 + 1).unwrap_or(u64::MAX));
+                *scan_cursor = (scan_cursor.0 + 1, run.place_of(scan_cursor.0 + 1).unwrap_or(u64::MAX));
             }
         }
         Ok(())
@@ -131,14 +131,14 @@ impl LiveRun {
     /// Removes all rows outside a position range.
     pub(super) fn retain(&mut self, places: &Range<u64>) -> io::Result<()> {
         let stays = self.rows_of(places)?;
-        self.gone.fill(0..stays.start);
-        self.gone.fill(stays.end..self.run.rows());
+        self.removed_rows.fill(0..stays.start);
+        self.removed_rows.fill(stays.end..self.run.rows());
         Ok(())
     }
 
     /// Removes the rows in a position range.
     pub(super) fn remove(&mut self, places: &Range<u64>) -> io::Result<()> {
-        self.gone.fill(self.rows_of(places)?);
+        self.removed_rows.fill(self.rows_of(places)?);
         Ok(())
     }
 
@@ -164,10 +164,10 @@ struct CandidateRows {
 }
 
 impl CandidateRows {
-    fn take(&mut self, gone: &mut RowBitmap, mut each: impl FnMut(u64, &[u8])) {
-        read_ahead(&gone.words, self.numbers.iter().map(|(_, number)| (number / 64) as usize));
+    fn take(&mut self, removed_rows: &mut RowBitmap, mut each: impl FnMut(u64, &[u8])) {
+        read_ahead(&removed_rows.words, self.numbers.iter().map(|(_, number)| (number / 64) as usize));
         for ((place, number), row) in self.numbers.drain(..).zip(self.rows.iter()) {
-            if gone.set(number) {
+            if removed_rows.set(number) {
                 each(place, row);
             }
         }
@@ -197,8 +197,8 @@ pub(super) fn page(
     let mut rows = Vec::new();
     for (live, blocks, bytes) in &read {
         for block in blocks.clone().map(|block| live.run.view(bytes, blocks.start, block)) {
-            let of_page = block.rows_before(places.start)..block.rows_before(end);
-            let live_rows = of_page.filter(|row| !live.gone.has(block.before + *row as u64));
+            let page_rows = block.rows_before(places.start)..block.rows_before(end);
+            let live_rows = page_rows.filter(|row| !live.removed_rows.has(block.before + *row as u64));
             rows.extend(live_rows.map(|row| (block.place(row), block.row(row))));
         }
     }

@@ -18,8 +18,8 @@ pub struct MemoryLimit {
     pub free: u64,
 }
 
-/// The effective memory limit: the lowest of the machine's, cgroup and address space limits, with the least
-/// memory that is free under any of them. `None` if the system reports no limit.
+/// The effective memory limit, which combines the machine's, the cgroup's and the address space limits. It
+/// has the lowest total and the lowest free memory of those limits. `None` if the system reports no limit.
 pub fn scarcest() -> Option<MemoryLimit> {
     effective_limit(&MOUNTS, &read)
 }
@@ -81,14 +81,14 @@ mod tests {
 
     #[test]
     fn effective_memory_limit_is_the_tightest_limit() {
-        let limit_and_free = |limit: &str, most: &str| {
+        let limit_and_free = |limit: &str, cgroup_max: &str| {
             let files = |path: &Path| match path.to_str().expect("UTF-8") {
                 "/proc/meminfo" => "MemTotal: 100 kB\nMemAvailable: 60 kB\n".to_owned(),
                 "/proc/self/status" => "VmSize: 9 kB\n".to_owned(),
                 "/proc/self/cgroup" => "0::/pod/container\n".to_owned(),
                 "/proc/self/limits" => format!("Max address space         {limit}   unlimited  bytes\n"),
                 "/sys/fs/cgroup/pod/container/memory.max" => "max\n".to_owned(),
-                "/sys/fs/cgroup/pod/memory.max" => format!("{most}\n"),
+                "/sys/fs/cgroup/pod/memory.max" => format!("{cgroup_max}\n"),
                 "/sys/fs/cgroup/pod/memory.current" => "3000\n".to_owned(),
                 "/sys/fs/cgroup/pod/memory.stat" => "anon 5\ninactive_file 1000\n".to_owned(),
                 _ => String::new(),
@@ -102,7 +102,7 @@ mod tests {
         assert_eq!(
             limit_and_free("unlimited", "40000"),
             Some((40_000, 38_000)),
-            "though the machine is fuller"
+            "the cgroup limit is the tightest"
         );
         assert_eq!(effective_limit(&cgroup::mounts(""), &|_: &Path| String::new()), None);
     }

@@ -33,14 +33,14 @@ pub struct StateMemory {
     /// The state size below which state is not blamed for memory exhaustion.
     blame_threshold: OnceLock<usize>,
     /// Whether state has ever exceeded half of its budget.
-    was_scarce: Once,
+    pressure_hook_once: Once,
 }
 
 static PROCESS_STATE_MEMORY: OnceLock<Arc<StateMemory>> = OnceLock::new();
 static MEMORY_PRESSURE_HOOK: OnceLock<fn()> = OnceLock::new();
 
-/// Registers a hook for when state first exceeds half of its budget, after which the allocator should release
-/// freed memory promptly. Only the first call has an effect.
+/// Registers a hook that runs when state first exceeds half of its budget. From then on, the allocator should
+/// release freed memory promptly. Only the first call has an effect.
 pub fn when_scarce(hook: fn()) {
     let _ = MEMORY_PRESSURE_HOOK.set(hook);
 }
@@ -69,7 +69,7 @@ impl StateMemory {
             holders: AtomicUsize::new(0),
             machine: machine::scarcest,
             blame_threshold: OnceLock::new(),
-            was_scarce: Once::new(),
+            pressure_hook_once: Once::new(),
         }
     }
 
@@ -166,8 +166,8 @@ impl MemoryShare {
         Self { memory, holder_usage: Arc::default(), used: 0 }
     }
 
-    /// Creates another part of the same holder, for a holder with several stores. The original share may
-    /// account for one of them, or only create parts.
+    /// Creates another share of the same state holder, for a holder with several stores. The original share
+    /// may account for one of the stores, or may only serve to create further shares.
     pub fn beside(&self) -> Self {
         Self { memory: self.memory.clone(), holder_usage: self.holder_usage.clone(), used: 0 }
     }
@@ -186,7 +186,7 @@ impl MemoryShare {
         let all = self.memory.used.fetch_add(more, Ordering::Relaxed).wrapping_add(more);
         if all > self.memory.limit / 2 {
             self.memory
-                .was_scarce
+                .pressure_hook_once
                 .call_once(|| MEMORY_PRESSURE_HOOK.get().into_iter().for_each(|hook| hook()));
         }
         all > self.memory.limit && bytes > self.part()
@@ -298,7 +298,7 @@ mod tests {
     fn holder_above_its_fair_share_spills_once_the_budget_is_exceeded() {
         let memory = Arc::new(StateMemory::new(1000, "/tmp"));
         let [mut small, mut large] = [(), ()].map(|()| MemoryShare::new(memory.clone()));
-        assert!(!small.is_too_large(100) && !large.is_too_large(900), "there is room for both");
+        assert!(!small.is_too_large(100) && !large.is_too_large(900), "both holders fit in the budget");
         assert!(!small.is_too_large(200) && large.is_too_large(900));
         assert!(!large.is_too_large(700));
         drop(small);
@@ -348,19 +348,19 @@ mod tests {
 
         FREE.store(60 * MIB, Ordering::Relaxed);
         assert_eq!(grow(&mut small, 20, 20), Ok(()));
-        assert_eq!(grow(&mut large, 400, 100), Ok(()), "it has not grown");
+        assert_eq!(grow(&mut large, 400, 100), Ok(()), "the holder has not grown");
         let error = grow(&mut large, 410, 100).unwrap_err();
-        assert!(!error.is_recoverable(), "a restart would take the same again");
+        assert!(!error.is_recoverable(), "a restart would need as much memory");
         assert!(
             error.to_string().contains("holds 410 MiB") && error.to_string().contains("60 of 1000 MiB"),
             "{error}"
         );
 
         FREE.store(10 * MIB, Ordering::Relaxed);
-        assert_eq!(grow(&mut small, 25, 0), Ok(()), "its end would not help");
-        assert!(grow(&mut small, 35, 0).is_err(), "nothing is left for anybody");
+        assert_eq!(grow(&mut small, 25, 0), Ok(()), "failing a tiny holder would free nothing");
+        assert!(grow(&mut small, 35, 0).is_err(), "a smaller holder fails when no memory is free");
 
         drop(large);
-        assert_eq!(grow(&mut small, 40, 0), Ok(()), "state within its limit is not why memory is gone");
+        assert_eq!(grow(&mut small, 40, 0), Ok(()), "state within its budget is not blamed");
     }
 }

@@ -77,7 +77,7 @@ impl Cursor {
         loop {
             if !self.span.is_empty() {
                 let block = self.block();
-                let is_live = |row: &usize| !self.live.gone.has(block.before + *row as u64);
+                let is_live = |row: &usize| !self.live.removed_rows.has(block.before + *row as u64);
                 if let Some(row) = (self.row..block.len()).find(is_live) {
                     let place = block.place(row);
                     self.row = row;

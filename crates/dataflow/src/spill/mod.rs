@@ -54,7 +54,7 @@ use self::filter::BloomFilter;
 use self::live_run::{LiveRun, page};
 use self::merge::MergedRuns;
 pub use self::row_bytes::RowBytes;
-use self::run::{INDEX_BYTES, Run, RunWriter, end_of};
+use self::run::{INDEX_BYTES, Run, RunWriter, expiry_of};
 use crate::error::{OperatorError, OperatorResult};
 use crate::key_group::key_group;
 use crate::notice;
@@ -86,8 +86,8 @@ const ORDERED_BLOCK_BYTES: usize = 4 << 10;
 /// Number of blocks per run that [`SpilledRows::take_before`] reads at a time.
 const SCAN_BLOCKS: usize = 64;
 
-/// Maximum number of rows that are marked as removed at a time. If more were removed during a merge, they are
-/// marked in the background, so that the stream does not pause.
+/// Maximum number of rows that are marked as removed at a time. If more rows were removed during a merge,
+/// they are marked in the background, so that the stream does not pause.
 const MAX_MARKED_ROWS: usize = 1 << 16;
 
 /// The sort position of a key: its key group in the upper 16 bits, and 48 bits of its hash.
@@ -204,10 +204,10 @@ impl SpilledRows {
     /// [snapshot](Self::snapshot).
     pub fn bytes(&self) -> usize {
         let of_merging = |merging: &PendingMerge| merging.bytes + merging.taken.capacity() * size_of::<u64>();
-        let of_runs = self.runs.iter().map(|live| live.run.bytes() + 2 * live.gone.bytes());
+        let run_bytes = self.runs.iter().map(|live| live.run.bytes() + 2 * live.removed_rows.bytes());
         self.planned_merge_bytes.unwrap_or(0)
             + self.merging.as_ref().map_or(0, of_merging)
-            + of_runs.sum::<usize>()
+            + run_bytes.sum::<usize>()
     }
 
     /// The size of the run files in bytes.
@@ -232,8 +232,9 @@ impl SpilledRows {
         Ok(())
     }
 
-    /// Like [`SpilledRows::add`], but lets the caller free memory before a merge. [`SpilledRows::bytes`]
-    /// includes what the merge needs, and [`SpilledRows::merge`] starts it.
+    /// Like [`SpilledRows::add`], but does not start a merge, so that the caller can free memory first.
+    /// [`SpilledRows::bytes`] includes the memory that the merge needs. [`SpilledRows::merge`] starts the
+    /// merge.
     ///
     /// # Errors
     /// As [`SpilledRows::add`].
@@ -255,7 +256,7 @@ impl SpilledRows {
         let settled = self.finish_merge(self.runs.len() >= MAX_SPILL_RUNS);
         self.back_off_on_error(settled);
         self.planned_merge_bytes =
-            self.due_runs().map(|runs| runs.iter().map(|live| live.run.bytes() + live.gone.bytes()).sum());
+            self.due_runs().map(|runs| runs.iter().map(|live| live.run.bytes() + live.removed_rows.bytes()).sum());
         Ok(())
     }
 
@@ -268,7 +269,8 @@ impl SpilledRows {
         RunWriter::new(&self.directory, bytes, block_bytes(self.memory, self.disk_bytes()), self.has_ttl)
     }
 
-    /// Adds a run, and folds the Bloom filters that suffer least until all fit their budget.
+    /// Adds a run, and folds Bloom filters until all fit their budget. The filters that lose the least
+    /// accuracy are folded first.
     fn insert_run(&mut self, run: LiveRun) {
         self.runs.extend((run.rows() > 0).then_some(run));
         let runs = || self.runs.iter().map(|live| &live.run);
@@ -296,7 +298,7 @@ impl SpilledRows {
     /// # Errors
     /// When a file cannot be read, or is corrupt.
     pub fn take(&mut self, places: &[u64], mut each: impl FnMut(&[u8])) -> OperatorResult<()> {
-        self.take_placed(places, |_, row| each(row))
+        self.take_with_positions(places, |_, row| each(row))
     }
 
     /// Like [`SpilledRows::take`], but skips older runs once a position has matched. That saves a read for
@@ -329,7 +331,7 @@ impl SpilledRows {
     }
 
     /// Like [`SpilledRows::take`], but also passes each row's position.
-    fn take_placed(&mut self, places: &[u64], each: impl FnMut(u64, &[u8])) -> OperatorResult<()> {
+    fn take_with_positions(&mut self, places: &[u64], each: impl FnMut(u64, &[u8])) -> OperatorResult<()> {
         let taken = take(&mut self.runs, &mut self.merging, places, &mut self.buffer, each);
         self.taken(taken)
     }
@@ -341,8 +343,8 @@ impl SpilledRows {
     pub fn take_before(&mut self, end: u64, mut each: impl FnMut(&[u8])) -> OperatorResult<bool> {
         // All runs use the same bound, because a pending merge assumes that a position is removed entirely or
         // not at all.
-        let near = self.runs.iter().filter_map(|live| live.place_behind(SCAN_BLOCKS)).min();
-        let until = near.map_or(end, |near| near.min(end));
+        let scan_end = self.runs.iter().filter_map(|live| live.position_after_cursor(SCAN_BLOCKS)).min();
+        let until = scan_end.map_or(end, |scan_end| scan_end.min(end));
         let Self { runs, merging, buffer, .. } = self;
         let taken = runs.iter_mut().try_for_each(|live| {
             let mut merging = merging.as_mut().filter(|merging| merging.has_input(live));
@@ -397,7 +399,7 @@ impl SpilledRows {
     /// Drops the runs whose rows have all expired. Other expired rows are dropped by merges.
     pub fn expire(&mut self, now: Timestamp) {
         self.now = now;
-        self.runs.retain(|live| live.run.last_end() > now);
+        self.runs.retain(|live| live.run.latest_expiry() > now);
     }
 
     /// Takes a snapshot for another thread, of all runs or of those written after the turn `since`.
@@ -451,7 +453,7 @@ impl SpilledRows {
         let (saved, new) = self.runs.split_at(self.runs.partition_point(|live| !is_new(live)));
         [new, saved].into_iter().find_map(|runs| {
             let sizes: Vec<u64> = runs.iter().map(LiveRun::rows).collect();
-            worth_merging(&sizes).map(|chosen| &runs[chosen])
+            select_runs_to_merge(&sizes).map(|chosen| &runs[chosen])
         })
     }
 
@@ -461,7 +463,7 @@ impl SpilledRows {
         let mut writer = self.writer(rows, self.rows())?;
         let is_cancelled = Arc::new(AtomicBool::new(false));
         let bytes = writer.reserve(runs.iter().map(|live| live.run.file_bytes()).sum())
-            + runs.iter().map(|live| live.gone.bytes()).sum::<usize>();
+            + runs.iter().map(|live| live.removed_rows.bytes()).sum::<usize>();
         let from = runs.iter().map(|live| live.run.clone()).collect();
         let cancel_flag = is_cancelled.clone();
         let expiry_cutoff = self.has_ttl.then_some(self.now);
@@ -484,7 +486,7 @@ impl SpilledRows {
             taken.sort_unstable();
             taken.dedup();
             if taken.len() > MAX_MARKED_ROWS && !waits {
-                let bytes = merged.run.bytes() + merged.gone.bytes() + taken.capacity() * size_of::<u64>();
+                let bytes = merged.run.bytes() + merged.removed_rows.bytes() + taken.capacity() * size_of::<u64>();
                 let work = spawn(move || mark_removed(&mut merged, &taken).map(|()| Some(merged)))?;
                 self.merging =
                     Some(PendingMerge { from, bytes, taken: Vec::new(), removed, is_cancelled, work });
@@ -541,9 +543,10 @@ fn mark_removed(run: &mut LiveRun, places: &[u64]) -> io::Result<()> {
     places.chunks(MAX_MARKED_ROWS).try_for_each(|places| run.take(places, &mut buffer, |_, _| ()))
 }
 
-/// Selects runs to merge from ascending `sizes`: a sequence in which no run exceeds twice the sum of its
-/// predecessors. Failing that, selects the smaller half if there are too many runs.
-fn worth_merging(sizes: &[u64]) -> Option<Range<usize>> {
+/// Selects the runs to merge, given their ascending `sizes`. It looks for a sequence in which no run exceeds
+/// twice the sum of its predecessors. If there is no such sequence and there are too many runs, it selects
+/// the smaller half.
+fn select_runs_to_merge(sizes: &[u64]) -> Option<Range<usize>> {
     let from = |start: usize| {
         let mut sum = 0;
         let fits = |size: &&u64| {
@@ -568,7 +571,7 @@ fn merge_runs(
     let number = runs.iter().map(|live| live.number).max().unwrap_or_default();
     let mut rows = MergedRuns::new(runs)?;
     let mut write = |place, row: &[u8]| {
-        let is_expired = expiry_cutoff.is_some_and(|now| end_of(row) <= now);
+        let is_expired = expiry_cutoff.is_some_and(|now| expiry_of(row) <= now);
         if is_expired { Ok(()) } else { writer.push(place, row) }
     };
     while let Some(written) = rows.next(&mut write)? {

@@ -74,8 +74,9 @@ pub(crate) fn try_buffer(capacity: usize, purpose: &str) -> OperatorResult<Vec<u
     Ok(buffer)
 }
 
-/// The first limit that has no room for `bytes`. The allocator does not unmap what was freed, so the address
-/// space (`ulimit -v`) can look full while the allocator has room: for that limit `can_allocate` decides.
+/// The first limit that has no room for `bytes`. The allocator does not unmap freed memory, so the address
+/// space (`ulimit -v`) can look full while the allocator has room. That limit is therefore checked with
+/// `can_allocate`.
 fn first_exceeded_limit(
     limits: &[MemoryLimit],
     address_space: u64,
@@ -118,7 +119,7 @@ mod tests {
     fn a_rejected_reservation_is_released() {
         let error = Reservation::new(usize::MAX, "a test").unwrap_err();
         assert!(error.to_string().starts_with("out of memory: a test needs"), "{error}");
-        assert!(!error.is_recoverable(), "a restart would need the same again");
+        assert!(!error.is_recoverable(), "a restart would need as much memory");
         assert!(Reservation::new(MIN_CHECKED_BYTES, "a test").is_ok());
     }
 }

@@ -33,10 +33,10 @@ pub(super) struct Run {
     /// The size of the file in bytes.
     end: u64,
     rows: u64,
-    /// Locked, because the filter can be folded while other threads share the run.
+    /// The run's Bloom filter. It needs a lock, because it can be folded while other threads share the run.
     filter: Mutex<BloomFilter>,
     /// The latest expiry time of any row.
-    last_end: Timestamp,
+    latest_expiry: Timestamp,
 }
 
 impl Run {
@@ -58,8 +58,8 @@ impl Run {
         self.blocks.get(block).map(|(place, _)| *place)
     }
 
-    pub(super) fn last_end(&self) -> Timestamp {
-        self.last_end
+    pub(super) fn latest_expiry(&self) -> Timestamp {
+        self.latest_expiry
     }
 
     /// The memory that the block index and the Bloom filter use, in bytes.
@@ -80,8 +80,8 @@ impl Run {
     pub(super) fn candidates(&self, places: &[u64]) -> Vec<(u64, usize)> {
         let Some(first) = self.place_of(0) else { return Vec::new() };
         let places = &places[..places.partition_point(|place| *place <= self.last_place)];
-        let sifted = self.filter().sift(&places[places.partition_point(|place| *place < first)..]);
-        let mut found: Vec<(u64, usize)> = sifted.into_iter().map(|place| (place, 0)).collect();
+        let matches = self.filter().possible_matches(&places[places.partition_point(|place| *place < first)..]);
+        let mut found: Vec<(u64, usize)> = matches.into_iter().map(|place| (place, 0)).collect();
         // All binary searches advance in lockstep, so that their cache misses overlap.
         let mut width = self.blocks.len();
         while width > 1 {
@@ -155,7 +155,7 @@ impl Run {
 }
 
 /// The expiry time at the start of a row.
-pub(super) fn end_of(row: &[u8]) -> Timestamp {
+pub(super) fn expiry_of(row: &[u8]) -> Timestamp {
     row.first_chunk().map_or(Timestamp::MAX, |end| Timestamp::from_le_bytes(*end))
 }
 
@@ -236,9 +236,9 @@ impl RunWriter {
     ) -> io::Result<Self> {
         let file = RunFile::create(directory)?;
         let filter = Mutex::new(BloomFilter::new(filter_bytes));
-        let last_end = if has_ttl { Timestamp::MIN } else { Timestamp::MAX };
+        let latest_expiry = if has_ttl { Timestamp::MIN } else { Timestamp::MAX };
         Ok(Self {
-            run: Run { file, blocks: Vec::new(), last_place: 0, end: 0, rows: 0, filter, last_end },
+            run: Run { file, blocks: Vec::new(), last_place: 0, end: 0, rows: 0, filter, latest_expiry },
             unwritten: Vec::new(),
             unfiltered: Vec::new(),
             places: Vec::new(),
@@ -263,7 +263,7 @@ impl RunWriter {
         }
 
         if self.has_ttl {
-            self.run.last_end = self.run.last_end.max(end_of(row));
+            self.run.latest_expiry = self.run.latest_expiry.max(expiry_of(row));
         }
 
         self.rows.extend_from_slice(row);

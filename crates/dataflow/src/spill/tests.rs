@@ -33,7 +33,7 @@ impl RowsWithModel {
             .add(self.memory, rows.len() as u64, 0, |out| {
                 rows.iter().try_for_each(|(place, _, row)| out.push(*place, row))
             })
-            .expect("there is room");
+            .expect("the disk has space");
         self.expected.extend(rows.into_iter().map(|(_, key, row)| (key, row)));
     }
 
@@ -43,7 +43,7 @@ impl RowsWithModel {
         places.sort_unstable();
         places.dedup();
         let mut found = Vec::new();
-        self.spilled.take(&places, |row| found.push(row.to_vec())).expect("readable");
+        self.spilled.take(&places, |row| found.push(row.to_vec())).expect("the spill files are readable");
         let mut wanted: Vec<_> = keys.iter().filter_map(|key| self.expected.remove(key)).collect();
         found.sort_unstable();
         wanted.sort_unstable();
@@ -54,12 +54,12 @@ impl RowsWithModel {
         let mut found = Vec::new();
         let mut last = 0;
         let each = |place: u64, row: &[u8]| {
-            assert!(place >= last, "key groups come one after the other");
+            assert!(place >= last, "rows are in position order");
             last = place;
             found.push(row.to_vec());
             Ok(())
         };
-        self.spilled.snapshot(None).read(each).expect("readable");
+        self.spilled.snapshot(None).read(each).expect("the data is readable");
         found.sort_unstable();
         let mut wanted: Vec<_> = self.expected.values().cloned().collect();
         wanted.sort_unstable();
@@ -102,11 +102,11 @@ fn position_is_removed_from_the_latest_matching_run_or_from_all_merge_inputs() {
     let add = |spilled: &mut SpilledRows, run: u8| {
         let places = if run == 1 { 5..1_000 } else { 5..6 };
         let write = |out: &mut SpillWriter<'_>| places.clone().try_for_each(|place| out.push(place, &[run]));
-        spilled.add(1 << 20, places.end - places.start, 0, write).expect("there is room");
+        spilled.add(1 << 20, places.end - places.start, 0, write).expect("the disk has space");
     };
     let latest = |spilled: &mut SpilledRows| {
         let mut runs = Vec::new();
-        let found = spilled.take_latest(&[3, 5], |row| runs.push(row[0])).expect("readable");
+        let found = spilled.take_latest(&[3, 5], |row| runs.push(row[0])).expect("the spill files are readable");
         assert_eq!(found.is_empty(), runs.is_empty());
         runs.sort_unstable();
         runs
@@ -116,7 +116,7 @@ fn position_is_removed_from_the_latest_matching_run_or_from_all_merge_inputs() {
     assert!(spilled.merging.is_some());
     assert_eq!(latest(&mut spilled), [0, 2, 3, 4, 5, 6]);
 
-    spilled.finish_merge(true).expect("there is room");
+    spilled.finish_merge(true).expect("the disk has space");
     add(&mut spilled, 9);
     assert_eq!([(); 3].map(|()| latest(&mut spilled)), [vec![9], vec![1], vec![]]);
 }
@@ -126,11 +126,11 @@ fn dropping_key_groups_removes_their_rows() {
     let mut both = RowsWithModel::new(0);
     both.add(0..9_000, "a");
     both.add(9_000..10_000, "b");
-    both.spilled.retain(&(10..40)).expect("readable");
+    both.spilled.retain(&(10..40)).expect("the spill files are readable");
     both.expected.retain(|key, _| (10..40).contains(&key_group(hash_i64(*key), GROUPS)));
     assert!((1_000..5_000).contains(&both.expected.len()));
     both.check();
-    both.spilled.retain(&(0..10)).expect("readable");
+    both.spilled.retain(&(0..10)).expect("the spill files are readable");
     assert!(both.spilled.is_empty());
 }
 
@@ -165,7 +165,7 @@ fn runs_that_cannot_be_merged_keep_their_rows() {
 
     both.take(500..1_500);
     (2..12).for_each(|part| both.add(part * 1_000..(part + 1) * 1_000, "c"));
-    assert!(both.spilled.merging.is_none() && both.spilled.runs.len() == 12, "it is not tried at once");
+    assert!(both.spilled.merging.is_none() && both.spilled.runs.len() == 12, "a failed merge backs off");
     both.check();
 
     both.spilled.next_merge_at = None;
@@ -203,9 +203,9 @@ fn running_merge_counts_as_memory_and_snapshots_retain_no_filters_of_merged_runs
 
     add(&mut both, MERGE_FAN_IN);
     let during = both.spilled.bytes();
-    assert!(during > 2 * before, "{during} bytes, and {before} before");
+    assert!(during > 2 * before, "{during} bytes during the merge, {before} before it");
 
-    both.spilled.finish_merge(true).expect("there is room");
+    both.spilled.finish_merge(true).expect("the disk has space");
     assert!(both.spilled.bytes() < during * 2 / 3);
     assert!(snapshot.runs.iter().all(|live| live.run.filter().bytes() == 0));
 
@@ -214,7 +214,7 @@ fn running_merge_counts_as_memory_and_snapshots_retain_no_filters_of_merged_runs
         rows += 1;
         Ok(())
     };
-    snapshot.read(count).expect("readable");
+    snapshot.read(count).expect("the data is readable");
     assert_eq!(rows, (MERGE_FAN_IN - 1) * 5_000);
 }
 
@@ -224,7 +224,7 @@ fn merge_memory_is_accounted_before_the_merge_starts() {
     let mut bytes = Vec::new();
     for run in 0..MERGE_FAN_IN as u64 {
         let write = |out: &mut SpillWriter<'_>| (0..5_000).try_for_each(|row| out.push(row << 8 | run, b"a"));
-        spilled.add_unmerged(1 << 30, 5_000, 0, write).expect("there is room");
+        spilled.add_unmerged(1 << 30, 5_000, 0, write).expect("the disk has space");
         bytes.push(spilled.bytes());
     }
     assert!(spilled.merging.is_none() && bytes[MERGE_FAN_IN - 1] > 2 * bytes[MERGE_FAN_IN - 2], "{bytes:?}");
@@ -240,7 +240,7 @@ fn many_rows_removed_during_a_merge_do_not_reappear() {
     both.take(0..5 * each);
     both.add(0..each, "b");
     both.take(0..each / 2);
-    both.spilled.finish_merge(true).expect("there is room");
+    both.spilled.finish_merge(true).expect("the disk has space");
     both.check();
 }
 
@@ -259,11 +259,11 @@ fn blocks_grow_so_that_indexes_stay_within_their_memory_budget() {
 
 #[test]
 fn runs_of_similar_size_are_selected_for_merging() {
-    assert_eq!(worth_merging(&[]), None);
-    assert_eq!(worth_merging(&[1, 1, 2, 8, 100, 1_000]), None);
-    assert_eq!(worth_merging(&[1, 3, 100, 100, 150, 200, 300, 400, 10_000]), Some(2..8));
+    assert_eq!(select_runs_to_merge(&[]), None);
+    assert_eq!(select_runs_to_merge(&[1, 1, 2, 8, 100, 1_000]), None);
+    assert_eq!(select_runs_to_merge(&[1, 3, 100, 100, 150, 200, 300, 400, 10_000]), Some(2..8));
     let doubled: Vec<u64> = (0..MAX_SPILL_RUNS as u32).map(|run| 3u64.pow(run)).collect();
-    assert_eq!(worth_merging(&doubled), Some(0..MAX_SPILL_RUNS / 2));
+    assert_eq!(select_runs_to_merge(&doubled), Some(0..MAX_SPILL_RUNS / 2));
 }
 
 #[test]
@@ -272,7 +272,7 @@ fn corrupt_block_is_detected_on_read() {
     both.add(0..5_000, "a");
     let run = &both.spilled.runs[0].run;
     run.file().corrupt(run.file_bytes() / 2);
-    let read = both.spilled.snapshot(None).read(|_, _| Ok(())).expect_err("it is damaged");
+    let read = both.spilled.snapshot(None).read(|_, _| Ok(())).expect_err("the data is corrupt");
     assert!(read.to_string().contains("is corrupt"), "{read}");
 }
 
@@ -295,12 +295,12 @@ fn rows_are_read_in_position_order_despite_merges() {
         let write = |out: &mut SpillWriter<'_>| {
             rows.iter().try_for_each(|(place, number)| out.push(*place, &number.to_le_bytes()))
         };
-        spilled.add(0, rows.len() as u64, 0, write).expect("there is room");
+        spilled.add(0, rows.len() as u64, 0, write).expect("the disk has space");
         rows.iter().for_each(|(place, number)| waits.entry(*place).or_default().push(*number));
         let end = if round == 59 { u64::MAX } else { now };
         let mut each =
             |row: &[u8]| taken.push(row.first_chunk().map(|row| u64::from_le_bytes(*row)).expect("a number"));
-        while !spilled.take_before(end, &mut each).expect("readable") {}
+        while !spilled.take_before(end, &mut each).expect("the spill files are readable") {}
         let later = waits.split_off(&end);
         let mut due: Vec<u64> = std::mem::replace(&mut waits, later).into_values().flatten().collect();
         due.sort_unstable();
@@ -327,7 +327,7 @@ fn hundreds_of_panes_with_their_snapshots_and_merges_hold_few_file_descriptors()
         }
     }
 
-    let descriptors = std::fs::read_dir("/proc/self/fd").expect("listed");
+    let descriptors = std::fs::read_dir("/proc/self/fd").expect("the directory is readable");
     let paths = descriptors.filter_map(|entry| std::fs::read_link(entry.ok()?.path()).ok());
     assert_eq!(paths.filter(|path| path.starts_with(directory.path())).count(), directory::MAX_FILES);
 

@@ -46,15 +46,15 @@ pub struct WideKeyBudget<'a> {
 }
 
 impl WideKeyBudget<'_> {
-    /// The entry count from which a key is wide. Reloading such a key for every row of a batch would fill the
-    /// budget.
+    /// The minimum number of entries of a wide key. Reloading such a key for every row of a batch would fill
+    /// the budget.
     pub fn least_entries(&self) -> usize {
         (self.bytes / (8192 * 32)).clamp(2, 1024)
     }
 }
 
-/// Whether wide keys' `entries` are a large enough share of `all` keys and entries in memory to spill them.
-/// Otherwise whole keys are spilled.
+/// Whether it is worth spilling the entries of wide keys, instead of whole keys. `entries` counts the entries
+/// of wide keys, and `all` counts all keys and entries in memory.
 pub fn is_good_part(entries: usize, all: usize) -> bool {
     entries > all / 4
 }
@@ -79,7 +79,8 @@ pub struct WideKeyStore {
 struct SpilledEntries {
     number: u64,
     count: u64,
-    /// The versions that checkpoints have stored, which must learn of each removed entry.
+    /// The versions of this series that checkpoints have stored. Each removed entry is recorded in all of
+    /// them.
     versions: Mutex<Vec<Weak<SeriesVersion>>>,
 }
 
@@ -252,7 +253,7 @@ impl WideKeyStore {
         if let Some((spilled, _)) = &mut self.disk
             && !places.is_empty()
         {
-            spilled.take_placed(&places, |place, row| {
+            spilled.take_with_positions(&places, |place, row| {
                 let (chunk, entry) = Chunk::parse(place, row);
                 owners.push(keys[places.partition_point(|known| *known < place)]);
                 chunks.push(chunk);
@@ -288,8 +289,9 @@ impl WideKeyStore {
         Ok(())
     }
 
-    /// Detaches all entries from a key, which is then no longer wide. Read them with
-    /// [`WideKeyStore::next_page`]. Until that is done, only entries from those pages may be spilled.
+    /// Detaches all entries from a key, so that the key is no longer wide. Read the entries with
+    /// [`WideKeyStore::next_page`]. Until the last page is read, only entries from those pages may be
+    /// spilled.
     pub fn detach(&mut self, key: u32) -> Option<DetachedEntries> {
         self.keys.remove(&key).map(|entries| DetachedEntries(places(entries.number)))
     }
@@ -417,16 +419,16 @@ mod tests {
             values.iter().for_each(|value| out.push(&value.to_le_bytes()));
             Ok(())
         };
-        wide.put(values.map(|value| (key, hash(value), value)).collect(), encode).expect("there is room");
+        wide.put(values.map(|value| (key, hash(value), value)).collect(), encode).expect("the disk has space");
     }
 
     fn value(bytes: &[u8]) -> i64 {
-        i64::from_le_bytes(bytes.try_into().expect("as it was put"))
+        i64::from_le_bytes(bytes.try_into().expect("8 bytes"))
     }
 
     fn all(wide: &WideKeyStore, key: u32) -> BTreeSet<i64> {
         let mut all = BTreeSet::new();
-        wide.read(key, |entry| assert!(all.insert(value(entry)), "each is there once")).expect("readable");
+        wide.read(key, |entry| assert!(all.insert(value(entry)), "no entry is duplicated")).expect("the data is readable");
         assert_eq!(all.len(), wide.count(key));
         all
     }
@@ -442,7 +444,7 @@ mod tests {
                 wide.forget(1);
             }
             let (owners, found) =
-                wide.take([(0, hash_i64(round * 499)), (7, hash_i64(1))].into_iter()).expect("readable");
+                wide.take([(0, hash_i64(round * 499)), (7, hash_i64(1))].into_iter()).expect("the spill files are readable");
             assert_eq!((owners, found.iter().map(value).collect()), (vec![0], vec![round * 499]));
         }
         assert_eq!(
@@ -450,7 +452,7 @@ mod tests {
             (0..20_000).filter(|value| value % 499 != 0 || *value >= 40 * 499).collect()
         );
         assert_eq!(all(&wide, 1), (10_500..20_000).collect());
-        let before = wide.snapshot(&[5, 2]).expect("one is wide");
+        let before = wide.snapshot(&[5, 2]).expect("one key is wide");
         wide.renumber(&Renumbering::new([false, true, false]));
         assert_eq!((wide.keys().collect::<Vec<_>>(), all(&wide, 0).len()), (vec![0], 9_500));
         let mut seen = 0;
@@ -459,13 +461,13 @@ mod tests {
             seen += entries.len();
             Ok(())
         };
-        before.read(count).expect("readable");
+        before.read(count).expect("the data is readable");
         assert_eq!(seen, 20_000);
         put(&mut wide, 0, -1..0, hash_i64);
         assert_eq!(
             wide.disk.as_ref().map(|(spilled, _)| spilled.rows()),
             Some(9_501),
-            "the files know what is gone"
+            "removed entries are not counted"
         );
     }
 
@@ -493,12 +495,12 @@ mod tests {
             }
             Ok(())
         };
-        snapshot.read(&deltas, add).expect("readable");
+        snapshot.read(&deltas, add).expect("the data is readable");
         (StoredKey { chunks, version: Some(Arc::clone(&deltas[0].version)) }, written)
     }
 
     #[test]
-    fn delta_on_any_retained_version_holds_only_new_and_shrunk_chunks() {
+    fn delta_holds_only_new_and_shrunk_chunks_for_any_base_version() {
         for hash in [hash_i64, i64::cast_unsigned] {
             let mut wide = wide();
             put(&mut wide, 0, 0..20_000, hash);
@@ -508,7 +510,7 @@ mod tests {
                 put(&mut wide, 0, end - 300..end, hash);
                 put(&mut wide, 1, end - 300..end, hash);
                 let reloaded = [hash_i64(round) % end as u64, end as u64 - 350];
-                wide.take(reloaded.map(|value| (0, hash(value as i64))).into_iter()).expect("readable");
+                wide.take(reloaded.map(|value| (0, hash(value as i64))).into_iter()).expect("the spill files are readable");
 
                 // The second base is renewed only in every seventh round.
                 for (base, period) in bases.iter_mut().zip([1, 7]).filter(|(_, period)| round % period == 0) {
@@ -534,10 +536,10 @@ mod tests {
         for part in [2, 0, 1] {
             put(&mut wide, 4, part * 30_000..(part + 1) * 30_000, i64::cast_unsigned);
         }
-        let mut rest = wide.detach(4).expect("it is wide");
+        let mut rest = wide.detach(4).expect("the key is wide");
         let mut next = 0;
         let mut pages = 0;
-        while let Some(page) = wide.next_page(&mut rest).expect("readable") {
+        while let Some(page) = wide.next_page(&mut rest).expect("the spill files are readable") {
             let values = next..next + page.len() as i64;
             assert!(page.iter().map(value).eq(values.clone()));
             (next, pages) = (values.end, pages + 1);

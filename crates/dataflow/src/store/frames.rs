@@ -234,7 +234,7 @@ mod tests {
         let mut writer = StateWriter::new("op");
         FrameWriter::new("rows", "f".into())
             .write_sorted(&mut writer, all, &ByKey, 16)
-            .expect("plain values");
+            .expect("the values are serializable");
 
         let mut found = Vec::new();
         for (group, frame) in writer.into_segments().remove(0).frames {

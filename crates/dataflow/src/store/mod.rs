@@ -68,7 +68,8 @@ pub trait KeyedStore {
         None
     }
 
-    /// Whether the store processes each key at its [`KeyedShare::restored_watermark`], if that is ahead.
+    /// Whether the store uses a key's [`KeyedShare::restored_watermark`] when that is ahead of the store's
+    /// own watermark.
     #[doc(hidden)]
     fn uses_restored_watermarks(&self) -> bool {
         false
@@ -394,18 +395,18 @@ mod tests {
         }
     }
 
-    fn context(segments: &[crate::state::StateSegment], subtask: usize, of: usize) -> OperatorContext {
-        let mut context = OperatorContext::detached("op", subtask, of);
-        let mine = range_of(subtask, of, context.max_parallelism);
+    fn context(segments: &[crate::state::StateSegment], subtask: usize, parallelism: usize) -> OperatorContext {
+        let mut context = OperatorContext::detached("op", subtask, parallelism);
+        let owned = range_of(subtask, parallelism, context.max_parallelism);
         context.restored =
-            RestoredState::share(segments, subtask, of, |group| mine.contains(&group)).expect("one layout");
+            RestoredState::share(segments, subtask, parallelism, |group| owned.contains(&group)).expect("the fingerprints match");
         context
     }
 
     #[test]
     fn state_is_redistributed_by_key_group_with_the_minimum_watermark() {
         let mut store = Lists::default();
-        KeyedShare::open(&mut store, &context(&[], 0, 1)).expect("nothing to restore");
+        KeyedShare::open(&mut store, &context(&[], 0, 1)).expect("the operator opens");
         assert_eq!(store.watermark, MIN_WATERMARK);
 
         for key in 0..500 {
@@ -414,15 +415,15 @@ mod tests {
         store.watermark = 70;
 
         let mut writer = StateWriter::new("op");
-        let write = KeyedShare::snapshot(&mut store).expect("plain values").expect("there is state");
-        write(&mut writer).expect("plain values");
+        let write = KeyedShare::snapshot(&mut store).expect("the values are serializable").expect("there is state");
+        write(&mut writer).expect("the values are serializable");
         let segments = writer.into_segments();
 
         let mut seen = 0;
         let parallelism = 3;
         for subtask in 0..parallelism {
             let mut part = Lists::default();
-            KeyedShare::open(&mut part, &context(&segments, subtask, parallelism)).expect("good");
+            KeyedShare::open(&mut part, &context(&segments, subtask, parallelism)).expect("the operator opens");
             assert_eq!(part.watermark, 70);
             assert!(part.by_key.iter().all(|(key, values)| *values == [*key, 1, 2]));
             seen += part.by_key.len();
@@ -433,7 +434,7 @@ mod tests {
         // groups.
         let mut next = context(&[], 1, 2);
         next.kept = next.key_groups.clone();
-        KeyedShare::reassign(&mut store, &next).expect("good");
+        KeyedShare::reassign(&mut store, &next).expect("the subtask is reassigned");
         assert_eq!(store.watermark, 70);
         assert!((100..400).contains(&store.by_key.len()));
     }

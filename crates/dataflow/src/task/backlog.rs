@@ -24,8 +24,8 @@ pub(super) struct BacklogGauges {
 }
 
 impl BacklogGauges {
-    /// Whether to measure now. A reader without records may now wait for long, so a backlog that it
-    /// reported earlier is corrected at once.
+    /// Whether to measure the backlog now. A reader without records may be about to wait for a long time, so
+    /// its previously reported backlog is corrected at once.
     pub(super) fn is_due(&self, may_have_records: bool) -> bool {
         (self.was_behind && !may_have_records)
             || self.measured_at.is_none_or(|at| monotonic::now() >= at + MEASURE_INTERVAL)

@@ -21,12 +21,13 @@ impl CatchUpTracker {
         Self { last_barrier: now, waited: Duration::ZERO, waiting_since: None }
     }
 
-    /// The reader knows of no unread input, and the task is about to sleep.
+    /// Starts a wait. Called when the reader knows of no unread input, and the task is about to sleep.
     pub(super) fn on_wait(&mut self, now: Instant) {
         self.waiting_since = Some(now);
     }
 
-    /// Ends the current wait, if any, because the task takes a step. `now` is called only in that case.
+    /// Ends the current wait, if any, because the task takes a step. `now` is called only if the task was
+    /// waiting.
     pub(super) fn on_step(&mut self, now: impl FnOnce() -> Instant) {
         if let Some(since) = self.waiting_since.take() {
             self.waited += now().saturating_duration_since(since);

@@ -23,7 +23,8 @@ pub(crate) enum Schedule {
 }
 
 enum Phase {
-    /// Holds the operators to reuse, if the task was reassigned.
+    /// The task has yet to open its operators. If it was reassigned, the second field holds the operators to
+    /// reuse.
     Opening(Box<TaskSetup>, Option<Box<dyn Any>>),
     Running(Box<dyn TaskBody>),
     Exited,

@@ -32,7 +32,7 @@ use crate::task::wait_tracker::WaitTracker;
 use crate::task::{BarrierTimings, PacingSetup, Step, TaskEvent, TaskEvents, TaskId, TaskSetup};
 use crate::time::{Clock, Timestamp};
 
-/// A distant timer is checked again after this time.
+/// Maximum duration of one wait. A timer that is due later is checked again after this time.
 const MAX_WAIT_MS: i64 = 3_600_000;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -78,17 +78,18 @@ pub(super) struct TaskCore<I, O> {
     pub(super) metered: MeteredTask,
     pub(super) finished: bool,
     pub(super) waits: WaitTracker,
-    /// Set by a source before each barrier, and reported with its snapshot.
+    /// Whether a source has a backlog. The source sets it before each barrier, and it is reported with the
+    /// snapshot.
     pub(super) has_backlog: bool,
     tracks_activity: bool,
     /// The task's state is unchanged since its last barrier, so the next change must be reported to the
     /// executor.
     is_unchanged: bool,
-    /// The status that the consumers last received.
+    /// Whether the last status that was sent to the consumers was idle.
     is_idle: bool,
     /// The input is idle, but the idle status must not overtake the queued rows.
     is_idle_deferred: bool,
-    /// The task still has to send its first element, but waits in case a queued watermark can be that
+    /// Whether the task's first element is deferred, because a queued watermark may still become that
     /// element.
     is_begin_deferred: bool,
     waiting_for: Option<WaitFor>,
@@ -189,8 +190,8 @@ impl<I: QueuedRows, O: Batch> TaskCore<I, O> {
         self.out.has_room()
     }
 
-    /// Whether the head operator accepts input. A fenced operator must accept barriers, and receives nothing
-    /// else.
+    /// Whether the head operator accepts input. This is always true for a fenced operator, which must accept
+    /// barriers and receives no other input.
     pub(super) fn wants_input(&self) -> bool {
         self.head.operator.wants_input() || self.fenced_operator_count() > 0
     }
@@ -368,7 +369,8 @@ impl<I: QueuedRows, O: Batch> TaskCore<I, O> {
         }
     }
 
-    /// Sends every consumer a first element. A consumer blocks its input channels until it has received one.
+    /// Sends every consumer a first element. A consumer blocks its input channels until each has delivered an
+    /// element.
     pub(super) fn begin(&mut self) -> OperatorResult<()> {
         self.is_begin_deferred = true;
         self.send_deferred_status()
@@ -446,8 +448,9 @@ impl<I: QueuedRows, O: Batch> TaskCore<I, O> {
         let rescale_pause = (barrier.kind == BarrierKind::Rescale).then_some(reusable_uids);
         self.out.broadcast(&Control::Barrier(barrier))?;
         if may_overtake && !self.finished {
-            // A consumer that reads ahead stops at the barrier, and takes this status only when it needs more
-            // rows. Backpressure this task until then.
+            // Send a status element after the barrier, and backpressure this task until the consumers have
+            // received it. A consumer that reads ahead stops at the barrier, so it receives the status only
+            // when it needs more rows.
             self.send_status(self.is_idle)?;
             self.out.block_until_empty();
         }

@@ -47,12 +47,13 @@ struct SourceTask<S, B> {
     /// When to check next whether a quiet split holds back the watermark. `None` disables the check.
     quiet_check_at: Option<Instant>,
     aligned: Option<SourceAlignment>,
-    /// The consumers have received the watermark of the reader's initial splits, or know that it has none.
-    /// They block their channels until then, so that lateness does not depend on the tasks' start order.
+    /// Whether the consumers have received the watermark of the reader's initial splits, or know that the
+    /// reader has no splits. Consumers block their channels until then, so that lateness does not depend on
+    /// the tasks' start order.
     has_begun: bool,
     /// Barriers that were triggered before the task began.
     early_barriers: Vec<Barrier>,
-    /// Barriers that the reader [defers](SourceReader::defers_checkpoint), and when to report that next.
+    /// Barriers that the reader [defers](SourceReader::defers_checkpoint).
     deferred: Vec<Barrier>,
     report_deferral_at: Option<Instant>,
     is_split_requested: bool,
@@ -70,7 +71,7 @@ struct SourceTask<S, B> {
     catch_up: Option<CatchUpTracker>,
 }
 
-/// `head` is `None` only where `S` and `B` are the same type.
+/// Creates the body of a source task. `head` may be `None` only if `S` and `B` are the same type.
 pub(crate) fn source_body<S: Batch, B: Batch>(
     source: &SourceNode<S>,
     head: Option<&OperatorNode<S, B>>,
@@ -440,7 +441,8 @@ impl<S: Batch, B: Batch> SourceTask<S, B> {
         self.shared.wait(reason, until.map(|at| self.clock_at(at)))
     }
 
-    /// Works on the rows that were already read. That time does not count towards the idle timeout either.
+    /// Processes the rows that wait in the operators' queues. That time does not count towards the splits'
+    /// idle timeout.
     fn serve_queues(&mut self) -> OperatorResult<Step> {
         if !self.early_barriers.is_empty() {
             return self.begin().map(|()| Step::Continue);

@@ -39,8 +39,8 @@ impl SplitWatermarks {
         Self { splits: Vec::new(), timeout, watermark: MIN_WATERMARK, active_at: now, idle: false }
     }
 
-    /// Adds a split, and returns its initial watermark. If it is the only split, it inherits the reader's
-    /// watermark as a lower bound, so that the same records are late after a restore.
+    /// Adds a split, and returns its initial watermark. If the reader has no other split, the new split's
+    /// watermark is raised to the reader's. The same records are then late after a restore.
     pub(super) fn add(&mut self, id: &str, watermark: Timestamp, now: Instant) -> Timestamp {
         let watermark = if self.splits.is_empty() { watermark.max(self.watermark) } else { watermark };
         self.active_at = now;
@@ -155,8 +155,8 @@ impl SplitWatermarks {
         (std::mem::replace(&mut self.watermark, MAX_WATERMARK) < MAX_WATERMARK).then_some(MAX_WATERMARK)
     }
 
-    /// Returns the split with the lowest watermark if it is quiet and has no unread records, and whether
-    /// another split of this reader is active and ahead.
+    /// Returns the split with the lowest watermark, if that split is quiet and has no unread records. The
+    /// boolean is true if another split of this reader is active and ahead.
     pub(super) fn quiet_blocking_split(
         &self,
         now: Instant,
@@ -191,7 +191,7 @@ mod tests {
         splits.add("b", MIN_WATERMARK, now);
 
         splits.update_watermark("a", 10);
-        assert_eq!(splits.advance(), None, "b has not begun");
+        assert_eq!(splits.advance(), None, "b has no watermark yet");
 
         splits.update_watermark("b", 7);
         splits.update_watermark("b", 3);
@@ -208,12 +208,12 @@ mod tests {
 
         splits.end("a", now);
         splits.end("c", now);
-        assert_eq!((splits.add("d", 5, now), splits.advance()), (10, None), "it is read behind the others");
+        assert_eq!((splits.add("d", 5, now), splits.advance()), (10, None), "d inherits the reader's watermark");
         assert_eq!((splits.finish(), splits.finish()), (Some(MAX_WATERMARK), None));
     }
 
     #[test]
-    fn a_split_is_not_idle_while_it_has_records_that_were_not_read() {
+    fn split_with_unread_records_is_not_idle() {
         let start = Instant::now();
         let at = |seconds: u64| start + Duration::from_secs(seconds);
         let mut splits = SplitWatermarks::new(Some(Duration::from_secs(5)), start);
@@ -223,14 +223,14 @@ mod tests {
         splits.mark_active("a", at(5));
         splits.update_watermark("a", 100);
         assert_eq!((splits.check_idle(at(6), |split| split == "b"), splits.advance()), (None, None));
-        assert_eq!(splits.idle_at(), Some(at(7)), "nobody asks again and again");
+        assert_eq!(splits.idle_at(), Some(at(7)), "the idle check backs off");
         assert_eq!((splits.check_idle(at(12), |_| false), splits.advance()), (Some(true), None));
 
         // Records have arrived, but the reader cannot read them yet.
         assert_eq!((splits.check_idle(at(13), |split| split == "b"), splits.advance()), (Some(false), None));
         splits.mark_active("b", at(14));
         splits.update_watermark("b", 50);
-        assert_eq!(splits.advance(), Some(50), "none of its records were late");
+        assert_eq!(splits.advance(), Some(50), "the watermark has waited for b");
     }
 
     #[test]
@@ -243,17 +243,17 @@ mod tests {
         splits.mark_active("a", at(20));
         splits.update_watermark("a", 100);
 
-        assert_eq!(splits.quiet_blocking_split(at(29), |_| false), None, "it may have been quiet by chance");
+        assert_eq!(splits.quiet_blocking_split(at(29), |_| false), None, "the quiet timeout has not expired");
         assert_eq!(splits.quiet_blocking_split(at(30), |_| false), Some(("b", true)));
         assert_eq!(
             splits.quiet_blocking_split(at(30), |split| split == "b"),
             None,
-            "its records wait for their turn"
+            "a split with unread records is not quiet"
         );
         assert_eq!(
             splits.quiet_blocking_split(at(50), |_| false),
             Some(("b", false)),
-            "nothing comes at all"
+            "all splits are quiet"
         );
 
         splits.mark_active("b", at(51));
@@ -276,7 +276,7 @@ mod tests {
         assert_eq!(
             (splits.check_idle(at(5), |_| false), splits.advance()),
             (None, Some(100)),
-            "b holds nothing back"
+            "b does not hold back the watermark"
         );
 
         splits.exclude_pause(Duration::from_secs(10));

@@ -20,12 +20,12 @@ pub(crate) struct WaitTracker {
 }
 
 impl WaitTracker {
-    /// The task has consumed input.
+    /// Records that the task has consumed input.
     pub(crate) fn on_progress(&mut self) {
         *self = Self::default();
     }
 
-    /// The task is about to sleep. Returns when it must wake to describe its wait.
+    /// Called when the task is about to sleep. Returns when the task must wake to describe its wait.
     pub(crate) fn on_sleep(
         &mut self,
         mailbox: &Mailbox,

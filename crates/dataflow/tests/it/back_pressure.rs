@@ -108,15 +108,15 @@ fn rows_ahead_of_a_barrier_are_limited_by_consumer_speed_not_channel_capacity() 
 
     let lineage = new_lineage();
     let config = JobConfig { channel_capacity_bytes: 1 << 20, ..config(&lineage, RestartStrategy::None) };
-    let storage = CheckpointStorage::in_memory(&lineage).expect("storage");
-    let job = start(graph, config, storage, None).expect("valid");
+    let storage = CheckpointStorage::in_memory(&lineage).expect("in-memory storage");
+    let job = start(graph, config, storage, None).expect("the job starts");
 
-    // The channel has room for 42 batches. Of these the operator takes at most 10 in 200 ms.
-    let few = waits.iter().take(20).find(|rows| *rows <= 15 * ROWS);
-    assert!(few.is_some());
+    // The channel has room for 42 batches, but the operator processes at most 10 batches in 200 ms.
+    let short_backlog = waits.iter().take(20).find(|rows| *rows <= 15 * ROWS);
+    assert!(short_backlog.is_some());
     let later: Vec<u64> = waits.iter().take(3).collect();
     assert!(later.iter().all(|rows| *rows <= 15 * ROWS), "{later:?}");
 
     job.cancel();
-    assert_eq!(job.wait().expect("no failure"), JobStatus::Canceled);
+    assert_eq!(job.wait().expect("the job does not fail"), JobStatus::Canceled);
 }

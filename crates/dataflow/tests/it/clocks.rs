@@ -35,13 +35,13 @@ impl Workers for RecordingWorkers {
 
     fn send(&mut self, _: &WorkerId, order: Order) {
         if let Order::Trigger(barrier) = order {
-            self.0.lock().expect("no panic while held").push(barrier.checkpoint);
+            self.0.lock().expect("not poisoned").push(barrier.checkpoint);
         }
     }
 }
 
 #[test]
-fn checkpoints_are_taken_though_the_clock_is_set_back() {
+fn checkpoints_continue_after_the_wall_clock_is_set_back() {
     let committed = Committed::default();
     let triggered = Arc::default();
     let setup = Setup {
@@ -54,7 +54,7 @@ fn checkpoints_are_taken_though_the_clock_is_set_back() {
 
     let graph = Arc::new(graph(&setup, &committed));
     let lineage = new_lineage();
-    let storage = Arc::new(CheckpointStorage::in_memory(&lineage).expect("memory"));
+    let storage = Arc::new(CheckpointStorage::in_memory(&lineage).expect("in-memory storage"));
     let clock = Arc::new(ManualClock::new(10 * HOUR));
 
     let setup = MasterSetup {
@@ -67,7 +67,7 @@ fn checkpoints_are_taken_though_the_clock_is_set_back() {
         begin: StartMode::Fresh,
         on_status: Box::new(|_| {}),
     };
-    let (_job, mut master) = SteppedMaster::start(setup, clock.clone()).expect("valid");
+    let (_job, mut master) = SteppedMaster::start(setup, clock.clone()).expect("the job starts");
 
     clock.step(-HOUR);
     for _ in 0..1000 {
@@ -75,5 +75,5 @@ fn checkpoints_are_taken_though_the_clock_is_set_back() {
         master.tick();
         while master.step() {}
     }
-    assert_eq!(*triggered.lock().expect("no panic while held"), [1], "nobody answers to the first");
+    assert_eq!(*triggered.lock().expect("not poisoned"), [1], "checkpoint 1 is never acknowledged");
 }

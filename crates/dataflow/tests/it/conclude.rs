@@ -48,7 +48,7 @@ impl Committer for Transactions {
         let mut service = self.service();
         for id in committables {
             let id = String::from_utf8(id.clone()).map_err(OperatorError::fatal)?;
-            let (_, state) = service.transactions.get_mut(&id).expect("it was begun");
+            let (_, state) = service.transactions.get_mut(&id).expect("the transaction exists");
             assert_ne!(*state, State::Aborted, "{id} is in a complete checkpoint");
             *state = State::Committed;
         }
@@ -130,12 +130,12 @@ fn run(service: &Transactions, fails: bool) -> JobHandle {
         vec![],
     );
     let lineage = new_lineage();
-    let storage = CheckpointStorage::in_memory(&lineage).expect("memory");
-    start(graph, config(&lineage, RestartStrategy::None), storage, None).expect("valid")
+    let storage = CheckpointStorage::in_memory(&lineage).expect("in-memory storage");
+    start(graph, config(&lineage, RestartStrategy::None), storage, None).expect("the job starts")
 }
 
 #[test]
-fn a_job_that_is_cancelled_or_fails_leaves_no_transaction_open() {
+fn cancelled_or_failed_job_leaves_no_open_transaction() {
     for fails in [false, true] {
         let service = Transactions::default();
         let job = run(&service, fails);

@@ -91,7 +91,7 @@ impl SourceReader<Pairs> for RangeReader {
     fn poll(&mut self, _now_ms: Timestamp) -> OperatorResult<Poll<Pairs>> {
         let Some((id, next, end)) = self.splits.last_mut() else { return Ok(Poll::NeedSplit) };
         if next == end {
-            return Ok(Poll::SplitEnd(self.splits.pop().expect("just seen").0));
+            return Ok(Poll::SplitEnd(self.splits.pop().expect("the element exists").0));
         }
         std::thread::sleep(self.pause);
         let until = (*next + BATCH_ROWS).min(*end);
@@ -160,7 +160,7 @@ impl Operator<Pairs, Pairs> for CountPerKey {
 
     fn reassign(&mut self, context: &OperatorContext) -> OperatorResult<()> {
         self.work.reassigned.fetch_add(1, Ordering::SeqCst);
-        assert_eq!(self.ticks.0, self.ticks.1, "time stands still as well");
+        assert_eq!(self.ticks.0, self.ticks.1, "no timer fires after the barrier");
         self.counts.retain(|key, _| context.kept.contains(&key_group(hash_i64(*key), self.max_parallelism)));
         self.adopt(context)
     }
@@ -232,7 +232,7 @@ impl Committer for Committed {
         for committable in committables {
             let (id, rows): (String, Rows) =
                 serde_json::from_slice(committable).map_err(OperatorError::fatal)?;
-            self.0.lock().expect("no panic while held").insert(id, rows);
+            self.0.lock().expect("not poisoned").insert(id, rows);
         }
         Ok(())
     }
@@ -342,7 +342,7 @@ pub(crate) fn config(lineage: &str, restart: RestartStrategy) -> JobConfig {
 }
 
 pub(crate) fn check(committed: &Committed) {
-    let committed = committed.0.lock().expect("no panic while held");
+    let committed = committed.0.lock().expect("not poisoned");
     let mut rows: Rows = committed.values().flatten().copied().collect();
     rows.sort_unstable();
     let numbers: Vec<i64> = rows.iter().map(|(number, _)| *number).collect();
@@ -371,10 +371,10 @@ fn a_bounded_job_finishes_with_all_rows_at_any_parallelism() {
             restart: RestartStrategy::None,
         };
         let lineage = new_lineage();
-        let storage = CheckpointStorage::in_memory(&lineage).expect("memory");
+        let storage = CheckpointStorage::in_memory(&lineage).expect("in-memory storage");
         let job =
-            start(graph(&setup, &committed), config(&lineage, setup.restart), storage, None).expect("valid");
-        assert_eq!(job.wait().expect("no failure"), JobStatus::Finished);
+            start(graph(&setup, &committed), config(&lineage, setup.restart), storage, None).expect("the job starts");
+        assert_eq!(job.wait().expect("the job does not fail"), JobStatus::Finished);
         check(&committed);
     }
 }
@@ -386,11 +386,11 @@ fn a_failed_region_restarts_from_the_latest_checkpoint() {
         let pause = Duration::from_micros(200);
         let setup = Setup { parallelism: (2, 3, 2), fuse, panics, pause, restart: FAST_RESTART };
         let lineage = new_lineage();
-        let storage = CheckpointStorage::in_memory(&lineage).expect("memory");
+        let storage = CheckpointStorage::in_memory(&lineage).expect("in-memory storage");
         let job =
-            start(graph(&setup, &committed), config(&lineage, setup.restart), storage, None).expect("valid");
+            start(graph(&setup, &committed), config(&lineage, setup.restart), storage, None).expect("the job starts");
         let (status, restarts) = wait(job);
-        assert_eq!((status.expect("restarted"), restarts), (JobStatus::Finished, 1), "fuse {fuse}");
+        assert_eq!((status.expect("the job restarts"), restarts), (JobStatus::Finished, 1), "fuse {fuse}");
         check(&committed);
     }
 }
@@ -405,11 +405,11 @@ fn failing_commit_is_retried_until_it_succeeds() {
         let pause = Duration::from_micros(200);
         let setup = Setup { parallelism: (2, 1, 1), fuse: u64::MAX, panics: false, pause, restart };
         let lineage = new_lineage();
-        let storage = CheckpointStorage::in_memory(&lineage).expect("memory");
+        let storage = CheckpointStorage::in_memory(&lineage).expect("in-memory storage");
         let mut config = config(&lineage, setup.restart.clone());
         config.checkpointing.interval_ms = interval_ms;
-        let job = start(graph(&setup, &committed), config, storage, None).expect("valid");
-        assert_eq!(job.wait().expect("it was committed in the end"), JobStatus::Finished);
+        let job = start(graph(&setup, &committed), config, storage, None).expect("the job starts");
+        assert_eq!(job.wait().expect("the job ends"), JobStatus::Finished);
         check(&committed);
     }
 }
@@ -444,16 +444,16 @@ fn a_job_resumes_in_another_process_at_another_parallelism() {
 
     // Slow enough that a checkpoint completes before the failure.
     let slow = Setup { pause: Duration::from_millis(30), ..failing((2, 2, 2), 60) };
-    let error = run_in(directory.path(), slow, &committed, false).expect_err("the fuse");
+    let error = run_in(directory.path(), slow, &committed, false).expect_err("the injected failure");
     assert!(error.to_string().contains("count (subtask"), "{error}");
 
-    run_in(directory.path(), failing((1, 3, 1), 15), &committed, true).expect_err("the fuse again");
+    run_in(directory.path(), failing((1, 3, 1), 15), &committed, true).expect_err("the second injected failure");
     let status = run_in(directory.path(), failing((3, 1, 2), u64::MAX), &committed, true);
-    assert_eq!(status.expect("no failure"), JobStatus::Finished);
+    assert_eq!(status.expect("the job does not fail"), JobStatus::Finished);
     check(&committed);
 
     let again = run_in(directory.path(), failing((1, 1, 1), u64::MAX), &committed, true);
-    assert_eq!(again.expect("nothing to do"), JobStatus::Finished);
+    assert_eq!(again.expect("the finished job restores"), JobStatus::Finished);
     check(&committed);
 }
 
@@ -467,22 +467,22 @@ fn corrupt_checkpoint_is_rejected() {
         pause: Duration::ZERO,
         restart: RestartStrategy::None,
     };
-    run_in(directory.path(), setup(), &Committed::default(), false).expect("no failure");
+    run_in(directory.path(), setup(), &Committed::default(), false).expect("the job does not fail");
     let location = locate(directory.path()).expect("a checkpoint");
     let chk = directory.path().join(&location.lineage).join(format!("chk-{}", location.checkpoint));
     for file in ["state-0", "state-master", "_metadata"] {
-        let good = std::fs::read(chk.join(file)).expect("readable");
+        let good = std::fs::read(chk.join(file)).expect("the data is readable");
         for bad in [&good[..good.len() / 2], &[]] {
-            std::fs::write(chk.join(file), bad).expect("writable");
-            let error = run_in(directory.path(), setup(), &Committed::default(), true).expect_err("damaged");
+            std::fs::write(chk.join(file), bad).expect("the write succeeds");
+            let error = run_in(directory.path(), setup(), &Committed::default(), true).expect_err("the data is corrupt");
             assert!(error.to_string().contains("truncated"), "{error}");
         }
         let mut flipped = good.clone();
         flipped[good.len() / 2] ^= 1;
-        std::fs::write(chk.join(file), flipped).expect("writable");
-        let error = run_in(directory.path(), setup(), &Committed::default(), true).expect_err("damaged");
+        std::fs::write(chk.join(file), flipped).expect("the write succeeds");
+        let error = run_in(directory.path(), setup(), &Committed::default(), true).expect_err("the data is corrupt");
         assert!(error.to_string().contains("checksum"), "{error}");
-        std::fs::write(chk.join(file), good).expect("writable");
+        std::fs::write(chk.join(file), good).expect("the write succeeds");
     }
 }
 
@@ -500,15 +500,15 @@ fn nothing_is_committed_while_the_pointer_cannot_be_written() {
 
     let lineage = new_lineage();
     // Make pointer writes fail: the pointer file cannot replace a non-empty directory.
-    std::fs::create_dir_all(directory.path().join(&lineage).join("_latest/in-the-way")).expect("writable");
-    let storage = CheckpointStorage::directory(directory.path(), &lineage).expect("writable");
+    std::fs::create_dir_all(directory.path().join(&lineage).join("_latest/in-the-way")).expect("the directory is created");
+    let storage = CheckpointStorage::directory(directory.path(), &lineage).expect("the directory is created");
     let mut config = config(&lineage, RestartStrategy::None);
     config.checkpointing.tolerable_failures = 10;
 
-    let error = start(graph(&setup, &committed), config, storage, None).expect("valid").wait();
+    let error = start(graph(&setup, &committed), config, storage, None).expect("the job starts").wait();
     let error = error.expect_err("no checkpoint completes").to_string();
     assert!(error.contains("_latest"), "{error}");
-    assert!(committed.0.lock().expect("no panic while held").is_empty(), "rows of no checkpoint");
+    assert!(committed.0.lock().expect("not poisoned").is_empty(), "rows were committed without a checkpoint");
 }
 
 #[test]
@@ -522,7 +522,7 @@ fn list_state_is_redistributed_evenly_and_completely() {
     }
     let mut all = Vec::new();
     for subtask in 0..5 {
-        let share = RestoredState::share(&segments, subtask, 5, |_| false).expect("one fingerprint");
+        let share = RestoredState::share(&segments, subtask, 5, |_| false).expect("the fingerprints match");
         let items: Vec<u8> = share.list("items", "f").expect("the same fingerprint").map(|i| i[0]).collect();
         assert!((2..=3).contains(&items.len()));
         assert!(share.list("items", "g").is_err());

@@ -69,7 +69,7 @@ impl SourceReader<Pairs> for HangingSource {
 }
 
 #[test]
-fn job_ends_although_a_task_hangs() {
+fn hanging_task_does_not_block_the_end_of_the_job() {
     let (hangs, hung) = mpsc::channel();
     let is_released = Arc::new(AtomicBool::new(false));
     let source = Arc::new(HangingSource { hangs, is_released: is_released.clone() });
@@ -84,12 +84,12 @@ fn job_ends_although_a_task_hangs() {
     let cancellation =
         CancellationConfig { timeout: Some(Duration::from_millis(20)), ..CancellationConfig::default() };
     let config = JobConfig { cancellation, ..config(&lineage, RestartStrategy::None) };
-    let storage = CheckpointStorage::in_memory(&lineage).expect("storage");
-    let job = start(graph, config, storage, None).expect("valid");
+    let storage = CheckpointStorage::in_memory(&lineage).expect("in-memory storage");
+    let job = start(graph, config, storage, None).expect("the job starts");
 
-    hung.recv().expect("it polls");
+    hung.recv().expect("the reader is polled");
     job.cancel();
-    assert_eq!(job.wait().expect("no failure"), JobStatus::Canceled);
+    assert_eq!(job.wait().expect("the job does not fail"), JobStatus::Canceled);
     let is_listed = || left_behind().iter().any(|task| task.task == "stuck (subtask 0)");
     assert!(is_listed());
 

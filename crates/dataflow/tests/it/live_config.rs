@@ -120,7 +120,7 @@ fn graph(parallelism: (usize, usize), pause: Duration, fuse: &Fuse, committed: &
 /// Asserts that each number is committed once and revisions never decrease. Returns the revisions in
 /// checkpoint order.
 fn check(committed: &Committed) -> Vec<u64> {
-    let committed = committed.0.lock().expect("no panic while held");
+    let committed = committed.0.lock().expect("not poisoned");
     let mut by_checkpoint: BTreeMap<u64, BTreeSet<i64>> = BTreeMap::new();
     let mut numbers = Vec::new();
     for (id, rows) in committed.iter() {
@@ -149,7 +149,7 @@ fn run_with_config_changes(
                 return;
             }
             // Sometimes deliver a stale revision.
-            job_config.reconfigure(revision(if n % 5 == 0 { n / 2 } else { n })).expect("small");
+            job_config.reconfigure(revision(if n % 5 == 0 { n / 2 } else { n })).expect("the configuration is small");
             std::thread::sleep(Duration::from_millis(2));
         }
     });
@@ -165,18 +165,18 @@ fn each_row_sees_one_revision_despite_failures() {
     for (parallelism, fuse) in [((1, 1), u64::MAX), ((2, 3), 60), ((3, 2), 200)] {
         let committed = Committed::default();
         let lineage = new_lineage();
-        let storage = CheckpointStorage::in_memory(&lineage).expect("memory");
+        let storage = CheckpointStorage::in_memory(&lineage).expect("in-memory storage");
         let config =
             streamkeeper_dataflow::job::JobConfig { config: revision(1), ..config(&lineage, FAST_RESTART) };
         let left = AtomicU64::new(fuse);
         let blows: Fuse = Arc::new(move || left.fetch_sub(1, Ordering::SeqCst) == 1);
         let graph = graph(parallelism, Duration::from_millis(3), &blows, &committed);
         let (status, restarts) =
-            run_with_config_changes(start(graph, config, storage, None).expect("valid"), 2);
-        assert_eq!(status.expect("restarted"), JobStatus::Finished);
+            run_with_config_changes(start(graph, config, storage, None).expect("the job starts"), 2);
+        assert_eq!(status.expect("the job restarts"), JobStatus::Finished);
         assert_eq!(restarts, u64::from(fuse < u64::MAX));
         let revisions: BTreeSet<u64> = check(&committed).into_iter().collect();
-        assert!(revisions.len() > 3, "changes came into force: {revisions:?}");
+        assert!(revisions.len() > 3, "several revisions were applied: {revisions:?}");
     }
 }
 
@@ -184,13 +184,13 @@ fn each_row_sees_one_revision_despite_failures() {
 fn config_change_applies_without_a_checkpoint_interval() {
     let committed = Committed::default();
     let lineage = new_lineage();
-    let storage = CheckpointStorage::in_memory(&lineage).expect("memory");
+    let storage = CheckpointStorage::in_memory(&lineage).expect("in-memory storage");
     let mut config = config(&lineage, RestartStrategy::None);
     config.checkpointing.interval_ms = None;
     let graph = graph((1, 2), Duration::from_millis(1), &disarmed_fuse(), &committed);
-    let job = start(graph, config, storage, None).expect("valid");
-    job.reconfigure(revision(7)).expect("small");
-    assert_eq!(wait(job).0.expect("no failure"), JobStatus::Finished);
+    let job = start(graph, config, storage, None).expect("the job starts");
+    job.reconfigure(revision(7)).expect("the configuration is small");
+    assert_eq!(wait(job).0.expect("the job does not fail"), JobStatus::Finished);
     assert!(check(&committed).contains(&7));
 }
 
@@ -224,10 +224,10 @@ fn restore_starts_with_the_checkpointed_revision() {
         let directory = tempfile::tempdir().expect("temp dir");
         let committed = Committed::default();
         let seen = committed.clone();
-        let once_committed: Fuse = Arc::new(move || !seen.0.lock().expect("no panic while held").is_empty());
-        run_in(directory.path(), false, revision(5), &once_committed, &committed).expect_err("the fuse");
+        let once_committed: Fuse = Arc::new(move || !seen.0.lock().expect("not poisoned").is_empty());
+        run_in(directory.path(), false, revision(5), &once_committed, &committed).expect_err("the injected failure");
         let resumed = run_in(directory.path(), true, revision(at_restore), &disarmed_fuse(), &committed);
-        assert_eq!(resumed.expect("no failure"), JobStatus::Finished);
+        assert_eq!(resumed.expect("the job does not fail"), JobStatus::Finished);
         let revisions = check(&committed);
         assert_eq!(revisions.last(), Some(&last));
         assert!(revisions.iter().all(|revision| *revision == 5 || *revision == last), "{revisions:?}");

@@ -42,7 +42,7 @@ fn start_job(producer: Arc<Step>, consumer: Arc<Step>) -> JobHandle {
     let lineage = new_lineage();
     let mut config = JobConfig { channel_capacity_bytes: 1 << 20, ..config(&lineage, RestartStrategy::None) };
     config.checkpointing.interval_ms = None;
-    start(graph, config, CheckpointStorage::in_memory(&lineage).expect("storage"), None).expect("valid")
+    start(graph, config, CheckpointStorage::in_memory(&lineage).expect("in-memory storage"), None).expect("the job starts")
 }
 
 fn cancel(job: JobHandle) {
@@ -74,22 +74,22 @@ fn step_with_unbounded_output_is_backpressured_and_cancellable() {
     };
 
     let job = start_job(Arc::new(producer), Arc::new(consumer));
-    let most = reports.iter().take(60).max().expect("batches arrive");
+    let peak_bytes = reports.iter().take(60).max().expect("batches arrive");
     cancel(job);
-    assert!(most <= 3 * MAX_BATCH_BYTES, "{most} bytes were in flight");
+    assert!(peak_bytes <= 3 * MAX_BATCH_BYTES, "{peak_bytes} bytes were in flight");
 }
 
 #[test]
 fn step_without_output_is_cancelled_at_its_interrupt_check() {
     let (report, reports) = mpsc::channel();
     let producer = move |_: Pairs, _: &mut dyn Output<Pairs>| {
-        report.send(()).expect("the test waits");
+        report.send(()).expect("the test is receiving");
         loop {
             interrupt::check()?;
             std::thread::yield_now();
         }
     };
     let job = start_job(Arc::new(producer), Arc::new(|_, _| Ok(())));
-    reports.recv().expect("the step begins");
+    reports.recv().expect("the step starts");
     cancel(job);
 }

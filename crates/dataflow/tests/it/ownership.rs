@@ -68,11 +68,11 @@ fn wait_for_deletion(lineage: &Path) {
 
 fn cancel(job: JobHandle) {
     job.cancel();
-    assert_eq!(job.wait().expect("no failure"), JobStatus::Canceled);
+    assert_eq!(job.wait().expect("the job does not fail"), JobStatus::Canceled);
 }
 
 fn files(directory: &Path) -> Vec<PathBuf> {
-    let paths = std::fs::read_dir(directory).expect("readable").map(|entry| entry.expect("readable").path());
+    let paths = std::fs::read_dir(directory).expect("the directory is readable").map(|entry| entry.expect("a directory entry").path());
     let mut files: Vec<_> =
         paths.flat_map(|path| if path.is_dir() { files(&path) } else { vec![path] }).collect();
     files.sort();
@@ -81,7 +81,7 @@ fn files(directory: &Path) -> Vec<PathBuf> {
 
 fn assert_restorable(path: &Path) {
     let (storage, manifest) = open(path).expect("a checkpoint");
-    storage.verify(&manifest).expect("intact");
+    storage.verify(&manifest).expect("the checkpoint is intact");
 }
 
 #[test]
@@ -101,9 +101,9 @@ fn only_the_newest_checkpoint_of_an_ended_run_is_resumed_in_its_lineage() {
         let second = tempfile::tempdir().expect("temp dir");
         let committed = Committed::default();
         let job =
-            run(counting_graph(&committed, LONG_PAUSE), &settings(first.path(), 2), None).expect("valid");
+            run(counting_graph(&committed, LONG_PAUSE), &settings(first.path(), 2), None).expect("the job starts");
         assert_eq!([checkpoint(&job), checkpoint(&job)], [Ok(1), Ok(2)]);
-        let lineage = job.checkpoints().expect("durable").to_owned();
+        let lineage = job.checkpoints().expect("checkpoints are durable").to_owned();
         let mut job = Some(job);
         job.take_if(|_| !is_alive).into_iter().for_each(cancel);
 
@@ -117,8 +117,8 @@ fn only_the_newest_checkpoint_of_an_ended_run_is_resumed_in_its_lineage() {
         }
         // A fork of the older checkpoint commits the same rows again, so it needs a separate sink.
         let sink = if name == "chk-1" { Committed::default() } else { committed.clone() };
-        let next = run(counting_graph(&sink, Duration::ZERO), &settings, Some(&from)).expect("restorable");
-        assert_eq!(next.wait().expect("no failure"), JobStatus::Finished);
+        let next = run(counting_graph(&sink, Duration::ZERO), &settings, Some(&from)).expect("the job restores");
+        assert_eq!(next.wait().expect("the job does not fail"), JobStatus::Finished);
         check(&sink);
 
         let case = format!("alive: {is_alive}, from {name:?}");
@@ -137,18 +137,18 @@ fn fenced_owner_fails_without_changing_the_checkpoints() {
     let committed = Committed::default();
     let settings = settings(directory.path(), 1);
     let tolerant = JobSettings { tolerable_failures: 1_000, ..settings.clone() };
-    let old = run(counting_graph(&committed, LONG_PAUSE), &tolerant, None).expect("valid");
+    let old = run(counting_graph(&committed, LONG_PAUSE), &tolerant, None).expect("the job starts");
     assert_eq!(checkpoint(&old), Ok(1));
-    let lineage = old.checkpoints().expect("durable").to_owned();
+    let lineage = old.checkpoints().expect("checkpoints are durable").to_owned();
     // Simulate a file server that drops the lock of a frozen client, which had begun checkpoint 7.
-    std::fs::remove_file(lineage.join("_lock")).expect("it is locked");
-    std::fs::create_dir(lineage.join("chk-7")).expect("writable");
-    let new = run(counting_graph(&committed, Duration::ZERO), &settings, Some(&lineage)).expect("restorable");
-    assert_eq!(new.wait().expect("no failure"), JobStatus::Finished);
+    std::fs::remove_file(lineage.join("_lock")).expect("the lock file exists");
+    std::fs::create_dir(lineage.join("chk-7")).expect("the directory is created");
+    let new = run(counting_graph(&committed, Duration::ZERO), &settings, Some(&lineage)).expect("the job restores");
+    assert_eq!(new.wait().expect("the job does not fail"), JobStatus::Finished);
     assert_eq!(locate(&lineage).expect("a checkpoint").checkpoint, 8);
 
     let before = files(&lineage);
-    checkpoint(&old).expect_err("it is fenced");
+    checkpoint(&old).expect_err("the owner is fenced");
     assert!(old.wait().is_err_and(|error| error.to_string().contains("fenced")));
     assert_eq!(files(&lineage), before);
     check(&committed);
@@ -216,7 +216,7 @@ fn incremental() -> ConstantStateOperator {
 }
 
 #[test]
-fn a_full_checkpoint_replaces_one_whose_files_are_lost() {
+fn lost_checkpoint_files_cause_a_full_checkpoint() {
     let damages: [fn(&Path) -> std::io::Result<()>; 4] = [
         |lineage| std::fs::remove_dir_all(lineage.join("chk-1")),
         |lineage| std::fs::remove_file(lineage.join("chk-2/state-0")),
@@ -225,15 +225,15 @@ fn a_full_checkpoint_replaces_one_whose_files_are_lost() {
     ];
     for damage in damages {
         let directory = tempfile::tempdir().expect("temp dir");
-        let job = run(chain_of(vec![incremental]), &settings(directory.path(), 1), None).expect("valid");
+        let job = run(chain_of(vec![incremental]), &settings(directory.path(), 1), None).expect("the job starts");
         assert_eq!([1, 2, 3].map(|_| checkpoint(&job)), [Ok(1), Ok(2), Ok(3)]);
-        let lineage = job.checkpoints().expect("durable").to_owned();
+        let lineage = job.checkpoints().expect("checkpoints are durable").to_owned();
         wait_for_deletion(&lineage);
-        damage(&lineage).expect("checkpoint 3 refers to it");
+        damage(&lineage).expect("checkpoint 3 refers to the file");
         assert_eq!(checkpoint(&job), Ok(5), "checkpoint 4 is aborted, and the request retried");
         assert_restorable(&lineage);
         assert_eq!(checkpoint(&job), Ok(6));
-        assert!(job.metrics().last_checkpoint_size.get() < 100_000, "it is incremental again");
+        assert!(job.metrics().last_checkpoint_size.get() < 100_000, "checkpoints are incremental again");
         assert_restorable(&lineage);
         cancel(job);
     }
@@ -244,11 +244,11 @@ fn job_survives_the_loss_of_its_checkpoint_disk_and_finishes_once_it_is_replaced
     let directory = tempfile::tempdir().expect("temp dir");
     let disk = directory.path().join("disk");
     let committed = Committed::default();
-    let job = run(counting_graph(&committed, LONG_PAUSE / 10), &settings(&disk, 1), None).expect("valid");
-    checkpoint(&job).expect("complete");
+    let job = run(counting_graph(&committed, LONG_PAUSE / 10), &settings(&disk, 1), None).expect("the job starts");
+    checkpoint(&job).expect("the checkpoint completes");
 
-    std::fs::rename(&disk, directory.path().join("lost")).expect("writable");
-    std::fs::write(&disk, "").expect("writable");
+    std::fs::rename(&disk, directory.path().join("lost")).expect("the rename succeeds");
+    std::fs::write(&disk, "").expect("the write succeeds");
     checkpoint(&job).expect_err("the disk is lost");
     while job.vertices().iter().any(|vertex| vertex.finished < vertex.subtasks.len()) {
         assert!(!job.is_done());
@@ -256,10 +256,10 @@ fn job_survives_the_loss_of_its_checkpoint_disk_and_finishes_once_it_is_replaced
     }
     checkpoint(&job).expect_err("the disk is still lost");
 
-    std::fs::remove_file(&disk).expect("writable");
+    std::fs::remove_file(&disk).expect("the file is removed");
     // The request shortens the wait for the next attempt. It is rejected if the job is already finishing.
     let _ = checkpoint(&job);
-    assert_eq!(job.wait().expect("no failure"), JobStatus::Finished);
+    assert_eq!(job.wait().expect("the job does not fail"), JobStatus::Finished);
     check(&committed);
 }
 
@@ -270,11 +270,11 @@ fn deltas_do_not_pin_the_superseded_state_of_other_operators() {
         bytes: MIB,
         ..ConstantStateOperator::default()
     }]);
-    let job = run(graph, &settings(directory.path(), 1), None).expect("valid");
+    let job = run(graph, &settings(directory.path(), 1), None).expect("the job starts");
     for _ in 0..10 {
-        checkpoint(&job).expect("complete");
-        wait_for_deletion(job.checkpoints().expect("durable"));
-        let size = |file: &PathBuf| file.metadata().expect("there").len();
+        checkpoint(&job).expect("the checkpoint completes");
+        wait_for_deletion(job.checkpoints().expect("checkpoints are durable"));
+        let size = |file: &PathBuf| file.metadata().expect("the file exists").len();
         let stored: u64 = files(directory.path()).iter().map(size).sum();
         assert!(stored <= 3 * 2 * MIB as u64, "{stored} bytes for 2 MiB of state");
     }
@@ -299,10 +299,10 @@ fn job_whose_restore_fails_never_reports_the_running_status() {
     let directory = tempfile::tempdir().expect("temp dir");
     let restart = RestartStrategy::FixedDelay { attempts: 3, delay_ms: 1 };
     let settings = JobSettings { restart, ..settings(directory.path(), 1) };
-    let job = run(chain_of(vec![incremental]), &settings, None).expect("valid");
-    checkpoint(&job).expect("complete");
+    let job = run(chain_of(vec![incremental]), &settings, None).expect("the job starts");
+    checkpoint(&job).expect("the checkpoint completes");
     cancel(job);
-    let job = run(chain_of(vec![|| Unrestorable]), &settings, Some(directory.path())).expect("it fits");
+    let job = run(chain_of(vec![|| Unrestorable]), &settings, Some(directory.path())).expect("the state is compatible");
     while !job.is_done() {
         assert_ne!(job.status(), JobStatus::Running);
         std::thread::sleep(Duration::from_millis(1));

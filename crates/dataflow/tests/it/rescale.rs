@@ -16,16 +16,16 @@ use streamkeeper_test_rounds::Xorshift;
 use crate::exactly_once::{Committed, PER_SPLIT, SPLITS, Setup, check, graph};
 use crate::workers::{Cluster, RESTARTS, ReportEnvelope, start_single_worker};
 
-/// A run, as its leader sees it.
+/// A job run under test, together with its simulated cluster.
 struct Run {
     random: Xorshift,
     cluster: Cluster,
     inbox: mpsc::Receiver<ReportEnvelope>,
     committed: Committed,
     setup: Setup,
-    /// Only move slots, without changing the parallelism.
+    /// Whether rescaling only moves slots, without changing the parallelism.
     moves_only: bool,
-    /// `None` only while the master is being replaced.
+    /// The job's handle. `None` only while the master is being replaced.
     job: Option<JobHandle>,
 }
 
@@ -63,16 +63,16 @@ impl Run {
 
     /// Replaces the master. Returns false if the job has already finished.
     fn take_over(&mut self, change: impl FnOnce(&mut Self, &mut Adoption)) -> bool {
-        let previous_job = self.job.take().expect("it leads");
+        let previous_job = self.job.take().expect("a master is running");
         previous_job.abandon();
-        match previous_job.wait().expect("no failure") {
+        match previous_job.wait().expect("the job does not fail") {
             JobStatus::Suspended => {}
             JobStatus::Finished => return false,
             other => panic!("{other:?}"),
         }
 
         let next = self.cluster.adoption();
-        let StartMode::Adopt { retained, mut adoption } = next else { unreachable!("it adopts") };
+        let StartMode::Adopt { retained, mut adoption } = next else { unreachable!("the master adopts the tasks") };
         let checkpoint = retained.last().copied();
         change(self, &mut adoption);
 
@@ -83,7 +83,7 @@ impl Run {
             }
             // Like a cluster leader, close the workers whose tasks are not paused at this checkpoint.
             if !inventory.tasks.iter().all(|task| task.standing.is_some() && task.standing == checkpoint) {
-                let executors = self.cluster.shared.executors.lock().expect("no panic while held");
+                let executors = self.cluster.shared.executors.lock().expect("not poisoned");
                 executors[worker].plan(&self.cluster.graph);
             }
             inventory.fingerprint = fingerprint;
@@ -107,8 +107,8 @@ impl Run {
             outcome.is_some()
         });
         let Some(Ok(_)) = outcome else { return };
-        let what = if self.moves_only { 1 } else { self.random.below(4) };
-        self.take_over(|run, adoption| match what {
+        let change_kind = if self.moves_only { 1 } else { self.random.below(4) };
+        self.take_over(|run, adoption| match change_kind {
             // The rescale was abandoned.
             0 => {}
             1 if adoption.slots.len() > 1 => adoption.slots.swap(0, 1),
@@ -121,7 +121,7 @@ impl Run {
     }
 
     fn job(&self) -> &JobHandle {
-        self.job.as_ref().expect("it leads")
+        self.job.as_ref().expect("a master is running")
     }
 
     fn is_done(&self) -> bool {
@@ -130,7 +130,7 @@ impl Run {
 
     fn finish(self, seed: u64) -> Committed {
         if let Some(job) = self.job {
-            assert_eq!(job.wait().expect("no failure"), JobStatus::Finished, "seed {seed}");
+            assert_eq!(job.wait().expect("the job does not fail"), JobStatus::Finished, "seed {seed}");
         }
         check(&self.committed);
         self.committed
@@ -156,12 +156,12 @@ fn rescaling_reassigns_key_groups_without_reprocessing_rows() {
         }
         let work = run.finish(seed).1.clone();
         let done = [&work.read, &work.counted].map(|count| count.load(Ordering::SeqCst));
-        assert_eq!(done, [SPLITS * PER_SPLIT; 2], "seed {seed}: read and counted");
+        assert_eq!(done, [SPLITS * PER_SPLIT; 2], "seed {seed}: each row is read and counted once");
         reassigned += work.reassigned.load(Ordering::SeqCst);
-        assert!(reassigned > before, "seed {seed}: tasks went on with their state");
+        assert!(reassigned > before, "seed {seed}: no task was reassigned");
         restored += work.restored.load(Ordering::SeqCst);
     }
-    assert!(reassigned > 20 && restored > 20, "tasks went on with their state: {reassigned}, {restored}");
+    assert!(reassigned > 20 && restored > 20, "{reassigned} reassigned, {restored} restored");
 }
 
 /// Rescales while workers die and masters are replaced at random times, sometimes without a change of plan.
@@ -199,11 +199,11 @@ impl Run {
     fn kill(&mut self) {
         let at = self.random.below(3) as usize;
         let victim = {
-            let mut executors = self.cluster.shared.executors.lock().expect("no panic while held");
-            let id = executors.keys().nth(at).cloned().expect("there are three");
+            let mut executors = self.cluster.shared.executors.lock().expect("not poisoned");
+            let id = executors.keys().nth(at).cloned().expect("three items exist");
             executors.remove(&id).map(|running| (id, running.executor))
         };
-        let (id, executor) = victim.expect("it was there");
+        let (id, executor) = victim.expect("the file exists");
         self.job().worker_lost(&id);
         executor.close();
         self.cluster.start_worker();
@@ -211,12 +211,12 @@ impl Run {
     }
 
     fn lose_leader(&mut self) -> bool {
-        let some = self.random.below(2) == 0;
+        let notifies_all = self.random.below(2) == 0;
         for (at, running) in
-            self.cluster.shared.executors.lock().expect("no panic while held").values().enumerate()
+            self.cluster.shared.executors.lock().expect("not poisoned").values().enumerate()
         {
             // The next leader reaches some workers before they notice the leader change.
-            if some || at == 0 {
+            if notifies_all || at == 0 {
                 running.executor.leader_lost();
             }
         }
@@ -228,7 +228,7 @@ impl Run {
 fn rescaling_is_exactly_once_when_workers_and_masters_die() {
     let reassigned = |seed| run_under_faults(seed).1.reassigned.load(Ordering::SeqCst);
     let reassigned: u64 = (100..116).map(reassigned).sum();
-    assert!(reassigned > 10, "tasks went on with their state: {reassigned}");
+    assert!(reassigned > 10, "only {reassigned} tasks were reassigned");
 }
 
 /// Starts one worker with all tasks, and returns it with its report channel.
@@ -251,7 +251,7 @@ fn one_worker() -> (TaskExecutor, mpsc::Receiver<Report>) {
 fn inventory(executor: &TaskExecutor) -> Inventory {
     let (told, inventory) = mpsc::channel();
     executor.with_inventory(move |inventory| drop(told.send(inventory)));
-    inventory.recv_timeout(Duration::from_secs(30)).expect("it runs")
+    inventory.recv_timeout(Duration::from_secs(30)).expect("a message arrives")
 }
 
 /// Sends a barrier, and waits until all tasks have passed it.

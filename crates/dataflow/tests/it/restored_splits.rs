@@ -18,7 +18,7 @@ use crate::exactly_once::{config, wait};
 
 type Times = Records<u64>;
 
-/// Splits that have been read up to these times; each has one more record.
+/// A source whose splits have been read up to these event times. Each split has one more record.
 struct RestoredSource(&'static [Timestamp]);
 
 struct Splits(Vec<Split>);
@@ -94,7 +94,7 @@ impl Operator<Times, Times> for WatermarkRecorder {
     fn on_batch(&mut self, _: usize, batch: Times, _: &mut dyn Output<Times>) -> OperatorResult<()> {
         self.1
             .lock()
-            .expect("no panic while held")
+            .expect("not poisoned")
             .extend(batch.timestamps.iter().map(|time| (*time, self.0)));
         Ok(())
     }
@@ -114,9 +114,9 @@ fn recorder(seen: &Arc<Mutex<Vec<(Timestamp, Timestamp)>>>) -> OperatorNode<Time
 
 fn run(graph: JobGraph) {
     let lineage = new_lineage();
-    let storage = CheckpointStorage::in_memory(&lineage).expect("memory");
+    let storage = CheckpointStorage::in_memory(&lineage).expect("in-memory storage");
     let config = config(&lineage, RestartStrategy::None);
-    assert!(matches!(wait(start(graph, config, storage, None).expect("valid")).0, Ok(JobStatus::Finished)));
+    assert!(matches!(wait(start(graph, config, storage, None).expect("the job starts")).0, Ok(JobStatus::Finished)));
 }
 
 #[test]
@@ -125,15 +125,15 @@ fn records_of_a_lagging_split_are_not_late() {
     let mut graph = JobGraph::new(1);
     graph.add_source("begun", "begun", 1, Arc::new(RestoredSource(&[0, 100])), None, vec![recorder(&seen)]);
     run(graph);
-    assert_eq!(*seen.lock().expect("no panic while held"), [(1, 0), (101, 100)]);
+    assert_eq!(*seen.lock().expect("not poisoned"), [(1, 0), (101, 100)]);
 }
 
 /// An operator that delays the final watermark, unless its subtask has records.
-struct Slow {
+struct DelayFinalWatermark {
     has_records: bool,
 }
 
-impl Operator<Times, Times> for Slow {
+impl Operator<Times, Times> for DelayFinalWatermark {
     fn open(&mut self, _: &OperatorContext) -> OperatorResult<()> {
         Ok(())
     }
@@ -156,7 +156,7 @@ fn reader_without_splits_does_not_block_watermarks_even_if_forwarding_is_slow() 
     let seen = Arc::default();
     let mut graph = JobGraph::new(2);
     let from = graph.add_source("begun", "begun", 2, Arc::new(RestoredSource(&[100])), None, vec![]);
-    let slow = || Box::new(Slow { has_records: false }) as Box<dyn Operator<Times, Times>>;
+    let slow = || Box::new(DelayFinalWatermark { has_records: false }) as Box<dyn Operator<Times, Times>>;
     let slow = OperatorNode::new("slow", "slow", Arc::new(slow));
     let from =
         graph.add_operator(2, vec![Input { from, exchange: Exchange::Forward, index: 0 }], slow, vec![]);
@@ -168,7 +168,7 @@ fn reader_without_splits_does_not_block_watermarks_even_if_forwarding_is_slow() 
     );
 
     run(graph);
-    assert_eq!(*seen.lock().expect("no panic while held"), [(101, 100)]);
+    assert_eq!(*seen.lock().expect("not poisoned"), [(101, 100)]);
 }
 
 /// A source whose second reader starts late.
@@ -226,7 +226,7 @@ fn reader_watermark_reaches_consumers_before_the_first_barrier() {
         let inputs = vec![Input { from, exchange: Exchange::Rebalance, index: 0 }];
         graph.add_operator(1, inputs, recorder(&seen), vec![]);
         run(graph);
-        let mut seen = std::mem::take(&mut *seen.lock().expect("no panic while held"));
+        let mut seen = std::mem::take(&mut *seen.lock().expect("not poisoned"));
         seen.sort_unstable();
         assert_eq!((seen.len(), seen[0]), (splits.len(), first));
     }

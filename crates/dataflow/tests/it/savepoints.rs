@@ -35,8 +35,8 @@ fn begin(setup: &Setup, committed: &Committed) -> JobHandle {
     let lineage = new_lineage();
     let mut config = config(&lineage, setup.restart.clone());
     config.checkpointing.interval_ms = None;
-    let storage = CheckpointStorage::in_memory(&lineage).expect("memory");
-    start(graph(setup, committed), config, storage, None).expect("valid")
+    let storage = CheckpointStorage::in_memory(&lineage).expect("in-memory storage");
+    start(graph(setup, committed), config, storage, None).expect("the job starts")
 }
 
 /// Starts a job from a savepoint.
@@ -53,14 +53,14 @@ fn restore_job(graph: JobGraph, savepoint: &Path, claim: bool, allow: bool) -> R
 fn trigger_and_wait(job: &JobHandle, trigger: Trigger) -> Result<CheckpointId, String> {
     let (sender, receiver) = mpsc::channel();
     job.trigger(trigger, Reply::new(move |answer| drop(sender.send(answer))));
-    receiver.recv().expect("each request is answered")
+    receiver.recv().expect("each request gets a response")
 }
 
 fn rows(committed: &Committed) -> usize {
-    committed.0.lock().expect("no panic while held").values().map(Vec::len).sum()
+    committed.0.lock().expect("not poisoned").values().map(Vec::len).sum()
 }
 
-/// Waits until rows have come to the sink.
+/// Waits until the sink has received rows.
 fn wait_for_rows(job: &JobHandle) {
     let arrived =
         || job.vertices().last().map_or(0, |sink| sink.subtasks.iter().map(|m| m.num_records_in.get()).sum());
@@ -81,23 +81,23 @@ fn job_stopped_with_savepoint_resumes_elsewhere_at_another_parallelism() {
         let job = begin(&setup((2, 3, 2)), &committed);
         wait_for_rows(&job);
         let savepoint = directory.path().join("savepoint-1");
-        let checkpoint = trigger_and_wait(&job, stop(savepoint.clone(), drain)).expect("complete");
+        let checkpoint = trigger_and_wait(&job, stop(savepoint.clone(), drain)).expect("the checkpoint completes");
         let before = rows(&committed);
-        assert!(checkpoint == 1 && before > 0, "what was written is committed before the answer");
-        assert_eq!(job.wait().expect("no failure"), JobStatus::Finished);
-        assert_eq!(rows(&committed), before, "nothing comes after it");
+        assert!(checkpoint == 1 && before > 0, "the output is committed before `stop` returns");
+        assert_eq!(job.wait().expect("the job does not fail"), JobStatus::Finished);
+        assert_eq!(rows(&committed), before, "no rows are committed after the stop");
         let moved = directory.path().join("moved");
-        std::fs::rename(&savepoint, &moved).expect("a directory of its own");
-        let manifest = read(&moved).expect("complete");
+        std::fs::rename(&savepoint, &moved).expect("the directory is renamed");
+        let manifest = read(&moved).expect("the data is readable");
         assert!(manifest.states.iter().all(|state| state.name != "$committables"));
         let written =
-            std::fs::metadata(moved.join("_metadata")).and_then(|file| file.modified()).expect("there");
+            std::fs::metadata(moved.join("_metadata")).and_then(|file| file.modified()).expect("the file exists");
         let written = written.duration_since(std::time::UNIX_EPOCH).expect("after 1970").as_millis();
         assert!(written.abs_diff(manifest.timestamp_ms as u128) < 3_600_000, "{}", manifest.timestamp_ms);
-        let job = restore_job(graph(&setup((1, 2, 3)), &committed), &moved, false, false).expect("it fits");
-        assert_eq!(job.wait().expect("no failure"), JobStatus::Finished);
+        let job = restore_job(graph(&setup((1, 2, 3)), &committed), &moved, false, false).expect("the job starts");
+        assert_eq!(job.wait().expect("the job does not fail"), JobStatus::Finished);
         check(&committed);
-        assert!(is_savepoint(&moved), "it is not the job's");
+        assert!(is_savepoint(&moved), "an unclaimed savepoint is retained");
     }
 }
 
@@ -108,23 +108,23 @@ fn savepoint_commits_nothing_until_a_job_restores_it() {
     let job = begin(&setup((2, 2, 2)), &committed);
     wait_for_rows(&job);
     let savepoint = directory.path().join("s");
-    trigger_and_wait(&job, Trigger::Savepoint(savepoint.clone())).expect("complete");
+    trigger_and_wait(&job, Trigger::Savepoint(savepoint.clone())).expect("the checkpoint completes");
     assert_eq!(rows(&committed), 0);
     job.cancel();
-    assert_eq!(job.wait().expect("no failure"), JobStatus::Canceled);
-    let job = restore_job(graph(&setup((3, 1, 1)), &committed), &savepoint, true, false).expect("it fits");
-    assert_eq!(job.wait().expect("no failure"), JobStatus::Finished);
+    assert_eq!(job.wait().expect("the job does not fail"), JobStatus::Canceled);
+    let job = restore_job(graph(&setup((3, 1, 1)), &committed), &savepoint, true, false).expect("the job starts");
+    assert_eq!(job.wait().expect("the job does not fail"), JobStatus::Finished);
     check(&committed);
-    assert!(!savepoint.exists(), "it was the job's, which did not need it any more");
+    assert!(!savepoint.exists(), "a claimed savepoint is deleted once it is unused");
 }
 
 /// Reads all files under a directory, recursively.
 fn files(directory: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
-    let paths = std::fs::read_dir(directory).expect("readable").map(|entry| entry.expect("readable").path());
+    let paths = std::fs::read_dir(directory).expect("the directory is readable").map(|entry| entry.expect("a directory entry").path());
     paths
         .flat_map(|path| match path.is_dir() {
             true => files(&path),
-            false => BTreeMap::from([(path.clone(), std::fs::read(path).expect("readable"))]),
+            false => BTreeMap::from([(path.clone(), std::fs::read(path).expect("the data is readable"))]),
         })
         .collect()
 }
@@ -134,8 +134,8 @@ fn restored_checkpoint_is_unchanged_unless_claimed() {
     let directory = temp_dir();
     let begin_another = |checkpoint: &Path, claim| {
         let lineage = new_lineage();
-        let storage = CheckpointStorage::directory(directory.path(), &lineage).expect("writable");
-        let begun = import(&storage, &lineage, checkpoint, claim).expect("complete");
+        let storage = CheckpointStorage::directory(directory.path(), &lineage).expect("the directory is created");
+        let begun = import(&storage, &lineage, checkpoint, claim).expect("the import succeeds");
         (lineage, storage, begun)
     };
     for end in ["stays", "goes at once", "is claimed"] {
@@ -143,12 +143,12 @@ fn restored_checkpoint_is_unchanged_unless_claimed() {
         let lineage = new_lineage();
         let mut quiet = config(&lineage, RestartStrategy::None);
         quiet.checkpointing.interval_ms = None;
-        let storage = CheckpointStorage::directory(directory.path(), &lineage).expect("writable");
-        let job = start(graph(&setup((2, 3, 2)), &committed), quiet, storage, None).expect("valid");
+        let storage = CheckpointStorage::directory(directory.path(), &lineage).expect("the directory is created");
+        let job = start(graph(&setup((2, 3, 2)), &committed), quiet, storage, None).expect("the job starts");
         wait_for_rows(&job);
-        let id = trigger_and_wait(&job, Trigger::Checkpoint).expect("complete");
+        let id = trigger_and_wait(&job, Trigger::Checkpoint).expect("the checkpoint completes");
         job.cancel();
-        job.wait().expect("no failure");
+        job.wait().expect("the job does not fail");
         let original = directory.path().join(&lineage);
         let checkpoint = original.join(format!("chk-{id}"));
         let before = files(&original);
@@ -156,15 +156,15 @@ fn restored_checkpoint_is_unchanged_unless_claimed() {
         let (lineage, storage, begun) = begin_another(&checkpoint, end == "is claimed");
         assert_eq!((begun, files(&original)), (id, before.clone()));
         if end == "goes at once" {
-            std::fs::remove_dir_all(&original).expect("ours");
+            std::fs::remove_dir_all(&original).expect("the directory is removed");
             let again = import(&storage, &lineage, &checkpoint, false);
-            assert_eq!(again.expect("it has begun"), id, "another leader may have to begin again");
+            assert_eq!(again.expect("the import has started"), id, "the import is idempotent");
         }
-        let restored = storage.read(begun).expect("whole");
+        let restored = storage.read(begun).expect("the data is readable");
         let mut config = config(&lineage, RestartStrategy::None);
         config.num_retained = 1;
         let job = start(graph(&setup((1, 2, 3)), &committed), config, storage, Some(restored));
-        assert_eq!(job.expect("it fits").wait().expect("no failure"), JobStatus::Finished);
+        assert_eq!(job.expect("the state is compatible").wait().expect("the job does not fail"), JobStatus::Finished);
         check(&committed);
         match end {
             "stays" => assert_eq!(files(&original), before),
@@ -181,9 +181,9 @@ fn failure_after_a_savepoint_commits_no_duplicates() {
         let mut setup = setup((2, 3, 2));
         (setup.fuse, setup.restart) = (fuse, FAST_RESTART);
         let lineage = new_lineage();
-        let storage = CheckpointStorage::in_memory(&lineage).expect("memory");
+        let storage = CheckpointStorage::in_memory(&lineage).expect("in-memory storage");
         let config = config(&lineage, FAST_RESTART);
-        let job = start(graph(&setup, &committed), config, storage, None).expect("valid");
+        let job = start(graph(&setup, &committed), config, storage, None).expect("the job starts");
         let mut taken = 0;
         for n in 0.. {
             match trigger_and_wait(&job, Trigger::Savepoint(directory.path().join(format!("{fuse}-{n}")))) {
@@ -193,12 +193,12 @@ fn failure_after_a_savepoint_commits_no_duplicates() {
             }
         }
         let (status, restarts) = wait(job);
-        assert_eq!((status.expect("restarted"), restarts), (JobStatus::Finished, 1));
+        assert_eq!((status.expect("the job restarts"), restarts), (JobStatus::Finished, 1));
         check(&committed);
         assert!(taken > 0, "a savepoint completes before or after the failure");
     }
-    for entry in std::fs::read_dir(directory.path()).expect("readable") {
-        let path = entry.expect("readable").path();
+    for entry in std::fs::read_dir(directory.path()).expect("the directory is readable") {
+        let path = entry.expect("a directory entry").path();
         assert!(!is_savepoint(&path) || read_state(&path).is_ok(), "{}", path.display());
     }
 }
@@ -209,7 +209,7 @@ fn state_of_removed_operators_is_rejected_unless_allowed() {
     let job = begin(&setup((1, 2, 1)), &Committed::default());
     wait_for_rows(&job);
     let savepoint = directory.path().join("s");
-    trigger_and_wait(&job, stop(savepoint.clone(), false)).expect("complete");
+    trigger_and_wait(&job, stop(savepoint.clone(), false)).expect("the checkpoint completes");
 
     let committed = Committed::default();
     let changed = || {
@@ -225,14 +225,14 @@ fn state_of_removed_operators_is_rejected_unless_allowed() {
         graph
     };
 
-    let error = restore_job(changed(), &savepoint, false, false).err().expect("refused").to_string();
+    let error = restore_job(changed(), &savepoint, false, false).err().expect("the call is rejected").to_string();
     assert!(
         error.contains("count in `count` (`counts`)") && error.contains("--allow-non-restored-state"),
         "{error}"
     );
 
-    let job = restore_job(changed(), &savepoint, false, true).expect("allowed");
-    assert_eq!(job.wait().expect("no failure"), JobStatus::Finished);
+    let job = restore_job(changed(), &savepoint, false, true).expect("non-restored state is allowed");
+    assert_eq!(job.wait().expect("the job does not fail"), JobStatus::Finished);
     assert!(rows(&committed) > 0);
 }
 
@@ -240,19 +240,19 @@ fn state_of_removed_operators_is_rejected_unless_allowed() {
 fn dispose_deletes_only_savepoints_and_only_their_files() {
     let directory = temp_dir();
     let savepoint = directory.path().join("s");
-    let error = dispose(&savepoint).expect_err("there is none").to_string();
+    let error = dispose(&savepoint).expect_err("no savepoint exists").to_string();
     assert!(error.contains("not a savepoint"), "{error}");
 
     let job = begin(&setup((1, 1, 1)), &Committed::default());
-    trigger_and_wait(&job, Trigger::Savepoint(savepoint.clone())).expect("complete");
-    std::fs::write(savepoint.join("notes.txt"), "mine").expect("writable");
+    trigger_and_wait(&job, Trigger::Savepoint(savepoint.clone())).expect("the checkpoint completes");
+    std::fs::write(savepoint.join("notes.txt"), "mine").expect("the write succeeds");
     dispose(&savepoint).expect("a savepoint");
-    let left: Vec<_> = std::fs::read_dir(&savepoint).expect("it stays").collect();
+    let left: Vec<_> = std::fs::read_dir(&savepoint).expect("the directory is readable").collect();
     assert_eq!(left.len(), 1);
 
     let checkpoint = directory.path().join("chk-7");
-    trigger_and_wait(&job, Trigger::Savepoint(checkpoint.clone())).expect("complete");
-    let error = dispose(&checkpoint).expect_err("named as one of a job").to_string();
+    trigger_and_wait(&job, Trigger::Savepoint(checkpoint.clone())).expect("the checkpoint completes");
+    let error = dispose(&checkpoint).expect_err("a checkpoint is not a savepoint").to_string();
     assert!(error.contains("a checkpoint") && checkpoint.join("_metadata").is_file(), "{error}");
 
     job.cancel();

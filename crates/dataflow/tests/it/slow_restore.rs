@@ -73,9 +73,9 @@ fn restore_may_exceed_the_checkpoint_timeout() {
     let lineage = new_lineage();
     let mut config = config(&lineage, RestartStrategy::FixedDelay { attempts: 1, delay_ms: 1 });
     config.checkpointing.timeout_ms = (FRAME_PAUSE * u32::from(FRAMES)).as_millis() as i64 * 3 / 5;
-    let storage = CheckpointStorage::in_memory(&lineage).expect("storage");
+    let storage = CheckpointStorage::in_memory(&lineage).expect("in-memory storage");
 
-    let (status, restarts) = wait(start(graph, config, storage, None).expect("valid"));
-    assert_eq!((status.expect("no failure"), restarts), (JobStatus::Finished, 1));
+    let (status, restarts) = wait(start(graph, config, storage, None).expect("the job starts"));
+    assert_eq!((status.expect("the job does not fail"), restarts), (JobStatus::Finished, 1));
     assert_eq!(restored_frames.load(Ordering::Relaxed), usize::from(FRAMES));
 }

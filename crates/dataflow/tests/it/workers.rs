@@ -67,7 +67,7 @@ impl Network for InProcessNetwork {
 
 impl Frames {
     fn with<T>(&self, channel: ChannelId, f: impl FnOnce(&mut Queue) -> T) -> T {
-        f(self.queues.lock().expect("no panic while held").entry(channel).or_default())
+        f(self.queues.lock().expect("not poisoned").entry(channel).or_default())
     }
 }
 
@@ -123,7 +123,7 @@ impl Workers for WorkerConnections {
         current: &[Option<Worker>],
         attempts: &BTreeMap<usize, u32>,
     ) -> Result<Option<Vec<Worker>>, LeadershipLost> {
-        let executors = self.0.executors.lock().expect("no panic while held");
+        let executors = self.0.executors.lock().expect("not poisoned");
         let alive: Vec<Worker> = executors.values().map(|running| running.worker.clone()).collect();
         if alive.is_empty() {
             return Ok(None);
@@ -133,16 +133,16 @@ impl Workers for WorkerConnections {
         let placed: Vec<Worker> =
             (0..slots).map(|slot| keep(slot).unwrap_or_else(|| alive[slot % alive.len()].clone())).collect();
 
-        self.0.slots.lock().expect("no panic while held").clone_from(&placed);
-        self.0.attempts.lock().expect("no panic while held").clone_from(attempts);
+        self.0.slots.lock().expect("not poisoned").clone_from(&placed);
+        self.0.attempts.lock().expect("not poisoned").clone_from(attempts);
         Ok(Some(placed))
     }
 
     fn send(&mut self, worker: &WorkerId, order: Order) {
         // Serialize the order, as the network transport does.
         let bytes = postcard::to_allocvec(&order).expect("an order can be sent");
-        let order = postcard::from_bytes(&bytes).expect("and read");
-        if let Some(running) = self.0.executors.lock().expect("no panic while held").get(worker) {
+        let order = postcard::from_bytes(&bytes).expect("the message is decoded");
+        if let Some(running) = self.0.executors.lock().expect("not poisoned").get(worker) {
             if matches!(order, Order::Deploy(_)) {
                 running.plan(&self.1);
             }
@@ -162,7 +162,7 @@ fn serializing_reporter(
 ) -> Box<dyn FnMut(Report) + Send> {
     Box::new(move |report| {
         let bytes = postcard::to_allocvec(&report).expect("a report can be sent");
-        let report = postcard::from_bytes(&bytes).expect("and read");
+        let report = postcard::from_bytes(&bytes).expect("the message is decoded");
         // The send fails if the test run has ended.
         let _ = to.send((worker.clone(), term.load(Ordering::SeqCst), report));
     })
@@ -178,7 +178,7 @@ pub(crate) struct RunningWorker {
 }
 
 impl RunningWorker {
-    /// Switches the worker to this job graph, if it has another.
+    /// Switches the worker to this job graph, unless it already runs that graph.
     pub(crate) fn plan(&self, graph: &Arc<JobGraph>) {
         if self.plan.swap(graph.fingerprint(), Ordering::SeqCst) != graph.fingerprint() {
             self.executor.replan(ExecutionPlan {
@@ -196,9 +196,9 @@ impl RunningWorker {
         let (reply, answer) = mpsc::channel();
         self.executor.with_inventory(move |inventory| {
             term.store(to, Ordering::SeqCst);
-            reply.send(inventory).expect("it is waited for");
+            reply.send(inventory).expect("the receiver is alive");
         });
-        answer.recv().expect("it runs")
+        answer.recv().expect("a message arrives")
     }
 }
 
@@ -206,7 +206,7 @@ impl Cluster {
     /// Starts a cluster with three workers.
     pub(crate) fn start(graph: JobGraph, reports: mpsc::Sender<ReportEnvelope>) -> Self {
         let lineage = new_lineage();
-        let storage = Arc::new(CheckpointStorage::in_memory(&lineage).expect("memory"));
+        let storage = Arc::new(CheckpointStorage::in_memory(&lineage).expect("in-memory storage"));
         let mut cluster = Self {
             graph: Arc::new(graph),
             pointer: storage.clone(),
@@ -243,7 +243,7 @@ impl Cluster {
             reports: serializing_reporter(id.clone(), term.clone(), self.reports.clone()),
         });
         let executor = executor.expect("a thread");
-        self.shared.executors.lock().expect("no panic while held").insert(
+        self.shared.executors.lock().expect("not poisoned").insert(
             id,
             RunningWorker { worker, executor, term, plan: AtomicU64::new(self.graph.fingerprint()) },
         );
@@ -261,20 +261,20 @@ impl Cluster {
             begin,
             on_status: Box::new(|_| {}),
         })
-        .expect("valid")
+        .expect("the master starts")
     }
 
     pub(crate) fn inventories(&self) -> BTreeMap<WorkerId, Inventory> {
-        let executors = self.shared.executors.lock().expect("no panic while held");
+        let executors = self.shared.executors.lock().expect("not poisoned");
         executors.iter().map(|(id, running)| (id.clone(), running.hand_over(self.term))).collect()
     }
 
     pub(crate) fn adoption(&mut self) -> StartMode {
         self.term += 1;
-        let pointer = self.storage.load().expect("readable");
+        let pointer = self.storage.load().expect("the pointer is readable");
         let adoption = Adoption {
-            slots: self.shared.slots.lock().expect("no panic while held").iter().cloned().map(Some).collect(),
-            attempts: self.shared.attempts.lock().expect("no panic while held").clone(),
+            slots: self.shared.slots.lock().expect("not poisoned").iter().cloned().map(Some).collect(),
+            attempts: self.shared.attempts.lock().expect("not poisoned").clone(),
             inventories: self.inventories(),
         };
         StartMode::Adopt { retained: pointer.map(|p| p.retained).unwrap_or_default(), adoption }
@@ -352,12 +352,12 @@ fn run(seed: u64, faults: Faults) -> (u32, bool) {
         if faults != Faults::Leaders && random.below(2) == 0 {
             let executors = &cluster.shared.executors;
             let victim = {
-                let mut executors = executors.lock().expect("no panic while held");
+                let mut executors = executors.lock().expect("not poisoned");
                 let at = random.below(executors.len() as u64) as usize;
-                let id = executors.keys().nth(at).cloned().expect("there is one");
+                let id = executors.keys().nth(at).cloned().expect("the item exists");
                 executors.remove(&id).map(|running| (id, running.executor))
             };
-            let (id, executor) = victim.expect("it was there");
+            let (id, executor) = victim.expect("the file exists");
             // A worker that is considered lost may keep running for a while.
             job.worker_lost(&id);
             executor.close();
@@ -371,7 +371,7 @@ fn run(seed: u64, faults: Faults) -> (u32, bool) {
                 let stopped = finish(&cluster, savepoints.path(), &committed, &setup);
                 return (attempts(&cluster), stopped);
             }
-            for running in cluster.shared.executors.lock().expect("no panic while held").values() {
+            for running in cluster.shared.executors.lock().expect("not poisoned").values() {
                 running.executor.leader_lost();
             }
             let start_mode = cluster.adoption();
@@ -379,33 +379,33 @@ fn run(seed: u64, faults: Faults) -> (u32, bool) {
         }
     }
 
-    assert_eq!(job.wait().expect("no failure"), JobStatus::Finished, "seed {seed}");
+    assert_eq!(job.wait().expect("the job does not fail"), JobStatus::Finished, "seed {seed}");
     let stopped = finish(&cluster, savepoints.path(), &committed, &setup);
     (attempts(&cluster), stopped)
 }
 
 /// If the job stopped with a savepoint, resumes it to the end. Checks that each number was committed once.
 fn finish(cluster: &Cluster, savepoints: &std::path::Path, committed: &Committed, setup: &Setup) -> bool {
-    let last = cluster.storage.load().expect("readable").and_then(|p| p.retained.last().copied());
-    let last = cluster.storage.manifest(last.expect("it has completed a checkpoint")).expect("readable");
+    let last = cluster.storage.load().expect("the pointer is readable").and_then(|p| p.retained.last().copied());
+    let last = cluster.storage.manifest(last.expect("the job has completed a checkpoint")).expect("the manifest is readable");
     if last.kind != BarrierKind::Final {
-        let state = last.states.first().expect("it has state").object.clone();
+        let state = last.states.first().expect("the checkpoint has state").object.clone();
         let path = std::path::Path::new(&state).parent().expect("a savepoint");
         assert!(path.starts_with(savepoints), "{state}");
         let lineage = new_lineage();
-        let storage = CheckpointStorage::in_memory(&lineage).expect("memory");
-        let checkpoint = import(&storage, &lineage, path, false).expect("complete");
-        let restored = storage.read(checkpoint).expect("complete");
+        let storage = CheckpointStorage::in_memory(&lineage).expect("in-memory storage");
+        let checkpoint = import(&storage, &lineage, path, false).expect("the import succeeds");
+        let restored = storage.read(checkpoint).expect("the data is readable");
         let config = config(&lineage, RestartStrategy::None);
-        let job = start(graph(setup, committed), config, storage, Some(restored)).expect("it fits");
-        assert_eq!(job.wait().expect("no failure"), JobStatus::Finished);
+        let job = start(graph(setup, committed), config, storage, Some(restored)).expect("the job starts");
+        assert_eq!(job.wait().expect("the job does not fail"), JobStatus::Finished);
     }
     check(committed);
     last.kind != BarrierKind::Final
 }
 
 pub(crate) fn attempts(cluster: &Cluster) -> u32 {
-    cluster.shared.attempts.lock().expect("no panic while held").values().copied().max().unwrap_or(0)
+    cluster.shared.attempts.lock().expect("not poisoned").values().copied().max().unwrap_or(0)
 }
 
 /// Starts a single worker, and returns it with its report channel.
@@ -416,7 +416,7 @@ pub(crate) fn start_single_worker(graph: &Arc<JobGraph>) -> (TaskExecutor, mpsc:
     let executor = TaskExecutor::start(ExecutorSetup {
         graph: graph.clone(),
         job: [7; 16],
-        storage: Arc::new(CheckpointStorage::in_memory(&lineage).expect("memory")),
+        storage: Arc::new(CheckpointStorage::in_memory(&lineage).expect("in-memory storage")),
         lineage,
         worker: worker.clone(),
         network: None,
@@ -445,7 +445,7 @@ fn task_does_not_commit_for_a_checkpoint_that_it_did_not_participate_in() {
     let (executor, inbox, worker) = start_single_worker(&graph);
 
     let mut enumerator =
-        Numbers { pause: setup.pause, work: Arc::default() }.enumerator(1, None).expect("splits");
+        Numbers { pause: setup.pause, work: Arc::default() }.enumerator(1, None).expect("the enumerator is created");
     executor.order(Order::Deploy(Deployment {
         vertices: (0..3).map(|vertex| (vertex, 0)).collect(),
         slots: vec![worker],
@@ -467,7 +467,7 @@ fn task_does_not_commit_for_a_checkpoint_that_it_did_not_participate_in() {
         }));
         let taken =
             |report: Report| matches!(report, Report::Snapshot { checkpoint: id, .. } if id == checkpoint);
-        while !taken(inbox.recv_timeout(Duration::from_secs(30)).expect("it is reported")) {}
+        while !taken(inbox.recv_timeout(Duration::from_secs(30)).expect("a report arrives")) {}
     };
 
     take_checkpoint(1);
@@ -476,11 +476,11 @@ fn task_does_not_commit_for_a_checkpoint_that_it_did_not_participate_in() {
     // Only tasks on other workers took part in this checkpoint.
     executor.order(Order::Completed(2));
     take_checkpoint(3);
-    assert!(committed.0.lock().expect("no panic while held").is_empty());
+    assert!(committed.0.lock().expect("not poisoned").is_empty());
 
     executor.order(Order::Completed(3));
     take_checkpoint(4);
-    assert!(!committed.0.lock().expect("no panic while held").is_empty());
+    assert!(!committed.0.lock().expect("not poisoned").is_empty());
     executor.close();
 }
 
@@ -524,7 +524,7 @@ fn tasks_restart_when_checkpoint_failures_exceed_the_limit() {
         }
     }
 
-    assert_eq!(job.wait().expect("no failure"), JobStatus::Finished);
+    assert_eq!(job.wait().expect("the job does not fail"), JobStatus::Finished);
     check(&committed);
     assert!(attempts(&cluster) > 0);
 }
@@ -532,18 +532,18 @@ fn tasks_restart_when_checkpoint_failures_exceed_the_limit() {
 #[test]
 fn tasks_keep_running_when_their_master_is_replaced() {
     for seed in 0..8 {
-        assert_eq!(run(seed, Faults::Leaders), (0, false), "seed {seed}: no task was started anew");
+        assert_eq!(run(seed, Faults::Leaders), (0, false), "seed {seed}: no task may restart");
     }
 }
 
 #[test]
 fn output_is_exactly_once_under_worker_and_master_failures() {
     let restarts: u32 = (100..112).map(|seed| run(seed, Faults::LeadersAndWorkers).0).sum();
-    assert!(restarts > 5, "workers died with tasks: {restarts}");
+    assert!(restarts > 5, "lost workers caused only {restarts} restarts");
 }
 
 #[test]
 fn stop_with_savepoint_succeeds_under_worker_and_master_failures() {
     let stopped = (200..216).filter(|seed| run(*seed, Faults::UntilStopped).1).count();
-    assert!(stopped > 4, "most do: {stopped}");
+    assert!(stopped > 4, "only {stopped} runs stopped with a savepoint");
 }

@@ -19,25 +19,25 @@ fn only_selected_state_is_read() {
         }
         Ok(())
     });
-    let states = storage.write_state(1, "w", vec![("op".into(), write)]).expect("written");
+    let states = storage.write_state(1, "w", vec![("op".into(), write)]).expect("the state is written");
     assert_eq!(states.len(), 8);
     let manifest = Manifest { checkpoint: 1, states, ..manifest() };
-    storage.write_manifest(&manifest).expect("written");
+    storage.write_manifest(&manifest).expect("the manifest is written");
     let object = directory.path().join("l/chk-1/state-w");
     // Corruption is not detected in state that is not read.
-    let mut bytes = std::fs::read(&object).expect("written");
+    let mut bytes = std::fs::read(&object).expect("the data is readable");
     bytes[0] ^= 1;
-    std::fs::write(&object, &bytes).expect("written");
+    std::fs::write(&object, &bytes).expect("the write succeeds");
     let wanted = |entry: &StateEntry| entry.key_groups.0 >= 5;
-    let restored = storage.read_where(1, wanted).expect("whole");
+    let restored = storage.read_where(1, wanted).expect("the data is readable");
     let groups: Vec<u16> = restored.segments.iter().flat_map(|s| s.frames.iter().map(|(g, _)| *g)).collect();
     assert_eq!(groups, [5, 6, 7]);
-    assert!(storage.read(1).expect_err("damaged").to_string().contains("checksum"));
-    let manifest = storage.manifest(1).expect("whole");
+    assert!(storage.read(1).expect_err("the data is corrupt").to_string().contains("checksum"));
+    let manifest = storage.manifest(1).expect("the manifest is readable");
     let parts: Vec<bool> = storage.parts(&manifest, |_| true).map(|part| part.is_ok()).collect();
     assert_eq!(parts, [false, true, true, true, true, true, true, true]);
-    std::fs::write(&object, &bytes[..bytes.len() - 1]).expect("written");
-    assert!(storage.read_where(1, wanted).expect_err("cut").to_string().contains("truncated"));
+    std::fs::write(&object, &bytes[..bytes.len() - 1]).expect("the write succeeds");
+    assert!(storage.read_where(1, wanted).expect_err("the file is truncated").to_string().contains("truncated"));
 }
 
 #[test]
@@ -48,26 +48,26 @@ fn lazy_read_is_fatal_on_corruption_and_recoverable_on_a_missing_file() {
         (0..3).for_each(|group| writer.keyed("rows", "f", group, vec![0; PART_BYTES]));
         Ok(())
     });
-    let states = storage.write_state(1, "w", vec![("op".into(), write)]).expect("written");
-    storage.write_manifest(&Manifest { checkpoint: 1, states, ..manifest() }).expect("written");
+    let states = storage.write_state(1, "w", vec![("op".into(), write)]).expect("the state is written");
+    storage.write_manifest(&Manifest { checkpoint: 1, states, ..manifest() }).expect("the manifest is written");
     let object = directory.path().join("l/chk-1/state-w");
-    let mut bytes = std::fs::read(&object).expect("written");
+    let mut bytes = std::fs::read(&object).expect("the data is readable");
     bytes[100] ^= 1;
-    std::fs::write(&object, &bytes).expect("written");
-    let opened = storage.read_parts(1, |_| true, Some(&storage)).expect("nothing is read yet");
-    let restored = RestoredState::share(opened.segments.iter(), 0, 1, |_| true).expect("one layout");
+    std::fs::write(&object, &bytes).expect("the write succeeds");
+    let opened = storage.read_parts(1, |_| true, Some(&storage)).expect("the data is readable");
+    let restored = RestoredState::share(opened.segments.iter(), 0, 1, |_| true).expect("the fingerprints match");
     let read = |groups| -> OperatorResult<Vec<u16>> {
         restored.of(&groups).keyed("rows", "f")?.map(|frame| Ok(frame?.0)).collect()
     };
     assert_eq!(read(1..3), Ok(vec![1, 2]));
-    let damaged = read(0..1).expect_err("damaged");
+    let damaged = read(0..1).expect_err("the data is corrupt");
     assert!(!damaged.is_recoverable() && damaged.to_string().contains("chk-1/state-w"), "{damaged}");
-    std::fs::remove_file(&object).expect("written");
-    assert!(read(1..2).expect_err("gone").is_recoverable());
+    std::fs::remove_file(&object).expect("the file is removed");
+    assert!(read(1..2).expect_err("the file is missing").is_recoverable());
 }
 
 #[test]
-fn large_state_is_stored_while_it_is_written_and_its_key_groups_stay_whole() {
+fn large_state_is_flushed_incrementally_without_splitting_key_groups() {
     struct ByKey;
     type Texts = Records<(i64, String)>;
     impl KeySelector<Texts> for ByKey {
@@ -84,19 +84,19 @@ fn large_state_is_stored_while_it_is_written_and_its_key_groups_stay_whole() {
     let rows = captured("rows", "f".into(), ByKey, || Ok(vec![Records::new(rows, vec![0; 100])]));
     let write: SnapshotFn = Box::new(|writer| {
         rows(writer, 128)?;
-        assert!(writer.held().iter().all(|state| state.frames.len() < 25), "it is stored by and by");
+        assert!(writer.held().iter().all(|state| state.frames.len() < 25), "frames are flushed incrementally");
         Ok(())
     });
-    let states = storage.write_state(1, "w", vec![("op".into(), write)]).expect("written");
+    let states = storage.write_state(1, "w", vec![("op".into(), write)]).expect("the state is written");
     assert!(states.len() > 3 && states.iter().map(|state| state.rows).sum::<Option<u64>>() == Some(100));
     assert!(states.is_sorted_by(|a, b| a.key_groups.1 < b.key_groups.0), "{states:?}");
-    storage.write_manifest(&Manifest { checkpoint: 1, states, ..manifest() }).expect("written");
-    let restored = storage.read(1).expect("whole");
-    let restored = RestoredState::share(restored.segments.iter(), 0, 1, |_| true).expect("of one layout");
+    storage.write_manifest(&Manifest { checkpoint: 1, states, ..manifest() }).expect("the manifest is written");
+    let restored = storage.read(1).expect("the data is readable");
+    let restored = RestoredState::share(restored.segments.iter(), 0, 1, |_| true).expect("the fingerprints match");
     let mut found: Vec<_> = restored
         .rows::<Texts>("rows", "f")
-        .expect("good")
-        .flat_map(|rows| rows.expect("whole").values)
+        .expect("the state is readable")
+        .flat_map(|rows| rows.expect("the state is readable").values)
         .collect();
     found.sort();
     assert!(
@@ -115,23 +115,23 @@ fn final_checkpoint_has_keyed_state_only_in_durable_storage() {
             Ok(())
         });
         let write = vec![("op".into(), for_final_checkpoint(write))];
-        let states = storage.write_state(1, "w", write).expect("written");
+        let states = storage.write_state(1, "w", write).expect("the state is written");
         states.into_iter().map(|state| state.kind).collect::<Vec<_>>()
     };
-    assert_eq!(kinds(CheckpointStorage::in_memory("l").expect("memory")), [StateKind::List]);
+    assert_eq!(kinds(CheckpointStorage::in_memory("l").expect("in-memory storage")), [StateKind::List]);
     let durable = CheckpointStorage::directory(directory.path(), "l").expect("a directory");
     assert_eq!(kinds(durable), [StateKind::Keyed, StateKind::List]);
 }
 
 #[test]
 fn in_memory_storage_retains_each_writers_parts_until_deleted() {
-    let storage = CheckpointStorage::in_memory("l").expect("memory");
+    let storage = CheckpointStorage::in_memory("l").expect("in-memory storage");
     let write = |writer: &str, value: u8| {
         let write: SnapshotFn = Box::new(move |writer| {
             (0..3).for_each(|group| writer.keyed("rows", "f", group, vec![value; PART_BYTES]));
             Ok(())
         });
-        storage.write_state(1, writer, vec![("op".into(), write)]).expect("written")
+        storage.write_state(1, writer, vec![("op".into(), write)]).expect("the state is written")
     };
     let mine = write("w", 1);
     let others = write("w2", 2);
@@ -140,10 +140,10 @@ fn in_memory_storage_retains_each_writers_parts_until_deleted() {
         storage.write_manifest(&Manifest { checkpoint: 1, states: states.to_vec(), ..manifest() })?;
         storage.read(1)
     };
-    read(&[mine.clone(), others.clone()].concat()).expect("whole");
+    read(&[mine.clone(), others.clone()].concat()).expect("the data is readable");
     storage.delete_state(1, "w");
     assert!(mine.iter().all(|state| read(std::slice::from_ref(state)).is_err()));
-    let segments = read(&others).expect("of another writer").segments;
+    let segments = read(&others).expect("the data is readable").segments;
     assert!(segments.iter().flat_map(|state| &state.frames).all(|(_, bytes)| bytes[0] == 2));
 }
 
@@ -159,7 +159,7 @@ fn state_is_found_with_special_characters_in_writer_and_directory_names() {
         });
         vec![("op".into(), one)]
     };
-    let states = storage.write_state(1, "tm [1]/ü", write()).expect("written");
+    let states = storage.write_state(1, "tm [1]/ü", write()).expect("the state is written");
     assert_eq!(states[0].object, "chk-1/state-tm__1___");
     let written = root.join("l/chk-1/state-tm__1___");
     let read = |object: &str| {
@@ -167,19 +167,19 @@ fn state_is_found_with_special_characters_in_writer_and_directory_names() {
         storage.write_manifest(&Manifest { checkpoint: 1, states: states.collect(), ..manifest() })?;
         storage.read(1)
     };
-    read("chk-1/state-tm__1___").expect("as it is written");
+    read("chk-1/state-tm__1___").expect("the data is readable");
     let absolute = written.display().to_string();
-    read(&absolute).expect("as another job names it");
+    read(&absolute).expect("the data is readable");
     // Older releases wrote the percent-encoded file name.
-    std::fs::rename(&written, root.join("l/chk-1/state-tm%5B1%5D")).expect("renamed");
+    std::fs::rename(&written, root.join("l/chk-1/state-tm%5B1%5D")).expect("the rename succeeds");
     read("chk-1/state-tm[1]").expect("a writer's name was encoded");
-    read(&absolute.replace("tm__1___", "tm[1]")).expect("by its path as well");
+    read(&absolute.replace("tm__1___", "tm[1]")).expect("the data is readable");
     let elsewhere =
-        FilePath::new("/").join(Path::from(root.join("l/chk-1/imported-0").to_str().expect("text")).as_ref());
-    std::fs::create_dir_all(elsewhere.parent().expect("a directory")).expect("created");
-    std::fs::rename(root.join("l/chk-1/state-tm%5B1%5D"), elsewhere).expect("renamed");
-    read("chk-1/imported-0").expect("the directory's was when a job began with it");
-    assert!(read("chk-1/imported-1").expect_err("there is none").to_string().contains("missing"));
+        FilePath::new("/").join(Path::from(root.join("l/chk-1/imported-0").to_str().expect("UTF-8")).as_ref());
+    std::fs::create_dir_all(elsewhere.parent().expect("a directory")).expect("the directory is created");
+    std::fs::rename(root.join("l/chk-1/state-tm%5B1%5D"), elsewhere).expect("the rename succeeds");
+    read("chk-1/imported-0").expect("the data is readable");
+    assert!(read("chk-1/imported-1").expect_err("no savepoint exists").to_string().contains("missing"));
 }
 
 #[test]
@@ -215,16 +215,16 @@ fn files_of_earlier_checkpoints_are_retained_while_referenced() {
             writer.builds_on(history);
             Ok(())
         });
-        let states = storage.write_state(checkpoint, "w", vec![("op".into(), write)]).expect("written");
+        let states = storage.write_state(checkpoint, "w", vec![("op".into(), write)]).expect("the state is written");
         let mut manifest = Manifest { checkpoint, states, ..manifest() };
         manifest.v = manifest.min_format_version();
-        storage.write_manifest(&manifest).expect("written");
+        storage.write_manifest(&manifest).expect("the manifest is written");
         manifest
     };
     let files = || {
         let mut files: Vec<String> = Vec::new();
-        for checkpoint in std::fs::read_dir(directory.path().join("l")).expect("there").flatten() {
-            for file in std::fs::read_dir(checkpoint.path()).expect("there").flatten() {
+        for checkpoint in std::fs::read_dir(directory.path().join("l")).expect("the directory is readable").flatten() {
+            for file in std::fs::read_dir(checkpoint.path()).expect("the directory is readable").flatten() {
                 let path = [checkpoint.file_name(), file.file_name()];
                 files.push(path.map(|name| name.to_string_lossy().into_owned()).join("/"));
             }
@@ -239,28 +239,28 @@ fn files_of_earlier_checkpoints_are_retained_while_referenced() {
     assert_eq!(files(), ["chk-1/state-w", "chk-2/_metadata", "chk-2/state-w"]);
     take(3, 2, 10);
     storage.delete_but_for(&[2], [3].into_iter(), true);
-    let restored = storage.read(3).expect("whole");
-    let restored = RestoredState::share(restored.segments.iter(), 0, 1, |_| true).expect("of one layout");
+    let restored = storage.read(3).expect("the data is readable");
+    let restored = RestoredState::share(restored.segments.iter(), 0, 1, |_| true).expect("the fingerprints match");
     let first = |state: &RestoredState| -> Vec<u8> {
-        let frames = state.keyed("rows", "f").expect("good");
-        frames.map(|frame| frame.expect("whole").1[0]).collect()
+        let frames = state.keyed("rows", "f").expect("the state is readable");
+        frames.map(|frame| frame.expect("the frame is intact").1[0]).collect()
     };
     assert_eq!(first(&restored), [1]);
     assert_eq!(restored.layers().map(first).collect::<Vec<_>>(), [[2], [3]]);
     // An unreadable manifest may refer to any file.
     let metadata = directory.path().join("l/chk-3/_metadata");
-    let text = std::fs::read(&metadata).expect("written");
-    std::fs::write(&metadata, "damaged").expect("written");
+    let text = std::fs::read(&metadata).expect("the data is readable");
+    std::fs::write(&metadata, "damaged").expect("the write succeeds");
     storage.delete_but_for(&[2], [3].into_iter(), true);
     assert_eq!(files().len(), 4);
-    std::fs::write(&metadata, text).expect("written");
+    std::fs::write(&metadata, text).expect("the write succeeds");
     take(4, 0, 3 << 20);
     storage.delete_but_for(&[3], [4].into_iter(), true);
-    assert_eq!(files(), ["chk-4/_metadata", "chk-4/state-w"], "nobody needs the others");
+    assert_eq!(files(), ["chk-4/_metadata", "chk-4/state-w"], "unreferenced files are deleted");
     take(5, 4, 10);
     #[expect(deprecated, reason = "released programs call it")]
     storage.delete(5);
     assert_eq!(files(), ["chk-4/_metadata", "chk-4/state-w"], "the shared file remains");
-    storage.delete_one(4).expect("it is there");
+    storage.delete_one(4).expect("the checkpoint is deleted");
     assert!(!directory.path().join("l").exists());
 }

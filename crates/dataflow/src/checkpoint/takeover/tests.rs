@@ -20,7 +20,7 @@ impl Backend {
 
     fn open(&self) -> CheckpointStorage {
         match self {
-            Self::Directory(root) => CheckpointStorage::directory(root.path(), "l").expect("writable"),
+            Self::Directory(root) => CheckpointStorage::directory(root.path(), "l").expect("the directory is created"),
             Self::S3(store) => {
                 let storage = CheckpointStorage::new(store.clone(), "s3://b/l".into(), "l", true);
                 let mut storage = storage.expect("a runtime");
@@ -43,7 +43,7 @@ fn pointer(retained: &[CheckpointId]) -> Pointer {
 fn owner(backend: &Backend) -> CheckpointStorage {
     let owner = backend.open();
     for checkpoint in 1..=3 {
-        write(&owner, checkpoint, "old").expect("written");
+        write(&owner, checkpoint, "old").expect("the write succeeds");
     }
     owner.publish(&pointer(&[1, 2])).expect("the lineage is new");
     owner
@@ -54,7 +54,7 @@ fn named(checkpoint: CheckpointId) -> ResumePoint {
 }
 
 fn outcome(storage: &CheckpointStorage, resume: ResumePoint) -> Result<CheckpointId, String> {
-    match storage.take_over(resume).expect("readable") {
+    match storage.take_over(resume).expect("the takeover succeeds") {
         Takeover::Owned(manifest) => Ok(manifest.checkpoint),
         Takeover::Fork(reason) => Err(reason),
     }
@@ -64,15 +64,15 @@ fn outcome(storage: &CheckpointStorage, resume: ResumePoint) -> Result<Checkpoin
 fn lineage_is_forked_if_it_has_a_live_owner_or_a_newer_checkpoint() {
     for backend in Backend::all() {
         let owner = owner(&backend);
-        assert!(backend.open().has_live_owner().expect("readable"));
+        assert!(backend.open().has_live_owner().expect("the pointer is readable"));
         for (resume, reason) in [(ResumePoint::Latest, "alive"), (named(2), "alive"), (named(1), "newer")] {
             let forked = outcome(&backend.open(), resume);
             assert!(forked.as_ref().is_err_and(|why| why.contains(reason)), "{resume:?}: {forked:?}");
         }
-        owner.publish(&pointer(&[2, 3])).expect("it is still the owner");
+        owner.publish(&pointer(&[2, 3])).expect("the storage is still the owner");
         owner.release();
         assert!(outcome(&backend.open(), named(2)).is_err_and(|why| why.contains("newer")));
-        assert_eq!(owner.checkpoint_ids().expect("listed"), [1, 2, 3].into());
+        assert_eq!(owner.checkpoint_ids().expect("the lineage is listed"), [1, 2, 3].into());
     }
 }
 
@@ -81,14 +81,14 @@ fn takeover_deletes_unfinished_checkpoints_and_never_reuses_their_ids() {
     for backend in Backend::all() {
         let owner = owner(&backend);
         // The owner dies before it deletes checkpoint 1.
-        owner.publish(&pointer(&[2])).expect("it is the owner");
+        owner.publish(&pointer(&[2])).expect("the storage is the owner");
         owner.release();
         // The second successor follows one that died before its first checkpoint.
         for _ in 0..2 {
             let successor = backend.open();
             assert_eq!(outcome(&successor, ResumePoint::Latest), Ok(2));
-            assert_eq!(successor.checkpoint_ids().expect("listed"), [2].into());
-            assert_eq!(successor.last_checkpoint_id().expect("listed"), 3);
+            assert_eq!(successor.checkpoint_ids().expect("the lineage is listed"), [2].into());
+            assert_eq!(successor.last_checkpoint_id().expect("the lineage is listed"), 3);
         }
     }
 }
@@ -109,8 +109,8 @@ fn an_owner_that_lost_its_lease_is_fenced() {
         old.ownership.drop_lease();
         let new = backend.open();
         assert_eq!(outcome(&new, ResumePoint::Latest), Ok(2));
-        write(&new, 4, "new").expect("it is the owner");
-        new.publish(&pointer(&[4])).expect("it is the owner");
+        write(&new, 4, "new").expect("the storage is the owner");
+        new.publish(&pointer(&[4])).expect("the storage is the owner");
 
         let is_fenced = |error: String| error.contains("another process");
         assert!(old.publish(&pointer(&[3])).is_err_and(is_fenced));
@@ -119,7 +119,7 @@ fn an_owner_that_lost_its_lease_is_fenced() {
         old.delete_but_for(&[1], [2].into_iter(), true);
         assert!(old.fenced().is_some() && new.fenced().is_none());
         assert_eq!(
-            (new.manifest(4).expect("intact").job.as_str(), new.load()),
+            (new.manifest(4).expect("the manifest is readable").job.as_str(), new.load()),
             ("new", Ok(Some(pointer(&[4]))))
         );
         assert!(new.manifest(1).is_ok(), "a fenced owner deletes nothing");
@@ -134,7 +134,7 @@ fn owner_recreates_its_deleted_pointer_and_lock_file() {
         [POINTER, LOCK].into_iter().for_each(|name| owner.delete_object(&owner.path(name)));
         write(&owner, 4, "old").expect("there is no other owner");
         owner.publish(&pointer(&[4])).expect("there is no other owner");
-        assert!(backend.open().has_live_owner().expect("readable"));
+        assert!(backend.open().has_live_owner().expect("the pointer is readable"));
     }
 }
 

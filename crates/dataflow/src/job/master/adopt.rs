@@ -20,7 +20,8 @@ use crate::job::workers::Adoption;
 use crate::source::{Assignment, SplitEnumerator};
 
 impl Master {
-    /// Adopts the tasks. With a `snapshot` of the latest checkpoint, its storage is not accessed.
+    /// Adopts the running tasks. If a `snapshot` of the latest checkpoint is given, checkpoint storage is not
+    /// accessed.
     pub(super) fn adopt(
         &mut self,
         adoption: Adoption,
@@ -142,8 +143,8 @@ impl Master {
         }
     }
 
-    /// Whether all live tasks of a region are paused after the barrier of the latest checkpoint. They do not
-    /// conflict with a deployment from that checkpoint, which reuses some of them.
+    /// Whether all live tasks of a region are paused after the barrier of the latest checkpoint. Such tasks
+    /// do not conflict with a deployment from that checkpoint, and the deployment may reuse them.
     fn is_paused_at_latest(&self, vertices: &[VertexId], adoption: &Adoption) -> bool {
         let tasks = adoption.inventories.values().flat_map(|inventory| &inventory.tasks);
         let running = |task: &&TaskInventory| {

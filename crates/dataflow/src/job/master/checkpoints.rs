@@ -124,7 +124,8 @@ impl Master {
         self.broadcast(&Order::Trigger(barrier));
     }
 
-    /// Uids of the vertices whose subtasks have all finished: their barrier can only come after their end.
+    /// The uids of the vertices whose subtasks have all finished. Such a vertex forwards the barrier only
+    /// after its end of input.
     fn finished_vertices(&self) -> Vec<String> {
         let vertices = self.graph.vertices.iter().enumerate();
         vertices

@@ -38,8 +38,8 @@ pub(super) struct Completion {
 }
 
 impl Completion {
-    /// Adds the checkpoint of `manifest` to the pointer. Schedules the deletion of those beyond the retention
-    /// limit, except the `kept` ones.
+    /// Adds the checkpoint of `manifest` to the pointer. Schedules the deletion of the checkpoints that
+    /// exceed the retention limit, except those in `kept`.
     pub(super) fn complete(
         &self,
         manifest: &Manifest,

@@ -72,7 +72,7 @@ impl Master {
                 let is_recoverable = error.is_recoverable();
                 return self.restart_regions(regions.collect(), error, is_recoverable);
             }
-            Err(DeployFailure::Deposed) => return Some(StopReason::Abandoned),
+            Err(DeployFailure::LeadershipLost) => return Some(StopReason::Abandoned),
             Ok(false) => {
                 for region in vertices.iter().map(|v| self.regions[*v]) {
                     self.restarting.entry(region).and_modify(|r| r.waits_for_slots = true);
@@ -103,7 +103,7 @@ impl Master {
         let mut attempts = self.attempts.clone();
         attempts.extend(starting.clone());
         let placed = self.workers.place(self.slots.len(), &self.slots, &attempts);
-        let Some(slots) = placed.map_err(|_| DeployFailure::Deposed)? else { return Ok(false) };
+        let Some(slots) = placed.map_err(|_| DeployFailure::LeadershipLost)? else { return Ok(false) };
         self.attempts = attempts;
         self.slots = slots.iter().cloned().map(Some).collect();
 
@@ -258,8 +258,8 @@ impl Master {
             self.enumerators.insert(v, enumerator);
         }
 
-        // Attempt 0 sets no bound on the attempts to recover: after a start from a checkpoint, it may follow
-        // any number of attempts of earlier runs.
+        // For attempt 0, recover the output of all attempts. A job that starts from a checkpoint restarts its
+        // attempt numbers, so earlier runs may have used any number.
         let before = (attempt > 0).then_some(attempt);
         if restored.is_some() || attempt > 0 {
             for (uid, committer) in &vertex.committers {
@@ -323,7 +323,7 @@ impl Master {
 /// Why a region could not be started.
 enum DeployFailure {
     Error(Error),
-    Deposed,
+    LeadershipLost,
 }
 
 impl From<Error> for DeployFailure {

@@ -127,8 +127,8 @@ impl Master {
         }
     }
 
-    /// Waits until all tasks have exited. For cancelled tasks, `cancelled` holds the optional timeout. With
-    /// `None`, the wait also ends when the job is cancelled.
+    /// Waits until all tasks have exited. If the tasks were cancelled, `cancelled` is `Some` and holds the
+    /// optional timeout. If `cancelled` is `None`, the wait also ends when the job is cancelled.
     fn wait_for_exits(
         &mut self,
         inbox: &mpsc::Receiver<MasterEvent>,
@@ -156,7 +156,7 @@ impl Master {
                     }
                 }
                 Ok(MasterEvent::Written(checkpoint, result)) => self.note_written(checkpoint, &result),
-                Ok(MasterEvent::Report(_, Report::Notice(notice))) => self.note_lost(&notice),
+                Ok(MasterEvent::Report(_, Report::Notice(notice))) => self.check_lost_rows_notice(&notice),
                 Ok(MasterEvent::Abandon) | Err(RecvTimeoutError::Disconnected) => {
                     return ExitOutcome::Abandoned;
                 }
@@ -242,7 +242,7 @@ impl Master {
 
 /// The outcome of waiting for a job's tasks to exit.
 enum ExitOutcome {
-    /// All tasks have exited. `lost` is set if some were on a lost worker.
+    /// All tasks have exited. `lost` is set if some tasks were on a lost worker.
     All { lost: bool },
     /// A task exited with an error.
     Failed(Error),

@@ -10,7 +10,8 @@ use crate::element::CheckpointId;
 use crate::executor::order::WorkerId;
 
 impl Master {
-    /// A worker's tasks are unchanged since a checkpoint. `None` means that they have changed.
+    /// Handles a worker's report of the checkpoint since which its tasks are unchanged. `None` means that the
+    /// tasks have changed.
     pub(super) fn on_idle(&mut self, worker: WorkerId, since: Option<CheckpointId>) -> Option<StopReason> {
         if since.is_some() && since <= self.latest && self.restarting.is_empty() {
             self.idle_workers.insert(worker);

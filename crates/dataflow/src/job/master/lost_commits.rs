@@ -40,25 +40,25 @@ pub(super) fn initial_checkpoints(
 }
 
 impl Master {
-    /// Runs `commit`. If it loses rows, retains the checkpoint from which they can be replayed.
+    /// Runs `commit`. If the commit loses rows, retains the checkpoint from which the rows can be replayed.
     pub(super) fn track_lost_commits<T>(&mut self, commit: impl FnOnce(&mut Self) -> T) -> T {
         let before = self.notices.uncommitted();
         let result = commit(self);
         if self.notices.uncommitted() > before {
-            self.keep_before_latest();
+            self.retain_previous_checkpoint();
         }
         result
     }
 
     /// Retains the previous checkpoint if a task's notice reports rows lost in a commit.
-    pub(super) fn note_lost(&mut self, notice: &Notice) {
+    pub(super) fn check_lost_rows_notice(&mut self, notice: &Notice) {
         if notice.kind == notice::Kind::Uncommitted {
-            self.keep_before_latest();
+            self.retain_previous_checkpoint();
         }
     }
 
     /// Retains the previous checkpoint, because rows of the latest one were lost.
-    fn keep_before_latest(&mut self) {
+    fn retain_previous_checkpoint(&mut self) {
         if !self.storage.is_durable() {
             return;
         }
@@ -79,7 +79,8 @@ impl Master {
         ));
     }
 
-    /// Records the kept checkpoints in the pointer when the job ends, since no later checkpoint will.
+    /// Records the kept checkpoints in the pointer when the job ends, because no later checkpoint will write
+    /// the pointer.
     pub(super) fn publish_kept(&self) {
         let retained = self.retained.clone();
         let kept = self.kept.clone();

@@ -61,7 +61,7 @@ const QUIET_REPORT_TTL_MS: i64 = 45_000;
 pub(super) enum MasterEvent {
     Report(WorkerId, Report),
     Blocked(WorkerId, BlockedTasks),
-    /// The checkpoint since which a worker's tasks are idle, if they are.
+    /// The checkpoint since which a worker's tasks are idle, or `None` if they are active.
     Idle(WorkerId, Option<CheckpointId>),
     /// A worker and all its tasks are gone.
     WorkerLost(WorkerId),
@@ -123,8 +123,8 @@ pub(super) struct Master {
     kept: Vec<CheckpointId>,
     cleaner: Arc<CheckpointCleaner>,
     rescue: Rescue,
-    /// The next checkpoint must not build on `latest`: files of it are lost, or hold too much superseded
-    /// state.
+    /// Whether the next checkpoint must be a full one, because the files of `latest` are lost or hold too
+    /// much superseded state.
     needs_full: bool,
     /// The number of checkpoints that referred to lost files since the last one was written.
     lost_file_failures: u32,
@@ -435,7 +435,7 @@ impl Master {
             // Stale reports from an earlier attempt.
             Report::RequestSplit(_) | Report::Progress(..) | Report::Finished(_) | Report::Quiet(..) => None,
             Report::Notice(notice) => {
-                self.note_lost(&notice);
+                self.check_lost_rows_notice(&notice);
                 None
             }
             Report::Restoring => self.coordinate(Event::Restoring),
@@ -444,8 +444,9 @@ impl Master {
         }
     }
 
-    /// Handles a reader's report that it receives no records. By its second report, every other quiet reader
-    /// has reported too. A reader that has not is active and is being held back, so the user is warned.
+    /// Handles a reader's report that it receives no records. All other quiet readers have reported by the
+    /// time of this reader's second report. If another reader has sent no report, that reader is active and
+    /// this one holds back the watermark, so the user is warned.
     fn on_quiet(&mut self, task: TaskId, split: &str) {
         let now = self.clock.steady_ms();
         let is_recent = |at: &Timestamp| now - at < QUIET_REPORT_TTL_MS;
@@ -563,8 +564,8 @@ impl Master {
         let mut attempts = BTreeMap::new();
         for region in regions {
             self.restarting.insert(region, PendingRestart { due, waits_for_slots: false });
-            let of = self.vertices_of(region).into_iter();
-            attempts.extend(of.map(|v| (v, self.attempts.get(&v).copied().unwrap_or(0))));
+            let region_vertices = self.vertices_of(region).into_iter();
+            attempts.extend(region_vertices.map(|v| (v, self.attempts.get(&v).copied().unwrap_or(0))));
         }
         self.broadcast(&Order::Cancel(attempts));
         self.idle_workers.clear();

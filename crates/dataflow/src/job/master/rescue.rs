@@ -20,7 +20,8 @@ const CHECK_TIMEOUT: Duration = Duration::from_secs(10);
 pub(super) struct Rescue {
     /// A restart was skipped, and no checkpoint has completed since.
     is_active: bool,
-    /// The latest check. It may hang on a dead mount, so no other starts before it ends.
+    /// The thread of the latest checkpoint check. A check may hang on a dead mount, so no other check starts
+    /// before it ends.
     check: Option<JoinHandle<()>>,
 }
 
@@ -48,7 +49,8 @@ impl Master {
         self.coordinate(Event::Tick)
     }
 
-    /// Ends a rescue after a completed checkpoint. A job whose input has ended can now take its final one.
+    /// Ends a rescue after a completed checkpoint. A job whose input has ended can now take its final
+    /// checkpoint.
     pub(super) fn end_rescue(&mut self) -> Option<StopReason> {
         if std::mem::take(&mut self.rescue.is_active) { self.check_all_finished() } else { None }
     }

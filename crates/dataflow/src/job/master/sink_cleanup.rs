@@ -54,7 +54,7 @@ impl Master {
         while let Ok(event) = inbox.try_recv() {
             match event {
                 MasterEvent::Written(checkpoint, result) => self.note_written(checkpoint, &result),
-                MasterEvent::Report(_, Report::Notice(notice)) => self.note_lost(&notice),
+                MasterEvent::Report(_, Report::Notice(notice)) => self.check_lost_rows_notice(&notice),
                 MasterEvent::Abandon => return false,
                 _ => {}
             }

@@ -81,13 +81,14 @@ pub(super) fn header(
     header
 }
 
-/// A series as a checkpoint has stored it. The store records the later changes for as long as this exists.
+/// The version of a series that a checkpoint has stored. The store tracks later changes to the series until
+/// this value is dropped.
 #[derive(Debug)]
 pub struct SeriesVersion {
     series: u64,
     /// The first generation that this version does not include.
     next_generation: u32,
-    /// The chunks of this version that have lost an entry since.
+    /// The chunks of this version that have lost an entry after the checkpoint.
     shrunk: Mutex<HashSet<Chunk, RandomState>>,
 }
 
@@ -150,8 +151,9 @@ impl SeriesDelta {
 }
 
 impl WideKeyStore {
-    /// Captures the deltas of the wide keys among `keys`, in that order, or `None` if there are none. `base`
-    /// returns the version of a series in the base checkpoint. A series without one is captured whole.
+    /// Captures the deltas of the wide keys among `keys`, in that order. Returns `None` if no key is wide.
+    /// `base` returns the version of a series in the base checkpoint. A series that has no such version is
+    /// captured whole.
     #[doc(hidden)]
     pub fn deltas<'a>(
         &self,

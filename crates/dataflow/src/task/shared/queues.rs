@@ -44,9 +44,9 @@ pub(super) struct PendingBarriers {
     is_overdue: bool,
     /// The current step began within the [`READ_AHEAD_PERIOD`].
     is_in_read_ahead_period: bool,
-    /// The task was backpressured for so long that it may now have capacity only because its consumers read
-    /// ahead. Processing its queues would only move the rows into downstream queues, multiplied by any join
-    /// in between.
+    /// Whether the task was backpressured for so long that any free capacity may only result from its
+    /// consumers' read-ahead. Processing its queues would then just move the rows into downstream queues, and
+    /// a join in between would multiply them.
     is_throttled: bool,
 }
 
@@ -92,7 +92,8 @@ impl<I: QueuedRows, O: Batch> TaskCore<I, O> {
         self.pacing.fence = fence;
     }
 
-    /// Explains the failure of a task that has waited for a retraction, which the fence may have held back.
+    /// Adds a remedy to the failure of a task that has waited for a retraction. The fence may have held that
+    /// retraction back.
     pub(super) fn with_replay_remedy(&self, error: OperatorError) -> OperatorError {
         if error.is_recoverable() || !self.is_fenced() || !self.declines_checkpoint() {
             return error;
@@ -117,7 +118,8 @@ impl<I: QueuedRows, O: Batch> TaskCore<I, O> {
     }
 
     /// The chain index of the first operator whose timers may fire. Like input, timers wait for the
-    /// downstream queues to drain, unless the head operator must fire them before it can accept a barrier.
+    /// downstream queues to drain. The exception is a head operator that must fire its timers before it can
+    /// accept a barrier.
     pub(super) fn first_timer_operator(&self) -> usize {
         match self.last_queued() {
             Some(last) if self.wants_input() => last.max(self.fenced_operator_count()),
@@ -172,8 +174,8 @@ impl<I: QueuedRows, O: Batch> TaskCore<I, O> {
             was_backpressured && overtake_at <= now + self.pacing.aligned_timeout / 2;
     }
 
-    /// Whether a checkpoint can complete with the queues as they are. An operator that declines it may be
-    /// waiting for a queued row.
+    /// Whether a checkpoint can complete without draining the queues. It cannot if an operator declines the
+    /// checkpoint, because that operator may be waiting for a queued row.
     fn can_store_queues(&self) -> bool {
         self.head.queue.as_ref().is_none_or(InputQueue::is_storable)
             && (self.is_fenced() || !self.declines_checkpoint())
@@ -241,7 +243,8 @@ impl<I: QueuedRows, O: Batch> TaskCore<I, O> {
         self.next_queue_to_serve().is_some() || self.is_barrier_ready()
     }
 
-    /// Fires timers, and processes one slice or watermark. Returns what to wait for if that is not possible.
+    /// Fires timers, and processes one slice or watermark. If the task cannot do that now, returns the reason
+    /// to wait.
     pub(in crate::task) fn serve_queues(&mut self) -> OperatorResult<Option<WaitFor>> {
         // Choose the queue before firing timers, whose output could otherwise starve it.
         let index = self.next_queue_to_serve();
