@@ -64,8 +64,8 @@ impl<F: Clone, O> Clone for AsyncWait<F, O> {
 /// The outcome of a call. The outer error is a panic message.
 type Outcome<O> = std::result::Result<Result<Vec<O>>, String>;
 
-/// The outcomes of completed calls. A record is not retried before its outcome is taken, so it has at most
-/// one entry.
+/// The outcomes of completed calls. A record has at most one entry, because it is not retried before its
+/// outcome is taken.
 struct Inbox<O> {
     outcomes: Mutex<Vec<(u64, Outcome<O>)>>,
     has_outcomes: AtomicBool,
@@ -116,8 +116,8 @@ pub struct AsyncLogic<I, F: AsyncFunction<I>> {
     due_watermark: Option<Timestamp>,
     /// The last forwarded watermark.
     watermark: Timestamp,
-    /// The input is idle, but downstream operators are notified only after the in-flight records, which a
-    /// watermark must not overtake.
+    /// Whether the input is idle but downstream operators have not been notified yet. They are notified after
+    /// the in-flight records, so that no watermark overtakes those records.
     is_idle_deferred: bool,
 }
 

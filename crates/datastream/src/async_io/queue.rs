@@ -23,7 +23,7 @@ pub(super) struct Queue<I, O> {
     records: BTreeMap<u64, Record<I>>,
     next_sequence_number: u64,
     segments: VecDeque<Segment<O>>,
-    /// Number of the first segment.
+    /// The sequence number of the first segment.
     first_segment: u64,
 }
 
@@ -142,10 +142,11 @@ impl<I, O> Queue<I, O> {
 mod tests {
     use super::*;
 
-    /// Records 0, 1, watermark 10, record 2; completed in the order 2, 1, 0.
+    /// Queues records 0 and 1, watermark 10 and record 2, and then completes the records in the order 2, 1,
+    /// 0.
     fn run(mode: OutputMode) -> Vec<String> {
         let mut queue = Queue::<&str, u64>::new(mode);
-        assert!(!queue.watermark(5), "nothing is before it");
+        assert!(!queue.watermark(5), "an empty queue does not hold the watermark");
         queue.push("a", 1);
         queue.push("b", 2);
         assert!(queue.watermark(9) && queue.watermark(10));

@@ -121,10 +121,10 @@ pub trait Logic<I> {
         Ok(())
     }
 
-    /// Opens a new logic for the subtask in `context`, taking over the retained keyed state of `before`; see
-    /// [`Operator::reassign`](streamkeeper_dataflow::operator::Operator::reassign). Everything else is as
-    /// after `open`. A logic with keyed state must implement this, because `context.restored` omits the
-    /// retained state.
+    /// Opens a new logic for the subtask in `context`, and takes over the retained keyed state of `before`;
+    /// see [`Operator::reassign`](streamkeeper_dataflow::operator::Operator::reassign). Apart from that
+    /// state, the logic must be in the same condition as after `open`. A logic with keyed state must
+    /// implement this, because `context.restored` omits the retained state.
     fn reassign(&mut self, before: Self, context: &OperatorContext) -> OperatorResult<()>
     where
         Self: Sized,

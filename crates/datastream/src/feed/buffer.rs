@@ -17,14 +17,15 @@ const MAX_READ_AHEAD_WHILE_DRAINING: u64 = 1 << 20;
 /// How many emitted records are retained for a restart.
 pub(super) const MAX_RETAINED: u64 = 1 << 18;
 
-/// What happens when [`MAX_RETAINED`] records were emitted since the last checkpoint.
+/// The policy that applies once [`MAX_RETAINED`] records were emitted since the last checkpoint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Retention {
     /// The oldest records are evicted, because the job never restarts or takes no checkpoints.
     Evict,
     /// The reader waits for the next periodic checkpoint.
     AwaitCheckpoint,
-    /// The reader requests a checkpoint at half the limit, and waits at the limit if it has not completed.
+    /// The reader requests a checkpoint at half the limit. It waits at the limit if that checkpoint has not
+    /// completed.
     RequestCheckpoint,
 }
 

@@ -25,8 +25,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// adapter.
 const QUIET_PERIOD: Duration = Duration::from_millis(200);
 
-/// If records still arrive after this long, a sender is active, and any moment at which the channel is empty
-/// ends the drain.
+/// If records still arrive this long into a drain, a sender is assumed to be active. The drain then ends as
+/// soon as the channel is empty for a moment.
 const ACTIVE_SENDER_PERIOD: Duration = Duration::from_secs(1);
 
 /// The stop fails if the channel is never empty for this long.

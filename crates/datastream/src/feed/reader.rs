@@ -33,7 +33,8 @@ pub(super) struct FeedReader<T> {
     is_open: bool,
     /// The positions in checkpoints that have not completed.
     pending: VecDeque<(CheckpointId, u64)>,
-    /// When a checkpoint was requested, and whether it has failed. Cleared when one completes.
+    /// When a checkpoint was requested, and whether the request has failed. Cleared when a checkpoint
+    /// completes.
     request: Option<(Timestamp, Arc<AtomicBool>)>,
     has_warned: bool,
 }
@@ -57,8 +58,8 @@ impl<T> FeedReader<T> {
         request(Reply::new(move |outcome| has_failed.store(outcome.is_err(), Ordering::Relaxed)));
     }
 
-    /// Whether the reader must pause until a checkpoint completes. If the retention policy allows it,
-    /// requests one at half the retention limit.
+    /// Whether the reader must pause until a checkpoint completes. If the retention policy allows it, a
+    /// checkpoint is requested at half the retention limit.
     fn needs_checkpoint(&mut self, now_ms: Timestamp) -> bool {
         let buffer = self.shared.lock();
         let retention = buffer.retention;

@@ -12,7 +12,7 @@ use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use crate::Data;
 use crate::key::KeyHash;
 
-/// A frame ends with the entry that reaches this size.
+/// The target size of a frame. A frame ends after the entry with which it reaches this size.
 const FRAME_BYTES: usize = 256 << 10;
 
 /// Buffered frames are flushed at this total size.
@@ -121,7 +121,8 @@ pub(crate) fn encode_item(state: &str, codec: &Codec, item: &impl Serialize) -> 
     Ok(bytes)
 }
 
-/// Encodes entries of a state as one frame. Each entry is encoded by itself, like those that come from disk.
+/// Encodes entries of a state as one frame. Each entry is encoded separately, in the same format as spilled
+/// entries.
 pub(crate) fn encode_list<T: Data>(state: &str, codec: &Codec, entries: &[T]) -> OperatorResult<Vec<u8>> {
     let mut bytes = postcard::to_allocvec(&entries.len()).map_err(|e| encoding_failed(state, &e))?;
     let encoded = entries.iter().try_for_each(|entry| codec.encode(entry, &mut bytes));

@@ -15,8 +15,8 @@ use crate::state::layout::Layout;
 /// How the items of a list are redistributed on a restore.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Redistribution {
-    Evenly,
-    ToAll,
+    EvenSplit,
+    Union,
 }
 
 fn layout<V: Data>() -> Layout {
@@ -74,7 +74,7 @@ impl OperatorStateWriter {
     /// # Errors
     /// Fails if an item cannot be serialized, or the name is already in use or starts with `$`.
     pub fn list_state<V: Data>(&mut self, name: &str, items: impl IntoIterator<Item = V>) -> Result {
-        self.write(name, Redistribution::Evenly, items)
+        self.write(name, Redistribution::EvenSplit, items)
     }
 
     /// Writes a union list state. On a restore, every subtask gets the items of all subtasks.
@@ -82,7 +82,7 @@ impl OperatorStateWriter {
     /// # Errors
     /// Fails if an item cannot be serialized, or the name is already in use or starts with `$`.
     pub fn union_list_state<V: Data>(&mut self, name: &str, items: impl IntoIterator<Item = V>) -> Result {
-        self.write(name, Redistribution::ToAll, items)
+        self.write(name, Redistribution::Union, items)
     }
 
     fn write<V: Data>(
@@ -114,12 +114,12 @@ impl OperatorStateWriter {
                 layout.write_types(writer)?;
                 writer.declare(
                     &name,
-                    if redistribution == Redistribution::Evenly { StateKind::List } else { StateKind::Union },
+                    if redistribution == Redistribution::EvenSplit { StateKind::List } else { StateKind::Union },
                 );
                 for item in items {
                     match redistribution {
-                        Redistribution::Evenly => writer.list(&name, layout.text(), item),
-                        Redistribution::ToAll => writer.union(&name, layout.text(), item),
+                        Redistribution::EvenSplit => writer.list(&name, layout.text(), item),
+                        Redistribution::Union => writer.union(&name, layout.text(), item),
                     }
                 }
             }

@@ -32,7 +32,8 @@ pub(crate) struct Table<V, L: ExpiryGranularity<V> = WholeValueExpiry> {
     stamps: RefCell<Vec<L::Stamps>>,
 }
 
-/// The stamps of a value being updated, the current time and the TTL configuration, or `None` without a TTL.
+/// The TTL context of an update: the value's timestamps, the current time and the TTL configuration. `None`
+/// if the state has no TTL.
 pub(crate) type TtlUpdate<'a, S> = Option<(&'a mut S, Expiry, StateTtlConfig)>;
 
 impl<V, L: ExpiryGranularity<V>> Table<V, L> {

@@ -160,7 +160,8 @@ impl From<String> for StateDescriptor {
     }
 }
 
-/// The current time, against which stamps are checked.
+/// The current time and the TTL, which decide whether a stamp has expired. A stamp is the time at which a
+/// value's TTL was last refreshed.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Expiry {
     pub(crate) now: Timestamp,
@@ -179,10 +180,10 @@ impl Expiry {
 
 /// Defines which parts of a `V` expire individually.
 pub(crate) trait ExpiryGranularity<V>: 'static {
-    /// The stamps of one value.
+    /// The TTL timestamps of one value.
     type Stamps: Data + Default;
 
-    /// The stamps of a value that was written now.
+    /// Creates the TTL timestamps of a value that was just written.
     fn stamp(value: &V, now: Timestamp) -> Self::Stamps;
 
     /// Removes the expired parts. Returns true if nothing is left.

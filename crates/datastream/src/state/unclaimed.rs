@@ -99,7 +99,7 @@ impl UnclaimedStates {
         Ok(())
     }
 
-    /// Reports an unclaimed state. Returns whether it is carried.
+    /// Warns about an unclaimed state. Returns whether the state is carried over into later checkpoints.
     fn report(&self, name: &str, operator: &str) -> bool {
         let is_internal = name.starts_with('$');
         let is_pending_work = name == crate::async_io::STATE_NAME
@@ -150,7 +150,8 @@ impl CarriedState {
     fn write(&self, writer: &mut StateWriter<'_>) -> OperatorResult<()> {
         let name = self.name.as_str();
         let fingerprint = self.layout.text();
-        // Keyed state is claimed by its declaration, so only a list can be written without having been read.
+        // Only list state can be written without having been read, because declaring keyed state also claims
+        // it.
         let is_replaced = self.kind != StateKind::Keyed && writer.is_declared(name, self.kind);
         if is_replaced && !self.is_replaced.swap(true, Ordering::Relaxed) {
             notice::warn(format_args!(

@@ -265,12 +265,12 @@ mod tests {
                 .with_timestamp_assigner(|n, previous| n + previous);
         let mut generator = strategy.generator(MIN_WATERMARK);
         let mut batch = Records::new(vec![100, 90], vec![1, 2]);
-        assert_eq!(generator.on_batch(&mut batch).expect("runs"), Some(95));
+        assert_eq!(generator.on_batch(&mut batch).expect("the batch is processed"), Some(95));
         assert_eq!(batch.timestamps, [101, 92]);
         let mut restored = strategy.generator(95);
         let mut late = Records::new(vec![50], vec![0]);
-        assert_eq!(restored.on_batch(&mut late).expect("runs"), Some(95));
+        assert_eq!(restored.on_batch(&mut late).expect("the batch is processed"), Some(95));
         let none: &dyn source::WatermarkStrategy<Records<i64>> = &WatermarkStrategy::<i64>::no_watermarks();
-        assert_eq!(none.generator(MIN_WATERMARK).on_batch(&mut late).expect("runs"), None);
+        assert_eq!(none.generator(MIN_WATERMARK).on_batch(&mut late).expect("the batch is processed"), None);
     }
 }

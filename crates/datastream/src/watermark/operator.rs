@@ -65,7 +65,8 @@ pub struct AssignLogic<G, A> {
 /// subtask.
 const WATERMARK_STATE: (&str, &str) = ("$watermark", "watermark v1");
 
-/// The watermark to resume from: this subtask's own, or the smallest of all when the parallelism was changed.
+/// The watermark to resume from. That is this subtask's stored watermark, or the minimum over all subtasks if
+/// the parallelism has changed.
 fn restored_watermark(
     restored: &RestoredState,
     subtask: (usize, usize),

@@ -288,8 +288,8 @@ impl<K: Key + Sync, W: Window, C: Data> AlignedWindows<K, W, C> {
         Ok(())
     }
 
-    /// Fires the keys of a pane: those in memory, then those on disk, a few at a time. The last firing can
-    /// be interrupted, because it removes the contents of the keys that have fired.
+    /// Fires the keys of a pane: first the in-memory keys, then the spilled keys in small groups. A window's
+    /// final firing can be interrupted, because it removes the contents of each key that has fired.
     fn fire<T, F, N>(
         &mut self,
         pane_index: usize,
@@ -414,10 +414,10 @@ mod tests {
         }
 
         let mut writer = StateWriter::new("op");
-        windows.capture()(&mut writer, 128).expect("plain values");
-        let state = RestoredState::share(&writer.into_segments(), 0, 1, |_| true).expect("one fingerprint");
+        windows.capture()(&mut writer, 128).expect("the values are serializable");
+        let state = RestoredState::share(&writer.into_segments(), 0, 1, |_| true).expect("the fingerprints match");
         let mut restored = Sums::new(aligned(10), 0, budget());
-        restored.restore(&state).expect("the same windows");
+        restored.restore(&state).expect("the windows are unchanged");
 
         let contents = |windows: &Sums| {
             let panes = windows

@@ -55,13 +55,13 @@ mod tests {
 
     #[test]
     fn merging_is_transitive() {
-        // Windows at most 100 apart merge. The new one reaches only the middle one, and their union reaches
-        // the first.
-        let near = |a: &(i64, i64), b: &(i64, i64)| {
+        // Windows at most 100 apart merge. The new window reaches only the middle window, and their union
+        // reaches the first.
+        let merge_if_close = |a: &(i64, i64), b: &(i64, i64)| {
             (a.0 - b.1 <= 100 && b.0 - a.1 <= 100).then(|| (a.0.min(b.0), a.1.max(b.1)))
         };
         let mut merged = Vec::new();
-        assert_eq!(add_window(&[(0, 1), (90, 91)], (180, 181), near, &mut merged), (0, 181));
+        assert_eq!(add_window(&[(0, 1), (90, 91)], (180, 181), merge_if_close, &mut merged), (0, 181));
         merged.sort_unstable();
         assert_eq!(merged, [0, 1]);
     }

@@ -179,7 +179,7 @@ where
     }
 }
 
-/// The implementation in use. Both give the same results where both apply.
+/// The window implementation in use. The implementations give the same results for any job that both support.
 #[expect(clippy::large_enum_variant, reason = "a subtask has one")]
 enum WindowOperator<T, S, A, G, F>
 where

@@ -27,7 +27,8 @@ pub(crate) type PaneSnapshot<K, C> = (Timestamp, Vec<(K, C)>);
 pub(crate) struct Pane<K, C> {
     /// When the window starts.
     pub(crate) start: Timestamp,
-    /// Keys and contents; `None` while the contents are being changed, or were taken.
+    /// The keys with their window contents. The contents are `None` while they are being changed, and after
+    /// they were taken.
     pub(crate) entries: Vec<(K, Option<C>)>,
     /// Positions in `entries`, by hash.
     index: HashTable<u32>,

@@ -381,7 +381,7 @@ mod tests {
     type Sums = Store<String, TimeWindow, i64, u64>;
 
     fn set_timer(store: &mut Sums, slot: u32, window: TimeWindow, is_event_time: bool, time: Timestamp) {
-        let key_windows = store.slots[slot as usize].as_mut().expect("in use");
+        let key_windows = store.slots[slot as usize].as_mut().expect("the slot is in use");
         ScopedTimers {
             all: &mut store.timers,
             slot,
@@ -393,7 +393,7 @@ mod tests {
     }
 
     #[test]
-    fn a_slot_is_free_when_its_key_has_neither_windows_nor_timers() {
+    fn slot_is_freed_when_its_key_has_no_windows_or_timers() {
         let mut store = Sums::default();
         let a = store.slot("a");
         set_timer(&mut store, a, TimeWindow::new(0, 10), true, 9);
@@ -414,24 +414,24 @@ mod tests {
             let slot = store.slot(format!("{n}").as_str());
             let window = TimeWindow::new(n, n + 10);
             let open = OpenWindow { window, contents: Some(n), trigger: Some(7), timer: None };
-            store.slots[slot as usize].as_mut().expect("in use").windows.push(open);
+            store.slots[slot as usize].as_mut().expect("the slot is in use").windows.push(open);
             set_timer(&mut store, slot, window, n % 2 == 0, n);
         }
 
         let mut writer = StateWriter::new("op");
         let mut spiller = Spiller::new(&OperatorContext::detached("op", 0, 1));
-        store.capture(&spiller.disk)(&mut writer, 128).expect("plain values");
+        store.capture(&spiller.disk)(&mut writer, 128).expect("the values are serializable");
         let segments = writer.into_segments();
 
         let mut seen = Vec::new();
         for (subtask, groups) in [0..50, 50..128].into_iter().enumerate() {
             let restored = RestoredState::share(&segments, subtask, 2, |group| groups.contains(&group))
-                .expect("one fingerprint");
+                .expect("the fingerprints match");
             let mut part = Sums::default();
-            part.restore(&restored, &mut spiller).expect("the same types");
+            part.restore(&restored, &mut spiller).expect("the types are unchanged");
             for is_event_time in [true, false] {
                 while let Some((time, slot, window)) = part.pop_due(is_event_time, 1000) {
-                    let key_windows = part.slots[slot as usize].as_ref().expect("in use");
+                    let key_windows = part.slots[slot as usize].as_ref().expect("the slot is in use");
                     assert_eq!(key_windows.key, format!("{time}"));
                     assert_eq!((key_windows.windows[0].window, window.start), (window, time));
                     assert_eq!(

@@ -117,9 +117,9 @@ pub trait Trigger<T, W: Window>: Clone + Send + Sync + 'static {
         false
     }
 
-    /// Called when windows have merged into `window`. `states` has the trigger states of those that had one.
-    /// The context has an empty state, and the timers of `window`. Afterwards [`Trigger::clear`] is called
-    /// for each of the merged windows.
+    /// Called when windows have merged into `window`. `states` holds the trigger state of each merged window
+    /// that had state. The context has an empty state, and the timers of `window`. Afterwards
+    /// [`Trigger::clear`] is called for each of the merged windows.
     ///
     /// # Errors
     /// Any error fails the task.

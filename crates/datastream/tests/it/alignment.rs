@@ -7,8 +7,8 @@ use std::time::Duration;
 use streamkeeper_datastream::connector::*;
 use streamkeeper_datastream::{StreamExecutionEnvironment, WatermarkStrategy};
 
-/// Numbers from 0, each its own event time. The slow source emits one at a time, and records how far the fast
-/// one is ahead.
+/// A source of ascending numbers, which are also their event times. The slow source emits one number at a
+/// time, and records how far the fast source is ahead.
 #[derive(Clone)]
 struct Numbers {
     until: i64,
@@ -100,10 +100,10 @@ const BATCH_SIZE: i64 = 10;
 /// Reads both sources to their end; injects `failures` failures. Returns the largest lead.
 fn run(aligned: bool, failures: u32) -> i64 {
     let env = StreamExecutionEnvironment::new();
-    env.set("restart-strategy.type", "fixed-delay").expect("is known");
-    env.set("restart-strategy.fixed-delay.attempts", "10").expect("is known");
-    env.set("restart-strategy.fixed-delay.delay", "1 ms").expect("is known");
-    env.enable_checkpointing(Duration::from_millis(20)).expect("is valid");
+    env.set("restart-strategy.type", "fixed-delay").expect("the setting is valid");
+    env.set("restart-strategy.fixed-delay.attempts", "10").expect("the setting is valid");
+    env.set("restart-strategy.fixed-delay.delay", "1 ms").expect("the setting is valid");
+    env.enable_checkpointing(Duration::from_millis(20)).expect("the interval is valid");
 
     let largest_lead = Arc::new(AtomicI64::new(0));
     let slow = Numbers {
@@ -141,13 +141,13 @@ fn run(aligned: bool, failures: u32) -> i64 {
         })
         .collect();
 
-    env.execute("pace").expect("runs");
+    env.execute("pace").expect("the job succeeds");
     assert!(seen.len() >= 300);
     largest_lead.load(SeqCst)
 }
 
-/// The maximum lead of the fast source. It reads until its watermark exceeds the limit, which lags by the
-/// progress not yet reported.
+/// The maximum lead of the fast source. That source reads until its watermark exceeds the limit. The limit
+/// lags, because progress is reported with a delay.
 const MAX_LEAD: i64 = MAX_DRIFT + 2 * BATCH_SIZE;
 
 #[test]
@@ -155,7 +155,7 @@ fn fast_source_waits_for_a_slow_one_only_with_watermark_alignment() {
     let lead = run(true, 0);
     assert!((1..=MAX_LEAD).contains(&lead), "{lead}");
     let lead = run(false, 0);
-    assert!(lead > MAX_LEAD, "without alignment it does not wait: {lead}");
+    assert!(lead > MAX_LEAD, "without alignment the fast source runs ahead: {lead}");
 }
 
 #[test]

@@ -111,14 +111,14 @@ type Harness = OperatorHarness<Records<u64>, u64>;
 
 fn ordered(service: &Service, timeout: Duration, capacity: usize) -> Harness {
     OperatorHarness::new(|numbers| AsyncDataStream::ordered_wait(numbers, service.clone(), timeout, capacity))
-        .expect("one task")
+        .expect("the operators form one task")
 }
 
 fn unordered(service: &Service, timeout: Duration, capacity: usize) -> Harness {
     OperatorHarness::new(|numbers| {
         AsyncDataStream::unordered_wait(numbers, service.clone(), timeout, capacity)
     })
-    .expect("one task")
+    .expect("the operators form one task")
 }
 
 /// Collects output until `enough` accepts it, without advancing the clock.
@@ -129,8 +129,8 @@ fn take_until(
     let mut output = Vec::new();
     let deadline = std::time::Instant::now() + WAIT_TIMEOUT;
     while !enough(&output) {
-        assert!(std::time::Instant::now() < deadline, "nothing but {output:?} came out");
-        harness.set_processing_time(harness.processing_time()).expect("goes on");
+        assert!(std::time::Instant::now() < deadline, "timed out with the output {output:?}");
+        harness.set_processing_time(harness.processing_time()).expect("the clock advances");
         output.extend(harness.take_output());
         std::thread::yield_now();
     }
@@ -141,7 +141,7 @@ fn take_until(
 fn wait_until(mut done: impl FnMut() -> bool) {
     let deadline = std::time::Instant::now() + WAIT_TIMEOUT;
     while !done() {
-        assert!(std::time::Instant::now() < deadline, "it does not come to pass");
+        assert!(std::time::Instant::now() < deadline, "timed out waiting for the condition");
         std::thread::yield_now();
     }
 }
@@ -160,11 +160,11 @@ fn run_until_failure(harness: &mut Harness) -> String {
 fn unordered_results_are_emitted_on_completion_without_crossing_watermarks() {
     let service = Service::default();
     let mut harness = unordered(&service, NO_TIMEOUT, 10);
-    harness.watermark(0).expect("goes on");
-    harness.push_all([(1, 10), (2, 20)]).expect("goes on");
-    harness.watermark(25).expect("goes on");
-    harness.push_all([(3, 30)]).expect("goes on");
-    harness.watermark(35).expect("goes on");
+    harness.watermark(0).expect("the watermark advances");
+    harness.push_all([(1, 10), (2, 20)]).expect("the batch is processed");
+    harness.watermark(25).expect("the watermark advances");
+    harness.push_all([(3, 30)]).expect("the batch is processed");
+    harness.watermark(35).expect("the watermark advances");
 
     service.respond(3, Response::Times(1));
     service.respond(2, Response::Times(2));
@@ -173,10 +173,10 @@ fn unordered_results_are_emitted_on_completion_without_crossing_watermarks() {
     assert!(!harness.snapshot().expect("a snapshot").is_empty());
 
     service.respond(1, Response::Times(0));
-    harness.drain(WAIT_TIMEOUT).expect("drains");
+    harness.drain(WAIT_TIMEOUT).expect("all calls complete");
     assert_eq!(harness.take_output(), [Watermark(25), Record(3, 30), Watermark(35)]);
 
-    harness.watermark(40).expect("goes on");
+    harness.watermark(40).expect("the watermark advances");
     assert_eq!(harness.take_output(), [Watermark(40)]);
     assert!(harness.snapshot().expect("a snapshot").is_empty());
 }
@@ -185,16 +185,16 @@ fn unordered_results_are_emitted_on_completion_without_crossing_watermarks() {
 fn ordered_results_are_emitted_in_input_order() {
     let service = Service::default();
     let mut harness = ordered(&service, NO_TIMEOUT, 10);
-    harness.push_all([(1, 10), (2, 20), (3, 30)]).expect("goes on");
-    harness.watermark(30).expect("goes on");
+    harness.push_all([(1, 10), (2, 20), (3, 30)]).expect("the batch is processed");
+    harness.watermark(30).expect("the watermark advances");
     for n in [3, 2] {
         service.respond(n, Response::Times(1));
     }
     wait_until(|| service.running() == [1]);
-    harness.set_processing_time(1).expect("goes on");
+    harness.set_processing_time(1).expect("the clock advances");
     assert_eq!(harness.take_output(), []);
     service.respond(1, Response::Times(1));
-    harness.drain(WAIT_TIMEOUT).expect("drains");
+    harness.drain(WAIT_TIMEOUT).expect("all calls complete");
     assert_eq!(harness.take_output(), [Record(1, 10), Record(2, 20), Record(3, 30), Watermark(30)]);
 }
 
@@ -202,17 +202,17 @@ fn ordered_results_are_emitted_in_input_order() {
 fn concurrent_calls_are_limited_by_capacity() {
     let service = Service::default();
     let mut harness = unordered(&service, NO_TIMEOUT, 3);
-    harness.push_all((0..100).map(|n| (n, n as i64))).expect("a batch larger than the capacity");
+    harness.push_all((0..100).map(|n| (n, n as i64))).expect("a batch may exceed the capacity");
     assert!(!harness.wants_input());
     wait_until(|| service.running() == [0, 1, 2]);
     (0..97).for_each(|n| service.respond(n, Response::Times(1)));
     take_until(&mut harness, |output| output.len() == 97);
-    assert!(!harness.wants_input(), "three are still in flight");
+    assert!(!harness.wants_input(), "three calls are still in flight");
     service.respond(97, Response::Times(1));
     take_until(&mut harness, |output| output.len() == 1);
     assert!(harness.wants_input());
     (98..100).for_each(|n| service.respond(n, Response::Times(1)));
-    harness.drain(WAIT_TIMEOUT).expect("drains");
+    harness.drain(WAIT_TIMEOUT).expect("all calls complete");
     assert_eq!((service.calls().max_concurrent, harness.take_output().len()), (3, 2));
 }
 
@@ -220,30 +220,30 @@ fn concurrent_calls_are_limited_by_capacity() {
 fn timed_out_call_fails_the_task_or_emits_a_fallback() {
     let service = Service::default();
     let mut harness = ordered(&service, TIMEOUT, 10);
-    harness.push(1, 10).expect("goes on");
+    harness.push(1, 10).expect("the record is processed");
     wait_until(|| service.running() == [1]);
-    harness.set_processing_time(99).expect("still in time");
-    let error = harness.set_processing_time(100).expect_err("too late").to_string();
+    harness.set_processing_time(99).expect("the clock advances");
+    let error = harness.set_processing_time(100).expect_err("the call times out").to_string();
     assert!(error.contains("1 timed out"), "{error}");
     wait_until(|| service.running().is_empty());
 
     let service = Service { fallback: Some(1000), ..Service::default() };
     let mut harness = ordered(&service, TIMEOUT, 1);
-    harness.push_all([(1, 10), (2, 20)]).expect("goes on");
-    harness.set_processing_time(100).expect("the first is replaced, and the second begins");
+    harness.push_all([(1, 10), (2, 20)]).expect("the batch is processed");
+    harness.set_processing_time(100).expect("the clock advances");
     assert_eq!(harness.take_output(), [Record(1001, 10)]);
-    harness.set_processing_time(199).expect("still in time");
+    harness.set_processing_time(199).expect("the clock advances");
     service.respond(1, Response::Times(1));
     service.respond(2, Response::Times(1));
-    harness.drain(WAIT_TIMEOUT).expect("drains");
-    assert_eq!(harness.take_output(), [Record(2, 20)], "an answer after the timeout is not used");
+    harness.drain(WAIT_TIMEOUT).expect("all calls complete");
+    assert_eq!(harness.take_output(), [Record(2, 20)], "a response after the timeout is ignored");
 
     let mut harness = OperatorHarness::new(|numbers: DataStream<u64>| {
         numbers.unordered_wait(|_| std::future::pending::<Result<Vec<u64>>>(), TIMEOUT, 1)
     })
-    .expect("one task");
-    harness.push(1, 10).expect("goes on");
-    let error = harness.set_processing_time(100).expect_err("too late").to_string();
+    .expect("the operators form one task");
+    harness.push(1, 10).expect("the record is processed");
+    let error = harness.set_processing_time(100).expect_err("the call times out").to_string();
     assert!(error.contains("Async function call has timed out."), "{error}");
 }
 
@@ -251,7 +251,7 @@ fn with_retry(service: &Service, timeout: Duration, retry: AsyncRetryStrategy<u6
     OperatorHarness::new(|numbers| {
         AsyncDataStream::unordered_wait_with_retry(numbers, service.clone(), timeout, 10, retry)
     })
-    .expect("one task")
+    .expect("the operators form one task")
 }
 
 #[test]
@@ -260,7 +260,7 @@ fn call_is_retried_with_backoff_until_attempts_are_exhausted() {
     let seconds = Duration::from_secs;
     let retry = AsyncRetryStrategy::exponential_backoff(3, seconds(10), seconds(25), 2.0);
     let mut harness = with_retry(&service, NO_TIMEOUT, retry.if_result(<[u64]>::is_empty));
-    harness.push(1, 10).expect("goes on");
+    harness.push(1, 10).expect("the record is processed");
 
     // The delays are 10, 20 and 25 seconds, each measured from the response.
     for (attempt, response, next) in
@@ -270,12 +270,12 @@ fn call_is_retried_with_backoff_until_attempts_are_exhausted() {
         wait_until(|| service.attempts(1) == attempt && service.running().is_empty());
         // Poll without advancing the clock until the operator has handled the response.
         wait_until(|| {
-            harness.set_processing_time(harness.processing_time()).expect("goes on");
+            harness.set_processing_time(harness.processing_time()).expect("the clock advances");
             harness.next_processing_time() == Some(next * 1000)
         });
-        harness.set_processing_time(next * 1000 - 1).expect("goes on");
+        harness.set_processing_time(next * 1000 - 1).expect("the clock advances");
         assert_eq!(service.attempts(1), attempt);
-        harness.set_processing_time(next * 1000).expect("goes on");
+        harness.set_processing_time(next * 1000).expect("the clock advances");
         wait_until(|| service.attempts(1) == attempt + 1);
     }
 
@@ -290,20 +290,20 @@ fn only_matching_outcomes_are_retried_and_timeout_covers_all_attempts() {
     let retry = AsyncRetryStrategy::fixed_delay(9, Duration::from_millis(60))
         .if_exception(|error| error.to_string().contains("for 1"));
     let mut harness = with_retry(&service, TIMEOUT, retry.clone());
-    harness.push(2, 10).expect("goes on");
+    harness.push(2, 10).expect("the record is processed");
     service.respond(2, Response::Error);
     assert!(run_until_failure(&mut harness).contains("no answer for 2"));
 
     let mut harness = with_retry(&service, TIMEOUT, retry);
-    harness.push(1, 10).expect("goes on");
+    harness.push(1, 10).expect("the record is processed");
     service.respond(1, Response::Error);
     wait_until(|| {
-        harness.set_processing_time(harness.processing_time()).expect("goes on");
+        harness.set_processing_time(harness.processing_time()).expect("the clock advances");
         harness.next_processing_time() == Some(60)
     });
-    harness.set_processing_time(60).expect("the second attempt");
+    harness.set_processing_time(60).expect("the clock advances");
     wait_until(|| service.running() == [1]);
-    let error = harness.set_processing_time(100).expect_err("too late").to_string();
+    let error = harness.set_processing_time(100).expect_err("the call times out").to_string();
     assert!(error.contains("1 timed out"), "{error}");
 }
 
@@ -311,9 +311,9 @@ fn only_matching_outcomes_are_retried_and_timeout_covers_all_attempts() {
 fn in_flight_calls_are_repeated_after_restore() {
     let service = Service::default();
     let first = ordered(&service, NO_TIMEOUT, 2);
-    let mut parts: Vec<Harness> = (0..2).map(|subtask| first.subtask(subtask, 2).expect("opens")).collect();
-    parts[0].push_all([(1, 10), (2, 20), (3, 30)]).expect("goes on");
-    parts[1].push_all([(11, 10), (12, 20)]).expect("goes on");
+    let mut parts: Vec<Harness> = (0..2).map(|subtask| first.subtask(subtask, 2).expect("the subtask opens")).collect();
+    parts[0].push_all([(1, 10), (2, 20), (3, 30)]).expect("the batch is processed");
+    parts[1].push_all([(11, 10), (12, 20)]).expect("the batch is processed");
     service.respond(1, Response::Times(1));
     take_until(&mut parts[0], |output| output == [Record(1, 10)]);
     // Record 12 completes, but must wait for its predecessor.
@@ -328,28 +328,28 @@ fn in_flight_calls_are_repeated_after_restore() {
     for parallelism in [1, 2, 4] {
         let mut seen = Vec::new();
         for subtask in 0..parallelism {
-            let mut restored = first.restore(&snapshot, subtask, parallelism).expect("restores");
+            let mut restored = first.restore(&snapshot, subtask, parallelism).expect("the state is restored");
             [2, 3, 11, 12].into_iter().for_each(|n| service.respond(n, Response::Times(1)));
-            restored.drain(WAIT_TIMEOUT).expect("drains");
+            restored.drain(WAIT_TIMEOUT).expect("all calls complete");
             seen.push(restored.take_output());
             service.calls().responses.clear();
         }
         if parallelism == 2 {
-            assert_eq!(seen, expected, "each subtask goes on with its own");
+            assert_eq!(seen, expected, "each subtask repeats its own calls");
         }
         assert_eq!(seen.concat(), expected.concat(), "at parallelism {parallelism}");
     }
 }
 
 #[test]
-fn an_error_or_a_panic_of_a_call_fails_the_task() {
+fn async_call_error_or_panic_fails_the_task() {
     for (response, text) in [
         (Response::Error, "no answer for 7"),
         (Response::Panic, "the async function panicked: cannot answer 7"),
     ] {
         let service = Service::default();
         let mut harness = unordered(&service, TIMEOUT, 10);
-        harness.push_all([(6, 1), (7, 1)]).expect("goes on");
+        harness.push_all([(6, 1), (7, 1)]).expect("the batch is processed");
         service.respond(7, response);
         let error = run_until_failure(&mut harness);
         assert!(error.contains(text), "{error}");
@@ -362,8 +362,8 @@ fn an_error_or_a_panic_of_a_call_fails_the_task() {
 fn idleness_is_forwarded_after_in_flight_calls() {
     let service = Service::default();
     let mut harness = ordered(&service, NO_TIMEOUT, 10);
-    harness.push(1, 10).expect("goes on");
-    harness.watermark(10).expect("goes on");
+    harness.push(1, 10).expect("the record is processed");
+    harness.watermark(10).expect("the watermark advances");
     harness.idle(true);
     harness.idle(false);
     harness.idle(true);
@@ -394,7 +394,7 @@ fn the_end_of_the_input_waits_for_all_calls() {
         let any =
             AsyncDataStream::unordered_wait(numbers.rebalance(), AsyncFn(slow), WAIT_TIMEOUT, 7).map(|n| n);
         let any = any.name("after").collect();
-        env.execute("calls").expect("runs");
+        env.execute("calls").expect("the job succeeds");
         assert_eq!(in_order.take(), (0..3000).collect::<Vec<_>>());
         let mut any = any.take();
         any.sort_unstable();
@@ -408,7 +408,7 @@ fn a_panic_names_the_operator() {
     let numbers = env.from_collection(0..10u64);
     let divide = |n: u64| async move { Ok([10 / (5 - n.min(5))]) };
     numbers.unordered_wait(divide, WAIT_TIMEOUT, 4).name("divide").discard();
-    let error = env.execute("panics").expect_err("fails").to_string();
+    let error = env.execute("panics").expect_err("an error is expected").to_string();
     assert!(error.starts_with("job panics: divide -> Discard (subtask 0"), "{error}");
     assert!(error.contains("the async function panicked: attempt to divide by zero"), "{error}");
 }
@@ -417,6 +417,6 @@ fn a_panic_names_the_operator() {
 fn zero_capacity_is_rejected() {
     let env = StreamExecutionEnvironment::new();
     env.from_collection(0..10u64).ordered_wait(|n| async move { Ok(Some(n)) }, WAIT_TIMEOUT, 0).discard();
-    let error = env.execute("none").expect_err("refused").to_string();
+    let error = env.execute("none").expect_err("the call is rejected").to_string();
     assert_eq!(error, "the capacity of an async operator must be at least 1, but it is 0");
 }

@@ -28,7 +28,7 @@ fn every_partitioning_delivers_every_record_once() {
         ];
         let everywhere = numbers.clone().broadcast().map(|n| n).collect();
         let both = numbers.clone().union(numbers).filter(|n| n % 2 == 0).collect();
-        env.execute("partitionings").expect("runs");
+        env.execute("partitionings").expect("the job succeeds");
         for stream in &collected {
             assert_eq!(sorted(stream.take()), (0..10_000).collect::<Vec<_>>());
         }
@@ -92,7 +92,7 @@ fn keyed_function_uses_state_timers_and_side_outputs() {
         env.from_collection(0..1000u64).key_by(|n| n % 7).process(Count { odd: odd.clone() }).shared();
     let odd = counts.side_output(&odd).map(|n| n * 10).collect();
     let counts = counts.collect();
-    env.execute("counts").expect("runs");
+    env.execute("counts").expect("the job succeeds");
     let expected: Vec<(u64, u64)> =
         (0..7).map(|key| (key, (0..1000).filter(|n| n % 7 == key).count() as u64)).collect();
     assert_eq!(sorted(counts.take()), expected);
@@ -120,17 +120,17 @@ impl ProcessFunction<u64> for FailAt {
 }
 
 #[test]
-fn an_error_of_user_code_names_operator_and_subtask() {
+fn user_function_error_names_the_operator_and_subtask() {
     let env = StreamExecutionEnvironment::new();
     env.from_collection(0..100u64).process(FailAt(50)).name("bouncer").discard();
-    let error = env.execute("party").expect_err("fails").to_string();
+    let error = env.execute("party").expect_err("an error is expected").to_string();
     assert_eq!(
         error,
         "job party: Collection Source -> bouncer -> Discard (subtask 0, attempt 0): 50 is not welcome"
     );
     let env = StreamExecutionEnvironment::new();
     env.from_collection(0..100u64).map(|n| 1 / (50 - n.min(50))).discard();
-    let error = env.execute("panics").expect_err("fails").to_string();
+    let error = env.execute("panics").expect_err("an error is expected").to_string();
     assert!(error.contains("subtask 0") && error.contains("divide by zero"), "{error}");
 }
 
@@ -144,10 +144,10 @@ fn parallelism_change_starts_a_new_task() {
         .set_parallelism(3)
         .uid("second")
         .collect();
-    let job = env.execute_async("parallelism").expect("starts");
+    let job = env.execute_async("parallelism").expect("the job starts");
     let tasks: Vec<(String, usize)> =
         job.vertices().iter().map(|vertex| (vertex.name.clone(), vertex.subtasks.len())).collect();
-    job.wait().expect("runs");
+    job.wait().expect("the job ends");
     assert_eq!(tasks, [("Collection Source -> Map".to_owned(), 1), ("Map -> Collect".to_owned(), 3)]);
     assert_eq!(sorted(all.take()), (2..102).collect::<Vec<_>>());
 }
@@ -155,7 +155,7 @@ fn parallelism_change_starts_a_new_task() {
 #[test]
 fn a_job_without_operators_is_rejected() {
     let env = StreamExecutionEnvironment::new();
-    let error = env.execute("nothing").expect_err("refused").to_string();
+    let error = env.execute("nothing").expect_err("the call is rejected").to_string();
     assert_eq!(error, "No operators defined in streaming topology. Cannot execute.");
 }
 
@@ -165,22 +165,22 @@ fn setting_another_key_preserves_parallelism() {
         let env = StreamExecutionEnvironment::new();
         configure(&env);
         env.from_collection(0..10u64).rebalance().map(|n| n).discard();
-        let job = env.execute_async("parallelism").expect("starts");
+        let job = env.execute_async("parallelism").expect("the job starts");
         let subtasks = job.vertices()[1].subtasks.len();
-        job.wait().expect("runs");
+        job.wait().expect("the job ends");
         subtasks
     };
     assert_eq!(
         subtasks(|env| {
             env.set_parallelism(3);
-            env.set("restart-strategy.type", "none").expect("valid");
+            env.set("restart-strategy.type", "none").expect("the setting is valid");
         }),
         3
     );
     assert_eq!(
         subtasks(|env| {
             env.set_parallelism(3);
-            env.set("parallelism.default", "2").expect("valid");
+            env.set("parallelism.default", "2").expect("the setting is valid");
         }),
         2
     );

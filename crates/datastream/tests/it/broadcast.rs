@@ -70,28 +70,28 @@ fn broadcast_rules_are_applied_updated_and_restored_at_any_parallelism() {
         let rules = rules.broadcast_state(MapStateDescriptor::new("rules"));
         numbers.connect(rules).process(BrokenRules(changes.clone()))
     })
-    .expect("one task")
+    .expect("the operators form one task")
     .subtask(0, 2)
-    .expect("opens");
-    let mut second = first.subtask(1, 2).expect("opens");
+    .expect("the subtask opens");
+    let mut second = first.subtask(1, 2).expect("the subtask opens");
     for harness in [&mut first, &mut second] {
-        harness.push_first(100, 1).expect("goes on");
+        harness.push_first(100, 1).expect("the record is processed");
         assert_eq!(harness.take_records(), [], "there are no rules yet");
         for (name, limit) in [("a", 10), ("b", 20), ("c", 30), ("a", 25)] {
-            harness.push_second(rule(name, limit), 2).expect("goes on");
+            harness.push_second(rule(name, limit), 2).expect("the record is processed");
         }
-        harness.push_second(rule("c", None), 2).expect("goes on");
-        harness.push_first(22, 3).expect("goes on");
+        harness.push_second(rule("c", None), 2).expect("the record is processed");
+        harness.push_first(22, 3).expect("the record is processed");
         assert_eq!(names(&harness.take_records()), ["b"]);
         assert_eq!(harness.take_side_output(&changes), [1, 2, 3, 3, 2].map(|rules| (rules, 2)));
     }
     let snapshots = [first.snapshot().expect("a snapshot"), second.snapshot().expect("a snapshot")];
-    assert!(!snapshots[0].is_empty() && snapshots[1].is_empty(), "one subtask writes for all");
+    assert!(!snapshots[0].is_empty() && snapshots[1].is_empty(), "only one subtask writes broadcast state");
     let snapshot = HarnessSnapshot::merge(snapshots);
     for parallelism in 1..4 {
         for subtask in 0..parallelism {
-            let mut restored = first.restore(&snapshot, subtask, parallelism).expect("restores");
-            restored.push_first(26, 4).expect("goes on");
+            let mut restored = first.restore(&snapshot, subtask, parallelism).expect("the state is restored");
+            restored.push_first(26, 4).expect("the record is processed");
             assert_eq!(names(&restored.take_records()), ["a", "b"]);
         }
     }
@@ -189,30 +189,30 @@ fn keyed_state_and_timers_work_with_broadcast_state() {
         let rules = rules.broadcast_state(descriptors("rules", "times"));
         words.key_by_ref(|word| word.as_str()).connect(rules).process(Limits)
     })
-    .expect("one task");
-    harness.push_second(rule("a", 1), 0).expect("goes on");
+    .expect("the operators form one task");
+    harness.push_second(rule("a", 1), 0).expect("the record is processed");
     for word in ["a", "b", "a", "a", "b"] {
-        harness.push_first(word.to_owned(), 1).expect("goes on");
+        harness.push_first(word.to_owned(), 1).expect("the record is processed");
     }
     assert_eq!(names(&harness.take_records()), ["a: 2", "a: 3"]);
     let snapshot = harness.snapshot().expect("a snapshot");
 
     let mut fired = Vec::new();
     for subtask in 0..2 {
-        let mut part = harness.restore(&snapshot, subtask, 2).expect("restores");
-        part.watermark(100).expect("goes on");
+        let mut part = harness.restore(&snapshot, subtask, 2).expect("the state is restored");
+        part.watermark(100).expect("the watermark advances");
         fired.extend(part.take_records().into_iter().map(|(text, _)| text));
     }
     fired.sort();
     assert_eq!(fired, ["a: 3 of Some(1) after 1", "b: 2 of None after 1"]);
 
-    harness.watermark(50).expect("goes on");
-    harness.push_second(rule("reset", None), 2).expect("goes on");
+    harness.watermark(50).expect("the watermark advances");
+    harness.push_second(rule("reset", None), 2).expect("the record is processed");
     assert_eq!(names(&harness.take_records()), ["a=3 true, b=2 false at 50"]);
-    harness.push_second(rule("reset", None), 2).expect("goes on");
+    harness.push_second(rule("reset", None), 2).expect("the record is processed");
     assert_eq!(names(&harness.take_records()), [" at 50"], "a key without state is not visited");
-    harness.push_first("c".to_owned(), 3).expect("goes on");
-    let error = harness.push_second(rule("bad", None), 3).expect_err("fails").to_string();
+    harness.push_first("c".to_owned(), 3).expect("the record is processed");
+    let error = harness.push_second(rule("bad", None), 3).expect_err("an error is expected").to_string();
     assert!(error.contains("c is bad"), "{error}");
 }
 
@@ -226,13 +226,13 @@ fn duplicate_names_and_changed_types_of_broadcast_state_are_rejected() {
             words.key_by(String::clone).connect(rules).process(Limits).uid("limits")
         })
     };
-    let error = with("rules", "rules").expect_err("refused").to_string();
+    let error = with("rules", "rules").expect_err("the call is rejected").to_string();
     assert!(error.contains("broadcast state `rules`") && error.contains("is declared twice"), "{error}");
 
-    let mut harness = with("rules", "times").expect("one task");
-    harness.push_second(rule("a", 1), 0).expect("goes on");
+    let mut harness = with("rules", "times").expect("the operators form one task");
+    harness.push_second(rule("a", 1), 0).expect("the record is processed");
     let snapshot = harness.snapshot().expect("a snapshot");
-    let swapped = with("times", "rules").expect("one task");
-    let error = swapped.restore(&snapshot, 0, 1).expect_err("refused").to_string();
+    let swapped = with("times", "rules").expect("the operators form one task");
+    let error = swapped.restore(&snapshot, 0, 1).expect_err("the call is rejected").to_string();
     assert!(error.contains("broadcast String to u64"), "{error}");
 }

@@ -43,13 +43,13 @@ type Harness<V> = OperatorHarness<Records<(u64, V)>, Option<V>>;
 fn swap<V: Data + Sync>(state: impl Into<StateDescriptor>) -> Harness<V> {
     let job =
         |pairs: DataStream<(u64, V)>| pairs.key_by(|pair| pair.0).process(Swap(state.into())).uid("swap");
-    OperatorHarness::new(job).expect("opens")
+    OperatorHarness::new(job).expect("the harness opens")
 }
 
 fn snapshot_of<V: Data + Sync>(value: V) -> HarnessSnapshot {
     let mut task = swap("state");
-    task.push((1, value), 0).expect("runs");
-    task.snapshot().expect("is captured")
+    task.push((1, value), 0).expect("the record is processed");
+    task.snapshot().expect("a snapshot")
 }
 
 /// Restores the snapshot, replaces the value of key 1 with `next`, and returns the restored value.
@@ -59,11 +59,12 @@ fn restore<V: Data + Sync>(
     next: V,
 ) -> std::result::Result<Option<V>, String> {
     let mut task = swap(state).restore(snapshot, 0, 1).map_err(|error| error.to_string())?;
-    task.push((1, next), 0).expect("runs");
+    task.push((1, next), 0).expect("the record is processed");
     Ok(task.take_records().remove(0).0)
 }
 
-/// Collects the notices of this thread. The function returns those since its last call.
+/// Starts collecting the notices of this thread. The returned function yields the notices since its previous
+/// call.
 fn notices() -> impl Fn() -> String {
     let texts = Arc::new(Mutex::new(String::new()));
     let collected = texts.clone();
@@ -74,32 +75,32 @@ fn notices() -> impl Fn() -> String {
 }
 
 #[test]
-fn a_renamed_state_is_reported_and_carried_through_restores_and_rescales() {
+fn renamed_state_is_reported_and_preserved_across_restores_and_rescales() {
     let notices = notices();
     // The state is large enough to spill.
     let value = |key: u64| format!("{key:>5000}");
     let mut first = swap("before");
-    first.push_all((0..200).map(|key| ((key, value(key)), 0))).expect("runs");
-    let snapshot = first.snapshot().expect("is captured");
-    first.restore(&snapshot, 0, 1).expect("restores");
+    first.push_all((0..200).map(|key| ((key, value(key)), 0))).expect("the batch is processed");
+    let snapshot = first.snapshot().expect("a snapshot");
+    first.restore(&snapshot, 0, 1).expect("the state is restored");
     assert_eq!(notices(), "");
 
     let renamed = swap::<String>("after");
     let mut tasks: Vec<_> =
-        (0..3).map(|subtask| renamed.restore(&snapshot, subtask, 3).expect("restores")).collect();
+        (0..3).map(|subtask| renamed.restore(&snapshot, subtask, 3).expect("the state is restored")).collect();
     let text = notices();
     assert!(text.contains("state `before`") && text.contains("--allow-non-restored-state"), "{text}");
     let snapshot_all = |tasks: &mut [Harness<String>]| {
-        HarnessSnapshot::merge(tasks.iter_mut().map(|task| task.snapshot().expect("is captured")))
+        HarnessSnapshot::merge(tasks.iter_mut().map(|task| task.snapshot().expect("a snapshot")))
     };
     let carried = snapshot_all(&mut tasks);
     tasks.truncate(2);
-    (0..).zip(&mut tasks).for_each(|(subtask, task)| task.reassign(&carried, subtask, 2).expect("rescales"));
+    (0..).zip(&mut tasks).for_each(|(subtask, task)| task.reassign(&carried, subtask, 2).expect("the subtask is reassigned"));
     let carried = snapshot_all(&mut tasks);
     assert_eq!(carried.num_bytes(), snapshot.num_bytes(), "nothing is lost or duplicated");
 
-    let mut back = first.restore(&carried, 0, 1).expect("restores");
-    back.push_all((0..200).map(|key| ((key, String::new()), 0))).expect("runs");
+    let mut back = first.restore(&carried, 0, 1).expect("the state is restored");
+    back.push_all((0..200).map(|key| ((key, String::new()), 0))).expect("the batch is processed");
     assert!(back.take_records().into_iter().eq((0..200).map(|key| (Some(value(key)), 0))));
 }
 
@@ -137,24 +138,24 @@ impl ProcessFunction<u64> for Lists {
 }
 
 #[test]
-fn renamed_operator_state_is_carried_once_unless_it_is_overwritten() {
+fn renamed_operator_state_is_preserved_without_duplicates_unless_overwritten() {
     let lists = |reads, writes| {
         let job =
             |items: DataStream<u64>| items.process(Lists { reads, writes, items: Vec::new() }).uid("lists");
-        OperatorHarness::new(job).expect("opens")
+        OperatorHarness::new(job).expect("the harness opens")
     };
     let notices = notices();
     let mut first = lists("a", "a");
-    first.push(7, 0).expect("runs");
-    let snapshot = first.snapshot().expect("is captured");
+    first.push(7, 0).expect("the record is processed");
+    let snapshot = first.snapshot().expect("a snapshot");
     for (writes, expected, notice) in
         [("b", vec![7, 7], "state `all a`"), ("a", vec![], "`a` is overwritten")]
     {
         let subtask =
-            |subtask| lists("b", writes).restore(&snapshot, subtask, 2).expect("restores").snapshot();
-        let later = HarnessSnapshot::merge((0..2).map(|index| subtask(index).expect("is captured")));
-        let mut back = first.restore(&later, 0, 1).expect("restores");
-        back.push(0, 0).expect("runs");
+            |subtask| lists("b", writes).restore(&snapshot, subtask, 2).expect("the state is restored").snapshot();
+        let later = HarnessSnapshot::merge((0..2).map(|index| subtask(index).expect("the subtask opens")));
+        let mut back = first.restore(&later, 0, 1).expect("the state is restored");
+        back.push(0, 0).expect("the record is processed");
         assert_eq!(back.take_records(), [(expected, 0)]);
         assert!(notices().contains(notice), "{notice}");
     }
@@ -176,7 +177,7 @@ fn run_job<V: Data + Sync>(
     let job: JobHandle = env.execute_async("swap")?;
     pairs.send((1, value)).expect("the job runs");
     let savepoint = job.stop(directory).expect("a savepoint");
-    job.wait().expect("it ends");
+    job.wait().expect("the job ends");
     Ok((previous.take().remove(0), savepoint))
 }
 
@@ -184,7 +185,7 @@ fn run_job<V: Data + Sync>(
 fn renamed_state_stays_in_checkpoints_unless_dropping_is_allowed() {
     let directory = tempfile::tempdir().expect("a directory");
     let run = |arguments: &[&str], state, value: u64| {
-        let (previous, savepoint) = run_job(directory.path(), arguments, state, value).expect("starts");
+        let (previous, savepoint) = run_job(directory.path(), arguments, state, value).expect("the job starts");
         (previous, savepoint.display().to_string())
     };
     let (_, first) = run(&[], "before", 1);
@@ -199,9 +200,9 @@ fn renamed_state_stays_in_checkpoints_unless_dropping_is_allowed() {
 #[test]
 fn incompatible_state_fails_execute_async_with_the_cause() {
     let directory = tempfile::tempdir().expect("a directory");
-    let (_, savepoint) = run_job(directory.path(), &[], "state", 7u64).expect("starts");
+    let (_, savepoint) = run_job(directory.path(), &[], "state", 7u64).expect("the job starts");
     let arguments = ["--from-checkpoint", &savepoint.display().to_string()];
-    let error = run_job(directory.path(), &arguments, "state", String::new()).expect_err("it does not fit");
+    let error = run_job(directory.path(), &arguments, "state", String::new()).expect_err("the state is incompatible");
     let cause =
         "state `state` was written as `value by u64: u64`, and cannot be read as `value by u64: String`";
     assert!(error.to_string().contains(cause), "{error}");
@@ -256,7 +257,7 @@ fn enum_state_with_variant_aliases_is_restored_across_two_type_changes() {
             Closed,
         }
 
-        /// The aliases sort before and after the variant's own name.
+        /// A version of the enum whose aliases sort before and after the variant's own name.
         enum Second {
             Open,
             #[serde(alias = "Paid", alias = "Transferred")]
@@ -264,7 +265,7 @@ fn enum_state_with_variant_aliases_is_restored_across_two_type_changes() {
             Closed,
         }
 
-        /// An old alias is the name of another variant.
+        /// A version of the enum in which an old alias is the name of another variant.
         enum Third {
             Paid,
             Closed,
@@ -273,7 +274,7 @@ fn enum_state_with_variant_aliases_is_restored_across_two_type_changes() {
         }
     }
     let first = snapshot_of(vec![First::Closed, First::Paid(5), First::Open]);
-    let second = restore("state", &first, Vec::<Second>::new()).expect("restores").expect("has a value");
+    let second = restore("state", &first, Vec::<Second>::new()).expect("the state is restored").expect("has a value");
     let third = restore("state", &snapshot_of(second), Vec::new());
     assert_eq!(third, Ok(Some(vec![Third::Closed, Third::Settled(5), Third::Open])));
 }
@@ -297,7 +298,7 @@ fn a_tagged_enum_evolves_by_name_or_by_a_migration() {
     let migrated = StateDescriptor::new("state").migrate(|First::Paid { cents }| u64::from(cents));
     assert_eq!(restore(migrated, &snapshot, 0u64), Ok(Some(5)));
     let ambiguous = StateDescriptor::new("state").migrate(|old: First| old);
-    let error = restore(ambiguous, &snapshot, First::Paid { cents: 0 }).expect_err("it would migrate twice");
+    let error = restore(ambiguous, &snapshot, First::Paid { cents: 0 }).expect_err("the migration would run twice");
     assert!(error.contains("give the new type another name"), "{error}");
 }
 
@@ -313,7 +314,7 @@ fn mismatched_migration_is_reported_with_the_reason() {
     let notices = notices();
     let snapshot = snapshot_of(Balance { cents: 7 });
     let text = StateDescriptor::new("state").migrate(|old: OldBalance| old.cents.to_string());
-    let error = restore(text, &snapshot, String::new()).expect_err("it does not fit");
+    let error = restore(text, &snapshot, String::new()).expect_err("the state is incompatible");
     assert!(error.contains(why), "{error}");
 
     let same = || StateDescriptor::new("state").migrate(|old: OldBalance| old);

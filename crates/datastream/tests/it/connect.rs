@@ -11,10 +11,10 @@ fn both_inputs_keep_their_order_and_event_times() {
     let mut harness = OperatorHarness::two_inputs(|numbers, words| {
         numbers.connect(words).map(|n: u64| n.to_string(), |word: String| word)
     })
-    .expect("one task");
-    harness.push_first(1, 10).expect("maps");
-    harness.push_second("a".to_owned(), 5).expect("maps");
-    harness.push_first(2, 7).expect("maps");
+    .expect("the operators form one task");
+    harness.push_first(1, 10).expect("the record is processed");
+    harness.push_second("a".to_owned(), 5).expect("the record is processed");
+    harness.push_first(2, 7).expect("the record is processed");
     let records = harness.take_records();
     assert_eq!(records, [("1".to_owned(), 10), ("a".to_owned(), 5), ("2".to_owned(), 7)]);
 }
@@ -57,13 +57,13 @@ fn watermark_is_the_minimum_of_both_inputs() {
         OperatorHarness::two_inputs(|numbers: streamkeeper_datastream::DataStream<u64>, words_| {
             numbers.connect(words_).process(ReportTimes(words.clone()))
         })
-        .expect("one task");
+        .expect("the operators form one task");
 
-    harness.watermark_first(20).expect("goes on");
-    harness.push_first(1, 5).expect("goes on");
-    harness.watermark_second(10).expect("goes on");
-    harness.push_first(2, i64::MIN).expect("goes on");
-    harness.push_second("late".to_owned(), 3).expect("goes on");
+    harness.watermark_first(20).expect("the watermark advances");
+    harness.push_first(1, 5).expect("the record is processed");
+    harness.watermark_second(10).expect("the watermark advances");
+    harness.push_first(2, i64::MIN).expect("the record is processed");
+    harness.push_second("late".to_owned(), 3).expect("the record is processed");
 
     let expected = [
         HarnessOutput::Record((1, Some(5), i64::MIN), 5),
@@ -73,7 +73,7 @@ fn watermark_is_the_minimum_of_both_inputs() {
     assert_eq!(harness.take_output(), expected);
     assert_eq!(harness.take_side_output(&words), [("late".to_owned(), 3)]);
 
-    let error = harness.push_second(String::new(), 3).expect_err("fails").to_string();
+    let error = harness.push_second(String::new(), 3).expect_err("an error is expected").to_string();
     assert!(error.contains("an empty word"), "{error}");
 }
 
@@ -147,34 +147,34 @@ fn state_and_timers_are_shared_and_move_with_their_keys() {
             .connect(words.key_by(|(key, _): &(String, String)| key.len() as u64))
             .process(BufferBothInputs)
     })
-    .expect("one task");
+    .expect("the operators form one task");
 
     for key in 0..20 {
-        harness.push_first((key, 7), 1).expect("goes on");
+        harness.push_first((key, 7), 1).expect("the record is processed");
     }
-    harness.push_second(("aaa".to_owned(), "three".to_owned()), 1).expect("goes on");
-    harness.set_processing_time(49).expect("goes on");
+    harness.push_second(("aaa".to_owned(), "three".to_owned()), 1).expect("the record is processed");
+    harness.set_processing_time(49).expect("the clock advances");
 
     let snapshot = harness.snapshot().expect("a snapshot");
     let mut parts: Vec<_> =
-        (0..3).map(|subtask| harness.restore(&snapshot, subtask, 3).expect("restores")).collect();
+        (0..3).map(|subtask| harness.restore(&snapshot, subtask, 3).expect("the state is restored")).collect();
 
     let mut all = Vec::new();
     for part in &mut parts {
-        part.set_processing_time(50).expect("goes on");
+        part.set_processing_time(50).expect("the clock advances");
         let word = ("aaaaa".to_owned(), "five".to_owned());
-        if part.takes_second(&word).expect("has a key") {
-            assert!(part.takes_first(&(5, 0)).expect("has a key"), "equal keys meet");
-            part.push_second(word, 2).expect("goes on");
-            part.set_processing_time(51).expect("goes on");
+        if part.takes_second(&word).expect("the record has a key") {
+            assert!(part.takes_first(&(5, 0)).expect("the record has a key"), "equal keys go to the same subtask");
+            part.push_second(word, 2).expect("the record is processed");
+            part.set_processing_time(51).expect("the clock advances");
         }
-        part.watermark(99).expect("goes on");
+        part.watermark(99).expect("the watermark advances");
         assert_eq!(part.take_records(), []);
-        part.watermark_first(100).expect("goes on");
+        part.watermark_first(100).expect("the watermark advances");
         assert_eq!(part.take_records(), [], "the second input is behind");
-        part.watermark_second(100).expect("goes on");
+        part.watermark_second(100).expect("the watermark advances");
         all.extend(part.take_records());
-        assert!(part.snapshot().expect("a snapshot").is_empty(), "nothing is kept");
+        assert!(part.snapshot().expect("a snapshot").is_empty(), "no state remains");
     }
 
     all.sort();
@@ -200,25 +200,25 @@ fn connected_streams_can_be_keyed_together() {
             .key_by(|(key, _): &(u64, u64)| *key, |(key, _): &(String, String)| key.len() as u64);
         keyed.process(BufferBothInputs)
     })
-    .expect("one task");
-    harness.push_first((1, 2), 1).expect("goes on");
-    harness.push_second(("a".to_owned(), "b".to_owned()), 1).expect("goes on");
+    .expect("the operators form one task");
+    harness.push_first((1, 2), 1).expect("the record is processed");
+    harness.push_second(("a".to_owned(), "b".to_owned()), 1).expect("the record is processed");
     let snapshot = HarnessSnapshot::merge([harness.snapshot().expect("a snapshot")]);
-    let mut restored = harness.restore(&snapshot, 0, 1).expect("restores");
-    restored.finish().expect("ends");
+    let mut restored = harness.restore(&snapshot, 0, 1).expect("the state is restored");
+    restored.finish().expect("the input ends");
     assert_eq!(restored.take_records(), [((1, vec!["2".to_owned(), "b".to_owned()]), 100)]);
 }
 
 #[test]
-fn an_operator_with_two_inputs_can_have_a_parallelism_of_its_own() {
+fn two_input_operator_accepts_an_explicit_parallelism() {
     let env = StreamExecutionEnvironment::new();
     let ones = env.from_collection([1; 100]);
     let twos = env.from_collection([2; 100]).rebalance();
     let all = ones.connect(twos).map(|n| n, |n| n).set_parallelism(3).collect();
-    let job = env.execute_async("three").expect("starts");
+    let job = env.execute_async("three").expect("the job starts");
     let subtasks: Vec<(String, usize)> =
         job.vertices().iter().map(|vertex| (vertex.name.clone(), vertex.subtasks.len())).collect();
-    job.wait().expect("runs");
+    job.wait().expect("the job ends");
     assert_eq!(subtasks.last(), Some(&("Co-Map -> Collect".to_owned(), 3)));
     assert_eq!((all.len(), all.take().iter().sum::<i32>()), (200, 300));
 }

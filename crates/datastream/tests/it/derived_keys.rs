@@ -29,7 +29,7 @@ fn a_struct_hashes_like_the_tuple_of_its_fields() {
 }
 
 #[test]
-fn an_enum_hashes_the_name_of_its_variant_and_then_its_fields() {
+fn enum_hash_covers_the_variant_name_and_then_the_fields() {
     assert_eq!(Payer::Anonymous.key_hash(), "Anonymous".key_hash());
     assert_eq!(Payer::Card(7).key_hash(), fold("Card".key_hash(), 7u64.key_hash()));
     assert_eq!(Payer::Shop { id: 3, is_online: true }.key_hash(), ("Shop".to_owned(), 3, true).key_hash());

@@ -15,27 +15,27 @@ fn a_stop_processes_all_records_that_were_sent() {
     // The 30,000 records exceed the feeder's read-ahead limit.
     for count in [1_000, 30_000, 0] {
         let (numbers, received) = mpsc::channel::<u64>();
-        (first..first + count).for_each(|number| numbers.send(number).expect("is open"));
+        (first..first + count).for_each(|number| numbers.send(number).expect("the receiver is alive"));
         let env = StreamExecutionEnvironment::new();
         savepoint.into_iter().for_each(|path| env.restore_from(path));
         let out = env.from_channel(received).rebalance().collect();
-        let job = env.execute_async("numbers").expect("starts");
+        let job = env.execute_async("numbers").expect("the job starts");
         savepoint = Some(job.stop(directory.path()).expect("a savepoint"));
-        assert_eq!(job.wait().expect("it ends"), JobStatus::Finished);
+        assert_eq!(job.wait().expect("the job ends"), JobStatus::Finished);
         assert!(out.take().into_iter().eq(first..first + count), "{count}");
         first += count;
     }
 }
 
 #[test]
-fn a_stop_drains_a_stream_and_ignores_a_channel_that_is_not_in_the_job() {
+fn stop_drains_a_stream_source_and_ignores_an_unused_channel() {
     let directory = tempfile::tempdir().expect("a directory");
     let (numbers, mut received) = tokio::sync::mpsc::unbounded_channel();
-    (0..1_000u64).for_each(|number| numbers.send(number).expect("is open"));
+    (0..1_000u64).for_each(|number| numbers.send(number).expect("the receiver is alive"));
     let env = StreamExecutionEnvironment::new();
     let _unused = env.from_channel(mpsc::channel::<u64>().1);
     let out = env.from_stream(futures_util::stream::poll_fn(move |cx| received.poll_recv(cx))).collect();
-    let job = env.execute_async("numbers").expect("starts");
+    let job = env.execute_async("numbers").expect("the job starts");
     job.stop(directory.path()).expect("a savepoint");
     assert!(out.take().into_iter().eq(0..1_000));
 }
@@ -54,7 +54,7 @@ fn stop_completes_while_a_sender_keeps_sending() {
 
     let env = StreamExecutionEnvironment::new();
     let out = env.from_channel(received).collect();
-    let job = env.execute_async("numbers").expect("starts");
+    let job = env.execute_async("numbers").expect("the job starts");
 
     while sent.load(Ordering::SeqCst) < 100 {
         std::thread::sleep(Duration::from_millis(1));
@@ -67,29 +67,29 @@ fn stop_completes_while_a_sender_keeps_sending() {
 }
 
 #[test]
-fn a_job_whose_stop_has_failed_keeps_reading_its_channel() {
+fn job_keeps_reading_its_channel_after_a_failed_stop() {
     let file = tempfile::NamedTempFile::new().expect("a file");
     let (numbers, received) = mpsc::channel::<u64>();
     let env = StreamExecutionEnvironment::new();
     let out = env.from_channel(received).collect();
-    let job = env.execute_async("numbers").expect("starts");
-    numbers.send(1).expect("is open");
-    job.stop(file.path()).expect_err("it is no directory");
-    numbers.send(2).expect("is open");
+    let job = env.execute_async("numbers").expect("the job starts");
+    numbers.send(1).expect("the receiver is alive");
+    job.stop(file.path()).expect_err("the path is not a directory");
+    numbers.send(2).expect("the receiver is alive");
     drop(numbers);
-    assert_eq!(job.wait().expect("it ends"), JobStatus::Finished);
+    assert_eq!(job.wait().expect("the job ends"), JobStatus::Finished);
     assert_eq!(out.take(), [1, 2]);
 }
 
 #[test]
-fn a_failure_long_after_the_last_periodic_checkpoint_is_recovered() {
+fn job_recovers_from_a_failure_long_after_the_last_periodic_checkpoint() {
     const COUNT: u64 = 300_000;
     for is_channel in [false, true] {
         let env = StreamExecutionEnvironment::new();
-        env.set("restart-strategy.type", "fixed-delay").expect("valid");
-        env.set("restart-strategy.fixed-delay.delay", "1 ms").expect("valid");
+        env.set("restart-strategy.type", "fixed-delay").expect("the setting is valid");
+        env.set("restart-strategy.fixed-delay.delay", "1 ms").expect("the setting is valid");
         if is_channel {
-            env.enable_checkpointing(Duration::from_secs(3_600)).expect("valid");
+            env.enable_checkpointing(Duration::from_secs(3_600)).expect("the interval is valid");
         }
         let has_failed = Arc::new(AtomicBool::new(false));
         let numbers = if is_channel { env.from_channel(1..=COUNT) } else { env.from_iterator(1..=COUNT) };
@@ -102,7 +102,7 @@ fn a_failure_long_after_the_last_periodic_checkpoint_is_recovered() {
             .sum(|total| total)
             .filter(|total| *total >= COUNT * (COUNT + 1) / 2)
             .collect();
-        env.execute("totals").expect("it recovers");
+        env.execute("totals").expect("the job succeeds");
         assert_eq!(totals.take(), [COUNT * (COUNT + 1) / 2], "each record counts once");
     }
 }

@@ -58,14 +58,14 @@ impl<A: Data> KeyedProcessFunction<u64, A> for StoreInAllStates<A> {
     type State = (ValueState<A>, ListState<A>, MapState<String, A>);
 
     fn open(&mut self, context: &mut OpenContext<'_, u64>) -> Result<Self::State> {
-        let of = |name: &str| match self.0 {
+        let descriptor = |name: &str| match self.0 {
             Some(ttl) => StateDescriptor::new(name).enable_time_to_live(ttl),
             None => StateDescriptor::new(name),
         };
         Ok((
-            context.value_state(of("value"))?,
-            context.list_state(of("list"))?,
-            context.map_state(of("map"))?,
+            context.value_state(descriptor("value"))?,
+            context.list_state(descriptor("list"))?,
+            context.map_state(descriptor("map"))?,
         ))
     }
 
@@ -88,22 +88,22 @@ fn all_states_harness<A: Data + Sync>(ttl: Option<StateTtlConfig>) -> Harness<A,
     let job = move |accounts: DataStream<A>| {
         accounts.key_by(|_| 1u64).process(StoreInAllStates(ttl, PhantomData)).uid("keep")
     };
-    OperatorHarness::new(job).expect("opens")
+    OperatorHarness::new(job).expect("the harness opens")
 }
 
 #[test]
 fn value_list_and_map_state_of_a_changed_struct_is_restored_by_field_name() {
     for ttl in [None, Some(StateTtlConfig::new(Duration::from_secs(60)))] {
         let mut old = all_states_harness::<before::Account>(ttl);
-        old.push(("ann", 7).into(), 0).expect("runs");
-        let snapshot = old.snapshot().expect("snapshots");
-        let mut new = all_states_harness::<Account>(ttl).restore(&snapshot, 0, 1).expect("restores");
-        new.push(("bob", 8).into(), 0).expect("runs");
+        old.push(("ann", 7).into(), 0).expect("the record is processed");
+        let snapshot = old.snapshot().expect("a snapshot");
+        let mut new = all_states_harness::<Account>(ttl).restore(&snapshot, 0, 1).expect("the state is restored");
+        new.push(("bob", 8).into(), 0).expect("the record is processed");
         let ann = Account::from(("ann", 7));
         let was = (Some(ann.clone()), vec![ann.clone()], vec![("it".to_owned(), ann)]);
         assert_eq!(new.take_records().remove(0).0, was);
         // An aliased field is checkpointed under its primary name.
-        let again = new.snapshot().expect("snapshots");
+        let again = new.snapshot().expect("a snapshot");
         assert!(all_states_harness::<Account>(ttl).restore(&again, 0, 1).is_ok());
     }
 }
@@ -112,8 +112,8 @@ fn value_list_and_map_state_of_a_changed_struct_is_restored_by_field_name() {
 fn snapshot_of<A: Data + Sync + From<(&'static str, i32)>, O: Data>(
     mut old: Harness<A, O>,
 ) -> HarnessSnapshot {
-    old.push(("ann", 7).into(), 1).expect("runs");
-    old.snapshot().expect("snapshots")
+    old.push(("ann", 7).into(), 1).expect("the record is processed");
+    old.snapshot().expect("a snapshot")
 }
 
 #[test]
@@ -122,7 +122,7 @@ fn reduce_and_window_state_evolve_by_field_name() {
         OperatorHarness::new(move |accounts: DataStream<A>| {
             accounts.key_by(|_| 1u64).reduce(add).uid("total")
         })
-        .expect("opens")
+        .expect("the harness opens")
     }
     fn windowed<A: Data + Sync>() -> Harness<A, usize> {
         let job = |accounts: DataStream<A>| {
@@ -132,18 +132,18 @@ fn reduce_and_window_state_evolve_by_field_name() {
                 .apply(|_, _, all, out| out.collect(all.len()))
                 .uid("windows")
         };
-        OperatorHarness::new(job).expect("opens")
+        OperatorHarness::new(job).expect("the harness opens")
     }
     let snapshot = snapshot_of(total::<before::Account>(|a, _| a));
     let add = |a: Account, b: Account| Account { cents: a.cents + b.cents, ..a };
-    let mut new = total::<Account>(add).restore(&snapshot, 0, 1).expect("restores");
-    new.push(("bob", 8).into(), 0).expect("runs");
+    let mut new = total::<Account>(add).restore(&snapshot, 0, 1).expect("the state is restored");
+    new.push(("bob", 8).into(), 0).expect("the record is processed");
     assert_eq!(new.take_records().remove(0).0, Account::from(("ann", 15)));
 
     let snapshot = snapshot_of(windowed::<before::Account>());
-    let mut new = windowed::<Account>().restore(&snapshot, 0, 1).expect("restores");
-    new.push(("bob", 8).into(), 2).expect("runs");
-    new.finish().expect("runs");
+    let mut new = windowed::<Account>().restore(&snapshot, 0, 1).expect("the state is restored");
+    new.push(("bob", 8).into(), 2).expect("the record is processed");
+    new.finish().expect("the input ends");
     assert_eq!(new.take_records().remove(0).0, 2);
 }
 
@@ -184,10 +184,10 @@ fn migration_function_converts_old_values() {
     let snapshot = snapshot_of(all_states_harness::<before::Account>(None));
     let job =
         |accounts: DataStream<before::Account>| accounts.key_by(|_| 1u64).process(MigrateToEuros).uid("keep");
-    let first = OperatorHarness::new(job).expect("opens");
-    let mut new = first.restore(&snapshot, 0, 1).expect("restores");
-    new.push(("bob", 8).into(), 0).expect("runs");
+    let first = OperatorHarness::new(job).expect("the harness opens");
+    let mut new = first.restore(&snapshot, 0, 1).expect("the state is restored");
+    new.push(("bob", 8).into(), 0).expect("the record is processed");
     assert_eq!(new.take_records().remove(0).0, (Some(0.07), 0.07, 1));
-    let again = new.snapshot().expect("snapshots");
-    assert!(first.restore(&again, 0, 1).is_ok(), "the function is asked only for what is old");
+    let again = new.snapshot().expect("a snapshot");
+    assert!(first.restore(&again, 0, 1).is_ok(), "migrated values are not migrated again");
 }

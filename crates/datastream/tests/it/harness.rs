@@ -52,21 +52,21 @@ impl KeyedProcessFunction<u64, u64> for Sum {
 
 fn sums(tag: &OutputTag<u64>) -> OperatorHarness<streamkeeper_datastream::Records<u64>, (u64, u64)> {
     OperatorHarness::new(|numbers| numbers.key_by(|n| n % 7).process(Sum(tag.clone())).map(|sum| sum))
-        .expect("opens")
+        .expect("the harness opens")
 }
 
 #[test]
 fn harness_exposes_processing_time_side_outputs_and_errors() {
     let tens = OutputTag::new("tens");
     let mut harness = sums(&tens);
-    harness.push(20, 5).expect("runs");
-    harness.push(6, 7).expect("runs");
+    harness.push(20, 5).expect("the record is processed");
+    harness.push(6, 7).expect("the record is processed");
     assert_eq!(harness.take_side_output(&tens), [(20, 5)]);
-    harness.set_processing_time(99).expect("runs");
+    harness.set_processing_time(99).expect("the clock advances");
     assert_eq!(harness.take_output(), []);
-    harness.set_processing_time(100).expect("runs");
+    harness.set_processing_time(100).expect("the clock advances");
     assert_eq!(harness.take_output(), [HarnessOutput::Record((6, 26), i64::MIN)]);
-    assert_eq!(harness.push(13, 0).expect_err("fails").to_string(), "13 is not welcome");
+    assert_eq!(harness.push(13, 0).expect_err("an error is expected").to_string(), "13 is not welcome");
 }
 
 #[test]
@@ -76,17 +76,17 @@ fn keys_move_with_their_state_and_timers_to_any_parallelism() {
     let mut snapshot = HarnessSnapshot::default();
     for (round, parallelism) in [1, 3, 2, 5].into_iter().enumerate() {
         let mut subtasks: Vec<_> =
-            (0..parallelism).map(|s| first.restore(&snapshot, s, parallelism).expect("restores")).collect();
+            (0..parallelism).map(|s| first.restore(&snapshot, s, parallelism).expect("the state is restored")).collect();
         for n in 1..=7 {
-            let mut takers = subtasks.iter_mut().filter(|subtask| subtask.takes(&n).expect("has a key"));
-            takers.next().expect("some subtask takes it").push(n, 0).expect("runs");
+            let mut takers = subtasks.iter_mut().filter(|subtask| subtask.takes(&n).expect("the record has a key"));
+            takers.next().expect("a subtask owns the key").push(n, 0).expect("the record is processed");
             assert!(takers.next().is_none());
         }
-        snapshot = HarnessSnapshot::merge(subtasks.iter_mut().map(|s| s.snapshot().expect("snapshots")));
+        snapshot = HarnessSnapshot::merge(subtasks.iter_mut().map(|s| s.snapshot().expect("a snapshot")));
         if round == 3 {
             let mut all = Vec::new();
             for subtask in &mut subtasks {
-                subtask.set_processing_time(1_000).expect("runs");
+                subtask.set_processing_time(1_000).expect("the clock advances");
                 all.extend(subtask.take_records().into_iter().map(|(sum, _)| sum));
             }
             all.sort();
@@ -101,7 +101,7 @@ fn operators_that_are_not_a_single_task_are_rejected() {
     let two = OperatorHarness::new(|numbers| {
         numbers.map(|n: u64| n).key_by(|n| *n).process(Sum(OutputTag::new("tens")))
     });
-    let error = two.expect_err("refused").to_string();
+    let error = two.expect_err("the call is rejected").to_string();
     assert!(error.contains("one task"), "{error}");
     assert!(sums(&OutputTag::new("tens")).subtask(2, 2).is_err());
 }

@@ -28,7 +28,7 @@ fn join_harness(lower: i64, upper: i64, exclusive: (bool, bool)) -> Harness<(u64
         }
         join.apply(|(key, left), (_, right)| (*key, *left, *right))
     })
-    .expect("one task")
+    .expect("the operators form one task")
 }
 
 #[test]
@@ -46,15 +46,15 @@ fn records_within_bounds_match_in_either_arrival_order() {
     for ((lower, upper), exclusive, expected) in cases {
         let mut right_first = join_harness(lower, upper, exclusive);
         for at in 90..110 {
-            right_first.push_second((1, at), at).expect("goes on");
-            right_first.push_second((2, at), at).expect("goes on");
+            right_first.push_second((1, at), at).expect("the record is processed");
+            right_first.push_second((2, at), at).expect("the record is processed");
         }
-        right_first.push_first((1, 100), 100).expect("goes on");
+        right_first.push_first((1, 100), 100).expect("the record is processed");
         let mut left_first = join_harness(lower, upper, exclusive);
-        left_first.push_first((1, 100), 100).expect("goes on");
+        left_first.push_first((1, 100), 100).expect("the record is processed");
         for at in 90..110 {
-            left_first.push_second((1, at), at).expect("goes on");
-            left_first.push_second((2, at), at).expect("goes on");
+            left_first.push_second((1, at), at).expect("the record is processed");
+            left_first.push_second((2, at), at).expect("the record is processed");
         }
         let expected: Vec<_> = expected.into_iter().map(|right| ((1, 100, right), right.max(100))).collect();
         assert_eq!(right_first.take_records(), expected, "{lower} {upper} {exclusive:?}");
@@ -68,8 +68,8 @@ fn records_are_retained_until_no_match_can_arrive() {
     let is_retained = |push_left: bool, watermark: i64| {
         let mut harness = join_harness(-2, 5, (false, false));
         if push_left { harness.push_first((1, 100), 100) } else { harness.push_second((1, 100), 100) }
-            .expect("goes on");
-        harness.watermark(watermark).expect("goes on");
+            .expect("the operator succeeds");
+        harness.watermark(watermark).expect("the watermark advances");
         !harness.snapshot().expect("a snapshot").is_empty()
     };
     assert!(is_retained(true, 104) && !is_retained(true, 105));
@@ -78,16 +78,16 @@ fn records_are_retained_until_no_match_can_arrive() {
     // Records expire individually: one record's timer must not evict the next.
     let mut harness = join_harness(-2, 5, (false, false));
     for at in [100, 101] {
-        harness.push_first((1, at), at).expect("goes on");
+        harness.push_first((1, at), at).expect("the record is processed");
     }
-    harness.watermark(105).expect("goes on");
-    harness.push_second((1, 106), 106).expect("goes on");
+    harness.watermark(105).expect("the watermark advances");
+    harness.push_second((1, 106), 106).expect("the record is processed");
     assert_eq!(harness.take_records(), [((1, 101, 106), 106)]);
 
     // With negative bounds, all matches have arrived when the watermark reaches the record.
     let mut harness = join_harness(-9, -5, (false, false));
-    harness.push_first((1, 100), 100).expect("goes on");
-    harness.watermark(100).expect("goes on");
+    harness.push_first((1, 100), 100).expect("the record is processed");
+    harness.watermark(100).expect("the watermark advances");
     assert!(harness.snapshot().expect("a snapshot").is_empty());
 }
 
@@ -102,22 +102,22 @@ fn late_records_go_to_side_outputs() {
             .side_output_right_late_data(&right)
             .apply(|(_, left), (_, right)| (*left, *right))
     })
-    .expect("one task");
+    .expect("the operators form one task");
 
-    harness.push_second((1, 95), 95).expect("goes on");
-    harness.watermark(100).expect("goes on");
-    harness.push_first((1, 99), 99).expect("late");
-    harness.push_first((1, 100), 100).expect("in time");
-    harness.push_second((1, 98), 98).expect("late");
+    harness.push_second((1, 95), 95).expect("the record is processed");
+    harness.watermark(100).expect("the watermark advances");
+    harness.push_first((1, 99), 99).expect("a late record is not an error");
+    harness.push_first((1, 100), 100).expect("the record is processed");
+    harness.push_second((1, 98), 98).expect("a late record is not an error");
 
     assert_eq!(harness.take_records(), [((100, 95), 100)]);
     assert_eq!(harness.take_side_output(&left), [((1, 99), 99)]);
     assert_eq!(harness.take_side_output(&right), [((1, 98), 98)]);
 
     let mut dropping = join_harness(-10, 10, (false, false));
-    dropping.watermark(100).expect("goes on");
-    dropping.push_first((1, 99), 99).expect("dropped");
-    dropping.push_second((1, 100), 100).expect("goes on");
+    dropping.watermark(100).expect("the watermark advances");
+    dropping.push_first((1, 99), 99).expect("the record is dropped");
+    dropping.push_second((1, 100), 100).expect("the record is processed");
     assert_eq!(dropping.take_records(), []);
 }
 
@@ -158,13 +158,13 @@ fn join_function_supports_timestamps_side_outputs_and_errors() {
     let mut harness: Harness<(i64, i64)> = OperatorHarness::two_inputs(|lefts, rights| {
         by_key(lefts, rights).between(-10, 10).process(EmitTimestamps(far.clone()))
     })
-    .expect("one task");
-    harness.push_first((1, 100), 100).expect("goes on");
-    harness.push_second((1, 103), 103).expect("goes on");
-    harness.push_second((1, 93), 93).expect("goes on");
+    .expect("the operators form one task");
+    harness.push_first((1, 100), 100).expect("the record is processed");
+    harness.push_second((1, 103), 103).expect("the record is processed");
+    harness.push_second((1, 93), 93).expect("the record is processed");
     assert_eq!(harness.take_records(), [((100, 103), 103)]);
     assert_eq!(harness.take_side_output(&far), [(-7, 100)]);
-    let error = harness.push_second((1, 110), 110).expect_err("fails").to_string();
+    let error = harness.push_second((1, 110), 110).expect_err("an error is expected").to_string();
     assert!(error.contains("too far"), "{error}");
 }
 
@@ -172,25 +172,25 @@ fn join_function_supports_timestamps_side_outputs_and_errors() {
 fn buffered_records_move_with_their_key_on_rescale() {
     let mut harness = join_harness(-5, 5, (false, false));
     for key in 0..30 {
-        harness.push_first((key, 100), 100).expect("goes on");
-        harness.push_second((key, 200), 200).expect("goes on");
+        harness.push_first((key, 100), 100).expect("the record is processed");
+        harness.push_second((key, 200), 200).expect("the record is processed");
     }
-    harness.watermark(99).expect("goes on");
+    harness.watermark(99).expect("the watermark advances");
 
     let snapshot = HarnessSnapshot::merge([harness.snapshot().expect("a snapshot")]);
     let mut pairs = Vec::new();
     for subtask in 0..4 {
-        let mut part = harness.restore(&snapshot, subtask, 4).expect("restores");
+        let mut part = harness.restore(&snapshot, subtask, 4).expect("the state is restored");
         for key in 0..30 {
             if !owns_key(&part, key) {
                 continue;
             }
-            part.push_second((key, 101), 101).expect("goes on");
-            part.push_first((key, 199), 199).expect("goes on");
+            part.push_second((key, 101), 101).expect("the record is processed");
+            part.push_first((key, 199), 199).expect("the record is processed");
         }
         pairs.extend(part.take_records());
-        part.watermark(205).expect("goes on");
-        assert!(part.snapshot().expect("a snapshot").is_empty(), "cleaned by timers of before");
+        part.watermark(205).expect("the watermark advances");
+        assert!(part.snapshot().expect("a snapshot").is_empty(), "restored timers evict the records");
     }
 
     pairs.sort();
@@ -201,20 +201,20 @@ fn buffered_records_move_with_their_key_on_rescale() {
 fn owns_key(harness: &Harness<(u64, i64, i64)>, key: u64) -> bool {
     let first = harness.takes_first(&(key, 0));
     let second = harness.takes_second(&(key, 0));
-    let takes = first.expect("has a key");
-    assert_eq!(takes, second.expect("has a key"), "equal keys meet");
+    let takes = first.expect("the record has a key");
+    assert_eq!(takes, second.expect("the record has a key"), "equal keys go to the same subtask");
     takes
 }
 
 #[test]
 fn invalid_interval_joins_are_rejected() {
     let mut harness = join_harness(-5, 5, (false, false));
-    let error = harness.push_first((1, 1), i64::MIN).expect_err("refused").to_string();
+    let error = harness.push_first((1, 1), i64::MIN).expect_err("the call is rejected").to_string();
     assert!(error.contains("no event time"), "{error}");
     let refused = OperatorHarness::two_inputs(|lefts, rights| {
         let join = by_key(lefts, rights).between(5, 5).upper_bound_exclusive();
         join.apply(|(key, _), _| *key)
     });
-    let error = refused.expect_err("refused").to_string();
+    let error = refused.expect_err("the call is rejected").to_string();
     assert!(error.contains("lower bound"), "{error}");
 }

@@ -72,16 +72,16 @@ fn values<T>(records: Vec<(T, i64)>) -> Vec<T> {
 fn revision_is_active_from_its_barrier_and_after_restore() {
     let mut harness =
         OperatorHarness::new(|numbers| numbers.filter(|_| true).process(EmitRevisions::default()))
-            .expect("opens");
-    harness.push(1, 0).expect("no document is no error");
-    harness.set_config(rules(1)).expect("fits");
-    harness.push_all([(2, 0), (3, 0)]).expect("fits");
-    let snapshot = harness.snapshot().expect("nothing to keep but the configuration");
-    harness.set_config(rules(2)).expect("fits");
-    harness.push(4, 0).expect("fits");
+            .expect("the harness opens");
+    harness.push(1, 0).expect("a missing document is not an error");
+    harness.set_config(rules(1)).expect("the configuration is applied");
+    harness.push_all([(2, 0), (3, 0)]).expect("the batch is processed");
+    let snapshot = harness.snapshot().expect("a snapshot");
+    harness.set_config(rules(2)).expect("the configuration is applied");
+    harness.push(4, 0).expect("the record is processed");
     assert_eq!(values(harness.take_records()), [(0, 0, 0), (0, 1, 10), (0, 1, 10), (0, 2, 20)]);
-    let mut restored = harness.restore(&snapshot, 0, 1).expect("restores");
-    restored.push(5, 0).expect("fits");
+    let mut restored = harness.restore(&snapshot, 0, 1).expect("the state is restored");
+    restored.push(5, 0).expect("the record is processed");
     assert_eq!(values(restored.take_records()), [(1, 1, 10)]);
 }
 
@@ -120,10 +120,10 @@ impl ProcessFunction<u64> for EmitDeserializations {
 
 #[test]
 fn a_revision_is_deserialised_once_for_each_type() {
-    let mut harness = OperatorHarness::new(|numbers| numbers.process(EmitDeserializations)).expect("opens");
+    let mut harness = OperatorHarness::new(|numbers| numbers.process(EmitDeserializations)).expect("the harness opens");
     for revision in [1, 2] {
-        harness.set_config(rules(revision)).expect("fits");
-        harness.push_all([(0, 0), (0, 0), (0, 0)]).expect("fits");
+        harness.set_config(rules(revision)).expect("the configuration is applied");
+        harness.push_all([(0, 0), (0, 0), (0, 0)]).expect("the batch is processed");
     }
     let made = values(harness.take_records());
     assert_eq!(made, [(1, 10), (1, 10), (1, 10), (2, 20), (2, 20), (2, 20)]);
@@ -189,13 +189,13 @@ impl ProcessWindowFunction<u64, TimeWindow, u64> for WindowRevision {
 #[test]
 fn timers_and_windows_see_the_revision_active_when_they_fire() {
     let mut timers =
-        OperatorHarness::new(|n: DataStream<u64>| n.key_by(|n| *n).process(TimerRevision)).expect("opens");
+        OperatorHarness::new(|n: DataStream<u64>| n.key_by(|n| *n).process(TimerRevision)).expect("the harness opens");
     let mut windows = OperatorHarness::new(|n: DataStream<u64>| {
         n.key_by(|n| *n)
             .window(TumblingEventTimeWindows::of(Duration::from_millis(10)))
             .process(WindowRevision)
     })
-    .expect("opens");
+    .expect("the harness opens");
     for harness in [&mut timers as &mut dyn Harness, &mut windows] {
         harness.change_between_record_and_watermark();
     }
@@ -210,10 +210,10 @@ trait Harness {
 
 impl<O: streamkeeper_datastream::Data> Harness for OperatorHarness<streamkeeper_datastream::Records<u64>, O> {
     fn change_between_record_and_watermark(&mut self) {
-        self.set_config(rules(1)).expect("fits");
-        self.push(7, 3).expect("fits");
-        self.set_config(rules(2)).expect("fits");
-        self.watermark(10).expect("fits");
+        self.set_config(rules(1)).expect("the configuration is applied");
+        self.push(7, 3).expect("the record is processed");
+        self.set_config(rules(2)).expect("the configuration is applied");
+        self.watermark(10).expect("the watermark advances");
     }
 }
 
@@ -277,7 +277,7 @@ fn two_input_functions_see_live_configuration() {
         a.connect(b.broadcast_state(MapStateDescriptor::<u64, u64>::new("rules"))).process(TwoInputRevision)
     });
     for harness in [co.map(erase), broadcast.map(erase)] {
-        let mut run = harness.expect("opens");
+        let mut run = harness.expect("the harness opens");
         assert_eq!(run(), [(1, 10), (2, 20)]);
     }
 }
@@ -292,10 +292,10 @@ type TwoInputHarness<O> = OperatorHarness<
 
 fn erase(mut harness: TwoInputHarness<(u64, u64)>) -> impl FnMut() -> Vec<(u64, u64)> {
     move || {
-        harness.set_config(rules(1)).expect("fits");
-        harness.push_first(0, 0).expect("fits");
-        harness.set_config(rules(2)).expect("fits");
-        harness.push_second(0, 0).expect("fits");
+        harness.set_config(rules(1)).expect("the configuration is applied");
+        harness.push_first(0, 0).expect("the record is processed");
+        harness.set_config(rules(2)).expect("the configuration is applied");
+        harness.push_second(0, 0).expect("the record is processed");
         values(harness.take_records())
     }
 }
@@ -368,20 +368,20 @@ fn changes_reach_the_functions_of_a_running_job() {
     let _rows =
         env.from_sequence(0, u64::MAX).process(ReportRevisions { last: 0, revisions: sender }).collect();
 
-    let job = env.execute_async("changes").expect("starts");
-    let following = jobs.recv_timeout(TIMEOUT).expect("followed");
+    let job = env.execute_async("changes").expect("the job starts");
+    let following = jobs.recv_timeout(TIMEOUT).expect("the job subscribes to updates");
     assert_eq!(revisions.recv_timeout(TIMEOUT), Ok(1));
 
-    following.reconfigure(Arc::new(rules(3))).expect("small");
+    following.reconfigure(Arc::new(rules(3))).expect("the configuration is small");
     assert_eq!(revisions.recv_timeout(TIMEOUT), Ok(3));
 
-    following.reconfigure(Arc::new(rules(2))).expect("ignored");
-    following.reconfigure(Arc::new(rules(4))).expect("small");
+    following.reconfigure(Arc::new(rules(2))).expect("the revision is ignored");
+    following.reconfigure(Arc::new(rules(4))).expect("the configuration is small");
     assert_eq!(revisions.recv_timeout(TIMEOUT), Ok(4));
-    assert!(ended.try_recv().is_err(), "the job runs still");
+    assert!(ended.try_recv().is_err(), "the job is still running");
 
     job.cancel();
-    assert_eq!(job.wait().expect("cancelled"), JobStatus::Canceled);
+    assert_eq!(job.wait().expect("the job ends"), JobStatus::Canceled);
     assert_eq!(ended.try_recv(), Ok("not followed any more"));
 }
 
@@ -392,7 +392,7 @@ fn invalid_document_fails_the_job_with_its_location() {
     let wrong = ConfigSnapshot::from_iter([("rules".to_owned(), ConfigDocument { revision: 5, data })]);
     env.config_documents(["rules"]).set_config_source(wrong);
     let _rows = env.from_collection([1]).process(EmitDeserializations).name("Threshold").collect();
-    let error = env.execute("misfit").expect_err("text is no number").to_string();
+    let error = env.execute("misfit").expect_err("a string is not a number").to_string();
     for part in ["misfit", "Threshold", "document rules, revision 5", "Rules", "\"high\""] {
         assert!(error.contains(part), "{part} is not in: {error}");
     }
@@ -434,7 +434,7 @@ fn config_or_last_valid_falls_back_to_the_last_valid_revision() -> Result {
 
     let mut first = harness.subtask(0, 1)?;
     first.set_config(broken(1))?;
-    assert!(first.push(0, 0).is_err(), "there is none to go on with");
+    assert!(first.push(0, 0).is_err(), "no valid revision exists yet");
     Ok(())
 }
 
@@ -443,7 +443,7 @@ fn job_with_documents_but_no_config_source_does_not_start() {
     let env = StreamExecutionEnvironment::new();
     env.config_documents(["rules", "limits"]);
     let _rows = env.from_collection([1]).process(EmitDeserializations).collect();
-    let error = env.execute("alone").expect_err("no source").to_string();
+    let error = env.execute("alone").expect_err("the job has no source").to_string();
     assert!(error.contains("job alone") && error.contains("limits, rules"), "{error}");
 }
 
@@ -452,6 +452,6 @@ fn only_declared_documents_are_visible() {
     let env = StreamExecutionEnvironment::new();
     env.config_documents(["limits"]).set_config_source(rules(1));
     let rows = env.from_collection([1]).process(EmitRevisions::default()).collect();
-    env.execute("undeclared").expect("runs");
+    env.execute("undeclared").expect("the job succeeds");
     assert_eq!(rows.take(), [(0, 0, 0)]);
 }

@@ -47,17 +47,17 @@ impl ProcessFunction<u64> for StoreInput {
 
 #[test]
 fn list_state_is_redistributed_and_union_state_is_replicated() {
-    let first = OperatorHarness::new(|numbers| numbers.process(StoreInput::default())).expect("opens");
-    let mut subtasks: Vec<_> = (0..2).map(|s| first.subtask(s, 2).expect("opens")).collect();
+    let first = OperatorHarness::new(|numbers| numbers.process(StoreInput::default())).expect("the harness opens");
+    let mut subtasks: Vec<_> = (0..2).map(|s| first.subtask(s, 2).expect("the subtask opens")).collect();
     for n in 1..=10 {
-        subtasks[(n % 2) as usize].push(n, 0).expect("runs");
+        subtasks[(n % 2) as usize].push(n, 0).expect("the record is processed");
     }
-    let snapshot = HarnessSnapshot::merge(subtasks.iter_mut().map(|s| s.snapshot().expect("snapshots")));
+    let snapshot = HarnessSnapshot::merge(subtasks.iter_mut().map(|s| s.snapshot().expect("a snapshot")));
     for parallelism in [1, 2, 3] {
         let mut all = Vec::new();
         for subtask in 0..parallelism {
-            let mut restored = first.restore(&snapshot, subtask, parallelism).expect("restores");
-            restored.push(0, 0).expect("runs");
+            let mut restored = first.restore(&snapshot, subtask, parallelism).expect("the state is restored");
+            restored.push(0, 0).expect("the record is processed");
             for ((list_items, mut union_items), _) in restored.take_records() {
                 assert!(list_items.len() >= 10 / parallelism);
                 all.extend(list_items);
@@ -119,17 +119,17 @@ fn state_incompatible_with_a_changed_struct_is_rejected() {
         let job = |numbers: DataStream<u64>| {
             numbers.key_by(|n| *n).process(TypedListState::<V>(PhantomData)).uid("remember")
         };
-        OperatorHarness::new(job).expect("opens")
+        OperatorHarness::new(job).expect("the harness opens")
     }
 
     let mut before = harness::<before::Seen>();
-    before.push(1, 0).expect("runs");
-    let snapshot = before.snapshot().expect("snapshots");
+    before.push(1, 0).expect("the record is processed");
+    let snapshot = before.snapshot().expect("a snapshot");
 
     assert!(before.restore(&snapshot, 0, 1).is_ok());
     assert!(harness::<Seen>().restore(&snapshot, 0, 1).is_ok(), "the order of fields does not matter");
 
-    let error = harness::<Texts>().restore(&snapshot, 0, 1).expect_err("refused").to_string();
+    let error = harness::<Texts>().restore(&snapshot, 0, 1).expect_err("the call is rejected").to_string();
     let why = "state `seen` was written as `value by u64: Seen{first: i64, last: i64}`, and cannot be read as `value by u64: \
                Texts{first: String, last: String}`: `first`: invalid type: integer `0`, expected a string";
     assert!(error.contains(why), "{error}");

@@ -58,30 +58,30 @@ fn job(env: &StreamExecutionEnvironment, pause: Duration) -> LateCounter {
 fn restore_at(parallelism: &str) {
     let checkpoints = tempfile::tempdir().expect("a directory");
     let env = StreamExecutionEnvironment::new();
-    env.set("execution.checkpointing.dir", &checkpoints.path().to_string_lossy()).expect("valid");
-    env.set("parallelism.default", "4").expect("valid");
-    env.enable_checkpointing(Duration::from_millis(20)).expect("valid");
+    env.set("execution.checkpointing.dir", &checkpoints.path().to_string_lossy()).expect("the setting is valid");
+    env.set("parallelism.default", "4").expect("the setting is valid");
+    env.enable_checkpointing(Duration::from_millis(20)).expect("the interval is valid");
     let late = job(&env, Duration::from_millis(50));
-    let running = env.execute_async("before").expect("starts");
+    let running = env.execute_async("before").expect("the job starts");
     while running.metrics().number_of_completed_checkpoints.get() < 2 {
         assert!(!running.is_done());
         std::thread::sleep(Duration::from_millis(1));
     }
     running.cancel();
-    running.wait().expect("is cancelled");
+    running.wait().expect("the job ends");
     assert_eq!(late.late.load(Ordering::Relaxed), 0);
 
     let env = StreamExecutionEnvironment::new();
-    env.set("parallelism.default", parallelism).expect("valid");
+    env.set("parallelism.default", parallelism).expect("the setting is valid");
     env.restore_from(checkpoints.path());
     let late = job(&env, Duration::ZERO);
-    env.execute("after").expect("runs");
+    env.execute("after").expect("the job succeeds");
     let records = late.records.load(Ordering::Relaxed);
-    assert!(records > 0 && records < SPLITS * PER_SPLIT, "it went on in the middle: {records}");
+    assert!(records > 0 && records < SPLITS * PER_SPLIT, "the job resumed from its checkpoint: {records}");
     assert_eq!(late.late.load(Ordering::Relaxed), 0, "at parallelism {parallelism}");
 }
 
 #[test]
-fn a_restore_at_another_parallelism_makes_no_record_late() {
+fn restore_at_another_parallelism_causes_no_late_records() {
     ["1", "3"].into_iter().for_each(restore_at);
 }

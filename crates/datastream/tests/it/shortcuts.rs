@@ -13,11 +13,11 @@ fn channel_source_replays_from_the_latest_checkpoint_after_a_failure() {
     let directory = tempfile::tempdir().expect("a directory");
     let (numbers, received) = mpsc::channel::<u64>();
     let env = StreamExecutionEnvironment::new();
-    env.enable_checkpointing(Duration::from_millis(20)).expect("valid");
-    env.set("execution.checkpointing.dir", &directory.path().display().to_string()).expect("valid");
-    env.set("restart-strategy.type", "fixed-delay").expect("valid");
-    env.set("restart-strategy.fixed-delay.delay", "1 ms").expect("valid");
-    env.set("restart-strategy.fixed-delay.attempts", "100").expect("valid");
+    env.enable_checkpointing(Duration::from_millis(20)).expect("the interval is valid");
+    env.set("execution.checkpointing.dir", &directory.path().display().to_string()).expect("the setting is valid");
+    env.set("restart-strategy.type", "fixed-delay").expect("the setting is valid");
+    env.set("restart-strategy.fixed-delay.delay", "1 ms").expect("the setting is valid");
+    env.set("restart-strategy.fixed-delay.attempts", "100").expect("the setting is valid");
 
     let failures = std::sync::Arc::new(std::sync::atomic::AtomicU64::new(0));
     let totals = env
@@ -30,14 +30,14 @@ fn channel_source_replays_from_the_latest_checkpoint_after_a_failure() {
         .sum(|total| total)
         .collect();
 
-    let job = env.execute_async("totals").expect("starts");
+    let job = env.execute_async("totals").expect("the job starts");
     for n in 1..=3_000 {
         numbers.send(n).expect("the job runs");
     }
     drop(numbers);
 
-    assert_eq!(job.wait().expect("it ends with the channel"), JobStatus::Finished);
-    assert_eq!(totals.take().last(), Some(&(3_000 * 3_001 / 2)), "each counts once");
+    assert_eq!(job.wait().expect("the job ends with its channel"), JobStatus::Finished);
+    assert_eq!(totals.take().last(), Some(&(3_000 * 3_001 / 2)), "each record is counted once");
 }
 
 #[test]
@@ -53,7 +53,7 @@ fn iterator_resumes_in_a_new_run_after_stop_by_handle() {
             .uid("numbers")
             .for_each(move |n| seen.send(n).map_err(Into::into))
             .uid("seen");
-        env.execute_async("numbers").expect("starts")
+        env.execute_async("numbers").expect("the job starts")
     };
 
     let job = run(None);
@@ -62,13 +62,13 @@ fn iterator_resumes_in_a_new_run_after_stop_by_handle() {
     assert!(savepoint.join("_metadata").exists());
 
     let stopped = job.stop(directory.path()).expect("a savepoint");
-    assert_eq!(job.wait().expect("it ends"), JobStatus::Finished);
+    assert_eq!(job.wait().expect("the job ends"), JobStatus::Finished);
     let last = numbers.try_iter().last().unwrap_or(0);
 
     let job = run(Some(stopped));
-    assert_eq!(numbers.recv_timeout(Duration::from_secs(60)), Ok(last + 1), "none is missing or there twice");
+    assert_eq!(numbers.recv_timeout(Duration::from_secs(60)), Ok(last + 1), "no record is lost or duplicated");
     job.cancel();
-    assert_eq!(job.wait().expect("it ends"), JobStatus::Canceled);
+    assert_eq!(job.wait().expect("the job ends"), JobStatus::Canceled);
 }
 
 #[test]
@@ -76,11 +76,11 @@ fn explicitly_restored_checkpoint_outlives_the_resumed_run() {
     let directory = tempfile::tempdir().expect("a directory");
     let run = |from: Option<std::path::PathBuf>| {
         let env = StreamExecutionEnvironment::new();
-        env.set("execution.checkpointing.dir", &directory.path().display().to_string()).expect("valid");
-        env.enable_checkpointing(Duration::from_millis(10)).expect("valid");
+        env.set("execution.checkpointing.dir", &directory.path().display().to_string()).expect("the setting is valid");
+        env.enable_checkpointing(Duration::from_millis(10)).expect("the interval is valid");
         from.into_iter().for_each(|path| env.restore_from(path));
         env.from_sequence(0, 100).inspect(|_| std::thread::sleep(Duration::from_millis(1))).discard();
-        env.execute("numbers").expect("it runs");
+        env.execute("numbers").expect("the job succeeds");
     };
     let checkpoints = || -> Vec<std::path::PathBuf> {
         let runs = std::fs::read_dir(directory.path()).expect("a directory").flatten();
@@ -99,7 +99,7 @@ fn an_iterator_that_panics_fails_the_job() {
     let env = StreamExecutionEnvironment::new();
     let broken = (0..).inspect(|n| assert!(*n < 3, "a bug"));
     env.from_iterator(broken).discard();
-    let error = env.execute("broken").expect_err("it fails").to_string();
+    let error = env.execute("broken").expect_err("the job fails").to_string();
     assert!(error.contains("the source's iterator, channel or stream panicked"), "{error}");
 }
 
@@ -114,9 +114,9 @@ fn boxed_stream_chains_same_type_operators_without_new_tasks() {
         let times = WatermarkStrategy::for_monotonous_timestamps().with_timestamp_assigner(|n: &i64, _| *n);
         let texts = numbers.assign_timestamps_and_watermarks(times).map(|n| n.to_string()).collect();
 
-        let job = env.execute_async("boxed").expect("starts");
+        let job = env.execute_async("boxed").expect("the job starts");
         let tasks = job.vertices().len();
-        job.wait().expect("it runs");
+        job.wait().expect("the job ends");
         (tasks, texts.take())
     };
     let texts = |add: i64| (0..10).map(|n| (n + add).to_string()).collect::<Vec<_>>();
@@ -144,7 +144,7 @@ fn field_aggregations_compute_sum_min_and_max() {
     let max_by = by_shop().max_by(|s| s.1).collect();
     let pairs = by_shop().count_window(3).sum(|s| &mut s.1).name("pairs").collect();
 
-    env.execute("sales").expect("it runs");
+    env.execute("sales").expect("the job succeeds");
     let last = |all: Vec<(String, i32, char)>| all.last().map(|(_, n, c)| (*n, *c));
     assert_eq!(
         [sum, min, max].map(|all| last(all.take())),
@@ -160,9 +160,9 @@ fn metrics_are_scoped_to_each_subtask() {
     env.set_parallelism(2);
     let even = Counter::new("even");
     env.from_sequence(0, 1_000).inspect(move |n| even.add(1 - n % 2)).discard();
-    let job = env.execute_async("numbers").expect("starts");
+    let job = env.execute_async("numbers").expect("the job starts");
     let tasks = job.vertices();
-    job.wait().expect("it runs");
+    job.wait().expect("the job ends");
     let counts = tasks[0].subtasks.iter().map(|subtask| subtask.own.snapshot().remove(0).1);
     assert_eq!(counts.collect::<Vec<_>>(), [250.0, 250.0]);
 }

@@ -123,15 +123,15 @@ fn harness(ttl: Option<StateTtlConfig>) -> Harness {
     OperatorHarness::new(|steps: DataStream<(u32, String, i64)>| {
         steps.key_by(|(key, ..): &(u32, String, i64)| *key).process(States(ttl))
     })
-    .expect("opens")
+    .expect("the harness opens")
 }
 
 /// Runs each list of steps at its processing time, and returns the output.
 fn run(harness: &mut Harness, times: &[(i64, &[Step])]) -> Vec<String> {
     for (time, steps) in times {
-        harness.set_processing_time(*time).expect("runs");
+        harness.set_processing_time(*time).expect("the clock advances");
         for (key, what, n) in *steps {
-            harness.push((*key, (*what).to_owned(), *n), 0).expect("runs");
+            harness.push((*key, (*what).to_owned(), *n), 0).expect("the record is processed");
         }
     }
     harness.take_records().into_iter().map(|(text, _)| text).collect()
@@ -166,7 +166,7 @@ fn state_expires_after_last_write_and_elements_expire_individually() {
             "None [] [] None None",
         ]
     );
-    assert!(harness.snapshot().expect("snapshots").is_empty());
+    assert!(harness.snapshot().expect("a snapshot").is_empty());
 }
 
 #[test]
@@ -183,7 +183,7 @@ fn read_refreshes_ttl_when_configured() {
             (348, &[(1, "get", 1), (1, "get", 2), (1, "remove", 1)]),
         ],
     );
-    assert_eq!(out[3], "Some(1) [1] [(1, 10)] None None", "only what was read is still there");
+    assert_eq!(out[3], "Some(1) [1] [(1, 10)] None None", "only the values that were read have survived");
     assert_eq!(out[4..], ["true", "None [] [(1, 10)] None None", "Some(10)", "None", "Some(10)"]);
 }
 
@@ -236,10 +236,10 @@ fn cleanup_removes_expired_keys_without_access() {
                 .state_visibility(StateVisibility::ReturnExpiredIfNotCleanedUp)
                 .cleanup_incrementally(cleanup),
         ));
-        harness.push_all((0..1_000).map(|key| ((key, "set".to_owned(), 1), 0))).expect("runs");
-        harness.set_processing_time(100).expect("runs");
-        harness.push_all((0..1_000).map(|_| ((5_000, "set".to_owned(), 1), 0))).expect("runs");
-        harness.push_all((0..1_000).map(|key| ((key, "value".to_owned(), 1), 0))).expect("runs");
+        harness.push_all((0..1_000).map(|key| ((key, "set".to_owned(), 1), 0))).expect("the batch is processed");
+        harness.set_processing_time(100).expect("the clock advances");
+        harness.push_all((0..1_000).map(|_| ((5_000, "set".to_owned(), 1), 0))).expect("the batch is processed");
+        harness.push_all((0..1_000).map(|key| ((key, "value".to_owned(), 1), 0))).expect("the batch is processed");
         let seen = harness.take_records().into_iter().filter(|(text, _)| text == "Some(1)").count();
         assert_eq!(seen + 1, left);
     }
@@ -248,26 +248,26 @@ fn cleanup_removes_expired_keys_without_access() {
 #[test]
 fn checkpoint_preserves_age_and_omits_expired_values() {
     let first = harness(Some(ttl()));
-    let mut subtask = first.subtask(0, 1).expect("opens");
+    let mut subtask = first.subtask(0, 1).expect("the subtask opens");
     run(&mut subtask, &[(0, &[(1, "add", 1), (1, "put", 1)]), (50, &[(2, "set", 2), (1, "add", 3)])]);
-    subtask.set_processing_time(120).expect("runs");
-    let snapshot = subtask.snapshot().expect("snapshots");
-    let mut restored = first.restore(&snapshot, 0, 1).expect("restores");
+    subtask.set_processing_time(120).expect("the clock advances");
+    let snapshot = subtask.snapshot().expect("a snapshot");
+    let mut restored = first.restore(&snapshot, 0, 1).expect("the state is restored");
     let out =
         run(&mut restored, &[(149, &ALL), (149, &[(2, "value", 0)]), (150, &ALL), (150, &[(2, "value", 0)])]);
     assert_eq!(out, ["Some(4) [3] [] Some(4) Some(4)", "Some(2)", "None [] [] None None", "None"]);
-    subtask.set_processing_time(1_000).expect("runs");
-    assert!(subtask.snapshot().expect("snapshots").is_empty());
+    subtask.set_processing_time(1_000).expect("the clock advances");
+    assert!(subtask.snapshot().expect("a snapshot").is_empty());
 }
 
 #[test]
-fn a_state_written_without_a_time_to_live_cannot_be_restored_with_one() {
+fn enabling_ttl_on_existing_state_is_rejected() {
     let mut without = harness(None);
     let with = harness(Some(ttl()));
 
-    without.push((1, "set".to_owned(), 5), 0).expect("runs");
-    let snapshot: HarnessSnapshot = without.snapshot().expect("snapshots");
-    let error = with.restore(&snapshot, 0, 1).expect_err("refused").to_string();
+    without.push((1, "set".to_owned(), 5), 0).expect("the record is processed");
+    let snapshot: HarnessSnapshot = without.snapshot().expect("a snapshot");
+    let error = with.restore(&snapshot, 0, 1).expect_err("the call is rejected").to_string();
     assert!(
         error.starts_with(
             "state `value` was written as `value by u32: i64`, but this job reads `value with time to live by u32: i64`"
@@ -280,6 +280,6 @@ fn a_state_written_without_a_time_to_live_cannot_be_restored_with_one() {
             .key_by(|(key, ..): &(u32, String, i64)| *key)
             .process(States(Some(StateTtlConfig::new(Duration::ZERO))))
     });
-    let error = zero.expect_err("refused").to_string();
+    let error = zero.expect_err("the call is rejected").to_string();
     assert_eq!(error, "state `value`: its time to live must be positive");
 }

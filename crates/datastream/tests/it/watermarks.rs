@@ -21,14 +21,14 @@ fn strategy_for_seconds()
 fn operator_assigns_timestamps_and_ignores_all_but_the_final_upstream_watermark() {
     let mut harness =
         OperatorHarness::new(|stream| stream.assign_timestamps_and_watermarks(strategy_for_seconds()))
-            .expect("opens");
+            .expect("the harness opens");
 
-    harness.push(10, 77).expect("runs");
-    harness.watermark(9_500).expect("runs");
+    harness.push(10, 77).expect("the record is processed");
+    harness.watermark(9_500).expect("the watermark advances");
     harness.idle(true);
-    harness.push_all([(9, 0), (12, 0), (11, 0)]).expect("runs");
-    harness.push(10, 0).expect("runs");
-    harness.finish().expect("runs");
+    harness.push_all([(9, 0), (12, 0), (11, 0)]).expect("the batch is processed");
+    harness.push(10, 0).expect("the record is processed");
+    harness.finish().expect("the input ends");
 
     let expected = [
         Record(10, 10_000),
@@ -48,8 +48,8 @@ fn earlier_records_in_a_batch_can_make_a_record_late() {
     let mut harness = OperatorHarness::new(|stream| {
         stream.assign_timestamps_and_watermarks(strategy_for_seconds()).map(|n| n).process(EmitTimes)
     })
-    .expect("opens");
-    harness.push_all([10, 14, 12, 11, 13, 9, 17, 15, 16].map(|n| (n, 0))).expect("runs");
+    .expect("the harness opens");
+    harness.push_all([10, 14, 12, 11, 13, 9, 17, 15, 16].map(|n| (n, 0))).expect("the batch is processed");
     let at = |second: i64, watermark| Record((second, Some(second * 1_000), watermark), second * 1_000);
     let expected = [
         at(10, i64::MIN),
@@ -69,7 +69,7 @@ fn earlier_records_in_a_batch_can_make_a_record_late() {
     let env = StreamExecutionEnvironment::new();
     let records = env.from_collection([10i64, 14, 12, 11, 13, 9, 17, 15, 16]);
     let times = records.assign_timestamps_and_watermarks(strategy_for_seconds()).process(EmitTimes).collect();
-    env.execute("late").expect("runs");
+    env.execute("late").expect("the job succeeds");
     let expected = expected.into_iter().filter_map(|output| Some(output.into_record()?.0));
     assert_eq!(times.take(), expected.collect::<Vec<_>>());
 }
@@ -79,20 +79,20 @@ fn idle_operator_becomes_active_on_its_next_record() {
     let strategy = strategy_for_seconds().with_idleness(Duration::from_secs(5));
     let mut harness =
         OperatorHarness::new(|stream| stream.map(|n: i64| n).assign_timestamps_and_watermarks(strategy))
-            .expect("opens");
+            .expect("the harness opens");
 
-    harness.set_processing_time(4_999).expect("runs");
-    harness.push(10, 0).expect("runs");
-    harness.set_processing_time(9_998).expect("runs");
+    harness.set_processing_time(4_999).expect("the clock advances");
+    harness.push(10, 0).expect("the record is processed");
+    harness.set_processing_time(9_998).expect("the clock advances");
     assert_eq!(harness.take_output(), [Record(10, 10_000), Watermark(7_999)]);
 
-    harness.set_processing_time(9_999).expect("runs");
-    harness.set_processing_time(50_000).expect("runs");
+    harness.set_processing_time(9_999).expect("the clock advances");
+    harness.set_processing_time(50_000).expect("the clock advances");
     harness.idle(true);
     harness.idle(false);
     assert_eq!(harness.take_output(), [Idle]);
 
-    harness.push(11, 0).expect("runs");
+    harness.push(11, 0).expect("the record is processed");
     assert_eq!(harness.take_output(), [Record(11, 11_000), Active, Watermark(8_999)]);
 }
 
@@ -100,15 +100,15 @@ fn idle_operator_becomes_active_on_its_next_record() {
 fn operator_watermark_is_restored_at_any_parallelism() {
     let first =
         OperatorHarness::new(|stream| stream.assign_timestamps_and_watermarks(strategy_for_seconds()))
-            .expect("opens");
-    let mut subtasks = [first.subtask(0, 2).expect("opens"), first.subtask(1, 2).expect("opens")];
-    subtasks[0].push(100, 0).expect("runs");
-    subtasks[1].push(50, 0).expect("runs");
+            .expect("the harness opens");
+    let mut subtasks = [first.subtask(0, 2).expect("the subtask opens"), first.subtask(1, 2).expect("the subtask opens")];
+    subtasks[0].push(100, 0).expect("the record is processed");
+    subtasks[1].push(50, 0).expect("the record is processed");
     let snapshot =
-        HarnessSnapshot::merge(subtasks.iter_mut().map(|subtask| subtask.snapshot().expect("snapshots")));
+        HarnessSnapshot::merge(subtasks.iter_mut().map(|subtask| subtask.snapshot().expect("a snapshot")));
     let watermark_after = |subtask, parallelism| {
-        let mut restored = first.restore(&snapshot, subtask, parallelism).expect("restores");
-        restored.push(1, 0).expect("runs");
+        let mut restored = first.restore(&snapshot, subtask, parallelism).expect("the state is restored");
+        restored.push(1, 0).expect("the record is processed");
         restored.output_watermark()
     };
     assert_eq!((watermark_after(0, 2), watermark_after(1, 2)), (97_999, 47_999));
@@ -135,11 +135,11 @@ fn last_watermark_strategy_in_a_chain_wins() {
             .map(|n| n)
             .assign_timestamps_and_watermarks(WatermarkStrategy::for_generator(PunctuateOnNines))
     })
-    .expect("opens");
+    .expect("the harness opens");
 
-    harness.push(18, 0).expect("runs");
-    harness.push(19, 0).expect("runs");
-    harness.push(30, 0).expect("runs");
+    harness.push(18, 0).expect("the record is processed");
+    harness.push(19, 0).expect("the record is processed");
+    harness.push(30, 0).expect("the record is processed");
     let expected = [Record(18, 18_000), Record(19, 19_000), Watermark(19_000), Record(30, 30_000)];
     assert_eq!(harness.take_output(), expected);
 
@@ -148,9 +148,9 @@ fn last_watermark_strategy_in_a_chain_wins() {
             .assign_timestamps_and_watermarks(strategy_for_seconds())
             .assign_timestamps_and_watermarks(WatermarkStrategy::<i64>::no_watermarks())
     })
-    .expect("opens");
-    none.push(18, 0).expect("runs");
-    none.finish().expect("runs");
+    .expect("the harness opens");
+    none.push(18, 0).expect("the record is processed");
+    none.finish().expect("the input ends");
     assert_eq!(none.take_output(), [Record(18, 18_000), Watermark(MAX)]);
 }
 
@@ -181,14 +181,14 @@ fn source_emits_watermarks_between_batches_when_no_record_is_late() {
         .assign_timestamps_and_watermarks(strategy_for_seconds())
         .process(EmitTimes)
         .collect();
-    env.execute("times").expect("runs");
+    env.execute("times").expect("the job succeeds");
     let times = times.take();
     let mut last = (-1, None, i64::MIN);
     let mut advances = 0;
     for (i, time) in times.iter().enumerate() {
         assert_eq!((time.0, time.1), (i as i64, Some(i as i64 * 1_000)));
         if time.2 != last.2 {
-            assert_eq!(time.2, last.0 * 1_000 - 2_001, "of the batch before");
+            assert_eq!(time.2, last.0 * 1_000 - 2_001, "the watermark follows the previous batch");
             advances += 1;
         }
         last = *time;
@@ -201,12 +201,12 @@ fn invalid_watermark_strategies_are_rejected() {
     let env = StreamExecutionEnvironment::new();
     let strategy = WatermarkStrategy::<i64>::no_watermarks().with_idleness(Duration::ZERO);
     env.from_collection([1i64]).assign_timestamps_and_watermarks(strategy).discard();
-    let error = env.execute("idle").expect_err("refused").to_string();
+    let error = env.execute("idle").expect_err("the call is rejected").to_string();
     assert_eq!(error, "with_idleness: the timeout must be greater than zero");
     let env = StreamExecutionEnvironment::new();
     let second = Duration::from_secs(1);
     let strategy = WatermarkStrategy::<i64>::no_watermarks().with_watermark_alignment("g", second, second);
     env.from_collection([1i64]).map(|n| n).assign_timestamps_and_watermarks(strategy).discard();
-    let error = env.execute("aligned").expect_err("refused").to_string();
+    let error = env.execute("aligned").expect_err("the call is rejected").to_string();
     assert!(error.starts_with("with_watermark_alignment: only sources can be aligned"), "{error}");
 }

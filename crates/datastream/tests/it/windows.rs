@@ -28,12 +28,12 @@ fn sums<A: WindowAssigner<Row, Window = TimeWindow>>(assigner: A, lateness: u64)
             |key, window, (_, sum), out| out.collect((*key, *sum, window.start, window.end)),
         )
     })
-    .expect("opens")
+    .expect("the harness opens")
 }
 
 pub(crate) fn push(harness: &mut Sums, rows: &[(u32, i64, i64)]) {
     for (key, n, timestamp) in rows {
-        harness.push((*key, *n), *timestamp).expect("takes it");
+        harness.push((*key, *n), *timestamp).expect("the record is processed");
     }
 }
 
@@ -52,12 +52,12 @@ pub(crate) fn take(harness: &mut Sums) -> Vec<Sum> {
 }
 
 pub(crate) fn advance_watermark(harness: &mut Sums, watermark: i64) -> Vec<Sum> {
-    harness.watermark(watermark).expect("advances");
+    harness.watermark(watermark).expect("the watermark advances");
     take(harness)
 }
 
 pub(crate) fn advance_clock(harness: &mut Sums, now_ms: i64) -> Vec<Sum> {
-    harness.set_processing_time(now_ms).expect("advances");
+    harness.set_processing_time(now_ms).expect("the clock advances");
     take(harness)
 }
 
@@ -115,7 +115,7 @@ fn record_between_windows_is_unassigned_but_not_late() {
                 |key, window, (_, sum), out| out.collect((*key, *sum, window.start, window.end)),
             )
     })
-    .expect("opens");
+    .expect("the harness opens");
     push(&mut harness, &[(1, 1, 4), (1, 2, 5), (1, 4, 9), (1, 8, 10)]);
     assert_eq!(advance_watermark(&mut harness, 6), [(1, 1, 0, 5)]);
     push(&mut harness, &[(1, 16, 5), (1, 32, 7)]);
@@ -136,7 +136,7 @@ fn records_within_allowed_lateness_refire_and_later_ones_go_to_side_output() {
                 |key, window, (_, sum), out| out.collect((*key, *sum, window.start, window.end)),
             )
     })
-    .expect("opens");
+    .expect("the harness opens");
 
     push(&mut harness, &[(1, 1, 5), (2, 2, 5)]);
     assert_eq!(advance_watermark(&mut harness, 9), [(1, 1, 0, 10), (2, 2, 0, 10)]);
@@ -159,7 +159,7 @@ fn records_within_allowed_lateness_refire_and_later_ones_go_to_side_output() {
 }
 
 #[test]
-fn a_record_late_for_some_of_its_windows_is_not_late() {
+fn record_is_not_late_while_one_of_its_windows_is_open() {
     let late = OutputTag::new("late");
     let mut harness: Sums = OperatorHarness::new(|rows| {
         rows.key_by(|(key, _)| *key)
@@ -171,7 +171,7 @@ fn a_record_late_for_some_of_its_windows_is_not_late() {
                 |key, window, (_, sum), out| out.collect((*key, *sum, window.start, window.end)),
             )
     })
-    .expect("opens");
+    .expect("the harness opens");
 
     assert_eq!(advance_watermark(&mut harness, 10), []);
     // [-5, 5) has expired. [0, 10) has ended, but still accepts the record.
@@ -209,7 +209,7 @@ fn late_session_is_dropped_unless_it_merges_with_an_open_session() {
                 |key, window, (_, sum), out| out.collect((*key, *sum, window.start, window.end)),
             )
     })
-    .expect("opens");
+    .expect("the harness opens");
 
     push(&mut harness, &[(1, 1, 10), (1, 2, 15)]);
     assert_eq!(advance_watermark(&mut harness, 24), [(1, 3, 10, 25)]);
@@ -245,14 +245,14 @@ fn sessions_support_dynamic_gaps() {
     push(&mut harness, &[(1, 10, 0), (1, 3, 5), (1, 20, 11), (2, 1, 7)]);
     assert_eq!(advance_watermark(&mut harness, i64::MAX), [(1, 13, 0, 10), (1, 20, 11, 31), (2, 1, 7, 8)]);
     let mut harness = sums(EventTimeSessionWindows::with_dynamic_gap(gap), 0);
-    let error = harness.push((1, 0), 5).expect_err("no gap").to_string();
+    let error = harness.push((1, 0), 5).expect_err("the gap is zero").to_string();
     assert!(error.contains("a session's gap must be at least 1 ms"), "{error}");
 }
 
 #[test]
 fn processing_time_windows_fire_when_the_clock_passes_their_end() {
     let mut harness = sums(TumblingProcessingTimeWindows::of(ms(10)), 0);
-    harness.set_processing_time(3).expect("advances");
+    harness.set_processing_time(3).expect("the clock advances");
     push(&mut harness, &[(1, 1, 1000), (2, 2, i64::MIN)]);
     assert_eq!(advance_watermark(&mut harness, i64::MAX), []);
     assert_eq!(advance_clock(&mut harness, 8), []);
@@ -261,16 +261,16 @@ fn processing_time_windows_fire_when_the_clock_passes_their_end() {
     assert_eq!(advance_clock(&mut harness, 100), []);
 
     let mut harness = sums(SlidingProcessingTimeWindows::of(ms(10), ms(5)), 0);
-    harness.set_processing_time(3).expect("advances");
+    harness.set_processing_time(3).expect("the clock advances");
     push(&mut harness, &[(1, 1, 0)]);
     assert_eq!(advance_clock(&mut harness, 4), [(1, 1, -5, 5)]);
-    harness.set_processing_time(6).expect("advances");
+    harness.set_processing_time(6).expect("the clock advances");
     push(&mut harness, &[(1, 2, 0)]);
     assert_eq!(advance_clock(&mut harness, 14), [(1, 3, 0, 10), (1, 2, 5, 15)]);
 
     let mut harness = sums(ProcessingTimeSessionWindows::with_gap(ms(10)), 0);
     for (now_ms, n) in [(0, 1), (8, 2), (16, 4)] {
-        harness.set_processing_time(now_ms).expect("advances");
+        harness.set_processing_time(now_ms).expect("the clock advances");
         push(&mut harness, &[(1, n, 0)]);
     }
     assert_eq!(advance_clock(&mut harness, 24), []);
@@ -283,10 +283,10 @@ fn global_window_never_fires_with_its_default_trigger() {
     let mut harness = OperatorHarness::new(|rows| {
         rows.key_by(|(key, _): &Row| *key).window(GlobalWindows).reduce(|a, _| a)
     })
-    .expect("opens");
-    harness.push((1, 1), 5).expect("takes it");
-    harness.set_processing_time(i64::MAX - 1).expect("advances");
-    harness.finish().expect("ends");
+    .expect("the harness opens");
+    harness.push((1, 1), 5).expect("the record is processed");
+    harness.set_processing_time(i64::MAX - 1).expect("the clock advances");
+    harness.finish().expect("the input ends");
     assert_eq!(harness.take_records(), []);
 }
 
@@ -299,7 +299,7 @@ fn invalid_window_definitions_are_rejected() {
                 |key, window: &TimeWindow, (_, sum), out| out.collect((*key, *sum, window.start, window.end)),
             )
         });
-        harness.expect_err("refused").to_string()
+        harness.expect_err("the call is rejected").to_string()
     };
     for assigner in [
         SlidingEventTimeWindows::of(ms(0), ms(5)),
@@ -310,9 +310,9 @@ fn invalid_window_definitions_are_rejected() {
         assert!(error.contains("size and slide must be at least 1 ms"), "{error}");
     }
     let mut harness = sums(TumblingEventTimeWindows::of(ms(10)), 0);
-    let error = harness.push((1, 1), i64::MIN).expect_err("no event time").to_string();
+    let error = harness.push((1, 1), i64::MIN).expect_err("the record has no event time").to_string();
     assert!(error.contains("the record has no event time"), "{error}");
     let mut harness = sums(EventTimeSessionWindows::with_gap(ms(10)), 0);
-    let error = harness.push((1, 1), i64::MIN).expect_err("no event time").to_string();
+    let error = harness.push((1, 1), i64::MIN).expect_err("the record has no event time").to_string();
     assert!(error.contains("the record has no event time"), "{error}");
 }

@@ -74,7 +74,7 @@ fn joins_and_co_groups_match_records_by_window() {
             .evictor(CountEvictor::of(100))
             .apply(|a, b| (a.2, b.2))
             .collect();
-        env.execute("joins").expect("runs");
+        env.execute("joins").expect("the job succeeds");
         assert_eq!(sorted(inner.take()), [(10, 100), (10, 101), (11, 100), (11, 101), (12, 102)]);
         // Windows start at -5, 0, 5 and 10. The events of key 2, at 3 and 13, share no window.
         assert_eq!(flat.take(), []);
@@ -107,7 +107,7 @@ fn late_records_are_counted_or_sent_to_side_output() {
         let sums = windowed.reduce(|a, b| (a.0, a.1, a.2 + b.2)).shared();
         let late = sums.side_output(&late).map(|row| row).collect();
         let sums = sums.map(|(.., sum)| sum).collect();
-        let job = env.execute_async("late").expect("starts");
+        let job = env.execute_async("late").expect("the job starts");
         while !job.is_done() {
             std::thread::yield_now();
         }
@@ -116,7 +116,7 @@ fn late_records_are_counted_or_sent_to_side_output() {
             .iter()
             .flat_map(|vertex| vertex.subtasks.iter().map(|metrics| metrics.num_late_records_dropped.get()))
             .sum();
-        job.wait().expect("runs");
+        job.wait().expect("the job ends");
         assert_eq!(sums.take(), [1000; 5]);
         assert_eq!((dropped, late.take()), if aside { (0, vec![(1, 50, 1)]) } else { (1, vec![]) });
     }
@@ -136,7 +136,7 @@ fn window_results_can_be_windowed_again() {
             out.collect((window.start, sums.iter().map(|(.., sum)| *sum).max().unwrap_or_default()));
         })
         .collect();
-    env.execute("greatest").expect("runs");
+    env.execute("greatest").expect("the job succeeds");
     let expected: Vec<(i64, i64)> = (0..10)
         .map(|n| {
             let sums = (0..7).map(|key| (n * 10..n * 10 + 10).filter(|time| time % 7 == key).sum::<i64>());
@@ -165,6 +165,6 @@ fn window_assigner_of_a_join_sees_records_tagged_with_their_input() {
         .side_output_late_data(&late)
         .apply(|a, b| a.2 + b.2)
         .collect();
-    env.execute("tagged").expect("runs");
+    env.execute("tagged").expect("the job succeeds");
     assert_eq!(pairs.take(), [3]);
 }

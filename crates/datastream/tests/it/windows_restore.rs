@@ -22,7 +22,8 @@ enum Step {
     Restore(usize),
 }
 
-/// Rows up to `late` ms behind the watermark and up to 60 ms ahead of it, and both clocks advancing.
+/// Generates random steps that push rows and advance both clocks. Rows are up to `late` ms behind the
+/// watermark, and up to 60 ms ahead of it.
 fn script(seed: u64, late: i64) -> Vec<Step> {
     let mut random = Xorshift(seed * 2 + 1);
     let mut watermark = 0;
@@ -52,41 +53,41 @@ fn script(seed: u64, late: i64) -> Vec<Step> {
 
 /// Returns each step's output, sorted by key and window, and its late records.
 fn run(first: &Sums, late: &OutputTag<Row>, steps: &[Step], restores: bool) -> Vec<(Vec<Sum>, Vec<Row>)> {
-    let mut subtasks = vec![first.restore(&HarnessSnapshot::default(), 0, 1).expect("opens")];
+    let mut subtasks = vec![first.restore(&HarnessSnapshot::default(), 0, 1).expect("the state is restored")];
     let mut out = Vec::new();
     let mut watermark = i64::MIN;
     let mut now_ms = 0;
     for step in steps {
         match *step {
             Step::Push(row, timestamp) => {
-                let mut takers =
-                    subtasks.iter_mut().filter(|subtask| subtask.takes(&row).expect("has a key"));
-                let taker = takers.next().expect("some subtask takes it");
-                taker.push(row, timestamp).expect("takes it");
+                let mut owners =
+                    subtasks.iter_mut().filter(|subtask| subtask.takes(&row).expect("the record has a key"));
+                let owner = owners.next().expect("a subtask owns the key");
+                owner.push(row, timestamp).expect("the record is processed");
                 // Fire any processing-time timer that the row has registered and that is already due.
-                taker.set_processing_time(now_ms).expect("advances");
+                owner.set_processing_time(now_ms).expect("the clock advances");
             }
             Step::Watermark(time) => {
                 watermark = time;
-                subtasks.iter_mut().for_each(|subtask| subtask.watermark(time).expect("advances"));
+                subtasks.iter_mut().for_each(|subtask| subtask.watermark(time).expect("the watermark advances"));
             }
             Step::Clock(time) => {
                 now_ms = time;
-                subtasks.iter_mut().for_each(|subtask| subtask.set_processing_time(time).expect("advances"));
+                subtasks.iter_mut().for_each(|subtask| subtask.set_processing_time(time).expect("the clock advances"));
             }
             Step::Restore(parallelism) if restores => {
-                let snapshots = subtasks.iter_mut().map(|subtask| subtask.snapshot().expect("snapshots"));
+                let snapshots = subtasks.iter_mut().map(|subtask| subtask.snapshot().expect("a snapshot"));
                 let snapshot = HarnessSnapshot::merge(snapshots);
                 subtasks = (0..parallelism)
                     .map(|n| {
-                        let mut subtask = first.restore(&snapshot, n, parallelism).expect("restores");
-                        subtask.set_processing_time(now_ms).expect("advances");
+                        let mut subtask = first.restore(&snapshot, n, parallelism).expect("the state is restored");
+                        subtask.set_processing_time(now_ms).expect("the clock advances");
                         assert_eq!(subtask.take_records(), []);
                         subtask
                     })
                     .collect();
                 // The first watermark after a restore may be an older one.
-                subtasks.iter_mut().for_each(|subtask| subtask.watermark(watermark - 7).expect("advances"));
+                subtasks.iter_mut().for_each(|subtask| subtask.watermark(watermark - 7).expect("the watermark advances"));
             }
             Step::Restore(_) => {}
         }
@@ -118,7 +119,7 @@ macro_rules! sums {
                     |key, window: &TimeWindow, (_, sum), out| out.collect((*key, *sum, window.start, window.end)),
                 )
         })
-        .expect("opens")
+        .expect("the harness opens")
     };
 }
 
@@ -286,13 +287,13 @@ fn run_with_skewed_watermarks(
     rescales: &[usize],
 ) -> (Vec<Sum>, Vec<Row>) {
     let restore = |snapshot: &HarnessSnapshot, parallelism: usize| -> Vec<Sums> {
-        (0..parallelism).map(|n| first.restore(snapshot, n, parallelism).expect("restores")).collect()
+        (0..parallelism).map(|n| first.restore(snapshot, n, parallelism).expect("the state is restored")).collect()
     };
     let push_rows = |subtask: &mut Sums| {
         for time in 0..300 {
             let row = ((time % 23) as u32, time);
-            if subtask.takes(&row).expect("has a key") {
-                subtask.push(row, time).expect("pushes");
+            if subtask.takes(&row).expect("the record has a key") {
+                subtask.push(row, time).expect("the record is processed");
             }
         }
     };
@@ -301,18 +302,18 @@ fn run_with_skewed_watermarks(
     let mut subtasks = restore(&HarnessSnapshot::default(), 3);
     for (subtask, watermark) in subtasks.iter_mut().zip([110, 20, 230]) {
         push_rows(subtask);
-        subtask.watermark(watermark).expect("advances");
+        subtask.watermark(watermark).expect("the watermark advances");
         sums.extend(subtask.take_records().into_iter().map(|(sum, _)| sum));
     }
     for parallelism in rescales {
-        let snapshots = subtasks.iter_mut().map(|subtask| subtask.snapshot().expect("snapshots"));
+        let snapshots = subtasks.iter_mut().map(|subtask| subtask.snapshot().expect("a snapshot"));
         subtasks = restore(&HarnessSnapshot::merge(snapshots), *parallelism);
     }
 
     let mut late_rows = Vec::new();
     for subtask in &mut subtasks {
         push_rows(subtask);
-        subtask.watermark(i64::MAX).expect("advances");
+        subtask.watermark(i64::MAX).expect("the watermark advances");
         sums.extend(subtask.take_records().into_iter().map(|(sum, _)| sum));
         late_rows.extend(subtask.take_side_output(late).into_iter().map(|(row, _)| row));
     }

@@ -27,7 +27,7 @@ where
             |key, window, (_, sum), out| out.collect((*key, *sum, window.start, window.end)),
         )
     })
-    .expect("opens")
+    .expect("the harness opens")
 }
 
 #[test]
@@ -106,7 +106,7 @@ fn continuous_event_time_trigger_fires_periodically() {
 fn continuous_processing_time_trigger_fires_periodically() {
     let mut harness =
         sums(TumblingEventTimeWindows::of(ms(20)), ContinuousProcessingTimeTrigger::of(ms(1000)));
-    harness.set_processing_time(1500).expect("advances");
+    harness.set_processing_time(1500).expect("the clock advances");
     push(&mut harness, &[(1, 1, 7), (1, 2, 8)]);
     assert_eq!(advance_watermark(&mut harness, 18), []);
     // The next firing is capped at the end of an event-time window, because Flink compares the two time
@@ -115,7 +115,7 @@ fn continuous_processing_time_trigger_fires_periodically() {
 
     let mut harness =
         sums(TumblingProcessingTimeWindows::of(ms(2500)), ContinuousProcessingTimeTrigger::of(ms(1000)));
-    harness.set_processing_time(300).expect("advances");
+    harness.set_processing_time(300).expect("the clock advances");
     push(&mut harness, &[(1, 1, 0)]);
     assert_eq!(advance_clock(&mut harness, 999), []);
     assert_eq!(advance_clock(&mut harness, 1000), [(1, 1, 0, 2500)]);
@@ -140,12 +140,12 @@ where
             },
         )
     })
-    .expect("opens")
+    .expect("the harness opens")
 }
 
-/// Pushes numbers, each with ten times itself as its event time, and returns the output.
+/// Pushes numbers, and returns the output. The event time of number `n` is `10 * n`.
 fn push_and_take(harness: &mut Lists, numbers: &[i64]) -> Vec<Vec<i64>> {
-    numbers.iter().for_each(|n| harness.push(*n, n * 10).expect("takes it"));
+    numbers.iter().for_each(|n| harness.push(*n, n * 10).expect("the record is processed"));
     harness.take_records().into_iter().map(|(list, _)| list).collect()
 }
 
@@ -226,29 +226,29 @@ fn custom_triggers_and_evictors_are_applied() {
     let mut harness = lists(SignTrigger, BoundsEvictor);
     assert_eq!(push_and_take(&mut harness, &[1, 7, -2, 3, -4]), [vec![1, -2], vec![1, 3, -4]]);
     assert_eq!(push_and_take(&mut harness, &[0, 4]), Vec::<Vec<i64>>::new());
-    harness.watermark(1000).expect("advances");
+    harness.watermark(1000).expect("the watermark advances");
     assert_eq!(push_and_take(&mut harness, &[-1]), [vec![4], vec![-1]]);
     // The window is empty now, so its timer fires without output.
     assert_eq!(push_and_take(&mut harness, &[0]), Vec::<Vec<i64>>::new());
-    harness.watermark(2000).expect("advances");
+    harness.watermark(2000).expect("the watermark advances");
     assert_eq!(push_and_take(&mut harness, &[]), Vec::<Vec<i64>>::new());
 }
 
 #[test]
-fn a_trigger_that_cannot_merge_is_rejected_for_sessions() {
+fn session_windows_reject_a_non_merging_trigger() {
     let harness: std::result::Result<OperatorHarness<Records<i64>, i64>, Error> =
         OperatorHarness::new(|numbers| {
             let sessions = numbers.key_by(|_| 0).window(EventTimeSessionWindows::with_gap(ms(1)));
             sessions.trigger(SignTrigger).reduce(|a, b| a + b)
         });
-    let error = harness.expect_err("refused").to_string();
+    let error = harness.expect_err("the call is rejected").to_string();
     assert!(error.contains("cannot be used with a trigger that does not support merging"), "{error}");
     let harness: std::result::Result<OperatorHarness<Records<i64>, i64>, Error> =
         OperatorHarness::new(|numbers| {
             let sessions = numbers.key_by(|_| 0).window(EventTimeSessionWindows::with_gap(ms(1)));
             sessions.trigger(NeverTrigger).reduce(|a, b| a + b)
         });
-    harness.expect("can merge");
+    harness.expect("the trigger can merge");
 }
 
 #[derive(Clone)]
@@ -307,17 +307,17 @@ fn aggregates_and_window_functions_receive_window_contents() {
 
     let mut harness =
         OperatorHarness::new(|rows| rows.key_by(|(key, _): &Row| *key).window(tumbling()).aggregate(Mean))
-            .expect("opens");
-    harness.push_all(records).expect("takes them");
-    harness.watermark(100).expect("advances");
+            .expect("the harness opens");
+    harness.push_all(records).expect("the batch is processed");
+    harness.watermark(100).expect("the watermark advances");
     assert_eq!(harness.take_records(), [(5.5, 9), (5.0, 9)]);
 
     let mut harness = OperatorHarness::new(|rows| {
         rows.key_by(|(key, _): &Row| *key).window(tumbling()).aggregate_process(Mean, Describe(tag.clone()))
     })
-    .expect("opens");
-    harness.push_all(records).expect("takes them");
-    harness.watermark(12).expect("advances");
+    .expect("the harness opens");
+    harness.push_all(records).expect("the batch is processed");
+    harness.watermark(12).expect("the watermark advances");
     let described = ["1: [5.5] in 0..10 at 12, 0", "2: [5.0] in 0..10 at 12, 0"];
     assert_eq!(harness.take_records(), described.map(|text| (text.to_owned(), 9)));
     assert_eq!(harness.take_side_output(&tag), [(1, 9)]);
@@ -325,9 +325,9 @@ fn aggregates_and_window_functions_receive_window_contents() {
     let mut harness = OperatorHarness::new(|rows| {
         rows.key_by(|(key, _): &Row| *key).window(tumbling()).process(Describe(tag.clone()))
     })
-    .expect("opens");
-    harness.push_all(records).expect("takes them");
-    harness.watermark(12).expect("advances");
+    .expect("the harness opens");
+    harness.push_all(records).expect("the batch is processed");
+    harness.watermark(12).expect("the watermark advances");
     let described = ["1: [(1, 4), (1, 7)] in 0..10 at 12, 0", "2: [(2, 5)] in 0..10 at 12, 0"];
     assert_eq!(harness.take_records(), described.map(|text| (text.to_owned(), 9)));
 
@@ -336,9 +336,9 @@ fn aggregates_and_window_functions_receive_window_contents() {
         let windowed = rows.key_by(|(key, _): &Row| *key).window(tumbling()).evictor(CountEvictor::of(0));
         windowed.aggregate(Mean)
     })
-    .expect("opens");
-    harness.push_all(records).expect("takes them");
-    harness.watermark(12).expect("advances");
+    .expect("the harness opens");
+    harness.push_all(records).expect("the batch is processed");
+    harness.watermark(12).expect("the watermark advances");
     assert_eq!(harness.take_records(), [(0.0, 9), (0.0, 9)]);
 }
 
@@ -351,7 +351,7 @@ fn evictors_apply_to_time_windows_and_reduce() {
             |key, window, (_, sum), out| out.collect((*key, *sum, window.start, window.end)),
         )
     })
-    .expect("opens");
+    .expect("the harness opens");
     push(&mut harness, &[(1, 1, 0), (1, 2, 1), (1, 4, 2), (2, 8, 2)]);
     assert_eq!(advance_watermark(&mut harness, 9), [(1, 6, 0, 10), (2, 8, 0, 10)]);
     push(&mut harness, &[(1, 16, 0)]);
@@ -364,16 +364,16 @@ fn window_all_groups_records_without_a_key() {
     let mut harness = OperatorHarness::new(|numbers| {
         numbers.window_all(TumblingEventTimeWindows::of(ms(10))).reduce(|a: i64, b| a + b)
     })
-    .expect("opens");
-    harness.push_all([(1, 0), (2, 9), (4, 10)]).expect("takes them");
-    harness.watermark(100).expect("advances");
+    .expect("the harness opens");
+    harness.push_all([(1, 0), (2, 9), (4, 10)]).expect("the batch is processed");
+    harness.watermark(100).expect("the watermark advances");
     assert_eq!(harness.take_records(), [(3, 9), (4, 19)]);
     let env = StreamExecutionEnvironment::new();
     env.set_parallelism(3);
     let numbers = env.from_collection(1..=100i64).rebalance().map(|n| n);
     let sums =
         numbers.window_all(GlobalWindows).trigger(CountTrigger::of(100)).reduce(|a, b| a + b).collect();
-    env.execute("all").expect("runs");
+    env.execute("all").expect("the job succeeds");
     assert_eq!(sums.take(), [5050]);
 }
 
@@ -392,7 +392,7 @@ fn joins_pair_records_with_the_same_key_and_window() {
             .trigger(CountTrigger::of(3))
             .apply(|a, b| (a.1, b.1))
             .collect();
-        env.execute("join").expect("runs");
+        env.execute("join").expect("the job succeeds");
         let mut pairs = pairs.take();
         pairs.sort_unstable();
         assert_eq!(pairs, [(10, 100), (11, 100), (20, 200), (20, 201)]);

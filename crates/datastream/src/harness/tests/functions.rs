@@ -115,7 +115,7 @@ fn keyed_functions_retain_only_state_and_timers_on_rescale() {
     let harness = OperatorHarness::new(|rows| {
         rows.key_by(|(key, _): &Row| *key).process(AllStatesAndTimers::default())
     });
-    check("keyed process", harness.expect("opens"), row, single_record_batch);
+    check("keyed process", harness.expect("the harness opens"), row, single_record_batch);
 }
 
 #[test]
@@ -125,7 +125,7 @@ fn rolling_folds_retain_their_values_on_rescale() {
             .reduce(|(key, a), (_, b)| (key, a + b))
             .map(|row| format!("{row:?}"))
     });
-    check("reduce", harness.expect("opens"), row, single_record_batch);
+    check("reduce", harness.expect("the harness opens"), row, single_record_batch);
 }
 
 /// Emits records in pairs, and buffers the unpaired record in list state.
@@ -176,7 +176,7 @@ fn chained_operators_retain_their_state_or_are_reopened_on_rescale() {
             )
             .map(|pair| format!("{pair:?}"))
     });
-    check_in_memory("chain", harness.expect("opens"), row, single_record_batch);
+    check_in_memory("chain", harness.expect("the harness opens"), row, single_record_batch);
 }
 
 /// Buffers a record until one arrives on the other input.
@@ -263,7 +263,7 @@ fn two_input_functions_retain_state_and_timers_on_rescale() {
         let right = right.key_by(|(key, _): &Row| *key);
         left.key_by(|(key, _): &Row| *key).connect(right).process(PairingFunction)
     });
-    check("co-process", harness.expect("opens"), random_side_row(second), two_input_batch);
+    check("co-process", harness.expect("the harness opens"), random_side_row(second), two_input_batch);
 }
 
 #[test]
@@ -272,10 +272,10 @@ fn interval_joins_retain_records_that_can_still_match() {
         let right = right.key_by(|(key, _): &Row| *key);
         left.key_by(|(key, _): &Row| *key).interval_join(right).between(-25, 40).apply(|l, r| (*l, *r))
     });
-    check("interval join", harness.expect("opens"), random_side_row(second), two_input_batch);
+    check("interval join", harness.expect("the harness opens"), random_side_row(second), two_input_batch);
 }
 
-/// Counts per key, and emits a count that reaches a limit, which is broadcast.
+/// Counts per key, and emits each count that reaches the broadcast limit.
 #[derive(Clone)]
 struct BroadcastLimit;
 
@@ -347,7 +347,7 @@ fn keyed_broadcast_functions_retain_keyed_state_and_restore_broadcast_state() {
     });
     check(
         "keyed broadcast",
-        harness.expect("opens"),
+        harness.expect("the harness opens"),
         random_side_row(|random| 3 + random.below(4)),
         two_input_batch,
     );

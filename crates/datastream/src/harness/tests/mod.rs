@@ -51,8 +51,8 @@ impl<B: Feed, O: Data + Debug> ComparedSubtasks<B, O> {
 
     fn advance(&mut self, now: i64, label: &str) {
         for harness in self.all() {
-            harness.watermark(now - WATERMARK_LAG_MS).expect("advances");
-            harness.set_processing_time(now).expect("advances");
+            harness.watermark(now - WATERMARK_LAG_MS).expect("the watermark advances");
+            harness.set_processing_time(now).expect("the clock advances");
         }
         self.compare(label);
     }
@@ -60,8 +60,8 @@ impl<B: Feed, O: Data + Debug> ComparedSubtasks<B, O> {
     fn push(&mut self, make: impl Fn() -> (usize, B), label: &str) {
         for harness in self.all() {
             let (input, batch) = make();
-            if harness.is_routed_here(&batch).expect("has a key") {
-                harness.process_batch(input, batch).expect("takes it");
+            if harness.is_routed_here(&batch).expect("the record has a key") {
+                harness.process_batch(input, batch).expect("the batch is processed");
             }
         }
         self.compare(label);
@@ -71,7 +71,7 @@ impl<B: Feed, O: Data + Debug> ComparedSubtasks<B, O> {
         for (subtask, task) in self.tasks.iter_mut().enumerate() {
             let out = output(task);
             if let Some(other) = self.references.get_mut(subtask) {
-                assert_eq!(out, output(other), "{label}: what subtask {subtask} does");
+                assert_eq!(out, output(other), "{label}: output of subtask {subtask}");
             }
         }
     }
@@ -113,7 +113,7 @@ fn check_in_memory<B: Feed, O: Data + Debug, R: Clone>(
         kept +=
             run(&label, &mut Xorshift(seed), &mut template, &mut now, &|random, now| row(random, now), &make);
     }
-    assert!(kept > SEEDS, "{name}: there was state to keep {kept} times");
+    assert!(kept > SEEDS, "{name}: only {kept} subtasks were reassigned");
 }
 
 /// Runs one seed, and returns the number of reassigned subtasks.
@@ -126,7 +126,7 @@ fn run<B: Feed, O: Data + Debug, R: Clone>(
     make: &impl Fn(R) -> (usize, B),
 ) -> u64 {
     let restore = |template: &OperatorHarness<B, O>, snapshot: &HarnessSnapshot, subtask, parallelism| {
-        template.restore(snapshot, subtask, parallelism).expect("opens")
+        template.restore(snapshot, subtask, parallelism).expect("the state is restored")
     };
 
     let parallelism = 1 + random.below(4) as usize;
@@ -141,7 +141,7 @@ fn run<B: Feed, O: Data + Debug, R: Clone>(
             }
             *now += STEP_MS;
             pairs.advance(*now, label);
-            template.set_processing_time(*now).expect("advances");
+            template.set_processing_time(*now).expect("the clock advances");
         }
         *now
     };
@@ -153,11 +153,11 @@ fn run<B: Feed, O: Data + Debug, R: Clone>(
         let at = steps(&mut pairs, random, count, label);
         for task in &mut pairs.tasks {
             if random.below(3) == 0 {
-                task.watermark(at - WATERMARK_LAG_MS + random.below(15) as i64).expect("advances");
+                task.watermark(at - WATERMARK_LAG_MS + random.below(15) as i64).expect("the watermark advances");
             }
         }
 
-        let snapshots = pairs.tasks.iter_mut().map(|task| task.snapshot().expect("is captured"));
+        let snapshots = pairs.tasks.iter_mut().map(|task| task.snapshot().expect("a snapshot"));
         let snapshot = HarnessSnapshot::merge(snapshots.collect::<Vec<_>>());
         let mut old = std::mem::take(&mut pairs.tasks).into_iter().map(Some).collect::<Vec<_>>();
         let parallelism = 1 + random.below(4) as usize;
@@ -172,22 +172,22 @@ fn run<B: Feed, O: Data + Debug, R: Clone>(
             let before = old.get_mut(subtask + shift).and_then(Option::take);
             let mut task = match before {
                 Some(mut task) => {
-                    task.reassign(&snapshot, subtask, parallelism).expect("goes on");
+                    task.reassign(&snapshot, subtask, parallelism).expect("the subtask is reassigned");
                     reassigned_count += 1;
                     task
                 }
                 None => restore(&pairs.references[subtask], &snapshot, subtask, parallelism),
             };
             let [held, expected] = [&mut task, &mut pairs.references[subtask]]
-                .map(|task| state(&task.snapshot().expect("is captured")));
-            assert_eq!(held, expected, "{label}: what subtask {subtask} of {parallelism} holds");
+                .map(|task| state(&task.snapshot().expect("a snapshot")));
+            assert_eq!(held, expected, "{label}: state of subtask {subtask} of {parallelism}");
             pairs.tasks.push(task);
         }
         steps(&mut pairs, random, 6, label);
     }
 
     for harness in pairs.all() {
-        harness.finish().expect("ends");
+        harness.finish().expect("the input ends");
     }
     pairs.compare(label);
     reassigned_count

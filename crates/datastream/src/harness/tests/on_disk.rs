@@ -40,26 +40,27 @@ impl<A: Data, B: Data> ConcatBatches for Either<Records<A>, Records<B>> {
         match (self, other) {
             (Self::First(this), Self::First(other)) => this.append(other),
             (Self::Second(this), Self::Second(other)) => this.append(other),
-            _ => panic!("they are for two inputs"),
+            _ => panic!("the batches belong to different inputs"),
         }
     }
 }
 
 /// Creates the same operators with empty state and the given memory budget.
 pub(super) fn with_memory_budget<B: Feed, O: Data>(
-    of: &OperatorHarness<B, O>,
+    harness: &OperatorHarness<B, O>,
     bytes: usize,
     directory: &Path,
 ) -> OperatorHarness<B, O> {
-    let mut template = of.subtask(0, 1).expect("opens");
+    let mut template = harness.subtask(0, 1).expect("the subtask opens");
     template.context.memory = Arc::new(StateMemory::new(bytes, directory));
     template
 }
 
-/// Returns whether the process has an open, unlinked file in a directory. Assumes so without `/proc`.
+/// Returns whether the process has an open, unlinked file in a directory. Returns true if `/proc` is
+/// unavailable.
 fn has_files(directory: &Path) -> bool {
     let Ok(open) = std::fs::read_dir("/proc/self/fd") else { return true };
-    let directory = directory.canonicalize().expect("it is there");
+    let directory = directory.canonicalize().expect("the directory exists");
     open.flatten().any(|file| std::fs::read_link(file.path()).is_ok_and(|path| path.starts_with(&directory)))
 }
 
@@ -80,24 +81,24 @@ fn output<B: Feed, O: Data + Debug>(
 /// `is_in_order` means that simultaneous timers emit equal timestamps, so key order is not observable.
 pub(super) fn check<B: ConcatBatches, O: Data + Debug>(
     name: &str,
-    of: &OperatorHarness<B, O>,
+    harness: &OperatorHarness<B, O>,
     is_in_order: bool,
     next: impl Fn(&mut Xorshift, i64) -> (usize, B),
 ) {
     let directory = tempfile::tempdir().expect("a directory");
     let mut was_on_disk = false;
     for seed in 1..=SEEDS {
-        let what = format!("{name} on disk, seed {seed}");
+        let label = format!("{name} on disk, seed {seed}");
         let random = &mut Xorshift(seed);
         let budget = if seed % 2 == 0 { 1 } else { 600 };
-        let mut templates = [budget, usize::MAX].map(|bytes| with_memory_budget(of, bytes, directory.path()));
-        let mut both = templates.each_ref().map(|template| vec![template.subtask(0, 1).expect("opens")]);
-        let compare = |[tight, free]: &mut [Vec<OperatorHarness<B, O>>; 2]| {
-            tight.iter_mut().zip(free).for_each(|(tight, free)| {
-                assert_eq!(output(tight, is_in_order), output(free, is_in_order), "{what}")
+        let mut templates = [budget, usize::MAX].map(|bytes| with_memory_budget(harness, bytes, directory.path()));
+        let mut both = templates.each_ref().map(|template| vec![template.subtask(0, 1).expect("the subtask opens")]);
+        let compare = |[spilling, in_memory]: &mut [Vec<OperatorHarness<B, O>>; 2]| {
+            spilling.iter_mut().zip(in_memory).for_each(|(spilling, in_memory)| {
+                assert_eq!(output(spilling, is_in_order), output(in_memory, is_in_order), "{label}")
             });
         };
-        let mut now = of.processing_time();
+        let mut now = harness.processing_time();
         for _ in 0..GENERATIONS {
             for _ in 0..6 {
                 for _ in 0..random.below(12) {
@@ -110,47 +111,47 @@ pub(super) fn check<B: ConcatBatches, O: Data + Debug>(
                 for task in both.iter_mut().flatten().chain(&mut templates) {
                     task.watermark(now - WATERMARK_LAG_MS)
                         .and_then(|()| task.set_processing_time(now))
-                        .expect("advances");
+                        .expect("time advances");
                 }
                 compare(&mut both);
             }
             let snapshots = both.each_mut().map(|tasks| {
-                HarnessSnapshot::merge(tasks.iter_mut().map(|task| task.snapshot().expect("is captured")))
+                HarnessSnapshot::merge(tasks.iter_mut().map(|task| task.snapshot().expect("a snapshot")))
             });
             // Restore each snapshot and take it again before comparing, because spilling changes frame
             // boundaries.
-            let [tight, free] = snapshots.each_ref().map(|snapshot| {
+            let [spilling, in_memory] = snapshots.each_ref().map(|snapshot| {
                 state(
-                    &templates[1].restore(snapshot, 0, 1).and_then(|mut all| all.snapshot()).expect("opens"),
+                    &templates[1].restore(snapshot, 0, 1).and_then(|mut all| all.snapshot()).expect("the harness opens"),
                 )
             });
-            assert_eq!(tight, free, "{what}: what the snapshot holds");
+            assert_eq!(spilling, in_memory, "{label}: snapshot contents");
             let parallelism = 1 + random.below(2) as usize;
             let keeps = random.below(3) > 0;
             for ((tasks, snapshot), template) in both.iter_mut().zip(&snapshots).zip(&templates) {
                 tasks.truncate(if keeps { parallelism } else { 0 });
                 for subtask in 0..parallelism {
                     match tasks.get_mut(subtask) {
-                        Some(task) => task.reassign(snapshot, subtask, parallelism).expect("goes on"),
-                        None => tasks.push(template.restore(snapshot, subtask, parallelism).expect("opens")),
+                        Some(task) => task.reassign(snapshot, subtask, parallelism).expect("the subtask is reassigned"),
+                        None => tasks.push(template.restore(snapshot, subtask, parallelism).expect("the state is restored")),
                     }
                 }
             }
         }
-        both.iter_mut().flatten().for_each(|task| task.finish().expect("ends"));
+        both.iter_mut().flatten().for_each(|task| task.finish().expect("the input ends"));
         compare(&mut both);
     }
-    assert!(was_on_disk, "{name}: nothing has left memory");
+    assert!(was_on_disk, "{name}: no state was spilled");
 }
 
 /// Pushes the records that a subtask owns, in as few batches as their inputs allow.
 fn push<B: ConcatBatches, O: Data>(task: &mut OperatorHarness<B, O>, records: &[(usize, B)]) {
     let own: Vec<_> =
-        records.iter().filter(|(_, record)| task.is_routed_here(record).expect("has a key")).collect();
-    for of_input in own.chunk_by(|a, b| a.0 == b.0) {
-        let (input, mut batch) = of_input[0].clone();
-        of_input[1..].iter().for_each(|(_, record)| batch.append(record.clone()));
-        task.process_batch(input, batch).expect("takes it");
+        records.iter().filter(|(_, record)| task.is_routed_here(record).expect("the record has a key")).collect();
+    for input_records in own.chunk_by(|a, b| a.0 == b.0) {
+        let (input, mut batch) = input_records[0].clone();
+        input_records[1..].iter().for_each(|(_, record)| batch.append(record.clone()));
+        task.process_batch(input, batch).expect("the batch is processed");
     }
 }
 
@@ -166,25 +167,25 @@ fn run_with_many_keys<O: Data>(
     directory: &Path,
 ) -> (Vec<(O, Timestamp)>, usize) {
     let template = with_memory_budget(harness, BUDGET, directory);
-    let mut task = template.subtask(0, 1).expect("opens");
+    let mut task = template.subtask(0, 1).expect("the subtask opens");
     let mut out = Vec::new();
     let mut peak_bytes = 0;
 
     for round in 0..2 {
         for first in (0..KEYS).step_by(50) {
             let note = |key: u64| ((key, "x".repeat(200)), (key * 7 % 1000) as i64 + round);
-            task.push_all((first..first + 50).map(note)).expect("takes them");
+            task.push_all((first..first + 50).map(note)).expect("the batch is processed");
             peak_bytes = peak_bytes.max(template.context.memory.used());
         }
         out.extend(task.take_records());
 
-        let snapshot = task.snapshot().expect("is captured");
+        let snapshot = task.snapshot().expect("a snapshot");
         drop(task);
-        task = template.restore(&snapshot, 0, 1).expect("opens");
+        task = template.restore(&snapshot, 0, 1).expect("the state is restored");
         peak_bytes = peak_bytes.max(template.context.memory.used());
     }
 
-    task.finish().expect("ends");
+    task.finish().expect("the input ends");
     out.extend(task.take_records());
     (out, peak_bytes.max(template.context.memory.used()))
 }
@@ -241,7 +242,7 @@ fn assert_complete(name: &str, out: &[((u64, usize), Timestamp)]) {
 }
 
 #[test]
-fn state_of_eight_times_the_budget_is_intact_and_timers_fire_in_order() {
+fn state_far_above_the_memory_budget_stays_intact_and_timers_fire_in_order() {
     let directory = tempfile::tempdir().expect("a directory");
     let (key, size) = (|(key, _): &Note| *key, |(key, note): Note| (key, note.len()));
     let second = Duration::from_secs(1);
@@ -275,18 +276,18 @@ fn state_of_eight_times_the_budget_is_intact_and_timers_fire_in_order() {
         ),
     ];
     for (name, harness) in harnesses {
-        let (out, most) = run_with_many_keys(&harness.expect("opens"), directory.path());
+        let (out, peak_demand) = run_with_many_keys(&harness.expect("the harness opens"), directory.path());
         assert_complete(name, &out);
         assert!(name == "reduce" || out.is_sorted_by_key(|(_, time)| *time), "{name}");
         // The budget can be exceeded, because a checkpoint frame is loaded as a whole.
-        assert!(most < 3 * BUDGET, "{name} has needed {most} bytes");
+        assert!(peak_demand < 3 * BUDGET, "{name} has needed {peak_demand} bytes");
     }
 }
 
 #[test]
 fn keys_stay_in_memory_while_spilling_fails() {
     let harness = OperatorHarness::new(|notes| notes.key_by(|(key, _): &Note| *key).process(BufferNotes));
-    let (out, most) = run_with_many_keys(&harness.expect("opens"), Path::new("/nowhere/at/all"));
+    let (out, peak_demand) = run_with_many_keys(&harness.expect("the harness opens"), Path::new("/nowhere/at/all"));
     assert_complete("process", &out);
-    assert!(most > 8 * BUDGET, "what they take is counted: {most} bytes");
+    assert!(peak_demand > 8 * BUDGET, "unspilled keys count as memory: {peak_demand} bytes");
 }

@@ -132,8 +132,8 @@ fn keyed_state_timers_and_windows_with_serde_attributes_are_spilled_and_restored
 
     let expected: Vec<Row> = (0..KEYS).map(|number| concat(row(number, 0), row(number, 1))).collect();
     for (name, harness) in harnesses {
-        let template = with_memory_budget(&harness.expect("opens"), BUDGET, directory.path());
-        let mut task = template.subtask(0, 1).expect("opens");
+        let template = with_memory_budget(&harness.expect("the harness opens"), BUDGET, directory.path());
+        let mut task = template.subtask(0, 1).expect("the subtask opens");
         let mut out = Vec::new();
 
         for round in 0..2 {
@@ -181,29 +181,29 @@ impl<V: Data + Sync> ProcessFunction<V> for OperatorStateEcho<V> {
 }
 
 fn echo_harness<V: Data + Sync>() -> OperatorHarness<Records<V>, V> {
-    OperatorHarness::new(|values| values.process(OperatorStateEcho(Vec::new(), Vec::new()))).expect("opens")
+    OperatorHarness::new(|values| values.process(OperatorStateEcho(Vec::new(), Vec::new()))).expect("the harness opens")
 }
 
 #[test]
 fn operator_state_with_serde_attributes_is_restored() {
     let mut task = echo_harness();
-    task.push(row(1, 0), 0).expect("runs");
-    let snapshot = task.snapshot().expect("is captured");
-    let mut task = task.restore(&snapshot, 0, 1).expect("restores");
-    task.push(row(2, 0), 0).expect("runs");
+    task.push(row(1, 0), 0).expect("the record is processed");
+    let snapshot = task.snapshot().expect("a snapshot");
+    let mut task = task.restore(&snapshot, 0, 1).expect("the state is restored");
+    task.push(row(2, 0), 0).expect("the record is processed");
     assert_eq!(task.take_records(), [(row(1, 0), 0), (row(1, 0), 0)]);
 }
 
 #[test]
 fn broadcast_state_with_serde_attributes_is_restored() {
     let descriptor = MapStateDescriptor::<Id, Vec<Event>>::new("rules");
-    let mut state = descriptor.restore(&RestoredState::default()).expect("is empty");
+    let mut state = descriptor.restore(&RestoredState::default()).expect("the state is restored");
     let (id, events) = row(1, 0);
     state.put(id.clone(), events.clone());
     let mut writer = StateWriter::new("op");
-    descriptor.snapshot(state)(&mut writer).expect("is written");
-    let restored = RestoredState::share(&writer.into_segments(), 0, 1, |_| true).expect("one fingerprint");
-    assert_eq!(descriptor.restore(&restored).expect("restores").get(&id), Some(&events));
+    descriptor.snapshot(state)(&mut writer).expect("the state is written");
+    let restored = RestoredState::share(&writer.into_segments(), 0, 1, |_| true).expect("the fingerprints match");
+    assert_eq!(descriptor.restore(&restored).expect("the state is restored").get(&id), Some(&events));
 }
 
 #[test]
@@ -216,12 +216,12 @@ fn in_flight_async_records_with_serde_attributes_are_restored() {
             Ok(Some(row))
         };
         OperatorHarness::new(|rows: DataStream<Row>| rows.ordered_wait(call, Duration::ZERO, 10))
-            .expect("opens")
+            .expect("the harness opens")
     };
     let mut task = harness(false);
-    task.push(row(1, 0), 0).expect("runs");
-    let mut task = harness(true).restore(&task.snapshot().expect("is captured"), 0, 1).expect("restores");
-    task.drain(Duration::from_secs(60)).expect("is answered");
+    task.push(row(1, 0), 0).expect("the record is processed");
+    let mut task = harness(true).restore(&task.snapshot().expect("a snapshot"), 0, 1).expect("the state is restored");
+    task.drain(Duration::from_secs(60)).expect("all calls complete");
     assert_eq!(task.take_records(), [(row(1, 0), 0)]);
 }
 
@@ -233,9 +233,9 @@ fn state_that_could_not_be_restored_fails_the_checkpoint() {
         tags: Vec<u8>,
     }
     let reduce = OperatorHarness::new(|tags| tags.key_by(|_: &Tags| ()).reduce(|first, _| first));
-    for (state, mut task) in [("`value`", reduce.expect("opens")), ("`list`", echo_harness())] {
-        task.push(Tags { tags: Vec::new() }, 0).expect("runs");
-        let error = task.snapshot().expect_err("it would be unreadable").to_string();
+    for (state, mut task) in [("`value`", reduce.expect("the harness opens")), ("`list`", echo_harness())] {
+        task.push(Tags { tags: Vec::new() }, 0).expect("the record is processed");
+        let error = task.snapshot().expect_err("the state could not be restored").to_string();
         let parts = [state, "Tags", "`tags`", "#[serde(skip_serializing_if)]", "#[serde(default)]"];
         assert!(parts.iter().all(|part| error.contains(part)), "{error}");
     }

@@ -45,7 +45,7 @@ where
                 |key, window, (_, sum), out| out.collect((key.clone(), *sum, window.start, window.end)),
             )
     })
-    .expect("opens")
+    .expect("the harness opens")
 }
 
 #[test]
@@ -86,7 +86,7 @@ fn global_windows_retain_their_records_on_rescale() {
             .trigger(CountTrigger::of(3))
             .apply(|key, _, rows, out| out.collect((key.clone(), rows.to_vec())))
     });
-    check("global", harness.expect("opens"), row, single_record_batch);
+    check("global", harness.expect("the harness opens"), row, single_record_batch);
 }
 
 /// Emits the window's firing count, and the key's sum over all windows.
@@ -125,5 +125,5 @@ fn window_functions_retain_their_state_on_rescale() {
             .allowed_lateness(ms(15))
             .process(StatefulWindowFunction)
     });
-    check("with state", harness.expect("opens"), row, single_record_batch);
+    check("with state", harness.expect("the harness opens"), row, single_record_batch);
 }

@@ -43,7 +43,7 @@ pub fn fingerprint<T: DeserializeOwned>() -> String {
     describe::<T>().0
 }
 
-/// The fingerprint of `T`, and whether it covers the whole type.
+/// Returns the fingerprint of `T`, and whether the fingerprint covers the whole type.
 pub(super) fn describe<T: DeserializeOwned>() -> (String, bool) {
     let (shape, is_whole) = shape_of::<T>();
     let mut text = shape.to_string();

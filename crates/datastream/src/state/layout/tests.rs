@@ -31,31 +31,31 @@ fn layout<A: Data, B: Data>() -> Layout {
     Layout::default().literal("pair of ").of::<A>().literal(" and ").of::<B>()
 }
 
-fn restored(of: &Layout, value: &impl Serialize) -> RestoredState {
+fn write_and_restore(layout: &Layout, value: &impl Serialize) -> RestoredState {
     let mut writer = StateWriter::new("op");
-    of.write_types(&mut writer).expect("plain values");
-    writer.list("pairs", of.text(), postcard::to_allocvec(value).expect("plain values"));
-    RestoredState::share(&writer.into_segments(), 0, 1, |_| true).expect("one fingerprint")
+    layout.write_types(&mut writer).expect("the values are serializable");
+    writer.list("pairs", layout.text(), postcard::to_allocvec(value).expect("the values are serializable"));
+    RestoredState::share(&writer.into_segments(), 0, 1, |_| true).expect("the fingerprints match")
 }
 
 #[test]
 fn types_with_truncated_or_ambiguous_fingerprints_can_evolve() {
     let wide = Wide { a_sixth_rather_long_name_of_a_field: 6, ..Wide::default() };
-    let restored = restored(&layout::<Event, Wide>(), &(Event::Moved { by: 3 }, wide));
+    let restored = write_and_restore(&layout::<Event, Wide>(), &(Event::Moved { by: 3 }, wide));
     let now = layout::<Event, Later>();
-    let decoder = now.decoder(&restored, ("pairs", StateKind::List), Schema::tuple::<2>).expect("readable");
+    let decoder = now.decoder(&restored, ("pairs", StateKind::List), Schema::tuple::<2>).expect("the layout is compatible");
     let items: Vec<&[u8]> =
-        restored.list("pairs", decoder.stored_layout()).expect("under its text").collect();
-    let (event, later) = decoder.read::<(Event, Later)>("pairs", items[0]).expect("it fits");
+        restored.list("pairs", decoder.stored_layout()).expect("the layout text matches").collect();
+    let (event, later) = decoder.read::<(Event, Later)>("pairs", items[0]).expect("the data is readable");
     assert_eq!(event, Event::Moved { by: 3 });
     assert_eq!(later, Later { a_sixth_rather_long_name_of_a_field: 6, new: None });
 }
 
 #[test]
 fn unrelated_stored_layout_falls_back_to_the_current_layout() {
-    let restored = restored(&Layout::default().literal("list of ").of::<u64>(), &1u64);
+    let restored = write_and_restore(&Layout::default().literal("list of ").of::<u64>(), &1u64);
     let now = layout::<u64, u64>();
-    let decoder = now.decoder(&restored, ("pairs", StateKind::List), Schema::tuple::<2>).expect("readable");
+    let decoder = now.decoder(&restored, ("pairs", StateKind::List), Schema::tuple::<2>).expect("the layout is compatible");
     assert_eq!(decoder.stored_layout(), "pair of u64 and u64");
     assert!(restored.list("pairs", decoder.stored_layout()).map(|_| ()).is_err());
 }

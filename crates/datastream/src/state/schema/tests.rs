@@ -47,7 +47,7 @@ fn fingerprint_parses_to_the_schema_of_its_type() {
         let text = fingerprint::<T>();
         let (parsed, rest) = parse(&text).unwrap_or_else(|| panic!("{text}"));
         assert_eq!(rest, "", "{text}");
-        (parsed, schema::<T>().expect("it is known"))
+        (parsed, schema::<T>().expect("the schema is known"))
     }
     macro_rules! same {
         ($($type:ty),*) => {$({
@@ -57,7 +57,7 @@ fn fingerprint_parses_to_the_schema_of_its_type() {
     }
     same!(u64, (String, Vec<u8>), HashMap<String, Vec<i8>>, (), [f32; 3], [u8; 32], Option<Meters>, Payment);
     same!(Result<u16, char>, std::time::Duration, (bool, (i128, ((),))));
-    assert_eq!(parse("Order{id: u64, …#0123456789abcdef").map(|(schema, _)| schema), None, "it is cut");
+    assert_eq!(parse("Order{id: u64, …#0123456789abcdef").map(|(schema, _)| schema), None, "the fingerprint is truncated");
     assert_eq!(parse("Shift{nth: u32, day: ?} of Shift").map(|(schema, _)| schema), None);
 }
 
@@ -88,7 +88,7 @@ struct Known {
 
 #[test]
 fn fields_are_matched_by_name_and_numbers_can_be_widened() {
-    let bytes = postcard::to_allocvec(&order(7, Some(order(8, None)))).expect("plain values");
+    let bytes = postcard::to_allocvec(&order(7, Some(order(8, None)))).expect("the values are serializable");
     let known = |id, next| Known {
         way: Some(0.25),
         payment: Paid::Split {
@@ -100,7 +100,7 @@ fn fields_are_matched_by_name_and_numbers_can_be_widened() {
         id,
         next,
     };
-    let schema = schema::<Order>().expect("it is known");
+    let schema = schema::<Order>().expect("the schema is known");
     assert_eq!(read::<Known>(&schema, &bytes), Ok(known(7, Some(Box::new(known(8, None))))));
     assert_eq!(read::<Order>(&schema, &bytes), Ok(order(7, Some(order(8, None)))));
 }
@@ -133,7 +133,7 @@ fn incompatible_changes_are_rejected_by_name() {
         id: u8,
     }
 
-    let bytes = postcard::to_allocvec(&(700u32, 0.1f64)).expect("plain values");
+    let bytes = postcard::to_allocvec(&(700u32, 0.1f64)).expect("the values are serializable");
     let schema = Schema::Struct(
         "Old".into(),
         vec![
@@ -142,21 +142,21 @@ fn incompatible_changes_are_rejected_by_name() {
         ],
     );
 
-    assert_eq!(read::<Needs>(&schema, &bytes).expect_err("refused"), "missing field `count`");
-    let text = read::<Text>(&schema, &bytes).expect_err("refused");
+    assert_eq!(read::<Needs>(&schema, &bytes).expect_err("the call is rejected"), "missing field `count`");
+    let text = read::<Text>(&schema, &bytes).expect_err("the call is rejected");
     assert_eq!(text, "`id`: invalid type: integer `700`, expected a string");
-    let other = read::<Other>(&schema, &bytes).expect_err("refused");
+    let other = read::<Other>(&schema, &bytes).expect_err("the call is rejected");
     assert_eq!(other, "`Other` has none of the fields of the stored type `Old`");
-    assert!(read::<Narrow>(&schema, &bytes).expect_err("refused").starts_with("`id`: invalid value"));
+    assert!(read::<Narrow>(&schema, &bytes).expect_err("the call is rejected").starts_with("`id`: invalid value"));
 
     #[derive(Debug, Deserialize)]
     #[expect(dead_code, reason = "it is never made")]
     struct Rounded {
         share: f32,
     }
-    let rounded = read::<Rounded>(&schema, &bytes).expect_err("refused");
+    let rounded = read::<Rounded>(&schema, &bytes).expect_err("the call is rejected");
     assert_eq!(rounded, "`share`: the stored type is f64, which does not fit into f32");
-    assert!(read::<(u32, f64)>(&schema, &bytes[..3]).is_err(), "damaged");
+    assert!(read::<(u32, f64)>(&schema, &bytes[..3]).is_err(), "the value is truncated");
 }
 
 #[derive(Clone, Serialize, Deserialize)]
@@ -174,7 +174,7 @@ fn aliased_field_has_its_primary_name_in_the_schema() {
         Schema::Tuple(_, mut parts) => parts.remove(0),
         other => other,
     }) else {
-        panic!("it is a struct")
+        panic!("the type is a struct")
     };
     let names: Vec<&str> = fields.iter().map(|(name, _)| name.as_str()).collect();
     assert_eq!(names, ["number", "text", "last"]);

@@ -16,7 +16,7 @@ use streamkeeper_dataflow::spill::{RETRY_INTERVAL, place};
 
 use super::{MAX_LOAD_KEYS, Sample, SpillStore};
 
-/// After a spill that freed little memory, the next one waits this many times its duration.
+/// After a spill that freed little memory, spilling backs off for this multiple of that spill's duration.
 const BACKOFF_FACTOR: u32 = 8;
 
 /// Heap use is sampled again after this many records, or after one record per key if that is fewer.
@@ -123,8 +123,7 @@ pub(crate) struct MemoryBudget {
     share: MemoryShare,
     max_parallelism: u16,
     recent: RecentKeys,
-    /// The heap bytes of a key and its values at the last sampling. `records_since_sample` counts the records
-    /// since.
+    /// The heap bytes of a key and its values, as of the last sample.
     heap_per_key: usize,
     records_since_sample: usize,
     /// Counts samplings and evictions, so that each uses a different seed.
@@ -311,8 +310,8 @@ mod tests {
             used.for_each(|key| batch_keys.push(hash_i64(key), true));
             budget.plan_eviction(&Keys(keys), &batch_keys)
         };
-        assert!(batch(10_000, 0..100).is_none(), "there is room");
-        let plan = batch(11_000, 100..200).expect("there is none");
+        assert!(batch(10_000, 0..100).is_none(), "the keys fit in the budget");
+        let plan = batch(11_000, 100..200).expect("the budget is exceeded");
         let evicted: Vec<i64> =
             (0..11_000).filter(|key| plan.eviction_address(hash_i64(*key)).is_some()).collect();
         assert!((5_000..6_000).contains(&evicted.len()) && evicted[0] >= 200, "{}", evicted.len());

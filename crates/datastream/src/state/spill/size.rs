@@ -9,8 +9,9 @@ use std::fmt::Display;
 use serde::ser::{self, Serialize};
 use streamkeeper_dataflow::key_group::hash_i64;
 
-/// The sample sizes: elements per collection, and keys per store.
+/// The number of elements that are sampled per collection.
 const SAMPLE_ELEMENTS: usize = 4;
+/// The number of keys that are sampled per store.
 const SAMPLE_KEYS: usize = 256;
 
 /// The maximum depth to which nested collections are sampled.
@@ -250,7 +251,7 @@ mod tests {
     }
 
     #[test]
-    fn estimates_are_between_the_actual_size_and_twice_that() {
+    fn heap_estimate_is_between_one_and_two_times_the_actual_size() {
         let order = Order { id: 1, note: Some("x".repeat(100)), prices: vec![0.5; 50] };
         let orders: HashMap<u32, Order> = (0..1000).map(|n| (n, order.clone())).collect();
         for (estimate, bytes) in [

@@ -117,7 +117,7 @@ mod tests {
         all.extend(rounds[1..].concat());
 
         for entries in rounds {
-            index.add(entries).and_then(|()| index.refill()).expect("there is room");
+            index.add(entries).and_then(|()| index.refill()).expect("the disk has space");
             assert!(index.earliest.len() <= MAX_IN_MEMORY);
         }
 
@@ -125,7 +125,7 @@ mod tests {
         let mut addresses = Vec::new();
         for now in [-6, 50_000, Timestamp::MAX] {
             while index.next().is_some_and(|next| next <= now) {
-                addresses.extend(index.take_due(now, 1000).expect("it is read"));
+                addresses.extend(index.take_due(now, 1000).expect("the spill files are readable"));
             }
             assert!(
                 addresses.iter().eq(all.iter().filter(|(time, _)| *time <= now).map(|(_, address)| address))

@@ -92,7 +92,8 @@ impl Case {
         Self { rescaled: false, ..self }
     }
 
-    /// Runs with the round's seeds, or with those that `RECOVERY_SEEDS` names (`7` or `0..100`).
+    /// Runs the case with the seeds of the current test round, or with the seeds in `RECOVERY_SEEDS` (`7` or
+    /// `0..100`).
     pub(super) fn run(&self) {
         let mut seeds = streamkeeper_test_rounds::seeds(1, 10);
         if let Ok(text) = std::env::var("RECOVERY_SEEDS") {
@@ -175,8 +176,8 @@ impl Case {
         ledgers: &[Ledger; 2],
         directory: &Path,
     ) -> JobHandle {
-        env.enable_checkpointing(Duration::from_millis(1 + random.below(3))).expect("an interval");
-        let set = |key: &str, value: &str| env.set(key, value).expect("valid");
+        env.enable_checkpointing(Duration::from_millis(1 + random.below(3))).expect("the interval is valid");
+        let set = |key: &str, value: &str| env.set(key, value).expect("the setting is valid");
         set("execution.checkpointing.dir", directory.to_str().expect("a path in UTF-8"));
         set("restart-strategy.type", "fixed-delay");
         set("restart-strategy.fixed-delay.attempts", "100");
@@ -207,7 +208,7 @@ impl Case {
                 .sink_to(LedgerSink { ledger: ledgers[1].clone(), run });
         }
 
-        env.execute_async("recovery").expect("starts")
+        env.execute_async("recovery").expect("the job starts")
     }
 }
 
@@ -222,22 +223,22 @@ fn verify(numbers: &[Number], expected: fn(&[Number]) -> Vec<Row>, ledger: &Ledg
         rows.entry(key).or_default().push(value);
     }
     let mut committed = ledger.by_key();
-    assert_eq!(committed.keys().collect::<Vec<_>>(), rows.keys().collect::<Vec<_>>(), "the keys");
+    assert_eq!(committed.keys().collect::<Vec<_>>(), rows.keys().collect::<Vec<_>>(), "the committed keys differ");
     for (key, expected) in &mut rows {
-        let committed = committed.get_mut(key).expect("compared above");
+        let committed = committed.get_mut(key).expect("the keys were compared above");
         if !ordered {
             expected.sort_unstable();
             committed.sort_unstable();
         }
-        let same = expected.iter().zip(committed.iter()).take_while(|(a, b)| a == b).count();
-        let near = |values: &[u64]| values[same..values.len().min(same + 5)].to_vec();
+        let matching_rows = expected.iter().zip(committed.iter()).take_while(|(a, b)| a == b).count();
+        let from_mismatch = |values: &[u64]| values[matching_rows..values.len().min(matching_rows + 5)].to_vec();
         assert!(
-            same == expected.len() && same == committed.len(),
-            "key {key}: {} rows where {} are expected; from row {same} on {:?} and not {:?}",
+            matching_rows == expected.len() && matching_rows == committed.len(),
+            "key {key}: {} rows instead of {}; from row {matching_rows}, got {:?} but expected {:?}",
             committed.len(),
             expected.len(),
-            near(committed),
-            near(expected),
+            from_mismatch(committed),
+            from_mismatch(expected),
         );
     }
 }
@@ -251,8 +252,8 @@ fn record_count(job: &JobHandle) -> u64 {
 
 /// Waits for the job's end; calls `end` when all planned failures have occurred.
 fn drive(job: JobHandle, plan: &Plan, end: impl FnOnce(&JobHandle)) -> Result<JobStatus, String> {
-    let mut moved_at = Instant::now();
-    let mut moved = 0;
+    let mut checked_at = Instant::now();
+    let mut last_record_count = 0;
     let mut end = Some(end);
     let seconds = std::env::var("RECOVERY_TIMEOUT_S").ok().and_then(|text| text.parse().ok());
     let timeout = seconds.map_or(TIMEOUT, Duration::from_secs);
@@ -262,13 +263,13 @@ fn drive(job: JobHandle, plan: &Plan, end: impl FnOnce(&JobHandle)) -> Result<Jo
         {
             end(&job);
         }
-        if moved_at.elapsed() > timeout {
+        if checked_at.elapsed() > timeout {
             // A job on a busy machine may be slow, but must make progress.
-            if record_count(&job) == moved {
+            if record_count(&job) == last_record_count {
                 job.cancel();
                 panic!("the job hangs: {plan:?}");
             }
-            (moved_at, moved) = (Instant::now(), record_count(&job));
+            (checked_at, last_record_count) = (Instant::now(), record_count(&job));
         }
         std::thread::sleep(Duration::from_micros(200));
     }

@@ -52,7 +52,7 @@ impl Enumerator {
     fn publish_split_counts(&self) {
         let mut split_counts = vec![0; self.parallelism];
         self.splits.iter().for_each(|split| split_counts[reader_of(split, self.parallelism)] += 1);
-        *self.split_counts.lock().expect("no panic while held") = split_counts;
+        *self.split_counts.lock().expect("not poisoned") = split_counts;
     }
 }
 
@@ -103,7 +103,7 @@ impl Source<Records<Number>> for Numbers {
 
 struct Reader {
     subtask: usize,
-    /// Splits and their next rounds.
+    /// Each split's id and the next round that it will emit.
     splits: Vec<(u64, u64)>,
     /// The number of splits received, including finished ones.
     received_splits: u64,
@@ -124,7 +124,7 @@ impl SourceReader<Records<Number>> for Reader {
     }
 
     fn poll(&mut self, now_ms: Timestamp) -> OperatorResult<Poll<Records<Number>>> {
-        let share = self.split_counts.lock().expect("no panic while held")[self.subtask];
+        let share = self.split_counts.lock().expect("not poisoned")[self.subtask];
         if self.received_splits < share || self.splits.is_empty() {
             return Ok(Poll::NeedSplit);
         }

@@ -127,6 +127,6 @@ impl Plan {
 
     /// The total number of rounds. The last round must be set.
     pub(super) fn rounds(&self) -> u64 {
-        self.state().end.expect("the plan has come to its end")
+        self.state().end.expect("the last round is set")
     }
 }

@@ -42,9 +42,9 @@ fn check(job: fn(DataStream<Row>, SlowCall) -> DataStream<Row>, expected: &[u64]
     for (run, parallelism, delay_ms) in [(0, 2, 20), (1, 3, 20), (2, 2, 0)] {
         let env = StreamExecutionEnvironment::new();
         env.set_parallelism(parallelism);
-        env.enable_checkpointing(Duration::from_millis(50)).expect("an interval");
-        env.set("execution.checkpointing.aligned-checkpoint-timeout", "100 ms").expect("valid");
-        env.set("execution.checkpointing.dir", directory.path().to_str().expect("UTF-8")).expect("valid");
+        env.enable_checkpointing(Duration::from_millis(50)).expect("the interval is valid");
+        env.set("execution.checkpointing.aligned-checkpoint-timeout", "100 ms").expect("the setting is valid");
+        env.set("execution.checkpointing.dir", directory.path().to_str().expect("UTF-8")).expect("the setting is valid");
         if run > 0 {
             env.restore_from(directory.path());
         }
@@ -57,7 +57,7 @@ fn check(job: fn(DataStream<Row>, SlowCall) -> DataStream<Row>, expected: &[u64]
         job(input, slow.clone()).sink_to(LedgerSink { ledger: ledger.clone(), run });
 
         let committed = || ledger.by_key().values().map(Vec::len).sum::<usize>();
-        let handle = env.execute_async("slow").expect("starts");
+        let handle = env.execute_async("slow").expect("the job starts");
         if delay_ms > 0 {
             let before = committed();
             while committed() < before + 40 && !handle.is_done() {
@@ -66,7 +66,7 @@ fn check(job: fn(DataStream<Row>, SlowCall) -> DataStream<Row>, expected: &[u64]
             handle.cancel();
             assert!(slow.calls.load(Ordering::Relaxed) < KEYS / 3, "run {run} did not commit in time");
         }
-        handle.wait().expect("no failure");
+        handle.wait().expect("the job does not fail");
     }
 
     let committed = ledger.by_key();

@@ -97,7 +97,7 @@ impl KeyedCoProcessFunction<u64, Number, (u64, u64, String)> for MatchBothInputs
         context: &mut KeyedContext<'_, u64>,
         out: &mut Collector<Row>,
     ) -> Result {
-        assert!(first.is_empty() && second.is_empty(), "every number has come twice");
+        assert!(first.is_empty() && second.is_empty(), "every number has arrived on both inputs");
         out.collect((*context.current_key(), count.take().unwrap_or(0)));
         Ok(())
     }
