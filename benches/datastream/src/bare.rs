@@ -11,9 +11,9 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use crate::jobs::{any_key, bid, lines};
 
-/// Records that are handed over at once.
+/// The number of records that a producer sends at a time.
 const BATCH: usize = 2048;
-/// Batches that wait.
+/// The capacity of a channel, in batches.
 const DEPTH: usize = 16;
 const KEY_GROUPS: u64 = 128;
 
@@ -70,7 +70,8 @@ pub fn run(job: &str, parallelism: usize, records: u64) -> u64 {
     }
 }
 
-/// Producers that emit keys, an exchange by hash, consumers that keep a count per key and emit it after each record.
+/// Runs producers and consumers that are connected by a hash exchange. The producers emit keys. The consumers
+/// count the records of each key, and emit the count after each record.
 fn exchange<K, H, P>(parallelism: usize, hash: H, produce: P) -> u64
 where
     K: Hash + Eq + Clone + Send + 'static,

@@ -3,7 +3,7 @@
 
 use serde::{Deserialize, Serialize};
 
-/// A Nexmark bid, its numbers only: the less a record costs by itself, the more an engine's overhead shows.
+/// The numeric fields of a Nexmark bid. A cheap record makes an engine's overhead more visible.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Bid {
     pub auction: u64,
@@ -21,7 +21,8 @@ fn mix(n: u64) -> u64 {
     z ^ (z >> 31)
 }
 
-/// Bid `n`: every second one goes to the hot auction of its time, the others to one of about a hundred open ones.
+/// Generates bid `n`. Every second bid is for the current hot auction. The other bids are spread over about a
+/// hundred open auctions.
 #[inline]
 pub fn bid(n: u64) -> Bid {
     let random = mix(n);
@@ -30,13 +31,14 @@ pub fn bid(n: u64) -> Bid {
     Bid { auction, bidder: 1000 + (random >> 16) % 1000, price: random >> 40, date_time: n as i64 / 10 }
 }
 
-/// One of a million keys, each as likely as the others: few of them are in the processor's cache.
+/// Returns one of a million uniformly distributed keys. Few of the keys fit in the CPU cache.
 #[inline]
 pub fn any_key(n: u64) -> u64 {
     mix(n) % 1_000_000
 }
 
-/// Lines of eight words, from a vocabulary of 10,000 in which word r comes with a frequency of about 1/r.
+/// Generates lines of eight words from a vocabulary of 10,000. The word of rank r has a frequency of about
+/// 1/r.
 pub fn lines() -> Vec<String> {
     let word = |n: u64| {
         let random = mix(n);
@@ -47,7 +49,7 @@ pub fn lines() -> Vec<String> {
     (0..20_000).map(|line| (0..8).map(|i| word(line * 8 + i)).collect::<Vec<_>>().join(" ")).collect()
 }
 
-/// The records that enter the last operator of `job` for `records` numbers at its source.
+/// The number of records that the last operator of `job` receives if the source emits `records` numbers.
 pub fn records_counted(job: &str, records: u64) -> u64 {
     if job == "word-count" { records * 8 } else { records }
 }

@@ -40,7 +40,7 @@ impl<T, F: Fn(&T) -> u64> SinkWriter<Records<T>> for SumWriter<F> {
     }
 }
 
-/// How many records there were for a key.
+/// Counts the records of a key.
 #[derive(Clone)]
 struct Count;
 
@@ -96,7 +96,7 @@ pub fn run(job: &str, parallelism: usize, records: u64) -> u64 {
     run_as(job, parallelism, records, false)
 }
 
-/// With a `KeyedProcessFunction` in the place of `reduce` and `aggregate`.
+/// Runs a job with a `KeyedProcessFunction` instead of `reduce` and `aggregate`.
 pub fn run_as_process_function(job: &str, parallelism: usize, records: u64) -> u64 {
     run_as(job, parallelism, records, true)
 }
@@ -153,7 +153,7 @@ fn run_as(job: &str, parallelism: usize, records: u64, is_process: bool) -> u64 
         other => panic!("there is no job {other}"),
     }
     env.execute(job).expect("the job runs");
-    // The directory is only there to be written to.
+    // The checkpoints are never restored, so delete them.
     let _ = std::fs::remove_dir_all(checkpoints);
     sum.load(Ordering::Relaxed)
 }

@@ -50,7 +50,8 @@ pub fn all(records: u64) {
     }
 }
 
-/// Those that have a job, the loop first: what each is called as an argument, and in the table.
+/// The engines that implement `job`, starting with the handwritten loop. Each item holds the engine's
+/// command-line name and its label in the result table.
 fn engines(job: &str) -> Vec<(&'static str, &'static str)> {
     let mut engines = vec![("bare", "loop"), ("ours", "ours")];
     if job != "map-filter" {
@@ -62,7 +63,7 @@ fn engines(job: &str) -> Vec<(&'static str, &'static str)> {
     engines
 }
 
-/// The run with the least CPU: others had more to share the machine with.
+/// Selects the run with the least CPU time, which other processes have disturbed the least.
 fn best(runs: Vec<Measured>) -> Measured {
     runs.into_iter().min_by(|a, b| a.cpu_s.total_cmp(&b.cpu_s)).expect("there were runs")
 }

@@ -36,7 +36,7 @@ impl Row {
     }
 }
 
-/// A CSV file whose first field is the key of an input.
+/// Feeds a CSV file to an indexed input. The first field of each row is its key.
 pub(crate) struct Input<V: DBData> {
     reader: csv::Reader<File>,
     handle: IndexedZSetHandle<i64, V>,

@@ -11,7 +11,8 @@ use dbsp::{DBData, DBSPHandle, IndexedZSetReader, OrdIndexedZSet, OutputHandle, 
 use crate::Result;
 use crate::input::Input;
 
-/// A step is about as large as Flink's mini-batch, and has Nexmark's proportions.
+/// The number of bids per step. A step is about as large as Flink's mini-batch, and has Nexmark's ratio of
+/// bids to auctions.
 const BIDS_PER_STEP: usize = 46_000;
 const AUCTIONS_PER_STEP: usize = 3_000;
 const ROWS_PER_STEP: usize = 50_000;
@@ -42,7 +43,7 @@ pub(crate) fn q4(auctions: &str, bids: &str, print: bool) -> Result<()> {
     drive(circuit, feed, &output, print, |_, average: i64| average.to_string())
 }
 
-/// Each auction with its highest bid, or the earliest of its highest.
+/// Joins each auction with its highest bid. On a tie, the earliest bid wins.
 pub(crate) fn q9(auctions: &str, bids: &str, print: bool) -> Result<()> {
     let (circuit, (auction_handle, bid_handle, output)) = Runtime::init_circuit(1, |circuit| {
         let (auctions, auction_handle) = circuit.add_input_indexed_zset::<i64, Auction>();
@@ -79,7 +80,7 @@ fn format_winner(id: i64, Tup2(bid, auction): Tup2<Bid, Auction>) -> String {
     )
 }
 
-/// The sum of the second field for each key, with state on disk beyond `memory_mib`.
+/// Sums the second field for each key. State that exceeds `memory_mib` is spilled to disk.
 pub(crate) fn sum(rows: &str, directory: &str, memory_mib: usize, print: bool) -> Result<()> {
     let storage = CircuitStorageConfig::for_config(
         StorageConfig { path: directory.to_owned(), cache: Default::default() },
