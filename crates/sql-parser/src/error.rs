@@ -55,7 +55,7 @@ impl Location {
 pub struct SqlError {
     /// The stage that rejected the statement.
     pub kind: ErrorKind,
-    /// A sentence: what is wrong and what to do.
+    /// A sentence that states the problem and the remedy.
     pub message: String,
     /// The source location, if known. It is boxed to keep `Result`s small.
     pub location: Option<Box<Location>>,
@@ -184,8 +184,8 @@ impl SqlError {
     }
 }
 
-/// Redacts the secrets in a line that starts at the byte offset `begin`. Also returns the new column of each
-/// original character.
+/// Redacts the secrets in a line that starts at the byte offset `begin`. Returns the redacted line, and the
+/// new column of each original character.
 fn redact_line(line: &str, begin: usize, secrets: &[Range<usize>]) -> (String, Vec<usize>) {
     let mut out = String::new();
     let mut count = 0;
@@ -311,7 +311,7 @@ fn split_position(message: &str) -> (&str, Option<(u64, u64)>) {
     }
 }
 
-/// `Expected: x, found: y` as a sentence.
+/// Rewords `sqlparser`'s `Expected: x, found: y` message as a sentence.
 fn reword(message: &str) -> String {
     let text = message.trim().trim_start_matches("sql parser error: ");
     let text = match text.strip_prefix("Expected") {

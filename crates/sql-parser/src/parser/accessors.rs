@@ -10,11 +10,11 @@ pub struct TableArgument<'a> {
     pub table: &'a Expr,
     /// The partition keys.
     pub partition_by: Vec<&'a Expr>,
-    /// The sort keys, and true for those that are descending.
+    /// The sort keys, each with whether it is descending.
     pub order_by: Vec<(&'a Expr, bool)>,
 }
 
-/// Reads a table argument; a bare subquery is one too.
+/// Recognizes a table argument. A bare subquery also counts as a table argument.
 pub fn table_argument(expr: &Expr) -> Option<TableArgument<'_>> {
     let value = match expr {
         Expr::Subquery(_) => expr,

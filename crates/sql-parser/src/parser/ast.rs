@@ -137,7 +137,7 @@ pub struct CreateTable {
     pub if_not_exists: bool,
     /// The table.
     pub name: Name,
-    /// Its columns, in order.
+    /// The table's columns, in order.
     pub columns: Vec<ColumnDef>,
     /// `WATERMARK FOR`.
     pub watermark: Option<Watermark>,
@@ -299,7 +299,7 @@ pub struct CreateMaterializedTable {
 pub struct CreateFunction {
     pub temporary: bool,
     pub system: bool,
-    /// `IF NOT EXISTS`, or `IF EXISTS` of ALTER.
+    /// `IF NOT EXISTS` for CREATE, or `IF EXISTS` for ALTER.
     pub if_condition: bool,
     pub name: ObjectName,
     pub class_name: String,

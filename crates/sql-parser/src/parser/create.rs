@@ -177,7 +177,7 @@ fn parse_enforced(cursor: &mut Cursor) -> bool {
     true
 }
 
-/// A column, and the primary key if the column declares one.
+/// Parses a column definition. Returns the column, and its primary key constraint if it declares one.
 pub(crate) fn column(cursor: &mut Cursor) -> Result<(ColumnDef, Option<PrimaryKey>)> {
     let name = cursor.ident()?;
     if cursor.take(&["AS"]) {

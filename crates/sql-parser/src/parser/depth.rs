@@ -18,15 +18,15 @@ const MAX_CHAIN_LENGTH: usize = 100_000;
 /// A set operation uses as much stack as this many operators.
 const SET_OPERATION_WEIGHT: usize = 2;
 
-/// Operator counts at one level of parentheses, by precedence. An operator resets the counts of those with
-/// higher precedence.
+/// The operator counts at one level of parentheses, by precedence. Each operator resets the counts of the
+/// higher-precedence operators.
 #[derive(Default, Clone, Copy)]
 struct OperatorCounts {
     sets: usize,
     ors: usize,
     ands: usize,
     others: usize,
-    /// The BETWEENs that still await their AND, which is not a logical operator.
+    /// The number of BETWEENs whose AND has not been read yet. Such an AND is not a logical operator.
     between: usize,
 }
 

@@ -20,7 +20,8 @@ use sqlparser::tokenizer::{Token, Word};
 pub(crate) struct FlinkDialect;
 
 impl Dialect for FlinkDialect {
-    /// `sqlparser` recognizes UNNEST only for a few built-in dialects, so pose as the most neutral of them.
+    /// Reports the type id of the most neutral built-in dialect, because `sqlparser` recognizes UNNEST only
+    /// for a few built-in dialects.
     fn dialect(&self) -> TypeId {
         TypeId::of::<GenericDialect>()
     }
@@ -192,7 +193,7 @@ pub const BETWEEN_SYMMETRIC: &str = "BETWEEN SYMMETRIC";
 #[doc(hidden)]
 pub const NOT_BETWEEN_SYMMETRIC: &str = "NOT BETWEEN SYMMETRIC";
 
-/// `a AND b`, the bounds of a BETWEEN.
+/// Parses `a AND b`, the bounds of a BETWEEN.
 fn parse_bounds(parser: &mut Parser, precedence: u8) -> Result<(Expr, Expr), ParserError> {
     let low = parser.parse_subexpr(precedence)?;
     parser.expect_keyword(Keyword::AND)?;
@@ -215,7 +216,7 @@ pub fn values_of_branch(condition: &Expr) -> Vec<&Expr> {
     }
 }
 
-/// `CASE …`, whose branches may have several values each.
+/// Parses a CASE expression. Each WHEN branch may list several values.
 fn parse_case(parser: &mut Parser) -> Result<Expr, ParserError> {
     let case_token = AttachedToken(parser.next_token());
     let has_operand = !parser.parse_keyword(Keyword::WHEN);
@@ -329,7 +330,8 @@ pub fn is_json_function(name: &str) -> bool {
     .any(|known| name.eq_ignore_ascii_case(known))
 }
 
-/// `JSON_VALUE(x, '$.a' RETURNING INT DEFAULT 1 ON EMPTY)` and its siblings: each argument may carry clauses.
+/// Parses a JSON function call, such as `JSON_VALUE(x, '$.a' RETURNING INT DEFAULT 1 ON EMPTY)`. Each
+/// argument may be followed by clauses.
 fn parse_json_function(parser: &mut Parser) -> Result<Expr, ParserError> {
     let token = parser.next_token();
     let Token::Word(word) = token.token else { return parser.expected("a JSON function", token) };

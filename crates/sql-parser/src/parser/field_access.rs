@@ -44,7 +44,7 @@ pub fn field_access(row: Expr, name: &Ident) -> Expr {
     Expr::CompoundFieldAccess { root: Box::new(row), access_chain: vec![AccessExpr::Dot(field)] }
 }
 
-/// The name of the field that a step accesses.
+/// The field name, if this step of an access chain is a field access.
 #[doc(hidden)]
 pub fn field_name(step: &AccessExpr) -> Option<String> {
     match step {

@@ -54,7 +54,8 @@ enum Parameter {
 /// Keywords after which the grammar requires a literal, not an expression.
 const BEFORE_BARE_LITERAL: [&str; 5] = ["LIMIT", "OFFSET", "FIRST", "NEXT", "INTERVAL"];
 
-/// Replaces each placeholder with the tokens of its value, which take over its source location.
+/// Replaces each placeholder with the tokens of its value. These tokens get the placeholder's source
+/// location.
 pub(super) fn bind(tokens: Vec<TokenWithSpan>, values: &ParameterValues) -> Result<Vec<TokenWithSpan>> {
     let mut lookup = Lookup { values: &values.0, next: 0, used: BTreeSet::new() };
     let mut out: Vec<TokenWithSpan> = Vec::with_capacity(tokens.len());

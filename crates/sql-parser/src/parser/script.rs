@@ -54,8 +54,8 @@ pub fn parse_script_in(
     })?
 }
 
-/// Returns SQL text that parses to the same statement in any session. This is `written`, unless its meaning
-/// depends on `table.sql-dialect`.
+/// Returns SQL text that parses to the same statement in any session. That is the original text `written`,
+/// unless its meaning depends on `table.sql-dialect`.
 pub fn portable_text(statement: &Statement, written: &str) -> String {
     let portable = || match tokenize(written).and_then(|tokens| parse_statements(written, tokens)).as_deref()
     {

@@ -59,8 +59,8 @@ pub(super) fn expand(tokens: Vec<TokenWithSpan>) -> Vec<TokenWithSpan> {
     out
 }
 
-/// Whether a query can start after these tokens. `awaits_source` means that they end inside an INSERT, before
-/// its query.
+/// Whether a query can start after these tokens. `awaits_source` is set if the tokens end inside an INSERT
+/// whose query has not started yet.
 fn is_query_start(before: &[TokenWithSpan], awaits_source: bool) -> bool {
     let Some(at) = before.iter().rposition(|token| token.token != Token::LParen) else { return true };
     let previous = &before[at];

@@ -18,7 +18,7 @@ use crate::error::{ErrorKind, SqlError};
 #[doc(hidden)]
 pub const WITHIN: &str = "WITHIN ";
 
-/// The tokens of the text without white space and comments; hints stay, as comments.
+/// Tokenizes the text, and drops white space and comments. Hints are retained as comment tokens.
 #[doc(hidden)]
 pub fn tokenize(text: &str) -> Result<Vec<TokenWithSpan>, SqlError> {
     let tokens = raw_tokens(text)?;
@@ -27,7 +27,7 @@ pub fn tokenize(text: &str) -> Result<Vec<TokenWithSpan>, SqlError> {
         match &token.token {
             Token::Whitespace(Whitespace::MultiLineComment(text)) if text.starts_with('+') => out.push(token),
             Token::Whitespace(_) | Token::EOF => {}
-            // Flink has no shift operators: this closes two nested types.
+            // Flink has no shift operators, so `>>` closes two nested types.
             Token::ShiftRight => {
                 let mut middle = token.span.start;
                 middle.column += 1;
@@ -40,8 +40,8 @@ pub fn tokenize(text: &str) -> Result<Vec<TokenWithSpan>, SqlError> {
     Ok(out)
 }
 
-/// All tokens of the text. `sqlparser` stops at the period of `a[1]._f`, which it takes for the start of a
-/// number, so tokenizing resumes after it.
+/// Tokenizes the text, including white space. `sqlparser` stops at the period of `a[1]._f`, because it
+/// expects a number there. Tokenizing then resumes after the period.
 fn raw_tokens(text: &str) -> Result<Vec<TokenWithSpan>, SqlError> {
     let mut tokens = Vec::new();
     let mut rest = text;
@@ -168,7 +168,8 @@ fn ends_with_trim_side(tokens: &[TokenWithSpan]) -> bool {
         && ["LEADING", "TRAILING", "BOTH"].iter().any(|word| is_word(side, word))
 }
 
-/// Replaces `\xxxx` and `\+xxxxxx`, with the given character for the backslash.
+/// Decodes the Unicode escapes `\xxxx` and `\+xxxxxx`. If `escape` is set, it replaces the backslash as the
+/// escape character.
 fn unescape(text: &str, escape: Option<&TokenWithSpan>) -> Option<String> {
     let Token::SingleQuotedString(escape) = &escape?.token else { return None };
     let mut escapes = escape.chars();

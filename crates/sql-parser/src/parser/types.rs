@@ -70,7 +70,7 @@ impl TypeParser<'_> {
         SqlError::parse(format!("expected {what}, found {found}"), self.span())
     }
 
-    /// A type with its nullability and its postfix `ARRAY` and `MULTISET`.
+    /// Parses a type, including its nullability and any `ARRAY` or `MULTISET` suffix.
     fn data_type(&mut self, depth: usize) -> Result<DataType, SqlError> {
         let span = self.span();
         let mut depth = depth;
@@ -96,7 +96,7 @@ impl TypeParser<'_> {
         if self.take_words(&["NOT", "NULL"]) {
             return false;
         }
-        // `RETURNING INT NULL ON EMPTY`: that NULL is not the type's.
+        // In `RETURNING INT NULL ON EMPTY`, NULL starts the next clause and is not the type's nullability.
         if self.peek_word(1).as_deref() != Some("ON") {
             self.take_words(&["NULL"]);
         }
@@ -309,7 +309,7 @@ impl TypeParser<'_> {
         self.fields(depth, &end)
     }
 
-    /// `STRUCTURED<'class', name type, …>`, which is the ROW of its attributes.
+    /// Parses `STRUCTURED<'class', name type, …>` as a ROW of its attributes.
     fn structured(&mut self, depth: usize) -> Result<TypeKind, SqlError> {
         self.expect(&Token::Lt)?;
         if !matches!(self.peek(), Token::SingleQuotedString(_)) {

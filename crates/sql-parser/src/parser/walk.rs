@@ -72,13 +72,15 @@ pub(super) fn relations_mut<B>(
 /// The only visitor type that `sqlparser` sees: it forwards to a trait object.
 struct Erased<'a, V: ?Sized>(&'a mut V);
 
-/// Stores the value with which a visitor breaks, so that its type is not part of the trait object's.
+/// A visitor adapter that stores the visitor's break value. This keeps the value's type out of the trait
+/// object's type.
 struct BreakRecorder<'a, V, B> {
     visitor: &'a mut V,
     flow: ControlFlow<B>,
 }
 
-/// Implements a visitor trait for both adapters. Clippy reports a hook that a later `sqlparser` adds.
+/// Implements a visitor trait for both adapters. If a later `sqlparser` version adds a hook, Clippy reports
+/// that it is not forwarded.
 macro_rules! forward_hooks {
     ($visitor:ident, $($mutability:tt)?) => {
         forward_hooks! {

@@ -28,7 +28,7 @@ const MAX_STEPS: usize = 4_000_000;
 const VISITS_PER_STEP: usize = 4;
 
 thread_local! {
-    /// The plan nodes that this thread has visited since it was last charged for them.
+    /// The number of plan node visits on this thread that have not been charged to the step budget yet.
     static UNCHARGED_VISITS: Cell<usize> = const { Cell::new(0) };
     /// The remaining step budget of this thread, or `None` if steps are not counted.
     static REMAINING_STEPS: Cell<Option<usize>> = const { Cell::new(None) };
@@ -36,14 +36,15 @@ thread_local! {
 
 static SPARE_STACK: SpareStack = SpareStack::new();
 
-/// Reserves address space for one planner thread's stack. For servers whose address space is limited.
+/// Reserves address space for one planner thread's stack. A server needs this if its address space is
+/// limited.
 #[doc(hidden)]
 pub fn reserve_stack() {
     SPARE_STACK.reserve(STACK_BYTES);
 }
 
-/// Panic payload that unwinds the planner thread at the step limit, because the code that copies trees cannot
-/// return errors.
+/// The panic payload that unwinds the planner thread at the step limit. A panic is used because the code that
+/// copies trees cannot return errors.
 struct StepLimitExceeded;
 
 /// Runs parsing or planning on a thread with a large stack, under the step limit. Nested calls share that
@@ -55,7 +56,7 @@ pub fn bounded<T: Send>(work: impl FnOnce() -> T + Send) -> Result<T, SqlError> 
     if REMAINING_STEPS.get().is_some() {
         return Ok(work());
     }
-    // A failed spawn drops its closure, so the closure only borrows `work`, which a retry still needs.
+    // A failed spawn drops its closure. The closure only borrows `work`, so that a retry can still run it.
     let work = Mutex::new(Some(work));
     let run = || {
         REMAINING_STEPS.set(Some(MAX_STEPS));
@@ -126,10 +127,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn work_is_rejected_only_above_the_step_limit() {
+    fn planning_fails_only_above_the_step_limit() {
         let spent = |steps| bounded(|| (0..4).for_each(|_| spend(steps)));
         assert_eq!(spent(MAX_STEPS / 4), Ok(()));
-        let error = spent(MAX_STEPS / 4 + 1).expect_err("too large");
+        let error = spent(MAX_STEPS / 4 + 1).expect_err("the step limit is exceeded");
         assert!(error.message.contains("4000000 nodes"), "{error}");
         // Nested calls share the limit of the outer call.
         let together = bounded(|| spent(MAX_STEPS / 4).and_then(|()| spent(1)));

@@ -50,7 +50,7 @@ impl SpareStack {
             let mut state = self.state();
             let Some((release, thread)) = state.holder.take() else { return Err(error) };
             drop(release);
-            // Joining unmaps the stack.
+            // Joining the holder thread unmaps its stack.
             thread.join().map_err(|_| error)?;
             spawn()
         })
@@ -62,7 +62,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_failed_spawn_is_retried_once_per_spare_stack() {
+    fn failed_spawn_is_retried_once_after_releasing_the_spare_stack() {
         let spare = SpareStack::new();
         let recovers = || {
             let mut results = vec![Ok(()), Err(io::ErrorKind::WouldBlock.into())];

@@ -13,7 +13,7 @@ const INTERVAL: &str = "ROW<`$length` BIGINT, `$months` INT, `$days` INT, `$micr
 /// The keywords that end a column's type.
 const CLAUSES: [&str; 7] = ["not", "null", "primary", "constraint", "comment", "metadata", "default"];
 
-/// The constraints that no table enforces, by their keyword.
+/// The constraints that are not supported for any table, by keyword.
 const UNSUPPORTED_CONSTRAINTS: [(&str, &str); 5] = [
     ("unique", "UNIQUE"),
     ("check", "CHECK"),

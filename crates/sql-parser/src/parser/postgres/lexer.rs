@@ -37,7 +37,8 @@ impl Lexeme<'_> {
     }
 }
 
-/// The lexemes of a text, without white space and comments. An unterminated one extends to the end.
+/// Splits a text into lexemes, skipping white space and comments. An unterminated lexeme extends to the end
+/// of the text.
 pub(super) fn lexemes(text: &str) -> Vec<Lexeme<'_>> {
     let mut all = Vec::new();
     for (kind, range) in scan_tokens(text) {

@@ -118,7 +118,8 @@ pub(super) fn parse(text: &str, origin: Location) -> Result<Box<Query>> {
     Ok(query)
 }
 
-/// Rejects the keyword of a clause in place of a table, which `sqlparser` would take for a name.
+/// Rejects a clause keyword where a table name is expected. `sqlparser` would parse the keyword as a table
+/// name.
 fn check_table_names(tokens: &[TokenWithSpan]) -> Result<()> {
     use Keyword::{FROM, GROUP, HAVING, JOIN, LIMIT, ON, ORDER, WHERE};
     let keyword = |token: &TokenWithSpan| match &token.token {

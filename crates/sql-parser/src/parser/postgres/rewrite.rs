@@ -15,10 +15,12 @@
 use sqlparser::ast::{Expr, Ident, ObjectName, Value};
 use sqlparser::tokenizer::{Token, TokenWithSpan};
 
-/// The qualifier that marks the alias of `USING (…) AS alias`, which is passed in the column list.
+/// The qualifier that marks the alias of `USING (…) AS alias`. The rewriter passes that alias to the parser
+/// as an element of the column list.
 const ALIAS_QUALIFIER: &str = "$alias";
 
-/// The words that a marker stands for, such as `EXCLUDE TIES`. `None` for any other expression.
+/// The clause that a marker expression encodes, such as `EXCLUDE TIES`. Returns `None` for any other
+/// expression.
 pub fn clause_marker(expr: &Expr) -> Option<&str> {
     let Expr::Value(value) = expr else { return None };
     if let Value::SingleQuotedRawStringLiteral(words) = &value.value { Some(words) } else { None }
@@ -186,7 +188,7 @@ impl Rewriter {
         }
     }
 
-    /// Moves an EXCLUDE clause before its frame. Returns the number of its tokens.
+    /// Moves an EXCLUDE clause before its window frame. Returns the number of tokens in the clause.
     fn exclusion(&mut self, tokens: &[TokenWithSpan]) -> Option<usize> {
         const CLAUSES: [&str; 4] =
             ["EXCLUDE CURRENT ROW", "EXCLUDE GROUP", "EXCLUDE TIES", "EXCLUDE NO OTHERS"];

@@ -81,7 +81,7 @@ pub(super) fn rewrite(text: &str, all: &[Lexeme<'_>], spelling: Spelling<'_>) ->
     })
 }
 
-/// Whether the statement is an UPDATE, a DELETE, or an INSERT with clauses that Flink's lacks.
+/// Whether the statement is an UPDATE, a DELETE, or an INSERT with clauses that Flink SQL does not have.
 fn is_postgres_write(text: &str, all: &[Lexeme<'_>]) -> bool {
     let has = |words: &[&str]| top_level_positions(all).any(|at| strip_keywords(&all[at..], words).is_some());
     let is_write = match all.first() {
@@ -98,7 +98,8 @@ fn is_postgres_write(text: &str, all: &[Lexeme<'_>]) -> bool {
         }
         _ => false,
     };
-    // A statement that neither grammar accepts counts as PostgreSQL's, so that its parser reports the error.
+    // A statement that neither grammar accepts counts as PostgreSQL, so that the PostgreSQL parser reports
+    // the error.
     let source = slice(text, all);
     is_write
         && all.iter().all(|lexeme| lexeme.kind != Kind::FlinkOnly)
@@ -193,8 +194,8 @@ fn query_range(all: &[Lexeme<'_>]) -> Option<Range<usize>> {
     Some(start..top_level_positions(all).find(is_conflict).unwrap_or(all.len()))
 }
 
-/// Whether to parse a query in the PostgreSQL dialect. True if neither grammar accepts it, so that
-/// PostgreSQL's error is reported.
+/// Whether to parse a query in the PostgreSQL dialect. This is also true if neither grammar accepts the
+/// query, so that the PostgreSQL parser's error is reported.
 fn is_postgres(text: &str, query: &[Lexeme<'_>]) -> bool {
     let source = slice(text, query);
     query.iter().all(|lexeme| lexeme.kind != Kind::FlinkOnly)
