@@ -11,7 +11,8 @@ use crate::plan::Table;
 use crate::plan::features::{Feature, PlanFeatures};
 use crate::plan::table::TableColumn;
 
-/// Removes from the table the columns that were added to its schema later and that the INSERT omits.
+/// Returns the table without the columns that the INSERT omits and that were added to the table's schema
+/// later.
 pub(super) fn without_omitted_columns(
     table: Arc<Table>,
     insert: &Insert,

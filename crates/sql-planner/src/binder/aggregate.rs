@@ -44,14 +44,14 @@ pub struct BoundAggregate {
 
 impl PartialEq for BoundAggregate {
     fn eq(&self, other: &Self) -> bool {
-        let same = |a: &[ScalarExpr], b: &[ScalarExpr]| {
-            a.len() == b.len() && a.iter().zip(b).all(|(a, b)| crate::plan::same(a, b))
+        let are_equal = |a: &[ScalarExpr], b: &[ScalarExpr]| {
+            a.len() == b.len() && a.iter().zip(b).all(|(a, b)| crate::plan::is_same_expr(a, b))
         };
         self.function == other.function
             && self.built_in == other.built_in
             && self.distinct == other.distinct
-            && same(&self.args, &other.args)
-            && same(self.filter.as_slice(), other.filter.as_slice())
+            && are_equal(&self.args, &other.args)
+            && are_equal(self.filter.as_slice(), other.filter.as_slice())
     }
 }
 
@@ -414,7 +414,7 @@ pub(crate) fn aggregate_plan(
 
     let mut projection: Vec<ScalarExpr> = Vec::new();
     let mut position = |expr: &ScalarExpr| {
-        projection.iter().position(|p| crate::plan::same(p, expr)).unwrap_or_else(|| {
+        projection.iter().position(|p| crate::plan::is_same_expr(p, expr)).unwrap_or_else(|| {
             projection.push(expr.clone());
             projection.len() - 1
         })

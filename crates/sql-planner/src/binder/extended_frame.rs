@@ -65,8 +65,8 @@ fn binary(left: &Expr, op: BinaryOperator, right: &Expr) -> Expr {
 }
 
 impl Binder<'_> {
-    /// Binds a frame that only PostgreSQL has. Returns `None` for one of Flink's frames. `scale` is the scale
-    /// of the offsets.
+    /// Binds a window frame that only PostgreSQL supports. Returns `None` for a frame that Flink supports
+    /// too. `scale` is the number of decimal places in the offsets.
     pub(super) fn extended_frame(
         &self,
         spec: &WindowSpec,
@@ -85,8 +85,8 @@ impl Binder<'_> {
                 [WindowFrameBound::Following(None), _] | [_, WindowFrameBound::Preceding(None)]
             )
         {
-            // Without EXCLUDE, leave the frame to the binder for Flink's frames, which rejects it unless all
-            // its offsets are 0.
+            // Without EXCLUDE, fall back to the binder for Flink's frames. That binder rejects this frame
+            // unless all its offsets are 0.
             if exclusion == FrameExclusion::NoOthers {
                 return Ok(None);
             }
@@ -128,7 +128,7 @@ impl Binder<'_> {
         Ok(is_extended.then(|| BoundExtendedFrame { frame, computed_keys: Vec::new() }))
     }
 
-    /// A RANGE frame whose bounds are computed for each row, by adding the offsets to its key.
+    /// Binds a RANGE frame whose bounds are computed per row, by adding the offsets to the row's sort key.
     fn computed_range(
         &self,
         key: &OrderByExpr,

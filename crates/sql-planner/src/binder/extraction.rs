@@ -29,8 +29,8 @@ pub(super) struct ExtractedSubquery {
     pub(super) column: String,
     pub(super) subquery: Subquery,
     pub(super) span: Span,
-    /// The value that the subquery must have for a row to pass, if it is a whole conjunct of a condition. A
-    /// semi join or an anti join can then drop the other rows.
+    /// The value that the subquery must have for a row to pass the condition. It is set only if the subquery
+    /// is a whole conjunct. A semi join or an anti join can then drop the other rows.
     pub(super) required: Option<bool>,
 }
 
@@ -108,8 +108,8 @@ pub(super) fn extract_lifted(calls: &mut [Expr]) -> Vec<ExtractedSubquery> {
     extractor.found
 }
 
-/// Extracts the subqueries that an aggregation reads: those in its keys, wherever `exprs` repeat them, and
-/// those in the arguments of aggregate functions.
+/// Extracts the subqueries that an aggregation reads. These are the subqueries in its grouping keys,
+/// including their repetitions in `exprs`, and the subqueries in aggregate arguments.
 pub(super) fn extract_aggregated<'e>(
     keys: &mut [Expr],
     exprs: impl IntoIterator<Item = &'e mut Expr>,
@@ -129,7 +129,7 @@ pub(super) fn extract_aggregated<'e>(
     extractor.found
 }
 
-/// Marks the IN subqueries that are whole conjuncts of `condition`, from which they have been extracted.
+/// Marks each extracted IN subquery as required if it is a whole conjunct of `condition`.
 pub(super) fn mark_required(condition: &Expr, subqueries: &mut [ExtractedSubquery]) {
     for mut part in ast_conjuncts(condition) {
         let mut value = true;
@@ -151,13 +151,14 @@ pub(super) fn mark_required(condition: &Expr, subqueries: &mut [ExtractedSubquer
 struct Extractor {
     prefix: &'static str,
     found: Vec<ExtractedSubquery>,
-    /// Each original expression with its replacement, if equal subqueries share a column.
+    /// Each original expression with its replacement. This is `Some` only if equal subqueries are to share a
+    /// column.
     replaced: Option<Vec<(Expr, Expr)>>,
 }
 
 impl Extractor {
     fn extract(&mut self, expr: &mut Expr) {
-        // Outermost first: the subqueries inside a subquery belong to it.
+        // Visit the outermost subqueries first, so that nested subqueries are not extracted separately.
         let _: ControlFlow<()> = visit_own_expressions(expr, Order::OutermostFirst, |part| {
             self.replace(part);
             ControlFlow::Continue(())

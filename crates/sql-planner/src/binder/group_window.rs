@@ -30,8 +30,8 @@ struct GroupWindow {
 }
 
 impl Binder<'_> {
-    /// If `group_by` has a group window, appends the window columns to `plan`. They replace the window in
-    /// `group_by`, and auxiliary functions such as `TUMBLE_START` in `exprs`.
+    /// If `group_by` has a group window, appends the window columns to `plan`. These columns replace the
+    /// window call in `group_by`, and the auxiliary functions such as `TUMBLE_START` in `exprs`.
     pub(super) fn group_window(
         &mut self,
         plan: Plan,
@@ -92,8 +92,8 @@ impl Binder<'_> {
         Ok((plan, scope))
     }
 
-    /// Binds the arguments of a group window. Returns the time column, which it may append to `plan`, and the
-    /// window kind.
+    /// Binds the arguments of a group window, and returns the time column and the window kind. The time
+    /// column is appended to `plan` if necessary.
     fn bind_window_arguments(
         &self,
         window: &GroupWindow,

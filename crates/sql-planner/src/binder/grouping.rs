@@ -14,7 +14,7 @@ use super::scope::Scope;
 use crate::error::SqlError;
 use crate::expr::{ScalarExpr, literal_bigint, literal_null};
 use crate::parser::{clause_marker, walk};
-use crate::plan::{Column, Plan, Schema, all_columns, column, same};
+use crate::plan::{Column, Plan, Schema, all_columns, column, is_same_expr};
 
 /// Maximum number of grouping sets, which a CUBE of ten columns reaches.
 const MAX_SETS: usize = 1024;
@@ -61,11 +61,11 @@ impl Grouping {
         Ok(Self { keys, sets: has_sets.then_some(sets), is_distinct })
     }
 
-    /// Merges keys that are spelled differently but are equal once `bound`, such as `a` and `t.a`. The
-    /// grouping sets then refer to the first of them.
+    /// Merges keys that are spelled differently but bind to the same expression, such as `a` and `t.a`.
+    /// `bound` has the bound keys. The grouping sets then refer to the first of the equal keys.
     pub(super) fn merge_equal_keys(&mut self, bound: &[ScalarExpr]) {
         for key in self.sets.iter_mut().flatten().flatten() {
-            *key = bound.iter().position(|other| same(other, &bound[*key])).unwrap_or(*key);
+            *key = bound.iter().position(|other| is_same_expr(other, &bound[*key])).unwrap_or(*key);
         }
     }
 
@@ -204,7 +204,7 @@ impl Binder<'_> {
             for arg in &list.args {
                 let FunctionArg::Unnamed(FunctionArgExpr::Expr(arg)) = arg else { continue };
                 let bound = self.scalar(arg, scope)?;
-                let key = keys.iter().position(|key| same(key, &bound)).ok_or_else(|| {
+                let key = keys.iter().position(|key| is_same_expr(key, &bound)).ok_or_else(|| {
                     let message =
                         format!("Argument to operator '{}' must be a grouped expression", function.name);
                     SqlError::validation(message, arg.span())

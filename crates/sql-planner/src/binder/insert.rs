@@ -227,7 +227,8 @@ fn to_sink(
                 field.name
             )));
         }
-        // Like a column's NOT NULL constraint, that of a nested field is checked at run time, if at all.
+        // A nested field's NOT NULL constraint is not checked by the cast. Like a column's, it is checked at
+        // run time, if at all.
         let relaxed = |_| implicit_cast(value.clone(), &nullable_throughout(&field.data_type), span);
         projection.push(implicit_cast(value.clone(), &field.data_type, span).or_else(relaxed)?);
     }

@@ -70,8 +70,8 @@ impl Binder<'_> {
         Ok(join_plans(left, right.plan, all, kind, conditions))
     }
 
-    /// Left-joins an aggregating subquery. Returns the join and the subquery's values, which default to those
-    /// of `group` for an unmatched left row.
+    /// Left-joins an aggregating subquery, and returns the join and the subquery's values. An unmatched left
+    /// row gets the values of the empty group `group`.
     fn left_join_with_defaults(
         &self,
         mut left: Plan,
@@ -119,8 +119,8 @@ impl Binder<'_> {
         let span = condition.span();
         let product =
             |kind| join_plans(left.0.clone(), right.0.clone(), left.1.join(&right.1), kind, Vec::new());
-        // Bind the inner join. For an outer join, that only checks that the names in ON are unambiguous
-        // across both inputs.
+        // Bind the join as an inner join first. For an outer join, this step only checks that the names in ON
+        // are unambiguous across both inputs.
         let (inner, scope) = product(JoinKind::Inner);
         let inner = self.filter(inner, &scope, condition, "ON")?;
 

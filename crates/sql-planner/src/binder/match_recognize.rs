@@ -25,13 +25,13 @@ use crate::plan::pattern::{
     Condition, Expression, MatchReference, MatchValue, Pattern, PatternElement, SkipStrategy,
 };
 use crate::plan::spec::SortKey;
-use crate::plan::{Column, Node, Plan, PlanRef, same};
+use crate::plan::{Column, Node, Plan, PlanRef, is_same_expr};
 
 /// Maximum number of pattern variables. Each row has a bit mask of the variables whose conditions it
 /// satisfies.
 const MAX_VARIABLES: usize = 64;
 
-/// A value that an expression reads from a match, in terms of single-row expressions.
+/// A value that an expression reads from a match. Its operands are expressions over a single row.
 #[derive(Debug, Clone)]
 enum MatchAccess {
     First(ScalarExpr, u64),
@@ -130,7 +130,7 @@ impl Binder<'_> {
         }
 
         let (mut input, positions) = input.with_columns(&exprs);
-        let at = |expr: &ScalarExpr| exprs.iter().position(|e| same(e, expr)).map_or(0, |at| positions[at]);
+        let at = |expr: &ScalarExpr| exprs.iter().position(|e| is_same_expr(e, expr)).map_or(0, |at| positions[at]);
 
         let expression = |(expr, accesses): &(ScalarExpr, Vec<VariableAccess>)| Expression {
             expr: expr.clone(),
@@ -190,12 +190,12 @@ impl Binder<'_> {
 
 /// If a condition reads only the current row, rewrites it to an expression over the input columns.
 fn inline_current_row(
-    own: usize,
+    defined_variable: usize,
     condition: ScalarExpr,
     accesses: Vec<VariableAccess>,
 ) -> (ScalarExpr, Vec<VariableAccess>) {
     let current = |(variable, access): &VariableAccess| match access {
-        MatchAccess::Last(expr, 0) if variable.is_none_or(|variable| variable == own) => Some(expr.clone()),
+        MatchAccess::Last(expr, 0) if variable.is_none_or(|variable| variable == defined_variable) => Some(expr.clone()),
         _ => None,
     };
     match accesses.iter().map(current).collect::<Option<Vec<_>>>() {

@@ -75,7 +75,8 @@ use crate::planning::spend;
 pub enum ResolvedRelation {
     /// A table.
     Table(Arc<Table>),
-    /// A view, with its query and its declared column names. If there are none, the query's names apply.
+    /// A view, with its query and its declared column names. If the view declares no names, the query's
+    /// column names apply.
     View { path: [String; 3], query: Box<ast::Query>, columns: Vec<String>, database: DatabasePath },
 }
 
@@ -116,8 +117,9 @@ pub trait RelationResolver {
         0
     }
 
-    /// Records earlier lookups again, for a view whose plan is reused. A job's definitions are ordered by their last
-    /// lookup, which must come after that of each view that reads them.
+    /// Records earlier lookups again when a view's plan is reused. A job's definitions are ordered by their
+    /// last lookup. An object's last lookup must therefore follow the lookups of all views that read the
+    /// object.
     fn repeat_lookups(&self, _lookups: Range<usize>) {}
 
     /// The session's settings.
@@ -146,7 +148,7 @@ pub struct Binder<'a> {
     /// The database in which a view's unqualified names are looked up.
     database: Option<DatabasePath>,
     depth: usize,
-    /// True until the outermost query is bound, whose row order is visible to the client.
+    /// True until the outermost query is bound. Only that query's row order is visible to the client.
     keeps_order: bool,
     /// The scopes of the enclosing queries.
     outer: Vec<Scope>,
@@ -373,8 +375,8 @@ impl crate::expr::bind::Scope for NestedScope<'_> {
             .unwrap_or(Err(error))
     }
 
-    /// Checks the argument of CURRENT_WATERMARK, because only the scope knows which columns are rowtime
-    /// attributes.
+    /// Checks the argument of CURRENT_WATERMARK. The check is made here because only the scope knows which
+    /// columns are rowtime attributes.
     fn intercept(&self, expr: &ast::Expr) -> Option<Result<ScalarExpr, SqlError>> {
         let ast::Expr::Function(function) = expr else { return None };
         if !function.name.to_string().eq_ignore_ascii_case(CURRENT_WATERMARK) {

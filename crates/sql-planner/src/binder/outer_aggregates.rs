@@ -18,8 +18,9 @@ fn column_name(number: usize) -> String {
     format!("$enclosing{number}")
 }
 
-/// Replaces the calls that belong to the query of `scope` with internal column names, and returns them.
-/// `with_subqueries` includes the calls that have subqueries in their arguments.
+/// Replaces the subqueries' aggregate calls that belong to the enclosing query, `scope`, with internal column
+/// names. Returns the replaced calls. Calls with subqueries in their arguments are included only if
+/// `with_subqueries` is set.
 pub(super) fn lift(subqueries: &mut [ExtractedSubquery], scope: &Scope, with_subqueries: bool) -> Vec<Expr> {
     let mut calls = Vec::new();
     for extracted in subqueries {
@@ -53,14 +54,15 @@ pub(super) fn expose(calls: &[Expr], groups: &Scope, visible: &mut Scope) {
     }
 }
 
-/// Whether an expression reads columns, all of which are qualified by a relation of `scope` that is not
-/// hidden by one of the `inner` names. The relations of its own subqueries do not count.
+/// Whether an expression reads at least one column, and only columns that are qualified by a relation of
+/// `scope`. The `inner` names shadow the relations of `scope`. Columns of the expression's own subqueries are
+/// ignored.
 fn reads_only_outer_columns(expr: &Expr, scope: &Scope, inner: &[String]) -> bool {
-    let own = relation_names(expr);
+    let subquery_relations = relation_names(expr);
     let mut reads_any = false;
     let other = walk::expressions(expr, |part| match part {
         Expr::Identifier(_) => ControlFlow::Break(()),
-        Expr::CompoundIdentifier(parts) if parts.len() > 1 && own.contains(&parts[0].value) => {
+        Expr::CompoundIdentifier(parts) if parts.len() > 1 && subquery_relations.contains(&parts[0].value) => {
             ControlFlow::Continue(())
         }
         Expr::CompoundIdentifier(parts) => {

@@ -26,7 +26,7 @@ use crate::expr::aggregate::aggregate;
 use crate::expr::types::is_numeric;
 use crate::parser::walk;
 use crate::plan::spec::{AggregateFunction as F, Bound, ExtendedFrame, Frame, SortKey};
-use crate::plan::{Column, Node, Plan, PlanRef, same};
+use crate::plan::{Column, Node, Plan, PlanRef, is_same_expr};
 
 /// A bound OVER window specification.
 #[derive(Debug)]
@@ -58,12 +58,12 @@ impl PartialEq for BoundOverWindow {
             && self.extended_frame == other.extended_frame
             && self.partition.len() == other.partition.len()
             && self.order.len() == other.order.len()
-            && self.partition.iter().zip(&other.partition).all(|(a, b)| same(a, b))
+            && self.partition.iter().zip(&other.partition).all(|(a, b)| is_same_expr(a, b))
             && self
                 .order
                 .iter()
                 .zip(&other.order)
-                .all(|((a, by), (b, other_by))| by == other_by && same(a, b))
+                .all(|((a, by), (b, other_by))| by == other_by && is_same_expr(a, b))
     }
 }
 
@@ -212,8 +212,8 @@ impl Binder<'_> {
                 ));
             }
 
-            // In streaming mode, a running frame yields Flink's ranks, which differ from PostgreSQL's for
-            // ties, and cannot see following rows. Use the whole partition instead.
+            // In streaming mode, use the whole partition as the frame. A running frame cannot see following
+            // rows, and yields Flink's ranks, which differ from PostgreSQL's for ties.
             if self.is_postgres && self.ctx.streaming && !matches!(function, F::RowNumber | F::Lag) {
                 return Ok(Frame { end: Bound::Unbounded, ..running_frame(false) });
             }
@@ -255,7 +255,8 @@ impl Binder<'_> {
         Ok(Frame { rows, start, end })
     }
 
-    /// The most decimal places in an offset of the frame. Only a RANGE over numbers can have any.
+    /// The maximum number of decimal places in the frame's offsets. Only a RANGE frame over numbers can have
+    /// fractional offsets.
     fn frame_scale(&self, spec: &WindowSpec, order: &[(ScalarExpr, Direction)]) -> Result<u8, SqlError> {
         let has_numeric_key = matches!(order, [(key, _)] if is_numeric(&key.data_type().kind));
         let frame = spec
@@ -336,7 +337,7 @@ fn with_over(plan: Plan, mut scope: Scope, calls: Vec<(usize, OverCall)>, is_ran
     exprs.extend(calls.iter().flat_map(|(_, call)| call.aggregate.reads().cloned()));
 
     let (input, positions) = plan.with_columns(&exprs);
-    let at = |expr: &ScalarExpr| exprs.iter().position(|e| same(e, expr)).map_or(0, |at| positions[at]);
+    let at = |expr: &ScalarExpr| exprs.iter().position(|e| is_same_expr(e, expr)).map_or(0, |at| positions[at]);
 
     let partition = positions[..window.partition.len()].to_vec();
     let order = window.order.iter().map(|(expr, Direction { descending, nulls_first })| SortKey {

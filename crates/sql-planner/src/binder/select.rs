@@ -28,7 +28,7 @@ use crate::expr::parameter::Parameters;
 use crate::expr::{ScalarExpr, conjuncts};
 use crate::parser::{self, walk};
 use crate::plan::features::Feature;
-use crate::plan::{Column, Plan, column, same};
+use crate::plan::{Column, Plan, column, is_same_expr};
 
 /// One column of the select list.
 pub(super) struct SelectListItem {
@@ -129,7 +129,7 @@ impl Binder<'_> {
         }
 
         for key in &mut keys {
-            let found = projection[..width].iter().position(|shown| same(shown, &projection[*key]));
+            let found = projection[..width].iter().position(|shown| is_same_expr(shown, &projection[*key]));
             *key = found.unwrap_or(*key);
         }
         if keys.iter().all(|key| *key < width) {
@@ -222,8 +222,8 @@ impl Binder<'_> {
         Some(columns.filter(|at| !scope.unexpanded.contains(at)).map(item).collect())
     }
 
-    /// Builds the aggregation, and rewrites `items` and `others` to read its columns. The second returned
-    /// scope has the grouping keys under their original names, for subqueries.
+    /// Builds the aggregation, and rewrites `items` and `others` to read its columns. The second scope in the
+    /// result is for subqueries. It has the grouping keys under their original names.
     fn bind_aggregation(
         &mut self,
         mut plan: Plan,
@@ -258,7 +258,7 @@ impl Binder<'_> {
                     self.substitute(expr, scope, (&keys, has_rows), &mut aggregates)?
                 }
                 SelectListExpr::Bound(expr, span) => {
-                    let Some(key) = keys.iter().position(|k| same(k, expr)) else {
+                    let Some(key) = keys.iter().position(|k| is_same_expr(k, expr)) else {
                         return Err(not_grouped_error(&expr.to_string(), *span));
                     };
                     item.expr = SelectListExpr::Text(Box::new(Expr::Identifier(Ident::with_span(
@@ -348,7 +348,8 @@ struct Substitution<'a, 'b> {
     /// Whether no group is empty.
     has_rows: bool,
     aggregates: &'a mut Vec<BoundAggregate>,
-    /// The unknown function whose arguments are being visited. The user may have meant an aggregate function.
+    /// The name of the unknown function whose arguments are being visited, if any. The user may have meant an
+    /// aggregate function.
     unknown: Option<ast::ObjectName>,
 }
 
@@ -392,7 +393,7 @@ impl ast::VisitorMut for Substitution<'_, '_> {
                 return ControlFlow::Continue(());
             }
             _ => match self.binder.scalar(node, self.scope) {
-                Ok(bound) => match self.keys.iter().position(|k| same(k, &bound)) {
+                Ok(bound) => match self.keys.iter().position(|k| is_same_expr(k, &bound)) {
                     Some(key) => format!("$key{key}"),
                     // A column of an enclosing query is the same for all rows.
                     None if bound.columns().is_empty() && bound.reads_outer() => {
@@ -433,20 +434,20 @@ impl ast::VisitorMut for Substitution<'_, '_> {
     }
 }
 
-/// Replaces each select list constant that is also a grouping key with a reference to that key, which is NULL
-/// outside its grouping sets. `written` and `bound` are the keys before and after binding.
+/// Replaces each select list constant that is also a grouping key with a reference to that key. The key is
+/// NULL in the grouping sets that omit it. `written` and `bound` are the keys before and after binding.
 fn substitute_constant_keys(items: &mut [SelectListItem], written: &[Expr], bound: &[ScalarExpr]) {
     for expr in unbound_exprs(items) {
         let is_copy = |key: &Expr| key == expr && key.span() == expr.span();
         if let Some(key) = written.iter().position(is_copy).filter(|key| bound[*key].is_constant()) {
-            let key = bound.iter().position(|other| same(other, &bound[key])).unwrap_or(key);
+            let key = bound.iter().position(|other| is_same_expr(other, &bound[key])).unwrap_or(key);
             *expr = Expr::Identifier(Ident::with_span(expr.span(), format!("$key{key}")));
         }
     }
 }
 
-/// Renames the columns of `*` whose name is taken, as Flink does: `id`, `id0`, `id1`. An enclosing query can
-/// then refer to each of them.
+/// Appends a number to duplicate column names in the expansion of `*`, as Flink does: `id`, `id0`, `id1`. An
+/// enclosing query can then refer to each column.
 fn number_duplicates(items: &mut [SelectListItem]) {
     let mut taken: HashSet<String> = items.iter().map(|item| item.name.clone()).collect();
     let mut seen = HashSet::new();
@@ -468,11 +469,11 @@ fn unbound_exprs(items: &mut [SelectListItem]) -> impl Iterator<Item = &mut Expr
 
 fn is_field_of_key(expr: &ScalarExpr, keys: &[ScalarExpr]) -> bool {
     let ScalarExpr::Call { function: "FIELD", args, .. } = expr else { return false };
-    args.first().is_some_and(|row| keys.iter().any(|key| same(key, row)) || is_field_of_key(row, keys))
+    args.first().is_some_and(|row| keys.iter().any(|key| is_same_expr(key, row)) || is_field_of_key(row, keys))
 }
 
-/// Rewrites the name `r.f` to an access of the field `f` of `r`, so that `r` can be replaced. Returns whether
-/// the expression was such a name.
+/// Rewrites the compound name `r.f` to an explicit field access, so that `r` can be substituted on its own.
+/// Returns whether the expression was such a name.
 fn split_field(expr: &mut Expr) -> bool {
     let Expr::CompoundIdentifier(parts) = expr else { return false };
     let [row @ .., field] = parts.as_slice() else { return false };

@@ -97,8 +97,8 @@ impl Binder<'_> {
         plan.calc(None, projection, names)
     }
 
-    /// Builds an INTERSECT if `is_intersect` is set, and an EXCEPT otherwise. With `all`, a row is emitted as
-    /// often as the smaller of its two counts, or as their difference, respectively.
+    /// Builds an INTERSECT if `is_intersect` is set, and an EXCEPT otherwise. INTERSECT ALL emits a row as
+    /// often as the smaller of its counts in the two inputs. EXCEPT ALL uses the difference of the counts.
     fn intersect_or_except(
         &self,
         [left, right]: [Plan; 2],
@@ -153,8 +153,8 @@ impl Binder<'_> {
     }
 }
 
-/// Repeats each row according to the two counts that follow its `width` columns: their minimum if
-/// `is_intersect` is set, and otherwise their difference.
+/// Repeats each row according to the two count columns that follow its first `width` columns. The number of
+/// copies is the minimum of the counts if `is_intersect` is set, and their difference otherwise.
 fn repeat_rows(plan: Plan, width: usize, is_intersect: bool, span: Span) -> Result<Plan, SqlError> {
     let left = column(&plan.schema, width);
     let right = column(&plan.schema, width + 1);

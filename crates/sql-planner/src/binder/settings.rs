@@ -121,7 +121,7 @@ impl QuerySettings {
                 match data_type(target).map(|target| target.kind) {
                     Ok(TypeKind::Char(_) | TypeKind::Varchar(_)) => *target = named("STRING"),
                     Ok(TypeKind::Binary(_) | TypeKind::Varbinary(_)) => *target = named("BYTES"),
-                    // Binding the cast reports an invalid type.
+                    // An invalid type is reported later, when the cast is bound.
                     _ => {}
                 }
             }

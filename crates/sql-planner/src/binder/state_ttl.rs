@@ -20,7 +20,7 @@ use crate::plan::{Node, Plan};
 pub(super) struct StateTtl {
     hints: Vec<Hint>,
     span: Span,
-    /// The name of the only relation in FROM. It is cleared by the first aggregation.
+    /// The name of the only relation in FROM. The first aggregation clears this field.
     input: Vec<String>,
     /// Whether the SELECT has a join or aggregation that the hints could apply to.
     has_target: bool,

@@ -76,7 +76,8 @@ impl Binder<'_> {
         Ok(plan.calc(None, projection, names))
     }
 
-    /// Binds a subquery, which sees the names of `scope`, for a join with the rows of that scope.
+    /// Binds a subquery that will be joined with the rows of `scope`. The subquery can reference the names of
+    /// `scope`.
     pub(super) fn bind_subquery(&mut self, query: &Query, scope: &Scope) -> Result<Plan, SqlError> {
         self.with_outer_scope(scope, |binder| binder.query(query))
     }
@@ -286,7 +287,7 @@ impl Binder<'_> {
         Ok((plan, exists))
     }
 
-    /// `value IN (right)`: TRUE, FALSE, or NULL if there is no match but a comparison is unknown.
+    /// Plans `value IN (right)`. The result is NULL if no row matches and some comparison is unknown.
     fn is_in(
         &self,
         mut left: Plan,
@@ -332,7 +333,8 @@ impl Binder<'_> {
         Ok((plan, value))
     }
 
-    /// `(a, b) IN (right)`: TRUE if a row is equal, and otherwise NULL if a row differs only by NULLs.
+    /// Plans `(a, b) IN (right)`. The result is TRUE if some row is equal. Otherwise it is NULL if some row
+    /// differs only by NULLs.
     fn is_row_in(
         &self,
         left: Plan,
@@ -380,13 +382,13 @@ fn row_elements(expr: &Expr) -> Option<Vec<&Expr>> {
     }
 }
 
-/// Whether a count is positive. It is NULL for an outer row without a group.
+/// Builds the test `count > 0`. The count is NULL for an outer row without a group.
 fn is_positive(count: ScalarExpr, span: Span) -> Result<ScalarExpr, SqlError> {
     apply("IS TRUE", vec![apply(">", vec![count, literal_bigint(0)], span)?], span)
 }
 
-/// Aggregates the rows of each outer row. The results are followed by the keys, which the returned conditions
-/// compare.
+/// Aggregates the subquery's rows per outer row. Returns a plan that emits the aggregates followed by the
+/// keys, and the conditions that join these keys to the outer row.
 fn aggregate_per_outer_row(
     right: Plan,
     on: &[ScalarExpr],
@@ -409,8 +411,8 @@ fn aggregate_per_outer_row(
     Ok((plan, on))
 }
 
-/// The left join with a decorrelated plan, followed by a marker column that is NULL for unmatched rows. Also
-/// returns the positions of the marker and of the first column of `right`.
+/// Left-joins a decorrelated plan, and appends a marker column that is NULL for unmatched rows. Returns the
+/// join, with the positions of the marker and of the first column of `right`.
 pub(super) fn left_join(left: Plan, right: Plan, on: &[ScalarExpr]) -> (Plan, usize, usize) {
     let width = left.schema.len();
 
@@ -444,7 +446,8 @@ pub(super) fn left_join(left: Plan, right: Plan, on: &[ScalarExpr]) -> (Plan, us
     (Plan { node, schema }, mark, width)
 }
 
-/// `value` for a matched row of a [`left_join`], and otherwise `default`, which may be correlated.
+/// Builds an expression that is `value` for a matched row of a [`left_join`], and `default` otherwise.
+/// `default` may be correlated.
 pub(super) fn value_or_default(
     mark: ScalarExpr,
     value: ScalarExpr,

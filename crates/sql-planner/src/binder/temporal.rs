@@ -25,7 +25,8 @@ use crate::plan::versions::{hides_versions, projected_table, row_key, unique_key
 use crate::plan::{Column, Node, Plan, PlanRef, Schema, all_columns};
 
 impl Binder<'_> {
-    /// Binds a temporal join with `relation`, as of a time attribute of `left`.
+    /// Binds a temporal join with `relation`. Its FOR SYSTEM_TIME AS OF clause names a time attribute of
+    /// `left`.
     pub(super) fn temporal_join(
         &mut self,
         left: Plan,
@@ -53,15 +54,15 @@ impl Binder<'_> {
         let time = self.version_time(version, relation, scope, &right_scope)?;
         let mut scope = scope.join(&right_scope);
         let mut condition = self.join_condition(on, &scope)?;
-        let width = left.schema.len();
+        let left_column_count = left.schema.len();
         let event_time = time.filter(|time| left.schema[*time].is_event_time());
         let is_lookup = event_time.is_none() && projected_table(&right).is_some();
         if !is_lookup {
-            condition.extend(narrowed_keys(&right, &condition, width));
+            condition.extend(narrowed_keys(&right, &condition, left_column_count));
         }
 
         let (left, condition) = with_key_columns(left, condition);
-        let added = left.schema.len() - width;
+        let added = left.schema.len() - left_column_count;
         let right = if is_lookup || event_time.is_some() { right } else { with_constant_time(right) };
         let mut schema: Schema = left.schema.clone();
         schema.extend(right.schema.iter().map(|c| {
@@ -91,7 +92,7 @@ impl Binder<'_> {
         let mut plan = Plan { node, schema };
         if plan.schema.len() > scope.schema.len() {
             let mut projection = all_columns(&plan.schema);
-            projection.drain(width..width + added);
+            projection.drain(left_column_count..left_column_count + added);
             projection.truncate(scope.schema.len());
             let names = scope.schema.iter().map(|c| c.name.clone()).collect();
             plan = plan.calc(None, projection, names);
@@ -139,16 +140,16 @@ impl Binder<'_> {
     }
 }
 
-/// Equalities on those primary key columns that the condition compares only after widening them, as in
-/// `BIGINT = INT`.
-fn narrowed_keys(right: &Plan, condition: &[ScalarExpr], width: usize) -> Vec<ScalarExpr> {
+/// Derives an equality for each primary key column that the condition compares only through a widening cast,
+/// as in `BIGINT = INT`.
+fn narrowed_keys(right: &Plan, condition: &[ScalarExpr], left_column_count: usize) -> Vec<ScalarExpr> {
     let is_compared = |column: usize| {
         let is_column =
-            |arg: &ScalarExpr| matches!(arg, ScalarExpr::Column { index, .. } if *index == width + column);
+            |arg: &ScalarExpr| matches!(arg, ScalarExpr::Column { index, .. } if *index == left_column_count + column);
         let equalities = condition.iter().filter(|c| matches!(c, ScalarExpr::Call { function: "=", .. }));
         equalities.flat_map(ScalarExpr::children).any(is_column)
     };
-    let narrowed = condition.iter().filter_map(|condition| narrowed_equality(condition, width));
+    let narrowed = condition.iter().filter_map(|condition| narrowed_equality(condition, left_column_count));
     let narrowed: Vec<_> = narrowed.filter(|(column, _)| !is_compared(*column)).collect();
     if narrowed.is_empty() {
         return Vec::new();
@@ -157,14 +158,14 @@ fn narrowed_keys(right: &Plan, condition: &[ScalarExpr], width: usize) -> Vec<Sc
     narrowed.into_iter().filter(|(column, _)| key.contains(column)).map(|(_, equality)| equality).collect()
 }
 
-/// Whether `condition` equates a right column with an expression of the `width` left columns.
-fn is_lookup_equality(condition: &ScalarExpr, width: usize) -> bool {
+/// Whether `condition` equates a right column with an expression of the `left_column_count` left columns.
+fn is_lookup_equality(condition: &ScalarExpr, left_column_count: usize) -> bool {
     match condition {
         ScalarExpr::Call { function: "=", args, .. } => match args.as_slice() {
             [a, b] => {
                 let is_right_column =
-                    |e: &ScalarExpr| matches!(e, ScalarExpr::Column { index, .. } if *index >= width);
-                let reads_only_left = |e: &ScalarExpr| e.columns().iter().all(|i| *i < width);
+                    |e: &ScalarExpr| matches!(e, ScalarExpr::Column { index, .. } if *index >= left_column_count);
+                let reads_only_left = |e: &ScalarExpr| e.columns().iter().all(|i| *i < left_column_count);
                 (is_right_column(a) && reads_only_left(b)) || (is_right_column(b) && reads_only_left(a))
             }
             _ => false,
@@ -176,14 +177,14 @@ fn is_lookup_equality(condition: &ScalarExpr, width: usize) -> bool {
 /// Appends to the left input a column for each expression that is compared with a right column. Returns that
 /// plan, and the condition rewritten to use the new columns.
 fn with_key_columns(left: Plan, condition: Vec<ScalarExpr>) -> (Plan, Vec<ScalarExpr>) {
-    let width = left.schema.len();
+    let left_column_count = left.schema.len();
 
     let is_key = |key: &ScalarExpr, other: &ScalarExpr| {
         let columns = key.columns();
         !matches!(key, ScalarExpr::Column { .. })
             && !columns.is_empty()
-            && columns.iter().all(|i| *i < width)
-            && matches!(other, ScalarExpr::Column { index, .. } if *index >= width)
+            && columns.iter().all(|i| *i < left_column_count)
+            && matches!(other, ScalarExpr::Column { index, .. } if *index >= left_column_count)
     };
 
     let key_of = |condition: &ScalarExpr| match condition {
@@ -197,9 +198,9 @@ fn with_key_columns(left: Plan, condition: Vec<ScalarExpr>) -> (Plan, Vec<Scalar
 
     let keys: Vec<ScalarExpr> = condition.iter().filter_map(key_of).collect();
     let (left, positions) = left.with_columns(&keys);
-    let added = left.schema.len() - width;
+    let added = left.schema.len() - left_column_count;
 
-    let shifted = |c: &ScalarExpr| c.remap_columns(&|i| if i < width { i } else { i + added });
+    let shifted = |c: &ScalarExpr| c.remap_columns(&|i| if i < left_column_count { i } else { i + added });
     let all = all_columns(&left.schema);
     let mut positions = positions.into_iter();
 
@@ -207,7 +208,7 @@ fn with_key_columns(left: Plan, condition: Vec<ScalarExpr>) -> (Plan, Vec<Scalar
         .iter()
         .map(|c| match (key_of(c), c) {
             (Some(key), ScalarExpr::Call { function, args, data_type }) => {
-                let position = positions.next().unwrap_or(width);
+                let position = positions.next().unwrap_or(left_column_count);
                 let key_column = |arg: &ScalarExpr| {
                     if *arg == key { all[position].clone() } else { shifted(arg) }
                 };
@@ -220,12 +221,12 @@ fn with_key_columns(left: Plan, condition: Vec<ScalarExpr>) -> (Plan, Vec<Scalar
     (left, condition)
 }
 
-/// Checks that the right input supports lookups by this condition. `width` is the number of left columns.
-/// `spans` has the source locations of the table and of the condition.
+/// Checks that the right input supports lookups by this condition. `spans` has the source locations of the
+/// table and of the condition.
 fn check_lookup(
     right: &Plan,
     condition: &[ScalarExpr],
-    width: usize,
+    left_column_count: usize,
     spans: (Span, Span),
 ) -> Result<(), SqlError> {
     let Some(table) = projected_table(right) else {
@@ -244,8 +245,8 @@ fn check_lookup(
         ));
     }
 
-    if condition.iter().any(|conjunct| is_lookup_equality(conjunct, width))
-        || lookup_keys(condition.to_vec(), width).is_some()
+    if condition.iter().any(|conjunct| is_lookup_equality(conjunct, left_column_count))
+        || lookup_keys(condition.to_vec(), left_column_count).is_some()
     {
         return Ok(());
     }
@@ -332,7 +333,8 @@ fn with_constant_time(view: Plan) -> Plan {
     view.calc(None, projection, names)
 }
 
-/// A processing-time join with the final rows of a view, whose last column is from [`with_constant_time`].
+/// Builds a processing-time join with the final rows of a view. The view's last column must come from
+/// [`with_constant_time`].
 fn with_final_rows(
     left: Plan,
     right: Plan,
@@ -359,7 +361,7 @@ fn with_final_rows(
     Ok(Node::TemporalJoin { left, right, kind, condition, left_time, right_time, key })
 }
 
-/// Checks that the condition has an equality on each column of the right's `key`.
+/// Checks that the condition has an equality on each column of the right table's `key`.
 fn check_key_is_joined(
     left: &Plan,
     right: &Plan,

@@ -19,7 +19,8 @@ use crate::plan::{Plan, Table};
 const CONNECTOR: &str = "iceberg";
 const AS_OF_OPTION: &str = "as-of-timestamp";
 
-/// The expression after AS OF, unless it refers to a time attribute, as that of a temporal join does.
+/// The time travel expression after AS OF. Returns `None` if it refers to a time attribute, as in a temporal
+/// join.
 pub(super) fn point_in_time(version: &TableVersion) -> Option<&Expr> {
     let TableVersion::ForSystemTimeAsOf(expr) = version else { return None };
     let attribute = walk::expressions(expr, |part: &Expr| match part {

@@ -51,7 +51,8 @@ impl Binder<'_> {
             ));
         }
 
-        // A relation that may read the left row is joined first, and filtered afterwards.
+        // A relation that may be lateral is joined first, and the USING condition is applied afterwards as a
+        // filter.
         let is_lateral = matches!(
             relation,
             TableFactor::UNNEST { .. }

@@ -15,7 +15,7 @@ use super::{
 use crate::error::SqlError;
 use crate::parser::AlterTable;
 
-/// A view of an external catalog that has a built-in implementation, as opposed to one from a JAR.
+/// A handle to an external catalog whose implementation is built in, and does not come from a JAR.
 #[derive(Clone, Copy)]
 pub(super) struct BuiltIn<'a> {
     pub(super) external: &'a CachedExternalCatalog,

@@ -88,7 +88,7 @@ impl ObjectPath {
 pub struct CatalogSources<'a> {
     /// The directory against which a built-in catalog resolves relative paths.
     pub base_dir: &'a Path,
-    /// The session's JARs. Without them, only the built-in types exist.
+    /// The session's JARs. If `None`, only the built-in catalog types are available.
     pub jars: Option<&'a Arc<JarConnectors>>,
     /// The types for which a JAR replaces the built-in catalog (`java.catalogs`).
     pub forced_types: &'a [String],

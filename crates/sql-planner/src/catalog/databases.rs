@@ -148,7 +148,7 @@ impl Catalog {
         }
 
         if let Some(external) = self.external(&path.catalog) {
-            // As in Flink, CASCADE deletes no table's files in a built-in catalog.
+            // As in Flink, CASCADE does not delete the files of tables in a built-in catalog.
             let may_cascade = drop.cascade && external.jar_backed().is_some();
             if !may_cascade && !external.tables(&path.database, span)?.is_empty() {
                 return reject("is not empty; drop its tables first");

@@ -22,7 +22,7 @@ use super::{
 use crate::error::SqlError;
 use crate::parser::{AlterTable, CreateView, DropKind, Statement, parse_statement};
 
-/// A view of an external catalog whose implementation comes from a JAR.
+/// A handle to an external catalog whose implementation comes from a JAR.
 #[derive(Clone, Copy)]
 pub(super) struct JarBacked<'a> {
     pub(super) external: &'a CachedExternalCatalog,
@@ -117,8 +117,8 @@ impl Catalog {
         self.jar_backed(catalog).is_some()
     }
 
-    /// Executes `ALTER TABLE` in a catalog from a JAR. Returns false if `name` is no table of such a catalog.
-    /// The catalog stores the types of computed columns, which `set_types` derives.
+    /// Executes `ALTER TABLE` in a JAR catalog. Returns false if `name` is not a table in such a catalog.
+    /// `set_types` derives the types of the computed columns, because the catalog stores them.
     #[doc(hidden)]
     pub fn alter_jar_table(
         &self,
@@ -162,7 +162,7 @@ impl Catalog {
 }
 
 impl CatalogTable {
-    /// Removes the options with which a table refers to its catalog from a JAR.
+    /// Removes the options that link a table to its JAR catalog.
     #[doc(hidden)]
     pub fn remove_catalog_options(&mut self) {
         self.options.retain(|(key, _)| !key.starts_with(CATALOG_OPTION_PREFIX));

@@ -83,8 +83,8 @@ pub(super) struct LazyEntry {
 }
 
 thread_local! {
-    /// The objects being parsed on this thread. They do not resolve, which stops a view that references
-    /// itself.
+    /// The objects that this thread is parsing. Lookups of these objects fail, which stops the recursion for
+    /// a view that references itself.
     static BEING_PARSED: RefCell<Vec<ObjectPath>> = const { RefCell::new(Vec::new()) };
 }
 
@@ -160,7 +160,7 @@ impl LazyEntry {
         }
     }
 
-    /// Whether this is a view that this session created and that depends on one of its catalogs.
+    /// Whether this is a view that was created in this session and depends on a session-only catalog.
     pub(super) fn needs_session(&self) -> bool {
         let object = self.parsed.get().and_then(|parsed| Some(&parsed.as_ref().ok()?.object));
         matches!(object, Some(CatalogObject::View(view)) if view.needs_session)

@@ -17,8 +17,8 @@ use crate::parser::{Drop, to_sql};
 /// Name of the connector through which jobs read a materialized table.
 pub const CONNECTOR: &str = "materialized";
 
-/// Option that lists the 1-based positions of the columns that identify a row but are not declared as a
-/// primary key.
+/// The option that lists the 1-based positions of a derived key. Such a key identifies a row, but is not
+/// declared as a primary key.
 pub const KEY: &str = "key";
 
 /// Option that holds the base directory for relative paths in the query.
@@ -55,7 +55,7 @@ pub fn key_positions(value: &str, columns: usize) -> Option<Vec<usize>> {
 }
 
 impl CatalogTable {
-    /// The table's definition for the jobs that read it, which omits the defining query.
+    /// Returns the table's definition without its defining query, for the jobs that read the table.
     #[doc(hidden)]
     pub fn for_readers(&self) -> Self {
         let mut table = self.clone();

@@ -107,7 +107,7 @@ pub struct CatalogView {
     pub columns: Vec<String>,
     /// The text of the `COMMENT` clause.
     pub comment: Option<String>,
-    /// The database in which its unqualified names are looked up.
+    /// The database in which the query's unqualified names are looked up.
     pub database: DatabasePath,
     /// Whether the view depends on a catalog other than `default_catalog`. Other sessions lack that catalog,
     /// so a cluster does not persist the view.
@@ -268,7 +268,8 @@ impl Catalog {
         object.flatten().map(Cow::Owned).ok_or_else(|| self.not_found(path, span))
     }
 
-    /// Advice for a missing table whose name differs only in case from another, or looks like a file name.
+    /// Advice for a missing table, if its name looks like a file name or differs from an existing name only
+    /// in case.
     #[doc(hidden)]
     pub fn spelling_hint(&self, path: &ObjectPath) -> Option<String> {
         let wanted = path.object.to_lowercase();

@@ -40,7 +40,8 @@ impl Storage {
 }
 
 impl CatalogTable {
-    /// Whether the definition has no options, and nothing else that only a connector could provide.
+    /// Whether this defines a plain table. That requires a definition without options, and without any clause
+    /// that needs a connector.
     #[doc(hidden)]
     pub fn is_plain(&self) -> bool {
         let has_metadata =

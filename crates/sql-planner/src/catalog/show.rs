@@ -22,7 +22,7 @@ pub struct DescribeRow {
     pub nullable: bool,
     /// The primary key that includes the column, such as `PRI(a, b)`.
     pub key: Option<String>,
-    /// `extras`: `AS expression`, `METADATA FROM 'key' VIRTUAL`.
+    /// The `extras` column, such as `AS expression` or `METADATA FROM 'key' VIRTUAL`.
     pub extras: Option<String>,
     /// The watermark expression, for the rowtime column.
     pub watermark: Option<String>,
@@ -63,7 +63,7 @@ pub(super) fn quoted_expression(expr: &Expr) -> String {
 /// Whether type names are printed in their long or short form.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum TypeNameStyle {
-    /// As `SHOW CREATE TABLE` prints them.
+    /// The full type names, as `SHOW CREATE TABLE` prints them.
     Long,
     /// The usual abbreviations, such as `STRING`.
     Short,

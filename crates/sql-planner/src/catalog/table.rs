@@ -46,14 +46,14 @@ pub enum ColumnSource {
 pub struct UniqueKey {
     /// The constraint's name. As in Flink, the default is derived from the column names.
     pub name: String,
-    /// Its columns, each physical and NOT NULL.
+    /// The key columns, which are physical and NOT NULL.
     pub columns: Vec<String>,
 }
 
 /// A table definition in the catalog.
 #[derive(Debug, Clone, PartialEq, Default)]
 pub struct CatalogTable {
-    /// Its columns, in order.
+    /// The table's columns, in order.
     pub columns: Vec<Column>,
     /// The `WATERMARK FOR` clause.
     pub watermark: Option<Watermark>,

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use crate::expr::{ScalarExpr, cast};
 use crate::plan::changelog::is_changelog;
 use crate::plan::spec::{AggregateCall, AggregateFunction};
-use crate::plan::{Column, Node, Plan, column, same};
+use crate::plan::{Column, Node, Plan, column, is_same_expr};
 use crate::udf::{UserFunction, row_of_group};
 
 /// Applies the rule to one node. Column pruning later removes the ARRAY_AGG calls that become unused.
@@ -25,7 +25,7 @@ pub(super) fn accumulate(mut plan: Plan) -> Plan {
         for expr in projection.iter_mut().chain(filter).filter(|expr| calls_udf(expr)) {
             *expr = expr.rewrite(&|expr| {
                 let (aggregation, moved_calls) = &mut *changed.borrow_mut();
-                if let Some((_, column)) = moved_calls.iter().find(|(call, _)| same(call, &expr)) {
+                if let Some((_, column)) = moved_calls.iter().find(|(call, _)| is_same_expr(call, &expr)) {
                     return column.clone();
                 }
                 let ScalarExpr::User { function, args, .. } = &expr else { return expr };

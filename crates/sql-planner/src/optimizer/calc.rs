@@ -100,12 +100,13 @@ pub(super) fn duplicated_nodes(expr: &ScalarExpr, projection: &[ScalarExpr]) -> 
 
 /// Whether a condition may be evaluated anywhere, any number of times, and on rows that the query discards.
 pub(super) fn is_movable(condition: &ScalarExpr) -> bool {
-    !is_pinned(condition) && !condition.can_fail()
+    !is_placement_sensitive(condition) && !condition.can_fail()
 }
 
-/// Whether a condition's result depends on where it is evaluated. As a join key, an equality of two floating-point
-/// columns compares their bits; as a filter, it finds NaN unequal to itself and `0.0` equal to `-0.0`.
-pub(super) fn is_pinned(condition: &ScalarExpr) -> bool {
+/// Whether a condition's result depends on where it is evaluated. An equality of two floating-point columns
+/// is an example. As a join key it compares bits. As a filter it treats NaN as unequal to itself, and `0.0`
+/// as equal to `-0.0`.
+pub(super) fn is_placement_sensitive(condition: &ScalarExpr) -> bool {
     if let ScalarExpr::Call { function: "=", args, .. } = condition
         && let [ScalarExpr::Column { data_type, .. }, ScalarExpr::Column { .. }] = args.as_slice()
         && !has_exact_equality(data_type, data_type)
@@ -115,8 +116,8 @@ pub(super) fn is_pinned(condition: &ScalarExpr) -> bool {
     !condition.is_deterministic()
 }
 
-/// Splits the conditions into those that can be pushed down and the rest. A condition can be pushed if it is
-/// deterministic, and reads at least one column and only columns for which `below` holds.
+/// Splits the conditions into those that can be pushed down and the rest. A pushable condition is
+/// deterministic, and reads at least one column. `below` must hold for all columns that it reads.
 pub(super) fn partition_pushable(
     conditions: Vec<ScalarExpr>,
     below: impl Fn(usize) -> bool,

@@ -37,13 +37,14 @@ impl Decisions {
         self.choices
     }
 
-    /// Makes the next planning a replay, so that a changed query does not reorganize the joins that it retains.
+    /// Makes the next planning a replay of the stored decisions. A changed query then does not reorder its
+    /// unchanged joins.
     pub(super) fn mark_as_planned(&mut self) {
         self.choices.entry(PLANNED.to_owned()).or_default();
     }
 
-    /// Whether a rewrite applies to the plans of a shape: always in a new job, and in a replay only if it was
-    /// applied in the first planning.
+    /// Whether `rewrite` may be applied to the plans of this shape. A new job always allows it. A replay
+    /// allows it only if the first planning applied it.
     pub(super) fn allows(&mut self, rewrite: &str, shape: &str) -> bool {
         let key = key(rewrite, shape);
         if self.is_replay {
@@ -53,8 +54,8 @@ impl Decisions {
         true
     }
 
-    /// The stored choice about `plan`, or in a new job the result of `choose`. Different plans of one shape are
-    /// numbered in the order in which the job has them.
+    /// Returns the stored choice for `plan`. For a new job, it calls `choose` instead. Different plans of the
+    /// same shape are numbered in their order of occurrence in the job.
     pub(super) fn decide(
         &mut self,
         subject: &str,

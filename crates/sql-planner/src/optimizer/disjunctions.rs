@@ -9,7 +9,7 @@
 
 use super::calc::is_movable;
 use crate::expr::{ScalarExpr, and_all, operands, or_all};
-use crate::plan::same;
+use crate::plan::is_same_expr;
 
 /// Factors the conjuncts that all branches of an OR share out of it: `(a AND b) OR (a AND c)` becomes
 /// `[a, b OR c]`.
@@ -43,14 +43,14 @@ pub(super) fn factor(condition: ScalarExpr) -> Vec<ScalarExpr> {
 }
 
 fn contains(parts: &[&ScalarExpr], wanted: &ScalarExpr) -> bool {
-    parts.iter().any(|part| same(part, wanted) || is_mirrored_equality(part, wanted))
+    parts.iter().any(|part| is_same_expr(part, wanted) || is_mirrored_equality(part, wanted))
 }
 
 fn is_mirrored_equality(a: &ScalarExpr, b: &ScalarExpr) -> bool {
     let is_equality = |expr: &ScalarExpr| matches!(expr, ScalarExpr::Call { function: "=", .. });
     is_equality(a)
         && is_equality(b)
-        && a.children().iter().zip(b.children().iter().rev()).all(|(a, b)| same(a, b))
+        && a.children().iter().zip(b.children().iter().rev()).all(|(a, b)| is_same_expr(a, b))
 }
 
 /// A condition that is true whenever `condition` is, and reads only the columns that `is_wanted` accepts.

@@ -23,7 +23,7 @@ use crate::plan::digest::digest;
 use crate::plan::join::{JoinStrategy, classify, has_exact_equality};
 use crate::plan::keys::Keys;
 use crate::plan::spec::{AggregateCall, AggregateFunction, JoinKind};
-use crate::plan::{Column, Node, Plan, PlanRef, all_columns, same};
+use crate::plan::{Column, Node, Plan, PlanRef, all_columns, is_same_expr};
 
 /// Restricts each eligible aggregation below a join to the groups that the join can match.
 pub(super) fn reduce_groups(plan: Plan, decisions: &mut Decisions) -> Plan {
@@ -69,7 +69,8 @@ fn with_reduced_input(plan: &Plan, side: usize, decisions: &mut Decisions) -> Op
     Some(rewritten)
 }
 
-/// Whether the result is independent of the order of rows, which a join changes.
+/// Whether an aggregate's result is independent of the row order. The rule requires this, because a join
+/// changes the order.
 fn is_commutative(call: &AggregateCall) -> bool {
     use AggregateFunction as F;
     matches!(call.function, F::Count | F::Sum | F::Sum0 | F::Avg | F::Min | F::Max)
@@ -118,13 +119,13 @@ impl<'p> Selection<'p> {
     /// Whether this selection contains all rows of `other`.
     fn covers(&self, other: &Self) -> bool {
         let is_implied = |condition: &ScalarExpr| {
-            condition.is_deterministic() && other.conditions.iter().any(|known| same(known, condition))
+            condition.is_deterministic() && other.conditions.iter().any(|known| is_same_expr(known, condition))
         };
         self.conditions.iter().all(is_implied) && digest(self.source) == digest(other.source)
     }
 }
 
-/// A column of a plan, whose values the upper join equates with a grouping column.
+/// Links a column of a plan to the grouping column that the upper join equates it with.
 struct KeyLink {
     column: usize,
     /// The grouping column, in the source of the aggregation's input.
@@ -157,8 +158,8 @@ fn find_reuse(plan: &Plan, links: Vec<KeyLink>, grouped: &Selection<'_>) -> Opti
     })
 }
 
-/// Reuses `plan`, if it is an inner join whose input `side` has the `grouped` rows, and whose other input has
-/// at most one row for each of their groups.
+/// Reuses `plan` as the aggregation's input, if it is an eligible inner join. The join's input `side` must
+/// have the `grouped` rows. Its other input must have at most one row per group.
 fn reuse_join(plan: &Plan, side: usize, links: &[KeyLink], grouped: &Selection<'_>) -> Option<Reuse> {
     let Node::Join { left, right, kind: JoinKind::Inner, condition, .. } = &plan.node else { return None };
     let inputs = [left, right];

@@ -114,8 +114,8 @@ impl<'a> Optimizer<'a> {
     }
 }
 
-/// Applies only the rules that all plan versions have, so that what the binder derives from the result does not
-/// depend on the version.
+/// Optimizes a plan with only the rules that all plan versions have. The properties that the binder derives
+/// from the result are therefore the same in every version.
 pub(crate) fn optimize(plan: Plan) -> Plan {
     let mut optimizer = Optimizer::new(PlanFeatures::of_version(0), BTreeMap::new(), &|_| None);
     optimizer.optimize(vec![plan]).swap_remove(0)

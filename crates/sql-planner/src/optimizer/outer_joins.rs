@@ -14,14 +14,14 @@ const STRICT_FUNCTIONS: &[&str] = &[
     "UPPER",
 ];
 
-/// The kind of join that gives the same rows as `kind` does under `filters`. The left input has `width` columns.
-pub(super) fn simplest_kind(kind: JoinKind, filters: &[ScalarExpr], width: usize) -> JoinKind {
+/// The kind of join that gives the same rows as `kind` does under `filters`.
+pub(super) fn simplest_kind(kind: JoinKind, filters: &[ScalarExpr], left_column_count: usize) -> JoinKind {
     let is_discarded =
         |is_null: &dyn Fn(usize) -> bool| filters.iter().any(|filter| rejects_nulls(filter, is_null));
     let pads_left =
-        matches!(kind, JoinKind::Right | JoinKind::Full) && !is_discarded(&|column| column < width);
+        matches!(kind, JoinKind::Right | JoinKind::Full) && !is_discarded(&|column| column < left_column_count);
     let pads_right =
-        matches!(kind, JoinKind::Left | JoinKind::Full) && !is_discarded(&|column| column >= width);
+        matches!(kind, JoinKind::Left | JoinKind::Full) && !is_discarded(&|column| column >= left_column_count);
     match (kind, pads_left, pads_right) {
         (JoinKind::Semi | JoinKind::Anti, ..) => kind,
         (_, true, true) => JoinKind::Full,
@@ -31,8 +31,8 @@ pub(super) fn simplest_kind(kind: JoinKind, filters: &[ScalarExpr], width: usize
     }
 }
 
-/// Returns an `IS NOT NULL` check for each column of a join's `input` that an outer join pads with NULLs, and
-/// in which the condition `on` rejects NULL. The input's columns start at `offset`.
+/// Returns the `IS NOT NULL` checks that the join condition `on` implies for `input`. Only columns that an
+/// outer join pads with NULLs get a check. The input's columns start at `offset`.
 pub(super) fn null_checks(on: &[ScalarExpr], input: &Plan, offset: usize) -> Vec<ScalarExpr> {
     let mut required = Vec::new();
     for condition in on.iter().filter(|condition| is_movable(condition)) {

@@ -40,7 +40,7 @@ pub(super) trait TopDownRule: Sized {
     /// Whether the demand can be met by [narrowing](Self::narrow) a plan that also serves other consumers.
     fn can_share(plan: &Plan, demand: &Self::Demand) -> bool;
 
-    /// A demand that covers all of these, or `None` if separate copies are cheaper.
+    /// Returns a demand that covers all `demands`, or `None` if separate copies of the plan are cheaper.
     fn merge(plan: &Plan, demands: &[&Self::Demand]) -> Option<Self::Demand>;
 
     /// Adapts a plan that was rewritten for the demand `applied`. `schema` has the consumer's names for the columns
@@ -53,7 +53,7 @@ struct CommonSubplan<D> {
     plan: Plan,
     /// The distinct demands of its consumers.
     demands: Vec<D>,
-    /// The demand that covers, and replaces, all demands that can share one plan.
+    /// The merged demand, which replaces all demands that can share one plan.
     merged: Option<D>,
     rewritten: Vec<(D, Plan)>,
 }
@@ -97,7 +97,8 @@ pub(super) fn apply<R: TopDownRule>(
     plans.into_iter().map(|plan| walk.adapt_root(plan)).collect()
 }
 
-/// The subplans with several consumers, by digest. A table with its projections is left out: it holds no state.
+/// The subplans with several consumers, by digest. Scans and their projections are omitted, because they hold
+/// no state.
 pub(super) fn common_subplans(plans: &[Plan]) -> BTreeMap<String, &Plan> {
     // A plan without branches, such as a lookup by key, shares nothing, so skip computing digests.
     if let [plan] = plans
@@ -185,7 +186,7 @@ impl<R: TopDownRule> Walk<'_, R> {
 }
 
 impl<D: Clone + PartialEq> CommonSubplan<D> {
-    /// Merges the demands where that is possible. Returns those that the subplan will be rewritten for.
+    /// Merges the demands where possible. Returns the demands for which the subplan will be rewritten.
     fn merge_demands<R: TopDownRule<Demand = D>>(
         &mut self,
         may_merge: &mut dyn FnMut(&Plan) -> bool,
@@ -202,7 +203,7 @@ impl<D: Clone + PartialEq> CommonSubplan<D> {
         }
     }
 
-    /// The demand for which the subplan of a consumer with `demand` is rewritten.
+    /// Maps a consumer's `demand` to the demand for which its subplan is rewritten.
     fn applied_demand<'d, R: TopDownRule<Demand = D>>(&'d self, demand: &'d D) -> &'d D {
         match &self.merged {
             Some(merged) if R::can_share(&self.plan, demand) => merged,

@@ -15,12 +15,12 @@ use super::sharing::{TopDownRule, Walk};
 use crate::expr::{ScalarExpr, conjuncts};
 use crate::plan::join::{JoinStrategy, classify, has_exact_equality};
 use crate::plan::spec::JoinKind;
-use crate::plan::{Node, Plan, PlanRef, Schema, column, same};
+use crate::plan::{Node, Plan, PlanRef, Schema, column, is_same_expr};
 
 /// The maximum number of predicates that are tracked for a relation.
 const MAX_PREDICATES: usize = 32;
 
-/// A predicate with more nodes is not copied.
+/// The maximum number of nodes in a predicate that is copied across a join key.
 const MAX_PREDICATE_NODES: usize = 2_000;
 
 pub(super) struct TransitivePredicates;
@@ -78,27 +78,28 @@ impl TopDownRule for TransitivePredicates {
     }
 }
 
-/// The predicates for each input of a join: the `demanded` ones, and those that follow from the other input.
+/// The predicates to push into each input of a join. They consist of the `demanded` predicates, and those
+/// inferred from the other input.
 fn input_predicates(
     inputs: [&PlanRef; 2],
     kind: JoinKind,
     on: &[ScalarExpr],
     mut demanded: Vec<ScalarExpr>,
 ) -> [Vec<ScalarExpr>; 2] {
-    let width = inputs[0].schema.len();
+    let left_column_count = inputs[0].schema.len();
     // A predicate is not pushed into the NULL-padded side: the matches of a removed row would be emitted with
     // NULLs instead of being dropped.
-    demanded.retain(|predicate| !is_padded(kind)[side_of(predicate, width)]);
+    demanded.retain(|predicate| !is_padded(kind)[side_of(predicate, left_column_count)]);
 
     let mut holding = predicates_of_inputs(inputs);
     holding.extend(demanded.iter().cloned());
     let copies = copy_across_keys(&holding, on);
-    let is_safe = |copy: &ScalarExpr| drops_unmatched_rows(kind)[side_of(copy, width)];
+    let is_safe = |copy: &ScalarExpr| drops_unmatched_rows(kind)[side_of(copy, left_column_count)];
 
     let mut pushed: [Vec<ScalarExpr>; 2] = Default::default();
     for predicate in demanded.into_iter().chain(copies.into_iter().filter(is_safe)) {
-        let side = side_of(&predicate, width);
-        add_distinct(&mut pushed[side], predicate.remap_columns(&|column| column - side * width));
+        let side = side_of(&predicate, left_column_count);
+        add_distinct(&mut pushed[side], predicate.remap_columns(&|column| column - side * left_column_count));
     }
     pushed
 }
@@ -108,17 +109,18 @@ fn is_padded(kind: JoinKind) -> [bool; 2] {
     [matches!(kind, JoinKind::Right | JoinKind::Full), matches!(kind, JoinKind::Left | JoinKind::Full)]
 }
 
-fn side_of(predicate: &ScalarExpr, width: usize) -> usize {
-    usize::from(predicate.columns()[0] >= width)
+fn side_of(predicate: &ScalarExpr, left_column_count: usize) -> usize {
+    usize::from(predicate.columns()[0] >= left_column_count)
 }
 
 fn add_distinct(predicates: &mut Vec<ScalarExpr>, predicate: ScalarExpr) {
-    if predicates.len() < MAX_PREDICATES && !predicates.iter().any(|known| same(known, &predicate)) {
+    if predicates.len() < MAX_PREDICATES && !predicates.iter().any(|known| is_same_expr(known, &predicate)) {
         predicates.push(predicate);
     }
 }
 
-/// Restates each predicate for the values that `on` equates with its column.
+/// Copies each predicate across the join keys. In each copy, the predicate's column is replaced by a value
+/// that `on` equates with that column.
 fn copy_across_keys(predicates: &[ScalarExpr], on: &[ScalarExpr]) -> Vec<ScalarExpr> {
     let mut copies = Vec::new();
     for condition in on {
@@ -158,10 +160,10 @@ fn substituted(predicate: &ScalarExpr, value: &ScalarExpr) -> ScalarExpr {
 
 /// The known predicates of both inputs of a join, over their concatenated columns.
 fn predicates_of_inputs([left, right]: [&PlanRef; 2]) -> Vec<ScalarExpr> {
-    let width = left.schema.len();
+    let left_column_count = left.schema.len();
     let mut predicates = cached_predicates(left);
     predicates
-        .extend(cached_predicates(right).iter().map(|predicate| predicate.remap_columns(&|at| at + width)));
+        .extend(cached_predicates(right).iter().map(|predicate| predicate.remap_columns(&|at| at + left_column_count)));
     predicates
 }
 

@@ -94,7 +94,8 @@ fn limit_sort(mut plan: Plan, limit: u64) -> Plan {
 }
 
 /// Rewrites a plan over bounded input to emit only its final rows. Aggregations of insert-only input emit
-/// each result once. With `allows_hash_joins`, so do regular joins of insert-only inputs that have no state TTL.
+/// each result once. With `allows_hash_joins`, regular joins become hash joins if their inputs are
+/// insert-only and they have no state TTL.
 pub fn final_rows(plan: Plan, allows_hash_joins: bool) -> Plan {
     settled(plan.rewrite_up(&mut |plan| emit_results_once(plan, allows_hash_joins)))
 }

@@ -92,15 +92,15 @@ pub fn needs_before(plan: &Plan, before: bool) -> bool {
     }
 }
 
-/// Whether the results of an OVER window become final as time advances: it is ordered by an ascending time
-/// attribute, and its frame has a bounded end.
+/// Whether the results of an OVER window become final as time advances. That requires an ascending order by a
+/// time attribute, and a frame with a bounded end.
 pub fn is_timed(input: &Plan, order: &[SortKey], frame: Frame) -> bool {
     let is_time = |key: &SortKey| input.schema[key.column].rowtime || input.schema[key.column].proctime;
     order.first().is_some_and(|key| is_time(key) && !key.descending) && frame.end != Bound::Unbounded
 }
 
-/// The node that is reported as the source of the plan's updates: the nearest stateful node that emits a
-/// changelog, or else the node at which the changelog starts.
+/// The node that error messages name as the source of the plan's updates. This is the nearest stateful node
+/// that emits a changelog. If there is none, it is the node at which the changelog starts.
 pub fn update_producer(plan: &Plan) -> &Plan {
     match plan.inputs().into_iter().find(|input| is_changelog(input)) {
         Some(input)

@@ -36,7 +36,7 @@ pub fn has_clock_series(plan: &Plan) -> bool {
     )
 }
 
-/// The cross join of `input` with the elements of the series, which are the last column of `schema`.
+/// Builds the cross join of `input` with the series. The last column of `schema` holds the series' elements.
 fn cross_join_series(input: PlanRef, series: ScalarExpr, schema: Schema) -> Plan {
     let element = schema[input.schema.len()..].to_vec();
     let one_row = Plan { node: Node::Values { rows: vec![Vec::new()] }, schema: Vec::new() };

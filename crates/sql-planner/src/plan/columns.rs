@@ -243,8 +243,8 @@ impl Node {
         }
     }
 
-    /// The column of the first input that must remain an event-time attribute, because the node waits for its
-    /// watermark.
+    /// The column of the first input whose watermark the node waits for, if any. That column must remain an
+    /// event-time attribute.
     pub fn waits_for(&self) -> Option<usize> {
         match self {
             Self::WindowTvf { time, .. }

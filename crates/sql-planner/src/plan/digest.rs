@@ -371,8 +371,8 @@ fn write_call(function: &str, args: &[ScalarExpr], text: &mut String) {
     text.push(']');
 }
 
-/// Marks an expression whose result was corrected after a release. It keeps the expression's digest apart from
-/// that of the expression it used to equal, and is removed before a uid is derived.
+/// Marks an expression whose result was corrected after a release. The marker distinguishes its digest from
+/// that of an expression that used to have the same result. It is removed before a uid is derived.
 const NOT_IN_UIDS: &str = "\0corrected\0";
 
 /// Appends the exact representation of a value: the bits of a float, or the unscaled integer of a decimal or

@@ -86,8 +86,8 @@ fn with_extreme(plan: &Plan, analysis: RetractionAnalysis) -> Option<Plan> {
     Some(rewritten)
 }
 
-/// The right input of a join, with its retractions made exact. The join matches them by row identity, but the
-/// aggregation that is inserted below it cannot.
+/// The right input of a join, rewritten to have exact retractions. The join can match inexact retractions by
+/// row identity, but the aggregation that is inserted below the join cannot.
 fn exact_right_input(join: &Plan, right: &PlanRef, analysis: RetractionAnalysis) -> PlanRef {
     let [_, partition] = partition_columns(join);
     let Some(identity) = analysis.of(right).identity(right, &partition) else { return right.clone() };

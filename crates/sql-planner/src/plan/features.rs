@@ -95,7 +95,8 @@ impl Feature {
         Self::ALL.iter().copied().filter(|feature| feature.rule_name().is_some())
     }
 
-    /// Whether a query that uses the feature has other results without it.
+    /// Whether the feature corrects query results, so that a query that uses it has different results without
+    /// it.
     pub fn is_correction(self) -> bool {
         matches!(self, Self::WindowFiring | Self::GroupByWindowTime | Self::ParsedTimestampPrecision)
     }

@@ -46,8 +46,8 @@ pub fn hash_join_strategy(plan: &Plan) -> Option<HashJoinStrategy> {
     Some(HashJoinStrategy { build: BuildSide { side, is_broadcast }, has_keys, not_in, ranges })
 }
 
-/// Whether `side` can be broadcast, which requires that its rows are emitted only as part of a match.
-/// Otherwise one subtask must see all their matches.
+/// Whether `side` can be broadcast. This requires that the join emits that side's rows only as part of a
+/// match. To emit a row on its own, one subtask would have to see all matches of the row.
 fn can_broadcast(kind: JoinKind, side: JoinSide) -> bool {
     match kind {
         JoinKind::Inner => true,

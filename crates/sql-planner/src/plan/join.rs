@@ -51,13 +51,13 @@ pub(crate) fn has_exact_equality(a: &DataType, b: &DataType) -> bool {
 /// Splits a join's condition into keys, time bounds and a residual. Returns `None` for other nodes.
 pub fn classify(plan: &Plan) -> Option<ClassifiedJoin> {
     let Node::Join { left, right, condition, kind, .. } = &plan.node else { return None };
-    let width = left.schema.len();
-    let (equal, residual) = equalities(condition, width);
+    let left_column_count = left.schema.len();
+    let (equal, residual) = equalities(condition, left_column_count);
     let (left_keys, right_keys): (Vec<usize>, Vec<usize>) = equal.into_iter().unzip();
     if let Some(classified) = as_window_join(left, right, &left_keys, &right_keys, &residual) {
         return Some(classified);
     }
-    if let Some((strategy, residual)) = as_interval_join(left, right, width, &residual)
+    if let Some((strategy, residual)) = as_interval_join(left, right, left_column_count, &residual)
         && !matches!(kind, JoinKind::Semi | JoinKind::Anti)
         && !crate::plan::changelog::is_changelog(left)
         && !crate::plan::changelog::is_changelog(right)
@@ -93,11 +93,11 @@ fn classify_equi_join(
 
 /// Splits a condition into pairs of equated left and right columns, and the other conjuncts. Right positions
 /// are relative to the right input.
-pub fn equalities(condition: &[ScalarExpr], width: usize) -> (Vec<(usize, usize)>, Vec<ScalarExpr>) {
+pub fn equalities(condition: &[ScalarExpr], left_column_count: usize) -> (Vec<(usize, usize)>, Vec<ScalarExpr>) {
     let mut equal = Vec::new();
     let mut others = Vec::new();
     for conjunct in condition {
-        match equality(conjunct, width) {
+        match equality(conjunct, left_column_count) {
             Some(pair) => equal.push(pair),
             None => others.push(conjunct.clone()),
         }
@@ -105,7 +105,7 @@ pub fn equalities(condition: &[ScalarExpr], width: usize) -> (Vec<(usize, usize)
     (equal, others)
 }
 
-fn equality(expr: &ScalarExpr, width: usize) -> Option<(usize, usize)> {
+fn equality(expr: &ScalarExpr, left_column_count: usize) -> Option<(usize, usize)> {
     let ScalarExpr::Call { function: "=", args, .. } = expr else { return None };
     let [
         ScalarExpr::Column { index: a, data_type: ta, .. },
@@ -117,9 +117,9 @@ fn equality(expr: &ScalarExpr, width: usize) -> Option<(usize, usize)> {
     if ta.to_arrow() != tb.to_arrow() {
         return None;
     }
-    match (*a < width, *b < width) {
-        (true, false) => Some((*a, *b - width)),
-        (false, true) => Some((*b, *a - width)),
+    match (*a < left_column_count, *b < left_column_count) {
+        (true, false) => Some((*a, *b - left_column_count)),
+        (false, true) => Some((*b, *a - left_column_count)),
         _ => None,
     }
 }
@@ -161,10 +161,10 @@ fn as_window_join(
 fn as_interval_join(
     left: &Plan,
     right: &Plan,
-    width: usize,
+    left_column_count: usize,
     conditions: &[ScalarExpr],
 ) -> Option<(JoinStrategy, Vec<ScalarExpr>)> {
-    let column = |i: usize| if i < width { &left.schema[i] } else { &right.schema[i - width] };
+    let column = |i: usize| if i < left_column_count { &left.schema[i] } else { &right.schema[i - left_column_count] };
     let are_times = |a: usize, b: usize| {
         (column(a).rowtime && column(b).rowtime) || (column(a).proctime && column(b).proctime)
     };
@@ -175,7 +175,7 @@ fn as_interval_join(
     let mut residual = Vec::new();
 
     for condition in conditions {
-        let Some((l, r, bound)) = time_bound(condition, width, &are_times) else {
+        let Some((l, r, bound)) = time_bound(condition, left_column_count, &are_times) else {
             residual.push(condition.clone());
             continue;
         };
@@ -205,18 +205,18 @@ enum Bound {
 /// Converts `left.time + x <= right.time + y` to a bound on `left.time - right.time`.
 fn time_bound(
     condition: &ScalarExpr,
-    width: usize,
+    left_column_count: usize,
     are_times: &dyn Fn(usize, usize) -> bool,
 ) -> Option<(usize, usize, Bound)> {
     let ScalarExpr::Call { function, args, .. } = condition else { return None };
     let [a, b] = args.as_slice() else { return None };
     let (a, a_offset) = column_with_offset(a)?;
     let (b, b_offset) = column_with_offset(b)?;
-    if !are_times(a, b) || (a < width) == (b < width) {
+    if !are_times(a, b) || (a < left_column_count) == (b < left_column_count) {
         return None;
     }
 
-    // a - b  <op>  b_offset - a_offset
+    // Move the offsets to the right-hand side: `a - b <op> b_offset - a_offset`.
     let limit = b_offset.checked_sub(a_offset)?;
     let bound = match *function {
         "<=" => Bound::AtMost(limit),
@@ -225,15 +225,15 @@ fn time_bound(
         ">" => Bound::AtLeast(limit.checked_add(1)?),
         _ => return None,
     };
-    if a < width {
-        return Some((a, b - width, bound));
+    if a < left_column_count {
+        return Some((a, b - left_column_count, bound));
     }
 
     let mirrored = match bound {
         Bound::AtMost(ms) => Bound::AtLeast(ms.checked_neg()?),
         Bound::AtLeast(ms) => Bound::AtMost(ms.checked_neg()?),
     };
-    Some((b, a - width, mirrored))
+    Some((b, a - left_column_count, mirrored))
 }
 
 /// Splits an expression into a column and a constant offset in milliseconds.

@@ -8,7 +8,7 @@ use arrow::datatypes::DataType as ArrowType;
 use super::join::{JoinStrategy, classify};
 use super::join_keys::{computed_keys, side_of};
 use super::spec::JoinSide;
-use super::{Node, Plan, same};
+use super::{Node, Plan, is_same_expr};
 use crate::expr::ScalarExpr;
 use crate::integer_columns::is_integer_like;
 
@@ -33,8 +33,9 @@ pub fn residual_conditions(plan: &Plan) -> Vec<ScalarExpr> {
     residual.or_else(|| Some(classify(plan)?.residual)).unwrap_or_default()
 }
 
-/// The values by which a streaming regular join indexes each input. There are none if its condition can fail: a
-/// deferred error is cancelled only if the retraction is tested against the same rows as the insertion was.
+/// The values by which a streaming regular join indexes each input. A join whose condition can fail gets no
+/// index. A deferred error is cancelled only if the retraction is tested against the same rows as the
+/// insertion, and an index would skip rows.
 pub fn streaming_ranges(plan: &Plan) -> [Vec<BoundedValue>; 2] {
     let Node::Join { left, .. } = &plan.node else { return Default::default() };
     let residual = residual_conditions(plan);
@@ -101,7 +102,7 @@ impl IndexedInput {
 
             let is_upper = function.starts_with('<') == is_indexed_first;
             let bound = ValueBound { limit: probe, is_upper, is_strict: !function.ends_with('=') };
-            match values.iter_mut().find(|known| same(&known.value, &indexed)) {
+            match values.iter_mut().find(|known| is_same_expr(&known.value, &indexed)) {
                 Some(known) => known.bounds.push(bound),
                 None => values.push(BoundedValue { value: indexed, bounds: vec![bound] }),
             }

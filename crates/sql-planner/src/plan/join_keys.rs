@@ -11,7 +11,7 @@ use streamkeeper_types::schema::TypeKind;
 use super::hash_join::hash_join_strategy;
 use super::join::{JoinStrategy, classify, equalities};
 use super::spec::JoinKind;
-use super::{Node, Plan, same};
+use super::{Node, Plan, is_same_expr};
 use crate::expr::types::{is_approximate, is_integer};
 use crate::expr::{ScalarExpr, and_all, call, cast, literal_int, literal_null, operands};
 
@@ -39,8 +39,8 @@ pub fn computed_keys(plan: &Plan) -> Option<JoinKeys> {
     match &plan.node {
         Node::Join { left, right, .. } => {
             let join = classify(plan)?;
-            let width = left.schema.len();
-            let mut found = extract_keys(join.residual, width, !join.left_keys.is_empty(), Some)?;
+            let left_column_count = left.schema.len();
+            let mut found = extract_keys(join.residual, left_column_count, !join.left_keys.is_empty(), Some)?;
             for (side, (input, columns)) in
                 [(left, join.left_keys), (right, join.right_keys)].iter().enumerate()
             {
@@ -51,30 +51,31 @@ pub fn computed_keys(plan: &Plan) -> Option<JoinKeys> {
         // A lookup can use only plain columns as keys, and a computed key forces the whole table to be
         // cached. So derive keys only if the condition has no column equality.
         Node::LookupJoin { input, condition, .. } => {
-            let width = input.schema.len();
-            let (equal, residual) = equalities(condition, width);
-            if equal.is_empty() { lookup_keys(residual, width) } else { None }
+            let left_column_count = input.schema.len();
+            let (equal, residual) = equalities(condition, left_column_count);
+            if equal.is_empty() { lookup_keys(residual, left_column_count) } else { None }
         }
         _ => None,
     }
 }
 
 /// The computed keys of a lookup join. They are columns of the table where possible.
-pub fn lookup_keys(conditions: Vec<ScalarExpr>, width: usize) -> Option<JoinKeys> {
+pub fn lookup_keys(conditions: Vec<ScalarExpr>, left_column_count: usize) -> Option<JoinKeys> {
     let by_column = |pair: KeyPair| match move_cast_to_left_key(&pair.sides) {
         Some(sides) => Some(KeyPair { sides, is_exact: false }),
         None => matches!(pair.sides[1], ScalarExpr::Column { .. }).then_some(pair),
     };
-    extract_keys(conditions.clone(), width, false, by_column)
-        .or_else(|| extract_keys(conditions, width, false, Some))
+    extract_keys(conditions.clone(), left_column_count, false, by_column)
+        .or_else(|| extract_keys(conditions, left_column_count, false, Some))
 }
 
-/// For `left = CAST(column AS wider integer)`: the right column, and `CAST(left AS its type) = column`. The
-/// new condition is weaker, because the cast wraps.
-pub(crate) fn narrowed_equality(condition: &ScalarExpr, width: usize) -> Option<(usize, ScalarExpr)> {
+/// Moves the cast in `left = CAST(column AS wider integer)` to the left operand. Returns the right column's
+/// position and the condition `CAST(left AS column type) = column`. The new condition is weaker, because the
+/// cast wraps on overflow.
+pub(crate) fn narrowed_equality(condition: &ScalarExpr, left_column_count: usize) -> Option<(usize, ScalarExpr)> {
     let ScalarExpr::Call { function: "=", .. } = condition else { return None };
-    let sides = move_cast_to_left_key(&key_pair(condition, width)?.sides)?;
-    let column = *sides[1].columns().first()? - width;
+    let sides = move_cast_to_left_key(&key_pair(condition, left_column_count)?.sides)?;
+    let column = *sides[1].columns().first()? - left_column_count;
     Some((column, call("=", sides.into()).ok()?))
 }
 
@@ -135,23 +136,23 @@ fn has_few_rows(plan: &Plan) -> bool {
 /// accept. An expression that can fail therefore becomes a key only if the join has no other.
 fn extract_keys(
     mut conditions: Vec<ScalarExpr>,
-    width: usize,
+    left_column_count: usize,
     has_keys: bool,
     choose: impl Fn(KeyPair) -> Option<KeyPair>,
 ) -> Option<JoinKeys> {
-    let candidate = |condition: &ScalarExpr| key_pair(condition, width).and_then(&choose);
+    let candidate = |condition: &ScalarExpr| key_pair(condition, left_column_count).and_then(&choose);
     let infallible = conditions.iter().enumerate().filter(|(_, condition)| !can_fail(condition));
     let mut found: Vec<_> =
         infallible.filter_map(|(at, condition)| Some((at, candidate(condition)?))).collect();
     if found.is_empty() && !has_keys {
-        found.extend(first_guarded_key(&conditions, width, candidate));
+        found.extend(first_guarded_key(&conditions, left_column_count, candidate));
     }
 
     for (at, _) in found.iter().rev().filter(|(_, pair)| pair.is_exact) {
         conditions.remove(*at);
     }
 
-    let split = |(_, KeyPair { sides: [left, right], .. })| (left, right.remap_columns(&|at| at - width));
+    let split = |(_, KeyPair { sides: [left, right], .. })| (left, right.remap_columns(&|at| at - left_column_count));
     let (left, right): (Vec<_>, Vec<_>) = found.into_iter().map(split).unzip();
     (!left.is_empty()).then_some(JoinKeys { keys: [left, right], residual: conditions })
 }
@@ -161,17 +162,17 @@ fn can_fail(condition: &ScalarExpr) -> bool {
     condition.children().iter().any(ScalarExpr::is_guarded_as_join_key)
 }
 
-/// The first key, provided that each condition before it reads only one input. A key expression that can fail
-/// is guarded by those conditions, and is NULL for the rows that they reject.
+/// Extracts the first key, provided that each condition before it reads only one input. If the key expression
+/// can fail, those conditions guard it. The key is then NULL for the rows that they reject.
 fn first_guarded_key(
     conditions: &[ScalarExpr],
-    width: usize,
+    left_column_count: usize,
     candidate: impl Fn(&ScalarExpr) -> Option<KeyPair>,
 ) -> Option<(usize, KeyPair)> {
     let mut guards = [Vec::new(), Vec::new()];
     for (at, condition) in conditions.iter().enumerate() {
         let Some(mut pair) = candidate(condition) else {
-            guards[side_of(condition, width)?].push(condition.clone());
+            guards[side_of(condition, left_column_count)?].push(condition.clone());
             continue;
         };
         for (key, guards) in pair.sides.iter_mut().zip(guards) {
@@ -186,16 +187,16 @@ fn first_guarded_key(
 }
 
 /// The input that a deterministic expression reads, if it reads exactly one.
-pub(super) fn side_of(expr: &ScalarExpr, width: usize) -> Option<usize> {
+pub(super) fn side_of(expr: &ScalarExpr, left_column_count: usize) -> Option<usize> {
     let columns = expr.columns();
-    let first = *columns.first()? >= width;
-    let last = *columns.last()? >= width;
+    let first = *columns.first()? >= left_column_count;
+    let last = *columns.last()? >= left_column_count;
     (first == last && expr.is_deterministic()).then_some(usize::from(first))
 }
 
-/// The key of a disjunction whose every branch implies it, as in `(a = b AND x) OR (a = b AND y)` or
+/// The key that every branch of a disjunction implies, as in `(a = b AND x) OR (a = b AND y)` or
 /// `a = b OR (a IS NULL AND b IS NULL)`.
-fn key_of_disjunction(condition: &ScalarExpr, width: usize) -> Option<KeyPair> {
+fn key_of_disjunction(condition: &ScalarExpr, left_column_count: usize) -> Option<KeyPair> {
     let branches: Vec<_> =
         operands("OR", condition).into_iter().map(|branch| operands("AND", branch)).collect();
     // Take the candidates from the first branch with an equality. A branch of NULL tests has none.
@@ -204,9 +205,9 @@ fn key_of_disjunction(condition: &ScalarExpr, width: usize) -> Option<KeyPair> {
         let (_, a, b) = equality(candidate)?;
         let function_in = |branch: &[&ScalarExpr]| {
             let mut equalities = branch.iter().filter_map(|part| equality(part));
-            let equal = equalities.find(|(_, x, y)| same(a, x) && same(b, y) || same(a, y) && same(b, x));
+            let equal = equalities.find(|(_, x, y)| is_same_expr(a, x) && is_same_expr(b, y) || is_same_expr(a, y) && is_same_expr(b, x));
             let is_null = |operand: &ScalarExpr| {
-                branch.iter().any(|part| matches!(part, ScalarExpr::Call { function: "IS NULL", args, .. } if same(&args[0], operand)))
+                branch.iter().any(|part| matches!(part, ScalarExpr::Call { function: "IS NULL", args, .. } if is_same_expr(&args[0], operand)))
             };
             equal.map(|(function, ..)| function).or_else(|| (is_null(a) && is_null(b)).then_some(NULL_SAFE_EQUALS))
         };
@@ -216,7 +217,7 @@ fn key_of_disjunction(condition: &ScalarExpr, width: usize) -> Option<KeyPair> {
         if function != "=" && (is_approximate(&a.data_type().kind) || a.data_type().to_arrow().is_nested()) {
             return None;
         }
-        let pair = key_pair(&call(function, vec![a.clone(), b.clone()]).ok()?, width)?;
+        let pair = key_pair(&call(function, vec![a.clone(), b.clone()]).ok()?, left_column_count)?;
         Some(KeyPair { is_exact: false, ..pair })
     })
 }
@@ -230,13 +231,13 @@ fn equality(condition: &ScalarExpr) -> Option<(&'static str, &ScalarExpr, &Scala
     Some((function, a, b))
 }
 
-fn key_pair(condition: &ScalarExpr, width: usize) -> Option<KeyPair> {
+fn key_pair(condition: &ScalarExpr, left_column_count: usize) -> Option<KeyPair> {
     if matches!(condition, ScalarExpr::Call { function: "OR", .. }) {
-        return key_of_disjunction(condition, width);
+        return key_of_disjunction(condition, left_column_count);
     }
 
     let (function, a, b) = equality(condition)?;
-    let (left, right) = match (side_of(a, width)?, side_of(b, width)?) {
+    let (left, right) = match (side_of(a, left_column_count)?, side_of(b, left_column_count)?) {
         (0, 1) => (a, b),
         (1, 0) => (b, a),
         _ => return None,

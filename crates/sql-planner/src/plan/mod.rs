@@ -239,7 +239,8 @@ pub enum Node {
         frame: Frame,
         /// The number of decimal places in the offsets of `frame`: `1.5 PRECEDING` is -15 with a scale of 1.
         frame_scale: u8,
-        /// Replaces `frame`, which then covers the whole partition.
+        /// A PostgreSQL-only frame. If it is set, it takes precedence, and `frame` covers the whole
+        /// partition.
         extended_frame: Option<spec::ExtendedFrame>,
         calls: Vec<AggregateCall>,
     },
@@ -298,8 +299,8 @@ pub enum Node {
         table: PlanRef,
         kind: JoinKind,
         condition: Vec<ScalarExpr>,
-        /// The input's key, by which results are stored so that they are retracted as they were emitted. If
-        /// empty, a retraction is looked up like any other row.
+        /// The input key under which the join stores its results, so that it can retract exactly the rows
+        /// that it emitted. If the key is empty, a retraction is looked up like any other row.
         stored_by: Vec<usize>,
     },
     /// MATCH_RECOGNIZE, which emits the partition columns followed by the measures.
@@ -317,15 +318,16 @@ pub enum Node {
     /// FROM_CHANGELOG or TO_CHANGELOG. Takes row kinds from the op codes in the column `read`, and removes
     /// that column. Without `read`, prepends a column of op codes.
     ChangeCodes { input: PlanRef, read: Option<usize>, codes: OpMapping },
-    /// Forwards its input, which the optimizer does not specialize for each consumer. All copies of the node
-    /// therefore stay identical and are computed once, so they agree even if the input is nondeterministic.
+    /// Forwards its input unchanged, and keeps the optimizer from specializing that input for each consumer.
+    /// All copies of the node stay identical and are computed once. They therefore agree even if the input is
+    /// nondeterministic.
     Shared { input: PlanRef },
     /// The rows of the input, with each retraction replaced by the stored row that it retracts. It is added
     /// after optimization, by [`retractions::rewrite`].
     ExactRetractions { input: PlanRef, identity: RowIdentity },
-    /// Completes each row of the first input with its match from each of the others, in a [`star_join`]. `key` is
-    /// an upsert key of the first input. The rows of another input have that key, then the columns of the first
-    /// input that `references` lists for it, and then the columns to append.
+    /// The multi-way join of a [`star_join`]. It extends each row of the first input, the fact, with its
+    /// match from each other input. `key` is an upsert key of the fact. Every other input has three groups of
+    /// columns: that key, the fact columns that `references` lists for the input, and the columns to append.
     MultiJoin { inputs: Vec<PlanRef>, key: Vec<usize>, references: Vec<Vec<usize>>, ttl: Option<Duration> },
     /// All rows of all inputs.
     Union { inputs: Vec<PlanRef> },
@@ -371,7 +373,8 @@ impl Plan {
             }
             _ => expr,
         };
-        // The copy of a `window_time` still names its window, so grouping by it does not split the window.
+        // A copy of `window_time` retains its window property, so grouping by the copy does not split the
+        // window.
         let window = |expr: &ScalarExpr| match expr {
             ScalarExpr::Column { index, .. } => self.schema[*index].window,
             _ => None,
@@ -415,7 +418,7 @@ impl Plan {
         let mut projection = all_columns(&self.schema);
         let mut positions = Vec::with_capacity(exprs.len());
         for expr in exprs {
-            let found = projection.iter().position(|p| same(p, expr));
+            let found = projection.iter().position(|p| is_same_expr(p, expr));
             positions.push(found.unwrap_or_else(|| {
                 projection.push(expr.clone());
                 projection.len() - 1
@@ -553,7 +556,7 @@ impl Node {
 }
 
 /// Whether two expressions are equal, ignoring column names.
-pub(crate) fn same(a: &ScalarExpr, b: &ScalarExpr) -> bool {
+pub(crate) fn is_same_expr(a: &ScalarExpr, b: &ScalarExpr) -> bool {
     let nameless = |e: &ScalarExpr| {
         e.rewrite(&|node| match node {
             ScalarExpr::Column { index, data_type, .. } => {

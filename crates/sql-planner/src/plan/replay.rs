@@ -12,8 +12,8 @@ use super::spec::{AggregateCall, AggregateFunction, JoinKind};
 use super::versions::unique_key;
 use super::{Node, Plan, Table};
 
-/// Whether a replay after a failure, without mini-batch, emits every value of the columns `key` that the
-/// failed attempt emitted.
+/// Whether a replay after a failure emits every `key` value that the failed attempt emitted. The analysis
+/// assumes that mini-batch is disabled.
 pub fn is_replay_safe(plan: &Plan, key: &[usize]) -> bool {
     if !is_changelog(plan) {
         return true;
@@ -53,14 +53,15 @@ pub fn is_replay_safe(plan: &Plan, key: &[usize]) -> bool {
     }
 }
 
-/// Whether the table's source re-reads each change after a restore. The other sources compare their state
-/// with the current rows, or are registered streams, whose behaviour is unknown.
+/// Whether the table's source re-reads each change after a restore. This is false for a source that instead
+/// compares its state with the current rows. It is also false for a registered stream, whose behaviour is
+/// unknown.
 fn replays_changes(table: &Table) -> bool {
     let is_zookeeper = table.options.get("connector").is_some_and(|connector| connector == "zookeeper");
     !is_zookeeper && !table.is_materialized() && table.stream.is_none()
 }
 
-/// Whether inserts that change a group's result in one order change it in every order. This matters because
+/// Whether the order of inserts is irrelevant to whether they change a group's result. This matters because
 /// an unchanged result is not emitted. A rounded average, for example, can change in one order and stay
 /// constant in another.
 fn changes_regardless_of_order(calls: &[AggregateCall]) -> bool {

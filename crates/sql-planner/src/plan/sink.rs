@@ -9,7 +9,7 @@ use streamkeeper_dataflow::results::Results;
 use super::{Plan, Table};
 use crate::parser::OnConflict;
 
-/// One INSERT: rows of `plan` into `table`. The plan's columns are the table's physical columns.
+/// A planned INSERT of the rows of `plan` into `table`. The plan's columns are the table's physical columns.
 #[derive(Debug, Clone)]
 pub struct SinkPlan {
     pub table: Arc<Table>,
@@ -33,7 +33,7 @@ pub struct SinkPlan {
 pub enum ResultDestination {
     /// A consumer in this process, which receives the rows of all subtasks.
     Consumer(CollectSink),
-    /// Like `Consumer`, but it needs only the final rows, if the query has them.
+    /// Like `Consumer`, but the consumer needs only the final rows of a query that has a final result.
     Reader(CollectSink),
     /// A client that fetches the rows from the process that runs the sink's only subtask.
     Client(Results),

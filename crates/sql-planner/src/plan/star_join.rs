@@ -29,8 +29,8 @@ use super::spec::JoinKind;
 use super::{Column, JoinAlgorithm, Node, Plan, PlanRef, Schema, all_columns, column, join_schema};
 use crate::expr::{ScalarExpr, call, literal_boolean};
 
-/// The plan decision that disables the star join rewrite for a job. It is made for a job that starts with a
-/// state TTL, because only a chain of joins can still join the retraction of an expired row.
+/// The plan decision that disables the star join rewrite for a job. The planner records it for a job that
+/// starts with a state TTL, because only a chain of joins can join the retraction of an expired row.
 pub const CHAINS_DECISION: &str = "chains";
 
 /// Minimum number of joins in a chain that is rewritten. A shorter chain stores little more than the star
@@ -87,7 +87,8 @@ enum Origin {
     Dimension { index: usize, column: usize },
 }
 
-/// A chain of joins whose conditions read, besides their right input, only the columns of the first left input.
+/// A chain of joins that forms a star. Each join condition reads only the fact table, which is the first left
+/// input, and the join's own right input.
 struct Star {
     fact: PlanRef,
     key: Vec<usize>,
@@ -99,15 +100,17 @@ struct Star {
 }
 
 struct Dimension {
-    /// The left join of the fact's key and reference with the dimension.
+    /// The left join of the dimension with a projection of the fact table. The projection has only the fact's
+    /// key and its foreign key columns, `reference`.
     narrow_join: Plan,
     reference: Vec<usize>,
-    /// If set, the last column of `narrow_join` is a marker, which is NULL if there is no match.
+    /// Whether the original join is an inner join. If so, the last column of `narrow_join` is a marker that
+    /// is NULL if there is no match.
     is_inner: bool,
 }
 
 impl Star {
-    /// The longest star whose last join is `plan`, or the input of its projection.
+    /// Finds the longest star that ends in `plan`. If `plan` is a projection, the star ends in its input.
     fn ending_in(plan: &Plan, is_shared: &dyn Fn(&Plan) -> bool) -> Option<Self> {
         let below = |input: &Plan| if is_shared(input) { None } else { Self::ending_in(input, is_shared) };
         match &plan.node {
@@ -187,7 +190,8 @@ impl Star {
         Some(self)
     }
 
-    /// Makes the narrow joins read the references from a node that retracts them as they were added.
+    /// Inserts a node that stores the fact's foreign key columns, and makes the narrow joins read from it.
+    /// Retractions then have exactly the values that were inserted.
     fn store_references(&mut self) {
         let references: BTreeSet<usize> =
             self.dimensions.iter().flat_map(|dimension| &dimension.reference).copied().collect();
@@ -291,7 +295,8 @@ fn without_attributes(column: &Column) -> Column {
     Column::new(&column.name, column.data_type.clone())
 }
 
-/// Whether a join adds columns to a changelog and, as far as the plan shows, discards few of its rows.
+/// Whether a join acts as a dimension lookup. Such a join adds columns to a changelog, and appears to discard
+/// few rows.
 fn is_lookup(plan: &Plan) -> bool {
     let Node::Join { left, right, kind, condition, algorithm: JoinAlgorithm::Streaming, .. } = &plan.node
     else {

@@ -21,7 +21,7 @@ pub const CHANGES: &str = "changes";
 /// A resolved table.
 #[derive(Debug, Clone)]
 pub struct Table {
-    /// Catalog, database, name.
+    /// The table's catalog, database and name.
     pub path: [String; 3],
     /// All columns in the order of the DDL.
     pub columns: Vec<TableColumn>,
@@ -147,8 +147,9 @@ impl Table {
         self.jar.as_ref().map_or_else(|| gives_upserts(&self.options), |jar| jar.gives_upserts())
     }
 
-    /// Whether a snapshot that resumes after a failure lacks the old values of the rows that have changed
-    /// since. For a deleted row it inserts and deletes a placeholder, which is NULL outside the primary key.
+    /// Whether a snapshot that resumes after a failure lacks the old values of the rows that have changed in
+    /// the meantime. For a deleted row, such a source inserts and then deletes a placeholder row, whose
+    /// non-key columns are NULL.
     pub fn resumes_without_old_rows(&self) -> bool {
         self.connector() == "postgres-cdc" && self.gives_upserts()
     }

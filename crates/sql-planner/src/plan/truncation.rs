@@ -61,7 +61,7 @@ impl Lineage {
     }
 }
 
-/// A truncating expression, and its exact form.
+/// An expression that truncates its result, with a suggested replacement that does not.
 #[derive(PartialEq)]
 struct Truncation {
     text: String,
@@ -169,7 +169,7 @@ impl TruncationFinder {
         Lineage { text, is_inferred: arg.is_inferred }
     }
 
-    /// The lineage of each measure, followed by those of the conditions.
+    /// The lineage of each measure of a pattern, followed by the lineage of each condition.
     fn pattern(&mut self, pattern: &Pattern, rows: &Plan, input: &[Lineage]) -> Vec<Lineage> {
         let conditions = pattern.conditions.iter().flatten().filter_map(|condition| match condition {
             Condition::Of(expression) => Some(expression),

@@ -30,8 +30,7 @@ pub(crate) fn unique_key(plan: &Plan) -> Option<Vec<usize>> {
     }
 }
 
-/// The columns in which the old and the new row of an update agree, so that a sink with exactly this key
-/// needs no old rows.
+/// The columns that an update never changes. A sink with exactly this key needs no UPDATE_BEFORE rows.
 pub fn update_key(plan: &Plan) -> Option<Vec<usize>> {
     match &plan.node {
         Node::Calc { input, projection, .. } => {
@@ -85,9 +84,9 @@ pub(crate) fn hides_versions(plan: &Plan) -> bool {
     }
 }
 
-/// The input from which a temporal join builds the versions of `plan`. A keep-last deduplication is removed,
-/// and its time column is returned too: the join then ignores a row that is older than its key's latest
-/// version.
+/// The input from which a temporal join builds the versions of `plan`. If `plan` is a keep-last
+/// deduplication, this is the deduplication's input, and its time column is returned too. The join then
+/// ignores rows that are older than their key's latest version.
 pub fn rows_of_versions(plan: &Plan) -> (Plan, Option<usize>) {
     match &plan.node {
         Node::Deduplicate { input, time, first: false, .. } => ((**input).clone(), Some(*time)),

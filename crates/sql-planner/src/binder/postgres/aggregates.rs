@@ -35,7 +35,7 @@ const ORDERED_AGGREGATES: &str = "array_agg string_agg percentile_cont percentil
 const REGRESSION_AGGREGATES: &str = "corr covar_pop covar_samp regr_avgx regr_avgy regr_count regr_intercept \
     regr_r2 regr_slope regr_sxx regr_sxy regr_syy";
 const BITWISE_AGGREGATES: &str = "bit_and bit_or bit_xor";
-/// The window functions that are also aggregates, which rank a hypothetical row.
+/// The window functions that can also be used as hypothetical-set aggregates.
 const HYPOTHETICAL_AGGREGATES: &str = "rank dense_rank percent_rank cume_dist";
 /// The window functions that have no frame.
 const RANKING_FUNCTIONS: &str = "row_number rank dense_rank percent_rank cume_dist ntile lag lead";
@@ -189,7 +189,8 @@ impl Call {
         self.flink_call(&format!("{}{name}", built_in::PREFIX), args)
     }
 
-    /// Counts the rows for which `condition` is true, or their distinct values of the expression `distinct`.
+    /// Builds a count of the rows for which `condition` is true. If `distinct` is set, it counts the distinct
+    /// values of that expression in those rows.
     pub(super) fn count_if(&self, condition: Expr, distinct: Option<Expr>) -> Expr {
         let treatment = distinct.is_some().then_some(DuplicateTreatment::Distinct);
         let mut count = self.flink_call("COUNT", [only_if(condition, distinct.unwrap_or_else(|| number(1)))]);
@@ -359,7 +360,7 @@ impl Binder<'_> {
         Ok(())
     }
 
-    /// As [`Call::rewritten`], with the forms that [`Binder::has_postgres_results`] enables.
+    /// Like [`Call::rewritten`], but also applies the rewrites that [`Binder::has_postgres_results`] enables.
     fn rewritten_call(
         &self,
         original: &Call,

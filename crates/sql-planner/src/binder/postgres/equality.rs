@@ -22,7 +22,7 @@ impl Binder<'_> {
         interval_length(&value).unwrap_or(value)
     }
 
-    /// `left = right`, for a comparison that the query only implies, as IN and USING do.
+    /// Binds `left = right` for an implicit comparison, such as that of IN or USING.
     pub(in crate::binder) fn equals(
         &self,
         left: ScalarExpr,
@@ -53,7 +53,8 @@ impl Binder<'_> {
         grouped
     }
 
-    /// Groups `input` by its first `width` columns, and returns these followed by the results of `calls`.
+    /// Groups `input` by its first `width` columns. The result has these columns, followed by the results of
+    /// `calls`.
     pub(in crate::binder) fn grouped_by_columns(
         &self,
         mut input: Plan,

@@ -41,8 +41,8 @@ use crate::plan::{Column, Node, Plan, all_columns};
 type Result<T> = std::result::Result<T, SqlError>;
 
 impl Binder<'_> {
-    /// Binds a top-level query in the PostgreSQL dialect. `targets` has the column types of the table that it
-    /// is inserted into, if any.
+    /// Binds a top-level query in the PostgreSQL dialect. For the query of an INSERT, `targets` has the types
+    /// of the target columns.
     pub(super) fn postgres_query(&mut self, query: &ast::Query, targets: &[TypeKind]) -> Result<Plan> {
         let before = std::mem::replace(&mut self.is_postgres, true);
         let plan = self.normalized(query).and_then(|query| self.normalized_query(&query, targets));
@@ -122,7 +122,8 @@ impl Binder<'_> {
         Ok(Plan { node: Node::Values { rows }, schema })
     }
 
-    /// Binds the operands of a set operation. In the PostgreSQL dialect they get its common column types.
+    /// Binds the operands of a set operation. In the PostgreSQL dialect, both operands are cast to their
+    /// common column types.
     pub(super) fn set_operands(
         &mut self,
         left: &ast::SetExpr,
@@ -151,8 +152,8 @@ pub fn with_interval_texts(plan: Plan, ctx: &EvalContext) -> Result<Plan> {
     with_texts(plan, ctx, is_interval)
 }
 
-/// The plan with PostgreSQL's text in place of each row that the query builds, such as `ROW(1, 2)`. The ROW
-/// types of its tables remain.
+/// Converts each record that the query constructs, such as `ROW(1, 2)`, to PostgreSQL's text format. ROW
+/// columns that come from tables are not converted.
 pub fn with_record_texts(plan: Plan, ctx: &EvalContext) -> Result<Plan> {
     let mut stored = Vec::new();
     for node in plan.nodes_with_lookups() {

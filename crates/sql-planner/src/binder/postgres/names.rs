@@ -23,7 +23,8 @@ impl bind::Scope for CaseInsensitive<'_> {
                 let whole_row = self.0.resolve(&[relation.clone(), Ident::new(WHOLE_ROW)]);
                 whole_row.map(|(row, _)| (row, 1)).map_err(|_| error)
             }
-            // Only a row has fields, so the first part names a relation of an enclosing query.
+            // This column is not a ROW, so it has no fields. The first part must therefore name a relation of
+            // an enclosing query.
             (Ok((column, 1)), [_, _, ..]) if !matches!(column.data_type().kind, TypeKind::Row(_)) => {
                 let qualified = |scope: &Scope| scope.resolve(&parts).ok().filter(|(_, taken)| *taken > 1);
                 Ok(self.0.in_enclosing(qualified).unwrap_or((column, 1)))
@@ -65,7 +66,8 @@ fn field_names<'a>(kind: &'a TypeKind, names: &mut Vec<&'a str>) {
     }
 }
 
-/// Changes an unquoted name to its letter case in the innermost scope that has it.
+/// Respells an unquoted name in the letter case of its declaration. The innermost scope that declares the
+/// name wins.
 pub(super) fn with_declared_case<'a>(name: &Ident, scopes: impl IntoIterator<Item = &'a Scope>) -> Ident {
     if name.quote_style.is_some() {
         return name.clone();

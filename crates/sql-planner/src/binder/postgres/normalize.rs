@@ -178,7 +178,8 @@ fn trim_cast(expr: &mut Expr) {
     *expr = outer;
 }
 
-/// Removes the trailing blanks of a literal that is compared with a cast to `char(n)`, and so has that type.
+/// Removes the trailing blanks of a literal that is compared with a cast to `char(n)`. Such a literal is a
+/// `char(n)` too.
 fn trim_compared_literal(expr: &mut Expr) {
     use ast::BinaryOperator::{Eq, Gt, GtEq, Lt, LtEq, NotEq};
     let Expr::BinaryOp { left, op: Eq | NotEq | Lt | LtEq | Gt | GtEq, right } = expr else { return };
@@ -193,7 +194,8 @@ fn trim_compared_literal(expr: &mut Expr) {
     }
 }
 
-/// Rewrites VALUES with subqueries to a UNION ALL of its rows, in which they can be joined.
+/// Rewrites a VALUES list with subqueries to a UNION ALL with one SELECT per row, because a subquery can only
+/// be joined in a SELECT.
 fn values_as_union(body: &mut SetExpr) -> Result<()> {
     let SetExpr::Values(values) = body else { return Ok(()) };
     let rows: Vec<&[Expr]> = values.rows.iter().map(|row| &row.content[..]).collect();
@@ -226,7 +228,7 @@ fn union_of_rows(rows: &[&[Expr]]) -> Result<SetExpr> {
     Ok(body)
 }
 
-/// `ARRAY(query)` as a scalar subquery.
+/// Rewrites `ARRAY(query)` to a scalar subquery.
 fn array_of_query(query: &Query) -> Result<Expr> {
     let mut outer =
         parse_query(&format!("SELECT coalesce({SCHEMA}.array_agg(v), '{{}}') FROM (SELECT 1) AS q (v)"))?;
@@ -239,7 +241,7 @@ fn array_of_query(query: &Query) -> Result<Expr> {
     Ok(Expr::Subquery(outer))
 }
 
-/// `generate_series(…)` in FROM as UNNEST of an array.
+/// Rewrites `generate_series(…)` in FROM to an UNNEST of an array.
 fn series_as_unnest(factor: &TableFactor) -> Option<TableFactor> {
     let (name, args, alias, with_ordinality) = match factor {
         TableFactor::Table { name, args: Some(args), alias, with_ordinality, .. } => {
@@ -362,7 +364,7 @@ impl VisitorMut for Normalizer<'_, '_> {
                 }
             });
         }
-        // NULL is larger than all values.
+        // PostgreSQL sorts NULL as larger than all other values.
         key.options.nulls_first.get_or_insert(matches!(key.options.sort, Some(OrderBySort::Desc)));
         ControlFlow::Continue(())
     }

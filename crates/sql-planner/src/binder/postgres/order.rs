@@ -33,7 +33,7 @@ pub(super) fn ordered_at_top(plan: Plan) -> Plan {
     }
 }
 
-/// The keys by which a plan's rows are sorted, and whether a limit selects them.
+/// The sort keys that order a plan's rows, and whether that sort has a limit.
 fn top_sort(plan: &Plan) -> Option<(&[SortKey], bool)> {
     match &plan.node {
         Node::Calc { input, .. } => top_sort(input),
@@ -64,12 +64,12 @@ fn append_sort_keys(plan: &mut Plan, prefix: &str) {
 }
 
 /// Moves the sort keys of the FROM input into hidden columns, and returns the ORDER BY keys that restore the
-/// order. A sort with a limit is inherited only if `if_limited` is set.
-pub(super) fn inherit(plan: &mut Plan, scope: &mut Scope, if_limited: bool) -> Vec<OrderByExpr> {
+/// order. A sort with a limit is inherited only if `includes_limited_sorts` is set.
+pub(super) fn inherit(plan: &mut Plan, scope: &mut Scope, includes_limited_sorts: bool) -> Vec<OrderByExpr> {
     const PREFIX: &str = "$sorted";
     let start = scope.schema.len();
     let sort =
-        top_sort(plan).filter(|(_, is_limited)| (if_limited || !is_limited) && plan.schema.len() == start);
+        top_sort(plan).filter(|(_, is_limited)| (includes_limited_sorts || !is_limited) && plan.schema.len() == start);
     let Some(keys) = sort.map(|(keys, _)| keys.to_vec()) else { return Vec::new() };
     append_sort_keys(plan, PREFIX);
     scope.schema.extend_from_slice(&plan.schema[start..]);

@@ -128,8 +128,8 @@ impl ResultColumns<'_> {
         Ok(())
     }
 
-    /// Rewrites input column names to compound identifiers, so that the shared binder does not resolve them
-    /// as select list aliases. It does that only for simple names.
+    /// Rewrites input column names to compound identifiers. The shared binder would resolve a simple name as
+    /// a select list alias.
     fn make_input_names_compound(&self, expr: &mut Expr) {
         let _ = visit_own_expressions(expr, Order::InnermostFirst, |part| {
             if let Expr::Identifier(name) = part
@@ -225,8 +225,8 @@ impl Binder<'_> {
         Ok((select, order_by))
     }
 
-    /// Joins the rows of the set-returning functions in the select list, innermost first, and replaces each
-    /// call with their column.
+    /// Joins the input with the rows of each set-returning function in the select list, innermost call first.
+    /// Each call is replaced with its result column.
     pub(in crate::binder) fn set_returning(
         &self,
         (plan, scope): (Plan, Scope),

@@ -21,8 +21,8 @@ use crate::expr::{ScalarExpr, call};
 use crate::parser::walk;
 use crate::plan::{Plan, all_columns, column};
 
-/// Rewrites `t.*` to the hidden whole-row column of `t`, if it is `expr` itself or an argument of the call
-/// `expr`.
+/// Rewrites `t.*` to the hidden whole-row column of `t`. The wildcard may be `expr` itself or, if `expr` is a
+/// call, one of its arguments.
 pub(super) fn normalize_wildcards(expr: &mut Expr) {
     let whole_row = |relation: &ObjectName| {
         let name = relation.0.last().and_then(|part| part.as_ident()).cloned();
@@ -70,7 +70,7 @@ pub(super) fn candidates(query: &Query) -> BTreeSet<String> {
 }
 
 impl Binder<'_> {
-    /// Appends the whole row of the scope's last relation, if the query may read it.
+    /// Appends a whole-row column for the scope's last relation, if the query may read that column.
     pub(in crate::binder) fn with_whole_row(&self, plan: Plan, mut scope: Scope) -> Result<(Plan, Scope)> {
         let Some(relation) = scope.relations.last_mut() else { return Ok((plan, scope)) };
         let Some(name) = relation.name.last().map(|name| name.to_lowercase()) else {

@@ -18,7 +18,7 @@ fn boolean(value: bool) -> Expr {
     Expr::value(ast::Value::Boolean(value))
 }
 
-/// The argument of a built-in aggregate that says whether its order is descending.
+/// Builds the argument that passes the sort direction of `key` to a built-in aggregate.
 pub(super) fn direction(key: &OrderByExpr) -> Expr {
     boolean(is_descending(key))
 }

@@ -71,7 +71,7 @@ struct RowChange<'a> {
     alias: &'a Ident,
     /// A query that lacks only its select list.
     query: Query,
-    /// `None` for a DELETE.
+    /// The SET clause of an UPDATE, or `None` for a DELETE.
     assignments: Option<Vec<(&'a Ident, Expr)>>,
 }
 
@@ -168,7 +168,7 @@ impl Binder<'_> {
         Ok((BoundWrite { inserted: Some(inserted), ..BoundWrite::new(table, None) }, fields))
     }
 
-    /// Binds Flink's UPDATE of a plain table, or without `assignments` its DELETE.
+    /// Binds a Flink SQL UPDATE of a plain table. Without `assignments`, it binds a DELETE.
     pub fn plain_change(
         &mut self,
         table: Arc<Table>,
@@ -277,8 +277,8 @@ impl Plan {
     }
 }
 
-/// A column's type without NOT NULL and without a maximum length. The write checks these, where a cast would
-/// truncate a value.
+/// A column's type without NOT NULL and without a maximum length. The write enforces these constraints
+/// itself, because a cast would silently truncate a value.
 fn unconstrained_type(data_type: &DataType) -> DataType {
     match data_type.kind {
         TypeKind::Char(_) | TypeKind::Varchar(_) => DataType::string(),
@@ -304,7 +304,8 @@ fn target_columns(table: &Table, names: &[Ident], is_postgres: bool) -> Result<V
     }
 }
 
-/// The positions of distinct columns. In the PostgreSQL dialect, an unquoted name matches in any case.
+/// Resolves column names, which must be distinct, to their positions. In the PostgreSQL dialect, unquoted
+/// names are case-insensitive.
 fn positions<'a>(
     table: &Table,
     names: impl IntoIterator<Item = &'a Ident>,

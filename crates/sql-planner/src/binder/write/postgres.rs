@@ -108,7 +108,8 @@ impl Binder<'_> {
         }
     }
 
-    /// The plain table that a statement of the PostgreSQL dialect names. `construct` is the statement, for an error.
+    /// Resolves the plain table that a PostgreSQL statement writes. `construct` names the statement in error
+    /// messages.
     pub fn postgres_target(&self, name: &ObjectName, construct: &str) -> Result<Arc<Table>> {
         let mut name = name.clone();
         for part in &mut name.0 {

@@ -22,8 +22,8 @@ use crate::plan::{Node, Plan, Table};
 /// The assumed number of rows that UNNEST emits per input row.
 const UNNEST_FAN_OUT: f64 = 4.0;
 
-/// The maximum share of rows that a semi join retains, or that an anti join removes. It is below 1, because a
-/// query contains such a join for its effect.
+/// The maximum share of rows that a semi join retains, or that an anti join removes. It is below 1, on the
+/// assumption that such a join does filter its input.
 const MAX_SEMI_SELECTIVITY: f64 = 0.75;
 
 /// The estimated contents of a relation.

@@ -70,8 +70,8 @@ fn conjunct_selectivity(condition: &ScalarExpr, columns: &[ColumnEstimate]) -> f
 fn equality_selectivity(args: &[ScalarExpr], columns: &[ColumnEstimate]) -> f64 {
     let compared: Vec<ColumnEstimate> =
         args.iter().filter_map(cast_column).map(|(at, _)| columns[at]).collect();
-    // Without a distinct count or a range, the bound on distinct values is merely the row count, which says
-    // little.
+    // Without a distinct count or a range, the only bound on distinct values is the row count, which is too
+    // weak for an estimate.
     let is_informative = |column: &ColumnEstimate| column.distinct.is_some() || column.range.is_some();
     if compared.is_empty() {
         return MATCH_SELECTIVITY;
@@ -105,7 +105,7 @@ impl RangeBound {
     }
 }
 
-/// The column that an expression reads through any casts, and its own type.
+/// The index and type of the column that an expression reads, looking through casts.
 fn cast_column(expr: &ScalarExpr) -> Option<(usize, &TypeKind)> {
     match expr {
         ScalarExpr::Column { index, data_type, .. } => Some((*index, &data_type.kind)),

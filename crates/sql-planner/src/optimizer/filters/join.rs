@@ -20,8 +20,8 @@ pub(super) struct JoinPredicates {
 }
 
 impl JoinPredicates {
-    /// Pushes the predicates down without rewriting them. The left input has `width` columns.
-    pub(super) fn new(kind: JoinKind, on: Vec<ScalarExpr>, filter: Vec<ScalarExpr>, width: usize) -> Self {
+    /// Pushes the predicates down without rewriting them. The left input has `left_column_count` columns.
+    pub(super) fn new(kind: JoinKind, on: Vec<ScalarExpr>, filter: Vec<ScalarExpr>, left_column_count: usize) -> Self {
         let mut predicates = Self { kind, on, pushed: Default::default(), remaining: filter };
         // Filters above an inner join are merged into its condition. A nondeterministic filter is evaluated
         // where it was written.
@@ -31,15 +31,15 @@ impl JoinPredicates {
 
         for side in 0..2 {
             if drops_unmatched_rows(kind)[side] {
-                predicates.on = push_to_input(predicates.on, side, width, &mut predicates.pushed);
+                predicates.on = push_to_input(predicates.on, side, left_column_count, &mut predicates.pushed);
             }
         }
         match kind {
             JoinKind::Left => {
-                predicates.remaining = push_to_input(predicates.remaining, 0, width, &mut predicates.pushed)
+                predicates.remaining = push_to_input(predicates.remaining, 0, left_column_count, &mut predicates.pushed)
             }
             JoinKind::Right => {
-                predicates.remaining = push_to_input(predicates.remaining, 1, width, &mut predicates.pushed)
+                predicates.remaining = push_to_input(predicates.remaining, 1, left_column_count, &mut predicates.pushed)
             }
             _ => {}
         }
@@ -54,19 +54,19 @@ impl JoinPredicates {
         mut on: Vec<ScalarExpr>,
         mut filter: Vec<ScalarExpr>,
     ) -> Self {
-        let width = inputs[0].schema.len();
+        let left_column_count = inputs[0].schema.len();
         if features.has(Feature::Disjunctions) {
             on = on.into_iter().flat_map(disjunctions::factor).collect();
             filter = filter.into_iter().flat_map(disjunctions::factor).collect();
         }
 
-        let mut predicates = Self::new(kind, on, filter, width);
+        let mut predicates = Self::new(kind, on, filter, left_column_count);
         if features.has(Feature::OuterJoinSimplification) {
             predicates = predicates.with_simplest_kind(inputs);
             predicates.push_null_checks(inputs);
         }
         if features.has(Feature::Disjunctions) {
-            predicates.push_implied(width);
+            predicates.push_implied(left_column_count);
         }
         if features.has(Feature::JoinReordering) && matches!(kind, JoinKind::Semi | JoinKind::Anti) {
             predicates.pushed[0].extend(predicates.remaining.extract_if(.., |filter| is_movable(filter)));
@@ -74,20 +74,20 @@ impl JoinPredicates {
         predicates
     }
 
-    /// Simplifies an outer join whose NULL-padded rows the filters above it would discard, for example to an
-    /// inner join.
+    /// Simplifies an outer join, for example to an inner join, if the filters above it discard its
+    /// NULL-padded rows.
     fn with_simplest_kind(mut self, inputs: [&Plan; 2]) -> Self {
-        let width = inputs[0].schema.len();
-        let kind = outer_joins::simplest_kind(self.kind, &self.remaining, width);
+        let left_column_count = inputs[0].schema.len();
+        let kind = outer_joins::simplest_kind(self.kind, &self.remaining, left_column_count);
         let mut all = self.on.iter().chain(&self.remaining);
-        // Changing the kind would let the ON predicates move, and could turn the join into an interval join.
-        // So they must be movable, and no predicate may compare time attributes.
+        // Changing the join kind lets the ON predicates move, so they must all be movable. It could also turn
+        // the join into an interval join, so no predicate may compare time attributes.
         if kind == self.kind || !self.on.iter().all(is_movable) || all.any(|c| compares_times(c, inputs)) {
             return self;
         }
 
         let movable = self.remaining.extract_if(.., |filter| is_movable(filter)).collect();
-        let mut simplified = Self::new(kind, self.on, movable, width);
+        let mut simplified = Self::new(kind, self.on, movable, left_column_count);
         simplified.remaining.extend(self.remaining);
         for (pushed, earlier) in simplified.pushed.iter_mut().zip(self.pushed) {
             pushed.extend(earlier);
@@ -105,7 +105,7 @@ impl JoinPredicates {
     }
 
     /// Derives single-input conditions from the predicates that read both inputs, and pushes them down.
-    fn push_implied(&mut self, width: usize) {
+    fn push_implied(&mut self, left_column_count: usize) {
         for side in 0..2 {
             let mut sources: Vec<&ScalarExpr> = Vec::new();
             if drops_unmatched_rows(self.kind)[side] {
@@ -115,14 +115,14 @@ impl JoinPredicates {
                 sources.extend(&self.remaining);
             }
 
-            let is_of_side = |column: usize| (column >= width) == (side == 1);
+            let is_of_side = |column: usize| (column >= left_column_count) == (side == 1);
             let implied = sources.iter().filter_map(|source| disjunctions::implied(source, &is_of_side));
-            push_to_input(implied.collect(), side, width, &mut self.pushed);
+            push_to_input(implied.collect(), side, left_column_count, &mut self.pushed);
         }
     }
 }
 
-/// For the left and the right input: whether its rows without a match have no effect on the result.
+/// Whether the join discards the unmatched rows of its left input, and of its right input.
 pub(in crate::optimizer) fn drops_unmatched_rows(kind: JoinKind) -> [bool; 2] {
     match kind {
         JoinKind::Inner | JoinKind::Semi => [true, true],
@@ -136,14 +136,14 @@ pub(in crate::optimizer) fn drops_unmatched_rows(kind: JoinKind) -> [bool; 2] {
 fn push_to_input(
     conditions: Vec<ScalarExpr>,
     side: usize,
-    width: usize,
+    left_column_count: usize,
     pushed: &mut [Vec<ScalarExpr>; 2],
 ) -> Vec<ScalarExpr> {
-    let (of_side, others) = partition_pushable(conditions, |column| (column >= width) == (side == 1));
+    let (of_side, others) = partition_pushable(conditions, |column| (column >= left_column_count) == (side == 1));
     if side == 0 {
         pushed[0].extend(of_side);
     } else {
-        pushed[1].extend(of_side.iter().map(|condition| condition.remap_columns(&|column| column - width)));
+        pushed[1].extend(of_side.iter().map(|condition| condition.remap_columns(&|column| column - left_column_count)));
     }
     others
 }

@@ -138,8 +138,8 @@ impl FilterPushdown {
     }
 }
 
-/// Pushes conditions through a node if they read only columns that it forwards, and remove either all or none
-/// of the rows that it combines.
+/// Pushes the eligible conditions through a node. An eligible condition reads only columns that the node
+/// forwards. It must also remove either all or none of the rows that the node combines into one result.
 pub(super) fn push_through<R>(plan: Plan, conditions: Vec<ScalarExpr>, walk: &mut Walk<'_, R>) -> Plan
 where
     R: TopDownRule<Demand = Vec<ScalarExpr>>,

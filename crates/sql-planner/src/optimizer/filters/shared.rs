@@ -9,14 +9,15 @@ use crate::expr::{ScalarExpr, and_all, or_all};
 use crate::optimizer::calc::{is_movable, node_count};
 use crate::plan::columns::ColumnUse;
 use crate::plan::digest::digest;
-use crate::plan::{Node, Plan, same};
+use crate::plan::{Node, Plan, is_same_expr};
 
-/// A larger disjunction is not pushed down. Each level of shared views could double its size.
+/// The maximum number of nodes in a disjunction that is pushed down. Each level of shared views could double
+/// the disjunction's size.
 const MAX_DISJUNCTION_NODES: usize = 400;
 
-/// Whether the conditions can be applied to the output of a shared subplan, because they only remove rows. A
-/// condition that gives a join its keys, bounds a rank or prevents an error must be pushed down to that
-/// operator instead.
+/// Whether the conditions only remove rows, and so can be applied to the output of a shared subplan. This is
+/// false if a condition supplies join keys, bounds a rank or prevents an error. Such a condition must be
+/// pushed down to its operator.
 pub(super) fn can_filter_afterwards(plan: &Plan, conditions: &[ScalarExpr]) -> bool {
     let only_removes_rows = |condition| is_movable(condition) && !relates_columns(condition);
     conditions.is_empty() || (conditions.iter().all(only_removes_rows) && !relies_on_filters(plan))
@@ -42,8 +43,8 @@ fn relies_on_filters(plan: &Plan) -> bool {
             .any(|input| input.property(|input| ReliesOnFilters(relies_on_filters(input))).0)
 }
 
-/// The conditions for a shared subplan, which pass every row that any consumer needs. `None` if the consumers
-/// filter different tables, since separate copies are then smaller than a shared one.
+/// The conditions to push into a shared subplan. They pass every row that any consumer needs. Returns `None`
+/// if the consumers filter different tables, because separate copies of the subplan are then smaller.
 pub(super) fn weakest_conditions(plan: &Plan, demands: &[&Vec<ScalarExpr>]) -> Option<Vec<ScalarExpr>> {
     let mut conditions = common_conditions(demands);
     let own: Vec<_> =
@@ -70,7 +71,7 @@ pub(super) fn weakest_conditions(plan: &Plan, demands: &[&Vec<ScalarExpr>]) -> O
 /// The conditions that all demands contain.
 pub(in crate::optimizer) fn common_conditions(demands: &[&Vec<ScalarExpr>]) -> Vec<ScalarExpr> {
     let Some((first, others)) = demands.split_first() else { return Vec::new() };
-    let is_common = |condition| others.iter().all(|other| other.iter().any(|found| same(condition, found)));
+    let is_common = |condition| others.iter().all(|other| other.iter().any(|found| is_same_expr(condition, found)));
     first.iter().filter(|condition| is_common(condition)).cloned().collect()
 }
 
@@ -82,7 +83,7 @@ pub(in crate::optimizer) fn remaining_conditions(
     if conditions == applied {
         return Vec::new();
     }
-    conditions.retain(|condition| !applied.iter().any(|found| same(condition, found)));
+    conditions.retain(|condition| !applied.iter().any(|found| is_same_expr(condition, found)));
     conditions
 }
 

@@ -9,7 +9,7 @@ use crate::optimizer::estimates::{
     ColumnEstimate, Estimator, fan_out, join_selectivity, key_domain, max_combinations,
 };
 
-/// The cost of storing a row of the smaller input, relative to that of looking one up.
+/// The cost of storing a row of the smaller input, relative to the cost of a lookup.
 const BUILD_COST: f64 = 2.0;
 
 /// The cost of comparing a pair of rows in a join without keys.
@@ -18,7 +18,8 @@ const PAIR_COST: f64 = 0.2;
 pub(super) struct CostModel {
     /// The estimated row count of each relation on its own.
     relation_rows: Vec<f64>,
-    /// Logarithms of row count factors. A factor applies to each set that contains all of its relations.
+    /// The logarithms of row count factors, each with a set of relations. A factor applies to every join that
+    /// includes all relations of its set.
     factors: Vec<(RelationSet, f64)>,
     /// Logarithms of the distinct counts of join keys. If a set contains `n` of a key's relations, its row
     /// count is divided by the distinct count `n - 1` times.

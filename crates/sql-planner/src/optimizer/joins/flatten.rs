@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use super::graph::{Dependency, EquivalenceClass, Hint, JoinGraph, Predicate, Relation};
 use super::tree::{JoinTree, MAX_RELATIONS, RelationSet};
 use crate::expr::{ScalarExpr, conjuncts};
-use crate::optimizer::calc::is_pinned;
+use crate::optimizer::calc::is_placement_sensitive;
 use crate::plan::digest::input_digest;
 use crate::plan::join::{compares_times, has_exact_equality};
 use crate::plan::spec::{JoinKind, JoinSide};
@@ -14,8 +14,8 @@ use crate::plan::{BuildSide, Node, Plan, PlanRef};
 /// Whether the node is a join that can be reordered without changing the result.
 pub(super) fn is_reorderable(plan: &Plan) -> bool {
     let Node::Join { left, right, kind, condition, ttl, .. } = &plan.node else { return false };
-    // A key that can fail is evaluated on all input rows, so a join with only such keys is not reordered:
-    // other inputs could make it fail.
+    // A join is not reordered if all its keys can fail. A key is evaluated on all input rows, and another
+    // join order could supply rows on which it fails.
     let mut keys = condition.iter().filter(|condition| key_operands(condition).is_some()).peekable();
     let has_only_fallible_keys = keys.peek().is_some() && keys.all(ScalarExpr::can_fail);
 
@@ -24,11 +24,12 @@ pub(super) fn is_reorderable(plan: &Plan) -> bool {
         && !has_only_fallible_keys
         && condition
             .iter()
-            .all(|condition| !is_pinned(condition) && !compares_times(condition, [left, right]))
+            .all(|condition| !is_placement_sensitive(condition) && !compares_times(condition, [left, right]))
 }
 
-/// Flattens a [reorderable](is_reorderable) join. Each relation first passes through `optimize`; the returned plan has
-/// the results in the written order. The subplans in `common` have other consumers, and are not taken apart.
+/// Flattens a [reorderable](is_reorderable) join into a join graph. `optimize` is applied to each relation
+/// first. The returned plan joins the optimized relations in the written order. The subplans in `common` have
+/// other consumers, so they are not flattened.
 pub(super) fn flatten(
     plan: Plan,
     common: &BTreeSet<String>,
@@ -81,7 +82,7 @@ impl Flattening<'_> {
             return false;
         }
         let Node::Calc { input, filter, projection } = &plan.node else { return is_reorderable(plan) };
-        let is_movable = |filter: &ScalarExpr| !is_pinned(filter) && !compares_times(filter, [input, input]);
+        let is_movable = |filter: &ScalarExpr| !is_placement_sensitive(filter) && !compares_times(filter, [input, input]);
         projection.iter().all(|expr| matches!(expr, ScalarExpr::Column { .. }))
             && filter.iter().flat_map(conjuncts).all(|filter| is_movable(&filter))
             && self.belongs_to_graph(input)

@@ -24,8 +24,8 @@ pub(super) struct JoinGraph {
     /// For each column, the index of the relation that it belongs to.
     pub(super) owners: Vec<usize>,
     pub(super) classes: Vec<EquivalenceClass>,
-    /// The predicates of inner joins and filters that are not part of an equivalence class. Those that can
-    /// fail come last, in the written order.
+    /// The predicates of inner joins and filters, except for those in an equivalence class. Predicates that
+    /// can fail come last, in the written order.
     pub(super) predicates: Vec<Predicate>,
     pub(super) written: JoinTree,
     /// The columns of the result.
@@ -64,8 +64,8 @@ pub(super) struct EquivalenceClass {
 
 pub(super) struct Predicate {
     pub(super) condition: ScalarExpr,
-    /// The predicate is evaluated as soon as these relations are joined. For a predicate that can fail, these
-    /// are all relations below it in the written plan.
+    /// The relations that must be joined before the predicate is evaluated. A predicate that can fail
+    /// requires all relations below it in the written plan.
     pub(super) required: RelationSet,
     /// The relations of each operand, if the predicate can be a computed key.
     pub(super) key_operands: Option<[RelationSet; 2]>,
@@ -137,8 +137,9 @@ impl JoinGraph {
         relation.plan.schema[column - relation.offset].is_time()
     }
 
-    /// Whether another order could turn a regular join into an interval or window join. In the written order, a join
-    /// below has made the time attributes plain values.
+    /// Whether any condition compares time attributes. Another join order could then turn a regular join into
+    /// an interval or window join. In the written order, an earlier join has turned these attributes into
+    /// plain values.
     pub(super) fn compares_times(&self) -> bool {
         let dependencies = self.relations.iter().filter_map(|relation| relation.dependency.as_ref());
         let predicates = self.predicates.iter().map(|predicate| &predicate.condition);
@@ -152,7 +153,8 @@ impl JoinGraph {
         tree.relations() == self.all() && tree.joins().into_iter().all(is_allowed)
     }
 
-    /// Identifies the graph by its relations and keys, which a changed filter or projection leaves as they are.
+    /// Identifies the graph by its relations and keys. Changing a filter or a projection does not change the
+    /// shape.
     pub(super) fn shape(&self) -> String {
         let mut text = String::new();
         for relation in &self.relations {

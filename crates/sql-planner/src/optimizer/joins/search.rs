@@ -8,10 +8,11 @@ use super::graph::{Connection, JoinGraph};
 use super::tree::{JoinTree, RelationSet, members};
 use crate::plan::spec::JoinKind;
 
-/// Up to this many relations, all orders are compared. That takes 3^n steps.
+/// The maximum number of relations for which all join orders are compared. That search takes 3^n steps.
 const MAX_EXHAUSTIVE_RELATIONS: usize = 10;
 
-/// The written order stays unless it costs more than this many times the best, plus [`NEGLIGIBLE_COST`].
+/// The written order is replaced only if its cost exceeds this multiple of the best cost, plus
+/// [`NEGLIGIBLE_COST`].
 const TOLERATED_COST_RATIO: f64 = 1.1;
 
 const NEGLIGIBLE_COST: f64 = 200.0;
@@ -56,7 +57,8 @@ pub(super) fn cheapest(graph: &JoinGraph, model: &CostModel) -> JoinTree {
     if Cost::of_tree(&graph.written, graph, model) <= tolerated { graph.written.clone() } else { best }
 }
 
-/// The order without statistics: as written, except that cross products come last and semi joins first.
+/// The join order to use without statistics. It is the written order, except that semi joins come first and
+/// cross products last.
 pub(super) fn connected(graph: &JoinGraph) -> JoinTree {
     let is_filter = |right: RelationSet| {
         graph
@@ -81,8 +83,8 @@ pub(super) fn connected(graph: &JoinGraph) -> JoinTree {
     tree.filter(|tree| flaws(tree) < flaws(&graph.written)).unwrap_or_else(|| graph.written.clone())
 }
 
-/// How two sets can be joined with `left` on the left. Of the two ways to write an inner join, only the one that
-/// starts with the earlier relation counts.
+/// The connection between two sets when `left` is the left input. An inner join is considered in one
+/// orientation only, with the earlier relation on the left.
 fn oriented_connection(graph: &JoinGraph, left: RelationSet, right: RelationSet) -> Option<Connection> {
     if graph.dependency(right).is_none() && right.trailing_zeros() < left.trailing_zeros() {
         return None;
@@ -128,7 +130,7 @@ fn best_tree(set: RelationSet, best: &[Option<(Cost, RelationSet)>]) -> Option<J
     Some(JoinTree::join(best_tree(left, best)?, best_tree(set ^ left, best)?))
 }
 
-/// Repeatedly joins the two subtrees with the best connection, and among those the lowest `rank`.
+/// Repeatedly joins the two subtrees with the best connection. Ties are broken by the lowest `rank`.
 fn greedy_search<K: PartialOrd>(
     graph: &JoinGraph,
     rank: impl Fn(RelationSet, RelationSet) -> K,

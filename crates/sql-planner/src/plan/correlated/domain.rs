@@ -90,8 +90,9 @@ fn equal_rows(left: Vec<ScalarExpr>, right: Vec<ScalarExpr>) -> ScalarExpr {
     ScalarExpr::Call { function: "=", args, data_type: DataType::from(TypeKind::Boolean).not_null() }
 }
 
-/// Finds the operator below `plan` at which these columns originate. Returns its depth and their positions
-/// there. Skipping the joins of other subqueries keeps the plan size linear in the number of subqueries.
+/// Finds the operator below `plan` at which these columns originate. Returns the operator's depth, and the
+/// columns' positions in its output. Skipping the joins of other subqueries keeps the plan size linear in the
+/// number of subqueries.
 fn origin(mut plan: &Plan, mut columns: Vec<usize>) -> (usize, Vec<usize>) {
     let mut depth = 0;
     loop {
@@ -111,7 +112,8 @@ fn origin(mut plan: &Plan, mut columns: Vec<usize>) -> (usize, Vec<usize>) {
     }
 }
 
-/// A copy of the plan `depth` operators down the left side of `plan`, with the same rows as the original.
+/// Returns a copy of the subplan that is `depth` operators below `plan`, following the left inputs. The copy
+/// has the same rows as the original.
 fn shared_copy(plan: &mut Plan, depth: usize) -> Plan {
     if depth > 0
         && let Some(input) = plan.node.operands_mut().into_iter().next()

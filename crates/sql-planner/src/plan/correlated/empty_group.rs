@@ -56,8 +56,8 @@ impl EmptyGroup {
         self.conditions.is_empty()
     }
 
-    /// Whether a left join can substitute [`Self::row`] for a missing row. After a filter, a missing row may
-    /// also be a rejected one, whose values are NULL.
+    /// Whether a left join can substitute [`Self::row`] for a missing row. A filter can prevent this: a row
+    /// may then also be missing because the filter rejected it, and its values must be NULL.
     pub(crate) fn can_substitute(&self, ctx: &EvalContext) -> bool {
         self.is_unfiltered() || self.row.iter().all(|value| is_null_literal(&fold(value, ctx)))
     }
@@ -90,9 +90,9 @@ pub fn with_empty_group_rows(plan: Plan) -> Plan {
     plan.rewrite_up(&mut with_empty_group_row)
 }
 
-/// Like [`with_empty_group_rows`], but adds a seed row to the input, which all aggregate functions ignore.
-/// The group then always exists. Unlike with a join, an update does not temporarily emit the result for empty
-/// input.
+/// Like [`with_empty_group_rows`], but adds a seed row to the aggregation's input, so that the group always
+/// exists. All aggregate functions ignore the seed row. Unlike the join-based rewrite, this one never emits
+/// the result for empty input during an update.
 pub(crate) fn with_seed_rows(plan: Plan) -> Plan {
     plan.rewrite_up(&mut with_seed_row)
 }
@@ -127,7 +127,7 @@ fn union_with_null_row(rows: Plan) -> Plan {
     Plan::union(vec![rows, seed], schema)
 }
 
-/// Whether a node is an aggregation without keys that should have a row for empty input, and has none.
+/// Whether a node is an aggregation without keys that should emit a row for empty input, but does not yet.
 fn lacks_empty_group_row(plan: &Plan) -> bool {
     let Node::Aggregate { input, keys, calls, .. } = &plan.node else { return false };
     // SINGLE_VALUE needs no default, because the left join of its scalar subquery supplies the NULL.

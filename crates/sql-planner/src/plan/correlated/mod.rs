@@ -45,7 +45,7 @@ pub(crate) struct DecorrelatedPlan {
     pub(crate) on: Vec<ScalarExpr>,
 }
 
-/// What the consumer of a subquery requires of its plan.
+/// The requirements that a subquery's consumer has for the decorrelated plan.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Requirements {
     /// Whether the plan must emit the subquery's [`EmptyGroup`] row, if it has one.
@@ -84,9 +84,9 @@ pub(crate) fn decorrelate(
 struct Decorrelator<'a> {
     domain: Domain<'a>,
     ctx: &'a EvalContext,
-    /// Whether uncorrelated subplans are left unchanged, with their time attributes. Near the root,
-    /// projections, aggregations, sorts and inner joins are rebuilt instead, to match the plans of earlier
-    /// releases.
+    /// Whether uncorrelated subplans are left unchanged, including their time attributes. This is false near
+    /// the root of the subquery. There, projections, aggregations, sorts and inner joins are rebuilt, to
+    /// match the plans of earlier releases.
     keeps_uncorrelated: bool,
 }
 
@@ -119,8 +119,8 @@ impl LinkedRows {
         matches!(self.link, Link::Domain)
     }
 
-    /// Projects `plan` to the columns in `order`, of which the first `width` are original. `link` refers to
-    /// the positions before reordering.
+    /// Projects `plan` to the columns in `order`. The first `width` of them are the subquery's own columns.
+    /// `link` refers to the positions before reordering.
     fn reordered(plan: Plan, order: &[usize], width: usize, link: Link) -> Self {
         if order.iter().copied().eq(0..plan.schema.len()) {
             return Self { plan, width, link };
@@ -151,7 +151,8 @@ fn invalid(error: FunctionError) -> SqlError {
     SqlError::validation(format!("cannot decorrelate the subquery: {error}"), Span::empty())
 }
 
-/// The inner and the outer operands of conditions that all have the form `inner = outer`.
+/// Splits conditions of the form `inner = outer` into their inner and their outer operands. Returns `None` if
+/// any condition has another form.
 pub fn equalities(on: &[ScalarExpr]) -> Option<(Vec<ScalarExpr>, Vec<ScalarExpr>)> {
     let is_outer = |expr: &ScalarExpr| is_correlated(expr) && expr.columns().is_empty();
     let sides = on.iter().map(|condition| {

@@ -14,7 +14,7 @@ use crate::expr::{ScalarExpr, and_all, call, conjuncts};
 use crate::plan::columns::ColumnUse;
 use crate::plan::describe::describe;
 use crate::plan::spec::{JoinKind, SortKey, WindowKind};
-use crate::plan::{Column, Node, Plan, PlanRef, Schema, all_columns, column, same};
+use crate::plan::{Column, Node, Plan, PlanRef, Schema, all_columns, column, is_same_expr};
 
 /// Rows with key columns that identify their outer rows.
 struct KeyedRows {
@@ -87,8 +87,8 @@ impl Decorrelator<'_> {
         }
     }
 
-    /// Decorrelates an operand whose rows are needed only if they satisfy `conditions`, in which its columns
-    /// start at `offset`.
+    /// Decorrelates an operand. Only its rows that satisfy `conditions` are needed. In these conditions, the
+    /// operand's columns start at `offset`.
     pub(super) fn operand(
         &mut self,
         plan: Plan,
@@ -126,8 +126,8 @@ impl Decorrelator<'_> {
         Ok(LinkedRows::reordered(plan, &order, width, Link::Domain))
     }
 
-    /// Converts the rows' link to equalities or, failing that, to the domain, so that they can be grouped per
-    /// outer row.
+    /// Prepares the rows for grouping per outer row. Their link is converted to equalities if possible, and
+    /// to a join with the domain otherwise.
     pub(super) fn make_groupable(&mut self, rows: LinkedRows) -> Result<LinkedRows, SqlError> {
         let on = match &rows.link {
             Link::Conditions(on) if equalities(on).is_none() => on,
@@ -372,7 +372,7 @@ fn keys_mut(node: &mut Node) -> Option<&mut Vec<usize>> {
     }
 }
 
-/// Appends keys to a node's keys, and returns their previous number.
+/// Appends keys to a node's keys, and returns the previous number of keys.
 fn add_keys(node: &mut Node, added: &[usize]) -> usize {
     keys_mut(node).map_or(0, |keys| {
         keys.extend(added);
@@ -385,7 +385,7 @@ fn factor_conjuncts(condition: &ScalarExpr) -> Vec<ScalarExpr> {
     let ScalarExpr::Call { function: "OR", args, .. } = condition else { return vec![condition.clone()] };
     let arms: Vec<Vec<ScalarExpr>> =
         args.iter().map(|arm| conjuncts(arm).iter().flat_map(factor_conjuncts).collect()).collect();
-    let contains = |arm: &[ScalarExpr], part: &ScalarExpr| arm.iter().any(|other| same(other, part));
+    let contains = |arm: &[ScalarExpr], part: &ScalarExpr| arm.iter().any(|other| is_same_expr(other, part));
     let is_common =
         |part: &&ScalarExpr| part.is_deterministic() && arms.iter().all(|arm| contains(arm, part));
     let mut common: Vec<ScalarExpr> = arms.iter().take(1).flatten().filter(is_common).cloned().collect();

@@ -50,7 +50,7 @@ fn visit_expressions(plan: &mut Plan, visit: &mut dyn FnMut(&mut ScalarExpr)) {
     }
 }
 
-/// Whether any expression of a plan reads a column of an enclosing query. Those of a view never do.
+/// Whether any expression of a plan reads a column of an enclosing query. This is never true for a view.
 fn reads_outer(plan: &PlanRef) -> bool {
     #[derive(Clone)]
     struct ReadsOuter(bool);

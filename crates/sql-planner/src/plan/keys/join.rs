@@ -13,7 +13,7 @@ use crate::plan::spec::JoinKind;
 use crate::plan::{Node, Plan};
 
 pub(super) fn join_keys(plan: &Plan, left: &Keys, right: &Keys) -> Keys {
-    let width = left.representatives.len();
+    let left_column_count = left.representatives.len();
     match &plan.node {
         Node::Join { left: left_plan, right: right_plan, kind, condition, .. } => {
             let [left_partition, right_partition] = partition_columns(plan);
@@ -33,12 +33,13 @@ pub(super) fn join_keys(plan: &Plan, left: &Keys, right: &Keys) -> Keys {
             keys
         }
         Node::TemporalJoin { condition, left_time, .. } => {
-            // Rows wait for the watermark, so a change can also be overtaken by one with an earlier time.
-            let (equal, _) = equalities(condition, width);
+            // Rows wait for the watermark, so a change with an earlier time can overtake them. Changes stay
+            // in order only if their times are equal too.
+            let (equal, _) = equalities(condition, left_column_count);
             let ordered_by: Vec<usize> = equal.iter().map(|(left, _)| *left).chain([*left_time]).collect();
             with_one_match(plan, left.clone().exchanged(&ordered_by))
         }
-        Node::LookupJoin { condition, stored_by, .. } if has_one_match(right, condition, width) => {
+        Node::LookupJoin { condition, stored_by, .. } if has_one_match(right, condition, left_column_count) => {
             with_one_match(plan, left.clone().exchanged(stored_by))
         }
         _ => Keys::none(plan.schema.len()),
@@ -53,10 +54,10 @@ pub fn partition_columns(plan: &Plan) -> [Vec<usize>; 2] {
     classify(plan).map(|join| [join.left_keys, join.right_keys]).unwrap_or_default()
 }
 
-/// Whether a left row, of `left_width` columns, matches at most one row of a table with these keys.
-pub fn has_one_match(table: &Keys, condition: &[ScalarExpr], left_width: usize) -> bool {
-    let implied = implied_columns(condition, left_width);
-    let of_table: Vec<usize> = implied.iter().filter_map(|column| column.checked_sub(left_width)).collect();
+/// Whether each left row matches at most one row of a table with these keys.
+pub fn has_one_match(table: &Keys, condition: &[ScalarExpr], left_column_count: usize) -> bool {
+    let implied = implied_columns(condition, left_column_count);
+    let of_table: Vec<usize> = implied.iter().filter_map(|column| column.checked_sub(left_column_count)).collect();
     table.is_unique_by(&of_table)
 }
 
@@ -66,15 +67,15 @@ fn with_one_match(plan: &Plan, mut left: Keys) -> Keys {
 }
 
 fn combine_sides(left: &Keys, right: &Keys, kind: JoinKind, condition: &[ScalarExpr]) -> Keys {
-    let width = left.representatives.len();
+    let left_column_count = left.representatives.len();
     let mut keys = left.clone();
-    keys.representatives.extend(right.representatives.iter().map(|column| column + width));
-    let implied = keys.canonical(implied_columns(condition, width));
+    keys.representatives.extend(right.representatives.iter().map(|column| column + left_column_count));
+    let implied = keys.canonical(implied_columns(condition, left_column_count));
 
     let combine = |left_keys: &[Key], right_keys: &[Key]| {
         let mut combined = Vec::new();
         for right_key in right_keys {
-            let right_key: Key = right_key.iter().map(|column| column + width).collect();
+            let right_key: Key = right_key.iter().map(|column| column + left_column_count).collect();
             for left_key in left_keys {
                 combined.push(left_key | &right_key);
                 // A side that is padded with NULLs implies nothing about the other.
@@ -103,13 +104,13 @@ fn combine_sides(left: &Keys, right: &Keys, kind: JoinKind, condition: &[ScalarE
 }
 
 /// The columns of either side whose value in a matching pair is determined by the other side's row.
-fn implied_columns(condition: &[ScalarExpr], left_width: usize) -> Vec<usize> {
+fn implied_columns(condition: &[ScalarExpr], left_column_count: usize) -> Vec<usize> {
     let mut implied = Vec::new();
     for [a, b] in condition.iter().filter_map(equality_operands) {
         for (copy, value) in [(a, b), (b, a)] {
             if let Some(column) = copied_column(copy)
                 && value.is_deterministic()
-                && value.columns().iter().all(|read| (*read < left_width) != (column < left_width))
+                && value.columns().iter().all(|read| (*read < left_column_count) != (column < left_column_count))
             {
                 implied.push(column);
             }
@@ -118,7 +119,8 @@ fn implied_columns(condition: &[ScalarExpr], left_width: usize) -> Vec<usize> {
     implied
 }
 
-/// The operands of an equality. With different types, several values of one could equal a value of the other.
+/// The operands of an equality, if their types match. With different types, several values of one operand
+/// could equal the same value of the other.
 fn equality_operands(condition: &ScalarExpr) -> Option<[&ScalarExpr; 2]> {
     let ScalarExpr::Call { function: "=" | "IS NOT DISTINCT FROM", args, .. } = condition else {
         return None;

@@ -93,7 +93,7 @@ impl Keys {
         self
     }
 
-    /// The keys after an operator that turns a row into several, which differ in these columns.
+    /// The keys after an operator that turns each row into several rows. These rows differ in `columns`.
     fn expanded(mut self, columns: &[usize]) -> Self {
         self.unique.iter_mut().chain(&mut self.upsert).for_each(|key| key.extend(columns));
         self

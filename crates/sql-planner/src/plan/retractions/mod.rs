@@ -24,7 +24,8 @@ use super::{Node, Plan, PlanRef, Table};
 use crate::expr::live_config::reads_config;
 use crate::expr::{ScalarExpr, literal_null, operands};
 
-/// The suffixes of the metadata keys that identify a row's origin, and so are equal in all its changes.
+/// The suffixes of the metadata keys that identify a row's origin. Such metadata is equal in all changes of
+/// the row.
 const STABLE_METADATA: [&str; 7] =
     ["table_name", "schema_name", "database_name", "table", "database", "topic", "partition"];
 
@@ -44,7 +45,8 @@ pub struct Retractions {
     columns: Vec<Stability>,
     /// Whether a filter or a lookup can pass a row but drop its retraction, or the reverse.
     may_be_missing: bool,
-    /// Whether a difference comes from metadata or a lookup, and not only from a function.
+    /// Whether a retraction can differ from its row because of metadata or a lookup, and not only because of
+    /// a non-deterministic function.
     pub is_external: bool,
 }
 
@@ -58,13 +60,13 @@ impl Retractions {
         !self.may_be_missing && self.columns.iter().all(|column| *column == Stability::Stable)
     }
 
-    /// Whether each retraction arrives, and has its row's values in these columns.
+    /// Whether no retraction can be missing, and each one equals its row in these columns.
     pub fn is_exact_in(&self, columns: &[usize]) -> bool {
         !self.may_be_missing && columns.iter().all(|column| self.columns[*column] == Stability::Stable)
     }
 
-    /// The identity by which a consumer that is partitioned by `partition` matches the retractions of `plan`.
-    /// `None` means matching by whole rows, which is correct only if the retractions are exact.
+    /// The row identity by which a consumer matches the retractions of `plan`. The consumer is partitioned by
+    /// `partition`. `None` means matching by whole rows, which is correct only if the retractions are exact.
     pub fn identity(&self, plan: &Plan, partition: &[usize]) -> Option<RowIdentity> {
         if (self.is_exact() && !has_unverified_retractions(plan)) || !self.is_exact_in(partition) {
             return None;
@@ -98,7 +100,8 @@ impl Retractions {
 /// Derives the [`Retractions`] of plans.
 #[derive(Debug, Clone, Copy)]
 pub struct RetractionAnalysis {
-    /// `table.exec.source.cdc-events-duplicate`, with which the retractions of all keyed sources are exact.
+    /// The value of `table.exec.source.cdc-events-duplicate`. If it is set, all keyed sources have exact
+    /// retractions.
     pub normalizes_sources: bool,
 }
 
@@ -243,7 +246,8 @@ fn union_retractions(width: usize, inputs: &[Retractions]) -> Retractions {
             *merged = (*merged).max(*column);
         }
     }
-    // A column that is arbitrary in one input can distinguish that input's rows from those of another.
+    // Treat arbitrary columns as varying: in a union, such a column can distinguish the rows of different
+    // inputs.
     merged.columns.iter_mut().for_each(demote_to_varying);
     merged
 }
@@ -254,8 +258,8 @@ fn demote_to_varying(stability: &mut Stability) {
     }
 }
 
-/// Whether the node assigns windows by the time of each change, as the query asks, and not by the time of the
-/// row.
+/// Whether the node assigns windows by a time that can differ between a row and its retraction. Such a query
+/// asks for windows by the time of each change.
 fn assigns_windows_by_change_time(plan: &Plan, input: &Retractions) -> bool {
     matches!(plan.node, Node::WindowTvf { .. } | Node::WindowAggregate { .. })
         && plan.node.waits_for().is_some_and(|time| input.columns[time] != Stability::Stable)
@@ -273,8 +277,8 @@ fn metadata_key(table: &Table, scanned_column: usize) -> Option<&str> {
     Some(&table.metadata[position].key)
 }
 
-/// Whether an expression has the same value for a retraction as for its row. That includes `CONFIG`, since
-/// the physical planner stores its values.
+/// Whether an expression has the same value for a retraction as for the retracted row. `CONFIG` calls
+/// qualify, because the physical planner stores their values.
 fn is_repeatable(expr: &ScalarExpr) -> bool {
     let without_config = |node| match node {
         ScalarExpr::Call { function, data_type, .. } if reads_config(function) => literal_null(data_type),

@@ -166,7 +166,8 @@ fn exact_calc(
     mut projection: Vec<ScalarExpr>,
     schema: Schema,
 ) -> Plan {
-    // A condition may guard the conditions after it, and the projection, so they are evaluated in that order.
+    // A condition may guard the later conditions and the projection, so the evaluation order must be
+    // preserved.
     let mut leading = filter.map(conjuncts).unwrap_or_default();
     let trailing = leading.split_off(leading.iter().take_while(|condition| is_repeatable(condition)).count());
     let mut filter = (!trailing.is_empty()).then(|| and_all(trailing));
@@ -225,8 +226,8 @@ fn exact_lookup(
     calc(with_exact_retractions(Plan { node, schema: joined_schema }, identity), filter, projection, schema)
 }
 
-/// The identity of rows that are computed from `input`, whose retractions are exact: the upsert key of the
-/// input row, or else all its columns.
+/// The row identity for rows that are computed from `input`. It is the input's upsert key, or all input
+/// columns if there is no such key. `input` must have exact retractions.
 fn identity_of(input: &Plan, rows_per_key: Multiplicity) -> RowIdentity {
     match Keys::of(input).upsert().first() {
         Some(key) => RowIdentity { columns: key.iter().copied().collect(), multiplicity: rows_per_key },
