@@ -115,7 +115,7 @@ impl LocalTables {
         self.path(key).filter(|path| path.exists()).map_or(Ok(()), fs::remove_file)
     }
 
-    /// Runs `commit`, which changes a table's rows, and then stores them.
+    /// Runs `commit`, which changes a table's rows, and then persists the table.
     pub(crate) fn commit(
         &self,
         key: &TableKey,
@@ -144,7 +144,7 @@ impl LocalTables {
     }
 }
 
-/// Replaces a table's file. An empty table has none.
+/// Replaces a table's file. An empty table is stored without a file.
 fn write_file(table: &LocalTable, path: &Path) -> OperatorResult<Option<File>> {
     let io_error = |error: io::Error| OperatorError::io(path.display(), &error);
     let unfinished = path.with_extension("new");

@@ -47,8 +47,8 @@ pub(crate) fn python_archives(config: &Config, base_dir: &Path) -> Vec<python::A
     python::Archive::parse_list(config.get(PYTHON_ARCHIVES).unwrap_or_default(), base_dir)
 }
 
-/// The directory for temporary files. Calling this does not fix the process's memory settings, so the first
-/// job can still configure them.
+/// The directory for temporary files. This call does not initialize the process's memory settings, so the
+/// first job can still configure them.
 pub(crate) fn temporary_directory(config: &Config) -> PathBuf {
     if StateMemory::is_configured() {
         StateMemory::of_process().directory().to_owned()
@@ -91,7 +91,8 @@ pub(crate) fn java(config: &Config, base_dir: &Path) -> java::Settings {
     }
 }
 
-/// The settings of connector JARs: those of Java UDFs, plus the jars that the session has `added`.
+/// The settings of connector JARs. They are the Java UDF settings, plus the JARs that the session has
+/// `added`.
 pub(crate) fn jar_connectors(config: &Config, java: &java::Settings, added: &[String]) -> JarSettings {
     // Pass on only the keys that Flink's connectors read. Other keys may have values that Flink cannot parse.
     const FORWARDED_KEYS: [&str; 2] = ["table.local-time-zone", "execution.checkpointing.interval"];

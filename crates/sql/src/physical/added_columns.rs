@@ -41,7 +41,8 @@ impl NarrowerLayout {
     }
 }
 
-/// The layouts that each lack a range of adjacent columns for which `may_be_new` is set.
+/// Lists the possible earlier layouts. Each one lacks a range of adjacent columns for which `may_be_new` is
+/// set.
 fn narrower_layouts(may_be_new: &[bool]) -> Vec<NarrowerLayout> {
     let mut layouts = Vec::new();
     for start in 0..may_be_new.len() {
@@ -57,8 +58,8 @@ pub(super) fn is_cdc(table: &Table) -> bool {
     (table.connector() == "postgres-cdc" || table.connector() == "mysql-cdc") && table.jar.is_none()
 }
 
-/// Whether the source, when a restored job starts to read this column, verifies that the rows it emitted
-/// earlier had no values there.
+/// Whether the source verifies this column when a restored job first reads it. The source then checks that
+/// the rows it emitted earlier had no value in the column.
 fn is_verified(table: &Table, column: usize) -> bool {
     is_cdc(table) && table.physical.get(column).is_some_and(|field| field.data_type.nullable)
 }
@@ -73,7 +74,8 @@ fn feeds_watermark(table: &Table, column: usize) -> bool {
     })
 }
 
-/// Whether an output column copies a verified source column that the plan has no other use for.
+/// Whether an output column is a copy of a [verified](is_verified) source column, and the plan uses that
+/// source column for nothing else.
 fn copies_verified_column(plan: &Plan, column: usize) -> bool {
     match &plan.node {
         Node::Scan { table, columns } => {
@@ -98,7 +100,8 @@ fn copies_verified_column(plan: &Plan, column: usize) -> bool {
     }
 }
 
-/// Whether a multi-way join copies a verified source column that is neither its key nor a reference.
+/// Whether a multi-way join only passes this column through. The column must copy a [verified](is_verified)
+/// source column, and be neither a key nor a foreign key of the join.
 fn is_carried_by_multi_join(plan: &Plan, column: usize) -> bool {
     let Node::MultiJoin { inputs, key, references, .. } = &plan.node else { return false };
     let Some((input, input_column)) = plan.origin(column) else { return false };
@@ -110,8 +113,8 @@ fn is_used_by(condition: &[ScalarExpr], column: usize) -> bool {
     condition.iter().any(|expr| expr.columns().contains(&column))
 }
 
-/// Whether another column has the same name, apart from a number that makes it unique. Stored columns are
-/// matched by name, so the new column could get the other one's values.
+/// Whether another column has the same name, ignoring a numeric suffix. Stored columns are matched by name,
+/// so a new column could be restored with the other column's values.
 fn has_duplicate_name(plan: &Plan, column: usize) -> bool {
     let name = plan.schema[column].name.as_str();
     let suffixes = plan.schema.iter().filter_map(|other| other.name.strip_prefix(name));
@@ -135,7 +138,8 @@ impl Builder<'_> {
         self.plan_info.migrates_from.insert(uid.to_owned(), ids);
     }
 
-    /// Declares the layouts from which a regular join can restore its state: those in which one input is narrower.
+    /// Declares the earlier layouts from which a regular join can restore its state. In each layout, one
+    /// input has fewer columns.
     pub(super) fn declare_narrower_joins(&mut self, uid: &str, plan: &Plan, kind: &str) {
         let Node::Join { left, right, condition, .. } = &plan.node else { return };
         let layouts = |input: &Plan, offset: usize| {

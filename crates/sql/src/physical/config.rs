@@ -23,7 +23,8 @@ pub(crate) struct PhysicalConfig {
     pub(crate) idle_timeout: Option<Duration>,
     /// `execution.checkpointing.interval`, if the session sets it.
     pub(crate) checkpoint_interval: Option<Duration>,
-    /// A watermark is emitted after a row that advances it by more than this.
+    /// The watermark interval. A watermark is emitted after a row that advances it by more than this
+    /// duration.
     pub(crate) watermark_interval: Duration,
     pub(crate) sinks: SinkSettings,
     pub(crate) write_ahead: WriteAheadSettings,
@@ -35,16 +36,16 @@ pub(crate) struct PhysicalConfig {
     pub(crate) aggregate_phases: AggregatePhases,
     /// `table.exec.deferred-errors.timeout`.
     pub(crate) deferred_errors_timeout: Duration,
-    /// Early or late firing is enabled, which only some windows support.
+    /// Whether early or late firing is enabled. Only some windows support it.
     pub(crate) fires_early_or_late: bool,
     /// The directory against which relative table paths are resolved.
     pub(crate) base_dir: PathBuf,
     /// Batch mode: results are emitted after all input has been read.
     pub(crate) batch: bool,
-    /// `table.exec.state.ttl`. Operators take theirs from [`PhysicalConfig::ttl`].
+    /// The value of `table.exec.state.ttl`. Use [`PhysicalConfig::ttl`] to get an operator's TTL.
     pub(crate) state_ttl: Duration,
-    /// The enabled planner features. Any change to the graph or state of a query that a release could plan
-    /// must be gated by a feature.
+    /// The enabled planner features. If a release could already plan a query, any change to that query's
+    /// graph or state must be gated by a feature.
     pub(crate) features: PlanFeatures,
     /// The version of `features`, and the decisions to replay.
     pub(crate) plan_record: PlanRecord,
@@ -54,7 +55,7 @@ pub(crate) struct PhysicalConfig {
     pub(crate) zookeeper_quorum: Option<String>,
     /// `execution.resnapshot`.
     pub(crate) resnapshot: bool,
-    /// Set for the refresh job of a materialized table.
+    /// The job's sources, if this is the refresh job of a materialized table.
     pub(crate) refresh_job: Option<RefreshJobSources>,
     pub(crate) session_rows: SessionRows,
 }
@@ -74,7 +75,8 @@ impl RefreshJobSources {
         planned.iter().any(|options| options.contains_key("slot.suffix"))
     }
 
-    /// Adapts the options of a source to the job. Its uid is derived from the declared options, and stays the same.
+    /// Adapts the options of a source to the job. The source's uid does not change, because it is derived
+    /// from the declared options.
     pub(super) fn adapt(&self, options: &mut BTreeMap<String, String>) {
         streamkeeper_connectors::change_logs::adapt_to_refresh_job(options, self.slot_suffix.as_deref());
         self.planned.lock().unwrap_or_else(std::sync::PoisonError::into_inner).insert(options.clone());
@@ -82,8 +84,8 @@ impl RefreshJobSources {
 }
 
 impl PhysicalConfig {
-    /// The state TTL of an operator, given its `STATE_TTL` hint. Zero disables it: as in Flink, nothing
-    /// expires in batch mode.
+    /// The state TTL of an operator, given its `STATE_TTL` hint. Zero means that state never expires. As in
+    /// Flink, the TTL is always zero in batch mode.
     pub(super) fn ttl(&self, hint: Option<Duration>) -> Duration {
         if self.batch { Duration::ZERO } else { hint.unwrap_or(self.state_ttl) }
     }

@@ -15,8 +15,8 @@ use crate::plan::{Node, Plan};
 
 const BACKLOG_FACTOR: u32 = 12;
 
-/// The backlog factor of a refresh job. It is higher, because such a job starts by reading whole tables, and
-/// publishes nothing while an error is pending.
+/// The backlog factor of a refresh job. It is higher than [`BACKLOG_FACTOR`], because such a job starts by
+/// reading whole tables, and publishes nothing while an error is pending.
 const REFRESH_JOB_BACKLOG_FACTOR: u32 = 120;
 
 /// The digests of the updating nodes whose intermediate row versions can affect the result. These nodes must
@@ -86,7 +86,8 @@ impl Builder<'_> {
         Some(ErrorTimeout { idle, backlog_factor })
     }
 
-    /// Whether a Calc needs the old rows of updates to cancel its failed rows, because they have no key.
+    /// Whether a Calc needs UPDATE_BEFORE rows to cancel its deferred errors. This is the case if the failed
+    /// rows have no key.
     pub(super) fn errors_need_before(&self, plan: &Plan) -> bool {
         let Node::Calc { input, projection, .. } = &plan.node else { return false };
         projection.iter().any(ScalarExpr::can_fail)
@@ -94,7 +95,8 @@ impl Builder<'_> {
             && update_key(input).is_none()
     }
 
-    /// How a Calc cancels its failed rows, if it can. `has_before`: its input has the old rows of updates.
+    /// How a Calc matches later changes to its failed rows in order to cancel their errors. Returns `None` if
+    /// it cannot. `has_before` is set if the input has UPDATE_BEFORE rows.
     pub(super) fn failed_row_match(
         &self,
         input: &Plan,

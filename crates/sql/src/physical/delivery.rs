@@ -28,7 +28,7 @@ pub(super) enum SinkKind {
     /// The sink applies changes by key, but needs the old row of each update, as Iceberg does without
     /// upserts.
     KeyedRetract,
-    /// A materialized table. Without a key, it counts equal rows.
+    /// The sink is a materialized table. If the table has no key, it stores a count for each distinct row.
     Table,
     /// The sink forwards the changes, as `print` and a SELECT do.
     Changelog,
@@ -42,7 +42,7 @@ pub(crate) struct Delivery {
     pub(crate) key: Vec<usize>,
     /// The conflict strategy of the sink's materializer, or `None` if the sink has no materializer.
     pub(crate) materializer: Option<OnConflict>,
-    /// How the materializer matches retractions. `None`: by whole rows.
+    /// The row identity by which the materializer matches retractions. With `None`, it matches whole rows.
     pub(super) identity: Option<RowIdentity>,
     /// The query must emit the old row of each update.
     pub(super) needs_before: bool,
@@ -107,7 +107,7 @@ impl Delivery {
         Ok(delivery)
     }
 
-    /// Whether the sink's users can see changes that later ones undo.
+    /// Whether readers of the sink can see intermediate changes that are retracted later.
     pub(super) fn shows_intermediate_changes(&self, sink: &SinkPlan) -> bool {
         self.kind == SinkKind::Changelog && !is_shown_as_table(sink)
     }
@@ -176,7 +176,8 @@ fn needs_before(sink: &SinkPlan, kind: SinkKind, key: &[usize]) -> bool {
     }
 }
 
-/// Whether the relation is a `FROM_CHANGELOG` of upserts. Nothing retracts its old rows from a materializer.
+/// Whether the relation is a `FROM_CHANGELOG` of upserts. Such a relation has no UPDATE_BEFORE rows, so a
+/// materializer would never drop its old rows.
 fn omits_old_rows(plan: &Plan) -> bool {
     match &plan.node {
         Node::Calc { input, .. } => omits_old_rows(input),
@@ -204,7 +205,8 @@ fn require_unique_rows(sink: &SinkPlan, key: &[usize]) -> Result<(), SqlError> {
     Err(SqlError::validation(message, sink.span))
 }
 
-/// Whether a plan without [`Feature::UpsertKeys`] has a materializer. Released state depends on this.
+/// Whether a plan without [`Feature::UpsertKeys`] has a materializer. The result must not change, because
+/// checkpoints of earlier releases depend on it.
 fn had_materializer(sink: &SinkPlan, kind: SinkKind, key: &[usize], mode: Option<UpsertMaterialize>) -> bool {
     let may_conflict = |query_key: Option<Vec<usize>>| {
         is_changelog(&sink.plan) && !query_key.is_some_and(|query_key| includes(key, &query_key))

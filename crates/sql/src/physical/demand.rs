@@ -32,7 +32,8 @@ use crate::plan::{Node, Plan, PlanRef};
 pub(super) enum Demand {
     /// The rows at the end of the input.
     FinalRows,
-    /// The final rows, which a client may preview. It displays the results of the last stateful operator.
+    /// The final rows, plus a preview for the client. The preview shows the results of the last stateful
+    /// operator.
     Preview,
     /// The current rows after each batch.
     CurrentRows,
@@ -42,7 +43,7 @@ pub(super) enum Demand {
     RewrittenRows,
     /// Every change.
     Changes,
-    /// Every change, and the order of the rows affects the consumer's results.
+    /// Every change, in its original order, because the order affects the consumer's results.
     OrderedChanges,
 }
 
@@ -152,7 +153,7 @@ pub(super) fn of_sink(sink: &SinkPlan, delivery: &Delivery, config: &PhysicalCon
         return demand_of_client(sink, config);
     }
 
-    // Of several rows with one primary key, the sink retains the last.
+    // If several rows have the same primary key, the sink retains the last one, so their order matters.
     if !delivery.key.is_empty() && !Keys::of(&sink.plan).is_unique_by(&delivery.key) {
         return Demand::OrderedChanges;
     }
@@ -174,8 +175,8 @@ pub(super) fn of_sink(sink: &SinkPlan, delivery: &Delivery, config: &PhysicalCon
 
 /// Makes the aggregations and joins of a streaming job emit each result once, if only their final rows are needed.
 pub(super) fn emit_final_results_once(sinks: &mut [SinkPlan], config: &PhysicalConfig) {
-    // A TTL disables this rewrite: the rows that a result would join could expire before the end of the
-    // input.
+    // A TTL disables this rewrite, because rows that a delayed result must join could expire before the input
+    // ends.
     if !config.features.has(Feature::FinalAggregation)
         || config.mini_batch == Some(false)
         || sinks.iter().any(|sink| config.ttl_options(&sink.plan).has_upstream_ttl)

@@ -17,21 +17,21 @@ use crate::plan::spec::WindowKind;
 use crate::plan::versions::rows_of_versions;
 use crate::plan::{Node, Plan};
 
-/// How a query depends on a table's watermarks: for which rows it matters whether a watermark comes before or
-/// after them.
+/// How a query depends on a table's watermarks. This determines the rows whose order relative to a watermark
+/// affects the result.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) enum EventTimeUse {
     /// No row depends on the position of a watermark.
     #[default]
     None,
-    /// The watermark drops no row, but evicts the rows of an interval join. The later it comes, the more
-    /// matches a late row finds. See [`EventTimeUse::STEP_ROWS`].
-    Partners,
-    /// The first watermark at or after a window end must precede the given `rows`. All windows end at
-    /// multiples of `step_ms`.
+    /// The watermark drops no row, but evicts rows from the state of an interval join. A later watermark lets
+    /// a late row find more matches. See [`EventTimeUse::STEP_ROWS`].
+    JoinEviction,
+    /// The watermark closes windows, all of which end at multiples of `step_ms`. The first watermark at or
+    /// after a window end must be emitted before the rows that `rows` selects.
     Late { step_ms: i64, rows: LateRows },
     /// Every row depends on the watermark, because the query calls CURRENT_WATERMARK.
-    Shown,
+    CurrentWatermark,
 }
 
 /// The rows of a table that can be late for a watermark, or can make other rows late.
@@ -39,30 +39,30 @@ pub(crate) enum EventTimeUse {
 pub(crate) enum LateRows {
     /// DELETE rows only.
     Deletions,
-    /// Like [`LateRows::Touched`], but the consumer is unknown and may ignore lateness. That does not justify
-    /// splitting batches into single rows.
+    /// The same rows as [`LateRows::UpToNextMillisecond`], but the consumer is unknown and may ignore
+    /// lateness. Batches are therefore not split into single rows.
     Unknown,
     /// Rows at or before the watermark.
-    Reached,
+    UpToWatermark,
     /// Rows up to a millisecond after the watermark, since a row at the very end of a session extends it.
-    Touched,
+    UpToNextMillisecond,
     /// All rows: a row can make an operator emit older rows, such as the one that it replaces.
     Any,
 }
 
-/// Since 1973, all time zone offsets are multiples of 15 minutes.
+/// The start of 1973. Since then, all time zone offsets are multiples of 15 minutes.
 const YEAR_1973: Timestamp = 1_096 * 86_400_000;
 const QUARTER_HOUR_MS: i64 = 15 * 60_000;
 
 impl EventTimeUse {
     /// Any watermark may make rows late.
-    pub(super) const ANY: Self = Self::Late { step_ms: 1, rows: LateRows::Touched };
+    pub(super) const ANY: Self = Self::Late { step_ms: 1, rows: LateRows::UpToNextMillisecond };
 
     /// The downstream use of the rows is unknown.
     pub(super) const UNKNOWN: Self = Self::Late { step_ms: 1, rows: LateRows::Unknown };
 
-    /// For joins, a watermark is emitted after this many rows of a split. Late rows then find their matches
-    /// among that many rows, regardless of the batch size.
+    /// The number of rows of a split between two watermarks for an interval join. A late row then finds its
+    /// matches among that many rows, regardless of the batch size.
     pub(super) const STEP_ROWS: usize = 8_192;
 
     /// Combines the requirements of two consumers.
@@ -70,8 +70,8 @@ impl EventTimeUse {
     pub(super) fn and(self, other: Self) -> Self {
         match (self, other) {
             (Self::None, other) | (other, Self::None) => other,
-            (Self::Partners, other) | (other, Self::Partners) => other,
-            (Self::Shown, _) | (_, Self::Shown) => Self::Shown,
+            (Self::JoinEviction, other) | (other, Self::JoinEviction) => other,
+            (Self::CurrentWatermark, _) | (_, Self::CurrentWatermark) => Self::CurrentWatermark,
             (Self::Late { step_ms: a, rows }, Self::Late { step_ms: b, rows: others }) => {
                 Self::Late { step_ms: greatest_common_divisor(a, b), rows: rows.max(others) }
             }
@@ -88,23 +88,25 @@ impl EventTimeUse {
         }
     }
 
-    /// The smallest watermark after `known` that must be emitted before an affected row.
-    pub(super) fn next_after(self, known: Timestamp) -> Timestamp {
+    /// The smallest watermark above `last_watermark` that can change how later rows are processed. A source
+    /// need not cut its batch until the watermark reaches this value.
+    pub(super) fn next_significant_watermark(self, last_watermark: Timestamp) -> Timestamp {
         match self {
-            Self::None | Self::Partners => Timestamp::MAX,
-            Self::Late { step_ms, .. } if known >= YEAR_1973 => {
-                known.saturating_add(step_ms - (known + 1).rem_euclid(step_ms))
+            Self::None | Self::JoinEviction => Timestamp::MAX,
+            Self::Late { step_ms, .. } if last_watermark >= YEAR_1973 => {
+                last_watermark.saturating_add(step_ms - (last_watermark + 1).rem_euclid(step_ms))
             }
-            Self::Late { .. } | Self::Shown => known.saturating_add(1),
+            Self::Late { .. } | Self::CurrentWatermark => last_watermark.saturating_add(1),
         }
     }
 
-    /// The maximum distance of an affected row after the watermark, in milliseconds. `None` means unlimited.
-    pub(super) fn reach(self) -> Option<i64> {
+    /// How far a row's event time can be ahead of the watermark while its result still depends on that
+    /// watermark, in milliseconds. `None` means unlimited.
+    pub(super) fn max_lead_ms(self) -> Option<i64> {
         match self {
-            Self::Late { rows: LateRows::Deletions | LateRows::Reached, .. } => Some(0),
-            Self::Late { rows: LateRows::Unknown | LateRows::Touched, .. } => Some(1),
-            Self::Late { rows: LateRows::Any, .. } | Self::None | Self::Partners | Self::Shown => None,
+            Self::Late { rows: LateRows::Deletions | LateRows::UpToWatermark, .. } => Some(0),
+            Self::Late { rows: LateRows::Unknown | LateRows::UpToNextMillisecond, .. } => Some(1),
+            Self::Late { rows: LateRows::Any, .. } | Self::None | Self::JoinEviction | Self::CurrentWatermark => None,
         }
     }
 
@@ -119,7 +121,7 @@ impl EventTimeUse {
         };
         // TIMESTAMP_LTZ windows are aligned to the local time of the session's time zone.
         let offset_ms = if ltz { greatest_common_divisor(offset_ms, QUARTER_HOUR_MS) } else { offset_ms };
-        Self::Late { step_ms: greatest_common_divisor(step_ms, offset_ms).max(1), rows: LateRows::Reached }
+        Self::Late { step_ms: greatest_common_divisor(step_ms, offset_ms).max(1), rows: LateRows::UpToWatermark }
     }
 }
 
@@ -141,8 +143,8 @@ pub(super) fn uses<'a>(
     remaining_uses(plans, downstream, &|_| false)
 }
 
-/// Like [`uses`], without the calls of CURRENT_WATERMARK whose input has the
-/// [watermark column](super::watermark_column).
+/// Like [`uses`], but ignores the CURRENT_WATERMARK calls that read the [watermark
+/// column](super::watermark_column).
 pub(super) fn remaining_uses<'a>(
     plans: impl IntoIterator<Item = &'a Plan>,
     downstream: EventTimeUse,
@@ -192,7 +194,7 @@ fn visit<'p>(
         return;
     }
 
-    let any_late = EventTimeUse::Late { step_ms: 1, rows: LateRows::Reached };
+    let any_late = EventTimeUse::Late { step_ms: 1, rows: LateRows::UpToWatermark };
     let downstream = if emits_older_rows(plan) { downstream.upstream_of_older_rows() } else { downstream };
     let of_column = |plan: &Plan, column: usize| {
         let window = plan.schema.get(column).and_then(|column| column.window);
@@ -208,7 +210,7 @@ fn visit<'p>(
         Node::Calc { input, filter, projection } => {
             let shows = projection.iter().chain(filter).any(reads_watermark);
             if shows && !(uses.has_watermark_column)(input) {
-                EventTimeUse::Shown
+                EventTimeUse::CurrentWatermark
             } else {
                 EventTimeUse::None
             }
@@ -218,13 +220,13 @@ fn visit<'p>(
         }
         Node::WindowAggregate { window, .. } => {
             let closing = EventTimeUse::of_windows(window.kind, window.ltz);
-            let expiring = |step_ms| closing.and(EventTimeUse::Late { step_ms, rows: LateRows::Reached });
+            let expiring = |step_ms| closing.and(EventTimeUse::Late { step_ms, rows: LateRows::UpToWatermark });
             window.firing.map_or(closing, |firing| expiring(firing.lateness_ms))
         }
         Node::WindowRank { input, start, .. } => of_column(input, *start),
         Node::Join { left, .. } => match classify(plan).map(|join| join.strategy) {
             Some(JoinStrategy::Window { left: (start, _), .. }) => of_column(left, start),
-            Some(JoinStrategy::Interval { .. }) => EventTimeUse::Partners,
+            Some(JoinStrategy::Interval { .. }) => EventTimeUse::JoinEviction,
             Some(JoinStrategy::Regular) | None => EventTimeUse::None,
         },
         Node::TemporalJoin { left, right, left_time, .. } if left.schema[*left_time].proctime => {
@@ -233,8 +235,9 @@ fn visit<'p>(
             return;
         }
         Node::TemporalJoin { left, right, .. } => {
-            // A late version applies to all probe rows that are still buffered, so a watermark after the
-            // batch misses the fewest versions. A deletion, however, applies to the rows after the watermark.
+            // A late version still applies to all buffered probe rows, so emitting the watermark after the
+            // batch misses the fewest versions. A deletion is different: it applies only to the rows after
+            // the watermark.
             let (versions, _) = rows_of_versions(right);
             let deletions = EventTimeUse::Late { step_ms: 1, rows: LateRows::Deletions };
             let of_right = if is_changelog(&versions) { deletions } else { EventTimeUse::None };
@@ -277,7 +280,7 @@ mod tests {
     #[test]
     fn combined_window_step_is_the_greatest_common_divisor() {
         let tumble = |size_ms, offset_ms| WindowKind::Tumble { size_ms, offset_ms };
-        let late = |step_ms| EventTimeUse::Late { step_ms, rows: LateRows::Reached };
+        let late = |step_ms| EventTimeUse::Late { step_ms, rows: LateRows::UpToWatermark };
         let hour = EventTimeUse::of_windows(tumble(3_600_000, 0), false);
         assert_eq!(hour, late(3_600_000));
         assert_eq!(EventTimeUse::of_windows(tumble(3_600_000, -600_000), false), late(600_000));
@@ -285,10 +288,10 @@ mod tests {
         assert_eq!(EventTimeUse::of_windows(tumble(10_000, 0), true), late(10_000));
         let hop = WindowKind::Hop { slide_ms: 2_000, size_ms: 10_000, offset_ms: 0 };
         assert_eq!(hour.and(EventTimeUse::of_windows(hop, false)), late(2_000));
-        assert_eq!(hour.and(EventTimeUse::None).and(EventTimeUse::Shown), EventTimeUse::Shown);
+        assert_eq!(hour.and(EventTimeUse::None).and(EventTimeUse::CurrentWatermark), EventTimeUse::CurrentWatermark);
         let now = 20_000 * 86_400_000;
-        assert_eq!((hour.next_after(now), hour.next_after(now - 1)), (now + 3_599_999, now + 3_599_999));
-        assert_eq!(hour.next_after(now - 2), now - 1);
-        assert_eq!(hour.next_after(Timestamp::MIN), Timestamp::MIN + 1);
+        assert_eq!((hour.next_significant_watermark(now), hour.next_significant_watermark(now - 1)), (now + 3_599_999, now + 3_599_999));
+        assert_eq!(hour.next_significant_watermark(now - 2), now - 1);
+        assert_eq!(hour.next_significant_watermark(Timestamp::MIN), Timestamp::MIN + 1);
     }
 }

@@ -27,8 +27,9 @@ pub(super) struct HashJoins {
 }
 
 impl HashJoins {
-    /// Makes the subtasks of a broadcast join share their state. If `is_complete`, the graph's vertices get no
-    /// further consumers, and the joins read their build input first where that cannot deadlock.
+    /// Makes the subtasks of each broadcast join share their state. `is_complete` means that no further
+    /// consumers will be added to the graph's vertices. The joins then read their build input first, unless
+    /// that could deadlock.
     pub(super) fn mark(&self, graph: &mut JobGraph, is_complete: bool) {
         let mut build_inputs = Vec::new();
         for vertex in 0..graph.vertices.len() {

@@ -21,7 +21,8 @@ use crate::plan::sink::SinkPlan;
 use crate::plan::spec::{AggregateCall, AggregateFunction, JoinKind, WindowKind};
 use crate::plan::{Column, Node, Plan, Table, Window, changelog};
 
-/// For each hazard, an upstream table that exposes a relation's consumers to it, if there is one.
+/// The hazards that a relation's consumers are exposed to. Each field holds an upstream table that causes the
+/// hazard, if there is one.
 #[derive(Default, Clone, Copy)]
 struct Exposure<'a> {
     /// An unbounded table.
@@ -255,7 +256,7 @@ impl Builder<'_> {
         }
     }
 
-    /// Warns of state that has a TTL, but expires only with its key.
+    /// Warns if an operator's state can grow despite a TTL, because the TTL expires only idle keys.
     fn check_ttl_bounds_state(&self, plan: &Plan) {
         const ADD_PERIOD: &str = "add a time period, such as the date, to the key";
         let expires = |hint: Option<Duration>| !self.config.ttl(hint).is_zero();

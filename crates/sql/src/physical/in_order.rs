@@ -22,8 +22,8 @@ pub(super) struct MergingOperators {
     pub(super) forwarding_late_rows: BTreeSet<String>,
     /// Whether any table may be unbounded.
     pub(super) has_unbounded_table: bool,
-    /// Whether any table has an idle timeout. While idle, it does not hold back the watermark, and it may
-    /// resume later.
+    /// Whether any table has an idle timeout. An idle table does not hold back the watermark, and may resume
+    /// later.
     pub(super) has_idle_timeout: bool,
 }
 
@@ -57,8 +57,8 @@ impl MergingOperators {
             .iter()
             .flat_map(|vertex| vertex.inputs())
             .for_each(|edge| consumer_counts[edge.from] += 1);
-        // If a vertex has several consumers, one that waits for a delayed watermark could block the input
-        // that the others need to advance it.
+        // A vertex with several consumers could deadlock. A consumer that waits for a delayed watermark would
+        // block the input that the other consumers need to advance that watermark.
         let is_tree = consumer_counts.iter().all(|count| *count < 2);
 
         let mut merged = BTreeSet::new();

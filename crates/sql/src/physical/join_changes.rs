@@ -41,8 +41,7 @@ impl JoinConsumers {
                 self.has_ttl_hints |= ttl.iter().flatten().any(|ttl| !ttl.is_zero());
             }
             Node::Aggregate { ttl, .. } => self.has_ttl_hints |= ttl.is_some_and(|ttl| !ttl.is_zero()),
-            // The narrow joins of a star join must not emit the changes that leave a row's join columns
-            // unchanged.
+            // The narrow joins of a star join must suppress updates that do not change a row's join columns.
             Node::MultiJoin { inputs, .. } => {
                 self.visit(&inputs[0], is_visible, visited);
                 return inputs[1..].iter().for_each(|input| self.visit(input, false, visited));
@@ -56,7 +55,7 @@ impl JoinConsumers {
 }
 
 impl Builder<'_> {
-    /// The handling of changes in the regular join `plan`.
+    /// How the regular join `plan` handles the changes of its inputs.
     pub(super) fn change_handling(&self, plan: &Plan) -> ChangeHandling {
         let mut handling = ChangeHandling::default();
         let inputs = plan.inputs();

@@ -13,8 +13,8 @@ use crate::plan::sink::SinkPlan;
 use crate::plan::spec::JoinKind;
 use crate::plan::{Node, Plan, exists_extremes};
 
-/// Applies [`exists_extremes`], unless the job started with a state TTL: an aggregation does not retract a
-/// minimum or maximum that expires.
+/// Applies [`exists_extremes`], unless the job started with a state TTL. With a TTL, the aggregation would
+/// not retract an expired minimum or maximum.
 pub(super) fn reduce_subqueries_to_extremes(sinks: &mut [SinkPlan], config: &PhysicalConfig) {
     if config.features.has(Feature::ExistsExtremes) && !has_started_with_ttl(config) {
         for sink in sinks {

@@ -160,8 +160,8 @@ impl Builder<'_> {
         partitioning: &[Vec<usize>; 2],
     ) -> Result<StoredKeys, SqlError> {
         let [left, right] = &join.computed;
-        // The definition covers the key expressions of both sides, so that a restore rekeys either both or
-        // neither.
+        // The definition covers the key expressions of both sides, so that a restore rekeys either both sides
+        // or neither.
         let definition = if left.is_empty() && right.is_empty() {
             None
         } else {
@@ -175,8 +175,8 @@ impl Builder<'_> {
     }
 }
 
-/// Finds a condition `(a = b) IS NOT FALSE`, which NOT IN produces, and returns its left and right column.
-/// Their type must be one whose equal values have equal hashes. The left input has `width` columns.
+/// Finds a condition `(a = b) IS NOT FALSE`, as produced by NOT IN, and returns its left and right column.
+/// Equal values of the columns' type must have equal hashes. The left input has `width` columns.
 pub(super) fn not_in_columns(conditions: &[ScalarExpr], width: usize) -> Option<[usize; 2]> {
     use arrow::datatypes::DataType::{Binary, Date32, Decimal128, Timestamp, Utf8};
     let column = |operand: &ScalarExpr| match operand {

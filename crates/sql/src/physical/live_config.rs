@@ -23,8 +23,9 @@ use crate::plan::spec::{CalcSpec, LiveCalc};
 use crate::plan::{Node, Plan, all_columns, fields};
 
 impl Builder<'_> {
-    /// Appends the stored values of the `CONFIG` calls to `stream`, the changelog of `input`, which has one row per
-    /// value of `keys`. Returns that stream, and replaces the calls in `expressions` by its new columns.
+    /// Stores the values of the `CONFIG` calls with each row of `stream`, and returns the stream with these
+    /// values appended. The calls in `expressions` are replaced by the new columns. `stream` is the changelog
+    /// of `input`, and `keys` identifies its rows.
     pub(super) fn pin_config<'e>(
         &mut self,
         (plan, input): (&Plan, &Plan),

@@ -28,7 +28,8 @@ use crate::plan::{Plan, Table};
 /// Maximum number of keys that are read by lookup. With more keys, the whole table is scanned.
 const MAX_LOOKUP_KEYS: usize = 1 << 16;
 
-/// The snapshot and the set of followed tables, which a job's readers of materialized tables share.
+/// The state that a job's readers of materialized tables share: one snapshot, and the set of tables that are
+/// read as changelogs.
 #[derive(Default)]
 pub(super) struct TableReads {
     snapshot: Arc<QuerySnapshot>,

@@ -80,7 +80,7 @@ fn normalizer_id(table: &Table, columns: impl Iterator<Item = String>, keys: &[u
     hash("ChangelogNormalize", &parts)
 }
 
-/// The id of [`of_normalized_source`] in each of the layouts.
+/// The state id that [`of_normalized_source`] would have in each of the narrower layouts.
 pub(super) fn of_narrower_normalizers(
     table: &Table,
     columns: &[Field],
@@ -94,7 +94,7 @@ pub(super) fn of_narrower_normalizers(
         .collect()
 }
 
-/// The most specific id of [`of_materializer`] in each of the layouts.
+/// The most specific state id that [`of_materializer`] would have in each of the narrower layouts.
 pub(super) fn of_narrower_materializers(
     sink: &SinkPlan,
     on_conflict: OnConflict,

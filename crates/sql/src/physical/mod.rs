@@ -198,8 +198,8 @@ pub(crate) fn plan_sinks(
 
     merging.mark(graph, late_rows);
     hash_joins.mark(graph, true);
-    // Raise the plan version to keep processes of earlier releases from running the job. They would read the
-    // replication slot that the table declares, not the job's own.
+    // Raise the plan version, so that processes of earlier releases cannot run the job. They would read the
+    // replication slot that the table declares, instead of the job's own slot.
     if config.features.has(Feature::ExclusiveSlots)
         && config.refresh_job.as_ref().is_some_and(RefreshJobSources::has_own_slot)
     {
@@ -211,7 +211,7 @@ pub(crate) fn plan_sinks(
 }
 
 /// Whether the sink receives only the final rows of a bounded, updating query. This applies to insert-only
-/// sinks, and to a displayed SELECT that reads only files by path.
+/// sinks. It also applies to a displayed SELECT whose only inputs are files that are queried by path.
 fn receives_final_rows(sink: &SinkPlan, config: &PhysicalConfig) -> bool {
     if sink.on_conflict.is_some() || !changelog::is_changelog(&sink.plan) {
         return false;
@@ -360,7 +360,7 @@ pub(crate) struct Builder<'a> {
     config_documents: BTreeSet<String>,
     /// The digests of the tables that are unbounded, or not known to be bounded.
     unbounded_tables: BTreeSet<String>,
-    /// The uids that were in the graph before.
+    /// The uids that the graph already had before this statement was planned.
     existing_uids: HashSet<String>,
     /// The target table of the INSERT that is being planned.
     current_sink_name: String,

@@ -466,8 +466,8 @@ fn updating_input_error(plan: &Plan, watermark: bool) -> SqlError {
     SqlError::new(ErrorKind::Validation, message)
 }
 
-/// Wraps the operator to run on processing time if `times` is set. `times` holds the time column of each
-/// input.
+/// If `times` is set, wraps the operator so that it runs on processing time. `times` holds the time column of
+/// each input.
 pub(super) fn with_processing_time(
     operator: BoxedOperator,
     times: Option<&Vec<Option<usize>>>,

@@ -39,7 +39,7 @@ fn incremental_order(order: &[SortKey], frame: Frame, calls: &[AggregateCall]) -
     if frame.start == Bound::Unbounded { running_order(order, frame, calls).ok() } else { None }
 }
 
-/// Whether running aggregates give the results that standard SQL requires for this window. They do not for
+/// Whether running aggregates give the results that standard SQL requires for this window. This is false for
 /// the ranks and the LAG of tied rows.
 fn is_standard_when_running(frame: Frame, calls: &[AggregateCall]) -> bool {
     let differs = |call: &AggregateCall| {
@@ -51,8 +51,9 @@ fn is_standard_when_running(frame: Frame, calls: &[AggregateCall]) -> bool {
     (frame.start, frame.end) == (Bound::Unbounded, Bound::Offset(0)) && !calls.iter().any(differs)
 }
 
-/// Whether a streaming plan has an OVER window that batch mode computes better: one that recomputes its
-/// partitions, or a running rank, which is not the standard one for ties.
+/// Whether a streaming plan has an OVER window that batch mode computes better. That applies to a window that
+/// recomputes its partitions. It also applies to a running rank, which ranks ties differently from standard
+/// SQL.
 pub(crate) fn prefers_batch_over(plan: &Plan) -> bool {
     plan.nodes().into_iter().any(is_better_in_batch_mode)
 }

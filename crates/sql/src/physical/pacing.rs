@@ -41,7 +41,8 @@ fn scans_any(plan: &Plan, predicate: fn(&Table) -> bool) -> bool {
     super::sort::tables(plan).into_iter().any(predicate)
 }
 
-/// Whether the table's barriers mark consistent states, which the job's checkpoints must reflect.
+/// Whether the table's source aligns its barriers with transactions. Each barrier then marks a consistent
+/// state, which the job's checkpoints must reflect.
 fn aligns_transactions(table: &Table) -> bool {
     let delay = table.options.get("scan.transaction.max-checkpoint-delay");
     table.is_materialized()

@@ -15,7 +15,7 @@ use crate::plan::{Node, Plan};
 pub(super) enum RankLimit {
     /// The bound is this integer column, for a Top-N without a constant limit.
     Column(usize),
-    /// A constant, for `RANK` or `DENSE_RANK` as an OVER aggregation.
+    /// The bound is a constant. This is used for `RANK` or `DENSE_RANK` in an OVER aggregation.
     Constant(u64),
 }
 

@@ -36,8 +36,8 @@ const TARGET_OPTIONS: [&str; 14] = [
     "path",
 ];
 
-/// Whether a CDC snapshot reproduces all rows of the table. It does not for a table that exposes its changes
-/// as append-only rows, whose history would be lost.
+/// Whether a CDC snapshot reproduces all rows of the table. This is false for a table that exposes its
+/// changes as append-only rows, because a snapshot lacks their history.
 fn is_snapshotted(table: &Table) -> bool {
     table.jar.is_none() && table.is_changelog() && takes_snapshot(&table.options)
 }
@@ -62,7 +62,8 @@ fn target_of(table: &Table) -> Vec<Option<&String>> {
 }
 
 impl PhysicalConfig {
-    /// Switches the resnapshot off for a job without a sink to replace, so that it leaves replication slots alone.
+    /// Disables the resnapshot if the job has no sink to replace, so that the job does not touch its
+    /// replication slots.
     pub(crate) fn for_sinks(mut self, sinks: &[SinkPlan]) -> Self {
         if self.resnapshot {
             for sink in sinks.iter().filter(|sink| is_external(sink) && !is_mirror(sink)) {

@@ -13,15 +13,16 @@ use crate::plan::Plan;
 use crate::plan::changelog::is_changelog;
 use crate::plan::sink::SinkPlan;
 
-/// The operators that retain rows, but store none in checkpoints: they flush before a barrier, or only cache.
+/// The operators that retain rows in memory, but store none in checkpoints. They either flush before a
+/// barrier, or only cache rows.
 const UNCHECKPOINTED_OPERATORS: &[&str] =
     &["Correlate", "LocalGroupAggregate", "LocalWindowAggregate", "LookupJoin", "Upserts"];
 
 /// The operators that the planner adds to a query in order to complete or correct its retractions.
 const RETRACTION_OPERATORS: &[&str] = &["ChangelogNormalize", "ExactRetractions"];
 
-/// The plan description with which the planning of a statement starts. A graph of several statements has the
-/// oldest of their plan versions.
+/// The initial plan description for planning a statement. A graph with several statements has the oldest of
+/// their plan versions.
 pub(super) fn initial_plan_info(graph: &JobGraph, config: &PhysicalConfig) -> PlanInfo {
     let mut info = graph.plan_info().cloned().unwrap_or_default();
     if config.plan_record.version <= info.record.version {

@@ -90,7 +90,8 @@ impl Builder<'_> {
         filtered_keys
     }
 
-    /// The input of the earliest join or aggregation that `column` passes through, and its position there.
+    /// Finds the most upstream join or aggregation that `column` passes through. Returns that operator's
+    /// input, and the column's position in the input.
     fn filter_target<'p>(&self, mut plan: &'p Plan, mut column: usize) -> Option<(&'p Plan, usize)> {
         let mut target = None;
         let mut is_used_once = self.is_used_once(&digest(plan));

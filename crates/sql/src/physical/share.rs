@@ -10,7 +10,8 @@ use super::digest::{digest, table_text};
 use crate::optimizer::calc_over;
 use crate::plan::{Column, Node, Plan, column};
 
-/// Makes all scans of a table read the same columns: those that any of them, or the watermark, needs.
+/// Makes all scans of a table read the same columns. These are the columns that any of the scans or the
+/// watermark needs.
 pub(super) fn widen_scans(plans: &mut [&mut Plan]) {
     let mut needed: BTreeMap<String, BTreeSet<usize>> = BTreeMap::new();
     for plan in plans.iter().flat_map(|plan| plan.nodes()) {

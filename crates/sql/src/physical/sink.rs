@@ -38,7 +38,8 @@ pub(crate) struct SinkSettings {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum UpsertMaterialize {
     None,
-    /// If the query is updating, and the sink's key includes none of its upsert keys.
+    /// The sink gets a materializer if the query is updating, and the sink's key includes none of the query's
+    /// upsert keys.
     Auto,
     Force,
 }
@@ -233,8 +234,8 @@ impl Builder<'_> {
         let query_uid = stream.uid.clone();
         let mut stream = self.enforce_constraints(sink, stream)?;
         if !sink.may_be_null {
-            // If the query's types exclude NULL, the sink's uid is derived from the query's, not the
-            // enforcer's.
+            // If the query's types exclude NULL, derive the sink's uid from the query's uid, and not from the
+            // enforcer's uid.
             stream.uid = query_uid;
         }
         if let Some(on_conflict) = delivery.materializer {

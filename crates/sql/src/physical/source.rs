@@ -52,7 +52,8 @@ impl Builder<'_> {
         let upserts = table.gives_upserts() || self.has_duplicate_events(table);
         let mut read = columns.to_vec();
         read.extend(descriptor.primary_key.iter().filter(|key| upserts && !columns.contains(key)));
-        // Filters are not pushed down if the rows that they drop could advance a watermark that is used.
+        // Filters are not pushed down if the query uses the watermark, because a dropped row could have
+        // advanced it.
         let ignores_watermarks =
             table.watermark.is_none() || self.config.batch || event_time_use == EventTimeUse::None;
         let filters = if ignores_watermarks && !upserts {
@@ -176,8 +177,9 @@ impl Builder<'_> {
         false
     }
 
-    /// Distributes a source's rows by the split column after their `width` columns, which keeps each split in
-    /// order. The stream keeps its uid, so that state does not depend on the parallelism.
+    /// Partitions a source's rows by their split, so that the rows of each split stay in order. The split
+    /// column follows the first `width` columns. The stream keeps its uid, so that state does not depend on
+    /// the parallelism.
     fn spread_by_split(&mut self, stream: Stream, width: usize) -> Stream {
         let source_uid = stream.uid.clone();
         let uid = self.uid("Splits", "", &[&stream.uid]);
@@ -225,8 +227,9 @@ table.name()));
             let has_placeholders = table.resumes_without_old_rows();
             let has_early_writes = self.write_ahead.has_early_writes();
             move || -> Box<dyn SqlOperator> {
-                // The placeholders of a resumed snapshot only serve to delete rows that a sink wrote before
-                // their checkpoint completed. Without such a sink, they are skipped.
+                // When a CDC snapshot resumes, it emits a placeholder row for each row that was deleted in
+                // the meantime. A placeholder is needed only if a sink may have written the deleted row
+                // before a checkpoint completed. If the job has no such sink, placeholders are skipped.
                 let normalize = Normalize::new(fields.clone(), keys.clone(), ttl)
                     .skipping_placeholders(has_placeholders && !has_early_writes());
                 Box::new(if deduplicates { normalize.deduplicating(ttl.is_zero()) } else { normalize })

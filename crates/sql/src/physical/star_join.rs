@@ -24,8 +24,8 @@ use crate::plan::{Node, Plan, PlanRef, fields};
 const RETAINED_ROWS_WARNING: &str = "the rows of a star join do not expire, because this job started without a \
     state TTL and needs their joined columns to retract them: to apply the TTL, start the job without state";
 
-/// Adds [`CHAINS_DECISION`] to the record of a new job with joins and a TTL. A later change of the TTL then changes
-/// no operator.
+/// Adds [`CHAINS_DECISION`] to the plan record of a new job that has joins and a TTL. Changing the TTL later
+/// then does not change the job's operators.
 pub(crate) fn decide_on_chains(record: &mut PlanRecord, sinks: &[SinkPlan], config: &PhysicalConfig) {
     let is_new_job_with_joins = config.plan_record.decisions.is_empty() && !record.decisions.is_empty();
     if is_new_job_with_joins && sinks.iter().any(|sink| config.ttl_options(&sink.plan).has_upstream_ttl) {
@@ -50,8 +50,8 @@ pub(super) fn rewrite_chains(sinks: &mut [SinkPlan], config: &PhysicalConfig) {
     star_join::rewrite(sinks.iter_mut().map(|sink| &mut sink.plan), &is_shared, config.retraction_analysis());
 }
 
-/// Whether a condition has the form `column IS NOT FALSE`, with which a star join tests for the match of an
-/// inner join. It accepts NULL.
+/// Whether a condition has the form `column IS NOT FALSE`, and so accepts NULL. A star join uses this form to
+/// test for the match of an inner join.
 fn passes_null(condition: &ScalarExpr) -> bool {
     matches!(condition, ScalarExpr::Call { function: "IS NOT FALSE", args, .. }
         if matches!(args.as_slice(), [ScalarExpr::Column { .. }]))
@@ -72,8 +72,8 @@ impl Builder<'_> {
                     self.exempt_from_ttl.insert(digest(plan));
                 }
 
-                // The join columns that are stored between the fact input and the narrow joins must live as
-                // long as the rows.
+                // The foreign key columns are stored between the fact input and the narrow joins. That state
+                // must not expire before the fact rows do.
                 let fact = digest(&inputs[0]);
                 let upstream =
                     std::iter::successors(Some(&*inputs[1]), |plan| plan.inputs().first().copied());
@@ -82,8 +82,8 @@ impl Builder<'_> {
         }
     }
 
-    /// The multi-way join whose only consumer is this sink, provided that the sink reads only fact columns of
-    /// a retraction.
+    /// Finds the multi-way join whose only consumer is this sink. Returns `None` unless the sink can apply a
+    /// retraction from the fact columns alone.
     fn multi_join_retracted_by_key<'p>(&self, sink: &'p SinkPlan, delivery: &Delivery) -> Option<&'p Plan> {
         let is_keyed =
             matches!(delivery.kind, SinkKind::Upsert | SinkKind::Table) && !delivery.key.is_empty();

@@ -101,7 +101,7 @@ impl Builder<'_> {
         let gathered = inputs.iter().any(|(_, HashPartitioning(keys))| keys.is_empty());
         let parallelism = if gathered { 1 } else { self.config.parallelism };
         if inputs.len() == 1 && parallelism == 1 && inputs[0].0.parallelism == 1 {
-            // One subtask to one subtask: nothing to exchange.
+            // Both sides have a single subtask, so no exchange is needed.
             if let Some((stream, _)) = inputs.into_iter().next() {
                 return self.chain(stream, node);
             }
@@ -134,8 +134,9 @@ impl Builder<'_> {
         Stream { head: ChainHead::Operator { inputs, node }, rest: vec![], parallelism: 1, uid }
     }
 
-    /// Merges all inputs into one operator, in arrival order. If they are changelogs (`changes`), a
-    /// retraction must stay in order with its row, so the output of one subtask is not spread over several.
+    /// Merges all inputs into one operator, in arrival order. `changes` is set if the inputs are changelogs.
+    /// The output of a subtask is then not spread over several subtasks, so that each retraction stays in
+    /// order with its row.
     pub(crate) fn merge(&mut self, mut inputs: Vec<Stream>, node: BatchNode, changes: bool) -> Stream {
         if inputs.len() == 1
             && let Some(only) = inputs.pop()

@@ -81,8 +81,9 @@ impl Builder<'_> {
         Ok(self.distribute(plan, streams, node))
     }
 
-    /// The right input of a processing-time temporal join. With an unbounded view, the result would depend on
-    /// which input is faster, which is why Flink rejects these joins altogether.
+    /// Plans the right input of a processing-time temporal join, which must be bounded. With an unbounded
+    /// view, the result would depend on which input is faster. For that reason, Flink rejects these joins
+    /// altogether.
     fn final_rows_of_view(&self, join: &Plan, left: &Plan, view: &Plan) -> Result<Plan, SqlError> {
         reject_updating_input(left, join)?;
         if !has_bounded_input(view, &self.config.base_dir)? {
@@ -141,8 +142,8 @@ impl Builder<'_> {
         Ok(self.join_output(&keyed, plan, stream))
     }
 
-    /// Replaces each retraction of a left lookup join with the result that was emitted for its key. For an inner
-    /// join, it then drops the rows whose column `match_marker` is NULL.
+    /// Replaces each retraction of a left lookup join with the result that was emitted for its key. If the
+    /// query has an inner join, the rows whose column `match_marker` is NULL are dropped afterwards.
     fn store_results(
         &mut self,
         plan: &Plan,

@@ -42,7 +42,7 @@ pub(super) fn materialize(
         Ok::<_, SqlError>((plan.into_plan(), lost))
     };
 
-    // A plan that needs no remedy must stay as it is, since released state depends on it.
+    // A plan that needs no remedy must stay unchanged, because checkpoints of earlier releases depend on it.
     if let Ok(materialized) = apply(Policy::Reject) {
         return Ok(materialized);
     }
@@ -157,8 +157,8 @@ impl TimeTracker<'_> {
         }
     }
 
-    /// Holds back the watermarks of the bounded inputs of a regular join, if a time attribute stays valid as
-    /// a result. Returns, for each column of the join, whether its time attribute is preserved that way.
+    /// Holds back the watermarks of a regular join's bounded inputs, if that keeps a time attribute valid.
+    /// Returns a flag for each join column, which is set if its time attribute is preserved in this way.
     fn hold_watermarks(&self, plan: &mut Plan) -> Result<Vec<bool>, SqlError> {
         let mut is_held = vec![false; plan.schema.len()];
         let (Node::Join { left, right, kind, .. }, Policy::Remedy { .. }) = (&mut plan.node, self.policy)
@@ -192,8 +192,8 @@ impl TimeTracker<'_> {
             && sort::has_bounded_input(other, &self.config.base_dir)?)
     }
 
-    /// Adapts a node that waits for the watermark of a lost attribute. Returns whether its own time attributes
-    /// are then lost too.
+    /// Adapts a node that waits for the watermark of a lost time attribute. Returns whether the node's output
+    /// loses its time attributes too.
     fn apply_remedy(&self, plan: &mut Plan, is_lost: &dyn Fn(usize) -> bool) -> Result<bool, SqlError> {
         let Policy::Remedy { allows_updates } = self.policy else { return Err(lost_time_error()) };
 

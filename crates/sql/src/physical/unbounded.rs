@@ -28,8 +28,8 @@ pub(crate) enum AggregatePhases {
 }
 
 impl Builder<'_> {
-    /// Copies an operator's aggregate calls, and sets the `origin` of each, which identifies its state and
-    /// selects the state's layout.
+    /// Copies an operator's aggregate calls, and sets the `origin` of each call. The origin identifies the
+    /// call's state, and selects the state's layout.
     pub(super) fn aggregate_calls(&self, input: &Plan, calls: &[AggregateCall]) -> Vec<AggregateCall> {
         let mut calls = meaning::with_origins(input, calls);
         if self.config.features.has(Feature::ExactFloatSums) {
@@ -64,8 +64,9 @@ impl Builder<'_> {
         let mini_batch = self.config.mini_batch == Some(true)
             || demand.is_some()
             || self.amplified_aggregations.contains(&digest(plan));
-        // In a replay, the changes within a batch may cancel out although the failed attempt wrote an
-        // intermediate result. The unchanged result must then overwrite it.
+        // A failed attempt may have written an intermediate result to the sink. In the replay, the same
+        // changes may cancel out within one batch. The unchanged result must then be emitted to overwrite the
+        // intermediate one.
         let emits_unchanged = demand == Some(Demand::RewrittenRows) && !calls.iter().all(is_monotonic);
 
         if mini_batch || calls.is_empty() {
@@ -92,8 +93,8 @@ impl Builder<'_> {
         Some(self.demands.on(plan)).filter(|demand| *demand < Demand::Changes)
     }
 
-    /// Appends the local phase of an aggregation, if it can have one. The aggregation's own uid and state do not
-    /// depend on that, so a checkpoint can be restored at any parallelism.
+    /// Appends the local phase of an aggregation, if it can have one. The local phase does not affect the
+    /// aggregation's uid or state, so a checkpoint can be restored at any parallelism.
     fn aggregate_locally(
         &mut self,
         plan: &Plan,

@@ -38,7 +38,8 @@ pub(crate) struct ExpressionWatermark {
     /// The position of the row kind column, if the table is a changelog.
     pub(crate) row_kind: Option<usize>,
     pub(crate) event_time_use: EventTimeUse,
-    /// The [column](super::watermark_column) to append, with the reader's watermark before each row.
+    /// The [watermark column](super::watermark_column) to append, if any. It holds the reader's watermark
+    /// before each row.
     pub(crate) column: Option<Field>,
     /// Whether any result depends on the watermark.
     pub(crate) is_waited_for: bool,
@@ -53,7 +54,7 @@ impl WatermarkStrategy<RecordBatch> for ExpressionWatermark {
         let tracker =
             WatermarkTracker { watermark: restored, interval_ms, event_time_use: self.event_time_use };
         let steps =
-            (self.event_time_use == EventTimeUse::Partners && interval_ms > 0).then_some((0, restored));
+            (self.event_time_use == EventTimeUse::JoinEviction && interval_ms > 0).then_some((0, restored));
         let only_deletions =
             matches!(self.event_time_use, EventTimeUse::Late { rows: LateRows::Deletions, .. });
         let row_kind_column = if only_deletions { self.row_kind } else { None };
@@ -88,8 +89,8 @@ struct Generator {
     /// The range of the reader's watermark during the next batch.
     reader_bounds: RangeInclusive<Timestamp>,
     tracker: WatermarkTracker,
-    /// Set if a watermark is emitted every [`EventTimeUse::STEP_ROWS`] rows. Holds the number of rows since
-    /// the last emitted watermark, and that watermark.
+    /// The number of rows since the last emitted watermark, and the value of that watermark. This is `Some`
+    /// only if a watermark is emitted every [`EventTimeUse::STEP_ROWS`] rows.
     steps: Option<(usize, Timestamp)>,
 }
 
@@ -214,8 +215,8 @@ impl WatermarkTracker {
         preceding
     }
 
-    /// Advances over a batch, and emits a watermark every [`EventTimeUse::STEP_ROWS`] rows. `rows_in_step`
-    /// counts the rows since the last watermark, `emitted`.
+    /// Advances over a batch, and emits a watermark every [`EventTimeUse::STEP_ROWS`] rows. `emitted` is the
+    /// last emitted watermark. `rows_in_step` counts the rows since then.
     fn advance_in_steps(
         &mut self,
         mut watermarks: &[i64],
@@ -235,18 +236,18 @@ impl WatermarkTracker {
         *rows_in_step += watermarks.len();
     }
 
-    /// Advances over a batch, given the watermark expression and the event time of each row. Adds a cut
-    /// before each row that is affected by the watermark's advance since the last cut or batch.
+    /// Advances over a batch, given the watermark expression and the event time of each row. If a row's
+    /// result depends on a watermark that has not been emitted yet, the batch is cut before that row.
     fn advance(&mut self, watermarks: &[i64], times: Option<&[i64]>, cuts: &mut Vec<WatermarkCut>) {
         let mut watermark = self.watermark;
         let interval_ms = self.interval_ms;
-        let mut due = self.event_time_use.next_after(watermark);
-        match (self.event_time_use.reach(), times) {
-            (Some(reach), Some(times)) => {
+        let mut due = self.event_time_use.next_significant_watermark(watermark);
+        match (self.event_time_use.max_lead_ms(), times) {
+            (Some(max_lead_ms), Some(times)) => {
                 for (row, (next, time)) in watermarks.iter().zip(times).enumerate() {
-                    if watermark >= due && *time <= watermark.saturating_add(reach) {
+                    if watermark >= due && *time <= watermark.saturating_add(max_lead_ms) {
                         cuts.push(WatermarkCut { row, watermark });
-                        due = self.event_time_use.next_after(watermark);
+                        due = self.event_time_use.next_significant_watermark(watermark);
                     }
                     if next.saturating_sub(watermark) > interval_ms {
                         watermark = *next;
@@ -257,7 +258,7 @@ impl WatermarkTracker {
                 for (row, next) in watermarks.iter().enumerate() {
                     if watermark >= due {
                         cuts.push(WatermarkCut { row, watermark });
-                        due = self.event_time_use.next_after(watermark);
+                        due = self.event_time_use.next_significant_watermark(watermark);
                     }
                     if next.saturating_sub(watermark) > interval_ms {
                         watermark = *next;
@@ -294,17 +295,17 @@ mod tests {
 
     #[test]
     fn batch_is_cut_only_before_late_rows_and_once_per_watermark() {
-        let late = EventTimeUse::Late { step_ms: 1, rows: LateRows::Reached };
+        let late = EventTimeUse::Late { step_ms: 1, rows: LateRows::UpToWatermark };
         assert_eq!(run(late, &[0, 30, 21, 50, 45, 60], 100), (vec![], 50));
         // The times 20, 19 and 20 are late for watermark 20, and 40 and 39 for watermark 40. The advance to
         // 42 does not exceed the interval of 2.
         assert_eq!(run(late, &[0, 30, 20, 19, 20, 50, 52, 41, 40, 39], 100), (vec![(2, 20), (8, 40)], 40));
-        let touching = EventTimeUse::Late { step_ms: 1, rows: LateRows::Touched };
+        let touching = EventTimeUse::Late { step_ms: 1, rows: LateRows::UpToNextMillisecond };
         assert_eq!(run(touching, &[0, 30, 21], 100).0, [(2, 20)]);
         let any = EventTimeUse::Late { step_ms: 60, rows: LateRows::Any };
         assert_eq!(run(any, &[0, 30, 69, 90, 91, 140], 100).0, [(1, -10), (2, 20), (3, 59)]);
         assert_eq!(run(EventTimeUse::None, &[0, 30, 0, 60, 0], 100).0, []);
-        assert_eq!(run(EventTimeUse::Shown, &[0, 30, 32, 33, 90], 100).0, [(1, -10), (2, 20), (4, 23)]);
+        assert_eq!(run(EventTimeUse::CurrentWatermark, &[0, 30, 32, 33, 90], 100).0, [(1, -10), (2, 20), (4, 23)]);
     }
 
     /// The watermarks that a join receives, each with the number of rows before it.
@@ -312,7 +313,7 @@ mod tests {
         let mut tracker = WatermarkTracker {
             watermark: MIN_WATERMARK,
             interval_ms: 2,
-            event_time_use: EventTimeUse::Partners,
+            event_time_use: EventTimeUse::JoinEviction,
         };
         let mut rows_in_step = 0;
         let mut emitted = MIN_WATERMARK;
@@ -340,7 +341,7 @@ mod tests {
 
     #[test]
     fn watermark_that_closes_no_window_does_not_cut_the_batch() {
-        let minutes = EventTimeUse::Late { step_ms: 60, rows: LateRows::Reached };
+        let minutes = EventTimeUse::Late { step_ms: 60, rows: LateRows::UpToWatermark };
         // The very first watermark may close any window, so it always cuts the batch.
         assert_eq!(run(minutes, &[0, 30, 0, 50, 0, 68, 0, 69, 0, 72, 0], 100).0, [(2, 20), (10, 62)]);
     }
@@ -355,7 +356,7 @@ mod tests {
             })
             .collect();
         for step_ms in [1, 7, 100] {
-            let event_time_use = EventTimeUse::Late { step_ms, rows: LateRows::Reached };
+            let event_time_use = EventTimeUse::Late { step_ms, rows: LateRows::UpToWatermark };
             // For each row, whether an operator would find its window of `step_ms` already closed.
             let late = |batch: usize| {
                 let (cuts, last) = run(event_time_use, &times, batch);

@@ -51,14 +51,15 @@ impl WatermarkColumns {
         Some(ScalarExpr::Column { index: plan.schema.len(), name, data_type })
     }
 
-    /// The rows before which a source with the watermark column must still cut its batches.
+    /// The table's watermark use by the operators that do not read the watermark column. The source must
+    /// still cut its batches for these operators.
     pub(super) fn remaining_use(&self, table: &Table) -> EventTimeUse {
         match self.remaining_uses.get(&table_text(table)) {
-            // Watermarks that are emitted only every few thousand rows would lag behind the column, which
-            // would then have different values after a restore.
-            Some(EventTimeUse::Partners) => EventTimeUse::Late { step_ms: 1, rows: LateRows::Reached },
+            // If watermarks were emitted only every few thousand rows, they would lag behind the column. The
+            // column would then have different values after a restore.
+            Some(EventTimeUse::JoinEviction) => EventTimeUse::Late { step_ms: 1, rows: LateRows::UpToWatermark },
             Some(remaining) => *remaining,
-            None => EventTimeUse::Shown,
+            None => EventTimeUse::CurrentWatermark,
         }
     }
 }

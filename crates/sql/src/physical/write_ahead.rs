@@ -42,8 +42,8 @@ pub(crate) struct WriteAheadSettings {
     pub(crate) checkpoint_interval: Option<Duration>,
 }
 
-/// The sinks that need a buffer if the job takes periodic checkpoints. That is known only when all sinks are
-/// planned, because a transactional sink implies a checkpoint interval.
+/// The sinks that need a buffer if the job takes periodic checkpoints. Whether it does is known only after
+/// all sinks are planned, because a transactional sink implies a checkpoint interval.
 #[derive(Default)]
 pub(super) struct WriteAheadSinks {
     table_names: Vec<String>,
@@ -61,7 +61,8 @@ impl WriteAheadSinks {
 }
 
 impl Builder<'_> {
-    /// Appends a sink's writer, with its input partitioned by `writer_keys`, after a buffer if it needs one.
+    /// Appends a sink's writer, whose input is partitioned by `writer_keys`. A write-ahead buffer precedes
+    /// the writer if the sink needs one.
     pub(super) fn connect_writer(
         &mut self,
         sink: &SinkPlan,
@@ -160,7 +161,8 @@ impl Builder<'_> {
         if self.config.write_ahead.mode == WriteAheadMode::Force || self.config.mini_batch == Some(true) {
             return true;
         }
-        // The placeholders of a resumed snapshot would violate NOT NULL. With a buffer, they are not emitted.
+        // A resumed CDC snapshot emits placeholder rows for deleted keys, whose NULLs would violate NOT NULL.
+        // With a buffer, these rows are not emitted.
         let mut columns = sink.table.physical.iter().enumerate();
         if projected_table(&sink.plan).is_some_and(|table| table.resumes_without_old_rows())
             && columns.any(|(at, column)| !column.data_type.nullable && !spec.primary_key.contains(&at))

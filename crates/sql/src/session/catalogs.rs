@@ -57,13 +57,13 @@ impl Session {
         Ok(self.with_time_attributes(show::describe_object(&object), Some(name)))
     }
 
-    /// Derives the types of the computed columns of a table in a catalog from a JAR.
+    /// Derives the types of the computed columns of a table in a JAR catalog.
     fn set_stored_types(&self, table: &mut CatalogTable) -> Result<()> {
         tables::set_computed_types(table, &self.context(), true)
     }
 
-    /// Rejects a view for a catalog from a JAR if its names depend on the current database. The catalog stores
-    /// only the query, whose names are later resolved in the view's own database.
+    /// Rejects a view for a JAR catalog if the names in its query depend on the current database. The catalog
+    /// stores only the query text, so these names would later be resolved in the view's own database.
     pub(super) fn check_stored_view(&self, create: &CreateView, names: &CatalogResolver<'_>) -> Result<()> {
         let database = self.catalog.path(&create.name)?.parent();
         if create.temporary || !self.catalog.is_from_jar(&database.catalog) {

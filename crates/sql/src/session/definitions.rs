@@ -67,9 +67,9 @@ impl Session {
         }
     }
 
-    /// Like [`Self::declare`], but parses all definitions at once. Returns the invalid ones with their
-    /// errors. A view over missing tables is accepted, since they may be created later, unless `strict`
-    /// selects it.
+    /// Like [`Self::declare`], but parses all definitions at once. Returns the invalid definitions with their
+    /// errors. A view over missing tables is accepted, because the tables may be created later. Such a view
+    /// is rejected if `strict` selects it.
     pub fn define<'a>(
         &mut self,
         definitions: impl IntoIterator<Item = ((String, String), &'a Definition)>,
@@ -104,8 +104,8 @@ impl Session {
         }
     }
 
-    /// The statements that recreate the tables and views that the current statement has resolved, including
-    /// temporary ones, in dependency order. They end by selecting the current database.
+    /// The statements that recreate all tables and views that the current statement has resolved, in
+    /// dependency order. Temporary objects are included. The list ends by selecting the current database.
     pub(super) fn required_definitions(&self) -> Vec<String> {
         let lookups = super::lock_lookups(&self.lookups);
         let object_paths = &lookups.object_paths;
@@ -336,7 +336,7 @@ mod tests {
         run(&mut second, "CREATE TABLE c (n INT) WITH ('connector' = 'blackhole')");
         let twice =
             parse_statement("CREATE TABLE c (n INT) WITH ('connector' = 'blackhole')").expect("valid");
-        assert!(second.execute(&twice.node).is_err(), "within one session it is a mistake");
+        assert!(second.execute(&twice.node).is_err(), "creating a table twice in one session must fail");
 
         let stored = second.definitions();
         let mut third = Session::new(config::new());
@@ -381,7 +381,7 @@ mod tests {
 
         let text = format!("{}; {insert}", job.definitions.join(";\n"));
         let Some(StatementResult::Job(again)) = run(&mut Session::new(config::new()), &text).pop() else {
-            panic!("the same job: {text}")
+            panic!("the definitions did not produce a job: {text}")
         };
         assert_eq!(again.definitions, job.definitions);
     }
@@ -409,9 +409,9 @@ mod tests {
         };
 
         assert_eq!(execute(&mut session, "DESCRIBE v"), Ok(()));
-        assert_eq!(session.definitions(), definitions, "read or not");
+        assert_eq!(session.definitions(), definitions, "parsing must not change the definitions");
 
-        let error = execute(&mut session, "SELECT * FROM garbage").expect_err("it is not valid");
+        let error = execute(&mut session, "SELECT * FROM garbage").expect_err("the stored definition is invalid");
         assert!(error.contains("garbage") && error.contains("cannot be used"), "{error}");
         assert!(execute(&mut session, "SELECT * FROM itself").is_err());
         assert!(execute(&mut session, "CREATE TABLE v (a INT) WITH ('connector' = 'print')").is_err());
@@ -421,7 +421,7 @@ mod tests {
         let now = session.definitions();
         assert!(now[&name("s")].statement.contains("`s`") && !now.contains_key(&name("garbage")), "{now:?}");
         assert_eq!(now[&name("v")], definitions[&name("v")]);
-        assert!(session.examine(&name("v"), true).is_ok(), "it was read before its table went");
+        assert!(session.examine(&name("v"), true).is_ok(), "the view was parsed before its table was renamed");
     }
 
     #[test]

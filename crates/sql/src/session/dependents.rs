@@ -55,7 +55,8 @@ pub fn materialized_inputs(statements: &[String]) -> Vec<TableName> {
 }
 
 impl Session {
-    /// Sets the materialized tables that are stale, each with the reason. A statement that reads one warns.
+    /// Sets the materialized tables that are stale, each with the reason. A statement that reads a stale
+    /// table gets a warning.
     #[doc(hidden)]
     pub fn set_stale_tables(&mut self, tables: BTreeMap<TableName, String>) {
         self.stale_tables = tables;
@@ -250,7 +251,8 @@ fn kind_of(object: &CatalogObject) -> Option<DependentKind> {
     }
 }
 
-/// Whether a plan reads the table at `path`, and its key or one of the columns read differs in the new shape.
+/// Whether a plan reads the table at `path` and is affected by its new shape. That is the case if the table's
+/// key or a column that the plan reads has changed.
 fn reads_changed_columns(plan: &Plan, path: &ObjectPath, old: &Shape, new: &Shape) -> bool {
     let Node::Scan { table, columns } = &plan.node else {
         return plan.node.operands().into_iter().any(|input| reads_changed_columns(input, path, old, new));

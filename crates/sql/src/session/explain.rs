@@ -42,8 +42,8 @@ impl Session {
             graph = query.and_then(|query| self.select_from_files(query)).ok_or(error)?.graph;
         }
 
-        // `prepare_sinks` fails only for a query that has fallen back to batch mode, which has no updates and
-        // so no keys to show.
+        // `prepare_sinks` fails only for a query that has fallen back to batch mode. Such a query has no
+        // updates, and so no keys to show.
         let keys = keys_section(&prepare_sinks(optimized.clone(), &physical).unwrap_or_default());
 
         let plans = sinks.iter().zip(&optimized).map(|(bound, optimized)| ExplainedPlan {

@@ -38,8 +38,8 @@ use crate::plan::table::{CHANGES, SCAN_MODE, SNAPSHOT};
 use crate::plan::temporal_filter::{time_dependent_expression, with_temporal_filters};
 use crate::plan::versions::row_key;
 
-/// Default and maximum checkpoint interval of a materialized table's job. Readers see checkpointed data, and
-/// the table retains replaced rows between checkpoints, hence the maximum.
+/// The default and the maximum checkpoint interval of a materialized table's job. There is a maximum because
+/// readers see only checkpointed data, and the table retains replaced rows until the next checkpoint.
 const CHECKPOINT_INTERVAL_BOUNDS: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(10));
 
 /// How a session handles CREATE MATERIALIZED TABLE.
@@ -353,8 +353,8 @@ impl Session {
         u64::try_from(ms).ok().filter(|ms| *ms > 0).map(Duration::from_millis).ok_or_else(invalid)
     }
 
-    /// Builds the table of a statement, and plans its job in streaming mode, in `database` and the table's
-    /// own directory.
+    /// Builds the table that a statement declares, and plans its job in streaming mode. Names are resolved in
+    /// `database`, and relative paths in the table's own directory.
     fn plan_materialized(
         &mut self,
         path: &ObjectPath,
@@ -434,8 +434,8 @@ impl Session {
             Ok::<_, SqlError>(sink)
         };
 
-        // A stored definition retains its key, or its lack of one, even if a newer planner would derive
-        // another.
+        // A stored definition is planned with its stored key, or without a key, even if a newer planner would
+        // derive a different one.
         if table.primary_key.is_none() && !is_complete {
             let key = row_key(&self.optimized(sink(&table)?.plan)).unwrap_or_default();
             let key: Vec<String> = key.iter().map(|at| (at + 1).to_string()).collect();

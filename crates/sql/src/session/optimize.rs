@@ -16,9 +16,9 @@ use crate::plan::{Plan, Table};
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Statistics {
     Read,
-    /// Statistics are not read. This applies to a plan that is only inspected, and to SQL embedded in a
-    /// program: each cluster process builds that job graph itself, so the plan must not depend on the files
-    /// that the process sees.
+    /// Statistics are not read. This applies to a plan that is only inspected. It also applies to SQL
+    /// embedded in a program: each cluster process builds such a job graph itself, so the plan must not
+    /// depend on local files.
     Ignored,
 }
 

@@ -133,8 +133,8 @@ impl Session {
             Some(trial)
         });
         let chosen = match chosen {
-            // Fail instead of using the default plan: if that plan is wrong, this restore would drop state
-            // instead of failing.
+            // Fail instead of falling back to the default plan. This restore allows non-restored state, so a
+            // wrong plan would silently drop state.
             Err(error) if !choice.is_provisional && self.config.job().allow_non_restored_state => {
                 return Err(SqlError::new(ErrorKind::Configuration, error.to_string()));
             }

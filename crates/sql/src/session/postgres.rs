@@ -18,9 +18,9 @@ use crate::parser::{AlterMaterializedTable, AlterView, Dialect, Statement, postg
 use crate::plan::Plan;
 use crate::planning::bounded;
 
-/// Restores the catalog's spelling in the unquoted parts of a table name, which have been folded to lower
-/// case. If the first of three parts names no catalog, it is taken for the client's connection database and
-/// removed.
+/// Restores the catalog's letter case in the unquoted parts of a table name. The parser has folded these
+/// parts to lower case. If the first of three parts is not a catalog, it is assumed to be the client's
+/// connection database, and is removed.
 pub(super) fn respell(catalog: &Catalog, base_database: &DatabasePath, name: &mut ObjectName) {
     let respelled = |part: &mut ObjectNamePart, known: Vec<String>| {
         if let ObjectNamePart::Identifier(part) = part

@@ -21,8 +21,8 @@ use crate::plan::{Node, Plan, fields};
 use crate::planning::bounded;
 
 impl PlannedJob {
-    /// The LIMIT of a query that only filters and projects a changelog source, such as a CDC table. The rows
-    /// that its changelog yields at any time are a valid sample of that table.
+    /// The LIMIT of a query that only filters and projects a changelog source, such as a CDC table. At any
+    /// time, the current rows of such a query are a valid sample of the table.
     #[doc(hidden)]
     pub fn changelog_sample(&self) -> Option<u64> {
         self.changelog_sample
@@ -113,8 +113,8 @@ impl Session {
         Ok(job)
     }
 
-    /// Plans a displayed SELECT that reads only files by path in batch mode, which supports more queries,
-    /// such as a rank over all rows.
+    /// Plans a displayed SELECT in batch mode if its only inputs are files that are queried by path. Batch
+    /// mode supports more queries, such as a rank over all rows.
     pub(super) fn select_from_files(&mut self, query: &Query) -> Option<PlannedJob> {
         if !matches!(self.collect, Some(ResultDestination::Reader(_))) || config::is_batch(&self.config) {
             return None;

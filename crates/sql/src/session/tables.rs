@@ -383,9 +383,10 @@ fn jar_table(
 #[derive(Clone, Copy)]
 enum MetadataTypes<'a> {
     BuiltIn,
-    /// The keys and SQL types that a connector JAR can read. It validates the other keys, which may be writable.
+    /// The keys and SQL types that a connector JAR can read. The connector itself validates any other key,
+    /// which may be writable.
     Jar(&'a [(String, String)]),
-    /// The connector is not known yet.
+    /// The types are taken as declared, because the connector is not known yet.
     Declared,
 }
 
@@ -430,8 +431,8 @@ fn resolve_metadata(table: &CatalogTable, types: MetadataTypes<'_>) -> Result<Ve
     Ok(resolved)
 }
 
-/// Whether a metadata column may be declared with this type. As in Flink, it may be a wider type, or the
-/// local time of an instant.
+/// Whether metadata of type `provided` may be declared as `declared`. As in Flink, an INT may be declared as
+/// BIGINT, and a TIMESTAMP_LTZ as any timestamp type.
 fn is_castable(provided: &TypeKind, declared: &TypeKind) -> bool {
     match (provided, declared) {
         (TypeKind::Int, TypeKind::BigInt)
@@ -495,8 +496,8 @@ fn resolve_columns(
     Ok(columns)
 }
 
-/// Limits the precision of a rowtime column that `TO_TIMESTAMP_LTZ` parses from a string to milliseconds.
-/// Flink rejects a finer pattern there, but earlier releases accepted it and derived these types.
+/// Limits a rowtime column to millisecond precision if `TO_TIMESTAMP_LTZ` parses it from a string. Flink
+/// rejects a pattern with a finer precision there. Earlier releases accepted it, and derived these types.
 fn limit_parsed_rowtime_to_millis(value: ScalarExpr) -> ScalarExpr {
     fn parses(expr: &ScalarExpr) -> bool {
         matches!(expr, ScalarExpr::Call { function: "TO_TIMESTAMP_LTZ", args, .. }

@@ -73,7 +73,7 @@ fn each_input_row_emits_an_update_of_its_group() {
 }
 
 #[test]
-fn a_row_that_changes_no_result_emits_nothing() {
+fn unchanged_aggregate_result_is_not_emitted() {
     let input = input();
     let max = || vec![call(&input, AggregateFunction::Max, &[1], false)];
     let rows = ["1|5|a|true|1", "1|4|a|true|1", "1|null|a|true|1", "1|6|a|true|1"];
@@ -362,9 +362,10 @@ fn end_of_input_leaves_distinct_state_unchanged() {
     }
 }
 
-/// What Flink 2.3.0 prints for an aggregation over `SELECT v, COUNT(*) AS c … GROUP BY v` of 1, 2, 1, 1, 2.
+/// The expected changes are the output of Flink 2.3.0 for an aggregation over
+/// `SELECT v, COUNT(*) AS c … GROUP BY v`, with the input 1, 2, 1, 1, 2.
 #[test]
-fn an_aggregation_over_an_aggregation_agrees_with_flink() {
+fn nested_aggregation_changelog_matches_flink() {
     use AggregateFunction::{Count, FirstValue, LastValue, ListAgg, Max};
     let input = input();
     let calls = vec![

@@ -168,7 +168,7 @@ fn operator_names(settings: &str, insert: &str) -> String {
     );
 
     let insert = parse_script(insert).unwrap().remove(0);
-    let Ok(StatementResult::Job(job)) = scripts.session.execute(&insert.node) else { panic!("no job") };
+    let Ok(StatementResult::Job(job)) = scripts.session.execute(&insert.node) else { panic!("expected a job") };
     job.graph.vertices.iter().map(|vertex| vertex.name.as_str()).collect::<Vec<_>>().join("; ")
 }
 
@@ -202,7 +202,7 @@ fn local_phase_is_planned_only_if_it_preserves_the_results() {
 }
 
 #[test]
-fn a_join_below_a_sorted_aggregation_stores_one_input() {
+fn join_below_a_sorted_aggregation_stores_only_one_input() {
     let insert =
         "INSERT INTO printed SELECT a.k, COUNT(b.v) FROM t a LEFT JOIN t b ON a.v = b.k GROUP BY a.k";
     assert!(!operator_names("", insert).contains("HashJoin"));
@@ -217,7 +217,7 @@ fn a_join_below_a_sorted_aggregation_stores_one_input() {
 }
 
 #[test]
-fn decimals_whose_partial_sum_could_overflow_are_not_added_locally() {
+fn decimal_sum_skips_local_aggregation_if_a_partial_sum_could_overflow() {
     let large = format!("6{}", "0".repeat(37));
     let columns = [Field::new("v", TypeKind::Decimal { precision: 38, scale: 0 }.into())];
 
@@ -244,7 +244,7 @@ fn spec_of(input: &[Field], keys: &[usize], calls: &[(AggregateFunction, usize)]
 }
 
 #[test]
-fn the_local_phase_is_bypassed_while_it_removes_few_rows() {
+fn local_aggregation_is_bypassed_while_its_reduction_is_low() {
     let columns = [bigint("k"), bigint("v")];
     let spec = spec_of(&columns, &[0], &[(Sum, 1)]);
     let rows_with_keys = |keys: usize| {
@@ -270,7 +270,7 @@ fn the_local_phase_is_bypassed_while_it_removes_few_rows() {
 
 /// A rescale from or to one subtask adds or removes the local phase, and may reuse the running global phase.
 #[test]
-fn the_global_phase_accepts_rows_and_partial_results_in_one_state() {
+fn global_aggregation_merges_raw_rows_and_partial_results_into_one_state() {
     let columns = [bigint("v"), string("s"), bigint("k")];
     let spec = spec_of(&columns, &[2], &[(Count, 0), (Sum, 0), (Max, 1)]);
     let rows = batch(&columns, false, &["1|a|7", "null|c|7", "5|null|null"]).unwrap();

@@ -9,8 +9,8 @@ const ROWS: usize = 30;
 /// and of `back`. Some values are NULL.
 fn session_with_random_table(seed: u64) -> (Scripts, Vec<Option<i64>>, Vec<Option<i64>>) {
     let mut random = Random(seed);
-    let mut column = |count: u64, least: i64| -> Vec<Option<i64>> {
-        (0..ROWS).map(|_| (random.below(5) > 0).then(|| random.below(count) as i64 + least)).collect()
+    let mut column = |count: u64, min_value: i64| -> Vec<Option<i64>> {
+        (0..ROWS).map(|_| (random.below(5) > 0).then(|| random.below(count) as i64 + min_value)).collect()
     };
     let keys = column(40, -10);
     let backs = column(7, -2);
@@ -134,7 +134,7 @@ fn streaming_top_n_with_a_column_limit_matches_batch_mode() {
 }
 
 #[test]
-fn a_floating_point_aggregate_depends_only_on_the_rows_of_its_frame() {
+fn floating_point_over_aggregate_is_unaffected_by_rows_outside_its_frame() {
     // Frames without an outlier hold small integers, whose sums are exact in any order.
     let value = |id: usize| match id {
         3 => 1e300,

@@ -47,8 +47,8 @@ fn unnest(
 
     let rows = unnest.take_batches().into_iter().map(|batch| {
         // Drop the collection column, which the tests do not compare.
-        let kept = (0..batch.num_columns()).filter(|column| *column != 1).collect::<Vec<_>>();
-        batch.project(&kept).unwrap()
+        let compared_columns = (0..batch.num_columns()).filter(|column| *column != 1).collect::<Vec<_>>();
+        batch.project(&compared_columns).unwrap()
     });
     streamkeeper_sql::operators::harness::rows(&rows.collect::<Vec<_>>())
 }
@@ -105,7 +105,7 @@ fn unnest_of_a_row_array_emits_the_row_fields() {
     list.append(true);
 
     let rows = unnest(Field::new("a", data_type), Arc::new(list.finish()), &fields, false, false);
-    assert_eq!(rows, ["+I[0, 1, a]"], "as in Flink, a row that is NULL is none");
+    assert_eq!(rows, ["+I[0, 1, a]"], "as in Flink, a NULL element of type ROW is skipped");
 }
 
 #[test]

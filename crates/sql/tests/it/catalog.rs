@@ -19,7 +19,7 @@ fn execute(catalog: &mut Catalog, statement: &Statement) -> Result<(), SqlError>
         Statement::AlterView { name, operation } => catalog.alter_view(name, operation, None),
         Statement::Use(name) => catalog.use_database(name),
         Statement::UseCatalog(name) => catalog.use_catalog(name),
-        other => panic!("no statement of the catalog: {other}"),
+        other => panic!("not a catalog statement: {other}"),
     }
 }
 
@@ -144,7 +144,7 @@ fn create_table_like_inherits_the_same_features_as_in_flink() {
     let text = show_create_table(&catalog, "l2");
     assert!(text.contains("  `nn` INT NOT NULL,\n  `z` INT,\n  WATERMARK FOR `ts`"), "{text}");
     assert!(text.contains("'a' = 'it''s',\n  'connector' = 'print'"), "{text}");
-    assert!(!text.contains("\nCOMMENT"), "Flink does not take the comment over: {text}");
+    assert!(!text.contains("\nCOMMENT"), "as in Flink, LIKE must not inherit the comment: {text}");
     let l6 = "CREATE TABLE l6 (c AS a * 2, WATERMARK FOR ts AS ts) LIKE t (OVERWRITING GENERATED OVERWRITING WATERMARKS
         EXCLUDING CONSTRAINTS EXCLUDING OPTIONS EXCLUDING METADATA)";
     run(&mut catalog, l6).unwrap();

@@ -69,7 +69,7 @@ fn names_resolve_in_the_current_catalog_or_in_that_of_their_view() {
     }
 
     let persisted: Vec<String> = session.definitions().into_keys().map(|(_, name)| name).collect();
-    assert_eq!(persisted, ["t", "y"], "a cluster keeps no view that needs a catalog of the session");
+    assert_eq!(persisted, ["t", "y"], "views that depend on a session catalog must not be persisted");
     plan_in_two_sessions(&mut session, "SELECT v.inner_one, x.inner_one, outer_one FROM c.d.v, x, t", || {});
 
     session.forget_definitions();

@@ -164,12 +164,12 @@ fn check_all() {
 }
 
 #[test]
-fn steps_grow_linearly_with_the_rows() {
+fn operator_step_count_grows_linearly_with_the_input() {
     if std::env::var_os(CHILD_PROCESS_VARIABLE).is_some() {
         return check_all();
     }
     let child = Command::new(std::env::current_exe().unwrap())
-        .args(["--exact", "complexity::steps_grow_linearly_with_the_rows"])
+        .args(["--exact", "complexity::operator_step_count_grows_linearly_with_the_input"])
         .env(CHILD_PROCESS_VARIABLE, "1")
         .output()
         .unwrap();

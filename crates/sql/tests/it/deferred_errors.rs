@@ -7,7 +7,8 @@ use crate::script_support::{Scripts, debezium};
 
 const COLUMNS: &str = "id INT, n INT, PRIMARY KEY (id) NOT ENFORCED";
 
-/// Queries that fail on the rows (1, 0) and (2, 0), and on no table whose values are distinct and positive.
+/// Queries that fail on the rows (1, 0) and (2, 0). They succeed on any table whose values are distinct and
+/// positive.
 const QUERIES: [(&str, &str); 10] = [
     ("SELECT id, 60 / n FROM {t}", "by zero"),
     ("SELECT id FROM {t} WHERE 60 / n > 15", "by zero"),

@@ -31,7 +31,7 @@ struct Consumer(Mutex<Received>);
 
 impl RowConsumer for Consumer {
     fn rows(&self, batch: RecordBatch) -> OperatorResult<()> {
-        let mut received = self.0.lock().expect("no panic");
+        let mut received = self.0.lock().expect("the lock is not poisoned");
         received.rows += batch.num_rows();
         if let Some(texts) = batch.column(0).as_string_opt::<i32>() {
             received.lengths.extend(texts.offsets().lengths());
@@ -62,16 +62,16 @@ fn start(mut session: Session, rows: usize, query: &str) -> (JobHandle, Arc<Cons
             let mut settings = session.config().job();
             settings.restart = RestartStrategy::None;
             settings.cancellation = CancellationConfig::default().at_most(Duration::from_secs(60));
-            return (launch(job.graph, "query", &settings, None, Arc::default()).expect("starts"), consumer);
+            return (launch(job.graph, "query", &settings, None, Arc::default()).expect("the job starts"), consumer);
         }
     }
-    panic!("{query} is no job")
+    panic!("{query} did not produce a job")
 }
 
 fn run(session: Session, rows: usize, query: &str) -> Result<Received, String> {
     let (job, consumer) = start(session, rows, query);
     assert_eq!(job.wait().map_err(|error| error.to_string())?, JobStatus::Finished);
-    let received = consumer.0.lock().expect("no panic").clone();
+    let received = consumer.0.lock().expect("the lock is not poisoned").clone();
     assert!(received.largest_batch <= 2 * MAX_BATCH_BYTES, "{} bytes: {query}", received.largest_batch);
     Ok(received)
 }
@@ -140,7 +140,7 @@ fn operators_that_repeat_a_wide_row_emit_bounded_batches() {
 }
 
 #[test]
-fn a_value_that_is_too_large_is_rejected_before_it_is_allocated() {
+fn oversized_value_is_rejected_before_allocation() {
     let copies = vec!["s"; 2_000].join(", ");
     let of_wide = "FROM (SELECT REPEAT(x, 1000000) AS s, RAND() AS r FROM t) WHERE r < 2";
     for query in [
@@ -157,7 +157,7 @@ fn a_value_that_is_too_large_is_rejected_before_it_is_allocated() {
 }
 
 #[test]
-fn a_udf_is_called_once_per_row_although_the_batch_is_too_large() {
+fn udf_is_called_once_per_row_when_an_oversized_batch_is_split() {
     let mut session = session();
     let calls = Arc::new(AtomicUsize::new(0));
     let counter = calls.clone();
@@ -168,7 +168,7 @@ fn a_udf_is_called_once_per_row_although_the_batch_is_too_large() {
     session.create_temporary_function("counted", counted).expect("a new function");
     let (job, consumer) = start(session, 200, "SELECT REPEAT(x, counted(n)) FROM t");
     assert_eq!(job.wait().expect("the query runs"), JobStatus::Finished);
-    assert_eq!(consumer.0.lock().expect("no panic").lengths, [100_000; 200]);
+    assert_eq!(consumer.0.lock().expect("the lock is not poisoned").lengths, [100_000; 200]);
     assert_eq!(calls.load(Ordering::Relaxed), 200);
 }
 
@@ -205,7 +205,7 @@ fn a_cancelled_query_stops_computing() {
         // Lets the query reach its inner loop. Without the pause the test would prove less, but still pass.
         std::thread::sleep(Duration::from_millis(200));
         job.cancel();
-        assert_eq!(job.wait().expect("no failure"), JobStatus::Canceled, "{query}");
+        assert_eq!(job.wait().expect("the job does not fail"), JobStatus::Canceled, "{query}");
         assert_eq!(left_behind(), [], "{query}");
     }
 }

@@ -73,7 +73,7 @@ impl Table {
             statements.iter().map(|statement| session.execute(&statement.node).unwrap()).collect();
         match results.into_iter().next_back() {
             Some(StatementResult::Text(text)) => text,
-            _ => panic!("no plan of {query}"),
+            _ => panic!("EXPLAIN returned no text for {query}"),
         }
     }
 }
@@ -117,7 +117,7 @@ fn joins_on_computed_keys_match_nested_loops() {
 }
 
 #[test]
-fn a_disjunction_has_no_key_unless_every_branch_implies_it() {
+fn or_condition_yields_a_join_key_only_if_every_branch_implies_the_key() {
     let table = Table::new(2);
     for condition in [
         "a.i = b.i OR a.n = b.n",
@@ -147,7 +147,7 @@ fn lookup_and_temporal_joins_accept_computed_keys() {
 }
 
 #[test]
-fn explain_shows_keys_and_their_absence() {
+fn explain_shows_whether_a_join_has_keys() {
     let table = Table::new(0);
     let plan = |on: &str| table.explain(&format!("SELECT a.id FROM t a JOIN t b ON {on}"));
     assert!(plan("a.s = LOWER(b.s)").contains("Exchange(distribution=[hash[LOWER(s)]])"));

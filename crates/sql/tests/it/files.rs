@@ -15,7 +15,7 @@ const ORDERS: &str = "id,customer,amount,at\n1,7,9.5,2024-01-01 10:00:00\n2,8,,2
 fn session_with_files(files: &[(&str, &str)]) -> (tempfile::TempDir, Session) {
     let directory = tempfile::tempdir().expect("a directory");
     for (name, text) in files {
-        std::fs::write(directory.path().join(name), text).expect("written");
+        std::fs::write(directory.path().join(name), text).expect("the file is written");
     }
     let mut session = Session::new(config::new());
     session.set_base_directory(directory.path().to_owned());
@@ -30,7 +30,7 @@ fn execute(session: &mut Session, script: &str) -> Result<Vec<StatementResult>, 
 fn plan_job(session: &mut Session, script: &str) -> PlannedJob {
     match execute(session, script).map(|mut results| results.pop()) {
         Ok(Some(StatementResult::Job(job))) => *job,
-        other => panic!("no job: {other:?}"),
+        other => panic!("expected a job: {other:?}"),
     }
 }
 
@@ -57,7 +57,7 @@ fn files_are_tables_in_joins_views_and_inserts() {
 
     let planned = plan_job(&mut session, &script);
     let notes = session.take_notes();
-    assert_eq!(notes.len(), 2, "each file is told once: {notes:?}");
+    assert_eq!(notes.len(), 2, "expected one note per file: {notes:?}");
     assert!(notes[0].contains("id BIGINT, customer BIGINT, amount DOUBLE, at TIMESTAMP(3)"), "{notes:?}");
 
     let definitions = planned.definitions.join(";\n");
@@ -66,7 +66,7 @@ fn files_are_tables_in_joins_views_and_inserts() {
 
     // Replanning the job from its definitions does not read the files.
     for file in ["orders.csv", "customers.json"] {
-        std::fs::write(directory.path().join(file), "").expect("written");
+        std::fs::write(directory.path().join(file), "").expect("the file is written");
     }
     let mut elsewhere = Session::new(config::new());
     elsewhere.set_base_directory(directory.path().to_owned());
@@ -103,7 +103,7 @@ fn schema_inference_handles_common_real_world_file_layouts() {
     ];
     for (name, bytes, columns, expected) in files {
         let (directory, mut session) = session_with_files(&[]);
-        std::fs::write(directory.path().join(name), bytes).expect("written");
+        std::fs::write(directory.path().join(name), bytes).expect("the file is written");
         let script = format!(
             "CREATE TABLE out WITH ('connector' = 'filesystem', 'path' = 'out', 'format' = 'csv') AS SELECT {columns} FROM '{name}'"
         );
@@ -132,8 +132,8 @@ fn directory_is_read_as_one_table() {
     let (directory, mut session) = session_with_files(&[]);
     for (path, text) in files {
         let path = directory.path().join(path);
-        std::fs::create_dir_all(path.parent().expect("a directory")).expect("made");
-        std::fs::write(path, text).expect("written");
+        std::fs::create_dir_all(path.parent().expect("a directory")).expect("the directory is created");
+        std::fs::write(path, text).expect("the file is written");
     }
 
     let script = format!(
@@ -197,12 +197,12 @@ fn missing_file_error_suggests_similar_names() {
         assert_eq!(error, expected);
     }
 
-    let error = execute(&mut session, "SELECT * FROM orders.csv").expect_err("a table");
+    let error = execute(&mut session, "SELECT * FROM orders.csv").expect_err("an unquoted path is a table name");
     assert!(error.ends_with("; to read a file, quote its path: 'orders.csv' [SQLSTATE 42P01]"), "{error}");
     let error =
-        execute(&mut session, "INSERT INTO 'out.csv' SELECT * FROM 'orders.csv'").expect_err("no table");
+        execute(&mut session, "INSERT INTO 'out.csv' SELECT * FROM 'orders.csv'").expect_err("the sink table is not declared");
     assert!(error.starts_with("Table 'out.csv' not found. To write files, declare a table"), "{error}");
-    let error = execute(&mut session, "SELECT * FROM 'nothing/like/it'").expect_err("no file");
+    let error = execute(&mut session, "SELECT * FROM 'nothing/like/it'").expect_err("the file does not exist");
     assert!(error.contains("relative paths are resolved against /"), "{error}");
 
     // A quoted name still resolves to an existing table of that name.
@@ -233,7 +233,7 @@ fn unbounded_job_with_a_file_sink_gets_a_default_checkpoint_interval() {
 }
 
 #[test]
-fn output_of_an_earlier_run_is_reported() {
+fn existing_sink_output_from_an_earlier_run_is_reported() {
     let (directory, mut session) = session_with_files(&[("orders.csv", ORDERS)]);
     execute(&mut session, &sink_ddl("id BIGINT")).expect("valid");
     let insert = "INSERT INTO out SELECT id FROM 'orders.csv'";
@@ -255,7 +255,7 @@ fn ignored_options_warn_once_per_statement() {
          CREATE TABLE shown (id BIGINT) WITH ('connector' = 'print', 'sink.parallelism' = '1')"
     );
     execute(&mut session, &script).expect("valid");
-    assert!(session.take_warnings().is_empty(), "nothing is read or written yet");
+    assert!(session.take_warnings().is_empty(), "DDL alone must not cause a warning");
     let twice = "INSERT INTO shown SELECT a.id FROM orders a JOIN orders b ON a.id = b.id";
     for _ in 0..2 {
         execute(&mut session, twice).expect("valid");
@@ -274,12 +274,12 @@ fn insert_overwrite_replaces_the_written_partitions() {
     run_job(plan_job(&mut session, "INSERT INTO out SELECT id, customer FROM 'orders.csv'"));
 
     let overwrite = "INSERT OVERWRITE out SELECT id + 100, 7 FROM 'orders.csv'";
-    let error = execute(&mut session, overwrite).expect_err("not while it streams");
+    let error = execute(&mut session, overwrite).expect_err("streaming mode rejects INSERT OVERWRITE");
     assert!(error.starts_with("Streaming mode not support overwrite"), "{error}");
 
     execute(&mut session, "SET 'execution.runtime-mode' = 'batch'").expect("valid");
     let planned = plan_job(&mut session, overwrite);
-    assert!(planned.earlier_output().is_empty(), "nobody has to be told");
+    assert!(planned.earlier_output().is_empty(), "INSERT OVERWRITE must not warn of existing output");
     run_job(planned);
 
     let partition_lines = |k: i32| lines(&directory.path().join(format!("out/k={k}")));
@@ -296,11 +296,11 @@ fn a_compiled_plan_runs_in_another_session() {
                   ('connector' = 'filesystem', 'path' = 'orders.csv', 'format' = 'csv', 'csv.ignore-first-line' = 'true')";
     let compile = "COMPILE PLAN 'plan.json' FOR INSERT INTO out SELECT id + 1 FROM orders";
     execute(&mut session, &format!("{orders}; {}; {compile}", sink_ddl("id BIGINT"))).expect("valid");
-    assert!(execute(&mut session, compile).expect_err("it is there").starts_with("Cannot overwrite"));
+    assert!(execute(&mut session, compile).expect_err("the plan file already exists").starts_with("Cannot overwrite"));
     let mut other = Session::new(config::new());
     other.set_base_directory(directory.path().to_owned());
     run_job(plan_job(&mut other, "EXECUTE PLAN 'plan.json'"));
     assert_eq!(output_lines(directory.path()), ["2", "3"]);
-    let error = execute(&mut other, "EXECUTE PLAN 'orders.csv'").expect_err("no plan");
+    let error = execute(&mut other, "EXECUTE PLAN 'orders.csv'").expect_err("a CSV file is not a plan file");
     assert!(error.contains("is not a plan file written by Streamkeeper's"), "{error}");
 }

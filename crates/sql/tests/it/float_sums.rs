@@ -47,7 +47,7 @@ fn retracted_outliers_do_not_affect_group_and_window_results() {
 }
 
 #[test]
-fn outliers_that_left_a_frame_do_not_affect_its_result() {
+fn outliers_do_not_affect_an_over_result_after_leaving_the_frame() {
     let rows = OUTLIERS
         .iter()
         .chain(&["1.5", "3"])

@@ -49,7 +49,8 @@ fn try_evaluate_to_text(expression: &str, ctx: &EvalContext) -> Result<String, S
     Ok(format!("{data_type} => {text}"))
 }
 
-/// `TYPE => text`, or `error: …`; in the text backslashes and ends of lines are escaped.
+/// Evaluates an expression to `TYPE => text` or `error: …`. Backslashes and line breaks in the text are
+/// escaped.
 fn evaluate_to_text(expression: &str, ctx: &EvalContext) -> String {
     try_evaluate_to_text(expression, ctx).unwrap_or_else(|error| format!("error: {error}"))
 }
@@ -66,7 +67,7 @@ fn matches_flink(ours: &str, flink: &str) -> bool {
 fn function_results_match_flink() {
     let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/cases/functions");
     let mut files: Vec<_> =
-        std::fs::read_dir(&directory).expect("cases").map(|e| e.expect("readable").path()).collect();
+        std::fs::read_dir(&directory).expect("the case directory exists").map(|e| e.expect("readable").path()).collect();
     files.retain(|path| path.extension().is_some_and(|e| e == "case"));
     files.sort();
 
@@ -76,7 +77,7 @@ fn function_results_match_flink() {
     for path in &files {
         let text = std::fs::read_to_string(path).expect("text");
         for line in text.lines().filter(|line| !line.starts_with('#') && !line.trim().is_empty()) {
-            let (expression, flink) = line.split_once(" => ").expect("expression => answer");
+            let (expression, flink) = line.split_once(" => ").expect("a line has the form `expression => result`");
             let ours = evaluate_to_text(expression, &ctx);
             cases += 1;
             if !matches_flink(&ours, flink) {
@@ -152,7 +153,7 @@ fn array_cast_skips_null_and_sliced_out_elements() {
         expr.eval(&batch).map(|value| value.into_array(batch.num_rows()).expect("an array"))
     };
 
-    let numbers = evaluate_cast(texts.slice(1, 4)).expect("all that is seen are numbers");
+    let numbers = evaluate_cast(texts.slice(1, 4)).expect("the slice contains only numbers");
     let numbers = numbers.as_list::<i32>();
     let lists: Vec<_> = numbers
         .iter()
@@ -164,7 +165,7 @@ fn array_cast_skips_null_and_sliced_out_elements() {
 }
 
 #[test]
-fn a_function_is_described_as_in_flink() {
+fn describe_function_matches_flink() {
     let mut session = Session::new(config::new());
     let mut described = |text: &str| {
         let statements = parse_script(text).expect("SQL");
@@ -173,7 +174,7 @@ fn a_function_is_described_as_in_flink() {
                 assert_eq!(columns, ["info name", "info value"]);
                 rows.iter().map(|row| row.join(": ")).collect::<Vec<_>>().join("; ")
             }
-            Ok(other) => panic!("no table: {other:?}"),
+            Ok(other) => panic!("expected a table result: {other:?}"),
             Err(error) => error.message,
         }
     };

@@ -80,7 +80,7 @@ fn look_up(join: &mut Harness, rows: &[&str]) -> Vec<String> {
 }
 
 #[test]
-fn row_joins_the_table_as_it_is_when_the_row_arrives() {
+fn lookup_join_sees_the_table_contents_at_row_arrival() {
     let script = ScriptedTable::default();
     script.complete();
     let mut join = Harness::open(LookupJoin::new(spec(JoinKind::Left, &script, true))).unwrap();
@@ -158,7 +158,7 @@ struct RecordingTable {
 
 impl LookupSource for RecordingTable {
     fn follow(&self, _: &OperatorContext) -> OperatorResult<Box<dyn LookupTable>> {
-        panic!("it is to be asked")
+        panic!("this table supports only key lookups")
     }
 
     fn ask(&self, keys: &[usize]) -> Option<(Box<dyn KeyLookupTable>, Cache)> {

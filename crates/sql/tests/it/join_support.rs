@@ -67,7 +67,7 @@ pub(crate) fn timestamp(name: &str) -> Field {
 /// A time of day on 1970-01-01 as text that casts to a timestamp.
 pub(crate) fn at(ms: i64) -> String {
     chrono::DateTime::from_timestamp_millis(ms)
-        .expect("small")
+        .expect("the timestamp is in range")
         .naive_utc()
         .format("%Y-%m-%dT%H:%M:%S%.3f")
         .to_string()
@@ -81,7 +81,7 @@ pub(crate) struct Cluster<F> {
 }
 
 impl<F: Fn() -> O, O: Operator<RecordBatch, RecordBatch> + 'static> Cluster<F> {
-    /// `keys[i]` are the key columns of input `i`.
+    /// Creates the subtasks. `keys[i]` are the key columns of input `i`.
     pub(crate) fn new(make: F, keys: &[&[usize]], parallelism: usize) -> Self {
         let subtasks = (0..parallelism).map(|i| Harness::restore(make(), &[], i, parallelism).unwrap());
         let subtasks = subtasks.collect();

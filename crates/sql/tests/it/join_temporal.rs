@@ -80,7 +80,7 @@ fn row_waits_for_the_watermark_and_joins_the_version_valid_at_its_time() {
 }
 
 #[test]
-fn a_deletion_ends_a_version_and_a_version_of_the_same_time_replaces_it() {
+fn delete_ends_a_version_and_last_version_wins_on_equal_timestamps() {
     let mut join = Harness::open(TemporalJoin::new(spec(JoinKind::Inner, true))).unwrap();
     push_right(&mut join, &[("+I", "a", 10, 1), ("-D", "a", 20, 1), ("+I", "a", 30, 2), ("+U", "a", 30, 3)]);
     push_left(&mut join, &[("a", 9, 1), ("a", 19, 2), ("a", 20, 3), ("a", 29, 4), ("a", 30, 5)]);

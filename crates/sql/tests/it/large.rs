@@ -85,7 +85,7 @@ fn large_values_unions_and_cte_chains_are_planned() {
 #[test]
 fn statements_that_exceed_plan_size_limits_are_rejected() {
     let assert_rejected = |script: &str, limit: &str| {
-        let error = planned_task_count(script).expect_err("it is refused");
+        let error = planned_task_count(script).expect_err("the statement exceeds a plan size limit");
         assert!(error.contains(limit), "{error}");
     };
 

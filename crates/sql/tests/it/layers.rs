@@ -91,7 +91,7 @@ fn a_backward_import_is_reported() {
 }
 
 #[test]
-fn modules_are_found_in_paths_and_groups_but_not_in_comments() {
+fn import_scan_reads_paths_and_use_groups_but_skips_comments() {
     let source = "use crate::{a::{self, X}, b,\n c::Y};\n/// See [`crate::d`].\nfn f() { crate::e::g() }";
     assert_eq!(used_modules(source), ["a", "b", "c", "e"]);
 }

@@ -89,8 +89,8 @@ fn config_function_is_rejected_with_invalid_arguments_or_in_unsupported_clauses(
     }
 }
 
-/// The Calc emits the rows above a configured threshold with its revision. Both are constant until the
-/// configuration changes.
+/// The Calc emits the rows above a configured threshold, with the document's revision. The threshold and the
+/// revision are constant until the configuration changes.
 #[test]
 fn rows_are_evaluated_with_the_current_configuration() {
     let bigint = || DataType::from(TypeKind::BigInt);
@@ -98,12 +98,12 @@ fn rows_are_evaluated_with_the_current_configuration() {
 
     let price = ScalarExpr::Column { index: 0, name: "price".into(), data_type: bigint() };
     let threshold =
-        call("CONFIG", vec![literal_string("rules"), literal_string("threshold")]).expect("typed");
+        call("CONFIG", vec![literal_string("rules"), literal_string("threshold")]).expect("the argument types are valid");
     let threshold = cast(threshold, bigint(), false).expect("castable");
-    let revision = call("CONFIG_REVISION", vec![literal_string("rules")]).expect("typed");
+    let revision = call("CONFIG_REVISION", vec![literal_string("rules")]).expect("the argument types are valid");
 
     let live = LiveCalc {
-        filter: Some(call(">", vec![price.clone(), threshold]).expect("typed")),
+        filter: Some(call(">", vec![price.clone(), threshold]).expect("the argument types are valid")),
         projection: Some(vec![price, revision]),
         context: EvalContext::default(),
     };
@@ -127,9 +127,9 @@ fn rows_are_evaluated_with_the_current_configuration() {
     {
         let document = ConfigDocument { revision, data: serde_json::json!({"threshold": threshold}) };
         calc.on_config(&Arc::new(ConfigSnapshot::from_iter([("rules".to_owned(), document)])))
-            .expect("bound");
+            .expect("the configuration is valid");
         let mut out = Vec::new();
-        calc.on_batch(0, batch.clone(), &mut out).expect("computed");
+        calc.on_batch(0, batch.clone(), &mut out).expect("the batch is evaluated");
         for batch in &out {
             let column = |i: usize| batch.column(i).as_primitive::<Int64Type>().values().to_vec();
             seen.extend(column(0).into_iter().zip(column(1)));

@@ -77,7 +77,7 @@ fn matches_do_not_depend_on_restores_or_batch_boundaries() {
 }
 
 #[test]
-fn stale_deadline_of_a_completed_match_does_not_mix_up_other_keys() {
+fn stale_deadline_of_a_completed_match_does_not_affect_other_keys() {
     let mut matches = Harness::open(MatchRecognize::new(spec())).unwrap();
     let mut push = |rows: &[(&str, i64, usize)], watermark: i64| {
         let accepted = |which| [0, 1, 2].map(|variable| (variable == which).to_string()).join("|");
@@ -121,7 +121,7 @@ fn processing_time_partial_match_survives_a_restore_until_its_deadline() {
         before.open(&context).unwrap();
         before.on_batch(0, rows(&["true|false|false", "false|true|false"]), &mut found).unwrap();
         let mut writer = StateWriter::new("operator");
-        before.snapshot(1).unwrap().expect("it has state")(&mut writer).unwrap();
+        before.snapshot(1).unwrap().expect("the operator has state")(&mut writer).unwrap();
 
         context.restored = RestoredState::share(&writer.into_segments(), 0, 1, |_| true).unwrap();
         context.clock = Arc::new(ManualClock::new(restored_at));

@@ -93,11 +93,11 @@ where
 fn assert_spills<O: Operator<RecordBatch, RecordBatch> + 'static>(input: &Input, make: impl Fn() -> O) {
     let [(expected, unlimited), (spilled, limited)] =
         [usize::MAX, MEMORY_BUDGET].map(|budget| run(budget, input, &make));
-    assert!(expected.iter().map(Vec::len).sum::<usize>() > 50, "the case emits too little");
+    assert!(expected.iter().map(Vec::len).sum::<usize>() > 50, "the test case emits too few rows");
     assert!(spilled == expected, "spilling has changed the output");
     assert!(
         unlimited > 8 * MEMORY_BUDGET && limited < 2 * MEMORY_BUDGET,
-        "{limited} bytes in place of {unlimited}"
+        "{limited} bytes with a memory limit, {unlimited} without"
     );
 }
 

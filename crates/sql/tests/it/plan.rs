@@ -418,7 +418,7 @@ fn planning_errors_name_the_construct_and_its_location() {
 }
 
 #[test]
-fn the_execution_plan_shows_how_rows_are_distributed() {
+fn execution_plan_shows_exchange_distributions() {
     let execution = |query: &str| match run(&format!("EXPLAIN {query}")) {
         Ok(StatementResult::Text(text)) => {
             text.split_once("== Optimized Execution Plan ==\n").expect("the heading").1.to_owned()
@@ -487,7 +487,7 @@ fn operator_uids_are_stable() {
 
 /// The sink's state is restorable with or without an enforcer for its NOT NULL constraint.
 #[test]
-fn a_sink_keeps_its_uid_when_its_constraint_is_enforced() {
+fn not_null_enforcer_does_not_change_the_sink_uid() {
     let sink = |constraint: &str| {
         let uids = uids(&format!(
             "CREATE TABLE numbers (k BIGINT NOT NULL) WITH ('connector' = 'datagen', 'number-of-rows' = '1');
@@ -516,7 +516,7 @@ fn uid_depends_on_operator_logic_and_not_on_aliases() {
 fn union_does_not_rebalance_updating_input() {
     let parallelism = |query: &str| {
         let job = run(&format!("SET 'parallelism.default' = '3'; {query}"));
-        let Ok(StatementResult::Job(job)) = job else { panic!("no job: {job:?}") };
+        let Ok(StatementResult::Job(job)) = job else { panic!("expected a job: {job:?}") };
         job.graph
             .vertices
             .iter()
@@ -585,7 +585,7 @@ fn unknown_function_is_reported_instead_of_a_grouping_error() {
 }
 
 #[test]
-fn top_and_user_are_valid_identifiers() {
+fn keywords_top_and_user_are_valid_identifiers() {
     assert!(run("SELECT top, user FROM (SELECT DISTINCT top FROM (VALUES (1)) AS t (top)), (VALUES (2)) AS u (user)").is_ok());
 }
 
@@ -607,7 +607,7 @@ const MODEL: &str =
 fn filters_and_projections_are_pushed_below_ml_predict() {
     let query =
         "SELECT url0 FROM ML_PREDICT(TABLE bid, MODEL m, DESCRIPTOR(extra)) WHERE price > 1 AND url0 <> 'no'";
-    let Ok(StatementResult::Text(text)) = run(&format!("{MODEL} EXPLAIN {query}")) else { panic!("no plan") };
+    let Ok(StatementResult::Text(text)) = run(&format!("{MODEL} EXPLAIN {query}")) else { panic!("EXPLAIN returned no text") };
     let (_, optimized) = text.split_once("== Optimized Execution Plan ==\n").expect("the heading");
     expect_test::expect![[r#"
         Calc(select=[url0], where=[(url0 <> 'no')])

@@ -41,7 +41,7 @@ fn every_statement_matches_its_plan_or_error_snapshot() {
         }
         if source.starts_with("CREATE VIEW v") {
             let drop = parse_script("DROP TABLE v").expect("valid DDL");
-            session.execute(&drop[0].node).expect("there is a v");
+            session.execute(&drop[0].node).expect("the fixture defines the table v");
         }
         let _ = writeln!(out, "-- {}", source.replace('\n', "\n-- "));
         match session.execute(&statement.node) {

@@ -18,8 +18,8 @@ use crate::{match_recognize, over};
 const KEY_COUNT: usize = 3_000;
 const MEMORY_BUDGET: usize = 512 << 10;
 
-/// Every key gets two rows, is restored, and gets a third. `values` are the columns after the key and the
-/// time.
+/// Checks the memory use of a restore. Every key gets two rows before the restore, and a third row after it.
+/// `values` are the columns after the key and the time.
 fn check<O>(columns: &[Field], values: [&str; 3], make: impl Fn() -> O)
 where
     O: Operator<RecordBatch, RecordBatch> + 'static,
@@ -51,7 +51,7 @@ where
         let mut restored = Harness::restore_within(memory.clone(), make(), &state, 0, 1).unwrap();
         assert!(
             bytes > 8 * MEMORY_BUDGET && memory.used() < 3 * MEMORY_BUDGET,
-            "{} bytes for {bytes}",
+            "{} bytes of memory used for {bytes} bytes of state",
             memory.used()
         );
         round(&mut restored, 2, 10);

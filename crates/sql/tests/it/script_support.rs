@@ -51,7 +51,8 @@ impl Scripts {
         self.changes(&format!("CREATE TABLE {name} ({columns}) WITH ({options})"));
     }
 
-    /// The output of the last statement: the changes of a query, rows with `|` between values, or a text.
+    /// Runs a script, and returns the output of its last statement. That is a query's changes, a table's rows
+    /// with `|` between values, or a text.
     fn run(&mut self, script: &str) -> Result<Vec<String>, String> {
         let mut output = Vec::new();
         for statement in parse_script(script).map_err(|error| error.message)? {
@@ -80,7 +81,8 @@ impl Scripts {
         self.run(script).unwrap_or_else(|error| panic!("{script}: {error}"))
     }
 
-    /// The rows that the changes of the last query add up to, sorted, as `1, a`.
+    /// Runs a script, and returns the final rows of its last query. The rows are sorted, and formatted as
+    /// `1, a`.
     #[track_caller]
     pub(crate) fn rows(&mut self, script: &str) -> Vec<String> {
         self.try_rows(script).unwrap_or_else(|error| panic!("{script}: {error}"))
@@ -109,7 +111,7 @@ impl Scripts {
     }
 }
 
-/// The rows that the changes of `script` add up to, sorted.
+/// Applies the changes of `script`, and returns the resulting rows, sorted.
 #[track_caller]
 pub(crate) fn current_rows(changes: &[String], script: &str) -> Vec<String> {
     let mut counts: BTreeMap<&str, isize> = BTreeMap::new();

@@ -16,7 +16,7 @@ use streamkeeper_sql::session::{PlannedJob, Session, StatementResult};
 /// Runs a job to its end.
 pub(crate) fn run_job(job: PlannedJob) {
     let lineage = new_lineage();
-    run_job_on(job, CheckpointStorage::in_memory(&lineage).expect("storage"), lineage);
+    run_job_on(job, CheckpointStorage::in_memory(&lineage).expect("the in-memory storage opens"), lineage);
 }
 
 /// Runs a job to its end, with its checkpoints in `storage`.
@@ -350,7 +350,7 @@ fn flight_queries_match_flink() {
     let input = concat!(env!("CARGO_MANIFEST_DIR"), "/../../examples/flights/data");
     let ddl = std::fs::read_to_string(cases.join("ddl.sql")).expect("the DDL");
     for query in ["f1", "f2", "f3"] {
-        let answer = std::fs::read_to_string(cases.join(format!("{query}.csv"))).expect("the answer");
+        let answer = std::fs::read_to_string(cases.join(format!("{query}.csv"))).expect("the expected result is readable");
         let mut expected: Vec<&str> = answer.lines().collect();
         expected.sort_unstable();
         for parallelism in [1, 2] {

@@ -65,7 +65,7 @@ fn written_values((mut scripts, insert): (Scripts, &str)) -> Vec<String> {
 }
 
 #[test]
-fn not_null_is_enforced_as_deep_as_requested() {
+fn nested_not_null_is_enforced_to_the_configured_depth() {
     let from = "ROW<a INT, b ARRAY<ROW<x INT>>>";
     let to = "ROW<a INT NOT NULL, b ARRAY<ROW<x INT NOT NULL>>>";
     let rows = [
@@ -128,7 +128,7 @@ fn upsert_sink_with_another_key_is_materialized_or_rejected_as_configured() {
 }
 
 #[test]
-fn a_sort_has_the_default_limit_in_batch_mode() {
+fn default_sort_limit_applies_in_batch_mode() {
     let mut scripts = Scripts::new("SET 'table.exec.sort.default-limit' = '2'");
     let query = "SELECT n FROM (VALUES (3), (1), (2), (4)) AS t (n) ORDER BY n";
     assert_eq!(scripts.rows(query).len(), 4);
@@ -137,7 +137,7 @@ fn a_sort_has_the_default_limit_in_batch_mode() {
 }
 
 #[test]
-fn a_legacy_cast_neither_fails_nor_trims() {
+fn legacy_cast_neither_fails_nor_truncates() {
     let mut scripts = Scripts::new("");
     scripts.table("t", "s STRING", "csv", "12\nwxyz\n");
     let query = "SELECT CAST(s AS INT), CAST(s AS CHAR(3)) FROM t";

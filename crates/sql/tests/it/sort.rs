@@ -95,7 +95,7 @@ fn unbounded_input_is_sorted_by_event_time_up_to_the_watermark() {
 }
 
 #[test]
-fn a_limit_selects_the_first_rows_of_the_whole_sort() {
+fn sort_with_limit_returns_a_prefix_of_the_full_sort() {
     let keys = [
         (bigint("v"), ["-3", "0", "7", "8", "null"]),
         (string("v"), ["a", "ab", "b", "é", "null"]),

@@ -98,7 +98,7 @@ fn a_sort_is_stable_through_spills_merges_and_restores() {
 }
 
 #[test]
-fn a_sort_keeps_its_rows_in_memory_while_the_disk_is_unusable() {
+fn sort_retains_rows_in_memory_while_spilling_fails() {
     let file = tempfile::NamedTempFile::new().unwrap();
     let spec = sort_spec(false);
     let mut sort = open(&Arc::new(StateMemory::new(1, file.path().join("spill"))), Sort::new(spec.clone()));
@@ -164,7 +164,7 @@ fn changelog_sort_emits_the_same_rows_when_spilled() {
 }
 
 #[test]
-fn a_sort_by_event_time_emits_spilled_rows_when_they_are_due() {
+fn event_time_sort_emits_spilled_rows_when_the_watermark_passes_them() {
     for budget in BUDGETS {
         let mut random = Random(1);
         let memory = memory(budget);
@@ -208,7 +208,7 @@ fn remaining_sums() -> (OverSpec, impl Fn() -> BatchOver) {
 }
 
 #[test]
-fn batch_over_sees_whole_partitions_across_runs_and_batches() {
+fn batch_over_sees_whole_partitions_across_spilled_runs_and_batches() {
     let (spec, make) = remaining_sums();
     for budget in BUDGETS {
         let mut random = Random(2);
@@ -250,7 +250,7 @@ fn exhausted_memory() -> Arc<StateMemory> {
 }
 
 #[test]
-fn batch_over_fails_clearly_only_for_a_partition_that_does_not_fit() {
+fn batch_over_fails_only_if_a_partition_exceeds_memory() {
     let (spec, make) = remaining_sums();
     let run = |partitions: u64| {
         let mut over = open(&exhausted_memory(), make());
@@ -285,7 +285,7 @@ fn run_windowed<O: Operator<RecordBatch, RecordBatch> + 'static>(
         if second == 40 {
             let state = task.snapshot().unwrap();
             let frames: usize = state.iter().map(|segment| segment.frames.len()).sum();
-            assert!(frames <= 4 * 128, "{frames} frames: small slices should share theirs");
+            assert!(frames <= 4 * 128, "{frames} frames: small slices should share frames");
             drop(task);
             task = Harness::restore_within(memory.clone(), make(), &state, 0, 1).unwrap();
             peak = peak.max(memory.used());
@@ -327,12 +327,12 @@ fn window_slices_with_one_batch_each_count_against_memory_and_spill() {
 }
 
 #[test]
-fn the_rows_of_open_sessions_spill() {
+fn open_session_windows_spill_their_rows() {
     assert_spills(6_000, || table_function(WindowKind::Session { gap_ms: 3_600_000 }));
 }
 
 #[test]
-fn a_hop_emits_the_copies_of_a_row_in_bounded_batches() {
+fn hop_window_function_emits_bounded_batches() {
     let mut hop =
         open(&memory(BUDGET), table_function(WindowKind::Hop { slide_ms: 1, size_ms: 100, offset_ms: 0 }));
     let row = format!("{}|{}", at(1), "k".repeat(100_000));

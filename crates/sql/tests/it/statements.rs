@@ -48,7 +48,7 @@ fn analyze_table_rejects_views_missing_tables_and_non_physical_columns() {
 }
 
 #[test]
-fn core_is_the_only_module() {
+fn module_statements_support_only_the_core_module() {
     let mut scripts = Scripts::new("");
     scripts.fails("LOAD MODULE core", "already exists");
     scripts.fails("LOAD MODULE hive", "`hive`, is not supported");
@@ -79,7 +79,7 @@ fn compiled_plan_is_overwritten_only_with_force_recompile() {
 }
 
 #[test]
-fn a_view_is_described_with_its_time_attributes() {
+fn describe_view_shows_time_attributes() {
     let mut scripts = Scripts::new(TABLES);
     let types = |rows: Vec<String>| {
         rows.iter().map(|row| row.split('|').nth(1).unwrap().to_owned()).collect::<Vec<_>>()

@@ -28,7 +28,7 @@ fn temporal_join_sees_only_the_versions_that_deduplication_emits() {
 }
 
 #[test]
-fn a_lookup_join_takes_changelogs_on_both_sides() {
+fn lookup_join_accepts_changelogs_on_both_sides() {
     let mut scripts = Scripts::new("");
     let orders =
         [[None, Some((7, 1))], [None, Some((8, 3))], [Some((7, 1)), Some((7, 2))], [Some((8, 3)), None]];
@@ -84,7 +84,7 @@ fn lookup_join_retracts_its_stored_results_with_the_try_resolve_strategy() {
 }
 
 #[test]
-fn a_hop_of_any_size_counts_the_rows_in_each_window() {
+fn hop_window_counts_are_correct_for_any_window_size() {
     let seconds = [0, 1, 4, 5, 6, 11, 12, 13, 19, 30, 31, 47];
     let mut scripts = Scripts::new("");
     with_events(&mut scripts, "events", &seconds.map(|second| ("a", second, second)));
@@ -123,7 +123,7 @@ fn cascaded_timestamp_ltz_windows_work_in_any_time_zone() {
 }
 
 #[test]
-fn a_row_without_a_time_is_in_no_window_in_batch_mode() {
+fn batch_mode_assigns_no_window_to_a_null_timestamp() {
     let mut scripts = Scripts::new("SET 'execution.runtime-mode' = 'batch'");
     scripts.table("events", "ts TIMESTAMP(3)", "json", "{\"ts\": \"2026-01-01 00:00:01\"}\n{}\n");
     let size = "INTERVAL '5' SECOND";

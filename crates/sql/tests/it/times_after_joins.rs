@@ -212,7 +212,7 @@ fn windows_wait_for_the_end_of_a_bounded_input() {
 }
 
 #[test]
-fn query_that_can_miss_rows_has_a_warning_if_flink_accepts_it_and_an_error_otherwise() {
+fn lossy_query_warns_if_flink_accepts_it_and_fails_otherwise() {
     let mut tables = Tables::new(UNBOUNDED, true);
     tables.streaming.changes(
         "CREATE TABLE appended (n BIGINT) WITH ('connector' = 'filesystem', 'path' = 'out', 'format' = 'csv');

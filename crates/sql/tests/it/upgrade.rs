@@ -375,10 +375,10 @@ fn take_savepoint_of(directory: &Path, script: &str, stop: bool) -> PathBuf {
     };
     let (sender, receiver) = mpsc::channel();
     job.trigger(trigger, Reply::new(move |result| drop(sender.send(result))));
-    receiver.recv().expect("each request is answered").expect("a savepoint");
+    receiver.recv().expect("the job responds to the savepoint request").expect("a savepoint");
 
     job.cancel();
-    job.wait().expect("no failure");
+    job.wait().expect("the job does not fail");
     savepoint
 }
 
@@ -394,7 +394,7 @@ fn rows(directory: &Path, names: &[&str]) -> Vec<String> {
 }
 
 fn finish(job: Result<JobHandle, String>) {
-    assert_eq!(job.expect("it fits").wait().expect("no failure"), JobStatus::Finished);
+    assert_eq!(job.expect("the job starts").wait().expect("the job does not fail"), JobStatus::Finished);
 }
 
 #[test]
@@ -403,7 +403,7 @@ fn job_resumes_after_its_table_paths_change() {
         let directory = tempfile::tempdir().expect("a directory");
         let at = directory.path();
         let savepoint = take_savepoint(at, stop);
-        std::fs::rename(at.join("in"), at.join("archive")).expect("ours");
+        std::fs::rename(at.join("in"), at.join("archive")).expect("the input directory is renamed");
         // Add a file that the job has not seen before the savepoint.
         write(&at.join("archive"), "4.csv", 6000..7000);
         let moved = JOB
@@ -449,21 +449,21 @@ fn group_aggregation_resumes_with_and_without_a_local_phase() {
 
 /// The sorted rows without their last column.
 fn without_last_column(rows: &[String]) -> Vec<&str> {
-    let mut counts: Vec<&str> = rows.iter().map(|row| row.rsplit_once(',').expect("columns").0).collect();
+    let mut counts: Vec<&str> = rows.iter().map(|row| row.rsplit_once(',').expect("the row has several columns").0).collect();
     counts.sort_unstable();
     counts
 }
 
 #[test]
 fn modified_aggregation_restores_the_state_of_its_remaining_functions() {
-    for (function, gained) in [("COUNT(*)", false), ("MAX(a)", true)] {
+    for (function, adds_function) in [("COUNT(*)", false), ("MAX(a)", true)] {
         let directory = tempfile::tempdir().expect("a directory");
         let at = directory.path();
         let savepoint = take_savepoint(at, true);
         let changed = JOB.replace("SELECT k, COUNT(*), SUM(n)", &format!("SELECT k, COUNT(*), {function}"));
         let started = start(at, &changed, Some(&savepoint));
-        if gained {
-            let error = started.err().expect("refused");
+        if adds_function {
+            let error = started.err().expect("the restore is rejected");
             let reason = "it holds no state for these functions, which would cover only rows from now on: MAX(a) in WindowAggregate(";
             assert!(error.contains(reason), "{error}");
             let allowed = format!("SET 'execution.state-recovery.ignore-unclaimed-state' = 'true';{changed}");
@@ -488,7 +488,7 @@ fn incompatible_state_is_rejected_and_named() {
     let savepoint = take_savepoint(at, true);
 
     let changed = JOB.replace("GROUP BY k", "GROUP BY a").replace("SELECT k, COUNT", "SELECT a, COUNT");
-    let error = start(at, &changed, Some(&savepoint)).err().expect("refused");
+    let error = start(at, &changed, Some(&savepoint)).err().expect("the restore is rejected");
     for part in [
         "it holds state of operators that this job does not have: WindowAggregate(groupBy=[k], ",
         "(`watermark`, `window-aggs`); the query was changed; these operators would start without state: WindowAggregate(groupBy=[a], ",
@@ -499,7 +499,7 @@ fn incompatible_state_is_rejected_and_named() {
 
     let allowed = format!("SET 'execution.state-recovery.ignore-unclaimed-state' = 'true';{changed}");
     finish(start(at, &allowed, Some(&savepoint)));
-    assert!(rows(at, &["plain"]) == expected_output(6000)[0], "the source has kept its place");
+    assert!(rows(at, &["plain"]) == expected_output(6000)[0], "the source must resume from its stored position");
 
     let explained = format!(
         "SET 'execution.state-recovery.path' = '{}';{}",
@@ -521,7 +521,7 @@ fn incompatible_state_is_rejected_and_named() {
 }
 
 #[test]
-fn sql_in_a_program_is_planned_with_the_version_of_its_savepoint() {
+fn embedded_sql_uses_the_plan_version_of_its_savepoint() {
     let directory = tempfile::tempdir().expect("a directory");
     let build = |version: Option<&str>, savepoint: Option<&Path>| {
         let mut session = session(directory.path());

@@ -48,7 +48,7 @@ fn changes(lines: &[&str]) -> RecordBatch {
 }
 
 #[test]
-fn update_under_one_key_writes_no_delete_at_any_batch_size() {
+fn update_with_unchanged_key_writes_no_delete_at_any_batch_size() {
     let input = ["+I|a|1", "-U|a|1", "+U|a|2", "-U|a|2", "+U|b|2", "-D|b|2", "+I|b|3", "-U|b|3"];
     for batch_size in 1..=input.len() {
         let sink = RecordingSink::default();

@@ -31,7 +31,7 @@ const QUERIES: [&str; 6] = [
     "SELECT CAST(id AS STRING) FROM INPUT WHERE CURRENT_WATERMARK(ts) IS NULL OR ts > CURRENT_WATERMARK(ts)",
     "SELECT CAST(n AS STRING) FROM (SELECT id + 1 n, ts FROM INPUT WHERE id % 3 > 0) WHERE ts <= CURRENT_WATERMARK(ts)",
     "SELECT CAST(w AS STRING) FROM (SELECT ts, CURRENT_WATERMARK(ts) w FROM INPUT) WHERE ts > CURRENT_WATERMARK(ts)",
-    // The scan also has a consumer that is no Calc.
+    // The scan also has a consumer that is not a Calc.
     "SELECT CAST(id AS STRING) FROM INPUT WHERE ts <= CURRENT_WATERMARK(ts)
      UNION ALL SELECT CAST(a.id + a.ms AS STRING) FROM t a JOIN t b ON a.id = b.id AND a.ms = b.ms",
     "SELECT CAST(id AS STRING) FROM INPUT WHERE ts <= CURRENT_WATERMARK(ts)
@@ -96,7 +96,7 @@ fn current_watermark_does_not_cut_batches_unless_downstream_of_unnest() {
         let batch_count =
             |input| run(directory.path(), TIME_EXPRESSIONS[0], &query.replace("INPUT", input)).len();
         assert!(batch_count("t") <= 2, "{query}");
-        assert!(batch_count("unnested") > 20, "downstream of UNNEST, the function needs cuts: {query}");
+        assert!(batch_count("unnested") > 20, "CURRENT_WATERMARK after UNNEST must split batches: {query}");
     }
 }
 

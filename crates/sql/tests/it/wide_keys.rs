@@ -41,7 +41,8 @@ impl<F: Fn() -> O, O: Operator<RecordBatch, RecordBatch> + 'static> OperatorPair
         Self { make, memories, tasks, peaks: [0; 2], temp_dir }
     }
 
-    /// Replaces the spill directory, which must have been used, by a file.
+    /// Replaces the spill directory with a file, so that spilling fails. The directory must already have been
+    /// used.
     fn break_directory(&self) {
         let directory = self.temp_dir.path().join("spill");
         std::fs::remove_dir(&directory).unwrap();
@@ -68,7 +69,7 @@ impl<F: Fn() -> O, O: Operator<RecordBatch, RecordBatch> + 'static> OperatorPair
         let [unlimited, limited] = self.peaks;
         assert!(
             unlimited > 4 * MEMORY_BUDGET && limited < 2 * MEMORY_BUDGET,
-            "{what}: {limited} bytes in place of {unlimited}"
+            "{what}: {limited} bytes with a memory limit, {unlimited} without"
         );
     }
 }
@@ -78,7 +79,7 @@ fn columns(side: &str) -> Vec<Field> {
 }
 
 #[test]
-fn distinct_values_and_extremes_of_few_groups_need_little_memory() {
+fn large_distinct_and_min_max_state_of_few_groups_needs_little_memory() {
     check_aggregation(None);
 }
 

@@ -162,7 +162,7 @@ impl Job {
 }
 
 #[test]
-fn sink_has_the_last_checkpoints_result_through_crashes_rescales_and_spills() {
+fn sink_matches_the_last_checkpoint_after_crashes_rescales_and_spills() {
     let directory = tempfile::tempdir().unwrap();
     for seed in 1..=16 {
         let mut random = Random(seed);
@@ -223,7 +223,7 @@ fn warnings(settings: &str, query: &str) -> String {
 }
 
 #[test]
-fn write_ahead_applies_only_to_queries_whose_output_a_replay_cannot_repair() {
+fn write_ahead_is_enabled_only_for_queries_that_are_not_replay_safe() {
     let waits =
         |settings, query| warnings(settings, query).contains("is written when a checkpoint completes");
     let sums = "SELECT id, SUM(n) FROM events GROUP BY id";

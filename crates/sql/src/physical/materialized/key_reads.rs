@@ -18,8 +18,8 @@ use crate::plan::join_keys::lookup_keys;
 use crate::plan::spec::JoinKind;
 use crate::plan::{Column, Node, Plan, PlanRef, Table, all_columns, column};
 
-/// The option that marks a table reference which is read by key. Its value numbers the references, so that
-/// they are not merged into one scan.
+/// The option that marks a table reference as read by key. Each reference gets a different value, so that the
+/// references are not merged into one scan.
 pub(super) const KEY_READ: &str = "scan.key-read";
 
 /// Rewrites an optimized batch plan to read materialized tables by key instead of scanning them, where
@@ -93,8 +93,8 @@ impl<'a> TableAccess<'a> {
         }
     }
 
-    /// The value that the scanned column `key` has in each match of a probe row: an expression over the probe's
-    /// `width` columns, or a constant.
+    /// The value that the scanned column `key` must have to match a probe row. It is a constant, or an
+    /// expression over the `width` columns of the probe row.
     fn key_value(&self, key: usize, condition: &[ScalarExpr], width: usize) -> Option<ScalarExpr> {
         let joined = |conjunct: &ScalarExpr| {
             // The lookup evaluates the key for every probe row, so the key must not be able to fail.
@@ -176,8 +176,8 @@ fn join_by_key(plan: &Plan, references: &mut usize) -> Option<Plan> {
     Some(calc_over(joined, filter, projection, plan.schema.clone()))
 }
 
-/// Deduplicates the subquery of a semi join, if no two of its distinct rows can match the same row. That
-/// holds if the condition only equates columns, and covers all columns of the subquery.
+/// Deduplicates the subquery of a semi join, so that each outer row has at most one match. This requires a
+/// condition that only equates columns, and that covers all columns of the subquery.
 fn distinct_keys(probe: &Plan, condition: &[ScalarExpr]) -> Option<Plan> {
     let width = probe.schema.len();
     let compared = |conjunct: &ScalarExpr| {

@@ -16,8 +16,8 @@ use streamkeeper_types::zone::Zone;
 use super::integer_width;
 use crate::expr::{ScalarExpr, operands};
 
-/// Maximum number of alternatives in an OR, beyond which testing each file costs more than it is likely to
-/// save. Alternatives on the same column count as one.
+/// The maximum number of alternatives in an OR that is pushed down. With more, testing each file costs more
+/// than it is likely to save. Alternatives on the same column count as one.
 const MAX_ALTERNATIVES: usize = 1_000;
 
 const DAY_NANOS: i128 = 86_400_000_000_000;
@@ -185,7 +185,7 @@ impl Translator {
 struct TimeScale {
     /// The unit of the type's values, in nanoseconds.
     unit_nanos: i128,
-    /// A cast to the type rounds down to a multiple of this.
+    /// The precision of the type, in nanoseconds. A cast to the type rounds down to a multiple of it.
     step_nanos: i128,
 }
 

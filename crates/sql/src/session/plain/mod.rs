@@ -43,7 +43,7 @@ use crate::physical::{SessionRows, plan_plain_table};
 /// The lowest plan version at which every cluster process supports plain tables.
 const MIN_PLAN_VERSION: u32 = 3;
 
-/// An action on the rows of a cluster's plain table, which a statement requests in addition to its catalog
+/// An action on the rows of a plain table in a cluster. A statement requests it in addition to its catalog
 /// change.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[doc(hidden)]
@@ -314,8 +314,8 @@ impl Session {
         Ok(())
     }
 
-    /// Rejects an ALTER TABLE of a plain table that may have rows. Returns `true` if the statement requests a
-    /// restore, which this call has then recorded.
+    /// Rejects an ALTER TABLE of a plain table that may have rows. If the statement requests a restore
+    /// instead, records that request and returns `true`.
     pub(super) fn alter_plain(&mut self, name: &ObjectName, operation: &AlterTable) -> Result<bool> {
         let path = self.catalog.path(name)?;
         let Some(key) = self.plain_key(&path) else { return Ok(false) };

@@ -17,8 +17,8 @@ struct OpenTransaction {
     changes: TableTransaction,
 }
 
-/// Uncommitted writes. Dropping it discards them. After a statement has failed, it must be dropped unless its
-/// [revision](Transaction::revision) is unchanged.
+/// The uncommitted writes of a session. Dropping the transaction discards them. After a failed statement, the
+/// caller must drop the transaction unless its [revision](Transaction::revision) is unchanged.
 #[derive(Default)]
 #[doc(hidden)]
 pub struct Transaction(Option<OpenTransaction>);
@@ -30,7 +30,7 @@ impl Transaction {
         self.0.is_some()
     }
 
-    /// Increases with each change of the rows. It is 0 before the first.
+    /// A counter that increases with each change of the rows. It is 0 before the first change.
     pub fn revision(&self) -> u64 {
         self.0.as_ref().map_or(0, |open| open.changes.revision())
     }

@@ -89,7 +89,8 @@ pub(super) struct Query {
     /// The number of rows after which an unbounded query is complete.
     pub(super) limit: Option<u64>,
     pub(super) sender: SyncSender<QueryEvent>,
-    /// The mutex is never contended. It makes `PlannedJob` `Sync`, as it is in the releases.
+    /// The events from the query's job. The mutex is never contended. It only keeps `PlannedJob` `Sync`, as
+    /// in earlier releases.
     pub(super) batches: Mutex<Receiver<QueryEvent>>,
 }
 

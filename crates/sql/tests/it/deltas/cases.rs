@@ -60,7 +60,7 @@ pub(super) enum Inputs {
     One,
     /// The second input has few rows.
     Two,
-    /// As `Two`, but the first input ends early.
+    /// Like `Two`, but the first input ends early.
     BuildThenProbe,
 }
 
@@ -363,7 +363,8 @@ fn joins() -> Vec<Case> {
     ]
 }
 
-/// A regular and a window join with the same results for any `keys` that follow from the first column.
+/// A regular join and a window join on `keys`. Their results are the same for any keys that the first column
+/// determines.
 pub(super) fn rekeyable_joins(keys: &[usize]) -> [Case; 2] {
     let join = join(JoinKind::Inner, keys);
     let stored = Arc::new(StoredKeys::new(&join, &[keys.to_vec(), keys.to_vec()], Default::default(), None));

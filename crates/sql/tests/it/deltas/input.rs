@@ -21,7 +21,8 @@ pub(super) const VALUE: usize = 2;
 pub(super) const ID: usize = 3;
 pub(super) const TEXT: usize = 4;
 pub(super) const WINDOW: (usize, usize) = (5, 6);
-/// Booleans that hold for the first row of a key in each window, for all rows, and for none.
+/// The positions of three boolean columns. The first is true for a key's first row in each window, the second
+/// is always true, and the third is never true.
 pub(super) const FIRST_ALWAYS_NEVER: [usize; 3] = [7, 8, 9];
 pub(super) const SMALL_VALUE: usize = 10;
 pub(super) const FLOAT_VALUE: usize = 11;

@@ -170,8 +170,8 @@ fn checkpoint_sizes(case: &Case, memory: usize) -> Option<CheckpointSizes> {
         job.step(&input.batches([ROWS / 12, right_rows], 0), input.now);
     }
     if case.fires_often {
-        // With processing-time windows, the last batch forms one slice, and merging that slice changes as
-        // much state as the batch holds. So end with a small batch.
+        // With processing-time windows, the last batch forms one slice. Merging that slice changes as much
+        // state as the batch holds, so end with a small batch.
         job.step(&input.batches([SHORT_WINDOW_MS as usize, 0], 0), input.now);
     }
     if case.inputs == Inputs::BuildThenProbe {
@@ -240,8 +240,8 @@ fn incremental_checkpoint_stays_small_after_few_changes_to_keys_with_spilled_ent
         println!("{:40} {full:>9} bytes in full, {deltas:?} after 4 changes", case.name);
         wide_cases += 1;
         assert!(full >= 4 * MAX_DELTA_BYTES, "the state has only {full} bytes");
-        // Check the median: a delta is larger after a spill, and when it is the first to copy the rows in
-        // memory.
+        // Check the median, because single deltas can be larger: those after a spill, and the first one that
+        // copies the in-memory rows.
         assert!(deltas[deltas.len() / 2] <= MAX_DELTA_BYTES, "{deltas:?} of {full} bytes");
     });
     assert!(wide_cases >= 4 * remainders.len(), "{wide_cases} operators had wide keys");
@@ -303,8 +303,8 @@ fn chains_of_deltas_restore_the_state_of_an_uninterrupted_run() {
     assert!(with_edits >= 20 * (seeds.end - seeds.start), "{with_edits} runs restored edits");
 }
 
-/// Takes so many checkpoints of a job that their deltas are merged, and then restores the last one. Returns
-/// whether that has a merged delta.
+/// Takes enough checkpoints of a job for their deltas to be merged, and then restores the last checkpoint.
+/// Returns whether that checkpoint has a merged delta.
 fn run_with_merged_deltas(case: &Case, seed: u64) -> bool {
     const RESTART_STEP: u64 = 80;
     let mut random = Random(seed);
@@ -362,9 +362,9 @@ fn merged_deltas_restore_the_state_of_an_uninterrupted_run() {
     assert!(3 * merged_count >= merged.len());
 }
 
-/// In an unaligned checkpoint, the subtasks can be at different watermarks. A rescale then moves the
-/// watermark of some key groups backwards, so the reference is a job with the same rescales and with full
-/// checkpoints.
+/// Checks restores from unaligned checkpoints, in which subtasks can be at different watermarks. A rescale
+/// then moves the watermark of some key groups backwards. The reference job therefore has the same rescales,
+/// but takes full checkpoints.
 fn run_with_skewed_watermarks(case: &Case, seed: u64) {
     let mut random = Random(seed);
     let retention = Retention { span_ms: 400, ttl: Duration::ZERO };
@@ -411,7 +411,8 @@ fn deltas_of_subtasks_at_different_watermarks_restore_as_full_checkpoints_do() {
     });
 }
 
-/// Each build row has a duplicate. Few rows match twice, so a lost flag is not set again.
+/// Checks that restores preserve a hash join's match flags. Each build row has a duplicate. Few rows match
+/// twice, so a later match does not hide a lost flag.
 fn run_with_rare_matches(case: &Case, seed: u64) {
     let mut random = Random(seed);
     let retention = Retention { span_ms: 400, ttl: Duration::ZERO };

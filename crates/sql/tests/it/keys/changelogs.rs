@@ -51,7 +51,7 @@ fn claimed_keys(scripts: &mut Scripts, query: &str) -> Vec<Vec<usize>> {
     keys.split('[').skip(1).map(|key| key.chars().filter_map(|name| "xyz".find(name)).collect()).collect()
 }
 
-pub(super) fn alternates(changes: &[String], key: &[usize]) -> bool {
+pub(super) fn inserts_and_retractions_alternate(changes: &[String], key: &[usize]) -> bool {
     let mut present = BTreeSet::new();
     changes.iter().all(|change| {
         let values: Vec<&str> = change[3..change.len() - 1].split(", ").collect();
@@ -83,13 +83,13 @@ fn random_changelogs_are_correct_and_ordered_by_their_upsert_keys() {
 
         let query = query.replace("CAST(origin AS INT)", "MOD(id + n, 6)");
         for key in claimed_keys(&mut changing, &query) {
-            assert!(alternates(&changing.changes(&query), &key), "seed {seed}, key {key:?}: {query}");
+            assert!(inserts_and_retractions_alternate(&changing.changes(&query), &key), "seed {seed}, key {key:?}: {query}");
         }
     }
 }
 
 #[test]
-fn non_deterministic_values_are_retracted_as_they_were_added() {
+fn retractions_repeat_the_original_non_deterministic_values() {
     let mut changing = Scripts::new("SET 'parallelism.default' = '3'");
     let mut settled = Scripts::new("");
     random_table(&mut Random(1), "a", &mut changing, &mut settled);
@@ -124,7 +124,7 @@ fn lookup_join_retracts_its_original_result_after_the_matches_change() {
 }
 
 #[test]
-fn a_join_applies_repeated_and_partial_events_by_key() {
+fn join_applies_duplicate_and_key_only_cdc_events_by_primary_key() {
     let mut scripts = Scripts::new("");
     cdc_table(&mut scripts, "a", &[&[[None, Some((10, 1))], [None, Some((11, 2))]]]);
     let delete = [Some((2, 0)), None];
@@ -134,7 +134,7 @@ fn a_join_applies_repeated_and_partial_events_by_key() {
 }
 
 #[test]
-fn a_join_with_mini_batch_does_not_multiply_updates_that_change_nothing() {
+fn mini_batch_join_does_not_amplify_no_op_updates() {
     let mut scripts = Scripts::new("SET 'table.exec.mini-batch.enabled' = 'true'");
     let updates: Vec<_> = (0..10).map(|n| [Some((1, n)), Some((1, n + 1))]).collect();
     cdc_table(&mut scripts, "a", &[&[[None, Some((1, 0))]], &updates]);

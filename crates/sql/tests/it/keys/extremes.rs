@@ -6,7 +6,8 @@ use crate::join_support::Random;
 use crate::optimizer::job;
 use crate::script_support::Scripts;
 
-/// Relations with the columns `k` and `v`. The last has more rows of one key than a join scans without its index.
+/// Relations with the columns `k` and `v`. The last relation has enough rows of one key for the join to use
+/// its index.
 const OUTER_RELATIONS: &[&str] = &[
     "SELECT MOD(id, 3) AS k, n AS v FROM a",
     "SELECT NULLIF(MOD(id, 3), 1) AS k, NULLIF(n, 2) AS v FROM a",

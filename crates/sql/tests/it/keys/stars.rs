@@ -8,7 +8,7 @@ use streamkeeper_dataflow::graph::JobGraph;
 use streamkeeper_dataflow::job::{new_lineage, open};
 use streamkeeper_dataflow::state::StateKind;
 
-use super::changelogs::{alternates, choose};
+use super::changelogs::{inserts_and_retractions_alternate, choose};
 use super::{COLUMNS, cdc_table, explain_keys, random_sessions, remove_old_rows};
 use crate::join_support::Random;
 use crate::optimizer::job;
@@ -44,7 +44,7 @@ const CONDITIONS: &[&str] = &[
     "$D.id IS NOT DISTINCT FROM f.q",
 ];
 
-/// Favours the first two choices, since one join that does not qualify can prevent the rewrite.
+/// Picks a random choice, favouring the first two. The other choices can prevent the star join rewrite.
 fn choose_plain_or_any<'a>(random: &mut Random, choices: &[&'a str]) -> &'a str {
     let count = if random.below(2) == 0 { 2 } else { choices.len() };
     choose(random, &choices[..count])
@@ -93,13 +93,14 @@ fn random_star_joins_over_changelogs_match_the_result_over_final_rows() {
         let keys = explain_keys(&mut changing, &query);
         rewritten += u64::from(keys.contains("MultiJoin"));
         if keys.lines().next().unwrap().contains("upsertKeys=[[id]") {
-            assert!(alternates(&changing.changes(&query), &[0]), "seed {seed}: {query}");
+            assert!(inserts_and_retractions_alternate(&changing.changes(&query), &[0]), "seed {seed}: {query}");
         }
     }
     assert!(rewritten * 4 >= seeds.end - seeds.start, "only {rewritten} queries had a star join");
 }
 
-/// A star of left joins that all qualify, over the columns of `a` without a filter. `{hint}` is left to fill in.
+/// A random star of left joins that all qualify for the rewrite. The fact is table `a` without a filter. The
+/// caller replaces `{hint}`.
 fn random_plain_star(random: &mut Random) -> String {
     let mut from = format!("({}) f", FACTS[0]);
     for index in 0..4 + random.below(3) {
@@ -177,7 +178,7 @@ fn aggregation_of_joined_columns_is_retracted_exactly_after_a_ttl_is_added() {
 }
 
 #[test]
-fn star_join_applies_an_added_ttl_only_if_its_sink_retracts_by_the_columns_of_the_fact() {
+fn star_join_state_expires_only_if_the_sink_retracts_by_fact_columns() {
     let star = join_chain_query("a", "LEFT JOIN b", 4);
     for (query, expires) in [
         (star.clone(), true),
@@ -217,7 +218,7 @@ fn join_chain_query(fact: &str, join: &str, count: usize) -> String {
 }
 
 #[test]
-fn only_long_chains_of_lookups_by_enforced_keys_become_star_joins() {
+fn star_join_requires_a_long_join_chain_on_enforced_keys() {
     let mut scripts = tables();
     for (fact, join, count, expected) in [
         ("a", "LEFT JOIN b", 4, true),

@@ -15,7 +15,7 @@ fn stacked_views(count: usize, body: &str) -> String {
 }
 
 #[test]
-fn views_that_read_the_previous_one_twice_are_planned_once() {
+fn stacked_views_with_repeated_references_are_planned_once() {
     const BODIES: [(&str, usize); 5] = [
         ("SELECT a.id, GREATEST(a.v, b.v) AS v FROM {below} a JOIN {below} b ON a.id = b.id", 30),
         ("SELECT a.id, b.v FROM {below} a LEFT JOIN {below} b ON a.v = b.id WHERE a.id > 1", 30),

@@ -24,7 +24,7 @@ const FILTERS: [[&str; 2]; 4] = [
 ];
 
 #[test]
-fn equivalent_spellings_process_similar_row_counts() {
+fn equivalent_queries_process_similar_row_counts() {
     let mut scripts = star();
     scripts.changes("CREATE TABLE nowhere (total INT) WITH ('connector' = 'blackhole')");
     for seed in streamkeeper_test_rounds::seeds(4, 200) {

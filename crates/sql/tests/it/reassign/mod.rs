@@ -33,7 +33,7 @@ const STEP_MS: i64 = 500;
 /// The lag of watermarks behind event time.
 const WATERMARK_LAG_MS: i64 = 700;
 
-/// A row of an input, without its row kind, at about this event time.
+/// Generates an input row, without its row kind, near the given event time.
 type MakeRow = Box<dyn Fn(&mut Random, i64) -> String>;
 
 /// An input of an operator.
@@ -89,7 +89,7 @@ struct Case {
     retracts_on_time: bool,
     /// Subtasks may be at different watermarks when they are snapshotted.
     uneven_watermarks: bool,
-    /// The name of the state whose rows have a sequence number, of which only the order within a key matters.
+    /// The name of the state that stores sequence numbers. Only their order within a key matters.
     sequenced_state: Option<&'static str>,
 }
 
@@ -153,9 +153,9 @@ impl SubtaskPairs {
         for (subtask, task) in self.tasks.iter_mut().enumerate() {
             let rows = sorted(task.take());
             if let Some(reference) = self.references.get_mut(subtask) {
-                assert_eq!(rows, sorted(reference.take()), "{label}: what subtask {subtask} emits");
+                assert_eq!(rows, sorted(reference.take()), "{label}: output of subtask {subtask}");
                 let late = |task: &Harness| task.metrics.num_late_records_dropped.get();
-                assert_eq!(late(task), late(reference), "{label}: what is late in subtask {subtask}");
+                assert_eq!(late(task), late(reference), "{label}: late row count of subtask {subtask}");
             }
         }
     }
@@ -175,7 +175,7 @@ where
         reassigned += run(&format!("{name}, seed {seed}"), seed, case, &make, memory);
     }
     restart(&format!("{name}, restarted"), case, &make, &memories[1]);
-    assert!(reassigned >= seeds.end - seeds.start, "{name}: there was state to keep {reassigned} times");
+    assert!(reassigned >= seeds.end - seeds.start, "{name}: only {reassigned} subtasks were reassigned");
 }
 
 /// Runs one seed. Returns how many subtasks were reassigned instead of restored.
@@ -256,12 +256,12 @@ where
             assert_same_state(
                 &actual,
                 &expected,
-                &format!("{label}: what subtask {subtask} of {parallelism} holds"),
+                &format!("{label}: state of subtask {subtask} of {parallelism}"),
             );
             assert_same_state(
                 &incremental_state,
                 &expected,
-                &format!("{label}: what subtask {subtask} has of a checkpoint in layers"),
+                &format!("{label}: state of subtask {subtask} after an incremental restore"),
             );
             pairs.tasks.push(task);
             pairs.references.push(fresh);
@@ -284,8 +284,8 @@ where
     reassigned
 }
 
-/// Restarts a subtask repeatedly from its own checkpoint. With little memory it restores lazily where it can,
-/// and still bases the next checkpoint on the restored one.
+/// Restarts a subtask repeatedly from its own checkpoint. With little memory, the subtask restores lazily
+/// where possible. Its next checkpoint must still be a delta on the restored one.
 fn restart<O>(label: &str, case: &Case, make: impl Fn() -> O, memory: &Arc<StateMemory>)
 where
     O: Operator<RecordBatch, RecordBatch> + 'static,

@@ -123,7 +123,7 @@ fn global_window_aggregate_panes_survive_reassignment() {
 
 /// A rescale from or to one subtask adds or removes the local phase.
 #[test]
-fn a_reused_window_aggregate_accepts_the_input_of_the_other_phase_layout() {
+fn window_aggregate_survives_reassignment_between_one_and_two_phase_plans() {
     let input = Input {
         keys: LocalWindowAggregate::output_keys(&two_phase_spec()),
         preprocess: partials,

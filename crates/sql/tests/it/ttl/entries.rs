@@ -29,7 +29,8 @@ use crate::join_support::{Random, bigint, lines};
 use crate::{rank, window};
 
 const STEPS: i64 = 90;
-/// With one byte, all state is spilled whenever it can be, and keys with two entries are wide.
+/// The memory limits to test. With a limit of one byte, state is spilled whenever possible, and a key with
+/// two entries counts as wide.
 const MEMORY_LIMITS: [usize; 3] = [usize::MAX, 1, 16 << 10];
 
 /// A key and a value, followed by results.
@@ -263,8 +264,8 @@ fn join_model(kind: JoinKind, states: &mut [State; 2], change: Change) -> Emitte
     right.apply(change, 0);
     let mut emitted = Vec::new();
     for entry in &mut left.entries {
-        // A row with a match count of zero never joined the expired row that is retracted. An inner join has
-        // no counts.
+        // This retraction is for an expired row, which never joined a row whose match count is zero. An inner
+        // join has no match counts.
         if kind != JoinKind::Inner && change.sign < 0 && entry.count == 0 {
             continue;
         }
@@ -298,7 +299,7 @@ fn join_rows_expire_individually() {
 }
 
 #[test]
-fn top_n_rows_expire_silently_and_the_others_move_up() {
+fn top_n_rows_expire_without_retractions_and_lower_ranks_move_up() {
     for (changelog, output_rank) in [(false, false), (false, true), (true, false), (true, true)] {
         let row = |(rank, value): (i32, i64)| {
             if output_rank { format!("{value}, {rank}") } else { value.to_string() }
@@ -342,7 +343,7 @@ fn distinct_values_expire_without_changing_the_result() {
 }
 
 #[test]
-fn values_of_max_expire_except_for_the_maximum() {
+fn max_state_expires_all_values_except_the_current_maximum() {
     let max =
         |state: &State| state.entries.iter().filter(|entry| entry.count > 0).map(|entry| entry.value).max();
     for has_duplicates in [false, true] {
@@ -374,7 +375,7 @@ fn rows_stored_for_lag_expire_individually() {
 }
 
 #[test]
-fn materializer_rows_expire_except_for_the_one_in_the_sink() {
+fn materializer_expires_all_rows_except_the_last_emitted_row() {
     let last = |state: &State| state.entries.last().map(|entry| entry.value);
     check(true, &[false], materializer, |[state, _], change| {
         let before = last(state);

@@ -70,7 +70,7 @@ fn temporal_join(ttl: Duration) -> TemporalJoin {
     TemporalJoin::new(spec).with_ttl(ttl)
 }
 
-/// OVER by event time, or else by processing time.
+/// An OVER aggregation ordered by event time if `by_event_time` is set, and by processing time otherwise.
 fn timed_over(by_event_time: bool, rows: bool, start: Bound, ttl: Duration) -> TimedOver {
     let frame = Frame { rows, start, end: Bound::Offset(0) };
     TimedOver::new(over::spec(by_event_time.then_some(1), frame)).with_ttl(ttl)
@@ -92,7 +92,7 @@ fn row(time: i64) -> RecordBatch {
 }
 
 #[test]
-fn a_restore_applies_the_current_ttl_to_the_stored_access_times() {
+fn restore_applies_the_current_ttl_to_stored_access_times() {
     let count_at = |now, ttl, state: &[StateSegment]| {
         let mut counts = open_at(now, counts(ttl), state);
         counts.push(0, row(0)).unwrap();
@@ -130,7 +130,8 @@ fn corrupt_access_times_are_rejected() {
     assert!(error.contains("access-times`: it is corrupt"), "{error}");
 }
 
-/// Rows arrive, and the watermark passes the first of them at once and the others only after many TTLs.
+/// Runs an operator whose watermark stalls. The watermark passes the first row at once, and the other rows
+/// only after many TTLs.
 fn with_stalled_watermark<O>(make: impl Fn(Duration) -> O, rows: [(usize, i64); 2])
 where
     O: Operator<RecordBatch, RecordBatch> + 'static,

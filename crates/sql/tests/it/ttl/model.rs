@@ -34,7 +34,8 @@ const SEEDS: u64 = 2;
 const STEPS: i64 = 90;
 const KEYS: u64 = 40;
 
-/// Entries that were written before this time have expired. It advances in eighths of the TTL.
+/// The expiry cutoff: entries that were written before this time have expired. The cutoff advances in eighths
+/// of the TTL.
 pub(super) fn cutoff(now: i64, ttl_ms: i64) -> i64 {
     let exact = now - ttl_ms;
     exact - exact % (ttl_ms / 8)
@@ -47,8 +48,8 @@ enum Renewal {
     EveryRow,
     /// Only an emitted row renews the state of its key.
     EmittedRows,
-    /// Every row renews its input's side of the key, and expires by itself. The second input has twice the
-    /// TTL of the first.
+    /// Every row renews the TTL of its own input's state for the key, and each stored row also expires
+    /// individually. The second input has twice the TTL of the first.
     ByInput,
 }
 
@@ -61,7 +62,7 @@ struct Case {
 
 const PLAIN: Case = Case { inputs: 1, changelog: false, renewal: Renewal::EveryRow };
 
-/// The rows of a key whose state has not expired, and when each of its TTLs was renewed.
+/// The unexpired rows of one key, and the time at which each of the key's TTLs was last renewed.
 #[derive(Default)]
 struct Log {
     /// Each row with its step, which is also its event time, and its input index.
@@ -119,7 +120,8 @@ pub(super) struct Job<F> {
 }
 
 impl<O: Operator<RecordBatch, RecordBatch> + 'static, F: Fn(Duration) -> O> Job<F> {
-    /// Restarts from `state`. With `reassigns`, the subtasks that exist keep their key groups instead.
+    /// Restarts from `state`. With `reassigns`, existing subtasks retain their key groups instead of
+    /// restoring them.
     pub(super) fn restart(&mut self, state: &[StateSegment], parallelism: usize, reassigns: bool) {
         self.tasks.truncate(if reassigns { parallelism } else { 0 });
         for (subtask, task) in self.tasks.iter_mut().enumerate() {

@@ -48,7 +48,7 @@ fn states_with_ttl(statements: &str) -> String {
 const JOIN: &str = "a.k, b.n FROM a JOIN a b ON a.k = b.n";
 
 #[test]
-fn the_ttl_applies_where_flink_applies_it() {
+fn ttl_applies_to_the_same_operators_as_in_flink() {
     let first = |order: &str| {
         format!(
             "k, n FROM (SELECT *, ROW_NUMBER() OVER (PARTITION BY k ORDER BY {order}) rn FROM a) WHERE rn = 1"
@@ -83,7 +83,7 @@ fn the_ttl_applies_where_flink_applies_it() {
 }
 
 #[test]
-fn nothing_expires_in_batch_mode() {
+fn state_ttl_is_ignored_in_batch_mode() {
     let batch = "SET 'execution.runtime-mode' = 'batch'; INSERT INTO o SELECT /*+ STATE_TTL('a' = '1h') */";
     assert_eq!(states_with_ttl(&format!("{batch} {JOIN}")), "");
 }
