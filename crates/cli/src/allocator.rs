@@ -28,12 +28,12 @@ pub(crate) fn purge_sooner_when_memory_is_low() {
     });
 }
 
-/// Limits glibc's allocator to one arena. It serves only the C library here, but maps 64 MiB of address space
-/// for each of up to eight threads per core. Call this before threads are started.
+/// Limits glibc's allocator to one arena. Only the C library uses that allocator here. By default, it creates
+/// up to eight arenas per core, and each maps 64 MiB of address space. Call this before threads are started.
 pub(crate) fn limit_glibc_arenas() {
     #[cfg(all(target_os = "linux", target_env = "gnu"))]
     {
-        /// From malloc.h.
+        /// The `mallopt` parameter for the maximum number of arenas, from malloc.h.
         const M_ARENA_MAX: c_int = -8;
 
         // SAFETY: this is the signature of malloc.h. The function validates its arguments and takes glibc's lock.

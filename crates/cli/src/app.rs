@@ -101,8 +101,8 @@ enum Command<X: Subcommand> {
     Keeper(keeper::KeeperArgs),
 }
 
-/// Raises the open file limit. Each connection and state file needs a descriptor, and many systems default to
-/// 1,024 for programs that use `select`.
+/// Raises the open file limit. Each connection and state file needs a descriptor. Many systems set the
+/// default limit to only 1,024, for compatibility with `select`.
 #[cfg(unix)]
 fn raise_open_file_limit() {
     use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
@@ -216,7 +216,8 @@ fn start_logging(is_server: bool) {
     log.with_ansi(coloured).with_writer(|| screen::StderrWriter).init();
 }
 
-/// Installs a panic hook that adds to Rust's default message that this is a Streamkeeper bug.
+/// Installs a panic hook that prints Rust's default message, followed by a note that the panic is a
+/// Streamkeeper bug.
 fn install_panic_hook() {
     let default = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {

@@ -12,7 +12,7 @@ pub(crate) fn load_configuration(pairs: &[String]) -> Result<Config, Failure> {
     load_configuration_into(config::new(), pairs)
 }
 
-/// As [`load_configuration`], with the keys that `config` knows.
+/// Like [`load_configuration`], but loads into `config`, which determines the known keys.
 pub fn load_configuration_into(mut config: Config, pairs: &[String]) -> Result<Config, Failure> {
     if let Some(path) = file::path() {
         for (key, value) in file::read(&path).map_err(Failure::usage)? {

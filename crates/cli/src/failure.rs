@@ -9,8 +9,8 @@ use crate::commands::config;
 use crate::output::messages::{self, Message, Position};
 use crate::output::screen::visible;
 
-/// Precedes an error on the terminal. clap's errors start with it too.
-const PREFIX: &str = "error: ";
+/// The prefix of error messages on the terminal. clap uses the same prefix.
+const ERROR_PREFIX: &str = "error: ";
 
 /// A command's error message and exit code.
 #[derive(Debug)]
@@ -45,7 +45,7 @@ impl Failure {
 
     /// Creates the failure for a failed job, with exit code 1.
     pub fn job(message: impl std::fmt::Display) -> Self {
-        Self::new(format!("{PREFIX}{message}"), 1)
+        Self::new(format!("{ERROR_PREFIX}{message}"), 1)
     }
 
     /// Converts an error from loading configuration documents.
@@ -59,7 +59,7 @@ impl Failure {
 
     /// Creates a usage error for invalid input or options, with exit code 2.
     pub fn usage(message: impl std::fmt::Display) -> Self {
-        Self::new(format!("{PREFIX}{message}"), 2)
+        Self::new(format!("{ERROR_PREFIX}{message}"), 2)
     }
 
     /// Creates the failure for a rejected statement of the script `text`, with exit code 2.
@@ -76,7 +76,7 @@ impl Failure {
 
     /// The message without its `error: ` prefix, for use inside another message.
     pub(crate) fn reason(&self) -> &str {
-        self.message.strip_prefix(PREFIX).unwrap_or(&self.message)
+        self.message.strip_prefix(ERROR_PREFIX).unwrap_or(&self.message)
     }
 
     /// Writes the error to standard error, as text or as a JSON message.

@@ -184,11 +184,11 @@ mod tests {
 
     #[test]
     fn flink_rest_headers_are_parsed_and_never_printed() {
-        let headers = parse_headers("Authorization: Basic abc:d\n\nx-a:b\n").expect("headers");
-        let text = |index: usize| (headers[index].0.as_str(), headers[index].1.to_str().expect("text"));
+        let headers = parse_headers("Authorization: Basic abc:d\n\nx-a:b\n").expect("headers should parse");
+        let text = |index: usize| (headers[index].0.as_str(), headers[index].1.to_str().expect("value should be text"));
         assert_eq!((headers.len(), text(0), text(1)), (2, ("authorization", "Basic abc:d"), ("x-a", "b")));
         assert!(!format!("{headers:?}").contains("abc"));
-        let error = parse_headers("a:b\nhunter2").expect_err("no header");
+        let error = parse_headers("a:b\nhunter2").expect_err("malformed header should be rejected");
         assert!(error.contains("line 2") && !error.contains("hunter2"), "{error}");
     }
 
@@ -196,7 +196,7 @@ mod tests {
     fn https_address_enables_tls() {
         let config = Config::with_keys(streamkeeper_cluster::config::KEYS);
         let rest = RestClient::new(&config, Duration::from_secs(1), 1, None);
-        let rest = rest.map_err(|failure| failure.message).expect("a way");
+        let rest = rest.map_err(|failure| failure.message).expect("REST client should be created");
         assert_eq!(rest.url("a:1", "/jobs"), "http://a:1/jobs");
         assert_eq!(rest.url("https://a:1/", "/jobs"), "https://a:1/jobs");
     }
@@ -204,8 +204,8 @@ mod tests {
     #[test]
     fn redirect_targets_are_resolved() {
         let target_of = |method: Method, status: u16, location: &str| {
-            let headers = [(LOCATION, location.parse().expect("a header"))].into_iter().collect();
-            let status = status.try_into().expect("a status");
+            let headers = [(LOCATION, location.parse().expect("header value should be valid"))].into_iter().collect();
+            let status = status.try_into().expect("status code should be valid");
             redirect_target(
                 "http://a:1/b/c",
                 &method,

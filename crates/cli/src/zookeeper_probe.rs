@@ -47,7 +47,8 @@ pub fn write_latencies(client: &mut Client, parent: &str) -> Result<Vec<f64>, Er
     measured
 }
 
-/// Sorted read latencies in milliseconds. Reads are served from memory, so this measures the round trip.
+/// Measures sorted read latencies in milliseconds. Reads are served from memory, so the latency is the
+/// network round trip.
 pub fn read_latencies(client: &mut Client, path: &str) -> Result<Vec<f64>, Error> {
     sample_latencies(|| client.exists(path, false).map(drop))
 }
@@ -105,13 +106,13 @@ mod tests {
     #[test]
     fn probing_a_server_leaves_it_unchanged() {
         use streamkeeper_keeper::server::{Keeper, ServerOptions};
-        let keeper = Keeper::start(ServerOptions::default()).expect("a keeper");
-        let server = keeper.client_address().expect("an address").to_string();
-        let mut client = connect(&server, Duration::from_secs(4)).expect("a session");
-        let writes = write_latencies(&mut client, "/").expect("written");
+        let keeper = Keeper::start(ServerOptions::default()).expect("keeper should start");
+        let server = keeper.client_address().expect("keeper should have a client address").to_string();
+        let mut client = connect(&server, Duration::from_secs(4)).expect("session should open");
+        let writes = write_latencies(&mut client, "/").expect("write latencies should be measured");
         assert!(writes.len() == SAMPLES && writes.is_sorted());
-        assert_eq!(read_latencies(&mut client, "/").expect("read").len(), SAMPLES);
-        assert_eq!(client.get_children("/", false).expect("children"), ["zookeeper"]);
-        assert!(four_letter_word(&server, "srvr", None).expect("answered").starts_with("Zookeeper version:"));
+        assert_eq!(read_latencies(&mut client, "/").expect("read latencies should be measured").len(), SAMPLES);
+        assert_eq!(client.get_children("/", false).expect("znode children should be listed"), ["zookeeper"]);
+        assert!(four_letter_word(&server, "srvr", None).expect("server should respond").starts_with("Zookeeper version:"));
     }
 }

@@ -258,7 +258,7 @@ fn redact(scope: &Scope, data: Value) -> Value {
     if *scope == Scope::Alerts { settings::shown(data) } else { data }
 }
 
-/// Returns the active revision, and warns if the znode's content is ignored.
+/// Returns a document's active revision. Warns if the content of the document's znode is ignored.
 fn active_revision(documents: &DocumentStore, scope: &Scope) -> Result<Document, Failure> {
     let (document, problem) = documents.active_revision(scope)?;
     if let Some(problem) = problem {

@@ -98,7 +98,7 @@ fn object_store_row(prefix: &str, setting: &S3Setting) -> SettingRow {
     }
 }
 
-/// A sentence of the manual without its links.
+/// Removes the Markdown links from a setting's description.
 fn strip_links(help: &str) -> String {
     let mut parts = help.split("](");
     let mut plain = parts.next().unwrap_or_default().to_owned();
@@ -197,9 +197,9 @@ mod tests {
         table
     }
 
-    /// `UPDATE_EXPECT=1 cargo test -p streamkeeper-cli config_keys` regenerates the tables.
+    /// To regenerate the manual's tables, run `UPDATE_EXPECT=1 cargo test -p streamkeeper-cli config_keys`.
     #[test]
-    fn the_manual_has_all_settings() {
+    fn manual_lists_every_setting() {
         let docs = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs");
         for (page, lists, extra) in [
             ("reference/keys.md", streamkeeper_settings(), None),
@@ -207,15 +207,15 @@ mod tests {
         ] {
             let tables = lists.iter().map(|list| (list.name, table(&list.rows)));
             let mut tables: Vec<(&str, String)> = tables.chain(extra).collect();
-            let old = std::fs::read_to_string(docs.join(page)).expect("a page of the manual");
+            let old = std::fs::read_to_string(docs.join(page)).expect("file should be readable");
             let mut parts = old.split(BEGIN_MARKER);
             let mut new = parts.next().unwrap_or_default().to_owned();
             for part in parts {
-                let (name, rest) = part.split_once(" -->\n").expect("the end of a marker");
-                let (_, rest) = rest.split_once(END_MARKER).expect("the end of the settings");
+                let (name, rest) = part.split_once(" -->\n").expect("begin marker should be closed");
+                let (_, rest) = rest.split_once(END_MARKER).expect("end marker should be present");
                 let index = tables.iter().position(|(known, _)| *known == name);
                 let (_, table) =
-                    tables.remove(index.unwrap_or_else(|| panic!("no list {name}, or it is there twice")));
+                    tables.remove(index.unwrap_or_else(|| panic!("settings group {name} is unknown or listed twice")));
                 let _ = write!(new, "{BEGIN_MARKER}{name} -->\n{table}{END_MARKER}{rest}");
             }
             expect_file![docs.join(page)].assert_eq(&new);

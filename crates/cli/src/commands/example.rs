@@ -9,16 +9,17 @@ use clap::Parser;
 use super::sql::{SqlArgs, sql};
 use crate::Failure;
 
-/// The script's path in a checkout, which the paths inside the script assume.
-const SCRIPT: &str = "examples/flights/delays.sql";
+/// The example script's path, relative to the repository root. The paths inside the script assume this
+/// layout.
+const SCRIPT_PATH: &str = "examples/flights/delays.sql";
 
-/// A small file with a header, which needs no declaration.
-const SAMPLE: &str = "examples/flights/sample.csv";
+/// The path of a small CSV file with a header. It can be queried without a CREATE TABLE.
+const SAMPLE_PATH: &str = "examples/flights/sample.csv";
 
 /// The files to write, by path.
-const FILES: &[(&str, &[u8])] = &[
-    (SCRIPT, include_bytes!("../../example/delays.sql")),
-    (SAMPLE, include_bytes!("../../example/sample.csv")),
+const EXAMPLE_FILES: &[(&str, &[u8])] = &[
+    (SCRIPT_PATH, include_bytes!("../../example/delays.sql")),
+    (SAMPLE_PATH, include_bytes!("../../example/sample.csv")),
     ("examples/flights/data/airlines/airlines.csv", include_bytes!("../../example/airlines.csv")),
     (
         "examples/flights/data/flights/flights-2013-01.csv.gz",
@@ -40,22 +41,22 @@ struct SqlCommand {
 /// Writes the missing example files under the current directory, runs the script, and suggests a next query.
 pub(crate) fn run() -> Result<(), Failure> {
     let mut written = 0;
-    for (path, bytes) in FILES {
+    for (path, bytes) in EXAMPLE_FILES {
         written += usize::from(
             write_if_missing(Path::new(path), bytes)
                 .map_err(|e| Failure::job(format!("cannot write {path}: {e}")))?,
         );
     }
     if written > 0 {
-        eprintln!("The script is {SCRIPT}; its data files are next to it.");
+        eprintln!("The script is {SCRIPT_PATH}; its data files are next to it.");
     }
 
-    eprintln!("$ streamkeeper sql -f {SCRIPT}");
-    sql(&SqlCommand::parse_from(["sql", "-f", SCRIPT]).args)?;
+    eprintln!("$ streamkeeper sql -f {SCRIPT_PATH}");
+    sql(&SqlCommand::parse_from(["sql", "-f", SCRIPT_PATH]).args)?;
 
     let query = format!(
         "SELECT origin, COUNT(*) AS flights, ROUND(AVG(CAST(delay AS DOUBLE)), 1) AS mean_delay \
-         FROM '{SAMPLE}' GROUP BY origin ORDER BY origin"
+         FROM '{SAMPLE_PATH}' GROUP BY origin ORDER BY origin"
     );
     eprintln!(
         "\nEach +I[…] line is a delay alert: airport, time window, departures, mean delay and weather. The \
@@ -65,7 +66,7 @@ pub(crate) fn run() -> Result<(), Failure> {
     sql(&SqlCommand::parse_from(["sql", "--quiet", "--format", "table", "-e", &query]).args)?;
     eprintln!(
         "\nNext, try:\n  \
-         streamkeeper sql                          # an interactive shell: SELECT * FROM '{SAMPLE}' LIMIT 5;\n  \
+         streamkeeper sql                          # an interactive shell: SELECT * FROM '{SAMPLE_PATH}' LIMIT 5;\n  \
          streamkeeper standalone --data-dir data   # a cluster, with a web UI on http://localhost:8081"
     );
     Ok(())

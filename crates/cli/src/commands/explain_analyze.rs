@@ -119,7 +119,7 @@ impl StateSizes {
         self.pending = Some((directory, receiver));
     }
 
-    /// Reads the savepoint if it is complete within this time.
+    /// Waits up to `timeout` for the pending savepoint. If it completes, reads the state sizes from it.
     fn poll_savepoint(&mut self, graph: &JobGraph, timeout: Duration) {
         let Some((directory, receiver)) = &self.pending else { return };
         let outcome = receiver.recv_timeout(timeout);
@@ -233,12 +233,12 @@ mod tests {
              EXPLAIN ANALYZE {query}"
         );
         let mut session = Session::new(streamkeeper_sql::config::new());
-        for statement in parse_script(&script).expect("it is SQL") {
-            if let StatementResult::Job(job) = session.execute(&statement.node).expect("it is planned") {
+        for statement in parse_script(&script).expect("script should parse") {
+            if let StatementResult::Job(job) = session.execute(&statement.node).expect("planning should succeed") {
                 return (*job, session.config().clone());
             }
         }
-        panic!("there is a job")
+        panic!("the script has no job")
     }
 
     #[test]
@@ -247,7 +247,7 @@ mod tests {
             ["SELECT k, COUNT(*) FROM g GROUP BY k", "INSERT INTO o SELECT k, COUNT(*) FROM g GROUP BY k"]
         {
             let (job, config) = plan_query(query);
-            let text = run_locally(job, &config, true, &|| false).expect("it runs");
+            let text = run_locally(job, &config, true, &|| false).expect("job should run");
             assert!(text.contains("The query finished"), "{text}");
             let line_with =
                 |what: &str| text.lines().find(|line| line.contains(what)).expect(what).to_owned();

@@ -84,7 +84,8 @@ pub(crate) fn run(args: &KeeperArgs) -> Result<(), Failure> {
     keeper.wait().map_err(Failure::job)
 }
 
-/// Writes `myid` unless it exists. A different id would assign the directory's data to another server.
+/// Writes `myid` unless it exists. The id must not change, because the directory's data belongs to that
+/// server.
 fn write_server_id(id: u8, directory: &Path) -> Result<(), Failure> {
     let path = directory.join("myid");
     let stored_id = match std::fs::read_to_string(&path) {

@@ -39,8 +39,8 @@ pub(crate) fn register_tables(tables: &[(String, String)], session: &mut Session
         for statement in parse_script(&text).map_err(usage_error)? {
             session.execute(&statement.node).map_err(usage_error)?;
         }
-        // The user named the file explicitly, so omit its summary on a terminal. A JSON consumer filters the
-        // messages itself.
+        // The user named the file explicitly, so omit the notes about it on a terminal. In JSON mode, emit
+        // them, because the consumer filters messages itself.
         let notes = session.take_notes();
         if is_json() {
             notes.iter().for_each(|note| print_message(note));
@@ -56,7 +56,8 @@ fn quote_identifier(name: &str) -> String {
 /// A file with the statements that recreate a session's state.
 pub(crate) struct SessionFile {
     path: PathBuf,
-    /// The names and files of this command's `--table` options, which later commands lack.
+    /// The name and file of each `--table` option. Later commands in the same session do not have these
+    /// options.
     tables: Vec<(String, String)>,
 }
 
@@ -118,7 +119,8 @@ impl SessionFile {
         self.append(view.as_deref().unwrap_or(source))
     }
 
-    /// Saves the table of a CREATE TABLE … AS without its query, which must not run again.
+    /// Saves the table definition of a CREATE TABLE … AS. The query is omitted, because it must not run again
+    /// on replay.
     pub(crate) fn add_created_table(&self, statement: &Statement, session: &Session) -> Result<(), Failure> {
         let Statement::CreateTable(create) = statement else { return Ok(()) };
         let name = &create.name.0;
@@ -134,9 +136,9 @@ impl SessionFile {
         self.append(table.show_create(&path, catalog.is_temporary(&path)).trim_end())
     }
 
-    /// Rewrites a view's definition so that the `--table` files that it may read are common table
-    /// expressions. The view then reads the same files in later commands, even if those bind the names to
-    /// other files.
+    /// Rewrites a view's definition to declare each `--table` file that it may read as a common table
+    /// expression. The view then reads the same files in later commands, even if a later command binds the
+    /// names to other files.
     fn view_with_tables(&self, statement: &Statement, source: &str) -> Result<Option<String>, SqlError> {
         let mut statement = statement.clone();
         let query = match &mut statement {
@@ -181,8 +183,8 @@ impl SessionFile {
         Ok(Some(statement.to_string()))
     }
 
-    /// Appends a statement to the file. Only its owner can read the file, because a statement may contain a
-    /// password.
+    /// Appends a statement to the session file. The file is readable only by its owner, because a statement
+    /// may contain a password.
     fn append(&self, source: &str) -> Result<(), Failure> {
         let file = OpenOptions::new().append(true).create(true).mode(0o600).open(&self.path);
         file.and_then(|mut file| file.write_all(format!("{source};\n").as_bytes()))

@@ -247,7 +247,7 @@ impl Script {
         written.map_or_else(|| statement.node.to_string(), |written| portable_text(&statement.node, written))
     }
 
-    /// The dialect that the script sets last.
+    /// The SQL dialect from the script's last SET of the dialect, if there is one.
     fn last_dialect(&self) -> Option<Dialect> {
         self.statements.iter().rev().find_map(|statement| match &statement.node {
             Statement::Set(Some((key, value))) if key == DIALECT_KEY => Some(Dialect::named(value)),

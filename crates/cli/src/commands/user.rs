@@ -137,7 +137,7 @@ fn update_users(
     write_users(path, &users)
 }
 
-/// Reads the users file. With `allow_missing`, a missing file is allowed.
+/// Reads the users file. A missing file is an error unless `allow_missing` is true.
 fn read_users(path: &Path, allow_missing: bool) -> Result<Users, Failure> {
     let file_error =
         |problem: &dyn std::fmt::Display| Failure::usage(format!("{}: {problem}", path.display()));

@@ -114,7 +114,7 @@ pub(super) fn query_job_managers(rest: &RestClient, facts: &mut Facts) {
                 manager.zone = value["zone"].as_str().map(str::to_owned);
                 manager.problem = value["problem"].as_str().map(str::to_owned);
                 manager.warning = value["warning"].as_str().map(str::to_owned);
-                manager.clock_ms = date.map(|date| date - now);
+                manager.clock_skew_ms = date.map(|date| date - now);
             }
             Err(reason) => manager.version = Some(Err(reason)),
         }
@@ -166,7 +166,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn file_system_is_that_of_the_innermost_mount() {
+    fn file_system_type_comes_from_the_innermost_mount() {
         let mounts = "/dev/a / ext4 rw 0 0\nserver:/x /shared nfs4 rw 0 0\n";
         assert_eq!(mounted_file_system(mounts, "/shared/checkpoints").as_deref(), Some("nfs4"));
         assert_eq!(mounted_file_system(mounts, "/sharedx").as_deref(), Some("ext4"));

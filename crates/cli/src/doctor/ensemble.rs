@@ -7,8 +7,8 @@ use streamkeeper_cluster::alerts::rules::ZOOKEEPER_QUORUM;
 use super::facts::{Facts, ServerFacts};
 use super::finding::{Finding, count_with_noun};
 
-/// The tolerated lag, in transactions. This many may be committed while the servers are queried one after
-/// another.
+/// The tolerated lag, in transactions. It allows for transactions that commit while `doctor` queries the
+/// servers one after another.
 const MAX_ZXID_LAG: i64 = 1_000;
 
 /// The response of a server that has no leader.
@@ -132,13 +132,13 @@ fn check_lag(members: &[&ServerFacts]) -> Option<Finding> {
     }
 
     let newest = zxids.iter().map(|(_, zxid)| *zxid).max()?;
-    let behind = |zxid: i64| match zxid >> 32 == newest >> 32 {
+    let lag_of = |zxid: i64| match zxid >> 32 == newest >> 32 {
         true => newest - zxid,
         false => newest & 0xffff_ffff,
     };
 
     let (address, max_lag) =
-        zxids.iter().map(|(address, zxid)| (*address, behind(*zxid))).max_by_key(|(_, lag)| *lag)?;
+        zxids.iter().map(|(address, zxid)| (*address, lag_of(*zxid))).max_by_key(|(_, lag)| *lag)?;
     Some(if max_lag > MAX_ZXID_LAG {
         let observation = format!("{address} is {max_lag} transactions behind");
         let impact = "its clients read stale data, and if another server fails, writes wait for it";

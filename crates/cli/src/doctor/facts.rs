@@ -11,7 +11,7 @@ pub(super) struct Facts {
     /// This program's version.
     pub(super) version: String,
     pub(super) servers: Vec<ServerFacts>,
-    /// The members in `/zookeeper/config`, without ports. Empty for a standalone server, or if it is
+    /// The members in `/zookeeper/config`, without ports. Empty for a standalone server, or if that znode is
     /// unreadable.
     pub(super) ensemble: Vec<EnsembleMember>,
     /// The results of a test session on any server, or the connection error.
@@ -103,8 +103,9 @@ pub(super) struct ZnodeFacts {
     pub(super) large: Vec<(String, i32)>,
     /// The path and child count of each znode with many children.
     pub(super) with_many_children: Vec<(String, usize)>,
-    /// World-writable znodes, and world-readable secrets.
+    /// The paths of the world-writable znodes.
     pub(super) world_writable: Vec<String>,
+    /// The paths of the world-readable znodes that hold secrets.
     pub(super) readable_secrets: Vec<String>,
     /// Znodes that the current credentials cannot read.
     pub(super) unreadable: Vec<String>,
@@ -121,12 +122,12 @@ pub(super) struct JobManagerFacts {
     pub(super) zone: Option<String>,
     /// The JobManager's version, or why it could not be fetched.
     pub(super) version: Option<Result<String, String>>,
-    /// The ZooKeeper operation that the JobManager fails at, and the cause.
+    /// The JobManager's failing ZooKeeper operation and its error, if there is one.
     pub(super) problem: Option<String>,
     /// The warnings that the JobManager publishes.
     pub(super) warning: Option<String>,
     /// The JobManager's clock minus the local clock, in milliseconds. The resolution is one second.
-    pub(super) clock_ms: Option<i64>,
+    pub(super) clock_skew_ms: Option<i64>,
 }
 
 /// Facts about a TaskManager, from its znode.
@@ -139,9 +140,9 @@ pub(super) struct TaskManagerFacts {
     pub(super) version: String,
     /// Why the leader rejects the TaskManager's protocol version.
     pub(super) rejection: Option<String>,
-    /// The start time by the TaskManager's clock minus the registration time by ZooKeeper's. A positive value
-    /// means that its clock is ahead.
-    pub(super) ahead_ms: i64,
+    /// The TaskManager's start time by its own clock, minus its registration time by ZooKeeper's clock. A
+    /// positive value means that the TaskManager's clock is ahead.
+    pub(super) clock_ahead_ms: i64,
     /// The warnings that the TaskManager publishes.
     pub(super) warning: Option<String>,
     /// Tasks that were cancelled but have not stopped.

@@ -176,7 +176,7 @@ fn check_znodes(facts: &Facts) -> ChecklistItem {
 }
 
 fn check_keepers(facts: &Facts) -> ChecklistItem {
-    let has = |key| facts.cluster.as_ref().is_ok_and(|cluster| cluster.configuration.contains_key(key));
+    let is_configured = |key| facts.cluster.as_ref().is_ok_and(|cluster| cluster.configuration.contains_key(key));
     let is_local = |address: &str| matches!(host(address), "localhost" | "127.0.0.1" | "[::1]");
     match facts.servers.as_slice() {
         [] => unknown("keepers", "no ZooKeeper server is known", PORTS_REMEDY),
@@ -184,7 +184,7 @@ fn check_keepers(facts: &Facts) -> ChecklistItem {
             ok("keepers", "ZooKeeper is used on localhost")
         }
         servers
-            if has("security.hosts.secret")
+            if is_configured("security.hosts.secret")
                 && servers.iter().all(|server| is_embedded_keeper(facts, server)) =>
         {
             ok("keepers", "only hosts with the shared secret can join the ensemble")
@@ -193,7 +193,8 @@ fn check_keepers(facts: &Facts) -> ChecklistItem {
     }
 }
 
-/// Whether `--hosts` may have started this server: it is a keeper on a JobManager's host.
+/// Whether this server is a keeper on a JobManager's host. Such a keeper may have been started by `standalone
+/// --hosts`.
 fn is_embedded_keeper(facts: &Facts, server: &ServerFacts) -> bool {
     let is_on_same_host = |manager: &JobManagerFacts| host(&manager.rpc_address) == host(&server.address);
     server.version().is_some_and(|version| version.contains("-streamkeeper-"))
@@ -343,7 +344,7 @@ mod tests {
         assert_eq!(
             states(&hardened)[4],
             Unknown,
-            "somebody else's servers have a secret of their own, or none"
+            "the secret of an external ensemble cannot be checked"
         );
 
         let version = "Zookeeper version: 3.9.4-streamkeeper-1, built on a day\n";

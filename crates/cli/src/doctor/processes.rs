@@ -171,7 +171,7 @@ fn check_clocks(facts: &Facts) -> Vec<Finding> {
     let remedy = "synchronize all clocks with NTP";
     // The reported time is truncated to seconds, so add half a second to center the error.
     let managers =
-        facts.job_managers.iter().filter_map(|manager| Some((&manager.id, manager.clock_ms? + 500)));
+        facts.job_managers.iter().filter_map(|manager| Some((&manager.id, manager.clock_skew_ms? + 500)));
     let skew = managers.filter(|(_, skew)| skew.abs() > MAX_CLOCK_SKEW_MS);
     let mut findings: Vec<Finding> = skew
         .map(|(id, skew)| {
@@ -188,11 +188,11 @@ fn check_clocks(facts: &Facts) -> Vec<Finding> {
         })
         .collect();
 
-    let ahead = facts.task_managers.iter().filter(|worker| worker.ahead_ms > MAX_CLOCK_SKEW_MS);
+    let ahead = facts.task_managers.iter().filter(|worker| worker.clock_ahead_ms > MAX_CLOCK_SKEW_MS);
     findings.extend(ahead.map(|worker| {
         Finding::warn(
             "clock",
-            format!("{}: {} ms ahead of ZooKeeper", worker.id, worker.ahead_ms),
+            format!("{}: {} ms ahead of ZooKeeper", worker.id, worker.clock_ahead_ms),
             impact,
             remedy,
         )
@@ -273,7 +273,7 @@ mod tests {
             rpc_address: format!("{host}:6123"),
             rest_address: format!("{host}:8081"),
             version: Some(Ok("1".into())),
-            clock_ms: Some(-400),
+            clock_skew_ms: Some(-400),
             problem: None,
             warning: None,
             zone: None,
@@ -288,7 +288,7 @@ mod tests {
             version: "1".into(),
             rejection: None,
             zone: None,
-            ahead_ms: -30,
+            clock_ahead_ms: -30,
             warning: None,
             stuck_tasks: Vec::new(),
         }
@@ -360,8 +360,8 @@ mod tests {
     fn version_mismatches_and_clock_skew_are_reported() {
         let mut mixed = facts();
         mixed.task_managers[0].version.clear();
-        mixed.task_managers[1].ahead_ms = 5_000;
-        mixed.job_managers[0].clock_ms = Some(-9_000);
+        mixed.task_managers[1].clock_ahead_ms = 5_000;
+        mixed.job_managers[0].clock_skew_ms = Some(-9_000);
         mixed.job_managers[1].version = Some(Err("refused".into()));
         assert!(worst_finding(&mixed, "version").1.contains("1, an older version"));
         let clocks = run_checks(&mixed).iter().filter(|finding| finding.check == "clock").count();

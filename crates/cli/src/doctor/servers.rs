@@ -128,17 +128,17 @@ fn check_version(server: &ServerFacts) -> Finding {
 }
 
 fn check_four_letter_words(server: &ServerFacts) -> Option<Finding> {
-    let silent: Vec<&str> = server
+    let unanswered: Vec<&str> = server
         .four_letter_responses
         .iter()
         .filter(|(_, response)| response.is_none())
         .map(|(word, _)| *word)
         .collect();
-    if silent.is_empty() {
+    if unanswered.is_empty() {
         return None;
     }
 
-    let observation = format!("{}: no response to {}", server.address, silent.join(", "));
+    let observation = format!("{}: no response to {}", server.address, unanswered.join(", "));
     let impact = "the mode, latencies and limits that these commands report were not checked";
     Some(Finding::warn(
         "words",
@@ -392,7 +392,7 @@ mod tests {
         for check in ["reach", "version", "fsync", "purge", "ensemble", "session", "latency", "clock"] {
             assert_eq!(severity(&all, check), Severity::Ok, "{check}");
         }
-        assert_eq!(severity(&all, "words"), Severity::Warn, "srvr is not answered");
+        assert_eq!(severity(&all, "words"), Severity::Warn, "a missing srvr response should be a warning");
     }
 
     #[test]
@@ -428,7 +428,7 @@ mod tests {
         assert_eq!(severity(&old, "version"), Severity::Error);
         assert_eq!((severity(&old, "fsync"), severity(&old, "purge")), (Severity::Warn, Severity::Warn));
         old.servers[1].unreachable = Some("refused".into());
-        assert_eq!(severity(&old, "reach"), Severity::Error, "one of two is no majority");
+        assert_eq!(severity(&old, "reach"), Severity::Error, "one of two servers is not a quorum");
         let mut three = facts((0..3).map(|_| server(HEALTHY_MNTR, "")).collect());
         three.servers[0].unreachable = Some("refused".into());
         assert_eq!(severity(&three, "reach"), Severity::Warn);
@@ -436,24 +436,24 @@ mod tests {
 
     #[test]
     fn session_timeout_write_latency_and_clock_skew_are_checked() {
-        let with = |modify: fn(&mut SessionFacts)| {
+        let with_session = |modify: fn(&mut SessionFacts)| {
             let mut facts = facts(vec![server(HEALTHY_MNTR, "tickTime=5000")]);
             if let Some(Ok(session)) = &mut facts.session {
                 modify(session);
             }
             facts
         };
-        assert_eq!(severity(&with(|_| ()), "session"), Severity::Warn, "two ticks");
-        let cut = with(|session| session.granted = Duration::from_secs(4));
+        assert_eq!(severity(&with_session(|_| ()), "session"), Severity::Warn, "a session timeout of two ticks should be a warning");
+        let cut = with_session(|session| session.granted = Duration::from_secs(4));
         assert!(
             run_checks(&cut).iter().any(|f| f.check == "session" && f.remedy.contains("10000 to 100000 ms"))
         );
-        assert_eq!(severity(&with(|session| session.writes = Ok(vec![30.0])), "latency"), Severity::Warn);
+        assert_eq!(severity(&with_session(|session| session.writes = Ok(vec![30.0])), "latency"), Severity::Warn);
         assert_eq!(
-            severity(&with(|session| session.writes = Err("NoAuth".into())), "latency"),
+            severity(&with_session(|session| session.writes = Err("NoAuth".into())), "latency"),
             Severity::Error
         );
-        assert_eq!(severity(&with(|session| session.clock = Some((-1_500, 10))), "clock"), Severity::Warn);
-        assert_eq!(severity(&with(|session| session.clock = Some((-1_500, 600))), "clock"), Severity::Ok);
+        assert_eq!(severity(&with_session(|session| session.clock = Some((-1_500, 10))), "clock"), Severity::Warn);
+        assert_eq!(severity(&with_session(|session| session.clock = Some((-1_500, 600))), "clock"), Severity::Ok);
     }
 }

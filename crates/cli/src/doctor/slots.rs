@@ -97,7 +97,7 @@ mod tests {
         assert_eq!(slot.place, "db:5432/shop");
 
         let mut facts = Facts::new("1");
-        assert!(run_checks(&facts).is_empty(), "no database is followed");
+        assert!(run_checks(&facts).is_empty(), "there should be no findings without a CDC database");
 
         facts.slots = SlotFacts {
             databases: 1,

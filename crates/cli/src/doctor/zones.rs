@@ -23,8 +23,8 @@ fn server_zone<'a>(facts: &'a Facts, server: &str) -> Option<&'a str> {
     configured.or_else(|| neighbours.find_map(|(_, zone)| zone.as_ref())).map(String::as_str)
 }
 
-/// Counts the processes in each zone. Returns `None` if a process has no zone, or if there are fewer than two
-/// processes, which other checks report.
+/// Counts the processes in each zone. Returns `None` if a process has no zone. Also returns `None` for fewer
+/// than two processes, because other checks report that case.
 fn count_by_zone<'a>(zones: impl Iterator<Item = Option<&'a str>>) -> Option<BTreeMap<&'a str, usize>> {
     let mut counts = BTreeMap::new();
     for zone in zones {
@@ -67,7 +67,8 @@ mod tests {
     use super::super::finding::Severity;
     use super::*;
 
-    /// The warnings for three hosts with a JobManager and a keeper each; `-` is a host without a label.
+    /// Returns the zone warnings for three hosts that each run a JobManager and a keeper. In `zones`, `-` is
+    /// a host without a zone label.
     fn warnings(zones: &str, configured: &[(&str, &str)]) -> Vec<String> {
         let mut facts = Facts::new("1");
         for (n, zone) in zones.chars().enumerate() {
@@ -86,7 +87,7 @@ mod tests {
     }
 
     #[test]
-    fn a_zone_whose_loss_stops_the_cluster_is_reported() {
+    fn zone_that_is_a_single_point_of_failure_is_reported() {
         let all = ["all 3 JobManagers are in zone `a`", "all 3 ZooKeeper servers are in zone `a`"];
         assert_eq!(warnings("aaa", &[]), all);
         assert_eq!(warnings("aab", &[]), ["2 of 3 ZooKeeper servers are in zone `a`"]);

@@ -29,8 +29,9 @@ const MAX_ZNODES: usize = 5_000;
 /// The znode size from which a warning is reported.
 const LARGE_ZNODE_BYTES: i32 = 64 << 10;
 
-/// A znode with more children is slow to list, and the response approaches the maximum packet size.
-const MANY_CHILDREN: usize = 10_000;
+/// The child count above which a znode is reported. Listing so many children is slow, and the response
+/// approaches the maximum packet size.
+const CHILD_COUNT_THRESHOLD: usize = 10_000;
 
 /// The default port of the admin server, which is assumed unless the configuration gives another.
 const ADMIN_PORT: u16 = 8080;
@@ -203,13 +204,13 @@ fn scan_znodes(client: &mut Client, layout: &Layout) -> ZnodeFacts {
         if stat.data_length > LARGE_ZNODE_BYTES {
             facts.large.push((path.clone(), stat.data_length));
         }
-        if children.len() > MANY_CHILDREN {
+        if children.len() > CHILD_COUNT_THRESHOLD {
             facts.with_many_children.push((path.clone(), children.len()));
         }
 
         if let Ok((acls, _)) = client.get_acl(&path) {
-            let anyone = acls.iter().filter(|acl| &*acl.id.scheme == "world" && &*acl.id.id == "anyone");
-            let permissions = anyone.fold(0, |all, acl| all | acl.perms);
+            let world_acls = acls.iter().filter(|acl| &*acl.id.scheme == "world" && &*acl.id.id == "anyone");
+            let permissions = world_acls.fold(0, |all, acl| all | acl.perms);
             if permissions & !perms::READ != 0 {
                 facts.world_writable.push(path.clone());
             }
@@ -256,7 +257,7 @@ fn read_task_managers(client: &mut Client, layout: &Layout) -> Result<Vec<TaskMa
         slots: document["slots"].as_i64().unwrap_or_default(),
         version: streamkeeper_cluster::describe_release(&document["details"]).unwrap_or_default(),
         rejection: document["details"]["rejected"].as_str().map(str::to_owned),
-        ahead_ms: document["started_ms"].as_i64().unwrap_or_default() - created_ms,
+        clock_ahead_ms: document["started_ms"].as_i64().unwrap_or_default() - created_ms,
         warning: document["details"]["warning"].as_str().map(str::to_owned),
         stuck_tasks: super::stuck_tasks::describe_stuck_tasks(&document["details"]),
     };
@@ -292,7 +293,7 @@ mod tests {
     use crate::zookeeper_probe::connect;
 
     #[test]
-    fn a_dynamic_configuration_is_read() {
+    fn ensemble_members_are_parsed_from_the_dynamic_config() {
         let text =
             "server.1=a:2888:3888:participant;0.0.0.0:2181\nserver.2=b:2888:3888:observer;2181\nversion=0";
         let expected = [("1", false), ("2", true)];
@@ -304,8 +305,8 @@ mod tests {
     #[test]
     fn inspecting_a_keeper_leaves_it_unchanged() {
         use streamkeeper_keeper::server::{Keeper, ServerOptions};
-        let keeper = Keeper::start(ServerOptions::default()).expect("a keeper");
-        let address = keeper.client_address().expect("an address").to_string();
+        let keeper = Keeper::start(ServerOptions::default()).expect("keeper should start");
+        let address = keeper.client_address().expect("keeper should have a client address").to_string();
 
         let mut facts = Facts::new("0");
         let layout = Layout::default();
@@ -319,12 +320,12 @@ mod tests {
         assert!(server.version().is_some_and(|version| version.starts_with("3.9")));
         assert!(facts.servers[1].unreachable.is_some());
 
-        let session = facts.session.expect("one").expect("a session");
+        let session = facts.session.expect("session facts should be collected").expect("session should open");
         assert_eq!((session.granted, session.writes.map(|writes| writes.len())), (requested, Ok(20)));
         assert!(session.clock.is_some_and(|(skew, error_bound)| skew.abs() <= error_bound + 1_000));
         assert!(!facts.znodes.exists && facts.job_managers.is_empty());
 
-        let mut client = connect(&address, requested).expect("a session");
-        assert_eq!(client.get_children("/", false).expect("children"), ["zookeeper"]);
+        let mut client = connect(&address, requested).expect("session should open");
+        assert_eq!(client.get_children("/", false).expect("znode children should be listed"), ["zookeeper"]);
     }
 }

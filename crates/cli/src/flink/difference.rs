@@ -276,7 +276,7 @@ mod tests {
     }
 
     #[test]
-    fn sums_may_differ_in_their_last_digits() {
+    fn floating_point_values_are_compared_with_a_tolerance() {
         let columns = columns(TypeKind::Double);
         let local = [["a", "0.30000000000000004"], ["a", "5.0"], ["b", "1.0"], ["b", "-"]];
         let flink = [["a", "4.999999999999999"], ["a", "0.3"], ["b", "1.0001"], ["b", "-"]];

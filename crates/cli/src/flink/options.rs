@@ -19,7 +19,8 @@ pub(super) enum OptionTranslation {
     Replaced(Vec<(String, String)>),
     /// Omitted, with a notice to the user.
     Dropped,
-    /// Rejected for this reason, because omitting it would change Flink's result.
+    /// The option is rejected for this reason. It cannot be omitted, because that would change Flink's
+    /// result.
     Rejected(String),
 }
 

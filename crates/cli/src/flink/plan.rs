@@ -67,7 +67,8 @@ pub(super) struct PlannedQuery {
 pub(super) struct ComparisonPlanner<'a> {
     pub(super) script: &'a Script,
     pub(super) session: &'a mut Session,
-    /// The tables that INSERTs would have written to, each with the start of its definition.
+    /// The target tables of the INSERTs, which `compare` does not write to. Each name maps to the prefix that
+    /// identifies the table's DDL.
     pub(super) written_tables: HashMap<String, String>,
 }
 
@@ -222,7 +223,7 @@ mod tests {
     #[test]
     fn sort_columns_end_at_the_first_key_missing_from_the_result() {
         let columns = [Field::new("a", DataType::string()), Field::new("n", TypeKind::Int.into())];
-        let sort_columns_of = |query: &str| sort_columns(&parse_query(query).expect("SQL"), &columns);
+        let sort_columns_of = |query: &str| sort_columns(&parse_query(query).expect("query should parse"), &columns);
         assert_eq!(sort_columns_of("SELECT a, n FROM t ORDER BY n DESC, 1, b, a"), [1, 0]);
         assert!(sort_columns_of("SELECT a, n FROM t").is_empty());
     }

@@ -39,8 +39,8 @@ pub(super) fn query_offsets(source: &str) -> Vec<usize> {
     ends
 }
 
-/// The non-query ranges in a sequence of INSERTs: before and after each query, and the rest. A query's
-/// closing `;` is excluded.
+/// The byte ranges of a sequence of INSERTs that are not part of any query. The `;` that ends a query is not
+/// in any range.
 fn non_query_ranges(source: &str) -> Vec<Range<usize>> {
     let tokens: Vec<InputToken<'_>> = pieces(source).filter(|token| token.kind != Kind::Comment).collect();
     let mut ranges = Vec::new();
@@ -124,11 +124,11 @@ mod tests {
         let script = "SET 'a' = 'b';\nINSERT INTO c.`d;` /* x */ PARTITION (k = 'v') (a, b)\n  SELECT 1, 2 FROM t ON CONFLICT DO NOTHING;\n\
             EXECUTE STATEMENT SET BEGIN INSERT INTO a (SELECT 3); INSERT OVERWRITE b WITH t AS (SELECT 1) SELECT * FROM t; END;\n\
             BEGIN STATEMENT SET; INSERT INTO a VALUES (4); END; SELECT 'INSERT INTO'";
-        let statements = parse_script(script).expect("SQL");
+        let statements = parse_script(script).expect("script should parse");
         let text = reduce_inserts_to_queries(script, &statements);
         assert_eq!(text.len(), script.len());
         let found: Vec<_> = parse_script(&text)
-            .expect("SQL")
+            .expect("script should parse")
             .into_iter()
             .map(|statement| {
                 assert_eq!(text[statement.span.clone()], script[statement.span.clone()]);

@@ -10,7 +10,8 @@ use crate::output::results::grid;
 /// Maximum number of differing rows that are shown per side.
 const MAX_SHOWN_ROWS: usize = 5;
 
-/// Reports columns whose types differ in Flink. If the types format differently, all rows will differ.
+/// Reports the columns whose types differ in Flink. If the two types are formatted differently, every row is
+/// reported as different.
 pub(super) fn report_type_mismatches(local: &[Field], flink: &[Field]) {
     for (local, flink) in local.iter().zip(flink) {
         let local_type = &local.data_type.kind;

@@ -391,7 +391,7 @@ mod tests {
 
     /// Translates a script, and returns each statement's text for Flink with its dropped options.
     fn translated(script: &str) -> Result<Vec<TranslatedStatement>, String> {
-        let statements = parse_script(script).expect("SQL");
+        let statements = parse_script(script).expect("script should parse");
         let mut declare = |path: &str| Ok(format!("declare {path}"));
         let translate = |statement| translate(script, statement, Path::new("/here"), &mut declare);
         let translated: Result<Vec<_>, _> = statements.iter().map(translate).collect();
@@ -399,13 +399,13 @@ mod tests {
     }
 
     fn texts(script: &str) -> Vec<String> {
-        translated(script).expect("for Flink").into_iter().filter_map(|statement| statement.text).collect()
+        translated(script).expect("script should translate for Flink").into_iter().filter_map(|statement| statement.text).collect()
     }
 
     #[test]
     fn statements_that_flink_supports_are_unchanged() {
         let script = "-- a\nSELECT  'with (''seed'' = 1)' /* ; */ FROM t WHERE `WITH` = 'a' ;\nSET 'a' = 'b'";
-        let result = translated(script).expect("for Flink");
+        let result = translated(script).expect("script should translate for Flink");
         assert!(result.iter().all(|statement| statement.is_unchanged
             && statement.prerequisites.is_empty()
             && statement.dropped.is_empty()));
@@ -415,7 +415,7 @@ mod tests {
     #[test]
     fn options_are_rewritten_in_place() {
         let create = "CREATE TABLE t (a INT) WITH (\n 'connector' = 'filesystem', -- c\n 'path' = 'it''s', 'format' = 'csv',\n 'source.max-rows-per-second' = '5')";
-        let result = translated(create).expect("for Flink").remove(0);
+        let result = translated(create).expect("script should translate for Flink").remove(0);
         let expected = "CREATE TABLE t (a INT) WITH ('connector' = 'filesystem', 'path' = '/here/it''s', 'format' = 'csv')";
         assert_eq!(result.text.as_deref(), Some(expected));
         assert_eq!(result.dropped, ["the option 'source.max-rows-per-second'"]);
@@ -448,7 +448,7 @@ mod tests {
     #[test]
     fn file_references_are_replaced_by_declared_tables() {
         let script = "SELECT 'a', 'b.json'\nFROM 'in/or.csv' JOIN 'b.json' AS c ON f(1), 'b.json' /*+ X(1) */ WHERE x = 'b.json'";
-        let result = translated(script).expect("for Flink").remove(0);
+        let result = translated(script).expect("script should translate for Flink").remove(0);
         assert_eq!(result.prerequisites, ["declare in/or.csv", "declare b.json"]);
         let expected = "SELECT 'a', 'b.json'\nFROM `in/or.csv` AS `or` JOIN `b.json` AS c ON f(1), `b.json` /*+ X(1) */ AS `b` WHERE x = 'b.json'";
         assert_eq!(result.text.as_deref(), Some(expected));
@@ -456,7 +456,7 @@ mod tests {
 
     #[test]
     fn config_functions_are_declared_before_their_first_call() {
-        let prerequisites = |script: &str| translated(script).expect("for Flink").remove(0).prerequisites;
+        let prerequisites = |script: &str| translated(script).expect("script should translate for Flink").remove(0).prerequisites;
         let declared = prerequisites("SELECT config ('a', 'b'), CONFIG('a', 'c'), 'CONFIG_REVISION('");
         assert!(declared.len() == 1 && declared[0].ends_with("ConfigFunction'"), "{declared:?}");
         assert_eq!(prerequisites("INSERT INTO config (a) VALUES (1)"), [""; 0]);
@@ -464,7 +464,7 @@ mod tests {
 
     #[test]
     fn unsupported_features_are_rejected_with_their_location() {
-        let error_for = |script: &str| translated(script).expect_err("not for Flink");
+        let error_for = |script: &str| translated(script).expect_err("translation should be rejected");
         let header = error_for(
             "CREATE TABLE t (a INT) WITH ('connector'='filesystem',\n'csv.ignore-first-line'='true')",
         );

@@ -40,7 +40,8 @@ const PROCESS_KEY_PREFIXES: [&str; 9] = [
 /// Flink's error for an ORDER BY that it supports only in batch mode.
 const STREAMING_SORT_ERROR: &str = "Sort on a non-time-attribute field is not supported";
 
-/// Parts of Flink's errors for a script that needs the library from `java/flink`, if that is not installed.
+/// Substrings of the errors that Flink reports when a script needs the library from `java/flink` and that
+/// library is not installed.
 const MISSING_LIBRARY_ERRORS: [&str; 2] =
     ["any factory for identifier 'zookeeper'", "io.streamkeeper.flink.table.Config"];
 
@@ -217,8 +218,8 @@ impl FlinkSession {
         Ok(())
     }
 
-    /// Runs a statement with its per-statement settings, and retries in batch mode if Flink cannot sort its
-    /// rows otherwise. Flink reports that before it starts a job, so nothing runs twice.
+    /// Runs a statement with its per-statement settings. Retries in batch mode if Flink rejects the
+    /// statement's ORDER BY in streaming mode. Flink rejects it before starting a job, so nothing runs twice.
     pub(super) fn run_with_batch_fallback<T>(
         &self,
         session: &Session,

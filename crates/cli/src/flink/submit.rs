@@ -28,7 +28,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 pub(crate) struct Submission<'a> {
     /// The SQL Gateway's URL.
     pub(crate) target: &'a str,
-    /// The JobManager, which is asked why a job has failed.
+    /// The address of Flink's JobManager, which is queried for a failed job's cause.
     pub(crate) jobmanager: Option<&'a str>,
     /// The script's text and name.
     pub(crate) script: (String, Option<String>),

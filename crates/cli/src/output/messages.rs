@@ -30,7 +30,7 @@ pub(crate) enum Message<'a> {
     Warning { message: &'a str },
     /// Any other log event, or a note such as a job's summary.
     Log { level: &'a str, message: &'a str },
-    /// The query whose rows follow on standard output is unbounded.
+    /// Announces that the next query result on standard output is unbounded.
     Unbounded,
     /// The error that ends the command.
     Error {
@@ -49,7 +49,7 @@ pub(crate) enum Message<'a> {
 /// A source location in a SQL script. Lines and columns start at 1.
 #[derive(Debug, Serialize)]
 pub(crate) struct Position {
-    /// `None` for statements from `--execute`.
+    /// The script's file name, or `None` for statements from `--execute`.
     pub(crate) file: Option<String>,
     pub(crate) line: u64,
     pub(crate) column: u64,

@@ -1,6 +1,6 @@
 //! Human-readable counts and sizes.
 
-/// `1234567` as `1,234,567`.
+/// Formats a number with thousands separators: `1234567` becomes `1,234,567`.
 pub fn count(number: u64) -> String {
     let digits = number.to_string();
     let mut out = String::with_capacity(digits.len() + digits.len() / 3);

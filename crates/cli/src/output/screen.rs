@@ -42,7 +42,8 @@ impl Write for StderrWriter {
             err.write_all(erase_sequence(std::mem::take(&mut *lines)).as_bytes())?;
         }
 
-        // The logger does not escape carriage returns, with which untrusted text could overwrite its line.
+        // The logger does not escape carriage returns. Untrusted text could use one to overwrite its log
+        // line.
         for (index, part) in bytes.split(|byte| *byte == b'\r').enumerate() {
             err.write_all(if index > 0 { br"\r" } else { &[] })?;
             err.write_all(part)?;

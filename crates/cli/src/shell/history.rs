@@ -106,33 +106,33 @@ mod tests {
 
     #[test]
     fn history_is_reloaded_and_oldest_entries_are_evicted() {
-        let directory = tempfile::tempdir().expect("a directory");
+        let directory = tempfile::tempdir().expect("temp dir should be created");
         let path = directory.path().join("new/history");
-        let (history, entries) = History::open(path.clone()).expect("a new file");
+        let (history, entries) = History::open(path.clone()).expect("history should open");
         assert!(entries.is_empty());
 
         let text = "SELECT '\\n',\n  'ü' ;";
-        history.add(text).expect("added");
-        history.add(&"x".repeat(MAX_ENTRY_BYTES + 1)).expect("left out");
-        assert_eq!(History::open(path.clone()).expect("read").1, [text]);
+        history.add(text).expect("entry should be added");
+        history.add(&"x".repeat(MAX_ENTRY_BYTES + 1)).expect("oversized entry should be skipped without an error");
+        assert_eq!(History::open(path.clone()).expect("history should open").1, [text]);
 
         #[cfg(unix)]
         {
             use std::os::unix::fs::PermissionsExt;
-            assert_eq!(std::fs::metadata(&path).expect("there").permissions().mode() & 0o777, 0o600);
+            assert_eq!(std::fs::metadata(&path).expect("file should exist").permissions().mode() & 0o777, 0o600);
         }
 
-        (0..2 * MAX_ENTRIES).for_each(|i| history.add(&format!("SELECT {i};")).expect("added"));
-        let retained = History::open(path.clone()).expect("read").1;
+        (0..2 * MAX_ENTRIES).for_each(|i| history.add(&format!("SELECT {i};")).expect("entry should be added"));
+        let retained = History::open(path.clone()).expect("history should open").1;
         assert_eq!((retained.len(), retained[0].as_str()), (MAX_ENTRIES, "SELECT 1000;"));
-        let lines = std::fs::read_to_string(&path).expect("text").lines().count();
-        assert_eq!(lines, MAX_ENTRIES, "the file shrinks as well");
+        let lines = std::fs::read_to_string(&path).expect("file should be readable").lines().count();
+        assert_eq!(lines, MAX_ENTRIES, "the history file should be trimmed too");
     }
 
     #[test]
     fn unwritable_history_file_is_reported() {
-        let directory = tempfile::tempdir().expect("a directory");
-        let message = History::open(directory.path().to_owned()).err().expect("a directory is no file");
+        let directory = tempfile::tempdir().expect("temp dir should be created");
+        let message = History::open(directory.path().to_owned()).err().expect("opening a directory should fail");
         assert!(message.contains("cannot save the history in"), "{message}");
     }
 }

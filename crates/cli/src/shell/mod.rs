@@ -62,10 +62,10 @@ enum ShellFlow {
 /// The shell, with its session state.
 struct Shell {
     session: Rc<RefCell<Session>>,
-    /// The cluster that runs the jobs, if this process does not.
+    /// The cluster that runs the jobs, or `None` if they run in this process.
     cluster: Option<RemoteCluster>,
     jobs: Jobs,
-    /// The INSERTs since BEGIN STATEMENT SET, as text, for a cluster.
+    /// The SQL text of the INSERTs since BEGIN STATEMENT SET. It is collected for submission to a cluster.
     open_statement_set: Option<Vec<String>>,
     /// The checkpoint from which the first job restores.
     restore_path: Option<PathBuf>,

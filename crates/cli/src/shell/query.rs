@@ -22,10 +22,11 @@ use crate::commands::sql::start_job;
 use crate::output::results::{Format, Results, Settings, terminal};
 use crate::output::{progress, screen};
 
-/// A result that is final within this time gets no intermediate display.
+/// The delay before the live table is first drawn. A query that finishes sooner shows only its final result.
 const FIRST_DRAW_DELAY: Duration = Duration::from_millis(300);
 
-/// The minimum time between two redraws, both absolute and as a multiple of the last redraw's duration.
+/// Two lower bounds on the time between redraws: a fixed duration, and a multiple of the last redraw's
+/// duration.
 const REDRAW_THROTTLE: (Duration, u32) = (Duration::from_millis(200), 10);
 
 /// Number of terminal lines that are reserved for everything but rows.
@@ -109,7 +110,7 @@ impl Shell {
         Ok(())
     }
 
-    /// Columns and lines of the terminal, if results go there.
+    /// The terminal's width and height, or `None` if results are not written to the terminal.
     fn terminal_size(&self) -> Option<(usize, usize)> {
         if self.output.is_some() || !std::io::stdout().is_terminal() {
             return None;

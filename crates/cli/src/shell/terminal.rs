@@ -158,7 +158,7 @@ impl Hinter for Completion {
 impl Highlighter for Completion {}
 impl Validator for Completion {}
 
-/// Whether Ctrl-C was pressed outside the prompt, which cancels the running statement but not the shell.
+/// A flag that Ctrl-C sets outside the prompt. It cancels the running statement, but does not exit the shell.
 #[derive(Clone)]
 pub(super) struct Interrupt(Arc<AtomicBool>);
 

@@ -24,7 +24,8 @@ use crate::{Failure, rest_client};
 /// Timeout of one request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// How long a request is retried. It is longer than the failover from a leader whose host is down.
+/// How long a request is retried. This exceeds the duration of a failover after the leader's host has gone
+/// down.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// After this long, the client prints what it is waiting for.
@@ -87,8 +88,8 @@ pub(crate) struct Client {
     rest: RestClient,
     discovery: LeaderDiscovery,
     address: RefCell<String>,
-    /// Whether a JobManager is known to have run at the address. If so, the client waits for it or its
-    /// successor.
+    /// Whether a JobManager is known to have run at the address. If so, the client retries failed connections
+    /// until that JobManager or a new leader responds.
     address_is_confirmed: Cell<bool>,
     /// Set when the user interrupts the wait.
     interrupted: Arc<AtomicBool>,
@@ -159,7 +160,7 @@ impl Client {
         self.parse_response(&self.send(Idempotence::Idempotent, Method::PATCH, path, None)?)
     }
 
-    /// A POST that must not be received twice.
+    /// Sends a non-idempotent POST. The request is not retried if the server may have received it.
     pub(super) fn post_once(&self, path: &str, body: &Value) -> Result<Value, Failure> {
         self.parse_response(&self.send(Idempotence::NonIdempotent, Method::POST, path, Some(body))?)
     }

@@ -28,8 +28,8 @@ use super::client::Client;
 use super::{ClusterTarget, configuration};
 use crate::Failure;
 
-/// How long to wait for ZooKeeper before the fallback is tried as well. A healthy ZooKeeper responds within
-/// milliseconds.
+/// How long to wait for ZooKeeper before also trying the configured REST address. A healthy ZooKeeper
+/// responds within milliseconds.
 const FALLBACK_DELAY: Duration = Duration::from_secs(2);
 
 /// The default address of a JobManager's REST API.
@@ -40,7 +40,7 @@ pub(super) const DEFAULT_REST_ADDRESS: &str = "localhost:8081";
 pub(super) enum LeaderDiscovery {
     /// An explicit JobManager address. A standby forwards requests to the leader.
     Fixed(String),
-    /// The leader that ZooKeeper names.
+    /// The leader's address is looked up in ZooKeeper.
     ZooKeeper(Box<ClusterConfig>),
 }
 
@@ -94,8 +94,8 @@ impl LeaderDiscovery {
 /// The address of a JobManager's REST API, and whether ZooKeeper supplied it.
 pub(super) struct RestAddress {
     pub(super) address: String,
-    /// Whether ZooKeeper reported this address as the leader's. If it does not respond, a failover is
-    /// expected.
+    /// Whether ZooKeeper reported this address as the leader's. If such an address does not respond, the
+    /// client expects a failover.
     pub(super) is_from_zookeeper: bool,
 }
 
@@ -123,7 +123,7 @@ fn leader_unless_slow(cluster: &ClusterConfig) -> Option<streamkeeper_cluster::R
     Some(receiver.recv().unwrap_or_else(|_| leader_address(cluster)))
 }
 
-/// The REST API of the leader that ZooKeeper names.
+/// Looks up the leader's REST address in ZooKeeper.
 fn leader_address(cluster: &ClusterConfig) -> streamkeeper_cluster::Result<Option<String>> {
     let layout = cluster.layout()?;
     let zookeeper = block_on(ZooKeeper::connect(cluster.zookeeper()?))?;
@@ -178,7 +178,7 @@ fn no_job_manager_is_alive(cluster: &ClusterConfig) -> bool {
     check().unwrap_or(false)
 }
 
-/// The REST API of the cluster that the configuration names.
+/// Resolves the REST address of the configured cluster.
 pub(crate) fn rest_address(config: &Config) -> Result<String, Failure> {
     Ok(LeaderDiscovery::from_config(config).find()?.address)
 }
@@ -259,8 +259,8 @@ fn config_value<'a>(entries: &'a Value, key: &str) -> Option<&'a str> {
     entries.as_array()?.iter().find(|entry| entry["key"] == key)?["value"].as_str()
 }
 
-/// Copies the cluster's ZooKeeper location from a JobManager's configuration. With `overrides_local`, it
-/// replaces the values of the local configuration.
+/// Copies the cluster's ZooKeeper location from a JobManager's configuration. If `overrides_local` is true,
+/// the copied values replace those in the local configuration.
 fn copy_zookeeper_settings(mut config: Config, entries: &Value, overrides_local: bool) -> Option<Config> {
     let remote_value = |key| config_value(entries, key);
     remote_value(ZOOKEEPER_QUORUM)?;
@@ -293,17 +293,17 @@ mod tests {
     #[test]
     fn zookeeper_location_is_read_from_the_job_manager() {
         let mut local = Config::with_keys(streamkeeper_cluster::config::KEYS);
-        local.set(CLUSTER_ID, "/mine").expect("valid");
-        local.set(HA_TYPE, "none").expect("valid");
-        local.set("zookeeper.client.secure", "true").expect("valid");
+        local.set(CLUSTER_ID, "/mine").expect("configuration should be valid");
+        local.set(HA_TYPE, "none").expect("configuration should be valid");
+        local.set("zookeeper.client.secure", "true").expect("configuration should be valid");
 
         let entry = |key: &str, value: &str| json!({ "key": key, "value": value });
         let entries =
             json!([entry(ZOOKEEPER_QUORUM, "a:1"), entry(ZOOKEEPER_ROOT, "/root"), entry("x", "y")]);
         let location = |overrides_local| {
             let config =
-                copy_zookeeper_settings(local.clone(), &entries, overrides_local).expect("it says so");
-            let location = ClusterConfig::new(config.clone()).layout().expect("valid").base().to_owned();
+                copy_zookeeper_settings(local.clone(), &entries, overrides_local).expect("ZooKeeper settings should be copied");
+            let location = ClusterConfig::new(config.clone()).layout().expect("configuration should be valid").base().to_owned();
             (ClusterConfig::new(config).quorum().map(str::to_owned), location)
         };
         assert_eq!(location(false), (Some("a:1".into()), "/root/mine".into()));
@@ -311,7 +311,7 @@ mod tests {
 
         let is_secure = |key: &str| {
             let entries = json!([entry(ZOOKEEPER_QUORUM, "a:1"), entry(key, "true")]);
-            let config = copy_zookeeper_settings(local.clone(), &entries, false).expect("it says so");
+            let config = copy_zookeeper_settings(local.clone(), &entries, false).expect("ZooKeeper settings should be copied");
             config.get("zookeeper.client.secure") == Some("true")
         };
         assert!(is_secure("zookeeper.client.secure") && !is_secure("x"));

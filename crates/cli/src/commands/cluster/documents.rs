@@ -35,7 +35,7 @@ pub(crate) struct DocumentListEntry {
     pub(crate) scope: Scope,
     /// The active revision, without its content.
     pub(crate) active: Option<Document>,
-    /// Why the znode's content is ignored.
+    /// The reason why the document's znode content is ignored, if it is.
     pub(crate) problem: Option<String>,
 }
 
@@ -51,7 +51,8 @@ impl DocumentStore {
         Ok(Self::ZooKeeper(store))
     }
 
-    /// Returns the active revision, and the reason if the znode's content is ignored.
+    /// Returns the document's active revision. If the content of the document's znode is ignored, also
+    /// returns the reason.
     pub(crate) fn active_revision(&self, scope: &Scope) -> Result<(Document, Option<String>), Failure> {
         match self {
             Self::Rest(client) => {
@@ -132,7 +133,7 @@ impl DocumentStore {
         array_field(&response, "in_force").map(parse_entry).collect()
     }
 
-    /// Writes the next revision. Returns it without its content, along with any warning.
+    /// Writes the next revision of a document. Returns the revision's metadata and any warning.
     pub(crate) fn write(
         &self,
         scope: &Scope,
@@ -234,7 +235,7 @@ mod tests {
 
     #[test]
     fn document_names_are_encoded_as_path_segments() {
-        let scope = Scope::parse("job/a b?c%ü").expect("a scope");
+        let scope = Scope::parse("job/a b?c%ü").expect("scope should parse");
         assert_eq!(document_path(CONFIG_PATH, &scope), "/v1/streamkeeper/config/job/a%20b%3Fc%25%C3%BC");
         assert_eq!(document_path(CONFIG_PATH, &Scope::Cluster), "/v1/streamkeeper/config/cluster");
     }

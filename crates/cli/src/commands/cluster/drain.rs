@@ -104,7 +104,7 @@ fn array_items(list: &Value) -> impl Iterator<Item = &Value> {
     list.as_array().into_iter().flatten()
 }
 
-/// Waits until each TaskManager that the request has affected is drained, or has left the cluster.
+/// Waits until each TaskManager in the drain request is drained or has left the cluster.
 fn wait_until_drained(
     client: &Client,
     args: &DrainArgs,
@@ -144,8 +144,8 @@ fn wait_until_drained(
     }
 }
 
-/// The affected TaskManagers that are not drained yet. `None` stands for one that has not connected to a new
-/// leader yet.
+/// Returns the TaskManagers in the drain request that are not drained yet. An entry is `None` if the
+/// TaskManager has not connected to the new leader yet.
 fn pending_task_managers<'a>(
     client: &Client,
     state: &'a Value,
@@ -165,7 +165,7 @@ fn pending_task_managers<'a>(
     Ok(pending)
 }
 
-/// The TaskManagers, followed by the drained ones that are not running.
+/// Formats a table of the running TaskManagers, followed by the drained TaskManagers that are not running.
 fn format_table(state: &Value) -> String {
     let line = |[id, state, zone, slots, cpu, bytes]: [&str; 6]| {
         let id = one_line(id);

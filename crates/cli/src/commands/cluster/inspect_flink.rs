@@ -6,8 +6,9 @@ use streamkeeper_dataflow::checkpoint::flink::{FlinkSavepoint, PartitionOffset, 
 
 use crate::output::results::grid::table;
 
-/// The value of `'scan.startup.specific-offsets'` for one topic. That option reads an omitted partition from its
-/// first record, and cannot express the other symbolic offsets.
+/// Builds the value of `'scan.startup.specific-offsets'` for one topic. A partition that starts at its
+/// earliest offset is omitted, because that is the option's default. Returns `None` if no partition remains,
+/// or if one has another symbolic offset, which the option cannot express.
 fn specific_offsets(partitions: &[PartitionOffset]) -> Option<String> {
     let explicit = partitions.iter().filter(|partition| partition.start != StartOffset::Earliest);
     let offsets = explicit.map(|PartitionOffset { partition, start, .. }| match start {

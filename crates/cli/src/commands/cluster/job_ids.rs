@@ -84,7 +84,7 @@ mod tests {
         };
         assert_eq!(unique_match("26b91", jobs()).ok(), Some(Some("26b91b04".into())));
         assert_eq!(unique_match("4", jobs()).ok(), Some(None));
-        let several = unique_match("26b9", jobs()).expect_err("two are meant").message;
+        let several = unique_match("26b9", jobs()).expect_err("prefix should be ambiguous").message;
         assert!(several.contains("26b91b04  RUNNING  a") && several.contains("26b9ffff  RUNNING  b"));
         assert_eq!(parse_prefix("26B9"), Ok("26b9".into()));
         for invalid in ["", "26x", &"a".repeat(33)] {

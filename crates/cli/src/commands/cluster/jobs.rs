@@ -140,9 +140,9 @@ pub(crate) fn info(args: &JobArgs) -> Result<(), Failure> {
     lines.push_str(&format_plan_limitations(&job["plan"]));
     if let Some(upgrade) = job.get("upgrade").filter(|upgrade| !upgrade.is_null()) {
         let reason = str_field(upgrade, "reason");
-        let why = if reason.is_empty() { String::new() } else { format!(": {reason}") };
+        let reason_suffix = if reason.is_empty() { String::new() } else { format!(": {reason}") };
         lines.push_str(&format!(
-            "upgrade {}  {}{why}\n",
+            "upgrade {}  {}{reason_suffix}\n",
             str_field(upgrade, "id"),
             str_field(upgrade, "state")
         ));
@@ -213,7 +213,7 @@ fn format_operator(operator: &Value) -> String {
     line + "\n"
 }
 
-/// The cause of an unfinished job's last or pending restart.
+/// Returns the cause of the latest or pending restart of a job that has not ended.
 pub(super) fn last_failure(job: &Value) -> Option<String> {
     let failure = job
         .get("last_failure")
@@ -300,7 +300,7 @@ pub(crate) struct CancelArgs {
 /// How often the command checks whether the job has ended.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Waits for a cancelled job to end, printing what delays it. Returns its final state.
+/// Waits for a cancelled job to end, and prints the reasons for any delay. Returns the job's final state.
 fn wait_for_end(client: &Client, id: &str) -> Result<String, Failure> {
     let mut printed = BTreeSet::new();
     loop {

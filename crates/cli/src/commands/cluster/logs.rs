@@ -62,7 +62,7 @@ struct LogSource {
     name: String,
     /// The REST path of the process's log files.
     path: String,
-    /// The file that is being written.
+    /// The REST path that reads the process's current log file.
     file: String,
     /// The read offset in bytes.
     offset: u64,
@@ -153,7 +153,7 @@ pub(crate) fn logs(args: &LogsArgs) -> Result<(), Failure> {
     }
 }
 
-/// The current leader, whose log `jobmanager` refers to.
+/// Returns the id of the leading JobManager. The selector `jobmanager` refers to its log.
 fn leader_id(client: &Client) -> Option<String> {
     let response = client.get("/v1/streamkeeper/leader").ok()?;
     response["leader"]["id"].as_str().map(str::to_owned)
@@ -367,6 +367,6 @@ mod tests {
         assert_eq!(texts(merge_and_filter(lines.clone(), None, 2)), [all[3], all[2]]);
         assert_eq!(texts(merge_and_filter(lines.clone(), Some("job=1"), 9)), [all[0], all[2]]);
         let twice = [lines[0].clone(), LogLine { source: 1, ..lines[0].clone() }];
-        assert_eq!(merge_and_filter(twice.to_vec(), None, 9).len(), 1, "one process with two names");
+        assert_eq!(merge_and_filter(twice.to_vec(), None, 9).len(), 1, "a log shared by two roles should be printed once");
     }
 }

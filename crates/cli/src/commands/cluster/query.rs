@@ -26,7 +26,7 @@ use crate::Failure;
 /// The delay before polling again after an empty response.
 const POLL_BACKOFF: Backoff = Backoff::from_millis(5, 100);
 
-/// How often cancellation is checked while the consumer takes no rows.
+/// How often cancellation is checked while the row consumer is blocked.
 const CANCEL_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Number of heartbeats that an idle client sends within the client heartbeat timeout.
@@ -47,7 +47,7 @@ pub(crate) enum QueryEnd {
     StoppedEarly,
 }
 
-/// A query's rows, or the reason why there are none.
+/// The JobManager's response to a request for a query's rows.
 #[derive(Deserialize)]
 struct ResultsResponse {
     state: String,

@@ -71,7 +71,8 @@ impl RemoteCluster {
         submit::submit(&self.client, None, &submission.spec).map(|(id, _)| id)
     }
 
-    /// Runs the write to a plain table that was planned from this statement, and returns the message for the user.
+    /// Runs a write to a plain table. `job` was planned from the statement `text`. Returns the message for
+    /// the user.
     pub(crate) fn write(&self, job: PlannedJob, text: &str, session: &Session) -> Result<String, Failure> {
         let submission = Submission::new(job, vec![text.to_owned()], session, &self.directory);
         write::run(&self.client, &submission.spec).map(|summary| summary.message)

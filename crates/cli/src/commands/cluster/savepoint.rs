@@ -191,8 +191,8 @@ pub(super) fn absolute_path(path: &Path) -> Result<PathBuf, Failure> {
     std::path::absolute(path).map_err(|e| Failure::usage(format!("{}: {e}", path.display())))
 }
 
-/// Triggers an asynchronous operation and waits for it to complete. Only the leader that accepted an operation
-/// knows it, so an operation on a job is triggered again after a leader failover.
+/// Triggers an asynchronous operation and waits for it to complete. A new leader does not know its
+/// predecessor's operations, so an operation on a job is triggered again after a failover.
 pub(super) fn run_async_operation(
     client: &Client,
     path: &str,
@@ -256,7 +256,8 @@ fn await_operation(
     Ok(None)
 }
 
-/// The advice for an operation whose outcome is unknown. Only the leader that started it tracks it.
+/// The error message for an operation whose outcome is unknown. Only the leader that started an operation
+/// tracks its status.
 fn unknown_outcome_message(job: Option<&str>) -> String {
     let advice = match job.and_then(|job| job.strip_prefix("/jobs/")) {
         Some(job) => format!(
@@ -304,18 +305,18 @@ mod tests {
 
     /// Starts a mock JobManager that sends these responses in order.
     fn mock_job_manager(responses: &'static [(&str, &str)]) -> String {
-        let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
-        let address = listener.local_addr().expect("an address").to_string();
+        let listener = TcpListener::bind("127.0.0.1:0").expect("listener should bind");
+        let address = listener.local_addr().expect("listener should have an address").to_string();
         std::thread::spawn(move || {
             for (status, body) in responses {
-                let (mut stream, _) = listener.accept().expect("a client");
+                let (mut stream, _) = listener.accept().expect("client should connect");
                 let mut request = Vec::new();
                 let mut byte = [0];
                 let is_complete = |request: &[u8]| match request.starts_with(b"GET") {
                     true => request.ends_with(b"\r\n\r\n"),
                     false => request.ends_with(b"}"),
                 };
-                while !is_complete(&request) && stream.read(&mut byte).expect("a request") == 1 {
+                while !is_complete(&request) && stream.read(&mut byte).expect("request should be read") == 1 {
                     request.push(byte[0]);
                 }
                 let length = body.len();
@@ -323,14 +324,14 @@ mod tests {
                     stream,
                     "HTTP/1.1 {status}\r\nconnection: close\r\ncontent-length: {length}\r\n\r\n{body}"
                 )
-                .expect("it listens");
+                .expect("response should be written");
             }
         });
         address
     }
 
     #[test]
-    fn operation_lost_in_a_failover_fails_with_advice_if_its_retry_is_rejected() {
+    fn rejected_retry_after_a_failover_reports_an_unknown_outcome() {
         let responses = &[
             ("503 Service Unavailable", r#"{"errors": ["nobody leads"]}"#),
             ("202 Accepted", r#"{"request-id": "ab"}"#),
@@ -339,12 +340,12 @@ mod tests {
         ];
         let target =
             ClusterTarget { jobmanager: Some(mock_job_manager(responses)), set: Vec::new(), json: true };
-        let client = Client::new(&target, &Config::default()).expect("an address");
+        let client = Client::new(&target, &Config::default()).expect("client should be created");
         let indicator = WaitIndicator::start("Savepoint", true);
 
         let path = "/jobs/cd/savepoints";
         let failure =
-            run_async_operation(&client, path, path, json!({}), &indicator).expect_err("it is lost");
+            run_async_operation(&client, path, path, json!({}), &indicator).expect_err("operation should fail after the failover");
 
         assert_eq!(failure.code, 1);
         assert!(failure.message.contains("the leading JobManager has changed"), "{}", failure.message);

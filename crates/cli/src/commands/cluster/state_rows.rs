@@ -22,8 +22,8 @@ use streamkeeper_sql::operators::keyed::EditedKeys;
 use crate::Failure;
 use crate::output::print_verbatim;
 
-/// The name of the window aggregation state. Its windows are dropped whole when they end, which an
-/// incremental checkpoint does not record per row.
+/// The name of the window aggregation state. A window is dropped as a whole when it ends. An incremental
+/// checkpoint does not record that deletion for each row.
 const WINDOW_STATE: &str = "window-aggs";
 
 /// Prints the rows of the selected state. `operator` is an id, an id prefix, or part of a task name.
@@ -110,7 +110,7 @@ pub(super) fn print_rows(
     Ok(())
 }
 
-/// Reads a state's current rows for the edited keys.
+/// Returns the current rows of the state `name` for the keys in `edited`.
 fn edited_rows(
     edited: &EditedKeys,
     restored: &RestoredState,
@@ -126,7 +126,8 @@ fn edited_rows(
     Ok(all)
 }
 
-/// The keys that later deltas of an incremental checkpoint contain.
+/// The keys that occur in later deltas of an incremental checkpoint. Their rows in earlier deltas are
+/// obsolete.
 #[derive(Default)]
 struct SupersededKeys {
     converter: Option<RowConverter>,
@@ -260,7 +261,7 @@ mod tests {
     fn final_watermark_is_not_mistaken_for_rows() {
         let rows = RecordBatch::try_from_iter([("a", Arc::new(Int64Array::from(vec![1])) as _)]);
         let mut bytes = Vec::new();
-        rows.expect("one column").encode(&mut bytes).expect("encoded");
+        rows.expect("batch should be valid").encode(&mut bytes).expect("batch should be encoded");
         let mut writer = StateWriter::new("op");
         writer.keyed("rows", "f", 0, bytes);
         writer.keyed("watermark", "i64", 0, MAX_WATERMARK.to_le_bytes().to_vec());

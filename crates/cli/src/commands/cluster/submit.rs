@@ -136,8 +136,8 @@ pub(crate) fn run(args: &RunArgs) -> Result<(), Failure> {
     // the definitions of its tables.
     let mut to_store = Some(loaded);
     let mut store = || to_store.take().map_or(Ok(()), |loaded| catalog::store(&loaded, &client, &session));
-    // Store the catalog first if the script has writes, which need their table, or materialized tables, which
-    // jobs wait for.
+    // Store the catalog before submitting if the script has table writes or materialized tables. A write
+    // needs its table to exist, and jobs wait for the materialized tables that they read.
     if job_count < submissions.len().max(1) || !session.table_jobs().is_empty() {
         store()?;
     }
@@ -241,10 +241,10 @@ fn sets_checkpoint_interval(client: &Client) -> Result<bool, Failure> {
 pub(super) struct Submission {
     /// The job's spec, including the statements that the job depends on.
     pub(super) spec: JobSpec,
-    /// A human-readable note on the job's implied default settings. They apply unless the job or the cluster
-    /// overrides them.
+    /// A human-readable note on the default settings that the job's plan implies. These defaults apply unless
+    /// the job or the cluster overrides them.
     implied_defaults: Option<String>,
-    /// The sink locations that already contain rows, which matters if the job starts without state.
+    /// The sink locations that already contain rows. They are relevant only if the job starts without state.
     existing_output: BTreeSet<String>,
 }
 

@@ -11,7 +11,7 @@ use crate::Failure;
 
 const WRITES_PATH: &str = "/v1/streamkeeper/writes";
 
-/// Runs a table write to completion. An interrupt cancels it, unless it has committed.
+/// Runs a table write to completion. An interrupt cancels the write, unless it has already committed.
 pub(super) fn run(client: &Client, spec: &JobSpec) -> Result<WriteSummary, Failure> {
     let mut spec = spec.clone();
     job_files::upload(client, &mut spec)?;

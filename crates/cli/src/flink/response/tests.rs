@@ -7,14 +7,14 @@ use super::*;
 
 fn changelog_text(page: &ResultPage) -> String {
     let mut out = Vec::new();
-    let mut encoder = RowEncoder::new(TextForm::Changelog, &page.columns).expect("a form for all types");
-    encoder.encode(&page.rows, &mut out).expect("rows");
-    String::from_utf8(out).expect("text")
+    let mut encoder = RowEncoder::new(TextForm::Changelog, &page.columns).expect("encoder should support all types");
+    encoder.encode(&page.rows, &mut out).expect("rows should be encoded");
+    String::from_utf8(out).expect("output should be UTF-8")
 }
 
 #[test]
-fn values_of_all_types_keep_their_digits() {
-    let page = parse_page(include_str!("../recorded/values.json"), true).expect("an answer").expect("ready");
+fn values_of_all_types_are_parsed_without_precision_loss() {
+    let page = parse_page(include_str!("../recorded/values.json"), true).expect("response should parse").expect("page should be ready");
     let types: Vec<String> = page.columns.iter().map(|column| column.data_type.kind.to_string()).collect();
     let expected = "INT|CHAR(1)|DECIMAL(38, 18)|FLOAT|DOUBLE|TIMESTAMP_LTZ(3)|ARRAY<TIMESTAMP_LTZ(3)>|\
         ROW<`EXPR$0` TIMESTAMP_LTZ(3), `EXPR$1` CHAR(1) NOT NULL>|MAP<CHAR(1) NOT NULL, INT NOT NULL>|INT|BINARY(2)|TIMESTAMP(3)|TIME(0)|DATE|\
@@ -28,13 +28,13 @@ fn values_of_all_types_keep_their_digits() {
 
 #[test]
 fn changelog_rows_have_their_row_kinds() {
-    let page = parse_page(include_str!("../recorded/changes.json"), true).expect("an answer").expect("ready");
+    let page = parse_page(include_str!("../recorded/changes.json"), true).expect("response should parse").expect("page should be ready");
     assert_eq!(changelog_text(&page), "+I[a, 1]\n+I[b, 1]\n-U[a, 1]\n+U[a, 2]\n");
 }
 
 #[test]
 fn job_id_is_parsed_from_the_response() {
-    let page = parse_page(include_str!("../recorded/job.json"), true).expect("an answer").expect("ready");
+    let page = parse_page(include_str!("../recorded/job.json"), true).expect("response should parse").expect("page should be ready");
     assert_eq!((page.job.as_deref(), page.is_query), (Some("bd71c862f020c6313961e4da05096510"), false));
 }
 
@@ -42,7 +42,7 @@ fn job_id_is_parsed_from_the_response() {
 fn types_without_a_json_form_are_read_as_text() {
     let text = include_str!("../recorded/as_text.json");
     assert!(matches!(parse_page(text, true), Err(ResponseError::Value(_))));
-    let page = parse_page(text, false).expect("an answer").expect("ready");
+    let page = parse_page(text, false).expect("response should parse").expect("page should be ready");
     assert_eq!(changelog_text(&page), "+I[{1=2}, 2020-01-01 00:00:00, null]\n");
 }
 
@@ -63,7 +63,7 @@ fn invalid_response_is_distinguished_from_not_ready() {
 #[test]
 fn innermost_cause_is_reported() {
     let cause_of = |text: &str| {
-        let cause = parse_root_cause(text).expect("a cause");
+        let cause = parse_root_cause(text).expect("root cause should be found");
         (cause.message, cause.location)
     };
 

@@ -25,7 +25,7 @@ pub(crate) enum ChartElement {
         anchor: Anchor,
         text: String,
     },
-    /// A horizontal line behind the others.
+    /// A horizontal grid line.
     Grid {
         from: f64,
         to: f64,

@@ -27,7 +27,8 @@ pub struct LineChart {
     pub x_label: String,
     /// The title of the y axis, or empty.
     pub y_label: String,
-    /// Labels for x values, in ascending order. Without any, the axis has numeric ticks and includes zero.
+    /// The tick labels of the x axis, in ascending order of x. If this is empty, the axis has numeric ticks
+    /// and includes zero.
     pub x_ticks: Vec<(f64, String)>,
     /// The scale of the y axis.
     pub y_axis: YAxis,
@@ -118,7 +119,7 @@ impl LineChart {
         drawing
     }
 
-    /// Returns `None` if there is no value to draw.
+    /// Computes the plot area and its scales. Returns `None` if there is no value to draw.
     fn frame(&self) -> Option<Frame> {
         let points = || self.series.iter().flat_map(|series| &series.points);
         let values = points().filter_map(|(_, y)| *y);
@@ -198,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn a_missing_value_is_a_gap_and_text_is_escaped() {
+    fn line_chart_leaves_gaps_for_missing_values_and_escapes_text() {
         let svg = chart(&[Some(1.0), None, Some(2.0), Some(2.0)], YAxis::Linear).inline_svg();
         assert_eq!((svg.matches("<circle").count(), svg.matches("<polyline").count()), (1, 1), "{svg}");
         assert!(svg.contains("a&lt;b") && !svg.contains("a<b"));

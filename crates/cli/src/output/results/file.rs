@@ -12,7 +12,7 @@ use streamkeeper_formats::file::{files, zip};
 
 use super::Format;
 
-/// The format that a file's extension implies. With `None`, rows are drawn as on a terminal.
+/// The format that a file's extension implies. `None` selects the text table that a terminal shows.
 ///
 /// # Errors
 /// When the extension is that of an unsupported format, for which a text table would be an invalid file.
@@ -58,7 +58,8 @@ pub(crate) fn overwrites_input(output: &Path, input: &Path) -> bool {
 /// An output file that appears under its final name once the result is complete.
 pub(crate) struct OutputFile {
     path: PathBuf,
-    /// The temporary file. `None` if the target is not a regular file, or must be readable while it grows.
+    /// The temporary file's path. `None` if the target is not a regular file, or if the output must be
+    /// readable while it is written.
     temporary_path: Option<PathBuf>,
 }
 

@@ -135,7 +135,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn tables_look_like_those_of_flinks_client() {
+    fn table_layout_matches_the_flink_sql_client() {
         let text = table(&["name".into(), "type".into()], &[vec!["a".into(), "INT".into()]]);
         let expected = "\
 +------+------+

@@ -49,15 +49,15 @@ pub(crate) enum Format {
     Json,
     /// Each change in the print connector's format: +I[1, a].
     Changelog,
-    /// Values with tabs between them, below their names.
+    /// Tab-separated values with a header.
     #[value(skip)]
     Tsv,
     /// A text bar chart.
     Chart,
-    /// A drawing: bars, or lines if there are times.
+    /// An SVG chart: a line chart if the result has a time column, and otherwise a bar chart.
     #[value(skip)]
     Svg,
-    /// The drawing in a web page.
+    /// An HTML page that contains the SVG chart.
     #[value(skip)]
     Html,
     /// An Arrow IPC stream. Updating results of unbounded input have their row kind in a column named op.
@@ -65,22 +65,22 @@ pub(crate) enum Format {
     /// An Arrow file, which is also called Feather.
     #[value(skip)]
     ArrowFile,
-    /// The drawing as pixels.
+    /// The chart as a PNG image.
     #[value(skip)]
     Png,
     /// A Parquet file.
     #[value(skip)]
     Parquet,
-    /// A workbook.
+    /// An Excel workbook.
     #[value(skip)]
     Workbook,
-    /// A line per value.
+    /// A vertical table with one line per column value.
     #[value(skip)]
     Vertical,
 }
 
 impl Format {
-    /// The format's text encoding, or `None` if its rows are drawn.
+    /// The format's row encoding, or `None` if the format renders a table or a chart.
     fn text_form(self) -> Option<TextForm> {
         match self {
             Self::Csv => Some(TextForm::Csv),
@@ -198,7 +198,7 @@ pub(crate) fn listing_as_arrow(names: &[String], rows: &[Vec<String>]) -> Operat
 #[derive(Default)]
 pub(crate) struct Results {
     output: Mutex<Option<QueryOutput>>,
-    /// Set once the reader has closed the output, or has received all rows.
+    /// Whether the output's reader has closed the pipe or has received all the rows that it needs.
     needs_no_more_rows: AtomicBool,
 }
 

@@ -111,9 +111,9 @@ impl TableWriter {
         }
 
         let mut out = String::new();
-        let is_enough = self.pending_cells.len() >= WIDTH_SAMPLE_ROWS * self.columns.len()
+        let has_enough_rows = self.pending_cells.len() >= WIDTH_SAMPLE_ROWS * self.columns.len()
             || self.total_rows >= self.max_rows;
-        if self.is_changelog || self.layout.is_some() || is_enough {
+        if self.is_changelog || self.layout.is_some() || has_enough_rows {
             self.draw(&mut out);
         }
         out

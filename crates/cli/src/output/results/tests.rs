@@ -43,7 +43,7 @@ fn render(changes: &[Change<'_>], bounded: bool, format: Format, change: impl Fn
     change(&mut settings);
     let results = Results::default();
     let out = SharedBuffer::default();
-    let begun = results.begin(&query, &settings, Box::new(out.clone()));
+    let begin_result = results.begin(&query, &settings, Box::new(out.clone()));
 
     let rows = || {
         results.rows(
@@ -51,7 +51,7 @@ fn render(changes: &[Change<'_>], bounded: bool, format: Format, change: impl Fn
                 .unwrap(),
         )
     };
-    let ended = begun.and_then(|()| rows().and_then(|()| results.finish()).map_err(|e| e.to_string()));
+    let ended = begin_result.and_then(|()| rows().and_then(|()| results.finish()).map_err(|e| e.to_string()));
     let text = String::from_utf8(out.0.lock().unwrap().clone()).unwrap();
     text + &ended.err().unwrap_or_default()
 }
@@ -115,7 +115,7 @@ Received a total of 4 rows
 }
 
 #[test]
-fn a_result_that_is_too_large_is_an_error_that_names_the_limit() {
+fn oversized_result_fails_and_names_the_row_limit() {
     let text = render(CHANGES, true, Format::Csv, |settings| settings.max_rows = 1);
     assert!(
         text.contains("more than 1 rows") && text.contains("sql-client.execution.max-table-result.rows"),

@@ -51,7 +51,7 @@ fn format_alert(alert: &Value) -> String {
     lines
 }
 
-/// Formats the root causes, or with `all` every firing alert.
+/// Formats the root-cause alerts. If `all` is true, formats every firing alert.
 pub(super) fn format_alerts(response: &Value, all: bool) -> String {
     // An older leader does not report root causes.
     let list_key = if all || !response["causes"].is_array() { "firing" } else { "causes" };

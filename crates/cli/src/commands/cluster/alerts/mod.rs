@@ -344,20 +344,20 @@ mod tests {
     use super::*;
 
     #[derive(Parser)]
-    struct Line {
+    struct SetCommandLine {
         #[command(flatten)]
         args: SetArgs,
     }
 
     fn parse_patch(line: &str, is_rule: bool) -> Result<Value, String> {
         let words = std::iter::once("set").chain(line.split(' '));
-        let line = Line::try_parse_from(words).map_err(|error| error.to_string())?;
+        let line = SetCommandLine::try_parse_from(words).map_err(|error| error.to_string())?;
         line.args.settings_patch(is_rule).map_err(|failure| failure.message)
     }
 
     #[test]
     fn command_line_becomes_a_settings_patch() {
-        let rule = parse_patch("slots --threshold 2 --for 1min --off", true).expect("valid");
+        let rule = parse_patch("slots --threshold 2 --for 1min --off", true).expect("arguments should be valid");
         assert_eq!(
             rule,
             json!({ "rules": { "slots": { "threshold": 2.0, "for": "1min", "enabled": false } } })
@@ -365,7 +365,7 @@ mod tests {
         assert_eq!(parse_patch("slots --reset", true), Ok(json!({ "rules": { "slots": null } })));
 
         let ops =
-            parse_patch("ops --severity error --command /bin/page --loud now", false).expect("valid")["receivers"]
+            parse_patch("ops --severity error --command /bin/page --loud now", false).expect("arguments should be valid")["receivers"]
                 ["ops"]
                 .clone();
         assert_eq!(
@@ -374,7 +374,7 @@ mod tests {
         );
 
         let chat =
-            parse_patch("chat --webhook-file /etc/url --shape pagerduty", false).expect("valid")["receivers"]
+            parse_patch("chat --webhook-file /etc/url --shape pagerduty", false).expect("arguments should be valid")["receivers"]
                 ["chat"]
                 .clone();
         assert_eq!(chat["webhook"]["url"], json!({ "$secret": { "file": "/etc/url" } }));

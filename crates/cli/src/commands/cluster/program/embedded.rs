@@ -31,8 +31,8 @@ const OTHER_CLUSTER_KEY_PREFIXES: [&str; 9] = [
     "zookeeper.",
 ];
 
-/// The embedded cluster's settings. It has many slots, because unused slots cost nothing, and a job that
-/// lacked one would wait forever.
+/// The embedded cluster's settings. The slot count is high: unused slots cost nothing, and a job without
+/// enough slots would wait forever.
 const EMBEDDED_SETTINGS: [(&str, &str); 3] =
     [("rest.port", "0"), ("jobmanager.rpc.port", "0"), ("taskmanager.numberOfTaskSlots", "1024")];
 
@@ -56,8 +56,9 @@ fn is_listening(address: &str) -> bool {
     resolved.any(|address| TcpStream::connect_timeout(&address, CONNECT_TIMEOUT).is_ok())
 }
 
-/// Whether the server lacks Streamkeeper's REST API: Flink and the Schema Registry have the same default port.
-/// After any other failure, such as missing credentials, it may be the cluster that the user means.
+/// Whether the server at `address` responds but lacks Streamkeeper's REST API. Flink and the Schema Registry
+/// use the same default port. Returns false on any other failure, such as missing credentials, because the
+/// server may then be the user's cluster.
 fn is_other_server(address: &str, config: &Config) -> bool {
     let leader = Client::for_address(address.to_owned(), config).and_then(|client| client.find(LEADER_PATH));
     matches!(leader, Ok(None))

@@ -30,7 +30,7 @@ use crate::output::screen::print_message;
 /// How often the jobs are polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// How long an embedded cluster's jobs may take to cancel before it is stopped.
+/// How long to wait for jobs to be cancelled before the embedded cluster is stopped.
 const CANCEL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Whether a configuration key controls restoring from a savepoint.
@@ -44,7 +44,7 @@ pub(super) struct ProgramJobs<'a> {
     is_embedded: bool,
     /// The jobs that write to tables, and were running when they were last polled.
     running: Vec<RunningJob>,
-    /// The jobs that have failed or were cancelled without the program's knowledge, with the message.
+    /// The id and error message of each job that failed or was cancelled without the program noticing.
     unhandled_failures: Vec<(String, String)>,
     last_poll: Instant,
 }

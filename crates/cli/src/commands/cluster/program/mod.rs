@@ -80,7 +80,7 @@ pub(crate) struct ProgramArgs {
 }
 
 impl ProgramArgs {
-    /// The program, if one is named.
+    /// The program's entry point, or `None` if the command line names no program.
     pub(super) fn entry_point(&self) -> Option<EntryPoint> {
         let jar = self.jarfile.clone().map(|path| EntryPoint::Jar { path, class: self.class.clone() });
         let interpreter = self.python_client_executable.clone();

@@ -157,7 +157,8 @@ impl Chart {
             }
 
             let text = row[label].clone().unwrap_or_else(|| "NULL".to_owned());
-            // A second value for the same label gets a separate entry.
+            // If a series already has a value at this label, add the label again instead of overwriting that
+            // value.
             let is_free = |label_index: &usize| {
                 values
                     .iter()

@@ -54,7 +54,7 @@ pub(super) fn flink_home(flink: &Flink) -> &Path {
     flink.lib().parent().unwrap_or(flink.lib())
 }
 
-/// The JAR with the memory tool. Only a complete installation has it.
+/// The JAR that contains [`MEMORY_TOOL`]. Only a complete Flink installation has this JAR.
 pub(super) fn memory_tool_jar(flink: &Flink) -> PathBuf {
     flink_home(flink).join("bin/bash-java-utils.jar")
 }
@@ -168,7 +168,7 @@ fn words(text: &str) -> Vec<String> {
     text.split_whitespace().map(str::to_owned).collect()
 }
 
-/// The sizes of a process's memory areas, in the form that the JVM and Flink take them.
+/// A process's memory sizes, as JVM options and as Flink arguments.
 #[derive(Default)]
 struct MemoryOptions {
     jvm_options: Vec<String>,

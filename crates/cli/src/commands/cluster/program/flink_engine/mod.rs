@@ -230,7 +230,7 @@ fn secret_variables(config: &Config) -> Vec<OsString> {
     own.chain(referenced.map(OsString::from)).collect()
 }
 
-/// The arguments of `flink` that precede the program's own.
+/// The arguments for Flink's CLI client, which precede the program's own arguments.
 fn client_arguments(entry_point: &EntryPoint, settings: &Settings) -> Vec<OsString> {
     let mut arguments: Vec<OsString> = vec!["run".into()];
     // Pass the recovery settings as options, because Flink's client overwrites the configured ones with its

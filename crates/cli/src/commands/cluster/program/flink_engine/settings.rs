@@ -17,10 +17,10 @@ pub(super) type Settings = BTreeMap<String, String>;
 
 pub(super) const LOOPBACK: &str = "127.0.0.1";
 
-/// The parent of the znodes of all runs.
+/// The ZooKeeper root for Flink's high-availability data. Each run has its own znodes below it.
 pub(super) const HA_ROOT: &str = "/streamkeeper-flink";
 
-/// The keys that say where Flink listens, and where its processes find each other.
+/// Flink's configuration keys for bind addresses and advertised addresses.
 const HOST_KEYS: [&str; 6] = [
     "jobmanager.rpc.address",
     "jobmanager.bind-host",
@@ -145,7 +145,7 @@ pub(super) fn for_role(role: Role, merged: &Settings, run: &RunIdentity, directo
     settings
 }
 
-/// The text of a `config.yaml`. A JSON string is also a YAML string.
+/// Formats the settings as a `config.yaml`. Strings are quoted as in JSON, which is valid YAML.
 pub(super) fn to_yaml(settings: &Settings) -> String {
     settings.iter().map(|(key, value)| format!("{}: {}\n", json!(key), json!(value))).collect()
 }

@@ -18,7 +18,7 @@ use crate::commands::cluster::{ClusterTarget, discovery};
 
 const SESSION_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// A cluster's ZooKeeper, or a keeper in this process.
+/// The ZooKeeper that Flink uses for high availability: a cluster's ensemble, or a keeper in this process.
 pub(super) struct HaZooKeeper {
     pub(super) quorum: String,
     /// The znode of the Streamkeeper cluster.
@@ -54,7 +54,8 @@ impl HaZooKeeper {
         Ok(Self { quorum: address.to_string(), cluster_path, embedded: Some(keeper) })
     }
 
-    /// Creates the parent znode of all runs. If Flink created it, its ACL would admit only the first run.
+    /// Creates the parent znode of all runs. If Flink created this znode, its ACL would grant access only to
+    /// the first run.
     pub(super) fn prepare(&self) -> Result<(), Failure> {
         let create = || {
             let mut client = Client::connect(&self.quorum, SESSION_TIMEOUT)?;
