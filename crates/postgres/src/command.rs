@@ -33,7 +33,8 @@ pub(crate) enum Command {
         is_held: bool,
         query: String,
     },
-    /// `FETCH`, or `MOVE` if `is_move`, which skips the rows. A `rows` of `None` means all rows.
+    /// `FETCH` or `MOVE`. If `is_move` is true, the rows are skipped instead of sent. `rows` is `None` for
+    /// all rows.
     Fetch {
         cursor: String,
         rows: Option<u64>,
@@ -149,7 +150,7 @@ pub(crate) fn parse(text: &str, mut cursor: Cursor<'_, '_>) -> Result<Option<Com
         }
         "savepoint" => Command::Savepoint(name(tokens)?),
         "release" => Command::Release(savepoint_name(tokens)?),
-        // An index that is not unique changes no result, and loaders such as pandas create one.
+        // Accept and ignore a non-unique index. It changes no result, and loaders such as pandas create one.
         "create" if tokens.take(&["index"]) => return Ok(Some(Command::NoOp("CREATE INDEX"))),
         "drop" if tokens.take(&["index"]) => return Ok(Some(Command::NoOp("DROP INDEX"))),
         "unlisten" => return Ok(Some(Command::NoOp("UNLISTEN"))),

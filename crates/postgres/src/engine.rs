@@ -84,10 +84,10 @@ pub trait Engine: Send {
     /// A snapshot of the cluster's tables. The same `Arc` is returned until they change.
     fn tables(&mut self) -> Result<Arc<Tables>, Error>;
 
-    /// The session, for its settings. It need not have the cluster's tables.
+    /// Returns the session, for access to its settings. The cluster's tables may not be loaded in it.
     fn session(&mut self) -> &mut Session;
 
-    /// Calls `work` with the session, while it has the cluster's tables loaded.
+    /// Loads the cluster's tables into the session, and calls `work` with that session.
     fn with_tables(&mut self, work: &mut dyn FnMut(&mut Session)) -> Result<(), Error>;
 
     /// Runs a query in this process, without checkpoints and restarts.
@@ -108,13 +108,15 @@ pub trait Engine: Send {
     #[doc(hidden)]
     fn audit(&self, _action: &str, _is_denied: bool) {}
 
-    /// The write to a plain table that the last statement has planned. [`Engine::finish_write`] must follow.
+    /// Takes the plain-table write that the last statement planned. The caller must then call
+    /// [`Engine::finish_write`].
     #[doc(hidden)]
     fn take_write(&mut self) -> Option<PlannedWrite> {
         None
     }
 
-    /// Plans `COPY … FROM STDIN`, and returns it with its columns. [`Engine::finish_write`] must follow.
+    /// Plans `COPY … FROM STDIN`, and returns the write and its columns. The caller must then call
+    /// [`Engine::finish_write`].
     #[doc(hidden)]
     fn plan_copy(
         &mut self,

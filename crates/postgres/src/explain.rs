@@ -9,7 +9,7 @@ use crate::error::{Result, unsupported};
 use crate::lexer::Cursor;
 use crate::rows::Column;
 
-const OPTIONS: &[&str] =
+const OPTION_NAMES: &[&str] =
     &["analyze", "buffers", "costs", "format", "settings", "summary", "timing", "verbose", "wal"];
 
 /// The heading of the section of the engine's EXPLAIN that is rendered.
@@ -29,12 +29,12 @@ enum Format {
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct ExplainOptions {
     format: Format,
-    pub(crate) analyzes: bool,
+    pub(crate) is_analyze: bool,
 }
 
 /// Whether PostgreSQL's option list comes next, rather than a query in parentheses.
 pub(crate) fn has_options(mut cursor: Cursor<'_, '_>) -> bool {
-    cursor.take(&["("]) && cursor.any(OPTIONS).is_some()
+    cursor.take(&["("]) && cursor.any(OPTION_NAMES).is_some()
 }
 
 /// Parses the option list, and the query that follows it in `text`. Options for statistics are ignored.
@@ -42,7 +42,7 @@ pub(crate) fn parse<'s>(text: &'s str, mut cursor: Cursor<'_, '_>) -> Result<(Ex
     let mut options = ExplainOptions::default();
     let mut has_more = cursor.take(&["("]);
     while has_more {
-        match cursor.any(OPTIONS).ok_or_else(|| cursor.unexpected())? {
+        match cursor.any(OPTION_NAMES).ok_or_else(|| cursor.unexpected())? {
             "format" => {
                 options.format = match &*cursor.name().ok_or_else(|| cursor.unexpected())?.value() {
                     "text" => Format::Text,
@@ -51,7 +51,7 @@ pub(crate) fn parse<'s>(text: &'s str, mut cursor: Cursor<'_, '_>) -> Result<(Ex
                     other => return Err(unsupported(format_args!("EXPLAIN in the format {other}"))),
                 }
             }
-            "analyze" => options.analyzes = cursor.boolean().unwrap_or(true),
+            "analyze" => options.is_analyze = cursor.boolean().unwrap_or(true),
             _ => _ = cursor.boolean(),
         }
         has_more = cursor.take(&[","]);
@@ -161,7 +161,7 @@ mod tests {
             r#"on=[\"a\"]"#,
             &[node("Calc", "", &[node("Scan", "a", &[])]), node("Scan", "b", &[])],
         );
-        let json = ExplainOptions { format: Format::Json, analyzes: false }.render(plan.into_iter());
+        let json = ExplainOptions { format: Format::Json, is_analyze: false }.render(plan.into_iter());
         assert_eq!(json, [format!(r#"[{{"Plan": {tree}}}]"#)]);
     }
 }

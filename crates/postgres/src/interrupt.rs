@@ -45,7 +45,8 @@ impl Interrupt {
         self.cluster.has_users() && self.role() == Ok(Role::Administer)
     }
 
-    /// Fails if the user has lost read permissions that the role `planned_as` grants.
+    /// Fails if the user has lost read permissions since the query was planned. `planned_as` is the user's
+    /// role at planning time.
     pub(crate) fn require_role(&self, planned_as: Role) -> Result<()> {
         if self.role()? >= planned_as.min(Role::Operate) {
             return Ok(());

@@ -19,7 +19,8 @@ use crate::query::{Poll, RunningQuery};
 use crate::settings::PREVIEW_TIMEOUT;
 use crate::values::Writer;
 
-/// After its first row, a preview also ends when no row has arrived for this fraction (1/n) of its timeout.
+/// The preview's timeout divided by this value is its idle timeout. After the first row, a preview ends if no
+/// further row arrives within the idle timeout.
 const IDLE_TIMEOUT_DIVISOR: u32 = 5;
 
 /// A running query with a LIMIT over an unbounded source.
@@ -49,17 +50,17 @@ impl Preview {
         let Some(query) = &mut self.query else {
             return Ok(self.remaining.pop().map_or_else(|| Poll::End(self.notice.take()), Poll::Batch));
         };
-        let began = Instant::now();
-        let is_over = match query.poll(wait)? {
+        let poll_started_at = Instant::now();
+        let has_ended = match query.poll(wait)? {
             Poll::Batch(batch) => {
                 self.idle = Some(Duration::ZERO);
                 let Some(sample) = &mut self.sample else { return Ok(Poll::Batch(batch)) };
                 sample.apply(&batch)?
             }
-            Poll::Pending => self.has_timed_out(began.elapsed()),
+            Poll::Pending => self.has_timed_out(poll_started_at.elapsed()),
             Poll::End(_) => true,
         };
-        if is_over {
+        if has_ended {
             self.query = None;
             self.remaining = self.sample.as_mut().map(ChangelogSample::take_rows).unwrap_or_default();
         }

@@ -25,7 +25,7 @@ use crate::interrupt::Interrupt;
 use crate::lock;
 use crate::query_limit::{Admission, QueryLimiter, QueryPermit};
 
-/// How long a client may stop reading rows.
+/// How long a client may stop reading rows before its query is cancelled.
 const STALL_TIMEOUT: Duration = Duration::from_secs(600);
 /// How long a client may stop reading rows while other queries are queued.
 const CONTENDED_STALL_TIMEOUT: Duration = Duration::from_secs(5);
@@ -73,7 +73,7 @@ pub(crate) fn describe(
     })
 }
 
-/// The batch, or the final status, that the job hands to the connection.
+/// The state that a job shares with its connection: the next batch and the final status.
 #[derive(Default)]
 struct ResultChannelState {
     batch: Option<RecordBatch>,
@@ -233,7 +233,8 @@ pub(crate) fn start(
 }
 
 impl RunningQuery {
-    /// Starts the thread that reports the job's end and then releases its permit.
+    /// Starts a thread that waits for the job to end, reports the result, and then releases the query's
+    /// permit.
     fn watch(
         job: JobHandle,
         channel: Arc<ResultChannel>,

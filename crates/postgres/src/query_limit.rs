@@ -30,7 +30,8 @@ const MAX_PLANNERS: usize = 4;
 pub(crate) struct Admission {
     pub(crate) planners: Arc<QueryLimiter>,
     pub(crate) queries: Arc<QueryLimiter>,
-    /// Subscriptions never end by themselves, so they do not use the permits of queries.
+    /// The limiter for subscriptions. Subscriptions are unbounded, so they must not use up the permits for
+    /// queries.
     pub(crate) subscriptions: Arc<QueryLimiter>,
 }
 
@@ -84,15 +85,15 @@ impl QueryLimiter {
 
     /// Waits for a permit, until the statement is interrupted or the queue's timeout has passed.
     pub(crate) fn take(self: &Arc<Self>, interrupt: &Interrupt) -> Result<QueryPermit> {
-        let turn = Arc::new(Condvar::new());
+        let wakeup = Arc::new(Condvar::new());
         let started_at = Instant::now();
         let has_reserve = interrupt.may_use_admin_reserve();
 
         let mut queue = lock(&self.queue);
-        queue.waiting.push_back(turn.clone());
+        queue.waiting.push_back(wakeup.clone());
 
         let admission = loop {
-            let is_first = queue.waiting.front().is_some_and(|first| Arc::ptr_eq(first, &turn));
+            let is_first = queue.waiting.front().is_some_and(|first| Arc::ptr_eq(first, &wakeup));
             if (is_first || has_reserve) && queue.running < self.max + usize::from(has_reserve) {
                 queue.running += 1;
                 break Ok(());
@@ -103,10 +104,10 @@ impl QueryLimiter {
             if let Err(error) = interrupt.check() {
                 break Err(error);
             }
-            queue = turn.wait_timeout(queue, POLL_INTERVAL).unwrap_or_else(PoisonError::into_inner).0;
+            queue = wakeup.wait_timeout(queue, POLL_INTERVAL).unwrap_or_else(PoisonError::into_inner).0;
         };
 
-        queue.waiting.retain(|other| !Arc::ptr_eq(other, &turn));
+        queue.waiting.retain(|other| !Arc::ptr_eq(other, &wakeup));
         // Wake the next waiting query, which may now be able to run.
         queue.waiting.front().into_iter().for_each(|next| next.notify_one());
         admission.map(|()| QueryPermit(self.clone()))

@@ -120,7 +120,7 @@ struct Batches {
     producer: Option<BatchProducer>,
 }
 
-/// How long to wait for the rows of a subscription. Other results are always awaited.
+/// How long to wait for the rows of a subscription. For any other result, the wait has no time limit.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Wait {
     Forever,
@@ -221,7 +221,7 @@ impl Rows {
         Self::new(RowSource::Batches(Batches { fields, ready: Vec::new(), producer: Some(producer) }))
     }
 
-    /// The result of a catalog query, which stays charged to `memory` until it is dropped.
+    /// Wraps the result of a catalog query. The rows stay charged to `memory` until they are dropped.
     pub(crate) fn from_values(
         types: Vec<Type>,
         rows: Vec<Vec<Value>>,

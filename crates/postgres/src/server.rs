@@ -26,7 +26,7 @@ const AUTH_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a write to the client may make no progress.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// Lower bound on the limit for unauthenticated connections, which otherwise equals the connection limit.
+/// The minimum limit on unauthenticated connections. If the connection limit is higher, it is used instead.
 const MIN_UNAUTHENTICATED_LIMIT: usize = 128;
 
 /// Stack size of a connection thread. Syntax trees are built on other threads.

@@ -30,7 +30,8 @@ const MAX_TOKENS: usize = 200_000;
 /// Maximum number of words and operators (excluding commas), each of which can deepen the syntax tree.
 const MAX_NESTING_TOKENS: usize = 10_000;
 
-/// A statement with fewer tokens cannot exceed the parser's nesting limit.
+/// The token count below which the nesting check is skipped. A shorter statement cannot exceed the parser's
+/// nesting limit.
 const NESTING_CHECK_MIN_TOKENS: usize = 300;
 
 const TRUNCATE_UNSUPPORTED: &str =
@@ -49,7 +50,8 @@ pub(crate) enum Action {
     Copy(CopyEncoder, Arc<Statement>),
     /// `COPY … FROM STDIN`, with its table and columns.
     CopyFrom(CopyFormat, ObjectName, Vec<Ident>),
-    /// A statement that writes to a plain table, or FLUSH. `table` is its target, if that follows its keywords.
+    /// A write to a plain table, or FLUSH. `table` is the target table, if its name directly follows the
+    /// statement's keywords.
     Write {
         template: Option<Template>,
         table: Option<TableName>,
@@ -85,7 +87,7 @@ pub(crate) struct Preparer<'a> {
     pub(crate) generation: u64,
     pub(crate) user: &'a str,
     pub(crate) database: &'a str,
-    /// The database of the engine's session.
+    /// The current database of the engine's session.
     pub(crate) current: String,
     /// Waits for permission to parse and plan. Commands and key lookups need none.
     pub(crate) admit: &'a dyn Fn() -> Result<QueryPermit>,
@@ -100,8 +102,8 @@ pub(crate) fn on_planner_thread<T: Send>(work: impl FnOnce() -> Result<T> + Send
 
 pub(crate) fn tokens(text: &str) -> Result<Vec<Token<'_>>> {
     let all: Vec<_> = lexer::tokens(text).take(MAX_TOKENS + 1).collect();
-    let deepening = count_nesting_tokens(&all);
-    if all.len() > MAX_TOKENS || deepening > MAX_NESTING_TOKENS {
+    let nesting_tokens = count_nesting_tokens(&all);
+    if all.len() > MAX_TOKENS || nesting_tokens > MAX_NESTING_TOKENS {
         return Err(error(
             "54001",
             format!(
@@ -280,7 +282,7 @@ impl Preparer<'_> {
         self.prepare(text, declared_types).map(Arc::new)
     }
 
-    /// Prepares the query nested in the statement `what`, which requires the query to run as a job.
+    /// Prepares a nested query that must run as a job. `what` names the enclosing statement.
     fn job_query(&mut self, what: &str, text: &str, declared_types: &[Type]) -> Result<Arc<Statement>> {
         self.needs_job = true;
         let query = self.nested_query(text, declared_types, false)?;
@@ -350,7 +352,8 @@ impl Preparer<'_> {
         Ok(Some((Action::Write { template, table }, parameters, None)))
     }
 
-    /// The plain table whose name is at the cursor, if it names one.
+    /// Resolves the name at the cursor to a plain table. Returns `None` if it is not the name of a plain
+    /// table.
     fn plain_table(&mut self, mut cursor: Cursor<'_, '_>) -> Option<TableName> {
         let mut parts = Vec::new();
         while parts.is_empty() || cursor.take(&["."]) {
@@ -454,26 +457,27 @@ impl Preparer<'_> {
         }
     }
 
-    /// The template of a statement that is not a query; `None` if it is Flink SQL as it stands.
+    /// Builds the template of a statement that is not a query. Returns `None` if the statement is already
+    /// Flink SQL and needs no rewriting.
     fn template(
         &mut self,
         text: &str,
         tokens: &[Token<'_>],
         declared_types: &[Type],
     ) -> Result<Option<Template>> {
-        let has = |word: &str| tokens.iter().take(5).any(|token| token.is(word));
+        let has_leading_word = |word: &str| tokens.iter().take(5).any(|token| token.is(word));
         let mut cursor = Cursor(tokens);
         let is_insert = cursor.take(&["insert"]);
         let is_explain = cursor.take(&["explain"]);
-        let is_view = !is_insert && has("view");
+        let is_view = !is_insert && has_leading_word("view");
 
         let is_postgres = match is_insert {
             true => !has_flink_syntax(tokens) && has_postgres_syntax(tokens),
             false => {
                 is_view
                     || is_explain && is_query(cursor)
-                    || has("create") && has("table") && !has("materialized") && is_postgres_table(tokens)
-                    || has("drop") && has("table") && !has_flink_syntax(tokens)
+                    || has_leading_word("create") && has_leading_word("table") && !has_leading_word("materialized") && is_postgres_table(tokens)
+                    || has_leading_word("drop") && has_leading_word("table") && !has_flink_syntax(tokens)
                     || tokens.iter().any(|token| token.kind == TokenKind::Quoted)
             }
         };
@@ -489,7 +493,7 @@ impl Preparer<'_> {
         let inferred = self.inferred_parameters(&template.substitute_parameters(&[])?)?;
         if inferred.is_none()
             && !is_insert
-            && !has("materialized")
+            && !has_leading_word("materialized")
             && self.inferred_parameters(text)?.is_some()
         {
             return Ok(None);
@@ -558,8 +562,8 @@ fn is_query(mut cursor: Cursor<'_, '_>) -> bool {
     cursor.any(&["select", "with", "values", "table", "("]).is_some()
 }
 
-/// Whether a CREATE TABLE is in the PostgreSQL dialect. A statement with both `WITH` options and a query is
-/// Flink SQL, like an INSERT into such a table.
+/// Whether a CREATE TABLE is in the PostgreSQL dialect. A statement with both `WITH` options and a query
+/// counts as Flink SQL, because an INSERT into such a table is Flink SQL too.
 fn is_postgres_table(tokens: &[Token<'_>]) -> bool {
     let has_options = tokens.windows(2).any(|pair| pair[0].is("with") && pair[1].is("("));
     let has_query = tokens.iter().any(|token| token.is("select") || token.is("values"));

@@ -30,31 +30,31 @@ pub(crate) struct SubscribeOptions {
 }
 
 /// Parses what follows the keyword SUBSCRIBE in `text`. Returns the query and the options.
-pub(crate) fn parse(text: &str, c: &mut Cursor<'_, '_>) -> Result<(String, SubscribeOptions)> {
-    c.take(&["to"]);
-    let query = match c.parenthesized(text) {
+pub(crate) fn parse(text: &str, cursor: &mut Cursor<'_, '_>) -> Result<(String, SubscribeOptions)> {
+    cursor.take(&["to"]);
+    let query = match cursor.parenthesized(text) {
         Some(query) => query.to_owned(),
-        None => format!("SELECT * FROM {}", c.qualified_name(text).ok_or_else(|| c.unexpected())?),
+        None => format!("SELECT * FROM {}", cursor.qualified_name(text).ok_or_else(|| cursor.unexpected())?),
     };
     let mut options = SubscribeOptions::default();
-    let mut has_more = c.take(&["with", "("]);
+    let mut has_more = cursor.take(&["with", "("]);
     while has_more {
-        let name = c.any(&["progress", "snapshot"]).ok_or_else(|| c.unexpected())?;
-        c.take(&["="]);
-        match (name, c.boolean().unwrap_or(true)) {
+        let name = cursor.any(&["progress", "snapshot"]).ok_or_else(|| cursor.unexpected())?;
+        cursor.take(&["="]);
+        match (name, cursor.boolean().unwrap_or(true)) {
             ("progress", is_on) => options.has_progress = is_on,
             (_, true) => {}
             (_, false) => return Err(unsupported("SUBSCRIBE without the initial snapshot")),
         }
-        has_more = c.take(&[","]);
-        if !has_more && !c.take(&[")"]) {
-            return Err(c.unexpected());
+        has_more = cursor.take(&[","]);
+        if !has_more && !cursor.take(&[")"]) {
+            return Err(cursor.unexpected());
         }
     }
-    if c.any(&["envelope", "within", "as", "up"]).is_some() {
+    if cursor.any(&["envelope", "within", "as", "up"]).is_some() {
         return Err(unsupported("SUBSCRIBE with ENVELOPE, WITHIN TIMESTAMP, AS OF or UP TO"));
     }
-    if c.0.is_empty() { Ok((query, options)) } else { Err(c.unexpected()) }
+    if cursor.0.is_empty() { Ok((query, options)) } else { Err(cursor.unexpected()) }
 }
 
 impl SubscribeOptions {
@@ -75,7 +75,7 @@ pub(crate) struct Subscription {
     query: RunningQuery,
     options: SubscribeOptions,
     /// The number of the query's columns.
-    width: usize,
+    query_column_count: usize,
     schema: SchemaRef,
     timestamp: i128,
     last_progress: Instant,
@@ -84,10 +84,10 @@ pub(crate) struct Subscription {
 impl Subscription {
     /// Wraps a query with these nullable `fields`, and prepends the leading columns to them.
     pub(crate) fn new(query: RunningQuery, options: SubscribeOptions, fields: &mut Vec<Field>) -> Self {
-        let width = fields.len();
+        let query_column_count = fields.len();
         *fields = [options.leading_fields(), std::mem::take(fields)].concat();
         let schema = to_arrow_schema(fields);
-        Self { query, options, width, schema, timestamp: 0, last_progress: Instant::now() }
+        Self { query, options, query_column_count, schema, timestamp: 0, last_progress: Instant::now() }
     }
 
     pub(crate) fn poll(&mut self, wait: Duration) -> Result<Poll> {
@@ -101,7 +101,7 @@ impl Subscription {
     }
 
     fn changes(&mut self, batch: &RecordBatch) -> Result<RecordBatch> {
-        let (columns, kinds) = batch.columns().split_at(self.width);
+        let (columns, kinds) = batch.columns().split_at(self.query_column_count);
         let diffs = match kinds.first().and_then(|kinds| kinds.as_primitive_opt::<Int8Type>()) {
             Some(kinds) => kinds.unary(|kind| if matches!(kind, INSERT | UPDATE_AFTER) { 1 } else { -1 }),
             None => Int64Array::from_value(1, batch.num_rows()),
@@ -111,7 +111,7 @@ impl Subscription {
 
     fn progress(&mut self) -> Result<RecordBatch> {
         (self.last_progress, self.timestamp) = (Instant::now(), self.timestamp + 1);
-        let own = self.schema.fields().iter().skip(self.schema.fields().len() - self.width);
+        let own = self.schema.fields().iter().skip(self.schema.fields().len() - self.query_column_count);
         let nulls = own.map(|field| new_null_array(field.data_type(), 1)).collect();
         self.with_leading_columns(true, Int64Array::new_null(1), nulls)
     }

@@ -14,7 +14,7 @@ use streamkeeper_types::schema::Field;
 
 use crate::values::{modifier, type_of};
 
-pub(crate) const PUBLIC: &str = "public";
+pub(crate) const PUBLIC_SCHEMA: &str = "public";
 
 /// A table or a view.
 #[derive(Debug)]
@@ -45,7 +45,7 @@ impl Tables {
         let all = session.databases();
         // If a database is actually named `public`, it retains that name.
         let schema = |database: &str| {
-            if database == DEFAULT_DATABASE && !all.contains_key(PUBLIC) { PUBLIC } else { database }
+            if database == DEFAULT_DATABASE && !all.contains_key(PUBLIC_SCHEMA) { PUBLIC_SCHEMA } else { database }
                 .to_owned()
         };
         let databases: BTreeMap<String, String> = all
@@ -90,7 +90,7 @@ impl Tables {
 
     /// Maps a database name to its schema.
     pub(crate) fn schema<'a>(&self, database: &'a str) -> &'a str {
-        if self.database(PUBLIC) == Some(database) { PUBLIC } else { database }
+        if self.database(PUBLIC_SCHEMA) == Some(database) { PUBLIC_SCHEMA } else { database }
     }
 
     /// The tables with this name in all databases, ignoring case.

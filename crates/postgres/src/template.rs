@@ -114,8 +114,8 @@ impl Template {
 }
 
 impl SessionValues<'_> {
-    /// Rewrites each session function in `text` to take its value as an argument, which preserves the name of
-    /// its result column.
+    /// Rewrites each session function in `text`, such as `current_user`, to a call that takes the function's
+    /// value as an argument. Unlike a plain literal, the call preserves the name of the result column.
     pub(crate) fn fill(&self, text: &str, tokens: &[Token<'_>]) -> String {
         let mut filled = String::with_capacity(text.len());
         let mut end = 0;

@@ -17,8 +17,9 @@ use crate::error::Error;
 /// The output buffer is flushed when it reaches this size.
 const FLUSH_THRESHOLD_BYTES: usize = 32 << 10;
 
-/// A frame of up to this multiple of its size limit is skipped, and the session continues.
-const MAX_SKIPPED_FACTOR: usize = 32;
+/// An oversized message is skipped if it is at most this many times the size limit. The session then
+/// continues.
+const MAX_OVERSIZE_FACTOR: usize = 32;
 
 /// A socket with an optional overall deadline, which applies however slowly the client sends.
 pub(crate) struct Socket {
@@ -111,7 +112,7 @@ impl MessageStream {
         let [kind, length @ ..] = head;
         let length = (u32::from_be_bytes(length) as usize)
             .checked_sub(4)
-            .filter(|length| *length <= MAX_SKIPPED_FACTOR * limit)
+            .filter(|length| *length <= MAX_OVERSIZE_FACTOR * limit)
             .ok_or_else(|| malformed("invalid message length"))?;
         if length > limit {
             io::copy(&mut self.stream.by_ref().take(length as u64), &mut io::sink())?;

@@ -35,7 +35,7 @@ pub(crate) struct DecodedBatch {
 struct RecordScan {
     length: usize,
     is_quoted: bool,
-    /// The previous byte escapes the next one.
+    /// Whether the next byte is escaped by the previous one.
     is_escaped: bool,
     line_breaks: u64,
 }
@@ -49,7 +49,7 @@ pub(crate) struct CopyDecoder {
     scan: RecordScan,
     /// The line on which the current record starts.
     line: u64,
-    /// The previous record has ended with a carriage return, which a line feed may follow.
+    /// Whether the previous record ended with a carriage return. If so, a following line feed is skipped.
     skips_line_feed: bool,
     is_at_start: bool,
     has_ended: bool,
@@ -101,12 +101,12 @@ impl CopyDecoder {
             }
         }
 
-        let kept = if self.has_ended { 0 } else { rest.len() };
-        if kept > MAX_RECORD_BYTES {
+        let retained_bytes = if self.has_ended { 0 } else { rest.len() };
+        if retained_bytes > MAX_RECORD_BYTES {
             let message = format!("the row exceeds {MAX_RECORD_BYTES} bytes; a quote may be left open");
             return Err(at_line(self.line, error("54000", message)));
         }
-        pending.drain(..pending.len() - kept);
+        pending.drain(..pending.len() - retained_bytes);
         self.pending = pending;
         Ok(std::mem::take(&mut self.batches))
     }
@@ -268,7 +268,8 @@ impl CopyDecoder {
     }
 }
 
-/// Takes a field of the binary format, whose value is `None` for NULL. Returns `None` if it is incomplete.
+/// Reads one field of the binary format. Returns `None` if the field is incomplete, and `Some(None)` for
+/// NULL.
 fn binary_field<'a>(data: &mut &'a [u8]) -> Option<Option<&'a [u8]>> {
     let (length, rest) = data.split_first_chunk()?;
     *data = rest;
@@ -351,7 +352,7 @@ mod tests {
 
     fn command(text: &str) -> CopyCommand {
         let tokens: Vec<_> = lexer::tokens(text).collect();
-        parse(text, &mut Cursor(&tokens)).expect("a valid command")
+        parse(text, &mut Cursor(&tokens)).expect("command should parse")
     }
 
     fn decode(options: &str, data: &[u8], chunk: usize) -> Result<Vec<Row>> {
@@ -401,7 +402,7 @@ mod tests {
             r"(FORMAT csv, QUOTE '''', ESCAPE '\')",
         ] {
             let encoder =
-                command(&format!("t TO STDOUT {options}")).encoder(&columns).expect("valid options");
+                command(&format!("t TO STDOUT {options}")).encoder(&columns).expect("options should be valid");
             let mut data = encoder.header_line(&columns).unwrap_or_default();
             for (at, row) in rows.iter().enumerate() {
                 let mut fields = Vec::new();

@@ -18,9 +18,10 @@ use crate::settings::Settings;
 use crate::statement::{Statement, on_planner_thread};
 use crate::tables::Tables;
 
-/// The steps and bytes that a query may use without a permit.
-const ALLOWANCE_STEPS: usize = 500_000;
-const ALLOWANCE_BYTES: usize = 4 << 20;
+/// The number of evaluation steps that a catalog query may take without a permit.
+const MAX_STEPS_WITHOUT_PERMIT: usize = 500_000;
+/// The memory that a catalog query may use without a permit.
+const MAX_BYTES_WITHOUT_PERMIT: usize = 4 << 20;
 
 /// Stack size of the thread that runs an admitted query. It suffices for the deepest plan.
 const STACK_BYTES: usize = 48 << 20;
@@ -83,17 +84,17 @@ impl catalog::Session for CatalogQueryContext<'_> {
         self.client.interrupt.check()?;
         let mut memory = self.memory.borrow_mut();
         let Some(memory) = &mut *memory else {
-            if steps <= ALLOWANCE_STEPS && bytes <= ALLOWANCE_BYTES {
+            if steps <= MAX_STEPS_WITHOUT_PERMIT && bytes <= MAX_BYTES_WITHOUT_PERMIT {
                 return Ok(());
             }
             self.exceeds_allowance.set(true);
             return Err(error("XX000", "the query needs a permit"));
         };
-        if memory.is_too_large(bytes) && bytes > ALLOWANCE_BYTES {
+        if memory.is_too_large(bytes) && bytes > MAX_BYTES_WITHOUT_PERMIT {
             let message = format!(
                 "out of memory: the catalog query needs more than its share of {} MiB of \
                  taskmanager.memory.managed.size; select fewer objects, or retry later",
-                memory.part().max(ALLOWANCE_BYTES) >> 20
+                memory.part().max(MAX_BYTES_WITHOUT_PERMIT) >> 20
             );
             return Err(error("53200", message));
         }

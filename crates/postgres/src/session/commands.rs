@@ -17,8 +17,9 @@ use crate::settings::{SEARCH_PATH, Settings, TIME_ZONE, zone_value};
 use crate::statement::Action;
 use crate::wire::MessageStream;
 
-/// Maximum number of savepoints that a transaction remembers, and the significant length of their names.
+/// Maximum number of savepoints that a transaction retains.
 const MAX_SAVEPOINTS: usize = 1000;
+/// The number of significant characters in a savepoint's name.
 const MAX_NAME_CHARS: usize = 63;
 
 impl Session {
@@ -171,8 +172,8 @@ impl Session {
         Ok(())
     }
 
-    /// Removes the savepoints after the named one, and returns the write revision that it recorded. `None` if
-    /// there is no such savepoint.
+    /// Removes the savepoints that were set after the savepoint `name`. Returns the write revision of `name`,
+    /// or `None` if there is no such savepoint.
     fn truncate_savepoints_after(&mut self, what: &str, name: &str) -> Result<Option<u64>> {
         let name: String = name.chars().take(MAX_NAME_CHARS).collect();
         let savepoints = &mut self.require_transaction(what)?.savepoints;

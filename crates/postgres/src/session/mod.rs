@@ -33,10 +33,10 @@ use crate::settings::Settings;
 use crate::statement::{Action, Preparer, Statement};
 use crate::wire::MessageStream;
 
-/// Maximum number and total bytes of a session's prepared statements. Portals and cursors have a limit of the
-/// same form.
-const MAX_STATEMENTS: (usize, usize) = (10_000, 8 << 20);
-const MAX_PORTALS: (usize, usize) = (64, 8 << 20);
+/// The maximum number and total size in bytes of a session's prepared statements.
+const PREPARED_STATEMENT_LIMITS: (usize, usize) = (10_000, 8 << 20);
+/// The maximum number and total size in bytes of a session's portals and cursors.
+const PORTAL_LIMITS: (usize, usize) = (64, 8 << 20);
 
 /// A prepared statement with bound parameter values. A cursor is a portal too.
 pub(crate) struct Portal {
@@ -68,7 +68,8 @@ impl Portal {
 struct Transaction {
     /// The settings at the start of the transaction.
     settings_at_start: Settings,
-    /// The names set by SET LOCAL, which are restored on commit too.
+    /// The names of the settings that SET LOCAL has changed. These settings are restored on commit as well as
+    /// on rollback.
     local_settings: Vec<String>,
     has_failed: bool,
     /// Whether the transaction has made changes that ROLLBACK cannot undo.
@@ -83,7 +84,7 @@ pub(crate) enum ExecuteOutcome {
     Empty,
     /// The statement has completed, with this command tag.
     Complete(String),
-    /// There may be more rows.
+    /// The row limit was reached, and the portal may have more rows.
     Suspended,
 }
 
@@ -265,8 +266,8 @@ impl Session {
 
     fn store_statement(&mut self, name: String, statement: Arc<Statement>) -> Result<()> {
         let bytes = self.statement_bytes + name.len() + statement.bytes();
-        if self.statements.len() >= MAX_STATEMENTS.0 || bytes > MAX_STATEMENTS.1 {
-            return Err(limit_error("prepared statements", MAX_STATEMENTS));
+        if self.statements.len() >= PREPARED_STATEMENT_LIMITS.0 || bytes > PREPARED_STATEMENT_LIMITS.1 {
+            return Err(limit_error("prepared statements", PREPARED_STATEMENT_LIMITS));
         }
         self.statement_bytes = bytes;
         self.statements.insert(name, statement);
@@ -309,7 +310,8 @@ impl Session {
         } else if self.portals.contains_key(&name) {
             return Err(error("42P03", format!("cursor \"{name}\" already exists")));
         }
-        // The unnamed portal is exempt from the limit, because the client needs it to close the others.
+        // The unnamed portal is exempt from the limit, because the client needs it to run the CLOSE
+        // statements that free other portals.
         let bytes = || {
             self.portals
                 .iter()
@@ -317,8 +319,8 @@ impl Session {
                 .map(|(name, portal)| name.len() + portal.bytes())
                 .sum::<usize>()
         };
-        if !name.is_empty() && (self.portals.len() >= MAX_PORTALS.0 || bytes() > MAX_PORTALS.1) {
-            return Err(limit_error("cursors and portals", MAX_PORTALS));
+        if !name.is_empty() && (self.portals.len() >= PORTAL_LIMITS.0 || bytes() > PORTAL_LIMITS.1) {
+            return Err(limit_error("cursors and portals", PORTAL_LIMITS));
         }
         self.portals.insert(name, portal);
         Ok(())
@@ -408,7 +410,7 @@ impl Session {
         Ok(outcome)
     }
 
-    /// Executes a statement in the engine, with a permit while it is planned.
+    /// Executes a statement in the engine. A planner permit is held while the statement is planned.
     fn run_statement(&mut self, text: &str) -> Result<StatementOutput> {
         let interrupt = &self.client.interrupt;
         let planner = Cell::new(Some(self.shared.admission.planners.take(interrupt)?));
@@ -450,8 +452,8 @@ impl Session {
         Ok(ExecuteOutcome::Complete(tag))
     }
 
-    /// Returns a notice if the statement stores a query as Flink SQL, and that query could return different
-    /// results as a PostgreSQL SELECT.
+    /// Returns a notice if the statement stores a query whose result may differ between Flink SQL and
+    /// PostgreSQL. The query is stored as Flink SQL.
     fn dialect_notice(&mut self, text: &str, tag: &str) -> Result<Option<String>> {
         let mut notice = None;
         if ["CREATE", "ALTER", "INSERT"].iter().any(|verb| tag.starts_with(verb))

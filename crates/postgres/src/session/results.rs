@@ -69,7 +69,7 @@ impl Session {
         }
     }
 
-    /// Starts a statement whose rows depend on the user's role, and records that role.
+    /// Starts a statement whose rows depend on the user's role, and records that role in the result.
     fn start_with_role(&mut self, start: impl FnOnce(&mut Self) -> Result<Rows>) -> Result<Rows> {
         let before = self.client.interrupt.role()?;
         let mut rows = start(self)?;
@@ -97,7 +97,7 @@ impl Session {
         let lines = options.render(lines.iter().filter_map(|line| line.first()?.as_deref()));
         let lines: Vec<_> = lines.into_iter().map(|line| vec![Some(line)]).collect();
         let mut rows = Rows::from_texts(&[options.column().name], &lines)?;
-        if options.analyzes {
+        if options.is_analyze {
             rows.notices.push("ANALYZE is ignored: the query was not run".to_owned());
         }
         Ok(rows)

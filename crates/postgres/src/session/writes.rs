@@ -75,8 +75,8 @@ impl Session {
         self.engine.session().read_within(&self.writes);
     }
 
-    /// Outside a transaction block, commits the pending writes, unless the `next` statement writes to the
-    /// same table.
+    /// Commits the pending writes of an implicit transaction, unless the `next` statement writes to the same
+    /// table. Does nothing in a transaction block.
     pub(crate) fn commit_implicitly(&mut self, next: Option<&Statement>) -> Result<()> {
         let target = match next.map(|statement| &statement.action) {
             Some(Action::Write { table, .. }) => table.clone(),

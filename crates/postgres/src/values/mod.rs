@@ -141,7 +141,7 @@ pub(crate) fn with_length(out: &mut Vec<u8>, extra_length: usize, write: impl Fn
     out[start..start + 4].copy_from_slice(&length.to_be_bytes());
 }
 
-/// Parses an integer of 64 bits. `data_type` is named in an error.
+/// Parses a 64-bit integer. `data_type` is the type that an error message names.
 pub(crate) fn integer(text: &str, data_type: Type) -> Result<i64, Error> {
     let name = data_type.name();
     let invalid = |_| error("22P02", format!("invalid input syntax for type {name}: \"{text}\""));

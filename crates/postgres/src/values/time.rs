@@ -8,7 +8,7 @@ use super::DAY_MICROS;
 
 const DAYS_BEFORE_1970: i64 = 719_163;
 
-/// Appends to a vector, which cannot fail.
+/// Appends formatted text to a byte vector. Writing to a vector cannot fail.
 macro_rules! put {
     ($out:expr, $($format:tt)*) => {{ let _ = write!($out, $($format)*); }};
 }

@@ -237,17 +237,17 @@ pub(super) fn quote_element(start: usize, out: &mut Vec<u8>) {
     }
 }
 
-/// Writes the shortest text that round-trips. Scientific notation is used below 1e-4, and from `large`
+/// Writes the shortest text that round-trips. Scientific notation is used below 1e-4, and from `scientific_threshold`
 /// upward.
 fn write_float<F: Into<f64> + Copy + std::fmt::Display + std::fmt::LowerExp>(
     number: F,
-    large: f64,
+    scientific_threshold: f64,
     out: &mut Vec<u8>,
 ) {
     let wide: f64 = number.into();
     if wide.is_infinite() {
         out.extend(if wide < 0.0 { "-Infinity" } else { "Infinity" }.as_bytes());
-    } else if wide.is_nan() || wide == 0.0 || (f64::from(1e-4f32)..large).contains(&wide.abs()) {
+    } else if wide.is_nan() || wide == 0.0 || (f64::from(1e-4f32)..scientific_threshold).contains(&wide.abs()) {
         put!(out, "{number}");
     } else {
         put!(out, "{number:e}");

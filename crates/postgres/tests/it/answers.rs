@@ -24,7 +24,7 @@ fn column_names_rows_and_errors_match_postgresql() {
         actual.drain(..actual.iter().position(|line| line.starts_with("ERROR")).unwrap_or(0));
         let are_same = actual.len() == expected.lines().count()
             && actual.iter().zip(expected.lines()).all(|(one, other)| rows_match(one, other));
-        assert!(are_same, "{query}\n{}\nin the place of\n{expected}", actual.join("\n"));
+        assert!(are_same, "{query}\n{}\ninstead of\n{expected}", actual.join("\n"));
         count += 1;
     }
     assert!(count > 50);

@@ -69,13 +69,13 @@ fn binary_values_round_trip() {
         client.execute("", &[Some(&bytes[..bytes.len() - 1])], true, 0);
         assert!(
             client.sync()[0].starts_with("ERROR 22") || *data_type == "bytea",
-            "{data_type} that is cut short"
+            "a truncated {data_type} should be rejected"
         );
     }
 }
 
 #[test]
-fn rows_are_fetched_in_parts_and_an_error_aborts_only_the_transaction() {
+fn portal_fetches_rows_in_batches_and_an_error_aborts_only_the_transaction() {
     let server = server(1, 4);
     let mut client = Client::new(&server);
 
@@ -123,7 +123,7 @@ fn statement_is_aborted_by_a_cancel_request_or_a_timeout() {
         }
         assert_eq!(waiting.join().unwrap(), ["max", "ERROR 57014"]);
     });
-    assert_eq!(client.query("SELECT count(*) FROM things"), ["count", "5"], "its place is free");
+    assert_eq!(client.query("SELECT count(*) FROM things"), ["count", "5"], "the cancelled query should release its permit");
 }
 
 #[test]

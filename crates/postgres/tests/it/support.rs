@@ -178,7 +178,8 @@ impl Client {
         self.send(b'P', format!("{name}\0{text}\0\0\0").as_bytes());
     }
 
-    /// Binds, describes and executes; values and results are all text or all binary.
+    /// Sends Bind, Describe and Execute for a prepared statement. `is_binary` selects the format of all
+    /// parameters and results.
     pub(crate) fn execute(&mut self, name: &str, values: &[Option<&[u8]>], is_binary: bool, max_rows: u32) {
         let mut body =
             [format!("\0{name}\0").as_bytes(), &[0, 1, 0, is_binary.into(), 0, values.len() as u8]].concat();
