@@ -21,14 +21,13 @@ const FIRST_ROW_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long to wait for outstanding rows and responses after the measurement window.
 pub(super) const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long files may take to be committed at full load, when barriers queue behind rows.
+/// How long the file sink may take to commit at full load, when checkpoint barriers queue behind rows.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Target number of sampled rows per second.
 const SAMPLES_PER_S: f64 = 1000.0;
 
-/// One in this many rows is sampled when the rate is unknown. It is prime, so that all subtasks get their
-/// share.
+/// The sampling interval, in rows, when the rate is unknown. It is prime, so that every subtask is sampled.
 const UNTHROTTLED_SAMPLE_STRIDE: u64 = 1009;
 
 /// The parameters of a benchmark run.
@@ -41,7 +40,7 @@ pub(super) struct BenchParameters {
     /// How many seconds to keep measuring after the last fault has ended.
     pub(super) margin_s: f64,
     /// The rate, in rows per second, of the job whose output is verified.
-    pub(super) check_per_s: u64,
+    pub(super) verified_job_rows_per_s: u64,
     pub(super) parallelism: u16,
     /// The user's configuration entries for processes and jobs.
     pub(super) keys: Vec<String>,
@@ -130,7 +129,7 @@ impl Bench {
         Ok(job)
     }
 
-    /// Submits a load and waits until its first row is at the sink.
+    /// Submits a load job, and waits until its first row reaches the sink.
     pub(super) fn start_load(&mut self, name: &str, per_s: Option<u64>) -> Result<RunningLoad, Failure> {
         let subtasks = u64::from(self.parameters.parallelism);
         let sample_stride = per_s.map_or(UNTHROTTLED_SAMPLE_STRIDE, |per_s| {
@@ -162,7 +161,7 @@ impl Bench {
         Ok(RunningLoad { name: name.to_owned(), job, per_s, sample_stride, _poller: poller })
     }
 
-    /// Cancels a load job and returns its arrivals.
+    /// Cancels a load job, and returns the sampled rows that reached the sink.
     pub(super) fn stop_load(&mut self, load: RunningLoad) -> Result<Arrivals, Failure> {
         let arrivals = self.arrival_log.take(&load.name);
         // Retry, because there may be no leader at the moment.
@@ -221,10 +220,10 @@ impl Bench {
 
     /// Waits until all of a window's rows are committed. A commit covers all subtasks, so it suffices that
     /// one row scheduled after the window has arrived.
-    fn is_committed(&self, load: &RunningLoad, window: MeasurementWindow) -> Result<bool, Failure> {
+    fn wait_until_committed(&self, load: &RunningLoad, window: MeasurementWindow) -> Result<bool, Failure> {
         let found = self.progress.poll_until(COMMIT_TIMEOUT, || {
-            let later = |arrivals: &Arrivals| arrivals.iter().any(|arrival| arrival.due_ms >= window.to_ms);
-            Ok(self.arrival_log.with_arrivals(&load.name, later).then_some(()))
+            let has_later_arrival = |arrivals: &Arrivals| arrivals.iter().any(|arrival| arrival.due_ms >= window.to_ms);
+            Ok(self.arrival_log.with_arrivals(&load.name, has_later_arrival).then_some(()))
         })?;
         Ok(found.is_some())
     }
@@ -234,7 +233,7 @@ impl Bench {
         self.progress.set_stage("rows: maximum throughput");
         let load = self.start_load("rows-max", None)?;
         let (window, cpu) = self.measure_window()?;
-        if !self.uses_print_sink() && !self.is_committed(&load, window)? {
+        if !self.uses_print_sink() && !self.wait_until_committed(&load, window)? {
             return Err(Failure::job(format!(
                 "the load job completed no checkpoint within {} s after the measurement window, so \
                  its rows were not committed",

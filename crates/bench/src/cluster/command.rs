@@ -28,7 +28,7 @@ const STARTUP_TIMEOUT: Duration = Duration::from_secs(30);
 /// Duration of the steady-load phase when there are no faults.
 const FAULT_FREE_DURATION_S: u64 = 30;
 
-const PLAN_QUICK: &str = include_str!("plan-quick.txt");
+const QUICK_PLAN: &str = include_str!("plan-quick.txt");
 
 /// The arguments of `streamkeeper bench cluster`.
 #[derive(Args, Debug)]
@@ -142,7 +142,7 @@ fn fault_plan(args: &ClusterBenchArgs) -> Result<Vec<ScheduledFault>, Failure> {
         return Ok(Vec::new());
     }
     let Some(path) = &args.plan else {
-        let built_in = if args.quick { PLAN_QUICK } else { plan::BUILT_IN };
+        let built_in = if args.quick { QUICK_PLAN } else { plan::DEFAULT_PLAN };
         return plan::parse(built_in)
             .map_err(|reason| Failure::usage(format!("the built-in plan, {reason}")));
     };
@@ -162,7 +162,7 @@ fn bench_parameters(args: &ClusterBenchArgs) -> BenchParameters {
         measured: Duration::from_secs(measured),
         shares,
         margin_s,
-        check_per_s: 2000,
+        verified_job_rows_per_s: 2000,
         parallelism: args.parallelism,
         keys: args.set.clone(),
     }

@@ -9,15 +9,17 @@ use super::report::{Report, VERSION, WorkloadResult};
 /// A difference is significant if it exceeds the noise of both runs by this factor.
 const NOISE_FACTOR: f64 = 2.0;
 
-/// If the slices of a run vary by this share of their mean, no conclusion is drawn.
+/// The noise limit, as a fraction of the mean. A measurement that varies this much within a run is
+/// inconclusive.
 const MAX_RELATIVE_NOISE: f64 = 0.5;
 
 /// The result of comparing this run with the previous one.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) enum Comparison {
     /// No comparison is possible, for this reason.
-    None(String),
-    Lines(Vec<String>, Vec<Difference>),
+    Skipped(String),
+    /// Remarks on the runs' environments, and the difference in each measurement.
+    Compared(Vec<String>, Vec<Difference>),
 }
 
 /// One measurement in the previous and in the current run.
@@ -40,13 +42,13 @@ impl Difference {
     }
 }
 
-/// Compares with the previous run's report. `last` is `Ok(None)` if there is none, and an error if it is
-/// unreadable.
+/// Compares this run's report with the previous one. `last` is `Ok(None)` if there is no previous report, and
+/// an error if that report is unreadable.
 pub(super) fn compare(now: &Report, last: Result<Option<&str>, String>) -> Comparison {
     let text = match last {
-        Ok(None) => return Comparison::None("there is no earlier run in the output directory".into()),
+        Ok(None) => return Comparison::Skipped("there is no earlier run in the output directory".into()),
         Ok(Some(text)) => text,
-        Err(reason) => return Comparison::None(format!("cannot read the last run's report: {reason}")),
+        Err(reason) => return Comparison::Skipped(format!("cannot read the last run's report: {reason}")),
     };
 
     let version =
@@ -54,17 +56,17 @@ pub(super) fn compare(now: &Report, last: Result<Option<&str>, String>) -> Compa
     if version != Some(u64::from(VERSION)) {
         let described =
             version.map_or_else(|| "no version".to_owned(), |version| format!("version {version}"));
-        return Comparison::None(format!("the last run's report has {described}, not version {VERSION}"));
+        return Comparison::Skipped(format!("the last run's report has {described}, not version {VERSION}"));
     }
     let before: Report = match serde_json::from_str(text) {
         Ok(before) => before,
-        Err(reason) => return Comparison::None(format!("cannot read the last run's report: {reason}")),
+        Err(reason) => return Comparison::Skipped(format!("cannot read the last run's report: {reason}")),
     };
 
     let changed = changed_settings(&before, now);
     if !changed.is_empty() {
         let changed = changed.join("; ");
-        return Comparison::None(format!(
+        return Comparison::Skipped(format!(
             "the last run (started {}) had different settings: {changed}",
             before.began
         ));
@@ -72,10 +74,10 @@ pub(super) fn compare(now: &Report, last: Result<Option<&str>, String>) -> Compa
 
     let mut differences = compare_results(&before, now);
     if before.environment.background_cpu_percent().or(now.environment.background_cpu_percent()).is_some() {
-        let doubtful = differences.iter_mut().filter(|difference| difference.is_significant);
-        doubtful.for_each(|difference| difference.remark.push_str(", but the machine was shared"));
+        let significant = differences.iter_mut().filter(|difference| difference.is_significant);
+        significant.for_each(|difference| difference.remark.push_str(", but the machine was shared"));
     }
-    Comparison::Lines(environment_remarks(&before, now), differences)
+    Comparison::Compared(environment_remarks(&before, now), differences)
 }
 
 fn changed_settings(before: &Report, now: &Report) -> Vec<String> {
@@ -237,8 +239,8 @@ fn push_difference(
     let remark = if previous.value == current.value {
         "the same".to_owned()
     } else {
-        let better = (current.value > previous.value) == more_is_better;
-        let direction = if better { "better" } else { "worse" };
+        let is_better = (current.value > previous.value) == more_is_better;
+        let direction = if is_better { "better" } else { "worse" };
         match (previous.noise, current.noise) {
             (Some(a), Some(b)) if a.max(b) >= MAX_RELATIVE_NOISE => {
                 format!("inconclusive: it varied by ± {:.0} % within a run", a.max(b) * 100.0)
@@ -279,8 +281,8 @@ mod tests {
     fn incomparable_runs_report_the_reason() {
         let now = report();
         let reason = |comparison| match comparison {
-            Comparison::None(reason) => reason,
-            Comparison::Lines(..) => panic!("it was compared"),
+            Comparison::Skipped(reason) => reason,
+            Comparison::Compared(..) => panic!("the runs should not be comparable"),
         };
         assert!(reason(compare(&now, Ok(None))).contains("no earlier run"));
         assert!(reason(compare(&now, Err("it is a directory".into()))).contains("it is a directory"));
@@ -306,8 +308,8 @@ mod tests {
             set_maximum(&mut now, 1000.0, 0.05);
             set_maximum(&mut last, value, noise);
             match compare_reports(&now, &last) {
-                Comparison::Lines(_, lines) => lines[0].clone(),
-                Comparison::None(reason) => panic!("{reason}"),
+                Comparison::Compared(_, lines) => lines[0].clone(),
+                Comparison::Skipped(reason) => panic!("{reason}"),
             }
         };
 
@@ -328,8 +330,8 @@ mod tests {
         if let Some(workload) = &mut last.stream {
             workload.maximum.per_s.value *= 3.0;
         }
-        let Comparison::Lines(remarks, lines) = compare_reports(&now, &last) else {
-            panic!("it was not compared")
+        let Comparison::Compared(remarks, lines) = compare_reports(&now, &last) else {
+            panic!("the runs should be comparable")
         };
         assert!(
             remarks
@@ -344,8 +346,8 @@ mod tests {
         let now = report();
         let mut last = report();
         last.environment.build = "debug".into();
-        let Comparison::Lines(remarks, _) = compare_reports(&now, &last) else {
-            panic!("it was not compared")
+        let Comparison::Compared(remarks, _) = compare_reports(&now, &last) else {
+            panic!("the runs should be comparable")
         };
         assert!(remarks.iter().any(|remark| remark.contains("The build was debug")), "{remarks:?}");
     }

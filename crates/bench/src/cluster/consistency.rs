@@ -60,7 +60,8 @@ pub(super) enum ReplicaConsistency {
     OneServer,
     /// The servers could not be queried, for this reason.
     Unknown(String),
-    /// `zxids` counts the zxids that several servers reported, and `equal` those whose digests all match.
+    /// The digests were compared. `zxids` is the number of zxids that several servers reported. `equal` is
+    /// the number of those zxids at which all digests match.
     Compared { servers: usize, zxids: u64, equal: u64, percent: f64 },
 }
 
@@ -97,7 +98,7 @@ mod tests {
             RowConsistency { expected: 4, equal: 3, missing: 1, extra: 2, percent: 50.0 }
         );
         assert_eq!(compare("a", "").percent, 0.0);
-        assert_eq!(compare("", "").percent, 0.0, "nothing is no proof of anything");
+        assert_eq!(compare("", "").percent, 0.0, "empty output should not count as consistent");
     }
 
     #[test]

@@ -10,7 +10,7 @@ use super::consistency::{self, ReplicaConsistency};
 /// Timeout of a request to a server.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The version of the first server that reports one.
+/// Returns the ZooKeeper version of the first server that reports its version.
 pub(super) fn version(servers: &str) -> Option<String> {
     servers.split(',').find_map(|server| {
         let response = send_four_letter_word(server, "srvr").ok()?;
@@ -57,8 +57,8 @@ mod tests {
 
     #[test]
     fn servers_are_queried_for_version_and_digests() {
-        let keeper = Keeper::start(ServerOptions::default()).expect("a keeper");
-        let server = keeper.client_address().expect("an address").to_string();
+        let keeper = Keeper::start(ServerOptions::default()).expect("keeper should start");
+        let server = keeper.client_address().expect("keeper should have a client address").to_string();
         assert!(version(&server).is_some_and(|version| version.starts_with("3.9")), "{:?}", version(&server));
         assert_eq!(check_replicas(&server), ReplicaConsistency::OneServer);
         assert!(matches!(check_replicas(&format!("{server},{server}/x")), ReplicaConsistency::Unknown(_)));

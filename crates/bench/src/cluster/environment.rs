@@ -135,7 +135,7 @@ mod tests {
 
     #[test]
     fn cpu_usage_and_file_system_are_parsed_from_proc() {
-        let ticks = |text: &str| parse_cpu_ticks(text).expect("ticks");
+        let ticks = |text: &str| parse_cpu_ticks(text).expect("CPU ticks should parse");
         let before = ticks("cpu  100 0 50 800 50 0 0 0 0 0\ncpu0 1 2");
         let now = ticks("cpu  130 0 60 840 60 0 0 10 0 0\n");
         assert_eq!((now.busy_percent(&before), now.stolen_percent(&before)), (Some(50.0), Some(10.0)));
@@ -152,8 +152,8 @@ mod tests {
 
     #[test]
     fn probing_a_directory_leaves_it_unchanged() {
-        let directory = tempfile::tempdir().expect("a directory");
-        assert_eq!(fsync_latencies(directory.path()).expect("written").len(), FSYNC_SAMPLES);
-        assert_eq!(std::fs::read_dir(directory.path()).expect("a directory").count(), 0);
+        let directory = tempfile::tempdir().expect("temp dir should be created");
+        assert_eq!(fsync_latencies(directory.path()).expect("fsync latencies should be measured").len(), FSYNC_SAMPLES);
+        assert_eq!(std::fs::read_dir(directory.path()).expect("directory should be readable").count(), 0);
     }
 }

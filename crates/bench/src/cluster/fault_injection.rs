@@ -21,7 +21,7 @@ use super::sink::{committed_files, now_us};
 const LOAD_SHARE_PERCENT: f64 = 25.0;
 
 /// How long the verified job may take to finish after its input has ended.
-const CHECK_JOB_TIMEOUT: Duration = Duration::from_secs(60);
+const VERIFIED_JOB_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Maximum size of output that is compared.
 const MAX_OUTPUT_BYTES: u64 = 256 << 20;
@@ -33,7 +33,7 @@ enum FaultAction {
     Restart(usize, usize),
 }
 
-/// A killed leader whose successor is still awaited: the fault's index, the old epoch, and the time.
+/// A leader failover in progress: the fault's index, the killed leader's epoch, and the time of the kill.
 struct PendingFailover {
     event: usize,
     epoch: u64,
@@ -41,7 +41,7 @@ struct PendingFailover {
 }
 
 impl Bench {
-    /// Measures for the given number of seconds while the fault plan runs.
+    /// Runs the fault plan under a steady load, and measures the cluster for the given number of seconds.
     pub(super) fn run_fault_phase(
         &mut self,
         plan: &[ScheduledFault],
@@ -52,11 +52,11 @@ impl Bench {
         self.progress.set_stage(&format!("{seconds} s at {per_s} rows/s, with {} faults", plan.len()));
         let load = self.start_load("watched", Some(per_s))?;
 
-        let rows = self.parameters.check_per_s * (seconds + self.parameters.warm_up.as_secs());
+        let rows = self.parameters.verified_job_rows_per_s * (seconds + self.parameters.warm_up.as_secs());
         let output = self.directory.join("check");
         let check = self.submit(
             "check",
-            &jobs::check_script("check", rows, self.parameters.check_per_s, true, &output),
+            &jobs::verified_job_script("check", rows, self.parameters.verified_job_rows_per_s, true, &output),
         )?;
         self.progress.sleep(self.parameters.warm_up)?;
 
@@ -200,7 +200,7 @@ impl Bench {
         output: &Path,
     ) -> Result<Result<RowConsistency, String>, Failure> {
         self.progress.set_stage("comparing the output with an undisturbed run");
-        let ended = self.progress.poll_until(CHECK_JOB_TIMEOUT, || {
+        let ended = self.progress.poll_until(VERIFIED_JOB_TIMEOUT, || {
             let (state, error) = self.rest.state(job).unwrap_or_default();
             Ok(is_terminal_state(&state).then_some((state, error)))
         })?;
@@ -213,7 +213,7 @@ impl Bench {
             None => {
                 return Ok(Err(format!(
                     "the job had not finished {} s after the end of its input",
-                    CHECK_JOB_TIMEOUT.as_secs()
+                    VERIFIED_JOB_TIMEOUT.as_secs()
                 )));
             }
         }
@@ -221,7 +221,7 @@ impl Bench {
         let expected = self.directory.join("expected");
         let script = self.write_script(
             "expected",
-            &jobs::check_script("expected", rows, self.parameters.check_per_s, false, &expected),
+            &jobs::verified_job_script("expected", rows, self.parameters.verified_job_rows_per_s, false, &expected),
         )?;
         let reference_run = self_command()
             .map_err(Failure::job)?
@@ -313,14 +313,14 @@ mod tests {
 
     #[test]
     fn committed_rows_are_prefixed_with_their_table_name() {
-        let directory = tempfile::tempdir().expect("a directory");
+        let directory = tempfile::tempdir().expect("temp dir should be created");
         for (table, file, text) in
             [("a", "part-1", "1\n2\n"), ("b", "part-1", "1\n"), ("b", ".pending", "9\n")]
         {
-            std::fs::create_dir_all(directory.path().join(table)).expect("made");
-            std::fs::write(directory.path().join(table).join(file), text).expect("written");
+            std::fs::create_dir_all(directory.path().join(table)).expect("directory should be created");
+            std::fs::write(directory.path().join(table).join(file), text).expect("file should be written");
         }
-        let mut rows = read_committed_rows(directory.path()).expect("read");
+        let mut rows = read_committed_rows(directory.path()).expect("committed rows should be read");
         rows.sort();
         assert_eq!(rows, ["a: 1", "a: 2", "b: 1"]);
         assert!(read_committed_rows(&directory.path().join("c")).is_err());

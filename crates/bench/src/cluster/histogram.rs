@@ -7,7 +7,7 @@
 /// Number of buckets per power of two.
 const BUCKETS_PER_DOUBLING: u64 = 128;
 
-/// The highest value that is distinguished: 2^36 µs, or 19 hours.
+/// The highest latency that can be recorded: 2^36 µs, or 19 hours.
 const MAX_US: u64 = (1 << 36) - 1;
 
 /// A histogram of latencies in microseconds.
@@ -46,9 +46,9 @@ impl Histogram {
     /// The quantile at `share` (0 to 1), or `None` if there are too few values: 100 values have a p99, but no
     /// p99.9.
     pub(crate) fn quantile(&self, share: f64) -> Option<u64> {
-        let above = (1.0 - share) * self.total as f64;
+        let values_above = (1.0 - share) * self.total as f64;
         // Allow for floating-point rounding of `share`.
-        if self.total == 0 || above < 1.0 - 1e-6 {
+        if self.total == 0 || values_above < 1.0 - 1e-6 {
             return None;
         }
 
@@ -93,7 +93,7 @@ mod tests {
             let reported = bucket_upper_bound(bucket_index(us));
             assert!(
                 reported >= us && reported - us <= us / BUCKETS_PER_DOUBLING,
-                "{us} is told as {reported}"
+                "{us} is reported as {reported}"
             );
         }
         for index in 0..=bucket_index(MAX_US) {
@@ -102,7 +102,7 @@ mod tests {
             last = bucket_upper_bound(index);
         }
         assert_eq!(last, MAX_US);
-        assert!(bucket_index(MAX_US) < 4_000, "it stays small");
+        assert!(bucket_index(MAX_US) < 4_000, "the bucket count should stay small");
     }
 
     #[test]

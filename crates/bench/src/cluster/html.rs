@@ -62,16 +62,16 @@ mod tests {
     fn assert_golden(name: &str, actual: &str) {
         let path = format!("{}/src/cluster/golden/{name}", env!("CARGO_MANIFEST_DIR"));
         if std::env::var_os("UPDATE_EXPECT").is_some() {
-            std::fs::write(&path, actual).expect("writable");
+            std::fs::write(&path, actual).expect("file should be written");
         }
-        assert_eq!(actual, std::fs::read_to_string(&path).expect(&path), "UPDATE_EXPECT=1 renews {path}");
+        assert_eq!(actual, std::fs::read_to_string(&path).expect(&path), "set UPDATE_EXPECT=1 to regenerate {path}");
     }
 
     #[test]
     fn report_is_rendered_as_text_html_and_json() {
         let report = report();
         let sections =
-            sections(&report, &Comparison::None("there is no earlier run in the output directory".into()));
+            sections(&report, &Comparison::Skipped("there is no earlier run in the output directory".into()));
         assert_golden("report.txt", &text(&sections));
 
         let page = page("A <run>", &sections);
@@ -83,8 +83,8 @@ mod tests {
         let json = serde_json::to_string_pretty(&report).expect("JSON");
         assert_golden("report.json", &format!("{json}\n"));
         // The JSON round trip can change a number's last digit.
-        let read: super::super::report::Report = serde_json::from_str(&json).expect("a report");
-        let none = Comparison::None("there is no earlier run in the output directory".into());
+        let read: super::super::report::Report = serde_json::from_str(&json).expect("report should deserialize");
+        let none = Comparison::Skipped("there is no earlier run in the output directory".into());
         assert_eq!(text(&super::super::sections::sections(&read, &none)), text(&sections));
     }
 
@@ -107,7 +107,7 @@ mod tests {
         }
 
         let lines = text(&super::super::compare::compare(&report, Ok(Some(&last))));
-        let line = lines.lines().find(|line| line.contains("rows, maximum")).expect("a line");
+        let line = lines.lines().find(|line| line.contains("rows, maximum")).expect("line should be present");
         let words: Vec<&str> = line.split_whitespace().collect();
         assert_eq!(words[2..7], ["400,000", "800,000", "rows/s", "+100.0", "%"], "{line}");
         assert!(line.ends_with("better, above the noise"));
@@ -119,7 +119,7 @@ mod tests {
         (report.zookeeper, report.stream, report.faults, report.rows) = (None, None, None, None);
         report.processes.clear();
         report.environment.busy_percent = Some(55.0);
-        let text = text(&sections(&report, &Comparison::None("why".into())));
+        let text = text(&sections(&report, &Comparison::Skipped("why".into())));
         for expected in [
             "consistency   not measured",
             "Not compared: why.",

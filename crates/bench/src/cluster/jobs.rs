@@ -80,9 +80,9 @@ END;
     script
 }
 
-/// The script of the bounded job whose output is verified. It generates `rows` rows, at `per_s` rows per
-/// second of event time. If it is `paced`, that is also its rate in real time.
-pub(super) fn check_script(name: &str, rows: u64, per_s: u64, paced: bool, directory: &Path) -> String {
+/// The script of the bounded job whose output is verified. The job generates `rows` rows, at `per_s` rows per
+/// second of event time. If `paced` is true, the source is also throttled to that rate in real time.
+pub(super) fn verified_job_script(name: &str, rows: u64, per_s: u64, paced: bool, directory: &Path) -> String {
     let mut script = script_header(&format!("bench-{name}"));
     let pace = if paced {
         format!("'rows-per-second' = '{per_s}', 'open-loop' = 'true'")
@@ -166,8 +166,8 @@ mod tests {
             assert_eq!(job_count(&load_script("a", per_s, 7, Sink::Print)), 1);
             assert_eq!(job_count(&load_script("a", per_s, 7, Sink::Files(directory))), 1);
         }
-        assert_eq!(job_count(&check_script("a", 1000, 100, true, directory)), 1);
-        assert_eq!(job_count(&check_script("a", 1000, 100, false, directory)), 1);
+        assert_eq!(job_count(&verified_job_script("a", 1000, 100, true, directory)), 1);
+        assert_eq!(job_count(&verified_job_script("a", 1000, 100, false, directory)), 1);
     }
 
     #[test]

@@ -12,7 +12,7 @@ use super::schedule::{Arrivals, Schedule};
 pub(super) const PROBE_TIMEOUT_MS: i64 = 5_000;
 
 /// A measurement window is divided into this many slices, to estimate the noise.
-pub(super) const SLICES: usize = 5;
+pub(super) const SLICE_COUNT: usize = 5;
 
 /// A measured value, and its variation within the run.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
@@ -72,7 +72,7 @@ pub(super) struct MeasurementWindow {
 impl MeasurementWindow {
     fn slice(&self, time_ms: i64) -> usize {
         let share = (time_ms - self.from_ms) as f64 / (self.to_ms - self.from_ms).max(1) as f64;
-        ((share * SLICES as f64) as usize).min(SLICES - 1)
+        ((share * SLICE_COUNT as f64) as usize).min(SLICE_COUNT - 1)
     }
 
     pub(super) fn seconds(&self) -> f64 {
@@ -98,7 +98,7 @@ pub(super) fn row_latencies(
     deadline_ms: i64,
 ) -> RowLatencies {
     let mut overall = Histogram::default();
-    let mut slices = vec![Histogram::default(); SLICES];
+    let mut slices = vec![Histogram::default(); SLICE_COUNT];
     let mut missing = 0;
 
     for (n, due_ms) in schedule.due(window.from_ms, window.to_ms) {
@@ -122,12 +122,12 @@ pub(super) fn rate(
     window: MeasurementWindow,
     sample_stride: u64,
 ) -> Measurement {
-    let mut counts = [0u64; SLICES];
+    let mut counts = [0u64; SLICE_COUNT];
     for time_ms in times_ms.filter(|time| (window.from_ms..window.to_ms).contains(time)) {
         counts[window.slice(time_ms)] += 1;
     }
     let per_s = |count: u64, seconds: f64| (count * sample_stride) as f64 / seconds.max(1e-9);
-    let slices = counts.map(|count| per_s(count, window.seconds() / SLICES as f64));
+    let slices = counts.map(|count| per_s(count, window.seconds() / SLICE_COUNT as f64));
     Measurement::from_slices(per_s(counts.iter().sum(), window.seconds()), &slices)
 }
 

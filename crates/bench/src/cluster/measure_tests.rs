@@ -3,8 +3,8 @@ use super::*;
 
 const SCHEDULE: Schedule = Schedule { start_ms: 0, per_s: 100.0, sample_stride: 10 };
 
-/// Ten seconds of [`SCHEDULE`]. `latency_ms` maps a row's scheduled time to its latency, or to `None` if it
-/// is lost.
+/// Simulates the arrivals of ten seconds of [`SCHEDULE`]. `latency_ms` maps a row's scheduled time to its
+/// latency, or to `None` if the row is lost.
 fn arrivals(latency_ms: impl Fn(i64) -> Option<i64>) -> Arrivals {
     let mut arrivals = Arrivals::default();
     for (n, due_ms) in SCHEDULE.due(0, 10_000) {
@@ -45,9 +45,9 @@ fn latency_is_measured_from_the_scheduled_time() {
     let arrivals = arrivals(|due| Some(if (3_000..5_000).contains(&due) { 5_000 - due } else { 1 }));
     let rows = row_latencies(&arrivals, &SCHEDULE, WINDOW, 15_000);
     assert_eq!((rows.missing, rows.latency.max_ms), (0, Some(2000.0)));
-    let p90 = rows.latency.p90_ms.expect("enough").value;
+    let p90 = rows.latency.p90_ms.expect("p90 should have enough samples").value;
     assert!((990.0..1010.0).contains(&p90), "one row in ten waited longer than a second: {p90}");
-    assert_eq!(availability(&arrivals, &SCHEDULE, WINDOW).down, [] as [u64; 0], "all within five seconds");
+    assert_eq!(availability(&arrivals, &SCHEDULE, WINDOW).down, [] as [u64; 0], "every probe should arrive within five seconds");
 
     let timeline = timeline(&arrivals, &SCHEDULE, WINDOW, 15_000);
     let arrived: Vec<u64> = timeline.iter().map(|second| second.arrived).collect();
@@ -55,9 +55,9 @@ fn latency_is_measured_from_the_scheduled_time() {
     assert_eq!(timeline[3].max_ms, Some(2000.0));
 
     assert_eq!(longest_gap_s(&arrivals, 2_000, 6_000, 15_000), Some(2.099));
-    assert_eq!(longest_gap_s(&arrivals, 6_000, 9_000, 15_000), Some(0.1), "another fault's gap");
-    assert_eq!(longest_gap_s(&arrivals, 2_000, 4_000, 15_000), Some(1.099), "up to the next fault");
-    assert_eq!(longest_gap_s(&arrivals, 4_000, 9_000, 15_000), Some(1.0), "since the fault");
+    assert_eq!(longest_gap_s(&arrivals, 6_000, 9_000, 15_000), Some(0.1), "a gap outside the range should be ignored");
+    assert_eq!(longest_gap_s(&arrivals, 2_000, 4_000, 15_000), Some(1.099), "the gap should be clipped to the end of the range");
+    assert_eq!(longest_gap_s(&arrivals, 4_000, 9_000, 15_000), Some(1.0), "the gap should be clipped to the start of the range");
 }
 
 #[test]
@@ -86,5 +86,5 @@ fn rate_reports_its_variation_across_slices() {
     let measurement = rate(times, WINDOW, 3);
     // Four slices at 300 per second, and one at 150.
     assert_eq!(measurement.value, 270.0);
-    assert!((measurement.noise.expect("five parts") - 75.0 / 270.0).abs() < 1e-9);
+    assert!((measurement.noise.expect("noise should be estimated from the slices") - 75.0 / 270.0).abs() < 1e-9);
 }

@@ -11,8 +11,8 @@ pub(super) fn number(value: f64) -> String {
         let whole = count(size.round() as u64);
         return if value < 0.0 { format!("-{whole}") } else { whole };
     }
-    let places = if size >= 10.0 { 1 } else { 2 };
-    let text = format!("{value:.places$}");
+    let decimals = if size >= 10.0 { 1 } else { 2 };
+    let text = format!("{value:.decimals$}");
     text.trim_end_matches('0').trim_end_matches('.').to_owned()
 }
 

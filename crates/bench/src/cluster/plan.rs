@@ -8,7 +8,7 @@ use std::fmt::Write;
 use serde::{Deserialize, Serialize};
 
 /// The default fault plan.
-pub(super) const BUILT_IN: &str = include_str!("plan.txt");
+pub(super) const DEFAULT_PLAN: &str = include_str!("plan.txt");
 
 /// Maximum size of a plan.
 pub(super) const MAX_BYTES: u64 = 16 << 10;
@@ -19,7 +19,7 @@ const MAX_FAULTS: usize = 32;
 /// The time by which the last fault must be over, so that the whole run takes at most five minutes.
 const MAX_END_S: f64 = 120.0;
 
-/// How long a killed process stays down, unless the line specifies it.
+/// How long a killed process stays down, unless its line in the fault plan specifies a downtime.
 const DEFAULT_DOWNTIME_S: f64 = 3.0;
 
 /// The kind of an injected fault.
@@ -164,15 +164,15 @@ mod tests {
 
     #[test]
     fn built_in_plan_covers_every_fault_kind() {
-        let plan = parse(BUILT_IN).expect("valid");
+        let plan = parse(DEFAULT_PLAN).expect("fault plan should parse");
         assert!(Fault::ALL.iter().all(|fault| plan.iter().any(|planned| planned.fault == *fault)));
-        assert!(plan[0].at_s >= 5.0, "there is something to compare with before the first fault");
+        assert!(plan[0].at_s >= 5.0, "a fault-free baseline should precede the first fault");
         assert!(duration_s(&plan, 15.0) <= 90);
     }
 
     #[test]
     fn plan_is_parsed_line_by_line() {
-        let plan = parse("# nothing\n\n 10 leader-kill # first\n12.5s worker-kill 1\n").expect("valid");
+        let plan = parse("# nothing\n\n 10 leader-kill # first\n12.5s worker-kill 1\n").expect("fault plan should parse");
         let expected = [(10.0, Fault::LeaderKill, DEFAULT_DOWNTIME_S), (12.5, Fault::WorkerKill, 1.0)];
         assert_eq!(plan.iter().map(|p| (p.at_s, p.fault, p.downtime_s)).collect::<Vec<_>>(), expected);
         assert_eq!(duration_s(&plan, 15.0), 29);

@@ -49,18 +49,19 @@ pub(super) struct Settings {
     pub(super) job_managers: Option<usize>,
     pub(super) task_managers: Option<usize>,
     pub(super) parallelism: u16,
-    /// Loads, in percent of the maximum.
+    /// The load levels, in percent of the maximum throughput.
     pub(super) shares: Vec<f64>,
-    /// Warm-up and measured seconds of each case.
+    /// The warm-up time of each case, in seconds.
     pub(super) warm_up_s: u64,
+    /// The measurement time of each case, in seconds.
     pub(super) measured_s: u64,
     /// The duration of the fault phase in seconds, even if the plan is empty.
     pub(super) watched_s: u64,
     /// The kind of sink, which determines what the latency includes.
     pub(super) sink: String,
-    /// The faults, as `15 leader-kill 3`.
+    /// The fault plan, with one entry such as `15 leader-kill 3` per fault.
     pub(super) plan: Vec<String>,
-    /// Keys that were set for this run.
+    /// The configuration entries that the user set for this run.
     pub(super) configuration: Vec<String>,
     /// The jobs' configuration entries.
     pub(super) job_configuration: Vec<String>,
@@ -83,8 +84,9 @@ pub(super) struct Environment {
     /// `release` or `debug`. The results of a debug build are not representative.
     pub(super) build: String,
     pub(super) zookeeper: String,
-    /// The one-minute load average, and the CPU usage in percent over one second, before the run.
+    /// The one-minute load average before the run.
     pub(super) load_average: Option<f64>,
+    /// The CPU usage in percent, sampled over one second before the run.
     pub(super) busy_percent: Option<f64>,
     /// CPU steal time during the run, in percent.
     pub(super) stolen_percent: Option<f64>,
@@ -96,7 +98,8 @@ pub(super) struct Environment {
 const BUSY_PERCENT: f64 = 20.0;
 
 impl Environment {
-    /// The background CPU usage in percent, before or during the run, if it makes the results unreliable.
+    /// Returns the CPU usage of other processes in percent, before or during the run. Returns `None` if that
+    /// usage is too low to make the results unreliable.
     pub(super) fn background_cpu_percent(&self) -> Option<f64> {
         let highest = self.busy_percent.into_iter().chain(self.others_percent).fold(0.0, f64::max);
         (highest >= BUSY_PERCENT).then_some(highest)
@@ -173,7 +176,7 @@ pub(super) struct FaultRecord {
     pub(super) back_s: Option<f64>,
     /// The seconds until a new leader took over, if the leader was killed.
     pub(super) new_leader_s: Option<f64>,
-    /// The longest time without a row at the sink, until the next fault.
+    /// The longest gap between rows at the sink, in seconds, from this fault to the next one.
     pub(super) gap_s: Option<f64>,
     /// The number of tasks that restarted before the next fault.
     pub(super) restarted: Option<u64>,
@@ -213,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn load_is_sustained_when_its_rows_arrive() {
+    fn load_is_sustained_only_without_missing_rows_and_near_the_offered_rate() {
         let mut level = LoadLevel {
             share_percent: 50.0,
             offered_per_s: 100.0,

@@ -14,7 +14,7 @@ use streamkeeper_zk_client::jute::Write as _;
 use streamkeeper_zk_client::proto::{ConnectRequest, Request};
 
 use super::histogram::Histogram;
-use super::measure::{Latency, Measurement, SLICES};
+use super::measure::{Latency, Measurement, SLICE_COUNT};
 
 /// Number of outstanding requests when maximum throughput is measured.
 const MAX_IN_FLIGHT: usize = 256;
@@ -308,7 +308,7 @@ struct WindowHistograms {
 
 impl WindowHistograms {
     fn new(from: Instant, measured: Duration) -> Self {
-        Self { from, measured, overall: Histogram::default(), slices: vec![Histogram::default(); SLICES] }
+        Self { from, measured, overall: Histogram::default(), slices: vec![Histogram::default(); SLICE_COUNT] }
     }
 
     /// Records a latency if `at` is within the window.
@@ -316,17 +316,17 @@ impl WindowHistograms {
         let Some(after) = at.checked_duration_since(self.from).filter(|after| *after < self.measured) else {
             return false;
         };
-        let slice = (after.as_secs_f64() / self.measured.as_secs_f64() * SLICES as f64) as usize;
+        let slice = (after.as_secs_f64() / self.measured.as_secs_f64() * SLICE_COUNT as f64) as usize;
         let us = u64::try_from(latency.as_micros()).unwrap_or(u64::MAX);
         self.overall.record(us);
-        self.slices[slice.min(SLICES - 1)].record(us);
+        self.slices[slice.min(SLICE_COUNT - 1)].record(us);
         true
     }
 
     fn results(&self, missing: u64) -> RequestResults {
         let seconds = self.measured.as_secs_f64();
         let slices: Vec<f64> =
-            self.slices.iter().map(|slice| slice.total() as f64 * SLICES as f64 / seconds).collect();
+            self.slices.iter().map(|slice| slice.total() as f64 * SLICE_COUNT as f64 / seconds).collect();
         let per_s = Measurement::from_slices(self.overall.total() as f64 / seconds, &slices);
         RequestResults {
             per_s,
@@ -356,25 +356,25 @@ mod tests {
         let mut reader = ResponseReader::default();
         let mut counted = 0;
         for byte in &bytes {
-            counted += reader.read(&mut [*byte].as_slice()).expect("a byte");
+            counted += reader.read(&mut [*byte].as_slice()).expect("byte should be read");
         }
         assert_eq!((counted, reader.errors), (3, (1, -101)));
-        assert!(reader.check_no_errors("x").expect_err("refused").contains("-101"));
+        assert!(reader.check_no_errors("x").expect_err("error response should be reported").contains("-101"));
     }
 
     #[test]
     fn benchmark_leaves_no_znodes_on_the_server() {
         use streamkeeper_keeper::server::{Keeper, ServerOptions};
-        let keeper = Keeper::start(ServerOptions::default()).expect("a keeper");
-        let server = keeper.client_address().expect("an address").to_string();
-        let target = BenchZnode::new(&server).expect("a znode");
+        let keeper = Keeper::start(ServerOptions::default()).expect("keeper should start");
+        let server = keeper.client_address().expect("keeper should have a client address").to_string();
+        let target = BenchZnode::new(&server).expect("znode should be created");
         let warm_up = Duration::from_millis(10);
         let measured = Duration::from_millis(200);
-        assert!(target.measure_max_throughput(warm_up, measured).expect("measured").samples > 0);
-        let open = target.measure_open_loop(500.0, warm_up, measured).expect("measured");
+        assert!(target.measure_max_throughput(warm_up, measured).expect("measurement should succeed").samples > 0);
+        let open = target.measure_open_loop(500.0, warm_up, measured).expect("measurement should succeed");
         assert_eq!((open.samples, open.missing), (100, 0));
         target.close();
-        let mut client = Client::connect(&server, Duration::from_secs(5)).expect("a session");
-        assert_eq!(client.get_children("/", false).expect("children"), ["zookeeper"]);
+        let mut client = Client::connect(&server, Duration::from_secs(5)).expect("session should open");
+        assert_eq!(client.get_children("/", false).expect("znode children should be listed"), ["zookeeper"]);
     }
 }

@@ -83,7 +83,7 @@ impl BenchClient {
         Ok((text("state").unwrap_or_default(), text("error")))
     }
 
-    /// The attempt of each task of a job.
+    /// The attempt number of each task of a job.
     pub(super) fn attempts(&self, job: &str) -> Option<Vec<u64>> {
         let details = self.get(&format!("/v1/streamkeeper/jobs/{job}")).ok()?;
         let vertices = details.get("vertices")?.as_array()?.iter();
@@ -129,8 +129,8 @@ impl BenchClient {
     }
 }
 
-/// A command that runs this executable without the user's configuration. It has its own process group, so
-/// Ctrl-C reaches only the parent, which then stops it.
+/// A command that runs this executable without the user's configuration. The child has its own process group,
+/// so Ctrl-C reaches only the parent. The parent then stops the child.
 pub(super) fn self_command() -> Result<Command, String> {
     let path: PathBuf = std::env::current_exe().map_err(|e| format!("cannot find this program: {e}"))?;
     let mut command = Command::new(path);

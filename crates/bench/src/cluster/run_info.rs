@@ -35,8 +35,8 @@ pub(super) fn processes_section(report: &Report) -> Section {
 pub(super) fn comparison_section(comparison: &Comparison) -> Section {
     let section = Section::new("Compared with the last run");
     match comparison {
-        Comparison::None(reason) => section.paragraph(format!("Not compared: {reason}.")),
-        Comparison::Lines(remarks, differences) => {
+        Comparison::Skipped(reason) => section.paragraph(format!("Not compared: {reason}.")),
+        Comparison::Compared(remarks, differences) => {
             let section = remarks.iter().fold(section, |section, remark| section.paragraph(remark.clone()));
             let mut section = section
                 .paragraph(

@@ -20,7 +20,8 @@ pub(super) struct Arrival {
 }
 
 impl Arrival {
-    /// The row's latency. Its scheduled time is truncated to milliseconds, so this is up to 1 ms too high.
+    /// The row's latency. The scheduled time is truncated to milliseconds, so the result is up to 1 ms too
+    /// high.
     pub(super) fn latency_us(&self) -> u64 {
         u64::try_from(self.arrived_us - self.due_ms * 1000).unwrap_or(0)
     }
@@ -88,9 +89,9 @@ impl Schedule {
 
     /// The number and scheduled time of each sample between `from_ms` and `to_ms` (epoch ms).
     pub(super) fn due(&self, from_ms: i64, to_ms: i64) -> impl Iterator<Item = (u64, i64)> + use<> {
-        let ahead = (from_ms - self.start_ms).max(0) as f64 * self.per_s / 1000.0;
+        let rows_before_start = (from_ms - self.start_ms).max(0) as f64 * self.per_s / 1000.0;
         // Start one sample early to allow for rounding. `skip_while` applies the exact bound.
-        let first = (ahead as u64 / self.sample_stride).saturating_sub(1);
+        let first = (rows_before_start as u64 / self.sample_stride).saturating_sub(1);
         let schedule = *self;
         (first..)
             .map(move |index| index * schedule.sample_stride)
@@ -127,7 +128,7 @@ mod tests {
         let mut arrivals = Arrivals::default();
         assert_eq!(Schedule::infer(&arrivals, 300.0, 7), None);
         arrivals.record(arrival(14, 1046, 1_050_000));
-        let schedule = Schedule::infer(&arrivals, 300.0, 7).expect("one has arrived");
+        let schedule = Schedule::infer(&arrivals, 300.0, 7).expect("schedule should be inferred from one arrival");
         assert_eq!(schedule.start_ms, 1000);
         let due: Vec<_> = schedule.due(1023, 1071).collect();
         assert_eq!(due, [(7, 1023), (14, 1046), (21, 1070)]);
@@ -139,9 +140,9 @@ mod tests {
     fn duplicate_row_keeps_its_first_arrival() {
         let mut arrivals = Arrivals::default();
         assert!(arrivals.record(arrival(3, 10, 12_500)));
-        assert!(!arrivals.record(arrival(3, 10, 99_000)), "a restored job says it again");
+        assert!(!arrivals.record(arrival(3, 10, 99_000)), "a replayed row should count as a duplicate");
         assert_eq!(arrivals.get(3).map(Arrival::latency_us), Some(2_500));
-        assert_eq!(arrival(1, 10, 9_999).latency_us(), 0, "a clock that was set back");
+        assert_eq!(arrival(1, 10, 9_999).latency_us(), 0, "latency should be zero if the clock goes backwards");
     }
 
     #[test]

@@ -123,7 +123,7 @@ mod tests {
 
     #[test]
     fn committed_files_are_read_only_once() {
-        let directory = tempfile::tempdir().expect("a directory");
+        let directory = tempfile::tempdir().expect("temp dir should be created");
         let log = ArrivalLog::default();
         log.expect("a");
         let _poller = log.follow_files("a", directory.path());
@@ -132,7 +132,7 @@ mod tests {
             let hidden = directory.path().join("hidden");
             std::fs::write(&hidden, text)
                 .and_then(|()| std::fs::rename(hidden, directory.path().join(name)))
-                .expect("written");
+                .expect("write should succeed");
         };
 
         write(".part-1", "1,2026-01-02 03:04:05Z\n");

@@ -48,8 +48,8 @@ pub(super) fn winning_vote(votes: &[Vote], servers: usize) -> Option<Vote> {
     if votes.len() > servers / 2 { votes.iter().max().copied() } else { None }
 }
 
-/// The commonly quoted `P(k) = 1 − (1−1/n)^k`: the probability that a given server of n leads at least once
-/// in k elections, if each were a random draw.
+/// The commonly quoted formula `P(k) = 1 − (1−1/n)^k`. It is the probability that one given server out of n
+/// wins at least one of k elections, assuming that each election is a random draw.
 pub(super) fn quoted_formula(servers: usize, rounds: u32) -> f64 {
     1.0 - (1.0 - 1.0 / servers as f64).powf(f64::from(rounds))
 }
@@ -60,8 +60,9 @@ pub(super) fn session_expiry_range(session_timeout: Duration, tick: Duration) ->
     (session_timeout * 2 / 3, session_timeout + tick)
 }
 
-/// The milliseconds until a dead leader is deposed by fencing: half a round trip until its connection breaks,
-/// one until its port refuses a new connection, and one plus a commit for the transaction that deposes it.
+/// The time in milliseconds until fencing deposes a dead leader. The leader's connection breaks after half a
+/// round trip. Its port refuses a new connection after one more round trip. The transaction that deposes it
+/// takes another round trip and a commit.
 pub(super) fn fencing_time_ms(rtt: f64, commit: f64) -> f64 {
     2.5 * rtt + commit
 }

@@ -36,7 +36,7 @@ pub(super) fn zab(server: &str) -> Result<Vec<FormulaLine>, Error> {
     ])
 }
 
-/// Measures how soon a leader latch's second candidate learns that the first is gone.
+/// Measures how long a leader latch's standby candidate takes to be notified that the leader is gone.
 pub(super) fn election(server: &str) -> Result<Vec<FormulaLine>, Error> {
     let mut first = connect(server, SESSION_TIMEOUT)?;
     let mut second = connect(server, SESSION_TIMEOUT)?;

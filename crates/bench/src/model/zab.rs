@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn commit_time_is_that_of_the_fastest_quorum() {
+    fn commit_waits_only_for_the_fastest_quorum() {
         let one = Ensemble::new(1, &[1.0], &[3.0]).unwrap();
         assert_eq!((one.quorum(), one.commit_time(), one.sequential_commit_time()), (1, 3.0, 3.0));
         assert_eq!(one.expected_follower_time(), None);

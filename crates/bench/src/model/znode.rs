@@ -7,7 +7,8 @@ use super::sheet::FormulaLine;
 /// The largest request that servers accept with the default `jute.maxbuffer`.
 const MAX_REQUEST_BYTES: usize = 0xf_ffff;
 
-/// Bytes of a znode in a snapshot: path and data with their lengths, the number of its ACL, and its stat.
+/// The size in bytes of a znode in a snapshot: the length-prefixed path and data, the ACL reference, and the
+/// stat.
 pub(super) fn snapshot_bytes(path: usize, data: usize) -> usize {
     4 + path + 4 + data + 8 + StatPersisted::ENCODED_BYTES
 }

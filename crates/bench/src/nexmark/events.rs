@@ -257,15 +257,15 @@ mod tests {
 
     fn text(kind: Kind) -> String {
         let directory = tempfile::tempdir().expect("temp dir");
-        let bytes = EventGenerator::new(kind, 5000, 10_000, 42).write(directory.path()).expect("writable");
+        let bytes = EventGenerator::new(kind, 5000, 10_000, 42).write(directory.path()).expect("write should succeed");
         let name = format!("{}-0000.csv", kind.name());
-        let text = std::fs::read_to_string(directory.path().join(name)).expect("text");
+        let text = std::fs::read_to_string(directory.path().join(name)).expect("file should be readable");
         assert_eq!(text.len() as u64, bytes);
         text
     }
 
     #[test]
-    fn the_same_seed_gives_the_same_bids_in_order_of_time() {
+    fn generated_bids_are_deterministic_and_ordered_by_time() {
         let text = self::text(Kind::Bid);
         assert_eq!(text, self::text(Kind::Bid));
         let rows: Vec<Vec<&str>> = text.lines().map(|line| line.split(',').collect()).collect();
@@ -280,7 +280,7 @@ mod tests {
     #[test]
     fn bids_reference_existing_auctions_and_auctions_existing_persons() {
         let column = |text: &str, index: usize| -> Vec<String> {
-            text.lines().map(|line| line.split(',').nth(index).expect("a column").to_owned()).collect()
+            text.lines().map(|line| line.split(',').nth(index).expect("column should be present").to_owned()).collect()
         };
         let persons = text(Kind::Person);
         let auctions = text(Kind::Auction);

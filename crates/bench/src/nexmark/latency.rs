@@ -139,7 +139,7 @@ fn produce(
     producer.flush()
 }
 
-/// When a row is due.
+/// The scheduled send time of a row, relative to the start of the load.
 fn due_time(row: u64, per_s: f64) -> Duration {
     Duration::from_secs_f64(row as f64 / per_s)
 }
@@ -241,7 +241,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_row_carries_the_time_when_it_was_due() {
+    fn scheduled_time_round_trips_through_a_row() {
         let mut row = Vec::new();
         append_due_time(br#"{"auction":1,"extra":"a"}"#, Duration::from_micros(1500), &mut row);
         assert_eq!(row, br#"{"auction":1,"extra":"a","due":1500}"#);
@@ -252,7 +252,7 @@ mod tests {
     }
 
     #[test]
-    fn rows_are_written_when_they_are_due() {
+    fn row_schedule_follows_the_rate() {
         assert_eq!(rows_due_by(Duration::ZERO, 1000.0), 1);
         for row in 0..5000 {
             let time = due_time(row, 1000.0) + Duration::from_micros(500);

@@ -23,7 +23,8 @@ mod events;
 mod latency;
 mod topic;
 
-/// The query that copies bids between topics, and whose latency is measured too. It is not in `queries.sql`.
+/// The name of the query that copies bids between Kafka topics. The benchmark also measures its latency. It
+/// is not in `queries.sql`.
 const COPY_QUERY: &str = "copy";
 
 const SETTINGS: &str = "\
@@ -192,18 +193,18 @@ impl Bench<'_> {
             QueryUsage::from_report(&engine.run(&script(checkpoints.path()))?, rows)
         };
         let ours = measure(&self.engine)?;
-        let theirs = self.flink.as_ref().map(measure).transpose()?;
+        let flink_usage = self.flink.as_ref().map(measure).transpose()?;
         let ratio =
-            theirs.as_ref().map_or_else(|| "-".into(), |flink| format!("{:.1}x", ours.rate / flink.rate));
+            flink_usage.as_ref().map_or_else(|| "-".into(), |flink| format!("{:.1}x", ours.rate / flink.rate));
         println!("{}", ours.row(name, &ratio));
-        if let Some(theirs) = &theirs {
-            println!("{}", theirs.row("Flink", ""));
+        if let Some(flink_usage) = &flink_usage {
+            println!("{}", flink_usage.row("Flink", ""));
         }
         Ok(())
     }
 
-    /// Copies all bids between topics. Then produces them live: at maximum rate, and at half of it to measure
-    /// latency.
+    /// Runs the copy query on the stored bids. Then produces bids while the query runs: first at the maximum
+    /// rate, then at half of that rate to measure latency.
     fn run_copy_query(&self, kafka: &Kafka, bids: &Topic) -> Result<(), Failure> {
         let script = |checkpoints: &Path, from: String, to: &Topic| {
             let statements = format!(

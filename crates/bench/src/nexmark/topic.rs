@@ -7,7 +7,7 @@ use streamkeeper_cli::Failure;
 use streamkeeper_kafka::client::Client;
 use streamkeeper_kafka::settings::Settings;
 
-/// Set by Ctrl-C.
+/// Whether the user has pressed Ctrl-C.
 static INTERRUPTED: AtomicBool = AtomicBool::new(false);
 
 /// The Kafka cluster in which the temporary topics are created.
@@ -17,7 +17,8 @@ pub(super) struct Kafka {
 }
 
 impl Kafka {
-    /// Connects to Kafka, and installs a Ctrl-C handler that stops the run but lets it delete its topics.
+    /// Connects to Kafka, and installs a Ctrl-C handler. The handler stops the benchmark gracefully, so that
+    /// the temporary topics are deleted.
     pub(super) fn new(address: &str, partitions: u16) -> Result<Self, Failure> {
         let properties = BTreeMap::from([("bootstrap.servers".to_owned(), address.to_owned())]);
         let settings = Settings::from_properties(&properties).map_err(Failure::usage)?;
