@@ -29,15 +29,15 @@ impl Processes {
     }
 
     fn for_program(program: &str, directory: &Path) -> Self {
-        let binaries = Path::new(env!("CARGO_BIN_EXE_streamkeeper")).parent().expect("a directory");
+        let binaries = Path::new(env!("CARGO_BIN_EXE_streamkeeper")).parent().expect("path should have a parent");
         let program = binaries.join("examples").join(program);
         assert!(program.exists(), "{} is built by `cargo build --workspace --examples`", program.display());
-        let keeper = Keeper::start(ServerOptions::default()).expect("a free port");
+        let keeper = Keeper::start(ServerOptions::default()).expect("keeper should start");
         Self { program, directory: directory.to_path_buf(), keeper, running: Vec::new(), parallelism: "2" }
     }
 
     fn quorum(&self) -> String {
-        self.keeper.client_address().expect("a port").to_string()
+        self.keeper.client_address().expect("keeper should have a client address").to_string()
     }
 
     fn command(&self, arguments: &[&str]) -> Command {
@@ -65,21 +65,21 @@ impl Processes {
         ] {
             command.args(["--set", &key]);
         }
-        let output = std::fs::File::create(self.directory.join(name)).expect("a file");
-        self.running.push(command.stdout(output).stderr(Stdio::null()).spawn().expect("it starts"));
+        let output = std::fs::File::create(self.directory.join(name)).expect("file should be created");
+        self.running.push(command.stdout(output).stderr(Stdio::null()).spawn().expect("process should start"));
     }
 
     /// Waits for the cluster's only job to end, and returns its result.
     fn wait_for_result(&self) -> JobResult {
-        let zookeeper = block_on(ZooKeeper::connect(Options::new(self.quorum()))).expect("the keeper runs");
+        let zookeeper = block_on(ZooKeeper::connect(Options::new(self.quorum()))).expect("ZooKeeper client should connect");
         block_on(async {
-            let cluster = Cluster::open(zookeeper, Layout::default()).await.expect("a cluster");
-            let mut jobs = cluster.watch_jobs().await.expect("jobs");
+            let cluster = Cluster::open(zookeeper, Layout::default()).await.expect("cluster should open");
+            let mut jobs = cluster.watch_jobs().await.expect("job watch should start");
             let ended = jobs.wait_for(|jobs| jobs.jobs().any(|(_, job)| job.result.is_some()));
             let jobs = tokio::time::timeout(Duration::from_secs(60), ended).await;
-            let jobs = jobs.expect("it ends").expect("it is followed");
+            let jobs = jobs.expect("job should end in time").expect("job watch should stay open");
             let mut results = jobs.jobs().filter_map(|(_, job)| job.result.as_ref());
-            results.next().expect("a result").value.clone()
+            results.next().expect("job should have a result").value.clone()
         })
     }
 
@@ -88,12 +88,12 @@ impl Processes {
         let started_at = Instant::now();
         let ended = std::mem::take(&mut self.running).into_iter().map(|mut process| {
             loop {
-                if let Some(status) = process.try_wait().expect("it is ours") {
+                if let Some(status) = process.try_wait().expect("process status should be available") {
                     return status.success();
                 }
                 if started_at.elapsed() > Duration::from_secs(60) {
                     let _ = process.kill();
-                    panic!("a process outlives its job");
+                    panic!("a process did not exit after its job ended");
                 }
                 std::thread::sleep(Duration::from_millis(50));
             }
@@ -103,14 +103,14 @@ impl Processes {
 
     /// The id of the only running job.
     fn running_job_id(&self) -> String {
-        let zookeeper = block_on(ZooKeeper::connect(Options::new(self.quorum()))).expect("the keeper runs");
+        let zookeeper = block_on(ZooKeeper::connect(Options::new(self.quorum()))).expect("ZooKeeper client should connect");
         block_on(async {
-            let cluster = Cluster::open(zookeeper, Layout::default()).await.expect("a cluster");
-            let mut jobs = cluster.watch_jobs().await.expect("jobs");
+            let cluster = Cluster::open(zookeeper, Layout::default()).await.expect("cluster should open");
+            let mut jobs = cluster.watch_jobs().await.expect("job watch should start");
             let runs = jobs.wait_for(|jobs| jobs.live().next().is_some());
             let jobs = tokio::time::timeout(Duration::from_secs(60), runs).await;
-            let jobs = jobs.expect("one is submitted").expect("it is followed");
-            jobs.live().next().expect("one").0.to_owned()
+            let jobs = jobs.expect("job should be submitted in time").expect("job watch should stay open");
+            jobs.live().next().expect("job should be running").0.to_owned()
         })
     }
 
@@ -119,7 +119,7 @@ impl Processes {
         let quorum = format!("high-availability.zookeeper.quorum={}", self.quorum());
         let mut command = Command::new(env!("CARGO_BIN_EXE_streamkeeper"));
         command.args(arguments).args(["--set", &quorum]).env_remove("STREAMKEEPER_CONF");
-        let output = command.output().expect("it runs");
+        let output = command.output().expect("process should run");
         let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
         assert!(output.status.success(), "{arguments:?}: {stderr}");
         String::from_utf8_lossy(&output.stdout).into_owned()
@@ -135,7 +135,7 @@ impl Processes {
     }
 
     fn printed(&self, name: &str) -> String {
-        std::fs::read_to_string(self.directory.join(name)).expect("text")
+        std::fs::read_to_string(self.directory.join(name)).expect("file should be readable")
     }
 }
 
@@ -154,8 +154,8 @@ fn counts(text: &str) -> BTreeMap<String, u64> {
     let mut counts = BTreeMap::new();
     for line in text.lines() {
         let Some((_, pair)) = line.split_once("> (") else { continue };
-        let (word, count) = pair.trim_end_matches(')').split_once(", ").expect("a word and its count");
-        let count: u64 = count.parse().expect("a number");
+        let (word, count) = pair.trim_end_matches(')').split_once(", ").expect("line should have a word and a count");
+        let count: u64 = count.parse().expect("value should be a number");
         let highest = counts.entry(word.to_owned()).or_default();
         *highest = count.max(*highest);
     }
@@ -164,7 +164,7 @@ fn counts(text: &str) -> BTreeMap<String, u64> {
 
 #[test]
 fn program_runs_as_its_own_job_managers_and_task_managers() {
-    let directory = tempfile::tempdir().expect("a directory");
+    let directory = tempfile::tempdir().expect("temp dir should be created");
     let mut processes = Processes::new(directory.path());
 
     // Both JobManagers submit the job, but it runs only once.
@@ -179,12 +179,12 @@ fn program_runs_as_its_own_job_managers_and_task_managers() {
 
     let one = processes.printed("tm1");
     let two = processes.printed("tm2");
-    assert!(!counts(&one).is_empty() && !counts(&two).is_empty(), "both count");
+    assert!(!counts(&one).is_empty() && !counts(&two).is_empty(), "both TaskManagers should count words");
 
-    let alone = processes.command(&["LICENSE"]).output().expect("it runs");
-    let alone = String::from_utf8(alone.stdout).expect("text");
+    let alone = processes.command(&["LICENSE"]).output().expect("process should run");
+    let alone = String::from_utf8(alone.stdout).expect("output should be UTF-8");
     assert_eq!(counts(&format!("{one}{two}")), counts(&alone));
-    assert_eq!(processes.wait_for_exit(), [true; 4], "they end with their job");
+    assert_eq!(processes.wait_for_exit(), [true; 4], "all processes should exit when the job ends");
 }
 
 /// The counts of each page, in the order in which they were printed.
@@ -195,14 +195,14 @@ fn visits(text: &str) -> BTreeMap<String, Vec<u64>> {
             continue;
         };
         let page = page.rsplit_once("> ").map_or(page, |(_, page)| page);
-        visits.entry(page.to_owned()).or_default().push(count.parse().expect("a number"));
+        visits.entry(page.to_owned()).or_default().push(count.parse().expect("value should be a number"));
     }
     visits
 }
 
 #[test]
 fn program_is_rescaled_and_upgraded_to_a_new_state_schema() {
-    let directory = tempfile::tempdir().expect("a directory");
+    let directory = tempfile::tempdir().expect("temp dir should be created");
     let mut processes = Processes::for_program("visits", directory.path());
     processes.parallelism = "1";
     for (name, role) in [("jm", "jobmanager"), ("tm1", "taskmanager"), ("tm2", "taskmanager")] {
@@ -213,7 +213,7 @@ fn program_is_rescaled_and_upgraded_to_a_new_state_schema() {
     let printed = |processes: &Processes| processes.printed("tm1") + &processes.printed("tm2");
     let started_at = Instant::now();
     while printed(&processes).lines().count() < 100 {
-        assert!(started_at.elapsed() < Duration::from_secs(60), "nothing is printed");
+        assert!(started_at.elapsed() < Duration::from_secs(60), "timed out waiting for output");
         std::thread::sleep(Duration::from_millis(20));
     }
 
@@ -221,11 +221,11 @@ fn program_is_rescaled_and_upgraded_to_a_new_state_schema() {
     // Both TaskManagers now process visits.
     processes.wait_for("tm1", "page ", 10);
     processes.wait_for("tm2", "page ", 10);
-    assert!(processes.run_cli(&["info", &job, "--json"]).contains("\"restarts\":0"), "nothing has failed");
+    assert!(processes.run_cli(&["info", &job, "--json"]).contains("\"restarts\":0"), "the job should not have restarted");
 
     let savepoints = directory.path().join("savepoints").display().to_string();
     let stopped = processes.run_cli(&["stop", &job, "-p", &savepoints]);
-    let savepoint = stopped.split("Savepoint: ").nth(1).expect("its path").trim().to_owned();
+    let savepoint = stopped.split("Savepoint: ").nth(1).expect("output should contain the savepoint path").trim().to_owned();
     assert_eq!(processes.wait_for_exit(), [true; 3]);
     assert!(processes.printed("jm").contains("the job has Finished"));
     let before = visits(&printed(&processes));
@@ -239,7 +239,7 @@ fn program_is_rescaled_and_upgraded_to_a_new_state_schema() {
     processes.wait_for("tm1", "page ", 50);
     processes.wait_for("tm2", "page ", 50);
     processes.run_cli(&["cancel", &job]);
-    assert_eq!(processes.wait_for_exit(), [true; 3], "one that is cancelled ends well, as in Flink");
+    assert_eq!(processes.wait_for_exit(), [true; 3], "processes should exit successfully after a cancellation, as in Flink");
 
     let mut all = before;
     for (page, counts) in visits(&printed(&processes)) {
@@ -247,7 +247,7 @@ fn program_is_rescaled_and_upgraded_to_a_new_state_schema() {
     }
     assert_eq!(all.len(), 10);
     for (page, mut counts) in all {
-        // Two processes have printed: the order between them is not known.
+        // Two processes printed these counts, so their order is unknown.
         counts.sort_unstable();
         assert!(counts.iter().copied().eq(1..=counts.len() as u64), "{page}: {counts:?}");
     }
@@ -255,14 +255,14 @@ fn program_is_rescaled_and_upgraded_to_a_new_state_schema() {
 
 #[test]
 fn program_without_a_cluster_reports_errors() {
-    let directory = tempfile::tempdir().expect("a directory");
+    let directory = tempfile::tempdir().expect("temp dir should be created");
     let processes = Processes::for_program("visits", directory.path());
 
     let mut command = processes.command(&["broken", "--set", "execution.checkpointing.intervall=1 s"]);
     command.args(["--set", "execution.checkpointing.interval=1 s"]);
-    let mut program = command.stdout(Stdio::null()).stderr(Stdio::piped()).spawn().expect("it starts");
+    let mut program = command.stdout(Stdio::null()).stderr(Stdio::piped()).spawn().expect("process should start");
 
-    let lines = BufReader::new(program.stderr.take().expect("it is piped")).lines().map_while(Result::ok);
+    let lines = BufReader::new(program.stderr.take().expect("stream should be piped")).lines().map_while(Result::ok);
     let mut expected =
         vec!["execution.checkpointing.intervall", "a visit without a page; its region restarts"];
     for line in lines {
@@ -274,12 +274,12 @@ fn program_without_a_cluster_reports_errors() {
 
     let _ = program.kill();
     let _ = program.wait();
-    assert!(expected.is_empty(), "it says nothing of {expected:?}");
+    assert!(expected.is_empty(), "the output lacks {expected:?}");
 }
 
 #[test]
 fn process_with_different_arguments_is_rejected() {
-    let directory = tempfile::tempdir().expect("a directory");
+    let directory = tempfile::tempdir().expect("temp dir should be created");
     let mut processes = Processes::new(directory.path());
     processes.start("jm", "jobmanager", &["LICENSE"]);
     processes.start("tm1", "taskmanager", &["LICENSE"]);
@@ -288,5 +288,5 @@ fn process_with_different_arguments_is_rejected() {
     assert_eq!(result.state, JobState::Failed);
     let error = result.error.unwrap_or_default();
     assert!(error.contains("start all processes with the same"), "{error}");
-    assert_eq!(processes.wait_for_exit(), [false; 3], "a service manager sees that it has failed");
+    assert_eq!(processes.wait_for_exit(), [false; 3], "all processes should exit with a failure status");
 }

@@ -30,15 +30,15 @@ fn missing_file_error_names_the_file() {
 fn malformed_gzip_row_fails_with_its_location_or_is_skipped_on_request() {
     let directory = tempfile::tempdir().expect("temp dir");
     let input = directory.path().join("in.csv.gz");
-    let mut gz = GzEncoder::new(std::fs::File::create(&input).expect("writable"), Compression::fast());
+    let mut gz = GzEncoder::new(std::fs::File::create(&input).expect("file should be created"), Compression::fast());
     for i in 0..20_000 {
         if i == 12_344 {
-            writeln!(gz, "12344,not-a-number").expect("writable");
+            writeln!(gz, "12344,not-a-number").expect("write should succeed");
         } else {
-            writeln!(gz, "{i},{}", i * 2).expect("writable");
+            writeln!(gz, "{i},{}", i * 2).expect("write should succeed");
         }
     }
-    gz.finish().expect("writable");
+    gz.finish().expect("write should succeed");
 
     let out = directory.path().join("out");
     let stderr = fail(&copy_job(&input, &out, "a INT, b INT", ""), &["--quiet"], 1);
@@ -87,7 +87,7 @@ fn truncated_checkpoint_is_rejected_and_output_is_preserved() {
     let directory = tempfile::tempdir().expect("temp dir");
     let input = directory.path().join("in.csv");
     let text: String = (0..1000).map(|i| format!("{i}\n")).collect();
-    std::fs::write(&input, text).expect("writable");
+    std::fs::write(&input, text).expect("file should be written");
 
     let out = directory.path().join("out");
     let checkpoints = directory.path().join("checkpoints");
@@ -98,15 +98,15 @@ fn truncated_checkpoint_is_rejected_and_output_is_preserved() {
 
     let path = checkpoints.display().to_string();
     succeed(&job, &["--quiet", "--set", &set, "--from-checkpoint", &path]);
-    assert_eq!(rows(&out).len(), 1000, "a finished job has nothing left to do");
+    assert_eq!(rows(&out).len(), 1000, "restoring a finished job should write no more rows");
 
     let lineage =
-        std::fs::read_dir(&checkpoints).expect("a directory").next().expect("one run").expect("readable");
-    let chk = std::fs::read_dir(lineage.path()).expect("a directory").flatten().map(|e| e.path());
-    let chk = chk.filter(|p| p.is_dir()).max().expect("a checkpoint");
+        std::fs::read_dir(&checkpoints).expect("directory should be readable").next().expect("checkpoint directory should contain a run").expect("directory entry should be readable");
+    let chk = std::fs::read_dir(lineage.path()).expect("directory should be readable").flatten().map(|e| e.path());
+    let chk = chk.filter(|p| p.is_dir()).max().expect("checkpoint should exist");
     let file = chk.join("_metadata");
-    let bytes = std::fs::read(&file).expect("readable");
-    std::fs::write(&file, &bytes[..bytes.len() / 2]).expect("writable");
+    let bytes = std::fs::read(&file).expect("file should be readable");
+    std::fs::write(&file, &bytes[..bytes.len() / 2]).expect("file should be written");
 
     let stderr = fail(&job, &["--quiet", "--set", &set, "--from-checkpoint", &path], 1);
     assert!(stderr.contains("truncated") && stderr.contains("_metadata"), "{stderr}");

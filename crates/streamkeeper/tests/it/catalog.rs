@@ -18,7 +18,7 @@ const TABLES: &str = "
 
 #[test]
 fn tables_survive_their_script_and_a_cluster_restart() {
-    let directory = tempfile::tempdir().expect("a directory");
+    let directory = tempfile::tempdir().expect("temp dir should be created");
     let cluster = Standalone::start(directory.path());
     cluster.succeed(TABLES);
     drop(cluster);
@@ -51,8 +51,8 @@ fn tables_survive_their_script_and_a_cluster_restart() {
 }
 
 #[test]
-fn a_statement_set_of_many_statements_is_one_job() {
-    let directory = tempfile::tempdir().expect("a directory");
+fn multi_statement_set_is_submitted_as_one_job() {
+    let directory = tempfile::tempdir().expect("temp dir should be created");
     let cluster = Standalone::start(directory.path());
     let set = "BEGIN STATEMENT SET; INSERT INTO mine SELECT n FROM doubled; INSERT INTO sink SELECT n + 1 FROM doubled; END;";
     cluster.succeed(&format!("{TABLES}; {set} INSERT INTO mine SELECT n FROM doubled"));
@@ -62,7 +62,7 @@ fn a_statement_set_of_many_statements_is_one_job() {
 
 #[test]
 fn definition_written_directly_to_zookeeper_is_used_if_valid() {
-    let directory = tempfile::tempdir().expect("a directory");
+    let directory = tempfile::tempdir().expect("temp dir should be created");
     let cluster = Standalone::start(directory.path());
     cluster.succeed(TABLES);
 
@@ -70,7 +70,7 @@ fn definition_written_directly_to_zookeeper_is_used_if_valid() {
     let path = zookeeper.layout().catalog_object("default_database", "numbers");
     let write = |statement: &str| {
         let text = json!({ "v": 1, "kind": "table", "statement": statement }).to_string();
-        block_on(zookeeper.zookeeper().set(&path, text, None)).expect("written");
+        block_on(zookeeper.zookeeper().set(&path, text, None)).expect("write should succeed");
     };
 
     write("CREATE TABLE numbers (id BIGINT, more INT) WITH ('connector' = 'datagen')");
@@ -78,7 +78,7 @@ fn definition_written_directly_to_zookeeper_is_used_if_valid() {
 
     write("CREATE TABLE another (id BIGINT) WITH ('connector' = 'datagen')");
     cluster.wait_until(|| cluster.run("SHOW TABLES").1.contains("not default_database.numbers"));
-    assert!(cluster.succeed("SHOW CREATE TABLE numbers").contains("`more` INT"), "the last good one");
+    assert!(cluster.succeed("SHOW CREATE TABLE numbers").contains("`more` INT"), "the last valid definition should stay in effect");
 
     // The next change repairs the znode.
     cluster.succeed("ALTER TABLE numbers DROP more");
@@ -87,19 +87,19 @@ fn definition_written_directly_to_zookeeper_is_used_if_valid() {
 
 #[test]
 fn job_can_be_cancelled_by_writing_to_zookeeper() {
-    let directory = tempfile::tempdir().expect("a directory");
+    let directory = tempfile::tempdir().expect("temp dir should be created");
     let cluster = Standalone::start(directory.path());
 
     let unbounded =
         "CREATE TEMPORARY TABLE g (a INT) WITH ('connector' = 'datagen', 'rows-per-second' = '1');
         CREATE TEMPORARY TABLE b (a INT) WITH ('connector' = 'blackhole'); INSERT INTO b SELECT a FROM g";
     cluster.succeed_with(unbounded, &["--detached"]);
-    let job = cluster.jobs().pop().expect("a job");
-    let id = job["jid"].as_str().expect("an id").to_owned();
+    let job = cluster.jobs().pop().expect("job should be listed");
+    let id = job["jid"].as_str().expect("id should be present").to_owned();
 
     let zookeeper = connect_to_zookeeper(&cluster);
     let path = zookeeper.layout().job_document(&id, JobPart::Desired);
-    let set = |text: &str| block_on(zookeeper.zookeeper().set(&path, text, None)).expect("written");
+    let set = |text: &str| block_on(zookeeper.zookeeper().set(&path, text, None)).expect("write should succeed");
 
     set("not wanted");
     let state = || cluster.jobs()[0]["state"].as_str().map(str::to_owned).unwrap_or_default();
@@ -110,6 +110,6 @@ fn job_can_be_cancelled_by_writing_to_zookeeper() {
 }
 
 fn connect_to_zookeeper(cluster: &Standalone) -> Cluster {
-    let zookeeper = block_on(ZooKeeper::connect(Options::new(&cluster.zookeeper))).expect("the keeper runs");
+    let zookeeper = block_on(ZooKeeper::connect(Options::new(&cluster.zookeeper))).expect("ZooKeeper client should connect");
     Cluster::at(zookeeper, Layout::default())
 }

@@ -3,7 +3,7 @@
 use crate::support::{command, fail, run, succeed};
 
 #[test]
-fn a_select_prints_its_rows() {
+fn select_prints_its_rows() {
     let printed =
         succeed("SELECT a + 1, b FROM (VALUES (1, 'x'), (2, 'y')) AS t(a, b) WHERE a > 1;", &["--quiet"]);
     assert_eq!(printed.trim_end(), "+I[3, y]");
@@ -22,7 +22,7 @@ fn tables_are_shown_and_described() {
 fn settings_of_file_command_line_and_script_are_merged_in_that_order() {
     let directory = tempfile::tempdir().expect("temp dir");
     let file = directory.path().join("streamkeeper.yaml");
-    std::fs::write(&file, "pipeline:\n  name: from-file\nparallelism.default: 3\n").expect("writable");
+    std::fs::write(&file, "pipeline:\n  name: from-file\nparallelism.default: 3\n").expect("file should be written");
     let mut command = command(&["--quiet", "--set", "parallelism.default=2"]);
     command.env("STREAMKEEPER_CONF", &file);
     let output = run(command, "SET 'table.local-time-zone' = 'UTC'; SET;");
@@ -39,7 +39,7 @@ fn init_file_sets_up_the_session_as_in_flinks_client() {
     let directory = tempfile::tempdir().expect("temp dir");
     let file = directory.path().join("init.sql");
     let run_with_init = |text: &str| {
-        std::fs::write(&file, text).expect("writable");
+        std::fs::write(&file, text).expect("file should be written");
         let mut command = command(&["--quiet", "-i"]);
         command.arg(&file);
         let output = run(command, "SELECT a FROM t; SET;");
@@ -58,10 +58,10 @@ fn init_file_sets_up_the_session_as_in_flinks_client() {
 }
 
 #[test]
-fn a_truncated_savepoint_of_flink_is_reported() {
+fn truncated_flink_savepoint_is_reported() {
     let directory = tempfile::tempdir().expect("temp dir");
     std::fs::write(directory.path().join("_metadata"), b"\x49\x60\x67\x2d\x00\x00\x00\x06\xff\xfe")
-        .expect("writable");
+        .expect("file should be written");
     let path = directory.path().to_str().expect("UTF-8");
     let stderr = fail("SELECT 1", &["--from-savepoint", path], 1);
     assert!(stderr.contains("Flink's _metadata is corrupt near byte 8"), "{stderr}");
@@ -74,7 +74,7 @@ fn scripts_and_configurations_saved_on_windows_are_read() {
     for (mark, text) in [("\u{feff}", "# ours\r\npipeline.name: ours\r\n"), ("", "pipeline.name: ours")] {
         let text = format!("{mark}{text}");
         for bytes in [text.clone().into_bytes(), text.encode_utf16().flat_map(u16::to_le_bytes).collect()] {
-            std::fs::write(&file, bytes).expect("writable");
+            std::fs::write(&file, bytes).expect("file should be written");
             let mut command = command(&["--quiet"]);
             command.env("STREAMKEEPER_CONF", &file);
             let output = run(command, &format!("{mark}SET;\r\nSHOW TABLES;"));

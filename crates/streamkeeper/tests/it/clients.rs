@@ -65,7 +65,7 @@ fn text(bytes: &[u8]) -> String {
 fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
     let end = Instant::now() + Duration::from_secs(60);
     while !condition() {
-        assert!(Instant::now() < end, "never: {what}");
+        assert!(Instant::now() < end, "timed out waiting for: {what}");
         std::thread::sleep(Duration::from_millis(20));
     }
 }
@@ -76,7 +76,7 @@ struct Server(Child);
 impl Server {
     fn start(directory: &Path, role: &str) -> Self {
         let mut command = streamkeeper(directory, &[role]);
-        Self(command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().expect("the binary starts"))
+        Self(command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().expect("process should start"))
     }
 }
 
@@ -90,13 +90,13 @@ impl Drop for Server {
 
 #[test]
 fn commands_continue_after_a_leader_failover() {
-    let directory = tempfile::tempdir().expect("a directory");
-    let keeper = Keeper::start(ServerOptions::default()).expect("a free port");
-    let quorum = keeper.client_address().expect("a port").to_string();
+    let directory = tempfile::tempdir().expect("temp dir should be created");
+    let keeper = Keeper::start(ServerOptions::default()).expect("keeper should start");
+    let quorum = keeper.client_address().expect("keeper should have a client address").to_string();
     let file = directory.path().join("streamkeeper.yaml");
-    std::fs::write(file, FLINK_CONFIG.replace("QUORUM", &quorum)).expect("written");
+    std::fs::write(file, FLINK_CONFIG.replace("QUORUM", &quorum)).expect("file should be written");
     let client = |arguments: &[&str]| -> Output {
-        streamkeeper(directory.path(), arguments).output().expect("the binary starts")
+        streamkeeper(directory.path(), arguments).output().expect("process should start")
     };
     let leader = Server::start(directory.path(), "jobmanager");
     wait_until("there is a leader", || client(&["list"]).status.success());
@@ -105,26 +105,26 @@ fn commands_continue_after_a_leader_failover() {
     let script = "SET 'execution.checkpointing.interval' = '100 ms';
         CREATE TEMPORARY TABLE g (n BIGINT) WITH ('connector' = 'datagen', 'rows-per-second' = '100', 'number-of-rows' = '800');
         CREATE TEMPORARY TABLE b (n BIGINT) WITH ('connector' = 'blackhole'); INSERT INTO b SELECT n FROM g";
-    let attached = streamkeeper(directory.path(), &["run", "-e", script]).spawn().expect("the binary starts");
+    let attached = streamkeeper(directory.path(), &["run", "-e", script]).spawn().expect("process should start");
     wait_until("the job runs", || text(&client(&["list"]).stdout).contains("RUNNING"));
     drop(leader);
     // The leader in ZooKeeper is dead, so the client waits for its successor.
     let listed = client(&["list"]);
-    assert_eq!((listed.status.code(), text(&listed.stderr)), (Some(0), String::new()), "nothing to be said");
+    assert_eq!((listed.status.code(), text(&listed.stderr)), (Some(0), String::new()), "the command should succeed without warnings");
     assert!(text(&listed.stdout).contains("RUNNING"), "{}", text(&listed.stdout));
-    let ended = attached.wait_with_output().expect("it ends");
+    let ended = attached.wait_with_output().expect("process should exit");
     assert_eq!(ended.status.code(), Some(0), "{}", text(&ended.stderr));
     assert!(text(&client(&["list"]).stdout).contains("FINISHED"));
 }
 
 #[test]
 fn authenticated_cluster_hides_its_znodes_from_other_clients() {
-    let directory = tempfile::tempdir().expect("a directory");
+    let directory = tempfile::tempdir().expect("temp dir should be created");
     let acl = "high-availability.zookeeper.client.acl";
     let digest = "high-availability.zookeeper.client.digest";
     let configuration = format!("{acl}: creator\n{digest}: file:login\nhigh-availability.type: NONE\n");
-    std::fs::write(directory.path().join("streamkeeper.yaml"), configuration).expect("written");
-    std::fs::write(directory.path().join("login"), "ada:hunter2\n").expect("written");
+    std::fs::write(directory.path().join("streamkeeper.yaml"), configuration).expect("file should be written");
+    std::fs::write(directory.path().join("login"), "ada:hunter2\n").expect("file should be written");
 
     let cluster = Standalone::start(directory.path());
     let server = cluster.zookeeper.as_str();
@@ -147,16 +147,16 @@ fn authenticated_cluster_hides_its_znodes_from_other_clients() {
     let list = cluster.command(&[&["list"][..], &quorum_options].concat());
     assert!(text(&list.stdout).contains("FINISHED"), "the leader is found: {}", text(&list.stderr));
 
-    let anonymous = block_on(ZooKeeper::connect(Options::new(server))).expect("anybody may connect");
+    let anonymous = block_on(ZooKeeper::connect(Options::new(server))).expect("anonymous client should connect");
     for path in
         ["/streamkeeper", "/streamkeeper/default/leader/epoch", "/streamkeeper/default/config/shared/rules"]
     {
-        assert!(block_on(anonymous.get(path)).is_err(), "{path} is not to be read");
-        assert!(block_on(anonymous.set(path, "x", None)).is_err(), "{path} is not to be changed");
+        assert!(block_on(anonymous.get(path)).is_err(), "an anonymous client must not read {path}");
+        assert!(block_on(anonymous.set(path, "x", None)).is_err(), "an anonymous client must not write {path}");
     }
 
-    let elsewhere = tempfile::tempdir().expect("a directory");
-    let doctor = streamkeeper(elsewhere.path(), &["doctor", "--zookeeper", server]).output().expect("starts");
+    let elsewhere = tempfile::tempdir().expect("temp dir should be created");
+    let doctor = streamkeeper(elsewhere.path(), &["doctor", "--zookeeper", server]).output().expect("process should run");
     let findings = text(&doctor.stdout);
     assert!(
         findings.contains("these credentials cannot read /streamkeeper, /streamkeeper/default"),

@@ -53,7 +53,7 @@ fn run_steps(run: impl Fn(&[&str]) -> Output) -> Vec<String> {
         }
 
         let output = run(&arguments);
-        let streams = [output.stdout, output.stderr].map(|bytes| String::from_utf8(bytes).expect("text"));
+        let streams = [output.stdout, output.stderr].map(|bytes| String::from_utf8(bytes).expect("output should be UTF-8"));
         let mut text = format!("{step:?}: {:?}\n{}", output.status.code(), streams.concat());
 
         while let Some(at) = (0..text.len()).find(|at| {
@@ -68,17 +68,17 @@ fn run_steps(run: impl Fn(&[&str]) -> Output) -> Vec<String> {
 
 #[test]
 fn config_commands_give_the_same_output_via_zookeeper_and_via_a_job_manager() {
-    let directory = tempfile::tempdir().expect("a directory");
+    let directory = tempfile::tempdir().expect("temp dir should be created");
     let schema = r#"{"additionalProperties": false, "required": ["threshold"], "properties": {"threshold": {"type": "integer"}, "token": {"secret": true}}}"#;
-    std::fs::write(directory.path().join("schema.json"), schema).expect("written");
+    std::fs::write(directory.path().join("schema.json"), schema).expect("file should be written");
 
-    let keeper = Keeper::start(ServerOptions::default()).expect("a keeper in memory");
+    let keeper = Keeper::start(ServerOptions::default()).expect("keeper should start");
     let quorum =
-        format!("high-availability.zookeeper.quorum={}", keeper.client_address().expect("it listens"));
+        format!("high-availability.zookeeper.quorum={}", keeper.client_address().expect("keeper should have a client address"));
     let in_zookeeper = run_steps(|arguments| {
         let mut command = Command::new(env!("CARGO_BIN_EXE_streamkeeper"));
         command.args(arguments).args(["--set", &quorum]).current_dir(directory.path()).stdin(Stdio::null());
-        command.env_remove("STREAMKEEPER_CONF").output().expect("it runs")
+        command.env_remove("STREAMKEEPER_CONF").output().expect("process should run")
     });
 
     let cluster = Standalone::start(directory.path());

@@ -10,7 +10,7 @@ fn crates_built_with(features: &str) -> Vec<String> {
         .env("CARGO_RESOLVER_FEATURE_UNIFICATION", "selected")
         .current_dir(env!("CARGO_MANIFEST_DIR"))
         .output()
-        .expect("cargo runs");
+        .expect("process should run");
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     let listed = String::from_utf8_lossy(&output.stdout);
     let crates = listed.lines().filter_map(|line| line.split(' ').next()?.strip_prefix("streamkeeper-"));

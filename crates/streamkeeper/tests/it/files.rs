@@ -18,16 +18,16 @@ fn query_stdin(sql: &str, input: &str) -> String {
     let output = run(query(&root(), sql, &["--format", "csv"]), input);
     let stderr = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "{stderr}");
-    String::from_utf8(output.stdout).expect("text")
+    String::from_utf8(output.stdout).expect("output should be UTF-8")
 }
 
 #[test]
 fn queries_on_office_files_return_the_expected_rows() {
-    let script = std::fs::read_to_string(root().join("examples/office/questions.sql")).expect("the example");
+    let script = std::fs::read_to_string(root().join("examples/office/questions.sql")).expect("file should be readable");
     let answers = succeed(&script, &["--quiet", "--format", "csv"]);
     assert_eq!(
         answers,
-        std::fs::read_to_string(root().join("examples/office/answers.csv")).expect("the answers")
+        std::fs::read_to_string(root().join("examples/office/answers.csv")).expect("file should be readable")
     );
 }
 
@@ -37,7 +37,7 @@ fn piped_input_can_be_queried_as_a_table() {
     assert_eq!(
         query_stdin("SELECT k FROM '-'; SELECT n FROM '-'", "k,n\na,1\n"),
         "k\na\nn\n1\n",
-        "it was short"
+        "short piped input should be readable twice"
     );
     let many: String = (0..600_000).map(|n| format!("{n},x\n")).collect();
     assert_eq!(
@@ -51,7 +51,7 @@ fn piped_input_can_be_queried_as_a_table() {
 fn rank_and_totals_over_piped_input_cover_all_rows() {
     let ranked = "SELECT n, RANK() OVER (ORDER BY n DESC) AS r, SUM(n) OVER () AS s FROM '-' ORDER BY n";
     assert_eq!(query_stdin(ranked, "k,n\na,1\nb,2\n"), "n,r,s\n1,2,3\n2,1,3\n");
-    assert_eq!(query_stdin("SELECT COUNT(*) AS n FROM '-'", "k,n\n"), "n\n0\n", "one total of no rows");
+    assert_eq!(query_stdin("SELECT COUNT(*) AS n FROM '-'", "k,n\n"), "n\n0\n", "empty input should yield one row with a zero count");
 }
 
 #[test]
@@ -59,7 +59,7 @@ fn non_utf8_bytes_late_in_a_file_are_decoded_as_windows_1252() {
     let directory = tempfile::tempdir().expect("temp dir");
     let lines: String = (0..250_000).map(|n| format!("{n},Berlin\n")).collect();
     let text = [b"id,city\n", lines.as_bytes(), b"250000,M\xfcnchen\n", lines.as_bytes()].concat();
-    std::fs::write(directory.path().join("a.csv"), text).expect("writable");
+    std::fs::write(directory.path().join("a.csv"), text).expect("file should be written");
     let sql = "SELECT city, COUNT(*) AS n FROM 'a.csv' GROUP BY city";
     let output = run(query(directory.path(), sql, &["--format", "csv"]), "");
     assert_eq!(String::from_utf8_lossy(&output.stdout), "city,n\nBerlin,500000\nMünchen,1\n");
@@ -92,21 +92,21 @@ fn output_format_follows_the_file_extension() {
         );
     }
     assert_eq!(
-        std::fs::read_to_string(path("r.csv")).expect("a text"),
+        std::fs::read_to_string(path("r.csv")).expect("file should be readable"),
         "k,v,d\na,4.5,2025-12-31\nb,2,2025-12-31\n"
     );
 
     let output = run(query(directory.path(), sql, &["-o", "r.png"]), "");
     assert!(output.status.success(), "{output:?}");
-    assert!(std::fs::read(path("r.png")).expect("a picture").starts_with(b"\x89PNG"));
+    assert!(std::fs::read(path("r.png")).expect("file should be readable").starts_with(b"\x89PNG"));
 
     // A pipe is not seekable, so its end cannot be read first.
     let mut piped = query(directory.path(), "SELECT k FROM '-' ORDER BY k", &["--format", "csv"])
         .spawn()
-        .expect("started");
-    let rows = std::fs::read(path("r.parquet")).expect("rows");
-    std::io::Write::write_all(&mut piped.stdin.take().expect("piped"), &rows).expect("taken");
-    assert_eq!(piped.wait_with_output().expect("an end").stdout, b"k\na\nb\n");
+        .expect("process should start");
+    let rows = std::fs::read(path("r.parquet")).expect("file should be readable");
+    std::io::Write::write_all(&mut piped.stdin.take().expect("stream should be piped"), &rows).expect("stdin should accept the input");
+    assert_eq!(piped.wait_with_output().expect("process should exit").stdout, b"k\na\nb\n");
 
     let excel = run(query(directory.path(), "SELECT 1.5 AS x", &["--format", "excel-csv"]), "");
     assert_eq!(String::from_utf8_lossy(&excel.stdout), "\u{feff}x\n\"1,5\"\n");
@@ -119,5 +119,5 @@ fn output_format_follows_the_file_extension() {
     // A query that fails leaves the file as it was.
     let output = run(query(directory.path(), "SELECT CAST(k AS INT) FROM 'r.tsv'", &["-o", "r.csv"]), "");
     assert!(!output.status.success());
-    assert!(std::fs::read_to_string(path("r.csv")).expect("a text").starts_with("k,v,d\n"));
+    assert!(std::fs::read_to_string(path("r.csv")).expect("file should be readable").starts_with("k,v,d\n"));
 }

@@ -13,22 +13,22 @@ fn run_command(cluster: &Standalone, arguments: &[&str]) -> (Option<i32>, String
 
 fn configure(directory: &Path, lines: &[(&str, &str)]) {
     let text: String = lines.iter().map(|(key, value)| format!("{key}: {value}\n")).collect();
-    std::fs::write(directory.join("streamkeeper.yaml"), text).expect("written");
+    std::fs::write(directory.join("streamkeeper.yaml"), text).expect("file should be written");
 }
 
 /// The port of a server that never responds.
 fn unresponsive_port() -> String {
-    let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
-    let port = listener.local_addr().expect("bound").port().to_string();
+    let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("listener should bind");
+    let port = listener.local_addr().expect("listener should have an address").port().to_string();
     std::thread::spawn(move || listener.incoming().for_each(drop));
     port
 }
 
 #[test]
-fn a_cluster_is_found_by_its_rest_api_or_its_zookeeper_for_each_command() {
-    let directory = tempfile::tempdir().expect("a directory");
+fn every_command_finds_the_cluster_via_rest_or_zookeeper() {
+    let directory = tempfile::tempdir().expect("temp dir should be created");
     let cluster = Standalone::start(directory.path());
-    let (host, port) = cluster.rest.split_once(':').expect("an address");
+    let (host, port) = cluster.rest.split_once(':').expect("address should be valid");
 
     let commands: [(&[&str], &str); 6] = [
         (&["list"], "No jobs."),
@@ -54,8 +54,8 @@ fn a_cluster_is_found_by_its_rest_api_or_its_zookeeper_for_each_command() {
     configure(directory.path(), &[("high-availability.zookeeper.quorum", &cluster.zookeeper)]);
     check_all_commands("the quorum");
 
-    let silent = unresponsive_port();
-    configure(directory.path(), &[("rest.address", "127.0.0.1"), ("rest.port", &silent)]);
+    let unresponsive = unresponsive_port();
+    configure(directory.path(), &[("rest.address", "127.0.0.1"), ("rest.port", &unresponsive)]);
     for (command, expected) in &commands[..4] {
         let (code, text) = run_command(&cluster, &[command, &["-m", &cluster.rest][..]].concat());
         assert!(code == Some(0) && text.contains(expected), "{command:?} by -m: {text}");
@@ -64,7 +64,7 @@ fn a_cluster_is_found_by_its_rest_api_or_its_zookeeper_for_each_command() {
     for command in [&["gc"][..], &["config", "list"]] {
         let (code, text) = run_command(&cluster, command);
         assert!(
-            code == Some(2) && text.contains("no ZooKeeper is configured") && text.contains(&silent),
+            code == Some(2) && text.contains("no ZooKeeper is configured") && text.contains(&unresponsive),
             "{text}"
         );
     }
@@ -72,7 +72,7 @@ fn a_cluster_is_found_by_its_rest_api_or_its_zookeeper_for_each_command() {
 
 #[test]
 fn job_is_selected_by_an_id_prefix() {
-    let directory = tempfile::tempdir().expect("a directory");
+    let directory = tempfile::tempdir().expect("temp dir should be created");
     let cluster = Standalone::start(directory.path());
 
     let script = "CREATE TEMPORARY TABLE g (a INT) WITH ('connector' = 'datagen', 'rows-per-second' = '10');

@@ -21,18 +21,18 @@ const UNKNOWN_LINEAGE: &str = "00112233445566778899aabbccddeeff";
 
 fn write_checkpoint_file(directory: &Path, checkpoint: u64, name: &str) {
     let path = directory.join(format!("chk-{checkpoint}"));
-    std::fs::create_dir_all(&path).expect("created");
-    std::fs::write(path.join(name), "0123456789").expect("written");
+    std::fs::create_dir_all(&path).expect("directory should be created");
+    std::fs::write(path.join(name), "0123456789").expect("file should be written");
 }
 
 /// Backdates a directory and its contents by `age`.
 fn backdate(path: &Path, age: Duration) {
-    let then = SystemTime::now() - age;
-    for entry in std::fs::read_dir(path).expect("readable") {
-        let file = std::fs::File::open(entry.expect("readable").path()).expect("readable");
-        file.set_modified(then).expect("ours");
+    let modified_at = SystemTime::now() - age;
+    for entry in std::fs::read_dir(path).expect("directory should be readable") {
+        let file = std::fs::File::open(entry.expect("directory entry should be readable").path()).expect("file should be readable");
+        file.set_modified(modified_at).expect("mtime should be set");
     }
-    std::fs::File::open(path).expect("readable").set_modified(then).expect("ours");
+    std::fs::File::open(path).expect("file should be readable").set_modified(modified_at).expect("mtime should be set");
 }
 
 /// Runs `gc`, and returns its verdicts by lineage suffix and checkpoint id.
@@ -41,22 +41,22 @@ fn gc(cluster: &Standalone, arguments: &[&str]) -> BTreeMap<(String, u64), Strin
     let output = cluster.command(&[&["gc", "--json", "--set", &quorum], arguments].concat());
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     let shown: Value = serde_json::from_slice(&output.stdout).expect("JSON");
-    let findings = shown["findings"].as_array().expect("findings").iter();
+    let findings = shown["findings"].as_array().expect("output should have a findings array").iter();
     findings
         .map(|finding| {
-            let text = |key: &str| finding[key].as_str().expect("text").to_owned();
-            ((text("lineage"), finding["checkpoint"].as_u64().expect("a number")), text("verdict"))
+            let text = |key: &str| finding[key].as_str().expect("value should be text").to_owned();
+            ((text("lineage"), finding["checkpoint"].as_u64().expect("value should be a number")), text("verdict"))
         })
         .collect()
 }
 
 #[test]
-fn orphans_are_deleted_but_needed_in_flight_and_unknown_checkpoints_stay() {
-    let directory = tempfile::tempdir().expect("a directory");
+fn gc_deletes_only_orphaned_checkpoints() {
+    let directory = tempfile::tempdir().expect("temp dir should be created");
     let cluster = Standalone::start(directory.path());
 
     let submitted = |output: String| {
-        output.split("JobID ").nth(1).and_then(|rest| rest.split(':').next()).expect("an id").to_owned()
+        output.split("JobID ").nth(1).and_then(|rest| rest.split(':').next()).expect("id should be present").to_owned()
     };
     let ended = submitted(cluster.succeed(BOUNDED_JOB));
     let live = submitted(cluster.succeed_with(UNBOUNDED_JOB, &["--detached"]));
@@ -79,7 +79,7 @@ fn orphans_are_deleted_but_needed_in_flight_and_unknown_checkpoints_stay() {
     backdate(&lineage_dir(&live).join("chk-2000000"), Duration::from_secs(3_700));
     write_checkpoint_file(&lineage_dir(&ended), 900, "_metadata");
     write_checkpoint_file(&lineage_dir(UNKNOWN_LINEAGE), 4, "_metadata");
-    std::fs::write(checkpoints.join("notes"), "mine").expect("written");
+    std::fs::write(checkpoints.join("notes"), "mine").expect("file should be written");
 
     let found = gc(&cluster, &[]);
     let verdict =
@@ -93,7 +93,7 @@ fn orphans_are_deleted_but_needed_in_flight_and_unknown_checkpoints_stay() {
     ] {
         assert_eq!(verdict(lineage, checkpoint), expected, "{lineage} {checkpoint}: {found:?}");
     }
-    assert!(lineage_dir(&live).join("chk-1/state-dead#1").exists(), "only looked at");
+    assert!(lineage_dir(&live).join("chk-1/state-dead#1").exists(), "a dry run should delete nothing");
 
     gc(&cluster, &["--yes"]);
     assert!(
@@ -101,7 +101,7 @@ fn orphans_are_deleted_but_needed_in_flight_and_unknown_checkpoints_stay() {
             && !lineage_dir(&live).join("chk-2000000").exists()
     );
     assert!(!lineage_dir(&ended).join("chk-900").exists());
-    assert!(lineage_dir(&live).join("chk-3000000/state-slow").exists(), "it may be in flight");
+    assert!(lineage_dir(&live).join("chk-3000000/state-slow").exists(), "a possibly in-flight checkpoint should be retained");
     assert!(
         lineage_dir(UNKNOWN_LINEAGE).join("chk-4/_metadata").exists() && checkpoints.join("notes").exists()
     );

@@ -11,7 +11,7 @@ struct Lake(tempfile::TempDir);
 
 impl Lake {
     fn new(script: &str) -> Self {
-        let lake = Self(tempfile::tempdir().expect("a directory"));
+        let lake = Self(tempfile::tempdir().expect("temp dir should be created"));
         lake.rows(&format!("CREATE DATABASE db; USE db; {script}"));
         lake
     }
@@ -39,12 +39,12 @@ impl Lake {
 
     fn latest_metadata_path(&self, table: &str) -> PathBuf {
         let directory = self.path("lake/db").join(table).join("metadata");
-        let version = std::fs::read_to_string(directory.join("version-hint.text")).expect("a hint");
+        let version = std::fs::read_to_string(directory.join("version-hint.text")).expect("file should be readable");
         directory.join(format!("v{version}.metadata.json"))
     }
 
     fn metadata(&self, table: &str) -> Value {
-        serde_json::from_slice(&std::fs::read(self.latest_metadata_path(table)).expect("metadata"))
+        serde_json::from_slice(&std::fs::read(self.latest_metadata_path(table)).expect("file should be readable"))
             .expect("JSON")
     }
 
@@ -52,7 +52,7 @@ impl Lake {
     fn edit_metadata(&self, table: &str, change: impl FnOnce(&mut Value)) {
         let mut metadata = self.metadata(table);
         change(&mut metadata);
-        std::fs::write(self.latest_metadata_path(table), metadata.to_string()).expect("written");
+        std::fs::write(self.latest_metadata_path(table), metadata.to_string()).expect("file should be written");
     }
 }
 
@@ -102,7 +102,7 @@ fn rows_are_appended_overwritten_and_read_from_old_snapshots() {
     });
     assert_eq!(lake.rows("SELECT wide, t.r.renamed, p FROM t"), ["2,y,b/c", "3,,", "6,,a"]);
 
-    std::fs::remove_dir_all(lake.path("lake/db/t/data/p=a")).expect("a partition");
+    std::fs::remove_dir_all(lake.path("lake/db/t/data/p=a")).expect("directory should be removed");
     assert_eq!(lake.rows("SELECT wide FROM t WHERE p >= 'b'"), ["2"], "the other partitions are not read");
 
     lake.rows("DROP TABLE t; USE CATALOG default_catalog; DROP DATABASE lake.db");
@@ -138,9 +138,10 @@ fn kills_around_commits_preserve_exactly_once_appends_and_upserts() {
         let mut command = command(&arguments[..if index == 0 { 3 } else { 5 }]);
         command.envs(fault.map(|fault| ("STREAMKEEPER_FAULT", fault)));
         let output = run(command, &job);
-        // A run with a fault may succeed too: on a busy machine, its first checkpoint may be its last.
+        // A run with an injected fault may succeed too. On a busy machine, the job may finish with its first
+        // checkpoint, before the fault is reached.
         assert!(fault.is_some() || output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-        assert!(index > 0 || !output.status.success() || !cfg!(debug_assertions), "it was killed");
+        assert!(index > 0 || !output.status.success() || !cfg!(debug_assertions), "the first run should be killed");
     }
     let batch = "SET 'execution.runtime-mode' = 'batch';";
     assert_eq!(lake.rows(&format!("{batch} SELECT COUNT(*), COUNT(DISTINCT n) FROM log")), ["2000,2000"]);
@@ -200,8 +201,8 @@ fn unsupported_operations_are_rejected_with_a_remedy() {
     lake.edit_metadata("t", |metadata| metadata["format-version"] = 3.into());
     assert_rejected("INSERT INTO t VALUES (2)", 1, "format version 3 is read-only");
 
-    let list = lake.metadata("t")["snapshots"][0]["manifest-list"].as_str().expect("a list").to_owned();
-    std::fs::write(&list, &std::fs::read(&list).expect("a list")[..900]).expect("cut");
+    let list = lake.metadata("t")["snapshots"][0]["manifest-list"].as_str().expect("snapshot should have a manifest list").to_owned();
+    std::fs::write(&list, &std::fs::read(&list).expect("file should be readable")[..900]).expect("file should be written");
     assert_rejected("SELECT * FROM t", 1, "cannot be read: it is truncated");
 
     lake.edit_metadata("t", |metadata| metadata["schemas"][0]["fields"][0]["type"] = "variant".into());

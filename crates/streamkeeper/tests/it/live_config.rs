@@ -21,12 +21,12 @@ use streamkeeper_zookeeper::{Options, ZooKeeper, block_on};
 use crate::support::command;
 
 /// The number of source files, each of which is one split.
-const FILES: u64 = 4;
+const SOURCE_FILE_COUNT: u64 = 4;
 
 /// Rows per second of one subtask of the source.
-const RATE: u64 = 2_500;
+const ROWS_PER_SECOND: u64 = 2_500;
 
-/// Revision and threshold of every write.
+/// The threshold that was written in each revision, by revision number.
 type WrittenRevisions = Arc<Mutex<BTreeMap<u64, i64>>>;
 
 fn rules() -> Scope {
@@ -34,7 +34,7 @@ fn rules() -> Scope {
 }
 
 fn store(quorum: &str) -> ConfigStore {
-    let zookeeper = block_on(ZooKeeper::connect(Options::new(quorum))).expect("the keeper runs");
+    let zookeeper = block_on(ZooKeeper::connect(Options::new(quorum))).expect("ZooKeeper client should connect");
     ConfigStore::new(zookeeper, Layout::default())
 }
 
@@ -48,8 +48,8 @@ fn write(store: &ConfigStore, threshold: i64, written: &WrittenRevisions) {
         schema: SchemaEdit::Keep,
         expected: None,
     };
-    let plan = block_on(store.write(&rules(), edit, &BTreeSet::new())).expect("written");
-    written.lock().expect("no panic while held").insert(plan.document.revision, threshold);
+    let plan = block_on(store.write(&rules(), edit, &BTreeSet::new())).expect("document should be written");
+    written.lock().expect("lock should not be poisoned").insert(plan.document.revision, threshold);
 }
 
 /// The job's script. `copied` reads the configuration in the source's chain, and `joined` after a shuffle.
@@ -61,7 +61,7 @@ fn job_script(directory: &Path, quorum: &str) -> String {
          SET 'high-availability.zookeeper.quorum' = '{quorum}';
          CREATE TABLE numbers (n BIGINT)
            WITH ('connector' = 'filesystem', 'path' = 'file://{0}/numbers', 'format' = 'csv',
-                 'source.max-rows-per-second' = '{RATE}');
+                 'source.max-rows-per-second' = '{ROWS_PER_SECOND}');
          CREATE TABLE copied (n BIGINT, revision BIGINT, threshold BIGINT, above BOOLEAN)
            WITH ('connector' = 'filesystem', 'path' = 'file://{0}/out/copied', 'format' = 'csv');
          CREATE TABLE joined (n BIGINT, revision BIGINT, threshold BIGINT, above BOOLEAN)
@@ -88,22 +88,22 @@ fn start(sql: &str, directory: &Path, parallelism: &str) -> Child {
         // behind.
         let _ = std::fs::remove_dir_all(&checkpoints);
     }
-    let mut child = command(&arguments).spawn().expect("the binary starts");
-    std::io::Write::write_all(&mut child.stdin.take().expect("piped"), sql.as_bytes()).expect("it reads");
+    let mut child = command(&arguments).spawn().expect("process should start");
+    std::io::Write::write_all(&mut child.stdin.take().expect("stream should be piped"), sql.as_bytes()).expect("stdin should accept the script");
     child
 }
 
 /// Rows of a table by checkpoint.
 fn committed_rows(directory: &Path) -> BTreeMap<u64, Vec<Vec<String>>> {
     let mut rows: BTreeMap<u64, Vec<Vec<String>>> = BTreeMap::new();
-    for path in std::fs::read_dir(directory).expect("output").map(|entry| entry.expect("readable").path()) {
-        let name = path.file_name().expect("a name").to_string_lossy().into_owned();
+    for path in std::fs::read_dir(directory).expect("directory should be readable").map(|entry| entry.expect("directory entry should be readable").path()) {
+        let name = path.file_name().expect("path should have a file name").to_string_lossy().into_owned();
         if !name.starts_with("part-") {
             continue;
         }
         let checkpoint =
-            name.rsplit('-').nth(1).and_then(|n| n.parse().ok()).expect("part-…-<checkpoint>-<i>");
-        let text = std::fs::read_to_string(&path).expect("text");
+            name.rsplit('-').nth(1).and_then(|n| n.parse().ok()).expect("file name should be part-…-<checkpoint>-<i>");
+        let text = std::fs::read_to_string(&path).expect("file should be readable");
         let lines = text.lines().map(|line| line.split(',').map(str::to_owned).collect());
         rows.entry(checkpoint).or_default().extend(lines);
     }
@@ -128,10 +128,10 @@ fn check_revisions(rows: &BTreeMap<u64, Vec<Vec<String>>>, written: &BTreeMap<u6
             );
             revisions.insert(revision);
         }
-        let first = *revisions.first().expect("a file has rows");
+        let first = *revisions.first().expect("file should have rows");
         assert!(first >= last, "checkpoint {checkpoint}: revision {first} after {last}");
-        // The configuration changes only at barriers, and no checkpoint is aborted here, so each has one
-        // revision.
+        // The configuration changes only at barriers, and no checkpoint is aborted here. So the rows of each
+        // checkpoint have a single revision.
         assert_eq!(revisions.len(), 1, "checkpoint {checkpoint}: {revisions:?}");
         last = first;
         seen.extend(revisions);
@@ -140,14 +140,14 @@ fn check_revisions(rows: &BTreeMap<u64, Vec<Vec<String>>>, written: &BTreeMap<u6
 }
 
 fn run_with_kills(rows_per_file: u64, kills: usize, mut seed: u64) {
-    let keeper = Keeper::start(ServerOptions::default()).expect("a keeper in memory");
-    let quorum = keeper.client_address().expect("it listens").to_string();
+    let keeper = Keeper::start(ServerOptions::default()).expect("keeper should start");
+    let quorum = keeper.client_address().expect("keeper should have a client address").to_string();
     let directory = tempfile::tempdir().expect("temp dir");
-    std::fs::create_dir(directory.path().join("numbers")).expect("created");
-    for file in 0..FILES {
+    std::fs::create_dir(directory.path().join("numbers")).expect("directory should be created");
+    for file in 0..SOURCE_FILE_COUNT {
         let numbers = file * rows_per_file..(file + 1) * rows_per_file;
         let text: String = numbers.map(|n| format!("{n}\n")).collect();
-        std::fs::write(directory.path().join(format!("numbers/{file}.csv")), text).expect("written");
+        std::fs::write(directory.path().join(format!("numbers/{file}.csv")), text).expect("file should be written");
     }
 
     let written = WrittenRevisions::default();
@@ -174,41 +174,41 @@ fn run_with_kills(rows_per_file: u64, kills: usize, mut seed: u64) {
         seed = Xorshift(seed).bits();
         let mut child = start(&sql, directory.path(), ["2", "1", "3"][round % 3]);
         let deadline = Instant::now() + Duration::from_millis(500 + seed % 900);
-        while kills_done < kills && Instant::now() < deadline && child.try_wait().expect("a child").is_none()
+        while kills_done < kills && Instant::now() < deadline && child.try_wait().expect("process status should be available").is_none()
         {
             std::thread::sleep(Duration::from_millis(5));
         }
-        if kills_done < kills && child.try_wait().expect("a child").is_none() {
-            child.kill().expect("still running");
-            child.wait().expect("killed");
+        if kills_done < kills && child.try_wait().expect("process status should be available").is_none() {
+            child.kill().expect("process should be killed");
+            child.wait().expect("killed process should exit");
             kills_done += 1;
             continue;
         }
-        let output = child.wait_with_output().expect("it ends");
+        let output = child.wait_with_output().expect("process should exit");
         assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
         break;
     }
 
     stop.store(true, Ordering::Relaxed);
-    writer.join().expect("no write failed");
+    writer.join().expect("writer thread should not panic");
 
-    let written = written.lock().expect("no panic while held").clone();
-    let total = FILES * rows_per_file;
+    let written = written.lock().expect("lock should not be poisoned").clone();
+    let total = SOURCE_FILE_COUNT * rows_per_file;
     let mut seen = BTreeSet::new();
     for table in ["copied", "joined"] {
         let rows = committed_rows(&directory.path().join("out").join(table));
         seen = check_revisions(&rows, &written);
         let mut numbers: Vec<u64> =
-            rows.values().flatten().map(|row| row[0].parse().expect("a number")).collect();
+            rows.values().flatten().map(|row| row[0].parse().expect("value should be a number")).collect();
         numbers.sort_unstable();
         assert!(numbers == (0..total).collect::<Vec<u64>>(), "{table}: {} rows of {total}", numbers.len());
     }
 
     // The retained history matches the writes.
-    for document in block_on(store(&quorum).history(&rules(), 1000)).expect("the history") {
+    for document in block_on(store(&quorum).history(&rules(), 1000)).expect("history should be read") {
         assert_eq!(
             written[&document.revision],
-            document.data["limits"]["threshold"].as_i64().expect("a number")
+            document.data["limits"]["threshold"].as_i64().expect("value should be a number")
         );
     }
 
@@ -218,7 +218,7 @@ fn run_with_kills(rows_per_file: u64, kills: usize, mut seed: u64) {
         seen.len()
     );
     assert_eq!(kills_done, kills, "the job must run long enough to be killed");
-    assert!(seen.len() > 2 * kills, "only {} revisions came into force", seen.len());
+    assert!(seen.len() > 2 * kills, "only {} revisions took effect", seen.len());
 }
 
 #[test]
@@ -226,7 +226,7 @@ fn each_checkpoint_uses_one_revision_despite_kills() {
     run_with_kills(9_000, 3, 0x2545_F491_4F6C_DD1D);
 }
 
-/// `cargo test -p streamkeeper --test it live_config -- --ignored --nocapture`
+/// Run this test with `cargo test -p streamkeeper --test it live_config -- --ignored --nocapture`.
 #[test]
 #[ignore = "takes minutes"]
 fn each_checkpoint_uses_one_revision_despite_many_kills() {

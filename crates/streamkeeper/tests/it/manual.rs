@@ -8,7 +8,7 @@ use crate::support::root;
 /// Recursively collects the files with this suffix.
 fn collect_files(directory: &Path, suffix: &str, found: &mut Vec<PathBuf>) {
     for entry in
-        std::fs::read_dir(directory).expect("a directory").map(|entry| entry.expect("an entry").path())
+        std::fs::read_dir(directory).expect("directory should be readable").map(|entry| entry.expect("directory entry should be readable").path())
     {
         if entry.is_dir() {
             collect_files(&entry, suffix, found);
@@ -31,8 +31,8 @@ fn prose(page: &str) -> Vec<&str> {
 
 /// The anchor that GitHub generates for a heading.
 fn anchor(heading: &str) -> String {
-    let kept = |c: &char| c.is_alphanumeric() || matches!(c, ' ' | '-' | '_');
-    heading.trim().to_lowercase().chars().filter(kept).map(|c| if c == ' ' { '-' } else { c }).collect()
+    let is_anchor_char = |c: &char| c.is_alphanumeric() || matches!(c, ' ' | '-' | '_');
+    heading.trim().to_lowercase().chars().filter(is_anchor_char).map(|c| if c == ' ' { '-' } else { c }).collect()
 }
 
 fn anchors(page: &str) -> Vec<String> {
@@ -56,7 +56,7 @@ fn manual_links_resolve() {
     pages.extend(["README.md", "ARCHITECTURE.md", "CONTRIBUTING.md"].map(|page| root.join(page)));
     let mut broken = Vec::new();
     for page in &pages {
-        let text = std::fs::read_to_string(page).expect("a page");
+        let text = std::fs::read_to_string(page).expect("file should be readable");
         let prose = prose(&text).join("\n");
         let links = prose.split("](").skip(1).filter_map(|rest| rest.split_once(')')).map(|(link, _)| link);
         for link in links.filter(|link| !link.contains("://") && !link.contains(char::is_whitespace)) {
@@ -74,7 +74,8 @@ fn manual_links_resolve() {
     assert!(broken.is_empty(), "{broken:#?}");
 }
 
-/// Messages say `docs/operations/cluster.md (Security)` or `docs/operations/cluster.md, Security`.
+/// A message refers to a section as `docs/operations/cluster.md (Security)` or `docs/operations/cluster.md,
+/// Security`.
 #[test]
 fn messages_refer_to_existing_manual_sections() {
     let root = root();
@@ -82,7 +83,7 @@ fn messages_refer_to_existing_manual_sections() {
     collect_files(&root.join("crates"), "rs", &mut sources);
     let mut named = 0;
     for source in sources.iter().filter(|source| source.components().any(|part| part.as_os_str() == "src")) {
-        let text = std::fs::read_to_string(source).expect("a source");
+        let text = std::fs::read_to_string(source).expect("file should be readable");
         for rest in text.split("docs/").skip(1) {
             let Some((page, rest)) = rest.split_once(".md") else { continue };
             if !page.chars().all(|c| c.is_ascii_lowercase() || c == '-' || c == '/') {
@@ -99,5 +100,5 @@ fn messages_refer_to_existing_manual_sections() {
             }
         }
     }
-    assert!(named > 5, "{named} places");
+    assert!(named > 5, "found only {named} references to the manual");
 }

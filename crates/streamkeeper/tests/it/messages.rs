@@ -35,11 +35,11 @@ fn only_error(sql: &str, arguments: &[&str], code: i32) -> Value {
 }
 
 fn text(value: &Value) -> &str {
-    value.as_str().expect("a string")
+    value.as_str().expect("value should be a string")
 }
 
 #[test]
-fn a_sql_error_has_its_position_and_the_human_readable_text() {
+fn sql_error_includes_its_position_and_rendered_text() {
     let sql = "SELECT 1 +\n  nowhere\nFROM (VALUES (1)) AS t(a);";
     let error = only_error(sql, &[], 2);
     assert_eq!(error["kind"], "sql");
@@ -51,7 +51,7 @@ fn a_sql_error_has_its_position_and_the_human_readable_text() {
 }
 
 #[test]
-fn a_sql_error_hides_secrets() {
+fn sql_error_hides_secrets() {
     let error = only_error("CREATE TABLE t (a INT) WITH ('password' 'hunter2')", &[], 2);
     assert_eq!(error["kind"], "sql");
     assert!(!error.to_string().contains("hunter2"), "{error}");
@@ -68,7 +68,7 @@ fn invalid_options_are_usage_errors() {
 }
 
 #[test]
-fn a_failed_job_is_a_job_error() {
+fn failed_job_is_reported_as_a_job_error() {
     let error = only_error("SELECT 1 / n FROM (VALUES (0)) AS t (n)", &["--format", "csv"], 1);
     assert_eq!(error["kind"], "job");
     assert!(text(&error["message"]).to_lowercase().contains("zero"), "{error}");
@@ -78,33 +78,33 @@ fn a_failed_job_is_a_job_error() {
 fn warning_message_omits_the_level_prefix() {
     let directory = tempfile::tempdir().expect("temp dir");
     let session = directory.path().join("session.sql");
-    std::fs::write(&session, "SELECT a FROM missing;").expect("writable");
+    std::fs::write(&session, "SELECT a FROM missing;").expect("file should be written");
     let (_, warnings) = messages("SELECT 1", &["--session", session.to_str().expect("UTF-8")], 0, "warning");
     assert_eq!(warnings.len(), 1, "{warnings:?}");
     assert!(text(&warnings[0]["message"]).starts_with("cannot restore a statement"), "{warnings:?}");
 }
 
 #[test]
-fn the_summary_is_logged_and_standard_output_has_the_rows() {
+fn job_summary_is_logged_and_rows_go_to_stdout() {
     let (rows, log) = messages("SELECT 1", &[], 0, "log");
     assert_eq!(rows.trim_end(), "+I[1]");
     assert!(log.iter().any(|line| text(&line["message"]).contains("Finished in")), "{log:?}");
 }
 
 #[test]
-fn a_long_job_reports_progress() {
+fn long_running_job_reports_progress() {
     // Runs for a minute, unless it is killed.
     let sql = "CREATE TABLE t (n INT) WITH (
                  'connector' = 'datagen', 'rows-per-second' = '100', 'number-of-rows' = '6000');
                SELECT n FROM t WHERE n IS NULL;";
     let directory = tempfile::tempdir().expect("temp dir");
-    let mut child = json_command(&[]).current_dir(directory.path()).spawn().expect("the binary starts");
-    child.stdin.take().expect("piped").write_all(sql.as_bytes()).expect("it reads its input");
-    let mut lines = BufReader::new(child.stderr.take().expect("piped")).lines();
+    let mut child = json_command(&[]).current_dir(directory.path()).spawn().expect("process should start");
+    child.stdin.take().expect("stream should be piped").write_all(sql.as_bytes()).expect("stdin should accept the script");
+    let mut lines = BufReader::new(child.stderr.take().expect("stream should be piped")).lines();
     let progress =
-        lines.by_ref().map(|line| parse(&line.expect("text"))).find(|line| line["type"] == "progress");
-    child.kill().expect("the process is killed");
-    child.wait().expect("it ends");
-    let progress = progress.expect("a progress message");
+        lines.by_ref().map(|line| parse(&line.expect("value should be text"))).find(|line| line["type"] == "progress");
+    child.kill().expect("process should be killed");
+    child.wait().expect("process should exit");
+    let progress = progress.expect("progress message should be emitted");
     assert!(text(&progress["message"]).starts_with("RUNNING  in "), "{progress}");
 }

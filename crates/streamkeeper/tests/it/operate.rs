@@ -12,7 +12,7 @@ const GROUP_BY_JOB: &str = "
 
 #[test]
 fn printed_output_reaches_only_the_submitting_client() {
-    let directory = tempfile::tempdir().expect("a directory");
+    let directory = tempfile::tempdir().expect("temp dir should be created");
     let cluster = Standalone::start(directory.path());
     let print = |rows: &str| {
         let into = "CREATE TEMPORARY TABLE o (n INT, t STRING) WITH ('connector' = 'print'); INSERT INTO o SELECT * FROM";
@@ -27,10 +27,10 @@ fn printed_output_reaches_only_the_submitting_client() {
 
 #[test]
 fn savepoint_inspect_shows_rows_and_logs_show_task_epochs() {
-    let directory = tempfile::tempdir().expect("a directory");
+    let directory = tempfile::tempdir().expect("temp dir should be created");
     let cluster = Standalone::start(directory.path());
     let submitted = cluster.succeed_with(GROUP_BY_JOB, &["--detached", "-p", "2"]);
-    let job = submitted.split("JobID ").nth(1).and_then(|rest| rest.split(':').next()).expect("an id");
+    let job = submitted.split("JobID ").nth(1).and_then(|rest| rest.split(':').next()).expect("id should be present");
 
     let rows = || {
         let taken = cluster.client(&["savepoint", job, "kept"]);
@@ -52,7 +52,7 @@ fn savepoint_inspect_shows_rows_and_logs_show_task_epochs() {
             true
         }
         other => {
-            assert!(other.is_none_or(|(rows, _)| rows < 9), "a row for each key");
+            assert!(other.is_none_or(|(rows, _)| rows < 9), "the state should have at most one row per key");
             false
         }
     });
@@ -61,7 +61,7 @@ fn savepoint_inspect_shows_rows_and_logs_show_task_epochs() {
 
     let taken = cluster.client(&["savepoint", job, "kept"]);
     let taken = String::from_utf8_lossy(&taken.stdout).into_owned();
-    let path = taken.split("Path: ").nth(1).expect("a savepoint").trim();
+    let path = taken.split("Path: ").nth(1).expect("output should contain the savepoint path").trim();
     let rows = cluster.command(&["savepoint", "inspect", path, "--rows", "GroupAggregate"]);
     let rows = String::from_utf8_lossy(&rows.stdout).into_owned();
     let mut keys: Vec<&str> = rows.lines().filter_map(|line| line.split(',').next()).collect();
@@ -80,17 +80,17 @@ fn savepoint_inspect_shows_rows_and_logs_show_task_epochs() {
 
 #[test]
 fn model_command_includes_measurements_of_the_given_server() {
-    let directory = tempfile::tempdir().expect("a directory");
+    let directory = tempfile::tempdir().expect("temp dir should be created");
     let cluster = Standalone::start(directory.path());
     for model in ["zab", "election", "znode"] {
         let output = cluster.command(&["model", model, "--zookeeper", &cluster.zookeeper, "--json"]);
         assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
         let sheet: Value = serde_json::from_slice(&output.stdout).expect("JSON");
         assert_eq!(sheet["model"], model);
-        assert!(!sheet["measured"]["lines"].as_array().expect("lines").is_empty(), "{sheet}");
+        assert!(!sheet["measured"]["lines"].as_array().expect("output should have measured lines").is_empty(), "{sheet}");
     }
     let root = cluster.command(&["zk", "-server", &cluster.zookeeper, "ls", "/"]);
-    assert!(!String::from_utf8_lossy(&root.stdout).contains("probe"), "all is removed again");
+    assert!(!String::from_utf8_lossy(&root.stdout).contains("probe"), "the probe znodes should be deleted");
 
     let one = cluster.command(&["model", "zab", "--servers", "1"]);
     assert!(String::from_utf8_lossy(&one.stdout).contains("T = 2n/(n-1)*R: undefined"));
@@ -110,7 +110,7 @@ fn completion_scripts_include_the_commands() {
         let output = std::process::Command::new(env!("CARGO_BIN_EXE_streamkeeper"))
             .args(["completion", shell])
             .output()
-            .expect("the binary starts");
+            .expect("process should start");
         let script = String::from_utf8_lossy(&output.stdout);
         assert!(output.status.success() && script.contains(mark) && script.contains("savepoint"), "{shell}");
     }

@@ -111,13 +111,13 @@ fn flights_alerts_with_weather_matches_flink() {
     check_flights_query("f3");
 }
 
-/// Changes per key, in order, without the print sink's subtask.
+/// Groups printed changes by key, preserving their order. The print sink's subtask prefix is removed.
 fn changes_by_key(printed: &str) -> HashMap<String, Vec<String>> {
     let mut by_key: HashMap<String, Vec<String>> = HashMap::new();
     for line in printed.lines() {
         let change = line.split_once("> ").map_or(line, |(_, change)| change);
-        let (_, fields) = change.split_once('[').expect("a change");
-        let key = fields.split([',', ']']).next().expect("a key");
+        let (_, fields) = change.split_once('[').expect("line should be a changelog entry");
+        let key = fields.split([',', ']']).next().expect("change should have a key");
         by_key.entry(key.to_owned()).or_default().push(change.to_owned());
     }
     by_key
@@ -127,12 +127,12 @@ fn changes_by_key(printed: &str) -> HashMap<String, Vec<String>> {
 fn final_state(printed: &str) -> Vec<String> {
     let mut rows: BTreeMap<String, i64> = BTreeMap::new();
     for change in changes_by_key(printed).into_values().flatten() {
-        let (kind, fields) = change.split_once('[').expect("a change");
+        let (kind, fields) = change.split_once('[').expect("line should be a changelog entry");
         let row = fields.trim_end_matches(']').replace(", ", ",");
         *rows.entry(row).or_default() += if kind.starts_with('+') { 1 } else { -1 };
     }
     let left = rows.into_iter().filter(|(_, count)| *count != 0);
-    left.flat_map(|(row, count)| std::iter::repeat_n(row, usize::try_from(count).expect("never negative")))
+    left.flat_map(|(row, count)| std::iter::repeat_n(row, usize::try_from(count).expect("row count should not be negative")))
         .collect()
 }
 

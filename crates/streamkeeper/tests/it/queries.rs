@@ -17,14 +17,15 @@ struct Case {
 }
 
 fn cases(text: &str) -> Vec<Case> {
-    let one = |part: &str| {
+    let parse_case = |part: &str| {
         let (name, text) = part.split_once('\n')?;
         Some(Case { name: name.trim().to_owned(), text: text.trim_end().to_owned() })
     };
-    format!("\n{text}").split("\n== ").skip(1).filter_map(one).collect()
+    format!("\n{text}").split("\n== ").skip(1).filter_map(parse_case).collect()
 }
 
-/// The changes in a text, sorted. A change extends to the next one, because values can span lines.
+/// Splits printed output into changelog entries, and sorts them. An entry ends where the next one starts,
+/// because values can span lines.
 fn changes(text: &str) -> Vec<String> {
     let mut changes: Vec<String> = Vec::new();
     for line in text.lines() {
@@ -77,7 +78,7 @@ fn escape_control_chars(text: &[u8]) -> String {
     for c in String::from_utf8_lossy(text).chars() {
         match c {
             '\n' | '\t' => out.push(c),
-            c if c.is_control() => write!(out, "\\x{:02X}", c as u32).expect("a string"),
+            c if c.is_control() => write!(out, "\\x{:02X}", c as u32).expect("value should be a string"),
             c => out.push(c),
         }
     }
@@ -96,7 +97,7 @@ fn run_queries(queries: &[(&str, &str)], parallelism: usize) -> BTreeMap<String,
     let mut script = String::new();
     for (name, sql) in queries {
         write!(script, "RESET;\nCREATE DATABASE {name};\nUSE {name};\nSHOW CURRENT DATABASE;\n{sql}\n")
-            .expect("a string");
+            .expect("value should be a string");
     }
 
     let output = execute(&script, parallelism);
@@ -129,16 +130,16 @@ fn first_error_line(sql: &str) -> Option<String> {
     (!output.status.success()).then(|| error.unwrap_or("error: without a word").to_owned())
 }
 
-/// Covers windows over updated, deleted and late rows, and removed versions. A result must not depend on rows
-/// that arrive after its time.
+/// Covers windows over updated, deleted and late rows, and deleted versions. The result for an event time
+/// must not depend on rows that arrive after that time.
 #[test]
 fn event_time_results_over_updates_do_not_depend_on_input_speed() {
-    let text = std::fs::read_to_string(data("queries/changing_times.case")).expect("text");
+    let text = std::fs::read_to_string(data("queries/changing_times.case")).expect("file should be readable");
     let known = cases(&text);
     let known: Vec<(&str, &str, Vec<String>)> = known
         .iter()
         .map(|case| {
-            let (sql, answer) = case.text.split_once("\n=>\n").expect("an answer");
+            let (sql, answer) = case.text.split_once("\n=>\n").expect("case should have an expected result");
             (case.name.as_str(), sql, changes(answer))
         })
         .collect();
@@ -181,10 +182,10 @@ const ORDER_SENSITIVE_FUNCTIONS: [&str; 5] =
 #[test]
 fn short_queries_match_flink_except_for_listed_differences() {
     let mut known = Vec::new();
-    for file in std::fs::read_dir(data("queries")).expect("there are queries") {
-        let path = file.expect("readable").path();
+    for file in std::fs::read_dir(data("queries")).expect("directory should be readable") {
+        let path = file.expect("directory entry should be readable").path();
         if path.extension().is_some_and(|extension| extension == "case") {
-            known.extend(cases(&std::fs::read_to_string(path).expect("text")));
+            known.extend(cases(&std::fs::read_to_string(path).expect("file should be readable")));
         }
     }
     known.sort_by(|a, b| a.name.cmp(&b.name));
@@ -203,7 +204,7 @@ fn short_queries_match_flink_except_for_listed_differences() {
     assert!(known.len() > 500, "{} queries", known.len());
 
     let path = data("queries/differences.txt");
-    let text = std::fs::read_to_string(&path).expect("the list of differences");
+    let text = std::fs::read_to_string(&path).expect("file should be readable");
     let (head, _) = text.split_once("== ").unwrap_or((&text, ""));
     let listed = cases(&text);
     let listed: BTreeMap<&str, (&str, &str)> = listed
@@ -228,7 +229,7 @@ fn short_queries_match_flink_except_for_listed_differences() {
             if !ORDER_SENSITIVE_FUNCTIONS.iter().any(|word| sql.contains(word))
                 && !results_agree(two, one, true)
             {
-                writeln!(mismatches, "{name}: with two tasks {two:#?}\nwith one {one:#?}").expect("a string");
+                writeln!(mismatches, "{name}: with two tasks {two:#?}\nwith one {one:#?}").expect("value should be a string");
             }
             if results_agree(one, flink, is_nondeterministic) {
                 None
@@ -241,19 +242,19 @@ fn short_queries_match_flink_except_for_listed_differences() {
         match (answer, listed.get(name)) {
             (None, None) => {}
             (None, Some(_)) => {
-                writeln!(mismatches, "{name}: agrees with Flink now; take it off the list").expect("a string")
+                writeln!(mismatches, "{name}: agrees with Flink now; take it off the list").expect("value should be a string")
             }
             (Some(answer), known) => {
                 let (reason, expected) = known.copied().unwrap_or(("why?", ""));
                 if answer != expected {
-                    writeln!(mismatches, "{name}: {answer}\nFlink: {}", flink.join("\n")).expect("a string");
+                    writeln!(mismatches, "{name}: {answer}\nFlink: {}", flink.join("\n")).expect("value should be a string");
                 }
-                write!(differences, "== {name}\n{reason}\n{answer}\n\n").expect("a string");
+                write!(differences, "== {name}\n{reason}\n{answer}\n\n").expect("value should be a string");
             }
         }
     }
     if std::env::var_os("UPDATE_EXPECT").is_some() {
-        std::fs::write(&path, differences).expect("writable");
+        std::fs::write(&path, differences).expect("file should be written");
     } else {
         assert!(mismatches.is_empty(), "{mismatches}");
     }

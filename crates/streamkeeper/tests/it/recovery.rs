@@ -10,7 +10,7 @@ use streamkeeper_test_rounds::Xorshift;
 use crate::support::{assert_rows, command, root, rows, succeed};
 
 /// Rows per second of the paced replay: 27,004 flights take about 3 s.
-const RATE: u32 = 9_000;
+const ROWS_PER_SECOND: u32 = 9_000;
 
 fn job(directory: &Path, rate: Option<u32>) -> String {
     let out = directory.join("out");
@@ -58,9 +58,9 @@ fn start(sql: &str, directory: &Path, parallelism: &str, fault: Option<&str>) ->
         command.env("STREAMKEEPER_FAULT", fault);
     }
 
-    let mut child = command.spawn().expect("the binary starts");
-    std::io::Write::write_all(&mut child.stdin.take().expect("piped"), sql.as_bytes())
-        .expect("it reads its input");
+    let mut child = command.spawn().expect("process should start");
+    std::io::Write::write_all(&mut child.stdin.take().expect("stream should be piped"), sql.as_bytes())
+        .expect("stdin should accept the script");
     child
 }
 
@@ -83,7 +83,7 @@ fn assert_output(directory: &Path, expected: &[Vec<String>; 2], what: &str) {
 
 /// Runs to the end, restarting from the latest checkpoint.
 fn run_to_completion(sql: &str, directory: &Path) {
-    let output = start(sql, directory, "2", None).wait_with_output().expect("it ends");
+    let output = start(sql, directory, "2", None).wait_with_output().expect("process should exit");
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
 }
 
@@ -93,23 +93,23 @@ fn output_is_exactly_once_after_kills_at_random_moments() {
     assert_eq!(expected[1].len(), 27_004);
 
     let directory = tempfile::tempdir().expect("temp dir");
-    let sql = job(directory.path(), Some(RATE));
+    let sql = job(directory.path(), Some(ROWS_PER_SECOND));
     let mut seed = 0x2545_F491_4F6C_DD1D_u64;
     let mut kills = 0;
     for round in 0.. {
         seed = Xorshift(seed).bits();
         let mut child = start(&sql, directory.path(), ["1", "2", "3"][round % 3], None);
         let deadline = Instant::now() + Duration::from_millis(300 + seed % 500);
-        while Instant::now() < deadline && child.try_wait().expect("a child").is_none() {
+        while Instant::now() < deadline && child.try_wait().expect("process status should be available").is_none() {
             std::thread::sleep(Duration::from_millis(5));
         }
-        if child.try_wait().expect("a child").is_some() || kills == 6 {
+        if child.try_wait().expect("process status should be available").is_some() || kills == 6 {
             let _ = child.kill();
             let _ = child.wait();
             break;
         }
-        child.kill().expect("still running");
-        child.wait().expect("killed");
+        child.kill().expect("process should be killed");
+        child.wait().expect("killed process should exit");
         kills += 1;
     }
 
@@ -118,7 +118,7 @@ fn output_is_exactly_once_after_kills_at_random_moments() {
     assert_output(directory.path(), &expected, "after kills");
 }
 
-/// Fault points exist in debug builds, which is what `cargo test` runs.
+/// This test needs fault injection points, which exist in the debug builds that `cargo test` runs.
 #[cfg(debug_assertions)]
 #[test]
 fn output_is_exactly_once_after_a_kill_in_each_checkpoint_phase() {
@@ -127,10 +127,10 @@ fn output_is_exactly_once_after_a_kill_in_each_checkpoint_phase() {
         ["aligning", "state-written", "manifest-written", "pointer-written", "before-commit", "after-commit"];
     for (point, nth) in streamkeeper_test_rounds::pairs(&points, &[3, 1]) {
         let directory = tempfile::tempdir().expect("temp dir");
-        let sql = job(directory.path(), Some(RATE));
+        let sql = job(directory.path(), Some(ROWS_PER_SECOND));
         let output = start(&sql, directory.path(), "2", Some(&format!("{point}:{nth}")))
             .wait_with_output()
-            .expect("it ends");
+            .expect("process should exit");
         assert!(!output.status.success(), "the process should have died at {point}");
         run_to_completion(&sql, directory.path());
         assert_output(directory.path(), &expected, &format!("died at {point}, {nth}"));
@@ -149,7 +149,7 @@ fn nested_keys_survive_a_crash() {
                 if i % 2 == 0 { format!("\"x\":{a},\"y\":{b}") } else { format!("\"y\":{b},\"x\":{a}") };
             format!("{{\"id\":{i},\"a\":[{a},null],\"r\":{{\"n\":{b},\"s\":[\"{a}\"]}},\"m\":{{{map}}}}}\n")
         });
-        std::fs::write(directory.join("in.json"), lines.collect::<String>()).expect("writable");
+        std::fs::write(directory.join("in.json"), lines.collect::<String>()).expect("file should be written");
         format!(
             "SET 'execution.checkpointing.interval' = '50ms';
              SET 'execution.checkpointing.dir' = '{0}/checkpoints';
@@ -176,7 +176,7 @@ fn nested_keys_survive_a_crash() {
     let directory = tempfile::tempdir().expect("temp dir");
     let sql = job(directory.path(), ", 'source.max-rows-per-second' = '600'");
     let output =
-        start(&sql, directory.path(), "1", Some("pointer-written:4")).wait_with_output().expect("it ends");
+        start(&sql, directory.path(), "1", Some("pointer-written:4")).wait_with_output().expect("process should exit");
     assert!(!output.status.success(), "the process should have died");
     run_to_completion(&sql, directory.path());
     assert_rows("after a crash", &rows(&directory.path().join("out")), &expected);

@@ -14,14 +14,14 @@ use streamkeeper_sql::session::Session;
 
 use crate::standalone::Standalone;
 
-/// The lines of the named list, from every release.
+/// Returns the lines of the file `name` from every release's directory.
 fn released_lines(name: &str) -> Vec<String> {
     let releases = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/released");
-    let directories = std::fs::read_dir(releases).expect("releases").map(|entry| entry.expect("readable"));
+    let directories = std::fs::read_dir(releases).expect("directory should be readable").map(|entry| entry.expect("directory entry should be readable"));
     let lists = directories.map(|entry| entry.path().join(name)).filter(|path| path.is_file());
     let lines: Vec<String> = lists
         .flat_map(|path| {
-            let text = std::fs::read_to_string(path).expect("text");
+            let text = std::fs::read_to_string(path).expect("file should be readable");
             text.lines().map(str::to_owned).collect::<Vec<_>>()
         })
         .collect();
@@ -63,9 +63,9 @@ fn released_expressions_and_statements_can_still_be_planned() {
 /// The options that the help of a command names.
 fn command_options(command: &[&str]) -> BTreeSet<String> {
     let output = Command::new(env!("CARGO_BIN_EXE_streamkeeper")).args(command).arg("--help").output();
-    let output = output.expect("the binary starts");
-    assert!(output.status.success(), "{command:?} is no command");
-    let help = String::from_utf8(output.stdout).expect("text");
+    let output = output.expect("process should start");
+    assert!(output.status.success(), "{command:?} is not a command");
+    let help = String::from_utf8(output.stdout).expect("output should be UTF-8");
     let words = help.split(|c: char| c.is_whitespace() || ",[]=<>".contains(c));
     words.filter(|word| word.starts_with('-')).map(str::to_owned).collect()
 }
@@ -73,7 +73,7 @@ fn command_options(command: &[&str]) -> BTreeSet<String> {
 #[test]
 fn released_command_options_still_exist() {
     for line in released_lines("options.txt") {
-        let (command, released) = line.split_once(':').expect("a command and its options");
+        let (command, released) = line.split_once(':').expect("line should be `command: options`");
         let known = command_options(&command.split_whitespace().collect::<Vec<_>>());
         for option in released.split_whitespace() {
             assert!(known.contains(option), "`streamkeeper {command}` takes no {option}");
@@ -87,7 +87,7 @@ fn released_rest_routes_still_exist() {
     let cluster = Standalone::start(directory.path());
     let client = Client::new(ClientSettings::new(Duration::from_secs(60), trusting(None)), 64 << 20);
     for line in released_lines("routes.txt") {
-        let (method, path) = line.split_once(' ').expect("a method and a path");
+        let (method, path) = line.split_once(' ').expect("line should be `method path`");
         // Fill the placeholders with made-up ids. The response for a missing resource differs from the one
         // for an unknown route.
         let path =
@@ -102,7 +102,7 @@ fn released_rest_routes_still_exist() {
             "GET" | "DELETE" => request.body(Body::empty()),
             _ => request.header("content-type", "application/json").body(Body::from("{}")),
         };
-        let response = client.ask(request.expect("valid")).unwrap_or_else(|error| panic!("{line}: {error}"));
+        let response = client.ask(request.expect("request should be valid")).unwrap_or_else(|error| panic!("{line}: {error}"));
         let text = response.text();
         let missing =
             response.status == 405 || text.contains(&format!("Unable to load requested file {path}"));

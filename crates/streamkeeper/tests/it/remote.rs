@@ -8,7 +8,7 @@ use crate::standalone::Standalone;
 const NUMBERS: &str = "CREATE TABLE IF NOT EXISTS numbers (n BIGINT) WITH ('connector' = 'datagen',
     'fields.n.kind' = 'sequence', 'fields.n.start' = '1', 'fields.n.end' = '20000');";
 
-/// Exit code, standard output and standard error of `sql -m`.
+/// Runs a script with `sql -m`, and returns the exit code, standard output and standard error.
 fn sql(cluster: &Standalone, script: &str) -> (Option<i32>, String, String) {
     let output = cluster.client(&["sql", "-e", script]);
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
@@ -17,7 +17,7 @@ fn sql(cluster: &Standalone, script: &str) -> (Option<i32>, String, String) {
 
 #[test]
 fn remote_select_returns_each_row_once_or_reports_an_error() {
-    let directory = tempfile::tempdir().expect("a directory");
+    let directory = tempfile::tempdir().expect("temp dir should be created");
     let cluster = Standalone::start(directory.path());
 
     let (code, out, error) =
@@ -47,8 +47,8 @@ fn remote_select_returns_each_row_once_or_reports_an_error() {
 }
 
 #[test]
-fn unbounded_query_ends_with_its_client() {
-    let directory = tempfile::tempdir().expect("a directory");
+fn unbounded_query_is_cancelled_when_its_client_exits() {
+    let directory = tempfile::tempdir().expect("temp dir should be created");
     let cluster = Standalone::start(directory.path());
 
     let script = "CREATE TEMPORARY TABLE g (a INT) WITH ('connector' = 'datagen', 'rows-per-second' = '100'); SELECT a FROM g";
@@ -59,15 +59,15 @@ fn unbounded_query_ends_with_its_client() {
         .stdout(Stdio::piped())
         .stderr(Stdio::null())
         .spawn()
-        .expect("the binary starts");
+        .expect("process should start");
 
-    let mut rows = BufReader::new(client.stdout.take().expect("piped")).lines();
-    let first = rows.next().expect("a row").expect("text");
+    let mut rows = BufReader::new(client.stdout.take().expect("stream should be piped")).lines();
+    let first = rows.next().expect("query should print a row").expect("value should be text");
     assert!(first.starts_with("+I["), "{first}");
 
     let interrupted = Command::new("kill").args(["-INT", &client.id().to_string()]).status();
     assert!(interrupted.is_ok_and(|status| status.success()));
     rows.for_each(drop);
-    assert_eq!(client.wait().expect("it ends").code(), Some(1));
+    assert_eq!(client.wait().expect("process should exit").code(), Some(1));
     cluster.wait_until(|| cluster.jobs()[0]["state"] == "CANCELED");
 }

@@ -9,13 +9,13 @@ use super::terminal::Terminal;
 const TABLES: &str = "CREATE TABLE departures (carrier STRING, dep_delay INT) WITH ('connector' = 'filesystem', 'path' = 'departures.csv', 'format' = 'csv');";
 
 fn create_home_directory() -> tempfile::TempDir {
-    let home = tempfile::tempdir().expect("a directory");
-    std::fs::write(home.path().join("departures.csv"), "AA,5\nDL,7\nAA,9\n").expect("written");
+    let home = tempfile::tempdir().expect("temp dir should be created");
+    std::fs::write(home.path().join("departures.csv"), "AA,5\nDL,7\nAA,9\n").expect("file should be written");
     home
 }
 
 #[test]
-fn statements_are_typed_completed_and_remembered() {
+fn shell_supports_multiline_input_completion_and_history() {
     let home = create_home_directory();
     let mut terminal = Terminal::open(home.path(), &["sql"]);
     terminal.wait_until("a first line", |text| text.contains("HELP;") && text.ends_with("SQL>"));
@@ -92,24 +92,24 @@ fn live_table_updates_in_place_until_the_query_is_cancelled() {
 fn shell_writes_results_to_files_and_sources_scripts() {
     let home = create_home_directory();
     std::fs::write(home.path().join("tables.sql"), format!("{TABLES}\nSHOW TABLES;\nSELECT x;"))
-        .expect("written");
+        .expect("file should be written");
     let mut terminal = Terminal::open(home.path(), &["sql", "--history", "typed"]);
     let shown = terminal.enter("SOURCE 'tables.sql';");
     assert!(shown.contains("departures") && shown.contains("tables.sql:3:8:"), "{shown}");
     terminal.enter("\\o late.csv");
     terminal.enter("SELECT carrier, SUM(dep_delay) AS total FROM departures GROUP BY carrier;");
     terminal.enter("\\o");
-    let text = std::fs::read_to_string(home.path().join("late.csv")).expect("written");
+    let text = std::fs::read_to_string(home.path().join("late.csv")).expect("file should be readable");
     assert_eq!(text, "carrier,total\nAA,14\nDL,7\n");
     let shown = terminal.enter("SELECT carrier, dep_delay FROM departures WHERE carrier = 'DL' \\G");
     assert!(shown.contains("  carrier: DL\ndep_delay: 7\n"), "{shown}");
 
     // Escape sequences in data must not reach the terminal.
-    std::fs::write(home.path().join("departures.csv"), "\x1b]0;title\x07\x1b[2J,5\n").expect("written");
+    std::fs::write(home.path().join("departures.csv"), "\x1b]0;title\x07\x1b[2J,5\n").expect("file should be written");
     let shown = terminal.enter("SELECT carrier FROM departures;");
     assert!(shown.contains("]0;title") && shown.contains("[2J") && shown.contains("1b"), "{shown}");
     assert!(
-        std::fs::read_to_string(home.path().join("typed")).expect("kept").ends_with("FROM departures;\n")
+        std::fs::read_to_string(home.path().join("typed")).expect("file should be readable").ends_with("FROM departures;\n")
     );
 }
 
@@ -136,7 +136,7 @@ fn asynchronous_jobs_run_in_the_background() {
     terminal.enter("SET 'table.dml-sync' = 'false';");
     let shown = terminal.enter("INSERT INTO nowhere SELECT page FROM clicks;");
     let id = shown.split("is running with id ").nth(1).and_then(|rest| rest.split_whitespace().next());
-    let id = id.expect("an id").to_owned();
+    let id = id.expect("id should be present").to_owned();
     let shown = terminal.enter("SHOW JOBS;");
     assert!(shown.contains("CANCELED") && shown.contains(&id), "{shown}");
 

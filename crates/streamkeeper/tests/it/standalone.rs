@@ -42,16 +42,16 @@ impl Standalone {
         }
 
         let mut process =
-            command.stdout(Stdio::piped()).stderr(Stdio::null()).spawn().expect("the binary starts");
+            command.stdout(Stdio::piped()).stderr(Stdio::null()).spawn().expect("process should start");
         let mut line = String::new();
-        let mut stdout = BufReader::new(process.stdout.take().expect("piped"));
-        stdout.read_line(&mut line).expect("it says where it is");
+        let mut stdout = BufReader::new(process.stdout.take().expect("stream should be piped"));
+        stdout.read_line(&mut line).expect("cluster should print its addresses");
 
         // Discard the jobs' output, which is also in the log.
         std::thread::spawn(move || std::io::copy(&mut stdout, &mut std::io::sink()));
 
         let value_after = |mark: &str| {
-            let rest = line.split(mark).nth(1).unwrap_or_else(|| panic!("{mark} is in {line:?}"));
+            let rest = line.split(mark).nth(1).unwrap_or_else(|| panic!("{mark} is missing from {line:?}"));
             rest.split([';', '\n']).next().unwrap_or_default().to_owned()
         };
         let rest = value_after("http://");
@@ -70,10 +70,10 @@ impl Standalone {
 
     /// Runs any command in the cluster's directory.
     pub(crate) fn command(&self, arguments: &[&str]) -> Output {
-        streamkeeper(&self.directory).args(arguments).output().expect("the binary starts")
+        streamkeeper(&self.directory).args(arguments).output().expect("process should start")
     }
 
-    /// Standard output and standard error of a script.
+    /// Runs a script, and returns its standard output and standard error.
     pub(crate) fn run(&self, script: &str) -> (String, String) {
         let output = self.client(&["run", "-e", script]);
         (
@@ -91,28 +91,28 @@ impl Standalone {
     pub(crate) fn succeed_with(&self, script: &str, arguments: &[&str]) -> String {
         let output = self.client(&[&["run", "-e", script], arguments].concat());
         assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-        String::from_utf8(output.stdout).expect("text")
+        String::from_utf8(output.stdout).expect("output should be UTF-8")
     }
 
     /// Runs an invalid script, and returns standard error.
     pub(crate) fn fail(&self, script: &str) -> String {
         let output = self.client(&["run", "-e", script]);
         assert_eq!(output.status.code(), Some(2), "{output:?}");
-        String::from_utf8(output.stderr).expect("text")
+        String::from_utf8(output.stderr).expect("output should be UTF-8")
     }
 
     /// The jobs, as `list --json` shows them.
     pub(crate) fn jobs(&self) -> Vec<Value> {
         let output = self.client(&["list", "--json"]);
         let shown: Value = serde_json::from_slice(&output.stdout).expect("JSON");
-        shown["jobs"].as_array().expect("jobs").clone()
+        shown["jobs"].as_array().expect("output should have a jobs array").clone()
     }
 
     /// Waits until a condition holds.
     pub(crate) fn wait_until(&self, mut condition: impl FnMut() -> bool) {
         let end = Instant::now() + WAIT_TIMEOUT;
         while !condition() {
-            assert!(Instant::now() < end, "it never became so");
+            assert!(Instant::now() < end, "timed out waiting for the condition");
             std::thread::sleep(Duration::from_millis(20));
         }
     }

@@ -12,7 +12,7 @@ use crate::support::{assert_rows, rows};
 
 fn releases() -> Vec<PathBuf> {
     let releases = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/released");
-    let entries = std::fs::read_dir(releases).expect("releases").map(|entry| entry.expect("readable"));
+    let entries = std::fs::read_dir(releases).expect("directory should be readable").map(|entry| entry.expect("directory entry should be readable"));
     entries.map(|entry| entry.path().join("stored.tar.gz")).filter(|path| path.is_file()).collect()
 }
 
@@ -39,7 +39,7 @@ fn read(path: &Path) -> String {
 fn unpack(archive: &Path) -> TempDir {
     let directory = tempfile::Builder::new().prefix("moved to [50%] #1 ü").tempdir().expect("temp dir");
     let unpacked = Command::new("tar").arg("-xzf").arg(archive).arg("-C").arg(directory.path()).status();
-    assert!(unpacked.expect("there is tar").success());
+    assert!(unpacked.expect("tar should run").success());
     directory
 }
 
@@ -47,7 +47,7 @@ fn unpack(archive: &Path) -> TempDir {
 fn job_reports_its_missing_checkpoint() {
     let directory = unpack(&releases()[0]);
     let checkpoints = directory.path().join("data/checkpoints");
-    std::fs::rename(&checkpoints, directory.path().join("elsewhere")).expect("they are there");
+    std::fs::rename(&checkpoints, directory.path().join("elsewhere")).expect("directory should be renamed");
     let cluster = Standalone::start(directory.path());
     let list = || String::from_utf8_lossy(&cluster.client(&["list"]).stdout).into_owned();
     cluster.wait_until(|| list().contains("problem: the job must resume from checkpoint"));
@@ -77,11 +77,11 @@ fn released_cluster_data_resumes_in_another_directory() {
         let id = |name: &str| {
             let job =
                 jobs.iter().find(|job| job["name"] == name).unwrap_or_else(|| panic!("{name}: {jobs:?}"));
-            job["jid"].as_str().expect("an id").to_owned()
+            job["jid"].as_str().expect("id should be present").to_owned()
         };
         let retained = root.join("data/checkpoints").join(id("retained"));
-        let mut entries = std::fs::read_dir(retained).expect("retained").flatten();
-        let checkpoint = entries.find(|entry| entry.path().is_dir()).expect("one");
+        let mut entries = std::fs::read_dir(retained).expect("directory should be readable").flatten();
+        let checkpoint = entries.find(|entry| entry.path().is_dir()).expect("checkpoint directory should exist");
         for job in ["groups", "joins", "retained", "topn", "windows"] {
             let from = match job {
                 "retained" => checkpoint.path(),
@@ -108,8 +108,8 @@ fn released_cluster_data_resumes_in_another_directory() {
             assert_rows(job, &rows(&root.join("out").join(job)), &expected);
         }
         let log = std::fs::read_dir(root.join("data/log"))
-            .expect("logs")
-            .map(|entry| entry.expect("readable").path());
+            .expect("directory should be readable")
+            .map(|entry| entry.expect("directory entry should be readable").path());
         let printed = log.filter(|path| path.extension().is_some_and(|kind| kind == "out"));
         let printed = read(&root.join("out/groups")) + &printed.map(|path| read(&path)).collect::<String>();
         assert_eq!(final_group_rows(&printed), final_group_rows(&read(&root.join("expected/groups"))));

@@ -13,7 +13,7 @@ pub(crate) fn data(path: &str) -> PathBuf {
 
 /// The root of the repository: example scripts are run from there.
 pub(crate) fn root() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("../..").canonicalize().expect("the workspace is there")
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("../..").canonicalize().expect("workspace root should exist")
 }
 
 /// The command `streamkeeper sql -f -`, which reads `sql`, with further arguments.
@@ -27,10 +27,10 @@ pub(crate) fn command(arguments: &[&str]) -> Command {
 
 /// Feeds `sql` to a command and waits for it.
 pub(crate) fn run(mut command: Command, sql: &str) -> Output {
-    let mut child = command.spawn().expect("the binary starts");
-    std::io::Write::write_all(&mut child.stdin.take().expect("piped"), sql.as_bytes())
-        .expect("it reads its input");
-    child.wait_with_output().expect("it ends")
+    let mut child = command.spawn().expect("process should start");
+    std::io::Write::write_all(&mut child.stdin.take().expect("stream should be piped"), sql.as_bytes())
+        .expect("stdin should accept the script");
+    child.wait_with_output().expect("process should exit")
 }
 
 /// Runs `sql`, which must succeed, and returns standard output.
@@ -38,7 +38,7 @@ pub(crate) fn succeed(sql: &str, arguments: &[&str]) -> String {
     let output = run(command(arguments), sql);
     let stderr = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "{}\n{stderr}", output.status);
-    String::from_utf8(output.stdout).expect("text")
+    String::from_utf8(output.stdout).expect("output should be UTF-8")
 }
 
 /// Runs `sql`, which must fail with this exit code and without a panic. Returns standard error.
@@ -60,12 +60,12 @@ pub(crate) fn rows(directory: &Path) -> Vec<String> {
 
 fn collect(directory: &Path, rows: &mut Vec<String>) {
     let Ok(entries) = std::fs::read_dir(directory) else { return };
-    for path in entries.map(|entry| entry.expect("readable").path()) {
+    for path in entries.map(|entry| entry.expect("directory entry should be readable").path()) {
         let hidden = path.file_name().is_some_and(|name| name.to_string_lossy().starts_with(['.', '_']));
         if path.is_dir() {
             collect(&path, rows);
         } else if !hidden {
-            rows.extend(std::fs::read_to_string(&path).expect("text").lines().map(str::to_owned));
+            rows.extend(std::fs::read_to_string(&path).expect("file should be readable").lines().map(str::to_owned));
         }
     }
 }
@@ -75,9 +75,9 @@ pub(crate) fn lines(path: &Path) -> Vec<String> {
     let bytes = std::fs::read(path).unwrap_or_else(|e| panic!("{}: {e}", path.display()));
     let mut text = String::new();
     if path.extension().is_some_and(|extension| extension == "gz") {
-        GzDecoder::new(bytes.as_slice()).read_to_string(&mut text).expect("gzipped text");
+        GzDecoder::new(bytes.as_slice()).read_to_string(&mut text).expect("file should be gzipped text");
     } else {
-        text = String::from_utf8(bytes).expect("text");
+        text = String::from_utf8(bytes).expect("output should be UTF-8");
     }
     text.lines().map(str::to_owned).collect()
 }

@@ -27,10 +27,10 @@ impl Terminal {
     /// Starts `streamkeeper` with these arguments in a directory, which is the user's home as well.
     pub(crate) fn open(directory: &Path, arguments: &[&str]) -> Self {
         let size = Winsize { ws_row: 40, ws_col: 160, ws_xpixel: 0, ws_ypixel: 0 };
-        let OpenptyResult { master, slave } = openpty(Some(&size), None).expect("a pseudo terminal");
-        let end = || slave.try_clone().expect("another descriptor");
+        let OpenptyResult { master, slave } = openpty(Some(&size), None).expect("pseudo terminal should open");
+        let clone_slave = || slave.try_clone().expect("file descriptor should be cloned");
 
-        let mut command = Command::new(std::env::current_exe().expect("this program"));
+        let mut command = Command::new(std::env::current_exe().expect("test executable should have a path"));
         command
             .args(["terminal::launch_as_session_leader", "--exact", "--ignored", "--nocapture"])
             .env(ARGUMENTS_ENV, arguments.join("\n"))
@@ -40,15 +40,15 @@ impl Terminal {
             .env_remove("STREAMKEEPER_CONF")
             .env_remove("STREAMKEEPER_LOG")
             .current_dir(directory)
-            .stdin(end())
-            .stdout(end())
-            .stderr(end());
+            .stdin(clone_slave())
+            .stdout(clone_slave())
+            .stderr(clone_slave());
 
-        let process = command.spawn().expect("this program starts");
+        let process = command.spawn().expect("process should start");
         drop((command, slave));
 
         let screen = Arc::new(Mutex::new(Screen::default()));
-        let output = File::from(master.try_clone().expect("another descriptor"));
+        let output = File::from(master.try_clone().expect("file descriptor should be cloned"));
         let shown = screen.clone();
         std::thread::spawn(move || read_into_screen(output, &shown));
         Self { keyboard: File::from(master), process, screen }
@@ -56,12 +56,12 @@ impl Terminal {
 
     /// Presses keys; `\r` is Enter, `\t` the tabulator, `\x03` Ctrl-C, `\x04` Ctrl-D.
     pub(crate) fn press(&mut self, keys: &str) {
-        self.keyboard.write_all(keys.as_bytes()).expect("the terminal takes them");
+        self.keyboard.write_all(keys.as_bytes()).expect("terminal should accept the keys");
     }
 
     /// The screen's text, including the scrollback.
     pub(crate) fn text(&self) -> String {
-        self.screen.lock().expect("no reader panics").text()
+        self.screen.lock().expect("lock should not be poisoned").text()
     }
 
     /// Waits until the screen's text satisfies `condition`, and returns it.
@@ -91,10 +91,10 @@ impl Terminal {
     pub(crate) fn wait_for_exit(&mut self) -> bool {
         let deadline = Instant::now() + WAIT_TIMEOUT;
         loop {
-            if let Some(status) = self.process.try_wait().expect("a process of ours") {
+            if let Some(status) = self.process.try_wait().expect("process status should be available") {
                 return status.success();
             }
-            assert!(Instant::now() < deadline, "it runs on:\n{}", self.text());
+            assert!(Instant::now() < deadline, "the program did not exit:\n{}", self.text());
             std::thread::sleep(Duration::from_millis(10));
         }
     }
@@ -114,8 +114,8 @@ impl Drop for Terminal {
 #[ignore = "the terminal tests start it"]
 fn launch_as_session_leader() {
     let Ok(arguments) = std::env::var(ARGUMENTS_ENV) else { return };
-    rustix::process::setsid().expect("it leads no process group");
-    rustix::process::ioctl_tiocsctty(std::io::stdin()).expect("the terminal is free");
+    rustix::process::setsid().expect("process should not lead a process group yet");
+    rustix::process::ioctl_tiocsctty(std::io::stdin()).expect("terminal should not control another session");
     let error = Command::new(env!("CARGO_BIN_EXE_streamkeeper"))
         .args(arguments.split('\n'))
         .env_remove(ARGUMENTS_ENV)
@@ -130,13 +130,13 @@ fn read_into_screen(mut output: File, screen: &Mutex<Screen>) {
     while let Ok(count @ 1..) = output.read(&mut bytes) {
         rest.extend_from_slice(&bytes[..count]);
         // A UTF-8 character may be split across reads.
-        let whole = match std::str::from_utf8(&rest) {
+        let valid_bytes = match std::str::from_utf8(&rest) {
             Ok(text) => text.len(),
             Err(error) => error.valid_up_to(),
         };
-        let text = String::from_utf8_lossy(&rest[..whole]).into_owned();
-        rest.drain(..whole);
-        let mut screen = screen.lock().expect("no test panics with it");
+        let text = String::from_utf8_lossy(&rest[..valid_bytes]).into_owned();
+        rest.drain(..valid_bytes);
+        let mut screen = screen.lock().expect("lock should not be poisoned");
         text.chars().for_each(|character| screen.feed(character));
     }
 }

@@ -58,36 +58,36 @@ fn write(store: &ConfigStore, threshold: u64) -> u64 {
         expected: None,
     };
     let plan = block_on(store.write(&Scope::Shared("rules".into()), edit, &BTreeSet::new()));
-    plan.expect("written").document.revision
+    plan.expect("document should be written").document.revision
 }
 
 #[test]
 fn program_receives_documents_created_after_its_start() {
-    let keeper = Keeper::start(ServerOptions::default()).expect("a keeper in memory");
-    let quorum = keeper.client_address().expect("it listens").to_string();
-    let zookeeper = block_on(ZooKeeper::connect(Options::new(&quorum))).expect("the keeper runs");
+    let keeper = Keeper::start(ServerOptions::default()).expect("keeper should start");
+    let quorum = keeper.client_address().expect("keeper should have a client address").to_string();
+    let zookeeper = block_on(ZooKeeper::connect(Options::new(&quorum))).expect("ZooKeeper client should connect");
     let store = ConfigStore::new(zookeeper, Layout::default());
 
     let (sender, revisions) = mpsc::channel();
     let env = StreamExecutionEnvironment::new();
-    env.set("high-availability.zookeeper.quorum", &quorum).expect("valid");
+    env.set("high-availability.zookeeper.quorum", &quorum).expect("configuration should be valid");
     env.config_documents(["rules"]).set_config_source(ZooKeeperConfig);
     env.from_sequence(0, u64::MAX).process(RevisionReporter { last: None, sender }).discard();
-    let job = env.execute_async("thresholds").expect("starts");
-    assert_eq!(revisions.recv_timeout(TIMEOUT), Ok(None), "it is opened, and there is no document");
+    let job = env.execute_async("thresholds").expect("job should start");
+    assert_eq!(revisions.recv_timeout(TIMEOUT), Ok(None), "the function should open without a document");
     for threshold in [7, 9] {
         let revision = write(&store, threshold);
         assert_eq!(revisions.recv_timeout(TIMEOUT), Ok(Some((revision, threshold))));
     }
     job.cancel();
-    assert_eq!(job.wait().expect("cancelled"), JobStatus::Canceled);
+    assert_eq!(job.wait().expect("job should be cancelled"), JobStatus::Canceled);
 }
 
 #[test]
-fn without_zookeeper_the_job_does_not_start_and_says_what_to_set() {
+fn job_without_zookeeper_fails_and_names_the_missing_key() {
     let env = StreamExecutionEnvironment::new();
     env.config_documents(["rules"]).set_config_source(ZooKeeperConfig);
     env.from_sequence(0, 1).discard();
-    let error = env.execute("thresholds").expect_err("no quorum").to_string();
+    let error = env.execute("thresholds").expect_err("job should fail without a ZooKeeper quorum").to_string();
     assert!(error.contains("set high-availability.zookeeper.quorum"), "{error}");
 }

@@ -23,7 +23,7 @@ fn job_script(result: &str, out: &str) -> String {
     )
 }
 
-/// Exit code, standard output and standard error.
+/// Runs a client command, and returns its exit code, standard output and standard error.
 fn run_client(cluster: &Standalone, arguments: &[&str]) -> (Option<i32>, String, String) {
     let output = cluster.client(arguments);
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
@@ -33,7 +33,7 @@ fn run_client(cluster: &Standalone, arguments: &[&str]) -> (Option<i32>, String,
 fn submit(cluster: &Standalone, script: &str) -> String {
     let shown = cluster.succeed_with(script, &["--detached", "--json"]);
     let id =
-        serde_json::from_str::<Value>(&shown).expect("JSON")["jobid"].as_str().expect("an id").to_owned();
+        serde_json::from_str::<Value>(&shown).expect("JSON")["jobid"].as_str().expect("id should be present").to_owned();
     cluster.wait_until(|| cluster.jobs()[0]["state"] == "RUNNING");
     id
 }
@@ -41,8 +41,8 @@ fn submit(cluster: &Standalone, script: &str) -> String {
 /// The numbers of the rows whose second column satisfies `predicate`.
 fn written_numbers(out: &Path, predicate: impl Fn(i64) -> bool) -> Vec<i64> {
     let pairs = rows(out).into_iter().map(|row| {
-        let (n, c) = row.split_once(',').expect("two columns");
-        (n.parse::<i64>().expect("a number"), c.trim().parse::<i64>().expect("a number"))
+        let (n, c) = row.split_once(',').expect("row should have two columns");
+        (n.parse::<i64>().expect("value should be a number"), c.trim().parse::<i64>().expect("value should be a number"))
     });
     let mut numbers: Vec<i64> = pairs.filter(|(_, c)| predicate(*c)).map(|(n, _)| n).collect();
     numbers.sort_unstable();
@@ -51,13 +51,13 @@ fn written_numbers(out: &Path, predicate: impl Fn(i64) -> bool) -> Vec<i64> {
 
 #[test]
 fn rerun_resumes_a_failed_job_from_its_last_checkpoint() {
-    let directory = tempfile::tempdir().expect("a directory");
+    let directory = tempfile::tempdir().expect("temp dir should be created");
     let cluster = Standalone::start(directory.path());
 
     let input = directory.path().join("in");
     let out = directory.path().join("out");
-    std::fs::create_dir(&input).expect("created");
-    std::fs::write(input.join("a.txt"), "1\n2\n3\n").expect("written");
+    std::fs::create_dir(&input).expect("directory should be created");
+    std::fs::write(input.join("a.txt"), "1\n2\n3\n").expect("file should be written");
 
     let script = "SET 'execution.checkpointing.interval' = '50 ms';
         CREATE TEMPORARY TABLE lines (line STRING) WITH
@@ -72,10 +72,10 @@ fn rerun_resumes_a_failed_job_from_its_last_checkpoint() {
 
     // The source identifies a file by its leading bytes, so put the malformed row after a long prefix.
     let many = "4\n".repeat(1_000);
-    std::fs::write(input.join("b.txt"), format!("{many}five\n")).expect("written");
+    std::fs::write(input.join("b.txt"), format!("{many}five\n")).expect("file should be written");
     cluster.wait_until(|| cluster.jobs()[0]["state"] == "FAILED");
 
-    std::fs::write(input.join("b.txt"), format!("{many}5\n")).expect("written");
+    std::fs::write(input.join("b.txt"), format!("{many}5\n")).expect("file should be written");
     let (code, stdout, error) = run_client(&cluster, &["rerun", &id]);
     assert!(
         code == Some(0) && stdout.contains(&format!("It resumes from {}", directory.path().display())),
@@ -94,8 +94,8 @@ fn rerun_resumes_a_failed_job_from_its_last_checkpoint() {
 }
 
 #[test]
-fn a_job_is_upgraded_and_rolled_back_and_each_row_is_written_once() {
-    let directory = tempfile::tempdir().expect("a directory");
+fn upgrade_and_rollback_write_each_row_exactly_once() {
+    let directory = tempfile::tempdir().expect("temp dir should be created");
     let cluster = Standalone::start(directory.path());
     let out = directory.path().join("out");
     let id = submit(&cluster, &job_script("0", "out"));
@@ -111,7 +111,7 @@ fn a_job_is_upgraded_and_rolled_back_and_each_row_is_written_once() {
         (Some(0), true),
         "{error}"
     );
-    let savepoint = stdout.split("one: ").nth(1).expect("a path").trim().to_owned();
+    let savepoint = stdout.split("one: ").nth(1).expect("output should contain the savepoint path").trim().to_owned();
     assert!(Path::new(&savepoint).join("_metadata").is_file());
     cluster.wait_until(|| !written_numbers(&out, |c| c == 1).is_empty());
 
@@ -130,14 +130,14 @@ fn a_job_is_upgraded_and_rolled_back_and_each_row_is_written_once() {
     let (code, _, error) = run_client(&cluster, &["stop", &id, "-p", "kept"]);
     assert_eq!(code, Some(0), "{error}");
     let written = written_numbers(&out, |_| true);
-    assert_eq!(written, (1..=written.len() as i64).collect::<Vec<_>>(), "each number once");
+    assert_eq!(written, (1..=written.len() as i64).collect::<Vec<_>>(), "each number should be written exactly once");
     let (code, _, error) = upgrade(&job_script("n * 0 + 3", "out"), &[]);
     assert_eq!((code, error.contains("has ended: FINISHED")), (Some(2), true), "{error}");
 }
 
 #[test]
 fn info_lists_checkpoints_of_a_failed_job_and_savepoint_has_a_location() {
-    let directory = tempfile::tempdir().expect("a directory");
+    let directory = tempfile::tempdir().expect("temp dir should be created");
     let cluster = Standalone::start(directory.path());
     let id = submit(&cluster, &job_script("0", "out"));
     let (code, stdout, error) = run_client(&cluster, &["savepoint", &id]);
@@ -152,7 +152,7 @@ fn info_lists_checkpoints_of_a_failed_job_and_savepoint_has_a_location() {
     let (_, stdout, _) =
         run_client(&cluster, &["run", "-e", &job_script("1 / (100 - n)", "failing"), "--detached", "--json"]);
     let id =
-        serde_json::from_str::<Value>(&stdout).expect("JSON")["jobid"].as_str().expect("an id").to_owned();
+        serde_json::from_str::<Value>(&stdout).expect("JSON")["jobid"].as_str().expect("id should be present").to_owned();
     cluster.wait_until(|| cluster.jobs().iter().any(|job| job["jid"] == *id && job["state"] == "FAILED"));
 
     let shown: Value = serde_json::from_str(&run_client(&cluster, &["info", &id, "--json"]).1).expect("JSON");
@@ -162,18 +162,18 @@ fn info_lists_checkpoints_of_a_failed_job_and_savepoint_has_a_location() {
     assert!(text.lines().any(|line| line.trim() == path), "{text}");
 
     // No hidden in-progress files remain.
-    let hidden = std::fs::read_dir(directory.path().join("failing")).expect("a table");
-    let names = hidden.map(|entry| entry.expect("readable").file_name().to_string_lossy().into_owned());
+    let hidden = std::fs::read_dir(directory.path().join("failing")).expect("directory should be readable");
+    let names = hidden.map(|entry| entry.expect("directory entry should be readable").file_name().to_string_lossy().into_owned());
     assert_eq!(names.filter(|name| name.starts_with(".part-")).collect::<Vec<_>>(), [""; 0]);
 }
 
 #[test]
 fn invalid_requests_are_rejected_and_the_job_keeps_running() {
-    let directory = tempfile::tempdir().expect("a directory");
+    let directory = tempfile::tempdir().expect("temp dir should be created");
     let cluster = Standalone::start(directory.path());
     let id = submit(&cluster, &job_script("0", "out"));
-    std::fs::write(directory.path().join("huge.sql"), vec![b' '; 5 << 20]).expect("writable");
-    std::fs::write(directory.path().join("binary.sql"), [0xff, 0xfe, 0]).expect("writable");
+    std::fs::write(directory.path().join("huge.sql"), vec![b' '; 5 << 20]).expect("file should be written");
+    std::fs::write(directory.path().join("binary.sql"), [0xff, 0xfe, 0]).expect("file should be written");
 
     let assert_rejected = |arguments: &[&str], code: i32, reason: &str| {
         let (found, _, error) = run_client(&cluster, arguments);
@@ -257,6 +257,6 @@ fn invalid_requests_are_rejected_and_the_job_keeps_running() {
     assert_eq!(
         (&shown["state"], &shown["restarts"]),
         (&Value::from("RUNNING"), &Value::from(0)),
-        "nothing was stopped"
+        "the job should keep running without a restart"
     );
 }

@@ -19,7 +19,7 @@ const JOINED: &str = "id STRING, rate BIGINT, PRIMARY KEY (id) NOT ENFORCED";
 impl Fixture {
     /// When a znode was last written.
     fn mtime(&self, path: &str) -> i64 {
-        block_on(self.zookeeper.get(path)).expect("a znode").1.mtime
+        block_on(self.zookeeper.get(path)).expect("znode should exist").1.mtime
     }
 
     /// Rewrites a znode until its mtime is past `ms`, and returns the mtime.
@@ -34,11 +34,12 @@ impl Fixture {
     }
 }
 
-/// `orders (id, currency, ts)` from a file, with a processing time.
+/// Returns the DDL of a file table `orders (id, currency, ts)` with these rows and a processing-time
+/// attribute.
 fn orders(directory: &Path, rows: &[(&str, &str, i64)]) -> String {
     let path = directory.join("orders.csv");
     let text: String = rows.iter().map(|(id, currency, ms)| format!("{id},{currency},{ms}\n")).collect();
-    std::fs::write(&path, text).expect("written");
+    std::fs::write(&path, text).expect("file should be written");
     format!(
         "CREATE TABLE orders (id STRING, currency STRING, ms BIGINT, ts AS TO_TIMESTAMP_LTZ(ms, 3), p AS PROCTIME(), WATERMARK \
          FOR ts AS ts) WITH ('connector' = 'filesystem', 'path' = '{}', 'format' = 'csv');\n",
@@ -50,7 +51,7 @@ fn orders(directory: &Path, rows: &[(&str, &str, i64)]) -> String {
 fn lookup_table_is_loaded_before_file_rows_are_joined() {
     for parallelism in [1, 3] {
         let fixture = Fixture::new();
-        let directory = tempfile::tempdir().expect("a directory");
+        let directory = tempfile::tempdir().expect("temp dir should be created");
         fixture.put("/rates/EUR", r#"{"rate": 120, "tier": "a"}"#);
         fixture.put("/rates/YEN", r#"{"rate": 1, "tier": "b"}"#);
         fixture.put("/rates/USD", r#"{"rate": 100, "tier": "a"}"#);
@@ -66,24 +67,24 @@ fn lookup_table_is_loaded_before_file_rows_are_joined() {
                END;";
         let job = fixture.start(&script, parallelism);
         // The job is bounded: a lookup table does not keep it running.
-        job.wait().expect("the job runs");
+        job.wait().expect("job should finish");
         let read = |path: &str| {
             let read =
-                block_on(fixture.zookeeper.get_many(vec![path.to_owned()])).expect("an answer").remove(0);
-            read.map(|(data, _)| String::from_utf8(data).expect("text"))
+                block_on(fixture.zookeeper.get_many(vec![path.to_owned()])).expect("znode should be read").remove(0);
+            read.map(|(data, _)| String::from_utf8(data).expect("output should be UTF-8"))
         };
         assert_eq!(read("/joined/1").as_deref(), Some(r#"{"rate":120}"#));
         assert_eq!(read("/joined/2").as_deref(), Some(r#"{"rate":null}"#));
         assert_eq!(read("/joined/3").as_deref(), Some(r#"{"rate":1}"#));
         assert_eq!(read("/by_tier/2EUR").as_deref(), Some(r#"{"rate":120}"#));
-        assert_eq!(read("/by_tier/2USD"), None, "its rate is not above 100");
+        assert_eq!(read("/by_tier/2USD"), None, "a row whose rate is not above 100 should not be written");
     }
 }
 
 #[test]
 fn lookup_in_a_tree_uses_the_znode_path() {
     let fixture = Fixture::new();
-    let directory = tempfile::tempdir().expect("a directory");
+    let directory = tempfile::tempdir().expect("temp dir should be created");
     fixture.put("/tree/eu/EUR", "120");
     let script = orders(directory.path(), &[("1", "EUR", 0), ("2", "YEN", 0)])
         + &format!(
@@ -95,7 +96,7 @@ fn lookup_in_a_tree_uses_the_znode_path() {
         + "CREATE VIEW filled AS SELECT * FROM tree WHERE v <> '';
            INSERT INTO joined SELECT o.id, t.cents FROM orders AS o LEFT JOIN filled FOR SYSTEM_TIME AS OF o.p AS t ON \
            CONCAT('/tree/eu/', o.currency) = t.`path`;";
-    assert_eq!(fixture.start(&script, 2).wait().expect("the job runs"), JobStatus::Finished);
+    assert_eq!(fixture.start(&script, 2).wait().expect("job should finish"), JobStatus::Finished);
     fixture.wait("/joined/1", Some(r#"{"rate":12000}"#));
     fixture.wait("/joined/2", Some(r#"{"rate":null}"#));
 }
@@ -103,7 +104,7 @@ fn lookup_in_a_tree_uses_the_znode_path() {
 #[test]
 fn lookups_wait_until_the_server_is_available() {
     let fixture = Fixture::new();
-    let directory = tempfile::tempdir().expect("a directory");
+    let directory = tempfile::tempdir().expect("temp dir should be created");
     let address = free_address();
     let script = orders(directory.path(), &[("1", "EUR", 0)])
         + &fixture.table("rates", RATES, "").replace(&fixture.quorum, &address.to_string())
@@ -113,8 +114,8 @@ fn lookups_wait_until_the_server_is_available() {
     cancel(fixture.start(&script, 1));
     let job = fixture.start(&script, 1);
     let options = ServerOptions { client_addresses: vec![address], ..ServerOptions::default() };
-    let _keeper = Keeper::start(options).expect("a server");
-    assert_eq!(job.wait().expect("the job runs"), JobStatus::Finished);
+    let _keeper = Keeper::start(options).expect("keeper should start");
+    assert_eq!(job.wait().expect("job should finish"), JobStatus::Finished);
     fixture.wait("/joined/1", Some(r#"{"rate":null}"#));
 }
 
@@ -149,7 +150,7 @@ fn lookup_join_uses_the_new_value_after_a_znode_update() {
 fn temporal_join_uses_the_version_valid_at_the_row_time() {
     for parallelism in [1, 3] {
         let fixture = Fixture::new();
-        let directory = tempfile::tempdir().expect("a directory");
+        let directory = tempfile::tempdir().expect("temp dir should be created");
         let first = fixture.put_after("/rates/EUR", r#"{"rate": 1}"#, 0);
         let script = orders(
             directory.path(),
@@ -167,7 +168,7 @@ fn temporal_join_uses_the_version_valid_at_the_row_time() {
         fixture.wait("/joined/before", Some(r#"{"rate":null}"#));
         fixture.wait("/joined/at", Some(r#"{"rate":1}"#));
         fixture.wait("/joined/other", Some(r#"{"rate":null}"#));
-        assert!(block_on(fixture.zookeeper.exists("/joined/after")).expect("an answer").is_none());
+        assert!(block_on(fixture.zookeeper.exists("/joined/after")).expect("exists request should succeed").is_none());
         // The USD update advances event time past the waiting row. The new EUR version is later than that
         // row, so the row joins the old rate.
         fixture.put_after("/rates/USD", r#"{"rate": 5}"#, first + 1);
@@ -179,12 +180,12 @@ fn temporal_join_uses_the_version_valid_at_the_row_time() {
 
 #[test]
 fn deduplicated_file_is_a_versioned_table() {
-    let directory = tempfile::tempdir().expect("a directory");
+    let directory = tempfile::tempdir().expect("temp dir should be created");
     let fixture = Fixture::new();
     let history = directory.path().join("history.csv");
     // The row at time 5 arrives after the one at 10, so it is not a version. The second row at 20 replaces
     // the first.
-    std::fs::write(&history, "EUR,10,1\nEUR,5,9\nEUR,20,2\nEUR,20,3\n").expect("written");
+    std::fs::write(&history, "EUR,10,1\nEUR,5,9\nEUR,20,2\nEUR,20,3\n").expect("file should be written");
     let script = orders(directory.path(), &[("a", "EUR", 7), ("b", "EUR", 19), ("c", "EUR", 20), ("d", "YEN", 20)])
         + &format!(
             "CREATE TABLE history (currency STRING, ms BIGINT, rate BIGINT, ts AS TO_TIMESTAMP_LTZ(ms, 3), WATERMARK FOR ts AS ts \
@@ -196,7 +197,7 @@ fn deduplicated_file_is_a_versioned_table() {
         + &fixture.table("joined", JOINED, "")
         + "INSERT INTO joined SELECT id, rate FROM orders AS o LEFT JOIN rates FOR SYSTEM_TIME AS OF o.ts AS r ON o.currency = \
            r.currency;";
-    fixture.start(&script, 2).wait().expect("the job runs");
+    fixture.start(&script, 2).wait().expect("job should finish");
     for (id, rate) in [("a", "null"), ("b", "1"), ("c", "3"), ("d", "null")] {
         fixture.wait(&format!("/joined/{id}"), Some(&format!(r#"{{"rate":{rate}}}"#)));
     }

@@ -21,36 +21,36 @@ pub(crate) struct Fixture {
 
 impl Fixture {
     pub(crate) fn new() -> Self {
-        let keeper = Keeper::start(ServerOptions::default()).expect("a server");
-        let quorum = keeper.client_address().expect("an address").to_string();
-        let zookeeper = block_on(ZooKeeper::connect(Options::new(quorum.clone()))).expect("a session");
+        let keeper = Keeper::start(ServerOptions::default()).expect("keeper should start");
+        let quorum = keeper.client_address().expect("keeper should have a client address").to_string();
+        let zookeeper = block_on(ZooKeeper::connect(Options::new(quorum.clone()))).expect("session should open");
         Self { _keeper: keeper, zookeeper, quorum }
     }
 
     /// Creates or replaces a znode.
     pub(crate) fn put(&self, path: &str, data: &str) {
         block_on(async {
-            if self.zookeeper.exists(path).await.expect("an answer").is_some() {
-                self.zookeeper.set(path, data, None).await.expect("it is set");
+            if self.zookeeper.exists(path).await.expect("exists request should succeed").is_some() {
+                self.zookeeper.set(path, data, None).await.expect("znode should be updated");
             } else {
-                self.zookeeper.create_all(path.rsplit_once('/').expect("a path").0).await.expect("a parent");
-                self.zookeeper.create(path, data, CreateMode::Persistent).await.expect("it is created");
+                self.zookeeper.create_all(path.rsplit_once('/').expect("path should have a parent").0).await.expect("parent znode should be created");
+                self.zookeeper.create(path, data, CreateMode::Persistent).await.expect("znode should be created");
             }
         });
     }
 
     pub(crate) fn delete(&self, path: &str) {
-        block_on(self.zookeeper.delete(path, None)).expect("it is deleted");
+        block_on(self.zookeeper.delete(path, None)).expect("znode should be deleted");
     }
 
     /// Waits until the znode holds `expected`, or with `None` until it is absent.
     pub(crate) fn wait(&self, path: &str, expected: Option<&str>) {
-        let mut watch = self.zookeeper.watch(path, WatchMode::Node).expect("a watch");
+        let mut watch = self.zookeeper.watch(path, WatchMode::Node).expect("watch should be set");
         block_on(async {
             loop {
-                watch.next().await.expect("events go on").expect("no error");
-                let read = self.zookeeper.get_many(vec![path.to_owned()]).await.expect("an answer").remove(0);
-                if read.map(|(data, _)| String::from_utf8(data).expect("text")).as_deref() == expected {
+                watch.next().await.expect("watch should stay open").expect("watch event should not be an error");
+                let read = self.zookeeper.get_many(vec![path.to_owned()]).await.expect("znodes should be read").remove(0);
+                if read.map(|(data, _)| String::from_utf8(data).expect("output should be UTF-8")).as_deref() == expected {
                     return;
                 }
             }
@@ -68,7 +68,7 @@ impl Fixture {
     /// Starts the one job of a script.
     pub(crate) fn start(&self, text: &str, parallelism: usize) -> JobHandle {
         let mut config = config::new();
-        config.set("parallelism.default", &parallelism.to_string()).expect("a number");
+        config.set("parallelism.default", &parallelism.to_string()).expect("value should be a number");
         let mut session = Session::new(config);
 
         let mut job = None;
@@ -79,10 +79,10 @@ impl Fixture {
                 Err(error) => panic!("{}", error.render(text, None)),
             }
         }
-        let job = job.expect("there is a job");
+        let job = job.expect("script should have a job");
 
         let lineage = new_lineage();
-        let storage = CheckpointStorage::in_memory(&lineage).expect("storage");
+        let storage = CheckpointStorage::in_memory(&lineage).expect("checkpoint storage should be created");
         let config = JobConfig {
             name: job.name,
             lineage,
@@ -101,13 +101,13 @@ impl Fixture {
             buffer_timeout: Duration::from_millis(5),
             cancellation: Default::default(),
         };
-        start(job.graph, config, storage, None).expect("the job starts")
+        start(job.graph, config, storage, None).expect("job should start")
     }
 }
 
 pub(crate) fn cancel(job: JobHandle) {
     job.cancel();
-    assert_eq!(job.wait().expect("the job ran"), JobStatus::Canceled);
+    assert_eq!(job.wait().expect("job should end without an error"), JobStatus::Canceled);
 }
 
 const PARTS: &str = "name STRING, region STRING, n BIGINT, PRIMARY KEY (name) NOT ENFORCED";
@@ -209,7 +209,7 @@ fn script_error(text: &str) -> String {
             return error.to_string();
         }
     }
-    panic!("there is no error")
+    panic!("the script should fail")
 }
 
 #[test]
