@@ -57,7 +57,8 @@ pub(crate) fn for_internal_port(port: InternalPort, host: &str, has_tls: bool) -
     ))
 }
 
-/// The warning for open znodes in an external ZooKeeper, when users must otherwise authenticate.
+/// The warning for unprotected znodes in an external ZooKeeper, in a cluster that otherwise requires
+/// authentication.
 pub(crate) fn for_open_znodes(quorum: &str, is_open: bool) -> Option<String> {
     is_open.then(|| {
         format!(
@@ -88,7 +89,7 @@ pub(crate) fn for_directories(paths: &[&Path]) -> Option<String> {
     // Use absolute paths, so that the suggested command works from any directory.
     let mut open: Vec<PathBuf> = open.filter_map(|path| path.canonicalize().ok()).collect();
     open.sort_unstable();
-    // A directory covers its subdirectories.
+    // Omit a directory if one of its ancestors is listed.
     open.dedup_by(|inner, outer| inner.starts_with(outer));
 
     let names: Vec<String> = open.iter().map(|path| path.display().to_string()).collect();
@@ -119,7 +120,7 @@ mod tests {
     #[test]
     fn only_externally_reachable_ports_cause_warnings() {
         let warning_for = |address: &str, has_tls, has_auth| {
-            for_rest_api(address.parse().expect("an address"), has_tls, has_auth)
+            for_rest_api(address.parse().expect("address should be valid"), has_tls, has_auth)
         };
         assert_eq!(warning_for("127.0.0.1:8081", false, false), None);
         assert_eq!(warning_for("[::1]:8081", false, false), None);
@@ -160,9 +161,9 @@ mod tests {
             for_directories(&[usr])
         );
         assert!(for_directories(&[usr]).is_some_and(|warning| warning.contains("chmod 700 /usr to prevent")));
-        let parent = tempfile::tempdir().expect("a directory");
+        let parent = tempfile::tempdir().expect("temp dir should be created");
         let private_dir = parent.path().join("closed");
-        streamkeeper_files::private::create_dir_all(&private_dir).expect("made");
+        streamkeeper_files::private::create_dir_all(&private_dir).expect("directory should be created");
         assert_eq!(for_directories(&[&private_dir]), None);
     }
 }

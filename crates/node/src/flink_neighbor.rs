@@ -11,7 +11,7 @@ use crate::signals;
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
-/// A running or finished check. Dropping it cancels the check.
+/// A background check for Flink's znodes under the cluster's ZooKeeper path. Dropping it cancels the check.
 pub(crate) struct FlinkNeighborCheck {
     conflict: Arc<OnceLock<String>>,
     _task: SpawnedTask,

@@ -23,7 +23,7 @@ use crate::znode_acls::random_secret;
 /// Delay between a new host's attempts to join the ensemble.
 const JOIN_RETRY_DELAY: Duration = Duration::from_secs(2);
 
-/// A keeper that keeps trying to join the ensemble until this is dropped.
+/// This host's keeper. It retries joining the ensemble until it succeeds or is dropped.
 pub(crate) struct HostKeeper {
     pub(crate) keeper: Keeper,
     /// Background retry loops hold a weak reference to this, and exit when it is dropped.
@@ -55,8 +55,8 @@ impl EnsembleCredentials {
         let users = [(user.clone(), password.clone())].into();
         ensemble.sasl = Some(QuorumSasl { users, required: true, login: Some((user, password)) });
 
-        // The members do not know a new host's name, so the shared secret authenticates it instead of its
-        // certificate's name.
+        // The existing members do not know a new host's name. So peers are authenticated by the shared
+        // secret, not by the host name in their certificate.
         let quorum_tls = |settings| QuorumTls {
             settings,
             dials: true,
@@ -138,7 +138,8 @@ fn write_server_id(directory: &Path, id: usize) -> Result<(), Error> {
     }
 }
 
-/// Writes the members from the command line, unless the ensemble has persisted its own membership.
+/// Writes the ensemble members that the command line lists. If the ensemble has already persisted its
+/// membership, that membership is retained.
 fn write_members(path: &Path, servers: &[(String, String)]) -> Result<(), Error> {
     const DYNAMIC_CONFIG_PREFIX: &str = "dynamicConfigFile=";
     let text = std::fs::read_to_string(path).unwrap_or_default();

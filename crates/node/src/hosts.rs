@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn failure_to_identify_own_host_is_explained() {
+    fn undetectable_own_host_fails_with_a_reason() {
         for (names, own, expected) in [
             ("127.0.0.1,127.0.0.2", None, "127.0.0.1 and 127.0.0.2 both refer to this host"),
             ("203.0.113.1,203.0.113.2", None, "this host is not in the list"),

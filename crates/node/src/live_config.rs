@@ -57,11 +57,11 @@ pub enum Error {
 /// A ZooKeeper outage is a transient planning error.
 impl From<Error> for PlanError {
     fn from(error: Error) -> Self {
-        let may_pass = match &error {
+        let is_transient = match &error {
             Error::Coordination(streamkeeper_coordination::Error::ZooKeeper(error)) => error.is_transient(),
             _ => false,
         };
-        Self { reason: error.to_string(), may_pass }
+        Self { reason: error.to_string(), may_pass: is_transient }
     }
 }
 
@@ -111,7 +111,7 @@ pub struct LiveConfig {
 }
 
 impl LiveConfig {
-    /// Reads the documents that the job addresses by `documents`.
+    /// Reads the job's configuration documents. `documents` holds the names by which the job refers to them.
     ///
     /// # Errors
     /// When ZooKeeper does not respond, or a document name is invalid.

@@ -85,7 +85,7 @@ struct JobManagerRole {
     flink_check: FlinkNeighborCheck,
 }
 
-/// Logs in with the configured keytab, so that a wrong one stops the process at once.
+/// Logs in to Kerberos with the configured keytab, so that an invalid keytab stops the process at startup.
 fn verify_kerberos_login(config: &Config) -> Result<(), Error> {
     let settings = KerberosSettings::new(config.zookeeper_client_entries());
     if let Some(path) = settings.krb5_conf()
@@ -334,8 +334,8 @@ impl ClusterProcess {
             worker.task_manager.drain(timeout, || !signals::should_drain());
         }
 
-        // Stop the JobManager first. If it saw its own TaskManager leave, it would fail the jobs that have no
-        // restart strategy.
+        // Stop the JobManager first. Otherwise it would see this process's TaskManager leave, and fail the
+        // jobs that have no restart strategy.
         let mut conflict = None;
         if let Some(JobManagerRole { job_manager, rest, flink_check }) = self.job_manager {
             conflict = flink_check.conflict();
@@ -499,7 +499,8 @@ fn start_job_manager(
     Ok(JobManagerRole { job_manager, rest, flink_check })
 }
 
-/// Where the process writes its log, besides standard error. The output of jobs goes there too.
+/// The location of the process's log file, which is written in addition to standard error. Job output is
+/// written to the same location.
 struct LogDestination(Option<LogNameLease>);
 
 impl LogDestination {

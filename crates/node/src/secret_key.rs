@@ -22,8 +22,9 @@ pub const NO_SECRET_KEY: &str = "There is no key for passwords in SQL";
 /// The name of the key file in the data directory.
 const KEY_FILE_NAME: &str = "secret-key";
 
-/// Sets up the key of a process with its own data directory. Unless it is the whole cluster (`is_alone`),
-/// other hosts must be able to decrypt its data, so it encrypts nothing without a shared secret.
+/// Sets up the encryption key of a process that has its own data directory. `is_alone` is true if the process
+/// is the whole cluster. Otherwise other hosts must be able to decrypt the data, so the process encrypts
+/// nothing without a shared secret.
 pub(crate) fn init_from_directory(
     directory: &Path,
     shared_secret: Option<&Plain>,
@@ -96,25 +97,25 @@ mod tests {
 
     #[test]
     fn key_is_generated_once_and_new_secret_takes_precedence() {
-        let directory = tempfile::tempdir().expect("a directory");
-        let read = || std::fs::read_to_string(directory.path().join(KEY_FILE_NAME)).expect("there");
-        init_from_directory(directory.path(), None, false).expect("none");
-        assert!(!directory.path().join(KEY_FILE_NAME).exists(), "other hosts would not have it");
+        let directory = tempfile::tempdir().expect("temp dir should be created");
+        let read = || std::fs::read_to_string(directory.path().join(KEY_FILE_NAME)).expect("file should be readable");
+        init_from_directory(directory.path(), None, false).expect("key setup should succeed");
+        assert!(!directory.path().join(KEY_FILE_NAME).exists(), "no key should be generated that other hosts lack");
 
-        init_from_directory(directory.path(), None, true).expect("made");
+        init_from_directory(directory.path(), None, true).expect("key setup should succeed");
         let first = read();
-        init_from_directory(directory.path(), None, true).expect("there");
+        init_from_directory(directory.path(), None, true).expect("key setup should succeed");
         assert_eq!((read(), first.trim().len()), (first.clone(), 64));
 
         for _ in 0..2 {
             init_from_directory(directory.path(), Some(&Plain::new("a secret of all hosts")), false)
-                .expect("added");
+                .expect("key setup should succeed");
             assert!(read().ends_with(&format!("\n{first}")) && read().lines().count() == 2, "{}", read());
         }
 
-        std::fs::write(directory.path().join(KEY_FILE_NAME), "broken").expect("written");
+        std::fs::write(directory.path().join(KEY_FILE_NAME), "broken").expect("file should be written");
         let message =
-            init_from_directory(directory.path(), None, true).expect_err("it is no key").to_string();
+            init_from_directory(directory.path(), None, true).expect_err("invalid key file should be rejected").to_string();
         assert!(message.contains("secret-key") && !message.contains("broken"), "{message}");
     }
 }

@@ -53,8 +53,8 @@ fn spawn_signal_thread(signals: &[i32], mut handler: impl FnMut(i32) + Send + 's
     std::thread::Builder::new().name("signals".into()).spawn(watch).map(drop)
 }
 
-/// Returns the signals that are neither ignored nor handled. Only Linux reports this; elsewhere all are
-/// returned.
+/// Returns the signals that are neither ignored nor handled. Only Linux reports signal dispositions. On other
+/// systems, all of `signals` are returned.
 fn with_default_disposition<const N: usize>(signals: [i32; N]) -> impl Iterator<Item = i32> {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     let mask = ignored_or_handled_mask(&status);

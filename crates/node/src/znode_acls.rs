@@ -91,7 +91,8 @@ pub(crate) struct ZnodeOwner {
     superuser_credentials: String,
     /// The root of the cluster's znode subtree.
     base: String,
-    /// The identity that must have all permissions. The ACL is replaced on znodes where it does not.
+    /// The identity that must have all permissions on each znode. A znode's ACL is replaced if it grants
+    /// less.
     owner: Id,
     acl: Acls,
 }
@@ -166,8 +167,8 @@ impl ZnodeOwner {
         }
     }
 
-    /// Updates the ACLs that need it, and returns their number. Parents come first, so that only the cluster
-    /// can create further children.
+    /// Replaces the outdated ACLs, and returns how many were replaced. Parents are updated first, so that
+    /// only the cluster can create further children.
     fn update_acls(&self) -> Result<usize, ClientError> {
         let mut client = Client::connect(&self.server, Duration::from_secs(10))?;
         client.auth("digest", self.superuser_credentials.as_bytes())?;
@@ -205,9 +206,9 @@ impl ZnodeOwner {
         Ok(changed)
     }
 
-    /// Whether the cluster lacks full permissions, or a znode that should be private is open. Without
-    /// credentials, the cluster reclaims znodes restricted to its own former identity, but not those that
-    /// other clients restricted.
+    /// Whether a znode's ACL must be replaced. This is the case if the cluster lacks full permissions, or if
+    /// the znode is open but should be private. A cluster without credentials replaces only an ACL that names
+    /// its own former identity. It leaves the ACLs of other clients unchanged.
     fn needs_change(&self, acls: &[Acl]) -> bool {
         if &*self.owner.scheme == "world" {
             let is_own = |id: &Id| &*id.scheme == "digest" && id.id.starts_with(&format!("{DEFAULT_USER}:"));

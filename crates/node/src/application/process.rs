@@ -197,7 +197,7 @@ struct ProgramJob {
     graph: JobGraph,
     arguments: Vec<String>,
     documents: BTreeSet<String>,
-    /// The permanent reason why this TaskManager cannot run the cluster's job.
+    /// The reason why this TaskManager cannot run the cluster's job. It is set only for a permanent error.
     rejection: OnceLock<String>,
 }
 
@@ -326,7 +326,7 @@ mod tests {
         assert_eq!(
             id(&one),
             id(&build_spec(&job("1", "3"), &arguments)),
-            "configured anew, it is the same job"
+            "the job id should not depend on the job's configuration"
         );
         assert_ne!(id(&one), id(&build_spec(&job("1", "2"), &[])));
     }

@@ -74,7 +74,7 @@ pub(super) fn wait_for_job_end(
     }
 }
 
-/// Opens the cluster's metadata. A TaskManager uses a separate client for it.
+/// Opens the cluster's metadata in ZooKeeper. A TaskManager opens a separate ZooKeeper client for this.
 fn open_cluster(process: &ClusterProcess, config: &Config) -> Result<Cluster, Box<dyn std::error::Error>> {
     if let Some(handle) = process.handle() {
         return Ok(handle.cluster().clone());

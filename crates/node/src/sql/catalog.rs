@@ -15,8 +15,8 @@ use streamkeeper_sql::session::{Definition, MaterializedTableMode, Session};
 
 use super::job_spec;
 
-/// The key, in a view's details, of the database in which its unqualified names are resolved, if that is not
-/// the view's own database.
+/// The key in a view's details that names the database for resolving unqualified names. It is set only if
+/// that database differs from the view's own.
 const VIEW_DATABASE_KEY: &str = "database";
 
 /// Converts a catalog object to a session's definition.

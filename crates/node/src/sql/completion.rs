@@ -30,7 +30,7 @@ const KEYWORDS: &str = "\
 const KEYWORDS_BEFORE_TABLE_NAME: &[&str] =
     &["FROM", "JOIN", "INTO", "TABLE", "VIEW", "DESCRIBE", "DESC", "UPDATE"];
 
-/// A name that no table has, which stands for all tables.
+/// A wildcard that matches every table. No real table has an empty name.
 const ANY_TABLE: &str = "";
 
 /// The possible completions at the cursor.
@@ -254,7 +254,8 @@ impl CursorContext<'_> {
         names.iter().filter(|name| self.matches_prefix(name)).map(|name| quote_identifier(name)).collect()
     }
 
-    /// The tables that the statement names, each by its name and its alias, with their columns.
+    /// Returns the tables that the statement references, with their columns. Each table is listed under both
+    /// its name and its alias.
     fn tables_in_scope(&self) -> Vec<(String, Vec<String>)> {
         let catalog = self.session.catalog();
         let words: Vec<InputToken<'_>> =
@@ -333,10 +334,10 @@ mod tests {
     /// The completions at the `|` in the text.
     fn completions(text: &str) -> Vec<String> {
         let mut session = Session::new(config::new());
-        for statement in parse_script(TABLES).expect("valid") {
-            session.execute(&statement.node).expect("valid");
+        for statement in parse_script(TABLES).expect("script should parse") {
+            session.execute(&statement.node).expect("table definitions should be valid");
         }
-        let cursor = text.find('|').expect("a cursor");
+        let cursor = text.find('|').expect("text should contain the cursor marker");
         match complete(&session, &text.replace('|', ""), cursor) {
             CompletionCandidates::Words(start, words) => {
                 assert!(start <= cursor);

@@ -24,8 +24,8 @@ const ROW_PREFIXES: [&str; 4] = [
 pub(super) struct GatewayRows {
     columns: Vec<Field>,
     column_descriptions: Value,
-    /// The statement's time zone, used for instants in plain text. JSON has the session zone's wall-clock
-    /// time with a `Z` suffix, as clients expect.
+    /// The statement's time zone, in which instants are formatted as plain text. JSON output instead uses the
+    /// session zone's wall-clock time with a `Z` suffix, as clients expect.
     statement_zone: Zone,
     session_zone: Zone,
 }

@@ -16,8 +16,8 @@ use streamkeeper_dataflow::queryable::TableName;
 use streamkeeper_files::settings::is_setting;
 use streamkeeper_sql::session::{self, PlannedJob, RowsRequest, TableJob};
 
-/// The key, in a spec's details, of the base directory for relative paths.
-pub(super) const DIRECTORY: &str = "directory";
+/// The key in a job spec's details that holds the base directory for relative paths.
+pub(super) const DIRECTORY_KEY: &str = "directory";
 
 /// The key of the timeout after which the cluster cancels a query whose client is gone.
 const CLIENT_TIMEOUT_KEY: &str = "client.heartbeat.timeout";
@@ -56,7 +56,7 @@ pub fn insert(job: PlannedJob, statements: Vec<String>, config: &Config, directo
             .chain(job.statement.map_or(statements, |insert| vec![insert]))
             .collect(),
         configuration: job_configuration(config),
-        details: json!({ DIRECTORY: directory }),
+        details: json!({ DIRECTORY_KEY: directory }),
         ..JobSpec::default()
     };
     if let Some(write) = write {
@@ -102,7 +102,7 @@ pub fn table((database, name): &ObjectName, job: &TableJob) -> JobSpec {
         kind: JobKind::Sql,
         statements: job.statements.clone(),
         configuration: job_configuration(&job.config),
-        details: json!({ DIRECTORY: job.directory }),
+        details: json!({ DIRECTORY_KEY: job.directory }),
         ..JobSpec::default()
     };
     spec.configuration.extend(job.settings.clone());

@@ -37,13 +37,14 @@ use streamkeeper_sql::session::{
 
 use super::Doctor;
 use super::job_files::{LocalCopies, collect};
-use super::job_spec::DIRECTORY;
+use super::job_spec::DIRECTORY_KEY;
 use super::scripts::ScriptPlanner;
 use crate::live_config::LiveConfig;
 
 /// Plans SQL jobs.
 pub struct SqlPlanner {
-    /// This process's configuration. The JobManager that accepts a job fills in unset keys from it.
+    /// This process's configuration. When a JobManager accepts a job, these values fill in the keys that the
+    /// job has not set.
     defaults: Config,
     /// Whether this process is a JobManager, which reads the jobs' configuration documents.
     is_job_manager: bool,
@@ -55,7 +56,7 @@ pub struct SqlPlanner {
 /// A table or view that passed validation, with the definitions that it depends on.
 struct ValidatedObject {
     definition: Definition,
-    /// The validation holds as long as these definitions are unchanged.
+    /// The definitions that the object depends on. The object must be validated again if one of them changes.
     dependencies: Vec<(ObjectName, Definition)>,
 }
 
@@ -84,7 +85,8 @@ impl SqlPlanner {
         Self { defaults, is_job_manager, doctor, validated: Mutex::default() }
     }
 
-    /// Tables default to the ZooKeeper that this process uses now, which may have moved since the submission.
+    /// Returns the spec with this process's current ZooKeeper quorum, which is the default for the job's
+    /// tables. The quorum may have changed since the job was submitted.
     fn with_current_quorum(&self, spec: &JobSpec) -> JobSpec {
         let mut spec = spec.clone();
         let quorum = self.defaults.get(ZOOKEEPER_QUORUM);
@@ -134,7 +136,7 @@ impl SqlPlanner {
 
         session.set_external_changes(ExternalChanges::Refused);
         session.defer_writes();
-        if let Some(directory) = spec.details.get(DIRECTORY).and_then(|directory| directory.as_str()) {
+        if let Some(directory) = spec.details.get(DIRECTORY_KEY).and_then(|directory| directory.as_str()) {
             session.set_base_directory(PathBuf::from(directory));
         }
         if spec.details.get(QUERY).is_some_and(|query| query == true) {

@@ -45,7 +45,7 @@ use crate::timestamp::time;
 /// How often an awaited job is polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Opens the port, if the configuration names one.
+/// Starts the PostgreSQL server, if the configuration names a port for it.
 pub fn serve(
     config: &Config,
     handle: JobManagerHandle,
@@ -205,7 +205,7 @@ struct PostgresClient {
     session: ClientSession,
     /// Whether the session may contain objects or settings that only the `operate` role can create.
     was_privileged: bool,
-    /// The summary of the current statement, until its line is in the audit log.
+    /// The summary of the current statement, if it has not been written to the audit log yet.
     pending_audit: Option<String>,
     /// The tables and jobs that the current statement has affected, for the audit log.
     affected_objects: Vec<String>,
@@ -238,7 +238,7 @@ fn is_read_only(statement: &Statement) -> bool {
 }
 
 impl PostgresClient {
-    /// The user's current role, to which the session is then restricted.
+    /// Looks up the user's current role, and restricts the session to that role.
     fn role(&mut self) -> Result<Role, Error> {
         let role = self.shared.role(&self.user);
         let role = role.ok_or_else(|| Error {
@@ -282,7 +282,7 @@ impl PostgresClient {
         Error { code: "42501", message }
     }
 
-    /// Changes the cluster, and records that in the journal and for the audit log.
+    /// Applies a change to the cluster. Records the change in the journal, and notes it for the audit log.
     fn change_cluster<T>(
         &mut self,
         action: &str,
@@ -300,7 +300,7 @@ impl PostgresClient {
         Ok(())
     }
 
-    /// Returns the cluster's notices about the change.
+    /// Applies changes to the cluster's catalog, and returns the resulting notices.
     fn change_catalog(&mut self, changes: &[Change]) -> Result<Vec<String>, Error> {
         self.affected_objects.extend(changes.iter().map(catalog_object));
         let mut notices = Vec::new();
@@ -312,7 +312,8 @@ impl PostgresClient {
         Ok(notices)
     }
 
-    /// Writes the current statement to the audit log, unless that is done or not needed.
+    /// Writes the current statement to the audit log, unless it has already been written or needs no audit
+    /// record.
     fn audit_statement(&mut self, status: u16) {
         let affected_objects = std::mem::take(&mut self.affected_objects);
         if let Some(summary) = self.pending_audit.take() {

@@ -15,7 +15,7 @@ pub enum Kind {
     Comment,
     /// The `;` that ends a statement.
     Semicolon,
-    /// `\G`, which ends a statement whose rows are shown one column a line.
+    /// The terminator `\G`, which selects the vertical layout with one column per line.
     Vertical,
     /// Any other character that is not whitespace, or an `E'…'` literal.
     Other,
@@ -61,7 +61,7 @@ pub fn pieces(text: &str) -> impl Iterator<Item = InputToken<'_>> {
 
 /// Returns the first token's kind and length, and whether it is unterminated.
 fn scan_token(text: &str) -> Option<(Kind, usize, bool)> {
-    let until = |kind, from: usize, end: &str| match text[from..].find(end) {
+    let scan_until = |kind, from: usize, end: &str| match text[from..].find(end) {
         Some(index) => (kind, from + index + end.len(), false),
         None => (kind, text.len(), true),
     };
@@ -80,7 +80,7 @@ fn scan_token(text: &str) -> Option<(Kind, usize, bool)> {
             // A line comment ends at a newline or at the end of the text.
             (Kind::Comment, text.find('\n').unwrap_or(text.len()), false)
         }
-        '/' if text.starts_with("/*") => until(Kind::Comment, 2, "*/"),
+        '/' if text.starts_with("/*") => scan_until(Kind::Comment, 2, "*/"),
         '\\' if text.starts_with("\\G") => (Kind::Vertical, 2, false),
         character if is_word_char(character) => {
             let length = text.find(|c| !is_word_char(c)).unwrap_or(text.len());
@@ -107,7 +107,8 @@ fn scan_quoted(text: &str, quote: char) -> (usize, bool) {
     (text.len(), true)
 }
 
-/// The length of an `E'…'` literal, in which a backslash also escapes a quote, and whether it is open.
+/// Returns the length of an `E'…'` literal, and whether it is unterminated. In such a literal, a backslash
+/// also escapes a quote.
 fn scan_escape_string(text: &[u8]) -> (usize, bool) {
     let mut offset = 2;
     while let Some(rest) = text.get(offset..) {

@@ -243,8 +243,8 @@ impl ResultSchema {
     }
 }
 
-/// Returns readable DDL for a job's table or view, or `None` if the statement creates neither. The object is
-/// local to the script, because the cluster's object of that name may have changed.
+/// Returns readable DDL for a job's table or view, or `None` if the statement creates neither. The DDL
+/// creates a script-local object, because the cluster's object of the same name may have changed.
 fn readable_ddl(session: &mut Session, text: &str) -> Option<String> {
     let statement = parse_script(text).ok()?.pop()?.node;
     let name = match &statement {
@@ -312,7 +312,7 @@ mod tests {
         let script = "CREATE TABLE g (n INT) WITH ('connector' = 'datagen', 'number-of-rows' = '3');
              CREATE TEMPORARY TABLE s (n INT) WITH ('connector' = 'blackhole');
              SHOW TABLES; EXPLAIN SELECT n FROM g; INSERT INTO s SELECT n FROM g; SELECT n, 1.5 AS d FROM g LIMIT 2";
-        let planned = plan(script).expect("it is planned");
+        let planned = plan(script).expect("planning should succeed");
         let [Step::Table { rows, .. }, Step::Text { text }, Step::Job { spec }, query] = &planned.steps[..]
         else {
             panic!("{planned:?}")
@@ -321,7 +321,7 @@ mod tests {
         let Step::Query { columns, limit, spec, .. } = query else { panic!("{query:?}") };
         assert_eq!((columns[1].name.as_str(), columns[1].data_type.as_str()), ("d", "DECIMAL(2, 1)"));
         assert_eq!((*limit, spec.details["query"].as_bool()), (Some(2), Some(true)));
-        assert_eq!(planned.changes.len(), 1, "the table that is not temporary");
+        assert_eq!(planned.changes.len(), 1, "only the non-temporary table should change the catalog");
     }
 
     #[test]
@@ -329,7 +329,7 @@ mod tests {
         let script = "SET 'pipeline.name' = 'n'; SET 'parallelism.default' = '2';
             CREATE TABLE g (n INT, t STRING) WITH ('connector' = 'datagen'); CREATE VIEW v AS SELECT n FROM g;
             CREATE TABLE s (n INT) WITH ('connector' = 'blackhole'); INSERT INTO s SELECT n FROM v";
-        let planned = plan(script).expect("it is planned");
+        let planned = plan(script).expect("planning should succeed");
         let [Step::Job { spec }] = &planned.steps[..] else { panic!("{planned:?}") };
 
         let cluster = BTreeMap::from([("parallelism.default".to_owned(), "2".to_owned())]);
@@ -344,13 +344,13 @@ mod tests {
         );
 
         let again =
-            plan(&format!("{script};\n{shown}")).expect("it is planned beside tables of the same names");
+            plan(&format!("{script};\n{shown}")).expect("script should plan although tables of the same names exist");
         assert_eq!(again.steps.len(), 2);
     }
 
     #[test]
     fn errors_include_their_source_location() {
-        let error = plan("SHOW TABLES;\nSELECT x FROM nowhere").expect_err("there is no such table");
+        let error = plan("SHOW TABLES;\nSELECT x FROM nowhere").expect_err("unknown table should be rejected");
         assert_eq!(error.place.map(|[line, column, ..]| (line, column)), Some((2, 15)), "{error}");
         for script in
             ["SET 's3.secret-key' = 'x'", "RESET", "COMPILE PLAN 'f' FOR INSERT INTO a SELECT 1", " -- "]

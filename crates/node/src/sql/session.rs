@@ -65,7 +65,7 @@ pub(super) struct ClientSession {
     object_sizes: BTreeMap<String, usize>,
     /// The last statement's notices for the user.
     notes: Vec<String>,
-    /// The caller runs writes to plain tables itself, so they need no spec.
+    /// Whether the caller executes writes to plain tables itself. If so, no job spec is built for a write.
     takes_writes: bool,
     write: Option<PlannedWrite>,
 }
@@ -100,7 +100,8 @@ impl ClientSession {
         &mut self.session
     }
 
-    /// Makes a write to a plain table end as [`StatementOutcome::Done`], and retains it for [`Self::take_write`].
+    /// Makes the caller responsible for executing writes to plain tables. Such a statement then returns
+    /// [`StatementOutcome::Done`], and the caller gets the planned write from [`Self::take_write`].
     pub(super) fn taking_writes(self) -> Self {
         Self { takes_writes: true, ..self }
     }
@@ -166,11 +167,11 @@ impl ClientSession {
 
         let name = self.session_object_name(statement);
         let removes = matches!(statement, Statement::Drop(_) | Statement::Reset(_) | Statement::RemoveJar(_));
-        let adds = name.is_some() && !removes
+        let adds_object = name.is_some() && !removes
             || !self.inserts.is_empty() && matches!(statement, Statement::Insert(_));
         let retained_bytes =
             self.object_sizes.values().copied().chain(self.inserts.iter().map(String::len)).sum::<usize>();
-        if adds && retained_bytes + source.len() > MAX_SESSION_BYTES {
+        if adds_object && retained_bytes + source.len() > MAX_SESSION_BYTES {
             return Err(SqlError::new(ErrorKind::Configuration, size_limit_message()));
         }
 
@@ -198,7 +199,7 @@ impl ClientSession {
         planned
     }
 
-    /// Plans a statement with settings that hold for it alone.
+    /// Plans a statement with per-statement settings, which do not affect later statements.
     fn plan_with_settings(
         &mut self,
         statement: &Statement,
@@ -360,7 +361,7 @@ mod tests {
 
     fn session(pairs: &[(&str, &str)]) -> ClientSession {
         let config = streamkeeper_sql::config::new().and_keys(streamkeeper_cluster::config::KEYS);
-        ClientSession::new(config, &settings(pairs), PathBuf::from("/")).expect("a session")
+        ClientSession::new(config, &settings(pairs), PathBuf::from("/")).expect("session should open")
     }
 
     fn run(

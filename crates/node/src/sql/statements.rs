@@ -56,11 +56,11 @@ pub fn split(text: &str) -> (Vec<CompleteStatement>, Option<usize>) {
 
 /// Whether a `;` here only ends an INSERT within `STATEMENT SET BEGIN … END`.
 fn is_within_statement_set(statement: &[InputToken<'_>]) -> bool {
-    let begins =
+    let begins_statement_set =
         |tokens: &[InputToken<'_>]| tokens[0].is("STATEMENT") && tokens[1].is("SET") && tokens[2].is("BEGIN");
     // Check only the leading tokens: EXECUTE STATEMENT SET BEGIN, possibly after EXPLAIN.
     let head = &statement[..statement.len().min(8)];
-    let Some(begin) = head.windows(3).position(begins) else { return false };
+    let Some(begin) = head.windows(3).position(begins_statement_set) else { return false };
     let is_end = |last: &[InputToken<'_>]| {
         last[1].is("END") && (last[0].kind == Kind::Semicolon || last[0].is("BEGIN"))
     };

@@ -14,9 +14,10 @@ use streamkeeper_sql::parser::{Statement, parse_script};
 use streamkeeper_sql::planning::bounded;
 
 use super::imports::{imported_modules, is_module_name};
-use super::{PYTHON_FILES, configured_archives, configured_jars, resolve_path};
+use super::{PYTHON_FILES_KEY, configured_archives, configured_jars, resolve_path};
 
-/// Each file and directory counts as at least this size, which bounds their number.
+/// The minimum size that each file or directory counts against the size limit. This bounds the number of
+/// entries.
 const MIN_ENTRY_BYTES: u64 = 1 << 10;
 
 /// Maximum depth of a directory tree. Symbolic links may form a cycle.
@@ -82,10 +83,10 @@ pub fn set_script_directory(spec: &mut JobSpec, directory: Option<&Path>) {
     }
 }
 
-/// Reads the files of a job. Those for Python are in the order of the module path.
+/// Reads the files of a job. The Python files are returned in module path order.
 ///
 /// # Errors
-/// When one cannot be read, or they exceed `max_bytes` together.
+/// When a file cannot be read, or the total size exceeds `max_bytes`.
 pub fn collect(spec: &JobSpec, max_bytes: u64) -> Result<Vec<PackedFile>, String> {
     let UdfDependencies { mut jars, has_java, python_modules } = UdfDependencies::from_spec(spec);
     let mut reader = BoundedReader { remaining_bytes: max_bytes, max_bytes };
@@ -162,7 +163,7 @@ struct ModulePath {
 
 impl ModulePath {
     fn load(&mut self, spec: &JobSpec) -> Result<(), String> {
-        let configured = spec.configuration.get(PYTHON_FILES).map_or("", String::as_str);
+        let configured = spec.configuration.get(PYTHON_FILES_KEY).map_or("", String::as_str);
         for name in configured.split(',').map(str::trim).filter(|name| !name.is_empty()) {
             self.add_configured(resolve_path(name, spec))?;
         }
@@ -251,8 +252,9 @@ impl ModulePath {
     }
 }
 
-/// The relative path of a module's file, or of the outermost package that contains it. A directory without
-/// `__init__.py` is a namespace package, which may just as well hold data, so only its modules count.
+/// Returns the relative path of a module's file, or of the outermost package that contains the module. A
+/// directory without `__init__.py` is a namespace package. Such a directory may hold unrelated data, so it is
+/// not returned as a whole.
 fn locate_module(root: &Path, module: &str) -> Option<String> {
     let mut prefix = String::new();
     for part in module.split('.') {
@@ -291,7 +293,7 @@ mod tests {
 
         let mut spec = JobSpec {
             statements: vec![format!("CREATE TEMPORARY FUNCTION f AS {function}")],
-            configuration: [(PYTHON_FILES.to_owned(), python_files.to_owned())].into(),
+            configuration: [(PYTHON_FILES_KEY.to_owned(), python_files.to_owned())].into(),
             details: json!({ "directory": root.path() }),
             ..JobSpec::default()
         };

@@ -16,7 +16,7 @@ use streamkeeper_dataflow::spill::memory::StateMemory;
 use streamkeeper_sql::parser::Statement;
 use streamkeeper_sql::udf::ScratchDirectory;
 
-use super::{JARS, PYTHON_ARCHIVES, PYTHON_FILES, configured_archives, configured_jars, resolve_path};
+use super::{JARS_KEY, PYTHON_ARCHIVES_KEY, PYTHON_FILES_KEY, configured_archives, configured_jars, resolve_path};
 
 const DIRECTORY_PREFIX: &str = "streamkeeper-job-files-";
 
@@ -60,7 +60,8 @@ impl LocalCopy {
     }
 }
 
-/// Lets a module open the data files next to it, if this host has its original directory.
+/// Links the original directory's data files into the copy, so that a module can open the files next to it.
+/// Does nothing if this host lacks the original directory.
 fn link_data_files(original: &Path, copy: &Path) -> io::Result<()> {
     for entry in std::fs::read_dir(original).into_iter().flatten().flatten().take(MAX_LINKS) {
         let source = entry.path();
@@ -80,7 +81,8 @@ pub(in crate::sql) struct LocalCopies(Vec<Arc<LocalCopy>>);
 
 impl LocalCopies {
     pub(in crate::sql) fn for_job(spec: &JobSpec) -> Result<Self, PlanError> {
-        // A leader of the previous release records no store. The files are then read from their own paths.
+        // A leader of the previous release records no file store in the spec. The job then reads its files
+        // from their original paths.
         let Some(store) = store_of(spec) else { return Ok(Self(Vec::new())) };
         let copy = |file: JobFile| {
             let name = file.path.display().to_string();
@@ -92,7 +94,8 @@ impl LocalCopies {
         files_of(spec)?.into_iter().map(copy).collect::<Result<_, _>>().map(Self)
     }
 
-    /// Puts the copies first on Python's module path, and in place of the configured archives and jars.
+    /// Configures the job to use the local copies. They are prepended to Python's module path, and they
+    /// replace the configured archives and JARs.
     pub(in crate::sql) fn configure(&self, spec: &JobSpec, config: &mut Config) -> Result<(), String> {
         if self.0.is_empty() {
             return Ok(());
@@ -105,19 +108,19 @@ impl LocalCopies {
             let path = position.map_or(archive.path, |position| python.remove(position).path.clone());
             archives.push(format!("{}#{}", path.display(), archive.target));
         }
-        config.set(PYTHON_ARCHIVES, &archives.join(","))?;
+        config.set(PYTHON_ARCHIVES_KEY, &archives.join(","))?;
 
         let python = python.iter().map(|copy| copy.path.to_string_lossy().into_owned());
-        let python: Vec<String> = python.chain(spec.configuration.get(PYTHON_FILES).cloned()).collect();
-        config.set(PYTHON_FILES, &python.join(","))?;
+        let python: Vec<String> = python.chain(spec.configuration.get(PYTHON_FILES_KEY).cloned()).collect();
+        config.set(PYTHON_FILES_KEY, &python.join(","))?;
 
         let mut jars = configured_jars(spec);
         jars.iter_mut().for_each(|jar| self.replace_jar(spec, jar));
         let quoted: Vec<String> = jars.iter().map(|jar| format!("\"{jar}\"")).collect();
-        config.set(JARS, &quoted.join(";")).map(drop)
+        config.set(JARS_KEY, &quoted.join(";")).map(drop)
     }
 
-    /// Replaces the jars that a statement names.
+    /// Replaces the JAR paths in a statement with the paths of their local copies.
     pub(in crate::sql) fn replace_jars(&self, spec: &JobSpec, statement: &mut Statement) {
         match statement {
             Statement::AddJar(jar) | Statement::RemoveJar(jar) => self.replace_jar(spec, jar),

@@ -2,7 +2,8 @@
 //!
 //! Invariant: the result may name too much, such as text in a docstring. Only modules that exist are uploaded.
 
-/// The dotted names that `source` may import. `package` holds the parts of its own package's name.
+/// Returns the dotted names of the modules that the Python `source` may import. `package` is the name of the
+/// package that contains `source`, split at its dots.
 pub(super) fn imported_modules(source: &str, package: &[&str]) -> Vec<String> {
     let source = source.replace("\\\r\n", " ").replace("\\\n", " ");
     let mut lines = source.lines().map(|line| line.split('#').next().unwrap_or_default());

@@ -14,15 +14,15 @@ use streamkeeper_sql::udf::python::Archive;
 
 pub use self::collect::{collect, set_script_directory, uses_files};
 pub(super) use self::copies::LocalCopies;
-use super::job_spec::DIRECTORY;
+use super::job_spec::DIRECTORY_KEY;
 
-const PYTHON_FILES: &str = "python.files";
-const PYTHON_ARCHIVES: &str = "python.archives";
-const JARS: &str = "pipeline.jars";
+const PYTHON_FILES_KEY: &str = "python.files";
+const PYTHON_ARCHIVES_KEY: &str = "python.archives";
+const JARS_KEY: &str = "pipeline.jars";
 
 /// The directory to which the paths in a spec are relative.
 fn base_directory(spec: &JobSpec) -> &Path {
-    Path::new(spec.details[DIRECTORY].as_str().unwrap_or("."))
+    Path::new(spec.details[DIRECTORY_KEY].as_str().unwrap_or("."))
 }
 
 /// The absolute path of a file that a statement or a configuration value names.
@@ -34,7 +34,7 @@ fn resolve_path(name: &str, spec: &JobSpec) -> PathBuf {
 
 /// The entries of `python.archives`, with absolute paths.
 fn configured_archives(spec: &JobSpec) -> Vec<Archive> {
-    let list = spec.configuration.get(PYTHON_ARCHIVES).map_or("", String::as_str);
+    let list = spec.configuration.get(PYTHON_ARCHIVES_KEY).map_or("", String::as_str);
     let mut archives = Archive::parse_list(list, base_directory(spec));
     for Archive { path, .. } in &mut archives {
         if let Ok(absolute) = std::path::absolute(&path) {
@@ -46,5 +46,5 @@ fn configured_archives(spec: &JobSpec) -> Vec<Archive> {
 
 /// The entries of `pipeline.jars`.
 fn configured_jars(spec: &JobSpec) -> Vec<String> {
-    streamkeeper_sql::config::separated(spec.configuration.get(JARS).map_or("", String::as_str), ';')
+    streamkeeper_sql::config::separated(spec.configuration.get(JARS_KEY).map_or("", String::as_str), ';')
 }
