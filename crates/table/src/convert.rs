@@ -29,7 +29,7 @@ pub(crate) fn rowtime_field(name: &str) -> Field {
 
 /// Converts records to Arrow batches.
 pub(crate) struct ToTable<T> {
-    /// Append a column of this name with the records' event times.
+    /// The name of the column to append with the records' event times, if any.
     pub(crate) rowtime: Option<String>,
     pub(crate) records: PhantomData<fn(T)>,
 }
@@ -84,7 +84,7 @@ fn with_rowtime(
 pub(crate) struct FromTable<T> {
     /// Names of the columns, without the row kind.
     pub(crate) names: Arc<[String]>,
-    /// The column that is the event time.
+    /// The index of the event-time column, if there is one.
     pub(crate) rowtime: Option<usize>,
     pub(crate) records: PhantomData<fn() -> T>,
 }

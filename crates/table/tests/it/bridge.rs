@@ -127,7 +127,7 @@ fn changes(auction: i64, kinds: &[(RowKind, i64)]) -> Vec<Changelog<Count>> {
 }
 
 #[test]
-fn an_updating_query_is_a_stream_of_changes() {
+fn updating_query_becomes_a_changelog_stream() {
     use RowKind::{Insert, UpdateAfter, UpdateBefore};
     let mut job = Job::new(2);
     let stream = job.source("bids", bids(), 1);
@@ -202,8 +202,8 @@ fn query_registered_as_a_view_feeds_another_query() {
     let mut job = Job::new(1);
     let stream = job.source("bids", bids(), 2);
     job.register("bids", &stream, None).unwrap();
-    let dear = job.query("SELECT auction, price FROM bids WHERE price > 2").unwrap();
-    job.session.create_temporary_view("dear", &dear).unwrap();
+    let expensive = job.query("SELECT auction, price FROM bids WHERE price > 2").unwrap();
+    job.session.create_temporary_view("dear", &expensive).unwrap();
     let query = job.query("SELECT auction FROM dear WHERE auction = 1").unwrap();
     let rows = add_query::<Row>(&job.session, &mut job.graph, &query).unwrap();
     assert_eq!(job.collect(&rows).len(), 1);
@@ -216,7 +216,7 @@ fn error_of(sql: &str) -> String {
     let query = job.query(sql).unwrap();
     let tasks = job.graph.vertices.len();
     let error = add_query::<Count>(&job.session, &mut job.graph, &query).unwrap_err();
-    assert_eq!(job.graph.vertices.len(), tasks, "nothing was added");
+    assert_eq!(job.graph.vertices.len(), tasks, "no task should be added to the graph");
     error.to_string()
 }
 
@@ -297,7 +297,7 @@ fn query_with_two_rowtime_attributes_is_rejected() {
 }
 
 #[test]
-fn a_stream_of_another_graph_is_rejected() {
+fn stream_from_another_job_graph_is_rejected() {
     let mut job = Job::new(1);
     let stream = job.source("bids", bids(), 2);
     job.register("bids", &stream, None).unwrap();

@@ -37,7 +37,7 @@ fn at(ms: i64) -> DateTime<Utc> {
     DateTime::from_timestamp_millis(ms).unwrap()
 }
 
-/// Ten users click once a second, 1000 times in all.
+/// Generates 1000 clicks from ten users. Each user clicks once a second.
 fn clicks() -> impl Iterator<Item = Click> {
     (0..1000).map(|n| Click { visitor: format!("u{}", n % 10), at: at(i64::from(n) * 100), seconds: n })
 }
@@ -97,7 +97,8 @@ fn typed_source_feeds_sql_windows_and_a_process_function() {
         env.execute("growth").unwrap();
         let growth = growth.take();
         assert_eq!(growth.len(), 10 * 9, "parallelism {parallelism}");
-        // Each of ten clicks of a window took 100 seconds more than its counterpart in the previous window.
+        // A window has ten clicks per visitor. Each click lasts 100 seconds longer than the corresponding
+        // click in the previous window.
         assert!(growth.iter().all(|(_, by)| *by == 1_000), "{growth:?}");
     }
 }
@@ -206,7 +207,7 @@ fn script_inserts_stream_records_into_a_sink() {
 
 fn error_of<T>(result: std::result::Result<T, Error>) -> String {
     match result {
-        Ok(_) => panic!("it was not refused"),
+        Ok(_) => panic!("expected an error"),
         Err(e) => e.to_string(),
     }
 }
@@ -314,7 +315,7 @@ fn describe_shows_the_primary_key_and_rowtime_of_a_record_stream() {
     env.create_temporary_view("accounts", env.from_collection(none)).unwrap();
 
     let [StatementResult::Table { rows, .. }] = &env.execute_sql("DESCRIBE accounts").unwrap()[..] else {
-        panic!("a table")
+        panic!("expected a table result")
     };
     let rows: Vec<String> = rows.iter().map(|row| row.join("|")).collect();
     assert_eq!(
@@ -328,7 +329,7 @@ fn describe_shows_the_primary_key_and_rowtime_of_a_record_stream() {
 
 #[test]
 fn sql_state_survives_a_failure_in_a_rust_operator() {
-    static FAILED: AtomicBool = AtomicBool::new(false);
+    static HAS_FAILED: AtomicBool = AtomicBool::new(false);
 
     let env = StreamExecutionEnvironment::new();
     env.set_parallelism(2);
@@ -349,15 +350,15 @@ fn sql_state_survives_a_failure_in_a_rust_operator() {
 
     let sums =
         env.sql::<Changelog<Count>>("SELECT visitor, SUM(n) AS n FROM visits GROUP BY visitor").unwrap();
-    let fragile = sums.map(|change| {
+    let failing_once = sums.map(|change| {
         // The first attempt fails near the end of the input.
-        assert!(change.value.n < 15_000_000 || FAILED.swap(true, Ordering::SeqCst), "a failure on purpose");
+        assert!(change.value.n < 15_000_000 || HAS_FAILED.swap(true, Ordering::SeqCst), "injected failure");
         change
     });
-    let changes = fragile.collect();
+    let changes = failing_once.collect();
 
     env.execute("fragile").unwrap();
-    assert!(FAILED.load(Ordering::SeqCst));
+    assert!(HAS_FAILED.load(Ordering::SeqCst));
 
     let mut last = BTreeMap::new();
     for change in changes.take().into_iter().filter(|change| change.kind.is_add()) {

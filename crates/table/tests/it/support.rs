@@ -72,8 +72,8 @@ impl Job {
 
     pub(crate) fn query(&self, sql: &str) -> Result<BoundQuery, SqlError> {
         let script = parse_script(sql).unwrap();
-        let [statement] = script.as_slice() else { panic!("one statement") };
-        let Statement::Query(query) = &statement.node else { panic!("a query") };
+        let [statement] = script.as_slice() else { panic!("expected one statement") };
+        let Statement::Query(query) = &statement.node else { panic!("expected a query") };
         self.session.query(query)
     }
 
