@@ -23,7 +23,8 @@ pub struct JobSource<'a> {
 }
 
 impl JobSource<'_> {
-    /// Whether Flink's operator has the same uid, or the same name apart from each planner's decoration.
+    /// Whether Flink's operator has the same uid or the same table name as this source. The prefixes and
+    /// suffixes that the two planners add to names are ignored.
     fn matches_operator(&self, operator: &OperatorName) -> bool {
         let table = table_name(self.name);
         // Flink's SQL connector names its source `KafkaSource-CATALOG.DATABASE.TABLE`.
@@ -36,7 +37,7 @@ impl JobSource<'_> {
     }
 }
 
-/// The table in `Source: orders[1]` or `orders[Source]`.
+/// Extracts the table name from an operator name such as `Source: orders[1]` or `orders[Source]`.
 fn table_name(operator: &str) -> &str {
     let name = operator.strip_prefix("Source: ").unwrap_or(operator);
     name.strip_suffix(']').and_then(|name| name.rsplit_once('[')).map_or(name, |(table, _)| table)
@@ -123,8 +124,8 @@ fn take_topic_offsets<'a>(
     source: &JobSource<'_>,
     readers: &[&JobSource<'_>],
 ) -> Result<&'a [PartitionOffset]> {
-    let has_namesake = candidates.iter().any(|candidate| source.matches_operator(candidate.operator));
-    let fits = |candidate: &&mut Candidate<'_>| match has_namesake {
+    let has_matching_operator = candidates.iter().any(|candidate| source.matches_operator(candidate.operator));
+    let fits = |candidate: &&mut Candidate<'_>| match has_matching_operator {
         true => source.matches_operator(candidate.operator),
         false => !readers.iter().any(|reader| reader.matches_operator(candidate.operator)),
     };

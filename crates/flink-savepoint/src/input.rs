@@ -46,7 +46,7 @@ impl<'a> Input<'a> {
         self.array().map(i64::from_be_bytes)
     }
 
-    /// A size or position in a file.
+    /// Reads a file size or a file offset.
     pub(crate) fn size(&mut self) -> Result<u64> {
         let size = self.long()?;
         u64::try_from(size).map_err(|_| format!("{size} is not a valid size"))
@@ -59,13 +59,13 @@ impl<'a> Input<'a> {
         valid.ok_or_else(|| format!("the length {count} does not fit the remaining {} bytes", self.0.len()))
     }
 
-    /// A byte array with its length.
+    /// Reads a length-prefixed byte array.
     pub(crate) fn bytes(&mut self) -> Result<&'a [u8]> {
         let length = self.count()?;
         self.take(length)
     }
 
-    /// A list with its length.
+    /// Reads a length-prefixed list.
     pub(crate) fn list<T>(&mut self, mut item: impl FnMut(&mut Self) -> Result<T>) -> Result<Vec<T>> {
         (0..self.count()?).map(|_| item(self)).collect()
     }
@@ -75,7 +75,7 @@ impl<'a> Input<'a> {
         Ok((self.int()?, self.bytes()?))
     }
 
-    /// A string of `writeUTF`.
+    /// Reads a string in the format of Java's `DataOutput.writeUTF`.
     pub(crate) fn text(&mut self) -> Result<String> {
         let length = self.array().map(u16::from_be_bytes)?;
         let mut encoded = Self(self.take(length.into())?);

@@ -63,7 +63,8 @@ fn read_zigzag_int(input: &mut Input<'_>) -> Result<i32> {
     read_varint(input).map(|value| (value >> 1).cast_signed() ^ -(value & 1).cast_signed())
 }
 
-/// An ASCII string. A short one marks its last character; the others start with their length plus one.
+/// Reads an ASCII string in Kryo's format. A short string has the high bit set on its last byte. Any other
+/// string is prefixed with its length plus one.
 fn read_string(input: &mut Input<'_>) -> Result<String> {
     let bytes = if input.0.first().is_some_and(|first| *first < 0x80) {
         let last = input.0.iter().position(|byte| *byte >= 0x80).ok_or("a string has no end")?;

@@ -15,7 +15,7 @@ pub(crate) const READER_STATE: &str = "SourceReaderState";
 pub(crate) const MAX_TOPIC_LENGTH: usize = 249;
 
 /// The status of a partition that the enumerator has sent to a reader.
-const ASSIGNED: i32 = 0;
+const STATUS_ASSIGNED: i32 = 0;
 
 /// Where reading continues in a partition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -101,7 +101,8 @@ fn parse_split(version: i32, bytes: &[u8]) -> Result<PartitionOffset> {
 
 /// The partitions in a source coordinator's state, or `None` if it is not that of a Kafka source.
 ///
-/// An assigned partition is returned as finished, which it is unless a reader has it.
+/// An assigned partition is returned as finished. If a reader still has a split for that partition, [`merge`]
+/// uses the reader's offset instead.
 pub(crate) fn enumerator_partitions(coordinator: &[u8]) -> Option<Vec<PartitionOffset>> {
     let mut input = Input(coordinator);
     let (0..=1) = input.int().ok()? else { return None };
@@ -113,7 +114,7 @@ fn read_enumerator_state(input: &mut Input<'_>, version: i32) -> Result<Vec<Part
     let partition =
         |input: &mut Input<'_>| PartitionOffset::new(input.text()?, input.int()?, StartOffset::StartupMode);
     let with_status = |partition: PartitionOffset, status: i32| match status {
-        ASSIGNED => PartitionOffset { start: StartOffset::Finished, ..partition },
+        STATUS_ASSIGNED => PartitionOffset { start: StartOffset::Finished, ..partition },
         _ => partition,
     };
     let count = input.count()?;
@@ -125,9 +126,9 @@ fn read_enumerator_state(input: &mut Input<'_>, version: i32) -> Result<Vec<Part
             // Version 0 stores a subtask index, followed by that subtask's splits.
             0 => {
                 input.int()?;
-                partitions.extend(input.list(split)?.into_iter().map(|split| with_status(split, ASSIGNED)));
+                partitions.extend(input.list(split)?.into_iter().map(|split| with_status(split, STATUS_ASSIGNED)));
             }
-            1 => partitions.push(with_status(partition(input)?, ASSIGNED)),
+            1 => partitions.push(with_status(partition(input)?, STATUS_ASSIGNED)),
             2 => partitions.push(with_status(partition(input)?, input.int()?)),
             _ => partitions.push(with_status(split(input)?, input.int()?)),
         }

@@ -16,11 +16,11 @@ use crate::metadata::Operator;
 /// Returns the bytes of a range of a state file.
 pub type ReadFile<'a> = &'a mut dyn FnMut(&StateFile) -> Result<Vec<u8>>;
 
-/// The limit for the state of all sources and sinks.
+/// The maximum total number of bytes that are read from the state of all sources and sinks.
 const MAX_READ_BYTES: u64 = 256 << 20;
 
-/// The fixed cost of an element, in addition to its size. It limits the number of elements to about a
-/// million.
+/// The bytes that each element counts against [`MAX_READ_BYTES`] in addition to its size. This limits the
+/// number of elements to about a million.
 const ELEMENT_OVERHEAD_BYTES: u64 = 256;
 
 /// The first version of the header that has a compression flag.

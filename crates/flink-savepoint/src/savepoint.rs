@@ -60,7 +60,7 @@ pub struct NonRestoredState {
 pub enum StateContent {
     /// Keyed state or timers.
     Keyed,
-    /// The operator state, or the checkpoint hook's state, of this name.
+    /// An operator state or a checkpoint hook's state, with its name.
     Named(String),
     /// State that an operator has written to a raw stream.
     Raw,
@@ -68,14 +68,14 @@ pub enum StateContent {
     Coordinator,
     /// Kafka transactions that were open at the snapshot, by their transactional ids.
     OpenTransactions(Vec<String>),
-    /// This many pending commits of a sink other than Kafka.
+    /// The pending commits of a non-Kafka sink, with their count.
     PendingCommits(usize),
-    /// Records that an unaligned checkpoint holds. They precede the sources' offsets.
+    /// The in-flight records of an unaligned checkpoint. The sources' offsets are already past these records.
     InFlightRecords,
     /// The fact that the operator had processed all of its input.
     Finished,
-    /// The position of a `FlinkKafkaConsumer` that was closed at the snapshot. It then stores the offsets of its
-    /// previous snapshot, or none.
+    /// The final offsets of a `FlinkKafkaConsumer` that was already closed when the snapshot was taken. A
+    /// closed consumer stores only the offsets of its previous snapshot, or no offsets.
     FinalOffsets,
     /// The offsets in a topic that no source of the job takes over.
     Offsets(String),
@@ -123,8 +123,8 @@ impl FlinkSavepoint {
     /// If the metadata or a Kafka source's state is corrupt, missing, or of an unsupported version.
     pub fn parse(metadata: &[u8], read_file: ReadFile<'_>) -> Result<Self> {
         let Metadata { version, checkpoint, kind, master_states, operators } = Metadata::parse(metadata)?;
-        let of_hook = |name| NonRestoredState { operator: None, content: StateContent::Named(name) };
-        let non_restored = master_states.into_iter().map(of_hook).collect();
+        let hook_state = |name| NonRestoredState { operator: None, content: StateContent::Named(name) };
+        let non_restored = master_states.into_iter().map(hook_state).collect();
         let mut savepoint = Self { version, checkpoint, kind, kafka_sources: Vec::new(), non_restored };
         let mut lists = ListStateReader::new(read_file);
         for operator in &operators {
@@ -185,8 +185,8 @@ impl FlinkSavepoint {
             self.kafka_sources.push(KafkaSourceState { operator: operator.name.clone(), partitions });
         }
 
-        let of_operator = |content| NonRestoredState { operator: Some(operator.name.clone()), content };
-        self.non_restored.extend(contents.into_iter().map(of_operator));
+        let to_non_restored = |content| NonRestoredState { operator: Some(operator.name.clone()), content };
+        self.non_restored.extend(contents.into_iter().map(to_non_restored));
         Ok(())
     }
 }

@@ -9,13 +9,13 @@ pub(crate) const COMMITTER_STATE: &str = "streaming_committer_raw_states";
 /// The list state of a sink's writer.
 pub(crate) const WRITER_STATE: &str = "writer_raw_states";
 
-/// The flag with which a sink's writer of Flink 1.20 notes that its input has ended.
+/// The state in which a Flink 1.20 sink writer records that its input has ended.
 pub(crate) const END_OF_INPUT_STATE: &str = "end_of_input_state";
 
 const COMMITTER_MAGIC: [u8; 4] = 0xb91f_252c_u32.to_be_bytes();
 
 /// The ordinal of `CommitRequestState.COMMITTED`.
-const COMMITTED: i32 = 3;
+const COMMITTED_ORDINAL: i32 = 3;
 
 /// Output that a sink has written but not committed.
 pub(crate) struct PendingCommit {
@@ -70,7 +70,7 @@ fn collect_commit_requests(
         for_each_item(subtask, |_, request| {
             let (version, bytes) = request.versioned()?;
             let _retries = request.int()?;
-            if request.int()? != COMMITTED {
+            if request.int()? != COMMITTED_ORDINAL {
                 pending.push(parse_committable(version, bytes));
             }
             Ok(())

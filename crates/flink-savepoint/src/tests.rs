@@ -36,7 +36,7 @@ fn offsets_text(partitions: &[PartitionOffset]) -> String {
 }
 
 #[test]
-fn fixtures_have_the_offsets_that_flink_had_reached() {
+fn recorded_savepoints_yield_the_expected_kafka_offsets() {
     use SnapshotKind::{Checkpoint, Drain, Savepoint, Stop, Unknown};
     let orders = "orders/0@5 orders/1@3 orders/2@earliest-offset";
     let audit = "orders/0@5 orders/1@3 orders/2@group-offsets";
@@ -85,7 +85,7 @@ fn version_5_differs_from_6_only_in_channel_state() {
     let with_version = |version| {
         parse_changed("2.3-exactly-once", |_, bytes| bytes[7] = version).map(|found| found.kafka_sources)
     };
-    assert_eq!(with_version(5).expect("version 5"), with_version(6).expect("version 6"));
+    assert_eq!(with_version(5).expect("metadata should parse"), with_version(6).expect("metadata should parse"));
     for version in [2, 7] {
         assert!(with_version(version).is_err_and(|reason| reason.contains("only versions 3 to 6")));
     }
@@ -147,18 +147,18 @@ fn unassigned_partitions_use_the_enumerator_offsets() {
         ),
     ] {
         let coordinator = [int(1), int(version), sized(state.concat())].concat();
-        assert_eq!(offsets_text(&enumerator_partitions(&coordinator).expect("a Kafka enumerator")), expected);
+        assert_eq!(offsets_text(&enumerator_partitions(&coordinator).expect("enumerator state should parse")), expected);
     }
 }
 
-/// Matches Flink's sources (name, topics, offset) with a job's (name, topics). Returns the offsets of each
-/// job source, followed by the state that is lost.
+/// Assigns the offsets of Flink's sources to a job's sources. `flink` holds (name, topics, offset), and `job`
+/// holds (name, topics). Returns the offsets of each job source, followed by the non-restored state.
 fn assign(flink: &[(Option<&str>, &str, i64)], job: &[(&str, &str)]) -> Result<Vec<String>> {
     let source = |(name, topics, offset): &(Option<&str>, &str, i64)| {
         let partition = |topic: &str| PartitionOffset::new(topic.into(), 0, StartOffset::At(*offset));
         KafkaSourceState {
             operator: OperatorName { id: offset.to_string(), name: name.map(Into::into), uid: None },
-            partitions: topics.split(';').map(partition).collect::<Result<_>>().expect("valid topics"),
+            partitions: topics.split(';').map(partition).collect::<Result<_>>().expect("topics should be valid"),
         }
     };
     let savepoint = FlinkSavepoint {
@@ -186,17 +186,17 @@ fn sources_are_matched_by_topic() {
     let flink = [(None, "a;b", 1), (None, "c", 2), (None, "d", 3)];
     let job = [("x", "a"), ("y", "b;c"), ("z", "a"), ("new", "e")];
     let expected = ["a/0@1", "b/0@1 c/0@2", "a/0@1", "", "the offsets in topic 'd' of operator 3"];
-    assert_eq!(assign(&flink, &job).expect("a match"), expected);
+    assert_eq!(assign(&flink, &job).expect("offsets should be assigned"), expected);
 }
 
 #[test]
 fn sources_sharing_a_topic_are_matched_by_name_unless_their_offsets_are_equal() {
     let job = [("y[Source]", "a"), ("x[Source]", "a"), ("new[Source]", "a")];
     let named = [(Some("Source: x[1]"), "a", 1), (Some("Source: KafkaSource-catalog.db.y"), "a", 2)];
-    assert_eq!(assign(&named, &job).expect("names"), ["a/0@2", "a/0@1", ""]);
+    assert_eq!(assign(&named, &job).expect("offsets should be assigned"), ["a/0@2", "a/0@1", ""]);
     let dropped = ["a/0@2", "the offsets in topic 'a' of `Source: x[1]`"];
-    assert_eq!(assign(&named, &job[..1]).expect("one name"), dropped);
-    assert_eq!(assign(&[(None, "a", 1), (None, "a", 1)], &job).expect("equal offsets"), ["a/0@1"; 3]);
+    assert_eq!(assign(&named, &job[..1]).expect("offsets should be assigned"), dropped);
+    assert_eq!(assign(&[(None, "a", 1), (None, "a", 1)], &job).expect("offsets should be assigned"), ["a/0@1"; 3]);
     let same_table = [(Some("Source: x[1]"), "a", 1), (Some("Source: x[3]"), "a", 2)];
     for flink in [[(None, "a", 1), (None, "a", 2)], same_table] {
         assert!(assign(&flink, &job).is_err_and(|reason| reason.contains("different offsets in topic 'a'")));
