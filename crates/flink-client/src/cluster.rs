@@ -5,9 +5,9 @@ use std::path::Path;
 use arrow::array::RecordBatch;
 use streamkeeper_sql::session::{PlannedJob, Session};
 
-/// Fetches a query's rows on a dedicated thread. The first argument receives each batch, and may block.
-/// Fetching stops when the rows end or the second argument returns true. The job is then cancelled if it
-/// still runs.
+/// Fetches a query's rows on a dedicated thread. The first argument is a callback that receives each batch,
+/// and may block. The second argument is a callback that returns true to stop fetching early. When fetching
+/// stops, the job is cancelled if it is still running.
 pub type RowFetcher =
     Box<dyn FnOnce(&(dyn Fn(RecordBatch) + Sync), &(dyn Fn() -> bool + Sync)) -> Result<(), String> + Send>;
 
@@ -34,7 +34,7 @@ pub enum SavepointKind {
 
 /// The cluster that runs a program's jobs.
 pub trait Cluster {
-    /// Submits a job that writes to tables, and returns its id. `session` has planned it from `text`.
+    /// Submits a job that writes to tables, and returns its id. `session` planned the job from `text`.
     ///
     /// # Errors
     /// The cluster is unreachable, or rejects the job.

@@ -24,7 +24,7 @@ const JAVA_EXECUTABLE: &str = "java.executable";
 const PYTHON_EXECUTABLE: &str = "python.executable";
 const PYTHON_CLIENT_EXECUTABLE: &str = "python.client.executable";
 
-/// A client JVM mostly waits, so a quick start matters more than peak speed.
+/// The client JVM's options. The client mostly waits, so they favor a quick start over peak speed.
 const JVM_OPTIONS: [&str; 2] = ["-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1"];
 
 /// The Log4j configuration of a JAR's process: warnings go to standard error.
@@ -43,7 +43,7 @@ pub enum EntryPoint {
     Jar {
         /// The program's JAR.
         path: PathBuf,
-        /// The class. The default is that of the JAR's manifest.
+        /// The main class. It defaults to the main class in the JAR's manifest.
         class: Option<String>,
     },
     /// A PyFlink script.
@@ -128,8 +128,8 @@ impl Launch {
         &self.config
     }
 
-    /// The settings that were added because of where Flink and Python are on this host. Planning needs them,
-    /// but they do not apply to other hosts.
+    /// The settings that hold this host's Flink and Python paths. Planning needs these settings, but they do
+    /// not apply to other hosts.
     pub fn local_settings(&self) -> &BTreeMap<String, String> {
         &self.local_settings
     }
@@ -193,8 +193,9 @@ impl Launch {
         Ok(command)
     }
 
-    /// PyFlink starts the JVM itself, configured by environment variables. It uses its own main class, so the
-    /// planner JAR is also loaded as a Java agent.
+    /// Builds the command for a PyFlink script. PyFlink starts the JVM itself, so the JVM is configured
+    /// through environment variables. That JVM runs PyFlink's main class, so the planner JAR is also loaded
+    /// as a Java agent.
     fn python_command(&self, script: &Path, interpreter: Option<&str>) -> io::Result<Command> {
         let lib = self.files.path().join("lib");
         std::fs::create_dir(&lib)?;
@@ -222,7 +223,7 @@ impl Launch {
         Ok(command)
     }
 
-    /// As in Flink, the script can import the modules of `python.files`.
+    /// Builds the script's Python module path. As in Flink, it includes the entries of `python.files`.
     fn python_path(&self) -> io::Result<OsString> {
         let files = self.config.get("python.files").unwrap_or_default().split(',').map(str::trim);
         let entries = files.filter(is_set).map(|file| {

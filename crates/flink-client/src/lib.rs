@@ -71,7 +71,8 @@ struct ProgramProcess {
 }
 
 impl ProgramProcess {
-    /// The exit status, once there is one. After an interrupt, escalates from SIGTERM to SIGKILL.
+    /// Returns the program's exit status if it has exited. After an interrupt, escalates from SIGTERM to
+    /// SIGKILL.
     fn poll(&mut self, is_interrupted: bool) -> std::io::Result<Option<ExitStatus>> {
         let status = self.child.try_wait()?;
         if status.is_none() && is_interrupted {

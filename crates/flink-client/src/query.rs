@@ -94,7 +94,7 @@ mod tests {
         RecordBatch::try_from_iter([("n", Arc::new(Int32Array::from(vec![1, 2, 3])) as ArrayRef)]).unwrap()
     }
 
-    /// The number of rows until the end, and how the query ended.
+    /// Fetches all remaining rows. Returns their count and the query's result.
     fn drain(mut query: Query) -> (u64, Result<(), String>) {
         let mut rows = 0;
         loop {
@@ -107,14 +107,14 @@ mod tests {
     }
 
     #[test]
-    fn a_limit_ends_an_unbounded_query_and_stops_its_blocked_fetcher() {
-        let endless: RowFetcher = Box::new(|rows, is_closed| {
+    fn limit_ends_an_unbounded_query_and_stops_its_blocked_fetcher() {
+        let unbounded_fetcher: RowFetcher = Box::new(|rows, is_closed| {
             while !is_closed() {
                 rows(batch());
             }
             Ok(())
         });
-        assert_eq!(drain(Query::start(endless, Some(7)).unwrap()), (7, Ok(())));
+        assert_eq!(drain(Query::start(unbounded_fetcher, Some(7)).unwrap()), (7, Ok(())));
     }
 
     #[test]

@@ -21,7 +21,7 @@ const MAX_CONNECTIONS: usize = 64;
 /// How long a peer may take to send the token.
 const TOKEN_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The delay after a failed `accept`, which may lack a file descriptor.
+/// The delay before retrying a failed `accept`, for example when the process has run out of file descriptors.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// The listening socket. It stays open until the process exits.
@@ -151,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_peer_with_the_token_is_served() {
+    fn connection_without_the_token_is_rejected() {
         let server = Server::start().unwrap();
         for token in ["", &"0".repeat(32), &format!("{}0", server.token)] {
             assert!(read_frame(&mut send(&server, token, r#"{"op":"open"}"#), 100).is_err(), "{token}");

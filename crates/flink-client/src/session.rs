@@ -79,7 +79,7 @@ impl ProgramSession {
         }))
     }
 
-    /// Describes a query as a view, because only DESCRIBE marks the time attributes.
+    /// Describes a query's columns through a temporary view, because only DESCRIBE marks the time attributes.
     pub(crate) fn describe(&mut self, sql: &str) -> Result<Value, RequestError> {
         let Statement::Query(query) = self.parse(sql)?.0 else { return Err(not_a_query()) };
         let name = ObjectName::from(vec![Ident::with_quote('`', DESCRIBED_VIEW)]);
