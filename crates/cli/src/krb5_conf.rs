@@ -18,8 +18,12 @@ pub(crate) fn apply(path: &str) -> Result<(), Failure> {
         .map_err(|error| Failure::usage(format!("cannot read the Kerberos configuration {path}: {error}")))?;
 
     let error = match std::env::current_exe() {
-        Ok(program) => Command::new(program).args(std::env::args_os().skip(1)).env(KRB5_CONFIG_ENV, path).exec(),
+        Ok(program) => {
+            Command::new(program).args(std::env::args_os().skip(1)).env(KRB5_CONFIG_ENV, path).exec()
+        }
         Err(error) => error,
     };
-    Err(Failure::job(format!("cannot restart with {KRB5_CONFIG_ENV}={path}: {error}; set the variable yourself")))
+    Err(Failure::job(format!(
+        "cannot restart with {KRB5_CONFIG_ENV}={path}: {error}; set the variable yourself"
+    )))
 }

@@ -185,7 +185,9 @@ mod tests {
     #[test]
     fn flink_rest_headers_are_parsed_and_never_printed() {
         let headers = parse_headers("Authorization: Basic abc:d\n\nx-a:b\n").expect("headers should parse");
-        let text = |index: usize| (headers[index].0.as_str(), headers[index].1.to_str().expect("value should be text"));
+        let text = |index: usize| {
+            (headers[index].0.as_str(), headers[index].1.to_str().expect("value should be text"))
+        };
         assert_eq!((headers.len(), text(0), text(1)), (2, ("authorization", "Basic abc:d"), ("x-a", "b")));
         assert!(!format!("{headers:?}").contains("abc"));
         let error = parse_headers("a:b\nhunter2").expect_err("malformed header should be rejected");
@@ -204,7 +206,8 @@ mod tests {
     #[test]
     fn redirect_targets_are_resolved() {
         let target_of = |method: Method, status: u16, location: &str| {
-            let headers = [(LOCATION, location.parse().expect("header value should be valid"))].into_iter().collect();
+            let headers =
+                [(LOCATION, location.parse().expect("header value should be valid"))].into_iter().collect();
             let status = status.try_into().expect("status code should be valid");
             redirect_target(
                 "http://a:1/b/c",

@@ -111,8 +111,15 @@ mod tests {
         let mut client = connect(&server, Duration::from_secs(4)).expect("session should open");
         let writes = write_latencies(&mut client, "/").expect("write latencies should be measured");
         assert!(writes.len() == SAMPLES && writes.is_sorted());
-        assert_eq!(read_latencies(&mut client, "/").expect("read latencies should be measured").len(), SAMPLES);
+        assert_eq!(
+            read_latencies(&mut client, "/").expect("read latencies should be measured").len(),
+            SAMPLES
+        );
         assert_eq!(client.get_children("/", false).expect("znode children should be listed"), ["zookeeper"]);
-        assert!(four_letter_word(&server, "srvr", None).expect("server should respond").starts_with("Zookeeper version:"));
+        assert!(
+            four_letter_word(&server, "srvr", None)
+                .expect("server should respond")
+                .starts_with("Zookeeper version:")
+        );
     }
 }

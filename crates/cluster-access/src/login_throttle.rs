@@ -177,7 +177,11 @@ mod tests {
         assert_eq!(throttle.next(now), Some((1, "guess")));
         assert_eq!(throttle.next(now), None, "one at a time");
         (0..2).for_each(|_| throttle.enqueue(client(2), "login", now));
-        assert_eq!(throttle.next(now), Some((2, "login")), "a client without failures should not wait for a failing client");
+        assert_eq!(
+            throttle.next(now),
+            Some((2, "login")),
+            "a client without failures should not wait for a failing client"
+        );
         assert_eq!(throttle.next(now), None, "one at a time");
 
         throttle.finish(1);

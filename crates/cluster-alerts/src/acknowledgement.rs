@@ -247,6 +247,10 @@ mod tests {
             (2, 2)
         );
         assert!(world.evaluator.state().firing.is_empty());
-        assert_eq!(world.evaluator.fewer(&TASKMANAGER_LOST, 1, MINUTE, START), None, "the current count should become the baseline");
+        assert_eq!(
+            world.evaluator.fewer(&TASKMANAGER_LOST, 1, MINUTE, START),
+            None,
+            "the current count should become the baseline"
+        );
     }
 }

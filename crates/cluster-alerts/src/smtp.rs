@@ -330,7 +330,8 @@ mod tests {
                 (&stream).write_all(next_reply.as_bytes()).expect("sent");
                 let Some(Ok(line)) = lines.next() else { return received };
                 is_text = line == "DATA" || is_text && line != ".";
-                next_reply = match answers.iter().find(|(address, _)| line == format!("RCPT TO:<{address}>")) {
+                next_reply = match answers.iter().find(|(address, _)| line == format!("RCPT TO:<{address}>"))
+                {
                     Some((_, refusal)) => refusal,
                     None if line == "DATA" => "354 go ahead\r\n",
                     None if is_text => "",

@@ -171,6 +171,10 @@ mod tests {
         assert_eq!(window.on_consumed(FrameKind::Data, 100), None);
         assert_eq!(window.on_consumed(FrameKind::Data, 100), Some(328));
         assert_eq!(window.on_consumed(FrameKind::Data, 100), None);
-        assert_eq!(window.on_consumed(FrameKind::Data, 100), Some(328), "a drained buffer should grant all remaining credit");
+        assert_eq!(
+            window.on_consumed(FrameKind::Data, 100),
+            Some(328),
+            "a drained buffer should grant all remaining credit"
+        );
     }
 }

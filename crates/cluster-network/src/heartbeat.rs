@@ -49,7 +49,11 @@ mod tests {
     #[test]
     fn silence_is_measured_from_the_last_bytes_and_only_for_peers_that_send_heartbeats() {
         let activity = Activity::default();
-        assert_eq!(activity.tick(Duration::ZERO), Duration::ZERO, "a peer of an earlier release sends no heartbeats");
+        assert_eq!(
+            activity.tick(Duration::ZERO),
+            Duration::ZERO,
+            "a peer of an earlier release sends no heartbeats"
+        );
 
         activity.on_heartbeat();
         assert_eq!(activity.tick(INTERVAL), 2 * INTERVAL);

@@ -127,8 +127,10 @@ impl ExchangeSimulation {
             other => panic!("a producer sends no {other:?} here"),
         };
 
-        let receiver =
-            self.receivers.get_mut(&header.handle).expect("no frame should be sent before the receiver opens");
+        let receiver = self
+            .receivers
+            .get_mut(&header.handle)
+            .expect("no frame should be sent before the receiver opens");
         receiver.window.on_arrival(kind, bytes.len()).expect("the sender keeps to its credit");
         receiver.frames.push_back((kind, Buffer::from_vec(bytes)));
 

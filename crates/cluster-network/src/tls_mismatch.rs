@@ -137,7 +137,10 @@ mod tests {
         assert!(
             (0..1_000).filter(|n| should_log(&mut recent, &n.to_string(), now)).count() == MAX_WARNINGS - 2
         );
-        assert!(should_log(&mut recent, "a", now + SUPPRESSION_WINDOW), "the warning should repeat after the suppression window");
+        assert!(
+            should_log(&mut recent, "a", now + SUPPRESSION_WINDOW),
+            "the warning should repeat after the suppression window"
+        );
     }
 
     #[test]
@@ -149,9 +152,17 @@ mod tests {
         );
         let alert = |alert| explain(&io::Error::other(TlsError::AlertReceived(alert)));
         assert!(
-            alert(AlertDescription::ProtocolVersion).is_some_and(|explanation| explanation.contains("does not use TLS"))
+            alert(AlertDescription::ProtocolVersion)
+                .is_some_and(|explanation| explanation.contains("does not use TLS"))
         );
-        assert!(alert(AlertDescription::UnknownCA).is_some_and(|explanation| explanation.contains("the peer's log")));
-        assert_eq!(explain(&io::ErrorKind::UnexpectedEof.into()), None, "an unexpected EOF is not a TLS mismatch");
+        assert!(
+            alert(AlertDescription::UnknownCA)
+                .is_some_and(|explanation| explanation.contains("the peer's log"))
+        );
+        assert_eq!(
+            explain(&io::ErrorKind::UnexpectedEof.into()),
+            None,
+            "an unexpected EOF is not a TLS mismatch"
+        );
     }
 }

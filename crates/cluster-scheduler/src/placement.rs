@@ -297,12 +297,28 @@ mod tests {
             ["b", "b", "a", "a"],
             "half of the single-slot jobs should move"
         );
-        assert_eq!(rebalanced(&["aab", "a", "a"], &three[..2]), ["aab", "b", "a"], "the smallest job should move");
-        assert_eq!(rebalanced(&["a", "a", "b"], &three[..2]), ["a", "a", "b"], "a difference of one slot should cause no move");
+        assert_eq!(
+            rebalanced(&["aab", "a", "a"], &three[..2]),
+            ["aab", "b", "a"],
+            "the smallest job should move"
+        );
+        assert_eq!(
+            rebalanced(&["a", "a", "b"], &three[..2]),
+            ["a", "a", "b"],
+            "a difference of one slot should cause no move"
+        );
         assert_eq!(rebalanced(&["aa", "b", "b"], &three[..2]), ["ab", "a", "b"]);
-        assert_eq!(rebalanced(&["a", "a", "a"], &[("a", 8), ("b", 2)]), ["a", "a", "a"], "a is less utilized than b would be");
+        assert_eq!(
+            rebalanced(&["a", "a", "a"], &[("a", 8), ("b", 2)]),
+            ["a", "a", "a"],
+            "a is less utilized than b would be"
+        );
         assert_eq!(rebalanced(&["aaaa", "a"], &[("a", 5), ("b", 1)]), ["aaab", "a"], "there is no more room");
-        assert_eq!(rebalanced(&["xa", "a", "a"], &three[..2]), ["xa", "b", "a"], "a job with a slot on an unknown host should not move");
+        assert_eq!(
+            rebalanced(&["xa", "a", "a"], &three[..2]),
+            ["xa", "b", "a"],
+            "a job with a slot on an unknown host should not move"
+        );
     }
 
     #[test]
@@ -315,7 +331,11 @@ mod tests {
         assert_eq!(slots(&["a", "b"], 4, 2), ["a", "a", "b", "b"]);
         assert_eq!(slots(&["a", "b", "a", "b"], 2, 2), ["a", "b"]);
         assert_eq!(slots(&["a", "a", "b", "b"], 2, 2), ["a", "b"]);
-        assert_eq!(slots(&["a"], 3, 3), ["a", "-", "-"], "slots beyond an even share should have no preferred host");
+        assert_eq!(
+            slots(&["a"], 3, 3),
+            ["a", "-", "-"],
+            "slots beyond an even share should have no preferred host"
+        );
         assert_eq!(slots(&["a", "b"], 3, 2), ["a", "b", "b"]);
     }
 

@@ -289,8 +289,16 @@ mod tests {
             (3, 3)
         );
 
-        assert_eq!(map_secrets(statement, &|value| encrypt(&key, value)), sealed, "encryption should be deterministic");
-        assert_eq!(map_secrets(&sealed, &|value| encrypt(&key, value)), sealed, "a ciphertext should not be encrypted again");
+        assert_eq!(
+            map_secrets(statement, &|value| encrypt(&key, value)),
+            sealed,
+            "encryption should be deterministic"
+        );
+        assert_eq!(
+            map_secrets(&sealed, &|value| encrypt(&key, value)),
+            sealed,
+            "a ciphertext should not be encrypted again"
+        );
         assert_eq!(map_secrets(&sealed, &|value| decrypt(Some(&key), value)), statement);
         assert_eq!(map_secrets(&sealed, &|value| decrypt(None, value)), sealed);
 
@@ -313,7 +321,11 @@ mod tests {
                 && sealed.contains("&a=b'"),
             "{sealed}"
         );
-        assert_eq!(map_secrets(&sealed, &|value| encrypt(&key, value)), sealed, "a ciphertext should not be encrypted again");
+        assert_eq!(
+            map_secrets(&sealed, &|value| encrypt(&key, value)),
+            sealed,
+            "a ciphertext should not be encrypted again"
+        );
         assert_eq!(map_secrets(&sealed, &|value| decrypt(Some(&key), value)), statement);
 
         let shown = "'jdbc:mysql://al:******@h/d?user=al&password=******&a=b', 'path' = 'x')";

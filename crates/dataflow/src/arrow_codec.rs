@@ -235,7 +235,10 @@ mod tests {
         let batch = batch(20);
         let frame = encode(&mut ArrowCodec::default(), &batch);
         for length in 0..frame.len() - 64 {
-            assert!(ArrowCodec::default().decode(aligned(&frame[..length])).is_err(), "truncated to {length} bytes");
+            assert!(
+                ArrowCodec::default().decode(aligned(&frame[..length])).is_err(),
+                "truncated to {length} bytes"
+            );
         }
         for (at, _) in frame.iter().enumerate() {
             for value in [0, 1, 0x7f, 0x80, 0xff, frame[at] ^ 0x10] {
@@ -252,6 +255,9 @@ mod tests {
         let mut late = ArrowCodec::default();
         encode(&mut late, &batch);
         let second = encode(&mut late, &batch);
-        assert!(ArrowCodec::default().decode(aligned(&second)).is_err(), "the schema is only in the first frame");
+        assert!(
+            ArrowCodec::default().decode(aligned(&second)).is_err(),
+            "the schema is only in the first frame"
+        );
     }
 }

@@ -255,7 +255,11 @@ mod tests {
         let inner = calls.enter(2, CallPurpose::Rows);
         calls.back_to(inner);
         assert_eq!((poll(true, 70), poll(true, 72)), (None, long_call(1, CallPurpose::Rows, 2_000)));
-        assert_eq!((poll(false, 80), poll(true, 80)), (None, None), "a wait for input ends the long-running call");
+        assert_eq!(
+            (poll(false, 80), poll(true, 80)),
+            (None, None),
+            "a wait for input ends the long-running call"
+        );
 
         calls.stay(0, CallPurpose::Answer);
         assert_eq!(poll(true, 90), None);

@@ -147,7 +147,8 @@ mod tests {
             let range = range_of(subtask, 3, 128);
             let restored = RestoredState::share(&segments, subtask, 3, |group| range.contains(&group))
                 .expect("the fingerprints match");
-            let mut part = KeyedState::<i64, i64>::restore("counts", "i64", &restored).expect("the state is restored");
+            let mut part =
+                KeyedState::<i64, i64>::restore("counts", "i64", &restored).expect("the state is restored");
             seen += part.len();
             for key in (0..1000).filter(|key| range.contains(&group(key))) {
                 let (kept, value) = part.entry(&key, || -1);
@@ -175,7 +176,9 @@ mod tests {
 
         let restored =
             RestoredState::share(&writer.into_segments(), 0, 1, |group| !(10..40).contains(&group));
-        state.adopt("counts", "i64", &restored.expect("the fingerprints match")).expect("the state is restored");
+        state
+            .adopt("counts", "i64", &restored.expect("the fingerprints match"))
+            .expect("the state is restored");
         assert_eq!(state.len(), 1000);
         assert!((0..1000).all(|key| *state.entry(&key, || -1).1 == key * 2));
     }

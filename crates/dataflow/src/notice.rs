@@ -328,7 +328,8 @@ mod tests {
     fn notice_texts_are_limited_in_length_and_number_but_all_are_counted() {
         let mut known = NoticeCounts::new(1);
         let now = Instant::now();
-        let first = known.add(Kind::Warning, 0, &"ä".repeat(MAX_TEXT_BYTES), now).expect("the notice is reported");
+        let first =
+            known.add(Kind::Warning, 0, &"ä".repeat(MAX_TEXT_BYTES), now).expect("the notice is reported");
         assert_eq!(first.text.len(), MAX_TEXT_BYTES);
 
         for n in 0..10 * MAX_TEXTS {

@@ -232,7 +232,11 @@ mod tests {
         writer.write(batch(&["c"])).expect("the write succeeds");
 
         assert_eq!(texts(ask(&results, None, 0, 1)), ["a", "b"], "at least one frame is returned");
-        assert_eq!(texts(ask(&results, Some(0), 0, 1 << 20)), ["a", "b", "c"], "a retry returns the same rows");
+        assert_eq!(
+            texts(ask(&results, Some(0), 0, 1 << 20)),
+            ["a", "b", "c"],
+            "a retry returns the same rows"
+        );
         assert!(texts(ask(&results, Some(0), 0, 0)).is_empty(), "a heartbeat fetches nothing");
         assert!(texts(ask(&results, Some(0), 2, 1 << 20)).is_empty());
 

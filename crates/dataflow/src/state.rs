@@ -303,7 +303,10 @@ impl RestoredShare {
         let is_claimed = self.is_claimed.clone();
         let mut share = Self { fingerprint, frames, stored: Vec::new(), is_claimed };
         for (stored, owned_groups) in &self.stored {
-            share.store(stored, owned_groups.iter().copied().filter(|group| key_groups.contains(group)).collect());
+            share.store(
+                stored,
+                owned_groups.iter().copied().filter(|group| key_groups.contains(group)).collect(),
+            );
         }
         share
     }
@@ -314,7 +317,11 @@ impl RestoredShare {
         frames.chain(self.stored.iter().flat_map(|(stored, owned_groups)| {
             stored.parts_with(owned_groups).into_iter().map(|at| {
                 let (groups, bytes) = &stored.parts[at];
-                (*groups.start().max(&owned_groups[0])..=*groups.end().min(&owned_groups[owned_groups.len() - 1]), *bytes)
+                (
+                    *groups.start().max(&owned_groups[0])
+                        ..=*groups.end().min(&owned_groups[owned_groups.len() - 1]),
+                    *bytes,
+                )
             })
         }))
     }

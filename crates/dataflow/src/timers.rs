@@ -138,7 +138,8 @@ mod tests {
         assert_eq!((timers.next(), timers.pop_due(9)), (Some(10), None));
 
         timers.retain(&(1..2));
-        let others = RestoredState::share(&segments, 0, 1, |group| group == 2).expect("the fingerprints match");
+        let others =
+            RestoredState::share(&segments, 0, 1, |group| group == 2).expect("the fingerprints match");
         timers.adopt("timers", &others).expect("the type is unchanged");
         let all = std::iter::from_fn(|| timers.pop_due(25)).collect::<Vec<_>>();
         assert_eq!(all, [(10, 1, 9), (10, 2, 8), (20, 1, 7)]);

@@ -425,7 +425,10 @@ mod tests {
 
     #[test]
     fn unreachable_server_is_named_in_the_error() {
-        let nobody = std::net::TcpListener::bind("127.0.0.1:0").expect("a port").local_addr().expect("a local address");
+        let nobody = std::net::TcpListener::bind("127.0.0.1:0")
+            .expect("a port")
+            .local_addr()
+            .expect("a local address");
         let endpoint = format!("http://{nobody}");
         let set = [("s3.access-key", "a"), ("s3.secret-key", "b"), ("s3.endpoint", endpoint.as_str())];
         let bucket = builder("b", &settings(&set), None, &|_| None).and_then(build).expect("settings");

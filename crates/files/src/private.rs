@@ -190,12 +190,21 @@ mod tests {
         let directory = tempfile::tempdir().expect("a directory");
         let path = directory.path().join("secret");
 
-        assert!(write_new(&path, b"a").expect("the write succeeds") && !write_new(&path, b"b").expect("an existing file is not an error"));
-        assert_eq!((std::fs::read(&path).expect("an existing file is not an error"), mode(&path)), (b"a".to_vec(), 0o600));
+        assert!(
+            write_new(&path, b"a").expect("the write succeeds")
+                && !write_new(&path, b"b").expect("an existing file is not an error")
+        );
+        assert_eq!(
+            (std::fs::read(&path).expect("an existing file is not an error"), mode(&path)),
+            (b"a".to_vec(), 0o600)
+        );
 
         set_mode(&path, 0o640);
         write(&path, b"c").expect("the write succeeds");
-        assert_eq!((std::fs::read(&path).expect("an existing file is not an error"), mode(&path)), (b"c".to_vec(), 0o640));
+        assert_eq!(
+            (std::fs::read(&path).expect("an existing file is not an error"), mode(&path)),
+            (b"c".to_vec(), 0o640)
+        );
         assert!(write(&directory.path().join("none/secret"), b"d").is_err());
 
         let plan = directory.path().join("plan");

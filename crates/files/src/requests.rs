@@ -277,7 +277,10 @@ mod tests {
     fn transient_errors_are_retried_and_rejected_credentials_are_renewed() {
         let (found, keys) =
             read(&[("400 Bad Request", "RequestTimeout"), ("400 Bad Request", "RequestTimeout")]);
-        assert_eq!((found.expect("the retry succeeds").as_str(), keys), ("all", ["old"; 3].map(str::to_owned).into()));
+        assert_eq!(
+            (found.expect("the retry succeeds").as_str(), keys),
+            ("all", ["old"; 3].map(str::to_owned).into())
+        );
         for (status, code) in [
             ("400 Bad Request", "ExpiredToken"),
             ("403 Forbidden", "RequestTimeTooSkewed"),

@@ -124,7 +124,8 @@ fn take_topic_offsets<'a>(
     source: &JobSource<'_>,
     readers: &[&JobSource<'_>],
 ) -> Result<&'a [PartitionOffset]> {
-    let has_matching_operator = candidates.iter().any(|candidate| source.matches_operator(candidate.operator));
+    let has_matching_operator =
+        candidates.iter().any(|candidate| source.matches_operator(candidate.operator));
     let fits = |candidate: &&mut Candidate<'_>| match has_matching_operator {
         true => source.matches_operator(candidate.operator),
         false => !readers.iter().any(|reader| reader.matches_operator(candidate.operator)),

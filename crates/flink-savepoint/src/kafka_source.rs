@@ -126,7 +126,8 @@ fn read_enumerator_state(input: &mut Input<'_>, version: i32) -> Result<Vec<Part
             // Version 0 stores a subtask index, followed by that subtask's splits.
             0 => {
                 input.int()?;
-                partitions.extend(input.list(split)?.into_iter().map(|split| with_status(split, STATUS_ASSIGNED)));
+                partitions
+                    .extend(input.list(split)?.into_iter().map(|split| with_status(split, STATUS_ASSIGNED)));
             }
             1 => partitions.push(with_status(partition(input)?, STATUS_ASSIGNED)),
             2 => partitions.push(with_status(partition(input)?, input.int()?)),

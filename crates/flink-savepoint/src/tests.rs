@@ -85,7 +85,10 @@ fn version_5_differs_from_6_only_in_channel_state() {
     let with_version = |version| {
         parse_changed("2.3-exactly-once", |_, bytes| bytes[7] = version).map(|found| found.kafka_sources)
     };
-    assert_eq!(with_version(5).expect("metadata should parse"), with_version(6).expect("metadata should parse"));
+    assert_eq!(
+        with_version(5).expect("metadata should parse"),
+        with_version(6).expect("metadata should parse")
+    );
     for version in [2, 7] {
         assert!(with_version(version).is_err_and(|reason| reason.contains("only versions 3 to 6")));
     }
@@ -147,7 +150,10 @@ fn unassigned_partitions_use_the_enumerator_offsets() {
         ),
     ] {
         let coordinator = [int(1), int(version), sized(state.concat())].concat();
-        assert_eq!(offsets_text(&enumerator_partitions(&coordinator).expect("enumerator state should parse")), expected);
+        assert_eq!(
+            offsets_text(&enumerator_partitions(&coordinator).expect("enumerator state should parse")),
+            expected
+        );
     }
 }
 
@@ -158,7 +164,11 @@ fn assign(flink: &[(Option<&str>, &str, i64)], job: &[(&str, &str)]) -> Result<V
         let partition = |topic: &str| PartitionOffset::new(topic.into(), 0, StartOffset::At(*offset));
         KafkaSourceState {
             operator: OperatorName { id: offset.to_string(), name: name.map(Into::into), uid: None },
-            partitions: topics.split(';').map(partition).collect::<Result<_>>().expect("topics should be valid"),
+            partitions: topics
+                .split(';')
+                .map(partition)
+                .collect::<Result<_>>()
+                .expect("topics should be valid"),
         }
     };
     let savepoint = FlinkSavepoint {
@@ -196,7 +206,10 @@ fn sources_sharing_a_topic_are_matched_by_name_unless_their_offsets_are_equal() 
     assert_eq!(assign(&named, &job).expect("offsets should be assigned"), ["a/0@2", "a/0@1", ""]);
     let dropped = ["a/0@2", "the offsets in topic 'a' of `Source: x[1]`"];
     assert_eq!(assign(&named, &job[..1]).expect("offsets should be assigned"), dropped);
-    assert_eq!(assign(&[(None, "a", 1), (None, "a", 1)], &job).expect("offsets should be assigned"), ["a/0@1"; 3]);
+    assert_eq!(
+        assign(&[(None, "a", 1), (None, "a", 1)], &job).expect("offsets should be assigned"),
+        ["a/0@1"; 3]
+    );
     let same_table = [(Some("Source: x[1]"), "a", 1), (Some("Source: x[3]"), "a", 2)];
     for flink in [[(None, "a", 1), (None, "a", 2)], same_table] {
         assert!(assign(&flink, &job).is_err_and(|reason| reason.contains("different offsets in topic 'a'")));

@@ -219,7 +219,11 @@ mod tests {
         assert_eq!(read(TypeKind::Date, Limit, b"-infinity"), Some(FIRST_DAY));
         assert_eq!(read(TypeKind::Date, Null, b"infinity"), Some(-1));
         assert_eq!(read(TypeKind::Date, Fail, b"infinity"), None);
-        assert_eq!(read(TypeKind::Date, Fail, b"10000-01-01"), Some(LAST_DAY + 1), "the DATE column can store this day");
+        assert_eq!(
+            read(TypeKind::Date, Fail, b"10000-01-01"),
+            Some(LAST_DAY + 1),
+            "the DATE column can store this day"
+        );
         assert_eq!(read(TypeKind::Time(0), Limit, b"24:00:00"), Some(86_399_999));
         assert_eq!(read(TypeKind::TimestampLtz(3), Limit, b"infinityZ"), Some(253_402_300_799_999));
         assert_eq!(read(TypeKind::Timestamp(9), Limit, b"infinity"), Some(i64::MAX));

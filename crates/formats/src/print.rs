@@ -33,8 +33,12 @@ fn is_printed_as_text(kind: &TypeKind) -> bool {
 fn contains_type_printed_as_text(kind: &TypeKind) -> bool {
     match kind {
         TypeKind::Array(item) | TypeKind::Multiset(item) => contains_type_printed_as_text(&item.kind),
-        TypeKind::Map(key, value) => contains_type_printed_as_text(&key.kind) || contains_type_printed_as_text(&value.kind),
-        TypeKind::Row(fields) => fields.iter().any(|field| contains_type_printed_as_text(&field.data_type.kind)),
+        TypeKind::Map(key, value) => {
+            contains_type_printed_as_text(&key.kind) || contains_type_printed_as_text(&value.kind)
+        }
+        TypeKind::Row(fields) => {
+            fields.iter().any(|field| contains_type_printed_as_text(&field.data_type.kind))
+        }
         other => is_printed_as_text(other),
     }
 }

@@ -247,7 +247,8 @@ pub(crate) fn snapshot_stream(data: &[u8]) {
     let Ok(snapshot) = snapshot_reader::read_stream(data, 1, true) else { return };
     let sessions: Vec<_> = snapshot.sessions.into_iter().collect();
     let mut written = Vec::new();
-    write_stream(&snapshot.tree.freeze(), &sessions, &mut written).expect("a decoded snapshot can be encoded");
+    write_stream(&snapshot.tree.freeze(), &sessions, &mut written)
+        .expect("a decoded snapshot can be encoded");
     let round_tripped =
         snapshot_reader::read_stream(&*written, 1, true).expect("an encoded snapshot can be decoded");
     assert_eq!(round_tripped.tree.digest(), snapshot.tree.digest());

@@ -283,7 +283,8 @@ impl Metadata {
     /// A snapshot and its unexpired ancestors, newest first.
     pub fn ancestors(&self, snapshot_id: Option<i64>) -> impl Iterator<Item = &Snapshot> {
         let find = |id: Option<i64>| self.find(id?);
-        std::iter::successors(find(snapshot_id), move |snapshot| find(snapshot.parent)).take(self.snapshots.len())
+        std::iter::successors(find(snapshot_id), move |snapshot| find(snapshot.parent))
+            .take(self.snapshots.len())
     }
 
     /// Whether any snapshot with a sequence number strictly between these two has expired. Sequence numbers

@@ -305,12 +305,13 @@ mod tests {
                     times.iter().flat_map(|asked| times.map(|stored| (*asked, stored)))
                 {
                     let value = Arc::new(TimestampMillisecondArray::from(vec![asked_ms]));
-                    let range =
-                        ColumnRange::of(&Filter { column: 0, comparison, value }, &column).expect("the filter can prune");
+                    let range = ColumnRange::of(&Filter { column: 0, comparison, value }, &column)
+                        .expect("the filter can prune");
                     for micros in [0, 999] {
                         let stored = Literal::Long(stored_ms * 1_000 + micros);
-                        let partition =
-                            vec![transform.apply(&stored, &Type::Timestamp).expect("a partition value").owned()];
+                        let partition = vec![
+                            transform.apply(&stored, &Type::Timestamp).expect("a partition value").owned(),
+                        ];
                         let is_read =
                             range.may_be_in(&ContentFile { partition, ..ContentFile::default() }, &spec);
                         assert!(

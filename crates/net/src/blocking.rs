@@ -247,7 +247,10 @@ mod tests {
         assert_eq!((answer.status.as_u16(), answer.text().as_str()), (200, "{}"));
 
         let server = Server::new(&url, Some("bob:x"), client(Duration::from_secs(20))).expect("a URL");
-        assert_eq!(server.ask(Method::GET, "", "text/plain", String::new()).expect("the request succeeds").status, 204);
+        assert_eq!(
+            server.ask(Method::GET, "", "text/plain", String::new()).expect("the request succeeds").status,
+            204
+        );
 
         let requests = server_thread.join().expect("join the server");
         let login = |login| format!("authorization: Basic {}\r\n", STANDARD.encode(login));

@@ -15,7 +15,9 @@ pub fn encoded(text: &str) -> String {
 /// Appends an encoded form value to `out`.
 #[doc(hidden)]
 pub fn encode_into(text: &str, out: &mut String) {
-    out.extend(utf8_percent_encode(text, ESCAPED_CHARACTERS).map(|part| if part == "%20" { "+" } else { part }));
+    out.extend(
+        utf8_percent_encode(text, ESCAPED_CHARACTERS).map(|part| if part == "%20" { "+" } else { part }),
+    );
 }
 
 /// Decodes a form value. Invalid escapes stay unchanged, and invalid UTF-8 becomes U+FFFD.

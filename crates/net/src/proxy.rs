@@ -147,7 +147,10 @@ mod tests {
                         head.push(stream.read_u8().await.expect("a request"));
                     }
                     assert!(head.starts_with(b"CONNECT far:81 HTTP/1.1\r\nHost: far:81\r\n"));
-                    stream.write_all(format!("HTTP/1.1 {response}").as_bytes()).await.expect("write to the socket");
+                    stream
+                        .write_all(format!("HTTP/1.1 {response}").as_bytes())
+                        .await
+                        .expect("write to the socket");
                 }
             });
             let proxy = from_variables(&[("HTTP_PROXY", &url)]).expect("a proxy");

@@ -109,7 +109,9 @@ mod tests {
         assert_eq!(classify(503, Some("7")), ResponseClass::Again(Duration::from_secs(7)));
         assert_eq!(classify(429, Some("soon")), ResponseClass::Again(Duration::ZERO));
         let date = httpdate::fmt_http_date(SystemTime::now() + Duration::from_secs(90));
-        let ResponseClass::Again(retry_after) = classify(503, Some(&date)) else { panic!("expected a retryable response") };
+        let ResponseClass::Again(retry_after) = classify(503, Some(&date)) else {
+            panic!("expected a retryable response")
+        };
         assert!((80..=90).contains(&retry_after.as_secs()), "{retry_after:?}");
         assert_eq!(
             classify(503, Some("Wed, 21 Oct 2015 07:28:00 GMT")),

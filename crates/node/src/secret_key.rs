@@ -98,9 +98,14 @@ mod tests {
     #[test]
     fn key_is_generated_once_and_new_secret_takes_precedence() {
         let directory = tempfile::tempdir().expect("temp dir should be created");
-        let read = || std::fs::read_to_string(directory.path().join(KEY_FILE_NAME)).expect("file should be readable");
+        let read = || {
+            std::fs::read_to_string(directory.path().join(KEY_FILE_NAME)).expect("file should be readable")
+        };
         init_from_directory(directory.path(), None, false).expect("key setup should succeed");
-        assert!(!directory.path().join(KEY_FILE_NAME).exists(), "no key should be generated that other hosts lack");
+        assert!(
+            !directory.path().join(KEY_FILE_NAME).exists(),
+            "no key should be generated that other hosts lack"
+        );
 
         init_from_directory(directory.path(), None, true).expect("key setup should succeed");
         let first = read();
@@ -114,8 +119,9 @@ mod tests {
         }
 
         std::fs::write(directory.path().join(KEY_FILE_NAME), "broken").expect("file should be written");
-        let message =
-            init_from_directory(directory.path(), None, true).expect_err("invalid key file should be rejected").to_string();
+        let message = init_from_directory(directory.path(), None, true)
+            .expect_err("invalid key file should be rejected")
+            .to_string();
         assert!(message.contains("secret-key") && !message.contains("broken"), "{message}");
     }
 }

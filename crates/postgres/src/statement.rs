@@ -476,7 +476,10 @@ impl Preparer<'_> {
             false => {
                 is_view
                     || is_explain && is_query(cursor)
-                    || has_leading_word("create") && has_leading_word("table") && !has_leading_word("materialized") && is_postgres_table(tokens)
+                    || has_leading_word("create")
+                        && has_leading_word("table")
+                        && !has_leading_word("materialized")
+                        && is_postgres_table(tokens)
                     || has_leading_word("drop") && has_leading_word("table") && !has_flink_syntax(tokens)
                     || tokens.iter().any(|token| token.kind == TokenKind::Quoted)
             }

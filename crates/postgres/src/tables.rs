@@ -45,8 +45,12 @@ impl Tables {
         let all = session.databases();
         // If a database is actually named `public`, it retains that name.
         let schema = |database: &str| {
-            if database == DEFAULT_DATABASE && !all.contains_key(PUBLIC_SCHEMA) { PUBLIC_SCHEMA } else { database }
-                .to_owned()
+            if database == DEFAULT_DATABASE && !all.contains_key(PUBLIC_SCHEMA) {
+                PUBLIC_SCHEMA
+            } else {
+                database
+            }
+            .to_owned()
         };
         let databases: BTreeMap<String, String> = all
             .keys()

@@ -378,14 +378,15 @@ mod tests {
     }
 
     fn marked_by(columns: &[Field], lines: &[(&str, Option<Vec<u8>>)]) -> RecordBatch {
-        let rows =
-            batch(columns, true, &lines.iter().map(|(line, _)| *line).collect::<Vec<_>>()).expect("invalid test rows");
+        let rows = batch(columns, true, &lines.iter().map(|(line, _)| *line).collect::<Vec<_>>())
+            .expect("invalid test rows");
         let bitmap: ArrayRef =
             Arc::new(lines.iter().map(|(_, bitmap)| bitmap.as_deref()).collect::<BinaryArray>());
         let schema = rows.schema();
         let named =
             schema.fields().iter().map(|field| field.name().clone()).zip(rows.columns().iter().cloned());
-        RecordBatch::try_from_iter(named.chain([(UNCHANGED_COLUMN.to_owned(), bitmap)])).expect("invalid test batch")
+        RecordBatch::try_from_iter(named.chain([(UNCHANGED_COLUMN.to_owned(), bitmap)]))
+            .expect("invalid test batch")
     }
 
     #[test]
@@ -394,7 +395,8 @@ mod tests {
         let columns = [Field::new("id", TypeKind::Int.into()), text("title"), text("body")];
         let open = || Normalize::new(columns.to_vec(), vec![0], Duration::ZERO);
         let mut rows = Harness::open(open()).expect("failed to open the operator");
-        rows.push(0, marked(&columns, &[("+U|1|a|large", None), ("+U|2|b|other", None)])).expect("invalid test rows");
+        rows.push(0, marked(&columns, &[("+U|1|a|large", None), ("+U|2|b|other", None)]))
+            .expect("invalid test rows");
         assert_eq!(rows.take(), ["+I[1, a, large]", "+I[2, b, other]"]);
         // An unchanged value is inherited in three ways: twice in one batch, from a value that was just
         // updated, and from a row first seen in this batch.
@@ -437,11 +439,13 @@ mod tests {
 
         let state = rows.snapshot().expect("failed to take a snapshot");
         let mut rows = Harness::restore(open(), &state, 0, 1).expect("failed to restore");
-        rows.push(0, marked(&columns, &[("+U|1|B|null", Some(4))])).expect("the previous row must be restored");
+        rows.push(0, marked(&columns, &[("+U|1|B|null", Some(4))]))
+            .expect("the previous row must be restored");
         assert_eq!(rows.take(), ["-U[1, AA, large]", "+U[1, B, large]"]);
 
         let unknown = [("-D|1|null|null", None), ("+U|1|C|null", Some(4))];
-        let message = rows.push(0, marked(&columns, &unknown)).expect_err("the previous row was deleted").to_string();
+        let message =
+            rows.push(0, marked(&columns, &unknown)).expect_err("the previous row was deleted").to_string();
         assert!(message.contains("the previous row with id = 1 is not in state"), "{message}");
     }
 }

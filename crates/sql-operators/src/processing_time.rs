@@ -167,7 +167,8 @@ mod tests {
         let mut counts = Harness::open(counts).expect("failed to open the operator");
 
         // The rows' own timestamps are ignored.
-        let rows = batch(&input, false, &["a|2030-01-01T00:00:00", "b|2020-01-01T00:00:00"]).expect("invalid test rows");
+        let rows = batch(&input, false, &["a|2030-01-01T00:00:00", "b|2020-01-01T00:00:00"])
+            .expect("invalid test rows");
         counts.push(0, rows).expect("failed to process the rows");
         counts.watermark(i64::MAX).expect("failed to process the watermark");
         counts.processing_time(999).expect("timers failed before the window end");

@@ -42,7 +42,9 @@ fn characters_split_across_reads_are_decoded() {
     let bytes = utf16("a🦀é", false, u16::to_le_bytes);
     let read = |bytes: &[u8]| {
         let mut text = String::new();
-        Utf16Reader::new(OneByteReader(bytes), Encoding::Utf16Le).read_to_string(&mut text).expect("failed to decode UTF-16");
+        Utf16Reader::new(OneByteReader(bytes), Encoding::Utf16Le)
+            .read_to_string(&mut text)
+            .expect("failed to decode UTF-16");
         text
     };
     assert_eq!(read(&bytes), "a🦀é");
@@ -66,5 +68,8 @@ fn other_encodings_are_rejected_with_the_invalid_position() {
 #[test]
 fn text_over_the_size_limit_is_rejected() {
     assert_eq!(read(&b"abc"[..], 3).expect("the text is within the limit"), "abc");
-    assert_eq!(read(&b"abcd"[..], 3).expect_err("the text exceeds the limit").to_string(), "it is larger than 3 bytes");
+    assert_eq!(
+        read(&b"abcd"[..], 3).expect_err("the text exceeds the limit").to_string(),
+        "it is larger than 3 bytes"
+    );
 }

@@ -153,7 +153,10 @@ mod tests {
         assert_eq!(machine.step(Event::Attached(7)), NextAction::AwaitStateChange);
         assert_eq!(machine.step(Event::Client(SessionState::Disconnected)), NextAction::AwaitStateChange);
         assert_eq!(machine.status().state, State::Suspended);
-        assert_eq!(machine.step(Event::Client(SessionState::Expired)), NextAction::ResumeSession(Duration::ZERO));
+        assert_eq!(
+            machine.step(Event::Client(SessionState::Expired)),
+            NextAction::ResumeSession(Duration::ZERO)
+        );
         assert_eq!(machine.status().state, State::Suspended);
         assert_eq!(machine.step(Event::Attached(7)), NextAction::AwaitStateChange);
         let status = machine.status();

@@ -222,7 +222,8 @@ impl Bench {
     /// one row scheduled after the window has arrived.
     fn wait_until_committed(&self, load: &RunningLoad, window: MeasurementWindow) -> Result<bool, Failure> {
         let found = self.progress.poll_until(COMMIT_TIMEOUT, || {
-            let has_later_arrival = |arrivals: &Arrivals| arrivals.iter().any(|arrival| arrival.due_ms >= window.to_ms);
+            let has_later_arrival =
+                |arrivals: &Arrivals| arrivals.iter().any(|arrival| arrival.due_ms >= window.to_ms);
             Ok(self.arrival_log.with_arrivals(&load.name, has_later_arrival).then_some(()))
         })?;
         Ok(found.is_some())

@@ -153,7 +153,10 @@ mod tests {
     #[test]
     fn probing_a_directory_leaves_it_unchanged() {
         let directory = tempfile::tempdir().expect("temp dir should be created");
-        assert_eq!(fsync_latencies(directory.path()).expect("fsync latencies should be measured").len(), FSYNC_SAMPLES);
+        assert_eq!(
+            fsync_latencies(directory.path()).expect("fsync latencies should be measured").len(),
+            FSYNC_SAMPLES
+        );
         assert_eq!(std::fs::read_dir(directory.path()).expect("directory should be readable").count(), 0);
     }
 }

@@ -221,7 +221,13 @@ impl Bench {
         let expected = self.directory.join("expected");
         let script = self.write_script(
             "expected",
-            &jobs::verified_job_script("expected", rows, self.parameters.verified_job_rows_per_s, false, &expected),
+            &jobs::verified_job_script(
+                "expected",
+                rows,
+                self.parameters.verified_job_rows_per_s,
+                false,
+                &expected,
+            ),
         )?;
         let reference_run = self_command()
             .map_err(Failure::job)?

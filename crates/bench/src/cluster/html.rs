@@ -64,7 +64,11 @@ mod tests {
         if std::env::var_os("UPDATE_EXPECT").is_some() {
             std::fs::write(&path, actual).expect("file should be written");
         }
-        assert_eq!(actual, std::fs::read_to_string(&path).expect(&path), "set UPDATE_EXPECT=1 to regenerate {path}");
+        assert_eq!(
+            actual,
+            std::fs::read_to_string(&path).expect(&path),
+            "set UPDATE_EXPECT=1 to regenerate {path}"
+        );
     }
 
     #[test]
@@ -83,7 +87,8 @@ mod tests {
         let json = serde_json::to_string_pretty(&report).expect("JSON");
         assert_golden("report.json", &format!("{json}\n"));
         // The JSON round trip can change a number's last digit.
-        let read: super::super::report::Report = serde_json::from_str(&json).expect("report should deserialize");
+        let read: super::super::report::Report =
+            serde_json::from_str(&json).expect("report should deserialize");
         let none = Comparison::Skipped("there is no earlier run in the output directory".into());
         assert_eq!(text(&super::super::sections::sections(&read, &none)), text(&sections));
     }

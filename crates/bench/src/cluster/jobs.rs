@@ -82,7 +82,13 @@ END;
 
 /// The script of the bounded job whose output is verified. The job generates `rows` rows, at `per_s` rows per
 /// second of event time. If `paced` is true, the source is also throttled to that rate in real time.
-pub(super) fn verified_job_script(name: &str, rows: u64, per_s: u64, paced: bool, directory: &Path) -> String {
+pub(super) fn verified_job_script(
+    name: &str,
+    rows: u64,
+    per_s: u64,
+    paced: bool,
+    directory: &Path,
+) -> String {
     let mut script = script_header(&format!("bench-{name}"));
     let pace = if paced {
         format!("'rows-per-second' = '{per_s}', 'open-loop' = 'true'")

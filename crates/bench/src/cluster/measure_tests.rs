@@ -47,7 +47,11 @@ fn latency_is_measured_from_the_scheduled_time() {
     assert_eq!((rows.missing, rows.latency.max_ms), (0, Some(2000.0)));
     let p90 = rows.latency.p90_ms.expect("p90 should have enough samples").value;
     assert!((990.0..1010.0).contains(&p90), "one row in ten waited longer than a second: {p90}");
-    assert_eq!(availability(&arrivals, &SCHEDULE, WINDOW).down, [] as [u64; 0], "every probe should arrive within five seconds");
+    assert_eq!(
+        availability(&arrivals, &SCHEDULE, WINDOW).down,
+        [] as [u64; 0],
+        "every probe should arrive within five seconds"
+    );
 
     let timeline = timeline(&arrivals, &SCHEDULE, WINDOW, 15_000);
     let arrived: Vec<u64> = timeline.iter().map(|second| second.arrived).collect();
@@ -55,9 +59,21 @@ fn latency_is_measured_from_the_scheduled_time() {
     assert_eq!(timeline[3].max_ms, Some(2000.0));
 
     assert_eq!(longest_gap_s(&arrivals, 2_000, 6_000, 15_000), Some(2.099));
-    assert_eq!(longest_gap_s(&arrivals, 6_000, 9_000, 15_000), Some(0.1), "a gap outside the range should be ignored");
-    assert_eq!(longest_gap_s(&arrivals, 2_000, 4_000, 15_000), Some(1.099), "the gap should be clipped to the end of the range");
-    assert_eq!(longest_gap_s(&arrivals, 4_000, 9_000, 15_000), Some(1.0), "the gap should be clipped to the start of the range");
+    assert_eq!(
+        longest_gap_s(&arrivals, 6_000, 9_000, 15_000),
+        Some(0.1),
+        "a gap outside the range should be ignored"
+    );
+    assert_eq!(
+        longest_gap_s(&arrivals, 2_000, 4_000, 15_000),
+        Some(1.099),
+        "the gap should be clipped to the end of the range"
+    );
+    assert_eq!(
+        longest_gap_s(&arrivals, 4_000, 9_000, 15_000),
+        Some(1.0),
+        "the gap should be clipped to the start of the range"
+    );
 }
 
 #[test]
@@ -86,5 +102,7 @@ fn rate_reports_its_variation_across_slices() {
     let measurement = rate(times, WINDOW, 3);
     // Four slices at 300 per second, and one at 150.
     assert_eq!(measurement.value, 270.0);
-    assert!((measurement.noise.expect("noise should be estimated from the slices") - 75.0 / 270.0).abs() < 1e-9);
+    assert!(
+        (measurement.noise.expect("noise should be estimated from the slices") - 75.0 / 270.0).abs() < 1e-9
+    );
 }

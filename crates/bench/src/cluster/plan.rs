@@ -172,7 +172,8 @@ mod tests {
 
     #[test]
     fn plan_is_parsed_line_by_line() {
-        let plan = parse("# nothing\n\n 10 leader-kill # first\n12.5s worker-kill 1\n").expect("fault plan should parse");
+        let plan = parse("# nothing\n\n 10 leader-kill # first\n12.5s worker-kill 1\n")
+            .expect("fault plan should parse");
         let expected = [(10.0, Fault::LeaderKill, DEFAULT_DOWNTIME_S), (12.5, Fault::WorkerKill, 1.0)];
         assert_eq!(plan.iter().map(|p| (p.at_s, p.fault, p.downtime_s)).collect::<Vec<_>>(), expected);
         assert_eq!(duration_s(&plan, 15.0), 29);

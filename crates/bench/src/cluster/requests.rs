@@ -308,7 +308,12 @@ struct WindowHistograms {
 
 impl WindowHistograms {
     fn new(from: Instant, measured: Duration) -> Self {
-        Self { from, measured, overall: Histogram::default(), slices: vec![Histogram::default(); SLICE_COUNT] }
+        Self {
+            from,
+            measured,
+            overall: Histogram::default(),
+            slices: vec![Histogram::default(); SLICE_COUNT],
+        }
     }
 
     /// Records a latency if `at` is within the window.
@@ -370,7 +375,9 @@ mod tests {
         let target = BenchZnode::new(&server).expect("znode should be created");
         let warm_up = Duration::from_millis(10);
         let measured = Duration::from_millis(200);
-        assert!(target.measure_max_throughput(warm_up, measured).expect("measurement should succeed").samples > 0);
+        assert!(
+            target.measure_max_throughput(warm_up, measured).expect("measurement should succeed").samples > 0
+        );
         let open = target.measure_open_loop(500.0, warm_up, measured).expect("measurement should succeed");
         assert_eq!((open.samples, open.missing), (100, 0));
         target.close();

@@ -128,7 +128,8 @@ mod tests {
         let mut arrivals = Arrivals::default();
         assert_eq!(Schedule::infer(&arrivals, 300.0, 7), None);
         arrivals.record(arrival(14, 1046, 1_050_000));
-        let schedule = Schedule::infer(&arrivals, 300.0, 7).expect("schedule should be inferred from one arrival");
+        let schedule =
+            Schedule::infer(&arrivals, 300.0, 7).expect("schedule should be inferred from one arrival");
         assert_eq!(schedule.start_ms, 1000);
         let due: Vec<_> = schedule.due(1023, 1071).collect();
         assert_eq!(due, [(7, 1023), (14, 1046), (21, 1070)]);
@@ -142,7 +143,11 @@ mod tests {
         assert!(arrivals.record(arrival(3, 10, 12_500)));
         assert!(!arrivals.record(arrival(3, 10, 99_000)), "a replayed row should count as a duplicate");
         assert_eq!(arrivals.get(3).map(Arrival::latency_us), Some(2_500));
-        assert_eq!(arrival(1, 10, 9_999).latency_us(), 0, "latency should be zero if the clock goes backwards");
+        assert_eq!(
+            arrival(1, 10, 9_999).latency_us(),
+            0,
+            "latency should be zero if the clock goes backwards"
+        );
     }
 
     #[test]

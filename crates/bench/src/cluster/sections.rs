@@ -325,7 +325,8 @@ fn downtime_text(fault_phase: &FaultPhaseResult) -> String {
         return "No second was down.".into();
     }
     let descriptions = ranges.into_iter().map(|(from, to)| {
-        let range_text = if from == to { format!("second {from}") } else { format!("seconds {from} to {to}") };
+        let range_text =
+            if from == to { format!("second {from}") } else { format!("seconds {from} to {to}") };
         // Attribute the downtime to the latest fault before the end of the range's last second.
         match fault_phase.events.iter().rfind(|event| event.at_s < to as f64 + 1.0) {
             Some(event) => format!("{range_text} (after {} at {} s)", event.fault, number(event.at_s)),

@@ -257,7 +257,9 @@ mod tests {
 
     fn text(kind: Kind) -> String {
         let directory = tempfile::tempdir().expect("temp dir");
-        let bytes = EventGenerator::new(kind, 5000, 10_000, 42).write(directory.path()).expect("write should succeed");
+        let bytes = EventGenerator::new(kind, 5000, 10_000, 42)
+            .write(directory.path())
+            .expect("write should succeed");
         let name = format!("{}-0000.csv", kind.name());
         let text = std::fs::read_to_string(directory.path().join(name)).expect("file should be readable");
         assert_eq!(text.len() as u64, bytes);
@@ -280,7 +282,9 @@ mod tests {
     #[test]
     fn bids_reference_existing_auctions_and_auctions_existing_persons() {
         let column = |text: &str, index: usize| -> Vec<String> {
-            text.lines().map(|line| line.split(',').nth(index).expect("column should be present").to_owned()).collect()
+            text.lines()
+                .map(|line| line.split(',').nth(index).expect("column should be present").to_owned())
+                .collect()
         };
         let persons = text(Kind::Person);
         let auctions = text(Kind::Auction);

@@ -194,8 +194,9 @@ impl Bench<'_> {
         };
         let ours = measure(&self.engine)?;
         let flink_usage = self.flink.as_ref().map(measure).transpose()?;
-        let ratio =
-            flink_usage.as_ref().map_or_else(|| "-".into(), |flink| format!("{:.1}x", ours.rate / flink.rate));
+        let ratio = flink_usage
+            .as_ref()
+            .map_or_else(|| "-".into(), |flink| format!("{:.1}x", ours.rate / flink.rate));
         println!("{}", ours.row(name, &ratio));
         if let Some(flink_usage) = &flink_usage {
             println!("{}", flink_usage.row("Flink", ""));

@@ -214,8 +214,9 @@ mod tests {
                 let (name, rest) = part.split_once(" -->\n").expect("begin marker should be closed");
                 let (_, rest) = rest.split_once(END_MARKER).expect("end marker should be present");
                 let index = tables.iter().position(|(known, _)| *known == name);
-                let (_, table) =
-                    tables.remove(index.unwrap_or_else(|| panic!("settings group {name} is unknown or listed twice")));
+                let (_, table) = tables.remove(
+                    index.unwrap_or_else(|| panic!("settings group {name} is unknown or listed twice")),
+                );
                 let _ = write!(new, "{BEGIN_MARKER}{name} -->\n{table}{END_MARKER}{rest}");
             }
             expect_file![docs.join(page)].assert_eq(&new);

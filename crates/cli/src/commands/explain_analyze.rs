@@ -234,7 +234,9 @@ mod tests {
         );
         let mut session = Session::new(streamkeeper_sql::config::new());
         for statement in parse_script(&script).expect("script should parse") {
-            if let StatementResult::Job(job) = session.execute(&statement.node).expect("planning should succeed") {
+            if let StatementResult::Job(job) =
+                session.execute(&statement.node).expect("planning should succeed")
+            {
                 return (*job, session.config().clone());
             }
         }

@@ -176,7 +176,8 @@ fn check_znodes(facts: &Facts) -> ChecklistItem {
 }
 
 fn check_keepers(facts: &Facts) -> ChecklistItem {
-    let is_configured = |key| facts.cluster.as_ref().is_ok_and(|cluster| cluster.configuration.contains_key(key));
+    let is_configured =
+        |key| facts.cluster.as_ref().is_ok_and(|cluster| cluster.configuration.contains_key(key));
     let is_local = |address: &str| matches!(host(address), "localhost" | "127.0.0.1" | "[::1]");
     match facts.servers.as_slice() {
         [] => unknown("keepers", "no ZooKeeper server is known", PORTS_REMEDY),
@@ -341,11 +342,7 @@ mod tests {
         hardened.znodes.unreadable = vec!["/x".into()];
         hardened.job_managers =
             vec![JobManagerFacts { rpc_address: "a:6123".into(), ..JobManagerFacts::default() }];
-        assert_eq!(
-            states(&hardened)[4],
-            Unknown,
-            "the secret of an external ensemble cannot be checked"
-        );
+        assert_eq!(states(&hardened)[4], Unknown, "the secret of an external ensemble cannot be checked");
 
         let version = "Zookeeper version: 3.9.4-streamkeeper-1, built on a day\n";
         hardened.servers[0].four_letter_responses.insert("srvr", Some(version.into()));

@@ -443,17 +443,30 @@ mod tests {
             }
             facts
         };
-        assert_eq!(severity(&with_session(|_| ()), "session"), Severity::Warn, "a session timeout of two ticks should be a warning");
+        assert_eq!(
+            severity(&with_session(|_| ()), "session"),
+            Severity::Warn,
+            "a session timeout of two ticks should be a warning"
+        );
         let cut = with_session(|session| session.granted = Duration::from_secs(4));
         assert!(
             run_checks(&cut).iter().any(|f| f.check == "session" && f.remedy.contains("10000 to 100000 ms"))
         );
-        assert_eq!(severity(&with_session(|session| session.writes = Ok(vec![30.0])), "latency"), Severity::Warn);
+        assert_eq!(
+            severity(&with_session(|session| session.writes = Ok(vec![30.0])), "latency"),
+            Severity::Warn
+        );
         assert_eq!(
             severity(&with_session(|session| session.writes = Err("NoAuth".into())), "latency"),
             Severity::Error
         );
-        assert_eq!(severity(&with_session(|session| session.clock = Some((-1_500, 10))), "clock"), Severity::Warn);
-        assert_eq!(severity(&with_session(|session| session.clock = Some((-1_500, 600))), "clock"), Severity::Ok);
+        assert_eq!(
+            severity(&with_session(|session| session.clock = Some((-1_500, 10))), "clock"),
+            Severity::Warn
+        );
+        assert_eq!(
+            severity(&with_session(|session| session.clock = Some((-1_500, 600))), "clock"),
+            Severity::Ok
+        );
     }
 }

@@ -95,7 +95,8 @@ mod tests {
     fn raw_values_preserve_their_original_text() {
         let text = r#" {"a,\"]" : [1.10, "x,\\", {"b":[]}, [] ], "b":{"c":null}, "d":"é"} "#;
         let json = RawJson::new(text).expect("JSON");
-        let elements: Vec<_> = json.get("a,\"]").expect("member should be present").elements().map(RawJson::text).collect();
+        let elements: Vec<_> =
+            json.get("a,\"]").expect("member should be present").elements().map(RawJson::text).collect();
         assert_eq!(elements, ["1.10", r#""x,\\""#, r#"{"b":[]}"#, "[]"]);
         assert_eq!(json.get("b").and_then(|b| b.get("c")).map(RawJson::text), Some("null"));
         assert_eq!(json.get("d").and_then(RawJson::read::<String>).as_deref(), Some("é"));

@@ -223,7 +223,8 @@ mod tests {
     #[test]
     fn sort_columns_end_at_the_first_key_missing_from_the_result() {
         let columns = [Field::new("a", DataType::string()), Field::new("n", TypeKind::Int.into())];
-        let sort_columns_of = |query: &str| sort_columns(&parse_query(query).expect("query should parse"), &columns);
+        let sort_columns_of =
+            |query: &str| sort_columns(&parse_query(query).expect("query should parse"), &columns);
         assert_eq!(sort_columns_of("SELECT a, n FROM t ORDER BY n DESC, 1, b, a"), [1, 0]);
         assert!(sort_columns_of("SELECT a, n FROM t").is_empty());
     }

@@ -399,7 +399,11 @@ mod tests {
     }
 
     fn texts(script: &str) -> Vec<String> {
-        translated(script).expect("script should translate for Flink").into_iter().filter_map(|statement| statement.text).collect()
+        translated(script)
+            .expect("script should translate for Flink")
+            .into_iter()
+            .filter_map(|statement| statement.text)
+            .collect()
     }
 
     #[test]
@@ -456,7 +460,9 @@ mod tests {
 
     #[test]
     fn config_functions_are_declared_before_their_first_call() {
-        let prerequisites = |script: &str| translated(script).expect("script should translate for Flink").remove(0).prerequisites;
+        let prerequisites = |script: &str| {
+            translated(script).expect("script should translate for Flink").remove(0).prerequisites
+        };
         let declared = prerequisites("SELECT config ('a', 'b'), CONFIG('a', 'c'), 'CONFIG_REVISION('");
         assert!(declared.len() == 1 && declared[0].ends_with("ConfigFunction'"), "{declared:?}");
         assert_eq!(prerequisites("INSERT INTO config (a) VALUES (1)"), [""; 0]);

@@ -113,16 +113,22 @@ mod tests {
 
         let text = "SELECT '\\n',\n  'ü' ;";
         history.add(text).expect("entry should be added");
-        history.add(&"x".repeat(MAX_ENTRY_BYTES + 1)).expect("oversized entry should be skipped without an error");
+        history
+            .add(&"x".repeat(MAX_ENTRY_BYTES + 1))
+            .expect("oversized entry should be skipped without an error");
         assert_eq!(History::open(path.clone()).expect("history should open").1, [text]);
 
         #[cfg(unix)]
         {
             use std::os::unix::fs::PermissionsExt;
-            assert_eq!(std::fs::metadata(&path).expect("file should exist").permissions().mode() & 0o777, 0o600);
+            assert_eq!(
+                std::fs::metadata(&path).expect("file should exist").permissions().mode() & 0o777,
+                0o600
+            );
         }
 
-        (0..2 * MAX_ENTRIES).for_each(|i| history.add(&format!("SELECT {i};")).expect("entry should be added"));
+        (0..2 * MAX_ENTRIES)
+            .for_each(|i| history.add(&format!("SELECT {i};")).expect("entry should be added"));
         let retained = History::open(path.clone()).expect("history should open").1;
         assert_eq!((retained.len(), retained[0].as_str()), (MAX_ENTRIES, "SELECT 1000;"));
         let lines = std::fs::read_to_string(&path).expect("file should be readable").lines().count();
@@ -132,7 +138,8 @@ mod tests {
     #[test]
     fn unwritable_history_file_is_reported() {
         let directory = tempfile::tempdir().expect("temp dir should be created");
-        let message = History::open(directory.path().to_owned()).err().expect("opening a directory should fail");
+        let message =
+            History::open(directory.path().to_owned()).err().expect("opening a directory should fail");
         assert!(message.contains("cannot save the history in"), "{message}");
     }
 }

@@ -245,6 +245,10 @@ mod tests {
         assert_eq!((events[3].epoch, events[3].jobmanager.as_str(), events[3].seq), (0, "jm-2", 3));
         wait_for_lines(&path, 4);
         drop(second);
-        assert_eq!(open("jm-3").select(&EventFilter::default()).len(), 4, "the corruption should be reported once");
+        assert_eq!(
+            open("jm-3").select(&EventFilter::default()).len(),
+            4,
+            "the corruption should be reported once"
+        );
     }
 }

@@ -107,7 +107,8 @@ mod tests {
         let one = vec![event(0, 10, "a", "x"), event(1, 30, "a", "x")];
         let two = vec![event(0, 10, "a", "x"), event(0, 20, "b", "x"), event(1, 30, "b", "x")];
         let merged = merge(vec![one, two], 3);
-        let merged_order: Vec<_> = merged.iter().map(|event| (event.time_ms, event.jobmanager.as_str())).collect();
+        let merged_order: Vec<_> =
+            merged.iter().map(|event| (event.time_ms, event.jobmanager.as_str())).collect();
         assert_eq!(merged_order, [(20, "b"), (30, "a"), (30, "b")]);
     }
 }

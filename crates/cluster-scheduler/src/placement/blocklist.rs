@@ -210,7 +210,10 @@ mod tests {
                 fail_three_attempts(&mut list, n, worker, first);
             }
         }
-        assert!(!list.blocks(job(9), &"a".into()), "jobs that fail on every TaskManager should cause no global block");
+        assert!(
+            !list.blocks(job(9), &"a".into()),
+            "jobs that fail on every TaskManager should cause no global block"
+        );
         let mut recover = |n| list.record_checkpoint(job(n), &["c".into()], 3, 200);
         assert!(recover(1).is_empty() && recover(1).is_empty());
         assert_eq!(recover(2), ["a"], "at most half of the TaskManagers");

@@ -134,8 +134,16 @@ mod tests {
     #[test]
     fn cpu_use_is_attributed_by_busy_time() {
         assert_eq!(measure(&mut Loads::default(), 1_000, [0.9, 0.3]), [0.75, 0.25]);
-        assert_eq!(measure(&mut Loads::default(), 0, [1.0, 0.0]), [0.0, 0.0], "busy time without CPU use is no load");
-        assert_eq!(measure(&mut Loads::default(), 3_000, [0.01, 0.0]), [0.02, 0.0], "the CPU use of other threads is not charged to a slot");
+        assert_eq!(
+            measure(&mut Loads::default(), 0, [1.0, 0.0]),
+            [0.0, 0.0],
+            "busy time without CPU use is no load"
+        );
+        assert_eq!(
+            measure(&mut Loads::default(), 3_000, [0.01, 0.0]),
+            [0.02, 0.0],
+            "the CPU use of other threads is not charged to a slot"
+        );
     }
 
     #[test]

@@ -335,7 +335,10 @@ mod tests {
             (vec!["2 TaskManagers have died, each while running job hourly (bad)".to_owned()], "c")
         );
 
-        assert!(evaluate(&[("b", true)], &jobs(&["b"], &["b"]), 2_000).0.is_empty(), "old deaths should expire");
+        assert!(
+            evaluate(&[("b", true)], &jobs(&["b"], &["b"]), 2_000).0.is_empty(),
+            "old deaths should expire"
+        );
 
         // A TaskManager that is stopped deregisters at once.
         evaluate(&[], &[view_from_documents("x", &Job::default())], 2_001);
@@ -351,6 +354,9 @@ mod tests {
         };
         let alert_texts = |disk| texts(detect_full_disks(&[disk], &Settings::default()));
         assert!(alert_texts(disk(80, 20)).is_empty() && alert_texts(disk(9_500, 500)).is_empty());
-        assert_eq!(alert_texts(disk(95, 5)), ["the checkpoint disk is 95 % full: 5.0 GiB are free in /shared"]);
+        assert_eq!(
+            alert_texts(disk(95, 5)),
+            ["the checkpoint disk is 95 % full: 5.0 GiB are free in /shared"]
+        );
     }
 }

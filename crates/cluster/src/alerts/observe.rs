@@ -499,7 +499,10 @@ mod tests {
             let job = with_metrics(&[("numRecordsIn", rows_read), ("numLateRecordsDropped", late)], 0.0);
             matching_rules(&mut observations, vec![job], second * SECOND)
         };
-        assert!(evaluate(1_000, 900, 0).is_empty(), "late rows from before the first observation should not count");
+        assert!(
+            evaluate(1_000, 900, 0).is_empty(),
+            "late rows from before the first observation should not count"
+        );
         assert!(evaluate(11_000, 950, 10).is_empty());
         assert_eq!(evaluate(12_000, 1_200, 20), ["late-rows"]);
         // The task has restarted, which resets its counters.

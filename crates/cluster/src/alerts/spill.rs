@@ -66,7 +66,10 @@ mod tests {
 
     fn failure() -> String {
         let mut spilled = SpilledRows::new(Path::new("/dev/null/spill"), false);
-        spilled.add(0, 1, 0, |rows| rows.push(1, b"a")).expect_err("the spill path is not a directory").to_string()
+        spilled
+            .add(0, 1, 0, |rows| rows.push(1, b"a"))
+            .expect_err("the spill path is not a directory")
+            .to_string()
     }
 
     /// A job that was submitted at 1 s, and has warned at `at`.
@@ -91,8 +94,16 @@ mod tests {
         let fires = |job: JobView, now| {
             evaluate(&[job], 500_000, &Settings::default(), now).map(|cause| cause.text.is_some())
         };
-        assert_eq!(fires(job("a", "other".into(), 500_000), 500_000), Some(false), "old warnings may not have been replayed yet");
-        assert_eq!(fires(job("a", failure(), 501_000), 520_000), Some(false), "a warning within the replay window may be old");
+        assert_eq!(
+            fires(job("a", "other".into(), 500_000), 500_000),
+            Some(false),
+            "old warnings may not have been replayed yet"
+        );
+        assert_eq!(
+            fires(job("a", failure(), 501_000), 520_000),
+            Some(false),
+            "a warning within the replay window may be old"
+        );
         assert_eq!(fires(job("a", failure(), 501_000), 600_000), None);
         assert_eq!(fires(job("a", failure(), 520_000), 521_000), Some(true));
     }

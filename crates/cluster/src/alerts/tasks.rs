@@ -296,7 +296,10 @@ mod tests {
             "{skew:?}"
         );
         with_load(&mut job, 1, &[(10.0, 0.0, 50.0), (100.0, 0.0, 50.0), (10.0, 0.0, 50.0)]);
-        assert!(matching_rules(&job).is_empty(), "a busy subtask with an even share of the rows is not skewed");
+        assert!(
+            matching_rules(&job).is_empty(),
+            "a busy subtask with an even share of the rows is not skewed"
+        );
         with_load(&mut job, 1, &[(90.0, 0.0, 50.0), (100.0, 0.0, 900.0), (90.0, 0.0, 50.0)]);
         assert!(matching_rules(&job).is_empty(), "there is no skew if all subtasks are busy");
     }
@@ -361,6 +364,9 @@ mod tests {
         let text = "job hourly (ab) is backpressured: v2 takes 99 % of the time. v0 waits 95 % of the time for v2, \
                     which is busy 99 % of the time";
         assert_eq!(matching_rules(&job), [("back-pressure", text.to_owned())]);
-        assert!(evaluate(&job, &Settings::default(), true).is_empty(), "backpressure is normal while a job catches up");
+        assert!(
+            evaluate(&job, &Settings::default(), true).is_empty(),
+            "backpressure is normal while a job catches up"
+        );
     }
 }

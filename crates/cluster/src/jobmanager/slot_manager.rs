@@ -358,7 +358,11 @@ mod tests {
         assert_eq!(ids(slots.place(job(2), &[None, None])), None);
         assert_eq!(ids(slots.place(job(2), &[None])), Some(vec!["a".into()]));
         slots.disconnected(&"a".into(), 0);
-        assert_eq!(ids(slots.place(job(1), &[None, Some("b".into())])), None, "a disconnected TaskManager should get no slots");
+        assert_eq!(
+            ids(slots.place(job(1), &[None, Some("b".into())])),
+            None,
+            "a disconnected TaskManager should get no slots"
+        );
         assert_eq!(slots.jobs_on(&"a".into()), BTreeSet::from([job(1), job(2)]));
         slots.release(job(1));
         assert_eq!(ids(slots.place(job(3), &[None])), Some(vec!["b".into()]));

@@ -354,7 +354,12 @@ mod tests {
         let server =
             Server::start("127.0.0.1:0", "/c", RpcTls::default(), Arc::new(welcome)).expect("a port");
         let address = server.address().to_string();
-        assert_eq!(connect(&address, &RpcTls::default(), &hello(PROTOCOL, "/c")).expect("the handshake should succeed").1, 3);
+        assert_eq!(
+            connect(&address, &RpcTls::default(), &hello(PROTOCOL, "/c"))
+                .expect("the handshake should succeed")
+                .1,
+            3
+        );
         for (hello, reason) in [(hello(99, "/c"), "not 99"), (hello(PROTOCOL, "/d"), "not /d")] {
             let error = connect(&address, &RpcTls::default(), &hello).err().expect("refused").to_string();
             assert!(error.contains(reason), "{error}");
@@ -383,7 +388,8 @@ mod tests {
             Server::start("127.0.0.1:0", "/c", RpcTls::default(), Arc::new(welcome)).expect("a port");
         for (offered, agreed) in [(PROTOCOL, PROTOCOL), (PROTOCOL + 2, PROTOCOL)] {
             let mut hello = hello(offered, "/c");
-            negotiate(&server.address().to_string(), &RpcTls::default(), &mut hello).expect("the handshake should succeed");
+            negotiate(&server.address().to_string(), &RpcTls::default(), &mut hello)
+                .expect("the handshake should succeed");
             assert_eq!(hello.protocol, agreed);
             assert!(server.rejected().current(monotonic_ms()).is_empty());
         }
@@ -399,8 +405,17 @@ mod tests {
         let mut first = connect_silently();
         let _others: Vec<_> = (0..MAX_PENDING_HANDSHAKES).map(|_| connect_silently()).collect();
         let address = server.address().to_string();
-        assert_eq!(connect(&address, &RpcTls::default(), &hello(PROTOCOL, "/c")).expect("the handshake should succeed").1, 3);
-        assert_eq!(first.read(&mut [0]).expect("closed"), 0, "the oldest pending handshake should be evicted");
+        assert_eq!(
+            connect(&address, &RpcTls::default(), &hello(PROTOCOL, "/c"))
+                .expect("the handshake should succeed")
+                .1,
+            3
+        );
+        assert_eq!(
+            first.read(&mut [0]).expect("closed"),
+            0,
+            "the oldest pending handshake should be evicted"
+        );
     }
 
     #[test]

@@ -259,7 +259,11 @@ mod tests {
         assert_eq!((link.next_tick(), link.step(Event::Tick, 100_000)), (None, vec![]));
         link.step(leader(1, "a"), 100_000);
         link.step(Event::Connected(1, 1), 100_000);
-        assert_eq!(link.step(Event::ZooKeeper(false), 100_001), [], "sources should not pause while the leader is reachable");
+        assert_eq!(
+            link.step(Event::ZooKeeper(false), 100_001),
+            [],
+            "sources should not pause while the leader is reachable"
+        );
         link.step(Event::Closed(1), 200_000);
         link.step(Event::Closed(2), 200_000);
         assert_eq!(link.step(Event::Tick, 259_999).last(), Some(&connect(3, "a")));

@@ -370,8 +370,10 @@ impl TaskManagerThread {
             {
                 tls_mismatch::warn(format!("the JobManager at {address}"), UNAUTHENTICATED_REFUSAL);
             }
-            let _ = events
-                .send(Event::ConnectResult(attempt, result.map(|(stream, epoch)| (stream, epoch, hello.protocol))));
+            let _ = events.send(Event::ConnectResult(
+                attempt,
+                result.map(|(stream, epoch)| (stream, epoch, hello.protocol)),
+            ));
         };
         if let Err(error) = std::thread::Builder::new().name("rpc-connect".into()).spawn(connect_to_leader) {
             let _ = failed.send(Event::ConnectResult(attempt, Err(error)));

@@ -69,7 +69,10 @@ mod tests {
     #[test]
     fn stopping_job_queues_commands_only_after_an_open() {
         let mut job = PendingJob::default();
-        assert!(job.enqueue(1, Command::TakeInventory(JOB, 1)).is_some(), "a command without a preceding Open should not be queued");
+        assert!(
+            job.enqueue(1, Command::TakeInventory(JOB, 1)).is_some(),
+            "a command without a preceding Open should not be queued"
+        );
         assert!(job.enqueue(1, open()).is_none() && job.enqueue(1, Command::TakeInventory(JOB, 2)).is_none());
         assert!(job.enqueue(1, Command::Close(JOB)).is_none());
         assert!(

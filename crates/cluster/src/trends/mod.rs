@@ -217,8 +217,9 @@ mod tests {
         for (ms, jump) in [(5_000, 0), (10_000, 3_600_000), (15_000, -7_200_000), (20_000, 0)] {
             trends.record_sample(at(ms, jump), &view(0..1), &ProcessStatus::default(), None);
         }
-        let (_, window) =
-            trends.window(&TrendSubject::TaskManager("0".into()), 15, at(20_000, 0)).expect("the history should be retained");
+        let (_, window) = trends
+            .window(&TrendSubject::TaskManager("0".into()), 15, at(20_000, 0))
+            .expect("the history should be retained");
         assert_eq!((window.from_ms, window.values[0].len()), (1_000_005_000, 4));
     }
 }

@@ -154,11 +154,7 @@ mod tests {
         let counted = |at_ms, read, written| RowCounts { at_ms, rows: [read, written] };
         let before = Some(counted(1_000, 100, 50));
         assert_eq!(counted(3_000, 300, 50).rates_since(before), [Some(100.0), Some(0.0)]);
-        assert_eq!(
-            counted(3_000, 7, 60).rates_since(before),
-            [None, Some(5.0)],
-            "a source has restarted"
-        );
+        assert_eq!(counted(3_000, 7, 60).rates_since(before), [None, Some(5.0)], "a source has restarted");
         assert_eq!(counted(1_000, 300, 50).rates_since(before), [None; 2]);
         assert_eq!(counted(1_000, 300, 50).rates_since(None), [None; 2]);
     }

@@ -131,7 +131,9 @@ mod tests {
 
         let mut reader = source.reader(&context).expect("a reader");
         reader.add_split(split).expect("the split opens");
-        let Poll::Batch { batch, .. } = reader.poll(0).expect("the file is readable") else { panic!("expected a batch") };
+        let Poll::Batch { batch, .. } = reader.poll(0).expect("the file is readable") else {
+            panic!("expected a batch")
+        };
         let mut lines = batch.values;
         assert!(lines.len() < text.len());
 

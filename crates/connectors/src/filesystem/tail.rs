@@ -113,7 +113,9 @@ mod tests {
         // Data may have been appended since the reader reached the end.
         assert_eq!(grown(check(length, 0)), (4, Some(4)));
         assert_eq!(check(length, PARTIAL_LINE_TIMEOUT_MS - 1), Change::None);
-        let Change::FinalLine(rest) = check(length, PARTIAL_LINE_TIMEOUT_MS) else { panic!("expected the unterminated last line") };
+        let Change::FinalLine(rest) = check(length, PARTIAL_LINE_TIMEOUT_MS) else {
+            panic!("expected the unterminated last line")
+        };
         assert_eq!((rest.position, rest.end), (Some(4), Some(5)));
 
         let length = write("a\nb\ncd\ne\n");

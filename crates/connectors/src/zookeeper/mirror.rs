@@ -175,10 +175,7 @@ mod tests {
         let first = vec![znode("/a", "1", 1, 9), znode("/b", "2", 2, 2), znode("/c", "3", 3, 5)];
         assert_eq!(apply_read(&mut mirror, ZNodeRead::AllZNodes(first)), ["+/b=2", "+/c=3", "+/a=1"]);
         let second = vec![znode("/a", "4", 12, 12), znode("/b", "5", 2, 11), znode("/c", "6", 3, 10)];
-        assert_eq!(
-            apply_read(&mut mirror, ZNodeRead::AllZNodes(second)),
-            ["-/a=1", "/c=6", "/b=5", "+/a=4"]
-        );
+        assert_eq!(apply_read(&mut mirror, ZNodeRead::AllZNodes(second)), ["-/a=1", "/c=6", "/b=5", "+/a=4"]);
     }
 
     #[test]

@@ -119,7 +119,9 @@ fn nested_values_follow_their_field_options_and_size_limits() {
         let mut reader = source.reader(&context(0, 1)).unwrap();
         let Assignment::Split(split) = enumerator.next_split(0) else { panic!("expected a split") };
         reader.add_split(split).unwrap();
-        let Poll::Batch { batch, .. } = reader.poll(0).unwrap() else { panic!("expected a batch on the first poll") };
+        let Poll::Batch { batch, .. } = reader.poll(0).unwrap() else {
+            panic!("expected a batch on the first poll")
+        };
         batch
     };
 

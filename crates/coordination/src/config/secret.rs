@@ -376,7 +376,10 @@ mod tests {
             Key::from_hex_digits(&format!("{}\n{}\n", "b".repeat(64), "a".repeat(64))).expect("two keys");
         assert_eq!(both.open(&sealed).expect("a previous key should decrypt").expose(), "hunter2");
         let resealed = both.seal_alike(&Plain::new("hunter2")).expect("sealed");
-        assert!(key("a").open(&resealed).is_err() && key("b").open(&resealed).is_ok(), "the first key should encrypt");
+        assert!(
+            key("a").open(&resealed).is_err() && key("b").open(&resealed).is_ok(),
+            "the first key should encrypt"
+        );
         for bad in ["", "abc", &format!("{} x", "a".repeat(64))] {
             assert!(Key::from_hex_digits(bad).is_err(), "{bad}");
         }

@@ -356,7 +356,10 @@ mod tests {
         let CandidateRole::Suspended(held) = leader.role() else { panic!("{:?}", leader.role()) };
         assert_eq!(CandidateRole::Leading(held), leading(8));
         assert_eq!(leader.step(Event::Connected(1)), Some(Action::ReadState));
-        assert!(matches!(leader.role(), CandidateRole::Suspended(_)), "the leader should stay suspended until it has read the state");
+        assert!(
+            matches!(leader.role(), CandidateRole::Suspended(_)),
+            "the leader should stay suspended until it has read the state"
+        );
         leader.step(state_read(led_by("me", 8, OWN_LATCH), 8, &[OWN_LATCH]));
         assert_eq!(leader.role(), leading(8));
     }
@@ -442,7 +445,11 @@ mod tests {
             panic!("the candidate should acquire leadership")
         };
         assert_eq!((transaction.document.epoch, transaction.version), (10, 9));
-        assert_eq!(leader.role(), CandidateRole::Standby, "a leader whose writes would be fenced should step down");
+        assert_eq!(
+            leader.role(),
+            CandidateRole::Standby,
+            "a leader whose writes would be fenced should step down"
+        );
     }
 
     #[test]

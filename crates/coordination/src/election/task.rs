@@ -466,7 +466,9 @@ mod tests {
             }
             let seen = read_state(&cluster).await.expect("the election state should be readable");
             assert_eq!((seen.document, seen.version), (Some(LeaderDocument::default()), 0));
-            acquire_leadership(&cluster, &transaction("a", 0, Some("b"))).await.expect("leadership should be acquired");
+            acquire_leadership(&cluster, &transaction("a", 0, Some("b")))
+                .await
+                .expect("leadership should be acquired");
             let seen = read_state(&cluster).await.expect("the election state should be readable");
             assert_eq!((seen.document, seen.version), (Some(transaction("a", 0, None).document), 1));
             assert_eq!(seen.latches, ["a"]);

@@ -211,7 +211,10 @@ fn externally_modified_spec_is_restored() {
         let jobs = JobStore::new(cluster.clone());
         jobs.submit("j1", &spec("etl")).await.unwrap();
         let in_force = || async { jobs.get("j1").await.unwrap().spec.map(|spec| spec.value) };
-        assert!(!leader.put_back_spec("j1", &spec("etl")).await.unwrap(), "an unmodified spec should not be restored");
+        assert!(
+            !leader.put_back_spec("j1", &spec("etl")).await.unwrap(),
+            "an unmodified spec should not be restored"
+        );
 
         let path = cluster.layout().job_document("j1", JobPart::Spec);
         for text in ["broken", r#"{"v":1,"name":"other","kind":"sql"}"#] {

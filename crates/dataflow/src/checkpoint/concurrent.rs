@@ -117,7 +117,8 @@ mod tests {
     #[test]
     fn checkpoints_expire_without_waiting_for_a_blocked_deletion() {
         let store = SimulatedObjectStore::default();
-        let storage = std::sync::Arc::new(CheckpointStorage::simulated(&store, "l", true).expect("simulated storage"));
+        let storage =
+            std::sync::Arc::new(CheckpointStorage::simulated(&store, "l", true).expect("simulated storage"));
         let cleaner = CheckpointCleaner::new(storage.clone(), true);
         store.block_deletions(true);
         for checkpoint in 1..=20 {
@@ -133,8 +134,8 @@ mod tests {
 
     #[test]
     fn late_deletion_by_a_replaced_master_spares_the_files_of_later_checkpoints() {
-        let storage =
-            CheckpointStorage::simulated(&SimulatedObjectStore::default(), "l", true).expect("simulated storage");
+        let storage = CheckpointStorage::simulated(&SimulatedObjectStore::default(), "l", true)
+            .expect("simulated storage");
         let latest = write_chain(&storage, 1..=3);
         storage.delete_but_for(&[1], [2].into_iter(), true);
         storage.verify(&latest).expect("the checkpoint is intact");

@@ -605,7 +605,10 @@ mod tests {
         assert_eq!(c.step(Event::Tick, 900), [], "no checkpoint starts before the tasks restart");
         c.step(Event::Resumed, 1000);
         assert!(matches!(c.step(Event::Tick, 1100)[..], [Effect::Trigger(_)]));
-        assert!(matches!(c.step(Event::Tick, 1150)[..], [Effect::Aborted(3, _)]), "the failure count is reset");
+        assert!(
+            matches!(c.step(Event::Tick, 1150)[..], [Effect::Aborted(3, _)]),
+            "the failure count is reset"
+        );
     }
 
     #[test]

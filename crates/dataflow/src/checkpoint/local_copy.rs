@@ -187,8 +187,12 @@ mod tests {
             Ok(())
         });
         let checkpoint = checkpoint.into();
-        let states = storage.write_state(checkpoint, "w", vec![("op".into(), snapshot)]).expect("the state is written");
-        storage.write_manifest(&Manifest { checkpoint, states, ..manifest() }).expect("the manifest is written");
+        let states = storage
+            .write_state(checkpoint, "w", vec![("op".into(), snapshot)])
+            .expect("the state is written");
+        storage
+            .write_manifest(&Manifest { checkpoint, states, ..manifest() })
+            .expect("the manifest is written");
     }
 
     fn read(storage: &CheckpointStorage, checkpoint: CheckpointId) -> Vec<u8> {

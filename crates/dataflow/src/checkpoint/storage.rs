@@ -495,7 +495,8 @@ impl CheckpointStorage {
         Arc::new(move |wanted: &[usize]| {
             let wanted: Vec<&StateEntry> = wanted.iter().map(|at| &entries[*at]).collect();
             let missing_file = || self.state_error(&entries[0], "the file no longer exists".into());
-            let parts = self.get_parts(&entries[0].object, &wanted).and_then(|parts| parts.ok_or_else(missing_file));
+            let parts =
+                self.get_parts(&entries[0].object, &wanted).and_then(|parts| parts.ok_or_else(missing_file));
             let mut frames = Vec::new();
             for (entry, bytes) in wanted.into_iter().zip(parts.map_err(OperatorError::recoverable)?) {
                 let decode = |bytes| decode_frames(&bytes).map_err(|reason| self.state_error(entry, reason));

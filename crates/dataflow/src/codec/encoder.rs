@@ -60,7 +60,12 @@ pub(super) struct Encoder<'a, const TAGGED: bool> {
 impl<'a, const TAGGED: bool> Encoder<'a, TAGGED> {
     #[inline]
     pub(super) fn new(into: &'a mut Vec<u8>, arities: &'a Arities) -> Self {
-        Self { out: postcard::Serializer { output: Append(into) }, arities, matches_arities: true, variants: None }
+        Self {
+            out: postcard::Serializer { output: Append(into) },
+            arities,
+            matches_arities: true,
+            variants: None,
+        }
     }
 
     #[inline]

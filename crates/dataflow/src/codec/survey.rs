@@ -94,7 +94,9 @@ fn explore(trace: &mut ProbeTrace, run: ProbeRun<'_>) -> (Shape, bool) {
         let can_continue = match run_once(&mut shape, trace, run) {
             Ok(()) => true,
             Err(ProbeAbort::Recursion | ProbeAbort::AliasFound) => continue,
-            Err(ProbeAbort::Value | ProbeAbort::DuplicateField(_)) => shape.advance_sample(trace.last_request()),
+            Err(ProbeAbort::Value | ProbeAbort::DuplicateField(_)) => {
+                shape.advance_sample(trace.last_request())
+            }
             Err(ProbeAbort::Unsupported | ProbeAbort::NoSuchVariant) => false,
         };
         if shape.is_explored() {
@@ -117,7 +119,9 @@ fn sample(shape: &mut Shape, trace: &mut ProbeTrace, run: ProbeRun<'_>) -> bool 
             Ok(()) => has_sample = true,
             // A variant that contains its enclosing struct has no finite sample.
             Err(ProbeAbort::Recursion | ProbeAbort::AliasFound) => {}
-            Err(ProbeAbort::Value | ProbeAbort::DuplicateField(_)) if shape.advance_sample(trace.last_request()) => {
+            Err(ProbeAbort::Value | ProbeAbort::DuplicateField(_))
+                if shape.advance_sample(trace.last_request()) =>
+            {
                 trace.tried = tried;
                 continue;
             }

@@ -308,7 +308,9 @@ fn dropped_fields_of_a_tagged_enum_are_reported_but_aliased_fields_are_not() {
     dropped.compare(&bytes, &before).expect("the type is supported");
     assert_eq!(dropped.names, [""; 0]);
     for _ in 0..2 {
-        dropped.compare(&bytes, &decode::<After>(&bytes).expect("the bytes are decoded").0).expect("the type is supported");
+        dropped
+            .compare(&bytes, &decode::<After>(&bytes).expect("the bytes are decoded").0)
+            .expect("the type is supported");
         assert_eq!(dropped.names, ["extra", "note"]);
     }
 }
@@ -327,7 +329,8 @@ fn corrupt_tagged_values_are_errors() {
 /// Existing checkpoints contain these bytes, so the encoding must not change.
 #[test]
 fn the_tagged_format_is_stable() {
-    let bytes = encode(&(Adjacent::One(9), Some(-1i32), Payment::Card("x".into()))).expect("the type is supported");
+    let bytes =
+        encode(&(Adjacent::One(9), Some(-1i32), Payment::Card("x".into()))).expect("the type is supported");
     let expected =
         b"\x04\x05\x06\x01t\x06\x03One\x06\x01c\x0f\x09\x00\x03\x0c\x01\x05\x06\x04Card\x06\x01x\x00\x00";
     assert_eq!(bytes, [b"\xf7\x9d\xc1\xb5\xe8\x8a\xd3\x01", &expected[..]].concat());

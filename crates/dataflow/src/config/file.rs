@@ -159,7 +159,8 @@ mod tests {
 
     #[test]
     fn flat_and_nested_keys_are_equivalent() {
-        let flat = parse("parallelism.default: 2\nexecution.checkpointing.interval: 10s\n").expect("the text is valid");
+        let flat = parse("parallelism.default: 2\nexecution.checkpointing.interval: 10s\n")
+            .expect("the text is valid");
         let nested = parse("parallelism:\n  default: 2\nexecution:\n  checkpointing:\n    interval: 10s\n")
             .expect("the text is valid");
         assert_eq!(flat, nested);

@@ -176,7 +176,8 @@ impl Config {
     fn unknown_key_warning(&self, key: &str) -> String {
         let names = self.settings().map(|setting| setting.name);
         let suggestion = streamkeeper_text::nearest(key, names, (key.len() / 5).clamp(1, 3));
-        let hint = suggestion.map_or_else(String::new, |suggestion| format!("; did you mean '{suggestion}'?"));
+        let hint =
+            suggestion.map_or_else(String::new, |suggestion| format!("; did you mean '{suggestion}'?"));
         format!("Configuration key '{key}' is not known to Streamkeeper and has no effect{hint}")
     }
 

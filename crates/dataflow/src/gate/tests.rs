@@ -164,7 +164,8 @@ fn ordered_gate_blocks_a_channel_whose_watermark_is_ahead() {
     let behind = vec![Batch("d"), watermark(3), Batch("e"), watermark(8), Batch("f"), watermark(30), end()];
     let read = |channels| {
         let seen = drain_events(gate(channels, true));
-        let position_of = |suffix: &str| seen.iter().position(|s| s.ends_with(suffix)).expect("the event was delivered");
+        let position_of =
+            |suffix: &str| seen.iter().position(|s| s.ends_with(suffix)).expect("the event was delivered");
         (
             position_of("late by 9") > position_of("Watermark(9)"),
             position_of(":c") > position_of("Watermark(20)"),

@@ -32,7 +32,9 @@ pub(crate) fn after_restore(graph: &JobGraph, manifest: &Manifest, vertex: Verte
 
 /// The new position of `fence` after the checkpoint of `manifest` has completed, or `None` if it is lifted.
 pub(crate) fn after_checkpoint(graph: &JobGraph, manifest: &Manifest, fence: Position) -> Option<Position> {
-    let last = last_operator_with_displaced_rows(graph, manifest, fence.0, |_, label| label.content == Content::ReplayedRows)?;
+    let last = last_operator_with_displaced_rows(graph, manifest, fence.0, |_, label| {
+        label.content == Content::ReplayedRows
+    })?;
     Some(last.min(fence))
 }
 

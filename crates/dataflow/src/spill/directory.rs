@@ -298,7 +298,10 @@ mod tests {
         run_file_with(&directory, b"d");
         std::fs::remove_dir(&directory).expect("the directory was recreated");
         std::fs::write(&directory, "").expect("a file replaces the directory");
-        assert_eq!(RunFile::create(&directory).expect_err("the directory is unusable").kind(), ErrorKind::NotADirectory);
+        assert_eq!(
+            RunFile::create(&directory).expect_err("the directory is unusable").kind(),
+            ErrorKind::NotADirectory
+        );
         std::fs::remove_file(&directory).expect("the file is removed");
         run_file_with(&directory, b"e");
         let mut read = [0; 3];

@@ -124,13 +124,17 @@ mod tests {
     fn folding_causes_no_false_negatives_and_few_false_positives() {
         let hashed_position: fn(i64) -> u64 = |key| hash_i64(key) & 0x007f_ffff_ffff_ffff;
         for place in [hashed_position, i64::cast_unsigned] {
-            let [present, absent] = [0..10_000, 10_000..60_000].map(|keys| keys.map(place).collect::<Vec<_>>());
+            let [present, absent] =
+                [0..10_000, 10_000..60_000].map(|keys| keys.map(place).collect::<Vec<_>>());
             let mut filter = BloomFilter::new(BloomFilter::bytes_for(10_000));
             present.chunks(130).for_each(|block| filter.add(block));
             for max_false_positives in [600, 4_000, 17_000, 50_000, 50_000, 50_000, 50_000] {
                 assert_eq!(filter.possible_matches(&present), present);
                 let false_positives = filter.possible_matches(&absent).len();
-                assert!(false_positives <= max_false_positives, "{false_positives} false positives of 50,000");
+                assert!(
+                    false_positives <= max_false_positives,
+                    "{false_positives} false positives of 50,000"
+                );
                 filter.fold();
             }
             assert_eq!(filter.bytes(), 0);

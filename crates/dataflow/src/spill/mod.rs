@@ -255,8 +255,9 @@ impl SpilledRows {
 
         let settled = self.finish_merge(self.runs.len() >= MAX_SPILL_RUNS);
         self.back_off_on_error(settled);
-        self.planned_merge_bytes =
-            self.due_runs().map(|runs| runs.iter().map(|live| live.run.bytes() + live.removed_rows.bytes()).sum());
+        self.planned_merge_bytes = self
+            .due_runs()
+            .map(|runs| runs.iter().map(|live| live.run.bytes() + live.removed_rows.bytes()).sum());
         Ok(())
     }
 
@@ -486,7 +487,8 @@ impl SpilledRows {
             taken.sort_unstable();
             taken.dedup();
             if taken.len() > MAX_MARKED_ROWS && !waits {
-                let bytes = merged.run.bytes() + merged.removed_rows.bytes() + taken.capacity() * size_of::<u64>();
+                let bytes =
+                    merged.run.bytes() + merged.removed_rows.bytes() + taken.capacity() * size_of::<u64>();
                 let work = spawn(move || mark_removed(&mut merged, &taken).map(|()| Some(merged)))?;
                 self.merging =
                     Some(PendingMerge { from, bytes, taken: Vec::new(), removed, is_cancelled, work });

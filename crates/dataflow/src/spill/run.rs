@@ -80,7 +80,8 @@ impl Run {
     pub(super) fn candidates(&self, places: &[u64]) -> Vec<(u64, usize)> {
         let Some(first) = self.place_of(0) else { return Vec::new() };
         let places = &places[..places.partition_point(|place| *place <= self.last_place)];
-        let matches = self.filter().possible_matches(&places[places.partition_point(|place| *place < first)..]);
+        let matches =
+            self.filter().possible_matches(&places[places.partition_point(|place| *place < first)..]);
         let mut found: Vec<(u64, usize)> = matches.into_iter().map(|place| (place, 0)).collect();
         // All binary searches advance in lockstep, so that their cache misses overlap.
         let mut width = self.blocks.len();

@@ -106,7 +106,8 @@ fn position_is_removed_from_the_latest_matching_run_or_from_all_merge_inputs() {
     };
     let latest = |spilled: &mut SpilledRows| {
         let mut runs = Vec::new();
-        let found = spilled.take_latest(&[3, 5], |row| runs.push(row[0])).expect("the spill files are readable");
+        let found =
+            spilled.take_latest(&[3, 5], |row| runs.push(row[0])).expect("the spill files are readable");
         assert_eq!(found.is_empty(), runs.is_empty());
         runs.sort_unstable();
         runs

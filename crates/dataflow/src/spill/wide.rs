@@ -419,7 +419,8 @@ mod tests {
             values.iter().for_each(|value| out.push(&value.to_le_bytes()));
             Ok(())
         };
-        wide.put(values.map(|value| (key, hash(value), value)).collect(), encode).expect("the disk has space");
+        wide.put(values.map(|value| (key, hash(value), value)).collect(), encode)
+            .expect("the disk has space");
     }
 
     fn value(bytes: &[u8]) -> i64 {
@@ -428,7 +429,8 @@ mod tests {
 
     fn all(wide: &WideKeyStore, key: u32) -> BTreeSet<i64> {
         let mut all = BTreeSet::new();
-        wide.read(key, |entry| assert!(all.insert(value(entry)), "no entry is duplicated")).expect("the data is readable");
+        wide.read(key, |entry| assert!(all.insert(value(entry)), "no entry is duplicated"))
+            .expect("the data is readable");
         assert_eq!(all.len(), wide.count(key));
         all
     }
@@ -443,8 +445,9 @@ mod tests {
             if round == 20 {
                 wide.forget(1);
             }
-            let (owners, found) =
-                wide.take([(0, hash_i64(round * 499)), (7, hash_i64(1))].into_iter()).expect("the spill files are readable");
+            let (owners, found) = wide
+                .take([(0, hash_i64(round * 499)), (7, hash_i64(1))].into_iter())
+                .expect("the spill files are readable");
             assert_eq!((owners, found.iter().map(value).collect()), (vec![0], vec![round * 499]));
         }
         assert_eq!(
@@ -510,7 +513,8 @@ mod tests {
                 put(&mut wide, 0, end - 300..end, hash);
                 put(&mut wide, 1, end - 300..end, hash);
                 let reloaded = [hash_i64(round) % end as u64, end as u64 - 350];
-                wide.take(reloaded.map(|value| (0, hash(value as i64))).into_iter()).expect("the spill files are readable");
+                wide.take(reloaded.map(|value| (0, hash(value as i64))).into_iter())
+                    .expect("the spill files are readable");
 
                 // The second base is renewed only in every seventh round.
                 for (base, period) in bases.iter_mut().zip([1, 7]).filter(|(_, period)| round % period == 0) {

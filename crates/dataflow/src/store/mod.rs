@@ -395,11 +395,16 @@ mod tests {
         }
     }
 
-    fn context(segments: &[crate::state::StateSegment], subtask: usize, parallelism: usize) -> OperatorContext {
+    fn context(
+        segments: &[crate::state::StateSegment],
+        subtask: usize,
+        parallelism: usize,
+    ) -> OperatorContext {
         let mut context = OperatorContext::detached("op", subtask, parallelism);
         let owned = range_of(subtask, parallelism, context.max_parallelism);
         context.restored =
-            RestoredState::share(segments, subtask, parallelism, |group| owned.contains(&group)).expect("the fingerprints match");
+            RestoredState::share(segments, subtask, parallelism, |group| owned.contains(&group))
+                .expect("the fingerprints match");
         context
     }
 
@@ -415,7 +420,8 @@ mod tests {
         store.watermark = 70;
 
         let mut writer = StateWriter::new("op");
-        let write = KeyedShare::snapshot(&mut store).expect("the values are serializable").expect("there is state");
+        let write =
+            KeyedShare::snapshot(&mut store).expect("the values are serializable").expect("there is state");
         write(&mut writer).expect("the values are serializable");
         let segments = writer.into_segments();
 
@@ -423,7 +429,8 @@ mod tests {
         let parallelism = 3;
         for subtask in 0..parallelism {
             let mut part = Lists::default();
-            KeyedShare::open(&mut part, &context(&segments, subtask, parallelism)).expect("the operator opens");
+            KeyedShare::open(&mut part, &context(&segments, subtask, parallelism))
+                .expect("the operator opens");
             assert_eq!(part.watermark, 70);
             assert!(part.by_key.iter().all(|(key, values)| *values == [*key, 1, 2]));
             seen += part.by_key.len();

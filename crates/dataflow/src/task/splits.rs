@@ -208,7 +208,11 @@ mod tests {
 
         splits.end("a", now);
         splits.end("c", now);
-        assert_eq!((splits.add("d", 5, now), splits.advance()), (10, None), "d inherits the reader's watermark");
+        assert_eq!(
+            (splits.add("d", 5, now), splits.advance()),
+            (10, None),
+            "d inherits the reader's watermark"
+        );
         assert_eq!((splits.finish(), splits.finish()), (Some(MAX_WATERMARK), None));
     }
 

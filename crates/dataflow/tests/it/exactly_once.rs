@@ -372,8 +372,8 @@ fn a_bounded_job_finishes_with_all_rows_at_any_parallelism() {
         };
         let lineage = new_lineage();
         let storage = CheckpointStorage::in_memory(&lineage).expect("in-memory storage");
-        let job =
-            start(graph(&setup, &committed), config(&lineage, setup.restart), storage, None).expect("the job starts");
+        let job = start(graph(&setup, &committed), config(&lineage, setup.restart), storage, None)
+            .expect("the job starts");
         assert_eq!(job.wait().expect("the job does not fail"), JobStatus::Finished);
         check(&committed);
     }
@@ -387,8 +387,8 @@ fn a_failed_region_restarts_from_the_latest_checkpoint() {
         let setup = Setup { parallelism: (2, 3, 2), fuse, panics, pause, restart: FAST_RESTART };
         let lineage = new_lineage();
         let storage = CheckpointStorage::in_memory(&lineage).expect("in-memory storage");
-        let job =
-            start(graph(&setup, &committed), config(&lineage, setup.restart), storage, None).expect("the job starts");
+        let job = start(graph(&setup, &committed), config(&lineage, setup.restart), storage, None)
+            .expect("the job starts");
         let (status, restarts) = wait(job);
         assert_eq!((status.expect("the job restarts"), restarts), (JobStatus::Finished, 1), "fuse {fuse}");
         check(&committed);
@@ -447,7 +447,8 @@ fn a_job_resumes_in_another_process_at_another_parallelism() {
     let error = run_in(directory.path(), slow, &committed, false).expect_err("the injected failure");
     assert!(error.to_string().contains("count (subtask"), "{error}");
 
-    run_in(directory.path(), failing((1, 3, 1), 15), &committed, true).expect_err("the second injected failure");
+    run_in(directory.path(), failing((1, 3, 1), 15), &committed, true)
+        .expect_err("the second injected failure");
     let status = run_in(directory.path(), failing((3, 1, 2), u64::MAX), &committed, true);
     assert_eq!(status.expect("the job does not fail"), JobStatus::Finished);
     check(&committed);
@@ -474,13 +475,15 @@ fn corrupt_checkpoint_is_rejected() {
         let good = std::fs::read(chk.join(file)).expect("the data is readable");
         for bad in [&good[..good.len() / 2], &[]] {
             std::fs::write(chk.join(file), bad).expect("the write succeeds");
-            let error = run_in(directory.path(), setup(), &Committed::default(), true).expect_err("the data is corrupt");
+            let error = run_in(directory.path(), setup(), &Committed::default(), true)
+                .expect_err("the data is corrupt");
             assert!(error.to_string().contains("truncated"), "{error}");
         }
         let mut flipped = good.clone();
         flipped[good.len() / 2] ^= 1;
         std::fs::write(chk.join(file), flipped).expect("the write succeeds");
-        let error = run_in(directory.path(), setup(), &Committed::default(), true).expect_err("the data is corrupt");
+        let error =
+            run_in(directory.path(), setup(), &Committed::default(), true).expect_err("the data is corrupt");
         assert!(error.to_string().contains("checksum"), "{error}");
         std::fs::write(chk.join(file), good).expect("the write succeeds");
     }
@@ -500,7 +503,8 @@ fn nothing_is_committed_while_the_pointer_cannot_be_written() {
 
     let lineage = new_lineage();
     // Make pointer writes fail: the pointer file cannot replace a non-empty directory.
-    std::fs::create_dir_all(directory.path().join(&lineage).join("_latest/in-the-way")).expect("the directory is created");
+    std::fs::create_dir_all(directory.path().join(&lineage).join("_latest/in-the-way"))
+        .expect("the directory is created");
     let storage = CheckpointStorage::directory(directory.path(), &lineage).expect("the directory is created");
     let mut config = config(&lineage, RestartStrategy::None);
     config.checkpointing.tolerable_failures = 10;

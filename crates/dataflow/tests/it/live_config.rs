@@ -149,7 +149,9 @@ fn run_with_config_changes(
                 return;
             }
             // Sometimes deliver a stale revision.
-            job_config.reconfigure(revision(if n % 5 == 0 { n / 2 } else { n })).expect("the configuration is small");
+            job_config
+                .reconfigure(revision(if n % 5 == 0 { n / 2 } else { n }))
+                .expect("the configuration is small");
             std::thread::sleep(Duration::from_millis(2));
         }
     });
@@ -225,7 +227,8 @@ fn restore_starts_with_the_checkpointed_revision() {
         let committed = Committed::default();
         let seen = committed.clone();
         let once_committed: Fuse = Arc::new(move || !seen.0.lock().expect("not poisoned").is_empty());
-        run_in(directory.path(), false, revision(5), &once_committed, &committed).expect_err("the injected failure");
+        run_in(directory.path(), false, revision(5), &once_committed, &committed)
+            .expect_err("the injected failure");
         let resumed = run_in(directory.path(), true, revision(at_restore), &disarmed_fuse(), &committed);
         assert_eq!(resumed.expect("the job does not fail"), JobStatus::Finished);
         let revisions = check(&committed);

@@ -42,7 +42,8 @@ fn start_job(producer: Arc<Step>, consumer: Arc<Step>) -> JobHandle {
     let lineage = new_lineage();
     let mut config = JobConfig { channel_capacity_bytes: 1 << 20, ..config(&lineage, RestartStrategy::None) };
     config.checkpointing.interval_ms = None;
-    start(graph, config, CheckpointStorage::in_memory(&lineage).expect("in-memory storage"), None).expect("the job starts")
+    start(graph, config, CheckpointStorage::in_memory(&lineage).expect("in-memory storage"), None)
+        .expect("the job starts")
 }
 
 fn cancel(job: JobHandle) {

@@ -72,7 +72,9 @@ fn cancel(job: JobHandle) {
 }
 
 fn files(directory: &Path) -> Vec<PathBuf> {
-    let paths = std::fs::read_dir(directory).expect("the directory is readable").map(|entry| entry.expect("a directory entry").path());
+    let paths = std::fs::read_dir(directory)
+        .expect("the directory is readable")
+        .map(|entry| entry.expect("a directory entry").path());
     let mut files: Vec<_> =
         paths.flat_map(|path| if path.is_dir() { files(&path) } else { vec![path] }).collect();
     files.sort();
@@ -100,8 +102,8 @@ fn only_the_newest_checkpoint_of_an_ended_run_is_resumed_in_its_lineage() {
         let first = tempfile::tempdir().expect("temp dir");
         let second = tempfile::tempdir().expect("temp dir");
         let committed = Committed::default();
-        let job =
-            run(counting_graph(&committed, LONG_PAUSE), &settings(first.path(), 2), None).expect("the job starts");
+        let job = run(counting_graph(&committed, LONG_PAUSE), &settings(first.path(), 2), None)
+            .expect("the job starts");
         assert_eq!([checkpoint(&job), checkpoint(&job)], [Ok(1), Ok(2)]);
         let lineage = job.checkpoints().expect("checkpoints are durable").to_owned();
         let mut job = Some(job);
@@ -117,7 +119,8 @@ fn only_the_newest_checkpoint_of_an_ended_run_is_resumed_in_its_lineage() {
         }
         // A fork of the older checkpoint commits the same rows again, so it needs a separate sink.
         let sink = if name == "chk-1" { Committed::default() } else { committed.clone() };
-        let next = run(counting_graph(&sink, Duration::ZERO), &settings, Some(&from)).expect("the job restores");
+        let next =
+            run(counting_graph(&sink, Duration::ZERO), &settings, Some(&from)).expect("the job restores");
         assert_eq!(next.wait().expect("the job does not fail"), JobStatus::Finished);
         check(&sink);
 
@@ -143,7 +146,8 @@ fn fenced_owner_fails_without_changing_the_checkpoints() {
     // Simulate a file server that drops the lock of a frozen client, which had begun checkpoint 7.
     std::fs::remove_file(lineage.join("_lock")).expect("the lock file exists");
     std::fs::create_dir(lineage.join("chk-7")).expect("the directory is created");
-    let new = run(counting_graph(&committed, Duration::ZERO), &settings, Some(&lineage)).expect("the job restores");
+    let new =
+        run(counting_graph(&committed, Duration::ZERO), &settings, Some(&lineage)).expect("the job restores");
     assert_eq!(new.wait().expect("the job does not fail"), JobStatus::Finished);
     assert_eq!(locate(&lineage).expect("a checkpoint").checkpoint, 8);
 
@@ -225,7 +229,8 @@ fn lost_checkpoint_files_cause_a_full_checkpoint() {
     ];
     for damage in damages {
         let directory = tempfile::tempdir().expect("temp dir");
-        let job = run(chain_of(vec![incremental]), &settings(directory.path(), 1), None).expect("the job starts");
+        let job =
+            run(chain_of(vec![incremental]), &settings(directory.path(), 1), None).expect("the job starts");
         assert_eq!([1, 2, 3].map(|_| checkpoint(&job)), [Ok(1), Ok(2), Ok(3)]);
         let lineage = job.checkpoints().expect("checkpoints are durable").to_owned();
         wait_for_deletion(&lineage);
@@ -244,7 +249,8 @@ fn job_survives_the_loss_of_its_checkpoint_disk_and_finishes_once_it_is_replaced
     let directory = tempfile::tempdir().expect("temp dir");
     let disk = directory.path().join("disk");
     let committed = Committed::default();
-    let job = run(counting_graph(&committed, LONG_PAUSE / 10), &settings(&disk, 1), None).expect("the job starts");
+    let job =
+        run(counting_graph(&committed, LONG_PAUSE / 10), &settings(&disk, 1), None).expect("the job starts");
     checkpoint(&job).expect("the checkpoint completes");
 
     std::fs::rename(&disk, directory.path().join("lost")).expect("the rename succeeds");
@@ -302,7 +308,8 @@ fn job_whose_restore_fails_never_reports_the_running_status() {
     let job = run(chain_of(vec![incremental]), &settings, None).expect("the job starts");
     checkpoint(&job).expect("the checkpoint completes");
     cancel(job);
-    let job = run(chain_of(vec![|| Unrestorable]), &settings, Some(directory.path())).expect("the state is compatible");
+    let job = run(chain_of(vec![|| Unrestorable]), &settings, Some(directory.path()))
+        .expect("the state is compatible");
     while !job.is_done() {
         assert_ne!(job.status(), JobStatus::Running);
         std::thread::sleep(Duration::from_millis(1));

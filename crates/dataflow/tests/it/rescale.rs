@@ -72,7 +72,9 @@ impl Run {
         }
 
         let next = self.cluster.adoption();
-        let StartMode::Adopt { retained, mut adoption } = next else { unreachable!("the master adopts the tasks") };
+        let StartMode::Adopt { retained, mut adoption } = next else {
+            unreachable!("the master adopts the tasks")
+        };
         let checkpoint = retained.last().copied();
         change(self, &mut adoption);
 
@@ -212,8 +214,7 @@ impl Run {
 
     fn lose_leader(&mut self) -> bool {
         let notifies_all = self.random.below(2) == 0;
-        for (at, running) in
-            self.cluster.shared.executors.lock().expect("not poisoned").values().enumerate()
+        for (at, running) in self.cluster.shared.executors.lock().expect("not poisoned").values().enumerate()
         {
             // The next leader reaches some workers before they notice the leader change.
             if notifies_all || at == 0 {

@@ -92,10 +92,7 @@ impl Operator<Times, Times> for WatermarkRecorder {
     }
 
     fn on_batch(&mut self, _: usize, batch: Times, _: &mut dyn Output<Times>) -> OperatorResult<()> {
-        self.1
-            .lock()
-            .expect("not poisoned")
-            .extend(batch.timestamps.iter().map(|time| (*time, self.0)));
+        self.1.lock().expect("not poisoned").extend(batch.timestamps.iter().map(|time| (*time, self.0)));
         Ok(())
     }
 
@@ -116,7 +113,10 @@ fn run(graph: JobGraph) {
     let lineage = new_lineage();
     let storage = CheckpointStorage::in_memory(&lineage).expect("in-memory storage");
     let config = config(&lineage, RestartStrategy::None);
-    assert!(matches!(wait(start(graph, config, storage, None).expect("the job starts")).0, Ok(JobStatus::Finished)));
+    assert!(matches!(
+        wait(start(graph, config, storage, None).expect("the job starts")).0,
+        Ok(JobStatus::Finished)
+    ));
 }
 
 #[test]

@@ -81,7 +81,8 @@ fn job_stopped_with_savepoint_resumes_elsewhere_at_another_parallelism() {
         let job = begin(&setup((2, 3, 2)), &committed);
         wait_for_rows(&job);
         let savepoint = directory.path().join("savepoint-1");
-        let checkpoint = trigger_and_wait(&job, stop(savepoint.clone(), drain)).expect("the checkpoint completes");
+        let checkpoint =
+            trigger_and_wait(&job, stop(savepoint.clone(), drain)).expect("the checkpoint completes");
         let before = rows(&committed);
         assert!(checkpoint == 1 && before > 0, "the output is committed before `stop` returns");
         assert_eq!(job.wait().expect("the job does not fail"), JobStatus::Finished);
@@ -90,11 +91,13 @@ fn job_stopped_with_savepoint_resumes_elsewhere_at_another_parallelism() {
         std::fs::rename(&savepoint, &moved).expect("the directory is renamed");
         let manifest = read(&moved).expect("the data is readable");
         assert!(manifest.states.iter().all(|state| state.name != "$committables"));
-        let written =
-            std::fs::metadata(moved.join("_metadata")).and_then(|file| file.modified()).expect("the file exists");
+        let written = std::fs::metadata(moved.join("_metadata"))
+            .and_then(|file| file.modified())
+            .expect("the file exists");
         let written = written.duration_since(std::time::UNIX_EPOCH).expect("after 1970").as_millis();
         assert!(written.abs_diff(manifest.timestamp_ms as u128) < 3_600_000, "{}", manifest.timestamp_ms);
-        let job = restore_job(graph(&setup((1, 2, 3)), &committed), &moved, false, false).expect("the job starts");
+        let job =
+            restore_job(graph(&setup((1, 2, 3)), &committed), &moved, false, false).expect("the job starts");
         assert_eq!(job.wait().expect("the job does not fail"), JobStatus::Finished);
         check(&committed);
         assert!(is_savepoint(&moved), "an unclaimed savepoint is retained");
@@ -112,7 +115,8 @@ fn savepoint_commits_nothing_until_a_job_restores_it() {
     assert_eq!(rows(&committed), 0);
     job.cancel();
     assert_eq!(job.wait().expect("the job does not fail"), JobStatus::Canceled);
-    let job = restore_job(graph(&setup((3, 1, 1)), &committed), &savepoint, true, false).expect("the job starts");
+    let job =
+        restore_job(graph(&setup((3, 1, 1)), &committed), &savepoint, true, false).expect("the job starts");
     assert_eq!(job.wait().expect("the job does not fail"), JobStatus::Finished);
     check(&committed);
     assert!(!savepoint.exists(), "a claimed savepoint is deleted once it is unused");
@@ -120,7 +124,9 @@ fn savepoint_commits_nothing_until_a_job_restores_it() {
 
 /// Reads all files under a directory, recursively.
 fn files(directory: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
-    let paths = std::fs::read_dir(directory).expect("the directory is readable").map(|entry| entry.expect("a directory entry").path());
+    let paths = std::fs::read_dir(directory)
+        .expect("the directory is readable")
+        .map(|entry| entry.expect("a directory entry").path());
     paths
         .flat_map(|path| match path.is_dir() {
             true => files(&path),
@@ -134,7 +140,8 @@ fn restored_checkpoint_is_unchanged_unless_claimed() {
     let directory = temp_dir();
     let begin_another = |checkpoint: &Path, claim| {
         let lineage = new_lineage();
-        let storage = CheckpointStorage::directory(directory.path(), &lineage).expect("the directory is created");
+        let storage =
+            CheckpointStorage::directory(directory.path(), &lineage).expect("the directory is created");
         let begun = import(&storage, &lineage, checkpoint, claim).expect("the import succeeds");
         (lineage, storage, begun)
     };
@@ -143,7 +150,8 @@ fn restored_checkpoint_is_unchanged_unless_claimed() {
         let lineage = new_lineage();
         let mut quiet = config(&lineage, RestartStrategy::None);
         quiet.checkpointing.interval_ms = None;
-        let storage = CheckpointStorage::directory(directory.path(), &lineage).expect("the directory is created");
+        let storage =
+            CheckpointStorage::directory(directory.path(), &lineage).expect("the directory is created");
         let job = start(graph(&setup((2, 3, 2)), &committed), quiet, storage, None).expect("the job starts");
         wait_for_rows(&job);
         let id = trigger_and_wait(&job, Trigger::Checkpoint).expect("the checkpoint completes");
@@ -164,7 +172,10 @@ fn restored_checkpoint_is_unchanged_unless_claimed() {
         let mut config = config(&lineage, RestartStrategy::None);
         config.num_retained = 1;
         let job = start(graph(&setup((1, 2, 3)), &committed), config, storage, Some(restored));
-        assert_eq!(job.expect("the state is compatible").wait().expect("the job does not fail"), JobStatus::Finished);
+        assert_eq!(
+            job.expect("the state is compatible").wait().expect("the job does not fail"),
+            JobStatus::Finished
+        );
         check(&committed);
         match end {
             "stays" => assert_eq!(files(&original), before),
@@ -225,7 +236,8 @@ fn state_of_removed_operators_is_rejected_unless_allowed() {
         graph
     };
 
-    let error = restore_job(changed(), &savepoint, false, false).err().expect("the call is rejected").to_string();
+    let error =
+        restore_job(changed(), &savepoint, false, false).err().expect("the call is rejected").to_string();
     assert!(
         error.contains("count in `count` (`counts`)") && error.contains("--allow-non-restored-state"),
         "{error}"

@@ -386,8 +386,12 @@ fn run(seed: u64, faults: Faults) -> (u32, bool) {
 
 /// If the job stopped with a savepoint, resumes it to the end. Checks that each number was committed once.
 fn finish(cluster: &Cluster, savepoints: &std::path::Path, committed: &Committed, setup: &Setup) -> bool {
-    let last = cluster.storage.load().expect("the pointer is readable").and_then(|p| p.retained.last().copied());
-    let last = cluster.storage.manifest(last.expect("the job has completed a checkpoint")).expect("the manifest is readable");
+    let last =
+        cluster.storage.load().expect("the pointer is readable").and_then(|p| p.retained.last().copied());
+    let last = cluster
+        .storage
+        .manifest(last.expect("the job has completed a checkpoint"))
+        .expect("the manifest is readable");
     if last.kind != BarrierKind::Final {
         let state = last.states.first().expect("the checkpoint has state").object.clone();
         let path = std::path::Path::new(&state).parent().expect("a savepoint");
@@ -444,8 +448,9 @@ fn task_does_not_commit_for_a_checkpoint_that_it_did_not_participate_in() {
     let graph = Arc::new(graph(&setup, &committed));
     let (executor, inbox, worker) = start_single_worker(&graph);
 
-    let mut enumerator =
-        Numbers { pause: setup.pause, work: Arc::default() }.enumerator(1, None).expect("the enumerator is created");
+    let mut enumerator = Numbers { pause: setup.pause, work: Arc::default() }
+        .enumerator(1, None)
+        .expect("the enumerator is created");
     executor.order(Order::Deploy(Deployment {
         vertices: (0..3).map(|vertex| (vertex, 0)).collect(),
         slots: vec![worker],

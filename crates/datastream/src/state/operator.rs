@@ -114,7 +114,11 @@ impl OperatorStateWriter {
                 layout.write_types(writer)?;
                 writer.declare(
                     &name,
-                    if redistribution == Redistribution::EvenSplit { StateKind::List } else { StateKind::Union },
+                    if redistribution == Redistribution::EvenSplit {
+                        StateKind::List
+                    } else {
+                        StateKind::Union
+                    },
                 );
                 for item in items {
                     match redistribution {

@@ -415,7 +415,8 @@ mod tests {
 
         let mut writer = StateWriter::new("op");
         windows.capture()(&mut writer, 128).expect("the values are serializable");
-        let state = RestoredState::share(&writer.into_segments(), 0, 1, |_| true).expect("the fingerprints match");
+        let state =
+            RestoredState::share(&writer.into_segments(), 0, 1, |_| true).expect("the fingerprints match");
         let mut restored = Sums::new(aligned(10), 0, budget());
         restored.restore(&state).expect("the windows are unchanged");
 

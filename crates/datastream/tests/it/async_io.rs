@@ -311,7 +311,8 @@ fn only_matching_outcomes_are_retried_and_timeout_covers_all_attempts() {
 fn in_flight_calls_are_repeated_after_restore() {
     let service = Service::default();
     let first = ordered(&service, NO_TIMEOUT, 2);
-    let mut parts: Vec<Harness> = (0..2).map(|subtask| first.subtask(subtask, 2).expect("the subtask opens")).collect();
+    let mut parts: Vec<Harness> =
+        (0..2).map(|subtask| first.subtask(subtask, 2).expect("the subtask opens")).collect();
     parts[0].push_all([(1, 10), (2, 20), (3, 30)]).expect("the batch is processed");
     parts[1].push_all([(11, 10), (12, 20)]).expect("the batch is processed");
     service.respond(1, Response::Times(1));

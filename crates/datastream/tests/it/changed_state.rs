@@ -86,8 +86,9 @@ fn renamed_state_is_reported_and_preserved_across_restores_and_rescales() {
     assert_eq!(notices(), "");
 
     let renamed = swap::<String>("after");
-    let mut tasks: Vec<_> =
-        (0..3).map(|subtask| renamed.restore(&snapshot, subtask, 3).expect("the state is restored")).collect();
+    let mut tasks: Vec<_> = (0..3)
+        .map(|subtask| renamed.restore(&snapshot, subtask, 3).expect("the state is restored"))
+        .collect();
     let text = notices();
     assert!(text.contains("state `before`") && text.contains("--allow-non-restored-state"), "{text}");
     let snapshot_all = |tasks: &mut [Harness<String>]| {
@@ -95,7 +96,9 @@ fn renamed_state_is_reported_and_preserved_across_restores_and_rescales() {
     };
     let carried = snapshot_all(&mut tasks);
     tasks.truncate(2);
-    (0..).zip(&mut tasks).for_each(|(subtask, task)| task.reassign(&carried, subtask, 2).expect("the subtask is reassigned"));
+    (0..)
+        .zip(&mut tasks)
+        .for_each(|(subtask, task)| task.reassign(&carried, subtask, 2).expect("the subtask is reassigned"));
     let carried = snapshot_all(&mut tasks);
     assert_eq!(carried.num_bytes(), snapshot.num_bytes(), "nothing is lost or duplicated");
 
@@ -151,8 +154,9 @@ fn renamed_operator_state_is_preserved_without_duplicates_unless_overwritten() {
     for (writes, expected, notice) in
         [("b", vec![7, 7], "state `all a`"), ("a", vec![], "`a` is overwritten")]
     {
-        let subtask =
-            |subtask| lists("b", writes).restore(&snapshot, subtask, 2).expect("the state is restored").snapshot();
+        let subtask = |subtask| {
+            lists("b", writes).restore(&snapshot, subtask, 2).expect("the state is restored").snapshot()
+        };
         let later = HarnessSnapshot::merge((0..2).map(|index| subtask(index).expect("the subtask opens")));
         let mut back = first.restore(&later, 0, 1).expect("the state is restored");
         back.push(0, 0).expect("the record is processed");
@@ -185,7 +189,8 @@ fn run_job<V: Data + Sync>(
 fn renamed_state_stays_in_checkpoints_unless_dropping_is_allowed() {
     let directory = tempfile::tempdir().expect("a directory");
     let run = |arguments: &[&str], state, value: u64| {
-        let (previous, savepoint) = run_job(directory.path(), arguments, state, value).expect("the job starts");
+        let (previous, savepoint) =
+            run_job(directory.path(), arguments, state, value).expect("the job starts");
         (previous, savepoint.display().to_string())
     };
     let (_, first) = run(&[], "before", 1);
@@ -202,7 +207,8 @@ fn incompatible_state_fails_execute_async_with_the_cause() {
     let directory = tempfile::tempdir().expect("a directory");
     let (_, savepoint) = run_job(directory.path(), &[], "state", 7u64).expect("the job starts");
     let arguments = ["--from-checkpoint", &savepoint.display().to_string()];
-    let error = run_job(directory.path(), &arguments, "state", String::new()).expect_err("the state is incompatible");
+    let error =
+        run_job(directory.path(), &arguments, "state", String::new()).expect_err("the state is incompatible");
     let cause =
         "state `state` was written as `value by u64: u64`, and cannot be read as `value by u64: String`";
     assert!(error.to_string().contains(cause), "{error}");
@@ -274,7 +280,8 @@ fn enum_state_with_variant_aliases_is_restored_across_two_type_changes() {
         }
     }
     let first = snapshot_of(vec![First::Closed, First::Paid(5), First::Open]);
-    let second = restore("state", &first, Vec::<Second>::new()).expect("the state is restored").expect("has a value");
+    let second =
+        restore("state", &first, Vec::<Second>::new()).expect("the state is restored").expect("has a value");
     let third = restore("state", &snapshot_of(second), Vec::new());
     assert_eq!(third, Ok(Some(vec![Third::Closed, Third::Settled(5), Third::Open])));
 }
@@ -298,7 +305,8 @@ fn a_tagged_enum_evolves_by_name_or_by_a_migration() {
     let migrated = StateDescriptor::new("state").migrate(|First::Paid { cents }| u64::from(cents));
     assert_eq!(restore(migrated, &snapshot, 0u64), Ok(Some(5)));
     let ambiguous = StateDescriptor::new("state").migrate(|old: First| old);
-    let error = restore(ambiguous, &snapshot, First::Paid { cents: 0 }).expect_err("the migration would run twice");
+    let error =
+        restore(ambiguous, &snapshot, First::Paid { cents: 0 }).expect_err("the migration would run twice");
     assert!(error.contains("give the new type another name"), "{error}");
 }
 

@@ -156,15 +156,19 @@ fn state_and_timers_are_shared_and_move_with_their_keys() {
     harness.set_processing_time(49).expect("the clock advances");
 
     let snapshot = harness.snapshot().expect("a snapshot");
-    let mut parts: Vec<_> =
-        (0..3).map(|subtask| harness.restore(&snapshot, subtask, 3).expect("the state is restored")).collect();
+    let mut parts: Vec<_> = (0..3)
+        .map(|subtask| harness.restore(&snapshot, subtask, 3).expect("the state is restored"))
+        .collect();
 
     let mut all = Vec::new();
     for part in &mut parts {
         part.set_processing_time(50).expect("the clock advances");
         let word = ("aaaaa".to_owned(), "five".to_owned());
         if part.takes_second(&word).expect("the record has a key") {
-            assert!(part.takes_first(&(5, 0)).expect("the record has a key"), "equal keys go to the same subtask");
+            assert!(
+                part.takes_first(&(5, 0)).expect("the record has a key"),
+                "equal keys go to the same subtask"
+            );
             part.push_second(word, 2).expect("the record is processed");
             part.set_processing_time(51).expect("the clock advances");
         }

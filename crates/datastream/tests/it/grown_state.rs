@@ -97,7 +97,8 @@ fn value_list_and_map_state_of_a_changed_struct_is_restored_by_field_name() {
         let mut old = all_states_harness::<before::Account>(ttl);
         old.push(("ann", 7).into(), 0).expect("the record is processed");
         let snapshot = old.snapshot().expect("a snapshot");
-        let mut new = all_states_harness::<Account>(ttl).restore(&snapshot, 0, 1).expect("the state is restored");
+        let mut new =
+            all_states_harness::<Account>(ttl).restore(&snapshot, 0, 1).expect("the state is restored");
         new.push(("bob", 8).into(), 0).expect("the record is processed");
         let ann = Account::from(("ann", 7));
         let was = (Some(ann.clone()), vec![ann.clone()], vec![("it".to_owned(), ann)]);

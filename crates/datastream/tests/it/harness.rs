@@ -75,10 +75,12 @@ fn keys_move_with_their_state_and_timers_to_any_parallelism() {
     let first = sums(&tag);
     let mut snapshot = HarnessSnapshot::default();
     for (round, parallelism) in [1, 3, 2, 5].into_iter().enumerate() {
-        let mut subtasks: Vec<_> =
-            (0..parallelism).map(|s| first.restore(&snapshot, s, parallelism).expect("the state is restored")).collect();
+        let mut subtasks: Vec<_> = (0..parallelism)
+            .map(|s| first.restore(&snapshot, s, parallelism).expect("the state is restored"))
+            .collect();
         for n in 1..=7 {
-            let mut takers = subtasks.iter_mut().filter(|subtask| subtask.takes(&n).expect("the record has a key"));
+            let mut takers =
+                subtasks.iter_mut().filter(|subtask| subtask.takes(&n).expect("the record has a key"));
             takers.next().expect("a subtask owns the key").push(n, 0).expect("the record is processed");
             assert!(takers.next().is_none());
         }

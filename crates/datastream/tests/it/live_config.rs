@@ -120,7 +120,8 @@ impl ProcessFunction<u64> for EmitDeserializations {
 
 #[test]
 fn a_revision_is_deserialised_once_for_each_type() {
-    let mut harness = OperatorHarness::new(|numbers| numbers.process(EmitDeserializations)).expect("the harness opens");
+    let mut harness =
+        OperatorHarness::new(|numbers| numbers.process(EmitDeserializations)).expect("the harness opens");
     for revision in [1, 2] {
         harness.set_config(rules(revision)).expect("the configuration is applied");
         harness.push_all([(0, 0), (0, 0), (0, 0)]).expect("the batch is processed");
@@ -188,8 +189,8 @@ impl ProcessWindowFunction<u64, TimeWindow, u64> for WindowRevision {
 
 #[test]
 fn timers_and_windows_see_the_revision_active_when_they_fire() {
-    let mut timers =
-        OperatorHarness::new(|n: DataStream<u64>| n.key_by(|n| *n).process(TimerRevision)).expect("the harness opens");
+    let mut timers = OperatorHarness::new(|n: DataStream<u64>| n.key_by(|n| *n).process(TimerRevision))
+        .expect("the harness opens");
     let mut windows = OperatorHarness::new(|n: DataStream<u64>| {
         n.key_by(|n| *n)
             .window(TumblingEventTimeWindows::of(Duration::from_millis(10)))

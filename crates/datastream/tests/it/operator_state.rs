@@ -47,7 +47,8 @@ impl ProcessFunction<u64> for StoreInput {
 
 #[test]
 fn list_state_is_redistributed_and_union_state_is_replicated() {
-    let first = OperatorHarness::new(|numbers| numbers.process(StoreInput::default())).expect("the harness opens");
+    let first =
+        OperatorHarness::new(|numbers| numbers.process(StoreInput::default())).expect("the harness opens");
     let mut subtasks: Vec<_> = (0..2).map(|s| first.subtask(s, 2).expect("the subtask opens")).collect();
     for n in 1..=10 {
         subtasks[(n % 2) as usize].push(n, 0).expect("the record is processed");

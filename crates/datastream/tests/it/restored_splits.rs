@@ -58,7 +58,8 @@ fn job(env: &StreamExecutionEnvironment, pause: Duration) -> LateCounter {
 fn restore_at(parallelism: &str) {
     let checkpoints = tempfile::tempdir().expect("a directory");
     let env = StreamExecutionEnvironment::new();
-    env.set("execution.checkpointing.dir", &checkpoints.path().to_string_lossy()).expect("the setting is valid");
+    env.set("execution.checkpointing.dir", &checkpoints.path().to_string_lossy())
+        .expect("the setting is valid");
     env.set("parallelism.default", "4").expect("the setting is valid");
     env.enable_checkpointing(Duration::from_millis(20)).expect("the interval is valid");
     let late = job(&env, Duration::from_millis(50));

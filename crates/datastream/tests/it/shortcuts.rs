@@ -14,7 +14,8 @@ fn channel_source_replays_from_the_latest_checkpoint_after_a_failure() {
     let (numbers, received) = mpsc::channel::<u64>();
     let env = StreamExecutionEnvironment::new();
     env.enable_checkpointing(Duration::from_millis(20)).expect("the interval is valid");
-    env.set("execution.checkpointing.dir", &directory.path().display().to_string()).expect("the setting is valid");
+    env.set("execution.checkpointing.dir", &directory.path().display().to_string())
+        .expect("the setting is valid");
     env.set("restart-strategy.type", "fixed-delay").expect("the setting is valid");
     env.set("restart-strategy.fixed-delay.delay", "1 ms").expect("the setting is valid");
     env.set("restart-strategy.fixed-delay.attempts", "100").expect("the setting is valid");
@@ -66,7 +67,11 @@ fn iterator_resumes_in_a_new_run_after_stop_by_handle() {
     let last = numbers.try_iter().last().unwrap_or(0);
 
     let job = run(Some(stopped));
-    assert_eq!(numbers.recv_timeout(Duration::from_secs(60)), Ok(last + 1), "no record is lost or duplicated");
+    assert_eq!(
+        numbers.recv_timeout(Duration::from_secs(60)),
+        Ok(last + 1),
+        "no record is lost or duplicated"
+    );
     job.cancel();
     assert_eq!(job.wait().expect("the job ends"), JobStatus::Canceled);
 }
@@ -76,7 +81,8 @@ fn explicitly_restored_checkpoint_outlives_the_resumed_run() {
     let directory = tempfile::tempdir().expect("a directory");
     let run = |from: Option<std::path::PathBuf>| {
         let env = StreamExecutionEnvironment::new();
-        env.set("execution.checkpointing.dir", &directory.path().display().to_string()).expect("the setting is valid");
+        env.set("execution.checkpointing.dir", &directory.path().display().to_string())
+            .expect("the setting is valid");
         env.enable_checkpointing(Duration::from_millis(10)).expect("the interval is valid");
         from.into_iter().for_each(|path| env.restore_from(path));
         env.from_sequence(0, 100).inspect(|_| std::thread::sleep(Duration::from_millis(1))).discard();

@@ -35,7 +35,8 @@ fn release_removes_only_the_current_key() {
 #[test]
 fn a_key_group_of_another_subtask_is_rejected() {
     let mut backend = open(0, 2);
-    let error = backend.set_current_key(backend.key_groups().end, "key").expect_err("the key group is not owned");
+    let error =
+        backend.set_current_key(backend.key_groups().end, "key").expect_err("the key group is not owned");
     assert!(error.to_string().contains("is not owned by this subtask"), "{error}");
     assert_eq!(backend.num_keys(), 0);
 }

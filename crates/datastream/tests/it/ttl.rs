@@ -236,10 +236,16 @@ fn cleanup_removes_expired_keys_without_access() {
                 .state_visibility(StateVisibility::ReturnExpiredIfNotCleanedUp)
                 .cleanup_incrementally(cleanup),
         ));
-        harness.push_all((0..1_000).map(|key| ((key, "set".to_owned(), 1), 0))).expect("the batch is processed");
+        harness
+            .push_all((0..1_000).map(|key| ((key, "set".to_owned(), 1), 0)))
+            .expect("the batch is processed");
         harness.set_processing_time(100).expect("the clock advances");
-        harness.push_all((0..1_000).map(|_| ((5_000, "set".to_owned(), 1), 0))).expect("the batch is processed");
-        harness.push_all((0..1_000).map(|key| ((key, "value".to_owned(), 1), 0))).expect("the batch is processed");
+        harness
+            .push_all((0..1_000).map(|_| ((5_000, "set".to_owned(), 1), 0)))
+            .expect("the batch is processed");
+        harness
+            .push_all((0..1_000).map(|key| ((key, "value".to_owned(), 1), 0)))
+            .expect("the batch is processed");
         let seen = harness.take_records().into_iter().filter(|(text, _)| text == "Some(1)").count();
         assert_eq!(seen + 1, left);
     }

@@ -101,7 +101,8 @@ fn operator_watermark_is_restored_at_any_parallelism() {
     let first =
         OperatorHarness::new(|stream| stream.assign_timestamps_and_watermarks(strategy_for_seconds()))
             .expect("the harness opens");
-    let mut subtasks = [first.subtask(0, 2).expect("the subtask opens"), first.subtask(1, 2).expect("the subtask opens")];
+    let mut subtasks =
+        [first.subtask(0, 2).expect("the subtask opens"), first.subtask(1, 2).expect("the subtask opens")];
     subtasks[0].push(100, 0).expect("the record is processed");
     subtasks[1].push(50, 0).expect("the record is processed");
     let snapshot =

@@ -69,25 +69,32 @@ fn run(first: &Sums, late: &OutputTag<Row>, steps: &[Step], restores: bool) -> V
             }
             Step::Watermark(time) => {
                 watermark = time;
-                subtasks.iter_mut().for_each(|subtask| subtask.watermark(time).expect("the watermark advances"));
+                subtasks
+                    .iter_mut()
+                    .for_each(|subtask| subtask.watermark(time).expect("the watermark advances"));
             }
             Step::Clock(time) => {
                 now_ms = time;
-                subtasks.iter_mut().for_each(|subtask| subtask.set_processing_time(time).expect("the clock advances"));
+                subtasks
+                    .iter_mut()
+                    .for_each(|subtask| subtask.set_processing_time(time).expect("the clock advances"));
             }
             Step::Restore(parallelism) if restores => {
                 let snapshots = subtasks.iter_mut().map(|subtask| subtask.snapshot().expect("a snapshot"));
                 let snapshot = HarnessSnapshot::merge(snapshots);
                 subtasks = (0..parallelism)
                     .map(|n| {
-                        let mut subtask = first.restore(&snapshot, n, parallelism).expect("the state is restored");
+                        let mut subtask =
+                            first.restore(&snapshot, n, parallelism).expect("the state is restored");
                         subtask.set_processing_time(now_ms).expect("the clock advances");
                         assert_eq!(subtask.take_records(), []);
                         subtask
                     })
                     .collect();
                 // The first watermark after a restore may be an older one.
-                subtasks.iter_mut().for_each(|subtask| subtask.watermark(watermark - 7).expect("the watermark advances"));
+                subtasks
+                    .iter_mut()
+                    .for_each(|subtask| subtask.watermark(watermark - 7).expect("the watermark advances"));
             }
             Step::Restore(_) => {}
         }
@@ -287,7 +294,9 @@ fn run_with_skewed_watermarks(
     rescales: &[usize],
 ) -> (Vec<Sum>, Vec<Row>) {
     let restore = |snapshot: &HarnessSnapshot, parallelism: usize| -> Vec<Sums> {
-        (0..parallelism).map(|n| first.restore(snapshot, n, parallelism).expect("the state is restored")).collect()
+        (0..parallelism)
+            .map(|n| first.restore(snapshot, n, parallelism).expect("the state is restored"))
+            .collect()
     };
     let push_rows = |subtask: &mut Sums| {
         for time in 0..300 {

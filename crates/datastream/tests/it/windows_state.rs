@@ -101,8 +101,9 @@ fn undeclared_or_unsupported_window_state_is_rejected() -> Result {
     windows.push(1, 3)?;
     let error = windows.watermark(9).expect_err("the state is not declared").to_string();
     assert!(error.contains("call window_state::<u32>(\"own\") in its declare_state"), "{error}");
-    let error =
-        harness(EventTimeSessionWindows::with_gap(TEN_MS), &["own"]).expect_err("merging windows are rejected").to_string();
+    let error = harness(EventTimeSessionWindows::with_gap(TEN_MS), &["own"])
+        .expect_err("merging windows are rejected")
+        .to_string();
     assert!(error.contains("merging windows, such as sessions, do not support per-window state"), "{error}");
     Ok(())
 }

@@ -176,7 +176,8 @@ mod tests {
         let address = listener.local_addr().expect("a local address");
         let ends = [MAX_PACKET_BYTES - 1, MAX_PACKET_BYTES, MAX_PACKET_BYTES + 5, 2 * MAX_PACKET_BYTES];
         let sender = std::thread::spawn(move || {
-            let mut wire = PacketStream::new(Stream::Plain(TcpStream::connect(address).expect("the listener accepts")));
+            let mut wire =
+                PacketStream::new(Stream::Plain(TcpStream::connect(address).expect("the listener accepts")));
             for length in ends {
                 wire.command(3, &vec![7; length - 1]).expect("the command is sent");
             }

@@ -204,7 +204,8 @@ mod tests {
         assert_eq!(resolve(&with_provider(machine), &[]).unwrap(), "InstanceProfile");
         let chain = format!("org.apache.hadoop.fs.s3a.SimpleAWSCredentialsProvider, {machine}");
         assert_eq!(resolve(&with_provider(&chain), &[]).unwrap(), "InstanceProfile");
-        let other = resolve(&with_provider("com.amazonaws.auth.DefaultAWSCredentialsProviderChain"), &[]).unwrap_err();
+        let other = resolve(&with_provider("com.amazonaws.auth.DefaultAWSCredentialsProviderChain"), &[])
+            .unwrap_err();
         assert!(other.contains("not supported"), "{other}");
         let anonymous = "org.apache.hadoop.fs.s3a.AnonymousAWSCredentialsProvider";
         assert_eq!(resolve(&with_provider(anonymous), &[]).unwrap(), "Anonymous");

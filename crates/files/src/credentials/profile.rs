@@ -160,7 +160,8 @@ mod tests {
         let home = tempfile::tempdir().expect("a directory");
         let file = home.path().join("config");
         let find = |program: &str| {
-            std::fs::write(&file, format!("[default]\ncredential_process = {program}\n")).expect("the file is written");
+            std::fs::write(&file, format!("[default]\ncredential_process = {program}\n"))
+                .expect("the file is written");
             let file = file.to_str().expect("a UTF-8 path").to_owned();
             let environment = |name: &str| (name == "AWS_CONFIG_FILE").then(|| file.clone());
             let profile = Profile::of(&|_| None, &environment);

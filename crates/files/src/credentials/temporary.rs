@@ -373,7 +373,10 @@ mod tests {
         let full = |url| endpoint_for(&[("AWS_CONTAINER_CREDENTIALS_FULL_URI", url)]);
         assert_eq!(endpoint_for(&[]).expect("unset variables are not an error"), "");
         let relative = ("AWS_CONTAINER_CREDENTIALS_RELATIVE_URI", "/v2/credentials/a?b=c");
-        assert_eq!(endpoint_for(&[relative]).expect("the variables select an endpoint"), "http://127.0.0.1:1/v2/credentials/a?b=c");
+        assert_eq!(
+            endpoint_for(&[relative]).expect("the variables select an endpoint"),
+            "http://127.0.0.1:1/v2/credentials/a?b=c"
+        );
         for url in ["https://a/b", "http://localhost:1/b", "http://127.1.2.3/b", "http://[::1]/b"] {
             assert_eq!(full(url).expect("the URL is HTTPS or loopback"), url);
         }
@@ -399,7 +402,9 @@ mod tests {
         let file = token.to_str().expect("a UTF-8 path");
         let set =
             [("AWS_CONTAINER_CREDENTIALS_FULL_URI", &*url), ("AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE", file)];
-        let origin = Origin::from_container_variables(&variables(&set), "").expect("valid variables").expect("the variables select an endpoint");
+        let origin = Origin::from_container_variables(&variables(&set), "")
+            .expect("valid variables")
+            .expect("the variables select an endpoint");
         let credentials = TemporaryCredentials::new(origin, None);
 
         for _ in 0..3 {
@@ -436,7 +441,8 @@ mod tests {
             [("AWS_WEB_IDENTITY_TOKEN_FILE", file), ("AWS_ROLE_ARN", role), ("AWS_ENDPOINT_URL_STS", &url)];
         let credentials = || {
             TemporaryCredentials::new(
-                Origin::from_web_identity_variables(&variables(&set), "eu-west-1").expect("the variables select an endpoint"),
+                Origin::from_web_identity_variables(&variables(&set), "eu-west-1")
+                    .expect("the variables select an endpoint"),
                 None,
             )
         };

@@ -381,8 +381,10 @@ mod tests {
         assert_eq!(both.schema(8).expect("a schema").root, Schema::Text);
         server.join().expect("the mock registry received all expected requests");
 
-        let away =
-            registry(&format!("http://{closed}")).request_once("/", None).map(|_| ()).expect_err("the port is closed");
+        let away = registry(&format!("http://{closed}"))
+            .request_once("/", None)
+            .map(|_| ())
+            .expect_err("the port is closed");
         let away = away.to_string();
         assert!(away.starts_with(&format!("no response from the schema registry at {closed}: ")), "{away}");
     }
@@ -423,7 +425,8 @@ mod tests {
         let login = "'avro-confluent.basic-auth.user-info' must be credentials that permit this request";
         assert_eq!(failure(), format!("{begin} returned 401: Unauthorized; {login}"));
 
-        let registration_error = || registry.register("\"string\"").expect_err("the registry rejects the schema");
+        let registration_error =
+            || registry.register("\"string\"").expect_err("the registry rejects the schema");
         let begin = format!("cannot register the table's schema for `orders-value`: {begin}");
         assert_eq!(
             registration_error().to_string(),

@@ -129,11 +129,13 @@ pub(super) fn advice(options: &CsvOptions, columns: &[Field], record: &[u8], is_
     let is_better = |values: Vec<Vec<u8>>| match (values.len(), configured_values.len()) {
         (1, _) => false,
         (count, found) if count == columns.len() && found == count => {
-            count_matching_types(options, columns, &values) > count_matching_types(options, columns, &configured_values)
+            count_matching_types(options, columns, &values)
+                > count_matching_types(options, columns, &configured_values)
         }
         (count, found) => count == columns.len() || found == 1,
     };
-    let other = DELIMITERS.iter().find(|(byte, _)| *byte != options.delimiter && is_better(split_with(*byte)));
+    let other =
+        DELIMITERS.iter().find(|(byte, _)| *byte != options.delimiter && is_better(split_with(*byte)));
     match other {
         Some((_, shown)) => {
             format!(": its fields seem to be separated by '{shown}' (set 'csv.field-delimiter' = '{shown}')")

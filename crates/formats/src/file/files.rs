@@ -285,7 +285,11 @@ mod tests {
         std::fs::create_dir_all(dir.path().join("wasn")).unwrap();
         std::fs::write(dir.path().join("was?/1.csv"), "x").unwrap();
         std::fs::write(dir.path().join("wasn/1.csv"), "x").unwrap();
-        assert_eq!(names(dir.path().join("was?/*.csv")), ["was?/1.csv"], "a literal name takes precedence over the pattern");
+        assert_eq!(
+            names(dir.path().join("was?/*.csv")),
+            ["was?/1.csv"],
+            "a literal name takes precedence over the pattern"
+        );
 
         // Tests run in the crate's directory.
         assert_eq!(list(Path::new("Cargo.t?ml")).unwrap()[0].path, Path::new("Cargo.toml"));

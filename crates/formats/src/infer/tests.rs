@@ -296,7 +296,11 @@ fn user_options_override_inference() {
     };
 
     let unclear = "a,n\n01/02/2025,1\n";
-    assert_eq!(inferred_with(unclear, &[]), ("a STRING, n BIGINT".into(), 1), "an ambiguous date causes one warning");
+    assert_eq!(
+        inferred_with(unclear, &[]),
+        ("a STRING, n BIGINT".into(), 1),
+        "an ambiguous date causes one warning"
+    );
     assert_eq!(inferred_with(unclear, &[("csv.date-order", "DMY")]), ("a DATE, n BIGINT".into(), 0));
     assert_eq!(
         inferred_with("a b\n1 2\n", &[("csv.field-delimiter", " ")]),

@@ -180,16 +180,24 @@ impl Reader<'_> {
                 member_occurrences.start += self.occurrences[member_occurrences.clone()]
                     .partition_point(|occurrences| Some(occurrences.order) < last);
             }
-            self.read_column(slot, member_occurrences, column).map_err(|why| format!("field `{}`: {why}", member.name))?;
+            self.read_column(slot, member_occurrences, column)
+                .map_err(|why| format!("field `{}`: {why}", member.name))?;
         }
         self.occurrences.truncate(fields.start);
         Ok(())
     }
 
-    fn read_column(&mut self, slot: &Slot, occurrence_range: Range<usize>, column: &mut Column) -> Result<(), String> {
+    fn read_column(
+        &mut self,
+        slot: &Slot,
+        occurrence_range: Range<usize>,
+        column: &mut Column,
+    ) -> Result<(), String> {
         let reads_default = self.reads_defaults || slot.is_never_null;
         let has_items = match (&slot.shape, &mut *column) {
-            (Shape::One(item), column) => return self.read_item(item, occurrence_range, reads_default, column),
+            (Shape::One(item), column) => {
+                return self.read_item(item, occurrence_range, reads_default, column);
+            }
             (Shape::List { item, .. }, Column::List { item: items, .. }) => {
                 let first = items.len();
                 occurrence_range.into_iter().try_for_each(|at| self.read_items(item, at, items))?;
@@ -233,7 +241,9 @@ impl Reader<'_> {
                 None if reads_default => scalar.push(scalar.default.0, &scalar.default.1, column)?,
                 None => column.push_null(),
             },
-            (Item::Message(plan), Column::Row { fields, .. }) if reads_default || !occurrence_range.is_empty() => {
+            (Item::Message(plan), Column::Row { fields, .. })
+                if reads_default || !occurrence_range.is_empty() =>
+            {
                 self.read_message(plan, occurrence_range, fields)?;
                 column.close_row();
             }

@@ -59,8 +59,8 @@ impl ProtobufEncoder {
         };
 
         let mut members = plan.members.iter().enumerate();
-        if let Some((_, member)) =
-            members.find(|(at, member)| member.is_required && !members_with_value(0).any(|member| member == *at))
+        if let Some((_, member)) = members
+            .find(|(at, member)| member.is_required && !members_with_value(0).any(|member| member == *at))
         {
             return Err(format!("the required field `{}` has no value", member.name));
         }
@@ -70,7 +70,8 @@ impl ProtobufEncoder {
             let member = &plan.members[plan.columns[at].member];
             // Within a `oneof`, the last non-NULL column wins.
             if member.oneof_index.is_none()
-                || !members_with_value(at + 1).any(|later| plan.members[later].oneof_index == member.oneof_index)
+                || !members_with_value(at + 1)
+                    .any(|later| plan.members[later].oneof_index == member.oneof_index)
             {
                 self.write_field(slot, member.number, &columns[at].cells, row, out)
                     .map_err(|why| format!("field `{}`: {why}", member.name))?;

@@ -80,9 +80,10 @@ fn is_class(message: &MessageDescriptor, class: &str) -> bool {
         "" => Some(name.to_owned()),
         _ => Some(name.strip_prefix(package)?.strip_prefix('.')?.to_owned()),
     };
-    let (Some(class), Some(name)) =
-        (strip_package(&class.replace('$', "."), package), strip_package(message.full_name(), file.package_name()))
-    else {
+    let (Some(class), Some(name)) = (
+        strip_package(&class.replace('$', "."), package),
+        strip_package(message.full_name(), file.package_name()),
+    ) else {
         return false;
     };
     let is_outer = |outer: &str| !file.messages().any(|message| message.name() == outer);

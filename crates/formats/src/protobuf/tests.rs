@@ -70,7 +70,8 @@ fn repeated_occurrences_of_a_field_are_merged() {
 fn proto3_defaults_apply_to_nested_proto2_messages() {
     let schema = r#"syntax = "proto3"; import "google/protobuf/descriptor.proto";
         message Outer { google.protobuf.DescriptorProto.ReservedRange range = 1; }"#;
-    let options = options(&[("schema", schema), ("message-class-name", "Outer")]).expect("the schema is valid");
+    let options =
+        options(&[("schema", schema), ("message-class-name", "Outer")]).expect("the schema is valid");
     let range = TypeKind::Row(vec![Field::new("start", TypeKind::Int.into())]);
     let columns = [Field::new("range", range.into())];
     let mut decoder = ProtobufDecoder::new(&options, &columns, &[0]);

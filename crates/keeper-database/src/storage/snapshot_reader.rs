@@ -318,7 +318,9 @@ impl<R: Read> ChecksumReader<R> {
         let mut end = Vec::new();
         self.buffer(&mut end)?;
         if stored_checksum != sum || end != b"/" {
-            return corruption_error(format!("its contents have the checksum {sum:x}, expected {stored_checksum:x}"));
+            return corruption_error(format!(
+                "its contents have the checksum {sum:x}, expected {stored_checksum:x}"
+            ));
         }
         Ok(())
     }

@@ -46,7 +46,9 @@ pub(crate) fn all_members(world: &World) -> Result<usize, Stop> {
         let member_znodes = loop {
             match read_znodes(member) {
                 // An earlier partition may still cause a new election.
-                Err(Stop::ConnectionLost) if Instant::now() < until => thread::sleep(Duration::from_millis(500)),
+                Err(Stop::ConnectionLost) if Instant::now() < until => {
+                    thread::sleep(Duration::from_millis(500))
+                }
                 Err(Stop::ConnectionLost) => return violation(format!("{member} does not serve")),
                 member_znodes => break member_znodes?,
             }

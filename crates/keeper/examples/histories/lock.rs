@@ -100,9 +100,10 @@ fn increment_guarded(visitor: &mut Visitor, own: &str) -> Result<(), Stop> {
             visitor.world.counts.lock_holders.fetch_add(1, Relaxed);
             Ok(())
         }
-        Some(ResponseBody::Stat(stat)) => {
-            violation(format!("{GUARDED_PATH} is {data} at version {}: two had the lock at once", stat.version))
-        }
+        Some(ResponseBody::Stat(stat)) => violation(format!(
+            "{GUARDED_PATH} is {data} at version {}: two had the lock at once",
+            stat.version
+        )),
         _ => violation(format!("{own} holds the lock, and may not write: {reply:?}")),
     }
 }
@@ -112,7 +113,9 @@ pub(crate) fn verify(visitor: &mut Visitor) -> Result<String, Stop> {
     let (reply, _) = visitor.read_newest(&Request::GetData { path: GUARDED_PATH.into(), watch: false })?;
     let (number, version) = number(&reply.answer)?;
     if number != version {
-        return violation(format!("{GUARDED_PATH} is {number} at version {version}: two had the lock at once"));
+        return violation(format!(
+            "{GUARDED_PATH} is {number} at version {version}: two had the lock at once"
+        ));
     }
     let holders = visitor.world.counts.lock_holders.load(Relaxed);
     Ok(format!("a lock held {holders} times"))

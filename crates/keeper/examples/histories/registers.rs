@@ -162,7 +162,8 @@ impl Records {
                 }
                 Err(CheckFailure::NotLinearizable { ordered, at }) => {
                     let nearby_operations = &history[at.saturating_sub(20)..history.len().min(at + 10)];
-                    let nearby_operations: Vec<String> = nearby_operations.iter().map(|one| format!("  {one:?}\n")).collect();
+                    let nearby_operations: Vec<String> =
+                        nearby_operations.iter().map(|one| format!("  {one:?}\n")).collect();
                     return violation(format!(
                         "the history of {BASE}/{number} is not linearizable: {ordered} of {} operations in order; then there is no \
                          place for {:?}\n{}",

@@ -95,6 +95,7 @@ impl PeerTls {
 
 fn load_configs(quorum: &QuorumTls) -> Result<TlsConfigPair, Error> {
     let host = if quorum.verify_servers { quorum.settings.host } else { HostCheck::Never };
-    let client = streamkeeper_tls::client(QUORUM_SETTING_NAMES, &Settings { host, ..quorum.settings.clone() })?;
+    let client =
+        streamkeeper_tls::client(QUORUM_SETTING_NAMES, &Settings { host, ..quorum.settings.clone() })?;
     Ok((client, streamkeeper_tls::server(QUORUM_SETTING_NAMES, &quorum.settings)?))
 }

@@ -133,7 +133,10 @@ fn half_open_connections_use_little_memory_and_do_not_block_other_clients() {
 
     client.set_data("/a", Some(b"y"), -1).unwrap();
     let bytes_per_connection = server.memory_bytes().saturating_sub(before) / 50;
-    assert!(bytes_per_connection < 600_000, "{bytes_per_connection} bytes are buffered for a partial packet of 200 kB");
+    assert!(
+        bytes_per_connection < 600_000,
+        "{bytes_per_connection} bytes are buffered for a partial packet of 200 kB"
+    );
 
     clients.iter().for_each(Wire::shut_down);
     assert_eq!(client.get_data("/a", false).unwrap().0.as_deref(), Some(&b"y"[..]));

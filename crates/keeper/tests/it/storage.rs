@@ -392,7 +392,10 @@ fn acknowledged_transactions_survive_a_power_loss() {
             let what = format!("stopped at operation {stop_at}, seed {seed}");
             let store = Store::open(&left).unwrap_or_else(|error| panic!("{what}: {error}"));
             let found = store.tree.last_zxid();
-            assert!(found >= acknowledged, "{what}: {acknowledged} were acknowledged, {found} were recovered");
+            assert!(
+                found >= acknowledged,
+                "{what}: {acknowledged} were acknowledged, {found} were recovered"
+            );
             assert!((contents(&store.tree), store.sessions.clone()) == references[found as usize], "{what}");
             torn += usize::from(found > acknowledged);
             if seed % 4 == 0 {

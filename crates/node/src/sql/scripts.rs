@@ -343,14 +343,15 @@ mod tests {
             "{shown}"
         );
 
-        let again =
-            plan(&format!("{script};\n{shown}")).expect("script should plan although tables of the same names exist");
+        let again = plan(&format!("{script};\n{shown}"))
+            .expect("script should plan although tables of the same names exist");
         assert_eq!(again.steps.len(), 2);
     }
 
     #[test]
     fn errors_include_their_source_location() {
-        let error = plan("SHOW TABLES;\nSELECT x FROM nowhere").expect_err("unknown table should be rejected");
+        let error =
+            plan("SHOW TABLES;\nSELECT x FROM nowhere").expect_err("unknown table should be rejected");
         assert_eq!(error.place.map(|[line, column, ..]| (line, column)), Some((2, 15)), "{error}");
         for script in
             ["SET 's3.secret-key' = 'x'", "RESET", "COMPILE PLAN 'f' FOR INSERT INTO a SELECT 1", " -- "]

@@ -401,8 +401,9 @@ mod tests {
             "(DELIMITER '|', NULL 'nil')",
             r"(FORMAT csv, QUOTE '''', ESCAPE '\')",
         ] {
-            let encoder =
-                command(&format!("t TO STDOUT {options}")).encoder(&columns).expect("options should be valid");
+            let encoder = command(&format!("t TO STDOUT {options}"))
+                .encoder(&columns)
+                .expect("options should be valid");
             let mut data = encoder.header_line(&columns).unwrap_or_default();
             for (at, row) in rows.iter().enumerate() {
                 let mut fields = Vec::new();

@@ -247,7 +247,8 @@ fn write_float<F: Into<f64> + Copy + std::fmt::Display + std::fmt::LowerExp>(
     let wide: f64 = number.into();
     if wide.is_infinite() {
         out.extend(if wide < 0.0 { "-Infinity" } else { "Infinity" }.as_bytes());
-    } else if wide.is_nan() || wide == 0.0 || (f64::from(1e-4f32)..scientific_threshold).contains(&wide.abs()) {
+    } else if wide.is_nan() || wide == 0.0 || (f64::from(1e-4f32)..scientific_threshold).contains(&wide.abs())
+    {
         put!(out, "{number}");
     } else {
         put!(out, "{number:e}");

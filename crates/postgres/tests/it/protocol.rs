@@ -123,7 +123,11 @@ fn statement_is_aborted_by_a_cancel_request_or_a_timeout() {
         }
         assert_eq!(waiting.join().unwrap(), ["max", "ERROR 57014"]);
     });
-    assert_eq!(client.query("SELECT count(*) FROM things"), ["count", "5"], "the cancelled query should release its permit");
+    assert_eq!(
+        client.query("SELECT count(*) FROM things"),
+        ["count", "5"],
+        "the cancelled query should release its permit"
+    );
 }
 
 #[test]

@@ -24,7 +24,7 @@ use streamkeeper_types::schema::{DataType, MAX_LENGTH, TypeKind, time_unit};
 use streamkeeper_types::text::number::{write_decimal_plain, write_i64};
 
 use super::cast_text::{double_text, parse_date, parse_decimal, parse_time, parse_timestamp, value_text};
-use super::columns::{primitives, build_string_column};
+use super::columns::{build_string_column, primitives};
 use super::decimal::{fits, pow10, rescale, rescale_narrow};
 use super::functions::bitmap;
 use super::temporal::{DAY_MS, millis, out_of_range, timestamp_at};

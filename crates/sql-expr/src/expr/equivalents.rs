@@ -86,7 +86,9 @@ pub(super) fn advice(name: &str) -> String {
         return format!("; in Flink SQL, use {replacement}{comma}{remark}");
     }
     let suggestion = nearest(name, built_in_names(), (name.chars().count() / 3).min(2));
-    suggestion.filter(|suggestion| *suggestion != name).map_or_else(String::new, |suggestion| format!("; did you mean {suggestion}?"))
+    suggestion
+        .filter(|suggestion| *suggestion != name)
+        .map_or_else(String::new, |suggestion| format!("; did you mean {suggestion}?"))
 }
 
 fn equivalent(name: &str) -> Option<(&'static str, &'static str)> {

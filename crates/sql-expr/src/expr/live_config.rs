@@ -187,7 +187,8 @@ mod tests {
         let document = ConfigDocument { revision: 1, data: json!({"limits": {"maximum": 5}, "none": null}) };
         let config = ConfigSnapshot::from_iter([("rules".to_owned(), document)]);
         let warnings = |name, key| {
-            let read = call("CONFIG", vec![literal_string(name), literal_string(key)]).expect("valid arguments");
+            let read =
+                call("CONFIG", vec![literal_string(name), literal_string(key)]).expect("valid arguments");
             missing(&read, &config).into_iter().collect::<String>()
         };
         assert_eq!(warnings("shared/rules", "limits.maximum") + &warnings("rules", "none"), "");
@@ -198,8 +199,8 @@ mod tests {
 
     #[test]
     fn config_calls_are_replaced_by_their_values() {
-        let threshold =
-            call("CONFIG", vec![literal_string("rules"), literal_string("threshold")]).expect("valid arguments");
+        let threshold = call("CONFIG", vec![literal_string("rules"), literal_string("threshold")])
+            .expect("valid arguments");
         let revision = call("CONFIG_REVISION", vec![literal_string("rules")]).expect("valid arguments");
         assert!(!threshold.is_constant() && !revision.is_constant());
         assert_eq!(documents(&threshold), BTreeSet::from(["rules".to_owned()]));

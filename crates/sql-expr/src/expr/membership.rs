@@ -294,8 +294,10 @@ mod tests {
             };
             let mut values: Vec<ScalarExpr> = texts.iter().map(value).collect();
             values.push(literal_null(kind.clone().into()));
-            let arrays: Vec<&dyn Array> =
-                values.iter().map(|value| literal_value(value).expect("the value is a literal").as_ref()).collect();
+            let arrays: Vec<&dyn Array> = values
+                .iter()
+                .map(|value| literal_value(value).expect("the value is a literal").as_ref())
+                .collect();
             let column = arrow::compute::concat(&arrays).expect("all arrays have the same type");
             let x = ScalarExpr::Column { index: 0, name: "x".into(), data_type: kind.clone().into() };
             let mut list: Vec<ScalarExpr> = values[..texts.len()].iter().step_by(2).cloned().collect();

@@ -94,7 +94,9 @@ pub(super) fn accumulator(call: &AggregateCall, retract: bool) -> OperatorResult
         F::BitmapXorCardinality => {
             Ok(Box::new(bitmap::BitmapAccumulator::new(bitmap::BitmapOperation::Xor, true)))
         }
-        F::SingleValue => ordered_accumulator(args, ordered::OrderedResult::SingleValue { can_retract: retract }),
+        F::SingleValue => {
+            ordered_accumulator(args, ordered::OrderedResult::SingleValue { can_retract: retract })
+        }
         F::RowNumber | F::Rank | F::DenseRank => ranking_accumulator(args),
         F::Lag => Ok(Box::new(lag::LagAccumulator::new(args.argument()?)?)),
         F::Lead | F::Ntile | F::PercentRank | F::CumeDist => reject_whole_partition_function(args),

@@ -192,7 +192,8 @@ impl OrderedAccumulator {
     ) -> OperatorResult<()> {
         self.record_separator(args);
         let values = self.codec.encode(&args[0])?;
-        let counts_nulls = matches!(self.result_kind, OrderedResult::SingleValue { .. } | OrderedResult::ArrayAgg);
+        let counts_nulls =
+            matches!(self.result_kind, OrderedResult::SingleValue { .. } | OrderedResult::ArrayAgg);
 
         for (row, group) in groups.iter().enumerate() {
             self.prefetch(groups, row);

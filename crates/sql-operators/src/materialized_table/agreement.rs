@@ -119,7 +119,11 @@ mod tests {
         let b = table("b", &[(6, &[("t", None)]), (5, &[("t", Some(8))]), (4, &[("t", Some(7))])]);
         let unrelated = table("u", &[(2, &[("x", None)]), (1, &[("x", Some(1))])]);
         assert_eq!(chosen(&[base.clone(), b.clone()]), Some(vec![8, 5]));
-        assert_eq!(chosen(&[a.clone(), b.clone()]), Some(vec![2, 4]), "tables must agree on a shared input that is not read");
+        assert_eq!(
+            chosen(&[a.clone(), b.clone()]),
+            Some(vec![2, 4]),
+            "tables must agree on a shared input that is not read"
+        );
         assert_eq!(chosen(&[base.clone(), unrelated, a, b]), Some(vec![7, 2, 2, 4]));
         let diamond = table("d", &[(1, &[("t", Some(5)), ("t", Some(6))])]);
         assert_eq!(chosen(&[base.clone(), diamond]), Some(vec![9, 1]));

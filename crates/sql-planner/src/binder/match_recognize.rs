@@ -130,7 +130,9 @@ impl Binder<'_> {
         }
 
         let (mut input, positions) = input.with_columns(&exprs);
-        let at = |expr: &ScalarExpr| exprs.iter().position(|e| is_same_expr(e, expr)).map_or(0, |at| positions[at]);
+        let at = |expr: &ScalarExpr| {
+            exprs.iter().position(|e| is_same_expr(e, expr)).map_or(0, |at| positions[at])
+        };
 
         let expression = |(expr, accesses): &(ScalarExpr, Vec<VariableAccess>)| Expression {
             expr: expr.clone(),
@@ -195,7 +197,9 @@ fn inline_current_row(
     accesses: Vec<VariableAccess>,
 ) -> (ScalarExpr, Vec<VariableAccess>) {
     let current = |(variable, access): &VariableAccess| match access {
-        MatchAccess::Last(expr, 0) if variable.is_none_or(|variable| variable == defined_variable) => Some(expr.clone()),
+        MatchAccess::Last(expr, 0) if variable.is_none_or(|variable| variable == defined_variable) => {
+            Some(expr.clone())
+        }
         _ => None,
     };
     match accesses.iter().map(current).collect::<Option<Vec<_>>>() {

@@ -62,7 +62,9 @@ fn reads_only_outer_columns(expr: &Expr, scope: &Scope, inner: &[String]) -> boo
     let mut reads_any = false;
     let other = walk::expressions(expr, |part| match part {
         Expr::Identifier(_) => ControlFlow::Break(()),
-        Expr::CompoundIdentifier(parts) if parts.len() > 1 && subquery_relations.contains(&parts[0].value) => {
+        Expr::CompoundIdentifier(parts)
+            if parts.len() > 1 && subquery_relations.contains(&parts[0].value) =>
+        {
             ControlFlow::Continue(())
         }
         Expr::CompoundIdentifier(parts) => {

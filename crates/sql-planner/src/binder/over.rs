@@ -337,7 +337,8 @@ fn with_over(plan: Plan, mut scope: Scope, calls: Vec<(usize, OverCall)>, is_ran
     exprs.extend(calls.iter().flat_map(|(_, call)| call.aggregate.reads().cloned()));
 
     let (input, positions) = plan.with_columns(&exprs);
-    let at = |expr: &ScalarExpr| exprs.iter().position(|e| is_same_expr(e, expr)).map_or(0, |at| positions[at]);
+    let at =
+        |expr: &ScalarExpr| exprs.iter().position(|e| is_same_expr(e, expr)).map_or(0, |at| positions[at]);
 
     let partition = positions[..window.partition.len()].to_vec();
     let order = window.order.iter().map(|(expr, Direction { descending, nulls_first })| SortKey {

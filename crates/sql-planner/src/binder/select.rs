@@ -469,7 +469,8 @@ fn unbound_exprs(items: &mut [SelectListItem]) -> impl Iterator<Item = &mut Expr
 
 fn is_field_of_key(expr: &ScalarExpr, keys: &[ScalarExpr]) -> bool {
     let ScalarExpr::Call { function: "FIELD", args, .. } = expr else { return false };
-    args.first().is_some_and(|row| keys.iter().any(|key| is_same_expr(key, row)) || is_field_of_key(row, keys))
+    args.first()
+        .is_some_and(|row| keys.iter().any(|key| is_same_expr(key, row)) || is_field_of_key(row, keys))
 }
 
 /// Rewrites the compound name `r.f` to an explicit field access, so that `r` can be substituted on its own.

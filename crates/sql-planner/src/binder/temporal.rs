@@ -144,8 +144,7 @@ impl Binder<'_> {
 /// as in `BIGINT = INT`.
 fn narrowed_keys(right: &Plan, condition: &[ScalarExpr], left_column_count: usize) -> Vec<ScalarExpr> {
     let is_compared = |column: usize| {
-        let is_column =
-            |arg: &ScalarExpr| matches!(arg, ScalarExpr::Column { index, .. } if *index == left_column_count + column);
+        let is_column = |arg: &ScalarExpr| matches!(arg, ScalarExpr::Column { index, .. } if *index == left_column_count + column);
         let equalities = condition.iter().filter(|c| matches!(c, ScalarExpr::Call { function: "=", .. }));
         equalities.flat_map(ScalarExpr::children).any(is_column)
     };
@@ -163,8 +162,7 @@ fn is_lookup_equality(condition: &ScalarExpr, left_column_count: usize) -> bool 
     match condition {
         ScalarExpr::Call { function: "=", args, .. } => match args.as_slice() {
             [a, b] => {
-                let is_right_column =
-                    |e: &ScalarExpr| matches!(e, ScalarExpr::Column { index, .. } if *index >= left_column_count);
+                let is_right_column = |e: &ScalarExpr| matches!(e, ScalarExpr::Column { index, .. } if *index >= left_column_count);
                 let reads_only_left = |e: &ScalarExpr| e.columns().iter().all(|i| *i < left_column_count);
                 (is_right_column(a) && reads_only_left(b)) || (is_right_column(b) && reads_only_left(a))
             }

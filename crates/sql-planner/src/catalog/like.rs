@@ -51,7 +51,8 @@ pub(super) fn merge(
     }
 
     let declares_partition_keys = !create.partitioned_by.is_empty();
-    table.partition_keys = if declares_partition_keys { create.partitioned_by.clone() } else { base.partition_keys.clone() };
+    table.partition_keys =
+        if declares_partition_keys { create.partitioned_by.clone() } else { base.partition_keys.clone() };
     let has_conflict = base.distribution.is_some() && create.distributed_by.is_some();
     if has_conflict && strategies.of(LikeFeature::Distribution) == LikeStrategy::Including {
         return Err(conflict_error("a distribution", "DISTRIBUTION", span));

@@ -119,7 +119,8 @@ impl<'p> Selection<'p> {
     /// Whether this selection contains all rows of `other`.
     fn covers(&self, other: &Self) -> bool {
         let is_implied = |condition: &ScalarExpr| {
-            condition.is_deterministic() && other.conditions.iter().any(|known| is_same_expr(known, condition))
+            condition.is_deterministic()
+                && other.conditions.iter().any(|known| is_same_expr(known, condition))
         };
         self.conditions.iter().all(is_implied) && digest(self.source) == digest(other.source)
     }

@@ -18,10 +18,10 @@ const STRICT_FUNCTIONS: &[&str] = &[
 pub(super) fn simplest_kind(kind: JoinKind, filters: &[ScalarExpr], left_column_count: usize) -> JoinKind {
     let is_discarded =
         |is_null: &dyn Fn(usize) -> bool| filters.iter().any(|filter| rejects_nulls(filter, is_null));
-    let pads_left =
-        matches!(kind, JoinKind::Right | JoinKind::Full) && !is_discarded(&|column| column < left_column_count);
-    let pads_right =
-        matches!(kind, JoinKind::Left | JoinKind::Full) && !is_discarded(&|column| column >= left_column_count);
+    let pads_left = matches!(kind, JoinKind::Right | JoinKind::Full)
+        && !is_discarded(&|column| column < left_column_count);
+    let pads_right = matches!(kind, JoinKind::Left | JoinKind::Full)
+        && !is_discarded(&|column| column >= left_column_count);
     match (kind, pads_left, pads_right) {
         (JoinKind::Semi | JoinKind::Anti, ..) => kind,
         (_, true, true) => JoinKind::Full,

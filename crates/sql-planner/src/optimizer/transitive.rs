@@ -162,8 +162,11 @@ fn substituted(predicate: &ScalarExpr, value: &ScalarExpr) -> ScalarExpr {
 fn predicates_of_inputs([left, right]: [&PlanRef; 2]) -> Vec<ScalarExpr> {
     let left_column_count = left.schema.len();
     let mut predicates = cached_predicates(left);
-    predicates
-        .extend(cached_predicates(right).iter().map(|predicate| predicate.remap_columns(&|at| at + left_column_count)));
+    predicates.extend(
+        cached_predicates(right)
+            .iter()
+            .map(|predicate| predicate.remap_columns(&|at| at + left_column_count)),
+    );
     predicates
 }
 

@@ -93,7 +93,10 @@ fn classify_equi_join(
 
 /// Splits a condition into pairs of equated left and right columns, and the other conjuncts. Right positions
 /// are relative to the right input.
-pub fn equalities(condition: &[ScalarExpr], left_column_count: usize) -> (Vec<(usize, usize)>, Vec<ScalarExpr>) {
+pub fn equalities(
+    condition: &[ScalarExpr],
+    left_column_count: usize,
+) -> (Vec<(usize, usize)>, Vec<ScalarExpr>) {
     let mut equal = Vec::new();
     let mut others = Vec::new();
     for conjunct in condition {
@@ -164,7 +167,8 @@ fn as_interval_join(
     left_column_count: usize,
     conditions: &[ScalarExpr],
 ) -> Option<(JoinStrategy, Vec<ScalarExpr>)> {
-    let column = |i: usize| if i < left_column_count { &left.schema[i] } else { &right.schema[i - left_column_count] };
+    let column =
+        |i: usize| if i < left_column_count { &left.schema[i] } else { &right.schema[i - left_column_count] };
     let are_times = |a: usize, b: usize| {
         (column(a).rowtime && column(b).rowtime) || (column(a).proctime && column(b).proctime)
     };

@@ -72,7 +72,10 @@ pub fn lookup_keys(conditions: Vec<ScalarExpr>, left_column_count: usize) -> Opt
 /// Moves the cast in `left = CAST(column AS wider integer)` to the left operand. Returns the right column's
 /// position and the condition `CAST(left AS column type) = column`. The new condition is weaker, because the
 /// cast wraps on overflow.
-pub(crate) fn narrowed_equality(condition: &ScalarExpr, left_column_count: usize) -> Option<(usize, ScalarExpr)> {
+pub(crate) fn narrowed_equality(
+    condition: &ScalarExpr,
+    left_column_count: usize,
+) -> Option<(usize, ScalarExpr)> {
     let ScalarExpr::Call { function: "=", .. } = condition else { return None };
     let sides = move_cast_to_left_key(&key_pair(condition, left_column_count)?.sides)?;
     let column = *sides[1].columns().first()? - left_column_count;
@@ -152,7 +155,8 @@ fn extract_keys(
         conditions.remove(*at);
     }
 
-    let split = |(_, KeyPair { sides: [left, right], .. })| (left, right.remap_columns(&|at| at - left_column_count));
+    let split =
+        |(_, KeyPair { sides: [left, right], .. })| (left, right.remap_columns(&|at| at - left_column_count));
     let (left, right): (Vec<_>, Vec<_>) = found.into_iter().map(split).unzip();
     (!left.is_empty()).then_some(JoinKeys { keys: [left, right], residual: conditions })
 }

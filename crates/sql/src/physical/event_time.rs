@@ -106,7 +106,10 @@ impl EventTimeUse {
         match self {
             Self::Late { rows: LateRows::Deletions | LateRows::UpToWatermark, .. } => Some(0),
             Self::Late { rows: LateRows::Unknown | LateRows::UpToNextMillisecond, .. } => Some(1),
-            Self::Late { rows: LateRows::Any, .. } | Self::None | Self::JoinEviction | Self::CurrentWatermark => None,
+            Self::Late { rows: LateRows::Any, .. }
+            | Self::None
+            | Self::JoinEviction
+            | Self::CurrentWatermark => None,
         }
     }
 
@@ -121,7 +124,10 @@ impl EventTimeUse {
         };
         // TIMESTAMP_LTZ windows are aligned to the local time of the session's time zone.
         let offset_ms = if ltz { greatest_common_divisor(offset_ms, QUARTER_HOUR_MS) } else { offset_ms };
-        Self::Late { step_ms: greatest_common_divisor(step_ms, offset_ms).max(1), rows: LateRows::UpToWatermark }
+        Self::Late {
+            step_ms: greatest_common_divisor(step_ms, offset_ms).max(1),
+            rows: LateRows::UpToWatermark,
+        }
     }
 }
 
@@ -220,7 +226,8 @@ fn visit<'p>(
         }
         Node::WindowAggregate { window, .. } => {
             let closing = EventTimeUse::of_windows(window.kind, window.ltz);
-            let expiring = |step_ms| closing.and(EventTimeUse::Late { step_ms, rows: LateRows::UpToWatermark });
+            let expiring =
+                |step_ms| closing.and(EventTimeUse::Late { step_ms, rows: LateRows::UpToWatermark });
             window.firing.map_or(closing, |firing| expiring(firing.lateness_ms))
         }
         Node::WindowRank { input, start, .. } => of_column(input, *start),
@@ -288,9 +295,15 @@ mod tests {
         assert_eq!(EventTimeUse::of_windows(tumble(10_000, 0), true), late(10_000));
         let hop = WindowKind::Hop { slide_ms: 2_000, size_ms: 10_000, offset_ms: 0 };
         assert_eq!(hour.and(EventTimeUse::of_windows(hop, false)), late(2_000));
-        assert_eq!(hour.and(EventTimeUse::None).and(EventTimeUse::CurrentWatermark), EventTimeUse::CurrentWatermark);
+        assert_eq!(
+            hour.and(EventTimeUse::None).and(EventTimeUse::CurrentWatermark),
+            EventTimeUse::CurrentWatermark
+        );
         let now = 20_000 * 86_400_000;
-        assert_eq!((hour.next_significant_watermark(now), hour.next_significant_watermark(now - 1)), (now + 3_599_999, now + 3_599_999));
+        assert_eq!(
+            (hour.next_significant_watermark(now), hour.next_significant_watermark(now - 1)),
+            (now + 3_599_999, now + 3_599_999)
+        );
         assert_eq!(hour.next_significant_watermark(now - 2), now - 1);
         assert_eq!(hour.next_significant_watermark(Timestamp::MIN), Timestamp::MIN + 1);
     }

@@ -305,7 +305,10 @@ mod tests {
         let any = EventTimeUse::Late { step_ms: 60, rows: LateRows::Any };
         assert_eq!(run(any, &[0, 30, 69, 90, 91, 140], 100).0, [(1, -10), (2, 20), (3, 59)]);
         assert_eq!(run(EventTimeUse::None, &[0, 30, 0, 60, 0], 100).0, []);
-        assert_eq!(run(EventTimeUse::CurrentWatermark, &[0, 30, 32, 33, 90], 100).0, [(1, -10), (2, 20), (4, 23)]);
+        assert_eq!(
+            run(EventTimeUse::CurrentWatermark, &[0, 30, 32, 33, 90], 100).0,
+            [(1, -10), (2, 20), (4, 23)]
+        );
     }
 
     /// The watermarks that a join receives, each with the number of rows before it.

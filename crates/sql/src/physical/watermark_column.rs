@@ -57,7 +57,9 @@ impl WatermarkColumns {
         match self.remaining_uses.get(&table_text(table)) {
             // If watermarks were emitted only every few thousand rows, they would lag behind the column. The
             // column would then have different values after a restore.
-            Some(EventTimeUse::JoinEviction) => EventTimeUse::Late { step_ms: 1, rows: LateRows::UpToWatermark },
+            Some(EventTimeUse::JoinEviction) => {
+                EventTimeUse::Late { step_ms: 1, rows: LateRows::UpToWatermark }
+            }
             Some(remaining) => *remaining,
             None => EventTimeUse::CurrentWatermark,
         }

@@ -411,7 +411,8 @@ mod tests {
         assert_eq!(execute(&mut session, "DESCRIBE v"), Ok(()));
         assert_eq!(session.definitions(), definitions, "parsing must not change the definitions");
 
-        let error = execute(&mut session, "SELECT * FROM garbage").expect_err("the stored definition is invalid");
+        let error =
+            execute(&mut session, "SELECT * FROM garbage").expect_err("the stored definition is invalid");
         assert!(error.contains("garbage") && error.contains("cannot be used"), "{error}");
         assert!(execute(&mut session, "SELECT * FROM itself").is_err());
         assert!(execute(&mut session, "CREATE TABLE v (a INT) WITH ('connector' = 'print')").is_err());
@@ -421,7 +422,10 @@ mod tests {
         let now = session.definitions();
         assert!(now[&name("s")].statement.contains("`s`") && !now.contains_key(&name("garbage")), "{now:?}");
         assert_eq!(now[&name("v")], definitions[&name("v")]);
-        assert!(session.examine(&name("v"), true).is_ok(), "the view was parsed before its table was renamed");
+        assert!(
+            session.examine(&name("v"), true).is_ok(),
+            "the view was parsed before its table was renamed"
+        );
     }
 
     #[test]

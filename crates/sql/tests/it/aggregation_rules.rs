@@ -168,7 +168,9 @@ fn operator_names(settings: &str, insert: &str) -> String {
     );
 
     let insert = parse_script(insert).unwrap().remove(0);
-    let Ok(StatementResult::Job(job)) = scripts.session.execute(&insert.node) else { panic!("expected a job") };
+    let Ok(StatementResult::Job(job)) = scripts.session.execute(&insert.node) else {
+        panic!("expected a job")
+    };
     job.graph.vertices.iter().map(|vertex| vertex.name.as_str()).collect::<Vec<_>>().join("; ")
 }
 

@@ -62,7 +62,10 @@ fn start(mut session: Session, rows: usize, query: &str) -> (JobHandle, Arc<Cons
             let mut settings = session.config().job();
             settings.restart = RestartStrategy::None;
             settings.cancellation = CancellationConfig::default().at_most(Duration::from_secs(60));
-            return (launch(job.graph, "query", &settings, None, Arc::default()).expect("the job starts"), consumer);
+            return (
+                launch(job.graph, "query", &settings, None, Arc::default()).expect("the job starts"),
+                consumer,
+            );
         }
     }
     panic!("{query} did not produce a job")

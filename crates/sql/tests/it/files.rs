@@ -197,12 +197,14 @@ fn missing_file_error_suggests_similar_names() {
         assert_eq!(error, expected);
     }
 
-    let error = execute(&mut session, "SELECT * FROM orders.csv").expect_err("an unquoted path is a table name");
-    assert!(error.ends_with("; to read a file, quote its path: 'orders.csv' [SQLSTATE 42P01]"), "{error}");
     let error =
-        execute(&mut session, "INSERT INTO 'out.csv' SELECT * FROM 'orders.csv'").expect_err("the sink table is not declared");
+        execute(&mut session, "SELECT * FROM orders.csv").expect_err("an unquoted path is a table name");
+    assert!(error.ends_with("; to read a file, quote its path: 'orders.csv' [SQLSTATE 42P01]"), "{error}");
+    let error = execute(&mut session, "INSERT INTO 'out.csv' SELECT * FROM 'orders.csv'")
+        .expect_err("the sink table is not declared");
     assert!(error.starts_with("Table 'out.csv' not found. To write files, declare a table"), "{error}");
-    let error = execute(&mut session, "SELECT * FROM 'nothing/like/it'").expect_err("the file does not exist");
+    let error =
+        execute(&mut session, "SELECT * FROM 'nothing/like/it'").expect_err("the file does not exist");
     assert!(error.contains("relative paths are resolved against /"), "{error}");
 
     // A quoted name still resolves to an existing table of that name.
@@ -296,7 +298,11 @@ fn a_compiled_plan_runs_in_another_session() {
                   ('connector' = 'filesystem', 'path' = 'orders.csv', 'format' = 'csv', 'csv.ignore-first-line' = 'true')";
     let compile = "COMPILE PLAN 'plan.json' FOR INSERT INTO out SELECT id + 1 FROM orders";
     execute(&mut session, &format!("{orders}; {}; {compile}", sink_ddl("id BIGINT"))).expect("valid");
-    assert!(execute(&mut session, compile).expect_err("the plan file already exists").starts_with("Cannot overwrite"));
+    assert!(
+        execute(&mut session, compile)
+            .expect_err("the plan file already exists")
+            .starts_with("Cannot overwrite")
+    );
     let mut other = Session::new(config::new());
     other.set_base_directory(directory.path().to_owned());
     run_job(plan_job(&mut other, "EXECUTE PLAN 'plan.json'"));

@@ -66,8 +66,10 @@ fn matches_flink(ours: &str, flink: &str) -> bool {
 #[test]
 fn function_results_match_flink() {
     let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/cases/functions");
-    let mut files: Vec<_> =
-        std::fs::read_dir(&directory).expect("the case directory exists").map(|e| e.expect("readable").path()).collect();
+    let mut files: Vec<_> = std::fs::read_dir(&directory)
+        .expect("the case directory exists")
+        .map(|e| e.expect("readable").path())
+        .collect();
     files.retain(|path| path.extension().is_some_and(|e| e == "case"));
     files.sort();
 
@@ -77,7 +79,8 @@ fn function_results_match_flink() {
     for path in &files {
         let text = std::fs::read_to_string(path).expect("text");
         for line in text.lines().filter(|line| !line.starts_with('#') && !line.trim().is_empty()) {
-            let (expression, flink) = line.split_once(" => ").expect("a line has the form `expression => result`");
+            let (expression, flink) =
+                line.split_once(" => ").expect("a line has the form `expression => result`");
             let ours = evaluate_to_text(expression, &ctx);
             cases += 1;
             if !matches_flink(&ours, flink) {

@@ -97,10 +97,11 @@ fn rows_are_evaluated_with_the_current_configuration() {
     let field = |name: &str| Field { name: name.into(), data_type: bigint() };
 
     let price = ScalarExpr::Column { index: 0, name: "price".into(), data_type: bigint() };
-    let threshold =
-        call("CONFIG", vec![literal_string("rules"), literal_string("threshold")]).expect("the argument types are valid");
+    let threshold = call("CONFIG", vec![literal_string("rules"), literal_string("threshold")])
+        .expect("the argument types are valid");
     let threshold = cast(threshold, bigint(), false).expect("castable");
-    let revision = call("CONFIG_REVISION", vec![literal_string("rules")]).expect("the argument types are valid");
+    let revision =
+        call("CONFIG_REVISION", vec![literal_string("rules")]).expect("the argument types are valid");
 
     let live = LiveCalc {
         filter: Some(call(">", vec![price.clone(), threshold]).expect("the argument types are valid")),

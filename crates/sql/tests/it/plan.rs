@@ -607,7 +607,9 @@ const MODEL: &str =
 fn filters_and_projections_are_pushed_below_ml_predict() {
     let query =
         "SELECT url0 FROM ML_PREDICT(TABLE bid, MODEL m, DESCRIPTOR(extra)) WHERE price > 1 AND url0 <> 'no'";
-    let Ok(StatementResult::Text(text)) = run(&format!("{MODEL} EXPLAIN {query}")) else { panic!("EXPLAIN returned no text") };
+    let Ok(StatementResult::Text(text)) = run(&format!("{MODEL} EXPLAIN {query}")) else {
+        panic!("EXPLAIN returned no text")
+    };
     let (_, optimized) = text.split_once("== Optimized Execution Plan ==\n").expect("the heading");
     expect_test::expect![[r#"
         Calc(select=[url0], where=[(url0 <> 'no')])

@@ -350,7 +350,8 @@ fn flight_queries_match_flink() {
     let input = concat!(env!("CARGO_MANIFEST_DIR"), "/../../examples/flights/data");
     let ddl = std::fs::read_to_string(cases.join("ddl.sql")).expect("the DDL");
     for query in ["f1", "f2", "f3"] {
-        let answer = std::fs::read_to_string(cases.join(format!("{query}.csv"))).expect("the expected result is readable");
+        let answer = std::fs::read_to_string(cases.join(format!("{query}.csv")))
+            .expect("the expected result is readable");
         let mut expected: Vec<&str> = answer.lines().collect();
         expected.sort_unstable();
         for parallelism in [1, 2] {

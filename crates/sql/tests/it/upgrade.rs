@@ -449,7 +449,8 @@ fn group_aggregation_resumes_with_and_without_a_local_phase() {
 
 /// The sorted rows without their last column.
 fn without_last_column(rows: &[String]) -> Vec<&str> {
-    let mut counts: Vec<&str> = rows.iter().map(|row| row.rsplit_once(',').expect("the row has several columns").0).collect();
+    let mut counts: Vec<&str> =
+        rows.iter().map(|row| row.rsplit_once(',').expect("the row has several columns").0).collect();
     counts.sort_unstable();
     counts
 }
@@ -499,7 +500,10 @@ fn incompatible_state_is_rejected_and_named() {
 
     let allowed = format!("SET 'execution.state-recovery.ignore-unclaimed-state' = 'true';{changed}");
     finish(start(at, &allowed, Some(&savepoint)));
-    assert!(rows(at, &["plain"]) == expected_output(6000)[0], "the source must resume from its stored position");
+    assert!(
+        rows(at, &["plain"]) == expected_output(6000)[0],
+        "the source must resume from its stored position"
+    );
 
     let explained = format!(
         "SET 'execution.state-recovery.path' = '{}';{}",

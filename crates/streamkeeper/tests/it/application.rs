@@ -29,7 +29,8 @@ impl Processes {
     }
 
     fn for_program(program: &str, directory: &Path) -> Self {
-        let binaries = Path::new(env!("CARGO_BIN_EXE_streamkeeper")).parent().expect("path should have a parent");
+        let binaries =
+            Path::new(env!("CARGO_BIN_EXE_streamkeeper")).parent().expect("path should have a parent");
         let program = binaries.join("examples").join(program);
         assert!(program.exists(), "{} is built by `cargo build --workspace --examples`", program.display());
         let keeper = Keeper::start(ServerOptions::default()).expect("keeper should start");
@@ -66,12 +67,14 @@ impl Processes {
             command.args(["--set", &key]);
         }
         let output = std::fs::File::create(self.directory.join(name)).expect("file should be created");
-        self.running.push(command.stdout(output).stderr(Stdio::null()).spawn().expect("process should start"));
+        self.running
+            .push(command.stdout(output).stderr(Stdio::null()).spawn().expect("process should start"));
     }
 
     /// Waits for the cluster's only job to end, and returns its result.
     fn wait_for_result(&self) -> JobResult {
-        let zookeeper = block_on(ZooKeeper::connect(Options::new(self.quorum()))).expect("ZooKeeper client should connect");
+        let zookeeper = block_on(ZooKeeper::connect(Options::new(self.quorum())))
+            .expect("ZooKeeper client should connect");
         block_on(async {
             let cluster = Cluster::open(zookeeper, Layout::default()).await.expect("cluster should open");
             let mut jobs = cluster.watch_jobs().await.expect("job watch should start");
@@ -103,7 +106,8 @@ impl Processes {
 
     /// The id of the only running job.
     fn running_job_id(&self) -> String {
-        let zookeeper = block_on(ZooKeeper::connect(Options::new(self.quorum()))).expect("ZooKeeper client should connect");
+        let zookeeper = block_on(ZooKeeper::connect(Options::new(self.quorum())))
+            .expect("ZooKeeper client should connect");
         block_on(async {
             let cluster = Cluster::open(zookeeper, Layout::default()).await.expect("cluster should open");
             let mut jobs = cluster.watch_jobs().await.expect("job watch should start");
@@ -154,7 +158,8 @@ fn counts(text: &str) -> BTreeMap<String, u64> {
     let mut counts = BTreeMap::new();
     for line in text.lines() {
         let Some((_, pair)) = line.split_once("> (") else { continue };
-        let (word, count) = pair.trim_end_matches(')').split_once(", ").expect("line should have a word and a count");
+        let (word, count) =
+            pair.trim_end_matches(')').split_once(", ").expect("line should have a word and a count");
         let count: u64 = count.parse().expect("value should be a number");
         let highest = counts.entry(word.to_owned()).or_default();
         *highest = count.max(*highest);
@@ -221,11 +226,19 @@ fn program_is_rescaled_and_upgraded_to_a_new_state_schema() {
     // Both TaskManagers now process visits.
     processes.wait_for("tm1", "page ", 10);
     processes.wait_for("tm2", "page ", 10);
-    assert!(processes.run_cli(&["info", &job, "--json"]).contains("\"restarts\":0"), "the job should not have restarted");
+    assert!(
+        processes.run_cli(&["info", &job, "--json"]).contains("\"restarts\":0"),
+        "the job should not have restarted"
+    );
 
     let savepoints = directory.path().join("savepoints").display().to_string();
     let stopped = processes.run_cli(&["stop", &job, "-p", &savepoints]);
-    let savepoint = stopped.split("Savepoint: ").nth(1).expect("output should contain the savepoint path").trim().to_owned();
+    let savepoint = stopped
+        .split("Savepoint: ")
+        .nth(1)
+        .expect("output should contain the savepoint path")
+        .trim()
+        .to_owned();
     assert_eq!(processes.wait_for_exit(), [true; 3]);
     assert!(processes.printed("jm").contains("the job has Finished"));
     let before = visits(&printed(&processes));
@@ -239,7 +252,11 @@ fn program_is_rescaled_and_upgraded_to_a_new_state_schema() {
     processes.wait_for("tm1", "page ", 50);
     processes.wait_for("tm2", "page ", 50);
     processes.run_cli(&["cancel", &job]);
-    assert_eq!(processes.wait_for_exit(), [true; 3], "processes should exit successfully after a cancellation, as in Flink");
+    assert_eq!(
+        processes.wait_for_exit(),
+        [true; 3],
+        "processes should exit successfully after a cancellation, as in Flink"
+    );
 
     let mut all = before;
     for (page, counts) in visits(&printed(&processes)) {
@@ -260,9 +277,11 @@ fn program_without_a_cluster_reports_errors() {
 
     let mut command = processes.command(&["broken", "--set", "execution.checkpointing.intervall=1 s"]);
     command.args(["--set", "execution.checkpointing.interval=1 s"]);
-    let mut program = command.stdout(Stdio::null()).stderr(Stdio::piped()).spawn().expect("process should start");
+    let mut program =
+        command.stdout(Stdio::null()).stderr(Stdio::piped()).spawn().expect("process should start");
 
-    let lines = BufReader::new(program.stderr.take().expect("stream should be piped")).lines().map_while(Result::ok);
+    let lines =
+        BufReader::new(program.stderr.take().expect("stream should be piped")).lines().map_while(Result::ok);
     let mut expected =
         vec!["execution.checkpointing.intervall", "a visit without a page; its region restarts"];
     for line in lines {

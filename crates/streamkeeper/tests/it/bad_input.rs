@@ -30,7 +30,8 @@ fn missing_file_error_names_the_file() {
 fn malformed_gzip_row_fails_with_its_location_or_is_skipped_on_request() {
     let directory = tempfile::tempdir().expect("temp dir");
     let input = directory.path().join("in.csv.gz");
-    let mut gz = GzEncoder::new(std::fs::File::create(&input).expect("file should be created"), Compression::fast());
+    let mut gz =
+        GzEncoder::new(std::fs::File::create(&input).expect("file should be created"), Compression::fast());
     for i in 0..20_000 {
         if i == 12_344 {
             writeln!(gz, "12344,not-a-number").expect("write should succeed");
@@ -100,9 +101,13 @@ fn truncated_checkpoint_is_rejected_and_output_is_preserved() {
     succeed(&job, &["--quiet", "--set", &set, "--from-checkpoint", &path]);
     assert_eq!(rows(&out).len(), 1000, "restoring a finished job should write no more rows");
 
-    let lineage =
-        std::fs::read_dir(&checkpoints).expect("directory should be readable").next().expect("checkpoint directory should contain a run").expect("directory entry should be readable");
-    let chk = std::fs::read_dir(lineage.path()).expect("directory should be readable").flatten().map(|e| e.path());
+    let lineage = std::fs::read_dir(&checkpoints)
+        .expect("directory should be readable")
+        .next()
+        .expect("checkpoint directory should contain a run")
+        .expect("directory entry should be readable");
+    let chk =
+        std::fs::read_dir(lineage.path()).expect("directory should be readable").flatten().map(|e| e.path());
     let chk = chk.filter(|p| p.is_dir()).max().expect("checkpoint should exist");
     let file = chk.join("_metadata");
     let bytes = std::fs::read(&file).expect("file should be readable");

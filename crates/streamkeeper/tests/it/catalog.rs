@@ -78,7 +78,10 @@ fn definition_written_directly_to_zookeeper_is_used_if_valid() {
 
     write("CREATE TABLE another (id BIGINT) WITH ('connector' = 'datagen')");
     cluster.wait_until(|| cluster.run("SHOW TABLES").1.contains("not default_database.numbers"));
-    assert!(cluster.succeed("SHOW CREATE TABLE numbers").contains("`more` INT"), "the last valid definition should stay in effect");
+    assert!(
+        cluster.succeed("SHOW CREATE TABLE numbers").contains("`more` INT"),
+        "the last valid definition should stay in effect"
+    );
 
     // The next change repairs the znode.
     cluster.succeed("ALTER TABLE numbers DROP more");
@@ -99,7 +102,8 @@ fn job_can_be_cancelled_by_writing_to_zookeeper() {
 
     let zookeeper = connect_to_zookeeper(&cluster);
     let path = zookeeper.layout().job_document(&id, JobPart::Desired);
-    let set = |text: &str| block_on(zookeeper.zookeeper().set(&path, text, None)).expect("write should succeed");
+    let set =
+        |text: &str| block_on(zookeeper.zookeeper().set(&path, text, None)).expect("write should succeed");
 
     set("not wanted");
     let state = || cluster.jobs()[0]["state"].as_str().map(str::to_owned).unwrap_or_default();
@@ -110,6 +114,7 @@ fn job_can_be_cancelled_by_writing_to_zookeeper() {
 }
 
 fn connect_to_zookeeper(cluster: &Standalone) -> Cluster {
-    let zookeeper = block_on(ZooKeeper::connect(Options::new(&cluster.zookeeper))).expect("ZooKeeper client should connect");
+    let zookeeper = block_on(ZooKeeper::connect(Options::new(&cluster.zookeeper)))
+        .expect("ZooKeeper client should connect");
     Cluster::at(zookeeper, Layout::default())
 }

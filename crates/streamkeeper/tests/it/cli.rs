@@ -22,7 +22,8 @@ fn tables_are_shown_and_described() {
 fn settings_of_file_command_line_and_script_are_merged_in_that_order() {
     let directory = tempfile::tempdir().expect("temp dir");
     let file = directory.path().join("streamkeeper.yaml");
-    std::fs::write(&file, "pipeline:\n  name: from-file\nparallelism.default: 3\n").expect("file should be written");
+    std::fs::write(&file, "pipeline:\n  name: from-file\nparallelism.default: 3\n")
+        .expect("file should be written");
     let mut command = command(&["--quiet", "--set", "parallelism.default=2"]);
     command.env("STREAMKEEPER_CONF", &file);
     let output = run(command, "SET 'table.local-time-zone' = 'UTC'; SET;");

@@ -105,12 +105,17 @@ fn commands_continue_after_a_leader_failover() {
     let script = "SET 'execution.checkpointing.interval' = '100 ms';
         CREATE TEMPORARY TABLE g (n BIGINT) WITH ('connector' = 'datagen', 'rows-per-second' = '100', 'number-of-rows' = '800');
         CREATE TEMPORARY TABLE b (n BIGINT) WITH ('connector' = 'blackhole'); INSERT INTO b SELECT n FROM g";
-    let attached = streamkeeper(directory.path(), &["run", "-e", script]).spawn().expect("process should start");
+    let attached =
+        streamkeeper(directory.path(), &["run", "-e", script]).spawn().expect("process should start");
     wait_until("the job runs", || text(&client(&["list"]).stdout).contains("RUNNING"));
     drop(leader);
     // The leader in ZooKeeper is dead, so the client waits for its successor.
     let listed = client(&["list"]);
-    assert_eq!((listed.status.code(), text(&listed.stderr)), (Some(0), String::new()), "the command should succeed without warnings");
+    assert_eq!(
+        (listed.status.code(), text(&listed.stderr)),
+        (Some(0), String::new()),
+        "the command should succeed without warnings"
+    );
     assert!(text(&listed.stdout).contains("RUNNING"), "{}", text(&listed.stdout));
     let ended = attached.wait_with_output().expect("process should exit");
     assert_eq!(ended.status.code(), Some(0), "{}", text(&ended.stderr));
@@ -123,7 +128,8 @@ fn authenticated_cluster_hides_its_znodes_from_other_clients() {
     let acl = "high-availability.zookeeper.client.acl";
     let digest = "high-availability.zookeeper.client.digest";
     let configuration = format!("{acl}: creator\n{digest}: file:login\nhigh-availability.type: NONE\n");
-    std::fs::write(directory.path().join("streamkeeper.yaml"), configuration).expect("file should be written");
+    std::fs::write(directory.path().join("streamkeeper.yaml"), configuration)
+        .expect("file should be written");
     std::fs::write(directory.path().join("login"), "ada:hunter2\n").expect("file should be written");
 
     let cluster = Standalone::start(directory.path());
@@ -147,16 +153,22 @@ fn authenticated_cluster_hides_its_znodes_from_other_clients() {
     let list = cluster.command(&[&["list"][..], &quorum_options].concat());
     assert!(text(&list.stdout).contains("FINISHED"), "the leader is found: {}", text(&list.stderr));
 
-    let anonymous = block_on(ZooKeeper::connect(Options::new(server))).expect("anonymous client should connect");
+    let anonymous =
+        block_on(ZooKeeper::connect(Options::new(server))).expect("anonymous client should connect");
     for path in
         ["/streamkeeper", "/streamkeeper/default/leader/epoch", "/streamkeeper/default/config/shared/rules"]
     {
         assert!(block_on(anonymous.get(path)).is_err(), "an anonymous client must not read {path}");
-        assert!(block_on(anonymous.set(path, "x", None)).is_err(), "an anonymous client must not write {path}");
+        assert!(
+            block_on(anonymous.set(path, "x", None)).is_err(),
+            "an anonymous client must not write {path}"
+        );
     }
 
     let elsewhere = tempfile::tempdir().expect("temp dir should be created");
-    let doctor = streamkeeper(elsewhere.path(), &["doctor", "--zookeeper", server]).output().expect("process should run");
+    let doctor = streamkeeper(elsewhere.path(), &["doctor", "--zookeeper", server])
+        .output()
+        .expect("process should run");
     let findings = text(&doctor.stdout);
     assert!(
         findings.contains("these credentials cannot read /streamkeeper, /streamkeeper/default"),

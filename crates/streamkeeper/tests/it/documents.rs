@@ -53,7 +53,8 @@ fn run_steps(run: impl Fn(&[&str]) -> Output) -> Vec<String> {
         }
 
         let output = run(&arguments);
-        let streams = [output.stdout, output.stderr].map(|bytes| String::from_utf8(bytes).expect("output should be UTF-8"));
+        let streams = [output.stdout, output.stderr]
+            .map(|bytes| String::from_utf8(bytes).expect("output should be UTF-8"));
         let mut text = format!("{step:?}: {:?}\n{}", output.status.code(), streams.concat());
 
         while let Some(at) = (0..text.len()).find(|at| {
@@ -73,8 +74,10 @@ fn config_commands_give_the_same_output_via_zookeeper_and_via_a_job_manager() {
     std::fs::write(directory.path().join("schema.json"), schema).expect("file should be written");
 
     let keeper = Keeper::start(ServerOptions::default()).expect("keeper should start");
-    let quorum =
-        format!("high-availability.zookeeper.quorum={}", keeper.client_address().expect("keeper should have a client address"));
+    let quorum = format!(
+        "high-availability.zookeeper.quorum={}",
+        keeper.client_address().expect("keeper should have a client address")
+    );
     let in_zookeeper = run_steps(|arguments| {
         let mut command = Command::new(env!("CARGO_BIN_EXE_streamkeeper"));
         command.args(arguments).args(["--set", &quorum]).current_dir(directory.path()).stdin(Stdio::null());

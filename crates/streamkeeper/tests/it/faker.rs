@@ -20,8 +20,13 @@ fn last_row(sql: &str) -> String {
 
 #[test]
 fn manual_example_generates_the_documented_values() {
-    let page = std::fs::read_to_string(root().join("docs/connectors/faker.md")).expect("file should be readable");
-    let table = page.split("```").nth(1).and_then(|example| example.strip_prefix("sql")).expect("page should have a SQL example");
+    let page =
+        std::fs::read_to_string(root().join("docs/connectors/faker.md")).expect("file should be readable");
+    let table = page
+        .split("```")
+        .nth(1)
+        .and_then(|example| example.strip_prefix("sql"))
+        .expect("page should have a SQL example");
     let query = "SELECT REGEXP(id, '^order-[0-9]{4}$'), customer LIKE '_% _%', amount BETWEEN 5 AND 500, `at` > TIMESTAMP '2025-01-01 00:00:00' FROM orders LIMIT 1;";
     assert_eq!(last_row(&format!("{table}{query}")), "true,true,true,true");
 }

@@ -23,7 +23,8 @@ fn query_stdin(sql: &str, input: &str) -> String {
 
 #[test]
 fn queries_on_office_files_return_the_expected_rows() {
-    let script = std::fs::read_to_string(root().join("examples/office/questions.sql")).expect("file should be readable");
+    let script = std::fs::read_to_string(root().join("examples/office/questions.sql"))
+        .expect("file should be readable");
     let answers = succeed(&script, &["--quiet", "--format", "csv"]);
     assert_eq!(
         answers,
@@ -51,7 +52,11 @@ fn piped_input_can_be_queried_as_a_table() {
 fn rank_and_totals_over_piped_input_cover_all_rows() {
     let ranked = "SELECT n, RANK() OVER (ORDER BY n DESC) AS r, SUM(n) OVER () AS s FROM '-' ORDER BY n";
     assert_eq!(query_stdin(ranked, "k,n\na,1\nb,2\n"), "n,r,s\n1,2,3\n2,1,3\n");
-    assert_eq!(query_stdin("SELECT COUNT(*) AS n FROM '-'", "k,n\n"), "n\n0\n", "empty input should yield one row with a zero count");
+    assert_eq!(
+        query_stdin("SELECT COUNT(*) AS n FROM '-'", "k,n\n"),
+        "n\n0\n",
+        "empty input should yield one row with a zero count"
+    );
 }
 
 #[test]
@@ -105,7 +110,8 @@ fn output_format_follows_the_file_extension() {
         .spawn()
         .expect("process should start");
     let rows = std::fs::read(path("r.parquet")).expect("file should be readable");
-    std::io::Write::write_all(&mut piped.stdin.take().expect("stream should be piped"), &rows).expect("stdin should accept the input");
+    std::io::Write::write_all(&mut piped.stdin.take().expect("stream should be piped"), &rows)
+        .expect("stdin should accept the input");
     assert_eq!(piped.wait_with_output().expect("process should exit").stdout, b"k\na\nb\n");
 
     let excel = run(query(directory.path(), "SELECT 1.5 AS x", &["--format", "excel-csv"]), "");

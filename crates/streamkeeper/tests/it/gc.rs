@@ -29,10 +29,14 @@ fn write_checkpoint_file(directory: &Path, checkpoint: u64, name: &str) {
 fn backdate(path: &Path, age: Duration) {
     let modified_at = SystemTime::now() - age;
     for entry in std::fs::read_dir(path).expect("directory should be readable") {
-        let file = std::fs::File::open(entry.expect("directory entry should be readable").path()).expect("file should be readable");
+        let file = std::fs::File::open(entry.expect("directory entry should be readable").path())
+            .expect("file should be readable");
         file.set_modified(modified_at).expect("mtime should be set");
     }
-    std::fs::File::open(path).expect("file should be readable").set_modified(modified_at).expect("mtime should be set");
+    std::fs::File::open(path)
+        .expect("file should be readable")
+        .set_modified(modified_at)
+        .expect("mtime should be set");
 }
 
 /// Runs `gc`, and returns its verdicts by lineage suffix and checkpoint id.
@@ -45,7 +49,10 @@ fn gc(cluster: &Standalone, arguments: &[&str]) -> BTreeMap<(String, u64), Strin
     findings
         .map(|finding| {
             let text = |key: &str| finding[key].as_str().expect("value should be text").to_owned();
-            ((text("lineage"), finding["checkpoint"].as_u64().expect("value should be a number")), text("verdict"))
+            (
+                (text("lineage"), finding["checkpoint"].as_u64().expect("value should be a number")),
+                text("verdict"),
+            )
         })
         .collect()
 }
@@ -56,7 +63,12 @@ fn gc_deletes_only_orphaned_checkpoints() {
     let cluster = Standalone::start(directory.path());
 
     let submitted = |output: String| {
-        output.split("JobID ").nth(1).and_then(|rest| rest.split(':').next()).expect("id should be present").to_owned()
+        output
+            .split("JobID ")
+            .nth(1)
+            .and_then(|rest| rest.split(':').next())
+            .expect("id should be present")
+            .to_owned()
     };
     let ended = submitted(cluster.succeed(BOUNDED_JOB));
     let live = submitted(cluster.succeed_with(UNBOUNDED_JOB, &["--detached"]));
@@ -101,7 +113,10 @@ fn gc_deletes_only_orphaned_checkpoints() {
             && !lineage_dir(&live).join("chk-2000000").exists()
     );
     assert!(!lineage_dir(&ended).join("chk-900").exists());
-    assert!(lineage_dir(&live).join("chk-3000000/state-slow").exists(), "a possibly in-flight checkpoint should be retained");
+    assert!(
+        lineage_dir(&live).join("chk-3000000/state-slow").exists(),
+        "a possibly in-flight checkpoint should be retained"
+    );
     assert!(
         lineage_dir(UNKNOWN_LINEAGE).join("chk-4/_metadata").exists() && checkpoints.join("notes").exists()
     );

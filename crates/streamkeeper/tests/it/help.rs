@@ -20,7 +20,8 @@ fn help_lists_each_command_under_its_heading() {
     let help = command_line::<Commands>().render_help().to_string();
     assert!(help.contains("Usage: streamkeeper <COMMAND>"), "{help}");
     for (heading, names) in COMMAND_GROUPS {
-        let (_, group) = help.split_once(&format!("\n{heading}:\n")).expect("help should contain the heading");
+        let (_, group) =
+            help.split_once(&format!("\n{heading}:\n")).expect("help should contain the heading");
         let lines = group.lines().take_while(|line| !line.is_empty());
         let listed: Vec<&str> = lines.filter_map(|line| line.split_whitespace().next()).collect();
         assert_eq!(listed, *names, "{help}");

@@ -39,20 +39,24 @@ impl Lake {
 
     fn latest_metadata_path(&self, table: &str) -> PathBuf {
         let directory = self.path("lake/db").join(table).join("metadata");
-        let version = std::fs::read_to_string(directory.join("version-hint.text")).expect("file should be readable");
+        let version =
+            std::fs::read_to_string(directory.join("version-hint.text")).expect("file should be readable");
         directory.join(format!("v{version}.metadata.json"))
     }
 
     fn metadata(&self, table: &str) -> Value {
-        serde_json::from_slice(&std::fs::read(self.latest_metadata_path(table)).expect("file should be readable"))
-            .expect("JSON")
+        serde_json::from_slice(
+            &std::fs::read(self.latest_metadata_path(table)).expect("file should be readable"),
+        )
+        .expect("JSON")
     }
 
     /// Edits a table's metadata, as an external writer would.
     fn edit_metadata(&self, table: &str, change: impl FnOnce(&mut Value)) {
         let mut metadata = self.metadata(table);
         change(&mut metadata);
-        std::fs::write(self.latest_metadata_path(table), metadata.to_string()).expect("file should be written");
+        std::fs::write(self.latest_metadata_path(table), metadata.to_string())
+            .expect("file should be written");
     }
 }
 
@@ -141,7 +145,10 @@ fn kills_around_commits_preserve_exactly_once_appends_and_upserts() {
         // A run with an injected fault may succeed too. On a busy machine, the job may finish with its first
         // checkpoint, before the fault is reached.
         assert!(fault.is_some() || output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-        assert!(index > 0 || !output.status.success() || !cfg!(debug_assertions), "the first run should be killed");
+        assert!(
+            index > 0 || !output.status.success() || !cfg!(debug_assertions),
+            "the first run should be killed"
+        );
     }
     let batch = "SET 'execution.runtime-mode' = 'batch';";
     assert_eq!(lake.rows(&format!("{batch} SELECT COUNT(*), COUNT(DISTINCT n) FROM log")), ["2000,2000"]);
@@ -201,8 +208,12 @@ fn unsupported_operations_are_rejected_with_a_remedy() {
     lake.edit_metadata("t", |metadata| metadata["format-version"] = 3.into());
     assert_rejected("INSERT INTO t VALUES (2)", 1, "format version 3 is read-only");
 
-    let list = lake.metadata("t")["snapshots"][0]["manifest-list"].as_str().expect("snapshot should have a manifest list").to_owned();
-    std::fs::write(&list, &std::fs::read(&list).expect("file should be readable")[..900]).expect("file should be written");
+    let list = lake.metadata("t")["snapshots"][0]["manifest-list"]
+        .as_str()
+        .expect("snapshot should have a manifest list")
+        .to_owned();
+    std::fs::write(&list, &std::fs::read(&list).expect("file should be readable")[..900])
+        .expect("file should be written");
     assert_rejected("SELECT * FROM t", 1, "cannot be read: it is truncated");
 
     lake.edit_metadata("t", |metadata| metadata["schemas"][0]["fields"][0]["type"] = "variant".into());

@@ -34,7 +34,8 @@ fn rules() -> Scope {
 }
 
 fn store(quorum: &str) -> ConfigStore {
-    let zookeeper = block_on(ZooKeeper::connect(Options::new(quorum))).expect("ZooKeeper client should connect");
+    let zookeeper =
+        block_on(ZooKeeper::connect(Options::new(quorum))).expect("ZooKeeper client should connect");
     ConfigStore::new(zookeeper, Layout::default())
 }
 
@@ -89,20 +90,27 @@ fn start(sql: &str, directory: &Path, parallelism: &str) -> Child {
         let _ = std::fs::remove_dir_all(&checkpoints);
     }
     let mut child = command(&arguments).spawn().expect("process should start");
-    std::io::Write::write_all(&mut child.stdin.take().expect("stream should be piped"), sql.as_bytes()).expect("stdin should accept the script");
+    std::io::Write::write_all(&mut child.stdin.take().expect("stream should be piped"), sql.as_bytes())
+        .expect("stdin should accept the script");
     child
 }
 
 /// Rows of a table by checkpoint.
 fn committed_rows(directory: &Path) -> BTreeMap<u64, Vec<Vec<String>>> {
     let mut rows: BTreeMap<u64, Vec<Vec<String>>> = BTreeMap::new();
-    for path in std::fs::read_dir(directory).expect("directory should be readable").map(|entry| entry.expect("directory entry should be readable").path()) {
+    for path in std::fs::read_dir(directory)
+        .expect("directory should be readable")
+        .map(|entry| entry.expect("directory entry should be readable").path())
+    {
         let name = path.file_name().expect("path should have a file name").to_string_lossy().into_owned();
         if !name.starts_with("part-") {
             continue;
         }
-        let checkpoint =
-            name.rsplit('-').nth(1).and_then(|n| n.parse().ok()).expect("file name should be part-…-<checkpoint>-<i>");
+        let checkpoint = name
+            .rsplit('-')
+            .nth(1)
+            .and_then(|n| n.parse().ok())
+            .expect("file name should be part-…-<checkpoint>-<i>");
         let text = std::fs::read_to_string(&path).expect("file should be readable");
         let lines = text.lines().map(|line| line.split(',').map(str::to_owned).collect());
         rows.entry(checkpoint).or_default().extend(lines);
@@ -147,7 +155,8 @@ fn run_with_kills(rows_per_file: u64, kills: usize, mut seed: u64) {
     for file in 0..SOURCE_FILE_COUNT {
         let numbers = file * rows_per_file..(file + 1) * rows_per_file;
         let text: String = numbers.map(|n| format!("{n}\n")).collect();
-        std::fs::write(directory.path().join(format!("numbers/{file}.csv")), text).expect("file should be written");
+        std::fs::write(directory.path().join(format!("numbers/{file}.csv")), text)
+            .expect("file should be written");
     }
 
     let written = WrittenRevisions::default();
@@ -174,7 +183,9 @@ fn run_with_kills(rows_per_file: u64, kills: usize, mut seed: u64) {
         seed = Xorshift(seed).bits();
         let mut child = start(&sql, directory.path(), ["2", "1", "3"][round % 3]);
         let deadline = Instant::now() + Duration::from_millis(500 + seed % 900);
-        while kills_done < kills && Instant::now() < deadline && child.try_wait().expect("process status should be available").is_none()
+        while kills_done < kills
+            && Instant::now() < deadline
+            && child.try_wait().expect("process status should be available").is_none()
         {
             std::thread::sleep(Duration::from_millis(5));
         }

@@ -7,8 +7,9 @@ use crate::support::root;
 
 /// Recursively collects the files with this suffix.
 fn collect_files(directory: &Path, suffix: &str, found: &mut Vec<PathBuf>) {
-    for entry in
-        std::fs::read_dir(directory).expect("directory should be readable").map(|entry| entry.expect("directory entry should be readable").path())
+    for entry in std::fs::read_dir(directory)
+        .expect("directory should be readable")
+        .map(|entry| entry.expect("directory entry should be readable").path())
     {
         if entry.is_dir() {
             collect_files(&entry, suffix, found);
@@ -32,7 +33,13 @@ fn prose(page: &str) -> Vec<&str> {
 /// The anchor that GitHub generates for a heading.
 fn anchor(heading: &str) -> String {
     let is_anchor_char = |c: &char| c.is_alphanumeric() || matches!(c, ' ' | '-' | '_');
-    heading.trim().to_lowercase().chars().filter(is_anchor_char).map(|c| if c == ' ' { '-' } else { c }).collect()
+    heading
+        .trim()
+        .to_lowercase()
+        .chars()
+        .filter(is_anchor_char)
+        .map(|c| if c == ' ' { '-' } else { c })
+        .collect()
 }
 
 fn anchors(page: &str) -> Vec<String> {

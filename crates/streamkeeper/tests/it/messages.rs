@@ -99,10 +99,17 @@ fn long_running_job_reports_progress() {
                SELECT n FROM t WHERE n IS NULL;";
     let directory = tempfile::tempdir().expect("temp dir");
     let mut child = json_command(&[]).current_dir(directory.path()).spawn().expect("process should start");
-    child.stdin.take().expect("stream should be piped").write_all(sql.as_bytes()).expect("stdin should accept the script");
+    child
+        .stdin
+        .take()
+        .expect("stream should be piped")
+        .write_all(sql.as_bytes())
+        .expect("stdin should accept the script");
     let mut lines = BufReader::new(child.stderr.take().expect("stream should be piped")).lines();
-    let progress =
-        lines.by_ref().map(|line| parse(&line.expect("value should be text"))).find(|line| line["type"] == "progress");
+    let progress = lines
+        .by_ref()
+        .map(|line| parse(&line.expect("value should be text")))
+        .find(|line| line["type"] == "progress");
     child.kill().expect("process should be killed");
     child.wait().expect("process should exit");
     let progress = progress.expect("progress message should be emitted");

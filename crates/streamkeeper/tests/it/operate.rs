@@ -30,7 +30,11 @@ fn savepoint_inspect_shows_rows_and_logs_show_task_epochs() {
     let directory = tempfile::tempdir().expect("temp dir should be created");
     let cluster = Standalone::start(directory.path());
     let submitted = cluster.succeed_with(GROUP_BY_JOB, &["--detached", "-p", "2"]);
-    let job = submitted.split("JobID ").nth(1).and_then(|rest| rest.split(':').next()).expect("id should be present");
+    let job = submitted
+        .split("JobID ")
+        .nth(1)
+        .and_then(|rest| rest.split(':').next())
+        .expect("id should be present");
 
     let rows = || {
         let taken = cluster.client(&["savepoint", job, "kept"]);
@@ -87,7 +91,10 @@ fn model_command_includes_measurements_of_the_given_server() {
         assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
         let sheet: Value = serde_json::from_slice(&output.stdout).expect("JSON");
         assert_eq!(sheet["model"], model);
-        assert!(!sheet["measured"]["lines"].as_array().expect("output should have measured lines").is_empty(), "{sheet}");
+        assert!(
+            !sheet["measured"]["lines"].as_array().expect("output should have measured lines").is_empty(),
+            "{sheet}"
+        );
     }
     let root = cluster.command(&["zk", "-server", &cluster.zookeeper, "ls", "/"]);
     assert!(!String::from_utf8_lossy(&root.stdout).contains("probe"), "the probe znodes should be deleted");

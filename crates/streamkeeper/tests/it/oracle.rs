@@ -132,8 +132,10 @@ fn final_state(printed: &str) -> Vec<String> {
         *rows.entry(row).or_default() += if kind.starts_with('+') { 1 } else { -1 };
     }
     let left = rows.into_iter().filter(|(_, count)| *count != 0);
-    left.flat_map(|(row, count)| std::iter::repeat_n(row, usize::try_from(count).expect("row count should not be negative")))
-        .collect()
+    left.flat_map(|(row, count)| {
+        std::iter::repeat_n(row, usize::try_from(count).expect("row count should not be negative"))
+    })
+    .collect()
 }
 
 fn check_changelog(query: &str, exact: bool) {

@@ -229,7 +229,8 @@ fn short_queries_match_flink_except_for_listed_differences() {
             if !ORDER_SENSITIVE_FUNCTIONS.iter().any(|word| sql.contains(word))
                 && !results_agree(two, one, true)
             {
-                writeln!(mismatches, "{name}: with two tasks {two:#?}\nwith one {one:#?}").expect("value should be a string");
+                writeln!(mismatches, "{name}: with two tasks {two:#?}\nwith one {one:#?}")
+                    .expect("value should be a string");
             }
             if results_agree(one, flink, is_nondeterministic) {
                 None
@@ -241,13 +242,13 @@ fn short_queries_match_flink_except_for_listed_differences() {
         };
         match (answer, listed.get(name)) {
             (None, None) => {}
-            (None, Some(_)) => {
-                writeln!(mismatches, "{name}: agrees with Flink now; take it off the list").expect("value should be a string")
-            }
+            (None, Some(_)) => writeln!(mismatches, "{name}: agrees with Flink now; take it off the list")
+                .expect("value should be a string"),
             (Some(answer), known) => {
                 let (reason, expected) = known.copied().unwrap_or(("why?", ""));
                 if answer != expected {
-                    writeln!(mismatches, "{name}: {answer}\nFlink: {}", flink.join("\n")).expect("value should be a string");
+                    writeln!(mismatches, "{name}: {answer}\nFlink: {}", flink.join("\n"))
+                        .expect("value should be a string");
                 }
                 write!(differences, "== {name}\n{reason}\n{answer}\n\n").expect("value should be a string");
             }

@@ -100,7 +100,9 @@ fn output_is_exactly_once_after_kills_at_random_moments() {
         seed = Xorshift(seed).bits();
         let mut child = start(&sql, directory.path(), ["1", "2", "3"][round % 3], None);
         let deadline = Instant::now() + Duration::from_millis(300 + seed % 500);
-        while Instant::now() < deadline && child.try_wait().expect("process status should be available").is_none() {
+        while Instant::now() < deadline
+            && child.try_wait().expect("process status should be available").is_none()
+        {
             std::thread::sleep(Duration::from_millis(5));
         }
         if child.try_wait().expect("process status should be available").is_some() || kills == 6 {
@@ -175,8 +177,9 @@ fn nested_keys_survive_a_crash() {
 
     let directory = tempfile::tempdir().expect("temp dir");
     let sql = job(directory.path(), ", 'source.max-rows-per-second' = '600'");
-    let output =
-        start(&sql, directory.path(), "1", Some("pointer-written:4")).wait_with_output().expect("process should exit");
+    let output = start(&sql, directory.path(), "1", Some("pointer-written:4"))
+        .wait_with_output()
+        .expect("process should exit");
     assert!(!output.status.success(), "the process should have died");
     run_to_completion(&sql, directory.path());
     assert_rows("after a crash", &rows(&directory.path().join("out")), &expected);

@@ -17,7 +17,9 @@ use crate::standalone::Standalone;
 /// Returns the lines of the file `name` from every release's directory.
 fn released_lines(name: &str) -> Vec<String> {
     let releases = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/released");
-    let directories = std::fs::read_dir(releases).expect("directory should be readable").map(|entry| entry.expect("directory entry should be readable"));
+    let directories = std::fs::read_dir(releases)
+        .expect("directory should be readable")
+        .map(|entry| entry.expect("directory entry should be readable"));
     let lists = directories.map(|entry| entry.path().join(name)).filter(|path| path.is_file());
     let lines: Vec<String> = lists
         .flat_map(|path| {
@@ -102,7 +104,9 @@ fn released_rest_routes_still_exist() {
             "GET" | "DELETE" => request.body(Body::empty()),
             _ => request.header("content-type", "application/json").body(Body::from("{}")),
         };
-        let response = client.ask(request.expect("request should be valid")).unwrap_or_else(|error| panic!("{line}: {error}"));
+        let response = client
+            .ask(request.expect("request should be valid"))
+            .unwrap_or_else(|error| panic!("{line}: {error}"));
         let text = response.text();
         let missing =
             response.status == 405 || text.contains(&format!("Unable to load requested file {path}"));

@@ -49,7 +49,9 @@ fn result_written_to_files_keeps_its_order() {
     let insert = "INSERT INTO o SELECT v, COUNT(*) FROM i GROUP BY v ORDER BY v DESC LIMIT 3";
     succeed(&format!("CREATE TABLE i {from}; CREATE TABLE o {to}; {insert};"), &["--quiet", "-p", "2"]);
     assert_eq!(rows(&output).len(), 3);
-    let files = std::fs::read_dir(&output).expect("directory should be readable").map(|file| file.expect("directory entry should be readable").path());
+    let files = std::fs::read_dir(&output)
+        .expect("directory should be readable")
+        .map(|file| file.expect("directory entry should be readable").path());
     let text: String = files.map(|file| read_to_string(file).expect("file should be readable")).collect();
     assert_eq!(text, "12,1538\n11,1538\n10,1538\n");
 }
@@ -73,7 +75,8 @@ fn windows_and_order_by_can_follow_a_bounded_join() {
     let customers = directory.path().join("customers");
     write(&orders, "1,a,2024-01-01 10:50:00\n2,b,2024-01-01 10:10:00\n3,a,2024-01-01 11:20:00\n4,x,2024-01-01 10:30:00\n")
         .expect("write should succeed");
-    write(&customers, "b,Bert,2023-05-01 00:00:00\na,Ada,2024-06-01 00:00:00\n").expect("write should succeed");
+    write(&customers, "b,Bert,2023-05-01 00:00:00\na,Ada,2024-06-01 00:00:00\n")
+        .expect("write should succeed");
 
     let orders = table("id INT, c STRING, ts TIMESTAMP(3), WATERMARK FOR ts AS ts", &orders);
     let customers =

@@ -105,11 +105,14 @@ fn shell_writes_results_to_files_and_sources_scripts() {
     assert!(shown.contains("  carrier: DL\ndep_delay: 7\n"), "{shown}");
 
     // Escape sequences in data must not reach the terminal.
-    std::fs::write(home.path().join("departures.csv"), "\x1b]0;title\x07\x1b[2J,5\n").expect("file should be written");
+    std::fs::write(home.path().join("departures.csv"), "\x1b]0;title\x07\x1b[2J,5\n")
+        .expect("file should be written");
     let shown = terminal.enter("SELECT carrier FROM departures;");
     assert!(shown.contains("]0;title") && shown.contains("[2J") && shown.contains("1b"), "{shown}");
     assert!(
-        std::fs::read_to_string(home.path().join("typed")).expect("file should be readable").ends_with("FROM departures;\n")
+        std::fs::read_to_string(home.path().join("typed"))
+            .expect("file should be readable")
+            .ends_with("FROM departures;\n")
     );
 }
 

@@ -12,7 +12,9 @@ use crate::support::{assert_rows, rows};
 
 fn releases() -> Vec<PathBuf> {
     let releases = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/released");
-    let entries = std::fs::read_dir(releases).expect("directory should be readable").map(|entry| entry.expect("directory entry should be readable"));
+    let entries = std::fs::read_dir(releases)
+        .expect("directory should be readable")
+        .map(|entry| entry.expect("directory entry should be readable"));
     entries.map(|entry| entry.path().join("stored.tar.gz")).filter(|path| path.is_file()).collect()
 }
 
@@ -81,7 +83,8 @@ fn released_cluster_data_resumes_in_another_directory() {
         };
         let retained = root.join("data/checkpoints").join(id("retained"));
         let mut entries = std::fs::read_dir(retained).expect("directory should be readable").flatten();
-        let checkpoint = entries.find(|entry| entry.path().is_dir()).expect("checkpoint directory should exist");
+        let checkpoint =
+            entries.find(|entry| entry.path().is_dir()).expect("checkpoint directory should exist");
         for job in ["groups", "joins", "retained", "topn", "windows"] {
             let from = match job {
                 "retained" => checkpoint.path(),

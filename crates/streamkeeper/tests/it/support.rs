@@ -65,7 +65,9 @@ fn collect(directory: &Path, rows: &mut Vec<String>) {
         if path.is_dir() {
             collect(&path, rows);
         } else if !hidden {
-            rows.extend(std::fs::read_to_string(&path).expect("file should be readable").lines().map(str::to_owned));
+            rows.extend(
+                std::fs::read_to_string(&path).expect("file should be readable").lines().map(str::to_owned),
+            );
         }
     }
 }

@@ -27,7 +27,8 @@ impl Terminal {
     /// Starts `streamkeeper` with these arguments in a directory, which is the user's home as well.
     pub(crate) fn open(directory: &Path, arguments: &[&str]) -> Self {
         let size = Winsize { ws_row: 40, ws_col: 160, ws_xpixel: 0, ws_ypixel: 0 };
-        let OpenptyResult { master, slave } = openpty(Some(&size), None).expect("pseudo terminal should open");
+        let OpenptyResult { master, slave } =
+            openpty(Some(&size), None).expect("pseudo terminal should open");
         let clone_slave = || slave.try_clone().expect("file descriptor should be cloned");
 
         let mut command = Command::new(std::env::current_exe().expect("test executable should have a path"));

@@ -65,7 +65,8 @@ fn write(store: &ConfigStore, threshold: u64) -> u64 {
 fn program_receives_documents_created_after_its_start() {
     let keeper = Keeper::start(ServerOptions::default()).expect("keeper should start");
     let quorum = keeper.client_address().expect("keeper should have a client address").to_string();
-    let zookeeper = block_on(ZooKeeper::connect(Options::new(&quorum))).expect("ZooKeeper client should connect");
+    let zookeeper =
+        block_on(ZooKeeper::connect(Options::new(&quorum))).expect("ZooKeeper client should connect");
     let store = ConfigStore::new(zookeeper, Layout::default());
 
     let (sender, revisions) = mpsc::channel();
@@ -88,6 +89,7 @@ fn job_without_zookeeper_fails_and_names_the_missing_key() {
     let env = StreamExecutionEnvironment::new();
     env.config_documents(["rules"]).set_config_source(ZooKeeperConfig);
     env.from_sequence(0, 1).discard();
-    let error = env.execute("thresholds").expect_err("job should fail without a ZooKeeper quorum").to_string();
+    let error =
+        env.execute("thresholds").expect_err("job should fail without a ZooKeeper quorum").to_string();
     assert!(error.contains("set high-availability.zookeeper.quorum"), "{error}");
 }

@@ -32,8 +32,10 @@ fn run_client(cluster: &Standalone, arguments: &[&str]) -> (Option<i32>, String,
 
 fn submit(cluster: &Standalone, script: &str) -> String {
     let shown = cluster.succeed_with(script, &["--detached", "--json"]);
-    let id =
-        serde_json::from_str::<Value>(&shown).expect("JSON")["jobid"].as_str().expect("id should be present").to_owned();
+    let id = serde_json::from_str::<Value>(&shown).expect("JSON")["jobid"]
+        .as_str()
+        .expect("id should be present")
+        .to_owned();
     cluster.wait_until(|| cluster.jobs()[0]["state"] == "RUNNING");
     id
 }
@@ -42,7 +44,10 @@ fn submit(cluster: &Standalone, script: &str) -> String {
 fn written_numbers(out: &Path, predicate: impl Fn(i64) -> bool) -> Vec<i64> {
     let pairs = rows(out).into_iter().map(|row| {
         let (n, c) = row.split_once(',').expect("row should have two columns");
-        (n.parse::<i64>().expect("value should be a number"), c.trim().parse::<i64>().expect("value should be a number"))
+        (
+            n.parse::<i64>().expect("value should be a number"),
+            c.trim().parse::<i64>().expect("value should be a number"),
+        )
     });
     let mut numbers: Vec<i64> = pairs.filter(|(_, c)| predicate(*c)).map(|(n, _)| n).collect();
     numbers.sort_unstable();
@@ -111,7 +116,8 @@ fn upgrade_and_rollback_write_each_row_exactly_once() {
         (Some(0), true),
         "{error}"
     );
-    let savepoint = stdout.split("one: ").nth(1).expect("output should contain the savepoint path").trim().to_owned();
+    let savepoint =
+        stdout.split("one: ").nth(1).expect("output should contain the savepoint path").trim().to_owned();
     assert!(Path::new(&savepoint).join("_metadata").is_file());
     cluster.wait_until(|| !written_numbers(&out, |c| c == 1).is_empty());
 
@@ -130,7 +136,11 @@ fn upgrade_and_rollback_write_each_row_exactly_once() {
     let (code, _, error) = run_client(&cluster, &["stop", &id, "-p", "kept"]);
     assert_eq!(code, Some(0), "{error}");
     let written = written_numbers(&out, |_| true);
-    assert_eq!(written, (1..=written.len() as i64).collect::<Vec<_>>(), "each number should be written exactly once");
+    assert_eq!(
+        written,
+        (1..=written.len() as i64).collect::<Vec<_>>(),
+        "each number should be written exactly once"
+    );
     let (code, _, error) = upgrade(&job_script("n * 0 + 3", "out"), &[]);
     assert_eq!((code, error.contains("has ended: FINISHED")), (Some(2), true), "{error}");
 }
@@ -151,8 +161,10 @@ fn info_lists_checkpoints_of_a_failed_job_and_savepoint_has_a_location() {
     // The hundredth row divides by zero.
     let (_, stdout, _) =
         run_client(&cluster, &["run", "-e", &job_script("1 / (100 - n)", "failing"), "--detached", "--json"]);
-    let id =
-        serde_json::from_str::<Value>(&stdout).expect("JSON")["jobid"].as_str().expect("id should be present").to_owned();
+    let id = serde_json::from_str::<Value>(&stdout).expect("JSON")["jobid"]
+        .as_str()
+        .expect("id should be present")
+        .to_owned();
     cluster.wait_until(|| cluster.jobs().iter().any(|job| job["jid"] == *id && job["state"] == "FAILED"));
 
     let shown: Value = serde_json::from_str(&run_client(&cluster, &["info", &id, "--json"]).1).expect("JSON");
@@ -163,7 +175,9 @@ fn info_lists_checkpoints_of_a_failed_job_and_savepoint_has_a_location() {
 
     // No hidden in-progress files remain.
     let hidden = std::fs::read_dir(directory.path().join("failing")).expect("directory should be readable");
-    let names = hidden.map(|entry| entry.expect("directory entry should be readable").file_name().to_string_lossy().into_owned());
+    let names = hidden.map(|entry| {
+        entry.expect("directory entry should be readable").file_name().to_string_lossy().into_owned()
+    });
     assert_eq!(names.filter(|name| name.starts_with(".part-")).collect::<Vec<_>>(), [""; 0]);
 }
 

@@ -69,8 +69,9 @@ fn lookup_table_is_loaded_before_file_rows_are_joined() {
         // The job is bounded: a lookup table does not keep it running.
         job.wait().expect("job should finish");
         let read = |path: &str| {
-            let read =
-                block_on(fixture.zookeeper.get_many(vec![path.to_owned()])).expect("znode should be read").remove(0);
+            let read = block_on(fixture.zookeeper.get_many(vec![path.to_owned()]))
+                .expect("znode should be read")
+                .remove(0);
             read.map(|(data, _)| String::from_utf8(data).expect("output should be UTF-8"))
         };
         assert_eq!(read("/joined/1").as_deref(), Some(r#"{"rate":120}"#));
@@ -168,7 +169,11 @@ fn temporal_join_uses_the_version_valid_at_the_row_time() {
         fixture.wait("/joined/before", Some(r#"{"rate":null}"#));
         fixture.wait("/joined/at", Some(r#"{"rate":1}"#));
         fixture.wait("/joined/other", Some(r#"{"rate":null}"#));
-        assert!(block_on(fixture.zookeeper.exists("/joined/after")).expect("exists request should succeed").is_none());
+        assert!(
+            block_on(fixture.zookeeper.exists("/joined/after"))
+                .expect("exists request should succeed")
+                .is_none()
+        );
         // The USD update advances event time past the waiting row. The new EUR version is later than that
         // row, so the row joins the old rate.
         fixture.put_after("/rates/USD", r#"{"rate": 5}"#, first + 1);

@@ -23,7 +23,8 @@ impl Fixture {
     pub(crate) fn new() -> Self {
         let keeper = Keeper::start(ServerOptions::default()).expect("keeper should start");
         let quorum = keeper.client_address().expect("keeper should have a client address").to_string();
-        let zookeeper = block_on(ZooKeeper::connect(Options::new(quorum.clone()))).expect("session should open");
+        let zookeeper =
+            block_on(ZooKeeper::connect(Options::new(quorum.clone()))).expect("session should open");
         Self { _keeper: keeper, zookeeper, quorum }
     }
 
@@ -33,8 +34,14 @@ impl Fixture {
             if self.zookeeper.exists(path).await.expect("exists request should succeed").is_some() {
                 self.zookeeper.set(path, data, None).await.expect("znode should be updated");
             } else {
-                self.zookeeper.create_all(path.rsplit_once('/').expect("path should have a parent").0).await.expect("parent znode should be created");
-                self.zookeeper.create(path, data, CreateMode::Persistent).await.expect("znode should be created");
+                self.zookeeper
+                    .create_all(path.rsplit_once('/').expect("path should have a parent").0)
+                    .await
+                    .expect("parent znode should be created");
+                self.zookeeper
+                    .create(path, data, CreateMode::Persistent)
+                    .await
+                    .expect("znode should be created");
             }
         });
     }
@@ -48,9 +55,20 @@ impl Fixture {
         let mut watch = self.zookeeper.watch(path, WatchMode::Node).expect("watch should be set");
         block_on(async {
             loop {
-                watch.next().await.expect("watch should stay open").expect("watch event should not be an error");
-                let read = self.zookeeper.get_many(vec![path.to_owned()]).await.expect("znodes should be read").remove(0);
-                if read.map(|(data, _)| String::from_utf8(data).expect("output should be UTF-8")).as_deref() == expected {
+                watch
+                    .next()
+                    .await
+                    .expect("watch should stay open")
+                    .expect("watch event should not be an error");
+                let read = self
+                    .zookeeper
+                    .get_many(vec![path.to_owned()])
+                    .await
+                    .expect("znodes should be read")
+                    .remove(0);
+                if read.map(|(data, _)| String::from_utf8(data).expect("output should be UTF-8")).as_deref()
+                    == expected
+                {
                     return;
                 }
             }

@@ -301,9 +301,13 @@ mod tests {
         let entries =
             json!([entry(ZOOKEEPER_QUORUM, "a:1"), entry(ZOOKEEPER_ROOT, "/root"), entry("x", "y")]);
         let location = |overrides_local| {
-            let config =
-                copy_zookeeper_settings(local.clone(), &entries, overrides_local).expect("ZooKeeper settings should be copied");
-            let location = ClusterConfig::new(config.clone()).layout().expect("configuration should be valid").base().to_owned();
+            let config = copy_zookeeper_settings(local.clone(), &entries, overrides_local)
+                .expect("ZooKeeper settings should be copied");
+            let location = ClusterConfig::new(config.clone())
+                .layout()
+                .expect("configuration should be valid")
+                .base()
+                .to_owned();
             (ClusterConfig::new(config).quorum().map(str::to_owned), location)
         };
         assert_eq!(location(false), (Some("a:1".into()), "/root/mine".into()));
@@ -311,7 +315,8 @@ mod tests {
 
         let is_secure = |key: &str| {
             let entries = json!([entry(ZOOKEEPER_QUORUM, "a:1"), entry(key, "true")]);
-            let config = copy_zookeeper_settings(local.clone(), &entries, false).expect("ZooKeeper settings should be copied");
+            let config = copy_zookeeper_settings(local.clone(), &entries, false)
+                .expect("ZooKeeper settings should be copied");
             config.get("zookeeper.client.secure") == Some("true")
         };
         assert!(is_secure("zookeeper.client.secure") && !is_secure("x"));

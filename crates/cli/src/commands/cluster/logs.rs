@@ -367,6 +367,10 @@ mod tests {
         assert_eq!(texts(merge_and_filter(lines.clone(), None, 2)), [all[3], all[2]]);
         assert_eq!(texts(merge_and_filter(lines.clone(), Some("job=1"), 9)), [all[0], all[2]]);
         let twice = [lines[0].clone(), LogLine { source: 1, ..lines[0].clone() }];
-        assert_eq!(merge_and_filter(twice.to_vec(), None, 9).len(), 1, "a log shared by two roles should be printed once");
+        assert_eq!(
+            merge_and_filter(twice.to_vec(), None, 9).len(),
+            1,
+            "a log shared by two roles should be printed once"
+        );
     }
 }

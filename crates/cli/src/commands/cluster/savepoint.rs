@@ -344,8 +344,8 @@ mod tests {
         let indicator = WaitIndicator::start("Savepoint", true);
 
         let path = "/jobs/cd/savepoints";
-        let failure =
-            run_async_operation(&client, path, path, json!({}), &indicator).expect_err("operation should fail after the failover");
+        let failure = run_async_operation(&client, path, path, json!({}), &indicator)
+            .expect_err("operation should fail after the failover");
 
         assert_eq!(failure.code, 1);
         assert!(failure.message.contains("the leading JobManager has changed"), "{}", failure.message);

@@ -7,14 +7,17 @@ use super::*;
 
 fn changelog_text(page: &ResultPage) -> String {
     let mut out = Vec::new();
-    let mut encoder = RowEncoder::new(TextForm::Changelog, &page.columns).expect("encoder should support all types");
+    let mut encoder =
+        RowEncoder::new(TextForm::Changelog, &page.columns).expect("encoder should support all types");
     encoder.encode(&page.rows, &mut out).expect("rows should be encoded");
     String::from_utf8(out).expect("output should be UTF-8")
 }
 
 #[test]
 fn values_of_all_types_are_parsed_without_precision_loss() {
-    let page = parse_page(include_str!("../recorded/values.json"), true).expect("response should parse").expect("page should be ready");
+    let page = parse_page(include_str!("../recorded/values.json"), true)
+        .expect("response should parse")
+        .expect("page should be ready");
     let types: Vec<String> = page.columns.iter().map(|column| column.data_type.kind.to_string()).collect();
     let expected = "INT|CHAR(1)|DECIMAL(38, 18)|FLOAT|DOUBLE|TIMESTAMP_LTZ(3)|ARRAY<TIMESTAMP_LTZ(3)>|\
         ROW<`EXPR$0` TIMESTAMP_LTZ(3), `EXPR$1` CHAR(1) NOT NULL>|MAP<CHAR(1) NOT NULL, INT NOT NULL>|INT|BINARY(2)|TIMESTAMP(3)|TIME(0)|DATE|\
@@ -28,13 +31,17 @@ fn values_of_all_types_are_parsed_without_precision_loss() {
 
 #[test]
 fn changelog_rows_have_their_row_kinds() {
-    let page = parse_page(include_str!("../recorded/changes.json"), true).expect("response should parse").expect("page should be ready");
+    let page = parse_page(include_str!("../recorded/changes.json"), true)
+        .expect("response should parse")
+        .expect("page should be ready");
     assert_eq!(changelog_text(&page), "+I[a, 1]\n+I[b, 1]\n-U[a, 1]\n+U[a, 2]\n");
 }
 
 #[test]
 fn job_id_is_parsed_from_the_response() {
-    let page = parse_page(include_str!("../recorded/job.json"), true).expect("response should parse").expect("page should be ready");
+    let page = parse_page(include_str!("../recorded/job.json"), true)
+        .expect("response should parse")
+        .expect("page should be ready");
     assert_eq!((page.job.as_deref(), page.is_query), (Some("bd71c862f020c6313961e4da05096510"), false));
 }
 

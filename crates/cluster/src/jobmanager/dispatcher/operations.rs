@@ -101,7 +101,10 @@ mod tests {
     fn oldest_finished_operation_is_evicted_at_capacity() {
         let mut operations = Operations::default();
         assert!((0..MAX_OPERATIONS).all(|id| operations.begin(&id.to_string(), OperationKind::Disposal)));
-        assert!(!operations.begin("one more", OperationKind::Disposal), "running operations should not be evicted");
+        assert!(
+            !operations.begin("one more", OperationKind::Disposal),
+            "running operations should not be evicted"
+        );
         assert!(!operations.begin("7", OperationKind::Disposal), "a duplicate id should be rejected");
         operations.end("7", Ok(3));
         operations.end("7", Err("later".into()));

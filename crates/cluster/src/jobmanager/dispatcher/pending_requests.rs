@@ -37,7 +37,10 @@ impl<T> PendingRequests<T> {
 
     /// Delivers a TaskManager's response to the waiting caller.
     pub(crate) fn on_response(&mut self, worker: &WorkerId, number: u64, reply: T) {
-        let asked = self.waiting.iter().position(|(request_number, asked, _)| *request_number == number && asked == worker);
+        let asked = self
+            .waiting
+            .iter()
+            .position(|(request_number, asked, _)| *request_number == number && asked == worker);
         if let Some((_, _, reply_sender)) = asked.and_then(|at| self.waiting.remove(at)) {
             // The caller may have stopped waiting.
             let _ = reply_sender.send(reply);

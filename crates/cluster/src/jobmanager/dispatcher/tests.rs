@@ -137,7 +137,11 @@ fn buffered_reports_reach_the_new_master_in_order() {
     let mut steps = DispatcherFixture::with_job_on(&["a"]);
     steps.register("a", &[JOB]);
     assert!(steps.finished("a", 7).is_empty());
-    assert_eq!(steps.inventory("a", 0), [r#"start 1 with ["a"]"#], "the inventory should supersede earlier reports");
+    assert_eq!(
+        steps.inventory("a", 0),
+        [r#"start 1 with ["a"]"#],
+        "the inventory should supersede earlier reports"
+    );
     assert!(steps.finished("a", 0).is_empty() && steps.finished("a", 1).is_empty());
     let summaries = ["a has finished 0", "a has finished 1", "ResourcesChanged"];
     assert_eq!(steps.started(1), summaries);
@@ -164,8 +168,14 @@ fn jobs_of_a_reconnected_task_manager_get_new_masters() {
 
     assert_eq!(steps.step(Event::Disconnected("a".into())), ["probe a"]);
     let reconnect_effects = steps.register("a", &[JOB]);
-    assert_eq!(reconnect_effects[0], "recover 2", "the old master is replaced before orders get through: {reconnect_effects:?}");
-    assert!(reconnect_effects[1].starts_with("b: TakeInventory") && reconnect_effects[2] == "admit a", "{reconnect_effects:?}");
+    assert_eq!(
+        reconnect_effects[0], "recover 2",
+        "the old master is replaced before orders get through: {reconnect_effects:?}"
+    );
+    assert!(
+        reconnect_effects[1].starts_with("b: TakeInventory") && reconnect_effects[2] == "admit a",
+        "{reconnect_effects:?}"
+    );
     assert!(steps.started(1).is_empty(), "the start of a replaced master should be ignored");
 }
 

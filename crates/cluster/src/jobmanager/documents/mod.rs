@@ -321,7 +321,10 @@ mod tests {
         assert!(read(Job { assignment: versioned(Assignment::default()), ..job.clone() }).is_err());
 
         let new = Job { assignment: None, status: None, checkpoint: None, ..job };
-        assert!(read(new).is_ok_and(|job| job.details.is_none()), "an unplaced job should have no assignment details");
+        assert!(
+            read(new).is_ok_and(|job| job.details.is_none()),
+            "an unplaced job should have no assignment details"
+        );
     }
 
     #[test]

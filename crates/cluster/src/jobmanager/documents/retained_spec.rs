@@ -77,6 +77,10 @@ mod tests {
         let keys: Vec<_> =
             rerun.configuration.iter().map(|(key, value)| (key.as_str(), value.as_str())).collect();
         assert_eq!(keys, [(RECOVERY_PATH, "/c/l/chk-7"), ("parallelism.default", "2")]);
-        assert_eq!(for_rerun(spec.clone(), None).configuration, spec.configuration, "the original restore settings should apply");
+        assert_eq!(
+            for_rerun(spec.clone(), None).configuration,
+            spec.configuration,
+            "the original restore settings should apply"
+        );
     }
 }

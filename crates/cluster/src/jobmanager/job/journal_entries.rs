@@ -173,7 +173,8 @@ mod tests {
         let failed = action_entry(JOB, &job, &MasterAction::AbortCheckpoint(2)).expect("a journal entry");
         assert!(describe_entry(&failed).contains("checkpoint 2"), "{failed:?}");
 
-        let savepoint = action_entry(JOB, &job, &MasterAction::CompleteCheckpoint(3)).expect("a journal entry");
+        let savepoint =
+            action_entry(JOB, &job, &MasterAction::CompleteCheckpoint(3)).expect("a journal entry");
         assert!(
             describe_entry(&savepoint).contains("SavepointCompleted")
                 && describe_entry(&savepoint).contains("/s")
@@ -204,7 +205,11 @@ mod tests {
         );
         job.graph.on_report(&"tm".to_owned(), &report, ClockReading::default());
         assert_eq!(report_entry(JOB, &job, &"tm".to_owned(), &report), None);
-        assert_eq!(action_entry(JOB, &job, &MasterAction::Notice(notice)), None, "the master's repeat of a notice should not be journaled");
+        assert_eq!(
+            action_entry(JOB, &job, &MasterAction::Notice(notice)),
+            None,
+            "the master's repeat of a notice should not be journaled"
+        );
         assert_eq!(job.graph.notices.rows_lost(), 7);
     }
 
@@ -228,7 +233,11 @@ mod tests {
             describe_entry(&restarting).contains("attempt 4: ")
                 && describe_entry(&restarting).contains("disk is full")
         );
-        assert_eq!(status_entry(JOB, &job, JobStatus::Running), None, "an unchanged status should not be journaled");
+        assert_eq!(
+            status_entry(JOB, &job, JobStatus::Running),
+            None,
+            "an unchanged status should not be journaled"
+        );
     }
 
     #[test]
@@ -238,6 +247,10 @@ mod tests {
         let after = ids(&["a", "b", "c"].map(worker));
         assert_eq!(moves(&before, &after).as_deref(), Some("slot 1: b, slot 2: b -> c"));
         assert_eq!(moves(&[Some("a".to_owned())], &[Some("a".to_owned()), None]), None);
-        assert!(moves(&[], &ids(&vec![worker("a"); 40])).expect("a journal entry").ends_with("slot 31: a and 8 more"));
+        assert!(
+            moves(&[], &ids(&vec![worker("a"); 40]))
+                .expect("a journal entry")
+                .ends_with("slot 31: a and 8 more")
+        );
     }
 }

@@ -215,7 +215,8 @@ pub(super) fn current(
     stored: JobCheckpointLocation,
     checkpoint: CheckpointId,
 ) -> JobCheckpointLocation {
-    let own_location = JobCheckpointLocation { directory: own.to_path_buf(), lineage: stored.lineage.clone() };
+    let own_location =
+        JobCheckpointLocation { directory: own.to_path_buf(), lineage: stored.lineage.clone() };
     let is_another_jobs = || match (LineageOwner::read(&own_location), LineageOwner::read(&stored)) {
         (Ok(Some(theirs)), Ok(Some(ours))) => !theirs.is_submission(&ours.job, ours.submitted_ms),
         _ => false,
@@ -281,7 +282,8 @@ mod tests {
         let own = root.path().join("new");
         let stored = location("old");
 
-        let reason = check(&SystemServices, &own, &stored, 6).expect_err("the checkpoint exists in neither directory");
+        let reason =
+            check(&SystemServices, &own, &stored, 6).expect_err("the checkpoint exists in neither directory");
         assert!(reason.contains("old/l/chk-6, nor in") && reason.contains("new/l/chk-6;"), "{reason}");
 
         complete("old");

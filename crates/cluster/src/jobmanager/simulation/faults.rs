@@ -19,7 +19,9 @@ impl Simulation {
         for jm in &self.jms {
             if let Some(store) = &jm.store {
                 let event = dispatcher::Event::Dead(dead.clone());
-                jm.events.send(Event::Dispatcher(store.epoch, event)).expect("the JobManager should be alive");
+                jm.events
+                    .send(Event::Dispatcher(store.epoch, event))
+                    .expect("the JobManager should be alive");
             }
         }
     }

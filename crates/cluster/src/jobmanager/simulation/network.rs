@@ -88,7 +88,9 @@ impl Simulation {
             None => return,
         };
 
-        jm.events.send(Event::Rpc(wire.epoch, wire.tm.clone(), wire.number, event)).expect("the JobManager should be alive");
+        jm.events
+            .send(Event::Rpc(wire.epoch, wire.tm.clone(), wire.number, event))
+            .expect("the JobManager should be alive");
         self.wires.retain(|wire| wire.tm_open || wire.jm_open);
     }
 

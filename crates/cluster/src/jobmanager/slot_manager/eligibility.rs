@@ -268,7 +268,10 @@ mod tests {
         drain(&mut slots, "a", false);
         assert_eq!((slots.room(JOB), slots.preferred_room(JOB)), (2, 2));
         assert_eq!(place(&mut slots, 3).as_deref(), Some("a-1 b-1 b-1"));
-        assert!(slots.place(JobId([2; 16]), &[None]).is_none(), "a draining TaskManager should offer no free slot");
+        assert!(
+            slots.place(JobId([2; 16]), &[None]).is_none(),
+            "a draining TaskManager should offer no free slot"
+        );
         drain(&mut slots, "a-1", true);
         assert_eq!(place(&mut slots, 3), None);
         assert_eq!(place(&mut slots, 2).as_deref(), Some("b-1 b-1"));
@@ -288,7 +291,11 @@ mod tests {
         slots.blocklist.record_failure(JOB, &"a".into(), Incident::Attempt(0), 0);
         assert_eq!(place(&mut slots, 2).as_deref(), Some("b b"));
         slots.blocklist.record_failure(JOB, &"b".into(), Incident::Attempt(1), 0);
-        assert_eq!(place(&mut slots, 2).as_deref(), Some("b b"), "a job that fails on every TaskManager should not move");
+        assert_eq!(
+            place(&mut slots, 2).as_deref(),
+            Some("b b"),
+            "a job that fails on every TaskManager should not move"
+        );
         assert_eq!(place(&mut slots, 3).as_deref(), Some("b b a"));
     }
 

@@ -73,6 +73,9 @@ mod tests {
         assert_eq!(describe_call(2, CallPurpose::Commit), "committing to table totals for 60 s");
         assert_eq!(describe_call(0, CallPurpose::Read), "reading from table clicks for 60 s");
         assert_eq!(describe_call(1, CallPurpose::Rows), "computing Calc for 60 s");
-        assert_eq!(describe_call(9, CallPurpose::Rows), "computing clicks[Source] -> Calc -> totals[Sink] for 60 s");
+        assert_eq!(
+            describe_call(9, CallPurpose::Rows),
+            "computing clicks[Source] -> Calc -> totals[Sink] for 60 s"
+        );
     }
 }

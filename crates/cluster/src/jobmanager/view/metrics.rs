@@ -31,7 +31,8 @@ pub(crate) fn operator_views(values: &[i64], rates: &[f64]) -> Vec<OperatorView>
     }
 
     let names = TaskMetrics::default().snapshot();
-    let at = |name: &str| names.iter().position(|(metric_name, _)| *metric_name == name).unwrap_or(usize::MAX);
+    let at =
+        |name: &str| names.iter().position(|(metric_name, _)| *metric_name == name).unwrap_or(usize::MAX);
     // The task's metric values are followed by two values for each operator except the first, and then by one
     // time value per operator.
     let times = names.len() + values.len().saturating_sub(names.len()) / 3 * 2;

@@ -113,7 +113,9 @@ fn job_with_missing_checkpoint_files_does_not_run_until_they_are_restored() {
         }
         let handle = manager.handle();
         let names_file = |problem: &String| problem.contains("the file is missing");
-        wait_for("the missing file to be reported", || job(&handle).is_some_and(|job| job.problems.iter().any(names_file)));
+        wait_for("the missing file to be reported", || {
+            job(&handle).is_some_and(|job| job.problems.iter().any(names_file))
+        });
         assert_eq!(job(&handle).unwrap().state, JobState::Restarting, "new leader: {is_new_leader}");
     }
 

@@ -28,7 +28,10 @@ fn job_scales_up_and_down_and_waits_for_slots() {
     wait_for_tasks(&handle);
     handle.rescale(JOB, 2).unwrap();
     let two = wait_for_parallelism(&handle, 2);
-    assert!(placement(&two).iter().flatten().all(|(attempt, _)| *attempt == 1), "the same job should keep running");
+    assert!(
+        placement(&two).iter().flatten().all(|(attempt, _)| *attempt == 1),
+        "the same job should keep running"
+    );
     assert!(two.history.last_restored.is_some());
 
     handle.rescale(JOB, 4).unwrap();

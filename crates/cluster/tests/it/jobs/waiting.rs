@@ -138,7 +138,11 @@ fn externally_modified_spec_is_restored() {
         wait_for("the rejected spec to be journaled", || {
             count_rejected_documents(&handle, |event| event.subject == "spec") == n + 1
         });
-        assert_eq!(overwrite_document(&manager, JobPart::Spec, &in_force), in_force, "the spec should have been restored");
+        assert_eq!(
+            overwrite_document(&manager, JobPart::Spec, &in_force),
+            in_force,
+            "the spec should have been restored"
+        );
     }
     assert_finishes_without_restart(&cluster, &handle, &before);
 }

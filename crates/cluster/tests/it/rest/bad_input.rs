@@ -41,7 +41,11 @@ fn unknown_resources_and_malformed_requests_are_rejected() {
         // Ignore digits: submission times differ, and so do the compressed sizes.
         let without_digits = |text: &str| text.chars().filter(|c| !c.is_ascii_digit()).collect::<String>();
         let [(status, error), (other_status, other)] = &responses;
-        assert_eq!((status, without_digits(error)), (other_status, without_digits(other)), "{method} {path}: both JobManagers should return the same error");
+        assert_eq!(
+            (status, without_digits(error)),
+            (other_status, without_digits(other)),
+            "{method} {path}: both JobManagers should return the same error"
+        );
         responses[0].clone()
     };
 
@@ -114,7 +118,11 @@ fn unknown_resources_and_malformed_requests_are_rejected() {
     });
     let noise: String = noise.take(400_000).collect();
     let large = json!({ "id": UNKNOWN, "spec": { "name": "numbers", "kind": "program", "parallelism": 1, "statements": [noise] } });
-    assert_eq!(refused("POST", jobs, large.to_string().as_bytes()).0, 400, "an oversized spec should be rejected");
+    assert_eq!(
+        refused("POST", jobs, large.to_string().as_bytes()).0,
+        400,
+        "an oversized spec should be rejected"
+    );
     assert_eq!(get_json(at, "/jobs"), json!({ "jobs": [] }), "no invalid request should create a job");
 
     // Input that is not HTTP, and empty input.

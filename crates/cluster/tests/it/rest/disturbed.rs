@@ -88,7 +88,11 @@ fn hung_database_and_lost_task_manager_each_raise_one_root_cause_alert() {
     wait_for("the job that has lost its slots", || {
         wait_for_root_cause(at, "taskmanager-lost")["brings"]["slots"] == 1
     });
-    assert_eq!(wait_for_root_cause(at, "taskmanager-lost")["severity"], "error", "the root cause should take the severity of its dependent alert");
+    assert_eq!(
+        wait_for_root_cause(at, "taskmanager-lost")["severity"],
+        "error",
+        "the root cause should take the severity of its dependent alert"
+    );
     assert!(get_json(at, ALERTS)["firing"].as_array().unwrap().iter().all(|alert| alert["subject"] != query));
     workers.push(cluster.task_manager("c", 4));
     wait_for_no_alerts(at);

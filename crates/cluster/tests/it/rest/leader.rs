@@ -117,7 +117,9 @@ fn job_can_be_submitted_inspected_and_canceled() {
 
     let canceled = send(at, "PATCH", &format!("/jobs/{job}?mode=cancel"), b"");
     assert_eq!((canceled.status, canceled.json()), (202, json!({})));
-    wait_for("the job to be canceled", || get_json(at, &format!("/jobs/{job}/status"))["status"] == "CANCELED");
+    wait_for("the job to be canceled", || {
+        get_json(at, &format!("/jobs/{job}/status"))["status"] == "CANCELED"
+    });
     let ended = submit(at, Some(&job), "numbers", 2);
     assert_eq!((ended.status, ended.error().contains("CANCELED")), (409, true), "{ended:?}");
 }

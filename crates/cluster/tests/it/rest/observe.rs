@@ -78,7 +78,11 @@ fn any_job_manager_returns_the_merged_journals_in_order() {
 
     assert_eq!(events("limit=3")["events"].as_array().unwrap().len(), 3);
     assert_eq!(events(&format!("since={}", i64::MAX))["events"], json!([]));
-    assert_eq!(kinds(&events("local=true")), ["jobmanager-started"], "only the standby's own events should be listed");
+    assert_eq!(
+        kinds(&events("local=true")),
+        ["jobmanager-started"],
+        "only the standby's own events should be listed"
+    );
 
     // The leader's journal is lost when it stops. The next leader's journal holds only its own events.
     let ServedJobManager { manager, rest } = first;

@@ -176,12 +176,20 @@ fn responses_conform_to_the_openapi_document() {
         json!({ "spec": spec, "savepoint_directory": directory })
     };
 
-    assert_eq!(request_upgrade(&id, wanted("numbers", "/tmp")).status, 400, "a compiled program cannot be upgraded to SQL");
+    assert_eq!(
+        request_upgrade(&id, wanted("numbers", "/tmp")).status,
+        400,
+        "a compiled program cannot be upgraded to SQL"
+    );
     assert_eq!(request_upgrade(&sql_job, json!({})).status, 400);
     assert_eq!(request_upgrade(&sql_job, wanted("wrong", "/tmp")).status, 400);
     assert_eq!(request_upgrade(&sql_job, wanted("numbers", "not/absolute")).status, 400);
     assert_eq!(request_upgrade(&"0".repeat(32), wanted("numbers", "/tmp")).status, 404);
-    assert_eq!(request_upgrade(&sql_job, wanted("numbers", "/tmp")).status, 200, "the job already runs this version");
+    assert_eq!(
+        request_upgrade(&sql_job, wanted("numbers", "/tmp")).status,
+        200,
+        "the job already runs this version"
+    );
 
     let begun = request_upgrade(&sql_job, wanted("second", "/proc/nowhere"));
     assert_eq!((begun.status, &last_upgrade(&sql_job).json()["id"]), (202, &begun.json()["id"]));
@@ -213,7 +221,10 @@ fn responses_conform_to_the_openapi_document() {
 
     let wrong = json!({ "jobid": id, "already": "no" });
     let schema = json!({ "$ref": "#/components/schemas/Submitted" });
-    assert!(validate_schema(&document, &schema, &wrong, "").is_err(), "the validator should reject an invalid value");
+    assert!(
+        validate_schema(&document, &schema, &wrong, "").is_err(),
+        "the validator should reject an invalid value"
+    );
 }
 
 fn assert_web_ui_routes_documented(at: std::net::SocketAddr, document: &Value, job: &str) {

@@ -58,7 +58,10 @@ impl Client {
         let lost = lost.json();
         let response = response.json();
         for (index, batch) in response["batches"].as_array().unwrap().iter().enumerate() {
-            assert!(lost["batches"].get(index).is_none_or(|known| known == batch), "a repeated fetch should return the same batch");
+            assert!(
+                lost["batches"].get(index).is_none_or(|known| known == batch),
+                "a repeated fetch should return the same batch"
+            );
             let rows = Records::<(i64, i64)>::decode(&STANDARD.decode(batch.as_str().unwrap()).unwrap());
             self.numbers.extend(rows.unwrap().values.iter().map(|(number, _)| *number));
         }
@@ -92,7 +95,11 @@ fn query_delivers_each_row_once_across_leader_changes_and_then_ends() {
     assert_eq!(client.numbers, (0..TOTAL_NUMBERS as i64).collect::<Vec<_>>(), "each row once");
 
     let path = format!("/jobs/{}/status", client.job);
-    assert_eq!(get_json(at, &path)["status"], "RUNNING", "the job should run until its last rows are acknowledged");
+    assert_eq!(
+        get_json(at, &path)["status"],
+        "RUNNING",
+        "the job should run until its last rows are acknowledged"
+    );
     wait_for("the job's end", || {
         client.request_rows(at);
         get_json(at, &path)["status"] == "FINISHED"

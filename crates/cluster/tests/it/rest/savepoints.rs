@@ -223,7 +223,10 @@ fn checkpoints_are_deleted_with_their_job_unless_retained() {
             Some(last) => assert!(checkpoints.join(format!("chk-{last}/_metadata")).is_file()),
             None => wait_for("the checkpoints to be deleted", || !checkpoints.exists()),
         }
-        assert!(savepoint.is_none_or(|path| read_state(&path).is_ok()), "the savepoint should outlive the job");
+        assert!(
+            savepoint.is_none_or(|path| read_state(&path).is_ok()),
+            "the savepoint should outlive the job"
+        );
     }
 }
 
@@ -317,7 +320,11 @@ fn invalid_savepoint_requests_are_rejected() {
     refused(&manifest, &|bytes| bytes.truncate(bytes.len() - 9), "the manifest");
     refused(&manifest, &Vec::clear, "no completed checkpoint");
 
-    assert_eq!(get_json(at, "/jobs")["jobs"].as_array().unwrap().len(), 1, "no job should start from a corrupt savepoint");
+    assert_eq!(
+        get_json(at, "/jobs")["jobs"].as_array().unwrap().len(),
+        1,
+        "no job should start from a corrupt savepoint"
+    );
     assert_eq!(get_json(at, &format!("/jobs/{job}/status"))["status"], "RUNNING");
 
     let nowhere = submit_from_savepoint(at, None, Path::new("/nowhere/at/all"), "NO_CLAIM", 1);

@@ -203,7 +203,11 @@ pub(super) mod tests {
     pub(in super::super) fn values() -> [ArrayRef; 7] {
         [
             Arc::new(Int32Array::from(vec![17])),
-            Arc::new(Decimal128Array::from(vec![-1250]).with_precision_and_scale(10, 2).expect("a valid precision and scale")),
+            Arc::new(
+                Decimal128Array::from(vec![-1250])
+                    .with_precision_and_scale(10, 2)
+                    .expect("a valid precision and scale"),
+            ),
             Arc::new(Float64Array::from(vec![0.5])),
             Arc::new(BooleanArray::from(vec![true])),
             Arc::new(Date32Array::from(vec![19_782])),

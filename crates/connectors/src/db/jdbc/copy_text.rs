@@ -239,7 +239,8 @@ mod tests {
 
     #[test]
     fn special_characters_in_values_are_escaped() {
-        let out = lines(vec![Some("\\."), Some("\\N"), None, Some("a\tb\n\\.\n")]).expect("the values can be encoded");
+        let out = lines(vec![Some("\\."), Some("\\N"), None, Some("a\tb\n\\.\n")])
+            .expect("the values can be encoded");
         let expected =
             "0\t\\\\.\t\\\\x00ff\n1\t\\\\N\t\\\\x00ff\n2\t\\N\t\\\\x00ff\n3\ta\\tb\\n\\\\.\\n\t\\\\x00ff\n";
         assert_eq!(String::from_utf8_lossy(&out), expected);

@@ -154,7 +154,8 @@ mod tests {
             "{query}"
         );
 
-        let plain = lookup_query(&Collations::new(), ("t", "v"), (&fields, &rows)).expect("the values can be encoded");
+        let plain = lookup_query(&Collations::new(), ("t", "v"), (&fields, &rows))
+            .expect("the values can be encoded");
         assert!(!plain.has_key_indices && plain.query.ends_with("WHERE (`id`, `Name`) IN ((1,'a'),(2,'é'))"));
     }
 }

@@ -110,12 +110,14 @@ mod tests {
         let texts: ArrayRef =
             Arc::new(StringArray::from(vec!["no \"'\\", "00000000-0000-0000-0000-000000000001"]));
         let rows = RecordBatch::try_from_iter([("id", ids), ("u", texts)]).expect("a valid batch");
-        let query = lookup_query(&types, ("t", "\"v\""), (&fields, &rows)).expect("the values can be encoded").query;
+        let query =
+            lookup_query(&types, ("t", "\"v\""), (&fields, &rows)).expect("the values can be encoded").query;
         let keys =
             "unnest('{\"1\",\"2\"}'::bigint[], '{NULL,\"00000000-0000-0000-0000-000000000001\"}'::uuid[])";
         assert!(query.contains(keys), "{query}");
         let types = Types::from([("id".into(), "bigint".into()), ("u".into(), "text".into())]);
-        let query = lookup_query(&types, ("t", "\"v\""), (&fields, &rows)).expect("the values can be encoded").query;
+        let query =
+            lookup_query(&types, ("t", "\"v\""), (&fields, &rows)).expect("the values can be encoded").query;
         assert!(query.contains("E'{\"no \\\\\"''\\\\\\\\\",\""), "{query}");
     }
 }

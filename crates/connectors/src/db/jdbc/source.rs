@@ -485,7 +485,8 @@ mod tests {
         let partition =
             ScanPartition { condition: "TRUE".into(), read: 2, last, wanted: String::new(), shared: None };
         let partition: ScanPartition =
-            serde_json::from_slice(&serde_json::to_vec(&partition).expect("the partition serializes")).expect("a valid partition state");
+            serde_json::from_slice(&serde_json::to_vec(&partition).expect("the partition serializes"))
+                .expect("a valid partition state");
 
         let stored = |name: &str| -> Columns {
             let column = |(name, data_type): (&str, &str)| {

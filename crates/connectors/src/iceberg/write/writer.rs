@@ -244,8 +244,9 @@ impl OpenTableWriter {
             return Ok(());
         }
         let all = self.partitions.iter_mut();
-        let mut all: Vec<_> =
-            all.flat_map(|(partition, files)| [(partition, &mut files.rows), (partition, &mut files.equality)]).collect();
+        let mut all: Vec<_> = all
+            .flat_map(|(partition, files)| [(partition, &mut files.rows), (partition, &mut files.equality)])
+            .collect();
         all.sort_by_cached_key(|(_, file)| memory(file));
         while total > MAX_OPEN_BYTES * 3 / 4
             && let Some((partition, file)) = all.pop()

@@ -40,8 +40,10 @@ impl LookupDriver {
         };
         let request = ScanRequest { projection: vec![0, 1], ..ScanRequest::default() };
         let context = context(2, 3);
-        let table =
-            create_lookup(&table, &request).expect("a table").follow(&context).expect("the subscription starts");
+        let table = create_lookup(&table, &request)
+            .expect("a table")
+            .follow(&context)
+            .expect("the subscription starts");
         Self { table, context }
     }
 
@@ -123,6 +125,8 @@ fn lookup_table_of_a_missing_path_finishes_its_initial_load() {
 fn connector_without_lookup_support_is_rejected() {
     let options = BTreeMap::from([("connector".to_owned(), "datagen".to_owned())]);
     let table = TableDescriptor { name: "t".into(), options, ..Default::default() };
-    let Err(error) = create_lookup(&table, &ScanRequest::default()) else { panic!("expected an error: the connector has no lookup support") };
+    let Err(error) = create_lookup(&table, &ScanRequest::default()) else {
+        panic!("expected an error: the connector has no lookup support")
+    };
     assert!(error.to_string().contains("cannot be used for lookups"), "{error}");
 }

@@ -89,7 +89,10 @@ impl<B> ReaderDriver<B> {
                 Poll::Batch { batch, .. } => return Ok(batch),
                 Poll::WaitUntil(i64::MAX) => self.context.waker.wait(None),
                 Poll::WaitUntil(_) => {}
-                other => panic!("the unbounded source stopped (needs a split: {})", matches!(other, Poll::NeedSplit)),
+                other => panic!(
+                    "the unbounded source stopped (needs a split: {})",
+                    matches!(other, Poll::NeedSplit)
+                ),
             }
         }
     }

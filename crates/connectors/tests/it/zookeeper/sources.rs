@@ -180,7 +180,9 @@ fn only_one_subtask_is_assigned_the_split() {
 
     assert_eq!(enumerator.next_split(1), Assignment::NoMoreSplits);
     let restored = enumerator.snapshot().unwrap();
-    let Assignment::Split(split) = enumerator.next_split(0) else { panic!("expected the split for subtask 0") };
+    let Assignment::Split(split) = enumerator.next_split(0) else {
+        panic!("expected the split for subtask 0")
+    };
     assert_eq!(enumerator.next_split(0), Assignment::NoMoreSplits);
     let handed_out = enumerator.snapshot().unwrap();
 

@@ -37,7 +37,9 @@ fn only_selected_state_is_read() {
     let parts: Vec<bool> = storage.parts(&manifest, |_| true).map(|part| part.is_ok()).collect();
     assert_eq!(parts, [false, true, true, true, true, true, true, true]);
     std::fs::write(&object, &bytes[..bytes.len() - 1]).expect("the write succeeds");
-    assert!(storage.read_where(1, wanted).expect_err("the file is truncated").to_string().contains("truncated"));
+    assert!(
+        storage.read_where(1, wanted).expect_err("the file is truncated").to_string().contains("truncated")
+    );
 }
 
 #[test]
@@ -49,13 +51,16 @@ fn lazy_read_is_fatal_on_corruption_and_recoverable_on_a_missing_file() {
         Ok(())
     });
     let states = storage.write_state(1, "w", vec![("op".into(), write)]).expect("the state is written");
-    storage.write_manifest(&Manifest { checkpoint: 1, states, ..manifest() }).expect("the manifest is written");
+    storage
+        .write_manifest(&Manifest { checkpoint: 1, states, ..manifest() })
+        .expect("the manifest is written");
     let object = directory.path().join("l/chk-1/state-w");
     let mut bytes = std::fs::read(&object).expect("the data is readable");
     bytes[100] ^= 1;
     std::fs::write(&object, &bytes).expect("the write succeeds");
     let opened = storage.read_parts(1, |_| true, Some(&storage)).expect("the data is readable");
-    let restored = RestoredState::share(opened.segments.iter(), 0, 1, |_| true).expect("the fingerprints match");
+    let restored =
+        RestoredState::share(opened.segments.iter(), 0, 1, |_| true).expect("the fingerprints match");
     let read = |groups| -> OperatorResult<Vec<u16>> {
         restored.of(&groups).keyed("rows", "f")?.map(|frame| Ok(frame?.0)).collect()
     };
@@ -84,15 +89,21 @@ fn large_state_is_flushed_incrementally_without_splitting_key_groups() {
     let rows = captured("rows", "f".into(), ByKey, || Ok(vec![Records::new(rows, vec![0; 100])]));
     let write: SnapshotFn = Box::new(|writer| {
         rows(writer, 128)?;
-        assert!(writer.held().iter().all(|state| state.frames.len() < 25), "frames are flushed incrementally");
+        assert!(
+            writer.held().iter().all(|state| state.frames.len() < 25),
+            "frames are flushed incrementally"
+        );
         Ok(())
     });
     let states = storage.write_state(1, "w", vec![("op".into(), write)]).expect("the state is written");
     assert!(states.len() > 3 && states.iter().map(|state| state.rows).sum::<Option<u64>>() == Some(100));
     assert!(states.is_sorted_by(|a, b| a.key_groups.1 < b.key_groups.0), "{states:?}");
-    storage.write_manifest(&Manifest { checkpoint: 1, states, ..manifest() }).expect("the manifest is written");
+    storage
+        .write_manifest(&Manifest { checkpoint: 1, states, ..manifest() })
+        .expect("the manifest is written");
     let restored = storage.read(1).expect("the data is readable");
-    let restored = RestoredState::share(restored.segments.iter(), 0, 1, |_| true).expect("the fingerprints match");
+    let restored =
+        RestoredState::share(restored.segments.iter(), 0, 1, |_| true).expect("the fingerprints match");
     let mut found: Vec<_> = restored
         .rows::<Texts>("rows", "f")
         .expect("the state is readable")
@@ -174,8 +185,8 @@ fn state_is_found_with_special_characters_in_writer_and_directory_names() {
     std::fs::rename(&written, root.join("l/chk-1/state-tm%5B1%5D")).expect("the rename succeeds");
     read("chk-1/state-tm[1]").expect("a writer's name was encoded");
     read(&absolute.replace("tm__1___", "tm[1]")).expect("the data is readable");
-    let elsewhere =
-        FilePath::new("/").join(Path::from(root.join("l/chk-1/imported-0").to_str().expect("UTF-8")).as_ref());
+    let elsewhere = FilePath::new("/")
+        .join(Path::from(root.join("l/chk-1/imported-0").to_str().expect("UTF-8")).as_ref());
     std::fs::create_dir_all(elsewhere.parent().expect("a directory")).expect("the directory is created");
     std::fs::rename(root.join("l/chk-1/state-tm%5B1%5D"), elsewhere).expect("the rename succeeds");
     read("chk-1/imported-0").expect("the data is readable");
@@ -215,7 +226,8 @@ fn files_of_earlier_checkpoints_are_retained_while_referenced() {
             writer.builds_on(history);
             Ok(())
         });
-        let states = storage.write_state(checkpoint, "w", vec![("op".into(), write)]).expect("the state is written");
+        let states =
+            storage.write_state(checkpoint, "w", vec![("op".into(), write)]).expect("the state is written");
         let mut manifest = Manifest { checkpoint, states, ..manifest() };
         manifest.v = manifest.min_format_version();
         storage.write_manifest(&manifest).expect("the manifest is written");
@@ -223,7 +235,9 @@ fn files_of_earlier_checkpoints_are_retained_while_referenced() {
     };
     let files = || {
         let mut files: Vec<String> = Vec::new();
-        for checkpoint in std::fs::read_dir(directory.path().join("l")).expect("the directory is readable").flatten() {
+        for checkpoint in
+            std::fs::read_dir(directory.path().join("l")).expect("the directory is readable").flatten()
+        {
             for file in std::fs::read_dir(checkpoint.path()).expect("the directory is readable").flatten() {
                 let path = [checkpoint.file_name(), file.file_name()];
                 files.push(path.map(|name| name.to_string_lossy().into_owned()).join("/"));
@@ -240,7 +254,8 @@ fn files_of_earlier_checkpoints_are_retained_while_referenced() {
     take(3, 2, 10);
     storage.delete_but_for(&[2], [3].into_iter(), true);
     let restored = storage.read(3).expect("the data is readable");
-    let restored = RestoredState::share(restored.segments.iter(), 0, 1, |_| true).expect("the fingerprints match");
+    let restored =
+        RestoredState::share(restored.segments.iter(), 0, 1, |_| true).expect("the fingerprints match");
     let first = |state: &RestoredState| -> Vec<u8> {
         let frames = state.keyed("rows", "f").expect("the state is readable");
         frames.map(|frame| frame.expect("the frame is intact").1[0]).collect()

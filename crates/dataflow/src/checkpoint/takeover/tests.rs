@@ -20,7 +20,9 @@ impl Backend {
 
     fn open(&self) -> CheckpointStorage {
         match self {
-            Self::Directory(root) => CheckpointStorage::directory(root.path(), "l").expect("the directory is created"),
+            Self::Directory(root) => {
+                CheckpointStorage::directory(root.path(), "l").expect("the directory is created")
+            }
             Self::S3(store) => {
                 let storage = CheckpointStorage::new(store.clone(), "s3://b/l".into(), "l", true);
                 let mut storage = storage.expect("a runtime");

@@ -153,7 +153,8 @@ fn run<B: Feed, O: Data + Debug, R: Clone>(
         let at = steps(&mut pairs, random, count, label);
         for task in &mut pairs.tasks {
             if random.below(3) == 0 {
-                task.watermark(at - WATERMARK_LAG_MS + random.below(15) as i64).expect("the watermark advances");
+                task.watermark(at - WATERMARK_LAG_MS + random.below(15) as i64)
+                    .expect("the watermark advances");
             }
         }
 

@@ -91,8 +91,10 @@ pub(super) fn check<B: ConcatBatches, O: Data + Debug>(
         let label = format!("{name} on disk, seed {seed}");
         let random = &mut Xorshift(seed);
         let budget = if seed % 2 == 0 { 1 } else { 600 };
-        let mut templates = [budget, usize::MAX].map(|bytes| with_memory_budget(harness, bytes, directory.path()));
-        let mut both = templates.each_ref().map(|template| vec![template.subtask(0, 1).expect("the subtask opens")]);
+        let mut templates =
+            [budget, usize::MAX].map(|bytes| with_memory_budget(harness, bytes, directory.path()));
+        let mut both =
+            templates.each_ref().map(|template| vec![template.subtask(0, 1).expect("the subtask opens")]);
         let compare = |[spilling, in_memory]: &mut [Vec<OperatorHarness<B, O>>; 2]| {
             spilling.iter_mut().zip(in_memory).for_each(|(spilling, in_memory)| {
                 assert_eq!(output(spilling, is_in_order), output(in_memory, is_in_order), "{label}")
@@ -122,7 +124,10 @@ pub(super) fn check<B: ConcatBatches, O: Data + Debug>(
             // boundaries.
             let [spilling, in_memory] = snapshots.each_ref().map(|snapshot| {
                 state(
-                    &templates[1].restore(snapshot, 0, 1).and_then(|mut all| all.snapshot()).expect("the harness opens"),
+                    &templates[1]
+                        .restore(snapshot, 0, 1)
+                        .and_then(|mut all| all.snapshot())
+                        .expect("the harness opens"),
                 )
             });
             assert_eq!(spilling, in_memory, "{label}: snapshot contents");
@@ -132,8 +137,12 @@ pub(super) fn check<B: ConcatBatches, O: Data + Debug>(
                 tasks.truncate(if keeps { parallelism } else { 0 });
                 for subtask in 0..parallelism {
                     match tasks.get_mut(subtask) {
-                        Some(task) => task.reassign(snapshot, subtask, parallelism).expect("the subtask is reassigned"),
-                        None => tasks.push(template.restore(snapshot, subtask, parallelism).expect("the state is restored")),
+                        Some(task) => {
+                            task.reassign(snapshot, subtask, parallelism).expect("the subtask is reassigned")
+                        }
+                        None => tasks.push(
+                            template.restore(snapshot, subtask, parallelism).expect("the state is restored"),
+                        ),
                     }
                 }
             }
@@ -146,8 +155,10 @@ pub(super) fn check<B: ConcatBatches, O: Data + Debug>(
 
 /// Pushes the records that a subtask owns, in as few batches as their inputs allow.
 fn push<B: ConcatBatches, O: Data>(task: &mut OperatorHarness<B, O>, records: &[(usize, B)]) {
-    let own: Vec<_> =
-        records.iter().filter(|(_, record)| task.is_routed_here(record).expect("the record has a key")).collect();
+    let own: Vec<_> = records
+        .iter()
+        .filter(|(_, record)| task.is_routed_here(record).expect("the record has a key"))
+        .collect();
     for input_records in own.chunk_by(|a, b| a.0 == b.0) {
         let (input, mut batch) = input_records[0].clone();
         input_records[1..].iter().for_each(|(_, record)| batch.append(record.clone()));
@@ -287,7 +298,8 @@ fn state_far_above_the_memory_budget_stays_intact_and_timers_fire_in_order() {
 #[test]
 fn keys_stay_in_memory_while_spilling_fails() {
     let harness = OperatorHarness::new(|notes| notes.key_by(|(key, _): &Note| *key).process(BufferNotes));
-    let (out, peak_demand) = run_with_many_keys(&harness.expect("the harness opens"), Path::new("/nowhere/at/all"));
+    let (out, peak_demand) =
+        run_with_many_keys(&harness.expect("the harness opens"), Path::new("/nowhere/at/all"));
     assert_complete("process", &out);
     assert!(peak_demand > 8 * BUDGET, "unspilled keys count as memory: {peak_demand} bytes");
 }

@@ -181,7 +181,8 @@ impl<V: Data + Sync> ProcessFunction<V> for OperatorStateEcho<V> {
 }
 
 fn echo_harness<V: Data + Sync>() -> OperatorHarness<Records<V>, V> {
-    OperatorHarness::new(|values| values.process(OperatorStateEcho(Vec::new(), Vec::new()))).expect("the harness opens")
+    OperatorHarness::new(|values| values.process(OperatorStateEcho(Vec::new(), Vec::new())))
+        .expect("the harness opens")
 }
 
 #[test]
@@ -202,7 +203,8 @@ fn broadcast_state_with_serde_attributes_is_restored() {
     state.put(id.clone(), events.clone());
     let mut writer = StateWriter::new("op");
     descriptor.snapshot(state)(&mut writer).expect("the state is written");
-    let restored = RestoredState::share(&writer.into_segments(), 0, 1, |_| true).expect("the fingerprints match");
+    let restored =
+        RestoredState::share(&writer.into_segments(), 0, 1, |_| true).expect("the fingerprints match");
     assert_eq!(descriptor.restore(&restored).expect("the state is restored").get(&id), Some(&events));
 }
 
@@ -220,7 +222,8 @@ fn in_flight_async_records_with_serde_attributes_are_restored() {
     };
     let mut task = harness(false);
     task.push(row(1, 0), 0).expect("the record is processed");
-    let mut task = harness(true).restore(&task.snapshot().expect("a snapshot"), 0, 1).expect("the state is restored");
+    let mut task =
+        harness(true).restore(&task.snapshot().expect("a snapshot"), 0, 1).expect("the state is restored");
     task.drain(Duration::from_secs(60)).expect("all calls complete");
     assert_eq!(task.take_records(), [(row(1, 0), 0)]);
 }

@@ -112,7 +112,11 @@ enum Expr {
 fn recursive_types_have_finite_fingerprints() {
     assert_eq!(fingerprint::<Tree>(), "Tree{value: i64, children: [Tree…], parent: Option<Tree…>}");
     assert_eq!(fingerprint::<Expr>(), "Expr(Add(Expr…, Expr…) | Number: i64)");
-    assert_eq!(fingerprint::<(Meters, Meters)>(), "(Meters(f64), Meters(f64))", "a repeated type is not recursive");
+    assert_eq!(
+        fingerprint::<(Meters, Meters)>(),
+        "(Meters(f64), Meters(f64))",
+        "a repeated type is not recursive"
+    );
 }
 
 #[derive(Deserialize)]

@@ -43,7 +43,9 @@ fn types_with_truncated_or_ambiguous_fingerprints_can_evolve() {
     let wide = Wide { a_sixth_rather_long_name_of_a_field: 6, ..Wide::default() };
     let restored = write_and_restore(&layout::<Event, Wide>(), &(Event::Moved { by: 3 }, wide));
     let now = layout::<Event, Later>();
-    let decoder = now.decoder(&restored, ("pairs", StateKind::List), Schema::tuple::<2>).expect("the layout is compatible");
+    let decoder = now
+        .decoder(&restored, ("pairs", StateKind::List), Schema::tuple::<2>)
+        .expect("the layout is compatible");
     let items: Vec<&[u8]> =
         restored.list("pairs", decoder.stored_layout()).expect("the layout text matches").collect();
     let (event, later) = decoder.read::<(Event, Later)>("pairs", items[0]).expect("the data is readable");
@@ -55,7 +57,9 @@ fn types_with_truncated_or_ambiguous_fingerprints_can_evolve() {
 fn unrelated_stored_layout_falls_back_to_the_current_layout() {
     let restored = write_and_restore(&Layout::default().literal("list of ").of::<u64>(), &1u64);
     let now = layout::<u64, u64>();
-    let decoder = now.decoder(&restored, ("pairs", StateKind::List), Schema::tuple::<2>).expect("the layout is compatible");
+    let decoder = now
+        .decoder(&restored, ("pairs", StateKind::List), Schema::tuple::<2>)
+        .expect("the layout is compatible");
     assert_eq!(decoder.stored_layout(), "pair of u64 and u64");
     assert!(restored.list("pairs", decoder.stored_layout()).map(|_| ()).is_err());
 }

@@ -57,7 +57,11 @@ fn fingerprint_parses_to_the_schema_of_its_type() {
     }
     same!(u64, (String, Vec<u8>), HashMap<String, Vec<i8>>, (), [f32; 3], [u8; 32], Option<Meters>, Payment);
     same!(Result<u16, char>, std::time::Duration, (bool, (i128, ((),))));
-    assert_eq!(parse("Order{id: u64, …#0123456789abcdef").map(|(schema, _)| schema), None, "the fingerprint is truncated");
+    assert_eq!(
+        parse("Order{id: u64, …#0123456789abcdef").map(|(schema, _)| schema),
+        None,
+        "the fingerprint is truncated"
+    );
     assert_eq!(parse("Shift{nth: u32, day: ?} of Shift").map(|(schema, _)| schema), None);
 }
 
@@ -147,7 +151,9 @@ fn incompatible_changes_are_rejected_by_name() {
     assert_eq!(text, "`id`: invalid type: integer `700`, expected a string");
     let other = read::<Other>(&schema, &bytes).expect_err("the call is rejected");
     assert_eq!(other, "`Other` has none of the fields of the stored type `Old`");
-    assert!(read::<Narrow>(&schema, &bytes).expect_err("the call is rejected").starts_with("`id`: invalid value"));
+    assert!(
+        read::<Narrow>(&schema, &bytes).expect_err("the call is rejected").starts_with("`id`: invalid value")
+    );
 
     #[derive(Debug, Deserialize)]
     #[expect(dead_code, reason = "it is never made")]

@@ -223,7 +223,11 @@ fn verify(numbers: &[Number], expected: fn(&[Number]) -> Vec<Row>, ledger: &Ledg
         rows.entry(key).or_default().push(value);
     }
     let mut committed = ledger.by_key();
-    assert_eq!(committed.keys().collect::<Vec<_>>(), rows.keys().collect::<Vec<_>>(), "the committed keys differ");
+    assert_eq!(
+        committed.keys().collect::<Vec<_>>(),
+        rows.keys().collect::<Vec<_>>(),
+        "the committed keys differ"
+    );
     for (key, expected) in &mut rows {
         let committed = committed.get_mut(key).expect("the keys were compared above");
         if !ordered {
@@ -231,7 +235,8 @@ fn verify(numbers: &[Number], expected: fn(&[Number]) -> Vec<Row>, ledger: &Ledg
             committed.sort_unstable();
         }
         let matching_rows = expected.iter().zip(committed.iter()).take_while(|(a, b)| a == b).count();
-        let from_mismatch = |values: &[u64]| values[matching_rows..values.len().min(matching_rows + 5)].to_vec();
+        let from_mismatch =
+            |values: &[u64]| values[matching_rows..values.len().min(matching_rows + 5)].to_vec();
         assert!(
             matching_rows == expected.len() && matching_rows == committed.len(),
             "key {key}: {} rows instead of {}; from row {matching_rows}, got {:?} but expected {:?}",

@@ -43,8 +43,10 @@ fn check(job: fn(DataStream<Row>, SlowCall) -> DataStream<Row>, expected: &[u64]
         let env = StreamExecutionEnvironment::new();
         env.set_parallelism(parallelism);
         env.enable_checkpointing(Duration::from_millis(50)).expect("the interval is valid");
-        env.set("execution.checkpointing.aligned-checkpoint-timeout", "100 ms").expect("the setting is valid");
-        env.set("execution.checkpointing.dir", directory.path().to_str().expect("UTF-8")).expect("the setting is valid");
+        env.set("execution.checkpointing.aligned-checkpoint-timeout", "100 ms")
+            .expect("the setting is valid");
+        env.set("execution.checkpointing.dir", directory.path().to_str().expect("UTF-8"))
+            .expect("the setting is valid");
         if run > 0 {
             env.restore_from(directory.path());
         }

@@ -242,8 +242,15 @@ mod tests {
                 .collect();
             if random.one_in(2) {
                 let at = random.below(history.len());
-                let op_result =
-                    [Done(0), Done(1), Observed(None), Observed(Some((1, 1))), Exists, Missing, VersionMismatch];
+                let op_result = [
+                    Done(0),
+                    Done(1),
+                    Observed(None),
+                    Observed(Some((1, 1))),
+                    Exists,
+                    Missing,
+                    VersionMismatch,
+                ];
                 history[at].what.1 = random.pick(&op_result);
             }
             let found = is_linearizable(&history);

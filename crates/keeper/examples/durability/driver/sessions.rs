@@ -323,7 +323,9 @@ impl SilentSession {
                 "session 0x{id:x} with timeout {timeout:?} is gone {:?} after it was heard of",
                 after - last_touch.0
             )),
-            count => violation(format!("of session 0x{id:x} there are {count} of {EPHEMERALS_PER_SESSION} ephemerals")),
+            count => violation(format!(
+                "of session 0x{id:x} there are {count} of {EPHEMERALS_PER_SESSION} ephemerals"
+            )),
         }
     }
 }

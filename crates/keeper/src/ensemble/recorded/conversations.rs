@@ -330,13 +330,19 @@ fn learner_requests_a_snapshot_if_its_local_snapshot_cannot_be_truncated() {
     };
 
     assert!(sends_learner_info(step(Event::Dialled(2, Some(1))), 1));
-    assert_eq!(ack_epoch_fields(&step(Event::Packet(1, Packet::LeaderInfo { epoch: 2 }))), (snapshot_zxid, Some(1)));
+    assert_eq!(
+        ack_epoch_fields(&step(Event::Packet(1, Packet::LeaderInfo { epoch: 2 }))),
+        (snapshot_zxid, Some(1))
+    );
     let effects = step(Event::Packet(1, Packet::Trunc(common)));
     assert!(matches!(effects[..], [Effect::HangUp(1), Effect::Dial(2)]), "{effects:?}");
 
     assert!(sends_learner_info(step(Event::Dialled(2, Some(2))), 2));
     // No leader has this zxid in its log, so it forces a snapshot.
-    assert_eq!(ack_epoch_fields(&step(Event::Packet(2, Packet::LeaderInfo { epoch: 2 }))), (zxid::first_of(3), None));
+    assert_eq!(
+        ack_epoch_fields(&step(Event::Packet(2, Packet::LeaderInfo { epoch: 2 }))),
+        (zxid::first_of(3), None)
+    );
     step(Event::Packet(2, Packet::Snap(common)));
     let mut tree = Tree::new(false);
     tree.set_last_zxid(common);

@@ -101,7 +101,8 @@ fn learner_sends_the_packets_recorded_from_apache() {
             if own.starts_with(&recorded) {
                 continue;
             }
-            let Some((.., why)) = DIFFERENCES.iter().find(|known| (known.0, known.1) == (name, connection)) else {
+            let Some((.., why)) = DIFFERENCES.iter().find(|known| (known.0, known.1) == (name, connection))
+            else {
                 mismatches.push(format!(
                     "{name} {connection}: {learner} said\n{recorded:#?}\nand a peer\n{own:#?}"
                 ));

@@ -56,7 +56,10 @@ fn observers_replicate_from_a_follower() {
     let mut follower = Follower(peer);
     let txns = |zxid| batch([(&zxid, &vec![0; 40])].into_iter()).unwrap();
 
-    assert!(matches!(follower.connect_learner(9, true)[..], [Effect::HangUp(9)]), "the follower has no leader");
+    assert!(
+        matches!(follower.connect_learner(9, true)[..], [Effect::HangUp(9)]),
+        "the follower has no leader"
+    );
     follower.deliver(Event::Dialled(2, Some(LEADER_LINK)));
     for packet in [
         Packet::LeaderInfo { epoch: 2 },

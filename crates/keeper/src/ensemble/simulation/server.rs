@@ -228,7 +228,10 @@ impl Server {
             Effect::Members(members) => self.members = *members,
             Effect::Truncate(zxid) => {
                 assert!(self.writes.is_empty(), "the log is truncated during a write");
-                assert!(self.disk.snapshot.last().is_none_or(|snapshot_zxid| *snapshot_zxid <= zxid), "a snapshot cannot be truncated");
+                assert!(
+                    self.disk.snapshot.last().is_none_or(|snapshot_zxid| *snapshot_zxid <= zxid),
+                    "a snapshot cannot be truncated"
+                );
                 self.disk.log.retain(|logged_zxid| *logged_zxid <= zxid);
                 self.recover(self.disk.history(), ledger);
             }

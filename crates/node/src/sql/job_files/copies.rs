@@ -16,7 +16,9 @@ use streamkeeper_dataflow::spill::memory::StateMemory;
 use streamkeeper_sql::parser::Statement;
 use streamkeeper_sql::udf::ScratchDirectory;
 
-use super::{JARS_KEY, PYTHON_ARCHIVES_KEY, PYTHON_FILES_KEY, configured_archives, configured_jars, resolve_path};
+use super::{
+    JARS_KEY, PYTHON_ARCHIVES_KEY, PYTHON_FILES_KEY, configured_archives, configured_jars, resolve_path,
+};
 
 const DIRECTORY_PREFIX: &str = "streamkeeper-job-files-";
 

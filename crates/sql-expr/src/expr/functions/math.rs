@@ -369,7 +369,9 @@ fn round_float(value: f64, text: impl Fn() -> String, digits: i32, half_up: bool
         let is_far_from = |from: f64| (rest - from).abs() > 1e-4;
         // Both operands are exact, so the quotient is the double nearest to the decimal result. Only values
         // near a rounding boundary need their decimal text.
-        if scaled.abs() < 1e11 && if half_up { is_far_from(0.5) } else { is_far_from(0.0) && is_far_from(1.0) } {
+        if scaled.abs() < 1e11
+            && if half_up { is_far_from(0.5) } else { is_far_from(0.0) && is_far_from(1.0) }
+        {
             return (if half_up { scaled.round() } else { scaled.trunc() }) / unit + 0.0;
         }
     }

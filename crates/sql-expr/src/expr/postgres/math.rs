@@ -30,7 +30,8 @@ const REMAINDER_TYPE: ResultTypeRule =
 const QUOTIENT_TYPE: ResultTypeRule = ResultTypeRule::Derived(|args| {
     decimal_result(args, |a, b| ((a.0 + b.1).min(20), QUOTIENT_SCALE.max(a.1)))
 });
-const MEAN_TYPE: ResultTypeRule = ResultTypeRule::Derived(|args| decimal(38, digits(&args[0]).1.max(MIN_SCALE)));
+const MEAN_TYPE: ResultTypeRule =
+    ResultTypeRule::Derived(|args| decimal(38, digits(&args[0]).1.max(MIN_SCALE)));
 const INTEGRAL_TYPE: ResultTypeRule = ResultTypeRule::Derived(|args| decimal(digits(&args[0]).0 + 1, 0));
 const ROUNDED_TYPE: ResultTypeRule = ResultTypeRule::Derived(|args| {
     let (whole, scale) = digits(&args[0]);
@@ -79,7 +80,12 @@ pub(super) const TABLE: &[Overload] = &[
     overload("abs.numeric", "N", FIRST, strict!(|a, x: Numeric| Numeric::new(x.unscaled.abs(), x.scale))),
     overload("abs.real", "F", FIRST, |a| total_function(a, f64::abs)),
     overload("abs.double", "D", FIRST, |a| total_function(a, f64::abs)),
-    overload("sign.numeric", "N", INTEGRAL_TYPE, strict!(|a, x: Numeric| Numeric::new(x.unscaled.signum(), 0))),
+    overload(
+        "sign.numeric",
+        "N",
+        INTEGRAL_TYPE,
+        strict!(|a, x: Numeric| Numeric::new(x.unscaled.signum(), 0)),
+    ),
     overload("sign.double", "D", DOUBLE, |a| {
         total_function(a, |x| f64::from(i8::from(x > 0.0) - i8::from(x < 0.0)))
     }),
@@ -92,11 +98,21 @@ pub(super) const TABLE: &[Overload] = &[
         strict!(|a, x: Numeric| Numeric::new(-floor(Numeric::new(-x.unscaled, x.scale)), 0)),
     ),
     overload("ceil.double", "D", DOUBLE, |a| total_function(a, f64::ceil)),
-    overload("round.numeric", "NI", ROUNDED_TYPE, strict!(|a, x: Numeric, places: i64| round(x, places, true)?))
-        .defaults(&["0"]),
+    overload(
+        "round.numeric",
+        "NI",
+        ROUNDED_TYPE,
+        strict!(|a, x: Numeric, places: i64| round(x, places, true)?),
+    )
+    .defaults(&["0"]),
     overload("round.double", "D", DOUBLE, |a| total_function(a, f64::round_ties_even)),
-    overload("trunc.numeric", "NI", ROUNDED_TYPE, strict!(|a, x: Numeric, places: i64| round(x, places, false)?))
-        .defaults(&["0"]),
+    overload(
+        "trunc.numeric",
+        "NI",
+        ROUNDED_TYPE,
+        strict!(|a, x: Numeric, places: i64| round(x, places, false)?),
+    )
+    .defaults(&["0"]),
     overload("trunc.double", "D", DOUBLE, |a| total_function(a, f64::trunc)),
     overload(
         "div",

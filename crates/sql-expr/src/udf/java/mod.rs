@@ -408,8 +408,9 @@ mod tests {
                 flink_jars: Some(jars.path().into()),
                 ..Settings::default()
             };
-            let error =
-                Arc::new(JavaRuntime::new(settings)).function("f", "com.acme.F", &[]).expect_err("the JVM cannot start");
+            let error = Arc::new(JavaRuntime::new(settings))
+                .function("f", "com.acme.F", &[])
+                .expect_err("the JVM cannot start");
             assert!(error.starts_with(&format!("cannot start Java with `{executable}`")), "{error}");
             assert!(error.contains("need a JRE"), "{error}");
         }

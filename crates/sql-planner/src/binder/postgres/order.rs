@@ -68,8 +68,8 @@ fn append_sort_keys(plan: &mut Plan, prefix: &str) {
 pub(super) fn inherit(plan: &mut Plan, scope: &mut Scope, includes_limited_sorts: bool) -> Vec<OrderByExpr> {
     const PREFIX: &str = "$sorted";
     let start = scope.schema.len();
-    let sort =
-        top_sort(plan).filter(|(_, is_limited)| (includes_limited_sorts || !is_limited) && plan.schema.len() == start);
+    let sort = top_sort(plan)
+        .filter(|(_, is_limited)| (includes_limited_sorts || !is_limited) && plan.schema.len() == start);
     let Some(keys) = sort.map(|(keys, _)| keys.to_vec()) else { return Vec::new() };
     append_sort_keys(plan, PREFIX);
     scope.schema.extend_from_slice(&plan.schema[start..]);

@@ -21,7 +21,12 @@ pub(super) struct JoinPredicates {
 
 impl JoinPredicates {
     /// Pushes the predicates down without rewriting them. The left input has `left_column_count` columns.
-    pub(super) fn new(kind: JoinKind, on: Vec<ScalarExpr>, filter: Vec<ScalarExpr>, left_column_count: usize) -> Self {
+    pub(super) fn new(
+        kind: JoinKind,
+        on: Vec<ScalarExpr>,
+        filter: Vec<ScalarExpr>,
+        left_column_count: usize,
+    ) -> Self {
         let mut predicates = Self { kind, on, pushed: Default::default(), remaining: filter };
         // Filters above an inner join are merged into its condition. A nondeterministic filter is evaluated
         // where it was written.
@@ -36,10 +41,12 @@ impl JoinPredicates {
         }
         match kind {
             JoinKind::Left => {
-                predicates.remaining = push_to_input(predicates.remaining, 0, left_column_count, &mut predicates.pushed)
+                predicates.remaining =
+                    push_to_input(predicates.remaining, 0, left_column_count, &mut predicates.pushed)
             }
             JoinKind::Right => {
-                predicates.remaining = push_to_input(predicates.remaining, 1, left_column_count, &mut predicates.pushed)
+                predicates.remaining =
+                    push_to_input(predicates.remaining, 1, left_column_count, &mut predicates.pushed)
             }
             _ => {}
         }
@@ -139,11 +146,14 @@ fn push_to_input(
     left_column_count: usize,
     pushed: &mut [Vec<ScalarExpr>; 2],
 ) -> Vec<ScalarExpr> {
-    let (of_side, others) = partition_pushable(conditions, |column| (column >= left_column_count) == (side == 1));
+    let (of_side, others) =
+        partition_pushable(conditions, |column| (column >= left_column_count) == (side == 1));
     if side == 0 {
         pushed[0].extend(of_side);
     } else {
-        pushed[1].extend(of_side.iter().map(|condition| condition.remap_columns(&|column| column - left_column_count)));
+        pushed[1].extend(
+            of_side.iter().map(|condition| condition.remap_columns(&|column| column - left_column_count)),
+        );
     }
     others
 }

@@ -71,7 +71,8 @@ pub(super) fn weakest_conditions(plan: &Plan, demands: &[&Vec<ScalarExpr>]) -> O
 /// The conditions that all demands contain.
 pub(in crate::optimizer) fn common_conditions(demands: &[&Vec<ScalarExpr>]) -> Vec<ScalarExpr> {
     let Some((first, others)) = demands.split_first() else { return Vec::new() };
-    let is_common = |condition| others.iter().all(|other| other.iter().any(|found| is_same_expr(condition, found)));
+    let is_common =
+        |condition| others.iter().all(|other| other.iter().any(|found| is_same_expr(condition, found)));
     first.iter().filter(|condition| is_common(condition)).cloned().collect()
 }
 

@@ -82,7 +82,8 @@ impl Flattening<'_> {
             return false;
         }
         let Node::Calc { input, filter, projection } = &plan.node else { return is_reorderable(plan) };
-        let is_movable = |filter: &ScalarExpr| !is_placement_sensitive(filter) && !compares_times(filter, [input, input]);
+        let is_movable =
+            |filter: &ScalarExpr| !is_placement_sensitive(filter) && !compares_times(filter, [input, input]);
         projection.iter().all(|expr| matches!(expr, ScalarExpr::Column { .. }))
             && filter.iter().flat_map(conjuncts).all(|filter| is_movable(&filter))
             && self.belongs_to_graph(input)

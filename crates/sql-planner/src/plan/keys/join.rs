@@ -39,7 +39,9 @@ pub(super) fn join_keys(plan: &Plan, left: &Keys, right: &Keys) -> Keys {
             let ordered_by: Vec<usize> = equal.iter().map(|(left, _)| *left).chain([*left_time]).collect();
             with_one_match(plan, left.clone().exchanged(&ordered_by))
         }
-        Node::LookupJoin { condition, stored_by, .. } if has_one_match(right, condition, left_column_count) => {
+        Node::LookupJoin { condition, stored_by, .. }
+            if has_one_match(right, condition, left_column_count) =>
+        {
             with_one_match(plan, left.clone().exchanged(stored_by))
         }
         _ => Keys::none(plan.schema.len()),
@@ -57,7 +59,8 @@ pub fn partition_columns(plan: &Plan) -> [Vec<usize>; 2] {
 /// Whether each left row matches at most one row of a table with these keys.
 pub fn has_one_match(table: &Keys, condition: &[ScalarExpr], left_column_count: usize) -> bool {
     let implied = implied_columns(condition, left_column_count);
-    let of_table: Vec<usize> = implied.iter().filter_map(|column| column.checked_sub(left_column_count)).collect();
+    let of_table: Vec<usize> =
+        implied.iter().filter_map(|column| column.checked_sub(left_column_count)).collect();
     table.is_unique_by(&of_table)
 }
 
@@ -110,7 +113,10 @@ fn implied_columns(condition: &[ScalarExpr], left_column_count: usize) -> Vec<us
         for (copy, value) in [(a, b), (b, a)] {
             if let Some(column) = copied_column(copy)
                 && value.is_deterministic()
-                && value.columns().iter().all(|read| (*read < left_column_count) != (column < left_column_count))
+                && value
+                    .columns()
+                    .iter()
+                    .all(|read| (*read < left_column_count) != (column < left_column_count))
             {
                 implied.push(column);
             }

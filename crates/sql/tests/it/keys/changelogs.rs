@@ -83,7 +83,10 @@ fn random_changelogs_are_correct_and_ordered_by_their_upsert_keys() {
 
         let query = query.replace("CAST(origin AS INT)", "MOD(id + n, 6)");
         for key in claimed_keys(&mut changing, &query) {
-            assert!(inserts_and_retractions_alternate(&changing.changes(&query), &key), "seed {seed}, key {key:?}: {query}");
+            assert!(
+                inserts_and_retractions_alternate(&changing.changes(&query), &key),
+                "seed {seed}, key {key:?}: {query}"
+            );
         }
     }
 }

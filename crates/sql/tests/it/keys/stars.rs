@@ -8,7 +8,7 @@ use streamkeeper_dataflow::graph::JobGraph;
 use streamkeeper_dataflow::job::{new_lineage, open};
 use streamkeeper_dataflow::state::StateKind;
 
-use super::changelogs::{inserts_and_retractions_alternate, choose};
+use super::changelogs::{choose, inserts_and_retractions_alternate};
 use super::{COLUMNS, cdc_table, explain_keys, random_sessions, remove_old_rows};
 use crate::join_support::Random;
 use crate::optimizer::job;
@@ -93,7 +93,10 @@ fn random_star_joins_over_changelogs_match_the_result_over_final_rows() {
         let keys = explain_keys(&mut changing, &query);
         rewritten += u64::from(keys.contains("MultiJoin"));
         if keys.lines().next().unwrap().contains("upsertKeys=[[id]") {
-            assert!(inserts_and_retractions_alternate(&changing.changes(&query), &[0]), "seed {seed}: {query}");
+            assert!(
+                inserts_and_retractions_alternate(&changing.changes(&query), &[0]),
+                "seed {seed}: {query}"
+            );
         }
     }
     assert!(rewritten * 4 >= seeds.end - seeds.start, "only {rewritten} queries had a star join");

@@ -357,26 +357,25 @@ mod tests {
 
     #[test]
     fn command_line_becomes_a_settings_patch() {
-        let rule = parse_patch("slots --threshold 2 --for 1min --off", true).expect("arguments should be valid");
+        let rule =
+            parse_patch("slots --threshold 2 --for 1min --off", true).expect("arguments should be valid");
         assert_eq!(
             rule,
             json!({ "rules": { "slots": { "threshold": 2.0, "for": "1min", "enabled": false } } })
         );
         assert_eq!(parse_patch("slots --reset", true), Ok(json!({ "rules": { "slots": null } })));
 
-        let ops =
-            parse_patch("ops --severity error --command /bin/page --loud now", false).expect("arguments should be valid")["receivers"]
-                ["ops"]
-                .clone();
+        let ops = parse_patch("ops --severity error --command /bin/page --loud now", false)
+            .expect("arguments should be valid")["receivers"]["ops"]
+            .clone();
         assert_eq!(
             (&ops["command"], &ops["severity"], &ops["webhook"]),
             (&json!(["/bin/page", "--loud", "now"]), &json!("error"), &Value::Null)
         );
 
-        let chat =
-            parse_patch("chat --webhook-file /etc/url --shape pagerduty", false).expect("arguments should be valid")["receivers"]
-                ["chat"]
-                .clone();
+        let chat = parse_patch("chat --webhook-file /etc/url --shape pagerduty", false)
+            .expect("arguments should be valid")["receivers"]["chat"]
+            .clone();
         assert_eq!(chat["webhook"]["url"], json!({ "$secret": { "file": "/etc/url" } }));
         assert_eq!(chat["webhook"]["shape"], "pagerduty");
         assert_eq!(parse_patch("chat --remove", false), Ok(json!({ "receivers": { "chat": null } })));

@@ -472,7 +472,8 @@ mod tests {
             ..TableDescriptor::default()
         };
         let request = ScanRequest { projection: vec![0], ..ScanRequest::default() };
-        let projection = Arc::new(CdcProjection::new(&table, &request, None, true).expect("the projected column exists"));
+        let projection =
+            Arc::new(CdcProjection::new(&table, &request, None, true).expect("the projected column exists"));
         let spec = BinlogCaptureSpec {
             pattern: pattern(),
             projection,

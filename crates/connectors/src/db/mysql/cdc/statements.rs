@@ -551,7 +551,10 @@ pub(super) mod tests {
         let mut tables = Arc::default();
         let made = "CREATE TABLE t (a int); CREATE TABLE other.t (x int); CREATE TABLE IF NOT EXISTS t (z int); \
                     /* by a tool */ alter table `shop`.`t` add b int first; CREATE TABLE t2 LIKE t; CREATE TEMPORARY TABLE t3 (a int)";
-        assert_eq!(apply(&mut tables, made).expect("the DDL is applied"), "shop.t(b a) All, shop.t2(b a) All");
+        assert_eq!(
+            apply(&mut tables, made).expect("the DDL is applied"),
+            "shop.t(b a) All, shop.t2(b a) All"
+        );
         Arc::make_mut(&mut tables).read[0].read = SnapshotProgress::Nothing;
         let copied = "CREATE TABLE _new LIKE t; ALTER TABLE _new DROP b; RENAME TABLE t TO _old, _new TO t; DROP TABLE _old, t2";
         assert_eq!(apply(&mut tables, copied).expect("the DDL is applied"), "shop.t(a) Nothing");
@@ -565,7 +568,11 @@ pub(super) mod tests {
         let mut tables = Arc::default();
         let result = apply(&mut tables, "RENAME TABLE unknown TO t; ALTER TABLE t CHANGE old now int");
         assert_eq!(result.expect("the DDL is applied"), "shop.t(now) All");
-        Arc::make_mut(&mut tables).read[0].assumed.as_mut().expect("the layout was fetched from the server").is_used = true;
+        Arc::make_mut(&mut tables).read[0]
+            .assumed
+            .as_mut()
+            .expect("the layout was fetched from the server")
+            .is_used = true;
         assert!(apply(&mut tables, "ALTER TABLE t ADD INDEX (now)").is_ok());
         for statement in [
             "ALTER TABLE t MODIFY now int FIRST",

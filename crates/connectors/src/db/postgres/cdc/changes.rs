@@ -323,7 +323,8 @@ mod tests {
         let columns = ["id", "v"].map(|name| Field::new(name, DataType::string())).to_vec();
         let table = TableDescriptor { columns, ..TableDescriptor::default() };
         let request = ScanRequest { projection: vec![0, 1], ..ScanRequest::default() };
-        let projection = CdcProjection::new(&table, &request, Some("shop"), true).expect("the projected columns exist");
+        let projection =
+            CdcProjection::new(&table, &request, Some("shop"), true).expect("the projected columns exist");
         Changes::new(
             WalCaptureSpec {
                 mode,
@@ -350,9 +351,9 @@ mod tests {
     }
 
     fn take(changes: &mut Changes, messages: &[Vec<u8>]) -> Vec<String> {
-        messages
-            .iter()
-            .for_each(|message| changes.take(decode(message).unwrap(), &mut fetch).expect("the message is accepted"));
+        messages.iter().for_each(|message| {
+            changes.take(decode(message).unwrap(), &mut fetch).expect("the message is accepted")
+        });
         let Some(batch) = changes.finish().expect("a valid batch") else { return Vec::new() };
         let column = |at: usize| batch.column(at).as_string::<i32>();
         let row = |(row, kind): (usize, &i8)| {
@@ -417,11 +418,14 @@ mod tests {
         let spec = WalCaptureSpec { projection: Arc::new(projection), ..changes.spec.clone() };
         let mut marking = Changes::new(spec, tables());
         let messages = log(10, 200, &[insert(3, &old), update(3, None, &new)]);
-        messages
-            .iter()
-            .for_each(|message| marking.take(decode(message).unwrap(), &mut fetch).expect("the message is accepted"));
+        messages.iter().for_each(|message| {
+            marking.take(decode(message).unwrap(), &mut fetch).expect("the message is accepted")
+        });
         let batch = marking.finish().expect("a valid batch").expect("a non-empty batch");
-        let marks = batch.column_by_name(UNCHANGED_COLUMN).expect("the batch has the unchanged column").as_binary::<i32>();
+        let marks = batch
+            .column_by_name(UNCHANGED_COLUMN)
+            .expect("the batch has the unchanged column")
+            .as_binary::<i32>();
         assert_eq!(marks.iter().collect::<Vec<_>>(), [None, Some(&[2u8][..])]);
 
         let key_only = [
@@ -433,9 +437,9 @@ mod tests {
             &tuple(&[Some("\u{1}"), Some("2")]),
         ];
         let messages = log(11, 300, &[key_only.concat()]);
-        messages
-            .iter()
-            .for_each(|message| marking.take(decode(message).unwrap(), &mut fetch).expect("the message is accepted"));
+        messages.iter().for_each(|message| {
+            marking.take(decode(message).unwrap(), &mut fetch).expect("the message is accepted")
+        });
         let batch = marking.finish().expect("a valid batch").expect("a non-empty batch");
         let values: Vec<_> = batch.column(1).as_string::<i32>().iter().collect();
         assert_eq!(
@@ -457,14 +461,17 @@ mod tests {
         let old = [Some("large"), Some("1")];
         let new = [Some("\u{1}"), Some("1")];
         let messages = log(9, 100, &[update(3, None, &new), update(3, Some(&old), &new)]);
-        messages
-            .iter()
-            .for_each(|message| changes.take(decode(message).unwrap(), &mut fetch).expect("the message is accepted"));
+        messages.iter().for_each(|message| {
+            changes.take(decode(message).unwrap(), &mut fetch).expect("the message is accepted")
+        });
 
         let batch = changes.finish().expect("a valid batch").expect("a non-empty batch");
         let values: Vec<_> = batch.column(1).as_string::<i32>().iter().collect();
         assert_eq!(values, [Some("the value of 1"), Some("large")]);
-        let marks = batch.column_by_name(UNCHANGED_COLUMN).expect("the batch has the unchanged column").as_binary::<i32>();
+        let marks = batch
+            .column_by_name(UNCHANGED_COLUMN)
+            .expect("the batch has the unchanged column")
+            .as_binary::<i32>();
         assert_eq!(
             marks.iter().collect::<Vec<_>>(),
             [Some(&[2u8, 1][..]), None],

@@ -296,7 +296,9 @@ pub(super) mod tests {
         let Ok(Message::Relation(relation)) = decode(&relation) else { panic!("expected a relation") };
         assert_eq!((relation.name.as_str(), relation.identity, relation.columns.len()), ("t", b'f', 2));
         let update = update(3, Some(&[Some("1"), None]), &[Some("2"), Some("\u{1}")]);
-        let Ok(Message::Update { old: Some(old), new, .. }) = decode(&update) else { panic!("expected an update") };
+        let Ok(Message::Update { old: Some(old), new, .. }) = decode(&update) else {
+            panic!("expected an update")
+        };
         assert_eq!(old.cells().collect::<Vec<_>>(), [Cell::Text(b"1"), Cell::Null]);
         assert_eq!(new.cells().collect::<Vec<_>>(), [Cell::Text(b"2"), Cell::Unchanged]);
     }

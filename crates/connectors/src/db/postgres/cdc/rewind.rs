@@ -247,8 +247,10 @@ mod tests {
         let columns = ["id", "v"].map(|name| Field::new(name, DataType::string())).to_vec();
         let descriptor = TableDescriptor { columns, ..TableDescriptor::default() };
         let request = ScanRequest { projection: vec![0, 1], ..ScanRequest::default() };
-        let projection =
-            Arc::new(CdcProjection::new(&descriptor, &request, Some("shop"), true).expect("the projected columns exist"));
+        let projection = Arc::new(
+            CdcProjection::new(&descriptor, &request, Some("shop"), true)
+                .expect("the projected columns exist"),
+        );
         let spec = WalCaptureSpec {
             mode,
             projection,

@@ -147,7 +147,8 @@ mod tests {
     #[test]
     fn postgres_text_values_are_parsed_into_typed_columns() {
         let request = ScanRequest { projection: vec![7, 0, 1, 2, 3, 4, 5, 6, 8], ..ScanRequest::default() };
-        let projection = CdcProjection::new(&table(), &request, Some("shop"), true).expect("the projected columns exist");
+        let projection =
+            CdcProjection::new(&table(), &request, Some("shop"), true).expect("the projected columns exist");
         let mut rows = ChangeBatchBuilder::new(Arc::new(projection));
 
         let texts: [&[u8]; 6] =
@@ -169,7 +170,9 @@ mod tests {
         let shown: Vec<Field> = [1, 2, 3, 4, 5, 6].map(|at| table().columns[at - 1].clone()).to_vec();
         let mut text = Vec::new();
         let values = batch.project(&[1, 2, 3, 4, 5, 6]).expect("columns");
-        CsvEncoder::new(CsvOptions::default(), &shown).encode(&values, &mut text).expect("the batch encodes as CSV");
+        CsvEncoder::new(CsvOptions::default(), &shown)
+            .encode(&values, &mut text)
+            .expect("the batch encodes as CSV");
         assert_eq!(
             String::from_utf8_lossy(&text),
             "1,true,AP8=,\"2024-02-29 10:00:00.5Z\",12.3,2024-02-29\n,,,,,\n"
@@ -183,7 +186,8 @@ mod tests {
     #[test]
     fn conversion_error_names_the_value_and_column() {
         let request = ScanRequest { projection: vec![0, 2], ..ScanRequest::default() };
-        let projection = CdcProjection::new(&table(), &request, Some("shop"), true).expect("the projected columns exist");
+        let projection =
+            CdcProjection::new(&table(), &request, Some("shop"), true).expect("the projected columns exist");
         let mut rows = ChangeBatchBuilder::new(Arc::new(projection));
         let error = rows.push(0, Cell::Text(b"many")).expect_err("the text is not a number").to_string();
         assert!(error.contains("column `id` of type BIGINT") && error.contains("many"), "{error}");
