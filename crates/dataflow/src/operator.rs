@@ -173,7 +173,7 @@ pub trait Operator<I, O> {
     }
 
     /// Called when one input has ended while another has not. Only a task's head operator receives this call,
-    /// unless that operator is paced. After a restore, the call is repeated.
+    /// and only if it is not paced. After a restore, the call is repeated.
     ///
     /// # Errors
     /// When a result cannot be computed.

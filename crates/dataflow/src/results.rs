@@ -284,7 +284,7 @@ mod tests {
         ask(&results, Some(0), written / 2, 9);
 
         let long = "x".repeat(MAX_FRAME_BYTES * 2 / 3);
-        writer.write(batch(&["a", &long, &long])).expect("the write succeeds");
+        writer.write(batch(&["a", &long, &long])).expect("the batch is split into frames");
         assert_eq!(texts(ask(&results, Some(0), written / 2, u64::MAX)).len(), 2);
 
         let longer = "x".repeat(MAX_FRAME_BYTES);

@@ -115,7 +115,7 @@ mod tests {
             let mut receiver = RemoteReceiver::<Records<u64>>::new(Box::new(frames), "host:1".into());
             let error = receiver.receive().expect_err("the data is corrupt");
             assert!(error.is_recoverable() && error.to_string().contains("host:1"), "{error}");
-            assert!(receiver.receive().expect("the channel is intact").is_none());
+            assert!(receiver.receive().expect("no further frame arrives").is_none());
         }
     }
 }

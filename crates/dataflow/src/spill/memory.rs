@@ -358,7 +358,7 @@ mod tests {
 
         FREE.store(10 * MIB, Ordering::Relaxed);
         assert_eq!(grow(&mut small, 25, 0), Ok(()), "failing a tiny holder would free nothing");
-        assert!(grow(&mut small, 35, 0).is_err(), "a smaller holder fails when no memory is free");
+        assert!(grow(&mut small, 35, 0).is_err(), "a smaller holder fails when memory is nearly exhausted");
 
         drop(large);
         assert_eq!(grow(&mut small, 40, 0), Ok(()), "state within its budget is not blamed");

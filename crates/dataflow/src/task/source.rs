@@ -55,6 +55,7 @@ struct SourceTask<S, B> {
     early_barriers: Vec<Barrier>,
     /// Barriers that the reader [defers](SourceReader::defers_checkpoint).
     deferred: Vec<Barrier>,
+    /// When to report next that the barriers are still deferred.
     report_deferral_at: Option<Instant>,
     is_split_requested: bool,
     no_more_splits: bool,

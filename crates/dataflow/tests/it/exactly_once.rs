@@ -409,7 +409,7 @@ fn failing_commit_is_retried_until_it_succeeds() {
         let mut config = config(&lineage, setup.restart.clone());
         config.checkpointing.interval_ms = interval_ms;
         let job = start(graph(&setup, &committed), config, storage, None).expect("the job starts");
-        assert_eq!(job.wait().expect("the job ends"), JobStatus::Finished);
+        assert_eq!(job.wait().expect("the commit eventually succeeds"), JobStatus::Finished);
         check(&committed);
     }
 }

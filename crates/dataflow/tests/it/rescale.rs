@@ -202,10 +202,10 @@ impl Run {
         let at = self.random.below(3) as usize;
         let victim = {
             let mut executors = self.cluster.shared.executors.lock().expect("not poisoned");
-            let id = executors.keys().nth(at).cloned().expect("three items exist");
+            let id = executors.keys().nth(at).cloned().expect("there are three workers");
             executors.remove(&id).map(|running| (id, running.executor))
         };
-        let (id, executor) = victim.expect("the file exists");
+        let (id, executor) = victim.expect("the worker exists");
         self.job().worker_lost(&id);
         executor.close();
         self.cluster.start_worker();

@@ -82,7 +82,7 @@ fn job_stopped_with_savepoint_resumes_elsewhere_at_another_parallelism() {
         wait_for_rows(&job);
         let savepoint = directory.path().join("savepoint-1");
         let checkpoint =
-            trigger_and_wait(&job, stop(savepoint.clone(), drain)).expect("the checkpoint completes");
+            trigger_and_wait(&job, stop(savepoint.clone(), drain)).expect("the savepoint completes");
         let before = rows(&committed);
         assert!(checkpoint == 1 && before > 0, "the output is committed before `stop` returns");
         assert_eq!(job.wait().expect("the job does not fail"), JobStatus::Finished);
@@ -111,7 +111,7 @@ fn savepoint_commits_nothing_until_a_job_restores_it() {
     let job = begin(&setup((2, 2, 2)), &committed);
     wait_for_rows(&job);
     let savepoint = directory.path().join("s");
-    trigger_and_wait(&job, Trigger::Savepoint(savepoint.clone())).expect("the checkpoint completes");
+    trigger_and_wait(&job, Trigger::Savepoint(savepoint.clone())).expect("the savepoint completes");
     assert_eq!(rows(&committed), 0);
     job.cancel();
     assert_eq!(job.wait().expect("the job does not fail"), JobStatus::Canceled);
@@ -166,7 +166,7 @@ fn restored_checkpoint_is_unchanged_unless_claimed() {
         if end == "goes at once" {
             std::fs::remove_dir_all(&original).expect("the directory is removed");
             let again = import(&storage, &lineage, &checkpoint, false);
-            assert_eq!(again.expect("the import has started"), id, "the import is idempotent");
+            assert_eq!(again.expect("the import is done"), id, "a new leader may repeat the import");
         }
         let restored = storage.read(begun).expect("the data is readable");
         let mut config = config(&lineage, RestartStrategy::None);
@@ -220,7 +220,7 @@ fn state_of_removed_operators_is_rejected_unless_allowed() {
     let job = begin(&setup((1, 2, 1)), &Committed::default());
     wait_for_rows(&job);
     let savepoint = directory.path().join("s");
-    trigger_and_wait(&job, stop(savepoint.clone(), false)).expect("the checkpoint completes");
+    trigger_and_wait(&job, stop(savepoint.clone(), false)).expect("the savepoint completes");
 
     let committed = Committed::default();
     let changed = || {
@@ -256,14 +256,14 @@ fn dispose_deletes_only_savepoints_and_only_their_files() {
     assert!(error.contains("not a savepoint"), "{error}");
 
     let job = begin(&setup((1, 1, 1)), &Committed::default());
-    trigger_and_wait(&job, Trigger::Savepoint(savepoint.clone())).expect("the checkpoint completes");
+    trigger_and_wait(&job, Trigger::Savepoint(savepoint.clone())).expect("the savepoint completes");
     std::fs::write(savepoint.join("notes.txt"), "mine").expect("the write succeeds");
     dispose(&savepoint).expect("a savepoint");
     let left: Vec<_> = std::fs::read_dir(&savepoint).expect("the directory is readable").collect();
     assert_eq!(left.len(), 1);
 
     let checkpoint = directory.path().join("chk-7");
-    trigger_and_wait(&job, Trigger::Savepoint(checkpoint.clone())).expect("the checkpoint completes");
+    trigger_and_wait(&job, Trigger::Savepoint(checkpoint.clone())).expect("the savepoint completes");
     let error = dispose(&checkpoint).expect_err("a checkpoint is not a savepoint").to_string();
     assert!(error.contains("a checkpoint") && checkpoint.join("_metadata").is_file(), "{error}");
 

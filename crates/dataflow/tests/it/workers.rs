@@ -354,10 +354,10 @@ fn run(seed: u64, faults: Faults) -> (u32, bool) {
             let victim = {
                 let mut executors = executors.lock().expect("not poisoned");
                 let at = random.below(executors.len() as u64) as usize;
-                let id = executors.keys().nth(at).cloned().expect("the item exists");
+                let id = executors.keys().nth(at).cloned().expect("a worker is running");
                 executors.remove(&id).map(|running| (id, running.executor))
             };
-            let (id, executor) = victim.expect("the file exists");
+            let (id, executor) = victim.expect("the worker exists");
             // A worker that is considered lost may keep running for a while.
             job.worker_lost(&id);
             executor.close();

@@ -130,7 +130,7 @@ fn take_until(
     let deadline = std::time::Instant::now() + WAIT_TIMEOUT;
     while !enough(&output) {
         assert!(std::time::Instant::now() < deadline, "timed out with the output {output:?}");
-        harness.set_processing_time(harness.processing_time()).expect("the clock advances");
+        harness.set_processing_time(harness.processing_time()).expect("the operator is polled");
         output.extend(harness.take_output());
         std::thread::yield_now();
     }
@@ -222,7 +222,7 @@ fn timed_out_call_fails_the_task_or_emits_a_fallback() {
     let mut harness = ordered(&service, TIMEOUT, 10);
     harness.push(1, 10).expect("the record is processed");
     wait_until(|| service.running() == [1]);
-    harness.set_processing_time(99).expect("the clock advances");
+    harness.set_processing_time(99).expect("the call has not timed out yet");
     let error = harness.set_processing_time(100).expect_err("the call times out").to_string();
     assert!(error.contains("1 timed out"), "{error}");
     wait_until(|| service.running().is_empty());
@@ -230,9 +230,9 @@ fn timed_out_call_fails_the_task_or_emits_a_fallback() {
     let service = Service { fallback: Some(1000), ..Service::default() };
     let mut harness = ordered(&service, TIMEOUT, 1);
     harness.push_all([(1, 10), (2, 20)]).expect("the batch is processed");
-    harness.set_processing_time(100).expect("the clock advances");
+    harness.set_processing_time(100).expect("the first call is replaced, and the second starts");
     assert_eq!(harness.take_output(), [Record(1001, 10)]);
-    harness.set_processing_time(199).expect("the clock advances");
+    harness.set_processing_time(199).expect("the call has not timed out yet");
     service.respond(1, Response::Times(1));
     service.respond(2, Response::Times(1));
     harness.drain(WAIT_TIMEOUT).expect("all calls complete");
@@ -270,7 +270,7 @@ fn call_is_retried_with_backoff_until_attempts_are_exhausted() {
         wait_until(|| service.attempts(1) == attempt && service.running().is_empty());
         // Poll without advancing the clock until the operator has handled the response.
         wait_until(|| {
-            harness.set_processing_time(harness.processing_time()).expect("the clock advances");
+            harness.set_processing_time(harness.processing_time()).expect("the operator is polled");
             harness.next_processing_time() == Some(next * 1000)
         });
         harness.set_processing_time(next * 1000 - 1).expect("the clock advances");
@@ -298,10 +298,10 @@ fn only_matching_outcomes_are_retried_and_timeout_covers_all_attempts() {
     harness.push(1, 10).expect("the record is processed");
     service.respond(1, Response::Error);
     wait_until(|| {
-        harness.set_processing_time(harness.processing_time()).expect("the clock advances");
+        harness.set_processing_time(harness.processing_time()).expect("the operator is polled");
         harness.next_processing_time() == Some(60)
     });
-    harness.set_processing_time(60).expect("the clock advances");
+    harness.set_processing_time(60).expect("the second attempt starts");
     wait_until(|| service.running() == [1]);
     let error = harness.set_processing_time(100).expect_err("the call times out").to_string();
     assert!(error.contains("1 timed out"), "{error}");

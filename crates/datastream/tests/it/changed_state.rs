@@ -157,7 +157,7 @@ fn renamed_operator_state_is_preserved_without_duplicates_unless_overwritten() {
         let subtask = |subtask| {
             lists("b", writes).restore(&snapshot, subtask, 2).expect("the state is restored").snapshot()
         };
-        let later = HarnessSnapshot::merge((0..2).map(|index| subtask(index).expect("the subtask opens")));
+        let later = HarnessSnapshot::merge((0..2).map(|index| subtask(index).expect("a snapshot")));
         let mut back = first.restore(&later, 0, 1).expect("the state is restored");
         back.push(0, 0).expect("the record is processed");
         assert_eq!(back.take_records(), [(expected, 0)]);

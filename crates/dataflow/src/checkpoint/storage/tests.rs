@@ -58,7 +58,7 @@ fn lazy_read_is_fatal_on_corruption_and_recoverable_on_a_missing_file() {
     let mut bytes = std::fs::read(&object).expect("the data is readable");
     bytes[100] ^= 1;
     std::fs::write(&object, &bytes).expect("the write succeeds");
-    let opened = storage.read_parts(1, |_| true, Some(&storage)).expect("the data is readable");
+    let opened = storage.read_parts(1, |_| true, Some(&storage)).expect("no state is read yet");
     let restored =
         RestoredState::share(opened.segments.iter(), 0, 1, |_| true).expect("the fingerprints match");
     let read = |groups| -> OperatorResult<Vec<u16>> {
@@ -154,7 +154,7 @@ fn in_memory_storage_retains_each_writers_parts_until_deleted() {
     read(&[mine.clone(), others.clone()].concat()).expect("the data is readable");
     storage.delete_state(1, "w");
     assert!(mine.iter().all(|state| read(std::slice::from_ref(state)).is_err()));
-    let segments = read(&others).expect("the data is readable").segments;
+    let segments = read(&others).expect("the other writer's state remains").segments;
     assert!(segments.iter().flat_map(|state| &state.frames).all(|(_, bytes)| bytes[0] == 2));
 }
 
@@ -180,17 +180,17 @@ fn state_is_found_with_special_characters_in_writer_and_directory_names() {
     };
     read("chk-1/state-tm__1___").expect("the data is readable");
     let absolute = written.display().to_string();
-    read(&absolute).expect("the data is readable");
+    read(&absolute).expect("another job refers to the file by its absolute path");
     // Older releases wrote the percent-encoded file name.
     std::fs::rename(&written, root.join("l/chk-1/state-tm%5B1%5D")).expect("the rename succeeds");
     read("chk-1/state-tm[1]").expect("a writer's name was encoded");
-    read(&absolute.replace("tm__1___", "tm[1]")).expect("the data is readable");
+    read(&absolute.replace("tm__1___", "tm[1]")).expect("the encoded name is also found by absolute path");
     let elsewhere = FilePath::new("/")
         .join(Path::from(root.join("l/chk-1/imported-0").to_str().expect("UTF-8")).as_ref());
     std::fs::create_dir_all(elsewhere.parent().expect("a directory")).expect("the directory is created");
     std::fs::rename(root.join("l/chk-1/state-tm%5B1%5D"), elsewhere).expect("the rename succeeds");
-    read("chk-1/imported-0").expect("the data is readable");
-    assert!(read("chk-1/imported-1").expect_err("no savepoint exists").to_string().contains("missing"));
+    read("chk-1/imported-0").expect("an older import encoded the directory name");
+    assert!(read("chk-1/imported-1").expect_err("the file is missing").to_string().contains("missing"));
 }
 
 #[test]

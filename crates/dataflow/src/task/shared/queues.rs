@@ -174,8 +174,8 @@ impl<I: QueuedRows, O: Batch> TaskCore<I, O> {
             was_backpressured && overtake_at <= now + self.pacing.aligned_timeout / 2;
     }
 
-    /// Whether a checkpoint can complete without draining the queues. It cannot if an operator declines the
-    /// checkpoint, because that operator may be waiting for a queued row.
+    /// Whether a checkpoint can complete without draining the queues. Outside a fence, it cannot if an
+    /// operator declines the checkpoint, because that operator may be waiting for a queued row.
     fn can_store_queues(&self) -> bool {
         self.head.queue.as_ref().is_none_or(InputQueue::is_storable)
             && (self.is_fenced() || !self.declines_checkpoint())

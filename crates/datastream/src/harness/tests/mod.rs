@@ -113,7 +113,7 @@ fn check_in_memory<B: Feed, O: Data + Debug, R: Clone>(
         kept +=
             run(&label, &mut Xorshift(seed), &mut template, &mut now, &|random, now| row(random, now), &make);
     }
-    assert!(kept > SEEDS, "{name}: only {kept} subtasks were reassigned");
+    assert!(kept > SEEDS, "{name}: state was retained only {kept} times");
 }
 
 /// Runs one seed, and returns the number of reassigned subtasks.

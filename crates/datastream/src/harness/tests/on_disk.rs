@@ -127,7 +127,7 @@ pub(super) fn check<B: ConcatBatches, O: Data + Debug>(
                     &templates[1]
                         .restore(snapshot, 0, 1)
                         .and_then(|mut all| all.snapshot())
-                        .expect("the harness opens"),
+                        .expect("the state is restored and captured"),
                 )
             });
             assert_eq!(spilling, in_memory, "{label}: snapshot contents");
