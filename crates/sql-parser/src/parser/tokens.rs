@@ -168,8 +168,8 @@ fn ends_with_trim_side(tokens: &[TokenWithSpan]) -> bool {
         && ["LEADING", "TRAILING", "BOTH"].iter().any(|word| is_word(side, word))
 }
 
-/// Decodes the Unicode escapes `\xxxx` and `\+xxxxxx`. If `escape` is set, it replaces the backslash as the
-/// escape character.
+/// Decodes the Unicode escapes `\xxxx` and `\+xxxxxx`. The character in `escape` takes the place of the
+/// backslash. Returns `None` if `escape` is not a string literal of one character.
 fn unescape(text: &str, escape: Option<&TokenWithSpan>) -> Option<String> {
     let Token::SingleQuotedString(escape) = &escape?.token else { return None };
     let mut escapes = escape.chars();

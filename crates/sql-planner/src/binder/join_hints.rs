@@ -12,7 +12,7 @@ use crate::parser::{is_word, tokenize};
 use crate::plan::spec::JoinSide;
 use crate::plan::{BuildSide, Node, Plan};
 
-/// The join hints, each with whether it broadcasts its relation. Every hinted join runs as a hash join.
+/// The join hints, each with whether it broadcasts its relation. All of these hints request a hash join.
 const HINTS: [(&str, bool); 4] =
     [("BROADCAST", true), ("NEST_LOOP", true), ("SHUFFLE_HASH", false), ("SHUFFLE_MERGE", false)];
 

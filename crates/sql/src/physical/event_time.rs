@@ -24,8 +24,8 @@ pub(crate) enum EventTimeUse {
     /// No row depends on the position of a watermark.
     #[default]
     None,
-    /// The watermark drops no row, but evicts rows from the state of an interval join. A later watermark lets
-    /// a late row find more matches. See [`EventTimeUse::STEP_ROWS`].
+    /// The watermark drops no row, but evicts rows from the state of an interval join. The later it is
+    /// emitted, the more matches a late row finds. See [`EventTimeUse::STEP_ROWS`].
     JoinEviction,
     /// The watermark closes windows, all of which end at multiples of `step_ms`. The first watermark at or
     /// after a window end must be emitted before the rows that `rows` selects.

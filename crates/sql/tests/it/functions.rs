@@ -156,7 +156,7 @@ fn array_cast_skips_null_and_sliced_out_elements() {
         expr.eval(&batch).map(|value| value.into_array(batch.num_rows()).expect("an array"))
     };
 
-    let numbers = evaluate_cast(texts.slice(1, 4)).expect("the slice contains only numbers");
+    let numbers = evaluate_cast(texts.slice(1, 4)).expect("all visible elements are numbers");
     let numbers = numbers.as_list::<i32>();
     let lists: Vec<_> = numbers
         .iter()

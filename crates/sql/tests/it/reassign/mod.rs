@@ -285,7 +285,7 @@ where
 }
 
 /// Restarts a subtask repeatedly from its own checkpoint. With little memory, the subtask restores lazily
-/// where possible. Its next checkpoint must still be a delta on the restored one.
+/// where possible. It still bases its next checkpoint on the restored one.
 fn restart<O>(label: &str, case: &Case, make: impl Fn() -> O, memory: &Arc<StateMemory>)
 where
     O: Operator<RecordBatch, RecordBatch> + 'static,

@@ -264,8 +264,8 @@ fn join_model(kind: JoinKind, states: &mut [State; 2], change: Change) -> Emitte
     right.apply(change, 0);
     let mut emitted = Vec::new();
     for entry in &mut left.entries {
-        // This retraction is for an expired row, which never joined a row whose match count is zero. An inner
-        // join has no match counts.
+        // If the match count is zero, the retracted row has expired and never joined this row. An inner join
+        // has no match counts.
         if kind != JoinKind::Inner && change.sign < 0 && entry.count == 0 {
             continue;
         }
