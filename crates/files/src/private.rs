@@ -153,7 +153,7 @@ mod tests {
     use super::*;
 
     fn mode(path: &Path) -> u32 {
-        std::fs::metadata(path).expect("an existing file is not an error").permissions().mode() & 0o777
+        std::fs::metadata(path).expect("the path exists").permissions().mode() & 0o777
     }
 
     fn set_mode(path: &Path, mode: u32) {
@@ -166,12 +166,12 @@ mod tests {
         let own = directory.path().join("a/b");
 
         create_dir_all(&own).expect("made");
-        create_dir_all(&own).expect("an existing file is not an error");
+        create_dir_all(&own).expect("an existing directory is not an error");
         assert_eq!((mode(&own), mode(own.parent().expect("a"))), (0o700, 0o700));
         assert!(!is_open_to_others(&own));
 
         set_mode(&own, 0o755);
-        create_dir_all(&own).expect("an existing file is not an error");
+        create_dir_all(&own).expect("an existing directory is not an error");
         assert_eq!(mode(&own), 0o755, "what was there stays as it was");
         assert!(!is_open_to_others(&own), "nobody comes so far");
 
@@ -194,17 +194,11 @@ mod tests {
             write_new(&path, b"a").expect("the write succeeds")
                 && !write_new(&path, b"b").expect("an existing file is not an error")
         );
-        assert_eq!(
-            (std::fs::read(&path).expect("an existing file is not an error"), mode(&path)),
-            (b"a".to_vec(), 0o600)
-        );
+        assert_eq!((std::fs::read(&path).expect("the file exists"), mode(&path)), (b"a".to_vec(), 0o600));
 
         set_mode(&path, 0o640);
         write(&path, b"c").expect("the write succeeds");
-        assert_eq!(
-            (std::fs::read(&path).expect("an existing file is not an error"), mode(&path)),
-            (b"c".to_vec(), 0o640)
-        );
+        assert_eq!((std::fs::read(&path).expect("the file exists"), mode(&path)), (b"c".to_vec(), 0o640));
         assert!(write(&directory.path().join("none/secret"), b"d").is_err());
 
         let plan = directory.path().join("plan");
@@ -213,7 +207,7 @@ mod tests {
         assert_eq!(mode(&plan), mode(&directory.path().join("other")), "as the umask says");
 
         assert_eq!(
-            std::fs::read_dir(directory.path()).expect("an existing file is not an error").count(),
+            std::fs::read_dir(directory.path()).expect("the directory is readable").count(),
             3,
             "nothing is left beside them"
         );

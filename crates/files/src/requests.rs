@@ -106,7 +106,8 @@ impl HttpService for RequestService {
 }
 
 impl RequestService {
-    /// Sends a request. If the server rejects its credentials, renews them and sends the request once more.
+    /// Sends a request. If the server rejects its credentials or signature, sends it once more, provided that
+    /// it can be signed again. Rejected credentials must have been renewed for that.
     async fn send_with_renewal(
         &self,
         mut request: HttpRequest,

@@ -84,7 +84,7 @@ pub(crate) enum ExecuteOutcome {
     Empty,
     /// The statement has completed, with this command tag.
     Complete(String),
-    /// The row limit was reached, and the portal may have more rows.
+    /// The portal may have more rows: the row limit was reached, or the result is a subscription.
     Suspended,
 }
 

@@ -237,8 +237,8 @@ pub(super) fn quote_element(start: usize, out: &mut Vec<u8>) {
     }
 }
 
-/// Writes the shortest text that round-trips. Scientific notation is used below 1e-4, and from `scientific_threshold`
-/// upward.
+/// Writes the shortest text that round-trips. Scientific notation is used below 1e-4, and from
+/// `scientific_threshold` upward.
 fn write_float<F: Into<f64> + Copy + std::fmt::Display + std::fmt::LowerExp>(
     number: F,
     scientific_threshold: f64,

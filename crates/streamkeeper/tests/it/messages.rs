@@ -108,7 +108,7 @@ fn long_running_job_reports_progress() {
     let mut lines = BufReader::new(child.stderr.take().expect("stream should be piped")).lines();
     let progress = lines
         .by_ref()
-        .map(|line| parse(&line.expect("value should be text")))
+        .map(|line| parse(&line.expect("line should be readable")))
         .find(|line| line["type"] == "progress");
     child.kill().expect("process should be killed");
     child.wait().expect("process should exit");

@@ -78,7 +78,7 @@ fn escape_control_chars(text: &[u8]) -> String {
     for c in String::from_utf8_lossy(text).chars() {
         match c {
             '\n' | '\t' => out.push(c),
-            c if c.is_control() => write!(out, "\\x{:02X}", c as u32).expect("value should be a string"),
+            c if c.is_control() => write!(out, "\\x{:02X}", c as u32).expect("String write cannot fail"),
             c => out.push(c),
         }
     }
@@ -97,7 +97,7 @@ fn run_queries(queries: &[(&str, &str)], parallelism: usize) -> BTreeMap<String,
     let mut script = String::new();
     for (name, sql) in queries {
         write!(script, "RESET;\nCREATE DATABASE {name};\nUSE {name};\nSHOW CURRENT DATABASE;\n{sql}\n")
-            .expect("value should be a string");
+            .expect("String write cannot fail");
     }
 
     let output = execute(&script, parallelism);
@@ -230,7 +230,7 @@ fn short_queries_match_flink_except_for_listed_differences() {
                 && !results_agree(two, one, true)
             {
                 writeln!(mismatches, "{name}: with two tasks {two:#?}\nwith one {one:#?}")
-                    .expect("value should be a string");
+                    .expect("String write cannot fail");
             }
             if results_agree(one, flink, is_nondeterministic) {
                 None
@@ -243,14 +243,14 @@ fn short_queries_match_flink_except_for_listed_differences() {
         match (answer, listed.get(name)) {
             (None, None) => {}
             (None, Some(_)) => writeln!(mismatches, "{name}: agrees with Flink now; take it off the list")
-                .expect("value should be a string"),
+                .expect("String write cannot fail"),
             (Some(answer), known) => {
                 let (reason, expected) = known.copied().unwrap_or(("why?", ""));
                 if answer != expected {
                     writeln!(mismatches, "{name}: {answer}\nFlink: {}", flink.join("\n"))
-                        .expect("value should be a string");
+                        .expect("String write cannot fail");
                 }
-                write!(differences, "== {name}\n{reason}\n{answer}\n\n").expect("value should be a string");
+                write!(differences, "== {name}\n{reason}\n{answer}\n\n").expect("String write cannot fail");
             }
         }
     }

@@ -62,7 +62,7 @@ fn unbounded_query_is_cancelled_when_its_client_exits() {
         .expect("process should start");
 
     let mut rows = BufReader::new(client.stdout.take().expect("stream should be piped")).lines();
-    let first = rows.next().expect("query should print a row").expect("value should be text");
+    let first = rows.next().expect("query should print a row").expect("line should be readable");
     assert!(first.starts_with("+I["), "{first}");
 
     let interrupted = Command::new("kill").args(["-INT", &client.id().to_string()]).status();

@@ -79,7 +79,7 @@ pub(crate) fn lines(path: &Path) -> Vec<String> {
     if path.extension().is_some_and(|extension| extension == "gz") {
         GzDecoder::new(bytes.as_slice()).read_to_string(&mut text).expect("file should be gzipped text");
     } else {
-        text = String::from_utf8(bytes).expect("output should be UTF-8");
+        text = String::from_utf8(bytes).expect("file should be UTF-8");
     }
     text.lines().map(str::to_owned).collect()
 }

@@ -72,7 +72,7 @@ fn lookup_table_is_loaded_before_file_rows_are_joined() {
             let read = block_on(fixture.zookeeper.get_many(vec![path.to_owned()]))
                 .expect("znode should be read")
                 .remove(0);
-            read.map(|(data, _)| String::from_utf8(data).expect("output should be UTF-8"))
+            read.map(|(data, _)| String::from_utf8(data).expect("znode should hold UTF-8"))
         };
         assert_eq!(read("/joined/1").as_deref(), Some(r#"{"rate":120}"#));
         assert_eq!(read("/joined/2").as_deref(), Some(r#"{"rate":null}"#));

@@ -66,7 +66,7 @@ impl Fixture {
                     .await
                     .expect("znodes should be read")
                     .remove(0);
-                if read.map(|(data, _)| String::from_utf8(data).expect("output should be UTF-8")).as_deref()
+                if read.map(|(data, _)| String::from_utf8(data).expect("znode should hold UTF-8")).as_deref()
                     == expected
                 {
                     return;
@@ -86,7 +86,7 @@ impl Fixture {
     /// Starts the one job of a script.
     pub(crate) fn start(&self, text: &str, parallelism: usize) -> JobHandle {
         let mut config = config::new();
-        config.set("parallelism.default", &parallelism.to_string()).expect("value should be a number");
+        config.set("parallelism.default", &parallelism.to_string()).expect("parallelism should be valid");
         let mut session = Session::new(config);
 
         let mut job = None;

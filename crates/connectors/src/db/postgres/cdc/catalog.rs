@@ -201,6 +201,7 @@ impl fmt::Display for TableDefinition {
 
 impl Settings {
     /// Reads the current table definitions. Also returns the transactions that were visible to that query.
+    /// The definitions include the DDL of those transactions.
     pub(super) fn catalog(
         &self,
         connection: &mut Connection,
