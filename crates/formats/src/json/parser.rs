@@ -359,8 +359,8 @@ impl Parser<'_> {
         is_flat
     }
 
-    /// Appends a value as JSON text without white space. Fractional numbers are formatted as Java prints
-    /// them.
+    /// Appends a value as JSON text without white space. Numbers with a point or an exponent are formatted
+    /// as Java prints a double.
     pub(super) fn compact(&mut self, out: &mut Vec<u8>, depth: usize) -> Result<(), String> {
         match self.peek() {
             Some(open @ (b'{' | b'[')) => {

@@ -53,7 +53,7 @@ pub(super) struct RetractionMatching {
     pub(super) forwards_unmatched: bool,
 }
 
-/// A batch in which each retraction has been replaced by the row that it retracts.
+/// A batch in which each matched retraction has been replaced by the row that it retracts.
 pub(super) struct MatchedChanges {
     pub(super) changes: ChangeBuffer,
     /// The number of unmatched retractions that were dropped.

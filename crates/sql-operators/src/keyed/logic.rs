@@ -213,8 +213,8 @@ pub trait KeyedLogic {
         0
     }
 
-    /// Whether a key has rows that still wait to be processed. The key's state does not expire until then,
-    /// and processing the rows must renew its TTL. Such a key must be [due](KeyedLogic::due) or
+    /// Whether a key has rows that still wait to be processed. The key's state does not expire while they
+    /// wait, and processing them must renew its TTL. Such a key must be [due](KeyedLogic::due) or
     /// [bound](KeyedLogic::is_bound).
     fn has_pending_rows(&self, id: u32) -> bool {
         let _ = id;

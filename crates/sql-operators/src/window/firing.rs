@@ -49,7 +49,8 @@ const TIMER_BYTES: usize = 24;
 #[derive(Debug, Clone)]
 #[doc(hidden)]
 pub struct FiringSpec {
-    /// The aggregation. Its input may be a changelog. It does not include an additional COUNT call.
+    /// The aggregation. Its input may be a changelog, but even then its calls do not end with the hidden
+    /// `COUNT(*)` that [`WindowAggregateSpec::changelog`] describes.
     pub aggregate: WindowAggregateSpec,
     /// The input columns `window_start` and `window_end`.
     pub bounds: [usize; 2],

@@ -12,8 +12,8 @@ use crate::keys::NO_GROUP;
 /// Number of matching rows that are looked up before they are processed.
 const MATCH_CHUNK_ROWS: usize = 1 << 16;
 
-/// The value of [`MATCH_CHUNK_ROWS`] for the right rows of a join whose matches are never retracted. It is
-/// smaller, because the rows of one chunk can find the same left rows again.
+/// Replaces [`MATCH_CHUNK_ROWS`] for the right rows of a range-indexed semi or anti join whose matches are
+/// never retracted. It is smaller, because the rows of one chunk can find the same left rows again.
 const FINAL_MATCH_CHUNK_ROWS: usize = 1 << 10;
 
 /// Number of candidates that are tried first, if any one match is enough.
