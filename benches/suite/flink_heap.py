@@ -1,4 +1,4 @@
-"""The smallest heap with which Flink runs each Nexmark query at nearly full speed.
+"""The smallest heap with which Flink runs Nexmark queries at nearly full speed.
 
 A JVM fills whatever heap it is given, so its peak memory in the other parts says little about what a query needs.
 """
@@ -14,6 +14,8 @@ from .inputs import Query, nexmark_queries
 from .results import Comparison, Part, Usage
 from .settings import Settings
 
+# One query for each kind of state: none, windows, distinct values, the last row of each key, and a join.
+QUERIES = ["q0", "q5", "q15", "q18", "q20"]
 HEAPS_MIB = [256, 512, 1024, 2048, 4096]
 MAX_SLOWDOWN = 1.25
 # A JVM without room can collect garbage for a long time. A run is stopped after this multiple of its full-speed CPU time.
@@ -49,10 +51,8 @@ def smallest_heap(settings: Settings, query: Query, full_speed: Usage) -> Usage:
 def measure(settings: Settings, report: Callable[[Comparison], None]) -> str:
     settings = dataclasses.replace(settings, runs=1)
     version = ""
-    for query in nexmark_queries().values():
-        if not settings.selects(query.name):
-            continue
-
+    for name in filter(settings.selects, QUERIES):
+        query = nexmark_queries()[name]
         with start_flink(settings) as flink:
             version = flink.version
             theirs = nexmark.usage(settings, flink, query)
@@ -66,7 +66,8 @@ def measure(settings: Settings, report: Callable[[Comparison], None]) -> str:
 def describe(part: Part) -> list[str]:
     rows = [[row.query, markdown.mib(row.ours.peak_mib), markdown.mib(row.theirs.heap_mib), markdown.mib(row.theirs.peak_mib)] for row in part.comparisons if row.theirs]
     return [
-        markdown.paragraph(f"""For {part.other_engine}, this is the smallest heap out of {", ".join(f"{heap:,}" for heap in [*HEAPS_MIB, HEAP_MIB])} MiB
+        markdown.paragraph(f"""There is one query for each kind of state: none, windows, distinct values, the last row of each key, and a join.
+            For {part.other_engine}, this is the smallest heap out of {", ".join(f"{heap:,}" for heap in [*HEAPS_MIB, HEAP_MIB])} MiB
             with which a query takes at most {MAX_SLOWDOWN} times its CPU time with the largest. Each size is one run, in a new JVM that has warmed up on a
             tenth of the input. Flink's peak is that of the JVM's memory pools, without off-heap buffers."""),
         markdown.table(["query", "Streamkeeper: peak MiB", "Flink: heap MiB", "peak MiB"], rows),

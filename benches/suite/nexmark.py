@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import math
 import shutil
 from collections.abc import Callable, Mapping
 
@@ -23,6 +24,8 @@ SIDE_INPUT_ROWS = 10_000
 # The key columns of the updating results.
 KEYS = {"q4": (0,), "q9": (0,), "q15": (0,), "q16": (0, 1), "q17": (0, 1), "q18": (0, 1), "q19": (0, 7)}
 SPLIT_DISTINCT = "table.optimizer.distinct-agg.split.enabled"
+# A time limit also covers planning and startup, which the reported time excludes.
+STARTUP_ALLOWANCE_S = 5
 FILE_QUERY, PROCESSING_TIME_QUERY = "q10", "q12"
 
 
@@ -87,7 +90,7 @@ def bid_count(settings: Settings, query: Query) -> int:
 def usage(settings: Settings, engine: Engine, query: Query, parallelism: int = 1, limit_s: int = DEFAULT_LIMIT_S) -> Usage:
     """For Flink, that of the faster way to aggregate distinct values."""
 
-    def usage_with(keys: dict[str, str]) -> Usage:
+    def usage_with(keys: dict[str, str], limit_s: int) -> Usage:
         keys = keys | {"parallelism.default": str(parallelism)}
 
         def run(bids: int) -> Usage:
@@ -96,8 +99,13 @@ def usage(settings: Settings, engine: Engine, query: Query, parallelism: int = 1
         return steady_usage(engine, run, bid_count(settings, query), settings.runs)
 
     if not isinstance(engine, Flink) or "DISTINCT" not in query.statements:
-        return usage_with({})
-    usages = [dataclasses.replace(usage_with({SPLIT_DISTINCT: value}), tuning=name) for name, value in [("on", "true"), ("off", "false")]]
+        return usage_with({}, limit_s)
+
+    whole = usage_with({SPLIT_DISTINCT: "false"}, limit_s)
+    # The second variant can take minutes. It is stopped once it has clearly lost.
+    split_limit_s = limit_s if whole.error else min(limit_s, math.ceil(1.25 * whole.cpu_s) + STARTUP_ALLOWANCE_S)
+    split = usage_with({SPLIT_DISTINCT: "true"}, split_limit_s)
+    usages = [dataclasses.replace(whole, tuning="off"), dataclasses.replace(split, tuning="on")]
     return min(usages, key=lambda usage: (bool(usage.error), usage.timed_out, usage.cpu_s))
 
 
