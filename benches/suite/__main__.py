@@ -6,8 +6,8 @@
     python -m benches.suite --publish FILE                              # only writes the pages
 
 Each part's results are printed, and saved to --output. They are also published, which updates benches/suite/results.json,
-docs/reference/benchmark.md, its chart and the README, unless the run was partial or scaled down, the machine was busy, or two
-engines' results differed. The exit code is 1 if results differed. Only on Linux.
+docs/reference/benchmark.md, its chart and the README, unless the run was partial or scaled down, the machine was busy, Streamkeeper
+failed, or two engines' results differed. The exit code is 1 if results differed. Only on Linux.
 """
 
 from __future__ import annotations
@@ -74,6 +74,8 @@ def has_differences(part: Part) -> bool:
 def reason_not_to_publish(settings: Settings, part: Part) -> str | None:
     if has_differences(part):
         return "the engines' results differ"
+    if failed := [row for row in part.comparisons if row.ours.error]:
+        return f"Streamkeeper failed in {failed[0].query}: {failed[0].ours.error}"
     if settings.only or settings.scale < 1 or settings.runs < PUBLISHED_RUNS:
         return "the run was partial or scaled down"
     if part.environment.other_load_percent > MAX_OTHER_LOAD_PERCENT:

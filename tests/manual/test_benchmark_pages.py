@@ -11,6 +11,7 @@ from harness.paths import ROOT
 sys.path.append(str(ROOT))
 
 from benches.suite import changelog, engines, flink_heap, inputs, nexmark, publish, results, tpch
+from benches.suite.__main__ import reason_not_to_publish
 from benches.suite.results import Comparison, Environment, Part, Usage
 from benches.suite.settings import Settings
 
@@ -20,6 +21,14 @@ ENVIRONMENT = Environment("2026-01-01", "2 cores", "Streamkeeper 0.1.0", 1.0, 60
 def test_pages_are_current():
     for path, text in publish.pages(results.load(publish.RESULTS)).items():
         assert path.read_text(encoding="utf-8") == text, "run python -m benches.suite --publish benches/suite/results.json"
+
+
+def test_part_is_not_published_if_streamkeeper_failed(tmp_path):
+    settings = Settings(tmp_path / "streamkeeper", tmp_path, 1.0, "", None, "", runs=3)
+    passed = Comparison("q0", 1, Usage(1), Usage(error="unsupported"))
+    failed = Comparison("q1", 1, Usage(error="syntax error"), Usage(1))
+    assert reason_not_to_publish(settings, Part(ENVIRONMENT, "Flink", [passed])) is None
+    assert reason_not_to_publish(settings, Part(ENVIRONMENT, "Flink", [passed, failed])) == "Streamkeeper failed in q1: syntax error"
 
 
 def test_headline_covers_all_queries_that_both_engines_run(tmp_path):
