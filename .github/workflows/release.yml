@@ -42,6 +42,9 @@ jobs:
       - run: dist/build --machine x86_64
       # It mounts file systems and creates network namespaces.
       - run: sudo dist/try
+      # Only this build has musl and link-time optimization.
+      - name: Run the SQL cases with the published binary
+        run: STREAMKEEPER_BINARY=$PWD/target/dist/streamkeeper .ci/run --strict system tests/sql/test_{query_cases,expressions,random_queries}.py
       - run: dist/build --machine aarch64 archive wheel deb rpm image glibc
       - name: Publish
         env:
