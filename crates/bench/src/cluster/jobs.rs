@@ -82,6 +82,9 @@ END;
 
 /// The script of the bounded job whose output is verified. The job generates `rows` rows, at `per_s` rows per
 /// second of event time. If `paced` is true, the source is also throttled to that rate in real time.
+///
+/// Several rows share a millisecond, so the watermark lags by one. Otherwise some rows would be late,
+/// depending on the parallelism.
 pub(super) fn verified_job_script(
     name: &str,
     rows: u64,
@@ -98,7 +101,8 @@ pub(super) fn verified_job_script(
     let directory = sql_file_uri(directory);
     let _ = write!(
         script,
-        "CREATE TEMPORARY TABLE ticks (n BIGINT, payload STRING, ts AS TO_TIMESTAMP_LTZ(n * 1000 / {per_s}, 3), WATERMARK FOR ts AS ts)
+        "CREATE TEMPORARY TABLE ticks (n BIGINT, payload STRING, ts AS TO_TIMESTAMP_LTZ(n * 1000 / {per_s}, 3),
+  WATERMARK FOR ts AS ts - INTERVAL '0.001' SECOND)
 WITH ('connector' = 'datagen', {pace}, 'seed' = '42', 'fields.n.kind' = 'sequence', 'fields.n.start' = '0', 'fields.n.end' = '{}', 'fields.payload.length' = '16');
 CREATE TEMPORARY TABLE copies (n BIGINT, payload STRING) WITH ('connector' = 'filesystem', 'path' = '{directory}/copies', 'format' = 'csv');
 CREATE TEMPORARY TABLE counts (k BIGINT, window_start TIMESTAMP(3), c BIGINT, s BIGINT)
@@ -151,18 +155,79 @@ fn epoch_ms(text: &str) -> Option<i64> {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+    use std::time::Duration;
+
+    use streamkeeper_dataflow::checkpoint::coordinator::CoordinatorConfig;
+    use streamkeeper_dataflow::checkpoint::storage::CheckpointStorage;
+    use streamkeeper_dataflow::job::{JobConfig, JobStatus, new_lineage, start};
+    use streamkeeper_dataflow::restart::RestartStrategy;
     use streamkeeper_sql::config;
     use streamkeeper_sql::parser::parse_script;
-    use streamkeeper_sql::session::{Session, StatementResult};
+    use streamkeeper_sql::session::{PlannedJob, Session, StatementResult};
 
     use super::*;
+    use crate::cluster::sink::committed_files;
 
-    fn job_count(script: &str) -> usize {
+    fn plan(script: &str) -> Vec<PlannedJob> {
         let mut session = Session::new(config::new());
         let statements = parse_script(script).unwrap_or_else(|e| panic!("{}", e.render(script, None)));
         let run = statements.iter().map(|statement| session.execute(&statement.node));
         let results = run.map(|result| result.unwrap_or_else(|e| panic!("{}", e.render(script, None))));
-        results.filter(|result| matches!(result, StatementResult::Job(_))).count()
+        let jobs = results.filter_map(|result| match result {
+            StatementResult::Job(job) => Some(*job),
+            _ => None,
+        });
+        jobs.collect()
+    }
+
+    fn job_count(script: &str) -> usize {
+        plan(script).len()
+    }
+
+    fn run_to_end(job: PlannedJob) {
+        let lineage = new_lineage();
+        let storage = CheckpointStorage::in_memory(&lineage).unwrap();
+        let config = JobConfig {
+            name: job.name,
+            lineage,
+            config: Arc::default(),
+            allow_non_restored_state: false,
+            checkpointing: CoordinatorConfig {
+                interval_ms: None,
+                timeout_ms: 60_000,
+                min_pause_ms: 0,
+                tolerable_failures: 0,
+            },
+            num_retained: 1,
+            incremental: true,
+            restart: RestartStrategy::None,
+            channel_capacity_bytes: 1 << 20,
+            buffer_timeout: Duration::from_millis(10),
+            cancellation: Default::default(),
+        };
+        let handle = start(job.graph, config, storage, None).expect("the job starts");
+        assert_eq!(handle.wait().unwrap(), JobStatus::Finished);
+    }
+
+    #[test]
+    fn verified_job_counts_every_row_at_any_parallelism() {
+        // With a watermark that does not lag, the first late row would be at 39.999 s.
+        const ROWS: u64 = 82_000;
+
+        for parallelism in 1..=3 {
+            let directory = tempfile::tempdir().unwrap();
+            let script = verified_job_script("a", ROWS, 2000, false, directory.path());
+            run_to_end(plan(&format!("SET 'parallelism.default' = '{parallelism}';\n{script}")).remove(0));
+
+            let mut counted = 0;
+            for file in committed_files(&directory.path().join("counts")) {
+                for line in std::fs::read_to_string(file).unwrap().lines() {
+                    counted += line.split(',').nth(2).unwrap().parse::<u64>().unwrap();
+                }
+            }
+            assert_eq!(counted, ROWS, "parallelism {parallelism}");
+        }
     }
 
     #[test]
