@@ -17,6 +17,7 @@ from .settings import Settings
 
 ROWS = 400_000
 LIMIT_S = 15
+LISTED_SHAPES = 10
 # A sample of each kind of operator, since all variants would take Flink most of an hour.
 FLINK_QUERIES = (
     r"^(scan|decimal-arithmetic|regexp|convert-tz|json-value|json-object|count-distinct|last-value|listagg|tumble|hop-600-slices|hop-distinct|session"
@@ -58,9 +59,9 @@ def scans(part: Part) -> dict[str, float]:
 
 
 def slowest_shapes(costs: dict[str, float]) -> str:
-    """Lists each shape that has a variant above the limit, with its largest cost."""
+    """Lists the most expensive shapes that have a variant above the limit, each with its largest cost."""
     worst = {name.split("/")[0]: cost for name, cost in sorted(costs.items(), key=lambda item: item[1]) if cost > MAX_SCANS}
-    return ", ".join(f"`{shape}` ({cost:.1f})" for shape, cost in sorted(worst.items(), key=lambda item: -item[1]))
+    return ", ".join(f"`{shape}` ({cost:.1f})" for shape, cost in sorted(worst.items(), key=lambda item: -item[1])[:LISTED_SHAPES])
 
 
 def describe(part: Part) -> list[str]:
@@ -76,7 +77,7 @@ def describe(part: Part) -> list[str]:
             and many ties, over append-only and updating input, on {part.comparisons[0].rows:,} CSV rows without checkpoints. The median of the
             {len(part.comparisons)} variants costs as much CPU time as {statistics.median(costs.values()):.1f} scans of its input, and
             {sum(cost <= MAX_SCANS for cost in costs.values())} cost at most {MAX_SCANS:g}.
-            {f"These shapes have a variant that costs more: {slowest}." if slowest else ""}"""),
+            {f"The most expensive variants belong to {slowest}." if slowest else ""}"""),
         markdown.paragraph(f"""{part.other_engine} ran {len(compared)} variants, with the method of Nexmark above, and a limit of {LIMIT_S} s for each.
             Results are not compared here. {markdown.ratio_summary(part)}"""),
         markdown.table(["query", "CPU s", "scans", "Flink: CPU s", "CPU ratio"], rows),

@@ -50,7 +50,7 @@ def environments(parts: dict[str, Part]) -> str:
         subject = "All parts" if len(names) == len(PARTS) else ", ".join(f"`{name}`" for name in names)
         minutes = sum(parts[name].environment.wall_s for name in names) / 60
         load = max(parts[name].environment.other_load_percent for name in names)
-        sentences.append(f"{subject} ran {run}, in {minutes:.0f} minutes. Other processes used up to {load:.0f} % of the CPU during a part.")
+        sentences.append(f"{subject} ran {run}, in {minutes:.0f} min. Other processes used up to {load:.0f} % of the CPU during a part.")
     return markdown.paragraph(" ".join(sentences))
 
 

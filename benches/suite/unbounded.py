@@ -93,7 +93,7 @@ def describe(part: Part) -> list[str]:
         markdown.paragraph(f"""Each everyday variant reads {part.comparisons[0].rows:,} CSV rows twice, with default settings: as a bounded table, and
             with `source.monitor-interval` until the job is idle. In the variants that end in `/late`, {LATE_FRACTION:.0%} of the rows are late. The
             median of {len(ratios)} variants costs {statistics.median(ratios):.2f} times as much CPU time on unbounded input, and
-            {len(slow)} cost more than {MAX_RATIO:g} times as much."""),
+            {len(slow) or "none"} cost more than {MAX_RATIO:g} times as much."""),
         markdown.table(["query", "bounded: CPU s", "unbounded: CPU s", "ratio"], rows) if rows else "",
         markdown.paragraph(f"These shapes do not run on both: {', '.join(f'`{shape}`' for shape in unsupported)}.") if unsupported else "",
     ]
