@@ -23,6 +23,8 @@ MUTATIONS = [
      "if task.state == TaskState::Finished { Some(None) } else { task.progress }", "task.progress"),
     ("a finished channel ends event time beside an idle one", "dataflow/src/gate.rs",
      "!self.idle && self.watermark < MAX_WATERMARK", "!self.idle"),
+    ("an idle gate keeps its last minimum", "dataflow/src/gate.rs",
+     "slowest.unwrap_or_else(|| combined_watermark(self.channels.iter()))", "slowest.unwrap_or(self.watermark)"),
     ("a finished task ignores a lost connection", "dataflow/src/task/shared.rs",
      "self.out.check_connections()?;", "drop(self.out.check_connections());"),
     ("a task does not read ahead to an overdue barrier", "dataflow/src/task/operator.rs",

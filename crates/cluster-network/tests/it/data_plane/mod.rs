@@ -7,6 +7,7 @@
 //! - **consistent barriers**: in each aligned checkpoint, every edge has delivered exactly what was emitted;
 //! - **exactly-once delivery**: in the last checkpoint, the sources have emitted each row once;
 //! - **watermarks**: they only grow, overtake no row, and reach the end of time only after the last row;
+//! - when all sources are idle: the watermarks **catch up** with the last row;
 //! - with a cost per row and a fan-out: **barrier latency** is bounded, and the rows of a key stay **in order**.
 //!
 //! `STREAMKEEPER_SEEDS=100000` or `=500..900` selects the seeds; `STREAMKEEPER_SEED=7` runs one and prints its scenario.
@@ -82,6 +83,25 @@ fn slow_operators_delay_no_barrier() {
     assert!(violations.is_empty(), "{}", violations.join("\n"));
     println!("seeds {seeds:?}: {unaligned_checkpoints} unaligned checkpoints");
     assert!(seeds.count() < 20 || unaligned_checkpoints > 0);
+}
+
+#[test]
+fn watermarks_catch_up_when_all_sources_are_idle() {
+    if let Some(seed) = streamkeeper_test_rounds::single_seed() {
+        println!("{:?}", Scenario::idle_from_seed(seed));
+    }
+
+    let seeds = streamkeeper_test_rounds::seeds(20, 100);
+    let mut idle_checks = 0;
+    for seed in seeds.clone() {
+        match World::new(Scenario::idle_from_seed(seed), seed).run() {
+            Ok(summary) => idle_checks += summary.idle_checks,
+            Err(violation) => panic!("seed {seed}: {violation}"),
+        }
+    }
+
+    println!("seeds {seeds:?}: {idle_checks} checks");
+    assert!(idle_checks >= seeds.count() as u64 / 2, "most jobs should become idle");
 }
 
 #[test]

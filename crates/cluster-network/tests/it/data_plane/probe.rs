@@ -58,6 +58,8 @@ pub(crate) struct Entries {
     /// When the latest batch that made an operator turn slow ends. Barrier latency is measured from no
     /// earlier than this time, because a barrier has to wait for that batch.
     pub(crate) slowdown_end_ms: i64,
+    /// The current watermarks, by vertex and subtask.
+    watermarks: BTreeMap<(usize, usize), Timestamp>,
 }
 
 impl Ledger {
@@ -104,11 +106,50 @@ impl Ledger {
         }
         Ok(())
     }
+
+    /// Checks that event time has reached the last row everywhere. All sources must be idle.
+    pub(crate) fn check_idle_watermarks(&self, scenario: &Scenario) -> Result<(), String> {
+        let entries = self.entries();
+        let watermarks = |vertex: usize| {
+            let current = &entries.watermarks;
+            let subtasks = 0..scenario.parallelism(vertex);
+            subtasks.map(move |subtask| current.get(&(vertex, subtask)).copied().unwrap_or(MIN_WATERMARK))
+        };
+        let highest = |vertex| {
+            let unfinished = watermarks(vertex).filter(|watermark| *watermark < MAX_WATERMARK);
+            unfinished.max().unwrap_or(MIN_WATERMARK)
+        };
+        let check = |vertex: usize, reached: Timestamp, expected: Timestamp| {
+            if reached < expected {
+                return Err(format!("idle vertex {vertex} has watermark {reached}, not {expected}"));
+            }
+            Ok(())
+        };
+
+        for input in inputs(scenario) {
+            check(input.vertex, highest(input.vertex), input.highest_timestamp())?;
+        }
+
+        for (vertex, operator) in (scenario.sources.len()..).zip(&scenario.operators) {
+            let lowest = watermarks(vertex).min().unwrap_or(MIN_WATERMARK);
+            for (from, distribution) in &operator.inputs {
+                let is_pointwise = matches!(distribution, Distribution::Forward | Distribution::Rescale);
+                let reached = if is_pointwise { highest(vertex) } else { lowest };
+                check(vertex, reached, highest(*from))?;
+            }
+        }
+        Ok(())
+    }
 }
 
 fn inputs(scenario: &Scenario) -> impl Iterator<Item = Input> {
     let sources = scenario.sources.iter().cloned().enumerate();
-    sources.map(|(vertex, spec)| Input { vertex, spec, time_unit_ms: scenario.time_unit_ms })
+    sources.map(|(vertex, spec)| Input {
+        vertex,
+        spec,
+        time_unit_ms: scenario.time_unit_ms,
+        earliest_end_ms: scenario.earliest_end_ms,
+    })
 }
 
 /// Builds the job graph of a scenario.
@@ -261,6 +302,7 @@ impl Probe {
         let lowest = watermarks.map(|item| Timestamp::from_le_bytes(item.try_into().expect("8 bytes"))).min();
         self.restored_watermark = lowest.or(self.restored_watermark);
 
+        self.ledger.entries().watermarks.remove(&(self.vertex, context.subtask));
         self.context = Some(context.without_state());
         Ok(())
     }
@@ -331,6 +373,9 @@ impl Operator<Rows, Rows> for Probe {
         self.ledger.entries().progress_count += 1;
         ensure(watermark > self.watermark, "the watermark did not grow")?;
         self.watermark = watermark;
+
+        let context = self.context.as_ref().expect("the operator should be open");
+        self.ledger.entries().watermarks.insert((self.vertex, context.subtask), watermark);
         Ok(if self.spec.withholds_watermarks { MIN_WATERMARK } else { watermark })
     }
 

@@ -23,6 +23,8 @@ pub(crate) struct Scenario {
     /// The processing time per row, for each vertex that ends with a slow operator.
     pub(crate) costs: BTreeMap<usize, RowCost>,
     pub(crate) is_paced: bool,
+    /// No split ends before this time. Until then, a split that has sent all its rows is silent.
+    pub(crate) earliest_end_ms: i64,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -104,6 +106,7 @@ impl Default for Scenario {
             faults: Vec::new(),
             costs: BTreeMap::new(),
             is_paced: false,
+            earliest_end_ms: 0,
         }
     }
 }
@@ -211,6 +214,7 @@ impl Scenario {
             faults: faults.collect(),
             costs: BTreeMap::new(),
             is_paced: false,
+            earliest_end_ms: 0,
             sources,
             operators,
             workers: random.pick(&[1, 1, 2, 3, 4]),
@@ -261,6 +265,33 @@ impl Scenario {
             scenario.faults.push((random.below(1_500), fault));
         }
         scenario
+    }
+
+    /// Generates a scenario in which all sources become idle, long before they end.
+    pub(crate) fn idle_from_seed(seed: u64) -> Self {
+        let random = &mut Random(seed.rotate_left(16));
+        let mut scenario = Self { time_unit_ms: 1, earliest_end_ms: 20_000, ..Self::from_seed(seed) };
+        scenario.checkpoint_interval = scenario.checkpoint_interval.map(|_| 2_000);
+
+        // A reader asks for its next split only after the previous one has ended, so each needs its own.
+        scenario.faults.retain(|(_, fault)| *fault != Fault::Rescale);
+        for source in &mut scenario.sources {
+            source.splits = source.splits.min(source.parallelism);
+            source.has_watermarks = true;
+            source.idle_timeout = Some(random.pick(&[1, 5, 50]));
+        }
+
+        for operator in &mut scenario.operators {
+            operator.pause_after_batch = operator.pause_after_batch.min(2);
+        }
+        scenario
+    }
+
+    pub(crate) fn parallelism(&self, vertex: usize) -> usize {
+        match vertex.checked_sub(self.sources.len()) {
+            Some(operator) => self.operators[operator].parallelism,
+            None => self.sources[vertex].parallelism,
+        }
     }
 
     /// The maximum duration of a checkpoint: the aligned timeout, plus two time slices for each slow

@@ -24,15 +24,23 @@ pub(crate) struct Input {
     pub(crate) vertex: usize,
     pub(crate) spec: SourceSpec,
     pub(crate) time_unit_ms: i64,
+    pub(crate) earliest_end_ms: i64,
 }
 
 impl Input {
     /// The ids of all rows.
     pub(crate) fn ids(&self) -> impl Iterator<Item = u64> {
+        self.batches().flat_map(|batch| batch.values).map(|(id, ..)| id)
+    }
+
+    /// The highest timestamp of any row.
+    pub(crate) fn highest_timestamp(&self) -> Timestamp {
+        self.batches().flat_map(|batch| batch.timestamps).max().unwrap_or(MIN_WATERMARK)
+    }
+
+    fn batches(&self) -> impl Iterator<Item = Rows> {
         let splits = 0..self.spec.splits as u8;
-        let batches =
-            splits.flat_map(move |split| (0..self.batch_count(split)).map(move |n| self.batch(split, n)));
-        batches.flat_map(|batch| batch.values).map(|(id, ..)| id)
+        splits.flat_map(move |split| (0..self.batch_count(split)).map(move |n| self.batch(split, n)))
     }
 
     fn hash(&self, split: u8, batch: u8, row: usize) -> u64 {
@@ -57,11 +65,13 @@ impl Input {
         Records::new(ids.clone().map(|id| (id, false, 0)).collect(), ids.map(time).collect())
     }
 
-    /// How long a split sends nothing before a batch, or before its end.
-    fn silence_ms(&self, split: u8, batch: u8) -> i64 {
+    /// When a batch, or the end of the split, is available if it is first requested at `now_ms`.
+    fn available_at(&self, split: u8, batch: u8, now_ms: Timestamp) -> Timestamp {
         let hash = mix(self.hash(split, batch, 0));
         let units = if hash.is_multiple_of(3) { (hash >> 8) % (self.spec.max_silence as u64 + 1) } else { 0 };
-        units as i64 * self.time_unit_ms
+        let after_silence = now_ms + units as i64 * self.time_unit_ms;
+
+        if batch == self.batch_count(split) { after_silence.max(self.earliest_end_ms) } else { after_silence }
     }
 }
 
@@ -130,7 +140,7 @@ impl SourceReader<Rows> for Reader {
     fn poll(&mut self, now_ms: Timestamp) -> OperatorResult<Poll<Rows>> {
         let input = &self.input;
         let ready_at = |position: &mut Position| {
-            *position.next_batch_at.get_or_insert(now_ms + input.silence_ms(position.split, position.batch))
+            *position.next_batch_at.get_or_insert(input.available_at(position.split, position.batch, now_ms))
         };
         let Some(ready) = self.splits.iter_mut().position(|position| ready_at(position) <= now_ms) else {
             return Ok(self.splits.iter_mut().map(ready_at).min().map_or(Poll::NeedSplit, Poll::WaitUntil));

@@ -44,6 +44,8 @@ pub(crate) struct Summary {
     pub(crate) rescales: u64,
     pub(crate) leader_changes: u64,
     pub(crate) cancellations: u64,
+    /// How often the watermarks were checked while all sources were idle.
+    pub(crate) idle_checks: u64,
 }
 
 #[derive(Clone, Copy)]
@@ -124,7 +126,14 @@ impl World {
                 return Ok(self.summary);
             } else {
                 let ms = self.time_to_next_deadline().ok_or_else(|| self.describe_hang("hangs"))?;
-                slept_ms += ms;
+                let silence_left_ms = self.scenario.earliest_end_ms - self.clock.now_ms();
+                if silence_left_ms <= 0 {
+                    slept_ms += ms;
+                } else if ms >= silence_left_ms {
+                    self.ledger.check_idle_watermarks(&self.scenario)?;
+                    self.summary.idle_checks += 1;
+                }
+
                 let is_slow = !self.scenario.costs.is_empty();
                 let max_sleep_ms = if is_slow {
                     MAX_SLOW_SLEEP_MS
