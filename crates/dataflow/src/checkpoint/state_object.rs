@@ -16,6 +16,7 @@ use crate::checkpoint::manifest::{StateEntry, encode_frames};
 use crate::checkpoint::parts::split;
 use crate::checkpoint::storage::CheckpointStorage;
 use crate::spill::reservation::Reservation;
+use crate::sql_state::SqlState;
 use crate::state::StateSegment;
 
 /// The interval, in written bytes, at which an in-memory checkpoint checks the free memory.
@@ -82,9 +83,10 @@ impl<'a> StateObject<'a> {
             return Ok(());
         }
         self.storage.is_exhausted.store(true, Ordering::Relaxed);
-        Err("out of memory: without execution.checkpointing.dir, checkpoints are stored in memory, with all \
-             state in them. Set it to a directory"
-            .into())
+        Err(SqlState::OutOfMemory.tag(
+            "out of memory: without execution.checkpointing.dir, checkpoints are stored in memory, with all \
+             state in them. Set it to a directory",
+        ))
     }
 
     /// Writes a part, and returns its object name and offset.
