@@ -4,6 +4,7 @@ The `.expected` files beside the programs hold what the programs print in Flink 
 `pytest --manual -k record`.
 """
 
+import contextlib
 import http.server
 import json
 import os
@@ -17,6 +18,7 @@ import urllib.request
 import zipfile
 from pathlib import Path
 
+import psutil
 import pytest
 
 from harness.checks import until
@@ -48,9 +50,28 @@ def compile_jar(name, directory, version=FLINK_VERSION):
     return pack(classes, name)
 
 
+started = []
+
+
+@pytest.fixture(autouse=True)
+def kill_remaining_programs():
+    """After a failure, an endless program and its JVM would otherwise outlive the test run."""
+    yield
+    while started:
+        process = started.pop()
+        if process.poll() is None:
+            for child in psutil.Process(process.pid).children(recursive=True):
+                with contextlib.suppress(psutil.NoSuchProcess):
+                    child.kill()
+            process.kill()
+            process.wait()
+
+
 def start(binary, directory, *arguments, version=FLINK_VERSION):
     command = [binary, "run", *map(str, arguments)]
-    return subprocess.Popen(command, cwd=directory, env=environment(version), stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
+    process = subprocess.Popen(command, cwd=directory, env=environment(version), stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
+    started.append(process)
+    return process
 
 
 def finish(process, code=0):
