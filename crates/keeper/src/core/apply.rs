@@ -7,21 +7,11 @@ use super::responses::write_event;
 use super::*;
 
 impl Core {
-    pub(super) fn propose_close(
-        &mut self,
-        session_id: i64,
-        cxid: i32,
-        requested_by: Option<(ConnectionId, i64)>,
-    ) {
+    pub(super) fn propose_close(&mut self, session_id: i64, cxid: i32, from_client: bool) {
         self.sessions.set_closing(session_id);
         let header = self.prep.next_header(session_id, cxid, self.now.wall_ms);
         let txn = self.prep.close_session(&self.tree, &header, session_id);
-        match requested_by {
-            Some((id, received_ms)) => {
-                self.propose_for(header, txn, id, op::CLOSE_SESSION, cxid, received_ms)
-            }
-            None => self.propose(header, txn, false),
-        }
+        self.propose(header, txn, from_client);
     }
 
     /// Proposes a client's write, and queues the request on its connection to await the response.
@@ -186,9 +176,11 @@ impl Core {
         if connection.phase == Phase::Closing {
             return;
         }
+
+        let applied_xid = connection.cxid_mask.xid_of(cxid);
         match connection.queue.front() {
-            Some(QueuedRequest::Write { xid, .. }) if *xid == cxid => {}
-            _ => return self.queue_write_response(id, cxid, applied),
+            Some(QueuedRequest::Write { xid, .. }) if *xid == applied_xid => {}
+            _ => return self.queue_write_response(id, applied_xid, applied),
         }
 
         if let Some(QueuedRequest::Write { xid, op, received_ms }) = connection.queue.pop_front() {

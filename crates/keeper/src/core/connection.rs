@@ -4,6 +4,7 @@
 use std::collections::VecDeque;
 use std::net::{IpAddr, SocketAddr};
 
+use super::cxid::CxidMask;
 use crate::access::ip_identity;
 use crate::acl::Id;
 use crate::proto::Code;
@@ -91,6 +92,8 @@ pub struct Connection {
     pub(super) sent: usize,
     /// Whether the client's connect request had the read-only field. If so, the response must have it too.
     pub(super) sent_read_only_field: bool,
+    /// Maps this connection's xids to the cxids of its transactions, and back. See [`super::cxid`].
+    pub(super) cxid_mask: CxidMask,
     /// The state of the SASL exchange, if the client has started one.
     pub(super) sasl: Option<SaslExchange>,
     pub(super) queue: VecDeque<QueuedRequest>,
@@ -133,6 +136,7 @@ impl Connection {
             out: Vec::new(),
             sent: 0,
             sent_read_only_field: true,
+            cxid_mask: CxidMask::default(),
             sasl: None,
             queue: VecDeque::new(),
             queued_bytes: 0,

@@ -279,7 +279,7 @@ impl Core {
         let ids = connection.ids.clone();
         self.to_leader.packets.push(Packet::Request(ForwardedRequest {
             session_id,
-            cxid: xid,
+            cxid: connection.cxid_mask.cxid_of(xid),
             op,
             request,
             ids,
@@ -406,7 +406,7 @@ impl Core {
                 let header = self.prep.next_header(session_id, *cxid, self.now.wall_ms);
                 return self.propose(header, Txn::CreateSession { timeout_ms }, true);
             }
-            op::CLOSE_SESSION => return self.propose_close(session_id, *cxid, None),
+            op::CLOSE_SESSION => return self.propose_close(session_id, *cxid, false),
             _ => {}
         }
 

@@ -138,14 +138,14 @@ impl Core {
 
     /// Queues the response of an applied write after earlier reads, which wait because the client is slow to
     /// receive their responses.
-    pub(super) fn queue_write_response(&mut self, id: ConnectionId, cxid: i32, applied: &TxnResult) {
+    pub(super) fn queue_write_response(&mut self, id: ConnectionId, applied_xid: i32, applied: &TxnResult) {
         let Some(connection) = self.connections.get_mut(&id) else { return };
         let is_write = |queued: &QueuedRequest| matches!(queued, QueuedRequest::Write { .. });
         // Return if no queued write matches, because the write may have come from the session's previous
         // connection.
         let Some(index) = connection.queue.iter().position(is_write) else { return };
         let QueuedRequest::Write { xid, op, received_ms } = connection.queue[index] else { return };
-        if xid != cxid {
+        if xid != applied_xid {
             return;
         }
 

@@ -20,6 +20,7 @@
 mod apply;
 mod audit;
 mod connection;
+mod cxid;
 mod ensemble;
 mod limits;
 mod local;
@@ -59,6 +60,7 @@ pub use crate::txns::Proposals;
 use crate::watch::{ConnectionId, Watches};
 use audit::{AuditRecord, Entry};
 use connection::QueuedRequest;
+use cxid::CxidMask;
 use prep::{Prep, Requester};
 use throttle::TokenBucket;
 
@@ -369,7 +371,7 @@ impl Core {
             if self.is_local(session_id) {
                 self.end_local(session_id)
             } else {
-                self.propose_close(session_id, 0, None)
+                self.propose_close(session_id, 0, false)
             }
         }
 
@@ -532,7 +534,7 @@ impl Core {
     /// Ends a session as if its client had asked for it.
     pub fn close_session(&mut self, session_id: i64) {
         if self.sessions.get(session_id).is_some_and(|session| !session.closing) && !self.read_only {
-            self.propose_close(session_id, 0, None);
+            self.propose_close(session_id, 0, false);
         }
     }
 

@@ -49,8 +49,10 @@ impl Core {
         }
 
         let session_id = if is_new { self.sessions.next_id() } else { request.session_id };
+        let cxid_mask = if is_new { CxidMask::default() } else { self.new_cxid_mask(id) };
         let Some(connection) = self.connections.get_mut(&id) else { return };
         connection.phase = Phase::Open;
+        connection.cxid_mask = cxid_mask;
         connection.sent_read_only_field = request.read_only.is_some();
         connection.timeout_ms = timeout_ms;
         connection.session_id = session_id;
@@ -164,7 +166,7 @@ impl Core {
             Ok(Some(request))
                 if self.write_role == WriteRole::Learns && (is_write(&request) || header.op == op::SYNC) =>
             {
-                self.audit_forwarded(self.session_of(id), header.xid, &request);
+                self.audit_forwarded(self.session_of(id), self.cxid_of(id, header.xid), &request);
                 self.forward(id, header, frame, received_ms);
             }
             Err(_) if self.write_role == WriteRole::Learns && header.op == op::MULTI => {
@@ -261,15 +263,23 @@ impl Core {
         }
 
         let session_id = self.session_of(id);
+        let cxid = self.cxid_of(id, header.xid);
         if let Request::CloseSession = request {
-            return self.propose_close(session_id, header.xid, Some((id, received_ms)));
+            if let Some(connection) = self.connections.get_mut(&id) {
+                connection.queue.push_back(QueuedRequest::Write {
+                    xid: header.xid,
+                    op: header.op,
+                    received_ms,
+                });
+            }
+            return self.propose_close(session_id, cxid, true);
         }
         let session_check = self.sessions.check(session_id, id);
         if session_check == Err(Code::SessionMoved) {
             return self.close(id);
         }
 
-        let txn_header = self.prep.next_header(session_id, header.xid, self.now.wall_ms);
+        let txn_header = self.prep.next_header(session_id, cxid, self.now.wall_ms);
         let members = self.requested_membership(request, txn_header.zxid);
         let ids = self.connections.get(&id).map_or(&[][..], |connection| &connection.ids);
         let requester = Requester { session_id, ids };
@@ -299,7 +309,9 @@ impl Core {
         if self.read_only {
             return self.reject(id, header, Code::NotReadOnly);
         }
-        let txn_header = self.prep.next_header(self.session_of(id), header.xid, self.now.wall_ms);
+
+        let cxid = self.cxid_of(id, header.xid);
+        let txn_header = self.prep.next_header(self.session_of(id), cxid, self.now.wall_ms);
         if self.options.audit && header.op == op::MULTI {
             self.pending_audit_record = Some(Box::new(AuditRecord::Multi(Vec::new())));
         }

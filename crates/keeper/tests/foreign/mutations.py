@@ -26,6 +26,7 @@ MUTATIONS = [
     ("a failed write takes no zxid", "differential", "core/prep.rs", "self.last_zxid += 1;\n",
      "if cxid % 7 != 0 { self.last_zxid += 1; } else { self.last_zxid += 2; }\n"),
     ("a failed multi leaves its changes behind", "tests", "core/prep.rs", "            self.queue.truncate(queued);\n", "            return Ok(Txn::Multi(txns));\n"),
+    ("a reused xid gets an earlier connection's response", "tests", "core/requests.rs", "let cxid_mask = if is_new {", "let cxid_mask = if true {"),
     ("a wrong password is taken", "tests", "core/requests.rs", "let is_valid = request.passwd == passwd::session_password(session_id)", "let is_valid = true"),
     ("anybody has all znodes from anywhere", "tests", "admin/login.rs", "false if !client.is_local =>", "false if !client.is_local && client.ids.is_empty() =>"),
     ("anybody here has what is not for everybody", "tests", "admin/login.rs", "false if core.tree().has_private_znodes() =>", "false if core.tree().is_empty() =>"),

@@ -31,6 +31,12 @@ impl Pair {
 
     /// Delivers the learner's packets to the leader, and commits the resulting transactions.
     fn exchange(&mut self) {
+        self.deliver();
+        self.commit();
+    }
+
+    /// Delivers the learner's packets to the leader. Only a `sync` commits.
+    fn deliver(&mut self) {
         for packet in self.learner.take_packets() {
             match packet {
                 Packet::Request(ForwardedRequest { op: op::SYNC, .. }) => {
@@ -45,7 +51,10 @@ impl Pair {
                 packet => panic!("{packet:?}"),
             }
         }
-        self.commit();
+    }
+
+    fn member(&mut self, is_leader: bool) -> &mut Core {
+        if is_leader { &mut self.leader } else { &mut self.learner }
     }
 
     /// Like [`Self::exchange`], with an observer that replicates from the learner.
@@ -240,6 +249,37 @@ fn learner_counts_digest_mismatches_only_while_serving_clients() {
         pair.learner.learn(&txns).unwrap();
         pair.learner.committed(txns.last_zxid());
         assert_eq!(pair.learner.counters().digest_mismatches, mismatches, "{path}");
+    }
+}
+
+#[test]
+fn reused_xid_does_not_get_the_response_of_an_earlier_connection() {
+    // Each bit says whether one of the session's three connections is to the leader.
+    for route in 0..8 {
+        let [first_on_leader, second_on_leader, third_on_leader] = [1, 2, 4].map(|bit| route & bit != 0);
+        let mut pair = Pair::new();
+        let first = connect(pair.member(first_on_leader), 0, &[0; 16]);
+        pair.exchange();
+        let (id, passwd) = session(pair.member(first_on_leader), first);
+        create(pair.member(first_on_leader), first, 1, "/first");
+        pair.deliver();
+
+        let second = connect(pair.member(second_on_leader), id, &passwd);
+        pair.deliver();
+        create(pair.member(second_on_leader), second, 1, "/second");
+        pair.deliver();
+
+        let third = connect(pair.member(third_on_leader), id, &passwd);
+        pair.deliver();
+        let member = pair.member(third_on_leader);
+        assert_eq!(session(member, third).0, id);
+        create(member, third, 1, "/no/parent");
+        send(member, third, 2, &Request::CloseSession);
+        pair.exchange();
+
+        assert!(["/first", "/second"].iter().all(|path| pair.leader.tree().get(path).is_some()));
+        let expected = [(1, Code::NoNode as i32), (2, 0)];
+        assert_eq!(responses(pair.member(third_on_leader), third), expected, "route {route}");
     }
 }
 
