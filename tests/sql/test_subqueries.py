@@ -52,16 +52,26 @@ def final_rows(binary: str, script: str, options: list[str]) -> collections.Coun
 def test_random_subqueries_agree_with_sqlite(parameters: Callable[..., SimpleNamespace], directory: str) -> None:
     args = parameters(seeds=("0..40", "0..5000"))
     first, last = map(int, args.seeds.split(".."))
-    different, with_rows = [], 0
+    different, without_oracle, with_rows = [], [], 0
     for seed in range(first, last):
         generator = SubqueryGenerator(seed, sqlite=False)
-        query, expected = generator.query(), expected_rows(seed)
+        query = generator.query()
         options = [*([] if generator.same_in_streaming and seed % 3 else BATCH), "-p", str(1 + seed % 2)]
         actual = final_rows(args.binary, declared_tables(seed, Path(directory)) + query, options)
+        try:
+            expected = expected_rows(seed)
+        except sqlite3.OperationalError as error:
+            # SQLite rejects a few valid queries, for example those that overflow its parser's stack. Ours must still run.
+            print(f"seed {seed}, SQLite: {error}")
+            assert not isinstance(actual, str), f"seed {seed}: {actual}"
+            without_oracle.append(seed)
+            continue
+
         with_rows += bool(expected)
         if actual != expected:
             different.append(seed)
             print(f"seed {seed} with {' '.join(options)}:\n{query}\n    ours:   {actual}\n    SQLite: {expected}\n")
     print(f"{last - first} queries, {with_rows} with rows, {len(different)} different")
     assert not different
+    assert len(without_oracle) <= 1 + (last - first) // 1000, "SQLite rejects too many queries"
     assert with_rows >= (last - first) // 2, "too few queries have rows"
