@@ -46,9 +46,9 @@
 //! Ordered reads form no wait cycle. The awaited channel is empty, so its producer has sent nothing after the
 //! watermark known here. If that producer is backpressured, some other gate blocks it and waits for a still
 //! smaller watermark. This requires that tasks forward watermarks without delay, and that none has overtaken
-//! an idle input (see [`Vertex::reads_in_order`](crate::graph::Vertex)). Alignment upstream is such a delay,
-//! and can depend on a producer that this gate blocks. So from the announcement of a checkpoint until its
-//! barrier, an ordered gate reads ahead rather than wait.
+//! an idle or restored input (see [`Vertex::reads_in_order`](crate::graph::Vertex)). Alignment upstream is
+//! such a delay, and can depend on a producer that this gate blocks. So from the announcement of a checkpoint
+//! until its barrier, an ordered gate reads ahead rather than wait.
 //!
 //! A gate with a [first input](crate::input_order) blocks the other inputs until that one has ended. It reads
 //! ahead for a checkpoint in the same way.

@@ -268,7 +268,7 @@ pub struct Vertex {
     ///
     /// Inputs must be bounded. Upstream operators must forward each watermark at once, unless their inputs
     /// have no other consumer; otherwise tasks could deadlock. In a job with an idle timeout, the request
-    /// applies only if all inputs are sources.
+    /// applies only if all inputs are sources. It does not apply after a restore of input queues.
     pub reads_in_order: bool,
     /// The input that is read to its end before the others. See [`JobGraph::read_inputs_first`].
     pub(crate) first_input: Option<usize>,

@@ -25,7 +25,7 @@ use crate::interrupt;
 use crate::key_group::range_of;
 use crate::mailbox::{Mail, Mailbox};
 use crate::network::EdgeId;
-use crate::pacing::stored::IN_FLIGHT_UID;
+use crate::pacing::stored::{IN_FLIGHT_UID, has_in_flight};
 use crate::sql_state::SqlState;
 use crate::state::{StateKind, StateSegment};
 use crate::task::driver::{Schedule, TaskDriver};
@@ -152,6 +152,10 @@ impl ExecutorLoop {
             local_tasks.iter().map(|task| ((task.vertex, task.subtask), Arc::default())).collect();
         let mut ends = self.connect(deployment, &mailboxes)?;
 
+        // A restored queue replays a watermark that its sources have not reached again. An ordered gate would
+        // backpressure these sources for being ahead, and could wait for them at the same time.
+        let replays_watermarks = manifest.as_ref().is_some_and(has_in_flight);
+
         for &id in local_tasks {
             let vertex = &graph.vertices[id.vertex];
             let subtask = (id.vertex, id.subtask);
@@ -171,7 +175,7 @@ impl ExecutorLoop {
                 outputs: ends.outputs,
                 ports: vertex.ports.iter().map(|port| port.side.clone()).collect(),
                 inputs: ends.inputs.into_values().collect(),
-                reads_in_order: graph.has_ordered_gate(id.vertex),
+                reads_in_order: graph.has_ordered_gate(id.vertex) && !replays_watermarks,
                 first_input: graph.vertices[id.vertex].first_input,
                 tracks_activity: graph.stays,
                 pacing: PacingSetup::new(&graph, id.vertex, manifest.as_ref()),

@@ -118,6 +118,11 @@ fn seeds_of_past_rare_hangs_terminate() {
     for seed in ordered_reads_after_an_idle_source.into_iter().chain(new_plan_while_another_region_stops) {
         run(seed).unwrap_or_else(|violation| panic!("{violation}"));
     }
+
+    let ordered_reads_after_a_restored_queue = [339];
+    for seed in ordered_reads_after_a_restored_queue {
+        World::new(Scenario::slow_from_seed(seed), seed).run().expect("the job should terminate");
+    }
 }
 
 #[test]
