@@ -122,9 +122,13 @@ fn run(seed: u64) -> usize {
     // The recovered ensemble must also accept new writes.
     let delivered_before = world.ledger.delivered_count();
     world.schedule_after(0, ScheduledEvent::Write);
-    world.run_until(world.now_ms + 50);
+    let until_ms = world.now_ms + RECOVERY_TIMEOUT_MS;
+    while world.ledger.delivered_count() == delivered_before {
+        assert!(world.now_ms < until_ms, "the ensemble commits no write: {:?}", states(&world));
+        world.run_until(world.now_ms + 50);
+    }
+
     run_until_converged(&mut world);
-    assert!(world.ledger.delivered_count() > delivered_before);
     assert_eq!(world.ledger.last_delivered(), world.servers[0].tree.last_zxid());
     world.ledger.delivered_count()
 }

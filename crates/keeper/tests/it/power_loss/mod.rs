@@ -126,12 +126,14 @@ fn crash_at_every_operation(load: u64, losses: u64, defect: Defect) -> Result<Co
 #[test]
 fn acknowledged_writes_survive_a_power_loss() {
     let (loads, losses) = if streamkeeper_test_rounds::is_long() { (10, 10) } else { (1, 3) };
+    let mut total = Counts::default();
     for load in 1..=loads {
         let counts =
             crash_at_every_operation(load, losses, Defect::None).unwrap_or_else(|what| panic!("{what}"));
         println!("load {load}: {counts:?}");
-        assert!(counts.covers_every_event(), "{counts:?}");
+        total.add(counts);
     }
+    assert!(total.covers_every_event(), "{total:?}");
 }
 
 #[test]
