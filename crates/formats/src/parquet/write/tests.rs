@@ -16,6 +16,9 @@ use streamkeeper_types::schema::{DataType, Field, MAX_LENGTH, TypeKind, to_arrow
 
 use crate::parquet::{ParquetEncoder, ParquetOptions};
 
+/// What a page adds to a file: its header, and index entries with two bounds of up to 64 bytes.
+const PAGE_OVERHEAD_BYTES: usize = 200;
+
 struct Random(i64);
 
 impl Random {
@@ -101,6 +104,12 @@ fn read(file: &Bytes, first: usize) -> RecordBatch {
     concat_batches(&schema, &batches.collect::<Result<Vec<_>, _>>().unwrap()).unwrap()
 }
 
+fn page_count(file: &Bytes) -> usize {
+    let metadata = reader(file).metadata().clone();
+    let index = metadata.page_index_for_row_group(0);
+    (0..fields().len()).map(|column| index.offset_index(column).unwrap().page_locations().len()).sum()
+}
+
 /// Checks that both files have the same statistics. Where a column has the same pages in both, also compares
 /// its column index. Returns the number of such columns that have several pages.
 fn compare_metadata(actual: &Bytes, expected: &Bytes, seed: u64) -> usize {
@@ -152,12 +161,11 @@ fn flat_writer_output_matches_the_parquet_crate_and_is_no_larger() {
             assert!(read(&actual, first) == read(&expected, first), "seed {seed}");
         }
         multi_page_count += compare_metadata(&actual, &expected, seed);
-        assert!(
-            actual.len() <= expected.len() * 102 / 100,
-            "seed {seed}: {} for {}",
-            actual.len(),
-            expected.len()
-        );
+
+        // The crate exceeds a small page size by more, and so writes fewer pages.
+        let extra_pages = page_count(&actual).saturating_sub(page_count(&expected));
+        let max_bytes = expected.len() * 102 / 100 + extra_pages * PAGE_OVERHEAD_BYTES;
+        assert!(actual.len() <= max_bytes, "seed {seed}: {} for {}", actual.len(), expected.len());
     }
     assert!(multi_page_count > 0);
 }
