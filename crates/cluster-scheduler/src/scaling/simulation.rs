@@ -236,7 +236,12 @@ impl Model {
         }
 
         match self.autoscaler.observe_with_operators(sample, operators, Bounds::new(1, 128)) {
-            Some(Decision::Rescale { reason, .. }) => assert!(!reason.is_empty()),
+            Some(Decision::Rescale { parallelism, reason }) => {
+                assert!(!reason.is_empty());
+                if streamkeeper_test_rounds::single_seed().is_some() {
+                    println!("{} s: parallelism {parallelism}, because {reason}", self.second);
+                }
+            }
             Some(Decision::Hold(obstacle)) => self.obstacles.push(obstacle),
             None => {}
         }
@@ -250,13 +255,25 @@ impl Model {
             .count()
     }
 
+    /// The busy fraction of the busiest subtask at this multiple of the base rate, without noise.
+    fn utilization(&self, multiple: f64) -> f64 {
+        let vertices = 0..self.sample.vertices.len();
+        let cost =
+            vertices.map(|vertex| self.costs[vertex] * self.record_share(vertex, 0)).fold(0.0, f64::max);
+        cost * BASE_RECORDS_PER_SECOND * multiple
+    }
+
     /// Asserts that the job has caught up, and that it stays at a parallelism that suits the input.
     fn assert_settled(&mut self, multiple: f64) {
         let rescales = self.parallelism_history.len();
         let before = self.parallelism;
+        let peak_utilization = self.utilization(multiple) * (1.0 + self.noise);
+        let may_scale_up = peak_utilization > self.autoscaler.settings().max_utilization;
         self.run(1_500, |_| multiple);
-        // Noise around the minimum utilization can delay the last scale-down for any time.
-        let has_settled = self.parallelism_history.len() <= rescales + 1 && self.parallelism <= before;
+
+        // Noise around the minimum or maximum utilization can delay the last rescale for any time.
+        let has_settled =
+            self.parallelism_history.len() <= rescales + 1 && (self.parallelism <= before || may_scale_up);
         assert!(has_settled, "it rescales under constant input: {:?}", self.parallelism_history);
         assert!(
             self.backlog < 5.0 * BASE_RECORDS_PER_SECOND * multiple,
@@ -342,11 +359,15 @@ fn bursts_within_the_scale_down_interval_cause_no_scale_down() {
     for_each_seed(&[], |job| {
         job.start();
         for _ in 0..10 {
+            let before = job.parallelism;
+            // Partitions move whole, so a scale-up can overshoot until even a burst underutilizes the job.
+            let has_overshot = job.utilization(4.0) < job.autoscaler.settings().min_utilization;
             job.run(120, |_| 4.0);
             job.run(240, |_| 0.5);
+            assert!(job.parallelism >= before || has_overshot, "{:?}", job.parallelism_history);
         }
         assert!(
-            job.parallelism_history.is_sorted() && job.parallelism_history.len() <= 4,
+            job.direction_changes() <= 1 && job.parallelism_history.len() <= 4,
             "{:?}",
             job.parallelism_history
         );
