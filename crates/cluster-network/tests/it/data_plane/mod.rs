@@ -125,6 +125,16 @@ fn seeds_of_past_rare_hangs_terminate() {
     }
 }
 
+/// In these seeds, an operator suddenly turns slow, and one call holds the barrier for longer than its
+/// consumers' read-ahead period.
+#[test]
+fn barrier_overtakes_promptly_after_a_long_call_upstream() {
+    for seed in [4336, 21831, 29314, 30290] {
+        let result = World::new(Scenario::slow_from_seed(seed), seed).run();
+        result.unwrap_or_else(|violation| panic!("seed {seed}: {violation}"));
+    }
+}
+
 #[test]
 fn same_seed_gives_the_same_run() {
     for seed in 0..30 {

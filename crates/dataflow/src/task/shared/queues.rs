@@ -22,6 +22,11 @@ use crate::state::SnapshotFn;
 /// has short gaps, such as a credit's round trip, and processing a slice in each gap would delay the barrier.
 const READ_AHEAD_PERIOD: Duration = Duration::from_secs(2);
 
+/// Each element that is read ahead extends the period to at least this long after it, because a slow call
+/// upstream can hold the barrier until the period is over. It is shorter than a slice, so a task still
+/// processes its queues while a producer only trickles its output.
+const READ_AHEAD_EXTENSION: Duration = Duration::from_millis(100);
+
 /// A barrier that has reached the task, with the state captured on its arrival.
 pub(in crate::task) struct ArrivedBarrier {
     pub(in crate::task) barrier: Barrier,
@@ -41,6 +46,8 @@ pub(super) struct PendingBarriers {
     /// When the announced barrier starts to overtake queued rows. `None` if it must stay aligned, or was
     /// already forwarded.
     overtake_at: Option<Instant>,
+    /// The end of the [`READ_AHEAD_PERIOD`] that begins at `overtake_at`.
+    read_ahead_until: Option<Instant>,
     /// Whether `overtake_at` had passed when the current step began.
     is_overdue: bool,
     /// Whether the current step began within the [`READ_AHEAD_PERIOD`].
@@ -55,7 +62,7 @@ impl PendingBarriers {
     /// When a waiting task must wake: at the aligned timeout, and at the end of the read-ahead period.
     pub(super) fn wake_at(&self) -> Option<Instant> {
         if self.is_in_read_ahead_period {
-            return self.overtake_at.map(|at| at + READ_AHEAD_PERIOD);
+            return self.read_ahead_until;
         }
         if self.is_overdue { None } else { self.overtake_at }
     }
@@ -156,6 +163,7 @@ impl<I: QueuedRows, O: Batch> TaskCore<I, O> {
             self.barriers.close(barrier.checkpoint);
             self.barriers.overtake_at =
                 self.may_overtake(barrier).then(|| monotonic::now() + self.pacing.aligned_timeout);
+            self.barriers.read_ahead_until = self.barriers.overtake_at.map(|at| at + READ_AHEAD_PERIOD);
         }
     }
 
@@ -173,7 +181,8 @@ impl<I: QueuedRows, O: Batch> TaskCore<I, O> {
         let Some(overtake_at) = self.barriers.overtake_at else { return };
         let now = monotonic::now();
         self.barriers.is_overdue = overtake_at <= now;
-        self.barriers.is_in_read_ahead_period = (overtake_at..overtake_at + READ_AHEAD_PERIOD).contains(&now);
+        self.barriers.is_in_read_ahead_period =
+            self.barriers.is_overdue && self.barriers.read_ahead_until.is_some_and(|until| now < until);
         // Allow a margin, because the consumers' aligned timeouts may expire a little earlier.
         self.barriers.is_throttled |=
             was_backpressured && overtake_at <= now + self.pacing.aligned_timeout / 2;
@@ -197,6 +206,13 @@ impl<I: QueuedRows, O: Batch> TaskCore<I, O> {
             && !self.holds_barrier()
             && !self.has_full_queue()
             && self.wants_input()
+    }
+
+    /// Applies the [`READ_AHEAD_EXTENSION`] after an element was read ahead.
+    pub(in crate::task) fn extend_read_ahead_period(&mut self) {
+        if let Some(until) = &mut self.barriers.read_ahead_until {
+            *until = (*until).max(monotonic::now() + READ_AHEAD_EXTENSION);
+        }
     }
 
     /// Forwards a barrier, now or in a later step.
