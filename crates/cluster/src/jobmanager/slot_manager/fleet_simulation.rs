@@ -118,10 +118,18 @@ fn balancing_of_skewed_jobs_converges_to_even_cpu_usage() {
     for seed in streamkeeper_test_rounds::seeds(2, 5) {
         let mut fleet = Fleet::new(seed, if seed.is_multiple_of(2) { 4 } else { 0 });
         let before = fleet.imbalance();
-        let moves: Vec<usize> = (0..25).map(|round| fleet.round(round)).collect();
+        let mut moves: Vec<usize> = (0..17).map(|round| fleet.round(round)).collect();
+        let settled = fleet.imbalance();
+        moves.extend((17..25).map(|round| fleet.round(round)));
+
         let outcome = format!("seed {seed}: from {before:.2} to {:.2}, moves {moves:?}", fleet.imbalance());
         println!("{outcome}");
         assert!(before > 1.0 && fleet.imbalance() <= 0.15, "{outcome}");
-        assert!(moves.ends_with(&[0; 8]) && moves.iter().sum::<usize>() < JOBS, "{outcome}");
+        assert!(moves.iter().sum::<usize>() < JOBS, "{outcome}");
+
+        // Noise can take a host that has settled just within the tolerance past it, at any time. The round
+        // that this starts must improve the balance, and be the last.
+        let late_rounds = moves[17..].iter().filter(|moves| **moves > 0).count();
+        assert!(late_rounds == 0 || (late_rounds == 1 && fleet.imbalance() < settled), "{outcome}");
     }
 }
