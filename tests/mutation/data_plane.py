@@ -29,7 +29,7 @@ MUTATIONS = [
      "self.out.check_connections()?;", "drop(self.out.check_connections());"),
     ("a task does not read ahead to an overdue barrier", "dataflow/src/task/operator.rs",
      "if self.shared.reads_ahead() &&", "if false && self.shared.reads_ahead() &&"),
-    ("reading ahead does not extend its period", "dataflow/src/task/operator.rs",
+    ("reading does not extend the read-ahead period", "dataflow/src/task/operator.rs",
      "self.shared.extend_read_ahead_period();", "if false { self.shared.extend_read_ahead_period(); }"),
     ("displaced rows are restored without a fence", "dataflow/src/pacing/fence.rs",
      "displaced.max()", "displaced.max().filter(|_| false)"),

@@ -165,6 +165,7 @@ impl<I: QueuedRows, O: Batch> OperatorTask<I, O> {
             }
             GateEvent::Empty => return Ok(false),
         }
+        self.shared.extend_read_ahead_period();
         self.shared.wait_tracker.on_progress();
         Ok(true)
     }
@@ -188,7 +189,6 @@ impl<I: QueuedRows, O: Batch> TaskBody for OperatorTask<I, O> {
         }
 
         if self.shared.reads_ahead() && self.drain_barrier.is_none() && self.read()? {
-            self.shared.extend_read_ahead_period();
             return Ok(Step::Continue);
         }
         if self.shared.has_queued_work() {

@@ -129,7 +129,7 @@ fn seeds_of_past_rare_hangs_terminate() {
 /// consumers' read-ahead period.
 #[test]
 fn barrier_overtakes_promptly_after_a_long_call_upstream() {
-    for seed in [4336, 21831, 29314, 30290] {
+    for seed in [4336, 21831, 29314, 30290, 45571] {
         let result = World::new(Scenario::slow_from_seed(seed), seed).run();
         result.unwrap_or_else(|violation| panic!("seed {seed}: {violation}"));
     }

@@ -22,9 +22,9 @@ use crate::state::SnapshotFn;
 /// has short gaps, such as a credit's round trip, and processing a slice in each gap would delay the barrier.
 const READ_AHEAD_PERIOD: Duration = Duration::from_secs(2);
 
-/// Each element that is read ahead extends the period to at least this long after it, because a slow call
-/// upstream can hold the barrier until the period is over. It is shorter than a slice, so a task still
-/// processes its queues while a producer only trickles its output.
+/// Each element that the task reads extends the period to at least this long after it, because a slow call
+/// upstream can hold the barrier until the period is over. The extension is shorter than a slice, so a task
+/// still processes its queues while a producer only trickles its output.
 const READ_AHEAD_EXTENSION: Duration = Duration::from_millis(100);
 
 /// A barrier that has reached the task, with the state captured on its arrival.
@@ -208,7 +208,7 @@ impl<I: QueuedRows, O: Batch> TaskCore<I, O> {
             && self.wants_input()
     }
 
-    /// Applies the [`READ_AHEAD_EXTENSION`] after an element was read ahead.
+    /// Applies the [`READ_AHEAD_EXTENSION`] after an element was read.
     pub(in crate::task) fn extend_read_ahead_period(&mut self) {
         if let Some(until) = &mut self.barriers.read_ahead_until {
             *until = (*until).max(monotonic::now() + READ_AHEAD_EXTENSION);
