@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 
 /// The newest plan version of this build.
-pub const LATEST_VERSION: u32 = 3;
+pub const LATEST_VERSION: u32 = 4;
 
 /// The newest plan version of the releases that neither record a version in checkpoints nor advertise one.
 pub const LAST_UNRECORDED_VERSION: u32 = 2;
