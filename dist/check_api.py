@@ -8,6 +8,9 @@ It compares paths, kinds, fields, variants, methods, signatures, bounds, trait i
 features of all published library crates. It follows re-exports across crates, and counts hidden items as present. It
 does not compare lifetimes, the bounds of trait impls, or which feature an item needs.
 
+All public items of the releases before 0.2.0 are protected, including hidden ones. From 0.2.0 on, only the items that
+rustdoc shows are protected, so a hidden item that those releases added may change.
+
 `api/known/RELEASE.txt` lists the known exceptions, as lines of this script's output. The public items of each
 release are cached in `target/api`, so only the first run builds the releases.
 """
@@ -16,68 +19,36 @@ from __future__ import annotations
 
 import argparse
 import gc
-import json
-import os
-import shutil
 import subprocess
 import sys
 import tempfile
 import textwrap
 from pathlib import Path
 
-from api.compare import compare, compared_part
-from api.workspace import Workspace
+from api.compare import compare
+from api.rustdoc import ROOT, document, load, output
 
-RELEASES = ["86eee26", "fa0267de", "dfbc00b4", "85261683"]
-ROOT = Path(__file__).resolve().parents[1]
+RELEASES = ["86eee26", "fa0267de", "dfbc00b4", "85261683", "d1178fa1"]
+LAST_RELEASE_WITH_PROTECTED_HIDDEN_ITEMS = "85261683"
 KNOWN_DIFFERENCES = ROOT / "dist/api/known"
-RUSTDOC_FLAGS = "-Zunstable-options --output-format json --document-hidden-items --cap-lints allow"
 
 
-def output(*command: str, cwd: Path = ROOT) -> bytes:
-    return subprocess.run(command, cwd=cwd, check=True, stdout=subprocess.PIPE).stdout
+def protects_hidden_items(release: str) -> bool:
+    later_commits = output("git", "rev-list", "--max-count=1", f"{LAST_RELEASE_WITH_PROTECTED_HIDDEN_ITEMS}..{release}")
+    return not later_commits
 
 
-def document(source: Path, destination: Path, target_directory: Path) -> None:
-    """Writes the public items of each library crate in `source`, and then the features, to `destination`."""
-    # rustdoc's JSON output is unstable, and RUSTC_BOOTSTRAP enables it on a stable toolchain.
-    environment = os.environ | {"RUSTC_BOOTSTRAP": "1", "RUSTDOCFLAGS": RUSTDOC_FLAGS, "CARGO_INCREMENTAL": "0"}
-    metadata = json.loads(output("cargo", "metadata", "--no-deps", "--format-version", "1", cwd=source))
-    command = ["cargo", "doc", "--workspace", "--lib", "--no-deps", "--all-features", "--locked", f"--target-dir={target_directory}"]
-    # The first release optimizes all dependencies, which would only slow down the build of macros and C libraries.
-    command += ['--config=profile.dev.package."*".opt-level=0']
-    # An unpublished package has no API to keep, and the fuzzer's feature would compile libFuzzer.
-    packages = [package for package in metadata["packages"] if package["publish"] != []]
-    command += [f"--exclude={package['name']}" for package in metadata["packages"] if package not in packages]
-    subprocess.run(command, cwd=source, env=environment, check=True)
-    shutil.rmtree(destination, ignore_errors=True)
-    (destination / "crates").mkdir(parents=True)
-    for package in packages:
-        for target in package["targets"]:
-            if {"lib", "proc-macro"} & set(target["kind"]):
-                name = f"{target['name'].replace('-', '_')}.json"
-                crate = json.loads((target_directory / "doc" / name).read_bytes())
-                (destination / "crates" / name).write_text(json.dumps(compared_part(crate)))
-    features = {package["name"]: package["features"] for package in packages}
-    (destination / "features.json").write_text(json.dumps(features))
-
-
-def load(directory: Path) -> Workspace:
-    crates = {path.stem: json.loads(path.read_bytes()) for path in (directory / "crates").glob("*.json")}
-    return Workspace(crates, json.loads((directory / "features.json").read_text()))
-
-
-def load_release(release: str, cache: Path) -> Workspace:
+def document_release(release: str, cache: Path) -> Path:
+    """Returns the directory with the public items of a release, and writes them unless they are cached."""
     # The JSON format and the paths of the standard library depend on the compiler.
     compiler = output("rustc", "--version").decode().split()[1]
     commit = output("git", "rev-parse", "--verify", f"{release}^{{commit}}").decode()[:12]
     directory = cache / f"{commit}-{compiler}"
     if not (directory / "features.json").exists():
         with tempfile.TemporaryDirectory() as source:
-            # The releases share a target directory. With -m their files are newer than what is built there.
-            subprocess.run(["tar", "-xmC", source], input=output("git", "archive", commit), check=True)
+            subprocess.run(["tar", "-xC", source], input=output("git", "archive", commit), check=True)
             document(Path(source), directory, cache / "build")
-    return load(directory)
+    return directory
 
 
 def main() -> int:
@@ -89,15 +60,17 @@ def main() -> int:
     # Collecting garbage among millions of JSON objects would take three quarters of the time.
     gc.disable()
     cache = arguments.cache.resolve()
+    # The working tree is built last, so that the next run can reuse its crates.
+    directories = {release: document_release(release, cache) for release in arguments.releases}
     if not arguments.no_build:
         # Not the usual target directory: RUSTC_BOOTSTRAP would make the next build start over.
-        document(ROOT, cache / "current", cache / "current-build")
+        document(ROOT, cache / "current", cache / "build")
     current = load(cache / "current")
     failures = 0
-    for release in arguments.releases:
+    for release, directory in directories.items():
         exceptions = KNOWN_DIFFERENCES / f"{release}.txt"
         known = set(exceptions.read_text().splitlines()) if exceptions.exists() else set()
-        breaks = compare(load_release(release, cache), current)
+        breaks = compare(load(directory, includes_hidden=protects_hidden_items(release)), current)
         unexpected = [found for found in breaks if f"{found.path}: {found.change}" not in known]
         print(f"# {release}: {len(unexpected)} incompatible changes, {len(breaks) - len(unexpected)} known")
         for found in unexpected:

@@ -1,7 +1,7 @@
 """Finds the changes between two workspaces that can break a program written against the older one.
 
 Items are paired by the paths under which a program imports them, so an item may move or be renamed if a
-re-export remains. Hidden and deprecated items count as present.
+re-export remains. Hidden and deprecated items of the newer workspace count as present.
 """
 
 from __future__ import annotations
@@ -80,6 +80,7 @@ class _Comparison:
         self.successors: dict[Item, Item] = {}
         self.nameable: set[Item] = set()
         self.unnameable: dict[str, Item] = {}
+        self.omitted = old.omitted_items()
         self.pending: deque[tuple[str, Item, Item]] = deque()
 
     def breaks(self) -> Iterator[Break]:
@@ -182,7 +183,7 @@ class _Comparison:
         for keys in zip(UNNAMEABLE.findall(before.signature), UNNAMEABLE.findall(now.signature), strict=True):
             # A program can call the methods of a type that it cannot name.
             had, has = (self.unnameable[key] for key in keys)
-            if had.kind != "trait":
+            if had.kind != "trait" and had not in self.omitted and not self.old.omits(had.data):
                 self.pending.append((str(had), had, has))
         for bound in {*map(_erased, now.requires)} - {*map(_erased, before.requires)}:
             yield Break(path, f"now requires `{_short(bound)}`")
@@ -204,7 +205,7 @@ class _Comparison:
         for name, crate in workspace.crates.items():
             for data in crate["index"].values():
                 impl = data["inner"].get("impl")
-                if not impl or not impl["trait"] or impl["is_negative"] or _is_implied_impl(data):
+                if not impl or not impl["trait"] or impl["is_negative"] or _is_implied_impl(data) or workspace.omits(data):
                     continue
                 renderer = self._renderer(workspace, name).within_impl(impl)
                 text = f"impl {renderer.path(impl['trait'])} for {renderer.scope['Self']}"
@@ -227,11 +228,14 @@ def _members(renderer: Renderer, item: Item) -> dict[str, list[Member]]:
     def children(numbers: list[int | None]) -> list[Json]:
         return renderer.workspace.children(item.crate, numbers)
 
+    def omitted(numbers: list[int | None]) -> list[Json]:
+        return renderer.workspace.omitted_children(item.crate, numbers)
+
     def add_fields(prefix: str, owner: Member, data: Json, shape: Json | str) -> None:
         kind, content = variant(shape)
         numbers = content["fields"] if isinstance(content, dict) else content or []
         has_private = None in numbers or (isinstance(content, dict) and content["has_stripped_fields"])
-        if not has_private and "non_exhaustive" not in data["attrs"]:
+        if not has_private and not omitted(numbers) and "non_exhaustive" not in data["attrs"]:
             owner.provides |= {"exhaustive", "braced" if isinstance(content, dict) else kind}
         for child in children(numbers):
             members[prefix + child["name"]] = [Member(inside.type(child["inner"]["struct_field"]), is_mandatory=True)]
@@ -239,11 +243,14 @@ def _members(renderer: Renderer, item: Item) -> dict[str, list[Member]]:
     if item.kind == "trait":
         # Implementations rely on the absence of a supertrait, and callers on its presence.
         own.requires = {f"Self: {bound}" for bound in inside.bounds(inner["bounds"])}
-        own.provides = own.requires | {"exhaustive"} | ({"dyn compatible"} if inner["is_dyn_compatible"] else set())
+        own.provides = own.requires | ({"dyn compatible"} if inner["is_dyn_compatible"] else set())
+        # A required item that is hidden seals the trait.
+        if not any(_member(inside, child).is_mandatory for child in omitted(inner["items"])):
+            own.provides.add("exhaustive")
         return members | {child["name"]: [_member(inside, child)] for child in children(inner["items"])}
     _add_predicates(own, inside.predicates(inner["generics"]))
     if item.kind == "enum":
-        own.provides |= set() if "non_exhaustive" in item.data["attrs"] else {"exhaustive"}
+        own.provides |= set() if "non_exhaustive" in item.data["attrs"] or omitted(inner["variants"]) else {"exhaustive"}
         for child in children(inner["variants"]):
             members[child["name"]] = [Member("variant", is_mandatory=True)]
             add_fields(f"{child['name']}::", members[child["name"]][0], child, child["inner"]["variant"]["kind"])

@@ -45,12 +45,21 @@ def variant(value: Json | str) -> tuple[str, Any]:
     return (value, None) if isinstance(value, str) else next(iter(value.items()))
 
 
-class Workspace:
-    """The rustdoc JSON of each crate by crate name, and the Cargo features of each package."""
+def has_doc_flag(data: Json, flag: str) -> bool:
+    """Whether an item has `#[doc(FLAG)]`. rustdoc lists each flag as an attribute of its own."""
+    return {"other": f"#[doc({flag})]"} in data.get("attrs", [])
 
-    def __init__(self, crates: dict[str, Json], features: dict[str, dict[str, list[str]]]) -> None:
+
+class Workspace:
+    """The rustdoc JSON of each crate by crate name, and the Cargo features of each package.
+
+    Without `includes_hidden`, it has only the paths and members that rustdoc shows.
+    """
+
+    def __init__(self, crates: dict[str, Json], features: dict[str, dict[str, list[str]]], *, includes_hidden: bool = True) -> None:
         self.crates = crates
         self.features = features
+        self.includes_hidden = includes_hidden
         self._definitions = {
             (tuple(summary["path"]), summary["kind"]): (name, crate["index"][number])
             for name, crate in crates.items()
@@ -58,6 +67,10 @@ class Workspace:
             if summary["crate_id"] == 0 and number in crate["index"]
         }
         self._exports: dict[Item, dict[tuple[str, str], Item]] = {}
+
+    def omits(self, data: Json) -> bool:
+        """Whether an item is left out because it is marked as hidden."""
+        return not self.includes_hidden and has_doc_flag(data, "hidden")
 
     def root(self, crate: str) -> Item | None:
         return self.resolve(crate, self.crates[crate]["root"]) if crate in self.crates else None
@@ -73,7 +86,33 @@ class Workspace:
     def children(self, crate: str, numbers: list[int | None]) -> list[Json]:
         """Returns the public ones among the fields, variants, impls or associated items `numbers`."""
         index = self.crates[crate]["index"]
-        return [index[str(number)] for number in numbers if str(number) in index]
+        return [index[str(number)] for number in numbers if str(number) in index and not self.omits(index[str(number)])]
+
+    def omitted_children(self, crate: str, numbers: list[int | None]) -> list[Json]:
+        """Returns the public items among `numbers` that `children` leaves out."""
+        index = self.crates[crate]["index"]
+        return [index[str(number)] for number in numbers if str(number) in index and self.omits(index[str(number)])]
+
+    def omitted_items(self) -> set[Item]:
+        """Returns the items that are left out because all their public paths are hidden."""
+        if self.includes_hidden:
+            return set()
+        return Workspace(self.crates, self.features).importable_items() - self.importable_items()
+
+    def importable_items(self) -> set[Item]:
+        """Returns the items that a path names, directly or through a type alias."""
+        found: set[Item] = set()
+        pending = [self.root(crate) for crate in self.crates]
+        while pending:
+            item = pending.pop()
+            if item is None or not item.data or item in found:
+                continue
+            found.add(item)
+            if item.kind == "module":
+                pending.extend(self.exports(item).values())
+            elif item.kind == "type_alias" and "resolved_path" in item.inner["type"]:
+                pending.append(self.resolve(item.crate, item.inner["type"]["resolved_path"]["id"]))
+        return found
 
     def exports(self, module: Item) -> dict[tuple[str, str], Item]:
         """Returns what can be imported from a module or an enum, by name and namespace."""
@@ -91,7 +130,8 @@ class Workspace:
                 exports[child["name"], item.namespace] = item
             elif inner["is_glob"]:
                 globs.append(item)
-            else:
+            elif not self.omits(item.data) or has_doc_flag(child, "inline"):
+                # Only the item's own mark counts: rustdoc shows a re-export out of a hidden module.
                 exports[inner["name"], item.namespace] = item
         for glob in globs:
             imported = self.exports(glob) if glob.data else {(f"{{{glob}::*}}", "type"): glob}
