@@ -11,7 +11,7 @@ use super::message::{Command, FromLeader, FromTaskManager};
 use crate::plan_version::max_supported_version;
 
 /// The RPC protocol version of this build.
-pub const PROTOCOL: u32 = 10;
+pub const PROTOCOL: u32 = 11;
 
 /// The oldest protocol version that this build supports. The release that speaks this version accepts no
 /// other.

@@ -185,26 +185,7 @@ mod tests {
 
     #[test]
     fn messages_of_the_previous_release_keep_their_encoding() {
-        let samples = samples::<Message>(|_| true);
-        // Later releases may append variants.
-        for bytes in RELEASED_ENCODINGS {
-            assert!(samples.lines().any(|line| line.split(' ').next() == Some(bytes)), "{bytes}: {samples}");
-        }
+        // A release may append variants, which adds lines at the end. The bytes of a line never change.
+        expect_test::expect_file!["encodings.txt"].assert_eq(&samples::<Message>(|_| true));
     }
-
-    const RELEASED_ENCODINGS: [&str; 13] = [
-        "000102030405060708090a0b0c0d0e0f1011",
-        "01027b7d",
-        "02027b7d0101027b7d01027b7d01020300",
-        "02027b7d0101027b7d01027b7d01020301",
-        "02027b7d0101027b7d01027b7d01020302",
-        "02027b7d0101027b7d01027b7d01020303",
-        "030102030405060701",
-        "04",
-        "05",
-        "0600",
-        "060100027b7d",
-        "060101027b7d",
-        "060102027b7d",
-    ];
 }
