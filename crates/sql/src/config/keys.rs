@@ -61,6 +61,10 @@ pub(super) const EXCLUDE_ALIASED_METADATA: &str = "EXCLUDE_ALIASED_VIRTUAL_METAD
 /// The key that selects the version of the planner's rules.
 #[doc(hidden)]
 pub const PLAN_VERSION: &str = "table.plan.version";
+/// [`LATEST_VERSION`] as text.
+const DEFAULT_PLAN_VERSION: &str = "4";
+const _: () =
+    assert!(matches!(DEFAULT_PLAN_VERSION.as_bytes(), [digit] if *digit == b'0' + LATEST_VERSION as u8));
 /// The key that `--resnapshot` sets.
 pub const RESNAPSHOT: &str = "execution.resnapshot";
 pub(super) const FORCE_RECOMPILE: &str = "table.plan.force-recompile";
@@ -224,7 +228,7 @@ pub const SETTINGS: &[Setting] = &[
     setting(
         PLAN_VERSION,
         Kind::Integer(0, LATEST_VERSION as i64),
-        "3",
+        DEFAULT_PLAN_VERSION,
         "the [plan version](../operations/upgrading.md#plan-versions) of a job; if not set, a restored job keeps that of its state",
     ),
     setting(
