@@ -1,8 +1,12 @@
-"""The binary of the previous release, for the tests of upgrades and rollbacks."""
+"""The binary and the plan version of the previous release, for the tests of upgrades and rollbacks."""
 
 import os
 
 import pytest
+
+# The newest plan version of this build, and that of the previous release.
+LATEST_PLAN_VERSION = 4
+PREVIOUS_PLAN_VERSION = 3
 
 VARIABLE = "STREAMKEEPER_PREVIOUS_BINARY"
 PREVIOUS = os.path.abspath(os.environ.get(VARIABLE) or "previous-release")

@@ -10,10 +10,11 @@ import pytest
 from kazoo.client import KazooClient
 
 from harness.checks import until
+from harness.releases import LATEST_PLAN_VERSION as LATEST
+from harness.releases import PREVIOUS_PLAN_VERSION
 from harness.resumable_jobs import NORMALIZE, PRINT_SINK, ResumableJob, source_tables, write_input
 from processes import Cluster
 
-LATEST = 3
 JOIN = "SELECT o.id, v, w FROM o JOIN c ON cid = c.id"
 KEYED_SINK = PRINT_SINK.replace("k BIGINT", "k BIGINT PRIMARY KEY NOT ENFORCED")
 DEDUPLICATE = " ON CONFLICT DO DEDUPLICATE"
@@ -198,6 +199,35 @@ def test_the_checkpoint_chooses_for_a_running_job_whose_spec_has_no_version(clus
     upgraded = client("upgrade", job_id, "-f", "-", stdin=script.replace("100 ms", "90 ms"))
     assert upgraded.returncode == 0, upgraded.stderr
     assert cluster.wait_running(job_id)[0]["plan"]["version"] == 0
+
+
+def test_a_cluster_job_keeps_its_decisions_when_it_moves_to_another_version(cluster, client, directory, cleanup):
+    """The join order of bounded files depends on their sizes, which change while the job runs."""
+    def write_tables(*sizes):
+        for name, size in zip("abc", sizes, strict=True):
+            Path(directory, f"{name}.csv").write_text("".join(f"{n},{n}\n" for n in range(size)))
+
+    def planned(job):
+        cluster.wait_running(job)
+        details = json.loads(zookeeper.get(f"/streamkeeper/default/jobs/{job}/spec")[0])["details"]
+        return details["plan_version"], details["plan_decisions"]
+
+    zookeeper = KazooClient(cluster.server.address)
+    zookeeper.start()
+    cleanup.callback(zookeeper.stop)
+    options = "'connector' = 'filesystem', 'format' = 'csv', 'source.max-rows-per-second' = '1'"
+    script = "".join(f"CREATE TEMPORARY TABLE {name} (x INT, y INT) WITH ({options}, 'path' = '{directory}/{name}.csv');" for name in "abc")
+    script += f"SET 'parallelism.default' = '1'; {PRINT_SINK} INSERT INTO sink SELECT a.x, b.y, c.y FROM a, b, c WHERE a.y = b.x AND b.y = c.x"
+    write_tables(5000, 5000, 200)
+    job = cluster.submit(script, *at_version(PREVIOUS_PLAN_VERSION))
+    _, decisions = planned(job)
+
+    write_tables(5000, 50_000, 50_000)
+    assert planned(cluster.submit(script))[1] != decisions
+    for version in LATEST, PREVIOUS_PLAN_VERSION:
+        upgraded = client("upgrade", job, "-f", "-", *at_version(version), stdin=script)
+        assert upgraded.returncode == 0, upgraded.stderr
+        assert planned(job) == (version, decisions)
 
 
 def test_a_cluster_job_keeps_its_version_until_it_is_repaired(cluster, client, directory):

@@ -84,14 +84,16 @@ pub(crate) fn limit_to_cluster(spec: &mut JobSpec, cluster: &Cluster) -> Result<
     Ok(())
 }
 
-/// Copies the plan of the restored state into a spec, unless the user has set another version. Returns
-/// whether the spec changed.
+/// Copies the plan of the restored state into a spec. If the user has set a version, the plan moves to that
+/// version. Returns whether the spec changed.
 pub(crate) fn inherit(spec: &mut JobSpec, state_plan: &PlanRecord) -> bool {
     let spec_plan = plan_record(spec);
-    let changes = spec_plan != *state_plan
-        && (leaves_version_to_cluster(spec) || spec_plan.version == state_plan.version);
+    let version = if leaves_version_to_cluster(spec) { state_plan.version } else { spec_plan.version };
+    let inherited = state_plan.moved_to(version);
+
+    let changes = spec_plan != inherited;
     if changes {
-        store(spec, state_plan);
+        store(spec, &inherited);
     }
     changes
 }

@@ -30,6 +30,17 @@ impl PlanRecord {
     pub fn of_version(version: u32) -> Self {
         Self { version, decisions: BTreeMap::new() }
     }
+
+    /// The record of a job that moves to `version`. It retains the decisions, because the job's state fits
+    /// only those, unless `version` predates decisions.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn moved_to(&self, version: u32) -> Self {
+        if version != self.version && version <= LAST_UNRECORDED_VERSION {
+            return Self::of_version(version);
+        }
+        Self { version, decisions: self.decisions.clone() }
+    }
 }
 
 impl Default for PlanRecord {

@@ -104,8 +104,8 @@ impl Session {
     pub(super) fn plan_record(&self) -> PlanRecord {
         let chosen = self.plan_choice.restored().clone().unwrap_or_else(|| self.plan_choice.default.clone());
         match config::explicit_plan_version(&self.config) {
-            Some(version) if version != chosen.version => PlanRecord::of_version(version),
-            _ => chosen,
+            Some(version) => chosen.moved_to(version),
+            None => chosen,
         }
     }
 

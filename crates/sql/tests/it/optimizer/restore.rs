@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use streamkeeper_dataflow::graph::JobGraph;
+use streamkeeper_dataflow::plan::{LAST_UNRECORDED_VERSION, LATEST_VERSION};
 
 use super::{join_count, plan_job, star_schema_session};
 use crate::script_support::Scripts;
@@ -32,6 +33,12 @@ fn stored_join_order_survives_changed_statistics() {
 
     reuse_plan_record(&mut scripts, &first);
     assert_eq!(plan_job(&mut scripts, QUERY).graph.fingerprint(), first.fingerprint());
+
+    for version in LAST_UNRECORDED_VERSION + 1..=LATEST_VERSION {
+        scripts.session.set("table.plan.version", &version.to_string()).unwrap();
+        let moved = plan_job(&mut scripts, QUERY).graph;
+        assert_eq!(join_states(&moved), join_states(&first), "at version {version}");
+    }
 }
 
 #[test]
