@@ -19,7 +19,7 @@ import pytest
 
 import hosts
 from harness.checks import check, until
-from harness.releases import PREVIOUS, needs_previous_release
+from harness.releases import LATEST_PLAN_VERSION, PREVIOUS, PREVIOUS_PLAN_VERSION, needs_previous_release
 from processes import Cluster
 
 pytestmark = [pytest.mark.nightly, needs_previous_release]
@@ -226,7 +226,7 @@ def test_a_job_returns_to_the_previous_plan_version(binary, directory, cleanup):
     workload.wait_for_progress("pairs")
     for name in ("jm0", "tm0"):
         cluster.replace(name, binary)
-    for version in (3, 2):
+    for version in (LATEST_PLAN_VERSION, PREVIOUS_PLAN_VERSION):
         cluster.wait_running(job)
         options = ["--savepoint-dir", f"{directory}/savepoints", "--set", f"table.plan.version={version}"]
         command(binary, address, "upgrade", job, "-f", "-", *options, script=workload.script(PAIRS))
@@ -250,7 +250,7 @@ def test_a_new_job_gets_the_plan_version_of_the_oldest_process(binary, directory
     cluster.replace(last, binary)
     new = cluster.submit(workload.script(COUNTS))
     versions = [cluster.wait_running(job)[0]["plan"]["version"] for job in (old, new)]
-    check(versions == [2, 3], f"the jobs have the plan versions {versions}")
+    check(versions == [PREVIOUS_PLAN_VERSION, LATEST_PLAN_VERSION], f"the jobs have the plan versions {versions}")
     workload.finish("pairs", "counts")
 
 
@@ -259,7 +259,7 @@ def test_a_job_of_a_newer_plan_version(binary, directory, cleanup):
     cluster = MixedCluster(directory, cleanup, job_managers=1, task_managers=2, slots=3)
     cluster.replace("jm0", binary)
     workload = Workload(directory, cleanup)
-    job = cluster.submit(workload.script("SET 'restart-strategy.type' = 'none'", "SET 'table.plan.version' = '3'", PAIRS))
+    job = cluster.submit(workload.script("SET 'restart-strategy.type' = 'none'", f"SET 'table.plan.version' = '{LATEST_PLAN_VERSION}'", PAIRS))
     until("the reason for waiting", lambda: "cannot run this job" in str(cluster.job(job)["problems"]))
     cluster.replace("tm0", binary)
     workload.wait_for_progress("pairs")
@@ -271,6 +271,24 @@ def test_a_job_of_a_newer_plan_version(binary, directory, cleanup):
     cluster.start("tm0")
     until("the planner's error", lambda: "table.plan.version" in str(cluster.job(job)["problems"]))
     for name in ("jm0", "tm0", "tm1"):
+        cluster.replace(name, binary)
+    workload.wait_for_progress("pairs")
+    workload.finish("pairs")
+
+
+def test_a_job_that_started_after_the_upgrade_waits_during_a_rollback(binary, directory, cleanup):
+    """Only the spec's details hold its plan version, and the previous release must not plan it at an older one."""
+    cluster = MixedCluster(directory, cleanup, job_managers=1, task_managers=1, slots=3)
+    for name in ("jm0", "tm0"):
+        cluster.replace(name, binary)
+    workload = Workload(directory, cleanup)
+    job = cluster.submit(workload.script(PAIRS))
+    workload.wait_for_progress("pairs")
+
+    for name in ("tm0", "jm0"):
+        cluster.replace(name, PREVIOUS)
+    until("the planner's error", lambda: f"it has plan version {LATEST_PLAN_VERSION}" in str(cluster.job(job)["problems"]))
+    for name in ("jm0", "tm0"):
         cluster.replace(name, binary)
     workload.wait_for_progress("pairs")
     workload.finish("pairs")

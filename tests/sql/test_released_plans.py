@@ -12,6 +12,7 @@ import pytest
 
 from harness.checks import check, expect_that
 from harness.paths import ROOT
+from harness.releases import LATEST_PLAN_VERSION
 from harness.resumable_jobs import NORMALIZE, PRINT_SINK, ResumableJob, source_tables, write_input
 
 RELEASED = ROOT / "crates/streamkeeper/tests/released"
@@ -36,17 +37,18 @@ def test_checkpoints_of_a_release_resume(parameters, directory, archive):
 
 
 @pytest.mark.nightly
-def test_jobs_move_to_the_newest_plan_version_and_back(binary, directory):
+@pytest.mark.parametrize(("release", "released_version"), [("85261683", 2), ("d1178fa1", 3)])
+def test_jobs_move_to_the_newest_plan_version_and_back(binary, directory, release, released_version):
     directory = Path(directory)
-    shutil.unpack_archive(RELEASED / "85261683/plans.tar.xz", directory)
-    for parts, version in (2, 3), (3, 2):
+    shutil.unpack_archive(RELEASED / release / "plans.tar.xz", directory)
+    for parts, version in (2, LATEST_PLAN_VERSION), (3, released_version):
         database = write_input(directory, parts)
         for name, query in queries(directory):
             job = ResumableJob(binary, directory, name)
             script = f"SET 'table.plan.version' = '{version}';" + (directory / f"{name}.sql").read_text()
             has_resumed = job.run_to_rows(script, database.execute(query), "-p", "2")
             # The optimizer's rules give some queries other joins, which must not start without their state.
-            if version == 3 and not has_resumed and "state of operators that this job does not have: Join" in job.log.read_text():
+            if released_version < 3 <= version and not has_resumed and "state of operators that this job does not have: Join" in job.log.read_text():
                 has_resumed = job.run_to_rows(NO_RULES + script, database.execute(query), "-p", "2")
             expect_that(f"{name} at version {version}: {job.log.read_text()}", has_resumed)
 
