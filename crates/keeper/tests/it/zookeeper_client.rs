@@ -10,11 +10,21 @@ const EPHEMERAL: &zk::CreateOptions<'static> = &zk::CreateMode::Ephemeral.with_a
 const SEQUENTIAL: &zk::CreateOptions<'static> =
     &zk::CreateMode::EphemeralSequential.with_acls(zk::Acls::anyone_all());
 
+/// Runs the client's background tasks.
+struct TokioSpawner;
+
+impl spawns_core::Spawn for TokioSpawner {
+    fn spawn(&self, task: spawns_core::Task) {
+        tokio::spawn(Box::into_pin(task.future));
+    }
+}
+
 #[test]
 fn zookeeper_client_crate_works_against_the_keeper() {
     let keeper = Keeper::start(ServerOptions::default()).unwrap();
     let cluster = keeper.client_address().unwrap().to_string();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    let _spawner = spawns_core::enter(&TokioSpawner);
     let suite = async {
         check_znodes(&cluster).await;
         check_multis(&cluster).await;
