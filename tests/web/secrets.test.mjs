@@ -8,7 +8,7 @@ import { addToHistory } from "../../crates/cluster/src/rest/page/history.js";
 import { findMask, setSecretNames, withoutSecrets } from "../../crates/cluster/src/rest/page/secrets.js";
 
 const { names, redacted, unchanged } = JSON.parse(
-  readFileSync(new URL("../../crates/dataflow/src/config/secret_cases.json", import.meta.url), "utf8"),
+  readFileSync(new URL("../../crates/diagnostics/src/secret_cases.json", import.meta.url), "utf8"),
 );
 setSecretNames(names);
 

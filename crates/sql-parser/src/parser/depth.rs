@@ -2,7 +2,7 @@
 //! b OR c …`) produce deep trees without any parentheses, and every tree traversal is recursive.
 
 use sqlparser::tokenizer::{Token, TokenWithSpan, Word};
-use streamkeeper_dataflow::sql_state::SqlState;
+use streamkeeper_diagnostics::sql_state::SqlState;
 
 use crate::error::SqlError;
 

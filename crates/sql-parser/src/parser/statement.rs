@@ -4,7 +4,7 @@ use std::ops::ControlFlow;
 
 use sqlparser::ast::{Expr, Ident};
 use sqlparser::tokenizer::Token;
-use streamkeeper_dataflow::sql_state::SqlState;
+use streamkeeper_diagnostics::sql_state::SqlState;
 
 use super::ast::*;
 use super::cursor::{Cursor, Result};

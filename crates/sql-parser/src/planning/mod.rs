@@ -11,7 +11,7 @@ use std::cell::Cell;
 use std::panic::resume_unwind;
 use std::sync::{Mutex, PoisonError};
 
-use streamkeeper_dataflow::sql_state::SqlState;
+use streamkeeper_diagnostics::sql_state::SqlState;
 
 use self::spare_stack::SpareStack;
 use crate::error::{ErrorKind, SqlError};

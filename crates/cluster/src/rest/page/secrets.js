@@ -1,6 +1,6 @@
 // Redacts passwords and tokens in a script before the browser stores it.
 //
-// The algorithm is a port of `hidden` in crates/dataflow/src/config/secret.rs, and both are tested against
+// The algorithm is a port of `hidden` in crates/diagnostics/src/secret.rs, and both are tested against
 // secret_cases.json there. The names that mark secrets come from the server.
 
 const MASK = "******";
