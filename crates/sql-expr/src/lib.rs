@@ -2,11 +2,12 @@
 //!
 //! - [`expr`]: typing and evaluation of scalar expressions, and the built-in functions
 //! - [`udf`], `models`: functions in Rust, Python and Java, and the models of `ML_PREDICT`
-//! - [`spec`], `pattern`, [`shape`]: operator specifications
+//! - [`spec`], `pattern`, [`shape`]: operator specifications; `aggregate_capabilities`: properties of their calls
 //! - `batch_size`, `gather`, `integer_columns`, `work`: helpers for Arrow batches
 //!
 //! Programs use this crate through `streamkeeper-sql`. Hidden items are internal to the SQL crates.
 
+mod aggregate_capabilities;
 #[doc(hidden)]
 pub mod batch_size;
 pub mod expr;

@@ -6,6 +6,7 @@ pub mod aggregate;
 pub mod bind;
 #[doc(hidden)]
 pub mod budget;
+mod capabilities;
 mod cast;
 mod cast_text;
 mod choice;
@@ -27,6 +28,8 @@ mod eval;
 mod fast_path_tests;
 pub mod functions;
 mod infer;
+#[doc(hidden)]
+pub mod intrinsics;
 mod like;
 mod literal;
 #[doc(hidden)]

@@ -7,6 +7,7 @@ use arrow::array::{Array, ArrayRef, AsArray, BooleanArray, RecordBatch, RecordBa
 use arrow::datatypes::{Float64Type, Schema};
 use streamkeeper_types::schema::{DataType, TypeKind};
 
+use super::capabilities::call_can_fail;
 use super::functions::lookup;
 use super::functions::signature::Volatility;
 use super::infer::typed_call;
@@ -154,29 +155,9 @@ impl ScalarExpr {
                     && !(types::is_numeric(&input.data_type().kind)
                         && (types::is_numeric(&data_type.kind) || types::is_string(&data_type.kind)))
             }
-            Self::Call { function, data_type, args } => match *function {
-                "+" | "-" | "*" | "=" | "<>" | "<" | "<=" | ">" | ">=" | "AND" | "OR" | "NOT" | "IN"
-                | "IS NULL" | "IS NOT NULL" | "||" | "CASE" => false,
-                // With an ESCAPE clause, a pattern can contain an invalid escape sequence.
-                "LIKE" => args.len() > 2,
-                "/" | "%" => {
-                    !types::is_approximate(&data_type.kind)
-                        && !args.get(1).is_some_and(|a| match a {
-                            Self::Literal { value, .. } => !is_zero(value),
-                            _ => false,
-                        })
-                }
-                name => !lookup(name).is_some_and(|function| function.total),
-            },
+            Self::Call { function, data_type, args } => call_can_fail(function, args, data_type),
         }
     }
-}
-
-fn is_zero(value: &arrow::array::ArrayRef) -> bool {
-    arrow::compute::cast(value, &arrow::datatypes::DataType::Float64).is_ok_and(|v| {
-        let v = v.as_primitive::<arrow::datatypes::Float64Type>();
-        v.is_valid(0) && v.value(0) == 0.0
-    })
 }
 
 /// Splits `expr` into its conjuncts, the operands of its AND chain.

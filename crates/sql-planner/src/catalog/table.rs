@@ -7,6 +7,7 @@ use sqlparser::tokenizer::Span;
 use streamkeeper_types::schema::{DataType, TypeKind};
 
 use crate::error::SqlError;
+use crate::expr::intrinsics::is_proctime_name;
 use crate::parser::{ColumnDef, ColumnKind, CreateTable, Distribution, PrimaryKey, Watermark};
 
 type Result<T> = std::result::Result<T, SqlError>;
@@ -113,7 +114,7 @@ fn is_proctime(expr: &Expr) -> bool {
         FunctionArguments::List(list) => list.args.is_empty(),
         FunctionArguments::Subquery(_) => false,
     };
-    no_args && function.name.to_string().eq_ignore_ascii_case("PROCTIME")
+    no_args && is_proctime_name(&function.name.to_string())
 }
 
 impl CatalogTable {

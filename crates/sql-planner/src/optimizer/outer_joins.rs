@@ -5,19 +5,20 @@
 
 use super::calc::is_movable;
 use crate::expr::{ScalarExpr, call, operands};
+use crate::plan::features::PlanFeatures;
 use crate::plan::spec::JoinKind;
 use crate::plan::{Node, Plan, column};
 
-/// The functions whose result is NULL if any argument is.
-const STRICT_FUNCTIONS: &[&str] = &[
-    "=", "<>", "<", "<=", ">", ">=", "+", "-", "*", "/", "%", "NOT", "LIKE", "NOT LIKE", "ABS", "LOWER",
-    "UPPER",
-];
-
 /// The simplest join kind that returns the same rows as `kind` once `filters` are applied.
-pub(super) fn simplest_kind(kind: JoinKind, filters: &[ScalarExpr], left_column_count: usize) -> JoinKind {
-    let is_discarded =
-        |is_null: &dyn Fn(usize) -> bool| filters.iter().any(|filter| rejects_nulls(filter, is_null));
+pub(super) fn simplest_kind(
+    features: PlanFeatures,
+    kind: JoinKind,
+    filters: &[ScalarExpr],
+    left_column_count: usize,
+) -> JoinKind {
+    let is_discarded = |is_null: &dyn Fn(usize) -> bool| {
+        filters.iter().any(|filter| rejects_nulls(features, filter, is_null))
+    };
     let pads_left = matches!(kind, JoinKind::Right | JoinKind::Full)
         && !is_discarded(&|column| column < left_column_count);
     let pads_right = matches!(kind, JoinKind::Left | JoinKind::Full)
@@ -33,12 +34,17 @@ pub(super) fn simplest_kind(kind: JoinKind, filters: &[ScalarExpr], left_column_
 
 /// Returns the `IS NOT NULL` checks that the join condition `on` implies for `input`. Only columns that an
 /// outer join pads with NULLs get a check. The input's columns start at `offset`.
-pub(super) fn null_checks(on: &[ScalarExpr], input: &Plan, offset: usize) -> Vec<ScalarExpr> {
+pub(super) fn null_checks(
+    features: PlanFeatures,
+    on: &[ScalarExpr],
+    input: &Plan,
+    offset: usize,
+) -> Vec<ScalarExpr> {
     let mut required = Vec::new();
     for condition in on.iter().filter(|condition| is_movable(condition)) {
         let columns =
             condition.columns().into_iter().filter(|at| (offset..offset + input.schema.len()).contains(at));
-        required.extend(columns.filter(|at| rejects_nulls(condition, &|column| column == *at)));
+        required.extend(columns.filter(|at| rejects_nulls(features, condition, &|column| column == *at)));
     }
     required.sort_unstable();
     required.dedup();
@@ -60,29 +66,29 @@ fn is_padded(plan: &Plan, column: usize) -> bool {
 }
 
 /// Whether a condition is never true if the columns selected by `is_null` are NULL.
-fn rejects_nulls(condition: &ScalarExpr, is_null: &dyn Fn(usize) -> bool) -> bool {
-    let rejects = |operand: &ScalarExpr| rejects_nulls(operand, is_null);
+fn rejects_nulls(features: PlanFeatures, condition: &ScalarExpr, is_null: &dyn Fn(usize) -> bool) -> bool {
+    let rejects = |operand: &ScalarExpr| rejects_nulls(features, operand, is_null);
     match condition {
         ScalarExpr::Call { function: "AND", .. } => operands("AND", condition).into_iter().any(rejects),
         ScalarExpr::Call { function: "OR", .. } => operands("OR", condition).into_iter().all(rejects),
         ScalarExpr::Call { function: "IS TRUE", args, .. } => rejects(&args[0]),
-        ScalarExpr::Call { function: "IS NOT NULL" | "IS FALSE", args, .. } => yields_null(&args[0], is_null),
-        _ => yields_null(condition, is_null),
+        ScalarExpr::Call { function: "IS NOT NULL" | "IS FALSE", args, .. } => {
+            yields_null(features, &args[0], is_null)
+        }
+        _ => yields_null(features, condition, is_null),
     }
 }
 
 /// Whether an expression is NULL if the columns selected by `is_null` are NULL.
-fn yields_null(expr: &ScalarExpr, is_null: &dyn Fn(usize) -> bool) -> bool {
+fn yields_null(features: PlanFeatures, expr: &ScalarExpr, is_null: &dyn Fn(usize) -> bool) -> bool {
     match expr {
         ScalarExpr::Column { index, .. } => is_null(*index),
-        ScalarExpr::Cast { input, .. } => yields_null(input, is_null),
-        ScalarExpr::Call { function: "IN", args, .. } => yields_null(&args[0], is_null),
         ScalarExpr::Call { function: function @ ("AND" | "OR"), .. } => {
-            operands(function, expr).into_iter().all(|operand| yields_null(operand, is_null))
+            operands(function, expr).into_iter().all(|operand| yields_null(features, operand, is_null))
         }
-        ScalarExpr::Call { function, args, .. } if STRICT_FUNCTIONS.contains(function) => {
-            args.iter().any(|arg| yields_null(arg, is_null))
-        }
-        _ => false,
+        _ => expr
+            .strict_operands(features.version())
+            .iter()
+            .any(|operand| yields_null(features, operand, is_null)),
     }
 }

@@ -50,7 +50,7 @@ use self::retractions::RowIdentity;
 pub use self::table::Table;
 use self::temporal_filter::TemporalCondition;
 use crate::error::{ErrorKind, SqlError};
-use crate::expr::{ScalarExpr, and_all, call};
+use crate::expr::{ScalarExpr, and_all, intrinsics};
 use crate::models::Prediction;
 use crate::plan::spec::{
     AggregateCall, AggregateFunction, Frame, JoinKind, JoinSide, SortKey, WindowKind, WindowProperty,
@@ -370,7 +370,7 @@ impl Plan {
         // A processing-time attribute has no value until it is read, so a copy reads the clock again.
         let copy = |expr: ScalarExpr| match &expr {
             ScalarExpr::Column { index, .. } if self.schema[*index].proctime => {
-                call("PROCTIME", vec![]).unwrap_or(expr)
+                intrinsics::proctime().unwrap_or(expr)
             }
             _ => expr,
         };
@@ -390,7 +390,7 @@ impl Plan {
                 ScalarExpr::Column { index, .. } => Column { name, ..self.schema[*index].clone() },
                 other => Column {
                     window,
-                    proctime: matches!(other, ScalarExpr::Call { function: "PROCTIME", .. }),
+                    proctime: other.is_proctime(),
                     ..Column::new(name, other.data_type().clone())
                 },
             })

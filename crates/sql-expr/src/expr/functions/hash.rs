@@ -46,7 +46,8 @@ pub(crate) const TABLE: &[Function] = &[
         OfArguments,
         digest::<Md5>,
     )
-    .total(),
+    .total()
+    .strict_since(4),
     function(
         "PARSE_URL",
         "a part of the URL: HOST, PATH, QUERY, REF, PROTOCOL, AUTHORITY, FILE or USERINFO; with \
@@ -63,7 +64,8 @@ pub(crate) const TABLE: &[Function] = &[
         |_| TypeKind::Char(40),
         OfArguments,
         digest::<Sha1>,
-    ),
+    )
+    .strict_since(4),
     function(
         "SHA2",
         "the SHA-2 hash of the given bit length in hexadecimal digits",
@@ -88,7 +90,8 @@ pub(crate) const TABLE: &[Function] = &[
         OfArguments,
         digest::<Sha256>,
     )
-    .total(),
+    .total()
+    .strict_since(4),
     function(
         "SHA384",
         "the SHA-384 hash in hexadecimal digits",

@@ -31,7 +31,7 @@ use crate::expr::types::{common_type, exact_digits, is_numeric};
 use crate::expr::{EvalError, FunctionError, ScalarExpr, call, literal_int};
 
 pub(crate) const TABLE: &[Function] = &[
-    function("ABS", "the absolute value", "N", first, OfArguments, abs).total(),
+    function("ABS", "the absolute value", "N", first, OfArguments, abs).total().strict_since(3),
     function("ACOS", "the arc cosine", "D", double, OfArguments, |a| unary(a, libm::acos)),
     function("ASIN", "the arc sine", "D", double, OfArguments, |a| unary(a, libm::asin)),
     function("ATAN", "the arc tangent", "D", double, OfArguments, |a| unary(a, libm::atan)),
@@ -53,7 +53,8 @@ pub(crate) const TABLE: &[Function] = &[
         },
     )
     .form("CEIL(number), CEIL(time TO unit)")
-    .total(),
+    .total()
+    .strict_since(4),
     rewritten_as("CEILING", "the same as CEIL", "A[S", |args| call("CEIL", args))
         .form("CEILING(number), CEILING(time TO unit)"),
     function("COS", "the cosine", "D", double, OfArguments, |a| unary(a, f64::cos)),
@@ -65,7 +66,9 @@ pub(crate) const TABLE: &[Function] = &[
     function("E", "the base of the natural logarithm", "", double, Never, |a| {
         constant(a, std::f64::consts::E)
     }),
-    function("EXP", "e to the power of the number", "D", double, OfArguments, |a| unary(a, f64::exp)).total(),
+    function("EXP", "e to the power of the number", "D", double, OfArguments, |a| unary(a, f64::exp))
+        .total()
+        .strict_since(4),
     inferred(
         "FLOOR",
         "the number rounded down to an integer, or the time rounded down to the unit",
@@ -80,7 +83,8 @@ pub(crate) const TABLE: &[Function] = &[
         },
     )
     .form("FLOOR(number), FLOOR(time TO unit)")
-    .total(),
+    .total()
+    .strict_since(4),
     inferred("GREATEST", "the greatest of its arguments; NULL if one is NULL", "A*", extreme_type, |a| {
         greatest_or_least(a, Ordering::Greater)
     })
@@ -89,7 +93,9 @@ pub(crate) const TABLE: &[Function] = &[
         greatest_or_least(a, Ordering::Less)
     })
     .total(),
-    function("LN", "the natural logarithm", "D", double, OfArguments, |a| unary(a, f64::ln)).total(),
+    function("LN", "the natural logarithm", "D", double, OfArguments, |a| unary(a, f64::ln))
+        .total()
+        .strict_since(4),
     function(
         "LOG",
         "the natural logarithm; with two arguments, the first is the base",
@@ -98,13 +104,16 @@ pub(crate) const TABLE: &[Function] = &[
         OfArguments,
         log,
     )
-    .total(),
+    .total()
+    .strict_since(4),
     function("LOG10", "the base-10 logarithm", "D", double, OfArguments, |a| unary(a, java_math::log10))
-        .total(),
+        .total()
+        .strict_since(4),
     function("LOG2", "the base-2 logarithm", "D", double, OfArguments, |a| {
         unary(a, |x| x.ln() / std::f64::consts::LN_2)
     })
-    .total(),
+    .total()
+    .strict_since(4),
     rewritten_as("MOD", "the remainder of the first number divided by the second", "AA", |args| {
         call("%", args)
     })
@@ -113,7 +122,8 @@ pub(crate) const TABLE: &[Function] = &[
     function("POWER", "the first number to the power of the second", "DD", double, OfArguments, |a| {
         binary(a, f64::powf)
     })
-    .total(),
+    .total()
+    .strict_since(4),
     function("RADIANS", "degrees converted to radians", "D", double, OfArguments, |a| {
         unary(a, |x| x * (std::f64::consts::PI / 180.0))
     }),
@@ -143,7 +153,8 @@ pub(crate) const TABLE: &[Function] = &[
         rounding_type,
         |a| round_or_truncate(a, true),
     )
-    .total(),
+    .total()
+    .strict_since(4),
     function(
         "SIGN",
         "1, 0 or -1 for a positive number, zero or a negative number",
@@ -152,10 +163,13 @@ pub(crate) const TABLE: &[Function] = &[
         OfArguments,
         sign,
     )
-    .total(),
+    .total()
+    .strict_since(4),
     function("SIN", "the sine", "D", double, OfArguments, |a| unary(a, f64::sin)),
     function("SINH", "the hyperbolic sine", "D", double, OfArguments, |a| unary(a, java_math::sinh)),
-    function("SQRT", "the square root", "D", double, OfArguments, |a| unary(a, f64::sqrt)).total(),
+    function("SQRT", "the square root", "D", double, OfArguments, |a| unary(a, f64::sqrt))
+        .total()
+        .strict_since(4),
     function("TAN", "the tangent", "D", double, OfArguments, |a| unary(a, f64::tan)),
     function("TANH", "the hyperbolic tangent", "D", double, OfArguments, |a| unary(a, f64::tanh)),
     inferred(
@@ -165,7 +179,8 @@ pub(crate) const TABLE: &[Function] = &[
         rounding_type,
         |a| round_or_truncate(a, false),
     )
-    .total(),
+    .total()
+    .strict_since(4),
     function("UUID", "a random UUID", "", |_| TypeKind::Char(36), Never, uuid).varies(ByRow),
 ];
 

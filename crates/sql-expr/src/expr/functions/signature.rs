@@ -64,6 +64,8 @@ pub struct Function {
     pub varies: Volatility,
     /// Whether the function is total: no argument value can make it fail.
     pub total: bool,
+    /// The first plan version that relies on the function being strict. `None` if it may not be strict.
+    pub(crate) strict_since: Option<u32>,
     /// The call syntax, if it is not the name followed by the argument types.
     form: Option<&'static str>,
     /// Whether the function can also be called without parentheses.
@@ -115,7 +117,7 @@ const fn table_entry(
     let total = false;
     let form = None;
     let bare = false;
-    Function { name, about, args, resolution, kernel, varies, total, form, bare }
+    Function { name, about, args, resolution, kernel, varies, total, strict_since: None, form, bare }
 }
 
 /// The result type STRING.
@@ -170,6 +172,13 @@ impl Function {
     /// Marks the function as total: no argument value can make it fail.
     pub(crate) const fn total(mut self) -> Self {
         self.total = true;
+        self
+    }
+
+    /// Marks the function as strict: its result is NULL if any argument is. This can change a job's joins, so
+    /// a new declaration names the unreleased plan version.
+    pub(crate) const fn strict_since(mut self, plan_version: u32) -> Self {
+        self.strict_since = Some(plan_version);
         self
     }
 

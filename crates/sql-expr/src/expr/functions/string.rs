@@ -25,7 +25,8 @@ pub(crate) const TABLE: &[Function] = &[
         let byte = |s: &str| s.as_bytes().first().map_or(0, |b| i32::from(b.cast_signed()));
         Ok(int_column(a, |s| byte(s)))
     })
-    .total(),
+    .total()
+    .strict_since(4),
     function(
         "BTRIM",
         "the string with the given characters (default: spaces) removed from both ends",
@@ -34,9 +35,11 @@ pub(crate) const TABLE: &[Function] = &[
         OfArguments,
         |a| trim_with(a, true, true),
     )
-    .total(),
+    .total()
+    .strict_since(4),
     function("CHAR_LENGTH", "the number of characters in the string", "S", int, OfArguments, char_length)
-        .total(),
+        .total()
+        .strict_since(4),
     rewritten_as("CHARACTER_LENGTH", "the number of characters in the string", "S", |args| {
         call("CHAR_LENGTH", args)
     }),
@@ -49,7 +52,8 @@ pub(crate) const TABLE: &[Function] = &[
         OfArguments,
         concat,
     )
-    .total(),
+    .total()
+    .strict_since(4),
     function(
         "CONCAT_WS",
         "the non-NULL strings joined with the first argument as the separator",
@@ -65,7 +69,8 @@ pub(crate) const TABLE: &[Function] = &[
     function("ENDSWITH", "whether the first value ends with the second", "EE", boolean, OfArguments, |a| {
         test_affix(a, |s, x| s.ends_with(x))
     })
-    .total(),
+    .total()
+    .strict_since(4),
     function(
         "INITCAP",
         "the string with the first letter of each word in upper case, and the rest in lower case",
@@ -74,7 +79,8 @@ pub(crate) const TABLE: &[Function] = &[
         OfArguments,
         initcap,
     )
-    .total(),
+    .total()
+    .strict_since(4),
     function(
         "INSTR",
         "the position of the second string in the first, with an optional start position and \
@@ -106,7 +112,8 @@ pub(crate) const TABLE: &[Function] = &[
             Some(())
         })
     })
-    .total(),
+    .total()
+    .strict_since(4),
     function(
         "LOCATE",
         "the position of the first string in the second, with an optional start position",
@@ -119,7 +126,8 @@ pub(crate) const TABLE: &[Function] = &[
     function("LOWER", "the string in lower case", "S", first, OfArguments, |a| {
         change_case(a, str::make_ascii_lowercase, str::to_lowercase)
     })
-    .total(),
+    .total()
+    .strict_since(3),
     function(
         "LPAD",
         "the string left-padded or truncated to the given length",
@@ -127,7 +135,8 @@ pub(crate) const TABLE: &[Function] = &[
         string,
         OfArguments,
         |a| pad(a, true),
-    ),
+    )
+    .strict_since(4),
     function(
         "LTRIM",
         "the string with the given leading characters (default: spaces) removed",
@@ -136,12 +145,14 @@ pub(crate) const TABLE: &[Function] = &[
         OfArguments,
         |a| trim_with(a, true, false),
     )
-    .total(),
+    .total()
+    .strict_since(4),
     function("OVERLAY", "the string with a substring replaced", "SSI[I", overlay_type, OfArguments, overlay)
         .form("OVERLAY(text PLACING part FROM start [FOR length])"),
     function("POSITION", "the position of the first string in the second", "SS", int, OfArguments, locate)
         .form("POSITION(part IN text)")
-        .total(),
+        .total()
+        .strict_since(4),
     function("REPEAT", "the string repeated n times", "SI", string, OfArguments, repeat),
     function(
         "REPLACE",
@@ -166,7 +177,8 @@ pub(crate) const TABLE: &[Function] = &[
             })
         },
     )
-    .total(),
+    .total()
+    .strict_since(4),
     function("REVERSE", "the string reversed", "S", string, Always, |a| {
         let text = a.str(0);
         string_column(a, |i, out| {
@@ -174,7 +186,8 @@ pub(crate) const TABLE: &[Function] = &[
             Some(())
         })
     })
-    .total(),
+    .total()
+    .strict_since(4),
     function("RIGHT", "the rightmost n characters", "SI", varying, Always, |a| {
         let text = a.str(0);
         let count = a.prim::<Int32Type>(1);
@@ -186,7 +199,8 @@ pub(crate) const TABLE: &[Function] = &[
             Some(())
         })
     })
-    .total(),
+    .total()
+    .strict_since(4),
     function(
         "RPAD",
         "the string right-padded or truncated to the given length",
@@ -194,7 +208,8 @@ pub(crate) const TABLE: &[Function] = &[
         string,
         OfArguments,
         |a| pad(a, false),
-    ),
+    )
+    .strict_since(4),
     function(
         "RTRIM",
         "the string with the given trailing characters (default: spaces) removed",
@@ -203,7 +218,8 @@ pub(crate) const TABLE: &[Function] = &[
         OfArguments,
         |a| trim_with(a, false, true),
     )
-    .total(),
+    .total()
+    .strict_since(4),
     function("SPLIT", "the string split by the delimiter, as an array", "SS", strings, OfArguments, split)
         .total(),
     function(
@@ -214,7 +230,8 @@ pub(crate) const TABLE: &[Function] = &[
         Always,
         split_index,
     )
-    .total(),
+    .total()
+    .strict_since(4),
     function(
         "STARTSWITH",
         "whether the first value starts with the second",
@@ -223,7 +240,8 @@ pub(crate) const TABLE: &[Function] = &[
         OfArguments,
         |a| test_affix(a, |s, x| s.starts_with(x)),
     )
-    .total(),
+    .total()
+    .strict_since(4),
     function(
         "SUBSTR",
         "the substring from a position, with an optional maximum length",
@@ -232,7 +250,8 @@ pub(crate) const TABLE: &[Function] = &[
         Always,
         substring,
     )
-    .total(),
+    .total()
+    .strict_since(4),
     function(
         "SUBSTRING",
         "the substring from a position, with an optional maximum length",
@@ -241,7 +260,8 @@ pub(crate) const TABLE: &[Function] = &[
         Always,
         substring,
     )
-    .total(),
+    .total()
+    .strict_since(4),
     function(
         "TRANSLATE",
         "the string with each character of the second argument replaced by the corresponding \
@@ -265,7 +285,8 @@ pub(crate) const TABLE: &[Function] = &[
     function("UPPER", "the string in upper case", "S", first, OfArguments, |a| {
         change_case(a, str::make_ascii_uppercase, str::to_uppercase)
     })
-    .total(),
+    .total()
+    .strict_since(3),
 ];
 
 /// Builds a string column. `eval_row` writes each row into a reused buffer, or returns `None` for NULL.

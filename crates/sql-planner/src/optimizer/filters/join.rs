@@ -69,8 +69,8 @@ impl JoinPredicates {
 
         let mut predicates = Self::new(kind, on, filter, left_column_count);
         if features.has(Feature::OuterJoinSimplification) {
-            predicates = predicates.with_simplest_kind(inputs);
-            predicates.push_null_checks(inputs);
+            predicates = predicates.with_simplest_kind(features, inputs);
+            predicates.push_null_checks(features, inputs);
         }
         if features.has(Feature::Disjunctions) {
             predicates.push_implied(left_column_count);
@@ -83,9 +83,9 @@ impl JoinPredicates {
 
     /// Simplifies an outer join, for example to an inner join, if the filters above it discard its
     /// NULL-padded rows.
-    fn with_simplest_kind(mut self, inputs: [&Plan; 2]) -> Self {
+    fn with_simplest_kind(mut self, features: PlanFeatures, inputs: [&Plan; 2]) -> Self {
         let left_column_count = inputs[0].schema.len();
-        let kind = outer_joins::simplest_kind(self.kind, &self.remaining, left_column_count);
+        let kind = outer_joins::simplest_kind(features, self.kind, &self.remaining, left_column_count);
         let mut predicates = self.on.iter().chain(&self.remaining);
         // Keep the join kind unless all ON predicates are movable, because a new kind lets them move. Also
         // keep it if a predicate compares time attributes, because the join could become an interval join.
@@ -107,10 +107,15 @@ impl JoinPredicates {
 
     /// Pushes down the `IS NOT NULL` checks that the join condition implies, so that the outer joins below
     /// can be simplified.
-    fn push_null_checks(&mut self, inputs: [&Plan; 2]) {
+    fn push_null_checks(&mut self, features: PlanFeatures, inputs: [&Plan; 2]) {
         let offsets = [0, inputs[0].schema.len()];
         for side in (0..2).filter(|side| drops_unmatched_rows(self.kind)[*side]) {
-            self.pushed[side].extend(outer_joins::null_checks(&self.on, inputs[side], offsets[side]));
+            self.pushed[side].extend(outer_joins::null_checks(
+                features,
+                &self.on,
+                inputs[side],
+                offsets[side],
+            ));
         }
     }
 

@@ -132,7 +132,7 @@ impl FilterPushdown {
         };
         conditions.into_iter().partition(|condition| {
             condition.is_deterministic()
-                && !condition.columns().iter().any(|column| is_proctime(&projection[*column]))
+                && !condition.columns().iter().any(|column| projection[*column].is_proctime())
                 && condition.depth() <= depth_budget
                 && duplicated_nodes(condition, projection) <= node_budget
         })
@@ -163,9 +163,5 @@ where
 /// Whether filters may be pushed below a projection, which requires deterministic expressions. PROCTIME() is
 /// the exception, because its value does not depend on which rows it sees.
 pub(super) fn admits_filters(projection: &[ScalarExpr]) -> bool {
-    projection.iter().all(|expr| expr.is_deterministic() || is_proctime(expr))
-}
-
-fn is_proctime(expr: &ScalarExpr) -> bool {
-    matches!(expr, ScalarExpr::Call { function: "PROCTIME", .. })
+    projection.iter().all(|expr| expr.is_deterministic() || expr.is_proctime())
 }

@@ -9,8 +9,7 @@ use super::references::{as_correlated, resolve_correlated};
 use super::{select, unsupported};
 use crate::error::SqlError;
 use crate::expr::ScalarExpr;
-use crate::expr::types::is_approximate;
-use crate::plan::spec::{AggregateCall, AggregateFunction, JoinKind};
+use crate::plan::spec::{AggregateCall, JoinKind};
 use crate::plan::{Column, Node, Plan, PlanRef, Schema, column};
 
 /// Prefix of the columns that hold the results of subqueries.
@@ -135,11 +134,6 @@ fn is_repeatable(plan: &Plan) -> bool {
     #[derive(Clone)]
     struct IsRepeatable(bool);
 
-    let ignores_order = |call: &AggregateCall| match call.function {
-        AggregateFunction::Count | AggregateFunction::Min | AggregateFunction::Max => true,
-        AggregateFunction::Sum => !is_approximate(&call.data_type.kind),
-        _ => false,
-    };
     let is_node_repeatable = match &plan.node {
         Node::Shared { .. } => return true,
         Node::Scan { .. } | Node::Union { .. } => true,
@@ -148,7 +142,7 @@ fn is_repeatable(plan: &Plan) -> bool {
             projection.iter().chain(filter).all(ScalarExpr::is_deterministic)
         }
         Node::Unnest { collection, .. } => collection.is_deterministic(),
-        Node::Aggregate { calls, .. } => calls.iter().all(ignores_order),
+        Node::Aggregate { calls, .. } => calls.iter().all(AggregateCall::ignores_order),
         Node::Join { condition, .. } => condition.iter().all(ScalarExpr::is_deterministic),
         _ => false,
     };

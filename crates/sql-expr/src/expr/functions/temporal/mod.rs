@@ -67,7 +67,8 @@ pub(crate) const TABLE: &[Function] = &[
     current_time_entry("CURRENT_TIMESTAMP", "the current timestamp", instant_type, |a| time_now(a, false))
         .bare(),
     inferred("DATE_FORMAT", "the timestamp formatted with the pattern", "AS", date_format_type, date_format)
-        .form("DATE_FORMAT(timestamp, pattern)"),
+        .form("DATE_FORMAT(timestamp, pattern)")
+        .strict_since(4),
     extract_shorthand_entry("DAYOFMONTH", "the day of the month", |args| extract_part("DAY", args)),
     extract_shorthand_entry("DAYOFWEEK", "the day of the week; Sunday is 1", |args| {
         extract_part("DOW", args)
@@ -75,7 +76,8 @@ pub(crate) const TABLE: &[Function] = &[
     extract_shorthand_entry("DAYOFYEAR", "the day of the year", |args| extract_part("DOY", args)),
     inferred("EXTRACT", "a field of a time or interval, as a number", "SA", extract_type, extract)
         .form("EXTRACT(unit FROM time)")
-        .total(),
+        .total()
+        .strict_since(4),
     function(
         "FROM_UNIXTIME",
         "the Unix time in seconds, formatted with the pattern in the session time zone",
@@ -115,7 +117,8 @@ pub(crate) const TABLE: &[Function] = &[
         timestamp_diff,
     )
     .form("TIMESTAMPDIFF(unit, from, to)")
-    .total(),
+    .total()
+    .strict_since(4),
     function(
         "TO_DATE",
         "the string parsed as a date with the pattern",
