@@ -103,6 +103,12 @@ impl Connector {
             needs_update_before: true,
         }
     }
+
+    /// Whether lookup joins can use the connector.
+    #[doc(hidden)]
+    pub fn supports_lookups(&self) -> bool {
+        !matches!(self.lookup, Lookup::No)
+    }
 }
 
 impl SinkConnector {

@@ -1,13 +1,17 @@
-//! The interface that connectors implement. It depends on no connector, so the SQL operators compile without
-//! the connectors.
+//! The interface that connectors implement. It depends on no connector, so the SQL planner and operators
+//! compile without the connectors.
 //!
-//! Programs reach these items through the modules of the same names in `streamkeeper-connectors`.
+//! Programs reach these items through `streamkeeper-connectors`.
 
+pub mod capabilities;
 pub mod catalog;
+pub mod collect;
 pub mod connector;
+pub mod contents;
 #[doc(hidden)]
 pub mod create;
-pub mod lookup;
 #[doc(hidden)]
+pub mod jar;
+pub mod lookup;
 pub mod statistics;
 pub mod table;

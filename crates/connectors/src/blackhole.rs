@@ -8,12 +8,22 @@ use streamkeeper_dataflow::element::CheckpointId;
 use streamkeeper_dataflow::operator::OperatorContext;
 use streamkeeper_dataflow::sink::{Committable, Sink, SinkWriter};
 
+use crate::api::capabilities::Capabilities;
 use crate::api::connector::{Connector, SinkConnector};
 
 pub(crate) const CONNECTOR: Connector = Connector {
     sink: Some(SinkConnector::new(|_, _, _| Ok((Arc::new(Blackhole), "blackhole".into())))),
     needs_update_before: false,
     ..Connector::new("blackhole")
+};
+
+pub(crate) const CAPABILITIES: Capabilities = {
+    let mut capabilities = Capabilities::new();
+    capabilities.is_remote = false;
+    capabilities.needs_every_change = false;
+    capabilities.ignores_insert_order = true;
+    capabilities.stores_rows = false;
+    capabilities
 };
 
 struct Blackhole;

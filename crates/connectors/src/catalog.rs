@@ -5,15 +5,14 @@ use std::sync::Arc;
 
 use streamkeeper_types::ConnectorError;
 
-use crate::api::catalog::only_options;
 pub use crate::api::catalog::{
-    ADDED_COLUMNS, Change, ColumnChange, ExternalCatalog, ExternalTable, ProcedureArgument,
+    ADDED_COLUMNS, Change, ColumnChange, ExternalCatalog, ExternalTable, IN_MEMORY, ProcedureArgument,
     ProcedureArguments, ProcedureResult, added_columns,
 };
+use crate::api::catalog::{BuiltInCatalogs, only_options};
 use crate::api::connector::OptionMap;
 
-/// The type of a session's own in-memory catalog.
-pub const IN_MEMORY: &str = "generic_in_memory";
+inventory::submit!(BuiltInCatalogs(open));
 
 /// Whether the options describe a catalog that only one of Flink's JARs can provide.
 #[doc(hidden)]

@@ -27,10 +27,8 @@ mod blackhole;
 pub mod catalog;
 #[doc(hidden)]
 pub mod change_logs;
-pub mod collect;
 mod column_types;
 pub mod connector;
-mod contents;
 mod datagen;
 #[cfg(feature = "db")]
 mod db;
@@ -48,6 +46,8 @@ mod rate_limit;
 mod registry;
 #[doc(hidden)]
 pub mod resnapshot;
+#[doc(hidden)]
+pub mod resolution;
 #[cfg(any(feature = "iceberg", feature = "kafka"))]
 mod sigv4;
 mod split_queue;
@@ -56,7 +56,7 @@ pub mod table;
 mod upsert;
 pub mod zookeeper;
 
-pub use api::lookup;
+pub use api::{collect, lookup};
 #[cfg(feature = "db")]
 #[doc(hidden)]
 pub use db::mysql::cdc::offline::decode_binlog;

@@ -17,11 +17,20 @@ use streamkeeper_formats::print::{print_batch, spelled_recursively};
 use streamkeeper_types::ConnectorError;
 use streamkeeper_types::schema::TypeKind;
 
+use crate::api::capabilities::Capabilities;
 use crate::api::connector::{Connector, SinkConnector};
 use crate::api::table::{SinkRequest, TableDescriptor};
 
 pub(crate) const CONNECTOR: Connector =
     Connector { options: &[OPTIONS], sink: Some(SinkConnector::new(table_sink)), ..Connector::new("print") };
+
+pub(crate) const CAPABILITIES: Capabilities = {
+    let mut capabilities = Capabilities::new();
+    capabilities.is_remote = false;
+    capabilities.needs_every_change = false;
+    capabilities.stores_rows = false;
+    capabilities
+};
 
 const OPTIONS: &[OptionSpec] = &[
     text("print-identifier", "none", "prefix of each line"),

@@ -17,16 +17,15 @@ pub use streamkeeper_types::schema::MetadataColumn;
 use crate::api::connector::{Connector, Lookup};
 use crate::api::create::{check_projection, options};
 use crate::api::lookup::LookupSource;
-#[doc(hidden)]
 pub use crate::api::statistics::{ColumnStatistics, TableStatistics};
 pub use crate::api::table::{
     ChangelogSupport, ScanRequest, ScanTable, SinkRequest, SinkTable, TableDescriptor, UNCHANGED_COLUMN,
 };
 use crate::full_cache::ReloadingLookupSource;
-use crate::registry::{cargo_feature, feature_disabled, find, names};
+use crate::registry::{capabilities, cargo_feature, feature_disabled, find, names};
 #[doc(hidden)]
 pub use crate::upsert::merging_updates;
-use crate::{datagen, elasticsearch, filesystem, zookeeper};
+use crate::zookeeper;
 
 /// The data type of a connector's `METADATA FROM` key, or `None` if the key is unknown.
 pub fn metadata_type(connector: &str, key: &str) -> Option<DataType> {
@@ -66,7 +65,7 @@ pub fn gives_upserts(options: &BTreeMap<String, String>) -> bool {
 /// The option and value with which a connector reads its table once, instead of following its changes.
 #[doc(hidden)]
 pub fn snapshot_option(connector: &str) -> Option<(&'static str, &'static str)> {
-    (connector == zookeeper::CONNECTOR.name).then_some(zookeeper::SNAPSHOT)
+    capabilities(connector).snapshot_option
 }
 
 /// Sets the default quorum of a `zookeeper` table that has no quorum. The table does not inherit the
@@ -80,12 +79,12 @@ pub fn default_to_quorum(options: &mut BTreeMap<String, String>, quorum: &str) {
 
 /// Whether the connector supports lookup joins through [`create_lookup`].
 pub fn is_lookup_source(connector: &str) -> bool {
-    find(connector).is_some_and(|connector| !matches!(connector.lookup, Lookup::No))
+    find(connector).is_some_and(Connector::supports_lookups)
 }
 
 /// The names of the connectors that support lookup joins, for error messages.
 pub fn lookup_sources() -> String {
-    names(|connector| !matches!(connector.lookup, Lookup::No), |name| format!("'{name}'"))
+    names(|connector, _| connector.supports_lookups(), |name| format!("'{name}'"))
 }
 
 /// Whether the connector's sink, if it accepts a full changelog, needs `UPDATE_BEFORE` rows.
@@ -112,15 +111,10 @@ pub fn create_source_with_pushdown(
     pushdown: &Pushdown,
 ) -> Result<ScanTable, ConnectorError> {
     let connector = find_connector(table, |connector| connector.source.is_some())?;
-    let create = match connector.name {
-        "filesystem" => filesystem::table_source,
-        #[cfg(feature = "iceberg")]
-        "iceberg" => crate::iceberg::table_source,
-        #[cfg(feature = "db")]
-        "jdbc" => crate::db::jdbc::table_source,
-        _ => return connector.create_source(table, request),
+    let Some(create) = capabilities(connector.name).pushdown else {
+        return connector.create_source(table, request);
     };
-    connector.create_source_with(table, request, |options| create(table, request, Some(pushdown), options))
+    connector.create_source_with(table, request, |options| create(table, request, pushdown, options))
 }
 
 /// Estimates the contents of a table from its metadata, or from a small sample. Returns `None` if the table is
@@ -128,13 +122,7 @@ pub fn create_source_with_pushdown(
 #[doc(hidden)]
 pub fn statistics(table: &TableDescriptor) -> Option<TableStatistics> {
     let connector = find(table.options.get("connector")?)?;
-    let estimate = match connector.name {
-        "datagen" => datagen::statistics,
-        "filesystem" => filesystem::statistics,
-        #[cfg(feature = "iceberg")]
-        "iceberg" => crate::iceberg::statistics,
-        _ => return None,
-    };
+    let estimate = capabilities(connector.name).statistics?;
 
     // Discard warnings about the options, because planning the scan already reports them.
     let options = options(table, connector).with_warnings(Warnings::default());
@@ -153,7 +141,7 @@ pub fn create_lookup(
     table: &TableDescriptor,
     request: &ScanRequest,
 ) -> Result<Arc<dyn LookupSource>, ConnectorError> {
-    let connector = find_connector(table, |connector| !matches!(connector.lookup, Lookup::No))?;
+    let connector = find_connector(table, Connector::supports_lookups)?;
     check_projection(table, request)?;
     let options = options(table, connector);
     let lookup: Arc<dyn LookupSource> = match connector.lookup {
@@ -204,7 +192,7 @@ pub fn sink_keys(table: &TableDescriptor) -> Option<Vec<usize>> {
 /// location.
 #[doc(hidden)]
 pub fn sink_moves_rows(table: &TableDescriptor) -> bool {
-    elasticsearch::moves_documents(table)
+    table.options.get("connector").is_some_and(|name| (capabilities(name).moves_rows)(table))
 }
 
 /// Finds the connector that a table names. If it is unknown, the error lists those that `is_suitable`
@@ -218,7 +206,7 @@ fn find_connector(
             "Table options of `{}` do not contain an option key 'connector' for discovering a connector. Available \
              connectors are: {}",
             table.name,
-            names(|_| true, str::to_owned)
+            names(|_, _| true, str::to_owned)
         ))
     })?;
     find(name).ok_or_else(|| {
@@ -228,7 +216,7 @@ fn find_connector(
         ConnectorError::invalid(format!(
             "Could not find any connector that matches '{name}'. Available connectors are: {}. For \
              another one, add Flink's JAR of the connector with ADD JAR",
-            names(is_suitable, str::to_owned)
+            names(|connector, _| is_suitable(connector), str::to_owned)
         ))
     })
 }

@@ -10,16 +10,16 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 
+use streamkeeper_connector_api::jar::{
+    CATALOG_OPTION_PREFIX, HostedCatalog, JarChange, ObjectKind, StoredObject,
+};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
-use streamkeeper_types::schema::Field;
 
-use crate::catalog_table::NewTable;
+use crate::catalog_table::encode_table;
 use crate::protocol::{Frame, Payload, PayloadReader, tag};
 use crate::runtime::JarConnectors;
 use crate::worker::{Worker, locked};
 
-/// The prefix of the table options that carry the options of the table's catalog.
-pub const CATALOG_OPTION_PREFIX: &str = "flink-catalog.";
 /// Maximum number of catalogs that the sessions of one process have open, since each needs a JVM.
 const MAX_OPEN_CATALOGS: usize = 32;
 
@@ -46,38 +46,6 @@ impl Drop for Permit {
     fn drop(&mut self) {
         OPEN_CATALOGS.fetch_sub(1, Ordering::Relaxed);
     }
-}
-
-/// Whether an object of a catalog is a table or a view.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ObjectKind {
-    /// A table, including one of Flink's materialized tables.
-    Table,
-    /// A view.
-    View,
-}
-
-/// A table or view, as its catalog describes it.
-pub struct StoredObject {
-    /// A CREATE TABLE or CREATE VIEW statement, with a placeholder name and without options.
-    pub statement: String,
-    /// A table's options, including those with the [`CATALOG_OPTION_PREFIX`].
-    pub options: Vec<(String, String)>,
-    /// The SQL types of a view's columns.
-    pub view_types: Vec<String>,
-}
-
-/// A DDL operation on a catalog's database, or on an object in it.
-#[derive(Clone, Copy)]
-#[allow(missing_docs, reason = "the statements of these names")]
-pub enum JarChange<'a> {
-    CreateDatabase { comment: Option<&'a str>, options: &'a [(String, String)] },
-    DropDatabase { cascade: bool },
-    CreateTable { name: &'a str, table: &'a NewTable },
-    CreateView { name: &'a str, columns: &'a [Field], query: &'a str, comment: Option<&'a str> },
-    AlterOptions { name: &'a str, table: &'a NewTable },
-    Rename { name: &'a str, to: &'a str },
-    Drop { name: &'a str },
 }
 
 /// A catalog that a `CatalogFactory` has created. Each method fails if the catalog rejects the request, or if
@@ -149,39 +117,34 @@ impl JarCatalog {
     fn query(&self, operation: &str, database: &str, name: &str) -> OperatorResult<Frame> {
         self.send(&request_payload(operation, database, name), &[])
     }
+}
 
-    /// The database that `USE CATALOG` selects.
-    pub fn default_database(&self) -> &str {
+impl HostedCatalog for JarCatalog {
+    fn default_database(&self) -> &str {
         &self.default_database
     }
 
-    /// Lists the databases.
-    pub fn databases(&self) -> OperatorResult<Vec<String>> {
+    fn databases(&self) -> OperatorResult<Vec<String>> {
         self.query("listDatabases", "", "")?.fields().list(PayloadReader::text)
     }
 
-    /// Whether a database exists.
-    pub fn has_database(&self, database: &str) -> OperatorResult<bool> {
+    fn has_database(&self, database: &str) -> OperatorResult<bool> {
         self.query("databaseExists", database, "")?.fields().flag()
     }
 
-    /// Lists the tables of a database. Most catalogs include the views.
-    pub fn tables(&self, database: &str) -> OperatorResult<Vec<String>> {
+    fn tables(&self, database: &str) -> OperatorResult<Vec<String>> {
         self.query("listTables", database, "")?.fields().list(PayloadReader::text)
     }
 
-    /// Lists the views of a database.
-    pub fn views(&self, database: &str) -> OperatorResult<Vec<String>> {
+    fn views(&self, database: &str) -> OperatorResult<Vec<String>> {
         self.query("listViews", database, "")?.fields().list(PayloadReader::text)
     }
 
-    /// Lists the partitions of a table, each as the values of the partition keys.
-    pub fn partitions(&self, database: &str, name: &str) -> OperatorResult<Vec<Vec<String>>> {
+    fn partitions(&self, database: &str, name: &str) -> OperatorResult<Vec<Vec<String>>> {
         self.query("listPartitions", database, name)?.fields().list(|fields| fields.list(PayloadReader::text))
     }
 
-    /// The kind of an object, even if its definition cannot be used. `None` if it does not exist.
-    pub fn kind(&self, database: &str, name: &str) -> OperatorResult<Option<ObjectKind>> {
+    fn kind(&self, database: &str, name: &str) -> OperatorResult<Option<ObjectKind>> {
         Ok(match self.query("getKind", database, name)?.fields().text()?.as_str() {
             "" => None,
             "VIEW" => Some(ObjectKind::View),
@@ -189,8 +152,7 @@ impl JarCatalog {
         })
     }
 
-    /// The current definition of a table or view. `None` if it does not exist.
-    pub fn object(&self, database: &str, name: &str) -> OperatorResult<Option<StoredObject>> {
+    fn object(&self, database: &str, name: &str) -> OperatorResult<Option<StoredObject>> {
         let response = self.query("getTable", database, name)?;
         let mut fields = response.fields();
         if !fields.flag()? {
@@ -210,8 +172,7 @@ impl JarCatalog {
         Ok(Some(StoredObject { statement, options, view_types: fields.list(PayloadReader::text)? }))
     }
 
-    /// Applies a DDL operation immediately.
-    pub fn change(&self, database: &str, change: JarChange<'_>) -> OperatorResult<()> {
+    fn change(&self, database: &str, change: JarChange<'_>) -> OperatorResult<()> {
         let start = |operation, name| request_payload(operation, database, name);
         let (request, options): (_, &[_]) = match change {
             JarChange::CreateDatabase { comment, options } => {
@@ -220,14 +181,14 @@ impl JarCatalog {
             }
             JarChange::DropDatabase { cascade } => (start("dropDatabase", "").flag(cascade), &[]),
             JarChange::CreateTable { name, table } => {
-                (table.encode(start("createTable", name)), &table.options)
+                (encode_table(table, start("createTable", name)), &table.options)
             }
             JarChange::CreateView { name, columns, query, comment } => {
                 let payload = start("createView", name).list(columns.iter(), Payload::field);
                 (payload.bytes(query).optional(comment), &[])
             }
             JarChange::AlterOptions { name, table } => {
-                (table.encode(start("alterTable", name)), &table.options)
+                (encode_table(table, start("alterTable", name)), &table.options)
             }
             JarChange::Rename { name, to } => (start("renameTable", name).bytes(to), &[]),
             JarChange::Drop { name } => (start("dropTable", name), &[]),

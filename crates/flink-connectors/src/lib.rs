@@ -27,9 +27,7 @@ pub use streamkeeper_jvm::wire;
 mod worker;
 
 #[doc(hidden)]
-pub use self::catalog::{CATALOG_OPTION_PREFIX, JarCatalog, JarChange, ObjectKind, StoredObject};
-#[doc(hidden)]
-pub use self::catalog_table::{NewColumn, NewColumnSource, NewDistribution, NewTable};
+pub use self::catalog::JarCatalog;
 #[doc(hidden)]
 pub use self::runtime::{JarConnectors, JarSettings, is_built_in};
 #[doc(hidden)]

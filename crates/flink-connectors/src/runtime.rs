@@ -12,12 +12,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
+use streamkeeper_connector_api::jar::CATALOG_OPTION_PREFIX;
 use streamkeeper_connectors::connector::all_names;
 use streamkeeper_dataflow::channel::Signal;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_jvm::{Flink, OPEN_PACKAGES, bundled_jar, java_executable};
 
-use crate::catalog::CATALOG_OPTION_PREFIX;
 use crate::protocol::{Frame, Payload};
 use crate::worker::{Worker, locked};
 

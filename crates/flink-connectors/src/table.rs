@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use arrow::datatypes::SchemaRef;
+use streamkeeper_connector_api::jar::HostedTable;
 use streamkeeper_connectors::lookup::LookupSource;
 use streamkeeper_connectors::table::{
     ChangelogSupport, ScanTable, SinkRequest, SinkTable, TableDescriptor, merging_updates,
@@ -300,6 +301,52 @@ impl JarTable {
             ChangelogSupport::InsertOnly | ChangelogSupport::All => Arc::new(sink),
         };
         Ok(SinkTable { sink, writers: None, accepts, description: self.subject.clone() })
+    }
+}
+
+/// Delegates to the inherent methods, which are released API.
+impl HostedTable for JarTable {
+    fn gives_changes(&self) -> bool {
+        Self::gives_changes(self)
+    }
+
+    fn gives_upserts(&self) -> bool {
+        Self::gives_upserts(self)
+    }
+
+    fn needs_update_before(&self) -> bool {
+        Self::needs_update_before(self)
+    }
+
+    fn sink_accepts(&self) -> Result<ChangelogSupport, ConnectorError> {
+        Self::sink_accepts(self)
+    }
+
+    fn sink_keys(&self, table: &TableDescriptor) -> Option<Vec<usize>> {
+        Self::sink_keys(self, table)
+    }
+
+    fn create_source(
+        &self,
+        table: &TableDescriptor,
+        projection: &[usize],
+        readers: usize,
+        tags_splits: bool,
+    ) -> Result<ScanTable, ConnectorError> {
+        Self::create_source(self, table, projection, readers, tags_splits)
+    }
+
+    fn create_lookup(
+        &self,
+        table: &TableDescriptor,
+        projection: &[usize],
+        keys: Option<&[usize]>,
+    ) -> Result<Arc<dyn LookupSource>, ConnectorError> {
+        Self::create_lookup(self, table, projection, keys)
+    }
+
+    fn create_sink(&self, request: &SinkRequest, is_batch: bool) -> Result<SinkTable, ConnectorError> {
+        Self::create_sink(self, request, is_batch)
     }
 }
 

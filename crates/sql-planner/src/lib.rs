@@ -1,5 +1,5 @@
 //! Turns parsed statements into optimized logical plans. This crate depends only on the specifications of
-//! operators, not on their implementations.
+//! operators and the interface of connectors, not on their implementations.
 //!
 //! - [`catalog`]: catalogs, databases, tables and views
 //! - `plan`: the logical plan, and the properties that are derived from it

@@ -30,6 +30,7 @@ use streamkeeper_types::schema::Field;
 use self::generator::Generator;
 pub(crate) use self::generator::mix;
 use self::share::DataGenSplit;
+use crate::api::capabilities::Capabilities;
 use crate::api::connector::Connector;
 use crate::api::statistics::TableStatistics;
 use crate::api::table::{ScanTable, TableDescriptor};
@@ -44,6 +45,13 @@ pub(crate) const CONNECTOR: Connector = Connector {
         Ok(ScanTable { source: Arc::new(source), description: "datagen".into() })
     }),
     ..Connector::new("datagen")
+};
+
+pub(crate) const CAPABILITIES: Capabilities = {
+    let mut capabilities = Capabilities::new();
+    capabilities.statistics = Some(statistics);
+    capabilities.is_remote = false;
+    capabilities
 };
 
 const OPTIONS: &[OptionSpec] = &[
@@ -115,10 +123,7 @@ pub(crate) struct DataGenSource<G> {
 }
 
 /// The row count of a bounded table.
-pub(crate) fn statistics(
-    table: &TableDescriptor,
-    options: &Options<'_>,
-) -> OperatorResult<Option<TableStatistics>> {
+fn statistics(table: &TableDescriptor, options: &Options<'_>) -> OperatorResult<Option<TableStatistics>> {
     let source = DataGenSource::from_options(&table.columns, &[], options).map_err(OperatorError::fatal)?;
     Ok(source.rows.map(|rows| TableStatistics { row_count: rows as f64, columns: Vec::new() }))
 }

@@ -6,7 +6,7 @@ use streamkeeper_net::blocking::{Method, Server};
 use streamkeeper_net::form::encode_component;
 use streamkeeper_net::response::ResponseClass;
 
-use crate::contents::TableContents;
+use crate::api::contents::TableContents;
 
 /// Maximum attempts of a deletion that conflicts with concurrent writes.
 const MAX_DELETE_ROUNDS: usize = 5;

@@ -30,15 +30,21 @@ use streamkeeper_types::ConnectorError;
 use self::contents::IndexContents;
 use self::sink::{RetryPolicy, SearchSink};
 use self::target::DocumentTarget;
+use crate::api::capabilities::Capabilities;
 use crate::api::connector::{Connector, SinkConnector};
+use crate::api::contents::ContentsSupport;
 use crate::api::table::{ChangelogSupport, SinkRequest, TableDescriptor};
-use crate::contents::ContentsSupport;
 use crate::upsert::merging_updates;
 use streamkeeper_tls::client_settings::{SslMode, TlsClientSettings};
 
 /// Defines the connector under the given name. All Elasticsearch versions use the same `_bulk` API.
 pub(crate) const fn named(name: &'static str) -> Connector {
     Connector { name, ..CONNECTOR }
+}
+
+/// Whether a connector's name denotes some version of Elasticsearch or OpenSearch.
+pub(crate) fn is_family_name(name: &str) -> bool {
+    name.starts_with("elasticsearch") || name.starts_with("opensearch")
 }
 
 const CONNECTOR: Connector = Connector {
@@ -54,7 +60,16 @@ const CONNECTOR: Connector = Connector {
     ..Connector::new("")
 };
 
-pub(crate) const CONTENTS: ContentsSupport = ContentsSupport {
+pub(crate) const CAPABILITIES: Capabilities = {
+    let mut capabilities = Capabilities::new();
+    capabilities.needs_every_change = false;
+    capabilities.contents = Some(CONTENTS);
+    capabilities.target_options = &["hosts", "index"];
+    capabilities.moves_rows = moves_documents;
+    capabilities
+};
+
+const CONTENTS: ContentsSupport = ContentsSupport {
     open: |table, options| Ok(Box::new(index_contents(table, options)?)),
     replacing_sink: |table, request, options| {
         table_sink(table, request, options, Some(index_contents(table, options)?))
@@ -140,12 +155,8 @@ static OPTIONS: [OptionSpec; 30] = [
 
 /// Whether an update can move a document to another index, because the index name depends on a column outside
 /// the primary key.
-pub(crate) fn moves_documents(table: &TableDescriptor) -> bool {
+fn moves_documents(table: &TableDescriptor) -> bool {
     let option = |name: &str| table.options.get(name).map_or("", String::as_str);
-    if !["elasticsearch", "opensearch"].iter().any(|name| option("connector").starts_with(name)) {
-        return false;
-    }
-
     let column_name = match option("index").split_once('{') {
         Some((_, placeholder)) => placeholder.split(['|', '}']).next().unwrap_or_default(),
         None => option("index.suffix.field.name"),

@@ -29,7 +29,7 @@ use super::contents::IndexContents;
 use super::errors::ErrorClass;
 use super::response::{ActionOutcome, BULK_PATH, parse_outcomes, request_error};
 use super::target::DocumentTarget;
-use crate::contents::TableContents;
+use crate::api::contents::TableContents;
 use crate::flush_size::FlushSize;
 
 /// Upper bound on the retry delay, regardless of the options or the server's request.

@@ -26,6 +26,7 @@ use streamkeeper_types::text::number::parse_i64;
 use streamkeeper_types::text::time::{self, TimestampFormat};
 
 use self::text::{Random, TextTemplate};
+use crate::api::capabilities::Capabilities;
 use crate::api::connector::{Connector, Lookup};
 use crate::api::lookup::{Cache, KeyLookupTable, LookupSource, LookupTable};
 use crate::api::table::{ScanRequest, ScanTable, TableDescriptor};
@@ -37,6 +38,12 @@ pub(crate) const CONNECTOR: Connector = Connector {
     source: Some(table_source),
     lookup: Lookup::Follows(table_lookup),
     ..Connector::new("faker")
+};
+
+pub(crate) const CAPABILITIES: Capabilities = {
+    let mut capabilities = Capabilities::new();
+    capabilities.is_remote = false;
+    capabilities
 };
 
 const OPTIONS: &[OptionSpec] = &[

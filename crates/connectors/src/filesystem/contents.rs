@@ -16,7 +16,7 @@ use streamkeeper_files::path::is_remote;
 
 use super::commit::file_error;
 use super::sync::sync_all;
-use crate::contents::TableContents;
+use crate::api::contents::TableContents;
 
 /// Maximum number of files that a resnapshot replaces. Its first checkpoint lists them all.
 const MAX_REPLACED_FILES: usize = 500_000;

@@ -49,8 +49,7 @@ mod version;
 mod watch;
 mod writer;
 
-pub(crate) use statistics::statistics;
-pub(crate) use table::{CONNECTOR, CONTENTS, table_source};
+pub(crate) use table::{CAPABILITIES, CONNECTOR};
 
 #[cfg(test)]
 mod tests;

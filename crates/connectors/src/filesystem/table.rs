@@ -27,12 +27,13 @@ use super::partition_time::{Formatter, PartitionTime, Zone};
 use super::partitioned::Partitions;
 use super::sink::{FileSink, ReplacingFileSink};
 use super::source::{FileSource, InferredSchema, Selection};
+use crate::api::capabilities::Capabilities;
 use crate::api::connector::{
     Connector, Lookup, MetadataKeys, SinkConnector, by_primary_key, changes_by_format,
     takes_changes_by_format,
 };
+use crate::api::contents::ContentsSupport;
 use crate::api::table::{ScanRequest, ScanTable, SinkRequest, TableDescriptor};
-use crate::contents::ContentsSupport;
 use crate::full_cache;
 
 pub(crate) const CONNECTOR: Connector = Connector {
@@ -55,7 +56,22 @@ pub(crate) const CONNECTOR: Connector = Connector {
     ..Connector::new("filesystem")
 };
 
-pub(crate) const CONTENTS: ContentsSupport = ContentsSupport {
+pub(crate) const CAPABILITIES: Capabilities = {
+    let mut capabilities = Capabilities::new();
+    capabilities.pushdown =
+        Some(|table, request, pushdown, options| table_source(table, request, Some(pushdown), options));
+    capabilities.statistics = Some(super::statistics::statistics);
+    capabilities.replays_changes = true;
+    capabilities.reads_files = true;
+    capabilities.is_remote = false;
+    capabilities.needs_every_change = false;
+    capabilities.ignores_insert_order = true;
+    capabilities.contents = Some(CONTENTS);
+    capabilities.target_options = &["path"];
+    capabilities
+};
+
+const CONTENTS: ContentsSupport = ContentsSupport {
     open: |table, options| {
         let directory = files::local_path(options.required("path")?, &table.base_dir)?;
         Ok(Box::new(DirectoryContents { directory, partition_columns: table.partition_keys.len() }))
@@ -313,7 +329,7 @@ fn default_partition(options: &Options<'_>) -> String {
     options.get("partition.default-name").unwrap_or(DEFAULT_PARTITION).to_owned()
 }
 
-pub(crate) fn table_source(
+fn table_source(
     table: &TableDescriptor,
     request: &ScanRequest,
     pushdown: Option<&Pushdown>,

@@ -23,9 +23,9 @@ use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_formats::declared::{OptionSpec, ignored, needless, text};
 use streamkeeper_iceberg_format as format;
 
-pub(crate) use self::read::{statistics, table_source};
+use self::read::{statistics, table_source};
 pub(crate) use self::statements::open_catalog;
-pub(crate) use self::write::CONTENTS;
+use crate::api::capabilities::Capabilities;
 use crate::api::catalog::ADDED_COLUMNS;
 use crate::api::connector::{Connector, Lookup, SinkConnector};
 use crate::full_cache;
@@ -42,6 +42,22 @@ pub(crate) const CONNECTOR: Connector = Connector {
         ..SinkConnector::new(write::table_sink)
     }),
     ..Connector::new("iceberg")
+};
+
+pub(crate) const CAPABILITIES: Capabilities = {
+    let mut capabilities = Capabilities::new();
+    capabilities.pushdown =
+        Some(|table, request, pushdown, options| table_source(table, request, Some(pushdown), options));
+    capabilities.statistics = Some(statistics);
+    capabilities.time_travel_option = Some("as-of-timestamp");
+    capabilities.replays_changes = true;
+    capabilities.is_remote = false;
+    capabilities.needs_every_change = false;
+    capabilities.contents = Some(write::CONTENTS);
+    capabilities.target_options = &["uri", "warehouse", "catalog-database", "catalog-table", "branch", "ref"];
+    capabilities.name_option = Some("catalog-table");
+    capabilities.serializable_option = Some(("isolation-level", "serializable"));
+    capabilities
 };
 
 const OPTIONS: &[OptionSpec] = &[

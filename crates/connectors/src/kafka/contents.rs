@@ -20,7 +20,7 @@ use streamkeeper_kafka::records::{Record, batches};
 use streamkeeper_kafka::settings::{Reset, Settings};
 
 use super::to_operator_error;
-use crate::contents::TableContents;
+use crate::api::contents::TableContents;
 
 const MAX_KEY_BYTES: usize = 256 << 20;
 /// The memory overhead of each key in [`StaleKeys`].

@@ -24,7 +24,7 @@ mod sink;
 mod splits;
 mod typed;
 
-pub(crate) use options::{CONNECTOR, UPSERT_CONNECTOR, UPSERT_CONTENTS};
+pub(crate) use options::{CAPABILITIES, CONNECTOR, UPSERT_CAPABILITIES, UPSERT_CONNECTOR};
 pub use typed::{KafkaSink, KafkaSource};
 
 use streamkeeper_dataflow::OperatorError;

@@ -22,9 +22,10 @@ use super::reader::KafkaSource;
 use super::rows::KafkaProjection;
 use super::sink::{KafkaSink, Partitioner};
 use super::splits::{OffsetSpec, Topics};
+use crate::api::capabilities::Capabilities;
 use crate::api::connector::{Connector, SinkConnector, changes_by_format, takes_changes_by_format};
+use crate::api::contents::ContentsSupport;
 use crate::api::table::{ChangelogSupport, ScanRequest, ScanTable, SinkRequest, TableDescriptor};
-use crate::contents::ContentsSupport;
 use crate::sigv4::Signer;
 use crate::upsert::merging_updates;
 
@@ -35,6 +36,17 @@ pub(crate) const CONNECTOR: Connector = Connector {
     metadata: Some(metadata::CONNECTOR_KEYS),
     gives_changes: changes_by_format,
     ..Connector::new("kafka")
+};
+
+pub(crate) const CAPABILITIES: Capabilities = {
+    let mut capabilities = Capabilities::new();
+    capabilities.replays_changes = true;
+    capabilities.redelivers_changes = true;
+    capabilities.is_remote = false;
+    capabilities.needs_every_change = false;
+    capabilities.target_options = &["properties.bootstrap.servers", "topic"];
+    capabilities.resnapshot_remedy = "Write to a new topic, and let its consumers start with empty state";
+    capabilities
 };
 
 pub(crate) const UPSERT_CONNECTOR: Connector = Connector {
@@ -51,7 +63,16 @@ pub(crate) const UPSERT_CONNECTOR: Connector = Connector {
     ..Connector::new("upsert-kafka")
 };
 
-pub(crate) const UPSERT_CONTENTS: ContentsSupport = ContentsSupport {
+pub(crate) const UPSERT_CAPABILITIES: Capabilities = {
+    let mut capabilities = Capabilities::new();
+    capabilities.replays_changes = true;
+    capabilities.is_remote = false;
+    capabilities.contents = Some(UPSERT_CONTENTS);
+    capabilities.target_options = CAPABILITIES.target_options;
+    capabilities
+};
+
+const UPSERT_CONTENTS: ContentsSupport = ContentsSupport {
     open: |table, options| {
         Ok(Box::new(TopicContents::new(client_settings(table, options)?, sink_topic(table, options)?)))
     },

@@ -48,7 +48,7 @@ fn render_table(options: &[OptionSpec], prefix: &str) -> String {
 #[test]
 fn the_manual_has_all_options() {
     let mut lists: Vec<(String, String, &[OptionSpec])> = Vec::new();
-    let connectors = super::BUILT_IN.iter().map(|c| (c.name, String::new(), c.options));
+    let connectors = super::BUILT_IN.iter().map(|(c, _)| (c.name, String::new(), c.options));
     let formats = streamkeeper_formats::format::FORMATS
         .iter()
         .map(|format| (format.name, format!("{}.", format.name), format.options));

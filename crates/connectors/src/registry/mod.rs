@@ -7,34 +7,37 @@ use streamkeeper_formats::declared::{Kind, OptionSpec};
 use streamkeeper_formats::format::{FORMATS, NamedFormat};
 use streamkeeper_types::ConnectorError;
 
-use crate::api::connector::{Connector, Lookup};
+use crate::api::capabilities::Capabilities;
+use crate::api::connector::Connector;
 use crate::{blackhole, datagen, elasticsearch, faker, filesystem, print, zookeeper};
 
+type Registration = (&'static Connector, Capabilities);
+
 /// The built-in connectors, by name.
-pub(crate) const BUILT_IN: &[&Connector] = &[
-    &blackhole::CONNECTOR,
-    &datagen::CONNECTOR,
-    &elasticsearch::named("elasticsearch-6"),
-    &elasticsearch::named("elasticsearch-7"),
-    &elasticsearch::named("elasticsearch-8"),
-    &faker::CONNECTOR,
-    &filesystem::CONNECTOR,
+const BUILT_IN: &[Registration] = &[
+    (&blackhole::CONNECTOR, blackhole::CAPABILITIES),
+    (&datagen::CONNECTOR, datagen::CAPABILITIES),
+    (&elasticsearch::named("elasticsearch-6"), elasticsearch::CAPABILITIES),
+    (&elasticsearch::named("elasticsearch-7"), elasticsearch::CAPABILITIES),
+    (&elasticsearch::named("elasticsearch-8"), elasticsearch::CAPABILITIES),
+    (&faker::CONNECTOR, faker::CAPABILITIES),
+    (&filesystem::CONNECTOR, filesystem::CAPABILITIES),
     #[cfg(feature = "iceberg")]
-    &crate::iceberg::CONNECTOR,
+    (&crate::iceberg::CONNECTOR, crate::iceberg::CAPABILITIES),
     #[cfg(feature = "db")]
-    &crate::db::jdbc::CONNECTOR,
+    (&crate::db::jdbc::CONNECTOR, crate::db::jdbc::CAPABILITIES),
     #[cfg(feature = "kafka")]
-    &crate::kafka::CONNECTOR,
+    (&crate::kafka::CONNECTOR, crate::kafka::CAPABILITIES),
     #[cfg(feature = "db")]
-    &crate::db::mysql::cdc::CONNECTOR,
-    &elasticsearch::named("opensearch"),
-    &elasticsearch::named("opensearch-2"),
+    (&crate::db::mysql::cdc::CONNECTOR, crate::db::mysql::cdc::CAPABILITIES),
+    (&elasticsearch::named("opensearch"), elasticsearch::CAPABILITIES),
+    (&elasticsearch::named("opensearch-2"), elasticsearch::CAPABILITIES),
     #[cfg(feature = "db")]
-    &crate::db::postgres::cdc::CONNECTOR,
-    &print::CONNECTOR,
+    (&crate::db::postgres::cdc::CONNECTOR, crate::db::postgres::cdc::CAPABILITIES),
+    (&print::CONNECTOR, print::CAPABILITIES),
     #[cfg(feature = "kafka")]
-    &crate::kafka::UPSERT_CONNECTOR,
-    &zookeeper::CONNECTOR,
+    (&crate::kafka::UPSERT_CONNECTOR, crate::kafka::UPSERT_CAPABILITIES),
+    (&zookeeper::CONNECTOR, zookeeper::CAPABILITIES),
 ];
 
 /// The built-in connectors that a build may leave out, each with the Cargo feature that includes it.
@@ -47,16 +50,28 @@ const OPTIONAL_CONNECTORS: [(&str, &str); 6] = [
     ("upsert-kafka", "kafka"),
 ];
 
-static REGISTERED: RwLock<Vec<&'static Connector>> = RwLock::new(Vec::new());
+static REGISTERED: RwLock<Vec<Registration>> = RwLock::new(Vec::new());
 
 /// Registers a connector in this process. Call it before creating tables that use the connector. On a
-/// cluster, the job must run in the program that registers the connector.
+/// cluster, the job must run in the program that registers the connector. The connector gets the default
+/// [`Capabilities`].
 ///
 /// # Errors
 /// When a connector with this name already exists.
 pub fn register(connector: &'static Connector) -> Result<(), ConnectorError> {
+    register_with(connector, Capabilities::new())
+}
+
+/// Like [`register`], but declares the connector's capabilities.
+///
+/// # Errors
+/// When a connector with this name already exists.
+pub fn register_with(
+    connector: &'static Connector,
+    capabilities: Capabilities,
+) -> Result<(), ConnectorError> {
     let mut registered = REGISTERED.write().unwrap_or_else(PoisonError::into_inner);
-    if BUILT_IN.iter().chain(registered.iter()).any(|existing| existing.name == connector.name) {
+    if BUILT_IN.iter().chain(registered.iter()).any(|(existing, _)| existing.name == connector.name) {
         return Err(ConnectorError::invalid(format!(
             "a connector named '{}' is already registered",
             connector.name
@@ -64,11 +79,15 @@ pub fn register(connector: &'static Connector) -> Result<(), ConnectorError> {
     }
     let options = connector.options.iter().copied().flatten();
     options.filter(|option| option.kind == Kind::Secret).for_each(|option| declare(option.name));
-    registered.push(connector);
+    registered.push((connector, capabilities));
     Ok(())
 }
 
 fn all_connectors() -> impl Iterator<Item = &'static Connector> {
+    registrations().map(|(connector, _)| connector)
+}
+
+fn registrations() -> impl Iterator<Item = Registration> {
     let registered = REGISTERED.read().unwrap_or_else(PoisonError::into_inner).clone();
     BUILT_IN.iter().copied().chain(registered)
 }
@@ -114,7 +133,7 @@ pub fn describe() -> (Vec<ConnectorDescription>, Vec<ConnectorDescription>) {
     let connector = |connector: &'static Connector| {
         let can = [
             ("scan", connector.source.is_some()),
-            ("lookup", !matches!(connector.lookup, Lookup::No)),
+            ("lookup", connector.supports_lookups()),
             ("sink", connector.sink.is_some()),
         ];
         let can = can.into_iter().filter(|(_, supported)| *supported).map(|(name, _)| name).collect();
@@ -133,6 +152,18 @@ pub(crate) fn find(name: &str) -> Option<&'static Connector> {
     all_connectors().find(|connector| connector.name == name)
 }
 
+/// The capabilities that a connector has declared, or the defaults for an unknown name.
+pub(crate) fn capabilities(name: &str) -> Capabilities {
+    let registration = registrations().find(|(connector, _)| connector.name == name);
+    let mut capabilities = registration.map(|(_, capabilities)| capabilities).unwrap_or_default();
+
+    // A connector for another version of Elasticsearch, such as a JAR's, has dynamic indexes too.
+    if elasticsearch::is_family_name(name) {
+        capabilities.moves_rows = elasticsearch::CAPABILITIES.moves_rows;
+    }
+    capabilities
+}
+
 /// The Cargo feature that includes the connector of this name, if it is optional.
 pub(crate) fn cargo_feature(name: &str) -> Option<&'static str> {
     OPTIONAL_CONNECTORS.iter().find(|(connector, _)| *connector == name).map(|(_, feature)| *feature)
@@ -146,10 +177,13 @@ pub(crate) fn feature_disabled(what: std::fmt::Arguments<'_>, feature: &str) -> 
 }
 
 /// Lists the names of the connectors that match a predicate, for messages.
-pub(crate) fn names(predicate: fn(&Connector) -> bool, format_name: fn(&str) -> String) -> String {
-    let names: Vec<String> = all_connectors()
-        .filter(|connector| predicate(connector))
-        .map(|connector| format_name(connector.name))
+pub(crate) fn names(
+    predicate: impl Fn(&Connector, &Capabilities) -> bool,
+    format_name: fn(&str) -> String,
+) -> String {
+    let names: Vec<String> = registrations()
+        .filter(|(connector, capabilities)| predicate(connector, capabilities))
+        .map(|(connector, _)| format_name(connector.name))
         .collect();
     names.join(", ")
 }
@@ -167,7 +201,7 @@ mod tests {
         assert!(find("mine").is_none());
         register(&CUSTOM).expect("the name is unused");
         assert_eq!(find("mine").map(|connector| connector.name), Some("mine"));
-        assert!(names(|_| true, str::to_owned).ends_with(", zookeeper, mine"));
+        assert!(names(|_, _| true, str::to_owned).ends_with(", zookeeper, mine"));
         static PRINT: Connector = Connector::new("print");
         for taken in [&CUSTOM, &PRINT] {
             let error = register(taken).expect_err("the name is already registered").to_string();

@@ -16,36 +16,29 @@ use streamkeeper_types::ConnectorError;
 
 use self::source::ResnapshotSource;
 use self::stale_rows::StaleRowsCheck;
+use crate::api::capabilities::Capabilities;
 use crate::api::connector::{Connector, OptionMap, SinkConnector};
+use crate::api::contents::{ContentsSupport, TableContents};
 use crate::api::create::options;
 use crate::api::table::{ScanRequest, ScanTable, SinkRequest, SinkTable, TableDescriptor};
-use crate::contents::{ContentsSupport, TableContents};
-use crate::{elasticsearch, filesystem, registry, table, zookeeper};
+use crate::{registry, table};
 
-const SUPPORTED_CONNECTORS: &str =
-    "iceberg, jdbc, elasticsearch, opensearch, upsert-kafka, filesystem and zookeeper";
+/// The names of the connectors that can truncate and replace a table, for error messages.
+fn supported_connectors() -> String {
+    registry::names(|_, capabilities| capabilities.contents.is_some(), str::to_owned)
+}
 
 fn connector_name(options: &OptionMap) -> &str {
     options.get("connector").map_or("", String::as_str)
 }
 
+fn capabilities(options: &OptionMap) -> Capabilities {
+    registry::capabilities(connector_name(options))
+}
+
 fn contents_support(table: &TableDescriptor) -> Option<(&'static Connector, ContentsSupport)> {
     let connector = registry::find(connector_name(&table.options))?;
-    let support = match connector.name {
-        #[cfg(feature = "iceberg")]
-        "iceberg" => crate::iceberg::CONTENTS,
-        #[cfg(feature = "db")]
-        "jdbc" => crate::db::jdbc::CONTENTS,
-        #[cfg(feature = "kafka")]
-        "upsert-kafka" => crate::kafka::UPSERT_CONTENTS,
-        "filesystem" => filesystem::CONTENTS,
-        "zookeeper" => zookeeper::CONTENTS,
-        name if name.starts_with("elasticsearch") || name.starts_with("opensearch") => {
-            elasticsearch::CONTENTS
-        }
-        _ => return None,
-    };
-    Some((connector, support))
+    Some((connector, capabilities(&table.options).contents?))
 }
 
 fn open_contents(table: &TableDescriptor) -> Result<Option<Box<dyn TableContents>>, ConnectorError> {
@@ -56,14 +49,12 @@ fn open_contents(table: &TableDescriptor) -> Result<Option<Box<dyn TableContents
 
 /// Whether this is a CDC table whose source starts with a snapshot.
 pub fn takes_snapshot(options: &OptionMap) -> bool {
-    let mode = options.get("scan.startup.mode").map(|mode| mode.to_ascii_lowercase());
-    matches!(connector_name(options), "postgres-cdc" | "mysql-cdc")
-        && matches!(mode.as_deref(), None | Some("initial" | "snapshot"))
+    (capabilities(options).takes_snapshot)(options)
 }
 
 /// Whether a sink's table has contents that a resnapshot must replace.
 pub fn stores_rows(options: &OptionMap) -> bool {
-    !matches!(connector_name(options), "print" | "blackhole")
+    capabilities(options).stores_rows
 }
 
 /// Creates the source of a table that [takes a snapshot](takes_snapshot), for a resnapshot.
@@ -72,8 +63,13 @@ pub fn stores_rows(options: &OptionMap) -> bool {
 /// As for [`table::create_source`].
 pub fn create_source(table: &TableDescriptor, request: &ScanRequest) -> Result<ScanTable, ConnectorError> {
     let scan = table::create_source(table, request)?;
+    let reset_position = capabilities(&table.options).reset_position;
     Ok(ScanTable {
-        source: Arc::new(ResnapshotSource { inner: scan.source, options: table.options.clone() }),
+        source: Arc::new(ResnapshotSource {
+            inner: scan.source,
+            options: table.options.clone(),
+            reset_position,
+        }),
         ..scan
     })
 }
@@ -92,13 +88,11 @@ pub fn create_sink(table: &TableDescriptor, request: &SinkRequest) -> Result<Sin
 /// The error for a resnapshot into a sink that does not support it.
 pub fn cannot_replace(table: &TableDescriptor) -> ConnectorError {
     let connector = connector_name(&table.options);
-    let remedy = match connector {
-        "kafka" => "Write to a new topic, and let its consumers start with empty state",
-        _ => "Empty the target, or choose a new one",
-    };
+    let remedy = capabilities(&table.options).resnapshot_remedy;
+    let supported = supported_connectors();
     ConnectorError::invalid(format!(
-        "--resnapshot cannot replace the contents of `{}` (connector '{connector}'): only the built-in \
-         {SUPPORTED_CONNECTORS} sinks can. {remedy}. Then drop the replication slot of a PostgreSQL source with \
+        "--resnapshot cannot replace the contents of `{}` (connector '{connector}'): only {supported} \
+         sinks can, and none from a JAR. {remedy}. Then drop the replication slot of a PostgreSQL source with \
          pg_drop_replication_slot, and start the job without --resnapshot and without its state",
         table.name
     ))
@@ -120,9 +114,10 @@ pub fn warning_of_stale_rows(table: &TableDescriptor, sink: SinkTable) -> SinkTa
 pub fn truncate(table: &TableDescriptor) -> Result<(), ConnectorError> {
     let Some(contents) = open_contents(table)? else {
         return Err(ConnectorError::invalid(format!(
-            "TRUNCATE TABLE is not supported for `{}` (connector '{}'): only {SUPPORTED_CONNECTORS} tables can be truncated",
+            "TRUNCATE TABLE is not supported for `{}` (connector '{}'): only {} tables can be truncated",
             table.name,
-            connector_name(&table.options)
+            connector_name(&table.options),
+            supported_connectors()
         )));
     };
     // Validate the options first, so that a misspelled option cannot cause the wrong rows to be deleted.

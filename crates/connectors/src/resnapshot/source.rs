@@ -13,8 +13,8 @@ use crate::api::connector::OptionMap;
 
 pub(super) struct ResnapshotSource {
     pub(super) inner: Arc<dyn Source<RecordBatch>>,
-    #[cfg_attr(not(feature = "db"), expect(dead_code))]
     pub(super) options: OptionMap,
+    pub(super) reset_position: fn(&OptionMap, bool) -> OperatorResult<()>,
 }
 
 impl Source<RecordBatch> for ResnapshotSource {
@@ -31,11 +31,10 @@ impl Source<RecordBatch> for ResnapshotSource {
         if !context.is_fresh_start() {
             return Ok(inner);
         }
-        // Drop the replication slot in subtask 0, which receives the only split when it is deployed, before
+        // Reset the server's position in subtask 0, which receives the only split when it is deployed, before
         // any barrier.
-        #[cfg(feature = "db")]
         if context.subtask == 0 && !self.is_bounded() {
-            crate::db::postgres::cdc::resnapshot::drop_slot(&self.options, context.attempt == 0)?;
+            (self.reset_position)(&self.options, context.attempt == 0)?;
         }
         Ok(Box::new(ResnapshotReader { inner, snapshot_split: None }))
     }

@@ -7,7 +7,7 @@ use streamkeeper_dataflow::operator::OperatorContext;
 use streamkeeper_dataflow::sink::{Committer, Sink, SinkWriter};
 use streamkeeper_dataflow::{OperatorResult, notice};
 
-use crate::contents::TableContents;
+use crate::api::contents::TableContents;
 
 pub(super) struct StaleRowsCheck {
     pub(super) inner: Arc<dyn Sink<RecordBatch>>,

@@ -25,7 +25,7 @@ mod source;
 mod subscription;
 mod znode;
 
-pub(crate) use options::{CONNECTOR, CONTENTS, QUORUM, SNAPSHOT};
+pub(crate) use options::{CAPABILITIES, CONNECTOR, QUORUM};
 pub use source::ZooKeeperSource;
 pub use znode::ZNode;
 

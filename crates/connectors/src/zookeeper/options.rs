@@ -12,10 +12,11 @@ use streamkeeper_types::ConnectorError;
 use streamkeeper_types::schema::{Field, MetadataColumn, TypeKind};
 use streamkeeper_zookeeper::{ClientSettings, Login, Options as SessionOptions, Secret, Security};
 
+use crate::api::capabilities::Capabilities;
 use crate::api::connector::{Connector, Lookup, MetadataKeys, SinkConnector};
+use crate::api::contents::ContentsSupport;
 use crate::api::lookup::LookupSource;
 use crate::api::table::{ScanRequest, ScanTable, SinkRequest, TableDescriptor};
-use crate::contents::ContentsSupport;
 use crate::zookeeper::commit::OnConflict;
 use crate::zookeeper::mirror::Limits;
 use crate::zookeeper::rows::{Cell, Metadata, TableSource, metadata_type};
@@ -25,7 +26,7 @@ use crate::zookeeper::znode::Mode;
 
 pub(crate) const QUORUM: &str = "zookeeper.quorum";
 /// The option and value that make a source read the znodes once instead of watching them.
-pub(crate) const SNAPSHOT: (&str, &str) = ("scan.mode", "snapshot");
+const SNAPSHOT: (&str, &str) = ("scan.mode", "snapshot");
 
 pub(crate) const CONNECTOR: Connector = Connector {
     options: &[OPTIONS],
@@ -40,7 +41,18 @@ pub(crate) const CONNECTOR: Connector = Connector {
     ..Connector::new("zookeeper")
 };
 
-pub(crate) const CONTENTS: ContentsSupport = ContentsSupport {
+/// The source does not replay changes: after a restore, it compares its state with the current znodes.
+pub(crate) const CAPABILITIES: Capabilities = {
+    let mut capabilities = Capabilities::new();
+    capabilities.snapshot_option = Some(SNAPSHOT);
+    capabilities.is_remote = false;
+    capabilities.needs_every_change = false;
+    capabilities.contents = Some(CONTENTS);
+    capabilities.target_options = &[QUORUM, "path"];
+    capabilities
+};
+
+const CONTENTS: ContentsSupport = ContentsSupport {
     open: |table, options| {
         let (sink_options, _) = sink_options(table, &SinkRequest::default(), options)?;
         Ok(Box::new(ZooKeeperSink::new(sink_options)))

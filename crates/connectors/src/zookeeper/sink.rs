@@ -15,7 +15,7 @@ use streamkeeper_formats::format::Format;
 use streamkeeper_types::schema::Field;
 use streamkeeper_zookeeper::{Error, Multi, Options, ZooKeeper, block_on};
 
-use crate::contents::TableContents;
+use crate::api::contents::TableContents;
 use crate::zookeeper::commit::{
     Chunk, OnConflict, WrittenVersions, bump_fence_epoch, commit, read_fence, to_operator_error,
 };

@@ -4,7 +4,7 @@
 
 use std::sync::Arc;
 
-use streamkeeper_connectors::catalog::added_columns;
+use streamkeeper_connector_api::catalog::added_columns;
 
 use crate::parser::Insert;
 use crate::plan::Table;

@@ -57,6 +57,8 @@ use std::sync::Arc;
 
 use sqlparser::ast::{self, Spanned};
 use sqlparser::tokenizer::Span;
+use streamkeeper_connector_api::capabilities::Capabilities;
+use streamkeeper_connector_api::connector::Connector;
 use streamkeeper_types::schema::TypeKind;
 
 pub use self::from::file_stem;
@@ -122,6 +124,11 @@ pub trait RelationResolver {
     /// ordered by their last lookup, so an object's last lookup must follow the lookups of all views that
     /// read the object.
     fn repeat_lookups(&self, _lookups: Range<usize>) {}
+
+    /// Lists the connectors that match a predicate, for error messages.
+    fn connector_names(&self, _predicate: fn(&Connector, &Capabilities) -> bool) -> String {
+        String::new()
+    }
 
     /// The session's settings.
     fn settings(&self) -> settings::QuerySettings {

@@ -10,11 +10,10 @@ use std::sync::Arc;
 use arrow::array::TimestampMillisecondArray;
 use sqlparser::ast::{self, Spanned, TableFactor, TableVersion};
 use sqlparser::tokenizer::Span;
-use streamkeeper_connectors::table::lookup_sources;
 use streamkeeper_types::schema::{DataType, TypeKind};
 
-use super::Binder;
 use super::scope::Scope;
+use super::{Binder, RelationResolver};
 use crate::error::SqlError;
 use crate::expr::{ScalarExpr, literal};
 use crate::optimizer::optimize;
@@ -77,7 +76,7 @@ impl Binder<'_> {
         } else if !is_lookup {
             final_rows_join(left, right, kind, condition, time, spans)?
         } else {
-            check_lookup(&right, &condition, left.schema.len(), spans)?;
+            check_lookup(self.names, &right, &condition, left.schema.len(), spans)?;
             let stores_results = self.names.settings().resolves_updates && is_changelog(&left);
             let stored_by =
                 if stores_results { result_key(&left, &right, &condition, spans.0)? } else { Vec::new() };
@@ -224,6 +223,7 @@ fn with_key_columns(left: Plan, condition: Vec<ScalarExpr>) -> (Plan, Vec<Scalar
 /// Checks that the right input supports lookups by this condition. `spans` has the source locations of the
 /// table and of the condition.
 fn check_lookup(
+    names: &dyn RelationResolver,
     right: &Plan,
     condition: &[ScalarExpr],
     left_column_count: usize,
@@ -238,7 +238,7 @@ fn check_lookup(
             None => format!("connector '{}'", table.connector()),
         };
         let name = table.name();
-        let supported = lookup_sources();
+        let supported = names.connector_names(|connector, _| connector.supports_lookups());
         return Err(SqlError::unsupported(
             format!("A lookup join with {kind} (table '{name}'; lookups are supported for {supported})"),
             spans.0,

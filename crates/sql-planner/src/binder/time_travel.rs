@@ -1,5 +1,5 @@
-//! Binds time travel: `FROM t FOR SYSTEM_TIME AS OF TIMESTAMP '…'` reads the snapshot of an Iceberg table
-//! that was current at that time. The clause is shorthand for the connector's option `as-of-timestamp`.
+//! Binds time travel: `FROM t FOR SYSTEM_TIME AS OF TIMESTAMP '…'` reads the snapshot of a table that was
+//! current at that time. The clause is shorthand for an option that the connector declares.
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
@@ -15,9 +15,6 @@ use crate::integer_columns::widen;
 use crate::parser::walk;
 use crate::plan::versions::projected_table;
 use crate::plan::{Plan, Table};
-
-const CONNECTOR: &str = "iceberg";
-const AS_OF_OPTION: &str = "as-of-timestamp";
 
 /// The time travel expression after AS OF. Returns `None` if it refers to a time attribute, as in a temporal
 /// join.
@@ -54,13 +51,16 @@ impl Binder<'_> {
             ));
         };
         let (current, path) = self.named(name, &hints, None)?;
-        if named_table(&current, &path).is_none_or(|table| table.connector() != CONNECTOR) {
+        let table = named_table(&current, &path);
+        let Some(option) = table.and_then(|table| table.capabilities().time_travel_option) else {
+            let supported =
+                self.names.connector_names(|_, capabilities| capabilities.time_travel_option.is_some());
             let message = format!(
-                "Time travel (FOR SYSTEM_TIME AS OF a constant) is supported only for Iceberg tables; {name} is not one"
+                "Time travel (FOR SYSTEM_TIME AS OF a constant) is supported only for {supported} tables; {name} is not one"
             );
             return Err(SqlError::validation(message, name.span()));
-        }
-        hints.insert(AS_OF_OPTION.to_owned(), self.epoch_ms(time)?.to_string());
+        };
+        hints.insert(option.to_owned(), self.epoch_ms(time)?.to_string());
         self.named(name, &hints, None)
     }
 

@@ -3,7 +3,7 @@
 
 use sqlparser::ast::{Ident, ObjectName, Spanned};
 use sqlparser::tokenizer::Span;
-use streamkeeper_connectors::catalog::{Change, ColumnChange, ExternalCatalog, ExternalTable};
+use streamkeeper_connector_api::catalog::{Change, ColumnChange, ExternalCatalog, ExternalTable};
 use streamkeeper_dataflow::sql_state::SqlState;
 use streamkeeper_types::schema::Field;
 

@@ -4,13 +4,13 @@
 
 use std::collections::BTreeMap;
 use std::path::Path;
-use std::sync::Arc;
 
 use sqlparser::ast::{Ident, ObjectName, Spanned as _};
 use sqlparser::tokenizer::Span;
-use streamkeeper_connectors::catalog::{self, IN_MEMORY};
+use streamkeeper_connector_api::catalog::{IN_MEMORY, open_linked};
+use streamkeeper_connector_api::connector::OptionMap;
 use streamkeeper_dataflow::sql_state::SqlState;
-use streamkeeper_flink_connectors::{JarCatalog, JarConnectors};
+use streamkeeper_types::ConnectorError;
 
 use super::external::{Backend, CachedExternalCatalog};
 use super::table::set_options;
@@ -82,40 +82,15 @@ impl ObjectPath {
     }
 }
 
-/// The locations of a new catalog's implementation and files.
-#[derive(Debug, Clone, Copy)]
-#[doc(hidden)]
-pub struct CatalogSources<'a> {
-    /// The directory against which a built-in catalog resolves relative paths.
-    pub base_dir: &'a Path,
-    /// The session's JARs. If `None`, only the built-in catalog types are available.
-    pub jars: Option<&'a Arc<JarConnectors>>,
-    /// The types for which a JAR replaces the built-in catalog (`java.catalogs`).
-    pub forced_types: &'a [String],
-}
+/// Opens a catalog, given its name and options. Returns `None` for an in-memory catalog.
+type CatalogOpener<'a> = &'a dyn Fn(&str, &OptionMap) -> std::result::Result<Option<Backend>, ConnectorError>;
 
-impl<'a> CatalogSources<'a> {
-    fn built_in(base_dir: &'a Path) -> Self {
-        Self { base_dir, jars: None, forced_types: &[] }
-    }
-
-    /// Opens an external catalog. Returns `None` for an in-memory one.
-    fn open(
-        self,
-        name: &str,
-        options: &BTreeMap<String, String>,
-    ) -> std::result::Result<Option<Backend>, String> {
-        let is_forced = options.get("type").is_some_and(|kind| self.forced_types.contains(kind));
-        if let Some(jars) = self.jars
-            && (is_forced || jars.has_jars() && catalog::needs_jar(options))
-        {
-            let opened = JarCatalog::open(jars, name, options.clone()).map_err(|error| error.to_string())?;
-            return Ok(Some(Backend::Jar(Arc::new(opened))));
-        }
-
-        let opened = catalog::open(name, options, self.base_dir).map_err(|error| error.to_string())?;
-        Ok(opened.map(Backend::BuiltIn))
-    }
+fn open_built_in(
+    name: &str,
+    options: &OptionMap,
+    base_dir: &Path,
+) -> std::result::Result<Option<Backend>, ConnectorError> {
+    Ok(open_linked(name, options, base_dir)?.map(Backend::BuiltIn))
 }
 
 /// A registered catalog.
@@ -146,10 +121,10 @@ impl CatalogEntry {
         name: &Ident,
         comment: Option<String>,
         options: Vec<(String, String)>,
-        sources: CatalogSources<'_>,
+        open: CatalogOpener<'_>,
     ) -> Result<Self> {
-        let option_map = options.iter().cloned().collect();
-        let opened = sources.open(&name.value, &option_map);
+        let option_map: OptionMap = options.iter().cloned().collect();
+        let opened = open(&name.value, &option_map);
         let opened =
             opened.map_err(|e| SqlError::catalog(format!("catalog `{}`: {e}", name.value)).at(name.span))?;
         Ok(match opened {
@@ -226,7 +201,9 @@ impl Catalog {
         options: &[(String, String)],
         base_dir: &Path,
     ) -> Result<()> {
-        self.create_catalog_from(name, comment, options, CatalogSources::built_in(base_dir))
+        self.create_catalog_from(name, comment, options, &|name, options| {
+            open_built_in(name, options, base_dir)
+        })
     }
 
     /// Like [`Self::create_catalog`], but the catalog may come from a JAR.
@@ -236,12 +213,12 @@ impl Catalog {
         (name, if_not_exists): (&Ident, bool),
         comment: Option<&String>,
         options: &[(String, String)],
-        sources: CatalogSources<'_>,
+        open: CatalogOpener<'_>,
     ) -> Result<()> {
         if !self.catalogs.contains_key(&name.value) {
             self.catalogs.insert(
                 name.value.clone(),
-                CatalogEntry::open(name, comment.cloned(), options.to_vec(), sources)?,
+                CatalogEntry::open(name, comment.cloned(), options.to_vec(), open)?,
             );
         } else if !if_not_exists {
             let message = SqlState::DuplicateTable
@@ -256,7 +233,7 @@ impl Catalog {
     /// # Errors
     /// As [`Self::create_catalog`]. The catalog is then unchanged.
     pub fn alter_catalog(&mut self, name: &Ident, operation: &AlterCatalog, base_dir: &Path) -> Result<()> {
-        self.alter_catalog_from(name, operation, CatalogSources::built_in(base_dir))
+        self.alter_catalog_from(name, operation, &|name, options| open_built_in(name, options, base_dir))
     }
 
     /// Like [`Self::alter_catalog`], but the catalog may come from a JAR.
@@ -265,7 +242,7 @@ impl Catalog {
         &mut self,
         name: &Ident,
         operation: &AlterCatalog,
-        sources: CatalogSources<'_>,
+        open: CatalogOpener<'_>,
     ) -> Result<()> {
         let old = self.entry(&name.value, name.span)?;
 
@@ -283,7 +260,7 @@ impl Catalog {
             return Err(SqlError::catalog(message).at(name.span));
         }
 
-        let mut new = CatalogEntry::open(name, comment, options, sources)?;
+        let mut new = CatalogEntry::open(name, comment, options, open)?;
         new.databases.extend(old.databases.clone());
         self.catalogs.insert(name.value.clone(), new);
         Ok(())

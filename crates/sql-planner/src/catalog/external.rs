@@ -7,8 +7,8 @@ use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use sqlparser::tokenizer::Span;
-use streamkeeper_connectors::catalog::{Change, ExternalCatalog, ProcedureArguments, ProcedureResult};
-use streamkeeper_flink_connectors::{JarCatalog, JarChange};
+use streamkeeper_connector_api::catalog::{Change, ExternalCatalog, ProcedureArguments, ProcedureResult};
+use streamkeeper_connector_api::jar::{HostedCatalog, JarChange};
 use streamkeeper_types::ConnectorError;
 
 use super::built_in::{BuiltIn, from_external};
@@ -34,9 +34,10 @@ type TableCache = BTreeMap<ObjectPath, Option<CatalogObject>>;
 
 /// The implementation of an external catalog.
 #[derive(Clone)]
-pub(super) enum Backend {
+#[doc(hidden)]
+pub enum Backend {
     BuiltIn(Arc<dyn ExternalCatalog>),
-    Jar(Arc<JarCatalog>),
+    Jar(Arc<dyn HostedCatalog>),
 }
 
 /// An external catalog, with the tables that the current statement has read from it.
@@ -75,7 +76,7 @@ impl CachedExternalCatalog {
     pub(super) fn jar_backed(&self) -> Option<JarBacked<'_>> {
         match &self.backend {
             Backend::BuiltIn(_) => None,
-            Backend::Jar(catalog) => Some(JarBacked { external: self, catalog }),
+            Backend::Jar(catalog) => Some(JarBacked { external: self, catalog: &**catalog }),
         }
     }
 
@@ -142,7 +143,7 @@ impl CachedExternalCatalog {
                 let table = self.with_error_context(catalog.table(&path.database, &path.object), span)?;
                 table.map(from_external).map(CatalogObject::Table)
             }
-            Backend::Jar(catalog) => JarBacked { external: self, catalog }.load(path, span)?,
+            Backend::Jar(catalog) => JarBacked { external: self, catalog: &**catalog }.load(path, span)?,
         };
         self.table_cache().insert(path.clone(), object.clone());
         Ok(object)
@@ -195,7 +196,9 @@ impl CachedExternalCatalog {
             Backend::BuiltIn(catalog) => {
                 BuiltIn { external: self, catalog: &**catalog }.add(mode, target, object, span)
             }
-            Backend::Jar(catalog) => JarBacked { external: self, catalog }.add(mode, target, object, span),
+            Backend::Jar(catalog) => {
+                JarBacked { external: self, catalog: &**catalog }.add(mode, target, object, span)
+            }
         }
     }
 
@@ -213,7 +216,7 @@ impl CachedExternalCatalog {
                 BuiltIn { external: self, catalog: &**catalog }.drop_table(mode, path, span)
             }
             Backend::Jar(catalog) => {
-                JarBacked { external: self, catalog }.drop_object(mode, path, kind, span)
+                JarBacked { external: self, catalog: &**catalog }.drop_object(mode, path, kind, span)
             }
         }
     }

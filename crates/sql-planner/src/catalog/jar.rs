@@ -6,11 +6,11 @@
 
 use sqlparser::ast::{ObjectName, Spanned as _};
 use sqlparser::tokenizer::Span;
-use streamkeeper_dataflow::sql_state::SqlState;
-use streamkeeper_flink_connectors::{
-    CATALOG_OPTION_PREFIX, JarCatalog, JarChange, NewColumn, NewColumnSource, NewDistribution, NewTable,
+use streamkeeper_connector_api::jar::{
+    CATALOG_OPTION_PREFIX, HostedCatalog, JarChange, NewColumn, NewColumnSource, NewDistribution, NewTable,
     ObjectKind, StoredObject,
 };
+use streamkeeper_dataflow::sql_state::SqlState;
 use streamkeeper_types::schema::Field;
 
 use super::external::CachedExternalCatalog;
@@ -26,7 +26,7 @@ use crate::parser::{AlterTable, CreateView, DropKind, Statement, parse_statement
 #[derive(Clone, Copy)]
 pub(super) struct JarBacked<'a> {
     pub(super) external: &'a CachedExternalCatalog,
-    pub(super) catalog: &'a JarCatalog,
+    pub(super) catalog: &'a dyn HostedCatalog,
 }
 
 impl JarBacked<'_> {

@@ -44,9 +44,11 @@ use streamkeeper_types::schema::Field;
 
 use self::catalogs::CatalogEntry;
 #[doc(hidden)]
-pub use self::catalogs::{CatalogSources, stand_in};
+pub use self::catalogs::stand_in;
 pub use self::catalogs::{DatabasePath, ToDatabasePath};
 pub use self::databases::Database;
+#[doc(hidden)]
+pub use self::external::Backend;
 pub use self::external::ExternalChanges;
 pub use self::lazy_entry::Definition;
 use self::lazy_entry::LazyEntry;

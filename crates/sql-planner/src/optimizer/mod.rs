@@ -34,7 +34,7 @@ mod windows;
 
 use std::collections::BTreeMap;
 
-use streamkeeper_connectors::table::TableStatistics;
+use streamkeeper_connector_api::statistics::TableStatistics;
 
 pub use self::calc::calc_over;
 use self::columns::ColumnPruning;

@@ -6,8 +6,6 @@
 
 use std::sync::Arc;
 
-use streamkeeper_connectors::table::snapshot_option;
-
 use super::changelog::is_changelog;
 use super::features::{Feature, PlanFeatures};
 use super::join::is_append_join;
@@ -72,7 +70,7 @@ pub fn scan_snapshots(plan: Plan) -> Plan {
 
 fn scan_snapshot(mut plan: Plan) -> Plan {
     if let Node::Scan { table, .. } = &mut plan.node
-        && let Some((option, value)) = snapshot_option(table.connector())
+        && let Some((option, value)) = table.capabilities().snapshot_option
     {
         Arc::make_mut(table).options.entry(option.to_owned()).or_insert_with(|| value.to_owned());
     }

@@ -13,6 +13,7 @@ use arrow::datatypes::{DataType as ArrowType, Decimal128Type, Float32Type, Float
 use streamkeeper_types::schema::{DataType, Field, TypeKind};
 
 use crate::expr::ScalarExpr;
+use crate::expr::intrinsics::had_integer_arguments;
 use crate::expr::types::is_approximate;
 use crate::integer_columns::widen;
 use crate::plan::pattern::{
@@ -165,7 +166,7 @@ pub fn table_text(table: &Table) -> String {
     // Omit this option so that uids do not change: earlier releases lack it, and the catalog derives it from
     // `schema-id`.
     let options =
-        table.options.iter().filter(|(key, _)| *key != streamkeeper_connectors::catalog::ADDED_COLUMNS);
+        table.options.iter().filter(|(key, _)| *key != streamkeeper_connector_api::catalog::ADDED_COLUMNS);
     let options = options.map(|(key, value)| format!("{}={}", quoted(key), quoted(value)));
     format!("{} {}{}", quoted(&table.name()), list(options), jar_suffix(table))
 }
@@ -359,7 +360,7 @@ fn write_call(function: &str, args: &[ScalarExpr], text: &mut String) {
     text.push('[');
     for (i, arg) in args.iter().enumerate() {
         text.push_str(if i == 0 { "" } else { ", " });
-        if function == "TO_TIMESTAMP_LTZ" && is_approximate(&arg.data_type().kind) {
+        if had_integer_arguments(function) && is_approximate(&arg.data_type().kind) {
             // Write a cast to BIGINT, as earlier releases applied to this argument, so that uids do not
             // change.
             text.push_str("cast[");

@@ -67,6 +67,7 @@ features! {
     PostgresResults since 3: "PostgreSQL's results for empty input, FILTER, lag and percentiles in its dialect",
     DeepViews since 3: "planning of deeply nested views in linear time",
     WindowsAfterJoins since 3: "windows that include the rows which a regular join emits after their end",
+    DeclaredCapabilities since 4: "plans that follow the declared capabilities of connectors and functions",
 
     Disjunctions since 3 as "disjunctions": "join keys and filters that are extracted from an OR",
     OuterJoinSimplification since 3 as "outer-join-simplification": "inner joins in place of filtered outer joins",

@@ -8,7 +8,7 @@
 //! Invariant: any updating node that [`is_replay_safe`] does not list counts as unsafe.
 
 use super::changelog::is_changelog;
-use super::spec::{AggregateCall, AggregateFunction, JoinKind};
+use super::spec::{AggregateCall, JoinKind};
 use super::versions::unique_key;
 use super::{Node, Plan, Table};
 
@@ -53,30 +53,16 @@ pub fn is_replay_safe(plan: &Plan, key: &[usize]) -> bool {
     }
 }
 
-/// Whether the table's source re-reads each change after a restore. This is false for a source that instead
-/// compares its state with the current rows. It is also false for a registered stream, whose behaviour is
-/// unknown.
+/// Whether the table's source re-reads each change after a restore. A materialized table's does not, and the
+/// behaviour of a registered stream is unknown.
 fn replays_changes(table: &Table) -> bool {
-    let is_zookeeper = table.options.get("connector").is_some_and(|connector| connector == "zookeeper");
-    !is_zookeeper && !table.is_materialized() && table.stream.is_none()
+    table.capabilities().replays_changes && !table.is_materialized() && table.stream.is_none()
 }
 
 /// Whether the order of inserts is irrelevant to whether they change a group's result. This matters because
 /// an unchanged result is not emitted. A rounded average, for example, can change in one order and stay
 /// constant in another.
 fn changes_regardless_of_order(calls: &[AggregateCall]) -> bool {
-    use AggregateFunction::{
-        ArrayAgg, Avg, Collect, Count, FirstValue, LastValue, ListAgg, Max, Min, Sum, Sum0,
-    };
-
-    let counts_rows = |call: &AggregateCall| {
-        call.of_user.is_none() && call.function == Count && call.args.is_empty() && call.filter.is_none()
-    };
-    let is_exact = |call: &AggregateCall| match call.function {
-        _ if call.of_user.is_some() => false,
-        Count | Sum | Sum0 | Min | Max | FirstValue | LastValue | ListAgg | ArrayAgg | Collect => true,
-        Avg => call.data_type.to_arrow().is_floating(),
-        _ => false,
-    };
-    calls.iter().any(counts_rows) || calls.iter().all(is_exact)
+    calls.iter().any(AggregateCall::counts_rows)
+        || calls.iter().all(AggregateCall::changes_regardless_of_order)
 }

@@ -3,10 +3,10 @@
 use std::sync::Arc;
 
 use sqlparser::tokenizer::Span;
-use streamkeeper_connectors::collect::CollectSink;
+use streamkeeper_connector_api::collect::CollectSink;
 use streamkeeper_dataflow::results::Results;
 
-use super::{Plan, Table};
+use super::{Node, Plan, Table};
 use crate::parser::OnConflict;
 
 /// A planned INSERT of the rows of `plan` into `table`. The plan's columns are the table's physical columns.
@@ -26,6 +26,26 @@ pub struct SinkPlan {
     pub unnamed: Vec<usize>,
     /// The destination that receives the rows instead of the table's connector.
     pub collect: Option<ResultDestination>,
+}
+
+impl SinkPlan {
+    /// The option to add to an INSERT OVERWRITE that reads its own table, so that it cannot discard a
+    /// concurrent write. `None` if the table sets that option itself.
+    pub fn isolation_option(&self) -> Option<(String, String)> {
+        let (option, value) = self.table.capabilities().serializable_option?;
+        if !self.overwrites || self.table.options.contains_key(option) {
+            return None;
+        }
+
+        let name = self.table.external_name()?;
+        let reads_own_table = self.plan.nodes_with_lookups().into_iter().any(|plan| match &plan.node {
+            Node::Scan { table, .. } => {
+                table.external_name().is_some_and(|read| read.eq_ignore_ascii_case(name))
+            }
+            _ => false,
+        });
+        reads_own_table.then(|| (option.to_owned(), value.to_owned()))
+    }
 }
 
 /// The destination of the rows of a SELECT.

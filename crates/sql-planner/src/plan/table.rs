@@ -4,9 +4,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use arrow::array::RecordBatch;
-use streamkeeper_connectors::table::{gives_changes, gives_upserts, is_lookup_source, needs_update_before};
+use streamkeeper_connector_api::capabilities::{Capabilities, ResolvedConnector};
+use streamkeeper_connector_api::connector::Connector;
+use streamkeeper_connector_api::jar::HostedTable;
 use streamkeeper_dataflow::graph::Port;
-use streamkeeper_flink_connectors::JarTable;
 use streamkeeper_types::schema::Field;
 
 use crate::catalog::{materialized, plain};
@@ -44,7 +45,9 @@ pub struct Table {
     /// The registered stream that provides the rows instead of a connector.
     pub stream: Option<StreamInput>,
     /// The table's connector, if it runs from Flink's JARs.
-    pub jar: Option<Arc<JarTable>>,
+    pub jar: Option<Arc<dyn HostedTable>>,
+    /// The connector that the option `connector` selects.
+    pub provider: ResolvedConnector,
 }
 
 /// The registered stream that provides a table's rows.
@@ -141,33 +144,46 @@ impl Table {
         match self.stream {
             Some(stream) => stream.changelog,
             None if self.is_materialized() => self.options.get(SCAN_MODE).is_some_and(|mode| mode == CHANGES),
-            None => self.jar.as_ref().map_or_else(|| gives_changes(&self.options), |jar| jar.gives_changes()),
+            None => match &self.jar {
+                Some(jar) => jar.gives_changes(),
+                None => {
+                    self.provider.definition.is_some_and(|connector| (connector.gives_changes)(&self.options))
+                }
+            },
         }
     }
 
     /// Whether the table's source emits only the new row of each update.
     pub fn gives_upserts(&self) -> bool {
-        self.jar.as_ref().map_or_else(|| gives_upserts(&self.options), |jar| jar.gives_upserts())
+        match &self.jar {
+            Some(jar) => jar.gives_upserts(),
+            None => {
+                self.provider.definition.is_some_and(|connector| (connector.gives_upserts)(&self.options))
+            }
+        }
     }
 
     /// Whether a snapshot that resumes after a failure lacks the old values of the rows that have changed in
     /// the meantime. For a deleted row, such a source inserts and then deletes a placeholder row, whose
     /// non-key columns are NULL.
     pub fn resumes_without_old_rows(&self) -> bool {
-        self.connector() == "postgres-cdc" && self.gives_upserts()
+        self.capabilities().resumes_without_old_rows && self.gives_upserts()
     }
 
     /// Whether the table's sink, if it accepts all changes, needs UPDATE_BEFORE rows.
     pub fn needs_update_before(&self) -> bool {
-        self.jar
-            .as_ref()
-            .map_or_else(|| needs_update_before(self.connector()), |jar| jar.needs_update_before())
+        match &self.jar {
+            Some(jar) => jar.needs_update_before(),
+            None => self.provider.definition.is_none_or(|connector| connector.needs_update_before),
+        }
     }
 
     /// Whether a lookup join can use the table. A JAR connector is checked later, when the keys are known.
     pub(crate) fn supports_lookups(&self) -> bool {
         self.stream.is_none()
-            && (self.is_materialized() || self.jar.is_some() || is_lookup_source(self.connector()))
+            && (self.is_materialized()
+                || self.jar.is_some()
+                || self.provider.definition.is_some_and(Connector::supports_lookups))
     }
 
     /// Whether this is a materialized table, whose rows are the state of a job.
@@ -179,6 +195,37 @@ impl Table {
     #[doc(hidden)]
     pub fn storage(&self) -> Option<plain::Storage> {
         if self.is_materialized() { plain::Storage::named(self.options.get(plain::STORAGE)?) } else { None }
+    }
+
+    /// The capabilities of the table's connector.
+    pub fn capabilities(&self) -> &Capabilities {
+        &self.provider.capabilities
+    }
+
+    /// The table's name within its namespace of the external system, if the connector declares it. Different
+    /// catalog declarations can lead to the same table.
+    pub(crate) fn external_name(&self) -> Option<&str> {
+        let option = self.capabilities().name_option?;
+        Some(self.options.get(option).unwrap_or(&self.path[2]))
+    }
+
+    /// Identifies the table's target in the external system. Two SQL tables may have the same target.
+    pub fn target(&self) -> Vec<&str> {
+        let capabilities = self.capabilities();
+        if capabilities.target_options.is_empty() {
+            return vec![self.connector()];
+        }
+
+        let mut target = Vec::new();
+        for option in capabilities.target_options {
+            if let Some(value) = self.options.get(*option) {
+                target.extend([*option, value.as_str()]);
+            }
+        }
+        if capabilities.name_option.is_some_and(|option| !self.options.contains_key(option)) {
+            target.extend(self.path.iter().map(String::as_str));
+        }
+        target
     }
 
     /// The value of the `connector` option.

@@ -1,36 +1,68 @@
 //! Executes the catalog statements that need the session's JARs or the binder. A catalog may come from a JAR,
 //! and only the binder can derive the types of the computed columns that such a catalog stores.
 
+use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 
 use sqlparser::ast::{Ident, ObjectName, Spanned};
+use streamkeeper_connectors::catalog;
+use streamkeeper_connectors::connector::OptionMap;
+use streamkeeper_flink_connectors::{JarCatalog, JarConnectors};
+use streamkeeper_types::ConnectorError;
 
 use super::tables::{self, CatalogResolver};
 use super::{Result, Session, StatementResult, lock_lookups, show};
 use crate::binder::Binder;
-use crate::catalog::{CatalogObject, CatalogSources, CatalogTable};
+use crate::catalog::{Backend, CatalogObject, CatalogTable};
 use crate::config;
 use crate::error::SqlError;
 use crate::parser::{AlterCatalog, AlterTable, CreateView};
 
+/// The locations of a new catalog's implementation and files.
+struct CatalogSources {
+    /// The directory against which a built-in catalog resolves relative paths.
+    base_dir: PathBuf,
+    jars: Arc<JarConnectors>,
+    /// The types for which a JAR replaces the built-in catalog (`java.catalogs`).
+    forced_types: Vec<String>,
+}
+
+impl CatalogSources {
+    /// Opens an external catalog. Returns `None` for an in-memory one.
+    fn open(&self, name: &str, options: &OptionMap) -> std::result::Result<Option<Backend>, ConnectorError> {
+        let is_forced = options.get("type").is_some_and(|kind| self.forced_types.contains(kind));
+        if is_forced || self.jars.has_jars() && catalog::needs_jar(options) {
+            let opened = JarCatalog::open(&self.jars, name, options.clone())
+                .map_err(|error| ConnectorError::invalid(error.to_string()))?;
+            return Ok(Some(Backend::Jar(Arc::new(opened))));
+        }
+
+        Ok(catalog::open(name, options, &self.base_dir)?.map(Backend::BuiltIn))
+    }
+}
+
 impl Session {
+    fn catalog_sources(&self) -> CatalogSources {
+        CatalogSources {
+            base_dir: self.base_dir.clone(),
+            jars: self.jar_connectors(),
+            forced_types: config::jar_catalog_types(&self.config),
+        }
+    }
+
     pub(super) fn create_catalog(
         &mut self,
         name: (&Ident, bool),
         comment: Option<&String>,
         options: &[(String, String)],
     ) -> Result<()> {
-        let jars = self.jar_connectors();
-        let forced_types = &config::jar_catalog_types(&self.config);
-        let sources = CatalogSources { base_dir: &self.base_dir, jars: Some(&jars), forced_types };
-        self.catalog.create_catalog_from(name, comment, options, sources)
+        let sources = self.catalog_sources();
+        self.catalog.create_catalog_from(name, comment, options, &|name, options| sources.open(name, options))
     }
 
     pub(super) fn alter_catalog(&mut self, name: &Ident, operation: &AlterCatalog) -> Result<()> {
-        let jars = self.jar_connectors();
-        let forced_types = &config::jar_catalog_types(&self.config);
-        let sources = CatalogSources { base_dir: &self.base_dir, jars: Some(&jars), forced_types };
-        self.catalog.alter_catalog_from(name, operation, sources)
+        let sources = self.catalog_sources();
+        self.catalog.alter_catalog_from(name, operation, &|name, options| sources.open(name, options))
     }
 
     pub(super) fn alter_table(

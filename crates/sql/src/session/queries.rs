@@ -69,6 +69,7 @@ pub(super) fn result_sink(plan: Plan, span: Span, collect: Option<ResultDestinat
         may_be_absent: false,
         stream: None,
         jar: None,
+        provider: streamkeeper_connectors::resolution::resolve("print"),
     };
     SinkPlan {
         table: Arc::new(table),
@@ -180,7 +181,8 @@ impl Session {
         };
         let sink = self.bind_result_sink(query)?;
         let options = BTreeMap::from([("connector".to_owned(), "blackhole".to_owned())]);
-        let table = Table { options, ..(*sink.table).clone() };
+        let provider = streamkeeper_connectors::resolution::resolve("blackhole");
+        let table = Table { options, provider, ..(*sink.table).clone() };
         let sink = SinkPlan { table: Arc::new(table), collect: None, ..sink };
         let (job, _) = self.plan_job_from_sinks(vec![sink], "explain analyze")?;
         Ok(StatementResult::Job(Box::new(PlannedJob { analyzes: true, ..job })))

@@ -68,12 +68,13 @@ impl Session {
             &ctx,
             &self.jar_connectors(),
         )?;
-        let mut table = tables::resolve(&path, &definition, &BTreeMap::new(), &ctx, &self.jar_connectors())?;
+        let mut table = self.resolver(&ctx).resolve(&path, &definition, &BTreeMap::new())?;
         if self.catalog.is_external(&path.catalog) && !create.temporary {
             // An external catalog chooses the connector and its options when it creates the table, so
             // `blackhole` stands in for them.
             table.options = BTreeMap::from([("connector".to_owned(), "blackhole".to_owned())]);
             table.jar = None;
+            table.provider = streamkeeper_connectors::resolution::resolve(table.connector());
         }
         let insert = insert_by_column_name(&create.name, query, &plan);
         Binder::new(&self.resolver_for_writing(&ctx), &ctx).insert_into(Arc::new(table), &insert)

@@ -8,6 +8,8 @@ use std::sync::{Arc, Mutex};
 
 use sqlparser::ast::{Ident, ObjectName, Spanned};
 use sqlparser::tokenizer::Span;
+use streamkeeper_connectors::connector::{Capabilities, Connector};
+use streamkeeper_connectors::resolution;
 use streamkeeper_connectors::table::{metadata_keys, metadata_type};
 use streamkeeper_dataflow::sql_state::SqlState;
 use streamkeeper_flink_connectors::{JarConnectors, JarTable, TableDefinition, is_built_in};
@@ -25,6 +27,7 @@ use crate::catalog::{
 use crate::error::{ErrorKind, SqlError};
 use crate::expr::{EvalContext, ScalarExpr, cast};
 use crate::parser::CreateTable;
+use crate::plan::features::Feature;
 use crate::plan::table::{Metadata, Table, TableColumn, Watermark};
 use crate::plan::{Column, column};
 use crate::session::materialized::scan_hints;
@@ -53,6 +56,10 @@ pub(super) struct CatalogResolver<'a> {
 }
 
 impl RelationResolver for CatalogResolver<'_> {
+    fn connector_names(&self, predicate: fn(&Connector, &Capabilities) -> bool) -> String {
+        resolution::connector_names(predicate)
+    }
+
     fn settings(&self) -> QuerySettings {
         self.settings
     }
@@ -113,7 +120,7 @@ impl RelationResolver for CatalogResolver<'_> {
             }
             CatalogObject::Table(_) if self.is_confined => Err(permission_denied(&path.object, span)),
             CatalogObject::Table(table) => {
-                let mut resolved = resolve(&path, table, hints, self.ctx, &self.jars)?;
+                let mut resolved = self.resolve(&path, table, hints)?;
                 if let Some(stream) = table.stream.and_then(|number| self.streams.get(number)) {
                     resolved.stream = Some(stream.input);
                     // The option makes the stream's uid part of the digests of downstream operators.
@@ -152,7 +159,7 @@ impl RelationResolver for CatalogResolver<'_> {
                 if let Some(column) = rowtime {
                     files::make_rowtime(&mut table, column);
                 }
-                let resolved = resolve(&name, &table, hints, self.ctx, &self.jars)?;
+                let resolved = self.resolve(&name, &table, hints)?;
                 Ok(ResolvedRelation::Table(Arc::new(Table { inferred: true, ..resolved })))
             }
             None => self.find(database, &[path.to_owned()], hints, span),
@@ -166,6 +173,25 @@ pub(super) fn is_declared_plain(object: &CatalogObject) -> bool {
 }
 
 impl CatalogResolver<'_> {
+    /// Like [`resolve`], with the connector capabilities of the statement's plan version.
+    pub(super) fn resolve(
+        &self,
+        path: &ObjectPath,
+        table: &CatalogTable,
+        hints: &BTreeMap<String, String>,
+    ) -> Result<Table, SqlError> {
+        let mut table = resolve(path, table, hints, self.ctx, &self.jars)?;
+        if !self.settings.features.has(Feature::DeclaredCapabilities) {
+            let name = table.connector().to_owned();
+            resolution::assume_legacy_capabilities(
+                &name,
+                table.jar.is_some(),
+                &mut table.provider.capabilities,
+            );
+        }
+        Ok(table)
+    }
+
     /// Resolves an object if it is a plain table whose rows this session has access to.
     fn find_plain(
         &self,
@@ -316,6 +342,10 @@ pub(super) fn resolve(
         None => MetadataTypes::BuiltIn,
     };
 
+    let connector = options.get("connector").map_or("", String::as_str);
+    let provider =
+        if jar.is_some() { resolution::resolve_jar(connector) } else { resolution::resolve(connector) };
+
     let metadata = resolve_metadata(table, types)?;
     let columns = resolve_columns(table, &metadata, ctx)?;
     let watermark = resolve_watermark(table, &columns, ctx)?;
@@ -337,7 +367,8 @@ pub(super) fn resolve(
         inferred: false,
         may_be_absent: false,
         stream: None,
-        jar: jar.map(Arc::new),
+        jar: jar.map(|jar| Arc::new(jar) as _),
+        provider,
     })
 }
 

@@ -20,6 +20,7 @@ const EXPR: &[&str] = &[
     // An expression can call a UDF, and a UDF types and casts its argument expressions.
     "expr udf",
     "spec",
+    "aggregate_capabilities",
     "pattern",
     "shape",
 ];
@@ -41,7 +42,6 @@ const CONNECTORS: &[&str] = &[
     // Shared by several connectors.
     "at_least_once",
     "column_types",
-    "contents",
     "flush_size",
     "rate_limit",
     "full_cache",
@@ -51,7 +51,6 @@ const CONNECTORS: &[&str] = &[
     "upsert",
     // The connectors.
     "blackhole",
-    "collect",
     "datagen",
     "db",
     "elasticsearch",
@@ -69,6 +68,7 @@ const CONNECTORS: &[&str] = &[
     "connector",
     "table",
     "resnapshot",
+    "resolution",
 ];
 
 #[test]
@@ -121,7 +121,7 @@ fn violations(name: &str, layers: &[&str]) -> BTreeSet<String> {
     violations
 }
 
-fn rust_files(path: &Path) -> Vec<PathBuf> {
+pub(crate) fn rust_files(path: &Path) -> Vec<PathBuf> {
     if path.is_dir() {
         fs::read_dir(path).unwrap().flat_map(|entry| rust_files(&entry.unwrap().path())).collect()
     } else if path.extension().is_some_and(|extension| extension == "rs") {

@@ -213,7 +213,7 @@ fn invalid_temporal_joins_report_the_cause_and_location() {
          1 | EXPLAIN SELECT * FROM orders AS o JOIN rates FOR SYSTEM_TIME AS OF o.amount AS r ON o.currency = r.currency
            |                                                                    ^^^^^^^^
 
-        1:23: Time travel (FOR SYSTEM_TIME AS OF a constant) is supported only for Iceberg tables; rates is not one
+        1:23: Time travel (FOR SYSTEM_TIME AS OF a constant) is supported only for 'iceberg' tables; rates is not one
            |
          1 | EXPLAIN SELECT * FROM rates FOR SYSTEM_TIME AS OF TIMESTAMP '2024-01-01 00:00:00'
            |                       ^^^^^

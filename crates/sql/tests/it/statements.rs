@@ -104,7 +104,7 @@ fn errors_name_the_unsupported_feature() {
         ),
         (
             "SELECT * FROM recent FOR SYSTEM_TIME AS OF TIMESTAMP '2026-01-01 00:00:00'",
-            "only for Iceberg tables",
+            "only for 'iceberg' tables",
         ),
         (
             "SELECT * FROM TO_CHANGELOG(TABLE sales, op_mapping => MAP['INSERT', 'a', 'INSERT', 'b'])",

@@ -42,6 +42,12 @@ pub(crate) fn align_checkpoints(options: &mut OptionMap) {
     }
 }
 
+/// Whether the table's startup mode begins with a snapshot.
+pub(crate) fn takes_snapshot(options: &OptionMap) -> bool {
+    let mode = options.get("scan.startup.mode").map(|mode| mode.to_ascii_lowercase());
+    matches!(mode.as_deref(), None | Some("initial" | "snapshot"))
+}
+
 pub(crate) fn is_append_only(options: &OptionMap) -> bool {
     options.get(APPEND_ONLY.name).is_some_and(|value| value.eq_ignore_ascii_case("true"))
 }

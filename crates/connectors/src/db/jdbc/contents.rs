@@ -8,7 +8,7 @@ use streamkeeper_dataflow::OperatorResult;
 
 use super::database::JdbcTable;
 use super::dialect::{Dialect, JdbcWriteTarget, Session};
-use crate::contents::TableContents;
+use crate::api::contents::TableContents;
 use crate::db::DatabaseError;
 
 const STAGING_TABLE: &str = "streamkeeper_resnapshot";

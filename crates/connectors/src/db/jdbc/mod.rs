@@ -49,9 +49,10 @@ use self::database::JdbcTable;
 use self::scan_partitions::ScanPartitioning;
 use self::sink::JdbcSink;
 use self::source::JdbcSource;
+use crate::api::capabilities::Capabilities;
 use crate::api::connector::{Connector, Lookup, SinkConnector};
+use crate::api::contents::ContentsSupport;
 use crate::api::table::{ChangelogSupport, ScanRequest, ScanTable, SinkRequest, TableDescriptor};
-use crate::contents::ContentsSupport;
 use crate::upsert::merging_updates;
 
 pub(crate) const CONNECTOR: Connector = Connector {
@@ -69,7 +70,18 @@ pub(crate) const CONNECTOR: Connector = Connector {
     ..Connector::new("jdbc")
 };
 
-pub(crate) const CONTENTS: ContentsSupport = ContentsSupport {
+pub(crate) const CAPABILITIES: Capabilities = {
+    let mut capabilities = Capabilities::new();
+    capabilities.pushdown =
+        Some(|table, request, pushdown, options| table_source(table, request, Some(pushdown), options));
+    capabilities.needs_every_change = false;
+    capabilities.ignores_insert_order = true;
+    capabilities.contents = Some(CONTENTS);
+    capabilities.target_options = &["url", "table-name"];
+    capabilities
+};
+
+const CONTENTS: ContentsSupport = ContentsSupport {
     open: |table, options| Ok(Box::new(JdbcTable::from_options(table, options)?)),
     replacing_sink: |table, request, options| table_sink(table, request, options, true),
 };
@@ -127,7 +139,7 @@ const OPTIONS: &[OptionSpec] = &[
     ignored("sink.parallelism"),
 ];
 
-pub(crate) fn table_source(
+fn table_source(
     table: &TableDescriptor,
     request: &ScanRequest,
     pushdown: Option<&Pushdown>,

@@ -11,8 +11,8 @@ use super::IcebergWriteTarget;
 use super::collector::IcebergSink;
 use super::commit::Commit;
 use super::committer::IcebergCommitter;
+use crate::api::contents::{ContentsSupport, TableContents};
 use crate::api::table::SinkRequest;
-use crate::contents::{ContentsSupport, TableContents};
 
 pub(crate) const CONTENTS: ContentsSupport = ContentsSupport {
     open: |table, options| {

@@ -8,7 +8,7 @@ mod selectivity;
 use std::collections::HashMap;
 use std::rc::Rc;
 
-use streamkeeper_connectors::table::{ColumnStatistics, TableStatistics};
+use streamkeeper_connector_api::statistics::{ColumnStatistics, TableStatistics};
 use streamkeeper_types::schema::TypeKind;
 
 pub(super) use self::selectivity::selectivity;

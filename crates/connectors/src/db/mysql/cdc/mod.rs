@@ -58,12 +58,13 @@ use self::changes::BinlogCaptureSpec;
 use self::options::{IDENTICAL_COPIES, ONLINE_SCHEMA_CHANGE_COPIES};
 use self::progress::BinlogPosition;
 use self::statements::Pattern;
+use crate::api::capabilities::Capabilities;
 use crate::api::connector::{Connector, MetadataKeys};
 use crate::api::table::{ScanRequest, ScanTable, TableDescriptor};
 use crate::column_types::is_supported;
 use crate::db::cdc::{
     APPEND_ONLY, CdcProjection, CdcSource, DivergenceMode, MAX_CHECKPOINT_DELAY, is_append_only,
-    metadata_type,
+    metadata_type, takes_snapshot,
 };
 use crate::db::mysql::client::Address;
 
@@ -77,6 +78,14 @@ pub(crate) const CONNECTOR: Connector = Connector {
     }),
     gives_changes: |options| !is_append_only(options),
     ..Connector::new("mysql-cdc")
+};
+
+pub(crate) const CAPABILITIES: Capabilities = {
+    let mut capabilities = Capabilities::new();
+    capabilities.replays_changes = true;
+    capabilities.takes_snapshot = takes_snapshot;
+    capabilities.is_cdc = true;
+    capabilities
 };
 
 /// The startup mode, used when there is no checkpoint.

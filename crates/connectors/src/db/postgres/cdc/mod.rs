@@ -32,7 +32,7 @@ mod pgoutput;
 mod progress;
 mod publication;
 mod relations;
-pub(crate) mod resnapshot;
+mod resnapshot;
 mod rewind;
 mod rows;
 mod setup;
@@ -50,12 +50,13 @@ use streamkeeper_types::ConnectorError;
 use streamkeeper_types::schema::TypeKind;
 
 use self::relations::{Mode, WalCaptureSpec};
+use crate::api::capabilities::Capabilities;
 use crate::api::connector::{Connector, MetadataKeys, OptionMap};
 use crate::api::table::{ScanRequest, ScanTable, TableDescriptor};
 use crate::column_types::is_supported;
 use crate::db::cdc::{
     APPEND_ONLY, CdcProjection, CdcSource, DivergenceMode, MAX_CHECKPOINT_DELAY, is_append_only,
-    metadata_type,
+    metadata_type, takes_snapshot,
 };
 use crate::db::postgres::client::{Address, Tls};
 
@@ -66,6 +67,17 @@ pub(crate) const CONNECTOR: Connector = Connector {
     gives_changes: |options| !is_append_only(options),
     gives_upserts: |options| is_upsert(options) && !is_append_only(options),
     ..Connector::new("postgres-cdc")
+};
+
+pub(crate) const CAPABILITIES: Capabilities = {
+    let mut capabilities = Capabilities::new();
+    capabilities.replays_changes = true;
+    capabilities.takes_snapshot = takes_snapshot;
+    capabilities.is_cdc = true;
+    capabilities.reset_position = resnapshot::drop_slot;
+    capabilities.resumes_without_old_rows = true;
+    capabilities.retains_wal = true;
+    capabilities
 };
 
 const MAX_SLOT_SUFFIX_CHARS: usize = 40;

@@ -12,7 +12,7 @@ use super::{CONNECTOR, address};
 use crate::api::connector::OptionMap;
 use crate::db::postgres::client::{Connection, literal};
 
-/// Drops the slot of a `postgres-cdc` table, if it exists. Does nothing for other connectors.
+/// Drops the slot of a `postgres-cdc` table, if it exists.
 pub(crate) fn drop_slot(table_options: &OptionMap, is_first_attempt: bool) -> OperatorResult<()> {
     let Some(Slot { name, place, .. }) = slot_of(table_options) else { return Ok(()) };
     let options = Options::new("", CONNECTOR.name, table_options);

@@ -8,11 +8,12 @@ use streamkeeper_dataflow::sink::Sink;
 use streamkeeper_formats::options::Options;
 use streamkeeper_types::ConnectorError;
 
-use crate::api::connector::TableFactoryFn;
-use crate::api::table::{SinkRequest, TableDescriptor};
+use crate::connector::TableFactoryFn;
+use crate::table::{SinkRequest, TableDescriptor};
 
 /// Checks and truncates the contents of a table in an external system.
-pub(crate) trait TableContents: Send + Sync {
+pub trait TableContents: Send + Sync {
+    /// Whether the table has any rows.
     fn has_rows(&self) -> OperatorResult<bool>;
 
     /// Deletes all rows.
@@ -20,12 +21,14 @@ pub(crate) trait TableContents: Send + Sync {
 }
 
 /// Creates a table's [`TableContents`] from its options, without contacting the external system.
-type OpenFn = fn(&TableDescriptor, &Options<'_>) -> Result<Box<dyn TableContents>, ConnectorError>;
+pub type OpenFn = fn(&TableDescriptor, &Options<'_>) -> Result<Box<dyn TableContents>, ConnectorError>;
 
 /// How a connector inspects, truncates and replaces its tables.
-pub(crate) struct ContentsSupport {
-    pub(crate) open: OpenFn,
+#[derive(Debug, Clone, Copy)]
+pub struct ContentsSupport {
+    /// Opens the table for `TRUNCATE TABLE`, and for the check for stale rows.
+    pub open: OpenFn,
     /// Creates a sink for a single subtask. After a start without a checkpoint, the rows before its first
     /// barrier replace the table's contents.
-    pub(crate) replacing_sink: TableFactoryFn<SinkRequest, (Arc<dyn Sink<RecordBatch>>, String)>,
+    pub replacing_sink: TableFactoryFn<SinkRequest, (Arc<dyn Sink<RecordBatch>>, String)>,
 }

@@ -1,0 +1,145 @@
+//! The capabilities that a connector declares to the planner.
+//!
+//! Invariant: the defaults are conservative. Omitting a declaration can cost speed or a feature, but never
+//! correct results.
+
+use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_formats::options::Options;
+use streamkeeper_types::ConnectorError;
+use streamkeeper_types::pushdown::Pushdown;
+
+use crate::connector::{Connector, OptionMap};
+use crate::contents::ContentsSupport;
+use crate::statistics::TableStatistics;
+use crate::table::{ScanRequest, ScanTable, TableDescriptor};
+
+/// Like [`Connector::source`], but applies a [`Pushdown`] in place of the request's filters.
+pub type PushdownFn =
+    fn(&TableDescriptor, &ScanRequest, &Pushdown, &Options<'_>) -> Result<ScanTable, ConnectorError>;
+
+/// Estimates the contents of a table. Returns `None` if the table is unbounded, or its size is unknown.
+pub type StatisticsFn = fn(&TableDescriptor, &Options<'_>) -> OperatorResult<Option<TableStatistics>>;
+
+/// The optional features and the guarantees of a [`Connector`]. Start with [`Capabilities::new`], and set the
+/// fields that apply.
+#[derive(Debug, Clone, Copy)]
+#[non_exhaustive]
+pub struct Capabilities {
+    /// Creates a source that prunes its input by a predicate tree and by nested projections. Default: none.
+    pub pushdown: Option<PushdownFn>,
+    /// Provides the statistics by which joins are ordered. Default: none.
+    pub statistics: Option<StatisticsFn>,
+    /// The option with which the source reads the table as of a time in epoch milliseconds. Time travel
+    /// (`FOR SYSTEM_TIME AS OF`) sets it. Default: none.
+    pub time_travel_option: Option<&'static str>,
+    /// Whether a restored source emits every change since the checkpoint again. Otherwise, upsert sinks get a
+    /// write-ahead buffer. Default: false.
+    pub replays_changes: bool,
+    /// Whether the source starts with a snapshot that a resnapshot can use. Such a source has a single split,
+    /// and its reader's `has_unread` is true until the snapshot has been emitted. Default: false.
+    pub takes_snapshot: fn(&OptionMap) -> bool,
+
+    /// Whether lookups and writes wait for a server that processes each row. They then get their input in
+    /// slices, so that checkpoints need not wait. Default: true.
+    pub is_remote: bool,
+    /// Whether a sink with a primary key needs the intermediate rows of a key, and not only the latest.
+    /// Default: true.
+    pub needs_every_change: bool,
+    /// Whether a sink without a primary key accepts inserts in any order. Default: false.
+    pub ignores_insert_order: bool,
+    /// Whether the sink stores rows, which a resnapshot must replace. Default: true.
+    pub stores_rows: bool,
+    /// Implements `TRUNCATE TABLE`, and the sink of a resnapshot. Default: both are rejected.
+    pub contents: Option<ContentsSupport>,
+    /// The options that identify the sink's target in the external system. A resnapshot rejects several sinks
+    /// with one target. Default: none, so all tables of the connector count as one target.
+    pub target_options: &'static [&'static str],
+
+    /// The option and value with which the source reads its table once, instead of following its changes.
+    #[doc(hidden)]
+    pub snapshot_option: Option<(&'static str, &'static str)>,
+    /// Discards the server's position of an unbounded source before a resnapshot. The flag is set in the
+    /// job's first attempt.
+    #[doc(hidden)]
+    pub reset_position: fn(&OptionMap, bool) -> OperatorResult<()>,
+    /// Whether the source reads the files under the option `path`, in no order across subtasks.
+    #[doc(hidden)]
+    pub reads_files: bool,
+    /// Whether the source reads a database's log, and verifies the columns that were added since a checkpoint.
+    #[doc(hidden)]
+    pub is_cdc: bool,
+    /// Whether an upsert source that resumes its snapshot lacks the old values of rows that have changed.
+    #[doc(hidden)]
+    pub resumes_without_old_rows: bool,
+    /// Whether the producers of the source's change events commonly deliver them more than once.
+    #[doc(hidden)]
+    pub redelivers_changes: bool,
+    /// Whether the server retains its write-ahead log until a checkpoint of the source completes.
+    #[doc(hidden)]
+    pub retains_wal: bool,
+    /// Whether an upsert sink stores a row at a location that depends on a column outside the primary key.
+    #[doc(hidden)]
+    pub moves_rows: fn(&TableDescriptor) -> bool,
+    /// The option that names the table in the external system, if it defaults to the SQL table's name.
+    #[doc(hidden)]
+    pub name_option: Option<&'static str>,
+    /// The option and value with which `INSERT OVERWRITE` fails after a concurrent write.
+    #[doc(hidden)]
+    pub serializable_option: Option<(&'static str, &'static str)>,
+    /// The remedy in the error that rejects a resnapshot into a sink without [`Self::contents`].
+    #[doc(hidden)]
+    pub resnapshot_remedy: &'static str,
+}
+
+impl Capabilities {
+    /// The conservative defaults.
+    pub const fn new() -> Self {
+        Self {
+            pushdown: None,
+            statistics: None,
+            time_travel_option: None,
+            replays_changes: false,
+            takes_snapshot: |_| false,
+            is_remote: true,
+            needs_every_change: true,
+            ignores_insert_order: false,
+            stores_rows: true,
+            contents: None,
+            target_options: &[],
+            snapshot_option: None,
+            reset_position: |_, _| Ok(()),
+            reads_files: false,
+            is_cdc: false,
+            resumes_without_old_rows: false,
+            redelivers_changes: false,
+            retains_wal: false,
+            moves_rows: |_| false,
+            name_option: None,
+            serializable_option: None,
+            resnapshot_remedy: "Empty the target, or choose a new one",
+        }
+    }
+}
+
+impl Default for Capabilities {
+    fn default() -> Self {
+        Self::new()
+    }
+}
+
+/// The connector of a table, as the planner sees it.
+#[derive(Clone, Copy)]
+#[doc(hidden)]
+pub struct ResolvedConnector {
+    /// The built-in or registered connector that the table names, if there is one.
+    pub definition: Option<&'static Connector>,
+    /// The capabilities that apply to the table.
+    pub capabilities: Capabilities,
+}
+
+/// Omits the capabilities, whose function addresses differ between processes.
+impl std::fmt::Debug for ResolvedConnector {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_tuple("ResolvedConnector").field(&self.definition.map(|connector| connector.name)).finish()
+    }
+}

@@ -1,0 +1,13 @@
+//! The planner's interface to the connectors and catalogs in Flink's JARs, which a JVM worker hosts.
+//! `streamkeeper-flink-connectors` implements it.
+//!
+//! - `table`: a table whose connector is in a JAR
+//! - `catalog`: a catalog from a JAR; `new_table`: a table that a session stores in one
+
+mod catalog;
+mod new_table;
+mod table;
+
+pub use self::catalog::{CATALOG_OPTION_PREFIX, HostedCatalog, JarChange, ObjectKind, StoredObject};
+pub use self::new_table::{NewColumn, NewColumnSource, NewDistribution, NewTable};
+pub use self::table::HostedTable;
