@@ -56,7 +56,7 @@ fn narrower_layouts(may_be_new: &[bool]) -> Vec<NarrowerLayout> {
 }
 
 pub(super) fn is_cdc(table: &Table) -> bool {
-    (table.connector() == "postgres-cdc" || table.connector() == "mysql-cdc") && table.jar.is_none()
+    table.capabilities().is_cdc
 }
 
 /// Whether the source verifies this column when a restored job first reads it. The source then checks that

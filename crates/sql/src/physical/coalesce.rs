@@ -9,7 +9,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::digest::digest;
-use crate::expr::ScalarExpr;
 use crate::plan::correlated::OUTER_PREFIX;
 use crate::plan::dag::Visited;
 use crate::plan::join::classify;
@@ -52,7 +51,7 @@ fn visit<'p>(
         Node::Join { .. } => {
             classify(plan).is_some_and(|join| join.left_keys.is_empty()) && computed_keys(plan).is_none()
         }
-        Node::Unnest { collection: ScalarExpr::Call { function: "$REPEATED", .. }, .. } => true,
+        Node::Unnest { collection, .. } => collection.is_row_repetition(),
         _ => false,
     };
     plan.inputs().into_iter().for_each(|input| visit(input, amplifies, found, visited));

@@ -164,8 +164,7 @@ pub(super) fn of_sink(sink: &SinkPlan, delivery: &Delivery, config: &PhysicalCon
         return Demand::CurrentRows;
     }
 
-    // An `upsert-kafka` topic retains every change, and the sink of a connector JAR may do so too.
-    if sink.table.connector() == "upsert-kafka" || sink.table.jar.is_some() || delivery.key.is_empty() {
+    if sink.table.capabilities().needs_every_change || delivery.key.is_empty() {
         return Demand::Changes;
     }
     match (is_replay_safe(&sink.plan, &delivery.key), delivery.materializer) {

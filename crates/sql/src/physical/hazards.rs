@@ -187,12 +187,12 @@ impl Builder<'_> {
         // Do not count a registered stream as growing: the planner cannot tell whether it is bounded.
         let is_unbounded = self.unbounded_tables.contains(&table_text(table));
         let is_growing = is_unbounded && !table.is_changelog() && table.stream.is_none();
-        let has_change_events = table.connector() == "kafka" && table.is_changelog();
+        let has_change_events = table.capabilities().redelivers_changes && table.is_changelog();
         Exposure {
             unbounded: is_unbounded.then_some(table),
             growing: is_growing.then_some(table),
             redelivered: (has_change_events && !self.config.duplicate_cdc_events).then_some(table),
-            retains_wal: (is_unbounded && table.connector() == "postgres-cdc").then_some(table),
+            retains_wal: (is_unbounded && table.capabilities().retains_wal).then_some(table),
         }
     }
 
@@ -225,7 +225,7 @@ impl Builder<'_> {
                 warn(&inputs[0], "a GROUP BY on a time", &remedy);
             }
             Node::Aggregate { calls, ttl, .. } if never_expires(*ttl) => {
-                for call in calls.iter().filter(|call| stores_every_value(call)) {
+                for call in calls.iter().filter(|call| call.stores_every_value()) {
                     warn(
                         &inputs[0],
                         call.function.sql_name(),
@@ -347,7 +347,7 @@ impl Builder<'_> {
             }
             Node::LookupJoin { table, .. } if self.config.duplicate_cdc_events => {
                 let has_change_events =
-                    |table: &&Table| table.connector() == "filesystem" && table.is_changelog();
+                    |table: &&Table| table.capabilities().reads_files && table.is_changelog();
                 if let Some(table) = scanned_table(table).filter(has_change_events) {
                     warnings.add(format!(
                         "'table.exec.source.cdc-events-duplicate' does not apply to the lookup table `{}`: if \
@@ -420,11 +420,6 @@ fn has_time_key(schema: &[Column], keys: &[usize]) -> bool {
     keys.iter()
         .map(|key| &schema[*key])
         .any(|key| key.is_event_time() || key.proctime || key.window.is_some())
-}
-
-fn stores_every_value(call: &AggregateCall) -> bool {
-    use AggregateFunction::{ArrayAgg, JsonArrayAgg, ListAgg};
-    !call.distinct && call.of_user.is_none() && matches!(call.function, ListAgg | ArrayAgg | JsonArrayAgg)
 }
 
 /// Whether a filter on the rank may bound the rows of an OVER window.

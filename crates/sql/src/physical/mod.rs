@@ -82,9 +82,7 @@ use self::stream::{ChainHead, Stream};
 pub(crate) use self::unbounded::AggregatePhases;
 pub(crate) use self::write_ahead::{WriteAheadMode, WriteAheadSettings};
 use crate::error::{ErrorKind, SqlError};
-use crate::expr::live_config::documents;
 use crate::expr::subset::ExprWithColumns;
-use crate::expr::watermark::reads_watermark;
 use crate::expr::{EvalContext, ExprRef, ScalarExpr, compile};
 use crate::operators::join::StoredKeys;
 use crate::plan::batch::final_rows;
@@ -496,8 +494,7 @@ impl Builder<'_> {
     }
 
     fn compile(&self, expr: &ScalarExpr) -> Result<ExprRef, SqlError> {
-        if !documents(expr).is_empty() || reads_watermark(expr) {
-            let function = if reads_watermark(expr) { "CURRENT_WATERMARK" } else { "CONFIG" };
+        if let Some(function) = expr.operator_supplied_function() {
             return Err(SqlError::new(
                 ErrorKind::Unsupported,
                 format!(

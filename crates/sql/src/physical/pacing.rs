@@ -29,14 +29,9 @@ fn calls_udf(expr: &ScalarExpr) -> bool {
     matches!(expr, ScalarExpr::User { .. }) || expr.children().iter().any(calls_udf)
 }
 
-fn connector(table: &Table) -> &str {
-    table.options.get("connector").map_or("", String::as_str)
-}
-
 /// Whether lookups in the table, or writes to it, wait for an external server that processes each row.
 fn is_remote(table: &Table) -> bool {
-    table.jar.is_some()
-        || ["jdbc", "elasticsearch", "opensearch"].iter().any(|name| connector(table).starts_with(name))
+    table.capabilities().is_remote
 }
 
 fn scans_any(plan: &Plan, predicate: fn(&Table) -> bool) -> bool {
@@ -120,7 +115,7 @@ impl Builder<'_> {
     /// have a row kind.
     pub(super) fn pace_sink(&mut self, uid: &str, sink: &SinkPlan, has_changes: bool) {
         let table = &sink.table;
-        let is_unordered = matches!(connector(table), "filesystem" | "jdbc" | "blackhole");
+        let is_unordered = table.capabilities().ignores_insert_order;
         if is_unordered && !has_changes && table.primary_key.is_empty() {
             self.pacing.order_insensitive.insert(uid.to_owned());
         }

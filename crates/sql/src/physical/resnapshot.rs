@@ -18,24 +18,6 @@ use crate::error::SqlError;
 use crate::plan::Table;
 use crate::plan::sink::SinkPlan;
 
-/// The options that identify a sink's target in the external system. Two SQL tables may have the same target.
-const TARGET_OPTIONS: [&str; 14] = [
-    "url",
-    "table-name",
-    "hosts",
-    "index",
-    "uri",
-    "warehouse",
-    "catalog-database",
-    "catalog-table",
-    "branch",
-    "ref",
-    "properties.bootstrap.servers",
-    "topic",
-    "zookeeper.quorum",
-    "path",
-];
-
 /// Whether a CDC snapshot reproduces all rows of the table. This is false for a table that exposes its
 /// changes as append-only rows, because a snapshot lacks their history.
 fn is_snapshotted(table: &Table) -> bool {
@@ -50,18 +32,6 @@ fn is_external(sink: &SinkPlan) -> bool {
 /// Whether the sink is external, and its query reads a CDC table that takes a snapshot.
 fn is_mirror(sink: &SinkPlan) -> bool {
     is_external(sink) && tables(&sink.plan).into_iter().any(is_snapshotted)
-}
-
-/// The values that identify the table's target in the external system.
-fn target_of(table: &Table) -> Vec<Option<&String>> {
-    let mut target = TARGET_OPTIONS.map(|name| table.options.get(name)).to_vec();
-    if !["table-name", "index", "catalog-table", "topic", "path"]
-        .iter()
-        .any(|name| table.options.contains_key(*name))
-    {
-        target.extend(table.path.iter().map(Some));
-    }
-    target
 }
 
 impl PhysicalConfig {
@@ -123,7 +93,7 @@ impl Builder<'_> {
     /// planned.
     pub(super) fn check_resnapshot(&self, sinks: &[SinkPlan]) -> Result<(), SqlError> {
         let mut targets = HashSet::new();
-        let all_targets = sinks.iter().map(|sink| target_of(&sink.table));
+        let all_targets = sinks.iter().map(|sink| sink.table.target());
         let shared_targets: HashSet<_> =
             all_targets.filter(|target| !targets.insert(target.clone())).collect();
 
@@ -141,7 +111,7 @@ impl Builder<'_> {
                      slot of a PostgreSQL source, and start the job without --resnapshot",
                     unsnapshotted.name()
                 )
-            } else if shared_targets.contains(&target_of(&sink.table)) {
+            } else if shared_targets.contains(&sink.table.target()) {
                 "several INSERTs write to it. Combine them with UNION ALL".to_owned()
             } else if !self.unbounded_tables.is_empty() && !self.has_periodic_checkpoints() {
                 "that happens at the first checkpoint, and the job takes none. Set 'execution.checkpointing.interval'".to_owned()

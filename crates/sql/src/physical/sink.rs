@@ -21,7 +21,7 @@ use crate::parser::OnConflict;
 use crate::plan::features::Feature;
 use crate::plan::sink::{ResultDestination, SinkPlan};
 use crate::plan::versions::projected_table;
-use crate::plan::{Node, Plan, Table, changelog, fields};
+use crate::plan::{Node, Plan, changelog, fields};
 
 /// The sink settings from the `table.exec.sink.…` configuration keys.
 #[derive(Debug, Clone, Copy)]
@@ -54,19 +54,6 @@ fn copies_keyless_changelog(plan: &Plan) -> bool {
         Node::ChangeCodes { .. } => true,
         _ => false,
     }
-}
-
-/// The name of an Iceberg table within its namespace. Different catalog declarations can lead to the same table.
-fn iceberg_name(table: &Table) -> Option<&str> {
-    (table.connector() == "iceberg")
-        .then(|| table.options.get("catalog-table").unwrap_or(&table.path[2]).as_str())
-}
-
-fn reads_iceberg_table(plan: &Plan, name: &str) -> bool {
-    plan.nodes_with_lookups().into_iter().any(|plan| match &plan.node {
-        Node::Scan { table, .. } => iceberg_name(table).is_some_and(|read| read.eq_ignore_ascii_case(name)),
-        _ => false,
-    })
 }
 
 impl Builder<'_> {
@@ -204,14 +191,7 @@ impl Builder<'_> {
 
     pub(super) fn sink(&mut self, sink: &SinkPlan, delivery: &Delivery) -> Result<(), SqlError> {
         let mut descriptor = self.descriptor(&sink.table);
-        if sink.overwrites
-            && iceberg_name(&sink.table).is_some_and(|name| reads_iceberg_table(&sink.plan, name))
-        {
-            descriptor
-                .options
-                .entry("isolation-level".to_owned())
-                .or_insert_with(|| "serializable".to_owned());
-        }
+        descriptor.options.extend(sink.isolation_option());
         let configuration_error =
             |e: &dyn std::fmt::Display| SqlError::new(ErrorKind::Configuration, e.to_string()).at(sink.span);
         if sink.overwrites && !self.config.batch {

@@ -39,9 +39,8 @@ pub(crate) fn reads_only_files(plan: &Plan) -> bool {
 /// The paths of the `filesystem` tables that the plan reads, including those of lookup joins.
 pub(crate) fn input_paths(plan: &Plan, base_dir: &std::path::Path) -> Vec<std::path::PathBuf> {
     let tables = plan.nodes_with_lookups().into_iter().filter_map(scanned_table);
-    let paths = tables
-        .filter(|table| table.connector() == "filesystem")
-        .filter_map(|table| table.options.get("path"));
+    let paths =
+        tables.filter(|table| table.capabilities().reads_files).filter_map(|table| table.options.get("path"));
     // An invalid path is reported when its source is created.
     paths.filter_map(|path| local_path(path, base_dir).ok()).collect()
 }

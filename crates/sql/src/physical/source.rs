@@ -159,7 +159,7 @@ impl Builder<'_> {
     /// Whether a single subtask must read all files of the table, because the changes of one row can be in
     /// any of them.
     fn reads_files_in_sequence(&mut self, scan: &Plan, table: &Table) -> bool {
-        if table.connector() != "filesystem" || !table.is_changelog() {
+        if !table.capabilities().reads_files || !table.is_changelog() {
             return false;
         }
         if self.config.features.has(Feature::OrderedChangeFiles) {

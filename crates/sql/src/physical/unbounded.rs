@@ -14,7 +14,7 @@ use crate::operators::group_aggregate::{GroupAggregate, LocalGroupAggregate};
 use crate::operators::rank::{Rank, RankSpec};
 use crate::operators::unnest::Unnest;
 use crate::plan::features::Feature;
-use crate::plan::spec::{AggregateCall, AggregateFunction, GroupAggregateSpec, SortKey, UnnestSpec};
+use crate::plan::spec::{AggregateCall, GroupAggregateSpec, SortKey, UnnestSpec};
 use crate::plan::{Plan, changelog, fields};
 
 /// `table.optimizer.agg-phase-strategy`: whether an aggregation has a local phase before its shuffle.
@@ -67,7 +67,8 @@ impl Builder<'_> {
         // A failed attempt may have written an intermediate result to the sink. In the replay, the same
         // changes may cancel out within one batch. The unchanged result must then be emitted to overwrite the
         // intermediate one.
-        let emits_unchanged = demand == Some(Demand::RewrittenRows) && !calls.iter().all(is_monotonic);
+        let emits_unchanged =
+            demand == Some(Demand::RewrittenRows) && !calls.iter().all(AggregateCall::is_monotonic);
 
         if mini_batch || calls.is_empty() {
             stream = self.aggregate_locally(plan, stream, &spec, false);
@@ -216,12 +217,4 @@ impl Builder<'_> {
         });
         Ok(self.chain(stream, node))
     }
-}
-
-/// Whether inserts move the function's result in one direction only, so that it never returns to an earlier
-/// value.
-fn is_monotonic(call: &AggregateCall) -> bool {
-    use AggregateFunction::{Count, FirstValue, Max, Min};
-
-    call.of_user.is_none() && matches!(call.function, Count | Min | Max | FirstValue)
 }

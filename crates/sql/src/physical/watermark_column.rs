@@ -18,7 +18,6 @@ use super::event_time::{self, EventTimeUse, LateRows};
 use super::node::BatchNode;
 use super::stream::Stream;
 use crate::expr::ScalarExpr;
-use crate::expr::watermark::CURRENT_WATERMARK;
 use crate::operators::account::SqlOperator;
 use crate::operators::project::Project;
 use crate::plan::changelog::is_changelog;
@@ -107,18 +106,15 @@ impl Builder<'_> {
 
 /// Replaces the calls of CURRENT_WATERMARK in `expr` with `column`.
 pub(super) fn read_column(expr: &ScalarExpr, column: &ScalarExpr) -> ScalarExpr {
-    expr.rewrite(&|node| match &node {
-        ScalarExpr::Call { function: CURRENT_WATERMARK, .. } => column.clone(),
-        _ => node,
-    })
+    expr.rewrite(&|node| if node.is_watermark() { column.clone() } else { node })
 }
 
 /// The result type of CURRENT_WATERMARK, if `expr` calls it.
 fn call_type(expr: &ScalarExpr) -> Option<&DataType> {
     let mut pending = vec![expr];
     while let Some(expr) = pending.pop() {
-        if let ScalarExpr::Call { function: CURRENT_WATERMARK, data_type, .. } = expr {
-            return Some(data_type);
+        if expr.is_watermark() {
+            return Some(expr.data_type());
         }
         pending.extend(expr.children());
     }
