@@ -584,8 +584,13 @@ impl JobGraph {
 
     /// Whether output stays invisible without checkpoints: the job is unbounded, and has a committing sink.
     pub fn needs_checkpoints(&self) -> bool {
-        let commits = self.vertices.iter().any(|vertex| !vertex.committers.is_empty());
-        commits && self.vertices.iter().any(|vertex| vertex.unbounded)
+        self.has_committers() && self.vertices.iter().any(|vertex| vertex.unbounded)
+    }
+
+    /// Whether any sink commits at checkpoints.
+    #[doc(hidden)]
+    pub fn has_committers(&self) -> bool {
+        self.vertices.iter().any(|vertex| !vertex.committers.is_empty())
     }
 
     /// Checks the invariants that the type system cannot: valid parallelisms and unique uids.

@@ -1,13 +1,18 @@
 //! The Flink SQL engine. It parses text into statements ([`parser`]), binds them to plans, and translates
 //! plans into operators on Arrow batches ([`operators`], [`expr`]). [`session::Session`] is the entry point.
 //!
-//! This crate holds the session and the translation. The other parts are the `streamkeeper-sql-*` crates.
+//! This crate holds the session, the [`optimizer`] of whole jobs and the [`physical`] plan. The other parts are
+//! the `streamkeeper-sql-*` crates.
 
+mod analysis;
 pub mod config;
 mod explain;
 mod local_tables;
+mod optimizer;
 mod physical;
+mod planner_config;
 pub mod session;
+mod session_rows;
 
 use streamkeeper_sql_expr::models;
 #[doc(hidden)]
@@ -17,5 +22,5 @@ pub use streamkeeper_sql_expr::{expr, udf};
 pub use streamkeeper_sql_operators as operators;
 pub use streamkeeper_sql_parser::{error, parser, planning};
 pub use streamkeeper_sql_planner::catalog;
-use streamkeeper_sql_planner::{binder, optimizer, plan};
+use streamkeeper_sql_planner::{binder, plan};
 pub use streamkeeper_types::zone;

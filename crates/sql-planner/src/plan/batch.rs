@@ -132,7 +132,8 @@ pub fn settled(plan: Plan) -> Plan {
     if is_changelog(&plan) { with_buffer(plan) } else { plan }
 }
 
-fn with_buffer(plan: Plan) -> Plan {
+/// Buffers the rows of a plan until its input ends.
+pub fn with_buffer(plan: Plan) -> Plan {
     if plan.schema.is_empty() {
         // Rows without columns cannot be buffered, so add a constant column and remove it afterwards.
         let row = plan.calc(None, vec![literal_int(1)], vec!["$row".to_owned()]);

@@ -38,17 +38,49 @@ fn input_is_changelog(input: &PlanRef) -> bool {
     input.property(|input| IsChangelog(is_changelog(input))).0
 }
 
-/// The changelog mode in Flink's notation, such as `I,UB,UA`. `needs_before` is whether the consumer needs
-/// UPDATE_BEFORE rows.
-pub fn mode(plan: &Plan, needs_before: bool) -> String {
-    let (updates, deletes) = updates_and_deletes(plan);
-    let is_emitted = |kind: &&str| match *kind {
-        "UB" => updates && (needs_before || matches!(plan.node, Node::Scan { .. })),
-        "UA" => updates,
-        "D" => deletes,
-        _ => true,
-    };
-    ["I", "UB", "UA", "D"].into_iter().filter(is_emitted).collect::<Vec<_>>().join(",")
+/// The row kinds of a stream, apart from inserts. It is displayed in Flink's notation, such as `I,UB,UA`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ChangelogMode {
+    update_before: bool,
+    update_after: bool,
+    delete: bool,
+}
+
+impl ChangelogMode {
+    pub const INSERT_ONLY: Self = Self { update_before: false, update_after: false, delete: false };
+    pub const UPSERT: Self = Self { update_before: false, update_after: true, delete: true };
+    pub const ALL: Self = Self { update_before: true, update_after: true, delete: true };
+
+    /// The mode of a relation. `needs_before` is whether the consumer needs UPDATE_BEFORE rows.
+    pub fn of(plan: &Plan, needs_before: bool) -> Self {
+        let (update_after, delete) = updates_and_deletes(plan);
+        let update_before = update_after && (needs_before || matches!(plan.node, Node::Scan { .. }));
+        Self { update_before, update_after, delete }
+    }
+
+    /// The row kinds that either stream has.
+    #[must_use]
+    pub fn union(self, other: Self) -> Self {
+        Self {
+            update_before: self.update_before || other.update_before,
+            update_after: self.update_after || other.update_after,
+            delete: self.delete || other.delete,
+        }
+    }
+}
+
+impl std::fmt::Display for ChangelogMode {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("I")?;
+        for (is_emitted, kind) in
+            [(self.update_before, ",UB"), (self.update_after, ",UA"), (self.delete, ",D")]
+        {
+            if is_emitted {
+                f.write_str(kind)?;
+            }
+        }
+        Ok(())
+    }
 }
 
 fn updates_and_deletes(plan: &Plan) -> (bool, bool) {

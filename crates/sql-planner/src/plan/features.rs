@@ -67,6 +67,8 @@ features! {
     PostgresResults since 3: "PostgreSQL's results for empty input, FILTER, lag and percentiles in its dialect",
     DeepViews since 3: "planning of deeply nested views in linear time",
     WindowsAfterJoins since 3: "windows that include the rows which a regular join emits after their end",
+    StreamsAsSinks since 4: "batch mode, Top-N and ordered reads for queries that a program converts to streams",
+    BoundedWindows since 4: "standard ranks for a SELECT on bounded tables",
     DeclaredCapabilities since 4: "plans that follow the declared capabilities of connectors and functions",
 
     Disjunctions since 3 as "disjunctions": "join keys and filters that are extracted from an OR",

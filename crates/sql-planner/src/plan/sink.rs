@@ -29,6 +29,11 @@ pub struct SinkPlan {
 }
 
 impl SinkPlan {
+    /// Whether the rows go to a program's stream.
+    pub fn is_stream(&self) -> bool {
+        matches!(self.collect, Some(ResultDestination::Stream { .. }))
+    }
+
     /// The option to add to an INSERT OVERWRITE that reads its own table, so that it cannot discard a
     /// concurrent write. `None` if the table sets that option itself.
     pub fn isolation_option(&self) -> Option<(String, String)> {
@@ -57,4 +62,6 @@ pub enum ResultDestination {
     Reader(CollectSink),
     /// A client that fetches the rows from the process that runs the sink's only subtask.
     Client(Results),
+    /// A program's stream, in the same job.
+    Stream { accepts_updates: bool },
 }

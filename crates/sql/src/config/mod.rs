@@ -25,8 +25,10 @@ pub(crate) use self::runtimes::{
 };
 use crate::binder::settings::{EmitStrategy, FirePhase, QuerySettings};
 use crate::operators::sink_kinds::{NestedEnforcer, NotNullEnforcer, TypeLengthEnforcer};
-use crate::physical::{AggregatePhases, SinkSettings, UpsertMaterialize, WriteAheadMode, WriteAheadSettings};
 use crate::plan::features::{Feature, PlanFeatures};
+use crate::planner_config::{
+    AggregatePhases, SinkSettings, UpsertMaterialize, WriteAheadMode, WriteAheadSettings,
+};
 use crate::zone::Zone;
 
 /// Creates an empty configuration that accepts the SQL keys.

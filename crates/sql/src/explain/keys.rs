@@ -4,7 +4,7 @@
 use std::fmt::Write as _;
 
 use super::reuse::Reuse;
-use crate::physical::Delivery;
+use crate::analysis::delivery::Delivery;
 use crate::physical::distribution::distribution;
 use crate::plan::changelog::is_changelog;
 use crate::plan::describe::{at, describe};
@@ -14,7 +14,7 @@ use crate::plan::{Node, Plan};
 
 /// Renders the EXPLAIN section that shows the keys for one job's sinks. It is empty if no sink receives
 /// updates.
-pub(crate) fn keys_section(sinks: &[(SinkPlan, Delivery)]) -> String {
+pub(super) fn keys_section(sinks: &[(SinkPlan, Delivery)]) -> String {
     if !sinks.iter().any(|(sink, delivery)| is_changelog(&sink.plan) || delivery.materializer.is_some()) {
         return String::new();
     }

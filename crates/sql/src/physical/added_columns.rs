@@ -4,56 +4,17 @@
 //! The stored rows get NULL in those columns. That is sound only for connectors which verify, when they are
 //! restored, that the rows they emitted had no values there.
 
-use std::ops::Range;
+use std::collections::BTreeSet;
 
 use streamkeeper_types::schema::Field;
 
-use super::{Builder, meaning};
+use super::kind::OperatorKind;
+use super::meaning;
+use super::narrower_layout::{NarrowerLayout, narrower_layouts};
 use crate::expr::ScalarExpr;
 use crate::parser::OnConflict;
 use crate::plan::sink::SinkPlan;
 use crate::plan::{Node, Plan, Table};
-
-/// The maximum number of adjacent columns that one restore can insert in the middle of a row.
-const MAX_INSERTED_COLUMNS: usize = 8;
-
-/// An earlier row layout, which lacks a range of columns that were added since.
-pub(super) struct NarrowerLayout {
-    added: Range<usize>,
-}
-
-impl NarrowerLayout {
-    /// The layout that lacks no column.
-    pub(super) const COMPLETE: Self = Self { added: 0..0 };
-
-    /// Selects the items of this layout's columns from a list that has one item per current column.
-    pub(super) fn select<'a, T>(&self, columns: &'a [T]) -> impl Iterator<Item = &'a T> + use<'a, T> {
-        columns[..self.added.start].iter().chain(&columns[self.added.end..])
-    }
-
-    /// Maps a current column, which must not be an added one, to its position in this layout.
-    pub(super) fn position(&self, column: usize) -> usize {
-        if column < self.added.start { column } else { column - self.added.len() }
-    }
-
-    /// Applies [`Self::position`] to each of the columns.
-    pub(super) fn positions(&self, columns: &[usize]) -> Vec<usize> {
-        columns.iter().map(|column| self.position(*column)).collect()
-    }
-}
-
-/// Lists the possible earlier layouts. Each one lacks a range of adjacent columns for which `may_be_new` is
-/// set.
-fn narrower_layouts(may_be_new: &[bool]) -> Vec<NarrowerLayout> {
-    let mut layouts = Vec::new();
-    for start in 0..may_be_new.len() {
-        let last_end = start + may_be_new[start..].iter().take_while(|is_candidate| **is_candidate).count();
-        let ends =
-            (start + 1..=last_end).filter(|end| end - start <= MAX_INSERTED_COLUMNS || *end == last_end);
-        layouts.extend(ends.map(|end| NarrowerLayout { added: start..end }));
-    }
-    layouts
-}
 
 pub(super) fn is_cdc(table: &Table) -> bool {
     table.capabilities().is_cdc
@@ -122,65 +83,51 @@ fn has_duplicate_name(plan: &Plan, column: usize) -> bool {
     suffixes.filter(|suffix| suffix.bytes().all(|byte| byte.is_ascii_digit())).count() > 1
 }
 
-impl Builder<'_> {
-    /// Declares the narrower layouts from which a normalizer can restore its state. `read` lists the scanned
-    /// columns that `fields` describes.
-    pub(super) fn declare_narrower_normalizers(
-        &mut self,
-        uid: &str,
-        table: &Table,
-        read: &[usize],
-        fields: &[Field],
-        keys: &[usize],
-    ) {
-        let may_be_new =
-            Vec::from_iter((0..read.len()).map(|at| !keys.contains(&at) && is_verified(table, read[at])));
-        let ids = meaning::narrower_normalizer_ids(table, fields, keys, &narrower_layouts(&may_be_new));
-        self.plan_info.migrates_from.insert(uid.to_owned(), ids);
-    }
+/// The state ids of the narrower layouts from which a normalizer can restore its state. `read` lists the scanned
+/// columns that `fields` describes.
+pub(super) fn narrower_normalizers(
+    table: &Table,
+    read: &[usize],
+    fields: &[Field],
+    keys: &[usize],
+) -> BTreeSet<String> {
+    let may_be_new =
+        Vec::from_iter((0..read.len()).map(|at| !keys.contains(&at) && is_verified(table, read[at])));
+    meaning::narrower_normalizer_ids(table, fields, keys, &narrower_layouts(&may_be_new))
+}
 
-    /// Declares the earlier layouts from which a regular join can restore its state. In each layout, one
-    /// input has fewer columns.
-    pub(super) fn declare_narrower_joins(&mut self, uid: &str, plan: &Plan, kind: &str) {
-        let Node::Join { left, right, condition, .. } = &plan.node else { return };
-        let layouts = |input: &Plan, offset: usize| {
-            let is_new = |at| !is_used_by(condition, offset + at) && copies_verified_column(input, at);
-            narrower_layouts(&Vec::from_iter((0..input.schema.len()).map(is_new)))
-        };
-        let left_layouts = layouts(left, 0).into_iter().map(|layout| [layout, NarrowerLayout::COMPLETE]);
-        let right_layouts =
-            layouts(right, left.schema.len()).into_iter().map(|layout| [NarrowerLayout::COMPLETE, layout]);
+/// The state ids of the earlier layouts from which a regular join can restore its state. In each layout, one
+/// input has fewer columns.
+pub(super) fn narrower_joins(plan: &Plan, kind: OperatorKind) -> Option<BTreeSet<String>> {
+    let Node::Join { left, right, condition, .. } = &plan.node else { return None };
+    let layouts = |input: &Plan, offset: usize| {
+        let is_new = |at| !is_used_by(condition, offset + at) && copies_verified_column(input, at);
+        narrower_layouts(&Vec::from_iter((0..input.schema.len()).map(is_new)))
+    };
+    let left_layouts = layouts(left, 0).into_iter().map(|layout| [layout, NarrowerLayout::COMPLETE]);
+    let right_layouts =
+        layouts(right, left.schema.len()).into_iter().map(|layout| [NarrowerLayout::COMPLETE, layout]);
 
-        let layouts = Vec::from_iter(left_layouts.chain(right_layouts));
-        if !layouts.is_empty() {
-            self.plan_info
-                .migrates_from
-                .insert(uid.to_owned(), meaning::narrower_join_ids(plan, kind, &layouts));
-        }
-    }
+    let layouts = Vec::from_iter(left_layouts.chain(right_layouts));
+    (!layouts.is_empty()).then(|| meaning::narrower_join_ids(plan, kind.traits().label, &layouts))
+}
 
-    /// Declares the layouts from which a multi-way join can restore its state.
-    pub(super) fn declare_narrower_multi_joins(&mut self, uid: &str, plan: &Plan, kind: &str) {
-        let may_be_new = Vec::from_iter((0..plan.schema.len()).map(|at| is_carried_by_multi_join(plan, at)));
-        let ids = meaning::narrower_multi_join_ids(plan, kind, &narrower_layouts(&may_be_new));
-        self.plan_info.migrates_from.insert(uid.to_owned(), ids);
-    }
+/// The state ids of the layouts from which a multi-way join can restore its state.
+pub(super) fn narrower_multi_joins(plan: &Plan) -> BTreeSet<String> {
+    let may_be_new = Vec::from_iter((0..plan.schema.len()).map(|at| is_carried_by_multi_join(plan, at)));
+    meaning::narrower_multi_join_ids(
+        plan,
+        OperatorKind::MultiJoin.traits().label,
+        &narrower_layouts(&may_be_new),
+    )
+}
 
-    pub(super) fn declare_narrower_materializers(
-        &mut self,
-        uid: &str,
-        sink: &SinkPlan,
-        on_conflict: OnConflict,
-        primary_key: &[usize],
-    ) {
-        let is_new = |at| !primary_key.contains(&at) && copies_verified_column(&sink.plan, at);
-        let may_be_new = Vec::from_iter((0..sink.plan.schema.len()).map(is_new));
-        let ids = meaning::narrower_materializer_ids(
-            sink,
-            on_conflict,
-            primary_key,
-            &narrower_layouts(&may_be_new),
-        );
-        self.plan_info.migrates_from.insert(uid.to_owned(), ids);
-    }
+pub(super) fn narrower_materializers(
+    sink: &SinkPlan,
+    on_conflict: OnConflict,
+    primary_key: &[usize],
+) -> BTreeSet<String> {
+    let is_new = |at| !primary_key.contains(&at) && copies_verified_column(&sink.plan, at);
+    let may_be_new = Vec::from_iter((0..sink.plan.schema.len()).map(is_new));
+    meaning::narrower_materializer_ids(sink, on_conflict, primary_key, &narrower_layouts(&may_be_new))
 }

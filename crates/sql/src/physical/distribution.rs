@@ -1,7 +1,6 @@
 //! Determines how the inputs of an operator are partitioned among its subtasks.
 //!
-//! Invariant: rows that must be processed together have equal values in the partitioning columns. Both the
-//! job graph and EXPLAIN use this module.
+//! Invariant: rows that must be processed together have equal values in the partitioning columns.
 
 use crate::plan::changelog::is_changelog;
 use crate::plan::columns::RowDependency;
@@ -64,7 +63,7 @@ pub(crate) fn distribution(plan: &Plan) -> Option<Vec<Vec<usize>>> {
 
 /// The columns by which the inputs of a join are hash-partitioned. A window join without keys is partitioned
 /// by window.
-pub(super) fn join_partitioning(strategy: JoinStrategy, keys: [&[usize]; 2]) -> [Vec<usize>; 2] {
+pub(crate) fn join_partitioning(strategy: JoinStrategy, keys: [&[usize]; 2]) -> [Vec<usize>; 2] {
     match strategy {
         JoinStrategy::Window { left, right } if keys[0].is_empty() => {
             [vec![left.0, left.1], vec![right.0, right.1]]

@@ -3,16 +3,18 @@
 //! A warning needs evidence in the plan. State that grows with the number of keys causes no warning, because
 //! that number is unknown; the operator reports such growth when it starts to spill.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::time::Duration;
 
 use streamkeeper_connectors::table::sink_moves_rows;
 
-use super::digest::{digest, table_text};
-use super::{Builder, Delivery, materialized};
+use crate::analysis::delivery::Delivery;
+use crate::analysis::table_keys::has_key;
+use crate::analysis::tables::descriptor;
 use crate::expr::ScalarExpr;
 use crate::operators::aggregate::{has_expiring_values, retains_all_values};
 use crate::operators::over::has_bounded_reach;
+use crate::plan::digest::{digest, table_text};
 use crate::plan::features::Feature;
 use crate::plan::join::{JoinStrategy, classify};
 use crate::plan::keys::{Keys, has_one_match};
@@ -20,6 +22,7 @@ use crate::plan::retractions::Multiplicity;
 use crate::plan::sink::SinkPlan;
 use crate::plan::spec::{AggregateCall, AggregateFunction, JoinKind, WindowKind};
 use crate::plan::{Column, Node, Plan, Table, Window, changelog};
+use crate::planner_config::PlannerConfig;
 
 /// The hazards that a relation's consumers are exposed to. Each field holds an upstream table that causes the
 /// hazard, if there is one.
@@ -46,9 +49,18 @@ impl Exposure<'_> {
     }
 }
 
-impl Builder<'_> {
-    /// Adds the warnings of a sink whose sources have been planned.
-    pub(super) fn warn_of_hazards(&self, sink: &SinkPlan, delivery: &Delivery) {
+/// Checks the sinks of one job.
+pub(super) struct Hazards<'a> {
+    pub(super) config: &'a PlannerConfig,
+    /// The digests of the tables that are unbounded, or not known to be bounded.
+    pub(super) unbounded_tables: &'a BTreeSet<String>,
+    /// Whether output stays invisible without checkpoints.
+    pub(super) needs_checkpoints: bool,
+}
+
+impl Hazards<'_> {
+    /// Adds the warnings of a sink.
+    pub(super) fn check_sink(&self, sink: &SinkPlan, delivery: &Delivery) {
         self.check_dynamic_index(sink);
         if self.config.batch {
             return;
@@ -61,7 +73,7 @@ impl Builder<'_> {
 
         if sink.table.is_materialized() {
             if let Some(table) = exposure.growing
-                && !materialized::has_key(&sink.table)
+                && !has_key(&sink.table)
             {
                 self.config.warnings.add(format!(
                     "materialized table `{}` has no key, and grows without bound with the rows of `{}`: \
@@ -75,7 +87,7 @@ impl Builder<'_> {
 
         let takes_checkpoints = match self.config.checkpoint_interval {
             Some(interval) => !interval.is_zero(),
-            None => self.graph.needs_checkpoints(),
+            None => self.needs_checkpoints,
         };
         if takes_checkpoints || sink.collect.is_some() {
             return;
@@ -87,7 +99,7 @@ impl Builder<'_> {
                 table.name()
             ));
         }
-        if self.graph.needs_checkpoints() {
+        if self.needs_checkpoints {
             self.config.warnings.add(
                 "checkpoints are disabled, so this unbounded job accumulates output that it commits only \
                  on request: set 'execution.checkpointing.interval' above 0",
@@ -121,7 +133,7 @@ impl Builder<'_> {
         if receives_old_rows || sink.table.primary_key.is_empty() || sink.table.jar.is_some() {
             return;
         }
-        if sink_moves_rows(&self.descriptor(&sink.table)) {
+        if sink_moves_rows(&descriptor(&sink.table, &self.config.base_dir)) {
             self.config.warnings.add(format!(
                 "table `{}`: if the column in the index name changes for a key, the previous document remains in \
                  its old index. Derive the index from the PRIMARY KEY",

@@ -5,82 +5,68 @@
 //! other tables are read or how many subtasks the row passes through. An input that is ahead therefore waits
 //! for the others, which works only if all tables are bounded.
 
-use std::collections::BTreeSet;
+use super::dag::PhysicalPlan;
+use super::kind::{Lateness, OperatorKind};
+use crate::planner_config::PlannerConfig;
 
-use streamkeeper_dataflow::graph::JobGraph;
-
-/// The uids of the operators that merge tables.
-#[derive(Debug, Default)]
-pub(super) struct MergingOperators {
-    /// The UNION ALL operators.
-    pub(super) unions: BTreeSet<String>,
-    /// Joins whose result depends on which rows are late.
-    pub(super) joins: BTreeSet<String>,
-    /// Operators that hold watermarks back.
-    pub(super) delaying: BTreeSet<String>,
-    /// Operators downstream of an exchange that forward late rows, or emit older rows.
-    pub(super) forwarding_late_rows: BTreeSet<String>,
-    /// Whether any table may be unbounded.
-    pub(super) has_unbounded_table: bool,
-    /// Whether any table has an idle timeout. An idle table does not hold back the watermark, and may resume
-    /// later.
-    pub(super) has_idle_timeout: bool,
+/// What the rows that leave a task have passed through.
+#[derive(Debug, Clone, Copy, Default)]
+struct Upstream {
+    /// A union. Its subtasks can hold rows of different tables, so its consumers merge tables too.
+    merges_tables: bool,
+    delays_watermarks: bool,
+    /// Parallel subtasks that forward late rows.
+    forwards_late_rows: bool,
 }
 
-impl MergingOperators {
-    pub(super) fn register(&mut self, kind: &str, uid: &str) {
-        match kind {
-            "Union" => self.unions.insert(uid.to_owned()),
-            "TemporalJoin" => {
-                self.joins.insert(uid.to_owned()) && self.forwarding_late_rows.insert(uid.to_owned())
-            }
-            "Rank" | "GroupAggregate" | "OverAggregate" | "ChangelogNormalize" | "ExactRetractions" => {
-                self.forwarding_late_rows.insert(uid.to_owned())
-            }
-            // These operators hold back the watermark until their input ends.
-            "Sort" | "HashJoin" => self.delaying.insert(uid.to_owned()),
-            "IntervalJoin" => self.joins.insert(uid.to_owned()) && self.delaying.insert(uid.to_owned()),
-            _ => false,
-        };
+/// Marks the tasks that must read in event-time order. `late_rows` is set if any result depends on which rows are
+/// late.
+pub(super) fn mark_ordered_tasks(plan: &mut PhysicalPlan, late_rows: bool, config: &PlannerConfig) {
+    if !plan.unbounded_tables.is_empty()
+        || plan.nodes.iter().any(|node| node.kind == OperatorKind::ClockSeries)
+    {
+        return;
     }
 
-    /// Marks the tasks that must read in event-time order. `late_rows` is set if any result depends on which
-    /// rows are late.
-    pub(super) fn mark_ordered_tasks(&self, graph: &mut JobGraph, late_rows: bool) {
-        if self.has_unbounded_table {
-            return;
+    // An idle table does not hold back the watermark, and may resume later.
+    let mut strategies = plan.nodes.iter().filter_map(|node| node.source()?.watermarks.as_ref());
+    let has_idle_timeout =
+        config.idle_timeout.is_some() || strategies.any(|strategy| strategy.idle_timeout().is_some());
+    // Ordered reads can deadlock if a task has several consumers: one that waits for a delayed watermark would
+    // block the input that the others need to advance that watermark. So delayed inputs are read in order only
+    // if the plan is a tree.
+    let is_tree = plan.consumer_counts().iter().all(|count| *count < 2);
+
+    let mut outputs = vec![Upstream::default(); plan.nodes.len()];
+    for task in &mut plan.tasks {
+        let mut input = Upstream::default();
+        for edge in &plan.nodes[task.nodes[0]].inputs {
+            input.merges_tables |= outputs[edge.from].merges_tables;
+            input.delays_watermarks |= outputs[edge.from].delays_watermarks;
+            input.forwards_late_rows |= outputs[edge.from].forwards_late_rows && !has_idle_timeout;
         }
 
-        let mut consumer_counts = vec![0; graph.vertices.len()];
-        graph
-            .vertices
-            .iter()
-            .flat_map(|vertex| vertex.inputs())
-            .for_each(|edge| consumer_counts[edge.from] += 1);
-        // Ordered reads can deadlock if a vertex has several consumers: one that waits for a delayed
-        // watermark would block the input that the others need to advance that watermark. So delayed inputs
-        // are read in order only if the graph is a tree.
-        let is_tree = consumer_counts.iter().all(|count| *count < 2);
-
-        let mut merged = BTreeSet::new();
-        let mut delayed = BTreeSet::new();
-        let mut late_row_vertices = BTreeSet::new();
-        for (vertex_id, vertex) in graph.vertices.iter_mut().enumerate() {
-            let comes_from =
-                |set: &BTreeSet<usize>| vertex.inputs().iter().any(|edge| set.contains(&edge.from));
-            let has = |set: &BTreeSet<String>| vertex.operators.iter().any(|uid| set.contains(uid));
-            // Different subtasks of a union can hold rows of different tables, so its consumers merge tables
-            // too.
-            let is_merged = late_rows && (has(&self.unions) || comes_from(&merged));
-            let is_delayed = comes_from(&delayed);
-            let receives_late_rows = late_rows && !self.has_idle_timeout && comes_from(&late_row_vertices);
-            let forwards_late_rows = vertex.parallelism > 1 && has(&self.forwarding_late_rows);
-            vertex.reads_in_order =
-                (is_merged || receives_late_rows || has(&self.joins)) && (is_tree || !is_delayed);
-
-            merged.extend(is_merged.then_some(vertex_id));
-            late_row_vertices.extend((receives_late_rows || forwards_late_rows).then_some(vertex_id));
-            delayed.extend((is_delayed || has(&self.delaying)).then_some(vertex_id));
+        let mut output = input;
+        let mut joins_by_time = false;
+        for &id in &task.nodes {
+            match plan.nodes[id].lateness {
+                Lateness::Neutral => {}
+                Lateness::MergesTables => output.merges_tables = true,
+                Lateness::ForwardsLateRows => output.forwards_late_rows |= task.parallelism > 1,
+                Lateness::HoldsWatermarks => output.delays_watermarks = true,
+                Lateness::JoinsByInterval => {
+                    joins_by_time = true;
+                    output.delays_watermarks = true;
+                }
+                Lateness::JoinsByVersion => {
+                    joins_by_time = true;
+                    output.forwards_late_rows |= task.parallelism > 1;
+                }
+            }
+            outputs[id] = output;
         }
+
+        let needs_order = joins_by_time || (late_rows && (output.merges_tables || input.forwards_late_rows));
+        task.reads_in_order = needs_order && (is_tree || !input.delays_watermarks);
     }
 }

@@ -10,15 +10,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use streamkeeper_dataflow::checkpoint::inherit::StateSemantics;
 use streamkeeper_types::schema::Field;
 
-use super::added_columns::NarrowerLayout;
-use super::digest::{
-    build_side_text, columns as positions, expression, expressions, fields_text, frame_text, kind_name, list,
-    pattern_text, property_name, quoted, sort_keys, window_text,
-};
-use super::fingerprint;
+use super::kind::{OperatorKind, StateKind};
+use super::narrower_layout::NarrowerLayout;
 use crate::expr::ScalarExpr;
 use crate::parser::OnConflict;
 use crate::plan::describe::{describe, function};
+use crate::plan::digest::{
+    build_side_text, columns as positions, connector_text, expression, expressions, fields_text, fingerprint,
+    frame_text, kind_name, list, pattern_text, property_name, quoted, sort_keys, window_text,
+};
 use crate::plan::join::{JoinStrategy, classify};
 use crate::plan::sink::SinkPlan;
 use crate::plan::spec::{AggregateCall, JoinKind, WindowKind};
@@ -42,7 +42,7 @@ struct Relation {
 
 /// The semantics of a table source's state.
 pub(super) fn of_source(table: &Table) -> StateSemantics {
-    let id = hash("Source", &[super::digest::connector_text(table), quoted(&table.name())]);
+    let id = hash("Source", &[connector_text(table), quoted(&table.name())]);
     StateSemantics {
         ids: vec![id],
         what: format!("Source(table=[{}])", table.name()),
@@ -219,7 +219,7 @@ pub(super) fn of_materializer(
 
 /// Identifies a sink table across changes of its options and of the query.
 pub(super) fn sink_id(table: &Table) -> String {
-    hash("Sink", &[super::digest::connector_text(table), quoted(&table.name())])
+    hash("Sink", &[connector_text(table), quoted(&table.name())])
 }
 
 /// The semantics of a VALUES source's state.
@@ -231,7 +231,7 @@ pub(super) fn of_values(plan: &Plan) -> StateSemantics {
 /// commit the pending writes in that state.
 pub(super) fn of_sink(table: &Table, plan: &Plan) -> StateSemantics {
     let Relation { exact, coarse, .. } = relation(plan);
-    let connector = super::digest::connector_text(table);
+    let connector = connector_text(table);
     let name = quoted(&table.name());
     let state_id =
         |parts: &[&String]| hash("Sink", &parts.iter().map(|part| (*part).clone()).collect::<Vec<_>>());
@@ -258,28 +258,22 @@ pub(super) fn of_write_ahead(sink: &SinkPlan, key_text: &str) -> StateSemantics 
     }
 }
 
-/// The semantics of the state of the operator `kind` of `plan`, upstream of the table `sink`. Returns `None`
+/// The semantics of the state of an operator of `plan`, upstream of the table `sink`. Returns `None`
 /// for a stateless operator.
-pub(super) fn of_operator(plan: &Plan, kind: &str, sink: &str) -> Option<StateSemantics> {
-    if matches!(
-        kind,
-        "LocalGroupAggregate"
-            | "LocalWindowAggregate"
-            | "Calc"
-            | "Inserts"
-            | "Project"
-            | "Union"
-            | "Correlate"
-            | "LookupJoin"
-    ) {
-        return None;
+pub(super) fn of_operator(plan: &Plan, operator: OperatorKind, sink: &str) -> Option<StateSemantics> {
+    let kind = operator.traits().label;
+    match operator.traits().state {
+        StateKind::Stateless | StateKind::Transient => return None,
+        StateKind::Checkpointed | StateKind::Retractions => {}
     }
 
     let inputs = input_relations(plan);
     let state = match state_text(plan, &inputs) {
         Some(state) => state,
         // This normalizer stores the output rows of a stateless node.
-        None if kind == "ChangelogNormalize" => stored_rows_text(plan, &derive_relation(plan, &inputs)),
+        None if operator == OperatorKind::ChangelogNormalize => {
+            stored_rows_text(plan, &derive_relation(plan, &inputs))
+        }
         None => return None,
     };
 
@@ -323,7 +317,7 @@ fn function_id(columns: &[String], call: &AggregateCall) -> String {
     hash("Function", &[aggregates_text(columns, std::slice::from_ref(call))])
 }
 
-fn truncate_description(mut text: String) -> String {
+pub(super) fn truncate_description(mut text: String) -> String {
     if let Some((end, _)) = text.char_indices().nth(MAX_DESCRIPTION_CHARS) {
         text.truncate(end);
         text.push('…');

@@ -1,86 +1,238 @@
-//! [`BatchNode`] wraps an operator for the graph of a SQL job. All operators enter the graph through it.
-//!
-//! Invariant: every SQL operator runs inside [`AccountedOperator`], which charges its memory.
+//! A node of the physical plan: one operator, with everything that the planner has decided about it.
 
-use std::ops::Deref;
+use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::Duration;
 
 use arrow::array::RecordBatch;
-use streamkeeper_dataflow::graph::OperatorNode;
-use streamkeeper_dataflow::operator::OperatorFactory;
-use streamkeeper_dataflow::sink::{self, Sink};
+use streamkeeper_dataflow::checkpoint::inherit::StateSemantics;
+use streamkeeper_dataflow::graph::{OperatorNode, Port};
+use streamkeeper_dataflow::pacing::PacedOperator;
+use streamkeeper_dataflow::plan::ChangelogConsumer;
+use streamkeeper_dataflow::source::{Source, WatermarkStrategy};
+use streamkeeper_types::pushdown::Pushdown;
 
-use crate::operators::account::{AccountedOperator, Footprint, SqlOperator};
+use super::kind::{Lateness, OperatorKind};
+use crate::operators::account::{SqlOperator, TtlOptions};
 use crate::operators::deferred_errors::ErrorTimeout;
+use crate::operators::join::StoredKeys;
+use crate::plan::changelog::ChangelogMode;
+use crate::plan::describe::describe;
+use crate::plan::{BuildSide, Plan};
 
-/// An operator that can be added to a chain.
-pub(crate) struct BatchNode {
-    node: OperatorNode<RecordBatch, RecordBatch>,
-    /// The factory of a SQL operator, or `None` for a connector's operator.
-    make: Option<SqlOperatorFactory>,
+/// The position of a node in its plan.
+pub(crate) type NodeId = usize;
+
+/// One operator of a job.
+pub(crate) struct PhysicalNode {
+    pub(crate) kind: OperatorKind,
+    pub(crate) uid: String,
+    /// The name in the job graph. It includes the table of a source or sink.
+    pub(crate) name: String,
+    /// The keys, conditions and columns, in the form `Name(attribute=[…], …)`.
+    pub(crate) description: Option<String>,
+    pub(crate) inputs: Vec<Edge>,
+    /// The names of the output columns. A node that is added without any takes those of its first input.
+    pub(crate) columns: Vec<String>,
+    pub(crate) changelog_mode: ChangelogMode,
+    pub(crate) lateness: Lateness,
+    pub(crate) pacing: Pacing,
+    /// What a restore must know about the operator's state. `None` if it has no state to inherit.
+    pub(crate) state: Option<State>,
+    /// The state TTL of the first and the second input. Zero means that state never expires.
+    pub(crate) ttls: [Duration; 2],
+    pub(crate) state_options: Option<StateOptions>,
+    /// How long the operator may defer the error of a row.
+    pub(crate) error_timeout: Option<ErrorTimeout>,
+    pub(crate) join: Option<JoinLayout>,
+    pub(crate) implementation: Implementation,
 }
 
-type SqlOperatorFactory = Arc<dyn Fn() -> Box<dyn SqlOperator> + Send + Sync>;
+/// An input of a node.
+#[derive(Debug, Clone)]
+pub(crate) struct Edge {
+    pub(crate) from: NodeId,
+    pub(crate) distribution: Distribution,
+    /// The operator input that receives the rows. The inputs of a union share one.
+    pub(crate) index: usize,
+}
 
-impl BatchNode {
-    /// Creates a SQL operator node. `make` creates the operator instance of one subtask.
-    pub(super) fn new(
+/// How the rows of an input reach the subtasks of an operator.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum Distribution {
+    /// By a direct call, within one task.
+    Chained,
+    Forward,
+    Rebalance,
+    Broadcast,
+    /// By the hash of these columns.
+    Hash(Vec<usize>),
+}
+
+/// Whether and how an operator is [paced](streamkeeper_dataflow::pacing).
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Pacing {
+    /// The operator's input queue, if it can have one.
+    pub(crate) queue: Option<PacedOperator>,
+    /// Whether it calls user code or an external system.
+    pub(crate) may_be_slow: bool,
+    /// Whether its results depend neither on the order nor on the subtask of its rows.
+    pub(crate) is_order_insensitive: bool,
+    pub(crate) reads_config: bool,
+}
+
+/// Describes the checkpointed state of an operator.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct State {
+    pub(crate) semantics: StateSemantics,
+    /// The semantic ids of other state that the operator can migrate, such as rows with fewer columns.
+    pub(crate) migrates_from: Option<BTreeSet<String>>,
+    /// Set if the operator must see its whole input changelog.
+    pub(crate) consumer: Option<ChangelogConsumer>,
+    /// The id of the only sink that the state serves.
+    pub(crate) sink: Option<String>,
+}
+
+impl From<StateSemantics> for State {
+    fn from(semantics: StateSemantics) -> Self {
+        Self { semantics, ..Self::default() }
+    }
+}
+
+/// The options of an operator's state that follow from the plan version and the upstream operators.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct StateOptions {
+    pub(crate) ttl: TtlOptions,
+    /// Whether an incremental checkpoint may hold only the changed entries of a key.
+    pub(crate) has_entry_deltas: bool,
+}
+
+/// How a join spreads its stored rows over its subtasks.
+pub(crate) enum JoinLayout {
+    /// Both inputs are stored by their keys.
+    Keyed { stored_keys: Arc<StoredKeys>, has_computed_keys: bool },
+    /// The build input is stored, and read first.
+    Hash(BuildSide),
+}
+
+/// What runs a node.
+pub(crate) enum Implementation {
+    Source(SourceSpec),
+    /// The output of a vertex that the graph already has.
+    Existing(Port<RecordBatch>),
+    Operator(SqlOperatorFactory),
+    /// A connector's sink or writer, which has to bound its own buffers.
+    Connector(OperatorNode<RecordBatch, RecordBatch>),
+}
+
+/// A source, and what the plan asks of it.
+pub(crate) struct SourceSpec {
+    pub(crate) source: Arc<dyn Source<RecordBatch>>,
+    pub(crate) watermarks: Option<Arc<dyn WatermarkStrategy<RecordBatch>>>,
+    /// The rows and nested fields that the job needs. The source may emit more.
+    pub(crate) pushdown: Option<Pushdown>,
+    pub(crate) limit: Option<u64>,
+}
+
+impl SourceSpec {
+    pub(crate) fn new(source: Arc<dyn Source<RecordBatch>>) -> Self {
+        Self { source, watermarks: None, pushdown: None, limit: None }
+    }
+}
+
+/// Creates the operator instance of one subtask.
+pub(crate) type SqlOperatorFactory = Arc<dyn Fn(OperatorSettings) -> Box<dyn SqlOperator> + Send + Sync>;
+
+/// The properties of the finished plan with which an operator is created.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct OperatorSettings {
+    /// The node's [`PhysicalNode::ttls`].
+    pub(crate) ttls: [Duration; 2],
+    pub(crate) has_periodic_checkpoints: bool,
+    /// Whether any sink makes changes visible before their checkpoint completes.
+    pub(crate) has_early_writes: bool,
+}
+
+impl OperatorSettings {
+    /// The state TTL of an operator that has one for all inputs.
+    pub(crate) fn ttl(self) -> Duration {
+        debug_assert_eq!(self.ttls[0], self.ttls[1]);
+        self.ttls[0]
+    }
+}
+
+impl PhysicalNode {
+    pub(crate) fn new(kind: OperatorKind, uid: String, implementation: Implementation) -> Self {
+        Self {
+            kind,
+            uid,
+            name: kind.name().to_owned(),
+            description: None,
+            inputs: Vec::new(),
+            columns: Vec::new(),
+            changelog_mode: ChangelogMode::INSERT_ONLY,
+            lateness: kind.traits().lateness,
+            pacing: Pacing::default(),
+            state: None,
+            ttls: [Duration::ZERO; 2],
+            state_options: None,
+            error_timeout: None,
+            join: None,
+            implementation,
+        }
+    }
+
+    pub(crate) fn operator(
+        kind: OperatorKind,
         uid: String,
-        name: impl Into<String>,
-        make: impl Fn() -> Box<dyn SqlOperator> + Send + Sync + 'static,
+        make: impl Fn(OperatorSettings) -> Box<dyn SqlOperator> + Send + Sync + 'static,
     ) -> Self {
-        Self::deferring_errors(uid, name, None, make)
+        Self::new(kind, uid, Implementation::Operator(Arc::new(make)))
     }
 
-    /// Creates a SQL operator node that may defer the errors of rows for `timeout`.
-    pub(super) fn deferring_errors(
-        uid: String,
-        name: impl Into<String>,
-        timeout: Option<ErrorTimeout>,
-        make: impl Fn() -> Box<dyn SqlOperator> + Send + Sync + 'static,
-    ) -> Self {
-        let make: SqlOperatorFactory = Arc::new(make);
-        let inner = Arc::clone(&make);
-        let accounted = move || AccountedOperator::new(inner()).with_error_timeout(timeout);
-        let node = OperatorNode::new(uid, name, Arc::new(move || Box::new(accounted())));
-        Self { node, make: Some(make) }
+    pub(crate) fn connector(kind: OperatorKind, operator: OperatorNode<RecordBatch, RecordBatch>) -> Self {
+        let name = operator.name.clone();
+        Self { name, ..Self::new(kind, operator.uid.clone(), Implementation::Connector(operator)) }
     }
 
-    /// Whether this is a SQL operator that retains rows between batches. The check creates an instance of the
-    /// operator.
-    pub(super) fn retains_rows(&self) -> bool {
-        self.make.as_ref().is_some_and(|make| !matches!(make().footprint(), Footprint::Stateless))
-    }
-
-    /// A connector's sink, which has to bound its own buffers.
-    pub(super) fn sink(uid: String, name: String, connector: Arc<dyn Sink<RecordBatch>>) -> Self {
-        Self { node: sink::node(uid, name, connector), make: None }
-    }
-
-    /// The writer operator of a connector that writes and commits in separate operators.
-    pub(super) fn sink_writers(
-        uid: String,
-        name: String,
-        writers: OperatorFactory<RecordBatch, RecordBatch>,
-    ) -> Self {
-        Self { node: OperatorNode::new(uid, name, writers), make: None }
-    }
-
-    /// The same operator under another human-readable name.
-    pub(super) fn named(mut self, name: &str) -> Self {
-        name.clone_into(&mut self.node.name);
+    /// Takes the description, columns and changelog mode of the logical node that this one computes.
+    pub(crate) fn computing(mut self, plan: &Plan) -> Self {
+        self.columns = plan.schema.iter().map(|column| column.name.clone()).collect();
+        self.changelog_mode = ChangelogMode::of(plan, true);
+        self.description = Some(describe(plan));
         self
     }
 
-    pub(super) fn into_inner(self) -> OperatorNode<RecordBatch, RecordBatch> {
-        self.node
+    /// Replaces the attributes of the description.
+    pub(crate) fn described(mut self, attributes: &str) -> Self {
+        self.description = Some(format!("{}({attributes})", self.kind.name()));
+        self
     }
-}
 
-impl Deref for BatchNode {
-    type Target = OperatorNode<RecordBatch, RecordBatch>;
+    pub(crate) fn with_state(mut self, state: impl Into<State>) -> Self {
+        self.state = Some(state.into());
+        self
+    }
 
-    fn deref(&self) -> &Self::Target {
-        &self.node
+    pub(crate) fn with_ttl(mut self, ttl: Duration) -> Self {
+        self.ttls = [ttl; 2];
+        self
+    }
+
+    pub(crate) fn emitting(mut self, mode: ChangelogMode) -> Self {
+        self.changelog_mode = mode;
+        self
+    }
+
+    pub(crate) fn source(&self) -> Option<&SourceSpec> {
+        match &self.implementation {
+            Implementation::Source(source) => Some(source),
+            _ => None,
+        }
+    }
+
+    /// Whether this is a sink that commits at checkpoints.
+    pub(crate) fn has_committer(&self) -> bool {
+        matches!(&self.implementation, Implementation::Connector(operator) if operator.committer.is_some())
     }
 }

@@ -7,15 +7,18 @@
 use streamkeeper_dataflow::config::parse_duration;
 use streamkeeper_dataflow::pacing::PacedOperator;
 
-use super::digest::fields_text;
-use super::{Builder, fingerprint};
+use super::kind::OperatorKind;
+use super::node::Pacing;
+use crate::analysis::tables::tables;
 use crate::expr::ScalarExpr;
 use crate::expr::live_config::documents;
 use crate::plan::changelog::is_changelog;
 use crate::plan::describe::describe;
+use crate::plan::digest::{fields_text, fingerprint};
 use crate::plan::features::Feature;
 use crate::plan::sink::SinkPlan;
 use crate::plan::{Node, Plan, Table, fields};
+use crate::planner_config::PlannerConfig;
 
 /// The maximum rows per slice of an input batch for a paced lookup or sink, whose calls have a high fixed
 /// cost.
@@ -35,7 +38,7 @@ fn is_remote(table: &Table) -> bool {
 }
 
 fn scans_any(plan: &Plan, predicate: fn(&Table) -> bool) -> bool {
-    super::sort::tables(plan).into_iter().any(predicate)
+    tables(plan).into_iter().any(predicate)
 }
 
 /// Whether the table's source aligns its barriers with transactions. Each barrier then marks a consistent
@@ -54,91 +57,138 @@ fn input_type(operator: &str, inputs: &[&Plan]) -> String {
     fingerprint(&format!("{operator}\n{}", columns.join("\n")))
 }
 
-impl Builder<'_> {
-    /// Decides whether to pace the operator `uid`, which is of this `kind` and implements `plan` or a part of
-    /// it.
-    pub(super) fn pace_operator(&mut self, uid: &str, plan: &Plan, kind: &str) {
-        let mut operator = PacedOperator::default();
-        let mut is_plain_calc = false;
-        let may_be_slow = match (&plan.node, kind) {
-            (Node::Calc { filter, projection, .. }, "Calc") => {
-                is_plain_calc = projection.iter().chain(filter).all(|expr| documents(expr).is_empty());
-                self.pacing.config_readers += usize::from(!is_plain_calc);
-                projection.iter().chain(filter).any(calls_udf)
-            }
-            (Node::Unnest { collection, .. }, "Correlate") => calls_udf(collection),
-            (Node::Predict { .. }, "MLPredict") => true,
-            (Node::LookupJoin { table, condition, .. }, "LookupJoin") => {
-                operator.max_rows = MAX_REQUEST_ROWS;
-                scans_any(table, is_remote) || condition.iter().any(calls_udf)
-            }
-            (Node::Join { condition, .. }, "Join") => condition.iter().any(calls_udf),
-            (Node::MultiJoin { .. }, "MultiJoin") => false,
-            (Node::Aggregate { calls, .. }, "GroupAggregate")
-                if calls.iter().any(|call| call.of_user.is_some() && call.built_in().is_none()) =>
-            {
-                true
-            }
-            _ => return,
-        };
-        self.pacing.may_be_slow |= may_be_slow;
+/// Whether the operator `kind` of `plan` may be slow. `None` if it is never paced.
+fn may_be_slow(kind: OperatorKind, plan: &Plan) -> Option<bool> {
+    use OperatorKind as K;
 
+    match (kind, &plan.node) {
+        (K::Calc, Node::Calc { filter, projection, .. }) => {
+            Some(projection.iter().chain(filter).any(calls_udf))
+        }
+        (K::Correlate, Node::Unnest { collection, .. }) => Some(calls_udf(collection)),
+        (K::MlPredict, _) => Some(true),
+        (K::LookupJoin, Node::LookupJoin { table, condition, .. }) => {
+            Some(scans_any(table, is_remote) || condition.iter().any(calls_udf))
+        }
+        (K::Join, Node::Join { condition, .. }) => Some(condition.iter().any(calls_udf)),
+        (K::MultiJoin, _) => Some(false),
+        (K::GroupAggregate, Node::Aggregate { calls, .. }) => {
+            calls.iter().any(|call| call.of_user.is_some() && call.built_in().is_none()).then_some(true)
+        }
+        (
+            K::Source
+            | K::RegisteredStream
+            | K::Values
+            | K::ClockSeries
+            | K::Writes
+            | K::Splits
+            | K::Changes
+            | K::Calc
+            | K::Project
+            | K::DropWatermarkColumn
+            | K::ReadConfig
+            | K::PinConfig
+            | K::ChangelogNormalize
+            | K::ExactRetractions
+            | K::Inserts
+            | K::Union
+            | K::Correlate
+            | K::ProcessTableFunction
+            | K::TemporalFilter
+            | K::LocalGroupAggregate
+            | K::GroupAggregate
+            | K::WindowTableFunction
+            | K::LocalWindowAggregate
+            | K::WindowAggregate
+            | K::GlobalWindowAggregate
+            | K::WindowRank
+            | K::Rank
+            | K::Deduplicate
+            | K::OverAggregate
+            | K::Match
+            | K::Sort
+            | K::Limit
+            | K::JoinKeys
+            | K::WithoutJoinKeys
+            | K::RuntimeFilter
+            | K::Join
+            | K::HashJoin
+            | K::WindowJoin
+            | K::IntervalJoin
+            | K::TemporalJoin
+            | K::LookupJoin
+            | K::ConstraintEnforcer
+            | K::SinkMaterializer
+            | K::Upserts
+            | K::WriteAhead
+            | K::Writer
+            | K::Sink
+            | K::MaterializedTable
+            | K::PlainTable,
+            _,
+        ) => None,
+    }
+}
+
+impl Pacing {
+    /// The pacing of the operator `kind`, which implements `plan` or a part of it.
+    pub(super) fn of_operator(kind: OperatorKind, plan: &Plan, config: &PlannerConfig) -> Self {
+        let Some(may_be_slow) = may_be_slow(kind, plan) else { return Self::default() };
         let is_stateful =
             matches!(plan.node, Node::Join { .. } | Node::MultiJoin { .. } | Node::Aggregate { .. });
-        match (is_stateful, is_changelog(plan)) {
-            (true, true) => operator.min_rows = MIN_NETTED_ROWS,
-            (false, false) => self.pacing.order_insensitive.extend([uid.to_owned()]),
-            _ => {}
-        }
-        if kind == "Calc" && !may_be_slow && self.config.pacing.is_unaligned != Some(true) {
-            return;
+        let reads_config = matches!(&plan.node, Node::Calc { filter, projection, .. }
+            if projection.iter().chain(filter).any(|expr| !documents(expr).is_empty()));
+        let is_order_insensitive = !is_stateful && !is_changelog(plan);
+
+        let pacing = Self { queue: None, may_be_slow, is_order_insensitive, reads_config };
+        let is_calc = kind == OperatorKind::Calc;
+        if is_calc && !may_be_slow && config.pacing.is_unaligned != Some(true) {
+            return pacing;
         }
 
         // Identify an operator other than a plain Calc by its full description, because it can have
         // additional input columns, such as computed keys.
-        let identity = if is_plain_calc { kind.to_owned() } else { describe(plan) };
-        operator.input_type = input_type(&identity, &plan.inputs());
-        self.pacing.operators.insert(uid.to_owned(), operator);
-    }
-
-    /// Decides whether to pace the operator `uid`, which computes the `keys` of a join's `input`.
-    pub(super) fn pace_join_keys(&mut self, uid: &str, input: &Plan, keys: &[ScalarExpr]) {
-        if keys.iter().any(calls_udf) {
-            let operator =
-                PacedOperator { input_type: input_type("JoinKeys", &[input]), ..PacedOperator::default() };
-            self.pacing.may_be_slow = true;
-            self.pacing.operators.insert(uid.to_owned(), operator);
+        let identity = if is_calc && !reads_config { kind.traits().label.to_owned() } else { describe(plan) };
+        let mut queue =
+            PacedOperator { input_type: input_type(&identity, &plan.inputs()), ..PacedOperator::default() };
+        if is_stateful && is_changelog(plan) {
+            queue.min_rows = MIN_NETTED_ROWS;
         }
+        if kind == OperatorKind::LookupJoin {
+            queue.max_rows = MAX_REQUEST_ROWS;
+        }
+        Self { queue: Some(queue), ..pacing }
     }
 
-    /// Decides whether to pace the operator `uid`, which writes to `sink`. `has_changes` is set if the rows
-    /// have a row kind.
-    pub(super) fn pace_sink(&mut self, uid: &str, sink: &SinkPlan, has_changes: bool) {
+    /// The pacing of the operator that computes the `keys` of a join's `input`.
+    pub(super) fn of_join_keys(input: &Plan, keys: &[ScalarExpr]) -> Self {
+        if !keys.iter().any(calls_udf) {
+            return Self::default();
+        }
+
+        let input_type = input_type(OperatorKind::JoinKeys.traits().label, &[input]);
+        let queue = PacedOperator { input_type, ..PacedOperator::default() };
+        Self { queue: Some(queue), may_be_slow: true, ..Self::default() }
+    }
+
+    /// The pacing of the operator that writes to `sink`. `has_changes` is set if the rows have a row kind.
+    pub(super) fn of_sink(sink: &SinkPlan, has_changes: bool) -> Self {
         let table = &sink.table;
-        let is_unordered = table.capabilities().ignores_insert_order;
-        if is_unordered && !has_changes && table.primary_key.is_empty() {
-            self.pacing.order_insensitive.insert(uid.to_owned());
+        let is_order_insensitive =
+            table.capabilities().ignores_insert_order && !has_changes && table.primary_key.is_empty();
+        if !is_remote(table) {
+            return Self { is_order_insensitive, ..Self::default() };
         }
 
-        if is_remote(table) {
-            let input_type = input_type(&format!("{} {has_changes}", table.name()), &[&sink.plan]);
-            let operator =
-                PacedOperator { min_rows: MIN_NETTED_ROWS, max_rows: MAX_REQUEST_ROWS, input_type };
-            self.pacing.may_be_slow = true;
-            self.pacing.operators.insert(uid.to_owned(), operator);
-        }
+        let input_type = input_type(&format!("{} {has_changes}", table.name()), &[&sink.plan]);
+        let queue = PacedOperator { min_rows: MIN_NETTED_ROWS, max_rows: MAX_REQUEST_ROWS, input_type };
+        Self { queue: Some(queue), may_be_slow: true, is_order_insensitive, reads_config: false }
     }
+}
 
-    /// Stores the pacing decisions in the graph. Call it after all `plans` have been added to the graph.
-    pub(super) fn finish_pacing<'p>(&mut self, mut plans: impl Iterator<Item = &'p Plan>) {
-        let mut pacing = std::mem::take(&mut self.pacing);
-        pacing.settings = self.config.pacing;
-        pacing.requires_alignment |= !self.config.features.has(Feature::UnalignedCheckpoints)
-            || self.config.resnapshot
-            || plans.any(|plan| scans_any(plan, aligns_transactions));
-
-        let uids = self.graph.vertices.iter().flat_map(|vertex| &vertex.operators);
-        pacing.planned.extend(uids.filter(|uid| !self.existing_uids.contains(*uid)).cloned());
-        self.graph.set_pacing(pacing);
-    }
+/// Whether no barrier may overtake the queued rows of a job that computes `plan`.
+pub(super) fn requires_alignment(plan: &Plan, config: &PlannerConfig) -> bool {
+    !config.features.has(Feature::UnalignedCheckpoints)
+        || config.resnapshot
+        || scans_any(plan, aligns_transactions)
 }

@@ -24,28 +24,28 @@ use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_types::row_kind::DELETE;
 use streamkeeper_types::schema::Field;
 
-use super::event_time::{EventTimeUse, LateRows};
+use crate::analysis::event_time::{EventTimeUse, LateRows};
 use crate::expr::{ColumnarValue, ExprRef};
 use crate::operators::calc::missing_row_kind;
 
 /// A watermark strategy that tracks the maximum of an expression. Rows for which the expression is NULL are
 /// ignored.
 #[derive(Debug, Clone)]
-pub(crate) struct ExpressionWatermark {
-    pub(crate) expression: ExprRef,
+pub(super) struct ExpressionWatermark {
+    pub(super) expression: ExprRef,
     /// Computes the event time of a row. `None` if no operator reads it.
-    pub(crate) time: Option<ExprRef>,
+    pub(super) time: Option<ExprRef>,
     /// The position of the row kind column, if the table is a changelog.
-    pub(crate) row_kind: Option<usize>,
-    pub(crate) event_time_use: EventTimeUse,
-    /// The [watermark column](super::watermark_column) to append, if any. It holds the reader's watermark
+    pub(super) row_kind: Option<usize>,
+    pub(super) event_time_use: EventTimeUse,
+    /// The [watermark column](crate::analysis::watermark_column) to append, if any. It holds the reader's watermark
     /// before each row.
-    pub(crate) column: Option<Field>,
+    pub(super) column: Option<Field>,
     /// Whether any result depends on the watermark.
-    pub(crate) is_waited_for: bool,
-    pub(crate) interval: Duration,
-    pub(crate) idle_timeout: Option<Duration>,
-    pub(crate) alignment: Option<WatermarkAlignment>,
+    pub(super) is_waited_for: bool,
+    pub(super) interval: Duration,
+    pub(super) idle_timeout: Option<Duration>,
+    pub(super) alignment: Option<WatermarkAlignment>,
 }
 
 impl WatermarkStrategy<RecordBatch> for ExpressionWatermark {

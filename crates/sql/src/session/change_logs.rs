@@ -7,8 +7,8 @@ use streamkeeper_connectors::change_logs::{describe_release, release};
 use super::Session;
 use crate::binder::Binder;
 use crate::parser::{Drop, DropKind};
-use crate::physical::RefreshJobSources;
 use crate::plan::{Node, Plan};
+use crate::planner_config::RefreshJobSources;
 
 /// Maximum number of characters of a table's name that are used in its replication slot names.
 const MAX_TABLE_NAME_CHARS: usize = 24;

@@ -45,12 +45,7 @@ impl Session {
             Statement::Explain { details, statement } if details.contains(&ExplainDetail::Analyze) => {
                 self.analyze(statement)
             }
-            Statement::Explain { details, statement } => match &**statement {
-                Statement::Query(query) => {
-                    self.in_runtime_mode_of(query, |session| session.explain(details, statement))
-                }
-                _ => self.explain(details, statement),
-            },
+            Statement::Explain { details, statement } => self.explain(details, statement),
             Statement::CompilePlan { execute, path, if_not_exists, statement } => {
                 self.compile_plan(path, *if_not_exists, statement)?;
                 if *execute { self.execute_plan(path) } else { ok() }

@@ -5,18 +5,15 @@
 
 use std::sync::Arc;
 
-use streamkeeper_dataflow::graph::JobGraph;
 use streamkeeper_dataflow::job::fit;
-use streamkeeper_dataflow::max_parallelism;
 use streamkeeper_dataflow::plan::PlanInfo;
 
 use super::dispatch::unsupported;
-use super::optimize::Statistics;
 use super::{Result, Session, StatementResult};
 use crate::error::{ErrorKind, SqlError};
-use crate::explain::{ExplainedPlan, explain, json_execution_plan, keys_section};
+use crate::explain::{explain, json_execution_plan};
+use crate::optimizer::Purpose;
 use crate::parser::{ExplainDetail, Statement};
-use crate::physical::{PhysicalConfig, prepare_sinks};
 use crate::plan::sink::SinkPlan;
 use crate::plan::{Node, Plan};
 
@@ -26,32 +23,21 @@ impl Session {
         details: &[ExplainDetail],
         statement: &Statement,
     ) -> Result<StatementResult> {
-        let query = match statement {
+        let plan = match statement {
             Statement::Execute(statement) => return self.explain(details, statement),
-            Statement::Query(query) => Some(query),
-            _ => None,
+            Statement::Query(_) => {
+                self.plan_select(&|session| Ok(session.bind_explained(statement)?.remove(0)))?
+            }
+            _ => {
+                self.choose_job_plan(|| self.bind_explained(statement))?;
+                self.plan(self.bind_explained(statement)?, Purpose::Write)?
+            }
         };
+        let mut graph = self.empty_graph();
+        plan.physical.instantiate(&mut graph)?;
 
-        self.choose_job_plan(|| self.bind_explained(statement))?;
-        let sinks = self.bind_explained(statement)?;
-
-        let mut graph = JobGraph::new(max_parallelism::for_planning(&self.config));
-        let (optimized, record) = self.optimized_sinks(sinks.clone(), Statistics::Read);
-        let physical = PhysicalConfig { plan_record: record.clone(), ..self.physical_config() };
-        if let Err(error) = self.plan_optimized(optimized.clone(), record, &mut graph) {
-            graph = query.and_then(|query| self.select_from_files(query)).ok_or(error)?.graph;
-        }
-
-        // `prepare_sinks` fails only for a query that has fallen back to batch mode. Such a query has no
-        // updates, and so no keys to show.
-        let keys = keys_section(&prepare_sinks(optimized.clone(), &physical).unwrap_or_default());
-
-        let plans = sinks.iter().zip(&optimized).map(|(bound, optimized)| ExplainedPlan {
-            sink: query.is_none().then_some(&*bound.table),
-            bound: &bound.plan,
-            optimized: &optimized.plan,
-        });
-        let mut text = explain(plans, details, &keys);
+        let is_select = matches!(statement, Statement::Query(_));
+        let mut text = explain(&plan.bound, &plan.optimized, &plan.physical, is_select, details);
         if details.contains(&ExplainDetail::JsonExecutionPlan) {
             text += &format!("\n\n== Physical Execution Plan ==\n{}", json_execution_plan(&graph));
         }
@@ -59,7 +45,7 @@ impl Session {
             text += &old_plan_section(info);
         }
         // Show how the state at the recovery path would be restored.
-        if let (Some(path), None) = (self.config.job().recovery_path, query) {
+        if !is_select && let Some(path) = self.config.job().recovery_path {
             let fit =
                 fit(&graph, &path).map_err(|e| SqlError::new(ErrorKind::Configuration, e.to_string()))?;
             text += &format!("\n\n== State of {} ==\n{}", path.display(), fit.to_string().trim_end());

@@ -6,16 +6,14 @@ use std::path::PathBuf;
 use streamkeeper_connectors::table::{TableDescriptor, earlier_output};
 use streamkeeper_dataflow::graph::JobGraph;
 use streamkeeper_dataflow::max_parallelism;
-use streamkeeper_dataflow::plan::PlanRecord;
 use streamkeeper_types::schema::Field;
 
-use super::optimize::Statistics;
+use super::statement_plan::StatementPlan;
 use super::{PlannedWrite, Result, Session, StatementResult};
-use crate::catalog::plain::Storage;
-use crate::config::{self, ZOOKEEPER_QUORUM};
-use crate::local_tables::configure_memory;
+use crate::analysis::tables::{descriptor, input_paths};
+use crate::config;
+use crate::optimizer::Purpose;
 use crate::parser::Insert;
-use crate::physical::{PhysicalConfig, PlannedSinks, descriptor, plan_sinks};
 use crate::plan::sink::SinkPlan;
 
 /// A job that is ready to run.
@@ -121,44 +119,38 @@ impl Session {
         self.choose_job_plan(|| self.bind(inserts))?;
         let sinks = self.bind(inserts)?;
         let names: Vec<String> = sinks.iter().map(|s| s.table.name()).collect();
-        let (job, _) = self.plan_job_from_sinks(sinks, &format!("insert-into_{}", names.join(",")))?;
+        let job = self.job_for_sinks(sinks, &format!("insert-into_{}", names.join(",")))?;
         Ok(StatementResult::Job(Box::new(job)))
     }
 
-    /// Plans a job. Also returns the properties that the planner has derived for it.
-    pub(super) fn plan_job_from_sinks(
-        &mut self,
-        sinks: Vec<SinkPlan>,
-        name: &str,
-    ) -> Result<(PlannedJob, PlannedSinks)> {
+    /// Plans the job that writes these sinks.
+    pub(super) fn job_for_sinks(&mut self, sinks: Vec<SinkPlan>, name: &str) -> Result<PlannedJob> {
+        let plan = self.plan(sinks, Purpose::Write)?;
+        self.job_of(&plan, name)
+    }
+
+    /// Builds the job of a plan. `name` applies unless `pipeline.name` is set.
+    pub(super) fn job_of(&mut self, plan: &StatementPlan, name: &str) -> Result<PlannedJob> {
+        let sinks = &plan.bound;
         let names = sinks.iter().map(|s| s.table.name()).collect();
         let outputs = sinks
             .iter()
             .filter(|s| !s.overwrites && s.table.jar.is_none())
             .map(|s| descriptor(&s.table, &self.base_dir))
             .collect();
-        let input_paths =
-            sinks.iter().flat_map(|sink| crate::physical::input_paths(&sink.plan, &self.base_dir)).collect();
+        let input_paths = sinks.iter().flat_map(|sink| input_paths(&sink.plan, &self.base_dir)).collect();
 
-        if super::lock_lookups(&self.lookups)
-            .plain_tables
-            .values()
-            .any(|storage| *storage != Storage::Cluster)
-        {
-            configure_memory(&self.config);
-        }
-
-        let mut graph = JobGraph::new(max_parallelism::for_planning(&self.config));
-        let planned = self.plan(sinks, &mut graph, Statistics::Read)?;
+        let mut graph = self.empty_graph();
+        plan.physical.instantiate(&mut graph)?;
         max_parallelism::resolve(&mut graph, &self.config, None);
 
-        let config_documents = planned.config_documents.clone();
+        let config_documents = plan.physical.config_documents.clone();
         let name = self.config.get("pipeline.name").unwrap_or(name).to_owned();
         let definitions = self.required_definitions();
         self.warn_of_stale_tables();
         self.warn_of_old_plan(&graph);
 
-        let job = PlannedJob {
+        Ok(PlannedJob {
             graph,
             sinks: names,
             outputs,
@@ -166,63 +158,6 @@ impl Session {
             config_documents,
             definitions,
             ..PlannedJob::empty(name)
-        };
-        Ok((job, planned))
-    }
-
-    pub(super) fn plan(
-        &self,
-        sinks: Vec<SinkPlan>,
-        graph: &mut JobGraph,
-        statistics: Statistics,
-    ) -> Result<PlannedSinks> {
-        let (sinks, record) = self.optimized_sinks(sinks, statistics);
-        self.plan_optimized(sinks, record, graph)
-    }
-
-    pub(super) fn plan_optimized(
-        &self,
-        mut sinks: Vec<SinkPlan>,
-        plan_record: PlanRecord,
-        graph: &mut JobGraph,
-    ) -> Result<PlannedSinks> {
-        for sink in &sinks {
-            sink.plan.check_height().map_err(|e| e.at(sink.span))?;
-        }
-
-        let truncation = crate::plan::truncation::warning(sinks.iter_mut().map(|sink| &mut sink.plan));
-        let physical = PhysicalConfig { plan_record, ..self.physical_config() }.for_sinks(&sinks);
-        let planned = plan_sinks(sinks, graph, &physical, &self.context())?;
-        if let Some(warning) = truncation {
-            self.planner_warnings.add(warning);
-        }
-        Ok(planned)
-    }
-
-    pub(super) fn physical_config(&self) -> PhysicalConfig {
-        PhysicalConfig {
-            parallelism: config::parallelism(&self.config),
-            idle_timeout: config::source_idle_timeout(&self.config),
-            checkpoint_interval: config::checkpoint_interval(&self.config),
-            watermark_interval: config::watermark_interval(&self.config),
-            sinks: config::sink_settings(&self.config),
-            pacing: self.config.pacing(),
-            write_ahead: config::write_ahead_settings(&self.config),
-            duplicate_cdc_events: config::has_duplicate_cdc_events(&self.config),
-            deferred_errors_timeout: config::deferred_errors_timeout(&self.config),
-            mini_batch: config::mini_batch(&self.config),
-            aggregate_phases: config::aggregate_phases(&self.config),
-            fires_early_or_late: config::query_settings(&self.config, self.features()).emit.is_enabled(),
-            base_dir: self.base_dir.clone(),
-            batch: config::is_batch(&self.config),
-            state_ttl: config::state_ttl(&self.config),
-            features: self.features(),
-            plan_record: self.plan_record(),
-            warnings: self.planner_warnings.clone(),
-            zookeeper_quorum: self.config.get(ZOOKEEPER_QUORUM).map(str::to_owned),
-            resnapshot: config::is_resnapshot(&self.config),
-            refresh_job: self.refresh_job.clone(),
-            session_rows: self.plain.rows.clone(),
-        }
+        })
     }
 }

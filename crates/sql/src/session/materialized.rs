@@ -457,7 +457,7 @@ impl Session {
                 path.object
             ));
         }
-        Ok((table, self.plan_job_from_sinks(vec![sink], &path.object)?.0))
+        Ok((table, self.job_for_sinks(vec![sink], &path.object)?))
     }
 }
 

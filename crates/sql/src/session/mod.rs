@@ -32,12 +32,12 @@ mod functions;
 mod job;
 mod materialized;
 mod modules;
-mod optimize;
 mod plain;
 mod plan_choice;
 mod postgres;
 mod queries;
 mod show;
+mod statement_plan;
 mod streams;
 mod table_as;
 mod tables;
@@ -112,7 +112,7 @@ pub struct Session {
     catalog: Catalog,
     streams: Vec<RegisteredStream>,
     warnings: Vec<String>,
-    refresh_job: Option<crate::physical::RefreshJobSources>,
+    refresh_job: Option<crate::planner_config::RefreshJobSources>,
     /// Warnings from the planner and from the connectors of the tables that statements use.
     planner_warnings: Warnings,
     /// The INSERTs since BEGIN STATEMENT SET.

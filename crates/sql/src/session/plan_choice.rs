@@ -8,13 +8,12 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use streamkeeper_dataflow::graph::JobGraph;
 use streamkeeper_dataflow::job::choose_plan;
-use streamkeeper_dataflow::max_parallelism;
 use streamkeeper_dataflow::plan::{LATEST_VERSION, PlanRecord};
 
-use super::optimize::Statistics;
 use super::{Result, Session};
 use crate::config;
 use crate::error::{ErrorKind, SqlError};
+use crate::optimizer::Purpose;
 use crate::plan::features::{Feature, PlanFeatures};
 use crate::plan::sink::SinkPlan;
 
@@ -148,8 +147,9 @@ impl Session {
 
     /// As [`Self::choose_plan`], for a job that consists of the sinks that `bind` returns.
     pub(super) fn choose_job_plan(&self, bind: impl Fn() -> Result<Vec<SinkPlan>>) -> Result<()> {
-        let empty = JobGraph::new(max_parallelism::for_planning(&self.config));
-        self.choose_plan(&empty, |graph| self.plan(bind()?, graph, Statistics::Ignored))
+        self.choose_plan(&self.empty_graph(), |graph| {
+            self.plan(bind()?, Purpose::Inspection)?.physical.instantiate(graph)
+        })
     }
 
     /// Warns if the graph's plan version can lose rows, or lacks corrections of results.

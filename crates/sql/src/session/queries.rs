@@ -1,5 +1,6 @@
 //! Plans jobs for SELECT, whose rows go to the caller, and for EXPLAIN ANALYZE, whose rows are discarded.
 
+use std::cell::OnceCell;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -7,14 +8,18 @@ use sqlparser::ast::{Query, Spanned};
 use sqlparser::tokenizer::Span;
 use streamkeeper_types::schema::{DataType, Field};
 
+use super::statement_plan::StatementPlan;
 use super::{PlannedJob, QueryRows, Result, Session, StatementResult};
+use crate::analysis::over::is_better_in_batch_mode;
+use crate::analysis::tables::{reads_only_files, reads_only_table_snapshots};
 use crate::binder::Binder;
 use crate::config::{self, RUNTIME_MODE};
 use crate::error::{ErrorKind, SqlError};
 use crate::expr::parameter::Parameters;
 use crate::expr::{EvalContext, ScalarExpr};
+use crate::optimizer::Purpose;
 use crate::parser::Statement;
-use crate::physical::{PlannedSinks, prefers_batch_over, reads_only_files, reads_only_table_snapshots};
+use crate::plan::features::Feature;
 use crate::plan::sink::{ResultDestination, SinkPlan};
 use crate::plan::table::{Table, TableColumn};
 use crate::plan::{Node, Plan, fields};
@@ -91,40 +96,64 @@ impl Session {
     }
 
     pub(super) fn query_job(&mut self, query: &Query) -> Result<PlannedJob> {
-        let job = self.in_runtime_mode_of(query, |session| session.plan_select(query));
-        job.or_else(|error| self.select_from_files(query).ok_or(error))
-    }
+        let plan = self.plan_select(&|session| session.bind_result_sink(query))?;
+        let mut job = self.job_of(&plan, "collect")?;
 
-    fn plan_select(&mut self, query: &Query) -> Result<PlannedJob> {
-        self.choose_job_plan(|| Ok(vec![self.bind_result_sink(query)?]))?;
-        let sink = self.bind_result_sink(query)?;
-        if reads_only_files(&sink.plan)
-            && prefers_batch_over(&self.optimized(sink.plan.clone()))
-            && let Some(job) = self.select_from_files(query)
-        {
-            return Ok(job);
-        }
-
-        let columns = sink.table.physical.clone();
+        let sink = &plan.bound[0];
         let limit = sink.plan.ends_after();
-        let sample = changelog_sample(&sink.plan, None);
-        let (mut job, PlannedSinks { bounded, changelog, .. }) =
-            self.plan_job_from_sinks(vec![sink], "collect")?;
-        job.query = Some(QueryRows { columns, changelog, bounded: bounded || limit.is_some(), limit });
-        job.changelog_sample = if changelog { sample } else { None };
+        let changelog = plan.is_changelog();
+        let bounded = plan.physical.unbounded_tables.is_empty() || limit.is_some();
+        job.query = Some(QueryRows { columns: sink.table.physical.clone(), changelog, bounded, limit });
+        job.changelog_sample = if changelog { changelog_sample(&sink.plan, None) } else { None };
         Ok(job)
     }
 
-    /// Plans a displayed SELECT in batch mode if its only inputs are files that are queried by path. Batch
-    /// mode supports more queries, such as a rank over all rows.
-    pub(super) fn select_from_files(&mut self, query: &Query) -> Option<PlannedJob> {
-        if !matches!(self.collect, Some(ResultDestination::Reader(_))) || config::is_batch(&self.config) {
-            return None;
+    /// Plans a SELECT in the runtime mode that suits its tables. Binding depends on the mode, so `bind` is called
+    /// once for each mode that is considered.
+    pub(super) fn plan_select(&mut self, bind: &dyn Fn(&Self) -> Result<SinkPlan>) -> Result<StatementPlan> {
+        self.choose_job_plan(|| Ok(vec![bind(self)?]))?;
+        if config::is_batch(&self.config) {
+            return self.plan(vec![bind(self)?], Purpose::Select);
         }
-        self.in_batch_mode(|session| {
-            let reads_files = session.bind_query(query).is_ok_and(|plan| reads_only_files(&plan));
-            if reads_files { session.plan_select(query).ok() } else { None }
-        })
+
+        let batch_sink = OnceCell::new();
+        let plan_batch_if = |session: &mut Self, suits_batch_mode: fn(&Plan) -> bool| {
+            session.in_batch_mode(|session| {
+                let sink = batch_sink.get_or_init(|| bind(session)).as_ref().ok()?;
+                suits_batch_mode(&sink.plan).then(|| session.plan(vec![sink.clone()], Purpose::Select))
+            })
+        };
+
+        if (self.catalog.has_materialized() || self.catalog.may_have_plain())
+            && let Some(plan) = plan_batch_if(self, reads_only_table_snapshots)
+        {
+            return plan;
+        }
+        if !matches!(self.collect, Some(ResultDestination::Reader(_))) {
+            return self.plan(vec![bind(self)?], Purpose::Select);
+        }
+
+        // A displayed query of files by path falls back to batch mode, which supports more queries.
+        let sink = bind(self);
+        if sink.as_ref().is_ok_and(|sink| self.windows_need_batch_mode(&sink.plan))
+            && let Some(Ok(plan)) = plan_batch_if(self, reads_only_files)
+        {
+            return Ok(plan);
+        }
+        let streaming = sink.and_then(|sink| self.plan(vec![sink], Purpose::Select));
+        if streaming.is_err()
+            && let Some(Ok(plan)) = plan_batch_if(self, reads_only_files)
+        {
+            return Ok(plan);
+        }
+        streaming
+    }
+
+    /// Whether a query of files has OVER windows that its plan version evaluates well only in batch mode.
+    fn windows_need_batch_mode(&self, plan: &Plan) -> bool {
+        !self.features().has(Feature::BoundedWindows)
+            && reads_only_files(plan)
+            && self.optimized(plan.clone()).nodes().into_iter().any(is_better_in_batch_mode)
     }
 
     pub(super) fn in_batch_mode<T>(&mut self, work: impl FnOnce(&mut Self) -> T) -> T {
@@ -133,17 +162,6 @@ impl Session {
         let result = work(self);
         self.config = original_config;
         result
-    }
-
-    /// Calls `work` in the query's runtime mode. A query that reads only snapshots of materialized tables
-    /// runs in batch mode.
-    pub(super) fn in_runtime_mode_of<T>(&mut self, query: &Query, work: impl FnOnce(&mut Self) -> T) -> T {
-        let reads_snapshots = !config::is_batch(&self.config)
-            && (self.catalog.has_materialized() || self.catalog.may_have_plain())
-            && self.in_batch_mode(|session| {
-                session.bind_query(query).is_ok_and(|plan| reads_only_table_snapshots(&plan))
-            });
-        if reads_snapshots { self.in_batch_mode(work) } else { work(self) }
     }
 
     /// Returns the columns of a query, and the types inferred for its [parameters](crate::expr::parameter).
@@ -184,7 +202,7 @@ impl Session {
         let provider = streamkeeper_connectors::resolution::resolve("blackhole");
         let table = Table { options, provider, ..(*sink.table).clone() };
         let sink = SinkPlan { table: Arc::new(table), collect: None, ..sink };
-        let (job, _) = self.plan_job_from_sinks(vec![sink], "explain analyze")?;
+        let job = self.job_for_sinks(vec![sink], "explain analyze")?;
         Ok(StatementResult::Job(Box::new(PlannedJob { analyzes: true, ..job })))
     }
 }

@@ -12,14 +12,16 @@ use sqlparser::tokenizer::Span;
 use streamkeeper_dataflow::graph::{JobGraph, Port};
 use streamkeeper_types::schema::Field;
 
-use super::optimize::Statistics;
+use super::queries::result_sink;
+use super::statement_plan::StatementPlan;
 use super::{Result, Session};
 use crate::binder::record::to_record;
 use crate::catalog::{CatalogTable, Column, ColumnSource, UniqueKey};
 use crate::error::{ErrorKind, SqlError};
+use crate::optimizer::Purpose;
 use crate::parser::{Insert, Statement, Watermark, plain_call};
-use crate::physical::{PhysicalConfig, PlannedQuery, plan_query, unsupported_updates_error};
 use crate::plan::features::Feature;
+use crate::plan::sink::ResultDestination;
 use crate::plan::table::StreamInput;
 use crate::plan::{Plan, changelog, fields};
 use crate::planning::bounded;
@@ -196,42 +198,19 @@ impl Session {
         graph: &mut JobGraph,
     ) -> Result<QueryStream> {
         let span = query.query.span();
-        let changelog = query.is_changelog();
-        if changelog && !updates {
-            return Err(unsupported_updates_error("An insert-only stream", &query.plan, span));
-        }
-
         let plan = match record {
             Some(record) => to_record(query.plan.clone(), record, span)?,
             None => query.plan.clone(),
         };
-        let mut rowtimes = (0..plan.schema.len()).filter(|at| plan.schema[*at].rowtime);
-        let rowtime = rowtimes.next();
-        let second = rowtimes.next();
-        if let (Some(first), Some(second)) = (rowtime, second) {
-            return Err(SqlError::validation(
-                format!(
-                    "The query has two rowtime attributes, '{}' and '{}', but a stream record has \
-                     only one event time; cast all but one to TIMESTAMP",
-                    plan.schema[first].name, plan.schema[second].name
-                ),
-                span,
-            ));
-        }
-
         let columns = fields(&plan.schema);
-        let (mut plans, plan_record) = self.apply_rules(vec![plan], Statistics::Ignored);
-        let plan = plans.swap_remove(0);
-        plan.check_height()?;
-        let physical = PhysicalConfig { plan_record, ..self.physical_config() };
-        let planned = plan_query(plan, graph, &physical, &self.context())?;
-        reject_config_calls(&planned.config_documents, span)?;
-        let PlannedQuery { port, uid, changelog, lost_times, .. } = planned;
-        let rowtime = rowtime.filter(|at| lost_times.get(*at) != Some(&true));
-        if changelog && !updates {
-            return Err(SqlError::unsupported("Converting an updating query to an insert-only stream", span));
-        }
-        Ok(QueryStream { port, columns, rowtime, changelog, uid })
+        let sink = result_sink(plan, span, Some(ResultDestination::Stream { accepts_updates: updates }));
+        let plan = self.plan_for_graph(vec![sink], graph, Purpose::Embedded)?;
+        reject_config_calls(&plan.physical.config_documents, span)?;
+        let rowtime = rowtime_column(&plan, span)?;
+
+        let port = plan.physical.instantiate(graph)?[0];
+        let uid = plan.physical.outputs[0].uid.clone();
+        Ok(QueryStream { port, columns, rowtime, changelog: plan.is_changelog(), uid })
     }
 
     /// Adds an INSERT or a statement set to a graph. Returns false for any other statement.
@@ -246,11 +225,29 @@ impl Session {
             Statement::Execute(statement) => return self.add_inserts(statement, graph),
             _ => return Ok(false),
         };
-        let planned =
-            self.add_to_graph(graph, |graph| self.plan(self.bind(inserts)?, graph, Statistics::Ignored))?;
-        reject_config_calls(&planned.config_documents, Span::empty())?;
+        self.add_to_graph(graph, |graph| {
+            let plan = self.plan_for_graph(self.bind(inserts)?, graph, Purpose::Embedded)?;
+            reject_config_calls(&plan.physical.config_documents, Span::empty())?;
+            plan.physical.instantiate(graph)
+        })?;
         Ok(true)
     }
+}
+
+/// The column from which the records of a query's stream take their event time.
+fn rowtime_column(plan: &StatementPlan, span: Span) -> Result<Option<usize>> {
+    let schema = &plan.bound[0].plan.schema;
+    let is_lost = |at: usize| plan.optimized.lost_times.get(at) == Some(&true);
+    let rowtimes: Vec<usize> = (0..schema.len()).filter(|at| schema[*at].rowtime && !is_lost(*at)).collect();
+    if let [first, second, ..] = rowtimes[..] {
+        let message = format!(
+            "The query has two rowtime attributes, '{}' and '{}', but a stream record has only one event time; \
+             cast all but one to TIMESTAMP",
+            schema[first].name, schema[second].name
+        );
+        return Err(SqlError::validation(message, span));
+    }
+    Ok(rowtimes.first().copied())
 }
 
 /// Rejects CONFIG calls, because nothing watches the configuration documents for a graph that a program

@@ -6,9 +6,9 @@ use sqlparser::ast::{ObjectName, Spanned};
 use streamkeeper_connectors::resnapshot::truncate;
 
 use super::{ExternalChanges, Result, Session, tables};
+use crate::analysis::tables::descriptor;
 use crate::catalog::CatalogObject;
 use crate::error::SqlError;
-use crate::physical::descriptor;
 
 impl Session {
     pub(super) fn truncate(&self, name: &ObjectName) -> Result<()> {

@@ -68,6 +68,7 @@ impl Table {
 
     fn explain(&self, query: &str) -> String {
         let mut session = Session::new(config::new());
+        session.set("parallelism.default", "2").unwrap();
         let statements = parse_script(&format!("{} EXPLAIN PLAN_ADVICE {query}", self.ddl)).unwrap();
         let results: Vec<_> =
             statements.iter().map(|statement| session.execute(&statement.node).unwrap()).collect();

@@ -29,8 +29,12 @@ const PLANNER: &[&str] =
     &["error expr integer_columns models parser planning udf", "catalog", "plan", "optimizer", "binder"];
 
 const SQL: &[&str] = &[
-    "binder catalog error expr models operators optimizer parser plan planning udf zone",
+    "binder catalog error expr models operators parser plan planning udf zone",
     "local_tables",
+    "session_rows",
+    "planner_config",
+    "analysis",
+    "optimizer",
     "physical",
     "explain",
     "config",

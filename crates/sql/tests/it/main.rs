@@ -38,7 +38,6 @@ mod parser;
 mod parser_depth;
 mod parser_errors;
 mod pending_rows;
-mod physical;
 mod plan;
 mod plan_statements;
 mod plan_temporal;

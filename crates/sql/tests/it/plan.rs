@@ -419,29 +419,33 @@ fn planning_errors_name_the_construct_and_its_location() {
 
 #[test]
 fn execution_plan_shows_exchange_distributions() {
-    let execution = |query: &str| match run(&format!("EXPLAIN {query}")) {
+    let execution = |query: &str| match run(&format!("SET 'parallelism.default' = '2'; EXPLAIN {query}")) {
         Ok(StatementResult::Text(text)) => {
             text.split_once("== Optimized Execution Plan ==\n").expect("the heading").1.to_owned()
         }
         other => panic!("{other:?}"),
     };
     expect_test::expect![[r#"
-        GroupAggregate(groupBy=[name], select=[name, COUNT(*) AS EXPR$0])
-        +- Exchange(distribution=[hash[name]])
-           +- Calc(select=[name])
-              +- Join(joinType=[InnerJoin], where=[(bidder = id)], select=[bidder, id, name])
-                 :- Exchange(distribution=[hash[bidder]])
-                 :  +- TableSourceScan(table=[[default_catalog, default_database, bid, watermark=[(dateTime - +0 00:00:04.000:INTERVAL SECOND(3))]]], fields=[bidder])
-                 +- Exchange(distribution=[hash[id]])
-                    +- TableSourceScan(table=[[default_catalog, default_database, person, watermark=[(dateTime - +0 00:00:04.000:INTERVAL SECOND(3))]]], fields=[id, name])"#]].assert_eq(&execution(
+        Sink(table=[default_catalog.default_database.collect])
+        +- GroupAggregate(groupBy=[name], select=[name, COUNT(*) AS EXPR$0])
+           +- Exchange(distribution=[hash[name]])
+              +- Calc(select=[name])
+                 +- Join(joinType=[InnerJoin], where=[(bidder = id)], select=[bidder, id, name])
+                    :- Exchange(distribution=[hash[bidder]])
+                    :  +- Calc(select=[bidder])
+                    :     +- TableSourceScan(table=[[default_catalog, default_database, bid, watermark=[(dateTime - +0 00:00:04.000:INTERVAL SECOND(3))]]], fields=[bidder, dateTime])
+                    +- Exchange(distribution=[hash[id]])
+                       +- Calc(select=[id, name])
+                          +- TableSourceScan(table=[[default_catalog, default_database, person, watermark=[(dateTime - +0 00:00:04.000:INTERVAL SECOND(3))]]], fields=[id, name, dateTime])"#]].assert_eq(&execution(
         "SELECT p.name, COUNT(*) FROM (SELECT bidder FROM bid) AS b JOIN (SELECT id, name FROM person) AS p \
          ON b.bidder = p.id GROUP BY p.name",
     ));
     expect_test::expect![[r#"
-        GroupAggregate(select=[COUNT(*) AS EXPR$0])
-        +- Exchange(distribution=[single])
-           +- Calc(select=[])
-              +- TableSourceScan(table=[[default_catalog, default_database, words]], fields=[line])"#]]
+        Sink(table=[default_catalog.default_database.collect])
+        +- GroupAggregate(select=[COUNT(*) AS EXPR$0])
+           +- Exchange(distribution=[single])
+              +- Calc(select=[])
+                 +- TableSourceScan(table=[[default_catalog, default_database, words]], fields=[line])"#]]
     .assert_eq(&execution("SELECT COUNT(*) FROM words"));
 }
 
@@ -612,10 +616,12 @@ fn filters_and_projections_are_pushed_below_ml_predict() {
     };
     let (_, optimized) = text.split_once("== Optimized Execution Plan ==\n").expect("the heading");
     expect_test::expect![[r#"
-        Calc(select=[url0], where=[(url0 <> 'no')])
-        +- MLPredictTableFunction(invocation=[ML_PREDICT(MODEL m, DESCRIPTOR(extra))], select=[extra, url0])
-           +- Calc(select=[extra], where=[(price > 1:BIGINT)])
-              +- TableSourceScan(table=[[default_catalog, default_database, bid, watermark=[(dateTime - +0 00:00:04.000:INTERVAL SECOND(3))]]], fields=[price, extra])"#]].assert_eq(optimized);
+        Sink(table=[default_catalog.default_database.collect])
+        +- Calc(select=[url0], where=[(url0 <> 'no')])
+           +- MLPredict(invocation=[ML_PREDICT(MODEL m, DESCRIPTOR(extra))], select=[extra, url0])
+              +- Exchange(distribution=[forward])
+                 +- Calc(select=[extra], where=[(price > 1:BIGINT)])
+                    +- TableSourceScan(table=[[default_catalog, default_database, bid, watermark=[(dateTime - +0 00:00:04.000:INTERVAL SECOND(3))]]], fields=[price, dateTime, extra], filterColumns=[price])"#]].assert_eq(optimized);
 }
 
 #[test]

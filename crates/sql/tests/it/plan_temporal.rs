@@ -40,6 +40,7 @@ CREATE VIEW last_rates AS SELECT currency, rate, since FROM (
 
 fn session() -> Session {
     let mut session = Session::new(config::new());
+    session.set("parallelism.default", "2").expect("a parallelism");
     for statement in parse_script(DDL).expect("valid DDL") {
         session.execute(&statement.node).unwrap_or_else(|e| panic!("{}", e.render(DDL, None)));
     }
@@ -71,13 +72,14 @@ fn join_with_a_versioned_table_becomes_a_temporal_join() {
         "SELECT id, amount * rate, p FROM orders AS o LEFT JOIN rates FOR SYSTEM_TIME AS OF o.ts AS r ON o.currency = \
          r.currency AND r.active WHERE amount > 3",
         expect_test::expect![[r#"
-            Calc(select=[id, (amount * rate) AS EXPR$1, PROCTIME() AS p])
-            +- TemporalJoin(joinType=[LeftOuterJoin], where=[AND((currency = currency), __TEMPORAL_JOIN_CONDITION(ts, mtime, __TEMPORAL_JOIN_CONDITION_PRIMARY_KEY(currency), __TEMPORAL_JOIN_LEFT_KEY(currency), __TEMPORAL_JOIN_RIGHT_KEY(currency)), active)], select=[id, currency, amount, ts, currency, rate, active, mtime])
-               :- Exchange(distribution=[hash[currency]])
-               :  +- Calc(select=[id, currency, amount, ts], where=[(amount > 3:BIGINT)])
-               :     +- TableSourceScan(table=[[default_catalog, default_database, orders, watermark=[(ts - +0 00:00:04.000:INTERVAL SECOND(3))]]], fields=[id, currency, amount, ts])
-               +- Exchange(distribution=[hash[currency]])
-                  +- TableSourceScan(table=[[default_catalog, default_database, rates, watermark=[mtime]]], fields=[currency, rate, active, mtime])"#]],
+            Sink(table=[default_catalog.default_database.collect])
+            +- Calc(select=[id, (amount * rate) AS EXPR$1, PROCTIME() AS p])
+               +- TemporalJoin(joinType=[LeftOuterJoin], where=[AND((currency = currency), __TEMPORAL_JOIN_CONDITION(ts, mtime, __TEMPORAL_JOIN_CONDITION_PRIMARY_KEY(currency), __TEMPORAL_JOIN_LEFT_KEY(currency), __TEMPORAL_JOIN_RIGHT_KEY(currency)), active)], select=[id, currency, amount, ts, currency, rate, active, mtime])
+                  :- Exchange(distribution=[hash[currency]])
+                  :  +- Calc(select=[id, currency, amount, ts], where=[(amount > 3:BIGINT)])
+                  :     +- TableSourceScan(table=[[default_catalog, default_database, orders, watermark=[(ts - +0 00:00:04.000:INTERVAL SECOND(3))]]], fields=[id, currency, amount, ts])
+                  +- Exchange(distribution=[hash[currency]])
+                     +- TableSourceScan(table=[[default_catalog, default_database, rates, watermark=[mtime]]], fields=[currency, rate, active, mtime])"#]],
     );
 }
 
@@ -87,16 +89,15 @@ fn keep_last_deduplication_view_is_a_versioned_table() {
         "SELECT id, rate, since FROM orders JOIN last_rates FOR SYSTEM_TIME AS OF orders.ts ON orders.currency = \
          last_rates.currency WHERE rate < 10 AND id > 1",
         expect_test::expect![[r#"
-            Calc(select=[id, rate, since], where=[(rate < 10:BIGINT)])
-            +- TemporalJoin(joinType=[InnerJoin], where=[AND((currency = currency), __TEMPORAL_JOIN_CONDITION(ts, since, __TEMPORAL_JOIN_CONDITION_PRIMARY_KEY(currency), __TEMPORAL_JOIN_LEFT_KEY(currency), __TEMPORAL_JOIN_RIGHT_KEY(currency)))], select=[id, currency, ts, currency, rate, since])
-               :- Exchange(distribution=[hash[currency]])
-               :  +- Calc(select=[id, currency, ts], where=[(id > 1:BIGINT)])
-               :     +- TableSourceScan(table=[[default_catalog, default_database, orders, watermark=[(ts - +0 00:00:04.000:INTERVAL SECOND(3))]]], fields=[id, currency, ts])
-               +- Exchange(distribution=[hash[currency]])
-                  +- Deduplicate(keep=[LastRow], key=[currency], order=[ROWTIME since])
-                     +- Exchange(distribution=[hash[currency]])
-                        +- Calc(select=[currency, rate, since], where=[(rate > 0:BIGINT)])
-                           +- TableSourceScan(table=[[default_catalog, default_database, history, watermark=[since]]], fields=[currency, rate, since])"#]],
+            Sink(table=[default_catalog.default_database.collect])
+            +- Calc(select=[id, rate, since], where=[(rate < 10:BIGINT)])
+               +- TemporalJoin(joinType=[InnerJoin], where=[AND((currency = currency), __TEMPORAL_JOIN_CONDITION(ts, since, __TEMPORAL_JOIN_CONDITION_PRIMARY_KEY(currency), __TEMPORAL_JOIN_LEFT_KEY(currency), __TEMPORAL_JOIN_RIGHT_KEY(currency)))], select=[id, currency, ts, currency, rate, since])
+                  :- Exchange(distribution=[hash[currency]])
+                  :  +- Calc(select=[id, currency, ts], where=[(id > 1:BIGINT)])
+                  :     +- TableSourceScan(table=[[default_catalog, default_database, orders, watermark=[(ts - +0 00:00:04.000:INTERVAL SECOND(3))]]], fields=[id, currency, ts])
+                  +- Exchange(distribution=[hash[currency]])
+                     +- Calc(select=[currency, rate, since], where=[(rate > 0:BIGINT)])
+                        +- TableSourceScan(table=[[default_catalog, default_database, history, watermark=[since]]], fields=[currency, rate, since], filterColumns=[rate])"#]],
     );
 }
 
@@ -106,13 +107,14 @@ fn temporal_join_accepts_reordered_and_computed_key_columns() {
         "SELECT id FROM orders AS o JOIN pairs FOR SYSTEM_TIME AS OF o.ts AS r ON r.b = CAST(o.amount AS INT) AND \
          UPPER(o.currency) = r.a",
         expect_test::expect![[r#"
-            Calc(select=[id])
-            +- TemporalJoin(joinType=[InnerJoin], where=[AND((b = $f5), ($f6 = a), __TEMPORAL_JOIN_CONDITION(ts, since, __TEMPORAL_JOIN_CONDITION_PRIMARY_KEY(a, b), __TEMPORAL_JOIN_LEFT_KEY($f5, $f6), __TEMPORAL_JOIN_RIGHT_KEY(b, a)))], select=[id, ts, $f5, $f6, a, b, since])
-               :- Exchange(distribution=[hash[$f5, $f6]])
-               :  +- Calc(select=[id, ts, CAST(amount AS INT) AS $f5, UPPER(currency) AS $f6])
-               :     +- TableSourceScan(table=[[default_catalog, default_database, orders, watermark=[(ts - +0 00:00:04.000:INTERVAL SECOND(3))]]], fields=[id, currency, amount, ts])
-               +- Exchange(distribution=[hash[b, a]])
-                  +- TableSourceScan(table=[[default_catalog, default_database, pairs, watermark=[since]]], fields=[a, b, since])"#]],
+            Sink(table=[default_catalog.default_database.collect])
+            +- Calc(select=[id])
+               +- TemporalJoin(joinType=[InnerJoin], where=[AND((b = $f5), ($f6 = a), __TEMPORAL_JOIN_CONDITION(ts, since, __TEMPORAL_JOIN_CONDITION_PRIMARY_KEY(a, b), __TEMPORAL_JOIN_LEFT_KEY($f5, $f6), __TEMPORAL_JOIN_RIGHT_KEY(b, a)))], select=[id, ts, $f5, $f6, a, b, since])
+                  :- Exchange(distribution=[hash[$f5, $f6]])
+                  :  +- Calc(select=[id, ts, CAST(amount AS INT) AS $f5, UPPER(currency) AS $f6])
+                  :     +- TableSourceScan(table=[[default_catalog, default_database, orders, watermark=[(ts - +0 00:00:04.000:INTERVAL SECOND(3))]]], fields=[id, currency, amount, ts])
+                  +- Exchange(distribution=[hash[b, a]])
+                     +- TableSourceScan(table=[[default_catalog, default_database, pairs, watermark=[since]]], fields=[a, b, since])"#]],
     );
 }
 
@@ -122,19 +124,25 @@ fn lookup_join_accepts_key_and_non_key_columns() {
         "SELECT o.id, r.rate, n.v FROM orders AS o JOIN rates FOR SYSTEM_TIME AS OF o.p AS r ON o.currency = r.currency AND \
          r.rate > o.amount AND r.active LEFT JOIN node FOR SYSTEM_TIME AS OF o.p AS n ON n.`path` = '/node'",
         expect_test::expect![[r#"
-            LookupJoin(table=[default_catalog.default_database.node], joinType=[LeftOuterJoin], lookup=[], where=[(path = '/node')], select=[id, rate, v])
-            +- Calc(select=[id, rate])
-               +- LookupJoin(table=[default_catalog.default_database.rates], joinType=[InnerJoin], lookup=[currency=currency], where=[active], joinCondition=[(rate > amount)], select=[id, currency, amount, currency, rate])
-                  +- TableSourceScan(table=[[default_catalog, default_database, orders, watermark=[(ts - +0 00:00:04.000:INTERVAL SECOND(3))]]], fields=[id, currency, amount])"#]],
+            Sink(table=[default_catalog.default_database.collect])
+            +- LookupJoin(table=[default_catalog.default_database.node], joinType=[LeftOuterJoin], lookup=[], where=[(path = '/node')], select=[id, rate, v])
+               +- Exchange(distribution=[forward])
+                  +- Calc(select=[id, rate])
+                     +- LookupJoin(table=[default_catalog.default_database.rates], joinType=[InnerJoin], lookup=[currency=currency], where=[active], joinCondition=[(rate > amount)], select=[id, currency, amount, currency, rate])
+                        +- Exchange(distribution=[forward])
+                           +- Calc(select=[id, currency, amount])
+                              +- TableSourceScan(table=[[default_catalog, default_database, orders, watermark=[(ts - +0 00:00:04.000:INTERVAL SECOND(3))]]], fields=[id, currency, amount, ts])"#]],
     );
     check(
         "SELECT o.id, o.p, r.twice FROM (SELECT id, currency, PROCTIME() AS p FROM orders WHERE amount > 1) AS o LEFT JOIN \
          doubled FOR SYSTEM_TIME AS OF o.p AS r ON CONCAT('x', o.currency) = r.currency WHERE o.id > 3 AND r.twice < 8",
         expect_test::expect![[r#"
-            Calc(select=[id, PROCTIME() AS p, twice], where=[(twice < 8:BIGINT)])
-            +- LookupJoin(table=[default_catalog.default_database.rates], joinType=[LeftOuterJoin], lookup=[currency=$f3], where=[active], select=[id, $f3, currency, twice])
-               +- Calc(select=[id, CONCAT('x', currency) AS $f3], where=[((amount > 1:BIGINT) AND (id > 3:BIGINT))])
-                  +- TableSourceScan(table=[[default_catalog, default_database, orders, watermark=[(ts - +0 00:00:04.000:INTERVAL SECOND(3))]]], fields=[id, currency, amount])"#]],
+            Sink(table=[default_catalog.default_database.collect])
+            +- Calc(select=[id, PROCTIME() AS p, twice], where=[(twice < 8:BIGINT)])
+               +- LookupJoin(table=[default_catalog.default_database.rates], joinType=[LeftOuterJoin], lookup=[currency=$f3], where=[active], select=[id, $f3, currency, twice])
+                  +- Exchange(distribution=[forward])
+                     +- Calc(select=[id, CONCAT('x', currency) AS $f3], where=[((amount > 1:BIGINT) AND (id > 3:BIGINT))])
+                        +- TableSourceScan(table=[[default_catalog, default_database, orders, watermark=[(ts - +0 00:00:04.000:INTERVAL SECOND(3))]]], fields=[id, currency, amount, ts], filterColumns=[id, amount])"#]],
     );
 }
 
@@ -238,19 +246,20 @@ fn invalid_temporal_joins_report_the_cause_and_location() {
          1 | EXPLAIN SELECT * FROM orders AS o JOIN rates FOR SYSTEM_TIME AS OF o.p AS r ON o.amount < r.rate
            |                                                                                ^^^^^^^^^^^^^^^^^
 
-        WindowAggregate(window=[TUMBLE(time_col=[p], size=[1 s])], select=[COUNT(*) AS EXPR$0])
-        +- Exchange(distribution=[single])
-           +- Calc(select=[PROCTIME() AS p])
-              +- TableSourceScan(table=[[default_catalog, default_database, orders, watermark=[(ts - +0 00:00:04.000:INTERVAL SECOND(3))]]], fields=[id])
+        Sink(table=[default_catalog.default_database.collect])
+        +- WindowAggregate(window=[TUMBLE(time_col=[p], size=[1 s])], select=[COUNT(*) AS EXPR$0])
+           +- Exchange(distribution=[single])
+              +- Calc(select=[PROCTIME() AS p])
+                 +- TableSourceScan(table=[[default_catalog, default_database, orders, watermark=[(ts - +0 00:00:04.000:INTERVAL SECOND(3))]]], fields=[id, ts])
 
-        Calc(select=[id, currency, amount, ts, PROCTIME() AS p, id, currency, amount, ts, PROCTIME() AS p])
-        +- IntervalJoin(joinType=[InnerJoin], windowBounds=[isRowTime=false, leftLowerBound=-1000, leftUpperBound=0, leftTimeIndex=4, rightTimeIndex=4], where=[AND((id = id), (p >= (p - +0 00:00:01.000:INTERVAL SECOND(3))), (p <= p))], select=[id, currency, amount, ts, p, id, currency, amount, ts, p])
-           :- Exchange(distribution=[hash[id]])
-           :  +- Calc(select=[id, currency, amount, ts, PROCTIME() AS p])
-           :     +- TableSourceScan(table=[[default_catalog, default_database, orders, watermark=[(ts - +0 00:00:04.000:INTERVAL SECOND(3))]]], fields=[id, currency, amount, ts])
-           +- Exchange(distribution=[hash[id]])
-              +- Calc(select=[id, currency, amount, ts, PROCTIME() AS p])
-                 +- TableSourceScan(table=[[default_catalog, default_database, orders, watermark=[(ts - +0 00:00:04.000:INTERVAL SECOND(3))]]], fields=[id, currency, amount, ts])
+        Sink(table=[default_catalog.default_database.collect])
+        +- Calc(select=[id, currency, amount, ts, PROCTIME() AS p, id, currency, amount, ts, PROCTIME() AS p])
+           +- IntervalJoin(joinType=[InnerJoin], windowBounds=[isRowTime=false, leftLowerBound=-1000, leftUpperBound=0, leftTimeIndex=4, rightTimeIndex=4], where=[AND((id = id), (p >= (p - +0 00:00:01.000:INTERVAL SECOND(3))), (p <= p))], select=[id, currency, amount, ts, p, id, currency, amount, ts, p])
+              :- Exchange(distribution=[hash[id]])
+              :  +- Calc(select=[id, currency, amount, ts, PROCTIME() AS p])(reuse_id=[1])
+              :     +- TableSourceScan(table=[[default_catalog, default_database, orders, watermark=[(ts - +0 00:00:04.000:INTERVAL SECOND(3))]]], fields=[id, currency, amount, ts])
+              +- Exchange(distribution=[hash[id]])
+                 +- Reused(reference_id=[1])
 
     "#]].assert_eq(&text);
 }

@@ -12,7 +12,8 @@ use streamkeeper_sql::expr::functions::lookup;
 
 use crate::layers::rust_files;
 
-const PLANNER_DIRECTORIES: [&str; 2] = ["sql-planner/src", "sql/src/physical"];
+const PLANNER_DIRECTORIES: [&str; 4] =
+    ["sql-planner/src", "sql/src/analysis", "sql/src/optimizer", "sql/src/physical"];
 
 /// Function names that are also SQL syntax: the constructs from which rewrites build expressions, as they do
 /// from operators, and the join kinds.

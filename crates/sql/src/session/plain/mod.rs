@@ -38,7 +38,8 @@ use crate::catalog::{Catalog, CatalogObject, DEFAULT_CATALOG, ObjectPath, perman
 use crate::error::{ErrorKind, SqlError};
 use crate::local_tables::{TableKey, configure_memory};
 use crate::parser::AlterTable;
-use crate::physical::{SessionRows, plan_plain_table};
+use crate::physical::lower::lower_plain_table;
+use crate::session_rows::SessionRows;
 
 /// The lowest plan version at which every cluster process supports plain tables.
 const MIN_PLAN_VERSION: u32 = 3;
@@ -212,7 +213,7 @@ impl Session {
         let ctx = self.context();
         let table = tables::resolve(&path, &table, &BTreeMap::new(), &ctx, &self.jar_connectors())?;
         let mut graph = JobGraph::new(max_parallelism::for_planning(&self.config));
-        plan_plain_table(&table, &mut graph, &self.physical_config(), &ctx);
+        lower_plain_table(&table, &graph, &self.planner_config(), &ctx).instantiate(&mut graph)?;
         Ok(PlannedJob { graph, ..PlannedJob::empty(format!("table {name}")) })
     }
 

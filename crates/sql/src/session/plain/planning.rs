@@ -14,6 +14,7 @@ use streamkeeper_types::schema::{Field, to_arrow_schema};
 
 use super::write::{BatchSender, Change, Conflict, PlannedWrite, Projection, Query, Rows, Target};
 use super::{table_name, to_validation_error};
+use crate::analysis::table_keys::shape as table_shape;
 use crate::binder::Binder;
 use crate::binder::write::{BoundWrite, ConflictAction, postgres_statement};
 use crate::catalog::plain::Storage;
@@ -21,8 +22,8 @@ use crate::config;
 use crate::error::SqlError;
 use crate::expr::{EvalContext, ScalarExpr, compile};
 use crate::local_tables::configure_memory;
+use crate::optimizer::Purpose;
 use crate::parser::Statement;
-use crate::physical::table_shape;
 use crate::plan::sink::ResultDestination;
 use crate::plan::{Node, Plan, Table, fields};
 use crate::planning::bounded;
@@ -170,12 +171,12 @@ impl Session {
         let (sender, batches) = sync_channel(MAX_QUEUED_BATCHES);
         let destination =
             ResultDestination::Consumer(CollectSink::new(Arc::new(BatchSender(sender.clone()))));
-        let (job, planned) =
-            self.plan_job_from_sinks(vec![result_sink(plan, Span::empty(), Some(destination))], "write")?;
+        let planned = self.plan(vec![result_sink(plan, Span::empty(), Some(destination))], Purpose::Write)?;
+        let job = self.job_of(&planned, "write")?;
 
         let unsupported =
             |message: &str| Err(to_validation_error(SqlState::FeatureNotSupported.tag(message)));
-        if planned.changelog || !planned.bounded && limit.is_none() {
+        if planned.is_changelog() || !planned.physical.unbounded_tables.is_empty() && limit.is_none() {
             return unsupported(
                 "a table without a connector takes only the final rows of a bounded query: maintain this result \
                  with CREATE MATERIALIZED TABLE, or add a LIMIT",

@@ -1,0 +1,46 @@
+//! Finds the sinks whose contents a [resnapshot](streamkeeper_connectors::resnapshot) can replace.
+
+use streamkeeper_connectors::resnapshot::{stores_rows, takes_snapshot};
+
+use super::tables::tables;
+use crate::plan::Table;
+use crate::plan::sink::SinkPlan;
+use crate::planner_config::PlannerConfig;
+
+/// Whether a CDC snapshot reproduces all rows of the table. This is false for a table that exposes its
+/// changes as append-only rows, because a snapshot lacks their history.
+pub(crate) fn is_snapshotted(table: &Table) -> bool {
+    table.jar.is_none() && table.is_changelog() && takes_snapshot(&table.options)
+}
+
+/// Whether the sink stores its rows in an external system.
+fn is_external(sink: &SinkPlan) -> bool {
+    sink.collect.is_none() && !sink.table.is_materialized() && stores_rows(&sink.table.options)
+}
+
+/// Whether the sink is external, and its query reads a CDC table that takes a snapshot.
+pub(crate) fn is_mirror(sink: &SinkPlan) -> bool {
+    is_external(sink) && tables(&sink.plan).into_iter().any(is_snapshotted)
+}
+
+impl PlannerConfig {
+    /// Disables the resnapshot if the job has no sink to replace, so that the job does not touch its
+    /// replication slots.
+    pub(crate) fn for_sinks(mut self, sinks: &[SinkPlan]) -> Self {
+        if self.resnapshot {
+            for sink in sinks.iter().filter(|sink| is_external(sink) && !is_mirror(sink)) {
+                self.warnings.add(format!(
+                    "--resnapshot does not replace the contents of '{}': its query reads no changelog from a built-in \
+                     CDC table whose 'scan.startup.mode' is 'initial' or 'snapshot'",
+                    sink.table.name()
+                ));
+            }
+            self.resnapshot = sinks.iter().any(|sink| {
+                sink.collect.is_none()
+                    && !sink.table.is_materialized()
+                    && tables(&sink.plan).into_iter().any(is_snapshotted)
+            });
+        }
+        self
+    }
+}

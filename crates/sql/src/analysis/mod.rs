@@ -1,0 +1,27 @@
+//! Derives properties of logical plans, for the optimizer and the physical planner. Nothing here changes a plan.
+//!
+//! | module | property |
+//! |---|---|
+//! | [`tables`], [`table_keys`] | what a plan reads, and whether that is bounded |
+//! | [`delivery`], [`mirrors`] | how a sink applies changes, and whether a resnapshot replaces its contents |
+//! | [`needs`], [`demand`] | how much of a node's changelog its consumers need |
+//! | [`event_time`], [`watermark_column`] | how watermarks are used |
+//! | [`pushdown`], [`rank_limit`] | the rows and fields that a producer may skip |
+//! | [`over`] | how a stream evaluates an OVER window |
+//! | [`star_ttl`] | the state that must not expire |
+//! | [`usage`] | all properties that a node derives from its consumers |
+
+pub(crate) mod delivery;
+pub(crate) mod demand;
+pub(crate) mod event_time;
+pub(crate) mod mirrors;
+pub(crate) mod needs;
+pub(crate) mod over;
+pub(crate) mod pushdown;
+pub(crate) mod rank_limit;
+pub(crate) mod star_ttl;
+pub(crate) mod table_keys;
+pub(crate) mod tables;
+pub(crate) mod usage;
+pub(crate) mod watermark_column;
+pub(crate) mod watermark_options;

@@ -1,0 +1,251 @@
+//! Optimizes the queries of one job. All rewrites of a bound plan happen here, in this order:
+//!
+//! | step | rules |
+//! |---|---|
+//! | 1 | the [relational rules](streamkeeper_sql_planner::optimizer), which know neither sinks nor sources |
+//! | 2 | for the runtime mode: [`limits`], [`key_reads`], and the [batch forms](crate::plan::batch) |
+//! | 3 | for each sink: [`times`], [`final_results`], [`over`], and exact retractions |
+//! | 4 | for the whole job: [`scans`] and [`joins`] |
+//!
+//! Invariant: tables, results and streams take the same steps. The exception is
+//! [`OptimizedJob::is_legacy_stream`].
+
+mod final_results;
+mod joins;
+mod key_reads;
+mod limits;
+mod over;
+mod scans;
+mod times;
+
+use streamkeeper_connectors::table::{TableStatistics, statistics};
+use streamkeeper_dataflow::plan::PlanRecord;
+use streamkeeper_sql_planner::optimizer::{Optimizer, rank_by_variable_bounds};
+
+use self::final_results::{is_insert_only, receives_final_rows};
+use crate::analysis::delivery::Delivery;
+use crate::analysis::tables::{check_batch_sources, descriptor};
+use crate::error::SqlError;
+use crate::plan::batch::{final_rows, finalize, limit_sorts, scan_snapshots};
+use crate::plan::features::Feature;
+use crate::plan::sink::SinkPlan;
+use crate::plan::{Plan, Table};
+use crate::planner_config::PlannerConfig;
+
+/// What a job is planned for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Purpose {
+    /// A statement that writes tables.
+    Write,
+    /// A SELECT whose rows go to a client.
+    Select,
+    /// SQL in a program. No statistics are read: each cluster process builds such a graph itself, so the plan
+    /// must not depend on local files.
+    Embedded,
+    /// A plan that does not run. No statistics are read.
+    Inspection,
+}
+
+/// The final logical plans of a job.
+pub(crate) struct OptimizedJob {
+    /// The queries before they were adapted to their sinks.
+    pub(crate) queries: Vec<Plan>,
+    pub(crate) sinks: Vec<(SinkPlan, Delivery)>,
+    /// The settings, with the plan record that reproduces these plans.
+    pub(crate) config: PlannerConfig,
+    /// For each column of the last query, whether it has lost its event-time attribute. Empty in batch mode.
+    pub(crate) lost_times: Vec<bool>,
+    /// Whether a buffered OVER window is evaluated once, at the end of its input.
+    pub(crate) has_batch_windows: bool,
+    /// Whether this is a stream that is planned as before [`Feature::StreamsAsSinks`]: without the rules for the
+    /// runtime mode and for sinks.
+    pub(crate) is_legacy_stream: bool,
+}
+
+/// Optimizes the sinks of one job.
+///
+/// # Errors
+/// When a plan cannot be executed, or a table cannot be written.
+pub(crate) fn optimize(
+    mut sinks: Vec<SinkPlan>,
+    mut config: PlannerConfig,
+    purpose: Purpose,
+) -> Result<OptimizedJob, SqlError> {
+    let is_legacy_stream = sinks.iter().any(|sink| is_legacy_stream(sink, &config));
+    let bound = sinks.iter().map(|sink| sink.plan.clone()).collect();
+    let (queries, mut record) = if is_legacy_stream {
+        apply_relational_rules(bound, &config, purpose)
+    } else {
+        optimize_queries(bound, &config, purpose)
+    };
+    for (sink, query) in sinks.iter_mut().zip(&queries) {
+        query.check_height().map_err(|error| error.at(sink.span))?;
+        sink.plan = query.clone();
+    }
+
+    if !is_legacy_stream {
+        joins::decide_on_chains(&mut record, &sinks, &config);
+    }
+    config.plan_record = record;
+
+    let mut job = OptimizedJob {
+        queries,
+        sinks: Vec::new(),
+        lost_times: Vec::new(),
+        has_batch_windows: config.batch,
+        is_legacy_stream,
+        config: config.for_sinks(&sinks),
+    };
+    if is_legacy_stream {
+        job.adapt_to_legacy_stream(&mut sinks[0].plan)?;
+    } else {
+        job.adapt_to_sinks(&mut sinks, purpose)?;
+    }
+
+    for sink in sinks {
+        let delivery = Delivery::of(&sink, &job.config)?;
+        job.sinks.push((sink, delivery));
+    }
+    Ok(job)
+}
+
+/// Applies the rules that do not depend on the sinks. Returns the plans with the record that reproduces them.
+pub(crate) fn optimize_queries(
+    mut plans: Vec<Plan>,
+    config: &PlannerConfig,
+    purpose: Purpose,
+) -> (Vec<Plan>, PlanRecord) {
+    if config.batch {
+        plans = plans.into_iter().map(|plan| with_batch_options(plan, config)).collect();
+    }
+    let (plans, record) = apply_relational_rules(plans, config, purpose);
+    (plans.into_iter().map(|plan| for_runtime_mode(plan, config)).collect(), record)
+}
+
+fn is_legacy_stream(sink: &SinkPlan, config: &PlannerConfig) -> bool {
+    if !sink.is_stream() {
+        return false;
+    }
+    if !config.features.has(Feature::StreamsAsSinks) {
+        return true;
+    }
+
+    // Released programs convert such queries to streams, so they are not rejected as an INSERT is.
+    let ignores_batch_mode =
+        config.batch && check_batch_sources(&scan_snapshots(sink.plan.clone()), &config.base_dir).is_err();
+    if ignores_batch_mode {
+        config.warnings.add(
+            "this query reads a stream, a changelog or an unbounded table, so it emits its changes despite batch \
+             mode: set 'execution.runtime-mode' to 'streaming'",
+        );
+    }
+    ignores_batch_mode
+}
+
+/// Makes scans read snapshots, and applies the default sort limit. This must precede the relational rules, which
+/// push filters below a sort that has no limit.
+fn with_batch_options(plan: Plan, config: &PlannerConfig) -> Plan {
+    let plan = scan_snapshots(plan);
+    match config.default_sort_limit {
+        Some(limit) => limit_sorts(plan, limit),
+        None => plan,
+    }
+}
+
+fn apply_relational_rules(
+    plans: Vec<Plan>,
+    config: &PlannerConfig,
+    purpose: Purpose,
+) -> (Vec<Plan>, PlanRecord) {
+    let mut record = config.plan_record.clone();
+    let mut features = config.features;
+    // Group reduction is disabled with a TTL, because an aggregation must not depend on joined rows that
+    // expire. A job that has already started replays its recorded decisions instead.
+    if record.decisions.is_empty() && plans.iter().any(|plan| config.has_ttl(plan)) {
+        features = features.without(Feature::GroupReduction);
+    }
+
+    let statistics_of = |table: &Table| match purpose {
+        Purpose::Write | Purpose::Select => table_statistics(table, config),
+        Purpose::Embedded | Purpose::Inspection => None,
+    };
+    let mut optimizer = Optimizer::new(features, record.decisions, &statistics_of);
+    let plans = optimizer.optimize(plans);
+
+    record.decisions = optimizer.into_decisions();
+    (plans, record)
+}
+
+fn table_statistics(table: &Table, config: &PlannerConfig) -> Option<TableStatistics> {
+    if table.jar.is_some() || table.stream.is_some() || table.is_materialized() {
+        return None;
+    }
+    statistics(&descriptor(table, &config.base_dir))
+}
+
+fn for_runtime_mode(plan: Plan, config: &PlannerConfig) -> Plan {
+    if !config.batch {
+        return limits::unbounded_limits_to_top_n(rank_by_variable_bounds(plan), &config.base_dir);
+    }
+    let plan =
+        if config.features.has(Feature::TableReadsByKey) { key_reads::read_by_key(plan) } else { plan };
+    finalize(plan, config.features)
+}
+
+impl OptimizedJob {
+    /// Adapts the queries to their sinks and to each other.
+    fn adapt_to_sinks(&mut self, sinks: &mut [SinkPlan], purpose: Purpose) -> Result<(), SqlError> {
+        let config = &self.config;
+        for sink in sinks.iter_mut() {
+            if config.batch {
+                check_batch_sources(&sink.plan, &config.base_dir).map_err(|error| error.at(sink.span))?;
+                continue;
+            }
+
+            let materialized = times::materialize(&sink.plan, &|| !is_insert_only(sink, config), config);
+            (sink.plan, self.lost_times) = materialized.map_err(|error| error.at(sink.span))?;
+
+            if receives_final_rows(sink, config) {
+                let allows_hash_joins =
+                    config.features.has(Feature::BatchHashJoin) && config.state_ttl.is_zero();
+                sink.plan.replace(|plan| final_rows(plan, allows_hash_joins));
+            }
+            if purpose == Purpose::Select && config.features.has(Feature::BoundedWindows) {
+                self.has_batch_windows = over::buffer_windows(sink, config);
+            }
+        }
+
+        if !config.batch {
+            final_results::emit_final_results_once(sinks, config);
+            joins::reduce_subqueries_to_extremes(sinks, config);
+        }
+        if config.features.has(Feature::UpsertKeys) {
+            sinks.iter_mut().try_for_each(|sink| make_retractions_match(sink, config))?;
+        }
+
+        scans::widen_scans(&mut Vec::from_iter(sinks.iter_mut().map(|sink| &mut sink.plan)));
+        joins::rewrite_chains(sinks, config);
+        Ok(())
+    }
+
+    /// The steps must not change, because the checkpoints of released programs depend on them.
+    fn adapt_to_legacy_stream(&mut self, plan: &mut Plan) -> Result<(), SqlError> {
+        (*plan, self.lost_times) = times::materialize(plan, &|| false, &self.config)?;
+        if self.config.features.has(Feature::UpsertKeys) {
+            self.config.retraction_analysis().protect_operators(plan);
+        }
+        scans::widen_scans(&mut [plan]);
+        Ok(())
+    }
+}
+
+/// Rewrites the query so that every retraction matches its row, both in the query's operators and in the
+/// sink.
+fn make_retractions_match(sink: &mut SinkPlan, config: &PlannerConfig) -> Result<(), SqlError> {
+    let analysis = config.retraction_analysis();
+    let retractions = analysis.protect_operators(&mut sink.plan);
+    if !retractions.is_exact() && Delivery::of(sink, config)?.may_retain_rows {
+        sink.plan.replace(|plan| analysis.make_exact(plan));
+    }
+    Ok(())
+}

@@ -1,0 +1,102 @@
+//! The physical plan of a statement: a DAG of operators, grouped into tasks.
+//!
+//! Invariants: each node and each task follows its inputs. The order of the tasks is that of the graph's
+//! vertices, which is part of its fingerprint, so it must not change for a released plan version.
+
+use std::collections::BTreeSet;
+
+use streamkeeper_dataflow::graph::JobGraph;
+use streamkeeper_dataflow::pacing::PacingSettings;
+use streamkeeper_dataflow::plan::{ChangelogConsumer, PlanInfo};
+use streamkeeper_dataflow::results::Results;
+
+use super::kind::{RowKinds, StateKind};
+use super::node::{Edge, NodeId, PhysicalNode};
+use crate::plan::changelog::ChangelogMode;
+
+/// Everything that the planner has decided about the job of a statement.
+#[derive(Default)]
+pub(crate) struct PhysicalPlan {
+    pub(crate) nodes: Vec<PhysicalNode>,
+    pub(crate) tasks: Vec<Task>,
+    /// The last node of each sink's pipeline, in statement order.
+    pub(crate) outputs: Vec<Output>,
+    /// The plan record, the sinks and the risks. The nodes describe the state.
+    pub(crate) info: PlanInfo,
+    /// The live configuration documents that the job reads.
+    pub(crate) config_documents: BTreeSet<String>,
+    /// The digests of the tables that are unbounded, or not known to be bounded.
+    pub(crate) unbounded_tables: BTreeSet<String>,
+    /// The rows of a query, if a client fetches them.
+    pub(crate) results: Option<Results>,
+    /// Whether the job keeps running after its input ends, to serve a table.
+    pub(crate) serves_table: bool,
+    pub(crate) has_periodic_checkpoints: bool,
+    /// Whether any sink makes changes visible before their checkpoint completes.
+    pub(crate) has_early_writes: bool,
+    /// Whether a source reads a replication slot that belongs to this job.
+    pub(crate) has_own_slot: bool,
+    /// The pacing options. `None` if the job is never paced.
+    pub(crate) pacing: Option<PacingSettings>,
+    /// Whether each checkpoint must reflect all input before its barrier.
+    pub(crate) requires_alignment: bool,
+}
+
+/// A chain of operators that becomes one vertex of the job graph.
+pub(crate) struct Task {
+    /// The operators, each of which is chained to the previous one. There is at least one.
+    pub(crate) nodes: Vec<NodeId>,
+    pub(crate) parallelism: usize,
+    /// Whether the task reads its inputs in event-time order.
+    pub(crate) reads_in_order: bool,
+}
+
+/// The end of a sink's pipeline.
+pub(crate) struct Output {
+    pub(crate) node: NodeId,
+    /// The uid from which a program derives those of the stream's consumers.
+    pub(crate) uid: String,
+}
+
+impl PhysicalPlan {
+    /// Adds a node, and completes the properties that it takes from its inputs.
+    pub(crate) fn add(&mut self, mut node: PhysicalNode, inputs: Vec<Edge>) -> NodeId {
+        let traits = node.kind.traits();
+        if traits.row_kinds == RowKinds::Forwarded {
+            let modes = inputs.iter().map(|edge| self.nodes[edge.from].changelog_mode);
+            node.changelog_mode = modes.fold(ChangelogMode::INSERT_ONLY, ChangelogMode::union);
+        }
+        if node.columns.is_empty()
+            && let Some(first) = inputs.first()
+        {
+            node.columns.clone_from(&self.nodes[first.from].columns);
+        }
+        if traits.state == StateKind::Retractions
+            && let Some(state) = &mut node.state
+        {
+            state.consumer = Some(ChangelogConsumer::Implicit);
+        }
+
+        node.inputs = inputs;
+        self.nodes.push(node);
+        self.nodes.len() - 1
+    }
+
+    /// The number of edges that leave each node.
+    pub(crate) fn consumer_counts(&self) -> Vec<usize> {
+        let mut counts = vec![0; self.nodes.len()];
+        for edge in self.nodes.iter().flat_map(|node| &node.inputs) {
+            counts[edge.from] += 1;
+        }
+        counts
+    }
+
+    /// Whether output stays invisible without checkpoints, once this plan is part of `graph`.
+    pub(crate) fn needs_checkpoints(&self, graph: &JobGraph) -> bool {
+        let commits = graph.has_committers() || self.nodes.iter().any(PhysicalNode::has_committer);
+        let mut sources = self.nodes.iter().filter_map(PhysicalNode::source);
+        let is_unbounded = graph.vertices.iter().any(|vertex| vertex.unbounded)
+            || sources.any(|spec| !spec.source.is_bounded());
+        commits && is_unbounded
+    }
+}

@@ -1,0 +1,210 @@
+//! Adds a physical plan to a job graph. Nothing is decided here.
+//!
+//! Invariants: every SQL operator runs inside [`AccountedOperator`], which charges its memory. Every operator
+//! that checkpoints state declares its semantics.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use arrow::array::RecordBatch;
+use streamkeeper_dataflow::graph::{Exchange, Input, JobGraph, OperatorNode, Port, VertexId};
+use streamkeeper_dataflow::operator::OperatorFactory;
+
+use super::dag::{PhysicalPlan, Task};
+use super::kind::StateKind;
+use super::meaning::truncate_description;
+use super::named_keys::NamedKeys;
+use super::node::{
+    Distribution, Implementation, JoinLayout, NodeId, OperatorSettings, PhysicalNode, SourceSpec,
+};
+use crate::error::{ErrorKind, SqlError};
+use crate::operators::account::{AccountedOperator, Footprint};
+use crate::operators::join::hash::BUILD_STATE;
+use crate::operators::keys::HashKeys;
+use crate::plan::features::Feature;
+use crate::plan::spec::JoinSide;
+
+impl PhysicalPlan {
+    /// Adds the plan to the graph for which it was lowered. Returns the port of each [output](Self::outputs).
+    ///
+    /// # Errors
+    /// When the resulting graph is invalid. It must then be discarded.
+    pub(crate) fn instantiate(&self, graph: &mut JobGraph) -> Result<Vec<Port<RecordBatch>>, SqlError> {
+        let mut ports = HashMap::new();
+        for (id, node) in self.nodes.iter().enumerate() {
+            if let Implementation::Existing(port) = node.implementation {
+                ports.insert(id, port);
+            }
+        }
+
+        let mut first_inputs = Vec::new();
+        for task in &self.tasks {
+            let port = self.add_vertex(task, &ports, graph);
+            ports.extend(task.nodes.last().map(|last| (*last, port)));
+            graph.vertices[port.vertex()].reads_in_order = task.reads_in_order;
+
+            let Some(join) = &self.nodes[task.nodes[0]].join else { continue };
+            share_join_state(join, port.vertex(), graph);
+            if let JoinLayout::Hash(build) = join {
+                first_inputs.push((port.vertex(), usize::from(build.side == JoinSide::Right)));
+            }
+        }
+        graph.read_inputs_first(&first_inputs);
+
+        self.describe_operators(graph);
+        self.describe_pacing(graph);
+        graph.stays |= self.serves_table;
+        if self.results.is_some() {
+            graph.results.clone_from(&self.results);
+        }
+        // Raise the plan version, so that processes of earlier releases cannot run the job. They would read the
+        // replication slot that the table declares, instead of the job's own slot.
+        if self.has_own_slot {
+            graph.set_plan_version(0, Feature::ExclusiveSlots.since());
+        }
+
+        graph.validate().map_err(|error| SqlError::new(ErrorKind::Validation, error.to_string()))?;
+        Ok(self.outputs.iter().map(|output| ports[&output.node]).collect())
+    }
+
+    fn add_vertex(
+        &self,
+        task: &Task,
+        ports: &HashMap<NodeId, Port<RecordBatch>>,
+        graph: &mut JobGraph,
+    ) -> Port<RecordBatch> {
+        let head = &self.nodes[task.nodes[0]];
+        let rest = task.nodes[1..].iter().map(|id| self.operator(&self.nodes[*id])).collect();
+        if let Some(SourceSpec { source, watermarks, .. }) = head.source() {
+            return graph.add_source(
+                &head.name,
+                &head.uid,
+                task.parallelism,
+                source.clone(),
+                watermarks.clone(),
+                rest,
+            );
+        }
+
+        let inputs = head.inputs.iter().map(|edge| Input {
+            from: ports[&edge.from],
+            exchange: exchange(&edge.distribution),
+            index: edge.index,
+        });
+        graph.add_operator(task.parallelism, inputs.collect(), self.operator(head), rest)
+    }
+
+    fn operator(&self, node: &PhysicalNode) -> OperatorNode<RecordBatch, RecordBatch> {
+        let make = match &node.implementation {
+            Implementation::Operator(make) => Arc::clone(make),
+            Implementation::Connector(operator) => return operator.clone(),
+            Implementation::Source(_) | Implementation::Existing(_) => unreachable!("a source has no input"),
+        };
+        let settings = OperatorSettings {
+            ttls: node.ttls,
+            has_periodic_checkpoints: self.has_periodic_checkpoints,
+            has_early_writes: self.has_early_writes,
+        };
+        debug_assert!(
+            node.state.is_some()
+                || node.kind.traits().state == StateKind::Transient
+                || matches!(make(settings).footprint(), Footprint::Stateless),
+            "operator {} would lose its state when a table option changes: declare its StateSemantics",
+            node.name
+        );
+
+        let state_options = node.state_options;
+        let error_timeout = node.error_timeout;
+        let factory: OperatorFactory<RecordBatch, RecordBatch> = Arc::new(move || {
+            let mut operator = make(settings);
+            if let Some(options) = state_options {
+                operator.set_ttl_options(options.ttl);
+                if !options.has_entry_deltas {
+                    operator.restrict_deltas();
+                }
+            }
+            Box::new(AccountedOperator::new(operator).with_error_timeout(error_timeout))
+        });
+        OperatorNode::new(&node.uid, &node.name, factory)
+    }
+
+    /// The nodes that this plan adds to the graph.
+    fn new_nodes(&self) -> impl Iterator<Item = &PhysicalNode> {
+        self.tasks.iter().flat_map(|task| &task.nodes).map(|id| &self.nodes[*id])
+    }
+
+    /// Stores what the web UI and a restore must know. A graph with several statements has the oldest of their
+    /// plan versions.
+    fn describe_operators(&self, graph: &mut JobGraph) {
+        let mut info = graph.plan_info().cloned().unwrap_or_default();
+        if self.info.record.version <= info.record.version {
+            info.record.version = self.info.record.version;
+            info.withheld_features.clone_from(&self.info.withheld_features);
+        }
+        info.record.decisions.extend(self.info.record.decisions.clone());
+        info.loss_causes.extend(self.info.loss_causes.clone());
+        info.sinks.extend(self.info.sinks.clone());
+        info.has_cdc_source |= self.info.has_cdc_source;
+
+        for node in self.new_nodes() {
+            let uid = &node.uid;
+            if let Some(description) = &node.description {
+                graph.descriptions.insert(uid.clone(), truncate_description(description.clone()));
+            }
+
+            let Some(state) = node.state.clone() else { continue };
+            graph.meanings.insert(uid.clone(), state.semantics);
+            info.migrates_from.extend(state.migrates_from.map(|ids| (uid.clone(), ids)));
+            info.changelog_consumers.extend(state.consumer.map(|consumer| (uid.clone(), consumer)));
+            info.sink_state.extend(state.sink.map(|sink| (uid.clone(), sink)));
+        }
+        graph.set_plan_info(info);
+    }
+
+    fn describe_pacing(&self, graph: &mut JobGraph) {
+        let Some(settings) = self.pacing else { return };
+        let mut plan = graph.pacing().cloned().unwrap_or_default();
+        plan.settings = settings;
+        plan.requires_alignment |= self.requires_alignment;
+
+        for PhysicalNode { uid, pacing, .. } in self.new_nodes() {
+            plan.planned.insert(uid.clone());
+            plan.may_be_slow |= pacing.may_be_slow;
+            plan.config_readers += usize::from(pacing.reads_config);
+            if pacing.is_order_insensitive {
+                plan.order_insensitive.insert(uid.clone());
+            }
+            if let Some(queue) = &pacing.queue {
+                plan.operators.insert(uid.clone(), queue.clone());
+            }
+        }
+        graph.set_pacing(plan);
+    }
+}
+
+fn exchange(distribution: &Distribution) -> Exchange<RecordBatch> {
+    match distribution {
+        Distribution::Chained => unreachable!("the first operator of a task is not chained"),
+        Distribution::Forward => Exchange::Forward,
+        Distribution::Rebalance => Exchange::Rebalance,
+        Distribution::Broadcast => Exchange::Broadcast,
+        Distribution::Hash(keys) => Exchange::Hash(Arc::new(NamedKeys(HashKeys::new(keys.clone())))),
+    }
+}
+
+/// Makes all subtasks of a join restore the state that is not stored by their keys.
+fn share_join_state(join: &JoinLayout, vertex: VertexId, graph: &mut JobGraph) {
+    match join {
+        JoinLayout::Keyed { stored_keys, has_computed_keys } => {
+            if *has_computed_keys {
+                graph.set_plan_version(vertex, Feature::ComputedJoinKeys.since());
+            }
+            let keys = Arc::clone(stored_keys);
+            graph.restore_in_all_subtasks(vertex, move |entry| keys.is_needed_by_all(entry));
+        }
+        JoinLayout::Hash(build) if build.is_broadcast => {
+            graph.restore_in_all_subtasks(vertex, |entry| entry.name == BUILD_STATE);
+        }
+        JoinLayout::Hash(_) => {}
+    }
+}

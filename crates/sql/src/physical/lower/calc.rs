@@ -1,0 +1,153 @@
+//! Translates projections and filters, and pushes what they imply into their input.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use super::stream::Stream;
+use super::{Lowering, Request};
+use crate::analysis::rank_limit::RankLimit;
+use crate::analysis::{pushdown, watermark_column};
+use crate::error::{ErrorKind, SqlError};
+use crate::expr::ScalarExpr;
+use crate::expr::live_config::documents;
+use crate::expr::projection::FilteredProjection;
+use crate::expr::watermark::reads_watermark;
+use crate::operators::account::SqlOperator;
+use crate::operators::calc::Calc;
+use crate::operators::project::Project;
+use crate::physical::kind::OperatorKind;
+use crate::physical::node::PhysicalNode;
+use crate::plan::describe::describe;
+use crate::plan::spec::{CalcSpec, LiveCalc};
+use crate::plan::versions::{row_key, update_key};
+use crate::plan::{Node, Plan, all_columns, changelog, fields};
+
+impl Lowering<'_> {
+    pub(super) fn calc(
+        &mut self,
+        plan: &Plan,
+        input: &Plan,
+        filter: Option<&ScalarExpr>,
+        projection: &[ScalarExpr],
+        request: &Request,
+    ) -> Result<Stream, SqlError> {
+        // Request UPDATE_BEFORE rows below a filter: it may drop one half of an update, so the other half must
+        // arrive as a separate row.
+        let needs_before = request.needs_before
+            || (filter.is_some() && changelog::is_changelog(plan))
+            || self.errors_need_before(plan);
+
+        let mut of_input = Request::changes(needs_before);
+        match (&input.node, filter) {
+            (Node::Join { .. }, _) => {
+                debug_assert!(
+                    update_key(input).is_none() && row_key(input).is_none(),
+                    "a Calc also reads the key of its input, to cancel deferred errors and to pin its settings"
+                );
+                of_input.read_columns =
+                    Some(projection.iter().chain(filter).flat_map(ScalarExpr::columns).collect());
+            }
+            (Node::Scan { columns, .. }, Some(filter)) => {
+                of_input.filters = pushdown::filters(filter, columns);
+                of_input.in_lists = pushdown::in_lists(filter, columns);
+            }
+            (_, Some(filter)) => of_input.rank_limit = RankLimit::of(input, filter),
+            (_, None) => of_input.limit = request.limit,
+        }
+
+        let stream = self.build_with_watermarks(input, of_input)?;
+        self.append_calc(plan, input, stream, filter.cloned(), projection, needs_before)
+    }
+
+    /// Appends the Calc operator of `plan` to `stream`.
+    fn append_calc(
+        &mut self,
+        plan: &Plan,
+        input: &Plan,
+        mut stream: Stream,
+        mut filter: Option<ScalarExpr>,
+        projection: &[ScalarExpr],
+        has_before: bool,
+    ) -> Result<Stream, SqlError> {
+        let mut projection = projection.to_vec();
+        let mut is_identity = projection == all_columns(&input.schema);
+        let mut output = fields(&plan.schema);
+
+        if let Some(column) = self.usage.watermark_columns.column(input) {
+            for expr in projection.iter_mut().chain(&mut filter) {
+                *expr = watermark_column::read_column(expr, &column);
+            }
+            if let Some(field) = self.usage.watermark_columns.field(plan) {
+                projection.push(column);
+                output.push(field);
+            }
+            is_identity = false;
+        }
+
+        let expressions = || projection.iter().chain(&filter);
+        let config_documents: BTreeSet<String> = expressions().flat_map(documents).collect();
+        let calls_watermark = expressions().any(reads_watermark);
+        let is_changelog = changelog::is_changelog(plan);
+        let mut is_live = calls_watermark || !config_documents.is_empty();
+        self.plan.config_documents.extend(config_documents);
+
+        if is_live && is_changelog {
+            let keys = match row_key(input) {
+                Some(keys) if !calls_watermark => keys,
+                _ => return Err(updating_input_error(plan, calls_watermark)),
+            };
+            stream = self.pin_config((plan, input), stream, keys, projection.iter_mut().chain(&mut filter));
+            (is_live, is_identity) = (false, false);
+        }
+
+        let matching = self.failed_row_match(input, filter.as_ref(), &projection, has_before)?;
+        let projection = (!is_identity).then_some(projection);
+        let mut spec =
+            CalcSpec { live: None, filter: None, projection: None, output, changelog: is_changelog };
+        let program = if is_live {
+            spec.live = Some(Arc::new(LiveCalc { filter, projection, context: self.ctx.clone() }));
+            FilteredProjection::default()
+        } else {
+            FilteredProjection::compile(filter.as_ref(), projection.as_deref(), self.ctx)
+                .map_err(|error| SqlError::new(ErrorKind::Validation, error.to_string()))?
+        };
+
+        let calc = move |_| -> Box<dyn SqlOperator> {
+            Box::new(
+                Calc::with_program(spec.clone(), program.clone()).with_failed_row_match(matching.clone()),
+            )
+        };
+        let node = self.operator_node(plan, OperatorKind::Calc, calc);
+        Ok(self.chain(stream, node))
+    }
+
+    /// Removes the watermark column from the stream of `plan`, if it has one. The stream keeps its uid.
+    pub(super) fn drop_watermark_column(&mut self, plan: &Plan, stream: Stream) -> Stream {
+        if self.usage.watermark_columns.field(plan).is_none() {
+            return stream;
+        }
+
+        let input_uid = stream.uid.clone();
+        let width = plan.schema.len();
+        let uid = self.uid(OperatorKind::DropWatermarkColumn, "", &[&input_uid]);
+        let make = move |_| -> Box<dyn SqlOperator> { Box::new(Project { columns: (0..width).collect() }) };
+        Stream {
+            uid: input_uid,
+            ..self.chain(stream, PhysicalNode::operator(OperatorKind::DropWatermarkColumn, uid, make))
+        }
+    }
+}
+
+/// The error for a Calc on updating input that calls CURRENT_WATERMARK (if `watermark` is set) or CONFIG.
+fn updating_input_error(plan: &Plan, watermark: bool) -> SqlError {
+    let what = match watermark {
+        true => "CURRENT_WATERMARK is not allowed on updating input",
+        false => "CONFIG is not allowed on updating input without a unique key",
+    };
+    let message = format!(
+        "{what}, in {}: the old and the new row of an update could see different values; use it before the \
+         aggregation or join",
+        describe(plan)
+    );
+    SqlError::new(ErrorKind::Validation, message)
+}

@@ -1,0 +1,85 @@
+//! Decides which operators [defer their errors](crate::operators::deferred_errors).
+
+use std::collections::BTreeSet;
+
+use super::Lowering;
+use crate::analysis::demand::is_repeatable;
+use crate::error::SqlError;
+use crate::expr::ScalarExpr;
+use crate::operators::calc::FailedRowMatch;
+use crate::operators::deferred_errors::ErrorTimeout;
+use crate::plan::changelog::is_changelog;
+use crate::plan::versions::update_key;
+use crate::plan::{Node, Plan};
+
+/// The backlog factor of an [`ErrorTimeout`] in any job other than a refresh job.
+const BACKLOG_FACTOR: u32 = 12;
+
+/// The backlog factor of a refresh job. It is higher than [`BACKLOG_FACTOR`], because such a job starts by
+/// reading whole tables, and publishes nothing while an error is pending.
+const REFRESH_JOB_BACKLOG_FACTOR: u32 = 120;
+
+/// Matches failed rows by the columns that the fallible expressions read. Other columns, such as metadata, may
+/// differ in a retraction.
+pub(super) fn match_by_retraction<'a>(expressions: impl Iterator<Item = &'a ScalarExpr>) -> FailedRowMatch {
+    let columns: BTreeSet<usize> =
+        expressions.filter(|expr| expr.can_fail()).flat_map(ScalarExpr::columns).collect();
+    FailedRowMatch::Retraction { columns: columns.into_iter().collect() }
+}
+
+impl Lowering<'_> {
+    /// How long the operator of `plan` may defer an error. `None` if it must fail at once.
+    pub(super) fn error_timeout(&self, plan: &Plan) -> Option<ErrorTimeout> {
+        let may_defer = match plan.node {
+            // An aggregation may always defer an error, because it withholds no row in the meantime.
+            Node::Aggregate { .. } => true,
+            Node::Calc { .. } | Node::Join { .. } | Node::Unnest { .. } => {
+                !(is_changelog(plan) && self.usage.of(plan).needs.reads_history)
+            }
+            _ => false,
+        };
+        let idle = self.config.deferred_errors_timeout;
+        if !may_defer || idle.is_zero() || !plan.inputs().into_iter().any(is_changelog) {
+            return None;
+        }
+
+        let is_refresh_job = self.config.refresh_job.is_some();
+        let backlog_factor = if is_refresh_job { REFRESH_JOB_BACKLOG_FACTOR } else { BACKLOG_FACTOR };
+        Some(ErrorTimeout { idle, backlog_factor })
+    }
+
+    /// Whether a Calc needs UPDATE_BEFORE rows to cancel its deferred errors. This is the case if the failed
+    /// rows have no key.
+    pub(super) fn errors_need_before(&self, plan: &Plan) -> bool {
+        let Node::Calc { input, projection, .. } = &plan.node else { return false };
+        projection.iter().any(ScalarExpr::can_fail)
+            && self.error_timeout(plan).is_some()
+            && update_key(input).is_none()
+    }
+
+    /// How a Calc matches later changes to its failed rows in order to cancel their errors. Returns `None` if
+    /// it cannot. `has_before` is set if the input has UPDATE_BEFORE rows.
+    pub(super) fn failed_row_match(
+        &self,
+        input: &Plan,
+        filter: Option<&ScalarExpr>,
+        projection: &[ScalarExpr],
+        has_before: bool,
+    ) -> Result<Option<FailedRowMatch>, SqlError> {
+        if !is_changelog(input) || !projection.iter().chain(filter).all(is_repeatable) {
+            return Ok(None);
+        }
+        if has_before {
+            return Ok(Some(match_by_retraction(projection.iter().chain(filter))));
+        }
+
+        let Some(key) = update_key(input) else { return Ok(None) };
+        let delete_output = |output: &ScalarExpr| {
+            let reads_only_key = output.columns().iter().all(|column| key.contains(column));
+            let is_copy = matches!(output, ScalarExpr::Column { .. });
+            (reads_only_key || is_copy).then(|| self.compile(output)).transpose()
+        };
+        let delete_outputs = projection.iter().map(delete_output).collect::<Result<_, _>>()?;
+        Ok(Some(FailedRowMatch::Upsert { key, delete_outputs }))
+    }
+}

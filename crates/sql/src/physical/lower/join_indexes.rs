@@ -1,0 +1,63 @@
+//! Compiles the [range indexes](crate::plan::join_indexes) of joins.
+
+use std::collections::BTreeSet;
+
+use super::Lowering;
+use crate::error::SqlError;
+use crate::operators::join::range::{RangeBound, RangeCondition};
+use crate::operators::join::{ChangeHandling, IndexedRanges, Netting};
+use crate::plan::features::Feature;
+use crate::plan::join_indexes::{BoundedValue, ValueBound, residual_conditions, streaming_ranges};
+use crate::plan::spec::JoinKind;
+use crate::plan::{Node, Plan};
+
+impl Lowering<'_> {
+    pub(super) fn range_conditions(&self, ranges: &[BoundedValue]) -> Result<Vec<RangeCondition>, SqlError> {
+        let mut conditions = Vec::new();
+        for range in ranges {
+            let mut bounds = Vec::new();
+            for ValueBound { limit, is_upper, is_strict } in &range.bounds {
+                bounds.push(RangeBound {
+                    limit: self.compile(limit)?,
+                    is_upper: *is_upper,
+                    is_strict: *is_strict,
+                });
+            }
+            conditions.push(RangeCondition { value: self.compile_condition(&range.value)?, bounds });
+        }
+        Ok(conditions)
+    }
+
+    /// The range index of each input of the streaming regular join `plan`.
+    pub(super) fn range_indexes(
+        &self,
+        plan: &Plan,
+        handling: &ChangeHandling,
+        read_columns: Option<&BTreeSet<usize>>,
+    ) -> Result<[IndexedRanges; 2], SqlError> {
+        let mut indexes = <[IndexedRanges; 2]>::default();
+        let Node::Join { left, kind, .. } = &plan.node else { return Ok(indexes) };
+        if !self.config.features.has(Feature::JoinRangeIndex) {
+            return Ok(indexes);
+        }
+
+        let is_left_only = matches!(kind, JoinKind::Semi | JoinKind::Anti);
+        let is_dynamic_filter = (*kind == JoinKind::Inner || is_left_only)
+            && handling.netting == Some(Netting::All)
+            && residual_conditions(plan).len() == 1;
+
+        for (side, ranges) in streaming_ranges(plan).iter().enumerate() {
+            let is_on_side = |column: &usize| (*column < left.schema.len()) == (side == 0);
+            let reads_only_this_side = if is_left_only {
+                side == 0
+            } else {
+                read_columns.is_some_and(|columns| columns.iter().all(is_on_side))
+            };
+            indexes[side] = IndexedRanges {
+                ranges: self.range_conditions(ranges)?,
+                skips_unchanged_matches: is_dynamic_filter && reads_only_this_side,
+            };
+        }
+        Ok(indexes)
+    }
+}

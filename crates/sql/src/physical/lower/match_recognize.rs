@@ -1,0 +1,84 @@
+//! Validates a MATCH_RECOGNIZE node and translates it to its operator.
+
+use sqlparser::tokenizer::Span;
+
+use super::Lowering;
+use super::operators::reject_updating_input;
+use super::stream::Stream;
+use crate::error::SqlError;
+use crate::operators::match_recognize::row_condition::RowCondition;
+use crate::operators::match_recognize::values::MatchExpr;
+use crate::operators::match_recognize::{Condition, MatchRecognize, MatchSpec};
+use crate::physical::kind::OperatorKind;
+use crate::plan::pattern::{Condition as PlannedCondition, Expression, Pattern};
+use crate::plan::spec::SortKey;
+use crate::plan::{Plan, fields};
+
+impl Lowering<'_> {
+    pub(super) fn match_recognize(
+        &mut self,
+        plan: &Plan,
+        input: &Plan,
+        (partition, order): (&[usize], &[SortKey]),
+        pattern: &Pattern,
+    ) -> Result<Stream, SqlError> {
+        reject_updating_input(input, plan)?;
+
+        let reject = |message| Err(SqlError::validation(message, Span::empty()));
+        let is_time = |key: &&SortKey| input.schema[key.column].rowtime || input.schema[key.column].proctime;
+        let Some(first) = order.first().filter(is_time) else {
+            return reject("You must specify either rowtime or proctime for order by as the first one.");
+        };
+        if first.descending {
+            return reject("Primary sort order of a streaming table must be ascending on time.");
+        }
+
+        let proctime = input.schema[first.column].proctime;
+        if proctime && order.len() > 1 {
+            return reject(
+                "Secondary sort keys are not supported when MATCH_RECOGNIZE is ordered by processing time",
+            );
+        }
+
+        let compiled = |expression: &Expression| {
+            Ok::<_, SqlError>(MatchExpr {
+                expr: self.compile(&expression.expr)?,
+                reads: expression.reads.clone(),
+            })
+        };
+        let condition = |condition: &Option<PlannedCondition>| {
+            Ok::<_, SqlError>(match condition {
+                None => Condition::Any,
+                Some(PlannedCondition::Column(column)) => Condition::Column(*column),
+                Some(PlannedCondition::Of(expression)) => Condition::Computed(compiled(expression)?),
+            })
+        };
+
+        let spec = MatchSpec {
+            input: fields(&input.schema),
+            partition: partition.to_vec(),
+            time: (!proctime).then_some(first.column),
+            order: order[1..].to_vec(),
+            elements: pattern.elements.clone(),
+            conditions: pattern.conditions.iter().map(condition).collect::<Result<_, _>>()?,
+            skip: pattern.skip,
+            within_ms: pattern.within_ms,
+            measures: pattern.measures.iter().map(compiled).collect::<Result<_, _>>()?,
+            output: fields(&plan.schema),
+        };
+
+        let row_condition = |condition: &Option<PlannedCondition>| match condition {
+            Some(PlannedCondition::Of(expression)) => {
+                RowCondition::compile(&expression.expr, &expression.reads)
+            }
+            _ => None,
+        };
+        let row_conditions: Vec<_> = pattern.conditions.iter().map(row_condition).collect();
+
+        let stream = self.build(input, false)?;
+        let node = self.operator_node(plan, OperatorKind::Match, move |_| {
+            Box::new(MatchRecognize::new(spec.clone()).with_row_conditions(row_conditions.clone()))
+        });
+        Ok(self.distribute(plan, vec![stream], node))
+    }
+}

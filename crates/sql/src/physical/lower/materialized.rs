@@ -1,0 +1,194 @@
+//! Adds materialized tables to a job graph: as a sink, as a source, and in a lookup join.
+
+use std::sync::Arc;
+
+use streamkeeper_dataflow::checkpoint::inherit::StateSemantics;
+use streamkeeper_dataflow::queryable::TableName;
+
+use super::Lowering;
+use super::stream::{HashPartitioning, Stream};
+use crate::analysis::pushdown::InListPredicate;
+use crate::analysis::table_keys::{KEY_READ, enumerate_keys, shape};
+use crate::error::{ErrorKind, SqlError};
+use crate::operators::account::SqlOperator;
+use crate::operators::materialized_table::{
+    CommitSource, FollowedTables, MaterializedLookupTable, QuerySnapshot, ReadMode, Reader, Shape,
+    ShardWriter, TableChangelogOperator, TableSource,
+};
+use crate::physical::kind::OperatorKind;
+use crate::physical::meaning;
+use crate::physical::node::{Implementation, PhysicalNode, SourceSpec, State};
+use crate::plan::changelog::ChangelogMode;
+use crate::plan::digest::{fields_text, fingerprint, table_text};
+use crate::plan::{Plan, Table};
+use crate::session_rows::SessionRows;
+
+/// The state that a job's readers of materialized tables share: one snapshot, and the set of tables that are
+/// read as changelogs.
+#[derive(Default)]
+pub(super) struct TableReads {
+    snapshot: Arc<QuerySnapshot>,
+    followed: Arc<FollowedTables>,
+}
+
+fn table_reader(
+    table: &Table,
+    shape: &Shape,
+    columns: &[usize],
+    rows: &SessionRows,
+) -> Result<Reader, SqlError> {
+    let name = TableName { database: table.path[1].clone(), name: table.path[2].clone() };
+    rows.adapt(Reader::new(name, shape, columns), table, shape)
+}
+
+impl Lowering<'_> {
+    /// Creates an operator that stores rows of `table`. Its state is identified by the table and shape,
+    /// independently of the query.
+    fn table_state_node<O: SqlOperator + 'static>(
+        &mut self,
+        kind: OperatorKind,
+        table: &Table,
+        shape: &Shape,
+        make: impl Fn() -> O + Send + Sync + 'static,
+    ) -> PhysicalNode {
+        // The state id of a plain table omits its name, so that a backup can be restored under any name.
+        let owner = if kind == OperatorKind::PlainTable { String::new() } else { table.name() };
+        let rows = format!("{owner} {} {:?}", fields_text(&shape.columns), shape.key);
+        let uid = self.uid(kind, &rows, &[]);
+
+        let label = kind.traits().label;
+        let what = format!("{label}(table=[{}])", table.name());
+        let mut node = PhysicalNode::operator(kind, uid, move |_| Box::new(make()));
+        node.name = format!("{}[{label}]", table.path[2]);
+        node.description = Some(what.clone());
+
+        let ids = vec![fingerprint(&format!("{label}\n{rows}"))];
+        node.with_state(StateSemantics { ids, what, ..StateSemantics::default() })
+    }
+
+    /// Plans the single task that holds the rows of a [plain table](crate::catalog::plain).
+    pub(super) fn plain_table(&mut self, table: &Table) -> Stream {
+        let shape = shape(table);
+        let source = CommitSource::new(shape.clone());
+        let writer = source.clone();
+        let rows = self.table_state_node(OperatorKind::PlainTable, table, &shape, move || writer.writer());
+
+        let uid = self.uid(OperatorKind::Writes, "", &[]);
+        let implementation = Implementation::Source(SourceSpec::new(Arc::new(source)));
+        let mut writes =
+            PhysicalNode::new(OperatorKind::Writes, uid, implementation).with_state(State::default());
+        writes.name = format!("{}[Writes]", table.path[2]);
+
+        self.plan.serves_table = true;
+        let stream = self.start(writes, 1);
+        self.chain(stream, rows)
+    }
+
+    /// Writes a stream to the table. `is_by_key` is set if the stream is already partitioned by the table's
+    /// key.
+    pub(super) fn write_materialized_table(
+        &mut self,
+        table: &Table,
+        plan: &Plan,
+        stream: Stream,
+        is_by_key: bool,
+    ) -> Stream {
+        let (shape, writer_shape) = (shape(table), shape(table));
+        let followed = self.table_reads.followed.clone();
+        let ttl_options = self.config.ttl_options(plan);
+        let make = move || {
+            let mut writer = ShardWriter::new(writer_shape.clone(), followed.clone());
+            writer.set_ttl_options(ttl_options);
+            writer
+        };
+
+        let node = self.table_state_node(OperatorKind::MaterializedTable, table, &shape, make);
+        self.plan.serves_table = true;
+        if is_by_key {
+            self.chain(stream, node)
+        } else {
+            self.connect(vec![(stream, HashPartitioning(shape.kept_by()))], node)
+        }
+    }
+
+    /// Builds a source that reads `columns` of a materialized table, as a snapshot or as a changelog.
+    pub(super) fn scan_materialized_table(
+        &mut self,
+        plan: &Plan,
+        table: &Table,
+        columns: &[usize],
+        in_lists: &[InListPredicate],
+    ) -> Result<Stream, SqlError> {
+        let shape = shape(table);
+        let mut read = columns.to_vec();
+        if table.is_changelog() {
+            read.extend(shape.kept_by().into_iter().filter(|key| !columns.contains(key)));
+            self.plan.unbounded_tables.insert(table_text(table));
+        }
+
+        let fields: Vec<_> = read.iter().map(|at| shape.columns[*at].clone()).collect();
+        let mut reader = table_reader(table, &shape, &read, &self.config.session_rows)?;
+        let TableReads { snapshot, followed } = &self.table_reads;
+        let reads = if table.is_changelog() {
+            let followed = (followed.clone(), followed.add(reader.name().clone()));
+            ReadMode::Changes { schema: TableChangelogOperator::input(&fields), followed }
+        } else {
+            reader.join_snapshot(snapshot);
+            enumerate_keys(&shape, in_lists).map_or(ReadMode::All, ReadMode::Keys)
+        };
+
+        let name = format!(
+            "{}[{}]",
+            table.path[2],
+            if matches!(reads, ReadMode::Keys(_)) { "Lookup" } else { "Source" }
+        );
+        let source = Arc::new(TableSource { reader, reads });
+        let node = self
+            .source_node(plan, OperatorKind::Source, SourceSpec::new(source))
+            .with_state(meaning::of_source(table));
+        let stream = self.start(PhysicalNode { name, ..node }, 1);
+        if !table.is_changelog() {
+            return Ok(stream);
+        }
+
+        let key = shape.kept_by().iter().filter_map(|key| read.iter().position(|at| at == key)).collect();
+        let followed = Shape { columns: fields, key };
+        let output_width = columns.len();
+        let Shape { columns, key } = followed.clone();
+        let node = self.table_state_node(OperatorKind::Changes, table, &followed, move || {
+            TableChangelogOperator::new(columns.clone(), key.clone(), output_width)
+        });
+        Ok(self.chain(stream, node.emitting(ChangelogMode::ALL)))
+    }
+}
+
+/// Creates the lookup source that reads `columns` of a table. `lookup_key` lists the positions in `columns`
+/// by which the join looks up rows.
+pub(super) fn lookup_source(
+    table: &Table,
+    columns: &[usize],
+    lookup_key: Option<&[usize]>,
+    reads: &TableReads,
+    rows: &SessionRows,
+) -> Result<MaterializedLookupTable, SqlError> {
+    let shape = shape(table);
+    let key_position = |key: &usize| lookup_key?.iter().position(|at| columns[*at] == *key);
+    match shape.key.iter().map(key_position).collect::<Option<Vec<_>>>().filter(|key| !key.is_empty()) {
+        Some(key) => {
+            let mut reader = table_reader(table, &shape, columns, rows)?;
+            // A lookup that replaces a scan must read the same snapshot as the query's other reads.
+            if table.options.contains_key(KEY_READ) {
+                reader.join_snapshot(&reads.snapshot);
+            }
+            Ok(MaterializedLookupTable { reader, key })
+        }
+        None => Err(SqlError::new(
+            ErrorKind::Unsupported,
+            format!(
+                "A lookup join with materialized table '{}' must use its primary key: compare each \
+                 key column with a value of the same type, or join without FOR SYSTEM_TIME AS OF",
+                table.name()
+            ),
+        )),
+    }
+}

@@ -1,0 +1,338 @@
+//! Lowers optimized logical plans to a [`PhysicalPlan`]. [`operators`] dispatches on the logical node, and
+//! [`stream`] connects the results.
+//!
+//! Invariant: equal operators get their uids in the order in which they are lowered, so that order must not
+//! change for a released plan version.
+
+mod aggregate;
+mod calc;
+mod clock_series;
+mod deferred_errors;
+mod hash_join;
+mod join;
+mod join_changes;
+mod join_indexes;
+mod join_keys;
+mod live_config;
+mod match_recognize;
+mod materialized;
+mod operators;
+mod over;
+mod predict;
+mod rank;
+mod resnapshot;
+mod runtime_filters;
+mod sink;
+mod sort;
+mod source;
+mod star_join;
+mod stream;
+mod temporal;
+mod unnest;
+mod values;
+mod window_aggregate;
+mod write_ahead;
+
+use std::collections::{BTreeSet, HashMap, HashSet};
+use std::sync::Arc;
+
+use streamkeeper_connectors::table::TableDescriptor;
+use streamkeeper_dataflow::graph::JobGraph;
+use streamkeeper_dataflow::plan::ChangelogConsumer;
+use streamkeeper_types::filter::Filter;
+
+use self::materialized::TableReads;
+use self::runtime_filters::PlannedFilter;
+use self::stream::Stream;
+use super::added_columns::narrower_joins;
+use super::dag::{Output, PhysicalPlan};
+use super::hazards::Hazards;
+use super::in_order::mark_ordered_tasks;
+use super::kind::OperatorKind;
+use super::meaning;
+use super::node::{Implementation, OperatorSettings, Pacing, PhysicalNode, SourceSpec, State, StateOptions};
+use super::pacing::requires_alignment;
+use crate::analysis::pushdown::InListPredicate;
+use crate::analysis::rank_limit::RankLimit;
+use crate::analysis::tables::descriptor;
+use crate::analysis::usage::JobUsage;
+use crate::error::{ErrorKind, SqlError};
+use crate::expr::subset::ExprWithColumns;
+use crate::expr::{EvalContext, ExprRef, ScalarExpr, compile};
+use crate::operators::account::SqlOperator;
+use crate::optimizer::OptimizedJob;
+use crate::plan::digest::{canonical_text, digest, fingerprint};
+use crate::plan::features::Feature;
+use crate::plan::join_keys::is_nested_loop;
+use crate::plan::{Plan, Table, changelog};
+use crate::planner_config::{PlannerConfig, RefreshJobSources};
+
+/// A plan with more nodes than this derives its uid from its digest, because its canonical text can be
+/// exponentially long.
+const MAX_CANONICAL_NODES: usize = 200;
+
+/// Plans the operators of a job. `graph` holds the streams and statements that a program has added earlier.
+///
+/// # Errors
+/// When a plan cannot be executed, or a connector rejects its options.
+pub(crate) fn lower(
+    job: &OptimizedJob,
+    graph: &JobGraph,
+    ctx: &EvalContext,
+) -> Result<PhysicalPlan, SqlError> {
+    let config = &job.config;
+    let mut lowering = Lowering::new(graph, config, ctx);
+    lowering.has_batch_windows = job.has_batch_windows;
+    lowering.usage = JobUsage::analyze(&job.sinks, config, ctx.time_zone);
+    if job.is_legacy_stream {
+        lowering.usage.demand_every_change();
+    }
+
+    for (sink, delivery) in &job.sinks {
+        let stream = lowering.sink(sink, delivery)?;
+        lowering.add_output(stream);
+    }
+    lowering.enable_write_ahead();
+    lowering.check_resnapshot(&Vec::from_iter(job.sinks.iter().map(|(sink, _)| sink)))?;
+
+    let Lowering { mut plan, usage, .. } = lowering;
+    plan.pacing = Some(config.pacing);
+    plan.requires_alignment = job.sinks.iter().any(|(sink, _)| requires_alignment(&sink.plan, config));
+    plan.has_own_slot = config.features.has(Feature::ExclusiveSlots)
+        && config.refresh_job.as_ref().is_some_and(RefreshJobSources::has_own_slot);
+    if !job.is_legacy_stream {
+        mark_ordered_tasks(&mut plan, usage.depends_on_late_rows, config);
+    }
+
+    let hazards = Hazards {
+        config,
+        unbounded_tables: &plan.unbounded_tables,
+        needs_checkpoints: plan.needs_checkpoints(graph),
+    };
+    for (sink, delivery) in &job.sinks {
+        hazards.check_sink(sink, delivery);
+    }
+    Ok(plan)
+}
+
+/// Plans the job that holds the rows of a plain table.
+pub(crate) fn lower_plain_table(
+    table: &Table,
+    graph: &JobGraph,
+    config: &PlannerConfig,
+    ctx: &EvalContext,
+) -> PhysicalPlan {
+    let mut lowering = Lowering::new(graph, config, ctx);
+    let stream = lowering.plain_table(table);
+    lowering.add_output(stream);
+    lowering.plan
+}
+
+/// What the only consumer of a node asks of it. The node may ignore everything but `needs_before`.
+#[derive(Default)]
+struct Request {
+    /// Whether the consumer needs the old rows of updates.
+    needs_before: bool,
+    /// The comparisons that the needed rows of a scan satisfy.
+    filters: Vec<Filter>,
+    in_lists: Vec<InListPredicate>,
+    /// The number of rows that suffices.
+    limit: Option<u64>,
+    rank_limit: Option<RankLimit>,
+    /// The columns of a join that the consumer reads. `None` stands for all.
+    read_columns: Option<BTreeSet<usize>>,
+}
+
+impl Request {
+    /// Requests all rows and columns.
+    fn changes(needs_before: bool) -> Self {
+        Self { needs_before, ..Self::default() }
+    }
+}
+
+/// A physical plan under construction.
+struct Lowering<'a> {
+    graph: &'a JobGraph,
+    config: &'a PlannerConfig,
+    ctx: &'a EvalContext,
+    usage: JobUsage,
+    /// The job's [`OptimizedJob::has_batch_windows`].
+    has_batch_windows: bool,
+    plan: PhysicalPlan,
+    /// The output of each subplan that has several consumers, by digest.
+    shared_outputs: HashMap<String, Stream>,
+    /// How often each uid has been derived, to distinguish identical operators.
+    uid_counts: HashMap<String, usize>,
+    /// The uids that the graph already has.
+    existing_uids: HashSet<String>,
+    /// The target table of the INSERT that is being lowered.
+    current_sink_name: String,
+    /// The filters for the outputs of nodes that have not been lowered yet, by digest.
+    runtime_filters: HashMap<String, Vec<PlannedFilter>>,
+    table_reads: TableReads,
+    /// The names of the sinks that need a write-ahead buffer if the job takes periodic checkpoints.
+    buffered_sinks: Vec<String>,
+}
+
+impl<'a> Lowering<'a> {
+    fn new(graph: &'a JobGraph, config: &'a PlannerConfig, ctx: &'a EvalContext) -> Self {
+        let mut plan = PhysicalPlan::default();
+        plan.info.record = config.plan_record.clone();
+        plan.info.withheld_features =
+            config.features.withheld().map(|feature| feature.description().to_owned()).collect();
+
+        Self {
+            graph,
+            config,
+            ctx,
+            usage: JobUsage::default(),
+            has_batch_windows: false,
+            plan,
+            shared_outputs: HashMap::new(),
+            uid_counts: HashMap::new(),
+            existing_uids: graph
+                .vertices
+                .iter()
+                .flat_map(|vertex| vertex.operators.iter().cloned())
+                .collect(),
+            current_sink_name: String::new(),
+            runtime_filters: HashMap::new(),
+            table_reads: TableReads::default(),
+            buffered_sinks: Vec::new(),
+        }
+    }
+
+    fn add_output(&mut self, stream: Stream) {
+        let Stream { last, uid, .. } = self.close(stream);
+        self.plan.outputs.push(Output { node: last, uid });
+    }
+
+    /// Builds the stream of `plan`. `need_before` is set if its consumer needs the old rows of updates.
+    fn build(&mut self, plan: &Plan, need_before: bool) -> Result<Stream, SqlError> {
+        let stream = self.build_with_watermarks(plan, Request::changes(need_before))?;
+        Ok(self.drop_watermark_column(plan, stream))
+    }
+
+    /// Like [`Self::build`], but the stream keeps its [watermark column](crate::analysis::watermark_column).
+    fn build_with_watermarks(&mut self, plan: &Plan, request: Request) -> Result<Stream, SqlError> {
+        let digest = digest(plan);
+        if let Some(stream) = self.shared_outputs.get(&digest) {
+            return Ok(stream.clone());
+        }
+        if self.is_used_once(plan) {
+            let stream = self.build_operator(plan, request)?;
+            return Ok(self.apply_runtime_filters(&digest, stream));
+        }
+
+        // Another consumer may need what this one does not.
+        let stream = self.build_operator(plan, Request::changes(true))?;
+        let stream = self.close(stream);
+        self.shared_outputs.insert(digest, stream.clone());
+        Ok(stream)
+    }
+
+    fn is_used_once(&self, plan: &Plan) -> bool {
+        !self.usage.of(plan).is_shared
+    }
+
+    fn source_node(&mut self, plan: &Plan, kind: OperatorKind, source: SourceSpec) -> PhysicalNode {
+        let uid = self.plan_uid(kind, plan, &[]);
+        PhysicalNode::new(kind, uid, Implementation::Source(source)).computing(plan)
+    }
+
+    /// Creates the node of an operator that implements `plan` or a part of it.
+    fn operator_node(
+        &mut self,
+        plan: &Plan,
+        kind: OperatorKind,
+        make: impl Fn(OperatorSettings) -> Box<dyn SqlOperator> + Send + Sync + 'static,
+    ) -> PhysicalNode {
+        let uid = self.plan_uid(kind, plan, &[]);
+        let mut node = PhysicalNode::operator(kind, uid, make).computing(plan);
+        node.pacing = Pacing::of_operator(kind, plan, self.config);
+        node.error_timeout = self.error_timeout(plan);
+        node.state_options = Some(self.state_options(plan));
+
+        if is_nested_loop(plan)
+            && let Some(description) = &mut node.description
+        {
+            description.pop();
+            description.push_str(", equiJoinKeys=[none], algorithm=[NestedLoop])");
+        }
+        if let Some(semantics) = meaning::of_operator(plan, kind, &self.current_sink_name) {
+            let reads_changelog = plan.inputs().into_iter().any(changelog::is_changelog);
+            node.state = Some(State {
+                semantics,
+                migrates_from: narrower_joins(plan, kind),
+                consumer: reads_changelog.then_some(ChangelogConsumer::Explicit),
+                sink: None,
+            });
+        }
+        node
+    }
+
+    /// The state options of an operator that computes or consumes `plan`.
+    fn state_options(&self, plan: &Plan) -> StateOptions {
+        StateOptions {
+            ttl: self.config.ttl_options(plan),
+            has_entry_deltas: self.config.features.has(Feature::EntryDeltas),
+        }
+    }
+
+    /// Reports that the plan can lose rows because its version lacks a feature. `cause` is a sentence that names
+    /// the sink or operator. The job's warning and alert add the repair steps.
+    fn report_lossy_plan(&mut self, cause: String) {
+        self.plan.info.loss_causes.insert(cause);
+    }
+
+    /// Like [`descriptor`], but with the job's time zone, warnings and default ZooKeeper quorum.
+    fn descriptor(&self, table: &Table) -> TableDescriptor {
+        let warnings = self.config.warnings.clone();
+        let mut descriptor = descriptor(table, &self.config.base_dir);
+        if let Some(quorum) = &self.config.zookeeper_quorum {
+            streamkeeper_connectors::table::default_to_quorum(&mut descriptor.options, quorum);
+        }
+        TableDescriptor { warnings, time_zone: self.ctx.time_zone, ..descriptor }
+    }
+
+    fn compile(&self, expr: &ScalarExpr) -> Result<ExprRef, SqlError> {
+        if let Some(function) = expr.operator_supplied_function() {
+            return Err(SqlError::new(
+                ErrorKind::Unsupported,
+                format!(
+                    "{function} in `{expr}`: it can be used in SELECT lists and WHERE, not in join conditions, VALUES, UNNEST or watermarks"
+                ),
+            ));
+        }
+        compile(expr, self.ctx).map_err(|e| SqlError::new(ErrorKind::Validation, e.to_string()))
+    }
+
+    /// Compiles a join condition together with the list of columns that it reads, so that the join gathers
+    /// only those.
+    fn compile_condition(&self, condition: &ScalarExpr) -> Result<ExprRef, SqlError> {
+        Ok(Arc::new(ExprWithColumns { expr: self.compile(condition)?, columns: condition.columns() }))
+    }
+
+    /// The uid of the operator `kind` of a plan node.
+    fn plan_uid(&mut self, kind: OperatorKind, plan: &Plan, inputs: &[&str]) -> String {
+        let is_too_large = plan.size().tree_nodes > MAX_CANONICAL_NODES;
+        if is_too_large && self.config.features.has(Feature::DeepViews) {
+            return self.uid(kind, &digest(plan), inputs);
+        }
+        self.uid(kind, &canonical_text(plan), inputs)
+    }
+
+    /// Derives a unique operator uid that is the same in every process that plans the same statement.
+    fn uid(&mut self, kind: OperatorKind, specification: &str, inputs: &[&str]) -> String {
+        let text = format!("{}\n{specification}\n{}", kind.traits().label, inputs.join("\n"));
+        let base = fingerprint(&text);
+        let count = self.uid_counts.entry(base.clone()).or_default();
+        loop {
+            *count += 1;
+            let uid = if *count == 1 { base.clone() } else { fingerprint(&format!("{text}\n#{count}")) };
+            if !self.existing_uids.contains(&uid) {
+                return uid;
+            }
+        }
+    }
+}

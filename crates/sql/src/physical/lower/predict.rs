@@ -1,0 +1,50 @@
+//! Translates an ML_PREDICT node to its operator.
+
+use std::sync::Arc;
+
+use streamkeeper_types::schema::to_arrow_schema;
+
+use super::Lowering;
+use super::operators::reject_updating_input;
+use super::stream::Stream;
+use crate::error::SqlError;
+use crate::models::Prediction;
+use crate::operators::predict::{Predict, PredictSpec};
+use crate::physical::kind::OperatorKind;
+use crate::plan::{Plan, fields};
+
+impl Lowering<'_> {
+    pub(super) fn predict(
+        &mut self,
+        plan: &Plan,
+        input: &Plan,
+        text: usize,
+        prediction: &Prediction,
+    ) -> Result<Stream, SqlError> {
+        // Reject retractions, because the model may return a different result for the retracted row.
+        reject_updating_input(input, plan)?;
+
+        let spec = PredictSpec {
+            name: prediction.model.name.clone(),
+            model: prediction.model.provided.clone(),
+            text,
+            concurrency: prediction.asking.concurrency,
+            timeout: prediction.asking.timeout,
+            output: to_arrow_schema(&fields(&plan.schema)),
+            used: Arc::default(),
+        };
+        let has_budget = spec.model.budget != Default::default();
+
+        let stream = self.build(input, false)?;
+        let node =
+            self.operator_node(plan, OperatorKind::MlPredict, move |_| Box::new(Predict::new(spec.clone())));
+        if has_budget {
+            // A single subtask makes all requests, so that it can enforce the budget.
+            return Ok(self.gather(stream, node));
+        }
+
+        // The operator starts a new task, so that it can control when it receives input.
+        let stream = self.close(stream);
+        Ok(self.chain(stream, node))
+    }
+}

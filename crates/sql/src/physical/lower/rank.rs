@@ -1,0 +1,73 @@
+//! Translates Top-N and deduplication.
+
+use super::stream::Stream;
+use super::{Lowering, Request};
+use crate::analysis::rank_limit::RankLimit;
+use crate::error::SqlError;
+use crate::operators::first_rows::FirstRows;
+use crate::operators::rank::{Rank, RankSpec};
+use crate::physical::kind::OperatorKind;
+use crate::plan::changelog::ChangelogMode;
+use crate::plan::spec::SortKey;
+use crate::plan::{Plan, changelog, fields};
+
+impl Lowering<'_> {
+    /// Plans a Top-N. `newest_first` breaks ties in favour of the newest row, and `output_rank` appends the
+    /// rank as a column.
+    pub(super) fn rank(
+        &mut self,
+        plan: &Plan,
+        input: &Plan,
+        (partition, order, newest_first): (&[usize], &[SortKey], bool),
+        (rank_start, rank_end, output_rank): (u64, u64, bool),
+        request: &Request,
+    ) -> Result<Stream, SqlError> {
+        let need_before = request.needs_before;
+        let limit_column = match request.rank_limit {
+            Some(RankLimit::Column(column)) => Some(column),
+            _ => None,
+        };
+
+        let stream = self.build(input, true)?;
+        let spec = RankSpec {
+            input: fields(&input.schema),
+            partition: partition.to_vec(),
+            order: order.to_vec(),
+            newest_first,
+            rank_start,
+            rank_end,
+            output_rank,
+            input_changelog: changelog::is_changelog(input),
+            emit_update_before: need_before,
+            output: fields(&plan.schema),
+            output_changelog: changelog::is_changelog(plan),
+        };
+
+        let ttl = self.config.ttl(None);
+        let mini_batch = self.config.mini_batch == Some(true);
+        let node = self.operator_node(plan, OperatorKind::Rank, move |settings| {
+            let operator = Rank::new(spec.clone()).with_limit_column(limit_column).with_ttl(settings.ttl());
+            Box::new(operator.with_mini_batch(mini_batch))
+        });
+        let node = node.with_ttl(ttl).emitting(ChangelogMode::of(plan, need_before));
+        Ok(self.distribute(plan, vec![stream], node))
+    }
+
+    /// Plans a keep-first deduplication by `keys`, ordered by the column `time`.
+    pub(super) fn first_rows(
+        &mut self,
+        plan: &Plan,
+        input: &Plan,
+        keys: &[usize],
+        time: usize,
+    ) -> Result<Stream, SqlError> {
+        let stream = self.build(input, false)?;
+        let columns = fields(&input.schema);
+        let keys = keys.to_vec();
+        let ttl = self.config.ttl(None);
+        let node = self.operator_node(plan, OperatorKind::Deduplicate, move |settings| {
+            Box::new(FirstRows::new(columns.clone(), keys.clone(), time).with_ttl(settings.ttl()))
+        });
+        Ok(self.distribute(plan, vec![stream], node.with_ttl(ttl)))
+    }
+}

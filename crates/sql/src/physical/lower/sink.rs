@@ -1,0 +1,341 @@
+//! Plans the sink of an INSERT: enforces the table's requirements on the rows, and adds the writer.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use arrow::array::RecordBatch;
+use sqlparser::tokenizer::Span;
+use streamkeeper_connectors::table::{SinkRequest, sink_keys};
+use streamkeeper_dataflow::graph::OperatorNode;
+use streamkeeper_dataflow::plan::ChangelogConsumer;
+use streamkeeper_dataflow::sink::Sink;
+
+use super::Lowering;
+use super::stream::{HashPartitioning, Stream};
+use crate::analysis::delivery::{Delivery, SinkKind};
+use crate::analysis::tables::metadata_column;
+use crate::error::{ErrorKind, SqlError};
+use crate::operators::account::SqlOperator;
+use crate::operators::conflict::{ConflictResolver, MaterializerOptions};
+use crate::operators::sink_kinds::{ConstraintEnforcer, NestedEnforcer, TypeLengthEnforcer};
+use crate::operators::upserts::{ToUpserts, UpdateHalves};
+use crate::parser::OnConflict;
+use crate::physical::added_columns::narrower_materializers;
+use crate::physical::kind::OperatorKind;
+use crate::physical::meaning;
+use crate::physical::node::{OperatorSettings, Pacing, PhysicalNode, State};
+use crate::plan::changelog::ChangelogMode;
+use crate::plan::describe::{at, describe};
+use crate::plan::digest::{fields_text, table_text};
+use crate::plan::features::Feature;
+use crate::plan::sink::{ResultDestination, SinkPlan};
+use crate::plan::versions::projected_table;
+use crate::plan::{Node, Plan, changelog, fields};
+use crate::planner_config::SinkSettings;
+
+/// Whether the query only projects and filters an external changelog that declares no key. Its retractions
+/// can then identify their rows only by the sink's key.
+fn copies_keyless_changelog(plan: &Plan) -> bool {
+    match &plan.node {
+        Node::Calc { input, .. } | Node::ExactRetractions { input, .. } => copies_keyless_changelog(input),
+        Node::Scan { table, .. } => table.primary_key.is_empty() && !table.is_materialized(),
+        Node::ChangeCodes { .. } => true,
+        _ => false,
+    }
+}
+
+impl Lowering<'_> {
+    /// Warns if the sink can lose rows, or retain deleted ones.
+    fn report_risks(&mut self, sink: &SinkPlan, delivery: &Delivery) {
+        let name = sink.table.name();
+        let has_upsert_keys = self.config.features.has(Feature::UpsertKeys);
+        if delivery.may_lose_rows {
+            let cause = format!(
+                "Sink '{name}' can lose rows: the changes of one primary key can reach it out of order, and it has \
+                 no materializer"
+            );
+            if has_upsert_keys {
+                self.config
+                    .warnings
+                    .add(format!("{cause}. RESET 'table.exec.sink.upsert-materialize' to add one"));
+            } else {
+                self.report_lossy_plan(cause);
+            }
+        }
+
+        if has_upsert_keys {
+            return;
+        }
+
+        let mut exposed_operators = Vec::new();
+        self.config.retraction_analysis().find_exposed_operators(&sink.plan, &mut exposed_operators);
+        if !exposed_operators.is_empty() || (delivery.may_retain_rows && delivery.kind != SinkKind::Changelog)
+        {
+            let operator = exposed_operators.first().map_or("the sink", String::as_str);
+            self.report_lossy_plan(format!(
+                "Sink '{name}' can retain deleted rows: a metadata column, a lookup or a non-deterministic function \
+                 makes retractions miss their rows in {operator}"
+            ));
+        }
+    }
+
+    /// The TTL of the operators that the planner adds to a query. No `STATE_TTL` hint can refer to them.
+    pub(super) fn added_state_ttl(&self) -> Duration {
+        let ttl = self.config.ttl(None);
+        if ttl.is_zero() && self.usage.has_ttl_hints && !self.config.batch {
+            self.config.warnings.add(
+                "STATE_TTL hints do not apply to SinkMaterializer and ExactRetractions, so the rows that this job \
+                 stores there never expire: also set 'table.exec.state.ttl'"
+                    .to_owned(),
+            );
+        }
+        ttl
+    }
+
+    /// Appends the operator that emits one row for each key of the sink.
+    fn materialize(
+        &mut self,
+        sink: &SinkPlan,
+        delivery: &Delivery,
+        on_conflict: OnConflict,
+        stream: Stream,
+    ) -> Stream {
+        let mut specification = format!("{on_conflict:?}");
+        if self.config.features.has(Feature::UpsertKeys) {
+            // The key is part of the uid, so that a sink with another primary key does not inherit the state.
+            specification += &format!(" {:?}", delivery.key);
+        }
+        let uid = self.uid(OperatorKind::SinkMaterializer, &specification, &[&stream.uid]);
+        let match_columns = delivery.identity.as_ref().map(|identity| identity.columns.as_slice());
+        // With insert-only input, the materializer may start without state: it then only misses conflicts with
+        // earlier rows.
+        let consumer = if changelog::is_changelog(&sink.plan) {
+            ChangelogConsumer::Implicit
+        } else {
+            ChangelogConsumer::Explicit
+        };
+        let state = State {
+            semantics: meaning::of_materializer(sink, on_conflict, &delivery.key, match_columns),
+            migrates_from: Some(narrower_materializers(sink, on_conflict, &delivery.key)),
+            consumer: Some(consumer),
+            sink: Some(meaning::sink_id(&sink.table)),
+        };
+
+        let columns = fields(&sink.plan.schema);
+        let key = delivery.key.clone();
+        let ttl = self.added_state_ttl();
+        let options = MaterializerOptions {
+            identity: delivery.identity.clone(),
+            emits_update_before: delivery.kind == SinkKind::KeyedRetract,
+            falls_back_to_key: sink.on_conflict.is_none() && copies_keyless_changelog(&sink.plan),
+            deletes_unknown_keys: on_conflict == OnConflict::Deduplicate
+                && delivery.kind != SinkKind::Changelog,
+        };
+        let mode = if options.emits_update_before { ChangelogMode::ALL } else { ChangelogMode::UPSERT };
+        let make = move |settings: OperatorSettings| -> Box<dyn SqlOperator> {
+            Box::new(
+                ConflictResolver::new(&columns, &key, on_conflict)
+                    .with_ttl(settings.ttl())
+                    .with_options(options.clone()),
+            )
+        };
+
+        let mut node = PhysicalNode::operator(OperatorKind::SinkMaterializer, uid, make)
+            .described(&format!("key=[{}]", at(&sink.plan.schema, &delivery.key)))
+            .emitting(mode)
+            .with_state(state)
+            .with_ttl(ttl);
+        node.state_options = Some(self.state_options(&sink.plan));
+        self.connect(vec![(stream, HashPartitioning(delivery.key.clone()))], node)
+    }
+
+    /// Appends the operator that merges the old and the new row of each update into one upsert. The stream
+    /// keeps its uid, from which the sink's uid is derived.
+    fn merge_updates(&mut self, sink: &SinkPlan, delivery: &Delivery, stream: Stream) -> Stream {
+        let halves = match (projected_table(&sink.plan), delivery.materializer) {
+            (Some(_), None) => UpdateHalves::Adjacent,
+            (Some(_), Some(_)) => UpdateHalves::AdjacentDeleteAndInsert,
+            (None, _) => UpdateHalves::Apart,
+        };
+
+        let columns = fields(&sink.plan.schema);
+        let key = delivery.key.clone();
+        let make = move |_| -> Box<dyn SqlOperator> { Box::new(ToUpserts::new(&columns, &key, halves)) };
+
+        let uid = stream.uid.clone();
+        let own_uid = self.uid(OperatorKind::Upserts, "", &[&uid]);
+        let node =
+            PhysicalNode::operator(OperatorKind::Upserts, own_uid, make).emitting(ChangelogMode::UPSERT);
+        Stream { uid, ..self.chain(stream, node) }
+    }
+
+    /// Appends the enforcer of the sink's constraints, if it has any.
+    fn enforce_constraints(&mut self, sink: &SinkPlan, stream: Stream) -> Result<Stream, SqlError> {
+        let SinkSettings { not_null, type_length, nested, .. } = self.config.sinks;
+        // A SELECT shows its rows unchanged, so type lengths and nested constraints are not enforced.
+        let (type_length, nested) =
+            if sink.collect.is_some() { Default::default() } else { (type_length, nested) };
+        if (type_length, nested) == (TypeLengthEnforcer::TrimPad, NestedEnforcer::RowsAndCollections) {
+            return Err(SqlError::validation(
+                "Trimming and/or padding is not supported if constraint checking is enabled on types nested in \
+                 collections: set 'table.exec.sink.nested-constraint-enforcer' to 'ROWS', or \
+                 'table.exec.sink.type-length-enforcer' to 'ERROR'",
+                sink.span,
+            ));
+        }
+
+        let columns = sink.table.physical.clone();
+        // A source's data can violate its NOT NULL declaration, so the query's nullability is not trusted.
+        if !nested.has_constraints(&columns, type_length) {
+            return Ok(stream);
+        }
+
+        let uid = self.uid(OperatorKind::ConstraintEnforcer, &fields_text(&columns), &[&stream.uid]);
+        let make = move |_| -> Box<dyn SqlOperator> {
+            Box::new(ConstraintEnforcer::new(columns.clone(), not_null, type_length).with_nested(nested))
+        };
+        let mut node = PhysicalNode::operator(OperatorKind::ConstraintEnforcer, uid, make);
+        node.pacing.is_order_insensitive = true;
+        Ok(self.chain(stream, node))
+    }
+
+    /// Plans a query and its sink. Returns the end of the pipeline.
+    pub(super) fn sink(&mut self, sink: &SinkPlan, delivery: &Delivery) -> Result<Stream, SqlError> {
+        if let Some(ResultDestination::Stream { accepts_updates }) = sink.collect {
+            if changelog::is_changelog(&sink.plan) && !accepts_updates {
+                return Err(unsupported_updates_error("An insert-only stream", &sink.plan, sink.span));
+            }
+            // The program adds the consumers.
+            return self.build(&sink.plan, true).map_err(|e| e.at(sink.span));
+        }
+
+        if sink.overwrites && !self.config.batch {
+            return Err(SqlError::validation(
+                "Streaming mode not support overwrite: SET 'execution.runtime-mode' = 'batch' first",
+                sink.span,
+            ));
+        }
+        let has_changes = changelog::is_changelog(&sink.plan) || delivery.materializer.is_some();
+        if has_changes && delivery.kind == SinkKind::InsertOnly {
+            return Err(unsupported_updates_error(
+                &format!("Table sink '{}'", sink.table.name()),
+                &sink.plan,
+                sink.span,
+            ));
+        }
+
+        self.report_risks(sink, delivery);
+        self.plan.info.sinks.insert(meaning::sink_id(&sink.table));
+
+        self.current_sink_name = sink.table.name();
+        let stream = self.build(&sink.plan, delivery.needs_before).map_err(|e| e.at(sink.span))?;
+        let query_uid = stream.uid.clone();
+        let mut stream = self.enforce_constraints(sink, stream)?;
+        if !sink.may_be_null {
+            // If the query's types exclude NULL, derive the sink's uid from the query's uid, and not from the
+            // enforcer's uid.
+            stream.uid = query_uid;
+        }
+        if let Some(on_conflict) = delivery.materializer {
+            stream = self.materialize(sink, delivery, on_conflict, stream);
+        }
+        if delivery.kind == SinkKind::Table {
+            let is_by_key = delivery.materializer.is_some();
+            return Ok(self.write_materialized_table(&sink.table, &sink.plan, stream, is_by_key));
+        }
+        // Updates are not merged if changes can arrive out of order, because merging would delay them
+        // further.
+        if delivery.kind == SinkKind::Upsert
+            && changelog::is_changelog(&sink.plan)
+            && !delivery.may_lose_rows
+            && self.config.features.has(Feature::UpsertKeys)
+        {
+            stream = self.merge_updates(sink, delivery, stream);
+        }
+
+        self.append_writer(sink, stream, has_changes)
+    }
+
+    /// Appends the operators of the sink's connector. `has_changes` is set if the rows have a row kind.
+    fn append_writer(
+        &mut self,
+        sink: &SinkPlan,
+        stream: Stream,
+        has_changes: bool,
+    ) -> Result<Stream, SqlError> {
+        let mut descriptor = self.descriptor(&sink.table);
+        descriptor.options.extend(sink.isolation_option());
+
+        let uid = self.uid(OperatorKind::Sink, &table_text(&sink.table), &[&stream.uid]);
+        let mut writers = None;
+        let connector: Arc<dyn Sink<RecordBatch>> = match &sink.collect {
+            Some(ResultDestination::Consumer(sink) | ResultDestination::Reader(sink)) => {
+                Arc::new(sink.clone())
+            }
+            Some(ResultDestination::Client(results)) => Arc::new(results.clone()),
+            Some(ResultDestination::Stream { .. }) => unreachable!("a stream has no writer"),
+            None => {
+                let request = SinkRequest {
+                    metadata: sink.table.written_metadata().map(metadata_column).collect(),
+                    changelog: has_changes,
+                    uid: uid.clone(),
+                    overwrites: sink.overwrites,
+                    unnamed: sink.unnamed.clone(),
+                };
+                let created = match &sink.table.jar {
+                    Some(jar) => jar.create_sink(&request, self.config.batch),
+                    None => self.built_in_sink(sink, &descriptor, &request),
+                };
+                let created = created
+                    .map_err(|e| SqlError::new(ErrorKind::Configuration, e.to_string()).at(sink.span))?;
+                writers = created.writers;
+                created.sink
+            }
+        };
+
+        let attributes = format!("table=[{}]", sink.table.name());
+        let operator =
+            streamkeeper_dataflow::sink::node(uid, format!("{}[Sink]", sink.table.path[2]), connector);
+        let mut node = PhysicalNode::connector(OperatorKind::Sink, operator).described(&attributes);
+        if node.has_committer() {
+            node = node.with_state(meaning::of_sink(&sink.table, &sink.plan));
+        }
+        if let Some(ResultDestination::Client(results)) = &sink.collect {
+            self.plan.results = Some(results.clone());
+            return Ok(self.gather(stream, node));
+        }
+
+        let (mut writer, committer) = match writers {
+            Some(writers) => {
+                let uid = self.uid(OperatorKind::Writer, &table_text(&sink.table), &[&stream.uid]);
+                let operator = OperatorNode::new(uid, format!("{}[Writer]", sink.table.path[2]), writers);
+                (PhysicalNode::connector(OperatorKind::Writer, operator).described(&attributes), Some(node))
+            }
+            None => (node, None),
+        };
+        writer.pacing = Pacing::of_sink(sink, has_changes);
+
+        let mut keys =
+            sink.table.jar.as_ref().map_or_else(|| sink_keys(&descriptor), |jar| jar.sink_keys(&descriptor));
+        if committer.is_none() && self.replaces_contents(sink) {
+            // An empty key sends all rows to one subtask, which replaces the sink's contents.
+            keys = Some(Vec::new());
+        }
+        let has_committer = committer.is_some() || writer.has_committer();
+        let mut stream = self.connect_writer(sink, stream, writer, keys, has_committer);
+        if let Some(committer) = committer {
+            stream = self.gather(stream, committer);
+        }
+        Ok(stream)
+    }
+}
+
+/// The error for an updating query whose sink accepts only inserts.
+fn unsupported_updates_error(sink: &str, plan: &Plan, span: Span) -> SqlError {
+    let producer = changelog::update_producer(plan);
+    let kinds = changelog::changes_of(producer);
+    SqlError::validation(
+        format!("{sink} doesn't support consuming {kinds} which is produced by node {}", describe(producer)),
+        span,
+    )
+}

@@ -1,0 +1,299 @@
+//! Translates a scan to its source, its watermarks, and the operators that complete its changelog.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use arrow::array::RecordBatch;
+use streamkeeper_connectors::table::{ScanRequest, TableDescriptor};
+use streamkeeper_dataflow::graph::Vertex;
+use streamkeeper_dataflow::source::WatermarkStrategy;
+use streamkeeper_types::predicate::Predicate;
+use streamkeeper_types::pushdown::Pushdown;
+use streamkeeper_types::schema::Field;
+
+use super::stream::{HashPartitioning, Stream};
+use super::{Lowering, Request};
+use crate::analysis::event_time::EventTimeUse;
+use crate::analysis::tables::input_paths;
+use crate::analysis::watermark_options;
+use crate::error::{ErrorKind, SqlError};
+use crate::operators::account::SqlOperator;
+use crate::operators::normalize::Normalize;
+use crate::operators::project::Project;
+use crate::physical::added_columns::narrower_normalizers;
+use crate::physical::kind::OperatorKind;
+use crate::physical::node::{Implementation, OperatorSettings, PhysicalNode, SourceSpec, State};
+use crate::physical::{added_columns, meaning, watermark};
+use crate::plan::changelog::ChangelogMode;
+use crate::plan::digest::table_text;
+use crate::plan::features::Feature;
+use crate::plan::table::StreamInput;
+use crate::plan::{Plan, Table};
+
+impl Lowering<'_> {
+    pub(super) fn source(
+        &mut self,
+        plan: &Plan,
+        table: &Table,
+        columns: &[usize],
+        request: Request,
+    ) -> Result<Stream, SqlError> {
+        if let Some(stream) = table.stream {
+            return self.read_registered_stream(plan, table, columns, stream);
+        }
+        if table.is_materialized() {
+            return self.scan_materialized_table(plan, table, columns, &request.in_lists);
+        }
+
+        let event_time_use = self.usage.event_time(table);
+        let mut descriptor = TableDescriptor {
+            in_order: table.watermark.is_some() && event_time_use != EventTimeUse::None,
+            ..self.descriptor(table)
+        };
+        if let Some(job) = &self.config.refresh_job {
+            job.adapt_source_options(&mut descriptor.options);
+        }
+
+        // Also read the primary key of an upsert source, because normalization needs it.
+        let upserts = table.gives_upserts() || self.has_duplicate_events(table);
+        let mut read = columns.to_vec();
+        read.extend(descriptor.primary_key.iter().filter(|key| upserts && !columns.contains(key)));
+        // Filters are not pushed down if the query uses the watermark, because a dropped row could have
+        // advanced it.
+        let ignores_watermarks =
+            table.watermark.is_none() || self.config.batch || event_time_use == EventTimeUse::None;
+        let filters = if ignores_watermarks && !upserts { request.filters } else { Vec::new() };
+        let request = ScanRequest { projection: read.clone(), filters, limit: request.limit };
+        let pushdown = if upserts { None } else { self.take_pushdown(plan, ignores_watermarks) };
+
+        // A connector JAR reads in one subtask, and its rows are then spread over all subtasks. A changelog
+        // is not spread, because the order of its splits matters.
+        let parallelism = if table.jar.is_some() || self.reads_files_in_sequence(plan, table) {
+            1
+        } else {
+            self.config.parallelism
+        };
+        let spreads = parallelism < self.config.parallelism && !table.is_changelog();
+        let scan = match &table.jar {
+            Some(jar) => jar.create_source(&descriptor, &read, self.config.parallelism, spreads),
+            None => self.built_in_source(&descriptor, &request, pushdown.as_ref()),
+        };
+        let scan = scan.map_err(|e| SqlError::new(ErrorKind::Configuration, e.to_string()))?;
+        if !scan.source.is_bounded() {
+            self.plan.unbounded_tables.insert(table_text(table));
+        }
+
+        let watermarks: Option<Arc<dyn WatermarkStrategy<RecordBatch>>> = match &table.watermark {
+            None => {
+                watermark_options::warn_of_ignored_options(table, &self.config.warnings);
+                None
+            }
+            // No row is late in batch mode, where only the final watermark is emitted.
+            Some(_) if self.config.batch => None,
+            Some(watermark) => {
+                let read_position = |physical: usize| read.iter().position(|c| *c == physical).unwrap_or(0);
+                let expression = self.compile(&watermark.expression.remap_columns(&read_position))?;
+                let time = &table.columns[watermark.column].value;
+                let is_read = time.columns().iter().all(|column| columns.contains(column));
+                let time = is_read.then(|| self.compile(&time.remap_columns(&read_position))).transpose()?;
+                let options = watermark_options::read(table, &self.config.warnings)?;
+                let column = self.usage.watermark_columns.field(plan);
+                Some(Arc::new(watermark::ExpressionWatermark {
+                    expression,
+                    time,
+                    row_kind: table.is_changelog().then_some(read.len()),
+                    event_time_use: match column {
+                        Some(_) => self.usage.watermark_columns.remaining_use(table),
+                        None => event_time_use,
+                    },
+                    column,
+                    is_waited_for: self.usage.waits_for_watermarks || event_time_use != EventTimeUse::None,
+                    // Emit every advance of an unbounded table immediately, because its next row may never
+                    // arrive.
+                    interval: if scan.source.is_bounded() && !options.on_event {
+                        self.config.watermark_interval
+                    } else {
+                        Duration::ZERO
+                    },
+                    idle_timeout: options.idle_timeout.or(self.config.idle_timeout),
+                    alignment: options.alignment,
+                }))
+            }
+        };
+
+        self.plan.info.has_cdc_source |= added_columns::is_cdc(table);
+        let source = SourceSpec { source: scan.source, watermarks, pushdown, limit: request.limit };
+        let mut node =
+            self.source_node(plan, OperatorKind::Source, source).with_state(meaning::of_source(table));
+        node.name = format!("{}[Source]", table.path[2]);
+        let scanned: Vec<&Field> = table.scanned().collect();
+        node.columns = read.iter().map(|column| scanned[*column].name.clone()).collect();
+        if table.gives_upserts() {
+            node.changelog_mode = ChangelogMode::UPSERT;
+        }
+        let stream = self.start(node, parallelism);
+
+        if spreads {
+            return Ok(self.spread_by_split(stream, read.len()));
+        }
+        if !upserts {
+            return Ok(stream);
+        }
+
+        let keys = descriptor.primary_key.iter();
+        let keys: Vec<usize> = keys.filter_map(|key| read.iter().position(|column| column == key)).collect();
+        self.normalize(plan, table, stream, (&read, columns.len()), keys)
+    }
+
+    /// Takes the pushdown for a scan: the fields that its consumers need and, if `may_skip_rows`, their
+    /// predicate.
+    fn take_pushdown(&mut self, scan: &Plan, may_skip_rows: bool) -> Option<Pushdown> {
+        if !self.config.features.has(Feature::SourcePredicates) {
+            return None;
+        }
+
+        let mut pushdown = self.usage.take_pushdown(scan)?;
+        if !may_skip_rows {
+            pushdown.predicate = Predicate::TRUE;
+        }
+        Some(pushdown)
+    }
+
+    /// Whether a single subtask must read all files of the table, because the changes of one row can be in
+    /// any of them.
+    fn reads_files_in_sequence(&mut self, scan: &Plan, table: &Table) -> bool {
+        if !table.capabilities().reads_files || !table.is_changelog() {
+            return false;
+        }
+        if self.config.features.has(Feature::OrderedChangeFiles) {
+            return true;
+        }
+
+        let is_one_file = input_paths(scan, &self.config.base_dir).iter().all(|path| path.is_file());
+        if self.config.parallelism > 1 && !is_one_file {
+            self.report_lossy_plan(format!(
+                "Table '{}' can lose changes: its files are read in parallel, so the changes of a row can arrive \
+                 out of order",
+                table.name()
+            ));
+        }
+        false
+    }
+
+    /// Partitions a source's rows by their split, so that the rows of each split stay in order. The split
+    /// column follows the first `width` columns. The stream keeps its uid, so that state does not depend on
+    /// the parallelism.
+    fn spread_by_split(&mut self, stream: Stream, width: usize) -> Stream {
+        let source_uid = stream.uid.clone();
+        let uid = self.uid(OperatorKind::Splits, "", &[&stream.uid]);
+        let make = move |_| -> Box<dyn SqlOperator> { Box::new(Project { columns: (0..width).collect() }) };
+        let node = PhysicalNode::operator(OperatorKind::Splits, uid, make);
+        Stream { uid: source_uid, ..self.connect(vec![(stream, HashPartitioning(vec![width]))], node) }
+    }
+
+    /// Whether the table is a full changelog whose repeated events are to be removed.
+    fn has_duplicate_events(&self, table: &Table) -> bool {
+        let has_duplicates = self.config.duplicate_cdc_events && table.is_changelog();
+        if has_duplicates && table.primary_key.is_empty() {
+            self.config.warnings.add(format!(
+                "the events of `{}` are not deduplicated: 'table.exec.source.cdc-events-duplicate' requires the \
+                 changelog sources to define a PRIMARY KEY",
+table.name()));
+            return false;
+        }
+        has_duplicates
+    }
+
+    /// Appends a ChangelogNormalize operator, which turns upserts or duplicate events into a full changelog.
+    /// The result has the first `width` of the columns in `read`.
+    fn normalize(
+        &mut self,
+        plan: &Plan,
+        table: &Table,
+        stream: Stream,
+        (read, width): (&[usize], usize),
+        keys: Vec<usize>,
+    ) -> Result<Stream, SqlError> {
+        let scanned: Vec<Field> = table.scanned().cloned().collect();
+        let fields: Vec<Field> = read.iter().map(|column| scanned[*column].clone()).collect();
+        let ttl = self.config.ttl(None);
+        let read_width = read.len();
+
+        let uid = self.plan_uid(OperatorKind::ChangelogNormalize, plan, &[&stream.uid]);
+        let state = State {
+            semantics: meaning::of_normalized_source(table, &fields, &keys),
+            migrates_from: Some(narrower_normalizers(table, read, &fields, &keys)),
+            ..State::default()
+        };
+        let key_names = Vec::from_iter(keys.iter().map(|key| fields[*key].name.as_str())).join(", ");
+
+        let make = {
+            let keys = keys.clone();
+            let deduplicates = !table.gives_upserts();
+            let has_placeholders = table.resumes_without_old_rows();
+            move |settings: OperatorSettings| -> Box<dyn SqlOperator> {
+                // When a CDC snapshot resumes, it emits a placeholder row for each row that was deleted in
+                // the meantime. A placeholder is needed only if a sink may have written the deleted row
+                // before a checkpoint completed. If the job has no such sink, placeholders are skipped.
+                let normalize = Normalize::new(fields.clone(), keys.clone(), settings.ttl())
+                    .skipping_placeholders(has_placeholders && !settings.has_early_writes);
+                Box::new(if deduplicates {
+                    normalize.deduplicating(settings.ttl().is_zero())
+                } else {
+                    normalize
+                })
+            }
+        };
+        let node = PhysicalNode::operator(OperatorKind::ChangelogNormalize, uid, make)
+            .described(&format!("key=[{key_names}]"))
+            .emitting(ChangelogMode::ALL)
+            .with_state(state)
+            .with_ttl(ttl);
+        let stream = self.connect(vec![(stream, HashPartitioning(keys))], node);
+        if read_width == width {
+            return Ok(stream);
+        }
+
+        let columns: Vec<usize> = (0..width).chain([read_width]).collect();
+        let uid = self.plan_uid(OperatorKind::Project, plan, &[&stream.uid]);
+        let make = move |_| -> Box<dyn SqlOperator> { Box::new(Project { columns: columns.clone() }) };
+        Ok(self.chain(stream, PhysicalNode::operator(OperatorKind::Project, uid, make)))
+    }
+
+    /// Reads `columns` of a registered DataStream, which is already in the graph.
+    fn read_registered_stream(
+        &mut self,
+        plan: &Plan,
+        table: &Table,
+        columns: &[usize],
+        stream: StreamInput,
+    ) -> Result<Stream, SqlError> {
+        let vertex = self.graph.vertices.get(stream.port.vertex());
+        let has_stream_uid =
+            |v: &&Vertex| table.options.get("stream").is_some_and(|uid| v.operators.contains(uid));
+        let Some(Vertex { parallelism, .. }) = vertex.filter(has_stream_uid) else {
+            return Err(SqlError::catalog(format!(
+                "the stream of table `{}` belongs to another job, which has already started; drop \
+                 the table and register a stream of this job",
+                table.name()
+            )));
+        };
+        let parallelism = *parallelism;
+
+        self.plan.unbounded_tables.insert(table_text(table));
+        let uid = self.uid(OperatorKind::RegisteredStream, &table_text(table), &[]);
+        let node =
+            PhysicalNode::new(OperatorKind::RegisteredStream, uid, Implementation::Existing(stream.port));
+        let input = self.start(node.computing(plan), parallelism);
+        if columns.iter().copied().eq(0..table.physical.len()) {
+            return Ok(input);
+        }
+
+        let mut projection = columns.to_vec();
+        projection.extend(stream.changelog.then_some(table.physical.len()));
+        let node = self.operator_node(plan, OperatorKind::Project, move |_| {
+            Box::new(Project { columns: projection.clone() })
+        });
+        Ok(self.chain(input, node))
+    }
+}

@@ -1,0 +1,166 @@
+//! The settings with which a job is optimized and lowered.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use streamkeeper_dataflow::pacing::PacingSettings;
+use streamkeeper_dataflow::plan::PlanRecord;
+use streamkeeper_formats::warnings::Warnings;
+
+use crate::operators::account::TtlOptions;
+use crate::operators::sink_kinds::{NestedEnforcer, NotNullEnforcer, TypeLengthEnforcer};
+use crate::plan::features::{Feature, PlanFeatures};
+use crate::plan::retractions::RetractionAnalysis;
+use crate::plan::{Node, Plan};
+use crate::session_rows::SessionRows;
+
+/// The configuration options that the planner uses.
+#[derive(Debug, Clone)]
+pub(crate) struct PlannerConfig {
+    pub(crate) parallelism: usize,
+    pub(crate) idle_timeout: Option<Duration>,
+    /// `execution.checkpointing.interval`, if the session sets it.
+    pub(crate) checkpoint_interval: Option<Duration>,
+    /// The watermark interval. A watermark is emitted after a row that advances it by more than this
+    /// duration.
+    pub(crate) watermark_interval: Duration,
+    pub(crate) sinks: SinkSettings,
+    pub(crate) write_ahead: WriteAheadSettings,
+    pub(crate) pacing: PacingSettings,
+    /// `table.exec.source.cdc-events-duplicate`.
+    pub(crate) duplicate_cdc_events: bool,
+    /// `table.exec.mini-batch.enabled`, if the session sets it.
+    pub(crate) mini_batch: Option<bool>,
+    pub(crate) aggregate_phases: AggregatePhases,
+    /// `table.exec.deferred-errors.timeout`.
+    pub(crate) deferred_errors_timeout: Duration,
+    /// Whether early or late firing is enabled. Only some windows support it.
+    pub(crate) fires_early_or_late: bool,
+    /// The directory against which relative table paths are resolved.
+    pub(crate) base_dir: PathBuf,
+    /// Batch mode: results are emitted after all input has been read.
+    pub(crate) batch: bool,
+    /// `table.exec.sort.default-limit`.
+    pub(crate) default_sort_limit: Option<u64>,
+    /// The value of `table.exec.state.ttl`. Use [`PlannerConfig::ttl`] to get an operator's TTL.
+    pub(crate) state_ttl: Duration,
+    /// The enabled planner features. If a release could already plan a query, any change to that query's
+    /// graph or state must be gated by a feature.
+    pub(crate) features: PlanFeatures,
+    /// The version of `features`, and the decisions to replay.
+    pub(crate) plan_record: PlanRecord,
+    /// Collects the planner's warnings for the user.
+    pub(crate) warnings: Warnings,
+    /// The default quorum of `zookeeper` tables. It does not affect any uid.
+    pub(crate) zookeeper_quorum: Option<String>,
+    /// `execution.resnapshot`.
+    pub(crate) resnapshot: bool,
+    /// The job's sources, if this is the refresh job of a materialized table.
+    pub(crate) refresh_job: Option<RefreshJobSources>,
+    pub(crate) session_rows: SessionRows,
+}
+
+/// The sources of a materialized table's refresh job.
+#[derive(Debug, Clone)]
+pub(crate) struct RefreshJobSources {
+    pub(crate) slot_suffix: Option<String>,
+    /// Collects the options of each planned source.
+    pub(crate) planned: Arc<std::sync::Mutex<BTreeSet<BTreeMap<String, String>>>>,
+}
+
+impl RefreshJobSources {
+    /// Whether a planned source reads a replication slot that belongs to the job.
+    pub(crate) fn has_own_slot(&self) -> bool {
+        let planned = self.planned.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
+        planned.iter().any(|options| options.contains_key("slot.suffix"))
+    }
+
+    /// Adapts the options of a source to the job. The source's uid does not change, because it is derived
+    /// from the declared options.
+    pub(crate) fn adapt_source_options(&self, options: &mut BTreeMap<String, String>) {
+        streamkeeper_connectors::change_logs::adapt_to_refresh_job(options, self.slot_suffix.as_deref());
+        self.planned.lock().unwrap_or_else(std::sync::PoisonError::into_inner).insert(options.clone());
+    }
+}
+
+impl PlannerConfig {
+    /// The state TTL of an operator, given its `STATE_TTL` hint. Zero means that state never expires. As in
+    /// Flink, the TTL is always zero in batch mode.
+    pub(crate) fn ttl(&self, hint: Option<Duration>) -> Duration {
+        if self.batch { Duration::ZERO } else { hint.unwrap_or(self.state_ttl) }
+    }
+
+    /// The TTL options of an operator that computes or consumes `plan`.
+    pub(crate) fn ttl_options(&self, plan: &Plan) -> TtlOptions {
+        TtlOptions {
+            expires_entries: self.features.has(Feature::EntryTtl),
+            has_upstream_ttl: self.has_ttl(plan),
+        }
+    }
+
+    /// Whether the job has a TTL, or a hint sets one anywhere in `plan`.
+    pub(crate) fn has_ttl(&self, plan: &Plan) -> bool {
+        let hints = plan.nodes().into_iter().flat_map(|plan| match &plan.node {
+            Node::Join { ttl, .. } => *ttl,
+            Node::Aggregate { ttl, .. } => [*ttl; 2],
+            _ => [None; 2],
+        });
+        hints.map(|hint| self.ttl(hint)).any(|ttl| !ttl.is_zero())
+    }
+
+    pub(crate) fn retraction_analysis(&self) -> RetractionAnalysis {
+        RetractionAnalysis { normalizes_sources: self.duplicate_cdc_events }
+    }
+}
+
+/// The sink settings from the `table.exec.sink.…` configuration keys.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct SinkSettings {
+    pub(crate) not_null: NotNullEnforcer,
+    pub(crate) type_length: TypeLengthEnforcer,
+    pub(crate) nested: NestedEnforcer,
+    /// When to add a materializer. `None` if the key is not set, because the default depends on the plan
+    /// version.
+    pub(crate) upsert_materialize: Option<UpsertMaterialize>,
+    pub(crate) requires_on_conflict: bool,
+}
+
+/// When a keyed sink without an ON CONFLICT clause gets a materializer.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum UpsertMaterialize {
+    None,
+    /// The sink gets a materializer if the query is updating, and the sink's key includes none of the query's
+    /// upsert keys.
+    Auto,
+    Force,
+}
+
+/// `table.exec.sink.upsert-write-ahead`: when an upsert sink's changes are buffered until their checkpoint
+/// completes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum WriteAheadMode {
+    None,
+    /// Changes are buffered if the query is not [replay-safe](crate::plan::replay).
+    Auto,
+    Force,
+}
+
+/// The configuration of write-ahead buffers.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct WriteAheadSettings {
+    pub(crate) mode: WriteAheadMode,
+    /// The checkpoint interval, or `None` if it is not set. Zero disables checkpoints.
+    pub(crate) checkpoint_interval: Option<Duration>,
+}
+
+/// `table.optimizer.agg-phase-strategy`: whether an aggregation has a local phase before its shuffle.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum AggregatePhases {
+    /// A local phase is added where possible, and bypassed at run time while it removes few rows.
+    Auto,
+    One,
+    /// A local phase is added where possible, and never bypassed.
+    Two,
+}

@@ -1,0 +1,97 @@
+//! The one path from bound queries to a physical plan. Tables, results, streams and EXPLAIN all take it.
+
+use streamkeeper_dataflow::graph::JobGraph;
+use streamkeeper_dataflow::max_parallelism;
+
+use super::{Result, Session};
+use crate::catalog::plain::Storage;
+use crate::config::{self, ZOOKEEPER_QUORUM};
+use crate::local_tables::configure_memory;
+use crate::optimizer::{OptimizedJob, Purpose, optimize, optimize_queries};
+use crate::physical::dag::PhysicalPlan;
+use crate::physical::lower::lower;
+use crate::plan::sink::SinkPlan;
+use crate::plan::{Plan, changelog, truncation};
+use crate::planner_config::PlannerConfig;
+
+/// A statement at each stage of its planning.
+pub(super) struct StatementPlan {
+    pub(super) bound: Vec<SinkPlan>,
+    pub(super) optimized: OptimizedJob,
+    pub(super) physical: PhysicalPlan,
+}
+
+impl StatementPlan {
+    /// Whether the first sink receives updates or deletes.
+    pub(super) fn is_changelog(&self) -> bool {
+        self.optimized.sinks.first().is_some_and(|(sink, _)| changelog::is_changelog(&sink.plan))
+    }
+}
+
+impl Session {
+    /// Plans a statement whose operators are to be added to `graph`.
+    pub(super) fn plan_for_graph(
+        &self,
+        bound: Vec<SinkPlan>,
+        graph: &JobGraph,
+        purpose: Purpose,
+    ) -> Result<StatementPlan> {
+        let mut optimized = optimize(bound.clone(), self.planner_config(), purpose)?;
+        let physical = lower(&optimized, graph, &self.context())?;
+
+        if let Some(warning) = truncation::warning(&mut optimized.queries) {
+            self.planner_warnings.add(warning);
+        }
+        Ok(StatementPlan { bound, optimized, physical })
+    }
+
+    /// Plans a statement that is a job of its own.
+    pub(super) fn plan(&self, bound: Vec<SinkPlan>, purpose: Purpose) -> Result<StatementPlan> {
+        if super::lock_lookups(&self.lookups)
+            .plain_tables
+            .values()
+            .any(|storage| *storage != Storage::Cluster)
+        {
+            configure_memory(&self.config);
+        }
+        self.plan_for_graph(bound, &self.empty_graph(), purpose)
+    }
+
+    pub(super) fn empty_graph(&self) -> JobGraph {
+        JobGraph::new(max_parallelism::for_planning(&self.config))
+    }
+
+    /// Optimizes a query without table statistics, for a caller that only inspects the result.
+    pub(super) fn optimized(&self, plan: Plan) -> Plan {
+        let (mut plans, _) = optimize_queries(vec![plan], &self.planner_config(), Purpose::Inspection);
+        plans.swap_remove(0)
+    }
+
+    pub(super) fn planner_config(&self) -> PlannerConfig {
+        PlannerConfig {
+            parallelism: config::parallelism(&self.config),
+            idle_timeout: config::source_idle_timeout(&self.config),
+            checkpoint_interval: config::checkpoint_interval(&self.config),
+            watermark_interval: config::watermark_interval(&self.config),
+            sinks: config::sink_settings(&self.config),
+            pacing: self.config.pacing(),
+            write_ahead: config::write_ahead_settings(&self.config),
+            duplicate_cdc_events: config::has_duplicate_cdc_events(&self.config),
+            deferred_errors_timeout: config::deferred_errors_timeout(&self.config),
+            mini_batch: config::mini_batch(&self.config),
+            aggregate_phases: config::aggregate_phases(&self.config),
+            fires_early_or_late: config::query_settings(&self.config, self.features()).emit.is_enabled(),
+            base_dir: self.base_dir.clone(),
+            batch: config::is_batch(&self.config),
+            default_sort_limit: config::default_sort_limit(&self.config),
+            state_ttl: config::state_ttl(&self.config),
+            features: self.features(),
+            plan_record: self.plan_record(),
+            warnings: self.planner_warnings.clone(),
+            zookeeper_quorum: self.config.get(ZOOKEEPER_QUORUM).map(str::to_owned),
+            resnapshot: config::is_resnapshot(&self.config),
+            refresh_job: self.refresh_job.clone(),
+            session_rows: self.plain.rows.clone(),
+        }
+    }
+}

@@ -1,0 +1,34 @@
+//! Connects the readers of [plain tables](crate::catalog::plain) to the rows that exist only in the session.
+
+use std::sync::Arc;
+
+use crate::error::{ErrorKind, SqlError};
+use crate::local_tables::{LocalTables, TableKey};
+use crate::operators::materialized_table::{Reader, Shape, Uncommitted};
+use crate::plan::Table;
+
+/// The rows of plain tables that exist only in this session.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct SessionRows {
+    pub(crate) local: Arc<LocalTables>,
+    /// The changes of the session's open transaction.
+    pub(crate) uncommitted: Option<(TableKey, Uncommitted)>,
+}
+
+impl SessionRows {
+    /// Connects a reader to the session's local and uncommitted rows, if `table` is a plain table.
+    pub(crate) fn adapt(&self, reader: Reader, table: &Table, shape: &Shape) -> Result<Reader, SqlError> {
+        let Some(storage) = table.storage() else { return Ok(reader) };
+        let key = (table.path.clone(), storage);
+        let local = self.local.get(&key, shape);
+        let reader = reader
+            .of_plain_table(local.map_err(|error| SqlError::new(ErrorKind::Validation, error.to_string()))?);
+
+        Ok(match &self.uncommitted {
+            Some((changed, changes)) if *changed == key && !table.is_changelog() => {
+                reader.with_uncommitted(shape, changes.clone())
+            }
+            _ => reader,
+        })
+    }
+}
