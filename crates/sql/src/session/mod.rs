@@ -3,7 +3,7 @@
 //!
 //! - [`Session`]: executes statements in order; `tables`: the binder's view of the catalog; `show`: SHOW and
 //!   DESCRIBE
-//! - `dispatch`: selects the code for a statement; `job`: plans bound statements into a job
+//! - `dispatch`: selects the code for a statement; `statement_plan`: plans it; `job`: builds its job
 //! - `definitions`: the catalog as DDL statements, for persistence and for jobs that are planned in other
 //!   processes
 //! - `catalogs`: the statements that may concern a catalog from a JAR
