@@ -17,7 +17,7 @@ const MAX_RECENT_BYTES: usize = 4 << 20;
 pub(super) enum SyncPlan {
     /// Send all transactions after this zxid, which the learner has.
     Diff(i64),
-    /// The learner truncates its log to this zxid, and then receives all later transactions.
+    /// The learner truncates its log to this zxid, which is the last committed one.
     Trunc(i64),
     /// Send a full snapshot.
     Snap,
@@ -45,9 +45,13 @@ impl History {
         self.epoch_ranges.last().map_or(self.base_zxid, |(_, last)| *last)
     }
 
-    /// The zxid after which the log starts. The log cannot be truncated to an earlier one.
-    pub(super) fn since(&self) -> i64 {
-        self.base_zxid
+    /// Whether truncating the log results in the history that ends at `zxid`. Apache's leader may name the
+    /// start of an epoch instead of a transaction.
+    pub(super) fn can_truncate_to(&self, zxid: i64) -> bool {
+        if zxid::counter(zxid) == 0 {
+            return zxid >= self.base_zxid;
+        }
+        zxid == self.base_zxid || self.is_logged(zxid)
     }
 
     /// The highest logged zxid that is at most `zxid`.
@@ -108,37 +112,40 @@ impl History {
 
     /// Chooses how to synchronize a learner whose last zxid is `learner_zxid`. `committed` is the last
     /// committed zxid, and `epoch` is the leader's.
+    ///
+    /// The choice is that of Apache's leader, because Apache's learners rely on it:
+    ///
+    /// - No committed transaction follows TRUNC. The learner would apply it only in memory until NEWLEADER,
+    ///   and after an interruption report a zxid that its log lacks.
+    /// - A learner that is ahead gets TRUNC, not SNAP. It retains its log beside a snapshot, and would replay
+    ///   the uncommitted transactions at its next start.
     pub(super) fn plan(&self, learner_zxid: i64, committed: i64, epoch: i64) -> SyncPlan {
         if learner_zxid == committed {
             return SyncPlan::Diff(committed);
         }
-        if learner_zxid < self.base_zxid {
-            return SyncPlan::Snap;
-        }
+
         if zxid::counter(learner_zxid) == 0 {
-            // Send a diff: the learner is empty, or has exactly the initial history of an epoch. That history
-            // was committed, so every later leader has it.
-            return if zxid::epoch(learner_zxid) <= epoch {
-                SyncPlan::Diff(learner_zxid)
-            } else {
-                SyncPlan::Snap
-            };
+            // The learner is empty, or has exactly the initial history of an epoch. That history was
+            // committed, so every later leader has it. A future epoch requests a snapshot.
+            let log_start = self.epoch_ranges.first().map_or(committed, |(first, _)| committed.min(*first));
+            if learner_zxid < log_start || zxid::epoch(learner_zxid) > epoch {
+                return SyncPlan::Snap;
+            }
+            return SyncPlan::Diff(learner_zxid);
         }
 
-        let range =
-            self.epoch_ranges.iter().find(|(_, last)| zxid::epoch(*last) == zxid::epoch(learner_zxid));
-        let newest = match range {
-            Some((_, last)) => (*last).min(committed),
-            None if zxid::epoch(self.base_zxid) == zxid::epoch(learner_zxid)
-                && zxid::counter(self.base_zxid) > 0 =>
-            {
-                self.base_zxid
-            }
-            // Send a snapshot: the learner's transactions of this epoch were never committed, and Apache's
-            // servers do not truncate across epochs.
-            None => return SyncPlan::Snap,
-        };
-        if learner_zxid <= newest { SyncPlan::Diff(learner_zxid) } else { SyncPlan::Trunc(newest) }
+        // A zxid with counter 0 names no transaction, so no log can be truncated to it.
+        if learner_zxid > committed && zxid::counter(committed) > 0 {
+            return SyncPlan::Trunc(committed);
+        }
+        if learner_zxid < committed && self.is_logged(learner_zxid) {
+            return SyncPlan::Diff(learner_zxid);
+        }
+        SyncPlan::Snap
+    }
+
+    fn is_logged(&self, zxid: i64) -> bool {
+        self.epoch_ranges.iter().any(|(first, last)| (*first..=*last).contains(&zxid))
     }
 
     /// Locates the transactions in `(after, up_to]`. Returns the zxid range that must be read from the log,
@@ -191,13 +198,14 @@ mod tests {
             (zxid(3, 2), SyncPlan::Diff(zxid(3, 2))),
             (zxid(3, 1), SyncPlan::Diff(zxid(3, 1))),
             (zxid(1, 7), SyncPlan::Diff(zxid(1, 7))),
-            (zxid(1, 5), SyncPlan::Diff(zxid(1, 5))),
+            (zxid(1, 5), SyncPlan::Snap),
             (zxid(1, 4), SyncPlan::Snap),
             (0, SyncPlan::Snap),
             (zxid(3, 0), SyncPlan::Diff(zxid(3, 0))),
             (zxid(4, 0), SyncPlan::Diff(zxid(4, 0))),
             (zxid(5, 0), SyncPlan::Snap),
-            (zxid(1, 12), SyncPlan::Trunc(zxid(1, 9))),
+            (zxid(1, 12), SyncPlan::Snap),
+            (zxid(4, 1), SyncPlan::Trunc(zxid(3, 2))),
             (zxid(3, 4), SyncPlan::Trunc(zxid(3, 2))),
             (zxid(2, 1), SyncPlan::Snap),
         ] {
@@ -212,6 +220,50 @@ mod tests {
             History::new(zxid(1, 5), vec![]).plan(zxid(1, 7), zxid(1, 5), 2),
             SyncPlan::Trunc(zxid(1, 5))
         );
+    }
+
+    #[test]
+    fn every_sync_plan_is_safe_for_an_apache_learner() {
+        // Every history of three epochs with up to two transactions each.
+        for shape in 0..27 {
+            let counts = [(1, shape % 3), (2, shape / 3 % 3), (3, shape / 9)];
+            let mut zxids = Vec::new();
+            for (epoch, count) in counts {
+                zxids.extend((1..=count).map(|counter| zxid(epoch, counter)));
+            }
+
+            for purged_count in 0..zxids.len() {
+                let (purged, log) = zxids.split_at(purged_count);
+                let mut history = History::new(purged.last().copied().unwrap_or(0), vec![]);
+                history.add(&txns(log), 0);
+                for committed in log {
+                    assert_plans_are_safe(&history, log, *committed);
+                }
+            }
+        }
+    }
+
+    fn assert_plans_are_safe(history: &History, log: &[i64], committed: i64) {
+        for learner in (1..=4).flat_map(|epoch| (1..=3).map(move |counter| zxid(epoch, counter))) {
+            let plan = history.plan(learner, committed, 5);
+            let is_safe = match plan {
+                SyncPlan::Diff(after) => after == learner && learner <= committed && log.contains(&learner),
+                SyncPlan::Trunc(to) => to == committed && to < learner,
+                SyncPlan::Snap => learner < committed && !log.contains(&learner),
+            };
+            assert!(is_safe, "{plan:x?} for {learner:x}, with {log:x?} committed up to {committed:x}");
+        }
+    }
+
+    #[test]
+    fn log_can_be_truncated_only_to_a_zxid_of_its_history() {
+        let history = history();
+        for to in [zxid(1, 5), zxid(1, 9), zxid(3, 0), zxid(3, 1)] {
+            assert!(history.can_truncate_to(to), "0x{to:x}");
+        }
+        for to in [zxid(1, 0), zxid(1, 4), zxid(1, 10), zxid(2, 1)] {
+            assert!(!history.can_truncate_to(to), "0x{to:x}");
+        }
     }
 
     #[test]
@@ -231,7 +283,7 @@ mod tests {
         let mut history = history();
         history.truncate(zxid(1, 8));
         assert_eq!((history.last_zxid(), history.locate_range(0, i64::MAX).1), (zxid(1, 8), vec![]));
-        history.purge_up_to(zxid(1, 7));
+        history.purge_up_to(zxid(1, 6));
         assert_eq!(history.plan(zxid(1, 6), zxid(1, 8), 2), SyncPlan::Snap);
         assert_eq!(history.plan(zxid(1, 7), zxid(1, 8), 2), SyncPlan::Diff(zxid(1, 7)));
         history.truncate(zxid(1, 3));

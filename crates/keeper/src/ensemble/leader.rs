@@ -316,22 +316,22 @@ impl Leader {
         let Some(learner) = self.learners.get_mut(&link) else { return };
         let committed =
             learners::send_history(link, learner, last_zxid, self.committed_zxid, self.epoch, common);
-        let mut packets = Vec::new();
+
+        // Apache's learners activate NEWLEADER's configuration at UPTODATE, so it must not be that of an
+        // outstanding transaction.
+        let members = match &common.servers.next {
+            Some(next) if self.pending_reconfig_zxid.is_none() => next,
+            _ => &common.servers.current,
+        };
+        let new_leader = Packet::NewLeader { epoch: self.epoch, config: members.to_string() };
+        common.effects.push(Effect::Send(link, new_leader));
+
+        // Send proposals only after NEWLEADER, which would replace a proposed configuration. Before 3.9.3,
+        // Apache's followers also disconnect if it separates a proposal from its commit (ZOOKEEPER-4394).
         if !learner.info.observer {
             let outstanding = self.outstanding.iter().filter_map(|txns| txns.after(committed));
-            packets.extend(outstanding.map(Packet::Proposals));
+            common.effects.extend(outstanding.map(|txns| Effect::Send(link, Packet::Proposals(txns))));
         }
-
-        let servers = &common.servers;
-        if self.pending_reconfig_zxid.is_some() {
-            // Apache's learners activate NEWLEADER's configuration at UPTODATE, so it must not be the pending
-            // one. That one follows with its transaction, because NEWLEADER would replace it.
-            packets.insert(0, Packet::NewLeader { epoch: self.epoch, config: servers.current.to_string() });
-        } else {
-            let config = servers.next.as_ref().unwrap_or(&servers.current).to_string();
-            packets.push(Packet::NewLeader { epoch: self.epoch, config });
-        }
-        common.effects.extend(packets.into_iter().map(|packet| Effect::Send(link, packet)));
     }
 
     /// Removes the learner of a closed link.

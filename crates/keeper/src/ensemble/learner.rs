@@ -217,13 +217,13 @@ impl Learner {
             Packet::Diff(_) if self.phase == Phase::EpochAcked => {
                 self.begin_synchronization(self.received_zxid)
             }
-            Packet::Trunc(to) if self.phase == Phase::EpochAcked && to < common.history.since() => {
-                // Reconnect to request a new snapshot: the local one came from a leader that was never
-                // established, and cannot be truncated. Retain it until the new one arrives, so that its
-                // committed transactions are not lost.
+            Packet::Trunc(to) if self.phase == Phase::EpochAcked && !common.history.can_truncate_to(to) => {
+                // Reconnect to request a snapshot. Either the local one came from a leader that was never
+                // established, or the histories diverge before `to`, as an oracle allows. Retain the local
+                // state until the snapshot arrives, so that its committed transactions are not lost.
                 tracing::warn!(
                     to = format_args!("0x{to:x}"),
-                    "a snapshot is newer than the truncation point, and must be replaced"
+                    "the log lacks the truncation point; requesting a snapshot"
                 );
                 common.needs_snapshot = true;
                 self.link = None;

@@ -95,27 +95,20 @@ pub(super) fn send_history(
     );
 
     let effects = &mut common.effects;
-    let after = match plan {
+    match plan {
         SyncPlan::Diff(after) => {
-            effects.push(Effect::Send(link, Packet::Diff(committed)));
-            Some(after)
+            effects.push(Effect::Send(link, Packet::Diff(committed.max(after))));
+            let (from_log, recent) = common.history.locate_range(after, committed);
+            if let Some((after, up_to)) = from_log {
+                effects.push(Effect::SendLogged(link, after, up_to));
+            }
+            effects.extend(recent.into_iter().map(|txns| Effect::Send(link, Packet::Committed(txns))));
         }
         SyncPlan::Trunc(to) => {
+            debug_assert_eq!(to, committed, "the learner would lack committed transactions after TRUNC");
             effects.push(Effect::Send(link, Packet::Trunc(to)));
-            Some(to)
         }
-        SyncPlan::Snap => {
-            effects.push(Effect::SendSnapshot(link));
-            None
-        }
-    };
-
-    if let Some(after) = after {
-        let (from_log, recent) = common.history.locate_range(after, committed);
-        if let Some((after, up_to)) = from_log {
-            effects.push(Effect::SendLogged(link, after, up_to));
-        }
-        effects.extend(recent.into_iter().map(|txns| Effect::Send(link, Packet::Committed(txns))));
+        SyncPlan::Snap => effects.push(Effect::SendSnapshot(link)),
     }
     committed
 }

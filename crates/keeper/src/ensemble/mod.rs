@@ -69,8 +69,8 @@
 //! applies 2:1             --- COMMIT(2:1) ------>   applies 2:1
 //! ```
 //!
-//! If the old leader returns with 1:9, which only it had logged, it receives `TRUNC(1:8)` and then 2:1. No
-//! client has seen 1:9, because it never reached a quorum.
+//! The old leader may return with 1:9, which only it had logged. It receives `TRUNC(1:8)` until 2:1 is
+//! committed, and a snapshot afterwards. No client has seen 1:9, because it never reached a quorum.
 //!
 //! # Invariants
 //!

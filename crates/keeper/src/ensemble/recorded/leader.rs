@@ -10,25 +10,23 @@ use super::{
 
 /// The known differences between this implementation and a recorded Apache leader. Each entry holds the
 /// recording, the connection, the synchronization mode of both leaders, and why the difference is acceptable.
-const DIFFERENCES: [(&str, u64, [&str; 2], &str); 10] = [
+/// Each reason needs a scenario in `tests/keeper/test_interrupted_sync.py`, which runs Apache's learner.
+const DIFFERENCES: [(&str, u64, [&str; 2], &str); 9] = [
     ("busy", 11, ["DIFF 100000004", "DIFF 100000004"], PROPOSAL_TIMING_REASON),
-    ("observer", 9, ["SNAP 0", "DIFF 100000002"], DIFF_FROM_LOG_REASON),
+    ("busy_3.8", 11, ["DIFF 100000003", "DIFF 100000003"], PROPOSAL_TIMING_REASON),
+    ("busy_3.8", 12, ["DIFF 100000019", "DIFF 100000019"], PROPOSAL_TIMING_REASON),
     ("reconfig", 8, ["SNAP 0", "DIFF 0"], EMPTY_TREES_REASON),
     ("reconfig", 12, ["SNAP 0", "DIFF 0"], EMPTY_TREES_REASON),
-    ("snap_empty", 13, ["SNAP 0", "DIFF 100000004"], DIFF_FROM_LOG_REASON),
     ("snap_old", 7, ["SNAP 0", "DIFF 0"], EMPTY_TREES_REASON),
     ("snap_old", 17, ["SNAP 0", "DIFF 300000002"], DIFF_FROM_LOG_REASON),
     ("trunc_late", 7, ["SNAP 0", "DIFF 0"], EMPTY_TREES_REASON),
-    ("trunc_late", 13, ["SNAP 0", "TRUNC 100000002"], TRUNC_ACROSS_EPOCHS_REASON),
     ("writes", 6, ["SNAP 0", "DIFF 0"], EMPTY_TREES_REASON),
 ];
 const PROPOSAL_TIMING_REASON: &str =
-    "a proposal comes before NEWLEADER or behind it: which one is a matter of moments";
+    "outstanding proposals follow NEWLEADER, as if they had been made a moment later";
 const DIFF_FROM_LOG_REASON: &str =
-    "the log goes back far enough, and is shorter than a snapshot; Apache's leader has given its own up";
+    "the log has the learner's last transaction; Apache's leader also limits the size of a diff";
 const EMPTY_TREES_REASON: &str = "the leader has begun its epoch and written nothing: both trees are empty";
-const TRUNC_ACROSS_EPOCHS_REASON: &str =
-    "the learner can forget its last transaction, though the leader has gone on in another epoch";
 
 /// A leading peer, and the packets that it has sent on each connection.
 struct Leader<'a> {

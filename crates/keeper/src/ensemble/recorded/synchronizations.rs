@@ -8,79 +8,34 @@
 use super::super::{Effect, Epochs, Event, Members, Packet, Peer, Settings, Stored, Vote, zxid};
 use super::elect;
 
-type Case = (
-    &'static str,
-    &'static str,
-    &'static str,
-    &'static str,
-    &'static str,
-    Option<(&'static str, DeviationReason)>,
-);
-
-/// Each case has Apache's test name, the leader's snapshot zxid and log, the learner's last zxid, what
-/// Apache's leader sends, and what a peer sends if that differs. A zxid is `epoch:counter`. The transactions
-/// after a `+` are sent with their commits.
-const CASES: &[Case] = &[
-    ("testEmptyCommittedLog", "0:1", "", "0:3", "TRUNC 0:1", None),
-    ("testEmptyCommittedLog", "0:1", "", "0:1", "DIFF 0:1", None),
-    ("testEmptyCommittedLog", "0:1", "", "0:0", "SNAP", None),
-    ("testCommittedLog", "0:1", "0:2-5", "0:6", "TRUNC 0:5", None),
-    ("testCommittedLog", "0:1", "0:2-5", "0:2", "DIFF 0:5 + 0:3-5", None),
-    (
-        "testCommittedLog",
-        "0:1",
-        "0:2-5",
-        "0:1",
-        "SNAP",
-        Some(("DIFF 0:5 + 0:2-5", DeviationReason::LogHasNoGaps)),
-    ),
-    ("testTxnLog", "0:1", "0:2-9", "0:3", "DIFF 0:9 + 0:4-9", None),
-    ("testTxnLogProposalIteratorClosure", "0:7", "", "0:4", "SNAP", None),
-    ("testTxnLogOnly", "0:1", "0:2-8", "0:2", "DIFF 0:8 + 0:3-8", None),
-    (
-        "testTxnLogOnly",
-        "0:1",
-        "0:2-8",
-        "0:1",
-        "SNAP",
-        Some(("DIFF 0:8 + 0:2-8", DeviationReason::LogHasNoGaps)),
-    ),
-    ("testTxnLogWithNegativeZxid", "15:1", "15:2-9", "15:3", "DIFF 15:9 + 15:4-9", None),
-    (
-        "testNewEpochZxid",
-        "0:0",
-        "0:1-1 1:1-2",
-        "0:0",
-        "SNAP",
-        Some(("DIFF 1:2 + 0:1-1 1:1-2", DeviationReason::LogHasNoGaps)),
-    ),
-    ("testNewEpochZxid", "0:0", "0:1-1 1:1-2", "1:0", "DIFF 1:2 + 1:1-2", None),
-    (
-        "testNewEpochZxid",
-        "0:0",
-        "0:1-1 1:1-2",
-        "2:0",
-        "DIFF 2:0",
-        Some(("DIFF 1:2", DeviationReason::EquivalentZxid)),
-    ),
-    ("testCrossEpochTrunc", "1:0", "1:1-1 2:1-2 4:1-1", "3:1", "SNAP", None),
-    ("testTxnLogGap", "0:6", "0:7-8", "0:3", "SNAP", None),
+/// Each case has Apache's test name, the leader's snapshot zxid and log, the learner's last zxid, and what
+/// Apache's leader sends. A zxid is `epoch:counter`. The transactions after a `+` are sent with their commits.
+const CASES: &[(&str, &str, &str, &str, &str)] = &[
+    ("testEmptyCommittedLog", "0:1", "", "0:3", "TRUNC 0:1"),
+    ("testEmptyCommittedLog", "0:1", "", "0:1", "DIFF 0:1"),
+    ("testEmptyCommittedLog", "0:1", "", "0:0", "SNAP"),
+    ("testCommittedLog", "0:1", "0:2-5", "0:6", "TRUNC 0:5"),
+    ("testCommittedLog", "0:1", "0:2-5", "0:2", "DIFF 0:5 + 0:3-5"),
+    ("testCommittedLog", "0:1", "0:2-5", "0:1", "SNAP"),
+    ("testTxnLog", "0:1", "0:2-9", "0:3", "DIFF 0:9 + 0:4-9"),
+    ("testTxnLogProposalIteratorClosure", "0:7", "", "0:4", "SNAP"),
+    ("testTxnLogOnly", "0:1", "0:2-8", "0:2", "DIFF 0:8 + 0:3-8"),
+    ("testTxnLogOnly", "0:1", "0:2-8", "0:1", "SNAP"),
+    ("testTxnLogWithNegativeZxid", "15:1", "15:2-9", "15:3", "DIFF 15:9 + 15:4-9"),
+    ("testNewEpochZxid", "0:0", "0:1-1 1:1-2", "0:0", "SNAP"),
+    ("testNewEpochZxid", "0:0", "0:1-1 1:1-2", "1:0", "DIFF 1:2 + 1:1-2"),
+    ("testNewEpochZxid", "0:0", "0:1-1 1:1-2", "2:0", "DIFF 2:0"),
+    ("testCrossEpochTrunc", "1:0", "1:1-1 2:1-2 4:1-1", "3:1", "SNAP"),
+    ("testTxnLogGap", "0:6", "0:7-8", "0:3", "SNAP"),
     // A learner was disconnected, and lacks a transaction that only the re-elected leader had logged.
-    ("testTxnLoss_FailToPersistAndCommitTxns", "0:0", "1:1-3", "1:2", "DIFF 1:3 + 1:3-3", None),
-    ("testInconsistentDueToUncommittedLog", "0:0", "1:1-3", "1:2", "DIFF 1:3 + 1:3-3", None),
+    ("testTxnLoss_FailToPersistAndCommitTxns", "0:0", "1:1-3", "1:2", "DIFF 1:3 + 1:3-3"),
+    ("testInconsistentDueToUncommittedLog", "0:0", "1:1-3", "1:2", "DIFF 1:3 + 1:3-3"),
     // A learner joins with the log of a standalone server.
-    ("testTruncate", "0:0", "1:1-12", "1:52", "TRUNC 1:12", None),
+    ("testTruncate", "0:0", "1:1-12", "1:52", "TRUNC 1:12"),
+    // Not in Apache's tests: a deposed leader returns with an uncommitted transaction.
+    ("after a commit in a later epoch", "0:0", "1:1-2 2:1-2", "1:3", "SNAP"),
+    ("from an epoch without commits", "0:0", "1:1-2", "2:1", "TRUNC 1:2"),
 ];
-
-/// Why a peer's synchronization may differ from that of Apache's leader.
-#[derive(Clone, Copy, Debug)]
-enum DeviationReason {
-    /// Apache's leader needs the learner's last transaction in its log. A peer needs only the later
-    /// transactions.
-    LogHasNoGaps,
-    /// Both zxids mean that nothing is missing, and learners ignore the value.
-    EquivalentZxid,
-}
 
 fn parse_zxid(text: &str) -> i64 {
     let (epoch, counter) = text.split_once(':').unwrap();
@@ -145,10 +100,8 @@ fn describe_sync_packets(since: i64, log: &[(i64, i64)], learner_zxid: i64) -> S
 
 #[test]
 fn synchronization_matches_apache_leader() {
-    for (test, since, log, learner_zxid, apache_sends, ours) in CASES {
+    for (test, since, log, learner_zxid, apache_sends) in CASES {
         let sent = describe_sync_packets(parse_zxid(since), &parse_ranges(log), parse_zxid(learner_zxid));
-        let (expected, why) = ours.map_or((*apache_sends, None), |(ours, why)| (ours, Some(why)));
-        assert_eq!(sent, expected, "{test}: {learner_zxid} {why:?}");
-        assert!(why.is_none() || sent != *apache_sends, "{test}: {learner_zxid} does not differ");
+        assert_eq!(sent, *apache_sends, "{test}: {learner_zxid}");
     }
 }
