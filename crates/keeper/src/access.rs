@@ -122,7 +122,7 @@ fn is_valid(id: &Id) -> bool {
         // Ignore trailing colons, because Java's `split` drops trailing empty strings.
         "digest" => id.id.trim_end_matches(':').split(':').count() == 2,
         "sasl" => is_principal(&id.id),
-        "x509" => crate::tls::is_name(&id.id),
+        "x509" => streamkeeper_tls::subject::is_name(&id.id),
         _ => false,
     }
 }

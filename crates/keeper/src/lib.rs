@@ -55,6 +55,7 @@ pub mod config;
 pub mod core;
 pub mod ensemble;
 pub mod four_letter;
+mod member_status;
 pub mod metrics;
 mod sasl_exchange;
 pub mod server;

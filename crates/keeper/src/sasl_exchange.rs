@@ -6,9 +6,9 @@ use std::io;
 use std::sync::Arc;
 
 use streamkeeper_kerberos::sasl::{Server as GssapiServer, ServerStep};
+use streamkeeper_tls::Secret;
 use streamkeeper_zk_client::kerberos::Kerberos;
 
-use crate::config::Secret;
 use crate::sasl::{SaslServer, Service};
 
 /// The state of one exchange. A failed or completed exchange rejects further tokens.

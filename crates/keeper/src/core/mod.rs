@@ -36,7 +36,6 @@ mod throttle;
 
 pub(crate) use audit::audit_server;
 pub use connection::{Connection, Phase, Traffic};
-pub use ensemble::{Learner, LinkTraffic, MemberStatus, WriteRole};
 pub use limits::Limits;
 pub use options::CoreOptions;
 pub use prep::PrepOptions;
@@ -48,6 +47,7 @@ use std::net::IpAddr;
 use crate::access::Access;
 use crate::acl::Id;
 use crate::jute::{Reader, Write, length_as_int};
+pub use crate::member_status::{Learner, LinkTraffic, MemberStatus, WriteRole};
 use crate::metrics::measurements::{CoreMetrics, DigestLog};
 use crate::proto::{
     Code, ConnectRequest, ConnectResponse, EventType, MultiHeader, ReplyHeader, Request, RequestHeader,

@@ -4,16 +4,13 @@ mod broadcast;
 
 use std::collections::{BTreeSet, VecDeque};
 
-use super::learners::{self, Learner, Learners, Step};
+use super::common::{CommonPeerState, Reason};
+use super::learners::{self, Learner, LearnerInfo, Learners, Step};
 use super::members::ServerId;
 use super::outstanding::OutstandingTxns;
 use super::packet::{ForwardedRequest, Packet};
-use super::peer::{CommonPeerState, LearnerInfo};
 use super::{Effect, LinkId, Role, zxid};
 use crate::proto::op;
-
-/// Why a leader steps down, or a learner disconnects from its leader.
-pub(super) type Reason = String;
 
 /// The Zab phase of a leader.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

@@ -1,10 +1,10 @@
 //! The learner's (follower's or observer's) side of the Zab protocol: it accepts the leader's epoch,
 //! synchronizes, and then logs and applies the leader's transactions.
 
-use super::leader::Reason;
+use super::common::{CommonPeerState, Reason};
+use super::learners::LearnerInfo;
 use super::members::{Members, ServerId};
 use super::packet::Packet;
-use super::peer::{CommonPeerState, LearnerInfo};
 use super::relay::Relay;
 use super::{Effect, LinkId, Role, Snapshot, reconfig, zxid};
 use crate::txns::Txns;

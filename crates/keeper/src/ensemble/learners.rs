@@ -3,11 +3,24 @@
 
 use std::collections::BTreeMap;
 
+use super::common::CommonPeerState;
 use super::history::SyncPlan;
+use super::members::ServerId;
 use super::packet::Packet;
-use super::peer::{CommonPeerState, LearnerInfo};
 use super::{Effect, LinkId};
 use crate::txns::Txns;
+
+/// The information that a learner sends about itself when it connects.
+#[derive(Debug, Clone)]
+pub struct LearnerInfo {
+    /// The learner's server id.
+    pub id: ServerId,
+    /// Whether the learner is an observer.
+    pub observer: bool,
+    /// The highest epoch that the learner has accepted.
+    pub(super) accepted_epoch: i64,
+    pub(super) config_version: i64,
+}
 
 /// The synchronization phase of a learner.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

@@ -83,6 +83,7 @@
 //! - A transaction is committed only once it is on the disks of a quorum, and every committed transaction is
 //!   in the history of every later leader.
 
+mod common;
 mod election;
 mod history;
 mod leader;
@@ -100,10 +101,11 @@ mod relay;
 #[cfg(test)]
 mod simulation;
 
+pub use learners::LearnerInfo;
 pub use members::{Address, Configuration, Member, Members, MembersParseError, ServerId};
 pub use notification::{Greeting, MAX_NOTIFICATION_BYTES, Notification, State, Vote};
 pub use packet::{Decoder, ForwardedRequest, Packet};
-pub use peer::{LearnerInfo, Peer};
+pub use peer::Peer;
 pub use streamkeeper_keeper_database::storage::epochs::Epochs;
 pub use streamkeeper_keeper_database::storage::snapshot_reader::ReceivedSnapshot as Snapshot;
 pub use streamkeeper_keeper_database::zxid;

@@ -1,19 +1,17 @@
 //! The state machine of an ensemble member, which looks for a leader and then leads, follows or observes.
 
-mod common;
 mod unreachable;
 mod votes;
-
-pub(super) use common::CommonPeerState;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use self::unreachable::LeaderDials;
+use super::common::{CommonPeerState, Reason};
 use super::election::Election;
 use super::history::History;
-use super::leader::{Leader, Reason};
+use super::leader::Leader;
 use super::learner::Learner;
-use super::learners::Step;
+use super::learners::{LearnerInfo, Step};
 use super::members::{Configuration, Members, ServerId};
 use super::notification::{Notification, State};
 use super::packet::Packet;
@@ -26,18 +24,6 @@ const MAX_WAITING_PEERS: usize = 256;
 /// How long connected learners wait for this server's election to end, in ms. A waiting learner no longer
 /// votes, so the election may stall. Without this timeout, the learners would wait for `initLimit`.
 const WAITING_TIMEOUT_MS: i64 = 500;
-
-/// The information that a learner sends about itself when it connects.
-#[derive(Debug, Clone)]
-pub struct LearnerInfo {
-    /// The learner's server id.
-    pub id: ServerId,
-    /// Whether the learner is an observer.
-    pub observer: bool,
-    /// The highest epoch that the learner has accepted.
-    pub(super) accepted_epoch: i64,
-    pub(super) config_version: i64,
-}
 
 #[derive(Debug)]
 enum PeerRole {

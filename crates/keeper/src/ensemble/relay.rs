@@ -4,11 +4,11 @@
 //! to the leader together with those of the follower's own clients, and the follower's core tracks the order
 //! in which the responses arrive.
 
-use super::learners::{self, Learners, Step};
+use super::common::CommonPeerState;
+use super::learners::{self, LearnerInfo, Learners, Step};
 use super::members::ServerId;
 use super::outstanding::OutstandingTxns;
 use super::packet::Packet;
-use super::peer::{CommonPeerState, LearnerInfo};
 use super::{Effect, LinkId, zxid};
 use crate::txns::Txns;
 

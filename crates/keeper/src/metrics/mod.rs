@@ -2,11 +2,12 @@
 //!
 //! - [`summary`]: compact summaries of many measurements
 //! - [`measurements`]: the measurements of the core and the storage threads
-//! - [`ensemble`]: a member's metrics of elections and of other members
+//! - [`ensemble`]: a member's metrics of elections and of other members, which `ensemble_report` names
 //! - `absent`: ZooKeeper's metrics for components that this server does not have
 
 mod absent;
 pub mod ensemble;
+mod ensemble_report;
 pub mod measurements;
 pub mod summary;
 
@@ -107,7 +108,7 @@ fn gauges(core: &Core) -> Vec<Metric> {
         // Not in ZooKeeper: whether writes are rejected because the disk is full.
         whole("readonly_mode", core.read_only().into()),
     ];
-    metrics.extend(ensemble::gauges(core));
+    metrics.extend(ensemble_report::gauges(core));
     metrics.extend(absent::GAUGES.iter().map(|name| whole(name, 0)));
     metrics
 }
@@ -155,7 +156,7 @@ fn counters(core: &Core) -> Vec<Metric> {
         counter("op_count_total", counters.requests_by_op.values().sum()),
     ];
 
-    metrics.extend(ensemble::counters(core));
+    metrics.extend(ensemble_report::counters(core));
     metrics.extend(absent::COUNTERS.iter().map(|name| counter(name, 0)));
 
     let by_op: [(&'static str, &[i32]); 23] = [
@@ -212,7 +213,7 @@ fn summaries(core: &Core) -> Vec<Metric> {
     ];
     drop(storage);
 
-    metrics.extend(ensemble::summaries(core));
+    metrics.extend(ensemble_report::summaries(core));
     let basic = Summary::default();
     let detailed = Summary::detailed();
     metrics.extend(absent::SUMMARIES.iter().map(|name| summary(name, &basic)));

@@ -65,7 +65,7 @@ MUTATIONS = [
     ("an interrupted change of members leaves no leader", "tests", "ensemble/leader.rs", "&& self.reconfig_was_never_committed(common)", "&& common.id < 0"),
     ("observers miss what a follower commits", "tests", "ensemble/learner.rs", "self.relay.commit(zxid, common);", ""),
     ("one of two goes on without the oracle's word", "tests", "ensemble/members.rs", "let may_decide_alone = self.oracle == Some(true)", "let may_decide_alone = self.oracle.is_some()"),
-    ("an observer gets a vote with nothing on its disk", "tests", "ensemble/peer/common.rs", "self.effects.push(Effect::Store);", ""),
+    ("an observer gets a vote with nothing on its disk", "tests", "ensemble/common.rs", "self.effects.push(Effect::Store);", ""),
     ("the digest forgets data", "tests", "../../keeper-database/src/tree/mod.rs", "node.content_crc = digest::content_crc(&node.path, data.as_deref());", ""),
 ]
 

@@ -1,12 +1,12 @@
 //! The broadcast phase of Zab: the leader proposes transactions, and commits them once a quorum has
 //! acknowledged them.
 
+use super::super::common::{CommonPeerState, Reason};
 use super::super::learners::{self, Step};
 use super::super::members::{Members, ServerId};
 use super::super::packet::Packet;
-use super::super::peer::CommonPeerState;
 use super::super::{Effect, reconfig, zxid};
-use super::{Leader, Phase, Reason};
+use super::{Leader, Phase};
 use crate::txns::Txns;
 
 impl Leader {

@@ -1,14 +1,16 @@
 //! The state that a peer has in every role: its id, membership, epochs and history.
 
-use super::super::history::History;
-use super::super::leader::Reason;
-use super::super::members::{Configuration, Members, ServerId};
-use super::super::{Effect, Epochs, Settings, Snapshot, zxid};
+use super::history::History;
+use super::members::{Configuration, Members, ServerId};
+use super::{Effect, Epochs, Settings, Snapshot, zxid};
 use crate::txns::Txns;
+
+/// Why a leader steps down, or a learner disconnects from its leader.
+pub(super) type Reason = String;
 
 /// The state that a peer has in every role.
 #[derive(Debug)]
-pub(in super::super) struct CommonPeerState {
+pub(super) struct CommonPeerState {
     pub id: ServerId,
     pub settings: Settings,
     pub servers: Configuration,
@@ -34,14 +36,14 @@ pub(in super::super) struct CommonPeerState {
 
 impl CommonPeerState {
     /// Records another server's protocol violation for tests, and returns it.
-    pub(in super::super) fn protocol_violation(&mut self, reason: Reason) -> Reason {
+    pub(super) fn protocol_violation(&mut self, reason: Reason) -> Reason {
         #[cfg(test)]
         self.violations.push(reason.clone());
         reason
     }
 
     /// Appends `txns` to the history and, except on a diskless observer, requests a log write.
-    pub(in super::super) fn log(&mut self, txns: &Txns) {
+    pub(super) fn log(&mut self, txns: &Txns) {
         if self.is_diskless_observer() {
             return self.advance_in_memory(txns.last_zxid());
         }
@@ -71,13 +73,13 @@ impl CommonPeerState {
         }
     }
 
-    pub(in super::super) fn save_accepted(&mut self, epoch: i64) {
+    pub(super) fn save_accepted(&mut self, epoch: i64) {
         debug_assert!(epoch >= self.epochs.accepted, "epoch {:?} was already accepted", self.epochs);
         self.epochs.accepted = epoch;
         self.effects.push(Effect::Save(self.epochs));
     }
 
-    pub(in super::super) fn save_current(&mut self, epoch: i64) {
+    pub(super) fn save_current(&mut self, epoch: i64) {
         if self.is_diskless_observer() {
             // Hold the epoch in memory, because it must not be persisted without its history.
             self.unpersisted_epoch = Some(epoch);
@@ -89,7 +91,7 @@ impl CommonPeerState {
     }
 
     /// Replaces the whole history with a snapshot.
-    pub(in super::super) fn install(&mut self, snapshot: Box<Snapshot>) {
+    pub(super) fn install(&mut self, snapshot: Box<Snapshot>) {
         let zxid = snapshot.tree.last_zxid();
         self.needs_snapshot = false;
         if self.is_diskless_observer() {
@@ -102,7 +104,7 @@ impl CommonPeerState {
     }
 
     /// Truncates the transactions after `zxid`, and drops any configuration that they proposed.
-    pub(in super::super) fn truncated(&mut self, zxid: i64) {
+    pub(super) fn truncated(&mut self, zxid: i64) {
         self.history.truncate(zxid);
         self.durable = self.durable.min(zxid);
         self.unpersisted_epoch = None;
@@ -130,7 +132,7 @@ impl CommonPeerState {
 
     /// Proposes the initial configuration, which came from files, with the first zxid of `epoch` as its
     /// version.
-    pub(in super::super) fn version_initial_configuration(&mut self, epoch: i64) {
+    pub(super) fn version_initial_configuration(&mut self, epoch: i64) {
         if self.settings.reconfig && self.servers.current.version == 0 && self.servers.next.is_none() {
             let mut versioned = self.servers.current.clone();
             versioned.version = zxid::first_of(epoch);
@@ -139,7 +141,7 @@ impl CommonPeerState {
     }
 
     /// Records `members` as the proposed configuration, if it is newer than the active one.
-    pub(in super::super) fn propose_configuration(&mut self, members: Members) {
+    pub(super) fn propose_configuration(&mut self, members: Members) {
         if members.version > self.servers.current.version && self.servers.next.as_ref() != Some(&members) {
             self.servers.next = Some(members);
             self.publish_configuration();
@@ -147,7 +149,7 @@ impl CommonPeerState {
     }
 
     /// Makes the proposed configuration, if any, the active one.
-    pub(in super::super) fn activate_configuration(&mut self) {
+    pub(super) fn activate_configuration(&mut self) {
         if let Some(next) = self.servers.next.take() {
             self.servers.current = next;
             self.publish_configuration();
