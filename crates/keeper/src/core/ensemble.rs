@@ -47,7 +47,14 @@ impl Core {
     /// were handed to the log can still be applied ([`Core::committed`]); the others are discarded.
     pub fn look(&mut self) {
         let unlogged = std::mem::take(&mut self.proposals).ends.len();
-        for proposed in self.proposed_txns.drain(self.proposed_txns.len() - unlogged..).collect::<Vec<_>>() {
+        let mut logged = self.proposed_txns.len() - unlogged;
+        if let Some(epoch) = self.leader_epoch.take() {
+            // The peer does not log transactions whose zxid has overflowed into the next epoch.
+            let next_epoch_start = zxid::first_of(epoch + 1);
+            let in_epoch = self.proposed_txns.partition_point(|txn| txn.header.zxid < next_epoch_start);
+            logged = logged.min(in_epoch);
+        }
+        for proposed in self.proposed_txns.split_off(logged) {
             self.count_applied(proposed.bytes);
         }
 
@@ -62,6 +69,7 @@ impl Core {
     pub fn lead(&mut self, epoch: i64) {
         self.close_all();
         self.write_role = WriteRole::Makes;
+        self.leader_epoch = Some(epoch);
         self.reset_prep();
         self.prep.skip_to(zxid::first_of(epoch));
 

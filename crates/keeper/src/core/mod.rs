@@ -138,6 +138,8 @@ pub struct Core {
     started_at: Now,
     next_container_check_ms: i64,
     write_role: WriteRole,
+    /// The epoch of which this server is the leader.
+    leader_epoch: Option<i64>,
     member_status: Option<MemberStatus>,
     to_leader: ensemble::LeaderForwarding,
     read_only: bool,
@@ -191,6 +193,7 @@ impl Core {
             started_at: now,
             next_container_check_ms: now.monotonic_ms + options.container_check_interval_ms,
             write_role: WriteRole::Makes,
+            leader_epoch: None,
             member_status: None,
             to_leader: ensemble::LeaderForwarding::default(),
             read_only: false,

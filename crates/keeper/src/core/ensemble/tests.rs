@@ -510,3 +510,19 @@ fn leader_rejects_clients_if_configured_not_to_serve_them() {
     pair.exchange();
     assert_ne!(session(&mut pair.learner, served).0, 0);
 }
+
+#[test]
+fn proposals_that_overflow_their_epoch_are_never_applied() {
+    let mut core = Pair::new().leader;
+    let last_of_epoch = zxid::first_of(2) - 1;
+    core.prep.skip_to(last_of_epoch - 1);
+    for _ in 0..3 {
+        connect(&mut core, 0, &[0; 16]);
+    }
+    assert_eq!(core.take_proposals().unwrap().ends.len(), 3);
+
+    core.look();
+    core.committed(zxid::first_of(2) + 1);
+    assert_eq!(core.tree().last_zxid(), last_of_epoch);
+    assert_eq!(core.global_sessions().len(), 1);
+}
