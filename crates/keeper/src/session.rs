@@ -129,6 +129,10 @@ impl Sessions {
             session.deadline_ms = deadline_ms;
             self.buckets.entry(deadline_ms).or_default().insert(id);
         }
+        debug_assert!(
+            self.buckets.get(&deadline_ms).is_some_and(|bucket| bucket.contains(&id)),
+            "session 0x{id:x} would never expire"
+        );
         true
     }
 
@@ -200,6 +204,7 @@ impl Sessions {
         let mut expired = Vec::new();
         while let Some(bucket) = self.buckets.first_entry().filter(|bucket| *bucket.key() <= now_ms) {
             for id in bucket.remove() {
+                debug_assert!(self.is_due(id, now_ms), "session 0x{id:x} is in a stale bucket");
                 if let Some(session) = self.sessions.get_mut(&id).filter(|session| !session.closing) {
                     session.closing = true;
                     expired.push(id);
@@ -215,6 +220,7 @@ impl Sessions {
         let mut expired = Vec::new();
         while let Some(bucket) = self.buckets.first_entry().filter(|bucket| *bucket.key() <= now_ms) {
             for id in bucket.remove() {
+                debug_assert!(self.is_due(id, now_ms), "session 0x{id:x} is in a stale bucket");
                 match self.sessions.get_mut(&id) {
                     Some(session) if session.local => expired.push(id),
                     Some(session) => session.deadline_ms = i64::MIN,
@@ -224,6 +230,10 @@ impl Sessions {
         }
         expired.sort_unstable();
         expired
+    }
+
+    fn is_due(&self, id: i64, now_ms: i64) -> bool {
+        self.sessions.get(&id).is_some_and(|session| session.deadline_ms <= now_ms)
     }
 
     /// When the next session may expire.

@@ -32,6 +32,12 @@ impl Core {
 
     /// Proposes a transaction: queues it for the log, and holds it until it is committed.
     pub(super) fn propose(&mut self, header: TxnHeader, txn: Txn, from_client: bool) {
+        debug_assert!(
+            self.proposed_txns.back().is_none_or(|previous| previous.header.zxid < header.zxid),
+            "0x{:x} is proposed out of order",
+            header.zxid
+        );
+
         let digest = self.prep.digest();
         let logged = LoggedTxn { header, txn, digest };
         logged.write(&mut self.proposals.bytes);
@@ -154,6 +160,11 @@ impl Core {
         }
 
         if let Some(id) = connection {
+            debug_assert_eq!(
+                self.tree.last_zxid(),
+                header.zxid,
+                "a write is acknowledged before it is visible"
+            );
             self.respond_to_write(id, header.cxid, &applied);
         }
 

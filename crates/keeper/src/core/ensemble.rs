@@ -67,6 +67,7 @@ impl Core {
 
     /// Enters the leader role for `epoch`. Every session gets a full timeout to reconnect.
     pub fn lead(&mut self, epoch: i64) {
+        debug_assert!(self.proposed_txns.is_empty(), "a leader has not applied its initial history");
         self.close_all();
         self.write_role = WriteRole::Makes;
         self.leader_epoch = Some(epoch);
@@ -183,6 +184,7 @@ impl Core {
         frame: &[u8],
         received_ms: i64,
     ) {
+        debug_assert_eq!(self.write_role, WriteRole::Learns, "only a learner forwards requests");
         let session_id = self.session_of(id);
         let Some(connection) = self.connections.get_mut(&id) else { return };
         let RequestHeader { xid, op } = header;

@@ -264,6 +264,7 @@ impl Core {
         request: &Request,
         received_ms: i64,
     ) {
+        debug_assert_eq!(self.write_role, WriteRole::Makes, "only a leader creates transactions");
         if self.read_only {
             self.counters.refused_read_only += 1;
             return self.reject(id, header, Code::NotReadOnly);

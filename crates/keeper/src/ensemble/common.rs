@@ -86,6 +86,7 @@ impl CommonPeerState {
             return;
         }
         debug_assert!(epoch <= self.epochs.accepted, "epoch {epoch} was not accepted");
+        debug_assert!(epoch >= self.epochs.current, "epoch {epoch} is older than the current one");
         self.epochs.current = epoch;
         self.effects.push(Effect::Save(self.epochs));
     }

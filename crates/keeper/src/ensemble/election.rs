@@ -232,6 +232,8 @@ impl Election {
             changed = true;
         }
 
+        debug_assert_eq!(notification.round, self.round, "a vote of another round is counted");
+        debug_assert!(!self.is_better(notification.vote, self.vote, servers), "a better vote was ignored");
         self.votes.insert(notification.from, (notification.vote, notification.state));
         self.decide(servers, is_reachable, now_ms, changed)
     }
@@ -287,6 +289,10 @@ impl Election {
         now_ms: i64,
         broadcast_vote: bool,
     ) -> Outcome {
+        debug_assert!(
+            (self.vote.epoch, self.vote.zxid) >= (self.own_vote.epoch, self.own_vote.zxid),
+            "the server votes for an older history than its own"
+        );
         if broadcast_vote {
             self.resend_at_ms = now_ms + self.resend_delay_ms;
         }

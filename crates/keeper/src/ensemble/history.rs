@@ -64,6 +64,7 @@ impl History {
     pub(super) fn add(&mut self, txns: &Txns, durable: i64) {
         let first = txns.first_zxid();
         let last = txns.last_zxid();
+        debug_assert!(first > self.last_zxid(), "0x{first:x} is logged out of order");
         match self.epoch_ranges.last_mut() {
             Some(epoch) if zxid::epoch(epoch.1) == zxid::epoch(last) => epoch.1 = last,
             _ if zxid::epoch(first) == zxid::epoch(last) => self.epoch_ranges.push((first, last)),

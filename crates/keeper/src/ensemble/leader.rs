@@ -59,6 +59,8 @@ impl Leader {
     /// Starts discovery. The whole log counts as committed, because every follower will receive it.
     pub(super) fn new(common: &mut CommonPeerState) -> Self {
         let last = common.history.last_zxid();
+        debug_assert!(common.durable >= last, "a leader's initial history is not durable");
+
         let mut leader = Leader {
             phase: Phase::Discovery,
             epoch: common.epochs.accepted + 1,
@@ -126,6 +128,7 @@ impl Leader {
                 let is_first = common.servers.current.voters().next() == Some(common.id);
                 self.epoch += i64::from((self.epoch % 2 == 0) != is_first);
             }
+            debug_assert!(self.epoch > common.epochs.accepted, "epoch {} is started twice", self.epoch);
             common.save_accepted(self.epoch);
             self.voters_by_step[VOTERS_EPOCH_ACKED].insert(common.id);
             for (link, learner) in &mut self.learners {
@@ -160,6 +163,11 @@ impl Leader {
         if self.phase == Phase::Synchronization
             && is_quorum(&self.voters_by_step[VOTERS_SYNCHRONIZED], common)
         {
+            debug_assert_eq!(
+                common.history.last_zxid(),
+                self.history_at_election.1,
+                "the history changed between the election and the broadcast"
+            );
             self.phase = Phase::Broadcast;
             common.activate_configuration();
             self.proposed_zxid = zxid::first_of(self.epoch);
@@ -310,6 +318,7 @@ impl Leader {
     /// Sends a learner its missing transactions. From now on, the learner also receives every new
     /// transaction.
     fn synchronize(&mut self, link: LinkId, last_zxid: i64, common: &mut CommonPeerState) {
+        debug_assert!(self.phase >= Phase::Synchronization, "no quorum has accepted the epoch");
         let Some(learner) = self.learners.get_mut(&link) else { return };
         let committed =
             learners::send_history(link, learner, last_zxid, self.committed_zxid, self.epoch, common);

@@ -327,6 +327,7 @@ impl Learner {
             (true, None) => zxid::first_of(epoch + 1),
             _ => self.received_zxid,
         };
+        debug_assert_eq!(common.epochs.accepted, epoch, "an epoch is acknowledged before it is saved");
         common.effects.push(Effect::Send(link, Packet::AckEpoch { last_zxid, current_epoch }));
         Ok(())
     }
@@ -449,6 +450,10 @@ impl Learner {
                     (self.acked_zxid + 1).max(zxid::first_of(self.epoch) + 1).max(self.first_zxid_in_epoch);
                 let last = common.durable;
                 if last >= first {
+                    debug_assert_eq!(
+                        common.epochs.current, self.epoch,
+                        "a proposal is acknowledged before its epoch is saved"
+                    );
                     self.acked_zxid = last;
                     common.effects.push(Effect::Send(link, Packet::Acks { first, last }));
                 }

@@ -251,7 +251,28 @@ impl Peer {
             self.look_for_leader();
         }
 
+        self.assert_invariants();
         std::mem::swap(&mut self.common.effects, effects);
+    }
+
+    /// Checks, in debug builds, what must hold between any two events.
+    fn assert_invariants(&self) {
+        let common = &self.common;
+        match &self.role {
+            PeerRole::Looking => debug_assert!(
+                common.durable >= common.history.last_zxid(),
+                "a vote is based on transactions that are not durable"
+            ),
+            PeerRole::Leading(leader) => debug_assert!(
+                leader.epoch().is_none_or(|epoch| epoch == common.epochs.accepted),
+                "the leader has accepted another epoch than its own"
+            ),
+            PeerRole::Learning(learner) => debug_assert!(
+                learner.epoch().is_none_or(|epoch| epoch == common.epochs.accepted),
+                "the learner has accepted another epoch than its leader's"
+            ),
+            PeerRole::Flushing | PeerRole::DiskFull => {}
+        }
     }
 
     fn leads_but_is_no_longer_voter(&self) -> bool {

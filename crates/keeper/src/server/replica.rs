@@ -259,12 +259,22 @@ impl<L: Log> Replica<L> {
     fn execute(&mut self, effect: Effect) -> Result<(), StorageError> {
         match effect {
             Effect::Notify(to, notification) => {
+                debug_assert!(
+                    notification.state != State::Looking || self.core.outstanding_requests() == 0,
+                    "the server votes before it has applied its log"
+                );
                 self.network_actions.push(NetworkAction::Notify(to, notification))
             }
             Effect::Dial(to) => self.network_actions.push(NetworkAction::Dial(to)),
             Effect::DialRelay(to) => self.network_actions.push(NetworkAction::DialRelay(to)),
             Effect::HangUp(link) => self.network_actions.push(NetworkAction::HangUp(link)),
             Effect::Send(link, packet) => {
+                if let Packet::Acks { last, .. } = packet {
+                    debug_assert!(
+                        zxid::counter(last) == 0 || last <= self.durable_zxid,
+                        "0x{last:x} is acknowledged before it is durable"
+                    );
+                }
                 if let Packet::Diff(_) | Packet::Trunc(_) = packet {
                     self.core.counters_mut().figures.ensemble.diffs += 1;
                 }

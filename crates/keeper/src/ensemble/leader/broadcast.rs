@@ -23,6 +23,12 @@ impl Leader {
             return Ok(());
         }
 
+        debug_assert!(
+            zxid::counter(self.proposed_zxid) == 0 || txns.first_zxid() == self.proposed_zxid + 1,
+            "the zxids have a gap after 0x{:x}",
+            self.proposed_zxid
+        );
+        debug_assert_eq!(zxid::epoch(txns.first_zxid()), self.epoch, "a proposal is of another epoch");
         self.proposed_zxid = txns.last_zxid();
         common.log(&txns);
         if common.settings.reconfig
@@ -120,6 +126,10 @@ impl Leader {
         debug_assert!(
             self.committed_zxid < last && last <= self.proposed_zxid,
             "0x{last:x} is committed out of order"
+        );
+        debug_assert!(
+            common.servers.is_quorum_of(&common.servers.current, |id| self.last_acked_by(id, common) >= last),
+            "0x{last:x} is committed before it is durable on a quorum"
         );
         self.committed_zxid = last;
         common.effects.push(Effect::Commit(last));
