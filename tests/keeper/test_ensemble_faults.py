@@ -2,9 +2,6 @@
 
 The clients of the `histories` example do the work and check their histories. In the end, all members must have equal digests
 at equal zxids. A layout lists the members by id: `k` (the keeper), `apache38` or `apache39`. `--param only=REGEX` selects faults.
-
-In the long round, `apache38` can itself lose writes when a fault interrupts its synchronization, probably through
-ZOOKEEPER-4541. Its transaction log then has a gap that the keepers' logs do not have.
 """
 
 import collections
