@@ -18,9 +18,10 @@ pub(super) struct CommonPeerState {
     pub history: History,
     /// The log is durable up to this zxid.
     pub durable: i64,
-    /// Whether the local snapshot contains uncommitted transactions. A snapshot cannot be truncated, so the
-    /// leader must send a new one.
+    /// Whether a TRUNC was rejected, so that the leader must send a snapshot.
     pub needs_snapshot: bool,
+    /// Whether the last step requested [`Effect::Install`], whose failure would be the next event.
+    pub is_installing: bool,
     /// The current epoch of an observer whose history is only in memory ([`Settings::observers_store`]).
     pub unpersisted_epoch: Option<i64>,
     /// The number of attempts to replicate from a follower.
@@ -101,6 +102,7 @@ impl CommonPeerState {
         }
         self.history = History::new(zxid, Vec::new());
         self.durable = zxid;
+        self.is_installing = true;
         self.effects.push(Effect::Install(snapshot));
     }
 

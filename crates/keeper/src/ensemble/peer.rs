@@ -78,6 +78,7 @@ impl Peer {
                 epochs: stored.epochs,
                 durable: history.last_zxid(),
                 needs_snapshot: false,
+                is_installing: false,
                 history,
                 unpersisted_epoch: None,
                 relays_tried: 0,
@@ -281,6 +282,7 @@ impl Peer {
     }
 
     fn handle_event(&mut self, event: Event) -> Result<(), Reason> {
+        let was_installing = std::mem::take(&mut self.common.is_installing);
         match event {
             Event::Start => self.look_for_leader(),
             Event::Tick => return self.tick(),
@@ -358,6 +360,11 @@ impl Peer {
                 self.disconnect_waiting_learners();
                 self.role = PeerRole::DiskFull;
                 self.common.effects.push(Effect::Role(Role::Looking));
+                if was_installing {
+                    // The disk still holds the old history, which may not contain the snapshot's zxid.
+                    self.common.history = History::new(zxid, Vec::new());
+                }
+
                 // Cut the history back to what was logged. This also repeats a truncation that failed for
                 // lack of space.
                 let last = zxid.min(self.common.history.last_zxid());

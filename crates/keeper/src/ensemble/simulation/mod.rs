@@ -25,7 +25,7 @@ const RECOVERY_TIMEOUT_MS: i64 = 60_000;
 const MAX_ELECTION_MS: i64 = 2_000;
 
 /// Seeds that found bugs which the first hundred seeds do not reveal.
-const REGRESSION_SEEDS: [u64; 8] = [125, 1469, 2405, 3641, 4433, 5760, 6125, 16368];
+const REGRESSION_SEEDS: [u64; 9] = [125, 842, 1469, 2405, 3641, 4433, 5760, 6125, 16368];
 
 /// A guard that reports the seed when a simulation fails.
 struct SeedReporter(u64);
