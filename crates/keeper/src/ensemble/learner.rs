@@ -40,6 +40,8 @@ enum Phase {
 #[derive(Debug)]
 pub(super) struct Learner {
     leader: ServerId,
+    /// The last zxid with which the leader was elected, or 0 if it was designated.
+    elected_zxid: i64,
     /// The server to replicate from: the leader, or a follower.
     source: ServerId,
     link: Option<LinkId>,
@@ -64,9 +66,10 @@ pub(super) struct Learner {
 
 impl Learner {
     /// Starts connecting to `leader`.
-    pub(super) fn new(leader: ServerId, common: &mut CommonPeerState) -> Self {
+    pub(super) fn new(leader: ServerId, elected_zxid: i64, common: &mut CommonPeerState) -> Self {
         let mut learner = Learner {
             leader,
+            elected_zxid,
             source: leader,
             link: None,
             phase: Phase::Dialling(None),
@@ -217,13 +220,12 @@ impl Learner {
             Packet::Diff(_) if self.phase == Phase::EpochAcked => {
                 self.begin_synchronization(self.received_zxid)
             }
-            Packet::Trunc(to) if self.phase == Phase::EpochAcked && !common.history.can_truncate_to(to) => {
-                // Reconnect to request a snapshot. Either the local one came from a leader that was never
-                // established, or the histories diverge before `to`, as an oracle allows. Retain the local
-                // state until the snapshot arrives, so that its committed transactions are not lost.
+            Packet::Trunc(to) if self.phase == Phase::EpochAcked && !self.may_truncate_to(to, common) => {
+                // Reconnect to request a snapshot. Retain the local state until it arrives, so that no
+                // committed transaction is lost.
                 tracing::warn!(
                     to = format_args!("0x{to:x}"),
-                    "the log lacks the truncation point; requesting a snapshot"
+                    "truncating the log would not result in the leader's history; requesting a snapshot"
                 );
                 common.needs_snapshot = true;
                 self.link = None;
@@ -302,6 +304,16 @@ impl Learner {
             }
         }
         Ok(())
+    }
+
+    /// Whether TRUNC results in the leader's history. It does not in these cases:
+    ///
+    /// - The local snapshot is newer, because it came from a leader that was never established.
+    /// - The histories diverge earlier, as an oracle allows.
+    /// - The leader was elected with later transactions. Apache ZooKeeper 3.8.0 can send such a TRUNC, and
+    ///   then does not resend them.
+    fn may_truncate_to(&self, zxid: i64, common: &CommonPeerState) -> bool {
+        zxid >= self.elected_zxid && common.history.can_truncate_to(zxid)
     }
 
     /// Accepts the leader's proposed epoch, and responds with ACKEPOCH.

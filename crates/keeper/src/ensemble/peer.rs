@@ -430,10 +430,10 @@ impl Peer {
         self.common.effects.extend(self.waiting_learners.drain(..).map(|(link, _)| Effect::HangUp(link)));
     }
 
-    fn lead_or_follow(&mut self, leader: ServerId) {
+    fn lead_or_follow(&mut self, leader: ServerId, elected_zxid: i64) {
         if leader != self.common.id {
             self.disconnect_waiting_learners();
-            self.role = PeerRole::Learning(Learner::new(leader, &mut self.common));
+            self.role = PeerRole::Learning(Learner::new(leader, elected_zxid, &mut self.common));
             if self.state() == State::Following {
                 self.leader_dials.start(leader, self.common.now_ms);
             }

@@ -54,7 +54,7 @@ MUTATIONS = [
     ("the epoch is stored when a DIFF begins (ZOOKEEPER-4785)", "tests", "ensemble/learner.rs", "Packet::Diff(_) if self.phase == Phase::EpochAcked => {",
      "Packet::Diff(_) if self.phase == Phase::EpochAcked => { common.save_current(self.epoch);"),
     ("a promise is not stored", "tests", "ensemble/learner.rs", "if epoch > accepted {", "if false {"),
-    ("a snapshot is cut", "tests", "ensemble/learner.rs", "if self.phase == Phase::EpochAcked && !common.history.can_truncate_to(to) =>", "if self.phase == Phase::EpochAcked && to < 0 =>"),
+    ("a snapshot is cut", "tests", "ensemble/learner.rs", "if self.phase == Phase::EpochAcked && !self.may_truncate_to(to, common) =>", "if self.phase == Phase::EpochAcked && to < 0 =>"),
     ("an epoch is opened twice", "tests", "ensemble/leader.rs", "epoch: common.epochs.accepted + 1,", "epoch: common.epochs.accepted,"),
     ("a leader has less than its followers", "tests", "ensemble/leader.rs", "let has_newer_history = (epoch, last_zxid) > self.history_at_election;", "let has_newer_history = epoch < 0;"),
     ("who synchronizes misses the proposals in flight", "tests", "ensemble/leader.rs", "if !learner.info.observer {\n            let outstanding", "if learner.info.id < 0 {\n            let outstanding"),

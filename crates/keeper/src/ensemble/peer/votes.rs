@@ -24,7 +24,7 @@ impl Peer {
 
         if let Some(leader) = self.designated_leader.take() {
             self.election.vote_for_designated(Vote { leader, zxid: last, epoch: common.epochs.current });
-            return self.lead_or_follow(leader);
+            return self.lead_or_follow(leader, 0);
         }
 
         self.role = PeerRole::Looking;
@@ -117,7 +117,7 @@ impl Peer {
             took_ms = self.common.now_ms - self.looking_since_ms,
             "elected a leader"
         );
-        self.lead_or_follow(vote.leader);
+        self.lead_or_follow(vote.leader, vote.zxid);
     }
 
     /// Replies with this server's vote, unless it just sent the same reply to the same notification.

@@ -316,10 +316,22 @@ fn leader_exchanges_match_apache_tests() {
 /// A snapshot from a leader that was never established can contain uncommitted transactions.
 #[test]
 fn learner_requests_a_snapshot_if_its_local_snapshot_cannot_be_truncated() {
-    let [snapshot_zxid, common_zxid] = [zxid::first_of(1) + 5, zxid::first_of(1) + 3];
-    let stored = Stored { epochs: Epochs { accepted: 1, current: 1 }, since: snapshot_zxid, ranges: vec![] };
+    let start = zxid::first_of(1);
+    assert_trunc_is_rejected(start + 5, vec![], start + 3);
+}
+
+#[test]
+fn learner_requests_a_snapshot_if_trunc_would_remove_transactions_of_the_leader() {
+    let start = zxid::first_of(1);
+    assert_trunc_is_rejected(0, vec![(start + 1, start + 5)], start + 7);
+}
+
+/// Sends `TRUNC(1:3)` to a learner whose history ends at 1:5.
+fn assert_trunc_is_rejected(since: i64, ranges: Vec<(i64, i64)>, elected_zxid: i64) {
+    let [learner_zxid, common_zxid] = [zxid::first_of(1) + 5, zxid::first_of(1) + 3];
+    let stored = Stored { epochs: Epochs { accepted: 1, current: 1 }, since, ranges };
     let mut peer = Peer::new(1, members(), Settings::default(), stored);
-    elect(&mut peer, Vote { leader: 2, zxid: i64::MAX, epoch: 1 });
+    elect(&mut peer, Vote { leader: 2, zxid: elected_zxid, epoch: i64::MAX });
     let mut effects = Vec::new();
     let mut step = |event| {
         peer.step(event, 1000, &mut effects);
@@ -334,7 +346,7 @@ fn learner_requests_a_snapshot_if_its_local_snapshot_cannot_be_truncated() {
     assert!(sends_learner_info(step(Event::Dialled(2, Some(1))), 1));
     assert_eq!(
         ack_epoch_fields(&step(Event::Packet(1, Packet::LeaderInfo { epoch: 2 }))),
-        (snapshot_zxid, Some(1))
+        (learner_zxid, Some(1))
     );
     let effects = step(Event::Packet(1, Packet::Trunc(common_zxid)));
     assert!(matches!(effects[..], [Effect::HangUp(1), Effect::Dial(2)]), "{effects:?}");

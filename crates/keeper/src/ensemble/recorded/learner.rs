@@ -43,7 +43,7 @@ fn replay_as(learner: i64, conversation: &[&RecordedPacket], all: &[RecordedPack
     let members = configurations[&config_version].clone();
     let mut peer = Peer::new(learner, members, settings, Stored { epochs, ..stored });
 
-    let effects = elect(&mut peer, Vote { leader, zxid: i64::MAX, epoch: i64::MAX });
+    let effects = elect(&mut peer, Vote { leader, zxid: 0, epoch: i64::MAX });
     assert!(effects.iter().any(|effect| matches!(effect, Effect::Dial(to) if *to == leader)));
 
     let mut sent = Vec::new();
