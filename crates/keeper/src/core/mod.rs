@@ -36,7 +36,6 @@ mod throttle;
 
 pub(crate) use audit::audit_server;
 pub use connection::{Connection, Phase, Traffic};
-pub use ensemble::{Learner, LinkTraffic, MemberStatus, WriteRole};
 pub use limits::Limits;
 pub use options::CoreOptions;
 pub use prep::PrepOptions;
@@ -48,6 +47,7 @@ use std::net::IpAddr;
 use crate::access::Access;
 use crate::acl::Id;
 use crate::jute::{Reader, Write, length_as_int};
+pub use crate::member_status::{Learner, LinkTraffic, MemberStatus, WriteRole};
 use crate::metrics::measurements::{CoreMetrics, DigestLog};
 use crate::proto::{
     Code, ConnectRequest, ConnectResponse, EventType, MultiHeader, ReplyHeader, Request, RequestHeader,
@@ -138,6 +138,8 @@ pub struct Core {
     started_at: Now,
     next_container_check_ms: i64,
     write_role: WriteRole,
+    /// The epoch of which this server is the leader.
+    leader_epoch: Option<i64>,
     member_status: Option<MemberStatus>,
     to_leader: ensemble::LeaderForwarding,
     read_only: bool,
@@ -191,6 +193,7 @@ impl Core {
             started_at: now,
             next_container_check_ms: now.monotonic_ms + options.container_check_interval_ms,
             write_role: WriteRole::Makes,
+            leader_epoch: None,
             member_status: None,
             to_leader: ensemble::LeaderForwarding::default(),
             read_only: false,

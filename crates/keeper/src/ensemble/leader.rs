@@ -4,16 +4,13 @@ mod broadcast;
 
 use std::collections::{BTreeSet, VecDeque};
 
-use super::learners::{self, Learner, Learners, Step};
+use super::common::{CommonPeerState, Reason};
+use super::learners::{self, Learner, LearnerInfo, Learners, Step};
 use super::members::ServerId;
 use super::outstanding::OutstandingTxns;
 use super::packet::{ForwardedRequest, Packet};
-use super::peer::{CommonPeerState, LearnerInfo};
 use super::{Effect, LinkId, Role, zxid};
 use crate::proto::op;
-
-/// Why a leader steps down, or a learner disconnects from its leader.
-pub(super) type Reason = String;
 
 /// The Zab phase of a leader.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -62,6 +59,8 @@ impl Leader {
     /// Starts discovery. The whole log counts as committed, because every follower will receive it.
     pub(super) fn new(common: &mut CommonPeerState) -> Self {
         let last = common.history.last_zxid();
+        debug_assert!(common.durable >= last, "a leader's initial history is not durable");
+
         let mut leader = Leader {
             phase: Phase::Discovery,
             epoch: common.epochs.accepted + 1,
@@ -129,6 +128,7 @@ impl Leader {
                 let is_first = common.servers.current.voters().next() == Some(common.id);
                 self.epoch += i64::from((self.epoch % 2 == 0) != is_first);
             }
+            debug_assert!(self.epoch > common.epochs.accepted, "epoch {} is started twice", self.epoch);
             common.save_accepted(self.epoch);
             self.voters_by_step[VOTERS_EPOCH_ACKED].insert(common.id);
             for (link, learner) in &mut self.learners {
@@ -163,6 +163,11 @@ impl Leader {
         if self.phase == Phase::Synchronization
             && is_quorum(&self.voters_by_step[VOTERS_SYNCHRONIZED], common)
         {
+            debug_assert_eq!(
+                common.history.last_zxid(),
+                self.history_at_election.1,
+                "the history changed between the election and the broadcast"
+            );
             self.phase = Phase::Broadcast;
             common.activate_configuration();
             self.proposed_zxid = zxid::first_of(self.epoch);
@@ -313,25 +318,26 @@ impl Leader {
     /// Sends a learner its missing transactions. From now on, the learner also receives every new
     /// transaction.
     fn synchronize(&mut self, link: LinkId, last_zxid: i64, common: &mut CommonPeerState) {
+        debug_assert!(self.phase >= Phase::Synchronization, "no quorum has accepted the epoch");
         let Some(learner) = self.learners.get_mut(&link) else { return };
         let committed =
             learners::send_history(link, learner, last_zxid, self.committed_zxid, self.epoch, common);
-        let mut packets = Vec::new();
+
+        // Apache's learners activate NEWLEADER's configuration at UPTODATE, so it must not be that of an
+        // outstanding transaction.
+        let members = match &common.servers.next {
+            Some(next) if self.pending_reconfig_zxid.is_none() => next,
+            _ => &common.servers.current,
+        };
+        let new_leader = Packet::NewLeader { epoch: self.epoch, config: members.to_string() };
+        common.effects.push(Effect::Send(link, new_leader));
+
+        // Send proposals only after NEWLEADER, which would replace a proposed configuration. Before 3.9.3,
+        // Apache's followers also disconnect if it separates a proposal from its commit (ZOOKEEPER-4394).
         if !learner.info.observer {
             let outstanding = self.outstanding.iter().filter_map(|txns| txns.after(committed));
-            packets.extend(outstanding.map(Packet::Proposals));
+            common.effects.extend(outstanding.map(|txns| Effect::Send(link, Packet::Proposals(txns))));
         }
-
-        let servers = &common.servers;
-        if self.pending_reconfig_zxid.is_some() {
-            // Apache's learners activate NEWLEADER's configuration at UPTODATE, so it must not be the pending
-            // one. That one follows with its transaction, because NEWLEADER would replace it.
-            packets.insert(0, Packet::NewLeader { epoch: self.epoch, config: servers.current.to_string() });
-        } else {
-            let config = servers.next.as_ref().unwrap_or(&servers.current).to_string();
-            packets.push(Packet::NewLeader { epoch: self.epoch, config });
-        }
-        common.effects.extend(packets.into_iter().map(|packet| Effect::Send(link, packet)));
     }
 
     /// Removes the learner of a closed link.

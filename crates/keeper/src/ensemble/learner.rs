@@ -1,10 +1,10 @@
 //! The learner's (follower's or observer's) side of the Zab protocol: it accepts the leader's epoch,
 //! synchronizes, and then logs and applies the leader's transactions.
 
-use super::leader::Reason;
+use super::common::{CommonPeerState, Reason};
+use super::learners::LearnerInfo;
 use super::members::{Members, ServerId};
 use super::packet::Packet;
-use super::peer::{CommonPeerState, LearnerInfo};
 use super::relay::Relay;
 use super::{Effect, LinkId, Role, Snapshot, reconfig, zxid};
 use crate::txns::Txns;
@@ -40,6 +40,8 @@ enum Phase {
 #[derive(Debug)]
 pub(super) struct Learner {
     leader: ServerId,
+    /// The last zxid with which the leader was elected, or 0 if it was designated.
+    elected_zxid: i64,
     /// The server to replicate from: the leader, or a follower.
     source: ServerId,
     link: Option<LinkId>,
@@ -64,9 +66,10 @@ pub(super) struct Learner {
 
 impl Learner {
     /// Starts connecting to `leader`.
-    pub(super) fn new(leader: ServerId, common: &mut CommonPeerState) -> Self {
+    pub(super) fn new(leader: ServerId, elected_zxid: i64, common: &mut CommonPeerState) -> Self {
         let mut learner = Learner {
             leader,
+            elected_zxid,
             source: leader,
             link: None,
             phase: Phase::Dialling(None),
@@ -217,13 +220,12 @@ impl Learner {
             Packet::Diff(_) if self.phase == Phase::EpochAcked => {
                 self.begin_synchronization(self.received_zxid)
             }
-            Packet::Trunc(to) if self.phase == Phase::EpochAcked && to < common.history.since() => {
-                // Reconnect to request a new snapshot: the local one came from a leader that was never
-                // established, and cannot be truncated. Retain it until the new one arrives, so that its
-                // committed transactions are not lost.
+            Packet::Trunc(to) if self.phase == Phase::EpochAcked && !self.may_truncate_to(to, common) => {
+                // Reconnect to request a snapshot. Retain the local state until it arrives, so that no
+                // committed transaction is lost.
                 tracing::warn!(
                     to = format_args!("0x{to:x}"),
-                    "a snapshot is newer than the truncation point, and must be replaced"
+                    "truncating the log would not result in the leader's history; requesting a snapshot"
                 );
                 common.needs_snapshot = true;
                 self.link = None;
@@ -304,6 +306,16 @@ impl Learner {
         Ok(())
     }
 
+    /// Whether TRUNC results in the leader's history. It does not in these cases:
+    ///
+    /// - The local snapshot is newer, because it came from a leader that was never established.
+    /// - The histories diverge earlier, as an oracle allows.
+    /// - The leader was elected with later transactions. Apache ZooKeeper 3.8.0 can send such a TRUNC, and
+    ///   then does not resend them.
+    fn may_truncate_to(&self, zxid: i64, common: &CommonPeerState) -> bool {
+        zxid >= self.elected_zxid && common.history.can_truncate_to(zxid)
+    }
+
     /// Accepts the leader's proposed epoch, and responds with ACKEPOCH.
     fn accept_epoch(&mut self, link: LinkId, epoch: i64, common: &mut CommonPeerState) -> Result<(), Reason> {
         let accepted = common.epochs.accepted;
@@ -327,6 +339,7 @@ impl Learner {
             (true, None) => zxid::first_of(epoch + 1),
             _ => self.received_zxid,
         };
+        debug_assert_eq!(common.epochs.accepted, epoch, "an epoch is acknowledged before it is saved");
         common.effects.push(Effect::Send(link, Packet::AckEpoch { last_zxid, current_epoch }));
         Ok(())
     }
@@ -449,6 +462,10 @@ impl Learner {
                     (self.acked_zxid + 1).max(zxid::first_of(self.epoch) + 1).max(self.first_zxid_in_epoch);
                 let last = common.durable;
                 if last >= first {
+                    debug_assert_eq!(
+                        common.epochs.current, self.epoch,
+                        "a proposal is acknowledged before its epoch is saved"
+                    );
                     self.acked_zxid = last;
                     common.effects.push(Effect::Send(link, Packet::Acks { first, last }));
                 }

@@ -3,11 +3,24 @@
 
 use std::collections::BTreeMap;
 
+use super::common::CommonPeerState;
 use super::history::SyncPlan;
+use super::members::ServerId;
 use super::packet::Packet;
-use super::peer::{CommonPeerState, LearnerInfo};
 use super::{Effect, LinkId};
 use crate::txns::Txns;
+
+/// The information that a learner sends about itself when it connects.
+#[derive(Debug, Clone)]
+pub struct LearnerInfo {
+    /// The learner's server id.
+    pub id: ServerId,
+    /// Whether the learner is an observer.
+    pub observer: bool,
+    /// The highest epoch that the learner has accepted.
+    pub(super) accepted_epoch: i64,
+    pub(super) config_version: i64,
+}
 
 /// The synchronization phase of a learner.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -95,27 +108,20 @@ pub(super) fn send_history(
     );
 
     let effects = &mut common.effects;
-    let after = match plan {
+    match plan {
         SyncPlan::Diff(after) => {
-            effects.push(Effect::Send(link, Packet::Diff(committed)));
-            Some(after)
+            effects.push(Effect::Send(link, Packet::Diff(committed.max(after))));
+            let (from_log, recent) = common.history.locate_range(after, committed);
+            if let Some((after, up_to)) = from_log {
+                effects.push(Effect::SendLogged(link, after, up_to));
+            }
+            effects.extend(recent.into_iter().map(|txns| Effect::Send(link, Packet::Committed(txns))));
         }
         SyncPlan::Trunc(to) => {
+            debug_assert_eq!(to, committed, "the learner would lack committed transactions after TRUNC");
             effects.push(Effect::Send(link, Packet::Trunc(to)));
-            Some(to)
         }
-        SyncPlan::Snap => {
-            effects.push(Effect::SendSnapshot(link));
-            None
-        }
-    };
-
-    if let Some(after) = after {
-        let (from_log, recent) = common.history.locate_range(after, committed);
-        if let Some((after, up_to)) = from_log {
-            effects.push(Effect::SendLogged(link, after, up_to));
-        }
-        effects.extend(recent.into_iter().map(|txns| Effect::Send(link, Packet::Committed(txns))));
+        SyncPlan::Snap => effects.push(Effect::SendSnapshot(link)),
     }
     committed
 }

@@ -1,19 +1,17 @@
 //! The state machine of an ensemble member, which looks for a leader and then leads, follows or observes.
 
-mod common;
 mod unreachable;
 mod votes;
-
-pub(super) use common::CommonPeerState;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use self::unreachable::LeaderDials;
+use super::common::{CommonPeerState, Reason};
 use super::election::Election;
 use super::history::History;
-use super::leader::{Leader, Reason};
+use super::leader::Leader;
 use super::learner::Learner;
-use super::learners::Step;
+use super::learners::{LearnerInfo, Step};
 use super::members::{Configuration, Members, ServerId};
 use super::notification::{Notification, State};
 use super::packet::Packet;
@@ -26,18 +24,6 @@ const MAX_WAITING_PEERS: usize = 256;
 /// How long connected learners wait for this server's election to end, in ms. A waiting learner no longer
 /// votes, so the election may stall. Without this timeout, the learners would wait for `initLimit`.
 const WAITING_TIMEOUT_MS: i64 = 500;
-
-/// The information that a learner sends about itself when it connects.
-#[derive(Debug, Clone)]
-pub struct LearnerInfo {
-    /// The learner's server id.
-    pub id: ServerId,
-    /// Whether the learner is an observer.
-    pub observer: bool,
-    /// The highest epoch that the learner has accepted.
-    pub(super) accepted_epoch: i64,
-    pub(super) config_version: i64,
-}
 
 #[derive(Debug)]
 enum PeerRole {
@@ -92,6 +78,7 @@ impl Peer {
                 epochs: stored.epochs,
                 durable: history.last_zxid(),
                 needs_snapshot: false,
+                is_installing: false,
                 history,
                 unpersisted_epoch: None,
                 relays_tried: 0,
@@ -265,7 +252,28 @@ impl Peer {
             self.look_for_leader();
         }
 
+        self.assert_invariants();
         std::mem::swap(&mut self.common.effects, effects);
+    }
+
+    /// Checks, in debug builds, what must hold between any two events.
+    fn assert_invariants(&self) {
+        let common = &self.common;
+        match &self.role {
+            PeerRole::Looking => debug_assert!(
+                common.durable >= common.history.last_zxid(),
+                "a vote is based on transactions that are not durable"
+            ),
+            PeerRole::Leading(leader) => debug_assert!(
+                leader.epoch().is_none_or(|epoch| epoch == common.epochs.accepted),
+                "the leader has accepted another epoch than its own"
+            ),
+            PeerRole::Learning(learner) => debug_assert!(
+                learner.epoch().is_none_or(|epoch| epoch == common.epochs.accepted),
+                "the learner has accepted another epoch than its leader's"
+            ),
+            PeerRole::Flushing | PeerRole::DiskFull => {}
+        }
     }
 
     fn leads_but_is_no_longer_voter(&self) -> bool {
@@ -274,6 +282,7 @@ impl Peer {
     }
 
     fn handle_event(&mut self, event: Event) -> Result<(), Reason> {
+        let was_installing = std::mem::take(&mut self.common.is_installing);
         match event {
             Event::Start => self.look_for_leader(),
             Event::Tick => return self.tick(),
@@ -351,6 +360,11 @@ impl Peer {
                 self.disconnect_waiting_learners();
                 self.role = PeerRole::DiskFull;
                 self.common.effects.push(Effect::Role(Role::Looking));
+                if was_installing {
+                    // The disk still holds the old history, which may not contain the snapshot's zxid.
+                    self.common.history = History::new(zxid, Vec::new());
+                }
+
                 // Cut the history back to what was logged. This also repeats a truncation that failed for
                 // lack of space.
                 let last = zxid.min(self.common.history.last_zxid());
@@ -416,10 +430,10 @@ impl Peer {
         self.common.effects.extend(self.waiting_learners.drain(..).map(|(link, _)| Effect::HangUp(link)));
     }
 
-    fn lead_or_follow(&mut self, leader: ServerId) {
+    fn lead_or_follow(&mut self, leader: ServerId, elected_zxid: i64) {
         if leader != self.common.id {
             self.disconnect_waiting_learners();
-            self.role = PeerRole::Learning(Learner::new(leader, &mut self.common));
+            self.role = PeerRole::Learning(Learner::new(leader, elected_zxid, &mut self.common));
             if self.state() == State::Following {
                 self.leader_dials.start(leader, self.common.now_ms);
             }

@@ -54,7 +54,7 @@ MUTATIONS = [
     ("the epoch is stored when a DIFF begins (ZOOKEEPER-4785)", "tests", "ensemble/learner.rs", "Packet::Diff(_) if self.phase == Phase::EpochAcked => {",
      "Packet::Diff(_) if self.phase == Phase::EpochAcked => { common.save_current(self.epoch);"),
     ("a promise is not stored", "tests", "ensemble/learner.rs", "if epoch > accepted {", "if false {"),
-    ("a snapshot is cut", "tests", "ensemble/learner.rs", "if self.phase == Phase::EpochAcked && to < common.history.since() =>", "if self.phase == Phase::EpochAcked && to < 0 =>"),
+    ("a snapshot is cut", "tests", "ensemble/learner.rs", "if self.phase == Phase::EpochAcked && !self.may_truncate_to(to, common) =>", "if self.phase == Phase::EpochAcked && to < 0 =>"),
     ("an epoch is opened twice", "tests", "ensemble/leader.rs", "epoch: common.epochs.accepted + 1,", "epoch: common.epochs.accepted,"),
     ("a leader has less than its followers", "tests", "ensemble/leader.rs", "let has_newer_history = (epoch, last_zxid) > self.history_at_election;", "let has_newer_history = epoch < 0;"),
     ("who synchronizes misses the proposals in flight", "tests", "ensemble/leader.rs", "if !learner.info.observer {\n            let outstanding", "if learner.info.id < 0 {\n            let outstanding"),
@@ -65,7 +65,7 @@ MUTATIONS = [
     ("an interrupted change of members leaves no leader", "tests", "ensemble/leader.rs", "&& self.reconfig_was_never_committed(common)", "&& common.id < 0"),
     ("observers miss what a follower commits", "tests", "ensemble/learner.rs", "self.relay.commit(zxid, common);", ""),
     ("one of two goes on without the oracle's word", "tests", "ensemble/members.rs", "let may_decide_alone = self.oracle == Some(true)", "let may_decide_alone = self.oracle.is_some()"),
-    ("an observer gets a vote with nothing on its disk", "tests", "ensemble/peer/common.rs", "self.effects.push(Effect::Store);", ""),
+    ("an observer gets a vote with nothing on its disk", "tests", "ensemble/common.rs", "self.effects.push(Effect::Store);", ""),
     ("the digest forgets data", "tests", "../../keeper-database/src/tree/mod.rs", "node.content_crc = digest::content_crc(&node.path, data.as_deref());", ""),
 ]
 

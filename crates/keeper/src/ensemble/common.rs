@@ -1,14 +1,16 @@
 //! The state that a peer has in every role: its id, membership, epochs and history.
 
-use super::super::history::History;
-use super::super::leader::Reason;
-use super::super::members::{Configuration, Members, ServerId};
-use super::super::{Effect, Epochs, Settings, Snapshot, zxid};
+use super::history::History;
+use super::members::{Configuration, Members, ServerId};
+use super::{Effect, Epochs, Settings, Snapshot, zxid};
 use crate::txns::Txns;
+
+/// Why a leader steps down, or a learner disconnects from its leader.
+pub(super) type Reason = String;
 
 /// The state that a peer has in every role.
 #[derive(Debug)]
-pub(in super::super) struct CommonPeerState {
+pub(super) struct CommonPeerState {
     pub id: ServerId,
     pub settings: Settings,
     pub servers: Configuration,
@@ -16,9 +18,10 @@ pub(in super::super) struct CommonPeerState {
     pub history: History,
     /// The log is durable up to this zxid.
     pub durable: i64,
-    /// Whether the local snapshot contains uncommitted transactions. A snapshot cannot be truncated, so the
-    /// leader must send a new one.
+    /// Whether a TRUNC was rejected, so that the leader must send a snapshot.
     pub needs_snapshot: bool,
+    /// Whether the last step requested [`Effect::Install`], whose failure would be the next event.
+    pub is_installing: bool,
     /// The current epoch of an observer whose history is only in memory ([`Settings::observers_store`]).
     pub unpersisted_epoch: Option<i64>,
     /// The number of attempts to replicate from a follower.
@@ -34,14 +37,14 @@ pub(in super::super) struct CommonPeerState {
 
 impl CommonPeerState {
     /// Records another server's protocol violation for tests, and returns it.
-    pub(in super::super) fn protocol_violation(&mut self, reason: Reason) -> Reason {
+    pub(super) fn protocol_violation(&mut self, reason: Reason) -> Reason {
         #[cfg(test)]
         self.violations.push(reason.clone());
         reason
     }
 
     /// Appends `txns` to the history and, except on a diskless observer, requests a log write.
-    pub(in super::super) fn log(&mut self, txns: &Txns) {
+    pub(super) fn log(&mut self, txns: &Txns) {
         if self.is_diskless_observer() {
             return self.advance_in_memory(txns.last_zxid());
         }
@@ -71,25 +74,26 @@ impl CommonPeerState {
         }
     }
 
-    pub(in super::super) fn save_accepted(&mut self, epoch: i64) {
+    pub(super) fn save_accepted(&mut self, epoch: i64) {
         debug_assert!(epoch >= self.epochs.accepted, "epoch {:?} was already accepted", self.epochs);
         self.epochs.accepted = epoch;
         self.effects.push(Effect::Save(self.epochs));
     }
 
-    pub(in super::super) fn save_current(&mut self, epoch: i64) {
+    pub(super) fn save_current(&mut self, epoch: i64) {
         if self.is_diskless_observer() {
             // Hold the epoch in memory, because it must not be persisted without its history.
             self.unpersisted_epoch = Some(epoch);
             return;
         }
         debug_assert!(epoch <= self.epochs.accepted, "epoch {epoch} was not accepted");
+        debug_assert!(epoch >= self.epochs.current, "epoch {epoch} is older than the current one");
         self.epochs.current = epoch;
         self.effects.push(Effect::Save(self.epochs));
     }
 
     /// Replaces the whole history with a snapshot.
-    pub(in super::super) fn install(&mut self, snapshot: Box<Snapshot>) {
+    pub(super) fn install(&mut self, snapshot: Box<Snapshot>) {
         let zxid = snapshot.tree.last_zxid();
         self.needs_snapshot = false;
         if self.is_diskless_observer() {
@@ -98,11 +102,12 @@ impl CommonPeerState {
         }
         self.history = History::new(zxid, Vec::new());
         self.durable = zxid;
+        self.is_installing = true;
         self.effects.push(Effect::Install(snapshot));
     }
 
     /// Truncates the transactions after `zxid`, and drops any configuration that they proposed.
-    pub(in super::super) fn truncated(&mut self, zxid: i64) {
+    pub(super) fn truncated(&mut self, zxid: i64) {
         self.history.truncate(zxid);
         self.durable = self.durable.min(zxid);
         self.unpersisted_epoch = None;
@@ -130,7 +135,7 @@ impl CommonPeerState {
 
     /// Proposes the initial configuration, which came from files, with the first zxid of `epoch` as its
     /// version.
-    pub(in super::super) fn version_initial_configuration(&mut self, epoch: i64) {
+    pub(super) fn version_initial_configuration(&mut self, epoch: i64) {
         if self.settings.reconfig && self.servers.current.version == 0 && self.servers.next.is_none() {
             let mut versioned = self.servers.current.clone();
             versioned.version = zxid::first_of(epoch);
@@ -139,7 +144,7 @@ impl CommonPeerState {
     }
 
     /// Records `members` as the proposed configuration, if it is newer than the active one.
-    pub(in super::super) fn propose_configuration(&mut self, members: Members) {
+    pub(super) fn propose_configuration(&mut self, members: Members) {
         if members.version > self.servers.current.version && self.servers.next.as_ref() != Some(&members) {
             self.servers.next = Some(members);
             self.publish_configuration();
@@ -147,7 +152,7 @@ impl CommonPeerState {
     }
 
     /// Makes the proposed configuration, if any, the active one.
-    pub(in super::super) fn activate_configuration(&mut self) {
+    pub(super) fn activate_configuration(&mut self) {
         if let Some(next) = self.servers.next.take() {
             self.servers.current = next;
             self.publish_configuration();
