@@ -21,7 +21,7 @@ use super::conditional::{compile_and_or, compile_case, compile_in};
 use super::functions::{Kernel, kernel};
 use super::infer::FunctionError;
 use super::tree::operands;
-use super::{ColumnarValue, EvalError, Expr, ExprRef, ScalarExpr, cast, clock};
+use super::{ColumnarValue, EvalError, Expr, ExprRef, ScalarExpr, cast, clock, error_values};
 use crate::batch_size::{self, MAX_BATCH_BYTES, array_bytes, is_variable, range_bytes};
 use crate::models::Models;
 use crate::planning::{self, spend_bytes};
@@ -247,6 +247,9 @@ pub fn compile(expr: &ScalarExpr, ctx: &EvalContext) -> Result<ExprRef, Function
             }
             if *function == "CASE" {
                 return compile_case(args, data_type, ctx);
+            }
+            if let Some(compiled) = error_values::compile_call(function, args, data_type, ctx)? {
+                return Ok(compiled);
             }
             let compiled = compile_arguments(function, args, ctx)?;
             let Some((kernel, per_row)) = kernel(function) else {

@@ -6,6 +6,8 @@ pub mod aggregate;
 pub mod bind;
 #[doc(hidden)]
 pub mod budget;
+#[doc(hidden)]
+pub mod call_site;
 mod cast;
 mod cast_text;
 mod choice;
@@ -22,9 +24,13 @@ pub mod decimal;
 pub mod equality;
 #[doc(hidden)]
 pub mod equivalents;
+#[doc(hidden)]
+pub mod error_values;
 mod eval;
 #[cfg(test)]
 mod fast_path_tests;
+#[doc(hidden)]
+pub mod float_keys;
 pub mod functions;
 mod infer;
 mod like;

@@ -14,6 +14,7 @@ use std::sync::Arc;
 use arrow::array::RecordBatch;
 use streamkeeper_types::schema::{DataType, TypeKind};
 
+use super::error_values::captures_errors;
 use super::infer::FunctionError;
 use super::subset::batch_of;
 use super::tree::operands;
@@ -221,6 +222,7 @@ impl<'a> SubexpressionEliminator<'a> {
         let is_conditional = move |operand: usize| {
             only_first || (matches!(function, "AND" | "OR") && self.values[operand].expr.can_fail())
         };
+        let operands = if captures_errors(function) { &[] } else { operands.as_slice() };
         let numbered = operands.iter().copied().enumerate();
         numbered
             .filter(move |(at, operand)| *at == 0 || !is_conditional(*operand))

@@ -7,6 +7,7 @@ use arrow::array::{Array, ArrayRef, AsArray, BooleanArray, RecordBatch, RecordBa
 use arrow::datatypes::{Float64Type, Schema};
 use streamkeeper_types::schema::{DataType, TypeKind};
 
+use super::call_site::split_label;
 use super::functions::lookup;
 use super::functions::signature::Volatility;
 use super::infer::typed_call;
@@ -296,6 +297,10 @@ pub fn evaluate_constant(expr: &ScalarExpr, ctx: &EvalContext) -> Option<arrow::
 /// Formats the expression as Flink's EXPLAIN does: `(price > 10:INT)`, `CAST(a AS BIGINT)`.
 impl fmt::Display for ScalarExpr {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if let Some((call, _)) = split_label(self) {
+            return write!(f, "{call}");
+        }
+
         match self {
             Self::Column { name, .. } | Self::Outer { name, .. } => f.write_str(name),
             Self::Literal { value, data_type } => {

@@ -14,8 +14,7 @@ use super::rows::{flatten_lists, list_column, list_or_null, list_type};
 use super::values::{ResultBuffer, ValueCodec, ValueList};
 use super::{Accumulator, BOX_OVERHEAD_BYTES, RESULTS_LABEL, ResultSize, growth};
 use crate::batch_size;
-
-const MORE_THAN_ONE_ROW: &str = "a scalar subquery returned more than one row";
+use crate::expr::error_values::MORE_THAN_ONE_ROW;
 
 /// The result to compute from the ordered values.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -122,6 +122,15 @@ pub(super) fn single_value(arg: ScalarExpr) -> BoundAggregate {
     }
 }
 
+/// An aggregate that returns one of its non-NULL values. It is the least one if the type has an order, so that
+/// the result does not depend on the order of the rows.
+pub(super) fn any_value(arg: ScalarExpr) -> BoundAggregate {
+    let data_type = arg.data_type();
+    let has_order = data_type.to_arrow().is_primitive() || is_string(&data_type.kind);
+    let function = if has_order { F::Min } else { F::FirstValue };
+    BoundAggregate { function, ..single_value(arg) }
+}
+
 /// Whether the function call is an aggregate call without OVER.
 pub(crate) fn is_aggregate(function: &ast::Function) -> bool {
     let name = function.name.to_string().to_ascii_uppercase();
@@ -252,6 +261,8 @@ impl Binder<'_> {
 
         if function == F::Count && distinct {
             args = args.into_iter().map(|arg| self.equality_key(arg)).collect();
+        } else if distinct {
+            args = args.into_iter().map(|arg| self.float_key(arg)).collect();
         }
         args = self.guarded_arguments(args, filter.as_ref(), span)?;
         if let (F::Lag | F::Lead, [value, _, default]) = (function, &mut args[..])

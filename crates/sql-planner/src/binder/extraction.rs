@@ -34,6 +34,8 @@ pub(super) struct ExtractedSubquery {
     /// The value that the subquery must have for a row to pass the condition. It is set only if the subquery
     /// is a whole conjunct. A semi join or an anti join can then drop the other rows.
     pub(super) required: Option<bool>,
+    /// Whether a conjunct of the condition compares with the subquery, so that every row uses its value.
+    pub(super) is_compared: bool,
 }
 
 impl ExtractedSubquery {
@@ -131,9 +133,12 @@ pub(super) fn extract_aggregated<'e>(
     extractor.found
 }
 
-/// Marks each extracted IN subquery as required if it is a whole conjunct of `condition`.
+/// Marks each extracted IN subquery as required if it is a whole conjunct of `condition`. Also marks the
+/// subqueries that a conjunct compares with.
 pub(super) fn mark_required(condition: &Expr, subqueries: &mut [ExtractedSubquery]) {
     for mut part in ast_conjuncts(condition) {
+        mark_compared(part, subqueries);
+
         let mut value = true;
         while let Expr::Nested(inner) | Expr::UnaryOp { op: UnaryOperator::Not, expr: inner } = part {
             value ^= matches!(part, Expr::UnaryOp { .. });
@@ -146,6 +151,22 @@ pub(super) fn mark_required(condition: &Expr, subqueries: &mut [ExtractedSubquer
             && found.operand().is_some_and(|operand| !matches!(operand, Expr::Value(_)))
         {
             found.required = Some(value);
+        }
+    }
+}
+
+fn mark_compared(conjunct: &Expr, subqueries: &mut [ExtractedSubquery]) {
+    let mut pending = vec![conjunct];
+    while let Some(expr) = pending.pop() {
+        match expr {
+            Expr::BinaryOp { op: BinaryOperator::And | BinaryOperator::Or, .. } => {}
+            Expr::BinaryOp { left, right, .. } => pending.extend([&**left, &**right]),
+            Expr::Between { expr, low, high, .. } => pending.extend([&**expr, &**low, &**high]),
+            Expr::Nested(inner) | Expr::Cast { expr: inner, .. } => pending.push(inner),
+            Expr::Identifier(name) => {
+                subqueries.iter_mut().for_each(|found| found.is_compared |= found.column == name.value);
+            }
+            _ => {}
         }
     }
 }
@@ -198,7 +219,7 @@ impl Extractor {
         }
         let column = format!("{}{}", self.prefix, self.found.len());
         let name = Expr::Identifier(Ident::with_span(span, &column));
-        self.found.push(ExtractedSubquery { column, subquery, span, required: None });
+        self.found.push(ExtractedSubquery { column, subquery, span, required: None, is_compared: false });
         name
     }
 }

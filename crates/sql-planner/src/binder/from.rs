@@ -12,11 +12,13 @@ use super::scope::Scope;
 use super::time_travel::{named_table, point_in_time};
 use super::{Binder, BoundView, ResolvedRelation, column_names, rename};
 use crate::error::SqlError;
+use crate::expr::call_site::CallSite;
 use crate::expr::{ScalarExpr, conjuncts, literal_boolean};
 use crate::parser::{using_alias, walk};
 use crate::plan::correlated::nest_in_subqueries;
 use crate::plan::join::is_append_join;
 use crate::plan::spec::JoinKind;
+use crate::plan::volatile::label_calls;
 use crate::plan::{Column, JoinAlgorithm, Node, Plan, PlanRef, Schema, Table, column};
 
 impl Binder<'_> {
@@ -243,6 +245,7 @@ impl Binder<'_> {
 
     pub(super) fn bind_table_factor(&mut self, factor: &TableFactor) -> Result<(Plan, Scope), SqlError> {
         let (plan, scope) = self.bind_relation(factor)?;
+        let plan = self.label_volatile_calls(plan, factor);
         self.with_whole_row(plan, scope)
     }
 
@@ -347,7 +350,12 @@ impl Binder<'_> {
                     // Other clauses refer to `data.csv` as `data`.
                     path = vec![file_stem(&path[2]).to_owned()];
                 }
-                Ok((scan(&table), path))
+
+                let mut plan = scan(&table);
+                if self.needs_labels(&plan) {
+                    plan = label_calls(plan, CallSite { owner: &table.name(), query: 0 });
+                }
+                Ok((plan, path))
             }
             ResolvedRelation::View { path, query, columns, database } => {
                 if !hints.is_empty() {
@@ -366,6 +374,7 @@ impl Binder<'_> {
                 let mut inner = Binder {
                     depth: self.depth,
                     database: Some(database),
+                    view_name: path.join("."),
                     views: std::mem::take(&mut self.views),
                     ..Binder::new(self.names, self.ctx)
                 };

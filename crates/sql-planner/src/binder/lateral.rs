@@ -6,16 +6,18 @@ use sqlparser::tokenizer::Span;
 
 use super::from::join_plans;
 use super::scope::Scope;
-use super::subquery::{left_join, value_or_default};
+use super::subquery::{error_of_match, left_join, value_or_default};
 use super::{Binder, rename};
 use crate::error::SqlError;
-use crate::expr::ScalarExpr;
+use crate::expr::error_values::checked;
+use crate::expr::{ScalarExpr, literal_boolean};
 use crate::plan::correlated::{
     DecorrelatedPlan, EmptyGroup, Requirements, computed_row, is_correlated_plan, nest_in_subqueries,
     on_joined_row,
 };
 use crate::plan::spec::JoinKind;
-use crate::plan::{Plan, all_columns, column};
+use crate::plan::subquery_errors::{Consumer, UncheckedPlan};
+use crate::plan::{Node, Plan, PlanRef, all_columns, column};
 
 impl Binder<'_> {
     pub(super) fn lateral(
@@ -46,10 +48,12 @@ impl Binder<'_> {
             let joined_scope = scope.join(&Scope::of(right.schema.clone(), name.clone()));
             Ok::<_, SqlError>(self.join_condition(condition, &joined_scope)?.is_empty())
         };
+        let unchecked = self.unchecked(right.clone(), Consumer::Join, is_correlated);
         if kind == JoinKind::Inner || (kind == JoinKind::Left && is_unconditional()?) {
             // If the subquery yields exactly one row per left row, just append its columns to that row.
             let is_padded = |group: &EmptyGroup| kind == JoinKind::Left && group.can_substitute(self.ctx);
-            let group = EmptyGroup::of(&right).filter(|group| group.is_unfiltered() || is_padded(group));
+            let group =
+                EmptyGroup::of(&unchecked.plan).filter(|group| group.is_unfiltered() || is_padded(group));
             if let Some(row) = computed_row(&right)
                 && is_correlated
             {
@@ -57,17 +61,16 @@ impl Binder<'_> {
                 return self.append_as_relation((left, &scope), values, (name, names), condition);
             }
             if let Some(group) = group {
-                let (plan, values) = self.left_join_with_defaults(left, right, &group, span)?;
+                let (plan, values) = self.left_join_with_defaults(left, &unchecked, &group, span)?;
                 return self.append_as_relation((plan, &scope), values, (name, names), condition);
             }
         }
 
-        let right = self.decorrelate_all_rows(&mut left, right, false, span)?;
+        let mut right = self.decorrelate_all_rows(&mut left, unchecked.plan.clone(), false, span)?;
+        right.width = unchecked.width();
         let joined_scope = scope.join(&visible_columns(&right, name));
-        let mut conditions: Vec<ScalarExpr> =
-            right.on.iter().map(|condition| on_joined_row(condition, left.schema.len())).collect();
-        conditions.extend(self.join_condition(condition, &joined_scope)?);
-        Ok(join_plans(left, right.plan, joined_scope, kind, conditions))
+        let written = self.join_condition(condition, &joined_scope)?;
+        Ok(join_and_check(left, right, &unchecked, joined_scope, kind, &written))
     }
 
     /// Left-joins an aggregating subquery, and returns the join and the subquery's values. An unmatched left
@@ -75,20 +78,22 @@ impl Binder<'_> {
     fn left_join_with_defaults(
         &self,
         mut left: Plan,
-        right: Plan,
+        unchecked: &UncheckedPlan,
         group: &EmptyGroup,
         span: Span,
     ) -> Result<(Plan, Vec<ScalarExpr>), SqlError> {
         let requirements = Requirements { empty_group: false, equalities: false };
         let DecorrelatedPlan { plan: right, on, .. } =
-            self.decorrelate_subquery(&mut left, right, requirements, span)?;
+            self.decorrelate_subquery(&mut left, unchecked.plan.clone(), requirements, span)?;
 
         let (plan, match_marker, right_start) = left_join(left, right, &on);
         let values = (right_start..).zip(&group.row).map(|(at, default)| {
             value_or_default(column(&plan.schema, match_marker), column(&plan.schema, at), default, span)
         });
-        let values = values.collect::<Result<_, _>>()?;
-        Ok((plan, values))
+        let values = values.collect::<Result<Vec<_>, _>>()?;
+
+        let error = |at: usize| unchecked.error_in([at]).map(|error| error.inline_columns(&values));
+        Ok((plan, (0..unchecked.width()).map(|at| checked(error(at), values[at].clone())).collect()))
     }
 
     /// Appends `values` to the columns of `scope`, as a relation with the given name and column names.
@@ -150,6 +155,41 @@ impl Binder<'_> {
             plan.calc(None, projection, scope.schema.iter().map(|column| column.name.clone()).collect());
         Ok((plan, scope))
     }
+}
+
+/// Joins `right`, the decorrelated form of `unchecked`, and raises its errors for the left rows that match.
+/// `written` is the ON condition.
+fn join_and_check(
+    left: Plan,
+    right: DecorrelatedPlan,
+    unchecked: &UncheckedPlan,
+    scope: Scope,
+    kind: JoinKind,
+    written: &[ScalarExpr],
+) -> (Plan, Scope) {
+    let left_width = left.schema.len();
+    let joined_error = |at: usize| error_of_match(&column(&unchecked.plan.schema, at), &right.on, left_width);
+    let with_check = |expr: ScalarExpr| match expr {
+        ScalarExpr::Column { index, .. } if (left_width..left_width + right.width).contains(&index) => {
+            checked(unchecked.errors[index - left_width].map(joined_error), expr)
+        }
+        _ => expr,
+    };
+
+    let mut conditions: Vec<_> =
+        right.on.iter().map(|condition| on_joined_row(condition, left_width)).collect();
+    conditions.extend(written.iter().map(|condition| condition.rewrite(&with_check)));
+    if let Some(row_error) = unchecked.row_error {
+        conditions.push(checked(Some(joined_error(row_error)), literal_boolean(true)));
+    }
+    let (plan, scope) = join_plans(left, right.plan, scope, kind, conditions);
+    if !unchecked.has_errors() {
+        return (plan, scope);
+    }
+
+    let schema = plan.schema.clone();
+    let projection = all_columns(&schema).into_iter().map(with_check).collect();
+    (Plan { node: Node::Calc { input: PlanRef::new(plan), filter: None, projection }, schema }, scope)
 }
 
 /// The scope of a decorrelated subquery, in which only its own columns have names.

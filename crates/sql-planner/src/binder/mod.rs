@@ -65,9 +65,11 @@ use self::order::OrderAndLimit;
 use self::scope::Scope;
 use crate::catalog::DatabasePath;
 use crate::error::SqlError;
+use crate::expr::call_site::CallSite;
 use crate::expr::watermark::CURRENT_WATERMARK;
 use crate::expr::{EvalContext, ScalarExpr, cast, common_type};
 use crate::plan::features::Feature;
+use crate::plan::volatile::{has_unlabelled_calls, label_calls};
 use crate::plan::{Column, Node, Plan, Table, all_columns};
 use crate::planning::spend;
 
@@ -158,6 +160,10 @@ pub struct Binder<'a> {
     is_postgres: bool,
     /// The names that the current query may use for the whole row of a relation.
     whole_rows: BTreeSet<String>,
+    /// The name of the view that is being bound, or empty for the statement itself.
+    view_name: String,
+    /// The source locations of the queries that have volatile calls.
+    volatile_queries: Vec<Span>,
 }
 
 impl<'a> Binder<'a> {
@@ -173,6 +179,8 @@ impl<'a> Binder<'a> {
             outer: Vec::new(),
             is_postgres: false,
             whole_rows: BTreeSet::new(),
+            view_name: String::new(),
+            volatile_queries: Vec::new(),
         }
     }
 
@@ -221,7 +229,29 @@ impl<'a> Binder<'a> {
         let plan = self.query_in_scope(rewritten.as_ref().unwrap_or(query));
         self.ctes.truncate(outer_cte_count);
         self.depth -= 1;
-        plan
+        Ok(self.label_volatile_calls(plan?, query))
+    }
+
+    /// Labels the volatile calls that are written in `query`. Its source location identifies it, because
+    /// rewrites such as that of `> ALL` bind one query several times.
+    fn label_volatile_calls(&mut self, plan: Plan, query: &impl Spanned) -> Plan {
+        if !self.needs_labels(&plan) {
+            return plan;
+        }
+
+        let span = query.span();
+        let known = self.volatile_queries.iter().position(|known| *known == span && span != Span::empty());
+        let number = known.unwrap_or(self.volatile_queries.len());
+        if known.is_none() {
+            self.volatile_queries.push(span);
+        }
+
+        let plan = label_calls(plan, CallSite { owner: &self.view_name, query: number });
+        postgres::with_visible_sort_keys(plan)
+    }
+
+    fn needs_labels(&self, plan: &Plan) -> bool {
+        self.names.settings().features.has(Feature::VolatileQueries) && has_unlabelled_calls(plan)
     }
 
     fn query_in_scope(&mut self, query: &ast::Query) -> Result<Plan, SqlError> {
@@ -246,7 +276,7 @@ impl<'a> Binder<'a> {
     }
 
     fn set_expr(&mut self, body: &ast::SetExpr) -> Result<Plan, SqlError> {
-        match body {
+        let plan = match body {
             ast::SetExpr::Select(select) => self
                 .select(select, &OrderAndLimit::default())
                 .map_err(|error| select_advice::with_advice(error, select)),
@@ -257,7 +287,8 @@ impl<'a> Binder<'a> {
                 self.set_operation((left, right), *op, *set_quantifier, body.span())
             }
             other => Err(SqlError::unsupported(format!("`{other}` as a query"), other.span())),
-        }
+        };
+        Ok(self.label_volatile_calls(plan?, body))
     }
 
     fn values(&mut self, values: &ast::Values) -> Result<Plan, SqlError> {

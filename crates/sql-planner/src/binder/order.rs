@@ -14,6 +14,7 @@ use super::extraction::{Order, visit_own_expressions};
 use super::scope::Scope;
 use super::select::{SelectListExpr, SelectListItem};
 use crate::error::SqlError;
+use crate::expr::postgres::PgType;
 use crate::expr::{ScalarExpr, call, literal_bigint};
 use crate::plan::spec::{AggregateFunction, Bound, Frame, SortKey};
 use crate::plan::{Column, Node, Plan, PlanRef, column, number_call};
@@ -162,13 +163,35 @@ impl Binder<'_> {
         width: usize,
     ) -> Result<Plan, SqlError> {
         let columns: Vec<ScalarExpr> = keys.iter().map(|key| column(&plan.schema, *key)).collect();
-        let values: Vec<ScalarExpr> = columns.iter().map(|key| self.equality_key(key.clone())).collect();
+        let mut values: Vec<ScalarExpr> = columns.iter().map(|key| self.equality_key(key.clone())).collect();
+        // The last key needs no normalized floats, because its ties may have any order.
+        if let Some((value, column)) = values.last_mut().zip(columns.last())
+            && value.data_type() == column.data_type()
+            && !ordering.with_ties
+        {
+            value.clone_from(column);
+        }
         if values == columns {
             return ordering.apply(plan, keys, width);
         }
 
-        let (plan, keys) = plan.with_columns(&values);
-        ordering.apply(plan, &keys, width)
+        let (keyed, keys) = plan.clone().with_columns(&values);
+        let mut sorted = ordering.apply(keyed, &keys, width)?;
+        if self.has_float_keys() {
+            restore_untyped_literals(&mut sorted, &plan);
+        }
+        Ok(sorted)
+    }
+}
+
+/// Repeats the untyped literals of a select list above its sort, where an INSERT or a UNION infers their types.
+fn restore_untyped_literals(sorted: &mut Plan, select: &Plan) {
+    let Node::Calc { projection: outputs, .. } = &mut sorted.node else { return };
+    let Node::Calc { projection: items, .. } = &select.node else { return };
+    for (output, item) in outputs.iter_mut().zip(items) {
+        if PgType::of_expr(item) == PgType::Unknown && item.columns().is_empty() {
+            output.clone_from(item);
+        }
     }
 }
 

@@ -177,9 +177,9 @@ impl Binder<'_> {
             None => self.frame(&name, aggregate.function(), &spec, &order, frame_scale, span)?,
         };
 
-        if !has_range_offset(&spec) {
-            order = order.into_iter().map(|(key, direction)| (self.equality_key(key), direction)).collect();
-        }
+        // An offset is added to the key, which must therefore retain its type.
+        let sort_key = if has_range_offset(&spec) { Self::float_key } else { Self::equality_key };
+        order = order.into_iter().map(|(key, direction)| (sort_key(self, key), direction)).collect();
 
         let window = BoundOverWindow { partition, order, frame, frame_scale, extended_frame };
         Ok(OverCall { aggregate, window, span })

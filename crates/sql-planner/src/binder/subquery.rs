@@ -1,27 +1,34 @@
 //! Rewrites EXISTS, IN and scalar subqueries to joins.
 //!
 //! A subquery that forms a whole conjunct of WHERE becomes a semi join or an anti join. Any other subquery is
-//! [extracted](super::extraction), and becomes a column.
+//! [extracted](super::extraction), and becomes a column. Its [errors](crate::plan::subquery_errors) are raised
+//! after the join.
 
 use sqlparser::ast::{Expr, FunctionArg, FunctionArgExpr, FunctionArguments, Query, Spanned};
 use sqlparser::tokenizer::Span;
 use streamkeeper_types::schema::{DataType, TypeKind};
 
 use super::Binder;
-use super::aggregate::{AggregationPlan, BoundAggregate, aggregate_plan, count, single_value};
+use super::aggregate::{AggregationPlan, BoundAggregate, aggregate_plan, any_value, count, single_value};
 use super::extraction::{
     ExtractedSubquery, Subquery, ast_conjuncts, extract, has_subquery, mark_required, rewrite_quantified,
     subquery,
 };
 use super::scope::{Relation, Scope};
 use crate::error::SqlError;
-use crate::expr::{ScalarExpr, call, conjuncts, literal_bigint, literal_boolean, literal_null};
+use crate::expr::error_values::{as_check, cardinality_error, checked, error_if, first_error, is_error};
+use crate::expr::{
+    ScalarExpr, and_all, call, conjuncts, fold, literal_bigint, literal_boolean, literal_null,
+};
 use crate::plan::correlated::{
     DecorrelatedPlan, EmptyGroup, OUTER_PREFIX, Requirements, as_correlated, computed_row, decorrelate,
     enter_subquery, equalities, has_one_row, is_correlated, is_correlated_plan, is_null_literal,
     on_joined_row,
 };
+use crate::plan::features::Feature;
+use crate::plan::keys::Keys;
 use crate::plan::spec::JoinKind;
+use crate::plan::subquery_errors::{Consumer, UncheckedPlan, capture_errors};
 use crate::plan::{Column, JoinAlgorithm, Node, Plan, PlanRef, all_columns, column};
 
 /// Binds a call of a built-in function, and reports any error at the subquery's `span`.
@@ -121,6 +128,19 @@ impl Binder<'_> {
         decorrelate(left, right, requirements, self.ctx).map_err(|error| error.at(span))
     }
 
+    fn has_lazy_errors(&self) -> bool {
+        self.names.settings().features.has(Feature::LazySubqueryErrors)
+    }
+
+    /// Turns the errors of a subquery into columns, if `is_lazy` is set and the plan version allows it.
+    pub(super) fn unchecked(&self, subquery: Plan, consumer: Consumer, is_lazy: bool) -> UncheckedPlan {
+        if is_lazy && self.has_lazy_errors() {
+            capture_errors(subquery, consumer)
+        } else {
+            UncheckedPlan::plain(subquery)
+        }
+    }
+
     fn bind_equality(&self, left: ScalarExpr, right: ScalarExpr, span: Span) -> Result<ScalarExpr, SqlError> {
         self.equals(left, right).map_err(|error| SqlError::validation(error.to_string(), span))
     }
@@ -130,7 +150,7 @@ impl Binder<'_> {
     fn semi_join(
         &self,
         mut left: Plan,
-        right: Plan,
+        mut right: Plan,
         values: &[ScalarExpr],
         negated: bool,
         span: Span,
@@ -145,15 +165,27 @@ impl Binder<'_> {
             |group: EmptyGroup| group.may_exist(self.ctx) && !(ignores_null && group.has_null(self.ctx));
         let requirements =
             Requirements { empty_group: group.is_some_and(needs_empty_group), equalities: false };
+
+        // Every outer row uses all rows of an uncorrelated subquery.
+        let is_correlated = is_correlated_plan(&mut right);
+        let right = self.unchecked(right, Consumer::Join, is_correlated);
+        let error = right.error_in(0..values.len());
+        let value_errors = right.errors;
         let DecorrelatedPlan { plan: right, on, .. } =
-            self.decorrelate_subquery(&mut left, right, requirements, span)?;
+            self.decorrelate_subquery(&mut left, right.plan, requirements, span)?;
+
         let width = left.schema.len();
         let mut condition: Vec<ScalarExpr> =
             on.iter().map(|condition| on_joined_row(condition, width)).collect();
+        let error = error.map(|error| error_of_match(&error, &on, width));
         for (at, value) in values.iter().enumerate() {
             let right_column = column(&right.schema, at).remap_columns(&|at| at + width);
             let nullable = value.data_type().nullable || right_column.data_type().nullable;
-            let equal = self.bind_equality(value.clone(), right_column, span)?;
+            let mut equal = self.bind_equality(value.clone(), right_column, span)?;
+            // A value that may have failed must not be a key, or its row would never be checked.
+            if value_errors[at].is_some() {
+                equal = checked(error.clone(), equal);
+            }
             // An unknown comparison must count as a match of the anti join, because NOT IN is not true for
             // it.
             condition.push(if negated && nullable {
@@ -161,6 +193,9 @@ impl Binder<'_> {
             } else {
                 equal
             });
+        }
+        if error.is_some() {
+            condition.push(checked(error, literal_boolean(true)));
         }
 
         let kind = if negated { JoinKind::Anti } else { JoinKind::Semi };
@@ -209,12 +244,12 @@ impl Binder<'_> {
         visible: &Scope,
         subqueries: Vec<ExtractedSubquery>,
     ) -> Result<(Plan, Scope), SqlError> {
-        for ExtractedSubquery { column, subquery, span, required } in subqueries {
+        for ExtractedSubquery { column, subquery, span, required, is_compared } in subqueries {
             let (Subquery::Scalar(query) | Subquery::Exists(query) | Subquery::In(_, query)) = &subquery;
             let right = self.bind_subquery(query, visible)?;
             let value;
             (plan, value) = match &subquery {
-                Subquery::Scalar(_) => self.scalar_subquery(plan, right, span)?,
+                Subquery::Scalar(_) => self.scalar_subquery(plan, right, is_compared, span)?,
                 Subquery::Exists(_) => self.exists(plan, right, span)?,
                 Subquery::In(operand, _) => {
                     let values = self.bind_in_operands(operand, &right, &scope, span)?;
@@ -243,6 +278,7 @@ impl Binder<'_> {
         &self,
         mut left: Plan,
         mut right: Plan,
+        is_compared: bool,
         span: Span,
     ) -> Result<(Plan, ScalarExpr), SqlError> {
         let columns = right.schema.len();
@@ -253,41 +289,68 @@ impl Binder<'_> {
 
         let is_correlated = is_correlated_plan(&mut right);
         if is_correlated && let Some([value]) = computed_row(&right).as_deref() {
-            return Ok((left, on_joined_row(value, 0)));
+            let value = on_joined_row(value, 0);
+            return Ok((left, if self.has_lazy_errors() { as_check(value) } else { value }));
         }
-        let group = EmptyGroup::of(&right);
-        let is_single = group.is_some() || (!is_correlated && has_one_row(&right));
-        let group = group.filter(|group| group.can_substitute(self.ctx));
+        let is_single = EmptyGroup::of(&right).is_some() || (!is_correlated && has_one_row(&right));
+
+        // An unchecked value can be the key or the range bound of a join. That matters most for the changing
+        // aggregate in `x > (SELECT AVG(x) FROM t)`, and a check would only help if there were no outer row.
+        let fails_at_once = is_compared && !is_correlated && (is_single || !self.is_postgres);
+        let is_lazy = self.has_lazy_errors() && !fails_at_once;
+        let consumer = if is_single { Consumer::Join } else { Consumer::Grouping };
+        let right = self.unchecked(right, consumer, is_lazy);
+        let mut error = right.error_in([0]);
+
+        let group = EmptyGroup::of(&right.plan).filter(|group| group.can_substitute(self.ctx));
         let requirements = Requirements { empty_group: group.is_none(), equalities: !is_single };
         let DecorrelatedPlan { plan: mut right, mut on, .. } =
-            self.decorrelate_subquery(&mut left, right, requirements, span)?;
+            self.decorrelate_subquery(&mut left, right.plan, requirements, span)?;
         if !is_single {
-            // SINGLE_VALUE yields one value per outer row, and fails if there are several.
-            let value = single_value(column(&right.schema, 0));
-            (right, on) = aggregate_per_outer_row(right, &on, &[value], span)?;
+            let value = column(&right.schema, 0);
+            if is_lazy && (error.is_some() || !has_one_match(&right, &on)) {
+                let mut aggregates = vec![any_value(value), count(None)];
+                aggregates.extend(error.map(any_value));
+                (right, on) = aggregate_per_outer_row(right, &on, &aggregates, span)?;
+
+                let row_error = (2..aggregates.len()).map(|at| column(&right.schema, at));
+                error = first_error(row_error.chain([cardinality_error(column(&right.schema, 1))]));
+            } else {
+                // SINGLE_VALUE yields one value per outer row, and fails if there are several.
+                (right, on) = aggregate_per_outer_row(right, &on, &[single_value(value)], span)?;
+            }
         }
 
         let (plan, mark, right_start) = left_join(left, right, &on);
-        let value = column(&plan.schema, right_start);
-        let default =
-            group.and_then(|group| group.row.into_iter().next()).filter(|value| !is_null_literal(value));
-        let value = match default {
-            None => value,
-            Some(default) => value_or_default(column(&plan.schema, mark), value, &default, span)?,
-        };
-        Ok((plan, value))
+        let mut values = all_columns(&plan.schema).split_off(right_start);
+        for (value, default) in values.iter_mut().zip(group.into_iter().flat_map(|group| group.row)) {
+            let default = if error.is_some() { fold(&default, self.ctx) } else { default };
+            if !is_null_literal(&default) {
+                *value = value_or_default(column(&plan.schema, mark), value.clone(), &default, span)?;
+            }
+        }
+        let error = error.map(|error| error.inline_columns(&values));
+        Ok((plan, checked(error, values.swap_remove(0))))
     }
 
     fn exists(&self, mut left: Plan, right: Plan, span: Span) -> Result<(Plan, ScalarExpr), SqlError> {
         if EmptyGroup::of(&right).is_some_and(|group| group.is_unfiltered()) {
             return Ok((left, literal_boolean(true)));
         }
+
+        let right = self.unchecked(right, Consumer::Grouping, true);
+        let error = right.error_in([]);
         let DecorrelatedPlan { plan: right, on, .. } =
-            self.decorrelate_all_rows(&mut left, right, true, span)?;
-        let (right, on) = aggregate_per_outer_row(right, &on, &[count(None)], span)?;
+            self.decorrelate_all_rows(&mut left, right.plan, true, span)?;
+
+        let mut aggregates = vec![count(None)];
+        aggregates.extend(error.clone().map(any_value));
+        let (right, on) = aggregate_per_outer_row(right, &on, &aggregates, span)?;
         let (plan, _, right_start) = left_join(left, right, &on);
+
         let exists = is_positive(column(&plan.schema, right_start), span)?;
-        Ok((plan, exists))
+        let error = error.map(|_| column(&plan.schema, right_start + 1));
+        Ok((plan, checked(error, exists)))
     }
 
     /// Plans `value IN (right)`. The result is NULL if no row matches and some comparison is unknown.
@@ -298,12 +361,15 @@ impl Binder<'_> {
         value: &ScalarExpr,
         span: Span,
     ) -> Result<(Plan, ScalarExpr), SqlError> {
+        let right = self.unchecked(right, Consumer::Grouping, true);
+        let error = right.error_in([0]);
         let DecorrelatedPlan { plan: right, mut on, .. } =
-            self.decorrelate_all_rows(&mut left, right, true, span)?;
+            self.decorrelate_all_rows(&mut left, right.plan, true, span)?;
         let right_column = column(&right.schema, 0);
 
         // Count all rows, and the non-NULL values.
-        let counts = [count(None), count(Some(right_column.clone()))];
+        let mut counts = vec![count(None), count(Some(right_column.clone()))];
+        counts.extend(error.clone().map(any_value));
         let (totals, totals_on) = aggregate_per_outer_row(right.clone(), &on, &counts, span)?;
         let (plan, _, totals_start) = left_join(left, totals, &totals_on);
 
@@ -335,7 +401,7 @@ impl Binder<'_> {
             literal_null(DataType::from(TypeKind::Boolean)),
             literal_boolean(false),
         ];
-        let value = builtin("CASE", cases)?;
+        let value = checked(error.map(|_| at(totals_start + 2)), builtin("CASE", cases)?);
         Ok((plan, value))
     }
 
@@ -369,6 +435,29 @@ impl Binder<'_> {
             apply("CASE", vec![found, literal_boolean(true), unknown, null, literal_boolean(false)], span)?;
         Ok((plan, value))
     }
+}
+
+/// Whether a decorrelated subquery is known to have at most one row for each outer row.
+fn has_one_match(right: &Plan, on: &[ScalarExpr]) -> bool {
+    let mut source = right;
+    while let Node::Calc { input, .. } = &source.node {
+        source = input;
+    }
+    if matches!(source.node, Node::Sort { fetch: Some(0 | 1), .. }) {
+        return true;
+    }
+
+    let Some((keys, _)) = equalities(on) else { return false };
+    let columns = keys.iter().filter(|key| matches!(key, ScalarExpr::Column { .. }));
+    Keys::of(right).is_unique_by(&Vec::from_iter(columns.flat_map(ScalarExpr::columns)))
+}
+
+/// The `error` of a subquery's row, for the outer rows that it matches by `on`. The result reads both parts of
+/// the joined row, so its check is never pushed below the join.
+pub(super) fn error_of_match(error: &ScalarExpr, on: &[ScalarExpr], left_width: usize) -> ScalarExpr {
+    let mut conditions = vec![is_error(error.clone())];
+    conditions.extend_from_slice(on);
+    on_joined_row(&error_if(and_all(conditions), error.clone()), left_width)
 }
 
 /// The elements of `(a, b)` or `ROW(a, b)`.

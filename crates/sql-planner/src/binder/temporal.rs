@@ -16,6 +16,7 @@ use streamkeeper_types::schema::{DataType, TypeKind};
 use super::Binder;
 use super::scope::Scope;
 use crate::error::SqlError;
+use crate::expr::float_keys::with_stored_equality;
 use crate::expr::{ScalarExpr, literal};
 use crate::optimizer::optimize;
 use crate::plan::changelog::is_changelog;
@@ -54,7 +55,9 @@ impl Binder<'_> {
         let (right, right_scope) = self.bind_table_factor(&unversioned)?;
         let time = self.version_time(version, relation, scope, &right_scope)?;
         let mut scope = scope.join(&right_scope);
-        let mut condition = self.join_condition(on, &scope)?;
+        // Versions and external rows are found by their stored keys.
+        let mut condition: Vec<_> =
+            self.join_condition(on, &scope)?.into_iter().map(with_stored_equality).collect();
         let left_column_count = left.schema.len();
         let event_time = time.filter(|time| left.schema[*time].is_event_time());
         let is_lookup = event_time.is_none() && projected_table(&right).is_some();

@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 use super::calc::{calc_over, simplify_calc};
 use super::sharing::{TopDownRule, Walk};
 use crate::plan::columns::ColumnUse;
+use crate::plan::volatile::is_shared_volatile;
 use crate::plan::{Plan, Schema, column};
 
 pub(super) struct ColumnPruning;
@@ -26,6 +27,10 @@ impl TopDownRule for ColumnPruning {
 
     fn can_share(_plan: &Plan, _needed: &Self::Demand) -> bool {
         true
+    }
+
+    fn must_merge(plan: &Plan) -> bool {
+        is_shared_volatile(plan)
     }
 
     fn merge(_plan: &Plan, demands: &[&Self::Demand]) -> Option<Self::Demand> {
@@ -47,6 +52,7 @@ impl TopDownRule for ColumnPruning {
 /// Rewrites `plan` to emit only the `needed` columns, and prunes its operands to the columns that it reads.
 fn prune(mut plan: Plan, needed: &[usize], walk: &mut Walk<'_, ColumnPruning>) -> Plan {
     let schema: Schema = needed.iter().map(|at| plan.schema[*at].clone()).collect();
+    let serves_all_consumers = ColumnPruning::must_merge(&plan);
     let produced = plan.prune_outputs(needed);
     let origins = plan.origins();
     let widths: Vec<usize> = plan.node.operands().iter().map(|operand| operand.schema.len()).collect();
@@ -58,6 +64,7 @@ fn prune(mut plan: Plan, needed: &[usize], walk: &mut Walk<'_, ColumnPruning>) -
         match column_use {
             ColumnUse::Column(operand, column) => read.push(starts[operand] + *column),
             ColumnUse::Expression(expr) => read.extend(expr.columns()),
+            ColumnUse::All if serves_all_consumers => {}
             ColumnUse::All => read.extend(0..widths.iter().sum()),
         }
     }

@@ -2,6 +2,7 @@
 //!
 //! | step | rules |
 //! |---|---|
+//! | 0 | [`postpone_checks`] places the errors of subqueries; [`volatile`] protects volatile subplans |
 //! | 1 | [`filters`] moves predicates to the sources, with [`disjunctions`], [`outer_joins`] and [`top_n`] |
 //! | 2 | [`transitive`] copies predicates across join keys; [`group_reduction`] reuses joins as filters |
 //! | 3 | [`windows`] merges window functions into aggregations; [`accumulators`] adapts aggregate UDFs |
@@ -47,7 +48,8 @@ pub use self::top_n::rank_bounds;
 use self::transitive::TransitivePredicates;
 pub use self::variable_top_n::rank_by_variable_bounds;
 use crate::plan::features::{Feature, PlanFeatures};
-use crate::plan::{Node, Plan, Table};
+use crate::plan::subquery_errors::postpone_checks;
+use crate::plan::{Node, Plan, Table, volatile};
 
 /// Reads the statistics of a table, if it has any.
 pub type StatisticsSource<'a> = &'a dyn Fn(&Table) -> Option<TableStatistics>;
@@ -72,18 +74,26 @@ impl<'a> Optimizer<'a> {
 
     /// Optimizes the plans. Their output columns do not change.
     pub fn optimize(&mut self, plans: Vec<Plan>) -> Vec<Plan> {
+        let mut plans: Vec<Plan> = plans.into_iter().map(postpone_checks).collect();
+        if self.features.has(Feature::VolatileQueries) {
+            volatile::separate_statements(&mut plans);
+            volatile::share_copies(&mut plans);
+        }
+
         let has_joins = plans.iter().any(contains_join);
         if has_joins && self.features.has(Feature::DeepViews) {
             self.decisions.mark_as_planned();
         }
 
-        let mut plans = self.apply(&FilterPushdown { features: self.features }, plans);
+        plans = self.apply(&FilterPushdown { features: self.features }, plans);
         if has_joins && self.features.has(Feature::TransitivePredicates) {
             plans = self.apply(&TransitivePredicates, plans);
         }
         if has_joins && self.features.has(Feature::GroupReduction) && self.features.has(Feature::SharedJoins)
         {
             plans = plans.into_iter().map(|plan| reduce_groups(plan, &mut self.decisions)).collect();
+            // A reused join has a new consumer.
+            volatile::share_copies(&mut plans);
         }
         let fused = plans.into_iter().map(|plan| plan.rewrite_up(&mut windows::fuse));
         let fused = fused.map(|plan| plan.rewrite_up(&mut accumulators::use_accumulators));

@@ -23,6 +23,7 @@ use super::decisions::{Decisions, shape};
 use crate::plan::digest::{digest, input_digest};
 use crate::plan::features::{Feature, PlanFeatures};
 use crate::plan::versions::projected_table;
+use crate::plan::volatile::is_shared_volatile;
 use crate::plan::{Plan, Schema};
 
 /// A rule that rewrites a plan from the top down.
@@ -39,6 +40,11 @@ pub(super) trait TopDownRule: Sized {
 
     /// Whether the demand can be met by [narrowing](Self::narrow) a plan that also serves other consumers.
     fn can_share(plan: &Plan, demand: &Self::Demand) -> bool;
+
+    /// Whether the demands on the plan must be merged at any cost, because copies would have different rows.
+    fn must_merge(_plan: &Plan) -> bool {
+        false
+    }
 
     /// Returns a demand that covers all `demands`, or `None` if separate copies of the plan are cheaper.
     fn merge(plan: &Plan, demands: &[&Self::Demand]) -> Option<Self::Demand>;
@@ -117,6 +123,10 @@ pub(super) fn common_subplans(plans: &[Plan]) -> BTreeMap<String, &Plan> {
         *count += 1;
         if *count == 1 {
             pending.extend(plan.input_refs().into_iter().map(|input| (input_digest(input), &**input)));
+            // Its only consumer may itself be copied for several others.
+            if is_shared_volatile(plan) {
+                common.insert(digest, plan);
+            }
         } else if *count == 2 && projected_table(plan).is_none() {
             common.insert(digest, plan);
         }
@@ -196,7 +206,7 @@ impl<D: Clone + PartialEq> CommonSubplan<D> {
     ) -> Vec<D> {
         let (shareable, separate): (Vec<&D>, Vec<&D>) =
             self.demands.iter().partition(|demand| R::can_share(&self.plan, demand));
-        if shareable.len() > 1 && may_merge(&self.plan) {
+        if shareable.len() > 1 && (R::must_merge(&self.plan) || may_merge(&self.plan)) {
             self.merged = R::merge(&self.plan, &shareable);
         }
 

@@ -217,6 +217,36 @@ impl Node {
         }
     }
 
+    /// The expressions among the node's [column uses](Self::column_uses), for a caller that only reads them.
+    pub(crate) fn expressions(&self) -> Vec<&ScalarExpr> {
+        match self {
+            Self::Values { rows } => rows.iter().flatten().collect(),
+            Self::Calc { filter, projection, .. } => projection.iter().chain(filter).collect(),
+            Self::Join { condition, .. }
+            | Self::LookupJoin { condition, .. }
+            | Self::TemporalJoin { condition, .. } => condition.iter().collect(),
+            Self::Unnest { collection, .. } => vec![collection],
+            Self::Scan { .. }
+            | Self::WindowTvf { .. }
+            | Self::Aggregate { .. }
+            | Self::WindowAggregate { .. }
+            | Self::RowNumber { .. }
+            | Self::Over { .. }
+            | Self::Rank { .. }
+            | Self::WindowRank { .. }
+            | Self::Match { .. }
+            | Self::Deduplicate { .. }
+            | Self::TemporalFilter { .. }
+            | Self::Predict { .. }
+            | Self::ChangeCodes { .. }
+            | Self::Shared { .. }
+            | Self::ExactRetractions { .. }
+            | Self::MultiJoin { .. }
+            | Self::Union { .. }
+            | Self::Sort { .. } => Vec::new(),
+        }
+    }
+
     /// The input rows that each output row depends on.
     pub fn reach(&self) -> RowDependency<'_> {
         match self {

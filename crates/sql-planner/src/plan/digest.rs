@@ -13,6 +13,7 @@ use arrow::datatypes::{DataType as ArrowType, Decimal128Type, Float32Type, Float
 use streamkeeper_types::schema::{DataType, Field, TypeKind};
 
 use crate::expr::ScalarExpr;
+use crate::expr::call_site::split_label;
 use crate::expr::types::is_approximate;
 use crate::integer_columns::widen;
 use crate::plan::pattern::{
@@ -47,7 +48,8 @@ pub fn canonical_text(plan: &Plan) -> String {
 
 /// Hashes a text from which a uid or a state id is derived.
 pub fn fingerprint(text: &str) -> String {
-    fnv_hash(text.split(NOT_IN_UIDS).flat_map(str::bytes))
+    let unlabelled = text.split(LABEL_DELIMITER).step_by(2);
+    fnv_hash(unlabelled.flat_map(|part| part.split(NOT_IN_UIDS)).flat_map(str::bytes))
 }
 
 /// Computes the 128-bit FNV-1a hash, in hexadecimal.
@@ -323,6 +325,12 @@ pub fn expression(expr: &ScalarExpr) -> String {
 /// Appends the canonical text of `expr` to `text`. A shared buffer avoids quadratic copying in deeply nested
 /// expressions.
 fn write_expression(expr: &ScalarExpr, text: &mut String) {
+    if let Some((call, label)) = split_label(expr) {
+        write_expression(call, text);
+        let _ = write!(text, "{LABEL_DELIMITER}{}{LABEL_DELIMITER}", expressions(label));
+        return;
+    }
+
     let data_type = match expr {
         ScalarExpr::Column { index, data_type, .. } => {
             let _ = write!(text, "${index}");
@@ -376,6 +384,10 @@ fn write_call(function: &str, args: &[ScalarExpr], text: &mut String) {
 /// Marks an expression whose result was corrected after a release. The marker distinguishes its digest from
 /// that of an expression that used to have the same result. It is removed before a uid is derived.
 const NOT_IN_UIDS: &str = "\0corrected\0";
+
+/// Encloses the label of a [volatile call](super::volatile). The label is removed before a uid is derived, so
+/// that renaming a view or adding a query does not lose state.
+const LABEL_DELIMITER: &str = "\0label\0";
 
 /// Appends the exact representation of a value: the bits of a float, or the unscaled integer of a decimal or
 /// time.

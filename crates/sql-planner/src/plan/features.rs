@@ -67,6 +67,9 @@ features! {
     PostgresResults since 3: "PostgreSQL's results for empty input, FILTER, lag and percentiles in its dialect",
     DeepViews since 3: "planning of deeply nested views in linear time",
     WindowsAfterJoins since 3: "windows that include the rows which a regular join emits after their end",
+    VolatileQueries since 4: "one evaluation of each query that calls RAND, UUID or a non-deterministic UDF",
+    LazySubqueryErrors since 4: "subqueries that fail only for the outer rows that use their value",
+    PostgresFloatKeys since 4: "keys in which -0 equals 0, in the PostgreSQL dialect",
 
     Disjunctions since 3 as "disjunctions": "join keys and filters that are extracted from an OR",
     OuterJoinSimplification since 3 as "outer-join-simplification": "inner joins in place of filtered outer joins",
@@ -99,6 +102,18 @@ impl Feature {
     /// without it.
     pub fn is_correction(self) -> bool {
         matches!(self, Self::WindowFiring | Self::GroupByWindowTime | Self::ParsedTimestampPrecision)
+    }
+
+    /// Whether a query that was bound with the feature must be bound again for a job that lacks it.
+    pub fn changes_binding(self) -> bool {
+        self.is_correction()
+            || matches!(
+                self,
+                Self::PostgresResults
+                    | Self::VolatileQueries
+                    | Self::LazySubqueryErrors
+                    | Self::PostgresFloatKeys
+            )
     }
 }
 

@@ -30,12 +30,14 @@ pub mod retractions;
 pub mod sink;
 #[doc(hidden)]
 pub mod star_join;
+pub(crate) mod subquery_errors;
 pub mod table;
 pub mod temporal_filter;
 pub mod truncation;
 #[doc(hidden)]
 pub mod updating_forms;
 pub mod versions;
+pub(crate) mod volatile;
 
 use std::sync::Arc;
 use std::time::Duration;

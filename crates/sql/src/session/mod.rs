@@ -302,6 +302,7 @@ impl Session {
         functions.warnings = self.planner_warnings.clone();
         functions.parses_only_millis = !self.features().has(Feature::ParsedTimestampPrecision);
         functions.has_earlier_postgres_results = !self.features().has(Feature::PostgresResults);
+        functions.has_signed_zero_keys = !self.features().has(Feature::PostgresFloatKeys);
         let database = self.catalog.current().database.clone();
         let models = self.models.asked(config::predict_options(&self.config));
         EvalContext {

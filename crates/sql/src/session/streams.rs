@@ -160,9 +160,7 @@ impl Session {
         graph: &mut JobGraph,
     ) -> Result<QueryStream> {
         let add = |graph: &mut JobGraph| {
-            let changes_binding =
-                |feature: Feature| feature.is_correction() || feature == Feature::PostgresResults;
-            if !self.features().withheld().any(changes_binding) {
+            if !self.features().withheld().any(Feature::changes_binding) {
                 return self.add_bound_query(query, record, updates, graph);
             }
             // Bind again: the query was bound before the restored state determined the plan version.

@@ -94,6 +94,11 @@ pub(crate) const fn inferred(
     table_entry(name, about, args, Resolution::Inferred(infer), Some(kernel))
 }
 
+/// Defines a function whose calls the planner builds. A call in SQL is rejected.
+pub(crate) const fn internal(name: &'static str, about: &'static str, kernel: Kernel) -> Function {
+    inferred(name, about, "A*", |_| Ok(None), kernel).form("(internal)")
+}
+
 /// Defines a function that is rewritten in terms of other functions.
 pub(crate) const fn rewritten_as(
     name: &'static str,

@@ -6,8 +6,11 @@ use std::cmp::Ordering;
 use std::ops::Range;
 use std::sync::Arc;
 
-use arrow::array::{Array, ArrayRef, AsArray, BooleanArray, ListArray, UInt32Array, make_comparator};
+use arrow::array::{
+    Array, ArrayRef, AsArray, BooleanArray, DynComparator, ListArray, UInt32Array, make_comparator,
+};
 use arrow::compute::SortOptions;
+use arrow::error::ArrowError;
 use streamkeeper_types::schema::TypeKind;
 
 use super::interval::Interval;
@@ -19,7 +22,7 @@ use super::table::{
 use super::types::{PgType, array_of, decimal, kind_of, max_digits};
 use crate::expr::eval::Args;
 use crate::expr::functions::lists::{ListArg, gather, pick_element};
-use crate::expr::{ScalarExpr, budget};
+use crate::expr::{ScalarExpr, budget, float_keys};
 
 /// The memory that an element of `generate_series` takes while the array is built.
 pub(super) const SERIES_ELEMENT_BYTES: usize = 32;
@@ -183,13 +186,26 @@ fn concatenate(args: &Args<'_>) -> Result<ArrayRef> {
     })
 }
 
+/// Returns a comparator of the values of two columns, for which `-0` equals `0`.
+fn value_comparator(
+    args: &Args<'_>,
+    left: &ArrayRef,
+    right: &ArrayRef,
+    options: SortOptions,
+) -> std::result::Result<DynComparator, ArrowError> {
+    if args.ctx.functions.has_signed_zero_keys {
+        return make_comparator(left, right, options);
+    }
+    make_comparator(&float_keys::normalize(left)?, &float_keys::normalize(right)?, options)
+}
+
 /// Returns a comparator of an array element (by index) and the second argument (by row). NULLs are equal.
 fn element_comparator(
     args: &Args<'_>,
     elements: &ArrayRef,
 ) -> Result<impl Fn(usize, usize) -> Ordering + use<>> {
     let values = args.values[1].array();
-    let compare = make_comparator(elements, values, SortOptions::default())?;
+    let compare = value_comparator(args, elements, values, SortOptions::default())?;
     let last = values.len().saturating_sub(1);
     Ok(move |element, row: usize| compare(element, row.min(last)))
 }
@@ -254,7 +270,7 @@ fn sort_by_fields(args: &Args<'_>) -> Result<ArrayRef> {
     let comparator = |(key, letter): (&ArrayRef, char)| {
         let options =
             SortOptions { descending: letter.eq_ignore_ascii_case(&'d'), nulls_first: letter.is_uppercase() };
-        make_comparator(key, key, options)
+        value_comparator(args, key, key, options)
     };
     let letters = args.str(1).get(0).unwrap_or_default().chars();
     let comparators = keys.iter().zip(letters).map(comparator).collect::<std::result::Result<Vec<_>, _>>()?;

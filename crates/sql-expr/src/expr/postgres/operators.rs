@@ -10,6 +10,7 @@ use super::table::{call, resolve};
 use super::types::{PgType, Target, kind_of, literal_text, max_digits, no_overload_error};
 use super::{Bound, flink_call, invalid};
 use crate::error::SqlError;
+use crate::expr::float_keys::with_float_equality;
 use crate::expr::types::MAX_PRECISION;
 use crate::expr::{
     EvalContext, ScalarExpr, literal, literal_boolean, literal_int, literal_null, literal_string,
@@ -111,12 +112,13 @@ pub(super) fn compare(operator: &str, left: ScalarExpr, right: ScalarExpr, ctx: 
         return compare_wide(operator, left, right, ctx);
     }
 
-    flink_call(operator, vec![left, right]).map_err(|_| {
+    let comparison = flink_call(operator, vec![left, right]).map_err(|_| {
         invalid(
             SqlState::UndefinedFunction
                 .tag(format!("operator does not exist: {left_type} {operator} {right_type}")),
         )
-    })
+    })?;
+    Ok(if ctx.functions.has_signed_zero_keys { comparison } else { with_float_equality(comparison) })
 }
 
 /// Compares numbers whose common type needs more than 38 digits, which Flink would round.

@@ -57,8 +57,11 @@ impl Binder<'_> {
         let data_type = args.first().ok_or_else(invalid)?.data_type().clone().with_nullable(true);
         let filter = call.filter.as_ref().map(|filter| self.condition(filter, scope, "FILTER (WHERE …)"));
         let filter = filter.transpose()?;
-        let args = self.guarded_arguments(args, filter.as_ref(), span)?;
+        let mut args = self.guarded_arguments(args, filter.as_ref(), span)?;
         let is_distinct = list.duplicate_treatment == Some(DuplicateTreatment::Distinct);
+        if is_distinct || matches!(function, BuiltInAggregate::Mode { .. }) {
+            args = args.into_iter().map(|arg| self.float_key(arg)).collect();
+        }
         Ok(BoundAggregate::built_in(function.into_function(name), args, is_distinct, filter, data_type))
     }
 

@@ -1,13 +1,17 @@
-//! Groups, sorts and matches intervals by their length, as PostgreSQL does.
+//! Groups, sorts and matches intervals and floats as PostgreSQL does.
 //!
 //! `1 day` and `24 hours` are equal, but are stored and printed differently, and operators compare the stored
 //! values. So wherever an interval is a key, its length is used instead. A group then shows its most frequent
 //! representation.
+//!
+//! Likewise, `-0` equals `0`. Their group shows `0`, so that its key remains a column of the result.
 
 use crate::binder::Binder;
 use crate::binder::aggregate::{AggregationPlan, BoundAggregate, aggregate_plan};
+use crate::expr::float_keys::{normalized, with_float_equality};
 use crate::expr::postgres::interval_length;
 use crate::expr::{FunctionError, ScalarExpr, call};
+use crate::plan::features::Feature;
 use crate::plan::spec::AggregateCall;
 use crate::plan::{Column, Node, Plan, PlanRef, Schema, all_columns, column};
 use crate::udf::built_in::BuiltInAggregate;
@@ -19,7 +23,16 @@ impl Binder<'_> {
         if !self.has_postgres_results() {
             return value;
         }
-        interval_length(&value).unwrap_or(value)
+        interval_length(&value).unwrap_or_else(|| self.float_key(value))
+    }
+
+    /// A value that equals `value`, and in which equal floats are identical.
+    pub(in crate::binder) fn float_key(&self, value: ScalarExpr) -> ScalarExpr {
+        if self.has_float_keys() { normalized(value) } else { value }
+    }
+
+    pub(in crate::binder) fn has_float_keys(&self) -> bool {
+        self.is_postgres && self.names.settings().features.has(Feature::PostgresFloatKeys)
     }
 
     /// Binds `left = right` for an implicit comparison, such as that of IN or USING.
@@ -30,6 +43,7 @@ impl Binder<'_> {
     ) -> Result<ScalarExpr, FunctionError> {
         match (interval_length(&left), interval_length(&right)) {
             (Some(left), Some(right)) if self.has_postgres_results() => call("=", vec![left, right]),
+            _ if self.has_float_keys() => call("=", vec![left, right]).map(with_float_equality),
             _ => call("=", vec![left, right]),
         }
     }
@@ -42,7 +56,8 @@ impl Binder<'_> {
         aggregates: &[BoundAggregate],
     ) -> AggregationPlan {
         let equality_keys: Vec<ScalarExpr> = keys.iter().map(|key| self.equality_key(key.clone())).collect();
-        let replaced: Vec<usize> = (0..keys.len()).filter(|at| equality_keys[*at] != keys[*at]).collect();
+        let replaced: Vec<usize> =
+            (0..keys.len()).filter(|at| equality_keys[*at].data_type() != keys[*at].data_type()).collect();
         let mut all_aggregates = aggregates.to_vec();
         all_aggregates.extend(replaced.iter().map(|at| most_frequent(keys[*at].clone())));
 
@@ -70,9 +85,15 @@ impl Binder<'_> {
                 continue;
             }
 
+            let shows_key = key.data_type() == value.data_type();
             let positions;
             (input, positions) = input.with_columns(&[key]);
             keys[at] = positions[0];
+            if shows_key {
+                input.schema[keys[at]].name = input.schema[at].name.clone();
+                continue;
+            }
+
             results[at] = width + calls.len();
             calls.push(most_frequent(value).call(input.schema[at].name.clone(), |_| at));
         }

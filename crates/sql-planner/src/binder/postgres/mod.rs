@@ -6,7 +6,7 @@
 //!   subqueries
 //! - `built_in`: the aggregates that Flink has no accumulator for; `within_group`: percentiles and
 //!   hypothetical ranks; `whole_rows`: a relation's row as a value
-//! - `equality`: intervals as keys; `names`: case-insensitive names
+//! - `equality`: intervals and floats as keys; `names`: case-insensitive names
 //! - `differences`: constructs whose results differ between Flink SQL and PostgreSQL
 //!
 //! Invariant: a view is bound in its own dialect, whatever the dialect of the query that reads it.
@@ -28,7 +28,7 @@ use streamkeeper_types::schema::{DataType, TypeKind};
 
 pub(super) use self::aggregates::is_aggregate;
 pub(super) use self::built_in::built_in_name;
-pub(super) use self::order::unordered;
+pub(super) use self::order::{unordered, with_visible_sort_keys};
 use super::scope::Scope;
 use super::{Binder, NestedScope};
 use crate::error::SqlError;

@@ -9,7 +9,11 @@ use sqlparser::ast::{Expr, Ident, OrderByExpr};
 use super::sort_key;
 use crate::binder::scope::{Relation, Scope};
 use crate::plan::spec::SortKey;
-use crate::plan::{Node, Plan, all_columns, column};
+use crate::plan::volatile::is_volatile;
+use crate::plan::{Node, Plan, PlanRef, all_columns, column};
+
+/// The name prefix of the hidden columns that hold sort keys.
+const PREFIX: &str = "$sorted";
 
 /// Removes the sorts that have no LIMIT or OFFSET.
 pub(in crate::binder) fn unordered(plan: Plan) -> Plan {
@@ -44,21 +48,56 @@ fn top_sort(plan: &Plan) -> Option<(&[SortKey], bool)> {
     }
 }
 
+/// Makes the volatile projections above a limited sort forward its keys. A consumer can then inherit the order
+/// without changing them, which would give it an evaluation of its own.
+pub(in crate::binder) fn with_visible_sort_keys(mut plan: Plan) -> Plan {
+    if top_sort(&plan).is_none() || !matches!(plan.node, Node::Calc { .. }) {
+        return plan;
+    }
+    if !is_volatile(&plan) {
+        return plan.map_inputs(&mut with_visible_sort_keys);
+    }
+
+    let schema = plan.schema.clone();
+    if sort_key_columns(&plan).is_some() || top_sort(&plan).is_some_and(|(_, is_limited)| !is_limited) {
+        return plan;
+    }
+    append_sort_keys(&mut plan, PREFIX);
+    Plan {
+        node: Node::Calc { input: PlanRef::new(plan), filter: None, projection: all_columns(&schema) },
+        schema,
+    }
+}
+
+/// The output columns that hold the keys of the plan's [`top_sort`], if it has them all.
+fn sort_key_columns(plan: &Plan) -> Option<Vec<usize>> {
+    fn sorted_column(plan: &Plan, at: usize) -> Option<usize> {
+        let Node::Calc { input, .. } = &plan.node else { return Some(at) };
+        sorted_column(input, plan.origin(at)?.1)
+    }
+
+    let (keys, _) = top_sort(plan)?;
+    keys.iter()
+        .map(|key| (0..plan.schema.len()).find(|at| sorted_column(plan, *at) == Some(key.column)))
+        .collect()
+}
+
 /// Appends the keys of the plan's [`top_sort`] to its columns.
 fn append_sort_keys(plan: &mut Plan, prefix: &str) {
-    if let Node::Calc { input, projection, .. } = &mut plan.node {
+    let must_not_change = is_volatile(plan) && sort_key_columns(plan).is_some();
+    if !must_not_change && let Node::Calc { input, projection, .. } = &mut plan.node {
         let width = input.schema.len();
         append_sort_keys(input, prefix);
         projection.extend(all_columns(&input.schema).drain(width..));
         plan.schema.extend_from_slice(&input.schema[width..]);
         return;
     }
-    let keys = top_sort(plan).map_or(&[][..], |(keys, _)| keys);
+    let keys = sort_key_columns(plan).unwrap_or_default();
     let mut names: Vec<String> = plan.schema.iter().map(|column| column.name.clone()).collect();
     names.extend((0..keys.len()).map(|at| format!("{prefix}{at}")));
     let values = all_columns(&plan.schema)
         .into_iter()
-        .chain(keys.iter().map(|key| column(&plan.schema, key.column)))
+        .chain(keys.iter().map(|key| column(&plan.schema, *key)))
         .collect();
     plan.replace(|sorted| unordered(sorted).calc(None, values, names));
 }
@@ -70,7 +109,6 @@ pub(super) fn inherit_input_order(
     scope: &mut Scope,
     includes_limited_sorts: bool,
 ) -> Vec<OrderByExpr> {
-    const PREFIX: &str = "$sorted";
     let start = scope.schema.len();
     let sort = top_sort(plan)
         .filter(|(_, is_limited)| (includes_limited_sorts || !is_limited) && plan.schema.len() == start);

@@ -1,8 +1,9 @@
 //! Decides where the predicates of a join, and those of the filters above it, are evaluated.
 
-use crate::expr::ScalarExpr;
+use crate::expr::error_values::{is_error, split_checked};
+use crate::expr::{ScalarExpr, or_all};
 use crate::optimizer::calc::{is_movable, partition_pushable};
-use crate::optimizer::{disjunctions, outer_joins};
+use crate::optimizer::{contains_join, disjunctions, outer_joins};
 use crate::plan::Plan;
 use crate::plan::features::{Feature, PlanFeatures};
 use crate::plan::join::compares_times;
@@ -78,6 +79,13 @@ impl JoinPredicates {
         if features.has(Feature::JoinReordering) && matches!(kind, JoinKind::Semi | JoinKind::Anti) {
             predicates.pushed[0].extend(predicates.remaining.extract_if(.., |filter| is_movable(filter)));
         }
+        if predicates.kind == JoinKind::Left
+            && features.has(Feature::JoinReordering)
+            && contains_join(inputs[0])
+        {
+            let weakened: Vec<_> = predicates.remaining.iter().filter_map(without_checks).collect();
+            predicates.remaining.extend(weakened);
+        }
         predicates
     }
 
@@ -131,6 +139,26 @@ impl JoinPredicates {
             push_to_input(implied.collect(), side, left_column_count, &mut self.pushed);
         }
     }
+}
+
+/// Weakens a condition that checks the value of a subquery to one that passes the failed rows. The check must
+/// follow all joins, but the weaker condition can precede them.
+fn without_checks(condition: &ScalarExpr) -> Option<ScalarExpr> {
+    let mut alternatives = Vec::new();
+    let mut pending = vec![condition];
+    while let Some(expr) = pending.pop() {
+        alternatives.extend(split_checked(expr).map(|(error, _)| is_error(error.clone())));
+        pending.extend(expr.children());
+    }
+    if alternatives.is_empty() {
+        return None;
+    }
+
+    alternatives.push(condition.rewrite(&|expr| match split_checked(&expr) {
+        Some((_, value)) => value.clone(),
+        None => expr,
+    }));
+    Some(or_all(alternatives)).filter(is_movable)
 }
 
 /// Whether the join discards the unmatched rows of its left input, and of its right input.

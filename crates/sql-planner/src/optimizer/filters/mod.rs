@@ -13,6 +13,7 @@ pub(super) use self::shared::{common_conditions, remaining_conditions};
 use super::calc::{MAX_DEPTH, calc_over, duplicated_nodes, max_depth, partition_pushable, with_filter};
 use super::sharing::{TopDownRule, Walk};
 use super::top_n::plan_rank;
+use crate::expr::call_site::has_label;
 use crate::expr::{ScalarExpr, conjuncts};
 use crate::plan::columns::RowDependency;
 use crate::plan::features::{Feature, PlanFeatures};
@@ -148,6 +149,10 @@ where
     let origins = plan.origins();
     let origin = |column: usize| origins[column].first().copied();
     let (pushed, remaining) = match plan.node.reach() {
+        // Equal inputs of a union would share one evaluation of a volatile condition.
+        RowDependency::Itself if plan.inputs().len() > 1 => {
+            conditions.into_iter().partition(|condition| !has_label(condition))
+        }
         RowDependency::Itself => (conditions, Vec::new()),
         RowDependency::Row => partition_pushable(conditions, |c| origin(c).is_some()),
         // An aggregation without keys has a row even for empty input, so nothing is pushed below it.

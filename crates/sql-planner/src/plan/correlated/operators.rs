@@ -14,6 +14,7 @@ use crate::expr::{ScalarExpr, and_all, call, conjuncts};
 use crate::plan::columns::ColumnUse;
 use crate::plan::describe::describe;
 use crate::plan::spec::{JoinKind, SortKey, WindowKind};
+use crate::plan::volatile::is_volatile;
 use crate::plan::{Column, Node, Plan, PlanRef, Schema, all_columns, column, is_same_expr};
 
 /// Rows with key columns that identify their outer rows.
@@ -118,6 +119,7 @@ impl Decorrelator<'_> {
         let LinkedRows { plan, width, link: Link::Conditions(on) } = rows else { return Ok(rows) };
         if let (Node::Values { rows }, true) = (&plan.node, on.is_empty())
             && rows.len() == 1
+            && !is_volatile(&plan)
         {
             return self.rewrite_values(rows, plan.schema.clone());
         }

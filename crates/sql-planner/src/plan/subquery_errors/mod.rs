@@ -1,0 +1,26 @@
+//! Makes a subquery fail only for an outer row that uses its value.
+//!
+//! A decorrelated subquery is computed for all keys, also for those that no outer row has. Its errors
+//! therefore travel beside its values, in columns of [error values](crate::expr::error_values):
+//!
+//! ```text
+//! CASE WHEN active THEN $CHECKED(error, max) END     raises the error where the value is read
+//!   Join (id = owner)
+//!     users
+//!     Aggregate by owner: MAX(n), MIN(error)
+//!       Calc: $VALUE_OF(digits::int) AS n, $ERROR_OF(digits::int) AS error
+//! ```
+//!
+//! - `unchecked`: a plan with error columns
+//! - `capture`: turns the errors inside a subquery into such columns
+//! - `postpone`: moves each check up to the expression that reads the value
+//!
+//! Invariant: no result depends on a value whose error is set. A node that cannot forward an error raises it.
+
+mod capture;
+mod postpone;
+mod unchecked;
+
+pub(crate) use self::capture::{Consumer, capture_errors};
+pub(crate) use self::postpone::postpone_checks;
+pub(crate) use self::unchecked::UncheckedPlan;
