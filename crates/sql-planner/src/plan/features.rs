@@ -70,6 +70,9 @@ features! {
     StreamsAsSinks since 4: "batch mode, Top-N and ordered reads for queries that a program converts to streams",
     BoundedWindows since 4: "standard ranks for a SELECT on bounded tables",
     DeclaredCapabilities since 4: "plans that follow the declared capabilities of connectors and functions",
+    VolatileQueries since 4: "one evaluation of each query that calls RAND, UUID or a non-deterministic UDF",
+    LazySubqueryErrors since 4: "subqueries that fail only for the outer rows that use their value",
+    PostgresFloatKeys since 4: "keys in which -0 equals 0, in the PostgreSQL dialect",
 
     Disjunctions since 3 as "disjunctions": "join keys and filters that are extracted from an OR",
     OuterJoinSimplification since 3 as "outer-join-simplification": "inner joins in place of filtered outer joins",

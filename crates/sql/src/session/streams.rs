@@ -162,11 +162,7 @@ impl Session {
         graph: &mut JobGraph,
     ) -> Result<QueryStream> {
         let add = |graph: &mut JobGraph| {
-            let changes_binding = |feature: Feature| {
-                feature.is_correction()
-                    || matches!(feature, Feature::PostgresResults | Feature::DeclaredCapabilities)
-            };
-            if !self.features().withheld().any(changes_binding) {
+            if self.features().withheld().next().is_none() {
                 return self.add_bound_query(query, record, updates, graph);
             }
             // Bind again: the query was bound before the restored state determined the plan version.
