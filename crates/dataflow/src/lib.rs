@@ -1,92 +1,73 @@
 //! The runtime of one process. It executes a [`graph::JobGraph`] of tasks that exchange batches, watermarks
 //! and checkpoint barriers, and is independent of SQL, ZooKeeper, HTTP and clusters.
 //!
-//! - [`batch`]: the data, as typed [`batch::Records`] or Arrow's `RecordBatch`; [`element`]: the messages on
-//!   a channel
-//! - [`operator`], [`source`], [`sink`]: the three interfaces that users of the runtime implement
-//! - [`key_group`]: assignment of keys to subtasks, stable across rescaling
-//! - [`config`]: Flink's configuration keys
-//! - [`graph`]: the job graph; [`exchange`]: partitioning; [`in_flight`]: buffer debloating; [`network`]:
-//!   channels to other processes; [`side_output`]: side outputs
-//! - [`job`]: job execution; [`checkpoint`]: checkpointing; [`restart`]: restart strategies
-//! - [`interrupt`]: cancellation in the middle of a long step; `pacing`: slow operators and unaligned
-//!   checkpoints
-//! - [`notice`]: non-fatal warnings from a job to its user; [`sql_state`]: error codes
-//! - [`print`](mod@print): standard output, and a copy of it
-//! - [`results`]: query results that a client fetches; [`queryable`]: queryable state
-//! - [`live_config`]: configuration that changes at a barrier while the job runs
-//! - [`spill`]: spilling state to disk; [`read_ahead`]: prefetching state into the CPU caches
-//! - [`store`]: the interface of keyed state stores; [`state`]: snapshotting and restoring operator state
-mod alarm;
-#[doc(hidden)]
-pub mod arrow_batch;
-pub mod arrow_codec;
-pub mod batch;
-pub mod calls;
-mod chain;
-pub mod channel;
+//! The source is arranged in layers, each of which imports only from those before it. The public modules of
+//! a private layer are re-exported here.
+//!
+//! 1. `base`: ids, [`error`]s, [`time`] and [`notice`]s; [`sql_state`]: error codes
+//! 2. `data`: a [`batch`] of rows, the other [`element`]s on a channel, [`key_group`]s and [`live_config`]
+//! 3. [`spill`]: the memory budget, and spilling state to disk
+//! 4. `transport`: an [`exchange`] partitions rows among [`channel`]s, also over the [`network`]
+//! 5. `monitoring`: [`metrics`], hot keys and deadlock detection
+//! 6. `snapshot`: the [`state`] and the manifest that a checkpoint holds
+//! 7. `api`: [`operator`], [`source`] and [`sink`], the interfaces that users of the runtime implement
+//! 8. `backend`: keyed state [`store`]s, and [`queryable`] state
+//! 9. `processing`: the input gate, the operator chain and the output; [`interrupt`]: their cancellation
+//! 10. [`task`]: the loop of one subtask
+//! 11. [`graph`]: the job graph, which creates tasks
+//! 12. [`checkpoint`]: scheduling and storing checkpoints
+//! 13. [`executor`]: runs the tasks of one process
+//! 14. [`restart`]: restart strategies; [`config`]: Flink's configuration keys
+//! 15. [`job`]: the job master, and the handle of a running job
+
+mod api;
+mod backend;
+mod base;
 pub mod checkpoint;
-#[doc(hidden)]
-pub mod codec;
 pub mod config;
-pub mod element;
-pub mod error;
-pub mod exchange;
+mod data;
 pub mod executor;
-pub mod fault;
-mod gate;
 pub mod graph;
-pub mod hot_key;
-#[doc(hidden)]
-pub mod idle_time;
-pub mod in_flight;
-mod input_order;
-pub mod interrupt;
 pub mod job;
-pub mod job_id;
-pub mod key_group;
-#[doc(hidden)]
-pub mod keyed_state;
-pub mod live_config;
-mod mailbox;
-#[doc(hidden)]
-pub mod max_parallelism;
-pub mod metrics;
-#[doc(hidden)]
-pub mod monotonic;
-pub mod network;
-pub mod notice;
-pub mod operator;
-mod output;
-#[doc(hidden)]
-pub mod pacing;
-#[doc(hidden)]
-pub mod plan;
-pub mod print;
-pub mod process;
-pub mod queryable;
-pub mod read_ahead;
-pub mod renumbering;
-pub mod resource_usage;
+mod monitoring;
+mod processing;
 pub mod restart;
-pub mod results;
-mod scaling;
-pub mod side_output;
-pub mod sink;
-pub mod source;
+mod snapshot;
 pub mod spill;
 pub mod sql_state;
-#[doc(hidden)]
-pub mod stall;
-pub mod state;
-pub mod store;
 pub mod task;
-pub mod time;
-#[doc(hidden)]
-pub mod timers;
-pub mod user_metrics;
+mod transport;
 
-pub use error::{Error, OperatorError, OperatorResult};
+pub use self::api::{operator, results, side_output, sink, source};
+#[doc(hidden)]
+pub use self::backend::{keyed_state, timers};
+pub use self::backend::{queryable, store};
+pub use self::base::error::{Error, OperatorError, OperatorResult};
+#[doc(hidden)]
+pub use self::base::monotonic;
+pub use self::base::{error, fault, job_id, notice, print, read_ahead, renumbering, time};
+#[doc(hidden)]
+pub use self::data::{arrow_batch, codec};
+pub use self::data::{arrow_codec, batch, element, key_group, live_config};
+#[doc(hidden)]
+pub use self::job::max_parallelism;
+pub use self::monitoring::{calls, hot_key, metrics, process, resource_usage, user_metrics};
+#[doc(hidden)]
+pub use self::monitoring::{idle_time, stall};
+pub use self::processing::interrupt;
+#[doc(hidden)]
+pub use self::snapshot::plan;
+pub use self::snapshot::state;
+pub use self::transport::{channel, exchange, in_flight, network};
+
+/// The pacing of slow operators, for planners and for operators that call user code.
+#[doc(hidden)]
+pub mod pacing {
+    pub use crate::graph::pacing::aligned_timeout;
+    pub use crate::processing::pacing::{
+        PacedOperator, PacingPlan, PacingSettings, has_yielded, overtaken_operator, should_yield,
+    };
+}
 
 #[deprecated(note = "renamed to `user_metrics`")]
 #[doc(hidden)]

@@ -1,6 +1,6 @@
 //! Restart strategies under Flink's names: whether, and after which delay, a failed region starts again.
 
-use crate::time::Timestamp;
+use crate::base::time::Timestamp;
 
 /// `restart-strategy.type` and its options.
 #[derive(Debug, Clone, PartialEq)]

@@ -7,8 +7,8 @@ use std::sync::{Arc, Condvar, Mutex};
 use std::time::Duration;
 
 use super::storage::CheckpointStorage;
-use crate::channel::lock;
-use crate::element::CheckpointId;
+use crate::base::ids::CheckpointId;
+use crate::base::sync::lock;
 
 /// Maximum number of checkpoints that are queued for deletion. Further checkpoints are left to garbage
 /// collection.

@@ -3,8 +3,8 @@
 use std::sync::Mutex;
 
 use super::storage::CheckpointStorage;
-use crate::channel::lock;
-use crate::error::Error;
+use crate::base::error::Error;
+use crate::base::sync::lock;
 
 /// Maximum number of requests that one operation has in flight.
 const MAX_CONCURRENT_REQUESTS: usize = 16;
@@ -55,11 +55,11 @@ mod tests {
     use streamkeeper_files::simulated::SimulatedObjectStore;
 
     use super::*;
+    use crate::base::ids::CheckpointId;
     use crate::checkpoint::cleaner::CheckpointCleaner;
-    use crate::checkpoint::manifest::Manifest;
-    use crate::checkpoint::manifest::tests::manifest;
-    use crate::element::CheckpointId;
-    use crate::state::SnapshotFn;
+    use crate::snapshot::manifest::Manifest;
+    use crate::snapshot::manifest::tests::manifest;
+    use crate::snapshot::state::SnapshotFn;
 
     const WORKERS: u64 = 4;
     const CHAIN_LENGTH: u64 = 64;

@@ -27,7 +27,7 @@
 //! - Every barrier carries the newest configuration. A configuration that is in no completed checkpoint yet
 //!   triggers a checkpoint of its own.
 //! - While the job is idle, periodic checkpoints are `IDLE_CHECKPOINT_INTERVAL_MS` apart.
-//! - While tasks replay in-flight rows (see `pacing::fence`), checkpoints are at most `REPLAY_INTERVAL_MS`
+//! - While tasks replay in-flight rows (see `graph::fence`), checkpoints are at most `REPLAY_INTERVAL_MS`
 //!   apart. Savepoints and new configurations wait.
 //! - User requests take priority over periodic checkpoints.
 //! - The success or failure of a savepoint has no bearing on the checkpoints from which the job restarts.
@@ -35,14 +35,12 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use crate::base::ids::CheckpointId;
+pub use crate::base::ids::Subtask;
+use crate::base::time::Timestamp;
 use crate::checkpoint::requests::{Request, RequestId, RequestQueue};
-use crate::element::{Barrier, BarrierKind, CheckpointId};
-use crate::graph::VertexId;
-use crate::live_config::ConfigSnapshot;
-use crate::time::Timestamp;
-
-/// Identifies a subtask, independently of its attempt.
-pub type Subtask = (VertexId, usize);
+use crate::data::element::{Barrier, BarrierKind};
+use crate::data::live_config::ConfigSnapshot;
 
 /// When to take checkpoints. Names are those of Flink's `execution.checkpointing.*`.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -152,7 +150,7 @@ const MAX_WAKE_UP_DELAY_MS: i64 = 50;
 const MIN_RESCUE_DELAY_MS: i64 = 1_000;
 const MAX_RESCUE_DELAY_MS: i64 = 10_000;
 
-/// The checkpoint interval while tasks replay in-flight rows behind a [fence](crate::pacing::fence). It is
+/// The checkpoint interval while tasks replay in-flight rows behind a [fence](crate::graph::fence). It is
 /// short, because only a completed checkpoint advances the fence.
 const REPLAY_INTERVAL_MS: i64 = 1_000;
 
@@ -516,7 +514,7 @@ pub use self::RECONFIGURE_RETRY_DELAY_MS as CHANGE_RETRY_MS;
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::live_config::ConfigDocument;
+    use crate::data::live_config::ConfigDocument;
 
     fn coordinator(tolerable_failures: u32) -> CheckpointCoordinator {
         let config = CoordinatorConfig {

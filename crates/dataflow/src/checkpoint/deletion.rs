@@ -11,11 +11,11 @@ use object_store::path::Path;
 use streamkeeper_files::disk::delete_objects;
 use streamkeeper_files::explain;
 
-use super::manifest::Manifest;
 use super::storage::{CheckpointStorage, OWNER_FILE};
-use crate::channel::lock;
-use crate::element::CheckpointId;
-use crate::error::Error;
+use crate::base::error::Error;
+use crate::base::ids::CheckpointId;
+use crate::base::sync::lock;
+use crate::snapshot::manifest::Manifest;
 
 impl CheckpointStorage {
     /// Deletes `checkpoints`, except the files that `others` refer to. If `with_claimed` is set, the

@@ -6,7 +6,6 @@
 //!
 //! Invariant: Flink's files are only read, even in claim mode, and are not needed once the job has started.
 
-use std::collections::BTreeMap;
 use std::path::{Component, Path, PathBuf};
 
 use streamkeeper_files::disk;
@@ -17,49 +16,29 @@ use streamkeeper_flink_savepoint::{JobSource, MAGIC, MAX_METADATA_BYTES, StateFi
 pub use streamkeeper_flink_savepoint::{FlinkSavepoint, PartitionOffset, StartOffset};
 
 use super::inherit::StateCompatibility;
-use super::manifest::{Manifest, StateOrigin, VERSION};
-use super::storage::{CheckpointStorage, MANIFEST_FILE};
-use crate::config::without_scheme;
-use crate::element::{BarrierKind, CheckpointId};
-use crate::error::{Error, OperatorResult};
+use super::location::without_scheme;
+use super::storage::MANIFEST_FILE;
+pub use crate::api::kafka_successor::KafkaSuccessor;
+use crate::base::error::Error;
 use crate::graph::{JobGraph, Vertex};
-use crate::job::JobConfig;
-use crate::source::ENUMERATOR;
-use crate::state::SnapshotFn;
-use crate::time::{Clock, SystemClock};
-
-/// The id of the checkpoint that holds Flink's offsets.
-const IMPORTED_CHECKPOINT: CheckpointId = 1;
 
 /// The maximum number of lost states that a message lists.
 const MAX_LISTED_STATES: usize = 20;
 
-/// A source that can continue at the offsets of one of Flink's Kafka sources.
-pub trait KafkaSuccessor {
-    /// Whether the source subscribes to `topic`.
-    fn reads(&self, topic: &str) -> bool;
-
-    /// Builds the enumerator state that starts reading at these offsets. It must not contact the brokers.
-    ///
-    /// # Errors
-    /// If the source cannot start at these offsets.
-    fn enumerator_state(&self, offsets: &[PartitionOffset]) -> OperatorResult<Vec<u8>>;
-}
-
 /// A Flink savepoint and its directory.
 pub struct FlinkRestore {
-    directory: PathBuf,
+    pub(crate) directory: PathBuf,
     /// The parsed savepoint.
     pub savepoint: FlinkSavepoint,
 }
 
 /// The state that a job would restore from a Flink savepoint.
-struct RestorePlan<'a> {
+pub(crate) struct RestorePlan<'a> {
     /// The sources that resume from Flink's offsets, each with its enumerator state.
-    resumed_sources: Vec<(&'a Vertex, Vec<u8>)>,
+    pub(crate) resumed_sources: Vec<(&'a Vertex, Vec<u8>)>,
     /// The names of the Kafka sources that have no offsets in the savepoint.
-    sources_without_offsets: Vec<String>,
-    lost_states: Vec<String>,
+    pub(crate) sources_without_offsets: Vec<String>,
+    pub(crate) lost_states: Vec<String>,
 }
 
 impl FlinkRestore {
@@ -136,7 +115,7 @@ impl FlinkRestore {
     }
 
     /// Builds the restore plan. Fails if it would lose state, unless `allow_lost_state` is set.
-    fn checked_plan<'a>(
+    pub(crate) fn checked_plan<'a>(
         &self,
         graph: &'a JobGraph,
         allow_lost_state: bool,
@@ -167,70 +146,13 @@ impl FlinkRestore {
             continued.iter().map(|(vertex, _)| format!("Flink's Kafka offsets of `{}`", source_name(vertex)));
         Ok(StateCompatibility { kept: kept.collect(), lost, fresh, ..StateCompatibility::default() })
     }
-
-    /// Writes the first checkpoint of the job's lineage, and returns its id. Idempotent.
-    ///
-    /// # Errors
-    /// If the job would lose state and does not allow that, or the checkpoint cannot be written.
-    pub fn import(
-        &self,
-        storage: &CheckpointStorage,
-        graph: &JobGraph,
-        job: &JobConfig,
-    ) -> Result<CheckpointId, Error> {
-        let RestorePlan { resumed_sources: continued, sources_without_offsets: fresh, lost_states: lost } =
-            self.checked_plan(graph, job.allow_non_restored_state)?;
-        let location = self.directory.display();
-        if !lost.is_empty() {
-            tracing::warn!(
-                "the job continues without this state in Flink's {location}: {}",
-                abbreviated_list(&lost)
-            );
-        }
-        if !fresh.is_empty() {
-            tracing::warn!(
-                "Flink's {location} has no offsets for these Kafka sources, which start as their \
-                 'scan.startup.mode' says: {}",
-                abbreviated_list(&fresh)
-            );
-        }
-
-        let names: BTreeMap<String, String> =
-            continued.iter().map(|(vertex, _)| (vertex.uid.clone(), vertex.name.clone())).collect();
-        let meanings = graph.meanings.iter().filter(|(uid, _)| names.contains_key(*uid));
-        let snapshots = continued.into_iter().map(|(vertex, state)| {
-            let write: SnapshotFn = Box::new(move |writer| {
-                writer.list(ENUMERATOR.0, ENUMERATOR.1, state);
-                Ok(())
-            });
-            (vertex.uid.clone(), write)
-        });
-
-        storage.write_manifest(&Manifest {
-            v: VERSION,
-            lineage: job.lineage.clone(),
-            job: job.name.clone(),
-            checkpoint: IMPORTED_CHECKPOINT,
-            kind: BarrierKind::Checkpoint,
-            timestamp_ms: SystemClock.now_ms(),
-            max_parallelism: graph.max_parallelism,
-            config: (*job.config).clone(),
-            origin: Some(StateOrigin { path: self.directory.clone(), claimed: false }),
-            operators: names.keys().cloned().collect(),
-            meanings: meanings.map(|(uid, meaning)| (uid.clone(), meaning.clone())).collect(),
-            finished: Vec::new(),
-            states: storage.write_state(IMPORTED_CHECKPOINT, "flink", snapshots.collect())?,
-            names: names.into_iter().chain(super::plan::manifest_entry(graph)).collect(),
-        })?;
-        Ok(IMPORTED_CHECKPOINT)
-    }
 }
 
 fn source_name(vertex: &Vertex) -> &str {
     vertex.chain.first().map_or(&vertex.name, |source| &source.name)
 }
 
-fn abbreviated_list(items: &[String]) -> String {
+pub(crate) fn abbreviated_list(items: &[String]) -> String {
     let (shown, rest) = items.split_at(items.len().min(MAX_LISTED_STATES));
     match rest.len() {
         0 => shown.join("; "),

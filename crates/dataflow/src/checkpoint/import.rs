@@ -18,11 +18,12 @@ use streamkeeper_files::{disk, explain, object, private};
 
 use super::chunked_upload::ChunkedUpload;
 use super::location::{CheckpointLocation, RestoreSource, find};
-use super::manifest::{Manifest, StateOrigin};
 use super::savepoint;
 use super::storage::{CheckpointStorage, MANIFEST_FILE, state_file};
-use crate::element::{BarrierKind, CheckpointId};
-use crate::error::Error;
+use crate::base::error::Error;
+use crate::base::ids::CheckpointId;
+use crate::data::element::BarrierKind;
+use crate::snapshot::manifest::{Manifest, StateOrigin};
 
 /// Chunk size for copying state.
 const COPY_CHUNK_BYTES: u64 = 8 << 20;

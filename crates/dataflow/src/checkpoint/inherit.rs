@@ -11,26 +11,17 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::manifest::{Manifest, StateEntry};
 use super::storage::{CheckpointStorage, RestoredCheckpoint};
-use crate::element::CheckpointId;
-use crate::error::Error;
+use crate::base::error::Error;
+use crate::base::ids::CheckpointId;
 use crate::graph::JobGraph;
-use crate::pacing::stored::{IN_FLIGHT_UID, restoring_operator};
-
-/// Describes the semantics of an operator's state, independently of the job's sources and sinks.
-#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub struct StateSemantics {
-    /// Ids from the most specific to the most general. Operators with the same id at the same index have
-    /// compatible state.
-    pub ids: Vec<String>,
-    /// A human-readable description of the operator.
-    pub what: String,
-    /// Human-readable descriptions of the operator's stateful functions, by id. A function that is missing
-    /// from the restored state starts empty.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub functions: BTreeMap<String, String>,
-}
+use crate::processing::pacing::stored::{IN_FLIGHT_UID, restoring_operator};
+use crate::snapshot::entry::StateEntry;
+pub use crate::snapshot::entry::StateSemantics;
+#[deprecated(note = "renamed to `StateSemantics`")]
+#[doc(hidden)]
+pub use crate::snapshot::entry::StateSemantics as Meaning;
+use crate::snapshot::manifest::Manifest;
 
 /// Maps uids in the manifest to the uids in the graph that inherit their state. Unchanged uids are omitted.
 pub(crate) fn state_mapping(graph: &JobGraph, manifest: &Manifest) -> BTreeMap<String, String> {
@@ -256,16 +247,13 @@ impl fmt::Display for StateCompatibility {
 #[deprecated(note = "renamed to `StateCompatibility`")]
 #[doc(hidden)]
 pub use self::StateCompatibility as Fit;
-#[deprecated(note = "renamed to `StateSemantics`")]
-#[doc(hidden)]
-pub use self::StateSemantics as Meaning;
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::checkpoint::manifest::tests::manifest;
     use crate::graph::Vertex;
-    use crate::state::StateKind;
+    use crate::snapshot::entry::StateKind;
+    use crate::snapshot::manifest::tests::manifest;
 
     /// Operator uids, each with the ids of its state semantics.
     type Operators<'a> = &'a [(&'a str, &'a [&'a str])];

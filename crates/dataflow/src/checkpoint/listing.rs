@@ -12,8 +12,8 @@ use streamkeeper_files::disk::list_objects;
 use streamkeeper_files::explain;
 
 use super::storage::{CheckpointStorage, MANIFEST_FILE};
-use crate::element::CheckpointId;
-use crate::error::Error;
+use crate::base::error::Error;
+use crate::base::ids::CheckpointId;
 
 const COMPLETION_MARKER_FILE: &str = "_completed";
 

@@ -15,9 +15,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
 
-use crate::channel::lock;
-use crate::checkpoint::manifest::StateEntry;
-use crate::element::CheckpointId;
+use crate::base::ids::CheckpointId;
+use crate::base::sync::lock;
+use crate::snapshot::entry::StateEntry;
 
 /// Local copies leave 1/N of the disk free, because spilling may need the space.
 const FREE_SPACE_DIVISOR: u64 = 10;
@@ -171,10 +171,10 @@ mod tests {
     use std::path::Path;
 
     use super::*;
-    use crate::checkpoint::manifest::Manifest;
-    use crate::checkpoint::manifest::tests::manifest;
     use crate::checkpoint::storage::CheckpointStorage;
-    use crate::state::SnapshotFn;
+    use crate::snapshot::manifest::Manifest;
+    use crate::snapshot::manifest::tests::manifest;
+    use crate::snapshot::state::SnapshotFn;
 
     fn storage(root: &Path) -> CheckpointStorage {
         CheckpointStorage::directory(root, "l").expect("a directory").with_local_copies(root.join("local"))

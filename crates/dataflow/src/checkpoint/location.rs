@@ -6,9 +6,8 @@ use streamkeeper_files::path::is_remote;
 use super::pointer::POINTER_FILE;
 use super::savepoint::try_is_savepoint;
 use super::storage::{CheckpointStorage, CheckpointStore, MANIFEST_FILE, OWNER_FILE};
-use crate::config::without_scheme;
-use crate::element::CheckpointId;
-use crate::error::Error;
+use crate::base::error::Error;
+use crate::base::ids::CheckpointId;
 
 /// Maximum number of runs that an error message lists.
 const MAX_LISTED_RUNS: usize = 3;
@@ -174,6 +173,14 @@ fn latest_cluster_checkpoint(storage: &CheckpointStorage) -> Result<Option<Check
         );
     }
     Ok(newest)
+}
+
+/// Strips the `file:` scheme: `file:/a`, `file:///a` and `file://localhost/a` are `/a`. As in Flink, the path
+/// is not percent-encoded.
+pub fn without_scheme(text: &str) -> &str {
+    let Some(rest) = text.strip_prefix("file:") else { return text };
+    let Some(rest) = rest.strip_prefix("//") else { return rest };
+    rest.strip_prefix("localhost").filter(|path| path.starts_with('/')).unwrap_or(rest)
 }
 
 #[deprecated(note = "renamed to `CheckpointLocation`")]

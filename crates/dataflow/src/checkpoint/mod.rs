@@ -20,15 +20,12 @@ mod deletion;
 #[doc(hidden)]
 pub mod flink;
 pub mod import;
-pub mod increment;
 pub mod inherit;
 mod lease;
 #[doc(hidden)]
 pub mod listing;
 mod local_copy;
 pub mod location;
-pub mod manifest;
-pub(crate) mod parts;
 #[doc(hidden)]
 pub mod plan;
 mod pointer;
@@ -38,3 +35,5 @@ pub mod savepoint;
 mod state_object;
 pub mod storage;
 pub(crate) mod takeover;
+
+pub use crate::snapshot::{increment, manifest};

@@ -5,33 +5,13 @@
 //!
 //! Invariant: no stateful operator starts empty in the middle of a restored changelog without being reported.
 
-use std::collections::{BTreeMap, BTreeSet};
-
-use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
 
 use super::inherit::{StateCompatibility, state_mapping};
-use super::manifest::Manifest;
-use crate::graph::{JobGraph, VertexId};
-use crate::plan::{ChangelogConsumer, LAST_UNRECORDED_VERSION, PlanRecord};
-
-/// The key of the plan in [`Manifest::names`]. Earlier releases ignore it, and retain it when they copy a manifest.
-const PLAN_KEY: &str = "$plan";
-
-/// The part of a [`PlanInfo`](crate::plan::PlanInfo) that a manifest stores.
-#[derive(Serialize, Deserialize)]
-struct StoredPlan {
-    record: PlanRecord,
-    #[serde(default)]
-    sinks: BTreeSet<String>,
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    sink_state: BTreeMap<String, String>,
-}
-
-impl StoredPlan {
-    fn from_manifest(manifest: &Manifest) -> Option<Self> {
-        serde_json::from_str(manifest.names.get(PLAN_KEY)?).ok()
-    }
-}
+use crate::base::ids::VertexId;
+use crate::graph::JobGraph;
+use crate::snapshot::manifest::{Manifest, PLAN_KEY, StoredPlan};
+use crate::snapshot::plan::{ChangelogConsumer, LAST_UNRECORDED_VERSION, PlanRecord};
 
 /// The entry of [`Manifest::names`] that records the plan of a graph with SQL operators.
 pub(crate) fn manifest_entry(graph: &JobGraph) -> Option<(String, String)> {

@@ -15,12 +15,12 @@ use serde::{Deserialize, Serialize};
 use streamkeeper_files::{disk, explain};
 
 use super::lease::{self, Lease};
-use super::manifest::VERSION;
 use super::storage::CheckpointStorage;
-use crate::channel::lock;
-use crate::element::CheckpointId;
-use crate::error::Error;
-use crate::fault;
+use crate::base::error::Error;
+use crate::base::fault;
+use crate::base::ids::CheckpointId;
+use crate::base::sync::lock;
+use crate::snapshot::manifest::VERSION;
 
 pub(super) const POINTER_FILE: &str = "_latest";
 
@@ -109,7 +109,7 @@ struct OwnershipState {
 
 impl Default for Ownership {
     fn default() -> Self {
-        let writer = format!("{:016x}", crate::job::random());
+        let writer = format!("{:016x}", crate::base::random::random());
         Self { writer, state: Mutex::default(), is_fenced: AtomicBool::new(false) }
     }
 }

@@ -2,10 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use super::manifest::StateEntry;
 use super::storage::CheckpointStorage;
-use crate::element::CheckpointId;
-use crate::error::Error;
+use crate::base::error::Error;
+use crate::base::ids::CheckpointId;
+use crate::snapshot::entry::StateEntry;
 
 /// In S3, more files than this are checked with one listing instead of one request each.
 const MAX_HEAD_REQUESTS: usize = 4;

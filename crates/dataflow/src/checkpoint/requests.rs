@@ -6,7 +6,7 @@
 use std::collections::VecDeque;
 
 use crate::checkpoint::coordinator::Effect;
-use crate::element::BarrierKind;
+use crate::data::element::BarrierKind;
 
 /// Maximum number of queued requests. Further requests are rejected.
 pub const MAX_REQUESTS: usize = 16;

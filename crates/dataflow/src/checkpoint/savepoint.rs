@@ -9,10 +9,10 @@ use std::path::{Path, PathBuf};
 use streamkeeper_files::disk;
 use streamkeeper_files::path::is_absolute;
 
-use super::manifest::Manifest;
 use super::storage::{CheckpointStorage, MANIFEST_FILE, RestoredCheckpoint, state_name};
-use crate::error::Error;
-use crate::sink::COMMITTABLES;
+use crate::api::sink::COMMITTABLES;
+use crate::base::error::Error;
+use crate::snapshot::manifest::Manifest;
 
 /// Whether `path` is the directory of a complete savepoint.
 pub fn is_savepoint(path: &Path) -> bool {

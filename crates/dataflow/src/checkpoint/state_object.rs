@@ -12,12 +12,13 @@ use streamkeeper_files::explain;
 
 use crate::checkpoint::chunked_upload::ChunkedUpload;
 use crate::checkpoint::local_copy::CopyWriter;
-use crate::checkpoint::manifest::{StateEntry, encode_frames};
-use crate::checkpoint::parts::split;
 use crate::checkpoint::storage::CheckpointStorage;
+use crate::snapshot::entry::StateEntry;
+use crate::snapshot::frames::encode_frames;
+use crate::snapshot::parts::split;
+use crate::snapshot::state::StateSegment;
 use crate::spill::reservation::Reservation;
 use crate::sql_state::SqlState;
-use crate::state::StateSegment;
 
 /// The interval, in written bytes, at which an in-memory checkpoint checks the free memory.
 const MEMORY_CHECK_BYTES: u64 = 2 << 20;

@@ -15,17 +15,19 @@ use streamkeeper_files::path::{is_absolute, is_remote};
 use streamkeeper_files::simulated::SimulatedObjectStore;
 use streamkeeper_files::{disk, explain, lazy_own_directory, own_directory};
 
-use crate::checkpoint::increment::CheckpointParts;
+use crate::base::error::{Error, OperatorError};
+use crate::base::fault;
 use crate::checkpoint::local_copy::LocalCopies;
-use crate::checkpoint::manifest::{Manifest, StateEntry, decode_frames};
 use crate::checkpoint::pointer::Ownership;
 use crate::checkpoint::state_object::StateObject;
-use crate::element::CheckpointId;
-use crate::error::{Error, OperatorError};
-use crate::fault;
-use crate::state::{Frame, LazyFrames, ReadParts, SnapshotFn, StateKind, StateSegment, StateWriter};
+use crate::snapshot::increment::CheckpointParts;
+use crate::snapshot::manifest::Manifest;
+use crate::snapshot::state::{Frame, LazyFrames, ReadParts, SnapshotFn, StateSegment, StateWriter};
 
 pub use super::pointer::{CheckpointStore, Pointer};
+use crate::base::ids::CheckpointId;
+use crate::snapshot::entry::{StateEntry, StateKind};
+use crate::snapshot::frames::decode_frames;
 
 pub(crate) const MANIFEST_FILE: &str = "_metadata";
 

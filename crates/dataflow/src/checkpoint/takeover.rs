@@ -11,11 +11,11 @@ use object_store::{ObjectStoreExt, PutPayload};
 use streamkeeper_files::explain;
 
 use super::lease::{self, LOCK_FILE, Lease};
-use super::manifest::Manifest;
 use super::pointer::{POINTER_FILE, PointerFile};
 use super::storage::CheckpointStorage;
-use crate::element::CheckpointId;
-use crate::error::Error;
+use crate::base::error::Error;
+use crate::base::ids::CheckpointId;
+use crate::snapshot::manifest::Manifest;
 
 /// How long to wait for the lock. A process that was just killed holds it until its memory is freed.
 const LOCK_TIMEOUT: Duration = Duration::from_millis(if cfg!(test) { 50 } else { 3_000 });

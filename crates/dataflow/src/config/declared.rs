@@ -3,7 +3,7 @@
 
 use super::setting::{Kind, Setting, ignored, setting};
 use super::{hadoop, memory, *};
-use crate::key_group::MAX_MAX_PARALLELISM;
+use crate::data::key_group::MAX_MAX_PARALLELISM;
 
 /// All settings that this module declares.
 pub(super) const ALL: &[&[Setting]] = &[

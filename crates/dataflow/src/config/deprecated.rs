@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Mutex;
 
 use super::{Config, Kind, Setting};
-use crate::channel::lock;
+use crate::base::sync::lock;
 
 /// A setting's name, type and default.
 #[deprecated(since = "0.2.0", note = "use `Setting`")]

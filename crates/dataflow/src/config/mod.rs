@@ -35,10 +35,11 @@ pub use self::ports::parse_ports;
 #[doc(hidden)]
 pub use self::scaling::{AUTOSCALER, SCHEDULER};
 pub use self::setting::{Kind, Setting, ignored, setting};
+pub use crate::checkpoint::location::without_scheme;
+use crate::data::key_group::DEFAULT_MAX_PARALLELISM;
 use crate::executor::cancellation::CancellationConfig;
 use crate::graph::JobGraph;
-use crate::key_group::DEFAULT_MAX_PARALLELISM;
-use crate::pacing::PacingSettings;
+use crate::processing::pacing::PacingSettings;
 use crate::restart::RestartStrategy;
 
 /// Java's key for the path of a JAAS file. It is used here for ZooKeeper authentication.
@@ -388,14 +389,6 @@ pub struct JobSettings {
     pub client_timeout: Duration,
     /// `task.cancellation.*`.
     pub cancellation: CancellationConfig,
-}
-
-/// Strips the `file:` scheme: `file:/a`, `file:///a` and `file://localhost/a` are `/a`. As in Flink, the path
-/// is not percent-encoded.
-pub fn without_scheme(text: &str) -> &str {
-    let Some(rest) = text.strip_prefix("file:") else { return text };
-    let Some(rest) = rest.strip_prefix("//") else { return rest };
-    rest.strip_prefix("localhost").filter(|path| path.starts_with('/')).unwrap_or(rest)
 }
 
 /// The scheme of a URI that names no local file, such as `s3`.

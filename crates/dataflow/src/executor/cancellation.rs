@@ -8,7 +8,7 @@ use std::sync::Mutex;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant, SystemTime};
 
-use crate::channel::lock;
+use crate::base::sync::lock;
 
 /// Maximum number of abandoned threads per process. Beyond that, a stuck task is waited for and keeps its
 /// slot.

@@ -15,21 +15,20 @@ use super::hosted::HostedTask;
 use super::order::{Deployment, Report};
 use super::reassign::{MatchCandidate, match_paused_tasks};
 use super::{Event, ExecutorLoop};
-use crate::checkpoint::coordinator::Subtask;
-use crate::checkpoint::manifest::Manifest;
-use crate::element::CheckpointId;
-use crate::error::{Error, OperatorError};
-use crate::exchange::{EdgeSetup, Peer};
-use crate::graph::{JobGraph, VertexId};
-use crate::interrupt;
-use crate::key_group::range_of;
-use crate::mailbox::{Mail, Mailbox};
-use crate::network::EdgeId;
-use crate::pacing::stored::{IN_FLIGHT_UID, has_in_flight};
+use crate::base::error::{Error, OperatorError};
+use crate::base::ids::{CheckpointId, Subtask, TaskId, VertexId};
+use crate::data::key_group::range_of;
+use crate::processing::interrupt;
+use crate::processing::pacing::stored::{IN_FLIGHT_UID, has_in_flight};
+use crate::snapshot::entry::StateKind;
+use crate::snapshot::manifest::Manifest;
+use crate::snapshot::state::StateSegment;
 use crate::sql_state::SqlState;
-use crate::state::{StateKind, StateSegment};
 use crate::task::driver::{Schedule, TaskDriver};
-use crate::task::{PacingSetup, Reassignment, TaskEvent, TaskId, TaskSetup};
+use crate::task::mailbox::{Mail, Mailbox};
+use crate::task::{PacingSetup, Reassignment, TaskEvent, TaskSetup};
+use crate::transport::exchange::{EdgeSetup, Peer};
+use crate::transport::network::EdgeId;
 
 /// The ends of a subtask's channels, types erased.
 #[derive(Default)]
@@ -205,7 +204,8 @@ impl ExecutorLoop {
 
             match (reused, &mut self.unscheduled_tasks) {
                 (Some(reused), _) => {
-                    hosted.reuse_thread_of(reused, Reassignment { graph: graph.clone(), setup })
+                    let factory = graph.task_factory(id.vertex);
+                    hosted.reuse_thread_of(reused, Reassignment { factory, setup });
                 }
                 (None, Some(deployed)) => deployed.push((graph.clone(), setup)),
                 (None, None) => hosted.set_thread(self.spawn(setup)?),
@@ -268,7 +268,7 @@ impl ExecutorLoop {
             let subtasks = (0..graph.vertices[v].parallelism).zip(&deployment.slots);
             subtasks
                 .map(|(s, slot)| match mailboxes.get(&(v, s)) {
-                    Some(mailbox) => Peer::Local(mailbox.signal().clone()),
+                    Some(mailbox) => Peer::Local(mailbox.control.signal().clone()),
                     None => Peer::Remote(slot.exchange_address.as_str().into()),
                 })
                 .collect()
@@ -329,23 +329,25 @@ impl ExecutorLoop {
         let notices = self.notices.clone();
         let run = move || {
             let mut task = task;
+            let mut operator = graph.vertices[task.vertex].name.clone();
             notices.enter();
-            crate::print::set_thread_job(&log.job);
+            crate::base::print::set_thread_job(&log.job);
             let outcome = std::panic::catch_unwind(AssertUnwindSafe(|| {
-                let mut driver = TaskDriver::new(graph.clone(), setup);
-                let mut span = log.span(&graph, task).entered();
-                interrupt::attach(&driver.mailbox);
+                let mut driver = TaskDriver::new(graph.task_factory(task.vertex), setup);
+                let mut span = log.span(&operator, task).entered();
+                interrupt::attach(&driver.control);
                 loop {
                     match driver.step()? {
                         Schedule::Now => {}
-                        Schedule::OnSignal(deadline) => driver.mailbox.signal().wait(deadline),
+                        Schedule::OnSignal(deadline) => driver.control.signal().wait(deadline),
                         Schedule::Never => return Ok(()),
                     }
                     if driver.id != task {
                         task = driver.id;
-                        interrupt::attach(&driver.mailbox);
+                        operator.clone_from(&driver.factory.name);
+                        interrupt::attach(&driver.control);
                         drop(span);
-                        span = log.span(&driver.graph, task).entered();
+                        span = log.span(&operator, task).entered();
                     }
                 }
             }));
@@ -358,7 +360,7 @@ impl ExecutorLoop {
                 }
             };
 
-            log.span(&graph, task).in_scope(|| match &failure {
+            log.span(&operator, task).in_scope(|| match &failure {
                 None => tracing::info!("task exited"),
                 Some(error) => tracing::warn!("task failed: {error}"),
             });
@@ -381,9 +383,8 @@ struct LogContext {
 }
 
 impl LogContext {
-    fn span(&self, graph: &JobGraph, task: TaskId) -> tracing::Span {
-        let TaskId { vertex, subtask, attempt } = task;
-        let operator = graph.vertices.get(vertex).map_or("", |vertex| vertex.name.as_str());
+    fn span(&self, operator: &str, task: TaskId) -> tracing::Span {
+        let TaskId { subtask, attempt, .. } = task;
         let epoch = self.epoch.as_ref().map(|epoch| epoch.load(Ordering::Relaxed));
         tracing::info_span!("task", job = self.job, operator, subtask, attempt, epoch)
     }

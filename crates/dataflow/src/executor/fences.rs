@@ -1,10 +1,10 @@
-//! Moves the *fences* of the local tasks when a checkpoint completes. A [fence](crate::pacing::fence) holds
+//! Moves the *fences* of the local tasks when a checkpoint completes. A [fence](crate::graph::fence) holds
 //! back a region's upstream operators until the restored in-flight rows are replayed.
 
 use super::ExecutorLoop;
-use crate::element::CheckpointId;
-use crate::mailbox::Mail;
-use crate::pacing::fence;
+use crate::base::ids::CheckpointId;
+use crate::graph::fence;
+use crate::task::mailbox::Mail;
 
 impl ExecutorLoop {
     pub(super) fn move_fences(&mut self, checkpoint: CheckpointId) {

@@ -12,13 +12,14 @@ use std::time::{Duration, Instant, SystemTime};
 use super::cancellation::{AbandonedTask, CancellationConfig, abandon, has_ended};
 use super::order::{TaskInventory, TaskState};
 use super::reassign::intersection;
-use crate::element::{Barrier, CheckpointId};
-use crate::mailbox::{Mail, Mailbox};
-use crate::pacing::fence::Position;
-use crate::source::Assignment;
-use crate::stall::Wait;
-use crate::task::{Reassignment, TaskId};
-use crate::time::Timestamp;
+use crate::api::source::Assignment;
+use crate::base::ids::{CheckpointId, TaskId};
+use crate::base::time::Timestamp;
+use crate::data::element::Barrier;
+use crate::monitoring::stall::Wait;
+use crate::processing::pacing::Position;
+use crate::task::Reassignment;
+use crate::task::mailbox::{Mail, Mailbox};
 
 /// Records that a task is paused after the barrier of a checkpoint.
 pub(super) struct BarrierPause {
@@ -43,7 +44,7 @@ pub(super) struct HostedTask {
     /// Whether the task had an input backlog at its latest barrier.
     pub(super) has_backlog: bool,
     /// The operator before which the task's region is held until its restored in-flight rows are replayed
-    /// (the [fence](crate::pacing::fence)).
+    /// (the [fence](crate::graph::fence)).
     pub(super) fence: Option<Position>,
     mailbox: Arc<Mailbox>,
     thread: Option<JoinHandle<()>>,
@@ -126,12 +127,12 @@ impl HostedTask {
 
     /// Returns the task's published wait and its start time, if the task has stopped making progress.
     pub(super) fn published_wait(&self) -> Option<(Wait, Instant)> {
-        self.mailbox.published_wait()
+        self.mailbox.control.published_wait()
     }
 
     pub(super) fn cancel(&mut self) {
         self.cancelled_at.get_or_insert_with(Instant::now);
-        self.mailbox.cancel();
+        self.mailbox.control.cancel();
     }
 
     /// When a cancelled task is next due for a warning, or to be abandoned.
@@ -221,8 +222,8 @@ impl HostedTask {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::element::BarrierKind;
-    use crate::source::Split;
+    use crate::api::source::Split;
+    use crate::data::element::BarrierKind;
 
     #[test]
     fn assigned_splits_are_tracked_until_a_completed_checkpoint_includes_them() {

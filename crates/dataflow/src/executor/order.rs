@@ -10,19 +10,16 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use crate::checkpoint::coordinator::Subtask;
-use crate::checkpoint::manifest::StateEntry;
-use crate::element::{Barrier, CheckpointId};
-use crate::error::OperatorError;
-use crate::graph::VertexId;
-use crate::live_config::ConfigSnapshot;
-use crate::notice::Notice;
-use crate::source::Assignment;
-use crate::task::{BarrierTimings, TaskId};
-use crate::time::Timestamp;
-
-/// Identifies one incarnation of a process that runs tasks.
-pub type WorkerId = String;
+use crate::api::source::Assignment;
+use crate::base::error::OperatorError;
+pub use crate::base::ids::WorkerId;
+use crate::base::ids::{CheckpointId, Subtask, TaskId, VertexId};
+use crate::base::notice::Notice;
+use crate::base::time::Timestamp;
+use crate::data::element::Barrier;
+use crate::data::live_config::ConfigSnapshot;
+use crate::snapshot::entry::StateEntry;
+use crate::task::BarrierTimings;
 
 /// A worker and its data exchange address.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -46,7 +43,7 @@ pub struct Deployment {
     /// The checkpoint to restore.
     pub restore: Option<CheckpointId>,
     /// The initial live configuration.
-    #[serde(with = "crate::live_config::as_text")]
+    #[serde(with = "crate::data::live_config::as_text")]
     pub config: Arc<ConfigSnapshot>,
     /// The readers' initial split assignments.
     pub splits: Vec<(Subtask, Assignment)>,

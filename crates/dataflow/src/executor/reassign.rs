@@ -50,7 +50,7 @@ pub(super) fn match_paused_tasks(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::key_group::range_of;
+    use crate::data::key_group::range_of;
 
     fn matched_tasks(
         operators: &[String],

@@ -8,11 +8,10 @@ use std::thread::JoinHandle;
 
 use super::order::Report;
 use super::{Event, ExecutorLoop};
-use crate::checkpoint::manifest::StateEntry;
+use crate::base::ids::{CheckpointId, TaskId};
 use crate::checkpoint::savepoint;
-use crate::element::CheckpointId;
-use crate::state::SnapshotFn;
-use crate::task::TaskId;
+use crate::snapshot::entry::StateEntry;
+use crate::snapshot::state::SnapshotFn;
 
 #[derive(Default)]
 struct PendingSnapshot {

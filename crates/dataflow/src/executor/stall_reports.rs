@@ -5,8 +5,8 @@
 use std::time::Instant;
 
 use super::ExecutorLoop;
-use crate::monotonic;
-use crate::stall::{BlockedTasks, REPORT_INTERVAL, STALL_TIMEOUT};
+use crate::base::monotonic;
+use crate::monitoring::stall::{BlockedTasks, REPORT_INTERVAL, STALL_TIMEOUT};
 
 pub(super) struct StallReports {
     listener: Box<dyn FnMut(BlockedTasks) + Send>,

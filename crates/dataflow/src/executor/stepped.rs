@@ -5,9 +5,10 @@ use std::sync::mpsc;
 use std::time::Instant;
 
 use super::{Event, ExecutorLoop, ExecutorSetup, TaskExecutor};
-use crate::monotonic;
+use crate::base::ids::TaskId;
+use crate::base::monotonic;
+use crate::task::TaskEvent;
 use crate::task::driver::{Schedule, TaskDriver};
-use crate::task::{TaskEvent, TaskId};
 
 /// The event loop behind a [`TaskExecutor`].
 pub struct SteppedExecutor {
@@ -39,7 +40,7 @@ impl SteppedExecutor {
     pub fn take_tasks(&mut self) -> impl Iterator<Item = SteppedTask> {
         let events = &self.runner.events;
         self.runner.unscheduled_tasks.iter_mut().flat_map(std::mem::take).map(|(graph, setup)| SteppedTask {
-            driver: TaskDriver::new(graph, setup),
+            driver: TaskDriver::new(graph.task_factory(setup.id.vertex), setup),
             schedule: Schedule::Now,
             events: events.clone(),
         })
@@ -63,7 +64,7 @@ impl SteppedTask {
     /// deadline. A lost wake-up therefore hangs the task in a simulation, as it would in production.
     pub fn is_runnable(&mut self) -> bool {
         if let Schedule::OnSignal(deadline) = self.schedule
-            && (self.driver.mailbox.signal().take()
+            && (self.driver.control.signal().take()
                 || deadline.is_some_and(|deadline| deadline <= monotonic::now()))
         {
             self.schedule = Schedule::Now;

@@ -7,9 +7,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::checkpoint::coordinator::Subtask;
-use crate::source::WatermarkAlignment;
-use crate::time::{MAX_WATERMARK, MIN_WATERMARK, Timestamp};
+use crate::api::source::WatermarkAlignment;
+use crate::base::ids::Subtask;
+use crate::base::time::{MAX_WATERMARK, MIN_WATERMARK, Timestamp};
 
 struct Member {
     group: String,

@@ -8,11 +8,11 @@ use std::sync::{Arc, Mutex};
 
 use super::StartMode;
 use super::master_snapshot::MasterSnapshot;
-use crate::channel::lock;
-use crate::element::CheckpointId;
+use crate::base::ids::CheckpointId;
+use crate::base::sync::lock;
+use crate::base::time::Timestamp;
 use crate::graph::JobGraph;
 use crate::restart::{RestartStrategy, RestartTracker};
-use crate::time::Timestamp;
 
 /// The state that the successive masters of a job share.
 #[derive(Debug, Clone, Default)]

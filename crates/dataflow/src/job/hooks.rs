@@ -9,7 +9,7 @@ use std::time::Duration;
 use super::master::MasterEvent;
 use super::trigger::{Reply, Trigger};
 use super::{JobHandle, JobStatus};
-use crate::error::Error;
+use crate::base::error::Error;
 
 const RESTORE_POLL_INTERVAL: Duration = Duration::from_millis(2);
 

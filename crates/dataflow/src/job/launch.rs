@@ -5,7 +5,9 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::{JobConfig, JobHandle, new_lineage, start};
+use super::{JobConfig, JobHandle, start};
+use crate::base::error::Error;
+use crate::base::random::new_lineage;
 use crate::checkpoint::coordinator::CoordinatorConfig;
 use crate::checkpoint::flink::FlinkRestore;
 use crate::checkpoint::import::import;
@@ -13,9 +15,8 @@ use crate::checkpoint::location::{CheckpointLocation, RestoreSource, find, has_p
 use crate::checkpoint::storage::{CheckpointStorage, MANIFEST_FILE, RestoredCheckpoint};
 use crate::checkpoint::takeover::{ResumePoint, Takeover};
 use crate::config::JobSettings;
-use crate::error::Error;
+use crate::data::live_config::ConfigSnapshot;
 use crate::graph::JobGraph;
-use crate::live_config::ConfigSnapshot;
 
 /// Capacity of a channel between two subtasks.
 const CHANNEL_CAPACITY_BYTES: usize = 1 << 20;

@@ -8,14 +8,14 @@ use std::time::Duration;
 use super::master::MasterEvent;
 use super::workers::{LeadershipLost, Workers};
 use super::{JobConfig, JobHandle, MasterSetup, StartMode, running, start_on_thread};
+use crate::base::error::Error;
+use crate::base::ids::{CheckpointId, VertexId, WorkerId};
+use crate::base::time::SystemClock;
 use crate::checkpoint::storage::{CheckpointStorage, CheckpointStore, RestoredCheckpoint};
 use crate::checkpoint::takeover::{ResumePoint, Takeover};
-use crate::element::CheckpointId;
-use crate::error::Error;
-use crate::executor::order::{Order, Report, Worker, WorkerId};
+use crate::executor::order::{Order, Report, Worker};
 use crate::executor::{ExecutorSetup, TaskExecutor, metrics_of};
-use crate::graph::{JobGraph, VertexId};
-use crate::time::SystemClock;
+use crate::graph::JobGraph;
 
 /// Maximum time that tasks may take to stop. The caller that started the job waits for its end, and the
 /// process exits with it.

@@ -13,14 +13,14 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::master::items;
 use super::workers::Adoption;
+use crate::api::source::ENUMERATOR;
+use crate::base::ids::CheckpointId;
 use crate::checkpoint::storage::RestoredCheckpoint;
-use crate::element::CheckpointId;
+use crate::data::live_config::ConfigSnapshot;
 use crate::graph::JobGraph;
-use crate::live_config::ConfigSnapshot;
-use crate::pacing::stored::has_in_flight;
-use crate::source::ENUMERATOR;
+use crate::processing::pacing::stored::has_in_flight;
+use crate::snapshot::state::items;
 
 /// Maximum size of the enumerator state in a snapshot that is sent to the workers. Each worker receives the
 /// snapshot with each checkpoint.
@@ -34,7 +34,7 @@ pub struct MasterSnapshot {
     pub(super) fingerprint: u64,
     pub(super) ends_job: bool,
     pub(super) has_in_flight: bool,
-    #[serde(with = "crate::live_config::as_text")]
+    #[serde(with = "crate::data::live_config::as_text")]
     pub(super) config: Arc<ConfigSnapshot>,
     /// The state of each enumerator, by the uid of its vertex.
     pub(super) enumerators: BTreeMap<String, Vec<u8>>,

@@ -8,6 +8,7 @@
 //! restore.
 
 mod alignment;
+mod flink_import;
 #[doc(hidden)]
 pub mod handover;
 #[doc(hidden)]
@@ -17,6 +18,8 @@ mod local;
 mod master;
 #[doc(hidden)]
 pub mod master_snapshot;
+#[doc(hidden)]
+pub mod max_parallelism;
 pub mod running;
 mod savepoints;
 pub mod trigger;
@@ -36,27 +39,28 @@ use self::master::{Master, MasterEnvironment, MasterEvent, spawn_on_thread};
 use self::trigger::{Reply, Trigger};
 pub use self::version::{check_next_version, commit_checkpoint, fit_next_version};
 use self::workers::{Adoption, Workers};
-use crate::channel::lock;
+use crate::base::error::Error;
+use crate::base::ids::{CheckpointId, WorkerId};
+pub use crate::base::random::new_lineage;
+use crate::base::sync::lock;
+use crate::base::time::SystemClock;
 use crate::checkpoint::coordinator::CoordinatorConfig;
 use crate::checkpoint::flink::FlinkRestore;
 use crate::checkpoint::inherit::StateCompatibility;
 use crate::checkpoint::location::{RestoreSource, find};
-use crate::checkpoint::manifest::Manifest;
 use crate::checkpoint::plan::{self, EmptyOperators};
 use crate::checkpoint::savepoint;
 use crate::checkpoint::storage::{CheckpointStorage, CheckpointStore};
-use crate::element::CheckpointId;
-use crate::error::Error;
+use crate::data::live_config::ConfigSnapshot;
 use crate::executor::GraphMetrics;
 use crate::executor::cancellation::CancellationConfig;
-use crate::executor::order::{Report, WorkerId};
+use crate::executor::order::Report;
 use crate::graph::JobGraph;
-use crate::live_config::ConfigSnapshot;
-use crate::metrics::{JobMetrics, TaskMetrics};
-use crate::plan::{LAST_UNRECORDED_VERSION, PlanRecord};
+use crate::monitoring::metrics::{JobMetrics, TaskMetrics};
+use crate::monitoring::stall::BlockedTasks;
 use crate::restart::RestartStrategy;
-use crate::stall::BlockedTasks;
-use crate::time::{Clock, SystemClock};
+use crate::snapshot::manifest::Manifest;
+use crate::snapshot::plan::{LAST_UNRECORDED_VERSION, PlanRecord};
 
 /// The execution settings of a job.
 #[derive(Debug, Clone)]
@@ -282,20 +286,6 @@ impl Reconfigurer {
         let _ = self.0.send(MasterEvent::Reconfigure(config));
         Ok(())
     }
-}
-
-/// Generates a random [lineage id](JobConfig::lineage) of 32 hex digits.
-pub fn new_lineage() -> String {
-    format!("{:016x}{:016x}", random(), random())
-}
-
-/// A random number that differs between processes.
-pub(crate) fn random() -> u64 {
-    use std::hash::{BuildHasher, Hasher, RandomState};
-    let mut hasher = RandomState::new().build_hasher();
-    hasher.write_i64(SystemClock.now_ms());
-    hasher.write_u32(std::process::id());
-    hasher.finish()
 }
 
 /// How a master starts: without state, from a checkpoint, or by adopting running tasks.

@@ -5,7 +5,7 @@ use std::sync::{Mutex, OnceLock, Weak, mpsc};
 
 use super::master::MasterEvent;
 use super::{JobStatus, ObservedJobState};
-use crate::channel::lock;
+use crate::base::sync::lock;
 
 struct RegisteredJob {
     observed: Weak<Mutex<ObservedJobState>>,

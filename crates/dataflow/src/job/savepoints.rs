@@ -3,9 +3,10 @@
 use std::path::{Path, PathBuf};
 use std::sync::mpsc;
 
+use super::JobHandle;
 use super::trigger::{Reply, Trigger};
-use super::{JobHandle, random};
-use crate::error::Error;
+use crate::base::error::Error;
+use crate::base::random::random;
 
 impl JobHandle {
     /// Takes a savepoint in a new subdirectory of `directory`, and returns its path. The job keeps running.

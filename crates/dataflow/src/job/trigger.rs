@@ -2,7 +2,8 @@
 
 use std::path::PathBuf;
 
-use crate::element::{BarrierKind, CheckpointId};
+use crate::base::ids::CheckpointId;
+use crate::data::element::BarrierKind;
 
 /// The kind of checkpoint that is requested.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -7,15 +7,15 @@
 use std::path::Path;
 
 use super::check_compatible;
-use super::master::items;
+use crate::api::sink::COMMITTABLES;
+use crate::base::error::Error;
+use crate::base::ids::CheckpointId;
 use crate::checkpoint::inherit::StateCompatibility;
-use crate::checkpoint::manifest::Manifest;
 use crate::checkpoint::storage::CheckpointStorage;
-use crate::element::CheckpointId;
-use crate::error::Error;
 use crate::graph::JobGraph;
-use crate::pacing::stored::IN_FLIGHT_UID;
-use crate::sink::COMMITTABLES;
+use crate::processing::pacing::stored::IN_FLIGHT_UID;
+use crate::snapshot::manifest::Manifest;
+use crate::snapshot::state::items;
 
 /// Checks that a new version of a job can restore a checkpoint in `directory` after [`commit_checkpoint`].
 /// `allow` permits non-restored state.

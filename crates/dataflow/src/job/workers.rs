@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 
 use super::handover::Handover;
 use super::master_snapshot::MasterSnapshot;
-use crate::element::CheckpointId;
-use crate::executor::order::{Inventory, Order, TaskState, Worker, WorkerId};
-use crate::graph::{JobGraph, VertexId};
-use crate::notice::NoticeListener;
+use crate::base::ids::{CheckpointId, VertexId, WorkerId};
+use crate::base::notice::NoticeListener;
+use crate::executor::order::{Inventory, Order, TaskState, Worker};
+use crate::graph::JobGraph;
 
 /// The error with which a master learns that it has lost leadership, and must leave its job untouched.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -18,7 +18,7 @@ use std::sync::{Arc, Mutex, Weak};
 
 use rustix::io::Errno;
 
-use crate::channel::lock;
+use crate::base::sync::lock;
 
 /// The maximum number of open files per spill directory. A process has one such directory.
 pub(super) const MAX_FILES: usize = 32;
@@ -232,7 +232,7 @@ mod tests {
     use std::os::unix::fs::MetadataExt;
 
     use super::*;
-    use crate::key_group::hash_i64;
+    use crate::data::key_group::hash_i64;
 
     fn open_files(directory: &Path) -> Vec<Arc<SharedFile>> {
         let registry = lock(&REGISTRY);

@@ -8,7 +8,7 @@ use std::io;
 use std::path::Path;
 use std::time::Duration;
 
-use crate::error::OperatorError;
+use crate::base::error::OperatorError;
 
 /// How long an operator keeps state in memory after a failed spill before it retries.
 pub const RETRY_INTERVAL: Duration = Duration::from_secs(10);

@@ -6,7 +6,7 @@
 //! memory pressure a filter is folded to half its size, which increases false positives but never causes
 //! false negatives.
 
-use crate::read_ahead::{PREFETCH_ROWS, read_ahead_by};
+use crate::base::read_ahead::{PREFETCH_ROWS, read_ahead_by};
 
 /// Bloom filter bits per row. The false-positive rate is about 1 in 100. It is 1 in 14 with half as many
 /// bits, and 1 in 3 with a quarter.
@@ -118,7 +118,7 @@ impl BloomFilter {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::key_group::hash_i64;
+    use crate::data::key_group::hash_i64;
 
     #[test]
     fn folding_causes_no_false_negatives_and_few_false_positives() {

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use super::RowBytes;
 use super::run::Run;
-use crate::read_ahead::read_ahead;
+use crate::base::read_ahead::read_ahead;
 
 /// Maximum number of blocks per run in one page of results.
 const PAGE_BLOCKS: usize = 64;

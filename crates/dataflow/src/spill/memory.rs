@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Once, OnceLock};
 
 use super::machine::{self, MemoryLimit, part_of_machine};
-use crate::error::{OperatorError, OperatorResult};
+use crate::base::error::{OperatorError, OperatorResult};
 use crate::sql_state::SqlState;
 
 /// The default fraction of the machine's memory that state may use, as in Flink.

@@ -58,10 +58,10 @@ use self::live_run::{LiveRun, read_page};
 use self::merge::MergedRuns;
 pub use self::row_bytes::RowBytes;
 use self::run::{INDEX_ENTRY_BYTES, Run, RunWriter, expiry_of};
-use crate::error::{OperatorError, OperatorResult};
-use crate::key_group::key_group;
-use crate::notice;
-use crate::time::Timestamp;
+use crate::base::error::{OperatorError, OperatorResult};
+use crate::base::notice;
+use crate::base::time::Timestamp;
+use crate::data::key_group::key_group;
 
 /// Number of similarly sized runs that are merged together.
 const MERGE_FAN_IN: usize = 6;

@@ -9,7 +9,7 @@ use std::hint::black_box;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use super::machine::{self, MemoryLimit};
-use crate::error::{OperatorError, OperatorResult};
+use crate::base::error::{OperatorError, OperatorResult};
 use crate::sql_state::SqlState;
 
 /// Smaller reservations are granted without reading the system's limits, so ordinary batches cost nothing.

@@ -15,8 +15,8 @@ use std::sync::{Mutex, MutexGuard};
 
 use super::directory::{RunFile, SLOT_BYTES};
 use super::filter::BloomFilter;
-use crate::channel::lock;
-use crate::time::Timestamp;
+use crate::base::sync::lock;
+use crate::base::time::Timestamp;
 
 const BLOCK_HEADER_BYTES: usize = 16;
 /// Size of a block's index entry.

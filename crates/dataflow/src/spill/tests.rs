@@ -1,7 +1,7 @@
 use std::collections::BTreeMap;
 
 use super::*;
-use crate::key_group::hash_i64;
+use crate::data::key_group::hash_i64;
 
 const GROUPS: u16 = 128;
 

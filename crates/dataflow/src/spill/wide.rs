@@ -22,9 +22,9 @@ use self::chunks::{Chunk, entry_of};
 #[doc(hidden)]
 pub use self::chunks::{ChunkBatch, ChunkId, ChunkPiece, ChunkSnapshot, SeriesDelta, SeriesVersion};
 use super::{RowBytes, Snapshot, SpillWriter, SpilledRows};
-use crate::channel::lock;
-use crate::error::{OperatorError, OperatorResult};
-use crate::renumbering::Renumbering;
+use crate::base::error::{OperatorError, OperatorResult};
+use crate::base::renumbering::Renumbering;
+use crate::base::sync::lock;
 
 /// Number of bits of an entry's hash in its sort position. The remaining bits hold the key's number.
 const HASH_BITS: u32 = 36;
@@ -408,7 +408,7 @@ mod tests {
     use std::sync::Arc;
 
     use super::*;
-    use crate::key_group::hash_i64;
+    use crate::data::key_group::hash_i64;
 
     fn new_store() -> WideKeyStore {
         let mut wide = WideKeyStore::default();

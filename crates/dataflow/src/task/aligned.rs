@@ -5,8 +5,8 @@
 
 use std::time::{Duration, Instant};
 
-use crate::source::WatermarkAlignment;
-use crate::time::{MIN_WATERMARK, Timestamp};
+use crate::api::source::WatermarkAlignment;
+use crate::base::time::{MIN_WATERMARK, Timestamp};
 
 /// The watermark of a reader; `None` when it is idle.
 pub(super) type Progress = Option<Timestamp>;

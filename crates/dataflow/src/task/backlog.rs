@@ -3,10 +3,10 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use crate::metrics::TaskMetrics;
-use crate::monotonic;
-use crate::source::{ASSIGNED_SPLITS, PENDING_RECORDS};
-use crate::user_metrics::Level;
+use crate::api::source::{ASSIGNED_SPLITS, PENDING_RECORDS};
+use crate::base::monotonic;
+use crate::monitoring::metrics::TaskMetrics;
+use crate::monitoring::user_metrics::Level;
 
 /// Minimum interval between two measurements while the reader returns records.
 const MEASURE_INTERVAL: Duration = Duration::from_millis(200);

@@ -7,10 +7,10 @@ use std::any::Any;
 use std::sync::Arc;
 use std::time::Instant;
 
-use super::{Reassignment, Step, TaskBody, TaskEvent, TaskId, TaskSetup};
-use crate::error::OperatorResult;
-use crate::graph::JobGraph;
-use crate::mailbox::Mailbox;
+use super::{Reassignment, Step, TaskBody, TaskEvent, TaskFactory, TaskSetup};
+use crate::base::error::OperatorResult;
+use crate::base::ids::TaskId;
+use crate::processing::control::TaskControl;
 
 /// When a task wants its next step.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -33,20 +33,20 @@ enum Phase {
 /// Drives one task. It stays on the thread that created it, as its operators do.
 pub(crate) struct TaskDriver {
     pub(crate) id: TaskId,
-    pub(crate) graph: Arc<JobGraph>,
-    pub(crate) mailbox: Arc<Mailbox>,
+    pub(crate) factory: TaskFactory,
+    pub(crate) control: Arc<TaskControl>,
     phase: Phase,
 }
 
 impl TaskDriver {
-    pub(crate) fn new(graph: Arc<JobGraph>, setup: TaskSetup) -> Self {
-        Self::opening(graph, setup, None)
+    pub(crate) fn new(factory: TaskFactory, setup: TaskSetup) -> Self {
+        Self::opening(factory, setup, None)
     }
 
-    fn opening(graph: Arc<JobGraph>, setup: TaskSetup, operators: Option<Box<dyn Any>>) -> Self {
+    fn opening(factory: TaskFactory, setup: TaskSetup, operators: Option<Box<dyn Any>>) -> Self {
         let id = setup.id;
-        let mailbox = setup.mailbox.clone();
-        Self { id, graph, mailbox, phase: Phase::Opening(Box::new(setup), operators) }
+        let control = setup.mailbox.control.clone();
+        Self { id, factory, control, phase: Phase::Opening(Box::new(setup), operators) }
     }
 
     /// Takes one step. After an error the task has exited.
@@ -54,7 +54,7 @@ impl TaskDriver {
         match std::mem::replace(&mut self.phase, Phase::Exited) {
             Phase::Opening(setup, operators) => {
                 let events = setup.events.clone();
-                self.phase = Phase::Running((self.graph.vertices[self.id.vertex].body)(*setup, operators)?);
+                self.phase = Phase::Running((self.factory.body)(*setup, operators)?);
                 tracing::info!("task started");
                 events(TaskEvent::Running(self.id));
                 Ok(Schedule::Now)
@@ -65,8 +65,8 @@ impl TaskDriver {
                     Step::Wait(deadline) => Schedule::OnSignal(deadline),
                     Step::Exit => return Ok(Schedule::Never),
                     Step::Reassign(reassignment) => {
-                        let Reassignment { graph, setup } = *reassignment;
-                        *self = Self::opening(graph, setup, Some(body.into_operators()));
+                        let Reassignment { factory, setup } = *reassignment;
+                        *self = Self::opening(factory, setup, Some(body.into_operators()));
                         return Ok(Schedule::Now);
                     }
                 };

@@ -9,12 +9,13 @@ mod aligned;
 mod backlog;
 mod catch_up;
 pub(crate) mod driver;
+pub(crate) mod inputs;
+pub(crate) mod mailbox;
 mod operator;
-mod pacing_setup;
+pub(crate) mod pacing_setup;
 mod shared;
 mod source;
 mod splits;
-pub(crate) mod wait_tracker;
 
 use std::any::Any;
 use std::collections::BTreeSet;
@@ -23,38 +24,29 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Instant;
 
+use self::mailbox::Mailbox;
 pub(crate) use self::operator::operator_body;
 pub(crate) use self::pacing_setup::PacingSetup;
 pub(crate) use self::source::{decode_split, encode_split, source_body};
-use crate::chain::ChainLink;
-use crate::element::CheckpointId;
-use crate::error::{OperatorError, OperatorResult};
-use crate::graph::{JobGraph, MakeSidePort, OperatorNode, VertexId};
-use crate::key_group::range_of;
-use crate::live_config::ConfigSnapshot;
-use crate::mailbox::Mailbox;
-use crate::metrics::TaskMetrics;
-use crate::operator::OperatorContext;
-use crate::pacing::queue::QueuedRows;
-use crate::pacing::replay::InputDecoder;
-use crate::side_output::SideOutputs;
+use crate::api::node::OperatorNode;
+use crate::api::operator::OperatorContext;
+use crate::api::side_output::SideOutputs;
+use crate::base::error::{OperatorError, OperatorResult};
+use crate::base::ids::CheckpointId;
+pub use crate::base::ids::TaskId;
+use crate::base::time::{Clock, Timestamp};
+use crate::data::key_group::range_of;
+use crate::data::live_config::ConfigSnapshot;
+use crate::monitoring::metrics::TaskMetrics;
+use crate::processing::chain::ChainLink;
+use crate::processing::output::MakeSidePort;
+use crate::processing::pacing::queue::QueuedRows;
+use crate::processing::pacing::replay::InputDecoder;
+use crate::snapshot::state::{RestoredState, SnapshotFn, StateSegment};
 use crate::spill::memory::StateMemory;
-use crate::state::{RestoredState, SnapshotFn, StateSegment};
-use crate::time::{Clock, Timestamp};
 
 /// Name and fingerprint of the list state that holds a source's splits.
 pub(crate) const SPLITS: (&str, &str) = ("$splits", "split v1");
-
-/// Identifies one attempt of a subtask.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, serde::Serialize, serde::Deserialize)]
-pub struct TaskId {
-    /// The vertex.
-    pub vertex: VertexId,
-    /// The subtask's index within the vertex.
-    pub subtask: usize,
-    /// The attempt number, from 0.
-    pub attempt: u32,
-}
 
 /// The alignment and snapshot durations of a task for one barrier, in milliseconds.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
@@ -138,10 +130,22 @@ pub(crate) struct TaskSetup {
     pub(crate) kept: (Range<u16>, BTreeSet<String>),
 }
 
+/// Creates the body of one subtask. The second argument holds operators reused from another task's body
+/// ([`TaskBody::into_operators`]).
+pub(crate) type BodyFactory =
+    Arc<dyn Fn(TaskSetup, Option<Box<dyn Any>>) -> OperatorResult<Box<dyn TaskBody>> + Send + Sync>;
+
+/// The part of a vertex that its running tasks need.
+pub(crate) struct TaskFactory {
+    /// The vertex's name, for the log.
+    pub(crate) name: String,
+    pub(crate) body: BodyFactory,
+}
+
 /// The new identity and setup of a paused task that is reused as another subtask.
 pub(crate) struct Reassignment {
-    /// The rescaled job graph.
-    pub(crate) graph: Arc<JobGraph>,
+    /// The factory of the vertex in the rescaled job graph.
+    pub(crate) factory: TaskFactory,
     pub(crate) setup: TaskSetup,
 }
 
@@ -202,7 +206,7 @@ impl TaskSetup {
             clock: self.clock.clone(),
             memory: StateMemory::of_process(),
             metrics: self.metrics.clone(),
-            waker: self.mailbox.signal().clone(),
+            waker: self.mailbox.control.signal().clone(),
             restored: RestoredState::empty(self.is_fresh_start),
             segments: self.restored.clone(),
             side_outputs: side_outputs.clone(),

@@ -2,20 +2,21 @@
 
 use std::any::Any;
 
-use crate::batch::Batch;
-use crate::channel::Receiver;
-use crate::checkpoint::coordinator::Subtask;
-use crate::element::{Barrier, BarrierKind};
-use crate::error::{OperatorError, OperatorResult};
-use crate::fault;
-use crate::gate::{Gate, GateEvent};
-use crate::graph::{AnyInput, OperatorNode};
-use crate::mailbox::Mail;
-use crate::pacing::queue::QueuedRows;
-use crate::side_output::SideOutputs;
-use crate::stall::Wait;
+use super::inputs::AnyInput;
+use super::mailbox::Mail;
+use crate::api::node::OperatorNode;
+use crate::api::side_output::SideOutputs;
+use crate::base::error::{OperatorError, OperatorResult};
+use crate::base::fault;
+use crate::base::ids::Subtask;
+use crate::data::batch::Batch;
+use crate::data::element::{Barrier, BarrierKind};
+use crate::monitoring::stall::Wait;
+use crate::processing::gate::{Gate, GateEvent};
+use crate::processing::pacing::queue::QueuedRows;
 use crate::task::shared::{ArrivedBarrier, ReusedOperators, TaskCore, WaitFor};
 use crate::task::{Step, TaskBody, TaskSetup};
+use crate::transport::channel::Receiver;
 
 struct OperatorTask<I, O> {
     shared: TaskCore<I, O>,
@@ -174,7 +175,7 @@ impl<I: QueuedRows, O: Batch> OperatorTask<I, O> {
 impl<I: QueuedRows, O: Batch> TaskBody for OperatorTask<I, O> {
     fn step(&mut self) -> OperatorResult<Step> {
         self.shared.resume();
-        if self.shared.mailbox.is_cancelled() {
+        if self.shared.mailbox.control.is_cancelled() {
             return Ok(Step::Exit);
         }
         if let Some(step) = self.handle_mail()? {

@@ -9,28 +9,29 @@ use std::time::{Duration, Instant};
 
 pub(super) use self::queues::ArrivedBarrier;
 use self::queues::PendingBarriers;
-use crate::batch::Batch;
-use crate::calls::CallPurpose;
-use crate::chain::{Chain, ChainLink};
-use crate::element::{BarrierKind, Control};
-use crate::error::OperatorResult;
-use crate::graph::OperatorNode;
-use crate::idle_time::MeteredTask;
-use crate::live_config::ConfigSnapshot;
-use crate::mailbox::Mailbox;
-use crate::metrics::{TaskActivity, TaskMetrics};
-use crate::monotonic;
-use crate::operator::Output as _;
-use crate::output::TaskOutput;
-use crate::pacing::SLICE_TARGET;
-use crate::pacing::queue::QueuedRows;
-use crate::pacing::replay::InputDecoder;
-use crate::side_output::SideOutputs;
-use crate::stall::{Wait, WaitReason};
-use crate::state::for_final_checkpoint;
-use crate::task::wait_tracker::WaitTracker;
-use crate::task::{BarrierTimings, PacingSetup, Step, TaskEvent, TaskEvents, TaskId, TaskSetup};
-use crate::time::{Clock, Timestamp};
+use super::mailbox::Mailbox;
+use crate::api::node::OperatorNode;
+use crate::api::operator::Output as _;
+use crate::api::side_output::SideOutputs;
+use crate::base::error::OperatorResult;
+use crate::base::ids::TaskId;
+use crate::base::monotonic;
+use crate::base::time::{Clock, Timestamp};
+use crate::data::batch::Batch;
+use crate::data::element::{BarrierKind, Control};
+use crate::data::live_config::ConfigSnapshot;
+use crate::monitoring::calls::CallPurpose;
+use crate::monitoring::idle_time::MeteredTask;
+use crate::monitoring::metrics::{TaskActivity, TaskMetrics};
+use crate::monitoring::stall::{Wait, WaitReason};
+use crate::processing::chain::{Chain, ChainLink};
+use crate::processing::output::TaskOutput;
+use crate::processing::pacing::SLICE_TARGET;
+use crate::processing::pacing::queue::QueuedRows;
+use crate::processing::pacing::replay::InputDecoder;
+use crate::processing::wait_tracker::WaitTracker;
+use crate::snapshot::state::for_final_checkpoint;
+use crate::task::{BarrierTimings, PacingSetup, Step, TaskEvent, TaskEvents, TaskSetup};
 
 /// Maximum duration of one wait. A timer that is due later is checked again after this time.
 const MAX_WAIT_MS: i64 = 3_600_000;
@@ -192,7 +193,7 @@ impl<I: QueuedRows, O: Batch> TaskCore<I, O> {
     }
 
     /// Whether the head operator accepts input. This is always true for an operator that a
-    /// [fence](crate::pacing::fence) holds, which must accept barriers and receives no other input.
+    /// [fence](crate::graph::fence) holds, which must accept barriers and receives no other input.
     pub(super) fn wants_input(&self) -> bool {
         self.head.operator.wants_input() || self.fenced_operator_count() > 0
     }
@@ -231,7 +232,8 @@ impl<I: QueuedRows, O: Batch> TaskCore<I, O> {
         describe: impl FnOnce(&TaskOutput<O>) -> Wait,
     ) -> OperatorResult<Step> {
         let Step::Wait(deadline) = self.sleep(reason, until)? else { return Ok(Step::Continue) };
-        let describe_at = self.wait_tracker.on_sleep(&self.mailbox, monotonic::now(), || describe(&self.out));
+        let describe_at =
+            self.wait_tracker.on_sleep(&self.mailbox.control, monotonic::now(), || describe(&self.out));
         Ok(Step::Wait(deadline.into_iter().chain(describe_at).min()))
     }
 
@@ -288,7 +290,7 @@ impl<I: QueuedRows, O: Batch> TaskCore<I, O> {
         let waited_for = self.waiting_for.take();
         if waited_for.is_some() {
             self.metrics.turn_to(Some(TaskActivity::Busy));
-            self.wait_tracker.on_wake(&self.mailbox);
+            self.wait_tracker.on_wake(&self.mailbox.control);
         }
         self.check_aligned_timeout(waited_for == Some(WaitFor::Room));
     }

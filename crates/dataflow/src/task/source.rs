@@ -5,29 +5,30 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use crate::batch::Batch;
-use crate::calls::CallPurpose;
-use crate::chain::ChainLink;
-use crate::element::{Barrier, BarrierKind, CheckpointId};
-use crate::error::{OperatorError, OperatorResult};
-use crate::graph::{OperatorNode, SourceNode};
-use crate::mailbox::Mail;
-use crate::monotonic;
-use crate::notice;
-use crate::operator::{Operator, OperatorContext, Output};
-use crate::pacing::replay::InputDecoder;
-use crate::side_output::SideOutputs;
-use crate::source::{
+use super::mailbox::Mail;
+use crate::api::node::{OperatorNode, SourceNode};
+use crate::api::operator::{Operator, OperatorContext, Output};
+use crate::api::side_output::SideOutputs;
+use crate::api::source::{
     Assignment, Poll, SourceReader, Split, WatermarkCut, WatermarkGenerator, WatermarkStrategy,
 };
-use crate::state::SnapshotFn;
+use crate::base::error::{OperatorError, OperatorResult};
+use crate::base::ids::CheckpointId;
+use crate::base::monotonic;
+use crate::base::notice;
+use crate::base::time::Timestamp;
+use crate::data::batch::Batch;
+use crate::data::element::{Barrier, BarrierKind};
+use crate::monitoring::calls::CallPurpose;
+use crate::processing::chain::ChainLink;
+use crate::processing::pacing::replay::InputDecoder;
+use crate::snapshot::state::SnapshotFn;
 use crate::task::aligned::{Progress, SourceAlignment};
 use crate::task::backlog::BacklogGauges;
 use crate::task::catch_up::CatchUpTracker;
 use crate::task::shared::{ArrivedBarrier, TaskCore, WaitFor};
 use crate::task::splits::{QUIET_SPLIT_TIMEOUT, SplitWatermarks};
 use crate::task::{SPLITS, Step, TaskBody, TaskEvent, TaskSetup};
-use crate::time::Timestamp;
 
 /// How often a task that defers a barrier restarts the checkpoint's timeout.
 const DEFERRAL_REPORT_INTERVAL: Duration = Duration::from_millis(250);
@@ -543,7 +544,7 @@ impl<S: Batch, B: Batch> TaskBody for SourceTask<S, B> {
             self.splits.exclude_pause(monotonic::now() - paused_at);
         }
 
-        if self.shared.mailbox.is_cancelled() || self.handle_mail()? {
+        if self.shared.mailbox.control.is_cancelled() || self.handle_mail()? {
             return Ok(Step::Exit);
         }
 

@@ -8,7 +8,7 @@
 use std::ops::RangeInclusive;
 use std::time::{Duration, Instant};
 
-use crate::time::{MAX_WATERMARK, MIN_WATERMARK, Timestamp};
+use crate::base::time::{MAX_WATERMARK, MIN_WATERMARK, Timestamp};
 
 /// A split that emits no records but has unread data is checked again after this time.
 const IDLE_RECHECK_INTERVAL: Duration = Duration::from_secs(1);

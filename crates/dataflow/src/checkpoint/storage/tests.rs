@@ -1,12 +1,12 @@
 use super::*;
-use crate::batch::Records;
-use crate::checkpoint::increment::IncrementTracker;
-use crate::checkpoint::manifest::tests::manifest;
-use crate::checkpoint::parts::PART_BYTES;
-use crate::error::OperatorResult;
-use crate::key_group::{KeySelector, hash_i64};
-use crate::state::{RestoredState, for_final_checkpoint};
-use crate::store::captured;
+use crate::backend::store::captured;
+use crate::base::error::OperatorResult;
+use crate::data::batch::Records;
+use crate::data::key_group::{KeySelector, hash_i64};
+use crate::snapshot::increment::IncrementTracker;
+use crate::snapshot::manifest::tests::manifest;
+use crate::snapshot::parts::PART_BYTES;
+use crate::snapshot::state::{RestoredState, for_final_checkpoint};
 
 #[test]
 fn only_selected_state_is_read() {

@@ -3,9 +3,9 @@ use std::sync::Arc;
 use object_store::memory::InMemory;
 
 use super::*;
-use crate::checkpoint::manifest::VERSION;
-use crate::checkpoint::manifest::tests::manifest;
 use crate::checkpoint::storage::{CheckpointStore, Pointer};
+use crate::snapshot::manifest::VERSION;
+use crate::snapshot::manifest::tests::manifest;
 
 /// The backing store of one lineage. Each storage opens it as a separate process would.
 enum Backend {

@@ -9,15 +9,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use super::{Master, StopReason, Task};
-use crate::channel::lock;
+use crate::api::source::{Assignment, SplitEnumerator};
+use crate::base::error::Error;
+use crate::base::ids::{VertexId, WorkerId};
+use crate::base::sync::lock;
 use crate::checkpoint::coordinator::Event;
-use crate::error::Error;
-use crate::executor::order::{Order, TaskInventory, TaskState, WorkerId};
-use crate::graph::VertexId;
+use crate::executor::order::{Order, TaskInventory, TaskState};
 use crate::job::JobStatus;
 use crate::job::master_snapshot::MasterSnapshot;
 use crate::job::workers::Adoption;
-use crate::source::{Assignment, SplitEnumerator};
 
 impl Master {
     /// Adopts the running tasks. If a `snapshot` of the latest checkpoint is given, checkpoint storage is not

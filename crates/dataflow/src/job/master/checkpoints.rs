@@ -10,21 +10,22 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::{ENUMERATOR, Master, MasterEvent, PendingCheckpoint, StopReason};
+use crate::base::error::Error;
+use crate::base::ids::{CheckpointId, TaskId};
+use crate::base::time::Timestamp;
 use crate::checkpoint::coordinator::{Effect, Event};
-use crate::checkpoint::increment::{FILES_LOST, needs_full_checkpoint};
-use crate::checkpoint::manifest::{Manifest, StateEntry, VERSION};
 use crate::checkpoint::plan::manifest_entry;
 use crate::checkpoint::references::ReferenceCheck;
 use crate::checkpoint::savepoint;
-use crate::element::{Barrier, BarrierKind, CheckpointId};
-use crate::error::Error;
+use crate::data::element::{Barrier, BarrierKind};
 use crate::executor::order::Order;
 use crate::graph::JobGraph;
 use crate::job::master_snapshot::MasterSnapshot;
-use crate::pacing::stored::{has_in_flight, remove_markers};
-use crate::state::SnapshotFn;
-use crate::task::TaskId;
-use crate::time::Timestamp;
+use crate::processing::pacing::stored::{has_in_flight, remove_markers};
+use crate::snapshot::entry::StateEntry;
+use crate::snapshot::increment::{FILES_LOST, needs_full_checkpoint};
+use crate::snapshot::manifest::{Manifest, VERSION};
+use crate::snapshot::state::SnapshotFn;
 
 /// The outcome of writing a checkpoint.
 pub(in crate::job) enum WriteOutcome {

@@ -14,16 +14,16 @@ use std::time::Duration;
 use super::checkpoints::WriteOutcome;
 use super::lost_commits::min_retained;
 use super::{Master, StopReason};
-use crate::channel::lock;
+use crate::base::error::Error;
+use crate::base::ids::CheckpointId;
+use crate::base::notice::Notices;
+use crate::base::sync::lock;
 use crate::checkpoint::cleaner::CheckpointCleaner;
 use crate::checkpoint::coordinator::Event;
-use crate::checkpoint::manifest::{Manifest, VERSION};
 use crate::checkpoint::storage::{CheckpointStore, Pointer};
-use crate::element::CheckpointId;
-use crate::error::Error;
 use crate::executor::order::Order;
 use crate::job::ObservedJobState;
-use crate::notice::Notices;
+use crate::snapshot::manifest::{Manifest, VERSION};
 
 /// The delay between attempts to confirm a job's last checkpoint.
 const CONFIRM_RETRY_DELAY: Duration = Duration::from_millis(500);

@@ -12,21 +12,23 @@ use std::sync::Arc;
 use streamkeeper_files::path::is_remote;
 
 use super::{ENUMERATOR, Event, Master, StopReason, Task};
-use crate::channel::lock;
-use crate::checkpoint::coordinator::Subtask;
-use crate::checkpoint::increment::needs_full_checkpoint;
-use crate::checkpoint::manifest::{Manifest, StateEntry};
+use crate::api::committer::{Committable, Committer};
+use crate::api::sink::COMMITTABLES;
+use crate::api::source::Assignment;
+use crate::base::error::{Error, OperatorError};
+use crate::base::ids::{Subtask, VertexId, WorkerId};
+use crate::base::notice;
+use crate::base::sync::lock;
 use crate::checkpoint::storage::RestoredCheckpoint;
-use crate::error::{Error, OperatorError};
-use crate::executor::order::{Deployment, Order, Worker, WorkerId};
-use crate::graph::{Vertex, VertexId};
+use crate::executor::order::{Deployment, Order, Worker};
+use crate::graph::Vertex;
+use crate::graph::fence;
 use crate::job::master_snapshot::MasterSnapshot;
-use crate::notice;
-use crate::pacing::fence;
-use crate::pacing::stored::IN_FLIGHT_UID;
-use crate::sink::{COMMITTABLES, Committable, Committer};
-use crate::source::Assignment;
-use crate::state::StateSegment;
+use crate::processing::pacing::stored::IN_FLIGHT_UID;
+use crate::snapshot::entry::StateEntry;
+use crate::snapshot::increment::needs_full_checkpoint;
+use crate::snapshot::manifest::Manifest;
+use crate::snapshot::state::{StateSegment, items};
 use crate::task::{SPLITS, decode_split};
 
 impl Master {
@@ -343,12 +345,6 @@ pub(in crate::job) fn states_of<'a>(
 ) -> impl Iterator<Item = &'a StateEntry> {
     let uids: BTreeSet<&String> = vertices.into_iter().flat_map(|vertex| &vertex.operators).collect();
     manifest.states.iter().filter(move |entry| uids.contains(&entry.uid) || entry.uid == IN_FLIGHT_UID)
-}
-
-/// The items of a list state.
-pub(in crate::job) fn items(segments: &[StateSegment], uid: &str, name: &str) -> Vec<Vec<u8>> {
-    let matching = segments.iter().filter(|s| s.uid == uid && s.name == name);
-    matching.flat_map(|s| s.frames.iter().map(|(_, bytes)| bytes.to_vec())).collect()
 }
 
 /// The workers that run at least one subtask of vertices with these parallelisms.

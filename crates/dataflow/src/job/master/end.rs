@@ -10,15 +10,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
-use super::deploy::items;
 use super::{Master, MasterEvent, StopReason};
-use crate::channel::lock;
+use crate::api::sink::COMMITTABLES;
+use crate::base::error::Error;
+use crate::base::notice;
+use crate::base::sync::lock;
 use crate::checkpoint::savepoint;
-use crate::error::Error;
 use crate::executor::order::{Order, Report};
 use crate::job::JobStatus;
-use crate::notice;
-use crate::sink::COMMITTABLES;
+use crate::snapshot::state::items;
 
 /// How long after the cancellation timeout a worker may take to report that it has abandoned tasks.
 const ABANDON_REPORT_TIMEOUT: Duration = Duration::from_secs(30);

@@ -6,11 +6,11 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::Duration;
 
 use super::Master;
-use crate::channel::lock;
-use crate::error::{OperatorError, OperatorResult};
+use crate::api::source::SplitEnumerator;
+use crate::base::error::{OperatorError, OperatorResult};
+use crate::base::notice::{Notices, with_commit_scope};
+use crate::base::sync::lock;
 use crate::graph::EnumeratorFactory;
-use crate::notice::{Notices, with_commit_scope};
-use crate::source::SplitEnumerator;
 
 /// How often the master checks whether the job was cancelled.
 const CANCEL_POLL_INTERVAL: Duration = Duration::from_millis(100);

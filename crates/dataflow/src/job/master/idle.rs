@@ -5,9 +5,8 @@
 //! A worker of an earlier release never reports, so its jobs take every checkpoint.
 
 use super::{Master, StopReason};
+use crate::base::ids::{CheckpointId, WorkerId};
 use crate::checkpoint::coordinator::Event;
-use crate::element::CheckpointId;
-use crate::executor::order::WorkerId;
 
 impl Master {
     /// Handles a worker's report of the checkpoint since which its tasks are unchanged. `None` means that the

@@ -6,11 +6,11 @@
 //! retention) for lost rows, and the job's checkpoint [`Pointer`] lists them.
 
 use super::Master;
+use crate::base::ids::CheckpointId;
+use crate::base::notice::{self, Notice};
 use crate::checkpoint::storage::Pointer;
-use crate::element::CheckpointId;
 use crate::graph::JobGraph;
 use crate::job::StartMode;
-use crate::notice::{self, Notice};
 
 /// Maximum number of checkpoints that are retained because rows were lost after them.
 const MAX_RETAINED_FOR_LOST_ROWS: usize = 3;
@@ -86,7 +86,7 @@ impl Master {
     pub(super) fn publish_pinned_checkpoints(&self) {
         let retained = self.retained.clone();
         let kept = self.pinned_checkpoints.clone();
-        let pointer = Pointer { v: crate::checkpoint::manifest::VERSION, retained, kept };
+        let pointer = Pointer { v: crate::snapshot::manifest::VERSION, retained, kept };
         if let Err(reason) = self.pointer.publish(&pointer).and_then(|()| self.pointer.confirm()) {
             tracing::warn!("the checkpoints retained to recover lost rows may be deleted: {reason}");
         }

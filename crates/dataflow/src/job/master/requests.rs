@@ -6,10 +6,11 @@
 use std::collections::BTreeMap;
 
 use super::{Master, StopReason};
+use crate::base::error::Error;
+use crate::base::ids::CheckpointId;
 use crate::checkpoint::coordinator::Event;
 use crate::checkpoint::requests::{Request, RequestId};
-use crate::element::{BarrierKind, CheckpointId};
-use crate::error::Error;
+use crate::data::element::BarrierKind;
 use crate::job::JobStatus;
 use crate::job::trigger::{Reply, Trigger};
 

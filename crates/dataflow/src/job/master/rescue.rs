@@ -9,9 +9,9 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use super::{Master, StopReason};
+use crate::base::error::Error;
 use crate::checkpoint::coordinator::Event;
-use crate::checkpoint::increment::FILES_LOST;
-use crate::error::Error;
+use crate::snapshot::increment::FILES_LOST;
 
 /// A checkpoint counts as unreadable if its check takes longer than this.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(10);

@@ -9,14 +9,14 @@
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
-use super::deploy::items;
 use super::{Master, MasterEvent};
+use crate::api::committer::{Committable, Committer};
+use crate::api::sink::COMMITTABLES;
+use crate::base::error::{Error, OperatorError};
+use crate::base::notice::{self, Notices, with_commit_scope};
 use crate::checkpoint::savepoint;
-use crate::error::{Error, OperatorError};
 use crate::executor::order::Report;
-use crate::notice::{self, Notices, with_commit_scope};
-use crate::sink::{COMMITTABLES, Committable, Committer};
-use crate::state::StateSegment;
+use crate::snapshot::state::{StateSegment, items};
 
 /// How long sinks may take to commit or abort their pending output.
 const SINK_CLEANUP_TIMEOUT: Duration = Duration::from_secs(20);

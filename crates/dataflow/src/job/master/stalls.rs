@@ -1,10 +1,9 @@
 //! The master's part in [stall detection](crate::stall): a deadlock is a recoverable failure of its regions.
 
 use super::{Master, StopReason};
-use crate::checkpoint::coordinator::Subtask;
-use crate::error::Error;
-use crate::executor::order::WorkerId;
-use crate::stall::{BlockedTasks, Wait, WaitReason};
+use crate::base::error::Error;
+use crate::base::ids::{Subtask, WorkerId};
+use crate::monitoring::stall::{BlockedTasks, Wait, WaitReason};
 
 impl Master {
     pub(super) fn on_blocked_tasks(&mut self, worker: WorkerId, blocked: BlockedTasks) -> Option<StopReason> {

@@ -4,17 +4,17 @@
 use std::sync::{Arc, Mutex, mpsc};
 
 use super::{Master, MasterEnvironment, MasterEvent, StopReason, WriteHandle, WriteJob};
-use crate::channel::lock;
-use crate::checkpoint::manifest::StateEntry;
+use crate::api::sink::COMMITTABLES;
+use crate::api::source::Split;
+use crate::base::error::Error;
+use crate::base::ids::CheckpointId;
+use crate::base::sync::lock;
+use crate::base::time::{Clock, Timestamp};
 use crate::checkpoint::storage::CheckpointStorage;
-use crate::element::CheckpointId;
-use crate::error::Error;
 use crate::job::{JobHandle, MasterSetup, start_with};
-use crate::sink::COMMITTABLES;
-use crate::source::Split;
-use crate::state::SnapshotFn;
+use crate::snapshot::entry::StateEntry;
+use crate::snapshot::state::SnapshotFn;
 use crate::task::{SPLITS, encode_split};
-use crate::time::{Clock, Timestamp};
 
 /// The state of a subtask in a simulation that runs no real tasks.
 #[derive(Debug, Clone)]

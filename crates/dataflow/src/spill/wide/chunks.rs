@@ -20,8 +20,8 @@ use foldhash::fast::RandomState;
 use hashbrown::HashSet;
 
 use super::{HASH_BITS, MAX_BATCH_BYTES, MAX_BATCH_ENTRIES, WideKeyStore, hash_of, places};
-use crate::channel::lock;
-use crate::error::OperatorResult;
+use crate::base::error::OperatorResult;
+use crate::base::sync::lock;
 use crate::spill::{RowBytes, Snapshot};
 
 /// The average size of a chunk. After an entry is reloaded, the next checkpoint rewrites its whole chunk.

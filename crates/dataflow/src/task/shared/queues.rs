@@ -1,4 +1,4 @@
-//! A task's part in [pacing](crate::pacing): which input queue is processed next, and when a barrier is
+//! A task's part in [pacing](crate::processing::pacing): which input queue is processed next, and when a barrier is
 //! forwarded.
 //!
 //! Operators are numbered from 0, the head. Invariant: the task reads no input while it holds a barrier.
@@ -8,15 +8,16 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::{TaskCore, WaitFor};
-use crate::batch::Batch;
-use crate::chain::ChainOutput;
-use crate::element::{Barrier, BarrierKind, CheckpointId};
-use crate::error::{OperatorError, OperatorResult};
-use crate::monotonic;
-use crate::pacing::fence::Position;
-use crate::pacing::queue::{InputQueue, QueuedRows, TaskStatus};
-use crate::pacing::stored::fenced_marker;
-use crate::state::SnapshotFn;
+use crate::base::error::{OperatorError, OperatorResult};
+use crate::base::ids::CheckpointId;
+use crate::base::monotonic;
+use crate::data::batch::Batch;
+use crate::data::element::{Barrier, BarrierKind};
+use crate::processing::chain::ChainOutput;
+use crate::processing::pacing::Position;
+use crate::processing::pacing::queue::{InputQueue, QueuedRows, TaskStatus};
+use crate::processing::pacing::stored::fenced_marker;
+use crate::snapshot::state::SnapshotFn;
 
 /// For this long after the aligned timeout, a task only reads ahead and does not process its queues. Reading
 /// has short gaps, such as a credit's round trip, and processing a slice in each gap would delay the barrier.
@@ -104,7 +105,7 @@ impl<I: QueuedRows, O: Batch> TaskCore<I, O> {
     }
 
     /// Adds a remedy to the failure of a task that has waited for a retraction. The
-    /// [fence](crate::pacing::fence) may have held that retraction back.
+    /// [fence](crate::graph::fence) may have held that retraction back.
     pub(super) fn with_replay_remedy(&self, error: OperatorError) -> OperatorError {
         if error.is_recoverable() || !self.is_fenced() || !self.declines_checkpoint() {
             return error;
@@ -115,7 +116,7 @@ impl<I: QueuedRows, O: Batch> TaskCore<I, O> {
         ))
     }
 
-    /// The number of this task's operators that the [fence](crate::pacing::fence) holds.
+    /// The number of this task's operators that the [fence](crate::graph::fence) holds.
     pub(super) fn fenced_operator_count(&self) -> usize {
         match self.pacing.fence {
             Some((vertex, _)) if vertex > self.id.vertex => self.chain.0.len() + 1,

@@ -1,0 +1,70 @@
+//! The second phase of a sink's two-phase commit.
+
+use crate::base::error::OperatorResult;
+
+/// Pre-committed output that is not yet visible, in the sink's own encoding, which identifies its target.
+pub type Committable = Vec<u8>;
+
+/// Makes committables visible.
+pub trait Committer: Send + Sync {
+    /// Called when the sink `uid` starts without a checkpoint, before its sources choose what to read.
+    ///
+    /// # Errors
+    /// When the target cannot be reached.
+    fn on_fresh_start(&self, lineage: &str, uid: &str) -> OperatorResult<()> {
+        let _ = (lineage, uid);
+        Ok(())
+    }
+
+    /// Commits idempotently. A restore repeats earlier commits, even if another system has since changed or
+    /// removed their output.
+    ///
+    /// # Errors
+    /// When a commit fails. It will be retried.
+    fn commit(&self, committables: &[Committable]) -> OperatorResult<()>;
+
+    /// Commits the restored checkpoint's `committables`, and aborts all other pending output of earlier
+    /// attempts in the same `lineage`. Called before the tasks of `attempt` start.
+    ///
+    /// Attempt numbers restart when a job is started from a checkpoint. Then `attempt` is `None`, and all
+    /// pending output is stale. A master that has lost leadership may call this late, while a later attempt
+    /// runs.
+    ///
+    /// # Errors
+    /// When pending output cannot be committed or aborted.
+    fn recover(
+        &self,
+        lineage: &str,
+        attempt: Option<u32>,
+        committables: &[Committable],
+    ) -> OperatorResult<()>;
+
+    /// Whether uncommitted output can expire, as a Kafka transaction does. If so, the previous checkpoint is
+    /// retained too, so that the lost rows can be replayed.
+    fn expires(&self) -> bool {
+        false
+    }
+
+    /// Cleans up after the job was canceled or has failed permanently.
+    ///
+    /// Commits `committables`, which belong to the last completed checkpoint. Aborts all other transactions,
+    /// uploads, hidden files and locks of attempts before `attempt`, so that they block no other client. The
+    /// `held` committables belong to a later savepoint, and stay pending for a job that restores it.
+    ///
+    /// Hung tasks may still be running. Transient failures are retried for a limited time.
+    ///
+    /// # Errors
+    /// When pending output cannot be committed or aborted.
+    fn conclude(
+        &self,
+        lineage: &str,
+        attempt: u32,
+        committables: &[Committable],
+        held: &[Committable],
+    ) -> OperatorResult<()> {
+        match held {
+            [] => self.recover(lineage, Some(attempt), committables),
+            _ => self.commit(committables),
+        }
+    }
+}

@@ -1,0 +1,15 @@
+//! The interfaces that users of the runtime implement.
+//!
+//! - [`operator`], with its [`side_output`]s
+//! - [`source`]; [`kafka_successor`]: a source that continues from a Flink savepoint
+//! - [`sink`], with its [`committer`]; [`results`]: the sink from which a client fetches rows
+//! - [`node`]: any of them with a uid and a name
+
+pub(crate) mod committer;
+pub(crate) mod kafka_successor;
+pub(crate) mod node;
+pub mod operator;
+pub mod results;
+pub mod side_output;
+pub mod sink;
+pub mod source;

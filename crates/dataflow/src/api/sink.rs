@@ -1,0 +1,230 @@
+//! Sinks: a writer per subtask, and for exactly-once output a committer.
+//!
+//! Invariant: a committable is committed only when the checkpoint that holds it is durable, and committing it
+//! again changes nothing. Restore of checkpoint n commits all committables up to n and aborts the rest.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+pub use super::committer::{Committable, Committer};
+use super::node::OperatorNode;
+use super::operator::{Operator, OperatorContext, OperatorFactory, Output};
+use crate::base::error::{OperatorError, OperatorResult};
+use crate::base::fault;
+use crate::base::ids::CheckpointId;
+use crate::base::notice::with_commit_scope;
+use crate::base::time::{Clock, SystemClock, Timestamp};
+use crate::data::batch::Batch;
+use crate::monitoring::metrics::TaskMetrics;
+use crate::snapshot::state::SnapshotFn;
+
+/// Writes batches on the thread of its subtask.
+pub trait SinkWriter<B> {
+    /// Writes a batch.
+    ///
+    /// # Errors
+    /// When the batch cannot be written (a full disk, say), or a row cannot be formatted. No part of the
+    /// batch becomes visible.
+    fn write(&mut self, batch: B) -> OperatorResult<()>;
+
+    /// Pre-commits: makes all written rows durable but not visible, and returns their committables. A
+    /// non-transactional sink flushes, and returns none.
+    ///
+    /// # Errors
+    /// When the rows cannot be made durable.
+    fn prepare_commit(&mut self, checkpoint: CheckpointId) -> OperatorResult<Vec<Committable>>;
+
+    /// Returns the writer's state other than committables. On restore, each item goes to one writer, which
+    /// reads it with [`restored_state`]. Called after `prepare_commit`.
+    fn state(&self) -> Vec<Vec<u8>> {
+        Vec::new()
+    }
+
+    /// Called when the watermark advances. Any further row at or below `watermark` is late.
+    fn on_watermark(&mut self, watermark: Timestamp) {
+        let _ = watermark;
+    }
+
+    /// Whether the writer has capacity. While it is false, the task waits for the context's waker. Like
+    /// [`Operator::wants_input`], it is called only if the sink is the head of its chain.
+    fn wants_input(&self) -> bool {
+        true
+    }
+
+    /// Whether all written rows have been delivered. Called at the end of input, like
+    /// [`Operator::is_drained`].
+    fn is_drained(&self) -> bool {
+        true
+    }
+
+    /// Called at the end of input. Afterwards, at most one call of `prepare_commit` has output to commit.
+    fn finish(&mut self) {}
+
+    /// Called when a checkpoint is complete, and all committables up to it are committed.
+    fn on_committed(&mut self, checkpoint: CheckpointId) {
+        let _ = checkpoint;
+    }
+
+    /// The earliest processing time at which `on_processing_time` wants to be called, for example to roll a
+    /// file or to flush.
+    fn next_processing_time(&self) -> Option<Timestamp> {
+        None
+    }
+
+    /// Called when the time from `next_processing_time` is reached.
+    ///
+    /// # Errors
+    /// As for `write`.
+    fn on_processing_time(&mut self, now_ms: Timestamp) -> OperatorResult<()> {
+        let _ = now_ms;
+        Ok(())
+    }
+}
+
+/// Whether [`Committer::recover`] must abort pending output that `writer_attempt` left, given its own
+/// `attempt` argument. Output whose name holds no attempt number is stale.
+#[doc(hidden)]
+pub fn is_stale_output(writer_attempt: Option<u32>, attempt: Option<u32>) -> bool {
+    match (writer_attempt, attempt) {
+        (Some(writer_attempt), Some(attempt)) => writer_attempt < attempt,
+        _ => true,
+    }
+}
+
+/// A sink of batches.
+pub trait Sink<B>: Send + Sync {
+    /// The writer of one subtask.
+    ///
+    /// # Errors
+    /// When the target cannot be written to.
+    fn writer(&self, context: &OperatorContext) -> OperatorResult<Box<dyn SinkWriter<B>>>;
+
+    /// The committer, or `None` if rows become visible as they are written.
+    fn committer(&self) -> Option<Arc<dyn Committer>> {
+        None
+    }
+}
+
+/// Name and fingerprint of the list state that holds a sink's committables.
+pub(crate) const COMMITTABLES: (&str, &str) = ("$committables", "committable v1");
+
+/// Name and fingerprint of the list state that holds the state of the sink writers.
+const WRITER_STATE: (&str, &str) = ("$writers", "writer v1");
+
+/// Returns this writer's share of the [`SinkWriter::state`] items in the restored checkpoint.
+///
+/// # Errors
+/// When the state is of another version.
+pub fn restored_state(context: &OperatorContext) -> OperatorResult<Vec<Vec<u8>>> {
+    Ok(context.restored.list(WRITER_STATE.0, WRITER_STATE.1)?.map(<[u8]>::to_vec).collect())
+}
+
+/// Creates the last operator of a chain, which writes its input to `sink` and commits when a checkpoint
+/// completes.
+pub fn node<B: Batch>(
+    uid: impl Into<String>,
+    name: impl Into<String>,
+    sink: Arc<dyn Sink<B>>,
+) -> OperatorNode<B, B> {
+    let committer = sink.committer();
+    let factory: OperatorFactory<B, B> = Arc::new(move || {
+        Box::new(SinkOperator { sink: sink.clone(), writer: None, pending: BTreeMap::new(), metrics: None })
+    });
+    OperatorNode { committer, ..OperatorNode::new(uid, name, factory) }
+}
+
+struct SinkOperator<B> {
+    sink: Arc<dyn Sink<B>>,
+    writer: Option<Box<dyn SinkWriter<B>>>,
+    /// Uncommitted output by checkpoint. The output of an aborted checkpoint is included in the next
+    /// snapshot.
+    pending: BTreeMap<CheckpointId, Vec<Committable>>,
+    metrics: Option<Arc<TaskMetrics>>,
+}
+
+impl<B: Batch> SinkOperator<B> {
+    fn writer(&mut self) -> OperatorResult<&mut Box<dyn SinkWriter<B>>> {
+        self.writer.as_mut().ok_or_else(|| OperatorError::fatal("the sink was used before it was opened"))
+    }
+}
+
+impl<B: Batch> Operator<B, B> for SinkOperator<B> {
+    /// Creates the writer. Restored committables are ignored, because [`Committer::recover`] committed them
+    /// before any task started.
+    fn open(&mut self, context: &OperatorContext) -> OperatorResult<()> {
+        self.writer = Some(self.sink.writer(context)?);
+        self.metrics = Some(context.metrics.clone());
+        Ok(())
+    }
+
+    fn on_batch(&mut self, _input: usize, batch: B, _out: &mut dyn Output<B>) -> OperatorResult<()> {
+        if let Some(metrics) = &self.metrics {
+            if metrics.first_row_at.get() == 0 {
+                metrics.first_row_at.set(SystemClock.now_ms());
+            }
+            metrics.num_records_out.add(batch.num_rows() as u64);
+            metrics.num_bytes_out.add(batch.num_bytes() as u64);
+        }
+        self.writer()?.write(batch)
+    }
+
+    fn on_watermark(&mut self, watermark: Timestamp, _out: &mut dyn Output<B>) -> OperatorResult<Timestamp> {
+        self.writer()?.on_watermark(watermark);
+        Ok(watermark)
+    }
+
+    fn wants_input(&self) -> bool {
+        self.writer.as_ref().is_none_or(|writer| writer.wants_input())
+    }
+
+    fn is_drained(&self) -> bool {
+        self.writer.as_ref().is_none_or(|writer| writer.is_drained())
+    }
+
+    fn next_processing_time(&self) -> Option<Timestamp> {
+        self.writer.as_ref().and_then(|writer| writer.next_processing_time())
+    }
+
+    fn on_processing_time(&mut self, now_ms: Timestamp, _out: &mut dyn Output<B>) -> OperatorResult<()> {
+        self.writer()?.on_processing_time(now_ms)
+    }
+
+    fn finish(&mut self, _out: &mut dyn Output<B>) -> OperatorResult<()> {
+        self.writer()?.finish();
+        Ok(())
+    }
+
+    fn snapshot(&mut self, checkpoint: CheckpointId) -> OperatorResult<Option<SnapshotFn>> {
+        let committables = self.writer()?.prepare_commit(checkpoint)?;
+        if !committables.is_empty() {
+            self.pending.insert(checkpoint, committables);
+        }
+
+        let writer_state = self.writer()?.state();
+        let uncommitted: Vec<Committable> = self.pending.values().flatten().cloned().collect();
+        Ok(Some(Box::new(move |writer| {
+            writer_state.into_iter().for_each(|item| writer.list(WRITER_STATE.0, WRITER_STATE.1, item));
+            uncommitted
+                .into_iter()
+                .for_each(|committable| writer.list(COMMITTABLES.0, COMMITTABLES.1, committable));
+            Ok(())
+        })))
+    }
+
+    fn on_checkpoint_complete(&mut self, checkpoint: CheckpointId) -> OperatorResult<()> {
+        let later = self.pending.split_off(&(checkpoint + 1));
+        let due: Vec<Committable> =
+            std::mem::replace(&mut self.pending, later).into_values().flatten().collect();
+        if let Some(committer) = self.sink.committer()
+            && !due.is_empty()
+        {
+            fault::point("before-commit");
+            with_commit_scope(|| committer.commit(&due))?;
+            fault::point("after-commit");
+        }
+        if let Some(writer) = &mut self.writer {
+            writer.on_committed(checkpoint);
+        }
+        Ok(())
+    }
+}

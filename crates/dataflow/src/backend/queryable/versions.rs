@@ -1,0 +1,61 @@
+//! The versions that a shard can serve, and the versions of other tables from which each was computed.
+//!
+//! Invariant: a [`TableVersion`] names the same rows for as long as any shard serves it.
+
+use serde::{Deserialize, Serialize};
+
+use super::{SERVED_SHARDS, TableName, Version};
+use crate::base::ids::CheckpointId;
+use crate::base::sync::lock;
+
+/// A version of a table, unique across the jobs that successively refresh the table.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TableVersion {
+    /// The [lineage id](crate::job::JobConfig::lineage) of the job that holds the rows.
+    pub lineage: String,
+    /// The version within that job.
+    pub version: Version,
+}
+
+/// The direct and indirect input tables of a table version, each with the input version that was read. `None`
+/// means that the result reflects no single version of that input.
+pub type InputVersions = Vec<(TableName, Option<TableVersion>)>;
+
+/// A version of a shard, with the versions of its inputs.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Provenance {
+    /// The shard's version.
+    pub version: Version,
+    /// The versions of the input tables. Only the first shard knows them, because it runs next to the job's
+    /// table sources.
+    pub inputs: InputVersions,
+}
+
+/// The details that a shard reports in addition to its header.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ShardDetails {
+    /// The lineage of the shard's job.
+    pub lineage: String,
+    /// Whether the job's sources in this process had no backlog at the visible version or at an earlier one.
+    pub is_caught_up: bool,
+    /// The versions that the shard can serve, newest first.
+    pub versions: Vec<Provenance>,
+}
+
+/// The state of a job's tasks in one process, as its executor reports it to the job's shards.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct JobProgress {
+    /// The first completed checkpoint at which no source had a backlog.
+    pub caught_up_at: Option<CheckpointId>,
+    /// Whether no task has changed since the latest completed checkpoint.
+    pub is_idle: bool,
+    /// Whether the job's sources are paused.
+    pub is_suspended: bool,
+}
+
+/// Passes a job's progress to its shards in this process.
+pub(crate) fn report_progress(lineage: &str, progress: JobProgress) {
+    for shard in lock(&SERVED_SHARDS).get(lineage).into_iter().flat_map(|shards| shards.values()) {
+        shard.on_progress(progress);
+    }
+}

@@ -1,0 +1,118 @@
+//! The protocol by which a client writes to a plain table: a table whose rows come from DML statements
+//! instead of a query.
+//!
+//! A write takes the table's lock, stages its rows, and commits them. The shard then applies them all at
+//! once, and acknowledges the write when a checkpoint has stored it:
+//!
+//! ```text
+//! Lock   -> Pending … Locked     the client may now read the table, and repeats `Lock` as a heartbeat
+//! Stage  -> Locked               once for each batch
+//! Commit -> Pending              the rows are applied, and the lock is free for the next write
+//! Await  -> Pending … Finished
+//! Close
+//! ```
+//!
+//! Invariant: a write is applied at most once. After a failure, the client sends `Lock` with the same id in a
+//! new session. The response is `Applied` if the old session has committed. Otherwise the old session has
+//! lost the lock, so it can no longer commit.
+
+use arrow::array::RecordBatch;
+use serde::{Deserialize, Serialize};
+
+use super::{ShardError, TableName};
+
+/// Identifies a write across its sessions.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct WriteId(pub [u8; 16]);
+
+impl WriteId {
+    /// Creates an id that no other write has.
+    pub fn random() -> Self {
+        let high = u128::from(crate::base::random::random());
+        let low = u128::from(crate::base::random::random());
+        Self((high << 64 | low).to_le_bytes())
+    }
+}
+
+/// How staged rows are applied to the table.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum StagedRows {
+    /// The staged rows are inserted. The write is rejected if the table already has one of their keys.
+    New,
+    /// The staged rows replace the rows with the same keys. In a table without a key, their counts are added
+    /// to the counts of equal rows.
+    Changed,
+}
+
+/// A step of a write.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum WriteRequest {
+    /// Waits for the table's lock.
+    Lock {
+        /// Whether to also wait until all earlier writes are visible to readers.
+        reads: bool,
+    },
+    /// Stages the request's rows: all columns, followed by a count.
+    Stage(StagedRows),
+    /// Applies the staged rows, and releases the lock.
+    Commit {
+        /// Whether to delete all rows of the table first.
+        truncates: bool,
+        /// The write is rejected if it would grow the table beyond this size.
+        max_table_bytes: u64,
+    },
+    /// Waits for the outcome.
+    Await,
+    /// Ends the session. The client knows the outcome, so the shard drops the write's id.
+    Close,
+}
+
+/// The state of a write after a request.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum WriteResponse {
+    /// The request has waited for a while, and must be repeated. `Commit` is repeated as `Await`.
+    Pending,
+    /// The session holds the lock.
+    Locked,
+    /// Another write has taken the lock, because this session was silent for too long.
+    LockLost,
+    /// An earlier session has applied the write. The client sends `Await` next.
+    Applied,
+    /// The final outcome. `Ok` means that the write is durable and visible. `Err` holds the reason why the
+    /// write was rejected, in which case the table is unchanged.
+    Finished(Result<(), String>),
+}
+
+/// One attempt at a write. Dropping it releases the lock.
+pub trait WriteSession: Send {
+    /// Executes a request. Only `Stage` has rows.
+    ///
+    /// # Errors
+    /// When the shard is unreachable, or its job restarts.
+    fn call(
+        &mut self,
+        request: WriteRequest,
+        rows: Option<&RecordBatch>,
+    ) -> Result<WriteResponse, ShardError>;
+}
+
+/// The services that a write needs from the process that runs it.
+pub trait TableHost {
+    /// Starts the job of a table that has not been written yet.
+    ///
+    /// # Errors
+    /// When the job cannot be submitted.
+    fn start_table(&self, table: &TableName) -> Result<(), String>;
+
+    /// Waits until the materialized tables that depend on plain tables reflect all committed writes.
+    ///
+    /// # Errors
+    /// When a materialized table does not catch up in time, or the statement is cancelled.
+    fn flush(&self) -> Result<(), String>;
+
+    /// Fails if the statement must end.
+    ///
+    /// # Errors
+    /// When the user has cancelled the statement.
+    fn check_cancelled(&self) -> Result<(), String>;
+}

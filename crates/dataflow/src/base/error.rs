@@ -1,0 +1,202 @@
+//! Runtime errors of a job, and whether a restart can recover from them.
+
+use std::io::{self, ErrorKind};
+
+use super::ids::CheckpointId;
+use crate::config::secret::hidden;
+
+/// The result of a call to an operator, a source or a sink.
+pub type OperatorResult<T> = Result<T, OperatorError>;
+
+/// The failure of one operator. The runtime adds job, operator, subtask and attempt.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, serde::Serialize, serde::Deserialize)]
+#[error("{message}")]
+pub struct OperatorError {
+    message: String,
+    recoverable: bool,
+    /// The category of the cause. It is only used in the process where the error occurred.
+    #[serde(skip)]
+    cause: FailureCause,
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+enum FailureCause {
+    #[default]
+    Unspecified,
+    /// A file or an object does not exist.
+    MissingData,
+    /// An external service has failed, or has rejected a request.
+    Service,
+}
+
+impl OperatorError {
+    /// Creates an error with secrets redacted, because a message can quote job options and appears in logs,
+    /// events and the job's status.
+    fn new(message: impl std::fmt::Display, recoverable: bool) -> Self {
+        Self {
+            message: hidden(&message.to_string()).into_owned(),
+            recoverable,
+            cause: FailureCause::Unspecified,
+        }
+    }
+
+    /// A failure that a restart may cure (a lost connection, a file that was not there yet).
+    pub fn recoverable(message: impl std::fmt::Display) -> Self {
+        Self::new(message, true)
+    }
+
+    /// A deterministic failure, such as a malformed row or a division by zero. The job does not restart.
+    pub fn fatal(message: impl std::fmt::Display) -> Self {
+        Self::new(message, false)
+    }
+
+    /// Wraps a failed file or directory operation, such as `cannot write to /a/b`. The failure is recoverable
+    /// if the I/O error is [transient](is_transient).
+    pub fn io(what: impl std::fmt::Display, error: &io::Error) -> Self {
+        let cause = if error.kind() == ErrorKind::NotFound {
+            FailureCause::MissingData
+        } else if error.raw_os_error().is_none() {
+            FailureCause::Service
+        } else {
+            FailureCause::Unspecified
+        };
+        Self { cause, ..Self::new(format_args!("{what}: {error}"), is_transient(error)) }
+    }
+
+    /// A failure of an external service, which its client has classified.
+    #[doc(hidden)]
+    pub fn service(message: impl std::fmt::Display, is_transient: bool) -> Self {
+        Self { cause: FailureCause::Service, ..Self::new(message, is_transient) }
+    }
+
+    /// Missing data that may reappear, such as a directory that is not mounted. The job restarts.
+    #[doc(hidden)]
+    pub fn missing(message: impl std::fmt::Display) -> Self {
+        Self { cause: FailureCause::MissingData, ..Self::recoverable(message) }
+    }
+
+    /// Returns a copy of this error with a different message.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_message(&self, message: impl std::fmt::Display) -> Self {
+        Self { cause: self.cause, ..Self::new(message, self.recoverable) }
+    }
+
+    /// Whether a commit failed because its output is lost, rather than inaccessible.
+    pub(crate) fn is_output_lost(&self) -> bool {
+        match self.cause {
+            FailureCause::MissingData => true,
+            FailureCause::Service => false,
+            FailureCause::Unspecified => !self.recoverable,
+        }
+    }
+
+    /// Whether the restart strategy applies to this failure.
+    pub fn is_recoverable(&self) -> bool {
+        self.recoverable
+    }
+}
+
+#[deprecated(note = "renamed to `is_transient`")]
+#[doc(hidden)]
+pub use self::is_transient as may_pass;
+
+/// Whether a retry can cure this I/O error without a change to the job: a full disk or quota (ENOSPC,
+/// EDQUOT), a failing or read-only device (EIO, EROFS), too many open files (EMFILE, ENFILE), or an
+/// unavailable shared directory (ESTALE, ENOENT, ETIMEDOUT, …). An invalid path or invalid data is permanent.
+pub fn is_transient(error: &io::Error) -> bool {
+    !matches!(
+        error.kind(),
+        ErrorKind::PermissionDenied
+            | ErrorKind::NotADirectory
+            | ErrorKind::IsADirectory
+            | ErrorKind::InvalidFilename
+            | ErrorKind::InvalidInput
+            | ErrorKind::InvalidData
+            | ErrorKind::UnexpectedEof
+            | ErrorKind::Unsupported
+    )
+}
+
+impl From<arrow::error::ArrowError> for OperatorError {
+    fn from(error: arrow::error::ArrowError) -> Self {
+        Self::fatal(error)
+    }
+}
+
+/// Why a job, or a step of it, failed.
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    /// A task failed.
+    #[error("{operator} (subtask {subtask}, attempt {attempt}): {source}")]
+    Task {
+        /// The task's name, its chained operators joined by ` -> `.
+        operator: String,
+        /// Index of the subtask, from 0.
+        subtask: usize,
+        /// The attempt number, from 0.
+        attempt: u32,
+        /// The operator's error.
+        source: OperatorError,
+    },
+    /// State could not be written.
+    #[error("checkpoint {checkpoint} could not be written to {location}: {reason}")]
+    CheckpointWrite {
+        /// The checkpoint's id.
+        checkpoint: CheckpointId,
+        /// The directory or object that could not be written.
+        location: String,
+        /// The storage error.
+        reason: String,
+    },
+    /// State could not be read back, or does not belong to this job.
+    #[error("checkpoint {location} cannot be restored: {reason}")]
+    CheckpointRead {
+        /// The directory or object that could not be read.
+        location: String,
+        /// The cause and the remedy.
+        reason: String,
+    },
+    /// The checkpoint directory is inaccessible.
+    #[error("checkpoint directory {location}: {reason}")]
+    CheckpointDirectory {
+        /// The directory.
+        location: String,
+        /// The I/O error.
+        reason: io::Error,
+    },
+    /// The job graph or the configuration is invalid.
+    #[error("{0}")]
+    InvalidJob(String),
+}
+
+impl Error {
+    /// Whether the restart strategy applies. A read failure is recoverable, because the checkpoint directory
+    /// may be temporarily unavailable.
+    pub fn is_recoverable(&self) -> bool {
+        match self {
+            Self::Task { source, .. } => source.is_recoverable(),
+            Self::CheckpointWrite { .. } | Self::CheckpointRead { .. } => true,
+            Self::CheckpointDirectory { reason, .. } => is_transient(reason),
+            Self::InvalidJob(_) => false,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn io_errors_are_transient_unless_the_path_or_input_is_invalid() {
+        let io_error = |code| OperatorError::io("cannot write to /a", &io::Error::from_raw_os_error(code));
+        // ENOSPC, EDQUOT, EIO, EROFS, EMFILE, ENFILE, ESTALE, ENOENT, ETIMEDOUT, ENOTCONN, EBUSY
+        for code in [28, 122, 5, 30, 24, 23, 116, 2, 110, 107, 16] {
+            assert!(io_error(code).is_recoverable(), "{}", io_error(code));
+        }
+        // EACCES, ENOTDIR, EISDIR, ENAMETOOLONG, EINVAL
+        for code in [13, 20, 21, 36, 22] {
+            assert!(!io_error(code).is_recoverable(), "{}", io_error(code));
+        }
+    }
+}

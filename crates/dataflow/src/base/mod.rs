@@ -1,0 +1,21 @@
+//! The lowest layer: ids, errors, clocks and small utilities.
+//!
+//! - [`ids`], [`job_id`], [`random`]: identifiers
+//! - [`error`]: failures; [`notice`]: non-fatal warnings from a job to its user; [`fault`]: fault injection
+//! - [`time`]: event time and wall clocks; [`monotonic`]: the clock that simulations control
+//! - [`print`](mod@print): standard output, and a copy of it; [`sync`]: locking
+//! - [`read_ahead`]: prefetching into the CPU caches; [`renumbering`]: compacting ids
+
+pub mod error;
+pub mod fault;
+pub(crate) mod ids;
+pub mod job_id;
+#[doc(hidden)]
+pub mod monotonic;
+pub mod notice;
+pub mod print;
+pub(crate) mod random;
+pub mod read_ahead;
+pub mod renumbering;
+pub(crate) mod sync;
+pub mod time;

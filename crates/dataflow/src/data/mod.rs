@@ -1,0 +1,15 @@
+//! The data that flows through a job, and its encodings.
+//!
+//! - [`batch`]: typed records, which [`codec`] serializes; [`arrow_batch`], [`arrow_codec`]: Arrow's batches
+//! - [`element`]: the messages on a channel; [`live_config`]: the configuration that a barrier carries
+//! - [`key_group`]: assignment of keys to subtasks, stable across rescaling
+
+#[doc(hidden)]
+pub mod arrow_batch;
+pub mod arrow_codec;
+pub mod batch;
+#[doc(hidden)]
+pub mod codec;
+pub mod element;
+pub mod key_group;
+pub mod live_config;

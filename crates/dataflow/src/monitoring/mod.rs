@@ -1,0 +1,17 @@
+//! Measures tasks and processes.
+//!
+//! - [`metrics`]: built-in metrics; [`user_metrics`]: those of user functions; [`counter`]: their values
+//! - [`calls`]: time per operator; [`idle_time`]: the busiest task; [`hot_key`]: skew; [`stall`]: deadlocks
+//! - [`process`], [`resource_usage`]: CPU and memory
+
+pub mod calls;
+pub(crate) mod counter;
+pub mod hot_key;
+#[doc(hidden)]
+pub mod idle_time;
+pub mod metrics;
+pub mod process;
+pub mod resource_usage;
+#[doc(hidden)]
+pub mod stall;
+pub mod user_metrics;

@@ -1,0 +1,196 @@
+//! The manifest of a checkpoint: one line of JSON and the CRC-32 of that line.
+//!
+//! Invariant: a manifest that parses and matches its checksum describes a checkpoint whose state objects were
+//! durable before it was written. Each piece of state has a checksum of its own, checked when it is read.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
+
+use serde::{Deserialize, Serialize};
+
+pub use super::entry::StateEntry;
+use super::entry::StateSemantics;
+pub use super::frames::{decode_frames, encode_frames};
+use super::plan::PlanRecord;
+use crate::base::ids::CheckpointId;
+use crate::base::time::Timestamp;
+use crate::data::element::BarrierKind;
+use crate::data::live_config::ConfigSnapshot;
+
+/// The manifest version of a full checkpoint.
+pub const VERSION: u32 = 1;
+/// The manifest version of an [incremental](super::increment) checkpoint.
+const INCREMENTAL_VERSION: u32 = 2;
+/// The manifest version of an incremental checkpoint whose deltas may hold only some entries of a key.
+const ENTRY_DELTAS_VERSION: u32 = 3;
+/// The first plan version with which SQL jobs write deltas in the [`ENTRY_DELTAS_VERSION`] format.
+const ENTRY_DELTAS_PLAN_VERSION: u32 = 3;
+
+/// A checkpoint's metadata and the list of its state entries.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Manifest {
+    /// The format version: [`VERSION`], or a later one if there are deltas, which older builds would
+    /// misread.
+    pub v: u32,
+    /// Identifies the run that the checkpoint belongs to, across restores.
+    pub lineage: String,
+    /// The job's name.
+    pub job: String,
+    /// The checkpoint's id.
+    pub checkpoint: CheckpointId,
+    /// The kind of barrier that triggered the checkpoint.
+    pub kind: BarrierKind,
+    /// The trigger time, in epoch milliseconds.
+    pub timestamp_ms: Timestamp,
+    /// Number of key groups.
+    pub max_parallelism: u16,
+    /// The configuration that the barrier carried. A restored job starts with it.
+    #[serde(default, skip_serializing_if = "ConfigSnapshot::is_empty")]
+    pub config: ConfigSnapshot,
+    /// The source of the job's initial state. Set only in the imported checkpoint.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub origin: Option<StateOrigin>,
+    /// Uids of all operators of the job.
+    pub operators: Vec<String>,
+    /// The name of each operator's task, by operator uid. The key `$plan` holds the plan of a SQL job.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub names: BTreeMap<String, String>,
+    /// The state semantics by uid, used to map state to a changed job whose operators have other uids.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub meanings: BTreeMap<String, StateSemantics>,
+    /// Uids of vertices all of whose subtasks had finished.
+    pub finished: Vec<String>,
+    /// The state entries of all subtasks.
+    pub states: Vec<StateEntry>,
+}
+
+/// The savepoint or checkpoint from which a job got its initial state.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StateOrigin {
+    /// The directory of a savepoint, or `chk-<n>` of another lineage.
+    #[serde(rename = "savepoint")]
+    pub path: PathBuf,
+    /// Whether the job owns the origin (Flink's claim mode), and deletes it once it is no longer needed.
+    pub claimed: bool,
+}
+
+/// The magic number of the `_metadata` file of Flink's checkpoints and savepoints.
+const FLINK_METADATA_MAGIC: [u8; 4] = 0x4960_672d_u32.to_be_bytes();
+
+impl Manifest {
+    /// The lowest format version that can represent this manifest.
+    pub(crate) fn min_format_version(&self) -> u32 {
+        if self.states.iter().all(|state| state.layer == 0) {
+            return VERSION;
+        }
+        match StoredPlan::from_manifest(self) {
+            Some(plan) if plan.record.version >= ENTRY_DELTAS_PLAN_VERSION => ENTRY_DELTAS_VERSION,
+            _ => INCREMENTAL_VERSION,
+        }
+    }
+
+    /// Serializes the manifest as JSON.
+    ///
+    /// # Errors
+    /// When it cannot be written as JSON.
+    pub fn encode(&self) -> Result<String, String> {
+        let json = serde_json::to_string(self).map_err(|e| e.to_string())?;
+        let crc = crc32fast::hash(json.as_bytes());
+        Ok(format!("{json}\ncrc32 {crc:08x}\n"))
+    }
+
+    /// Parses the output of [`Manifest::encode`].
+    ///
+    /// # Errors
+    /// When the text is not a valid manifest. The message names the cause.
+    pub fn decode(text: impl AsRef<[u8]>) -> Result<Self, String> {
+        if text.as_ref().starts_with(&FLINK_METADATA_MAGIC) {
+            return Err(
+                "it was written by Apache Flink, and only its Kafka offsets can be read, with --from-savepoint \
+                 or `savepoint inspect`: see docs/operations/flink-savepoints.md"
+                    .into(),
+            );
+        }
+        let text = std::str::from_utf8(text.as_ref()).map_err(|e| format!("the manifest is corrupt: {e}"))?;
+        let mut lines = text.lines();
+        let (json, crc) = match (lines.next(), lines.next().and_then(|l| l.strip_prefix("crc32 "))) {
+            (Some(json), Some(crc)) => (json, crc),
+            _ => return Err("the manifest is truncated: its checksum line is missing".into()),
+        };
+
+        let actual = crc32fast::hash(json.as_bytes());
+        if u32::from_str_radix(crc, 16) != Ok(actual) {
+            return Err(format!("the manifest is corrupt: its checksum is {actual:08x}, expected {crc}"));
+        }
+
+        let version = serde_json::from_str::<serde_json::Value>(json).map_err(|e| e.to_string())?;
+        match version.get("v").and_then(serde_json::Value::as_u64) {
+            Some(v) if (u64::from(VERSION)..=u64::from(ENTRY_DELTAS_VERSION)).contains(&v) => {}
+            v => {
+                return Err(format!(
+                    "the manifest has version {v:?}; this build reads versions {VERSION} to {ENTRY_DELTAS_VERSION}"
+                ));
+            }
+        }
+        serde_json::from_str(json).map_err(|e| format!("cannot parse the manifest: {e}"))
+    }
+}
+
+/// The key of the plan in [`Manifest::names`]. Earlier releases ignore it, and retain it when they copy a manifest.
+pub(crate) const PLAN_KEY: &str = "$plan";
+
+/// The part of a [`PlanInfo`](crate::plan::PlanInfo) that a manifest stores.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct StoredPlan {
+    pub(crate) record: PlanRecord,
+    #[serde(default)]
+    pub(crate) sinks: BTreeSet<String>,
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) sink_state: BTreeMap<String, String>,
+}
+
+impl StoredPlan {
+    pub(crate) fn from_manifest(manifest: &Manifest) -> Option<Self> {
+        serde_json::from_str(manifest.names.get(PLAN_KEY)?).ok()
+    }
+}
+
+#[deprecated(note = "renamed to `StateOrigin`")]
+#[doc(hidden)]
+pub use self::StateOrigin as Origin;
+
+#[cfg(test)]
+pub(crate) mod tests {
+    use super::*;
+
+    pub(crate) fn manifest() -> Manifest {
+        Manifest {
+            v: VERSION,
+            lineage: "l".into(),
+            job: "j".into(),
+            checkpoint: 3,
+            kind: BarrierKind::Checkpoint,
+            timestamp_ms: 5,
+            max_parallelism: 128,
+            config: ConfigSnapshot::default(),
+            origin: None,
+            operators: vec!["a".into()],
+            names: BTreeMap::new(),
+            meanings: BTreeMap::new(),
+            finished: vec![],
+            states: vec![],
+        }
+    }
+
+    #[test]
+    fn corrupt_manifest_is_rejected() {
+        let text = manifest().encode().expect("plain data");
+        assert_eq!(Manifest::decode(&text), Ok(manifest()));
+        for cut in 0..text.len() - 1 {
+            assert!(Manifest::decode(&text[..cut]).is_err(), "cut at {cut}");
+        }
+        assert!(Manifest::decode(text.replace("\"checkpoint\":3", "\"checkpoint\":4")).is_err());
+        let flink_metadata = Manifest::decode(b"\x49\x60\x67\x2d\x00\x00\x00\x06\xff");
+        assert!(flink_metadata.is_err_and(|reason| reason.contains("written by Apache Flink")));
+    }
+}

@@ -1,0 +1,14 @@
+//! The contents of a checkpoint, without I/O. [`checkpoint`](crate::checkpoint) schedules and stores them.
+//!
+//! - [`state`]: writing and restoring an operator's state; [`increment`]: writing only its changes
+//! - [`frames`]: the encoding of state; [`parts`]: splitting large state
+//! - [`manifest`]: the metadata, with an [`entry`] per state, and the [`plan`] of a SQL job
+
+pub(crate) mod entry;
+pub(crate) mod frames;
+pub mod increment;
+pub mod manifest;
+pub(crate) mod parts;
+#[doc(hidden)]
+pub mod plan;
+pub mod state;
