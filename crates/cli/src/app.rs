@@ -6,6 +6,7 @@ use std::process::ExitCode;
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use streamkeeper_node::address_space::is_address_space_limited;
 
+use crate::commands::sql_args::SqlArgs;
 use crate::commands::{cluster, completion, config, example, keeper, manual, sql, user, zk};
 use crate::output::messages::{self, JsonLogWriter};
 use crate::output::screen;
@@ -39,7 +40,7 @@ struct Cli<X: Subcommand> {
 #[derive(Subcommand)]
 enum Command<X: Subcommand> {
     /// Run SQL from a script or in an interactive shell.
-    Sql(sql::SqlArgs),
+    Sql(SqlArgs),
     /// Write the flight delays example to ./examples and run it.
     Example,
     /// Run a complete cluster in one process.

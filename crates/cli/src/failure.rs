@@ -2,10 +2,10 @@
 
 use std::io::Write;
 
+use streamkeeper_coordination::Error as CoordinationError;
 use streamkeeper_node::live_config;
 use streamkeeper_sql::error::{SqlError, SqlState};
 
-use crate::commands::config;
 use crate::output::messages::{self, Message, Position};
 use crate::output::screen::visible;
 
@@ -52,8 +52,20 @@ impl Failure {
     pub fn live_config(error: live_config::Error) -> Self {
         match error {
             live_config::Error::NoZooKeeper | live_config::Error::Login(_) => Self::usage(error),
-            live_config::Error::Coordination(error) => config::to_failure(error),
+            live_config::Error::Coordination(error) => Self::coordination(error),
             live_config::Error::TooLarge(_) | live_config::Error::Thread(_) => Self::job(error),
+        }
+    }
+
+    /// Converts an error from reading or writing a document in ZooKeeper.
+    pub(crate) fn coordination(error: CoordinationError) -> Self {
+        match error {
+            CoordinationError::InvalidName { .. }
+            | CoordinationError::InvalidDocument { .. }
+            | CoordinationError::InvalidSchema(_)
+            | CoordinationError::Secret(_) => Self::usage(error),
+            // These errors come from ZooKeeper's state, so they are not usage errors.
+            _ => Self::job(error),
         }
     }
 

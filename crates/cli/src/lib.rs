@@ -2,6 +2,7 @@
 //!
 //! - `app`: arguments and dispatch; `help`: command groups in `--help`; `commands`: the subcommands
 //! - `shell`: the interactive SQL shell; `doctor`: cluster diagnostics; `flink`: scripts on a Flink cluster
+//! - `script`: reads SQL scripts; `local_job`: starts their jobs in this process
 //! - [`output`]: tables, charts and progress
 //! - [`configuration`], [`rest_client`], [`zookeeper_probe`], [`resource_usage`]: shared with the benchmarks
 
@@ -14,11 +15,13 @@ mod failure;
 mod flink;
 mod help;
 mod krb5_conf;
+mod local_job;
 #[cfg(all(test, target_os = "linux"))]
 mod memcmp;
 pub mod output;
 mod program_arguments;
 pub mod rest_client;
+mod script;
 mod shell;
 mod usage_hints;
 mod version;

@@ -9,13 +9,12 @@ use streamkeeper_cluster::alerts::settings;
 use streamkeeper_cluster::documents::{DocumentPatch, DocumentUpdate};
 use streamkeeper_coordination::Error;
 use streamkeeper_coordination::config::diff::diff;
-use streamkeeper_coordination::config::document::MAX_BYTES;
 use streamkeeper_coordination::config::edit::MAX_REVISIONS;
 use streamkeeper_coordination::config::secret::{KEY_ENV, KEY_FILE_ENV, Key, Plain, Secret};
 use streamkeeper_coordination::config::{Document, Scope};
-use streamkeeper_dataflow::config::file::yaml_as_json;
 use streamkeeper_text::one_line;
 
+use super::document_file::{parse, read_document, read_text};
 use crate::Failure;
 use crate::commands::cluster::{ClusterTarget, DocumentListEntry, DocumentStore};
 use crate::output::print;
@@ -318,7 +317,7 @@ fn show_diff(
         let previous_revision =
             history.iter().map(|document| document.revision).find(|revision| *revision < new.revision);
         previous_revision.ok_or_else(|| {
-            to_failure(Error::NotFound(format!("{scope} has no revision before {}", new.revision)))
+            Failure::coordination(Error::NotFound(format!("{scope} has no revision before {}", new.revision)))
         })
     };
     let old = documents.revision(scope, old.map_or_else(previous_revision, Ok)?)?;
@@ -394,46 +393,9 @@ fn revision_line(document: &Document) -> String {
     line
 }
 
-pub(crate) fn to_failure(error: Error) -> Failure {
-    match error {
-        Error::InvalidName { .. }
-        | Error::InvalidDocument { .. }
-        | Error::InvalidSchema(_)
-        | Error::Secret(_) => Failure::usage(error),
-        // These errors come from ZooKeeper's state, so they are not usage errors.
-        _ => Failure::job(error),
-    }
-}
-
 /// Splits `KEY=VALUE`. The value is JSON if it parses as such, and otherwise a string.
 fn parse_assignment(word: &str) -> Option<(String, Value)> {
     let (key, value) = word.split_once('=')?;
     let is_key = !key.contains(['{', '\n']) && !key.contains(": ");
     is_key.then(|| (key.to_owned(), serde_json::from_str(value).unwrap_or_else(|_| value.into())))
-}
-
-/// Parses JSON or YAML. Text that starts like JSON must be JSON, since YAML would accept many of its typos.
-fn parse(source_name: &str, text: &str) -> Result<Value, Failure> {
-    serde_json::from_str(text).or_else(|error| match text.trim_start().starts_with(['{', '[']) {
-        true => Err(Failure::usage(format!("{source_name} is not valid JSON: {error}"))),
-        false => parse_yaml(source_name, text),
-    })
-}
-
-fn parse_yaml(source_name: &str, text: &str) -> Result<Value, Failure> {
-    yaml_as_json(text).map_err(|error| Failure::usage(format!("{source_name} is not valid YAML: {error}")))
-}
-
-pub(crate) fn read_document(path: &Path) -> Result<Value, Failure> {
-    let is_yaml = path.extension().is_some_and(|extension| extension == "yaml" || extension == "yml");
-    (if is_yaml { parse_yaml } else { parse })(&path.display().to_string(), &read_text(path)?)
-}
-
-fn read_text(path: &Path) -> Result<String, Failure> {
-    let read = if path == Path::new("-") {
-        streamkeeper_text::read(std::io::stdin().lock(), MAX_BYTES as u64)
-    } else {
-        streamkeeper_text::read_file(path, MAX_BYTES as u64)
-    };
-    read.map_err(|e| Failure::usage(format!("cannot read {}: {e}", path.display())))
 }

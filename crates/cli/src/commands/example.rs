@@ -6,7 +6,8 @@ use std::path::Path;
 
 use clap::Parser;
 
-use super::sql::{SqlArgs, sql};
+use super::sql::sql;
+use super::sql_args::SqlArgs;
 use crate::Failure;
 
 /// The example script's path, relative to the repository root. The paths inside the script assume this

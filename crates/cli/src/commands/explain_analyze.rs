@@ -17,7 +17,7 @@ use streamkeeper_sql::session::PlannedJob;
 use tempfile::TempDir;
 
 use crate::Failure;
-use crate::commands::sql::{remove_checkpoints, start_job};
+use crate::local_job::{remove_checkpoints, start_job};
 use crate::output::numbers::{count, format_size};
 use crate::output::progress::WaitIndicator;
 

@@ -1,139 +1,29 @@
 //! `streamkeeper sql`: executes a script's statements in order, and runs each job to completion.
 
-use std::collections::BTreeSet;
 use std::io::{IsTerminal, Write};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use clap::Args;
 use streamkeeper_dataflow::Error;
-use streamkeeper_dataflow::config::{RECOVERY_PATH, state_memory};
-use streamkeeper_dataflow::job::{JobHandle, JobStatus, VertexProgress, launch};
-use streamkeeper_dataflow::max_parallelism;
-use streamkeeper_dataflow::spill::memory::StateMemory;
-use streamkeeper_files::disk;
-use streamkeeper_files::path::is_remote;
-use streamkeeper_node::live_config::LiveConfig;
+use streamkeeper_dataflow::job::{JobHandle, JobStatus, VertexProgress};
 use streamkeeper_sql::config::Config;
-use streamkeeper_sql::error::SqlError;
-use streamkeeper_sql::parser::{
-    DIALECT_KEY, Dialect, ParameterValues, Spanned, Statement, parse_script_in, portable_text,
-};
-use streamkeeper_sql::session::{PlannedJob, Session, StatementResult};
+use streamkeeper_sql::parser::{Spanned, Statement};
+use streamkeeper_sql::session::{PlannedJob, StatementResult};
 
+use super::sql_args::{SqlArgs, configuration};
 use crate::Failure;
 use crate::commands::session_file::SessionFile;
-use crate::commands::{explain_analyze, parameters, session_file};
-use crate::configuration::{load_configuration, set};
+use crate::commands::{explain_analyze, session_file};
+use crate::configuration::set;
+use crate::local_job::{remove_checkpoints, start_job};
 use crate::output::progress::JobTotals;
 use crate::output::results::file::OutputFile;
 use crate::output::results::{Format, Results, Settings, file as result_file, format_listing, terminal};
 use crate::output::screen::{print_message, print_notes};
 use crate::output::{print, print_as_arrow, progress};
 use crate::resource_usage::{Usage, process_start_ms};
-
-/// Maximum size of a script.
-const MAX_SCRIPT_BYTES: u64 = 4 << 20;
-
-/// The arguments of `streamkeeper sql`.
-#[derive(Args, Debug)]
-#[command(after_help = format!("\
-Configuration keys are the same as in Flink. Common keys:
-{}Keys are read from streamkeeper.yaml (in the current directory, or at $STREAMKEEPER_CONF), then from \
---set, then from SET statements. Run `streamkeeper config keys` to list them all.
-
-Each INSERT or statement set is a job, and runs to completion. After a crash, run the same script with \
---from-checkpoint and the checkpoint directory: output resumes exactly after the last commit.", super::config_keys::common_keys_help()))]
-pub(crate) struct SqlArgs {
-    /// Read SQL from a file, or from standard input with `-`. Without --file or --execute, an interactive
-    /// shell starts.
-    #[arg(short, long, value_name = "FILE", conflicts_with = "execute")]
-    pub(crate) file: Option<PathBuf>,
-    /// The SQL statements to run.
-    #[arg(short, long, value_name = "STATEMENT", allow_hyphen_values = true)]
-    pub(crate) execute: Option<String>,
-    /// Run this initialization script first. It may set keys and create tables, views and functions, but not
-    /// start jobs.
-    #[arg(short, long, value_name = "FILE")]
-    pub(crate) init: Option<PathBuf>,
-    /// Run the statements on the cluster with this REST address.
-    #[arg(short = 'm', long = "jobmanager", value_name = "HOST:PORT")]
-    pub(crate) jobmanager: Option<String>,
-    /// The shell's history file [default: $XDG_STATE_HOME/streamkeeper/sql_history].
-    #[arg(long, value_name = "FILE")]
-    pub(crate) history: Option<PathBuf>,
-    /// The SQL dialect of queries and views [default: flink]. Short for --set table.sql-dialect=DIALECT.
-    #[arg(long, value_name = "DIALECT", value_parser = ["flink", "postgres"])]
-    pub(crate) dialect: Option<String>,
-    /// Set a configuration key. May be repeated.
-    #[arg(long = "set", value_name = "KEY=VALUE")]
-    pub(crate) set: Vec<String>,
-    /// The default parallelism. Short for --set parallelism.default=N.
-    #[arg(short, long, value_name = "N")]
-    pub(crate) parallelism: Option<u16>,
-    /// Restore from a savepoint, a `chk-N` directory, or the latest checkpoint in a checkpoint directory. If
-    /// the original run is still alive or has a newer checkpoint, this run forks from it.
-    #[arg(long, value_name = "PATH", visible_alias = "from-savepoint", group = "restore")]
-    pub(crate) from_checkpoint: Option<PathBuf>,
-    #[command(flatten)]
-    pub(crate) recovery: RecoveryArgs,
-    /// The output format for query results [default: table on a terminal, changelog otherwise].
-    #[arg(long, value_name = "FORMAT")]
-    pub(crate) format: Option<Format>,
-    /// Write the query result to a file. The extension selects the format: .csv, .tsv, .json, .xlsx, .parquet
-    /// or .arrow, or .svg, .png or .html for a chart.
-    #[arg(short, long, value_name = "FILE")]
-    pub(crate) output: Option<PathBuf>,
-    /// Register a file as a table with the given name. May be repeated.
-    #[arg(long, value_name = "NAME=FILE", value_parser = session_file::parse_table_argument)]
-    pub(crate) table: Vec<(String, String)>,
-    /// Load tables, views, functions and settings from this session file, and save new ones to it.
-    #[arg(long, value_name = "FILE", conflicts_with = "jobmanager")]
-    pub(crate) session: Option<PathBuf>,
-    /// Bind the values in this JSON file to the script's placeholders.
-    #[arg(long, value_name = "FILE", hide = true)]
-    pub(crate) parameters: Option<PathBuf>,
-    /// Exit as on Ctrl-C when standard input closes, so that this process does not outlive its parent.
-    #[arg(long, hide = true)]
-    pub(crate) end_with_stdin: bool,
-    /// Print only results, warnings and errors.
-    #[arg(short, long)]
-    pub(crate) quiet: bool,
-    /// Write each job's statistics to this file as JSON lines.
-    #[arg(long, value_name = "FILE")]
-    pub(crate) report: Option<PathBuf>,
-}
-
-/// The options that control how a job is restored from a checkpoint or savepoint.
-#[derive(Args, Debug)]
-pub(crate) struct RecoveryArgs {
-    /// Discard restored state that matches no operator, instead of failing.
-    #[arg(long)]
-    allow_non_restored_state: bool,
-    /// Take ownership of the restored savepoint or checkpoint, and delete it once it is no longer needed.
-    #[arg(long)]
-    claim: bool,
-    /// Take a new snapshot of the CDC sources, and replace the contents of the sinks with it.
-    #[arg(long, conflicts_with = "restore")]
-    resnapshot: bool,
-}
-
-impl RecoveryArgs {
-    /// Sets the configuration keys for these options.
-    pub(crate) fn apply(&self, config: &mut Config) -> Result<(), Failure> {
-        if self.allow_non_restored_state {
-            set(config, "execution.state-recovery.ignore-unclaimed-state", "true")?;
-        }
-        if self.resnapshot {
-            set(config, streamkeeper_sql::config::RESNAPSHOT, "true")?;
-        }
-        if self.claim {
-            set(config, "execution.state-recovery.claim-mode", "CLAIM")?;
-        }
-        Ok(())
-    }
-}
+use crate::script::{Script, script_session};
 
 /// Runs the command.
 pub(crate) fn sql(args: &SqlArgs) -> Result<(), Failure> {
@@ -151,7 +41,7 @@ pub(crate) fn sql(args: &SqlArgs) -> Result<(), Failure> {
     let saved_session = args.session.as_deref().map(open).transpose()?;
     let dialect = streamkeeper_sql::config::dialect(session.config());
     let init = args.init.as_deref().map(|path| Script::init(path, dialect)).transpose()?;
-    let script = Script::from_args(args, init.as_ref().and_then(Script::last_dialect).unwrap_or(dialect))?;
+    let script = args.script(init.as_ref().and_then(Script::last_dialect).unwrap_or(dialect))?;
     session_file::register_tables(&args.table, &mut session)?;
 
     let output = output_file(args, &script.statements)?;
@@ -214,76 +104,6 @@ pub(crate) fn sql(args: &SqlArgs) -> Result<(), Failure> {
     Ok(())
 }
 
-/// A script's statements and text, and the name under which errors refer to it.
-pub(crate) struct Script {
-    pub(crate) text: String,
-    pub(crate) name: Option<String>,
-    pub(crate) statements: Vec<Spanned<Statement>>,
-    /// Whether the statements contain bound parameter values, which the text lacks.
-    has_parameters: bool,
-}
-
-impl Script {
-    /// The script that the command line names, with its parameters bound.
-    pub(crate) fn from_args(args: &SqlArgs, dialect: Dialect) -> Result<Self, Failure> {
-        let values = args.parameters.as_deref().map(parameters::read).transpose()?;
-        Self::parse(read_script(args.file.as_deref(), args.execute.as_deref())?, dialect, values.as_ref())
-    }
-
-    fn parse(
-        (text, name): (String, Option<String>),
-        dialect: Dialect,
-        values: Option<&ParameterValues>,
-    ) -> Result<Self, Failure> {
-        let parsed = parse_script_in(&text, dialect, values);
-        let mut script = Self { text, name, statements: Vec::new(), has_parameters: values.is_some() };
-        script.statements = parsed.map_err(|error| script.to_failure(&error))?;
-        Ok(script)
-    }
-
-    /// Returns a statement's SQL text, for saving in a session file or sending to a cluster.
-    pub(crate) fn source(&self, statement: &Spanned<Statement>) -> String {
-        let written = if self.has_parameters { None } else { self.text.get(statement.span.clone()) };
-        written.map_or_else(|| statement.node.to_string(), |written| portable_text(&statement.node, written))
-    }
-
-    /// The SQL dialect from the script's last SET of the dialect, if there is one.
-    fn last_dialect(&self) -> Option<Dialect> {
-        self.statements.iter().rev().find_map(|statement| match &statement.node {
-            Statement::Set(Some((key, value))) if key == DIALECT_KEY => Some(Dialect::named(value)),
-            _ => None,
-        })
-    }
-
-    pub(crate) fn to_failure(&self, error: &SqlError) -> Failure {
-        Failure::sql(error, &self.text, self.name.as_deref())
-    }
-
-    /// Reads a session initialization script. As in Flink, it must not contain jobs.
-    pub(crate) fn init(path: &Path, dialect: Dialect) -> Result<Self, Failure> {
-        let script = Self::parse(read_script(Some(path), None)?, dialect, None)?;
-        let is_job = |statement: &Statement| match statement {
-            Statement::Query(_)
-            | Statement::Insert(_)
-            | Statement::StatementSet(_)
-            | Statement::BeginStatementSet
-            | Statement::Execute(_)
-            | Statement::ExecutePlan(_) => true,
-            Statement::CompilePlan { execute, .. } => *execute,
-            Statement::CreateTable(create) => create.as_query.is_some(),
-            _ => false,
-        };
-        match script.statements.iter().find(|statement| is_job(&statement.node)) {
-            None => Ok(script),
-            Some(Spanned { line, .. }) => Err(Failure::usage(format!(
-                "{}:{line}: --init may only define keys, tables, views and functions; move \
-                 statements that run a job into the script",
-                path.display()
-            ))),
-        }
-    }
-}
-
 /// The result's output file and format.
 fn output_file(
     args: &SqlArgs,
@@ -309,95 +129,6 @@ fn display_settings(args: &SqlArgs, output: Option<&(PathBuf, Format)>, config: 
         Some((_, format)) => Some(Settings { is_file: true, ..Settings::new(*format, None, config) }),
         None => terminal::settings(args.format, config),
     }
-}
-
-/// Creates a session for the script in `file`. The session looks for Python modules next to that file.
-pub(crate) fn script_session(config: Config, file: Option<&Path>) -> Session {
-    let mut session = Session::new(config);
-    if let Some(directory) = file.and_then(Path::parent) {
-        session.set_script_directory(directory.to_owned());
-    }
-    session
-}
-
-/// Returns the script's text, and its name for error messages.
-pub(crate) fn read_script(
-    file: Option<&Path>,
-    execute: Option<&str>,
-) -> Result<(String, Option<String>), Failure> {
-    if let Some(text) = execute {
-        return Ok((text.to_owned(), None));
-    }
-
-    let path = file.map_or_else(|| PathBuf::from("-"), Path::to_path_buf);
-    let name = path.display().to_string();
-    let read = if name == "-" {
-        streamkeeper_text::read(std::io::stdin().lock(), MAX_SCRIPT_BYTES)
-    } else {
-        streamkeeper_text::read_file(&path, MAX_SCRIPT_BYTES)
-    };
-    let mut text = read.map_err(|e| Failure::usage(format!("cannot read {name}: {e}")))?;
-
-    // Convert CR-only line endings, or a line comment would extend to the end of the script.
-    if !text.contains('\n') {
-        text = text.replace('\r', "\n");
-    }
-    Ok((text, Some(if name == "-" { "<stdin>".into() } else { name })))
-}
-
-/// Loads the configuration file, then applies the command-line options.
-pub(crate) fn configuration(args: &SqlArgs) -> Result<Config, Failure> {
-    let mut config = match args.jobmanager {
-        Some(_) => crate::commands::cluster::configuration(&args.set)?,
-        None => load_configuration(&args.set)?,
-    };
-    if let Some(path) = &args.from_checkpoint {
-        // Set the path before planning, because a restored job is planned with its checkpoint's plan version.
-        set(&mut config, RECOVERY_PATH, &path.display().to_string())?;
-    }
-    if let Some(parallelism) = args.parallelism {
-        set(&mut config, "parallelism.default", &parallelism.to_string())?;
-    }
-    if let Some(dialect) = &args.dialect {
-        set(&mut config, DIALECT_KEY, dialect)?;
-    }
-    args.recovery.apply(&mut config)?;
-    Ok(config)
-}
-
-/// Starts a job with its configuration documents, and also returns its name. Prints notices unless `quiet`.
-pub(crate) fn start_job(
-    planned: PlannedJob,
-    config: &Config,
-    restore_path: Option<&Path>,
-    quiet: bool,
-) -> Result<(String, JobHandle), Failure> {
-    let (settings, implied_defaults) = &config.job_of(&planned.graph);
-    if !quiet {
-        let existing_output = if restore_path.is_none() { planned.earlier_output() } else { BTreeSet::new() };
-        existing_output.iter().chain(implied_defaults).for_each(|line| print_message(line));
-    }
-
-    let name = settings.name.clone().unwrap_or(planned.name);
-    let documents = Some(&planned.config_documents).filter(|documents| !documents.is_empty());
-    let open = |documents| LiveConfig::open(config, &name, documents);
-    let live_config = documents.map(open).transpose().map_err(Failure::live_config)?;
-    let snapshot =
-        live_config.as_ref().map(LiveConfig::snapshot).transpose().map_err(Failure::live_config)?;
-    let snapshot = snapshot.unwrap_or_default();
-
-    // The first job's memory settings apply to the whole process.
-    if !StateMemory::is_configured() {
-        state_memory(config, None).configure();
-    }
-    let mut graph = planned.graph;
-    max_parallelism::resolve(&mut graph, config, restore_path);
-    let mut job = launch(graph, &name, settings, restore_path, snapshot).map_err(Failure::job)?;
-    if let Some(live_config) = live_config {
-        let subscription = live_config.follow(job.reconfigurer()).map_err(Failure::live_config)?;
-        job.keep(Box::new(subscription));
-    }
-    Ok((name, job))
 }
 
 fn run_job(
@@ -510,18 +241,6 @@ fn create_output_file(
 
     OutputFile::create(path, is_streaming)
         .map_err(|e| Failure::usage(format!("cannot write {}: {e}", path.display())))
-}
-
-/// Removes a run's checkpoints on a best-effort basis. Leftovers are harmless.
-pub(crate) fn remove_checkpoints(run: &Path) {
-    let removed = match is_remote(run) {
-        true => disk::all_below(run)
-            .and_then(|files| files.iter().try_for_each(|(file, _)| disk::remove_file(file))),
-        false => std::fs::remove_dir_all(run),
-    };
-    if let Err(error) = removed {
-        tracing::debug!("cannot delete the checkpoints in {}: {error}", run.display());
-    }
 }
 
 /// Warns about late and malformed records, which the result alone does not reveal.

@@ -25,9 +25,10 @@ use super::rows::RowCollector;
 use super::script::TranslatedStatement;
 use super::session::{FlinkSession, Script, install_interrupt_handler};
 use crate::Failure;
-use crate::commands::sql::{read_script, start_job};
 use crate::configuration::load_configuration;
+use crate::local_job::start_job;
 use crate::output::{print, progress};
+use crate::script::read_script;
 
 /// The exit code when results differ.
 const EXIT_DIFFERENT: u8 = 1;

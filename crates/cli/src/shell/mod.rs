@@ -34,13 +34,15 @@ use self::jobs::{Jobs, status_phrase};
 use self::terminal::{Interrupt, PromptResult, Terminal};
 use crate::Failure;
 use crate::commands::cluster::{RemoteCluster, job_ids};
-use crate::commands::sql::{Script, SqlArgs, configuration, read_script, start_job};
+use crate::commands::sql_args::{SqlArgs, configuration};
 use crate::commands::{explain_analyze, session_file};
+use crate::local_job::start_job;
 use crate::output::results::file::format_from_extension;
 use crate::output::results::grid::table;
 use crate::output::results::{Format, Results, Settings};
 use crate::output::screen::{print_message, print_notes};
 use crate::output::{print, print_as_arrow, print_verbatim, progress, screen};
+use crate::script::{Script, read_script};
 
 const PROMPT: &str = "SQL> ";
 const CONTINUATION_PROMPT: &str = "  -> ";
@@ -94,7 +96,7 @@ struct Output {
 
 /// Runs statements as they are typed, or those of a script.
 pub(crate) fn run(args: &SqlArgs, is_interactive: bool) -> Result<(), Failure> {
-    let mut session = crate::commands::sql::script_session(configuration(args)?, args.file.as_deref());
+    let mut session = crate::script::script_session(configuration(args)?, args.file.as_deref());
     let interrupt = Interrupt::watch().map_err(Failure::job)?;
     session.set_interrupt(interrupt.flag());
     let connect = |address: &String| RemoteCluster::new(address, &mut session, interrupt.flag());
@@ -124,7 +126,7 @@ pub(crate) fn run(args: &SqlArgs, is_interactive: bool) -> Result<(), Failure> {
     }
 
     if args.parameters.is_some() {
-        let script = Script::from_args(args, shell.dialect())?;
+        let script = args.script(shell.dialect())?;
         return script.statements.iter().try_for_each(|statement| {
             let reject = |error: SqlError| script.to_failure(&error);
             shell.execute_statement(&statement.node, &script.source(statement), ResultLayout::Usual, &reject)

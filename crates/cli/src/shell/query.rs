@@ -18,7 +18,7 @@ use streamkeeper_sql::session::{PlannedJob, QueryRows, Session};
 use super::{Output, Shell};
 use crate::Failure;
 use crate::commands::cluster::QueryEnd;
-use crate::commands::sql::start_job;
+use crate::local_job::start_job;
 use crate::output::results::{Format, Results, Settings, terminal};
 use crate::output::{progress, screen};
 

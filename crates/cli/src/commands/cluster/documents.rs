@@ -19,7 +19,6 @@ use super::client::{Client, Idempotence};
 use super::discovery::{self, MetadataSource};
 use super::jobs::{array_field, str_field};
 use crate::Failure;
-use crate::commands::config::to_failure;
 
 /// The REST path of configuration documents.
 const CONFIG_PATH: &str = "/v1/streamkeeper/config";
@@ -47,7 +46,7 @@ impl DocumentStore {
             MetadataSource::ZooKeeper(config) => config,
         };
         let store = live_config::connect(&config).map_err(Failure::live_config)?;
-        block_on(store.sync()).map_err(to_failure)?;
+        block_on(store.sync()).map_err(Failure::coordination)?;
         Ok(Self::ZooKeeper(store))
     }
 
@@ -60,8 +59,8 @@ impl DocumentStore {
                 Ok((parse_document(&response), response["problem"].as_str().map(str::to_owned)))
             }
             Self::ZooKeeper(store) => {
-                let followed = block_on(store.find(scope)).map_err(to_failure)?.followed();
-                let not_found = || to_failure(Error::NotFound(format!("there is no {scope}")));
+                let followed = block_on(store.find(scope)).map_err(Failure::coordination)?.followed();
+                let not_found = || Failure::coordination(Error::NotFound(format!("there is no {scope}")));
                 let problem = followed.problem().map(str::to_owned);
                 followed.existing().cloned().map(|document| (document, problem)).ok_or_else(not_found)
             }
@@ -75,7 +74,9 @@ impl DocumentStore {
                 let path = format!("{}?revision={revision}", document_path(CONFIG_PATH, scope));
                 send_request(client, Method::GET, &path, None).map(|response| parse_document(&response))
             }
-            Self::ZooKeeper(store) => block_on(store.revision(scope, revision)).map_err(to_failure),
+            Self::ZooKeeper(store) => {
+                block_on(store.revision(scope, revision)).map_err(Failure::coordination)
+            }
         }
     }
 
@@ -92,9 +93,9 @@ impl DocumentStore {
                 Ok(array_field(&response, "revisions").take(limit).map(parse_document).collect())
             }
             Self::ZooKeeper(store) => {
-                let history = block_on(store.history(scope, limit)).map_err(to_failure)?;
+                let history = block_on(store.history(scope, limit)).map_err(Failure::coordination)?;
                 match history.is_empty() {
-                    true => Err(to_failure(Error::NotFound(format!("there is no {scope}")))),
+                    true => Err(Failure::coordination(Error::NotFound(format!("there is no {scope}")))),
                     false => Ok(history),
                 }
             }
@@ -107,8 +108,8 @@ impl DocumentStore {
             Self::Rest(client) => client,
             Self::ZooKeeper(store) => {
                 let mut entries = Vec::new();
-                for scope in block_on(store.list()).map_err(to_failure)? {
-                    let followed = block_on(store.find(&scope)).map_err(to_failure)?.followed();
+                for scope in block_on(store.list()).map_err(Failure::coordination)? {
+                    let followed = block_on(store.find(&scope)).map_err(Failure::coordination)?.followed();
                     let problem = followed.problem().map(str::to_owned);
                     entries.push(DocumentListEntry { scope, active: followed.in_force().cloned(), problem });
                 }
@@ -126,7 +127,7 @@ impl DocumentStore {
         }
 
         let parse_entry = |entry: &Value| {
-            let scope = Scope::parse(str_field(entry, "scope")).map_err(to_failure)?;
+            let scope = Scope::parse(str_field(entry, "scope")).map_err(Failure::coordination)?;
             let active = entry.get("revision").map(|_| parse_document(entry));
             Ok(DocumentListEntry { scope, active, problem: entry["problem"].as_str().map(str::to_owned) })
         };
@@ -151,7 +152,7 @@ impl DocumentStore {
             }
             Self::ZooKeeper(store) => {
                 let author = change.author.clone().unwrap_or_default();
-                let written = write(store, scope, change, author).map_err(to_failure)?;
+                let written = write(store, scope, change, author).map_err(Failure::coordination)?;
                 Ok((written.document, written.warning))
             }
         }
@@ -175,7 +176,7 @@ impl DocumentStore {
             Self::ZooKeeper(store) => {
                 let apply = if is_delete { documents::delete } else { documents::patch };
                 let written = apply(store, scope, patch, patch.author.as_deref().unwrap_or_default())
-                    .map_err(to_failure)?;
+                    .map_err(Failure::coordination)?;
                 Ok((written.document, written.warning))
             }
         }

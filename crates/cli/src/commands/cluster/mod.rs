@@ -2,8 +2,8 @@
 //!
 //! - `roles`: `standalone`, `jobmanager`, `taskmanager`
 //! - `catalog`: the cluster's tables and views in a session
-//! - `discovery`: cluster discovery; `client`: the REST client; `job_ids`: job id prefixes; `submit`: `run`,
-//!   with `job_output` for its jobs' output; `jobs`: `list`, `info`, `cancel`
+//! - `discovery`: cluster discovery; `client`: the REST client; `job_ids`: job id prefixes
+//! - `run`, which uses `submit`, with `job_output` for its jobs' output; `jobs`: `list`, `info`, `cancel`
 //! - `job_files`: uploads a job's jars and Python modules
 //! - `program`: `run` with a Flink Table API program
 //! - `remote`: the SQL shell's cluster connection; `query`: runs a SELECT on the cluster and fetches its rows
@@ -36,6 +36,7 @@ mod remote;
 mod rerun;
 mod rescale;
 mod roles;
+mod run;
 mod savepoint;
 mod state_rows;
 mod submit;
@@ -60,10 +61,11 @@ pub(crate) use self::rerun::{RerunArgs, rerun};
 pub(crate) use self::rescale::{RescaleArgs, rescale};
 pub(crate) use self::roles::{RoleArgs, StandaloneArgs, job_manager, standalone, task_manager};
 pub(crate) use self::savepoint::{CheckpointArgs, SavepointArgs, StopArgs, checkpoint, savepoint, stop};
-pub(crate) use self::submit::{RunArgs, run};
 pub(crate) use self::upgrade::{UpgradeArgs, upgrade};
 use crate::Failure;
 use streamkeeper_dataflow::config::Config;
+
+pub(crate) use self::run::{RunArgs, run};
 
 /// How a client finds the cluster.
 #[derive(Args, Debug)]

@@ -18,9 +18,9 @@ use super::client::Client;
 use super::submit::plan_submissions;
 use super::{ClusterTarget, catalog, configuration, job_files, savepoint};
 use crate::Failure;
-use crate::commands::sql::{read_script, script_session};
 use crate::output::print;
 use crate::output::progress::WaitIndicator;
+use crate::script::{read_script, script_session};
 
 /// How often the progress is polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);

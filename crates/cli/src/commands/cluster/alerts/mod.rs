@@ -200,7 +200,7 @@ fn set(args: &SetArgs) -> Result<(), Failure> {
     let client = connect(&args.target)?;
     let author = std::env::var("USER").ok();
     let response = if let Some(path) = &args.file {
-        let data = crate::commands::config::read_document(path)?;
+        let data = crate::commands::document_file::read_document(path)?;
         client.put("/v1/streamkeeper/config/alerts", &json!({ "data": data, "author": author }))?
     } else {
         let current = client.get(ALERTS_PATH)?;

@@ -1,0 +1,212 @@
+//! `streamkeeper run`: submits a script's jobs to a cluster.
+//!
+//! The statements are planned locally first, so errors are reported with their source location, and nothing
+//! is submitted if a later statement is invalid. The script's catalog changes are applied in one transaction,
+//! once the first job is accepted. Each job carries the statements that it needs, so later changes to a table
+//! do not affect it.
+
+use std::path::PathBuf;
+
+use clap::Args;
+use serde_json::json;
+use streamkeeper_dataflow::config::{Config, RECOVERY_PATH};
+use streamkeeper_flink_client::EntryPoint;
+use streamkeeper_text::one_line;
+
+use super::client::Client;
+use super::program::ProgramArgs;
+use super::savepoint::absolute_path;
+use super::submit::{plan_submissions, submit, wait_for_job};
+use super::{ClusterTarget, catalog, configuration, program, write};
+use crate::Failure;
+use crate::commands::recovery_args::RecoveryArgs;
+use crate::flink::{Submission as FlinkSubmission, submit as submit_to_flink};
+use crate::output::print;
+use crate::output::results::Format;
+use crate::script::{read_script, script_session};
+
+/// The arguments of `streamkeeper run`.
+#[derive(Args, Debug)]
+#[command(after_help = "\
+Each INSERT or statement set is a job. Tables and views that are not TEMPORARY are stored in the cluster's \
+catalog. With --job-id, submission is idempotent.
+
+Without --detached, the command shows the jobs' printed output and waits for them. It exits with code 1 if \
+a job fails or is cancelled. Interrupting it leaves the jobs running.
+
+With --target, the script runs on a Flink cluster and may contain SELECTs. Streamkeeper extensions are \
+omitted with a warning, or rejected.
+
+A Flink Table API program runs on this host, with Java and Flink's JARs, and submits its jobs:
+  streamkeeper run app.jar [-c CLASS] [ARGS]...
+  streamkeeper run -py job.py [ARGS]...
+
+A program that uses the DataStream API needs Flink's runtime. This command then supervises Flink's JVMs:
+  streamkeeper run --engine flink app.jar [ARGS]...")]
+pub(crate) struct RunArgs {
+    /// Read SQL from a file, or from standard input with `-`.
+    #[arg(short, long, value_name = "FILE", conflicts_with = "execute")]
+    #[arg(required_unless_present_any = ["execute", "jarfile", "python"])]
+    file: Option<PathBuf>,
+    /// The SQL statements to run.
+    #[arg(short, long, value_name = "STATEMENT")]
+    execute: Option<String>,
+    /// The default parallelism. Short for --set parallelism.default=N.
+    #[arg(short, long, value_name = "N")]
+    parallelism: Option<u16>,
+    /// Exit after submitting, without waiting for the jobs.
+    #[arg(short, long)]
+    detached: bool,
+    /// The job ID to assign, as 32 hexadecimal digits. Requires a script with one job.
+    #[arg(long, value_name = "ID", value_parser = super::job_ids::parse_full_id)]
+    job_id: Option<String>,
+    /// Restore from this savepoint or checkpoint directory; from one of Flink's, only the Kafka offsets.
+    /// Requires a script with one job.
+    #[arg(short = 's', long, value_name = "PATH", group = "restore")]
+    from_savepoint: Option<PathBuf>,
+    /// Submit to the Flink SQL Gateway at http://HOST:PORT instead. -m then names Flink's JobManager, which
+    /// is queried for failure causes.
+    #[arg(long = "target", value_name = "URL", conflicts_with_all = ["job_id", "resnapshot"])]
+    gateway: Option<String>,
+    /// The output format for query results with --target [default: table on a terminal, changelog otherwise].
+    #[arg(long, value_name = "FORMAT", requires = "gateway", conflicts_with = "json")]
+    format: Option<Format>,
+    #[command(flatten)]
+    recovery: RecoveryArgs,
+    #[command(flatten)]
+    target: ClusterTarget,
+    #[command(flatten)]
+    program: ProgramArgs,
+}
+
+/// Submits a script's jobs, and applies its DDL to the cluster's catalog.
+pub(crate) fn run(args: &RunArgs) -> Result<(), Failure> {
+    if let Some(gateway) = &args.gateway {
+        return run_via_flink_gateway(args, gateway);
+    }
+
+    if let Some(entry_point) = args.program.entry_point()
+        && args.program.runs_on_flink()
+    {
+        return run_program_on_flink(args, &entry_point);
+    }
+
+    let mut config = configuration(&args.target.set)?;
+    apply_job_options(args, &mut config)?;
+    if let Some(entry_point) = args.program.entry_point() {
+        return program::run(entry_point, &args.program, &args.target, config, args.detached);
+    }
+
+    let client = Client::new(&args.target, &config)?;
+    let (text, name) = read_script(args.file.as_deref(), args.execute.as_deref())?;
+    let mut session = script_session(config, args.file.as_deref());
+    let loaded_catalog = catalog::load(&client, &mut session)?;
+    let submissions = plan_submissions(&text, name.as_deref(), &mut session)?;
+    let job_count = submissions.iter().filter(|submission| !submission.is_write()).count();
+    let single_job_options =
+        [("--job-id", args.job_id.is_some()), ("--from-savepoint", args.from_savepoint.is_some())];
+    if let Some((option, _)) = single_job_options.iter().find(|(_, given)| *given && job_count > 1) {
+        return Err(Failure::usage(format!(
+            "{option} requires a script with one job; put its INSERTs into one EXECUTE STATEMENT SET"
+        )));
+    }
+
+    // Store the catalog as late as possible, because a rejected run must not change it. A job's spec includes
+    // the definitions of its tables.
+    let mut unstored_catalog = Some(loaded_catalog);
+    let mut store_catalog_once =
+        || unstored_catalog.take().map_or(Ok(()), |loaded| catalog::store(&loaded, &client, &session));
+    // Store the catalog before submitting if the script has table writes or materialized tables. A write
+    // needs its table to exist, and jobs wait for the materialized tables that they read.
+    if job_count < submissions.len().max(1) || !session.table_jobs().is_empty() {
+        store_catalog_once()?;
+    }
+    if !args.target.json {
+        for (database, name) in session.table_jobs().keys() {
+            print(&format!(
+                "The cluster maintains the materialized table {}\n",
+                one_line(&format!("{database}.{name}"))
+            ))?;
+        }
+    }
+
+    let mut jobs = Vec::new();
+    for submission in submissions {
+        if submission.is_write() {
+            let summary = write::run(&client, &submission.spec)?;
+            print(&format!(
+                "{}\n",
+                if args.target.json { json!(summary).to_string() } else { summary.message }
+            ))?;
+            continue;
+        }
+        if !args.target.json {
+            submission.print_notices(&client, args.from_savepoint.is_none())?;
+        }
+        let spec = submission.spec;
+        let (id, response) = submit(&client, args.job_id.clone(), &spec)?;
+        if args.target.json {
+            print(&format!("{response}\n"))?;
+        } else {
+            print(&format!("Job has been submitted with JobID {id}: {}\n", one_line(&spec.name)))?;
+        }
+        jobs.push(id);
+        store_catalog_once()?;
+    }
+
+    if args.detached {
+        return Ok(());
+    }
+    jobs.iter().try_for_each(|job| wait_for_job(&client, job, args.target.json))
+}
+
+/// Sets the configuration keys for the parallelism and recovery options.
+fn apply_job_options(args: &RunArgs, config: &mut Config) -> Result<(), Failure> {
+    if let Some(parallelism) = args.parallelism {
+        config.set("parallelism.default", &parallelism.to_string()).map_err(Failure::usage)?;
+    }
+    args.recovery.apply(config)?;
+    if let Some(path) = &args.from_savepoint {
+        config.set(RECOVERY_PATH, &absolute_path(path)?.display().to_string()).map_err(Failure::usage)?;
+    }
+    Ok(())
+}
+
+fn run_program_on_flink(args: &RunArgs, entry_point: &EntryPoint) -> Result<(), Failure> {
+    if args.detached {
+        return Err(Failure::usage(
+            "--engine flink cannot be --detached, because this command supervises Flink's JVMs: run it in \
+             the background, or under a service manager",
+        ));
+    }
+
+    let mut options = streamkeeper_sql::config::new();
+    apply_job_options(args, &mut options)?;
+    if options.entries().contains_key(streamkeeper_sql::config::RESNAPSHOT) {
+        return Err(Failure::usage(
+            "--engine flink does not support --resnapshot: start without a savepoint",
+        ));
+    }
+    program::flink_engine::run(entry_point, &args.program, &args.target, options.entries())
+}
+
+fn run_via_flink_gateway(args: &RunArgs, gateway: &str) -> Result<(), Failure> {
+    // Load the configuration without `--set`, which may contain keys that only Flink knows.
+    let mut config = configuration(&[])?;
+    args.recovery.apply(&mut config)?;
+    let mut set = args.target.set.clone();
+    set.extend(args.parallelism.map(|parallelism| format!("parallelism.default={parallelism}")));
+    // Pass the savepoint path unchanged, because Flink resolves and reads it.
+    let savepoint = args.from_savepoint.as_ref();
+    set.extend(savepoint.map(|path| format!("execution.state-recovery.path={}", path.display())));
+    submit_to_flink(FlinkSubmission {
+        target: gateway,
+        jobmanager: args.target.jobmanager.as_deref(),
+        script: read_script(args.file.as_deref(), args.execute.as_deref())?,
+        config,
+        set: &set,
+        detached: args.detached,
+        json: args.target.json,
+        format: args.format,
+    })
+}
