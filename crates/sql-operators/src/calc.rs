@@ -30,6 +30,8 @@ use crate::expr::projection::FilteredProjection;
 use crate::expr::subset::select_rows;
 use crate::expr::watermark::{bind_watermark, reads_watermark};
 use crate::expr::{ColumnarValue, EvalError, ExprRef, ScalarExpr, clock, fold};
+#[doc(hidden)]
+pub use crate::row_kinds::missing_row_kind;
 use crate::spec::CalcSpec;
 use crate::udf::task_failure;
 
@@ -257,11 +259,6 @@ pub(crate) fn changelog_schema(fields: &[Field], changelog: bool) -> SchemaRef {
     let mut fields = schema.fields().to_vec();
     fields.push(Arc::new(ArrowField::new(ROW_KIND, ArrowType::Int8, true)));
     Arc::new(Schema::new(fields))
-}
-
-#[doc(hidden)]
-pub fn missing_row_kind(operator: &str) -> OperatorError {
-    OperatorError::fatal(format!("the input of {operator} should have a column `{ROW_KIND}`, but has none"))
 }
 
 pub(crate) fn to_operator_error(error: EvalError) -> OperatorError {

@@ -30,14 +30,14 @@ use super::change_buffer::{ChangeBuffer, RowLocation, is_retraction, split_kinds
 use super::join::keyed_rows::{KeyedRows, LoadedRows};
 use super::join::row_store::CapturedChunk;
 use super::join::{key_types, placeholder_key_table};
-use super::keyed::{KeyedLogic, KeyedOperator, KeyedStateDescriptor, LastAccess};
+use super::keyed::{KeyedLogic, KeyedOperator, KeyedStateDescriptor, LastAccess, state_names};
 use super::keys::{GroupTable, key_columns};
 use crate::expr::shown;
 use crate::parser::OnConflict;
 use crate::spec::{Multiplicity, RowIdentity};
 use crate::zone::Zone;
 
-pub(crate) const ROWS_STATE: &str = "on-conflict";
+const ROWS_STATE: &str = state_names::CONFLICT_ROWS;
 
 /// Operator that emits one row per primary key.
 pub type ConflictResolver = KeyedOperator<ConflictState>;

@@ -50,6 +50,7 @@ pub mod processing_time;
 #[doc(hidden)]
 pub mod project;
 pub mod rank;
+mod row_kinds;
 pub mod sink_kinds;
 pub mod sort;
 mod sorted_map;

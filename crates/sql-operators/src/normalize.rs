@@ -29,12 +29,12 @@ use super::aggregate::mark_differences;
 use super::calc::{changelog_schema, missing_row_kind};
 use super::join::row_store::{CapturedChunk, NO_ROW, RowStore};
 use super::join::{fingerprint, key_types, placeholder_key_table};
-use super::keyed::{KeyedLogic, KeyedOperator, KeyedStateDescriptor, LastAccess};
+use super::keyed::{KeyedLogic, KeyedOperator, KeyedStateDescriptor, LastAccess, state_names};
 use super::keys::{GroupTable, key_columns};
 use crate::expr::shown;
 use crate::zone::Zone;
 
-pub(crate) const ROWS_STATE: &str = "last-rows";
+const ROWS_STATE: &str = state_names::NORMALIZED_ROWS;
 
 /// The changelog normalization operator, which stores the last row of each key.
 pub type Normalize = KeyedOperator<NormalizeState>;

@@ -26,9 +26,9 @@ use streamkeeper_dataflow::{OperatorError, OperatorResult, notice};
 use streamkeeper_types::row_kind::{DELETE, UPDATE_BEFORE};
 
 use self::ledger::Ledger;
-use super::calc::missing_row_kind;
 use crate::expr::budget::{self, Slicer};
 use crate::expr::equality::in_order;
+use crate::row_kinds::missing_row_kind;
 
 /// How often pending errors are checked.
 const CHECK_INTERVAL_MS: i64 = 250;

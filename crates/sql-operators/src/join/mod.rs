@@ -60,8 +60,6 @@ pub(crate) use output::{key_types, placeholder_key_table};
 #[doc(hidden)]
 pub use range_trees::IndexedRanges;
 pub use regular::RegularJoin;
-#[doc(hidden)]
-pub(crate) use rekey::STATES;
 pub use rekey::StoredKeys;
 #[doc(hidden)]
 pub use state::{EventTime, captured, fingerprint, millis, retain_rows};

@@ -25,13 +25,13 @@ use super::output::rows_with_null;
 use super::state::fingerprint;
 use crate::calc::to_operator_error;
 use crate::expr::ExprRef;
-use crate::keyed::{AppendedRows, DELETED_KEYS_STATE, EditedKeys};
+use crate::keyed::{AppendedRows, DELETED_KEYS_STATE, EditedKeys, state_names};
 use crate::keys::{GroupTable, NO_GROUP, hash_columns, key_columns};
 use crate::spec::JoinSpec;
 use crate::write_times::{WRITE_TIME_COLUMN, untimed_fingerprint};
 
 /// The names of the states that hold the rows of each input.
-pub(crate) const STATES: [&str; 2] = ["left", "right"];
+const STATES: [&str; 2] = state_names::JOIN_ROWS;
 
 /// How the rows of a join are keyed in checkpoints.
 #[doc(hidden)]

@@ -7,6 +7,7 @@ use arrow::datatypes::{FieldRef, Schema};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 use super::KeyedStateDescriptor;
+use super::state_names::{CONFLICT_ROWS, JOIN_ROWS, MULTI_JOIN_ROWS, NORMALIZED_ROWS};
 
 /// The number of columns in a [fingerprint of rows](crate::join::fingerprint).
 fn column_count(fingerprint: &str) -> Option<usize> {
@@ -41,11 +42,9 @@ impl<'a> AddedColumns<'a> {
     pub(super) fn new(state: &'a KeyedStateDescriptor, stored_fingerprint: &str) -> Option<Self> {
         let fields = state.schema.fields().get(..column_count(&state.fingerprint)?)?;
         let stored_count = column_count(stored_fingerprint)?;
-        let is_join = crate::join::STATES.contains(&state.name)
+        let is_join = JOIN_ROWS.contains(&state.name)
             && computed_keys(stored_fingerprint) == computed_keys(&state.fingerprint);
-        let is_supported = is_join
-            || [crate::normalize::ROWS_STATE, crate::conflict::ROWS_STATE, crate::join::multi::STATE]
-                .contains(&state.name);
+        let is_supported = is_join || [NORMALIZED_ROWS, CONFLICT_ROWS, MULTI_JOIN_ROWS].contains(&state.name);
         (is_supported && stored_count < fields.len()).then_some(Self { fields, stored_count })
     }
 

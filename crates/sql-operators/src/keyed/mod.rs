@@ -10,6 +10,7 @@
 //! - [`last_access`]: last access per key; [`incremental`]: incremental checkpoints; [`lazy_restore`]: lazy restore
 //! - [`edits`]: deltas within large keys; [`appended`]: deltas of operators that only buffer rows
 //! - [`restore`]: restoring within the memory budget; [`added_columns`]: restoring rows that lack new columns
+//! - [`slices`]: the steps of a restore; [`tombstones`]: deleted keys; [`state_names`]: well-known states
 //! - [`ttl`]: state TTL; [`access_times`]: the access times that checkpoints store for the TTL
 //! - [`panes`]: short-lived state that is dropped as a whole
 
@@ -27,8 +28,11 @@ mod operator;
 mod panes;
 mod pending;
 mod restore;
+mod slices;
 mod spilled_timers;
+pub(crate) mod state_names;
 mod tiered;
+mod tombstones;
 mod ttl;
 mod wide_source;
 
@@ -41,7 +45,6 @@ pub(crate) use self::logic::DeferredColumns;
 use self::logic::rows_of;
 pub use self::logic::{KeyedLogic, KeyedStateDescriptor};
 pub use self::operator::KeyedOperator;
-use self::operator::tombstone_fingerprint;
 pub(crate) use self::panes::{PaneId, Panes};
 pub(crate) use self::pending::{MAX_SPILLED_PENDING_ROWS, PendingRows};
 pub(crate) use self::tiered::TieredState;

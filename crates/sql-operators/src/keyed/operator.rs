@@ -6,7 +6,6 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use arrow::array::RecordBatch;
-use arrow::datatypes::{Field, Schema, SchemaRef};
 use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::checkpoint::increment::{DeltaBase, IncrementHistory};
 use streamkeeper_dataflow::checkpoint::manifest::StateEntry;
@@ -21,6 +20,7 @@ use streamkeeper_dataflow::time::{MAX_WATERMARK, MIN_WATERMARK, Timestamp};
 use super::edits::{EDITS_STATE, EditFormat, EditedKeys};
 use super::incremental::IncrementalTracker;
 use super::lazy_restore::LazyRestore;
+use super::tombstones::{tombstone_fingerprint, tombstone_schema};
 use super::{DELETED_KEYS_STATE, KeyedLogic, KeyedStateDescriptor, LastAccess, TieredState, access_times};
 use crate::join::{StoredKeys, captured};
 use crate::keys::{HashKeys, key_columns};
@@ -238,22 +238,6 @@ impl<S: KeyedLogic> KeyedStore for KeyedOperator<S> {
         );
         self.incremental.finish_capture(keys)
     }
-}
-
-/// The schema of [`DELETED_KEYS_STATE`].
-fn tombstone_schema(states: &[KeyedStateDescriptor]) -> SchemaRef {
-    let types = states[0].keys.iter().map(|key| states[0].schema.field(*key).data_type().clone());
-    let fields = (0..).zip(types).map(|(at, data_type)| Field::new(format!("$key{at}"), data_type, true));
-    Arc::new(Schema::new(fields.collect::<Vec<_>>()))
-}
-
-pub(super) fn tombstone_fingerprint(states: &[KeyedStateDescriptor]) -> String {
-    let types = tombstone_schema(states)
-        .fields()
-        .iter()
-        .map(|field| field.data_type().to_string())
-        .collect::<Vec<_>>();
-    format!("keys({})", types.join(", "))
 }
 
 impl<S: KeyedLogic> Operator<RecordBatch, RecordBatch> for KeyedOperator<S> {

@@ -18,9 +18,9 @@ use streamkeeper_types::schema::to_arrow_schema;
 
 use super::Shape;
 use super::inputs::FollowedTables;
-use super::plain::{Committer, WriteQueue};
+use super::plain::WriteQueue;
 use super::rows::with_count_column;
-use super::shard::{Shard, ShardHandle, ShardState};
+use super::shard::{Committer, Shard, ShardHandle, ShardState};
 use crate::account::{Footprint, SqlOperator, TtlOptions};
 use crate::unmatched::UnmatchedRetractions;
 

@@ -40,7 +40,6 @@ use streamkeeper_types::schema::{Field, to_arrow_schema};
 
 use self::matches::Matches;
 use self::output::PendingResults;
-pub(crate) use self::stored::STATE;
 use super::row_store::{NO_ROW, RowStore};
 use super::{key_types, placeholder_key_table};
 use crate::calc::changelog_schema;

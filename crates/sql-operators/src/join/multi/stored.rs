@@ -24,9 +24,9 @@ use super::{MultiJoinSpec, MultiJoinState};
 use crate::gather::{gather_from, take_rows};
 use crate::join::fingerprint;
 use crate::join::row_store::NO_ROW;
-use crate::keyed::KeyedStateDescriptor;
+use crate::keyed::{KeyedStateDescriptor, state_names};
 
-pub(crate) const STATE: &str = "multi-join-rows";
+const STATE: &str = state_names::MULTI_JOIN_ROWS;
 
 pub(super) fn descriptor(spec: &MultiJoinSpec) -> KeyedStateDescriptor {
     // Prefix each column name with its input: schema migration matches columns by name, and inputs can share

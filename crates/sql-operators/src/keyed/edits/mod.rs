@@ -19,13 +19,15 @@
 //!
 //! - [`sequences`]: views a key's rows and collections as sequences of entries
 //! - [`pages`]: hashes a sequence, and compares two versions; [`script`]: the encoding of the result
-//! - [`images`]: the images of recent checkpoints; [`write`]: writes edits; [`read`]: applies them
+//! - [`images`]: the images of recent checkpoints, which [`export`] updates
+//! - [`write`]: writes edits; [`read`]: applies them
 //! - [`chunks`]: the stored form of spilled entries, which have no image; [`series`]: writes them
 //!
 //! Invariants: applying an edit yields exactly the rows that the operator exported, in their order. An edit
 //! refers to the key's rows in the latest earlier delta that names the key, or else in the base.
 
 mod chunks;
+mod export;
 mod images;
 mod pages;
 mod read;

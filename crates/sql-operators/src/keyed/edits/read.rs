@@ -24,7 +24,7 @@ use super::script::{EditScript, Step};
 use super::sequences::{self, Sequence};
 use super::{BATCH_BYTES, EDITS_STATE, EditedState, corrupt_state_error, parse_fingerprint};
 use crate::keyed::DELETED_KEYS_STATE;
-use crate::keyed::restore::key_group_slices;
+use crate::keyed::slices::key_group_slices;
 use crate::keys::{GroupTable, NO_GROUP, key_columns};
 
 /// The states whose rows start with the columns that identify an edited key.

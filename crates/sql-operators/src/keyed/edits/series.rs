@@ -8,21 +8,18 @@ use std::sync::Arc;
 
 use arrow::array::{ArrayRef, BinaryBuilder, RecordBatch, UInt32Array, UInt64Array};
 use arrow::compute::take;
-use foldhash::HashMap;
 use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::key_group::key_group;
-use streamkeeper_dataflow::spill::wide::{ChunkBatch, ChunkPiece, ChunkSnapshot, SeriesDelta, SeriesVersion};
+use streamkeeper_dataflow::spill::wide::{ChunkBatch, ChunkPiece, ChunkSnapshot, SeriesDelta};
 use streamkeeper_dataflow::store::CapturedState;
 
 use super::chunks::{CHUNKS_SUFFIX, encode_chunk_id, encode_frame};
+use super::images::SeriesVersions;
 use super::{BATCH_BYTES, EditFormat};
 use crate::keyed::incremental::CheckpointInProgress;
 use crate::keyed::wide_source::{EntryDecoder, EntryRun};
 use crate::keyed::{KeyedLogic, TieredState};
 use crate::keys::hash_columns;
-
-/// The version of each [series](super::chunks) in one checkpoint, by series id.
-pub(super) type SeriesVersions = HashMap<u64, Arc<SeriesVersion>>;
 
 /// The rows of [`WIDE_KEYS_STATE`](super::chunks::WIDE_KEYS_STATE) for one checkpoint.
 #[derive(Default)]

@@ -9,9 +9,8 @@ use streamkeeper_dataflow::job::new_lineage;
 use streamkeeper_dataflow::operator::OperatorContext;
 use streamkeeper_dataflow::queryable::TableLocation;
 
-use super::Committer;
 use crate::materialized_table::Shape;
-use crate::materialized_table::shard::{Shard, ShardHandle, ShardState};
+use crate::materialized_table::shard::{Committer, Shard, ShardHandle, ShardState};
 
 /// The rows of a plain table in this process. They are charged to the process's state memory, and spill like
 /// other state.

@@ -23,7 +23,7 @@ pub use self::changes::Uncommitted;
 pub use self::key_set::KeySet;
 pub use self::local::LocalTable;
 pub(super) use self::queue::WriteQueue;
-pub(super) use self::session::{Committer, ShardWriteSession};
+pub(super) use self::session::ShardWriteSession;
 pub use self::source::CommitSource;
 pub use self::transaction::TableTransaction;
 

@@ -4,7 +4,7 @@
 //! includes a rejection, because the conflicting row could still be rolled back.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use arrow::array::{Array, ArrayRef, AsArray, Int64Array, RecordBatch};
@@ -21,20 +21,10 @@ use super::changes::{duplicate_key_message, size_limit_message};
 use super::queue::SessionId;
 use crate::keys::key_columns;
 use crate::materialized_table::rows::{Epoch, counts_and_epochs, with_count_column};
-use crate::materialized_table::shard::{Shard, ShardState};
+use crate::materialized_table::shard::{Committer, Shard, ShardState};
 
 /// How long a request waits before it returns `Pending`.
 const POLL_TIMEOUT: Duration = Duration::from_millis(250);
-
-/// The mechanism that makes applied writes durable and visible.
-#[derive(Clone)]
-pub(in crate::materialized_table) enum Committer {
-    /// The job's next checkpoint commits the writes. Setting this flag makes the job's source request that
-    /// checkpoint.
-    Checkpoint(Arc<AtomicBool>),
-    /// Writes are visible at once and never durable: the table lasts only as long as this process.
-    Immediate,
-}
 
 /// The outcome of a write, and the epoch that must be visible before the client learns of it.
 type Outcome = (Result<(), String>, Epoch);

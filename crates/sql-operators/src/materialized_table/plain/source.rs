@@ -12,7 +12,7 @@ use streamkeeper_dataflow::source::{Poll, Source, SourceReader, Split, SplitEnum
 use streamkeeper_dataflow::time::Timestamp;
 use streamkeeper_types::schema::to_arrow_schema;
 
-use super::Committer;
+use crate::materialized_table::shard::Committer;
 use crate::materialized_table::{Shape, ShardWriter};
 use crate::one_split::one_split;
 

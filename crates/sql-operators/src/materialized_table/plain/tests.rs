@@ -10,10 +10,11 @@ use streamkeeper_dataflow::queryable::{Request, ShardQuery, served};
 use streamkeeper_dataflow::state::StateSegment;
 use streamkeeper_types::schema::{Field, TypeKind};
 
+use super::WriteQueue;
 use super::queue::LOCK_LEASE;
-use super::{Committer, WriteQueue};
 use crate::harness::{Harness, batch};
 use crate::materialized_table::rows::with_count_column;
+use crate::materialized_table::shard::Committer;
 use crate::materialized_table::tests::{HARNESS_LINEAGE, lock_harness_lineage};
 use crate::materialized_table::{Shape, ShardWriter};
 

@@ -1,0 +1,274 @@
+//! Serves the requests of a shard's clients: lookups, scans, subscriptions and writes.
+
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, PoisonError};
+use std::time::{Duration, Instant};
+
+use arrow::array::{BooleanArray, RecordBatch};
+use arrow::compute::filter_record_batch;
+use streamkeeper_dataflow::queryable::versions::{JobProgress, Provenance, ShardDetails, TableVersion};
+use streamkeeper_dataflow::queryable::writes::{WriteId, WriteSession};
+use streamkeeper_dataflow::queryable::{
+    ExpectedSchema, Request, ShardChunk, ShardError, ShardHeader, ShardQuery,
+};
+use streamkeeper_dataflow::{OperatorError, OperatorResult, queryable};
+
+use super::Shard;
+use crate::materialized_table::BATCH_ROWS;
+use crate::materialized_table::history::{Barrier, FollowerStep};
+use crate::materialized_table::plain::ShardWriteSession;
+use crate::materialized_table::rows::{Snapshot, counts_and_epochs};
+
+/// Maximum number of concurrent snapshots. Each pins rows in memory that the table may have replaced since.
+const MAX_SNAPSHOTS: usize = 256;
+
+/// How often a subscriber gets a heartbeat while the table is unchanged.
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
+
+fn transient_error(error: OperatorError) -> ShardError {
+    ShardError::Passing(error.to_string())
+}
+
+/// The readers' handle to a shard.
+pub(in crate::materialized_table) struct ShardHandle(pub(in crate::materialized_table) Arc<Shard>);
+
+impl queryable::Shard for ShardHandle {
+    fn ask(&self, request: &Request<'_>) -> Result<Box<dyn queryable::ShardResponse>, ShardError> {
+        self.ask_at(request, None)
+    }
+
+    fn open_write(&self, id: WriteId, schema: &ExpectedSchema) -> Result<Box<dyn WriteSession>, ShardError> {
+        let shard = &self.0;
+        match shard.committer.clone() {
+            Some(committer) if *schema == shard.columns => {
+                Ok(Box::new(ShardWriteSession::open(shard.clone(), committer, id)?))
+            }
+            _ => Err(ShardError::Unfit(
+                "it has been replaced by another table: run the statement again".into(),
+            )),
+        }
+    }
+
+    fn on_progress(&self, progress: JobProgress) {
+        let mut latest = self.0.progress.lock().unwrap_or_else(PoisonError::into_inner);
+        *latest = (progress, if latest.0.is_idle { Some(Instant::now()) } else { latest.1 });
+    }
+
+    fn ask_at(
+        &self,
+        request: &Request<'_>,
+        version: Option<&TableVersion>,
+    ) -> Result<Box<dyn queryable::ShardResponse>, ShardError> {
+        let version =
+            version.filter(|version| version.lineage == self.0.lineage).map(|version| version.version);
+        let shard = &self.0;
+        let columns = self.0.column_positions(request.wanted)?;
+
+        if matches!(request.question, ShardQuery::All | ShardQuery::Follow)
+            && shard.snapshot_count.load(Ordering::Relaxed) >= MAX_SNAPSHOTS
+        {
+            return Err(ShardError::Passing(format!(
+                "the limit of {MAX_SNAPSHOTS} concurrent full scans by queries and jobs has been reached"
+            )));
+        }
+
+        if matches!(request.question, ShardQuery::Keys(_)) {
+            *shard.last_lookup.lock().unwrap_or_else(PoisonError::into_inner) = Some(Instant::now());
+        }
+
+        let response = shard.with_state(|state| {
+            if request.seen.is_some_and(|seen| {
+                seen.attempt == shard.attempt && state.history.publish_checkpoint(seen.checkpoint)
+            }) {
+                shard.notify_published();
+            }
+
+            let requested = state.history.versions().find(|barrier| Some(shard.version(barrier)) == version);
+            let Some(selected) = requested.or(state.history.latest_version()).cloned() else {
+                return Ok(None);
+            };
+            let head = shard.header(state, &selected);
+            let details = matches!(request.question, ShardQuery::Status | ShardQuery::Follow)
+                .then(|| shard.details(&state.history));
+
+            let body = match &request.question {
+                ShardQuery::Status => {
+                    state.history.on_listed();
+                    ResponseBody::Rows(None)
+                }
+                ShardQuery::Keys(keys) => {
+                    ResponseBody::Rows(Some(shard.look_up(state, selected.epoch, keys, &columns)?))
+                }
+                ShardQuery::All | ShardQuery::Follow => {
+                    shard.snapshot_count.fetch_add(1, Ordering::Relaxed);
+                    let follower =
+                        matches!(request.question, ShardQuery::Follow).then(|| state.history.add_follower());
+                    let rows = Some((
+                        state.rows.snapshot_rows(),
+                        state.history.replaced(selected.epoch).cloned().collect(),
+                    ));
+                    ResponseBody::Scan(Scan {
+                        shard: shard.clone(),
+                        columns,
+                        barrier: selected,
+                        rows,
+                        follower,
+                    })
+                }
+            };
+            Ok(Some(ShardResponse { head, details, body }))
+        });
+
+        let no_checkpoint = || ShardError::Passing("its job has not completed a checkpoint yet".into());
+        Ok(Box::new(response.map_err(transient_error)?.ok_or_else(no_checkpoint)?))
+    }
+}
+
+struct ShardResponse {
+    head: ShardHeader,
+    details: Option<ShardDetails>,
+    body: ResponseBody,
+}
+
+enum ResponseBody {
+    Rows(Option<RecordBatch>),
+    Scan(Scan),
+}
+
+impl queryable::ShardResponse for ShardResponse {
+    fn head(&mut self) -> Result<ShardHeader, ShardError> {
+        Ok(self.head)
+    }
+
+    fn read(self: Box<Self>, each: &mut dyn FnMut(ShardChunk) -> bool) -> Result<(), ShardError> {
+        self.read_versions(&mut |chunk, _| each(chunk))
+    }
+
+    fn details(&self) -> Option<&ShardDetails> {
+        self.details.as_ref()
+    }
+
+    fn read_versions(
+        self: Box<Self>,
+        each: &mut dyn FnMut(ShardChunk, Option<&Provenance>) -> bool,
+    ) -> Result<(), ShardError> {
+        match self.body {
+            ResponseBody::Rows(rows) => {
+                rows.map(|rows| each(ShardChunk::Rows(rows), None));
+                Ok(())
+            }
+            ResponseBody::Scan(mut scan) => {
+                let mut is_stopped = false;
+                let read = scan.read(&mut |chunk, reached| {
+                    is_stopped = !each(chunk, reached);
+                    if is_stopped {
+                        Err(OperatorError::fatal("the reader needs no more rows"))
+                    } else {
+                        Ok(())
+                    }
+                });
+                if is_stopped { Ok(()) } else { read.map_err(transient_error) }
+            }
+        }
+    }
+}
+
+/// A scan of all rows of one epoch.
+struct Scan {
+    shard: Arc<Shard>,
+    columns: Vec<usize>,
+    barrier: Barrier,
+    /// A snapshot of the current rows, and the replaced rows.
+    rows: Option<(Snapshot, Vec<RecordBatch>)>,
+    follower: Option<u64>,
+}
+
+type ChunkConsumer<'a> = &'a mut dyn FnMut(ShardChunk, Option<&Provenance>) -> OperatorResult<()>;
+
+impl Scan {
+    fn read(&mut self, each: ChunkConsumer<'_>) -> OperatorResult<()> {
+        let epoch = self.barrier.epoch;
+        let counted: Vec<usize> = (0..self.columns.len() - 1).collect();
+        let mut emit = |all: RecordBatch| {
+            for start in (0..all.num_rows()).step_by(BATCH_ROWS) {
+                let rows = all.slice(start, BATCH_ROWS.min(all.num_rows() - start));
+                let (counts, epochs) = counts_and_epochs(&rows);
+                let visible = BooleanArray::from_iter(
+                    counts
+                        .values()
+                        .iter()
+                        .zip(epochs.values())
+                        .map(|(count, written)| Some(*count > 0 && *written <= epoch)),
+                );
+                if visible.true_count() > 0 {
+                    each(ShardChunk::Rows(filter_record_batch(&rows.project(&counted)?, &visible)?), None)?;
+                }
+            }
+            Ok(())
+        };
+
+        if let Some((snapshot, replaced)) = self.rows.take() {
+            snapshot.read(&self.columns, &mut emit)?;
+            replaced.into_iter().try_for_each(|rows| emit(rows.project(&self.columns)?))?;
+        }
+        self.follower.map_or(Ok(()), |follower| self.follow(follower, each))
+    }
+
+    /// Sends the changes of each later version, and a heartbeat while there are none.
+    fn follow(&self, follower: u64, each: ChunkConsumer<'_>) -> OperatorResult<()> {
+        let shard = &self.shard;
+        let mut reached = Some(shard.provenance(&self.barrier));
+        each(ShardChunk::Whole, reached.as_ref())?;
+        loop {
+            let before = shard.follower_wakeups.current();
+            match shard.with_state(|state| Ok(state.history.advance(follower)))? {
+                FollowerStep::Changes(barrier, keys) => {
+                    reached = self.send_changes(&barrier, keys, each)?.then(|| shard.provenance(&barrier));
+                }
+                FollowerStep::UpToDate if shard.follower_wakeups.wait_past(before, HEARTBEAT_INTERVAL) => {
+                    continue;
+                }
+                FollowerStep::UpToDate => {}
+                FollowerStep::ChangesEvicted => {
+                    let reason = "the reader has fallen behind the retained change history";
+                    return Err(OperatorError::recoverable(reason));
+                }
+            }
+            each(ShardChunk::Whole, reached.as_ref())?;
+        }
+    }
+
+    /// Sends the rows that the keys have in the version of `barrier`. Returns `false` if that version was
+    /// dropped meanwhile, so that some rows are from a later version.
+    fn send_changes(
+        &self,
+        barrier: &Barrier,
+        keys: Vec<RecordBatch>,
+        each: ChunkConsumer<'_>,
+    ) -> OperatorResult<bool> {
+        let mut epoch = barrier.epoch;
+        for keys in keys {
+            let rows = self.shard.with_state(|state| {
+                if state.history.versions().all(|retained| retained.epoch != epoch) {
+                    epoch = state.history.latest_version().map_or(epoch, |latest| latest.epoch);
+                }
+                self.shard.look_up(state, epoch, &keys, &self.columns)
+            })?;
+            each(ShardChunk::Rows(rows), None)?;
+        }
+        Ok(epoch == barrier.epoch)
+    }
+}
+
+impl Drop for Scan {
+    fn drop(&mut self) {
+        self.shard.snapshot_count.fetch_sub(1, Ordering::Relaxed);
+        if let Some(follower) = self.follower {
+            // Ignore a failure: a closed shard has no followers to unregister.
+            let _ = self.shard.with_state(|state| {
+                state.history.remove_follower(follower);
+                Ok(())
+            });
+        }
+    }
+}
