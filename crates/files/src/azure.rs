@@ -8,8 +8,8 @@ use std::io::{self, ErrorKind};
 
 use object_store::azure::{AzureConfigKey, MicrosoftAzure, MicrosoftAzureBuilder};
 
-use crate::bucket::{RETRY_POLICY, explain};
 use crate::requests::Connector;
+use crate::responses::{RETRY_POLICY, explain};
 use crate::settings::Settings;
 
 /// The storage domains of Azure's clouds.

@@ -1,12 +1,9 @@
 //! Creates and caches object store clients, and runs their requests from any thread.
 
 use std::collections::BTreeMap;
-use std::error::Error;
-use std::future::Future;
 use std::io::{self, ErrorKind};
 use std::path::Path;
-use std::sync::{Arc, Mutex, OnceLock, PoisonError, mpsc};
-use std::time::Duration;
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
 use async_trait::async_trait;
 use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey, S3ConditionalPut};
@@ -14,30 +11,23 @@ use object_store::azure::MicrosoftAzure;
 use object_store::client::{HttpClient, HttpConnector, HttpError, HttpRequest, HttpRequestBody};
 use object_store::multipart::MultipartStore;
 use object_store::path::Path as Key;
-use object_store::{BackoffConfig, ClientOptions, ObjectStore, RetryConfig};
+use object_store::{ClientOptions, ObjectStore};
 pub(crate) use streamkeeper_net::blocking::begin;
 
+use crate::aws::{AwsKeys, AwsRole, CredentialVendor};
 use crate::azure;
 use crate::credentials::{self, Source, TemporaryCredentials};
-use crate::disk::PathMetadata;
-use crate::error_codes::{Rejection, error_message};
+use crate::error_codes::error_message;
 use crate::gcs::GcsBucket;
 use crate::hdfs::HdfsStore;
-use crate::logins::{self, AwsKeys, AwsRole, CredentialVendor};
+use crate::logins;
+use crate::metadata::PathMetadata;
 use crate::path::{Service, parse, service};
 use crate::requests::{Connector, Signer};
+use crate::responses::RETRY_POLICY;
+pub use crate::responses::explain;
+pub(crate) use crate::responses::{await_result, wait};
 use crate::settings::{self, Settings};
-
-/// The retry policy: an unreachable server is reported within seconds, and a busy one has time to recover.
-pub(crate) const RETRY_POLICY: RetryConfig = RetryConfig {
-    backoff: BackoffConfig {
-        init_backoff: Duration::from_millis(100),
-        max_backoff: Duration::from_secs(3),
-        base: 3.0,
-    },
-    max_retries: 5,
-    retry_timeout: Duration::from_secs(60),
-};
 
 /// The client type in the public `RangeReader`.
 pub(crate) type S3Bucket = AmazonS3;
@@ -177,7 +167,7 @@ pub(crate) fn process_credentials() -> io::Result<AwsKeys> {
 }
 
 pub(crate) fn role_credentials(role: &AwsRole) -> io::Result<AwsKeys> {
-    let provider = credentials::role::provider(role, &environment)?;
+    let provider = credentials::role::provider(role, process_credentials, &environment)?;
     let credential = wait(async move { object_store::CredentialProvider::get_credential(&*provider).await })?;
     Ok(to_aws_keys(&credential))
 }
@@ -289,23 +279,6 @@ impl object_store::CredentialProvider for AnonymousCredentials {
     }
 }
 
-/// Runs a request, and blocks until it completes.
-pub(crate) fn wait<T: Send + 'static>(
-    request: impl Future<Output = object_store::Result<T>> + Send + 'static,
-) -> io::Result<T> {
-    await_result(&begin(request)?)
-}
-
-/// Waits for the result of a started request.
-pub(crate) fn await_result<T>(receiver: &mpsc::Receiver<object_store::Result<T>>) -> io::Result<T> {
-    let result =
-        receiver.recv().map_err(|_| io::Error::other("the request to the object store was cancelled"))?;
-    result.map_err(|error| match io_cause(&error).and_then(Rejection::from_io_error) {
-        Some(rejection) => io::Error::new(io_error_kind(&error), rejection.clone()),
-        None => io::Error::new(io_error_kind(&error), explain(&error)),
-    })
-}
-
 /// Sends a GET request to a presigned URL, or with a bearer token, and returns the response body.
 pub(crate) fn get_text(url: &str, bearer: Option<&str>) -> io::Result<String> {
     static CLIENT: OnceLock<object_store::Result<HttpClient>> = OnceLock::new();
@@ -335,50 +308,6 @@ pub(crate) fn get_text(url: &str, bearer: Option<&str>) -> io::Result<String> {
     }
 }
 
-/// The outermost I/O error among an error's causes. It is either a classified response or a failure to get
-/// credentials.
-fn io_cause(error: &object_store::Error) -> Option<&io::Error> {
-    std::iter::successors(error.source(), |&cause| cause.source()).find_map(|cause| cause.downcast_ref())
-}
-
-/// The I/O error kind by which callers decide whether an error is transient.
-fn io_error_kind(error: &object_store::Error) -> ErrorKind {
-    if let Some(cause) = io_cause(error) {
-        return cause.kind();
-    }
-    match error {
-        object_store::Error::NotFound { .. } => ErrorKind::NotFound,
-        object_store::Error::AlreadyExists { .. } | object_store::Error::Precondition { .. } => {
-            ErrorKind::AlreadyExists
-        }
-        _ => ErrorKind::Other,
-    }
-}
-
-/// A human-readable message with the server's response or the connection failure, without retry details.
-pub fn explain(error: &object_store::Error) -> String {
-    let mut cause: Option<&(dyn Error + 'static)> = Some(error);
-    while let Some(error) = cause {
-        if error.is::<HttpError>() {
-            return error.source().map_or_else(|| error.to_string(), ToString::to_string);
-        }
-        if error.is::<io::Error>() {
-            return error.to_string();
-        }
-        cause = error.source();
-    }
-    let text = error.to_string();
-    // Fall back to the HTTP status, because a response to HEAD has no body.
-    error_message(&text)
-        .or_else(|| Some(format!("the server returned {}", find_http_status(&text)?)))
-        .unwrap_or(text)
-}
-
-/// The status in the text of an error, such as `403 Forbidden`.
-fn find_http_status(text: &str) -> Option<&str> {
-    text.split_once("status code: ")?.1.split(':').next()
-}
-
 /// The value of an environment variable, unless it is empty.
 fn environment(name: &str) -> Option<String> {
     std::env::var(name).ok().filter(|value| !value.is_empty())
@@ -386,6 +315,8 @@ fn environment(name: &str) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use object_store::signer::{Method, Signer};
 
     use super::*;

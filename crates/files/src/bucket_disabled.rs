@@ -8,8 +8,8 @@ use std::sync::{Arc, mpsc};
 use object_store::ObjectStore;
 use object_store::path::Path as Key;
 
-use crate::disk::PathMetadata;
-use crate::logins::{AwsKeys, AwsRole};
+use crate::aws::{AwsKeys, AwsRole};
+use crate::metadata::PathMetadata;
 use crate::path::parse;
 
 /// The client for one bucket. This build never creates a client.

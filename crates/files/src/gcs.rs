@@ -9,8 +9,8 @@ use std::sync::Arc;
 use object_store::StaticCredentialProvider;
 use object_store::gcp::{GcpCredential, GoogleCloudStorage, GoogleCloudStorageBuilder};
 
-use crate::bucket::{RETRY_POLICY, explain};
 use crate::requests::Connector;
+use crate::responses::{RETRY_POLICY, explain};
 use crate::settings::Settings;
 
 const DEFAULT_ENDPOINT: &str = "https://storage.googleapis.com";

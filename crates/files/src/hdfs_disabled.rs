@@ -7,7 +7,7 @@ use object_store::ObjectStore;
 use object_store::multipart::MultipartStore;
 use object_store::path::Path as Key;
 
-use crate::disk::PathMetadata;
+use crate::metadata::PathMetadata;
 use crate::settings::Settings;
 
 /// The HDFS client. It is uninhabited in this build.

@@ -3,12 +3,12 @@
 //!
 //! - [`path`]: recognizes and parses object store paths
 //! - [`settings`]: object store configuration, per process or per bucket
-//! - [`logins`]: settings that apply only to certain paths
+//! - [`logins`]: settings that apply only to certain paths; `aws`: their credentials
 //! - `credentials`: credentials from the configuration, the environment, files or a container endpoint
 //! - `bucket`: bucket clients, with `gcs` and `azure` for those clouds
 //! - `hdfs`: HDFS as an object store
-//! - `requests`: the HTTP layer; `error_codes`: which errors can be retried
-//! - [`disk`]: metadata, reading and removal
+//! - `requests`: the HTTP layer; `responses`: waiting for results; `error_codes`: which errors can be retried
+//! - [`disk`]: `metadata`, reading and removal
 //! - [`object`]: reads an object like a file
 //! - `upload`: multipart uploads, which any process can complete
 //! - [`private`]: local files and directories that only their owner can access; `own_directory`: such a
@@ -18,6 +18,7 @@
 //! All object stores need the `s3` feature, and HDFS also needs `hdfs`. Both are on by default. Without them,
 //! opening such a path is an error.
 
+mod aws;
 #[cfg(feature = "s3")]
 mod azure;
 #[cfg_attr(not(feature = "s3"), path = "bucket_disabled.rs")]
@@ -33,6 +34,7 @@ mod gcs;
 #[cfg_attr(not(feature = "hdfs"), path = "hdfs_disabled.rs")]
 mod hdfs;
 pub mod logins;
+mod metadata;
 #[cfg(all(test, feature = "s3"))]
 mod mock;
 pub mod object;
@@ -41,6 +43,8 @@ pub mod path;
 pub mod private;
 #[cfg(feature = "s3")]
 mod requests;
+#[cfg(feature = "s3")]
+mod responses;
 pub mod settings;
 #[doc(hidden)]
 pub mod simulated;

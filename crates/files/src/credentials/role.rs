@@ -11,14 +11,15 @@ use streamkeeper_net::blocking::{Body, Request};
 use streamkeeper_net::form::encoded;
 
 use super::credentials_error;
-use super::temporary::{Origin, TemporaryCredentials, sts_endpoint};
-use crate::logins::{AwsKeys, AwsRole, process_credentials};
+use super::temporary::{Origin, ProcessCredentials, TemporaryCredentials, sts_endpoint};
+use crate::aws::{AwsKeys, AwsRole};
 
 const MAX_CACHED_ROLES: usize = 256;
 
 /// Returns the provider of a role's credentials, and creates it on first use.
 pub(crate) fn provider(
     role: &AwsRole,
+    process_credentials: ProcessCredentials,
     environment: &dyn Fn(&str) -> Option<String>,
 ) -> io::Result<Arc<TemporaryCredentials>> {
     static PROVIDERS: Mutex<BTreeMap<AwsRole, Arc<TemporaryCredentials>>> = Mutex::new(BTreeMap::new());
@@ -37,14 +38,18 @@ pub(crate) fn provider(
     }
     let provider = providers.entry(role.clone()).or_insert_with(|| {
         let endpoint = sts_endpoint(environment, &role.sts_region);
-        let origin = Origin::AssumedRole { endpoint, role: role.clone() };
+        let origin = Origin::AssumedRole { endpoint, role: role.clone(), process_credentials };
         Arc::new(TemporaryCredentials::new(origin, environment("AWS_CA_BUNDLE").map(PathBuf::from)))
     });
     Ok(provider.clone())
 }
 
 /// Builds the signed `AssumeRole` request.
-pub(super) async fn assume_role_request(endpoint: &str, role: &AwsRole) -> io::Result<Request<Body>> {
+pub(super) async fn assume_role_request(
+    endpoint: &str,
+    role: &AwsRole,
+    process_credentials: ProcessCredentials,
+) -> io::Result<Request<Body>> {
     let mut form = format!(
         "Action=AssumeRole&Version=2011-06-15&RoleArn={}&RoleSessionName={}",
         encoded(&role.arn),

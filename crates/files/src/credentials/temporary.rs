@@ -23,8 +23,8 @@ use tokio::sync::Mutex;
 
 use super::credentials_error;
 use super::profile::Profile;
+use crate::aws::{AwsKeys, AwsRole, CredentialVendor};
 use crate::error_codes;
-use crate::logins::{AwsKeys, AwsRole, CredentialVendor};
 
 /// The minimum time for which fetched credentials are cached. Credentials without an expiry are cached for
 /// exactly this long.
@@ -43,6 +43,9 @@ pub(super) const ECS_ENDPOINT: &str = "http://169.254.170.2";
 /// The ECS and EKS credential addresses. Like loopback addresses, they may be contacted without TLS.
 const PLAIN_HTTP_ADDRESSES: [&str; 3] = ["169.254.170.2", "169.254.170.23", "fd00:ec2::23"];
 
+/// Returns the process's own credentials, and may block.
+pub(crate) type ProcessCredentials = fn() -> io::Result<AwsKeys>;
+
 /// A source of temporary credentials.
 pub(crate) enum Origin {
     /// The AWS profile files.
@@ -50,7 +53,7 @@ pub(crate) enum Origin {
     /// A catalog that vends credentials for a table.
     Vendor(Arc<dyn CredentialVendor>),
     /// STS, which issues a role's credentials in exchange for the process's own credentials.
-    AssumedRole { endpoint: String, role: AwsRole },
+    AssumedRole { endpoint: String, role: AwsRole, process_credentials: ProcessCredentials },
     /// The container credentials endpoint.
     Container {
         /// The endpoint's full URL.
@@ -126,8 +129,8 @@ impl Origin {
                 let expiry = expires_ms.and_then(DateTime::from_timestamp_millis);
                 return Ok((AwsCredential { key_id, secret_key, token }, expiry));
             }
-            Self::AssumedRole { endpoint, role } => {
-                (endpoint, Ok(super::role::assume_role_request(endpoint, role).await?))
+            Self::AssumedRole { endpoint, role, process_credentials } => {
+                (endpoint, Ok(super::role::assume_role_request(endpoint, role, *process_credentials).await?))
             }
             Self::Container { url, token } => {
                 let token = match token {

@@ -22,8 +22,8 @@ use object_store::{
 use super::connection::Connection;
 use super::error::{from_store, to_io, to_store};
 use super::staging::{self, file_version};
-use crate::bucket::wait;
-use crate::disk::PathMetadata;
+use crate::metadata::PathMetadata;
+use crate::responses::wait;
 use crate::settings::Settings;
 
 /// Maximum size of one read request. A failed request is repeated as a whole.

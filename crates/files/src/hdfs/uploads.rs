@@ -21,7 +21,7 @@ use super::connection::spawn;
 use super::error::{to_io, to_store};
 use super::staging::{self, hidden_path, parse_hidden_path, unique_id};
 use super::store::{HdfsStore, absolute_path, put_result};
-use crate::bucket::wait;
+use crate::responses::wait;
 
 const IN_PROGRESS_SUFFIX: &str = "inprogress";
 

@@ -1,10 +1,4 @@
-//! Object store configuration with Flink's keys: `s3.endpoint`, also spelled `s3a.endpoint` or
-//! `fs.s3a.endpoint`, and per bucket `s3.bucket.<name>.endpoint`; `gs.auth.type`, also with the prefix `fs.`; and
-//! `fs.azure.account.key`, per account `fs.azure.account.key.<account>.dfs.core.windows.net`. HDFS has
-//! Hadoop's configuration directory, `flink.hadoop.*`, and the Kerberos keys.
-//!
-//! Invariant: as in Flink, the configuration is local to the process. It contains secrets, and is never sent
-//! to other processes or displayed.
+//! The known settings, and their current values in this process.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, PoisonError, RwLock};
@@ -225,20 +219,7 @@ pub fn check(key: &str, value: &str) -> Option<Result<(), String>> {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Settings(BTreeMap<(Option<String>, String), String>);
 
-static CURRENT_SETTINGS: RwLock<Option<Arc<Settings>>> = RwLock::new(None);
-
-/// Applies a configuration's object store and Kerberos settings to this process, and ignores its other keys.
-pub fn configure<'a>(entries: impl IntoIterator<Item = (&'a String, &'a String)>) {
-    let entries: Vec<_> = entries.into_iter().map(|(key, value)| (key.as_str(), value.as_str())).collect();
-    kerberos::Settings::new(entries.iter().copied()).install();
-
-    let settings = Settings::from_entries(entries.into_iter());
-    let mut current = CURRENT_SETTINGS.write().unwrap_or_else(PoisonError::into_inner);
-    if current.as_deref() != Some(&settings) {
-        *current = Some(Arc::new(settings));
-        crate::bucket::clear_client_cache();
-    }
-}
+pub(super) static CURRENT_SETTINGS: RwLock<Option<Arc<Settings>>> = RwLock::new(None);
 
 #[cfg(feature = "s3")]
 pub(crate) fn current() -> Arc<Settings> {
@@ -246,7 +227,7 @@ pub(crate) fn current() -> Arc<Settings> {
 }
 
 impl Settings {
-    fn from_entries<'a>(entries: impl Iterator<Item = (&'a str, &'a str)>) -> Self {
+    pub(super) fn from_entries<'a>(entries: impl Iterator<Item = (&'a str, &'a str)>) -> Self {
         let values = entries.filter_map(|(key, value)| {
             let gcs_or_azure = gcs_or_azure_setting(key).map(|(account, setting)| (account, setting.name));
             let (bucket, name) =
@@ -379,10 +360,3 @@ pub(crate) mod tests {
         assert_eq!(check("s3.path.style.access", "yes"), Some(Err("supported are: true, false".into())));
     }
 }
-
-#[deprecated(note = "renamed to `S3_SETTINGS`")]
-#[doc(hidden)]
-pub use self::S3_SETTINGS as KNOWN;
-#[deprecated(note = "renamed to `S3Setting`")]
-#[doc(hidden)]
-pub use self::S3Setting as Known;
