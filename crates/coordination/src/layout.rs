@@ -5,6 +5,7 @@
 
 use crate::config::Scope;
 use crate::error::{Error, Result};
+pub use crate::name::check_name;
 
 /// Default of `high-availability.zookeeper.path.root`.
 pub const DEFAULT_ROOT: &str = "/streamkeeper";
@@ -204,30 +205,6 @@ impl std::fmt::Display for JobPart {
 /// Validates a user-supplied name with [`check_name`]. `what` describes the name in the error.
 pub(crate) fn validate_name(what: &str, name: &str) -> Result<()> {
     check_name(name).map_err(|reason| Error::InvalidName { what: what.into(), name: name.into(), reason })
-}
-
-/// Validates a znode name against ZooKeeper's rules and a limit of 128 bytes.
-///
-/// # Errors
-/// Describes why the name is invalid.
-pub fn check_name(name: &str) -> std::result::Result<(), String> {
-    if name.is_empty() {
-        return Err("a name is empty".into());
-    }
-    if name.len() > 128 {
-        return Err(format!("a name has {} bytes; the limit is 128", name.len()));
-    }
-    if name == "." || name == ".." {
-        return Err("`.` and `..` are not valid names".into());
-    }
-
-    // ZooKeeper checks UTF-16 code units and rejects surrogates, which excludes everything above U+FFFF.
-    let is_forbidden =
-        |c: char| c == '/' || c.is_control() || matches!(c, '\u{e000}'..='\u{f8ff}' | '\u{fff0}'..);
-    match name.chars().find(|c| is_forbidden(*c)) {
-        Some(c) => Err(format!("{c:?} is not allowed in a name")),
-        None => Ok(()),
-    }
 }
 
 #[cfg(test)]

@@ -3,7 +3,7 @@
 //! Its futures must be awaited on a tokio runtime with the time driver enabled, or with
 //! `streamkeeper_zookeeper::block_on`.
 //!
-//! - [`layout`]: znode paths; [`Cluster`]: a session with one cluster's layout
+//! - [`layout`]: znode paths; `name`: valid znode names; [`Cluster`]: a session with one cluster's layout
 //! - [`document`]: the format of a znode's content
 //! - [`election`]: leader election, epochs and fenced writes
 //! - [`membership`]: the registered TaskManagers; `drains`: those that an administrator has drained
@@ -32,6 +32,7 @@ mod guard;
 pub mod jobs;
 pub mod layout;
 pub mod membership;
+mod name;
 mod packed;
 pub mod tree;
 

@@ -10,11 +10,13 @@ use streamkeeper_dataflow::graph::Exchange;
 use streamkeeper_dataflow::time::Timestamp;
 
 use crate::Data;
-use crate::chain::{Logic, Pipeline, Push, Stage, Then};
+use crate::chain::{Logic, Push, Stage};
 use crate::co_process::{Co, CoProcessFunction, KeyedCoProcessFunction};
+use crate::current_key::BothKeys;
 use crate::env::Topology;
-use crate::key::{BothKeys, KeyFn, KeySelector};
+use crate::key::{KeyFn, KeySelector};
 use crate::keyed::KeyedStream;
+use crate::pipeline::{Pipeline, Then};
 use crate::process::{KeyedProcess, Process};
 use crate::stream::DataStream;
 use crate::task_input::{FromPorts, FromTwo};

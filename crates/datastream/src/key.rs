@@ -7,12 +7,11 @@ use std::borrow::Borrow;
 use std::hash::Hash;
 use std::sync::Arc;
 
-use streamkeeper_dataflow::batch::{Either, Records};
+use streamkeeper_dataflow::OperatorError;
+use streamkeeper_dataflow::batch::Records;
 use streamkeeper_dataflow::key_group::{self, fold, hash_bytes, hash_i64, hash_i128};
-use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 use crate::Data;
-use crate::state::{KeySlot, Keys};
 
 /// A type with a hash that is stable across processes and releases. The hash decides the key group. Structs
 /// and enums can use `#[derive(KeyHash)]`.
@@ -190,66 +189,6 @@ where
     #[inline]
     fn with<R>(&self, value: &T, with: impl FnOnce(&Q) -> R) -> R {
         with((self.0)(value))
-    }
-}
-
-/// Looks up a record's key in a state backend.
-pub trait CurrentKey<T>: Clone + Send + Sync + 'static {
-    /// The owned key, as stored in state.
-    type Key: Key;
-
-    /// Returns the slot of the key of `value`, and inserts the key if it is missing.
-    ///
-    /// # Errors
-    /// Fails if the subtask does not own the key group.
-    fn find(&self, value: &T, keys: &mut Keys<Self::Key>) -> OperatorResult<KeySlot>;
-
-    /// Returns the hash of the key of `value`, and whether the key is in memory.
-    fn locate(&self, value: &T, keys: &Keys<Self::Key>) -> (u64, bool);
-}
-
-impl<T, S: KeySelector<T>> CurrentKey<T> for S
-where
-    S::Key: Sync,
-{
-    type Key = S::Key;
-
-    #[inline]
-    fn find(&self, value: &T, keys: &mut Keys<S::Key>) -> OperatorResult<KeySlot> {
-        self.with(value, |key| keys.find(key))
-    }
-
-    #[inline]
-    fn locate(&self, value: &T, keys: &Keys<S::Key>) -> (u64, bool) {
-        self.with(value, |key| (key.key_hash(), keys.contains(key)))
-    }
-}
-
-/// The key selectors of two inputs with the same key type.
-#[derive(Clone)]
-pub struct BothKeys<S1, S2>(pub(crate) S1, pub(crate) S2);
-
-impl<A, B, S1, S2> CurrentKey<Either<A, B>> for BothKeys<S1, S2>
-where
-    S1: CurrentKey<A>,
-    S2: CurrentKey<B, Key = S1::Key>,
-{
-    type Key = S1::Key;
-
-    #[inline]
-    fn find(&self, value: &Either<A, B>, keys: &mut Keys<S1::Key>) -> OperatorResult<KeySlot> {
-        match value {
-            Either::First(value) => self.0.find(value, keys),
-            Either::Second(value) => self.1.find(value, keys),
-        }
-    }
-
-    #[inline]
-    fn locate(&self, value: &Either<A, B>, keys: &Keys<S1::Key>) -> (u64, bool) {
-        match value {
-            Either::First(value) => self.0.locate(value, keys),
-            Either::Second(value) => self.1.locate(value, keys),
-        }
     }
 }
 

@@ -11,9 +11,10 @@ use streamkeeper_dataflow::time::Timestamp;
 
 use crate::Data;
 use crate::aggregate::AggregateFunction;
-use crate::chain::{Logic, Push, Stage, Then};
+use crate::chain::{Logic, Push, Stage};
 use crate::env::Topology;
 use crate::key::{Key, KeySelector};
+use crate::pipeline::Then;
 use crate::process::{KeyedProcess, KeyedProcessFunction};
 use crate::state::Values;
 use crate::stream::DataStream;

@@ -9,8 +9,8 @@ use streamkeeper_dataflow::batch::Records;
 use streamkeeper_dataflow::config::Config;
 use streamkeeper_dataflow::graph::{Exchange, Input, JobGraph, Port};
 
-use crate::chain::Pipeline;
 use crate::parallelism::Parallelism;
+use crate::pipeline::Pipeline;
 use crate::task_input::{FromPorts, Upstream};
 use crate::{Data, DataStream, Error, StreamExecutionEnvironment};
 

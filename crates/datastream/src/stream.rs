@@ -13,7 +13,7 @@ use streamkeeper_dataflow::graph::{Exchange, OperatorNode};
 use streamkeeper_dataflow::sink::{Sink, node};
 
 use crate::Data;
-use crate::chain::{Begin, OperatorMeta, Pipeline, Stage, Then};
+use crate::chain::{OperatorMeta, Stage};
 use crate::collector::Collector;
 use crate::env::Topology;
 use crate::error::Result;
@@ -21,6 +21,7 @@ use crate::key::{KeyFn, KeyHash, KeyRef, KeySelector};
 use crate::keyed::KeyedStream;
 use crate::parallelism::Parallelism;
 use crate::partition::{Global, PartitionFn, Shuffle};
+use crate::pipeline::{Begin, Pipeline, Then};
 use crate::process::{Process, ProcessFunction};
 use crate::side_output::OutputTag;
 use crate::sink::{Collected, Discard, ForEach, Print};

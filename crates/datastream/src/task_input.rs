@@ -8,8 +8,9 @@ use streamkeeper_dataflow::graph::{Exchange, Input, JobGraph, OperatorNode, Port
 use streamkeeper_dataflow::operator::OperatorFactory;
 
 use crate::Data;
-use crate::chain::{Begin, Emit, Fused, OperatorMeta, Pipeline, Push, Rest, Then};
+use crate::chain::{Emit, Fused, OperatorMeta, Push};
 use crate::parallelism::Parallelism;
+use crate::pipeline::{Begin, Pipeline, Rest, Then};
 use crate::stream::DataStream;
 use crate::watermark::{
     AssignTimestampsAndWatermarks, TimestampAssigner, WatermarkGenerator, WatermarkStrategy,

@@ -2,22 +2,8 @@
 
 use arrow::array::{Array, ArrayRef};
 
+pub use crate::comparison::Comparison;
 use crate::predicate::{Bounds, Domain};
-
-/// How a column is compared with a constant.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Comparison {
-    /// `=`
-    Equal,
-    /// `<`
-    Less,
-    /// `<=`
-    LessOrEqual,
-    /// `>`
-    Greater,
-    /// `>=`
-    GreaterOrEqual,
-}
 
 /// A predicate that every row of the query's result satisfies: `column < value`.
 #[derive(Debug, Clone)]

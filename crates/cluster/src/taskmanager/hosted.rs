@@ -13,7 +13,7 @@ use std::thread::JoinHandle;
 use streamkeeper_coordination::jobs::JobSpec;
 use streamkeeper_dataflow::checkpoint::coordinator::Subtask;
 use streamkeeper_dataflow::checkpoint::storage::CheckpointStorage;
-use streamkeeper_dataflow::executor::order::{Deployment, Order, Worker};
+use streamkeeper_dataflow::executor::order::{Deployment, Inventory, Order, Report, Worker};
 use streamkeeper_dataflow::executor::{ExecutionPlan, ExecutorSetup, GraphMetrics, TaskExecutor, metrics_of};
 use streamkeeper_dataflow::graph::JobGraph;
 use streamkeeper_dataflow::job::job_config;
@@ -21,15 +21,30 @@ use streamkeeper_dataflow::job::master_snapshot::MasterSnapshot;
 use streamkeeper_dataflow::network::Network;
 use streamkeeper_dataflow::plan::PlanRecord;
 use streamkeeper_dataflow::results;
+use streamkeeper_dataflow::stall::BlockedTasks;
 use streamkeeper_dataflow::task::TaskId;
 use streamkeeper_dataflow::time::SystemClock;
 use streamkeeper_dataflow::{Error as RuntimeError, OperatorError, OperatorResult};
 
 use super::local_state::{self, LocalState};
-use super::main_thread::Event;
+use crate::job_id::JobId;
 use crate::plan_version::{self, plan_record};
 use crate::planner::{JobPlan, PLAN_MISMATCH, Planner};
 use crate::rpc::message::{OpenJob, TaskProgress};
+
+/// An event that a hosted job sends to the main thread.
+pub(super) enum JobEvent {
+    /// A report from an instance of a hosted job.
+    Report(JobId, u64, Report),
+    /// The blocked tasks of a hosted job, for stall detection.
+    Blocked(JobId, BlockedTasks),
+    /// A job instance's idle status: the checkpoint since which it is idle, or `None` if it is active.
+    Idle(JobId, u64, Option<u64>),
+    /// A task inventory. The leading fields are the job, instance, connection attempt and request number.
+    Inventory(JobId, u64, u64, u64, Inventory),
+    /// The tasks of a job have stopped, or were abandoned.
+    Closed(JobId),
+}
 
 /// The TaskManager's resources that all its jobs share.
 pub(super) struct JobHost {
@@ -70,7 +85,7 @@ impl HostedJob {
         host: JobHost,
         planner: &dyn Planner,
         epoch: Arc<AtomicU64>,
-        events: Sender<Event>,
+        events: Sender<impl From<JobEvent> + Send + 'static>,
     ) -> OperatorResult<Self> {
         let JobHost { worker, network, local_state } = host;
         let planned = plan(&open, &worker, planner)?;
@@ -102,13 +117,15 @@ impl HostedJob {
             clock: Arc::new(SystemClock),
             epoch: Some(epoch),
             // The receiver is gone once the TaskManager has stopped.
-            reports: Box::new(move |report| drop(events.send(Event::Report(job, instance, report)))),
+            reports: Box::new(move |report| {
+                drop(events.send(JobEvent::Report(job, instance, report).into()))
+            }),
         };
 
         let executor = TaskExecutor::start(setup).map_err(to_task_error)?;
         let listener = sender.clone();
-        executor.on_idle(move |since| drop(listener.send(Event::Idle(job, instance, since))));
-        executor.on_blocked(move |blocked| drop(sender.send(Event::Blocked(job, blocked))));
+        executor.on_idle(move |since| drop(listener.send(JobEvent::Idle(job, instance, since).into())));
+        executor.on_blocked(move |blocked| drop(sender.send(JobEvent::Blocked(job, blocked).into())));
         Ok(Self {
             open,
             instance,
@@ -175,13 +192,18 @@ impl HostedJob {
 
     /// Requests the executor's list of tasks. This inventory reaches the main thread after the reports that
     /// it covers, and before later reports.
-    pub(super) fn take_inventory(&self, attempt: u64, request: u64, events: &Sender<Event>) {
+    pub(super) fn take_inventory(
+        &self,
+        attempt: u64,
+        request: u64,
+        events: &Sender<impl From<JobEvent> + Send + 'static>,
+    ) {
         let job = self.open.job;
         let instance = self.instance;
         let events = events.clone();
         self.executor.with_inventory(move |inventory| {
             // The receiver is gone once the TaskManager has stopped.
-            let _ = events.send(Event::Inventory(job, instance, attempt, request, inventory));
+            let _ = events.send(JobEvent::Inventory(job, instance, attempt, request, inventory).into());
         });
     }
 
@@ -225,9 +247,9 @@ impl HostedJob {
         self.reported_progress.clear();
     }
 
-    /// Stops the tasks on a background thread, which sends [`Event::Closed`]. Returns `false` if no thread
+    /// Stops the tasks on a background thread, which sends [`JobEvent::Closed`]. Returns `false` if no thread
     /// could be spawned: the tasks were then stopped synchronously.
-    pub(super) fn close(self, events: Sender<Event>) -> bool {
+    pub(super) fn close(self, events: Sender<impl From<JobEvent> + Send + 'static>) -> bool {
         let Self { executor, open, local_copies, .. } = self;
         let close = move || {
             executor.close();
@@ -235,7 +257,7 @@ impl HostedJob {
                 local_state::discard(&directory);
             }
             // The receiver is gone once the TaskManager has stopped.
-            let _ = events.send(Event::Closed(open.job));
+            let _ = events.send(JobEvent::Closed(open.job).into());
         };
         std::thread::Builder::new().name("job-close".into()).spawn(close).is_ok()
     }

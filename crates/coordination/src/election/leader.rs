@@ -1,32 +1,13 @@
 //! Leader retrieval: reads and watches the document in `leader/epoch`, which identifies the current leader.
 
-use serde::{Deserialize, Serialize};
 use streamkeeper_zookeeper::{Stat, WatchMode};
 
 use super::CandidateInfo;
+use super::documents::LeaderDocument;
 use crate::cluster::Cluster;
 use crate::document;
 use crate::error::Result;
 use crate::follow::{SubtreeView, WatchedSubtree, follow};
-
-/// The document in `leader/epoch`. It remains after its leader is gone, and then identifies the last leader.
-#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub struct LeaderDocument {
-    /// The leader's epoch, which strictly increases with each leadership. It is 0 before the first election.
-    pub epoch: u64,
-    /// The leader's process id ([`CandidateInfo::id`]), which differs after each restart.
-    #[serde(default)]
-    pub leader: String,
-    /// `host:port` for TaskManagers and other JobManagers.
-    #[serde(default)]
-    pub rpc_address: String,
-    /// `host:port` for clients.
-    #[serde(default)]
-    pub rest_address: String,
-    /// The name of the leader's latch node. While it exists, the leader's session is alive.
-    #[serde(default)]
-    pub latch: String,
-}
 
 impl SubtreeView for Option<LeaderDocument> {
     fn observe(&mut self, _: &str, found: Option<(&[u8], &Stat)>) {

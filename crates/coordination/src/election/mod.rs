@@ -24,21 +24,23 @@
 //!
 //! # Modules
 //!
+//! - `documents`: the contents of the znodes
 //! - `core`: the candidate's pure state machine
 //! - `task`: runs a candidate against ZooKeeper
 //! - `leader`: leader retrieval, for all processes
 //! - `leadership`: the leader's handle for fenced writes
 
 mod core;
+mod documents;
 mod leader;
 mod leadership;
 #[cfg(test)]
 mod simulation;
 mod task;
 
-pub use leader::LeaderDocument;
+pub use documents::{CandidateInfo, LeaderDocument};
 pub use leadership::Leadership;
-pub use task::{CandidateInfo, Election, ElectionEvent, ElectionState};
+pub use task::{Election, ElectionEvent, ElectionState};
 
 #[deprecated(note = "renamed to `ElectionState`")]
 #[doc(hidden)]

@@ -5,7 +5,7 @@ use std::future::{Future, pending};
 use std::pin::Pin;
 
 use ring::rand::{SecureRandom, SystemRandom};
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
 use serde_json::Value;
 use streamkeeper_zookeeper::{
     CreateMode, Error as ZkError, Multi, SpawnedTask, State, Status, Watch, WatchMode, spawn,
@@ -13,6 +13,7 @@ use streamkeeper_zookeeper::{
 use tokio::sync::{mpsc, watch};
 
 use super::core::{AcquireTransaction, Action, Candidate, CandidateRole, ElectionSnapshot, Event};
+use super::documents::CandidateInfo;
 use super::{LeaderDocument, Leadership};
 use crate::cluster::Cluster;
 use crate::document;
@@ -21,17 +22,6 @@ use crate::layout::validate_name;
 
 /// Capacity of the queue of requests to depose a leader.
 const DEPOSE_QUEUE_CAPACITY: usize = 16;
-
-/// The identity and addresses of a candidate, as stored in its latch node.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct CandidateInfo {
-    /// The process's id, which is unique even across restarts on the same host.
-    pub id: String,
-    /// `host:port` for TaskManagers and other JobManagers.
-    pub rpc_address: String,
-    /// `host:port` for clients.
-    pub rest_address: String,
-}
 
 /// The contents of a latch node.
 #[derive(Serialize)]

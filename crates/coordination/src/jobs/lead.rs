@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use streamkeeper_zookeeper::Multi;
 
+use super::cache::JobCache;
 use super::document::{Assignment, CheckpointPointer, Desired, JobResult, JobSpec, JobStatus};
 use super::results::{MAX_RESULTS, results_to_evict};
 use super::store::{documents, job_ended_error};
@@ -26,13 +27,6 @@ const REQUEST_OVERHEAD_BYTES: usize = 1024;
 
 /// Number of job results that are requested at once.
 const READ_BATCH_SIZE: usize = 256;
-
-/// The cached znode versions and checkpoint pointer of a job.
-#[derive(Debug, Default)]
-pub(crate) struct JobCache {
-    versions: BTreeMap<JobPart, i32>,
-    checkpoint: Option<Versioned<CheckpointPointer>>,
-}
 
 /// New documents for one job. Documents that are `None` stay unchanged.
 #[derive(Debug, Clone, Default, PartialEq)]

@@ -10,21 +10,22 @@
 //!
 //! - `document`: the document types
 //! - `store`: client operations
-//! - `lead`: leader operations
+//! - `lead`: leader operations; `cache`: the versions that the leader knows
 //! - `results`: retention of results
 //! - `view`: a live view of all jobs
 
+mod cache;
 mod document;
 mod lead;
 mod results;
 mod store;
 mod view;
 
+pub(crate) use cache::JobCache;
 pub use document::{
     Assignment, CheckpointPointer, Desired, DesiredState, JobKind, JobResult, JobSpec, JobState, JobStatus,
     RegionAssignment,
 };
-pub(crate) use lead::JobCache;
 pub use lead::{JobUpdate, PointerUpdate};
 pub use results::MAX_RESULTS;
 pub(crate) use results::ResultCache;

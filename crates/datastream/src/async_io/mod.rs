@@ -19,11 +19,11 @@ use std::future::Future;
 use std::time::Duration;
 
 use crate::Data;
-use crate::chain::{Pipeline, Then};
 use crate::error::Result;
 use crate::stream::DataStream;
 use crate::task_input::FromPorts;
 
+use crate::pipeline::{Pipeline, Then};
 pub use function::{AsyncFn, AsyncFunction};
 pub use operator::AsyncWait;
 pub(crate) use operator::STATE_NAME;

@@ -16,7 +16,6 @@ use std::rc::Rc;
 use streamkeeper_dataflow::graph::Exchange;
 
 use crate::Data;
-use crate::chain::Pipeline;
 use crate::connect::{Connect, Two};
 use crate::env::Topology;
 use crate::key::KeySelector;
@@ -24,6 +23,7 @@ use crate::keyed::KeyedStream;
 use crate::stream::DataStream;
 use crate::task_input::FromPorts;
 
+use crate::pipeline::Pipeline;
 pub use keyed::{KeyedBroadcast, KeyedBroadcastContext, KeyedBroadcastProcessFunction};
 pub use process::{Broadcast, BroadcastProcessFunction};
 pub use state::{BroadcastDescriptor, BroadcastState, MapStateDescriptor};

@@ -22,12 +22,12 @@ use crate::state::UnclaimedStates;
 
 /// One link of a running chain: an operator's [`Stage`], its [`Logic`] instance, and the downstream links.
 pub struct Linked<S: Stage<I>, N, I> {
-    pub(super) meta: OperatorMeta,
-    pub(super) stage: S,
-    pub(super) logic: S::Logic,
-    pub(super) unclaimed: UnclaimedStates,
-    pub(super) next: N,
-    pub(super) input: PhantomData<fn(I)>,
+    pub(crate) meta: OperatorMeta,
+    pub(crate) stage: S,
+    pub(crate) logic: S::Logic,
+    pub(crate) unclaimed: UnclaimedStates,
+    pub(crate) next: N,
+    pub(crate) input: PhantomData<fn(I)>,
 }
 
 impl<I: 'static, S: Stage<I>, N: Push<S::Out>> Running for Linked<S, N, I> {

@@ -4,20 +4,18 @@
 //! task's input ([`Begin`]) and its stages, and can be started in any subtask. In a running chain each
 //! operator owns the next one, so a record passes through direct calls that the compiler inlines. Only whole
 //! batches cross task boundaries.
-mod boxed;
 mod emit;
 mod feed;
 mod fused;
 mod linked;
 mod logic;
-mod pipeline;
 mod running;
 
-pub use self::boxed::Boxed;
 pub use self::emit::Emit;
 pub use self::feed::Feed;
 pub use self::fused::Fused;
 pub use self::linked::Linked;
 pub use self::logic::{Logic, OperatorMeta, Stage};
-pub use self::pipeline::{Begin, Pipeline, Rest, Then};
 pub use self::running::{Push, Running};
+pub use crate::boxed::Boxed;
+pub use crate::pipeline::{Begin, Pipeline, Rest, Then};

@@ -13,10 +13,11 @@ use streamkeeper_dataflow::time::Timestamp;
 
 use super::{HarnessSnapshot, OperatorHarness};
 use crate::Data;
-use crate::chain::{Begin, Emit, Feed, Fused, Pipeline};
+use crate::chain::{Emit, Feed, Fused};
 use crate::env::Topology;
 use crate::error::Error;
 use crate::parallelism::Parallelism;
+use crate::pipeline::{Begin, Pipeline};
 use crate::source::CollectionSource;
 use crate::stream::DataStream;
 use crate::task_input::{FromPorts, FromTwo, Upstream, fuse};

@@ -16,8 +16,8 @@ use super::{KeyedContext, OpenContext, Runtime, TaskInfo};
 use crate::Data;
 use crate::chain::{Logic, Push, Stage};
 use crate::collector::Collector;
+use crate::current_key::CurrentKey;
 use crate::error::{Result, operator_error};
-use crate::key::CurrentKey;
 use crate::state::{KeySlot, LOOKUP_BATCH_KEYS, StateBackend, TimeDomain};
 
 /// Processes a keyed stream one record at a time, with keyed state and timers. `open` declares the states,

@@ -23,7 +23,8 @@ use super::table::{RestoreSettings, Table};
 use super::timers::{TIMER_FINGERPRINT, TimeDomain, Timers};
 use super::ttl::{ExpiryGranularity, StateDescriptor};
 use crate::Data;
-use crate::key::{CurrentKey, Key};
+use crate::current_key::CurrentKey;
+use crate::key::Key;
 
 /// The number of keys looked up together. It is small enough that their data is still in the CPU cache when
 /// their records are processed.

@@ -7,10 +7,10 @@ use super::{
     WindowedStream,
 };
 use crate::Data;
-use crate::chain::Pipeline;
 use crate::key::KeySelector;
 use crate::keyed::KeyedStream;
 use crate::parallelism::Parallelism;
+use crate::pipeline::Pipeline;
 use crate::stream::DataStream;
 
 impl<T: Data, S: KeySelector<T>> KeyedStream<T, S>

@@ -11,11 +11,11 @@ use streamkeeper_dataflow::time::Timestamp;
 use super::fold::{Eviction, NoEvictor};
 use super::{Evict, Evictor, Trigger, WindowAssigner, WindowContext, WindowFold, WindowedStream, Windows};
 use crate::Data;
-use crate::chain::Pipeline;
 use crate::collector::Collector;
 use crate::error::Result;
 use crate::key::{Key, KeySelector};
 use crate::keyed::Keyed;
+use crate::pipeline::Pipeline;
 use crate::side_output::OutputTag;
 use crate::stream::DataStream;
 

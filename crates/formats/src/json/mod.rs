@@ -6,6 +6,7 @@ mod advice;
 mod changes;
 mod connect;
 mod decode;
+mod dialect;
 mod encode;
 mod fast;
 mod layout;

@@ -3,7 +3,7 @@
 use streamkeeper_types::schema::{DataType, Field, TypeKind};
 use streamkeeper_types::text::time::{TimestampFormat, parse_timestamp, to_epoch};
 
-use super::changes::Dialect;
+use super::dialect::Dialect;
 use super::parser::Parser;
 use crate::column::Column;
 use crate::units::push_integer;

@@ -9,7 +9,7 @@ use arrow::compute::pack_bits;
 use arrow::datatypes::{DataType, Float32Type, Float64Type};
 
 use super::value::{NAN_RANK, Value, rank, with_integer_type};
-use crate::filter::Comparison;
+use crate::comparison::Comparison;
 
 /// A set of values of one column, which may include NULL.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -1,7 +1,7 @@
 use arrow::array::{Float64Array, Int8Array, StringArray};
 
 use super::*;
-use crate::filter::Comparison;
+use crate::comparison::Comparison;
 
 /// The domain whose members are the set bits of `members`. Bit 0 also stands for all smaller values, bit 4 for
 /// all greater ones, and bit 5 for NULL.

@@ -15,14 +15,13 @@ use serde_json::{Value, json};
 use streamkeeper_coordination::Cluster;
 use streamkeeper_coordination::membership::TaskManagerDocument;
 use streamkeeper_dataflow::executor::cancellation::left_behind;
-use streamkeeper_dataflow::executor::order::{Inventory, Report, Worker};
+use streamkeeper_dataflow::executor::order::Worker;
 use streamkeeper_dataflow::network::Network;
-use streamkeeper_dataflow::stall::BlockedTasks;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_zookeeper::block_on;
 use tokio::sync::watch;
 
-use super::hosted::HostedJob;
+use super::hosted::{HostedJob, JobEvent};
 use super::link::{self, Effect, LeaderLink};
 use super::local_state::{LocalState, ORPHAN_TIMEOUT};
 use super::pending::PendingJob;
@@ -70,20 +69,12 @@ pub(super) enum Event {
     ConnectResult(u64, io::Result<(Stream, u64, u32)>),
     /// An event on the leader connection with this attempt number.
     Rpc(u64, connection::Event<FromLeader>),
-    /// A report from an instance of a hosted job.
-    Report(JobId, u64, Report),
-    /// The blocked tasks of a hosted job, for stall detection.
-    Blocked(JobId, BlockedTasks),
-    /// A job instance's idle status: the checkpoint since which it is idle, or `None` if it is active.
-    Idle(JobId, u64, Option<u64>),
-    /// A task inventory. The leading fields are the job, instance, connection attempt and request number.
-    Inventory(JobId, u64, u64, u64, Inventory),
+    /// An event from a hosted job.
+    Job(JobEvent),
     /// The result of planning and opening a job.
     Opened(JobId, Box<OperatorResult<HostedJob>>),
     /// The result of replanning a hosted job, with the connection attempt that requested it.
     Replanned(u64, Box<(OpenJob, OperatorResult<JobPlan>)>),
-    /// The tasks of a job have stopped, or were abandoned.
-    Closed(JobId),
     /// Supplies the data exchange, which the main thread uses to probe peer TaskManagers.
     Monitor(Arc<NetworkEnvironment>),
     /// All data exchange addresses that are unreachable.
@@ -96,6 +87,12 @@ pub(super) enum Event {
     Drain(Sender<DrainStatus>),
     /// Shut down.
     Stop,
+}
+
+impl From<JobEvent> for Event {
+    fn from(event: JobEvent) -> Self {
+        Self::Job(event)
+    }
 }
 
 /// The settings and services of the main thread.
@@ -233,19 +230,19 @@ impl TaskManagerThread {
                 tracing::info!("lost the connection to the leader: {reason}");
                 self.step_link(link::Event::Closed(attempt));
             }
-            Event::Report(job, instance, report) => {
+            Event::Job(JobEvent::Report(job, instance, report)) => {
                 let hosted = self.jobs.get(&job).filter(|hosted| hosted.instance == instance);
                 // Drop the report until the inventory has been sent; the inventory covers it.
                 let Some(attempt) = hosted.and_then(|hosted| hosted.inventory_attempt) else { return };
                 self.send(attempt, &FromTaskManager::Report(job, report));
             }
-            Event::Blocked(job, blocked) => {
+            Event::Job(JobEvent::Blocked(job, blocked)) => {
                 // Drop the report if there is no connection; it is sent repeatedly.
                 if let Some((attempt, _)) = self.connection {
                     self.send(attempt, &FromTaskManager::Blocked(job, blocked));
                 }
             }
-            Event::Idle(job, instance, since) => {
+            Event::Job(JobEvent::Idle(job, instance, since)) => {
                 let Some(hosted) = self.jobs.get_mut(&job).filter(|hosted| hosted.instance == instance)
                 else {
                     return;
@@ -257,7 +254,7 @@ impl TaskManagerThread {
                     self.send(attempt, &FromTaskManager::Idle(job, since));
                 }
             }
-            Event::Inventory(job, instance, attempt, request, inventory) => {
+            Event::Job(JobEvent::Inventory(job, instance, attempt, request, inventory)) => {
                 let hosted = self.jobs.get_mut(&job).filter(|hosted| hosted.instance == instance);
                 if let Some(hosted) = hosted {
                     hosted.inventory_attempt = Some(attempt);
@@ -269,7 +266,7 @@ impl TaskManagerThread {
             }
             Event::Opened(job, opened) => self.on_opened(job, *opened),
             Event::Replanned(attempt, planned) => self.on_replanned(attempt, planned.0, planned.1),
-            Event::Closed(job) => self.finish_pending(job),
+            Event::Job(JobEvent::Closed(job)) => self.finish_pending(job),
             Event::Monitor(exchange) => self.exchange = Some(exchange),
             Event::Unreachable(peers) => {
                 self.unreachable_peers.clone_from(&peers);

@@ -5,9 +5,10 @@
 //! images. This path instead appends each image as a row immediately, and checks at the end that the change
 //! type requires exactly these rows.
 
-use super::{Change, ChangeDecoder, ChangeOptions, Dialect, IMAGE_DEPTH};
+use super::{Change, ChangeDecoder, ChangeOptions};
 use crate::codec::Decoder;
 use crate::column::Column;
+use crate::json::dialect::{Dialect, IMAGE_DEPTH};
 use crate::json::template::{Matcher, Step, Template, TemplateDecoder, after_line_end, skip_closing_brace};
 use crate::simd::{Simd, with_simd};
 

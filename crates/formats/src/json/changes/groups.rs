@@ -7,9 +7,10 @@
 
 use std::ops::Range;
 
+use super::ChangeDecoder;
 use super::envelope::{Framing, match_envelope};
-use super::{ChangeDecoder, Dialect, IMAGE_DEPTH};
 use crate::codec::Decoder;
+use crate::json::dialect::{Dialect, IMAGE_DEPTH};
 use crate::json::layout::Prefix;
 use crate::json::template::{
     MAX_GROUP_BYTES, MAX_GROUP_OBJECTS, Matcher, Template, after_line_end, guess_object_end,

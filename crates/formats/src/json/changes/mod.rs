@@ -19,6 +19,7 @@ use streamkeeper_types::schema::Field;
 use self::groups::RecordGroup;
 use super::JsonOptions;
 use super::connect::{ConnectColumnTypes, ConnectType};
+use super::dialect::{Dialect, IMAGE_DEPTH};
 use super::fast::{FastPath, ObjectCursor, StopPosition};
 use super::layout::{Layout, SlotId};
 use super::object_writer::{ObjectWriter, PaddedText};
@@ -29,25 +30,6 @@ use crate::codec::{Decoder, Encoder, ParseWarning, ParseWarnings, RecordError, p
 use crate::column::Column;
 use crate::declared::{OptionSpec, flag, text};
 use crate::options::Options;
-
-/// The nesting depth that is assumed for a before or after image. A record has depth 1.
-pub(super) const IMAGE_DEPTH: usize = 3;
-
-/// The tool that produced the changelog.
-#[derive(Debug, Clone)]
-pub(super) enum Dialect {
-    /// Debezium, with or without a schema envelope around each record.
-    Debezium {
-        with_schema: bool,
-    },
-    /// Canal, with optional filters on database and table names.
-    Canal {
-        database: Option<Regex>,
-        table: Option<Regex>,
-    },
-    Maxwell,
-    Ogg,
-}
 
 /// The names of the changelog formats.
 pub(crate) const NAMES: [&str; 4] = ["canal-json", "debezium-json", "maxwell-json", "ogg-json"];

@@ -7,8 +7,8 @@ use std::marker::PhantomData;
 use streamkeeper_dataflow::batch::Records;
 use streamkeeper_dataflow::graph::{JobGraph, OperatorNode, Port};
 
-use super::{Feed, Linked, OperatorMeta, Push, Stage};
 use crate::Data;
+use crate::chain::{Feed, Linked, OperatorMeta, Push, Stage};
 use crate::parallelism::Parallelism;
 use crate::state::{UnclaimedPolicy, UnclaimedStates};
 use crate::stream::DataStream;

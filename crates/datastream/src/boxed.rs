@@ -9,10 +9,10 @@ use std::sync::Arc;
 use streamkeeper_dataflow::batch::Records;
 use streamkeeper_dataflow::graph::{Exchange, Input, JobGraph, OperatorNode, Port};
 
-use super::pipeline::WATERMARK_OPERATOR_KIND;
-use super::{Begin, OperatorMeta, Pipeline, Push, Rest, Then};
 use crate::Data;
+use crate::chain::{OperatorMeta, Push};
 use crate::parallelism::Parallelism;
+use crate::pipeline::{Begin, Pipeline, Rest, Then, WATERMARK_OPERATOR_KIND};
 use crate::stream::DataStream;
 use crate::task_input::{FromPorts, cast_same_type, fuse};
 use crate::watermark::{
