@@ -1,4 +1,5 @@
-//! Checks the module layering of the SQL crates and `connectors`: no module imports from a higher layer.
+//! Checks the module layering of `dataflow`, `connectors` and the SQL crates: no module imports from a higher
+//! layer.
 //!
 //! Each list names all top-level modules of a crate, from the lowest layer up. A module may use the modules of
 //! earlier entries. Modules that share an entry may use each other. Comments and inline unit tests are
@@ -7,6 +8,8 @@
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
+
+use crate::import_graph::crate_paths;
 
 const PARSER: &[&str] = &["error", "planning", "parser"];
 
@@ -71,6 +74,32 @@ const CONNECTORS: &[&str] = &[
     "resnapshot",
 ];
 
+const DATAFLOW: &[&str] = &[
+    // The codes of errors, and the redaction of their messages.
+    "sql_state config/secret",
+    "base",
+    "data",
+    "spill",
+    "transport",
+    "monitoring",
+    "snapshot",
+    "api",
+    "backend",
+    "processing",
+    "task",
+    "graph",
+    "checkpoint",
+    "executor",
+    "restart",
+    "config",
+    "job",
+];
+
+#[test]
+fn dataflow_has_no_backward_imports() {
+    assert_eq!(violations("dataflow", DATAFLOW), BTreeSet::new());
+}
+
 #[test]
 fn sql_has_no_backward_imports() {
     assert_eq!(violations("sql-parser", PARSER), BTreeSet::new());
@@ -93,13 +122,13 @@ fn a_backward_import_is_reported() {
 #[test]
 fn import_scan_reads_paths_and_use_groups_but_skips_comments() {
     let source = "use crate::{a::{self, X}, b,\n c::Y};\n/// See [`crate::d`].\nfn f() { crate::e::g() }";
-    assert_eq!(used_modules(source), ["a", "b", "c", "e"]);
+    let paths: Vec<String> = crate_paths(source).iter().map(|path| path.join("::")).collect();
+    assert_eq!(paths, ["a", "a::X", "b", "c::Y", "e::g"]);
 }
 
 /// Lists the imports from a higher layer, and the modules that are assigned to no layer.
 fn violations(name: &str, layers: &[&str]) -> BTreeSet<String> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(name).join("src");
-    let layer = |module: &str| layers.iter().position(|entry| entry.split(' ').any(|name| name == module));
     let mut violations = BTreeSet::new();
     for file in rust_files(&root) {
         let path = file.strip_prefix(&root).unwrap().to_str().unwrap();
@@ -107,18 +136,23 @@ fn violations(name: &str, layers: &[&str]) -> BTreeSet<String> {
         if module == "lib" {
             continue;
         }
-        let Some(own_layer) = layer(module) else {
+        let Some(own_layer) = layer_of(path.trim_end_matches(".rs"), layers) else {
             violations.insert(format!("`{module}` has no layer: add it to the list in this test"));
             continue;
         };
-        for used in used_modules(&fs::read_to_string(&file).unwrap()) {
+        for used in crate_paths(&fs::read_to_string(&file).unwrap()) {
             // A name without a layer is a re-export of `lib.rs`, which is above all modules.
-            if layer(&used).is_none_or(|used_layer| used_layer > own_layer) {
-                violations.insert(format!("{path} uses `{used}`"));
+            if layer_of(&used.join("/"), layers).is_none_or(|used_layer| used_layer > own_layer) {
+                violations.insert(format!("{path} uses `{}`", used[0]));
             }
         }
     }
     violations
+}
+
+/// The first layer that names the module at `path`, or one of its ancestors.
+fn layer_of(path: &str, layers: &[&str]) -> Option<usize> {
+    layers.iter().position(|entry| entry.split(' ').any(|name| Path::new(path).starts_with(name)))
 }
 
 fn rust_files(path: &Path) -> Vec<PathBuf> {
@@ -129,33 +163,4 @@ fn rust_files(path: &Path) -> Vec<PathBuf> {
     } else {
         Vec::new()
     }
-}
-
-/// The first segment of each path that starts with `crate::`.
-fn used_modules(source: &str) -> Vec<String> {
-    let non_test_lines = source.lines().take_while(|line| *line != "mod tests {");
-    let code: Vec<&str> = non_test_lines.filter(|line| !line.trim_start().starts_with("//")).collect();
-    let first_segment = |path: &str| -> String {
-        path.trim_start().chars().take_while(|c| c.is_alphanumeric() || *c == '_').collect()
-    };
-    let mut modules = Vec::new();
-    for path in code.join("\n").split("crate::").skip(1) {
-        let Some(group) = path.strip_prefix('{') else {
-            modules.push(first_segment(path));
-            continue;
-        };
-        modules.push(first_segment(group));
-        let mut depth = 0;
-        for (at, c) in group.char_indices() {
-            match c {
-                '{' => depth += 1,
-                '}' if depth == 0 => break,
-                '}' => depth -= 1,
-                ',' if depth == 0 => modules.push(first_segment(&group[at + 1..])),
-                _ => {}
-            }
-        }
-    }
-    modules.retain(|module| !module.is_empty());
-    modules
 }

@@ -18,6 +18,8 @@ mod float_sums;
 mod frozen_texts;
 mod functions;
 mod hazards;
+mod import_cycles;
+mod import_graph;
 mod join_hash;
 mod join_interval;
 mod join_lookup;
