@@ -55,6 +55,7 @@ impl SendWindow {
     }
 
     pub(super) fn on_sent(&mut self, cost: u64) {
+        debug_assert!(self.window.is_some(), "a frame was sent before the receiver announced its window");
         self.in_flight += cost;
     }
 
@@ -90,6 +91,10 @@ impl ReceiveWindow {
     /// Checks a frame against the window, before its payload is read.
     pub(super) fn on_arrival(&mut self, kind: FrameKind, length: usize) -> Result<(), ProtocolViolation> {
         let cost = cost(kind, length);
+        debug_assert!(
+            self.buffered_bytes > 0 || self.ungranted_bytes == 0,
+            "an empty receiver withholds credit: {self:?}"
+        );
         match kind {
             FrameKind::Data if !fits_window(self.window, self.buffered_bytes, cost) => {
                 let Self { window, buffered_bytes: buffered, .. } = self;
@@ -117,11 +122,13 @@ impl ReceiveWindow {
     /// Records that the task has consumed a frame. Returns the credit to grant now, if any.
     pub(super) fn on_consumed(&mut self, kind: FrameKind, length: usize) -> Option<u64> {
         let cost = cost(kind, length);
+        debug_assert!(cost <= self.buffered_bytes, "a frame was consumed that never arrived: {self:?}");
         self.buffered_bytes = self.buffered_bytes.saturating_sub(cost);
         if kind == FrameKind::Control {
             self.control_count = self.control_count.saturating_sub(1);
             self.control_bytes = self.control_bytes.saturating_sub(length as u64);
         }
+        debug_assert!(self.ungranted_bytes <= self.window / 4, "a grant is overdue: {self:?}");
         self.ungranted_bytes += cost;
         (self.ungranted_bytes > self.buffered_bytes.min(self.window / 4))
             .then(|| std::mem::take(&mut self.ungranted_bytes))

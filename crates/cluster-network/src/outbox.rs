@@ -312,6 +312,10 @@ impl<W: Clone> Outbox<W> {
                 return Some(OutFrame { header, parts: Vec::new() });
             };
 
+            debug_assert!(
+                outgoing.window.may_send(kind, cost(kind, length)),
+                "a frame is sent without credit"
+            );
             outgoing.window.on_sent(cost(kind, length));
             self.enqueue_if_ready(key);
             let kind = match kind {

@@ -63,6 +63,8 @@ pub fn place(current: &[Option<WorkerId>], candidates: &[PlacementCandidate]) ->
         hosts[best].job_slots += 1;
         *slot = Some(best);
     }
+
+    debug_assert!(!hosts.iter().any(Host::is_overbooked), "a TaskManager got more slots than it has free");
     placed.into_iter().map(|host| Some(hosts[host?].candidate.worker.clone())).collect()
 }
 
@@ -103,6 +105,7 @@ pub fn rebalance<J: Ord + Copy>(
 
 /// Returns a placement with `counts` slots per host that moves as few slots of `placed` as possible.
 fn placement_with_counts(placed: &[WorkerId], ids: &[&WorkerId], mut counts: Vec<usize>) -> Vec<WorkerId> {
+    debug_assert_eq!(counts.iter().sum::<usize>(), placed.len(), "a job must keep its number of slots");
     let mut new_placement = vec![None; placed.len()];
     for (slot, worker) in new_placement.iter_mut().zip(placed) {
         let host = ids.binary_search(&worker).ok().filter(|host| counts[*host] > 0);
@@ -183,6 +186,8 @@ impl SlotBalance {
     }
 
     fn move_slot(&mut self, job: usize, from: usize, to: usize) {
+        debug_assert!(self.has_room(to), "a slot moves to a full TaskManager");
+        debug_assert!(self.jobs[job][from] > self.jobs[job][to], "a move spreads its job less evenly");
         self.jobs[job][from] -= 1;
         self.jobs[job][to] += 1;
         self.used[from] -= 1;
@@ -243,6 +248,10 @@ impl<'a> Host<'a> {
 
     fn has_room(&self) -> bool {
         self.candidate.used + self.job_slots < self.candidate.slots
+    }
+
+    fn is_overbooked(&self) -> bool {
+        self.job_slots > self.candidate.slots.saturating_sub(self.candidate.used)
     }
 
     fn load(&self) -> usize {

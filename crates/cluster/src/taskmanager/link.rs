@@ -170,6 +170,14 @@ impl LeaderLink {
             effects.push(Effect::Connect { attempt: self.attempt, address: address.clone() });
         }
         self.update_source_pause(now, &mut effects);
+
+        if let LeaderConnectionState::Connected(epoch) = self.state {
+            debug_assert_eq!(epoch, self.epoch, "the link leads to a deposed leader");
+        }
+        debug_assert!(
+            !self.paused || !(self.has_zookeeper || self.is_connected()),
+            "sources pause only in isolation"
+        );
         effects
     }
 

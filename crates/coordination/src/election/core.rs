@@ -189,6 +189,10 @@ impl Candidate {
             }
         }
 
+        debug_assert!(
+            self.session.is_some() || (self.held_leadership.is_none() && !self.connected),
+            "a candidate without a session is connected, or leads"
+        );
         if self.action_pending || !self.needs_read || !self.connected {
             return None;
         }
@@ -216,6 +220,10 @@ impl Candidate {
         }
         self.held_leadership.take_if(|held| !is_own || held.version != snapshot.version);
         self.confirmed |= self.connected && self.read_on_current_connection;
+        if let Some(held) = &self.held_leadership {
+            debug_assert_eq!(held.version, snapshot.version, "a fenced leader still leads");
+            debug_assert!(held.document.latch.starts_with(&prefix), "a leadership outlived its session");
+        }
 
         let mut latches: Vec<&str> = snapshot.latches.iter().map(String::as_str).collect();
         latches.sort_unstable_by_key(|name| (sequence_number(name), *name));
@@ -245,6 +253,8 @@ impl Candidate {
             // Use the znode version as a lower bound, so that the epoch increases even if the document is
             // corrupt. Each leadership increments that version.
             let last_epoch = self.highest_epoch.max(u64::try_from(snapshot.version).unwrap_or(0));
+            debug_assert!(last_epoch >= document.epoch, "epochs must increase");
+            debug_assert!(incumbent.is_none() || deposes, "a live leader is replaced without being deposed");
             let template = self.template.clone();
             return Some(Action::Acquire(AcquireTransaction {
                 document: LeaderDocument { epoch: last_epoch + 1, latch: latch.to_owned(), ..template },

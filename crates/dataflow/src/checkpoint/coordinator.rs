@@ -404,7 +404,36 @@ impl CheckpointCoordinator {
         if self.done || self.all_finished {
             self.requests.reject_all("the job has finished", &mut effects);
         }
+        self.debug_assert_invariants();
         effects
+    }
+
+    fn debug_assert_invariants(&self) {
+        debug_assert!(
+            self.failures_in_a_row <= self.config.tolerable_failures,
+            "too many failures went unreported"
+        );
+        debug_assert!(!self.done || self.requests.is_empty(), "a request outlives the job");
+
+        let Some(pending) = &self.in_flight else {
+            let may_defer_requests = self.suspended || self.replay.is_some();
+            debug_assert!(may_defer_requests || self.requests.is_empty(), "a request was not triggered");
+            return;
+        };
+        debug_assert_eq!(
+            pending.barrier.checkpoint + 1,
+            self.next_id,
+            "only the newest checkpoint is in flight"
+        );
+        debug_assert!(!self.done, "a checkpoint follows the final one");
+        if pending.is_writing {
+            debug_assert!(
+                pending.unacknowledged_tasks.is_empty(),
+                "an incomplete checkpoint is being written"
+            );
+        } else {
+            debug_assert!(!self.suspended, "a checkpoint waits for tasks that do not run");
+        }
     }
 
     /// Aborts a checkpoint that could not be written, and triggers a new one at once. The new checkpoint
@@ -450,6 +479,10 @@ impl CheckpointCoordinator {
         let (request, savepoint) = request.map(|request| (request.id, request.savepoint)).unzip();
         let mut config = self.snapshot.clone();
         if let Some(replay) = &mut self.replay {
+            debug_assert!(
+                matches!(kind, BarrierKind::Checkpoint | BarrierKind::Rescale | BarrierKind::Final),
+                "a {kind:?} barrier must wait for the replay of in-flight rows"
+            );
             replay.next_trigger = now_ms + REPLAY_INTERVAL_MS;
             config = replay.config.clone().unwrap_or(config);
         }

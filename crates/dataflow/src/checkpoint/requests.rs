@@ -41,6 +41,10 @@ impl RequestQueue {
         None
     }
 
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
     pub(super) fn next(&mut self) -> Option<Request> {
         self.0.pop_front()
     }

@@ -335,7 +335,23 @@ impl<B: Rows> Gate<B> {
                 };
             }
         }
+        self.debug_assert_settled();
         Ok(GateEvent::Empty)
+    }
+
+    /// Checks the invariants of a gate that has nothing to return, and whose task may now sleep.
+    fn debug_assert_settled(&self) {
+        debug_assert!(self.received.is_empty() && !self.has_unreported_change, "an event is withheld");
+        debug_assert_eq!(
+            self.is_aligning(),
+            self.channels.iter().any(|c| c.is_blocked_by_barrier),
+            "channels are blocked during an alignment, and only then"
+        );
+        debug_assert!(
+            self.watermark >= combined_watermark(self.channels.iter())
+                || self.channels.iter().all(|c| c.ended),
+            "the watermark lags behind its channels"
+        );
     }
 
     fn should_coalesce(&self) -> bool {
@@ -427,6 +443,10 @@ impl<B: Rows> Gate<B> {
                     self.abort(barrier.checkpoint - 1);
                 }
 
+                debug_assert!(
+                    self.barrier.as_ref().is_none_or(|aligning| aligning.checkpoint == barrier.checkpoint),
+                    "the barriers of two checkpoints are aligned with each other"
+                );
                 self.channels[channel_index].is_blocked_by_barrier = true;
                 if self.barrier.is_none() {
                     self.alignment_started_at = Instant::now();
@@ -455,6 +475,10 @@ impl<B: Rows> Gate<B> {
 
         let watermark = slowest.unwrap_or_else(|| combined_watermark(self.channels.iter()));
         if watermark > self.watermark {
+            debug_assert!(
+                watermark < MAX_WATERMARK || self.channels.iter().all(|c| c.watermark == MAX_WATERMARK),
+                "event time ends before it has ended on every channel"
+            );
             self.watermark = watermark;
             self.has_unreported_change = is_idle != self.idle;
             return GateEvent::Watermark(watermark);

@@ -178,7 +178,9 @@ impl Drop for RunFile {
             }
         }
         // Free the slots last, because punching a hole would erase another run's data.
-        lock(&self.shared.slots).free.extend(&self.slots);
+        let free = &mut lock(&self.shared.slots).free;
+        debug_assert!(self.slots.iter().all(|slot| !free.contains(slot)), "a slot belonged to two runs");
+        free.extend(&self.slots);
     }
 }
 

@@ -493,6 +493,7 @@ impl SpilledRows {
         self.runs.iter_mut().filter(is_merged).for_each(|live| live.number = number);
 
         let work = spawn(move || merge_runs(runs, writer, expiry_cutoff, &cancel_flag))?;
+        debug_assert!(self.merging.is_none(), "concurrent merges would duplicate rows");
         self.merging = Some(PendingMerge {
             input_runs,
             bytes,

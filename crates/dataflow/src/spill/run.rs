@@ -265,6 +265,7 @@ impl RunWriter {
 
     /// Adds a row. Positions must not decrease.
     pub(super) fn push(&mut self, position: u64, row: &[u8]) -> io::Result<()> {
+        debug_assert!(position >= self.run.last_position, "the rows of a run must be sorted");
         let buffered_bytes = self.rows.len() + self.positions.len() * 12;
         if buffered_bytes >= self.block_bytes && self.positions.last() != Some(&position) {
             self.end_block()?;
@@ -298,6 +299,10 @@ impl RunWriter {
         let (checksum, checked) = bytes[start..].split_at_mut(4);
         checksum.copy_from_slice(&crc32fast::hash(checked).to_le_bytes());
 
+        debug_assert!(
+            self.run.blocks.last().is_none_or(|(previous, _)| *previous < first),
+            "the rows of one position span two blocks"
+        );
         self.run.blocks.push((first, self.run.end));
         self.run.end += (bytes.len() - start) as u64;
         self.run.rows += self.positions.len() as u64;

@@ -44,6 +44,12 @@ impl TaskDriver {
     }
 
     fn opening(factory: TaskFactory, setup: TaskSetup, operators: Option<Box<dyn Any>>) -> Self {
+        debug_assert!(setup.id.subtask < setup.parallelism, "{:?} exceeds the parallelism", setup.id);
+        debug_assert!(
+            setup.kept.0.is_empty() || operators.is_some(),
+            "only reused operators retain key groups"
+        );
+
         let id = setup.id;
         let control = setup.mailbox.control.clone();
         Self { id, factory, control, phase: Phase::Opening(Box::new(setup), operators) }

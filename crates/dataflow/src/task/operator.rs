@@ -40,6 +40,7 @@ pub(crate) fn operator_body<I: QueuedRows, O: Batch>(
     mut setup: TaskSetup,
     reused: Option<Box<dyn Any>>,
 ) -> OperatorResult<Box<dyn TaskBody>> {
+    debug_assert_eq!(setup.inputs.len(), inputs.len(), "every input edge must be connected");
     let mut receivers: Vec<(usize, Box<dyn Receiver<I>>)> = Vec::new();
     let mut producers = Vec::new();
     for (input, end) in inputs.iter().zip(std::mem::take(&mut setup.inputs)) {

@@ -238,6 +238,7 @@ impl<I: QueuedRows, O: Batch> TaskCore<I, O> {
     }
 
     fn sleep(&mut self, reason: WaitFor, until: Option<Timestamp>) -> OperatorResult<Step> {
+        debug_assert!(self.waiting_for.is_none(), "a wait must end its step");
         if !matches!(reason, WaitFor::Room | WaitFor::Mail) && self.has_runnable_work() {
             return Ok(Step::Continue);
         }

@@ -162,6 +162,7 @@ impl SplitWatermarks {
             return None;
         }
 
+        debug_assert!(watermark <= self.highest, "no split has reached the watermark {watermark}");
         self.watermark = watermark;
         Some(watermark)
     }

@@ -102,6 +102,10 @@ impl InFlight {
             self.limit = self.limit_for_rate(queued_bytes, latency).min(self.limit.max(2 * queued_bytes));
             self.sent.pop_front();
         }
+
+        debug_assert!(self.limit <= self.capacity, "the limit exceeds the capacity: {self:?}");
+        debug_assert_eq!(self.sent.is_empty(), self.is_empty(), "bytes and elements disagree: {self:?}");
+        debug_assert!(!self.is_empty() || self.has_room(), "an empty channel accepts no data: {self:?}");
         !had_room && self.has_room()
     }
 

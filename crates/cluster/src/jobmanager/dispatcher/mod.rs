@@ -219,7 +219,23 @@ impl Dispatcher {
         self.begin_rescales();
         self.begin_upgrades();
         self.cancel_abandoned_queries();
+        self.debug_assert_invariants();
         std::mem::take(&mut self.effects)
+    }
+
+    fn debug_assert_invariants(&self) {
+        debug_assert!(
+            self.ended_jobs.iter().all(|job| !self.jobs.contains_key(job)),
+            "a job that has ended was started again"
+        );
+        debug_assert!(
+            self.jobs.values().all(|job| job.master <= self.latest_master),
+            "the id of a job master would be reused"
+        );
+        debug_assert!(
+            self.task_managers.keys().all(|worker| lock(&self.slots).member(worker).is_some()),
+            "a TaskManager has lost its slots without being declared lost"
+        );
     }
 
     /// The time of the next timer.

@@ -147,6 +147,10 @@ impl Dispatcher {
 
     fn start(&mut self, id: JobId) {
         let Some(job) = self.jobs.get_mut(&id) else { return };
+        debug_assert!(
+            matches!(job.phase, Phase::Reconciling(_)),
+            "job {id} has not waited for its inventories"
+        );
         let Some((mut recovered, inventories)) = job.start() else { return };
         self.apply_move(id, &mut recovered, &inventories);
         let Some(job) = self.jobs.get_mut(&id) else { return };
