@@ -437,11 +437,9 @@ impl<B: Rows> Gate<B> {
                 if barrier.checkpoint <= self.closed_checkpoint {
                     return GateEvent::Nothing;
                 }
-                if self.barrier.as_ref().is_some_and(|earlier| earlier.checkpoint < barrier.checkpoint) {
-                    // Abort the earlier checkpoint, which cannot complete because this channel skipped its
-                    // barrier.
-                    self.abort(barrier.checkpoint - 1);
-                }
+                // No earlier checkpoint can complete any more, because this channel is past its barrier. That
+                // includes one whose barrier has yet to arrive on another channel.
+                self.abort(barrier.checkpoint - 1);
 
                 debug_assert!(
                     self.barrier.as_ref().is_none_or(|aligning| aligning.checkpoint == barrier.checkpoint),

@@ -115,6 +115,30 @@ fn later_barrier_aborts_the_current_alignment() {
     assert_eq!(seen, ["0:a", "1:d", "0:b", "barrier 2", "0:c", "1:e"]);
 }
 
+/// A producer skips the barrier of an aborted checkpoint, and the gate may learn of the abort only later.
+#[test]
+fn barrier_is_aligned_whichever_earlier_barriers_each_channel_skips() {
+    let prefixes: [&[u64]; 4] = [&[], &[1], &[2], &[1, 2]];
+    for case in 0..64 {
+        let channels = [prefixes[case % 4], prefixes[case / 4 % 4], prefixes[case / 16]];
+        let scripts = channels.map(|prefix| {
+            let earlier = prefix.iter().copied().map(barrier);
+            earlier.chain([barrier(3), Element::Batch("after")]).collect()
+        });
+
+        let mut expected = Vec::new();
+        for checkpoint in [1, 2] {
+            if channels.iter().all(|prefix| prefix.contains(&checkpoint)) {
+                expected.push(format!("barrier {checkpoint}"));
+            }
+        }
+        expected.push("barrier 3".to_owned());
+
+        let seen = run(scripts.into());
+        assert!(seen.starts_with(&expected) && seen.len() == expected.len() + 3, "{channels:?}: {seen:?}");
+    }
+}
+
 #[test]
 fn aborted_checkpoint_blocks_no_channel() {
     use Element::Batch;
