@@ -27,7 +27,7 @@
 //! - Every barrier carries the newest configuration. A configuration that is in no completed checkpoint yet
 //!   triggers a checkpoint of its own.
 //! - While the job is idle, periodic checkpoints are `IDLE_CHECKPOINT_INTERVAL_MS` apart.
-//! - While tasks replay in-flight rows (see `pacing::fence`), checkpoints are at most `REPLAY_INTERVAL_MS`
+//! - While tasks replay in-flight rows (see `graph::fence`), checkpoints are at most `REPLAY_INTERVAL_MS`
 //!   apart. Savepoints and new configurations wait.
 //! - User requests take priority over periodic checkpoints.
 //! - The success or failure of a savepoint has no bearing on the checkpoints from which the job restarts.
@@ -35,14 +35,12 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use crate::base::ids::CheckpointId;
+pub use crate::base::ids::Subtask;
+use crate::base::time::Timestamp;
 use crate::checkpoint::requests::{Request, RequestId, RequestQueue};
-use crate::element::{Barrier, BarrierKind, CheckpointId};
-use crate::graph::VertexId;
-use crate::live_config::ConfigSnapshot;
-use crate::time::Timestamp;
-
-/// Identifies a subtask, independently of its attempt.
-pub type Subtask = (VertexId, usize);
+use crate::data::element::{Barrier, BarrierKind};
+use crate::data::live_config::ConfigSnapshot;
 
 /// When to take checkpoints. Names are those of Flink's `execution.checkpointing.*`.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -152,7 +150,7 @@ const MAX_WAKE_UP_DELAY_MS: i64 = 50;
 const MIN_RESCUE_DELAY_MS: i64 = 1_000;
 const MAX_RESCUE_DELAY_MS: i64 = 10_000;
 
-/// The checkpoint interval while tasks replay in-flight rows behind a [fence](crate::pacing::fence). It is
+/// The checkpoint interval while tasks replay in-flight rows behind a [fence](crate::graph::fence). It is
 /// short, because only a completed checkpoint advances the fence.
 const REPLAY_INTERVAL_MS: i64 = 1_000;
 
@@ -406,7 +404,36 @@ impl CheckpointCoordinator {
         if self.done || self.all_finished {
             self.requests.reject_all("the job has finished", &mut effects);
         }
+        self.debug_assert_invariants();
         effects
+    }
+
+    fn debug_assert_invariants(&self) {
+        debug_assert!(
+            self.failures_in_a_row <= self.config.tolerable_failures,
+            "too many failures went unreported"
+        );
+        debug_assert!(!self.done || self.requests.is_empty(), "a request outlives the job");
+
+        let Some(pending) = &self.in_flight else {
+            let may_defer_requests = self.suspended || self.replay.is_some();
+            debug_assert!(may_defer_requests || self.requests.is_empty(), "a request was not triggered");
+            return;
+        };
+        debug_assert_eq!(
+            pending.barrier.checkpoint + 1,
+            self.next_id,
+            "only the newest checkpoint is in flight"
+        );
+        debug_assert!(!self.done, "a checkpoint follows the final one");
+        if pending.is_writing {
+            debug_assert!(
+                pending.unacknowledged_tasks.is_empty(),
+                "an incomplete checkpoint is being written"
+            );
+        } else {
+            debug_assert!(!self.suspended, "a checkpoint waits for tasks that do not run");
+        }
     }
 
     /// Aborts a checkpoint that could not be written, and triggers a new one at once. The new checkpoint
@@ -452,6 +479,10 @@ impl CheckpointCoordinator {
         let (request, savepoint) = request.map(|request| (request.id, request.savepoint)).unzip();
         let mut config = self.snapshot.clone();
         if let Some(replay) = &mut self.replay {
+            debug_assert!(
+                matches!(kind, BarrierKind::Checkpoint | BarrierKind::Rescale | BarrierKind::Final),
+                "a {kind:?} barrier must wait for the replay of in-flight rows"
+            );
             replay.next_trigger = now_ms + REPLAY_INTERVAL_MS;
             config = replay.config.clone().unwrap_or(config);
         }
@@ -516,7 +547,7 @@ pub use self::RECONFIGURE_RETRY_DELAY_MS as CHANGE_RETRY_MS;
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::live_config::ConfigDocument;
+    use crate::data::live_config::ConfigDocument;
 
     fn coordinator(tolerable_failures: u32) -> CheckpointCoordinator {
         let config = CoordinatorConfig {

@@ -6,7 +6,7 @@
 use std::collections::VecDeque;
 
 use crate::checkpoint::coordinator::Effect;
-use crate::element::BarrierKind;
+use crate::data::element::BarrierKind;
 
 /// Maximum number of queued requests. Further requests are rejected.
 pub const MAX_REQUESTS: usize = 16;
@@ -39,6 +39,10 @@ impl RequestQueue {
         }
         self.0.push_back(request);
         None
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.is_empty()
     }
 
     pub(super) fn next(&mut self) -> Option<Request> {

@@ -18,7 +18,7 @@ use std::sync::{Arc, Mutex, Weak};
 
 use rustix::io::Errno;
 
-use crate::channel::lock;
+use crate::base::sync::lock;
 
 /// The maximum number of open files per spill directory. A process has one such directory.
 pub(super) const MAX_FILES: usize = 32;
@@ -178,7 +178,9 @@ impl Drop for RunFile {
             }
         }
         // Free the slots last, because punching a hole would erase another run's data.
-        lock(&self.shared.slots).free.extend(&self.slots);
+        let free = &mut lock(&self.shared.slots).free;
+        debug_assert!(self.slots.iter().all(|slot| !free.contains(slot)), "a slot belonged to two runs");
+        free.extend(&self.slots);
     }
 }
 
@@ -232,7 +234,7 @@ mod tests {
     use std::os::unix::fs::MetadataExt;
 
     use super::*;
-    use crate::key_group::hash_i64;
+    use crate::data::key_group::hash_i64;
 
     fn open_files(directory: &Path) -> Vec<Arc<SharedFile>> {
         let registry = lock(&REGISTRY);

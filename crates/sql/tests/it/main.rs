@@ -19,6 +19,8 @@ mod frozen_texts;
 mod function_capabilities;
 mod functions;
 mod hazards;
+mod import_cycles;
+mod import_graph;
 mod join_hash;
 mod join_interval;
 mod join_lookup;
