@@ -469,7 +469,8 @@ impl JobGraph {
         }
     }
 
-    /// Describes which operators are [paced](crate::processing::pacing), that is, get their input from a queue in slices.
+    /// Describes which operators are [paced](crate::processing::pacing), that is, get their input from a
+    /// queue in slices.
     #[doc(hidden)]
     pub fn pacing(&self) -> Option<&PacingPlan> {
         self.vertices.first()?.pacing.as_deref()

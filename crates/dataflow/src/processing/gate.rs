@@ -50,8 +50,8 @@
 //! such a delay, and can depend on a producer that this gate blocks. So from the announcement of a checkpoint
 //! until its barrier, an ordered gate reads ahead rather than wait.
 //!
-//! A gate with a [first input](crate::graph::input_order) blocks the other inputs until that one has ended. It reads
-//! ahead for a checkpoint in the same way.
+//! A gate with a [first input](crate::graph::input_order) blocks the other inputs until that one has ended.
+//! It reads ahead for a checkpoint in the same way.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};

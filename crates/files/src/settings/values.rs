@@ -1,7 +1,9 @@
 //! The known settings, and their current values in this process.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, PoisonError, RwLock};
+#[cfg(feature = "s3")]
+use std::sync::PoisonError;
+use std::sync::{Arc, RwLock};
 
 use streamkeeper_kerberos::settings as kerberos;
 

@@ -1,5 +1,5 @@
-//! A task's part in [pacing](crate::processing::pacing): which input queue is processed next, and when a barrier is
-//! forwarded.
+//! A task's part in [pacing](crate::processing::pacing): which input queue is processed next, and when a
+//! barrier is forwarded.
 //!
 //! Operators are numbered from 0, the head. Invariant: the task reads no input while it holds a barrier.
 
