@@ -5,6 +5,7 @@ import subprocess
 
 import pytest
 
+from harness.local_sql import run_sql
 from harness.paths import ROOT
 
 DATA = "city,x,y,s,ts\nOslo,1,0.5,a,2025-01-05 10:00:00\nOslo,2,1.5,b,2025-01-05 10:01:00\n"
@@ -98,3 +99,9 @@ def test_ties_in_a_plain_file_have_the_standard_rank(run, dialect):
     query = "SELECT x, RANK() OVER (ORDER BY city) AS r, DENSE_RANK() OVER (ORDER BY city) AS d FROM 'data.csv'"
     rows = run("sql", "--quiet", "--format", "csv", "--set", f"table.sql-dialect={dialect}", "-e", query).stdout.splitlines()
     assert sorted(rows) == ["1,1,1", "2,1,1", "x,r,d"]
+
+
+@pytest.mark.parametrize("key", ["state.backend", "state.backend.type"])
+def test_the_hashmap_backend_warns_that_it_turns_spilling_off(binary: str, key: str) -> None:
+    assert "turns spilling off" in run_sql(binary, f"SET '{key}' = 'hashmap'").stderr
+    assert "turns spilling off" in run_sql(binary, "SELECT 1", "--set", f"{key}=hashmap").stderr

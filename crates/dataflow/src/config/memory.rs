@@ -39,8 +39,14 @@ pub const SETTINGS: &[Setting] = &[
 
 /// A note for a user who has configured one of Flink's state backends.
 pub(super) fn state_backend_note(key: &str, value: &str) -> Option<String> {
-    if key != STATE_BACKEND_KEY || is_all_in_memory(value) || value.trim().is_empty() {
+    if key != STATE_BACKEND_KEY || value.trim().is_empty() {
         return None;
+    }
+    if is_all_in_memory(value) {
+        return Some(format!(
+            "'{STATE_BACKEND_KEY}' is '{value}', which turns spilling off: all state stays in memory, even beyond \
+             '{MANAGED_SIZE_KEY}'. Remove the key to let state spill to disk"
+        ));
     }
     Some(format!(
         "'{STATE_BACKEND_KEY}' is '{value}', but Streamkeeper holds state in memory up to '{MANAGED_SIZE_KEY}', and \
