@@ -28,6 +28,15 @@ impl Session {
     pub(super) fn create_table(&mut self, create: &CreateTable) -> Result<CreateOutcome> {
         let table =
             tables::build_catalog_table(&self.catalog, create, &self.context(), &self.jar_connectors())?;
+        // Such a definition is valid as a template for LIKE.
+        if table.columns.is_empty() {
+            self.warnings.push(format!(
+                "the table {} has no columns: declare them, or query a file by its path, as in SELECT * FROM \
+                 'orders.csv', which infers them",
+                create.name.0
+            ));
+        }
+
         let created = self.catalog.add_table(create, table)?;
         self.warn_of_different_definition(&created);
         Ok(created)

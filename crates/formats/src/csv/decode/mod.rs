@@ -241,7 +241,26 @@ impl CsvDecoder {
             }
             return Ok(RecordOutcome::Row(next));
         }
-        Ok(RecordOutcome::Row(at))
+        self.decode_record_without_columns(bytes, at, eof)
+    }
+
+    /// Decodes a record of a table without physical columns. Only an empty line is such a record.
+    #[cold]
+    fn decode_record_without_columns(
+        &mut self,
+        bytes: &[u8],
+        start: usize,
+        eof: bool,
+    ) -> Result<RecordOutcome, RecordError> {
+        let line = &bytes[start..];
+        let end = start + memchr::memchr2(b'\n', b'\r', line).unwrap_or(line.len());
+        if end > start {
+            let reason = "too many fields: the table has no physical columns; declare one for each field";
+            return Err(RecordError { offset: start, end, reason: reason.into() });
+        }
+
+        self.columns.iter_mut().flatten().for_each(Column::push_null);
+        Ok(self.after_line_end(bytes, end, eof).map_or(RecordOutcome::Incomplete, RecordOutcome::Row))
     }
 
     /// Skips leading spaces, and checks for a comment or a line end. A comment extends to the end of its
@@ -527,6 +546,7 @@ impl Decoder for CsvDecoder {
             let was_at_line_start = self.at_line_start;
             match self.decode_record(bytes, at, eof) {
                 Ok(RecordOutcome::Row(next)) => {
+                    debug_assert!(next > at, "a record consumes input");
                     self.rows += 1;
                     at = next;
                 }
