@@ -7,13 +7,15 @@ use std::any::TypeId;
 
 use sqlparser::ast::helpers::attached_token::AttachedToken;
 use sqlparser::ast::{
-    Array, BinaryOperator, CaseWhen, Expr, Function, FunctionArg, FunctionArgExpr, FunctionArgOperator,
-    FunctionArgumentList, FunctionArguments, Ident, ObjectName,
+    Array, BinaryOperator, CaseWhen, DataType, Expr, Function, FunctionArg, FunctionArgExpr,
+    FunctionArgOperator, FunctionArgumentList, FunctionArguments, Ident, ObjectName,
 };
 use sqlparser::dialect::{Dialect, GenericDialect, Precedence};
 use sqlparser::keywords::Keyword;
 use sqlparser::parser::{Parser, ParserError};
 use sqlparser::tokenizer::{Token, Word};
+
+use super::keywords::keyword_of;
 
 /// The `sqlparser` dialect for Flink SQL.
 #[derive(Debug)]
@@ -134,8 +136,9 @@ impl Dialect for FlinkDialect {
             Keyword::MAP if *next == Token::LBracket => Some(parse_map(parser)),
             Keyword::CASE => Some(parse_case(parser)),
             _ if IDENTIFIER_KEYWORDS.contains(keyword) && *next != Token::LParen => Some(parse_name(parser)),
-            _ if value.eq_ignore_ascii_case("MODEL") && matches!(next, Token::Word(_)) => {
-                is_argument_start(parser).then(|| parse_model_argument(parser))
+            // `sqlparser` would read `text NULL` in `JSON_ARRAY(text NULL ON NULL)` as a typed literal.
+            _ if keyword_of(next) == Keyword::NULL && is_type_name(&parser.peek_token_ref().token) => {
+                Some(parse_name(parser))
             }
             _ if *next == Token::LParen && is_json_function(value) => Some(parse_json_function(parser)),
             _ if NON_EXPRESSION_KEYWORDS.contains(keyword) => {
@@ -244,12 +247,13 @@ fn parse_case(parser: &mut Parser) -> Result<Expr, ParserError> {
     Ok(Expr::Case { case_token, end_token, operand, conditions, else_result })
 }
 
-/// Whether the next token starts a function argument.
-fn is_argument_start(parser: &Parser) -> bool {
-    matches!(parser.get_current_token().token, Token::LParen | Token::Comma | Token::RArrow)
+/// Whether `sqlparser` knows a word as a data type of some dialect.
+fn is_type_name(word: &Token) -> bool {
+    let parsed = Parser::new(&FlinkDialect).with_tokens(vec![word.clone()]).parse_data_type();
+    parsed.is_ok_and(|data_type| !matches!(data_type, DataType::Custom(..)))
 }
 
-/// Parses `TABLE t [PARTITION BY …] [ORDER BY …]` as an argument of a table function.
+/// Parses `TABLE t [PARTITION BY …] [ORDER BY …]` or `MODEL m` as an argument of a table function.
 fn parse_table_argument(parser: &mut Parser) -> Result<Expr, ParserError> {
     let prefix = keyword_ident(parser);
     let mut value = if parser.peek_token_ref().token == Token::LParen {
@@ -269,13 +273,6 @@ fn parse_table_argument(parser: &mut Parser) -> Result<Expr, ParserError> {
         }
         value = clause(value, "ORDER BY", key);
     }
-    Ok(Expr::Prefixed { prefix, value: Box::new(value) })
-}
-
-/// Parses `MODEL m` as an argument of a table function.
-fn parse_model_argument(parser: &mut Parser) -> Result<Expr, ParserError> {
-    let prefix = keyword_ident(parser);
-    let value = name_expr(parser.parse_object_name(false)?)?;
     Ok(Expr::Prefixed { prefix, value: Box::new(value) })
 }
 
@@ -362,8 +359,25 @@ pub fn plain_call(name: ObjectName, args: Vec<FunctionArg>) -> Function {
     }
 }
 
+/// Whether an expression follows the next token, which as `KEY` is then not a column.
+fn is_key_next(parser: &Parser) -> bool {
+    let token = |ahead: usize| &parser.peek_nth_token_ref(ahead).token;
+    match token(1) {
+        // Distinguish `KEY value VALUE 1` from `key VALUE 1` and `key VALUE value`.
+        Token::Word(Word { keyword: Keyword::VALUE | Keyword::NULL | Keyword::ABSENT, .. }) => match token(2)
+        {
+            Token::Word(Word { keyword: Keyword::VALUE, .. }) => {
+                !matches!(token(3), Token::Comma | Token::RParen)
+            }
+            other => matches!(other, Token::Period | Token::LBracket | Token::StringConcat),
+        },
+        Token::Word(word) => !matches!(word.keyword, Keyword::IS | Keyword::IN | Keyword::LIKE),
+        other => matches!(other, Token::SingleQuotedString(_) | Token::Number(..) | Token::LParen),
+    }
+}
+
 fn parse_json_argument(parser: &mut Parser) -> Result<FunctionArg, ParserError> {
-    let has_key = parser.parse_keyword(Keyword::KEY);
+    let has_key = is_key_next(parser) && parser.parse_keyword(Keyword::KEY);
     let first = parser.parse_expr()?;
     if parser.parse_keyword(Keyword::VALUE) {
         let value = parser.parse_expr()?;

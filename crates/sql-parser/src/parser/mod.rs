@@ -41,6 +41,7 @@ mod dialect;
 mod dialect_check;
 mod display;
 mod field_access;
+mod keywords;
 mod match_subquery;
 mod parameters;
 mod postgres;

@@ -11,7 +11,7 @@ use sqlparser::tokenizer::{Location, Span, Token, TokenWithSpan, Tokenizer, Whit
 
 use super::dialect::{FlinkDialect, is_json_function};
 use super::types::parse_type;
-use super::{match_subquery, short_queries};
+use super::{keywords, match_subquery, short_queries};
 use crate::error::{ErrorKind, SqlError};
 
 /// Prefix of the pattern symbol that encodes the WITHIN clause.
@@ -93,7 +93,8 @@ fn tokenizer_error_message(message: &str) -> String {
 
 /// Rewrites the Flink-specific syntax in one statement's tokens to forms that `sqlparser` accepts.
 pub(crate) fn rewrite(tokens: Vec<TokenWithSpan>) -> Result<Vec<TokenWithSpan>, SqlError> {
-    let tokens = normalize_strings(tokens)?;
+    let mut tokens = normalize_strings(tokens)?;
+    keywords::resolve(&mut tokens);
     let tokens = short_queries::expand(collapse_types(tokens)?);
     let tokens = match_subquery::wrap(move_within_clauses(tokens));
     rewrite_hints(tokens)
@@ -141,13 +142,6 @@ fn normalize_strings(tokens: Vec<TokenWithSpan>) -> Result<Vec<TokenWithSpan>, S
                     return Err(SqlError::parse(format!("unknown character set {value}"), span));
                 }
                 continue;
-            }
-            // TOP is an identifier in Flink. Before a number it remains a keyword, so that `SELECT TOP n` is
-            // rejected later.
-            Token::Word(Word { value, keyword: Keyword::TOP, .. })
-                if !tokens.peek().is_some_and(|t| matches!(t.token, Token::Number(..))) =>
-            {
-                raw_word(value, span).token
             }
             token => token,
         };
@@ -273,6 +267,7 @@ fn collapse_types(tokens: Vec<TokenWithSpan>) -> Result<Vec<TokenWithSpan>, SqlE
             Token::Word(_) => {
                 if let Some(Some(keyword)) = type_keywords.last()
                     && is_word(token, keyword)
+                    && (*keyword == "AS" || ends_json_operand(&tokens[at - 2]))
                 {
                     let (data_type, end) = parse_type(&tokens, at)?;
                     let span = tokens[at].span.union(&tokens[end - 1].span);
@@ -284,6 +279,17 @@ fn collapse_types(tokens: Vec<TokenWithSpan>) -> Result<Vec<TokenWithSpan>, SqlE
         }
     }
     Ok(out)
+}
+
+/// Whether a token can end an operand of a JSON function, so that a following RETURNING is not a column.
+fn ends_json_operand(token: &TokenWithSpan) -> bool {
+    match &token.token {
+        Token::Word(word) => !matches!(word.keyword, Keyword::KEY | Keyword::VALUE),
+        other => matches!(
+            other,
+            Token::SingleQuotedString(_) | Token::Number(..) | Token::RParen | Token::RBracket
+        ),
+    }
 }
 
 /// The keyword that precedes a type in the arguments of `function`, if any.
