@@ -9,6 +9,7 @@ SET 'execution.runtime-mode' = 'batch';
 CREATE VIEW t (k, n) AS VALUES (1, 10), (1, 20), (2, 30), (3, CAST(NULL AS INT));
 CREATE VIEW u (k) AS VALUES 1, 2, 2;
 CREATE VIEW nested AS SELECT k, ARRAY[CAST(ROW(n, k) AS ROW<_n INT, `a b` INT>)] AS items, MAP['k', k] AS tags FROM t WHERE n = 30;
+CREATE VIEW cars (make, model, ts, sold) AS VALUES ('a', 'b', TIMESTAMP '2020-01-01 00:07:01', TIMESTAMP '2021-01-01 00:00:00');
 CREATE TABLE numbers (n INT) WITH ('connector' = 'datagen', 'fields.n.kind' = 'sequence', 'fields.n.start' = '1', 'fields.n.end' = '2000');
 """
 
@@ -37,13 +38,21 @@ RESULTS = [
     ("SELECT k FROM t JOIN LATERAL (SELECT k FROM u WHERE u.k * 15 = t.n) AS l USING (k)", ["2", "2"]),
     ("SELECT r.city, (SELECT COUNT(*) FROM u WHERE k = city) FROM (SELECT CAST(ROW(ROW(2)) AS ROW<home ROW<city INT>>) AS r)", ["2,2"]),
     ("SELECT TRY_CAST('10' AS DECIMAL(2, 1)) IS NULL, CAST('9.94' AS DECIMAL(2, 1))", ["true,9.9"]),
+    ("SELECT make, model FROM cars sample", ["a,b"]),
+    ("SELECT MINUTE(TUMBLE_START(ts, INTERVAL '60' SECOND)) FROM cars c GROUP BY TUMBLE(c.ts, INTERVAL '1' MINUTE)", ["7"]),
+    ("SELECT MINUTE(HOP_END(c.`ts`, INTERVAL '1' MINUTE, INTERVAL '120' SECOND)) FROM cars c GROUP BY HOP(ts, INTERVAL '1' MINUTE, INTERVAL '2' MINUTE)",
+     ["8", "9"]),
+    ("SELECT COUNT(*) FROM cars GROUP BY SESSION(ts, INTERVAL '1' HOUR) HAVING HOUR(SESSION_END((cars.ts), INTERVAL '60' MINUTE)) = 1", ["1"]),
     # The domain must have the values of the same random rows.
     ("SELECT MIN((SELECT COUNT(*) FROM u WHERE u.k > r.x)) FROM (SELECT RAND() AS x FROM numbers LIMIT 50) AS r", ["3"]),
 ]
 
 ERRORS = [
+    ("SELECT TUMBLE_START(sold, INTERVAL '1' DAY) FROM cars GROUP BY TUMBLE(ts, INTERVAL '1' DAY)", "needs TUMBLE(sold"),
+    ("SELECT TUMBLE_START(b.ts, INTERVAL '1' DAY) FROM cars a, cars b GROUP BY TUMBLE(a.ts, INTERVAL '1' DAY)", "needs TUMBLE(b.ts"),
+    ("SELECT TUMBLE_START(ts, INTERVAL '2' DAY) FROM cars GROUP BY TUMBLE(ts, INTERVAL '1' DAY)", "needs TUMBLE(ts"),
     ("SELECT items[1]['m'] FROM nested", "Unknown field 'm'"),
-    ("SELECT items[1]._n,\n  items[1]._n + nope FROM nested", "8:17: Column 'nope' not found"),
+    ("SELECT items[1]._n,\n  items[1]._n + nope FROM nested", "9:17: Column 'nope' not found"),
     ("SELECT * FROM t TABLESAMPLE BERNOULLI (101)", "between 0 and 100"),
     ("RESET 'execution.runtime-mode'; SELECT * FROM (SELECT COUNT(*) FROM t) AS x TABLESAMPLE BERNOULLI (5)", "insert-only input"),
     ("SELECT (SELECT SUM(n) FROM u) FROM t", "only columns of an enclosing query"),

@@ -83,13 +83,34 @@ impl Binder<'_> {
 
         let mut columns = vec!["window_start", "window_end"];
         for expr in exprs {
-            if window.replace_auxiliary_calls(expr)? {
+            if window
+                .replace_auxiliary_calls(expr, |args| self.are_same_arguments(&window.args, args, &scope))?
+            {
                 columns = vec!["window_start", "window_end", "window_time"];
             }
         }
         let columns = columns.into_iter().map(|name| window_column(name, window.span));
         group_by.splice(at..at, columns);
         Ok((plan, scope))
+    }
+
+    /// Whether an auxiliary function has the time column and the intervals of a group window, however they are
+    /// spelled.
+    fn are_same_arguments(
+        &self,
+        window: &[Expr],
+        auxiliary: &[Expr],
+        scope: &Scope,
+    ) -> Result<bool, SqlError> {
+        if window.len() != auxiliary.len() {
+            return Ok(false);
+        }
+        for (expected, found) in window.iter().zip(auxiliary) {
+            if self.scalar(expected, scope)? != self.scalar(found, scope)? {
+                return Ok(false);
+            }
+        }
+        Ok(true)
     }
 
     /// Binds the arguments of a group window, and returns the time column and the window kind. The time
@@ -151,7 +172,11 @@ impl Binder<'_> {
 impl GroupWindow {
     /// Replaces this window's auxiliary functions with window columns. Returns whether one of them reads the
     /// rowtime.
-    fn replace_auxiliary_calls(&self, expr: &mut Expr) -> Result<bool, SqlError> {
+    fn replace_auxiliary_calls(
+        &self,
+        expr: &mut Expr,
+        are_window_arguments: impl Fn(&[Expr]) -> Result<bool, SqlError>,
+    ) -> Result<bool, SqlError> {
         let mut reads_rowtime = false;
         let replaced = walk::expressions_mut(expr, |part: &mut Expr| {
             let Some((name, args, span)) = call_parts(part) else { return ControlFlow::Continue(()) };
@@ -164,7 +189,11 @@ impl GroupWindow {
                 "ROWTIME" => "window_time",
                 _ => return ControlFlow::Continue(()),
             };
-            if function != self.function || args != self.args {
+            let has_same_arguments = match are_window_arguments(&args) {
+                Ok(are_same) => are_same,
+                Err(error) => return ControlFlow::Break(error),
+            };
+            if function != self.function || !has_same_arguments {
                 let window = format!("{function}({})", comma_separated(&args));
                 return ControlFlow::Break(SqlError::validation(
                     format!("{name} needs {window} in GROUP BY"),
