@@ -65,6 +65,7 @@ features! {
     UpsertWriteAhead since 3: "write-ahead buffers, with which upsert sinks converge after a failure",
     WatermarkColumn since 3: "whole batches for queries that call CURRENT_WATERMARK",
     PostgresResults since 3: "PostgreSQL's results for empty input, FILTER, lag and percentiles in its dialect",
+    PyFlinkRows since 3: "rows in Python UDFs that behave as PyFlink's where tuples differ",
     DeepViews since 3: "planning of deeply nested views in linear time",
     WindowsAfterJoins since 3: "windows that include the rows which a regular join emits after their end",
 

@@ -61,7 +61,10 @@ pub use self::job::{PlannedJob, QueryRows};
 pub use self::materialized::{MaterializedTableMode, TableJob, TableJobAction};
 use self::plain::PlainTables;
 #[doc(hidden)]
-pub use self::plain::{CopyError, CreatedTable, PlannedWrite, RowsRequest, Transaction, write_summary};
+pub use self::plain::{
+    CopyError, CreatedTable, PlannedWrite, RowsRequest, Transaction,
+    write_summary,
+};
 use self::plan_choice::PlanChoice;
 use self::streams::RegisteredStream;
 pub use self::streams::{BoundQuery, QueryStream, StreamTable};
@@ -330,13 +333,20 @@ impl Session {
         python.paths.extend(self.script_dir.clone());
         let archives = config::python_archives(&self.config, &self.base_dir);
         let java = config::java_settings(&self.config, &self.base_dir);
+        let has_tuple_rows = !self.features().has(Feature::PyFlinkRows);
+
         let mut languages = self.languages.lock().unwrap_or_else(PoisonError::into_inner);
-        if languages.python.settings != python || languages.python.archives() != archives {
-            languages.python = Arc::new(if archives.is_empty() {
+        if languages.python.settings != python
+            || languages.python.archives() != archives
+            || languages.python.has_tuple_rows != has_tuple_rows
+        {
+            let mut runtime = if archives.is_empty() {
                 PythonRuntime::new(python)
             } else {
                 PythonRuntime::with_archives(python, archives, config::temporary_directory(&self.config))
-            });
+            };
+            runtime.has_tuple_rows = has_tuple_rows;
+            languages.python = Arc::new(runtime);
         }
         if languages.java.settings != java {
             languages.java = Arc::new(JavaRuntime::new(java));

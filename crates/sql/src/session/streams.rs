@@ -160,8 +160,9 @@ impl Session {
         graph: &mut JobGraph,
     ) -> Result<QueryStream> {
         let add = |graph: &mut JobGraph| {
-            let changes_binding =
-                |feature: Feature| feature.is_correction() || feature == Feature::PostgresResults;
+            let changes_binding = |feature: Feature| {
+                feature.is_correction() || matches!(feature, Feature::PostgresResults | Feature::PyFlinkRows)
+            };
             if !self.features().withheld().any(changes_binding) {
                 return self.add_bound_query(query, record, updates, graph);
             }

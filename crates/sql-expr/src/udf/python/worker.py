@@ -5,6 +5,7 @@ length in four bytes, and the content.
 
 - `P`, the keys and values of the job parameters, separated by NUL
 - `A`, a working directory, and the path and the target of each archive to unpack there, separated by NUL
+- `R`: rows behave as tuples where PyFlink differs (see `Row`)
 - `L`, the name of a function: answered with lines that describe it
 - `T`, a line each for the subtask, the parallelism, the maximum parallelism, the attempt and the name: a task begins to use this worker
 - `C`, a batch of arguments (see `Instances`): answered with a batch of one column
@@ -60,11 +61,50 @@ class RowKind(enum.Enum):
         return ("+I", "-U", "+U", "-D")[self.value]
 
 
+class RowSlice:
+    """A slice of a row, which is a list in PyFlink and was a tuple in earlier releases. It combines with both."""
+
+    def __add__(self: Any, other: object) -> Any:
+        if isinstance(other, RowSlice):
+            return type(self)([*self, *other.like(self)])
+        return self.like(other) + other
+
+    def __radd__(self: Any, other: object) -> Any:
+        # A list extends itself, which `+=` must do in place.
+        return NotImplemented if isinstance(other, list) else other + self.like(other)
+
+    def __eq__(self, other: object) -> bool:
+        return self.like(other) == other
+
+    def __ne__(self, other: object) -> bool:
+        return not self == other
+
+    def __hash__(self: Any) -> int:
+        return hash(tuple(self))
+
+    def like(self: Any, other: object) -> Any:
+        """The values as a built-in sequence that combines with `other`."""
+        return tuple(self) if isinstance(other, tuple) else list(self)
+
+
+class ListSlice(RowSlice, list):  # type: ignore[misc]
+    def __reduce__(self) -> tuple[Any, ...]:
+        return list, (list(self),)
+
+
+class TupleSlice(RowSlice, tuple):
+    def __reduce__(self) -> tuple[Any, ...]:
+        return tuple, (tuple(self),)
+
+
 class Row(tuple):
     """PyFlink's row, whose fields can be read and assigned by position and, if they have names, by name.
 
-    It is also a tuple, because earlier releases passed tuples. The current values are in a list.
+    It is also a tuple, because earlier releases passed tuples. The current values are in a list. Where an
+    operation has a result on both, and the results differ, the job's plan version chooses one: see `_prefers_tuple`.
     """
+
+    _prefers_tuple = False
 
     _values: list[Any]
     _names: tuple[str, ...] = ()
@@ -102,43 +142,55 @@ class Row(tuple):
         return self._names.index(key)
 
     def __getitem__(self, key: Any) -> Any:
+        if isinstance(key, slice):
+            return (TupleSlice if self._prefers_tuple else ListSlice)(self._values[key])
         return self._values[self._position(key)]
 
     def __setitem__(self, key: Any, value: object) -> None:
         self._values[self._position(key)] = value
 
     def __getattr__(self, name: str) -> Any:
+        # Earlier releases exposed the field names as this attribute.
+        if name == "names" and not self._hides_attribute(name):
+            return self._names
         if name in self._names:
             return self[name]
-        # Earlier releases exposed the field names as this attribute.
-        if name == "names":
-            return self._names
         raise AttributeError(name)
 
     def __setattr__(self, name: str, value: object) -> None:
         if name in self._names:
             self[name] = value
+        elif name == "names" and self._prefers_tuple:
+            self.__dict__["_names"] = value
         else:
             self.__dict__[name] = value
 
-    # Fields with these names take precedence over the tuple's methods.
+    def _hides_attribute(self, name: str) -> bool:
+        """Whether a field takes precedence over the tuple's attribute of that name."""
+        return name in self._names and not self._prefers_tuple
+
     @property
     def count(self) -> Any:  # type: ignore[override]
-        return self["count"] if "count" in self._names else self._values.count
+        return self["count"] if self._hides_attribute("count") else self._values.count
 
     @property
     def index(self) -> Any:  # type: ignore[override]
-        return self["index"] if "index" in self._names else self._values.index
+        return self["index"] if self._hides_attribute("index") else self._values.index
 
     def __iter__(self) -> Iterator[Any]:
         return iter(self._values)
 
     def __contains__(self, item: object) -> bool:
-        return item in (self._names or self._values)
+        # PyFlink searches the field names, which only a string can match.
+        if isinstance(item, str) and self._names and not self._prefers_tuple:
+            return item in self._names
+        return item in self._values
 
     def __eq__(self, other: object) -> bool:
         if not isinstance(other, Row):
             return tuple(self) == other
+        if self._prefers_tuple:
+            return self._values == other._values
         if self._kind != other._kind or set(self._names) != set(other._names):
             return False
         return self._values == other.get_fields_by_names(self._names)
@@ -150,6 +202,8 @@ class Row(tuple):
         return hash(tuple(self))
 
     def __repr__(self) -> str:
+        if self._prefers_tuple:
+            return repr(tuple(self))
         if self._names:
             return f"Row({', '.join(f'{name}={value!r}' for name, value in zip(self._names, self))})"
         return f"<Row({', '.join(map(repr, self))})>"
@@ -573,7 +627,7 @@ def to_arrow(data_type: pyarrow.DataType) -> Convert:
         def structure(value: Any) -> tuple[object, ...]:
             if isinstance(value, dict):
                 values = [value.get(name) for name in names]
-            elif isinstance(value, Row) and set(value._names) == name_set:
+            elif isinstance(value, Row) and not Row._prefers_tuple and set(value._names) == name_set:
                 values = value.get_fields_by_names(names)
             else:
                 values = list(value)
@@ -804,6 +858,8 @@ def respond(letter: bytes, content: bytes, instances: Instances) -> bytes:
         JOB_PARAMETERS.update(zip(texts[::2], texts[1::2]))
     elif letter == b"A":
         enter_working_directory(*content.decode().split("\0"))
+    elif letter == b"R":
+        Row._prefers_tuple = True
     elif letter == b"T":
         instances.begin_task(content.decode())
     elif letter == b"X":
