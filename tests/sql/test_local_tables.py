@@ -76,3 +76,9 @@ def test_a_session_file_keeps_the_rows_and_loses_no_concurrent_write(binary, tmp
     assert all(run.returncode == 0 or "meanwhile" in run.stderr for run in runs)
     done = sum(run.returncode == 0 for run in runs)
     assert sql_rows(binary, "SELECT * FROM kept", *session) == [f"1,{10 + done}", f"2,{20 + done}"]
+
+
+@pytest.mark.parametrize("statement", ["DELETE FROM {}", "UPDATE {} SET n = 0", "TRUNCATE {}", "DROP TABLE {}", "INSERT OVERWRITE {} VALUES (1, 1)"])
+def test_a_name_in_an_unknown_catalog_deletes_no_rows(binary, statement):
+    for name in ["lake.public.stock", "lake.default_database.stock"]:
+        assert "`lake` does not exist" in sql_error(binary, f"{STOCK} SET 'table.sql-dialect' = 'postgres'; {statement.format(name)}")

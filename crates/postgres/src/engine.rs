@@ -138,10 +138,40 @@ pub trait Engine: Send {
         Ok(())
     }
 
+    /// The transaction's uncommitted DDL, if it has any.
+    #[doc(hidden)]
+    fn staged_ddl(&mut self) -> Option<&mut dyn StagedDdl> {
+        None
+    }
+
     /// The cluster services for a write to a plain table. `check` fails if the statement has been
     /// interrupted.
     #[doc(hidden)]
     fn table_host<'a>(&self, _check: &'a dyn Fn() -> Result<(), String>) -> Option<Box<dyn TableHost + 'a>> {
         None
     }
+}
+
+/// The DDL that a transaction defers to its commit: drops of plain tables, and the changes that depend on them.
+pub trait StagedDdl {
+    /// Whether the last statement was staged, rather than applied at once.
+    fn includes_last_statement(&self) -> bool;
+
+    /// Marks the current state for [`StagedDdl::roll_back_to`].
+    fn set_savepoint(&mut self) -> usize;
+
+    /// Undoes the DDL after a savepoint. Savepoint 0 is the state without staged DDL.
+    fn roll_back_to(&mut self, savepoint: usize);
+
+    /// Checks the conditions of a commit, before any part of the transaction is committed.
+    ///
+    /// # Errors
+    /// When the user has been demoted, or another session has changed the same objects.
+    fn validate(&mut self) -> Result<(), Error>;
+
+    /// Applies the validated DDL, and returns the notices for the user.
+    ///
+    /// # Errors
+    /// When the cluster rejects it, or `check_cancelled` fails. The caller must then roll back.
+    fn commit(&mut self, check_cancelled: &dyn Fn() -> Result<(), String>) -> Result<Vec<String>, Error>;
 }

@@ -48,9 +48,9 @@ pub use sqlparser::ast::{Ident, ObjectName};
 #[doc(inline)]
 pub use streamkeeper_net::scram::Verifier;
 
-#[doc(hidden)]
-pub use self::engine::Role;
 pub use self::engine::{AuthMethod, Cluster, Engine, StatementOutput};
+#[doc(hidden)]
+pub use self::engine::{Role, StagedDdl};
 pub use self::error::{Error, of_message, of_sql};
 pub use self::server::{Limits, Server};
 pub use self::tables::Tables;

@@ -7,7 +7,7 @@ use sqlparser::ast::{Ident, ObjectName};
 use streamkeeper_dataflow::queryable::TableName;
 use streamkeeper_pg_catalog::{self as catalog, ReferencedTables, Type};
 use streamkeeper_sql::catalog::{CatalogObject, DEFAULT_CATALOG, DatabasePath};
-use streamkeeper_sql::parser::{canonical_statement, parse_statement};
+use streamkeeper_sql::parser::{Effect, canonical_statement, parse_statement};
 use streamkeeper_types::schema::{DataType, Field};
 
 use crate::command::{self, Command};
@@ -55,6 +55,7 @@ pub(crate) enum Action {
     Write {
         template: Option<Template>,
         table: Option<TableName>,
+        is_flush: bool,
     },
     /// `SUBSCRIBE`, with its query, whose action is [`Action::Query`].
     Subscribe(SubscribeOptions, Arc<Statement>),
@@ -66,7 +67,7 @@ pub(crate) enum Action {
     /// A query that runs as a job. Without a template, the text is passed to the engine as Flink SQL.
     Query(Option<Template>),
     /// Any other statement. Without a template, the text is passed to the engine as Flink SQL.
-    Flink(Option<Template>),
+    Flink(Option<Template>, Effect),
 }
 
 #[derive(Debug)]
@@ -152,7 +153,7 @@ impl Statement {
     pub(crate) fn memory_bytes(&self) -> usize {
         let action_bytes = match &self.action {
             Action::Query(Some(template))
-            | Action::Flink(Some(template))
+            | Action::Flink(Some(template), _)
             | Action::Write { template: Some(template), .. } => template.memory_bytes(),
             Action::Declare(_, query)
             | Action::Copy(_, query)
@@ -165,6 +166,32 @@ impl Statement {
             + action_bytes
             + size_of_val(&*self.parameters)
             + self.columns.as_deref().map_or(0, size_of_val)
+    }
+
+    /// Whether a read-only transaction rejects the statement.
+    pub(crate) fn is_write(&self) -> bool {
+        match &self.action {
+            Action::Flink(_, effect) => effect.is_write(),
+            Action::Write { is_flush, .. } => !is_flush,
+            Action::CopyFrom(..) => true,
+            Action::Empty
+            | Action::Command(_)
+            | Action::Declare(..)
+            | Action::Copy(..)
+            | Action::Subscribe(..)
+            | Action::Explain(..)
+            | Action::Lookup(_)
+            | Action::Catalog
+            | Action::Query(_) => false,
+        }
+    }
+
+    /// Whether the statement can be a step of reloading a plain table: it drops, creates or writes one.
+    pub(crate) fn is_reload_step(&self) -> bool {
+        match &self.action {
+            Action::Flink(_, effect) => *effect == Effect::TableDefinition,
+            _ => self.is_write(),
+        }
     }
 
     /// Whether the statement is allowed in an aborted transaction.
@@ -246,22 +273,21 @@ impl Preparer<'_> {
 
         let _permit = (self.admit)()?;
         let template = self.build_template(text, &tokens, declared_types)?;
+        let canonical = template.as_ref().map(|template| template.substitute_parameters(&[])).transpose()?;
+        let canonical = canonical.as_deref().unwrap_or(text);
+        let effect = on_planner_thread(|| {
+            parse_statement(canonical).map(|parsed| Effect::of(&parsed.node)).map_err(|cause| of_sql(&cause))
+        })?;
+
         // Execute a read-only statement such as SHOW now, to determine its columns.
         let returns_rows = cursor.take_any(&["show", "describe", "desc", "explain"]).is_some()
             || cursor.take(&["set"]) && cursor.0.is_empty();
-        let canonical = match &template {
-            Some(template) if returns_rows => Some(template.substitute_parameters(&[])?),
-            _ => None,
-        };
-        let shown = if returns_rows {
-            self.engine.execute(canonical.as_deref().unwrap_or(text), &|| Ok(()))?.table
-        } else {
-            None
-        };
+        debug_assert!(!(returns_rows && effect.is_write()), "preparing a statement changes nothing");
+        let shown = if returns_rows { self.engine.execute(canonical, &|| Ok(()))?.table } else { None };
 
         let parameters = template.as_ref().map_or(declared_types, |template| &template.parameters).to_vec();
         Ok((
-            Action::Flink(template),
+            Action::Flink(template, effect),
             parameters,
             shown.map(|(names, _)| names.iter().map(|name| Column::new(name, Type::TEXT)).collect()),
         ))
@@ -349,6 +375,7 @@ impl Preparer<'_> {
                 self.with_session_values(text, tokens),
                 declared_types,
                 &self.tables,
+                self.database,
             )?;
             if postgres.parameters.contains(&Type::UNKNOWN) {
                 let _permit = (self.admit)()?;
@@ -358,7 +385,8 @@ impl Preparer<'_> {
             template = Some(postgres);
         }
         let parameters = template.as_ref().map_or(declared_types, |template| &template.parameters).to_vec();
-        Ok(Some((Action::Write { template, table }, parameters, None)))
+        let is_flush = Cursor(tokens).take(&["flush"]);
+        Ok(Some((Action::Write { template, table, is_flush }, parameters, None)))
     }
 
     /// Resolves the name at the cursor to a plain table. Returns `None` if it is not the name of a plain
@@ -370,15 +398,27 @@ impl Preparer<'_> {
             parts.push(part.value().trim_matches('`').to_owned());
         }
         let name = parts.pop()?;
-        let database = match parts.pop() {
-            Some(schema) => self.tables.database_for_schema(&schema).map_or(schema.clone(), str::to_owned),
-            None => self.current_database.clone(),
-        };
+        let schema = parts.pop();
+
+        let catalog = self.engine.session().catalog();
+        let mut database_path = catalog.current().clone();
+        if let Some(first) = parts.pop() {
+            match catalog.catalogs().into_iter().find(|known| known.eq_ignore_ascii_case(&first)) {
+                Some(known) => known.clone_into(&mut database_path.catalog),
+                None if self.database.eq_ignore_ascii_case(&first) => {}
+                None => return None,
+            }
+        }
+        if let Some(schema) = schema {
+            database_path.database = match self.tables.database_for_schema(&schema) {
+                Some(database) if database_path.catalog == DEFAULT_CATALOG => database.to_owned(),
+                _ => schema,
+            };
+        }
+        let database = database_path.database.clone();
 
         // Search the session's catalog first: between statements it holds only session-local tables, which
         // shadow the cluster's tables.
-        let catalog = self.engine.session().catalog();
-        let database_path = DatabasePath { database: database.clone(), ..catalog.current().clone() };
         let session_local =
             catalog.names(&database_path).into_iter().find(|(local, _)| local.eq_ignore_ascii_case(&name));
         if let Some((name, _)) = session_local {
@@ -513,7 +553,7 @@ impl Preparer<'_> {
 
         let rewritten =
             if is_insert || is_explain { self.with_session_values(text, tokens) } else { text.to_owned() };
-        let mut template = Template::for_statement(rewritten, declared_types, &self.tables)?;
+        let mut template = Template::for_statement(rewritten, declared_types, &self.tables, self.database)?;
         // Do not reject an invalid statement here: execution reports it, after checking its permissions.
         let inferred = self.inferred_parameters(&template.substitute_parameters(&[])?)?;
         if inferred.is_none()

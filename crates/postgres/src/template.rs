@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 
 use streamkeeper_pg_catalog::Type;
-use streamkeeper_sql::parser::{canonical_query, canonical_statement, quote};
+use streamkeeper_sql::parser::{canonical_query, canonical_statement_in, quote};
 use streamkeeper_types::schema::DataType;
 
 use crate::error::{Result, error, of_sql, unsupported};
@@ -22,6 +22,8 @@ pub(crate) struct Template {
     /// The catalog's spelling of the statement's table and column names, keyed by lower-case name. `None` for
     /// a query.
     spellings: Option<BTreeMap<String, String>>,
+    /// The database that the client is connected to. `None` for a query.
+    client_database: Option<String>,
     /// The parameter types, as declared by the client or else inferred.
     pub(crate) parameters: Vec<Type>,
 }
@@ -47,11 +49,16 @@ impl Template {
         for token in lexer::tokens(&text).filter(|token| token.kind == TokenKind::Parameter) {
             parameters.resize(parameters.len().max(parameter_index(&token)? + 1), Type::UNKNOWN);
         }
-        Ok(Self { text, spellings: None, parameters })
+        Ok(Self { text, spellings: None, client_database: None, parameters })
     }
 
     /// Creates the template of a statement that is not a query.
-    pub(crate) fn for_statement(text: String, declared_types: &[Type], tables: &Tables) -> Result<Self> {
+    pub(crate) fn for_statement(
+        text: String,
+        declared_types: &[Type],
+        tables: &Tables,
+        client_database: &str,
+    ) -> Result<Self> {
         let mut spellings = BTreeMap::new();
         // Search the first tokens for the table name. Add column names only for INSERT, which lists them.
         let is_insert = lexer::tokens(&text).next().is_some_and(|first| first.is("insert"));
@@ -65,7 +72,11 @@ impl Template {
                 }
             }
         }
-        Ok(Self { spellings: Some(spellings), ..Self::for_query(text, declared_types)? })
+        Ok(Self {
+            spellings: Some(spellings),
+            client_database: Some(client_database.to_owned()),
+            ..Self::for_query(text, declared_types)?
+        })
     }
 
     /// The approximate memory usage in bytes.
@@ -112,8 +123,10 @@ impl Template {
         }
         text += &self.text[copied_up_to..];
         let Some(spellings) = &self.spellings else { return Ok(canonical_query(&text)) };
-        canonical_statement(&text, &|name| spellings.get(&name.to_lowercase()).cloned())
-            .map_err(|cause| of_sql(&cause))
+        canonical_statement_in(self.client_database.as_deref(), &text, &|name| {
+            spellings.get(&name.to_lowercase()).cloned()
+        })
+        .map_err(|cause| of_sql(&cause))
     }
 }
 

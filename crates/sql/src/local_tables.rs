@@ -5,7 +5,7 @@
 //!
 //! Invariant: a write replaces a file only if no other process has replaced it since this process read it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io::{self, BufReader, BufWriter};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
@@ -34,11 +34,32 @@ struct OpenTable {
     file: Option<File>,
 }
 
+/// The names in the cluster's catalog that a transaction has dropped or redefined, but not committed. A plain
+/// table with such a name is a new one, and the session holds its rows until the commit.
+#[derive(Debug, Clone, Default)]
+#[doc(hidden)]
+pub struct StagedNames {
+    pub databases: BTreeSet<String>,
+    /// Tables and views, by database and name.
+    pub objects: BTreeSet<(String, String)>,
+}
+
+impl StagedNames {
+    /// Whether an object or its database is staged.
+    pub fn contains(&self, database: &str, object: &str) -> bool {
+        self.databases.contains(database) || self.objects.contains(&(database.to_owned(), object.to_owned()))
+    }
+}
+
+/// The tables that a session had at one time. Their rows are shared, not copied.
+pub(crate) type TableSet = BTreeMap<TableKey, Arc<LocalTable>>;
+
 /// The plain tables of a session.
 #[derive(Debug, Default)]
 pub(crate) struct LocalTables {
     open: Mutex<BTreeMap<TableKey, OpenTable>>,
     directory: OnceLock<PathBuf>,
+    staged: Mutex<StagedNames>,
 }
 
 /// Configures the process's state memory from a session's settings, unless a job or table has already done
@@ -71,6 +92,19 @@ impl LocalTables {
         self.open.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    pub(crate) fn staged(&self) -> MutexGuard<'_, StagedNames> {
+        self.staged.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn tables(&self) -> TableSet {
+        self.lock().iter().map(|(key, table)| (key.clone(), table.rows.clone())).collect()
+    }
+
+    pub(crate) fn set_tables(&self, tables: TableSet) {
+        debug_assert!(self.directory.get().is_none(), "a session that stores files has no transactions");
+        *self.lock() = tables.into_iter().map(|(key, rows)| (key, OpenTable { rows, file: None })).collect();
+    }
+
     fn path(&self, key: &TableKey) -> Option<PathBuf> {
         let name = fingerprint(&format!("{:?} {}", key.0, key.1.name()));
         Some(self.directory.get()?.join(format!("{name}.arrows")))
@@ -79,7 +113,8 @@ impl LocalTables {
     /// Returns the rows of a table, and loads them from its file on first use. `None` if they are stored in
     /// the cluster.
     pub(crate) fn get(&self, key: &TableKey, shape: &Shape) -> OperatorResult<Option<Arc<LocalTable>>> {
-        if key.1 == Storage::Cluster {
+        let ([_, database, name], storage) = key;
+        if *storage == Storage::Cluster && !self.staged().contains(database, name) {
             return Ok(None);
         }
         let mut open = self.lock();

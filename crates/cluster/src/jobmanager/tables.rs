@@ -75,12 +75,29 @@ impl JobManagerHandle {
     /// new jobs do not serve their rows within a few seconds.
     #[doc(hidden)]
     pub fn change_catalog_with_notices(&self, changes: &[Change]) -> Result<Vec<String>> {
+        self.change_catalog_and_link(changes, &BTreeMap::new())
+    }
+
+    /// Changes the catalog, and in the same write links new plain tables to the `loaded` jobs that hold their rows.
+    pub(super) fn change_catalog_and_link(
+        &self,
+        changes: &[Change],
+        loaded: &BTreeMap<TableName, JobId>,
+    ) -> Result<Vec<String>> {
         let mut changes = changes.to_vec();
         let mut jobs = AffectedJobs::default();
         sealed::seal_changes(&mut changes);
         jobs.inputs =
             changes.iter().filter_map(requested_spec).flat_map(|spec| self.input_tables(&spec)).collect();
         let begun = changes.iter_mut().try_for_each(|change| self.begin_change(change, &mut jobs));
+        for change in &mut changes {
+            if let Change::Object { database, object, content: Some(content), .. } = change
+                && let Some(job) = loaded.get(&TableName { database: database.clone(), name: object.clone() })
+            {
+                *content = plain::with_job(content, *job);
+            }
+        }
+
         let written = begun.and_then(|()| self.write_catalog(&changes));
         for (table, job) in jobs.previous.iter().chain(&jobs.started) {
             self.retire(table, *job);

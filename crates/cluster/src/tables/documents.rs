@@ -78,6 +78,12 @@ pub struct RefreshRequest {
 }
 
 impl RefreshRequest {
+    /// Whether a changed object carries a request, and so gets its rows from a job that the change starts.
+    #[doc(hidden)]
+    pub fn is_attached_to(object: &CatalogObject) -> bool {
+        object.details.get(MATERIALIZED_KEY).is_some()
+    }
+
     /// Attaches the request to a catalog object.
     pub fn attach(&self, object: &mut CatalogObject) {
         object.details[MATERIALIZED_KEY] = json!(self);
@@ -151,7 +157,7 @@ impl TableDetails {
 }
 
 /// Whether an object's statement defines a materialized table.
-pub(crate) fn is_materialized(object: &CatalogObject) -> bool {
+pub fn is_materialized(object: &CatalogObject) -> bool {
     object.statement.split_whitespace().nth(1).is_some_and(|word| word.eq_ignore_ascii_case("MATERIALIZED"))
 }
 

@@ -22,10 +22,10 @@ pub(crate) mod serve;
 mod staleness;
 mod wire;
 
+#[doc(hidden)]
+pub use self::documents::is_materialized;
 pub use self::documents::{RefreshAction, RefreshRequest, TableMarker, job_of};
-pub(crate) use self::documents::{
-    Replacement, Staleness, TableDetails, is_materialized, take_refresh_request,
-};
+pub(crate) use self::documents::{Replacement, Staleness, TableDetails, take_refresh_request};
 pub use self::staleness::stale_tables;
 
 #[deprecated(note = "renamed to `RefreshAction`")]

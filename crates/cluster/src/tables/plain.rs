@@ -10,7 +10,8 @@ use streamkeeper_coordination::jobs::{JobKind, JobSpec};
 use streamkeeper_dataflow::config::RECOVERY_PATH;
 use streamkeeper_dataflow::queryable::TableName;
 
-use super::{TableMarker, is_materialized, job_of};
+use super::{TableDetails, TableMarker, is_materialized, job_of};
+use crate::job_id::JobId;
 
 /// The key that marks the spec of a plain table's job.
 const PLAIN_MARKER_KEY: &str = "plain";
@@ -36,7 +37,7 @@ const SETTINGS: [(&str, &str); 10] = [
 ];
 
 /// Whether an object is a plain table: a non-materialized table that has a job or no `connector` option.
-pub(crate) fn is_plain(object: &CatalogObject) -> bool {
+pub fn is_plain(object: &CatalogObject) -> bool {
     let may_store_rows = job_of(object).is_some() || !object.statement.contains("'connector'");
     object.kind == ObjectKind::Table && !is_materialized(object) && may_store_rows
 }
@@ -54,6 +55,12 @@ pub(crate) fn job_spec(table: &TableName, definition: &CatalogObject, restore_pa
     };
     TableMarker { table: table.clone(), is_suspended: false }.mark(&mut spec);
     spec
+}
+
+/// Links a plain table's definition to the job that holds its rows.
+pub(crate) fn with_job(definition: &CatalogObject, job: JobId) -> CatalogObject {
+    let details = TableDetails { job: job.to_string(), inputs: Some(Vec::new()), ..TableDetails::default() };
+    details.attach(definition.clone())
 }
 
 /// The plain table whose rows a job holds.

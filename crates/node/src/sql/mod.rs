@@ -6,6 +6,7 @@
 //! - `scripts`: plans scripts for the web UI
 //! - `session`, `gateway_rows`: SQL Gateway sessions and their results
 //! - [`postgres`]: serves the PostgreSQL protocol from a JobManager; `statement_summary`: audit log entries
+//! - `staged_catalog`: the catalog changes that a PostgreSQL transaction defers to its commit
 //! - [`scan`], [`statements`], [`completion`]: tokens, statements and completions of partially typed SQL,
 //!   for the gateway and the shell
 
@@ -20,6 +21,7 @@ pub mod postgres;
 pub mod scan;
 mod scripts;
 mod session;
+mod staged_catalog;
 mod statement_summary;
 pub mod statements;
 

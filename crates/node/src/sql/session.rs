@@ -19,7 +19,7 @@ use streamkeeper_sql::error::{ErrorKind, SqlError};
 use streamkeeper_sql::parser::{
     DIALECT_KEY, Dialect, DropKind, ShowKind, Statement, parse_script_in, portable_text,
 };
-use streamkeeper_sql::session::{PlannedWrite, Session, StatementResult};
+use streamkeeper_sql::session::{PlannedWrite, Session, SessionObjects, StatementResult};
 use streamkeeper_sql::zone::Zone;
 
 use super::completion::{CompletionCandidates, complete};
@@ -53,6 +53,12 @@ pub(super) fn forbidden_reason(statement: &Statement) -> Option<&'static str> {
         Statement::Execute(inner) => forbidden_reason(inner),
         _ => None,
     }
+}
+
+/// The objects that a [`ClientSession`] had between two statements.
+pub(super) struct SavedObjects {
+    pub(super) objects: SessionObjects,
+    sizes: BTreeMap<String, usize>,
 }
 
 /// A client's settings and temporary objects.
@@ -104,6 +110,16 @@ impl ClientSession {
     /// [`StatementOutcome::Done`], and the caller gets the planned write from [`Self::take_write`].
     pub(super) fn with_caller_executed_writes(self) -> Self {
         Self { caller_executes_writes: true, ..self }
+    }
+
+    pub(super) fn save_objects(&self) -> SavedObjects {
+        SavedObjects { objects: self.session.save_objects(), sizes: self.object_sizes.clone() }
+    }
+
+    pub(super) fn restore_objects(&mut self, saved: SavedObjects) {
+        self.session.restore_objects(saved.objects);
+        // Later entries stay, because settings and functions are not restored.
+        self.object_sizes.extend(saved.sizes);
     }
 
     pub(super) fn has_write(&self) -> bool {

@@ -9,7 +9,8 @@ use std::time::Instant;
 use streamkeeper_sql::catalog::DatabasePath;
 use streamkeeper_sql::config::time_zone;
 
-use super::{ExecuteOutcome, Portal, Session, Transaction};
+use super::writes::is_on;
+use super::{ExecuteOutcome, Portal, Savepoint, Session, Transaction};
 use crate::command::{Command, TransactionModes};
 use crate::error::{Result, error, of_sql, unsupported};
 use crate::rows::{Encoding, Failure, Formats, Rows, Wait};
@@ -108,24 +109,39 @@ impl Session {
         };
         self.close_unheld_portals();
         if commits && !has_failed {
-            if let Err(cause) = self.commit_writes() {
-                return Err(self.apply_settings(settings_at_start).err().unwrap_or(cause).into());
+            match self.commit() {
+                Ok(notices) => notices.iter().try_for_each(|notice| wire.put_notice(notice))?,
+                Err(cause) => {
+                    self.roll_back()?;
+                    self.apply_settings(settings_at_start)?;
+                    return Err(cause.into());
+                }
             }
             let mut settings = self.settings.clone();
             local_settings.iter().for_each(|name| settings.reset(name, &settings_at_start));
             return Ok(self.apply_settings(settings).map(|()| "COMMIT")?);
         }
 
-        self.discard_writes();
+        self.roll_back()?;
         if has_irreversible_changes {
             wire.put_notice(
-                "ROLLBACK has no effect on DDL and job submissions, which are applied immediately",
+                "ROLLBACK has no effect on DDL and job submissions, which are applied immediately, except on \
+                 dropping and replacing tables without a connector",
             )?;
         }
         Ok(self.apply_settings(settings_at_start).map(|()| "ROLLBACK")?)
     }
 
     fn set(&mut self, name: &str, value: Option<&str>, is_local: bool) -> Result<()> {
+        let sets_access_mode = name == "transaction_read_only";
+        if let Some(transaction) = &mut self.transaction
+            && sets_access_mode
+            && value.is_some()
+        {
+            transaction.modes.is_read_only = Some(is_on(value));
+        }
+        let is_local = is_local || sets_access_mode;
+
         let mut settings = self.settings.clone();
         match value {
             Some(value) => settings.set(name, value)?,
@@ -162,19 +178,20 @@ impl Session {
     }
 
     fn add_savepoint(&mut self, name: &str) -> Result<()> {
-        let revision = self.writes.revision();
+        let staged_ddl = self.engine.staged_ddl().map_or(0, |ddl| ddl.set_savepoint());
+        let savepoint = Savepoint { write_revision: Some(self.writes.revision()), staged_ddl };
         let savepoints = &mut self.require_transaction("SAVEPOINT")?.savepoints;
         // Some drivers set a savepoint before each statement and never release one, so evict the oldest.
         if savepoints.len() == MAX_SAVEPOINTS {
             savepoints.remove(0);
         }
-        savepoints.push((name.chars().take(MAX_NAME_CHARS).collect(), revision));
+        savepoints.push((name.chars().take(MAX_NAME_CHARS).collect(), savepoint));
         Ok(())
     }
 
-    /// Removes the savepoints that were set after the savepoint `name`. Returns the write revision of `name`,
+    /// Removes the savepoints that were set after the savepoint `name`. Returns the savepoint `name`,
     /// or `None` if there is no such savepoint.
-    fn truncate_savepoints_after(&mut self, command: &str, name: &str) -> Result<Option<u64>> {
+    fn truncate_savepoints_after(&mut self, command: &str, name: &str) -> Result<Option<Savepoint>> {
         let name: String = name.chars().take(MAX_NAME_CHARS).collect();
         let savepoints = &mut self.require_transaction(command)?.savepoints;
         let Some(index) = savepoints.iter().rposition(|(candidate, _)| *candidate == name) else {
@@ -193,12 +210,24 @@ impl Session {
 
     /// Executes ROLLBACK TO SAVEPOINT. It can undo all of the transaction's writes, but not a subset of them.
     fn roll_back_to(&mut self, name: &str) -> Result<()> {
-        let revision = self.truncate_savepoints_after("ROLLBACK TO SAVEPOINT", name)?;
-        if revision == Some(0) {
-            self.discard_writes();
-        } else if revision.unwrap_or(0) != self.writes.revision() {
-            return Err(unsupported("ROLLBACK TO a savepoint between two writes"));
+        let savepoint = match self.truncate_savepoints_after("ROLLBACK TO SAVEPOINT", name)? {
+            Some(savepoint) => savepoint,
+            // The savepoint may have been evicted, which is harmless if there is nothing to undo.
+            None if self.writes.revision() == 0 && self.engine.staged_ddl().is_none() => {
+                Savepoint { write_revision: Some(0), staged_ddl: 0 }
+            }
+            None => return Err(error("3B001", format!("savepoint \"{name}\" does not exist"))),
+        };
+
+        match savepoint.write_revision {
+            Some(0) => self.discard_writes(),
+            Some(revision) if revision == self.writes.revision() => {}
+            Some(_) => return Err(unsupported("ROLLBACK TO a savepoint between two writes")),
+            None => {
+                return Err(unsupported("ROLLBACK TO a savepoint between a write and the DROP of its table"));
+            }
         }
+        self.roll_back_ddl(savepoint.staged_ddl)?;
         self.require_transaction("ROLLBACK TO SAVEPOINT")?.has_failed = false;
         Ok(())
     }
@@ -232,14 +261,18 @@ impl Session {
         let tag = match command {
             Command::Begin(modes) => {
                 let settings_at_start = self.settings.clone();
-                self.transaction.get_or_insert(Transaction {
+                // A read-only transaction stays so when the default changes.
+                let is_read_only = self.is_read_only().then_some(true);
+                let transaction = self.transaction.get_or_insert(Transaction {
                     settings_at_start,
                     local_settings: Vec::new(),
                     has_failed: false,
                     has_irreversible_changes: false,
-                    modes: *modes,
+                    modes: TransactionModes { is_read_only, needs_snapshot: None },
                     savepoints: Vec::new(),
                 });
+                // The modes also apply if a driver has already begun the transaction.
+                transaction.modes = modes.or(transaction.modes);
                 "BEGIN"
             }
             Command::SetTransaction(modes) => {

@@ -3,8 +3,9 @@
 //! - `commands`: transactions, settings and cursors; `catalog`: queries on `pg_catalog`; `results`:
 //!   starting queries, and COPY TO; `writes`: writes to plain tables, and COPY FROM
 //!
-//! Invariant: a transaction holds only writes to one plain table (a table without a connector). Each
-//! statement reads its own snapshot, and all other changes take effect immediately.
+//! Invariant: a transaction holds only writes to one plain table (a table without a connector), and the DDL that
+//! the engine has [staged](crate::engine::StagedDdl). Each statement reads its own snapshot, and all other
+//! changes take effect immediately.
 
 mod catalog;
 mod commands;
@@ -17,7 +18,7 @@ use std::sync::Arc;
 
 use streamkeeper_dataflow::queryable::TableName;
 use streamkeeper_pg_catalog::Type;
-use streamkeeper_sql::parser::parse_statement;
+use streamkeeper_sql::parser::{Effect, parse_statement};
 use streamkeeper_sql::planning::bounded;
 use streamkeeper_sql::session::Transaction as Writes;
 use streamkeeper_sql::zone::Zone;
@@ -75,8 +76,15 @@ struct Transaction {
     /// Whether the transaction has made changes that ROLLBACK cannot undo.
     has_irreversible_changes: bool,
     modes: TransactionModes,
-    /// Each savepoint's name, with the revision of the transaction's writes when the savepoint was set.
-    savepoints: Vec<(String, u64)>,
+    savepoints: Vec<(String, Savepoint)>,
+}
+
+/// The state of a transaction when a savepoint was set.
+#[derive(Clone, Copy)]
+struct Savepoint {
+    /// The revision of the writes, or `None` if these writes were discarded with their table.
+    write_revision: Option<u64>,
+    staged_ddl: usize,
 }
 
 /// The outcome of executing a portal.
@@ -196,7 +204,11 @@ impl Session {
         }
         match &mut self.transaction {
             Some(transaction) => transaction.has_failed = true,
-            None => self.discard_writes(),
+            None => {
+                if let Err(cause) = self.roll_back() {
+                    tracing::warn!("cannot restore the search path after a rollback: {}", cause.message);
+                }
+            }
         }
     }
 
@@ -231,6 +243,7 @@ impl Session {
         needs_job: bool,
     ) -> Result<Arc<Statement>> {
         let tables = self.engine.tables()?;
+        self.engine.session().set_client_database(&self.database);
         let generation = self.generation;
         let current = self.engine.session().catalog().current().database.clone();
 
@@ -369,13 +382,19 @@ impl Session {
         self.check_transaction(Some(&portal.statement))?;
 
         let statement = portal.statement.clone();
+        let ends_statement_set =
+            self.in_statement_set && matches!(statement.action, Action::Command(Command::Commit));
+        if (statement.is_write() || ends_statement_set) && self.is_read_only() {
+            let tag = command_tag(&statement.text);
+            let message = format!("cannot execute {} in a read-only transaction", tag.trim_end_matches(" 0"));
+            return Err(error("25006", message).into());
+        }
+
         self.commit_implicitly(Some(&statement))?;
         let outcome = match &statement.action {
             Action::Empty => ExecuteOutcome::Empty,
-            Action::Command(Command::Commit) if self.in_statement_set => {
-                self.execute_without_rows(&statement, &statement.text, wire)?
-            }
-            Action::Flink(template) | Action::Write { template, .. } if statement.columns.is_none() => {
+            _ if ends_statement_set => self.execute_without_rows(&statement, &statement.text, wire)?,
+            Action::Flink(template, _) | Action::Write { template, .. } if statement.columns.is_none() => {
                 let filled = template
                     .as_ref()
                     .map(|template| template.substitute_parameters(&portal.parameters))
@@ -396,7 +415,7 @@ impl Session {
                 portal.rows = Some(rows);
                 match action {
                     _ if has_more => ExecuteOutcome::Suspended,
-                    Action::Command(_) | Action::Flink(_) => {
+                    Action::Command(_) | Action::Flink(..) => {
                         ExecuteOutcome::Complete(command_tag(&statement.text))
                     }
                     _ => ExecuteOutcome::Complete(format!("SELECT {sent}")),
@@ -433,7 +452,9 @@ impl Session {
         self.in_statement_set &= !matches!(&*tag, "END" | "COMMIT");
 
         let notice = self.dialect_notice(text, &tag)?;
-        let output = self.run_statement(text)?;
+        let output =
+            self.run_statement(text).inspect_err(|_| self.engine.session().read_within(&self.writes))?;
+        self.discard_writes_to_dropped_table();
 
         if let Some(write) = self.engine.take_write() {
             self.generation += u64::from(write.created_table().is_some());
@@ -444,8 +465,8 @@ impl Session {
 
         self.in_statement_set |= tag == "BEGIN";
         self.generation += 1;
-        if let Some(transaction) = &mut self.transaction {
-            transaction.has_irreversible_changes |= !matches!(&*tag, "SET" | "RESET" | "USE");
+        if !matches!(statement.action, Action::Flink(_, Effect::Names | Effect::Settings)) {
+            self.note_if_irreversible();
         }
 
         self.sync_settings_from_engine(Some(&previous_database))?;

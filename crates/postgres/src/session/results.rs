@@ -28,9 +28,10 @@ impl Session {
 
     /// Starts a statement that returns rows.
     pub(super) fn start(&mut self, Portal { statement, parameters, .. }: &Portal) -> Result<Rows> {
+        let has_uncommitted_changes = self.writes.is_open() || self.engine.staged_ddl().is_some();
         match &statement.action {
-            // A key lookup does not see the transaction's uncommitted writes, so run the query as a job.
-            Action::Lookup(_) if self.writes.is_open() => {
+            // A key lookup does not see the transaction's uncommitted changes, so run the query as a job.
+            Action::Lookup(_) if has_uncommitted_changes => {
                 let query = self.prepare_statement(&statement.text, &statement.parameters, true)?;
                 self.start_with_role(|session| session.start_job(&query, parameters, None))
             }
@@ -53,7 +54,7 @@ impl Session {
             }
             _ => self.start_with_role(|session| {
                 let canonical = match &statement.action {
-                    Action::Flink(Some(template)) => Some(template.substitute_parameters(parameters)?),
+                    Action::Flink(Some(template), _) => Some(template.substitute_parameters(parameters)?),
                     _ => None,
                 };
                 let (names, rows) = session

@@ -2,7 +2,7 @@
 //!
 //! Outside a transaction block, consecutive writes to one table share a commit, which happens before the next
 //! `ReadyForQuery` or the next statement of another kind. A driver's batch is therefore atomic, and needs
-//! only one checkpoint.
+//! only one checkpoint. Likewise, a DROP TABLE commits together with the statements that reload the table.
 //!
 //! Invariant: writes are never committed partially, and never in violation of the transaction's modes
 //! (read-only, isolation level). A write that cannot meet these guarantees is rejected.
@@ -15,6 +15,7 @@ use streamkeeper_dataflow::sql_state::SqlState;
 use streamkeeper_sql::session::{CopyError, PlannedWrite, Transaction as Writes};
 
 use super::{ExecuteOutcome, Session};
+use crate::command::TransactionModes;
 use crate::copy::{CopyDecoder, CopyFormat, DecodedBatch, error_at_line};
 use crate::engine::Role;
 use crate::error::{Error, Result, error, of_message, unsupported};
@@ -31,8 +32,10 @@ fn write_error(message: &str) -> Error {
     of_message("22000", &streamkeeper_dataflow::config::secret::hidden(message))
 }
 
-fn is_on(value: Option<&str>) -> bool {
-    value.is_some_and(|value| ["on", "true", "yes", "1"].iter().any(|word| value.eq_ignore_ascii_case(word)))
+pub(super) fn is_on(value: Option<&str>) -> bool {
+    value.is_some_and(|value| {
+        ["on", "true", "t", "yes", "y", "1"].iter().any(|word| value.eq_ignore_ascii_case(word))
+    })
 }
 
 impl Session {
@@ -52,7 +55,7 @@ impl Session {
         result
     }
 
-    pub(super) fn commit_writes(&mut self) -> Result<()> {
+    fn commit_writes(&mut self) -> Result<()> {
         if !self.writes.is_open() {
             return Ok(());
         }
@@ -75,8 +78,64 @@ impl Session {
         self.engine.session().read_within(&self.writes);
     }
 
-    /// Commits the pending writes of an implicit transaction, unless the `next` statement writes to the same
-    /// table. Does nothing in a transaction block.
+    /// Commits the writes and the staged DDL, and returns the notices for the user. After an error, the caller must
+    /// roll back.
+    pub(super) fn commit(&mut self) -> Result<Vec<String>> {
+        if let Some(ddl) = self.engine.staged_ddl() {
+            ddl.validate()?;
+        }
+        // The writes come first, because they may hold the only other copy of a dropped table's rows.
+        self.commit_writes()?;
+
+        let Some(ddl) = self.engine.staged_ddl() else { return Ok(Vec::new()) };
+        self.generation += 1;
+        let interrupt = &self.client.interrupt;
+        let notices =
+            ddl.commit(&|| interrupt.check().map_err(|cause| SqlState::QueryCanceled.tag(cause.message)))?;
+
+        if is_on(self.settings.get(IMPLICIT_FLUSH)) {
+            let flushed = self.with_writes(|_, host| host.flush());
+            flushed.map_err(|reason| write_error(&format!("the changes are committed, but {reason}")))?;
+        }
+        Ok(notices)
+    }
+
+    /// Discards the writes and the staged DDL.
+    pub(super) fn roll_back(&mut self) -> Result<()> {
+        self.discard_writes();
+        self.roll_back_ddl(0)
+    }
+
+    pub(super) fn roll_back_ddl(&mut self, savepoint: usize) -> Result<()> {
+        let previous_database = self.engine.session().catalog().current().clone();
+        let Some(ddl) = self.engine.staged_ddl() else { return Ok(()) };
+        ddl.roll_back_to(savepoint);
+        self.generation += 1;
+        self.sync_settings_from_engine(Some(&previous_database))
+    }
+
+    /// Discards the uncommitted writes if their table was dropped, so that they cannot reach its successor.
+    pub(super) fn discard_writes_to_dropped_table(&mut self) {
+        if !self.engine.session().has_dropped_written_table() {
+            return;
+        }
+        self.discard_writes();
+        for (_, savepoint) in self.transaction.iter_mut().flat_map(|transaction| &mut transaction.savepoints)
+        {
+            savepoint.write_revision = savepoint.write_revision.filter(|revision| *revision == 0);
+        }
+    }
+
+    /// Records that a rollback cannot undo the last statement, unless that statement was staged.
+    pub(super) fn note_if_irreversible(&mut self) {
+        let is_staged = self.engine.staged_ddl().is_some_and(|ddl| ddl.includes_last_statement());
+        if let Some(transaction) = &mut self.transaction {
+            transaction.has_irreversible_changes |= !is_staged;
+        }
+    }
+
+    /// Commits the changes of an implicit transaction that the `next` statement does not continue. Does nothing in a
+    /// transaction block.
     pub(crate) fn commit_implicitly(&mut self, next: Option<&Statement>) -> Result<()> {
         let target = match next.map(|statement| &statement.action) {
             Some(Action::Write { table, .. }) => table.clone(),
@@ -84,18 +143,29 @@ impl Session {
         };
         let previous = std::mem::replace(&mut self.written_table, target);
         let is_same_table = previous.is_some() && previous == self.written_table;
-        if self.transaction.is_some() || is_same_table { Ok(()) } else { self.commit_writes() }
+        if self.transaction.is_some() || is_same_table {
+            return Ok(());
+        }
+        if next.is_some_and(Statement::is_reload_step) {
+            return self.commit_writes();
+        }
+        // Only a materialized table has notices, and an implicit transaction stages none.
+        self.commit().map(drop)
     }
 
-    fn check_modes_allow_write(&self) -> Result<()> {
-        let modes = self.transaction.as_ref().map(|transaction| transaction.modes).unwrap_or_default();
-        if modes.is_read_only.unwrap_or_else(|| is_on(self.settings.get("default_transaction_read_only"))) {
-            return Err(error("25006", "cannot write to a table in a read-only transaction"));
-        }
+    fn modes(&self) -> TransactionModes {
+        self.transaction.as_ref().map(|transaction| transaction.modes).unwrap_or_default()
+    }
 
+    pub(super) fn is_read_only(&self) -> bool {
+        self.modes().is_read_only.unwrap_or_else(|| is_on(self.settings.get("default_transaction_read_only")))
+    }
+
+    fn check_isolation_allows_write(&self) -> Result<()> {
+        debug_assert!(!self.is_read_only(), "a write is classified as one");
         let default_level =
             self.settings.get("default_transaction_isolation").unwrap_or_default().to_lowercase();
-        let needs_snapshot = modes.needs_snapshot.unwrap_or(!default_level.starts_with("read"));
+        let needs_snapshot = self.modes().needs_snapshot.unwrap_or(!default_level.starts_with("read"));
         if needs_snapshot && self.transaction.is_some() {
             return Err(unsupported("a write in a REPEATABLE READ or SERIALIZABLE transaction block"));
         }
@@ -121,7 +191,7 @@ impl Session {
 
     fn run_write(&mut self, write: PlannedWrite) -> Result<u64> {
         if !write.is_flush() {
-            self.check_modes_allow_write()?;
+            self.check_isolation_allows_write()?;
         }
         let _permit = if write.has_query() {
             Some(self.shared.admission.queries.acquire(&self.client.interrupt)?)
@@ -129,16 +199,13 @@ impl Session {
             None
         };
 
-        // CREATE TABLE … AS commits immediately, like all DDL, and includes the new table's rows.
-        let result = match &mut self.transaction {
-            transaction if write.created_table().is_some() => {
-                transaction.iter_mut().for_each(|transaction| transaction.has_irreversible_changes = true);
-                self.with_writes(|_, host| write.run(host))
-            }
-            transaction => {
-                let checks_keys = transaction.is_some();
-                self.with_writes(|writes, host| writes.execute(write, host, checks_keys))
-            }
+        // The rows of CREATE TABLE … AS belong to the DDL, and are committed or staged with it.
+        let result = if write.created_table().is_some() {
+            self.note_if_irreversible();
+            self.with_writes(|_, host| write.run(host))
+        } else {
+            let checks_keys = self.transaction.is_some();
+            self.with_writes(|writes, host| writes.execute(write, host, checks_keys))
         };
         result.map_err(|reason| write_error(&reason))
     }
@@ -151,10 +218,13 @@ impl Session {
         format: &CopyFormat,
         wire: &mut MessageStream,
     ) -> Result<ExecuteOutcome, Failure> {
-        self.check_modes_allow_write()?;
         let planner_permit = self.shared.admission.planners.acquire(&self.client.interrupt)?;
         let (write, fields) = self.engine.plan_copy(table, columns)?;
         drop(planner_permit);
+        if let Err(rejection) = self.check_isolation_allows_write() {
+            self.engine.finish_write(None, Some(&rejection))?;
+            return Err(rejection.into());
+        }
 
         let is_binary = format.is_binary();
         wire.put(&CopyInResponse::new(

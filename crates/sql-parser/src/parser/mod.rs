@@ -4,6 +4,7 @@
 //!
 //! - `tokens`: tokenizes, and rewrites Flink-specific syntax to forms that `sqlparser` accepts; `depth`
 //!   limits the nesting depth, and `balance` rebalances long operator chains;
+//! - `keywords`: distinguishes non-reserved keywords from names;
 //! - [`parse_script`] (`script`): splits the script into statements, each with its source location;
 //!   `parameters` first binds the values of placeholders;
 //! - `statement`, `create`, `alter`, using `cursor`: parse Flink's statements into the types of `ast`;
@@ -15,7 +16,7 @@
 //!   [`table_argument`], [`map_elements`], [`clauses`];
 //! - `display`: prints a statement as text that parses to an equal statement; [`to_sql`] prints queries and
 //!   expressions;
-//! - `walk`: traverses the AST.
+//! - `walk`: traverses the AST; `effect`: classifies a statement by what it can change.
 //!
 //! AST conventions that the binder relies on:
 //!
@@ -40,6 +41,7 @@ mod depth;
 mod dialect;
 mod dialect_check;
 mod display;
+mod effect;
 mod field_access;
 mod keywords;
 mod match_subquery;
@@ -66,11 +68,15 @@ pub use ast::*;
 pub use dialect::{BETWEEN_SYMMETRIC, NOT_BETWEEN_SYMMETRIC, is_json_function, plain_call, values_of_branch};
 pub use display::{quote, to_sql};
 #[doc(hidden)]
+pub use effect::Effect;
+#[doc(hidden)]
 pub use field_access::{field_access, field_name};
 #[doc(hidden)]
 pub use parameters::ParameterValues;
 #[doc(hidden)]
-pub use postgres::{DIALECT_KEY, Dialect, canonical_query, canonical_statement, postgres_source};
+pub use postgres::{
+    DIALECT_KEY, Dialect, canonical_query, canonical_statement, canonical_statement_in, postgres_source,
+};
 #[doc(hidden)]
 pub use postgres::{TokenKind, clause_marker, column_name, folded, scan_tokens, using_alias};
 pub use script::parse_script;

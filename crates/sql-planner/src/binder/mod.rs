@@ -113,6 +113,12 @@ pub trait RelationResolver {
     /// declares.
     fn respell(&self, _database: Option<&DatabasePath>, _name: &mut ast::ObjectName) {}
 
+    /// Like [`Self::respell`], for the table that a statement changes.
+    #[doc(hidden)]
+    fn respell_target(&self, name: &mut ast::ObjectName) {
+        self.respell(None, name);
+    }
+
     /// The number of lookups that the resolver has recorded for the statement.
     fn lookup_count(&self) -> usize {
         0

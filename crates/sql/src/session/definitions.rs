@@ -259,6 +259,7 @@ impl DefinitionReader {
             lookups: &lookups,
             base_dir: &self.base_dir,
             base_database: Some(&base_database),
+            client_database: None,
             reads_changelogs: false,
             is_confined: false,
             plain: PlainScope::CLUSTER,

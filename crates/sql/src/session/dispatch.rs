@@ -5,7 +5,7 @@ use sqlparser::tokenizer::Span;
 
 use super::{Result, Session, StatementResult, functions, show};
 use crate::error::{ErrorKind, SqlError};
-use crate::parser::{DescribeObject, DropKind, ExplainDetail, ShowKind, Statement};
+use crate::parser::{AlterMaterializedTable, DescribeObject, DropKind, ExplainDetail, ShowKind, Statement};
 
 impl Session {
     pub(super) fn execute_on_current_thread(&mut self, statement: &Statement) -> Result<StatementResult> {
@@ -61,7 +61,17 @@ impl Session {
                 None => self.create_table(create).and_then(|_| ok()),
             },
             Statement::CreateMaterializedTable(create) => self.create_materialized(create),
-            Statement::AlterMaterializedTable { name, operation } => self.alter_materialized(name, operation),
+            Statement::AlterMaterializedTable {
+                name,
+                operation: operation @ AlterMaterializedTable::As(_),
+            } => self.alter_materialized(name, operation),
+            Statement::AlterMaterializedTable { name, operation } => {
+                // The stored query may name the database of another client.
+                let client_database = self.client_database.take();
+                let result = self.alter_materialized(name, operation);
+                self.client_database = client_database;
+                result
+            }
             Statement::CreateView(create) => self.create_view(create).and_then(|()| ok()),
             Statement::CreateDatabase { if_not_exists, name, comment, options } => {
                 let mut database = crate::catalog::Database::default();

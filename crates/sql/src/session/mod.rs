@@ -62,7 +62,7 @@ pub use self::materialized::{MaterializedTableMode, TableJob, TableJobAction};
 use self::plain::PlainTables;
 #[doc(hidden)]
 pub use self::plain::{
-    CopyError, CreatedTable, PlannedWrite, RowsRequest, Transaction,
+    CopyError, CreatedTable, PlannedWrite, RowsRequest, SessionObjects, StagedNames, Transaction,
     write_summary,
 };
 use self::plan_choice::PlanChoice;
@@ -143,6 +143,8 @@ pub struct Session {
     follows_tables: bool,
     /// Whether the client uses the PostgreSQL wire protocol.
     has_postgres_client: bool,
+    /// The database that a PostgreSQL client is connected to.
+    client_database: Option<String>,
     plan_choice: PlanChoice,
     plain: PlainTables,
 }
@@ -194,6 +196,7 @@ impl Session {
             is_confined: false,
             follows_tables: false,
             has_postgres_client: false,
+            client_database: None,
             plan_choice: PlanChoice::default(),
             plain: PlainTables::default(),
         }
@@ -383,6 +386,7 @@ impl Session {
             lookups: &self.lookups,
             base_dir: &self.base_dir,
             base_database: None,
+            client_database: self.client_database.as_deref(),
             reads_changelogs: self.follows_tables,
             is_confined: self.is_confined,
             plain: self.plain_scope(),

@@ -19,9 +19,13 @@ use crate::plan::Plan;
 use crate::planning::bounded;
 
 /// Restores the catalog's letter case in the unquoted parts of a table name. The parser has folded these
-/// parts to lower case. If the first of three parts is not a catalog, it is assumed to be the client's
-/// connection database, and is removed.
-pub(super) fn respell(catalog: &Catalog, base_database: &DatabasePath, name: &mut ObjectName) {
+/// parts to lower case. If the first of three parts is not a catalog but the client's database, it is removed.
+pub(super) fn respell(
+    catalog: &Catalog,
+    base_database: &DatabasePath,
+    name: &mut ObjectName,
+    is_client_database: impl Fn(&str) -> bool,
+) {
     let respelled = |part: &mut ObjectNamePart, catalog_names: Vec<String>| {
         if let ObjectNamePart::Identifier(part) = part
             && part.quote_style.is_none()
@@ -32,7 +36,10 @@ pub(super) fn respell(catalog: &Catalog, base_database: &DatabasePath, name: &mu
             part.value = spelling;
         }
     };
-    if name.0.len() == 3 && catalog.path_in(base_database, name).is_err() {
+    if let [ObjectNamePart::Identifier(first), _, _] = &name.0[..]
+        && catalog.path_in(base_database, name).is_err()
+        && is_client_database(&first.value)
+    {
         name.0.remove(0);
     }
     if let [.., database, _] = &mut name.0[..] {
@@ -83,6 +90,12 @@ impl Session {
     #[doc(hidden)]
     pub fn serve_postgres_client(&mut self) {
         self.has_postgres_client = true;
+    }
+
+    /// Sets the database that a PostgreSQL client is connected to. Its name can stand for the current catalog.
+    #[doc(hidden)]
+    pub fn set_client_database(&mut self, database: &str) {
+        self.client_database = Some(database.to_owned());
     }
 
     /// Adapts a query's result to the client. The shell, a notebook and the SQL Gateway have no type for

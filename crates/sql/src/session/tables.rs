@@ -29,6 +29,7 @@ use crate::plan::table::{Metadata, Table, TableColumn, Watermark};
 use crate::plan::{Column, column};
 use crate::session::materialized::scan_hints;
 use crate::session::plain::PlainScope;
+use crate::session::postgres::respell;
 use crate::session::streams::RegisteredStream;
 use crate::session::{StatementLookups, files};
 
@@ -44,6 +45,8 @@ pub(super) struct CatalogResolver<'a> {
     pub(super) base_dir: &'a Path,
     /// Where unqualified names are looked up, if not in the current database.
     pub(super) base_database: Option<&'a DatabasePath>,
+    /// The database that a PostgreSQL client is connected to.
+    pub(super) client_database: Option<&'a str>,
     /// Whether materialized tables are read as changelogs, unless a hint says otherwise.
     pub(super) reads_changelogs: bool,
     /// Whether only materialized tables may be read.
@@ -71,11 +74,23 @@ impl RelationResolver for CatalogResolver<'_> {
     }
 
     fn respell(&self, database: Option<&DatabasePath>, name: &mut ObjectName) {
-        super::postgres::respell(
-            self.catalog,
-            database.or(self.base_database).unwrap_or(self.catalog.current()),
-            name,
-        );
+        // A stored query names the database of the client that has created it, and was checked then.
+        let stored_in = database.or(self.base_database);
+        let is_client_database = |first: &str| {
+            if stored_in.is_some() {
+                return true;
+            }
+            if self.client_database.is_none() {
+                self.ctx.warn(format!("`{first}` is not a catalog, and is read as the current catalog"));
+                return true;
+            }
+            self.is_client_database(first)
+        };
+        respell(self.catalog, stored_in.unwrap_or(self.catalog.current()), name, is_client_database);
+    }
+
+    fn respell_target(&self, name: &mut ObjectName) {
+        respell(self.catalog, self.catalog.current(), name, |first| self.is_client_database(first));
     }
 
     fn find(
@@ -166,6 +181,10 @@ pub(super) fn is_declared_plain(object: &CatalogObject) -> bool {
 }
 
 impl CatalogResolver<'_> {
+    fn is_client_database(&self, name: &str) -> bool {
+        self.client_database.is_some_and(|database| database.eq_ignore_ascii_case(name))
+    }
+
     /// Resolves an object if it is a plain table whose rows this session has access to.
     fn find_plain(
         &self,

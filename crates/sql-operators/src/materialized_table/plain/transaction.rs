@@ -15,7 +15,7 @@ use arrow::datatypes::SchemaRef;
 use streamkeeper_dataflow::queryable::writes::{
     TableHost, WriteId, WriteRequest, WriteResponse, WriteSession,
 };
-use streamkeeper_dataflow::queryable::{ShardError, TableName};
+use streamkeeper_dataflow::queryable::{Directory, ShardError, TableName};
 use streamkeeper_dataflow::sql_state::SqlState;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_net::backoff::Backoff;
@@ -24,6 +24,7 @@ use streamkeeper_types::schema::{TypeKind, to_arrow_schema};
 use super::changes::{Reservation, SharedChanges, TableChanges, Uncommitted, duplicate_key_message, lock};
 use super::{KeySet, LocalTable, queue};
 use crate::keys::{NO_GROUP, key_columns};
+use crate::materialized_table::reader::expand_counts;
 use crate::materialized_table::{Reader, Shape};
 
 /// How long a write waits for a table whose job is starting or restarting, and for its checkpoint.
@@ -60,6 +61,8 @@ fn lock_lost_error() -> Interruption {
 pub struct TableTransaction {
     /// Reads all columns, without the transaction's changes.
     reader: Reader,
+    /// Locates the job to write to, if the catalog does not reference that job yet.
+    directory: Option<Box<dyn Directory>>,
     shape: Shape,
     schema: SchemaRef,
     id: WriteId,
@@ -90,6 +93,7 @@ impl TableTransaction {
         let all = Vec::from_iter(0..shape.columns.len());
         Ok(Self {
             reader: Reader::new(name, &shape, &all).of_plain_table(local),
+            directory: None,
             schema: to_arrow_schema(&shape.columns),
             id: WriteId::random(),
             changes: Arc::new(Mutex::new(TableChanges::new(shape.clone())?)),
@@ -101,6 +105,31 @@ impl TableTransaction {
             has_retried: false,
             shape,
         })
+    }
+
+    /// Copies all rows of `source` to the new, empty job that `directory` locates, and commits them.
+    ///
+    /// # Errors
+    /// As [`TableTransaction::commit`].
+    pub fn load(
+        name: TableName,
+        source: &LocalTable,
+        directory: Box<dyn Directory>,
+        max_bytes: u64,
+        host: &dyn TableHost,
+    ) -> OperatorResult<()> {
+        let mut transaction = Self::new(name, source.shape().clone(), None, max_bytes)?;
+        transaction.directory = Some(directory);
+
+        source.export(&mut |counted| {
+            let mut inserted = Ok(());
+            expand_counts(&counted, &mut |rows| {
+                inserted = transaction.reserve(&rows).and_then(|()| transaction.insert(&rows));
+                inserted.is_ok()
+            })?;
+            inserted
+        })?;
+        transaction.commit(host)
     }
 
     /// The changes so far, for the transaction's next query.
@@ -348,7 +377,11 @@ impl TableTransaction {
 
     /// Opens a session, and waits for the lock. Returns `true` instead if the write is already applied.
     fn acquire_lock(&mut self, host: &dyn TableHost, reads: bool) -> Result<bool, Interruption> {
-        let location = self.reader.locate(self.has_retried).map_err(|error| self.to_interruption(error))?;
+        let location = match &self.directory {
+            Some(directory) => directory.find(self.reader.name(), self.has_retried),
+            None => self.reader.locate(self.has_retried),
+        };
+        let location = location.map_err(|error| self.to_interruption(error))?;
         let Some(shard) = location.shards.first() else {
             host.start_table(self.reader.name()).map_err(|reason| self.write_error(&reason))?;
             return Err(Interruption::Transient("its job has not been started".into()));

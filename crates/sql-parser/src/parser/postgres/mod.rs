@@ -31,7 +31,7 @@ use sqlparser::tokenizer::{Location, Span, Token, TokenWithSpan, Tokenizer};
 pub use self::names::{column_name, folded};
 pub use self::rewrite::{clause_marker, using_alias};
 pub use self::scanner::{TokenKind, scan_tokens};
-pub use self::statement::canonical_statement;
+pub use self::statement::{canonical_statement, canonical_statement_in};
 use super::balance::balance;
 use super::cursor::Result;
 use super::display::quote;

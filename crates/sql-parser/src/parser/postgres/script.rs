@@ -6,7 +6,7 @@
 use sqlparser::tokenizer::{Location, Span, Token, TokenWithSpan};
 
 use super::lexer::{Kind, Lexeme, lexemes};
-use super::statement::{CanonicalStatement, rewrite};
+use super::statement::{CanonicalStatement, Spelling, rewrite};
 use super::{DIALECT_KEY, DIALECT_KEYWORD, Dialect, absolute_span};
 use crate::error::SqlError;
 use crate::parser::cursor::Result;
@@ -54,7 +54,7 @@ pub(in crate::parser) fn tokens(text: &str, initial: Dialect) -> Result<Vec<Toke
         let start = locator.advance(first.start);
         let CanonicalStatement { head, query, tail } = match dialect {
             Dialect::Postgres => {
-                rewrite(text, statement, &|_| None).map_err(|e| e.at(Span::new(start, start)))?
+                rewrite(text, statement, Spelling::AS_WRITTEN).map_err(|e| e.at(Span::new(start, start)))?
             }
             Dialect::Flink => CanonicalStatement {
                 head: text[first.start..last.end()].to_owned(),

@@ -17,9 +17,37 @@ use crate::parser::cursor::Result;
 use crate::parser::{parse_query, parse_statement};
 use crate::planning::bounded;
 
-/// A callback that resolves an unquoted name to the declared spelling of an existing table or view, which may
-/// differ in case.
-pub(super) type Spelling<'a> = &'a (dyn Fn(&str) -> Option<String> + Sync);
+/// How the names in a statement map to those in the catalog.
+#[derive(Clone, Copy)]
+pub(super) struct Spelling<'a> {
+    /// Resolves an unquoted name to the declared spelling of an existing table or view, which may differ in case.
+    declared: &'a (dyn Fn(&str) -> Option<String> + Sync),
+    /// The database that the client is connected to, if it uses PostgreSQL's protocol.
+    client_database: Option<&'a str>,
+}
+
+impl Spelling<'_> {
+    pub(super) const AS_WRITTEN: Self = Self { declared: &|_| None, client_database: None };
+
+    /// Whether the first part of `database.public.name` means the current catalog. Without a connection any name
+    /// does, unless the statement deletes rows: it may mean a table in another catalog.
+    fn is_client_database(self, part: &Lexeme<'_>, statement: &[Lexeme<'_>]) -> bool {
+        if let Some(database) = self.client_database {
+            return identifier(part) == database || part.is(database);
+        }
+
+        let destructive: [&[&str]; 7] = [
+            &["drop"],
+            &["truncate"],
+            &["delete"],
+            &["update"],
+            &["insert", "overwrite"],
+            &["replace"],
+            &["create", "or", "replace", "table"],
+        ];
+        destructive.iter().all(|words| strip_keywords(statement, words).is_none())
+    }
+}
 
 /// The parts of a statement in canonical form.
 pub(super) struct CanonicalStatement {
@@ -37,6 +65,19 @@ pub(super) struct CanonicalStatement {
 /// # Errors
 /// When the statement has a clause that is not supported.
 pub fn canonical_statement(text: &str, spelling: &(dyn Fn(&str) -> Option<String> + Sync)) -> Result<String> {
+    canonical_statement_in(None, text, spelling)
+}
+
+/// Like [`canonical_statement`], for a client that is connected to `client_database`.
+///
+/// # Errors
+/// When the statement has a clause that is not supported.
+pub fn canonical_statement_in(
+    client_database: Option<&str>,
+    text: &str,
+    declared: &(dyn Fn(&str) -> Option<String> + Sync),
+) -> Result<String> {
+    let spelling = Spelling { declared, client_database };
     let CanonicalStatement { head, query, tail } = bounded(|| rewrite(text, &lexemes(text), spelling))??;
     let query = query.map(|(query, _)| canonical_query(&query)).unwrap_or_default();
     Ok(format!("{head}{query} {tail}").trim_end().to_owned())
@@ -290,7 +331,11 @@ fn flink_text(
         out += if self::lexemes(gap).is_empty() { gap } else { " " };
         end = lexeme.end();
         let follows = |word: &str| (1..5).contains(&at) && input[at - 1].is(word);
-        if is_period(at + 1) && is_period(at + 3) && identifier(&input[at + 2]) == "public" {
+        if is_period(at + 1)
+            && is_period(at + 3)
+            && identifier(&input[at + 2]) == "public"
+            && spelling.is_client_database(lexeme, input)
+        {
             // Drop the database from `database.public.name`, because the client is already connected to it.
             end = lexemes.next().map_or(end, |(_, period)| period.end());
         } else if lexeme.kind == Kind::Quoted {
@@ -302,7 +347,7 @@ fn flink_text(
         } else {
             let is_column = input[0].is("insert") && table.is_some_and(|table| at > table);
             let is_unquoted_name = (table == Some(at) || is_column) && lexeme.kind == Kind::Word;
-            let declared = if is_unquoted_name { spelling(lexeme.text) } else { None };
+            let declared = if is_unquoted_name { (spelling.declared)(lexeme.text) } else { None };
             out += &declared.map_or_else(|| lexeme.text.to_owned(), |name| backticked(&name));
         }
     }

@@ -117,7 +117,7 @@ impl Binder<'_> {
                 part.value = part.value.to_lowercase();
             }
         }
-        self.names.respell(None, &mut name);
+        self.names.respell_target(&mut name);
 
         self.plain_table(&name)?.ok_or_else(|| {
             let message = format!(

@@ -3,6 +3,7 @@
 //! - `planning`: turns INSERT, UPDATE, DELETE, TRUNCATE and COPY into a [`PlannedWrite`]; `table_as`: CREATE TABLE
 //!   … AS
 //! - `write`: runs a planned write; `transaction`: commits one or more writes
+//! - `staging`: the tables that a transaction has dropped or replaced
 //!
 //! A session without a cluster runs each write itself. A cluster's session returns the write as a
 //! [`PlannedJob`] without tasks, because only the cluster's processes can reach the rows.
@@ -10,6 +11,7 @@
 //! Invariant: rows are deleted only by a write, or with their table. A table that has rows cannot be altered.
 
 mod planning;
+mod staging;
 mod table_as;
 mod transaction;
 mod write;
@@ -29,6 +31,7 @@ use streamkeeper_dataflow::queryable::writes::TableHost;
 use streamkeeper_dataflow::sql_state::SqlState;
 
 pub(super) use self::planning::bind_write;
+pub use self::staging::SessionObjects;
 pub use self::table_as::CreatedTable;
 pub use self::transaction::Transaction;
 pub use self::write::{CopyError, PlannedWrite, write_summary};
@@ -36,6 +39,7 @@ use super::{MaterializedTableMode, PlannedJob, Result, Session, StatementResult,
 use crate::catalog::plain::Storage;
 use crate::catalog::{Catalog, CatalogObject, DEFAULT_CATALOG, ObjectPath, permanent_path};
 use crate::error::{ErrorKind, SqlError};
+pub use crate::local_tables::StagedNames;
 use crate::local_tables::{TableKey, configure_memory};
 use crate::parser::AlterTable;
 use crate::physical::{SessionRows, plan_plain_table};
@@ -70,6 +74,8 @@ pub(super) struct PlainTables {
     /// The cluster's tables for which writes were planned since its catalog was loaded.
     written: BTreeSet<TableName>,
     requests: BTreeMap<(String, String), RowsRequest>,
+    /// Whether the table with the uncommitted writes has been dropped.
+    has_dropped_written_table: bool,
 }
 
 impl PlainTables {
@@ -189,6 +195,7 @@ impl Session {
     #[doc(hidden)]
     pub fn read_within(&mut self, transaction: &Transaction) {
         self.plain.rows.uncommitted = transaction.uncommitted();
+        self.plain.has_dropped_written_table = false;
     }
 
     /// Plans the job that holds the rows of a plain table.
@@ -234,10 +241,15 @@ impl Session {
 
     fn may_have_rows(&self, key: &TableKey) -> bool {
         let name = table_name(key);
-        match key.1 {
-            Storage::Cluster => self.plain.started.contains(&name) || self.plain.written.contains(&name),
-            Storage::Session | Storage::Temporary => self.plain.rows.local.has_rows(key),
-        }
+        let is_in_cluster = self.plain.started.contains(&name) || self.plain.written.contains(&name);
+        key.1 == Storage::Cluster && is_in_cluster
+            || self.plain.rows.local.has_rows(key)
+            || self.uncommitted_table() == Some(key)
+    }
+
+    /// The table to which the open transaction has written.
+    fn uncommitted_table(&self) -> Option<&TableKey> {
+        self.plain.rows.uncommitted.as_ref().map(|(key, _)| key)
     }
 
     /// Runs the write that a statement has planned, unless the caller is to run it.
@@ -290,16 +302,20 @@ impl Session {
         if self.plain.rows.local.is_used() {
             let key = |(path, is_temporary): (ObjectPath, bool)| {
                 let storage = self.plain_scope().storage(&self.catalog, &path, is_temporary)?;
-                (storage != Storage::Cluster).then(|| key_of(&path, storage))
+                let is_staged = self.plain.rows.local.staged().contains(&path.database, &path.object);
+                (storage != Storage::Cluster || is_staged).then(|| key_of(&path, storage))
             };
             keys.extend(self.catalog.own_objects().into_iter().filter_map(key));
         }
+        keys.extend(self.uncommitted_table().cloned());
         keys
     }
 
     fn discard_rows(&mut self, key: &TableKey) -> Result<()> {
+        self.plain.has_dropped_written_table |= self.uncommitted_table() == Some(key);
+        self.plain.rows.local.remove(key).map_err(to_validation_error)?;
         if key.1 != Storage::Cluster {
-            return self.plain.rows.local.remove(key).map_err(to_validation_error);
+            return Ok(());
         }
 
         let name = table_name(key);

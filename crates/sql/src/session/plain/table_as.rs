@@ -6,7 +6,7 @@ use streamkeeper_dataflow::queryable::TableName;
 use streamkeeper_dataflow::sql_state::SqlState;
 use streamkeeper_types::schema::{DataType, TypeKind};
 
-use super::{object_path, table_name};
+use super::{object_path, table_name, to_validation_error};
 use crate::catalog::plain::Storage;
 use crate::catalog::{CatalogObject, CatalogTable};
 use crate::error::SqlError;
@@ -106,6 +106,10 @@ impl Session {
             self.catalog.drop(&drop_table_if_exists(&create.name))?;
         }
         self.create_table(&target)?;
+        if let Some(key) = self.plain_key(&path) {
+            // A rollback may restore an empty predecessor, which must not share the new table's rows.
+            self.plain.rows.local.remove(&key).map_err(to_validation_error)?;
+        }
         self.plan_populating_insert(insert, true).or_else(|error| {
             self.catalog.drop(&Drop { temporary: create.temporary, ..drop_table_if_exists(&create.name) })?;
             Err(error)

@@ -5,6 +5,8 @@
 //! (those without a connector). Such a user can access nothing that needs the cluster's privileges: no files,
 //! topics, models or passwords. This also holds if the user had a higher role earlier in the session.
 
+mod transaction;
+
 use std::net::{SocketAddr, TcpListener};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -26,14 +28,15 @@ use streamkeeper_dataflow::spill::memory::StateMemory;
 use streamkeeper_dataflow::sql_state::SqlState;
 use streamkeeper_postgres::{
     AuthMethod, CertificateDer, Cluster, Engine, Error, Ident, Limits, ObjectName, Server, ServerConfig,
-    StatementOutput, Tables, Verifier, of_message, of_sql,
+    StagedDdl, StatementOutput, Tables, Verifier, of_message, of_sql,
 };
 use streamkeeper_sql::config::time_zone;
-use streamkeeper_sql::parser::{ShowKind, Statement, parse_statement};
+use streamkeeper_sql::parser::{Effect, parse_statement};
 use streamkeeper_sql::planning::bounded;
 use streamkeeper_sql::session::{CreatedTable, PlannedJob, PlannedWrite, Session};
 use streamkeeper_types::schema::Field;
 
+use self::transaction::DdlTransaction;
 use super::catalog;
 use super::scripts::initial_config_and_directory;
 use super::session::ClientSession;
@@ -109,14 +112,18 @@ impl PostgresState {
             return Ok(tables.clone());
         }
 
-        let read = || {
-            let mut session = Session::new(self.config.clone());
-            catalog::load_from(&catalog, &mut session);
-            Tables::of(&session)
-        };
-        let tables = Arc::new(bounded(read).map_err(|error| of_sql(&error))?);
+        let tables = self.tables_of(&catalog)?;
         *cached_tables = Some((catalog, tables.clone()));
         Ok(tables)
+    }
+
+    fn tables_of(&self, catalog: &Catalog) -> Result<Arc<Tables>, Error> {
+        let read = || {
+            let mut session = Session::new(self.config.clone());
+            catalog::load_from(catalog, &mut session);
+            Tables::of(&session)
+        };
+        bounded(read).map(Arc::new).map_err(|error| of_sql(&error))
     }
 
     /// The user's current role, or `None` if the user has been removed.
@@ -182,6 +189,8 @@ impl Cluster for PostgresBackend {
             was_privileged: false,
             pending_audit: None,
             affected_objects: Vec::new(),
+            ddl: DdlTransaction::default(),
+            is_statement_staged: false,
         }))
     }
 
@@ -209,33 +218,9 @@ struct PostgresClient {
     pending_audit: Option<String>,
     /// The tables and jobs that the current statement has affected, for the audit log.
     affected_objects: Vec<String>,
-}
-
-/// Whether a statement only reads names and types, or only changes name resolution.
-fn is_read_only(statement: &Statement) -> bool {
-    use ShowKind::{
-        Catalogs, Columns, CurrentCatalog, CurrentDatabase, Databases, Functions, Jobs, MaterializedTables,
-        Tables, Views,
-    };
-    match statement {
-        Statement::Show(show) => matches!(
-            show.kind,
-            Catalogs
-                | CurrentCatalog
-                | Databases
-                | CurrentDatabase
-                | Tables
-                | MaterializedTables
-                | Views
-                | Functions
-                | Jobs
-                | Columns
-        ),
-        // Only EXPLAIN of a query is read-only: planning a write creates its sink, which may access files and
-        // other systems.
-        Statement::Explain { statement, .. } => matches!(**statement, Statement::Query(_)),
-        other => matches!(other, Statement::Use(_) | Statement::Describe { .. }),
-    }
+    ddl: DdlTransaction,
+    /// Whether the last statement was staged, so that a rollback undoes it.
+    is_statement_staged: bool,
 }
 
 impl PostgresClient {
@@ -272,6 +257,7 @@ impl PostgresClient {
             tracing::debug!("the session of {} continues in the default database: {error}", self.user);
         }
         self.session = new;
+        self.ddl.revoke();
         Ok(())
     }
 
@@ -292,13 +278,16 @@ impl PostgresClient {
     ) -> Result<(), Error> {
         self.affected_objects.extend(job.map(|job| format!("{action} job {job}")));
         work(&self.shared.handle).map_err(system_error)?;
+        self.record_in_journal(action, job);
+        Ok(())
+    }
 
+    fn record_in_journal(&self, action: &str, job: Option<JobId>) {
         let entry = JournalEntry::new(Kind::Request)
             .actor(format!("{} at {}", self.user, self.client_address.ip()))
             .subject(action)
             .reason("through the PostgreSQL protocol");
         self.shared.handle.journal().record(entry.job(job.map(|job| job.to_string()).unwrap_or_default()));
-        Ok(())
     }
 
     /// Applies changes to the cluster's catalog, and returns the resulting notices.
@@ -416,7 +405,7 @@ impl PostgresClient {
 impl Engine for PostgresClient {
     fn tables(&mut self) -> Result<Arc<Tables>, Error> {
         self.refresh_role()?;
-        self.shared.tables()
+        self.visible_tables()
     }
 
     fn session(&mut self) -> &mut Session {
@@ -426,7 +415,7 @@ impl Engine for PostgresClient {
     fn with_tables(&mut self, work: &mut dyn FnMut(&mut Session)) -> Result<(), Error> {
         self.refresh_role()?;
         catalog::load_from(
-            &streamkeeper_cluster::open_catalog(&*self.shared.handle.catalog().map_err(system_error)?),
+            &streamkeeper_cluster::open_catalog(&*self.visible_catalog()?),
             self.session.session(),
         );
         work(self.session.session());
@@ -435,6 +424,7 @@ impl Engine for PostgresClient {
     }
 
     fn start(&mut self, job: PlannedJob) -> Result<JobHandle, Error> {
+        self.check_tables_available()?;
         let mut settings = self.session.session().config().job();
         (settings.checkpoint_interval, settings.checkpoint_directory, settings.recovery_path) =
             (None, None, None);
@@ -454,27 +444,33 @@ impl Engine for PostgresClient {
         check_cancelled: &dyn Fn() -> Result<(), Error>,
     ) -> Result<StatementOutput, Error> {
         let role = self.refresh_role()?;
-        let catalog = self.shared.handle.catalog().map_err(system_error)?;
+        let catalog = self.visible_catalog()?;
+        self.is_statement_staged = false;
+
         let session = &mut self.session;
         let plan = || {
             let statement = parse_statement(text)?.node;
-            let is_change = !is_read_only(&statement);
-            let is_audited = is_change
-                && !matches!(statement, Statement::Set(_) | Statement::Reset(_) | Statement::Show(_));
-            let planned = (role >= Role::Operate || !is_change)
-                .then(|| session.run(&statement, text, &Settings::new(), &catalog));
-            planned.transpose().map(|planned| planned.map(|planned| (planned, is_audited)))
+            let effect = Effect::of(&statement);
+            if effect.is_privileged() && role < Role::Operate {
+                return Ok(None);
+            }
+            let before = session.save_objects();
+            let planned = session.run(&statement, text, &Settings::new(), &catalog)?;
+            Ok(Some((planned, effect, before)))
         };
 
-        let Some(((outcome, changes), is_audited)) =
+        let Some(((outcome, changes), effect, before)) =
             bounded(plan).and_then(|planned| planned).map_err(|error| of_sql(&error))?
         else {
             return Err(self.permission_denied(&summary(text)));
         };
 
         let notes = self.session.take_notes();
-        self.pending_audit = is_audited.then(|| summary(text));
-        let output = check_cancelled().and_then(|()| self.apply_outcome(outcome, &changes, check_cancelled));
+        self.pending_audit = effect.is_audited().then(|| summary(text));
+        let output = self.stage(&outcome, changes, &catalog, before).and_then(|immediate| {
+            check_cancelled()?;
+            self.apply_outcome(outcome, &immediate, check_cancelled)
+        });
         if output.is_err() {
             self.session.take_write();
         }
@@ -514,6 +510,7 @@ impl Engine for PostgresClient {
         self.with_tables(&mut |session| {
             planned = session.plan_copy(table, columns).map_err(|error| of_sql(&error))
         })?;
+        self.check_tables_available()?;
         self.pending_audit = planned.is_ok().then_some(summary);
         planned
     }
@@ -527,12 +524,18 @@ impl Engine for PostgresClient {
 
         self.session.session().drop_created(created).map_err(|error| of_sql(&error))?;
         match created.in_cluster() {
+            // The name still belongs to the dropped table in the cluster. The rollback removes the new one.
+            Some(table) if self.ddl.is_staged(&table) => Ok(()),
             Some(table) => Err(Error {
                 message: self.shared.handle.drop_unfilled_table(&table, failure.message.clone()),
                 ..*failure
             }),
             None => Ok(()),
         }
+    }
+
+    fn staged_ddl(&mut self) -> Option<&mut dyn StagedDdl> {
+        if self.ddl.is_open() { Some(self) } else { None }
     }
 
     fn table_host<'a>(&self, check: &'a dyn Fn() -> Result<(), String>) -> Option<Box<dyn TableHost + 'a>> {

@@ -1,0 +1,233 @@
+//! Stages, commits and rolls back the DDL of a PostgreSQL client's transaction.
+//!
+//! Invariant: the rows of a dropped plain table are deleted only by a commit, and only after the rows of the
+//! table that replaces it are durable.
+
+use std::sync::Arc;
+
+use streamkeeper_cluster::access::audit::catalog_object;
+use streamkeeper_cluster::console::StatementOutcome;
+use streamkeeper_coordination::catalog::{Catalog, Change};
+use streamkeeper_dataflow::queryable::TableName;
+use streamkeeper_dataflow::sql_state::SqlState;
+use streamkeeper_postgres::{Error, StagedDdl, Tables};
+
+use super::{PostgresClient, system_error};
+use crate::sql::session::SavedObjects;
+use crate::sql::staged_catalog::StagedCatalog;
+
+/// Maximum number of savepoints that a transaction follows with staged DDL.
+const MAX_UNDO_POINTS: usize = 100;
+
+/// The state before the first staged statement since the start of the transaction, or since a savepoint.
+struct UndoPoint {
+    staged: StagedCatalog,
+    session: SavedObjects,
+}
+
+/// The uncommitted DDL of a client.
+#[derive(Default)]
+pub(super) struct DdlTransaction {
+    staged: StagedCatalog,
+    undo_points: Vec<UndoPoint>,
+    /// The number of undo points at the latest savepoint.
+    savepoint: usize,
+    /// The tables as the transaction sees them, and the committed catalog that they derive from.
+    cached_tables: Option<(Arc<Catalog>, Arc<Tables>)>,
+    /// Whether staged DDL was discarded because the user was demoted. The transaction can then only roll back.
+    is_revoked: bool,
+}
+
+impl DdlTransaction {
+    pub(super) fn is_open(&self) -> bool {
+        self.is_revoked || !self.undo_points.is_empty()
+    }
+
+    /// Discards all state, so that a rollback cannot restore the objects of a demoted user.
+    pub(super) fn revoke(&mut self) {
+        *self = Self { is_revoked: self.is_open(), ..Self::default() };
+    }
+
+    pub(super) fn is_staged(&self, table: &TableName) -> bool {
+        self.staged.names().contains(&table.database, &table.name)
+    }
+}
+
+impl PostgresClient {
+    /// The cluster's catalog, with the transaction's changes.
+    pub(super) fn visible_catalog(&self) -> Result<Arc<Catalog>, Error> {
+        let committed = self.shared.handle.catalog().map_err(system_error)?;
+        Ok(if self.ddl.staged.is_empty() { committed } else { Arc::new(self.ddl.staged.overlay(&committed)) })
+    }
+
+    pub(super) fn visible_tables(&mut self) -> Result<Arc<Tables>, Error> {
+        if self.ddl.staged.is_empty() {
+            return self.shared.tables();
+        }
+        let committed = self.shared.handle.catalog().map_err(system_error)?;
+        if let Some((catalog, tables)) = &self.ddl.cached_tables
+            && Arc::ptr_eq(catalog, &committed)
+        {
+            return Ok(tables.clone());
+        }
+
+        let tables = self.shared.tables_of(&self.ddl.staged.overlay(&committed))?;
+        self.ddl.cached_tables = Some((committed, tables.clone()));
+        Ok(tables)
+    }
+
+    /// Fails if the last planned statement uses a table that gets its rows only after the commit.
+    pub(super) fn check_tables_available(&mut self) -> Result<(), Error> {
+        let used = self.session.session().used_cluster_objects();
+        used.iter().try_for_each(|name| self.ddl.staged.check_available(name)).map_err(system_error)
+    }
+
+    /// Stages the catalog changes of a planned statement if necessary. Returns the changes to apply at once.
+    /// `before` holds the session's objects before the statement, which an error restores.
+    pub(super) fn stage(
+        &mut self,
+        outcome: &StatementOutcome,
+        changes: Vec<Change>,
+        catalog: &Catalog,
+        before: SavedObjects,
+    ) -> Result<Vec<Change>, Error> {
+        let staged = match self.staged_with(outcome, &changes, catalog, &before) {
+            Ok(Some(staged)) => staged,
+            Ok(None) => return Ok(changes),
+            Err(error) => {
+                self.session.restore_objects(before);
+                return Err(error);
+            }
+        };
+
+        self.affected_objects.extend(changes.iter().map(catalog_object));
+        self.is_statement_staged = true;
+        let previous = self.replace_staged(staged);
+        if self.ddl.undo_points.len() == self.ddl.savepoint {
+            self.ddl.undo_points.push(UndoPoint { staged: previous, session: before });
+        }
+        Ok(Vec::new())
+    }
+
+    /// The staged catalog after a statement, or `None` if the statement is independent of the transaction's DDL.
+    fn staged_with(
+        &mut self,
+        outcome: &StatementOutcome,
+        changes: &[Change],
+        catalog: &Catalog,
+        before: &SavedObjects,
+    ) -> Result<Option<StagedCatalog>, Error> {
+        if self.session.has_write() {
+            self.check_tables_available()?;
+        }
+        let used = self.session.session().used_cluster_objects();
+        let must_stage = self.ddl.staged.must_stage(catalog, changes, &used)
+            || self.session.session().has_dropped_rows_since(&before.objects);
+
+        if matches!(outcome, StatementOutcome::Job { .. })
+            && (must_stage || self.ddl.staged.contains_any(&used))
+        {
+            let message =
+                "cannot submit a job that uses a table which this transaction has replaced: COMMIT first";
+            return Err(system_error(SqlState::FeatureNotSupported.tag(message)));
+        }
+        if !must_stage {
+            return Ok(None);
+        }
+        if self.ddl.savepoint >= MAX_UNDO_POINTS {
+            return Err(system_error(SqlState::ProgramLimitExceeded.tag(format!(
+                "a transaction can drop or replace tables after at most {MAX_UNDO_POINTS} savepoints: COMMIT more often"
+            ))));
+        }
+
+        let mut staged = self.ddl.staged.clone();
+        staged.stage(catalog, changes.to_vec()).map_err(system_error)?;
+        Ok(Some(staged))
+    }
+
+    fn replace_staged(&mut self, staged: StagedCatalog) -> StagedCatalog {
+        self.session.session().set_staged_names(staged.names());
+        self.ddl.cached_tables = None;
+        std::mem::replace(&mut self.ddl.staged, staged)
+    }
+
+    /// Applies the staged DDL to the cluster, and returns the resulting notices.
+    fn commit_staged(
+        &mut self,
+        check_cancelled: &dyn Fn() -> Result<(), String>,
+    ) -> Result<Vec<String>, Error> {
+        let plan = self.ddl.staged.commit_plan();
+        let mut notices = self.swap_tables(&plan.swap, check_cancelled)?;
+        self.replace_staged(StagedCatalog::default());
+        self.ddl = DdlTransaction::default();
+
+        notices.extend(self.change_catalog(&plan.dependents).map_err(|error| Error {
+            message: format!("the tables are committed, but not the views that read them: {}", error.message),
+            ..error
+        })?);
+        Ok(notices)
+    }
+
+    fn swap_tables(
+        &mut self,
+        changes: &[Change],
+        check_cancelled: &dyn Fn() -> Result<(), String>,
+    ) -> Result<Vec<String>, Error> {
+        if changes.is_empty() {
+            return Ok(Vec::new());
+        }
+        self.affected_objects.extend(changes.iter().map(catalog_object));
+
+        let handle = &self.shared.handle;
+        let host = handle.table_host(check_cancelled);
+        let session = &*self.session.session();
+        let swapped = handle.change_catalog_with_rows(changes, &session.staged_tables(), |table, job| {
+            session.load_staged_rows(table, job, &*host)?;
+            // A load can take long, so check again for concurrent changes.
+            self.ddl.staged.check_unchanged(&*handle.catalog().map_err(|error| error.to_string())?)
+        });
+
+        let notices = swapped.map_err(system_error)?;
+        self.record_in_journal("catalog change", None);
+        Ok(notices)
+    }
+}
+
+impl StagedDdl for PostgresClient {
+    fn includes_last_statement(&self) -> bool {
+        self.is_statement_staged
+    }
+
+    fn set_savepoint(&mut self) -> usize {
+        self.ddl.savepoint = self.ddl.undo_points.len();
+        self.ddl.savepoint
+    }
+
+    fn roll_back_to(&mut self, savepoint: usize) {
+        self.ddl.is_revoked &= savepoint > 0;
+        self.ddl.savepoint = savepoint.min(self.ddl.undo_points.len());
+
+        let undone = self.ddl.undo_points.split_off(self.ddl.savepoint);
+        if let Some(point) = undone.into_iter().next() {
+            self.session.restore_objects(point.session);
+            self.replace_staged(point.staged);
+            self.shared.audit(&self.user, self.client_address, "ROLLBACK", &[], 200);
+        }
+    }
+
+    fn validate(&mut self) -> Result<(), Error> {
+        self.refresh_role()?;
+        if self.ddl.is_revoked {
+            return Err(self.permission_denied("COMMIT"));
+        }
+        let committed = self.shared.handle.catalog().map_err(system_error)?;
+        self.ddl.staged.check_unchanged(&committed).map_err(system_error)
+    }
+
+    fn commit(&mut self, check_cancelled: &dyn Fn() -> Result<(), String>) -> Result<Vec<String>, Error> {
+        self.pending_audit = Some("COMMIT".to_owned());
+        let committed = self.commit_staged(check_cancelled);
+        self.audit_statement(if committed.is_ok() { 200 } else { 400 });
+        committed
+    }
+}

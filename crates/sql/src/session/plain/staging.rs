@@ -1,0 +1,94 @@
+//! The session's part of DDL in a transaction: holds the rows of the tables that replace dropped ones, and
+//! restores the session's own tables on a rollback.
+
+use streamkeeper_dataflow::queryable::writes::TableHost;
+use streamkeeper_dataflow::queryable::{Directory, TableName};
+
+use super::{key_of, table_name};
+use crate::catalog::plain::Storage;
+use crate::catalog::{Catalog, DEFAULT_CATALOG, ObjectPath, permanent_path};
+use crate::config::max_plain_table_bytes;
+use crate::local_tables::{StagedNames, TableSet};
+use crate::operators::materialized_table::TableTransaction;
+use crate::session::{Session, lock_lookups};
+
+/// The catalogs, temporary objects and plain tables that a session had between two statements.
+#[derive(Debug)]
+#[doc(hidden)]
+pub struct SessionObjects {
+    catalog: Catalog,
+    tables: TableSet,
+}
+
+#[doc(hidden)]
+impl Session {
+    /// The session's current objects, for a later [`Session::restore_objects`].
+    pub fn save_objects(&self) -> SessionObjects {
+        SessionObjects { catalog: self.catalog.clone(), tables: self.plain.rows.local.tables() }
+    }
+
+    /// Undoes the creations and drops since `saved`.
+    pub fn restore_objects(&mut self, saved: SessionObjects) {
+        self.catalog = saved.catalog;
+        self.plain.rows.local.set_tables(saved.tables);
+    }
+
+    /// Whether a table whose rows the session held has been dropped since `saved`.
+    pub fn has_dropped_rows_since(&self, saved: &SessionObjects) -> bool {
+        let current = self.plain.rows.local.tables();
+        saved.tables.keys().any(|key| !current.contains_key(key))
+    }
+
+    /// Whether the table with the transaction's uncommitted writes has been dropped. The caller must then
+    /// discard these writes.
+    pub fn has_dropped_written_table(&self) -> bool {
+        self.plain.has_dropped_written_table
+    }
+
+    /// Sets the staged names, and releases the rows of the tables that are no longer staged.
+    pub fn set_staged_names(&mut self, names: StagedNames) {
+        let local = &self.plain.rows.local;
+        let mut tables = local.tables();
+        tables.retain(|([_, database, name], storage), _| {
+            *storage != Storage::Cluster || names.contains(database, name)
+        });
+
+        local.set_tables(tables);
+        *local.staged() = names;
+    }
+
+    /// The cluster's tables and views that the last statement reads or writes, by database and name.
+    pub fn used_cluster_objects(&self) -> Vec<(String, String)> {
+        let is_in_cluster =
+            |path: &&ObjectPath| path.catalog == DEFAULT_CATALOG && !self.catalog.is_temporary(path);
+        let lookups = lock_lookups(&self.lookups);
+        let paths = lookups.object_paths.iter().filter(is_in_cluster);
+        paths.map(|path| (path.database.clone(), path.object.clone())).collect()
+    }
+
+    /// The staged tables that have rows.
+    pub fn staged_tables(&self) -> Vec<TableName> {
+        let tables = self.plain.rows.local.tables();
+        let staged = tables.iter().filter(|(key, rows)| key.1 == Storage::Cluster && !rows.is_empty());
+        staged.map(|(key, _)| table_name(key)).collect()
+    }
+
+    /// Copies the rows of a staged table to the job that `directory` locates.
+    ///
+    /// # Errors
+    /// When the job is unavailable, or the statement is cancelled.
+    pub fn load_staged_rows(
+        &self,
+        table: &TableName,
+        directory: Box<dyn Directory>,
+        host: &dyn TableHost,
+    ) -> Result<(), String> {
+        let key = key_of(&permanent_path(&table.database, &table.name), Storage::Cluster);
+        let rows = self.plain.rows.local.tables().remove(&key);
+        let rows = rows.ok_or_else(|| format!("the transaction has no rows for `{table}`"))?;
+
+        let max_bytes = max_plain_table_bytes(&self.config);
+        TableTransaction::load(table.clone(), &rows, directory, max_bytes, host)
+            .map_err(|error| error.to_string())
+    }
+}
