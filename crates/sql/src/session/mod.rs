@@ -61,7 +61,10 @@ pub use self::job::{PlannedJob, QueryRows};
 pub use self::materialized::{MaterializedTableMode, TableJob, TableJobAction};
 use self::plain::PlainTables;
 #[doc(hidden)]
-pub use self::plain::{CopyError, CreatedTable, PlannedWrite, RowsRequest, Transaction, write_summary};
+pub use self::plain::{
+    CopyError, CreatedTable, PlannedWrite, RowsRequest, SessionObjects, StagedNames, Transaction,
+    write_summary,
+};
 use self::plan_choice::PlanChoice;
 use self::streams::RegisteredStream;
 pub use self::streams::{BoundQuery, QueryStream, StreamTable};
@@ -140,6 +143,8 @@ pub struct Session {
     follows_tables: bool,
     /// Whether the client uses the PostgreSQL wire protocol.
     has_postgres_client: bool,
+    /// The database that a PostgreSQL client is connected to.
+    client_database: Option<String>,
     plan_choice: PlanChoice,
     plain: PlainTables,
 }
@@ -191,6 +196,7 @@ impl Session {
             is_confined: false,
             follows_tables: false,
             has_postgres_client: false,
+            client_database: None,
             plan_choice: PlanChoice::default(),
             plain: PlainTables::default(),
         }
@@ -331,13 +337,20 @@ impl Session {
         python.paths.extend(self.script_dir.clone());
         let archives = config::python_archives(&self.config, &self.base_dir);
         let java = config::java_settings(&self.config, &self.base_dir);
+        let has_tuple_rows = !self.features().has(Feature::PyFlinkRows);
+
         let mut languages = self.languages.lock().unwrap_or_else(PoisonError::into_inner);
-        if languages.python.settings != python || languages.python.archives() != archives {
-            languages.python = Arc::new(if archives.is_empty() {
+        if languages.python.settings != python
+            || languages.python.archives() != archives
+            || languages.python.has_tuple_rows != has_tuple_rows
+        {
+            let mut runtime = if archives.is_empty() {
                 PythonRuntime::new(python)
             } else {
                 PythonRuntime::with_archives(python, archives, config::temporary_directory(&self.config))
-            });
+            };
+            runtime.has_tuple_rows = has_tuple_rows;
+            languages.python = Arc::new(runtime);
         }
         if languages.java.settings != java {
             languages.java = Arc::new(JavaRuntime::new(java));
@@ -374,6 +387,7 @@ impl Session {
             lookups: &self.lookups,
             base_dir: &self.base_dir,
             base_database: None,
+            client_database: self.client_database.as_deref(),
             reads_changelogs: self.follows_tables,
             is_confined: self.is_confined,
             plain: self.plain_scope(),
