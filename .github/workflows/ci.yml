@@ -64,7 +64,7 @@ jobs:
           name: logs-${{ job.check_run_id }}
           path: |
             target/ci/*.log
-            target/ci/results.tsv
+            target/ci/*.tsv
             target/fuzz/*.log
             target/fuzz/failures
             /tmp/streamkeeper-test-*/**/*.log

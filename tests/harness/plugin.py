@@ -1,6 +1,5 @@
-"""The pytest plugin: options, markers, one port range per worker, and the results and CPU times for `.ci/run`."""
+"""The pytest plugin: options, markers, one port range per worker, and the results for `.ci/run`."""
 
-import collections
 import os
 import signal
 import sys
@@ -18,8 +17,6 @@ DEFAULT_PORTS = "4000-31999"
 LONG_TIMEOUT_S = 3 * 3600
 # Set inside a private network namespace. hosts.py reads it too.
 IN_NETNS = "STREAMKEEPER_PRIVATE_NETWORK"
-CPU_PROPERTY = "cpu_seconds"
-MAX_LISTED_FILES = 25
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -30,6 +27,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     group.addoption("--manual", action="store_true", help="also run tests marked `manual`")
     group.addoption("--install", action="store_true", help="with --collect-only: install what the selected tests need")
     group.addoption("--results", metavar="FILE", help="append each test's outcome and name to this file")
+    group.addoption("--cpu-times", metavar="FILE", help="write each test's CPU time to this file, and list the most expensive")
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -45,6 +43,8 @@ def pytest_configure(config: pytest.Config) -> None:
     signal.signal(signal.SIGINT, signal.default_int_handler)
     # Only now: `server.py` reads TEST_PORTS on import.
     config.pluginmanager.import_plugin("harness.fixtures")
+    if config.option.cpu_times:
+        config.pluginmanager.import_plugin("harness.cpu_time")
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
@@ -100,44 +100,10 @@ def pytest_runtest_call() -> Generator[None, None, None]:
         deferred_failures.clear()
 
 
-def cpu_seconds() -> float:
-    """The CPU time of this process, and of the descendants that have been waited for."""
-    return sum(os.times()[:4])
-
-
-CPU_AT_SETUP = pytest.StashKey[float]()
-
-
-@pytest.hookimpl(wrapper=True)
-def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object]:
-    item.stash[CPU_AT_SETUP] = cpu_seconds()
-    return (yield)
-
-
-@pytest.hookimpl(wrapper=True)
-def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestReport, pytest.TestReport]:
-    report = yield
-    if report.when == "teardown":
-        report.user_properties.append((CPU_PROPERTY, cpu_seconds() - item.stash[CPU_AT_SETUP]))
-    return report
-
-
-def report_cpu_time(reporter: pytest.TerminalReporter) -> None:
-    """Lists files, not tests, because a shared server is charged to the last test of its file."""
-    by_file: collections.Counter[str] = collections.Counter()
-    for report in (report for reports in reporter.stats.values() for report in reports):
-        if isinstance(report, pytest.TestReport) and isinstance(seconds := dict(report.user_properties).get(CPU_PROPERTY), float):
-            by_file[report.fspath] += round(seconds * 1000)
-    reporter.section(f"CPU time by file, of {by_file.total() // 1000} s in all")
-    for file, milliseconds in by_file.most_common(MAX_LISTED_FILES):
-        reporter.line(f"{milliseconds / 1000:6.1f} s  {file}")
-
-
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, config: pytest.Config) -> None:
     # The controller of parallel workers has all results, so a worker would count its own a second time.
     if not config.option.results or hasattr(config, "workerinput"):
         return
-    report_cpu_time(terminalreporter)
     # A later outcome wins: a test that passes and then fails in teardown has failed.
     outcomes = {"passed": "passed", "skipped": "skipped", "failed": "failed", "error": "failed"}
     results = {report.nodeid: outcome for key, outcome in outcomes.items() for report in terminalreporter.stats.get(key, [])}
