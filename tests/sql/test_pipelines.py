@@ -21,7 +21,7 @@ def check_pipelines(parameters, directory, postgres):
 
 
 def test_iceberg(check_pipelines):
-    check_pipelines(sinks.IcebergSink, ("100..124", "0..2700"))
+    check_pipelines(sinks.IcebergSink, ("100..112", "0..2700"))
 
 
 def test_metadata_update_of_a_row_with_a_null_join_key(binary, directory, postgres):

@@ -14,7 +14,6 @@ use super::LeaderDocument;
 use super::core::{Action, Candidate, CandidateRole, ElectionSnapshot, Event};
 
 const CANDIDATES: usize = 3;
-const SEEDS: u64 = 5_000;
 const STEPS: usize = 600;
 
 #[derive(Debug, Clone)]
@@ -382,9 +381,10 @@ fn simulate(seed: u64) -> (u64, usize) {
 
 #[test]
 fn at_most_one_leader_writes_and_one_is_eventually_elected() {
+    let seed_count = streamkeeper_test_rounds::count(500, 5_000);
     let mut epochs = 0;
     let mut accepted = 0;
-    for seed in 0..SEEDS {
+    for seed in 0..seed_count {
         let outcome = std::panic::catch_unwind(|| simulate(seed));
         let Ok((epoch, writes)) = outcome else { panic!("seed {seed} fails; run `simulate({seed})`") };
         epochs += epoch;
@@ -392,6 +392,6 @@ fn at_most_one_leader_writes_and_one_is_eventually_elected() {
     }
 
     // Guard against a vacuous run: faults must cause failovers, and leaders must complete writes.
-    assert!(epochs > 3 * SEEDS, "{epochs} epochs");
-    assert!(accepted > SEEDS as usize, "{accepted} writes");
+    assert!(epochs > 3 * seed_count, "{epochs} epochs");
+    assert!(accepted > seed_count as usize, "{accepted} writes");
 }

@@ -18,7 +18,6 @@ use streamkeeper_dataflow::live_config::{ConfigDocument, ConfigSnapshot};
 use streamkeeper_dataflow::time::Timestamp;
 use streamkeeper_test_rounds::Random64;
 
-const SEEDS: u64 = 5_000;
 const STEPS: usize = 300;
 
 /// A checkpoint that was triggered and has not ended.
@@ -426,7 +425,8 @@ fn checkpoint_invariants_hold_for_any_event_order() {
         run(seed);
         return;
     }
-    let worlds: Vec<World> = (0..SEEDS).map(run).collect();
+    let seed_count = streamkeeper_test_rounds::count(500, 5_000);
+    let worlds: Vec<World> = (0..seed_count).map(run).collect();
     // Check coverage: the random events must reach both outcomes and all exceptional paths.
     let count = |what: &str| worlds.iter().filter(|w| w.log.iter().any(|line| line.contains(what))).count();
     for what in [
@@ -444,6 +444,6 @@ fn checkpoint_invariants_hold_for_any_event_order() {
         "Answered",
         "the job has finished",
     ] {
-        assert!(count(what) > SEEDS as usize / 50, "{what}: {}", count(what));
+        assert!(count(what) > seed_count as usize / 50, "{what}: {}", count(what));
     }
 }

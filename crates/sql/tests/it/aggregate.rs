@@ -262,7 +262,7 @@ fn a_mini_batch_emits_the_net_change_of_each_group() {
         [Sum, Avg, Min, Max, FirstValue, LastValue, Count].map(|f| call(&input, f, &[1], false)).to_vec();
     all.push(AggregateCall { filter: Some(3), ..call(&input, Count, &[2], true) });
     all.push(call(&input, ListAgg, &[2], false));
-    for seed in 0..48 {
+    for seed in streamkeeper_test_rounds::seeds(18, 48) {
         let changelog = seed % 2 == 0;
         let mut random = Random(seed);
         let calls = &all[[0, 3, all.len()][seed as usize % 3]..];
@@ -458,7 +458,7 @@ fn spilled_groups_emit_the_same_changes_as_groups_in_memory() {
                 Harness::restore_within(memory.clone(), make(), state, 0, 1).unwrap()
             };
             let mut operators = [open(&unlimited, &[]), open(&tiny, &[])];
-            for round in 0..200 {
+            for round in 0..streamkeeper_test_rounds::count(50, 200) {
                 let lines: Vec<String> = (0..1 + round % 7).map(|_| next()).collect();
                 let lines: Vec<&str> = lines.iter().map(String::as_str).collect();
                 let batch = batch(&input, changelog, &lines).unwrap();

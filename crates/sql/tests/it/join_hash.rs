@@ -60,7 +60,7 @@ fn random_query(random: &mut Random) -> String {
 
 #[test]
 fn random_hash_joins_match_the_regular_join() {
-    for seed in streamkeeper_test_rounds::seeds(40, 3_000) {
+    for seed in streamkeeper_test_rounds::seeds(18, 3_000) {
         let mut scripts = with_random_tables(seed);
         let query = random_query(&mut Random(!seed));
         scripts.changes(&format!("SET 'parallelism.default' = '{}'", 1 + seed % 3));

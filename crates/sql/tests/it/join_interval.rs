@@ -98,7 +98,7 @@ fn left_interval_join_pads_a_row_once_no_match_can_arrive() {
 #[test]
 fn interval_join_matches_nested_loops_across_rescaling() {
     let kinds = [JoinKind::Inner, JoinKind::Left, JoinKind::Right, JoinKind::Full];
-    for seed in 0..32u64 {
+    for seed in streamkeeper_test_rounds::seeds(16, 32) {
         let mut random = Random(seed);
         let (lower, upper) = [(-30, 20), (0, 0), (5, 40), (-50, -10), (10, 5)][random.below(5) as usize];
         let spec = spec(kinds[seed as usize % 4], lower, upper, seed % 8 >= 4);

@@ -240,7 +240,7 @@ impl Row {
 
 #[test]
 fn temporal_join_matches_a_search_of_all_versions_across_rescaling() {
-    for seed in 0..32u64 {
+    for seed in streamkeeper_test_rounds::seeds(8, 32) {
         let mut random = Random(seed);
         let kind = [JoinKind::Inner, JoinKind::Left][seed as usize % 2];
         let mut spec = spec(kind, seed % 4 < 2);

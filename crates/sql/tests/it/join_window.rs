@@ -61,7 +61,7 @@ const NULLS: &str = "null, null, null, null, null";
 fn window_join_matches_nested_loops_across_rescaling() {
     let kinds =
         [JoinKind::Inner, JoinKind::Left, JoinKind::Right, JoinKind::Full, JoinKind::Semi, JoinKind::Anti];
-    for seed in 0..36u64 {
+    for seed in streamkeeper_test_rounds::seeds(18, 36) {
         let mut random = Random(seed);
         let kind = kinds[seed as usize % 6];
         let mut spec = spec(kind, seed % 12 >= 6);

@@ -134,7 +134,7 @@ fn row_is_late_only_if_its_key_has_emitted_the_same_or_a_later_time() {
 
 #[test]
 fn non_time_ordered_results_converge_to_a_sorted_reference() {
-    for seed in 0..40 {
+    for seed in streamkeeper_test_rounds::seeds(12, 40) {
         let mut random = Random(seed);
         let rows_clause = seed % 2 == 0;
         let changelog = seed % 4 < 2;

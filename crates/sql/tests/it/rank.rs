@@ -162,7 +162,7 @@ pub(crate) fn top_n_spec(
 
 #[test]
 fn materialized_top_n_changelog_matches_a_sorted_reference() {
-    for seed in 0..40 {
+    for seed in streamkeeper_test_rounds::seeds(12, 40) {
         let mut random = Random(seed);
         let changelog = seed % 2 == 0;
         let newest_first = seed % 4 < 2;

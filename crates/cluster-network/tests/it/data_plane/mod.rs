@@ -35,7 +35,7 @@ fn jobs_terminate_with_each_row_delivered_once() {
         println!("{:?}", Scenario::from_seed(seed));
     }
 
-    let seeds = streamkeeper_test_rounds::seeds(100, 1000);
+    let seeds = streamkeeper_test_rounds::seeds(40, 1000);
     let mut runs = Vec::new();
     let mut violations = Vec::new();
     for seed in seeds.clone() {
@@ -71,7 +71,7 @@ fn slow_operators_delay_no_barrier() {
     if let Some(seed) = streamkeeper_test_rounds::single_seed() {
         println!("{:?}", Scenario::slow_from_seed(seed));
     }
-    let seeds = streamkeeper_test_rounds::seeds(40, 500);
+    let seeds = streamkeeper_test_rounds::seeds(20, 500);
     let mut unaligned_checkpoints = 0;
     let violations = seeds.clone().filter_map(|seed| {
         let result = World::new(Scenario::slow_from_seed(seed), seed).run();
@@ -137,7 +137,7 @@ fn barrier_overtakes_promptly_after_a_long_call_upstream() {
 
 #[test]
 fn same_seed_gives_the_same_run() {
-    for seed in 0..30 {
+    for seed in streamkeeper_test_rounds::seeds(5, 30) {
         assert_eq!(run(seed), run(seed), "seed {seed}");
     }
 }

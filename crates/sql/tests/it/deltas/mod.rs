@@ -412,7 +412,9 @@ fn run_with_skewed_watermarks(case: &Case, seed: u64) {
 fn deltas_of_subtasks_at_different_watermarks_restore_as_full_checkpoints_do() {
     for_each_case(|number, case| {
         if case.fires_often && !case.keys.is_empty() {
-            for seed in streamkeeper_test_rounds::seeds(1, 40) {
+            // The quick round covers a third of the operators.
+            let quick_seeds = u64::from(number % 3 == 1);
+            for seed in streamkeeper_test_rounds::seeds(quick_seeds, 40) {
                 run_with_skewed_watermarks(case, 1_000 * seed + number);
             }
         }
