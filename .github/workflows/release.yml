@@ -15,7 +15,7 @@ jobs:
   rustdoc:
     uses: ./.github/workflows/ci.yml
     with:
-      command: .ci/run --strict doc
+      command: .ci/run --strict doc benches
   release:
     needs: [checks, rustdoc]
     runs-on: ubuntu-24.04
