@@ -46,13 +46,16 @@ class Client:
         answer = self.ask(statement)
         assert not isinstance(answer, str), f"{statement}: {answer}"
 
-    def materialized(self, query: str, rows: int, order: str = "ORDER BY 1") -> Answer:
+    def materialized(self, query: str, rows: int, order: str = "ORDER BY 1", expected=None) -> Answer:
         """The rows of a materialized view of the query, once it has so many. One checkpoint holds all rows of `t`."""
         answer = self.ask(f"CREATE MATERIALIZED VIEW v AS {query}")
         if isinstance(answer, str):
             return answer
         deadline = time.monotonic() + 60
-        while not isinstance(answer := self.ask(f"SELECT * FROM v {order}"), str) and len(answer[0][1]) < rows and time.monotonic() < deadline:
+        while not isinstance(answer := self.ask(f"SELECT * FROM v {order}"), str) and time.monotonic() < deadline:
+            # A global aggregate or an outer join has all its rows before `t` is read.
+            if len(answer[0][1]) >= rows and (expected is None or difference(answer, expected) is None):
+                break
             time.sleep(0.3)
         self.run("DROP MATERIALIZED VIEW v")
         return answer
@@ -276,7 +279,7 @@ def test_query(clients: tuple[Client, Client], query: str) -> None:
     if query in MAINTAINED:
         expected = theirs.ask(ordered)
         assert not isinstance(expected, str)
-        assert difference(ours.materialized(query, len(expected[0][1])), expected) is None
+        assert difference(ours.materialized(query, len(expected[0][1]), expected=expected), expected) is None
 
 
 def test_arithmetic_on_exact_powers_roots_and_logarithms_is_exact(clients: tuple[Client, Client]) -> None:
