@@ -61,6 +61,7 @@ UNUSED_ERRORS = [
     *(query.format("status = 'active'") for query in JOINED),
     "SELECT id, (SELECT digits FROM phones) FROM users WHERE status = 'new'",
     "SELECT id FROM users WHERE status = 'new' AND id = (SELECT owner FROM phones)",
+    "SELECT n FROM (SELECT (SELECT id FROM t WHERE id = u.id) AS n FROM users u) v JOIN t ON n >= id AND n <= id",
     "SELECT coalesce(id, (SELECT max(digits::int) FROM phones)) FROM users",
     f"SELECT id, (SELECT digits {OWN}) FROM users u ORDER BY id LIMIT 1",
     f"SELECT id, CASE WHEN row_number() OVER (ORDER BY id) = 1 THEN (SELECT digits {OWN}) END FROM users u",

@@ -12,6 +12,8 @@ from collections.abc import Callable
 from pathlib import Path
 from types import SimpleNamespace
 
+import pytest
+
 from harness.subquery_generator import TABLES, Row, SubqueryGenerator, rows
 
 BATCH = ["--set", "execution.runtime-mode=batch"]
@@ -49,7 +51,9 @@ def final_rows(binary: str, script: str, options: list[str]) -> collections.Coun
     return collections.Counter({row: count for row, count in counts.items() if count})
 
 
-def test_random_subqueries_agree_with_sqlite(parameters: Callable[..., SimpleNamespace], directory: str) -> None:
+# Integer arithmetic can fail in the PostgreSQL dialect, so its subqueries have error columns.
+@pytest.mark.parametrize("dialect", ["default", pytest.param("postgres", marks=pytest.mark.nightly)])
+def test_random_subqueries_agree_with_sqlite(parameters: Callable[..., SimpleNamespace], directory: str, dialect: str) -> None:
     args = parameters(seeds=("0..40", "0..5000"))
     first, last = map(int, args.seeds.split(".."))
     different, without_oracle, with_rows = [], [], 0
@@ -57,7 +61,7 @@ def test_random_subqueries_agree_with_sqlite(parameters: Callable[..., SimpleNam
         generator = SubqueryGenerator(seed, sqlite=False)
         query = generator.query()
         options = [*([] if generator.same_in_streaming and seed % 3 else BATCH), "-p", str(1 + seed % 2)]
-        actual = final_rows(args.binary, declared_tables(seed, Path(directory)) + query, options)
+        actual = final_rows(args.binary, declared_tables(seed, Path(directory)) + f"SET 'table.sql-dialect' = '{dialect}'; {query}", options)
         try:
             expected = expected_rows(seed)
         except sqlite3.OperationalError as error:

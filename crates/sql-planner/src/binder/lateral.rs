@@ -31,7 +31,7 @@ impl Binder<'_> {
 
         let mut right = self.bind_subquery(query, &scope)?;
         let mut name = Vec::new();
-        let is_correlated = is_correlated_plan(&mut right);
+        let is_correlated = is_correlated_plan(&right);
         if is_correlated && !matches!(kind, JoinKind::Inner | JoinKind::Left) {
             let message = "The LATERAL subquery of a RIGHT or FULL JOIN cannot reference the left input";
             return Err(SqlError::validation(message, span));

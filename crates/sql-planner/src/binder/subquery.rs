@@ -150,7 +150,7 @@ impl Binder<'_> {
     fn semi_join(
         &self,
         mut left: Plan,
-        mut right: Plan,
+        right: Plan,
         values: &[ScalarExpr],
         negated: bool,
         span: Span,
@@ -167,7 +167,7 @@ impl Binder<'_> {
             Requirements { empty_group: group.is_some_and(needs_empty_group), equalities: false };
 
         // Every outer row uses all rows of an uncorrelated subquery.
-        let is_correlated = is_correlated_plan(&mut right);
+        let is_correlated = is_correlated_plan(&right);
         let right = self.unchecked(right, Consumer::Join, is_correlated);
         let error = right.error_in(0..values.len());
         let value_errors = right.errors;
@@ -277,7 +277,7 @@ impl Binder<'_> {
     fn scalar_subquery(
         &self,
         mut left: Plan,
-        mut right: Plan,
+        right: Plan,
         is_compared: bool,
         span: Span,
     ) -> Result<(Plan, ScalarExpr), SqlError> {
@@ -287,7 +287,7 @@ impl Binder<'_> {
             return Err(SqlError::validation(message, span));
         }
 
-        let is_correlated = is_correlated_plan(&mut right);
+        let is_correlated = is_correlated_plan(&right);
         if is_correlated && let Some([value]) = computed_row(&right).as_deref() {
             let value = on_joined_row(value, 0);
             return Ok((left, if self.has_lazy_errors() { as_check(value) } else { value }));

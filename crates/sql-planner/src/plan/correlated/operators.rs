@@ -38,11 +38,7 @@ fn link_for_keys(
 
 impl Decorrelator<'_> {
     /// Decorrelates a plan. With `emits_empty_group`, a plan that has an [`EmptyGroup`] row must emit it.
-    pub(super) fn rewrite(
-        &mut self,
-        mut plan: Plan,
-        emits_empty_group: bool,
-    ) -> Result<LinkedRows, SqlError> {
+    pub(super) fn rewrite(&mut self, plan: Plan, emits_empty_group: bool) -> Result<LinkedRows, SqlError> {
         let is_rebuilt = matches!(
             plan.node,
             Node::Calc { .. }
@@ -50,7 +46,7 @@ impl Decorrelator<'_> {
                 | Node::Sort { .. }
                 | Node::Join { kind: JoinKind::Inner, .. }
         );
-        if (self.keeps_uncorrelated || !is_rebuilt) && !is_correlated_plan(&mut plan) {
+        if (self.keeps_uncorrelated || !is_rebuilt) && !is_correlated_plan(&plan) {
             return Ok(LinkedRows::uncorrelated(plan));
         }
 
@@ -108,7 +104,7 @@ impl Decorrelator<'_> {
     fn take_input(&mut self, plan: &mut Plan) -> Result<LinkedRows, SqlError> {
         let placeholder = Plan { node: Node::Values { rows: Vec::new() }, schema: Vec::new() };
         let input = replace_input(plan, placeholder);
-        if plan.node.operands_mut().into_iter().any(is_correlated_plan) {
+        if plan.node.operands().into_iter().any(is_correlated_plan) {
             return Err(unsupported("in the right input of a temporal join"));
         }
         self.rewrite_operand(input, &[], 0)
@@ -325,7 +321,7 @@ impl Decorrelator<'_> {
     /// Decorrelates an operator that emits the columns of its first input, followed by its own.
     fn rewrite_appending(&mut self, mut plan: Plan) -> Result<LinkedRows, SqlError> {
         let mut input = self.take_input(&mut plan)?;
-        if is_correlated_plan(&mut plan) {
+        if is_correlated_plan(&plan) {
             input = self.with_domain(input)?;
         }
         let width = plan.schema.len();

@@ -56,8 +56,7 @@ fn reads_outer(plan: &PlanRef) -> bool {
     struct ReadsOuter(bool);
 
     let derive = |plan: &Plan| {
-        let is_outer = |column_use: &ColumnUse<'_>| matches!(column_use, ColumnUse::Expression(expr) if expr.reads_outer());
-        let reads_itself = plan.node.clone().column_uses().iter().any(is_outer);
+        let reads_itself = plan.node.expressions().into_iter().any(ScalarExpr::reads_outer);
         ReadsOuter(reads_itself || plan.node.operand_refs().into_iter().any(reads_outer))
     };
     plan.property(derive).0
@@ -69,8 +68,13 @@ pub(crate) fn is_correlated(expr: &ScalarExpr) -> bool {
 }
 
 /// Whether any expression of a plan is correlated.
-pub(crate) fn is_correlated_plan(plan: &mut Plan) -> bool {
-    !correlated_columns(plan).is_empty()
+pub(crate) fn is_correlated_plan(plan: &Plan) -> bool {
+    #[derive(Clone)]
+    struct IsCorrelated(bool);
+
+    let of_operand = |operand: &PlanRef| operand.property(|plan| IsCorrelated(is_correlated_plan(plan))).0;
+    plan.node.expressions().into_iter().any(is_correlated)
+        || plan.node.operand_refs().into_iter().any(of_operand)
 }
 
 /// The columns of the join's left input that a plan reads, in ascending order.

@@ -25,15 +25,15 @@ pub(crate) enum Consumer {
 }
 
 /// Rewrites a subquery to emit its errors. A subquery that cannot fail is unchanged.
-pub(crate) fn capture_errors(mut subquery: Plan, consumer: Consumer) -> UncheckedPlan {
-    let has_correlation = is_correlated_plan(&mut subquery);
+pub(crate) fn capture_errors(subquery: Plan, consumer: Consumer) -> UncheckedPlan {
+    let has_correlation = is_correlated_plan(&subquery);
     let captured = capture(subquery.clone(), consumer, has_correlation);
     if captured.has_errors() { captured } else { UncheckedPlan::plain(subquery) }
 }
 
 /// `has_correlation` is whether the whole subquery is correlated.
-fn capture(mut plan: Plan, consumer: Consumer, has_correlation: bool) -> UncheckedPlan {
-    let is_correlated = is_correlated_plan(&mut plan);
+fn capture(plan: Plan, consumer: Consumer, has_correlation: bool) -> UncheckedPlan {
+    let is_correlated = is_correlated_plan(&plan);
     // Other consumers of a volatile node must find it unchanged.
     if !is_correlated && is_volatile(&plan) {
         return without_checks(plan);

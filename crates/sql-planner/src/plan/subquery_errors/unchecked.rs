@@ -102,8 +102,8 @@ impl UncheckedPlan {
 
         let mut projection = all_columns(&self.plan.schema);
         for at in columns {
-            projection[*at] = self.with_checks(&projection[*at]);
-            self.errors[*at] = None;
+            let error = self.errors[*at].take().map(|error| column(&self.plan.schema, error));
+            projection[*at] = checked(error, projection[*at].clone());
         }
         self.plan.replace(|input| Plan {
             schema: input.schema.clone(),
