@@ -108,7 +108,7 @@ class SubqueryGenerator:
         source, own = self.source(outer, depth - 1)
         where = f"FROM {source} WHERE {self.condition(own, outer, depth - 1)}"
         if self.chance(0.25):
-            return f"(SELECT {own[1]} {where} ORDER BY {own[0]}{self.one('', ' DESC')}, {own[1]} LIMIT 1)"
+            return f"(SELECT {own[1]} {where} ORDER BY {own[0]}{self.one(' NULLS FIRST', ' DESC NULLS LAST')}, {own[1]} NULLS FIRST LIMIT 1)"
         value = self.aggregate(own, outer) + self.one("", "", f" + {self.one(*outer)}")
         return f"(SELECT {value} {where}{self.having(own, outer) if self.chance(0.25) else ''})"
 
@@ -172,17 +172,17 @@ class SubqueryGenerator:
 
     def limit(self, outer: Columns, depth: int) -> str:
         source, (x, y) = self.filtered(outer, depth)
-        return f"SELECT {x} AS x, {y} AS y {source} ORDER BY {y}{self.one('', ' DESC')}, {x} LIMIT {self.one(1, 2)}{self.one('', ' OFFSET 1')}"
+        return f"SELECT {x} AS x, {y} AS y {source} ORDER BY {y}{self.one(' NULLS FIRST', ' DESC NULLS LAST')}, {x} NULLS FIRST LIMIT {self.one(1, 2)}{self.one('', ' OFFSET 1')}"
 
     def over(self, outer: Columns, depth: int) -> str:
         self.same_in_streaming = False
         source, (x, y) = self.filtered(outer, depth)
-        window = self.one(f"PARTITION BY {x}", f"ORDER BY {x}", f"PARTITION BY {x} ORDER BY {y}")
+        window = self.one(f"PARTITION BY {x}", f"ORDER BY {x} NULLS FIRST", f"PARTITION BY {x} ORDER BY {y} NULLS FIRST")
         return f"SELECT {x} AS x, {self.one('COUNT', 'SUM', 'MAX')}({y}) OVER ({window}) AS y {source}"
 
     def top(self, outer: Columns, depth: int) -> str:
         source, (x, y) = self.filtered(outer, depth)
-        numbered = f"SELECT {x} AS x, {y} AS y, ROW_NUMBER() OVER (PARTITION BY {x} ORDER BY {y} DESC) AS n {source}"
+        numbered = f"SELECT {x} AS x, {y} AS y, ROW_NUMBER() OVER (PARTITION BY {x} ORDER BY {y} DESC NULLS LAST) AS n {source}"
         alias, (x, y) = self.alias()
         return f"SELECT {x} AS x, {y} AS y FROM ({numbered}) AS {alias} WHERE {alias}.n <= {self.one(1, 2)}"
 
