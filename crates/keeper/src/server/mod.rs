@@ -1,4 +1,4 @@
-//! The server's I/O layer around the [`Core`]: sockets, the log thread and the clock.
+//! The server's I/O layer around the [`Core`](crate::core::Core): sockets, the log thread and the clock.
 //!
 //! One thread runs the core and all sockets. A second writes and syncs the log, so that many transactions
 //! share one sync while the first keeps reading. Each snapshot is written by a third, short-lived thread.
@@ -7,30 +7,31 @@ mod any_log;
 mod deadlines;
 mod durability;
 mod ensemble;
+mod error;
 mod event_loop;
 pub mod framing;
 mod from_config;
+mod handle;
 mod listen;
 mod replica;
 mod sockets;
 mod tls_session;
 
 pub use durability::{AnyDisk, StorageOptions};
+pub use error::ServerError;
+pub(crate) use handle::Command;
+pub use handle::CoreHandle;
 
 use std::collections::BTreeMap;
-use std::io;
 use std::net::SocketAddr;
-use std::sync::Arc;
-use std::sync::mpsc::{self, Sender, SyncSender};
+use std::sync::mpsc;
 use std::thread::JoinHandle;
 use std::time::Duration;
 
 use crate::admin::{AdminOptions, HttpServer, MetricsOptions, serve_admin, serve_metrics};
 use crate::config::FourLetterWords;
-use crate::core::{Core, CoreOptions, audit_server};
+use crate::core::{CoreOptions, audit_server};
 use crate::four_letter::ServerInfo;
-use crate::storage::StorageError;
-use crate::tree::Tree;
 use event_loop::EventLoop;
 
 /// The options of an ensemble member.
@@ -86,7 +87,7 @@ pub struct ServerOptions {
     pub settings: BTreeMap<String, String>,
     /// The configuration file's text, for the admin server.
     pub initial_configuration: String,
-    /// The settings of the request-processing [`Core`].
+    /// The settings of the request-processing [`Core`](crate::core::Core).
     pub core: CoreOptions,
 }
 
@@ -114,139 +115,6 @@ impl Default for ServerOptions {
             initial_configuration: String::new(),
             core: CoreOptions::default(),
         }
-    }
-}
-
-/// Why the server failed to start, or stopped.
-#[derive(Debug, thiserror::Error)]
-pub enum ServerError {
-    /// An address cannot be listened on.
-    #[error("cannot listen for clients on {address}: {source}; is another server running there?")]
-    Listen {
-        /// The address.
-        address: SocketAddr,
-        /// The underlying error.
-        source: io::Error,
-    },
-    /// An address for other servers cannot be listened on.
-    #[error(
-        "cannot listen for the other servers on {address}: {source}; check that this server is not \
-         already running, and that the address in its `server.` line belongs to this machine \
-         (quorumListenOnAllIPs=true listens on all addresses)"
-    )]
-    ListenQuorum {
-        /// The address.
-        address: SocketAddr,
-        /// The underlying error.
-        source: io::Error,
-    },
-    /// The data directory belongs to another server or ensemble.
-    #[error(
-        "the data in {} belongs to {whose}; one server's log and epochs must not count as another's. \
-         Start with an empty dataDir, and the leader sends all data; or, to continue with this data \
-         on this server, remove {}",
-        .dir.display(), .path.display()
-    )]
-    OfAnother {
-        /// `dataDir`.
-        dir: std::path::PathBuf,
-        /// A description of the data's owner.
-        whose: String,
-        /// The file that records the owner.
-        path: std::path::PathBuf,
-    },
-    /// An HTTP server's address cannot be listened on.
-    #[error(
-        "cannot listen on {address} ({key}): {source}; clients are served without it. Set {key} to a \
-         free port"
-    )]
-    ListenHttp {
-        /// The configuration key of the HTTP server's port.
-        key: &'static str,
-        /// The address.
-        address: SocketAddr,
-        /// The underlying error.
-        source: io::Error,
-    },
-    /// A configured host name has no address.
-    #[error("cannot resolve `{host}`: {source}")]
-    Resolve {
-        /// The host name.
-        host: String,
-        /// The underlying error.
-        source: io::Error,
-    },
-    /// Keys or certificates cannot be used.
-    #[error(transparent)]
-    Tls(#[from] streamkeeper_tls::Error),
-    /// The data files cannot be read or written.
-    #[error(transparent)]
-    Storage(#[from] StorageError),
-    /// The log thread has panicked, which is a bug.
-    #[error(
-        "the transaction log thread stopped unexpectedly; see its panic above, and please report this bug"
-    )]
-    LogStopped,
-    /// An essential system call failed.
-    #[error("cannot {doing}: {source}")]
-    System {
-        /// The operation that failed.
-        doing: &'static str,
-        /// The underlying error.
-        source: io::Error,
-    },
-}
-
-/// A query that runs on the core between two packets.
-type CoreQuery = Box<dyn FnOnce(&mut Core) + Send>;
-
-/// A command from another thread to the event loop.
-pub(crate) enum Command {
-    Query(CoreQuery),
-    /// Replaces all data with this tree and these sessions, and responds with the new zxid.
-    Restore(Box<Tree>, BTreeMap<i64, i32>, SyncSender<Result<i64, StorageError>>),
-    Stop,
-}
-
-/// A handle for querying the core from any thread.
-#[derive(Clone)]
-pub struct CoreHandle {
-    commands: Sender<Command>,
-    waker: Arc<mio::Waker>,
-}
-
-impl CoreHandle {
-    /// Runs `query` on the core's thread and returns its result, or `None` once the server has stopped.
-    pub fn ask<T: Send + 'static>(&self, query: impl FnOnce(&mut Core) -> T + Send + 'static) -> Option<T> {
-        let (result_sender, result_receiver) = mpsc::sync_channel(1);
-        let query: CoreQuery = Box::new(move |core| {
-            // Ignore a send error: the requesting thread may have exited.
-            let _ = result_sender.send(query(core));
-        });
-        self.send_command(Command::Query(query))?;
-        result_receiver.recv().ok()
-    }
-
-    /// Durably replaces all znodes and sessions, and closes all connections. Returns the new zxid, which is
-    /// above all earlier ones so that no client sees it decrease. Returns `None` once the server has stopped.
-    ///
-    /// # Errors
-    /// The new state cannot be written to the disk; nothing has changed then.
-    pub fn restore(&self, tree: Tree, sessions: BTreeMap<i64, i32>) -> Option<Result<i64, StorageError>> {
-        let (result_sender, result_receiver) = mpsc::sync_channel(1);
-        self.send_command(Command::Restore(Box::new(tree), sessions, result_sender))?;
-        result_receiver.recv().ok()
-    }
-
-    /// Asks the server to stop. [`Keeper::wait`] returns once it has.
-    pub fn stop(&self) {
-        // Ignore a send error: the event loop may have stopped already.
-        let _ = self.send_command(Command::Stop);
-    }
-
-    fn send_command(&self, command: Command) -> Option<()> {
-        self.commands.send(command).ok()?;
-        self.waker.wake().ok()
     }
 }
 
@@ -278,7 +146,7 @@ impl Keeper {
             }
         })?;
 
-        let core = CoreHandle { commands, waker: event_loop.waker() };
+        let core = CoreHandle::new(commands, event_loop.waker());
         let client_address = event_loop.client_address();
         let secure_client_address = event_loop.secure_client_address();
         let info: ServerInfo = event_loop.info().clone();
@@ -342,7 +210,7 @@ impl Keeper {
         self.secure_metrics.as_ref().map(HttpServer::address)
     }
 
-    /// A handle for querying the request-processing [`Core`] from any thread.
+    /// A handle for querying the request-processing [`Core`](crate::core::Core) from any thread.
     pub fn core(&self) -> &CoreHandle {
         &self.core
     }
