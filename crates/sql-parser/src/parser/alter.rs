@@ -2,11 +2,12 @@
 
 use sqlparser::tokenizer::Token;
 
+use super::Result;
 use super::ast::*;
 use super::create::{
     is_constraint, parse_column, parse_distribution, parse_function, primary_key, watermark,
 };
-use super::cursor::{Cursor, Result};
+use super::cursor::Cursor;
 
 pub(crate) fn drop(cursor: &mut Cursor) -> Result<Statement> {
     let temporary = cursor.take(&["TEMPORARY"]);

@@ -2,8 +2,9 @@
 
 use sqlparser::tokenizer::Token;
 
+use super::Result;
 use super::ast::*;
-use super::cursor::{Cursor, Result};
+use super::cursor::Cursor;
 use crate::error::SqlError;
 
 /// The parenthesized elements of a table definition.

@@ -8,10 +8,8 @@ use super::ast::{Options, PartitionValue, TypeName};
 use super::balance::balance;
 use super::dialect::FlinkDialect;
 use super::types::parse_type;
-use super::{dialect_check, field_access, match_subquery, postgres};
+use super::{Result, dialect_check, field_access, match_subquery, postgres};
 use crate::error::{MAX_NESTING, SqlError};
-
-pub(crate) type Result<T> = std::result::Result<T, SqlError>;
 
 /// A position in the tokens of one statement.
 pub(crate) struct Cursor {

@@ -12,6 +12,7 @@ use sqlparser::ast::{
 };
 
 use super::ast::*;
+use super::quoting::quote;
 use super::statement::SHOW;
 use super::tokens::WITHIN;
 use super::walk;
@@ -103,11 +104,6 @@ fn within_clause_mut(pattern: &mut MatchRecognizePattern) -> Option<&mut Ident> 
         }
         _ => None,
     }
-}
-
-/// Quotes text as a SQL string literal.
-pub fn quote(text: &str) -> String {
-    format!("'{}'", text.replace('\'', "''"))
 }
 
 fn comma_separated<T: Display>(items: impl IntoIterator<Item = T>) -> String {

@@ -15,7 +15,7 @@
 //! - `accessors`: accessors for constructs that are encoded in other nodes of `sqlparser`'s AST:
 //!   [`table_argument`], [`map_elements`], [`clauses`];
 //! - `display`: prints a statement as text that parses to an equal statement; [`to_sql`] prints queries and
-//!   expressions;
+//!   expressions; `quoting` quotes string literals;
 //! - `walk`: traverses the AST; `effect`: classifies a statement by what it can change.
 //!
 //! AST conventions that the binder relies on:
@@ -47,6 +47,7 @@ mod keywords;
 mod match_subquery;
 mod parameters;
 mod postgres;
+mod quoting;
 mod script;
 mod short_queries;
 mod statement;
@@ -66,7 +67,7 @@ pub use accessors::{TableArgument, clauses, map_elements, model_argument, table_
 pub use ast::*;
 #[doc(hidden)]
 pub use dialect::{BETWEEN_SYMMETRIC, NOT_BETWEEN_SYMMETRIC, is_json_function, plain_call, values_of_branch};
-pub use display::{quote, to_sql};
+pub use display::to_sql;
 #[doc(hidden)]
 pub use effect::Effect;
 #[doc(hidden)]
@@ -79,17 +80,20 @@ pub use postgres::{
 };
 #[doc(hidden)]
 pub use postgres::{TokenKind, clause_marker, column_name, folded, scan_tokens, using_alias};
+pub use quoting::quote;
 pub use script::parse_script;
 #[doc(hidden)]
 pub use script::{parse_script_in, parse_script_with, portable_text};
 #[doc(hidden)]
 pub use tokens::{WITHIN, is_word, tokenize};
 
+type Result<T> = std::result::Result<T, SqlError>;
+
 /// Converts a type in an expression, as in `CAST(x AS …)` or `TIMESTAMP '…'`, to a [`DataType`].
 ///
 /// # Errors
 /// When Flink has no such type.
-pub fn data_type(ast: &AstType) -> Result<DataType, SqlError> {
+pub fn data_type(ast: &AstType) -> Result<DataType> {
     let span = match ast {
         AstType::Custom(name, _) => name.span(),
         _ => sqlparser::tokenizer::Span::empty(),
@@ -111,7 +115,7 @@ pub fn data_type(ast: &AstType) -> Result<DataType, SqlError> {
 ///
 /// # Errors
 /// When the text is not exactly one statement.
-pub fn parse_statement(text: &str) -> Result<Spanned<Statement>, SqlError> {
+pub fn parse_statement(text: &str) -> Result<Spanned<Statement>> {
     let mut statements = parse_script(text)?;
     match (statements.pop(), statements.len()) {
         (Some(statement), 0) => Ok(statement),
@@ -126,7 +130,7 @@ pub fn parse_statement(text: &str) -> Result<Spanned<Statement>, SqlError> {
 ///
 /// # Errors
 /// When the text is not exactly one query.
-pub fn parse_query(text: &str) -> Result<Box<Query>, SqlError> {
+pub fn parse_query(text: &str) -> Result<Box<Query>> {
     match parse_statement(text)?.node {
         Statement::Query(query) => Ok(query),
         _ => Err(SqlError::new(ErrorKind::Parse, "expected a query (SELECT, WITH or VALUES)")),
@@ -138,7 +142,7 @@ pub fn parse_query(text: &str) -> Result<Box<Query>, SqlError> {
 /// # Errors
 /// When the statement is nested too deeply. Syntax errors are left to that parser.
 #[doc(hidden)]
-pub fn check_nesting(text: &str) -> Result<(), SqlError> {
+pub fn check_nesting(text: &str) -> Result<()> {
     use sqlparser::tokenizer::{Token, Tokenizer};
     let dialect = sqlparser::dialect::PostgreSqlDialect {};
     let Ok(mut tokens) = Tokenizer::new(&dialect, text).tokenize_with_location() else { return Ok(()) };
@@ -151,11 +155,11 @@ pub fn check_nesting(text: &str) -> Result<(), SqlError> {
 ///
 /// # Errors
 /// When the text is not exactly one expression.
-pub fn parse_expression(text: &str) -> Result<Expr, SqlError> {
+pub fn parse_expression(text: &str) -> Result<Expr> {
     bounded(|| parse_expression_on_this_thread(text))?
 }
 
-fn parse_expression_on_this_thread(text: &str) -> Result<Expr, SqlError> {
+fn parse_expression_on_this_thread(text: &str) -> Result<Expr> {
     let tokens = tokens::tokenize(text)?;
     depth::check(&tokens)?;
     let mut cursor = cursor::Cursor::new(tokens::rewrite(tokens)?);

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::Deserialize;
 use sqlparser::tokenizer::{Span, Token, TokenWithSpan, Word};
 
-use super::cursor::Result;
+use super::Result;
 use super::tokens::{is_word, tokenize};
 use super::types::parse_type;
 use crate::error::{ErrorKind, SqlError};

@@ -8,11 +8,11 @@ use std::ops::Range;
 use sqlparser::tokenizer::{Location, Span, Token, TokenWithSpan};
 
 use super::ast::{Spanned, Statement};
-use super::cursor::{Cursor, Result};
+use super::cursor::Cursor;
 use super::parameters::{ParameterValues, bind};
 use super::postgres::{self, Dialect};
 use super::tokens::{is_word, rewrite, tokenize};
-use super::{depth, statement};
+use super::{Result, depth, statement};
 use crate::error::SqlError;
 use crate::planning::bounded;
 

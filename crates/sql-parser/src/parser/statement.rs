@@ -7,9 +7,9 @@ use sqlparser::tokenizer::Token;
 use streamkeeper_diagnostics::sql_state::SqlState;
 
 use super::ast::*;
-use super::cursor::{Cursor, Result};
+use super::cursor::Cursor;
 use super::walk;
-use super::{alter, create};
+use super::{Result, alter, create};
 use crate::error::SqlError;
 
 const FLUSH: &str = "FLUSH";

@@ -6,7 +6,7 @@
 
 use super::lexer::Lexeme;
 use crate::error::{ErrorKind, SqlError};
-use crate::parser::cursor::Result;
+use crate::parser::Result;
 
 /// The ROW type that represents PostgreSQL's `interval`.
 const INTERVAL: &str = "ROW<`$length` BIGINT, `$months` INT, `$days` INT, `$micros` BIGINT>";

@@ -33,9 +33,8 @@ pub use self::rewrite::{clause_marker, using_alias};
 pub use self::scanner::{TokenKind, scan_tokens};
 pub use self::statement::{canonical_statement, canonical_statement_in};
 use super::balance::balance;
-use super::cursor::Result;
-use super::display::quote;
-use super::{depth, field_access};
+use super::quoting::quote;
+use super::{Result, depth, field_access};
 use crate::error::{MAX_NESTING, SqlError};
 
 /// The keyword before the text of a query in the PostgreSQL dialect.

@@ -9,10 +9,9 @@ use super::lexer::{Kind, Lexeme, lexemes};
 use super::statement::{CanonicalStatement, Spelling, rewrite};
 use super::{DIALECT_KEY, DIALECT_KEYWORD, Dialect, absolute_span};
 use crate::error::SqlError;
-use crate::parser::cursor::Result;
 use crate::parser::parameters::{ParameterValues, bind};
 use crate::parser::tokens::{raw_word, tokenize};
-use crate::parser::{Statement, quote};
+use crate::parser::{Result, Statement, quote};
 
 /// Whether a script that starts in `dialect` can have a statement in the PostgreSQL dialect.
 pub(in crate::parser) fn is_needed(text: &str, dialect: Dialect) -> bool {

@@ -13,8 +13,7 @@ use super::columns::column_list;
 use super::lexer::{Kind, Lexeme, lexemes};
 use super::{canonical_query, parse};
 use crate::error::{ErrorKind, SqlError};
-use crate::parser::cursor::Result;
-use crate::parser::{parse_query, parse_statement};
+use crate::parser::{Result, parse_query, parse_statement};
 use crate::planning::bounded;
 
 /// How the names in a statement map to those in the catalog.
