@@ -13,8 +13,12 @@ use sqlparser::ast::{
 };
 use streamkeeper_dataflow::sql_state::SqlState;
 
+use super::aggregate_names::{
+    BITWISE_AGGREGATES, BUILT_IN_PREFIX, HYPOTHETICAL_AGGREGATES, RANKING_FUNCTIONS, REGRESSION_AGGREGATES,
+    is_hypothetical, is_one_of, pending_name, skips_nulls,
+};
 use super::within_group::direction_argument;
-use super::{Result, binary, built_in, call, cast, number, sort_key, text, unnamed_arguments};
+use super::{Result, binary, call, cast, number, sort_key, text, unnamed_arguments};
 use crate::binder::Binder;
 use crate::binder::extended_frame::take_exclusion;
 use crate::binder::extraction::{Order, visit_own_expressions};
@@ -23,58 +27,6 @@ use crate::binder::select::{SelectListExpr, SelectListItem, has_aggregate};
 use crate::error::SqlError;
 use crate::expr::postgres::{PgType, arguments};
 use crate::parser::field_access;
-
-/// The schema that qualifies a PostgreSQL aggregate or window call until it is rewritten to Flink's
-/// functions.
-pub(super) const SCHEMA: &str = "pg_catalog";
-
-/// The aggregates that skip NULL arguments and do not depend on an order.
-const SIMPLE_AGGREGATES: &str =
-    "count sum avg min max bool_and bool_or every stddev stddev_pop stddev_samp variance var_pop var_samp";
-const ORDERED_AGGREGATES: &str = "array_agg string_agg percentile_cont percentile_disc mode";
-/// The aggregates of two numbers, which skip a row in which either is NULL.
-const REGRESSION_AGGREGATES: &str = "corr covar_pop covar_samp regr_avgx regr_avgy regr_count regr_intercept \
-    regr_r2 regr_slope regr_sxx regr_sxy regr_syy";
-const BITWISE_AGGREGATES: &str = "bit_and bit_or bit_xor";
-/// The window functions that can also be used as hypothetical-set aggregates.
-const HYPOTHETICAL_AGGREGATES: &str = "rank dense_rank percent_rank cume_dist";
-/// The window functions that have no frame.
-const RANKING_FUNCTIONS: &str = "row_number rank dense_rank percent_rank cume_dist ntile lag lead";
-const POSITIONAL_FUNCTIONS: &str = "first_value last_value nth_value";
-
-fn is_one_of(names: &str, name: &str) -> bool {
-    names.split(' ').any(|known| known == name)
-}
-
-/// Whether this module implements a function.
-pub(super) fn is_implemented(name: &str, function: &Function) -> bool {
-    let is_window_function = is_one_of(RANKING_FUNCTIONS, name) || is_one_of(POSITIONAL_FUNCTIONS, name);
-    skips_nulls(name)
-        || is_one_of(ORDERED_AGGREGATES, name)
-        || function.over.is_some() && is_window_function
-        || is_hypothetical(name, function)
-}
-
-/// Whether an aggregate ignores the rows whose first argument is NULL.
-fn skips_nulls(name: &str) -> bool {
-    [SIMPLE_AGGREGATES, REGRESSION_AGGREGATES, BITWISE_AGGREGATES].iter().any(|names| is_one_of(names, name))
-}
-
-fn is_hypothetical(name: &str, function: &Function) -> bool {
-    function.over.is_none() && !function.within_group.is_empty() && is_one_of(HYPOTHETICAL_AGGREGATES, name)
-}
-
-/// The function name of a [`SCHEMA`]-qualified call that has not been rewritten to Flink's functions yet.
-fn pending_name(function: &Function) -> Option<&str> {
-    let [schema, name] = &function.name.0[..] else { return None };
-    let name = &*name.as_ident()?.value;
-    (schema.as_ident()?.value == SCHEMA && is_implemented(name, function)).then_some(name)
-}
-
-/// Whether a call is a PostgreSQL aggregate that has not been rewritten to Flink's functions yet.
-pub(in crate::binder) fn is_aggregate(function: &Function) -> bool {
-    function.over.is_none() && pending_name(function).is_some()
-}
 
 /// Adds the input's `order` to the order-sensitive calls in `expr` that have no ORDER BY of their own.
 pub(super) fn inherit_order(expr: &mut Expr, order: &[OrderByExpr], is_aggregated: bool) {
@@ -187,7 +139,7 @@ impl Call {
     }
 
     pub(super) fn built_in_call(&self, name: &str, args: impl IntoIterator<Item = Expr>) -> Expr {
-        self.flink_call(&format!("{}{name}", built_in::PREFIX), args)
+        self.flink_call(&format!("{}{name}", BUILT_IN_PREFIX), args)
     }
 
     /// Builds a count of the rows for which `condition` is true. If `distinct` is set, it counts the distinct

@@ -1,7 +1,7 @@
 //! Binds the calls of [`BuiltInAggregate`]s, to which [`super::aggregates`] rewrites PostgreSQL's functions.
 //!
-//! Such a call is named [`PREFIX`] followed by its SQL name. The arguments of an ordered-set aggregate are
-//! its value, a descending flag, and its fraction, if it has one.
+//! Such a call is named `BUILT_IN_PREFIX` followed by its SQL name. The arguments of an ordered-set aggregate
+//! are its value, a descending flag, and its fraction, if it has one.
 
 use arrow::array::{Array, AsArray};
 use arrow::datatypes::Float64Type;
@@ -17,13 +17,6 @@ use crate::error::SqlError;
 use crate::expr::postgres::{arguments, evaluate};
 use crate::expr::{ScalarExpr, literal_boolean};
 use crate::udf::built_in::BuiltInAggregate;
-
-pub(super) const PREFIX: &str = "$postgres_";
-
-/// The SQL name of a call that has been rewritten to a [`BuiltInAggregate`].
-pub(in crate::binder) fn built_in_name(function: &Function) -> Option<&str> {
-    function.name.0.first()?.as_ident()?.value.strip_prefix(PREFIX)
-}
 
 impl Binder<'_> {
     pub(in crate::binder) fn built_in_aggregate(

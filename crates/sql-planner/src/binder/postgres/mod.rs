@@ -3,7 +3,7 @@
 //!
 //! - `normalize`: rewrites the syntax that does not depend on names; `select`: GROUP BY, ORDER BY, DISTINCT
 //!   ON and set-returning functions; `aggregates`: aggregate and window functions; `order`: the order of
-//!   subqueries
+//!   subqueries; `aggregate_names`: recognizes aggregate calls
 //! - `built_in`: the aggregates that Flink has no accumulator for; `within_group`: percentiles and
 //!   hypothetical ranks; `whole_rows`: a relation's row as a value
 //! - `equality`: intervals and floats as keys; `names`: case-insensitive names
@@ -11,6 +11,7 @@
 //!
 //! Invariant: a view is bound in its own dialect, whatever the dialect of the query that reads it.
 
+mod aggregate_names;
 mod aggregates;
 mod built_in;
 pub mod differences;
@@ -26,8 +27,7 @@ use sqlparser::ast::{self, Expr, FunctionArg, FunctionArgExpr, Ident, ObjectName
 use sqlparser::tokenizer::Span;
 use streamkeeper_types::schema::{DataType, TypeKind};
 
-pub(super) use self::aggregates::is_aggregate;
-pub(super) use self::built_in::built_in_name;
+pub(super) use self::aggregate_names::{built_in_name, is_aggregate};
 pub(super) use self::order::{unordered, with_visible_sort_keys};
 use super::scope::Scope;
 use super::{Binder, NestedScope};

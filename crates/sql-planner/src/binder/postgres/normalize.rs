@@ -14,7 +14,7 @@ use sqlparser::ast::{
 };
 use streamkeeper_dataflow::sql_state::SqlState;
 
-use super::aggregates::{self, SCHEMA};
+use super::aggregate_names::{self, SCHEMA};
 use super::whole_rows::normalize_wildcards;
 use super::{Result, call, cast, number, take_expr, text};
 use crate::binder::Binder;
@@ -111,7 +111,7 @@ impl Normalizer<'_, '_> {
         }
 
         function.name = ObjectName::from(parts.clone());
-        if aggregates::is_implemented(&name, function)
+        if aggregate_names::is_implemented(&name, function)
             && self.binder.ctx.functions.find(&function.name)?.is_none()
         {
             parts.insert(0, Ident::with_span(span, SCHEMA));
