@@ -50,7 +50,7 @@ impl Activity {
         }
     }
 
-    /// Converts the connection to a row of [`Store::Activity`](crate::tables::Store::Activity).
+    /// Converts the connection to a row of [`Store::Activity`](crate::store::Store::Activity).
     pub(crate) fn into_row(self) -> Row {
         let instant = |at: SystemTime| Value::Int(time::to_postgres_micros(at));
         Row::from([

@@ -8,9 +8,9 @@ use std::sync::{Arc, OnceLock};
 
 use crate::names::{KEYWORDS, quote};
 use crate::plan::{Row, Rows};
-use crate::tables::{self, Store};
+use crate::store::Store;
 use crate::types::BASE_TYPES;
-use crate::{Type, Value};
+use crate::{Type, Value, tables};
 
 /// A column of a table or view.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -9,8 +9,7 @@ use std::sync::Arc;
 
 use sqlparser::ast::SetOperator;
 
-use crate::run::Function;
-use crate::tables::Store;
+use crate::store::Store;
 use crate::{Type, Value};
 
 pub(crate) type Row = Arc<[Value]>;
@@ -35,7 +34,8 @@ pub(crate) enum ExprKind {
     /// Evaluates to its argument, or to NULL if an outer join has found no row for this register.
     IfRow(usize),
     Cast,
-    Call(&'static Function),
+    /// A call of the function at this position in [`functions`](crate::run::functions).
+    Call(usize),
     And,
     Or,
     Not,

@@ -202,7 +202,7 @@ impl Binder {
 
     /// Binds a call to the first overload of `name` that accepts the arguments.
     pub(super) fn resolve_overload(&mut self, name: &str, args: Vec<Expr>) -> Result<Expr> {
-        let accepts_arguments = |function: &&Function| {
+        let accepts_arguments = |function: &Function| {
             let fits = |(position, arg): (usize, &Expr)| match function.argument_type(position) {
                 Some(Type::ANY) => true,
                 Some(Type::ANYARRAY) => arg.data_type.element().is_some(),
@@ -212,8 +212,10 @@ impl Binder {
                 && args.len() >= function.required_args
                 && args.iter().enumerate().all(fits)
         };
-        let function =
-            functions().find(accepts_arguments).ok_or_else(|| undefined_function_error(name, &args))?;
+        let (index, function) = functions()
+            .enumerate()
+            .find(|(_, function)| accepts_arguments(function))
+            .ok_or_else(|| undefined_function_error(name, &args))?;
         self.needs_system_table |= function.result_type == Type::TIMESTAMPTZ;
 
         let first_type = args.first().map_or(Type::TEXT, |arg| arg.data_type);
@@ -227,7 +229,7 @@ impl Binder {
             Some(to) => self.cast(arg, to),
         };
         Ok(Expr::new(
-            ExprKind::Call(function),
+            ExprKind::Call(index),
             args.into_iter().enumerate().map(convert).collect::<Result<Vec<_>>>()?,
             data_type,
         ))

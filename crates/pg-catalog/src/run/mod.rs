@@ -90,12 +90,6 @@ impl Function {
     }
 }
 
-impl PartialEq for Function {
-    fn eq(&self, other: &Self) -> bool {
-        std::ptr::eq(self, other)
-    }
-}
-
 pub(crate) fn functions() -> impl Iterator<Item = &'static Function> {
     objects::FUNCTIONS.iter().chain(strings::FUNCTIONS).chain(arrays::FUNCTIONS)
 }
@@ -245,7 +239,10 @@ impl Executor<'_> {
                 let value = self.eval(from)?;
                 self.cast(value, from.data_type, expr.data_type)?
             }
-            (ExprKind::Call(function), exprs) => {
+            (ExprKind::Call(index), exprs) => {
+                let function = functions()
+                    .nth(*index)
+                    .ok_or_else(|| error("XX000", "the plan calls an unknown function"))?;
                 let args = self.eval_all(exprs)?;
                 if function.is_strict && args.iter().any(Value::is_null) {
                     return Ok(Value::Null);

@@ -9,7 +9,7 @@ use sqlparser::ast::SetOperator;
 
 use super::{Executor, MAX_DEPTH};
 use crate::plan::{Aggregate, Direction, Expr, JoinStep, Query, QueryBody, Row, Rows, Select, Source};
-use crate::tables::Store;
+use crate::store::Store;
 use crate::{Activity, Result, Value, error};
 
 /// Hash index over the rows of a join step that pass its filters.
