@@ -11,9 +11,10 @@ use pgwire::messages::response::{CommandComplete, EmptyQueryResponse, ReadyForQu
 use pgwire::messages::startup::{Authentication, BackendKeyData, ParameterStatus, SecretKey};
 use streamkeeper_pg_catalog::Type;
 
+use crate::column::Column;
 use crate::error::error;
 use crate::lexer;
-use crate::rows::{Column, Failure, Formats};
+use crate::rows::{Failure, Formats};
 use crate::session::{ExecuteOutcome, Portal, Session};
 use crate::settings::Settings;
 use crate::values::decode_as_text;

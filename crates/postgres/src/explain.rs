@@ -5,9 +5,9 @@ use std::fmt::Write as _;
 
 use streamkeeper_pg_catalog::Type;
 
+use crate::column::Column;
 use crate::error::{Result, unsupported};
 use crate::lexer::Cursor;
-use crate::rows::Column;
 
 const OPTION_NAMES: &[&str] =
     &["analyze", "buffers", "costs", "format", "settings", "summary", "timing", "verbose", "wal"];

@@ -14,9 +14,11 @@
 //! - `clients`: the connection limit and cancellation; `query_limit`: admission control; `interrupt`: ending a
 //!   statement early
 //! - `tables`: the catalog as PostgreSQL clients see it; `engine`: the interfaces to the cluster
-//! - `wire`: message framing; `command`, `copy`, `explain`, `lexer`, `settings`, `values`, `error`: no I/O
+//! - `wire`: message framing
+//! - `column`, `command`, `copy`, `explain`, `lexer`, `settings`, `values`, `error`: no I/O
 
 mod clients;
+mod column;
 mod command;
 mod connection;
 mod copy;

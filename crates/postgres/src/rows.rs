@@ -16,7 +16,7 @@ use crate::interrupt::Interrupt;
 use crate::preview::Preview;
 use crate::query::{Poll, RunningQuery};
 use crate::subscribe::Subscription;
-use crate::values::{Writer, type_modifier, type_of, write_length_prefixed};
+use crate::values::{Writer, write_length_prefixed};
 use crate::wire::MessageStream;
 
 /// How long to wait for a job's rows before checking whether the statement must end.
@@ -24,28 +24,6 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Rows of a catalog query are sent in chunks of this size, with a check for interruption between them.
 const VALUE_CHUNK_ROWS: u64 = 4096;
-
-/// A column of a result.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Column {
-    pub(crate) name: String,
-    pub(crate) data_type: Type,
-    pub(crate) modifier: i32,
-}
-
-impl Column {
-    pub(crate) fn from_field(field: &Field) -> Self {
-        Self {
-            name: field.name.clone(),
-            data_type: type_of(&field.data_type.kind),
-            modifier: type_modifier(&field.data_type.kind),
-        }
-    }
-
-    pub(crate) fn new(name: &str, data_type: Type) -> Self {
-        Self { name: name.to_owned(), data_type, modifier: -1 }
-    }
-}
 
 /// The format codes (text or binary) of the result columns. An empty list means text; a single code applies
 /// to all columns.

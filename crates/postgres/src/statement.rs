@@ -10,6 +10,7 @@ use streamkeeper_sql::catalog::{CatalogObject, DEFAULT_CATALOG, DatabasePath};
 use streamkeeper_sql::parser::{Effect, canonical_statement, parse_statement};
 use streamkeeper_types::schema::{DataType, Field};
 
+use crate::column::Column;
 use crate::command::{self, Command};
 use crate::copy::{self, CopyEncoder, CopyFormat, CopyRows};
 use crate::engine::Engine;
@@ -19,7 +20,6 @@ use crate::lexer::{self, Cursor, Token, TokenKind};
 use crate::lookup::Lookup;
 use crate::query;
 use crate::query_limit::QueryPermit;
-use crate::rows::Column;
 use crate::settings::Settings;
 use crate::subscribe::{self, SubscribeOptions};
 use crate::tables::{Table, Tables};

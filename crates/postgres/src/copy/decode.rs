@@ -351,8 +351,8 @@ mod tests {
 
     use super::super::{CopyCommand, parse};
     use super::*;
+    use crate::column::Column;
     use crate::lexer::{self, Cursor};
-    use crate::rows::Column;
 
     type Row = Vec<Option<String>>;
 

@@ -6,9 +6,9 @@ mod decode;
 use sqlparser::ast::{Ident, ObjectName};
 
 pub(crate) use self::decode::{CopyDecoder, DecodedBatch, error_at_line};
+use crate::column::Column;
 use crate::error::{Error, Result, error, syntax_error, unsupported};
 use crate::lexer::{self, Cursor, Token, TokenKind};
-use crate::rows::Column;
 
 /// The signature, flags and extension length that start the binary format.
 const BINARY_HEADER: &[u8] = b"PGCOPY\n\xff\r\n\0\0\0\0\0\0\0\0\0";

@@ -24,12 +24,13 @@ use streamkeeper_sql::session::Transaction as Writes;
 use streamkeeper_sql::zone::Zone;
 
 use crate::clients::{ClientState, Clients};
+use crate::column::Column;
 use crate::command::{Command, TransactionModes};
 use crate::engine::{Engine, StatementOutput};
 use crate::error::{Error, Result, error};
 use crate::lexer;
 use crate::query_limit::Admission;
-use crate::rows::{Column, Encoding, Failure, Formats, Rows, Wait};
+use crate::rows::{Encoding, Failure, Formats, Rows, Wait};
 use crate::settings::Settings;
 use crate::statement::{Action, Preparer, Statement};
 use crate::wire::MessageStream;

@@ -5,13 +5,14 @@ use std::sync::Arc;
 use pgwire::messages::copy::{CopyDone, CopyOutResponse};
 
 use super::{ExecuteOutcome, Portal, Session, column_types, result_type_changed_error};
+use crate::column::Column;
 use crate::command::Command;
 use crate::copy::CopyEncoder;
 use crate::error::Result;
 use crate::explain::ExplainOptions;
 use crate::preview::{ChangelogSample, Preview};
 use crate::query::{self, ResultKind, StartedQuery};
-use crate::rows::{BatchProducer, Column, Encoding, Failure, Formats, Rows, SendContext, Wait};
+use crate::rows::{BatchProducer, Encoding, Failure, Formats, Rows, SendContext, Wait};
 use crate::statement::{Action, Statement};
 use crate::subscribe::{SubscribeOptions, Subscription};
 use crate::wire::MessageStream;
