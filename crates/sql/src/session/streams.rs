@@ -20,7 +20,6 @@ use crate::catalog::{CatalogTable, Column, ColumnSource, UniqueKey};
 use crate::error::{ErrorKind, SqlError};
 use crate::optimizer::Purpose;
 use crate::parser::{Insert, Statement, Watermark, plain_call};
-use crate::plan::features::Feature;
 use crate::plan::sink::ResultDestination;
 use crate::plan::table::StreamInput;
 use crate::plan::{Plan, changelog, fields};

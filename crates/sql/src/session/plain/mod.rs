@@ -1,7 +1,8 @@
 //! Manages a session's plain tables (tables without a connector): their row storage, DROP and ALTER.
 //!
+//! - `scope`: where a table's rows are stored; `binding`: binds a write
 //! - `planning`: turns INSERT, UPDATE, DELETE, TRUNCATE and COPY into a [`PlannedWrite`]; `table_as`: CREATE TABLE
-//!   … AS
+//!   … AS; `created_table`: the table to drop if that fails
 //! - `write`: runs a planned write; `transaction`: commits one or more writes
 //! - `staging`: the tables that a transaction has dropped or replaced
 //!
@@ -10,7 +11,10 @@
 //!
 //! Invariant: rows are deleted only by a write, or with their table. A table that has rows cannot be altered.
 
+mod binding;
+mod created_table;
 mod planning;
+mod scope;
 mod staging;
 mod table_as;
 mod transaction;
@@ -30,14 +34,15 @@ use streamkeeper_dataflow::queryable::TableName;
 use streamkeeper_dataflow::queryable::writes::TableHost;
 use streamkeeper_dataflow::sql_state::SqlState;
 
-pub(super) use self::planning::bind_write;
+pub(super) use self::binding::bind_write;
+pub use self::created_table::CreatedTable;
+pub(super) use self::scope::PlainScope;
 pub use self::staging::SessionObjects;
-pub use self::table_as::CreatedTable;
 pub use self::transaction::Transaction;
 pub use self::write::{CopyError, PlannedWrite, write_summary};
 use super::{MaterializedTableMode, PlannedJob, Result, Session, StatementResult, tables};
 use crate::catalog::plain::Storage;
-use crate::catalog::{Catalog, CatalogObject, DEFAULT_CATALOG, ObjectPath, permanent_path};
+use crate::catalog::{CatalogObject, ObjectPath, permanent_path};
 use crate::error::{ErrorKind, SqlError};
 pub use crate::local_tables::StagedNames;
 use crate::local_tables::{TableKey, configure_memory};
@@ -85,33 +90,6 @@ impl PlainTables {
         self.started.clear();
         self.written.clear();
         self.requests.clear();
-    }
-}
-
-/// How the binder treats tables without a connector.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct PlainScope {
-    is_enabled: bool,
-    has_cluster: bool,
-    /// Whether a job can still be running while later statements change the session's local tables.
-    pub(super) follows_local_rows: bool,
-}
-
-impl PlainScope {
-    pub(super) const CLUSTER: Self = Self { is_enabled: true, has_cluster: true, follows_local_rows: false };
-
-    /// The storage for the rows of a plain table at this path. `None` if plain tables are disabled, or if the
-    /// path is in an external catalog and the table is not temporary.
-    pub(super) fn storage(self, catalog: &Catalog, path: &ObjectPath, is_temporary: bool) -> Option<Storage> {
-        if !self.is_enabled || !is_temporary && catalog.is_external(&path.catalog) {
-            None
-        } else if is_temporary {
-            Some(Storage::Temporary)
-        } else if self.has_cluster && path.catalog == DEFAULT_CATALOG {
-            Some(Storage::Cluster)
-        } else {
-            Some(Storage::Session)
-        }
     }
 }
 

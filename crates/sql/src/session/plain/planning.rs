@@ -12,6 +12,7 @@ use streamkeeper_dataflow::restart::RestartStrategy;
 use streamkeeper_dataflow::sql_state::SqlState;
 use streamkeeper_types::schema::{Field, to_arrow_schema};
 
+use super::binding::bind_write;
 use super::write::{BatchSender, Change, Conflict, PlannedWrite, Projection, Query, Rows, Target};
 use super::{table_name, to_validation_error};
 use crate::analysis::table_keys::shape as table_shape;
@@ -32,34 +33,6 @@ use crate::session::{PlannedJob, Result, Session, StatementResult, tables};
 
 /// Maximum number of batches that are queued between a statement's query job and its table write.
 const MAX_QUEUED_BATCHES: usize = 4;
-
-/// Binds a statement if it writes to a plain table.
-pub(in crate::session) fn bind_write(
-    binder: &mut Binder<'_>,
-    statement: &Statement,
-) -> Result<Option<BoundWrite>> {
-    if let Some(query) = postgres_statement(statement) {
-        return binder.postgres_write(query).map(Some);
-    }
-
-    // Ignore an invalid name here: the code path for connector tables reports it, with more advice.
-    let plain_table = |name: &ObjectName| binder.plain_table(name).ok().flatten();
-    let write = match statement {
-        Statement::Insert(insert) if insert.hints.is_empty() => {
-            plain_table(&insert.table).map(|table| binder.plain_insert(table, insert))
-        }
-        Statement::Update { table: name, assignments, selection } => {
-            let table = binder.plain_table(name)?;
-            table.map(|table| binder.plain_change(table, name, Some(assignments), selection.as_ref()))
-        }
-        Statement::Delete { table: name, selection } => {
-            binder.plain_table(name)?.map(|table| binder.plain_change(table, name, None, selection.as_ref()))
-        }
-        Statement::Truncate(name) => plain_table(name).map(|table| Ok(BoundWrite::truncate(table))),
-        _ => None,
-    };
-    write.transpose()
-}
 
 fn compile_projection(exprs: &[ScalarExpr], table: &Table, ctx: &EvalContext) -> Result<Projection> {
     let exprs =

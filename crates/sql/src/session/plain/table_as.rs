@@ -2,15 +2,13 @@
 //! fails, the caller drops the table.
 
 use sqlparser::ast::{Query, Spanned};
-use streamkeeper_dataflow::queryable::TableName;
 use streamkeeper_dataflow::sql_state::SqlState;
 use streamkeeper_types::schema::{DataType, TypeKind};
 
-use super::{object_path, table_name, to_validation_error};
+use super::{CreatedTable, object_path, to_validation_error};
 use crate::catalog::plain::Storage;
 use crate::catalog::{CatalogObject, CatalogTable};
 use crate::error::SqlError;
-use crate::local_tables::TableKey;
 use crate::parser::{CreateTable, Drop, Insert, Statement};
 use crate::plan::Plan;
 use crate::session::table_as::{drop_table_if_exists, insert_by_column_name, with_query_columns};
@@ -24,18 +22,6 @@ fn widen_column_types(plan: &mut Plan) {
             TypeKind::Char(_) | TypeKind::Varchar(_) | TypeKind::Null => DataType::string(),
             kind => kind.clone().into(),
         };
-    }
-}
-
-/// A table that `CREATE TABLE … AS` has created but not yet populated.
-#[derive(Debug, Clone)]
-#[doc(hidden)]
-pub struct CreatedTable(pub(super) TableKey);
-
-impl CreatedTable {
-    /// The table's name, if the table is in the cluster's catalog.
-    pub fn in_cluster(&self) -> Option<TableName> {
-        (self.0.1 == Storage::Cluster).then(|| table_name(&self.0))
     }
 }
 
