@@ -9,24 +9,17 @@ use std::path::Path;
 
 use crate::import_graph::{ImportGraph, import_graph, read_crate};
 
-/// The cycles that remain, each as its crate and a path that it passes through. Do not add to this list.
+/// The cycles that remain, each as its crate and a file that it passes through. Do not add to this list.
 const KNOWN_CYCLES: &[(&str, &str)] = &[
-    ("keeper", "admin/http.rs"),
-    ("keeper", "ensemble/peer/"),
-    ("keeper", "metrics/"),
-    // A plan points to its functions, and a function is called with the executor of the plan.
-    ("pg-catalog", "plan.rs"),
-    ("postgres", "copy/"),
-    ("sql", "physical/"),
-    ("sql", "session/plain/"),
-    ("sql-expr", "expr/"),
-    ("sql-parser", "parser/postgres/"),
-    ("sql-planner", "binder/postgres/"),
+    // The function tables, type inference and evaluation are mutually recursive: a call is typed and compiled
+    // through its table entry, and an entry may coerce or fold its arguments, or expand to other calls.
+    ("sql-expr", "expr/infer.rs"),
 ];
 
 #[test]
 fn no_import_cycle_spans_directories() {
     let mut report = String::new();
+    let mut unmatched = KNOWN_CYCLES.to_vec();
     for entry in fs::read_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("..")).unwrap() {
         let directory = entry.unwrap().path();
         if !directory.join("Cargo.toml").exists() {
@@ -36,12 +29,19 @@ fn no_import_cycle_spans_directories() {
         let name = directory.file_name().unwrap().to_str().unwrap();
         let graph = read_crate(&directory.join("src"));
         for cycle in cycles_across_directories(&graph) {
-            if !is_known(name, &cycle) {
+            let known = unmatched.iter().position(|(owner, file)| *owner == name && cycle.contains(file));
+            if let Some(index) = known {
+                unmatched.remove(index);
+            } else {
                 report += &format!("\nan import cycle in `{name}`:\n{}", describe(&graph, &cycle));
             }
         }
     }
     assert!(report.is_empty(), "{report}");
+    assert!(
+        unmatched.is_empty(),
+        "these cycles no longer exist; remove them from KNOWN_CYCLES: {unmatched:?}"
+    );
 }
 
 #[test]
@@ -77,12 +77,6 @@ fn cycle_is_found_through_every_form_of_path_but_only_in_product_code() {
         });
         assert_eq!(cycles_across_directories(&graph).len(), usize::from(has_cycle), "{leaf}");
     }
-}
-
-fn is_known(crate_name: &str, cycle: &BTreeSet<&str>) -> bool {
-    KNOWN_CYCLES
-        .iter()
-        .any(|(name, path)| *name == crate_name && cycle.iter().any(|file| file.starts_with(path)))
 }
 
 /// The groups of files that all use each other, directly or not, and are not in one directory.
