@@ -202,6 +202,17 @@ def test_inserts_share_only_the_volatile_calls_of_views_and_tables(binary, tmp_p
     assert set(run(binary, tmp_path, script).values()) == {copies}
 
 
+def test_insert_only_and_updating_sinks_share_a_volatile_view(binary, tmp_path):
+    script = """
+        CREATE VIEW v AS SELECT UUID() AS r, n FROM (SELECT k, COUNT(*) AS n FROM (VALUES 1, 1, 2) t (k) GROUP BY k);
+        CREATE TABLE changes (r STRING, n BIGINT) WITH ('connector' = 'print');
+        CREATE TABLE final_rows (r STRING, n BIGINT) WITH ('connector' = 'filesystem', 'path' = 'out', 'format' = 'csv');
+        EXECUTE STATEMENT SET BEGIN INSERT INTO changes SELECT * FROM v; INSERT INTO final_rows SELECT * FROM v; END"""
+    printed = run(binary, tmp_path, script)
+    written = [line.replace('"', "") for file in tmp_path.glob("out/part-*") for line in file.read_text().splitlines()]
+    assert len(written) == 2 and printed == collections.Counter(written)
+
+
 @pytest.mark.parametrize("key", ["x", *(pytest.param(key, marks=pytest.mark.nightly) for key in ("x::real", "ARRAY[x]"))])
 def test_signed_zeros_are_one_key(ours, theirs, key):
     assert_same_rows(ours, theirs, [f"WITH k AS (SELECT id, {key} AS x FROM f) {query}" for query in KEYED])

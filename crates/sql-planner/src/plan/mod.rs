@@ -37,7 +37,7 @@ pub mod truncation;
 #[doc(hidden)]
 pub mod updating_forms;
 pub mod versions;
-pub(crate) mod volatile;
+pub mod volatile;
 
 use std::sync::Arc;
 use std::time::Duration;

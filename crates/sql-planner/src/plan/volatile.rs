@@ -30,7 +30,7 @@ pub(crate) fn contains_volatile(plan: &Plan) -> bool {
 }
 
 /// Whether the top node shares a volatile subplan between its consumers.
-pub(crate) fn is_shared_volatile(plan: &Plan) -> bool {
+pub fn is_shared_volatile(plan: &Plan) -> bool {
     matches!(plan.node, Node::Shared { .. }) && contains_volatile(plan)
 }
 

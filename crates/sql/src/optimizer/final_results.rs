@@ -7,12 +7,13 @@ use streamkeeper_connectors::table::ChangelogSupport;
 use crate::analysis::demand::{Demand, demand_of_client, is_regular_join};
 use crate::analysis::needs::{Needs, propagate_needs};
 use crate::analysis::tables::{descriptor, has_bounded_input, reads_only_files, sink_accepts, tables};
-use crate::plan::batch::{into_hash_join, settled};
+use crate::plan::batch::{final_rows, into_hash_join, settled};
 use crate::plan::changelog::is_changelog;
 use crate::plan::dag::Rewrites;
 use crate::plan::digest::digest;
 use crate::plan::features::Feature;
 use crate::plan::sink::{ResultDestination, SinkPlan};
+use crate::plan::volatile::is_shared_volatile;
 use crate::plan::{Node, Plan, PlanRef, changelog};
 use crate::planner_config::PlannerConfig;
 
@@ -31,6 +32,17 @@ pub(super) fn receives_final_rows(sink: &SinkPlan, config: &PlannerConfig) -> bo
         Some(ResultDestination::Stream { .. }) | None => {}
     }
     is_insert_only(sink, config) && has_bounded_input(&sink.plan, &config.base_dir) == Ok(true)
+}
+
+/// Rewrites the query of a sink that [receives only final rows](receives_final_rows).
+pub(super) fn only_final_rows(plan: Plan, has_other_sinks: bool, config: &PlannerConfig) -> Plan {
+    // Adapting a volatile subplan to only one of its sinks would evaluate it twice.
+    if has_other_sinks && plan.nodes().into_iter().any(is_shared_volatile) {
+        return settled(plan);
+    }
+
+    let allows_hash_joins = config.features.has(Feature::BatchHashJoin) && config.state_ttl.is_zero();
+    final_rows(plan, allows_hash_joins)
 }
 
 /// Whether the sink rejects updates. An invalid table is reported later, when its sink is planned.

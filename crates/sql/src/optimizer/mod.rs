@@ -26,7 +26,7 @@ use self::final_results::{is_insert_only, receives_final_rows};
 use crate::analysis::delivery::Delivery;
 use crate::analysis::tables::{check_batch_sources, descriptor};
 use crate::error::SqlError;
-use crate::plan::batch::{final_rows, finalize, limit_sorts, scan_snapshots};
+use crate::plan::batch::{finalize, limit_sorts, scan_snapshots};
 use crate::plan::features::Feature;
 use crate::plan::sink::SinkPlan;
 use crate::plan::{Plan, Table};
@@ -196,6 +196,7 @@ impl OptimizedJob {
     /// Adapts the queries to their sinks and to each other.
     fn adapt_to_sinks(&mut self, sinks: &mut [SinkPlan], purpose: Purpose) -> Result<(), SqlError> {
         let config = &self.config;
+        let has_several_sinks = sinks.len() > 1;
         for sink in sinks.iter_mut() {
             if config.batch {
                 check_batch_sources(&sink.plan, &config.base_dir).map_err(|error| error.at(sink.span))?;
@@ -206,9 +207,7 @@ impl OptimizedJob {
             (sink.plan, self.lost_times) = materialized.map_err(|error| error.at(sink.span))?;
 
             if receives_final_rows(sink, config) {
-                let allows_hash_joins =
-                    config.features.has(Feature::BatchHashJoin) && config.state_ttl.is_zero();
-                sink.plan.replace(|plan| final_rows(plan, allows_hash_joins));
+                sink.plan.replace(|plan| final_results::only_final_rows(plan, has_several_sinks, config));
             }
             if purpose == Purpose::Select && config.features.has(Feature::BoundedWindows) {
                 self.has_batch_windows = over::buffer_windows(sink, config);
