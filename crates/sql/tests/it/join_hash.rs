@@ -116,6 +116,7 @@ fn joins_over_shared_scans_do_not_deadlock() {
 #[test]
 fn explain_shows_the_build_side_and_the_indexes() {
     let mut scripts = with_random_tables(0);
+    scripts.changes("SET 'parallelism.default' = '2'");
     let mut assert_plan_has = |query: &str, expected: &[&str]| {
         let plan = scripts.changes(&format!("EXPLAIN {query}")).concat();
         assert!(expected.iter().all(|part| plan.contains(part)) && !plan.contains("Sort"), "{plan}");

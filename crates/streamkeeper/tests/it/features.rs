@@ -29,6 +29,7 @@ fn datastream_build_excludes_sql_connectors_and_the_keeper() {
             "dataflow",
             "datastream",
             "derive",
+            "diagnostics",
             "files",
             "flink-savepoint",
             "kerberos",
