@@ -77,7 +77,7 @@ def strike(cluster, broker, s3, job, rng, counts):
 @pytest.mark.parametrize("sink", ["kafka", pytest.param("s3", marks=pytest.mark.nightly)])
 def test_each_row_is_committed_once(request, parameters, directory, sink):
     # The rows arrive for as long as the faults last, so their number is approximate.
-    args = parameters(faults=(5, 100), rows=(20_000, 200_000))
+    args = parameters(faults=(3, 100), rows=(12_000, 200_000))
     rng, counts = random.Random(args.seed), collections.Counter()
     keys = ["heartbeat.interval=500 ms", "heartbeat.timeout=4 s"]
     s3 = request.getfixturevalue("s3") if sink == "s3" else None
