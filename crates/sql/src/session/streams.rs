@@ -233,7 +233,12 @@ impl Session {
 fn rowtime_column(plan: &StatementPlan, span: Span) -> Result<Option<usize>> {
     let schema = &plan.bound[0].plan.schema;
     let is_lost = |at: usize| plan.optimized.lost_times.get(at) == Some(&true);
-    let rowtimes: Vec<usize> = (0..schema.len()).filter(|at| schema[*at].rowtime && !is_lost(*at)).collect();
+    let mut rowtimes: Vec<usize> = (0..schema.len()).filter(|at| schema[*at].rowtime).collect();
+    // Older plan versions also count lost attributes, as the processes of their releases do.
+    if !plan.optimized.is_legacy_stream {
+        rowtimes.retain(|at| !is_lost(*at));
+    }
+
     if let [first, second, ..] = rowtimes[..] {
         let message = format!(
             "The query has two rowtime attributes, '{}' and '{}', but a stream record has only one event time; \
@@ -242,7 +247,7 @@ fn rowtime_column(plan: &StatementPlan, span: Span) -> Result<Option<usize>> {
         );
         return Err(SqlError::validation(message, span));
     }
-    Ok(rowtimes.first().copied())
+    Ok(rowtimes.first().copied().filter(|at| !is_lost(*at)))
 }
 
 /// Rejects CONFIG calls, because nothing watches the configuration documents for a graph that a program
