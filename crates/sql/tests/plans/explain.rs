@@ -48,6 +48,7 @@ fn add_job_names(graph: &JobGraph, vertex: usize, visited: &mut Vec<usize>, name
 }
 
 fn check(session: &mut Session, statement: &str) {
+    let explained = execution_plan(session, statement);
     let of_job = graph_of(session, statement).ok().map(|graph| {
         let mut names = Vec::new();
         let mut visited = Vec::new();
@@ -55,7 +56,7 @@ fn check(session: &mut Session, statement: &str) {
         assert_eq!(visited.len(), graph.vertices.len());
         names
     });
-    assert_eq!(execution_plan(session, statement).as_deref().map(explained_names), of_job, "{statement}");
+    assert_eq!(explained.as_deref().map(explained_names), of_job, "{statement}");
 }
 
 #[test]
@@ -67,6 +68,9 @@ fn execution_plan_has_the_operators_and_exchanges_of_the_job() {
             let Ok(mut session) = case.session(parallelism) else { continue };
             check(&mut session, &case.query);
             check(&mut session, &format!("INSERT INTO sink {}", case.query));
+
+            // A new session, because CREATE TABLE … AS runs only once in each.
+            let mut session = case.session(parallelism).unwrap();
             session.collect_final_rows_into(Arc::new(Changes::default()));
             check(&mut session, &case.query);
         }
