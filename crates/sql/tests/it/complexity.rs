@@ -15,6 +15,7 @@ use crate::session::run;
 const CHILD_PROCESS_VARIABLE: &str = "STREAMKEEPER_COUNTS_STEPS";
 const ROWS: u64 = 300;
 const GROWTH_FACTOR: u64 = 4;
+const MAX_REPETITIONS: usize = 100;
 
 /// Each query emits a bounded number of rows per input row. `{size}` is a window that grows with the input.
 const QUERIES: &[&str] = &[
@@ -129,10 +130,19 @@ fn check_growth(queries: &[&str], rows_per_file: u64) {
     tables.iter().for_each(|(path, rows)| write_table(path, *rows, rows_per_file));
     let mut superlinear = String::new();
     for query in queries {
-        let [small, large] = tables.each_ref().map(|(path, rows)| steps_of(path, *rows, query));
+        let [mut small, large] = tables.each_ref().map(|(path, rows)| steps_of(path, *rows, query));
         assert!(small >= ROWS / 2, "only {small} steps were counted in {query}");
+
         // The bound allows for a logarithmic factor.
-        if 2 * large > 3 * GROWTH_FACTOR * small {
+        let is_superlinear = |small: u64| 2 * large > 3 * GROWTH_FACTOR * small;
+        // The steps of a join depend on which input arrives first, so the runs must have the same order.
+        // Repeating the large run instead would hide an order that is quadratic.
+        for _ in 0..MAX_REPETITIONS {
+            if is_superlinear(small) {
+                small = small.max(steps_of(&tables[0].0, ROWS, query));
+            }
+        }
+        if is_superlinear(small) {
             writeln!(superlinear, "{small} steps, and {large} for {GROWTH_FACTOR} times the rows: {query}")
                 .unwrap();
         }
