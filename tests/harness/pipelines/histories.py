@@ -33,8 +33,8 @@ class Change:
         return [self]
 
 
-def draw_history(rng: random.Random, size: int, is_insert_only: bool) -> list[Change]:
-    """Returns `size` inserts, followed by twice as many arbitrary changes unless the table is insert-only."""
+def draw_history(rng: random.Random, size: int, is_insert_only: bool, changes_per_row: int = 2) -> list[Change]:
+    """Returns `size` inserts, followed by arbitrary changes unless the table is insert-only."""
     rows: list[SourceRow] = []
     history: list[Change] = []
 
@@ -44,7 +44,7 @@ def draw_history(rng: random.Random, size: int, is_insert_only: bool) -> list[Ch
         used = {getattr(row, column) for row in rows}
         return rng.choice([key for key in range(size + 2) if key not in used])
 
-    for number in range(size if is_insert_only else 3 * size):
+    for number in range(size if is_insert_only else (1 + changes_per_row) * size):
         if number < size or not rows or (len(rows) < size and rng.random() < 0.25):
             before, after = None, SourceRow(*map(value, SourceRow._fields))
         elif rng.random() < 0.12:

@@ -84,12 +84,30 @@ def draw_schedule(rng: random.Random) -> list[Step]:
     return [*steps, Step(1, 0, False, None)]
 
 
-def draw_tables(rng: random.Random, kinds: list[SourceKind]) -> list[Table]:
+def draw_settings(rng: random.Random, is_unbounded: bool, has_kafka: bool) -> tuple[dict[str, str], list[SourceKind]]:
+    """Returns the job's settings, and the kinds of sources that suit them, repeated by weight."""
+    settings = {"execution.buffer-timeout.interval": rng.choice(["0 ms", "5 ms", "100 ms"])}
+    if rng.random() < 0.3:
+        settings["table.exec.mini-batch.enabled"] = "true"
+
+    if rng.random() < 0.15:
+        settings["table.exec.source.cdc-events-duplicate"] = "true"
+        kinds = [SourceKind.DUPLICATE_EVENTS] * 5 + [SourceKind.INSERT_ONLY]
+    else:
+        kinds = [SourceKind.RETRACT] * 5 + [SourceKind.KEYLESS_RETRACT, SourceKind.INSERT_ONLY]
+    if is_unbounded:
+        kinds += [SourceKind.POSTGRES_RETRACT, SourceKind.POSTGRES_UPSERT, SourceKind.POSTGRES_UPSERT]
+    if has_kafka:
+        kinds += [SourceKind.KAFKA_RETRACT] * 3 + [SourceKind.KAFKA_UPSERT] * 6
+    return settings, kinds
+
+
+def draw_tables(rng: random.Random, kinds: list[SourceKind], changes_per_row: int = 2) -> list[Table]:
     tables = []
     for name, size in TABLE_SIZES.items():
         kind = rng.choice(kinds)
         has_metadata = kind is not SourceKind.KEYLESS_RETRACT and rng.random() < 0.25
-        tables.append(Table(name, kind, draw_history(rng, size, kind is SourceKind.INSERT_ONLY), has_metadata))
+        tables.append(Table(name, kind, draw_history(rng, size, kind is SourceKind.INSERT_ONLY, changes_per_row), has_metadata))
     return tables
 
 
@@ -112,19 +130,7 @@ def draw_pipeline(seed: int, attempt: int, unbounded_share: float, has_kafka: bo
     rng = random.Random(seed)
     schedule = draw_schedule(rng) if rng.random() < unbounded_share else []
     parallelism = rng.choice(PARALLELISMS)
-    settings = {"execution.buffer-timeout.interval": rng.choice(["0 ms", "5 ms", "100 ms"])}
-    if rng.random() < 0.3:
-        settings["table.exec.mini-batch.enabled"] = "true"
-
-    if rng.random() < 0.15:
-        settings["table.exec.source.cdc-events-duplicate"] = "true"
-        kinds = [SourceKind.DUPLICATE_EVENTS] * 5 + [SourceKind.INSERT_ONLY]
-    else:
-        kinds = [SourceKind.RETRACT] * 5 + [SourceKind.KEYLESS_RETRACT, SourceKind.INSERT_ONLY]
-    if schedule:
-        kinds += [SourceKind.POSTGRES_RETRACT, SourceKind.POSTGRES_UPSERT, SourceKind.POSTGRES_UPSERT]
-    if has_kafka:
-        kinds += [SourceKind.KAFKA_RETRACT] * 3 + [SourceKind.KAFKA_UPSERT] * 6
+    settings, kinds = draw_settings(rng, bool(schedule), has_kafka)
     tables = draw_tables(rng, kinds)
 
     operator_count, = rng.choices(range(1, MAX_OPERATORS + 1), weights=[3, 4, 3, 2, 1, 1])

@@ -54,7 +54,7 @@ class QueryGenerator:
         """Appends the operators to `definitions`, and returns the last. A shorter query of a seed is a prefix of a longer one."""
         weights = {self.join: 9, self.semi_join: 3, self.scalar_subquery: 3, self.lateral: 1, self.aggregate: 4, self.distinct: 1, self.top_n: 4,
                    self.limit: 1, self.over: 3, self.set_operation: 2, self.disjoint_union: 2, self.filter: 2, self.project: 2, self.unnest: 1}
-        relation = self.tables[0]
+        relation = self.relations[-1] if self.relations else self.tables[0]
         for _ in range(operator_count):
             operator, = self.rng.choices(list(weights), list(weights.values()))
             relation = operator(relation)

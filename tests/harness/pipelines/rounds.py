@@ -122,9 +122,10 @@ class Round:
             context = Context(pipeline, name, random.Random(f"options {seed}"), self.binary, directory, cleanup, self.postgres, database, self.server)
             sources = [create_source(context, table) for table in pipeline.tables]
             sink = self.sink_type(context)
+            sink.create()
 
             settings = [f"SET '{key}' = '{value}'" for key, value in (pipeline.settings | self.settings).items()]
-            script = ";\n".join([*settings, *(source.declaration() for source in sources), *sink.create()]) + ";\n"
+            script = ";\n".join([*settings, *(source.declaration() for source in sources), *sink.declarations(), sink.insert()]) + ";\n"
             sink.job.script.write_text(script)
             try:
                 follow_schedule(pipeline, sources, sink.job)

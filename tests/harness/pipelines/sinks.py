@@ -3,12 +3,16 @@
 import abc
 import json
 from collections.abc import Iterable, Sequence
+from typing import Any
 
 import pytest
 
 from harness.pipelines.context import POSTGRES_CREDENTIALS, Context
 from harness.pipelines.jobs import ClusterJob, Job, LocalJob
 from harness.runner import with_clause
+
+# No query returns this, so a document that lacks a column is a wrong row.
+MISSING_FIELD = -2
 
 
 class Sink(abc.ABC):
@@ -18,34 +22,40 @@ class Sink(abc.ABC):
     unbounded_share = 0.6
     allows_duplicate_keys = False
 
-    def __init__(self, context: Context) -> None:
+    def __init__(self, context: Context, table: str = "sink", job: Any = None) -> None:
         self.context = context
+        self.table = table
+        self.options: dict[str, object] = {}
+        self.not_null_columns: list[str] = []
         self.pipeline = context.pipeline
         self.key_width: int | None = len(self.pipeline.key)
-        self.job = self.create_job()
+        self.job = job or self.create_job()
 
     def create_job(self) -> Job:
         return LocalJob(self.context)
 
     @abc.abstractmethod
-    def create(self) -> list[str]:
-        """Prepares the external system, and returns the statements that write to it."""
+    def create(self) -> None:
+        """Prepares the external system, and draws the options."""
 
     @abc.abstractmethod
     def rows(self) -> Iterable[Sequence]: ...
 
     def columns(self, string_type: str = "STRING") -> str:
-        return ", ".join(f"{column} {string_type if column in self.pipeline.tags else 'BIGINT'}" for column in self.pipeline.columns)
+        types = dict.fromkeys(self.pipeline.tags, string_type) | dict.fromkeys(self.not_null_columns, "BIGINT NOT NULL")
+        return ", ".join(f"{column} {types.get(column, 'BIGINT')}" for column in self.pipeline.columns)
 
     def primary_key(self) -> str:
         return f"PRIMARY KEY ({', '.join(self.pipeline.key)})"
 
-    def insert(self, options: dict[str, object], table: str = "sink", partitioning: str = "") -> list[str]:
-        return [f"CREATE TABLE IF NOT EXISTS {table} ({self.columns()}, {self.primary_key()} NOT ENFORCED) {partitioning}{with_clause(options)}",
-                f"INSERT INTO {table}\n{self.pipeline.query()}"]
+    def declarations(self) -> list[str]:
+        return [f"CREATE TEMPORARY TABLE {self.table} ({self.columns()}, {self.primary_key()} NOT ENFORCED) {with_clause(self.options)}"]
+
+    def insert(self) -> str:
+        return f"INSERT INTO {self.table}\n{self.pipeline.query()}"
 
     def rows_of(self, documents: Iterable[dict]) -> list[Sequence]:
-        return [[document[column] for column in self.pipeline.columns] for document in documents]
+        return [[document.get(column, MISSING_FIELD) for column in self.pipeline.columns] for document in documents]
 
 
 class IcebergSink(Sink):
@@ -54,46 +64,53 @@ class IcebergSink(Sink):
     label = "iceberg"
     unbounded_share = 0.15
 
-    def create(self) -> list[str]:
+    def create(self) -> None:
         rng = self.context.rng
         is_upsert = rng.random() < 0.7
         # Outside upsert mode, an insert does not replace the row of its key.
         self.allows_duplicate_keys = not is_upsert
 
         partition_column = rng.choice(self.pipeline.key if is_upsert else self.pipeline.key + self.pipeline.values)
-        partitioning = f"PARTITIONED BY ({partition_column}) " if rng.random() < 0.1 else ""
-        options = {"write.upsert.enabled": str(is_upsert).lower(), "write.parquet.compression-codec": "uncompressed"}
+        self.partitioning = f"PARTITIONED BY ({partition_column}) " if rng.random() < 0.1 else ""
+        self.options = {"write.upsert.enabled": str(is_upsert).lower(), "write.parquet.compression-codec": "uncompressed"}
+
+    def declarations(self) -> list[str]:
         catalog = {"type": "iceberg", "catalog-type": "hadoop", "warehouse": self.context.directory / "lake"}
-        return [f"CREATE CATALOG lake {with_clause(catalog)}", "CREATE DATABASE IF NOT EXISTS lake.db", *self.insert(options, "lake.db.sink", partitioning)]
+        elements = f"{self.columns()}, {self.primary_key()} NOT ENFORCED"
+        return [f"CREATE CATALOG IF NOT EXISTS lake {with_clause(catalog)}", "CREATE DATABASE IF NOT EXISTS lake.db",
+                f"CREATE TABLE IF NOT EXISTS lake.db.{self.table} ({elements}) {self.partitioning}{with_clause(self.options)}"]
+
+    def insert(self) -> str:
+        return f"INSERT INTO lake.db.{self.table}\n{self.pipeline.query()}"
 
     def rows(self) -> Iterable[Sequence]:
         # Imported here, because the other sinks do not need PyArrow.
         from harness.iceberg_reader import read_table
 
-        return self.rows_of(read_table(self.context.directory / "lake/db/sink"))
+        return self.rows_of(read_table(self.context.directory / "lake/db" / self.table))
 
 
 class JdbcSink(Sink):
     label = "jdbc"
 
-    def create(self) -> list[str]:
+    def create(self) -> None:
         context = self.context
         context.database.execute(f"CREATE TABLE {context.name} ({self.columns('text')}, {self.primary_key()})")
-        return self.insert({"connector": "jdbc", "url": context.postgres.url, "table-name": context.name, **POSTGRES_CREDENTIALS,
-                            "sink.buffer-flush.max-rows": context.rng.choice([None, 1, 7])})
+        self.options = {"connector": "jdbc", "url": context.postgres.url, "table-name": context.name, **POSTGRES_CREDENTIALS,
+                        "sink.buffer-flush.max-rows": context.rng.choice([None, 1, 7])}
 
     def rows(self) -> Iterable[Sequence]:
-        return self.context.database.execute(f"SELECT * FROM {self.context.name}")
+        return self.context.database.execute(f"SELECT {', '.join(self.pipeline.columns)} FROM {self.context.name}")
 
 
 class KafkaSink(Sink):
     label = "kafka"
 
-    def create(self) -> list[str]:
+    def create(self) -> None:
         context = self.context
         context.server.create(context.name, partitions=2)
-        return self.insert({"connector": "upsert-kafka", "topic": context.name, "properties.bootstrap.servers": context.server.address,
-                            "key.format": "json", "value.format": "json"})
+        self.options = {"connector": "upsert-kafka", "topic": context.name, "properties.bootstrap.servers": context.server.address,
+                        "key.format": "json", "value.format": "json"}
 
     def rows(self) -> Iterable[Sequence]:
         compacted = {record.key(): record.value() for record in self.context.server.read(self.context.name)}
@@ -103,12 +120,12 @@ class KafkaSink(Sink):
 class OpenSearchSink(Sink):
     label = "opensearch"
 
-    def create(self) -> list[str]:
+    def create(self) -> None:
         context = self.context
         context.server.ask("PUT", f"/{context.name}", {"settings": {"number_of_replicas": 0}, "mappings": {"dynamic": False}})
         context.cleanup.callback(context.server.ask, "DELETE", f"/{context.name}")
-        return self.insert({"connector": "opensearch", "hosts": context.server.url, "index": context.name,
-                            "sink.bulk-flush.max-actions": context.rng.choice([None, 7])})
+        self.options = {"connector": "opensearch", "hosts": context.server.url, "index": context.name,
+                        "sink.bulk-flush.max-actions": context.rng.choice([None, 7])}
 
     def rows(self) -> Iterable[Sequence]:
         return self.rows_of(self.context.server.documents(self.context.name).values())
@@ -117,7 +134,7 @@ class OpenSearchSink(Sink):
 class ZnodeSink(Sink):
     label = "znodes"
 
-    def create(self) -> list[str]:
+    def create(self) -> None:
         context = self.context
         self.path = f"/{context.name}"
         self.client = pytest.importorskip("kazoo.client").KazooClient(context.server.address, timeout=40)
@@ -126,10 +143,14 @@ class ZnodeSink(Sink):
         context.cleanup.callback(self.client.stop)
         self.client.create(self.path)
 
-        options = {"connector": "zookeeper", "zookeeper.quorum": context.server.address, "path": self.path, "mode": "children", "format": "json"}
+        self.options = {"connector": "zookeeper", "zookeeper.quorum": context.server.address, "path": self.path, "mode": "children", "format": "json"}
+
+    def declarations(self) -> list[str]:
+        return [f"CREATE TEMPORARY TABLE {self.table} (name STRING PRIMARY KEY NOT ENFORCED, {self.columns()}) {with_clause(self.options)}"]
+
+    def insert(self) -> str:
         name = " || '_' || ".join(f"CAST({column} AS STRING)" for column in self.pipeline.key)
-        return [f"CREATE TABLE sink (name STRING PRIMARY KEY NOT ENFORCED, {self.columns()}) {with_clause(options)}",
-                "INSERT INTO sink\n" + self.pipeline.query(f"SELECT {name}, q.* FROM ({self.pipeline.select}) q")]
+        return f"INSERT INTO {self.table}\n" + self.pipeline.query(f"SELECT {name}, q.* FROM ({self.pipeline.select}) q")
 
     def rows(self) -> Iterable[Sequence]:
         from kazoo.exceptions import NoNodeError
@@ -148,11 +169,16 @@ class MaterializedTableSink(Sink):
     def create_job(self) -> Job:
         return ClusterJob(self.context)
 
-    def create(self) -> list[str]:
+    def create(self) -> None:
         if self.context.rng.random() < 0.4:
             self.key_width = None
-            return [f"CREATE MATERIALIZED TABLE sink AS\n{self.pipeline.query()}"]
-        return [f"CREATE MATERIALIZED TABLE sink ({self.primary_key()} NOT ENFORCED) AS\n{self.pipeline.query()}"]
+
+    def declarations(self) -> list[str]:
+        return []
+
+    def insert(self) -> str:
+        key = "" if self.key_width is None else f"({self.primary_key()} NOT ENFORCED) "
+        return f"CREATE OR ALTER MATERIALIZED TABLE {self.table} {key}AS\n{self.pipeline.query()}"
 
     def rows(self) -> Iterable[Sequence]:
-        return self.job.query("SELECT * FROM sink")
+        return self.job.query(f"SELECT * FROM {self.table}")

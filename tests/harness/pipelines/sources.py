@@ -3,6 +3,7 @@
 import abc
 import json
 import random
+from pathlib import Path
 
 from harness.checks import until
 from harness.pipelines.context import POSTGRES_CREDENTIALS, Context
@@ -43,13 +44,13 @@ class Source(abc.ABC):
         column_type = context.rng.choice(["INT", "BIGINT"])
         self.columns = ", ".join(f"{column} {column_type}" for column in SourceRow._fields)
 
-    def declaration(self) -> str:
+    def declaration(self, kind: str = "TABLE") -> str:
         elements = [self.columns]
         if self.table.has_metadata:
             elements.append(self.metadata)
         if self.table.kind not in (SourceKind.KEYLESS_RETRACT, SourceKind.INSERT_ONLY):
             elements.append("PRIMARY KEY (id) NOT ENFORCED")
-        return f"CREATE TABLE {self.table.name} ({', '.join(elements)}) {with_clause(self.options)}"
+        return f"CREATE {kind} {self.table.name} ({', '.join(elements)}) {with_clause(self.options)}"
 
     def advance(self, progress: float) -> None:
         """Writes the history up to this fraction of its length."""
@@ -76,6 +77,9 @@ class FileSource(Source):
             # The rate limit cuts the input into batches, and interleaves the tables.
             self.options["source.max-rows-per-second"] = batch_rows * BATCHES_PER_SECOND
 
+    def file_of(self, position: int) -> Path:
+        return self.path / f"{position // self.changes_per_file:03}.json"
+
     def records(self, change: Change) -> list[dict]:
         rng = self.context.rng
         if self.table.kind is SourceKind.INSERT_ONLY:
@@ -94,7 +98,7 @@ class FileSource(Source):
     def write(self, changes: list[Change]) -> None:
         """Appends to the latest file, and continues in the next when it is full."""
         for position, change in enumerate(changes, self.written):
-            with (self.path / f"{position // self.changes_per_file}.json").open("a") as file:
+            with self.file_of(position).open("a") as file:
                 file.writelines(json.dumps(record) + "\n" for record in self.records(change))
 
 
