@@ -1,0 +1,185 @@
+"""Operates a job with the documented commands. Like a user, it repeats a command only if a kill has interrupted it."""
+
+import json
+import subprocess
+import time
+import uuid
+from collections.abc import Callable
+
+from harness.job_histories.cluster import Cluster
+from harness.job_histories.history import HistoryError
+
+ENDED_STATES = ("FINISHED", "CANCELED", "FAILED")
+USAGE_EXIT_CODE = 2
+
+
+class UpgradeRejected(HistoryError):
+    def __init__(self, reason: str) -> None:
+        super().__init__("upgrade rejected", reason)
+
+
+def error_of(result: subprocess.CompletedProcess[str]) -> str:
+    return " ".join(line for line in result.stderr.splitlines() if not line.lstrip().startswith("WARN"))
+
+
+def output_of(result: subprocess.CompletedProcess[str]) -> dict:
+    if result.returncode:
+        raise HistoryError(f"`{result.args[0]}` failed", error_of(result))
+    return json.loads(result.stdout.splitlines()[-1]) if result.stdout else {}
+
+
+class InsertJob:
+    def __init__(self, cluster: Cluster, parallelism: int) -> None:
+        self.cluster = cluster
+        self.parallelism = parallelism
+        self.id = ""
+        self.savepoint: str | None = None
+
+    def details(self) -> dict:
+        return self.cluster.get(f"/v1/streamkeeper/jobs/{self.id}")
+
+    def live_details(self) -> dict:
+        details = self.details()
+        if details["state"] in ENDED_STATES:
+            raise HistoryError("job ended", f"{details['state']}: {details['error']}")
+        return details
+
+    def has_ended(self) -> bool:
+        return self.details()["state"] in ENDED_STATES
+
+    def other_live_jobs(self) -> list[str]:
+        jobs = self.cluster.get("/v1/streamkeeper/jobs")["jobs"]
+        return [job["jobid"] for job in jobs if job["jobid"] != self.id and job["state"] not in ENDED_STATES]
+
+    def progress(self) -> object:
+        """Returns a value that changes with each checkpoint."""
+        return self.live_details()["checkpoints"]["retained"]
+
+    def attempt(self, *arguments: str, has_succeeded: Callable[[], bool] = lambda: False) -> subprocess.CompletedProcess[str]:
+        self.cluster.await_leader()
+        kill_count = self.cluster.kill_count
+        result = self.cluster.run(*arguments)
+        if not result.returncode or self.cluster.kill_count == kill_count:
+            return result
+
+        self.cluster.await_leader()
+        if not has_succeeded():
+            result = self.cluster.run(*arguments)
+        return subprocess.CompletedProcess(arguments, 0, "", "") if result.returncode and has_succeeded() else result
+
+    def follow_successor(self) -> bool:
+        """Finds the job that an interrupted command has started in place of this ended one."""
+        successors = self.other_live_jobs() if self.has_ended() else []
+        if successors:
+            self.id = successors[0]
+        return bool(successors)
+
+    def start(self, script: str, *options: str) -> None:
+        self.id = uuid.uuid4().hex
+        output_of(self.attempt("run", "-d", "-f", script, "--job-id", self.id, "-p", str(self.parallelism), *options))
+
+    def request_upgrade(self, script: str, *options: str) -> dict:
+        result = self.attempt("upgrade", self.id, "-f", script, *options, has_succeeded=self.follow_successor)
+        if result.returncode == USAGE_EXIT_CODE:
+            raise UpgradeRejected(error_of(result))
+
+        response = output_of(result)
+        self.id = response.get("jobid", self.id)
+        return response
+
+    def await_upgrade(self) -> dict:
+        """Returns the final status of the latest upgrade."""
+        def outcome() -> dict | None:
+            status = self.live_details()["upgrade"] or {"state": "NONE"}
+            return None if status["state"] == "IN_PROGRESS" else status
+
+        status = self.cluster.wait("an upgrade", outcome)
+        self.cluster.note(f"  {status}")
+        return status
+
+    def upgrade(self, script: str, *options: str) -> list[str]:
+        """Returns the sinks that were backfilled."""
+        old_id = self.id
+        response = self.request_upgrade(script, *options)
+        if "-d" in options and self.id == old_id:
+            status = self.await_upgrade()
+            if status["state"] != "COMPLETED" and not response.get("already"):
+                raise HistoryError("upgrade failed", status)
+        return [sink["sink"].rpartition(".")[2].strip("`") for sink in response.get("sinks", []) if sink["action"] == "BACKFILL"]
+
+    def change(self, script: str, *options: str) -> list[str]:
+        """Upgrades to a query that may have other columns."""
+        return self.upgrade(script, *options)
+
+    def rescale(self, parallelism: int) -> None:
+        self.parallelism = parallelism
+
+        def is_accepted() -> bool:
+            return self.live_details()["state"] == "RUNNING" and not self.attempt("rescale", self.id, "-d", "-p", str(parallelism)).returncode
+
+        # A job that is starting, as after a kill, asks the user to retry.
+        self.cluster.wait("`rescale`", is_accepted)
+        self.cluster.wait("a rescale", lambda: self.live_details()["parallelism"] == parallelism)
+
+    def cancel(self) -> None:
+        output_of(self.attempt("cancel", self.id, has_succeeded=self.has_ended))
+
+    def rerun(self) -> None:
+        self.id = output_of(self.attempt("rerun", self.id, has_succeeded=self.follow_successor)).get("jobid", self.id)
+
+    def stop(self) -> None:
+        self.savepoint = output_of(self.attempt("stop", self.id, has_succeeded=self.has_ended)).get("location")
+        self.cluster.wait("the job's end", self.has_ended)
+        if not self.savepoint and self.details()["state"] == "FINISHED":
+            # The kill has cut off the command's output.
+            savepoints = self.cluster.context.directory.glob(f"**/savepoint-{self.id[:6]}-*/_metadata*")
+            self.savepoint = str(max(savepoints, key=lambda path: path.stat().st_mtime).parent)
+
+    def resume(self, script: str) -> None:
+        """Continues after `stop`, which leaves no savepoint if the job never had a checkpoint."""
+        if self.savepoint:
+            self.start(script, "--from-savepoint", self.savepoint)
+        else:
+            self.upgrade(script)
+
+
+class TableJob(InsertJob):
+    """The job of the materialized table `sink`."""
+
+    def table(self) -> dict:
+        return self.cluster.get("/v1/streamkeeper/tables")["tables"][0]
+
+    def execute(self, *arguments: str) -> None:
+        output_of(self.attempt("run", "-d", "-p", str(self.parallelism), *arguments))
+
+        def is_only_job() -> bool:
+            self.id = self.table()["jobid"]
+            return not self.other_live_jobs()
+
+        self.cluster.wait("the table's new job", is_only_job)
+
+    def progress(self) -> object:
+        # An idle materialized table takes no checkpoints.
+        return self.live_details()["state"] == "RUNNING" and int(time.monotonic())
+
+    def start(self, script: str, *options: str) -> None:
+        self.execute("-f", script)
+
+    def change(self, script: str, *options: str) -> list[str]:
+        self.execute("-f", script)
+        return []
+
+    def upgrade(self, script: str, *options: str) -> list[str]:
+        if self.has_ended():
+            return self.change(script)
+        return super().upgrade(script, *options)
+
+    def rerun(self) -> None:
+        self.execute("-e", "ALTER MATERIALIZED TABLE sink RESUME")
+
+    def stop(self) -> None:
+        self.execute("-e", "ALTER MATERIALIZED TABLE sink SUSPEND")
+
+    def resume(self, script: str) -> None:
+        self.rerun()
+        self.change(script)

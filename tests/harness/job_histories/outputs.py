@@ -1,0 +1,105 @@
+"""What a history does to the external system of each sink: constraints, added columns and outages."""
+
+import contextlib
+import socket
+import socketserver
+import subprocess
+import threading
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from harness.delay_proxy import ResponseReader, forward_requests, read_available, shut_down
+from harness.job_histories.history import Hazard
+from harness.job_histories.versions import CHECKED_COLUMN, MIN_BAD_VALUE
+from harness.kafka_proxy import response_reader
+from harness.pipelines import sinks
+from harness.pipelines.sinks import Sink
+
+
+class OutageProxy(socketserver.ThreadingTCPServer):
+    """Cuts one job off from a local server that other histories share."""
+
+    daemon_threads = True
+    request_queue_size = 64
+
+    def __init__(self, server_port: int, read: ResponseReader) -> None:
+        super().__init__(("127.0.0.1", 0), socketserver.BaseRequestHandler)
+        self.port = self.server_address[1]
+        self.server_port = server_port
+        self.read = read
+        self.is_down = False
+        self.clients: set[socket.socket] = set()
+        threading.Thread(target=self.serve_forever, daemon=True).start()
+
+    def finish_request(self, client: socket.socket, _address: object) -> None:
+        self.clients.add(client)
+        if not self.is_down:
+            with contextlib.suppress(OSError):
+                self.forward(client)
+        self.clients.discard(client)
+
+    def forward(self, client: socket.socket) -> None:
+        with socket.create_connection(("127.0.0.1", self.server_port)) as server, server.makefile("rb") as responses:
+            for connection in (client, server):
+                connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            threading.Thread(target=forward_requests, args=(client, server), daemon=True).start()
+            while data := self.read(responses, self.port):
+                client.sendall(data)
+
+    def begin_outage(self) -> None:
+        self.is_down = True
+        shut_down(*self.clients)
+
+    def end_outage(self) -> None:
+        self.is_down = False
+
+    def close(self) -> None:
+        self.shutdown()
+        self.server_close()
+
+
+def constrain_table(sink: Sink) -> None:
+    sink.context.database.execute(f"ALTER TABLE {sink.context.name} ADD CHECK ({CHECKED_COLUMN} < {MIN_BAD_VALUE})")
+
+
+def constrain_index(sink: Sink) -> None:
+    sink.context.server.ask("PUT", f"/{sink.context.name}/_mapping", {"properties": {CHECKED_COLUMN: {"type": "short"}}})
+
+
+def add_table_column(sink: Sink, column: str) -> None:
+    sink.context.database.execute(f"ALTER TABLE {sink.context.name} ADD IF NOT EXISTS {column} BIGINT")
+
+
+def add_iceberg_column(sink: Sink, column: str) -> None:
+    statements = [*sink.declarations(), f"ALTER TABLE lake.db.{sink.table} ADD {column} BIGINT AFTER {sink.pipeline.values[-1]}"]
+    subprocess.run([sink.context.binary, "sql", "-e", ";".join(statements)], check=True, capture_output=True)
+
+
+@dataclass(frozen=True)
+class Output:
+    sink_type: type[Sink]
+    # The option with the server's address, if there is a server that can have an outage.
+    address_option: str | None = None
+    proxy_reader: Callable[[int], ResponseReader] = lambda _port: read_available
+    # Makes the external system reject bad values.
+    constrain: Callable[[Sink], None] | None = None
+    # None if the external system needs no DDL.
+    add_column: Callable[[Sink, str], None] | None = None
+    # A materialized table has one query, and no dead-letter table.
+    is_materialized: bool = False
+
+    def hazards(self) -> list[Hazard]:
+        hazards = [Hazard.DECODING, Hazard.INPUT_EXPRESSION, Hazard.OUTPUT_EXPRESSION]
+        if not self.is_materialized:
+            hazards.append(Hazard.NOT_NULL)
+        if self.constrain:
+            hazards += [Hazard.SINK_CONSTRAINT] * 2
+        return hazards
+
+
+JDBC = Output(sinks.JdbcSink, "url", constrain=constrain_table, add_column=add_table_column)
+ICEBERG = Output(sinks.IcebergSink, add_column=add_iceberg_column)
+KAFKA = Output(sinks.KafkaSink, "properties.bootstrap.servers", response_reader)
+OPENSEARCH = Output(sinks.OpenSearchSink, "hosts", constrain=constrain_index)
+ZNODES = Output(sinks.ZnodeSink, "zookeeper.quorum")
+MATERIALIZED_TABLE = Output(sinks.MaterializedTableSink, is_materialized=True)

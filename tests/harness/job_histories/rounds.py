@@ -1,0 +1,169 @@
+"""Runs the histories of some seeds into one kind of sink, continues after failures, and summarizes them."""
+
+import contextlib
+import difflib
+import itertools
+import queue
+import random
+import shutil
+import tempfile
+import traceback
+import uuid
+from collections import Counter, defaultdict
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from harness.checks import check
+from harness.job_histories.events import Events
+from harness.job_histories.history import EVENT_WEIGHTS, History, HistoryError, draw_job_history
+from harness.job_histories.outputs import KAFKA, Output
+from harness.job_histories.versions import CHANGE_WEIGHTS, UNBOUNDED
+from harness.job_histories.workload import Workload
+from harness.pipelines.context import Context
+from harness.pipelines.pipeline import Pipeline
+from harness.postgres import Postgres
+
+psycopg = pytest.importorskip("psycopg")
+
+PARAMETERS = {"events": ",".join(EVENT_WEIGHTS), "changes": ",".join(CHANGE_WEIGHTS), "kills": 0.3, "concurrency": 12, "timeout": 120}
+MIN_SHARE_WITHOUT_FLAG = 0.95
+# Each WAL sender decodes the changes of its whole server, so the cost of a server is quadratic in its histories.
+HISTORIES_PER_POSTGRES = 6
+
+
+@dataclass(frozen=True)
+class Outcome:
+    counts: Counter[str]
+    # The category of the failure.
+    failure: str | None = None
+
+
+def parse_seeds(text: str) -> list[int]:
+    """Parses a list such as `3,17,100..200`. A range excludes its end."""
+    seeds = []
+    for part in text.split(","):
+        first, _, end = part.partition("..")
+        seeds += range(int(first), int(end) if end else int(first) + 1)
+    return seeds
+
+
+def configure(postgres: Postgres) -> None:
+    """Requires passwords of the jobs' roles. A debug build computes SCRAM slowly, and the server is never killed."""
+    Path(postgres.directory, "data/pg_hba.conf").write_text("host all postgres 127.0.0.1/32 trust\nhost all all 127.0.0.1/32 md5\n")
+    settings = ["password_encryption = md5", "fsync = off", "jit = off", "autovacuum = off"]
+    with psycopg.connect(host="127.0.0.1", port=postgres.port, user="postgres", autocommit=True) as database:
+        for setting in settings:
+            database.execute(f"ALTER SYSTEM SET {setting}")
+        database.execute("SELECT pg_reload_conf()")
+
+
+def start_postgres(cleanup: contextlib.ExitStack) -> Postgres:
+    postgres = Postgres(cleanup.enter_context(tempfile.TemporaryDirectory(prefix="streamkeeper-test-")))
+    cleanup.callback(postgres.stop)
+    postgres.start()
+    return postgres
+
+
+def script_changes(scripts: list[str]) -> list[str]:
+    """Returns the first script, and the changed lines of each later one."""
+    lines = []
+    for number, (old, new) in enumerate(itertools.pairwise(["", *scripts]), 1):
+        changes = difflib.unified_diff(old.splitlines(), new.splitlines(), n=0)
+        lines += [f"v{number}.sql:", *(line for line in changes if not line.startswith(("---", "+++", "@@")))]
+    return lines
+
+
+@dataclass(frozen=True)
+class Round:
+    # `binary`, `seeds` and the values of `PARAMETERS`.
+    args: SimpleNamespace
+    directory: str
+    postgres: Postgres
+    output: Output
+    server: Any = None
+
+    def check(self) -> None:
+        outcomes = self.run_all(parse_seeds(self.args.seeds))
+        counts = sum((outcome.counts for outcome in outcomes.values()), Counter())
+        failures = defaultdict(list)
+        for seed, outcome in outcomes.items():
+            if outcome.failure:
+                failures[outcome.failure].append(str(seed))
+
+        flagged_seeds = [seed for seed, outcome in outcomes.items() if outcome.counts["changes that needed a flag"]]
+        share = 1 - counts["changes that needed a flag"] / max(counts["changes"], 1)
+        summary = "\n".join([f"{self.output.sink_type.label}: {sum(map(len, failures.values()))} of {len(outcomes)} histories failed",
+                             *(f"  {category}: seeds={','.join(seeds)}" for category, seeds in sorted(failures.items())),
+                             f"{share:.1%} of {counts['changes']} changes needed no flag; seeds with others: {flagged_seeds}"])
+        print("\n" + "; ".join(f"{what}: {count}" for what, count in sorted(counts.items())) + "\n" + summary, flush=True)
+        check(not failures and share >= MIN_SHARE_WITHOUT_FLAG, summary)
+
+    def run_all(self, seeds: list[int]) -> dict[int, Outcome]:
+        concurrency = min(self.args.concurrency, len(seeds))
+        permits: queue.SimpleQueue[Postgres] = queue.SimpleQueue()
+
+        def run_with_permit(seed: int) -> Outcome:
+            postgres = permits.get()
+            try:
+                return self.run(seed, postgres)
+            finally:
+                permits.put(postgres)
+
+        with contextlib.ExitStack() as cleanup:
+            for index in range(concurrency):
+                if index % HISTORIES_PER_POSTGRES == 0:
+                    postgres = start_postgres(cleanup) if index else self.postgres
+                    configure(postgres)
+                permits.put(postgres)
+
+            with ThreadPoolExecutor(concurrency) as pool:
+                return dict(zip(seeds, pool.map(run_with_permit, seeds), strict=True))
+
+    def draw(self, seed: int) -> History:
+        inapplicable = {"outage": not self.output.address_option, "interrupted_change": self.output.is_materialized}
+        kinds = [kind for kind in self.args.events.split(",") if not inapplicable.get(kind)]
+        return draw_job_history(seed, kinds or ["change"], self.output.hazards(), self.output is KAFKA, self.args.kills)
+
+    def run(self, seed: int, postgres: Postgres) -> Outcome:
+        history = self.draw(seed)
+        name = f"seed{seed}_{uuid.uuid4().hex[:6]}"
+        directory = Path(self.directory, name)
+        directory.mkdir()
+
+        events = None
+        try:
+            with contextlib.ExitStack() as cleanup:
+                database = psycopg.connect(host="127.0.0.1", port=postgres.port, user="postgres", autocommit=True, client_encoding="UTF8")
+                cleanup.enter_context(database)
+                sources = Pipeline(history.tables, [], "", [], [], [], history.parallelism, history.settings, UNBOUNDED)
+                context = Context(sources, name, random.Random(f"options {seed}"), self.args.binary, directory, cleanup, postgres, database, self.server)
+                events = Events(Workload(context, history, self.output, self.args.timeout), self.args.changes.split(","))
+                with contextlib.closing(events.cluster):
+                    events.run()
+        except HistoryError as error:
+            self.report(history, directory, events, str(error))
+            return Outcome(events.counts, error.category)
+        except (Exception, pytest.fail.Exception) as error:  # noqa: BLE001  it fails the round, after the other seeds have run
+            self.report(history, directory, events, traceback.format_exc())
+            return Outcome(Counter(), type(error).__name__)
+
+        shutil.rmtree(directory)
+        return Outcome(events.counts)
+
+    def report(self, history: History, directory: Path, events: Events | None, problem: str) -> None:
+        values = vars(self.args)
+        overrides = "".join(f" --param {name}={values[name]}" for name in ("events", "changes", "kills") if values[name] != PARAMETERS[name])
+        lines = [f"\nseed {history.seed}: {problem}",
+                 f"pytest tests/cluster/test_job_histories.py -k {self.output.sink_type.label} --param seeds={history.seed}{overrides}",
+                 f"files and logs: {directory}"]
+        if events:
+            lines += [*events.cluster.journal, *script_changes(events.workload.scripts)]
+
+        report = "\n".join(lines)
+        (directory / "report.txt").write_text(report + "\n")
+        print(report, flush=True)
