@@ -490,7 +490,8 @@ mod tests {
         for failing_operation in 0..40 {
             let disk = SimDisk::new();
             disk.stop_at(failing_operation);
-            let log = TxnLog::new(Arc::new(disk), Path::new("/log"), 0, LogOptions::default());
+            let options = LogOptions { preallocate_bytes: 16 << 10, ..LogOptions::default() };
+            let log = TxnLog::new(Arc::new(disk), Path::new("/log"), 0, options);
             let (request_sender, requests) = mpsc::channel();
             for request in [append(1), Request::Roll, append(2), Request::Stop] {
                 request_sender.send(request).unwrap();

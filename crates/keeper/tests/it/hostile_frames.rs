@@ -109,11 +109,12 @@ fn very_deep_and_long_paths_are_supported() {
     );
     assert_eq!(client.exists(&deep, true).unwrap(), None);
 
-    // Create a deep path one level at a time.
+    // Create a deep path one level at a time. The cost is quadratic in the depth.
+    let depth = if streamkeeper_test_rounds::is_long() { 3000 } else { 1000 };
     let mut sent = 0;
     let mut answered = 0;
-    while answered < 3000 {
-        if sent < 3000 && client.unanswered() < 100 {
+    while answered < depth {
+        if sent < depth && client.unanswered() < 100 {
             sent += 1;
             let path = &deep[..2 * sent];
             let create = streamkeeper_zk_client::client::create_request(
@@ -130,8 +131,8 @@ fn very_deep_and_long_paths_are_supported() {
         answered += 1;
     }
 
-    assert_eq!(client.get_all_children_number("/a").unwrap(), 2999);
-    for _ in 0..3000 {
+    assert_eq!(client.get_all_children_number("/a").unwrap(), depth as i32 - 1);
+    for _ in 0..depth {
         assert!(watcher.notification(TIMEOUT).unwrap().is_some());
     }
 
