@@ -8,7 +8,7 @@
 use std::any::Any;
 use std::cell::Cell;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use super::interrupt;
 use crate::api::operator::Output;
@@ -29,11 +29,17 @@ const MAX_OVERDRAFT_BYTES: usize = 2 * MAX_BATCH_BYTES;
 /// A batch counts as at least this many bytes, so that batches without columns are bounded too.
 const MIN_BATCH_BYTES: usize = 256;
 
+/// A task that waits this long for input sends its partial batches, without waiting for the buffer timeout.
+/// The pauses of a busy stream are shorter, so its batches still fill.
+const IDLE_FLUSH_DELAY: Duration = Duration::from_millis(5);
+
 /// The outgoing edges of a subtask's main output, or of one side output.
 struct Edges<B> {
     edges: Vec<EdgeOutput<B>>,
     /// Bytes emitted since the last flush: an upper bound on the bytes that are buffered for coalescing.
     unflushed_bytes: usize,
+    /// When the task first waited for input after it emitted the latest batch.
+    idle_since: Option<Instant>,
 }
 
 impl<B: Batch> Edges<B> {
@@ -41,7 +47,7 @@ impl<B: Batch> Edges<B> {
         let edges = edges.into_iter().map(|edge| edge.downcast::<EdgeOutput<B>>().map(|edge| *edge));
         edges
             .collect::<Result<_, _>>()
-            .map(|edges| Self { edges, unflushed_bytes: 0 })
+            .map(|edges| Self { edges, unflushed_bytes: 0, idle_since: None })
             .map_err(|_| OperatorError::fatal("type mismatch between an edge and its producer"))
     }
 
@@ -58,6 +64,7 @@ impl<B: Batch> Edges<B> {
             self.flush()?;
         }
         self.unflushed_bytes += bytes;
+        self.idle_since = None;
 
         if let Some((last, others)) = self.edges.split_last_mut() {
             others.iter_mut().try_for_each(|edge| edge.emit(batch.clone()))?;
@@ -72,7 +79,11 @@ impl<B: Batch> Edges<B> {
     }
 
     fn flush_deadline(&self) -> Option<Instant> {
-        self.edges.iter().filter_map(EdgeOutput::flush_deadline).min()
+        let deadline = self.edges.iter().filter_map(EdgeOutput::flush_deadline).min()?;
+        match self.idle_since {
+            Some(idle_since) if self.unflushed_bytes > 0 => Some(deadline.min(idle_since + IDLE_FLUSH_DELAY)),
+            _ => Some(deadline),
+        }
     }
 
     fn has_room(&self) -> bool {
@@ -232,6 +243,11 @@ impl<B: Batch> TaskOutput<B> {
     pub(crate) fn check_connections(&self) -> OperatorResult<()> {
         self.edges.check_connections()?;
         self.sides.iter().try_for_each(|side| side.check_connections())
+    }
+
+    /// Records that the task waits for input, which brings the [deadline](Self::flush_deadline) forward.
+    pub(crate) fn on_idle(&mut self, now: Instant) {
+        self.edges.idle_since.get_or_insert(now);
     }
 
     /// When rows that wait to be coalesced must be sent at the latest.

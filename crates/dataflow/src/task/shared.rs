@@ -251,6 +251,9 @@ impl<I: QueuedRows, O: Batch> TaskCore<I, O> {
             self.out.check_connections()?;
         }
         let now = monotonic::now();
+        if reason == WaitFor::Input {
+            self.out.on_idle(now);
+        }
         // Partial batches are flushed under backpressure too, since other channels may have capacity.
         let flush_at = if reason == WaitFor::Mail { None } else { self.out.flush_deadline() };
         if flush_at.is_some_and(|at| at <= now) {
