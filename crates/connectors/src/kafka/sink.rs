@@ -6,7 +6,8 @@
 
 use std::sync::Arc;
 
-use arrow::array::{Array, AsArray, Int8Array, RecordBatch};
+use arrow::array::{Array, AsArray, BooleanArray, Int8Array, RecordBatch};
+use arrow::compute::filter_record_batch;
 use arrow::datatypes::{Int8Type, TimestampMillisecondType};
 use streamkeeper_dataflow::element::CheckpointId;
 use streamkeeper_dataflow::operator::OperatorContext;
@@ -317,7 +318,14 @@ impl SinkWriter<RecordBatch> for Writer {
         let kinds: Option<Int8Array> =
             changelog.map(|at| batch.column(at).as_primitive::<Int8Type>().clone());
         let row_kind_column = if self.sink.is_upsert { None } else { changelog };
-        self.value.encode(&batch, row_kind_column)?;
+        // A tombstone's value is not encoded, because its row may have only the key.
+        let values = match &kinds {
+            Some(kinds) if self.sink.is_upsert => {
+                filter_record_batch(&batch, &BooleanArray::from_unary(kinds, |kind| matches!(kind, 0 | 2)))?
+            }
+            _ => batch.clone(),
+        };
+        self.value.encode(&values, row_kind_column)?;
         if let Some(key) = &mut self.key {
             key.encode(&batch, None)?;
         }
@@ -337,13 +345,15 @@ impl SinkWriter<RecordBatch> for Writer {
         }
 
         let mut record_headers = Vec::new();
+        let mut value_row = 0;
         for row in 0..batch.num_rows() {
             let kind = kinds.as_ref().map_or(0, |kinds| kinds.value(row));
             let key = self.key.as_ref().and_then(|key| key.row(&batch, row));
             // An `UPDATE_BEFORE` arrives only if the new row may be missing, as after a filter, so it is a
             // tombstone too.
             let is_tombstone = self.sink.is_upsert && matches!(kind, 1 | 3);
-            let value = if is_tombstone { None } else { self.value.row(&batch, row) };
+            let value = if is_tombstone { None } else { self.value.row(&values, value_row) };
+            value_row += usize::from(!is_tombstone);
             let partition = match (self.sink.partitioner, key) {
                 (Partitioner::Fixed, _) => self.subtask % partition_count,
                 (Partitioner::Default, Some(key)) => partition_of_key(key, partition_count),
