@@ -1,7 +1,10 @@
 //! Limits a sink's buffer to the rows that its server can write in a short time, since a checkpoint barrier
-//! waits for the flush. Reads no clock: the sink measures the time.
+//! waits for the flush, and adapts the flush interval. Reads no clock: the sink measures the time.
 
 use std::time::Duration;
+
+use streamkeeper_formats::options::Options;
+use streamkeeper_types::ConnectorError;
 
 /// The time that a flush should take, beyond its fixed cost.
 const TARGET_FLUSH_DURATION: Duration = Duration::from_millis(200);
@@ -12,20 +15,52 @@ const MIN_ROWS: usize = 32;
 /// The row limit grows to at most this multiple of the rows in the last flush.
 const MAX_GROWTH: f64 = 8.0;
 
+/// The adaptive interval is this multiple of the last flush's duration, so that a server spends at most a fifth
+/// of its time on partial buffers.
+const INTERVAL_FACTOR: u32 = 4;
+const MIN_INTERVAL: Duration = Duration::from_millis(20);
+const MAX_INTERVAL: Duration = Duration::from_secs(1);
+
+/// How long a sink may buffer a row.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct FlushInterval {
+    /// The table's option. Without one, the interval adapts to the server.
+    configured: Option<Duration>,
+}
+
+impl FlushInterval {
+    pub(crate) fn from_option(options: &Options<'_>, name: &str) -> Result<Self, ConnectorError> {
+        let interval = options.duration(name, MAX_INTERVAL)?;
+        Ok(Self { configured: options.get(name).map(|_| interval) })
+    }
+
+    /// Whether the sink flushes only at its size limits and at checkpoints.
+    pub(crate) fn is_zero(self) -> bool {
+        self.configured == Some(Duration::ZERO)
+    }
+}
+
 /// The adaptive number of buffered rows at which a sink flushes.
 pub(crate) struct FlushSize {
     rows: usize,
     /// The duration of the fastest flush, which approximates the round-trip cost that every flush pays.
     fixed_cost: Duration,
+    last_duration: Duration,
 }
 
 impl FlushSize {
     pub(crate) fn new() -> Self {
-        Self { rows: MIN_ROWS, fixed_cost: Duration::MAX }
+        Self { rows: MIN_ROWS, fixed_cost: Duration::MAX, last_duration: Duration::ZERO }
     }
 
     pub(crate) fn rows(&self) -> usize {
         self.rows
+    }
+
+    /// The time from the first buffered row to the next flush.
+    pub(crate) fn delay_ms(&self, interval: FlushInterval) -> i64 {
+        let adaptive = (INTERVAL_FACTOR * self.last_duration).clamp(MIN_INTERVAL, MAX_INTERVAL);
+        interval.configured.unwrap_or(adaptive).as_millis() as i64
     }
 
     /// Adapts the row limit after a flush of `rows` rows that took `elapsed`.
@@ -34,6 +69,7 @@ impl FlushSize {
             return;
         }
 
+        self.last_duration = elapsed;
         self.fixed_cost = self.fixed_cost.min(elapsed);
         let target = TARGET_FLUSH_DURATION + 2 * self.fixed_cost;
         let fitting = (rows as f64 * target.div_duration_f64(elapsed).min(MAX_GROWTH)) as usize;

@@ -34,6 +34,7 @@ use crate::api::capabilities::Capabilities;
 use crate::api::connector::{Connector, SinkConnector};
 use crate::api::contents::ContentsSupport;
 use crate::api::table::{ChangelogSupport, SinkRequest, TableDescriptor};
+use crate::flush_size::FlushInterval;
 use crate::upsert::merging_updates;
 use streamkeeper_tls::client_settings::{SslMode, TlsClientSettings};
 
@@ -122,8 +123,8 @@ static OPTIONS: [OptionSpec; 30] = [
     text("sink.bulk-flush.max-size", "2mb", "maximum size of a bulk request; 0 means the hard limit of 32mb"),
     text(
         "sink.bulk-flush.interval",
-        "1 s",
-        "flush interval; 0 flushes only on the size limits and at checkpoints",
+        "adaptive",
+        "flush interval, by default 20 ms to 1 s with the server's speed; 0 flushes only on the size limits and at checkpoints",
     ),
     choice(
         "sink.bulk-flush.backoff.strategy",
@@ -195,7 +196,7 @@ fn table_sink(
             .filter(|limit| *limit > 0)
             .map_or(MAX_ACTIONS, |limit| limit.min(MAX_ACTIONS)),
         max_bytes: if max_bytes == 0 { MAX_BULK_BYTES } else { max_bytes.min(MAX_BULK_BYTES) } as usize,
-        flush_interval: options.duration("sink.bulk-flush.interval", Duration::from_secs(1))?,
+        flush_interval: FlushInterval::from_option(options, "sink.bulk-flush.interval")?,
         backoff: parse_retry_policy(options)?,
         ignores_failures: match options
             .get("failure-handler")

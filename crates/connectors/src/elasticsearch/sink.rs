@@ -30,7 +30,7 @@ use super::errors::ErrorClass;
 use super::response::{ActionOutcome, BULK_PATH, parse_outcomes, request_error};
 use super::target::DocumentTarget;
 use crate::api::contents::TableContents;
-use crate::flush_size::FlushSize;
+use crate::flush_size::{FlushInterval, FlushSize};
 
 /// Upper bound on the retry delay, regardless of the options or the server's request.
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(30);
@@ -53,7 +53,7 @@ pub(super) struct SearchSink {
     pub(super) conflict_retries: i32,
     pub(super) max_actions: usize,
     pub(super) max_bytes: usize,
-    pub(super) flush_interval: Duration,
+    pub(super) flush_interval: FlushInterval,
     pub(super) backoff: RetryPolicy,
     pub(super) ignores_failures: bool,
     /// The index whose documents a resnapshot replaces.
@@ -321,7 +321,8 @@ impl SinkWriter<RecordBatch> for Writer {
         }
 
         if !sink.flush_interval.is_zero() && !self.bulk.actions.is_empty() {
-            self.flush_deadline.get_or_insert(self.clock.now_ms() + sink.flush_interval.as_millis() as i64);
+            self.flush_deadline
+                .get_or_insert(self.clock.now_ms() + self.flush_size.delay_ms(sink.flush_interval));
         }
         Ok(())
     }

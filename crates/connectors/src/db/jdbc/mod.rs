@@ -33,7 +33,6 @@ mod sink;
 mod source;
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use arrow::array::RecordBatch;
 use streamkeeper_dataflow::sink::Sink;
@@ -53,6 +52,7 @@ use crate::api::capabilities::Capabilities;
 use crate::api::connector::{Connector, Lookup, SinkConnector};
 use crate::api::contents::ContentsSupport;
 use crate::api::table::{ChangelogSupport, ScanRequest, ScanTable, SinkRequest, TableDescriptor};
+use crate::flush_size::FlushInterval;
 use crate::upsert::merging_updates;
 
 pub(crate) const CONNECTOR: Connector = Connector {
@@ -127,8 +127,8 @@ const OPTIONS: &[OptionSpec] = &[
     text("sink.buffer-flush.max-rows", "5000", "flushes when this many rows are buffered"),
     text(
         "sink.buffer-flush.interval",
-        "1 s",
-        "flush interval; 0 flushes only on the row limit and at checkpoints",
+        "adaptive",
+        "flush interval, by default 20 ms to 1 s with the server's speed; 0 flushes only on the row limit and at checkpoints",
     ),
     text("sink.max-retries", "3", "retries after transient database errors, with increasing backoff"),
     needless("connection.max-retry-timeout"),
@@ -182,7 +182,7 @@ fn table_sink(
 ) -> Result<(Arc<dyn Sink<RecordBatch>>, String), ConnectorError> {
     let database = JdbcTable::from_options(table, options)?;
     let max_rows = options.number::<usize>("sink.buffer-flush.max-rows")?.unwrap_or(5000);
-    let interval = options.duration("sink.buffer-flush.interval", Duration::from_secs(1))?;
+    let interval = FlushInterval::from_option(options, "sink.buffer-flush.interval")?;
     let retries = options.number::<u32>("sink.max-retries")?.unwrap_or(3);
     let description = format!("jdbc {} ({})", database.redacted_url, database.table);
     let sink = JdbcSink::new(database, table, request, (max_rows, interval, retries), is_resnapshot);

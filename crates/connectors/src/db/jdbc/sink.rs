@@ -23,7 +23,7 @@ use super::database::JdbcTable;
 use super::dialect::{Change, JdbcWriteTarget, Rows, Session};
 use crate::api::table::{SinkRequest, TableDescriptor};
 use crate::db::DatabaseError;
-use crate::flush_size::FlushSize;
+use crate::flush_size::{FlushInterval, FlushSize};
 
 /// The delay before the first retry. It grows linearly, so that the default number of retries takes as long
 /// as in Flink.
@@ -43,7 +43,7 @@ pub(super) struct JdbcSink {
     /// The index of the row-kind column, if there is one.
     changelog: Option<usize>,
     max_rows: usize,
-    interval: Duration,
+    interval: FlushInterval,
     retries: u32,
     target: JdbcWriteTarget,
     is_resnapshot: bool,
@@ -54,7 +54,7 @@ impl JdbcSink {
         database: JdbcTable,
         table: &TableDescriptor,
         request: &SinkRequest,
-        (max_rows, interval, retries): (usize, Duration, u32),
+        (max_rows, interval, retries): (usize, FlushInterval, u32),
         is_resnapshot: bool,
     ) -> Self {
         let changelog = request.changelog.then_some(table.columns.len());
@@ -240,7 +240,8 @@ impl SinkWriter<RecordBatch> for Writer {
             return self.flush();
         }
         if !self.sink.interval.is_zero() {
-            self.flush_deadline.get_or_insert(self.clock.now_ms() + self.sink.interval.as_millis() as i64);
+            self.flush_deadline
+                .get_or_insert(self.clock.now_ms() + self.flush_size.delay_ms(self.sink.interval));
         }
         Ok(())
     }
