@@ -112,6 +112,7 @@ impl LineageOwner {
 
 /// Frees a lineage whose checkpoints were deleted.
 pub(crate) fn release(location: &JobCheckpointLocation) -> io::Result<()> {
+    streamkeeper_dataflow::checkpoint::undo_log::discard(&lineage_directory(location))?;
     disk::remove_file(&owner_file(location))?;
     // Ignore a failure, as when files are left in the directory. `gc` finds those files later.
     let _ = disk::remove_directory(&lineage_directory(location));

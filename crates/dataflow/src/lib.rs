@@ -58,6 +58,8 @@ pub use self::processing::interrupt;
 #[doc(hidden)]
 pub use self::snapshot::plan;
 pub use self::snapshot::state;
+#[doc(hidden)]
+pub use self::snapshot::undo_log;
 pub use self::transport::{channel, exchange, in_flight, network};
 
 /// The pacing of slow operators, for planners and for operators that call user code.

@@ -24,7 +24,8 @@ use std::path::{Path, PathBuf};
 
 use streamkeeper_coordination::Cluster;
 use streamkeeper_coordination::jobs::JobStore;
-use streamkeeper_files::disk::{remove_directory, remove_files};
+use streamkeeper_dataflow::checkpoint::undo_log;
+use streamkeeper_files::disk::{remove_directory, remove_files, try_is_file};
 use streamkeeper_files::path::is_absolute;
 use streamkeeper_zookeeper::block_on;
 
@@ -132,9 +133,25 @@ pub fn remove(findings: &[GcFinding]) -> BTreeMap<PathBuf, String> {
         }
         // Remove the directories if they are empty. Otherwise the removal fails, which is ignored.
         let _ = remove_directory(&orphan.path);
-        let _ = orphan.path.parent().map(remove_directory);
+        let Some(lineage) = orphan.path.parent() else { continue };
+        if orphan.files.iter().any(|file| file.ends_with("_metadata"))
+            && let Err(error) = discard_unused_undo_log(lineage)
+        {
+            failed.insert(lineage.to_path_buf(), error.to_string());
+        }
+        let _ = remove_directory(lineage);
     }
     failed
+}
+
+/// Deletes the undo log of a lineage whose last checkpoint is gone.
+fn discard_unused_undo_log(lineage: &Path) -> std::io::Result<()> {
+    for (name, _) in files::entries(lineage)? {
+        if name.starts_with("chk-") && try_is_file(&lineage.join(name).join("_metadata"))? {
+            return Ok(());
+        }
+    }
+    undo_log::discard(lineage)
 }
 
 fn absolute(path: &Path) -> PathBuf {

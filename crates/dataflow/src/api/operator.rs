@@ -16,6 +16,7 @@ use crate::data::key_group::{DEFAULT_MAX_PARALLELISM, KeptKeyGroups, range_of};
 use crate::data::live_config::ConfigSnapshot;
 use crate::monitoring::metrics::TaskMetrics;
 use crate::snapshot::state::{RestoredState, SnapshotFn, StateSegment};
+use crate::snapshot::undo_log::{UndoLog, UndoLogScope, UndoLogStore};
 use crate::spill::memory::StateMemory;
 use crate::transport::channel::Signal;
 
@@ -120,6 +121,30 @@ impl OperatorContext {
         self.restored.is_fresh_start
     }
 
+    /// Sets the store of [`Self::open_undo_log`].
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_undo_logs(mut self, undo_logs: Arc<dyn UndoLogStore>) -> Self {
+        self.restored.undo_logs = Some(undo_logs);
+        self
+    }
+
+    /// Opens this subtask's undo log for its changes of `target`. A detached context has none.
+    ///
+    /// # Errors
+    /// When the restored checkpoint cannot be read.
+    #[doc(hidden)]
+    pub fn open_undo_log(&self, target: &str) -> OperatorResult<Option<Box<dyn UndoLog>>> {
+        let Some(undo_logs) = &self.restored.undo_logs else { return Ok(None) };
+        let scope = UndoLogScope {
+            uid: self.uid.clone(),
+            target: target.to_owned(),
+            key_groups: self.key_groups.clone(),
+            max_parallelism: self.max_parallelism,
+        };
+        undo_logs.open(scope).map(Some)
+    }
+
     /// Returns a copy without the restored state, for an operator that stores its context.
     pub fn without_state(&self) -> Self {
         Self {
@@ -147,6 +172,7 @@ impl OperatorContext {
             self.key_groups.contains(&key_group) && !self.kept.contains(&key_group)
         })?;
         restored.is_fresh_start = self.is_fresh_start();
+        restored.undo_logs.clone_from(&self.restored.undo_logs);
         Ok(Self { uid: uid.to_owned(), name: name.to_owned(), restored, ..self.clone() })
     }
 }

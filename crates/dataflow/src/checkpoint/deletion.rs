@@ -115,7 +115,7 @@ impl CheckpointStorage {
 
         let still_referenced = lock(&still_referenced);
         let inherited = lock(&inherited);
-        let mut unreferenced = Vec::new();
+        let mut unreferenced = super::undo_log::expired_segments(&listing, checkpoints, others);
         for (path, file) in listing.files {
             let Some(directory) = file.checkpoint else { continue };
             // Delete an inherited file only if the checkpoint that wrote it is gone. Otherwise the file is

@@ -68,6 +68,7 @@ fn from_savepoint(
         .map_err(|e| Error::CheckpointRead { location: path.display().to_string(), reason: e.to_string() })?;
     let mut manifest = savepoint::read(&path)?;
     savepoint::make_paths_absolute(&mut manifest, &path);
+    storage.import_undo_log(&path, manifest.checkpoint, manifest.checkpoint, None)?;
     write_first_manifest(storage, lineage, manifest, StateOrigin { path, claimed })
 }
 
@@ -97,6 +98,8 @@ fn from_checkpoint(
 
     let files: Vec<_> = names.into_iter().collect();
     storage.request_all(&files, |(from, name)| storage.link_or_copy(from, name))?;
+    let source = location.directory.join(&location.lineage);
+    storage.import_undo_log(&source, location.checkpoint, location.checkpoint, None)?;
     write_first_manifest(storage, lineage, manifest, StateOrigin { path: location.path(), claimed })
 }
 

@@ -7,6 +7,7 @@
 //! fenced by the `pointer`, and is succeeded through `takeover`. `references` checks the files that a
 //! checkpoint refers to. `deletion` removes those that none needs, and the `cleaner` runs it in the background.
 //! `local_copy` caches a process's state on its own disk. `concurrent` overlaps requests to an object store.
+//! `undo_log` stores the records that revert a sink to a checkpoint.
 //!
 //! A checkpoint becomes durable in this order, each step before the next: state, manifest, pointer, sink
 //! commits. A manifest alone does not make it complete. A cluster's pointer is in ZooKeeper, so the cluster also
@@ -35,5 +36,7 @@ pub mod savepoint;
 mod state_object;
 pub mod storage;
 pub(crate) mod takeover;
+#[doc(hidden)]
+pub mod undo_log;
 
 pub use crate::snapshot::{increment, manifest};

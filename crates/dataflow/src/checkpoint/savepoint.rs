@@ -122,6 +122,7 @@ fn remove_state(path: &Path) -> std::io::Result<()> {
         Err(e) if e.kind() == std::io::ErrorKind::NotFound => return Ok(()),
         Err(e) => return Err(e),
     };
+    super::undo_log::discard(path)?;
     let names = entries.into_iter().map(|(name, _)| name).filter(|name| name.starts_with("state-"));
     disk::remove_files(&names.map(|name| path.join(name)).collect::<Vec<_>>())?;
     // Ignore the error, so that a directory with unrelated files remains.

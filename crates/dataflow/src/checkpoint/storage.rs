@@ -62,7 +62,7 @@ pub struct CheckpointStorage {
     /// The lineage's directory, or a label for in-memory storage. Appears in messages.
     pub(super) location: String,
     /// The key prefix within an S3 bucket. Empty for other stores.
-    root: Path,
+    pub(super) root: Path,
     /// Whether the storage is in S3.
     pub(super) is_remote: bool,
     /// Whether requests may run on other threads. A simulation is single-threaded.
@@ -177,6 +177,17 @@ impl CheckpointStorage {
             written_bytes: AtomicU64::new(0),
             is_exhausted: AtomicBool::new(false),
             local: None,
+        })
+    }
+
+    /// Another handle of this lineage, whose requests do not queue behind the writes of large state.
+    pub(super) fn with_own_runtime(&self) -> Result<Self, Error> {
+        let storage = Self::new(self.store.clone(), self.location.clone(), &self.lineage, self.durable)?;
+        Ok(Self {
+            root: self.root.clone(),
+            is_remote: self.is_remote,
+            has_threads: self.has_threads,
+            ..storage
         })
     }
 

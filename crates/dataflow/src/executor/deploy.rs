@@ -17,6 +17,7 @@ use super::reassign::{MatchCandidate, match_paused_tasks};
 use super::{Event, ExecutorLoop};
 use crate::base::error::{Error, OperatorError};
 use crate::base::ids::{CheckpointId, Subtask, TaskId, VertexId};
+use crate::checkpoint::undo_log::StoredUndoLogs;
 use crate::data::key_group::range_of;
 use crate::processing::interrupt;
 use crate::processing::pacing::stored::{IN_FLIGHT_UID, has_in_flight};
@@ -147,6 +148,11 @@ impl ExecutorLoop {
         let graph = self.setup.graph.clone();
         let (segments, manifest) = self.open_restored_state(deployment, local_tasks, reused_tasks)?;
         let segments = Arc::new(segments);
+        let undo_logs = Arc::new(StoredUndoLogs::new(
+            self.setup.storage.clone(),
+            deployment.restore,
+            Some(graph.clone()),
+        ));
         let mailboxes: HashMap<Subtask, Arc<Mailbox>> =
             local_tasks.iter().map(|task| ((task.vertex, task.subtask), Arc::default())).collect();
         let mut ends = self.connect(deployment, &mailboxes)?;
@@ -179,6 +185,7 @@ impl ExecutorLoop {
                 tracks_activity: graph.stays,
                 pacing: PacingSetup::new(&graph, id.vertex, manifest.as_ref()),
                 restored: segments.clone(),
+                undo_logs: undo_logs.clone(),
                 config: deployment.config.clone(),
                 restored_finished: manifest
                     .as_ref()

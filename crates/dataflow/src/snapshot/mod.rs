@@ -3,6 +3,7 @@
 //! - [`state`]: writing and restoring an operator's state; [`increment`]: writing only its changes
 //! - [`frames`]: the encoding of state; [`parts`]: splitting large state
 //! - [`manifest`]: the metadata, with an [`entry`] per state, and the [`plan`] of a SQL job
+//! - [`undo_log`]: the records that revert external effects to a checkpoint
 
 pub(crate) mod entry;
 pub(crate) mod frames;
@@ -12,3 +13,5 @@ pub(crate) mod parts;
 #[doc(hidden)]
 pub mod plan;
 pub mod state;
+#[doc(hidden)]
+pub mod undo_log;

@@ -17,6 +17,7 @@ use streamkeeper_files::path::is_absolute;
 use super::entry::StateEntry;
 pub use super::entry::StateKind;
 use super::increment::{CheckpointParts, IncrementHistory};
+use super::undo_log::UndoLogStore;
 use crate::base::error::{OperatorError, OperatorResult};
 use crate::base::ids::CheckpointId;
 use crate::data::batch::Batch;
@@ -255,6 +256,8 @@ pub struct RestoredState {
     read_from: Option<CheckpointParts>,
     /// Whether the task was deployed without a checkpoint.
     pub(crate) is_fresh_start: bool,
+    /// The undo logs that follow the restored checkpoint.
+    pub(crate) undo_logs: Option<Arc<dyn UndoLogStore>>,
 }
 
 #[derive(Debug, Default, Clone)]
@@ -422,6 +425,7 @@ impl RestoredState {
         let keyed = self.states.iter().filter(|((_, kind), _)| *kind == StateKind::Keyed);
         Self {
             is_fresh_start: self.is_fresh_start,
+            undo_logs: None,
             states: keyed.map(|(name, share)| (name.clone(), share.restricted_to(key_groups))).collect(),
             layers: self
                 .layers

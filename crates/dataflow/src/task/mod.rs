@@ -43,6 +43,7 @@ use crate::processing::output::MakeSidePort;
 use crate::processing::pacing::queue::QueuedRows;
 use crate::processing::pacing::replay::InputDecoder;
 use crate::snapshot::state::{RestoredState, SnapshotFn, StateSegment};
+use crate::snapshot::undo_log::UndoLogStore;
 use crate::spill::memory::StateMemory;
 
 /// Name and fingerprint of the list state that holds a source's splits.
@@ -122,6 +123,7 @@ pub(crate) struct TaskSetup {
     pub(crate) config: Arc<ConfigSnapshot>,
     /// State of the restored checkpoint; empty on a fresh start.
     pub(crate) restored: Arc<Vec<StateSegment>>,
+    pub(crate) undo_logs: Arc<dyn UndoLogStore>,
     /// Whether the restored checkpoint was taken after this task had finished.
     pub(crate) restored_finished: bool,
     /// Whether the task is deployed without a checkpoint.
@@ -211,6 +213,7 @@ impl TaskSetup {
             segments: self.restored.clone(),
             side_outputs: side_outputs.clone(),
         }
+        .with_undo_logs(self.undo_logs.clone())
         .part(uid, name)
     }
 }

@@ -244,7 +244,12 @@ impl Master {
 
         // Find the highest checkpoint id in the storage, because a previous master may have begun checkpoints
         // that neither the checkpoint pointer nor a worker knows of.
-        let listed = if matches!(begin, StartMode::Fresh) { Ok(0) } else { storage.last_checkpoint_id() };
+        let is_fresh = matches!(begin, StartMode::Fresh);
+        let mut listed = if is_fresh { Ok(0) } else { storage.last_checkpoint_id() };
+        // Only SQL jobs have an undo log, and a fresh run without a cluster has a new lineage.
+        if graph.plan_info().is_some() && !(is_fresh && workers.is_in_process()) {
+            listed = listed.and_then(|id| Ok(id.max(storage.last_logged_barrier()?)));
+        }
         let stored = match listed {
             Err(error) if handover.snapshot_for(&graph, begin).is_some() => {
                 tracing::warn!("continuing after the highest checkpoint id that the tasks know: {error}");

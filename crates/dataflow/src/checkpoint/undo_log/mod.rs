@@ -1,0 +1,190 @@
+//! Stores [undo logs](crate::snapshot::undo_log) beside the checkpoints. No manifest lists their files.
+//!
+//! - `<lineage>/undo/` has the segments that follow a barrier. They are imported and deleted with the
+//!   checkpoints.
+//! - `_undo/<operator and target>/` has the *initial* segments, which precede a job's first completed
+//!   checkpoint. They belong to no lineage, so that a new run of the same statement finds them.
+//!
+//! Invariant: a segment names the last barrier before it, and the id of that barrier is never reused. The
+//! segments with at least a checkpoint's id are therefore exactly those that were written after it.
+
+mod segment;
+mod subtask_log;
+
+use std::collections::BTreeSet;
+use std::io;
+use std::path::Path as FilePath;
+
+use object_store::ObjectStoreExt;
+use object_store::path::Path;
+use streamkeeper_files::{disk, explain};
+
+use self::segment::{SegmentName, name_hash};
+pub use self::subtask_log::StoredUndoLogs;
+use super::listing::LineageListing;
+use super::storage::CheckpointStorage;
+use crate::base::error::Error;
+use crate::base::ids::CheckpointId;
+
+/// The log's directory within a lineage or a savepoint.
+const LOG_DIRECTORY: &str = "undo";
+
+/// Segments are read concurrently, and merged by a copy, in groups of up to this size.
+const MAX_GROUP_BYTES: u64 = 8 << 20;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Segment {
+    name: SegmentName,
+    bytes: u64,
+}
+
+/// Groups the consecutive segments of each writer, oldest first.
+fn group_segments(mut segments: Vec<Segment>) -> Vec<Vec<SegmentName>> {
+    segments.sort_unstable();
+    let mut groups: Vec<Vec<SegmentName>> = Vec::new();
+    let mut group_bytes = 0;
+    for Segment { name, bytes } in segments {
+        group_bytes += bytes;
+        match groups.last_mut() {
+            Some(group) if group[0].writer == name.writer && group_bytes <= MAX_GROUP_BYTES => {
+                group.push(name)
+            }
+            _ => {
+                groups.push(vec![name]);
+                group_bytes = bytes;
+            }
+        }
+    }
+    groups
+}
+
+/// Treats a missing file or directory as empty.
+fn or_empty<T>(result: io::Result<Vec<T>>) -> io::Result<Vec<T>> {
+    match result {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
+        result => result,
+    }
+}
+
+/// Deletes the undo log in the directory of a savepoint, or of a lineage that has no checkpoint left.
+///
+/// # Errors
+/// When the files cannot be listed or deleted.
+pub fn discard(directory: &FilePath) -> io::Result<()> {
+    let log = directory.join(LOG_DIRECTORY);
+    let mut files = Vec::new();
+    for (name, _) in or_empty(disk::list(&log))? {
+        // An unfinished local upload has the suffix `#N`.
+        if name.split('#').next().and_then(SegmentName::parse).is_some() {
+            files.push(log.join(name));
+        }
+    }
+    if !files.is_empty() {
+        disk::remove_files(&files)?;
+        // Ignore the error, so that a directory with unrelated files remains.
+        let _ = disk::remove_directory(&log);
+    }
+    Ok(())
+}
+
+/// The segments that are no longer needed once the `expired` checkpoints are deleted. A checkpoint that is
+/// pinned while later ones expire does not retain its log, which would grow forever.
+pub(super) fn expired_segments(
+    listing: &LineageListing,
+    expired: &[CheckpointId],
+    retained: &[CheckpointId],
+) -> Vec<Path> {
+    let successor = |expired: &CheckpointId| retained.iter().copied().filter(|id| id > expired).min();
+    let oldest_needed = match retained {
+        [] => CheckpointId::MAX,
+        _ => expired.iter().filter_map(successor).max().unwrap_or(0),
+    };
+    let is_expired = |path: &&Path| {
+        path.filename().and_then(SegmentName::parse).is_some_and(|name| name.barrier < oldest_needed)
+    };
+    listing.files.keys().filter(is_expired).cloned().collect()
+}
+
+impl CheckpointStorage {
+    fn list_segments(&self, directory: &Path) -> Result<Vec<Segment>, Error> {
+        let objects = self.runtime.block_on(disk::list_objects(&*self.store, directory));
+        let mut segments = Vec::new();
+        for object in objects.map_err(|error| self.read_error(LOG_DIRECTORY, explain(&error)))? {
+            if let Some(name) = object.location.filename().and_then(SegmentName::parse) {
+                segments.push(Segment { name, bytes: object.size });
+            }
+        }
+        Ok(segments)
+    }
+
+    /// The highest checkpoint id in the undo log, or 0. The checkpoint may have left no other file.
+    ///
+    /// # Errors
+    /// When the storage fails.
+    #[doc(hidden)]
+    pub fn last_logged_barrier(&self) -> Result<CheckpointId, Error> {
+        let segments = self.list_segments(&self.path(LOG_DIRECTORY))?;
+        Ok(segments.iter().map(|segment| segment.name.barrier).max().unwrap_or(0))
+    }
+
+    /// Copies the undo log that follows `checkpoint` to the storage of a copy of that checkpoint. The tasks
+    /// that write the log must have stopped.
+    ///
+    /// # Errors
+    /// When either storage fails.
+    #[doc(hidden)]
+    pub fn copy_undo_log(&self, checkpoint: CheckpointId, target: &Self) -> Result<(), Error> {
+        self.copy_undo_log_as(checkpoint, target, checkpoint, None)
+    }
+
+    /// Like [`Self::copy_undo_log`], for a copy with the id `copy` that has only the operators `uids`.
+    ///
+    /// # Errors
+    /// When either storage fails.
+    #[doc(hidden)]
+    pub fn copy_undo_log_as(
+        &self,
+        checkpoint: CheckpointId,
+        target: &Self,
+        copy: CheckpointId,
+        uids: Option<&BTreeSet<String>>,
+    ) -> Result<(), Error> {
+        target.import_undo_log(FilePath::new(&self.location), checkpoint, copy, uids)
+    }
+
+    /// Copies the log from the directory of another lineage, or of a savepoint.
+    pub(super) fn import_undo_log(
+        &self,
+        source: &FilePath,
+        checkpoint: CheckpointId,
+        copy: CheckpointId,
+        uids: Option<&BTreeSet<String>>,
+    ) -> Result<(), Error> {
+        let log = source.join(LOG_DIRECTORY);
+        let read_error = |error: io::Error| super::location::checkpoint_read_error(&log, &error);
+        let operators: Option<Vec<u64>> = uids.map(|uids| uids.iter().map(|uid| name_hash(uid)).collect());
+
+        let mut segments = Vec::new();
+        for (name, metadata) in or_empty(disk::list(&log)).map_err(read_error)? {
+            let Some(name) = SegmentName::parse(&name) else { continue };
+            let is_selected = operators.as_ref().is_none_or(|operators| {
+                operators.contains(&name.writer.operator)
+                    || operators.contains(&name.writer.restored_operator)
+            });
+            if is_selected && name.barrier >= checkpoint {
+                segments.push(Segment { name, bytes: metadata.length });
+            }
+        }
+
+        for group in group_segments(segments) {
+            let read = |name: &SegmentName| disk::read(&log.join(name.to_string())).map_err(read_error);
+            let merged = self.request_all(&group, read)?.concat();
+            let path = self.path(&format!("{LOG_DIRECTORY}/{}", SegmentName { barrier: copy, ..group[0] }));
+            if let Err(error) = self.runtime.block_on(self.store.put(&path, merged.into())) {
+                let location = self.location.clone();
+                return Err(Error::CheckpointWrite { checkpoint: copy, location, reason: explain(&error) });
+            }
+        }
+        Ok(())
+    }
+}

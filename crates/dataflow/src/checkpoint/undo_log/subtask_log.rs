@@ -1,0 +1,218 @@
+//! Reads and appends to the undo log of one subtask.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use bytes::Bytes;
+use object_store::ObjectStoreExt;
+use object_store::path::Path;
+use streamkeeper_files::{disk, explain};
+
+use super::segment::{SegmentName, Writer, decode_records, encode_record, name_hash};
+use super::{LOG_DIRECTORY, group_segments};
+use crate::base::error::{Error, OperatorError, OperatorResult};
+use crate::base::ids::CheckpointId;
+use crate::base::notice;
+use crate::base::random::random;
+use crate::base::time::{Clock, SystemClock};
+use crate::checkpoint::inherit::state_mapping;
+use crate::checkpoint::storage::CheckpointStorage;
+use crate::graph::JobGraph;
+use crate::processing::interrupt;
+use crate::snapshot::undo_log::{UndoLog, UndoLogScope, UndoLogStore};
+
+/// The directory of the initial segments, beside the lineages.
+const INITIAL_DIRECTORY: &str = "_undo";
+
+/// Any job deletes initial segments of this age. Their job ended without a checkpoint, and was not rerun.
+const INITIAL_RETENTION_MS: i64 = 7 * 24 * 3_600_000;
+
+const RETRY_DELAY: Duration = Duration::from_millis(250);
+
+/// An append is retried for ten minutes, like a checkpoint by default: a restart would need the storage too.
+const MAX_APPEND_ATTEMPTS: u32 = 2400;
+
+/// The undo logs of the tasks that restore one checkpoint.
+pub struct StoredUndoLogs {
+    storage: Arc<CheckpointStorage>,
+    restored: Option<CheckpointId>,
+    graph: Option<Arc<JobGraph>>,
+    /// Maps the changed uids of the restored checkpoint to those of `graph`.
+    state_mapping: OnceLock<BTreeMap<String, String>>,
+}
+
+impl StoredUndoLogs {
+    /// With a `graph`, an operator inherits the log of the operator whose state it inherits.
+    pub fn new(
+        storage: Arc<CheckpointStorage>,
+        restored: Option<CheckpointId>,
+        graph: Option<Arc<JobGraph>>,
+    ) -> Self {
+        Self { storage, restored, graph, state_mapping: OnceLock::new() }
+    }
+
+    /// An operator's uid in the restored checkpoint.
+    fn restored_uid<'a>(&'a self, uid: &'a str) -> Result<&'a str, Error> {
+        let (Some(graph), Some(checkpoint)) = (&self.graph, self.restored) else { return Ok(uid) };
+        let mapping = match self.state_mapping.get() {
+            Some(mapping) => mapping,
+            None => {
+                let manifest = self.storage.manifest(checkpoint)?;
+                self.state_mapping.get_or_init(|| state_mapping(graph, &manifest))
+            }
+        };
+        Ok(mapping.iter().find(|(_, new)| *new == uid).map_or(uid, |(old, _)| old))
+    }
+}
+
+impl fmt::Debug for StoredUndoLogs {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("StoredUndoLogs").field("restored", &self.restored).finish_non_exhaustive()
+    }
+}
+
+impl UndoLogStore for StoredUndoLogs {
+    fn open(&self, scope: UndoLogScope) -> OperatorResult<Box<dyn UndoLog>> {
+        let writer = Writer {
+            restored: self.restored.unwrap_or(0),
+            id: random(),
+            operator: name_hash(&scope.uid),
+            restored_operator: name_hash(self.restored_uid(&scope.uid).map_err(OperatorError::recoverable)?),
+            first_key_group: scope.key_groups.start.into(),
+            end_key_group: scope.key_groups.end.into(),
+            max_parallelism: scope.max_parallelism.into(),
+        };
+        let initial_name =
+            format!("{INITIAL_DIRECTORY}/{:x}-{:x}", writer.operator, name_hash(&scope.target));
+        Ok(Box::new(SubtaskLog {
+            storage: self.storage.with_own_runtime().map_err(OperatorError::recoverable)?,
+            directory: self.storage.path(LOG_DIRECTORY),
+            initial_directory: child(&self.storage.root, initial_name),
+            next: SegmentName { writer, sequence: 0, barrier: writer.restored },
+            is_fresh_start: self.restored.is_none(),
+            has_completed_checkpoint: false,
+        }))
+    }
+}
+
+fn child(directory: &Path, name: impl fmt::Display) -> Path {
+    directory.parts().chain(Path::from(name.to_string()).parts()).collect()
+}
+
+struct SubtaskLog {
+    storage: CheckpointStorage,
+    directory: Path,
+    initial_directory: Path,
+    next: SegmentName,
+    is_fresh_start: bool,
+    /// Whether a checkpoint has completed during this attempt.
+    has_completed_checkpoint: bool,
+}
+
+impl SubtaskLog {
+    fn is_own(&self, other: &Writer) -> bool {
+        let own = &self.next.writer;
+        let is_same_operator = other.operator == own.operator
+            || [other.operator, other.restored_operator].contains(&own.restored_operator);
+        is_same_operator && other.shares_keys_with(own)
+    }
+
+    fn get(&self, path: &Path) -> Result<Bytes, Error> {
+        let storage = &self.storage;
+        let bytes = storage.runtime.block_on(async { storage.store.get(path).await?.bytes().await });
+        bytes.map_err(|error| storage.read_error(LOG_DIRECTORY, explain(&error)))
+    }
+
+    fn put(&self, directory: &Path, segment: &Bytes) -> OperatorResult<()> {
+        let CheckpointStorage { runtime, store, location, .. } = &self.storage;
+        let path = child(directory, self.next);
+        let mut attempts = 0;
+        while let Err(error) = runtime.block_on(store.put(&path, segment.clone().into())) {
+            attempts += 1;
+            let message = format!("cannot write the undo log of a sink to {location}: {}", explain(&error));
+            if attempts == MAX_APPEND_ATTEMPTS {
+                return Err(OperatorError::recoverable(message));
+            }
+            // A single failure can be a race with the removal of the empty directory.
+            if attempts == 2 {
+                notice::warn(format_args!(
+                    "{message}; the sink waits until the checkpoint storage is writable"
+                ));
+            }
+            interrupt::sleep(RETRY_DELAY)?;
+        }
+        Ok(())
+    }
+
+    async fn delete_initial_segments(&self) -> object_store::Result<()> {
+        let store = &*self.storage.store;
+        // The first subtask also looks for the abandoned segments of other jobs.
+        let directory = match self.next.writer.first_key_group {
+            0 => child(&self.storage.root, INITIAL_DIRECTORY),
+            _ => self.initial_directory.clone(),
+        };
+        let expired_before = SystemClock.now_ms() - INITIAL_RETENTION_MS;
+
+        let mut paths = Vec::new();
+        for object in disk::list_objects(store, &directory).await? {
+            let Some(name) = object.location.filename().and_then(SegmentName::parse) else { continue };
+            let is_own = object.location.prefix_matches(&self.initial_directory) && self.is_own(&name.writer);
+            if is_own || object.last_modified.timestamp_millis() < expired_before {
+                paths.push(object.location);
+            }
+        }
+        disk::delete_objects(store, paths).await
+    }
+}
+
+impl UndoLog for SubtaskLog {
+    fn read_backwards(&self, visit: &mut dyn FnMut(&[u8]) -> OperatorResult<()>) -> OperatorResult<()> {
+        let directory = if self.is_fresh_start { &self.initial_directory } else { &self.directory };
+        let restored = self.next.writer.restored;
+        let mut segments = self.storage.list_segments(directory).map_err(OperatorError::recoverable)?;
+        segments.retain(|segment| segment.name.barrier >= restored && self.is_own(&segment.name.writer));
+
+        for group in group_segments(segments).iter().rev() {
+            interrupt::check()?;
+            let contents = self.storage.request_all(group, |name| self.get(&child(directory, name)));
+            for (name, bytes) in group.iter().zip(contents.map_err(OperatorError::recoverable)?).rev() {
+                let Some(records) = decode_records(&bytes) else {
+                    return Err(OperatorError::fatal(format!(
+                        "the undo log segment {directory}/{name} in the checkpoint directory is corrupt. To continue, \
+                         delete {directory}; the sink can then retain stale rows"
+                    )));
+                };
+                records.into_iter().rev().try_for_each(&mut *visit)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn append(&mut self, record: &[u8]) -> OperatorResult<()> {
+        let segment = Bytes::from(encode_record(record));
+        // While the first checkpoint is pending, the next attempt may or may not restore it.
+        if self.is_fresh_start && !self.has_completed_checkpoint {
+            self.put(&self.initial_directory, &segment)?;
+        }
+        if !self.is_fresh_start || self.next.barrier > 0 {
+            self.put(&self.directory, &segment)?;
+        }
+        self.next.sequence += 1;
+        Ok(())
+    }
+
+    fn on_barrier(&mut self, checkpoint: CheckpointId) {
+        self.next.barrier = checkpoint;
+    }
+
+    fn on_checkpoint_complete(&mut self) {
+        // A restored attempt deletes them too, because its predecessor may have crashed before it could.
+        if !std::mem::replace(&mut self.has_completed_checkpoint, true)
+            && let Err(error) = self.storage.runtime.block_on(self.delete_initial_segments())
+        {
+            tracing::warn!("cannot delete the undo log {}: {}", self.initial_directory, explain(&error));
+        }
+    }
+}
