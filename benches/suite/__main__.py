@@ -56,6 +56,8 @@ def measure(name: str, settings: Settings, commit: str) -> Part:
         comparisons.append(row)
         if row.ours.checkpoint_s:
             figures = f"checkpoint s {row.ours.checkpoint_s} and {row.theirs and row.theirs.checkpoint_s}"
+        elif row.ours.latency_s:
+            figures = f"latency s {row.ours.latency_s} and {row.theirs and row.theirs.latency_s}"
         elif row.ours.wall_s:
             figures = f"s {row.ours.wall_s} and {row.theirs and row.theirs.wall_s}"
         else:

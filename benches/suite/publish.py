@@ -16,6 +16,7 @@ from . import (
     dbsp,
     everyday,
     flink_heap,
+    freshness,
     functions,
     kafka,
     markdown,
@@ -31,7 +32,7 @@ from .settings import HERE, ROOT
 
 PARTS = {"nexmark": nexmark, "kafka": kafka, "functions": functions, "everyday": everyday, "dbsp": dbsp, "backpressure": backpressure}
 PARTS |= {"tpch": tpch, "tpch-changelog": tpch_changelog, "unbounded": unbounded, "network": network}
-PARTS |= {"nexmark-parallel": nexmark_parallel, "flink-heap": flink_heap}
+PARTS |= {"nexmark-parallel": nexmark_parallel, "flink-heap": flink_heap, "freshness": freshness}
 RESULTS = HERE / "results.json"
 PAGE, CHART, README = ROOT / "docs/reference/benchmark.md", ROOT / "docs/images/nexmark.svg", ROOT / "README.md"
 

@@ -34,6 +34,9 @@ class Usage:
     drain_s: float = 0.0
     # Network only: the duration of the job by the clock.
     wall_s: float = 0.0
+    # Freshness only: the median time from the source to the sink, of all changes and of the deletes.
+    latency_s: float = 0.0
+    delete_latency_s: float = 0.0
 
     def minus(self, baseline: Usage) -> Usage:
         if self.error or baseline.error:
