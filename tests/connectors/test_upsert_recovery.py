@@ -1,6 +1,7 @@
 """An upsert sink without transactions holds the query's result after a crash, a stop, a rescale and an upgrade."""
 
 import json
+import os
 import re
 import subprocess
 import time
@@ -18,7 +19,7 @@ class Pipeline:
     """Counts the orders of each customer. An insert-only copy of the changes, `progress`, shows how far the job has read."""
 
     def __init__(self, binary, postgres, directory):
-        self.runner = JdbcRunner(binary, postgres, sink__buffer_flush__interval="20 ms")
+        self.runner = JdbcRunner(binary, postgres)
         self.ask = postgres.ask
         self.directory = Path(directory)
         (self.directory / "orders").mkdir()
@@ -29,6 +30,7 @@ class Pipeline:
         return f"""
             SET 'execution.checkpointing.interval' = '{interval}';
             SET 'execution.checkpointing.dir' = '{self.directory}/checkpoints';
+            SET 'execution.checkpointing.externalized-checkpoint-retention' = 'RETAIN_ON_CANCELLATION';
             SET 'table.exec.mini-batch.enabled' = 'true';
             SET 'parallelism.default' = '{parallelism}';
             CREATE TABLE orders (id INT, customer INT) WITH ('connector' = 'filesystem', 'format' = 'debezium-json',
@@ -50,6 +52,10 @@ class Pipeline:
     def wait_until_read(self, order):
         until(f"order {order} is read", lambda: self.ask(f"SELECT id FROM progress WHERE id = {order}"))
 
+    def log_segments(self):
+        root = self.directory / "checkpoints"
+        return [name for path, _, names in os.walk(root) if "undo" in os.path.relpath(path, root) for name in names]
+
     def counts(self):
         return self.ask("SELECT customer, n FROM counts ORDER BY 1")
 
@@ -62,7 +68,8 @@ def pipeline(binary, postgres, directory):
     return Pipeline(binary, postgres, directory)
 
 
-def test_change_that_the_replay_cancels_leaves_no_row(binary, pipeline, directory, cleanup):
+@pytest.mark.parametrize("has_checkpoint", [True, False])
+def test_change_that_the_replay_cancels_leaves_no_row_and_no_log(binary, pipeline, directory, cleanup, has_checkpoint):
     def start(interval, parallelism):
         job = Job(binary, pipeline.script(interval, parallelism), directory)
         cleanup.callback(job.kill)
@@ -70,23 +77,59 @@ def test_change_that_the_replay_cancels_leaves_no_row(binary, pipeline, director
         return job
 
     pipeline.write("1", ("c", 1, 1))
-    job = start("100 ms", 2)
-    pipeline.wait_for_counts("1,1")
-    job.kill()
+    if has_checkpoint:
+        job = start("100 ms", 2)
+        pipeline.wait_for_counts("1,1")
+        until("a checkpoint is complete", job.has_checkpoint)
+        job.kill()
 
     job = start("1 h", 1)
     pipeline.write("2", ("c", 2, 2))
-    pipeline.wait_until_read(2)
-    time.sleep(0.5)  # A sink that does not wait for the checkpoint writes the count meanwhile.
+    pipeline.wait_for_counts("1,1", "2,1")
     job.kill()
+    assert pipeline.log_segments()
 
     # The replay reads the order and its deletion in one batch.
     pipeline.write("2", ("c", 2, 2), ("d", 2, 2), ("c", 3, 1))
     start("100 ms", 3)
     pipeline.wait_for_counts("1,2")
+    until("the log is deleted", lambda: not pipeline.log_segments())
 
 
-def test_rescale_upgrade_stop_and_drain_write_the_waiting_changes(binary, pipeline, directory, cleanup):
+def test_ttl_drops_no_delete_of_a_copy(binary, postgres, directory, cleanup):
+    copies = [
+        ("n INT", "SELECT id, n FROM {}"),
+        ("n INT", "SELECT id, n + 1 FROM {} WHERE id > 1"),
+        ("n INT NOT NULL", "SELECT id, n FROM {}"),
+        ("n INT", "SELECT id, n FROM {} WHERE n > 0"),
+        ("n INT", "SELECT n, id FROM {}"),
+    ]
+    postgres.ask("CREATE TABLE users (id int PRIMARY KEY, n int); INSERT INTO users SELECT n, n FROM generate_series(1, 6) n")
+    script = "SET 'table.exec.state.ttl' = '100 ms'; SET 'execution.checkpointing.interval' = '1 s';"
+    inserts = ""
+    for index, (column, query) in enumerate(copies):
+        postgres.ask(f"CREATE TABLE copy{index} (id int PRIMARY KEY, {column})")
+        script += JdbcRunner(binary, postgres).table(f"copy{index}", f"id INT PRIMARY KEY NOT ENFORCED, {column}")
+        script += f"""CREATE TABLE users{index} (id INT PRIMARY KEY NOT ENFORCED, n INT) WITH ('connector' = 'postgres-cdc', 'changelog-mode' = 'upsert',
+            'hostname' = '127.0.0.1', 'port' = '{postgres.port}', 'username' = 'postgres', 'password' = 'unused', 'database-name' = 'postgres',
+            'schema-name' = 'public', 'table-name' = 'users', 'slot.name' = 'users{index}');"""
+        inserts += f"INSERT INTO copy{index} {query.format(f'users{index}')};"
+    job = Job(binary, f"{script} EXECUTE STATEMENT SET BEGIN {inserts} END;", directory)
+    cleanup.callback(job.kill)
+    job.start()
+
+    def are_equal():
+        job.check()
+        return all(sorted(postgres.ask(f"TABLE copy{index}")) == sorted(postgres.ask(query.format("users"))) for index, (_, query) in enumerate(copies))
+
+    until("the snapshot is copied", are_equal)
+    time.sleep(0.5)
+    postgres.ask("DELETE FROM users WHERE id <= 2; UPDATE users SET n = -3 WHERE id = 3; UPDATE users SET id = 40 WHERE id = 4")
+    until("the changes of expired keys are copied", are_equal)
+    assert re.findall(r"does not apply to the stored rows of `\S*users(\d)`", Path(job.log).read_text()) == ["2", "3", "4"]
+
+
+def test_sink_is_fresh_through_rescale_stop_drain_upgrade_and_a_new_job(binary, pipeline, directory, cleanup):
     rest = free_port()
     log = Path(directory, "log")
     command = [binary, "standalone", "--data-dir", f"{directory}/data", "--zookeeper-port", str(free_port())]
@@ -114,11 +157,20 @@ def test_rescale_upgrade_stop_and_drain_write_the_waiting_changes(binary, pipeli
 
     for order, options in [(2, []), (3, ["--drain"])]:
         add_order(order)
-        assert pipeline.counts() == [f"1,{order - 1}"]
+        pipeline.wait_for_counts(f"1,{order}")
         savepoints = Path(directory, f"stop-{order}")
         run("stop", job, "-p", str(savepoints), *options)
         assert pipeline.counts() == [f"1,{order}"]
         job = submit(pipeline.script("1 h"), "--from-savepoint", str(next(savepoints.iterdir())))
+
+    # A new job with other uids takes the log over, and its source skips the changes that were written.
+    pipeline.write("skipped", ("c", 8, 1), ("c", 9, 9))
+    pipeline.wait_for_counts("1,4", "9,1")
+    run("cancel", job)
+    Path(directory, "orders/skipped").unlink()
+    checkpoint = next(Path(directory, "checkpoints", job).glob("chk-*"))
+    job = submit(pipeline.script("1 h").replace("'50 ms'", "'60 ms'"), "--from-savepoint", str(checkpoint))
+    pipeline.wait_for_counts("1,3")
 
     add_order(4)
     run("upgrade", job, "--savepoint-dir", f"{directory}/upgrade", "-e", pipeline.script("100 ms", has_doubled=True))

@@ -32,8 +32,8 @@ pub struct Capabilities {
     /// The option with which the source reads the table as of a time in epoch milliseconds. Time travel
     /// (`FOR SYSTEM_TIME AS OF`) sets it. Default: none.
     pub time_travel_option: Option<&'static str>,
-    /// Whether a restored source emits every change since the checkpoint again. Otherwise, upsert sinks get a
-    /// write-ahead buffer. Default: false.
+    /// Whether a restored source emits every change since the checkpoint again. Otherwise, the undo log of an
+    /// upsert sink stores old rows as well as keys. Default: false.
     pub replays_changes: bool,
     /// Whether the source starts with a snapshot that a resnapshot can use. Such a source has a single split,
     /// and its reader's `has_unread` is true until the snapshot has been emitted. Default: false.

@@ -49,6 +49,7 @@ pub mod predict;
 pub mod processing_time;
 #[doc(hidden)]
 pub mod project;
+mod quiet_timer;
 pub mod rank;
 mod row_kinds;
 pub mod sink_kinds;

@@ -2,7 +2,7 @@
 //! full changelog.
 //!
 //! Invariant: the emitted changelog materializes to the last row of each key. Every update includes the old
-//! row, and every deletion has all columns.
+//! row, and every deletion of a stored key has all columns.
 //!
 //! The operator also removes duplicate events from a full changelog
 //! (`table.exec.source.cdc-events-duplicate`): the stored row replaces the old row of each event.
@@ -13,7 +13,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use arrow::array::{Array, ArrayRef, AsArray, BinaryArray, Int8Array, RecordBatch, UInt32Array};
+use arrow::array::{Array, ArrayRef, AsArray, BinaryArray, RecordBatch, UInt32Array};
 use arrow::compute::{filter_record_batch, interleave, take, take_record_batch};
 use arrow::datatypes::{Int8Type, SchemaRef};
 use foldhash::HashMap;
@@ -27,6 +27,7 @@ use streamkeeper_types::schema::{Field, to_arrow_schema};
 
 use super::aggregate::mark_differences;
 use super::calc::{changelog_schema, missing_row_kind};
+use super::change_buffer::{ChangeBuffer, RowLocation};
 use super::join::row_store::{CapturedChunk, NO_ROW, RowStore};
 use super::join::{fingerprint, key_types, placeholder_key_table};
 use super::keyed::{KeyedLogic, KeyedOperator, KeyedStateDescriptor, LastAccess, state_names};
@@ -56,6 +57,8 @@ pub struct NormalizeState {
     /// Whether placeholder rows are dropped. A placeholder is an insert that is directly followed by the
     /// deletion of its key.
     skips_placeholders: bool,
+    /// Whether the deletion of a key without a stored row is emitted, with the values that the input has.
+    deletes_unknown_keys: bool,
 }
 
 impl Normalize {
@@ -74,6 +77,7 @@ impl Normalize {
             has_update_before: false,
             skips_unchanged: false,
             skips_placeholders: false,
+            deletes_unknown_keys: false,
         })
         .with_state_ttls([ttl])
     }
@@ -93,6 +97,14 @@ impl Normalize {
     #[must_use]
     pub fn skipping_placeholders(mut self, skips: bool) -> Self {
         self.tiers.state.skips_placeholders = skips;
+        self
+    }
+
+    /// Sets whether the deletions of expired keys are emitted. The consumers must need only their keys.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn deleting_unknown_keys(mut self, deletes: bool) -> Self {
+        self.tiers.state.deletes_unknown_keys = deletes;
         self
     }
 }
@@ -298,8 +310,7 @@ impl KeyedLogic for NormalizeState {
         let additions = UInt32Array::from_iter_values((0..keys.len() as u32).filter(is_new));
         let mut new_slots = self.rows.add(take_record_batch(&rows, &additions)?)?.into_iter();
 
-        let mut slots = Vec::new();
-        let mut changes = Vec::new();
+        let mut changes = ChangeBuffer::default();
         let mut freed_slots = Vec::new();
         for (row, key) in (0u32..).zip(&keys) {
             // Skip an UPDATE_BEFORE whose UPDATE_AFTER has the same key. It is a deletion only if the key
@@ -331,22 +342,19 @@ impl KeyedLogic for NormalizeState {
                 _ => (UPDATE_BEFORE, UPDATE_AFTER),
             };
             for (slot, kind) in [(before, old), (next, new)].into_iter().filter(|(slot, _)| *slot != NO_ROW) {
-                slots.push(slot);
-                changes.push(kind);
+                changes.push(kind, RowLocation::Stored(slot));
             }
             if before != NO_ROW {
                 freed_slots.push(before);
+            } else if next == NO_ROW && self.deletes_unknown_keys {
+                changes.push(DELETE, RowLocation::Input(at));
             }
         }
 
-        if !slots.is_empty() {
-            let mut columns = self.rows.gather(&slots)?;
-            columns.push(Arc::new(Int8Array::from(changes)));
-            let changes = RecordBatch::try_new(Arc::clone(&self.schema), columns)?;
-            let changes = if self.skips_unchanged { without_unchanged(&changes)? } else { changes };
-            if changes.num_rows() > 0 {
-                out.emit(changes)?;
-            }
+        let changes = changes.into_batch(Arc::clone(&self.schema), &rows, &self.rows)?;
+        let changes = if self.skips_unchanged { without_unchanged(&changes)? } else { changes };
+        if changes.num_rows() > 0 {
+            out.emit(changes)?;
         }
 
         self.rows.remove_all(&freed_slots);

@@ -6,8 +6,8 @@
 //! and its halves can be in different batches. So a retraction waits briefly, and is dropped if a new row for
 //! its key follows.
 //!
-//! Invariants: no `-U` is emitted, and the last change of each key is always emitted. No retraction waits
-//! past a barrier, so the operator has no checkpointed state.
+//! Invariants: a `-U` is emitted only for the undo log, and the last change of each key is always emitted. No
+//! retraction waits past a barrier, so the operator has no checkpointed state.
 
 use std::sync::Arc;
 
@@ -17,21 +17,32 @@ use foldhash::HashMap;
 use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::operator::{Operator, OperatorContext, Output};
 use streamkeeper_dataflow::time::{Clock, SystemClock, Timestamp};
-use streamkeeper_types::row_kind::{DELETE, UPDATE_AFTER, UPDATE_BEFORE};
+use streamkeeper_types::row_kind::{DELETE, INSERT, UPDATE_AFTER, UPDATE_BEFORE};
 use streamkeeper_types::schema::{Field, to_arrow_schema};
 
 use super::account::{Footprint, SqlOperator};
 use super::calc::changelog_schema;
-use super::change_buffer::{is_retraction, split_kinds};
+use super::change_buffer::{ChangeBuffer, RowLocation, is_retraction, split_kinds};
 use super::join::row_store::RowStore;
 use super::join::{key_types, placeholder_key_table};
 use super::keys::{GroupTable, hash_columns, key_columns};
+use super::quiet_timer::QuietTimer;
+use super::write_ahead::UndoScope;
 use crate::batch_size;
 use crate::gather::take_rows;
 
-/// How long a retraction waits. The halves of an update can cross several exchanges, each with a buffer
-/// timeout.
+/// How long a retraction waits at most. The halves of an update can cross several exchanges, each with a
+/// buffer timeout.
 const DELAY_MS: Timestamp = 500;
+
+/// Retractions are released when the input pauses for this long, which exceeds the default buffer timeout.
+const QUIET_MS: Timestamp = 150;
+
+/// Replaces [`QUIET_MS`] if both halves of an update pass through the same subtasks.
+const SINGLE_PATH_QUIET_MS: Timestamp = 30;
+
+/// A batch with this many rows may have been cut within an update, so a pause after it releases nothing early.
+const BUSY_BATCH_ROWS: usize = 128;
 
 /// Due times are rounded down to a multiple of this, because each timer firing scans all waiting keys.
 const TIMER_RESOLUTION_MS: Timestamp = 100;
@@ -76,6 +87,9 @@ pub struct ToUpserts {
     /// The exact hashes of retracted keys, by their [`collated_hashes`].
     exact_key_hashes: HashMap<u64, u64>,
     next_due: Option<Timestamp>,
+    quiet_ms: Timestamp,
+    quiet_timer: QuietTimer,
+    undo_scope: Option<UndoScope>,
 }
 
 impl ToUpserts {
@@ -92,7 +106,23 @@ impl ToUpserts {
             delayed_deletes: Vec::new(),
             exact_key_hashes: HashMap::default(),
             next_due: None,
+            quiet_ms: QUIET_MS,
+            quiet_timer: QuietTimer::default(),
+            undo_scope: None,
         }
+    }
+
+    /// Sets whether both halves of each update pass through the same subtasks, so that they arrive together.
+    #[must_use]
+    pub fn with_single_path(self, is_single_path: bool) -> Self {
+        Self { quiet_ms: if is_single_path { SINGLE_PATH_QUIET_MS } else { QUIET_MS }, ..self }
+    }
+
+    /// Prepares the output for an undo log: a row that replaces none is a `+I`, and with
+    /// [`UndoScope::AllChanges`], its old row precedes each `+U`. The input must have all old rows.
+    #[must_use]
+    pub fn with_undo_scope(self, undo_scope: Option<UndoScope>) -> Self {
+        Self { undo_scope, ..self }
     }
 
     fn clear(&mut self) -> OperatorResult<()> {
@@ -159,11 +189,11 @@ impl ToUpserts {
         Ok(())
     }
 
-    /// Drops the waiting delete of a key, and returns whether there was one.
-    fn cancel(&mut self, id: u32) -> bool {
-        let Some(delete) = self.delayed_deletes[id as usize].take() else { return false };
-        self.rows.remove(delete.slot);
-        true
+    /// Drops the waiting delete of a key, and returns its row. The caller must free the `cancelled_slots`.
+    fn cancel(&mut self, id: u32, cancelled_slots: &mut Vec<u32>) -> Option<RowLocation> {
+        let delete = self.delayed_deletes[id as usize].take()?;
+        cancelled_slots.push(delete.slot);
+        Some(RowLocation::Stored(delete.slot))
     }
 
     /// Whether the change at `row` is a retraction that must be delayed, because it may start an update.
@@ -192,9 +222,10 @@ impl ToUpserts {
         self.delayed_deletes.resize(self.delayed_deletes.len().max(self.keys.capacity()), None);
 
         let mut released = Vec::new();
-        let mut follows_retraction = false;
+        let mut cancelled_slots = Vec::new();
+        let mut preceding_retraction = None;
         if self.halves != UpdateHalves::Apart {
-            follows_retraction = self.cancel(ids[0]);
+            preceding_retraction = self.cancel(ids[0], &mut cancelled_slots);
             released = self.emit_due(Timestamp::MAX, out)?;
         }
 
@@ -207,31 +238,33 @@ impl ToUpserts {
         let mut stored = stored.into_iter().zip(slots).peekable();
 
         let due = (self.clock.now_ms() + DELAY_MS) / TIMER_RESOLUTION_MS * TIMER_RESOLUTION_MS;
-        let mut emitted_rows = Vec::with_capacity(kinds.len());
-        let mut emitted_kinds = Vec::with_capacity(kinds.len());
+        let mut changes = ChangeBuffer::default();
         for (row, &id) in ids.iter().enumerate() {
-            let replaces = self.cancel(id) | std::mem::take(&mut follows_retraction);
+            let old_row = self.cancel(id, &mut cancelled_slots).or(preceding_retraction.take());
+            let input = RowLocation::Input(row);
             if let Some((_, slot)) = stored.next_if(|(stored, _)| *stored as usize == row) {
                 self.delayed_deletes[id as usize] = Some(WaitingDelete { slot, due_at: due });
                 self.next_due.get_or_insert(due);
             } else if self.is_delayed_retraction(kinds, &ids, row) {
-                follows_retraction = true;
+                preceding_retraction = Some(input);
+            } else if is_retraction(kinds[row]) {
+                changes.push(DELETE, input);
+            } else if let Some(old_row) = old_row {
+                if self.undo_scope == Some(UndoScope::AllChanges) {
+                    changes.push(UPDATE_BEFORE, old_row);
+                }
+                changes.push(UPDATE_AFTER, input);
             } else {
-                emitted_rows.push(row as u32);
-                emitted_kinds.push(match kinds[row] {
-                    kind if is_retraction(kind) => DELETE,
-                    _ if replaces => UPDATE_AFTER,
-                    kind => kind,
-                });
+                changes.push(if self.undo_scope.is_some() { INSERT } else { kinds[row] }, input);
             }
         }
+        let changes = changes.into_batch(self.schema.clone(), rows, &self.rows)?;
+        self.rows.remove_all(&cancelled_slots);
         ids.extend(released);
         self.drop_keys(ids)?;
 
-        if !emitted_rows.is_empty() {
-            let mut columns = take_rows(rows.columns(), &emitted_rows)?;
-            columns.push(Arc::new(Int8Array::from(emitted_kinds)));
-            out.emit(RecordBatch::try_new(self.schema.clone(), columns)?)?;
+        if changes.num_rows() > 0 {
+            out.emit(changes)?;
         }
         if self.halves == UpdateHalves::Apart && self.memory_bytes() > self.max_bytes {
             self.flush(out)?;
@@ -280,9 +313,13 @@ impl Operator<RecordBatch, RecordBatch> for ToUpserts {
         out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
         let (rows, kinds) = split_kinds(&batch, "an upsert sink")?;
-        if kinds.is_empty() || (self.next_due.is_none() && !kinds.iter().any(|kind| is_retraction(*kind))) {
+        let is_unchanged =
+            |kind: &i8| *kind == INSERT || (*kind == UPDATE_AFTER && self.undo_scope.is_none());
+        if kinds.is_empty() || (self.next_due.is_none() && kinds.iter().all(is_unchanged)) {
             return out.emit(batch);
         }
+        let quiet_ms = if kinds.len() < BUSY_BATCH_ROWS { self.quiet_ms } else { DELAY_MS };
+        self.quiet_timer = QuietTimer::start(self.clock.now_ms(), quiet_ms);
 
         let keys = key_columns(&rows, &self.key)?;
         let has_text = keys.iter().any(|column| column.as_string_opt::<i32>().is_some());
@@ -309,7 +346,8 @@ impl Operator<RecordBatch, RecordBatch> for ToUpserts {
     }
 
     fn next_processing_time(&self) -> Option<Timestamp> {
-        self.next_due
+        let due = self.next_due?;
+        Some(self.quiet_timer.next_tick().map_or(due, |tick| tick.min(due)))
     }
 
     fn on_processing_time(
@@ -317,7 +355,13 @@ impl Operator<RecordBatch, RecordBatch> for ToUpserts {
         now: Timestamp,
         out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
-        self.release_due_deletes(now, out)
+        if self.quiet_timer.expires(now) {
+            return self.flush(out);
+        }
+        if self.next_due.is_some_and(|due| due <= now) {
+            self.release_due_deletes(now, out)?;
+        }
+        Ok(())
     }
 
     fn flush(&mut self, out: &mut dyn Output<RecordBatch>) -> OperatorResult<()> {

@@ -137,17 +137,16 @@ pub(crate) enum UpsertMaterialize {
     Force,
 }
 
-/// `table.exec.sink.upsert-write-ahead`: when an upsert sink's changes are buffered until their checkpoint
-/// completes.
+/// `table.exec.sink.upsert-write-ahead`: what the undo log of an upsert sink records.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum WriteAheadMode {
     None,
-    /// Changes are buffered if the query is not [replay-safe](crate::plan::replay).
+    /// Old rows are logged if the query is not [replay-safe](crate::plan::replay).
     Auto,
     Force,
 }
 
-/// The configuration of write-ahead buffers.
+/// The configuration of write-ahead undo logs.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct WriteAheadSettings {
     pub(crate) mode: WriteAheadMode,

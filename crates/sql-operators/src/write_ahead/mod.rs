@@ -1,58 +1,86 @@
-//! The write-ahead buffer of an upsert sink that has no transactions.
+//! Makes an upsert sink without transactions converge after a failure, with a write-ahead undo log.
 //!
 //! A replay does not always repeat the changes that were computed before a crash: batches and the inputs of a
-//! join interleave differently. A row that was written after the last checkpoint could then stay in the sink
-//! forever. The buffer therefore stores the changes in the checkpoint first, and emits them when it has
-//! completed.
+//! join interleave differently, and a source can skip changes. A row that was written after the last checkpoint
+//! could then stay in the sink forever. The operator therefore logs how to undo a change before it emits it. A
+//! restore turns the log into *repairs*, which return each key to its row in the checkpoint.
 //!
-//! Invariant: every emitted change is covered by a completed checkpoint, except at a stop and at the end of
-//! the input. An emitted change is dropped only from later checkpoints, and their barriers flush the sink
-//! before they complete.
+//! Repairs are correct at any time, but the replay overwrites most of their keys. They wait for it, so that
+//! the sink's readers do not see rows disappear and return.
 //!
-//! - [`state`]: the buffered changes of each key
-//! - [`restore`]: reads the changes from a checkpoint, even if the table's columns have changed
+//! Invariant: the sink, with the emitted changes and the pending repairs, has the result of the input so far.
+//! With [`UndoScope::Inserts`], that holds once the replay has caught up.
+//!
+//! - [`log`]: appends to the undo log
+//! - [`restore`]: reads the repairs from the log and the checkpoint
+//! - [`state`]: the pending repairs of each key
 
+mod log;
 mod restore;
+mod spec;
 mod state;
 
-use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use arrow::array::RecordBatch;
 use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::element::CheckpointId;
 use streamkeeper_dataflow::operator::{Operator, OperatorContext, Output};
 use streamkeeper_dataflow::state::SnapshotFn;
-use streamkeeper_dataflow::time::Timestamp;
+use streamkeeper_dataflow::time::{Clock, SystemClock, Timestamp};
 
-pub use self::state::WriteAheadSpec;
-use self::state::{BufferedChanges, Sequence};
+use self::log::{LogWriter, changes_for_sink};
+pub use self::spec::{UndoScope, WriteAheadSpec};
+use self::state::{ALWAYS_DUE, PendingRepairs};
 use super::account::{Footprint, SqlOperator};
 use super::keyed::{KeyedLogic, KeyedOperator};
+use super::quiet_timer::QuietTimer;
 
-/// The number of keys that are emitted between two reads of the input, so that a barrier never waits long.
+/// The number of keys that are repaired between two reads of the input, so that a barrier never waits long.
 const KEYS_PER_STEP: usize = 2048;
 
-/// Delays a changelog until its checkpoint has completed, and emits the last change of each primary key.
-///
-/// Its checkpoints are never incremental, because a change rarely outlives one.
-pub struct WriteAheadBuffer {
-    changes: KeyedOperator<BufferedChanges>,
-    /// Whether new changes are buffered. If not, they pass through after the restored changes.
-    is_enabled: bool,
-    /// Whether the sink is replacing its contents with a new snapshot. Rows then pass through until the first
-    /// barrier, because a replay would replace them all.
+/// How long repairs wait for the first row of the replay.
+const REPLAY_START_TIMEOUT_MS: Timestamp = 5_000;
+
+/// The replay counts as complete when it has overwritten no pending repair for this long.
+const REPLAY_QUIET_MS: Timestamp = 3_000;
+
+/// A batch with this many rows indicates a backlog, so it also counts as part of the replay. A busy stream looks
+/// the same, so that applies only for [`MAX_BACKLOG_WAIT_MS`] after the restore.
+const BACKLOG_BATCH_ROWS: usize = 1024;
+const MAX_BACKLOG_WAIT_MS: Timestamp = 60_000;
+
+/// Logs the changes of an upsert sink, and repairs the sink after a restore.
+pub struct WriteAhead {
+    spec: WriteAheadSpec,
+    scope: Option<UndoScope>,
+    log: Option<LogWriter>,
+    /// `None` once the sink is repaired. Its checkpoints are never incremental, because it is short-lived.
+    repairs: Option<KeyedOperator<PendingRepairs>>,
+    /// Runs while the repairs wait for the replay.
+    replay_timer: QuietTimer,
+    /// When the operator was opened, in monotonic time.
+    opened_ms: Timestamp,
+    /// Whether the sink is replacing its contents with a new snapshot. Nothing is logged until the first
+    /// barrier, because a replay would replace all rows.
     is_in_resnapshot: bool,
-    /// The sequence number of the last change before the barrier of each pending checkpoint.
-    barriers: BTreeMap<CheckpointId, Sequence>,
-    /// Whether committed changes may be waiting, in memory or on disk.
-    has_backlog: bool,
+    clock: Arc<dyn Clock>,
 }
 
-impl WriteAheadBuffer {
-    /// Creates a buffer. It must not be enabled in a job without periodic checkpoints.
-    pub fn new(spec: WriteAheadSpec, is_enabled: bool) -> Self {
-        let changes = KeyedOperator::from_logic(BufferedChanges::new(spec));
-        Self { changes, is_enabled, is_in_resnapshot: false, barriers: BTreeMap::new(), has_backlog: false }
+impl WriteAhead {
+    /// Creates the operator. Without a `scope`, it only makes the restored repairs. A job without periodic
+    /// checkpoints must not have one, because its log would grow forever.
+    pub fn new(spec: WriteAheadSpec, scope: Option<UndoScope>) -> Self {
+        Self {
+            spec,
+            scope,
+            log: None,
+            repairs: None,
+            replay_timer: QuietTimer::default(),
+            opened_ms: 0,
+            is_in_resnapshot: false,
+            clock: Arc::new(SystemClock),
+        }
     }
 
     /// Sets whether the sink replaces its contents at the first barrier when the job starts without a
@@ -62,50 +90,58 @@ impl WriteAheadBuffer {
         Self { is_in_resnapshot, ..self }
     }
 
-    /// Allows the changes up to `sequence` to be emitted.
-    fn commit(&mut self, sequence: Sequence) {
-        self.changes.tiers.state.commit(sequence);
-        self.has_backlog = true;
+    fn is_waiting_for_replay(&self) -> bool {
+        self.replay_timer.next_tick().is_some()
     }
 
-    fn commit_all(&mut self) {
-        let sequence = self.changes.tiers.state.seal();
-        self.commit(sequence);
+    fn drop_empty_repairs(&mut self) {
+        self.repairs
+            .take_if(|repairs| repairs.tiers.state.table().is_empty() && repairs.tiers.is_in_memory());
     }
 
-    /// Emits the committed changes of up to `max_keys` keys.
-    fn emit_step(&mut self, max_keys: usize, out: &mut dyn Output<RecordBatch>) -> OperatorResult<()> {
-        let tiers = &mut self.changes.tiers;
-        if self.has_backlog && !tiers.state.has_ready_keys() {
-            self.has_backlog = tiers.reload_due_keys(tiers.state.committed_sequence())?;
-            if !self.has_backlog {
-                // Free the memory of the emitted rows. Doing so earlier could spill the reloaded keys again.
-                tiers.make_room(0)?;
+    /// Emits the repairs of some keys. They need no record: a restore would make them again.
+    fn repair_step(&mut self, out: &mut dyn Output<RecordBatch>) -> OperatorResult<()> {
+        let Some(KeyedOperator { tiers, .. }) = &mut self.repairs else { return Ok(()) };
+        if tiers.state.table().is_empty() && !tiers.reload_due_keys(ALWAYS_DUE)? {
+            self.repairs = None;
+            return Ok(());
+        }
+        tiers.state.emit_next(KEYS_PER_STEP, out)
+    }
+}
+
+impl SqlOperator for WriteAhead {
+    fn footprint(&self) -> Footprint<'_> {
+        match &self.repairs {
+            Some(repairs) => repairs.footprint(),
+            None => Footprint::Resident(self.log.as_ref().map_or(0, LogWriter::memory_bytes)),
+        }
+    }
+}
+
+impl Operator<RecordBatch, RecordBatch> for WriteAhead {
+    fn open(&mut self, context: &OperatorContext) -> OperatorResult<()> {
+        self.clock = Arc::clone(&context.clock);
+        self.is_in_resnapshot &= context.is_fresh_start();
+        let undoes_earlier_attempts = !context.is_fresh_start()
+            || (self.scope.is_some() && self.spec.rereads_input && !self.is_in_resnapshot);
+
+        let mut repairs = KeyedOperator::from_logic(PendingRepairs::new(self.spec.clone()));
+        repairs.open(&context.without_state())?;
+        if let Some(log) = context.open_undo_log(&self.spec.target)? {
+            if undoes_earlier_attempts {
+                restore::read_log(&mut repairs.tiers, &*log, context)?;
+            }
+            if let Some(scope) = self.scope {
+                self.log = Some(LogWriter::new(self.spec.clone(), scope, log, Arc::clone(&self.clock))?);
             }
         }
-        tiers.state.emit_ready(max_keys, out)
-    }
+        restore::read_checkpoint(&mut repairs.tiers, &context.restored)?;
 
-    fn emit_backlog(&mut self, out: &mut dyn Output<RecordBatch>) -> OperatorResult<()> {
-        while self.has_backlog {
-            self.emit_step(KEYS_PER_STEP, out)?;
-        }
-        Ok(())
-    }
-}
-
-impl SqlOperator for WriteAheadBuffer {
-    fn footprint(&self) -> Footprint<'_> {
-        self.changes.footprint()
-    }
-}
-
-impl Operator<RecordBatch, RecordBatch> for WriteAheadBuffer {
-    fn open(&mut self, context: &OperatorContext) -> OperatorResult<()> {
-        self.is_in_resnapshot &= context.is_fresh_start();
-        self.changes.open(&context.without_state())?;
-        restore::restore(&mut self.changes.tiers, &context.restored)?;
-        self.commit_all();
+        self.opened_ms = self.clock.steady_ms();
+        self.repairs = Some(repairs);
+        self.drop_empty_repairs();
+        self.replay_timer = QuietTimer::start(self.clock.now_ms(), REPLAY_START_TIMEOUT_MS);
         Ok(())
     }
 
@@ -115,40 +151,58 @@ impl Operator<RecordBatch, RecordBatch> for WriteAheadBuffer {
         batch: RecordBatch,
         out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
-        if !self.is_enabled || self.is_in_resnapshot {
-            self.emit_backlog(out)?;
-            return out.emit(batch);
+        if let Some(repairs) = &mut self.repairs {
+            repairs.on_batch(input, batch.clone(), out)?;
+            let has_backlog = batch.num_rows() >= BACKLOG_BATCH_ROWS
+                && self.clock.steady_ms() - self.opened_ms < MAX_BACKLOG_WAIT_MS;
+            if std::mem::take(&mut repairs.tiers.state.is_replay_advancing) || has_backlog {
+                self.replay_timer = QuietTimer::start(self.clock.now_ms(), REPLAY_QUIET_MS);
+            }
+            self.drop_empty_repairs();
         }
 
-        // The backlog shrinks at least as fast as input arrives, so a slow sink still causes backpressure.
-        self.emit_step(batch.num_rows(), out)?;
-        self.changes.on_batch(input, batch, out)
+        match &mut self.log {
+            Some(log) if !self.is_in_resnapshot => log.write(batch, out),
+            _ => out.emit(changes_for_sink(&self.spec, batch)?),
+        }
     }
 
     fn next_processing_time(&self) -> Option<Timestamp> {
-        self.has_backlog.then_some(Timestamp::MIN)
+        let repair_at =
+            self.repairs.as_ref().map(|_| self.replay_timer.next_tick().unwrap_or(Timestamp::MIN));
+        let append_at = self.log.as_ref().and_then(LogWriter::append_at);
+        repair_at.into_iter().chain(append_at).min()
     }
 
-    fn on_processing_time(&mut self, _: Timestamp, out: &mut dyn Output<RecordBatch>) -> OperatorResult<()> {
-        self.emit_step(KEYS_PER_STEP, out)
+    fn on_processing_time(
+        &mut self,
+        now: Timestamp,
+        out: &mut dyn Output<RecordBatch>,
+    ) -> OperatorResult<()> {
+        if self.log.as_ref().and_then(LogWriter::append_at).is_some_and(|due| due <= now) {
+            self.flush(out)?;
+        }
+        if !self.is_waiting_for_replay() || self.replay_timer.expires(now) {
+            self.repair_step(out)?;
+        }
+        Ok(())
+    }
+
+    fn flush(&mut self, out: &mut dyn Output<RecordBatch>) -> OperatorResult<()> {
+        self.log.as_mut().map_or(Ok(()), |log| log.flush(out))
     }
 
     fn snapshot(&mut self, checkpoint: CheckpointId) -> OperatorResult<Option<SnapshotFn>> {
         self.is_in_resnapshot = false;
-        let tiers = &mut self.changes.tiers;
-        if tiers.state.table().is_empty() && tiers.is_in_memory() {
-            return Ok(None);
+        if let Some(log) = &mut self.log {
+            log.on_barrier(checkpoint)?;
         }
-
-        self.barriers.insert(checkpoint, tiers.state.seal());
-        self.changes.snapshot(checkpoint)
+        self.repairs.as_mut().map_or(Ok(None), |repairs| repairs.snapshot(checkpoint))
     }
 
-    fn on_checkpoint_complete(&mut self, checkpoint: CheckpointId) -> OperatorResult<()> {
-        let pending = self.barriers.split_off(&(checkpoint + 1));
-        let mut completed = std::mem::replace(&mut self.barriers, pending);
-        if let Some((_, sequence)) = completed.pop_last() {
-            self.commit(sequence);
+    fn on_checkpoint_complete(&mut self, _: CheckpointId) -> OperatorResult<()> {
+        if let Some(log) = &mut self.log {
+            log.on_checkpoint_complete();
         }
         Ok(())
     }
@@ -157,10 +211,10 @@ impl Operator<RecordBatch, RecordBatch> for WriteAheadBuffer {
         self.finish(out)
     }
 
-    /// Emits all buffered changes without waiting for a checkpoint, because every replay of a bounded input
-    /// ends with the same rows.
     fn finish(&mut self, out: &mut dyn Output<RecordBatch>) -> OperatorResult<()> {
-        self.commit_all();
-        self.emit_backlog(out)
+        while self.repairs.is_some() {
+            self.repair_step(out)?;
+        }
+        self.flush(out)
     }
 }

@@ -1,8 +1,7 @@
-//! The keyed state of the write-ahead buffer: the changes of each primary key that the sink has not received.
+//! The pending repairs: the changes of each primary key that the sink has yet to receive. Release 0.2.0 stored
+//! the changes that waited for their checkpoint in the same format.
 //!
-//! Invariants: a change replaces only its key's changes since the last barrier, so a key that changes
-//! continuously is still emitted at each checkpoint. Each in-memory key that has a committed change is listed
-//! as ready.
+//! Invariant: a key has one change, or, if retractions are retained, any retractions and at most one new row.
 
 use std::cmp::Reverse;
 use std::sync::Arc;
@@ -15,46 +14,23 @@ use streamkeeper_dataflow::renumbering::Renumbering;
 use streamkeeper_dataflow::spill::memory::vector_bytes;
 use streamkeeper_dataflow::time::Timestamp;
 use streamkeeper_types::row_kind::{DELETE, UPDATE_BEFORE};
-use streamkeeper_types::schema::Field;
 
+use super::spec::WriteAheadSpec;
 use crate::batch_size;
 use crate::calc::changelog_schema;
 use crate::join::row_store::{NO_ROW, RowStore};
 use crate::join::{key_types, placeholder_key_table};
 use crate::keyed::{KeyedLogic, KeyedStateDescriptor, LastAccess};
-use crate::keys::{GroupTable, key_columns};
+use crate::keys::{GroupTable, NO_GROUP, key_columns};
 
 const STATE_NAME: &str = "write-ahead-changes";
 const SEQUENCE_COLUMN: &str = "$sequence";
 
-/// Numbers the changes of a subtask in arrival order, from 1.
+/// The timer of every key, by which spilled keys are reloaded.
+pub(super) const ALWAYS_DUE: Timestamp = 0;
+
+/// Orders the changes of different keys. It is 0 for the changes from the undo log.
 pub(super) type Sequence = i64;
-
-/// The sink table of a [`WriteAheadBuffer`](super::WriteAheadBuffer).
-#[derive(Debug, Clone)]
-pub struct WriteAheadSpec {
-    /// The table's name, for messages.
-    pub table: String,
-    /// The written columns. The row kind follows them.
-    pub columns: Vec<Field>,
-    /// The positions of the primary key's columns.
-    pub primary_key: Vec<usize>,
-    /// Whether a retraction is retained when a new row of its key follows. The sink may store the two rows in
-    /// different locations.
-    pub retains_retractions: bool,
-}
-
-impl WriteAheadSpec {
-    /// The names and types of the primary key's columns. Checkpoints store this text.
-    #[doc(hidden)]
-    pub fn key_text(&self) -> String {
-        let describe = |column: &usize| {
-            let Field { name, data_type } = &self.columns[*column];
-            format!("{name} {}", data_type.clone().with_nullable(true))
-        };
-        self.primary_key.iter().map(describe).collect::<Vec<_>>().join(", ")
-    }
-}
 
 #[derive(Clone, Copy, Default)]
 struct Change {
@@ -65,9 +41,10 @@ struct Change {
 }
 
 /// The changes of each key, as a linked list from the newest to the oldest.
-pub(super) struct BufferedChanges {
+pub(super) struct PendingRepairs {
     pub(super) spec: WriteAheadSpec,
-    schema: SchemaRef,
+    /// The columns and the row kind.
+    pub(super) schema: SchemaRef,
     table: GroupTable,
     rows: RowStore,
     /// The buffered changes, indexed by the slots of `rows`.
@@ -76,14 +53,11 @@ pub(super) struct BufferedChanges {
     newest_slots: Vec<u32>,
     /// The keys to emit, in reverse order. Some may have been spilled or emitted since they were listed.
     ready_keys: Vec<u32>,
-    last_sequence: Sequence,
-    /// The last change before the latest barrier.
-    sealed_sequence: Sequence,
-    /// The last change that may be emitted.
-    committed_sequence: Sequence,
+    /// Whether the input has overwritten a repair from the undo log since this flag was cleared.
+    pub(super) is_replay_advancing: bool,
 }
 
-impl BufferedChanges {
+impl PendingRepairs {
     pub(super) fn new(spec: WriteAheadSpec) -> Self {
         let schema = changelog_schema(&spec.columns, true);
         Self {
@@ -94,9 +68,7 @@ impl BufferedChanges {
             changes: Vec::new(),
             newest_slots: Vec::new(),
             ready_keys: Vec::new(),
-            last_sequence: 0,
-            sealed_sequence: 0,
-            committed_sequence: 0,
+            is_replay_advancing: false,
         }
     }
 
@@ -114,55 +86,32 @@ impl BufferedChanges {
         }
     }
 
-    /// Marks a barrier, and returns the sequence number of the last change before it.
-    pub(super) fn seal(&mut self) -> Sequence {
-        self.sealed_sequence = self.last_sequence;
-        self.sealed_sequence
-    }
-
-    /// Lists the keys with changes up to `sequence` as ready. The keys are emitted in the order of their last
-    /// changes, because a database's other unique constraints may depend on that order.
-    pub(super) fn commit(&mut self, sequence: Sequence) {
-        self.committed_sequence = self.committed_sequence.max(sequence);
-
-        let mut ready = Vec::new();
-        for key in self.table.ids() {
-            let mut sequences = self.slots_of(key).map(|slot| self.sequence(slot));
-            if let Some(last) = sequences.find(|sequence| *sequence <= self.committed_sequence) {
-                ready.push((Reverse(last), key));
-            }
-        }
-        ready.sort_unstable();
-        self.ready_keys = ready.iter().map(|(_, key)| *key).collect();
-    }
-
-    pub(super) fn committed_sequence(&self) -> Sequence {
-        self.committed_sequence
-    }
-
-    pub(super) fn has_ready_keys(&self) -> bool {
-        !self.ready_keys.is_empty()
-    }
-
-    /// Emits and removes the committed changes of up to `max_keys` ready keys.
-    pub(super) fn emit_ready(
+    /// Emits and removes the changes of up to `max_keys` keys in memory. The keys are emitted in the order of
+    /// their last changes, because a database's other unique constraints may depend on that order.
+    pub(super) fn emit_next(
         &mut self,
         max_keys: usize,
         out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
+        if self.ready_keys.is_empty() {
+            let mut keys = self.table.ids();
+            keys.sort_by_key(|key| Reverse(self.sequence(self.newest_slots[*key as usize])));
+            self.ready_keys = keys;
+        }
+
+        let mut keys = self.ready_keys.split_off(self.ready_keys.len().saturating_sub(max_keys));
+        keys.retain(|key| self.newest_slots[*key as usize] != NO_ROW);
+        keys.reverse();
+        self.emit(&keys, out)?;
+        self.forget(&keys);
+        Ok(())
+    }
+
+    fn emit(&self, keys: &[u32], out: &mut dyn Output<RecordBatch>) -> OperatorResult<()> {
         let mut slots = Vec::new();
-        for _ in 0..max_keys {
-            let Some(key) = self.ready_keys.pop() else { break };
+        for key in keys {
             let first = slots.len();
-            let mut slot = self.detach_committed(key);
-            while slot != NO_ROW {
-                if slots.len() == first || self.spec.retains_retractions {
-                    slots.push(slot);
-                } else {
-                    self.rows.remove(slot);
-                }
-                slot = self.changes[slot as usize].previous;
-            }
+            slots.extend(self.slots_of(*key));
             slots[first..].reverse();
         }
 
@@ -170,26 +119,7 @@ impl BufferedChanges {
         for range in batch_size::ranges(slots.len(), self.rows.widest_row(), row_bytes) {
             out.emit(RecordBatch::try_new(Arc::clone(&self.schema), self.rows.gather(&slots[range])?)?)?;
         }
-        for slot in slots {
-            self.rows.remove(slot);
-        }
         Ok(())
-    }
-
-    /// Detaches the committed changes from a key's list, and returns the slot of the newest of them, or
-    /// [`NO_ROW`].
-    fn detach_committed(&mut self, key: u32) -> u32 {
-        let uncommitted =
-            self.slots_of(key).take_while(|slot| self.sequence(*slot) > self.committed_sequence);
-        if let Some(oldest) = uncommitted.last() {
-            return std::mem::replace(&mut self.changes[oldest as usize].previous, NO_ROW);
-        }
-
-        let newest = std::mem::replace(&mut self.newest_slots[key as usize], NO_ROW);
-        if newest != NO_ROW {
-            self.table.remove(key);
-        }
-        newest
     }
 
     /// The slots of a key's changes, newest first.
@@ -201,12 +131,6 @@ impl BufferedChanges {
 
     fn sequence(&self, slot: u32) -> Sequence {
         self.changes[slot as usize].sequence
-    }
-
-    /// A key's newest change, if no barrier has followed it.
-    fn unsealed_change(&self, key: u32) -> Option<Change> {
-        let newest = self.changes[self.slots_of(key).next()? as usize];
-        (newest.sequence > self.sealed_sequence).then_some(newest)
     }
 
     /// Stores the changes in `batch` without linking them, and returns the key and the slot of each.
@@ -227,12 +151,17 @@ impl BufferedChanges {
         Ok(keys.into_iter().zip(slots).collect())
     }
 
-    /// Links the change in `slot` as the newest change of `key`.
+    /// Links the change in `slot` as the newest change of `key`, and drops a change that it supersedes.
     fn push(&mut self, key: u32, slot: u32, sequence: Sequence) {
+        let newest = self.newest_slots[key as usize];
+        if newest != NO_ROW && !(self.spec.retains_retractions && self.changes[newest as usize].is_retraction)
+        {
+            self.remove_newest(key);
+        }
+
         let change = &mut self.changes[slot as usize];
         change.sequence = sequence;
         change.previous = std::mem::replace(&mut self.newest_slots[key as usize], slot);
-        self.last_sequence = self.last_sequence.max(sequence);
     }
 
     fn remove_newest(&mut self, key: u32) {
@@ -242,7 +171,7 @@ impl BufferedChanges {
     }
 }
 
-impl KeyedLogic for BufferedChanges {
+impl KeyedLogic for PendingRepairs {
     fn states(&self) -> OperatorResult<Vec<KeyedStateDescriptor>> {
         Ok(vec![self.descriptor()])
     }
@@ -298,9 +227,6 @@ impl KeyedLogic for BufferedChanges {
         let sequences = rows.column(rows.num_columns() - 1).as_primitive::<Int64Type>();
         for ((key, slot), sequence) in self.store_changes(&rows)?.into_iter().zip(sequences.values()) {
             self.push(key, slot, *sequence);
-            if *sequence <= self.committed_sequence {
-                self.ready_keys.push(key);
-            }
         }
         Ok(())
     }
@@ -318,9 +244,8 @@ impl KeyedLogic for BufferedChanges {
         self.rows.compact()
     }
 
-    /// Sequence numbers serve as the clock: a spilled key is reloaded when its oldest change is committed.
-    fn due(&self, id: u32) -> Timestamp {
-        self.slots_of(id).last().map_or(Timestamp::MAX, |slot| self.sequence(slot))
+    fn due(&self, _id: u32) -> Timestamp {
+        ALWAYS_DUE
     }
 
     fn renumber(&mut self, keys: &Renumbering) -> OperatorResult<()> {
@@ -334,32 +259,27 @@ impl KeyedLogic for BufferedChanges {
         Ok(())
     }
 
+    /// Removes the repairs of the keys that the batch changes.
     fn on_batch(
         &mut self,
         _input: usize,
         batch: RecordBatch,
-        last_access: &mut LastAccess,
-        _out: &mut dyn Output<RecordBatch>,
+        _last_access: &mut LastAccess,
+        out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
-        let stored = self.store_changes(&batch)?;
-        let keys: Vec<u32> = stored.iter().map(|(key, _)| *key).collect();
-        last_access.touch(0, &keys);
+        let mut keys = Vec::new();
+        self.table.lookup(&key_columns(&batch, &self.spec.primary_key)?, batch.num_rows(), &mut keys)?;
+        keys.retain(|key| *key != NO_GROUP);
+        keys.sort_unstable();
+        keys.dedup();
+        self.is_replay_advancing |=
+            keys.iter().any(|key| self.sequence(self.newest_slots[*key as usize]) == 0);
 
-        let retains_retractions = self.spec.retains_retractions;
-        for (key, slot) in stored {
-            if self.unsealed_change(key).is_some_and(|change| !(retains_retractions && change.is_retraction))
-            {
-                self.remove_newest(key);
-            }
-
-            // The only unsealed change that can remain is a retained retraction. Drop a later retraction,
-            // because only the retained one identifies the row that the sink stores.
-            if self.changes[slot as usize].is_retraction && self.unsealed_change(key).is_some() {
-                self.rows.remove(slot);
-            } else {
-                self.push(key, slot, self.last_sequence + 1);
-            }
+        if self.spec.retains_retractions {
+            // The batch may not overwrite the rows that the sink has stored in other locations.
+            self.emit(&keys, out)?;
         }
+        self.forget(&keys);
         Ok(())
     }
 }

@@ -62,7 +62,7 @@ features! {
     ExactFloatSums since 3: "floating-point sums and variances that stay exact under retractions",
     UnalignedCheckpoints since 3: "unaligned checkpoints, which do not wait for slow operators",
     UpsertKeys since 3: "upsert keys: materializers for keyed sinks, and retraction by key",
-    UpsertWriteAhead since 3: "write-ahead buffers, with which upsert sinks converge after a failure",
+    UpsertWriteAhead since 3: "undo logs, with which upsert sinks converge after a failure",
     WatermarkColumn since 3: "whole batches for queries that call CURRENT_WATERMARK",
     PostgresResults since 3: "PostgreSQL's results for empty input, FILTER, lag and percentiles in its dialect",
     PyFlinkRows since 3: "rows in Python UDFs that behave as PyFlink's where tuples differ",

@@ -8,9 +8,10 @@
 //! | [`event_time`], [`watermark_column`] | how watermarks are used |
 //! | [`pushdown`], [`rank_limit`] | the rows and fields that a producer may skip |
 //! | [`over`] | how a stream evaluates an OVER window |
-//! | [`star_ttl`] | the state that must not expire |
+//! | [`star_ttl`], [`copy_ttl`] | the state that must not expire |
 //! | [`usage`] | all properties that a node derives from its consumers |
 
+pub(crate) mod copy_ttl;
 pub(crate) mod delivery;
 pub(crate) mod demand;
 pub(crate) mod event_time;

@@ -163,8 +163,8 @@ pub const SETTINGS: &[Setting] = &[
         UPSERT_WRITE_AHEAD,
         Kind::OneOf(&["NONE", "AUTO", "FORCE"]),
         "AUTO",
-        "when the changes for an upsert sink [wait for their \
-         checkpoint](../sql/sql-changelogs.md#upsert-sinks-after-a-failure); not in Flink",
+        "what the [undo log of an upsert \
+         sink](../sql/sql-changelogs.md#upsert-sinks-after-a-failure) records; not in Flink",
     ),
     setting(
         CDC_EVENTS_DUPLICATE,

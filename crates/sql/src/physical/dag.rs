@@ -32,7 +32,7 @@ pub(crate) struct PhysicalPlan {
     /// Whether the job keeps running after its input ends, to serve a table.
     pub(crate) serves_table: bool,
     pub(crate) has_periodic_checkpoints: bool,
-    /// Whether any sink makes changes visible before their checkpoint completes.
+    /// Whether any sink makes changes visible that a restore does not revert.
     pub(crate) has_early_writes: bool,
     /// Whether a source reads a replication slot that belongs to this job.
     pub(crate) has_own_slot: bool,

@@ -102,7 +102,7 @@ impl PhysicalPlan {
         };
         let settings = OperatorSettings {
             ttls: node.ttls,
-            has_periodic_checkpoints: self.has_periodic_checkpoints,
+            undo_scope: node.undo_scope.filter(|_| self.has_periodic_checkpoints),
             has_early_writes: self.has_early_writes,
         };
         debug_assert!(

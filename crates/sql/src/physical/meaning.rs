@@ -244,7 +244,7 @@ pub(super) fn of_sink(table: &Table, plan: &Plan) -> StateSemantics {
     StateSemantics { ids, what: format!("Sink(table=[{}])", table.name()), ..StateSemantics::default() }
 }
 
-/// The semantics of a sink's write-ahead buffer. Buffered changes can be restored with different columns, as
+/// The semantics of a sink's write-ahead operator. Its repairs can be restored with different columns, as
 /// long as the primary key is the same.
 pub(super) fn of_write_ahead(sink: &SinkPlan, key_text: &str) -> StateSemantics {
     let Relation { exact, coarse, .. } = relation(&sink.plan);

@@ -16,6 +16,7 @@ use super::kind::{Lateness, OperatorKind};
 use crate::operators::account::{SqlOperator, TtlOptions};
 use crate::operators::deferred_errors::ErrorTimeout;
 use crate::operators::join::StoredKeys;
+use crate::operators::write_ahead::UndoScope;
 use crate::plan::changelog::ChangelogMode;
 use crate::plan::describe::describe;
 use crate::plan::{BuildSide, Plan};
@@ -45,6 +46,8 @@ pub(crate) struct PhysicalNode {
     /// How long the operator may defer the error of a row.
     pub(crate) error_timeout: Option<ErrorTimeout>,
     pub(crate) join: Option<JoinLayout>,
+    /// The scope of the sink's undo log, for the operators that write or prepare it.
+    pub(crate) undo_scope: Option<UndoScope>,
     pub(crate) implementation: Implementation,
 }
 
@@ -148,8 +151,9 @@ pub(crate) type SqlOperatorFactory = Arc<dyn Fn(OperatorSettings) -> Box<dyn Sql
 pub(crate) struct OperatorSettings {
     /// The node's [`PhysicalNode::ttls`].
     pub(crate) ttls: [Duration; 2],
-    pub(crate) has_periodic_checkpoints: bool,
-    /// Whether any sink makes changes visible before their checkpoint completes.
+    /// The node's [`PhysicalNode::undo_scope`], if the job takes periodic checkpoints.
+    pub(crate) undo_scope: Option<UndoScope>,
+    /// Whether any sink makes changes visible that a restore does not revert.
     pub(crate) has_early_writes: bool,
 }
 
@@ -178,6 +182,7 @@ impl PhysicalNode {
             state_options: None,
             error_timeout: None,
             join: None,
+            undo_scope: None,
             implementation,
         }
     }

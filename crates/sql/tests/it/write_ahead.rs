@@ -1,110 +1,123 @@
-//! Tests the write-ahead buffer of upsert sinks with a model job, whose replay after a failure produces
-//! different changes than the failed attempt.
+//! Tests the undo log of upsert sinks with a model job, whose replay after a failure produces different changes
+//! than the failed attempt.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use arrow::array::RecordBatch;
+use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_dataflow::checkpoint::storage::CheckpointStorage;
+use streamkeeper_dataflow::checkpoint::undo_log::StoredUndoLogs;
 use streamkeeper_dataflow::key_group::{DEFAULT_MAX_PARALLELISM, KeySelector, key_group, range_of};
+use streamkeeper_dataflow::operator::{Operator, OperatorContext};
 use streamkeeper_dataflow::spill::memory::StateMemory;
-use streamkeeper_dataflow::state::StateSegment;
-use streamkeeper_sql::operators::harness::{Harness, batch};
+use streamkeeper_dataflow::state::{StateSegment, StateWriter};
+use streamkeeper_sql::operators::harness::{Harness, batch, rows};
 use streamkeeper_sql::operators::keys::HashKeys;
-use streamkeeper_sql::operators::write_ahead::{WriteAheadBuffer, WriteAheadSpec};
+use streamkeeper_sql::operators::upserts::{ToUpserts, UpdateHalves};
+use streamkeeper_sql::operators::write_ahead::{UndoScope, WriteAhead, WriteAheadSpec};
 use streamkeeper_sql::parser::parse_script;
 use streamkeeper_types::schema::{DataType, Field, TypeKind};
 
 use crate::join_support::Random;
 use crate::script_support::Scripts;
 
-fn spec(names: &[&str]) -> WriteAheadSpec {
-    let columns = names.iter().map(|name| Field::new(*name, DataType::string())).collect();
-    WriteAheadSpec { table: "t".into(), columns, primary_key: vec![0], retains_retractions: false }
-}
-
-fn open(names: &[&str], is_enabled: bool, state: &[StateSegment]) -> Harness {
-    Harness::restore(WriteAheadBuffer::new(spec(names), is_enabled), state, 0, 1).unwrap()
-}
-
-fn push(task: &mut Harness, lines: &[&str]) {
-    task.push(0, batch(&spec(&["k", "v"]).columns, true, lines).unwrap()).unwrap();
-}
-
-fn fire_timers(task: &mut Harness) {
-    while task.next_processing_time().is_some() {
-        task.processing_time(0).unwrap();
+fn spec(names: &[&str], retains_retractions: bool) -> WriteAheadSpec {
+    WriteAheadSpec {
+        table: "t".into(),
+        target: "t".into(),
+        columns: names.iter().map(|name| Field::new(*name, DataType::string())).collect(),
+        primary_key: vec![0],
+        delete_columns: if retains_retractions { vec![0, 1] } else { vec![0] },
+        retains_retractions,
+        has_merged_updates: !retains_retractions,
+        rereads_input: true,
     }
-}
-
-fn fire_timers_and_take_output(task: &mut Harness) -> Vec<String> {
-    fire_timers(task);
-    task.take()
-}
-
-#[test]
-fn last_change_before_the_barrier_is_emitted_when_the_checkpoint_completes() {
-    let mut task = open(&["k", "v"], true, &[]);
-    push(&mut task, &["+I|a|1", "+I|b|1", "-D|b|1", "-D|a|1", "+I|a|2"]);
-    task.snapshot().unwrap();
-    push(&mut task, &["+U|a|3"]);
-    assert!(fire_timers_and_take_output(&mut task).is_empty());
-
-    task.complete().unwrap();
-    assert_eq!(fire_timers_and_take_output(&mut task), ["-D[b, 1]", "+I[a, 2]"]);
-
-    task.finish().unwrap();
-    assert_eq!(task.take(), ["+U[a, 3]"]);
-    assert!(task.snapshot().unwrap().is_empty());
-}
-
-#[test]
-fn buffered_changes_are_restored_after_the_columns_change_or_the_buffer_is_disabled() {
-    let mut task = open(&["k", "v"], true, &[]);
-    push(&mut task, &["+I|a|1"]);
-    let state = task.snapshot().unwrap();
-
-    let mut disabled = open(&["k", "v"], false, &state);
-    push(&mut disabled, &["+U|a|2"]);
-    assert_eq!(disabled.take(), ["+I[a, 1]", "+U[a, 2]"]);
-
-    assert_eq!(
-        fire_timers_and_take_output(&mut open(&["k", "added", "v"], true, &state)),
-        ["+I[a, null, 1]"]
-    );
-    assert_eq!(fire_timers_and_take_output(&mut open(&["k", "renamed"], true, &state)), ["+I[a, 1]"]);
-    assert_eq!(fire_timers_and_take_output(&mut open(&["k"], true, &state)), ["+I[a]"]);
-
-    let mut retyped = spec(&["k", "v"]);
-    retyped.columns[1].data_type = TypeKind::Int.into();
-    let error = Harness::restore(WriteAheadBuffer::new(retyped, true), &state, 0, 1).err().unwrap();
-    assert!(error.to_string().contains("the type of column `v` has changed"), "{error}");
-}
-
-/// A job whose query result changes at random.
-struct Job {
-    spec: WriteAheadSpec,
-    memory: Arc<StateMemory>,
-    tasks: Vec<Harness>,
-    result: BTreeMap<u64, u64>,
-    /// The sink's rows by primary key, or by the whole row if the buffer retains retractions.
-    sink: BTreeMap<String, String>,
 }
 
 #[derive(Default)]
 struct Checkpoint {
+    id: Option<u64>,
     state: Vec<StateSegment>,
     result: BTreeMap<u64, u64>,
 }
 
+/// The operators in front of a sink, and a query result that changes at random.
+struct Job {
+    spec: WriteAheadSpec,
+    scope: Option<UndoScope>,
+    storage: Arc<CheckpointStorage>,
+    memory: Arc<StateMemory>,
+    upserts: Option<Harness>,
+    tasks: Vec<WriteAhead>,
+    last_barrier: u64,
+    result: BTreeMap<u64, u64>,
+    /// The emitted changes that the sink's writer still buffers.
+    unflushed: Vec<RecordBatch>,
+    /// The sink's rows by primary key, or by the whole row if retractions are retained.
+    sink: BTreeMap<String, String>,
+}
+
 impl Job {
-    fn restore(&mut self, checkpoint: &Checkpoint, parallelism: usize) {
+    fn new(scope: UndoScope) -> Self {
+        Self {
+            spec: spec(&["k", "v"], false),
+            scope: Some(scope),
+            storage: Arc::new(CheckpointStorage::in_memory("lineage").unwrap()),
+            memory: StateMemory::of_process(),
+            upserts: None,
+            tasks: Vec::new(),
+            last_barrier: 0,
+            result: BTreeMap::new(),
+            unflushed: Vec::new(),
+            sink: BTreeMap::new(),
+        }
+    }
+
+    fn restore(&mut self, checkpoint: &Checkpoint, parallelism: usize) -> OperatorResult<()> {
         self.result.clone_from(&checkpoint.result);
+        self.last_barrier = self.storage.last_logged_barrier().unwrap().max(checkpoint.id.unwrap_or(0));
+        self.unflushed.clear();
         self.tasks.clear();
+
+        if self.spec.has_merged_updates {
+            let upserts = ToUpserts::new(&self.spec.columns, &[0], UpdateHalves::Apart);
+            self.upserts = Some(Harness::open(upserts.with_undo_scope(self.scope))?);
+        }
+        let logs = Arc::new(StoredUndoLogs::new(Arc::clone(&self.storage), checkpoint.id, None));
         for subtask in 0..parallelism {
-            let buffer = WriteAheadBuffer::new(self.spec.clone(), true);
-            let memory = Arc::clone(&self.memory);
-            self.tasks.push(
-                Harness::restore_within(memory, buffer, &checkpoint.state, subtask, parallelism).unwrap(),
-            );
+            let context = OperatorContext {
+                memory: Arc::clone(&self.memory),
+                segments: Arc::new(checkpoint.state.clone()),
+                ..OperatorContext::detached("operator", subtask, parallelism)
+            };
+            let mut task = WriteAhead::new(self.spec.clone(), self.scope);
+            task.open(&context.with_undo_logs(logs.clone()).part("operator", "operator")?)?;
+            self.tasks.push(task);
+        }
+        Ok(())
+    }
+
+    fn push(&mut self, lines: &[&str]) {
+        let changes = batch(&self.spec.columns, true, lines).unwrap();
+        let Some(upserts) = &mut self.upserts else { return self.exchange(vec![changes]) };
+        upserts.push(0, changes).unwrap();
+        let merged = upserts.take_batches();
+        self.exchange(merged);
+    }
+
+    fn exchange(&mut self, batches: Vec<RecordBatch>) {
+        let parallelism = self.tasks.len();
+        for changes in batches {
+            let mut hashes = Vec::new();
+            HashKeys::new(vec![0]).hash(&changes, &mut hashes).unwrap();
+            for (subtask, task) in self.tasks.iter_mut().enumerate() {
+                let key_groups = range_of(subtask, parallelism, DEFAULT_MAX_PARALLELISM);
+                let groups = hashes.iter().map(|hash| key_group(*hash, DEFAULT_MAX_PARALLELISM));
+                let is_own: Vec<bool> = groups.map(|group| key_groups.contains(&group)).collect();
+                let own = arrow::compute::filter_record_batch(&changes, &is_own.into()).unwrap();
+                task.on_batch(0, own, &mut self.unflushed).unwrap();
+            }
         }
     }
 
@@ -112,37 +125,59 @@ impl Job {
         let mut lines = Vec::new();
         for _ in 0..40 {
             let key = random.below(key_count);
+            let (retraction, addition) = if random.below(2) == 0 { ("-D", "+I") } else { ("-U", "+U") };
             if let Some(old) = self.result.remove(&key) {
-                lines.push(format!("-D|{key}|{old}"));
+                lines.push(format!("{retraction}|{key}|{old}"));
             }
             if random.below(4) > 0 {
                 let value = random.below(5);
                 self.result.insert(key, value);
-                lines.push(format!("+I|{key}|{value}"));
+                lines.push(format!("{addition}|{key}|{value}"));
             }
         }
+        self.push(&Vec::from_iter(lines.iter().map(String::as_str)));
+    }
 
-        let lines: Vec<&str> = lines.iter().map(String::as_str).collect();
-        let mut hashes = Vec::new();
-        HashKeys::new(vec![0]).hash(&batch(&self.spec.columns, true, &lines).unwrap(), &mut hashes).unwrap();
+    fn release_deletes(&mut self) {
+        let Some(upserts) = &mut self.upserts else { return };
+        upserts.finish().unwrap();
+        let deletes = upserts.take_batches();
+        self.exchange(deletes);
+    }
 
-        let parallelism = self.tasks.len();
-        for (subtask, task) in self.tasks.iter_mut().enumerate() {
-            let key_groups = range_of(subtask, parallelism, DEFAULT_MAX_PARALLELISM);
-            let is_own = |row: &usize| key_groups.contains(&key_group(hashes[*row], DEFAULT_MAX_PARALLELISM));
-            let own: Vec<&str> = (0..lines.len()).filter(is_own).map(|row| lines[row]).collect();
-            push(task, &own);
+    /// Fires the timers that are due until `end`, and returns the changes that reach the sink.
+    fn run_until(&mut self, end: i64) -> Vec<String> {
+        self.release_deletes();
+        for task in &mut self.tasks {
+            while let Some(due) = task.next_processing_time().filter(|due| *due <= end) {
+                task.on_processing_time(due.max(0), &mut self.unflushed).unwrap();
+            }
         }
+        self.flush_sink()
     }
 
-    fn checkpoint(&mut self) -> Checkpoint {
+    fn checkpoint(&mut self, is_stop: bool) -> Checkpoint {
+        self.release_deletes();
+        self.last_barrier += 1;
+        let mut state = Vec::new();
+        for task in &mut self.tasks {
+            task.flush(&mut self.unflushed).unwrap();
+            if is_stop {
+                task.before_stop(&mut self.unflushed).unwrap();
+            }
+            if let Some(write) = task.snapshot(self.last_barrier).unwrap() {
+                let mut writer = StateWriter::new("operator");
+                write(&mut writer).unwrap();
+                state.extend(writer.into_segments());
+            }
+        }
         self.flush_sink();
-        let state = self.tasks.iter_mut().flat_map(|task| task.snapshot().unwrap()).collect();
-        Checkpoint { state, result: self.result.clone() }
+        Checkpoint { id: Some(self.last_barrier), state, result: self.result.clone() }
     }
 
-    fn flush_sink(&mut self) {
-        for change in self.tasks.iter_mut().flat_map(Harness::take) {
+    fn flush_sink(&mut self) -> Vec<String> {
+        let changes = rows(&std::mem::take(&mut self.unflushed));
+        for change in &changes {
             let row = &change[2..];
             let location = if self.spec.retains_retractions { row } else { row.split_once(',').unwrap().0 };
             if change.starts_with('+') {
@@ -151,59 +186,134 @@ impl Job {
                 self.sink.remove(location);
             }
         }
+        changes
     }
 
-    fn assert_sink_has(&mut self, result: &BTreeMap<u64, u64>, seed: u64) {
-        self.flush_sink();
+    fn assert_sink_has_result(&self, seed: u64) {
         let mut expected: Vec<String> =
-            result.iter().map(|(key, value)| format!("[{key}, {value}]")).collect();
+            self.result.iter().map(|(key, value)| format!("[{key}, {value}]")).collect();
         expected.sort();
         assert_eq!(self.sink.values().cloned().collect::<Vec<_>>(), expected, "seed {seed}");
     }
 }
 
+/// A job that has written changes after the returned checkpoint.
+fn job_ahead_of_its_checkpoint(scope: UndoScope) -> (Job, Checkpoint) {
+    let mut job = Job::new(scope);
+    job.restore(&Checkpoint::default(), 1).unwrap();
+    job.push(&["+I|a|old"]);
+    assert_eq!(job.flush_sink(), ["+I[a, old]"]);
+
+    let checkpoint = job.checkpoint(false);
+    job.push(&["-U|a|old", "+U|a|new", "+I|b|rejected", "+I|c|1"]);
+    assert_eq!(job.run_until(100), ["+U[a, new]", "+I[b, rejected]", "+I[c, 1]"]);
+    (job, checkpoint)
+}
+
 #[test]
-fn sink_matches_the_last_checkpoint_after_crashes_rescales_and_spills() {
-    let directory = tempfile::tempdir().unwrap();
-    for seed in 1..=16 {
-        let mut random = Random(seed);
+fn only_keys_that_the_replay_omits_are_repaired() {
+    for (scope, expected) in
+        [(UndoScope::AllChanges, &["+I[a, old]", "-D[b, null]"][..]), (UndoScope::Inserts, &["-D[b, null]"])]
+    {
+        let (mut job, checkpoint) = job_ahead_of_its_checkpoint(scope);
+        job.restore(&checkpoint, 2).unwrap();
+        job.push(&["+I|c|1"]);
+        assert_eq!(job.run_until(1_000), ["+I[c, 1]"]);
+
+        let mut repairs = job.run_until(i64::MAX);
+        repairs.sort();
+        assert_eq!(repairs, expected);
+        assert!(job.checkpoint(false).state.is_empty());
+    }
+}
+
+#[test]
+fn repairs_are_restored_after_the_columns_change_or_the_log_is_disabled() {
+    let (mut job, with_log) = job_ahead_of_its_checkpoint(UndoScope::AllChanges);
+    job.restore(&with_log, 1).unwrap();
+    let with_repairs = job.checkpoint(false);
+
+    job.scope = None;
+    for checkpoint in [with_log, with_repairs] {
+        for (names, expected) in [(&["k", "added", "v"][..], "+I[a, null, old]"), (&["k", "w"], "+I[a, old]")]
+        {
+            job.spec = spec(names, false);
+            job.restore(&checkpoint, 1).unwrap();
+            assert!(job.run_until(i64::MAX).contains(&expected.to_owned()), "{names:?}");
+        }
+
+        job.spec.columns[1] = Field::new("v", TypeKind::Int.into());
+        let error = job.restore(&checkpoint, 1).unwrap_err();
+        assert!(error.to_string().contains("the type of column `v` has changed"), "{error}");
+    }
+}
+
+#[test]
+fn sink_converges_after_crashes_stops_rescales_reruns_and_spills() {
+    for seed in streamkeeper_test_rounds::seeds(16, 400) {
+        let directory = tempfile::tempdir().unwrap();
+        let open_lineage =
+            |name: &str| Arc::new(CheckpointStorage::directory(directory.path(), name).unwrap());
+        let mut random = Random(seed + 1);
         let key_count = if seed & 1 == 0 { 20 } else { 1000 };
         let memory_bytes = if seed & 2 == 0 { 1 << 30 } else { 1 << 10 };
         let mut job = Job {
-            spec: WriteAheadSpec { retains_retractions: seed & 4 == 0, ..spec(&["k", "v"]) },
+            spec: spec(&["k", "v"], seed & 4 == 0),
+            storage: open_lineage("first"),
             memory: Arc::new(StateMemory::new(memory_bytes, directory.path().to_owned())),
-            tasks: Vec::new(),
-            result: BTreeMap::new(),
-            sink: BTreeMap::new(),
+            ..Job::new(UndoScope::AllChanges)
         };
         let mut completed = Checkpoint::default();
         let mut pending = None;
-        job.restore(&completed, 1);
+        job.restore(&completed, 1).unwrap();
 
-        for _ in 0..150 {
+        for step in 0..100 {
             match random.below(24) {
                 // Starting a checkpoint aborts any checkpoint that is still pending.
-                0..=2 => pending = Some(job.checkpoint()),
-                3..=5 => {
+                0..=2 => pending = Some(job.checkpoint(false)),
+                3 => {
+                    pending = Some(job.checkpoint(true));
+                    job.assert_sink_has_result(seed);
+                }
+                event @ 4..=6 => {
                     let Some(checkpoint) = pending.take() else { continue };
                     completed = checkpoint;
-                    job.tasks.iter_mut().for_each(|task| task.complete().unwrap());
+                    // The notification can be lost.
+                    if event > 4 {
+                        job.tasks
+                            .iter_mut()
+                            .for_each(|task| task.on_checkpoint_complete(job.last_barrier).unwrap());
+                    }
                 }
-                6 => {
+                event @ 7..=9 => {
+                    if event == 9 {
+                        let previous =
+                            std::mem::replace(&mut job.storage, open_lineage(&format!("rerun-{step}")));
+                        if let Some(id) = completed.id {
+                            previous.copy_undo_log(id, &job.storage).unwrap();
+                        }
+                    }
                     pending = None;
-                    job.restore(&completed, 1 + random.below(3) as usize);
+                    job.restore(&completed, 1 + random.below(3) as usize).unwrap();
                 }
-                7 => job.flush_sink(),
-                8 => {
-                    job.tasks.iter_mut().for_each(fire_timers);
-                    job.assert_sink_has(&completed.result, seed);
+                10 => drop(job.flush_sink()),
+                11..=13 => drop(job.run_until(100)),
+                14 => {
+                    job.run_until(i64::MAX);
+                    job.assert_sink_has_result(seed);
                 }
                 _ => job.change_rows(&mut random, key_count),
             }
         }
 
-        job.tasks.iter_mut().for_each(|task| task.finish().unwrap());
-        job.assert_sink_has(&job.result.clone(), seed);
+        // The job crashes once between the end of its input and its final checkpoint.
+        for _ in 0..2 {
+            job.release_deletes();
+            job.tasks.iter_mut().for_each(|task| task.finish(&mut job.unflushed).unwrap());
+            job.flush_sink();
+            job.assert_sink_has_result(seed);
+            job.restore(&completed, 2).unwrap();
+        }
     }
 }
 
@@ -224,9 +334,10 @@ fn warnings(settings: &str, query: &str) -> String {
 }
 
 #[test]
-fn write_ahead_is_enabled_only_for_queries_that_are_not_replay_safe() {
-    let is_buffered =
-        |settings, query| warnings(settings, query).contains("is written when a checkpoint completes");
+fn plan_without_an_undo_log_warns_only_of_queries_that_are_not_replay_safe() {
+    let is_unsafe = |settings: &str, query| {
+        warnings(&format!("SET 'table.plan.version' = '2'; SET 'table.exec.sink.upsert-materialize' = 'FORCE'; {settings}"), query).contains("can retain stale rows")
+    };
     let sums = "SELECT id, SUM(n) FROM events GROUP BY id";
     let join = "SELECT a.id, b.n FROM cdc a JOIN cdc b ON a.n = b.id";
 
@@ -237,7 +348,7 @@ fn write_ahead_is_enabled_only_for_queries_that_are_not_replay_safe() {
         "SELECT id, UNIX_TIMESTAMP() FROM cdc",
         "SELECT id, n FROM (SELECT *, ROW_NUMBER() OVER (PARTITION BY id ORDER BY n) AS r FROM events) WHERE r = 1",
     ] {
-        assert!(!is_buffered("", query), "{query}");
+        assert!(!is_unsafe("", query), "{query}");
     }
     for query in [
         join,
@@ -248,14 +359,13 @@ fn write_ahead_is_enabled_only_for_queries_that_are_not_replay_safe() {
         "SELECT id, n FROM cdc WHERE RAND() > 0.5",
         "SELECT id, n FROM (SELECT *, ROW_NUMBER() OVER (ORDER BY n) AS r FROM events) WHERE r <= 3",
     ] {
-        assert!(is_buffered("", query), "{query}");
+        assert!(is_unsafe("", query), "{query}");
     }
 
-    assert!(is_buffered("SET 'table.exec.mini-batch.enabled' = 'true'", sums));
-    assert!(is_buffered("SET 'table.exec.sink.upsert-write-ahead' = 'FORCE'", sums));
-    assert!(!is_buffered("SET 'table.exec.sink.upsert-write-ahead' = 'NONE'", join));
-    assert!(!is_buffered("RESET 'execution.checkpointing.interval'", join));
+    assert!(is_unsafe("SET 'table.exec.mini-batch.enabled' = 'true'", sums));
+    assert!(is_unsafe("SET 'table.exec.sink.upsert-write-ahead' = 'FORCE'", sums));
+    assert!(!is_unsafe("SET 'table.exec.sink.upsert-write-ahead' = 'NONE'", join));
+    assert!(!is_unsafe("RESET 'execution.checkpointing.interval'", join));
 
-    let old_plan = "SET 'table.plan.version' = '2'; SET 'table.exec.mini-batch.enabled' = 'true'";
-    assert!(warnings(old_plan, sums).contains("can retain stale rows"));
+    assert_eq!(warnings("", join), "");
 }

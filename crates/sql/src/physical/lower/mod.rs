@@ -52,6 +52,7 @@ use super::kind::OperatorKind;
 use super::meaning;
 use super::node::{Implementation, OperatorSettings, Pacing, PhysicalNode, SourceSpec, State, StateOptions};
 use super::pacing::requires_alignment;
+use crate::analysis::copy_ttl::DeleteNeeds;
 use crate::analysis::pushdown::InListPredicate;
 use crate::analysis::rank_limit::RankLimit;
 use crate::analysis::tables::descriptor;
@@ -87,6 +88,7 @@ pub(crate) fn lower(
     if job.is_legacy_stream {
         lowering.usage.demand_every_change();
     }
+    lowering.find_copied_scans(&job.sinks);
 
     for (sink, delivery) in &job.sinks {
         let stream = lowering.sink(sink, delivery)?;
@@ -170,8 +172,10 @@ struct Lowering<'a> {
     /// The filters for the outputs of nodes that have not been lowered yet, by digest.
     runtime_filters: HashMap<String, Vec<PlannedFilter>>,
     table_reads: TableReads,
-    /// The names of the sinks that need a write-ahead buffer if the job takes periodic checkpoints.
-    buffered_sinks: Vec<String>,
+    /// The names of the sinks that need an undo log, but lack one at this plan version.
+    unlogged_sinks: Vec<String>,
+    /// The scans that a keyed sink copies, by digest. Empty in a job without a state TTL.
+    copied_scans: HashMap<String, DeleteNeeds>,
 }
 
 impl<'a> Lowering<'a> {
@@ -198,7 +202,8 @@ impl<'a> Lowering<'a> {
             current_sink_name: String::new(),
             runtime_filters: HashMap::new(),
             table_reads: TableReads::default(),
-            buffered_sinks: Vec::new(),
+            unlogged_sinks: Vec::new(),
+            copied_scans: HashMap::new(),
         }
     }
 

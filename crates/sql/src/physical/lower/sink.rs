@@ -126,7 +126,8 @@ impl Lowering<'_> {
         let ttl = self.added_state_ttl();
         let options = MaterializerOptions {
             identity: delivery.identity.clone(),
-            emits_update_before: delivery.kind == SinkKind::KeyedRetract,
+            emits_update_before: delivery.kind == SinkKind::KeyedRetract
+                || self.undo_scope(sink, delivery).is_some(),
             falls_back_to_key: sink.on_conflict.is_none() && copies_keyless_changelog(&sink.plan),
             deletes_unknown_keys: on_conflict == OnConflict::Deduplicate
                 && delivery.kind != SinkKind::Changelog,
@@ -149,6 +150,15 @@ impl Lowering<'_> {
         self.connect(vec![(stream, HashPartitioning(delivery.key.clone()))], node)
     }
 
+    /// Whether the sink receives each update as one upsert. Updates are not merged if changes can arrive out of
+    /// order, because merging would delay them further.
+    pub(super) fn merges_updates(&self, sink: &SinkPlan, delivery: &Delivery) -> bool {
+        delivery.kind == SinkKind::Upsert
+            && changelog::is_changelog(&sink.plan)
+            && !delivery.may_lose_rows
+            && self.config.features.has(Feature::UpsertKeys)
+    }
+
     /// Appends the operator that merges the old and the new row of each update into one upsert. The stream
     /// keeps its uid, from which the sink's uid is derived.
     fn merge_updates(&mut self, sink: &SinkPlan, delivery: &Delivery, stream: Stream) -> Stream {
@@ -160,7 +170,12 @@ impl Lowering<'_> {
 
         let columns = fields(&sink.plan.schema);
         let key = delivery.key.clone();
-        let make = move |_| -> Box<dyn SqlOperator> { Box::new(ToUpserts::new(&columns, &key, halves)) };
+        let is_single_path = (self.config.parallelism == 1 || delivery.materializer.is_none())
+            && sink.plan.nodes().into_iter().all(|node| self.is_used_once(node));
+        let make = move |settings: OperatorSettings| -> Box<dyn SqlOperator> {
+            let operator = ToUpserts::new(&columns, &key, halves).with_single_path(is_single_path);
+            Box::new(operator.with_undo_scope(settings.undo_scope))
+        };
 
         let uid = stream.uid.clone();
         let own_uid = self.uid(OperatorKind::Upserts, "", &[&uid]);
@@ -228,7 +243,8 @@ impl Lowering<'_> {
         self.plan.info.sinks.insert(meaning::sink_id(&sink.table));
 
         self.current_sink_name = sink.table.name();
-        let stream = self.build(&sink.plan, delivery.needs_before).map_err(|e| e.at(sink.span))?;
+        let needs_before = delivery.needs_before || self.undo_scope(sink, delivery).is_some();
+        let stream = self.build(&sink.plan, needs_before).map_err(|e| e.at(sink.span))?;
         let query_uid = stream.uid.clone();
         let mut stream = self.enforce_constraints(sink, stream)?;
         if !sink.may_be_null {
@@ -243,23 +259,18 @@ impl Lowering<'_> {
             let is_by_key = delivery.materializer.is_some();
             return Ok(self.write_materialized_table(&sink.table, &sink.plan, stream, is_by_key));
         }
-        // Updates are not merged if changes can arrive out of order, because merging would delay them
-        // further.
-        if delivery.kind == SinkKind::Upsert
-            && changelog::is_changelog(&sink.plan)
-            && !delivery.may_lose_rows
-            && self.config.features.has(Feature::UpsertKeys)
-        {
+        if self.merges_updates(sink, delivery) {
             stream = self.merge_updates(sink, delivery, stream);
         }
 
-        self.append_writer(sink, stream, has_changes)
+        self.append_writer(sink, delivery, stream, has_changes)
     }
 
     /// Appends the operators of the sink's connector. `has_changes` is set if the rows have a row kind.
     fn append_writer(
         &mut self,
         sink: &SinkPlan,
+        delivery: &Delivery,
         stream: Stream,
         has_changes: bool,
     ) -> Result<Stream, SqlError> {
@@ -322,7 +333,7 @@ impl Lowering<'_> {
             keys = Some(Vec::new());
         }
         let has_committer = committer.is_some() || writer.has_committer();
-        let mut stream = self.connect_writer(sink, stream, writer, keys, has_committer);
+        let mut stream = self.connect_writer(sink, delivery, stream, writer, keys, has_committer);
         if let Some(committer) = committer {
             stream = self.gather(stream, committer);
         }

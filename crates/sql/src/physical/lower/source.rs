@@ -13,6 +13,8 @@ use streamkeeper_types::schema::Field;
 
 use super::stream::{HashPartitioning, Stream};
 use super::{Lowering, Request};
+use crate::analysis::copy_ttl::{DeleteNeeds, copied_scans};
+use crate::analysis::delivery::Delivery;
 use crate::analysis::event_time::EventTimeUse;
 use crate::analysis::tables::input_paths;
 use crate::analysis::watermark_options;
@@ -20,13 +22,15 @@ use crate::error::{ErrorKind, SqlError};
 use crate::operators::account::SqlOperator;
 use crate::operators::normalize::Normalize;
 use crate::operators::project::Project;
+use crate::operators::write_ahead::UndoScope;
 use crate::physical::added_columns::narrower_normalizers;
 use crate::physical::kind::OperatorKind;
 use crate::physical::node::{Implementation, OperatorSettings, PhysicalNode, SourceSpec, State};
 use crate::physical::{added_columns, meaning, watermark};
 use crate::plan::changelog::ChangelogMode;
-use crate::plan::digest::table_text;
+use crate::plan::digest::{digest, table_text};
 use crate::plan::features::Feature;
+use crate::plan::sink::SinkPlan;
 use crate::plan::table::StreamInput;
 use crate::plan::{Plan, Table};
 
@@ -204,6 +208,17 @@ table.name()));
         has_duplicates
     }
 
+    /// Finds the scans whose deletes must reach a sink despite the state TTL.
+    pub(super) fn find_copied_scans(&mut self, sinks: &[(SinkPlan, Delivery)]) {
+        if self.config.ttl(None).is_zero() {
+            return;
+        }
+        let logs_old_rows = |sink: &SinkPlan, delivery: &Delivery| {
+            self.undo_scope(sink, delivery) == Some(UndoScope::AllChanges)
+        };
+        self.copied_scans = copied_scans(sinks, &|plan| !self.is_used_once(plan), &logs_old_rows);
+    }
+
     /// Appends a ChangelogNormalize operator, which turns upserts or duplicate events into a full changelog.
     /// The result has the first `width` of the columns in `read`.
     fn normalize(
@@ -216,8 +231,19 @@ table.name()));
     ) -> Result<Stream, SqlError> {
         let scanned: Vec<Field> = table.scanned().cloned().collect();
         let fields: Vec<Field> = read.iter().map(|column| scanned[*column].clone()).collect();
-        let ttl = self.config.ttl(None);
         let read_width = read.len();
+
+        let mut ttl = self.config.ttl(None);
+        let skips_unchanged = ttl.is_zero();
+        let delete_needs = self.copied_scans.get(&digest(plan)).copied();
+        if delete_needs == Some(DeleteNeeds::OldRow) {
+            ttl = Duration::ZERO;
+            self.config.warnings.add(format!(
+                "'table.exec.state.ttl' does not apply to the stored rows of `{}`: a sink copies them, and needs the \
+                 old row of each change to delete it. See docs/sql/sql.md#state-ttl",
+                table.name()
+            ));
+        }
 
         let uid = self.plan_uid(OperatorKind::ChangelogNormalize, plan, &[&stream.uid]);
         let state = State {
@@ -233,15 +259,12 @@ table.name()));
             let has_placeholders = table.resumes_without_old_rows();
             move |settings: OperatorSettings| -> Box<dyn SqlOperator> {
                 // When a CDC snapshot resumes, it emits a placeholder row for each row that was deleted in
-                // the meantime. A placeholder is needed only if a sink may have written the deleted row
-                // before a checkpoint completed. If the job has no such sink, placeholders are skipped.
+                // the meantime. A placeholder is needed only if a sink may have written the deleted row,
+                // and has no undo log. If the job has no such sink, placeholders are skipped.
                 let normalize = Normalize::new(fields.clone(), keys.clone(), settings.ttl())
+                    .deleting_unknown_keys(delete_needs == Some(DeleteNeeds::Key))
                     .skipping_placeholders(has_placeholders && !settings.has_early_writes);
-                Box::new(if deduplicates {
-                    normalize.deduplicating(settings.ttl().is_zero())
-                } else {
-                    normalize
-                })
+                Box::new(if deduplicates { normalize.deduplicating(skips_unchanged) } else { normalize })
             }
         };
         let node = PhysicalNode::operator(OperatorKind::ChangelogNormalize, uid, make)

@@ -1,10 +1,8 @@
-//! Plans the [write-ahead buffer](crate::operators::write_ahead) of a keyed sink that has no transactions.
+//! Plans the [write-ahead undo log](crate::operators::write_ahead) of a keyed sink that has no transactions.
 //!
-//! Invariant: whether the graph has the buffer depends neither on the checkpoint interval, nor on mini-batch, nor on
-//! the replay safety of the query. These three only enable or disable the buffer, so its state can be
-//! restored after they change.
-
-use std::time::Duration;
+//! Invariant: whether the graph has the operator depends neither on the checkpoint interval, nor on mini-batch,
+//! nor on the replay safety of the query. These three only select what it logs, so its state can be restored
+//! after they change.
 
 use streamkeeper_connectors::connector::changes_by_format;
 use streamkeeper_connectors::table::{ChangelogSupport, TableDescriptor, sink_moves_rows};
@@ -12,46 +10,71 @@ use streamkeeper_types::schema::Field;
 
 use super::Lowering;
 use super::stream::{HashPartitioning, Stream};
-use crate::analysis::tables::sink_accepts;
+use crate::analysis::delivery::{Delivery, SinkKind};
+use crate::analysis::tables::{sink_accepts, tables};
 use crate::operators::account::SqlOperator;
-use crate::operators::write_ahead::{WriteAheadBuffer, WriteAheadSpec};
+use crate::operators::write_ahead::{UndoScope, WriteAhead, WriteAheadSpec};
 use crate::physical::kind::OperatorKind;
 use crate::physical::meaning;
 use crate::physical::node::{OperatorSettings, PhysicalNode};
+use crate::plan::Table;
 use crate::plan::changelog::is_changelog;
+use crate::plan::digest::table_text;
 use crate::plan::features::Feature;
 use crate::plan::replay::is_replay_safe;
 use crate::plan::sink::SinkPlan;
 use crate::plan::versions::projected_table;
 use crate::planner_config::WriteAheadMode;
 
-/// The longest checkpoint interval that causes no warning about the sink's latency.
-const LATENCY_WARNING_THRESHOLD: Duration = Duration::from_secs(10);
-
 impl Lowering<'_> {
-    /// Appends a sink's writer, whose input is partitioned by `writer_keys`. A write-ahead buffer precedes
-    /// the writer if the sink needs one.
+    /// The changes that the undo log of a sink must revert, if the sink has one. The query must then emit its
+    /// old rows, so this is decided before the sink's connector is created.
+    pub(super) fn undo_scope(&self, sink: &SinkPlan, delivery: &Delivery) -> Option<UndoScope> {
+        let is_keyed = matches!(delivery.kind, SinkKind::Upsert | SinkKind::KeyedRetract);
+        let has_no_checkpoints =
+            self.config.write_ahead.checkpoint_interval.is_some_and(|time| time.is_zero());
+        if !is_keyed || has_no_checkpoints || !self.config.features.has(Feature::UpsertWriteAhead) {
+            return None;
+        }
+
+        let has_committer = sink.table.jar.is_none() && declares_exactly_once(&self.descriptor(&sink.table));
+        let spec = self.write_ahead_spec(sink, delivery, has_committer)?;
+        // Deduplication drops an event that restores the checkpoint's row, unless the state has a TTL.
+        let skips_unchanged = self.config.duplicate_cdc_events && self.config.ttl(None).is_zero();
+        let reads_changelog = tables(&sink.plan).into_iter().any(|table| table.is_changelog());
+        if self.can_replay_differently(sink, &spec) || (skips_unchanged && reads_changelog) {
+            return Some(UndoScope::AllChanges);
+        }
+        // A compacted topic or a repeated snapshot omits a row that was inserted and deleted.
+        reads_changelog.then_some(UndoScope::Inserts)
+    }
+
+    /// Appends a sink's writer, whose input is partitioned by `writer_keys`. A write-ahead operator precedes
+    /// the writer if the sink may need one.
     pub(super) fn connect_writer(
         &mut self,
         sink: &SinkPlan,
+        delivery: &Delivery,
         mut stream: Stream,
         writer: PhysicalNode,
         mut writer_keys: Option<Vec<usize>>,
         has_committer: bool,
     ) -> Stream {
-        let mut awaits_checkpoints = has_committer;
-        if let Some(spec) = self.buffer_spec(sink, has_committer) {
-            let is_needed = self.needs_buffer(sink, &spec);
-            awaits_checkpoints = is_needed && self.config.features.has(Feature::UpsertWriteAhead);
-            if is_needed {
-                self.buffered_sinks.push(sink.table.name());
-            }
+        let mut is_reverted = has_committer;
+        if let Some(spec) = self.write_ahead_spec(sink, delivery, has_committer) {
+            let scope = self.undo_scope(sink, delivery);
+            is_reverted = scope.is_some();
             if self.config.features.has(Feature::UpsertWriteAhead) {
                 writer_keys.take_if(|keys| *keys == spec.primary_key);
-                stream = self.connect_buffer(sink, stream, spec, is_needed);
+                if spec.has_merged_updates {
+                    self.plan.nodes[stream.last].undo_scope = scope;
+                }
+                stream = self.connect_write_ahead(sink, stream, spec, scope);
+            } else if self.can_replay_differently(sink, &spec) {
+                self.unlogged_sinks.push(sink.table.name());
             }
         }
-        self.plan.has_early_writes |= !awaits_checkpoints;
+        self.plan.has_early_writes |= !is_reverted;
 
         match writer_keys {
             Some(keys) => self.connect(vec![(stream, HashPartitioning(keys))], writer),
@@ -59,7 +82,7 @@ impl Lowering<'_> {
         }
     }
 
-    /// Enables the buffers if the job takes periodic checkpoints. That is known only after all sinks are
+    /// Enables the undo logs if the job takes periodic checkpoints. That is known only after all sinks are
     /// planned, because a transactional sink implies a checkpoint interval.
     pub(super) fn enable_write_ahead(&mut self) {
         let interval = self.config.write_ahead.checkpoint_interval;
@@ -72,26 +95,22 @@ impl Lowering<'_> {
             return;
         }
 
-        for name in std::mem::take(&mut self.buffered_sinks) {
-            if !self.config.features.has(Feature::UpsertWriteAhead) {
-                self.report_lossy_plan(format!(
-                    "Sink '{name}' can retain stale rows after a failure: it is written before checkpoints \
-                     complete, and a replay may not repeat those changes"
-                ));
-            } else if let Some(interval) = interval.filter(|interval| *interval > LATENCY_WARNING_THRESHOLD) {
-                self.config.warnings.add(format!(
-                    "Sink '{name}' is written when a checkpoint completes, every {} s, so that a failure leaves no \
-                     stale rows. For lower latency, shorten 'execution.checkpointing.interval', or accept that \
-                     risk with 'table.exec.sink.upsert-write-ahead' = 'NONE'",
-                    interval.as_secs()
-                ));
-            }
+        for name in std::mem::take(&mut self.unlogged_sinks) {
+            self.report_lossy_plan(format!(
+                "Sink '{name}' can retain stale rows after a failure: it is written before checkpoints \
+                 complete, and a replay may not repeat those changes"
+            ));
         }
     }
 
-    /// The specification of a sink's write-ahead buffer, or `None` unless the sink applies updates by key
+    /// The specification of a sink's write-ahead operator, or `None` unless the sink applies updates by key
     /// before their checkpoint completes.
-    fn buffer_spec(&self, sink: &SinkPlan, has_committer: bool) -> Option<WriteAheadSpec> {
+    fn write_ahead_spec(
+        &self,
+        sink: &SinkPlan,
+        delivery: &Delivery,
+        has_committer: bool,
+    ) -> Option<WriteAheadSpec> {
         let is_disabled = self.config.batch || self.config.write_ahead.mode == WriteAheadMode::None;
         if is_disabled || sink.collect.is_some() || !is_changelog(&sink.plan) {
             return None;
@@ -114,24 +133,29 @@ impl Lowering<'_> {
         let metadata = sink.table.written_metadata().map(|metadata| &metadata.field);
         let columns = sink.table.physical.iter().chain(metadata).zip(&sink.plan.schema);
         let columns = columns.map(|(field, column)| Field::new(field.name.clone(), column.data_type.clone()));
+
+        let retains_retractions = accepts == ChangelogSupport::All || sink_moves_rows(&descriptor);
+        let mut delete_columns = Vec::from_iter(0..sink.plan.schema.len());
+        if !retains_retractions && !is_jar {
+            delete_columns.drain(..sink.table.physical.len());
+            delete_columns.extend(descriptor.primary_key.iter().chain(&sink.table.partition_keys));
+        }
         Some(WriteAheadSpec {
             table: sink.table.name(),
+            target: table_text(&sink.table),
             columns: columns.collect(),
-            retains_retractions: accepts == ChangelogSupport::All || sink_moves_rows(&descriptor),
             primary_key: descriptor.primary_key,
+            delete_columns,
+            retains_retractions,
+            has_merged_updates: self.merges_updates(sink, delivery),
+            rereads_input: !tables(&sink.plan).into_iter().any(starts_at_latest_offset),
         })
     }
 
-    fn needs_buffer(&self, sink: &SinkPlan, spec: &WriteAheadSpec) -> bool {
-        if self.config.write_ahead.mode == WriteAheadMode::Force || self.config.mini_batch == Some(true) {
-            return true;
-        }
-        // Use a buffer to suppress the placeholder rows that a resumed CDC snapshot emits for deleted keys.
-        // Their NULLs would violate NOT NULL.
-        let mut columns = sink.table.physical.iter().enumerate();
-        if projected_table(&sink.plan).is_some_and(|table| table.resumes_without_old_rows())
-            && columns.any(|(at, column)| !column.data_type.nullable && !spec.primary_key.contains(&at))
-        {
+    /// Whether a replay of the same input can omit a key that the failed attempt has changed.
+    fn can_replay_differently(&self, sink: &SinkPlan, spec: &WriteAheadSpec) -> bool {
+        let has_mini_batches = self.config.mini_batch == Some(true) && projected_table(&sink.plan).is_none();
+        if self.config.write_ahead.mode == WriteAheadMode::Force || has_mini_batches {
             return true;
         }
         if spec.retains_retractions {
@@ -141,12 +165,12 @@ impl Lowering<'_> {
         !is_replay_safe(&sink.plan, &spec.primary_key)
     }
 
-    fn connect_buffer(
+    fn connect_write_ahead(
         &mut self,
         sink: &SinkPlan,
         stream: Stream,
         spec: WriteAheadSpec,
-        is_needed: bool,
+        scope: Option<UndoScope>,
     ) -> Stream {
         let key_text = spec.key_text();
         let uid = self.uid(OperatorKind::WriteAhead, &format!("{} {key_text}", spec.table), &[&stream.uid]);
@@ -155,14 +179,21 @@ impl Lowering<'_> {
         let partitioning = HashPartitioning(spec.primary_key.clone());
         let is_resnapshot = self.replaces_contents(sink);
         let make = move |settings: OperatorSettings| -> Box<dyn SqlOperator> {
-            let is_enabled = is_needed && settings.has_periodic_checkpoints;
-            Box::new(WriteAheadBuffer::new(spec.clone(), is_enabled).with_resnapshot(is_resnapshot))
+            Box::new(WriteAhead::new(spec.clone(), settings.undo_scope).with_resnapshot(is_resnapshot))
         };
-        let node = PhysicalNode::operator(OperatorKind::WriteAhead, uid, make)
+        let mut node = PhysicalNode::operator(OperatorKind::WriteAhead, uid, make)
             .described(&format!("table=[{}]", sink.table.name()))
             .with_state(semantics);
+        node.undo_scope = scope;
         self.connect(vec![(stream, partitioning)], node)
     }
+}
+
+/// Whether a start without a checkpoint can skip input. Flink's connectors share these options.
+fn starts_at_latest_offset(table: &Table) -> bool {
+    let is_latest =
+        |option: &&str| table.options.get(*option).is_some_and(|value| value.starts_with("latest"));
+    ["scan.startup.mode", "properties.auto.offset.reset"].iter().any(is_latest)
 }
 
 fn declares_exactly_once(table: &TableDescriptor) -> bool {

@@ -1,8 +1,8 @@
 //! Every stateful operator that can hold many entries under one key.
 //!
 //! The other stateful operators store one row per key: changelog normalization, deduplication, the temporal
-//! filter, the multi-way join and materialized tables. The write-ahead buffer of a sink holds only the
-//! changes since the last checkpoint.
+//! filter, the multi-way join and materialized tables. The write-ahead operator of a sink holds only the
+//! repairs after a restore.
 
 use std::sync::Arc;
 use std::time::Duration;
