@@ -1,10 +1,12 @@
 //! TCP connections to databases, and their upgrade to TLS.
 
 use std::io::{self, ErrorKind};
-use std::net::TcpStream;
+use std::net::{Shutdown, TcpStream};
 use std::sync::Arc;
 use std::time::Duration;
 
+use streamkeeper_dataflow::interrupt::{self, AbortHook};
+use streamkeeper_dataflow::notice;
 use streamkeeper_net::liveness::{ACK_TIMEOUT, set_ack_timeout};
 use streamkeeper_net::stream::{self, Stream};
 
@@ -18,6 +20,25 @@ pub(crate) fn connect(host: &str, port: u16, timeout: Duration) -> io::Result<Tc
     socket.set_read_timeout(Some(timeout))?;
     socket.set_write_timeout(Some(timeout))?;
     Ok(socket)
+}
+
+/// How long the server may take to accept the cancellation of a statement.
+pub(crate) const CANCEL_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Closes the connection if the current task is cancelled while it hangs in a statement. `cancel_statement` runs
+/// first, because a server that waits for a lock would execute the statement later, over newer rows.
+pub(crate) fn abort_on_cancellation(
+    socket: &TcpStream,
+    cancel_statement: impl Fn() -> Result<(), DatabaseError> + Send + Sync + 'static,
+) -> io::Result<Option<AbortHook>> {
+    let socket = socket.try_clone()?;
+    Ok(interrupt::abort_on_cancellation(move || {
+        if let Err(error) = cancel_statement() {
+            notice::warn(format_args!("cannot cancel the statement of a cancelled task: {}", error.message));
+        }
+        // The shutdown fails only if the connection is closed already.
+        let _ = socket.shutdown(Shutdown::Both);
+    }))
 }
 
 /// The largest request that is assumed to fit into the server's socket receive buffer.

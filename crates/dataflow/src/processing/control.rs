@@ -4,6 +4,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
+use super::abort::AbortHooks;
 use crate::base::sync::lock;
 use crate::monitoring::stall::Wait;
 use crate::transport::channel::Signal;
@@ -12,6 +13,7 @@ use crate::transport::channel::Signal;
 #[derive(Debug, Default)]
 pub(crate) struct TaskControl {
     cancelled: AtomicBool,
+    pub(super) abort_hooks: AbortHooks,
     signal: Arc<Signal>,
     /// What the task waits for, and since when. The task publishes this when it stops making progress.
     wait: Mutex<Option<(Wait, Instant)>>,
@@ -26,6 +28,7 @@ impl TaskControl {
     pub(crate) fn cancel(&self) {
         self.cancelled.store(true, Ordering::Release);
         self.signal.notify();
+        self.abort_hooks.schedule();
     }
 
     pub(crate) fn publish_wait(&self, wait: Option<(Wait, Instant)>) {

@@ -11,6 +11,8 @@ use std::cell::RefCell;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+#[doc(hidden)]
+pub use super::abort::AbortHook;
 use super::control::TaskControl;
 use super::wait_tracker::WaitTracker;
 use crate::base::error::{OperatorError, OperatorResult};
@@ -34,9 +36,26 @@ pub(crate) fn attach(control: &Arc<TaskControl>) {
     CURRENT.set(Some(CurrentTask { control: control.clone(), was_interrupted: false }));
 }
 
-/// Whether [`check`] has failed on this thread. The error that ends the task is then not a failure.
+/// Whether [`check`] has failed on this thread, or its calls were aborted. The error that ends the task is
+/// then not a failure.
 pub(crate) fn was_interrupted() -> bool {
-    CURRENT.with_borrow(|task| task.as_ref().is_some_and(|task| task.was_interrupted))
+    CURRENT.with_borrow(|task| {
+        task.as_ref().is_some_and(|task| task.was_interrupted || task.control.abort_hooks.has_aborted())
+    })
+}
+
+/// Registers how to abort the blocking calls of a resource, such as a database connection, that the task on this
+/// thread uses. `abort` runs on another thread, if the result still exists a second after the task's cancellation.
+#[doc(hidden)]
+#[must_use]
+pub fn abort_on_cancellation(abort: impl Fn() + Send + Sync + 'static) -> Option<AbortHook> {
+    let control = CURRENT.with_borrow(|task| Some(task.as_ref()?.control.clone()))?;
+    let hook = AbortHook::new(abort);
+    control.abort_hooks.add(&hook);
+    if control.is_cancelled() {
+        control.abort_hooks.schedule();
+    }
+    Some(hook)
 }
 
 /// Checks whether the task on this thread has been cancelled. It costs one atomic load, and always succeeds

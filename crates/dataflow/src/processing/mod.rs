@@ -2,8 +2,9 @@
 //!
 //! - [`pacing`]: slow operators and unaligned checkpoints; [`alarm`]: an operator's next timer
 //! - [`control`]: waking and cancelling a task; [`interrupt`]: cancellation in the middle of a long step
-//! - [`wait_tracker`]: publishes what a blocked task waits for
+//! - [`wait_tracker`]: publishes what a blocked task waits for; [`abort`]: ends its blocking calls
 
+mod abort;
 pub(crate) mod alarm;
 pub(crate) mod chain;
 pub(crate) mod control;

@@ -35,6 +35,7 @@ pub struct Connection(PacketStream);
 
 /// The server's initial handshake packet.
 struct Greeting {
+    connection_id: u64,
     capabilities: u32,
     nonce: Vec<u8>,
     plugin: String,
@@ -47,9 +48,9 @@ impl Greeting {
             return None;
         }
 
-        // Skip the server version and the connection id, then read the nonce's first part and a filler byte.
+        // Skip the server version, then read the connection id, the nonce's first part and a filler byte.
         message.null_terminated();
-        message.take(4)?;
+        let connection_id = message.number(4)?;
         let mut nonce = message.take(8)?.to_vec();
         message.take(1)?;
 
@@ -62,7 +63,7 @@ impl Greeting {
         nonce.extend_from_slice(message.take(12)?);
         message.take(1)?;
         let plugin = String::from_utf8_lossy(message.null_terminated()).into_owned();
-        Some(Self { capabilities: (high << 16 | low) as u32, nonce, plugin })
+        Some(Self { connection_id, capabilities: (high << 16 | low) as u32, nonce, plugin })
     }
 }
 
@@ -119,6 +120,9 @@ impl Connection {
             )));
         }
 
+        let kill = Self::killer(host, port, address, mode, greeting.connection_id);
+        wire.abort_hook = socket::abort_on_cancellation(wire.stream().socket(), kill).map_err(lost)?;
+
         let mut connection = Self(wire);
         connection.authenticate(address, capabilities, greeting).map_err(non_tls_error)?;
         connection.init_session(address).map_err(non_tls_error)?;
@@ -129,6 +133,24 @@ impl Connection {
             .and_then(|()| socket.set_write_timeout(None))
             .map_err(lost)?;
         Ok(connection)
+    }
+
+    /// Returns a function that kills the running statement of a connection from a second one.
+    fn killer(
+        host: &str,
+        port: u16,
+        address: &Address,
+        mode: SslMode,
+        connection_id: u64,
+    ) -> impl Fn() -> Result<(), DatabaseError> + Send + Sync + use<> {
+        let host = host.to_owned();
+        let mut address = address.clone();
+        address.connect_timeout = socket::CANCEL_TIMEOUT;
+        address.answer_timeout = Some(socket::CANCEL_TIMEOUT);
+        move || {
+            let mut second = Self::open_host(&host, port, &address, mode).map_err(|(error, _)| error)?;
+            second.run(format!("KILL QUERY {connection_id}").as_bytes(), &mut |_| true)
+        }
     }
 
     fn authenticate(

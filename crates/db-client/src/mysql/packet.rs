@@ -2,6 +2,7 @@
 
 use std::io::{BufReader, Read, Write};
 
+use streamkeeper_dataflow::interrupt::AbortHook;
 use streamkeeper_net::stream::Stream;
 
 use super::codes::recovery_for;
@@ -18,6 +19,7 @@ const CHUNK_BYTES: usize = 64 << 10;
 /// Sends and receives whole messages over a connection.
 pub(super) struct PacketStream {
     stream: BufReader<Stream>,
+    pub(super) abort_hook: Option<AbortHook>,
     /// The sequence id of the next packet, in either direction.
     sequence_id: u8,
     message: Vec<u8>,
@@ -26,7 +28,7 @@ pub(super) struct PacketStream {
 impl PacketStream {
     pub(super) fn new(stream: Stream) -> Self {
         let stream = BufReader::with_capacity(CHUNK_BYTES, stream);
-        Self { stream, sequence_id: 0, message: Vec::new() }
+        Self { stream, abort_hook: None, sequence_id: 0, message: Vec::new() }
     }
 
     pub(super) fn stream(&self) -> &Stream {

@@ -3,7 +3,7 @@
 //! A connection must be discarded after a [`DatabaseError`], because its protocol state is unknown.
 
 use std::io::{self, ErrorKind, Read, Write};
-use std::net::TcpStream;
+use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;
 
 use bytes::{Buf, Bytes, BytesMut};
@@ -12,6 +12,7 @@ use postgres_protocol::IsNull;
 use postgres_protocol::authentication::{md5_hash, sasl};
 use postgres_protocol::message::backend::{ErrorFields, Header, Message};
 use postgres_protocol::message::frontend;
+use streamkeeper_dataflow::interrupt::AbortHook;
 use streamkeeper_net::failure::ServiceId;
 use streamkeeper_net::stream::Stream;
 
@@ -68,6 +69,7 @@ pub struct Connection {
     /// The scratch buffer for one socket read.
     chunk: Box<[u8]>,
     request_size: socket::RequestSize,
+    abort_hook: Option<AbortHook>,
 }
 
 impl Connection {
@@ -129,6 +131,7 @@ impl Connection {
             receive_buffer: BytesMut::new(),
             chunk: vec![0; CHUNK_BYTES].into_boxed_slice(),
             request_size: socket::RequestSize::default(),
+            abort_hook: None,
         };
         connection.start_session(address, extra_parameters).map_err(|failure| (failure, false))?;
         // Replace the connect timeout, because statements can run for a long time.
@@ -199,7 +202,11 @@ impl Connection {
                         .ok_or_else(|| protocol_error("finished a SASL exchange that was not started"))?;
                     scram.finish(body.data())?;
                 }
-                Message::BackendKeyData(_) => {}
+                Message::BackendKeyData(key) => {
+                    let server = self.stream.socket().peer_addr()?;
+                    let cancel = move || cancel_statement(server, key.process_id(), key.secret_key());
+                    self.abort_hook = socket::abort_on_cancellation(self.stream.socket(), cancel)?;
+                }
                 Message::ReadyForQuery(_) => return Ok(()),
                 Message::AuthenticationGss
                 | Message::AuthenticationSspi
@@ -453,6 +460,20 @@ impl Connection {
             frontend::CopyData::new(data)?.write(out);
             Ok(())
         })
+    }
+}
+
+/// Sends a `CancelRequest` for the running statement of a session.
+fn cancel_statement(server: SocketAddr, process_id: i32, secret_key: i32) -> Result<(), DatabaseError> {
+    let mut socket = socket::connect(&server.ip().to_string(), server.port(), socket::CANCEL_TIMEOUT)?;
+    let mut request = BytesMut::new();
+    frontend::cancel_request(process_id, secret_key, &mut request);
+    socket.write_all(&request)?;
+
+    // The server closes the connection once it has signalled the session.
+    match socket.read(&mut [0])? {
+        0 => Ok(()),
+        _ => Err(protocol_error("responded to a cancel request")),
     }
 }
 
