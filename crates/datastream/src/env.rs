@@ -10,7 +10,7 @@ use futures_core::Stream;
 use streamkeeper_dataflow::batch::Records;
 use streamkeeper_dataflow::config::{Config, RECOVERY_PATH, file, state_memory};
 use streamkeeper_dataflow::graph::{JobGraph, SourceNode};
-use streamkeeper_dataflow::job::{JobHandle, JobStatus, launch};
+use streamkeeper_dataflow::job::{JobHandle, JobStatus, launch_with_reset};
 use streamkeeper_dataflow::live_config::ConfigSnapshot;
 use streamkeeper_dataflow::max_parallelism;
 use streamkeeper_dataflow::pacing::PacedOperator;
@@ -481,8 +481,15 @@ impl StreamExecutionEnvironment {
         }
 
         let job_error = |source| Error::Job { name: name.to_owned(), source };
-        let mut job =
-            launch(graph, name, &settings, restore_path.as_deref(), initial_documents).map_err(job_error)?;
+        let mut job = launch_with_reset(
+            graph,
+            name,
+            &settings,
+            restore_path.as_deref(),
+            initial_documents,
+            config.event_time_reset(),
+        )
+        .map_err(job_error)?;
         feeds.into_iter().for_each(|feed| feed.connect(&mut job, settings.checkpoint_timeout));
         if let Some(subscribe) = subscribe {
             match subscribe(job.reconfigurer()) {

@@ -173,6 +173,7 @@ impl OperatorContext {
         })?;
         restored.is_fresh_start = self.is_fresh_start();
         restored.undo_logs.clone_from(&self.restored.undo_logs);
+        restored.event_time_reset = self.restored.event_time_reset;
         Ok(Self { uid: uid.to_owned(), name: name.to_owned(), restored, ..self.clone() })
     }
 }

@@ -86,12 +86,21 @@ pub fn show(f: &mut impl fmt::Write, kind: Kind, text: &str, times: u64, rows: u
         (true, rows) => write!(f, "{rows} ROWS ARE LOST: ")?,
     }
     f.write_str(text)?;
+    if !kind.is_loss() && rows > 1 {
+        return write!(f, " ({rows} rows)");
+    }
     if times > 1 { write!(f, " ({times} times)") } else { Ok(()) }
 }
 
 /// Raises a warning for the current thread's job.
 pub fn warn(text: impl fmt::Display) {
     Notices::current().warn(text);
+}
+
+/// Raises a warning for the current thread's job, and counts the rows that it concerns.
+#[doc(hidden)]
+pub fn warn_of_rows(rows: u64, text: &str) {
+    Notices::current().raise(Kind::Warning, rows, text);
 }
 
 /// Reports lost rows for the current thread's job. Pass 0 if their number is unknown.

@@ -78,6 +78,15 @@ fn from_checkpoint(
     location: &CheckpointLocation,
     claimed: bool,
 ) -> Result<CheckpointId, Error> {
+    let manifest = copy_checkpoint(storage, location)?;
+    write_first_manifest(storage, lineage, manifest, StateOrigin { path: location.path(), claimed })
+}
+
+/// Links or copies the files of a checkpoint into `storage`. Returns a manifest that refers to the copies.
+pub(super) fn copy_checkpoint(
+    storage: &CheckpointStorage,
+    location: &CheckpointLocation,
+) -> Result<Manifest, Error> {
     let mut manifest = CheckpointStorage::directory(&location.directory, &location.lineage)?
         .manifest(location.checkpoint)?;
     savepoint::make_paths_absolute(&mut manifest, &location.directory.join(&location.lineage));
@@ -100,7 +109,7 @@ fn from_checkpoint(
     storage.request_all(&files, |(from, name)| storage.link_or_copy(from, name))?;
     let source = location.directory.join(&location.lineage);
     storage.import_undo_log(&source, location.checkpoint, location.checkpoint, None)?;
-    write_first_manifest(storage, lineage, manifest, StateOrigin { path: location.path(), claimed })
+    Ok(manifest)
 }
 
 fn write_first_manifest(

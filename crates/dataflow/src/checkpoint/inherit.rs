@@ -215,7 +215,7 @@ impl StateCompatibility {
 }
 
 /// Describes the input queues of an unaligned checkpoint that no operator of `graph` can restore.
-fn lost_in_flight_rows(graph: &JobGraph, manifest: &Manifest) -> BTreeSet<String> {
+pub(crate) fn lost_in_flight_rows(graph: &JobGraph, manifest: &Manifest) -> BTreeSet<String> {
     let is_lost = |entry: &&StateEntry| {
         entry.uid == IN_FLIGHT_UID
             && graph.pacing().and_then(|plan| restoring_operator(plan, manifest, entry)).is_none()

@@ -1,7 +1,8 @@
 //! Checkpointing: scheduling ([`coordinator`], pure), the metadata format ([`manifest`]), [`storage`], and
 //! user-owned [`savepoint`]s. [`location`] resolves a restore path, [`import`] starts a job from it, and
 //! [`inherit`] maps state to the operators of a changed job. `flink` imports the Kafka offsets in Flink's
-//! savepoints. `plan` lets a checkpoint choose the plan of a SQL job.
+//! savepoints. `plan` lets a checkpoint choose the plan of a SQL job. `export` turns a checkpoint into a
+//! savepoint, and `event_time` lowers its watermarks.
 //!
 //! A lineage (the sequence of a job's checkpoints) has one owner. A run without a cluster holds a `lease`, is
 //! fenced by the `pointer`, and is succeeded through `takeover`. `references` checks the files that a
@@ -18,6 +19,10 @@ pub(crate) mod cleaner;
 mod concurrent;
 pub mod coordinator;
 mod deletion;
+#[doc(hidden)]
+pub mod event_time;
+#[doc(hidden)]
+pub mod export;
 #[doc(hidden)]
 pub mod flink;
 pub mod import;

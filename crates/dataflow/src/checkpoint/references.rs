@@ -38,7 +38,11 @@ impl CheckpointStorage {
     ///
     /// # Errors
     /// When the checkpoint is missing, corrupt or unreachable.
-    pub(crate) fn check_readable(&self, checkpoint: CheckpointId) -> Result<(), Error> {
+    ///
+    /// # Errors
+    /// When a file is missing or corrupt.
+    #[doc(hidden)]
+    pub fn check_readable(&self, checkpoint: CheckpointId) -> Result<(), Error> {
         let manifest = self.manifest(checkpoint)?;
         if self.is_remote {
             return self.check_references(&manifest.states)?.into_total_bytes().map(drop);

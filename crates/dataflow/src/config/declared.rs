@@ -55,7 +55,20 @@ pub const JOBS: &[Setting] = &[
         "",
         "interval between checkpoints; `0` disables them. If unset, a potentially unbounded job that \
          writes to files or znodes takes one every 3 s, because its output is otherwise not visible; \
-         any other job takes only a final checkpoint",
+         other unbounded jobs on a cluster use the default interval, and the rest take only a final checkpoint",
+    ),
+    setting(
+        super::DEFAULT_CHECKPOINT_INTERVAL,
+        Kind::Duration,
+        "10 s",
+        "the checkpoint interval of an unbounded job on a cluster, if no interval is set; `0`: none",
+    ),
+    setting(
+        super::SAVEPOINT_FALLBACK_TIMEOUT,
+        Kind::Duration,
+        "10 s",
+        "how long `upgrade` and `stop` wait for the barrier of their savepoint, before they \
+         [use the last checkpoint](../guides/repairing-a-job.md); `0`: they never use it",
     ),
     setting(
         "execution.checkpointing.dir",
@@ -103,6 +116,13 @@ pub const JOBS: &[Setting] = &[
         DELETE_ON_CANCELLATION,
         "whether checkpoints are retained after a cluster job ends \
          ([operations.md](../operations/operations.md#retained-checkpoints))",
+    ),
+    setting(
+        super::RETENTION_AFTER_CANCEL,
+        Kind::Duration,
+        "1 d",
+        "how long the checkpoints of a cancelled job are retained, unless \
+         `execution.checkpointing.externalized-checkpoint-retention` is set",
     ),
     setting(
         UNALIGNED,
@@ -180,6 +200,13 @@ pub const JOBS: &[Setting] = &[
         "skip state that maps to no operator, instead of failing to start",
     )
     .or_by(&["execution.savepoint.ignore-unclaimed-state"]),
+    setting(
+        super::RESET_EVENT_TIME,
+        Kind::Checked(|value| super::EventTimeReset::parse(value, 0).map(drop)),
+        "false",
+        "`true`: a restore [clears the watermarks](../guides/repairing-a-job.md#resetting-event-time) that are \
+         in the future; a timestamp: it lowers later watermarks to that time",
+    ),
 ];
 
 /// Restart strategy settings: whether and when a failed job restarts.

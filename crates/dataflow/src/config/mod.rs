@@ -35,6 +35,8 @@ pub use self::ports::parse_ports;
 #[doc(hidden)]
 pub use self::scaling::{AUTOSCALER, SCHEDULER};
 pub use self::setting::{Kind, Setting, ignored, setting};
+use crate::base::time::{Clock, SystemClock};
+use crate::checkpoint::event_time::EventTimeReset;
 pub use crate::checkpoint::location::without_scheme;
 use crate::data::key_group::DEFAULT_MAX_PARALLELISM;
 use crate::executor::cancellation::CancellationConfig;
@@ -48,7 +50,9 @@ const JAAS_FILE: &str = "java.security.auth.login.config";
 const INCREMENTAL: &str = "execution.checkpointing.incremental";
 const UNALIGNED: &str = "execution.checkpointing.unaligned.enabled";
 const ALIGNED_TIMEOUT: &str = "execution.checkpointing.aligned-checkpoint-timeout";
-const RETENTION: &str = "execution.checkpointing.externalized-checkpoint-retention";
+/// Key of Flink's retention policy for the checkpoints of an ended job.
+#[doc(hidden)]
+pub const RETENTION: &str = "execution.checkpointing.externalized-checkpoint-retention";
 const NO_EXTERNALIZED: &str = "NO_EXTERNALIZED_CHECKPOINTS";
 const DELETE_ON_CANCELLATION: &str = "DELETE_ON_CANCELLATION";
 const RETAIN_ON_CANCELLATION: &str = "RETAIN_ON_CANCELLATION";
@@ -78,6 +82,22 @@ pub const RECOVERY_PATH: &str = "execution.state-recovery.path";
 
 /// Key of the checkpoint interval. 0 disables checkpoints.
 pub const CHECKPOINT_INTERVAL: &str = "execution.checkpointing.interval";
+
+/// Key of the checkpoint interval of an unbounded cluster job that sets none.
+#[doc(hidden)]
+pub const DEFAULT_CHECKPOINT_INTERVAL: &str = "execution.checkpointing.default-interval";
+
+/// Key of the time for which a cancelled job's checkpoints are retained.
+#[doc(hidden)]
+pub const RETENTION_AFTER_CANCEL: &str = "execution.checkpointing.retention-after-cancel";
+
+/// Key of the time after which an upgrade or a stop uses the last checkpoint instead of a savepoint.
+#[doc(hidden)]
+pub const SAVEPOINT_FALLBACK_TIMEOUT: &str = "execution.checkpointing.savepoint-fallback-timeout";
+
+/// Key that makes a restore lower the stored watermarks.
+#[doc(hidden)]
+pub const RESET_EVENT_TIME: &str = "execution.state-recovery.reset-event-time";
 
 /// Minimum interval between warnings about a task that does not stop.
 const MIN_CANCELLATION_INTERVAL: Duration = Duration::from_secs(1);
@@ -125,6 +145,8 @@ pub fn is_of_jvm(key: &str) -> bool {
 pub struct Config {
     extra_settings: Vec<&'static [&'static [Setting]]>,
     entries: BTreeMap<String, String>,
+    /// The values that a cluster will fill in for the keys that `entries` lacks.
+    inherited: BTreeMap<String, String>,
 }
 
 impl Config {
@@ -174,6 +196,32 @@ impl Config {
         Ok(warning)
     }
 
+    /// Inherits a value from the cluster. [`Self::get`] returns it unless the key is set, and [`Self::entries`]
+    /// omits it. An invalid value, as from another release, is left for the cluster to interpret.
+    #[doc(hidden)]
+    pub fn inherit(&mut self, key: &str, value: &str) {
+        if self.setting(key).is_some_and(|setting| setting.check(key, value).is_ok()) {
+            self.inherited.insert(key.to_owned(), value.to_owned());
+        }
+    }
+
+    /// The reset of event time that a restore at this moment applies.
+    #[doc(hidden)]
+    pub fn event_time_reset(&self) -> Option<EventTimeReset> {
+        EventTimeReset::parse(self.get(RESET_EVENT_TIME)?, SystemClock.now_ms()).ok()?
+    }
+
+    /// The checkpoint interval of an unbounded job, if there is one. That is the configured interval, or else the
+    /// default of the cluster that this configuration [inherits](Self::inherit) from.
+    #[doc(hidden)]
+    pub fn expected_checkpoint_interval(&self) -> Option<Duration> {
+        if self.get(CHECKPOINT_INTERVAL).is_some() {
+            return Some(self.duration(CHECKPOINT_INTERVAL));
+        }
+        let default = self.duration(DEFAULT_CHECKPOINT_INTERVAL);
+        (self.inherited.contains_key(DEFAULT_CHECKPOINT_INTERVAL) && !default.is_zero()).then_some(default)
+    }
+
     fn unknown_key_warning(&self, key: &str) -> String {
         let names = self.settings().map(|setting| setting.name);
         let suggestion = streamkeeper_text::nearest(key, names, (key.len() / 5).clamp(1, 3));
@@ -217,8 +265,9 @@ impl Config {
     /// Returns the value that was set under the key or one of its aliases, or else the default.
     pub fn get(&self, key: &str) -> Option<&str> {
         let setting = self.setting(key);
-        let by_alias = || setting?.older.iter().find_map(|older| self.entries.get(*older));
-        let set = self.entries.get(key).or_else(by_alias).map(String::as_str);
+        let value_of = |name: &str| self.entries.get(name).or_else(|| self.inherited.get(name));
+        let by_alias = || setting?.older.iter().find_map(|older| value_of(older));
+        let set = value_of(key).or_else(by_alias).map(String::as_str);
         set.or_else(|| Some(setting?.default)).filter(|value| !value.is_empty())
     }
 
@@ -262,7 +311,7 @@ impl Config {
     /// Returns [`Config::job`], but enables checkpoints if no interval is set and the graph needs them to
     /// commit its output. In that case it also returns a notice for the user.
     pub fn job_of(&self, graph: &JobGraph) -> (JobSettings, Option<String>) {
-        if self.entries.contains_key(CHECKPOINT_INTERVAL) || !graph.needs_checkpoints() {
+        if self.get(CHECKPOINT_INTERVAL).is_some() || !graph.needs_checkpoints() {
             return (self.job(), None);
         }
         let mut config = self.clone();

@@ -22,6 +22,7 @@ use crate::data::key_group::range_of;
 use crate::processing::interrupt;
 use crate::processing::pacing::stored::{IN_FLIGHT_UID, has_in_flight};
 use crate::snapshot::entry::StateKind;
+use crate::snapshot::event_time::EventTimeReset;
 use crate::snapshot::manifest::Manifest;
 use crate::snapshot::state::StateSegment;
 use crate::sql_state::SqlState;
@@ -187,6 +188,7 @@ impl ExecutorLoop {
                 restored: segments.clone(),
                 undo_logs: undo_logs.clone(),
                 config: deployment.config.clone(),
+                event_time_reset: manifest.as_ref().and_then(EventTimeReset::of),
                 restored_finished: manifest
                     .as_ref()
                     .is_some_and(|manifest| manifest.finished.contains(&vertex.uid)),

@@ -507,7 +507,13 @@ impl JobGraph {
 
     /// Whether output stays invisible without checkpoints: the job is unbounded, and has a committing sink.
     pub fn needs_checkpoints(&self) -> bool {
-        self.has_committers() && self.vertices.iter().any(|vertex| vertex.unbounded)
+        self.has_committers() && self.is_unbounded()
+    }
+
+    /// Whether any source may never end.
+    #[doc(hidden)]
+    pub fn is_unbounded(&self) -> bool {
+        self.vertices.iter().any(|vertex| vertex.unbounded)
     }
 
     /// Whether any sink commits at checkpoints.

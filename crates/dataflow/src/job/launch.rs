@@ -8,7 +8,9 @@ use std::time::Duration;
 use super::{JobConfig, JobHandle, start};
 use crate::base::error::Error;
 use crate::base::random::new_lineage;
+use crate::base::time::{Clock, SystemClock};
 use crate::checkpoint::coordinator::CoordinatorConfig;
+use crate::checkpoint::event_time::EventTimeReset;
 use crate::checkpoint::flink::FlinkRestore;
 use crate::checkpoint::import::import;
 use crate::checkpoint::location::{CheckpointLocation, RestoreSource, find, has_pointer};
@@ -42,6 +44,22 @@ pub fn launch(
     from: Option<&Path>,
     config: Arc<ConfigSnapshot>,
 ) -> Result<JobHandle, Error> {
+    launch_with_reset(graph, name, settings, from, config, None)
+}
+
+/// Like [`launch`], with an optional reset of the restored event time.
+///
+/// # Errors
+/// As [`launch`].
+#[doc(hidden)]
+pub fn launch_with_reset(
+    graph: JobGraph,
+    name: &str,
+    settings: &JobSettings,
+    from: Option<&Path>,
+    config: Arc<ConfigSnapshot>,
+    reset: Option<EventTimeReset>,
+) -> Result<JobHandle, Error> {
     if let Some(flink) = from.map(FlinkRestore::open).transpose()?.flatten() {
         let (storage, lineage) = create_lineage(settings)?;
         let job = job_config(name, lineage, settings, config);
@@ -73,6 +91,15 @@ pub fn launch(
             (storage, lineage, None)
         }
     };
+
+    if let (Some(reset), Some(RestoredCheckpoint { manifest, .. })) = (reset, &restore) {
+        if let Some(warning) =
+            storage.event_time_warning(manifest.checkpoint, Some(reset), SystemClock.now_ms())?
+        {
+            tracing::warn!("{warning}");
+        }
+        storage.reset_event_time(manifest.checkpoint, reset)?;
+    }
 
     let checkpoints = if from.is_none() && storage.is_durable() {
         settings.checkpoint_directory.as_ref().map(|directory| directory.join(&lineage))

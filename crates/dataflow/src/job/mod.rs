@@ -31,6 +31,8 @@ use std::sync::{Arc, Mutex, mpsc};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
+#[doc(hidden)]
+pub use self::launch::launch_with_reset;
 pub use self::launch::{job_config, launch};
 pub use self::local::start;
 #[doc(hidden)]
@@ -38,6 +40,8 @@ pub use self::master::stepped;
 use self::master::{Master, MasterEnvironment, MasterEvent, spawn_on_thread};
 use self::trigger::{Reply, Trigger};
 pub use self::version::{check_next_version, commit_checkpoint, fit_next_version};
+#[doc(hidden)]
+pub use self::version::{check_switch, commit_pending_output, has_pending_output, loses_in_flight_rows};
 use self::workers::{Adoption, Workers};
 use crate::base::error::Error;
 use crate::base::ids::{CheckpointId, WorkerId};
@@ -84,7 +88,7 @@ pub struct JobConfig {
     pub buffer_timeout: Duration,
     /// How long tasks may take to stop.
     pub cancellation: CancellationConfig,
-    /// The initial live configuration. After a restore, it is applied as a change to the checkpointed one.
+    /// The initial live configuration. A restore keeps the checkpointed documents that are newer.
     pub config: Arc<ConfigSnapshot>,
     /// Whether to drop the state of operators that this job does not have, instead of failing the restore.
     pub allow_non_restored_state: bool,

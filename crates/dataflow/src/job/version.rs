@@ -4,13 +4,14 @@
 //! committables of a durable checkpoint are committed before its manifest records that there is nothing to
 //! commit, so a crash in between loses nothing.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 
 use super::check_compatible;
 use crate::api::sink::COMMITTABLES;
 use crate::base::error::Error;
 use crate::base::ids::CheckpointId;
-use crate::checkpoint::inherit::StateCompatibility;
+use crate::checkpoint::inherit::{StateCompatibility, lost_in_flight_rows, state_mapping};
 use crate::checkpoint::storage::CheckpointStorage;
 use crate::graph::JobGraph;
 use crate::processing::pacing::stored::IN_FLIGHT_UID;
@@ -32,6 +33,29 @@ pub fn check_next_version(
     let manifest = without_committables(directory, lineage, checkpoint)?;
     let location = directory.join(lineage).join(format!("chk-{checkpoint}"));
     check_compatible(graph, &manifest, location.display().to_string(), allow)
+}
+
+/// Like [`check_next_version`], for the very checkpoint that the new version restores. Its in-flight rows must be
+/// compatible too.
+///
+/// # Errors
+/// When the checkpoint is missing or incompatible.
+#[doc(hidden)]
+pub fn check_switch(
+    graph: &JobGraph,
+    storage: &CheckpointStorage,
+    checkpoint: CheckpointId,
+    allow: bool,
+) -> Result<(), Error> {
+    let mut manifest = storage.manifest(checkpoint)?;
+    manifest.states.retain(|state| state.name != COMMITTABLES.0);
+    check_compatible(graph, &manifest, storage.path_of(checkpoint), allow)
+}
+
+/// Whether a checkpoint has in-flight rows that `graph` cannot restore.
+#[doc(hidden)]
+pub fn loses_in_flight_rows(graph: &JobGraph, manifest: &Manifest) -> bool {
+    !lost_in_flight_rows(graph, manifest).is_empty()
 }
 
 /// Reports which state a new version of a job would restore or lose from a checkpoint in `directory`.
@@ -68,24 +92,58 @@ pub fn commit_checkpoint(
     storage: &CheckpointStorage,
     checkpoint: CheckpointId,
 ) -> Result<(), Error> {
-    let restored = storage.read_for_graph(graph, checkpoint, |entry| entry.name == COMMITTABLES.0)?;
-    if restored.segments.is_empty() {
-        return Ok(());
-    }
+    commit_pending_output(graph, storage, checkpoint)?;
+    remove_committables(storage, checkpoint, |_| true)
+}
 
+/// Commits the pending output of those sinks of a checkpoint that `graph` has, and removes their committables
+/// from the manifest. Several versions of a job can thus share the work, each with its own credentials.
+///
+/// # Errors
+/// As [`commit_checkpoint`]. The other sinks are committed even if one fails.
+#[doc(hidden)]
+pub fn commit_pending_output(
+    graph: &JobGraph,
+    storage: &CheckpointStorage,
+    checkpoint: CheckpointId,
+) -> Result<(), Error> {
+    let restored = storage.read_for_graph(graph, checkpoint, |entry| entry.name == COMMITTABLES.0)?;
+    let mut committed = BTreeSet::new();
+    let mut result = Ok(());
     for vertex in &graph.vertices {
         for (uid, committer) in &vertex.committers {
             let committables = items(&restored.segments, uid, COMMITTABLES.0);
-            committer.commit(&committables).map_err(|source| Error::Task {
-                operator: vertex.name.clone(),
-                subtask: 0,
-                attempt: 0,
-                source,
-            })?;
+            if !committables.is_empty()
+                && let Err(source) = committer.commit(&committables)
+            {
+                result = Err(Error::Task { operator: vertex.name.clone(), subtask: 0, attempt: 0, source });
+                continue;
+            }
+            committed.insert(uid);
         }
     }
 
-    let mut manifest = restored.manifest;
-    manifest.states.retain(|state| state.name != COMMITTABLES.0);
-    storage.write_manifest(&manifest).map(drop)
+    let mapping = state_mapping(graph, &storage.manifest(checkpoint)?);
+    remove_committables(storage, checkpoint, |uid| committed.contains(mapping.get(uid).unwrap_or(uid)))?;
+    result
+}
+
+/// Whether a checkpoint has output that may not be committed yet.
+#[doc(hidden)]
+pub fn has_pending_output(manifest: &Manifest) -> bool {
+    manifest.states.iter().any(|state| state.name == COMMITTABLES.0)
+}
+
+fn remove_committables(
+    storage: &CheckpointStorage,
+    checkpoint: CheckpointId,
+    is_committed: impl Fn(&String) -> bool,
+) -> Result<(), Error> {
+    let mut manifest = storage.manifest(checkpoint)?;
+    let state_count = manifest.states.len();
+    manifest.states.retain(|state| state.name != COMMITTABLES.0 || !is_committed(&state.uid));
+    if manifest.states.len() < state_count {
+        storage.write_manifest(&manifest)?;
+    }
+    Ok(())
 }

@@ -44,7 +44,7 @@ pub struct Manifest {
     pub timestamp_ms: Timestamp,
     /// Number of key groups.
     pub max_parallelism: u16,
-    /// The configuration that the barrier carried. A restored job starts with it.
+    /// The configuration that the barrier carried. A restored job never uses an older revision.
     #[serde(default, skip_serializing_if = "ConfigSnapshot::is_empty")]
     pub config: ConfigSnapshot,
     /// The source of the job's initial state. Set only in the imported checkpoint.

@@ -4,8 +4,10 @@
 //! - [`frames`]: the encoding of state; [`parts`]: splitting large state
 //! - [`manifest`]: the metadata, with an [`entry`] per state, and the [`plan`] of a SQL job
 //! - [`undo_log`]: the records that revert external effects to a checkpoint
+//! - [`event_time`]: lowering the stored watermarks at a restore
 
 pub(crate) mod entry;
+pub(crate) mod event_time;
 pub(crate) mod frames;
 pub mod increment;
 pub mod manifest;

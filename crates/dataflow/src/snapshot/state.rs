@@ -16,10 +16,12 @@ use streamkeeper_files::path::is_absolute;
 
 use super::entry::StateEntry;
 pub use super::entry::StateKind;
+use super::event_time::{EventTimeReset, resumed_watermark};
 use super::increment::{CheckpointParts, IncrementHistory};
 use super::undo_log::UndoLogStore;
 use crate::base::error::{OperatorError, OperatorResult};
 use crate::base::ids::CheckpointId;
+use crate::base::time::Timestamp;
 use crate::data::batch::Batch;
 
 /// Serializes a captured snapshot. Runs off the task's thread.
@@ -258,6 +260,7 @@ pub struct RestoredState {
     pub(crate) is_fresh_start: bool,
     /// The undo logs that follow the restored checkpoint.
     pub(crate) undo_logs: Option<Arc<dyn UndoLogStore>>,
+    pub(crate) event_time_reset: Option<EventTimeReset>,
 }
 
 #[derive(Debug, Default, Clone)]
@@ -416,7 +419,17 @@ impl RestoredState {
     /// The checkpoint parts that hold exactly this keyed state, if any. The next checkpoint may use them as
     /// its base.
     pub fn read_from(&self) -> Option<&CheckpointParts> {
-        self.read_from.as_ref()
+        if self.event_time_reset.is_some() { None } else { self.read_from.as_ref() }
+    }
+
+    pub(crate) fn with_event_time_reset(self, event_time_reset: Option<EventTimeReset>) -> Self {
+        Self { event_time_reset, ..self }
+    }
+
+    /// The watermark at which to resume. It is lower than the stored one if the restore resets event time.
+    #[doc(hidden)]
+    pub fn resumed_watermark(&self, stored: Timestamp) -> Timestamp {
+        resumed_watermark(self.event_time_reset, stored)
     }
 
     /// The keyed state of the given key groups, including its deltas.
@@ -426,6 +439,7 @@ impl RestoredState {
         Self {
             is_fresh_start: self.is_fresh_start,
             undo_logs: None,
+            event_time_reset: self.event_time_reset,
             states: keyed.map(|(name, share)| (name.clone(), share.restricted_to(key_groups))).collect(),
             layers: self
                 .layers

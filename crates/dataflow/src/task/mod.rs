@@ -42,6 +42,7 @@ use crate::processing::chain::ChainLink;
 use crate::processing::output::MakeSidePort;
 use crate::processing::pacing::queue::QueuedRows;
 use crate::processing::pacing::replay::InputDecoder;
+use crate::snapshot::event_time::EventTimeReset;
 use crate::snapshot::state::{RestoredState, SnapshotFn, StateSegment};
 use crate::snapshot::undo_log::UndoLogStore;
 use crate::spill::memory::StateMemory;
@@ -126,6 +127,7 @@ pub(crate) struct TaskSetup {
     pub(crate) undo_logs: Arc<dyn UndoLogStore>,
     /// Whether the restored checkpoint was taken after this task had finished.
     pub(crate) restored_finished: bool,
+    pub(crate) event_time_reset: Option<EventTimeReset>,
     /// Whether the task is deployed without a checkpoint.
     pub(crate) is_fresh_start: bool,
     /// For a reassigned task: the retained key groups, and the uids of the reused operators.
@@ -209,7 +211,7 @@ impl TaskSetup {
             memory: StateMemory::of_process(),
             metrics: self.metrics.clone(),
             waker: self.mailbox.control.signal().clone(),
-            restored: RestoredState::empty(self.is_fresh_start),
+            restored: RestoredState::empty(self.is_fresh_start).with_event_time_reset(self.event_time_reset),
             segments: self.restored.clone(),
             side_outputs: side_outputs.clone(),
         }

@@ -69,6 +69,8 @@ impl Drop for ActivityGuard {
 pub(super) struct ReusedOperators<I, O> {
     head: ChainLink<I, O>,
     chain: Vec<ChainLink<O, O>>,
+    /// The live configuration that the operators have.
+    config: Arc<ConfigSnapshot>,
 }
 
 /// A task's operator chain, output and runtime context.
@@ -123,6 +125,7 @@ impl<I: QueuedRows, O: Batch> TaskCore<I, O> {
         let sides = sides.filter_map(|(side, edges)| Some(side.as_ref()?(side_outputs, edges)));
         let out = TaskOutput::new(edges, sides.collect::<OperatorResult<_>>()?, setup.metrics.clone())?;
 
+        let is_config_outdated = reused.as_ref().is_some_and(|reused| reused.config != setup.config);
         let (reused_head, reused_chain) = reused.map(|reused| (reused.head, reused.chain)).unzip();
         let mut reused_chain = reused_chain.unwrap_or_default();
         let open = |node: &OperatorNode<O, O>| {
@@ -130,8 +133,13 @@ impl<I: QueuedRows, O: Batch> TaskCore<I, O> {
             let reused = found.map(|found| reused_chain.remove(found));
             setup.open_link(node, reused, side_outputs, &[InputDecoder::chained()], Vec::new())
         };
-        let head = ChainLink { is_head: true, ..head(setup, reused_head)? };
-        let chain = Chain(rest.iter().map(open).collect::<OperatorResult<_>>()?);
+        let mut head = ChainLink { is_head: true, ..head(setup, reused_head)? };
+        let mut chain = Chain(rest.iter().map(open).collect::<OperatorResult<_>>()?);
+        if is_config_outdated {
+            head.operator.on_config(&setup.config)?;
+            chain.on_config(&setup.config)?;
+        }
+
         Ok(Self {
             id: setup.id,
             mailbox: setup.mailbox.clone(),
@@ -180,7 +188,7 @@ impl<I: QueuedRows, O: Batch> TaskCore<I, O> {
     }
 
     pub(super) fn into_operators(self) -> ReusedOperators<I, O> {
-        ReusedOperators { head: self.head, chain: self.chain.0 }
+        ReusedOperators { head: self.head, chain: self.chain.0, config: self.config }
     }
 
     /// Sends small batches that wait to be coalesced.

@@ -225,7 +225,7 @@ fn run_in(
 }
 
 #[test]
-fn restore_starts_with_the_checkpointed_revision() {
+fn restore_never_goes_back_before_the_checkpointed_revision() {
     for (at_restore, last) in [(3, 5), (9, 9)] {
         let directory = tempfile::tempdir().expect("temp dir");
         let committed = Committed::default();

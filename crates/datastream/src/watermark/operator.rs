@@ -75,6 +75,7 @@ fn restored_watermark(
     for item in restored.union(WATERMARK_STATE.0, WATERMARK_STATE.1)? {
         let (written_by, watermark): ((usize, usize), Timestamp) = postcard::from_bytes(item)
             .map_err(|e| OperatorError::fatal(format!("a watermark in the checkpoint is corrupt: {e}")))?;
+        let watermark = restored.resumed_watermark(watermark);
         if written_by == subtask {
             return Ok(Some(watermark));
         }

@@ -248,7 +248,8 @@ fn state_of_all_subtasks(context: &OperatorContext) -> OperatorResult<RestoredSt
 }
 
 fn restored_watermark(context: &OperatorContext) -> OperatorResult<Timestamp> {
-    Ok(watermarks(&context.restored)?.into_values().min().unwrap_or(MIN_WATERMARK))
+    let stored = watermarks(&context.restored)?.into_values().min().unwrap_or(MIN_WATERMARK);
+    Ok(context.restored.resumed_watermark(stored))
 }
 
 /// A set of stored keys, whose types are known once the first key is added.

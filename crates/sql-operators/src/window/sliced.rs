@@ -438,7 +438,8 @@ impl Operator<RecordBatch, RecordBatch> for SlicedAggregate {
     fn open(&mut self, context: &OperatorContext) -> OperatorResult<()> {
         self.metrics = Some(Arc::clone(&context.metrics));
         self.panes.set_context(context);
-        KeyedShare::open(self, context)
+        KeyedShare::open(self, context)?;
+        self.rename_outdated_panes()
     }
 
     fn reassign(&mut self, context: &OperatorContext) -> OperatorResult<()> {

@@ -17,6 +17,8 @@ pub(crate) struct WatermarkOptions {
     /// Whether a watermark is emitted after every row that advances it.
     pub(crate) on_event: bool,
     pub(crate) idle_timeout: Option<Duration>,
+    /// How far ahead of the clock a row may move the watermark.
+    pub(crate) max_future_drift: Option<Duration>,
     pub(crate) alignment: Option<WatermarkAlignment>,
 }
 
@@ -62,13 +64,15 @@ pub(crate) fn read(table: &Table, warnings: &Warnings) -> Result<WatermarkOption
                 _ => return Err(invalid("expected a number of rows")),
             },
             "idle-timeout" => options.idle_timeout = Some(duration()?).filter(|timeout| !timeout.is_zero()),
+            "max-future-drift" => options.max_future_drift = Some(duration()?),
             "alignment.group" => group = Some(value.clone()),
             "alignment.max-drift" => max_drift = Some(duration()?),
             "alignment.update-interval" => update_interval = duration()?,
             _ => {
                 return Err(invalid(
                     "unknown option; supported options are emit.strategy, emit.on-event.gap, \
-                     idle-timeout, alignment.group, alignment.max-drift and alignment.update-interval",
+                     idle-timeout, max-future-drift, alignment.group, alignment.max-drift and \
+                     alignment.update-interval",
                 ));
             }
         }

@@ -5,7 +5,7 @@ mod runtimes;
 
 use std::time::Duration;
 
-use streamkeeper_dataflow::config::{CHECKPOINT_INTERVAL, parse_memory_size};
+use streamkeeper_dataflow::config::parse_memory_size;
 pub use streamkeeper_dataflow::config::{Config, JobSettings, ZOOKEEPER_QUORUM};
 
 #[doc(hidden)]
@@ -132,9 +132,9 @@ pub fn watermark_interval(config: &Config) -> Duration {
     config.duration("pipeline.auto-watermark-interval")
 }
 
-/// The checkpoint interval, if it is set. Zero disables checkpoints.
+/// The checkpoint interval, if it is set or the cluster has a default. Zero disables checkpoints.
 pub(crate) fn checkpoint_interval(config: &Config) -> Option<Duration> {
-    config.get(CHECKPOINT_INTERVAL).map(|_| config.duration(CHECKPOINT_INTERVAL))
+    config.expected_checkpoint_interval()
 }
 
 /// Whether `table.exec.sink.not-null-enforcer` is DROP.
@@ -183,11 +183,7 @@ pub(crate) fn write_ahead_settings(config: &Config) -> WriteAheadSettings {
         "FORCE" => WriteAheadMode::Force,
         _ => WriteAheadMode::Auto,
     };
-    let has_interval = config.entries().contains_key(CHECKPOINT_INTERVAL);
-    WriteAheadSettings {
-        mode,
-        checkpoint_interval: has_interval.then(|| config.duration(CHECKPOINT_INTERVAL)),
-    }
+    WriteAheadSettings { mode, checkpoint_interval: checkpoint_interval(config) }
 }
 
 /// The settings that affect query semantics.

@@ -95,7 +95,7 @@ impl Hazards<'_> {
         if let Some(table) = exposure.retains_wal {
             self.config.warnings.add(format!(
                 "without checkpoints, the replication slot of `{}` retains all WAL until the server's disk is \
-                 full: set 'execution.checkpointing.interval', unless the cluster sets it",
+                 full: set 'execution.checkpointing.interval' above 0",
                 table.name()
             ));
         }

@@ -11,6 +11,7 @@
 mod added_columns;
 pub(crate) mod dag;
 pub(crate) mod distribution;
+mod future_drift;
 mod hazards;
 mod in_order;
 mod instantiate;

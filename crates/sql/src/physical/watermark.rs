@@ -4,7 +4,8 @@
 //! the split, not on batch boundaries or the wall clock. As in Flink, a watermark is emitted after a row that
 //! advances it by more than `pipeline.auto-watermark-interval`. Flink emits smaller advances on a timer; here
 //! they are deferred until they exceed the interval, because a timer would make results depend on the input
-//! rate. For unbounded tables, every advance takes effect immediately.
+//! rate. For unbounded tables, every advance takes effect immediately. Only a table with a
+//! [`FutureDriftLimit`] reads the clock.
 
 use std::borrow::Cow;
 use std::ops::RangeInclusive;
@@ -24,6 +25,7 @@ use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_types::row_kind::DELETE;
 use streamkeeper_types::schema::Field;
 
+use super::future_drift::FutureDriftLimit;
 use crate::analysis::event_time::{EventTimeUse, LateRows};
 use crate::expr::{ColumnarValue, ExprRef};
 use crate::operators::calc::missing_row_kind;
@@ -45,6 +47,7 @@ pub(super) struct ExpressionWatermark {
     pub(super) is_waited_for: bool,
     pub(super) interval: Duration,
     pub(super) idle_timeout: Option<Duration>,
+    pub(super) drift_limit: Option<FutureDriftLimit>,
     pub(super) alignment: Option<WatermarkAlignment>,
 }
 
@@ -62,7 +65,17 @@ impl WatermarkStrategy<RecordBatch> for ExpressionWatermark {
         let time = self.time.clone();
         let column = self.column.clone();
         let reader_bounds = MIN_WATERMARK..=MAX_WATERMARK;
-        Box::new(Generator { expression, time, row_kind_column, column, reader_bounds, tracker, steps })
+        let drift_limit = self.drift_limit.clone();
+        Box::new(Generator {
+            expression,
+            drift_limit,
+            time,
+            row_kind_column,
+            column,
+            reader_bounds,
+            tracker,
+            steps,
+        })
     }
 
     fn idle_timeout(&self) -> Option<Duration> {
@@ -81,6 +94,7 @@ impl WatermarkStrategy<RecordBatch> for ExpressionWatermark {
 /// Generates the watermarks of one split.
 struct Generator {
     expression: ExprRef,
+    drift_limit: Option<FutureDriftLimit>,
     time: Option<ExprRef>,
     /// The position of the row kind column, if only deletions can be late.
     row_kind_column: Option<usize>,
@@ -106,7 +120,10 @@ impl WatermarkGenerator<RecordBatch> for Generator {
     ) -> OperatorResult<Option<Timestamp>> {
         let rows = batch.num_rows();
         let watermarks = evaluate(&self.expression, batch)?;
-        let watermarks = to_millis(&watermarks, rows)?;
+        let mut watermarks = to_millis(&watermarks, rows)?;
+        if let Some(limit) = &self.drift_limit {
+            limit.apply(&mut watermarks);
+        }
         if let Some(column) = &self.column {
             let preceding = self.tracker.watermarks_before_rows(&watermarks, &self.reader_bounds);
             *batch = with_watermark_column(batch, column, preceding)?;

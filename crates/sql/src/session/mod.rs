@@ -264,6 +264,15 @@ impl Session {
         &self.config
     }
 
+    /// Plans with the settings that a cluster will add to this session's jobs. They survive `RESET`.
+    #[doc(hidden)]
+    pub fn inherit_settings(&mut self, settings: &[(String, String)]) {
+        for (key, value) in settings {
+            self.config.inherit(key, value);
+            self.initial_config.inherit(key, value);
+        }
+    }
+
     /// The tables and views that statements can name.
     pub fn catalog(&self) -> &Catalog {
         &self.catalog

@@ -267,6 +267,9 @@ impl KeyedShare {
 
         let Some(watermark) = store.watermark() else { return Ok(()) };
         let mut by_group = watermarks(&context.restored)?;
+        for stored in by_group.values_mut() {
+            *stored = context.restored.resumed_watermark(*stored);
+        }
         if let Some(retained_watermark) = retained_watermark {
             by_group.extend(
                 context

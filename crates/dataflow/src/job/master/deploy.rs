@@ -14,18 +14,20 @@ use streamkeeper_files::path::is_remote;
 use super::{ENUMERATOR, Event, Master, StopReason, Task};
 use crate::api::committer::{Committable, Committer};
 use crate::api::sink::COMMITTABLES;
-use crate::api::source::Assignment;
+use crate::api::source::{Assignment, Split};
 use crate::base::error::{Error, OperatorError};
 use crate::base::ids::{Subtask, VertexId, WorkerId};
 use crate::base::notice;
 use crate::base::sync::lock;
 use crate::checkpoint::storage::RestoredCheckpoint;
+use crate::data::live_config::ConfigSnapshot;
 use crate::executor::order::{Deployment, Order, Worker};
 use crate::graph::Vertex;
 use crate::graph::fence;
 use crate::job::master_snapshot::MasterSnapshot;
-use crate::processing::pacing::stored::IN_FLIGHT_UID;
+use crate::processing::pacing::stored::{IN_FLIGHT_UID, has_in_flight};
 use crate::snapshot::entry::StateEntry;
+use crate::snapshot::event_time::{EventTimeReset, future_watermark_warning, resumed_watermark};
 use crate::snapshot::increment::needs_full_checkpoint;
 use crate::snapshot::manifest::Manifest;
 use crate::snapshot::state::{StateSegment, items};
@@ -119,6 +121,7 @@ impl Master {
                 self.storage.read_for_graph(&self.graph, checkpoint, |entry| entry.name.starts_with('$'))?,
             ),
         };
+        let config = self.initial_config(latest.as_ref().map(|latest| &latest.manifest));
         if let Some(RestoredCheckpoint { manifest, .. }) = &latest {
             // Check the state files first, or a missing file would put the tasks into a restart loop.
             let states = states_of(manifest, vertices.iter().map(|v| &self.graph.vertices[*v]));
@@ -127,10 +130,9 @@ impl Master {
             self.confirm_before_restore(manifest.checkpoint)?;
 
             if vertices.iter().any(|v| fence::position_after_restore(&self.graph, manifest, *v).is_some()) {
-                // Replay with the checkpoint's configuration only if the whole job restarts: other regions
+                // Replay with the deployed configuration only if the whole job restarts: other regions
                 // may already run with a newer one.
-                let config =
-                    (vertices.len() == self.graph.vertices.len()).then(|| manifest.config.clone().into());
+                let config = (vertices.len() == self.graph.vertices.len()).then(|| config.clone());
                 self.coordinator.start_replay(config, self.clock.steady_ms());
             }
         }
@@ -151,10 +153,7 @@ impl Master {
             vertices: starting.clone(),
             slots: slots.clone(),
             restore: self.latest,
-            config: match latest {
-                Some(restored) => restored.manifest.config.into(),
-                None => self.coordinator.snapshot().clone(),
-            },
+            config,
             splits,
             limits: deployed_limits,
         };
@@ -192,6 +191,36 @@ impl Master {
             self.share_snapshot(Arc::new(snapshot));
         }
         Ok(true)
+    }
+
+    /// The live configuration with which restored tasks start. It is the newest one, because the checkpointed
+    /// one may be what failed them.
+    ///
+    /// An in-flight row between two readers of the configuration would then see two revisions. Such a checkpoint
+    /// keeps its configuration, unless it was imported, as by the rerun of a failed job.
+    fn initial_config(&self, restored: Option<&Manifest>) -> Arc<ConfigSnapshot> {
+        let has_several_readers = self.graph.pacing().is_some_and(|plan| plan.config_readers > 1);
+        match restored {
+            Some(manifest) if has_several_readers && has_in_flight(manifest) && manifest.origin.is_none() => {
+                manifest.config.clone().into()
+            }
+            _ => self.coordinator.snapshot().clone(),
+        }
+    }
+
+    /// Applies a checkpoint's reset of event time to its splits, and warns of a watermark far in the future.
+    fn resume_event_time(&self, splits: &mut [Split], restored: Option<&Manifest>) {
+        let reset = restored.and_then(EventTimeReset::of);
+        for split in splits.iter_mut() {
+            split.watermark = resumed_watermark(reset, split.watermark);
+        }
+
+        let highest = splits.iter().map(|split| split.watermark).max();
+        if let Some(warning) =
+            highest.and_then(|highest| future_watermark_warning(highest, self.clock.now_ms()))
+        {
+            self.notices.warn(warning);
+        }
     }
 
     /// Prepares all vertices, and returns the initial split assignments: the restored splits, then one for
@@ -253,12 +282,12 @@ impl Master {
 
         let mut restored_split_count = 0;
         if let Some(factory) = &vertex.enumerator {
-            let restored = items(segments, &vertex.uid, ENUMERATOR.0).into_iter().next();
-            let mut enumerator =
-                self.create_enumerator(factory, vertex.parallelism, restored).map_err(fail)?;
+            let state = items(segments, &vertex.uid, ENUMERATOR.0).into_iter().next();
+            let mut enumerator = self.create_enumerator(factory, vertex.parallelism, state).map_err(fail)?;
             let splits: Result<Vec<_>, _> =
                 items(segments, &vertex.uid, SPLITS.0).iter().map(|bytes| decode_split(bytes)).collect();
-            let splits = splits.map_err(fail)?;
+            let mut splits = splits.map_err(fail)?;
+            self.resume_event_time(&mut splits, restored);
             restored_split_count = splits.len();
             enumerator.add_splits_back(splits);
             self.enumerators.insert(v, enumerator);

@@ -95,7 +95,7 @@ pub(crate) fn restore<I: QueuedRows>(
         }
     }
 
-    let max_watermark = combined_watermark(&stored, stored_parallelism);
+    let max_watermark = context.restored.resumed_watermark(combined_watermark(&stored, stored_parallelism));
     let mut batches: Vec<_> =
         stored.iter().flat_map(|queue| queue.batches.iter().map(|batch| (queue.subtask, batch))).collect();
     batches.sort_by_key(|(subtask, batch)| (batch.watermark, *subtask));

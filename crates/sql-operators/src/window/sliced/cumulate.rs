@@ -128,7 +128,7 @@ impl SlicedAggregate {
         Ok(renamed)
     }
 
-    /// Corrects the stored names after a rescale, which may have set back the watermark.
+    /// Corrects the stored names after a rescale or a reset of event time, which may have set back the watermark.
     pub(super) fn rename_outdated_panes(&mut self) -> OperatorResult<()> {
         for (id, pane) in std::mem::take(&mut self.panes.by_id) {
             let pane = self.rename(pane, self.restored_name(id, self.watermark))?;

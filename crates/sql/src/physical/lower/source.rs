@@ -9,7 +9,8 @@ use streamkeeper_dataflow::graph::Vertex;
 use streamkeeper_dataflow::source::WatermarkStrategy;
 use streamkeeper_types::predicate::Predicate;
 use streamkeeper_types::pushdown::Pushdown;
-use streamkeeper_types::schema::Field;
+use streamkeeper_types::schema::{Field, TypeKind};
+use streamkeeper_types::zone::Zone;
 
 use super::stream::{HashPartitioning, Stream};
 use super::{Lowering, Request};
@@ -24,6 +25,7 @@ use crate::operators::normalize::Normalize;
 use crate::operators::project::Project;
 use crate::operators::write_ahead::UndoScope;
 use crate::physical::added_columns::narrower_normalizers;
+use crate::physical::future_drift::FutureDriftLimit;
 use crate::physical::kind::OperatorKind;
 use crate::physical::node::{Implementation, OperatorSettings, PhysicalNode, SourceSpec, State};
 use crate::physical::{added_columns, meaning, watermark};
@@ -98,6 +100,8 @@ impl Lowering<'_> {
                 let read_position = |physical: usize| read.iter().position(|c| *c == physical).unwrap_or(0);
                 let expression = self.compile(&watermark.expression.remap_columns(&read_position))?;
                 let time = &table.columns[watermark.column].value;
+                let is_local_time = matches!(time.data_type().kind, TypeKind::Timestamp(_));
+                let zone = if is_local_time { self.ctx.time_zone } else { Zone::UTC };
                 let is_read = time.columns().iter().all(|column| columns.contains(column));
                 let time = is_read.then(|| self.compile(&time.remap_columns(&read_position))).transpose()?;
                 let options = watermark_options::read(table, &self.config.warnings)?;
@@ -120,6 +124,9 @@ impl Lowering<'_> {
                         Duration::ZERO
                     },
                     idle_timeout: options.idle_timeout.or(self.config.idle_timeout),
+                    drift_limit: options
+                        .max_future_drift
+                        .map(|drift| FutureDriftLimit::new(&table.name(), drift, zone)),
                     alignment: options.alignment,
                 }))
             }

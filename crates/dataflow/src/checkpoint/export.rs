@@ -1,0 +1,46 @@
+//! Exports a checkpoint as a savepoint, for a job that cannot take one.
+//!
+//! Invariant: the savepoint is self-contained. It retains the checkpoint's committables, which the job may have
+//! been unable to commit, as well as its deltas and in-flight rows.
+
+use std::path::Path;
+
+use super::import::copy_checkpoint;
+use super::location::CheckpointLocation;
+use super::savepoint;
+use super::storage::CheckpointStorage;
+use crate::base::error::Error;
+use crate::data::element::BarrierKind;
+use crate::snapshot::manifest::Manifest;
+use crate::snapshot::state::SnapshotFn;
+
+/// Writes the checkpoint at `from` as a savepoint in the new directory `to`.
+///
+/// # Errors
+/// When the checkpoint cannot be read, or the savepoint cannot be written. No savepoint is left then.
+pub fn export(from: &CheckpointLocation, to: &Path) -> Result<(), Error> {
+    let target = CheckpointStorage::savepoint(to)?;
+    let written = copy_checkpoint(&target, from).and_then(|manifest| {
+        target.write_manifest(&Manifest { kind: BarrierKind::Savepoint, origin: None, ..manifest })
+    });
+    if written.is_err() {
+        savepoint::abandon(&to.display().to_string());
+    }
+    written.map(drop)
+}
+
+/// Checks that a savepoint can be written to the new directory `to`, and leaves nothing there.
+///
+/// # Errors
+/// When the directory is not writable.
+pub fn check_target(to: &Path) -> Result<(), Error> {
+    const PROBE: &str = "probe";
+
+    let write: SnapshotFn = Box::new(|writer| {
+        writer.list(PROBE, PROBE, Vec::new());
+        Ok(())
+    });
+    CheckpointStorage::savepoint(to)?.write_state(0, PROBE, vec![(PROBE.to_owned(), write)])?;
+    savepoint::abandon_state(&to.display().to_string(), PROBE);
+    Ok(())
+}
