@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use streamkeeper_dataflow::config::state_memory;
-use streamkeeper_dataflow::job::{JobHandle, launch};
+use streamkeeper_dataflow::job::{JobHandle, launch_with_reset};
 use streamkeeper_dataflow::max_parallelism;
 use streamkeeper_dataflow::spill::memory::StateMemory;
 use streamkeeper_files::disk;
@@ -43,7 +43,9 @@ pub(crate) fn start_job(
     }
     let mut graph = planned.graph;
     max_parallelism::resolve(&mut graph, config, restore_path);
-    let mut job = launch(graph, &name, settings, restore_path, snapshot).map_err(Failure::job)?;
+    let mut job =
+        launch_with_reset(graph, &name, settings, restore_path, snapshot, config.event_time_reset())
+            .map_err(Failure::job)?;
     if let Some(live_config) = live_config {
         let subscription = live_config.follow(job.reconfigurer()).map_err(Failure::live_config)?;
         job.keep(Box::new(subscription));

@@ -89,7 +89,7 @@ pub const JOB_FAILED: Rule = Rule {
     time: RuleTiming::Within(DAY),
     means: "the job produces no more output; its last checkpoint is retained",
     change: "fix the reported error, and restart the job from that checkpoint: streamkeeper rerun JOB. To change the \
-     job, submit it with streamkeeper run --from-savepoint and a checkpoint that `streamkeeper info JOB` lists",
+     job as well: streamkeeper upgrade JOB -f FILE",
     follows: &["taskmanagers-die", "taskmanager-lost"],
 };
 
@@ -101,7 +101,8 @@ pub const JOB_RESTARTS: Rule = Rule {
     threshold: threshold(3.0, "restarts"),
     time: RuleTiming::Within(10 * MINUTE),
     means: "each restart reprocesses the input since the last checkpoint, so the job falls behind",
-    change: "check the causes: streamkeeper events JOB",
+    change: "check the causes: streamkeeper events JOB. To correct the job, such as its password: streamkeeper \
+     upgrade JOB -f FILE",
     follows: &["taskmanagers-die", "taskmanager-lost", "deadlock"],
 };
 
@@ -245,7 +246,9 @@ pub const LATE_ROWS: Rule = Rule {
     threshold: threshold(1.0, "percent"),
     time: RuleTiming::Within(MINUTE),
     means: "these rows are missing from the results",
-    change: "increase the delay in the table's WATERMARK, if these rows should be included",
+    change: "increase the delay in the table's WATERMARK, if these rows should be included. If a timestamp in \
+     the future has advanced the watermark, set the table's scan.watermark.max-future-drift with streamkeeper \
+     upgrade JOB -f FILE --reset-event-time",
     follows: &[],
 };
 

@@ -40,6 +40,7 @@ pub mod jobmanager;
 mod leader_report;
 mod lineage_owner;
 mod peer;
+mod pending_output;
 mod plan_version;
 mod planner;
 mod ports;

@@ -27,11 +27,14 @@ pub(crate) struct LineageOwner {
     /// Whether the job has ended, and its checkpoints are retained.
     #[serde(default)]
     pub(crate) has_ended: bool,
+    /// When the retained checkpoints may be deleted, in milliseconds since 1970.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) expires_ms: Option<u64>,
 }
 
 impl LineageOwner {
     pub(crate) fn new(job: &str, submitted_ms: u64, cluster: String) -> Self {
-        Self { job: job.to_owned(), submitted_ms, cluster, has_ended: false }
+        Self { job: job.to_owned(), submitted_ms, cluster, has_ended: false, expires_ms: None }
     }
 
     /// Reads the owner of a lineage; `None` if it has no owner file.

@@ -148,6 +148,14 @@ impl Launch {
         &self.working_directory
     }
 
+    /// Plans the program's jobs with the settings that their cluster will add.
+    #[doc(hidden)]
+    pub fn inherit_settings(&mut self, settings: &[(String, String)]) {
+        for (key, value) in settings {
+            self.config.inherit(key, value);
+        }
+    }
+
     /// Creates a SQL session with an empty catalog.
     pub(crate) fn new_session(&self) -> Session {
         let mut session = Session::new(self.config.clone());

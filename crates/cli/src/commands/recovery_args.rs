@@ -1,6 +1,7 @@
-//! The restore options that `sql` and `run` share.
+//! The restore options that several commands share.
 
 use clap::Args;
+use streamkeeper_dataflow::config::RESET_EVENT_TIME;
 use streamkeeper_sql::config::Config;
 
 use crate::Failure;
@@ -18,6 +19,26 @@ pub(crate) struct RecoveryArgs {
     /// Take a new snapshot of the CDC sources, and replace the contents of the sinks with it.
     #[arg(long, conflicts_with = "restore")]
     resnapshot: bool,
+    #[command(flatten)]
+    event_time: EventTimeArgs,
+}
+
+/// The option that resets event time at a restore.
+#[derive(Args, Debug)]
+pub(crate) struct EventTimeArgs {
+    /// Clear the restored watermarks that are in the future, or lower them to 'YYYY-MM-DD HH:MM:SS'.
+    #[arg(long, value_name = "TIME", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    reset_event_time: Option<String>,
+}
+
+impl EventTimeArgs {
+    /// Sets the configuration key for this option.
+    pub(crate) fn apply(&self, config: &mut Config) -> Result<(), Failure> {
+        if let Some(value) = &self.reset_event_time {
+            set(config, RESET_EVENT_TIME, value)?;
+        }
+        Ok(())
+    }
 }
 
 impl RecoveryArgs {
@@ -32,6 +53,6 @@ impl RecoveryArgs {
         if self.claim {
             set(config, "execution.state-recovery.claim-mode", "CLAIM")?;
         }
-        Ok(())
+        self.event_time.apply(config)
     }
 }

@@ -9,7 +9,8 @@ use streamkeeper_coordination::layout::JobPart;
 use streamkeeper_dataflow::checkpoint::location::{RestoreSource, find};
 use streamkeeper_dataflow::config::{RECOVERY_PATH, without_scheme};
 
-use crate::jobmanager::documents::AssignmentDetails;
+use crate::jobmanager::documents::{AssignmentDetails, expiry};
+use crate::time::now_ms;
 
 /// A checkpoint lineage, and the directory that contains it. A lineage is the sequence of checkpoints that a
 /// job and its successors write to `<directory>/<lineage>`.
@@ -139,9 +140,10 @@ pub(super) fn collect_claims(
 
 fn add_job_claims(id: &str, job: &Job, claims: &mut BTreeMap<LineageLocation, LineageClaim>) {
     let pointer = match &job.result {
-        Some(result) => Some(&result.value.checkpoint),
-        None => job.checkpoint.as_ref().map(|pointer| &pointer.value),
+        Some(result) => Some(expiry::unexpired_checkpoints(&result.value, now_ms())),
+        None => job.checkpoint.as_ref().map(|pointer| pointer.value.clone()),
     };
+    let pointer = pointer.as_ref();
     let details =
         job.assignment.as_ref().map(|assignment| AssignmentDetails::from_assignment(&assignment.value));
     let is_corrupt = |part| job.problems.contains_key(&part);

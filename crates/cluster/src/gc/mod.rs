@@ -8,12 +8,13 @@
 //! - `files`: lists and deletes files
 //! - `claims`: what the jobs still need, according to their documents
 //! - `owners`: lineages of ended jobs that another cluster has claimed since
-//! - `decide`: which checkpoints are orphans (no I/O)
+//! - `decide`: which checkpoints are orphans (no I/O); `expired`: those of cancelled jobs
 //! - `restorable`: checkpoints and savepoints from which a new job can start
 //! - `sweep`: the leader's periodic collection
 
 mod claims;
 mod decide;
+mod expired;
 mod files;
 mod owners;
 mod restorable;
@@ -114,7 +115,9 @@ pub fn find_by<E: From<Error>>(
 
     // With `i64::MIN` as the current time, no in-progress checkpoint exceeds the age limit.
     let now = if options.spares_in_progress { i64::MIN } else { now_ms() };
-    Ok(decide::decide(&found, &claims, &options.lineages, now))
+    let mut findings = decide::decide(&found, &claims, &options.lineages, now);
+    expired::classify(&mut findings);
+    Ok(findings)
 }
 
 /// Deletes the unreferenced files of the orphaned checkpoints among the results of [`find`]. Returns each
@@ -141,6 +144,7 @@ pub fn remove(findings: &[GcFinding]) -> BTreeMap<PathBuf, String> {
         }
         let _ = remove_directory(lineage);
     }
+    expired::release(findings);
     failed
 }
 

@@ -24,9 +24,12 @@ use streamkeeper_dataflow::results;
 use streamkeeper_zookeeper::block_on;
 
 use super::catalog::CatalogCache;
+use super::default_interval;
 use super::dispatcher;
 use super::dispatcher::operations::{Operation, OperationKind};
 use super::documents::desired::{self, UpgradeRequest};
+use super::documents::retained_spec::RESUMES_KEY;
+use super::documents::{current_spec, restore_point};
 use super::event::Event;
 use super::job::messages::TriggerPurpose;
 use super::key_groups;
@@ -44,13 +47,14 @@ use crate::rpc::message::{LogReply, LogRequest};
 use crate::rpc::rejections::RejectedPeers;
 use crate::scaling::settings::ScalingSettings;
 use crate::sealed;
+use crate::spec_details::set_detail;
 use crate::tables::directory::TableDirectory;
 use crate::tables::{TableMarker, plain};
 use crate::time::{monotonic_ms, now_ms};
 
 /// Maximum size of the old and of the new spec in an upgrade. The old one is stored in the assignment, which
 /// holds other data too.
-const MAX_UPGRADE_BYTES: usize = 192 << 10;
+pub(super) const MAX_UPGRADE_BYTES: usize = 192 << 10;
 
 /// How many times to retry reading a job's latest checkpoint if it was deleted in the meantime.
 const MAX_READ_ATTEMPTS: usize = 10;
@@ -119,6 +123,12 @@ impl JobManagerHandle {
         let store = JobStore::new(self.cluster.clone());
         let existing = || Some(block_on(store.get(&job.to_string())).ok()?.spec?.value);
         plan_version::limit_to_cluster(&mut spec, &self.cluster)?;
+        // A repeated submission must equal the stored one, which an earlier release may have accepted.
+        if default_interval::is_unset(&spec)
+            && !existing().is_some_and(|stored| default_interval::is_unset(&stored))
+        {
+            default_interval::apply(&*self.planner, &mut spec);
+        }
         let planned = self.plan_submission(&mut spec, existing);
         let fail = |reason: String| Error::InvalidJob { job: spec.name.clone(), reason };
         let JobPlan { graph, settings, .. } = planned.map_err(fail)?;
@@ -180,7 +190,7 @@ impl JobManagerHandle {
     }
 
     /// Resolves the spec that is to replace a job's `current` one. It inherits the key groups and the plan.
-    fn resolve_upgrade(
+    pub(super) fn resolve_upgrade(
         &self,
         store: &JobStore,
         id: &str,
@@ -189,6 +199,9 @@ impl JobManagerHandle {
     ) -> Result<JobSpec> {
         let mut next = self.planner.resolve(key_groups::inherit(next, current));
         let Some(current) = current else { return Ok(next) };
+        if let Some(resumed) = current.details.get(RESUMES_KEY) {
+            set_detail(&mut next, RESUMES_KEY, resumed.clone());
+        }
         if !plan_version::is_versioned(&next) {
             return Ok(next);
         }
@@ -306,6 +319,7 @@ impl JobManagerHandle {
         let _deletion_guard = self.files().block_deletion();
         self.files().claim_uploads(&spec);
         let local_files = self.admit_files(&mut spec, current)?;
+        default_interval::apply(&*self.planner, &mut spec);
         if let Some(current) = &stored.spec {
             crate::tables::generation::inherit(&mut spec, &current.value);
         }
@@ -357,8 +371,8 @@ impl JobManagerHandle {
         Ok(true)
     }
 
-    /// Checks that a graph is compatible with a running job's latest checkpoint.
-    fn check_state(
+    /// Checks that a graph is compatible with a job's latest checkpoint.
+    pub(super) fn check_state(
         &self,
         store: &JobStore,
         id: &str,
@@ -379,10 +393,11 @@ impl JobManagerHandle {
         let store = JobStore::new(self.cluster.clone());
         let id = job.to_string();
         let fail = |reason: String| Error::InvalidJob { job: wanted.spec.name.clone(), reason };
-        let current = block_on(store.get(&id))?.spec.map(|spec| spec.value);
+        let current = current_spec(&block_on(store.get(&id))?);
         let mut spec = self.resolve_upgrade(&store, &id, wanted.spec.clone(), current.as_ref())?;
         let _deletion_guard = self.files().block_deletion();
         self.admit_files(&mut spec, current.as_ref())?;
+        default_interval::apply(&*self.planner, &mut spec);
         let planned = self.planner.plan(&spec).map_err(|e| fail(e.reason))?;
         let fit = |directory: &Path, lineage: &str, checkpoint| {
             fit_next_version(&planned.graph, directory, lineage, checkpoint)
@@ -390,26 +405,23 @@ impl JobManagerHandle {
         Ok(self.read_latest_checkpoint(&store, &id, fit)?.map_err(fail)?.unwrap_or_default())
     }
 
-    /// Reads a running job's latest checkpoint, if it has one. Retries if a newer checkpoint replaces it
+    /// Reads a job's latest checkpoint, if it has one. Retries if a newer checkpoint replaces it
     /// meanwhile.
-    fn read_latest_checkpoint<T>(
+    pub(super) fn read_latest_checkpoint<T>(
         &self,
         store: &JobStore,
         id: &str,
         read: impl Fn(&Path, &str, CheckpointId) -> std::result::Result<T, streamkeeper_dataflow::Error>,
     ) -> Result<std::result::Result<Option<T>, String>> {
-        let read_pointer =
-            || -> Result<_> { Ok(block_on(store.get(id))?.checkpoint.map(|found| found.value)) };
+        let read_pointer = || -> Result<_> { Ok(restore_point(&block_on(store.get(id))?, now_ms())) };
         let mut current = read_pointer()?;
         let mut attempts = 0;
         loop {
             attempts += 1;
-            let Some((pointer, checkpoint)) =
-                current.as_ref().and_then(|pointer| Some((pointer, pointer.latest()?)))
-            else {
+            let Some(point) = &current else {
                 return Ok(Ok(None));
             };
-            let error = match read(Path::new(&pointer.directory), &pointer.lineage, checkpoint) {
+            let error = match read(&point.directory, &point.lineage, point.checkpoint) {
                 Ok(value) => return Ok(Ok(Some(value))),
                 Err(error) => error,
             };

@@ -143,16 +143,26 @@ impl Leader {
                 let fence = self.masters.register_starting(order.job, order.master);
                 self.run_blocking(order.job, move |context| start::start(context, *order, fence));
             }
-            Effect::Finalize { job, master: id, external_failure, settings, status } => {
+            Effect::Finalize { job, master: id, external_failure, settings, savepoint, status } => {
                 let Some(master) = self.masters.take_handle(job) else { return };
                 self.run_blocking(job, move |context| {
                     match end::wait_for_outcome(master, external_failure) {
                         Ok(None) => {}
                         Ok(Some((state, error))) => {
-                            end::end(context, Termination { job, state, error, settings }, &status);
+                            end::end(
+                                context,
+                                Termination { job, state, error, settings, savepoint },
+                                &status,
+                            );
                         }
                         Err(reason) => context.notify_dispatcher(Event::Started(job, id, Err(reason))),
                     }
+                });
+            }
+            Effect::CheckExport { job, operation, savepoint } => {
+                self.run_blocking(job, move |context| {
+                    let checked = end::check_export(context, job, &savepoint).map(|()| savepoint);
+                    context.notify_dispatcher(Event::ExportChecked(operation, checked));
                 });
             }
             Effect::End(termination, status) => {

@@ -30,6 +30,7 @@
 
 mod catalog;
 mod connections;
+mod default_interval;
 mod dispatcher;
 pub(crate) mod documents;
 mod event;

@@ -1,13 +1,34 @@
-//! Reruns an ended job from its last checkpoint, as a new job with the same spec.
+//! Resumes a job from its last checkpoint, with the same spec or a new one.
+//!
+//! A result is final, so an ended job is resumed as a new job. A job that has not ended keeps its id: it is
+//! upgraded to its own spec.
 
-use streamkeeper_coordination::jobs::{JobKind, JobState, JobStore, SubmitOutcome};
+use std::path::{Path, PathBuf};
+
+use streamkeeper_coordination::jobs::{Job, JobKind, JobResult, JobSpec, JobState, JobStore, SubmitOutcome};
+use streamkeeper_dataflow::checkpoint::event_time::EventTimeReset;
+use streamkeeper_dataflow::checkpoint::storage::CheckpointStorage;
+use streamkeeper_dataflow::config::RESET_EVENT_TIME;
 use streamkeeper_zookeeper::block_on;
 
-use super::documents::retained_spec::{for_rerun, load};
-use super::handle::JobManagerHandle;
+use super::default_interval;
+use super::documents::desired::{self, UpgradeRequest};
+use super::documents::retained_spec::{RESUMES_KEY, for_rerun, inherit_restore_path, load};
+use super::documents::{expiry, restore_point};
+use super::handle::{JobManagerHandle, MAX_UPGRADE_BYTES};
+use super::job::fallback::GRACE_PERIOD_MS;
+use super::view::{CheckpointOutcome, JobView};
 use crate::error::{Error, Result};
 use crate::job_id::JobId;
-use crate::tables::TableMarker;
+use crate::pending_output::{self, FirstCommitter};
+use crate::spec_details::set_detail;
+use crate::tables::{TableMarker, plain};
+use crate::time::now_ms;
+
+const PARALLELISM_KEY: &str = "parallelism.default";
+
+/// The outcome of a submission, and the path of the checkpoint that the job resumes from.
+type Resumption = (SubmitOutcome, Option<String>);
 
 impl JobManagerHandle {
     /// Reruns a failed or cancelled job under the new `id`, from its latest retained checkpoint, if any. The
@@ -16,29 +37,197 @@ impl JobManagerHandle {
     /// # Errors
     /// [`Error::StillRuns`]; [`Error::InvalidJob`] when it cannot be run again; those of [`JobManagerHandle::submit`].
     pub fn rerun(&self, job: JobId, id: JobId) -> Result<(SubmitOutcome, Option<String>)> {
+        self.rerun_ended(job, id, None)
+    }
+
+    /// Like [`Self::rerun`], with an optional value for the key that resets event time.
+    pub(crate) fn rerun_ended(&self, job: JobId, id: JobId, reset: Option<&str>) -> Result<Resumption> {
         let documents = block_on(JobStore::new(self.cluster().clone()).get(&job.to_string()))?;
-        let Some(result) = documents.result.map(|result| result.value) else {
+        let result = resumable_result(job, &documents)?;
+        let Some(mut spec) = load(result) else {
+            let reason =
+                format!("its script was not retained: resume it with `streamkeeper upgrade {job} -f FILE`");
+            return Err(Error::InvalidJob { job: result.name.clone(), reason });
+        };
+
+        let restore_path =
+            restore_point(&documents, now_ms()).map(|point| point.path().display().to_string());
+        if restore_path.is_none() && result.checkpoint.latest().is_some() {
+            return Err(state_deleted_error(result));
+        }
+        if restore_path.is_some() || reset.is_some() {
+            set_reset(&mut spec, reset);
+        }
+        Ok((self.submit(id, for_rerun(spec, restore_path.as_deref()))?, restore_path))
+    }
+
+    /// Restarts a job that has not ended, as the upgrade `id`.
+    ///
+    /// # Errors
+    /// [`Error::StillRuns`] if the job is healthy, and its event time is not to be reset.
+    pub(crate) fn rerun_in_place(&self, job: JobId, id: &str, reset: Option<&str>) -> Result<()> {
+        let store = JobStore::new(self.cluster().clone());
+        let (Some(view), Some(spec)) = (self.job(job)?, block_on(store.get(&job.to_string()))?.spec) else {
             return Err(Error::StillRuns(job));
         };
-        let Some(spec) = load(&result) else {
-            let reason = match (result.state, result.kind) {
-                (JobState::Finished, _) => "it finished successfully, so there is nothing to rerun",
-                (_, JobKind::Sql) => {
-                    "its script was not retained: submit the script again, with --from-savepoint and \
-                     the checkpoint"
-                }
-                _ => "it is a compiled program: restart it with --from-checkpoint",
-            };
-            return Err(Error::InvalidJob { job: result.name, reason: reason.into() });
-        };
-        if let Some(TableMarker { table, .. }) = TableMarker::of(&spec) {
-            let reason = format!("resume it with ALTER MATERIALIZED TABLE {table} RESUME");
-            return Err(Error::InvalidJob { job: result.name, reason });
+        if view.upgrade.as_ref().is_some_and(|last| last.id == id) {
+            return Ok(());
         }
-        let pointer = &result.checkpoint;
-        let restore_path =
-            pointer.latest().map(|latest| format!("{}/{}/chk-{latest}", pointer.directory, pointer.lineage));
-        let submitted = self.submit(id, for_rerun(spec, restore_path.as_deref()))?;
-        Ok((submitted, restore_path))
+
+        let mut spec = spec.value;
+        let is_supported = !view.is_query
+            && plain::table_of(&spec).is_none()
+            && serde_json::to_vec(&spec).is_ok_and(|text| text.len() <= MAX_UPGRADE_BYTES);
+        if !is_supported || (reset.is_none() && is_healthy(&view)) {
+            return Err(Error::StillRuns(job));
+        }
+        if view.upgrade.as_ref().is_some_and(|last| !last.has_ended() && last.restored.is_none()) {
+            let reason =
+                "an upgrade is in progress: wait for it, or replace it with another upgrade".to_owned();
+            return Err(Error::InvalidJob { job: spec.name, reason });
+        }
+
+        set_reset(&mut spec, reset);
+        let request =
+            UpgradeRequest { id: id.to_owned(), spec, parallelism: 0, savepoint_directory: PathBuf::new() };
+        let change = |details| desired::with_upgrade_request(details, &request, view.wanted_parallelism);
+        Ok(block_on(store.desire_of_running(&job.to_string(), change))?)
     }
+
+    /// Resumes a failed or cancelled job with a new spec, under the new `id`. Idempotent for the same `id`.
+    ///
+    /// # Errors
+    /// As [`Self::upgrade`] and [`Self::rerun`].
+    pub(crate) fn upgrade_ended(&self, job: JobId, id: JobId, wanted: UpgradeRequest) -> Result<Resumption> {
+        let store = JobStore::new(self.cluster().clone());
+        let documents = block_on(store.get(&job.to_string()))?;
+        let result = resumable_result(job, &documents)?;
+        let fail = |reason: String| Error::InvalidJob { job: result.name.clone(), reason };
+        if expiry::has_expired(result, now_ms()) {
+            return Err(state_deleted_error(result));
+        }
+        if TableMarker::of(&wanted.spec).is_some() {
+            return Err(fail(format!("job {job} does not refresh a materialized table")));
+        }
+        if let Some(successor) = self.successor_of(job)?.filter(|successor| *successor != id.to_string()) {
+            return Err(fail(format!("it was resumed as job {successor}: upgrade that job")));
+        }
+
+        let current = load(result);
+        let mut spec = self.resolve_upgrade(&store, &job.to_string(), wanted.spec, current.as_ref())?;
+        spec.parallelism = if wanted.parallelism > 0 { wanted.parallelism } else { result.parallelism };
+        if let Some(parallelism) =
+            current.as_ref().and_then(|current| current.configuration.get(PARALLELISM_KEY))
+        {
+            spec.configuration.insert(PARALLELISM_KEY.to_owned(), parallelism.clone());
+        }
+        set_detail(&mut spec, RESUMES_KEY, job.to_string().into());
+        {
+            let _deletion_guard = self.files().block_deletion();
+            self.admit_files(&mut spec, current.as_ref())?;
+        }
+
+        let Some(point) = restore_point(&documents, now_ms()) else {
+            if let Some(current) = &current {
+                inherit_restore_path(&mut spec, current);
+            }
+            return Ok((self.submit(id, spec)?, None));
+        };
+
+        // Without the old spec, only the submission can derive the plan and the key groups from the checkpoint.
+        if let Some(current) = &current {
+            default_interval::apply(self.planner(), &mut spec);
+            let next = self.planner.plan(&spec).map_err(|error| fail(error.reason))?;
+            let allow = next.settings.allow_non_restored_state;
+            self.check_state(&store, &job.to_string(), &next.graph, allow)?.map_err(fail)?;
+
+            let storage = CheckpointStorage::directory(&point.directory, &point.lineage);
+            let storage = storage.map_err(|error| fail(error.to_string()))?;
+            let plan_current = || Ok(self.planner.plan(current)?.graph);
+            pending_output::commit(
+                &storage,
+                point.checkpoint,
+                &next.graph,
+                &plan_current,
+                FirstCommitter::Next,
+            )
+            .map_err(fail)?;
+        }
+
+        let restore_path = point.path().display().to_string();
+        Ok((self.submit(id, for_rerun(spec, Some(&restore_path)))?, Some(restore_path)))
+    }
+
+    /// The id of the live job as which an upgrade has resumed `job`.
+    fn successor_of(&self, job: JobId) -> Result<Option<String>> {
+        let Some(jobs) = self.job_documents()? else { return Ok(None) };
+        let job = job.to_string();
+        let successor = jobs.live().find(|(_, other)| {
+            other.spec.as_ref().is_some_and(|spec| spec.value.details[RESUMES_KEY] == *job)
+        });
+        Ok(successor.map(|(id, _)| id.to_owned()))
+    }
+
+    /// The warning about the event time at which a job would resume from its last checkpoint.
+    pub(crate) fn event_time_warning(
+        &self,
+        job: JobId,
+        reset: Option<EventTimeReset>,
+    ) -> Result<Option<String>> {
+        let read = |directory: &Path, lineage: &str, checkpoint| {
+            let storage = CheckpointStorage::directory(directory, lineage)?;
+            storage.event_time_warning(checkpoint, reset, now_ms())
+        };
+        let warning =
+            self.read_latest_checkpoint(&JobStore::new(self.cluster().clone()), &job.to_string(), read)?;
+        // The restore reports an unreadable checkpoint.
+        Ok(warning.unwrap_or_default().flatten())
+    }
+
+    /// When the checkpoints of an ended job expire, in milliseconds since 1970.
+    pub(crate) fn checkpoint_expiry_ms(&self, job: &str) -> Result<Option<u64>> {
+        let jobs = self.job_documents()?;
+        Ok(jobs.and_then(|jobs| expiry::load(&jobs.job(job)?.result.as_ref()?.value)))
+    }
+}
+
+/// The result of a job that can be resumed as a new one.
+fn resumable_result(job: JobId, documents: &Job) -> Result<&JobResult> {
+    let Some(result) = documents.result.as_ref().map(|result| &result.value) else {
+        return Err(Error::StillRuns(job));
+    };
+    let reason = if result.state == JobState::Finished {
+        "it finished successfully, so there is nothing to rerun".to_owned()
+    } else if result.kind != JobKind::Sql {
+        "it is a compiled program: restart it with --from-checkpoint".to_owned()
+    } else if let Some(TableMarker { table, .. }) = load(result).as_ref().and_then(TableMarker::of) {
+        format!("resume it with ALTER MATERIALIZED TABLE {table} RESUME")
+    } else {
+        return Ok(result);
+    };
+    Err(Error::InvalidJob { job: result.name.clone(), reason })
+}
+
+fn state_deleted_error(result: &JobResult) -> Error {
+    let reason =
+        "it has ended, and its checkpoints are no longer retained: start it anew with `streamkeeper run`";
+    Error::InvalidJob { job: result.name.clone(), reason: reason.to_owned() }
+}
+
+/// Sets the reset of event time. The one with which the job was submitted must not be repeated.
+fn set_reset(spec: &mut JobSpec, reset: Option<&str>) {
+    spec.configuration.remove(RESET_EVENT_TIME);
+    spec.configuration.extend(reset.map(|value| (RESET_EVENT_TIME.to_owned(), value.to_owned())));
+}
+
+/// Whether a job runs, has not failed since its last checkpoint, and is not struggling with the next one.
+fn is_healthy(job: &JobView) -> bool {
+    let checkpointed_ms = job.history.latest_completed().map(|checkpoint| checkpoint.triggered_ms);
+    let has_failed = job.failures.entries.back().map(|failure| failure.at_ms) > checkpointed_ms;
+    let is_stuck = job.history.checkpoints.back().is_some_and(|latest| match latest.outcome {
+        CheckpointOutcome::Completed(_) => false,
+        CheckpointOutcome::Failed(..) => true,
+        CheckpointOutcome::InProgress => now_ms().abs_diff(latest.triggered_ms) >= GRACE_PERIOD_MS,
+    });
+    job.state != JobState::Restarting && !has_failed && !is_stuck
 }

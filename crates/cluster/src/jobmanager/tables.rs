@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 use streamkeeper_coordination::Error as CoordinationError;
 use streamkeeper_coordination::catalog::{CatalogObject, CatalogStore, Change};
 use streamkeeper_coordination::jobs::{Job, JobSpec, JobState, JobStore};
-use streamkeeper_dataflow::config::RECOVERY_PATH;
+use streamkeeper_dataflow::config::{RECOVERY_PATH, RESET_EVENT_TIME};
 use streamkeeper_dataflow::queryable::TableName;
 use streamkeeper_zookeeper::block_on;
 
@@ -250,9 +250,12 @@ impl JobManagerHandle {
         &self,
         table: &TableName,
         job: JobId,
-        spec: JobSpec,
+        mut spec: JobSpec,
         settings: &BTreeMap<String, String>,
     ) -> Result<()> {
+        if !settings.contains_key(RESET_EVENT_TIME) {
+            spec.configuration.remove(RESET_EVENT_TIME);
+        }
         let parallelism =
             settings.get("parallelism.default").and_then(|value| value.parse().ok()).unwrap_or(0);
         let id = JobId::random().to_string();
@@ -279,7 +282,7 @@ impl JobManagerHandle {
     }
 
     /// Chooses the job that resumes a table whose current job is not running, from that job's last
-    /// checkpoint. A job in a restart loop cannot be upgraded, so it is cancelled.
+    /// checkpoint. A job in a restart loop is cancelled first.
     fn resume_from_checkpoint(
         &self,
         table: &TableName,

@@ -2,13 +2,18 @@
 
 use serde_json::{Value, json};
 use streamkeeper_dataflow::config::secret::shown;
+use streamkeeper_dataflow::config::{Config, DEFAULT_CHECKPOINT_INTERVAL};
 
 use super::api::{ApiState, Reply, RestError, RestRequest};
 
 /// `GET /jobmanager/config`, and `GET /jobs/:jobid/jobmanager/config`.
 pub(super) fn config(api: &ApiState, _: &RestRequest) -> Result<Reply, RestError> {
-    let entries = api.options.configuration.iter();
-    let entries = entries.map(|(key, value)| json!({ "key": key, "value": shown(key, value) }));
+    // The default interval tells clients that their jobs take checkpoints. Earlier releases have none.
+    let mut entries = api.options.configuration.clone();
+    let default_interval = Config::default().get(DEFAULT_CHECKPOINT_INTERVAL).unwrap_or_default().to_owned();
+    entries.entry(DEFAULT_CHECKPOINT_INTERVAL.to_owned()).or_insert(default_interval);
+
+    let entries = entries.iter().map(|(key, value)| json!({ "key": key, "value": shown(key, value) }));
     Ok(Value::Array(entries.collect()).into())
 }
 

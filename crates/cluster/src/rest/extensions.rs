@@ -16,7 +16,7 @@ use super::api::{ApiState, Reply, RestError, RestRequest};
 use super::{events, ownership, upgrade};
 use crate::access::audit::catalog_object;
 use crate::job_id::JobId;
-use crate::jobmanager::view::{CheckpointView, Failure, JobView, NoticeView, VertexView};
+use crate::jobmanager::view::{CheckpointOutcome, CheckpointView, Failure, JobView, NoticeView, VertexView};
 use crate::time::now_ms;
 
 /// The endpoint at which a JobManager reports the leader, from its local state.
@@ -82,6 +82,11 @@ pub(super) fn job(api: &ApiState, request: &RestRequest) -> Result<Reply, RestEr
     let JobView { id, name, state, submitted_ms, started_ms, ended_ms, restarts, error, .. } = &view;
     let history = &view.history;
     let latest = history.latest_completed();
+    let last_error = match history.checkpoints.back().map(|checkpoint| &checkpoint.outcome) {
+        Some(CheckpointOutcome::Failed(_, error)) => Some(error),
+        _ => None,
+    };
+    let expires_ms = if state.is_terminal() { api.handle.checkpoint_expiry_ms(id)? } else { None };
     Ok(json!({
         "jobid": id,
         "name": name,
@@ -104,8 +109,10 @@ pub(super) fn job(api: &ApiState, request: &RestRequest) -> Result<Reply, RestEr
             "retained": view.checkpoints,
             "paths": view.checkpoints.iter().map(|id| view.checkpoint_path(*id)).collect::<Vec<_>>(),
             "kept_paths": view.kept_checkpoints.iter().map(|id| view.checkpoint_path(*id)).collect::<Vec<_>>(),
+            "expires_ms": expires_ms,
             "completed": history.completed,
             "failed": history.failed,
+            "last_error": last_error,
             "last_id": latest.map(|c| c.id),
             "last_duration_ms": latest.map(|c| c.duration_ms()),
             "last_size_bytes": latest.map(|c| c.bytes()),

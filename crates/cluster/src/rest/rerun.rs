@@ -1,11 +1,13 @@
-//! The REST handler that reruns a failed job.
+//! The REST handler that reruns a job from its last checkpoint.
 
 use axum::http::StatusCode;
 use serde::Deserialize;
 use serde_json::json;
 use streamkeeper_coordination::jobs::SubmitOutcome;
+use streamkeeper_dataflow::config::{Config, RESET_EVENT_TIME};
 
 use super::api::{ApiState, Reply, RestError, RestRequest, request_id};
+use super::upgrade::await_visibility;
 use crate::error::Error;
 
 #[derive(Default, Deserialize)]
@@ -13,23 +15,45 @@ use crate::error::Error;
 struct RerunRequest {
     #[serde(default)]
     id: Option<String>,
+    /// A value of `execution.state-recovery.reset-event-time`.
+    #[serde(default)]
+    reset_event_time: Option<String>,
 }
 
 /// `POST /v1/streamkeeper/jobs/:jobid/rerun`.
 pub(super) fn rerun(api: &ApiState, request: &RestRequest) -> Result<Reply, RestError> {
-    let RerunRequest { id } = match request.body.is_empty() {
+    let RerunRequest { id, reset_event_time } = match request.body.is_empty() {
         true => RerunRequest::default(),
         false => serde_json::from_slice(&request.body)
             .map_err(|e| RestError::bad_request(format!("invalid request body: {e}")))?,
     };
     let id = request_id("id", id)?;
     let new_id = id.parse().map_err(|_| RestError::bad_request("id: it must be 32 hexadecimal digits"))?;
-    let (submitted, restore_path) =
-        api.handle.rerun(request.job()?, new_id).map_err(|error| match error {
-            Error::StillRuns(_) => RestError::new(StatusCode::CONFLICT, error.to_string()),
-            other => other.into(),
-        })?;
+    let job = request.job()?;
+
+    let reset = reset_event_time.as_deref();
+    let mut config = Config::default();
+    config.set(RESET_EVENT_TIME, reset.unwrap_or("false")).map_err(RestError::bad_request)?;
+    let warnings = Vec::from_iter(api.handle.event_time_warning(job, config.event_time_reset())?);
+
+    let (submitted, from) = match api.handle.rerun_ended(job, new_id, reset) {
+        Err(Error::StillRuns(_)) => {
+            api.handle.rerun_in_place(job, &id, reset).map_err(|error| match error {
+                Error::StillRuns(_) => RestError::new(StatusCode::CONFLICT, error.to_string()),
+                other => other.into(),
+            })?;
+            await_visibility(api, request, &id)?;
+            let body =
+                json!({ "jobid": job.to_string(), "already": false, "from": null, "warnings": warnings });
+            return Ok(Reply::Json(StatusCode::ACCEPTED, body));
+        }
+        resumed => resumed?,
+    };
+
     request.audit(format!("submit job {new_id}"));
     let already = submitted == SubmitOutcome::AlreadyThere;
-    Ok(Reply::Json(StatusCode::CREATED, json!({ "jobid": id, "already": already, "from": restore_path })))
+    Ok(Reply::Json(
+        StatusCode::CREATED,
+        json!({ "jobid": id, "already": already, "from": from, "warnings": warnings }),
+    ))
 }

@@ -104,7 +104,9 @@ pub(super) fn trigger_checkpoint(api: &ApiState, request: &RestRequest) -> Resul
 pub(super) fn savepoint_status(api: &ApiState, request: &RestRequest) -> Result<Reply, RestError> {
     let (trigger, outcome) = find_job_operation(api, request, "savepoint")?;
     let Some(path) = trigger.savepoint() else { return Err(unknown_operation_error(request, "savepoint")) };
-    Ok(status_reply(&outcome, |_| json!({ "location": uri(&path.to_string_lossy()) })))
+    // A job that was stopped at its last checkpoint leaves no savepoint if it had no checkpoint.
+    let location = |checkpoint| if checkpoint == 0 { String::new() } else { uri(&path.to_string_lossy()) };
+    Ok(status_reply(&outcome, |checkpoint| json!({ "location": location(checkpoint) })))
 }
 
 /// `GET /jobs/:jobid/checkpoints/:triggerid`.

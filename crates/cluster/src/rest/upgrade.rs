@@ -1,4 +1,4 @@
-//! REST handlers that upgrade a running job to a new version.
+//! REST handlers that upgrade a job to a new version. A failed or cancelled job is resumed as a new one.
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -6,12 +6,13 @@ use std::time::{Duration, Instant};
 use axum::http::StatusCode;
 use serde::Deserialize;
 use serde_json::{Value, json};
-use streamkeeper_coordination::jobs::JobSpec;
+use streamkeeper_coordination::jobs::{JobSpec, JobState, SubmitOutcome};
 use streamkeeper_dataflow::checkpoint::inherit::StateCompatibility;
 
 use super::api::{ApiState, Reply, RestError, RestRequest, request_id};
 use super::{ownership, savepoints};
 use crate::jobmanager::{UpgradeRequest, UpgradeStatus};
+use crate::spec_details::event_time_reset;
 
 /// How long to wait until the leader sees the request in ZooKeeper. That is enough unless ZooKeeper is
 /// unavailable.
@@ -43,12 +44,12 @@ pub(super) fn upgrade(api: &ApiState, request: &RestRequest) -> Result<Reply, Re
     if parallelism == Some(0) {
         return Err(RestError::bad_request("parallelism: it must be 1 or more"));
     }
-    if job.state.is_terminal() {
+    if job.state == JobState::Finished {
         return Err(RestError::new(StatusCode::CONFLICT, format!("job {} has ended: {}", job.id, job.state)));
     }
 
-    let savepoint_directory = match dry_run {
-        // A dry run takes no savepoint, so it needs no directory.
+    let savepoint_directory = match dry_run || job.state.is_terminal() {
+        // No savepoint is taken, so no directory is needed.
         true => PathBuf::new(),
         false => savepoints::target_directory(api, &job, savepoint_directory, "savepoint_directory")?,
     };
@@ -61,21 +62,42 @@ pub(super) fn upgrade(api: &ApiState, request: &RestRequest) -> Result<Reply, Re
     };
     let state =
         json!({ "kept": state.kept, "lost": state.lost, "partial": state.partial, "fresh": state.fresh });
+    let warnings =
+        Vec::from_iter(api.handle.event_time_warning(request.job()?, event_time_reset(&upgrade.spec))?);
+    let mut body =
+        json!({ "id": id, "jobid": job.id, "already": false, "state": state, "warnings": warnings });
     if dry_run {
-        return Ok(json!({ "id": id, "already": false, "state": state }).into());
+        return Ok(body.into());
     }
 
-    let is_new = api.handle.upgrade(request.job()?, upgrade)?;
+    if job.state.is_terminal() {
+        let new_id =
+            id.parse().map_err(|_| RestError::bad_request("id: it must be 32 hexadecimal digits"))?;
+        let (submitted, from) = api.handle.upgrade_ended(request.job()?, new_id, upgrade)?;
+        request.audit(format!("submit job {new_id}"));
+        body["jobid"] = id.into();
+        body["already"] = (submitted == SubmitOutcome::AlreadyThere).into();
+        body["from"] = from.into();
+        return Ok(Reply::Json(StatusCode::CREATED, body));
+    }
+
+    if !api.handle.upgrade(request.job()?, upgrade)? {
+        body["already"] = true.into();
+        return Ok(body.into());
+    }
+    await_visibility(api, request, &id)?;
+    Ok(Reply::Json(StatusCode::ACCEPTED, body))
+}
+
+/// Waits until the upgrade `id` is visible, so that the client's next poll finds it.
+pub(super) fn await_visibility(api: &ApiState, request: &RestRequest, id: &str) -> Result<(), RestError> {
     let started_at = Instant::now();
-    // Wait until the upgrade is visible, so that the client's next poll finds it.
-    while is_new
-        && started_at.elapsed() < VISIBILITY_TIMEOUT
+    while started_at.elapsed() < VISIBILITY_TIMEOUT
         && api.job(request)?.upgrade.is_none_or(|last| last.id != id)
     {
         std::thread::sleep(POLL_INTERVAL);
     }
-    let status = if is_new { StatusCode::ACCEPTED } else { StatusCode::OK };
-    Ok(Reply::Json(status, json!({ "id": id, "already": !is_new, "state": state })))
+    Ok(())
 }
 
 /// `GET /v1/streamkeeper/jobs/:jobid/upgrade`: the status of the last upgrade.

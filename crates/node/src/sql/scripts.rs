@@ -18,6 +18,7 @@ use streamkeeper_coordination::catalog::Catalog;
 use streamkeeper_coordination::jobs::JobSpec;
 use streamkeeper_dataflow::batch::Batch;
 use streamkeeper_dataflow::config::Config;
+use streamkeeper_dataflow::config::DEFAULT_CHECKPOINT_INTERVAL;
 use streamkeeper_dataflow::config::secret::is_secret;
 use streamkeeper_dataflow::results::Results;
 use streamkeeper_formats::declared::{Kind, OptionSpec};
@@ -174,6 +175,7 @@ pub(super) fn initial_config_and_directory(process: &Config) -> Result<(Config, 
     {
         config.set(key, value)?;
     }
+    config.inherit(DEFAULT_CHECKPOINT_INTERVAL, process.get(DEFAULT_CHECKPOINT_INTERVAL).unwrap_or_default());
     Ok((config, directory))
 }
 

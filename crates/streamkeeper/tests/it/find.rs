@@ -95,7 +95,7 @@ fn job_is_selected_by_an_id_prefix() {
     assert!(code == Some(2) && text.contains("no job id starts with b"), "{text}");
 
     let (code, text) = run_client(&["cancel", ids[0]]);
-    assert_eq!((code, text), (Some(0), format!("Cancelled job {}.\n", ids[0])));
+    assert!(code == Some(0) && text.starts_with(&format!("Cancelled job {}.\n", ids[0])), "{text}");
     cluster.wait_until(|| cluster.jobs().iter().any(|job| job["state"] == "CANCELED"));
 
     let (code, text) = run_client(&["events", &ids[1][..31]]);

@@ -288,7 +288,9 @@ fn describe_slow_checkpoint(checkpoint: &Value) -> Option<String> {
 #[command(after_help = "\
 Waits until the job has ended. Stuck tasks are abandoned after task.cancellation.timeout (3 min). Until \
 then they occupy their slots, and the command reports what it is waiting for. Interrupting the command \
-does not undo the cancellation.")]
+does not undo the cancellation.
+
+By default, the last checkpoint is retained for a day, and `streamkeeper rerun` resumes from it.")]
 pub(crate) struct CancelArgs {
     #[command(flatten)]
     job: JobArgs,
@@ -337,7 +339,10 @@ pub(crate) fn cancel(CancelArgs { job: args, detached }: &CancelArgs) -> Result<
     }
 
     let mut lines = match state.as_str() {
-        "CANCELED" => format!("Cancelled job {job}.\n"),
+        "CANCELED" => {
+            let details = client.get_optional(&format!("/v1/streamkeeper/jobs/{job}"))?.unwrap_or_default();
+            format!("Cancelled job {job}.\n{}", super::rerun::resume_advice(&job, &details))
+        }
         "CANCELLING" => format!("Job {job} is being cancelled.\n"),
         other => format!("Job {job} ended before it was cancelled: {other}.\n"),
     };

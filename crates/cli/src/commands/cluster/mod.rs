@@ -38,11 +38,13 @@ mod rescale;
 mod roles;
 mod run;
 mod savepoint;
+mod settings;
 mod state_rows;
 mod submit;
 pub(crate) mod tables;
 mod time_argument;
 mod upgrade;
+mod waiting;
 mod write;
 
 use clap::Args;

@@ -44,6 +44,7 @@ impl RemoteCluster {
         session.set_base_directory(directory.clone());
         session.plan_provisionally();
         catalog::load(&client, session)?;
+        session.inherit_settings(&super::settings::fetch(&client)?);
         Ok(Self { client, directory })
     }
 
@@ -67,7 +68,7 @@ impl RemoteCluster {
         session: &Session,
     ) -> Result<String, Failure> {
         let submission = Submission::new(job, statements, session, &self.directory);
-        submission.print_notices(&self.client, true)?;
+        submission.print_notices(true);
         submit::submit(&self.client, None, &submission.spec).map(|(id, _)| id)
     }
 

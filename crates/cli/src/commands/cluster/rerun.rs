@@ -1,45 +1,80 @@
-//! `streamkeeper rerun`: resumes a failed job as a new job.
+//! `streamkeeper rerun`: resumes a job from its last checkpoint.
 
 use clap::Args;
 use serde_json::{Value, json};
 use streamkeeper_cluster::JobId;
+use streamkeeper_dataflow::config::RESET_EVENT_TIME;
+use streamkeeper_node::timestamp::time;
 
 use super::client::Client;
+use super::jobs::{array_field, str_field};
+use super::upgrade::{print_resumed, print_warnings, wait_for_outcome};
 use super::{ClusterTarget, configuration};
 use crate::Failure;
+use crate::commands::recovery_args::EventTimeArgs;
 use crate::output::print;
 
 /// The arguments of `streamkeeper rerun`.
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Resubmits the job's SQL under a new job ID and restores its latest checkpoint, so no row is lost or \
-processed twice. Without a checkpoint, the job starts as it did originally. To change the SQL, use \
-`streamkeeper run --from-savepoint` with the checkpoint that `streamkeeper info` shows.")]
+processed twice. Without a checkpoint, the job starts as it did originally. A job that is restarting or stuck \
+is restarted at once, and keeps its ID. To change the SQL, use `streamkeeper upgrade`.")]
 pub(crate) struct RerunArgs {
-    /// The ID of a failed or cancelled job, or a unique prefix.
+    /// The job ID, or a unique prefix.
     #[arg(value_name = "JOB", value_parser = super::job_ids::parse_prefix)]
     job: String,
+    #[command(flatten)]
+    event_time: EventTimeArgs,
     #[command(flatten)]
     target: ClusterTarget,
 }
 
 /// Runs a job again from its latest checkpoint.
 pub(crate) fn rerun(args: &RerunArgs) -> Result<(), Failure> {
-    let client = Client::new(&args.target, &configuration(&args.target.set)?)?;
+    let mut config = configuration(&args.target.set)?;
+    args.event_time.apply(&mut config)?;
+    let client = Client::new(&args.target, &config)?;
     let job = client.resolve_job_id(&args.job)?;
 
     // A client-generated id makes the request safe to retry after a failover.
-    let body = json!({ "id": JobId::random().to_string() });
+    let id = JobId::random().to_string();
+    let mut body = json!({ "id": id });
+    if config.event_time_reset().is_some() {
+        body["reset_event_time"] = config.get(RESET_EVENT_TIME).into();
+    }
     let response = client.post(&format!("/v1/streamkeeper/jobs/{job}/rerun"), &body)?;
-    if args.target.json {
-        return print(&format!("{response}\n"));
+    print_warnings(&response);
+    if response["jobid"] != job {
+        return print_resumed(&args.target, &response);
     }
 
-    let id = response["jobid"].as_str().unwrap_or_default();
-    let from = response.get("from").and_then(Value::as_str);
-    let from = from.map_or_else(
-        || "It starts from the beginning: there was no checkpoint.".to_owned(),
-        |from| format!("It resumes from {from}"),
-    );
-    print(&format!("Job has been submitted with JobID {id}. {from}\n"))
+    let outcome = wait_for_outcome(&client, &args.target, &job, &id)?;
+    if outcome["state"] != "COMPLETED" {
+        return Err(Failure::job(format!("job {job} still fails: {}", str_field(&outcome, "reason"))));
+    }
+    print(&if args.target.json {
+        format!("{response}\n")
+    } else {
+        format!("Job {job} was restarted, and runs.\n")
+    })
+}
+
+/// Says where the state of a failed or cancelled job is, and how to resume it. Empty if the job had no state.
+pub(super) fn resume_advice(id: &str, job: &Value) -> String {
+    let checkpoints = &job["checkpoints"];
+    let expires_ms = checkpoints["expires_ms"].as_i64();
+    let Some(path) = array_field(checkpoints, "paths").filter_map(Value::as_str).last() else {
+        let deleted = "Its checkpoints were deleted, as its retention settings ask.\n";
+        return if expires_ms.is_some() { deleted.to_owned() } else { String::new() };
+    };
+
+    let until = expires_ms.map(|at| format!(" until {}", time(at))).unwrap_or_default();
+    let mut advice = format!("Its last checkpoint is retained{until}: {path}\n");
+    if job["can_rerun"] == true {
+        advice += &format!(
+            "To resume it: `streamkeeper rerun {id}`, or with new SQL: `streamkeeper upgrade {id} -f FILE`\n"
+        );
+    }
+    advice
 }

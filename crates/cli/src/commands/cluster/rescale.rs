@@ -1,11 +1,12 @@
 //! `streamkeeper rescale`: changes the parallelism of a running job.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use clap::Args;
 use serde_json::{Map, Value, json};
 
 use super::client::Client;
+use super::waiting::WaitReporter;
 use super::{ClusterTarget, configuration, savepoint};
 use crate::Failure;
 use crate::output::print;
@@ -13,9 +14,6 @@ use crate::output::progress::WaitIndicator;
 
 /// How often the progress is polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-
-/// After this long, the command prints what it is waiting for.
-const WAIT_NOTICE_DELAY: Duration = Duration::from_secs(2);
 
 /// The arguments of `streamkeeper rescale`.
 #[derive(Args, Debug)]
@@ -54,10 +52,9 @@ pub(crate) fn rescale(args: &RescaleArgs) -> Result<(), Failure> {
         .map(|(vertex, current)| (vertex.clone(), bounds(current)))
         .collect();
 
-    let started_at = Instant::now();
     client.put(&requirements_path, &Value::Object(requested))?;
     if !args.detached {
-        wait_for_parallelism(&client, args, &job, started_at)?;
+        wait_for_parallelism(&client, args, &job)?;
     }
 
     if args.target.json {
@@ -68,13 +65,8 @@ pub(crate) fn rescale(args: &RescaleArgs) -> Result<(), Failure> {
 }
 
 /// Waits until the job runs at the requested parallelism.
-fn wait_for_parallelism(
-    client: &Client,
-    args: &RescaleArgs,
-    id: &str,
-    started_at: Instant,
-) -> Result<(), Failure> {
-    let mut notice_printed = false;
+fn wait_for_parallelism(client: &Client, args: &RescaleArgs, id: &str) -> Result<(), Failure> {
+    let mut reporter = WaitReporter::new(client, id, "rescale");
     let indicator = WaitIndicator::start("Rescaling", args.target.json);
     loop {
         let job = client.get(&format!("/v1/streamkeeper/jobs/{id}"))?;
@@ -86,15 +78,7 @@ fn wait_for_parallelism(
             _ => {}
         }
 
-        if !notice_printed && started_at.elapsed() > WAIT_NOTICE_DELAY {
-            notice_printed = true;
-            let problem = job["problems"].as_array().and_then(|problems| problems.first()?.as_str());
-            let message = problem.unwrap_or("waiting for a checkpoint");
-            let message =
-                &format!("Job {id}: {message}. Interrupting this command does not cancel the rescale.");
-            // Progress messages go to standard error.
-            if indicator.is_shown() { indicator.set_message(message) } else { eprintln!("{message}") }
-        }
+        reporter.poll(&indicator);
         savepoint::show_progress(client, &format!("/jobs/{id}"), &indicator);
         std::thread::sleep(POLL_INTERVAL);
     }

@@ -100,6 +100,7 @@ pub(crate) fn run(args: &RunArgs) -> Result<(), Failure> {
     let client = Client::new(&args.target, &config)?;
     let (text, name) = read_script(args.file.as_deref(), args.execute.as_deref())?;
     let mut session = script_session(config, args.file.as_deref());
+    session.inherit_settings(&super::settings::fetch(&client)?);
     let loaded_catalog = catalog::load(&client, &mut session)?;
     let submissions = plan_submissions(&text, name.as_deref(), &mut session)?;
     let job_count = submissions.iter().filter(|submission| !submission.is_write()).count();
@@ -141,7 +142,7 @@ pub(crate) fn run(args: &RunArgs) -> Result<(), Failure> {
             continue;
         }
         if !args.target.json {
-            submission.print_notices(&client, args.from_savepoint.is_none())?;
+            submission.print_notices(args.from_savepoint.is_none());
         }
         let spec = submission.spec;
         let (id, response) = submit(&client, args.job_id.clone(), &spec)?;

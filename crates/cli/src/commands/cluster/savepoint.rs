@@ -11,6 +11,8 @@ use streamkeeper_dataflow::config::{foreign_scheme, without_scheme};
 
 use super::client::Client;
 use super::inspect::{InspectArgs, inspect};
+use super::rerun::resume_advice;
+use super::waiting::WaitReporter;
 use super::{ClusterTarget, configuration};
 use crate::Failure;
 use crate::output::print;
@@ -71,7 +73,8 @@ struct DisposeArgs {
 #[derive(Args, Debug)]
 #[command(after_help = "\
 The sources stop reading, all output is committed, and the job ends as FINISHED. `streamkeeper run \
---from-savepoint` resumes exactly there.
+--from-savepoint` resumes exactly there. A job that cannot take a savepoint is stopped at its last \
+checkpoint, which becomes the savepoint.
 
 With --drain, all event-time windows fire first, and a resumed job treats later rows as late. Drain only a \
 job that you will not resume.")]
@@ -129,13 +132,25 @@ pub(crate) fn savepoint(args: &SavepointArgs) -> Result<(), Failure> {
 pub(crate) fn stop(args: &StopArgs) -> Result<(), Failure> {
     let client = Client::new(&args.target, &configuration(&args.target.set)?)?;
     let job = client.resolve_job_id(&args.job)?;
+    let details = client.get_optional(&format!("/v1/streamkeeper/jobs/{job}"))?.unwrap_or_default();
+    if details["state"] == "FAILED" && !args.drain {
+        let checkpoint = details["checkpoints"]["paths"].as_array().and_then(|paths| paths.last());
+        let text =
+            || format!("Job {job} has failed, so it is stopped already.\n{}", resume_advice(&job, &details));
+        return print_result(&args.target, &json!({ "location": checkpoint }), text);
+    }
+
     let job_path = |action: &str| format!("/jobs/{job}/{action}");
     let body = json!({ "targetDirectory": optional_absolute_path(args.savepoint_path.as_deref())?, "drain": args.drain });
     let indicator = WaitIndicator::start(if args.drain { "Draining" } else { "Stopping" }, args.target.json);
     let result = run_async_operation(&client, &job_path("stop"), &job_path("savepoints"), body, &indicator)?;
     drop(indicator);
-    print_result(&args.target, &result, || {
-        format!("Job {job} has finished. Savepoint: {}\n", location(&result))
+    print_result(&args.target, &result, || match location(&result) {
+        "" => format!(
+            "Job {job} was cancelled: it could take no savepoint, and had no checkpoint. `streamkeeper rerun \
+             {job}` starts it from the beginning.\n"
+        ),
+        savepoint => format!("Job {job} has finished. Savepoint: {savepoint}\n"),
     })
 }
 
@@ -239,6 +254,8 @@ fn await_operation(
 ) -> Result<Option<Value>, Failure> {
     let id = accepted.get("request-id").and_then(Value::as_str).unwrap_or_default();
     let path = format!("{status_path}/{id}");
+    let job = job_path.and_then(|path| path.strip_prefix("/jobs/"));
+    let mut reporter = job.map(|job| WaitReporter::new(client, job, "request"));
 
     while let Some(status) = client.get_optional(&path)? {
         if status.pointer("/status/id").and_then(Value::as_str) == Some("COMPLETED") {
@@ -249,7 +266,8 @@ fn await_operation(
             };
         }
 
-        if let Some(job_path) = job_path {
+        if let (Some(job_path), Some(reporter)) = (job_path, &mut reporter) {
+            reporter.poll(indicator);
             show_progress(client, job_path, indicator);
         }
         std::thread::sleep(POLL_INTERVAL);

@@ -8,7 +8,6 @@ use serde_json::{Value, json};
 use streamkeeper_cluster::JobId;
 use streamkeeper_cluster::tables::plain::WriteMarker;
 use streamkeeper_coordination::jobs::JobSpec;
-use streamkeeper_dataflow::config::CHECKPOINT_INTERVAL;
 use streamkeeper_node::sql::job_files::set_script_directory;
 use streamkeeper_node::sql::job_spec;
 use streamkeeper_sql::error::SqlError;
@@ -33,18 +32,11 @@ pub(super) const MAX_NOTICES: usize = 100;
 /// How often an awaited job's state is polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Whether the cluster configures a default checkpoint interval.
-fn sets_checkpoint_interval(client: &Client) -> Result<bool, Failure> {
-    let entries = client.get("/jobmanager/config")?;
-    Ok(entries.as_array().into_iter().flatten().any(|entry| entry["key"] == CHECKPOINT_INTERVAL))
-}
-
 /// A job that is ready to be submitted.
 pub(super) struct Submission {
     /// The job's spec, including the statements that the job depends on.
     pub(super) spec: JobSpec,
-    /// A human-readable note on the default settings that the job's plan implies. These defaults apply unless
-    /// the job or the cluster overrides them.
+    /// A human-readable note on the default settings that the job's plan implies.
     implied_defaults: Option<String>,
     /// The sink locations that already contain rows. They are relevant only if the job starts without state.
     existing_output: BTreeSet<String>,
@@ -66,16 +58,13 @@ impl Submission {
     }
 
     /// Prints notices for the user before submission.
-    pub(super) fn print_notices(&self, client: &Client, starts_without_state: bool) -> Result<(), Failure> {
+    pub(super) fn print_notices(&self, starts_without_state: bool) {
         if starts_without_state {
             self.existing_output.iter().for_each(|line| crate::output::screen::print_message(line));
         }
-        if let Some(implied_defaults) = &self.implied_defaults
-            && !sets_checkpoint_interval(client)?
-        {
+        if let Some(implied_defaults) = &self.implied_defaults {
             crate::output::screen::print_message(implied_defaults);
         }
-        Ok(())
     }
 }
 

@@ -1,4 +1,4 @@
-//! `streamkeeper upgrade`: replaces a running job's SQL with a new version.
+//! `streamkeeper upgrade`: replaces a job's SQL with a new version.
 //!
 //! As with `run`, the script is planned locally first. Its catalog changes are written once the upgrade has
 //! been accepted.
@@ -15,18 +15,25 @@ use streamkeeper_node::sql::job_spec;
 use streamkeeper_sql::session::ExternalChanges;
 
 use super::client::Client;
+use super::jobs::{array_field, str_field};
 use super::submit::plan_submissions;
+use super::waiting::WaitReporter;
 use super::{ClusterTarget, catalog, configuration, job_files, savepoint};
 use crate::Failure;
+use crate::commands::recovery_args::EventTimeArgs;
 use crate::output::print;
 use crate::output::progress::WaitIndicator;
+use crate::output::screen::print_message;
 use crate::script::{read_script, script_session};
 
 /// How often the progress is polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// After this long, the command prints what it is waiting for.
-const WAIT_NOTICE_DELAY: Duration = Duration::from_secs(10);
+/// After this long, the status of another upgrade means that this one was superseded.
+const VISIBILITY_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// How often a resumed job may restart before its first checkpoint, until the command reports a failure.
+const MAX_RESUME_RESTARTS: u64 = 3;
 
 /// The arguments of `streamkeeper upgrade`.
 #[derive(Args, Debug)]
@@ -34,7 +41,10 @@ const WAIT_NOTICE_DELAY: Duration = Duration::from_secs(10);
 The new version is first planned and checked against the job's latest checkpoint; a rejected upgrade does \
 not affect the job. Then a savepoint is taken for rollback, and the job continues with the new version. It \
 keeps its ID, and no row is lost or processed twice. If the new version fails before its first checkpoint, \
-the old version resumes and the command exits with code 1.")]
+the old version resumes and the command exits with code 1.
+
+A job that cannot take a savepoint is upgraded from its last checkpoint. So is a failed or cancelled job, \
+which gets a new ID.")]
 pub(crate) struct UpgradeArgs {
     /// The job ID, or a unique prefix.
     #[arg(value_name = "JOB", value_parser = super::job_ids::parse_prefix)]
@@ -61,6 +71,8 @@ pub(crate) struct UpgradeArgs {
     #[arg(short, long)]
     detached: bool,
     #[command(flatten)]
+    event_time: EventTimeArgs,
+    #[command(flatten)]
     target: ClusterTarget,
 }
 
@@ -72,12 +84,14 @@ pub(crate) fn upgrade(args: &UpgradeArgs) -> Result<(), Failure> {
     if args.allow_non_restored_state {
         config.set("execution.state-recovery.ignore-unclaimed-state", "true").map_err(Failure::usage)?;
     }
+    args.event_time.apply(&mut config)?;
 
     let (text, name) = read_script(args.file.as_deref(), args.execute.as_deref())?;
     let mut session = script_session(config, args.file.as_deref());
     if args.dry_run {
         session.set_external_changes(ExternalChanges::Refused);
     }
+    session.inherit_settings(&super::settings::fetch(&client)?);
     let loaded_catalog = catalog::load(&client, &mut session)?;
     let mut specs: Vec<_> =
         plan_submissions(&text, name.as_deref(), &mut session)?.into_iter().map(|job| job.spec).collect();
@@ -102,13 +116,15 @@ pub(crate) fn upgrade(args: &UpgradeArgs) -> Result<(), Failure> {
         body["dry_run"] = Value::Bool(true);
     }
     let response = client.post(&path, &body)?;
+    print_warnings(&response);
     let compatibility = parse_compatibility(&response);
     if args.dry_run {
         return print(&if args.target.json { format!("{response}\n") } else { compatibility.to_string() });
     }
 
     catalog::store(&loaded_catalog, &client, &session)?;
-    if response.get("already") == Some(&Value::Bool(true)) {
+    let is_resumed = response["jobid"] == id;
+    if response["already"] == true && !is_resumed {
         let text = || format!("Job {job} already runs this version.\n");
         return print(&if args.target.json { format!("{response}\n") } else { text() });
     }
@@ -116,26 +132,90 @@ pub(crate) fn upgrade(args: &UpgradeArgs) -> Result<(), Failure> {
         // The state compatibility report is a diagnostic, so it goes to standard error.
         eprint!("{}", crate::output::screen::visible(&compatibility.to_string()));
     }
+    if is_resumed {
+        print_resumed(&args.target, &response)?;
+        return if args.detached { Ok(()) } else { wait_for_first_checkpoint(&client, &args.target, &id) };
+    }
     if args.detached {
         let text = || format!("Job {job} will be upgraded: {id}\n");
         return print(&if args.target.json { format!("{response}\n") } else { text() });
     }
 
-    let outcome = wait_for_outcome(&client, args, &job, &path, &id)?;
-    let text = |key: &str| outcome.get(key).and_then(Value::as_str).unwrap_or_default();
-    match text("state") {
-        "COMPLETED" if args.target.json => print(&format!("{outcome}\n")),
-        "COMPLETED" => print(&format!(
-            "Job {job} runs the new version. Savepoint of the old one: {}\n",
-            text("savepoint")
-        )),
+    let outcome = match wait_for_outcome(&client, &args.target, &job, &id) {
+        // The old version has failed before the switch, which has discarded the request.
+        Err(_) if client.get(&format!("/jobs/{job}/status"))?["status"] == "FAILED" => {
+            print_resumed(&args.target, &client.post(&path, &body)?)?;
+            return wait_for_first_checkpoint(&client, &args.target, &id);
+        }
+        outcome => outcome?,
+    };
+    print_outcome(&args.target, &job, &outcome)
+}
+
+fn print_outcome(target: &ClusterTarget, job: &str, outcome: &Value) -> Result<(), Failure> {
+    let reason = str_field(outcome, "reason");
+    let savepoint = outcome["savepoint"].as_str();
+    match str_field(outcome, "state") {
+        "COMPLETED" if target.json => print(&format!("{outcome}\n")),
+        "COMPLETED" => {
+            if !reason.is_empty() {
+                let start =
+                    if outcome["restored"].is_null() { "the beginning" } else { "the last checkpoint" };
+                print_message(&format!(
+                    "The new version started from {start}. No savepoint was possible: {reason}"
+                ));
+            }
+            let savepoint = savepoint.map(|path| format!(" Savepoint of the old one: {path}"));
+            print(&format!("Job {job} runs the new version.{}\n", savepoint.unwrap_or_default()))
+        }
         "ROLLED_BACK" => Err(Failure::job(format!(
             "the new version failed before its first checkpoint, so job {job} was rolled back to the \
-             old one: {}\nThe savepoint {} is kept.",
-            text("reason"),
-            text("savepoint")
+             old one: {reason}{}",
+            savepoint.map(|path| format!("\nThe savepoint {path} is kept.")).unwrap_or_default()
         ))),
-        _ => Err(Failure::job(format!("job {job} was not upgraded: {}", text("reason")))),
+        _ => Err(Failure::job(format!("job {job} was not upgraded: {reason}"))),
+    }
+}
+
+/// Prints the warnings in a JobManager's response to standard error.
+pub(super) fn print_warnings(response: &Value) {
+    for warning in array_field(response, "warnings").filter_map(Value::as_str) {
+        tracing::warn!("{warning}");
+    }
+}
+
+/// Prints the job as which an ended one was resumed.
+pub(super) fn print_resumed(target: &ClusterTarget, response: &Value) -> Result<(), Failure> {
+    if target.json {
+        return print(&format!("{response}\n"));
+    }
+    let from = match response["from"].as_str() {
+        Some(from) => format!("It resumes from {from}"),
+        None => "It starts from the beginning: there was no checkpoint.".to_owned(),
+    };
+    print(&format!("Job has been submitted with JobID {}. {from}\n", str_field(response, "jobid")))
+}
+
+/// Waits until a resumed job has shown that its new version works.
+fn wait_for_first_checkpoint(client: &Client, target: &ClusterTarget, job: &str) -> Result<(), Failure> {
+    let indicator = WaitIndicator::start("Upgrading", target.json);
+    let mut reporter = WaitReporter::new(client, job, "upgrade");
+    loop {
+        let details = client.get(&format!("/v1/streamkeeper/jobs/{job}"))?;
+        match str_field(&details, "state") {
+            "FINISHED" => return Ok(()),
+            "CANCELED" => return Err(Failure::job(format!("job {job} was cancelled"))),
+            "FAILED" => {
+                return Err(Failure::job(format!("job {job} failed: {}", str_field(&details, "error"))));
+            }
+            _ if array_field(&details["checkpoints"], "retained").next().is_some() => return Ok(()),
+            _ if details["restarts"].as_u64() >= Some(MAX_RESUME_RESTARTS) => {
+                let failure = str_field(&details["last_failure"], "message");
+                return Err(Failure::job(format!("job {job} keeps restarting: {failure}")));
+            }
+            _ => reporter.poll(&indicator),
+        }
+        std::thread::sleep(POLL_INTERVAL);
     }
 }
 
@@ -155,16 +235,15 @@ fn parse_compatibility(response: &Value) -> StateCompatibility {
 }
 
 /// Waits until an upgrade has an outcome.
-fn wait_for_outcome(
+pub(super) fn wait_for_outcome(
     client: &Client,
-    args: &UpgradeArgs,
+    target: &ClusterTarget,
     job: &str,
-    path: &str,
     id: &str,
 ) -> Result<Value, Failure> {
-    let indicator = WaitIndicator::start("Upgrading", args.target.json);
+    let indicator = WaitIndicator::start("Upgrading", target.json);
     let started_at = Instant::now();
-    let mut notice_printed = false;
+    let mut reporter = WaitReporter::new(client, job, "upgrade");
 
     loop {
         let status = client.get(&format!("/jobs/{job}/status"))?;
@@ -174,12 +253,12 @@ fn wait_for_outcome(
             return Err(Failure::job(format!("job {job} has ended in the meantime: {state}")));
         }
 
-        let upgrade_status = client.get(path)?;
+        let upgrade_status = client.get(&format!("/v1/streamkeeper/jobs/{job}/upgrade"))?;
         let text = |key: &str| upgrade_status.get(key).and_then(Value::as_str).unwrap_or_default();
         if text("id") != id {
             // The status is of another upgrade. Either the response is slightly stale, or another client has
             // requested a newer upgrade.
-            if started_at.elapsed() > WAIT_NOTICE_DELAY {
+            if started_at.elapsed() > VISIBILITY_TIMEOUT {
                 return Err(Failure::job(format!(
                     "another upgrade of job {job} was requested in the meantime: upgrade {}",
                     text("id")
@@ -190,13 +269,7 @@ fn wait_for_outcome(
         }
 
         savepoint::show_progress(client, &format!("/jobs/{job}"), &indicator);
-        if !notice_printed && started_at.elapsed() > WAIT_NOTICE_DELAY {
-            notice_printed = true;
-            let message = "Waiting for the job to run, or for a checkpoint. Interrupting this command does not \
-                 cancel the upgrade.";
-            // Progress messages go to standard error.
-            if indicator.is_shown() { indicator.set_message(message) } else { eprintln!("{message}") }
-        }
+        reporter.poll(&indicator);
         std::thread::sleep(POLL_INTERVAL);
     }
 }

@@ -55,6 +55,7 @@ impl Dispatcher {
                 master: job.master,
                 external_failure: job.external_failure.take(),
                 settings: job.graph.settings.clone(),
+                savepoint: job.stop_savepoint.clone(),
                 status: job.documents.status.clone(),
             });
         }
@@ -74,7 +75,9 @@ impl Dispatcher {
         let Some(job) = self.jobs.get_mut(&id) else { return };
         job.phase = Phase::Ending(None);
         job.status = if state == JobState::Canceled { JobStatus::Canceled } else { JobStatus::Failed };
-        let termination = Termination { job: id, state, error, settings: job.graph.settings.clone() };
+        let savepoint = job.stop_savepoint.clone();
+        let termination =
+            Termination { job: id, state, error, savepoint, settings: job.graph.settings.clone() };
         let status = job.documents.status.clone();
         self.close_on_all_task_managers(id);
         self.effects.push(Effect::End(Box::new(termination), status));

@@ -64,6 +64,10 @@ pub(crate) enum Event {
     DocumentWriteFailed(JobId, String),
     /// A requested checkpoint or savepoint has completed or failed.
     TriggerResult(TriggerPurpose, Result<CheckpointId, String>),
+    /// The result of [`Effect::CheckExport`] for an operation: the savepoint's path, or the obstacle.
+    ExportChecked(String, Result<PathBuf, String>),
+    /// The last checkpoint of a stopped job was exported as a savepoint. Its id is 0 if the job has none.
+    Exported(JobId, Result<CheckpointId, String>),
     /// A job's result has been stored.
     Ended(JobId),
     /// A job's result could not be stored, for the given reason.
@@ -109,8 +113,11 @@ pub(crate) enum Effect {
         /// A failure cause from outside the job master.
         external_failure: Option<String>,
         settings: Option<JobSettings>,
+        savepoint: Option<PathBuf>,
         status: SharedStatus,
     },
+    /// Check that a job's last checkpoint can be exported as this savepoint.
+    CheckExport { job: JobId, operation: String, savepoint: PathBuf },
     /// Write a job's result.
     End(Box<Termination>, SharedStatus),
     /// Drop the master of a removed job.

@@ -11,7 +11,8 @@
 //! - `task_managers`: registration, disconnection, reconnection and loss; `reports`: messages from
 //!   TaskManagers
 //! - `requests`: user requests, with asynchronous `operations` and `pending_requests` to TaskManagers
-//! - `triggers`: checkpoint, savepoint and stop requests, which outlive a master
+//! - `triggers`: checkpoint, savepoint and stop requests, which outlive a master; `stop_fallback`: a stop at
+//!   the last checkpoint
 //! - `releases`: TaskManagers of another release that cannot run a job
 //! - `drain`: emptying a TaskManager; `moves`: load balancing; `blocklist`: TaskManagers on which tasks fail
 //! - `health`: broken connectivity to peers, the leader and the checkpoint storage
@@ -35,6 +36,7 @@ mod reports;
 mod requests;
 mod rescale;
 mod scaling;
+mod stop_fallback;
 mod task_managers;
 #[cfg(test)]
 mod tests;
@@ -67,6 +69,9 @@ use crate::lock::lock;
 use crate::process::ProcessStatus;
 use crate::rpc::message::{Command, LogReply};
 use crate::time::ClockReading;
+
+/// How often waiting upgrades and stops are checked for a fallback to the last checkpoint.
+const FALLBACK_CHECK_INTERVAL_MS: u64 = 250;
 
 /// The state machine that manages a leader's jobs and TaskManagers.
 pub(crate) struct Dispatcher {
@@ -192,6 +197,8 @@ impl Dispatcher {
             Event::Action(job, action) => self.on_action(job, action),
             Event::DocumentWriteFailed(job, reason) => self.fail_externally(job, reason),
             Event::TriggerResult(purpose, outcome) => self.on_trigger_result(purpose, outcome),
+            Event::ExportChecked(operation, checked) => self.on_export_checked(&operation, checked),
+            Event::Exported(job, outcome) => self.on_exported(job, &outcome),
             Event::Ended(job) => self.on_ended(job),
             Event::ResultWriteFailed(termination, reason) => {
                 self.on_result_write_failed(termination, &reason)
@@ -214,6 +221,7 @@ impl Dispatcher {
         self.balance_load();
         self.run_due_retries();
         self.start_reconciled();
+        self.begin_stop_fallbacks();
         self.dispatch_triggers();
         self.scale_jobs();
         self.begin_rescales();
@@ -242,8 +250,10 @@ impl Dispatcher {
     pub(crate) fn next_tick(&self, now_ms: u64) -> Option<u64> {
         let slot_timer = lock(&self.slots).next_tick();
         let jobs = self.jobs.values().filter_map(|job| job.next_due(now_ms)).chain(self.next_scaling()).min();
+        let has_waiting_requests = !self.triggers.is_empty() || self.has_waiting_upgrades();
         slot_timer
             .into_iter()
+            .chain(has_waiting_requests.then_some(self.now.ms + FALLBACK_CHECK_INTERVAL_MS))
             .chain(self.rebalance_at)
             .chain(self.check_drains_at)
             .chain(self.health.next_tick())

@@ -19,6 +19,7 @@ use crate::jobmanager::job::messages::{MasterCommand, MasterId};
 use crate::jobmanager::job::phase::{InventoryStatus, Phase};
 use crate::jobmanager::job::rescale::RescaleStep;
 use crate::jobmanager::job::start::{StartRequest, StartedJob};
+use crate::jobmanager::job::upgrade::NextVersion;
 use crate::journal::{JournalEntry, Kind};
 use crate::lock::lock;
 use crate::rpc::message::Command;
@@ -155,6 +156,10 @@ impl Dispatcher {
         self.apply_move(id, &mut recovered, &inventories);
         let Some(job) = self.jobs.get_mut(&id) else { return };
         let version = job.upgrade.next_version(job.rescale.current_parallelism);
+        job.upgrade.started_request = match &version {
+            Some(NextVersion::Wanted(request, ..)) => Some(request.id.clone()),
+            _ => None,
+        };
         if version.is_some() {
             // Drop the cached spec, because the master may store a new one without notifying the dispatcher.
             job.documents.spec = None;

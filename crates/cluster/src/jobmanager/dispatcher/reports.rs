@@ -148,7 +148,14 @@ impl Dispatcher {
         }
         if let Some(job) = self.jobs.get_mut(&id) {
             self.effects.extend(journal_entries::action_entry(id, job, &action).map(Effect::Record));
+            let trial_failure = match &action {
+                MasterAction::Restart(reason) if job.upgrade.record_restart() => Some(reason.clone()),
+                _ => None,
+            };
             job.graph.on_action(action, self.now);
+            if let Some(reason) = trial_failure {
+                self.roll_back(id, &reason);
+            }
         }
     }
 }

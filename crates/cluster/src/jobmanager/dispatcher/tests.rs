@@ -58,6 +58,7 @@ impl DispatcherFixture {
             Effect::Start(request) => {
                 Some(format!("start {} with {:?}", request.master, request.inventories.keys()))
             }
+            Effect::CheckExport { .. } => Some("check export".to_owned()),
             Effect::Admit(worker) => Some(format!("admit {worker}")),
             Effect::Probe(worker, _) => Some(format!("probe {worker}")),
             Effect::Send(worker, command) => Some(format!("{worker}: {command:?}")),
@@ -274,5 +275,57 @@ fn savepoints_and_stops_survive_the_replacement_of_the_master_at_any_point() {
                 "only a used directory is replaced"
             );
         }
+    }
+}
+
+/// A job in this status, without periodic checkpoints, whose stop has waited for a minute.
+fn overdue_stop(status: JobStatus, drain: bool) -> (DispatcherFixture, Vec<String>) {
+    let mut steps = DispatcherFixture::with_job_on(&["a"]);
+    steps.register("a", &[JOB]);
+    steps.report_inventory("a", 0);
+    steps.report_started(1);
+    steps.step(Event::Status(JOB, 1, status));
+
+    let stop = Trigger::Stop { savepoint: "/s/first".into(), drain };
+    assert!(steps.0.start_operation("op", OperationKind::Trigger(JOB, stop)));
+    assert!(!steps.step(Event::Tick).contains(&"check export".to_owned()), "a restart may be brief");
+    steps.1.ms += 60_000;
+    let effects = steps.step(Event::Tick);
+    (steps, effects)
+}
+
+#[test]
+fn stop_of_a_restarting_job_reports_the_export_once_the_job_has_ended() {
+    let (mut steps, effects) = overdue_stop(JobStatus::Restarting, false);
+    assert_eq!(effects, ["check export"]);
+    assert_eq!(steps.step(Event::ExportChecked("op".into(), Ok("/s/second".into()))), ["Cancel"]);
+
+    steps.step(Event::TriggerResult(TriggerPurpose::Operation("op".into()), Err("dropped".into())));
+    steps.step(Event::Status(JOB, 1, JobStatus::Canceled));
+    steps.step(Event::Exported(JOB, Ok(7)));
+    assert_eq!(steps.0.operation("op").expect("retained").outcome, None);
+
+    steps.step(Event::Ended(JOB));
+    let operation = steps.0.operation("op").expect("retained");
+    let exported = Trigger::Stop { savepoint: "/s/second".into(), drain: false };
+    assert_eq!(
+        (&operation.asked, &operation.outcome),
+        (&OperationKind::Trigger(JOB, exported), &Some(Ok(7)))
+    );
+}
+
+#[test]
+fn stop_fails_and_cancels_nothing_if_no_checkpoint_can_replace_the_savepoint() {
+    let unreadable = Event::ExportChecked("op".into(), Err("a file is missing".into()));
+    let declined = Event::TriggerResult(TriggerPurpose::Operation("op".into()), Err("declined".into()));
+    for (status, drain, event, cause) in [
+        (JobStatus::Restarting, false, unreadable, "a file is missing"),
+        (JobStatus::Restarting, true, Event::Tick, "without draining"),
+        (JobStatus::Running, false, declined, "declined"),
+    ] {
+        let (mut steps, _) = overdue_stop(status, drain);
+        assert!(steps.step(event).is_empty() && !steps.0.jobs[&JOB].cancelled, "{cause}");
+        let outcome = &steps.0.operation("op").expect("retained").outcome;
+        assert!(matches!(outcome, Some(Err(error)) if error.contains(cause)), "{outcome:?}");
     }
 }

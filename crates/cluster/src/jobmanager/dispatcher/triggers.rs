@@ -6,27 +6,32 @@
 
 use std::path::{Path, PathBuf};
 
+use streamkeeper_coordination::jobs::JobSpec;
 use streamkeeper_dataflow::element::CheckpointId;
 use streamkeeper_dataflow::job::JobStatus;
 use streamkeeper_dataflow::job::trigger::Trigger;
 
 use super::operations::OperationKind;
-use super::pending_trigger::{PendingTrigger, TriggerStep};
+use super::pending_trigger::{PendingTrigger, StopFallback, TriggerStep};
 use super::{Dispatcher, Effect};
 use crate::job_id::JobId;
+use crate::jobmanager::job::fallback::{FallbackTimer, Obstacle};
 use crate::jobmanager::job::messages::{MasterCommand, TriggerPurpose};
 use crate::jobmanager::job::phase::Phase;
 
 impl Dispatcher {
     /// Queues a request as the operation `id`. Returns `false` if it is rejected.
     pub(super) fn queue_trigger(&mut self, id: &str, job: JobId, trigger: Trigger) -> bool {
-        let phase = self.jobs.get(&job).map(|job| &job.phase);
-        if matches!(phase, None | Some(Phase::Waiting(_) | Phase::Ending(_)))
-            || !self.operations.begin(id, OperationKind::Trigger(job, trigger.clone()))
-        {
+        let can_fall_back = matches!(trigger, Trigger::Stop { drain: false, .. });
+        let is_accepted = self.jobs.get(&job).is_some_and(|job| !matches!(job.phase, Phase::Ending(_)));
+        if !is_accepted || !self.operations.begin(id, OperationKind::Trigger(job, trigger.clone())) {
             return false;
         }
 
+        let timer = match self.documents.job(&job.to_string()).and_then(|documents| documents.spec.as_ref()) {
+            Some(spec) => FallbackTimer::start(&spec.value, self.now),
+            None => FallbackTimer::start(&JobSpec::default(), self.now),
+        };
         let step = TriggerStep::Queued;
         self.triggers.push(PendingTrigger {
             operation: id.to_owned(),
@@ -34,6 +39,8 @@ impl Dispatcher {
             trigger,
             step,
             is_directory_used: false,
+            timer,
+            fallback: if can_fall_back { StopFallback::Possible } else { StopFallback::Unavailable },
         });
         true
     }
@@ -44,13 +51,35 @@ impl Dispatcher {
         for pending in &mut self.triggers {
             let has_finished =
                 || self.archive.get(pending.job).is_some_and(|job| job.status == JobStatus::Finished);
-            let outcome = match (pending.step, self.jobs.get(&pending.job)) {
+            let job = self.jobs.get(&pending.job);
+            match (&pending.fallback, job) {
+                (StopFallback::Unavailable | StopFallback::Possible, _) => {}
+                (_, Some(_)) => continue,
+                (StopFallback::Exported(outcome), None) => {
+                    ended.push((pending.operation.clone(), outcome.clone()));
+                    continue;
+                }
+                (_, None) => {}
+            }
+
+            let outcome = match (pending.step, job) {
                 (TriggerStep::Sent(_), _) | (TriggerStep::Stopping(_), Some(_)) => continue,
                 (TriggerStep::Stopping(checkpoint), None) if has_finished() => Ok(checkpoint),
                 (_, None) => Err("the job has ended; check its status".to_owned()),
-                (TriggerStep::Queued, Some(job)) => match (&job.phase, &job.backoff) {
-                    (Phase::Waiting(_), Some(retry)) => {
-                        Err(format!("the job cannot be started: {}", retry.reason))
+                (TriggerStep::Queued, Some(job)) => match (&job.phase, job.outage()) {
+                    (Phase::Waiting(_), Some(reason)) => {
+                        if pending.fallback == StopFallback::Possible && job.may_fall_back(pending.timer) {
+                            continue;
+                        }
+                        Err(format!("the job cannot be started: {reason}"))
+                    }
+                    (_, Some(reason)) if matches!(pending.trigger, Trigger::Stop { drain: true, .. }) => {
+                        if !pending.timer.is_past_grace_period(self.now) {
+                            continue;
+                        }
+                        Err(format!(
+                            "the job cannot be drained, because it is not running ({reason}); stop it without draining"
+                        ))
                     }
                     (Phase::Running(_), _) => {
                         let purpose = TriggerPurpose::Operation(pending.operation.clone());
@@ -83,8 +112,19 @@ impl Dispatcher {
         let pending = self.triggers.iter_mut().find(|pending| pending.operation == id);
         let job = pending.as_ref().and_then(|pending| self.jobs.get(&pending.job));
         let (Some(pending), Some(job)) = (pending, job) else { return self.end_operation(id, outcome) };
-        if outcome.is_ok() || pending.step == TriggerStep::Sent(job.master) {
-            return self.end_operation(id, outcome);
+        let Err(error) = &outcome else { return self.end_operation(id, outcome) };
+        if pending.step == TriggerStep::Sent(job.master) {
+            let obstacle = Obstacle::Failed(error.clone());
+            match pending.fallback {
+                StopFallback::Possible if job.may_fall_back(pending.timer) => {
+                    self.effects.extend(pending.fall_back(obstacle));
+                }
+                StopFallback::Possible | StopFallback::Unavailable => return self.end_operation(id, outcome),
+                StopFallback::Checking(_) => pending.fallback = StopFallback::Checking(obstacle),
+                StopFallback::Cancelling(_) | StopFallback::Exported(_) => {}
+            }
+            pending.step = TriggerStep::Queued;
+            return;
         }
 
         pending.step = TriggerStep::Queued;
@@ -104,7 +144,7 @@ impl Dispatcher {
         }
     }
 
-    fn end_operation(&mut self, id: &str, outcome: Result<CheckpointId, String>) {
+    pub(super) fn end_operation(&mut self, id: &str, outcome: Result<CheckpointId, String>) {
         self.triggers.retain(|pending| pending.operation != id);
         if let (Some(operation), Err(reason)) = (self.operations.get(id), &outcome) {
             self.effects.push(Effect::Record(operation.asked.failure_entry(reason)));

@@ -3,7 +3,8 @@
 //! The request is in the job's `desired` document, with an id of its own; the outcome is in its `status`. The
 //! leader takes a savepoint to roll back to, and then a checkpoint. As for a rescale, it then starts a new
 //! job master, which runs the new spec (`job_master/version.rs`). The new version is on trial until it
-//! completes a checkpoint: if it fails before that, the old version resumes where it stopped.
+//! completes a checkpoint: if it fails before that, the old version resumes where it stopped. A job that can
+//! take no savepoint switches at its last checkpoint (`job/fallback.rs`).
 //!
 //! Invariant: each upgrade is retried until it has exactly one outcome, and every leader sees either the old
 //! spec or the new one.
@@ -17,48 +18,78 @@ use streamkeeper_dataflow::job::trigger::Trigger;
 use super::triggers::new_savepoint_path;
 use super::{Dispatcher, Effect};
 use crate::job_id::JobId;
-use crate::jobmanager::documents::desired::{UpgradeState, UpgradeStatus, with_upgrade_status};
+use crate::jobmanager::documents::desired::{
+    UpgradeRequest, UpgradeState, UpgradeStatus, with_upgrade_status,
+};
+use crate::jobmanager::job::ManagedJob;
 use crate::jobmanager::job::backoff::StartError;
+use crate::jobmanager::job::fallback::{FallbackTimer, Obstacle};
 use crate::jobmanager::job::messages::{MasterCommand, MasterId, TriggerPurpose};
 use crate::jobmanager::job::phase::Phase;
-use crate::jobmanager::job::upgrade::UpgradeStep;
+use crate::jobmanager::job::upgrade::{SwitchPoint, UpgradeStep};
 use crate::journal::{JournalEntry, Kind};
 use crate::lock::lock;
 
 impl Dispatcher {
     /// Starts the pending upgrades that can proceed now.
     pub(super) fn begin_upgrades(&mut self) {
-        let mut rejected = Vec::new();
-        for (id, job) in &mut self.jobs {
-            let Phase::Running(master) = &job.phase else { continue };
-            if !master.all_tasks_run || job.cancelled || job.rescale.is_busy() {
-                continue;
-            }
-            let Some(request) = job.upgrade.due_request(&lock(&job.documents.status), self.now.ms) else {
-                continue;
-            };
-            let slots = request.parallelism as usize;
-            if request.parallelism > job.rescale.current_parallelism
-                && !lock(&self.slots).has_room(*id, slots)
-            {
-                rejected.push((*id, format!("the new version needs {slots} slots, which are not available")));
-                continue;
-            }
+        let pending = self.jobs.iter().filter(|(_, job)| awaits_switch(job));
+        let pending: Vec<JobId> = pending.map(|(id, _)| *id).collect();
+        for id in pending {
+            self.begin_upgrade(id);
+        }
+    }
 
-            let savepoint = new_savepoint_path(&request.savepoint_directory, *id);
-            tracing::info!("upgrading job {id} ({}): {}", job.name, request.id);
-            let trigger;
-            (trigger, job.upgrade.step) = match request.savepoint_directory.as_os_str().is_empty() {
-                true => (Trigger::Checkpoint, UpgradeStep::Checkpoint(None)),
-                false => (Trigger::Savepoint(savepoint.clone()), UpgradeStep::Savepoint(savepoint)),
-            };
-            let purpose = TriggerPurpose::Upgrade(*id, job.master);
-            self.effects.push(Effect::SendToMaster(*id, MasterCommand::Trigger(trigger, purpose)));
+    /// Whether an upgrade may have to fall back to the last checkpoint as time passes.
+    pub(super) fn has_waiting_upgrades(&self) -> bool {
+        self.jobs.values().any(awaits_switch)
+    }
+
+    fn begin_upgrade(&mut self, id: JobId) {
+        let Some(job) = self.jobs.get_mut(&id) else { return };
+        let Some(request) = &job.upgrade.request else { return };
+        let timer = *job.upgrade.timer.get_or_insert_with(|| FallbackTimer::start(&request.spec, self.now));
+        let obstacle = match job.savepoint_obstacle(timer, self.now) {
+            Some(Obstacle::Backpressure) if job.upgrade.awaits_barrier => None,
+            obstacle => obstacle,
+        };
+        let can_trigger = matches!(&job.phase, Phase::Running(master) if master.all_tasks_run)
+            && !job.rescale.is_busy()
+            && job.upgrade.due_request(&lock(&job.documents.status), self.now.ms).is_some();
+        if !can_trigger && obstacle.is_none() {
+            return;
         }
 
-        for (id, reason) in rejected {
-            self.reject_upgrade(id, None, &reason);
+        let slots = request.parallelism as usize;
+        if request.parallelism > job.rescale.current_parallelism && !lock(&self.slots).has_room(id, slots) {
+            job.upgrade.step = UpgradeStep::Idle;
+            let reason = format!("the new version needs {slots} slots, which are not available");
+            return self.reject_upgrade(id, None, &reason);
         }
+        if let Some(obstacle) = obstacle {
+            return self.upgrade_from_last_checkpoint(id, obstacle);
+        }
+
+        tracing::info!("upgrading job {id} ({}): {}", job.name, request.id);
+        let trigger;
+        (trigger, job.upgrade.step) = match savepoint_path(request, id) {
+            None => (Trigger::Checkpoint, UpgradeStep::Checkpoint(None)),
+            Some(savepoint) => (Trigger::Savepoint(savepoint.clone()), UpgradeStep::Savepoint(savepoint)),
+        };
+        let purpose = TriggerPurpose::Upgrade(id, job.master);
+        self.effects.push(Effect::SendToMaster(id, MasterCommand::Trigger(trigger, purpose)));
+    }
+
+    fn upgrade_from_last_checkpoint(&mut self, id: JobId, obstacle: Obstacle) {
+        let Some(job) = self.jobs.get_mut(&id) else { return };
+        let why = format!("to continue with the new version from the last checkpoint, because {obstacle}");
+        let savepoint = job.upgrade.request.as_ref().and_then(|request| savepoint_path(request, id));
+
+        job.upgrade.awaits_barrier = obstacle == Obstacle::Backpressure;
+        job.upgrade.step = UpgradeStep::Switch(SwitchPoint { savepoint, fallback: Some(obstacle) });
+        job.rescale.interrupt();
+        job.graph.abandon_checkpoint(self.now);
+        self.take_over(id, None, &why);
     }
 
     /// Handles the outcome of the savepoint or checkpoint for an upgrade.
@@ -75,10 +106,16 @@ impl Dispatcher {
                 self.effects.push(Effect::SendToMaster(id, trigger));
             }
             (UpgradeStep::Checkpoint(savepoint), Ok(_)) => {
-                job.upgrade.step = UpgradeStep::Switch(savepoint);
+                job.upgrade.step = UpgradeStep::Switch(SwitchPoint { savepoint, fallback: None });
                 self.replace_master(id, None, "to continue with the new version");
             }
             (step @ (UpgradeStep::Savepoint(_) | UpgradeStep::Checkpoint(_)), Err(reason)) => {
+                let timer = job.upgrade.timer;
+                if timer.is_some_and(|timer| job.may_fall_back(timer) && timer.is_past_grace_period(self.now))
+                {
+                    return self.upgrade_from_last_checkpoint(id, Obstacle::Failed(reason));
+                }
+
                 tracing::warn!("the upgrade of job {id} ({}) is postponed: {reason}", job.name);
                 let savepoint = match step {
                     UpgradeStep::Checkpoint(savepoint) => savepoint,
@@ -122,9 +159,9 @@ impl Dispatcher {
     pub(super) fn reject_unstartable_upgrade(&mut self, id: JobId, why: &StartError) -> bool {
         let (StartError::Recoverable(reason) | StartError::Fatal(reason)) = why else { return false };
         let Some(job) = self.jobs.get_mut(&id) else { return false };
-        let UpgradeStep::Switch(savepoint) = job.upgrade.step.clone() else { return false };
+        let UpgradeStep::Switch(point) = job.upgrade.step.clone() else { return false };
         job.upgrade.step = UpgradeStep::Idle;
-        self.reject_upgrade(id, savepoint, reason);
+        self.reject_upgrade(id, point.completed_savepoint(), reason);
         self.replace_master(id, None, "to continue with the current version");
         true
     }
@@ -157,4 +194,21 @@ impl Dispatcher {
         }
         self.effects.push(Effect::WriteUpgradeStatus(id, job.documents.status.clone(), outcome));
     }
+}
+
+/// Whether a job has an upgrade request that no master has taken up. A master that lacks slots runs the new
+/// version without having stored it, so the request has no status yet.
+fn awaits_switch(job: &ManagedJob) -> bool {
+    let Some(request) = job.upgrade.pending_request(&lock(&job.documents.status)) else { return false };
+    let is_taken_up = job.phase.master().is_some()
+        && job.upgrade.started_request.as_ref() == Some(&request.id)
+        && job.documents.spec.as_ref().is_some_and(|spec| !spec.is_written);
+    let is_switching = matches!(job.upgrade.step, UpgradeStep::Switch(_) | UpgradeStep::RollBack(_));
+    !is_taken_up && !is_switching && !job.cancelled
+}
+
+/// A new path for the savepoint of an upgrade, if the request asks for one.
+fn savepoint_path(request: &UpgradeRequest, job: JobId) -> Option<PathBuf> {
+    let directory = &request.savepoint_directory;
+    (!directory.as_os_str().is_empty()).then(|| new_savepoint_path(directory, job))
 }

@@ -69,7 +69,7 @@ pub struct UpgradeStatus {
     /// The checkpoint that the new version started from.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restored: Option<CheckpointId>,
-    /// Why the upgrade was rejected or rolled back.
+    /// Why the upgrade was rejected or rolled back, or else why it fell back to the last checkpoint.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<String>,
 }

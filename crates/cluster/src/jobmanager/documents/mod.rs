@@ -2,12 +2,13 @@
 //! Performs no I/O.
 //!
 //! - `desired`: rescale and upgrade requests, and the outcome of an upgrade
-//! - `retained_spec`: the spec that a result retains for a rerun
+//! - `retained_spec`: the spec that a result retains for a rerun; `expiry`: how long it retains checkpoints
 //!
 //! Invariant: a corrupt document is never treated as an empty one, because the job would then restart without
 //! its state.
 
 pub(crate) mod desired;
+pub(crate) mod expiry;
 pub(crate) mod retained_spec;
 
 use std::collections::BTreeMap;
@@ -19,6 +20,7 @@ use streamkeeper_coordination::jobs::{
     Assignment, CheckpointPointer, Job, JobSpec, JobState, JobStatus, RegionAssignment,
 };
 use streamkeeper_coordination::layout::JobPart;
+use streamkeeper_dataflow::checkpoint::location::CheckpointLocation;
 use streamkeeper_dataflow::element::CheckpointId;
 use streamkeeper_dataflow::executor::order::{Worker, WorkerId};
 use streamkeeper_dataflow::graph::{JobGraph, VertexId};
@@ -95,6 +97,36 @@ impl AssignmentDetails {
     pub(crate) fn workers(&self) -> Vec<Worker> {
         let address = |id| self.exchange.get(id).cloned().unwrap_or_default();
         self.slots.iter().map(|id| Worker { id: id.clone(), exchange_address: address(id) }).collect()
+    }
+}
+
+/// The checkpoint from which a job resumes, whether it has ended or not.
+pub(crate) fn restore_point(job: &Job, now_ms: i64) -> Option<CheckpointLocation> {
+    let pointer = match &job.result {
+        Some(result) => expiry::unexpired_checkpoints(&result.value, now_ms),
+        None => job.checkpoint.as_ref()?.value.clone(),
+    };
+    if let Some(checkpoint) = pointer.latest() {
+        return Some(CheckpointLocation {
+            directory: pointer.directory.into(),
+            lineage: pointer.lineage,
+            checkpoint,
+        });
+    }
+
+    let details = AssignmentDetails::from_assignment(&job.assignment.as_ref()?.value).ok()??;
+    Some(CheckpointLocation {
+        checkpoint: details.restored?,
+        directory: details.directory,
+        lineage: details.lineage,
+    })
+}
+
+/// The spec of a job, or the one that its result retains.
+pub(crate) fn current_spec(job: &Job) -> Option<JobSpec> {
+    match &job.result {
+        Some(result) => retained_spec::load(&result.value),
+        None => job.spec.as_ref().map(|spec| spec.value.clone()),
     }
 }
 

@@ -4,12 +4,15 @@
 
 use serde_json::Value;
 use streamkeeper_coordination::jobs::{JobKind, JobResult, JobSpec, JobState};
-use streamkeeper_dataflow::config::RECOVERY_PATH;
+use streamkeeper_dataflow::config::{RECOVERY_PATH, RESET_EVENT_TIME};
 
 use crate::tables::TableMarker;
 
 /// The key of the spec in a result's details.
 const SPEC_KEY: &str = "spec";
+
+/// The key, in the details of a spec, of the id of the ended job that an upgrade has resumed.
+pub(crate) const RESUMES_KEY: &str = "resumes";
 
 /// Maximum size of a retained spec. A result holds other data too, and a thousand results are stored.
 const MAX_BYTES: usize = 64 << 10;
@@ -47,6 +50,18 @@ pub(crate) fn for_rerun(spec: JobSpec, from: Option<&str>) -> JobSpec {
         next.configuration.remove(DEPRECATED_CLAIM_MODE_KEY);
     }
     next
+}
+
+/// Makes `next` start from the savepoint of `previous`, a version that has no checkpoint of its own.
+pub(crate) fn inherit_restore_path(next: &mut JobSpec, previous: &JobSpec) {
+    if next.configuration.contains_key(RECOVERY_PATH) {
+        return;
+    }
+    for key in [RECOVERY_PATH, CLAIM_MODE_KEY, RESET_EVENT_TIME] {
+        if let Some(value) = previous.configuration.get(key) {
+            next.configuration.entry(key.to_owned()).or_insert_with(|| value.clone());
+        }
+    }
 }
 
 #[cfg(test)]

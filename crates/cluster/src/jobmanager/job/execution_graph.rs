@@ -1,7 +1,8 @@
 //! The leader's record of a job's tasks, checkpoints and failures, used for display and for journal events.
 //! Performs no I/O.
 //!
-//! Invariant: no decision depends on it, except the autoscaler's and where to fetch a query's rows.
+//! Invariant: no decision depends on it, except the autoscaler's, where to fetch a query's rows, and when to stop
+//! waiting for a barrier.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -170,6 +171,14 @@ impl ExecutionGraph {
             }
             MasterAction::NextTry(in_ms) => self.next_try_ms = at.saturating_add(in_ms),
             MasterAction::Notice(notice) => self.on_notice(&notice, now),
+        }
+    }
+
+    /// Marks the checkpoint in progress as aborted, because the job continues from an earlier one.
+    pub(crate) fn abandon_checkpoint(&mut self, now: ClockReading) {
+        if let Some(id) = self.checkpoints.in_progress().map(|checkpoint| checkpoint.id) {
+            let reason = "The checkpoint was aborted: the job continues from its last completed one.";
+            Arc::make_mut(&mut self.checkpoints).record_abort(id, reason, now.unix_ms);
         }
     }
 

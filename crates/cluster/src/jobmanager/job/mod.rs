@@ -7,7 +7,7 @@
 //! write.
 //!
 //! - `phase`: the phases; `start`: a master's input; `messages`: commands to and from a master
-//! - `backoff`: retries of a job that cannot be started
+//! - `backoff`: retries of a job that cannot be started; `fallback`: when its last checkpoint replaces a savepoint
 //! - `known_documents`: the cached documents; `rescale`, `upgrade`: pending changes
 //! - `scaling`: its adaptive scheduler and autoscaler; `load_sample`: the autoscaler's input
 //! - `wait_reasons`: human-readable reasons why the job is waiting; `mobility`: whether it can move
@@ -16,6 +16,7 @@
 pub(crate) mod backoff;
 mod execution;
 mod execution_graph;
+pub(crate) mod fallback;
 pub(crate) mod journal_entries;
 pub(crate) mod known_documents;
 mod load_sample;
@@ -29,6 +30,7 @@ pub(crate) mod upgrade;
 mod wait_reasons;
 
 use std::collections::BTreeMap;
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use streamkeeper_coordination::jobs::{Job, JobState};
@@ -40,7 +42,7 @@ use self::backoff::StartRetry;
 use self::execution_graph::ExecutionGraph;
 use self::known_documents::{CachedDocuments, DocumentsChange};
 use self::messages::{MasterCommand, MasterId};
-use self::phase::{BufferedReports, Phase, ReconcilingJob, StartingJob};
+use self::phase::{BufferedReports, MasterState, Phase, ReconcilingJob, StartingJob};
 use self::rescale::{Rescale, RescaleStep};
 use self::scaling::JobScaling;
 use self::start::{StartedJob, has_live_tasks};
@@ -65,6 +67,8 @@ pub(crate) struct ManagedJob {
     pub(crate) cancelled: bool,
     /// When cancellation was requested, on the monotonic clock.
     pub(crate) cancelled_ms: u64,
+    /// Where to export the last checkpoint, if a stop has cancelled the job.
+    pub(crate) stop_savepoint: Option<PathBuf>,
     /// A failure cause from outside the job master.
     pub(crate) external_failure: Option<String>,
     /// The retry state, if the last attempt to start or finalize the job failed.
@@ -96,6 +100,7 @@ impl ManagedJob {
             graph: ExecutionGraph::new(now),
             cancelled: false,
             cancelled_ms: 0,
+            stop_savepoint: None,
             external_failure: None,
             backoff: None,
             rescale: Rescale::default(),
@@ -162,7 +167,7 @@ impl ManagedJob {
         if let Phase::Starting(starting) = &mut self.phase {
             let StartingJob { undelivered: buffered, master } = std::mem::take(starting);
             undelivered = buffered;
-            self.phase = Phase::Running(master);
+            self.phase = Phase::Running(MasterState { started_ms: now.ms, ..master });
         }
 
         self.backoff = None;

@@ -10,6 +10,7 @@
 //! that is cancelled, or can never be started, ends from any phase.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 
 use streamkeeper_coordination::jobs::JobState;
@@ -70,6 +71,8 @@ pub(crate) struct StartingJob {
 pub(crate) struct MasterState {
     /// Whether all tasks are running, which implies that their assignment is stored.
     pub(crate) all_tasks_run: bool,
+    /// When the master started, on the monotonic clock.
+    pub(crate) started_ms: u64,
     /// A human-readable description of the slots that the job is waiting for.
     pub(crate) slot_shortage: Arc<Mutex<Option<String>>>,
 }
@@ -81,6 +84,8 @@ pub(crate) struct Termination {
     pub(crate) error: Option<String>,
     /// The job's settings. If they are unknown, all checkpoints are retained.
     pub(crate) settings: Option<JobSettings>,
+    /// Where to export the last checkpoint, for a stop that has fallen back to it.
+    pub(crate) savepoint: Option<PathBuf>,
 }
 
 /// A termination whose write ZooKeeper rejected. The job has not ended until it is stored.

@@ -9,6 +9,7 @@ use streamkeeper_coordination::jobs::JobStatus;
 use streamkeeper_dataflow::element::CheckpointId;
 use streamkeeper_dataflow::task::TaskId;
 
+use super::fallback::{FallbackTimer, Obstacle};
 use crate::jobmanager::documents::desired::{
     UpgradeRequest, UpgradeState, UpgradeStatus, stored_upgrade_status,
 };
@@ -29,17 +30,33 @@ pub(crate) enum UpgradeStep {
     Savepoint(PathBuf),
     /// The savepoint, if any, is complete, and a checkpoint is in progress.
     Checkpoint(Option<PathBuf>),
-    /// The checkpoint is complete, and the next master runs the new version.
-    Switch(Option<PathBuf>),
+    /// The next master runs the new version, from the latest checkpoint.
+    Switch(SwitchPoint),
     /// The next master rolls back to the old version, for this reason.
     RollBack(String),
+}
+
+/// The state from which a new version starts.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub(crate) struct SwitchPoint {
+    /// The savepoint of the old version. In a fallback, the last checkpoint has yet to be exported to it.
+    pub(crate) savepoint: Option<PathBuf>,
+    /// Why no checkpoint was taken for the upgrade.
+    pub(crate) fallback: Option<Obstacle>,
+}
+
+impl SwitchPoint {
+    /// The savepoint, if it is complete.
+    pub(crate) fn completed_savepoint(&self) -> Option<PathBuf> {
+        if self.fallback.is_some() { None } else { self.savepoint.clone() }
+    }
 }
 
 /// The version that a job's next master runs instead of the current one.
 #[derive(Debug)]
 pub(crate) enum NextVersion {
-    /// The requested version, its parallelism, and the path of the old version's savepoint.
-    Wanted(Box<UpgradeRequest>, u32, Option<PathBuf>),
+    /// The requested version, its parallelism, and the state that it starts from.
+    Wanted(Box<UpgradeRequest>, u32, SwitchPoint),
     /// The previous version, with the reason for the rollback.
     Previous(String),
 }
@@ -49,6 +66,13 @@ pub(crate) enum NextVersion {
 pub(crate) struct Upgrade {
     pub(crate) request: Option<UpgradeRequest>,
     pub(crate) step: UpgradeStep,
+    /// Runs from the moment that this leader saw the request.
+    pub(crate) timer: Option<FallbackTimer>,
+    /// Whether a fallback was tried because of backpressure. If the request is still pending, the last checkpoint
+    /// was unusable, and the upgrade waits for its barrier.
+    pub(crate) awaits_barrier: bool,
+    /// The id of the request whose version the current master was started for.
+    pub(crate) started_request: Option<String>,
     attempts: u32,
     not_before_ms: u64,
     /// `Some` until the upgraded job completes its first checkpoint, which ends the trial. The inner value is
@@ -64,6 +88,8 @@ impl Upgrade {
     pub(crate) fn set_requested(&mut self, request: Option<UpgradeRequest>) {
         if self.request != request {
             self.request = request;
+            self.timer = None;
+            self.awaits_barrier = false;
             self.attempts = 0;
             self.not_before_ms = 0;
         }
@@ -106,9 +132,9 @@ impl Upgrade {
     /// The version that the next master switches to, if any. `current` is the current parallelism.
     pub(crate) fn next_version(&self, current: u32) -> Option<NextVersion> {
         match (&self.step, &self.request) {
-            (UpgradeStep::Switch(savepoint), Some(request)) => {
+            (UpgradeStep::Switch(point), Some(request)) => {
                 let parallelism = if request.parallelism > 0 { request.parallelism } else { current };
-                Some(NextVersion::Wanted(Box::new(request.clone()), parallelism, savepoint.clone()))
+                Some(NextVersion::Wanted(Box::new(request.clone()), parallelism, point.clone()))
             }
             (UpgradeStep::RollBack(reason), _) => Some(NextVersion::Previous(reason.clone())),
             _ => None,
@@ -156,6 +182,14 @@ impl Upgrade {
             return false;
         }
         self.last_failed_attempt = Some(task.attempt);
+        self.record_restart()
+    }
+
+    /// Records a failed attempt, and returns whether the trial has failed.
+    pub(crate) fn record_restart(&mut self) -> bool {
+        if self.trial.is_none() {
+            return false;
+        }
         self.failures += 1;
         self.failures >= MAX_TRIAL_FAILURES && self.step == UpgradeStep::Idle
     }
@@ -218,7 +252,7 @@ mod tests {
     fn upgrade_step_is_not_repeated_once_its_status_is_stored() {
         let mut upgrade = Upgrade { request: Some(request("b")), ..Upgrade::default() };
         let outcome = |id, state| UpgradeStatus::failed(id, state, None, "");
-        upgrade.step = UpgradeStep::Switch(Some("/s/1".into()));
+        upgrade.step = UpgradeStep::Switch(SwitchPoint { savepoint: Some("/s/1".into()), fallback: None });
         upgrade.on_stored_status(&outcome("a", UpgradeState::InProgress));
         assert!(upgrade.is_busy(), "the status of an earlier upgrade should be ignored");
         upgrade.on_stored_status(&outcome("b", UpgradeState::InProgress));

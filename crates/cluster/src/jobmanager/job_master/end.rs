@@ -6,18 +6,25 @@
 //! is deleted in a checkpoint lineage that another job owns. Checkpoints that are newer than the latest one
 //! recorded in ZooKeeper are retained.
 
+use std::path::Path;
+
 use streamkeeper_coordination::Error as Coordination;
-use streamkeeper_coordination::jobs::{CheckpointPointer, Job, JobResult, JobState};
+use streamkeeper_coordination::jobs::{CheckpointPointer, Job, JobResult, JobSpec, JobState};
 use streamkeeper_coordination::layout::JobPart;
 use streamkeeper_dataflow::Error as RuntimeError;
+use streamkeeper_dataflow::checkpoint::export;
+use streamkeeper_dataflow::checkpoint::location::CheckpointLocation;
 use streamkeeper_dataflow::config::{JobSettings, Retention};
 use streamkeeper_dataflow::element::CheckpointId;
 use streamkeeper_dataflow::job::{JobHandle, JobStatus};
 
 use super::marker::CompletionMarker;
 use super::{LeaderContext, checkpoints};
+use crate::job_id::JobId;
 use crate::jobmanager::dispatcher::Event;
-use crate::jobmanager::documents::{AssignmentDetails, SharedStatus, desired, retained_spec};
+use crate::jobmanager::documents::{
+    AssignmentDetails, RecoveredJob, SharedStatus, desired, expiry, restore_point, retained_spec,
+};
 use crate::jobmanager::job::backoff::StartError;
 use crate::jobmanager::job::phase::Termination;
 use crate::jobmanager::leader_store::StoreError;
@@ -26,6 +33,7 @@ use crate::journal::{JournalEntry, Kind};
 use crate::lineage_owner::{self, LineageOwner};
 use crate::lock::lock;
 use crate::planner::{JobCheckpointLocation, QUERY, is_query};
+use crate::scaling::settings::ScalingSettings;
 use crate::time::now_ms;
 
 /// Maximum length of the error text in a job's result.
@@ -55,8 +63,8 @@ pub(crate) fn wait_for_outcome(
 }
 
 /// Writes a job's result, notifies the dispatcher, and then deletes the checkpoints that are not retained.
-pub(crate) fn end(context: &LeaderContext, termination: Termination, status: &SharedStatus) {
-    let (event, remaining) = match write_result(context, &termination, status) {
+pub(crate) fn end(context: &LeaderContext, mut termination: Termination, status: &SharedStatus) {
+    let (event, remaining) = match write_result(context, &mut termination, status) {
         Ok(remaining) => (Event::Ended(termination.job), remaining),
         // Leadership is lost, so the new leader writes the job's result.
         Err(StoreError::Deposed) => return,
@@ -74,11 +82,10 @@ pub(crate) fn end(context: &LeaderContext, termination: Termination, status: &Sh
 /// if the job is gone or has already ended.
 fn write_result(
     context: &LeaderContext,
-    termination: &Termination,
+    termination: &mut Termination,
     status: &SharedStatus,
 ) -> Result<Option<(RemainingCheckpoints, bool)>, StoreError> {
-    let Termination { job, state, error, settings } = termination;
-    let id = job.to_string();
+    let id = termination.job.to_string();
     let documents = match context.store.read(&id) {
         Err(StoreError::Refused(error @ Coordination::NoJob { .. })) => {
             tracing::error!("cannot store the result of job {id}: {error}");
@@ -87,18 +94,31 @@ fn write_result(
         documents => documents?,
     };
 
-    let owner = context.owner(*job, documents.spec.as_ref().map_or(0, |spec| spec.value.submitted_ms));
+    let owner =
+        context.owner(termination.job, documents.spec.as_ref().map_or(0, |spec| spec.value.submitted_ms));
     let mut remaining = RemainingCheckpoints::from_job(&documents, owner)
         .relocated(context)
-        .or_claimed_lineage(context, settings.as_ref());
+        .or_claimed_lineage(context, termination.settings.as_ref());
     let is_discarded =
         documents.desired.as_ref().is_some_and(|request| desired::discards_checkpoints(&request.value));
     let is_pointer_outdated = remaining.roll_forward(context);
+    remaining.export_for_stop(context, termination);
+
+    let Termination { job, state, error, settings, savepoint } = &*termination;
+    let is_export_missing = savepoint.is_some() && *state != JobState::Finished;
     let is_configured =
         settings.as_ref().is_none_or(|settings| retains_checkpoints(settings.retention, *state));
-    let retained = !is_discarded && (is_configured || is_pointer_outdated);
+    let mut retained = !is_discarded && (is_configured || is_pointer_outdated || is_export_missing);
 
-    let spec = documents.spec.map(|spec| spec.value).unwrap_or_default();
+    let spec = final_spec(documents);
+    let ended_ms = u64::try_from(now_ms()).unwrap_or(0);
+    if !retained && *state != JobState::Finished && remaining.pointer.latest().is_some() {
+        let has_grace_period = *state == JobState::Canceled && !is_discarded && !is_query(&spec.details);
+        let grace_period_ms = if has_grace_period { expiry::grace_period_ms(&spec) } else { 0 };
+        remaining.expires_ms = Some(ended_ms.saturating_add(grace_period_ms));
+        retained = grace_period_ms > 0;
+    }
+
     let status = lock(status).clone();
     let kind = match state {
         JobState::Finished => Kind::JobFinished,
@@ -115,6 +135,9 @@ fn write_result(
         false if is_discarded => {}
         false => retained_spec::store(&mut details, &spec, *state),
     }
+    if let Some(expires_ms) = remaining.expires_ms {
+        expiry::store(&mut details, expires_ms);
+    }
 
     let error = error.as_deref().map(truncate_error);
     let ended = JournalEntry::new(kind).job(job).subject(&spec.name).reason(error.unwrap_or_default());
@@ -125,7 +148,7 @@ fn write_result(
         error: error.map(str::to_owned),
         submitted_ms: spec.submitted_ms,
         started_ms: status.started_ms,
-        ended_ms: u64::try_from(now_ms()).unwrap_or(0),
+        ended_ms,
         restarts: status.restarts,
         parallelism: spec.parallelism,
         checkpoint: match retained {
@@ -146,6 +169,43 @@ fn write_result(
         }
         Err(failure) => Err(failure),
     }
+}
+
+/// A job's spec, with the parallelism to which the job was rescaled.
+fn final_spec(documents: Job) -> JobSpec {
+    let mut spec = documents.spec.map(|spec| spec.value).unwrap_or_default();
+
+    // A parallelism that the adaptive scheduler has chosen must not become the job's upper bound.
+    if let Some(assignment) = documents.assignment
+        && let Ok(Some(details)) = AssignmentDetails::from_assignment(&assignment.value)
+        && details.parallelism > 0
+        && ScalingSettings::of(&spec.configuration).is_none()
+    {
+        spec.parallelism = details.parallelism;
+    }
+    spec
+}
+
+/// Checks that a job's last checkpoint, if it has one, can be exported as `savepoint`.
+///
+/// # Errors
+/// If the checkpoint is unreadable, or the directory is not writable.
+pub(crate) fn check_export(context: &LeaderContext, job: JobId, savepoint: &Path) -> Result<(), String> {
+    export::check_target(savepoint).map_err(|error| error.to_string())?;
+
+    let check = || {
+        let documents =
+            context.store.read(&job.to_string()).map_err(|_| "the job's documents cannot be read")?;
+        let recovered = RecoveredJob::from_documents(documents)?;
+        let Some(point) = restore_point(&recovered.documents, now_ms()) else { return Ok(()) };
+        let location = JobCheckpointLocation { directory: point.directory, lineage: point.lineage };
+        let storage = context.services.storage(&location);
+        storage
+            .and_then(|storage| storage.check_readable(point.checkpoint))
+            .map_err(|error| error.to_string())
+    };
+    // Retry once, because the job may replace its checkpoint during the check.
+    check().or_else(|_| check())
 }
 
 /// Truncates an error text to [`MAX_ERROR_BYTES`], at a character boundary.
@@ -172,11 +232,18 @@ struct RemainingCheckpoints {
     /// Whether the job has no assignment. Such a job may have claimed a lineage that none of its documents
     /// names.
     is_unplaced: bool,
+    expires_ms: Option<u64>,
 }
 
 impl RemainingCheckpoints {
     fn from_job(job: &Job, owner: LineageOwner) -> Self {
-        let none = Self { pointer: CheckpointPointer::default(), restored: None, owner, is_unplaced: false };
+        let none = Self {
+            pointer: CheckpointPointer::default(),
+            restored: None,
+            owner,
+            is_unplaced: false,
+            expires_ms: None,
+        };
         // A corrupt pointer may have referenced any checkpoint. Return no lineage, so that nothing is
         // deleted.
         if job.problems.contains_key(&JobPart::Checkpoint) {
@@ -257,6 +324,33 @@ impl RemainingCheckpoints {
         true
     }
 
+    /// Exports the last checkpoint for a stop that has fallen back to it. The job has then finished.
+    fn export_for_stop(&self, context: &LeaderContext, termination: &mut Termination) {
+        let Some(savepoint) = &termination.savepoint else { return };
+        if termination.state == JobState::Finished {
+            return;
+        }
+        let job = termination.job;
+        let Some(checkpoint) = self.pointer.latest() else {
+            return context.notify_dispatcher(Event::Exported(job, Ok(0)));
+        };
+
+        let CheckpointPointer { directory, lineage, .. } = self.pointer.clone();
+        let from = CheckpointLocation { directory: directory.into(), lineage, checkpoint };
+        let outcome = match export::export(&from, savepoint) {
+            Ok(()) => {
+                termination.state = JobState::Finished;
+                termination.error = None;
+                Ok(checkpoint)
+            }
+            Err(error) => Err(format!(
+                "the job was cancelled, but its last checkpoint cannot be exported: {error}; resume it with \
+                 `streamkeeper rerun {job}`"
+            )),
+        };
+        context.notify_dispatcher(Event::Exported(job, outcome));
+    }
+
     /// Deletes the checkpoints unless they are retained, and releases the lineage if none remain. Files that
     /// cannot be deleted are left to `gc`, which finds their directory in the job's result.
     fn clean_up(self, context: &LeaderContext, is_retained: bool) {
@@ -294,6 +388,9 @@ impl RemainingCheckpoints {
         let released = match owner {
             None => Ok(()),
             Some(_) if to_keep.is_empty() && kept.is_empty() => lineage_owner::release(&location),
+            Some(owner) if kept.is_empty() => {
+                LineageOwner { expires_ms: self.expires_ms, ..owner }.mark_ended(&location)
+            }
             Some(owner) => owner.mark_ended(&location),
         };
         released.unwrap_or_else(|error| failed(&error));

@@ -21,6 +21,7 @@ use super::workers::{JobWorkers, PointerInZooKeeper};
 use super::{elasticity, roll_forward};
 use crate::job_id::JobId;
 use crate::jobmanager::dispatcher;
+use crate::jobmanager::documents::retained_spec::RESUMES_KEY;
 use crate::jobmanager::documents::{AssignmentDetails, RecoveredJob, is_suspended};
 use crate::jobmanager::event::Event;
 use crate::jobmanager::fence::Fence;
@@ -33,6 +34,7 @@ use crate::lock::lock;
 use crate::planner::JobPlan;
 use crate::rpc::message::{Command, OpenJob};
 use crate::sealed;
+use crate::spec_details::event_time_reset;
 
 /// The maximum delay of the first checkpoint, if that checkpoint completes an upgrade or updates an outdated
 /// checkpoint pointer in ZooKeeper. The delay gives a new version time to fail on its first rows.
@@ -108,7 +110,7 @@ fn try_start(
     }
 
     let JobPlan { name, graph, settings, config } = version::plan(context, job, &mut version, parallelism)?;
-    let JobVersion { spec, active_spec, previous, unwritten_spec, parallelism: scaled } = version;
+    let JobVersion { spec, active_spec, mut previous, unwritten_spec, parallelism: scaled } = version;
     let elasticity =
         elasticity::probe(context, job, &active_spec.spec, scaled, &graph, recovered.details.is_none())?;
     let graph = Arc::new(graph);
@@ -123,6 +125,7 @@ fn try_start(
         )
         .map_err(StartError::Recoverable)?;
     }
+    let is_unplaced = recovered.details.is_none();
     let opened = match storage_error {
         Some(error) => Err(error),
         None => JobCheckpoints::open(context, job, &recovered, &graph, &settings, &config, tasks),
@@ -131,6 +134,15 @@ fn try_start(
         Ok(checkpoints) => checkpoints.restored,
         Err(_) => recovered.details.as_ref().and_then(|details| details.restored),
     };
+
+    if let (true, Ok(checkpoints), Some(imported)) = (is_unplaced, &opened, restored) {
+        if let Some(reset) = event_time_reset(&spec) {
+            checkpoints.storage.reset_event_time(imported, reset)?;
+        }
+        if let Some(previous) = &mut previous {
+            previous.checkpoint = restored;
+        }
+    }
 
     let replan = match (&unwritten_spec, parallelism) {
         (Some(_), _) => ReplanReason::Version,
@@ -167,7 +179,8 @@ fn try_start(
         fingerprint: graph.fingerprint(),
     };
     let trial = previous.as_ref().map(|previous| previous.checkpoint);
-    let awaits_checkpoint = trial.is_some() || is_pointer_outdated;
+    let completes_upgrade = trial.is_some() || (is_unplaced && spec.details.get(RESUMES_KEY).is_some());
+    let awaits_checkpoint = completes_upgrade || is_pointer_outdated;
     let highest_attempt =
         Arc::new(AtomicU32::new(recovered.details.as_ref().map_or(0, AssignmentDetails::highest_attempt)));
     let workers = JobWorkers {

@@ -3,23 +3,34 @@
 //! Invariant: another version is used only if it can be planned and is compatible with the state of the
 //! latest checkpoint. Otherwise the current version continues, and the job's status gives the reason.
 
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use streamkeeper_coordination::jobs::{JobKind, JobSpec};
-use streamkeeper_dataflow::job::{check_next_version, commit_checkpoint};
+use streamkeeper_dataflow::Error as RuntimeError;
+use streamkeeper_dataflow::checkpoint::export::{check_target, export};
+use streamkeeper_dataflow::checkpoint::location::CheckpointLocation;
+use streamkeeper_dataflow::config::RESET_EVENT_TIME;
+use streamkeeper_dataflow::job::{
+    check_restorable_from, check_state_files, check_switch, loses_in_flight_rows,
+};
 
 use super::LeaderContext;
 use super::recover::write_upgrade_status;
 use crate::job_files;
 use crate::job_id::JobId;
 use crate::jobmanager::documents::desired::{UpgradeState, UpgradeStatus, stored_upgrade_status};
+use crate::jobmanager::documents::retained_spec::inherit_restore_path;
 use crate::jobmanager::documents::{PreviousVersion, RecoveredJob, SharedStatus};
+use crate::jobmanager::job::fallback::Obstacle;
 use crate::jobmanager::job::known_documents::ActiveSpec;
-use crate::jobmanager::job::upgrade::NextVersion;
+use crate::jobmanager::job::upgrade::{NextVersion, SwitchPoint};
 use crate::journal::{JournalEntry, Kind};
 use crate::lock::lock;
+use crate::pending_output::{self, FirstCommitter};
 use crate::plan_version::{self, plan_record};
 use crate::planner::{JobCheckpointLocation, JobPlan, PlanError};
+use crate::spec_details::event_time_reset;
 
 /// The spec and parallelism that a job master runs.
 pub(super) struct JobVersion {
@@ -139,27 +150,50 @@ fn prepare_switch(
     next: NextVersion,
 ) -> Option<VersionSwitch> {
     match next {
-        NextVersion::Wanted(wanted, parallelism, savepoint) => {
-            let spec = JobSpec { submitted_ms: recovered.spec.submitted_ms, ..wanted.spec };
-            let compatibility = check_compatible(context, recovered, &spec, parallelism);
-            if let Err(reason) = compatibility.and_then(|()| commit_pending_transactions(context, recovered))
-            {
-                tracing::error!("job {job} ({}) was not upgraded: {reason}", spec.name);
-                let entry =
-                    JournalEntry::new(Kind::JobUpgradeFailed).job(job).actor("leader").subject(&spec.name);
-                context.record(entry.reason(&reason));
-                let refused = UpgradeStatus::failed(&wanted.id, UpgradeState::Refused, savepoint, reason);
-                write_upgrade_status(context, job, status, &refused);
-                return None;
+        NextVersion::Wanted(wanted, parallelism, point) => {
+            let stored_parallelism = recovered.details.as_ref().map_or(0, |details| details.parallelism);
+            let parallelism = if parallelism > 0 { parallelism } else { stored_parallelism };
+            let mut spec = JobSpec { submitted_ms: recovered.spec.submitted_ms, ..wanted.spec };
+            if recovered.details.is_none() {
+                inherit_restore_path(&mut spec, &recovered.spec);
             }
+
+            let savepoint = match prepare_checkpoint(context, recovered, &spec, parallelism, &point) {
+                Ok(savepoint) => savepoint,
+                Err(SwitchError::NeedsBarrier) => {
+                    let reason = "the upgrade waits for a savepoint, because the new version cannot restore the \
+                         in-flight rows of the last checkpoint";
+                    context
+                        .record(JournalEntry::new(Kind::JobWaiting).job(job).actor("leader").reason(reason));
+                    return None;
+                }
+                Err(SwitchError::Rejected(reason)) => {
+                    tracing::error!("job {job} ({}) was not upgraded: {reason}", spec.name);
+                    let entry = JournalEntry::new(Kind::JobUpgradeFailed)
+                        .job(job)
+                        .actor("leader")
+                        .subject(&spec.name);
+                    context.record(entry.reason(&reason));
+                    let savepoint = point.completed_savepoint();
+                    let refused = UpgradeStatus::failed(&wanted.id, UpgradeState::Refused, savepoint, reason);
+                    write_upgrade_status(context, job, status, &refused);
+                    return None;
+                }
+            };
+            if recovered.details.is_some() {
+                // The checkpoint has recorded the reset, which must not be repeated.
+                spec.configuration.remove(RESET_EVENT_TIME);
+            }
+
             let restored = recovered.resume_checkpoint();
             let previous = PreviousVersion {
                 spec: recovered.spec.clone(),
-                parallelism: recovered.details.as_ref().map_or(0, |details| details.parallelism),
+                parallelism: stored_parallelism,
                 checkpoint: restored,
             };
             let state = UpgradeState::InProgress;
-            let upgraded = UpgradeStatus { id: wanted.id, state, savepoint, restored, reason: None };
+            let reason = point.fallback.map(|obstacle| obstacle.to_string());
+            let upgraded = UpgradeStatus { id: wanted.id, state, savepoint, restored, reason };
             Some(VersionSwitch { spec, parallelism, previous: Some(previous), upgrade_status: upgraded })
         }
         NextVersion::Previous(reason) => {
@@ -177,33 +211,68 @@ fn prepare_switch(
     }
 }
 
-/// Checks that `spec` can be planned, and can restore the latest checkpoint.
-fn check_compatible(
+/// Why a job does not switch to a new version.
+enum SwitchError {
+    Rejected(String),
+    /// The last checkpoint is unusable, but the job can still take an aligned one.
+    NeedsBarrier,
+}
+
+impl From<RuntimeError> for SwitchError {
+    fn from(error: RuntimeError) -> Self {
+        Self::Rejected(error.to_string())
+    }
+}
+
+/// Checks that `spec` can restore the latest checkpoint, and prepares that checkpoint for it. Returns the savepoint
+/// of the current version.
+fn prepare_checkpoint(
     context: &LeaderContext,
     recovered: &RecoveredJob,
     spec: &JobSpec,
     parallelism: u32,
-) -> Result<(), String> {
-    let JobPlan { graph, settings, .. } = context.planner.plan(&JobSpec { parallelism, ..spec.clone() })?;
-    let (Some(details), Some(checkpoint)) = (&recovered.details, recovered.resume_checkpoint()) else {
-        return Ok(());
-    };
+    point: &SwitchPoint,
+) -> Result<Option<PathBuf>, SwitchError> {
+    let planned = context.planner.plan(&JobSpec { parallelism, ..spec.clone() });
+    let JobPlan { graph, settings, .. } = planned.map_err(|error| SwitchError::Rejected(error.reason))?;
     let allow = settings.allow_non_restored_state;
-    check_next_version(&graph, &details.directory, &details.lineage, checkpoint, allow)
-        .map_err(|e| e.to_string())
-}
-
-/// Commits the latest checkpoint's output with the current plan, because the next version may have other
-/// sinks.
-fn commit_pending_transactions(context: &LeaderContext, recovered: &RecoveredJob) -> Result<(), String> {
     let (Some(details), Some(checkpoint)) = (&recovered.details, recovered.resume_checkpoint()) else {
-        return Ok(());
+        if let (None, Some(path)) = (&recovered.details, &settings.recovery_path) {
+            check_restorable_from(&graph, path, allow)?;
+        }
+        if let (Some(_), Some(savepoint)) = (&point.fallback, &point.savepoint) {
+            // A wrong directory must not make a healthy job start over.
+            check_target(savepoint)?;
+        }
+        return Ok(point.completed_savepoint());
     };
-    let mut spec = recovered.spec.clone();
-    adopt_checkpoint_plan(context, recovered, &mut spec);
-    let JobPlan { graph, .. } = context.planner.plan(&spec)?;
+
     let location =
         JobCheckpointLocation { directory: details.directory.clone(), lineage: details.lineage.clone() };
-    let storage = context.services.storage(&location).map_err(|e| e.to_string())?;
-    commit_checkpoint(&graph, &storage, checkpoint).map_err(|e| e.to_string())
+    let storage = context.services.storage(&location)?;
+    if point.fallback == Some(Obstacle::Backpressure)
+        && loses_in_flight_rows(&graph, &storage.manifest(checkpoint)?)
+    {
+        return Err(SwitchError::NeedsBarrier);
+    }
+    check_switch(&graph, &storage, checkpoint, allow)?;
+    check_state_files(&graph, &storage, checkpoint)?;
+
+    let plan_current = || {
+        let mut current = recovered.spec.clone();
+        adopt_checkpoint_plan(context, recovered, &mut current);
+        Ok(context.planner.plan(&current)?.graph)
+    };
+    let first = if point.fallback.is_some() { FirstCommitter::Next } else { FirstCommitter::Current };
+    pending_output::commit(&storage, checkpoint, &graph, &plan_current, first)
+        .map_err(SwitchError::Rejected)?;
+
+    if let (Some(_), Some(savepoint)) = (&point.fallback, &point.savepoint) {
+        let JobCheckpointLocation { directory, lineage } = location;
+        export(&CheckpointLocation { directory, lineage, checkpoint }, savepoint)?;
+    }
+    if let Some(reset) = event_time_reset(spec) {
+        storage.reset_event_time(checkpoint, reset)?;
+    }
+    Ok(point.savepoint.clone())
 }

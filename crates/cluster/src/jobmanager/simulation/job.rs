@@ -70,6 +70,10 @@ pub(super) struct CommitLedger {
     pub(super) numbers: BTreeSet<u64>,
     /// The number of upcoming sink task starts that fail because the sink is unreachable.
     pub(super) failing_sink_starts: usize,
+    /// The sink rejects the credentials of job versions before this one.
+    pub(super) first_authorized_version: u32,
+    /// The tasks of job versions before this one hang, and pass no barrier.
+    pub(super) first_responsive_version: u32,
     /// How many numbers the sources have emitted, including repetitions.
     pub(super) emitted_count: u64,
     pub(super) is_verbose: bool,
@@ -93,6 +97,13 @@ pub(super) struct SimulatedJob {
     /// Whether JobManagers trust ZooKeeper's checkpoint pointer without comparing it with the storage. Tests
     /// set this to show what the comparison prevents.
     pub(super) trusts_pointer: bool,
+    /// The version of the job whose credentials the sink presents.
+    pub(super) version: u32,
+}
+
+/// The number of the upgrade that has installed a spec.
+pub(super) fn version_of(spec: &JobSpec) -> u32 {
+    spec.details["version"].as_u64().map_or(0, |version| version as u32)
 }
 
 impl SimulatedJob {
@@ -132,8 +143,9 @@ impl Planner for SimulatedJob {
         }
         let mut settings = config.job();
         settings.buffer_timeout = Duration::ZERO;
+        let job = Self { version: version_of(spec), ..self.clone() };
         let graph =
-            self.graph(if spec.parallelism > 0 { spec.parallelism as usize } else { self.parallelism });
+            job.graph(if spec.parallelism > 0 { spec.parallelism as usize } else { self.parallelism });
         Ok(JobPlan { name: spec.name.clone(), graph, settings, config: Arc::default() })
     }
 }
@@ -189,6 +201,9 @@ impl Sink<Numbers> for SimulatedJob {
 impl Committer for SimulatedJob {
     fn commit(&self, committables: &[Committable]) -> OperatorResult<()> {
         let mut ledger = lock(&self.ledger);
+        if self.version < ledger.first_authorized_version {
+            return Err(OperatorError::recoverable("the password is wrong"));
+        }
         for committable in committables {
             let transaction: Transaction =
                 serde_json::from_slice(committable).map_err(OperatorError::fatal)?;

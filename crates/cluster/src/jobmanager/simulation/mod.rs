@@ -12,7 +12,8 @@
 //! completed checkpoint is committed, and nothing is committed twice. Once the faults stop, everything is
 //! committed. In half of the seeds the job is elastic (`elastic`), and must also end up using its slots.
 //! `maintenance` mixes in drains, shutdowns, broken hosts and changes of load. `disasters` adds ZooKeeper
-//! rollbacks, and outages and losses of the checkpoint storage.
+//! rollbacks, and outages and losses of the checkpoint storage. `repairs` upgrades a job that can take no
+//! checkpoint.
 //!
 //! A failing seed is printed; `STREAMKEEPER_SEED=… cargo test -p streamkeeper-cluster --lib simulation` runs
 //! it alone, with a trace. `STREAMKEEPER_SEEDS` sets the number of seeds.
@@ -24,6 +25,7 @@ mod job;
 mod job_manager;
 mod maintenance;
 mod network;
+mod repairs;
 mod wire;
 mod worker;
 mod world;

@@ -17,7 +17,7 @@ use streamkeeper_dataflow::sink::Committer;
 use streamkeeper_dataflow::source::Assignment;
 use streamkeeper_dataflow::task::TaskId;
 
-use super::job::{NumberRange, SINK, SOURCE, SimulatedJob, Transaction};
+use super::job::{NumberRange, SINK, SOURCE, SimulatedJob, Transaction, version_of};
 use crate::jobmanager::view::metrics::busy_time_index;
 use crate::lock::lock;
 use crate::process::ProcessStatus;
@@ -245,6 +245,7 @@ impl TaskManager {
         let Some(executor) = &mut self.executor else { return };
         match order {
             Order::Deploy(deployment) => {
+                self.job.version = version_of(&serde_json::from_str(&executor.open.spec).expect("a spec"));
                 executor.deploy(&self.me, deployment);
                 let running: Vec<TaskId> = executor
                     .slots
@@ -326,6 +327,7 @@ impl TaskManager {
                     .into_iter()
                     .for_each(|task| self.report(Report::Exited(task, None)));
             }
+            _ if self.job.version < lock(&self.job.ledger).first_responsive_version => {}
             0 | 1 => match slot.mailbox.pop_front() {
                 Some(SlotCommand::Trigger(checkpoint, pauses)) => {
                     self.pass_barrier(slot_index, checkpoint, pauses)
@@ -336,7 +338,12 @@ impl TaskManager {
                 Some(SlotCommand::Assign(Assignment::NoMoreSplits)) => slot.no_more_splits = true,
                 Some(SlotCommand::Completed(checkpoint)) => {
                     let due = slot.take_due_transactions(checkpoint);
-                    self.job.commit(&due).expect("committed");
+                    if let Err(error) = self.job.commit(&due) {
+                        slot.exited = true;
+                        for task in tasks(slot_index, attempt) {
+                            self.report(Report::Exited(task, Some(error.clone())));
+                        }
+                    }
                 }
                 None => {}
             },

@@ -63,6 +63,7 @@ impl Simulation {
             parallelism: 2 + random.below(3),
             scheduler: SCHEDULERS[(seed % 4) as usize],
             trusts_pointer: false,
+            version: 0,
         };
 
         let id = JobId([7; 16]);
@@ -192,8 +193,8 @@ impl Simulation {
         self.trace(|| format!("{id} leads in epoch {epoch}"));
     }
 
-    /// Runs without faults until all rows are committed.
-    pub(super) fn settle(&mut self) {
+    /// Heals the faults that would not pass by themselves.
+    pub(super) fn end_faults(&mut self) {
         self.trace(|| "the faults stop".into());
         self.partitions.clear();
         // Slow down the clock too: with many subtasks, every checkpoint would otherwise time out.
@@ -201,7 +202,11 @@ impl Simulation {
         lock(&self.job.ledger).failing_sink_starts = 0;
         self.end_maintenance();
         self.jms.iter_mut().for_each(|jm| jm.reachable = true);
+    }
 
+    /// Runs without faults until all rows are committed.
+    pub(super) fn settle(&mut self) {
+        self.end_faults();
         for _ in 0..MAX_SETTLE_STEPS {
             self.step(false);
             if lock(&self.job.ledger).numbers.len() as u64 == TOTAL_NUMBERS

@@ -21,7 +21,9 @@ use streamkeeper_dataflow::job::stepped::committables;
 use super::job::{SimulatedJob, Transaction};
 use crate::job_id::JobId;
 use crate::jobmanager::documents::AssignmentDetails;
-use crate::jobmanager::documents::desired::{with_parallelism, with_vertex_bounds};
+use crate::jobmanager::documents::desired::{
+    UpgradeRequest, parallelism, with_parallelism, with_upgrade_request, with_vertex_bounds,
+};
 use crate::jobmanager::leader_store::{LeaderStore, StoreError};
 use crate::lock::lock;
 
@@ -85,8 +87,19 @@ impl ZooKeeper {
     /// Writes resource requirements, as a client does.
     pub(super) fn request_parallelism(&mut self, lower: usize, upper: usize) {
         let bounds = BTreeMap::from([(String::new(), (lower as u32, upper as u32))]);
-        let details = with_vertex_bounds(with_parallelism(serde_json::Value::Null, upper as u32), &bounds);
+        let details = with_vertex_bounds(with_parallelism(self.requests(), upper as u32), &bounds);
         set_document(&mut self.job.desired, Desired { details, ..Desired::default() });
+    }
+
+    /// Writes an upgrade request, as a JobManager does for a client.
+    pub(super) fn request_upgrade(&mut self, request: &UpgradeRequest) {
+        let interim = self.job.desired.as_ref().map_or(0, |desired| parallelism(&desired.value));
+        let details = with_upgrade_request(self.requests(), request, interim);
+        set_document(&mut self.job.desired, Desired { details, ..Desired::default() });
+    }
+
+    fn requests(&self) -> serde_json::Value {
+        self.job.desired.as_ref().map(|desired| desired.value.details.clone()).unwrap_or_default()
     }
 
     pub(super) fn assignment_details(&self) -> Option<AssignmentDetails> {
@@ -187,7 +200,14 @@ impl LeaderStore for SimulatedStore {
     }
 
     fn restore_modified_spec(&self, _: &str, spec: &JobSpec) -> Result<bool, StoreError> {
-        panic!("the spec was never changed: {spec:?}");
+        // A leader's watch can lag behind its own upgrade, but no client modifies the spec.
+        self.write(|zookeeper| {
+            assert!(
+                zookeeper.job.spec.as_ref().is_some_and(|stored| stored.version > 0),
+                "never changed: {spec:?}"
+            );
+            false
+        })
     }
 
     fn complete_checkpoint(&self, _: &str, pointer: &CheckpointPointer) -> Result<(), StoreError> {

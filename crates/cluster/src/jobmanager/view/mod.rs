@@ -38,9 +38,11 @@ pub use self::vertices::{OperatorDescription, VertexDescription};
 use super::documents;
 use super::documents::desired::last_upgrade;
 pub use super::documents::desired::{UpgradeState, UpgradeStatus};
+use super::documents::expiry;
 use crate::planner;
 pub use crate::process::ProcessStatus;
 use crate::tables::TableMarker;
+use crate::time::now_ms;
 
 /// The prefix of the problem that a job reports when it lacks slots. [`JobView::problems`] is a public list
 /// of plain strings, so callers recognize a slot shortage by this prefix.
@@ -305,8 +307,8 @@ pub(crate) fn view_from_documents(id: &str, job: &Job) -> JobView {
         can_rerun: result.is_some_and(documents::retained_spec::is_retained),
         problems: documents::document_problems(job),
         checkpoints: pointer
-            .or(result.map(|r| &r.checkpoint))
             .map(|p| p.retained.clone())
+            .or(result.map(|r| expiry::unexpired_checkpoints(r, now_ms()).retained))
             .unwrap_or_default(),
         kept_checkpoints: pointer
             .or(result.map(|r| &r.checkpoint))

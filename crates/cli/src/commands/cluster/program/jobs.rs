@@ -140,7 +140,7 @@ impl Cluster for ProgramJobs<'_> {
         let submission =
             Submission::new(job, vec![text.to_owned()], session, self.launch.working_directory());
         let is_restored = session.config().job().recovery_path.is_some();
-        submission.print_notices(&self.client, !is_restored).map_err(exception_message)?;
+        submission.print_notices(!is_restored);
 
         let name = one_line(&submission.spec.name).to_string();
         let id = self.submit_spec(submission.spec)?;

@@ -114,7 +114,7 @@ pub(super) fn run(
         config.set(key, value).map_err(Failure::usage)?;
     }
 
-    let launch = Launch::new(entry_point, args.arguments.clone(), config).map_err(Failure::usage)?;
+    let mut launch = Launch::new(entry_point, args.arguments.clone(), config).map_err(Failure::usage)?;
     let is_interrupted = watch_signals()?;
 
     let is_embedded = args.embedded || (!is_detached && embedded::is_needed(target, launch.config()));
@@ -130,6 +130,7 @@ pub(super) fn run(
     };
     // Probe the cluster, so that the command fails before the program has any effect if it is unreachable.
     client.get(LEADER_PATH)?;
+    launch.inherit_settings(&super::settings::fetch(&client)?);
 
     let mut jobs =
         ProgramJobs::new(client.with_interrupt_flag(Arc::clone(&is_interrupted)), &launch, is_embedded);

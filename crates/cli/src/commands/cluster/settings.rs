@@ -1,0 +1,27 @@
+//! Fetches the settings that a cluster adds to its jobs, so that the client plans, validates and warns with them.
+
+use streamkeeper_dataflow::config::secret::is_secret;
+
+use super::client::Client;
+use super::jobs::str_field;
+use crate::Failure;
+
+/// The prefixes of the keys that affect a plan. Other keys, such as paths of interpreters, belong to one host.
+const PLAN_KEY_PREFIXES: [&str; 4] = ["execution.", "parallelism.", "pipeline.", "table."];
+
+/// Keys with these prefixes that describe the client's own script, or the files of the cluster's hosts.
+const CLIENT_KEYS: [&str; 4] = ["table.sql-dialect", "pipeline.name", "pipeline.jars", "pipeline.classpaths"];
+
+/// The cluster's settings that affect how a job is planned.
+pub(super) fn fetch(client: &Client) -> Result<Vec<(String, String)>, Failure> {
+    let entries = client.get("/jobmanager/config")?;
+    let mut settings = Vec::new();
+    for entry in entries.as_array().into_iter().flatten() {
+        let key = str_field(entry, "key");
+        let affects_plan = PLAN_KEY_PREFIXES.iter().any(|prefix| key.starts_with(prefix));
+        if affects_plan && !CLIENT_KEYS.contains(&key) && !is_secret(key) {
+            settings.push((key.to_owned(), str_field(entry, "value").to_owned()));
+        }
+    }
+    Ok(settings)
+}

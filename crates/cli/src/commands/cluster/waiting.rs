@@ -1,0 +1,82 @@
+//! Reports why a command on a job is still waiting.
+
+use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
+
+use serde_json::Value;
+
+use super::client::Client;
+use super::jobs::{array_field, str_field};
+use super::submit::MAX_NOTICES;
+use crate::output::progress::WaitIndicator;
+use crate::output::screen::print_message;
+
+/// How long a command waits silently, and how often it then checks for new reasons.
+const REPORT_INTERVAL: Duration = Duration::from_secs(2);
+
+/// Prints each reason for a wait once, to standard error.
+pub(super) struct WaitReporter<'a> {
+    client: &'a Client,
+    job: &'a str,
+    /// What the command waits for, such as "upgrade".
+    operation: &'a str,
+    checked_at: Instant,
+    printed: BTreeSet<String>,
+}
+
+impl<'a> WaitReporter<'a> {
+    pub(super) fn new(client: &'a Client, job: &'a str, operation: &'a str) -> Self {
+        Self { client, job, operation, checked_at: Instant::now(), printed: BTreeSet::new() }
+    }
+
+    pub(super) fn poll(&mut self, indicator: &WaitIndicator) {
+        if self.checked_at.elapsed() < REPORT_INTERVAL {
+            return;
+        }
+        self.checked_at = Instant::now();
+
+        // Flink's JobManager lacks this route, and the command's own requests report any other error.
+        let Ok(details) = self.client.get(&format!("/v1/streamkeeper/jobs/{}", self.job)) else { return };
+        for reason in wait_reasons(&details) {
+            let mut message = format!("Job {}: {reason}.", self.job);
+            if self.printed.is_empty() {
+                message += &format!(" Interrupting this command does not cancel the {}.", self.operation);
+            }
+
+            let without_numbers = reason.replace(|c: char| c.is_ascii_digit(), "");
+            if self.printed.len() < MAX_NOTICES && self.printed.insert(without_numbers) {
+                indicator.suspend(|| print_message(&message));
+            }
+        }
+    }
+}
+
+/// Why a job completes no checkpoint at the moment.
+fn wait_reasons(job: &Value) -> Vec<String> {
+    let problems: Vec<String> =
+        array_field(job, "problems").filter_map(Value::as_str).map(str::to_owned).collect();
+    if !problems.is_empty() {
+        return problems;
+    }
+
+    let tasks_in = |list| {
+        let tasks = array_field(&job["checkpoints"]["in_progress"], list);
+        tasks.map(|task| str_field(task, "task")).collect::<Vec<_>>().join("; ")
+    };
+    let before_barrier = tasks_in("not_passed");
+    let writing = tasks_in("not_written");
+    let reason = match (str_field(job, "state"), job["last_failure"]["message"].as_str()) {
+        ("RESTARTING", Some(failure)) => format!("waiting for its restart after this failure: {failure}"),
+        ("CREATED" | "INITIALIZING" | "RESTARTING", _) => "waiting for its tasks to start".to_owned(),
+        ("CANCELLING" | "FAILING", _) => "waiting for its tasks to stop".to_owned(),
+        _ if !before_barrier.is_empty() => {
+            format!("waiting for a barrier to pass these tasks: {before_barrier}")
+        }
+        _ if !writing.is_empty() => format!("waiting for these tasks to write their state: {writing}"),
+        _ => match job["checkpoints"]["last_error"].as_str() {
+            Some(error) => format!("waiting for a checkpoint, after the last one has failed: {error}"),
+            None => "waiting for a checkpoint".to_owned(),
+        },
+    };
+    vec![reason]
+}

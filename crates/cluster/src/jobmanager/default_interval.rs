@@ -1,0 +1,42 @@
+//! Gives an unbounded job the default checkpoint interval when it is submitted or upgraded.
+//!
+//! Invariant: the interval is written into the spec. Processes of every release therefore plan the same graph,
+//! and a spec that an earlier release stored keeps its graph.
+
+use streamkeeper_coordination::jobs::JobSpec;
+use streamkeeper_dataflow::config::{CHECKPOINT_INTERVAL, DEFAULT_CHECKPOINT_INTERVAL};
+use streamkeeper_dataflow::key_group::MAX_MAX_PARALLELISM;
+use streamkeeper_dataflow::max_parallelism;
+
+use crate::planner::{Planner, is_query};
+use crate::spec_details::duration_setting;
+
+/// Whether a spec leaves its checkpoint interval to the cluster.
+pub(super) fn is_unset(spec: &JobSpec) -> bool {
+    !spec.configuration.contains_key(CHECKPOINT_INTERVAL)
+}
+
+/// Sets the default interval, unless the job is bounded, is a query, or has an interval already.
+pub(super) fn apply(planner: &dyn Planner, spec: &mut JobSpec) {
+    let interval = duration_setting(spec, DEFAULT_CHECKPOINT_INTERVAL);
+    if !is_unset(spec) || interval.is_zero() || is_query(&spec.details) {
+        return;
+    }
+    let interval = format!("{} ms", interval.as_millis());
+
+    // Plan with the interval, because some jobs are valid only with checkpoints. The number of key groups is not
+    // derived yet, and must not limit the parallelism.
+    let mut probe = spec.clone();
+    probe.configuration.insert(CHECKPOINT_INTERVAL.to_owned(), interval.clone());
+    probe
+        .configuration
+        .entry(max_parallelism::KEY.to_owned())
+        .or_insert_with(|| MAX_MAX_PARALLELISM.to_string());
+
+    // A job that commits its output at checkpoints has a shorter implied interval. The caller reports a planning
+    // error, unless that was transient, so the job then gets the interval too.
+    let plan = planner.plan(&probe);
+    if !plan.is_ok_and(|plan| !plan.graph.is_unbounded() || plan.graph.needs_checkpoints()) {
+        spec.configuration.insert(CHECKPOINT_INTERVAL.to_owned(), interval);
+    }
+}
