@@ -20,6 +20,7 @@ use streamkeeper_dataflow::operator::{OperatorContext, Output};
 use streamkeeper_dataflow::read_ahead::{PREFETCH_ROWS, places, read_ahead_by};
 use streamkeeper_dataflow::renumbering::Renumbering;
 use streamkeeper_dataflow::spill::memory::vector_bytes;
+use streamkeeper_dataflow::state::RestoredState;
 use streamkeeper_dataflow::time::{Clock, MIN_WATERMARK, Timestamp};
 use streamkeeper_types::schema::{DataType, Field, TypeKind, to_arrow_schema};
 
@@ -90,6 +91,9 @@ pub struct TimedOverState {
     /// slot.
     loaded_rows: Vec<(i32, Timestamp, u32, u32)>,
     watermark: Timestamp,
+    /// The checkpoint that is being restored, without its rows. Its reset of event time also applies to the time
+    /// of each partition's last row, but not when that is reloaded from disk later.
+    restoring: Option<RestoredState>,
 }
 
 /// The rows of one partition that can still be part of a frame.
@@ -170,6 +174,7 @@ impl TimedOver {
             cleanup_timers: BTreeSet::new(),
             loaded_rows: Vec::new(),
             watermark: MIN_WATERMARK,
+            restoring: None,
             spec,
         })
     }
@@ -322,7 +327,11 @@ impl TimedOverState {
                 let front_is_outside = |frame: &FrameRows| match self.extent {
                     FrameExtent::Rows(before) => frame.rows.len() > before,
                     FrameExtent::Time(extent) => {
-                        frame.rows.front().is_some_and(|(row, _)| time.saturating_sub(*row) > extent)
+                        // A frame has later rows only after a reset of event time.
+                        frame
+                            .rows
+                            .front()
+                            .is_some_and(|(row, _)| *row > time || time.saturating_sub(*row) > extent)
                     }
                     FrameExtent::All { .. } => false,
                 };
@@ -426,6 +435,9 @@ impl TimedOverState {
                 let frame = &mut self.frames[*key as usize];
                 (frame.last_row_time, frame.expires_at) =
                     (number(width).value(row), number(width + 1).value(row));
+                if let Some(restoring) = &self.restoring {
+                    frame.last_row_time = restoring.resumed_watermark(frame.last_row_time);
+                }
                 if frame.expires_at > MIN_WATERMARK {
                     self.cleanup_timers.insert((frame.expires_at, *key));
                 }
@@ -613,6 +625,7 @@ impl KeyedLogic for TimedOverState {
     fn adopt(&mut self, context: &OperatorContext) {
         self.clock = Some(Arc::clone(&context.clock));
         self.metrics = Arc::clone(&context.metrics);
+        self.restoring = self.spec.order.is_some().then(|| context.restored.of(&(0..0)));
     }
 
     fn on_batch(
@@ -659,6 +672,7 @@ impl KeyedLogic for TimedOverState {
         out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
         if self.spec.order.is_some() {
+            self.restoring = None;
             self.advance(watermark, last_access, out)?;
             self.watermark = self.watermark.max(watermark);
         }
