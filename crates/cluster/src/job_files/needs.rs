@@ -8,7 +8,8 @@ use std::collections::BTreeSet;
 use streamkeeper_coordination::jobs::{Job, JobSpec, JobState};
 
 use super::manifest::files_of;
-use crate::jobmanager::documents::{AssignmentDetails, desired, retained_spec};
+use crate::jobmanager::documents::{AssignmentDetails, desired, expiry, retained_spec};
+use crate::time::now_ms;
 
 /// The digests of the needed chunks. `None` if a job's documents are unreadable, so that its needs are unknown.
 pub(super) fn needed_chunks<'a>(jobs: impl Iterator<Item = &'a Job>) -> Option<BTreeSet<String>> {
@@ -23,7 +24,8 @@ pub(super) fn needed_chunks<'a>(jobs: impl Iterator<Item = &'a Job>) -> Option<B
 
 fn runnable_specs(job: &Job) -> Option<Vec<JobSpec>> {
     if let Some(result) = job.result.as_ref().map(|result| &result.value) {
-        let may_rerun = result.state == JobState::Failed || result.checkpoint.latest().is_some();
+        let has_checkpoint = expiry::unexpired_checkpoints(result, now_ms()).latest().is_some();
+        let may_rerun = result.state == JobState::Failed || has_checkpoint;
         let retained = if may_rerun { retained_spec::load(result) } else { None };
         return Some(retained.into_iter().collect());
     }

@@ -1,19 +1,22 @@
 //! `streamkeeper rescale`: changes the parallelism of a running job.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use clap::Args;
 use serde_json::{Map, Value, json};
 
 use super::client::Client;
+use super::jobs::{is_terminal_state, str_field};
 use super::waiting::WaitReporter;
 use super::{ClusterTarget, configuration, savepoint};
 use crate::Failure;
 use crate::output::print;
 use crate::output::progress::WaitIndicator;
+use crate::output::screen::print_message;
 
-/// How often the progress is polled.
-const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// How long the command waits for the leader to plan the job, and how often it checks.
+const PLANNING_TIMEOUT: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The arguments of `streamkeeper rescale`.
 #[derive(Args, Debug)]
@@ -40,7 +43,7 @@ pub(crate) fn rescale(args: &RescaleArgs) -> Result<(), Failure> {
     let client = Client::new(&args.target, &configuration(&args.target.set)?)?;
     let job = client.resolve_job_id(&args.job)?;
     let requirements_path = format!("/jobs/{job}/resource-requirements");
-    let current = client.get(&requirements_path)?;
+    let current = await_requirements(&client, &job, &requirements_path)?;
     let bounds = |current: &Value| {
         let lower = current["parallelism"]["lowerBound"].as_u64().unwrap_or(1).min(args.parallelism.into());
         json!({ "parallelism": { "lowerBound": lower, "upperBound": args.parallelism } })
@@ -64,6 +67,27 @@ pub(crate) fn rescale(args: &RescaleArgs) -> Result<(), Failure> {
     print(&format!("Job {job} {verb} at parallelism {}.\n", args.parallelism))
 }
 
+/// Fetches a job's resource requirements. After a submission or a failover, they are empty until it is planned.
+fn await_requirements(client: &Client, job: &str, path: &str) -> Result<Value, Failure> {
+    let deadline = Instant::now() + PLANNING_TIMEOUT;
+    let mut has_reported = false;
+    loop {
+        let requirements = client.get(path)?;
+        let is_planned = requirements.as_object().is_some_and(|vertices| !vertices.is_empty());
+        if is_planned
+            || Instant::now() >= deadline
+            || is_terminal_state(str_field(&client.get(&format!("/jobs/{job}/status"))?, "status"))
+        {
+            return Ok(requirements);
+        }
+
+        if !std::mem::replace(&mut has_reported, true) {
+            print_message(&format!("Job {job}: waiting for the leader to plan it."));
+        }
+        std::thread::sleep(POLL_INTERVAL);
+    }
+}
+
 /// Waits until the job runs at the requested parallelism.
 fn wait_for_parallelism(client: &Client, args: &RescaleArgs, id: &str) -> Result<(), Failure> {
     let mut reporter = WaitReporter::new(client, id, "rescale");
@@ -80,7 +104,6 @@ fn wait_for_parallelism(client: &Client, args: &RescaleArgs, id: &str) -> Result
 
         reporter.poll(&indicator);
         savepoint::show_progress(client, &format!("/jobs/{id}"), &indicator);
-        std::thread::sleep(POLL_INTERVAL);
     }
 }
 

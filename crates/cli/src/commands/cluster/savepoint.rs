@@ -269,8 +269,9 @@ fn await_operation(
         if let (Some(job_path), Some(reporter)) = (job_path, &mut reporter) {
             reporter.poll(indicator);
             show_progress(client, job_path, indicator);
+        } else {
+            std::thread::sleep(POLL_INTERVAL);
         }
-        std::thread::sleep(POLL_INTERVAL);
     }
     Ok(None)
 }

@@ -26,9 +26,6 @@ use crate::output::progress::WaitIndicator;
 use crate::output::screen::print_message;
 use crate::script::{read_script, script_session};
 
-/// How often the progress is polled.
-const POLL_INTERVAL: Duration = Duration::from_millis(50);
-
 /// After this long, the status of another upgrade means that this one was superseded.
 const VISIBILITY_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -215,7 +212,6 @@ fn wait_for_first_checkpoint(client: &Client, target: &ClusterTarget, job: &str)
             }
             _ => reporter.poll(&indicator),
         }
-        std::thread::sleep(POLL_INTERVAL);
     }
 }
 
@@ -270,6 +266,5 @@ pub(super) fn wait_for_outcome(
 
         savepoint::show_progress(client, &format!("/jobs/{job}"), &indicator);
         reporter.poll(&indicator);
-        std::thread::sleep(POLL_INTERVAL);
     }
 }

@@ -1,4 +1,4 @@
-//! Reports why a command on a job is still waiting.
+//! Paces the polling of a command that waits for a job, and reports why it is still waiting.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -14,22 +14,36 @@ use crate::output::screen::print_message;
 /// How long a command waits silently, and how often it then checks for new reasons.
 const REPORT_INTERVAL: Duration = Duration::from_secs(2);
 
+/// The bounds of the pause between two polls, which is a tenth of the time waited so far.
+const MIN_POLL_INTERVAL: Duration = Duration::from_millis(50);
+const MAX_POLL_INTERVAL: Duration = Duration::from_millis(500);
+
 /// Prints each reason for a wait once, to standard error.
 pub(super) struct WaitReporter<'a> {
     client: &'a Client,
     job: &'a str,
     /// What the command waits for, such as "upgrade".
     operation: &'a str,
+    started_at: Instant,
     checked_at: Instant,
     printed: BTreeSet<String>,
 }
 
 impl<'a> WaitReporter<'a> {
     pub(super) fn new(client: &'a Client, job: &'a str, operation: &'a str) -> Self {
-        Self { client, job, operation, checked_at: Instant::now(), printed: BTreeSet::new() }
+        Self {
+            client,
+            job,
+            operation,
+            started_at: Instant::now(),
+            checked_at: Instant::now(),
+            printed: BTreeSet::new(),
+        }
     }
 
+    /// Sleeps until the command's next poll, and reports new reasons for the wait.
     pub(super) fn poll(&mut self, indicator: &WaitIndicator) {
+        std::thread::sleep((self.started_at.elapsed() / 10).clamp(MIN_POLL_INTERVAL, MAX_POLL_INTERVAL));
         if self.checked_at.elapsed() < REPORT_INTERVAL {
             return;
         }

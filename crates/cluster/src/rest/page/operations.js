@@ -69,13 +69,14 @@ export const stop = async (job, openRestore) => {
   await runOperation(`Stopping ${job.name}`, async () => {
     const trigger = await post(`jobs/${job.jobid}/stop`, { targetDirectory: values.directory || null, drain: values.drain === "on" });
     const path = await savepointOf(job.jobid, trigger["request-id"]);
+    if (!path) return `${job.name} is canceled: it could take no savepoint, and had no checkpoint.`;
     const restoreLink = el("a", { href: "#/sql", click: () => openRestore({ script, from: path }) }, "resume from it");
     return [`${job.name} has finished. Savepoint: `, pathLabel(path), " (", restoreLink, ")"];
   });
 };
 
 export const cancel = async (job) => {
-  const message = "The job ends immediately, without a savepoint. Its checkpoints are deleted, unless its configuration retains them.";
+  const message = "The job ends immediately, without a savepoint. By default, it can be run again from its last checkpoint for a day.";
   if (await confirm(`Cancel ${job.name}`, message, "Cancel job", [], { isDangerous: true })) {
     await runOperation(`Cancelling ${job.name}`, async () => {
       await request(`jobs/${job.jobid}`, "PATCH");
@@ -166,9 +167,12 @@ export const upgrade = async (job, spec, changes) => {
   return runOperation(`Upgrading ${job.name}`, async () => {
     const started = await post(extension(`jobs/${job.jobid}/upgrade`), body);
     if (changes.length > 0) await post(extension("catalog"), { changes });
+    if (started.jobid === body.id) return [link("jobs/" + started.jobid, job.name), " had ended, and resumes as a new job."];
     if (started.already) return `${job.name} already runs this version.`;
     for (;;) {
       const current = await request(extension(`jobs/${job.jobid}/upgrade`));
+      if (current.id === body.id && current.state === "COMPLETED" && !current.savepoint)
+        return [link("jobs/" + job.jobid, job.name), " runs the new version from the beginning: it had no checkpoint."];
       if (current.id === body.id && current.state === "COMPLETED")
         return [link("jobs/" + job.jobid, job.name), " runs the new version. Savepoint of the old version: ", pathLabel(current.savepoint)];
       if (current.id === body.id && current.state === "ROLLED_BACK")
