@@ -59,7 +59,10 @@ impl Source<RecordBatch> for KafkaSource {
             }
             None => self.initial_splits(None)?,
         };
-        Ok(Box::new(Enumerator::new(parallelism, partitions)?.awaiting_topics(self.discovers_topics())))
+        let mut enumerator =
+            Enumerator::new(parallelism, partitions)?.awaiting_topics(self.discovers_topics());
+        enumerator.start_position_id = self.start_position_id();
+        Ok(Box::new(enumerator))
     }
 
     fn reader(&self, context: &OperatorContext) -> OperatorResult<Box<dyn SourceReader<RecordBatch>>> {
@@ -90,6 +93,25 @@ impl Source<RecordBatch> for KafkaSource {
 }
 
 impl KafkaSource {
+    /// Identifies the topics of an unbounded source that may start at their end. Credentials are not part of it.
+    fn start_position_id(&self) -> Option<String> {
+        let may_start_at_end = match self.start {
+            OffsetSpec::Latest => true,
+            OffsetSpec::Group => matches!(self.settings.reset, Some(Reset::Latest)),
+            OffsetSpec::Earliest | OffsetSpec::Time(_) | OffsetSpec::Offsets(_) => false,
+        };
+        if !may_start_at_end || self.stop.is_some() {
+            return None;
+        }
+
+        let topics = match &self.topics {
+            Topics::Names(names) => names.join(";"),
+            Topics::Pattern(pattern) => format!("/{pattern}/"),
+        };
+        let group = if self.start == OffsetSpec::Group { self.settings.group.as_deref() } else { None };
+        Some(format!("kafka {} {topics} {}", self.settings.bootstrap.join(","), group.unwrap_or_default()))
+    }
+
     /// Where to continue when an offset is out of range. A source that starts at the earliest or at specific
     /// offsets never skips retained records.
     pub(super) fn reset_policy(&self) -> Option<Reset> {

@@ -285,12 +285,17 @@ pub(super) struct Enumerator {
     /// Whether the first reader must still receive a share, even an empty one, so that it can discover
     /// topics.
     awaits_topics: bool,
+    pub(super) start_position_id: Option<String>,
 }
 
 impl Enumerator {
     pub(super) fn new(parallelism: usize, partitions: Vec<Split>) -> OperatorResult<Self> {
-        let mut enumerator =
-            Self { shares: vec![VecDeque::new(); parallelism.max(1)], readers: 1, awaits_topics: false };
+        let mut enumerator = Self {
+            shares: vec![VecDeque::new(); parallelism.max(1)],
+            readers: 1,
+            awaits_topics: false,
+            start_position_id: None,
+        };
         enumerator.distribute(partitions)?;
         Ok(enumerator)
     }
@@ -356,6 +361,10 @@ impl SplitEnumerator for Enumerator {
 
     fn snapshot(&self) -> OperatorResult<Vec<u8>> {
         postcard::to_allocvec(&self.partitions()).map_err(OperatorError::fatal)
+    }
+
+    fn start_position_id(&self) -> Option<String> {
+        self.start_position_id.clone()
     }
 }
 

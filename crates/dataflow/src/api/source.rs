@@ -57,6 +57,13 @@ pub trait SplitEnumerator: Send {
     /// # Errors
     /// When the enumerator's state cannot be encoded.
     fn snapshot(&self) -> OperatorResult<Vec<u8>>;
+
+    /// Identifies the input, if its start position depends on when the job starts, like the end of a log. A job
+    /// that restarts before its first checkpoint then reuses the first position, and so skips no record.
+    #[doc(hidden)]
+    fn start_position_id(&self) -> Option<String> {
+        None
+    }
 }
 
 /// The result of polling a source reader.

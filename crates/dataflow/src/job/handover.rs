@@ -2,7 +2,7 @@
 //!
 //! A move, a rescale or a reconnect replaces the master. The owner of the job passes the same [`Handover`] to each.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::{Arc, Mutex};
 
@@ -29,6 +29,8 @@ struct SharedState {
     /// The master's own state (such as split enumerators) in the newest checkpoint that is known to be
     /// confirmed.
     snapshot: Option<Arc<MasterSnapshot>>,
+    /// The initial states of the enumerators whose start position depends on time, by id.
+    start_positions: BTreeMap<String, Vec<u8>>,
 }
 
 impl Handover {
@@ -72,6 +74,11 @@ impl Handover {
     /// Records a failure. Returns the restart delay, or `None` to fail the job.
     pub(super) fn on_failure(&self, strategy: &RestartStrategy, now_ms: Timestamp) -> Option<i64> {
         lock(&self.0).restarts.get_or_insert_with(|| RestartTracker::new(strategy.clone())).on_failure(now_ms)
+    }
+
+    /// Returns the first state that was passed with this id.
+    pub(super) fn pin_start_position(&self, id: &str, state: Vec<u8>) -> Vec<u8> {
+        lock(&self.0).start_positions.entry(id.to_owned()).or_insert(state).clone()
     }
 
     /// Exempts checkpoints from retention, and returns all that are exempt.

@@ -71,6 +71,17 @@ pub trait Workers: Send {
         None
     }
 
+    /// Durably stores the initial state of an enumerator, unless one with this id is stored. Returns the stored
+    /// state.
+    ///
+    /// # Errors
+    /// When this process has lost leadership.
+    #[doc(hidden)]
+    fn pin_start_position(&mut self, id: &str, state: Vec<u8>) -> Result<Vec<u8>, LeadershipLost> {
+        let _ = id;
+        Ok(state)
+    }
+
     /// Whether the job runs without a cluster, so that nothing restarts its master after a failure.
     #[doc(hidden)]
     fn is_in_process(&self) -> bool {

@@ -52,8 +52,9 @@ pub(crate) fn for_rerun(spec: JobSpec, from: Option<&str>) -> JobSpec {
     next
 }
 
-/// Makes `next` start from the savepoint of `previous`, a version that has no checkpoint of its own.
+/// Makes `next` start where `previous` did, a version that has no checkpoint of its own.
 pub(crate) fn inherit_restore_path(next: &mut JobSpec, previous: &JobSpec) {
+    super::start_positions::inherit(next, &previous.details);
     if next.configuration.contains_key(RECOVERY_PATH) {
         return;
     }

@@ -24,6 +24,7 @@ use crate::job_id::JobId;
 use crate::jobmanager::dispatcher::Event;
 use crate::jobmanager::documents::{
     AssignmentDetails, RecoveredJob, SharedStatus, desired, expiry, restore_point, retained_spec,
+    start_positions,
 };
 use crate::jobmanager::job::backoff::StartError;
 use crate::jobmanager::job::phase::Termination;
@@ -110,7 +111,11 @@ fn write_result(
         settings.as_ref().is_none_or(|settings| retains_checkpoints(settings.retention, *state));
     let mut retained = !is_discarded && (is_configured || is_pointer_outdated || is_export_missing);
 
-    let spec = final_spec(documents);
+    let mut spec = final_spec(documents);
+    if remaining.pointer.latest().is_none() {
+        start_positions::inherit(&mut spec, &lock(status).details);
+    }
+
     let ended_ms = u64::try_from(now_ms()).unwrap_or(0);
     if !retained && *state != JobState::Finished && remaining.pointer.latest().is_some() {
         let has_grace_period = *state == JobState::Canceled && !is_discarded && !is_query(&spec.details);

@@ -189,6 +189,7 @@ fn try_start(
         fence: fence.clone(),
         graph: graph.clone(),
         open,
+        spec: active_spec.spec.clone(),
         location: location.clone(),
         restored,
         parallelism: scaled,

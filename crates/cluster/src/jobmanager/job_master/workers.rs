@@ -14,7 +14,7 @@ use streamkeeper_dataflow::graph::{JobGraph, VertexId};
 use streamkeeper_dataflow::job::handover::Handover;
 use streamkeeper_dataflow::job::master_snapshot::MasterSnapshot;
 use streamkeeper_dataflow::job::workers::{LeadershipLost, Workers};
-use streamkeeper_dataflow::notice::NoticeListener;
+use streamkeeper_dataflow::notice::{self, NoticeListener};
 use streamkeeper_dataflow::task::TaskId;
 
 use super::LeaderContext;
@@ -22,7 +22,7 @@ use super::marker::CompletionMarker;
 use crate::job_id::JobId;
 use crate::jobmanager::dispatcher::Event;
 use crate::jobmanager::documents::desired::{UpgradeStatus, with_upgrade_status};
-use crate::jobmanager::documents::{self, PreviousVersion, SharedStatus};
+use crate::jobmanager::documents::{self, PreviousVersion, SharedStatus, start_positions};
 use crate::jobmanager::fence::Fence;
 use crate::jobmanager::job::journal_entries;
 use crate::jobmanager::job::messages::MasterAction;
@@ -41,6 +41,7 @@ pub(super) struct JobWorkers {
     pub(super) fence: Arc<Fence>,
     pub(super) graph: Arc<JobGraph>,
     pub(super) open: OpenJob,
+    pub(super) spec: Arc<JobSpec>,
     pub(super) location: JobCheckpointLocation,
     /// The checkpoint that the job was first started from.
     pub(super) restored: Option<CheckpointId>,
@@ -235,6 +236,24 @@ impl Workers for JobWorkers {
 
     fn max_first_checkpoint_delay_ms(&self) -> Option<i64> {
         self.max_first_checkpoint_delay_ms
+    }
+
+    fn pin_start_position(&mut self, id: &str, state: Vec<u8>) -> Result<Vec<u8>, LeadershipLost> {
+        let status = lock(&self.status).clone();
+        if let Some(stored) = start_positions::load(&status.details, id) {
+            return Ok(stored);
+        }
+
+        let state = start_positions::load(&self.spec.details, id).unwrap_or(state);
+        if let Some(status) = start_positions::with_position(status, id, &state) {
+            self.store_update(JobUpdate::new(self.job.to_string()).status(status))?;
+        } else {
+            notice::warn(
+                "a source has too many partitions to store its start offsets, so a failover or rerun before the \
+                 first checkpoint skips records; to rule that out, start it from a timestamp",
+            );
+        }
+        Ok(state)
     }
 
     fn job_id(&self) -> Option<String> {

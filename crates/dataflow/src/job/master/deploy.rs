@@ -14,7 +14,7 @@ use streamkeeper_files::path::is_remote;
 use super::{ENUMERATOR, Event, Master, StopReason, Task};
 use crate::api::committer::{Committable, Committer};
 use crate::api::sink::COMMITTABLES;
-use crate::api::source::{Assignment, Split};
+use crate::api::source::{Assignment, Split, SplitEnumerator};
 use crate::base::error::{Error, OperatorError};
 use crate::base::ids::{Subtask, VertexId, WorkerId};
 use crate::base::notice;
@@ -284,6 +284,13 @@ impl Master {
         if let Some(factory) = &vertex.enumerator {
             let state = items(segments, &vertex.uid, ENUMERATOR.0).into_iter().next();
             let mut enumerator = self.create_enumerator(factory, vertex.parallelism, state).map_err(fail)?;
+            if restored.is_none()
+                && let Some(first) = self.first_start_position(&*enumerator).map_err(fail)?
+            {
+                enumerator =
+                    self.create_enumerator(factory, vertex.parallelism, Some(first)).map_err(fail)?;
+            }
+
             let splits: Result<Vec<_>, _> =
                 items(segments, &vertex.uid, SPLITS.0).iter().map(|bytes| decode_split(bytes)).collect();
             let mut splits = splits.map_err(fail)?;
@@ -310,6 +317,23 @@ impl Master {
             }
         }
         Ok(restored_split_count)
+    }
+
+    /// The state with which a new enumerator was first deployed, if its start position has moved since.
+    fn first_start_position(
+        &mut self,
+        enumerator: &dyn SplitEnumerator,
+    ) -> Result<Option<Vec<u8>>, OperatorError> {
+        let Some(id) = enumerator.start_position_id() else { return Ok(None) };
+        let current = enumerator.snapshot()?;
+
+        let first = self.handover.pin_start_position(&id, current.clone());
+        let Ok(first) = self.workers.pin_start_position(&id, first) else {
+            return Err(OperatorError::recoverable(
+                "cannot store the source's start position: leadership is lost",
+            ));
+        };
+        Ok((first != current).then_some(first))
     }
 
     /// Commits a savepoint's pending output. That output may be missing: the original run may have failed
