@@ -68,7 +68,7 @@ features! {
     PyFlinkRows since 3: "rows in Python UDFs that behave as PyFlink's where tuples differ",
     DeepViews since 3: "planning of deeply nested views in linear time",
     WindowsAfterJoins since 3: "windows that include the rows which a regular join emits after their end",
-    StreamsAsSinks since 4: "batch mode, Top-N and ordered reads for queries that a program converts to streams",
+    StreamsAsSinks since 4: "batch mode and Top-N for queries that a program converts to streams",
     BoundedWindows since 4: "standard ranks for a SELECT on bounded tables",
     DeclaredCapabilities since 4: "plans that follow the declared capabilities of connectors and functions",
     VolatileQueries since 4: "one evaluation of each query that calls RAND, UUID or a non-deterministic UDF",

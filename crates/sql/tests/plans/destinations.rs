@@ -109,6 +109,13 @@ fn same_rows_are_late_in_each_destination() {
         let case = Case::new(&setup, query);
         assert_eq!(run(&case, Destination::Stream, 1).unwrap().rows().len(), 1);
         assert_eq!(differences(&case, 1), "");
+
+        for version in [0, 3] {
+            let case = Case::new(&format!("SET 'table.plan.version' = '{version}'; {setup}"), query);
+            let sink = run(&case, Destination::Sink, 1).unwrap();
+            let stream = run(&case, Destination::Stream, 1).unwrap();
+            assert_eq!(stream.rows(), sink.rows(), "{query} at plan version {version}");
+        }
     }
 }
 

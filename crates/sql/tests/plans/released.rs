@@ -48,6 +48,17 @@ fn graph_text(graph: Result<JobGraph, SqlError>) -> String {
     text
 }
 
+/// The recorded streams lack ordered reads. These are local to a task, and affect neither its state nor the graph's
+/// fingerprint, so all plan versions have them now.
+fn without_ordered_reads(mut graph: JobGraph) -> JobGraph {
+    let fingerprint = graph.fingerprint();
+    for vertex in &mut graph.vertices {
+        vertex.reads_in_order = false;
+    }
+    assert_eq!(graph.fingerprint(), fingerprint);
+    graph
+}
+
 /// Describes the graphs of a case for each kind of destination.
 fn plans_text(case: &Case, version: usize) -> String {
     let mut text = String::new();
@@ -57,7 +68,7 @@ fn plans_text(case: &Case, version: usize) -> String {
 
         text += &graph_text(graph_of(&mut session, &case.query));
         text += &graph_text(graph_of(&mut session, &format!("INSERT INTO sink {}", case.query)));
-        text += &graph_text(case.stream(&session).map(|(graph, _)| graph));
+        text += &graph_text(case.stream(&session).map(|(graph, _)| without_ordered_reads(graph)));
         session.collect_final_rows_into(Arc::new(Changes::default()));
         text += &graph_text(graph_of(&mut session, &case.query));
     }

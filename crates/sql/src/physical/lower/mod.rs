@@ -102,9 +102,7 @@ pub(crate) fn lower(
     plan.requires_alignment = job.sinks.iter().any(|(sink, _)| requires_alignment(&sink.plan, config));
     plan.has_own_slot = config.features.has(Feature::ExclusiveSlots)
         && config.refresh_job.as_ref().is_some_and(RefreshJobSources::has_own_slot);
-    if !job.is_legacy_stream {
-        mark_ordered_tasks(&mut plan, usage.depends_on_late_rows, config);
-    }
+    mark_ordered_tasks(&mut plan, usage.depends_on_late_rows, config);
 
     let hazards = Hazards {
         config,
