@@ -4,6 +4,7 @@ import collections
 import itertools
 import json
 import subprocess
+import sys
 
 import pytest
 
@@ -38,6 +39,29 @@ SUBQUERIES = [
     "(SELECT 10 / (u.id - 2))",
     f"(EXISTS (SELECT 1 {OWN} AND digits::int > 5 OFFSET 0))::int",
     f"(11 IN (SELECT digits::int {OWN}))::int",
+    # Non-deterministic expressions and computed columns
+    f"(SELECT max(digits::int + floor(random())::int) {OWN})",
+    f"(SELECT count(*) {OWN} AND digits::int > random())",
+    "(SELECT max(n) FROM numbers WHERE owner = u.id)",
+    # Join keys
+    f"(SELECT count(*) {OWN} AND digits::int = u.id * 11)",
+    "(SELECT count(*) FROM t WHERE id = 10 / (2 - u.id))",
+    "(SELECT count(*) FROM phones JOIN t ON t.id = digits::int WHERE owner = u.id)",
+    "(SELECT count(*) FROM t, numbers WHERE t.id = n AND owner = u.id)",
+    "(SELECT count(*) FROM phones JOIN t ON t.id = owner AND t.id < digits::int WHERE owner = u.id)",
+    "(SELECT count(name) FROM phones LEFT JOIN t ON t.id = owner AND t.id < digits::int WHERE owner = u.id)",
+    # Window functions and offsets
+    f"(SELECT max(s) FROM (SELECT sum(digits::int) OVER () AS s {OWN}) p)",
+    f"(SELECT max(s) FROM (SELECT sum(digits::int + floor(random())::int) OVER () AS s {OWN}) p)",
+    "(SELECT max(owner) FROM (SELECT owner, row_number() OVER (PARTITION BY owner ORDER BY n) AS r FROM numbers) p WHERE r = 1 AND owner = u.id)",
+    f"(SELECT owner {OWN} ORDER BY digits::int LIMIT 1 OFFSET 1)",
+    f"(SELECT count(*) FROM (SELECT digits {OWN} ORDER BY digits::int LIMIT 1) p WHERE digits = '22')",
+    # Right inputs, and uncorrelated aggregations
+    "(SELECT max(n) FROM t JOIN numbers ON owner = t.id WHERE t.id = u.id)",
+    "(SELECT count(owner) FROM t LEFT JOIN phones ON owner = t.id AND digits::int > 5 WHERE t.id = u.id)",
+    f"(SELECT count(owner) FROM f FULL JOIN (SELECT owner {OWN} AND digits::int > 5) p ON owner = f.id)",
+    "(SELECT count(*) FROM t WHERE id = u.id AND EXISTS (SELECT 1 FROM phones WHERE owner = t.id AND digits::int > 5 OFFSET 0))",
+    "(SELECT m FROM (SELECT owner, max(digits::int) AS m FROM phones GROUP BY owner) p WHERE owner = u.id)",
 ]
 # In each of these, no row of user 2 uses the value.
 USES = [
@@ -56,8 +80,21 @@ JOINED = [
     f"SELECT id, n FROM users u, LATERAL (SELECT max(digits::int) AS n {OWN}) p WHERE {{}}",
     f"SELECT id, n FROM users u, LATERAL (SELECT digits::int AS n {OWN} OFFSET 0) p WHERE {{}} AND n > 5",
     f"SELECT id, n FROM users u LEFT JOIN LATERAL (SELECT owner AS n {OWN} ORDER BY digits::int LIMIT 1) p ON true WHERE {{}}",
+    f"SELECT id FROM users u WHERE {{}} AND NOT EXISTS (SELECT 1 {OWN} AND digits::int < 20 OFFSET 1)",
+    f"SELECT id, n FROM users u, LATERAL (SELECT sum(digits::int) OVER () AS n {OWN}) p WHERE {{}}",
+    "SELECT id FROM users u WHERE {} AND EXISTS (SELECT 1 FROM numbers WHERE owner = u.id AND n > u.id OFFSET 0)",
+]
+# These fail for any outer row.
+COMPARED = [
+    "SELECT id FROM users WHERE {} AND id < (SELECT avg(digits::int) FROM phones WHERE owner < 9)",
+    "SELECT id FROM users WHERE {} AND id + 1 - 1 NOT IN (SELECT digits::int FROM phones WHERE owner < 9)",
+    "SELECT id FROM users u WHERE {} AND EXISTS (SELECT 1 FROM phones WHERE owner < 9 AND digits::int = u.id OFFSET 0)",
+    "SELECT CASE WHEN {} THEN (SELECT count(*) FROM phones WHERE owner < 9 AND digits::int = u.id) END FROM users u",
 ]
 UNUSED_ERRORS = [
+    *(query.format("status = 'new'") for query in COMPARED),
+    f"SELECT (SELECT count(*) FROM (SELECT sum(digits::int) OVER () {OWN}) p) FROM users u",
+    "SELECT (SELECT count(*) FROM t JOIN numbers ON t.id = n WHERE owner = u.id AND digits ~ '^[0-9]+$') FROM users u",
     *(query.format("status = 'active'") for query in JOINED),
     "SELECT id, (SELECT digits FROM phones) FROM users WHERE status = 'new'",
     "SELECT id FROM users WHERE status = 'new' AND id = (SELECT owner FROM phones)",
@@ -130,7 +167,7 @@ def declare_tables(directory, mode):
         (directory / name).write_text("".join(json.dumps(record) + "\n" for record in records))
         file_format = "debezium-json" if mode == "streaming" else "json"
         script += f"CREATE TABLE {name} ({columns}) WITH ('connector' = 'filesystem', 'path' = '{name}', 'format' = '{file_format}');"
-    return script
+    return script + "CREATE TABLE numbers (n AS CAST(digits AS INT)) LIKE phones;"
 
 
 def run(binary, directory, script):
@@ -161,6 +198,7 @@ def theirs(postgres):
         for name, (columns, rows) in TABLES.items():
             connection.execute(f"CREATE TEMPORARY TABLE {name} ({columns})")
             connection.cursor().executemany(f"INSERT INTO {name} VALUES (%s, %s)", rows)
+        connection.execute("CREATE TEMPORARY VIEW numbers AS SELECT *, digits::int AS n FROM phones")
         yield lambda query: collections.Counter(",".join("" if value is None else str(value) for value in row) for row in connection.execute(query))
 
 
@@ -171,18 +209,77 @@ def assert_same_rows(ours, theirs, queries):
 
 
 def test_subquery_does_not_fail_for_rows_that_do_not_use_it(ours, theirs, parameters):
-    given = parameters(step=(5, 1))
-    queries = [use.format(subquery) for subquery, use in itertools.product(SUBQUERIES, USES)]
+    given = parameters(step=(7, 1))
+    # PostgreSQL evaluates a volatile subquery before the join of the last use.
+    queries = [use.format(subquery) for subquery in SUBQUERIES for use in (USES[:-1] if "random" in subquery else USES)]
     assert_same_rows(ours, theirs, queries[given.seed % given.step :: given.step] + UNUSED_ERRORS)
 
 
 def test_subquery_fails_for_a_row_that_uses_it(ours, theirs):
     psycopg = pytest.importorskip("psycopg")
     messages = {"21000": "more than one row", "22012": "by zero", "22P02": "n/a"}
-    for query in [*(f"SELECT {subquery} FROM users u" for subquery in SUBQUERIES), *(query.format("true") for query in JOINED)]:
+    for query in [*(f"SELECT {subquery} FROM users u" for subquery in SUBQUERIES), *(query.format("true") for query in JOINED + COMPARED)]:
         with pytest.raises(psycopg.Error) as error:
             theirs(query)
         assert messages[error.value.sqlstate] in ours(query), query
+
+
+UDFS = """
+import os
+import pathlib
+
+from pyflink.table.udf import udf
+
+parse = udf(lambda text: int(text), result_type="INT")
+crash = udf(lambda text: int(text) if text.isdigit() else os._exit(3), result_type="INT")
+first_process = pathlib.Path(__file__).with_name("first_process")
+
+
+@udf(result_type="INT")
+def recovers(text):
+    if not first_process.exists():
+        first_process.write_text(str(os.getpid()))
+    assert first_process.read_text() != str(os.getpid())
+    return len(text)
+"""
+
+
+@pytest.mark.parametrize("mode", ["batch", pytest.param("streaming", marks=pytest.mark.nightly)])
+def test_udf_in_a_subquery_fails_only_for_rows_that_use_it(binary, tmp_path, mode):
+    pytest.importorskip("pyarrow")
+    (tmp_path / "udfs.py").write_text(UDFS)
+    setup = declare_tables(tmp_path, mode) + f"SET 'python.executable' = '{sys.executable}'; SET 'python.files' = '{tmp_path}/udfs.py';"
+    setup += "".join(f"CREATE FUNCTION {name} AS 'udfs.{name}' LANGUAGE PYTHON;" for name in ("parse", "crash", "recovers"))
+
+    def select(value, user, settings=""):
+        return run(binary, tmp_path, f"{setup} {settings} SELECT MAX(CASE WHEN id = {user} THEN {value} END) FROM users u")
+
+    greatest = f"(SELECT MAX(parse(digits)) {OWN})"
+    assert select(f"{greatest} + (SELECT COUNT(*) {OWN} AND parse(digits) > 5)", 1) == {"12": 1}
+    assert select("(SELECT MAX(t.id) FROM phones JOIN t ON t.id = parse(digits) WHERE owner = u.id)", 1) == {"11": 1}
+    assert select(f"(SELECT COUNT(*) {OWN} AND parse(digits) = u.id * 11)", 1) == {"1": 1}
+    assert "n/a" in select(greatest, 2)
+    assert "process exited" in select(f"(SELECT MAX(crash(digits)) {OWN})", 1)
+    if mode == "batch":
+        restarts = "SET 'parallelism.default' = '1'; SET 'restart-strategy.type' = 'fixed-delay'; SET 'restart-strategy.fixed-delay.delay' = '1 ms';"
+        assert select(f"(SELECT MAX(recovers(digits)) {OWN})", 1, restarts) == {"2": 1}
+
+
+@pytest.mark.parametrize(
+    "condition",
+    [
+        "u.id IN (SELECT CAST(s AS INT) FROM v)",
+        "EXISTS (SELECT 1 FROM v a JOIN v b ON CAST(a.s AS INT) = b.id WHERE a.id = u.id)",
+        "EXISTS (SELECT 1 FROM (SELECT *, ROW_NUMBER() OVER (PARTITION BY id ORDER BY p) AS r FROM v WHERE 9 / id > 0) WHERE r = 1 AND id = u.id)",
+    ],
+)
+def test_subquery_that_can_fail_is_accepted_by_an_insert_only_sink(binary, tmp_path, condition):
+    script = f"""
+        CREATE TABLE v (id INT, s STRING, p AS PROCTIME()) WITH ('connector' = 'datagen');
+        CREATE TABLE sink (id INT) WITH ('connector' = 'filesystem', 'path' = 'out', 'format' = 'csv');
+        EXPLAIN CHANGELOG_MODE INSERT INTO sink SELECT id FROM v u WHERE {condition}"""
+    plan = subprocess.run([binary, "sql", "-e", script], cwd=tmp_path, capture_output=True, text=True, timeout=120, check=True).stdout
+    assert "changelogMode=[I]" in plan and "changelogMode=[I," not in plan, plan
 
 
 def test_volatile_query_is_evaluated_once_where_it_is_written(ours, theirs):

@@ -2,40 +2,66 @@
 //!
 //! An *error value* is a message, or NULL if the row did not fail.
 //!
-//! Invariant: `checked(error_of(e), value_of(e))` has the values and the errors of `e`. Cancellation and
-//! memory limits are never captured.
+//! Invariant: `checked(error_of(e), value_of(e))` has the values and the errors of `e`. Cancellation, memory
+//! limits and the loss of a UDF's process are never captured.
 
 use std::sync::Arc;
 
 use arrow::array::{
-    Array, ArrayRef, AsArray, BooleanArray, RecordBatch, StringArray, make_array, new_null_array,
+    Array, ArrayRef, AsArray, BooleanArray, RecordBatch, StringArray, StructArray, make_array, new_null_array,
 };
 use arrow::compute::concat;
-use streamkeeper_types::schema::{DataType, TypeKind};
+use arrow::datatypes::DataType as ArrowType;
+use streamkeeper_types::schema::{DataType, Field, TypeKind};
 
 use super::budget::{self, Frame};
+use super::call_site::{CallSite, split_label};
+use super::functions::signature::{Function, Volatility, internal};
 use super::infer::{FunctionError, typed_call};
 use super::{
     ColumnarValue, EvalContext, EvalError, Expr, ExprRef, ScalarExpr, compile, literal_bigint, literal_null,
     literal_string,
 };
 use crate::batch_size::array_bytes;
+use crate::udf::task;
 
 const CHECKED: &str = "$CHECKED";
 const ERROR_OF: &str = "$ERROR_OF";
 const VALUE_OF: &str = "$VALUE_OF";
 const TRUE_ON_ERROR: &str = "$TRUE_ON_ERROR";
+const ATTEMPT: &str = "$ATTEMPT";
+
+const ERROR_FIELD: &str = "error";
+const VALUE_FIELD: &str = "value";
+
+/// Starts the error value of an exception in a Python or Java UDF, to which the restart strategy applies.
+const EXCEPTION_TAG: char = '\u{1}';
+
+/// An attempt is volatile even for a deterministic UDF, whose errors may be transient.
+pub(crate) const TABLE: &[Function] = &[internal(ATTEMPT, "the error and the value of the argument", |_| {
+    Err(EvalError("an attempt must evaluate its own argument".to_owned()))
+})
+.varies(Volatility::ByRow)];
 
 /// The error of a scalar subquery with several rows.
 pub const MORE_THAN_ONE_ROW: &str = "a scalar subquery returned more than one row";
 
-/// Whether `expr` can fail, and can be evaluated repeatedly to find the rows on which it does.
-pub fn is_capturable(expr: &ScalarExpr) -> bool {
-    expr.can_fail() && expr.is_deterministic() && !calls_udf(expr)
+/// Whether `expr` can fail on a row with an error that it does not capture itself.
+pub fn can_raise(expr: &ScalarExpr) -> bool {
+    match expr {
+        ScalarExpr::Call { function, args, .. } if captures_errors(function) || args.is_empty() => false,
+        _ => expr.node_can_fail() || expr.children().iter().any(can_raise),
+    }
 }
 
-/// The error of a UDF is not captured: it may be transient, or end the UDF's process.
-fn calls_udf(expr: &ScalarExpr) -> bool {
+/// Whether `expr` can fail, and does so on the same rows in each evaluation. The errors of any other expression
+/// can only be captured by an [`attempt`].
+pub fn is_capturable(expr: &ScalarExpr) -> bool {
+    can_raise(expr) && expr.is_deterministic() && !calls_udf(expr)
+}
+
+/// Whether `expr` contains the call of a UDF.
+pub fn calls_udf(expr: &ScalarExpr) -> bool {
     matches!(expr, ScalarExpr::User { .. }) || expr.children().iter().any(calls_udf)
 }
 
@@ -45,7 +71,7 @@ pub fn error_of(expr: ScalarExpr) -> ScalarExpr {
 }
 
 /// The value of `expr`, or an arbitrary value of its type where it fails.
-fn value_of(expr: ScalarExpr) -> ScalarExpr {
+pub fn value_of(expr: ScalarExpr) -> ScalarExpr {
     let data_type = expr.data_type().clone();
     typed_call(VALUE_OF, vec![expr], data_type)
 }
@@ -54,6 +80,39 @@ fn value_of(expr: ScalarExpr) -> ScalarExpr {
 pub fn true_on_error(condition: ScalarExpr) -> ScalarExpr {
     let data_type = condition.data_type().clone();
     typed_call(TRUE_ON_ERROR, vec![condition], data_type)
+}
+
+/// A ROW with the error value and the value of one evaluation of `expr`. [`attempt_result`] reads it.
+pub fn attempt(expr: ScalarExpr) -> ScalarExpr {
+    let fields =
+        vec![Field::new(ERROR_FIELD, DataType::string()), Field::new(VALUE_FIELD, expr.data_type().clone())];
+    let call = typed_call(ATTEMPT, vec![expr], DataType::from(TypeKind::Row(fields)).not_null());
+    CallSite { owner: "", query: 0 }.label(&call)
+}
+
+/// The operand of an [`attempt`].
+pub fn attempted(expr: &ScalarExpr) -> Option<&ScalarExpr> {
+    let ScalarExpr::Call { function: ATTEMPT, args, .. } = split_label(expr)?.0 else { return None };
+    args.first()
+}
+
+/// The [`checked`] value of a column that holds an [`attempt`].
+pub fn attempt_result(column: &ScalarExpr, value_type: DataType) -> ScalarExpr {
+    let field = |name, data_type| typed_call("FIELD", vec![column.clone(), literal_string(name)], data_type);
+    checked(Some(field(ERROR_FIELD, DataType::string())), field(VALUE_FIELD, value_type))
+}
+
+/// Makes the attempts that were inlined into their results raise their errors at once. The error and the value
+/// would otherwise come from different evaluations.
+pub fn without_inlined_attempts(expr: &ScalarExpr) -> ScalarExpr {
+    expr.rewrite(&|node| {
+        let ScalarExpr::Call { function: "FIELD", args, .. } = &node else { return node };
+        match attempted(&args[0]) {
+            Some(operand) if args[1] == literal_string(VALUE_FIELD) => operand.clone(),
+            Some(_) => literal_null(DataType::string()),
+            None => node,
+        }
+    })
 }
 
 /// An expression that raises the error value `error` if it is set, and otherwise returns `value`.
@@ -65,7 +124,8 @@ pub fn checked(error: Option<ScalarExpr>, value: ScalarExpr) -> ScalarExpr {
 
 /// Rewrites an expression that can fail to the equivalent [`checked`] expression, if it is capturable.
 pub fn as_check(expr: ScalarExpr) -> ScalarExpr {
-    if !is_capturable(&expr) || split_checked(&expr).is_some() {
+    let is_check = split_checked(&expr).is_some() && !expr.children().iter().any(can_raise);
+    if is_check || !is_capturable(&expr) {
         return expr;
     }
     checked(Some(error_of(expr.clone())), value_of(expr))
@@ -80,6 +140,17 @@ pub fn split_checked(expr: &ScalarExpr) -> Option<(&ScalarExpr, &ScalarExpr)> {
 /// The condition that an error value is set.
 pub fn is_error(error: ScalarExpr) -> ScalarExpr {
     typed_call("IS NOT NULL", vec![error], DataType::from(TypeKind::Boolean).not_null())
+}
+
+/// Whether a condition is true only for the rows on which an expression fails.
+pub fn selects_errors(condition: &ScalarExpr) -> bool {
+    let ScalarExpr::Call { function: "IS NOT NULL", args, .. } = condition else { return false };
+    matches!(args[0], ScalarExpr::Call { function: ERROR_OF, .. })
+}
+
+/// The condition that a value is NULL. For an error value, this means that the row did not fail.
+pub fn is_null(value: ScalarExpr) -> ScalarExpr {
+    typed_call("IS NULL", vec![value], DataType::from(TypeKind::Boolean).not_null())
 }
 
 /// The error value `error` where `condition` is true, and no error elsewhere.
@@ -105,7 +176,7 @@ fn if_else(condition: ScalarExpr, error: ScalarExpr, otherwise: ScalarExpr) -> S
 
 /// Whether a function captures the errors of its operand, which must therefore not be evaluated outside it.
 pub(super) fn captures_errors(function: &str) -> bool {
-    matches!(function, ERROR_OF | VALUE_OF | TRUE_ON_ERROR)
+    matches!(function, ERROR_OF | VALUE_OF | TRUE_ON_ERROR | ATTEMPT)
 }
 
 /// Compiles a call if it is one of this module.
@@ -119,6 +190,7 @@ pub(super) fn compile_call(
         ERROR_OF => CaptureOutput::Error,
         VALUE_OF => CaptureOutput::Value,
         TRUE_ON_ERROR => CaptureOutput::TrueOnError,
+        ATTEMPT => CaptureOutput::Attempt,
         CHECKED => {
             let error = compile(&args[0], ctx)?;
             let value = compile(&args[1], ctx)?;
@@ -129,7 +201,7 @@ pub(super) fn compile_call(
 
     let operand = compile(&args[0], ctx)?;
     // The optimizer can inline a UDF into the operand.
-    let is_enabled = !calls_udf(&args[0]);
+    let is_enabled = output == CaptureOutput::Attempt || !calls_udf(&args[0]);
     Ok(Some(Arc::new(CaptureExpr { operand, output, is_enabled, data_type: data_type.clone() })))
 }
 
@@ -147,7 +219,10 @@ impl Expr for CheckedExpr {
             && errors.null_count() < errors.len()
             && let Some(message) = errors.iter().flatten().next()
         {
-            return Err(EvalError(message.to_owned()));
+            if message.starts_with(EXCEPTION_TAG) {
+                task::rethrow_exception();
+            }
+            return Err(EvalError(message.trim_start_matches(EXCEPTION_TAG).to_owned()));
         }
         self.value.eval(batch)
     }
@@ -162,6 +237,7 @@ enum CaptureOutput {
     Error,
     Value,
     TrueOnError,
+    Attempt,
 }
 
 #[derive(Debug)]
@@ -175,19 +251,44 @@ struct CaptureExpr {
 
 impl CaptureExpr {
     /// The result for one row that has failed.
-    fn failed_row(&self, error: EvalError) -> Result<ArrayRef, EvalError> {
-        Ok(match self.output {
-            CaptureOutput::Error => Arc::new(StringArray::from(vec![error.0])),
-            CaptureOutput::TrueOnError => Arc::new(BooleanArray::from(vec![true])),
-            CaptureOutput::Value if self.data_type.nullable => self.nulls(1),
-            // Without its validity bitmap, a NULL is a zero or an empty value.
-            CaptureOutput::Value => make_array(self.nulls(1).to_data().into_builder().nulls(None).build()?),
-        })
+    fn failed_row(&self, EvalError(mut message): EvalError) -> Result<ArrayRef, EvalError> {
+        if task::catch_exception() {
+            message.insert(0, EXCEPTION_TAG);
+        }
+
+        let error: ArrayRef = Arc::new(StringArray::from(vec![message]));
+        match self.output {
+            CaptureOutput::Error => Ok(error),
+            CaptureOutput::TrueOnError => Ok(Arc::new(BooleanArray::from(vec![true]))),
+            CaptureOutput::Value => arbitrary_value(&self.data_type),
+            CaptureOutput::Attempt => self.attempts(error, arbitrary_value(self.operand.data_type())?),
+        }
     }
 
-    fn nulls(&self, row_count: usize) -> ArrayRef {
-        new_null_array(&self.data_type.to_arrow(), row_count)
+    fn attempts(&self, errors: ArrayRef, values: ArrayRef) -> Result<ArrayRef, EvalError> {
+        let ArrowType::Struct(fields) = self.data_type.to_arrow() else {
+            unreachable!("an attempt is a ROW")
+        };
+        Ok(Arc::new(StructArray::try_new(fields, vec![errors, values], None)?))
     }
+
+    /// Whether the error that the operand has just returned may be captured.
+    fn may_capture(&self) -> bool {
+        self.is_enabled && !budget::has_stopped() && !task::is_worker_lost()
+    }
+}
+
+fn no_errors(row_count: usize) -> ArrayRef {
+    Arc::new(StringArray::new_null(row_count))
+}
+
+fn arbitrary_value(data_type: &DataType) -> Result<ArrayRef, EvalError> {
+    let null = new_null_array(&data_type.to_arrow(), 1);
+    if data_type.nullable {
+        return Ok(null);
+    }
+    // Without its validity bitmap, a NULL is a zero or an empty value.
+    Ok(make_array(null.to_data().into_builder().nulls(None).build()?))
 }
 
 impl Expr for CaptureExpr {
@@ -196,11 +297,15 @@ impl Expr for CaptureExpr {
         let row_count = batch.num_rows();
         let frame = Frame::open();
         let result = match self.operand.eval(batch) {
-            Ok(_) if self.output == CaptureOutput::Error => self.nulls(row_count),
+            Ok(_) if self.output == CaptureOutput::Error => no_errors(row_count),
+            Ok(values) if self.output == CaptureOutput::Attempt => {
+                self.attempts(no_errors(row_count), values.into_array(row_count)?)?
+            }
             Ok(values) => return Ok(values),
-            Err(error) if !self.is_enabled || row_count == 0 || budget::has_stopped() => return Err(error),
+            Err(error) if row_count == 0 || !self.may_capture() => return Err(error),
             Err(error) if row_count == 1 => self.failed_row(error)?,
             Err(_) => {
+                task::catch_exception();
                 frame.retain(0)?;
                 let half = row_count / 2;
                 let first = self.eval(&batch.slice(0, half))?.into_array(half)?;

@@ -146,7 +146,7 @@ impl ScalarExpr {
             || self.children().iter().any(Self::is_guarded_as_join_key)
     }
 
-    fn node_can_fail(&self) -> bool {
+    pub(super) fn node_can_fail(&self) -> bool {
         match self {
             Self::Column { .. } | Self::Outer { .. } | Self::Literal { .. } => false,
             Self::User { .. } => true,

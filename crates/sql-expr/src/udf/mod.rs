@@ -20,7 +20,7 @@ pub mod java;
 pub mod python;
 mod registry;
 mod scratch;
-mod task;
+pub(crate) mod task;
 mod worker;
 
 use std::fmt;

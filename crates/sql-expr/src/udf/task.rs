@@ -20,6 +20,8 @@ thread_local! {
     static CURRENT: RefCell<Weak<TaskWorkers>> = const { RefCell::new(Weak::new()) };
     /// Whether the error that is being propagated on this thread originated in a worker.
     static HAS_WORKER_FAILED: Cell<bool> = const { Cell::new(false) };
+    /// Whether the latest failure of a worker was one of its process, rather than an exception of the UDF.
+    static IS_WORKER_LOST: Cell<bool> = const { Cell::new(false) };
 }
 
 /// Allocates an identifier for a call site, encoded for use in requests.
@@ -33,6 +35,22 @@ pub(super) fn new_call_site() -> [u8; 8] {
 #[doc(hidden)]
 pub fn task_failure(error: impl std::fmt::Display) -> OperatorError {
     if HAS_WORKER_FAILED.take() { OperatorError::recoverable(error) } else { OperatorError::fatal(error) }
+}
+
+/// Whether the error that is being propagated has made a worker unusable.
+pub(crate) fn is_worker_lost() -> bool {
+    HAS_WORKER_FAILED.get() && IS_WORKER_LOST.get()
+}
+
+/// Stops propagating an error. Returns whether it is an exception of a Python or Java UDF.
+pub(crate) fn catch_exception() -> bool {
+    HAS_WORKER_FAILED.take()
+}
+
+/// Starts to propagate an exception that was caught earlier, possibly by another task.
+pub(crate) fn rethrow_exception() {
+    HAS_WORKER_FAILED.set(true);
+    IS_WORKER_LOST.set(false);
 }
 
 /// The task information that a UDF can read from its context.
@@ -120,6 +138,7 @@ pub(super) fn call(
     let is_in_task = task.is_some();
     task.unwrap_or_else(TaskWorkers::detached).call(pool, start, tag, content).map_err(|failure| {
         HAS_WORKER_FAILED.set(is_in_task);
+        IS_WORKER_LOST.set(matches!(failure, Failure::Worker(_)));
         failure.into()
     })
 }

@@ -16,7 +16,7 @@ use crate::plan::correlated::{
     on_joined_row,
 };
 use crate::plan::spec::JoinKind;
-use crate::plan::subquery_errors::{Consumer, UncheckedPlan};
+use crate::plan::subquery_errors::{SubqueryUse, UncheckedPlan};
 use crate::plan::{Node, Plan, PlanRef, all_columns, column};
 
 impl Binder<'_> {
@@ -48,7 +48,11 @@ impl Binder<'_> {
             let joined_scope = scope.join(&Scope::of(right.schema.clone(), name.clone()));
             Ok::<_, SqlError>(self.join_condition(condition, &joined_scope)?.is_empty())
         };
-        let unchecked = self.unchecked(right.clone(), Consumer::Join, is_correlated);
+        let unchecked = if is_correlated {
+            self.unchecked_rows(&mut left, right.clone(), SubqueryUse::Lateral, names.len(), span)?
+        } else {
+            UncheckedPlan::plain(right.clone())
+        };
         if kind == JoinKind::Inner || (kind == JoinKind::Left && is_unconditional()?) {
             // If the subquery yields exactly one row per left row, just append its columns to that row.
             let is_padded = |group: &EmptyGroup| kind == JoinKind::Left && group.can_substitute(self.ctx);

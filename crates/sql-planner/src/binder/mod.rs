@@ -43,6 +43,7 @@ mod sets;
 pub mod settings;
 mod state_ttl;
 mod subquery;
+mod subquery_errors;
 mod temporal;
 mod time_travel;
 mod user_functions;
@@ -136,6 +137,12 @@ pub trait RelationResolver {
     /// Lists the connectors that match a predicate, for error messages.
     fn connector_names(&self, _predicate: fn(&Connector, &Capabilities) -> bool) -> String {
         String::new()
+    }
+
+    /// Whether all tables that the plan reads are known to be bounded.
+    #[doc(hidden)]
+    fn is_bounded(&self, _plan: &Plan) -> bool {
+        false
     }
 
     /// The session's settings.

@@ -25,10 +25,9 @@ use crate::plan::correlated::{
     enter_subquery, equalities, has_one_row, is_correlated, is_correlated_plan, is_null_literal,
     on_joined_row,
 };
-use crate::plan::features::Feature;
 use crate::plan::keys::Keys;
 use crate::plan::spec::JoinKind;
-use crate::plan::subquery_errors::{Consumer, UncheckedPlan, capture_errors};
+use crate::plan::subquery_errors::{Consumer, SubqueryUse};
 use crate::plan::{Column, JoinAlgorithm, Node, Plan, PlanRef, all_columns, column};
 
 /// Binds a call of a built-in function, and reports any error at the subquery's `span`.
@@ -128,19 +127,6 @@ impl Binder<'_> {
         decorrelate(left, right, requirements, self.ctx).map_err(|error| error.at(span))
     }
 
-    fn has_lazy_errors(&self) -> bool {
-        self.names.settings().features.has(Feature::LazySubqueryErrors)
-    }
-
-    /// Turns the errors of a subquery into columns, if `is_lazy` is set and the plan version allows it.
-    pub(super) fn unchecked(&self, subquery: Plan, consumer: Consumer, is_lazy: bool) -> UncheckedPlan {
-        if is_lazy && self.has_lazy_errors() {
-            capture_errors(subquery, consumer)
-        } else {
-            UncheckedPlan::plain(subquery)
-        }
-    }
-
     fn bind_equality(&self, left: ScalarExpr, right: ScalarExpr, span: Span) -> Result<ScalarExpr, SqlError> {
         self.equals(left, right).map_err(|error| SqlError::validation(error.to_string(), span))
     }
@@ -167,8 +153,8 @@ impl Binder<'_> {
             Requirements { empty_group: group.is_some_and(needs_empty_group), equalities: false };
 
         // Every outer row uses all rows of an uncorrelated subquery.
-        let is_correlated = is_correlated_plan(&right);
-        let right = self.unchecked(right, Consumer::Join, is_correlated);
+        let usage = if is_correlated_plan(&right) { SubqueryUse::SemiJoin } else { SubqueryUse::AllRows };
+        let right = self.unchecked_rows(&mut left, right, usage, values.len(), span)?;
         let error = right.error_in(0..values.len());
         let value_errors = right.errors;
         let DecorrelatedPlan { plan: right, on, .. } =
@@ -295,11 +281,15 @@ impl Binder<'_> {
         let is_single = EmptyGroup::of(&right).is_some() || (!is_correlated && has_one_row(&right));
 
         // An unchecked value can be the key or the range bound of a join. That matters most for the changing
-        // aggregate in `x > (SELECT AVG(x) FROM t)`, and a check would only help if there were no outer row.
-        let fails_at_once = is_compared && !is_correlated && (is_single || !self.is_postgres);
-        let is_lazy = self.has_lazy_errors() && !fails_at_once;
-        let consumer = if is_single { Consumer::Join } else { Consumer::Grouping };
-        let right = self.unchecked(right, consumer, is_lazy);
+        // aggregate in `x > (SELECT AVG(x) FROM t)`.
+        let is_always_used = is_compared && !is_correlated && (is_single || !self.is_postgres);
+        let is_lazy = self.has_lazy_errors() && !is_always_used;
+        let (right, left_error) = if is_always_used {
+            (self.unchecked_rows(&mut left, right, SubqueryUse::AllRows, 1, span)?, None)
+        } else {
+            let consumer = if is_single { Consumer::Join } else { Consumer::Grouping };
+            self.unchecked_value(&mut left, right, consumer, 1, span)?
+        };
         let mut error = right.error_in([0]);
 
         let group = EmptyGroup::of(&right.plan).filter(|group| group.can_substitute(self.ctx));
@@ -330,7 +320,7 @@ impl Binder<'_> {
             }
         }
         let error = error.map(|error| error.inline_columns(&values));
-        Ok((plan, checked(error, values.swap_remove(0))))
+        Ok((plan, checked(first_error(left_error.into_iter().chain(error)), values.swap_remove(0))))
     }
 
     fn exists(&self, mut left: Plan, right: Plan, span: Span) -> Result<(Plan, ScalarExpr), SqlError> {
@@ -338,7 +328,7 @@ impl Binder<'_> {
             return Ok((left, literal_boolean(true)));
         }
 
-        let right = self.unchecked(right, Consumer::Grouping, true);
+        let (right, left_error) = self.unchecked_value(&mut left, right, Consumer::Grouping, 0, span)?;
         let error = right.error_in([]);
         let DecorrelatedPlan { plan: right, on, .. } =
             self.decorrelate_all_rows(&mut left, right.plan, true, span)?;
@@ -350,7 +340,7 @@ impl Binder<'_> {
 
         let exists = is_positive(column(&plan.schema, right_start), span)?;
         let error = error.map(|_| column(&plan.schema, right_start + 1));
-        Ok((plan, checked(error, exists)))
+        Ok((plan, checked(first_error(left_error.into_iter().chain(error)), exists)))
     }
 
     /// Plans `value IN (right)`. The result is NULL if no row matches and some comparison is unknown.
@@ -361,7 +351,7 @@ impl Binder<'_> {
         value: &ScalarExpr,
         span: Span,
     ) -> Result<(Plan, ScalarExpr), SqlError> {
-        let right = self.unchecked(right, Consumer::Grouping, true);
+        let (right, left_error) = self.unchecked_value(&mut left, right, Consumer::Grouping, 1, span)?;
         let error = right.error_in([0]);
         let DecorrelatedPlan { plan: right, mut on, .. } =
             self.decorrelate_all_rows(&mut left, right.plan, true, span)?;
@@ -401,7 +391,8 @@ impl Binder<'_> {
             literal_null(DataType::from(TypeKind::Boolean)),
             literal_boolean(false),
         ];
-        let value = checked(error.map(|_| at(totals_start + 2)), builtin("CASE", cases)?);
+        let error = error.map(|_| at(totals_start + 2));
+        let value = checked(first_error(left_error.into_iter().chain(error)), builtin("CASE", cases)?);
         Ok((plan, value))
     }
 
@@ -484,7 +475,7 @@ fn is_positive(count: ScalarExpr, span: Span) -> Result<ScalarExpr, SqlError> {
 
 /// Aggregates the subquery's rows per outer row. Returns a plan that emits the aggregates followed by the
 /// keys, and the conditions that join these keys to the outer row.
-fn aggregate_per_outer_row(
+pub(super) fn aggregate_per_outer_row(
     right: Plan,
     on: &[ScalarExpr],
     aggregates: &[BoundAggregate],

@@ -1,5 +1,6 @@
 //! Changelog mode inference: determines which relations update or delete rows that they have emitted.
 
+use super::join::is_assertion;
 use super::{JoinAlgorithm, Node, Plan, PlanRef};
 use crate::plan::spec::{Bound, Frame, JoinKind, SortKey};
 
@@ -9,6 +10,9 @@ pub fn is_changelog(plan: &Plan) -> bool {
         Node::Scan { table, .. } => table.is_changelog(),
         Node::Aggregate { input, calls, .. } => !calls.is_empty() || input_is_changelog(input),
         Node::Join { algorithm: JoinAlgorithm::Hash, .. } => false,
+        Node::Join { left, kind, condition, .. } if is_assertion(*kind, condition) => {
+            input_is_changelog(left)
+        }
         Node::Join { left, right, kind, .. } => {
             let inner = matches!(kind, JoinKind::Inner | JoinKind::Semi);
             (!inner && !crate::plan::join::is_append_join(plan))
@@ -98,6 +102,7 @@ fn updates_and_deletes(plan: &Plan) -> (bool, bool) {
         Node::Aggregate { calls, .. } => (!calls.is_empty() || updates, deletes),
         Node::Deduplicate { input, .. } => (true, is_changelog(input)),
         Node::Over { .. } | Node::WindowAggregate { .. } => (true, deletes),
+        Node::Join { left, kind, condition, .. } if is_assertion(*kind, condition) => of_input(left),
         Node::Join { kind: JoinKind::Inner | JoinKind::Semi, .. } | Node::Calc { filter: None, .. } => {
             (updates, deletes)
         }

@@ -4,8 +4,9 @@ use arrow::array::{Array, AsArray};
 use arrow::datatypes::Int64Type;
 use streamkeeper_types::schema::{DataType, TypeKind};
 
-use crate::expr::ScalarExpr;
+use crate::expr::error_values::split_checked;
 use crate::expr::types::{is_approximate, is_string};
+use crate::expr::{ScalarExpr, literal_boolean};
 use crate::plan::spec::{JoinKind, WindowProperty};
 use crate::plan::{Node, Plan};
 
@@ -32,6 +33,24 @@ pub enum JoinStrategy {
 pub(crate) fn is_append_join(plan: &Plan) -> bool {
     matches!(&plan.node, Node::Join { .. })
         && classify(plan).is_some_and(|c| c.strategy != JoinStrategy::Regular)
+}
+
+/// Whether a join is an *assertion*: an anti join whose condition either fails or is false. It emits exactly the
+/// changes of its left input, and raises the errors of the right rows that they meet.
+#[doc(hidden)]
+pub fn is_assertion(kind: JoinKind, condition: &[ScalarExpr]) -> bool {
+    let mut checks = condition.iter().filter_map(split_checked);
+    kind == JoinKind::Anti && checks.any(|(_, value)| *value == literal_boolean(false))
+}
+
+/// Whether the join discards the unmatched rows of its left input, and of its right input.
+pub(crate) fn drops_unmatched_rows(kind: JoinKind) -> [bool; 2] {
+    match kind {
+        JoinKind::Inner | JoinKind::Semi => [true, true],
+        JoinKind::Left | JoinKind::Anti => [false, true],
+        JoinKind::Right => [true, false],
+        JoinKind::Full => [false, false],
+    }
 }
 
 /// Whether a condition on the joined row of two inputs reads several time attributes. Such a condition can

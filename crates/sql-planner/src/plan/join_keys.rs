@@ -9,9 +9,10 @@
 use streamkeeper_types::schema::TypeKind;
 
 use super::hash_join::hash_join_strategy;
-use super::join::{JoinStrategy, classify, equalities};
+use super::join::{JoinStrategy, classify, equalities, is_assertion};
 use super::spec::JoinKind;
 use super::{Node, Plan, is_same_expr};
+use crate::expr::error_values::selects_errors;
 use crate::expr::types::{is_approximate, is_integer};
 use crate::expr::{ScalarExpr, and_all, call, cast, literal_int, literal_null, operands};
 
@@ -92,6 +93,7 @@ pub fn is_nested_loop(plan: &Plan) -> bool {
     join.left_keys.is_empty()
         && !matches!(join.strategy, JoinStrategy::Window { .. })
         && !only_tests_for_rows
+        && !is_assertion(*kind, condition)
         && !has_few_rows(left)
         && !has_few_rows(right)
         && computed_keys(plan).is_none()
@@ -127,6 +129,11 @@ fn has_few_rows(plan: &Plan) -> bool {
     match &plan.node {
         Node::Values { .. } | Node::Sort { fetch: Some(_), .. } => true,
         Node::Aggregate { keys, .. } | Node::Rank { partition: keys, .. } if keys.is_empty() => true,
+        Node::Calc { filter: Some(filter), .. }
+            if operands("AND", filter).into_iter().any(selects_errors) =>
+        {
+            true
+        }
         Node::Calc { .. } | Node::Aggregate { .. } | Node::Union { .. } | Node::Join { .. } => {
             plan.input_refs().iter().all(|input| input.property(|input| HasFewRows(has_few_rows(input))).0)
         }
@@ -229,7 +236,7 @@ fn key_of_disjunction(condition: &ScalarExpr, left_column_count: usize) -> Optio
 }
 
 /// The function and the operands of `a = b` or `a IS NOT DISTINCT FROM b`.
-fn split_equality(condition: &ScalarExpr) -> Option<(&'static str, &ScalarExpr, &ScalarExpr)> {
+pub(super) fn split_equality(condition: &ScalarExpr) -> Option<(&'static str, &ScalarExpr, &ScalarExpr)> {
     let ScalarExpr::Call { function: function @ ("=" | NULL_SAFE_EQUALS), args, .. } = condition else {
         return None;
     };

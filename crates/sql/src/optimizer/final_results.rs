@@ -12,6 +12,7 @@ use crate::plan::changelog::is_changelog;
 use crate::plan::dag::Rewrites;
 use crate::plan::digest::digest;
 use crate::plan::features::Feature;
+use crate::plan::join::is_assertion;
 use crate::plan::sink::{ResultDestination, SinkPlan};
 use crate::plan::volatile::is_shared_volatile;
 use crate::plan::{Node, Plan, PlanRef, changelog};
@@ -76,6 +77,22 @@ pub(super) fn emit_final_results_once(sinks: &mut [SinkPlan], config: &PlannerCo
             sink.plan.replace(|plan| with_final_forms(plan, &needs, config, &mut rewrites));
         }
     }
+}
+
+/// Turns each [assertion](is_assertion) without keys into a hash join, where its inputs allow that. A streaming
+/// join would store all left rows in one subtask.
+pub(super) fn with_hashed_assertions(plan: Plan, config: &PlannerConfig) -> Plan {
+    let can_be_hashed = |plan: &Plan| {
+        let Node::Join { left, right, kind, condition, .. } = &plan.node else { return false };
+        condition.len() == 1
+            && is_assertion(*kind, condition)
+            && can_wait_for_end(left, config)
+            && can_wait_for_end(right, config)
+    };
+    if !config.features.has(Feature::BatchHashJoin) || !plan.nodes().into_iter().any(can_be_hashed) {
+        return plan;
+    }
+    plan.rewrite_up(&mut |plan| if can_be_hashed(&plan) { into_hash_join(plan) } else { plan })
 }
 
 /// Whether the node is an aggregation or a join whose consumers need only its final rows.

@@ -185,6 +185,7 @@ fn table_statistics(table: &Table, config: &PlannerConfig) -> Option<TableStatis
 
 fn for_runtime_mode(plan: Plan, config: &PlannerConfig) -> Plan {
     if !config.batch {
+        let plan = final_results::with_hashed_assertions(plan, config);
         return limits::unbounded_limits_to_top_n(rank_by_variable_bounds(plan), &config.base_dir);
     }
     let plan =

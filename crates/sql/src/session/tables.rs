@@ -16,6 +16,7 @@ use streamkeeper_flink_connectors::{JarConnectors, JarTable, TableDefinition, is
 use streamkeeper_text::nearest;
 use streamkeeper_types::schema::{DataType, Field, MetadataColumn, TypeKind};
 
+use crate::analysis::tables::has_bounded_input;
 use crate::binder::scope::Scope;
 use crate::binder::settings::QuerySettings;
 use crate::binder::{Binder, RelationResolver, ResolvedRelation};
@@ -27,9 +28,10 @@ use crate::catalog::{
 use crate::error::{ErrorKind, SqlError};
 use crate::expr::{EvalContext, ScalarExpr, cast};
 use crate::parser::CreateTable;
+use crate::plan::batch::scan_snapshots;
 use crate::plan::features::Feature;
 use crate::plan::table::{Metadata, Table, TableColumn, Watermark};
-use crate::plan::{Column, column};
+use crate::plan::{Column, Plan, column};
 use crate::session::materialized::scan_hints;
 use crate::session::plain::PlainScope;
 use crate::session::postgres::respell;
@@ -61,6 +63,12 @@ pub(super) struct CatalogResolver<'a> {
 impl RelationResolver for CatalogResolver<'_> {
     fn connector_names(&self, predicate: fn(&Connector, &Capabilities) -> bool) -> String {
         resolution::connector_names(predicate)
+    }
+
+    fn is_bounded(&self, plan: &Plan) -> bool {
+        let plan = if self.ctx.streaming { plan.clone() } else { scan_snapshots(plan.clone()) };
+        // An invalid table is reported when its source is created.
+        has_bounded_input(&plan, self.base_dir) == Ok(true)
     }
 
     fn settings(&self) -> QuerySettings {

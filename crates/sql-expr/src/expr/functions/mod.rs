@@ -45,7 +45,7 @@ use super::operators;
 pub(crate) type Kernel = fn(&Args<'_>) -> Result<ArrayRef, EvalError>;
 
 /// All function tables. An entry in one of them is the only registration that a built-in function needs.
-const TABLES: [&[Function]; 19] = [
+const TABLES: [&[Function]; 20] = [
     address::TABLE,
     bitmap::TABLE,
     printf::TABLE,
@@ -62,6 +62,7 @@ const TABLES: [&[Function]; 19] = [
     collection::TABLE,
     conditional::TABLE,
     super::call_site::TABLE,
+    super::error_values::TABLE,
     super::float_keys::TABLE,
     super::live_config::TABLE,
     super::watermark::TABLE,

@@ -6,7 +6,7 @@ use crate::optimizer::calc::{is_movable, partition_pushable};
 use crate::optimizer::{contains_join, disjunctions, outer_joins};
 use crate::plan::Plan;
 use crate::plan::features::{Feature, PlanFeatures};
-use crate::plan::join::compares_times;
+use crate::plan::join::{compares_times, drops_unmatched_rows, is_assertion};
 use crate::plan::spec::JoinKind;
 
 /// A join's predicates, partitioned by where they are evaluated.
@@ -62,6 +62,12 @@ impl JoinPredicates {
         mut on: Vec<ScalarExpr>,
         mut filter: Vec<ScalarExpr>,
     ) -> Self {
+        // An assertion must see only the left rows that the query uses, and must not fail without one.
+        if is_assertion(kind, &on) {
+            let (pushed, remaining) = filter.into_iter().partition(ScalarExpr::is_deterministic);
+            return Self { kind, on, pushed: [pushed, Vec::new()], remaining };
+        }
+
         let left_column_count = inputs[0].schema.len();
         if features.has(Feature::Disjunctions) {
             on = on.into_iter().flat_map(disjunctions::factor_common_conjuncts).collect();
@@ -164,16 +170,6 @@ fn without_checks(condition: &ScalarExpr) -> Option<ScalarExpr> {
         None => expr,
     }));
     Some(or_all(alternatives)).filter(is_movable)
-}
-
-/// Whether the join discards the unmatched rows of its left input, and of its right input.
-pub(in crate::optimizer) fn drops_unmatched_rows(kind: JoinKind) -> [bool; 2] {
-    match kind {
-        JoinKind::Inner | JoinKind::Semi => [true, true],
-        JoinKind::Left | JoinKind::Anti => [false, true],
-        JoinKind::Right => [true, false],
-        JoinKind::Full => [false, false],
-    }
 }
 
 /// Moves the conditions that read only the input `side` into `pushed`, and returns the others.

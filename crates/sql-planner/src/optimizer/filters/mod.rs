@@ -8,12 +8,12 @@ mod join;
 mod shared;
 
 use self::join::JoinPredicates;
-pub(super) use self::join::drops_unmatched_rows;
 pub(super) use self::shared::{common_conditions, remaining_conditions};
 use super::calc::{MAX_DEPTH, calc_over, duplicated_nodes, max_depth, partition_pushable, with_filter};
 use super::sharing::{TopDownRule, Walk};
 use super::top_n::plan_rank;
 use crate::expr::call_site::has_label;
+use crate::expr::error_values::attempted;
 use crate::expr::{ScalarExpr, conjuncts};
 use crate::plan::columns::RowDependency;
 use crate::plan::features::{Feature, PlanFeatures};
@@ -119,7 +119,9 @@ impl FilterPushdown {
         conditions: Vec<ScalarExpr>,
         projection: &[ScalarExpr],
     ) -> (Vec<ScalarExpr>, Vec<ScalarExpr>) {
-        if conditions.is_empty() || !admits_filters(projection) {
+        // An attempt admits the filters that its operand admits, unless they read its result.
+        let written = projection.iter().map(|output| attempted(output).unwrap_or(output));
+        if conditions.is_empty() || !admits_filters(written) {
             return (Vec::new(), conditions);
         }
 
@@ -133,7 +135,7 @@ impl FilterPushdown {
         };
         conditions.into_iter().partition(|condition| {
             condition.is_deterministic()
-                && !condition.columns().iter().any(|column| projection[*column].is_proctime())
+                && condition.columns().iter().all(|column| projection[*column].is_deterministic())
                 && condition.depth() <= depth_budget
                 && duplicated_nodes(condition, projection) <= node_budget
         })
@@ -167,6 +169,6 @@ where
 
 /// Whether filters may be pushed below a projection, which requires deterministic expressions. PROCTIME() is
 /// the exception, because its value does not depend on which rows it sees.
-pub(super) fn admits_filters(projection: &[ScalarExpr]) -> bool {
-    projection.iter().all(|expr| expr.is_deterministic() || expr.is_proctime())
+pub(super) fn admits_filters<'a>(projection: impl IntoIterator<Item = &'a ScalarExpr>) -> bool {
+    projection.into_iter().all(|expr| expr.is_deterministic() || expr.is_proctime())
 }

@@ -7,7 +7,7 @@ use super::tree::{JoinTree, MAX_RELATIONS, RelationSet};
 use crate::expr::{ScalarExpr, conjuncts};
 use crate::optimizer::calc::is_placement_sensitive;
 use crate::plan::digest::input_digest;
-use crate::plan::join::{compares_times, has_exact_equality};
+use crate::plan::join::{compares_times, has_exact_equality, is_assertion};
 use crate::plan::spec::{JoinKind, JoinSide};
 use crate::plan::{BuildSide, Node, Plan, PlanRef};
 
@@ -21,6 +21,7 @@ pub(super) fn is_reorderable(plan: &Plan) -> bool {
 
     !matches!(kind, JoinKind::Right | JoinKind::Full)
         && ttl.iter().all(Option::is_none)
+        && !is_assertion(*kind, condition)
         && !has_only_fallible_keys
         && condition
             .iter()

@@ -10,6 +10,7 @@ use streamkeeper_types::schema::TypeKind;
 
 use super::is_correlated;
 use super::joins::join;
+use crate::expr::error_values::without_inlined_attempts;
 use crate::expr::{
     EvalContext, ScalarExpr, and_all, call, conjuncts, fold, literal_bigint, literal_boolean, literal_null,
 };
@@ -41,7 +42,7 @@ impl EmptyGroup {
                     uncorrelated.map(|condition| condition.inline_columns(&row)).collect();
                 let passes = (!uncorrelated.is_empty()).then(|| and_all(uncorrelated));
                 let value = |expr: &ScalarExpr| {
-                    let value = expr.inline_columns(&row);
+                    let value = without_inlined_attempts(&expr.inline_columns(&row));
                     let Some(passes) = &passes else { return value };
                     let null = literal_null(value.data_type().clone().with_nullable(true));
                     call("CASE", vec![passes.clone(), value.clone(), null]).unwrap_or(value)

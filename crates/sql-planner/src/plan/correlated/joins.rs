@@ -94,7 +94,7 @@ fn conditions(link: &Link, offset: usize) -> Vec<ScalarExpr> {
 }
 
 /// Builds a streaming join of two plans, with the output columns of its join kind.
-pub(super) fn join(
+pub(crate) fn join(
     left: Plan,
     right: Plan,
     kind: JoinKind,

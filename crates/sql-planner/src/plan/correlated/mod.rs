@@ -26,8 +26,11 @@ use self::domain::Domain;
 pub(crate) use self::domain::SUBQUERY_COLUMN;
 pub(crate) use self::empty_group::with_seed_rows;
 pub use self::empty_group::{EmptyGroup, is_null_literal, with_empty_group_rows};
+pub(crate) use self::joins::join;
+pub(crate) use self::operators::factor_conjuncts;
 pub(crate) use self::references::{
-    as_correlated, enter_subquery, is_correlated, is_correlated_plan, nest_in_subqueries, on_joined_row,
+    as_correlated, correlated_columns, enter_subquery, is_correlated, is_correlated_plan, nest_in_subqueries,
+    on_joined_row,
 };
 use super::{Node, Plan, column};
 use crate::error::SqlError;
@@ -65,7 +68,7 @@ pub(crate) fn decorrelate(
     requirements: Requirements,
     ctx: &EvalContext,
 ) -> Result<DecorrelatedPlan, SqlError> {
-    let domain = Domain::new(left, references::correlated_columns(&mut subquery));
+    let domain = Domain::new(left, correlated_columns(&mut subquery));
     let mut decorrelator = Decorrelator { domain, ctx, keeps_uncorrelated: false };
 
     let mut rows = decorrelator.rewrite(subquery, requirements.empty_group)?;

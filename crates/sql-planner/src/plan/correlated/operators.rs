@@ -387,7 +387,7 @@ fn add_keys(node: &mut Node, added: &[usize]) -> usize {
 }
 
 /// The conjuncts of a condition, with `(a AND b) OR (a AND c)` written as `a AND (b OR c)`.
-fn factor_conjuncts(condition: &ScalarExpr) -> Vec<ScalarExpr> {
+pub(crate) fn factor_conjuncts(condition: &ScalarExpr) -> Vec<ScalarExpr> {
     let ScalarExpr::Call { function: "OR", args, .. } = condition else { return vec![condition.clone()] };
     let arms: Vec<Vec<ScalarExpr>> =
         args.iter().map(|arm| conjuncts(arm).iter().flat_map(factor_conjuncts).collect()).collect();

@@ -78,7 +78,7 @@ pub(crate) fn is_correlated_plan(plan: &Plan) -> bool {
 }
 
 /// The columns of the join's left input that a plan reads, in ascending order.
-pub(super) fn correlated_columns(plan: &mut Plan) -> Vec<usize> {
+pub(crate) fn correlated_columns(plan: &mut Plan) -> Vec<usize> {
     fn collect_outer_columns(expr: &ScalarExpr, columns: &mut BTreeSet<usize>) {
         if let ScalarExpr::Outer { level: 0, index, .. } = expr {
             columns.insert(*index);

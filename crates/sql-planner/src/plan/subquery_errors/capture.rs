@@ -1,22 +1,28 @@
-//! Turns the errors inside a subquery into columns, before the subquery is decorrelated.
+//! Turns the errors inside a subquery into columns and [`FailedRows`], before the subquery is decorrelated.
 //!
-//! The rewrite descends from the subquery's root. It stops at a node that has no rule, and at a stateful node
-//! below the correlation, which the rest of the job may share. Errors further down are raised at once.
+//! The rewrite descends from the subquery's root. It stops at a node that has no rule. Errors further down are
+//! raised at once.
 
-use streamkeeper_types::schema::DataType;
+use std::collections::{BTreeSet, HashMap};
 
+use super::failed_rows::{FailedRows, can_read_twice};
+use super::groups::{capture_aggregate, capture_sort, capture_union};
 use super::postpone::without_checks;
-use super::unchecked::{UncheckedPlan, error_column};
-use crate::expr::error_values::{as_check, checked, error_of, first_error, is_capturable, true_on_error};
-use crate::expr::{ScalarExpr, and_all, conjuncts, literal_null};
-use crate::plan::correlated::{is_correlated, is_correlated_plan};
-use crate::plan::spec::{AggregateCall, AggregateFunction, JoinKind, SortKey};
+use super::unchecked::UncheckedPlan;
+use crate::expr::ScalarExpr;
+use crate::expr::error_values::can_raise;
+use crate::plan::columns::{ColumnUse, RowDependency};
+use crate::plan::correlated::{correlated_columns, is_correlated_plan};
 use crate::plan::volatile::is_volatile;
-use crate::plan::{Column, Node, Plan, PlanRef, Schema, all_columns};
+use crate::plan::{Column, Node, Plan, PlanRef};
 use crate::udf::UdfKind;
 
+/// The maximum number of [`FailedRows`] of a subquery. Each costs a join, and each level of shared views could
+/// double their number.
+const MAX_FAILURE_PATHS: usize = 16;
+
 /// How the rows of a subquery, or of a part of it, reach the outer query.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(crate) enum Consumer {
     /// They are joined with the outer rows.
     Join,
@@ -24,47 +30,239 @@ pub(crate) enum Consumer {
     Grouping,
 }
 
-/// Rewrites a subquery to emit its errors. A subquery that cannot fail is unchanged.
-pub(crate) fn capture_errors(subquery: Plan, consumer: Consumer) -> UncheckedPlan {
-    let has_correlation = is_correlated_plan(&subquery);
-    let captured = capture(subquery.clone(), consumer, has_correlation);
-    if captured.has_errors() { captured } else { UncheckedPlan::plain(subquery) }
+/// How the outer query uses a subquery.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum SubqueryUse {
+    /// As a value, which an outer row may ignore.
+    Value(Consumer),
+    /// As the right input of a correlated semi or anti join.
+    SemiJoin,
+    /// As a relation, which the outer query may filter.
+    Lateral,
+    /// Each outer row is compared with all rows. These get no error columns, so that they can be join keys.
+    AllRows,
 }
 
-/// `has_correlation` is whether the whole subquery is correlated.
-fn capture(plan: Plan, consumer: Consumer, has_correlation: bool) -> UncheckedPlan {
-    let is_correlated = is_correlated_plan(&plan);
-    // Other consumers of a volatile node must find it unchanged.
-    if !is_correlated && is_volatile(&plan) {
-        return without_checks(plan);
+/// A subquery, or a part of it, whose errors have not been raised yet.
+#[derive(Clone)]
+pub(crate) struct CapturedPlan {
+    pub(crate) rows: UncheckedPlan,
+    /// The rows that `rows` lacks, because they have failed.
+    pub(crate) failed: Vec<FailedRows>,
+}
+
+impl From<UncheckedPlan> for CapturedPlan {
+    fn from(rows: UncheckedPlan) -> Self {
+        Self { rows, failed: Vec::new() }
+    }
+}
+
+impl CapturedPlan {
+    fn has_errors(&self) -> bool {
+        self.rows.has_errors() || !self.failed.is_empty()
+    }
+}
+
+/// Rewrites a subquery to emit its errors. A subquery that cannot fail is unchanged.
+///
+/// The outer query has the columns `outer`, and reads the subquery's first `width` columns. `is_bounded` tests
+/// whether both read only bounded tables.
+pub(crate) fn capture_errors(
+    subquery: &Plan,
+    usage: SubqueryUse,
+    width: usize,
+    outer: &[Column],
+    is_bounded: &dyn Fn() -> bool,
+) -> CapturedPlan {
+    if !can_raise_in(subquery) {
+        return UncheckedPlan::plain(subquery.clone()).into();
     }
 
-    let is_grouping = matches!(plan.node, Node::Aggregate { .. } | Node::Sort { fetch: Some(_), .. });
-    let consumer = if is_grouping { Consumer::Grouping } else { consumer };
-    let capture_input = |input: &PlanRef| capture(Plan::clone(input), consumer, has_correlation);
-    match &plan.node {
-        // The projection of a scan declares the table's time attributes.
-        Node::Calc { input, .. } if matches!(input.node, Node::Scan { .. }) => without_checks(plan),
-        Node::Calc { input, filter, projection }
-            if !projection.iter().chain(filter).any(calls_aggregate_udf) =>
-        {
-            capture_calc(capture_input(input), filter.as_ref(), projection, plan.schema, consumer)
+    let capture = |may_divert| {
+        let capturer =
+            Capturer { usage, is_bounded, may_divert, has_join_checks: false, results: HashMap::new() };
+        capturer.capture_root(subquery, width)
+    };
+    let can_join = |failed: &FailedRows| {
+        // The filters of the outer query are not known yet, and may exclude the failed rows.
+        let may_be_excluded = usage == SubqueryUse::Lateral && failed.columns.iter().any(Option::is_some);
+        !may_be_excluded && (failed.is_scalable() || is_bounded())
+    };
+
+    let captured = capture(!may_join_by_time(subquery, width, outer));
+    if captured.failed.len() <= MAX_FAILURE_PATHS && captured.failed.iter().all(can_join) {
+        return captured;
+    }
+    capture(false)
+}
+
+/// Whether the subquery may become a window or interval join. A regular join with its failed rows would make
+/// the state unbounded.
+fn may_join_by_time(subquery: &Plan, width: usize, outer: &[Column]) -> bool {
+    let has_time = |schema: &[Column]| schema.iter().any(Column::is_time);
+    (has_time(outer) && has_time(&subquery.schema[..width]))
+        || correlated_columns(&mut subquery.clone()).into_iter().any(|at| outer[at].is_time())
+}
+
+fn can_raise_in(plan: &Plan) -> bool {
+    #[derive(Clone)]
+    struct CanRaise(bool);
+
+    let of_input = |input: &PlanRef| input.property(|input| CanRaise(can_raise_in(input))).0;
+    plan.node.expressions().into_iter().any(can_raise) || plan.input_refs().into_iter().any(of_input)
+}
+
+/// What the rest of the subquery does with the rows of a node.
+#[derive(Clone, PartialEq, Eq, Hash)]
+pub(super) struct Demand {
+    pub(super) consumer: Consumer,
+    /// The columns that are read. The optimizer prunes the others, so their errors must have no effect.
+    pub(super) columns: BTreeSet<usize>,
+    /// Whether a filter or a join may drop a row.
+    pub(super) is_filtered: bool,
+}
+
+impl Demand {
+    /// The columns that a node reads to meet this demand, as positions in the concatenation of its inputs.
+    pub(super) fn read_by(&self, plan: &Plan) -> Vec<usize> {
+        let mut pruned = plan.clone();
+        pruned.prune_outputs(&Vec::from_iter(self.columns.iter().copied()));
+
+        let mut read = Vec::new();
+        for column_use in pruned.node.column_uses() {
+            match column_use {
+                ColumnUse::Column(_, at) => read.push(*at),
+                ColumnUse::Expression(expr) => read.extend(expr.columns()),
+                ColumnUse::All => unreachable!("a node that has a rule names the columns that it reads"),
+            }
         }
-        _ if has_correlation && !is_correlated => without_checks(plan),
-        Node::Aggregate { input, .. } => {
-            let input = capture_input(input);
-            capture_aggregate(plan, input)
+        read
+    }
+
+    /// The demand of a node on its only input, or on the concatenated inputs of a join.
+    pub(super) fn below(&self, plan: &Plan) -> Self {
+        let origins = plan.origins();
+        let forwarded = self.columns.iter().filter_map(|at| origins[*at].first().copied());
+        let is_join = matches!(plan.node, Node::Join { .. });
+        let is_grouping =
+            !is_join && matches!(plan.node.reach(), RowDependency::Group(_) | RowDependency::Any);
+        Self {
+            consumer: if is_grouping { Consumer::Grouping } else { self.consumer },
+            columns: forwarded.chain(self.read_by(plan)).collect(),
+            is_filtered: self.is_filtered
+                || is_join
+                || matches!(plan.node, Node::Calc { filter: Some(_), .. }),
         }
-        Node::Sort { input, order, offset: 0, .. } => {
-            let input = with_row_error_of(capture_input(input), order.iter().map(|key| key.column).collect());
-            capture_sort(plan, input)
+    }
+}
+
+/// Rewrites the nodes of one subquery.
+pub(super) struct Capturer<'a> {
+    pub(super) usage: SubqueryUse,
+    pub(super) is_bounded: &'a dyn Fn() -> bool,
+    /// Whether the subquery may have [`FailedRows`].
+    may_divert: bool,
+    /// Whether a condition of the join with the outer rows checks an error column.
+    pub(super) has_join_checks: bool,
+    /// The results by node address. The node is retained, so that its address is not reused.
+    results: HashMap<(usize, Demand), (PlanRef, CapturedPlan)>,
+}
+
+impl Capturer<'_> {
+    fn capture_root(mut self, subquery: &Plan, width: usize) -> CapturedPlan {
+        let consumer = if let SubqueryUse::Value(consumer) = self.usage { consumer } else { Consumer::Join };
+        let is_filtered = self.usage == SubqueryUse::SemiJoin && width > 0;
+        let demand = Demand { consumer, columns: (0..width).collect(), is_filtered };
+        let mut captured = self.capture_node(subquery, &demand);
+
+        let is_usable =
+            self.usage != SubqueryUse::AllRows || self.divert(&mut captured, &Vec::from_iter(0..width));
+        let can_fail = captured.rows.error_in(0..width).is_some() || !captured.failed.is_empty();
+        if is_usable && (can_fail || self.has_join_checks) {
+            return captured;
         }
-        Node::Join { left, right, kind, .. } if !matches!(kind, JoinKind::Right | JoinKind::Full) => {
-            let inputs = vec![capture_input(left), without_checks(Plan::clone(right))];
-            UncheckedPlan::forward(plan, inputs)
+        UncheckedPlan::plain(subquery.clone()).into()
+    }
+
+    pub(super) fn capture(&mut self, plan: &PlanRef, demand: &Demand) -> CapturedPlan {
+        let key = (std::ptr::from_ref::<Plan>(plan).addr(), demand.clone());
+        if let Some((_, captured)) = self.results.get(&key) {
+            return captured.clone();
         }
-        Node::Union { inputs } => capture_union(inputs.iter().map(capture_input).collect(), &plan.schema),
-        _ => without_checks(plan),
+
+        let mut captured = self.capture_node(plan, demand);
+        // One path above the limit is enough to make `capture_errors` discard the result.
+        captured.failed.truncate(MAX_FAILURE_PATHS + 1);
+        // The rest of the job can share a node that is unchanged.
+        if !captured.has_errors() && !is_correlated_plan(plan) {
+            captured = UncheckedPlan::plain(Plan::clone(plan)).into();
+        }
+        self.results.insert(key, (plan.clone(), captured.clone()));
+        captured
+    }
+
+    fn capture_node(&mut self, plan: &Plan, demand: &Demand) -> CapturedPlan {
+        // Other consumers of a volatile node must find it unchanged.
+        let is_shared = is_volatile(plan) && !is_correlated_plan(plan);
+        if is_shared || !can_raise_in(plan) || plan.node.expressions().into_iter().any(calls_aggregate_udf) {
+            return without_checks(plan.clone()).into();
+        }
+
+        let mut captured = match &plan.node {
+            Node::Calc { .. } => return self.capture_calc(plan, demand),
+            Node::Join { .. } => return self.capture_join(plan, demand),
+            Node::Aggregate { input, .. } => {
+                let input = self.capture(input, &demand.below(plan));
+                CapturedPlan { rows: capture_aggregate(plan.clone(), input.rows), ..input }
+            }
+            // A failed row takes the place of another row, so nothing may drop it afterwards.
+            Node::Sort { input, offset: 0, fetch, .. } if fetch.is_none() || !demand.is_filtered => {
+                let input = self.capture(input, &demand.below(plan));
+                CapturedPlan { rows: capture_sort(plan.clone(), input.rows), ..input }
+            }
+            Node::Union { inputs } => {
+                let inputs = inputs.iter().map(|input| self.capture(input, demand));
+                let (rows, failed): (Vec<_>, Vec<_>) = inputs.map(|input| (input.rows, input.failed)).unzip();
+                CapturedPlan { rows: capture_union(rows, &plan.schema), failed: failed.concat() }
+            }
+            Node::Sort { input, .. }
+            | Node::RowNumber { input, .. }
+            | Node::Over { input, .. }
+            | Node::Rank { input, .. }
+            | Node::Unnest { input, .. } => {
+                let mut input = self.capture(input, &demand.below(plan));
+                if !self.divert(&mut input, &demand.read_by(plan)) {
+                    return without_checks(plan.clone()).into();
+                }
+                CapturedPlan { rows: UncheckedPlan::forward(plan.clone(), vec![input.rows]), ..input }
+            }
+            _ => return without_checks(plan.clone()).into(),
+        };
+
+        captured.failed.iter_mut().for_each(|failed| failed.pass(plan));
+        captured
+    }
+
+    pub(super) fn can_divert(&self, rows: &Plan) -> bool {
+        self.may_divert && can_read_twice(rows)
+    }
+
+    /// Moves the rows that have a row error, or an error in one of `columns`, to the failed rows. Returns false
+    /// if that is not possible.
+    pub(super) fn divert(&self, input: &mut CapturedPlan, columns: &[usize]) -> bool {
+        let Some(error) = input.rows.error_in(BTreeSet::from_iter(columns.iter().copied())) else {
+            return true;
+        };
+        if !self.can_divert(&input.rows.plan) {
+            return false;
+        }
+
+        input.failed.push(FailedRows::take(&mut input.rows, error));
+        input.rows.row_error = None;
+        for at in columns {
+            input.rows.errors[*at] = None;
+        }
+        true
     }
 }
 
@@ -72,164 +270,4 @@ fn capture(plan: Plan, consumer: Consumer, has_correlation: bool) -> UncheckedPl
 fn calls_aggregate_udf(expr: &ScalarExpr) -> bool {
     matches!(expr, ScalarExpr::User { function, .. } if function.shape == UdfKind::Aggregate)
         || expr.children().iter().any(calls_aggregate_udf)
-}
-
-/// A row on which the filter fails passes it, and gets a row error.
-fn capture_calc(
-    input: UncheckedPlan,
-    filter: Option<&ScalarExpr>,
-    projection: &[ScalarExpr],
-    schema: Schema,
-    consumer: Consumer,
-) -> UncheckedPlan {
-    let mut conditions = Vec::new();
-    let mut captured = Vec::new();
-    for written in filter.into_iter().flat_map(conjuncts) {
-        let condition = input.with_checks(&written);
-        if is_capturable(&condition) && !is_join_condition(&written, &input.plan, consumer) {
-            captured.push(condition.clone());
-            conditions.push(true_on_error(condition));
-        } else {
-            conditions.push(condition);
-        }
-    }
-
-    let mut row_errors = Vec::from_iter(input.error_in([]));
-    if !captured.is_empty() {
-        row_errors.push(error_of(and_all(captured)));
-    }
-
-    let outputs: Vec<_> = projection.iter().map(|output| as_check(input.with_checks(output))).collect();
-    let filter = filter.map(|_| and_all(conditions));
-    UncheckedPlan::calc(input.plan, filter, &outputs, first_error(row_errors), schema)
-}
-
-/// Whether a condition belongs to a join: that with the outer query, or one inside the subquery. Capturing its
-/// errors would hide a key from the join.
-fn is_join_condition(condition: &ScalarExpr, mut input: &Plan, consumer: Consumer) -> bool {
-    if condition.reads_outer() {
-        // The join with the outer rows evaluates the condition only for those. Below a grouping, it is
-        // evaluated for the whole domain.
-        let may_have_key =
-            matches!(condition, ScalarExpr::Call { function: "=" | "IS NOT DISTINCT FROM" | "OR", .. });
-        return may_have_key || consumer == Consumer::Join || !is_correlated(condition);
-    }
-
-    while let Node::Calc { input: below, .. } = &input.node {
-        input = below;
-    }
-    matches!(input.node, Node::Join { .. }) && condition.columns().len() > 1
-}
-
-/// Turns the errors of `keys`, by which a node groups or sorts, into row errors.
-fn with_row_error_of(mut input: UncheckedPlan, keys: Vec<usize>) -> UncheckedPlan {
-    if keys.iter().all(|key| input.errors[*key].is_none()) {
-        return input;
-    }
-
-    let row_error = Vec::from_iter(input.error_in(keys));
-    let (plan, positions) = input.plan.with_columns(&row_error);
-    input.plan = plan;
-    input.row_error = Some(positions[0]);
-    input
-}
-
-/// Each result fails with the least error of the values that it aggregates.
-fn capture_aggregate(plan: Plan, input: UncheckedPlan) -> UncheckedPlan {
-    let Plan { node: Node::Aggregate { mut keys, mut calls, ttl, .. }, mut schema } = plan else {
-        unreachable!("the caller has matched an aggregation")
-    };
-    let input = with_row_error_of(input, keys.clone());
-    let group_error = if keys.is_empty() { None } else { input.error_in([]) };
-    let call_errors: Vec<_> =
-        calls.iter().map(|call| input.error_in(call.args.iter().copied().chain(call.filter))).collect();
-    let failing_keys: Vec<bool> = keys.iter().map(|key| input.errors[*key].is_some()).collect();
-
-    let mut rows = input.plan;
-    let mut aggregate_error = |error: ScalarExpr| {
-        let (extended, positions) = rows.clone().with_columns(&[error]);
-        rows = extended;
-        let output = error_column(schema.len());
-        // DISTINCT groups by the error, because an aggregate would make its result an updating one.
-        if calls.is_empty() {
-            keys.extend(positions);
-        } else {
-            calls.push(least_error(positions[0], output.name.clone()));
-        }
-        schema.push(output);
-        schema.len() - 1
-    };
-
-    let row_error = group_error.map(&mut aggregate_error);
-    let mut errors: Vec<_> =
-        failing_keys.iter().map(|can_fail| if *can_fail { row_error } else { None }).collect();
-    errors.extend(call_errors.into_iter().map(|error| error.map(&mut aggregate_error)));
-
-    let node = Node::Aggregate { input: PlanRef::new(rows), keys, calls, ttl };
-    UncheckedPlan { plan: Plan { node, schema }, errors, row_error }
-}
-
-fn least_error(position: usize, name: String) -> AggregateCall {
-    AggregateCall {
-        function: AggregateFunction::Min,
-        args: vec![position],
-        arg_types: vec![DataType::string()],
-        distinct: false,
-        filter: None,
-        data_type: DataType::string(),
-        name,
-        origin: String::new(),
-        of_user: None,
-    }
-}
-
-/// Failed rows sort first, so that the limit does not hide them. An order by arrival or time is left as it
-/// is: it is known for failed rows too, and operators rely on it.
-fn capture_sort(mut plan: Plan, rows: UncheckedPlan) -> UncheckedPlan {
-    let Node::Sort { input, order, .. } = &mut plan.node else {
-        unreachable!("the caller has matched a sort")
-    };
-    let is_in_time_order = match order.as_slice() {
-        [] => true,
-        [only] => plan.schema[only.column].is_time(),
-        _ => false,
-    };
-    if let Some(column) = rows.row_error
-        && !is_in_time_order
-    {
-        order.insert(0, SortKey { column, descending: false, nulls_first: false });
-    }
-
-    plan.schema.extend_from_slice(&rows.plan.schema[rows.width()..]);
-    *input = PlanRef::new(rows.plan);
-    UncheckedPlan { plan, ..rows }
-}
-
-/// Gives all inputs of a union the same error columns.
-fn capture_union(inputs: Vec<UncheckedPlan>, schema: &[Column]) -> UncheckedPlan {
-    let no_error = || literal_null(DataType::string());
-    let mut aligned = Vec::new();
-    for input in &inputs {
-        let own_schema = input.plan.schema[..schema.len()].to_vec();
-        let mut outputs: Vec<_> =
-            all_columns(&own_schema).iter().map(|value| input.with_checks(value)).collect();
-        for (at, output) in outputs.iter_mut().enumerate() {
-            if input.errors[at].is_none() && inputs.iter().any(|other| other.errors[at].is_some()) {
-                *output = checked(Some(no_error()), output.clone());
-            }
-        }
-
-        let mut row_error = input.error_in([]);
-        if inputs.iter().any(|other| other.row_error.is_some()) {
-            row_error.get_or_insert_with(no_error);
-        }
-        aligned.push(UncheckedPlan::calc(input.plan.clone(), None, &outputs, row_error, own_schema));
-    }
-
-    let first = aligned[0].clone();
-    let schema = [schema, &first.plan.schema[schema.len()..]].concat();
-    UncheckedPlan {
-        plan: Plan::union(aligned.into_iter().map(|input| input.plan).collect(), schema),
-        ..first
-    }
 }

@@ -12,15 +12,21 @@
 //! ```
 //!
 //! - `unchecked`: a plan with error columns
-//! - `capture`: turns the errors inside a subquery into such columns
+//! - `failed_rows`: a second path for the errors that a node cannot forward in columns
+//! - `capture`: moves the errors inside a subquery to these two, with the rules of `calc`, `joins` and `groups`
 //! - `postpone`: moves each check up to the expression that reads the value
 //!
-//! Invariant: no result depends on a value whose error is set. A node that cannot forward an error raises it.
+//! Invariant: no result depends on a value whose error is set. An error that can take neither path is raised at
+//! once.
 
+mod calc;
 mod capture;
+mod failed_rows;
+mod groups;
+mod joins;
 mod postpone;
 mod unchecked;
 
-pub(crate) use self::capture::{Consumer, capture_errors};
+pub(crate) use self::capture::{CapturedPlan, Consumer, SubqueryUse, capture_errors};
 pub(crate) use self::postpone::postpone_checks;
 pub(crate) use self::unchecked::UncheckedPlan;

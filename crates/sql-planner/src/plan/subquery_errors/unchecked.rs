@@ -139,6 +139,7 @@ impl UncheckedPlan {
         }
 
         if matches!(plan.node, Node::Join { kind: JoinKind::Semi | JoinKind::Anti, .. }) {
+            debug_assert!(inputs[1].row_error.is_none(), "the join would drop the error");
             inputs.truncate(1);
         }
         Self::with_errors_last(plan, &inputs)
@@ -149,6 +150,7 @@ impl UncheckedPlan {
     fn with_errors_last(mut plan: Plan, inputs: &[Self]) -> Self {
         let original = plan.schema.clone();
         let mut outputs = Vec::new();
+        let mut row_errors = Vec::new();
         let mut start = 0;
         for input in inputs {
             let values = start..start + input.width();
@@ -161,15 +163,13 @@ impl UncheckedPlan {
                 let error = error.map(|error| column(&plan.schema, start + error));
                 outputs.push(checked(error, column(&plan.schema, at)));
             }
+            row_errors.extend(input.row_error.map(|at| column(&plan.schema, start + at)));
             start += input.plan.schema.len();
         }
         if plan.schema.len() == original.len() && !inputs.iter().any(Self::has_errors) {
             return Self::plain(plan);
         }
         outputs.extend((start..plan.schema.len()).map(|at| column(&plan.schema, at)));
-
-        debug_assert!(inputs[1..].iter().all(|input| input.row_error.is_none()));
-        let row_error = inputs[0].row_error.map(|at| column(&plan.schema, at));
-        Self::calc(plan, None, &outputs, row_error, original)
+        Self::calc(plan, None, &outputs, first_error(row_errors), original)
     }
 }

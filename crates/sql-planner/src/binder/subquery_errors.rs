@@ -1,0 +1,84 @@
+//! Captures the [errors of a subquery](crate::plan::subquery_errors), and joins its failed rows with the outer
+//! rows.
+
+use std::cell::LazyCell;
+
+use sqlparser::tokenizer::Span;
+
+use super::Binder;
+use super::aggregate::any_value;
+use super::subquery::{aggregate_per_outer_row, left_join};
+use crate::error::SqlError;
+use crate::expr::error_values::{checked, first_error};
+use crate::expr::{ScalarExpr, literal_boolean};
+use crate::plan::correlated::{DecorrelatedPlan, join, on_joined_row};
+use crate::plan::features::Feature;
+use crate::plan::spec::JoinKind;
+use crate::plan::subquery_errors::{CapturedPlan, Consumer, SubqueryUse, UncheckedPlan, capture_errors};
+use crate::plan::{Plan, column};
+
+impl Binder<'_> {
+    pub(super) fn has_lazy_errors(&self) -> bool {
+        self.names.settings().features.has(Feature::LazySubqueryErrors)
+    }
+
+    fn capture(&self, left: &Plan, subquery: Plan, usage: SubqueryUse, width: usize) -> CapturedPlan {
+        if !self.has_lazy_errors() {
+            return UncheckedPlan::plain(subquery).into();
+        }
+        let is_bounded = LazyCell::new(|| self.names.is_bounded(left) && self.names.is_bounded(&subquery));
+        capture_errors(&subquery, usage, width, &left.schema, &|| *is_bounded)
+    }
+
+    /// Captures the errors of a subquery whose first `width` columns yield a value for each row of `left`. Also
+    /// returns the error value of its failed rows, which reads the columns that this appends to `left`.
+    pub(super) fn unchecked_value(
+        &self,
+        left: &mut Plan,
+        subquery: Plan,
+        consumer: Consumer,
+        width: usize,
+        span: Span,
+    ) -> Result<(UncheckedPlan, Option<ScalarExpr>), SqlError> {
+        let captured = self.capture(left, subquery, SubqueryUse::Value(consumer), width);
+
+        let mut errors = Vec::new();
+        for failed in captured.failed {
+            if let Some(error) = failed.outer_error() {
+                errors.push(on_joined_row(&error, 0));
+                continue;
+            }
+
+            let DecorrelatedPlan { plan, on, .. } =
+                self.decorrelate_all_rows(left, failed.into_subquery(), true, span)?;
+            let any_error = any_value(column(&plan.schema, 0));
+            let (plan, on) = aggregate_per_outer_row(plan, &on, &[any_error], span)?;
+            let (joined, _, right_start) = left_join(left.clone(), plan, &on);
+            errors.push(column(&joined.schema, right_start));
+            *left = joined;
+        }
+        Ok((captured.rows, first_error(errors)))
+    }
+
+    /// Captures the errors of a subquery that every row of `left` uses. Makes `left` fail on a row that meets one
+    /// of the subquery's failed rows.
+    pub(super) fn unchecked_rows(
+        &self,
+        left: &mut Plan,
+        subquery: Plan,
+        usage: SubqueryUse,
+        width: usize,
+        span: Span,
+    ) -> Result<UncheckedPlan, SqlError> {
+        let captured = self.capture(left, subquery, usage, width);
+        for failed in captured.failed {
+            let DecorrelatedPlan { plan, mut on, .. } =
+                self.decorrelate_all_rows(left, failed.into_subquery(), false, span)?;
+            on.push(checked(Some(column(&plan.schema, 0)), literal_boolean(false)));
+
+            let assertion = on.iter().map(|part| on_joined_row(part, left.schema.len())).collect();
+            left.replace(|left| join(left, plan, JoinKind::Anti, assertion, [None; 2]));
+        }
+        Ok(captured.rows)
+    }
+}
