@@ -121,6 +121,53 @@ def test_job_without_a_checkpoint_starts_over(new_job, how):
     job.await_rows({1: 1})
 
 
+@pytest.mark.nightly
+@pytest.mark.parametrize("how", ["upgrade", "cancel"])
+def test_job_without_a_checkpoint_keeps_its_start_offsets(new_job, kafka, how):
+    job = new_job("SELECT k, CAST(v AS STRING) FROM topic")
+    job.set(INTERVAL, "1 h")
+    job.edit("INSERT INTO", f"""CREATE TEMPORARY TABLE topic (k INT, v INT) WITH ('connector' = 'kafka', 'topic' = '{job.name}', 'format' = 'csv',
+        'properties.bootstrap.servers' = '{kafka.address}', 'scan.startup.mode' = 'latest-offset'); INSERT INTO""")
+    kafka.create(job.name, partitions=1)
+    producer = kafka.producer()
+
+    def produce(number):
+        producer.produce(job.name, f"{number},{number}")
+        producer.flush()
+
+    produce(0)
+    job.run()
+    until("the job runs", lambda: job.details()["state"] == "RUNNING")
+    produce(1)
+    job.await_rows({1: 1})
+    job.rotate_password()
+    produce(2)
+    until("a failure", lambda: job.details()["last_failure"])
+
+    if how == "cancel":
+        job.command("cancel JOB")
+    assert "from the beginning" in job.command("upgrade JOB -f job.sql")
+    job.await_rows({1: 1, 2: 2})
+
+
+@pytest.mark.nightly
+def test_cancel_kills_a_hanging_mysql_statement(new_job, mariadb, database):
+    job = new_job(SUMS)
+    mariadb.ask("CREATE DATABASE shop", "mysql")
+    mariadb.ask(f"""CREATE TABLE {job.name} (k int PRIMARY KEY, v text); CREATE USER {job.name}@'127.0.0.1' IDENTIFIED BY 'one';
+        GRANT ALL ON {job.name} TO {job.name}@'127.0.0.1'; CREATE TRIGGER hang BEFORE INSERT ON {job.name} FOR EACH ROW DO SLEEP(600)""")
+    job.edit(f"postgresql://127.0.0.1:{database.info.port}/postgres", f"mysql://127.0.0.1:{mariadb.port}/shop")
+    job.put({"k": 1, "v": 1})
+    job.run()
+    until("the sink hangs", lambda: mariadb.ask("SELECT id FROM information_schema.processlist WHERE state = 'User sleep'"))
+
+    job.command("cancel JOB")
+    mariadb.ask("DROP TRIGGER hang")
+    assert not mariadb.ask(f"SELECT * FROM {job.name}")
+    job.command("rerun JOB")
+    until("the row is written", lambda: mariadb.ask(f"SELECT v FROM {job.name}") == ["1"])
+
+
 def test_job_that_waits_for_slots_says_so_and_keeps_its_savepoint(new_job):
     job = start_sums(new_job(SUMS))
     job.run("--from-savepoint", savepoint_in(job.command("stop JOB")), "-p", "20")
