@@ -35,8 +35,10 @@ pub(super) fn apply(planner: &dyn Planner, spec: &mut JobSpec) {
 
     // A job that commits its output at checkpoints has a shorter implied interval. The caller reports a planning
     // error, unless that was transient, so the job then gets the interval too.
-    let plan = planner.plan(&probe);
-    if !plan.is_ok_and(|plan| !plan.graph.is_unbounded() || plan.graph.needs_checkpoints()) {
+    let is_exempt = planner.plan(&probe).is_ok_and(|plan| {
+        !plan.graph.is_unbounded() || plan.graph.results.is_some() || plan.graph.needs_checkpoints()
+    });
+    if !is_exempt {
         spec.configuration.insert(CHECKPOINT_INTERVAL.to_owned(), interval);
     }
 }

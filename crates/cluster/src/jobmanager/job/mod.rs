@@ -7,7 +7,8 @@
 //! write.
 //!
 //! - `phase`: the phases; `start`: a master's input; `messages`: commands to and from a master
-//! - `backoff`: retries of a job that cannot be started; `fallback`: when its last checkpoint replaces a savepoint
+//! - `backoff`: retries of a job that cannot be started
+//! - `fallback`, `obstacles`: when its last checkpoint replaces a savepoint
 //! - `known_documents`: the cached documents; `rescale`, `upgrade`: pending changes
 //! - `scaling`: its adaptive scheduler and autoscaler; `load_sample`: the autoscaler's input
 //! - `wait_reasons`: human-readable reasons why the job is waiting; `mobility`: whether it can move
@@ -22,6 +23,7 @@ pub(crate) mod known_documents;
 mod load_sample;
 pub(crate) mod messages;
 mod mobility;
+mod obstacles;
 pub(crate) mod phase;
 pub(crate) mod rescale;
 pub(crate) mod scaling;

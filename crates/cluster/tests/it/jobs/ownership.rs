@@ -30,7 +30,8 @@ fn start_leader(cluster: &TestCluster, shared: &Path) -> JobManager {
 /// Runs a job at parallelism 2 that has completed one checkpoint. Returns the checkpoint's directory.
 fn run_checkpointed_job(cluster: &TestCluster, handle: &JobManagerHandle) -> PathBuf {
     cluster.numbers.allow(TOTAL_NUMBERS / 3);
-    handle.submit(JOB, spec_without_periodic_checkpoints(&[])).unwrap();
+    let no_retention = ("execution.checkpointing.retention-after-cancel", "0 s");
+    handle.submit(JOB, spec_without_periodic_checkpoints(&[no_retention])).unwrap();
     wait_for_tasks(handle);
     handle.rescale(JOB, 2).unwrap();
     wait_for("the rescale", || job(handle).is_some_and(|job| job.parallelism == 2));
