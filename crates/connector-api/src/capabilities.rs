@@ -8,6 +8,7 @@ use streamkeeper_formats::options::Options;
 use streamkeeper_types::ConnectorError;
 use streamkeeper_types::pushdown::Pushdown;
 
+use crate::backfill::Rereading;
 use crate::connector::{Connector, OptionMap};
 use crate::contents::ContentsSupport;
 use crate::statistics::TableStatistics;
@@ -54,6 +55,15 @@ pub struct Capabilities {
     /// The options that identify the sink's target in the external system. A resnapshot rejects several sinks
     /// with one target. Default: none, so all tables of the connector count as one target.
     pub target_options: &'static [&'static str],
+    /// The options that cannot alter any row, such as hosts and buffer sizes. An upgrade that changes only these
+    /// keeps the job's state. A leading or trailing `*` matches any text. Default: only credentials.
+    pub operational_options: &'static [&'static str],
+    /// The option with a URL whose host and credentials are operational, but whose path selects the data.
+    #[doc(hidden)]
+    pub url_option: Option<&'static str>,
+    /// How a backfill reads the table again. Default: it cannot.
+    #[doc(hidden)]
+    pub rereading: Option<Rereading>,
 
     /// The option and value with which the source reads its table once, instead of following its changes.
     #[doc(hidden)]
@@ -106,6 +116,9 @@ impl Capabilities {
             stores_rows: true,
             contents: None,
             target_options: &[],
+            operational_options: &[],
+            url_option: None,
+            rereading: None,
             snapshot_option: None,
             reset_position: |_, _| Ok(()),
             reads_files: false,

@@ -3,6 +3,8 @@
 //!
 //! Programs reach these items through `streamkeeper-connectors`.
 
+#[doc(hidden)]
+pub mod backfill;
 pub mod capabilities;
 pub mod catalog;
 pub mod collect;

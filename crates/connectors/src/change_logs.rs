@@ -37,3 +37,41 @@ pub fn release(options: &OptionMap) -> Result<(), String> {
     #[cfg(not(feature = "db"))]
     Ok(())
 }
+
+/// A replication slot that a source reads.
+#[doc(hidden)]
+pub struct SourceSlot {
+    /// The slot's name.
+    pub name: String,
+    /// The slot's server and database.
+    pub place: String,
+    /// Whether the name was derived for one job, instead of being chosen by the user.
+    pub is_exclusive: bool,
+}
+
+/// The replication slot of a source with these options, if it has one.
+#[doc(hidden)]
+#[cfg_attr(not(feature = "db"), expect(unused_variables))]
+pub fn source_slot(options: &OptionMap) -> Option<SourceSlot> {
+    #[cfg(feature = "db")]
+    return postgres::cdc::orphaned_slots::slot_of(options).map(|slot| SourceSlot {
+        name: slot.name,
+        place: slot.place,
+        is_exclusive: postgres::cdc::job_slot::is_exclusive(options),
+    });
+    #[cfg(not(feature = "db"))]
+    None
+}
+
+/// Drops the replication slot `name`, if it exists, through the connection of a source with these options.
+///
+/// # Errors
+/// When the slot remains: the message names it, and the statement that drops it.
+#[doc(hidden)]
+#[cfg_attr(not(feature = "db"), expect(unused_variables))]
+pub fn drop_slot(name: &str, options: &OptionMap) -> Result<(), String> {
+    #[cfg(feature = "db")]
+    return postgres::cdc::job_slot::drop_slot(name, options);
+    #[cfg(not(feature = "db"))]
+    Ok(())
+}

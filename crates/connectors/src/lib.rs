@@ -56,6 +56,8 @@ pub mod table;
 mod upsert;
 pub mod zookeeper;
 
+#[doc(hidden)]
+pub use api::backfill;
 pub use api::{collect, lookup};
 #[cfg(feature = "db")]
 #[doc(hidden)]

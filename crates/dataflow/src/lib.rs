@@ -62,6 +62,17 @@ pub use self::snapshot::state;
 pub use self::snapshot::undo_log;
 pub use self::transport::{channel, exchange, in_flight, network};
 
+/// The comparison of two versions of a SQL job, and the state transfer of a backfill.
+#[doc(hidden)]
+pub mod backfill {
+    pub use crate::checkpoint::backfill::{
+        graft, has_unpublished_backfill, inheriting_operators, is_caught_up, restore_warnings,
+        unneeded_operators,
+    };
+    pub use crate::snapshot::generations::{Backfill, FIRST_GENERATION, Generations};
+    pub use crate::snapshot::sink_results::{SinkAction, SinkChange, SinkResult, compare_sinks};
+}
+
 /// The pacing of slow operators, for planners and for operators that call user code.
 #[doc(hidden)]
 pub mod pacing {

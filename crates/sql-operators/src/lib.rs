@@ -11,6 +11,8 @@
 #[doc(hidden)]
 pub mod account;
 pub mod aggregate;
+#[doc(hidden)]
+pub mod backfill_stage;
 pub mod calc;
 mod change_buffer;
 #[doc(hidden)]

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use streamkeeper_dataflow::backfill::Backfill;
 use streamkeeper_dataflow::pacing::PacingSettings;
 use streamkeeper_dataflow::plan::PlanRecord;
 use streamkeeper_formats::warnings::Warnings;
@@ -57,6 +58,10 @@ pub(crate) struct PlannerConfig {
     pub(crate) zookeeper_quorum: Option<String>,
     /// `execution.resnapshot`.
     pub(crate) resnapshot: bool,
+    /// The generation whose sinks are being planned.
+    pub(crate) generation: String,
+    /// The backfill of that generation, until it is complete.
+    pub(crate) backfill: Option<Backfill>,
     /// The job's sources, if this is the refresh job of a materialized table.
     pub(crate) refresh_job: Option<RefreshJobSources>,
     pub(crate) session_rows: SessionRows,
@@ -86,6 +91,11 @@ impl RefreshJobSources {
 }
 
 impl PlannerConfig {
+    /// Whether the job is the shadow job of a backfill, which writes no sink.
+    pub(crate) fn is_shadow(&self) -> bool {
+        self.backfill.as_ref().is_some_and(|backfill| backfill.is_shadow)
+    }
+
     /// The state TTL of an operator, given its `STATE_TTL` hint. Zero means that state never expires. As in
     /// Flink, the TTL is always zero in batch mode.
     pub(crate) fn ttl(&self, hint: Option<Duration>) -> Duration {

@@ -63,6 +63,8 @@ const CONNECTOR: Connector = Connector {
 
 pub(crate) const CAPABILITIES: Capabilities = {
     let mut capabilities = Capabilities::new();
+    capabilities.operational_options =
+        &["hosts", "ssl.*", "allow-insecure", "connection.*", "socket.timeout", "sink.*", "failure-handler"];
     capabilities.needs_every_change = false;
     capabilities.contents = Some(CONTENTS);
     capabilities.target_options = &["hosts", "index"];

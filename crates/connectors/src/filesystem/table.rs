@@ -27,6 +27,7 @@ use super::partition_time::{Formatter, PartitionTime, Zone};
 use super::partitioned::Partitions;
 use super::sink::{FileSink, ReplacingFileSink};
 use super::source::{FileSource, InferredSchema, Selection};
+use crate::api::backfill::Rereading;
 use crate::api::capabilities::Capabilities;
 use crate::api::connector::{
     Connector, Lookup, MetadataKeys, SinkConnector, by_primary_key, changes_by_format,
@@ -58,6 +59,9 @@ pub(crate) const CONNECTOR: Connector = Connector {
 
 pub(crate) const CAPABILITIES: Capabilities = {
     let mut capabilities = Capabilities::new();
+    capabilities.operational_options =
+        &["source.monitor-interval", "source.max-rows-per-second", "sink.*", "*compaction*"];
+    capabilities.rereading = Some(Rereading::ALWAYS);
     capabilities.pushdown =
         Some(|table, request, pushdown, options| table_source(table, request, Some(pushdown), options));
     capabilities.statistics = Some(super::statistics::statistics);

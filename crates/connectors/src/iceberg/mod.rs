@@ -25,6 +25,7 @@ use streamkeeper_iceberg_format as format;
 
 use self::read::{statistics, table_source};
 pub(crate) use self::statements::open_catalog;
+use crate::api::backfill::Rereading;
 use crate::api::capabilities::Capabilities;
 use crate::api::catalog::ADDED_COLUMNS;
 use crate::api::connector::{Connector, Lookup, SinkConnector};
@@ -46,6 +47,39 @@ pub(crate) const CONNECTOR: Connector = Connector {
 
 pub(crate) const CAPABILITIES: Capabilities = {
     let mut capabilities = Capabilities::new();
+    capabilities.operational_options = &[
+        "uri",
+        "token",
+        "credential",
+        "oauth2-server-uri",
+        "scope",
+        "header.*",
+        "rest.*",
+        "authentication.*",
+        "glue.endpoint",
+        "s3.*",
+        "client.region",
+        "distribution-mode",
+        "target-file-size-bytes",
+        "compression-codec",
+        "write-format",
+        "snapshot-property.*",
+        "flink-maintenance.*",
+        "commit.*",
+        "*unknown-commit*",
+        "schema-id",
+        crate::api::catalog::ADDED_COLUMNS,
+        "monitor-interval",
+        "split-size",
+    ];
+    capabilities.rereading = Some(Rereading {
+        is_possible: |options| {
+            options
+                .get("starting-strategy")
+                .is_none_or(|strategy| strategy.eq_ignore_ascii_case("TABLE_SCAN_THEN_INCREMENTAL"))
+        },
+        ..Rereading::ALWAYS
+    });
     capabilities.pushdown =
         Some(|table, request, pushdown, options| table_source(table, request, Some(pushdown), options));
     capabilities.statistics = Some(statistics);

@@ -5,11 +5,12 @@ use std::time::Duration;
 
 use arrow::array::RecordBatch;
 use regex::Regex;
-use streamkeeper_dataflow::interrupt;
 use streamkeeper_dataflow::sink::Sink;
+use streamkeeper_dataflow::{OperatorError, OperatorResult, interrupt};
 use streamkeeper_files::logins::{AwsRole, process_credentials, role_credentials};
 use streamkeeper_formats::declared::{OptionSpec, choice, ignored, needless, text};
 use streamkeeper_formats::options::Options;
+use streamkeeper_kafka::client::{Client, OffsetQuery};
 use streamkeeper_kafka::msk::{Query, RoleOptions};
 use streamkeeper_kafka::settings::Settings;
 use streamkeeper_types::ConnectorError;
@@ -22,6 +23,7 @@ use super::reader::KafkaSource;
 use super::rows::KafkaProjection;
 use super::sink::{KafkaSink, Partitioner};
 use super::splits::{OffsetSpec, Topics};
+use crate::api::backfill::Rereading;
 use crate::api::capabilities::Capabilities;
 use crate::api::connector::{Connector, SinkConnector, changes_by_format, takes_changes_by_format};
 use crate::api::contents::ContentsSupport;
@@ -40,6 +42,22 @@ pub(crate) const CONNECTOR: Connector = Connector {
 
 pub(crate) const CAPABILITIES: Capabilities = {
     let mut capabilities = Capabilities::new();
+    capabilities.operational_options = &[
+        "properties.*",
+        "scan.topic-partition-discovery.interval",
+        "sink.delivery-guarantee",
+        "sink.semantic",
+        "sink.transactional-id-prefix",
+    ];
+    capabilities.rereading = Some(Rereading {
+        is_possible: |options| options.get("scan.startup.mode").is_none_or(|mode| mode != "latest-offset"),
+        isolate: |options, _| {
+            if options.get("scan.startup.mode").is_none_or(|mode| mode == "group-offsets") {
+                options.insert("scan.startup.mode".to_owned(), "earliest-offset".to_owned());
+            }
+        },
+        find_gap: find_deleted_records,
+    });
     capabilities.replays_changes = true;
     capabilities.redelivers_changes = true;
     capabilities.is_remote = false;
@@ -69,6 +87,8 @@ pub(crate) const UPSERT_CAPABILITIES: Capabilities = {
     capabilities.is_remote = false;
     capabilities.contents = Some(UPSERT_CONTENTS);
     capabilities.target_options = CAPABILITIES.target_options;
+    capabilities.operational_options = CAPABILITIES.operational_options;
+    capabilities.rereading = Some(Rereading { find_gap: find_deleted_records, ..Rereading::ALWAYS });
     capabilities
 };
 
@@ -216,6 +236,18 @@ fn parse_topics(table: &TableDescriptor, options: &Options<'_>) -> Result<Topics
         }
         (None, None) => options.required("topic").map(|_| Topics::Names(Vec::new())),
     }
+}
+
+/// Describes a partition whose first records have been deleted, if there is one.
+fn find_deleted_records(table: &TableDescriptor, options: &Options<'_>) -> OperatorResult<Option<String>> {
+    let mut client = Client::new(client_settings(table, options).map_err(OperatorError::fatal)?);
+    let topics = parse_topics(table, options).map_err(OperatorError::fatal)?;
+    let partitions = topics.partitions(&mut client).map_err(super::to_operator_error)?;
+    let partitions = Vec::from_iter(partitions.into_iter().map(|partition| partition.place));
+
+    let starts = client.offsets(&partitions, OffsetQuery::Earliest).map_err(super::to_operator_error)?;
+    let truncated = starts.into_iter().find(|(_, start)| *start > 0);
+    Ok(truncated.map(|(partition, start)| format!("{partition} has no records before offset {start}")))
 }
 
 /// Parses specific offsets such as `partition:0,offset:42;partition:1,offset:300`.

@@ -107,6 +107,18 @@ pub fn warning_of_stale_rows(table: &TableDescriptor, sink: SinkTable) -> SinkTa
     }
 }
 
+/// Describes the rows of a source table that can no longer be read, if there are any.
+///
+/// # Errors
+/// When the external system fails.
+#[doc(hidden)]
+pub fn find_gap(table: &TableDescriptor) -> streamkeeper_dataflow::OperatorResult<Option<String>> {
+    match registry::find(connector_name(&table.options)).zip(capabilities(&table.options).rereading) {
+        Some((connector, rereading)) => (rereading.find_gap)(table, &options(table, connector)),
+        None => Ok(None),
+    }
+}
+
 /// Deletes all rows of a table.
 ///
 /// # Errors

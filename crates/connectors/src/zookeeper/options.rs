@@ -12,6 +12,7 @@ use streamkeeper_types::ConnectorError;
 use streamkeeper_types::schema::{Field, MetadataColumn, TypeKind};
 use streamkeeper_zookeeper::{ClientSettings, Login, Options as SessionOptions, Secret, Security};
 
+use crate::api::backfill::Rereading;
 use crate::api::capabilities::Capabilities;
 use crate::api::connector::{Connector, Lookup, MetadataKeys, SinkConnector};
 use crate::api::contents::ContentsSupport;
@@ -44,6 +45,9 @@ pub(crate) const CONNECTOR: Connector = Connector {
 /// The source does not replay changes: after a restore, it compares its state with the current znodes.
 pub(crate) const CAPABILITIES: Capabilities = {
     let mut capabilities = Capabilities::new();
+    capabilities.operational_options =
+        &[QUORUM, "zookeeper.*", "scan.max-*", "sink.max-document-size", "sink.fence-path"];
+    capabilities.rereading = Some(Rereading::ALWAYS);
     capabilities.snapshot_option = Some(SNAPSHOT);
     capabilities.is_remote = false;
     capabilities.needs_every_change = false;

@@ -115,7 +115,7 @@ impl OperatorContext {
     }
 
     /// Whether the task starts without a checkpoint, so that its sources read from the beginning. It is false
-    /// for an operator that merely has no state in the restored checkpoint.
+    /// for an operator that merely has no state in the restored checkpoint, unless a backfill adds it.
     #[doc(hidden)]
     pub fn is_fresh_start(&self) -> bool {
         self.restored.is_fresh_start

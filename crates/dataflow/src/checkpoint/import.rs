@@ -89,24 +89,7 @@ pub(super) fn copy_checkpoint(
 ) -> Result<Manifest, Error> {
     let mut manifest = CheckpointStorage::directory(&location.directory, &location.lineage)?
         .manifest(location.checkpoint)?;
-    savepoint::make_paths_absolute(&mut manifest, &location.directory.join(&location.lineage));
-
-    let mut names: BTreeMap<String, String> = BTreeMap::new();
-    for state in &mut manifest.states {
-        let name = match names.get(&state.object) {
-            Some(name) => name.clone(),
-            None => {
-                let name =
-                    storage.state_object_name(location.checkpoint, &format!("imported-{}", names.len()));
-                names.insert(state.object.clone(), name.clone());
-                name
-            }
-        };
-        state.object = name;
-    }
-
-    let files: Vec<_> = names.into_iter().collect();
-    storage.request_all(&files, |(from, name)| storage.link_or_copy(from, name))?;
+    storage.import_files(&mut manifest, location, location.checkpoint, "imported")?;
     let source = location.directory.join(&location.lineage);
     storage.import_undo_log(&source, location.checkpoint, location.checkpoint, None)?;
     Ok(manifest)
@@ -130,6 +113,25 @@ const STATE_FILE_DELETED: &str = "the file no longer exists; a running job delet
      one or take a savepoint";
 
 impl CheckpointStorage {
+    /// Makes the state files of the checkpoint at `source` part of `checkpoint`, and updates their names in `manifest`.
+    pub(super) fn import_files(
+        &self,
+        manifest: &mut Manifest,
+        source: &CheckpointLocation,
+        checkpoint: CheckpointId,
+        prefix: &str,
+    ) -> Result<(), Error> {
+        savepoint::make_paths_absolute(manifest, &source.directory.join(&source.lineage));
+        let mut names: BTreeMap<String, String> = BTreeMap::new();
+        for state in &mut manifest.states {
+            let next_name = self.state_object_name(checkpoint, &format!("{prefix}-{}", names.len()));
+            state.object = names.entry(state.object.clone()).or_insert(next_name).clone();
+        }
+
+        let files: Vec<_> = names.into_iter().collect();
+        self.request_all(&files, |(from, name)| self.link_or_copy(from, name)).map(drop)
+    }
+
     /// Hard-links `from` into this storage, so that it survives deletion of the original. That is safe
     /// because state files are immutable. Falls back to a copy, which is server-side within an S3 bucket.
     fn link_or_copy(&self, from: &str, name: &str) -> Result<(), Error> {

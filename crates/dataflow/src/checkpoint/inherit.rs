@@ -11,6 +11,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
+use super::backfill::{grafted_operators, superseded_operators};
 use super::storage::{CheckpointStorage, RestoredCheckpoint};
 use crate::base::error::Error;
 use crate::base::ids::CheckpointId;
@@ -21,7 +22,7 @@ pub use crate::snapshot::entry::StateSemantics;
 #[deprecated(note = "renamed to `StateSemantics`")]
 #[doc(hidden)]
 pub use crate::snapshot::entry::StateSemantics as Meaning;
-use crate::snapshot::manifest::Manifest;
+use crate::snapshot::manifest::{Manifest, StoredPlan};
 
 /// Maps uids in the manifest to the uids in the graph that inherit their state. Unchanged uids are omitted.
 pub(crate) fn state_mapping(graph: &JobGraph, manifest: &Manifest) -> BTreeMap<String, String> {
@@ -58,6 +59,9 @@ pub(crate) fn state_mapping(graph: &JobGraph, manifest: &Manifest) -> BTreeMap<S
             }
         }
 
+        if level == 0 {
+            match_equivalent_operators(graph, manifest, &old, &new, &mut state_mapping);
+        }
         let matched_new_uids: BTreeSet<&String> = state_mapping.values().collect();
         old.retain(|(uid, _)| !state_mapping.contains_key(*uid));
         new.retain(|(uid, _)| !matched_new_uids.contains(uid));
@@ -76,6 +80,49 @@ pub(crate) fn state_mapping(graph: &JobGraph, manifest: &Manifest) -> BTreeMap<S
         }
     }
     state_mapping
+}
+
+/// Extends `state_mapping` by the operators that differ only in the spelling of their query.
+fn match_equivalent_operators(
+    graph: &JobGraph,
+    manifest: &Manifest,
+    old: &[(&String, &StateSemantics)],
+    new: &[(&String, &StateSemantics)],
+    state_mapping: &mut BTreeMap<String, String>,
+) {
+    let (Some(info), Some(stored)) = (graph.plan_info(), StoredPlan::from_manifest(manifest)) else { return };
+    let mut unmatched = Vec::from_iter(new.iter().map(|(uid, _)| *uid));
+    unmatched.retain(|uid| !state_mapping.values().any(|matched| matched == *uid));
+
+    for (uid, _) in old {
+        let Some(state) = stored.canonical_states.get(*uid) else { continue };
+        let is_equivalent =
+            |uid: &&String| info.canonical_states.get(*uid).is_some_and(|new| new.id == state.id);
+        if !state_mapping.contains_key(*uid)
+            && let Some(at) = unmatched.iter().position(is_equivalent)
+        {
+            state_mapping.insert((*uid).clone(), unmatched.remove(at).clone());
+        }
+    }
+}
+
+/// The old and the new id of each function of equivalent operators, by the operator's uid in the manifest.
+fn renamed_functions(
+    graph: &JobGraph,
+    manifest: &Manifest,
+    state_mapping: &BTreeMap<String, String>,
+) -> BTreeMap<String, Vec<(String, String)>> {
+    let mut renamed = BTreeMap::new();
+    let (Some(info), Some(stored)) = (graph.plan_info(), StoredPlan::from_manifest(manifest)) else {
+        return renamed;
+    };
+    for (uid, old) in stored.canonical_states {
+        let new = state_mapping.get(&uid).and_then(|new_uid| info.canonical_states.get(new_uid));
+        if let Some(new) = new.filter(|new| new.id == old.id) {
+            renamed.insert(uid, old.functions.into_iter().zip(new.functions.clone()).collect());
+        }
+    }
+    renamed
 }
 
 /// Replaces the uids in a manifest with those of the operators that inherit the state.
@@ -123,8 +170,10 @@ impl CheckpointStorage {
         wanted: impl Fn(&StateEntry) -> bool,
         lazy_storage: Option<&Arc<Self>>,
     ) -> Result<RestoredCheckpoint, Error> {
-        let state_mapping = state_mapping(graph, &self.manifest(checkpoint)?);
-        if state_mapping.is_empty() {
+        let manifest = self.manifest(checkpoint)?;
+        let state_mapping = state_mapping(graph, &manifest);
+        let grafted = grafted_operators(&manifest);
+        if state_mapping.is_empty() && grafted.is_empty() {
             return self.read_parts(checkpoint, wanted, lazy_storage);
         }
 
@@ -135,9 +184,17 @@ impl CheckpointStorage {
         let RestoredCheckpoint { mut manifest, segments } =
             self.read_parts(checkpoint, wanted, lazy_storage)?;
 
+        let renamed = renamed_functions(graph, &manifest, &state_mapping);
         remap_uids(&mut manifest, &state_mapping);
         let mut segments = Arc::unwrap_or_clone(segments);
         for segment in &mut segments {
+            if grafted.contains(&segment.uid) {
+                // No delta may build on this state, whose own deltas have the checkpoint ids of another job.
+                segment.read_from = None;
+            }
+            for (old, new) in renamed.get(&segment.uid).into_iter().flatten() {
+                segment.fingerprint = segment.fingerprint.replace(old, new);
+            }
             if let Some(new_uid) = state_mapping.get(&segment.uid) {
                 segment.uid.clone_from(new_uid);
             }
@@ -181,7 +238,8 @@ impl StateCompatibility {
         let unexplained = manifest.meanings.is_empty() && !graph.meanings.is_empty();
         let mut compatibility = Self { unexplained, ..Self::default() };
         let mut restored_uids: BTreeSet<&String> = state_mapping.values().collect();
-        let obsolete = super::plan::obsolete_state(graph, manifest);
+        let obsolete = &super::plan::obsolete_state(graph, manifest) | &superseded_operators(graph, manifest);
+        let renamed = renamed_functions(graph, manifest, &state_mapping);
         for (uid, names) in states {
             let new_uid = state_mapping.get(uid).unwrap_or(uid);
             let names: Vec<String> = names.into_iter().map(|name| format!("`{name}`")).collect();
@@ -191,7 +249,9 @@ impl StateCompatibility {
             let description = format!("{what} ({})", names.join(", "));
             if graph_uids.contains(new_uid) {
                 restored_uids.insert(new_uid);
-                if let (Some(old), Some(new)) = (manifest.meanings.get(uid), graph.meanings.get(new_uid)) {
+                if let (Some(old), Some(new)) = (manifest.meanings.get(uid), graph.meanings.get(new_uid))
+                    && !renamed.contains_key(uid)
+                {
                     let gained = new.functions.iter().filter(|(id, _)| !old.functions.contains_key(*id));
                     compatibility
                         .partial
@@ -216,8 +276,10 @@ impl StateCompatibility {
 
 /// Describes the input queues of an unaligned checkpoint that no operator of `graph` can restore.
 pub(crate) fn lost_in_flight_rows(graph: &JobGraph, manifest: &Manifest) -> BTreeSet<String> {
+    let superseded = superseded_operators(graph, manifest);
     let is_lost = |entry: &&StateEntry| {
         entry.uid == IN_FLIGHT_UID
+            && !superseded.contains(&entry.name)
             && graph.pacing().and_then(|plan| restoring_operator(plan, manifest, entry)).is_none()
     };
     let describe = |entry: &StateEntry| {

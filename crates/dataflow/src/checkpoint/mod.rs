@@ -14,6 +14,7 @@
 //! commits. A manifest alone does not make it complete. A cluster's pointer is in ZooKeeper, so the cluster also
 //! writes a completion marker (`listing`) between the pointer and the commits.
 
+pub(crate) mod backfill;
 mod chunked_upload;
 pub(crate) mod cleaner;
 mod concurrent;

@@ -16,7 +16,13 @@ use crate::snapshot::plan::{ChangelogConsumer, LAST_UNRECORDED_VERSION, PlanReco
 /// The entry of [`Manifest::names`] that records the plan of a graph with SQL operators.
 pub(crate) fn manifest_entry(graph: &JobGraph) -> Option<(String, String)> {
     let info = graph.plan_info()?.clone();
-    let stored = StoredPlan { record: info.record, sinks: info.sinks, sink_state: info.sink_state };
+    let stored = StoredPlan {
+        record: info.record,
+        sinks: info.sinks,
+        sink_state: info.sink_state,
+        results: info.results,
+        canonical_states: info.canonical_states,
+    };
     Some((PLAN_KEY.to_owned(), serde_json::to_string(&stored).ok()?))
 }
 

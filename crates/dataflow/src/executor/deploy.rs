@@ -17,12 +17,14 @@ use super::reassign::{MatchCandidate, match_paused_tasks};
 use super::{Event, ExecutorLoop};
 use crate::base::error::{Error, OperatorError};
 use crate::base::ids::{CheckpointId, Subtask, TaskId, VertexId};
+use crate::checkpoint::backfill::fresh_operators;
 use crate::checkpoint::undo_log::StoredUndoLogs;
 use crate::data::key_group::range_of;
 use crate::processing::interrupt;
 use crate::processing::pacing::stored::{IN_FLIGHT_UID, has_in_flight};
 use crate::snapshot::entry::StateKind;
 use crate::snapshot::event_time::EventTimeReset;
+use crate::snapshot::generations::Generations;
 use crate::snapshot::manifest::Manifest;
 use crate::snapshot::state::StateSegment;
 use crate::sql_state::SqlState;
@@ -154,6 +156,9 @@ impl ExecutorLoop {
             deployment.restore,
             Some(graph.clone()),
         ));
+        let fresh_operators =
+            Arc::new(manifest.as_ref().map(|manifest| fresh_operators(&graph, manifest)).unwrap_or_default());
+        let records_backlog = graph.plan_info().is_some_and(|info| Generations::of(&info.record).is_shadow());
         let mailboxes: HashMap<Subtask, Arc<Mailbox>> =
             local_tasks.iter().map(|task| ((task.vertex, task.subtask), Arc::default())).collect();
         let mut ends = self.connect(deployment, &mailboxes)?;
@@ -193,6 +198,8 @@ impl ExecutorLoop {
                     .as_ref()
                     .is_some_and(|manifest| manifest.finished.contains(&vertex.uid)),
                 is_fresh_start: deployment.restore.is_none(),
+                fresh_operators: fresh_operators.clone(),
+                records_backlog,
                 kept: reused.as_ref().map(|reused| reused.retained_state(&key_groups)).unwrap_or_default(),
             };
 

@@ -11,7 +11,8 @@ use serde::{Deserialize, Serialize};
 pub use super::entry::StateEntry;
 use super::entry::StateSemantics;
 pub use super::frames::{decode_frames, encode_frames};
-use super::plan::PlanRecord;
+use super::plan::{CanonicalState, PlanRecord};
+use super::sink_results::SinkResult;
 use crate::base::ids::CheckpointId;
 use crate::base::time::Timestamp;
 use crate::data::element::BarrierKind;
@@ -147,6 +148,10 @@ pub(crate) struct StoredPlan {
     pub(crate) sinks: BTreeSet<String>,
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) sink_state: BTreeMap<String, String>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) results: Vec<SinkResult>,
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) canonical_states: BTreeMap<String, CanonicalState>,
 }
 
 impl StoredPlan {

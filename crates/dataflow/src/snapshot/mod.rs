@@ -9,11 +9,13 @@
 pub(crate) mod entry;
 pub(crate) mod event_time;
 pub(crate) mod frames;
+pub(crate) mod generations;
 pub mod increment;
 pub mod manifest;
 pub(crate) mod parts;
 #[doc(hidden)]
 pub mod plan;
+pub(crate) mod sink_results;
 pub mod state;
 #[doc(hidden)]
 pub mod undo_log;

@@ -7,6 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
+use super::sink_results::SinkResult;
+
 /// The newest plan version of this build.
 pub const LATEST_VERSION: u32 = 4;
 
@@ -81,6 +83,29 @@ pub struct PlanInfo {
     pub migrates_from: BTreeMap<String, BTreeSet<String>>,
     /// Whether a source reads a database, so that a new snapshot can rebuild the state.
     pub has_cdc_source: bool,
+    /// Describes the rows of each sink table.
+    #[doc(hidden)]
+    pub results: Vec<SinkResult>,
+    /// Identifies the state of operators across equivalent queries, by uid.
+    #[doc(hidden)]
+    pub canonical_states: BTreeMap<String, CanonicalState>,
+    /// The uids of the generation that is being backfilled.
+    #[doc(hidden)]
+    pub backfill_operators: BTreeSet<String>,
+    /// Those `backfill_operators` that hold the rows for a sink.
+    #[doc(hidden)]
+    pub backfill_stages: BTreeSet<String>,
+}
+
+/// Identifies an operator's state independently of the query's spelling.
+#[doc(hidden)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CanonicalState {
+    /// Operators with the same id have the same state, apart from the ids of their functions.
+    pub id: String,
+    /// The ids by which the state's fingerprints refer to the operator's functions, in order.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub functions: Vec<String>,
 }
 
 impl PlanInfo {

@@ -130,9 +130,16 @@ pub(crate) struct TaskSetup {
     pub(crate) event_time_reset: Option<EventTimeReset>,
     /// Whether the task is deployed without a checkpoint.
     pub(crate) is_fresh_start: bool,
+    /// The operators that a backfill adds to the restored job. They start as if there were no checkpoint.
+    pub(crate) fresh_operators: Arc<BTreeSet<String>>,
+    /// Whether a source marks the checkpoints at which it has a [`BACKLOG`].
+    pub(crate) records_backlog: bool,
     /// For a reassigned task: the retained key groups, and the uids of the reused operators.
     pub(crate) kept: (Range<u16>, BTreeSet<String>),
 }
+
+/// The name and fingerprint of the empty state by which a source of a shadow job records that it has not caught up.
+pub(crate) const BACKLOG: (&str, &str) = ("$backlog", "backlog v1");
 
 /// Creates the body of one subtask. The second argument holds operators reused from another task's body
 /// ([`TaskBody::into_operators`]).
@@ -211,7 +218,8 @@ impl TaskSetup {
             memory: StateMemory::of_process(),
             metrics: self.metrics.clone(),
             waker: self.mailbox.control.signal().clone(),
-            restored: RestoredState::empty(self.is_fresh_start).with_event_time_reset(self.event_time_reset),
+            restored: RestoredState::empty(self.is_fresh_start || self.fresh_operators.contains(uid))
+                .with_event_time_reset(self.event_time_reset),
             segments: self.restored.clone(),
             side_outputs: side_outputs.clone(),
         }

@@ -28,7 +28,7 @@ use crate::task::backlog::BacklogGauges;
 use crate::task::catch_up::CatchUpTracker;
 use crate::task::shared::{ArrivedBarrier, TaskCore, WaitFor};
 use crate::task::splits::{QUIET_SPLIT_TIMEOUT, SplitWatermarks};
-use crate::task::{SPLITS, Step, TaskBody, TaskEvent, TaskSetup};
+use crate::task::{BACKLOG, SPLITS, Step, TaskBody, TaskEvent, TaskSetup};
 
 /// How often a task that defers a barrier restarts the checkpoint's timeout.
 const DEFERRAL_REPORT_INTERVAL: Duration = Duration::from_millis(250);
@@ -71,6 +71,7 @@ struct SourceTask<S, B> {
     /// Present for an unbounded source of a job that tracks its activity. Other sources count as backlogged
     /// until their input ends.
     catch_up: Option<CatchUpTracker>,
+    records_backlog: bool,
 }
 
 /// Creates the body of a source task. `head` may be `None` only if `S` and `B` are the same type.
@@ -117,6 +118,7 @@ pub(crate) fn source_body<S: Batch, B: Batch>(
         stop_barrier: None,
         is_paused_for_rescale: false,
         paused_at: None,
+        records_backlog: setup.records_backlog,
         catch_up: (setup.tracks_activity && !source.source.is_bounded())
             .then(|| CatchUpTracker::new(monotonic::now())),
     }))
@@ -264,7 +266,12 @@ impl<S: Batch, B: Batch> SourceTask<S, B> {
         for split in &mut splits {
             split.watermark = self.splits.watermark_of(&split.id).unwrap_or(split.watermark);
         }
+        let has_backlog = self.catch_up.as_mut().is_none_or(|tracker| tracker.on_barrier(monotonic::now()));
+        let writes_backlog = self.records_backlog && has_backlog && !self.shared.finished;
         let write: SnapshotFn = Box::new(move |writer| {
+            if writes_backlog {
+                writer.list(BACKLOG.0, BACKLOG.1, Vec::new());
+            }
             for split in &splits {
                 writer.list(SPLITS.0, SPLITS.1, encode_split(split)?);
             }
@@ -278,7 +285,7 @@ impl<S: Batch, B: Batch> SourceTask<S, B> {
             }
         }
         self.is_paused_for_rescale = barrier.kind == BarrierKind::Rescale;
-        let has_backlog = self.catch_up.as_mut().is_none_or(|tracker| tracker.on_barrier(monotonic::now()));
+
         self.shared.has_backlog = has_backlog && !self.paused && !self.shared.finished;
         self.shared.on_barrier(ArrivedBarrier {
             barrier,

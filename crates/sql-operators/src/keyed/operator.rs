@@ -47,6 +47,11 @@ pub struct KeyedOperator<S> {
 }
 
 impl<S: KeyedLogic> KeyedOperator<S> {
+    /// Loads the state that a lazy restore has not read yet.
+    pub(crate) fn complete_restore(&mut self) -> OperatorResult<()> {
+        self.restore_slices(|lazy_restore| Ok(std::iter::from_fn(|| lazy_restore.take_next()).collect()))
+    }
+
     pub(crate) fn from_logic(state: S) -> Self {
         Self {
             tiers: TieredState::new(state),
@@ -351,7 +356,7 @@ impl<S: KeyedLogic> Operator<RecordBatch, RecordBatch> for KeyedOperator<S> {
     }
 
     fn snapshot(&mut self, checkpoint: CheckpointId) -> OperatorResult<Option<SnapshotFn>> {
-        self.restore_slices(|lazy_restore| Ok(std::iter::from_fn(|| lazy_restore.take_next()).collect()))?;
+        self.complete_restore()?;
 
         // Spill now if memory is short: other operators may need it, even if this operator receives no rows.
         self.tiers.make_room(0)?;

@@ -62,7 +62,9 @@ fn fnv_hash(bytes: impl Iterator<Item = u8>) -> String {
     format!("{hash:032x}")
 }
 
-fn node_text(node: &Node) -> String {
+/// The canonical text of a node without its inputs.
+#[doc(hidden)]
+pub fn node_text(node: &Node) -> String {
     match node {
         Node::Scan { table, columns: read } => format!("Scan {} {}", table_text(table), columns(read)),
         Node::Values { rows } => format!("Values {}", list(rows.iter().map(|row| expressions(row)))),

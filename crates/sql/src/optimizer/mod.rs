@@ -11,6 +11,7 @@
 //! [`OptimizedJob::is_legacy_stream`].
 
 mod final_results;
+pub(crate) mod generations;
 mod joins;
 mod key_reads;
 mod limits;

@@ -5,6 +5,7 @@
 
 use std::collections::BTreeSet;
 
+use streamkeeper_connectors::table::TableDescriptor;
 use streamkeeper_dataflow::graph::JobGraph;
 use streamkeeper_dataflow::pacing::PacingSettings;
 use streamkeeper_dataflow::plan::{ChangelogConsumer, PlanInfo};
@@ -27,6 +28,8 @@ pub(crate) struct PhysicalPlan {
     pub(crate) config_documents: BTreeSet<String>,
     /// The digests of the tables that are unbounded, or not known to be bounded.
     pub(crate) unbounded_tables: BTreeSet<String>,
+    /// The scanned tables of built-in connectors, with the options that their sources get.
+    pub(crate) sources: Vec<TableDescriptor>,
     /// The rows of a query, if a client fetches them.
     pub(crate) results: Option<Results>,
     /// Whether the job keeps running after its input ends, to serve a table.

@@ -144,6 +144,9 @@ impl PhysicalPlan {
         info.record.decisions.extend(self.info.record.decisions.clone());
         info.loss_causes.extend(self.info.loss_causes.clone());
         info.sinks.extend(self.info.sinks.clone());
+        info.results.extend(self.info.results.clone());
+        info.backfill_operators.extend(self.info.backfill_operators.clone());
+        info.backfill_stages.extend(self.info.backfill_stages.clone());
         info.has_cdc_source |= self.info.has_cdc_source;
 
         for node in self.new_nodes() {
@@ -154,6 +157,7 @@ impl PhysicalPlan {
 
             let Some(state) = node.state.clone() else { continue };
             graph.meanings.insert(uid.clone(), state.semantics);
+            info.canonical_states.extend(node.canonical_state.clone().map(|state| (uid.clone(), state)));
             info.migrates_from.extend(state.migrates_from.map(|ids| (uid.clone(), ids)));
             info.changelog_consumers.extend(state.consumer.map(|consumer| (uid.clone(), consumer)));
             info.sink_state.extend(state.sink.map(|sink| (uid.clone(), sink)));

@@ -63,6 +63,8 @@ pub(crate) enum OperatorKind {
     LookupJoin,
     ConstraintEnforcer,
     SinkMaterializer,
+    /// Holds a sink's rows during a backfill.
+    BackfillStage,
     /// Merges the old and the new row of each update.
     Upserts,
     WriteAhead,
@@ -171,6 +173,7 @@ impl OperatorKind {
             Self::LookupJoin => ("LookupJoin", Transient, Neutral, Forwarded),
             Self::ConstraintEnforcer => ("ConstraintEnforcer", Stateless, Neutral, Forwarded),
             Self::SinkMaterializer => ("OnConflict", Checkpointed, Neutral, Own),
+            Self::BackfillStage => ("BackfillStage", Checkpointed, Neutral, Forwarded),
             Self::Upserts => ("Upserts", Transient, Neutral, Own),
             Self::WriteAhead => ("WriteAhead", Checkpointed, Neutral, Forwarded),
             Self::Writer => ("Writer", Checkpointed, Neutral, Forwarded),

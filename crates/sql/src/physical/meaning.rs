@@ -8,9 +8,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use streamkeeper_dataflow::checkpoint::inherit::StateSemantics;
+use streamkeeper_dataflow::plan::CanonicalState;
 use streamkeeper_types::schema::Field;
 
 use super::kind::{OperatorKind, StateKind};
+use super::lineage::Lineage;
 use super::narrower_layout::NarrowerLayout;
 use crate::expr::ScalarExpr;
 use crate::parser::OnConflict;
@@ -19,6 +21,7 @@ use crate::plan::digest::{
     build_side_text, columns as positions, connector_text, expression, expressions, fields_text, fingerprint,
     frame_text, kind_name, list, pattern_text, property_name, quoted, sort_keys, window_text,
 };
+use crate::plan::features::PlanFeatures;
 use crate::plan::join::{JoinStrategy, classify};
 use crate::plan::sink::SinkPlan;
 use crate::plan::spec::{AggregateCall, JoinKind, WindowKind};
@@ -300,6 +303,42 @@ pub(super) fn of_operator(plan: &Plan, operator: OperatorKind, sink: &str) -> Op
         functions = with_origins(input, calls).into_iter().map(describe_call).collect();
     }
     Some(StateSemantics { ids, what: description(plan), functions })
+}
+
+/// Identifies the state of an operator of `plan` across equivalent spellings, and across `CAST` and `TRY_CAST`.
+pub(super) fn canonical_state(plan: &Plan, operator: OperatorKind, features: PlanFeatures) -> CanonicalState {
+    let mut parts = vec![features.version().to_string(), Lineage::of(plan).id()];
+    parts.extend(plan.inputs().into_iter().map(|input| changelog::is_changelog(input).to_string()));
+    if let Node::Join { build, algorithm, .. } = &plan.node {
+        // A join stores its inputs' columns, under keys in the order of its condition.
+        parts.extend(Lineage::of_operands(plan).iter().map(Lineage::id));
+        parts.push(format!("{build:?} {algorithm:?}"));
+        if let Some(join) = classify(plan) {
+            parts.extend([positions(&join.left_keys), positions(&join.right_keys)]);
+        }
+    }
+    if let Node::ExactRetractions { identity, .. } = &plan.node {
+        parts.push(positions(&identity.columns));
+    }
+
+    let mut functions = Vec::new();
+    if let Node::Aggregate { input, calls, .. }
+    | Node::WindowAggregate { input, calls, .. }
+    | Node::Over { input, calls, .. } = &plan.node
+    {
+        functions.extend(with_origins(input, calls).into_iter().map(|call| call.origin));
+    }
+    CanonicalState { id: hash(operator.traits().label, &parts), functions }
+}
+
+/// Like [`canonical_state`], for the materializer of a sink.
+pub(super) fn canonical_materializer_state(
+    sink: &SinkPlan,
+    on_conflict: OnConflict,
+    key: &[usize],
+) -> CanonicalState {
+    let parts = [Lineage::of(&sink.plan).id(), format!("{on_conflict:?}"), positions(key), sink.table.name()];
+    CanonicalState { id: hash("SinkMaterializer", &parts), functions: Vec::new() }
 }
 
 /// A human-readable description of the operator of `plan`, truncated for storage.

@@ -8,7 +8,7 @@ use arrow::array::RecordBatch;
 use streamkeeper_dataflow::checkpoint::inherit::StateSemantics;
 use streamkeeper_dataflow::graph::{OperatorNode, Port};
 use streamkeeper_dataflow::pacing::PacedOperator;
-use streamkeeper_dataflow::plan::ChangelogConsumer;
+use streamkeeper_dataflow::plan::{CanonicalState, ChangelogConsumer};
 use streamkeeper_dataflow::source::{Source, WatermarkStrategy};
 use streamkeeper_types::pushdown::Pushdown;
 
@@ -40,6 +40,8 @@ pub(crate) struct PhysicalNode {
     pub(crate) pacing: Pacing,
     /// What a restore must know about the operator's state. `None` if it has no state to inherit.
     pub(crate) state: Option<State>,
+    /// Identifies that state across equivalent queries.
+    pub(crate) canonical_state: Option<CanonicalState>,
     /// The state TTL of the first and the second input. Zero means that state never expires.
     pub(crate) ttls: [Duration; 2],
     pub(crate) state_options: Option<StateOptions>,
@@ -178,6 +180,7 @@ impl PhysicalNode {
             lateness: kind.traits().lateness,
             pacing: Pacing::default(),
             state: None,
+            canonical_state: None,
             ttls: [Duration::ZERO; 2],
             state_options: None,
             error_timeout: None,

@@ -119,6 +119,7 @@ fn may_be_slow(kind: OperatorKind, plan: &Plan) -> Option<bool> {
             | K::LookupJoin
             | K::ConstraintEnforcer
             | K::SinkMaterializer
+            | K::BackfillStage
             | K::Upserts
             | K::WriteAhead
             | K::Writer
@@ -190,5 +191,6 @@ impl Pacing {
 pub(super) fn requires_alignment(plan: &Plan, config: &PlannerConfig) -> bool {
     !config.features.has(Feature::UnalignedCheckpoints)
         || config.resnapshot
+        || config.backfill.is_some()
         || scans_any(plan, aligns_transactions)
 }

@@ -26,6 +26,7 @@ pub struct PlannedJob {
     pub sinks: Vec<String>,
     /// The descriptors of the sink tables, for [`PlannedJob::earlier_output`].
     pub(super) outputs: Vec<TableDescriptor>,
+    pub(super) sources: Vec<TableDescriptor>,
     /// The paths of the `filesystem` tables that the job reads.
     pub(super) input_paths: Vec<PathBuf>,
     /// The live configuration documents that the job reads, as named in CONFIG calls.
@@ -66,6 +67,7 @@ impl PlannedJob {
             graph: JobGraph::new(1),
             sinks: Vec::new(),
             outputs: Vec::new(),
+            sources: Vec::new(),
             input_paths: Vec::new(),
             config_documents: BTreeSet::new(),
             definitions: Vec::new(),
@@ -93,6 +95,12 @@ impl PlannedJob {
     /// state.
     pub fn earlier_output(&self) -> BTreeSet<String> {
         self.outputs.iter().filter_map(earlier_output).collect()
+    }
+
+    /// The scanned tables of built-in connectors, with the options that their sources get.
+    #[doc(hidden)]
+    pub fn sources(&self) -> &[TableDescriptor] {
+        &self.sources
     }
 
     /// The files, directories and globs that the job reads.
@@ -149,10 +157,12 @@ impl Session {
         let definitions = self.required_definitions();
         self.warn_of_stale_tables();
         self.warn_of_old_plan(&graph);
+        self.warn_of_changed_sinks(&graph);
 
         Ok(PlannedJob {
             graph,
             sinks: names,
+            sources: plan.physical.sources.clone(),
             outputs,
             input_paths,
             config_documents,

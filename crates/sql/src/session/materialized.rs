@@ -31,9 +31,11 @@ use crate::expr::{EvalContext, ScalarExpr};
 use crate::parser::{
     AlterMaterializedTable, CreateMaterializedTable, CreateTable, Statement, parse_statement,
 };
+use crate::plan::Plan;
 use crate::plan::clock_series::with_clock_series;
 use crate::plan::correlated::with_empty_group_rows;
-use crate::plan::features::Feature;
+use crate::plan::features::{Feature, PlanFeatures};
+use crate::plan::keys::Keys;
 use crate::plan::table::{CHANGES, SCAN_MODE, SNAPSHOT};
 use crate::plan::temporal_filter::{time_dependent_expression, with_temporal_filters};
 use crate::plan::versions::row_key;
@@ -440,7 +442,7 @@ impl Session {
         // A stored definition is planned with its stored key, or without a key, even if a newer planner would
         // derive a different one.
         if table.primary_key.is_none() && !declares_all_columns {
-            let key = row_key(&self.optimized(sink(&table)?.plan)).unwrap_or_default();
+            let key = derived_key(&self.optimized(sink(&table)?.plan), self.features());
             let key: Vec<String> = key.iter().map(|at| (at + 1).to_string()).collect();
             table.options.retain(|(option, _)| option != KEY);
             if !key.is_empty() {
@@ -459,6 +461,20 @@ impl Session {
         }
         Ok((table, self.job_for_sinks(vec![sink], &path.object)?))
     }
+}
+
+/// The smallest unique key of a query, or none. Readers identify rows by it, so an added column must not change it.
+fn derived_key(plan: &Plan, features: PlanFeatures) -> Vec<usize> {
+    if let Some(key) = row_key(plan) {
+        return key;
+    }
+    // Older plans cannot order the changes of such a key, and an append-only source may repeat its declared key.
+    if !features.has(Feature::UpsertKeys) || !crate::plan::changelog::is_changelog(plan) {
+        return Vec::new();
+    }
+    let keys = Keys::of(plan);
+    let smallest = keys.unique().iter().min_by_key(|key| (key.len(), *key));
+    smallest.into_iter().flatten().copied().collect()
 }
 
 fn job_statements(path: &ObjectPath, table: &CatalogTable, job: PlannedJob) -> Vec<String> {

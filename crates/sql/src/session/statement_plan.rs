@@ -1,5 +1,6 @@
 //! The one path from bound queries to a physical plan. Tables, results, streams and EXPLAIN all take it.
 
+use streamkeeper_dataflow::backfill::FIRST_GENERATION;
 use streamkeeper_dataflow::graph::JobGraph;
 use streamkeeper_dataflow::max_parallelism;
 
@@ -7,9 +8,11 @@ use super::{Result, Session};
 use crate::catalog::plain::Storage;
 use crate::config::{self, ZOOKEEPER_QUORUM};
 use crate::local_tables::configure_memory;
-use crate::optimizer::{OptimizedJob, Purpose, optimize, optimize_queries};
+use crate::optimizer::generations::OptimizedGenerations;
+use crate::optimizer::{OptimizedJob, Purpose, optimize_queries};
 use crate::physical::dag::PhysicalPlan;
 use crate::physical::lower::lower;
+use crate::physical::sink_results;
 use crate::plan::sink::SinkPlan;
 use crate::plan::{Plan, changelog, truncation};
 use crate::planner_config::PlannerConfig;
@@ -36,8 +39,12 @@ impl Session {
         graph: &JobGraph,
         purpose: Purpose,
     ) -> Result<StatementPlan> {
-        let mut optimized = optimize(bound.clone(), self.planner_config(), purpose)?;
-        let physical = lower(&optimized, graph, &self.context())?;
+        let ctx = self.context();
+        let inserts = bound;
+        let generations = OptimizedGenerations::new(&inserts, self.planner_config(), purpose)?;
+        let mut physical = lower(&generations, graph, &ctx)?;
+        let (bound, mut optimized) = generations.flatten();
+        physical.info.results = sink_results::describe(&inserts, &optimized, &physical, ctx.time_zone);
 
         if let Some(warning) = truncation::warning(&mut optimized.queries) {
             self.planner_warnings.add(warning);
@@ -90,6 +97,8 @@ impl Session {
             warnings: self.planner_warnings.clone(),
             zookeeper_quorum: self.config.get(ZOOKEEPER_QUORUM).map(str::to_owned),
             resnapshot: config::is_resnapshot(&self.config),
+            generation: FIRST_GENERATION.to_owned(),
+            backfill: None,
             refresh_job: self.refresh_job.clone(),
             session_rows: self.plain.rows.clone(),
         }

@@ -48,6 +48,11 @@ pub(crate) fn takes_snapshot(options: &OptionMap) -> bool {
     matches!(mode.as_deref(), None | Some("initial" | "snapshot"))
 }
 
+/// Whether a new snapshot reproduces the table's rows. It lacks the history that an append-only table exposes.
+pub(crate) fn is_rereadable(options: &OptionMap) -> bool {
+    takes_snapshot(options) && !is_append_only(options)
+}
+
 pub(crate) fn is_append_only(options: &OptionMap) -> bool {
     options.get(APPEND_ONLY.name).is_some_and(|value| value.eq_ignore_ascii_case("true"))
 }

@@ -48,6 +48,7 @@ use self::database::JdbcTable;
 use self::scan_partitions::ScanPartitioning;
 use self::sink::JdbcSink;
 use self::source::JdbcSource;
+use crate::api::backfill::Rereading;
 use crate::api::capabilities::Capabilities;
 use crate::api::connector::{Connector, Lookup, SinkConnector};
 use crate::api::contents::ContentsSupport;
@@ -72,6 +73,9 @@ pub(crate) const CONNECTOR: Connector = Connector {
 
 pub(crate) const CAPABILITIES: Capabilities = {
     let mut capabilities = Capabilities::new();
+    capabilities.operational_options = &["sink.buffer-flush.*", "sink.max-retries", "scan.partition.num"];
+    capabilities.rereading = Some(Rereading::ALWAYS);
+    capabilities.url_option = Some("url");
     capabilities.pushdown =
         Some(|table, request, pushdown, options| table_source(table, request, Some(pushdown), options));
     capabilities.needs_every_change = false;

@@ -5,6 +5,7 @@
 //! change for a released plan version.
 
 mod aggregate;
+mod backfill;
 mod calc;
 mod clock_series;
 mod deferred_errors;
@@ -61,7 +62,7 @@ use crate::error::{ErrorKind, SqlError};
 use crate::expr::subset::ExprWithColumns;
 use crate::expr::{EvalContext, ExprRef, ScalarExpr, compile};
 use crate::operators::account::SqlOperator;
-use crate::optimizer::OptimizedJob;
+use crate::optimizer::generations::OptimizedGenerations;
 use crate::plan::digest::{canonical_text, digest, fingerprint};
 use crate::plan::features::Feature;
 use crate::plan::join_keys::is_nested_loop;
@@ -77,39 +78,49 @@ const MAX_CANONICAL_NODES: usize = 200;
 /// # Errors
 /// When a plan cannot be executed, or a connector rejects its options.
 pub(crate) fn lower(
-    job: &OptimizedJob,
+    generations: &OptimizedGenerations,
     graph: &JobGraph,
     ctx: &EvalContext,
 ) -> Result<PhysicalPlan, SqlError> {
-    let config = &job.config;
+    let OptimizedGenerations { jobs, config, .. } = generations;
+    let sinks = || jobs.iter().flat_map(|job| &job.sinks);
     let mut lowering = Lowering::new(graph, config, ctx);
-    lowering.has_batch_windows = job.has_batch_windows;
-    lowering.usage = JobUsage::analyze(&job.sinks, config, ctx.time_zone);
-    if job.is_legacy_stream {
-        lowering.usage.demand_every_change();
-    }
-    lowering.find_copied_scans(&job.sinks);
+    let mut depends_on_late_rows = false;
+    for job in jobs {
+        let first_node = lowering.plan.nodes.len();
+        lowering.config = &job.config;
+        lowering.has_batch_windows = job.has_batch_windows;
+        lowering.usage = JobUsage::analyze(&job.sinks, &job.config, ctx.time_zone);
+        depends_on_late_rows |= lowering.usage.depends_on_late_rows;
+        if job.is_legacy_stream {
+            lowering.usage.demand_every_change();
+        }
+        lowering.find_copied_scans(&job.sinks);
 
-    for (sink, delivery) in &job.sinks {
-        let stream = lowering.sink(sink, delivery)?;
-        lowering.add_output(stream);
+        for (sink, delivery) in &job.sinks {
+            let stream = lowering.sink(sink, delivery)?;
+            lowering.add_output(stream);
+            lowering.plan.requires_alignment |= requires_alignment(&sink.plan, &job.config);
+        }
+        lowering.finish_generation(first_node);
     }
+    lowering.config = config;
     lowering.enable_write_ahead();
-    lowering.check_resnapshot(&Vec::from_iter(job.sinks.iter().map(|(sink, _)| sink)))?;
+    lowering.check_resnapshot(&Vec::from_iter(sinks().map(|(sink, _)| sink)))?;
 
-    let Lowering { mut plan, usage, .. } = lowering;
+    let Lowering { mut plan, .. } = lowering;
     plan.pacing = Some(config.pacing);
-    plan.requires_alignment = job.sinks.iter().any(|(sink, _)| requires_alignment(&sink.plan, config));
+
     plan.has_own_slot = config.features.has(Feature::ExclusiveSlots)
         && config.refresh_job.as_ref().is_some_and(RefreshJobSources::has_own_slot);
-    mark_ordered_tasks(&mut plan, usage.depends_on_late_rows, config);
+    mark_ordered_tasks(&mut plan, depends_on_late_rows, config);
 
     let hazards = Hazards {
         config,
         unbounded_tables: &plan.unbounded_tables,
         needs_checkpoints: plan.needs_checkpoints(graph),
     };
-    for (sink, delivery) in &job.sinks {
+    for (sink, delivery) in sinks() {
         hazards.check_sink(sink, delivery);
     }
     Ok(plan)
@@ -156,7 +167,7 @@ struct Lowering<'a> {
     config: &'a PlannerConfig,
     ctx: &'a EvalContext,
     usage: JobUsage,
-    /// The job's [`OptimizedJob::has_batch_windows`].
+    /// Whether a buffered OVER window is evaluated once, at the end of its input.
     has_batch_windows: bool,
     plan: PhysicalPlan,
     /// The output of each subplan that has several consumers, by digest.
@@ -263,6 +274,7 @@ impl<'a> Lowering<'a> {
             description.push_str(", equiJoinKeys=[none], algorithm=[NestedLoop])");
         }
         if let Some(semantics) = meaning::of_operator(plan, kind, &self.current_sink_name) {
+            node.canonical_state = Some(meaning::canonical_state(plan, kind, self.config.features));
             let reads_changelog = plan.inputs().into_iter().any(changelog::is_changelog);
             node.state = Some(State {
                 semantics,
@@ -327,7 +339,12 @@ impl<'a> Lowering<'a> {
 
     /// Derives a unique operator uid that is the same in every process that plans the same statement.
     fn uid(&mut self, kind: OperatorKind, specification: &str, inputs: &[&str]) -> String {
-        let text = format!("{}\n{specification}\n{}", kind.traits().label, inputs.join("\n"));
+        let text = format!(
+            "{}{}\n{specification}\n{}",
+            self.config.generation,
+            kind.traits().label,
+            inputs.join("\n")
+        );
         let base = fingerprint(&text);
         let count = self.uid_counts.entry(base.clone()).or_default();
         loop {

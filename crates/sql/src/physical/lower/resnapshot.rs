@@ -21,7 +21,10 @@ use crate::plan::sink::SinkPlan;
 
 impl Lowering<'_> {
     pub(super) fn replaces_contents(&self, sink: &SinkPlan) -> bool {
-        self.config.resnapshot && is_mirror(sink)
+        match &self.config.backfill {
+            Some(backfill) => backfill.replaced_sinks.contains(&sink.table.name()),
+            None => self.config.resnapshot && is_mirror(sink),
+        }
     }
 
     pub(super) fn built_in_source(
@@ -30,7 +33,9 @@ impl Lowering<'_> {
         request: &ScanRequest,
         pushdown: Option<&Pushdown>,
     ) -> Result<ScanTable, ConnectorError> {
-        if self.config.resnapshot && takes_snapshot(&table.options) {
+        // A job without any checkpoint cannot take over the state of a backfill, and takes the snapshot itself.
+        let takes_over = self.config.backfill.is_some() && !self.config.is_shadow();
+        if (self.config.resnapshot || takes_over) && takes_snapshot(&table.options) {
             return resnapshot::create_source(table, request);
         }
         match pushdown {

@@ -147,6 +147,7 @@ impl Lowering<'_> {
             .with_state(state)
             .with_ttl(ttl);
         node.state_options = Some(self.state_options(&sink.plan));
+        node.canonical_state = Some(meaning::canonical_materializer_state(sink, on_conflict, &delivery.key));
         self.connect(vec![(stream, HashPartitioning(delivery.key.clone()))], node)
     }
 
@@ -259,6 +260,12 @@ impl Lowering<'_> {
             let is_by_key = delivery.materializer.is_some();
             return Ok(self.write_materialized_table(&sink.table, &sink.plan, stream, is_by_key));
         }
+
+        stream = self.stage_backfill(sink, &delivery.key, has_changes, stream);
+        if self.config.is_shadow() {
+            return Ok(stream);
+        }
+
         if self.merges_updates(sink, delivery) {
             stream = self.merge_updates(sink, delivery, stream);
         }

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use arrow::array::RecordBatch;
 use streamkeeper_connectors::table::{ScanRequest, TableDescriptor};
+use streamkeeper_dataflow::backfill::FIRST_GENERATION;
 use streamkeeper_dataflow::graph::Vertex;
 use streamkeeper_dataflow::source::WatermarkStrategy;
 use streamkeeper_types::predicate::Predicate;
@@ -58,6 +59,14 @@ impl Lowering<'_> {
         };
         if let Some(job) = &self.config.refresh_job {
             job.adapt_source_options(&mut descriptor.options);
+        }
+        if self.config.generation != FIRST_GENERATION
+            && let Some(rereading) = table.capabilities().rereading
+        {
+            (rereading.isolate)(&mut descriptor.options, &self.config.generation);
+        }
+        if table.jar.is_none() {
+            self.plan.sources.push(descriptor.clone());
         }
 
         // Also read the primary key of an upsert source, because normalization needs it.

@@ -58,13 +58,14 @@ use self::changes::BinlogCaptureSpec;
 use self::options::{IDENTICAL_COPIES, ONLINE_SCHEMA_CHANGE_COPIES};
 use self::progress::BinlogPosition;
 use self::statements::Pattern;
+use crate::api::backfill::Rereading;
 use crate::api::capabilities::Capabilities;
 use crate::api::connector::{Connector, MetadataKeys};
 use crate::api::table::{ScanRequest, ScanTable, TableDescriptor};
 use crate::column_types::is_supported;
 use crate::db::cdc::{
-    APPEND_ONLY, CdcProjection, CdcSource, DivergenceMode, MAX_CHECKPOINT_DELAY, is_append_only,
-    metadata_type, takes_snapshot,
+    APPEND_ONLY, CdcProjection, CdcSource, DIVERGENCE_MODE, DivergenceMode, MAX_CHECKPOINT_DELAY,
+    is_append_only, is_rereadable, metadata_type, takes_snapshot,
 };
 use crate::db::mysql::client::Address;
 
@@ -82,6 +83,19 @@ pub(crate) const CONNECTOR: Connector = Connector {
 
 pub(crate) const CAPABILITIES: Capabilities = {
     let mut capabilities = Capabilities::new();
+    capabilities.operational_options = &[
+        "hostname",
+        "port",
+        "connect.*",
+        "debezium.database.ssl*",
+        "scan.transaction.*",
+        "scan.newly-added-table.enabled",
+        DIVERGENCE_MODE,
+        "jdbc.properties.*",
+        "scan.incremental.snapshot.*",
+        options::IDENTICAL_COPIES,
+    ];
+    capabilities.rereading = Some(Rereading { is_possible: is_rereadable, ..Rereading::ALWAYS });
     capabilities.replays_changes = true;
     capabilities.takes_snapshot = takes_snapshot;
     capabilities.is_cdc = true;

@@ -1,13 +1,13 @@
 //! The replication slot of a materialized table's job. A slot has a single consumer, so each job appends a
 //! suffix to `slot.name`, and its slot is dropped when the job is retired.
 //!
-//! Invariant: a slot without a suffix belongs to the user, and is never dropped here.
+//! Invariant: a slot without a suffix belongs to the user, and is dropped only when a backfill replaces it.
 
 use std::time::{Duration, Instant};
 
 use streamkeeper_formats::options::Options;
 
-use super::orphaned_slots::{Slot, slot_of};
+use super::orphaned_slots::{Slot, slot, slot_of};
 use super::{CONNECTOR, address};
 use crate::api::connector::OptionMap;
 use crate::db::postgres::client::Connection;
@@ -66,18 +66,32 @@ pub(crate) fn describe_release(options: &OptionMap) -> Option<String> {
     })
 }
 
+/// Whether the table's slot has a suffix, so that it belongs to one job.
+pub(crate) fn is_exclusive(options: &OptionMap) -> bool {
+    may_use_own_slot(options) && options.get(SUFFIX_OPTION).is_some_and(|suffix| !suffix.is_empty())
+}
+
+fn not_dropped_message(Slot { name, place, drop }: &Slot, reason: &str) -> String {
+    format!(
+        "replication slot '{name}' at {place} was not dropped, and retains WAL: {reason}. Unless another job \
+         needs it, run {drop}"
+    )
+}
+
 /// Drops the job's own slot. If a slot remains, the error says why, and how to drop it.
 pub(crate) fn release(options: &OptionMap) -> Result<(), String> {
-    let Some(Slot { name, place, drop }) = slot_of(options) else { return Ok(()) };
-    let not_dropped = |reason: &str| {
-        format!(
-            "replication slot '{name}' at {place} was not dropped, and retains WAL: {reason}. Unless \
-             another job needs it, run {drop}"
-        )
-    };
-    if !may_use_own_slot(options) || options.get(SUFFIX_OPTION).is_none_or(String::is_empty) {
-        return Err(not_dropped("it does not belong to this job alone"));
+    match slot_of(options) {
+        Some(slot) if is_exclusive(options) => drop_slot(&slot.name, options),
+        Some(slot) => Err(not_dropped_message(&slot, "it does not belong to this job alone")),
+        None => Ok(()),
     }
+}
+
+/// Drops the slot `name` in the database of a table.
+pub(crate) fn drop_slot(name: &str, options: &OptionMap) -> Result<(), String> {
+    let Some(Slot { place, .. }) = slot_of(options) else { return Ok(()) };
+    let slot = slot(name, &place);
+    let not_dropped = |reason: &str| not_dropped_message(&slot, reason);
 
     let parser = Options::new("", CONNECTOR.name, options);
     parser.declare("", CONNECTOR.options);
@@ -85,7 +99,7 @@ pub(crate) fn release(options: &OptionMap) -> Result<(), String> {
     address.connect_timeout = address.connect_timeout.min(RELEASE_TIMEOUT);
     let started = Instant::now();
     loop {
-        match Connection::open(&address).and_then(|mut connection| connection.query(&drop)) {
+        match Connection::open(&address).and_then(|mut connection| connection.query(&slot.drop)) {
             Err(failure) if failure.is(SLOT_IN_USE) && started.elapsed() < RELEASE_TIMEOUT => {
                 std::thread::sleep(RETRY_INTERVAL);
             }

@@ -50,13 +50,14 @@ use streamkeeper_types::ConnectorError;
 use streamkeeper_types::schema::TypeKind;
 
 use self::relations::{Mode, WalCaptureSpec};
+use crate::api::backfill::Rereading;
 use crate::api::capabilities::Capabilities;
 use crate::api::connector::{Connector, MetadataKeys, OptionMap};
 use crate::api::table::{ScanRequest, ScanTable, TableDescriptor};
 use crate::column_types::is_supported;
 use crate::db::cdc::{
-    APPEND_ONLY, CdcProjection, CdcSource, DivergenceMode, MAX_CHECKPOINT_DELAY, is_append_only,
-    metadata_type, takes_snapshot,
+    APPEND_ONLY, CdcProjection, CdcSource, DIVERGENCE_MODE, DivergenceMode, MAX_CHECKPOINT_DELAY,
+    is_append_only, is_rereadable, metadata_type, takes_snapshot,
 };
 use crate::db::postgres::client::{Address, Tls};
 
@@ -71,6 +72,23 @@ pub(crate) const CONNECTOR: Connector = Connector {
 
 pub(crate) const CAPABILITIES: Capabilities = {
     let mut capabilities = Capabilities::new();
+    capabilities.operational_options = &[
+        "hostname",
+        "port",
+        "connect.*",
+        "debezium.database.ssl*",
+        "scan.transaction.*",
+        "scan.newly-added-table.enabled",
+        DIVERGENCE_MODE,
+        "slot.*",
+        "decoding.plugin.name",
+        "debezium.slot.*",
+        "debezium.publication.autocreate.mode",
+        "scan.lsn-commit.*",
+        "scan.catalog-check.interval",
+    ];
+    capabilities.rereading =
+        Some(Rereading { is_possible: is_rereadable, isolate: job_slot::assign, ..Rereading::ALWAYS });
     capabilities.replays_changes = true;
     capabilities.takes_snapshot = takes_snapshot;
     capabilities.is_cdc = true;

@@ -45,7 +45,7 @@ pub fn slot_of(table: &BTreeMap<String, String>) -> Option<Slot> {
     Some(slot(&name, &format!("{host}:{port}/{}", option("database-name")?)))
 }
 
-fn slot(name: &str, place: &str) -> Slot {
+pub(super) fn slot(name: &str, place: &str) -> Slot {
     let drop = format!("SELECT pg_drop_replication_slot({});", literal(name).trim_start());
     Slot { name: name.to_owned(), place: place.to_owned(), drop }
 }

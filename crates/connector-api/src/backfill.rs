@@ -1,0 +1,106 @@
+//! What a connector declares so that an upgrade can compare its tables, and read them again.
+
+use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_dataflow::config::secret::names_secret;
+use streamkeeper_formats::options::Options;
+
+use crate::capabilities::ResolvedConnector;
+use crate::connector::OptionMap;
+use crate::table::TableDescriptor;
+
+/// The operational options of formats, and of all connectors. Tolerating malformed records alters no written row,
+/// because such a record has failed the job until then.
+const COMMON_OPERATIONAL_OPTIONS: &[&str] = &[
+    "username",
+    "lookup.*",
+    "scan.watermark.*",
+    "*.parallelism",
+    "*.ignore-parse-errors",
+    "*.fail-on-missing-field",
+    "*.dead-letter.*",
+    "*.compression",
+    "*confluent.url",
+    "*.schema-registry.url",
+    "*.basic-auth.*",
+    "*.bearer-auth.*",
+    "*.ssl.*",
+];
+
+/// Parts of the names of those URL parameters that only concern the connection.
+const CONNECTION_PARAMETERS: &[&str] =
+    &["user", "password", "ssl", "timeout", "keepalive", "application", "batch", "servertype", "publickey"];
+
+/// How a source reads all its rows again, beside a job that already reads the table.
+#[derive(Debug, Clone, Copy)]
+pub struct Rereading {
+    /// Whether a new source with these options emits the rows that an earlier one has emitted.
+    pub is_possible: fn(&OptionMap) -> bool,
+    /// Makes the source independent of the position that the server stores for other readers. The second
+    /// argument identifies the new reader.
+    pub isolate: fn(&mut OptionMap, &str),
+    /// Describes the rows that the external system has discarded, if there are any.
+    pub find_gap: fn(&TableDescriptor, &Options<'_>) -> OperatorResult<Option<String>>,
+}
+
+impl Rereading {
+    /// A source that always starts with the whole table.
+    pub const ALWAYS: Self = Self { is_possible: |_| true, isolate: |_, _| (), find_gap: |_, _| Ok(None) };
+}
+
+impl ResolvedConnector {
+    /// The options that can affect which rows a table has. An unknown option counts as one.
+    pub fn row_options(&self, options: &OptionMap) -> OptionMap {
+        let mut relevant = options.clone();
+        relevant.retain(|name, _| !self.is_operational(name));
+        if let Some(url) = self.capabilities.url_option.and_then(|name| relevant.get_mut(name)) {
+            *url = without_connection(url);
+        }
+        relevant
+    }
+
+    fn is_operational(&self, name: &str) -> bool {
+        // Unlike other client properties, this one selects records.
+        if name.ends_with(".isolation.level") {
+            return false;
+        }
+
+        let mut patterns = COMMON_OPERATIONAL_OPTIONS.iter().chain(self.capabilities.operational_options);
+        let mut declared =
+            self.definition.into_iter().flat_map(|connector| connector.options).copied().flatten();
+        names_secret(name)
+            || patterns.any(|pattern| matches(pattern, name))
+            || declared.find(|option| option.is(name)).is_some_and(|option| !option.has_effect())
+    }
+}
+
+/// Whether the table's format assigns values to columns by position instead of by name.
+pub fn decodes_by_position(options: &OptionMap) -> bool {
+    options
+        .iter()
+        .any(|(name, value)| name.ends_with("format") && matches!(&**value, "csv" | "tsv" | "avro" | "xlsx"))
+}
+
+fn matches(pattern: &str, name: &str) -> bool {
+    let text = pattern.trim_matches('*');
+    match (pattern.starts_with('*'), pattern.ends_with('*')) {
+        (true, true) => name.contains(text),
+        (true, false) => name.ends_with(text),
+        (false, true) => name.starts_with(text),
+        (false, false) => name == text,
+    }
+}
+
+/// Removes the hosts, credentials and connection parameters from a URL.
+fn without_connection(url: &str) -> String {
+    let (location, query) = url.split_once('?').unwrap_or((url, ""));
+    let Some((scheme, rest)) = location.split_once("://") else { return url.to_owned() };
+    let path = rest.split_once('/').map_or("", |(_, path)| path);
+
+    let mut parameters = Vec::from_iter(query.split('&'));
+    parameters.retain(|parameter| {
+        let name = parameter.split('=').next().unwrap_or_default().to_ascii_lowercase();
+        !CONNECTION_PARAMETERS.iter().any(|part| name.contains(part))
+    });
+    parameters.sort_unstable();
+    format!("{scheme}:///{path}?{}", parameters.join("&"))
+}

@@ -1,0 +1,181 @@
+//! Grafts the state of a backfill's shadow job onto a checkpoint of the job that it upgrades.
+//!
+//! Invariant: both versions can restore the result. The old one ignores the grafted state, and the new one
+//! ignores that of its retired operators.
+
+use std::collections::BTreeSet;
+
+use super::inherit::state_mapping;
+use super::location::CheckpointLocation;
+use super::plan::{manifest_entry, recorded};
+use super::storage::CheckpointStorage;
+use crate::base::error::Error;
+use crate::base::ids::CheckpointId;
+use crate::data::element::BarrierKind;
+use crate::graph::JobGraph;
+use crate::snapshot::generations::Generations;
+use crate::snapshot::manifest::{Manifest, StoredPlan, VERSION};
+use crate::snapshot::sink_results::{SinkAction, compare_sinks};
+use crate::task::BACKLOG;
+
+/// The key in [`Manifest::names`] that lists the grafted operators.
+const GRAFTED_KEY: &str = "$grafted";
+
+/// Whether all sources had caught up with their input at this checkpoint of a shadow job.
+pub fn is_caught_up(manifest: &Manifest) -> bool {
+    manifest.states.iter().all(|state| state.name != BACKLOG.0)
+}
+
+pub(super) fn grafted_operators(manifest: &Manifest) -> BTreeSet<String> {
+    let listed = manifest.names.get(GRAFTED_KEY).map_or("", String::as_str);
+    listed.split_whitespace().map(str::to_owned).collect()
+}
+
+fn recorded_generations(manifest: &Manifest) -> Generations {
+    recorded(manifest).map(|record| Generations::of(&record)).unwrap_or_default()
+}
+
+/// The operators of a checkpoint whose state belongs to another version of the job, unless `graph` has them too.
+pub(super) fn superseded_operators(graph: &JobGraph, manifest: &Manifest) -> BTreeSet<String> {
+    let mut operators = grafted_operators(manifest);
+    if let Some(info) = graph.plan_info() {
+        // The list applies only to checkpoints from before the upgrade that wrote it.
+        let generations = Generations::of(&info.record);
+        if generations != recorded_generations(manifest) {
+            operators.extend(generations.retired_operators);
+        }
+    }
+    operators
+}
+
+/// Whether `graph` has a backfill whose result was not in the sinks at this checkpoint.
+pub fn has_unpublished_backfill(graph: &JobGraph, manifest: &Manifest) -> bool {
+    let backfill = graph.plan_info().and_then(|info| Generations::of(&info.record).backfill);
+    backfill.is_some_and(|backfill| !recorded_generations(manifest).contains(&backfill.generation))
+}
+
+/// The operators that start as in a new job, although `graph` restores a checkpoint.
+pub(crate) fn fresh_operators(graph: &JobGraph, manifest: &Manifest) -> BTreeSet<String> {
+    match graph.plan_info() {
+        Some(info) if has_unpublished_backfill(graph, manifest) => {
+            &info.backfill_operators - &grafted_operators(manifest)
+        }
+        _ => BTreeSet::new(),
+    }
+}
+
+/// Adds the state that `graph` needs from the `shadow` checkpoint to `checkpoint`, in place of any earlier graft.
+///
+/// # Errors
+/// When a checkpoint cannot be read or written, or the shadow job ran another plan.
+pub fn graft(
+    graph: &JobGraph,
+    storage: &CheckpointStorage,
+    checkpoint: CheckpointId,
+    shadow: &CheckpointLocation,
+) -> Result<(), Error> {
+    let mut manifest = storage.manifest(checkpoint)?;
+    let Some(info) = graph.plan_info().filter(|_| has_unpublished_backfill(graph, &manifest)) else {
+        return Ok(());
+    };
+
+    let mut staged =
+        CheckpointStorage::directory(&shadow.directory, &shadow.lineage)?.manifest(shadow.checkpoint)?;
+    if !info.backfill_stages.iter().all(|uid| staged.operators.contains(uid)) {
+        let reason = "it was not written by the backfill of this version".to_owned();
+        return Err(Error::CheckpointRead { location: shadow.path().display().to_string(), reason });
+    }
+
+    retain_operators(&mut staged, |uid| info.backfill_operators.contains(uid));
+    staged.states.retain(|state| state.name != BACKLOG.0);
+    // A stage has yet to emit its rows, even if its input has ended.
+    staged.finished.retain(|uid| !info.backfill_stages.contains(uid));
+    storage.import_files(&mut staged, shadow, checkpoint, &format!("grafted-{}", shadow.lineage))?;
+
+    let earlier = grafted_operators(&manifest);
+    retain_operators(&mut manifest, |uid| !earlier.contains(uid));
+    manifest.names.insert(GRAFTED_KEY.to_owned(), staged.operators.join(" "));
+    manifest.names.extend(staged.names);
+    manifest.meanings.extend(staged.meanings);
+    manifest.operators.extend(staged.operators);
+    manifest.finished.extend(staged.finished);
+    manifest.states.extend(staged.states);
+    manifest.v = manifest.v.max(staged.v);
+    storage.write_manifest(&manifest).map(drop)
+}
+
+fn retain_operators(manifest: &mut Manifest, is_retained: impl Fn(&String) -> bool) {
+    manifest.operators.retain(&is_retained);
+    manifest.finished.retain(&is_retained);
+    manifest.states.retain(|state| is_retained(&state.uid));
+    manifest.names.retain(|uid, _| is_retained(uid));
+    manifest.meanings.retain(|uid, _| is_retained(uid));
+}
+
+/// The uids under which `new` would restore the state of these `operators` of `old`.
+pub fn inheriting_operators(
+    old: &JobGraph,
+    operators: &BTreeSet<String>,
+    new: &JobGraph,
+) -> BTreeSet<String> {
+    let manifest = Manifest {
+        v: VERSION,
+        lineage: String::new(),
+        job: String::new(),
+        checkpoint: 0,
+        kind: BarrierKind::Checkpoint,
+        timestamp_ms: 0,
+        max_parallelism: old.max_parallelism,
+        config: Default::default(),
+        origin: None,
+        operators: old.vertices.iter().flat_map(|vertex| vertex.operators.clone()).collect(),
+        names: manifest_entry(old).into_iter().collect(),
+        meanings: old.meanings.clone(),
+        finished: Vec::new(),
+        states: Vec::new(),
+    };
+    let mapping = state_mapping(new, &manifest);
+    operators.iter().map(|uid| mapping.get(uid).unwrap_or(uid).clone()).collect()
+}
+
+/// The uids in a checkpoint of `graph` whose state none of its `needed` operators restores.
+pub fn unneeded_operators(
+    graph: &JobGraph,
+    needed: &BTreeSet<String>,
+    manifest: &Manifest,
+) -> BTreeSet<String> {
+    let mapping = state_mapping(graph, manifest);
+    let is_unneeded = |uid: &&String| !needed.contains(mapping.get(*uid).unwrap_or(uid));
+    manifest.operators.iter().filter(is_unneeded).cloned().collect()
+}
+
+/// A warning for each sink that will not hold its query's result if `graph` restores this checkpoint.
+pub fn restore_warnings(graph: &JobGraph, manifest: &Manifest) -> Vec<String> {
+    let (Some(info), Some(stored)) = (graph.plan_info(), StoredPlan::from_manifest(manifest)) else {
+        return Vec::new();
+    };
+    if stored.results.is_empty() || has_unpublished_backfill(graph, manifest) {
+        return Vec::new();
+    }
+
+    let mut warnings = Vec::new();
+    for change in compare_sinks(&stored.results, &info.results) {
+        let remedy = match change.action {
+            SinkAction::Keep | SinkAction::Remove => continue,
+            SinkAction::FromNow => {
+                warnings.push(change.to_string());
+                continue;
+            }
+            SinkAction::Backfill => {
+                "resume the old script on a cluster, and change it with `streamkeeper upgrade`"
+            }
+            SinkAction::Refuse => "empty the sink, and run the job on its whole input, without state",
+        };
+        warnings.push(format!(
+            "sink {} will differ from its query's result: {}. A restore neither corrects nor deletes existing rows. \
+             To rebuild them, {remedy}",
+            change.sink, change.reason
+        ));
+    }
+    warnings
+}

@@ -1,0 +1,172 @@
+//! Compares what two versions of a SQL job write, sink by sink. Performs no I/O.
+//!
+//! Invariant: a sink is reported as unchanged only if both versions compute the same rows for it.
+
+use std::collections::BTreeSet;
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+/// Describes the rows that a job writes to one table. Checkpoints store it.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct SinkResult {
+    /// The table's name.
+    pub name: String,
+    /// Identifies the external table, independently of hosts and credentials.
+    pub target: String,
+    /// Identifies the external table and its server.
+    pub address: String,
+    /// Fingerprints of the rows, one for each form of the query. Results that share any of them are equal,
+    /// unless a cast fails.
+    pub fingerprints: BTreeSet<String>,
+    /// Identifies the casts that return NULL instead of failing.
+    pub try_casts: String,
+    /// Whether rows that cause errors are left out, instead of failing the job.
+    pub skips_bad_rows: bool,
+    /// Whether the rows also depend on user code.
+    pub calls_udf: bool,
+    /// Whether no written row is ever updated or deleted, or the sink stores none.
+    pub is_append_only: bool,
+    /// Why the sink cannot be backfilled, if it cannot.
+    #[serde(skip)]
+    pub obstacle: Option<String>,
+    /// The names of the tables that the query scans.
+    #[serde(skip)]
+    pub inputs: BTreeSet<String>,
+    /// The uids of the sink's operators, and of all operators upstream.
+    #[serde(skip)]
+    pub operators: BTreeSet<String>,
+    /// Those `operators` whose state determines future rows.
+    #[serde(skip)]
+    pub stateful_operators: BTreeSet<String>,
+}
+
+impl SinkResult {
+    fn has_same_rows(&self, other: &Self) -> bool {
+        // A failed CAST has written no row, so TRY_CAST changes nothing unless that row was skipped.
+        let skips_bad_rows = self.skips_bad_rows || other.skips_bad_rows;
+        self.target == other.target
+            && !self.fingerprints.is_disjoint(&other.fingerprints)
+            && (!skips_bad_rows || self.try_casts == other.try_casts)
+    }
+}
+
+/// How an upgrade treats a sink.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "SCREAMING_SNAKE_CASE")]
+pub enum SinkAction {
+    /// The sink continues with its state.
+    Keep,
+    /// The inputs are read again, and the sink gets the new result.
+    Backfill,
+    /// The change applies only to future rows.
+    FromNow,
+    /// The new version does not write the sink.
+    Remove,
+    /// The sink would differ from the new result, and cannot be backfilled.
+    Refuse,
+}
+
+/// The effect of a new version on one sink.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SinkChange {
+    /// The table's name.
+    pub sink: String,
+    /// The sink's name in the old version. `None` for a new sink.
+    pub previous: Option<String>,
+    /// How an upgrade treats the sink.
+    pub action: SinkAction,
+    /// Why the action applies.
+    pub reason: String,
+    /// The tables that a backfill reads again.
+    pub inputs: BTreeSet<String>,
+}
+
+impl SinkChange {
+    /// Chooses the action for a sink that does not hold `result`, because of `cause`.
+    pub fn invalidate(&mut self, result: &SinkResult, cause: &str) {
+        cause.clone_into(&mut self.reason);
+        if result.is_append_only {
+            self.action = SinkAction::FromNow;
+            self.reason += ", and it is append-only";
+        } else if let Some(obstacle) = &result.obstacle {
+            self.refuse(obstacle);
+        } else {
+            self.action = SinkAction::Backfill;
+            self.inputs.clone_from(&result.inputs);
+        }
+    }
+
+    /// Rules out the backfill that the sink needs.
+    pub fn refuse(&mut self, obstacle: &str) {
+        self.action = SinkAction::Refuse;
+        self.reason = format!("{}, and {obstacle}", self.reason);
+        self.inputs.clear();
+    }
+}
+
+impl fmt::Display for SinkChange {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let action = match self.action {
+            SinkAction::Keep => "keeps its state",
+            SinkAction::Backfill => "is backfilled",
+            SinkAction::FromNow => "changes from now on",
+            SinkAction::Remove => "is no longer written",
+            SinkAction::Refuse => "cannot be upgraded",
+        };
+        write!(f, "sink {}: {action}: {}", self.sink, self.reason)?;
+        if !self.inputs.is_empty() {
+            write!(f, "; reads again: {}", Vec::from_iter(self.inputs.iter().cloned()).join(", "))?;
+        }
+        Ok(())
+    }
+}
+
+/// Returns the change of each `new` sink, in order, followed by those of the removed sinks.
+pub fn compare_sinks(old: &[SinkResult], new: &[SinkResult]) -> Vec<SinkChange> {
+    let criteria: [fn(&SinkResult, &SinkResult) -> bool; 4] = [
+        |old, new| old.name == new.name && old.target == new.target,
+        |old, new| old.address == new.address && old.has_same_rows(new),
+        |old, new| old.address == new.address,
+        |old, new| old.name == new.name,
+    ];
+    let mut unmatched = Vec::from_iter(old);
+    let mut predecessors = vec![None; new.len()];
+    for is_match in criteria {
+        for (sink, predecessor) in new.iter().zip(&mut predecessors) {
+            if predecessor.is_none()
+                && let Some(at) = unmatched.iter().position(|old| is_match(old, sink))
+            {
+                *predecessor = Some(unmatched.remove(at));
+            }
+        }
+    }
+
+    let mut changes = Vec::new();
+    for (sink, predecessor) in new.iter().zip(predecessors) {
+        let mut change = SinkChange {
+            sink: sink.name.clone(),
+            previous: predecessor.map(|old| old.name.clone()),
+            action: SinkAction::Keep,
+            reason: "no row can differ".to_owned(),
+            inputs: BTreeSet::new(),
+        };
+        match predecessor {
+            None => change.invalidate(sink, "it is new"),
+            Some(old) if old.target != sink.target => change.invalidate(sink, "it has another target"),
+            Some(old) if old.has_same_rows(sink) => {}
+            Some(_) => change.invalidate(sink, "its query or one of its tables has changed"),
+        }
+        changes.push(change);
+    }
+
+    changes.extend(unmatched.into_iter().map(|old| SinkChange {
+        sink: old.name.clone(),
+        previous: Some(old.name.clone()),
+        action: SinkAction::Remove,
+        reason: "its rows stay as they are".to_owned(),
+        inputs: BTreeSet::new(),
+    }));
+    changes
+}

@@ -1,0 +1,83 @@
+//! Plans the generations that backfills have added to a job.
+//!
+//! Invariant: the stage changes no other uid, so a checkpoint after the takeover restores without it.
+
+use streamkeeper_dataflow::backfill::FIRST_GENERATION;
+use streamkeeper_dataflow::checkpoint::inherit::StateSemantics;
+
+use super::Lowering;
+use super::stream::{HashPartitioning, Stream};
+use crate::operators::account::SqlOperator;
+use crate::operators::backfill_stage::BackfillStage;
+use crate::physical::kind::OperatorKind;
+use crate::physical::node::{NodeId, PhysicalNode};
+use crate::plan::digest::fingerprint;
+use crate::plan::fields;
+use crate::plan::sink::SinkPlan;
+
+impl Lowering<'_> {
+    /// Appends the operator that holds the sink's rows, if the sink is being backfilled.
+    pub(super) fn stage_backfill(
+        &mut self,
+        sink: &SinkPlan,
+        key: &[usize],
+        has_changes: bool,
+        stream: Stream,
+    ) -> Stream {
+        if self.config.backfill.is_none() || key.is_empty() {
+            return stream;
+        }
+
+        let is_shadow = self.config.is_shadow();
+        let columns = fields(&sink.plan.schema);
+        let partitioning = HashPartitioning(key.to_vec());
+        let key = key.to_vec();
+        let make = move |_| -> Box<dyn SqlOperator> {
+            Box::new(BackfillStage::new(&columns, &key, has_changes, is_shadow))
+        };
+
+        let name = sink.table.name();
+        let uid = self.uid(OperatorKind::BackfillStage, &name, &[]);
+        self.plan.info.backfill_stages.insert(uid.clone());
+        let node = PhysicalNode::operator(OperatorKind::BackfillStage, uid, make)
+            .described(&format!("table=[{name}]"))
+            .with_state(StateSemantics {
+                what: format!("BackfillStage(table=[{name}])"),
+                ..Default::default()
+            });
+
+        // The stage starts a task, because the upstream task may be restored as finished.
+        let stream = self.close(stream);
+        Stream { uid: stream.uid.clone(), ..self.connect(vec![(stream, partitioning)], node) }
+    }
+
+    /// Completes the current generation, whose nodes start at `first`. Its state ids are salted, so that no other
+    /// generation inherits its state.
+    pub(super) fn finish_generation(&mut self, first: NodeId) {
+        self.shared_outputs.clear();
+        self.runtime_filters.clear();
+        let generation = &self.config.generation;
+        if generation == FIRST_GENERATION {
+            return;
+        }
+
+        let salted = |id: &String| fingerprint(&format!("{id} {generation}"));
+        for node in &mut self.plan.nodes[first..] {
+            if let Some(state) = &mut node.state {
+                state.semantics.ids = state.semantics.ids.iter().map(salted).collect();
+                state.migrates_from = state.migrates_from.take().map(|ids| ids.iter().map(salted).collect());
+            }
+            if let Some(canonical) = &mut node.canonical_state {
+                canonical.id = salted(&canonical.id);
+            }
+            if let Some(queue) = &mut node.pacing.queue {
+                queue.input_type = salted(&queue.input_type);
+            }
+            if self.config.backfill.is_some() {
+                self.plan.info.backfill_operators.insert(node.uid.clone());
+            }
+        }
+        // A shadow job must outlast a bounded input.
+        self.plan.serves_table |= self.config.is_shadow();
+    }
+}

@@ -1,0 +1,172 @@
+//! Describes what a job writes to each table, so that an upgrade or a restore can compare two versions.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use streamkeeper_dataflow::backfill::{Generations, SinkResult};
+
+use super::dag::PhysicalPlan;
+use super::kind::OperatorKind;
+use super::lineage::{Lineage, table_definition, type_text};
+use super::node::NodeId;
+use crate::analysis::delivery::{Delivery, SinkKind};
+use crate::analysis::event_time::{EventTimeUse, watermark_uses};
+use crate::analysis::tables::{input_paths, tables};
+use crate::operators::sink_kinds::TypeLengthEnforcer;
+use crate::optimizer::OptimizedJob;
+use crate::optimizer::generations::can_combine;
+use crate::plan::changelog::is_changelog;
+use crate::plan::digest::{fingerprint, list, quoted, table_text};
+use crate::plan::sink::SinkPlan;
+use crate::plan::{Node, Plan, Table};
+use crate::planner_config::PlannerConfig;
+use crate::zone::Zone;
+
+/// Describes each table that `job` writes. `bound` holds the INSERTs as the user wrote them.
+pub(crate) fn describe(
+    bound: &[SinkPlan],
+    job: &OptimizedJob,
+    physical: &PhysicalPlan,
+    zone: Zone,
+) -> Vec<SinkResult> {
+    let mut positions: BTreeMap<String, Vec<usize>> = BTreeMap::new();
+    for (at, (sink, _)) in job.sinks.iter().enumerate().filter(|(_, (sink, _))| sink.collect.is_none()) {
+        positions.entry(sink.table.name()).or_default().push(at);
+    }
+
+    let skips_bad_rows = Generations::of(&job.config.plan_record).has_skipped_rows;
+    let mut results = Vec::new();
+    for (name, positions) in positions {
+        let inserts = Vec::from_iter(bound.iter().filter(|sink| sink.table.name() == name));
+        let Some(table) = inserts.first().map(|insert| &insert.table) else { continue };
+        let mut result = SinkResult {
+            name,
+            target: target(table),
+            address: fingerprint(&format!("{:?}", table.target())),
+            is_append_only: true,
+            skips_bad_rows,
+            ..SinkResult::default()
+        };
+
+        let mut context = BTreeSet::from([format!("zone {zone}")]);
+        let mut optimized_form = Vec::new();
+        for at in positions {
+            let (sink, delivery) = &job.sinks[at];
+            context.extend(settings(&sink.plan, &job.config));
+            optimized_form.push(insert_text(sink, &Lineage::of(&job.queries[at])));
+            result.is_append_only &= is_append_only(sink, delivery);
+            result.obstacle = result.obstacle.or_else(|| obstacle(sink, delivery, &job.config));
+            result.inputs.extend(tables(&sink.plan).into_iter().map(Table::name));
+            add_operators(&mut result, physical, physical.outputs[at].node);
+        }
+
+        let mut bound_form = Vec::new();
+        let mut try_casts = BTreeSet::new();
+        for insert in &inserts {
+            let lineage = Lineage::of(&insert.plan);
+            bound_form.push(insert_text(insert, &lineage));
+            result.calls_udf |= lineage.calls_udf;
+            try_casts.extend(lineage.try_casts);
+        }
+        result.try_casts = fingerprint(&list(try_casts.into_iter()));
+        if !inserts.iter().all(|insert| can_combine(inserts[0], insert)) {
+            result.obstacle = Some("its INSERTs differ in their columns, hints or ON CONFLICT".to_owned());
+        }
+
+        // The bound form is independent of the other INSERTs, and the optimized form of more spellings.
+        for mut form in [bound_form, optimized_form] {
+            form.sort_unstable();
+            result.fingerprints.insert(fingerprint(&format!("{form:?} {context:?}")));
+        }
+        results.push(result);
+    }
+    results
+}
+
+fn target(table: &Table) -> String {
+    let options = table.provider.row_options(&table.options);
+    fingerprint(&format!("{:?}", Table { options, ..table.clone() }.target()))
+}
+
+fn insert_text(sink: &SinkPlan, lineage: &Lineage) -> String {
+    let table = &sink.table;
+    let columns =
+        table.physical.iter().map(|field| format!("{} {}", quoted(&field.name), type_text(&field.data_type)));
+    let columns = list(columns.chain(table.written_metadata().map(|metadata| quoted(&metadata.key))));
+    let SinkPlan { on_conflict, overwrites, unnamed, .. } = sink;
+    format!("{} {columns} {on_conflict:?} {overwrites} {unnamed:?} {}", table_definition(table), lineage.id())
+}
+
+/// Describes what the rows of a query depend on, apart from its lineage.
+fn settings(plan: &Plan, config: &PlannerConfig) -> Vec<String> {
+    let pads_values = config.sinks.type_length == TypeLengthEnforcer::TrimPad;
+    let mut settings = vec![format!("{} {pads_values} {}", config.batch, config.duplicate_cdc_events)];
+    settings.extend(input_paths(plan, &config.base_dir).iter().map(|path| path.display().to_string()));
+
+    let uses = watermark_uses([plan].into_iter(), EventTimeUse::None);
+    for table in tables(plan) {
+        if let Some(watermark) = &table.watermark
+            && uses.get(&table_text(table)) != Some(&EventTimeUse::None)
+        {
+            let mut scan = Lineage::of_scan(table, &Vec::from_iter(0..table.scanned().count()));
+            settings.push(format!("{} {}", table.name(), scan.expression(&watermark.expression)));
+        }
+    }
+    settings
+}
+
+fn is_append_only(sink: &SinkPlan, delivery: &Delivery) -> bool {
+    match delivery.kind {
+        SinkKind::InsertOnly => true,
+        SinkKind::Table => false,
+        _ if !sink.table.capabilities().stores_rows => true,
+        SinkKind::Upsert | SinkKind::KeyedRetract if !delivery.key.is_empty() => false,
+        _ => !is_changelog(&sink.plan),
+    }
+}
+
+/// Why a backfill cannot give the sink its query's result.
+fn obstacle(sink: &SinkPlan, delivery: &Delivery, config: &PlannerConfig) -> Option<String> {
+    let capabilities = sink.table.capabilities();
+    if delivery.kind != SinkKind::Table {
+        if delivery.key.is_empty() || !matches!(delivery.kind, SinkKind::Upsert | SinkKind::KeyedRetract) {
+            return Some("it is not written by a primary key".to_owned());
+        }
+        if capabilities.contents.is_none() {
+            return Some("its connector cannot replace rows".to_owned());
+        }
+    }
+    if config.batch {
+        return Some("the job runs in batch mode".to_owned());
+    }
+    if sink.plan.nodes().into_iter().any(has_processing_time_window) {
+        return Some("its processing-time windows cannot be computed again".to_owned());
+    }
+
+    let is_rereadable = |table: &Table| {
+        let rereading = table.capabilities().rereading;
+        table.is_materialized() || rereading.is_some_and(|rereading| (rereading.is_possible)(&table.options))
+    };
+    let table = tables(&sink.plan).into_iter().find(|table| !is_rereadable(table))?;
+    Some(format!("{} cannot be read again from its beginning", table.name()))
+}
+
+fn has_processing_time_window(plan: &Plan) -> bool {
+    matches!(&plan.node, Node::WindowTvf { window, .. } | Node::WindowAggregate { window, .. } if window.proctime)
+}
+
+fn add_operators(result: &mut SinkResult, physical: &PhysicalPlan, last: NodeId) {
+    let mut pending = vec![last];
+    while let Some(id) = pending.pop() {
+        let node = &physical.nodes[id];
+        if !result.operators.insert(node.uid.clone()) {
+            continue;
+        }
+        pending.extend(node.inputs.iter().map(|edge| edge.from));
+
+        let only_delivers =
+            matches!(node.kind, OperatorKind::BackfillStage | OperatorKind::WriteAhead | OperatorKind::Sink);
+        if node.state.is_some() && !only_delivers {
+            result.stateful_operators.insert(node.uid.clone());
+        }
+    }
+}
