@@ -441,3 +441,34 @@ def test_join_waits_for_both_snapshots_beyond_the_checkpoint_timeout(binary, dir
         job.start()
         wait_for(lambda: to_postgres.rows() != ["-1,9,0"], "the replacement", job)
         assert to_postgres.rows() == from_postgres.rows()
+
+
+@pytest.mark.parametrize(("origin", "destination"), [
+    ("postgres", "iceberg"),
+    pytest.param("postgres", "znodes", marks=pytest.mark.nightly),
+    pytest.param("postgres", "topic", marks=[pytest.mark.needs("kafka"), pytest.mark.nightly]),
+    pytest.param("postgres", "transactions", marks=[pytest.mark.needs("kafka"), pytest.mark.nightly]),
+    pytest.param("mysql", "mysql", marks=[pytest.mark.needs("mariadb"), pytest.mark.nightly]),
+    pytest.param("postgres", "opensearch", marks=[pytest.mark.needs("opensearch"), pytest.mark.nightly]),
+])
+def test_backfill_replaces_the_contents(binary, directory, cleanup, request, origin, destination):
+    source = request.getfixturevalue(f"from_{origin}")
+    target = request.getfixturevalue(f"to_{destination}")
+    cluster = Cluster(binary, f"keeper:{binary}", f"{directory}/cluster", job_managers=1, task_managers=1, slots=4,
+                      keys=["execution.checkpointing.interval=500 ms"])
+    cleanup.callback(cluster.stop_all)
+    cluster.start_all()
+    cluster.leading()
+
+    def script(condition):
+        return mirror(source, target, f"{target.select} FROM s WHERE {condition}").replace("CREATE TABLE s", "CREATE TEMPORARY TABLE s").replace(
+            "CREATE TABLE t", "CREATE TEMPORARY TABLE t")
+
+    def wait_for_rows(condition):
+        until(condition, lambda: target.rows() == sorted(source.ask(ROWS_OF + "{t} WHERE " + condition)))
+
+    job = cluster.submit(script("id < 100"))
+    wait_for_rows("id < 100")
+    subprocess.run([binary, "upgrade", job, "-e", script("id < 200 AND p > 0"), "--savepoint-dir", directory, *cluster.keys_of("tm0")], check=True, timeout=240)
+    change(source)
+    wait_for_rows("id < 200 AND p > 0")

@@ -22,7 +22,7 @@ use streamkeeper_dataflow::queryable::writes::TableHost;
 
 use crate::job_files::PackedFile;
 use crate::journal::JobJournal;
-use crate::planner::{JobPlan, PlanError, Planner};
+use crate::planner::{JobPlan, PlanError, Planner, ReplicationSlot};
 use crate::sealed;
 use crate::tables::plain::WriteSummary;
 
@@ -122,6 +122,25 @@ impl Planner for IsolatedPlanner {
         let opened = sealed::open_job(spec).map_err(PlanError::from);
         let released = opened.and_then(|spec| self.run(move |planner| planner.release(&spec)));
         released.unwrap_or_else(|error| vec![format!("cannot release its sources: {}", error.reason)])
+    }
+
+    fn replication_slots(&self, spec: &JobSpec) -> Result<Vec<ReplicationSlot>, PlanError> {
+        let spec = sealed::open_job(spec)?;
+        let mut slots = self.run(move |planner| planner.replication_slots(&spec))??;
+        slots.iter_mut().for_each(|slot| sealed::seal_options(&mut slot.options));
+        Ok(slots)
+    }
+
+    fn drop_slot(&self, name: &str, source: &ReplicationSlot) -> Result<(), String> {
+        let name = name.to_owned();
+        let mut source = source.clone();
+        sealed::open_options(&mut source.options);
+        self.run(move |planner| planner.drop_slot(&name, &source))?
+    }
+
+    fn input_gaps(&self, spec: &JobSpec) -> Result<BTreeMap<String, String>, PlanError> {
+        let spec = sealed::open_job(spec)?;
+        self.run(move |planner| planner.input_gaps(&spec))?
     }
 
     fn input_tables(&self, spec: &JobSpec) -> Vec<TableName> {

@@ -70,9 +70,9 @@ pub use jobmanager::{
 pub use placement::options::PlacementOptions;
 #[doc(hidden)]
 pub use plan_version::plan_record;
-#[doc(hidden)]
-pub use planner::PLAN_VERSION;
 pub use planner::{JobPlan, PlanError, Planner, QUERY};
+#[doc(hidden)]
+pub use planner::{PLAN_VERSION, ReplicationSlot, SHADOW_SUFFIX};
 pub use rest::{RestListener, RestOptions, RestServer};
 #[doc(hidden)]
 pub use rpc::reencode_frame;

@@ -8,6 +8,7 @@ use std::path::Path;
 use serde_json::{Value, json};
 use streamkeeper_coordination::Cluster;
 use streamkeeper_coordination::jobs::JobSpec;
+use streamkeeper_dataflow::backfill::Generations;
 use streamkeeper_dataflow::checkpoint::manifest::Manifest;
 use streamkeeper_dataflow::checkpoint::plan::choose;
 use streamkeeper_dataflow::graph::JobGraph;
@@ -58,6 +59,23 @@ pub(crate) fn store_planned(spec: &mut JobSpec, graph: &JobGraph) {
     }
 }
 
+pub(crate) fn generations(spec: &JobSpec) -> Generations {
+    Generations::of(&plan_record(spec))
+}
+
+pub(crate) fn store_generations(spec: &mut JobSpec, generations: &Generations) {
+    let mut record = plan_record(spec);
+    generations.store(&mut record);
+    if record != plan_record(spec) {
+        store(spec, &record);
+    }
+}
+
+/// The plan of a spec whose generations an upgrade has assigned. No other plan may replace it.
+pub(crate) fn pinned(spec: &JobSpec) -> Option<PlanRecord> {
+    (generations(spec) != Generations::default()).then(|| plan_record(spec))
+}
+
 /// Whether the spec stores a plan version. Specs of compiled programs and of early releases do not.
 pub(crate) fn is_versioned(spec: &JobSpec) -> bool {
     version_in(&spec.details).is_some()
@@ -104,6 +122,9 @@ pub(crate) fn inherit_from_path(
     spec: &mut JobSpec,
     path: &Path,
 ) -> std::result::Result<bool, String> {
+    if pinned(spec).is_some() {
+        return Ok(false);
+    }
     let Some(newest) = version_in(&spec.details) else { return Ok(false) };
     let chosen = choose_plan(path, newest, |version| graph_at_version(planner, spec, version));
     Ok(chosen.map_err(|error| error.to_string())?.is_some_and(|record| inherit(spec, &record)))

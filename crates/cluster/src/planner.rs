@@ -49,6 +49,36 @@ pub struct JobPlan {
     pub config: Arc<ConfigSnapshot>,
 }
 
+/// Follows a job's name in the name of its backfill's shadow job.
+#[doc(hidden)]
+pub const SHADOW_SUFFIX: &str = " (backfill)";
+
+/// A replication slot that a job reads.
+#[doc(hidden)]
+#[derive(Debug, Clone, serde::Serialize, serde::Deserialize)]
+pub struct ReplicationSlot {
+    /// The slot's name.
+    pub name: String,
+    /// The slot's server and database.
+    pub place: String,
+    /// Whether the name was derived for one job, instead of being chosen by the user.
+    pub is_exclusive: bool,
+    /// The options of the source, with which the planner connects to the database.
+    pub options: BTreeMap<String, String>,
+}
+
+impl ReplicationSlot {
+    pub(crate) fn is_same(&self, other: &Self) -> bool {
+        self.name == other.name && self.place == other.place
+    }
+}
+
+impl std::fmt::Display for ReplicationSlot {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "'{}' at {}", self.name, self.place)
+    }
+}
+
 /// Why a job cannot be planned.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{reason}")]
@@ -117,6 +147,33 @@ pub trait Planner: Send + Sync {
     #[doc(hidden)]
     fn release(&self, _spec: &JobSpec) -> Vec<String> {
         Vec::new()
+    }
+
+    /// The replication slots that a job reads.
+    ///
+    /// # Errors
+    /// When the job cannot be planned.
+    #[doc(hidden)]
+    fn replication_slots(&self, _spec: &JobSpec) -> Result<Vec<ReplicationSlot>, PlanError> {
+        Ok(Vec::new())
+    }
+
+    /// Drops a slot, if it exists, in the database of the `source` slot, and with its credentials.
+    ///
+    /// # Errors
+    /// When the slot remains.
+    #[doc(hidden)]
+    fn drop_slot(&self, _name: &str, _source: &ReplicationSlot) -> Result<(), String> {
+        Ok(())
+    }
+
+    /// Describes the rows that a job's input tables have discarded, by table name.
+    ///
+    /// # Errors
+    /// When the job cannot be planned, or an input cannot be reached.
+    #[doc(hidden)]
+    fn input_gaps(&self, _spec: &JobSpec) -> Result<BTreeMap<String, String>, PlanError> {
+        Ok(BTreeMap::new())
     }
 
     /// The materialized tables that a job reads.

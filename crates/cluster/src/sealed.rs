@@ -9,6 +9,7 @@
 //! Invariant: encryption is deterministic, so that a resubmitted job is recognized as the same.
 
 use std::cell::Cell;
+use std::collections::BTreeMap;
 use std::sync::OnceLock;
 
 use serde_json::Value;
@@ -60,6 +61,21 @@ pub(crate) fn seal_changes(changes: &mut [Change]) {
         if let Change::Object { content: Some(object), .. } = change {
             object.statement = map_secrets(&object.statement, &|value| encrypt(key, value));
         }
+    }
+}
+
+/// Encrypts the passwords in a table's options for storage.
+pub(crate) fn seal_options(options: &mut BTreeMap<String, String>) {
+    let Some(key) = sealing_key() else { return };
+    for (name, value) in options {
+        *value = map_option_secrets(name, names_secret(name), value, &|value| encrypt(key, value));
+    }
+}
+
+/// Decrypts the passwords in a table's options, if this process has their key.
+pub(crate) fn open_options(options: &mut BTreeMap<String, String>) {
+    for (name, value) in options {
+        *value = map_option_secrets(name, names_secret(name), value, &|value| decrypt(key(), value));
     }
 }
 

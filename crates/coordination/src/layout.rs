@@ -5,6 +5,7 @@
 
 use crate::config::Scope;
 use crate::error::{Error, Result};
+use crate::intents::IntentKind;
 pub use crate::name::check_name;
 
 /// Default of `high-availability.zookeeper.path.root`.
@@ -87,6 +88,14 @@ impl Layout {
     /// The parent of the drain requests for TaskManagers.
     pub(crate) fn drains(&self) -> String {
         format!("{}/drains", self.base)
+    }
+
+    /// The parent of the intents of one kind.
+    pub(crate) fn intents(&self, kind: IntentKind) -> String {
+        match kind {
+            IntentKind::Backfill => format!("{}/backfills", self.base),
+            IntentKind::SlotRelease => format!("{}/slot-releases", self.base),
+        }
     }
 
     /// The parent of the jobs.

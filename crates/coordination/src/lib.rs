@@ -8,6 +8,7 @@
 //! - [`election`]: leader election, epochs and fenced writes
 //! - [`membership`]: the registered TaskManagers; `drains`: those that an administrator has drained
 //! - [`jobs`]: job definitions, assignments, status and results
+//! - `intents`: backfills, and replication slots to drop
 //! - [`catalog`]: tables and views
 //! - [`alerts`]: active alerts and their pending notifications
 //! - [`config`]: configuration documents, which running jobs read
@@ -29,6 +30,8 @@ pub mod error;
 mod flink_znodes;
 mod follow;
 mod guard;
+#[doc(hidden)]
+pub mod intents;
 pub mod jobs;
 pub mod layout;
 pub mod membership;

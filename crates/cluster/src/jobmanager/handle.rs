@@ -70,6 +70,7 @@ pub struct JobManagerHandle {
     catalog: CatalogCache,
     journal: Journal,
     services: SharedServices,
+    pub(super) intent_cache: Arc<super::intents::IntentCache>,
 }
 
 /// The parts of a JobManager that its handles use directly, without its main thread.
@@ -90,7 +91,7 @@ impl JobManagerHandle {
         journal: Journal,
         services: SharedServices,
     ) -> Self {
-        Self { id, cluster, planner, events, catalog, journal, services }
+        Self { id, cluster, planner, events, catalog, journal, services, intent_cache: Arc::default() }
     }
 
     /// The JobManager's id, with its incarnation.
@@ -115,6 +116,7 @@ impl JobManagerHandle {
     /// [`Error::InvalidJob`] if planning fails; [`Error::Coordination`] if another job has the id, or the job
     /// has ended.
     pub fn submit(&self, job: JobId, spec: JobSpec) -> Result<SubmitOutcome> {
+        let pinned_plan = plan_version::pinned(&spec);
         let mut spec = self.planner.resolve(spec);
         let _deletion_guard = self.files().block_deletion();
         self.files().claim_uploads(&spec);
@@ -122,7 +124,10 @@ impl JobManagerHandle {
 
         let store = JobStore::new(self.cluster.clone());
         let existing = || Some(block_on(store.get(&job.to_string())).ok()?.spec?.value);
-        plan_version::limit_to_cluster(&mut spec, &self.cluster)?;
+        match &pinned_plan {
+            Some(record) => plan_version::store(&mut spec, record),
+            None => plan_version::limit_to_cluster(&mut spec, &self.cluster)?,
+        }
         // A repeated submission must equal the stored one, which an earlier release may have accepted.
         if default_interval::is_unset(&spec)
             && !existing().is_some_and(|stored| default_interval::is_unset(&stored))
@@ -197,10 +202,15 @@ impl JobManagerHandle {
         next: JobSpec,
         current: Option<&JobSpec>,
     ) -> Result<JobSpec> {
+        let pinned_plan = plan_version::pinned(&next);
         let mut next = self.planner.resolve(key_groups::inherit(next, current));
         let Some(current) = current else { return Ok(next) };
         if let Some(resumed) = current.details.get(RESUMES_KEY) {
             set_detail(&mut next, RESUMES_KEY, resumed.clone());
+        }
+        if let Some(record) = pinned_plan {
+            plan_version::store(&mut next, &record);
+            return Ok(next);
         }
         if !plan_version::is_versioned(&next) {
             return Ok(next);

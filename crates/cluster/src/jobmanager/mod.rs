@@ -9,10 +9,12 @@
 //! Decision logic performs no I/O, and is layered below the code that does. The modules of each list item
 //! use only those listed after them:
 //!
+//! - `backfill`: upgrades that read their input again
 //! - `table_supervisor`: swaps and restores the jobs of materialized tables; `table_status`, `table_notices`: reports
 //!   on them
 //! - `periodic_task`: the leader's periodic tasks; `tables`: refresh jobs of materialized tables; `rerun`: reruns of
 //!   ended jobs; `files`: the files of a submitted job
+//! - `slot_releases`: drops unused replication slots until that succeeds; `intents`: such stored work
 //! - `table_sources`: releases the replication slots of retired refresh jobs
 //! - `handle`: the API for REST and the CLI; `catalog`: the cache of valid tables and views
 //! - `main_thread`: the event loop; `watches`: ZooKeeper watches; `standby`: leader failure detection;
@@ -28,6 +30,7 @@
 //! - [`view`]: read-only views of the cluster
 //! - `documents`: a job's ZooKeeper documents
 
+pub(crate) mod backfill;
 mod catalog;
 mod connections;
 mod default_interval;
@@ -38,6 +41,7 @@ mod fence;
 mod files;
 mod flush;
 mod handle;
+mod intents;
 mod io_executor;
 mod job;
 mod job_master;
@@ -54,6 +58,7 @@ mod services;
 #[cfg(test)]
 mod simulation;
 mod slot_manager;
+mod slot_releases;
 mod standby;
 mod table_notices;
 mod table_sources;
@@ -110,6 +115,9 @@ const FILE_SWEEP_INTERVAL: Duration = Duration::from_secs(3);
 
 /// How often the leader checks for materialized tables that have failed, or have been recomputed.
 const TABLE_CHECK_INTERVAL: Duration = Duration::from_millis(250);
+
+/// How often the leader advances backfills and the release of replication slots, while there are any.
+const INTENT_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The options of a JobManager.
 #[derive(Clone)]
@@ -270,6 +278,19 @@ impl JobManager {
             "cannot cancel refresh jobs that no materialized table references",
             ORPHAN_CHECK_INTERVAL,
             cancel_unreferenced,
+        )?);
+        periodic_tasks.push(PeriodicTask::start(
+            &handle,
+            "cannot advance a backfill",
+            INTENT_CHECK_INTERVAL,
+            JobManagerHandle::supervise_backfills,
+        )?);
+        let releaser = Mutex::new(slot_releases::SlotReleaser::default());
+        periodic_tasks.push(PeriodicTask::start(
+            &handle,
+            "cannot drop a replication slot yet",
+            INTENT_CHECK_INTERVAL,
+            move |handle| crate::lock::lock(&releaser).check(handle),
         )?);
         let supervisor = Mutex::new(TableSupervisor::default());
         periodic_tasks.push(PeriodicTask::start(

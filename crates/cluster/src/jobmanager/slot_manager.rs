@@ -173,7 +173,7 @@ impl SlotManager {
         self.reserved_in(false).flat_map(|(_, workers)| workers).filter(|w| *w == worker).count()
     }
 
-    /// Records that a job refreshes a materialized table.
+    /// Records that a job refreshes a materialized table, or is the shadow job of a backfill.
     pub(crate) fn mark_table(&mut self, job: JobId) {
         self.table_jobs.insert(job);
     }

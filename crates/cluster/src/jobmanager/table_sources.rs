@@ -4,6 +4,7 @@
 //! slots.
 
 use streamkeeper_coordination::catalog::CatalogStore;
+use streamkeeper_coordination::intents::IntentKind;
 use streamkeeper_coordination::jobs::JobSpec;
 use streamkeeper_dataflow::config::RECOVERY_PATH;
 use streamkeeper_dataflow::queryable::TableName;
@@ -28,9 +29,13 @@ impl JobManagerHandle {
     /// result of [`Self::spec_of`] from before the job was cancelled.
     pub(super) fn release_sources(&self, table: &TableName, job: JobId, spec: Result<Option<JobSpec>>) {
         let released = spec.and_then(|spec| match spec {
-            Some(spec) if self.is_retired(table, job, &spec)? => Ok(self.planner.release(&spec)),
+            Some(spec) if self.is_retired(table, job, generation::of(&spec), spec.submitted_ms)? => {
+                Ok(self.planner.release(&spec))
+            }
             _ => Ok(Vec::new()),
         });
+        // The stored releases retry whatever remains.
+        self.revisit_intents(IntentKind::SlotRelease);
         let problems = released.unwrap_or_else(|error| vec![format!("cannot release its sources: {error}")]);
         for problem in problems {
             tracing::warn!("job {job} of table {table}: {problem}");
@@ -39,15 +44,21 @@ impl JobManagerHandle {
         }
     }
 
-    fn is_retired(&self, table: &TableName, job: JobId, spec: &JobSpec) -> Result<bool> {
+    pub(super) fn is_retired(
+        &self,
+        table: &TableName,
+        job: JobId,
+        generation: Option<&str>,
+        submitted_ms: u64,
+    ) -> Result<bool> {
         let object = block_on(CatalogStore::new(self.cluster().clone()).get(&table.database, &table.name))?;
         if let Some(current) = object.and_then(|object| job_of(&object.value)) {
             let is_independent = |current: JobSpec| {
                 // Keep the replication slots if a later job starts from a savepoint: it reads the slots that
                 // the savepoint records.
-                let may_resume = current.configuration.contains_key(RECOVERY_PATH)
-                    && current.submitted_ms >= spec.submitted_ms;
-                generation::of(&current) != generation::of(spec) && !may_resume
+                let may_resume =
+                    current.configuration.contains_key(RECOVERY_PATH) && current.submitted_ms >= submitted_ms;
+                generation::of(&current) != generation && !may_resume
             };
             if current == job || !self.spec_of(current)?.is_some_and(is_independent) {
                 return Ok(false);

@@ -125,6 +125,7 @@ impl JobManagerHandle {
         definition: &CatalogObject,
         details: &TableDetails,
     ) -> Result<()> {
+        table.details.jobs().try_for_each(|job| self.schedule_table_releases(&table.name, job))?;
         let written = self.write_catalog(&[Change::Object {
             database: table.name.database.clone(),
             object: table.name.name.clone(),

@@ -98,7 +98,12 @@ impl JobManagerHandle {
             }
         }
 
-        let written = begun.and_then(|()| self.write_catalog(&changes));
+        let written = begun.and_then(|()| {
+            for (table, job) in jobs.previous.iter().chain(&jobs.started) {
+                self.schedule_table_releases(table, *job)?;
+            }
+            self.write_catalog(&changes)
+        });
         for (table, job) in jobs.previous.iter().chain(&jobs.started) {
             self.retire(table, *job);
         }
@@ -380,10 +385,12 @@ impl JobManagerHandle {
             let (Some(TableMarker { table, .. }), Ok(id)) = (&job.table, job.id.parse()) else { continue };
             let is_referenced =
                 catalog.get(&table.database, &table.name).is_some_and(|object| references(&object.value, id));
-            if !is_referenced
-                && now_ms() - job.submitted_ms as i64 > ORPHAN_GRACE_MS
-                && self.cancel_unless_referenced(table, id, false)?
-            {
+            if is_referenced || now_ms() - job.submitted_ms as i64 <= ORPHAN_GRACE_MS {
+                continue;
+            }
+
+            self.schedule_table_releases(table, id)?;
+            if self.cancel_unless_referenced(table, id, false)? {
                 let entry = JournalEntry::new(Kind::Request).job(id).actor("leader").subject("cancel");
                 self.journal().record(
                     entry.reason(format!("the catalog does not reference it as the refresh job of {table}")),

@@ -80,6 +80,7 @@ fn plan_summary(plan: &PlanInfo) -> Value {
 pub(super) fn job(api: &ApiState, request: &RestRequest) -> Result<Reply, RestError> {
     let view = api.job(request)?;
     let JobView { id, name, state, submitted_ms, started_ms, ended_ms, restarts, error, .. } = &view;
+    let backfill = api.handle.backfill_status(&view)?;
     let history = &view.history;
     let latest = history.latest_completed();
     let last_error = match history.checkpoints.back().map(|checkpoint| &checkpoint.outcome) {
@@ -104,7 +105,8 @@ pub(super) fn job(api: &ApiState, request: &RestRequest) -> Result<Reply, RestEr
         "next_try_ms": Some(view.next_try_ms).filter(|at| *at > 0),
         "notices": view.notices.iter().map(notice_json).collect::<Vec<_>>(),
         "plan": view.notices.plan.as_ref().map(plan_summary),
-        "upgrade": view.upgrade.as_ref().map(upgrade::status_json),
+        "upgrade": upgrade::last_upgrade_json(&view, backfill.as_ref()),
+        "backfill": backfill,
         "checkpoints": {
             "retained": view.checkpoints,
             "paths": view.checkpoints.iter().map(|id| view.checkpoint_path(*id)).collect::<Vec<_>>(),

@@ -136,6 +136,7 @@ const EXTENSION_ROUTES: Routes = &[
     (GET, OPERATE, "/v1/streamkeeper/jobs/{jobid}/results", results::fetch),
     (GET, SEE, "/v1/streamkeeper/jobs/{jobid}/upgrade", upgrade::last_status),
     (POST, OPERATE, "/v1/streamkeeper/jobs/{jobid}/upgrade", upgrade::upgrade),
+    (DELETE, OPERATE, "/v1/streamkeeper/jobs/{jobid}/upgrade", upgrade::cancel_backfill),
     (GET, SEE, "/v1/streamkeeper/jobs/{jobid}/sql", scripts::job_script),
     (GET, SEE, "/v1/streamkeeper/files", files::limits),
     (POST, OPERATE, "/v1/streamkeeper/files", files::upload),

@@ -11,6 +11,8 @@ use streamkeeper_dataflow::checkpoint::inherit::StateCompatibility;
 
 use super::api::{ApiState, Reply, RestError, RestRequest, request_id};
 use super::{ownership, savepoints};
+use crate::jobmanager::backfill::BackfillStatus;
+use crate::jobmanager::view::JobView;
 use crate::jobmanager::{UpgradeRequest, UpgradeStatus};
 use crate::spec_details::event_time_reset;
 
@@ -31,12 +33,14 @@ struct UpgradeJobRequest {
     savepoint_directory: Option<String>,
     #[serde(default)]
     dry_run: bool,
+    #[serde(default)]
+    from_now: bool,
 }
 
 /// `POST /v1/streamkeeper/jobs/:jobid/upgrade`.
 pub(super) fn upgrade(api: &ApiState, request: &RestRequest) -> Result<Reply, RestError> {
     let job = api.job(request)?;
-    let UpgradeJobRequest { id, spec, parallelism, savepoint_directory, dry_run } =
+    let UpgradeJobRequest { id, spec, parallelism, savepoint_directory, dry_run, from_now } =
         serde_json::from_slice(&request.body)
             .map_err(|e| RestError::bad_request(format!("invalid request body for a job upgrade: {e}")))?;
     let id = request_id("id", id)?;
@@ -55,6 +59,10 @@ pub(super) fn upgrade(api: &ApiState, request: &RestRequest) -> Result<Reply, Re
     };
     let upgrade =
         UpgradeRequest { id: id.clone(), spec, parallelism: parallelism.unwrap_or(0), savepoint_directory };
+    let repeated = if dry_run { None } else { api.handle.await_stable_version(request.job()?, &id)? };
+    let planned = api.handle.plan_upgrade(request.job()?, upgrade, from_now)?;
+    let upgrade = planned.request.clone();
+
     let state = match api.handle.fit(request.job()?, &upgrade) {
         // Ignore the error here: the upgrade below reports it, and changes nothing.
         Err(_) if !dry_run => StateCompatibility::default(),
@@ -66,8 +74,12 @@ pub(super) fn upgrade(api: &ApiState, request: &RestRequest) -> Result<Reply, Re
         Vec::from_iter(api.handle.event_time_warning(request.job()?, event_time_reset(&upgrade.spec))?);
     let mut body =
         json!({ "id": id, "jobid": job.id, "already": false, "state": state, "warnings": warnings });
+    body["sinks"] = json!(repeated.as_ref().unwrap_or(&planned.sinks));
     if dry_run {
         return Ok(body.into());
+    }
+    if repeated.is_some() || api.handle.begin_upgrade(request.job()?, &planned)? {
+        return Ok(Reply::Json(StatusCode::ACCEPTED, body));
     }
 
     if job.state.is_terminal() {
@@ -104,7 +116,28 @@ pub(super) fn await_visibility(api: &ApiState, request: &RestRequest, id: &str) 
 pub(super) fn last_status(api: &ApiState, request: &RestRequest) -> Result<Reply, RestError> {
     let job = api.job(request)?;
     let not_upgraded = || RestError::not_found(format!("Job {} has not been upgraded.", job.id));
-    Ok(job.upgrade.as_ref().map(status_json).ok_or_else(not_upgraded)?.into())
+    let backfill = api.handle.backfill_status(&job)?;
+    let mut status = last_upgrade_json(&job, backfill.as_ref()).ok_or_else(not_upgraded)?;
+    status["backfill"] = json!(backfill);
+    Ok(status.into())
+}
+
+/// `DELETE /v1/streamkeeper/jobs/:jobid/upgrade`: cancels the job's backfill.
+pub(super) fn cancel_backfill(api: &ApiState, request: &RestRequest) -> Result<Reply, RestError> {
+    let job = api.job(request)?;
+    if !api.handle.cancel_backfill(request.job()?)? {
+        let message = format!("job {} has no backfill that has yet to take over", job.id);
+        return Err(RestError::new(StatusCode::CONFLICT, message));
+    }
+    Ok(Reply::Json(StatusCode::ACCEPTED, json!({})))
+}
+
+/// The status of a job's last upgrade. A backfill counts as one upgrade.
+pub(super) fn last_upgrade_json(job: &JobView, backfill: Option<&BackfillStatus>) -> Option<Value> {
+    match backfill {
+        Some(backfill) if backfill.is_last_upgrade => Some(status_json(&backfill.upgrade)),
+        _ => job.upgrade.as_ref().map(status_json),
+    }
 }
 
 /// An upgrade's status as JSON.

@@ -17,8 +17,12 @@ pub fn of(spec: &JobSpec) -> Option<&str> {
 
 /// Stores a new random generation id in `spec`.
 pub(crate) fn renew(spec: &mut JobSpec) {
-    let id: String = JobId::random().to_string().chars().take(GENERATION_CHARS).collect();
-    spec.details[GENERATION_KEY] = Value::String(id);
+    spec.details[GENERATION_KEY] = Value::String(random_id());
+}
+
+/// An id for a new generation of a table, or of a backfilled sink.
+pub(crate) fn random_id() -> String {
+    JobId::random().to_string().chars().take(GENERATION_CHARS).collect()
 }
 
 /// Copies the generation id from a job's `current` spec to its `next` spec.

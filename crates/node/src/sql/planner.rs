@@ -12,9 +12,14 @@ use streamkeeper_cluster::job_files::{MAX_SIZE_KEY, PackedFile, SCRIPT_DIRECTORY
 use streamkeeper_cluster::journal::JobJournal;
 use streamkeeper_cluster::tables::plain::{self, WriteSummary};
 use streamkeeper_cluster::tables::{TableMarker, generation};
-use streamkeeper_cluster::{JobPlan, PLAN_VERSION, PlanError, Planner, QUERY, plan_record};
+use streamkeeper_cluster::{
+    JobPlan, PLAN_VERSION, PlanError, Planner, QUERY, ReplicationSlot, SHADOW_SUFFIX, plan_record,
+};
+use streamkeeper_connectors::change_logs::{SourceSlot, drop_slot, source_slot};
+use streamkeeper_connectors::resnapshot::find_gap;
 use streamkeeper_coordination::catalog::{Catalog, ObjectName};
 use streamkeeper_coordination::jobs::{JobKind, JobSpec};
+use streamkeeper_dataflow::backfill::Generations;
 use streamkeeper_dataflow::config::secret::hidden;
 use streamkeeper_dataflow::config::{
     Config, ZOOKEEPER_QUORUM, is_of_zookeeper_client, parse_memory_size, state_memory,
@@ -182,6 +187,15 @@ impl SqlPlanner {
     }
 }
 
+/// The job name whose live configuration a job reads. A shadow job reads that of the job that it upgrades.
+fn config_scope<'a>(spec: &JobSpec, name: &'a str) -> &'a str {
+    if Generations::of(&plan_record(spec)).is_shadow() {
+        name.strip_suffix(SHADOW_SUFFIX).unwrap_or(name)
+    } else {
+        name
+    }
+}
+
 impl Planner for SqlPlanner {
     fn resolve(&self, mut spec: JobSpec) -> JobSpec {
         let is_process_key = |key: &str| is_of_zookeeper_client(key) || is_setting(key) || is_own(key);
@@ -223,7 +237,7 @@ impl Planner for SqlPlanner {
         let (settings, _) = session.config().job_of(&job.graph);
         let name = if spec.name.is_empty() { job.name } else { spec.name.clone() };
         let config = if self.is_job_manager && !job.config_documents.is_empty() {
-            let live = LiveConfig::open(&self.defaults, &name, &job.config_documents);
+            let live = LiveConfig::open(&self.defaults, config_scope(spec, &name), &job.config_documents);
             live.and_then(|live| live.snapshot())?
         } else {
             Arc::default()
@@ -285,6 +299,32 @@ impl Planner for SqlPlanner {
         }
     }
 
+    fn replication_slots(&self, spec: &JobSpec) -> Result<Vec<ReplicationSlot>, PlanError> {
+        let (_session, job) = Self::plan_in_new_session(&self.with_current_quorum(spec))?;
+        let mut slots = Vec::new();
+        for table in job.sources() {
+            if let Some(SourceSlot { name, place, is_exclusive }) = source_slot(&table.options) {
+                slots.push(ReplicationSlot { name, place, is_exclusive, options: table.options.clone() });
+            }
+        }
+        Ok(slots)
+    }
+
+    fn drop_slot(&self, name: &str, source: &ReplicationSlot) -> Result<(), String> {
+        drop_slot(name, &source.options)
+    }
+
+    fn input_gaps(&self, spec: &JobSpec) -> Result<BTreeMap<String, String>, PlanError> {
+        let (_session, job) = Self::plan_in_new_session(&self.with_current_quorum(spec))?;
+        let mut gaps = BTreeMap::new();
+        for table in job.sources() {
+            let gap = find_gap(table)
+                .map_err(|error| format!("cannot check whether {} is complete: {error}", table.name))?;
+            gaps.extend(gap.map(|gap| (table.name.clone(), gap)));
+        }
+        Ok(gaps)
+    }
+
     fn input_tables(&self, spec: &JobSpec) -> Vec<TableName> {
         streamkeeper_sql::session::materialized_inputs(&spec.statements)
     }
@@ -314,6 +354,12 @@ impl Planner for SqlPlanner {
         let (_, job) = Self::plan_in_new_session(spec).ok()?;
         let name = if spec.name.is_empty() { &job.name } else { &spec.name };
         // Use this process's settings and credentials, because the job's configuration is untrusted.
-        config_subscriber::subscribe(&self.defaults, name, &job.config_documents, reconfigurer, journal)
+        config_subscriber::subscribe(
+            &self.defaults,
+            config_scope(spec, name),
+            &job.config_documents,
+            reconfigurer,
+            journal,
+        )
     }
 }

@@ -16,6 +16,7 @@
 
 mod alerts;
 mod analyze;
+mod backfill;
 mod catalog;
 mod client;
 mod discovery;

@@ -18,7 +18,7 @@ use super::client::Client;
 use super::jobs::{array_field, str_field};
 use super::submit::plan_submissions;
 use super::waiting::WaitReporter;
-use super::{ClusterTarget, catalog, configuration, job_files, savepoint};
+use super::{ClusterTarget, backfill, catalog, configuration, job_files, savepoint};
 use crate::Failure;
 use crate::commands::recovery_args::EventTimeArgs;
 use crate::output::print;
@@ -40,6 +40,9 @@ not affect the job. Then a savepoint is taken for rollback, and the job continue
 keeps its ID, and no row is lost or processed twice. If the new version fails before its first checkpoint, \
 the old version resumes and the command exits with code 1.
 
+If the change alters the rows of a keyed sink, that sink is backfilled first: the new query reads its input \
+again beside the old one, and then writes the difference. Rows that are not in its result are deleted.
+
 A job that cannot take a savepoint is upgraded from its last checkpoint. So is a failed or cancelled job, \
 which gets a new ID.")]
 pub(crate) struct UpgradeArgs {
@@ -47,7 +50,7 @@ pub(crate) struct UpgradeArgs {
     #[arg(value_name = "JOB", value_parser = super::job_ids::parse_prefix)]
     job: String,
     /// Read the new SQL from a file, or from standard input with `-`. It must define exactly one job.
-    #[arg(short, long, value_name = "FILE", conflicts_with = "execute", required_unless_present = "execute")]
+    #[arg(short, long, value_name = "FILE", conflicts_with = "execute", required_unless_present_any = ["execute", "cancel"])]
     file: Option<PathBuf>,
     /// The new SQL statements.
     #[arg(short, long, value_name = "STATEMENT")]
@@ -61,7 +64,13 @@ pub(crate) struct UpgradeArgs {
     /// Discard the state of operators that the new version lacks, instead of failing.
     #[arg(short = 'n', long)]
     allow_non_restored_state: bool,
-    /// Show which state would be kept or discarded, without changing the job.
+    /// Apply the change only to future rows, instead of backfilling or refusing it.
+    #[arg(long)]
+    from_now: bool,
+    /// Cancel the job's backfill. The job keeps its current version.
+    #[arg(long, conflicts_with_all = ["file", "execute", "dry_run", "from_now", "parallelism"])]
+    cancel: bool,
+    /// Show what would happen to each sink and to the state, without changing the job.
     #[arg(long, conflicts_with = "detached")]
     dry_run: bool,
     /// Do not wait for the upgrade to finish.
@@ -78,6 +87,9 @@ pub(crate) fn upgrade(args: &UpgradeArgs) -> Result<(), Failure> {
     let mut config = configuration(&args.target.set)?;
     let client = Client::new(&args.target, &config)?;
     let job = client.resolve_job_id(&args.job)?;
+    if args.cancel {
+        return backfill::cancel(&client, &args.target, &job);
+    }
     if args.allow_non_restored_state {
         config.set("execution.state-recovery.ignore-unclaimed-state", "true").map_err(Failure::usage)?;
     }
@@ -93,7 +105,7 @@ pub(crate) fn upgrade(args: &UpgradeArgs) -> Result<(), Failure> {
     let mut specs: Vec<_> =
         plan_submissions(&text, name.as_deref(), &mut session)?.into_iter().map(|job| job.spec).collect();
     // A materialized table's refresh job can be upgraded too.
-    specs.extend(session.take_table_jobs().iter().map(|(name, job)| job_spec::table(name, job)));
+    specs.extend(session.table_jobs().iter().map(|(name, job)| job_spec::table(name, job)));
     let (Some(mut spec), true) = (specs.pop(), specs.is_empty()) else {
         return Err(Failure::usage(
             "an upgrade requires a script with one job: one INSERT, one EXECUTE STATEMENT SET, or \
@@ -109,14 +121,31 @@ pub(crate) fn upgrade(args: &UpgradeArgs) -> Result<(), Failure> {
     let id = JobId::random().to_string();
     let mut body =
         json!({ "id": id, "spec": spec, "parallelism": args.parallelism, "savepoint_directory": directory });
+    if args.from_now {
+        body["from_now"] = Value::Bool(true);
+    }
+    if !args.dry_run && !session.table_jobs().is_empty() {
+        let mut preview = body.clone();
+        preview["dry_run"] = Value::Bool(true);
+        let response = client.post(&path, &preview)?;
+        // Storing the table's definition together with its job recomputes it.
+        if backfill::has_backfill(&response) {
+            catalog::store(&loaded_catalog, &client, &session)?;
+            let text = backfill::describe_sinks(&response)
+                + "A new job takes over once it has recomputed the table.\n";
+            return print(&if args.target.json { format!("{response}\n") } else { text });
+        }
+        session.take_table_jobs();
+    }
+
     if args.dry_run {
         body["dry_run"] = Value::Bool(true);
     }
     let response = client.post(&path, &body)?;
     print_warnings(&response);
-    let compatibility = parse_compatibility(&response);
+    let report = format!("{}{}", parse_compatibility(&response), backfill::describe_sinks(&response));
     if args.dry_run {
-        return print(&if args.target.json { format!("{response}\n") } else { compatibility.to_string() });
+        return print(&if args.target.json { format!("{response}\n") } else { report });
     }
 
     catalog::store(&loaded_catalog, &client, &session)?;
@@ -127,7 +156,7 @@ pub(crate) fn upgrade(args: &UpgradeArgs) -> Result<(), Failure> {
     }
     if !args.target.json {
         // The state compatibility report is a diagnostic, so it goes to standard error.
-        eprint!("{}", crate::output::screen::visible(&compatibility.to_string()));
+        eprint!("{}", crate::output::screen::visible(&report));
     }
     if is_resumed {
         print_resumed(&args.target, &response)?;
@@ -136,6 +165,11 @@ pub(crate) fn upgrade(args: &UpgradeArgs) -> Result<(), Failure> {
     if args.detached {
         let text = || format!("Job {job} will be upgraded: {id}\n");
         return print(&if args.target.json { format!("{response}\n") } else { text() });
+    }
+
+    if backfill::has_backfill(&response) {
+        let outcome = backfill::wait_for_outcome(&client, &args.target, &job, &id)?;
+        return print_outcome(&args.target, str_field(&outcome, "jobid"), &outcome);
     }
 
     let outcome = match wait_for_outcome(&client, &args.target, &job, &id) {

@@ -94,7 +94,7 @@ impl Dispatcher {
         }
 
         job.is_table = TableMarker::is_present_in(&recovered.spec.details);
-        if job.is_table {
+        if job.is_table || crate::plan_version::generations(&recovered.spec).is_shadow() {
             lock(&self.slots).mark_table(id);
         }
         if let Some(details) = &recovered.details {

@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use streamkeeper_coordination::jobs::{JobKind, JobSpec};
 use streamkeeper_dataflow::Error as RuntimeError;
+use streamkeeper_dataflow::backfill::graft;
 use streamkeeper_dataflow::checkpoint::export::{check_target, export};
 use streamkeeper_dataflow::checkpoint::location::CheckpointLocation;
 use streamkeeper_dataflow::config::RESET_EVENT_TIME;
@@ -21,7 +22,7 @@ use crate::job_files;
 use crate::job_id::JobId;
 use crate::jobmanager::documents::desired::{UpgradeState, UpgradeStatus, stored_upgrade_status};
 use crate::jobmanager::documents::retained_spec::inherit_restore_path;
-use crate::jobmanager::documents::{PreviousVersion, RecoveredJob, SharedStatus};
+use crate::jobmanager::documents::{PreviousVersion, RecoveredJob, SharedStatus, shadow_checkpoint};
 use crate::jobmanager::job::fallback::Obstacle;
 use crate::jobmanager::job::known_documents::ActiveSpec;
 use crate::jobmanager::job::upgrade::{NextVersion, SwitchPoint};
@@ -158,7 +159,15 @@ fn prepare_switch(
                 inherit_restore_path(&mut spec, &recovered.spec);
             }
 
-            let savepoint = match prepare_checkpoint(context, recovered, &spec, parallelism, &point) {
+            let shadow = shadow_checkpoint::take(&mut spec);
+            let savepoint = match prepare_checkpoint(
+                context,
+                recovered,
+                &spec,
+                parallelism,
+                &point,
+                shadow.as_ref(),
+            ) {
                 Ok(savepoint) => savepoint,
                 Err(SwitchError::NeedsBarrier) => {
                     let reason = "the upgrade waits for a savepoint, because the new version cannot restore the \
@@ -232,6 +241,7 @@ fn prepare_checkpoint(
     spec: &JobSpec,
     parallelism: u32,
     point: &SwitchPoint,
+    shadow: Option<&CheckpointLocation>,
 ) -> Result<Option<PathBuf>, SwitchError> {
     let planned = context.planner.plan(&JobSpec { parallelism, ..spec.clone() });
     let JobPlan { graph, settings, .. } = planned.map_err(|error| SwitchError::Rejected(error.reason))?;
@@ -270,6 +280,9 @@ fn prepare_checkpoint(
     if let (Some(_), Some(savepoint)) = (&point.fallback, &point.savepoint) {
         let JobCheckpointLocation { directory, lineage } = location;
         export(&CheckpointLocation { directory, lineage, checkpoint }, savepoint)?;
+    }
+    if let Some(shadow) = shadow {
+        graft(&graph, &storage, checkpoint, shadow)?;
     }
     if let Some(reset) = event_time_reset(spec) {
         storage.reset_event_time(checkpoint, reset)?;

@@ -10,7 +10,7 @@ import { duration, lag, shortTime, number, time } from "./format.js";
 import { graph } from "./graph.js";
 import { bottleneck, loadOf } from "./load.js";
 import { shortName, splitAlert } from "./names.js";
-import { cancel, checkpoint, rescale, runAgain, savepoint, stop } from "./operations.js";
+import { cancel, cancelBackfill, checkpoint, rescale, runAgain, savepoint, stop } from "./operations.js";
 import { alertCauses } from "./status.js";
 import { settingsTab } from "./settings.js";
 import { sqlBlock } from "./sql_input.js";
@@ -65,6 +65,15 @@ const alertBanner = ({ severity, text, change }) => {
   return banner(severity === "error" ? "bad" : "warn", [el("b", {}, withoutJobName(headline)), " ", more]);
 };
 
+/** The progress of a running backfill, or why the last one has failed. */
+const backfillBanner = (job) => {
+  if (!job.backfill) return null;
+  const { phase, message, shadow_jobid: shadow, upgrade } = job.backfill;
+  if (phase === "DONE") return upgrade.reason && banner("warn", el("b", {}, `The job was not upgraded: ${upgrade.reason}`));
+  const action = phase === "FILLING" && button("Cancel backfill", () => cancelBackfill(job), { class: "plain", needs: "operate" });
+  return banner(phase === "INCOMPLETE" ? "bad" : "", [el("b", {}, message), " ", link("jobs/" + shadow, "Details")], action);
+};
+
 /** Banners for the job's alerts, its errors and its bottleneck. */
 const problemBanners = (job, jobAlerts, loads, showsTasks) => {
   // These alerts explain a bottleneck better than the latest metrics do.
@@ -79,6 +88,7 @@ const problemBanners = (job, jobAlerts, loads, showsTasks) => {
     "div",
     {},
     shownAlerts.map(alertBanner),
+    backfillBanner(job),
     others.map((problem) => banner(job.state === "FAILED" ? "bad" : "warn", el("b", {}, problem))),
     slow &&
       banner(

@@ -146,28 +146,54 @@ export const stateCompatibility = ({ kept, lost, partial, fresh }) =>
     kept.length + lost.length + partial.length + fresh.length === 0 && el("p", {}, "There is no checkpoint with state yet."),
   );
 
+const SINK_ACTIONS = [
+  ["REFUSE", "Cannot be backfilled", "bad"],
+  ["BACKFILL", "Backfilled: rows that are not in the new result are deleted", "warn"],
+  ["FROM_NOW", "Changed from now on", "warn"],
+  ["REMOVE", "No longer written", "warn"],
+  ["KEEP", "Unchanged", "good"],
+];
+
+const describeSink = ({ sink, reason, inputs }) => `${sink}: ${reason}${inputs.length > 0 ? `; reads again: ${inputs.join(", ")}` : ""}`;
+
+/** Lists how an upgrade treats each sink. */
+const sinkChanges = (sinks) =>
+  el("div", { class: "fit" }, ...SINK_ACTIONS.map(([action, title, css]) => list(title, sinks.filter((one) => one.action === action).map(describeSink), css)));
+
+export const cancelBackfill = (job) =>
+  runOperation(`Cancelling the backfill of ${job.name}`, async () => {
+    await request(extension(`jobs/${job.jobid}/upgrade`), "DELETE");
+    return `${job.name} keeps its current version.`;
+  });
+
 /** Previews an upgrade and, once confirmed, performs it. `changes` are the script's catalog changes. */
 export const upgrade = async (job, spec, changes) => {
   const body = { id: randomId(), spec };
   const preview = await post(extension(`jobs/${job.jobid}/upgrade`), { ...body, dry_run: true });
   const losesState = preview.state.lost.length > 0;
   const allow = losesState && el("label", {}, el("input", { type: "checkbox", name: "allow", required: true }), " Continue without the lost state");
+  const has = (action, { sinks = [] }) => sinks.some((sink) => sink.action === action);
+  const fromNowBox = el("input", { type: "checkbox", name: "from_now", required: has("REFUSE", preview) });
+  const fromNow = (has("REFUSE", preview) || has("BACKFILL", preview)) && el("label", {}, fromNowBox, " Apply the change only to future rows");
   const values = await confirm(
     `Upgrade ${job.name}`,
     [
       "The job takes a savepoint, which is retained, and resumes with the new version. If that fails before its first checkpoint, the job rolls back.",
+      sinkChanges(preview.sinks ?? []),
       stateCompatibility(preview.state),
     ],
     "Upgrade job",
-    allow ? [allow] : [],
+    [allow, fromNow].filter(Boolean),
     { isDangerous: losesState },
   );
   if (!values) return false;
+  if (fromNowBox.checked) body.from_now = true;
   if (losesState) spec.configuration["execution.state-recovery.ignore-unclaimed-state"] = "true";
   return runOperation(`Upgrading ${job.name}`, async () => {
     const started = await post(extension(`jobs/${job.jobid}/upgrade`), body);
     if (changes.length > 0) await post(extension("catalog"), { changes });
     if (started.jobid === body.id) return [link("jobs/" + started.jobid, job.name), " had ended, and resumes as a new job."];
+    if (has("BACKFILL", started)) return ["The backfill has started. The page of ", link("jobs/" + job.jobid, job.name), " shows its progress."];
     if (started.already) return `${job.name} already runs this version.`;
     for (;;) {
       const current = await request(extension(`jobs/${job.jobid}/upgrade`));

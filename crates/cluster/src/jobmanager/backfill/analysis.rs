@@ -1,0 +1,278 @@
+//! Chooses how an upgrade treats each sink, and assigns the sinks of the new version to generations.
+//!
+//! Invariant: a keyed sink keeps its state only if its rows are unchanged, and all of that state is restored.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use streamkeeper_coordination::jobs::JobSpec;
+use streamkeeper_dataflow::backfill::{
+    Backfill, FIRST_GENERATION, Generations, SinkAction, SinkChange, SinkResult, compare_sinks,
+    has_unpublished_backfill, inheriting_operators, unneeded_operators,
+};
+use streamkeeper_dataflow::checkpoint::manifest::Manifest;
+use streamkeeper_dataflow::graph::JobGraph;
+
+use super::record::shadow_spec;
+use crate::job_files::files_of;
+use crate::plan_version::{generations, store_generations, store_planned};
+use crate::planner::Planner;
+use crate::spec_details::event_time_reset;
+use crate::tables::TableMarker;
+
+const UDF_PARAMETERS_KEY: &str = "pipeline.global-job-parameters";
+
+/// The current version of a job, and the circumstances of its upgrade.
+pub(super) struct Analysis<'a> {
+    pub(super) planner: &'a dyn Planner,
+    pub(super) old_spec: &'a JobSpec,
+    pub(super) old_graph: &'a JobGraph,
+    pub(super) checkpoint: Option<&'a Manifest>,
+    /// The targets that a failed takeover has written.
+    pub(super) mixed_targets: &'a BTreeSet<String>,
+    /// The ids of the other running jobs, by the address of each table that they write.
+    pub(super) other_writers: BTreeMap<String, String>,
+    /// Whether all processes of the cluster support backfills.
+    pub(super) is_supported: bool,
+    pub(super) from_now: bool,
+    /// The id for a new generation.
+    pub(super) generation: String,
+}
+
+/// The result of an [`Analysis`].
+pub(super) struct NextVersion {
+    pub(super) spec: JobSpec,
+    pub(super) sinks: Vec<SinkChange>,
+    pub(super) backfilled_targets: BTreeSet<String>,
+}
+
+fn results(graph: &JobGraph) -> &[SinkResult] {
+    graph.plan_info().map_or(&[], |info| &info.results)
+}
+
+fn backfilled(changes: &mut [SinkChange]) -> impl Iterator<Item = &mut SinkChange> {
+    changes.iter_mut().filter(|change| change.action == SinkAction::Backfill)
+}
+
+impl Analysis<'_> {
+    /// Analyzes the upgrade to `spec`, which has inherited the current plan.
+    pub(super) fn run(&self, spec: &JobSpec) -> Result<NextVersion, String> {
+        let plan = self.planner.plan(spec)?;
+        let sinks = results(&plan.graph);
+        let mut changes = compare_sinks(results(self.old_graph), sinks);
+        self.invalidate_unequal_sinks(spec, sinks, &mut changes)?;
+
+        // Moving a sink to a new generation can change the state that it shared with the others.
+        let mut next = spec.clone();
+        // With these options, the user has chosen to continue from the restored state.
+        let accepts_differences = plan.settings.allow_non_restored_state || event_time_reset(spec).is_some();
+        let is_table = TableMarker::of(spec).is_some();
+        loop {
+            self.rule_out_backfills(sinks, &mut changes, accepts_differences);
+            // A materialized table is recomputed by a new refresh job instead.
+            if is_table || !self.is_supported {
+                break;
+            }
+
+            next = spec.clone();
+            store_generations(&mut next, &self.assign_generations(sinks, &changes));
+            let graph = if next == *spec { plan.graph.clone() } else { self.planner.plan(&next)?.graph };
+            store_planned(&mut next, &graph);
+            if !self.invalidate_lost_state(&graph, &mut changes) && !self.refuse_gaps(&next, &mut changes)? {
+                break;
+            }
+        }
+
+        let backfilled =
+            sinks.iter().zip(&changes).filter(|(_, change)| change.action == SinkAction::Backfill);
+        let backfilled_targets = backfilled.map(|(sink, _)| sink.target.clone()).collect();
+        Ok(NextVersion { spec: next, sinks: changes, backfilled_targets })
+    }
+
+    fn predecessor(&self, change: &SinkChange) -> Option<&SinkResult> {
+        results(self.old_graph).iter().find(|old| Some(&old.name) == change.previous.as_ref())
+    }
+
+    /// Invalidates the sinks that differ from their result although their SQL is unchanged.
+    fn invalidate_unequal_sinks(
+        &self,
+        spec: &JobSpec,
+        sinks: &[SinkResult],
+        changes: &mut [SinkChange],
+    ) -> Result<(), String> {
+        let code =
+            |spec| files_of(spec).map(|files| BTreeSet::from_iter(files.into_iter().map(|file| file.chunks)));
+        let has_other_udfs = code(spec)? != code(self.old_spec)?
+            || spec.configuration.get(UDF_PARAMETERS_KEY)
+                != self.old_spec.configuration.get(UDF_PARAMETERS_KEY);
+
+        let old = generations(self.old_spec);
+        let is_unpublished =
+            self.checkpoint.is_none_or(|manifest| has_unpublished_backfill(self.old_graph, manifest));
+        let unpublished =
+            old.backfill.as_ref().filter(|_| is_unpublished).map(|backfill| &*backfill.generation);
+
+        for (sink, change) in
+            sinks.iter().zip(changes).filter(|(_, change)| change.action == SinkAction::Keep)
+        {
+            let generation = change.previous.as_ref().map(|name| old.of_sink(name));
+            if self.mixed_targets.contains(&sink.target) || generation == unpublished {
+                change.invalidate(sink, "an earlier backfill did not complete");
+            } else if sink.calls_udf && has_other_udfs {
+                change.invalidate(sink, "the files or parameters of the job's UDFs have changed");
+            }
+        }
+        Ok(())
+    }
+
+    /// Whether the job has written to the sink's target, so that a backfill must delete rows from it.
+    fn has_written(&self, sink: &SinkResult, change: &SinkChange) -> bool {
+        self.predecessor(change).is_some_and(|old| old.target == sink.target)
+            || self.mixed_targets.contains(&sink.target)
+            || generations(self.old_spec).former_targets.contains(&sink.address)
+    }
+
+    /// Applies the user's choice, and refuses the backfills that would delete the rows of another writer.
+    fn rule_out_backfills(
+        &self,
+        sinks: &[SinkResult],
+        changes: &mut [SinkChange],
+        accepts_differences: bool,
+    ) {
+        for (sink, change) in sinks.iter().zip(changes) {
+            if change.action == SinkAction::Backfill && !self.from_now {
+                let sibling =
+                    sinks.iter().find(|other| other.address == sink.address && other.name != sink.name);
+                let other_job = self.other_writers.get(&sink.address).map(|job| format!("job {job}"));
+                let other_writer = sibling.map(|sibling| format!("sink {}", sibling.name)).or(other_job);
+                if !self.is_supported {
+                    change.refuse("a process of the cluster runs a release without backfills");
+                } else if let Some(writer) = other_writer
+                    && self.has_written(sink, change)
+                {
+                    change.refuse(&format!(
+                        "a backfill would delete the rows that {writer} writes to the same table"
+                    ));
+                }
+            }
+
+            let is_overridden = match change.action {
+                SinkAction::Backfill => self.from_now,
+                SinkAction::Refuse => self.from_now || accepts_differences,
+                _ => false,
+            };
+            if is_overridden {
+                change.action = SinkAction::FromNow;
+                change.reason += "; its existing rows are not corrected";
+                change.inputs.clear();
+            }
+        }
+    }
+
+    fn assign_generations(&self, sinks: &[SinkResult], changes: &[SinkChange]) -> Generations {
+        let old = generations(self.old_spec);
+        let mut next = Generations { sinks: BTreeMap::new(), backfill: None, ..old.clone() };
+        for (sink, change) in sinks.iter().zip(changes) {
+            let generation = if change.action == SinkAction::Backfill {
+                let backfill = next.backfill.get_or_insert_with(|| Backfill {
+                    generation: self.generation.clone(),
+                    is_shadow: false,
+                    replaced_sinks: BTreeSet::new(),
+                });
+                if self.has_written(sink, change) {
+                    backfill.replaced_sinks.insert(sink.name.clone());
+                }
+                &self.generation
+            } else {
+                // A new sink continues where the job has already read the most of its inputs.
+                let neighbours = results(self.old_graph).iter();
+                let neighbour = neighbours.max_by_key(|old| old.inputs.intersection(&sink.inputs).count());
+                self.predecessor(change)
+                    .or(neighbour)
+                    .map_or(FIRST_GENERATION, |sink| old.of_sink(&sink.name))
+            };
+            if generation != FIRST_GENERATION {
+                next.sinks.insert(sink.name.clone(), generation.to_owned());
+            }
+        }
+        next.decisions.retain(|generation, _| next.sinks.values().any(|assigned| assigned == generation));
+
+        for former in results(self.old_graph).iter().filter(|old| old.obstacle.is_none()) {
+            if sinks.iter().all(|sink| sink.target != former.target) {
+                next.former_targets.insert(former.address.clone());
+            }
+        }
+
+        let skips_rows = |sinks: &[SinkResult]| sinks.iter().any(|sink| sink.skips_bad_rows);
+        next.has_skipped_rows |= skips_rows(results(self.old_graph)) && !skips_rows(sinks);
+
+        let retired = self.retired_operators(changes);
+        if !retired.is_empty() || next != old {
+            next.retired_operators = retired;
+        }
+        next
+    }
+
+    /// The operators that serve only backfilled sinks, or removed sinks that a backfill could rebuild.
+    fn retired_operators(&self, changes: &[SinkChange]) -> BTreeSet<String> {
+        let mut retired = BTreeSet::new();
+        let mut needed = BTreeSet::new();
+        for change in changes {
+            let Some(old) = self.predecessor(change) else { continue };
+            let is_rebuildable =
+                change.action == SinkAction::Remove && old.obstacle.is_none() && !self.from_now;
+            if is_rebuildable || change.action == SinkAction::Backfill {
+                retired.extend(old.operators.iter().cloned());
+            } else {
+                needed.extend(old.operators.iter().cloned());
+            }
+        }
+
+        // The checkpoint has other uids if the current version has not completed one.
+        if !retired.is_empty()
+            && let Some(manifest) = self.checkpoint
+        {
+            retired.extend(unneeded_operators(self.old_graph, &needed, manifest));
+        }
+        &retired - &needed
+    }
+
+    /// Backfills the unchanged sinks whose state `graph` cannot restore. Returns whether there were any. For a sink
+    /// that cannot be backfilled, the check of the checkpoint reports the lost state.
+    fn invalidate_lost_state(&self, graph: &JobGraph, changes: &mut [SinkChange]) -> bool {
+        // A move to another plan version is meant to keep the state, or else to be rejected.
+        let version = |graph: &JobGraph| graph.plan_info().map(|info| info.record.version);
+        if version(graph) != version(self.old_graph) {
+            return false;
+        }
+
+        let mut has_invalidated = false;
+        for change in changes.iter_mut().filter(|change| change.action == SinkAction::Keep) {
+            let new = results(graph).iter().find(|sink| sink.name == change.sink);
+            if let Some((old, new)) = self.predecessor(change).zip(new)
+                && new.obstacle.is_none()
+                && inheriting_operators(self.old_graph, &old.stateful_operators, graph)
+                    != new.stateful_operators
+            {
+                change.invalidate(new, "the new plan cannot restore its state");
+                has_invalidated = true;
+            }
+        }
+        has_invalidated
+    }
+
+    /// Refuses the backfills whose input is no longer complete. Returns whether there were any.
+    fn refuse_gaps(&self, next: &JobSpec, changes: &mut [SinkChange]) -> Result<bool, String> {
+        if backfilled(changes).next().is_none() {
+            return Ok(false);
+        }
+
+        let mut has_refused = false;
+        for (table, gap) in self.planner.input_gaps(&shadow_spec(next, 1))? {
+            for change in backfilled(changes).filter(|change| change.inputs.contains(&table)) {
+                change.refuse(&format!("{table} is no longer complete: {gap}"));
+                has_refused = true;
+            }
+        }
+        Ok(has_refused)
+    }
+}

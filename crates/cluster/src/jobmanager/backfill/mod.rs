@@ -1,0 +1,17 @@
+//! Upgrades a job so that its keyed sinks hold the new queries' results.
+//!
+//! The changed INSERTs run in a *shadow job*, which reads their input from the beginning and stores the result.
+//! Once it has caught up, an ordinary upgrade takes over its state, and replaces the sinks' contents as a
+//! resnapshot does. A second upgrade then returns to the sinks' normal writers.
+//!
+//! - `analysis`: chooses the action for each sink, and plans the new version
+//! - `phases`: the state machine; `record`: its document in ZooKeeper
+//! - `requests`: starts, cancels and reports backfills; `supervisor`: executes their steps
+
+mod analysis;
+mod phases;
+mod record;
+mod requests;
+mod supervisor;
+
+pub(crate) use self::requests::BackfillStatus;

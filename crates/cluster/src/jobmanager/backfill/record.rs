@@ -1,0 +1,103 @@
+//! The document of a backfill, and the specs that are derived from it. Performs no I/O.
+
+use std::collections::BTreeSet;
+
+use serde::{Deserialize, Serialize};
+use streamkeeper_coordination::jobs::JobSpec;
+use streamkeeper_dataflow::backfill::SinkChange;
+use streamkeeper_dataflow::config::{CHECKPOINT_INTERVAL, RECOVERY_PATH, RESET_EVENT_TIME};
+
+use super::phases::Phase;
+use crate::job_id::JobId;
+use crate::jobmanager::documents::desired::UpgradeRequest;
+use crate::jobmanager::documents::retained_spec::RESUMES_KEY;
+use crate::plan_version::{generations, store_generations};
+use crate::planner::{ReplicationSlot, SHADOW_SUFFIX};
+
+/// The shadow job's checkpoints show whether it has caught up, and the last one must outlive it.
+const SHADOW_SETTINGS: [(&str, &str); 3] = [
+    (CHECKPOINT_INTERVAL, "1 s"),
+    ("execution.checkpointing.min-pause", "500 ms"),
+    ("execution.checkpointing.externalized-checkpoint-retention", "RETAIN_ON_CANCELLATION"),
+];
+
+/// The intent and the progress of a backfill. It is stored under the shadow job's id.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(super) struct BackfillRecord {
+    pub(super) job: JobId,
+    pub(super) shadow: JobId,
+    /// The id of the job that takes over if `job` has ended.
+    pub(super) successor: JobId,
+    /// The upgrade that takes over.
+    pub(super) request: UpgradeRequest,
+    /// The id of the job's last upgrade before this one.
+    pub(super) previous_upgrade: Option<String>,
+    pub(super) phase: Phase,
+    pub(super) sinks: Vec<SinkChange>,
+    pub(super) requested_ms: i64,
+    /// The job's parallelism, unless the request sets one.
+    pub(super) parallelism: u32,
+    /// Whether the job had ended before the request. Otherwise, cancelling it abandons the backfill.
+    pub(super) resumes_job: bool,
+    /// Counts the attempts to restore the old version's rows after a rollback. It is 0 for a user's upgrade.
+    pub(super) repair_attempt: u32,
+    /// Whether a later upgrade of the job has been requested.
+    pub(super) is_superseded: bool,
+    /// The targets of the backfilled sinks.
+    pub(super) targets: BTreeSet<String>,
+    /// The targets that a failed takeover may have left with a mix of two versions' rows.
+    pub(super) mixed_targets: BTreeSet<String>,
+    /// The slots that only the old version reads.
+    pub(super) old_slots: Vec<ReplicationSlot>,
+    /// The slots that the shadow job creates.
+    pub(super) new_slots: Vec<ReplicationSlot>,
+    /// The savepoint of the old version.
+    pub(super) savepoint: Option<std::path::PathBuf>,
+}
+
+impl BackfillRecord {
+    pub(super) fn concerns(&self, job: JobId) -> bool {
+        self.job == job || self.successor == job
+    }
+
+    /// Whether this upgrade of the job precedes the backfill, or is a part of it.
+    pub(super) fn subsumes(&self, upgrade: &str) -> bool {
+        self.previous_upgrade.as_deref() == Some(upgrade)
+            || self.request.id == upgrade
+            || self.finish_id() == upgrade
+    }
+
+    pub(super) fn finish_id(&self) -> String {
+        self.shadow.to_string()
+    }
+
+    /// The upgrade that removes the stages and the replacing sinks.
+    pub(super) fn finish_request(&self) -> UpgradeRequest {
+        let mut spec = self.request.spec.clone();
+        spec.configuration.remove(RESET_EVENT_TIME);
+        let mut generations = generations(&spec);
+        generations.backfill = None;
+        generations.retired_operators.clear();
+        store_generations(&mut spec, &generations);
+        UpgradeRequest { id: self.finish_id(), spec, parallelism: 0, savepoint_directory: Default::default() }
+    }
+}
+
+/// The spec of the shadow job for a version that has a backfill.
+pub(super) fn shadow_spec(version: &JobSpec, parallelism: u32) -> JobSpec {
+    let mut spec = JobSpec { parallelism, submitted_ms: 0, ..version.clone() };
+    spec.name += SHADOW_SUFFIX;
+    spec.configuration.remove(RECOVERY_PATH);
+    spec.configuration.remove(RESET_EVENT_TIME);
+    if let Some(details) = spec.details.as_object_mut() {
+        details.remove(RESUMES_KEY);
+    }
+    spec.configuration.extend(SHADOW_SETTINGS.map(|(key, value)| (key.to_owned(), value.to_owned())));
+
+    let mut generations = generations(&spec);
+    if let Some(backfill) = &mut generations.backfill {
+        backfill.is_shadow = true;
+    }
+    store_generations(&mut spec, &generations);
+    spec
+}

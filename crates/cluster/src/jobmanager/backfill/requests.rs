@@ -1,0 +1,382 @@
+//! Plans, starts, cancels and reports backfills, for the REST API.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use serde::Serialize;
+use streamkeeper_coordination::Versioned;
+use streamkeeper_coordination::intents::IntentKind;
+use streamkeeper_coordination::jobs::{JobSpec, JobStore};
+use streamkeeper_dataflow::backfill::{Generations, SinkAction, SinkChange};
+use streamkeeper_dataflow::checkpoint::storage::CheckpointStorage;
+use streamkeeper_zookeeper::block_on;
+
+use super::analysis::Analysis;
+use super::phases::{Outcome, Phase};
+use super::record::{BackfillRecord, shadow_spec};
+use crate::error::{Error, Result};
+use crate::job_id::JobId;
+use crate::jobmanager::default_interval;
+use crate::jobmanager::documents::desired::{UpgradeRequest, UpgradeState, UpgradeStatus, last_upgrade};
+use crate::jobmanager::handle::JobManagerHandle;
+use crate::jobmanager::slot_releases::{ReleaseCondition, replaced_slots};
+use crate::jobmanager::view::JobView;
+use crate::plan_version::{self, generations};
+use crate::tables::{TableMarker, generation};
+use crate::time::now_ms;
+
+/// The first plan version whose processes can run backfills, for jobs of any version.
+const BACKFILL_VERSION: u32 = 4;
+
+/// How long an upgrade waits for the previous one to switch versions.
+const SWITCH_TIMEOUT: Duration = Duration::from_secs(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// An upgrade whose effect on each sink is known.
+pub(crate) struct PlannedUpgrade {
+    pub(crate) request: UpgradeRequest,
+    pub(crate) sinks: Vec<SinkChange>,
+    current: Option<JobSpec>,
+    targets: BTreeSet<String>,
+    mixed_targets: BTreeSet<String>,
+}
+
+impl PlannedUpgrade {
+    pub(super) fn has_backfill(&self) -> bool {
+        !self.targets.is_empty()
+    }
+
+    fn error(&self, reason: impl Into<String>) -> Error {
+        Error::InvalidJob { job: self.request.spec.name.clone(), reason: reason.into() }
+    }
+
+    fn check_refusals(&self) -> Result<()> {
+        let refused = self.sinks.iter().filter(|change| change.action == SinkAction::Refuse);
+        let refused = Vec::from_iter(refused.map(ToString::to_string));
+        if !refused.is_empty() {
+            return Err(self.error(format!(
+                "{}. Either apply the change only to future rows, with --from-now (`from_now`), or run the new query \
+                 as a new job, into an empty table",
+                refused.join("; ")
+            )));
+        }
+        if self.has_backfill() && TableMarker::of(&self.request.spec).is_some() {
+            return Err(self.error(
+                "the change alters the table's rows: execute CREATE OR ALTER MATERIALIZED TABLE to recompute them, or \
+                 apply it only to future rows, with --from-now (`from_now`)",
+            ));
+        }
+        Ok(())
+    }
+}
+
+/// The progress of a job's latest backfill.
+#[derive(Serialize)]
+pub(crate) struct BackfillStatus {
+    /// The status of the upgrade that the user has requested.
+    pub(crate) upgrade: UpgradeStatus,
+    /// Whether that is the job's last upgrade. A rerun in place counts as one too.
+    #[serde(skip)]
+    pub(crate) is_last_upgrade: bool,
+    phase: &'static str,
+    /// The job that runs the new version once the backfill is complete.
+    jobid: String,
+    shadow_jobid: String,
+    sinks: Vec<SinkChange>,
+    /// The rows that the shadow job has read since its last restart.
+    rows_read: i64,
+    /// A sentence that describes the progress, or why there is none.
+    message: String,
+}
+
+impl JobManagerHandle {
+    /// The backfills of a job, oldest first.
+    pub(super) fn backfills_of(&self, job: JobId) -> Result<Vec<Versioned<BackfillRecord>>> {
+        let mut records = Vec::from_iter(self.intents::<BackfillRecord>(IntentKind::Backfill)?.into_values());
+        records.retain(|record| record.value.concerns(job));
+        records.sort_by_key(|record| record.value.requested_ms);
+        Ok(records)
+    }
+
+    pub(super) fn store_backfill(&self, record: &BackfillRecord, version: Option<i32>) -> Result<()> {
+        self.write_intent(IntentKind::Backfill, &record.shadow.to_string(), record, version)
+    }
+
+    /// Compares the requested version with the job's current one. Changes nothing.
+    pub(crate) fn plan_upgrade(
+        &self,
+        job: JobId,
+        request: UpgradeRequest,
+        from_now: bool,
+    ) -> Result<PlannedUpgrade> {
+        let mixed_targets =
+            self.backfills_of(job)?.pop().map(|last| last.value.mixed_targets).unwrap_or_default();
+        let current = self.spec_of(job)?;
+        let mut planned =
+            PlannedUpgrade { request, sinks: Vec::new(), current, targets: BTreeSet::new(), mixed_targets };
+        let Some(current) = &planned.current else { return Ok(planned) };
+        if generations(current).is_shadow() {
+            return Err(planned.error(format!("job {job} is a backfill: upgrade the job that it belongs to")));
+        }
+        // The upgrade itself rejects another kind of job.
+        let kind = |spec: &JobSpec| (spec.kind, TableMarker::of(spec).map(|marker| marker.table));
+        if kind(current) != kind(&planned.request.spec) {
+            return Ok(planned);
+        }
+
+        let store = JobStore::new(self.cluster().clone());
+        let id = job.to_string();
+        let mut spec = self.resolve_upgrade(&store, &id, planned.request.spec.clone(), Some(current))?;
+        let _deletion_guard = self.files().block_deletion();
+        self.admit_files(&mut spec, Some(current))?;
+        default_interval::apply(self.planner(), &mut spec);
+
+        let mut old_spec = current.clone();
+        let read = |directory: &Path, lineage: &str, checkpoint| {
+            CheckpointStorage::directory(directory, lineage)?.manifest(checkpoint)
+        };
+        let checkpoint =
+            self.read_latest_checkpoint(&store, &id, read)?.map_err(|reason| planned.error(reason))?;
+        if let Some(manifest) = checkpoint.as_ref().filter(|_| !plan_version::is_versioned(current)) {
+            plan_version::store(
+                &mut old_spec,
+                &plan_version::infer_unversioned_plan(self.planner(), current, manifest),
+            );
+        }
+        let old = match self.planner.plan(&old_spec) {
+            Ok(old) => old,
+            Err(_) if from_now => return Ok(planned),
+            Err(error) => {
+                return Err(planned.error(format!(
+                    "cannot plan the current version to compare it: {error}. --from-now skips the comparison"
+                )));
+            }
+        };
+
+        let members = block_on(self.cluster().member_details())?;
+        let is_table = TableMarker::of(current).is_some();
+        let analysis = Analysis {
+            planner: self.planner(),
+            old_spec: &old_spec,
+            old_graph: &old.graph,
+            checkpoint: checkpoint.as_ref(),
+            mixed_targets: &planned.mixed_targets,
+            other_writers: if is_table { BTreeMap::new() } else { self.other_writers(&id)? },
+            is_supported: is_table
+                || members
+                    .iter()
+                    .all(|member| plan_version::max_supported_version(member) >= BACKFILL_VERSION),
+            from_now,
+            generation: generation::random_id(),
+        };
+        let next = analysis.run(&spec).map_err(|reason| planned.error(reason))?;
+        if generations(&next.spec) != generations(current) {
+            planned.request.spec = next.spec;
+        }
+        Ok(PlannedUpgrade { sinks: next.sinks, targets: next.backfilled_targets, ..planned })
+    }
+
+    fn other_writers(&self, job: &str) -> Result<BTreeMap<String, String>> {
+        let mut writers = BTreeMap::new();
+        for other in self.view()?.jobs.iter().filter(|other| other.id != job && !other.state.is_terminal()) {
+            if let Some(plan) = &other.notices.plan
+                && !Generations::of(&plan.record).is_shadow()
+            {
+                writers.extend(plan.results.iter().map(|sink| (sink.address.clone(), other.id.clone())));
+            }
+        }
+        Ok(writers)
+    }
+
+    /// Waits until no other upgrade is switching the job's version, so that a comparison with it stays valid.
+    /// Returns the sinks' changes if the upgrade `id` has already started a backfill.
+    pub(crate) fn await_stable_version(&self, job: JobId, id: &str) -> Result<Option<Vec<SinkChange>>> {
+        let started_at = Instant::now();
+        loop {
+            let records = self.backfills_of(job)?;
+            if let Some(repeated) = records.iter().find(|record| record.value.request.id == id) {
+                return Ok(Some(repeated.value.sinks.clone()));
+            }
+            if !records.iter().any(|record| record.value.phase.is_switching()) {
+                return Ok(None);
+            }
+            if started_at.elapsed() > SWITCH_TIMEOUT {
+                return Err(switching_error(job));
+            }
+            std::thread::sleep(POLL_INTERVAL);
+        }
+    }
+
+    /// Supersedes the job's earlier backfills, and starts the one that `planned` needs. Returns `false` if it needs
+    /// none, in which case the caller requests the upgrade.
+    pub(crate) fn begin_upgrade(&self, job: JobId, planned: &PlannedUpgrade) -> Result<bool> {
+        planned.check_refusals()?;
+        let record = if planned.has_backfill() { Some(self.new_backfill(job, planned)?) } else { None };
+        if self.spec_of(job)? != planned.current {
+            return Err(switching_error(job));
+        }
+
+        for Versioned { value: mut earlier, version } in self.backfills_of(job)? {
+            if earlier.phase.is_switching() {
+                return Err(switching_error(job));
+            }
+            if earlier.phase.can_abandon() {
+                earlier.phase =
+                    Phase::CleaningUp(Outcome::Abandoned("another upgrade was requested".to_owned()));
+            }
+            if !std::mem::replace(&mut earlier.is_superseded, true) {
+                self.store_backfill(&earlier, Some(version))?;
+            }
+        }
+
+        if let Some(record) = record {
+            return self.store_backfill(&record, None).map(|()| true);
+        }
+        if let Some(current) = &planned.current
+            && !generations(&planned.request.spec).retired_operators.is_empty()
+        {
+            let slots = replaced_slots(self.slots_of(current)?, &self.slots_of(&planned.request.spec)?);
+            let condition = ReleaseCondition::Upgraded {
+                job,
+                upgrade: planned.request.id.clone(),
+                requested_ms: now_ms(),
+            };
+            self.schedule_releases(&slots, &condition)?;
+        }
+        Ok(false)
+    }
+
+    /// Validates a backfill, and returns its record.
+    pub(super) fn new_backfill(&self, job: JobId, planned: &PlannedUpgrade) -> Result<BackfillRecord> {
+        let store = JobStore::new(self.cluster().clone());
+        let documents = block_on(store.get(&job.to_string()))?;
+        if last_upgrade(&documents).is_some_and(|upgrade| !upgrade.has_ended()) {
+            return Err(switching_error(job));
+        }
+
+        let request = planned.request.clone();
+        let parallelism = match request.parallelism {
+            0 => self.job(job)?.map_or(0, |view| view.parallelism),
+            requested => requested,
+        };
+        let plan = self
+            .planner
+            .plan(&JobSpec { parallelism, ..request.spec.clone() })
+            .map_err(|error| planned.error(error))?;
+        self.check_state(&store, &job.to_string(), &plan.graph, plan.settings.allow_non_restored_state)?
+            .map_err(|reason| planned.error(reason))?;
+
+        let current_slots = planned.current.as_ref().map(|spec| self.slots_of(spec)).transpose()?;
+        Ok(BackfillRecord {
+            job,
+            shadow: JobId::random(),
+            successor: request.id.parse().unwrap_or_else(|_| JobId::random()),
+            previous_upgrade: last_upgrade(&documents).map(|upgrade| upgrade.id),
+            phase: Phase::Filling,
+            sinks: planned.sinks.clone(),
+            requested_ms: self
+                .backfills_of(job)?
+                .pop()
+                .map_or(0, |last| last.value.requested_ms + 1)
+                .max(now_ms()),
+            parallelism,
+            resumes_job: documents.result.is_some(),
+            repair_attempt: 0,
+            is_superseded: false,
+            targets: planned.targets.clone(),
+            mixed_targets: planned.mixed_targets.clone(),
+            old_slots: replaced_slots(current_slots.unwrap_or_default(), &self.slots_of(&request.spec)?),
+            new_slots: self.slots_of(&shadow_spec(&request.spec, 1))?,
+            savepoint: None,
+            request,
+        })
+    }
+
+    /// Abandons the job's backfill. Returns `false` if it has none that has yet to take over.
+    pub(crate) fn cancel_backfill(&self, job: JobId) -> Result<bool> {
+        let running = self.backfills_of(job)?.pop().filter(|last| last.value.phase.can_abandon());
+        let Some(Versioned { value: mut record, version }) = running else { return Ok(false) };
+        record.phase = Phase::CleaningUp(Outcome::Abandoned("the backfill was cancelled".to_owned()));
+        self.store_backfill(&record, Some(version)).map(|()| true)
+    }
+
+    /// The status of the job's last upgrade, if that has a backfill.
+    pub(crate) fn backfill_status(&self, view: &JobView) -> Result<Option<BackfillStatus>> {
+        let Ok(job) = view.id.parse::<JobId>() else { return Ok(None) };
+        let mut records = self.cached_intents::<BackfillRecord>(IntentKind::Backfill, |intent| {
+            intent["job"] == serde_json::json!(job) || intent["successor"] == serde_json::json!(job)
+        });
+        records.retain(|record| !record.is_superseded);
+        records.sort_by_key(|record| record.requested_ms);
+        // A repair follows the upgrade that was rolled back.
+        let (Some(requested), Some(latest)) = (records.first(), records.last()) else { return Ok(None) };
+
+        let shadow = self.job(latest.shadow)?;
+        let rows_read = shadow.as_ref().map_or(0, rows_read);
+        let (phase, mut message) = match &latest.phase {
+            Phase::Filling => ("FILLING", format!("Backfilling: {rows_read} rows read")),
+            Phase::CaughtUp | Phase::TakingOver => {
+                ("TAKING_OVER", "The backfill writes the difference".to_owned())
+            }
+            Phase::Finishing | Phase::CleaningUp(_) => ("FINISHING", "The backfill is ending".to_owned()),
+            Phase::Done(_) if latest.mixed_targets.is_empty() => {
+                ("DONE", "The backfill has ended".to_owned())
+            }
+            Phase::Done(_) => {
+                ("INCOMPLETE", "A sink may hold rows of two versions: upgrade the job again".to_owned())
+            }
+        };
+        if let Some(shadow) = shadow.filter(|_| latest.phase == Phase::Filling) {
+            let failure =
+                shadow.failures.entries.back().map(|failure| format!("last failure: {}", failure.message));
+            message.extend(shadow.problems.iter().chain(&failure).map(|problem| format!("; {problem}")));
+        }
+
+        let successor = self.job(latest.successor)?;
+        Ok(Some(BackfillStatus {
+            upgrade: upgrade_status(requested),
+            is_last_upgrade: view
+                .upgrade
+                .as_ref()
+                .is_none_or(|last| records.iter().any(|record| record.subsumes(&last.id))),
+            phase,
+            jobid: successor.map_or_else(|| job.to_string(), |successor| successor.id),
+            shadow_jobid: latest.shadow.to_string(),
+            sinks: latest.sinks.clone(),
+            rows_read,
+            message,
+        }))
+    }
+}
+
+fn switching_error(job: JobId) -> Error {
+    let reason = "another upgrade is switching its version: retry once that has ended".to_owned();
+    Error::InvalidJob { job: job.to_string(), reason }
+}
+
+fn rows_read(shadow: &JobView) -> i64 {
+    let sources = shadow.vertices.iter().filter(|vertex| vertex.shape.is_source);
+    sources.filter_map(|vertex| Some(vertex.operators().first()?.rows_out)).sum()
+}
+
+fn upgrade_status(record: &BackfillRecord) -> UpgradeStatus {
+    let (state, reason) = match record.phase.clone() {
+        Phase::Done(Outcome::Completed) => (UpgradeState::Completed, None),
+        Phase::Done(Outcome::RolledBack(reason)) => (UpgradeState::RolledBack, Some(reason)),
+        Phase::Done(Outcome::Abandoned(reason) | Outcome::Interrupted(reason)) => {
+            (UpgradeState::Refused, Some(reason))
+        }
+        Phase::Done(Outcome::Unknown) => {
+            (UpgradeState::Refused, Some("it ended during the takeover".to_owned()))
+        }
+        _ => (UpgradeState::InProgress, None),
+    };
+    UpgradeStatus {
+        id: record.request.id.clone(),
+        state,
+        savepoint: record.savepoint.clone(),
+        restored: None,
+        reason,
+    }
+}

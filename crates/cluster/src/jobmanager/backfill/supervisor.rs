@@ -1,0 +1,345 @@
+//! Observes the jobs of each backfill, and executes its [next step](next_step).
+//!
+//! Invariant: all progress is in ZooKeeper, so a new leader continues from there.
+
+use std::path::{Path, PathBuf};
+
+use streamkeeper_coordination::Versioned;
+use streamkeeper_coordination::intents::IntentKind;
+use streamkeeper_coordination::jobs::{CheckpointPointer, Job, JobState, JobStore};
+use streamkeeper_dataflow::backfill::{graft, is_caught_up};
+use streamkeeper_dataflow::checkpoint::location::CheckpointLocation;
+use streamkeeper_dataflow::checkpoint::storage::CheckpointStorage;
+use streamkeeper_zookeeper::block_on;
+
+use super::phases::{Outcome, Phase, Shadow, Step, Target, next_step};
+use super::record::{BackfillRecord, shadow_spec};
+use crate::error::{Error, Result};
+use crate::job_id::JobId;
+use crate::jobmanager::documents::desired::{UpgradeRequest, UpgradeState, last_upgrade};
+use crate::jobmanager::documents::{AssignmentDetails, restore_point, retained_spec, shadow_checkpoint};
+use crate::jobmanager::handle::JobManagerHandle;
+use crate::jobmanager::slot_releases::ReleaseCondition;
+use crate::journal::{JournalEntry, Kind};
+use crate::plan_version::generations;
+use crate::time::now_ms;
+
+/// A backfill ends if one of its new jobs restarts this often without completing any checkpoint.
+const MAX_INITIAL_RESTARTS: u32 = 5;
+
+/// How often the old version is backfilled after a rollback. Each attempt reads the whole input.
+const MAX_REPAIR_ATTEMPTS: u32 = 3;
+
+/// How long all tasks must have run before a repair takes over.
+const RECOVERY_MS: i64 = 5_000;
+
+impl JobManagerHandle {
+    /// Advances all backfills. An error in one does not affect the others.
+    pub(in crate::jobmanager) fn supervise_backfills(&self) -> Result<()> {
+        if !self.are_intents_due(IntentKind::Backfill)? {
+            return Ok(());
+        }
+
+        let records = self.intents::<BackfillRecord>(IntentKind::Backfill)?;
+        let mut result = Ok(());
+        for (name, Versioned { value: record, version }) in &records {
+            if !matches!(record.phase, Phase::Done(_)) {
+                self.revisit_intents(IntentKind::Backfill);
+                result = self.advance_backfill(record.clone(), *version).and(result);
+                continue;
+            }
+
+            let is_latest = !records.values().any(|other| {
+                record.concerns(other.value.job) && other.value.requested_ms > record.requested_ms
+            });
+            let is_needed = !record.is_superseded || (is_latest && !record.mixed_targets.is_empty());
+            if !is_needed || self.upgraded_job(record)?.1.is_none() {
+                self.delete_intent(IntentKind::Backfill, name, *version)?;
+            }
+        }
+        result
+    }
+
+    /// The job that the backfill upgrades, or its successor, with its documents.
+    fn upgraded_job(&self, record: &BackfillRecord) -> Result<(JobId, Option<Job>)> {
+        match self.read_job_documents(record.successor)? {
+            Some(documents) => Ok((record.successor, Some(documents))),
+            None => Ok((record.job, self.read_job_documents(record.job)?)),
+        }
+    }
+
+    fn advance_backfill(&self, mut record: BackfillRecord, version: i32) -> Result<()> {
+        let shadow = self.read_job_documents(record.shadow)?;
+        let (job, documents) = self.upgraded_job(&record)?;
+        let target = observe_target(&record, job, documents.as_ref());
+        let step = next_step(&record.phase, self.observe_shadow(record.shadow, shadow.as_ref())?, target);
+
+        // The outage that has caused a rollback would fail its repair too, so wait for the job to recover.
+        if record.repair_attempt > 0 && step == Step::Enter(Phase::CaughtUp) && !self.has_recovered(job)? {
+            return Ok(());
+        }
+
+        let is_end_of_takeover =
+            record.phase == Phase::TakingOver && documents.as_ref().is_some_and(|job| job.result.is_some());
+        record.phase = match self.execute_step(&record, job, shadow.as_ref(), step) {
+            Ok(None) => return Ok(()),
+            Ok(Some(phase)) => phase,
+            Err(error @ Error::InvalidJob { .. }) if record.phase == Phase::Finishing => {
+                tracing::warn!(
+                    "job {job} keeps the sink writers of its backfill until its next upgrade: {error}"
+                );
+                Phase::CleaningUp(Outcome::Completed)
+            }
+            Err(Error::InvalidJob { reason, .. }) if !matches!(record.phase, Phase::CleaningUp(_)) => {
+                Phase::CleaningUp(Outcome::Abandoned(reason))
+            }
+            Err(error) => return Err(error),
+        };
+
+        if let Some(takeover) =
+            documents.as_ref().and_then(last_upgrade).filter(|last| last.id == record.request.id)
+        {
+            record.savepoint = takeover.savepoint;
+        }
+        match &record.phase {
+            Phase::Finishing => record.mixed_targets = &record.mixed_targets - &record.targets,
+            Phase::CleaningUp(Outcome::RolledBack(_)) => record.mixed_targets.extend(record.targets.clone()),
+            // The job may have rolled back just before it ended.
+            Phase::CleaningUp(Outcome::Abandoned(_)) if is_end_of_takeover => {
+                record.mixed_targets.extend(record.targets.clone())
+            }
+            Phase::Done(Outcome::Abandoned(reason)) => {
+                let entry = JournalEntry::new(Kind::JobUpgradeFailed).job(job).actor("leader");
+                self.journal().record(entry.subject(&record.request.spec.name).reason(reason));
+            }
+            _ => {}
+        }
+        tracing::info!("the backfill of job {job} enters the phase {:?}", record.phase);
+        streamkeeper_dataflow::fault::point("backfill-phase");
+        self.store_backfill(&record, Some(version))
+    }
+
+    /// Whether the job runs, and has not failed recently.
+    fn has_recovered(&self, job: JobId) -> Result<bool> {
+        let Some(view) = self.job(job)? else { return Ok(false) };
+        let mut subtasks = view.vertices.iter().flat_map(|vertex| &vertex.subtasks);
+        let is_stable = subtasks.all(|task| {
+            matches!(task.state, "RUNNING" | "FINISHED") && task.start_ms() + RECOVERY_MS < now_ms()
+        });
+        Ok(view.state == JobState::Running && is_stable)
+    }
+
+    /// Returns the phase to enter, if it changes.
+    fn execute_step(
+        &self,
+        record: &BackfillRecord,
+        job: JobId,
+        shadow: Option<&Job>,
+        step: Step,
+    ) -> Result<Option<Phase>> {
+        let staged = || {
+            let checkpoint =
+                shadow.and_then(|shadow| latest_checkpoint(&shadow.result.as_ref()?.value.checkpoint));
+            checkpoint.ok_or_else(|| invalid(record, &"the checkpoint of its backfill no longer exists"))
+        };
+        match step {
+            Step::Wait => {}
+            Step::Enter(phase) => return Ok(Some(phase)),
+            Step::SubmitShadow => {
+                // At parallelism 1, a shadow job takes no slot.
+                let free_slots: usize =
+                    self.view()?.task_managers.iter().map(|worker| worker.free_slots).sum();
+                let parallelism =
+                    record.parallelism.min(u32::try_from(free_slots).unwrap_or(u32::MAX)).max(1);
+                self.submit(record.shadow, shadow_spec(&record.request.spec, parallelism))?;
+            }
+            Step::CancelShadow => {
+                block_on(JobStore::new(self.cluster().clone()).cancel(&record.shadow.to_string()))?
+            }
+            Step::RequestTakeover => {
+                let mut request = record.request.clone();
+                shadow_checkpoint::store(&mut request.spec, &staged()?);
+                self.request_upgrade(job, request)?;
+            }
+            Step::SubmitSuccessor => self.submit_successor(record, &staged()?)?,
+            Step::RequestFinish => {
+                if !self.request_upgrade(job, record.finish_request())? {
+                    return Ok(Some(Phase::CleaningUp(Outcome::Completed)));
+                }
+            }
+            Step::CleanUp(outcome) => {
+                self.clean_up_backfill(record, job, shadow, &outcome)?;
+                return Ok(Some(Phase::Done(outcome)));
+            }
+        }
+        Ok(None)
+    }
+
+    fn observe_shadow(&self, id: JobId, documents: Option<&Job>) -> Result<Shadow> {
+        let Some(documents) = documents else { return Ok(Shadow::Missing) };
+        if let Some(result) = &documents.result {
+            let failure = result.value.error.as_ref().map(|error| format!("the backfill failed: {error}"));
+            return Ok(Shadow::Ended(failure.unwrap_or_else(|| "the backfill was cancelled".to_owned())));
+        }
+
+        let Some(latest) =
+            documents.checkpoint.as_ref().and_then(|pointer| latest_checkpoint(&pointer.value))
+        else {
+            let failing = self.job(id)?.filter(|view| view.restarts >= MAX_INITIAL_RESTARTS);
+            return Ok(match failing.as_ref().and_then(|view| view.failures.entries.back()) {
+                Some(failure) => Shadow::Failing(format!("the backfill failed: {}", failure.message)),
+                None => Shadow::Filling,
+            });
+        };
+
+        // The read fails if a newer checkpoint has replaced this one. The shadow job reports any other cause.
+        let storage = CheckpointStorage::unchecked(&latest.directory, &latest.lineage);
+        let manifest = storage.and_then(|storage| storage.manifest(latest.checkpoint));
+        Ok(if manifest.is_ok_and(|manifest| is_caught_up(&manifest)) {
+            Shadow::CaughtUp
+        } else {
+            Shadow::Filling
+        })
+    }
+
+    /// Resumes an ended job with the new version.
+    fn submit_successor(&self, record: &BackfillRecord, staged: &CheckpointLocation) -> Result<()> {
+        let documents = self.read_job_documents(record.job)?;
+        if let Some(last) = documents.and_then(|documents| restore_point(&documents, now_ms())) {
+            let graph =
+                self.planner.plan(&record.request.spec).map_err(|error| invalid(record, &error))?.graph;
+            CheckpointStorage::directory(&last.directory, &last.lineage)
+                .and_then(|storage| graft(&graph, &storage, last.checkpoint, staged))
+                .map_err(|error| invalid(record, &error))?;
+        }
+        self.upgrade_ended(record.job, record.successor, record.request.clone()).map(drop)
+    }
+
+    fn clean_up_backfill(
+        &self,
+        record: &BackfillRecord,
+        job: JobId,
+        shadow: Option<&Job>,
+        outcome: &Outcome,
+    ) -> Result<()> {
+        match outcome {
+            Outcome::Completed | Outcome::Interrupted(_) => {
+                self.schedule_releases(&record.old_slots, &ReleaseCondition::Unused)?
+            }
+            Outcome::Abandoned(_) | Outcome::RolledBack(_) => {
+                self.schedule_releases(&record.new_slots, &ReleaseCondition::Unused)?
+            }
+            Outcome::Unknown => {
+                for slot in record.old_slots.iter().chain(&record.new_slots) {
+                    tracing::warn!(
+                        "job {job} may need the replication slot {slot} to resume, so it still retains WAL"
+                    );
+                }
+            }
+        }
+
+        if let Some(pointer) = shadow.and_then(|shadow| Some(&shadow.result.as_ref()?.value.checkpoint))
+            && !pointer.retained.is_empty()
+        {
+            let storage = CheckpointStorage::unchecked(Path::new(&pointer.directory), &pointer.lineage);
+            storage.map_err(|error| invalid(record, &error))?.delete_but_for(
+                &pointer.retained,
+                std::iter::empty(),
+                false,
+            );
+        }
+
+        if matches!(outcome, Outcome::RolledBack(_)) && record.repair_attempt < MAX_REPAIR_ATTEMPTS {
+            match self.start_repair(record, job) {
+                Err(error @ Error::InvalidJob { .. }) => {
+                    tracing::error!("cannot restore the sinks of job {job}: {error}")
+                }
+                started => started?,
+            }
+        }
+        Ok(())
+    }
+
+    /// Backfills the old version after a rollback, because the new one may have written to its sinks.
+    fn start_repair(&self, failed: &BackfillRecord, job: JobId) -> Result<()> {
+        let has_started =
+            self.backfills_of(job)?.iter().any(|later| later.value.requested_ms > failed.requested_ms);
+        let Some(spec) = self.spec_of(job)?.filter(|_| !has_started) else { return Ok(()) };
+
+        let request = UpgradeRequest {
+            id: JobId::random().to_string(),
+            spec,
+            parallelism: 0,
+            savepoint_directory: PathBuf::new(),
+        };
+        let planned = self.plan_upgrade(job, request, false)?;
+        if !planned.has_backfill() {
+            return Ok(());
+        }
+        let repair = BackfillRecord {
+            repair_attempt: failed.repair_attempt + 1,
+            resumes_job: false,
+            ..self.new_backfill(job, &planned)?
+        };
+        self.store_backfill(&repair, None)
+    }
+}
+
+fn invalid(record: &BackfillRecord, reason: &dyn ToString) -> Error {
+    Error::InvalidJob { job: record.request.spec.name.clone(), reason: reason.to_string() }
+}
+
+fn latest_checkpoint(pointer: &CheckpointPointer) -> Option<CheckpointLocation> {
+    let directory = PathBuf::from(&pointer.directory);
+    Some(CheckpointLocation { directory, lineage: pointer.lineage.clone(), checkpoint: pointer.latest()? })
+}
+
+fn observe_target(record: &BackfillRecord, job: JobId, documents: Option<&Job>) -> Target {
+    let Some(documents) = documents else { return Target::Ended(Outcome::Unknown) };
+    if let Some(result) = documents.result.as_ref().map(|result| &result.value) {
+        let ending = format!(
+            "job {job} has ended: {}",
+            result.error.clone().unwrap_or_else(|| result.state.to_string())
+        );
+        let may_resume =
+            record.resumes_job || (result.state == JobState::Failed && record.repair_attempt == 0);
+        return match retained_spec::load(result) {
+            _ if job == record.successor && result.state == JobState::Finished => {
+                Target::Ended(Outcome::Completed)
+            }
+            None => Target::Ended(Outcome::Unknown),
+            Some(spec) if generations(&spec).sinks == generations(&record.request.spec).sinks => {
+                Target::Ended(Outcome::Interrupted(ending))
+            }
+            Some(_) if may_resume => Target::Resumable,
+            Some(_) => Target::Ended(Outcome::Abandoned(ending)),
+        };
+    }
+
+    if job == record.successor && record.phase == Phase::TakingOver {
+        let details = documents
+            .assignment
+            .as_ref()
+            .and_then(|found| AssignmentDetails::from_assignment(&found.value).ok()?);
+        let latest = documents.checkpoint.as_ref().and_then(|pointer| pointer.value.latest());
+        let has_checkpoint = details.is_some_and(|details| latest > details.restored);
+        if has_checkpoint {
+            return Target::Upgraded(Outcome::Completed);
+        }
+        // There is no version to roll back to, so end the backfill, which would block a corrected upgrade.
+        if documents.status.as_ref().is_some_and(|status| status.value.restarts >= MAX_INITIAL_RESTARTS) {
+            return Target::Upgraded(Outcome::Interrupted(format!("job {job} keeps restarting")));
+        }
+        return Target::Upgrading;
+    }
+
+    let id = if record.phase == Phase::Finishing { record.finish_id() } else { record.request.id.clone() };
+    let Some(upgrade) = last_upgrade(documents).filter(|last| last.id == id) else { return Target::Live };
+    let reason = upgrade.reason.unwrap_or_default();
+    match upgrade.state {
+        UpgradeState::InProgress => Target::Upgrading,
+        UpgradeState::Completed => Target::Upgraded(Outcome::Completed),
+        UpgradeState::Refused => Target::Upgraded(Outcome::Abandoned(reason)),
+        UpgradeState::RolledBack => Target::Upgraded(Outcome::RolledBack(reason)),
+    }
+}

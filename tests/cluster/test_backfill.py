@@ -1,0 +1,343 @@
+"""After `upgrade`, each keyed sink holds the result of its new query."""
+
+import itertools
+import json
+import random
+import re
+import shlex
+import subprocess
+import time
+from pathlib import Path
+
+import pytest
+
+from harness.checks import until
+from harness.runner import with_clause
+from processes import Cluster
+
+pytestmark = pytest.mark.needs("postgres")
+
+GUIDE = Path(__file__).parents[2] / "docs/operations/job-upgrades.md"
+SCHEMAS = (f"shop{n}" for n in itertools.count())
+COPY = "SELECT id, amount FROM orders"
+FILTERED = COPY + " WHERE amount > 2"
+JOINED = "SELECT o.id, o.amount + c.bonus FROM orders o JOIN customers c ON o.customer = c.id"
+TOTALS = "SELECT customer, SUM(CAST(note AS INT)) FROM orders WHERE amount > 0 AND id > 3 GROUP BY customer"
+
+
+@pytest.fixture(scope="module")
+def cluster(binary, module_directory):
+    keys = ["execution.checkpointing.interval=300 ms", f"execution.checkpointing.savepoint-dir={module_directory}/savepoints"]
+    cluster = Cluster(binary, f"keeper:{binary}", f"{module_directory}/cluster", job_managers=1, task_managers=1, keys=keys)
+    try:
+        cluster.start_all()
+        cluster.leading()
+        yield cluster
+    finally:
+        cluster.stop_all()
+
+
+class Shop:
+    """Two CDC tables, the sinks `a` and `b`, and one job. A job is given as the queries of each sink."""
+
+    def __init__(self, cluster, postgres, directory):
+        self.cluster = cluster
+        self.postgres = postgres
+        self.directory = directory
+        self.schema = next(SCHEMAS)
+        self.job = None
+        self.ask(f"""CREATE SCHEMA {self.schema};
+            CREATE TABLE orders (id int PRIMARY KEY, customer int, amount int, note text, spare int);
+            CREATE TABLE customers (id int PRIMARY KEY, bonus int);
+            ALTER TABLE orders REPLICA IDENTITY FULL; ALTER TABLE customers REPLICA IDENTITY FULL;
+            INSERT INTO orders SELECT n, n % 10, n % 7, n % 5 FROM generate_series(1, 300) n;
+            INSERT INTO customers SELECT n, 100 * n FROM generate_series(0, 8) n;
+            CREATE TABLE a (id int PRIMARY KEY, v int CHECK (v < 1000000)); CREATE TABLE b (id int PRIMARY KEY, v int)""")
+
+        login = {"username": "postgres", "password": "secret"}
+        self.tables = ""
+        for name, columns in ("orders", "customer INT, amount INT, note STRING"), ("customers", "bonus INT"):
+            self.declare(name, columns, {"connector": "postgres-cdc", "hostname": "127.0.0.1", "port": postgres.port, **login, "database-name": "postgres",
+                                         "schema-name": self.schema, "table-name": name, "slot.name": f"{self.schema}_{name}"})
+        for name in "ab":
+            self.declare(name, "v INT", {"connector": "jdbc", "url": postgres.url, **login, "table-name": f"{self.schema}.{name}"})
+
+    def declare(self, name, columns, options):
+        self.tables += f"CREATE TEMPORARY TABLE {name} (id INT PRIMARY KEY NOT ENFORCED, {columns}) {with_clause(options)};\n"
+
+    def ask(self, statement):
+        return [line for line in self.postgres.ask(f"SET search_path = {self.schema}; {statement}") if line != "SET"]
+
+    def script(self, **sinks):
+        inserts = "".join(f"INSERT INTO {sink} {query};" for sink, queries in sinks.items() for query in queries.split(";"))
+        return f"{self.tables} EXECUTE STATEMENT SET BEGIN {inserts} END"
+
+    def command(self, *arguments, code=0):
+        command = [self.cluster.binary, *arguments, "-m", f"127.0.0.1:{self.cluster.rest['jm0']}"]
+        done = subprocess.run(command, capture_output=True, text=True, timeout=240, cwd=self.directory)
+        assert done.returncode == code, done.stdout + done.stderr
+        return done
+
+    def run(self, *options, **sinks):
+        self.job = self.cluster.submit(self.script(**sinks), *options)
+        until("a checkpoint", lambda: (self.cluster.job(self.job) or {}).get("checkpoints", {}).get("retained"))
+
+    def upgrade(self, *options, code=0, **sinks):
+        return self.command("upgrade", self.job, "-e", self.script(**sinks), *options, code=code)
+
+    def backfill(self):
+        return (self.cluster.job(self.job) or {}).get("backfill") or {}
+
+    def change(self):
+        self.ask("""UPDATE orders SET amount = (amount + 3) % 7 WHERE id % 4 = 0; UPDATE customers SET bonus = bonus + 1 WHERE id = 1;
+            DELETE FROM orders WHERE id IN (SELECT id FROM orders ORDER BY id LIMIT 5); INSERT INTO orders SELECT max(id) + 1, 1, 5, 1 FROM orders""")
+
+    def holds(self, sink, queries):
+        return sorted(self.ask(f"TABLE {sink}")) == sorted(self.ask(queries.replace(";", " UNION ALL ")))
+
+    def follows(self, **sinks):
+        self.change()
+        until(f"the sinks equal {sinks}", lambda: all(self.holds(*sink) for sink in sinks.items()))
+
+    def slots(self):
+        return self.ask(f"SELECT slot_name FROM pg_replication_slots WHERE starts_with(slot_name, '{self.schema}_') ORDER BY 1")
+
+    def wait_for_slots(self, count):
+        until(f"{count} replication slots", lambda: len(self.slots()) == count)
+
+    def hold_backfills(self):
+        """Blocks the creation of replication slots until the returned connection is closed."""
+        connection = pytest.importorskip("psycopg").connect(host="127.0.0.1", port=self.postgres.port, user="postgres", password="secret")
+        connection.execute("SELECT txid_current()")
+        return connection
+
+
+@pytest.fixture
+def shop(cluster, postgres, directory):
+    yield Shop(cluster, postgres, directory)
+    for job in cluster.ask("/jobs/overview", timeout=30)["jobs"]:
+        if job["state"] not in ("CANCELED", "FAILED", "FINISHED") and not job["name"].endswith("(backfill)"):
+            cluster.ask(f"/jobs/{job['jid']}", "PATCH")
+    postgres.ask("SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots WHERE NOT active")
+
+
+def test_only_changes_that_can_alter_a_row_are_backfilled(shop):
+    shop.run(a=TOTALS)
+    script = shop.script(a=TOTALS)
+    equivalents = [
+        ("'127.0.0.1'", "'localhost'"),
+        ("//127.0.0.1", "//localhost"),
+        ("'jdbc'", "'jdbc', 'sink.max-retries' = '9'"),
+        ("note STRING", "spare INT, note STRING"),
+        ("amount > 0 AND id > 3", "3 < id AND amount > 0"),
+        ("FROM orders", "FROM (WITH o AS (SELECT note, id, amount, customer FROM orders) SELECT * FROM o) AS aliased"),
+        ("CAST", "TRY_CAST"),
+    ]
+    changes = [
+        ("'secret'", "'rotated'", ["KEEP"]),
+        ("id > 3", "id >= 3", ["BACKFILL"]),
+        (" AND ", " OR ", ["BACKFILL"]),
+        ("SUM(", "SUM(DISTINCT ", ["BACKFILL"]),
+        ("GROUP BY customer", "GROUP BY customer HAVING COUNT(*) > 1", ["BACKFILL"]),
+        ("= 'orders'", "= 'orders_.*'", ["BACKFILL"]),
+        (".a'", ".b'", ["BACKFILL"]),
+        ("v INT", "v BIGINT", ["BACKFILL"]),
+        ("EXECUTE", "SET 'table.local-time-zone' = 'Asia/Tokyo'; EXECUTE", ["BACKFILL"]),
+        (" END", f"INSERT INTO b {COPY}; END", ["KEEP", "BACKFILL"]),
+        ("INTO a", "INTO b", ["BACKFILL", "REMOVE"]),
+        ("'postgres-cdc'", "'postgres-cdc', 'scan.startup.mode' = 'latest-offset'", ["REFUSE"]),
+    ]
+    for old, new, actions in [(*pair, ["KEEP"]) for pair in equivalents] + changes:
+        assert old in script
+        report = json.loads(shop.command("upgrade", shop.job, "-e", script.replace(old, new), "--dry-run", "--json").stdout)
+        assert [sink["action"] for sink in report["sinks"]] == actions, (new, report)
+
+    refused = script.replace(*changes[-1][:2])
+    assert "--from-now" in shop.command("upgrade", shop.job, "-e", refused, code=2).stderr
+
+    for old, new in equivalents:
+        script = script.replace(old, new)
+    assert "keeps its state" in shop.command("upgrade", shop.job, "-e", script).stderr
+    shop.follows(a=TOTALS)
+
+
+@pytest.mark.parametrize("options", [[], pytest.param(["--set=table.plan.version=3"], marks=pytest.mark.nightly)], ids=["latest", "version-3"])
+def test_repeated_backfills_leave_other_sinks_alone(shop, options):
+    """The job takes all slots of the cluster."""
+    shop.run("-p", "2", *options, a=COPY, b=TOTALS)
+    shop.follows(a=COPY, b=TOTALS)
+    shop.ask("INSERT INTO b VALUES (-1, 0)")
+
+    for query, slots in (JOINED, 3), (FILTERED + "; SELECT -id - 1, bonus FROM customers", 3):
+        shop.upgrade(a=query, b=TOTALS)
+        assert shop.holds("a", query)
+        shop.follows(a=query, b=TOTALS + "; SELECT -1, 0")
+        shop.wait_for_slots(slots)
+    assert "already runs" in shop.upgrade(a=query, b=TOTALS).stdout
+
+    shop.upgrade(b=TOTALS)
+    shop.wait_for_slots(1)
+    shop.upgrade(a=FILTERED, b=TOTALS)
+    shop.follows(a=FILTERED)
+
+    savepoint = shop.command("stop", shop.job).stdout.split()[-1]
+    restored = shop.command("run", "-d", "-e", shop.script(a=COPY, b=TOTALS), "--from-savepoint", savepoint)
+    assert re.findall(r"\.(\w) will differ", restored.stderr) == ["a"]
+    shop.follows(b=TOTALS + "; SELECT -1, 0")
+
+
+def test_commands_of_the_guide(shop):
+    guide = GUIDE.read_text().split("## State compatibility")[0]
+    preview, upgrade, detached, cancel, from_now = re.findall(r"(?m)^streamkeeper (.*)", guide)
+
+    def run(line, query):
+        Path(shop.directory, "new.sql").write_text(shop.script(a=query))
+        return shop.command(*shlex.split(line.replace("JOB", shop.job), comments=True))
+
+    shop.run(a=COPY)
+    assert re.search("a: is backfilled: .* reads again: .*orders", run(preview, FILTERED).stdout)
+    run(upgrade, FILTERED)
+    assert shop.holds("a", FILTERED)
+    shop.wait_for_slots(1)
+    slots = shop.slots()
+
+    with shop.hold_backfills():
+        run(detached, JOINED)
+        shop.wait_for_slots(3)
+        shop.follows(a=FILTERED)
+        assert shop.backfill()["phase"] == "FILLING"
+        run(cancel, JOINED)
+    until("only the old version's slot remains", lambda: shop.slots() == slots)
+    shop.follows(a=FILTERED)
+
+    run(from_now, COPY)
+    shop.ask("INSERT INTO orders VALUES (9999, 1, 0)")
+    until("only the new row is added", lambda: shop.holds("a", FILTERED + " OR id = 9999"))
+
+
+@pytest.mark.parametrize("expression", ["7 / amount", pytest.param("amount * 200000", marks=pytest.mark.nightly)], ids=["query", "sink"])
+def test_failed_backfill_leaves_the_old_version(shop, expression):
+    shop.tables += "SET 'table.exec.deferred-errors.timeout' = '200 ms';"
+    shop.run(a=FILTERED)
+    shop.upgrade(a=f"SELECT id, {expression} FROM orders", code=1)
+    until("the end of any repair", lambda: shop.backfill().get("phase") == "DONE")
+    shop.follows(a=FILTERED)
+    shop.wait_for_slots(1)
+
+
+def test_failed_job_is_backfilled(shop):
+    shop.tables += "SET 'table.exec.deferred-errors.timeout' = '200 ms';"
+    shop.run(a="SELECT id, 70 / (amount + 1) FROM orders", b=TOTALS)
+    shop.ask("UPDATE orders SET amount = -1 WHERE id = 99")
+    until("the failure", lambda: (shop.cluster.job(shop.job) or {}).get("state") == "FAILED")
+
+    successor = json.loads(shop.upgrade("--json", a=FILTERED, b=TOTALS).stdout)["jobid"]
+    shop.cluster.wait_running(successor)
+    shop.follows(a=FILTERED, b=TOTALS)
+
+
+@pytest.mark.nightly
+def test_rows_of_other_writers_are_not_deleted(shop):
+    other = "SELECT -id - 1, bonus FROM customers"
+    shop.run(b=other)
+    shop.run(a=COPY)
+    shop.upgrade(a=COPY, b=COPY)
+    shop.follows(b=f"{COPY}; {other}")
+    assert "would delete the rows that job" in shop.upgrade(a=COPY, b=FILTERED, code=2).stderr
+
+
+@pytest.mark.nightly
+def test_files_and_tables_are_read_again(shop):
+    """The result exceeds the sizes from which checkpoints are incremental, and restores are lazy."""
+    rows = 200_000
+    Path(shop.directory, "in").mkdir()
+    for part in range(4):
+        Path(shop.directory, f"in/{part}").write_text("".join(f"{n},{n % 7}\n" for n in range(part, rows, 4)))
+    files = {"connector": "filesystem", "path": f"{shop.directory}/in", "format": "csv"}
+    shop.declare("watched", "v INT", files | {"source.monitor-interval": "200 ms"})
+    shop.declare("bounded", "v INT", files)
+    shop.command("sql", "-e", "CREATE TABLE plain (id INT PRIMARY KEY NOT ENFORCED, v INT); INSERT INTO plain VALUES (1, 1), (2, 2)")
+    shop.run(a=COPY, b=COPY)
+
+    numbers = f"SELECT n, n % 7 FROM generate_series(0, {rows - 1}) n"
+    for query, expected in [("SELECT id, SUM(v) FROM watched GROUP BY id", numbers), ("SELECT * FROM bounded WHERE v = 1", numbers + " WHERE n % 7 = 1"),
+                            ("SELECT * FROM plain WHERE v = 2", "SELECT 2, 2")]:
+        shop.upgrade(a=query, b=COPY)
+        assert shop.holds("a", expected)
+
+
+@pytest.mark.nightly
+@pytest.mark.needs("kafka")
+def test_topic_is_read_again_only_while_it_is_complete(shop, kafka):
+    kafka.create("events", partitions=1)
+    producer = kafka.producer()
+    for n in range(100):
+        producer.produce("events", json.dumps({"id": n}))
+    producer.flush()
+    options = {"connector": "kafka", "topic": "events", "properties.bootstrap.servers": kafka.address, "format": "json",
+               "properties.group.id": "shop", "properties.auto.offset.reset": "earliest"}
+    shop.tables += f"CREATE TEMPORARY TABLE events (id INT) {with_clause(options)};"
+
+    shop.run(a="SELECT id, 0 FROM events")
+    shop.upgrade(a="SELECT id, 1 FROM events WHERE id < 50")
+    assert shop.holds("a", "SELECT generate_series(0, 49), 1")
+    kafka.forget("events", 0, 10)
+    assert "no records before offset 10" in shop.upgrade(a="SELECT id, 2 FROM events", code=2).stderr
+
+
+@pytest.mark.nightly
+def test_upgrade_of_a_materialized_table_recomputes_it(shop):
+    definition = "CREATE OR ALTER MATERIALIZED TABLE m AS "
+    shop.command("sql", "-e", shop.tables.splitlines()[0].replace("TEMPORARY ", "") + definition + COPY)
+    shop.run(a="SELECT * FROM m")
+    shop.follows(a=COPY)
+
+    jobs = shop.cluster.ask("/jobs/overview", timeout=30)["jobs"]
+    shop.command("upgrade", next(job["jid"] for job in jobs if job["name"].endswith(".m")), "-e", definition + FILTERED)
+    shop.follows(a=FILTERED)
+    shop.wait_for_slots(1)
+
+    with pytest.importorskip("psycopg").connect(host="127.0.0.1", port=shop.postgres.port, user="postgres", password="secret", dbname="template1",
+                                                autocommit=True) as admin:
+        admin.execute("ALTER DATABASE postgres ALLOW_CONNECTIONS false")
+        try:
+            shop.command("sql", "-e", "DROP MATERIALIZED TABLE m; DROP TABLE orders")
+            shop.cluster.kill("jm0")
+            shop.cluster.start("jm0")
+        finally:
+            admin.execute("ALTER DATABASE postgres ALLOW_CONNECTIONS true")
+    shop.wait_for_slots(0)
+
+
+def test_backfill_survives_kills(shop, parameters, monkeypatch):
+    """Each leader dies just before it stores its second phase, and a random process shortly after that."""
+    settings = parameters(rounds=(1, 10), other_kills=(0, 1))
+    chance = random.Random(settings.seed)
+    cluster = shop.cluster
+    shop.run("-p", "2", a=COPY, b=TOTALS)
+
+    def restart(name):
+        cluster.kill(name)
+        cluster.start(name)
+
+    def has_ended():
+        if "jm0" in cluster.died():
+            shop.change()
+            cluster.start("jm0")
+            for _ in range(settings.other_kills):
+                time.sleep(chance.uniform(0, 6))
+                restart(chance.choice(["tm0", "zk"]))
+        return shop.backfill().get("phase") == "DONE"
+
+    monkeypatch.setenv("STREAMKEEPER_FAULT", "backfill-phase:2")
+    restart("jm0")
+    cluster.wait_running(shop.job)
+    for query, slots in itertools.islice(itertools.cycle([(JOINED, 3), (FILTERED, 2)]), settings.rounds):
+        shop.upgrade("-d", a=query, b=TOTALS)
+        until("the end of the backfill", has_ended, 300)
+        shop.follows(a=query, b=TOTALS)
+        shop.wait_for_slots(slots)
+
+    monkeypatch.undo()
+    restart("jm0")
+    cluster.leading()
