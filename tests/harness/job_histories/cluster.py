@@ -21,13 +21,13 @@ psycopg = pytest.importorskip("psycopg")
 T = TypeVar("T")
 
 POLL_INTERVAL_S = 0.5
-KILL_POLL_INTERVAL_S = 0.02
+POLL_BACKOFF_S = 10
+KILL_POLL_INTERVAL_S = 0.03
 EVENT_LOG_TARGET = b" streamkeeper::events: "
 SETTINGS = {
     "jobmanager.rpc.port": 0,
     "taskmanager.numberOfTaskSlots": 16,
-    "execution.checkpointing.interval": "1 s",
-    "execution.checkpointing.min-pause": "500 ms",
+    "restart-strategy.type": "exponential-delay",
     "restart-strategy.exponential-delay.max-backoff": "3 s",
     "env.log.dir": "none",
 }
@@ -116,18 +116,19 @@ class Cluster:
                 raise HistoryError("process exited", f"{role}, with code {process.returncode}: {self.log.read_text()[-600:]}")
 
     def wait(self, what: str, condition: Callable[[], T], interval_s: float = POLL_INTERVAL_S) -> T:
-        deadline = time.monotonic() + self.timeout_s
+        started_at = time.monotonic()
         while not (value := condition()):
-            if time.monotonic() > deadline:
-                raise HistoryError(f"timeout of {what}", f"{self.timeout_s} s; {self.try_get('/v1/streamkeeper/jobs')}")
-            self.pause(interval_s)
+            elapsed_s = time.monotonic() - started_at
+            if elapsed_s > self.timeout_s:
+                raise HistoryError(f"timeout of {what}", f"{self.timeout_s} s; {self.try_request('/v1/streamkeeper/jobs')}")
+            self.pause(interval_s * (1 + elapsed_s / POLL_BACKOFF_S))
         return value
 
-    def try_get(self, path: str) -> Any:
+    def try_request(self, path: str, method: str = "GET") -> Any:
         """Returns None while there is no leader."""
         try:
             with closing(http.client.HTTPConnection("127.0.0.1", self.ports["rest"], timeout=self.timeout_s)) as connection:
-                connection.request("GET", path)
+                connection.request(method, path, "{}" if method == "POST" else None)
                 response = connection.getresponse()
                 body = json.load(response)
         except (OSError, http.client.HTTPException):
@@ -135,12 +136,12 @@ class Cluster:
 
         if response.status == http.client.SERVICE_UNAVAILABLE:
             return None
-        if response.status != http.client.OK:
+        if method == "GET" and response.status != http.client.OK:
             raise HistoryError("request failed", f"GET {path}: {response.status} {body}")
         return body
 
     def get(self, path: str) -> Any:
-        return self.wait("a REST request", lambda: self.try_get(path))
+        return self.wait("a REST request", lambda: self.try_request(path))
 
     def await_leader(self) -> None:
         if self.is_starting:

@@ -2,7 +2,6 @@
 
 import json
 import subprocess
-import time
 import uuid
 from collections.abc import Callable
 
@@ -51,9 +50,25 @@ class InsertJob:
         jobs = self.cluster.get("/v1/streamkeeper/jobs")["jobs"]
         return [job["jobid"] for job in jobs if job["jobid"] != self.id and job["state"] not in ENDED_STATES]
 
-    def progress(self) -> object:
-        """Returns a value that changes with each checkpoint."""
-        return self.live_details()["checkpoints"]["retained"]
+    def has_checkpoint(self) -> bool:
+        details = self.details()
+        return details["state"] not in ENDED_STATES and bool(details["checkpoints"]["retained"])
+
+    def await_checkpoint(self) -> None:
+        """Triggers a checkpoint. A short interval would instead cost the more, the slower the machine is."""
+        counts = []
+
+        def has_completed() -> bool:
+            details = self.live_details()
+            checkpoints = details["checkpoints"]
+            counts.append(checkpoints["completed"])
+            if counts[-1] > min(counts):
+                return True
+            if details["state"] == "RUNNING" and not checkpoints["in_progress"]:
+                self.cluster.try_request(f"/jobs/{self.id}/checkpoints", "POST")
+            return False
+
+        self.cluster.wait("a checkpoint", has_completed)
 
     def attempt(self, *arguments: str, has_succeeded: Callable[[], bool] = lambda: False) -> subprocess.CompletedProcess[str]:
         self.cluster.await_leader()
@@ -158,9 +173,10 @@ class TableJob(InsertJob):
 
         self.cluster.wait("the table's new job", is_only_job)
 
-    def progress(self) -> object:
+    def await_checkpoint(self) -> None:
         # An idle materialized table takes no checkpoints.
-        return self.live_details()["state"] == "RUNNING" and int(time.monotonic())
+        self.cluster.wait("the job's start", lambda: self.live_details()["state"] == "RUNNING")
+        self.cluster.pause(1)
 
     def start(self, script: str, *options: str) -> None:
         self.execute("-f", script)

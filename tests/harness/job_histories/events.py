@@ -34,6 +34,7 @@ class Events:
         self.change_kinds = [kind for kind in change_kinds if not (self.is_materialized and kind.endswith("_insert"))]
         self.rng = random.Random(f"first version {self.history.seed}")
         self.number = 0
+        self.needless_backfills: list[str] = []
         self.counts: Counter[str] = Counter()
 
     def run(self) -> None:
@@ -64,6 +65,8 @@ class Events:
 
         workload.release_changes(1)
         workload.verify_end()
+        if self.needless_backfills:
+            raise HistoryError("needless backfill", self.needless_backfills)
 
     def count(self, what: str) -> None:
         self.counts[what] += 1
@@ -108,7 +111,7 @@ class Events:
         self.counts["changes"] += 1
         self.allow_rereading()
 
-        was_running = not self.job.has_ended() and self.job.progress()
+        had_state = self.job.has_checkpoint()
         try:
             backfilled = self.job.change(script, *self.upgrade_options())
         except UpgradeRejected as error:
@@ -119,8 +122,8 @@ class Events:
             return
 
         unaffected = [name for name in backfilled if kind == "respell" or version.queries[name] == previous.queries.get(name)]
-        if unaffected and was_running:
-            raise HistoryError("needless backfill", unaffected)
+        if had_state:
+            self.needless_backfills += [f"{name} in {script}" for name in unaffected]
 
     def upgrade(self, **changes: object) -> None:
         """Upgrades to the same queries, with the current passwords."""
@@ -206,11 +209,21 @@ class Events:
             workload.rotate_password(role)
         self.idle(0.5, 1, 3)
 
+        job_id = self.job.id
+        try:
+            self.apply_password(change)
+        except HistoryError:
+            # A job fails if its password has never worked, and that can overtake the command.
+            if self.job.id != job_id or "password authentication failed" not in (self.job.details()["error"] or ""):
+                raise
+            self.count("failures during a password change")
+            self.upgrade()
+
+    def apply_password(self, change: tuple[str, Version]) -> None:
         remedy = self.rng.choice(["upgrade", "upgrade", "change", "stop", "cancel"])
         if remedy == "change":
             self.apply_change(*change)
         elif remedy == "upgrade" or self.job.has_ended():
-            # A job fails if its password has never worked.
             self.upgrade()
         elif remedy == "stop":
             self.stop()

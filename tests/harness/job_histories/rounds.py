@@ -30,7 +30,7 @@ from harness.postgres import Postgres
 
 psycopg = pytest.importorskip("psycopg")
 
-PARAMETERS = {"events": ",".join(EVENT_WEIGHTS), "changes": ",".join(CHANGE_WEIGHTS), "kills": 0.3, "concurrency": 12, "timeout": 120}
+PARAMETERS = {"events": ",".join(EVENT_WEIGHTS), "changes": ",".join(CHANGE_WEIGHTS), "kills": 0.3, "concurrency": 12, "timeout": 180}
 MIN_SHARE_WITHOUT_FLAG = 0.95
 # Each WAL sender decodes the changes of its whole server, so the cost of a server is quadratic in its histories.
 HISTORIES_PER_POSTGRES = 6

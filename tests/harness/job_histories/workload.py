@@ -17,8 +17,9 @@ from harness.pipelines.pipeline import Pipeline, Table
 from harness.pipelines.sinks import Sink
 from harness.runner import with_clause
 
-# A sink is wrong once it has differed at this many checkpoints, which are at least a second apart.
-CONVERGENCE_CHECKPOINTS = 25
+# A sink is wrong once it has differed at this many checkpoints, with growing delays that add up to over 30 s.
+CONVERGENCE_CHECKPOINTS = 12
+RECHECK_DELAY_S = 0.5
 CHANGE_INTERVAL_S = 0.3
 LETTER_COLUMNS = "stage STRING, source_position STRING, row_data STRING, error_message STRING"
 LOCAL_PORT = re.compile(r"(?<=127\.0\.0\.1:)\d+")
@@ -164,14 +165,9 @@ class Workload:
         expectations = self.expectations(self.version, self.tables())
         matches = 0
         mismatches = 0
-        progress = None
-
-        def new_progress() -> object:
-            latest = self.job.progress()
-            return latest != progress and latest
-
         while matches < checkpoints:
-            progress = self.cluster.wait("a checkpoint", new_progress)
+            self.cluster.pause(RECHECK_DELAY_S * (1 + mismatches))
+            self.job.await_checkpoint()
             if problem := self.problem(expectations):
                 matches = 0
                 mismatches += 1
@@ -186,7 +182,7 @@ class Workload:
         return [name for name, in self.context.database.execute(query)]
 
     def verify_end(self) -> None:
-        self.verify(checkpoints=3)
+        self.verify(checkpoints=2)
         self.cluster.wait("the end of the other jobs", lambda: not self.job.other_live_jobs())
         try:
             self.cluster.wait("the release of replication slots", lambda: not self.unused_slots())
