@@ -6,11 +6,13 @@ use std::time::{Duration, Instant};
 use axum::http::StatusCode;
 use serde::Deserialize;
 use serde_json::{Value, json};
+use streamkeeper_coordination::Error as CoordinationError;
 use streamkeeper_coordination::jobs::{JobSpec, JobState, SubmitOutcome};
 use streamkeeper_dataflow::checkpoint::inherit::StateCompatibility;
 
 use super::api::{ApiState, Reply, RestError, RestRequest, request_id};
 use super::{ownership, savepoints};
+use crate::error::Error;
 use crate::jobmanager::backfill::BackfillStatus;
 use crate::jobmanager::view::JobView;
 use crate::jobmanager::{UpgradeRequest, UpgradeStatus};
@@ -83,22 +85,41 @@ pub(super) fn upgrade(api: &ApiState, request: &RestRequest) -> Result<Reply, Re
     }
 
     if job.state.is_terminal() {
-        let new_id =
-            id.parse().map_err(|_| RestError::bad_request("id: it must be 32 hexadecimal digits"))?;
-        let (submitted, from) = api.handle.upgrade_ended(request.job()?, new_id, upgrade)?;
-        request.audit(format!("submit job {new_id}"));
-        body["jobid"] = id.into();
-        body["already"] = (submitted == SubmitOutcome::AlreadyThere).into();
-        body["from"] = from.into();
-        return Ok(Reply::Json(StatusCode::CREATED, body));
+        return resume(api, request, upgrade, body);
     }
 
-    if !api.handle.upgrade(request.job()?, upgrade)? {
+    let is_new = match api.handle.upgrade(request.job()?, upgrade.clone()) {
+        // The job has failed while the new version was being planned.
+        Err(Error::Coordination(CoordinationError::JobEnded { result, .. }))
+            if result.state == JobState::Failed =>
+        {
+            return resume(api, request, upgrade, body);
+        }
+        outcome => outcome?,
+    };
+    if !is_new {
         body["already"] = true.into();
         return Ok(body.into());
     }
     await_visibility(api, request, &id)?;
     Ok(Reply::Json(StatusCode::ACCEPTED, body))
+}
+
+/// Resumes an ended job under the upgrade's id, and adds the outcome to the response `body`.
+fn resume(
+    api: &ApiState,
+    request: &RestRequest,
+    upgrade: UpgradeRequest,
+    mut body: Value,
+) -> Result<Reply, RestError> {
+    let new_id =
+        upgrade.id.parse().map_err(|_| RestError::bad_request("id: it must be 32 hexadecimal digits"))?;
+    body["jobid"] = upgrade.id.as_str().into();
+    let (submitted, from) = api.handle.upgrade_ended(request.job()?, new_id, upgrade)?;
+    request.audit(format!("submit job {new_id}"));
+    body["already"] = (submitted == SubmitOutcome::AlreadyThere).into();
+    body["from"] = from.into();
+    Ok(Reply::Json(StatusCode::CREATED, body))
 }
 
 /// Waits until the upgrade `id` is visible, so that the client's next poll finds it.
