@@ -9,6 +9,7 @@ import statistics
 import subprocess
 import tempfile
 import time
+import urllib.request
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
@@ -185,9 +186,17 @@ def run_streamkeeper(workload: Workload) -> Iterator[int]:
             process.kill()
 
 
+def cancel_flink_job(port: int) -> None:
+    url = f"http://127.0.0.1:{port}/jobs"
+    with urllib.request.urlopen(url, timeout=60) as response:
+        job = json.load(response)["jobs"][0]["id"]
+    # The local cluster can shut down before it responds.
+    with suppress(ConnectionError):
+        urllib.request.urlopen(urllib.request.Request(f"{url}/{job}", method="PATCH"), timeout=60).close()
+
+
 @contextmanager
 def run_flink(workload: Workload, flink: Flink) -> Iterator[int]:
-    from harness.slow_jobs import RestJob
     from server import free_port
 
     port = free_port()
@@ -201,9 +210,7 @@ def run_flink(workload: Workload, flink: Flink) -> Iterator[int]:
         finally:
             if run.done():
                 raise RuntimeError(f"Flink's job has ended: {run.result().error}")
-            # The local cluster can shut down before it responds.
-            with suppress(ConnectionError):
-                RestJob(port).request(method="PATCH")
+            cancel_flink_job(port)
 
 
 def compare(workload: Workload, flink: Flink, report: Callable[[Comparison], None]) -> None:
