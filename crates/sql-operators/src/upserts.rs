@@ -11,7 +11,8 @@
 
 use std::sync::Arc;
 
-use arrow::array::{ArrayRef, AsArray, Int8Array, RecordBatch, StringBuilder};
+use arrow::array::{ArrayRef, AsArray, BooleanArray, Int8Array, RecordBatch, StringBuilder};
+use arrow::compute::filter_record_batch;
 use arrow::datatypes::SchemaRef;
 use foldhash::HashMap;
 use streamkeeper_dataflow::OperatorResult;
@@ -21,6 +22,7 @@ use streamkeeper_types::row_kind::{DELETE, INSERT, UPDATE_AFTER, UPDATE_BEFORE};
 use streamkeeper_types::schema::{Field, to_arrow_schema};
 
 use super::account::{Footprint, SqlOperator};
+use super::aggregate::mark_differences;
 use super::calc::changelog_schema;
 use super::change_buffer::{ChangeBuffer, RowLocation, is_retraction, split_kinds};
 use super::join::row_store::RowStore;
@@ -273,6 +275,30 @@ impl ToUpserts {
     }
 }
 
+/// Whether the changes are only inserts, and updates whose halves are adjacent and have the same key.
+fn has_only_whole_updates(keys: &[ArrayRef], kinds: &[i8]) -> OperatorResult<bool> {
+    let mut rest = kinds;
+    while let [INSERT, later @ ..] | [UPDATE_BEFORE, UPDATE_AFTER, later @ ..] = rest {
+        rest = later;
+    }
+    if !rest.is_empty() {
+        return Ok(false);
+    }
+
+    let pair_count = kinds.len() - 1;
+    let mut has_next_key = vec![true; pair_count];
+    for column in keys {
+        mark_differences(&column.slice(0, pair_count), &column.slice(1, pair_count), &mut has_next_key)?;
+    }
+    Ok(kinds.iter().zip(has_next_key).all(|(kind, has_next_key)| *kind != UPDATE_BEFORE || has_next_key))
+}
+
+/// Removes the `-U` rows of a batch with these row kinds.
+pub(crate) fn without_old_rows(batch: &RecordBatch, kinds: &[i8]) -> OperatorResult<RecordBatch> {
+    let is_retained: Vec<bool> = kinds.iter().map(|kind| *kind != UPDATE_BEFORE).collect();
+    Ok(filter_record_batch(batch, &BooleanArray::from(is_retained))?)
+}
+
 /// Hashes keys without regard to case and trailing spaces, which the collations of many databases ignore.
 fn collated_hashes(keys: &[ArrayRef], rows: usize) -> OperatorResult<Vec<u64>> {
     let mut folded = keys.to_vec();
@@ -322,6 +348,13 @@ impl Operator<RecordBatch, RecordBatch> for ToUpserts {
         self.quiet_timer = QuietTimer::start(self.clock.now_ms(), quiet_ms);
 
         let keys = key_columns(&rows, &self.key)?;
+        if self.next_due.is_none() && has_only_whole_updates(&keys, kinds)? {
+            if self.undo_scope == Some(UndoScope::AllChanges) {
+                return out.emit(batch);
+            }
+            return out.emit(without_old_rows(&batch, kinds)?);
+        }
+
         let has_text = keys.iter().any(|column| column.as_string_opt::<i32>().is_some());
         if self.halves != UpdateHalves::Apart || !has_text {
             return self.process(&rows, kinds, out);
@@ -416,6 +449,21 @@ mod tests {
                 );
             }
         }
+    }
+
+    #[test]
+    fn delete_is_released_when_the_input_pauses_but_not_after_a_stall() {
+        let columns = [Field::new("id", DataType::string())];
+        let mut operator = Harness::open(ToUpserts::new(&columns, &[0], UpdateHalves::Apart)).unwrap();
+        operator.push(0, batch(&columns, true, &["-D|1"]).unwrap()).unwrap();
+        operator.processing_time(2 * QUIET_MS).unwrap();
+        operator.push(0, batch(&columns, true, &["+I|1", "-D|2"]).unwrap()).unwrap();
+        assert_eq!(operator.take(), ["+U[1]"]);
+
+        while let Some(due) = operator.next_processing_time().filter(|due| *due <= QUIET_MS) {
+            operator.processing_time(due).unwrap();
+        }
+        assert_eq!(operator.take(), ["-D[2]"]);
     }
 
     #[test]

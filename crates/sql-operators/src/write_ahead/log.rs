@@ -5,8 +5,8 @@
 
 use std::sync::Arc;
 
-use arrow::array::{BooleanArray, Int8Array, RecordBatch, UInt32Array};
-use arrow::compute::{filter_record_batch, take};
+use arrow::array::{Int8Array, RecordBatch, UInt32Array};
+use arrow::compute::take;
 use arrow::datatypes::SchemaRef;
 use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::batch::{Batch, Rows};
@@ -21,10 +21,14 @@ use crate::calc::changelog_schema;
 use crate::change_buffer::{is_retraction, split_kinds};
 use crate::join::key_types;
 use crate::keys::{GroupTable, key_columns};
+use crate::upserts::without_old_rows;
 
-/// The pause between two appends is this multiple of an append's duration. The task then spends at most a
-/// fifth of its time on small appends, and slow storage gets fewer requests.
-const PAUSE_FACTOR: Timestamp = 4;
+/// After an append for [`BUSY_ROWS`] or more, the next one waits this multiple of its duration. A busy task
+/// then spends at most a fifth of its time on small appends.
+const BUSY_PAUSE_FACTOR: Timestamp = 4;
+const BUSY_ROWS: usize = 256;
+
+/// Limits the rate of requests to the storage, and so the number of segments.
 const MIN_PAUSE_MS: Timestamp = 50;
 const MAX_PAUSE_MS: Timestamp = 1_000;
 
@@ -40,8 +44,7 @@ pub(super) fn changes_for_sink(spec: &WriteAheadSpec, batch: RecordBatch) -> Ope
     if !spec.has_merged_updates || !kinds.contains(&UPDATE_BEFORE) {
         return Ok(batch);
     }
-    let is_written: Vec<bool> = kinds.iter().map(|kind| *kind != UPDATE_BEFORE).collect();
-    Ok(filter_record_batch(&batch, &BooleanArray::from(is_written))?)
+    without_old_rows(&batch, kinds)
 }
 
 /// Appends to an undo log with group commit.
@@ -136,8 +139,9 @@ impl LogWriter {
         let started_ms = self.clock.steady_ms();
         self.log.append(&record)?;
         let ended_ms = self.clock.steady_ms();
-        self.pause_ends_ms =
-            ended_ms + (PAUSE_FACTOR * (ended_ms - started_ms)).clamp(MIN_PAUSE_MS, MAX_PAUSE_MS);
+        let is_busy = self.waiting.iter().map(RecordBatch::num_rows).sum::<usize>() >= BUSY_ROWS;
+        let pause_ms = if is_busy { BUSY_PAUSE_FACTOR * (ended_ms - started_ms) } else { 0 };
+        self.pause_ends_ms = ended_ms + pause_ms.clamp(MIN_PAUSE_MS, MAX_PAUSE_MS);
 
         self.append_at = None;
         self.waiting_bytes = 0;
