@@ -74,7 +74,7 @@ class Workload:
         self.postgres = postgres
         self.interval = interval
         self.suffix = interval.replace(" ", "")
-        self.producer = Producer({"bootstrap.servers": broker.address, "linger.ms": 0})
+        self.producer = Producer({"bootstrap.servers": broker.address, "linger.ms": 0, "log_level": 0})
         self.keys = range(WARM_UP_CHANGES + max(round(CHANGES * settings.scale), len(AMOUNTS)))
         self.amounts: dict[int, int | None] = {}
         self.changed_at: dict[int, float] = {}

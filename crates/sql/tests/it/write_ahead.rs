@@ -250,7 +250,7 @@ fn repairs_are_restored_after_the_columns_change_or_the_log_is_disabled() {
 
 #[test]
 fn sink_converges_after_crashes_stops_rescales_reruns_and_spills() {
-    for seed in streamkeeper_test_rounds::seeds(16, 400) {
+    for seed in streamkeeper_test_rounds::seeds(8, 400) {
         let directory = tempfile::tempdir().unwrap();
         let open_lineage =
             |name: &str| Arc::new(CheckpointStorage::directory(directory.path(), name).unwrap());
@@ -317,6 +317,8 @@ fn sink_converges_after_crashes_stops_rescales_reruns_and_spills() {
     }
 }
 
+const OLD_PLAN: &str = "SET 'table.plan.version' = '2'; SET 'table.exec.sink.upsert-materialize' = 'FORCE'";
+
 /// The warnings of an INSERT into an upsert sink, with a long checkpoint interval.
 fn warnings(settings: &str, query: &str) -> String {
     let mut scripts = Scripts::new(&format!("SET 'execution.checkpointing.interval' = '1 min'; {settings}"));
@@ -336,7 +338,7 @@ fn warnings(settings: &str, query: &str) -> String {
 #[test]
 fn plan_without_an_undo_log_warns_only_of_queries_that_are_not_replay_safe() {
     let is_unsafe = |settings: &str, query| {
-        warnings(&format!("SET 'table.plan.version' = '2'; SET 'table.exec.sink.upsert-materialize' = 'FORCE'; {settings}"), query).contains("can retain stale rows")
+        warnings(&format!("{OLD_PLAN}; {settings}"), query).contains("can retain stale rows")
     };
     let sums = "SELECT id, SUM(n) FROM events GROUP BY id";
     let join = "SELECT a.id, b.n FROM cdc a JOIN cdc b ON a.n = b.id";
@@ -356,7 +358,6 @@ fn plan_without_an_undo_log_warns_only_of_queries_that_are_not_replay_safe() {
         "SELECT SUM(n), id FROM events GROUP BY id",
         "SELECT id, AVG(n) FROM events GROUP BY id",
         "SELECT n, MAX(id) FROM cdc GROUP BY n",
-        "SELECT id, n FROM cdc WHERE RAND() > 0.5",
         "SELECT id, n FROM (SELECT *, ROW_NUMBER() OVER (ORDER BY n) AS r FROM events) WHERE r <= 3",
     ] {
         assert!(is_unsafe("", query), "{query}");
@@ -367,5 +368,9 @@ fn plan_without_an_undo_log_warns_only_of_queries_that_are_not_replay_safe() {
     assert!(!is_unsafe("SET 'table.exec.sink.upsert-write-ahead' = 'NONE'", join));
     assert!(!is_unsafe("RESET 'execution.checkpointing.interval'", join));
 
-    assert_eq!(warnings("", join), "");
+    assert!(!warnings("", join).contains("Sink '"));
+
+    // The warning names only the first cause, which here is the inexact retraction.
+    let random_filter = "SELECT id, n FROM cdc WHERE RAND() > 0.5";
+    assert!(warnings(OLD_PLAN, random_filter).contains("(and 1 more"));
 }

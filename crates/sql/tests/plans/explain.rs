@@ -87,7 +87,7 @@ fn execution_plan_shows_added_operators_with_their_changelog_modes_and_ttls() {
         +- WriteAhead(table=[default_catalog.default_database.sink], changelogMode=[I,UA,D])
            +- Exchange(distribution=[hash[k]])
               +- Upserts(changelogMode=[I,UA,D])
-                 +- SinkMaterializer(key=[k], stateTtl=[86400 s], changelogMode=[I,UA,D])
+                 +- SinkMaterializer(key=[k], stateTtl=[86400 s], changelogMode=[I,UB,UA,D])
                     +- Exchange(distribution=[hash[k]])
                        +- ConstraintEnforcer(changelogMode=[I,UB,UA,D])
                           +- Calc(select=[CAST(id AS BIGINT) AS k, CAST(v AS BIGINT) AS a, CAST(w AS BIGINT) AS b], changelogMode=[I,UB,UA,D])

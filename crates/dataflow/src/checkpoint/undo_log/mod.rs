@@ -161,7 +161,10 @@ impl CheckpointStorage {
         uids: Option<&BTreeSet<String>>,
     ) -> Result<(), Error> {
         let log = source.join(LOG_DIRECTORY);
-        let read_error = |error: io::Error| super::location::checkpoint_read_error(&log, &error);
+        let read_error = |error: io::Error| Error::CheckpointRead {
+            location: log.display().to_string(),
+            reason: error.to_string(),
+        };
         let operators: Option<Vec<u64>> = uids.map(|uids| uids.iter().map(|uid| name_hash(uid)).collect());
 
         let mut segments = Vec::new();
