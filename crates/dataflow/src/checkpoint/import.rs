@@ -68,7 +68,7 @@ fn from_savepoint(
         .map_err(|e| Error::CheckpointRead { location: path.display().to_string(), reason: e.to_string() })?;
     let mut manifest = savepoint::read(&path)?;
     savepoint::make_paths_absolute(&mut manifest, &path);
-    storage.import_undo_log(&path, manifest.checkpoint, manifest.checkpoint, None)?;
+    storage.import_undo_log(&path, manifest.checkpoint)?;
     write_first_manifest(storage, lineage, manifest, StateOrigin { path, claimed })
 }
 
@@ -91,7 +91,7 @@ pub(super) fn copy_checkpoint(
         .manifest(location.checkpoint)?;
     storage.import_files(&mut manifest, location, location.checkpoint, "imported")?;
     let source = location.directory.join(&location.lineage);
-    storage.import_undo_log(&source, location.checkpoint, location.checkpoint, None)?;
+    storage.import_undo_log(&source, location.checkpoint)?;
     Ok(manifest)
 }
 

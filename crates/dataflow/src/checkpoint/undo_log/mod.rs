@@ -11,7 +11,6 @@
 mod segment;
 mod subtask_log;
 
-use std::collections::BTreeSet;
 use std::io;
 use std::path::Path as FilePath;
 
@@ -19,7 +18,7 @@ use object_store::ObjectStoreExt;
 use object_store::path::Path;
 use streamkeeper_files::{disk, explain};
 
-use self::segment::{SegmentName, name_hash};
+use self::segment::SegmentName;
 pub use self::subtask_log::StoredUndoLogs;
 use super::listing::LineageListing;
 use super::storage::CheckpointStorage;
@@ -134,47 +133,21 @@ impl CheckpointStorage {
     /// When either storage fails.
     #[doc(hidden)]
     pub fn copy_undo_log(&self, checkpoint: CheckpointId, target: &Self) -> Result<(), Error> {
-        self.copy_undo_log_as(checkpoint, target, checkpoint, None)
-    }
-
-    /// Like [`Self::copy_undo_log`], for a copy with the id `copy` that has only the operators `uids`.
-    ///
-    /// # Errors
-    /// When either storage fails.
-    #[doc(hidden)]
-    pub fn copy_undo_log_as(
-        &self,
-        checkpoint: CheckpointId,
-        target: &Self,
-        copy: CheckpointId,
-        uids: Option<&BTreeSet<String>>,
-    ) -> Result<(), Error> {
-        target.import_undo_log(FilePath::new(&self.location), checkpoint, copy, uids)
+        target.import_undo_log(FilePath::new(&self.location), checkpoint)
     }
 
     /// Copies the log from the directory of another lineage, or of a savepoint.
-    pub(super) fn import_undo_log(
-        &self,
-        source: &FilePath,
-        checkpoint: CheckpointId,
-        copy: CheckpointId,
-        uids: Option<&BTreeSet<String>>,
-    ) -> Result<(), Error> {
+    pub(super) fn import_undo_log(&self, source: &FilePath, checkpoint: CheckpointId) -> Result<(), Error> {
         let log = source.join(LOG_DIRECTORY);
         let read_error = |error: io::Error| Error::CheckpointRead {
             location: log.display().to_string(),
             reason: error.to_string(),
         };
-        let operators: Option<Vec<u64>> = uids.map(|uids| uids.iter().map(|uid| name_hash(uid)).collect());
 
         let mut segments = Vec::new();
         for (name, metadata) in or_empty(disk::list(&log)).map_err(read_error)? {
             let Some(name) = SegmentName::parse(&name) else { continue };
-            let is_selected = operators.as_ref().is_none_or(|operators| {
-                operators.contains(&name.writer.operator)
-                    || operators.contains(&name.writer.restored_operator)
-            });
-            if is_selected && name.barrier >= checkpoint {
+            if name.barrier >= checkpoint {
                 segments.push(Segment { name, bytes: metadata.length });
             }
         }
@@ -182,10 +155,11 @@ impl CheckpointStorage {
         for group in group_segments(segments) {
             let read = |name: &SegmentName| disk::read(&log.join(name.to_string())).map_err(read_error);
             let merged = self.request_all(&group, read)?.concat();
-            let path = self.path(&format!("{LOG_DIRECTORY}/{}", SegmentName { barrier: copy, ..group[0] }));
+            let path =
+                self.path(&format!("{LOG_DIRECTORY}/{}", SegmentName { barrier: checkpoint, ..group[0] }));
             if let Err(error) = self.runtime.block_on(self.store.put(&path, merged.into())) {
                 let location = self.location.clone();
-                return Err(Error::CheckpointWrite { checkpoint: copy, location, reason: explain(&error) });
+                return Err(Error::CheckpointWrite { checkpoint, location, reason: explain(&error) });
             }
         }
         Ok(())
