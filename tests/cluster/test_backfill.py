@@ -74,7 +74,7 @@ class Shop:
 
     def command(self, *arguments, code=0):
         command = [self.cluster.binary, *arguments, "-m", f"127.0.0.1:{self.cluster.rest['jm0']}"]
-        done = subprocess.run(command, capture_output=True, text=True, timeout=240, cwd=self.directory)
+        done = subprocess.run(command, check=False, capture_output=True, text=True, timeout=240, cwd=self.directory)
         assert done.returncode == code, done.stdout + done.stderr
         return done
 
@@ -116,7 +116,7 @@ class Shop:
 def shop(cluster, postgres, directory):
     yield Shop(cluster, postgres, directory)
     for job in cluster.ask("/jobs/overview", timeout=30)["jobs"]:
-        if job["state"] not in ("CANCELED", "FAILED", "FINISHED") and not job["name"].endswith("(backfill)"):
+        if job["state"] not in ("CANCELED", "FAILED", "FINISHED") and re.fullmatch(r"insert-into\S+", job["name"]):
             cluster.ask(f"/jobs/{job['jid']}", "PATCH")
     postgres.ask("SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots WHERE NOT active")
 
@@ -225,6 +225,7 @@ def test_failed_backfill_leaves_the_old_version(shop, expression):
     shop.wait_for_slots(1)
 
 
+@pytest.mark.nightly
 def test_failed_job_is_backfilled(shop):
     shop.tables += "SET 'table.exec.deferred-errors.timeout' = '200 ms';"
     shop.run(a="SELECT id, 70 / (amount + 1) FROM orders", b=TOTALS)
@@ -264,6 +265,17 @@ def test_files_and_tables_are_read_again(shop):
                             ("SELECT * FROM plain WHERE v = 2", "SELECT 2, 2")]:
         shop.upgrade(a=query, b=COPY)
         assert shop.holds("a", expected)
+
+
+@pytest.mark.nightly
+def test_resnapshot_drops_the_slot_of_a_backfill(shop):
+    shop.run(a=COPY)
+    shop.upgrade(a=FILTERED)
+    shop.wait_for_slots(1)
+    shop.command("cancel", shop.job)
+    shop.run("--resnapshot", a=COPY)
+    shop.follows(a=COPY)
+    assert shop.slots() == [f"{shop.schema}_orders"]
 
 
 @pytest.mark.nightly

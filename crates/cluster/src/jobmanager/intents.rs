@@ -30,6 +30,8 @@ pub(super) struct IntentCache {
 struct CachedIntents {
     /// The documents as last read or written. They serve only for display.
     documents: BTreeMap<String, Value>,
+/// The epoch in which the documents were read.
+loaded_epoch: Option<u64>,
     /// The epoch and the time of the last check, unless work remains.
     checked: Option<(u64, Instant)>,
 }
@@ -64,22 +66,28 @@ impl JobManagerHandle {
         &self,
         kind: IntentKind,
     ) -> Result<BTreeMap<String, Versioned<T>>> {
-        let intents =
+        let epoch = self.leader()?.map(|leader| leader.epoch);
+let intents =
             block_on(self.cluster().intents::<T>(kind)).inspect_err(|_| self.revisit_intents(kind))?;
         let documents = intents.iter().map(|(name, intent)| (name.clone(), serde_json::json!(intent.value)));
-        self.cache_of(kind).documents = documents.collect();
+        let mut cache = self.cache_of(kind);
+cache.documents = documents.collect();
+cache.loaded_epoch = epoch;
         Ok(intents)
     }
 
-    /// The selected intents, without waiting for ZooKeeper.
+    /// The selected intents. Only a new leader waits for ZooKeeper.
     pub(super) fn cached_intents<T: DeserializeOwned>(
         &self,
         kind: IntentKind,
         is_selected: impl Fn(&Value) -> bool,
-    ) -> Vec<T> {
+    ) -> Result<Vec<T>> {
+let loaded_epoch = self.cache_of(kind).loaded_epoch;
+if let (true, Some(leader)) = self.leadership()? && loaded_epoch != Some(leader.epoch) { self.intents::<Value>(kind)?; }
+
         let cache = self.cache_of(kind);
         let selected = cache.documents.values().filter(|intent| is_selected(intent));
-        selected.filter_map(|intent| T::deserialize(intent).ok()).collect()
+        Ok(selected.filter_map(|intent| T::deserialize(intent).ok()).collect())
     }
 
     pub(super) fn write_intent<T: Serialize + Sync>(

@@ -58,7 +58,8 @@ impl JobManagerHandle {
         if restore_path.is_some() || reset.is_some() {
             set_reset(&mut spec, reset);
         }
-        Ok((self.submit(id, for_rerun(spec, restore_path.as_deref()))?, restore_path))
+        self.supersede_backfills(job)?;
+Ok((self.submit(id, for_rerun(spec, restore_path.as_deref()))?, restore_path))
     }
 
     /// Restarts a job that has not ended, as the upgrade `id`.

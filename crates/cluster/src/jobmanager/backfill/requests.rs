@@ -217,19 +217,7 @@ impl JobManagerHandle {
             return Err(switching_error(job));
         }
 
-        for Versioned { value: mut earlier, version } in self.backfills_of(job)? {
-            if earlier.phase.is_switching() {
-                return Err(switching_error(job));
-            }
-            if earlier.phase.can_abandon() {
-                earlier.phase =
-                    Phase::CleaningUp(Outcome::Abandoned("another upgrade was requested".to_owned()));
-            }
-            if !std::mem::replace(&mut earlier.is_superseded, true) {
-                self.store_backfill(&earlier, Some(version))?;
-            }
-        }
-
+self.supersede_backfills(job)?;
         if let Some(record) = record {
             return self.store_backfill(&record, None).map(|()| true);
         }
@@ -247,7 +235,25 @@ impl JobManagerHandle {
         Ok(false)
     }
 
-    /// Validates a backfill, and returns its record.
+    /// Abandons the job's backfills, because another upgrade or a rerun continues the job.
+pub(crate) fn supersede_backfills(&self, job: JobId) -> Result<()> {
+        for Versioned { value: mut earlier, version } in self.backfills_of(job)? {
+            if earlier.phase.is_switching() {
+                return Err(switching_error(job));
+            }
+            if earlier.phase.can_abandon() {
+                earlier.phase =
+                    Phase::CleaningUp(Outcome::Abandoned("another upgrade or a rerun was requested".to_owned()));
+            }
+            if !std::mem::replace(&mut earlier.is_superseded, true) {
+                self.store_backfill(&earlier, Some(version))?;
+            }
+        }
+
+Ok(())
+}
+
+/// Validates a backfill, and returns its record.
     pub(super) fn new_backfill(&self, job: JobId, planned: &PlannedUpgrade) -> Result<BackfillRecord> {
         let store = JobStore::new(self.cluster().clone());
         let documents = block_on(store.get(&job.to_string()))?;
@@ -267,7 +273,9 @@ impl JobManagerHandle {
         self.check_state(&store, &job.to_string(), &plan.graph, plan.settings.allow_non_restored_state)?
             .map_err(|reason| planned.error(reason))?;
 
-        let current_slots = planned.current.as_ref().map(|spec| self.slots_of(spec)).transpose()?;
+        let has_slots = plan.graph.plan_info().is_some_and(|info| info.has_cdc_source);
+let slots_of_new = |spec: &JobSpec| if has_slots { self.slots_of(spec) } else { Ok(Vec::new()) };
+let current_slots = planned.current.as_ref().map(|spec| self.slots_of(spec)).transpose()?;
         Ok(BackfillRecord {
             job,
             shadow: JobId::random(),
@@ -286,8 +294,8 @@ impl JobManagerHandle {
             is_superseded: false,
             targets: planned.targets.clone(),
             mixed_targets: planned.mixed_targets.clone(),
-            old_slots: replaced_slots(current_slots.unwrap_or_default(), &self.slots_of(&request.spec)?),
-            new_slots: self.slots_of(&shadow_spec(&request.spec, 1))?,
+            old_slots: replaced_slots(current_slots.unwrap_or_default(), &slots_of_new(&request.spec)?),
+            new_slots: slots_of_new(&shadow_spec(&request.spec, 1))?,
             savepoint: None,
             request,
         })
@@ -305,8 +313,7 @@ impl JobManagerHandle {
     pub(crate) fn backfill_status(&self, view: &JobView) -> Result<Option<BackfillStatus>> {
         let Ok(job) = view.id.parse::<JobId>() else { return Ok(None) };
         let mut records = self.cached_intents::<BackfillRecord>(IntentKind::Backfill, |intent| {
-            intent["job"] == serde_json::json!(job) || intent["successor"] == serde_json::json!(job)
-        });
+            intent["job"] == serde_json::json!(job) || intent["successor"] == serde_json::json!(job) })?;
         records.retain(|record| !record.is_superseded);
         records.sort_by_key(|record| record.requested_ms);
         // A repair follows the upgrade that was rolled back.

@@ -93,7 +93,9 @@ impl JobManagerHandle {
             Err(Error::InvalidJob { reason, .. }) if !matches!(record.phase, Phase::CleaningUp(_)) => {
                 Phase::CleaningUp(Outcome::Abandoned(reason))
             }
-            Err(error) => return Err(error),
+            // The next check observes that the job has ended.
+Err(Error::Coordination(streamkeeper_coordination::Error::JobEnded { .. })) => return Ok(()),
+Err(error) => return Err(error),
         };
 
         if let Some(takeover) =

@@ -14,6 +14,9 @@ use crate::db::postgres::client::Connection;
 
 /// The option that holds the suffix of the slot name.
 pub(super) const SUFFIX_OPTION: &str = "slot.suffix";
+/// Precedes the generation in the suffix of a backfill's slot.
+pub(super) const BACKFILL_MARKER: &str = "backfill";
+
 /// PostgreSQL's limit on the length of a slot name.
 const MAX_NAME_CHARS: usize = 63;
 /// How long to wait for the server, and for the job's replication connection to close.
@@ -50,6 +53,11 @@ pub(crate) fn assign(options: &mut OptionMap, suffix: &str) {
     if may_use_own_slot(options) {
         options.insert(SUFFIX_OPTION.to_owned(), suffix.to_owned());
     }
+}
+
+/// Gives the source the slot of a backfill's generation.
+pub(super) fn assign_to_backfill(options: &mut OptionMap, generation: &str) {
+    assign(options, &format!("{BACKFILL_MARKER}{generation}"));
 }
 
 /// Describes what happens to the table's slot when its job is retired. `None` if the table has no slot.

@@ -87,8 +87,11 @@ pub(crate) const CAPABILITIES: Capabilities = {
         "scan.lsn-commit.*",
         "scan.catalog-check.interval",
     ];
-    capabilities.rereading =
-        Some(Rereading { is_possible: is_rereadable, isolate: job_slot::assign, ..Rereading::ALWAYS });
+    capabilities.rereading = Some(Rereading {
+        is_possible: is_rereadable,
+        isolate: job_slot::assign_to_backfill,
+        ..Rereading::ALWAYS
+    });
     capabilities.replays_changes = true;
     capabilities.takes_snapshot = takes_snapshot;
     capabilities.is_cdc = true;

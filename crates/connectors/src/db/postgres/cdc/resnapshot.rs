@@ -6,13 +6,13 @@ use std::time::Instant;
 use streamkeeper_dataflow::{OperatorError, OperatorResult, interrupt};
 use streamkeeper_formats::options::Options;
 
-use super::job_slot::{RELEASE_TIMEOUT, RETRY_INTERVAL, SLOT_IN_USE};
+use super::job_slot::{BACKFILL_MARKER, RELEASE_TIMEOUT, RETRY_INTERVAL, SLOT_IN_USE};
 use super::orphaned_slots::{Slot, slot_of};
 use super::{CONNECTOR, address};
 use crate::api::connector::OptionMap;
 use crate::db::postgres::client::{Connection, literal};
 
-/// Drops the slot of a `postgres-cdc` table, if it exists.
+/// Drops the slot of a `postgres-cdc` table, and those by which backfills have replaced it.
 pub(crate) fn drop_slot(table_options: &OptionMap, is_first_attempt: bool) -> OperatorResult<()> {
     let Some(Slot { name, place, .. }) = slot_of(table_options) else { return Ok(()) };
     let options = Options::new("", CONNECTOR.name, table_options);
@@ -21,8 +21,9 @@ pub(crate) fn drop_slot(table_options: &OptionMap, is_first_attempt: bool) -> Op
 
     let statement = format!(
         "SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots \
-         WHERE slot_name = {} AND plugin = 'pgoutput' AND database = current_database()",
-        literal(&name)
+         WHERE (slot_name = {} OR slot_name ~ {}) AND plugin = 'pgoutput' AND database = current_database()",
+        literal(&name),
+        literal(&format!("^{name}_{BACKFILL_MARKER}[0-9a-f]{{8}}$"))
     );
     let operation = format!("{place}: cannot recreate slot '{name}' for the resnapshot");
     let mut connection = Connection::open_to_write(&address).map_err(|error| error.during(&operation))?;
