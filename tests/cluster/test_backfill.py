@@ -272,7 +272,7 @@ def test_resnapshot_drops_the_slot_of_a_backfill(shop):
     shop.run(a=COPY)
     shop.upgrade(a=FILTERED)
     shop.wait_for_slots(1)
-    shop.command("cancel", shop.job)
+    assert shop.slots()[0] in shop.command("cancel", shop.job).stdout
     shop.run("--resnapshot", a=COPY)
     shop.follows(a=COPY)
     assert shop.slots() == [f"{shop.schema}_orders"]

@@ -33,7 +33,7 @@ MUTATIONS = [
     ("a task that hangs holds its job up", "executor/mod.rs", "if has_timed_out\n", "if false\n"),
     ("a slow task has as much before it as a fast one", "transport/in_flight.rs", "            self.limit = self.limit_for_rate(queued_bytes, latency).min(self.limit.max(2 * queued_bytes));\n", "            let _ = (queued_bytes, latency);\n            self.limit = self.capacity;\n"),
     ("a restore counts as the time of a checkpoint", "executor/mod.rs", "                    self.report(Report::Restoring);\n", ""),
-    ("a job needs the checkpoint that it began with", "checkpoint/import.rs", "        state.object = name;\n", "        let _ = name;\n"),
+    ("a job needs the checkpoint that it began with", "checkpoint/import.rs", "state.object = names.entry(", "let _ = names.entry("),
     ("a live run is taken over", "checkpoint/lease.rs", "Err(TryLockError::WouldBlock) => return Ok(None),", "Err(TryLockError::WouldBlock) => {}"),
     ("checkpoint numbers are reused", "job/master/mod.rs", "begin.highest_checkpoint().max(stored) + 1", "begin.highest_checkpoint().max(stored.min(0)) + 1"),
     ("a checkpoint builds on lost files again", "job/master/checkpoints.rs", "        self.needs_full_checkpoint = true;\n", ""),

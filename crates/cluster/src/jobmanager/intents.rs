@@ -30,8 +30,8 @@ pub(super) struct IntentCache {
 struct CachedIntents {
     /// The documents as last read or written. They serve only for display.
     documents: BTreeMap<String, Value>,
-/// The epoch in which the documents were read.
-loaded_epoch: Option<u64>,
+    /// The epoch in which the documents were read.
+    loaded_epoch: Option<u64>,
     /// The epoch and the time of the last check, unless work remains.
     checked: Option<(u64, Instant)>,
 }
@@ -67,12 +67,12 @@ impl JobManagerHandle {
         kind: IntentKind,
     ) -> Result<BTreeMap<String, Versioned<T>>> {
         let epoch = self.leader()?.map(|leader| leader.epoch);
-let intents =
+        let intents =
             block_on(self.cluster().intents::<T>(kind)).inspect_err(|_| self.revisit_intents(kind))?;
         let documents = intents.iter().map(|(name, intent)| (name.clone(), serde_json::json!(intent.value)));
         let mut cache = self.cache_of(kind);
-cache.documents = documents.collect();
-cache.loaded_epoch = epoch;
+        cache.documents = documents.collect();
+        cache.loaded_epoch = epoch;
         Ok(intents)
     }
 
@@ -82,8 +82,12 @@ cache.loaded_epoch = epoch;
         kind: IntentKind,
         is_selected: impl Fn(&Value) -> bool,
     ) -> Result<Vec<T>> {
-let loaded_epoch = self.cache_of(kind).loaded_epoch;
-if let (true, Some(leader)) = self.leadership()? && loaded_epoch != Some(leader.epoch) { self.intents::<Value>(kind)?; }
+        let loaded_epoch = self.cache_of(kind).loaded_epoch;
+        if let (true, Some(leader)) = self.leadership()?
+            && loaded_epoch != Some(leader.epoch)
+        {
+            self.intents::<Value>(kind)?;
+        }
 
         let cache = self.cache_of(kind);
         let selected = cache.documents.values().filter(|intent| is_selected(intent));

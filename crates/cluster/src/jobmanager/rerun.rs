@@ -59,7 +59,7 @@ impl JobManagerHandle {
             set_reset(&mut spec, reset);
         }
         self.supersede_backfills(job)?;
-Ok((self.submit(id, for_rerun(spec, restore_path.as_deref()))?, restore_path))
+        Ok((self.submit(id, for_rerun(spec, restore_path.as_deref()))?, restore_path))
     }
 
     /// Restarts a job that has not ended, as the upgrade `id`.

@@ -54,7 +54,7 @@ pub(super) fn replaced_slots(old: Vec<ReplicationSlot>, new: &[ReplicationSlot])
 }
 
 impl JobManagerHandle {
-    pub(super) fn slots_of(&self, spec: &JobSpec) -> Result<Vec<ReplicationSlot>> {
+    pub(crate) fn slots_of(&self, spec: &JobSpec) -> Result<Vec<ReplicationSlot>> {
         if spec.kind != JobKind::Sql || plain::table_of(spec).is_some() {
             return Ok(Vec::new());
         }

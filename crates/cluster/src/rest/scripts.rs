@@ -54,8 +54,9 @@ pub(super) fn plan(api: &ApiState, request: &RestRequest) -> Result<Reply, RestE
 pub(super) fn job_script(api: &ApiState, request: &RestRequest) -> Result<Reply, RestError> {
     let console = console(api)?;
     let job = api.job(request)?;
-    let script = match read_spec(api, &job.id)? {
-        Some(spec) if spec.kind == JobKind::Sql => Some(console.script_of(&spec, &api.options.configuration)),
+    let spec = read_spec(api, &job.id)?;
+    let script = match &spec {
+        Some(spec) if spec.kind == JobKind::Sql => Some(console.script_of(spec, &api.options.configuration)),
         _ => None,
     };
     let script = if request.role >= Role::Operate {
@@ -63,7 +64,14 @@ pub(super) fn job_script(api: &ApiState, request: &RestRequest) -> Result<Reply,
     } else {
         script.map(|script| hidden(&script).into_owned())
     };
-    Ok(json!({ "script": script }).into())
+    let mut body = json!({ "script": script });
+    // The script does not show the slots of a backfilled job. A job that cannot be planned reports that itself.
+    if let Some(spec) = spec.filter(|spec| crate::plan_version::pinned(spec).is_some())
+        && let Ok(slots) = api.handle.slots_of(&spec)
+    {
+        body["slots"] = slots.iter().map(|slot| json!({ "name": slot.name, "place": slot.place })).collect();
+    }
+    Ok(body.into())
 }
 
 /// The job's spec; `None` if the job has ended.

@@ -61,7 +61,11 @@ pub(super) fn upgrade(api: &ApiState, request: &RestRequest) -> Result<Reply, Re
     };
     let upgrade =
         UpgradeRequest { id: id.clone(), spec, parallelism: parallelism.unwrap_or(0), savepoint_directory };
-    let repeated = if dry_run { None } else { api.handle.await_stable_version(request.job()?, &id)? };
+    if !dry_run && let Some(sinks) = api.handle.await_stable_version(request.job()?, &id)? {
+        let state = json!({ "kept": [], "lost": [], "partial": [], "fresh": [] });
+        let body = json!({ "id": id, "jobid": job.id, "already": false, "state": state, "warnings": [], "sinks": sinks });
+        return Ok(Reply::Json(StatusCode::ACCEPTED, body));
+    }
     let planned = api.handle.plan_upgrade(request.job()?, upgrade, from_now)?;
     let upgrade = planned.request.clone();
 
@@ -76,11 +80,11 @@ pub(super) fn upgrade(api: &ApiState, request: &RestRequest) -> Result<Reply, Re
         Vec::from_iter(api.handle.event_time_warning(request.job()?, event_time_reset(&upgrade.spec))?);
     let mut body =
         json!({ "id": id, "jobid": job.id, "already": false, "state": state, "warnings": warnings });
-    body["sinks"] = json!(repeated.as_ref().unwrap_or(&planned.sinks));
+    body["sinks"] = json!(planned.sinks);
     if dry_run {
         return Ok(body.into());
     }
-    if repeated.is_some() || api.handle.begin_upgrade(request.job()?, &planned)? {
+    if api.handle.begin_upgrade(request.job()?, &planned)? {
         return Ok(Reply::Json(StatusCode::ACCEPTED, body));
     }
 

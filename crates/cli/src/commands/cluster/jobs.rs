@@ -346,12 +346,25 @@ pub(crate) fn cancel(CancelArgs { job: args, detached }: &CancelArgs) -> Result<
         "CANCELLING" => format!("Job {job} is being cancelled.\n"),
         other => format!("Job {job} ended before it was cancelled: {other}.\n"),
     };
-    let script = script.as_ref().map_or("", |response| str_field(response, "script"));
-    for (Slot { name, place, drop }, _) in replication_slots_in_script(script) {
+    for Slot { name, place, drop } in replication_slots(&script.unwrap_or_default()) {
         lines.push_str(&format!(
             "Its replication slot '{name}' remains in {place}, and the server retains WAL for it. If \
              the job will not be resumed, run this on that database:\n    {drop}\n"
         ));
     }
     print(&lines)
+}
+
+/// The replication slots of a job, given the response with its script.
+fn replication_slots(response: &Value) -> Vec<Slot> {
+    let Some(listed) = response["slots"].as_array() else {
+        return replication_slots_in_script(str_field(response, "script"))
+            .into_iter()
+            .map(|(slot, _)| slot)
+            .collect();
+    };
+    listed
+        .iter()
+        .map(|slot| streamkeeper_connectors::slots::slot(str_field(slot, "name"), str_field(slot, "place")))
+        .collect()
 }

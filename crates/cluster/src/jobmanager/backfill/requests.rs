@@ -209,15 +209,22 @@ impl JobManagerHandle {
     }
 
     /// Supersedes the job's earlier backfills, and starts the one that `planned` needs. Returns `false` if it needs
-    /// none, in which case the caller requests the upgrade.
+    /// none, and the caller has yet to request the upgrade.
     pub(crate) fn begin_upgrade(&self, job: JobId, planned: &PlannedUpgrade) -> Result<bool> {
+        if self.is_requested(job, &planned.request.id)? {
+            return Ok(true);
+        }
         planned.check_refusals()?;
         let record = if planned.has_backfill() { Some(self.new_backfill(job, planned)?) } else { None };
+        // A client that has timed out repeats its request while the first one is still being planned.
+        if self.is_requested(job, &planned.request.id)? {
+            return Ok(true);
+        }
         if self.spec_of(job)? != planned.current {
             return Err(switching_error(job));
         }
 
-self.supersede_backfills(job)?;
+        self.supersede_backfills(job)?;
         if let Some(record) = record {
             return self.store_backfill(&record, None).map(|()| true);
         }
@@ -235,25 +242,33 @@ self.supersede_backfills(job)?;
         Ok(false)
     }
 
+    /// Whether the upgrade `id` is already stored.
+    fn is_requested(&self, job: JobId, id: &str) -> Result<bool> {
+        let last = self.read_job_documents(job)?.as_ref().and_then(last_upgrade);
+        Ok(last.is_some_and(|last| last.id == id)
+            || self.backfills_of(job)?.iter().any(|record| record.value.request.id == id))
+    }
+
     /// Abandons the job's backfills, because another upgrade or a rerun continues the job.
-pub(crate) fn supersede_backfills(&self, job: JobId) -> Result<()> {
+    pub(crate) fn supersede_backfills(&self, job: JobId) -> Result<()> {
         for Versioned { value: mut earlier, version } in self.backfills_of(job)? {
             if earlier.phase.is_switching() {
                 return Err(switching_error(job));
             }
             if earlier.phase.can_abandon() {
-                earlier.phase =
-                    Phase::CleaningUp(Outcome::Abandoned("another upgrade or a rerun was requested".to_owned()));
+                earlier.phase = Phase::CleaningUp(Outcome::Abandoned(
+                    "another upgrade or a rerun was requested".to_owned(),
+                ));
             }
             if !std::mem::replace(&mut earlier.is_superseded, true) {
                 self.store_backfill(&earlier, Some(version))?;
             }
         }
 
-Ok(())
-}
+        Ok(())
+    }
 
-/// Validates a backfill, and returns its record.
+    /// Validates a backfill, and returns its record.
     pub(super) fn new_backfill(&self, job: JobId, planned: &PlannedUpgrade) -> Result<BackfillRecord> {
         let store = JobStore::new(self.cluster().clone());
         let documents = block_on(store.get(&job.to_string()))?;
@@ -274,8 +289,8 @@ Ok(())
             .map_err(|reason| planned.error(reason))?;
 
         let has_slots = plan.graph.plan_info().is_some_and(|info| info.has_cdc_source);
-let slots_of_new = |spec: &JobSpec| if has_slots { self.slots_of(spec) } else { Ok(Vec::new()) };
-let current_slots = planned.current.as_ref().map(|spec| self.slots_of(spec)).transpose()?;
+        let slots_of_new = |spec: &JobSpec| if has_slots { self.slots_of(spec) } else { Ok(Vec::new()) };
+        let current_slots = planned.current.as_ref().map(|spec| self.slots_of(spec)).transpose()?;
         Ok(BackfillRecord {
             job,
             shadow: JobId::random(),
@@ -313,7 +328,8 @@ let current_slots = planned.current.as_ref().map(|spec| self.slots_of(spec)).tra
     pub(crate) fn backfill_status(&self, view: &JobView) -> Result<Option<BackfillStatus>> {
         let Ok(job) = view.id.parse::<JobId>() else { return Ok(None) };
         let mut records = self.cached_intents::<BackfillRecord>(IntentKind::Backfill, |intent| {
-            intent["job"] == serde_json::json!(job) || intent["successor"] == serde_json::json!(job) })?;
+            intent["job"] == serde_json::json!(job) || intent["successor"] == serde_json::json!(job)
+        })?;
         records.retain(|record| !record.is_superseded);
         records.sort_by_key(|record| record.requested_ms);
         // A repair follows the upgrade that was rolled back.

@@ -94,8 +94,8 @@ impl JobManagerHandle {
                 Phase::CleaningUp(Outcome::Abandoned(reason))
             }
             // The next check observes that the job has ended.
-Err(Error::Coordination(streamkeeper_coordination::Error::JobEnded { .. })) => return Ok(()),
-Err(error) => return Err(error),
+            Err(Error::Coordination(streamkeeper_coordination::Error::JobEnded { .. })) => return Ok(()),
+            Err(error) => return Err(error),
         };
 
         if let Some(takeover) =

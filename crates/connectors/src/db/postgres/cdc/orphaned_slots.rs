@@ -45,7 +45,9 @@ pub fn slot_of(table: &BTreeMap<String, String>) -> Option<Slot> {
     Some(slot(&name, &format!("{host}:{port}/{}", option("database-name")?)))
 }
 
-pub(super) fn slot(name: &str, place: &str) -> Slot {
+/// Describes the slot `name` in the database at `place`.
+#[doc(hidden)]
+pub fn slot(name: &str, place: &str) -> Slot {
     let drop = format!("SELECT pg_drop_replication_slot({});", literal(name).trim_start());
     Slot { name: name.to_owned(), place: place.to_owned(), drop }
 }
