@@ -69,13 +69,13 @@ def savepoint_in(output):
     return re.search(r"Savepoint[^:]*: (\S+)", output)[1]
 
 
-def repair(job, how):
+def repair(job, how, options=""):
     if how == "stop":
         job.run("--from-savepoint", savepoint_in(job.command("stop JOB")), "-p", "3")
     elif how == "cancel":
-        job.command(re.search(r"`(streamkeeper upgrade.*?)`", job.command("cancel JOB"))[1])
+        job.command(re.search(r"`(streamkeeper upgrade.*?)`", job.command("cancel JOB"))[1] + options)
     else:
-        job.command("upgrade JOB -f job.sql")
+        job.command("upgrade JOB -f job.sql" + options)
 
 
 @pytest.mark.parametrize("how", [nightly("upgrade"), "stop", "cancel"])
@@ -102,7 +102,8 @@ def test_job_behind_a_hanging_sink_moves_to_another_table(new_job, postgres, dat
 
         job.edit(f"'table-name' = '{old}'", f"'table-name' = '{old}b'")
         job.name += "b"
-        repair(job, how)
+        # The new table is a copy, and a backfill would lack the consumed file.
+        repair(job, how, " --from-now")
         job.await_rows({1: 11, 2: 2})
         assert not database.execute("SELECT 1 FROM pg_locks WHERE NOT granted").fetchone(), "the old statement could still commit"
 
