@@ -264,6 +264,19 @@ pub const MALFORMED_ROWS: Rule = Rule {
     follows: &[],
 };
 
+/// A job has written bad rows to its dead-letter table.
+#[doc(hidden)]
+pub const DEAD_LETTERS: Rule = Rule {
+    name: "dead-letters",
+    severity: Severity::Warning,
+    when: "a job has written bad rows to its dead-letter table",
+    threshold: threshold(1.0, "rows"),
+    time: RuleTiming::Within(MINUTE),
+    means: "these rows are missing from the results",
+    change: "read their errors in the dead-letter table, and correct the rows at their source",
+    follows: &[],
+};
+
 /// Rows are lost.
 pub const ROWS_LOST: Rule = Rule {
     name: "rows-lost",
@@ -505,6 +518,7 @@ pub const ALL_RULES: &[Rule] = &[
     BACK_PRESSURE,
     LATE_ROWS,
     MALFORMED_ROWS,
+    DEAD_LETTERS,
     ROWS_LOST,
     LOSSY_PLAN,
     SLOTS,

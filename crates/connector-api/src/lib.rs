@@ -5,6 +5,8 @@
 
 #[doc(hidden)]
 pub mod backfill;
+#[doc(hidden)]
+pub mod bad_rows;
 pub mod capabilities;
 pub mod catalog;
 pub mod collect;

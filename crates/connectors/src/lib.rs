@@ -23,6 +23,7 @@
 //! connector needs are re-exported here.
 
 mod at_least_once;
+mod buffered_rows;
 mod blackhole;
 pub mod catalog;
 #[doc(hidden)]

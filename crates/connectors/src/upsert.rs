@@ -155,6 +155,11 @@ impl SinkWriter<RecordBatch> for UpsertWriter {
         self.inner.is_drained()
     }
 
+    fn before_finish(&mut self) -> OperatorResult<()> {
+        self.write_deferred()?;
+        self.inner.before_finish()
+    }
+
     fn finish(&mut self) {
         self.has_input_ended = true;
     }

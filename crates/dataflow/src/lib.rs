@@ -38,6 +38,8 @@ pub mod sql_state;
 pub mod task;
 mod transport;
 
+#[doc(hidden)]
+pub use self::api::bad_rows;
 pub use self::api::{operator, results, side_output, sink, source};
 #[doc(hidden)]
 pub use self::backend::{keyed_state, timers};

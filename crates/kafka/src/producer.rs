@@ -276,7 +276,8 @@ impl Producer {
     }
 
     /// An upper bound of a record's size in a batch. Fails if that exceeds `max.request.size`.
-    fn record_size(
+    #[doc(hidden)]
+    pub fn record_size(
         &self,
         (key, value): (Option<&[u8]>, Option<&[u8]>),
         headers: &[Header<'_>],

@@ -10,6 +10,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use arrow::array::RecordBatch;
+use streamkeeper_dataflow::bad_rows::BadRows;
 use streamkeeper_dataflow::element::CheckpointId;
 use streamkeeper_dataflow::live_config::ConfigSnapshot;
 use streamkeeper_dataflow::operator::{Operator, OperatorContext, Output};
@@ -18,7 +19,6 @@ use streamkeeper_dataflow::state::SnapshotFn;
 use streamkeeper_dataflow::time::Timestamp;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
-use super::deferred_errors::{DeferredErrors, ErrorMonitor, ErrorTimeout};
 use crate::udf::TaskWorkers;
 
 /// The memory that an operator retains between two calls.
@@ -52,10 +52,10 @@ pub struct TtlOptions {
 
 /// An operator that the planner can put into a job.
 pub trait SqlOperator: Operator<RecordBatch, RecordBatch> {
-    /// Allows the operator to record the errors of rows in `errors` instead of failing. It is called before
-    /// the operator is opened. A wrapping operator must forward the call.
-    fn defer_errors(&mut self, errors: DeferredErrors) {
-        let _ = errors;
+    /// Sets where the operator reports its bad rows. It is called before the operator is opened or reassigned.
+    /// A wrapping operator must forward the call.
+    fn set_bad_rows(&mut self, bad_rows: BadRows) {
+        let _ = bad_rows;
     }
 
     /// The memory that the operator currently retains. Called after every batch, so it must be cheap.
@@ -73,7 +73,7 @@ pub trait SqlOperator: Operator<RecordBatch, RecordBatch> {
     fn restrict_deltas(&mut self) {}
 }
 
-/// Runs an operator, charges its [`Footprint`], and monitors its deferred errors.
+/// Runs an operator, and charges its [`Footprint`].
 pub struct AccountedOperator {
     inner: Box<dyn SqlOperator>,
     name: String,
@@ -83,8 +83,6 @@ pub struct AccountedOperator {
     resident_share: Option<MemoryShare>,
     /// Keeps the task's UDF instances open.
     udf_workers: Option<Rc<TaskWorkers>>,
-    error_timeout: Option<ErrorTimeout>,
-    error_monitor: Option<ErrorMonitor>,
 }
 
 /// The output that a stateless operator gets outside of `on_batch`. It rejects all rows. The field is the
@@ -106,24 +104,7 @@ fn not_stateless_error(name: &str) -> OperatorError {
 
 impl AccountedOperator {
     pub fn new(inner: Box<dyn SqlOperator>) -> Self {
-        Self {
-            inner,
-            name: String::new(),
-            memory: None,
-            resident_share: None,
-            udf_workers: None,
-            error_timeout: None,
-            error_monitor: None,
-        }
-    }
-
-    /// Sets how long the operator may defer an error. With `None`, it fails at once.
-    pub fn with_error_timeout(self, error_timeout: Option<ErrorTimeout>) -> Self {
-        Self { error_timeout, ..self }
-    }
-
-    fn next_error_check(&self) -> Option<Timestamp> {
-        self.error_monitor.as_ref()?.next_check()
+        Self { inner, name: String::new(), memory: None, resident_share: None, udf_workers: None }
     }
 
     fn is_stateless(&self) -> bool {
@@ -172,10 +153,7 @@ impl Operator<RecordBatch, RecordBatch> for AccountedOperator {
         self.name.clone_from(&context.name);
         self.memory = Some(Arc::clone(&context.memory));
         self.udf_workers.replace(TaskWorkers::enter(context));
-        if let Some(timeout) = self.error_timeout {
-            let monitor = self.error_monitor.insert(ErrorMonitor::new(timeout, context));
-            self.inner.defer_errors(monitor.errors().clone());
-        }
+        self.inner.set_bad_rows(context.bad_rows());
         self.inner.open(context)?;
         self.charge_memory()
     }
@@ -187,9 +165,6 @@ impl Operator<RecordBatch, RecordBatch> for AccountedOperator {
         out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
         self.inner.on_batch(input, batch, out)?;
-        if let Some(monitor) = &mut self.error_monitor {
-            monitor.schedule_checks();
-        }
         self.charge_memory()
     }
 
@@ -230,7 +205,7 @@ impl Operator<RecordBatch, RecordBatch> for AccountedOperator {
     }
 
     fn next_processing_time(&self) -> Option<Timestamp> {
-        self.inner.next_processing_time().into_iter().chain(self.next_error_check()).min()
+        self.inner.next_processing_time()
     }
 
     fn on_processing_time(
@@ -238,18 +213,11 @@ impl Operator<RecordBatch, RecordBatch> for AccountedOperator {
         now_ms: Timestamp,
         out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
-        if let Some(monitor) = &mut self.error_monitor {
-            monitor.on_processing_time(now_ms)?;
-            if self.inner.next_processing_time().is_none_or(|due| due > now_ms) {
-                return Ok(());
-            }
-        }
         self.call_inner(out, |inner, out| inner.on_processing_time(now_ms, out))
     }
 
     fn flush(&mut self, out: &mut dyn Output<RecordBatch>) -> OperatorResult<()> {
-        self.call_inner(out, |inner, out| inner.flush(out))?;
-        self.error_monitor.as_ref().map_or(Ok(()), ErrorMonitor::on_barrier)
+        self.call_inner(out, |inner, out| inner.flush(out))
     }
 
     fn before_stop(&mut self, out: &mut dyn Output<RecordBatch>) -> OperatorResult<()> {
@@ -262,7 +230,6 @@ impl Operator<RecordBatch, RecordBatch> for AccountedOperator {
 
     fn declines_checkpoint(&self) -> bool {
         self.inner.declines_checkpoint()
-            || self.error_monitor.as_ref().is_some_and(|monitor| !monitor.errors().is_empty())
     }
 
     fn snapshot(&mut self, checkpoint: CheckpointId) -> OperatorResult<Option<SnapshotFn>> {
@@ -296,13 +263,13 @@ impl Operator<RecordBatch, RecordBatch> for AccountedOperator {
 
     fn reassign(&mut self, context: &OperatorContext) -> OperatorResult<()> {
         self.udf_workers.replace(TaskWorkers::enter(context));
+        self.inner.set_bad_rows(context.bad_rows());
         self.inner.reassign(context)?;
         self.charge_memory()
     }
 
     fn finish(&mut self, out: &mut dyn Output<RecordBatch>) -> OperatorResult<()> {
-        self.call_inner(out, |inner, out| inner.finish(out))?;
-        self.error_monitor.as_ref().map_or(Ok(()), ErrorMonitor::on_end)
+        self.call_inner(out, |inner, out| inner.finish(out))
     }
 }
 

@@ -12,6 +12,7 @@ use std::sync::Arc;
 use arrow::array::{Array, ArrayRef, BooleanArray, RecordBatch, RecordBatchOptions};
 use arrow::compute::{FilterBuilder, filter_record_batch};
 use arrow::datatypes::{DataType as ArrowType, Field as ArrowField, Schema, SchemaRef};
+use streamkeeper_dataflow::bad_rows::BadRows;
 use streamkeeper_dataflow::live_config::ConfigSnapshot;
 use streamkeeper_dataflow::operator::{Operator, OperatorContext, Output};
 use streamkeeper_dataflow::time::{MIN_WATERMARK, Timestamp};
@@ -22,7 +23,6 @@ use streamkeeper_types::schema::{Field, to_arrow_schema};
 pub use self::failed_rows::FailedRowMatch;
 use super::ROW_KIND;
 use super::account::{Footprint, SqlOperator};
-use super::deferred_errors::DeferredErrors;
 use crate::batch_size::array_bytes;
 use crate::expr::budget::{Slicer, charge_growth};
 use crate::expr::live_config::{bind_config, missing};
@@ -46,7 +46,9 @@ pub struct Calc {
     reads_watermark: bool,
     slicer: Slicer,
     failed_row_match: Option<FailedRowMatch>,
-    errors: Option<DeferredErrors>,
+    /// The input columns, for dead letters.
+    input: Vec<Field>,
+    bad_rows: BadRows,
     /// The missing-configuration warnings that were already logged. `None` except in the first subtask, which
     /// alone logs them.
     warnings: Option<BTreeSet<String>>,
@@ -76,15 +78,16 @@ impl Calc {
             reads_watermark,
             slicer: Slicer::default(),
             failed_row_match: None,
-            errors: None,
+            input: Vec::new(),
+            bad_rows: BadRows::default(),
             warnings: None,
         }
     }
 
-    /// Sets how a later change cancels a failed row. With `None`, no error is deferred.
+    /// Sets how a later change cancels a failed row of `input`. With `None`, any error fails the job.
     #[doc(hidden)]
-    pub fn with_failed_row_match(self, failed_row_match: Option<FailedRowMatch>) -> Self {
-        Self { failed_row_match, ..self }
+    pub fn with_failed_row_match(self, failed_row_match: Option<FailedRowMatch>, input: &[Field]) -> Self {
+        Self { failed_row_match, input: input.to_vec(), ..self }
     }
 
     /// The output schema.
@@ -177,8 +180,8 @@ impl Calc {
 }
 
 impl SqlOperator for Calc {
-    fn defer_errors(&mut self, errors: DeferredErrors) {
-        self.errors = Some(errors);
+    fn set_bad_rows(&mut self, bad_rows: BadRows) {
+        self.bad_rows = bad_rows;
     }
 
     fn footprint(&self) -> Footprint<'_> {
@@ -216,12 +219,16 @@ impl Operator<RecordBatch, RecordBatch> for Calc {
         batch: RecordBatch,
         out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
-        if let (Some(matching), Some(errors)) = (&self.failed_row_match, &self.errors) {
-            return self.process_deferring_errors(&batch, matching, errors, out);
+        if let Some(matching) = &self.failed_row_match
+            && self.bad_rows.is_tolerant()
+        {
+            return self.process_withholding_bad_rows(&batch, matching, out);
         }
 
         let emit = |_: &RecordBatch, rows: Option<RecordBatch>| rows.map_or(Ok(()), |rows| out.emit(rows));
-        self.slicer.for_each(&batch, |slice| self.filter_and_project(slice), emit)
+        let evaluate =
+            |slice: &RecordBatch| self.filter_and_project(slice).map_err(|error| self.with_remedy(error));
+        self.slicer.for_each(&batch, evaluate, emit)
     }
 }
 

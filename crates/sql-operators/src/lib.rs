@@ -20,7 +20,7 @@ pub mod changelog_functions;
 mod changelog_sort;
 pub mod conflict;
 #[doc(hidden)]
-pub mod deferred_errors;
+pub mod bad_rows;
 mod early_retractions;
 #[doc(hidden)]
 pub mod exact_retractions;

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use arrow::array::{ArrayRef, RecordBatch, TimestampMillisecondArray};
 use arrow::compute::cast;
 use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_dataflow::bad_rows::BadRows;
 use streamkeeper_dataflow::element::CheckpointId;
 use streamkeeper_dataflow::operator::{Operator, OperatorContext, Output};
 use streamkeeper_dataflow::state::SnapshotFn;
@@ -54,6 +55,10 @@ impl ProcessingTimeAdapter {
 }
 
 impl SqlOperator for ProcessingTimeAdapter {
+    fn set_bad_rows(&mut self, bad_rows: BadRows) {
+        self.inner.set_bad_rows(bad_rows);
+    }
+
     fn footprint(&self) -> Footprint<'_> {
         self.inner.footprint()
     }

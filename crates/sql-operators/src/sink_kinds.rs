@@ -11,7 +11,9 @@ use arrow::array::{
     Array, ArrayRef, AsArray, BinaryBuilder, BooleanArray, RecordBatch, StringBuilder, StructArray,
 };
 use arrow::buffer::{BooleanBuffer, OffsetBuffer};
-use arrow::compute::filter_record_batch;
+use arrow::compute::{concat_batches, filter_record_batch};
+use streamkeeper_connector_api::bad_rows::RowScreen;
+use streamkeeper_dataflow::bad_rows::BadRows;
 use streamkeeper_dataflow::metrics::TaskMetrics;
 use streamkeeper_dataflow::operator::{Operator, OperatorContext, Output};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
@@ -198,12 +200,21 @@ pub struct ConstraintEnforcer {
     type_length: TypeLengthEnforcer,
     nested: NestedEnforcer,
     metrics: Arc<TaskMetrics>,
+    screen: RowScreen,
 }
 
 impl ConstraintEnforcer {
     /// Creates the enforcer for a sink with these columns.
     pub fn new(columns: Vec<Field>, not_null: NotNullEnforcer, type_length: TypeLengthEnforcer) -> Self {
-        Self { columns, not_null, type_length, nested: NestedEnforcer::Ignore, metrics: Arc::default() }
+        let screen = RowScreen::new(&columns, &[], false);
+        Self {
+            screen,
+            columns,
+            not_null,
+            type_length,
+            nested: NestedEnforcer::Ignore,
+            metrics: Arc::default(),
+        }
     }
 
     /// Sets which nested values are checked as well.
@@ -211,6 +222,13 @@ impl ConstraintEnforcer {
     #[doc(hidden)]
     pub fn with_nested(self, nested: NestedEnforcer) -> Self {
         Self { nested, ..self }
+    }
+
+    /// Declares that the input is a changelog, whose consumer applies changes by `key`, or else by whole rows.
+    #[must_use]
+    #[doc(hidden)]
+    pub fn with_changes(self, key: &[usize]) -> Self {
+        Self { screen: RowScreen::new(&self.columns, key, true), ..self }
     }
 
     /// Whether a sink with these columns has constraints to enforce. The query's types are ignored, because
@@ -226,6 +244,18 @@ impl ConstraintEnforcer {
             let column = Violation { path: name.clone(), data_type, array: Arc::clone(array), row };
             Some(self.nested.locate(column, check))
         })
+    }
+
+    fn enforce(&self, batch: &RecordBatch) -> OperatorResult<RecordBatch> {
+        let mut rows = match self.enforce_not_null(batch)? {
+            None => batch.clone(),
+            Some(is_retained) => filter_record_batch(batch, &is_retained)?,
+        };
+        if self.type_length != TypeLengthEnforcer::Ignore {
+            rows = self.enforce_lengths(rows)?;
+        }
+        self.metrics.num_records_in_errors.add((batch.num_rows() - rows.num_rows()) as u64);
+        Ok(rows)
     }
 
     /// Enforces NOT NULL. Returns the mask of the rows that pass, or `None` if all do.
@@ -245,7 +275,8 @@ impl ConstraintEnforcer {
             "Column '{path}' is NOT NULL, however, a null value is being written into it. You can set job \
              configuration 'table.exec.sink.not-null-enforcer'='DROP' to suppress this exception and drop \
              such records silently."
-        )))
+        ))
+        .of_bad_row())
     }
 
     fn enforce_lengths(&self, batch: RecordBatch) -> OperatorResult<RecordBatch> {
@@ -260,7 +291,8 @@ impl ConstraintEnforcer {
                  job configuration 'table.exec.sink.type-length-enforcer' to control this behaviour.",
                 data_type.kind,
                 value_length(&array, row)
-            )));
+            ))
+            .of_bad_row());
         }
         Ok(RecordBatch::try_new(batch.schema(), self.trim_and_pad(&self.columns, batch.columns())?)?)
     }
@@ -334,6 +366,10 @@ impl LengthLimit {
 }
 
 impl SqlOperator for ConstraintEnforcer {
+    fn set_bad_rows(&mut self, bad_rows: BadRows) {
+        self.screen = self.screen.reporting_to(bad_rows);
+    }
+
     fn footprint(&self) -> Footprint<'_> {
         Footprint::Stateless
     }
@@ -351,20 +387,13 @@ impl Operator<RecordBatch, RecordBatch> for ConstraintEnforcer {
         batch: RecordBatch,
         out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
-        let batch = match self.enforce_not_null(&batch)? {
-            None => batch,
-            Some(is_retained) => {
-                self.metrics.num_records_in_errors.add((is_retained.len() - is_retained.true_count()) as u64);
-                filter_record_batch(&batch, &is_retained)?
-            }
-        };
+        let mut parts = Vec::new();
+        self.screen.write(&batch, &mut |rows| self.enforce(rows).map(|rows| parts.push(rows)))?;
 
-        if batch.num_rows() == 0 {
-            return Ok(());
+        // Emit one batch, so that the `-U` and `+U` of an update stay together.
+        if parts.len() > 1 {
+            parts = vec![concat_batches(&batch.schema(), &parts)?];
         }
-        if self.type_length == TypeLengthEnforcer::Ignore {
-            return out.emit(batch);
-        }
-        out.emit(self.enforce_lengths(batch)?)
+        parts.into_iter().filter(|rows| rows.num_rows() > 0).try_for_each(|rows| out.emit(rows))
     }
 }

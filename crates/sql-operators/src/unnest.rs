@@ -14,15 +14,17 @@ use arrow::array::{
 use arrow::buffer::NullBuffer;
 use arrow::compute::{cast, take_record_batch};
 use arrow::datatypes::{DataType as ArrowType, Int32Type, SchemaRef};
+use streamkeeper_dataflow::bad_rows::BadRows;
 use streamkeeper_dataflow::operator::{Operator, OperatorContext, Output};
 use streamkeeper_dataflow::time::{MAX_WATERMARK, Timestamp};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_types::map_entries::MapEntries;
+use streamkeeper_types::row_kind::INSERT;
 use streamkeeper_types::schema::TypeKind;
 
 use super::account::{Footprint, SqlOperator};
+use super::bad_rows::{FailedRow, fail_unless_tolerant, first_row_kind, isolate_failing_rows};
 use super::calc::{changelog_schema, missing_row_kind, to_operator_error};
-use super::deferred_errors::{DeferredErrors, first_row_kind, isolate_failing_rows};
 use super::keys::key_columns;
 use crate::batch_size::{self, row_bytes, widest_row};
 use crate::expr::budget::Slicer;
@@ -40,7 +42,7 @@ pub struct Unnest {
     slicer: Slicer,
     /// The columns by which a retraction cancels a failed row; see [`Unnest::with_failed_row_columns`].
     failed_row_columns: Option<Vec<usize>>,
-    errors: Option<DeferredErrors>,
+    bad_rows: BadRows,
     /// The table function that computes the collection, if it has a `finish` method.
     function_to_finish: Option<Arc<UserFunction>>,
     /// The last input row, retained until the table function has finished.
@@ -80,7 +82,7 @@ impl Unnest {
             schema,
             slicer: Slicer::default(),
             failed_row_columns: None,
-            errors: None,
+            bad_rows: BadRows::default(),
             function_to_finish: None,
             last_row: None,
         }
@@ -96,7 +98,7 @@ impl Unnest {
     }
 
     /// Sets the columns that identify a row whose evaluation failed, so that its retraction can cancel the
-    /// deferred error. With `None`, no error is deferred.
+    /// deferred error. With `None`, any error fails the job.
     #[doc(hidden)]
     pub fn with_failed_row_columns(self, failed_row_columns: Option<Vec<usize>>) -> Self {
         Self { failed_row_columns, ..self }
@@ -113,6 +115,13 @@ impl Unnest {
             return Ok(());
         }
         self.expand(&last_row, &self.collections_of(&rows)?, out)
+    }
+
+    fn report(&self, row: &RecordBatch, columns: &[usize], error: OperatorError) -> OperatorResult<()> {
+        let kind = if self.spec.changelog { first_row_kind(row)? } else { INSERT };
+        let arguments = &key_columns(row, columns)?;
+        FailedRow { fields: &self.spec.input, values: row.columns(), arguments, kind }
+            .report(&self.bad_rows, error)
     }
 
     fn collections(&self, batch: &RecordBatch) -> OperatorResult<Collections> {
@@ -252,8 +261,8 @@ impl Collections {
 }
 
 impl SqlOperator for Unnest {
-    fn defer_errors(&mut self, errors: DeferredErrors) {
-        self.errors = Some(errors);
+    fn set_bad_rows(&mut self, bad_rows: BadRows) {
+        self.bad_rows = bad_rows;
     }
 
     fn footprint(&self) -> Footprint<'_> {
@@ -277,20 +286,19 @@ impl Operator<RecordBatch, RecordBatch> for Unnest {
         batch: RecordBatch,
         out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
-        if let (Some(columns), Some(errors)) = (&self.failed_row_columns, &self.errors) {
-            return isolate_failing_rows(
-                &self.slicer,
-                &batch,
-                &|slice| self.collections(slice),
-                &mut |slice, result| match result {
-                    Ok(collections) => self.expand(slice, &collections, out),
-                    Err(error) => errors.record(&key_columns(slice, columns)?, first_row_kind(slice)?, error),
-                },
-            );
+        let evaluate = |slice: &RecordBatch| self.collections(slice);
+        if let Some(columns) = &self.failed_row_columns {
+            let evaluate = |slice: &RecordBatch| {
+                evaluate(slice).map_err(|error| fail_unless_tolerant(&self.bad_rows, error))
+            };
+            isolate_failing_rows(&self.slicer, &batch, &evaluate, &mut |slice, result| match result {
+                Ok(collections) => self.expand(slice, &collections, out),
+                Err(error) => self.report(slice, columns, error),
+            })?;
+        } else {
+            self.slicer
+                .for_each(&batch, evaluate, |slice, collections| self.expand(slice, &collections, out))?;
         }
-
-        let expand = |slice: &RecordBatch, collections| self.expand(slice, &collections, out);
-        self.slicer.for_each(&batch, |slice| self.collections(slice), expand)?;
 
         if let (Some(_), Some(last)) = (&self.function_to_finish, batch.num_rows().checked_sub(1)) {
             self.last_row = Some(match batch.num_columns() {

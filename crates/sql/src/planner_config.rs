@@ -37,6 +37,8 @@ pub(crate) struct PlannerConfig {
     pub(crate) aggregate_phases: AggregatePhases,
     /// `table.exec.deferred-errors.timeout`.
     pub(crate) deferred_errors_timeout: Duration,
+    /// The table that `table.exec.dead-letter-table` names, if it applies to the job.
+    pub(crate) dead_letter_table: Option<std::sync::Arc<crate::plan::Table>>,
     /// Whether early or late firing is enabled. Only some windows support it.
     pub(crate) fires_early_or_late: bool,
     /// The directory against which relative table paths are resolved.

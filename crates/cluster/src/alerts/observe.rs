@@ -8,11 +8,12 @@ use std::collections::{BTreeMap, VecDeque};
 
 use streamkeeper_cluster_alerts::core::AlertCondition;
 use streamkeeper_cluster_alerts::rules::{
-    BACK_PRESSURE, DEADLOCK, EVENT_TIME, JOB_FAILED, JOB_RESTARTS, LATE_ROWS, LOSSY_PLAN, MALFORMED_ROWS,
-    ROWS_LOST, Rule, SKEW, SLOTS, TASK_HANGS,
+    BACK_PRESSURE, DEAD_LETTERS, DEADLOCK, EVENT_TIME, JOB_FAILED, JOB_RESTARTS, LATE_ROWS, LOSSY_PLAN,
+    MALFORMED_ROWS, ROWS_LOST, Rule, SKEW, SLOTS, TASK_HANGS,
 };
 use streamkeeper_cluster_alerts::settings::Settings;
 use streamkeeper_coordination::jobs::JobState;
+use streamkeeper_dataflow::bad_rows::DEAD_LETTERS_METRIC;
 use streamkeeper_dataflow::notice::Kind;
 use streamkeeper_dataflow::stall::STALL_MESSAGE;
 
@@ -52,6 +53,7 @@ struct JobObservation {
     rows_read: CounterWindow,
     late_rows: CounterWindow,
     malformed_rows: CounterWindow,
+    dead_letters: CounterWindow,
 }
 
 /// How fast event time advances relative to the wall clock.
@@ -151,6 +153,7 @@ impl JobObservations {
                 rows_read: CounterWindow::default(),
                 late_rows: CounterWindow::default(),
                 malformed_rows: CounterWindow::default(),
+                dead_letters: CounterWindow::default(),
             });
 
             let has_lost = has_lost_task_manager(job, now);
@@ -247,7 +250,8 @@ impl JobObservation {
         let has_metrics =
             job.vertices.iter().flat_map(|v| &v.subtasks).any(|subtask| !subtask.metrics.is_empty());
         if !has_metrics {
-            let unknown = [&TASK_HANGS, &SKEW, &BACK_PRESSURE, &EVENT_TIME, &LATE_ROWS, &MALFORMED_ROWS];
+            let unknown =
+                [&TASK_HANGS, &SKEW, &BACK_PRESSURE, &EVENT_TIME, &LATE_ROWS, &MALFORMED_ROWS, &DEAD_LETTERS];
             matches.extend(unknown.map(|rule| (rule, None)));
             return matches;
         }
@@ -255,7 +259,31 @@ impl JobObservation {
         matches.extend(self.evaluate_event_time(job, settings, now));
         matches.extend(tasks::evaluate(job, settings, self.pace.is_catching_up));
         matches.extend(self.evaluate_dropped_rows(job, settings, now));
+        matches.extend(self.evaluate_dead_letters(job, settings, now));
         matches
+    }
+
+    fn evaluate_dead_letters(&mut self, job: &JobView, settings: &Settings, now: i64) -> RuleMatches {
+        let metrics =
+            job.vertices.iter().flat_map(|vertex| &vertex.subtasks).flat_map(|subtask| subtask.own.iter());
+        let total =
+            metrics.filter(|(name, _)| name == DEAD_LETTERS_METRIC).map(|(_, count)| *count as u64).sum();
+
+        let window_ms = settings.time_ms(&DEAD_LETTERS);
+        // Start from zero, because a job's first metrics can already include its only dead letters.
+        if self.dead_letters.last.is_none() {
+            self.dead_letters.add(0, window_ms, now);
+        }
+        self.dead_letters.add(total, window_ms, now);
+
+        let rows = self.dead_letters.increase();
+        if (rows as f64) < settings.threshold(&DEAD_LETTERS).max(1.0) {
+            return Vec::new();
+        }
+        vec![(
+            &DEAD_LETTERS,
+            Some(format!("{}: bad rows went to the dead-letter table: {rows}", job_label(job))),
+        )]
     }
 
     fn evaluate_restarts(&mut self, job: &JobView, settings: &Settings, now: i64) -> RuleMatches {

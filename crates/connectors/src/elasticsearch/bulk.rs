@@ -27,6 +27,8 @@ pub(super) struct Action {
     pub(super) target: Range<usize>,
     /// The range of the action's document in [`Bulk::bytes`].
     pub(super) document: Range<usize>,
+    /// The number of the action's row in the writer's input.
+    pub(super) row: u64,
 }
 
 impl Action {
@@ -82,7 +84,7 @@ impl Bulk {
         uses_create_action: bool,
     ) -> Vec<u8> {
         let mut body = Vec::with_capacity(self.bytes.len() + 64 * actions.len());
-        for Action { action_type, target, document } in actions {
+        for Action { action_type, target, document, .. } in actions {
             let (name, before, after) = match action_type {
                 BulkActionType::Index if uses_create_action => ("{\"create\":{", "", "\n"),
                 BulkActionType::Index => ("{\"index\":{", "", "\n"),
@@ -122,7 +124,12 @@ mod tests {
         for (action_type, target, document) in changes {
             let at = bulk.bytes.len();
             bulk.bytes.extend([target, document].concat().bytes());
-            bulk.actions.push(Action { action_type, target: at..at + 1, document: at + 1..bulk.bytes.len() });
+            bulk.actions.push(Action {
+                action_type,
+                target: at..at + 1,
+                document: at + 1..bulk.bytes.len(),
+                row: 0,
+            });
         }
         let expected = "{\"delete\":{a}}\n{\"update\":{b,\"retry_on_conflict\":2}}\n{\"doc\":2,\"doc_as_upsert\":true}\n{\"index\":{c}}\n4\n";
         assert_eq!(String::from_utf8_lossy(&bulk.body(&bulk.merged_actions(), 2, false)), expected);

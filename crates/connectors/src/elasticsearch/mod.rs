@@ -30,6 +30,7 @@ use streamkeeper_types::ConnectorError;
 use self::contents::IndexContents;
 use self::sink::{RetryPolicy, SearchSink};
 use self::target::DocumentTarget;
+use crate::api::bad_rows::RowScreen;
 use crate::api::capabilities::Capabilities;
 use crate::api::connector::{Connector, SinkConnector};
 use crate::api::contents::ContentsSupport;
@@ -186,6 +187,7 @@ fn table_sink(
     let max_actions = options.number::<i64>("sink.bulk-flush.max-actions")?.unwrap_or(1000);
     let max_bytes = options.memory_size("sink.bulk-flush.max-size", 2 << 20)?;
     let sink = SearchSink {
+        screen: RowScreen::of_table(table, request),
         replaced,
         servers: parse_servers(&table.name, options)?,
         target: DocumentTarget::new(table, request, options)?,

@@ -69,7 +69,7 @@ mod tests {
     fn bulk_response_yields_one_outcome_per_action() {
         let actions =
             [BulkActionType::Index, BulkActionType::Delete, BulkActionType::Update, BulkActionType::Update]
-                .map(|action_type| Action { action_type, target: 0..0, document: 0..0 });
+                .map(|action_type| Action { action_type, target: 0..0, document: 0..0, row: 0 });
         let body = br#"{"items":[{"index":{"status":201}},{"delete":{"status":404}},
             {"update":{"status":403,"error":{"type":"cluster_block_exception","reason":"read-only"}}},
             {"update":{"status":400,"error":{"type":"mapper_parsing_exception","reason":"field [n]","caused_by":{"reason":"no number"}}}}]}"#;

@@ -15,7 +15,7 @@ use streamkeeper_dataflow::operator::OperatorContext;
 use streamkeeper_dataflow::sink::{Committable, Sink, SinkWriter};
 use streamkeeper_dataflow::time::{Clock, Timestamp};
 use streamkeeper_dataflow::{OperatorError, OperatorResult, interrupt, notice};
-use streamkeeper_formats::codec::{Encoder, shorten};
+use streamkeeper_formats::codec::shorten;
 use streamkeeper_formats::json::{JsonEncoder, JsonOptions};
 use streamkeeper_net::backoff::Backoff;
 use streamkeeper_net::blocking::{Method, Server};
@@ -29,7 +29,9 @@ use super::contents::IndexContents;
 use super::errors::ErrorClass;
 use super::response::{ActionOutcome, BULK_PATH, parse_outcomes, request_error};
 use super::target::DocumentTarget;
+use crate::api::bad_rows::{RowScreen, encode_rows};
 use crate::api::contents::TableContents;
+use crate::buffered_rows::BufferedRows;
 use crate::flush_size::{FlushInterval, FlushSize};
 
 /// Upper bound on the retry delay, regardless of the options or the server's request.
@@ -56,6 +58,7 @@ pub(super) struct SearchSink {
     pub(super) flush_interval: FlushInterval,
     pub(super) backoff: RetryPolicy,
     pub(super) ignores_failures: bool,
+    pub(super) screen: RowScreen,
     /// The index whose documents a resnapshot replaces.
     pub(super) replaced: Option<IndexContents>,
 }
@@ -69,6 +72,8 @@ impl Sink<RecordBatch> for SearchSink {
             sink: Arc::new(self.clone()),
             encoder: JsonEncoder::new(self.json.clone(), &self.columns),
             bulk: Bulk::default(),
+            input: BufferedRows::default(),
+            screen: self.screen.reporting_to(context.bad_rows()),
             next_server: context.subtask,
             clock: Arc::clone(&context.clock),
             flush_deadline: None,
@@ -83,6 +88,8 @@ struct Writer {
     sink: Arc<SearchSink>,
     encoder: JsonEncoder,
     bulk: Bulk,
+    input: BufferedRows,
+    screen: RowScreen,
     /// The round-robin counter that selects the next server.
     next_server: usize,
     clock: Arc<dyn Clock>,
@@ -120,6 +127,7 @@ impl Writer {
         self.send(actions)?;
         self.flush_size.record(self.bulk.actions.len(), started.elapsed());
         self.bulk.clear();
+        self.input.clear();
         Ok(())
     }
 
@@ -213,16 +221,17 @@ impl Writer {
                 }
             }
         };
-        self.actions_to_resend(server, actions, outcomes).map_err(fatal)
+        self.actions_to_resend(server, actions, outcomes)
     }
 
-    /// Selects the actions to resend. Returns an error message if the job cannot continue.
+    /// Selects the actions to resend.
     fn actions_to_resend(
         &self,
         server: &Server,
         actions: &[Action],
         outcomes: Vec<ActionOutcome>,
-    ) -> Result<BulkRemainder, String> {
+    ) -> OperatorResult<BulkRemainder> {
+        let fatal = |reason: String| Err(OperatorError::fatal(format!("cannot write to {server}: {reason}")));
         let mut remaining = Vec::new();
         let mut first_reason = None;
         let mut needs_create = false;
@@ -238,13 +247,13 @@ impl Writer {
                     needs_create = true;
                 }
                 ErrorClass::DataStream => {
-                    return Err(format!(
+                    return fatal(format!(
                         "{reason}. A data stream is append-only: remove the table's PRIMARY KEY, or write to an index"
                     ));
                 }
-                ErrorClass::Configuration(remedy) => return Err(format!("{reason}. {remedy}")),
+                ErrorClass::Configuration(remedy) => return fatal(format!("{reason}. {remedy}")),
                 ErrorClass::IndexName if !self.sink.target.has_index_per_row() => {
-                    return Err(format!("{reason}. Correct the option 'index'"));
+                    return fatal(format!("{reason}. Correct the option 'index'"));
                 }
                 ErrorClass::IndexName | ErrorClass::Document => {
                     self.handle_rejected_action(server, action, &reason)?
@@ -259,11 +268,21 @@ impl Writer {
         })
     }
 
-    /// Drops a document that the server will never accept, if the table allows that.
-    fn handle_rejected_action(&self, server: &Server, action: &Action, reason: &str) -> Result<(), String> {
+    /// Reports a document that the server will never accept as a bad row, or drops it if the table says so.
+    fn handle_rejected_action(&self, server: &Server, action: &Action, reason: &str) -> OperatorResult<()> {
         let document = shorten(&self.bulk.bytes[action.target.clone()]);
         if !self.sink.ignores_failures {
-            return Err(format!("the document {{{document}}} was rejected: {reason}"));
+            let row = self.input.row(action.row);
+            // A document that is rejected for its id or index does not exist, so its deletion is no error.
+            if (action.is_delete() && self.screen.bad_rows().is_tolerant()) || self.screen.is_pending(&row)? {
+                return Ok(());
+            }
+            return self.screen.reject(
+                &row,
+                OperatorError::fatal(format!(
+                    "cannot write to {server}: the document {{{document}}} was rejected: {reason}"
+                )),
+            );
         }
         // Report only the error's type, so that many documents are counted in one notice.
         let kind = reason.split(':').next().unwrap_or_default();
@@ -274,16 +293,16 @@ impl Writer {
         tracing::debug!("{server} rejected the document {{{document}}}: {reason}");
         Ok(())
     }
-}
 
-impl SinkWriter<RecordBatch> for Writer {
-    fn write(&mut self, batch: RecordBatch) -> OperatorResult<()> {
+    /// Buffers all rows, or none if any cannot be encoded.
+    fn buffer(&mut self, batch: &RecordBatch) -> OperatorResult<()> {
         let sink = self.sink.clone();
         let kinds = sink.has_kinds.then(|| batch.column(sink.columns.len()).as_primitive::<Int8Type>());
         let mut documents = Vec::new();
         let mut ends = Vec::with_capacity(batch.num_rows());
-        self.encoder.encode_rows(&batch, &mut documents, &mut ends)?;
-        let mut targets = sink.target.encoder_for(&batch, self.clock.now_ms())?;
+        encode_rows(&mut self.encoder, batch, &mut documents, &mut ends)?;
+        let mut targets = sink.target.encoder_for(batch, self.clock.now_ms())?;
+        let mut first_number = self.input.push(batch);
         let mut begin = 0;
         for (row, end) in ends.into_iter().enumerate() {
             let (action_type, document) = match kinds.map(|kinds| kinds.value(row)) {
@@ -305,6 +324,7 @@ impl SinkWriter<RecordBatch> for Writer {
                 action_type,
                 target: target_start..document_start,
                 document: document_start..bytes.len(),
+                row: first_number + row as u64,
             });
 
             // Double the flush limits after a retraction. The update's new row usually comes next, and
@@ -317,6 +337,9 @@ impl SinkWriter<RecordBatch> for Writer {
                 || bytes.len() >= sink.max_bytes * limit_factor
             {
                 self.flush()?;
+                first_number = self.input.push(batch);
+                // The remaining rows may correct those that the flush has rejected.
+                self.screen.clear(&batch.slice(row + 1, batch.num_rows() - row - 1))?;
             }
         }
 
@@ -325,6 +348,16 @@ impl SinkWriter<RecordBatch> for Writer {
                 .get_or_insert(self.clock.now_ms() + self.flush_size.delay_ms(sink.flush_interval));
         }
         Ok(())
+    }
+}
+
+impl SinkWriter<RecordBatch> for Writer {
+    fn write(&mut self, batch: RecordBatch) -> OperatorResult<()> {
+        self.screen.clone().write(&batch, &mut |rows| self.buffer(rows))
+    }
+
+    fn before_finish(&mut self) -> OperatorResult<()> {
+        self.flush()
     }
 
     fn prepare_commit(&mut self, _checkpoint: CheckpointId) -> OperatorResult<Vec<Committable>> {

@@ -271,6 +271,7 @@ mod tests {
             commit_policy: None,
         };
         let options = WriterOptions {
+            bad_rows: Default::default(),
             avro_codec: None,
             format,
             columns: vec![Field::new("n", TypeKind::BigInt.into())],

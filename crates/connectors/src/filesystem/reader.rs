@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use arrow::array::{ArrayRef, RecordBatch};
+use streamkeeper_dataflow::bad_rows::BadRows;
 use streamkeeper_dataflow::channel::Signal;
 use streamkeeper_dataflow::metrics::TaskMetrics;
 use streamkeeper_dataflow::operator::OperatorContext;
@@ -54,6 +55,7 @@ pub(crate) struct FileReader {
     inferred_schema: Option<InferredSchema>,
     reported_warnings: ReportedWarnings,
     dead_letters: Option<DeadLetters>,
+    bad_rows: BadRows,
     /// Whether this is the subtask's first attempt.
     is_first_attempt: bool,
     waker: Arc<Signal>,
@@ -178,7 +180,8 @@ impl FileReader {
         let may_decode_in_parallel = source.inferred.is_some()
             && context.parallelism == 1
             && source.max_rows_per_second.is_none()
-            && source.dead_letters.is_none();
+            && source.dead_letters.is_none()
+            && !context.bad_rows().has_dead_letters();
         Self {
             format: source.format.clone(),
             columns: source.columns.clone(),
@@ -190,6 +193,7 @@ impl FileReader {
             inferred_schema: source.inferred.clone(),
             reported_warnings: source.reported_warnings.clone(),
             dead_letters: source.dead_letters.clone().map(DeadLetters::new),
+            bad_rows: context.bad_rows(),
             is_first_attempt: context.attempt == 0,
             waker: context.waker.clone(),
             metrics: context.metrics.clone(),
@@ -406,10 +410,14 @@ impl FileReader {
             eof: false,
             finished: false,
             is_waiting_for_input: false,
+            bad_rows: self.bad_rows.clone(),
+            skipped_bytes: 0,
+            row_lines: Default::default(),
+            format: format.clone(),
             lines: LineCounter {
-                is_enabled: self.dead_letters.is_some(),
+                is_enabled: self.dead_letters.is_some() || self.bad_rows.has_dead_letters(),
                 start_offset: position,
-                first_line_number: None,
+                first_line_number: Arc::default(),
                 lines_read: 0,
             },
             skips_header: at_start && matches!(format, Format::Csv(options) if options.ignore_first_line),
@@ -502,6 +510,13 @@ impl SourceReader<RecordBatch> for FileReader {
         };
         match next {
             RecordPoll::Batch(batch) => {
+                if self.bad_rows.has_dead_letters() && !matches!(split.rows, SplitRowReader::Records(_)) {
+                    let FileRange { path, position, .. } = split.rows.range();
+                    self.bad_rows.set_source_batch(
+                        &batch,
+                        format!("{}, position {}", path.display(), position.unwrap_or(0)),
+                    );
+                }
                 let batch = self.file_columns.with_constants(batch, &split.constants, &self.output)?;
                 if let Some(rate_limiter) = &mut self.rate_limiter {
                     rate_limiter.record_emitted(batch.num_rows(), monotonic_ms);

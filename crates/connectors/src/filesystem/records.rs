@@ -1,9 +1,11 @@
 //! Reads the records of a text file split through a sliding buffer.
 
 use std::io::Read;
-use std::path::Path;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, OnceLock};
 
 use arrow::array::RecordBatch;
+use streamkeeper_dataflow::bad_rows::{BadRow, BadRows, RowNumbers, SourcePosition};
 use streamkeeper_dataflow::batch::MAX_BATCH_BYTES;
 use streamkeeper_dataflow::metrics::TaskMetrics;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
@@ -11,6 +13,7 @@ use streamkeeper_formats::codec::{Decoder, ParseWarning, RecordError, ReportedWa
 use streamkeeper_formats::file::content::Content;
 use streamkeeper_formats::file::input;
 use streamkeeper_formats::file::pipe::Pipe;
+use streamkeeper_formats::format::Format;
 use streamkeeper_text::NotUtf8;
 
 use super::dead_letters::{DeadLetters, find_invalid_utf8};
@@ -20,6 +23,8 @@ use super::source::FileRange;
 pub(super) const CHUNK_BYTES: usize = 512 << 10;
 /// A longer record is treated as malformed.
 const MAX_RECORD_BYTES: usize = 16 << 20;
+/// A poll ends after skipping this many bytes of malformed records, so that their dead letters are sent.
+const MAX_SKIPPED_BYTES: usize = 64 << 10;
 
 /// The result of polling a split.
 pub(super) enum RecordPoll {
@@ -50,24 +55,62 @@ pub(super) struct OpenSplit {
     pub(super) is_text: bool,
     /// Whether the file may grow, so its last line may be incomplete.
     pub(super) may_grow: bool,
+    pub(super) bad_rows: BadRows,
+    /// The size of the records that became dead letters in the current poll.
+    pub(super) skipped_bytes: usize,
+    /// The lines of the buffered rows, counted from the start of the split.
+    pub(super) row_lines: RowNumbers,
+    pub(super) format: Format,
 }
 
 /// Tracks the current line number of a file, so that each dead letter does not have to reread the file.
+#[derive(Clone)]
 pub(super) struct LineCounter {
     pub(super) is_enabled: bool,
     /// The file offset at which counting started.
     pub(super) start_offset: u64,
     /// The line number at `start_offset`, computed on first use.
-    pub(super) first_line_number: Option<u64>,
+    pub(super) first_line_number: Arc<OnceLock<Option<u64>>>,
     pub(super) lines_read: u64,
 }
 
 impl LineCounter {
-    fn current_line(&mut self, path: &Path, content: Content) -> Option<u64> {
-        if self.first_line_number.is_none() {
-            self.first_line_number = line_number(path, self.start_offset, content);
+    fn first_line(&self, path: &Path, content: Content) -> Option<u64> {
+        if self.start_offset == 0 {
+            return Some(1);
         }
-        Some(self.first_line_number? + self.lines_read)
+        *self.first_line_number.get_or_init(|| line_number(path, self.start_offset, content))
+    }
+}
+
+fn describe_line(path: &Path, line: Option<u64>) -> String {
+    match line {
+        Some(line) => format!("{}, line {line}", path.display()),
+        None => path.display().to_string(),
+    }
+}
+
+/// The positions of a batch's rows.
+struct RowLines {
+    path: PathBuf,
+    content: Content,
+    counter: LineCounter,
+    lines: RowNumbers,
+}
+
+impl RowLines {
+    fn describe(&self, line: u64) -> String {
+        describe_line(&self.path, self.counter.first_line(&self.path, self.content).map(|first| first + line))
+    }
+}
+
+impl SourcePosition for RowLines {
+    fn of_row(&self, row: usize) -> Option<String> {
+        Some(self.describe(self.lines.of_row(row)?))
+    }
+
+    fn end(&self) -> String {
+        self.describe(self.lines.last())
     }
 }
 
@@ -88,6 +131,18 @@ impl OpenSplit {
         }
         self.start += bytes;
         self.position += bytes as u64;
+    }
+
+    /// Like [`Self::advance`], past the records of the buffered rows from `first_row` on.
+    fn advance_past_rows(&mut self, first_row: usize, bytes: usize, buffer: &[u8]) {
+        let mut first_line = self.lines.lines_read;
+        self.advance(bytes, buffer);
+        if bytes > 0 && self.bad_rows.has_dead_letters() && matches!(self.text, SplitInput::File(_)) {
+            let last_line = self.lines.lines_read - u64::from(buffer[self.start - 1] == b'\n');
+            first_line += u64::from(self.skips_header && first_line < last_line);
+            self.row_lines.push(first_row..self.decoder.rows(), first_line..=last_line);
+        }
+        self.skips_header &= bytes == 0;
     }
 
     /// Compacts the buffer and reads more data. The buffer grows if a single record fills it.
@@ -142,6 +197,7 @@ impl OpenSplit {
         dead_letters: &mut Option<&mut DeadLetters>,
     ) -> OperatorResult<()> {
         let end = self.range.end.unwrap_or(u64::MAX);
+        let skips_malformed = dead_letters.is_some() || self.bad_rows.has_dead_letters();
         while !self.is_full(max_rows) {
             let stop_at = usize::try_from(end.saturating_sub(self.position)).unwrap_or(usize::MAX);
             let bytes = &buffer[self.start..self.filled];
@@ -151,7 +207,7 @@ impl OpenSplit {
             } else {
                 0
             };
-            let invalid_utf8 = if dead_letters.is_some() && self.is_text {
+            let invalid_utf8 = if skips_malformed && self.is_text {
                 find_invalid_utf8(&bytes[header_bytes..])
             } else {
                 None
@@ -160,6 +216,7 @@ impl OpenSplit {
             let holds_back_last_line = self.may_grow && self.range.end.is_none();
             let eof = self.eof && !holds_back_last_line;
             let (bytes, eof) = invalid_utf8.map_or((bytes, eof), |(line, _)| (&bytes[..line], false));
+            let first_row = self.decoder.rows();
             let mut decoded = self.decoder.decode(bytes, eof, stop_at, max_rows);
             if let (Ok(0), Some((_, at)), true) = (&decoded, invalid_utf8, self.position < end) {
                 let reason = "it is not UTF-8".to_owned();
@@ -172,22 +229,28 @@ impl OpenSplit {
                 }
             }
 
-            match (decoded, &mut *dead_letters) {
-                (Ok(used), _) => {
-                    self.skips_header &= used == 0;
-                    self.advance(used, buffer);
+            match decoded {
+                Ok(used) => {
+                    self.advance_past_rows(first_row, used, buffer);
                     // Decode again without refilling: the buffer still holds the data from the invalid line
                     // onward.
                     if used > 0 && invalid_utf8.is_some() {
                         continue;
                     }
                 }
-                (Err(error), Some(letters)) => {
-                    if self.write_dead_letter(&error, buffer, letters)? {
+                Err(error) if skips_malformed => {
+                    self.advance_past_rows(first_row, error.offset.min(self.filled - self.start), buffer);
+                    let error =
+                        RecordError { offset: 0, end: error.end.saturating_sub(error.offset), ..error };
+                    if self.write_dead_letter(&error, buffer, dead_letters.as_deref_mut())? {
                         continue;
                     }
                 }
-                (Err(error), None) => return Err(self.malformed_record_error(&error, buffer)),
+                Err(error) => {
+                    return Err(self
+                        .bad_rows
+                        .with_remedy(self.malformed_record_error(&error, buffer).of_bad_row()));
+                }
             }
 
             if self.is_full(max_rows) {
@@ -208,7 +271,9 @@ impl OpenSplit {
 
     /// Whether there are enough rows for a batch.
     fn is_full(&self, max_rows: usize) -> bool {
-        self.decoder.rows() >= max_rows || self.decoder.num_bytes() >= MAX_BATCH_BYTES
+        self.decoder.rows() >= max_rows
+            || self.decoder.num_bytes() >= MAX_BATCH_BYTES
+            || self.skipped_bytes >= MAX_SKIPPED_BYTES
     }
 
     pub(super) fn next(
@@ -226,7 +291,8 @@ impl OpenSplit {
         }
         collected?;
 
-        if self.decoder.rows() == 0 {
+        // Even without rows, a batch must move the checkpointed position past the dead letters.
+        if std::mem::take(&mut self.skipped_bytes) == 0 && self.decoder.rows() == 0 {
             return Ok(if self.is_waiting_for_input { RecordPoll::Wait } else { RecordPoll::End });
         }
 
@@ -235,6 +301,14 @@ impl OpenSplit {
             self.reported_warnings.tell(warning, &self.range.path, &details);
         }
         self.range.position = Some(self.position);
+        if self.bad_rows.has_dead_letters() && matches!(self.text, SplitInput::File(_)) {
+            let lines = std::mem::take(&mut self.row_lines);
+            let path = self.range.path.clone();
+            self.bad_rows.set_source_batch(
+                &batch,
+                RowLines { path, content: self.content, counter: self.lines.clone(), lines },
+            );
+        }
         Ok(RecordPoll::Batch(batch))
     }
 
@@ -254,24 +328,24 @@ impl OpenSplit {
         }
     }
 
-    /// Moves a malformed record and the rest of its line to the dead letters, and continues after it. Earlier
-    /// rows stay buffered. Returns false if the line is still incomplete.
+    /// Moves the next record and the rest of its line to the table's directory `letters`, or else to the job's
+    /// dead-letter table. Earlier rows stay buffered. Returns false if the line is still incomplete.
     fn write_dead_letter(
         &mut self,
         error: &RecordError,
         buffer: &mut Vec<u8>,
-        letters: &mut DeadLetters,
+        letters: Option<&mut DeadLetters>,
     ) -> OperatorResult<bool> {
-        if self.reported_warnings.is_new(ParseWarning::DeadLetter) {
+        if let Some(letters) = &letters
+            && self.reported_warnings.is_new(ParseWarning::DeadLetter)
+        {
             let what = self.malformed_record_error(error, buffer);
             let directory = letters.directory().display();
             tracing::warn!("{what}; such records go to {directory}");
         }
-        self.advance(error.offset.min(self.filled - self.start), buffer);
-        let parsed_bytes = error.end.saturating_sub(error.offset);
         let length = loop {
             let bytes = &buffer[self.start..self.filled];
-            let parsed_bytes = parsed_bytes.min(bytes.len());
+            let parsed_bytes = error.end.min(bytes.len());
             match memchr::memchr(b'\n', &bytes[parsed_bytes..]) {
                 Some(end) => break parsed_bytes + end + 1,
                 None if self.eof && self.may_grow && self.range.end.is_none() => return Ok(false),
@@ -286,14 +360,47 @@ impl OpenSplit {
 
         let line = match &self.text {
             SplitInput::Pipe(_, line) => Some(*line),
-            SplitInput::File(_) => self.lines.current_line(&self.range.path, self.content),
+            SplitInput::File(_) => self
+                .lines
+                .first_line(&self.range.path, self.content)
+                .map(|first| first + self.lines.lines_read),
         };
         let record = &buffer[self.start..self.start + length];
         let record = record.strip_suffix(b"\n").unwrap_or(record);
         let record = record.strip_suffix(b"\r").unwrap_or(record);
-        letters.add((&self.range.path, line), &error.reason, record)?;
+        match letters {
+            Some(letters) => letters.add((&self.range.path, line), &error.reason, record)?,
+            None => {
+                self.skipped_bytes += length;
+                self.report_malformed(record, line, &error.reason)?;
+            }
+        }
         self.advance(length, buffer);
         Ok(true)
+    }
+
+    /// Reports a record as a bad row. The valid rows of a change event are still decoded.
+    fn report_malformed(&mut self, record: &[u8], line: Option<u64>, reason: &str) -> OperatorResult<()> {
+        let events = match &self.format {
+            Format::Changes(options) => options.split_event(record),
+            _ => None,
+        };
+        let mut has_bad_row = events.is_none();
+        for event in events.into_iter().flatten() {
+            let is_valid = std::str::from_utf8(&event.event).is_ok()
+                && self
+                    .decoder
+                    .decode(&[&event.event[..], b"\n"].concat(), false, usize::MAX, usize::MAX)
+                    .is_ok();
+            has_bad_row |= !is_valid && !event.is_retraction;
+        }
+        if !has_bad_row {
+            return Ok(());
+        }
+
+        let position = describe_line(&self.range.path, line);
+        self.bad_rows
+            .reject(OperatorError::fatal(reason), || BadRow::Record { bytes: record.to_vec(), position })
     }
 
     fn malformed_record_error(&self, error: &RecordError, buffer: &[u8]) -> OperatorError {

@@ -93,6 +93,7 @@ impl FileSink {
         let mut pending = PendingFiles::new(name, incarnation, self.overwrites);
         pending.stale_files = stale_files;
         let options = Arc::new(WriterOptions {
+            bad_rows: context.bad_rows(),
             format: self.format.clone(),
             avro_codec: self.avro_codec,
             columns: self.columns.clone(),

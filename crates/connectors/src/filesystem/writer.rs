@@ -10,16 +10,19 @@ use std::sync::Arc;
 
 use arrow::array::RecordBatch;
 use arrow::compute::concat_batches;
-use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_dataflow::bad_rows::BadRows;
 use streamkeeper_dataflow::time::Clock;
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_files::path::is_remote;
 use streamkeeper_files::upload::Upload;
 use streamkeeper_formats::avro::AvroCodec;
 use streamkeeper_formats::format::{FileEncoder, FileFormat};
+use streamkeeper_types::map_entries::reject_null_keys;
 use streamkeeper_types::schema::Field;
 
 use super::commit::file_error;
 use super::pending::{ClosedFile, PendingFiles};
+use crate::api::bad_rows::RowScreen;
 
 /// Encoded bytes are written to the file in chunks of at least this size.
 const BUFFER_BYTES: usize = 256 << 10;
@@ -41,6 +44,7 @@ pub(super) struct WriterOptions {
     pub(super) roll_interval_ms: i64,
     pub(super) clock: Arc<dyn Clock>,
     pub(super) is_partitioned: bool,
+    pub(super) bad_rows: BadRows,
 }
 
 /// Writes the files of one directory, one after the other, and adds each closed one to [`PendingFiles`].
@@ -91,9 +95,37 @@ impl FileWriter {
     }
 
     pub(super) fn write(&mut self, batch: RecordBatch, pending: &mut PendingFiles) -> OperatorResult<()> {
+        match self.encode(&batch) {
+            Err(error) if error.is_bad_row() => {
+                let WriterOptions { columns, bad_rows, .. } = &*self.options;
+                let screen = RowScreen::new(columns, &[], batch.num_columns() > columns.len());
+                screen.reporting_to(bad_rows.clone()).write(&batch, &mut |rows| self.encode(rows))?;
+            }
+            result => result?,
+        }
+        if self.buffer.len() >= BUFFER_BYTES { self.flush(pending) } else { Ok(()) }
+    }
+
+    /// Encodes or stages all rows, or none if any is bad.
+    fn encode(&mut self, batch: &RecordBatch) -> OperatorResult<()> {
+        if let FileEncoder::Records(encoder) = &mut self.encoder {
+            let length = self.buffer.len();
+            let Err(error) = encoder.encode(batch, &mut self.buffer) else { return Ok(()) };
+            self.buffer.truncate(length);
+            encoder.encode(&batch.slice(0, 0), &mut self.buffer)?;
+            return Err(error.of_bad_row());
+        }
+
+        // A columnar encoder cannot undo a part of a batch, so check the rows first.
+        if self.options.bad_rows.is_tolerant() {
+            for column in batch.columns() {
+                reject_null_keys(column, self.options.format.name())
+                    .map_err(|error| OperatorError::fatal(error).of_bad_row())?;
+            }
+        }
         match &mut self.staged {
             Some(staged) => {
-                let mut batch = batch;
+                let mut batch = batch.clone();
                 while let Some(last) = staged.pop_if(|last| last.num_rows() <= 2 * batch.num_rows()) {
                     batch = concat_batches(&batch.schema(), [&last, &batch])?;
                 }
@@ -102,9 +134,9 @@ impl FileWriter {
                     self.encode_staged()?;
                 }
             }
-            None => self.encoder.encode(&batch, &mut self.buffer)?,
+            None => self.encoder.encode(batch, &mut self.buffer)?,
         }
-        if self.buffer.len() >= BUFFER_BYTES { self.flush(pending) } else { Ok(()) }
+        Ok(())
     }
 
     fn staged_bytes(&self) -> usize {

@@ -24,6 +24,7 @@ use super::rows::KafkaProjection;
 use super::sink::{KafkaSink, Partitioner};
 use super::splits::{OffsetSpec, Topics};
 use crate::api::backfill::Rereading;
+use crate::api::bad_rows::RowScreen;
 use crate::api::capabilities::Capabilities;
 use crate::api::connector::{Connector, SinkConnector, changes_by_format, takes_changes_by_format};
 use crate::api::contents::ContentsSupport;
@@ -499,6 +500,11 @@ fn build_sink(
         at.map(|at| table.columns.len() + at)
     };
     let sink = KafkaSink {
+        screen: RowScreen::new(
+            &table.columns,
+            if is_upsert { &table.primary_key } else { &[] },
+            request.changelog,
+        ),
         settings,
         topic,
         columns,

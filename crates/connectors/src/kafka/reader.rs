@@ -69,7 +69,7 @@ impl Source<RecordBatch> for KafkaSource {
         Ok(Box::new(Reader {
             source: self.clone(),
             context: context.without_state(),
-            rows: KafkaBatchBuilder::new(self.projection.clone()),
+            rows: KafkaBatchBuilder::new(self.projection.clone(), context.bad_rows()),
             consumer: None,
             share: None,
             reader_count: 1,

@@ -5,6 +5,8 @@ use std::sync::Arc;
 use arrow::array::{Array, ArrayRef, Int8Array, RecordBatch, RecordBatchOptions, UInt32Array};
 use arrow::compute::take;
 use arrow::datatypes::{DataType as ArrowType, Field as ArrowField, Schema, SchemaRef};
+use streamkeeper_dataflow::bad_rows::{BadRow, BadRows, RowNumbers, SourcePosition};
+use streamkeeper_dataflow::key_group::hash_bytes;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_formats::codec::{DocumentError, ParseWarning, ReportedWarnings, shorten};
 use streamkeeper_formats::documents::DocumentDecoder;
@@ -39,7 +41,7 @@ pub(super) struct KafkaProjection {
     output: Vec<Field>,
     /// Whether each record is an upsert or a tombstone of its key.
     is_upsert: bool,
-    /// The topic for malformed records. Without one, such a record is an error.
+    /// The topic for malformed records. Without one, such a record is a bad row.
     dead_letters: Option<DeadLetterTopic>,
     reported_warnings: ReportedWarnings,
 }
@@ -133,6 +135,9 @@ pub(super) struct KafkaBatchBuilder {
     key: Option<DocumentDecoder>,
     value: DocumentDecoder,
     dead_letters: Option<DeadLetters>,
+    bad_rows: BadRows,
+    /// The offset of each row, if the job has a dead-letter table.
+    offsets: Option<RowNumbers>,
     metadata: RecordMetadataBuilder,
     /// For each row, the index of its decoded key.
     key_rows: Vec<Option<u32>>,
@@ -145,10 +150,14 @@ pub(super) struct KafkaBatchBuilder {
 }
 
 impl KafkaBatchBuilder {
-    pub(super) fn new(projection: KafkaProjection) -> Self {
+    pub(super) fn new(projection: KafkaProjection, bad_rows: BadRows) -> Self {
         let decoder = |part: &RecordPart, indices: &[usize]| {
             let decoder = DocumentDecoder::new(&part.format, &part.fields, indices);
-            if projection.dead_letters.is_some() { decoder.checked() } else { decoder }
+            if projection.dead_letters.is_some() || bad_rows.has_dead_letters() {
+                decoder.checked()
+            } else {
+                decoder
+            }
         };
         let key = if projection.key.is_empty() { None } else { projection.columns.key.as_ref() };
         let mut fields: Vec<_> = to_arrow_schema(&projection.output).fields().iter().cloned().collect();
@@ -167,6 +176,8 @@ impl KafkaBatchBuilder {
             value_count: 0,
             row_count: 0,
             schema: Arc::new(Schema::new(fields)),
+            offsets: bad_rows.has_dead_letters().then(RowNumbers::default),
+            bad_rows,
             projection,
         }
     }
@@ -194,15 +205,11 @@ impl KafkaBatchBuilder {
         if record.value.is_none() && !self.projection.is_upsert {
             return Ok(());
         }
-        let (stage, error) = match self.decode_record(record) {
-            Ok(rows) => {
-                self.metadata.push(batch, record, rows)?;
-                self.row_count += rows;
-                if self.value.has_doubts() || self.key.as_ref().is_some_and(DocumentDecoder::has_doubts) {
-                    self.log_parse_warnings(partition, record.offset);
-                }
-                return Ok(());
-            }
+        if self.projection.is_upsert && self.bad_rows.has_pending() {
+            self.bad_rows.clear_keys([key_id(record)]);
+        }
+        let (stage, error) = match self.decode_record(record.key, record.value) {
+            Ok(rows) => return self.end_record(partition, batch, record, rows),
             Err(failed) => failed,
         };
         let bytes = match stage {
@@ -225,19 +232,92 @@ impl KafkaBatchBuilder {
                 }
                 letters.add(partition, record, stage, &reason)
             }
-            (error, _) => Err(error.failure(|reason| OperatorError::fatal(describe(&reason)))),
+            (DocumentError::Malformed(reason), None) => self.report_malformed(
+                partition,
+                batch,
+                record,
+                stage,
+                OperatorError::fatal(describe(&reason)),
+            ),
+            (DocumentError::Unavailable(error), _) => Err(error),
         }
     }
 
+    /// Completes the `rows` that were decoded from a record.
+    #[inline]
+    fn end_record(
+        &mut self,
+        partition: &TopicPartition,
+        batch: &Batch<'_>,
+        record: &Record<'_>,
+        rows: usize,
+    ) -> OperatorResult<()> {
+        self.metadata.push(batch, record, rows)?;
+        if let Some(offsets) = &mut self.offsets {
+            let offset = record.offset.unsigned_abs();
+            offsets.push(self.row_count..self.row_count + rows, offset..=offset);
+        }
+        self.row_count += rows;
+        if self.value.has_doubts() || self.key.as_ref().is_some_and(DocumentDecoder::has_doubts) {
+            self.log_parse_warnings(partition, record.offset);
+        }
+        Ok(())
+    }
+
+    /// Reports a record as a bad row. The valid rows of a change event are still appended.
+    #[cold]
+    fn report_malformed(
+        &mut self,
+        partition: &TopicPartition,
+        batch: &Batch<'_>,
+        record: &Record<'_>,
+        stage: Stage,
+        error: OperatorError,
+    ) -> OperatorResult<()> {
+        let bytes = record.value.or(record.key).unwrap_or_default();
+        let describe = || BadRow::Record {
+            bytes: bytes.to_vec(),
+            position: format!("{partition}, offset {}", record.offset),
+        };
+        if self.projection.is_upsert {
+            // The tombstone of a malformed key corrects the earlier records of that key.
+            if record.value.is_none() && self.bad_rows.is_tolerant() {
+                return Ok(());
+            }
+            return self.bad_rows.withhold_key(key_id(record), error, describe);
+        }
+
+        let events = match (&self.projection.columns.value.format, stage) {
+            (Format::Changes(options), Stage::Value) if self.bad_rows.is_tolerant() => {
+                options.split_event(bytes)
+            }
+            _ => None,
+        };
+        let Some(events) = events else { return self.bad_rows.reject(error, describe) };
+        for event in events {
+            let id = hash_bytes(&event.row);
+            match self.decode_record(record.key, Some(&event.event)) {
+                Ok(rows) => self.end_record(partition, batch, record, rows)?,
+                Err(_) if event.is_retraction => self.bad_rows.retract_row(id, error.clone())?,
+                Err(_) => self.bad_rows.withhold_row(id, error.clone(), describe)?,
+            }
+        }
+        Ok(())
+    }
+
     /// Decodes a record's key and value, and returns the number of rows. Appends nothing if either fails.
-    fn decode_record(&mut self, record: &Record<'_>) -> Result<usize, (Stage, DocumentError)> {
+    fn decode_record(
+        &mut self,
+        record_key: Option<&[u8]>,
+        record_value: Option<&[u8]>,
+    ) -> Result<usize, (Stage, DocumentError)> {
         let value_rows_before = self.value.rows();
-        let rows = match record.value {
+        let rows = match record_value {
             None => 1,
             Some(value) => self.value.push(value).map_err(|error| (Stage::Value, error))?,
         };
         if let Some(key) = &mut self.key {
-            let key_row_count = match record.key {
+            let key_row_count = match record_key {
                 None => Ok(0),
                 Some(bytes) => {
                     let key_rows_before = key.rows();
@@ -260,7 +340,7 @@ impl KafkaBatchBuilder {
             self.key_count += key_row_count as u32;
         }
 
-        match record.value {
+        match record_value {
             None => self.value_rows.push(None),
             Some(_) if self.projection.is_upsert => {
                 self.value_rows.extend((self.value_count..).take(rows).map(Some));
@@ -325,6 +405,29 @@ impl KafkaBatchBuilder {
             columns.push(Arc::new(Int8Array::from_iter_values((0..value_rows.len()).map(kind))));
         }
         let options = RecordBatchOptions::new().with_row_count(Some(std::mem::take(&mut self.row_count)));
-        Ok(RecordBatch::try_new_with_options(self.schema.clone(), columns, &options)?)
+        let batch = RecordBatch::try_new_with_options(self.schema.clone(), columns, &options)?;
+        if let Some(offsets) = self.offsets.as_mut().map(std::mem::take) {
+            self.bad_rows.set_source_batch(&batch, RowOffsets { partition: partition.clone(), offsets });
+        }
+        Ok(batch)
+    }
+}
+
+fn key_id(record: &Record<'_>) -> u64 {
+    hash_bytes(record.key.unwrap_or_default())
+}
+
+struct RowOffsets {
+    partition: TopicPartition,
+    offsets: RowNumbers,
+}
+
+impl SourcePosition for RowOffsets {
+    fn of_row(&self, row: usize) -> Option<String> {
+        Some(format!("{}, offset {}", self.partition, self.offsets.of_row(row)?))
+    }
+
+    fn end(&self) -> String {
+        format!("{}, offset {}", self.partition, self.offsets.last())
     }
 }

@@ -25,6 +25,7 @@ use super::columns::{Columns, RecordPart};
 use super::commit::{KafkaCommitter, PendingTransaction, TransactionalIdPool, abort_orphaned_transactions};
 use super::contents::{StaleKeys, TopicContents};
 use super::{ids, to_operator_error};
+use crate::api::bad_rows::{RowScreen, encode_rows};
 
 /// Buffered records are sent immediately when they reach this size.
 const SEND_THRESHOLD_BYTES: usize = 512 << 10;
@@ -62,6 +63,7 @@ pub(super) struct KafkaSink {
     /// Whether the first barrier after a start without a checkpoint deletes the keys that were not written.
     pub(super) is_resnapshot: bool,
     pub(super) uid: String,
+    pub(super) screen: RowScreen,
     /// Transactional ids that can be used again.
     pub(super) id_pool: Arc<TransactionalIdPool>,
 }
@@ -86,7 +88,7 @@ impl Sink<RecordBatch> for KafkaSink {
         let mut writer = Writer {
             key: self.columns.key.as_ref().map(encoded_rows),
             value: encoded_rows(&self.columns.value),
-            sink: self.clone(),
+            sink: Self { screen: self.screen.reporting_to(context.bad_rows()), ..self.clone() },
             producer,
             subtask: context.subtask,
             next_partition: context.subtask,
@@ -138,7 +140,7 @@ impl EncodedRows {
         let Some(encoder) = &mut self.encoder else { return Ok(()) };
         let mut columns = self.columns.clone();
         columns.extend(row_kind_column);
-        encoder.encode_rows(&batch.project(&columns)?, &mut self.bytes, &mut self.row_ends)
+        encode_rows(&mut **encoder, &batch.project(&columns)?, &mut self.bytes, &mut self.row_ends)
     }
 
     /// A row's encoded bytes, or `None` for a NULL in the `raw` format.
@@ -312,8 +314,9 @@ fn murmur2(bytes: &[u8]) -> u32 {
     hash ^ hash >> 15
 }
 
-impl SinkWriter<RecordBatch> for Writer {
-    fn write(&mut self, batch: RecordBatch) -> OperatorResult<()> {
+impl Writer {
+    /// Passes the rows to the producer, or none if any cannot be encoded.
+    fn produce(&mut self, batch: &RecordBatch) -> OperatorResult<()> {
         let changelog = self.sink.row_kind_column;
         let kinds: Option<Int8Array> =
             changelog.map(|at| batch.column(at).as_primitive::<Int8Type>().clone());
@@ -321,13 +324,13 @@ impl SinkWriter<RecordBatch> for Writer {
         // A tombstone's value is not encoded, because its row may have only the key.
         let values = match &kinds {
             Some(kinds) if self.sink.is_upsert => {
-                filter_record_batch(&batch, &BooleanArray::from_unary(kinds, |kind| matches!(kind, 0 | 2)))?
+                filter_record_batch(batch, &BooleanArray::from_unary(kinds, |kind| matches!(kind, 0 | 2)))?
             }
             _ => batch.clone(),
         };
         self.value.encode(&values, row_kind_column)?;
         if let Some(key) = &mut self.key {
-            key.encode(&batch, None)?;
+            key.encode(batch, None)?;
         }
 
         let now = self.clock.now_ms();
@@ -341,14 +344,15 @@ impl SinkWriter<RecordBatch> for Writer {
             self.sink.timestamp_column.map(|at| batch.column(at).as_primitive::<TimestampMillisecondType>());
         let headers = self.sink.headers_column.map(|at| batch.column(at).as_map());
         if let Some(headers) = headers {
-            reject_null_keys(headers, "the headers of a Kafka record").map_err(OperatorError::fatal)?;
+            reject_null_keys(headers, "the headers of a Kafka record")
+                .map_err(|error| OperatorError::fatal(error).of_bad_row())?;
         }
 
         let mut record_headers = Vec::new();
         let mut value_row = 0;
         for row in 0..batch.num_rows() {
             let kind = kinds.as_ref().map_or(0, |kinds| kinds.value(row));
-            let key = self.key.as_ref().and_then(|key| key.row(&batch, row));
+            let key = self.key.as_ref().and_then(|key| key.row(batch, row));
             // An `UPDATE_BEFORE` arrives only if the new row may be missing, as after a filter, so it is a
             // tombstone too.
             let is_tombstone = self.sink.is_upsert && matches!(kind, 1 | 3);
@@ -380,6 +384,14 @@ impl SinkWriter<RecordBatch> for Writer {
                     entries.map(|at| (names.value(at), values.is_valid(at).then(|| values.value(at)))),
                 );
             }
+            if let Err(error) = self.producer.record_size((key, value), &record_headers) {
+                // The topic has no record with a key that is too large even for a tombstone.
+                if !is_tombstone {
+                    self.sink.screen.reject(&batch.slice(row, 1), to_operator_error(error))?;
+                    self.sink.screen.clear(&batch.slice(row + 1, batch.num_rows() - row - 1))?;
+                }
+                continue;
+            }
             if self.sink.partitioner == Partitioner::Default && key.is_none() {
                 let pushed = self.producer.push_rotating(partition, time, (key, value), &record_headers);
                 self.next_partition = pushed.map_err(to_operator_error)?;
@@ -397,6 +409,12 @@ impl SinkWriter<RecordBatch> for Writer {
         let linger = self.sink.settings.linger.as_millis() as i64;
         self.send_deadline.get_or_insert(now + linger);
         Ok(())
+    }
+}
+
+impl SinkWriter<RecordBatch> for Writer {
+    fn write(&mut self, batch: RecordBatch) -> OperatorResult<()> {
+        self.sink.screen.clone().write(&batch, &mut |rows| self.produce(rows))
     }
 
     fn prepare_commit(&mut self, checkpoint: CheckpointId) -> OperatorResult<Vec<Committable>> {

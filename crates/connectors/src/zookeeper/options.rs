@@ -13,6 +13,7 @@ use streamkeeper_types::schema::{Field, MetadataColumn, TypeKind};
 use streamkeeper_zookeeper::{ClientSettings, Login, Options as SessionOptions, Secret, Security};
 
 use crate::api::backfill::Rereading;
+use crate::api::bad_rows::RowScreen;
 use crate::api::capabilities::Capabilities;
 use crate::api::connector::{Connector, Lookup, MetadataKeys, SinkConnector};
 use crate::api::contents::ContentsSupport;
@@ -345,6 +346,7 @@ fn sink_options(
     let description =
         format!("zookeeper {}{} ({})", config.session.quorum, config.root, config.format.name());
     let sink_options = SinkOptions {
+        screen: RowScreen::of_table(table, request),
         values: config.value_fields(table),
         value_columns: config.values,
         key_column: config.key,

@@ -10,6 +10,8 @@ use arrow::array::{
     TimestampMillisecondArray,
 };
 use arrow::datatypes::{DataType as ArrowType, Field as ArrowField, Schema, SchemaRef};
+use streamkeeper_dataflow::bad_rows::{BadRow, BadRows};
+use streamkeeper_dataflow::key_group::hash_bytes;
 use streamkeeper_dataflow::operator::OperatorContext;
 use streamkeeper_dataflow::source::{Source, SourceReader, SplitEnumerator};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
@@ -108,7 +110,7 @@ impl Source<RecordBatch> for TableSource {
     }
 
     fn reader(&self, context: &OperatorContext) -> OperatorResult<Box<dyn SourceReader<RecordBatch>>> {
-        Ok(self.source.read(context, TableRows::new(self)))
+        Ok(self.source.read(context, TableRows::new(self, context.bad_rows())))
     }
 
     fn is_bounded(&self) -> bool {
@@ -119,7 +121,7 @@ impl Source<RecordBatch> for TableSource {
 impl LookupSource for TableSource {
     fn follow(&self, context: &OperatorContext) -> OperatorResult<Box<dyn LookupTable>> {
         let subscription = ZNodeSubscription::start(&self.source, context, Vec::new())?;
-        Ok(Box::new(ZNodeLookupTable { subscription, rows: TableRows::new(self) }))
+        Ok(Box::new(ZNodeLookupTable { subscription, rows: TableRows::new(self, BadRows::default()) }))
     }
 }
 
@@ -156,7 +158,7 @@ fn push_document(documents: &mut DocumentDecoder, znode: &ZNode) -> OperatorResu
     let document = if data.trim_ascii().is_empty() && !documents.is_raw() { b"{}" } else { data };
     let malformed = |reason: String| {
         let shown = shorten(data);
-        OperatorError::fatal(format!("{}: malformed document: {reason} in {shown}", znode.path))
+        OperatorError::fatal(format!("{}: malformed document: {reason} in {shown}", znode.path)).of_bad_row()
     };
     let rows = documents.push(document).map_err(|error| error.failure(malformed))?;
     // The decoder reports each kind of warning only once.
@@ -166,7 +168,10 @@ fn push_document(documents: &mut DocumentDecoder, znode: &ZNode) -> OperatorResu
     match rows {
         0 => Ok(false),
         1 => Ok(true),
-        records => Err(malformed(format!("a znode is one row, but this one holds {records} records"))),
+        records => {
+            documents.take_back(documents.rows() - records);
+            Err(malformed(format!("a znode is one row, but this one holds {records} records")))
+        }
     }
 }
 
@@ -174,11 +179,12 @@ struct TableRows {
     root: String,
     values: DocumentDecoder,
     cells: Vec<Cell>,
+    bad_rows: BadRows,
     schema: SchemaRef,
 }
 
 impl TableRows {
-    fn new(table: &TableSource) -> Self {
+    fn new(table: &TableSource, bad_rows: BadRows) -> Self {
         let fields: Vec<Field> = table.columns.iter().map(|(field, _)| field.clone()).collect();
         let mut arrow: Vec<_> = to_arrow_schema(&fields).fields().iter().cloned().collect();
         if !table.source.reads_once {
@@ -186,10 +192,31 @@ impl TableRows {
         }
         Self {
             root: table.source.root.clone(),
-            values: DocumentDecoder::new(&table.format, &table.values, &table.projection),
+            values: DocumentDecoder::new(&table.format, &table.values, &table.projection).checked(),
+            bad_rows,
             cells: table.columns.iter().map(|(_, cell)| *cell).collect(),
             schema: Arc::new(Schema::new(arrow)),
         }
+    }
+
+    /// Decodes a znode, and returns whether it has a row.
+    fn push(&mut self, znode: Option<&ZNode>, is_retraction: bool) -> OperatorResult<bool> {
+        let Some(znode) = znode else { return Ok(false) };
+        let error = match push_document(&mut self.values, znode) {
+            Err(error) if error.is_bad_row() => error,
+            result => return result,
+        };
+
+        let id = hash_bytes(znode.path.as_bytes());
+        if is_retraction {
+            self.bad_rows.retract_row(id, error)?;
+        } else {
+            self.bad_rows.withhold_row(id, error, || BadRow::Record {
+                bytes: znode.data.as_deref().unwrap_or_default().to_vec(),
+                position: format!("{}, version {}", znode.path, znode.version),
+            })?;
+        }
+        Ok(false)
     }
 }
 
@@ -198,12 +225,8 @@ impl ZNodeBatchBuilder<RecordBatch> for TableRows {
         let mut kinds: Vec<i8> = Vec::with_capacity(changes.len() * 2);
         let mut znodes = Vec::with_capacity(changes.len() * 2);
         for change in changes {
-            let mut push = |znode: &Option<ZNode>| match znode {
-                Some(znode) => push_document(&mut self.values, znode),
-                None => Ok(false),
-            };
-            let before = push(&change.before)?;
-            let after = push(&change.after)?;
+            let before = self.push(change.before.as_ref(), true)?;
+            let after = self.push(change.after.as_ref(), false)?;
             kinds.extend(match (before, after) {
                 (false, false) => [].as_slice(),
                 (false, true) => &[0i8],

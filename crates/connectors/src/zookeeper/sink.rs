@@ -15,6 +15,7 @@ use streamkeeper_formats::format::Format;
 use streamkeeper_types::schema::Field;
 use streamkeeper_zookeeper::{Error, Multi, Options, ZooKeeper, block_on};
 
+use crate::api::bad_rows::{RowScreen, encode_rows};
 use crate::api::contents::TableContents;
 use crate::zookeeper::commit::{
     Chunk, OnConflict, WrittenVersions, bump_fence_epoch, commit, read_fence, to_operator_error,
@@ -46,6 +47,7 @@ pub(crate) struct SinkOptions {
     /// The row-kind column, or `None` for insert-only input.
     pub(crate) changelog: Option<usize>,
     pub(crate) uid: String,
+    pub(crate) screen: RowScreen,
     pub(crate) max_document_bytes: usize,
     pub(crate) on_conflict: OnConflict,
     /// The parent path of the fence znodes.
@@ -132,6 +134,7 @@ impl Sink<RecordBatch> for ZooKeeperSink {
         };
         Ok(Box::new(Writer {
             shared: self.shared.clone(),
+            screen: options.screen.reporting_to(context.bad_rows()),
             encoder,
             fence,
             epoch: state.epoch,
@@ -150,6 +153,7 @@ struct Writer {
     shared: Arc<Shared>,
     /// The encoder, or `None` for the `raw` format, whose single column is written as it is.
     encoder: Option<Box<dyn Encoder>>,
+    screen: RowScreen,
     fence: String,
     epoch: u64,
     /// The latest change of each znode since the last checkpoint.
@@ -192,7 +196,7 @@ impl Writer {
         };
         // The encoder writes one line per row, because an encoded JSON document contains no newline.
         let mut lines = Vec::new();
-        encoder.encode(&batch.project(columns)?, &mut lines)?;
+        encode_rows(&mut **encoder, &batch.project(columns)?, &mut lines, &mut Vec::new())?;
         Ok(lines.split_inclusive(|byte| *byte == b'\n').map(|line| line[..line.len() - 1].to_vec()).collect())
     }
 
@@ -216,16 +220,37 @@ impl Writer {
         Ok(join(&options.root, name))
     }
 
-    fn buffer_change(&mut self, path: String, document: Option<Vec<u8>>) -> OperatorResult<()> {
+    /// Buffers all rows, or none if any is bad.
+    fn buffer(&mut self, batch: &RecordBatch) -> OperatorResult<()> {
+        let documents = self.encode_documents(batch)?;
+        let kinds = self.shared.options.changelog.map(|at| batch.column(at).as_primitive::<Int8Type>());
+        let mut changes = Vec::with_capacity(documents.len());
+        for (row, document) in documents.into_iter().enumerate() {
+            let path = self.znode_path(batch, row).map_err(OperatorError::of_bad_row)?;
+            // The old row of an update is deleted too, because the new row may have another key.
+            let is_delete = kinds.is_some_and(|kinds| matches!(kinds.value(row), 1 | 3));
+            // Without a key, only a retraction that fails as well cancels the error of its row.
+            if !is_delete || self.shared.options.key_column.is_none() {
+                self.check_size(&path, document.len()).map_err(OperatorError::of_bad_row)?;
+            }
+            changes.push((path, (!is_delete).then_some(document)));
+        }
+        changes.into_iter().try_for_each(|(path, document)| self.buffer_change(path, document))
+    }
+
+    fn check_size(&self, path: &str, length: usize) -> OperatorResult<()> {
         let limit = self.shared.options.max_document_bytes;
-        let length = document.as_ref().map_or(0, Vec::len);
         if length > limit {
             return Err(OperatorError::fatal(format!(
                 "{path}: a document of {length} bytes is over the limit of {limit} ('sink.max-document-size'); ZooKeeper is for \
                  small documents"
             )));
         }
+        Ok(())
+    }
 
+    fn buffer_change(&mut self, path: String, document: Option<Vec<u8>>) -> OperatorResult<()> {
+        let length = document.as_ref().map_or(0, Vec::len);
         let size = path.len() + length;
         if let Some(before) = self.changes.get(&path) {
             self.changed_bytes -= path.len() + before.as_ref().map_or(0, Vec::len);
@@ -244,16 +269,7 @@ impl Writer {
 
 impl SinkWriter<RecordBatch> for Writer {
     fn write(&mut self, batch: RecordBatch) -> OperatorResult<()> {
-        let documents = self.encode_documents(&batch)?;
-        let kinds =
-            self.shared.options.changelog.map(|at| batch.column(at).as_primitive::<Int8Type>().clone());
-        for (row, document) in documents.into_iter().enumerate() {
-            let kind = kinds.as_ref().map_or(0, |kinds| kinds.value(row));
-            let path = self.znode_path(&batch, row)?;
-            // The old row of an update is deleted too, because the new row may have another key.
-            self.buffer_change(path, (kind == 0 || kind == 2).then_some(document))?;
-        }
-        Ok(())
+        self.screen.clone().write(&batch, &mut |rows| self.buffer(rows))
     }
 
     fn prepare_commit(&mut self, checkpoint: CheckpointId) -> OperatorResult<Vec<Committable>> {

@@ -3,8 +3,11 @@
 //! - [`operator`], with its [`side_output`]s
 //! - [`source`]; [`kafka_successor`]: a source that continues from a Flink savepoint
 //! - [`sink`], with its [`committer`]; [`results`]: the sink from which a client fetches rows
+//! - [`bad_rows`]: where all of them report rows that they cannot process
 //! - [`node`]: any of them with a uid and a name
 
+#[doc(hidden)]
+pub mod bad_rows;
 pub(crate) mod committer;
 pub(crate) mod kafka_successor;
 pub(crate) mod node;

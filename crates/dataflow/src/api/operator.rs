@@ -8,6 +8,7 @@
 use std::ops::Range;
 use std::sync::Arc;
 
+use super::bad_rows::BadRows;
 use super::side_output::SideOutputs;
 use crate::base::error::{OperatorError, OperatorResult};
 use crate::base::ids::CheckpointId;
@@ -143,6 +144,12 @@ impl OperatorContext {
             max_parallelism: self.max_parallelism,
         };
         undo_logs.open(scope).map(Some)
+    }
+
+    /// The handle through which the operator reports rows that it cannot process.
+    #[doc(hidden)]
+    pub fn bad_rows(&self) -> BadRows {
+        self.side_outputs.errors.handle(&self.uid)
     }
 
     /// Returns a copy without the restored state, for an operator that stores its context.

@@ -7,18 +7,26 @@ use std::any::Any;
 use std::cell::RefCell;
 use std::rc::Rc;
 
+use super::bad_rows::monitor::ErrorMonitor;
+
 /// The side outputs of one subtask that have a consumer.
 #[derive(Clone, Default)]
 pub struct SideOutputs {
     queues: Rc<RefCell<Vec<Queue>>>,
     /// Whether every requested tag counts as connected.
     accepts_any_tag: bool,
+    /// Receives the bad rows of the subtask's operators.
+    pub(super) errors: ErrorMonitor,
 }
 
 /// A tag, and the batches (`RefCell<Vec<B>>`) that were emitted under it.
 type Queue = (String, Rc<dyn Any>);
 
 impl SideOutputs {
+    pub(crate) fn new(errors: ErrorMonitor) -> Self {
+        Self { errors, ..Self::default() }
+    }
+
     /// Creates side outputs in which every tag is connected. Test harnesses read them with
     /// [`SideOutput::take`].
     pub fn all() -> Self {

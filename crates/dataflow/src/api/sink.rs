@@ -57,6 +57,15 @@ pub trait SinkWriter<B> {
         true
     }
 
+    /// Sends the buffered rows that the target may reject, while they can still become dead letters.
+    ///
+    /// # Errors
+    /// As for `write`.
+    #[doc(hidden)]
+    fn before_finish(&mut self) -> OperatorResult<()> {
+        Ok(())
+    }
+
     /// Called at the end of input. Afterwards, at most one call of `prepare_commit` has output to commit.
     fn finish(&mut self) {}
 
@@ -190,6 +199,7 @@ impl<B: Batch> Operator<B, B> for SinkOperator<B> {
     }
 
     fn finish(&mut self, _out: &mut dyn Output<B>) -> OperatorResult<()> {
+        self.writer()?.before_finish()?;
         self.writer()?.finish();
         Ok(())
     }

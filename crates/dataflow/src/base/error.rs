@@ -27,6 +27,8 @@ enum FailureCause {
     MissingData,
     /// An external service has failed, or has rejected a request.
     Service,
+    /// The values of a row cause the error, and the failed call has had no effect.
+    BadRow,
 }
 
 impl OperatorError {
@@ -82,12 +84,33 @@ impl OperatorError {
         Self { cause: self.cause, ..Self::new(message, self.recoverable) }
     }
 
+    /// Attributes the error to the values of a row, so that the policy for bad rows applies. The failed call
+    /// must have had no effect, because it is repeated for the other rows.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn of_bad_row(self) -> Self {
+        Self { cause: FailureCause::BadRow, ..self }
+    }
+
+    /// Reverts [`Self::of_bad_row`].
+    #[doc(hidden)]
+    #[must_use]
+    pub fn of_task(self) -> Self {
+        if self.is_bad_row() { Self { cause: FailureCause::Unspecified, ..self } } else { self }
+    }
+
+    /// Whether the error is [attributed to a row](Self::of_bad_row).
+    #[doc(hidden)]
+    pub fn is_bad_row(&self) -> bool {
+        self.cause == FailureCause::BadRow
+    }
+
     /// Whether a commit failed because its output is lost, rather than inaccessible.
     pub(crate) fn is_output_lost(&self) -> bool {
         match self.cause {
             FailureCause::MissingData => true,
             FailureCause::Service => false,
-            FailureCause::Unspecified => !self.recoverable,
+            FailureCause::Unspecified | FailureCause::BadRow => !self.recoverable,
         }
     }
 

@@ -474,6 +474,11 @@ impl CheckpointCoordinator {
         effects
     }
 
+    /// Whether the current checkpoint lacks the acknowledgement of no task other than `tasks`.
+    pub(crate) fn awaits_only(&self, tasks: &BTreeSet<Subtask>) -> bool {
+        self.in_flight.as_ref().is_some_and(|pending| pending.unacknowledged_tasks.is_subset(tasks))
+    }
+
     fn trigger(&mut self, kind: BarrierKind, request: Option<Request>, now_ms: Timestamp) -> Effect {
         debug_assert!(self.in_flight.is_none() && !self.suspended && !self.done);
         let (request, savepoint) = request.map(|request| (request.id, request.savepoint)).unzip();

@@ -20,6 +20,7 @@ use crate::base::ids::{CheckpointId, Subtask, TaskId, VertexId};
 use crate::checkpoint::backfill::fresh_operators;
 use crate::checkpoint::undo_log::StoredUndoLogs;
 use crate::data::key_group::range_of;
+use crate::graph::fence;
 use crate::processing::interrupt;
 use crate::processing::pacing::stored::{IN_FLIGHT_UID, has_in_flight};
 use crate::snapshot::entry::StateKind;
@@ -167,6 +168,7 @@ impl ExecutorLoop {
         // backpressure these sources for being ahead, and could wait for them at the same time.
         let replays_watermarks = manifest.as_ref().is_some_and(has_in_flight);
 
+        let mut shared_monitors = HashMap::new();
         for &id in local_tasks {
             let vertex = &graph.vertices[id.vertex];
             let subtask = (id.vertex, id.subtask);
@@ -174,6 +176,20 @@ impl ExecutorLoop {
             let ends = ends.remove(&subtask).unwrap_or_default();
             let key_groups = self.key_groups(id);
             let reused = reused_tasks.remove(&subtask);
+
+            let fence_stops = match &manifest {
+                Some(manifest) if has_in_flight(manifest) => {
+                    fence::positions_after_restore(&graph, manifest, id.vertex)
+                }
+                _ => Vec::new(),
+            };
+            let mut errors = vertex.error_monitor(&self.setup.lineage, manifest.as_ref());
+            if !fence_stops.is_empty() && vertex.dead_letter_port.is_none() {
+                // The correction of a displaced row can arrive in another subtask.
+                errors.is_shared = true;
+                errors = shared_monitors.entry(id.vertex).or_insert(errors).clone();
+            }
+
             let setup = TaskSetup {
                 id,
                 parallelism: vertex.parallelism,
@@ -190,6 +206,7 @@ impl ExecutorLoop {
                 first_input: graph.vertices[id.vertex].first_input,
                 tracks_activity: graph.stays,
                 pacing: PacingSetup::new(&graph, id.vertex, manifest.as_ref()),
+                errors,
                 restored: segments.clone(),
                 undo_logs: undo_logs.clone(),
                 config: deployment.config.clone(),
@@ -206,6 +223,7 @@ impl ExecutorLoop {
             let restored = deployment.restore.unwrap_or(0);
             let mut hosted = HostedTask::new(id, vertex.operators.clone(), key_groups, mailbox, restored);
             hosted.fence = setup.pacing.fence;
+            hosted.fence_stops = fence_stops;
             if (self.paused || graph.is_suspended) && vertex.is_source() {
                 hosted.send(Mail::Pause(true));
             }

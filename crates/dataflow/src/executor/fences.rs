@@ -7,6 +7,16 @@ use crate::graph::fence;
 use crate::task::mailbox::Mail;
 
 impl ExecutorLoop {
+    /// Moves each fence to its next stop, or lifts it, although no checkpoint has completed.
+    pub(super) fn advance_fences(&mut self) {
+        for task in self.tasks.values_mut() {
+            if let Some(position) = task.fence {
+                task.fence = task.fence_stops.iter().copied().filter(|stop| *stop < position).max();
+                task.send(Mail::MoveFence(task.fence));
+            }
+        }
+    }
+
     pub(super) fn move_fences(&mut self, checkpoint: CheckpointId) {
         // Ignore a repeated completion: a new master sends it again, perhaps for the checkpoint that the
         // tasks have restored.

@@ -46,6 +46,8 @@ pub(super) struct HostedTask {
     /// The operator before which the task's region is held until its restored in-flight rows are replayed
     /// (the [fence](crate::graph::fence)).
     pub(super) fence: Option<Position>,
+    /// The operators of the task's region that have restored displaced rows.
+    pub(super) fence_stops: Vec<Position>,
     mailbox: Arc<Mailbox>,
     thread: Option<JoinHandle<()>>,
     /// The ids of assigned splits, keyed by the latest checkpoint triggered before the assignment.
@@ -83,6 +85,7 @@ impl HostedTask {
             unchanged_since: None,
             has_backlog: true,
             fence: None,
+            fence_stops: Vec::new(),
             state: TaskState::Running,
             wants_split: false,
             progress: None,

@@ -368,6 +368,7 @@ impl ExecutorLoop {
                 self.snapshots.close_completed(savepoint);
             }
             Order::Aborted(checkpoint) => self.abort(checkpoint),
+            Order::Resume(vertices) if vertices.contains(&order::FENCED_OPERATORS) => self.advance_fences(),
             Order::Resume(vertices) => {
                 let tasks = self.tasks.values_mut().filter(|task| vertices.contains(&task.id.vertex));
                 tasks.for_each(HostedTask::resume);

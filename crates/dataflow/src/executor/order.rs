@@ -51,6 +51,10 @@ pub struct Deployment {
     pub limits: Vec<(Subtask, Timestamp)>,
 }
 
+/// The pseudo vertex with which [`Order::Resume`] advances all [fences](crate::graph::fence). `Order` is a
+/// released exhaustive enum, so it cannot get a variant for that.
+pub(crate) const FENCED_OPERATORS: VertexId = u32::MAX as VertexId;
+
 /// A command from the job master to a worker.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub enum Order {

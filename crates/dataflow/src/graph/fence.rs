@@ -10,12 +10,18 @@
 //! fence moves back to the previous operator that has some, or is lifted. Until then, the master triggers a
 //! checkpoint every second, and savepoints wait.
 //!
-//! Invariant: every process derives the same fence from the same manifests, so no message is needed.
+//! A replayed row can [fail](crate::bad_rows), and wait for a correction that the fence holds back. No checkpoint
+//! may complete then, so the master inspects the declined checkpoint, and orders all fences to move one step.
+//!
+//! Invariant: every process derives the same fence from the same manifests and orders.
 
 use crate::base::ids::VertexId;
 use crate::graph::JobGraph;
 use crate::processing::pacing::Position;
-use crate::processing::pacing::stored::{Content, Label, restoring_operator};
+use crate::processing::pacing::stored::{
+    Content, IN_FLIGHT_UID, Label, Marker, marked_fence, restoring_operator,
+};
+use crate::snapshot::entry::StateEntry;
 use crate::snapshot::manifest::Manifest;
 
 /// The fence of the region of `vertex` after a restore from `manifest`.
@@ -24,7 +30,16 @@ pub(crate) fn position_after_restore(
     manifest: &Manifest,
     vertex: VertexId,
 ) -> Option<Position> {
-    last_operator_with_displaced_rows(graph, manifest, vertex, |vertex, label| match label.content {
+    positions_after_restore(graph, manifest, vertex).into_iter().max()
+}
+
+/// All positions at which the fence of the region of `vertex` must stop after a restore from `manifest`.
+pub(crate) fn positions_after_restore(
+    graph: &JobGraph,
+    manifest: &Manifest,
+    vertex: VertexId,
+) -> Vec<Position> {
+    operators_with_displaced_rows(graph, manifest, vertex, |vertex, label| match label.content {
         Content::ReplayedRows => true,
         Content::Rows => {
             label.parallelism != graph.vertices[vertex].parallelism
@@ -40,19 +55,35 @@ pub(crate) fn position_after_checkpoint(
     manifest: &Manifest,
     fence: Position,
 ) -> Option<Position> {
-    let last = last_operator_with_displaced_rows(graph, manifest, fence.0, |_, label| {
+    let displaced = operators_with_displaced_rows(graph, manifest, fence.0, |_, label| {
         label.content == Content::ReplayedRows
-    })?;
-    Some(last.min(fence))
+    });
+    Some(displaced.into_iter().max()?.min(fence))
 }
 
-fn last_operator_with_displaced_rows(
+/// Whether the `states` of all tasks show that no replayed row is queued at or after any fence.
+pub(crate) fn can_advance(graph: &JobGraph, states: &[StateEntry]) -> bool {
+    let has_replayed_rows = |entry: &&StateEntry| {
+        entry.uid == IN_FLIGHT_UID
+            && Label::decode(&entry.fingerprint).is_some_and(|label| label.content == Content::ReplayedRows)
+    };
+    let queues: Vec<Position> =
+        states.iter().filter(has_replayed_rows).filter_map(|entry| position_of(graph, &entry.name)).collect();
+
+    let regions = graph.regions();
+    let is_passed =
+        |fence: Position| queues.iter().all(|queue| *queue < fence || regions[queue.0] != regions[fence.0]);
+    let mut markers = states.iter().filter(|entry| Marker::Fenced.matches(entry));
+    markers.all(|marker| marked_fence(marker).is_some_and(is_passed))
+}
+
+fn operators_with_displaced_rows(
     graph: &JobGraph,
     manifest: &Manifest,
     in_region_of: VertexId,
     may_have_moved: impl Fn(VertexId, &Label) -> bool,
-) -> Option<Position> {
-    let plan = graph.pacing()?;
+) -> Vec<Position> {
+    let Some(plan) = graph.pacing() else { return Vec::new() };
     let mut regions = None;
     let displaced = manifest.states.iter().filter_map(|entry| {
         let position = position_of(graph, restoring_operator(plan, manifest, entry)?)?;
@@ -63,7 +94,7 @@ fn last_operator_with_displaced_rows(
             && !is_order_insensitive(graph, position);
         is_displaced.then_some(position)
     });
-    displaced.max()
+    displaced.collect()
 }
 
 fn position_of(graph: &JobGraph, uid: &str) -> Option<Position> {

@@ -4,6 +4,7 @@
 //! process. Types are erased here and nowhere else: within a vertex everything is typed, and [`Port`] carries
 //! the type of a vertex's output, so that only inputs of that type can be connected to it.
 
+mod bad_rows;
 pub(crate) mod fence;
 pub(crate) mod input_order;
 pub(crate) mod pacing;
@@ -14,6 +15,7 @@ use std::marker::PhantomData;
 use std::sync::Arc;
 
 pub use self::scaling::Scaling;
+use crate::api::bad_rows::BadRowPolicy;
 use crate::api::committer::Committer;
 use crate::api::kafka_successor::KafkaSuccessor;
 pub use crate::api::node::{OperatorNode, SourceNode};
@@ -195,6 +197,10 @@ pub struct Vertex {
     can_idle: bool,
     pub(crate) committers: Vec<(String, Arc<dyn Committer>)>,
     pub(crate) ports: Vec<VertexPort>,
+    /// The index of the port for dead letters.
+    pub(crate) dead_letter_port: Option<usize>,
+    /// The policy of each operator that can meet bad rows, by uid.
+    bad_row_policies: Vec<(String, BadRowPolicy)>,
     pub(crate) inputs: Vec<Edge>,
     /// Selects the state that every subtask restores. See [`JobGraph::restore_in_all_subtasks`].
     pub(crate) shared_state: Option<StateFilter>,
@@ -230,6 +236,8 @@ impl Vertex {
             alignment: None,
             committers: Vec::new(),
             ports: vec![VertexPort::default()],
+            dead_letter_port: None,
+            bad_row_policies: Vec::new(),
             inputs: Vec::new(),
             shared_state: None,
             plan_version: 1,
@@ -264,9 +272,10 @@ impl Vertex {
         self.enumerator.is_some()
     }
 
-    /// Whether the vertex has no outgoing edges.
+    /// Whether the vertex has no outgoing edges, other than for dead letters.
     pub fn is_sink(&self) -> bool {
-        self.ports.iter().all(|port| port.edges.is_empty())
+        let mut ports = self.ports.iter().enumerate();
+        ports.all(|(index, port)| port.edges.is_empty() || self.dead_letter_port == Some(index))
     }
 
     /// The incoming edges of the vertex.

@@ -10,7 +10,10 @@ use std::cell::Cell;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use arrow::array::RecordBatch;
+
 use super::interrupt;
+use crate::api::bad_rows::DEAD_LETTERS_TAG;
 use crate::api::operator::Output;
 use crate::api::side_output::{SideOutput, SideOutputs};
 use crate::base::error::{OperatorError, OperatorResult};
@@ -52,13 +55,15 @@ impl<B: Batch> Edges<B> {
     }
 
     /// Emits a batch to every edge. Returns the bytes that count toward the overdraft.
-    fn emit(&mut self, batch: B, metrics: &TaskMetrics) -> OperatorResult<usize> {
+    fn emit(&mut self, batch: B, metrics: Option<&TaskMetrics>) -> OperatorResult<usize> {
         if batch.num_rows() == 0 || self.edges.is_empty() {
             return Ok(0);
         }
         let bytes = batch.num_bytes();
-        metrics.num_records_out.add(batch.num_rows() as u64);
-        metrics.num_bytes_out.add(bytes as u64);
+        if let Some(metrics) = metrics {
+            metrics.num_records_out.add(batch.num_rows() as u64);
+            metrics.num_bytes_out.add(bytes as u64);
+        }
 
         if self.unflushed_bytes + bytes > MAX_BATCH_BYTES {
             self.flush()?;
@@ -123,6 +128,8 @@ pub(crate) trait SidePort {
 
 struct TypedSidePort<B> {
     emitted: SideOutput<B>,
+    /// Whether the port carries dead letters. It then sends no watermarks, and its rows do not count as output.
+    is_for_dead_letters: bool,
     edges: Edges<B>,
 }
 
@@ -132,11 +139,27 @@ pub(crate) fn side_port<B: Batch>(
     outputs: &SideOutputs,
     edges: Vec<Box<dyn Any + Send>>,
 ) -> OperatorResult<Box<dyn SidePort>> {
-    Ok(Box::new(TypedSidePort::<B> { emitted: outputs.add(tag), edges: Edges::new(edges)? }))
+    Ok(Box::new(TypedSidePort::<B> {
+        emitted: outputs.add(tag),
+        is_for_dead_letters: false,
+        edges: Edges::new(edges)?,
+    }))
+}
+
+/// Like [`side_port`], for dead letters.
+pub(crate) fn dead_letter_port(
+    outputs: &SideOutputs,
+    edges: Vec<Box<dyn Any + Send>>,
+) -> OperatorResult<Box<dyn SidePort>> {
+    let mut edges = Edges::<RecordBatch>::new(edges)?;
+    // The consumer reads no channel until all have an element, and this task may wait for one that it blocks.
+    edges.broadcast(&Control::Active)?;
+    Ok(Box::new(TypedSidePort { emitted: outputs.add(DEAD_LETTERS_TAG), is_for_dead_letters: true, edges }))
 }
 
 impl<B: Batch> SidePort for TypedSidePort<B> {
     fn drain(&mut self, metrics: &TaskMetrics) -> OperatorResult<()> {
+        let metrics = (!self.is_for_dead_letters).then_some(metrics);
         self.emitted.take().into_iter().try_for_each(|batch| self.edges.emit(batch, metrics).map(drop))
     }
 
@@ -153,7 +176,9 @@ impl<B: Batch> SidePort for TypedSidePort<B> {
     }
 
     fn block_until_empty(&mut self) {
-        self.edges.block_until_empty();
+        if !self.is_for_dead_letters {
+            self.edges.block_until_empty();
+        }
     }
 
     fn full_channels(&self) -> Vec<Subtask> {
@@ -165,6 +190,9 @@ impl<B: Batch> SidePort for TypedSidePort<B> {
     }
 
     fn broadcast(&mut self, control: &Control) -> OperatorResult<()> {
+        if self.is_for_dead_letters && !matches!(control, Control::Barrier(_) | Control::End) {
+            return Ok(());
+        }
         self.edges.broadcast(control)
     }
 }
@@ -280,7 +308,7 @@ impl<B: Batch> Output<B> for TaskOutput<B> {
         if self.overdraft_bytes.get() >= MAX_OVERDRAFT_BYTES {
             self.block_until_room()?;
         }
-        *self.overdraft_bytes.get_mut() += self.edges.emit(batch, &self.metrics)?;
+        *self.overdraft_bytes.get_mut() += self.edges.emit(batch, Some(&self.metrics))?;
         Ok(())
     }
 

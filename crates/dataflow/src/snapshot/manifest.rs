@@ -140,6 +140,10 @@ impl Manifest {
 /// The key of the plan in [`Manifest::names`]. Earlier releases ignore it, and retain it when they copy a manifest.
 pub(crate) const PLAN_KEY: &str = "$plan";
 
+/// The key in [`Manifest::names`] that is present once a job has had a dead-letter table. The retraction of a
+/// dead letter's row must be skipped even after that table is removed.
+pub(crate) const SKIPPED_ROWS_KEY: &str = "$skipped-rows";
+
 /// The part of a [`PlanInfo`](crate::plan::PlanInfo) that a manifest stores.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct StoredPlan {

@@ -28,6 +28,7 @@ use self::mailbox::Mailbox;
 pub(crate) use self::operator::operator_body;
 pub(crate) use self::pacing_setup::PacingSetup;
 pub(crate) use self::source::{decode_split, encode_split, source_body};
+use crate::api::bad_rows::monitor::ErrorMonitor;
 use crate::api::node::OperatorNode;
 use crate::api::operator::OperatorContext;
 use crate::api::side_output::SideOutputs;
@@ -120,6 +121,7 @@ pub(crate) struct TaskSetup {
     /// Whether the task reports changes and backlog, so that its job can skip checkpoints while it is idle.
     pub(crate) tracks_activity: bool,
     pub(crate) pacing: PacingSetup,
+    pub(crate) errors: ErrorMonitor,
     /// The current live configuration.
     pub(crate) config: Arc<ConfigSnapshot>,
     /// State of the restored checkpoint; empty on a fresh start.

@@ -50,7 +50,7 @@ pub(crate) fn operator_body<I: QueuedRows, O: Batch>(
         }
     }
 
-    let side_outputs = SideOutputs::default();
+    let side_outputs = SideOutputs::new(setup.errors.clone());
     let reused = reused.map(|reused| reused.downcast::<ReusedOperators<I, O>>()).transpose();
     // Report a type mismatch as recoverable, because a restart restores the operators from the checkpoint.
     let reused = reused.map_err(|_| {

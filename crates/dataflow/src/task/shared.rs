@@ -1,18 +1,23 @@
 //! The part that source tasks and operator tasks have in common: their operator chain, their output, and the
 //! single point at which they wait.
 
+mod bad_rows;
 mod queues;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use arrow::array::RecordBatch;
+
 pub(super) use self::queues::ArrivedBarrier;
 use self::queues::PendingBarriers;
 use super::mailbox::Mailbox;
+use crate::api::bad_rows::DEAD_LETTERS_TAG;
+use crate::api::bad_rows::monitor::ErrorMonitor;
 use crate::api::node::OperatorNode;
 use crate::api::operator::Output as _;
-use crate::api::side_output::SideOutputs;
+use crate::api::side_output::{SideOutput, SideOutputs};
 use crate::base::error::OperatorResult;
 use crate::base::ids::TaskId;
 use crate::base::monotonic;
@@ -99,6 +104,8 @@ pub(super) struct TaskCore<I, O> {
     waiting_for: Option<WaitFor>,
     pacing: PacingSetup,
     barriers: PendingBarriers,
+    errors: ErrorMonitor,
+    dead_letters: Option<SideOutput<RecordBatch>>,
     events: TaskEvents,
     out: TaskOutput<O>,
     head: ChainLink<I, O>,
@@ -157,6 +164,8 @@ impl<I: QueuedRows, O: Batch> TaskCore<I, O> {
             waiting_for: None,
             pacing: std::mem::take(&mut setup.pacing),
             barriers: PendingBarriers::default(),
+            errors: setup.errors.clone(),
+            dead_letters: side_outputs.get(DEAD_LETTERS_TAG),
             events: setup.events.clone(),
             out,
             head,
@@ -278,9 +287,9 @@ impl<I: QueuedRows, O: Batch> TaskCore<I, O> {
                 // Query the head even if its timers may not fire yet, because the call also arms its alarm.
                 let head_timer = self.head.remaining_ms(&*self.clock);
                 let chain_timer = self.chain.remaining_ms(first, &*self.clock);
-                if first == 0 { [head_timer, chain_timer] } else { [None, chain_timer] }
+                [head_timer.filter(|_| first == 0), chain_timer, self.errors.remaining_ms(&*self.clock)]
             }
-            _ => [None, None],
+            _ => [None; 3],
         };
         let left_ms = timers.into_iter().flatten().chain(until).min();
         let timer = left_ms.map(|left_ms| now + Duration::from_millis(left_ms.clamp(0, MAX_WAIT_MS) as u64));
@@ -315,7 +324,8 @@ impl<I: QueuedRows, O: Batch> TaskCore<I, O> {
     /// Runs between input elements: fires timers, drains side outputs, and flushes at the buffer timeout.
     pub(super) fn before_input(&mut self) -> OperatorResult<()> {
         if !self.finished {
-            self.on_timers().map_err(|error| self.with_replay_remedy(error))?;
+            self.on_timers()?;
+            self.check_bad_rows()?;
         }
         self.send_deferred_status()?;
         self.out.drain_sides()?;
@@ -436,7 +446,7 @@ impl<I: QueuedRows, O: Batch> TaskCore<I, O> {
         let deadline = may_overtake.then(|| monotonic::now() + SLICE_TARGET);
         self.chain.flush(first_served, deadline, &mut self.out)?;
 
-        let is_declined = self.declines_checkpoint();
+        let mut is_declined = self.declines_checkpoint();
         if matches!(barrier.kind, BarrierKind::Stop { .. }) {
             self.head.operator.before_stop(&mut self.chain.tail(&mut self.out))?;
             self.chain.before_stop(&mut self.out)?;
@@ -449,6 +459,7 @@ impl<I: QueuedRows, O: Batch> TaskCore<I, O> {
         self.head.enter(CallPurpose::Checkpoint);
         self.head.operator.snapshot_parts(&self.head.uid, barrier.checkpoint, &mut state)?;
         self.chain.snapshot(barrier.checkpoint, &mut state)?;
+        is_declined |= self.settle_bad_rows(barrier.kind, &mut state)?;
         debug_assert!(may_overtake || self.last_operator_with_queued_input().is_none());
         if may_overtake {
             self.snapshot_queues(&mut state);
@@ -497,6 +508,7 @@ impl<I: QueuedRows, O: Batch> TaskCore<I, O> {
     }
 
     pub(super) fn on_checkpoint_complete(&mut self, checkpoint: u64) -> OperatorResult<()> {
+        self.errors.on_checkpoint_complete();
         self.head.enter(CallPurpose::Commit);
         self.head.operator.on_checkpoint_complete(checkpoint)?;
         self.chain.on_checkpoint_complete(checkpoint)
@@ -509,6 +521,7 @@ impl<I: QueuedRows, O: Batch> TaskCore<I, O> {
             self.head.operator.finish(&mut self.chain.tail(&mut self.out))?;
             self.chain.finish(&mut self.out)?;
         }
+        self.finish_bad_rows()?;
         self.out.broadcast(&Control::End)?;
         self.report(TaskEvent::Finished(self.id));
         self.finished = true;

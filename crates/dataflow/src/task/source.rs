@@ -81,7 +81,7 @@ pub(crate) fn source_body<S: Batch, B: Batch>(
     rest: &[OperatorNode<B, B>],
     mut setup: TaskSetup,
 ) -> OperatorResult<Box<dyn TaskBody>> {
-    let side_outputs = SideOutputs::default();
+    let side_outputs = SideOutputs::new(setup.errors.clone());
     let context = setup.context(&source.uid, &source.name, &side_outputs)?;
     let reader = source.source.reader(&context)?;
     let open = |setup: &TaskSetup, _: Option<ChainLink<S, B>>| match head {

@@ -119,7 +119,14 @@ fn server_error(error: &[u8]) -> DatabaseError {
     let state = error.0.strip_prefix(b"#").and_then(|rest| rest.split_at_checked(5));
     let (code, message) = state.map_or((None, error.0), |(code, message)| (Some(code), message));
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-    DatabaseError::from_server(code.map(text), text(message), recovery_for(number, code))
+    // The server reports these errors of a row without their specific SQLSTATE.
+    let state = match number {
+        1048 => Some("23502".to_owned()),
+        1265 | 1366 => Some("22000".to_owned()),
+        3819 | 4025 => Some("23514".to_owned()),
+        _ => code.map(text),
+    };
+    DatabaseError::from_server(state, text(message), recovery_for(number, code))
 }
 
 /// A cursor that decodes the fields of a message.

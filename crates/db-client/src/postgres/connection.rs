@@ -70,6 +70,10 @@ pub struct Connection {
     chunk: Box<[u8]>,
     request_size: socket::RequestSize,
     abort_hook: Option<AbortHook>,
+    /// Whether the rest of a failed statement's response is unread.
+    is_unsettled: bool,
+    /// Whether the latest settled statement has failed within an explicit transaction.
+    has_failed_transaction: bool,
 }
 
 impl Connection {
@@ -132,6 +136,8 @@ impl Connection {
             chunk: vec![0; CHUNK_BYTES].into_boxed_slice(),
             request_size: socket::RequestSize::default(),
             abort_hook: None,
+            is_unsettled: false,
+            has_failed_transaction: false,
         };
         connection.start_session(address, extra_parameters).map_err(|failure| (failure, false))?;
         // Replace the connect timeout, because statements can run for a long time.
@@ -236,7 +242,9 @@ impl Connection {
             while !self.has_message()? {
                 self.fill_buffer()?;
             }
-            if let Some(message) = self.parse_buffered()? {
+            let parsed = self.parse_buffered();
+            self.is_unsettled = parsed.is_err();
+            if let Some(message) = parsed? {
                 return Ok(message);
             }
         }
@@ -358,10 +366,24 @@ impl Connection {
             while !self.has_message()? {
                 self.fill_buffer()?;
             }
-            if let Some(Message::ReadyForQuery(_)) = Message::parse(&mut self.receive_buffer)? {
+            if let Some(Message::ReadyForQuery(ready)) = Message::parse(&mut self.receive_buffer)? {
+                self.is_unsettled = false;
+                self.has_failed_transaction = ready.status() == b'E';
                 return Ok(());
             }
         }
+    }
+
+    /// Ends a statement that the server has rejected, and its transaction.
+    #[doc(hidden)]
+    pub fn roll_back(&mut self) -> Result<(), DatabaseError> {
+        if self.is_unsettled {
+            self.settle()?;
+        }
+        if std::mem::take(&mut self.has_failed_transaction) {
+            self.query("ROLLBACK")?;
+        }
+        Ok(())
     }
 
     /// Runs a `COPY … FROM STDIN` with `pieces` as its input, and returns the number of rows copied.

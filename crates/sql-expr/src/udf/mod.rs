@@ -38,7 +38,7 @@ pub use self::registry::UserFunctions;
 #[doc(hidden)]
 pub use self::scratch::ScratchDirectory;
 #[doc(hidden)]
-pub use self::task::{TaskWorkers, task_failure};
+pub use self::task::{TaskWorkers, take_bad_row_error, task_failure};
 use crate::expr::{EvalError, FunctionError, ScalarExpr, cast, common_type};
 use crate::parser::{data_type, parse_expression};
 

@@ -14,14 +14,21 @@ use streamkeeper_dataflow::operator::OperatorContext;
 use streamkeeper_dataflow::{OperatorError, notice};
 
 use super::worker::{Failure, RequestPurpose, Worker, WorkerPool};
-use crate::expr::EvalError;
+use crate::expr::{EvalError, budget};
 
 thread_local! {
     static CURRENT: RefCell<Weak<TaskWorkers>> = const { RefCell::new(Weak::new()) };
-    /// Whether the error that is being propagated on this thread originated in a worker.
-    static HAS_WORKER_FAILED: Cell<bool> = const { Cell::new(false) };
-    /// Whether the latest failure of a worker was one of its process, rather than an exception of the UDF.
-    static IS_WORKER_LOST: Cell<bool> = const { Cell::new(false) };
+    /// The origin of the error that is being propagated on this thread.
+    static ERROR_ORIGIN: Cell<ErrorOrigin> = const { Cell::new(ErrorOrigin::Expression) };
+}
+
+#[derive(Clone, Copy)]
+enum ErrorOrigin {
+    Expression,
+    /// A Python or Java UDF has failed on the values of a row.
+    UdfCall,
+    /// A worker has failed, or a service that its function uses.
+    Worker,
 }
 
 /// Allocates an identifier for a call site, encoded for use in requests.
@@ -34,23 +41,33 @@ pub(super) fn new_call_site() -> [u8; 8] {
 /// restart strategy applies to it, as in Flink. Any other expression would fail again on the same row.
 #[doc(hidden)]
 pub fn task_failure(error: impl std::fmt::Display) -> OperatorError {
-    if HAS_WORKER_FAILED.take() { OperatorError::recoverable(error) } else { OperatorError::fatal(error) }
+    match ERROR_ORIGIN.replace(ErrorOrigin::Expression) {
+        ErrorOrigin::Expression if budget::has_stopped() => OperatorError::fatal(error),
+        ErrorOrigin::Expression => OperatorError::fatal(error).of_bad_row(),
+        ErrorOrigin::UdfCall => OperatorError::recoverable(error).of_bad_row(),
+        ErrorOrigin::Worker => OperatorError::recoverable(error),
+    }
 }
 
-/// Whether the error that is being propagated has made a worker unusable.
+/// Whether the values of a row have caused the failed evaluation. If so, the caller must discard the error.
+#[doc(hidden)]
+pub fn take_bad_row_error() -> bool {
+    !is_worker_lost() && task_failure("").is_bad_row()
+}
+
+/// Whether the error that is being propagated is due to a worker or its environment.
 pub(crate) fn is_worker_lost() -> bool {
-    HAS_WORKER_FAILED.get() && IS_WORKER_LOST.get()
+    matches!(ERROR_ORIGIN.get(), ErrorOrigin::Worker)
 }
 
 /// Stops propagating an error. Returns whether it is an exception of a Python or Java UDF.
 pub(crate) fn catch_exception() -> bool {
-    HAS_WORKER_FAILED.take()
+    matches!(ERROR_ORIGIN.replace(ErrorOrigin::Expression), ErrorOrigin::UdfCall)
 }
 
 /// Starts to propagate an exception that was caught earlier, possibly by another task.
 pub(crate) fn rethrow_exception() {
-    HAS_WORKER_FAILED.set(true);
-    IS_WORKER_LOST.set(false);
+    ERROR_ORIGIN.set(ErrorOrigin::UdfCall);
 }
 
 /// The task information that a UDF can read from its context.
@@ -137,8 +154,11 @@ pub(super) fn call(
     let task = CURRENT.with_borrow(Weak::upgrade);
     let is_in_task = task.is_some();
     task.unwrap_or_else(TaskWorkers::detached).call(pool, start, tag, content).map_err(|failure| {
-        HAS_WORKER_FAILED.set(is_in_task);
-        IS_WORKER_LOST.set(matches!(failure, Failure::Worker(_)));
+        ERROR_ORIGIN.set(match failure {
+            _ if !is_in_task => ErrorOrigin::Expression,
+            Failure::BadRow(_) => ErrorOrigin::UdfCall,
+            Failure::Function(_) | Failure::Worker(_) => ErrorOrigin::Worker,
+        });
         failure.into()
     })
 }

@@ -1,6 +1,7 @@
 //! Worker processes for Python and Java UDFs. Each worker is connected by a socket, serves one task at a
 //! time, and receives whole batches. Frames in both directions consist of a tag letter, a 4-byte length and
-//! the payload. The tag `E` reports that the function failed. Between frames, a worker sends
+//! the payload. The tag `B` reports that the function failed on a bad row, and `E` that it failed for another
+//! reason. Between frames, a worker sends
 //! [`HEARTBEAT`] while it advances through a batch, so the timeout applies to each call of the function.
 //!
 //! Invariant: if a worker fails in any way, only the call in progress fails, with the function's own error
@@ -127,12 +128,14 @@ pub(super) fn lock_ignoring_poison<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 pub(super) enum Failure {
     /// The function failed, and the worker is still usable.
     Function(String),
+    /// The function failed on the values of a row, and the worker is still usable.
+    BadRow(String),
     /// The worker failed, and cannot be reused.
     Worker(String),
 }
 
 impl From<Failure> for EvalError {
-    fn from((Failure::Function(text) | Failure::Worker(text)): Failure) -> Self {
+    fn from((Failure::Function(text) | Failure::BadRow(text) | Failure::Worker(text)): Failure) -> Self {
         Self(text)
     }
 }
@@ -196,6 +199,7 @@ impl Worker {
         self.last_planning_response = has_only_planned.then(Instant::now);
 
         match response {
+            Ok((b'B', text)) => Err(Failure::BadRow(String::from_utf8_lossy(&text).into_owned())),
             Ok((b'E', text)) => Err(Failure::Function(String::from_utf8_lossy(&text).into_owned())),
             Ok((_, response)) => Ok(response),
             Err(error) => Err(Failure::Worker(self.stop_after_error(&error, timeout))),

@@ -1,15 +1,18 @@
-//! Evaluates a Calc on updating input, where it [withholds](crate::deferred_errors) rows that fail.
+//! Evaluates a Calc that withholds the rows that fail, as [bad rows](crate::bad_rows).
 
-use arrow::array::{Array, ArrayRef, RecordBatch, make_array, new_null_array};
+use std::sync::Arc;
+
+use arrow::array::{AsArray, Int8Array, RecordBatch};
 use arrow::compute::concat_batches;
+use arrow::datatypes::Int8Type;
+use streamkeeper_connector_api::bad_rows::{describe_row, placeholder};
 use streamkeeper_dataflow::operator::Output;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
-use streamkeeper_types::row_kind::{DELETE, UPDATE_BEFORE};
-use streamkeeper_types::schema::DataType;
+use streamkeeper_types::row_kind::{DELETE, UPDATE_AFTER, UPDATE_BEFORE};
 
 use super::{Calc, to_operator_error};
+use crate::bad_rows::{FailedRow, first_row_kind, isolate_failing_rows, row_ids};
 use crate::batch_size::{MAX_BATCH_BYTES, array_bytes};
-use crate::deferred_errors::{DeferredErrors, first_row_kind, isolate_failing_rows};
 use crate::expr::ExprRef;
 use crate::keys::key_columns;
 
@@ -17,6 +20,8 @@ use crate::keys::key_columns;
 #[derive(Debug, Clone)]
 #[doc(hidden)]
 pub enum FailedRowMatch {
+    /// Nothing cancels a failed row, because the input is append-only.
+    Never,
     /// A retraction cancels the failed row if both are equal in `columns`, the columns that the fallible
     /// expressions read.
     Retraction { columns: Vec<usize> },
@@ -31,11 +36,18 @@ pub enum FailedRowMatch {
 }
 
 impl Calc {
-    pub(super) fn process_deferring_errors(
+    pub(super) fn with_remedy(&self, error: OperatorError) -> OperatorError {
+        if self.failed_row_match.is_some() && self.spec.live.is_none() {
+            self.bad_rows.with_remedy(error)
+        } else {
+            error
+        }
+    }
+
+    pub(super) fn process_withholding_bad_rows(
         &self,
         batch: &RecordBatch,
         matching: &FailedRowMatch,
-        errors: &DeferredErrors,
         out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
         let mut parts = Vec::new();
@@ -46,12 +58,17 @@ impl Calc {
             &|slice| self.filter_and_project(slice),
             &mut |slice, result| {
                 if let FailedRowMatch::Upsert { key, .. } = matching
-                    && !errors.is_empty()
+                    && self.bad_rows.has_pending()
                 {
-                    errors.replace(&key_columns(slice, key)?, std::iter::repeat_n(None, slice.num_rows()))?;
+                    self.bad_rows.clear_keys(row_ids(&key_columns(slice, key)?, slice.num_rows())?);
                 }
-                let rows =
-                    result.or_else(|error| self.withhold_failed_row(slice, error, matching, errors))?;
+                if result.is_err()
+                    && self.bad_rows.has_dead_letters()
+                    && let Some(preceding) = parts.last_mut()
+                {
+                    self.end_update_as_delete(preceding)?;
+                }
+                let rows = result.or_else(|error| self.withhold_failed_row(slice, error, matching))?;
                 let Some(rows) = rows else { return Ok(()) };
 
                 let bytes: usize = rows.columns().iter().map(array_bytes).sum();
@@ -65,6 +82,21 @@ impl Calc {
             },
         )?;
         self.emit_as_one_batch(&mut parts, out)
+    }
+
+    /// Turns a trailing `-U` into a `-D`, because a consumer may ignore it in expectation of its `+U`.
+    fn end_update_as_delete(&self, rows: &mut RecordBatch) -> OperatorResult<()> {
+        let Some((kinds, values)) = rows.columns().split_last().filter(|_| self.spec.changelog) else {
+            return Ok(());
+        };
+        let Some((&UPDATE_BEFORE, earlier)) = kinds.as_primitive::<Int8Type>().values().split_last() else {
+            return Ok(());
+        };
+
+        let mut columns = values.to_vec();
+        columns.push(Arc::new(Int8Array::from([earlier, &[DELETE]].concat())));
+        *rows = self.output_batch(columns, rows.num_rows())?;
+        Ok(())
     }
 
     /// Emits `parts` as one batch, so that the `-U` and `+U` of an update stay together.
@@ -85,18 +117,30 @@ impl Calc {
         row: &RecordBatch,
         error: OperatorError,
         matching: &FailedRowMatch,
-        errors: &DeferredErrors,
     ) -> OperatorResult<Option<RecordBatch>> {
-        match (matching, first_row_kind(row)?) {
-            (FailedRowMatch::Retraction { columns }, kind) => {
-                errors.record(&key_columns(row, columns)?, kind, error)?
+        // An error that needs no row is due to the live configuration.
+        if self.spec.live.is_some() && self.filter_and_project(&row.slice(0, 0)).is_err() {
+            return Err(error);
+        }
+
+        let describe = || describe_row(&self.input, row.columns());
+        match matching {
+            FailedRowMatch::Never => self.bad_rows.reject(error, describe)?,
+            FailedRowMatch::Retraction { columns } => {
+                let arguments = &key_columns(row, columns)?;
+                let kind = first_row_kind(row)?;
+                FailedRow { fields: &self.input, values: row.columns(), arguments, kind }
+                    .report(&self.bad_rows, error)?;
             }
-            (FailedRowMatch::Upsert { delete_outputs, .. }, DELETE) => {
-                return self.delete_by_key(row, delete_outputs);
-            }
-            (FailedRowMatch::Upsert { .. }, UPDATE_BEFORE) => {}
-            (FailedRowMatch::Upsert { key, .. }, _) => {
-                errors.replace(&key_columns(row, key)?, std::iter::once(Some(error)))?;
+            FailedRowMatch::Upsert { key, delete_outputs } => {
+                let kind = first_row_kind(row)?;
+                if !matches!(kind, UPDATE_BEFORE | DELETE) {
+                    self.bad_rows.withhold_key(row_ids(&key_columns(row, key)?, 1)?[0], error, describe)?;
+                }
+                // The row that a dead letter has replaced must not remain in the result.
+                if kind == DELETE || (kind == UPDATE_AFTER && self.bad_rows.has_dead_letters()) {
+                    return self.delete_by_key(row, delete_outputs);
+                }
             }
         }
         Ok(None)
@@ -117,18 +161,12 @@ impl Calc {
             };
             match output.eval(row).and_then(|value| value.into_array(1)).map_err(to_operator_error) {
                 Ok(value) => columns.push(value),
-                Err(error) if error.is_recoverable() => return Err(error),
+                Err(error) if !error.is_bad_row() => return Err(error),
                 // Emit nothing: evaluating the key fails too, so no earlier version of the row was emitted.
                 Err(_) => return Ok(None),
             }
         }
-        columns.extend(row.columns().last().cloned());
+        columns.push(Arc::new(Int8Array::from(vec![DELETE])));
         self.output_batch(columns, 1).map(Some)
     }
-}
-
-/// A zero or empty value, which unlike NULL passes a sink's NOT NULL constraint.
-fn placeholder(data_type: &DataType) -> ArrayRef {
-    let null = new_null_array(&data_type.to_arrow(), 1);
-    null.to_data().into_builder().nulls(None).build().map_or(null, make_array)
 }

@@ -14,6 +14,7 @@ use std::time::Duration;
 use arrow::array::{ArrayRef, AsArray, Int8Array, Int64Array, RecordBatch, UInt32Array};
 use arrow::compute::take;
 use arrow::datatypes::{DataType as ArrowType, Field as ArrowField, Int8Type, Int64Type, SchemaRef};
+use streamkeeper_dataflow::bad_rows::BadRows;
 use streamkeeper_dataflow::operator::Output;
 use streamkeeper_dataflow::renumbering::Renumbering;
 use streamkeeper_dataflow::spill::wide::WideKeyBudget;
@@ -28,8 +29,8 @@ use super::ROW_KIND;
 use super::aggregate::{
     Aggregates, Layout, RunningResults, distinct_groups, has_expiring_values, mark_differences,
 };
+use super::bad_rows::row_ids;
 use super::calc::changelog_schema;
-use super::deferred_errors::DeferredErrors;
 use super::group_rows::{GroupChange, GroupRows, GroupSlots};
 use super::join::{key_types, placeholder_key_table};
 use super::keyed::{
@@ -63,7 +64,7 @@ pub struct GroupAggregateState {
     /// The number of retractions for absent groups that have not been reported yet.
     unmatched_retractions: u64,
     /// The deferred errors of groups. Set if errors are deferred and an aggregate function can fail.
-    errors: Option<DeferredErrors>,
+    errors: Option<BadRows>,
 }
 
 impl GroupAggregate {
@@ -361,10 +362,19 @@ impl GroupAggregateState {
         let Some(errors) = &self.errors else { return Ok(()) };
         let (groups, _) = distinct_groups(ids, self.table.capacity());
         let error_of = |group: &u32| self.aggregates.error(*group).filter(|_| self.has_rows(*group));
-        if errors.is_empty() && groups.iter().all(|group| error_of(group).is_none()) {
+        if !errors.has_pending() && groups.iter().all(|group| error_of(group).is_none()) {
             return Ok(());
         }
-        errors.replace(&self.table.key_columns(&groups)?, groups.iter().map(error_of))
+
+        for (group, id) in groups.iter().zip(row_ids(&self.table.key_columns(&groups)?, groups.len())?) {
+            match error_of(group) {
+                Some(error) => {
+                    errors.withhold_key(id, error, || unreachable!("a group has no dead letter"))?
+                }
+                None => errors.clear_keys([id]),
+            }
+        }
+        Ok(())
     }
 
     /// Removes the groups among `ids` that have no rows left.
@@ -433,8 +443,8 @@ impl KeyedLogic for GroupAggregateState {
         &self.table
     }
 
-    fn defer_errors(&mut self, errors: DeferredErrors) {
-        self.errors = Some(errors);
+    fn set_bad_rows(&mut self, bad_rows: BadRows) {
+        self.errors = bad_rows.is_tolerant().then_some(bad_rows);
     }
 
     fn table_mut(&mut self) -> &mut GroupTable {

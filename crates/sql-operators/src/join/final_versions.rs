@@ -11,6 +11,7 @@ use std::sync::Arc;
 
 use arrow::array::{RecordBatch, TimestampMillisecondArray};
 use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_dataflow::bad_rows::BadRows;
 use streamkeeper_dataflow::element::CheckpointId;
 use streamkeeper_dataflow::operator::{Operator, OperatorContext, Output};
 use streamkeeper_dataflow::state::SnapshotFn;
@@ -55,6 +56,10 @@ impl FinalVersionJoin {
 }
 
 impl SqlOperator for FinalVersionJoin {
+    fn set_bad_rows(&mut self, bad_rows: BadRows) {
+        self.join.set_bad_rows(bad_rows);
+    }
+
     fn footprint(&self) -> Footprint<'_> {
         self.join.footprint()
     }

@@ -13,6 +13,7 @@ use std::sync::Arc;
 use arrow::array::{ArrayRef, Int32Array, RecordBatch, UInt32Array};
 use arrow::compute::take_record_batch;
 use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_dataflow::bad_rows::BadRows;
 use streamkeeper_dataflow::operator::Output;
 use streamkeeper_dataflow::renumbering::Renumbering;
 use streamkeeper_dataflow::spill::memory::vector_bytes;
@@ -371,6 +372,10 @@ impl Side {
 }
 
 impl KeyedLogic for IntervalJoinState {
+    fn set_bad_rows(&mut self, bad_rows: BadRows) {
+        self.output_builder.bad_rows = bad_rows;
+    }
+
     fn states(&self) -> OperatorResult<Vec<KeyedStateDescriptor>> {
         Ok(self.sides.iter().map(Side::descriptor).collect())
     }

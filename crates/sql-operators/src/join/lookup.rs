@@ -11,6 +11,7 @@ use arrow::array::{AsArray, RecordBatch, UInt32Array};
 use arrow::compute::take_record_batch;
 use arrow::datatypes::Int8Type;
 use streamkeeper_connector_api::lookup::LookupTable;
+use streamkeeper_dataflow::bad_rows::BadRows;
 use streamkeeper_dataflow::operator::{Operator, OperatorContext, Output};
 use streamkeeper_dataflow::spill::memory::MemoryShare;
 use streamkeeper_dataflow::time::{MIN_WATERMARK, Timestamp};
@@ -169,7 +170,7 @@ impl LookupJoin {
         let pairs = pairs.apply_condition(
             output_builder,
             outer,
-            RowSource::Columns(columns),
+            RowSource::Columns(batch.columns()),
             RowSource::Store(&self.rows.rows),
         )?;
         if pairs.len() == 0 {
@@ -183,6 +184,12 @@ impl LookupJoin {
 }
 
 impl SqlOperator for LookupJoin {
+    fn set_bad_rows(&mut self, bad_rows: BadRows) {
+        for builder in &mut self.output_builders {
+            builder.bad_rows = bad_rows.clone();
+        }
+    }
+
     fn footprint(&self) -> Footprint<'_> {
         Footprint::managed(self.share.as_ref())
     }

@@ -5,17 +5,19 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use arrow::array::{
-    Array, ArrayBuilder, ArrayRef, BooleanArray, BooleanBuilder, Int8Array, NullArray, RecordBatch,
+    Array, ArrayBuilder, ArrayRef, AsArray, BooleanArray, BooleanBuilder, Int8Array, NullArray, RecordBatch,
     RecordBatchOptions,
 };
-use arrow::datatypes::{DataType as ArrowType, Field as ArrowField, Schema, SchemaRef};
+use arrow::datatypes::{DataType as ArrowType, Field as ArrowField, Int8Type, Schema, SchemaRef};
+use streamkeeper_dataflow::bad_rows::BadRows;
 use streamkeeper_dataflow::{OperatorResult, interrupt};
+use streamkeeper_types::row_kind::INSERT;
 use streamkeeper_types::schema::Field;
 
 use super::row_store::{NO_ROW, RowStore};
+use crate::bad_rows::{FailedRow, fail_unless_tolerant, isolate_failing_rows};
 use crate::batch_size::{self, row_bytes, widest_row};
 use crate::calc::{Selection, changelog_schema, select};
-use crate::deferred_errors::{DeferredErrors, isolate_failing_rows};
 use crate::expr::ExprRef;
 use crate::expr::budget::Slicer;
 use crate::expr::subset::batch_of;
@@ -54,7 +56,12 @@ pub(crate) struct JoinOutputBuilder {
     /// The columns of each side that [`Self::gather_batch`] copies.
     output_columns: [Vec<usize>; 2],
     left_width: usize,
+    is_changelog: bool,
     slicer: Slicer,
+    /// The columns of both inputs, for dead letters.
+    pair_fields: Vec<Field>,
+    /// Receives the pairs whose condition fails. They do not match.
+    pub(super) bad_rows: BadRows,
 }
 
 impl JoinOutputBuilder {
@@ -77,7 +84,10 @@ impl JoinOutputBuilder {
             ],
             output_columns: [left_width, emitted_right_width].map(|width| (0..width).collect()),
             left_width,
+            is_changelog: changelog,
             slicer: Slicer::default(),
+            pair_fields: [spec.left.as_slice(), &spec.right].concat(),
+            bad_rows: BadRows::default(),
         }
     }
 
@@ -104,6 +114,15 @@ impl JoinOutputBuilder {
         &self,
         sides: [(RowSource<'_>, &[u32]); 2],
     ) -> OperatorResult<BooleanArray> {
+        self.evaluate_condition_of_changes(sides, |_| Ok(INSERT))
+    }
+
+    /// Like [`Self::evaluate_condition`]. `kind_of` returns the row kind of the change that a pair belongs to.
+    pub(super) fn evaluate_condition_of_changes(
+        &self,
+        sides: [(RowSource<'_>, &[u32]); 2],
+        kind_of: impl Fn(usize) -> OperatorResult<i8>,
+    ) -> OperatorResult<BooleanArray> {
         let rows = sides[0].1.len();
         interrupt::check()?;
         crate::work::count(rows);
@@ -112,37 +131,26 @@ impl JoinOutputBuilder {
         };
 
         let mut accepted = BooleanBuilder::with_capacity(rows);
-        let append = |slice: &RecordBatch, selection| {
-            append_selection(&mut accepted, selection, slice.num_rows());
-            Ok(())
+        let evaluate = |slice: &RecordBatch| {
+            select(condition, slice).map_err(|error| fail_unless_tolerant(&self.bad_rows, error))
         };
-        self.slicer.for_each(&self.condition_input(sides)?, |slice| select(condition, slice), append)?;
-        Ok(accepted.finish())
-    }
-
-    /// Like [`Self::evaluate_condition`], but rejects a pair whose condition raises an error, and records
-    /// that error. `kind_of` returns the row kind of the change that a pair belongs to.
-    pub(super) fn evaluate_condition_deferring_errors(
-        &self,
-        sides: [(RowSource<'_>, &[u32]); 2],
-        errors: &DeferredErrors,
-        kind_of: impl Fn(usize) -> i8,
-    ) -> OperatorResult<BooleanArray> {
-        let Some(condition) = &self.condition else { return self.evaluate_condition(sides) };
-        let pairs = self.condition_input(sides)?;
-        interrupt::check()?;
-        crate::work::count(pairs.num_rows());
-
-        let mut accepted = BooleanBuilder::with_capacity(pairs.num_rows());
         isolate_failing_rows(
             &self.slicer,
-            &pairs,
-            &|slice| select(condition, slice),
+            &self.condition_input(sides)?,
+            &evaluate,
             &mut |slice, result| {
                 match result {
                     Ok(selection) => append_selection(&mut accepted, selection, slice.num_rows()),
                     Err(error) => {
-                        errors.record(slice.columns(), kind_of(accepted.len()), error)?;
+                        let pair = accepted.len();
+                        let values = &self.pair_values(sides, pair)?;
+                        FailedRow {
+                            fields: &self.pair_fields,
+                            values,
+                            arguments: slice.columns(),
+                            kind: kind_of(pair)?,
+                        }
+                        .report(&self.bad_rows, error)?;
                         accepted.append_value(false);
                     }
                 }
@@ -150,6 +158,26 @@ impl JoinOutputBuilder {
             },
         )?;
         Ok(accepted.finish())
+    }
+
+    /// All columns of one pair, if a dead letter needs them.
+    fn pair_values(&self, sides: [(RowSource<'_>, &[u32]); 2], pair: usize) -> OperatorResult<Vec<ArrayRef>> {
+        let mut values = Vec::new();
+        if self.bad_rows.has_dead_letters() {
+            let widths = [self.left_width, self.pair_fields.len() - self.left_width];
+            for ((source, rows), width) in sides.into_iter().zip(widths) {
+                values.extend(source.gather(&Vec::from_iter(0..width), &rows[pair..=pair])?);
+            }
+        }
+        Ok(values)
+    }
+
+    /// The kind of a left row, in a join whose output has the row kinds of its left input.
+    fn left_row_kind(&self, left: RowSource<'_>, row: u32) -> OperatorResult<i8> {
+        if !self.is_changelog {
+            return Ok(INSERT);
+        }
+        Ok(left.gather(&[self.left_width], &[row])?[0].as_primitive::<Int8Type>().value(0))
     }
 
     /// The columns that the condition reads, with a row for each pair.
@@ -246,7 +274,10 @@ impl Candidates {
                 candidate_pairs.map(|pair| (self.left[pair], self.right[pair])).unzip();
             let mask = match lefts.len() {
                 0 => BooleanArray::from(Vec::<bool>::new()),
-                _ => output_builder.evaluate_condition([(left, &lefts), (right, &rights)])?,
+                _ => output_builder
+                    .evaluate_condition_of_changes([(left, &lefts), (right, &rights)], |pair| {
+                        output_builder.left_row_kind(left, lefts[pair])
+                    })?,
             };
             Some(mask)
         } else {

@@ -10,6 +10,7 @@
 use std::collections::BTreeSet;
 
 use arrow::array::RecordBatch;
+use streamkeeper_dataflow::bad_rows::BadRows;
 use streamkeeper_dataflow::operator::Output;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_types::row_kind::{DELETE, INSERT, UPDATE_AFTER, UPDATE_BEFORE};
@@ -18,7 +19,6 @@ use super::keyed_rows::KeyedRows;
 use super::output::{JoinOutputBuilder, RowSource, pair_ranges};
 use super::row_store::NO_ROW;
 use crate::change_buffer::is_retraction;
-use crate::deferred_errors::DeferredErrors;
 use crate::keys::NO_GROUP;
 use crate::spec::{JoinKind, JoinSpec};
 
@@ -27,8 +27,6 @@ pub(super) struct JoinChangelogRules {
     kind: JoinKind,
     output_builder: JoinOutputBuilder,
     output_changelog: bool,
-    /// If set, a pair whose condition raises an error does not match, and the error is recorded here.
-    pub(super) errors: Option<DeferredErrors>,
 }
 
 /// The changes in an input batch.
@@ -140,8 +138,11 @@ impl JoinChangelogRules {
             kind: join.kind,
             output_builder: JoinOutputBuilder::new(join, output_changelog),
             output_changelog,
-            errors: None,
         }
+    }
+
+    pub(super) fn set_bad_rows(&mut self, bad_rows: BadRows) {
+        self.output_builder.bad_rows = bad_rows;
     }
 
     /// Emits only these output columns; see [`JoinOutputBuilder::retain_columns`].
@@ -183,14 +184,8 @@ impl JoinChangelogRules {
             let own = (RowSource::Columns(changes.rows.columns()), rows);
             let others = (RowSource::Store(&other.rows), slots);
             let sides = if changes.input == 0 { [own, others] } else { [others, own] };
-            let mask = match &self.errors {
-                None => self.output_builder.evaluate_condition(sides)?,
-                Some(errors) => {
-                    self.output_builder.evaluate_condition_deferring_errors(sides, errors, |pair| {
-                        changes.change(rows[pair] as usize).kind
-                    })?
-                }
-            };
+            let kind_of = |pair: usize| Ok(changes.change(rows[pair] as usize).kind);
+            let mask = self.output_builder.evaluate_condition_of_changes(sides, kind_of)?;
             accepted.extend(mask.iter().map(|a| a == Some(true)));
         }
 

@@ -23,6 +23,7 @@ use arrow::array::{ArrayRef, AsArray, Int32Array, RecordBatch, UInt32Array};
 use arrow::compute::{interleave_record_batch, take_record_batch};
 use arrow::datatypes::Int8Type;
 use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_dataflow::bad_rows::BadRows;
 use streamkeeper_dataflow::operator::Output;
 use streamkeeper_dataflow::read_ahead::{self, PREFETCH_ROWS, from_here, read_ahead, read_ahead_by};
 use streamkeeper_dataflow::renumbering::Renumbering;
@@ -327,6 +328,10 @@ impl TemporalJoinState {
 }
 
 impl KeyedLogic for TemporalJoinState {
+    fn set_bad_rows(&mut self, bad_rows: BadRows) {
+        self.output_builder.bad_rows = bad_rows;
+    }
+
     fn states(&self) -> OperatorResult<Vec<KeyedStateDescriptor>> {
         let schema = changelog_schema(&self.spec.join.left, self.spec.left_changelog);
         let left = KeyedStateDescriptor {

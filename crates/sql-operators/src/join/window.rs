@@ -8,6 +8,7 @@ use std::sync::Arc;
 use arrow::array::{ArrayRef, RecordBatch};
 use arrow::compute::concat_batches;
 use arrow::datatypes::SchemaRef;
+use streamkeeper_dataflow::bad_rows::BadRows;
 use streamkeeper_dataflow::checkpoint::increment::IncrementHistory;
 use streamkeeper_dataflow::element::CheckpointId;
 use streamkeeper_dataflow::key_group::KeptKeyGroups;
@@ -360,6 +361,10 @@ impl KeyedStore for WindowJoin {
 }
 
 impl SqlOperator for WindowJoin {
+    fn set_bad_rows(&mut self, bad_rows: BadRows) {
+        self.output_builder.bad_rows = bad_rows;
+    }
+
     fn footprint(&self) -> Footprint<'_> {
         Footprint::managed(self.spill_context.as_ref().map(WindowSpillContext::share))
     }

@@ -2,11 +2,11 @@
 
 use super::{KeyedLogic, KeyedOperator};
 use crate::account::{Footprint, SqlOperator, TtlOptions};
-use crate::deferred_errors::DeferredErrors;
+use streamkeeper_dataflow::bad_rows::BadRows;
 
 impl<S: KeyedLogic> SqlOperator for KeyedOperator<S> {
-    fn defer_errors(&mut self, errors: DeferredErrors) {
-        self.tiers.state.defer_errors(errors);
+    fn set_bad_rows(&mut self, bad_rows: BadRows) {
+        self.tiers.state.set_bad_rows(bad_rows);
     }
 
     fn footprint(&self) -> Footprint<'_> {

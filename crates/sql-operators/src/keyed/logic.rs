@@ -8,6 +8,7 @@ use std::sync::Arc;
 use arrow::array::{ArrayRef, RecordBatch};
 use arrow::datatypes::SchemaRef;
 use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_dataflow::bad_rows::BadRows;
 use streamkeeper_dataflow::operator::{OperatorContext, Output};
 use streamkeeper_dataflow::renumbering::Renumbering;
 use streamkeeper_dataflow::spill::wide::WideKeyBudget;
@@ -18,7 +19,6 @@ use streamkeeper_dataflow::time::{Clock, Timestamp};
 use super::added_columns::AddedColumns;
 use super::{LastAccess, WideSource};
 use crate::aggregate::{Batches, Layout};
-use crate::deferred_errors::DeferredErrors;
 use crate::join::row_store::CapturedChunk;
 use crate::keys::GroupTable;
 use crate::write_times::untimed_fingerprint;
@@ -86,8 +86,8 @@ pub trait KeyedLogic {
 
     /// Allows the operator to record the errors of rows in `errors` instead of failing.
     #[doc(hidden)]
-    fn defer_errors(&mut self, errors: DeferredErrors) {
-        let _ = errors;
+    fn set_bad_rows(&mut self, bad_rows: BadRows) {
+        let _ = bad_rows;
     }
 
     /// The table that maps the keys in memory to their ids.

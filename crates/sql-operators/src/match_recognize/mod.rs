@@ -25,6 +25,8 @@ use arrow::array::{ArrayRef, AsArray, RecordBatch, UInt32Array};
 use arrow::compute::{SortOptions, take_record_batch};
 use arrow::datatypes::SchemaRef;
 use arrow::row::{RowConverter, SortField};
+use streamkeeper_connector_api::bad_rows::describe_row;
+use streamkeeper_dataflow::bad_rows::BadRows;
 use streamkeeper_dataflow::metrics::TaskMetrics;
 use streamkeeper_dataflow::operator::{OperatorContext, Output};
 use streamkeeper_dataflow::read_ahead::PREFETCH_ROWS;
@@ -163,6 +165,7 @@ pub struct MatchRecognizeState {
     clock: Option<Arc<dyn Clock>>,
     metrics: Arc<TaskMetrics>,
     max_attempts: usize,
+    bad_rows: BadRows,
     spec: MatchSpec,
     /// For each variable, the fast path of its [`Condition::Computed`], if it has one.
     row_conditions: Vec<Option<RowCondition>>,
@@ -201,6 +204,7 @@ impl MatchRecognize {
             condition_columns: prefetch::condition_columns(&spec.conditions),
             nfa: Nfa::new(&spec.elements),
             step_buffers: StepBuffers::default(),
+            bad_rows: BadRows::default(),
             keys: placeholder_key_table(),
             rows: RowStore::new(&to_arrow_schema(&spec.input)),
             converter: None,
@@ -286,18 +290,30 @@ impl MatchRecognizeState {
         events.rows.push_back(event);
         let events = &*events;
 
+        // A condition that fails does not hold. The row has one error, however many matches have tested it.
+        let failure = std::cell::Cell::new(None);
         let accepts = |attempt: &PartialMatch, variable: usize| match &spec.conditions[variable] {
             Condition::Computed(condition) => {
                 let view = MatchView { events, rows: attempt, time: event.time };
                 match row_conditions.get(variable) {
                     Some(Some(condition)) => Ok(condition.is_true(&view, rows)),
-                    _ => condition.is_true(view, rows),
+                    _ => match condition.is_true(view, rows) {
+                        Err(error) if error.is_bad_row() => {
+                            failure.set(Some(error));
+                            Ok(false)
+                        }
+                        result => result,
+                    },
                 }
             }
             _ => Ok(event.accepted_variables & (1 << variable) != 0),
         };
         let complete_matches =
             nfa_state.step_with(&mut self.step_buffers, &self.nfa, spec.skip, number, accepts)?;
+        if let Some(error) = failure.take() {
+            let row = rows.gather(&[events.slot(number)])?;
+            self.bad_rows.reject(error, || describe_row(&spec.input, &row))?;
+        }
 
         if nfa_state.size() > self.max_attempts {
             return Err(OperatorError::fatal(format!(
@@ -477,17 +493,43 @@ impl MatchRecognizeState {
                 .collect();
 
             let keys: Vec<u32> = complete_matches.iter().map(|(key, _, _)| *key).collect();
-            let mut columns = self.keys.key_columns(&keys)?;
-            for measure in &self.spec.measures {
-                columns.push(measure.eval(&matches, &self.rows)?);
-            }
-            out.emit(RecordBatch::try_new(Arc::clone(&self.schema), columns)?)?;
+            self.emit_measures(&keys, &matches, out)?;
         }
         Ok(())
+    }
+
+    /// Emits the matches whose measures do not fail. The last row of any other match is a bad row.
+    fn emit_measures(
+        &self,
+        keys: &[u32],
+        matches: &[MatchView<'_>],
+        out: &mut dyn Output<RecordBatch>,
+    ) -> OperatorResult<()> {
+        let measures = self.spec.measures.iter().map(|measure| measure.eval(matches, &self.rows));
+        let error = match measures.collect::<OperatorResult<Vec<_>>>() {
+            Ok(measures) => {
+                let columns = [self.keys.key_columns(keys)?, measures].concat();
+                return out.emit(RecordBatch::try_new(Arc::clone(&self.schema), columns)?);
+            }
+            Err(error) if error.is_bad_row() && self.bad_rows.is_tolerant() => error,
+            Err(error) => return Err(self.bad_rows.with_remedy(error)),
+        };
+
+        if let [failed] = matches {
+            let row = self.rows.gather(&[failed.events.slot(failed.rows.rows_of(None).end - 1)])?;
+            return self.bad_rows.reject(error, || describe_row(&self.spec.input, &row));
+        }
+        let half = matches.len() / 2;
+        self.emit_measures(&keys[..half], &matches[..half], out)?;
+        self.emit_measures(&keys[half..], &matches[half..], out)
     }
 }
 
 impl KeyedLogic for MatchRecognizeState {
+    fn set_bad_rows(&mut self, bad_rows: BadRows) {
+        self.bad_rows = bad_rows;
+    }
+
     fn states(&self) -> OperatorResult<Vec<KeyedStateDescriptor>> {
         let MatchSpec { input, partition, .. } = &self.spec;
         let descriptor = |name, keys, schema| KeyedStateDescriptor {

@@ -9,6 +9,9 @@ use streamkeeper_dataflow::results::Results;
 use super::{Node, Plan, Table};
 use crate::parser::OnConflict;
 
+/// The path of the pseudo table that receives the rows of a query.
+pub const RESULT_TABLE: [&str; 3] = ["default_catalog", "default_database", "collect"];
+
 /// A planned INSERT of the rows of `plan` into `table`. The plan's columns are the table's physical columns.
 #[derive(Debug, Clone)]
 pub struct SinkPlan {
@@ -29,6 +32,11 @@ pub struct SinkPlan {
 }
 
 impl SinkPlan {
+    /// Whether the rows are returned, printed or discarded, instead of being written to a declared table.
+    pub fn is_query(&self) -> bool {
+        self.collect.is_some() || self.table.path == RESULT_TABLE
+    }
+
     /// Whether the rows go to a program's stream.
     pub fn is_stream(&self) -> bool {
         matches!(self.collect, Some(ResultDestination::Stream { .. }))

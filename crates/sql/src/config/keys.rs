@@ -1,5 +1,6 @@
 //! Declares the SQL configuration keys, with their defaults and checks.
 
+use streamkeeper_dataflow::bad_rows::DEAD_LETTER_TABLE;
 use streamkeeper_dataflow::config::{Kind, Setting, ignored, parse_memory_size, setting};
 use streamkeeper_dataflow::key_group::MAX_MAX_PARALLELISM;
 use streamkeeper_dataflow::plan::LATEST_VERSION;
@@ -239,10 +240,16 @@ pub const SETTINGS: &[Setting] = &[
     ),
     setting(FORCE_RECOMPILE, Kind::Boolean, "false", "COMPILE PLAN overwrites an existing file"),
     setting(
+        DEAD_LETTER_TABLE,
+        Kind::Text,
+        "",
+        "the table that receives the [bad rows](../guides/bad-rows.md) of an INSERT; without it, they fail the job",
+    ),
+    setting(
         DEFERRED_ERRORS_TIMEOUT,
         Kind::Duration,
         "5 s",
-        "how long a [failed row](../guides/deferred-errors.md) of updating input may wait for its retraction; 0: the job fails at once",
+        "how long a [bad row](../guides/bad-rows.md) of updating input may wait for its correction; 0: it does not wait",
     ),
     setting(
         MAX_PLAIN_TABLE_SIZE,

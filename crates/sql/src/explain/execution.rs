@@ -16,8 +16,8 @@ pub(super) fn execution_plan(plan: &PhysicalPlan, shows_changes: bool) -> String
         reuse_ids: HashMap::new(),
         text: String::new(),
     };
-    for output in &plan.outputs {
-        writer.write_tree(output.node, "");
+    for sink in plan.outputs.iter().map(|output| output.node).chain(plan.dead_letter_sink) {
+        writer.write_tree(sink, "");
         writer.text.push('\n');
     }
     writer.text.trim_end().to_owned()

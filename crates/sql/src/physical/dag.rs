@@ -22,6 +22,8 @@ pub(crate) struct PhysicalPlan {
     pub(crate) tasks: Vec<Task>,
     /// The last node of each sink's pipeline, in statement order.
     pub(crate) outputs: Vec<Output>,
+    /// The sink of the dead-letter table. Its task is the last, and its inputs are side outputs instead of edges.
+    pub(crate) dead_letter_sink: Option<NodeId>,
     /// The plan record, the sinks and the risks. The nodes describe the state.
     pub(crate) info: PlanInfo,
     /// The live configuration documents that the job reads.

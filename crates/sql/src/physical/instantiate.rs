@@ -11,7 +11,7 @@ use streamkeeper_dataflow::graph::{Exchange, Input, JobGraph, OperatorNode, Port
 use streamkeeper_dataflow::operator::OperatorFactory;
 
 use super::dag::{PhysicalPlan, Task};
-use super::kind::StateKind;
+use super::kind::{OperatorKind, StateKind};
 use super::meaning::truncate_description;
 use super::named_keys::NamedKeys;
 use super::node::{
@@ -38,8 +38,12 @@ impl PhysicalPlan {
         }
 
         let mut first_inputs = Vec::new();
+        let mut dead_letters = Vec::new();
         for task in &self.tasks {
-            let port = self.add_vertex(task, &ports, graph);
+            let port = self.add_vertex(task, &ports, &dead_letters, graph);
+            let nodes = task.nodes.iter().map(|id| &self.nodes[*id]);
+            let policies = nodes.filter_map(|node| Some((node.uid.clone(), node.bad_row_policy.clone()?)));
+            dead_letters.extend(graph.set_bad_row_policies(port.vertex(), policies.collect()));
             ports.extend(task.nodes.last().map(|last| (*last, port)));
             graph.vertices[port.vertex()].reads_in_order = task.reads_in_order;
 
@@ -71,6 +75,7 @@ impl PhysicalPlan {
         &self,
         task: &Task,
         ports: &HashMap<NodeId, Port<RecordBatch>>,
+        dead_letters: &[Port<RecordBatch>],
         graph: &mut JobGraph,
     ) -> Port<RecordBatch> {
         let head = &self.nodes[task.nodes[0]];
@@ -84,6 +89,12 @@ impl PhysicalPlan {
                 watermarks.clone(),
                 rest,
             );
+        }
+
+        if head.kind == OperatorKind::DeadLetters {
+            let inputs =
+                dead_letters.iter().map(|&from| Input { from, exchange: Exchange::Rebalance, index: 0 });
+            return graph.add_operator(task.parallelism, inputs.collect(), self.operator(head), rest);
         }
 
         let inputs = head.inputs.iter().map(|edge| Input {
@@ -114,7 +125,6 @@ impl PhysicalPlan {
         );
 
         let state_options = node.state_options;
-        let error_timeout = node.error_timeout;
         let factory: OperatorFactory<RecordBatch, RecordBatch> = Arc::new(move || {
             let mut operator = make(settings);
             if let Some(options) = state_options {
@@ -123,7 +133,7 @@ impl PhysicalPlan {
                     operator.restrict_deltas();
                 }
             }
-            Box::new(AccountedOperator::new(operator).with_error_timeout(error_timeout))
+            Box::new(AccountedOperator::new(operator))
         });
         OperatorNode::new(&node.uid, &node.name, factory)
     }

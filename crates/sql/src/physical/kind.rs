@@ -61,6 +61,8 @@ pub(crate) enum OperatorKind {
     IntervalJoin,
     TemporalJoin,
     LookupJoin,
+    /// Receives the dead letters of all tasks.
+    DeadLetters,
     ConstraintEnforcer,
     SinkMaterializer,
     /// Holds a sink's rows during a backfill.
@@ -171,6 +173,7 @@ impl OperatorKind {
             Self::IntervalJoin => ("IntervalJoin", Checkpointed, JoinsByInterval, Own),
             Self::TemporalJoin => ("TemporalJoin", Checkpointed, JoinsByVersion, Own),
             Self::LookupJoin => ("LookupJoin", Transient, Neutral, Forwarded),
+            Self::DeadLetters => ("DeadLetters", Stateless, Neutral, Own),
             Self::ConstraintEnforcer => ("ConstraintEnforcer", Stateless, Neutral, Forwarded),
             Self::SinkMaterializer => ("OnConflict", Checkpointed, Neutral, Own),
             Self::BackfillStage => ("BackfillStage", Checkpointed, Neutral, Forwarded),

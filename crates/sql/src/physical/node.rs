@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arrow::array::RecordBatch;
+use streamkeeper_dataflow::bad_rows::{BadRowPolicy, ErrorTimeout};
 use streamkeeper_dataflow::checkpoint::inherit::StateSemantics;
 use streamkeeper_dataflow::graph::{OperatorNode, Port};
 use streamkeeper_dataflow::pacing::PacedOperator;
@@ -14,7 +15,6 @@ use streamkeeper_types::pushdown::Pushdown;
 
 use super::kind::{Lateness, OperatorKind};
 use crate::operators::account::{SqlOperator, TtlOptions};
-use crate::operators::deferred_errors::ErrorTimeout;
 use crate::operators::join::StoredKeys;
 use crate::operators::write_ahead::UndoScope;
 use crate::plan::changelog::ChangelogMode;
@@ -47,6 +47,9 @@ pub(crate) struct PhysicalNode {
     pub(crate) state_options: Option<StateOptions>,
     /// How long the operator may defer the error of a row.
     pub(crate) error_timeout: Option<ErrorTimeout>,
+    pub(crate) bad_row_policy: Option<BadRowPolicy>,
+    /// The name of the table that a source reads.
+    pub(crate) source_table: Option<String>,
     pub(crate) join: Option<JoinLayout>,
     /// The scope of the sink's undo log, for the operators that write or prepare it.
     pub(crate) undo_scope: Option<UndoScope>,
@@ -184,6 +187,8 @@ impl PhysicalNode {
             ttls: [Duration::ZERO; 2],
             state_options: None,
             error_timeout: None,
+            bad_row_policy: None,
+            source_table: None,
             join: None,
             undo_scope: None,
             implementation,

@@ -117,6 +117,7 @@ fn may_be_slow(kind: OperatorKind, plan: &Plan) -> Option<bool> {
             | K::IntervalJoin
             | K::TemporalJoin
             | K::LookupJoin
+            | K::DeadLetters
             | K::ConstraintEnforcer
             | K::SinkMaterializer
             | K::BackfillStage

@@ -33,7 +33,8 @@ pub(crate) fn describe(
         positions.entry(sink.table.name()).or_default().push(at);
     }
 
-    let skips_bad_rows = Generations::of(&job.config.plan_record).has_skipped_rows;
+    let skips_bad_rows =
+        job.config.dead_letter_table.is_some() || Generations::of(&job.config.plan_record).has_skipped_rows;
     let mut results = Vec::new();
     for (name, positions) in positions {
         let inserts = Vec::from_iter(bound.iter().filter(|sink| sink.table.name() == name));

@@ -23,6 +23,7 @@ mod catalogs;
 mod change_logs;
 mod compiled;
 mod create;
+mod dead_letters;
 mod definitions;
 mod dependents;
 mod dispatch;

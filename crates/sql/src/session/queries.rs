@@ -20,7 +20,7 @@ use crate::expr::{EvalContext, ScalarExpr};
 use crate::optimizer::Purpose;
 use crate::parser::Statement;
 use crate::plan::features::Feature;
-use crate::plan::sink::{ResultDestination, SinkPlan};
+use crate::plan::sink::{RESULT_TABLE, ResultDestination, SinkPlan};
 use crate::plan::table::{Table, TableColumn};
 use crate::plan::{Node, Plan, fields};
 use crate::planning::bounded;
@@ -62,7 +62,7 @@ pub(super) fn result_sink(plan: Plan, span: Span, collect: Option<ResultDestinat
         .collect();
 
     let table = Table {
-        path: ["default_catalog", "default_database", "collect"].map(str::to_owned),
+        path: RESULT_TABLE.map(str::to_owned),
         columns,
         physical,
         metadata: Vec::new(),

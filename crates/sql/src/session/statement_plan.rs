@@ -41,7 +41,9 @@ impl Session {
     ) -> Result<StatementPlan> {
         let ctx = self.context();
         let inserts = bound;
-        let generations = OptimizedGenerations::new(&inserts, self.planner_config(), purpose)?;
+        let config =
+            PlannerConfig { dead_letter_table: self.dead_letter_table(&inserts)?, ..self.planner_config() };
+        let generations = OptimizedGenerations::new(&inserts, config, purpose)?;
         let mut physical = lower(&generations, graph, &ctx)?;
         let (bound, mut optimized) = generations.flatten();
         physical.info.results = sink_results::describe(&inserts, &optimized, &physical, ctx.time_zone);
@@ -85,6 +87,7 @@ impl Session {
             write_ahead: config::write_ahead_settings(&self.config),
             duplicate_cdc_events: config::has_duplicate_cdc_events(&self.config),
             deferred_errors_timeout: config::deferred_errors_timeout(&self.config),
+            dead_letter_table: None,
             mini_batch: config::mini_batch(&self.config),
             aggregate_phases: config::aggregate_phases(&self.config),
             fires_early_or_late: config::query_settings(&self.config, self.features()).emit.is_enabled(),

@@ -48,6 +48,7 @@ const CONNECTORS: &[&str] = &[
     "api",
     // Shared by several connectors.
     "at_least_once",
+    "buffered_rows",
     "column_types",
     "flush_size",
     "rate_limit",

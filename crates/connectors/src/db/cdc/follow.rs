@@ -14,6 +14,8 @@ use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::channel::Signal;
 use streamkeeper_dataflow::spill::memory::StateMemory;
 
+use super::rows::CdcProjection;
+
 /// Reads a snapshot of a database's captured tables, and then their change log (WAL or binlog).
 pub(crate) trait ChangeLogReader: Send + Sync + 'static {
     /// The read position, as stored in checkpoints.
@@ -29,6 +31,11 @@ pub(crate) trait ChangeLogReader: Send + Sync + 'static {
         emitted: &mut Self::Progress,
         sender: &ChangeSender<Self::Progress>,
     ) -> OperatorResult<()>;
+
+    fn projection(&self) -> &CdcProjection;
+
+    /// The log position of `progress`, for dead letters.
+    fn describe_position(progress: &Self::Progress) -> String;
 
     /// Maximum number of consecutive retries without progress.
     fn retries(&self) -> u32;

@@ -7,6 +7,7 @@
 //! - `rows`: buffers changes with their metadata
 
 mod alignment;
+mod bad_rows;
 mod divergence;
 mod follow;
 mod rows;

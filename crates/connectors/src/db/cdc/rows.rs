@@ -9,13 +9,14 @@ use arrow::compute::cast;
 use arrow::datatypes::{DataType as ArrowType, Field as ArrowField, Schema, SchemaRef};
 use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::batch::MAX_BATCH_BYTES;
-use streamkeeper_formats::codec::BATCH_ROWS;
+use streamkeeper_formats::codec::{BATCH_ROWS, shorten};
 use streamkeeper_formats::column::Column;
 use streamkeeper_formats::infinity::InfinityMode;
 use streamkeeper_types::ConnectorError;
 use streamkeeper_types::row_kind::ROW_KIND_COLUMN;
 use streamkeeper_types::schema::{DataType, Field, TypeKind, to_arrow_schema};
 
+use super::bad_rows::{Failures, attach_failures};
 use crate::api::table::{ScanRequest, TableDescriptor, UNCHANGED_COLUMN};
 
 /// A metadata column of a CDC table.
@@ -57,7 +58,9 @@ pub(crate) struct CdcProjection {
     pub(crate) columns: Vec<Field>,
     metadata: Vec<(Metadata, Field)>,
     /// The source of each output column, as an index into the concatenation of `columns` and `metadata`.
-    output: Vec<usize>,
+    pub(super) output: Vec<usize>,
+    /// The output columns that belong to the primary key.
+    pub(super) key: Vec<usize>,
     /// The database name of all rows. `None` for a server without schemas (MySQL), where each row's schema
     /// name is its database name.
     database: Option<String>,
@@ -104,7 +107,10 @@ impl CdcProjection {
         let database = database.map(str::to_owned);
         let marks_unchanged = false;
         let infinity = InfinityMode::default();
-        Ok(Self { columns, metadata, output, database, has_kinds, marks_unchanged, infinity })
+        let key = (0..request.projection.len())
+            .filter(|at| table.primary_key.contains(&request.projection[*at]))
+            .collect();
+        Ok(Self { columns, metadata, output, key, database, has_kinds, marks_unchanged, infinity })
     }
 }
 
@@ -120,6 +126,7 @@ pub(crate) struct ChangeBatchBuilder {
     table_names: Vec<(String, String)>,
     /// The rows with values omitted as unchanged, each with a bitmap of those output columns.
     unchanged_masks: Vec<(usize, Vec<u8>)>,
+    failures: Failures,
     schema: SchemaRef,
 }
 
@@ -145,6 +152,7 @@ impl ChangeBatchBuilder {
             table_indices: Vec::new(),
             table_names: Vec::new(),
             unchanged_masks: Vec::new(),
+            failures: Failures::new(),
             schema: Arc::new(Schema::new(fields)),
             projection,
         }
@@ -170,6 +178,30 @@ impl ChangeBatchBuilder {
         (&mut self.columns[column], &self.projection.columns[column])
     }
 
+    /// Makes the current row a [bad row](super::bad_rows), because `text` does not fit its column.
+    #[cold]
+    pub(crate) fn reject_value(&mut self, column: usize, text: &[u8]) {
+        let row = self.len();
+        self.columns[column].truncate(row);
+        self.columns[column].push_null();
+
+        let failure = self.failures.entry(row).or_default();
+        if failure.texts.is_empty() {
+            let Field { name, data_type } = &self.projection.columns[column];
+            failure.reason =
+                format!("column `{name}` of type {data_type}: cannot convert the value {}", shorten(text));
+        }
+        failure.texts.insert(column, String::from_utf8_lossy(text).into_owned());
+    }
+
+    /// Names the current row in its error, if it is bad and has no name yet.
+    #[inline]
+    pub(crate) fn name_bad_row(&mut self, name: impl FnOnce() -> String) {
+        if let Some(failure) = self.failures.get_mut(&self.kinds.len()) {
+            failure.context.get_or_insert_with(name);
+        }
+    }
+
     /// Marks a column of the current row as unchanged. If `has_value` is set, the appended value is a
     /// fallback for a key whose previous row is unknown.
     pub(crate) fn mark_unchanged(&mut self, column: usize, has_value: bool) {
@@ -187,6 +219,7 @@ impl ChangeBatchBuilder {
 
     /// Finishes the current row, whose values have all been appended, and records its kind and metadata.
     pub(crate) fn end_row(&mut self, kind: i8, time: i64, (schema, table): (&str, &str)) {
+        self.name_bad_row(|| format!("table {schema}.{table}"));
         self.kinds.push(kind);
         if self.projection.metadata.is_empty() {
             return;
@@ -201,7 +234,7 @@ impl ChangeBatchBuilder {
         self.table_indices.push(table_index as u32);
     }
 
-    /// Takes the buffered rows as a batch.
+    /// Takes the buffered rows as a batch, for [`CdcProjection::withhold_bad_rows`].
     pub(crate) fn finish(&mut self) -> OperatorResult<RecordBatch> {
         let kinds = std::mem::take(&mut self.kinds);
         let columns = self.columns.iter_mut().map(Column::finish).collect::<Result<Vec<_>, _>>()?;
@@ -224,7 +257,8 @@ impl ChangeBatchBuilder {
             let marks = (0..count).map(|row| marked.next_if(|(at, _)| *at == row).map(|(_, marks)| marks));
             output.push(Arc::new(marks.collect::<BinaryArray>()));
         }
-        Ok(RecordBatch::try_new_with_options(self.schema.clone(), output, &options)?)
+        let batch = RecordBatch::try_new_with_options(self.schema.clone(), output, &options)?;
+        attach_failures(batch, &std::mem::take(&mut self.failures))
     }
 
     fn metadata_array(&self, metadata: Metadata, field: &Field, kinds: &[i8]) -> OperatorResult<ArrayRef> {

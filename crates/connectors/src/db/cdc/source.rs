@@ -126,6 +126,11 @@ impl<L: ChangeLogReader> SourceReader<RecordBatch> for Reader<L> {
                     self.alignment.advance(phase::<L>(&progress), bytes);
                     thread.progress = progress;
                     if let Some(batch) = batch {
+                        let bad_rows = self.context.bad_rows();
+                        if bad_rows.has_dead_letters() {
+                            bad_rows.set_source_batch(&batch, L::describe_position(&thread.progress));
+                        }
+                        let batch = self.log.projection().withhold_bad_rows(batch, &bad_rows)?;
                         return Ok(Poll::Batch { split: SPLIT_ID.to_owned(), batch });
                     }
                     // Yield, so that the waiting barrier is emitted before the rows of the next transaction.

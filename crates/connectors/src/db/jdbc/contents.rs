@@ -11,7 +11,7 @@ use super::dialect::{Dialect, JdbcWriteTarget, Session};
 use crate::api::contents::TableContents;
 use crate::db::DatabaseError;
 
-const STAGING_TABLE: &str = "streamkeeper_resnapshot";
+pub(super) const STAGING_TABLE: &str = "streamkeeper_resnapshot";
 
 impl TableContents for JdbcTable {
     fn has_rows(&self) -> OperatorResult<bool> {
@@ -47,6 +47,19 @@ pub(super) fn create_staging(
     Ok(JdbcWriteTarget { name: STAGING_TABLE.to_owned(), ..target.clone() })
 }
 
+fn same_key_sql(JdbcWriteTarget { name, keys, .. }: &JdbcWriteTarget) -> String {
+    Vec::from_iter(keys.iter().map(|key| format!("{name}.{key} = {STAGING_TABLE}.{key}"))).join(" AND ")
+}
+
+/// The statement that deletes the rows of `target` that no staged row replaces.
+pub(super) fn delete_unstaged_sql(target: &JdbcWriteTarget) -> String {
+    let delete = format!("DELETE FROM {}", target.name);
+    if target.keys.is_empty() {
+        return delete;
+    }
+    format!("{delete} WHERE NOT EXISTS (SELECT 1 FROM {STAGING_TABLE} WHERE {})", same_key_sql(target))
+}
+
 /// Makes `target` equal to the staging table in one transaction. A row whose key is in both tables is updated
 /// in place. This preserves its other columns, and the foreign keys that refer to it.
 pub(super) fn publish_staging(
@@ -59,17 +72,11 @@ pub(super) fn publish_staging(
     let insert = format!("INSERT INTO {name} ({column_list}) SELECT {column_list} FROM {STAGING_TABLE}");
 
     session.execute("BEGIN")?;
+    session.execute(&delete_unstaged_sql(target))?;
     if keys.is_empty() {
-        session.execute(&format!("DELETE FROM {name}"))?;
         session.execute(&insert)?;
     } else {
-        let same_key: Vec<String> =
-            keys.iter().map(|key| format!("{name}.{key} = {STAGING_TABLE}.{key}")).collect();
-        let same_key = same_key.join(" AND ");
-        session.execute(&format!(
-            "DELETE FROM {name} WHERE NOT EXISTS (SELECT 1 FROM {STAGING_TABLE} WHERE {same_key})"
-        ))?;
-
+        let same_key = same_key_sql(target);
         let values: Vec<&String> = columns.iter().filter(|column| !keys.contains(column)).collect();
         if !values.is_empty() {
             session.execute(&dialect.update_from_sql(name, STAGING_TABLE, &values, &same_key))?;

@@ -36,6 +36,28 @@ pub(super) struct JdbcTable {
     infinity: InfinityMode,
 }
 
+/// A part of a query's result.
+pub(super) enum Scanned {
+    Rows(RecordBatch),
+    Malformed(MalformedRow),
+}
+
+pub(super) struct MalformedRow {
+    /// The row as CSV.
+    pub(super) text: Vec<u8>,
+    pub(super) error: OperatorError,
+}
+
+/// The first row of CSV text, without its line end.
+fn first_row(rows: &[u8]) -> &[u8] {
+    let mut is_quoted = false;
+    let end = rows.iter().position(|byte| {
+        is_quoted ^= *byte == b'"';
+        *byte == b'\n' && !is_quoted
+    });
+    &rows[..end.unwrap_or(rows.len())]
+}
+
 impl JdbcTable {
     pub(super) fn from_options(
         table: &TableDescriptor,
@@ -123,8 +145,22 @@ impl JdbcTable {
         &self,
         session: &mut dyn Session,
         query: &str,
-        (columns, output_width): (&[Field], usize),
+        columns: (&[Field], usize),
         consume: &mut dyn FnMut(RecordBatch) -> bool,
+    ) -> OperatorResult<()> {
+        self.scan(session, query, columns, &mut |scanned| match scanned {
+            Scanned::Rows(batch) => Ok(consume(batch)),
+            Scanned::Malformed(row) => Err(row.error),
+        })
+    }
+
+    /// Like [`Self::read`], but also passes the rows that cannot be decoded, in order.
+    pub(super) fn scan(
+        &self,
+        session: &mut dyn Session,
+        query: &str,
+        (columns, output_width): (&[Field], usize),
+        consume: &mut dyn FnMut(Scanned) -> OperatorResult<bool>,
     ) -> OperatorResult<()> {
         let projection: Vec<usize> = (0..output_width).collect();
         let options = CsvOptions { infinity: Some(self.infinity), ..csv_options() };
@@ -136,18 +172,26 @@ impl JdbcTable {
         let mut decode = |buffer: &mut Vec<u8>, is_end: bool| -> OperatorResult<bool> {
             let mut offset = 0;
             loop {
-                let consumed_bytes =
-                    decoder.decode(&buffer[offset..], is_end, usize::MAX, BATCH_ROWS).map_err(|e| {
-                        self.decode_error(
-                            buffer[offset..].get(e.offset..).unwrap_or_default(),
-                            columns,
-                            &e.reason,
-                        )
-                    })?;
-                offset += consumed_bytes;
+                match decoder.decode(&buffer[offset..], is_end, usize::MAX, BATCH_ROWS) {
+                    Ok(consumed_bytes) => offset += consumed_bytes,
+                    Err(malformed) => {
+                        offset += malformed.offset;
+                        let text = first_row(&buffer[offset..]).to_vec();
+                        let error = self.decode_error(&buffer[offset..], columns, &malformed.reason);
+                        offset = buffer.len().min(offset + text.len() + 1);
+
+                        let wants_more =
+                            decoder.rows() == 0 || consume(Scanned::Rows(decode_arrays(decoder.finish()?)?))?;
+                        if !wants_more || !consume(Scanned::Malformed(MalformedRow { text, error }))? {
+                            return Ok(false);
+                        }
+                        continue;
+                    }
+                }
                 let is_full = decoder.rows() >= BATCH_ROWS
                     || (decoder.rows() > 0 && decoder.num_bytes() >= MAX_BATCH_BYTES);
-                if (is_full || (is_end && decoder.rows() > 0)) && !consume(decode_arrays(decoder.finish()?)?)
+                if (is_full || (is_end && decoder.rows() > 0))
+                    && !consume(Scanned::Rows(decode_arrays(decoder.finish()?)?))?
                 {
                     return Ok(false);
                 }

@@ -57,7 +57,7 @@ pub(super) trait Dialect: Send + Sync {
     fn encoder(&self, columns: &[Field]) -> Box<dyn Encoder>;
 }
 
-/// A database connection. It must be discarded after an error.
+/// A database connection. It must be discarded after an error, unless it is [rolled back](Session::roll_back).
 pub(super) trait Session: Send {
     /// Runs a query and passes each row to `on_row` as a CSV line. If `on_row` returns false, reading stops
     /// and the connection becomes unusable.
@@ -91,6 +91,11 @@ pub(super) trait Session: Send {
 
     /// Runs a statement that returns no rows.
     fn execute(&mut self, statement: &str) -> Result<(), DatabaseError>;
+
+    /// Makes the session usable after the server has rejected a statement.
+    fn roll_back(&mut self) -> Result<(), DatabaseError> {
+        self.execute("ROLLBACK")
+    }
 
     /// Writes rows in one transaction.
     fn write(&mut self, table: &JdbcWriteTarget, rows: Rows<'_>) -> Result<(), DatabaseError>;

@@ -205,6 +205,10 @@ impl Session for PostgresSession {
         self.connection.query(statement).map(drop)
     }
 
+    fn roll_back(&mut self) -> Result<(), DatabaseError> {
+        self.connection.roll_back()
+    }
+
     fn write(&mut self, table: &JdbcWriteTarget, rows: Rows<'_>) -> Result<(), DatabaseError> {
         if let (Rows::Appends { lines, .. }, true) = (rows, self.is_copy_unsupported) {
             return postgres_writer::insert(&mut self.connection, table, lines);

@@ -3,6 +3,8 @@
 //! With a primary key, it upserts the last change of each key. Upserts are idempotent, so replay after a
 //! crash creates no duplicates. Without a primary key, it appends rows.
 
+mod rejection;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -18,10 +20,13 @@ use streamkeeper_formats::codec::Encoder;
 use streamkeeper_types::row_kind::UPDATE_BEFORE;
 use streamkeeper_types::schema::Field;
 
-use super::contents::{create_staging, publish_staging};
+use self::rejection::{Rejection, is_rejection, isolate, write_changes};
+use super::contents::create_staging;
 use super::database::JdbcTable;
 use super::dialect::{Change, JdbcWriteTarget, Rows, Session};
+use crate::api::bad_rows::{RowScreen, encode_rows};
 use crate::api::table::{SinkRequest, TableDescriptor};
+use crate::buffered_rows::BufferedRows;
 use crate::db::DatabaseError;
 use crate::flush_size::{FlushInterval, FlushSize};
 
@@ -46,6 +51,7 @@ pub(super) struct JdbcSink {
     interval: FlushInterval,
     retries: u32,
     target: JdbcWriteTarget,
+    screen: RowScreen,
     is_resnapshot: bool,
 }
 
@@ -82,6 +88,7 @@ impl JdbcSink {
             interval,
             retries,
             target,
+            screen: RowScreen::of_table(table, request),
             is_resnapshot,
         }
     }
@@ -117,7 +124,10 @@ impl Sink<RecordBatch> for JdbcSink {
             appended_rows: Vec::new(),
             appended_row_count: 0,
             latest_changes: BTreeMap::new(),
-            change_count: 0,
+            input: BufferedRows::default(),
+            screen: self.screen.reporting_to(context.bad_rows()),
+            conflicts: BTreeMap::new(),
+            retry_conflicts_at: None,
             buffered_bytes: 0,
             clock: Arc::clone(&context.clock),
             flush_deadline: None,
@@ -138,9 +148,13 @@ struct Writer {
     /// The buffered rows of a table without a key, encoded.
     appended_rows: Vec<u8>,
     appended_row_count: usize,
-    /// The latest buffered change of each key: its sequence number, and the new row or `None` for a deletion.
+    /// The latest buffered change of each key: its number in `input`, and the new row or `None` for a deletion.
     latest_changes: BTreeMap<Vec<u8>, (u64, Option<Vec<u8>>)>,
-    change_count: u64,
+    input: BufferedRows,
+    screen: RowScreen,
+    /// The latest change of each key that a unique or foreign key has rejected.
+    conflicts: BTreeMap<Vec<u8>, RecordBatch>,
+    retry_conflicts_at: Option<Timestamp>,
     buffered_bytes: usize,
     clock: Arc<dyn Clock>,
     /// When the buffered rows must be flushed.
@@ -159,7 +173,16 @@ impl Writer {
 
         let started = Instant::now();
         let mut attempt = 0;
-        while let Err(failure) = self.write_all() {
+        let rejections = loop {
+            let failure = match self.write_all() {
+                Ok(rejections) => break rejections,
+                Err(failure) => failure,
+            };
+            if is_rejection(&failure) {
+                let error = self.sink.database.operation_error("cannot write", failure);
+                return Err(self.screen.bad_rows().with_remedy(error.of_bad_row()));
+            }
+
             self.session = None;
             let may_retry = self.staging.is_none() && (failure.is_certain || !self.sink.keys.is_empty());
             let error = self.sink.database.operation_error("cannot write", failure);
@@ -169,67 +192,103 @@ impl Writer {
             attempt += 1;
             tracing::warn!("{error}; retrying");
             streamkeeper_dataflow::interrupt::sleep(RETRY_DELAY * attempt)?;
-        }
+        };
+        self.report(rejections)?;
+
         self.flush_size.record(self.appended_row_count.max(self.latest_changes.len()), started.elapsed());
+        self.input.clear();
         self.appended_rows.clear();
         self.latest_changes.clear();
         (self.appended_row_count, self.buffered_bytes) = (0, 0);
         Ok(())
     }
 
-    fn write_all(&mut self) -> Result<(), DatabaseError> {
+    fn write_all(&mut self) -> Result<Vec<Rejection>, DatabaseError> {
         let session = match &mut self.session {
             Some(session) => session,
             none => {
                 let session = self.sink.database.connect_to_write();
-                none.insert(session.map_err(|failure| DatabaseError { is_certain: true, ..failure })?)
+                none.insert(session.map_err(|failure| DatabaseError {
+                    is_certain: true,
+                    code: None,
+                    ..failure
+                })?)
             }
         };
         let target = self.staging.as_ref().unwrap_or(&self.sink.target);
-        if self.sink.keys.is_empty() {
-            return session
-                .write(target, Rows::Appends { lines: &self.appended_rows, count: self.appended_row_count });
-        }
         let mut changes: Vec<(u64, Change<'_>)> = self
             .latest_changes
             .iter()
             .map(|(key, (sequence, row))| (*sequence, Change { key, row: row.as_deref() }))
             .collect();
         changes.sort_unstable_by_key(|(sequence, _)| *sequence);
-        let changes: Vec<Change<'_>> = changes.into_iter().map(|(_, change)| change).collect();
-        session.write(target, Rows::KeyedChanges(&changes))
+
+        let written = if self.sink.keys.is_empty() {
+            session
+                .write(target, Rows::Appends { lines: &self.appended_rows, count: self.appended_row_count })
+        } else {
+            write_changes(&mut **session, target, &changes)
+        };
+        let Err(failure) = written else { return Ok(Vec::new()) };
+        if !is_rejection(&failure) || !self.screen.bad_rows().is_tolerant() {
+            return Err(failure);
+        }
+
+        let lines = self.appended_rows.split_inclusive(|byte| *byte == b'\n');
+        changes.extend((0..).zip(lines.map(|line| Change { key: &[], row: Some(line) })));
+        // Some rows may be written before another failure.
+        isolate(&mut **session, target, &changes, failure)
+            .map_err(|failure| DatabaseError { is_certain: false, ..failure })
+    }
+
+    fn row_kinds(&self, batch: &RecordBatch) -> Option<Int8Array> {
+        self.sink.changelog.map(|at| batch.column(at).as_primitive::<Int8Type>().clone())
+    }
+
+    /// Buffers all rows, or none if any cannot be encoded.
+    fn buffer(&mut self, batch: &RecordBatch) -> OperatorResult<()> {
+        let written = batch.project(&self.sink.written)?;
+        let mut ends = Vec::with_capacity(batch.num_rows());
+        if self.sink.keys.is_empty() {
+            encode_rows(&mut *self.row_encoder, &written, &mut self.appended_rows, &mut ends)?;
+            self.input.push(batch);
+            self.appended_row_count += batch.num_rows();
+            self.buffered_bytes = self.appended_rows.len();
+            return Ok(());
+        }
+
+        let line = |bytes: &[u8], ends: &[usize], row: usize| {
+            let start = row.checked_sub(1).map_or(0, |before| ends[before] + 1);
+            bytes[start..=ends[row]].to_vec()
+        };
+        let mut keys = Vec::new();
+        let mut key_ends = Vec::new();
+        encode_rows(&mut *self.key_encoder, &batch.project(&self.sink.keys)?, &mut keys, &mut key_ends)?;
+        if !self.conflicts.is_empty() {
+            for row in 0..batch.num_rows() {
+                self.conflicts.remove(&line(&keys, &key_ends, row));
+            }
+        }
+
+        let mut rows = Vec::new();
+        encode_rows(&mut *self.row_encoder, &written, &mut rows, &mut ends)?;
+        self.buffered_bytes += rows.len();
+
+        let kinds = self.row_kinds(batch);
+        for (row, number) in (0..batch.num_rows()).zip(self.input.push(batch)..) {
+            let is_upsert = kinds.as_ref().is_none_or(|kinds| matches!(kinds.value(row), 0 | 2));
+            let value = is_upsert.then(|| line(&rows, &ends, row));
+            self.latest_changes.insert(line(&keys, &key_ends, row), (number, value));
+        }
+        Ok(())
     }
 }
 
 impl SinkWriter<RecordBatch> for Writer {
     fn write(&mut self, batch: RecordBatch) -> OperatorResult<()> {
-        let kinds: Option<Int8Array> =
-            self.sink.changelog.map(|at| batch.column(at).as_primitive::<Int8Type>().clone());
-        let written = batch.project(&self.sink.written)?;
-        if self.sink.keys.is_empty() {
-            self.row_encoder.encode(&written, &mut self.appended_rows)?;
-            self.appended_row_count += batch.num_rows();
-            self.buffered_bytes = self.appended_rows.len();
-        } else {
-            let mut rows = Vec::new();
-            let mut ends = Vec::new();
-            let mut keys = Vec::new();
-            let mut key_ends = Vec::new();
-            self.row_encoder.encode_rows(&written, &mut rows, &mut ends)?;
-            self.key_encoder.encode_rows(&batch.project(&self.sink.keys)?, &mut keys, &mut key_ends)?;
-            let line = |bytes: &[u8], ends: &[usize], row: usize| {
-                let start = row.checked_sub(1).map_or(0, |before| ends[before] + 1);
-                bytes[start..=ends[row]].to_vec()
-            };
-            for row in 0..batch.num_rows() {
-                let is_upsert = kinds.as_ref().is_none_or(|kinds| matches!(kinds.value(row), 0 | 2));
-                let value = is_upsert.then(|| line(&rows, &ends, row));
-                self.buffered_bytes += value.as_ref().map_or(0, Vec::len);
-                self.change_count += 1;
-                self.latest_changes.insert(line(&keys, &key_ends, row), (self.change_count, value));
-            }
-        }
+        self.screen.clone().write(&batch, &mut |rows| self.buffer(rows))?;
 
+        let kinds = self.row_kinds(&batch);
         let buffered = self.appended_row_count.max(self.latest_changes.len());
         // Delay the flush after an `UPDATE_BEFORE`: its `UPDATE_AFTER` may be in the next batch, and readers
         // should not see the row disappear in between.
@@ -247,24 +306,39 @@ impl SinkWriter<RecordBatch> for Writer {
     }
 
     fn prepare_commit(&mut self, _checkpoint: CheckpointId) -> OperatorResult<Vec<Committable>> {
-        self.flush()?;
+        self.flush_with_conflicts()?;
+        let bad_rows = self.screen.bad_rows();
+        let is_declined = bad_rows.has_pending() && !bad_rows.has_dead_letters();
         // Publish the staged rows, then close the session, which drops the staging table.
-        if self.staging.take().is_some()
+        if !is_declined
+            && self.staging.take().is_some()
             && let Some(mut session) = self.session.take()
         {
-            let JdbcSink { database, target, .. } = &self.sink;
-            let published = publish_staging(&*database.dialect, &mut *session, target);
-            published.map_err(|e| database.operation_error("cannot replace the table's rows", e))?;
+            self.publish(&mut *session)?;
         }
         Ok(Vec::new())
     }
 
+    fn before_finish(&mut self) -> OperatorResult<()> {
+        self.flush_with_conflicts()?;
+        // Publishing can reject rows too.
+        if self.screen.bad_rows().has_dead_letters()
+            && self.staging.take().is_some()
+            && let Some(mut session) = self.session.take()
+        {
+            self.publish(&mut *session)?;
+        }
+        Ok(())
+    }
+
     fn next_processing_time(&self) -> Option<Timestamp> {
-        self.flush_deadline
+        self.flush_deadline.into_iter().chain(self.retry_conflicts_at).min()
     }
 
     fn on_processing_time(&mut self, now_ms: Timestamp) -> OperatorResult<()> {
-        if self.flush_deadline.is_some_and(|flush_deadline| flush_deadline <= now_ms) {
+        if self.retry_conflicts_at.is_some_and(|retry_at| retry_at <= now_ms) {
+            self.flush_with_conflicts()
+        } else if self.flush_deadline.is_some_and(|flush_deadline| flush_deadline <= now_ms) {
             self.flush()
         } else {
             Ok(())

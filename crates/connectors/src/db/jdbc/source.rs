@@ -11,6 +11,7 @@ use std::sync::mpsc::{Receiver, SyncSender, TryRecvError, sync_channel};
 use std::time::Duration;
 
 use arrow::array::{Array, AsArray, RecordBatch};
+use streamkeeper_dataflow::bad_rows::BadRow;
 use streamkeeper_dataflow::notice::{self, Notices};
 use streamkeeper_dataflow::operator::OperatorContext;
 use streamkeeper_dataflow::source::{Poll, Source, SourceReader, Split, SplitEnumerator};
@@ -22,7 +23,7 @@ use streamkeeper_types::schema::{DataType, Field, TypeKind};
 
 use super::clause::Clause;
 use super::condition::{Constant, DatabaseColumnType};
-use super::database::JdbcTable;
+use super::database::{JdbcTable, MalformedRow, Scanned};
 use super::dialect::Session;
 use super::scan_partitions::{ScanPartition, ScanPartitioning, SharedSnapshotEnumerator};
 use crate::api::table::{ScanRequest, TableDescriptor};
@@ -244,6 +245,7 @@ impl Source<RecordBatch> for JdbcSource {
             context: context.without_state(),
             pending: VecDeque::new(),
             current: None,
+            malformed: Vec::new(),
         }))
     }
 
@@ -257,11 +259,17 @@ fn encode_split(id: &str, partition: &ScanPartition) -> OperatorResult<Split> {
     Ok(Split { id: id.to_owned(), payload, watermark: MIN_WATERMARK })
 }
 
+/// A longer run of malformed rows is reported without a following batch, so a restore can repeat it.
+const MAX_UNREPORTED_ROWS: usize = 10_000;
+
 struct Reader {
     source: JdbcSource,
     context: OperatorContext,
     pending: VecDeque<(String, ScanPartition)>,
-    current: Option<(String, ScanPartition, Receiver<OperatorResult<RecordBatch>>)>,
+    current: Option<(String, ScanPartition, Receiver<OperatorResult<Scanned>>)>,
+    /// The malformed rows since the last batch. They have no key to resume after, so they are reported with the
+    /// next batch.
+    malformed: Vec<MalformedRow>,
 }
 
 impl SourceReader<RecordBatch> for Reader {
@@ -301,16 +309,34 @@ impl SourceReader<RecordBatch> for Reader {
         }
 
         let Some((id, partition, batches)) = &mut self.current else { return Ok(Poll::NeedSplit) };
+        let bad_rows = self.context.bad_rows();
+        let mut report = |rows: &mut Vec<MalformedRow>| {
+            rows.drain(..).try_for_each(|MalformedRow { text, error }| {
+                partition.read += 1;
+                let position = format!("partition {id}, row {}", partition.read);
+                bad_rows.reject(error, || BadRow::Record { bytes: text, position })
+            })
+        };
         match batches.try_recv() {
-            Ok(batch) => {
-                let batch = batch?;
+            Ok(Err(error)) => Err(error),
+            Ok(Ok(Scanned::Malformed(row))) => {
+                self.malformed.push(row);
+                if !bad_rows.has_dead_letters() || self.malformed.len() >= MAX_UNREPORTED_ROWS {
+                    report(&mut self.malformed)?;
+                }
+                Ok(Poll::WaitUntil(Timestamp::MIN))
+            }
+            Ok(Ok(Scanned::Rows(batch))) => {
+                report(&mut self.malformed)?;
                 partition.read += batch.num_rows() as u64;
+                bad_rows.set_source_batch(&batch, format!("partition {id}, row {}", partition.read));
                 partition.last = self.source.last_key(&batch);
                 let projection: Vec<usize> = (0..self.source.output_width).collect();
                 Ok(Poll::Batch { split: id.clone(), batch: batch.project(&projection)? })
             }
             Err(TryRecvError::Empty) => Ok(Poll::WaitUntil(Timestamp::MAX)),
             Err(TryRecvError::Disconnected) => {
+                report(&mut self.malformed)?;
                 let id = std::mem::take(id);
                 self.current = None;
                 Ok(Poll::SplitEnd(id))
@@ -333,7 +359,7 @@ impl JdbcSource {
     fn read(
         &self,
         partition: &ScanPartition,
-        batches: &SyncSender<OperatorResult<RecordBatch>>,
+        batches: &SyncSender<OperatorResult<Scanned>>,
         wake: &dyn Fn(),
     ) -> OperatorResult<()> {
         let Some(clause) = self.clauses.iter().find(|clause| clause.id() == partition.wanted) else {
@@ -362,10 +388,10 @@ impl JdbcSource {
 
         // Without a resumable key, only the projected columns need decoding.
         let decoded_width = if self.keys.is_empty() { self.output_width } else { self.columns.len() };
-        self.database.read(session.as_mut(), &query, (&self.columns, decoded_width), &mut |batch| {
-            let is_sent = batches.send(Ok(batch)).is_ok();
+        self.database.scan(session.as_mut(), &query, (&self.columns, decoded_width), &mut |scanned| {
+            let is_sent = batches.send(Ok(scanned)).is_ok();
             wake();
-            is_sent
+            Ok(is_sent)
         })
     }
 

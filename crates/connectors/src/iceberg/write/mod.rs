@@ -55,6 +55,7 @@ use super::catalog::{IcebergTableRef, is_catalog_option};
 use super::definition::new_table;
 use super::format::metadata::MAIN;
 use super::table::Table;
+use crate::api::bad_rows::RowScreen;
 use crate::api::catalog::ExternalTable;
 use crate::api::connector::OptionMap;
 use crate::api::table::{ChangelogSupport, SinkRequest, TableDescriptor};
@@ -298,7 +299,8 @@ pub(super) fn table_writers(
     options: &Options<'_>,
 ) -> Result<OperatorFactory<RecordBatch, RecordBatch>, ConnectorError> {
     let target = IcebergWriteTarget::from_options(table, request, options)?;
-    Ok(Arc::new(move || Box::new(Writer::new(target.clone()))))
+    let screen = RowScreen::of_table(table, request);
+    Ok(Arc::new(move || Box::new(Writer::new(target.clone(), screen.clone()))))
 }
 
 pub(super) fn table_sink(

@@ -31,6 +31,7 @@ use super::super::table::Table;
 use super::file::{Layout, OpenFile};
 use super::storage_types::to_storage_type;
 use super::{IcebergWriteTarget, check_format, is_upsert};
+use crate::api::bad_rows::RowScreen;
 
 /// Maximum file size. A file is buffered in memory until it is closed.
 pub(super) const MAX_FILE_BYTES: usize = 128 << 20;
@@ -59,6 +60,7 @@ pub(super) struct WriteRound {
 pub(super) struct Writer {
     target: Arc<IcebergWriteTarget>,
     open_writer: Option<OpenTableWriter>,
+    screen: RowScreen,
 }
 
 pub(super) struct OpenTableWriter {
@@ -110,8 +112,8 @@ struct KeyState {
 }
 
 impl Writer {
-    pub(super) fn new(target: Arc<IcebergWriteTarget>) -> Self {
-        Self { target, open_writer: None }
+    pub(super) fn new(target: Arc<IcebergWriteTarget>, screen: RowScreen) -> Self {
+        Self { target, open_writer: None, screen }
     }
 
     fn table_writer(&mut self) -> OperatorResult<&mut OpenTableWriter> {
@@ -124,6 +126,7 @@ impl Writer {
 impl Operator<RecordBatch, RecordBatch> for Writer {
     fn open(&mut self, context: &OperatorContext) -> OperatorResult<()> {
         let shared = SharedWriterState::new(&self.target, context.subtask)?;
+        self.screen = self.screen.reporting_to(context.bad_rows());
         self.open_writer =
             Some(OpenTableWriter { shared, changelog: self.target.changelog, partitions: HashMap::new() });
         Ok(())
@@ -135,8 +138,9 @@ impl Operator<RecordBatch, RecordBatch> for Writer {
         batch: RecordBatch,
         out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
+        let screen = self.screen.clone();
         let open = self.table_writer()?;
-        open.write(&batch)?;
+        screen.write(&batch, &mut |rows| open.write(rows))?;
         open.enforce_memory_limit()?;
         let is_full = open.shared.key_bytes > MAX_KEY_BYTES
             || open.shared.closed_files.len() + open.partitions.len() > MAX_FILES;
@@ -214,7 +218,8 @@ impl OpenTableWriter {
             });
             stored.map_err(|error| shared.table.fatal_error(format!("column `{}`: {error}", column.name)))
         });
-        let batch = RecordBatch::try_new(layout.arrow.clone(), columns.collect::<OperatorResult<_>>()?)?;
+        let columns = columns.collect::<OperatorResult<_>>().map_err(OperatorError::of_bad_row)?;
+        let batch = RecordBatch::try_new(layout.arrow.clone(), columns)?;
         let kinds = if self.changelog {
             input.columns().last().and_then(|kinds| kinds.as_primitive_opt::<Int8Type>())
         } else {

@@ -18,13 +18,13 @@ use crate::checkpoint::plan::manifest_entry;
 use crate::checkpoint::references::ReferenceCheck;
 use crate::checkpoint::savepoint;
 use crate::data::element::{Barrier, BarrierKind};
-use crate::executor::order::Order;
-use crate::graph::JobGraph;
+use crate::executor::order::{FENCED_OPERATORS, Order};
+use crate::graph::{JobGraph, fence};
 use crate::job::master_snapshot::MasterSnapshot;
-use crate::processing::pacing::stored::{has_in_flight, remove_markers};
+use crate::processing::pacing::stored::{Marker, has_in_flight, remove_markers};
 use crate::snapshot::entry::StateEntry;
 use crate::snapshot::increment::{FILES_LOST, needs_full_checkpoint};
-use crate::snapshot::manifest::{Manifest, VERSION};
+use crate::snapshot::manifest::{Manifest, SKIPPED_ROWS_KEY, VERSION};
 use crate::snapshot::state::SnapshotFn;
 
 /// The outcome of writing a checkpoint.
@@ -147,9 +147,7 @@ impl Master {
         states: Vec<StateEntry>,
     ) -> Option<StopReason> {
         if tasks.is_empty() {
-            let now = self.clock.steady_ms();
-            let effects = self.coordinator.decline(checkpoint, now);
-            return self.apply_effects(effects, now);
+            return self.decline(checkpoint);
         }
         if !tasks.iter().all(|task| self.is_current(*task)) {
             return None;
@@ -157,6 +155,15 @@ impl Master {
 
         let pending = self.pending.as_mut().filter(|pending| pending.barrier.checkpoint == checkpoint)?;
         pending.states.extend(states);
+        if Marker::Declined.is_in(&pending.states)
+            && self.coordinator.awaits_only(&tasks.iter().map(|task| (task.vertex, task.subtask)).collect())
+        {
+            if fence::can_advance(&self.graph, &pending.states) {
+                self.broadcast(&Order::Resume([FENCED_OPERATORS].into()));
+            }
+            return self.decline(checkpoint);
+        }
+
         for task in tasks {
             let acknowledged = Event::Acknowledged(checkpoint, (task.vertex, task.subtask));
             if let Some(stop) = self.step_coordinator(acknowledged) {
@@ -166,10 +173,17 @@ impl Master {
         None
     }
 
+    fn decline(&mut self, checkpoint: CheckpointId) -> Option<StopReason> {
+        let now = self.clock.steady_ms();
+        let effects = self.coordinator.decline(checkpoint, now);
+        self.apply_effects(effects, now)
+    }
+
     fn start_checkpoint_write(&mut self) {
         let completion = self.completion();
         let Some(pending) = self.pending.as_mut() else { return };
         let checkpoint = pending.barrier.checkpoint;
+        let has_skipped_rows = Marker::SkippedRows.is_in(&pending.states);
         let has_fenced_tasks = remove_markers(&mut pending.states);
         if !has_fenced_tasks {
             self.coordinator.end_replay();
@@ -190,6 +204,9 @@ impl Master {
             finished: std::mem::take(&mut pending.finished),
             states: std::mem::take(&mut pending.states),
         };
+        if has_skipped_rows {
+            manifest.names.insert(SKIPPED_ROWS_KEY.to_owned(), String::new());
+        }
         pending.master_snapshot.has_in_flight = has_in_flight(&manifest);
 
         let snapshots = std::mem::take(&mut pending.snapshots);

@@ -7,6 +7,7 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use super::Position;
 use super::plan::PacingPlan;
 use crate::base::error::{OperatorError, OperatorResult};
 use crate::base::time::Timestamp;
@@ -17,9 +18,42 @@ use crate::snapshot::state::SnapshotFn;
 /// The uid under which input queues are stored.
 pub(crate) const IN_FLIGHT_UID: &str = "$in-flight";
 
-/// The name of the empty state by which a [fenced](crate::graph::fence) task asks the master for further
-/// checkpoints.
-const FENCED_STATE: &str = "fenced";
+/// An empty state by which a task informs the master. It does not become part of the manifest.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Marker {
+    /// The task is [fenced](crate::graph::fence), and needs further checkpoints.
+    Fenced,
+    /// A fenced task declines the checkpoint, which may still move the fence.
+    Declined,
+    /// Rows may have become dead letters, so the state may lack them.
+    SkippedRows,
+}
+
+impl Marker {
+    fn name(self) -> &'static str {
+        match self {
+            Self::Fenced => "fenced",
+            Self::Declined => "declined",
+            Self::SkippedRows => "skipped-rows",
+        }
+    }
+
+    pub(crate) fn snapshot(self, fingerprint: String) -> (String, SnapshotFn) {
+        let write: SnapshotFn = Box::new(move |writer| {
+            writer.list(self.name(), &fingerprint, Vec::new());
+            Ok(())
+        });
+        (IN_FLIGHT_UID.to_owned(), write)
+    }
+
+    pub(crate) fn matches(self, entry: &StateEntry) -> bool {
+        entry.uid == IN_FLIGHT_UID && entry.name == self.name()
+    }
+
+    pub(crate) fn is_in(self, states: &[StateEntry]) -> bool {
+        states.iter().any(|entry| self.matches(entry))
+    }
+}
 
 /// The kind of content in a stored queue.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -95,18 +129,19 @@ impl StoredQueue {
 }
 
 /// The snapshot that marks a task as fenced.
-pub(crate) fn fenced_marker() -> (String, SnapshotFn) {
-    let write: SnapshotFn = Box::new(|writer| {
-        writer.list(FENCED_STATE, "", Vec::new());
-        Ok(())
-    });
-    (IN_FLIGHT_UID.to_owned(), write)
+pub(crate) fn fenced_marker(fence: Position) -> (String, SnapshotFn) {
+    Marker::Fenced.snapshot(serde_json::json!(fence).to_string())
+}
+
+/// The position in a [`fenced_marker`]. Workers of release 0.2.0 report none.
+pub(crate) fn marked_fence(marker: &StateEntry) -> Option<Position> {
+    serde_json::from_str(&marker.fingerprint).ok()
 }
 
 /// Removes the marker entries that a restore does not need. If all queues were empty, the result is an
 /// ordinary aligned checkpoint. Returns whether a task was fenced.
 pub(crate) fn remove_markers(states: &mut Vec<StateEntry>) -> bool {
-    let is_fenced = states.iter().any(|entry| entry.uid == IN_FLIGHT_UID && entry.name == FENCED_STATE);
+    let is_fenced = Marker::Fenced.is_in(states);
     let operators: Vec<String> = states.iter().filter_map(overtaken_operator).cloned().collect();
 
     states.retain(|entry| entry.uid != IN_FLIGHT_UID || operators.contains(&entry.name));

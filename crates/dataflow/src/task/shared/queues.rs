@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::{TaskCore, WaitFor};
-use crate::base::error::{OperatorError, OperatorResult};
+use crate::base::error::OperatorResult;
 use crate::base::ids::CheckpointId;
 use crate::base::monotonic;
 use crate::data::batch::Batch;
@@ -104,18 +104,6 @@ impl<I: QueuedRows, O: Batch> TaskCore<I, O> {
         self.pacing.fence = fence;
     }
 
-    /// Adds a remedy to the failure of a task that has waited for a retraction. The
-    /// [fence](crate::graph::fence) may have held that retraction back.
-    pub(super) fn with_replay_remedy(&self, error: OperatorError) -> OperatorError {
-        if error.is_recoverable() || !self.is_fenced() || !self.declines_checkpoint() {
-            return error;
-        }
-        error.with_message(format!(
-            "a restored in-flight row has failed, and its retraction cannot arrive during the replay (to let it \
-             arrive, restore the checkpoint with parallelism 1): {error}"
-        ))
-    }
-
     /// The number of this task's operators that the [fence](crate::graph::fence) holds.
     pub(super) fn fenced_operator_count(&self) -> usize {
         match self.pacing.fence {
@@ -193,7 +181,7 @@ impl<I: QueuedRows, O: Batch> TaskCore<I, O> {
     /// operator declines the checkpoint, because that operator may be waiting for a queued row.
     fn can_store_queues(&self) -> bool {
         self.head.queue.as_ref().is_none_or(InputQueue::is_storable)
-            && (self.is_fenced() || !self.declines_checkpoint())
+            && (self.is_fenced() || !(self.declines_checkpoint() || self.errors.has_pending()))
     }
 
     fn has_full_queue(&self) -> bool {
@@ -239,7 +227,7 @@ impl<I: QueuedRows, O: Batch> TaskCore<I, O> {
             && let Some(arrived) = self.barriers.arrived.pop_front()
         {
             let checkpoint = arrived.barrier.checkpoint;
-            self.pass_barrier(arrived).map_err(|error| self.with_replay_remedy(error))?;
+            self.pass_barrier(arrived)?;
             self.barriers.close(checkpoint);
         }
         Ok(())
@@ -249,7 +237,7 @@ impl<I: QueuedRows, O: Batch> TaskCore<I, O> {
         let status = TaskStatus { is_idle: self.is_idle, is_fenced: self.is_fenced() };
         into.extend(self.head.snapshot_queue(status));
         into.extend(self.chain.0.iter().filter_map(|link| link.snapshot_queue(status)));
-        into.extend(status.is_fenced.then(fenced_marker));
+        into.extend(self.pacing.fence.map(fenced_marker));
     }
 
     /// The chain index of the operator whose queue can be processed now.

@@ -5,6 +5,10 @@
 
 mod envelope;
 mod groups;
+mod halves;
+
+#[doc(hidden)]
+pub use self::halves::RowEvent;
 
 use std::sync::Arc;
 

@@ -218,7 +218,7 @@ impl JavaRuntime {
         let mut worker = started.map_err(|error| start_error(&error))?;
         match worker.request(RequestPurpose::Planning, b'R', &[]) {
             Ok(_) => Ok(worker),
-            Err(Failure::Function(reason) | Failure::Worker(reason)) => {
+            Err(Failure::Function(reason) | Failure::BadRow(reason) | Failure::Worker(reason)) => {
                 Err(start_error(&format_args!("{reason}; see the log for its output")))
             }
         }

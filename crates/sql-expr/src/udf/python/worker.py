@@ -758,6 +758,22 @@ def _item(value: Any) -> object:
     return value.item() if hasattr(type(value), "item") else value
 
 
+class BadRowError(Exception):
+    """A function has failed on the values of a row. The argument is the message."""
+
+
+def is_outage(error: BaseException | None) -> bool:
+    """Whether an error or one of its causes is due to the environment. Database drivers share only the names of their errors."""
+    names = {"OSError", "MemoryError", "ImportError", "TimeoutError", "OperationalError", "InterfaceError"}
+    seen = set()
+    while error is not None and id(error) not in seen:
+        if any(kind.__name__ in names for kind in type(error).__mro__):
+            return True
+        seen.add(id(error))
+        error = error.__cause__ or error.__context__
+    return False
+
+
 class Instances:
     """The current task's function instances, by call site."""
 
@@ -789,7 +805,12 @@ class Instances:
             self.functions[site] = function, pyarrow.ipc.open_stream(content[name:schema]).schema
         function, result = self.functions[site]
         batch = pyarrow.ipc.open_stream(memoryview(content)[schema:]).read_next_batch()
-        column = evaluate(function, batch.columns, rows, result.field(0).type)
+        try:
+            column = evaluate(function, batch.columns, rows, result.field(0).type)
+        except Exception as error:
+            if is_outage(error):
+                raise
+            raise BadRowError(failure()) from None
         sink = pyarrow.BufferOutputStream()
         with pyarrow.ipc.new_stream(sink, result) as writer:
             writer.write_batch(pyarrow.record_batch([column], schema=result))
@@ -887,6 +908,8 @@ def run(stream: BinaryIO, paths: list[str]) -> None:
         letter, content = head[:1], stream.read(int.from_bytes(head[1:], "big"))
         try:
             answer = respond(letter, content, instances)
+        except BadRowError as error:
+            letter, answer = b"B", str(error).encode()
         except BaseException:  # noqa: BLE001 (whatever a function raises is its answer)
             letter, answer = b"E", failure().encode()
         with PROGRESS.write_lock:

@@ -158,7 +158,7 @@ pub(super) struct Joiner {
     pub(super) spec: HashJoinSpec,
     pub(super) build: JoinInput,
     pub(super) probe: JoinInput,
-    condition: JoinOutputBuilder,
+    pub(super) condition: JoinOutputBuilder,
     output_schema: SchemaRef,
 }
 

@@ -28,6 +28,7 @@ mod tests;
 use std::sync::Arc;
 
 use arrow::array::RecordBatch;
+use streamkeeper_dataflow::bad_rows::BadRows;
 use streamkeeper_dataflow::element::CheckpointId;
 use streamkeeper_dataflow::operator::{Operator, OperatorContext, Output};
 use streamkeeper_dataflow::spill::memory::MemoryShare;
@@ -156,6 +157,10 @@ impl JoinState {
 }
 
 impl SqlOperator for HashJoin {
+    fn set_bad_rows(&mut self, bad_rows: BadRows) {
+        self.joiner.condition.bad_rows = bad_rows;
+    }
+
     fn footprint(&self) -> Footprint<'_> {
         Footprint::managed(self.state.as_ref().map(|state| &state.share))
     }

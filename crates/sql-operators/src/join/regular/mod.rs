@@ -27,6 +27,7 @@ use std::time::Duration;
 use arrow::array::{ArrayRef, AsArray, Int32Array, RecordBatch, UInt32Array};
 use arrow::compute::{take, take_record_batch};
 use arrow::datatypes::{Int8Type, Int32Type};
+use streamkeeper_dataflow::bad_rows::BadRows;
 use streamkeeper_dataflow::operator::Output;
 use streamkeeper_dataflow::read_ahead::from_here;
 use streamkeeper_dataflow::renumbering::Renumbering;
@@ -48,7 +49,6 @@ use super::rules::{InputChanges, JoinChangelogRules, JoinMatches, PendingJoinOut
 use super::wide::WideRows;
 use crate::calc::{changelog_schema, missing_row_kind};
 use crate::change_buffer::{is_retraction, split_kinds};
-use crate::deferred_errors::DeferredErrors;
 use crate::keyed::{KeyedLogic, KeyedOperator, KeyedStateDescriptor, LastAccess, WideSource};
 use crate::keys::{GroupTable, NO_GROUP, key_columns};
 use crate::spec::{JoinKind, RegularJoinSpec};
@@ -457,8 +457,8 @@ impl KeyedLogic for RegularJoinState {
         &self.keys
     }
 
-    fn defer_errors(&mut self, errors: DeferredErrors) {
-        self.rules.errors = Some(errors);
+    fn set_bad_rows(&mut self, bad_rows: BadRows) {
+        self.rules.set_bad_rows(bad_rows);
     }
 
     fn table_mut(&mut self) -> &mut GroupTable {

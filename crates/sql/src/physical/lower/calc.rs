@@ -3,6 +3,8 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use streamkeeper_types::schema::Field;
+
 use super::stream::Stream;
 use super::{Lowering, Request};
 use crate::analysis::rank_limit::RankLimit;
@@ -100,6 +102,7 @@ impl Lowering<'_> {
             (is_live, is_identity) = (false, false);
         }
 
+        let input_fields = readable_fields(input, &projection, &output);
         let matching = self.failed_row_match(input, filter.as_ref(), &projection, has_before)?;
         let projection = (!is_identity).then_some(projection);
         let mut spec =
@@ -114,7 +117,8 @@ impl Lowering<'_> {
 
         let calc = move |_| -> Box<dyn SqlOperator> {
             Box::new(
-                Calc::with_program(spec.clone(), program.clone()).with_failed_row_match(matching.clone()),
+                Calc::with_program(spec.clone(), program.clone())
+                    .with_failed_row_match(matching.clone(), &input_fields),
             )
         };
         let node = self.operator_node(plan, OperatorKind::Calc, calc);
@@ -136,6 +140,20 @@ impl Lowering<'_> {
             ..self.chain(stream, PhysicalNode::operator(OperatorKind::DropWatermarkColumn, uid, make))
         }
     }
+}
+
+/// The input columns as dead letters show them. A generated name, such as that of an aggregate, is replaced
+/// by the name of an output that reads only this column.
+fn readable_fields(input: &Plan, projection: &[ScalarExpr], output: &[Field]) -> Vec<Field> {
+    let mut fields = fields(&input.schema);
+    for (expr, output) in projection.iter().zip(output) {
+        if let [column] = expr.columns()[..]
+            && let Some(field) = fields.get_mut(column).filter(|field| field.name.starts_with('$'))
+        {
+            field.name.clone_from(&output.name);
+        }
+    }
+    fields
 }
 
 /// The error for a Calc on updating input that calls CURRENT_WATERMARK (if `watermark` is set) or CONFIG.

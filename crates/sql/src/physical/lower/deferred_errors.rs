@@ -1,13 +1,14 @@
-//! Decides which operators [defer their errors](crate::operators::deferred_errors).
+//! Decides which operators [defer their errors](streamkeeper_dataflow::bad_rows).
 
 use std::collections::BTreeSet;
+
+use streamkeeper_dataflow::bad_rows::ErrorTimeout;
 
 use super::Lowering;
 use crate::analysis::demand::is_repeatable;
 use crate::error::SqlError;
 use crate::expr::ScalarExpr;
 use crate::operators::calc::FailedRowMatch;
-use crate::operators::deferred_errors::ErrorTimeout;
 use crate::plan::changelog::is_changelog;
 use crate::plan::versions::update_key;
 use crate::plan::{Node, Plan};
@@ -33,13 +34,25 @@ impl Lowering<'_> {
         let may_defer = match plan.node {
             // An aggregation may always defer an error, because it withholds no row in the meantime.
             Node::Aggregate { .. } => true,
-            Node::Calc { .. } | Node::Join { .. } | Node::Unnest { .. } => {
-                !(is_changelog(plan) && self.usage.of(plan).needs.reads_history)
-            }
+            Node::Scan { .. }
+            | Node::Calc { .. }
+            | Node::Join { .. }
+            | Node::LookupJoin { .. }
+            | Node::TemporalJoin { .. }
+            | Node::Unnest { .. } => !(is_changelog(plan) && self.usage.of(plan).needs.reads_history),
             _ => false,
         };
+        let reads_changes = match plan.node {
+            Node::Scan { .. } | Node::LookupJoin { .. } | Node::TemporalJoin { .. } => is_changelog(plan),
+            _ => plan.inputs().into_iter().any(is_changelog),
+        };
+        if may_defer && reads_changes { self.job_error_timeout() } else { None }
+    }
+
+    /// The timeout of all operators that defer errors.
+    pub(super) fn job_error_timeout(&self) -> Option<ErrorTimeout> {
         let idle = self.config.deferred_errors_timeout;
-        if !may_defer || idle.is_zero() || !plan.inputs().into_iter().any(is_changelog) {
+        if idle.is_zero() {
             return None;
         }
 
@@ -48,12 +61,17 @@ impl Lowering<'_> {
         Some(ErrorTimeout { idle, backlog_factor })
     }
 
+    /// Whether the operator of `plan` continues after a change has failed.
+    pub(super) fn withholds_changes(&self, plan: &Plan) -> bool {
+        self.error_timeout(plan).is_some() || (self.config.dead_letter_table.is_some() && is_changelog(plan))
+    }
+
     /// Whether a Calc needs UPDATE_BEFORE rows to cancel its deferred errors. This is the case if the failed
     /// rows have no key.
     pub(super) fn errors_need_before(&self, plan: &Plan) -> bool {
         let Node::Calc { input, projection, .. } = &plan.node else { return false };
         projection.iter().any(ScalarExpr::can_fail)
-            && self.error_timeout(plan).is_some()
+            && self.withholds_changes(plan)
             && update_key(input).is_none()
     }
 
@@ -66,7 +84,10 @@ impl Lowering<'_> {
         projection: &[ScalarExpr],
         has_before: bool,
     ) -> Result<Option<FailedRowMatch>, SqlError> {
-        if !is_changelog(input) || !projection.iter().chain(filter).all(is_repeatable) {
+        if !is_changelog(input) {
+            return Ok(Some(FailedRowMatch::Never));
+        }
+        if !projection.iter().chain(filter).all(is_repeatable) {
             return Ok(None);
         }
         if has_before {

@@ -4,6 +4,7 @@
 
 use std::collections::BTreeSet;
 
+use streamkeeper_dataflow::bad_rows::ErrorTimeout;
 use streamkeeper_types::schema::Field;
 
 use super::Lowering;
@@ -12,8 +13,7 @@ use super::stream::Stream;
 use crate::analysis::rank_limit::integer_column;
 use crate::error::SqlError;
 use crate::expr::{ScalarExpr, and_all};
-use crate::operators::calc::Calc;
-use crate::operators::deferred_errors::ErrorTimeout;
+use crate::operators::calc::{Calc, FailedRowMatch};
 use crate::operators::join::StoredKeys;
 use crate::operators::project::Project;
 use crate::physical::kind::OperatorKind;
@@ -140,13 +140,18 @@ impl Lowering<'_> {
         let uid = self.uid(OperatorKind::JoinKeys, &expressions(&join.computed[side]), &[&stream.uid]);
         let keys: Vec<String> = join.computed[side].iter().map(ToString::to_string).collect();
 
-        let matching = spec.changelog.then(|| match_by_retraction(join.computed[side].iter()));
-        let calc = move || Calc::new(spec.clone()).with_failed_row_match(matching.clone());
+        let matching = if spec.changelog {
+            need_before.then(|| match_by_retraction(join.computed[side].iter()))
+        } else {
+            Some(FailedRowMatch::Never)
+        };
+        let input_fields = fields(&input.schema);
+        let calc = move || Calc::new(spec.clone()).with_failed_row_match(matching.clone(), &input_fields);
         let mut node = PhysicalNode::operator(OperatorKind::JoinKeys, uid, move |_| Box::new(calc()))
             .described(&format!("select=[*, {}]", keys.join(", ")));
         node.columns = input.schema.iter().map(|column| column.name.clone()).chain(keys).collect();
         node.pacing = Pacing::of_join_keys(input, &join.computed[side]);
-        node.error_timeout = if need_before { join.error_timeout } else { None };
+        node.error_timeout = if need_before && is_changelog(input) { join.error_timeout } else { None };
         Ok(self.chain(stream, node))
     }
 

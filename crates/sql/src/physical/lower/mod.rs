@@ -6,6 +6,7 @@
 
 mod aggregate;
 mod backfill;
+mod bad_rows;
 mod calc;
 mod clock_series;
 mod deferred_errors;
@@ -42,6 +43,7 @@ use streamkeeper_dataflow::graph::JobGraph;
 use streamkeeper_dataflow::plan::ChangelogConsumer;
 use streamkeeper_types::filter::Filter;
 
+pub(crate) use self::bad_rows::dead_letter_table_error;
 use self::materialized::TableReads;
 use self::runtime_filters::PlannedFilter;
 use self::stream::Stream;
@@ -66,7 +68,7 @@ use crate::optimizer::generations::OptimizedGenerations;
 use crate::plan::digest::{canonical_text, digest, fingerprint};
 use crate::plan::features::Feature;
 use crate::plan::join_keys::is_nested_loop;
-use crate::plan::{Plan, Table, changelog};
+use crate::plan::{Node, Plan, Table, changelog};
 use crate::planner_config::{PlannerConfig, RefreshJobSources};
 
 /// A plan with more nodes than this derives its uid from its digest, because its canonical text can be
@@ -105,6 +107,7 @@ pub(crate) fn lower(
         lowering.finish_generation(first_node);
     }
     lowering.config = config;
+    lowering.plan_bad_rows(sinks().all(|(sink, _)| sink.is_query()))?;
     lowering.enable_write_ahead();
     lowering.check_resnapshot(&Vec::from_iter(sinks().map(|(sink, _)| sink)))?;
 
@@ -251,7 +254,12 @@ impl<'a> Lowering<'a> {
 
     fn source_node(&mut self, plan: &Plan, kind: OperatorKind, source: SourceSpec) -> PhysicalNode {
         let uid = self.plan_uid(kind, plan, &[]);
-        PhysicalNode::new(kind, uid, Implementation::Source(source)).computing(plan)
+        let mut node = PhysicalNode::new(kind, uid, Implementation::Source(source)).computing(plan);
+        if let Node::Scan { table, .. } = &plan.node {
+            node.source_table = Some(table.path[2].clone());
+            node.error_timeout = self.error_timeout(plan);
+        }
+        node
     }
 
     /// Creates the node of an operator that implements `plan` or a part of it.

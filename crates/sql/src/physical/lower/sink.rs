@@ -186,7 +186,12 @@ impl Lowering<'_> {
     }
 
     /// Appends the enforcer of the sink's constraints, if it has any.
-    fn enforce_constraints(&mut self, sink: &SinkPlan, stream: Stream) -> Result<Stream, SqlError> {
+    fn enforce_constraints(
+        &mut self,
+        sink: &SinkPlan,
+        delivery: &Delivery,
+        stream: Stream,
+    ) -> Result<Stream, SqlError> {
         let SinkSettings { not_null, type_length, nested, .. } = self.config.sinks;
         // A SELECT shows its rows unchanged, so type lengths and nested constraints are not enforced.
         let (type_length, nested) =
@@ -207,8 +212,15 @@ impl Lowering<'_> {
         }
 
         let uid = self.uid(OperatorKind::ConstraintEnforcer, &fields_text(&columns), &[&stream.uid]);
+        let is_changelog = changelog::is_changelog(&sink.plan);
+        let is_ordered_by_key = delivery.materializer.is_none()
+            && !delivery.may_lose_rows
+            && delivery.kind != SinkKind::Changelog;
+        let key = if is_ordered_by_key || !delivery.needs_before { delivery.key.clone() } else { Vec::new() };
         let make = move |_| -> Box<dyn SqlOperator> {
-            Box::new(ConstraintEnforcer::new(columns.clone(), not_null, type_length).with_nested(nested))
+            let enforcer =
+                ConstraintEnforcer::new(columns.clone(), not_null, type_length).with_nested(nested);
+            Box::new(if is_changelog { enforcer.with_changes(&key) } else { enforcer })
         };
         let mut node = PhysicalNode::operator(OperatorKind::ConstraintEnforcer, uid, make);
         node.pacing.is_order_insensitive = true;
@@ -247,7 +259,7 @@ impl Lowering<'_> {
         let needs_before = delivery.needs_before || self.undo_scope(sink, delivery).is_some();
         let stream = self.build(&sink.plan, needs_before).map_err(|e| e.at(sink.span))?;
         let query_uid = stream.uid.clone();
-        let mut stream = self.enforce_constraints(sink, stream)?;
+        let mut stream = self.enforce_constraints(sink, delivery, stream)?;
         if !sink.may_be_null {
             // If the query's types exclude NULL, derive the sink's uid from the query's uid, and not from the
             // enforcer's uid.

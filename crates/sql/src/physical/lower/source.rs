@@ -22,6 +22,7 @@ use crate::analysis::tables::input_paths;
 use crate::analysis::watermark_options;
 use crate::error::{ErrorKind, SqlError};
 use crate::operators::account::SqlOperator;
+use crate::operators::bad_rows::null_on_error;
 use crate::operators::normalize::Normalize;
 use crate::operators::project::Project;
 use crate::operators::write_ahead::UndoScope;
@@ -113,6 +114,13 @@ impl Lowering<'_> {
                 let zone = if is_local_time { self.ctx.time_zone } else { Zone::UTC };
                 let is_read = time.columns().iter().all(|column| columns.contains(column));
                 let time = is_read.then(|| self.compile(&time.remap_columns(&read_position))).transpose()?;
+                let (expression, time) =
+                    if self.config.dead_letter_table.is_some() || (is_read && self.withholds_changes(plan)) {
+                        // A row without a valid time moves no watermark. It fails where the query computes that time.
+                        (null_on_error(expression), time.map(null_on_error))
+                    } else {
+                        (expression, time)
+                    };
                 let options = watermark_options::read(table, &self.config.warnings)?;
                 let column = self.usage.watermark_columns.field(plan);
                 Some(Arc::new(watermark::ExpressionWatermark {

@@ -2,6 +2,7 @@
 
 use super::Lowering;
 use super::stream::Stream;
+use crate::analysis::demand::is_repeatable;
 use crate::error::SqlError;
 use crate::expr::ScalarExpr;
 use crate::operators::unnest::Unnest;
@@ -19,6 +20,7 @@ impl Lowering<'_> {
         with_ordinality: bool,
         need_before: bool,
     ) -> Result<Stream, SqlError> {
+        let need_before = need_before || (collection.can_fail() && self.withholds_changes(plan));
         let stream = self.build(input, need_before)?;
         let spec = UnnestSpec {
             input: fields(&input.schema),
@@ -33,7 +35,8 @@ impl Lowering<'_> {
             ScalarExpr::User { function, .. } => Some(function.clone()),
             _ => None,
         };
-        let failed_row_columns = (need_before && function.is_none()).then(|| collection.columns());
+        let can_withhold = !spec.changelog || (need_before && is_repeatable(collection));
+        let failed_row_columns = can_withhold.then(|| collection.columns());
         let node = self.operator_node(plan, OperatorKind::Correlate, move |_| {
             Box::new(
                 Unnest::new(spec.clone())

@@ -11,6 +11,7 @@ use super::progress::{BinlogPosition, Progress, SnapshotProgress};
 use super::server::{Server, literal};
 use super::setup::check_variables;
 use super::{MySqlStartupMode, Settings};
+use crate::db::cdc::CdcProjection;
 use crate::db::cdc::{ChangeLogReader, ChangeSender, RESNAPSHOT};
 use crate::db::mysql::client::{Address, Connection};
 use crate::db::{DatabaseError, TargetServerType};
@@ -80,6 +81,15 @@ impl ChangeLogReader for Settings {
             Err(_) if sender.signals.is_closed() => Ok(()),
             done => done,
         }
+    }
+
+    fn projection(&self) -> &CdcProjection {
+        &self.spec.projection
+    }
+
+    fn describe_position(progress: &Progress) -> String {
+        let part = if progress.within > 0 { "the transaction after " } else { "" };
+        format!("{part}{}", progress.at.offset)
     }
 
     fn retries(&self) -> u32 {

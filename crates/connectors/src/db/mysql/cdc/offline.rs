@@ -81,5 +81,5 @@ pub fn decode_binlog(columns: &[Field], events: &[&[u8]]) -> OperatorResult<Reco
         changes.log.process_event(event)?;
         while changes.step(&mut EmptyServer)? {}
     }
-    changes.emitter.rows.finish()
+    spec.projection.withhold_bad_rows(changes.emitter.rows.finish()?, &Default::default())
 }

@@ -84,14 +84,8 @@ impl TableProjection {
                 continue;
             };
             if source.push(text, column, field.data_type.nullable, self.zone, scratch).is_none() {
-                return Err(OperatorError::fatal(format!(
-                    "table {}{}: column `{}` of type {}: cannot convert the value {}",
-                    self.name,
-                    self.describe_key(row),
-                    field.name,
-                    field.data_type,
-                    shorten(text)
-                )));
+                builder.reject_value(at, text);
+                builder.name_bad_row(|| format!("table {}{}", self.name, self.describe_key(row)));
             }
         }
         builder.end_row(kind, time, (&self.name.database, &self.name.table));

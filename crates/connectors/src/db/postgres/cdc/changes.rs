@@ -292,6 +292,7 @@ impl Changes {
                     describe_row(table, &text_values(tuple, &captured.key))
                 ))
             })?;
+            rows.name_bad_row(|| describe_row(table, &text_values(tuple, &captured.key)));
             rows.end_row(kind, time, (&table.schema, &table.name));
             Ok(())
         };

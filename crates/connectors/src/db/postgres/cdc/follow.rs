@@ -17,6 +17,7 @@ use super::progress::{Progress, Table};
 use super::stream::{ReplicationEvent, Stream};
 use super::visibility::VisibleTransactions;
 use super::{PostgresStartupMode, Settings, snapshot};
+use crate::db::cdc::CdcProjection;
 use crate::db::cdc::{self, ChangeLogReader, DivergenceMode};
 use crate::db::postgres::client::Connection;
 
@@ -40,6 +41,14 @@ impl ChangeLogReader for Settings {
     type Progress = Progress;
 
     const NAME: &str = "postgres-cdc";
+
+    fn projection(&self) -> &CdcProjection {
+        &self.spec.projection
+    }
+
+    fn describe_position(progress: &Progress) -> String {
+        format!("LSN {}", super::pgoutput::format_lsn(progress.within.map_or(progress.next, |(lsn, _)| lsn)))
+    }
 
     fn retries(&self) -> u32 {
         self.retries

@@ -1,7 +1,6 @@
 //! Parses PostgreSQL's text representation of values into Arrow columns.
 
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
-use streamkeeper_formats::codec::shorten;
 use streamkeeper_formats::column::Column;
 use streamkeeper_types::schema::Field;
 use streamkeeper_types::text::time::{self, TimestampFormat};
@@ -14,7 +13,7 @@ impl ChangeBatchBuilder {
     /// Appends a value to the current row, which [`ChangeBatchBuilder::end_row`] completes.
     ///
     /// # Errors
-    /// When the value cannot be converted to the column's type.
+    /// When the WAL omits the value. A value that cannot be converted makes the row a bad row instead.
     pub(super) fn push(&mut self, column: usize, cell: Cell<'_>) -> OperatorResult<()> {
         let into = &mut self.columns[column];
         let Field { name, data_type } = &self.projection.columns[column];
@@ -33,7 +32,10 @@ impl ChangeBatchBuilder {
             Cell::Text(text) if push_value(into, text) => {
                 return Ok(());
             }
-            Cell::Text(text) => format!("cannot convert the value {}", shorten(text)),
+            Cell::Text(text) => {
+                self.reject_value(column, text);
+                return Ok(());
+            }
             Cell::Unchanged if self.projection.marks_unchanged => {
                 self.mark_unchanged(column, false);
                 return self.push_unknown(column);
@@ -189,9 +191,13 @@ mod tests {
         let projection =
             CdcProjection::new(&table(), &request, Some("shop"), true).expect("the projected columns exist");
         let mut rows = ChangeBatchBuilder::new(Arc::new(projection));
-        let error = rows.push(0, Cell::Text(b"many")).expect_err("the text is not a number").to_string();
+        rows.push(0, Cell::Text(b"many")).unwrap();
+        rows.push(1, Cell::Text(b"\\x0")).unwrap();
+        rows.end_row(UPDATE_AFTER, 0, ("public", "t"));
+        let batch = rows.finish().unwrap();
+        assert!(batch.column(1).is_null(0));
+        let error = rows.projection.withhold_bad_rows(batch, &Default::default()).unwrap_err().to_string();
         assert!(error.contains("column `id` of type BIGINT") && error.contains("many"), "{error}");
-        assert!(rows.push(1, Cell::Text(b"\\x0")).is_err());
         let error = rows.push(1, Cell::Unchanged).expect_err("an omitted value is an error").to_string();
         assert!(error.contains("REPLICA IDENTITY FULL"), "{error}");
     }

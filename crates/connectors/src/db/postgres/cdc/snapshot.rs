@@ -236,6 +236,7 @@ impl Settings {
                 Ok(())
             });
             split.map_err(|e| self.fatal_error(format!("{}: {e}", describe_row(&table, &key))))?;
+            rows.name_bad_row(|| describe_row(&table, &key));
             if is_emitted {
                 continue;
             }

@@ -30,6 +30,7 @@ import org.apache.flink.table.api.ValidationException;
  *   <li>`F`, a call site: answered with a column of one array, the rows that a table function emits in `finish`
  *   <li>`X`, nothing: the task has ended, so its instances are closed
  *   <li>`E` answers any of them when something failed, with the error message
+ *   <li>`B` replaces `E` when a function has failed on the values of a row
  * </ul>
  *
  * <p>A call site consists of an identifier in eight bytes, the length of a call, and the call.
@@ -43,6 +44,9 @@ public final class Worker {
 
     /** The lines of the last `T` frame. */
     static String[] task;
+
+    /** Whether the current request has opened its function, and calls it on rows. */
+    private static boolean isEvaluating;
 
     /** Classes that call a user's. */
     private static final java.util.List<String> OWN = Arrays.asList("Invoker", "Call", "Function", "Accumulators");
@@ -72,10 +76,11 @@ public final class Worker {
             byte[] content = new byte[in.readInt()];
             in.readFully(content);
             answer.clear();
+            isEvaluating = false;
             try {
                 answer(letter, ByteBuffer.wrap(content).order(ByteOrder.LITTLE_ENDIAN), answer);
             } catch (Throwable error) {
-                letter = 'E';
+                letter = isEvaluating && !isOutage(error) ? 'B' : 'E';
                 answer.clear();
                 answer.put(failure(error).getBytes(StandardCharsets.UTF_8));
             }
@@ -91,13 +96,32 @@ public final class Worker {
             case 'K': answer.put(new Function(content).described().getBytes(StandardCharsets.UTF_8)); break;
             case 'L': answer.put(new Call(content).described().getBytes(StandardCharsets.UTF_8)); break;
             case 'T': task = new String(content.array(), StandardCharsets.UTF_8).split("\n", 5); break;
-            case 'C': instance(content).evaluate(content, answer); break;
+            case 'C': evaluate(instance(content), content, answer); break;
             case 'A': instance(content).accumulators.change(content, answer); break;
             case 'V': instance(content).accumulators.evaluate(content, answer); break;
             case 'F': instance(content).finish(answer); break;
             case 'X': closeAll(); break;
             default: break;
         }
+    }
+
+    private static void evaluate(Call call, ByteBuffer content, Bytes answer) throws Throwable {
+        isEvaluating = true;
+        call.evaluate(content, answer);
+    }
+
+    /** Whether an error or one of its causes is due to the environment. */
+    private static boolean isOutage(Throwable error) {
+        for (int depth = 0; error != null && depth < 10; depth++) {
+            // Jackson reports malformed text as an IOException.
+            boolean isIo = error instanceof java.io.IOException && !error.getClass().getName().contains(".jackson.");
+            if (isIo || error instanceof Error || error instanceof java.sql.SQLException || error instanceof ValidationException
+                    || error instanceof java.util.concurrent.TimeoutException || error instanceof InterruptedException) {
+                return true;
+            }
+            error = error.getCause();
+        }
+        return false;
     }
 
     /** Reads a call site, and returns its open instance. */

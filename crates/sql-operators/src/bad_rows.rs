@@ -1,0 +1,114 @@
+//! Finds the rows on which an expression fails, and reports them as [bad rows](streamkeeper_dataflow::bad_rows).
+
+use std::sync::Arc;
+
+use arrow::array::{ArrayRef, AsArray, RecordBatch, new_null_array};
+use arrow::compute::concat;
+use arrow::datatypes::{DataType as ArrowType, Int8Type};
+use streamkeeper_connector_api::bad_rows::{self, describe_row, to_json};
+use streamkeeper_dataflow::bad_rows::BadRows;
+use streamkeeper_dataflow::key_group::hash_bytes;
+use streamkeeper_dataflow::{OperatorError, OperatorResult, interrupt};
+use streamkeeper_types::row_kind::{DELETE, UPDATE_BEFORE};
+use streamkeeper_types::schema::{DataType, Field};
+
+use crate::expr::budget::Slicer;
+use crate::expr::equality::in_order;
+use crate::expr::{ColumnarValue, EvalError, Expr, ExprRef};
+use crate::row_kinds::missing_row_kind;
+use crate::udf::take_bad_row_error;
+
+/// A failed row of an append-only or retract stream.
+pub(crate) struct FailedRow<'a> {
+    pub(crate) fields: &'a [Field],
+    pub(crate) values: &'a [ArrayRef],
+    /// The values that the failing expression reads.
+    pub(crate) arguments: &'a [ArrayRef],
+    pub(crate) kind: i8,
+}
+
+impl FailedRow<'_> {
+    pub(crate) fn report(&self, bad_rows: &BadRows, error: OperatorError) -> OperatorResult<()> {
+        // Rows with equal arguments have one error, but each has its own dead letter.
+        let id = if bad_rows.has_dead_letters() {
+            hash_bytes(&to_json(self.fields, self.values))
+        } else {
+            row_ids(self.arguments, 1)?[0]
+        };
+        if matches!(self.kind, UPDATE_BEFORE | DELETE) {
+            return bad_rows.retract_row(id, error);
+        }
+        bad_rows.withhold_row(id, error, || describe_row(self.fields, self.values))
+    }
+}
+
+/// A hash of each row's values, which ignores the order of map entries.
+pub(crate) fn row_ids(columns: &[ArrayRef], row_count: usize) -> OperatorResult<Vec<u64>> {
+    let columns = columns.iter().filter(|column| *column.data_type() != ArrowType::Null);
+    bad_rows::row_ids(&columns.map(in_order).collect::<Result<Vec<_>, _>>()?, row_count)
+}
+
+/// The row kind of the first row of a changelog batch.
+pub(crate) fn first_row_kind(batch: &RecordBatch) -> OperatorResult<i8> {
+    let kinds = batch.columns().last().and_then(|kinds| kinds.as_primitive_opt::<Int8Type>());
+    Ok(kinds.ok_or_else(|| missing_row_kind("an expression"))?.value(0))
+}
+
+/// Makes an error end [`isolate_failing_rows`] at once, if the job cannot continue after a bad row.
+pub(crate) fn fail_unless_tolerant(bad_rows: &BadRows, error: OperatorError) -> OperatorError {
+    if bad_rows.is_tolerant() { error } else { bad_rows.with_remedy(error).of_task() }
+}
+
+/// Like [`Slicer::for_each`], but bisects a slice that fails. `consume` receives all rows in order. It
+/// receives each failed row alone, with its error. An error that is not caused by a row's values is returned
+/// at once.
+pub(crate) fn isolate_failing_rows<T>(
+    slicer: &Slicer,
+    batch: &RecordBatch,
+    evaluate: &impl Fn(&RecordBatch) -> OperatorResult<T>,
+    consume: &mut impl FnMut(&RecordBatch, OperatorResult<T>) -> OperatorResult<()>,
+) -> OperatorResult<()> {
+    let attempt = |slice: &RecordBatch| match evaluate(slice) {
+        Err(error) if !error.is_bad_row() => Err(error),
+        result => Ok(result),
+    };
+    slicer.for_each(batch, attempt, |slice, result| {
+        let half = slice.num_rows() / 2;
+        if result.is_ok() || half == 0 {
+            return consume(slice, result);
+        }
+        interrupt::check()?;
+        isolate_failing_rows(slicer, &slice.slice(0, half), evaluate, consume)?;
+        isolate_failing_rows(slicer, &slice.slice(half, slice.num_rows() - half), evaluate, consume)
+    })
+}
+
+/// Wraps an expression, so that it is NULL for the rows on which it fails.
+pub fn null_on_error(expr: ExprRef) -> ExprRef {
+    Arc::new(NullOnError(expr))
+}
+
+#[derive(Debug)]
+struct NullOnError(ExprRef);
+
+impl Expr for NullOnError {
+    fn eval(&self, batch: &RecordBatch) -> Result<ColumnarValue, EvalError> {
+        let result = self.0.eval(batch);
+        if result.is_ok() || !take_bad_row_error() {
+            return result;
+        }
+
+        let row_count = batch.num_rows();
+        let half = row_count / 2;
+        if half == 0 {
+            return Ok(ColumnarValue::Array(new_null_array(&self.data_type().to_arrow(), row_count)));
+        }
+        let first = self.eval(&batch.slice(0, half))?.into_array(half)?;
+        let second = self.eval(&batch.slice(half, row_count - half))?.into_array(row_count - half)?;
+        concat(&[&first, &second]).map(ColumnarValue::Array).map_err(|error| EvalError(error.to_string()))
+    }
+
+    fn data_type(&self) -> &DataType {
+        self.0.data_type()
+    }
+}

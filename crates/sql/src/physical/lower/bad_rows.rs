@@ -1,0 +1,182 @@
+//! Assigns each operator its policy for [bad rows](streamkeeper_dataflow::bad_rows), and plans the task that
+//! writes the dead-letter table.
+//!
+//! Invariant: the dead-letter table changes neither the uid nor the state of another operator, so a restore
+//! can add or remove it at any plan version.
+
+use std::collections::BTreeSet;
+
+use streamkeeper_connectors::table::{SinkRequest, create_sink};
+use streamkeeper_dataflow::bad_rows::{
+    BadRowPolicy, DEAD_LETTER_COLUMNS, DEAD_LETTER_TABLE, Disposal, Stage,
+};
+use streamkeeper_dataflow::checkpoint::inherit::StateSemantics;
+use streamkeeper_dataflow::graph::OperatorNode;
+use streamkeeper_types::schema::{DataType, Field, MAX_LENGTH, TypeKind};
+
+use super::Lowering;
+use crate::error::{ErrorKind, SqlError};
+use crate::expr::{ScalarExpr, cast};
+use crate::operators::calc::Calc;
+use crate::physical::kind::OperatorKind;
+use crate::physical::node::{PhysicalNode, State};
+use crate::plan::Table;
+use crate::plan::changelog::ChangelogMode;
+use crate::plan::digest::{fingerprint, table_text};
+use crate::plan::spec::CalcSpec;
+
+/// The error for a table that cannot receive dead letters. It shows a definition that can.
+pub(crate) fn dead_letter_table_error(name: &str, cause: &str) -> SqlError {
+    let columns = DEAD_LETTER_COLUMNS.map(|(name, sql_type)| format!("{name} {sql_type}")).join(", ");
+    let message = format!(
+        "'{DEAD_LETTER_TABLE}' cannot be '{name}': {}. Declare a sink table with any of these columns: \
+         CREATE TABLE {name} ({columns}) WITH ('connector' = 'filesystem', 'path' = 'dead-letters', 'format' = 'json')",
+        cause.trim_end_matches('.')
+    );
+    SqlError::new(ErrorKind::Validation, message)
+}
+
+/// The stage at which operators of a kind can skip a bad row.
+fn stage(kind: OperatorKind) -> Option<Stage> {
+    use OperatorKind as K;
+
+    match kind {
+        K::Source => Some(Stage::Decode),
+        K::Calc
+        | K::Correlate
+        | K::JoinKeys
+        | K::Join
+        | K::HashJoin
+        | K::WindowJoin
+        | K::IntervalJoin
+        | K::TemporalJoin
+        | K::LookupJoin
+        | K::Match => Some(Stage::Expression),
+        K::ConstraintEnforcer | K::Writer | K::Sink => Some(Stage::Sink),
+        _ => None,
+    }
+}
+
+/// The expression that computes a column of the dead-letter table from a batch of letters.
+fn letter_column(Field { name, data_type }: &Field) -> Result<ScalarExpr, String> {
+    let index = DEAD_LETTER_COLUMNS.iter().position(|(known, _)| known.eq_ignore_ascii_case(name));
+    let index = index.ok_or_else(|| format!("a dead letter has no column `{name}`"))?;
+
+    let kind = match (DEAD_LETTER_COLUMNS[index].1, &data_type.kind) {
+        ("STRING", TypeKind::Varchar(_)) => DataType::string().kind,
+        ("BYTES", TypeKind::Varbinary(_)) => TypeKind::Varbinary(MAX_LENGTH),
+        ("TIMESTAMP_LTZ(3)", TypeKind::Timestamp(_) | TypeKind::TimestampLtz(_)) => TypeKind::TimestampLtz(3),
+        (expected, _) => return Err(format!("its column `{name}` must have the type {expected}")),
+    };
+    let column = ScalarExpr::Column { index, name: name.clone(), data_type: kind.into() };
+    cast(column, data_type.clone().with_nullable(true), false).map_err(|error| error.to_string())
+}
+
+impl Lowering<'_> {
+    /// Applies the job's policy to all operators. Call it after all sinks are planned.
+    pub(super) fn plan_bad_rows(&mut self, is_query: bool) -> Result<(), SqlError> {
+        let table = self.config.dead_letter_table.as_deref();
+        self.assign_policies(match table {
+            Some(_) => Disposal::DeadLetter,
+            None if is_query => Disposal::Fail,
+            None => Disposal::FailWithRemedy,
+        });
+
+        let has_producers = self.plan.nodes.iter().any(|node| stage(node.kind).is_some());
+        match table {
+            Some(table) if has_producers => self.write_dead_letters(table),
+            _ => Ok(()),
+        }
+    }
+
+    fn assign_policies(&mut self, disposal: Disposal) {
+        let sink_timeout = self.job_error_timeout();
+        let mut upstream_tables: Vec<BTreeSet<String>> = Vec::new();
+        for node in &mut self.plan.nodes {
+            let of_inputs = node.inputs.iter().flat_map(|edge| &upstream_tables[edge.from]);
+            let tables: BTreeSet<String> = of_inputs.chain(&node.source_table).cloned().collect();
+            let source_tables = Vec::from_iter(tables.iter().map(String::as_str)).join(", ");
+            upstream_tables.push(tables);
+
+            let (stage, timeout, disposal) = match stage(node.kind) {
+                Some(Stage::Sink) if node.changelog_mode != ChangelogMode::INSERT_ONLY => {
+                    (Stage::Sink, sink_timeout, disposal)
+                }
+                Some(stage) => (stage, node.error_timeout, disposal),
+                // The error of an aggregate belongs to its group, so there is no row to skip.
+                None if node.error_timeout.is_some() => {
+                    (Stage::Expression, node.error_timeout, Disposal::Fail)
+                }
+                None => continue,
+            };
+            node.bad_row_policy = Some(BadRowPolicy { stage, timeout, disposal, source_tables });
+        }
+    }
+
+    /// Adds the task that receives all dead letters. It has no policy, so a letter that it rejects fails the job.
+    fn write_dead_letters(&mut self, table: &Table) -> Result<(), SqlError> {
+        let name = &table.path[2];
+        let mut nodes = vec![self.letter_projection(table)?];
+
+        // The prefix separates the uids and the state from those of an INSERT into the same table.
+        let specification = format!("dead letters {}", table_text(table));
+        let uid = self.uid(OperatorKind::Sink, &specification, &[]);
+        let request = SinkRequest { uid: uid.clone(), ..SinkRequest::default() };
+        let created = match &table.jar {
+            Some(jar) => jar.create_sink(&request, self.config.batch),
+            None => create_sink(&self.descriptor(table), &request),
+        };
+        let created = created.map_err(|error| dead_letter_table_error(name, &error.to_string()))?;
+
+        if let Some(writers) = created.writers {
+            let uid = self.uid(OperatorKind::Writer, &specification, &[]);
+            let writer = OperatorNode::new(uid, format!("{name}[Writer]"), writers);
+            nodes.push(PhysicalNode::connector(OperatorKind::Writer, writer));
+        }
+
+        let sink_id = fingerprint(&format!("dead letters {:?}", table.target()));
+        let what = format!("Sink(table=[{}])", table.name());
+        let semantics = StateSemantics { ids: vec![sink_id.clone()], what, ..StateSemantics::default() };
+        let sink = streamkeeper_dataflow::sink::node(uid, format!("{name}[Sink]"), created.sink);
+        let mut sink =
+            PhysicalNode::connector(OperatorKind::Sink, sink).described(&format!("table=[{}]", table.name()));
+        if sink.has_committer() {
+            sink.state = Some(State { semantics, sink: Some(sink_id.clone()), ..State::default() });
+            self.plan.info.sinks.insert(sink_id);
+        }
+        nodes.push(sink);
+
+        nodes.iter_mut().for_each(|node| node.pacing.is_order_insensitive = true);
+        let mut stream = self.start(nodes.remove(0), 1);
+        for node in nodes {
+            stream = self.chain(stream, node);
+        }
+        self.plan.dead_letter_sink = Some(self.close(stream).last);
+        Ok(())
+    }
+
+    fn letter_projection(&mut self, table: &Table) -> Result<PhysicalNode, SqlError> {
+        let invalid = |cause: &str| dead_letter_table_error(&table.path[2], cause);
+        let descriptor = self.descriptor(table);
+        let is_id = |column: &usize| descriptor.columns[*column].name.eq_ignore_ascii_case("id");
+        if !descriptor.primary_key.is_empty() && !descriptor.primary_key.iter().any(is_id) {
+            return Err(invalid("its primary key lacks `id`, so dead letters would overwrite each other"));
+        }
+
+        let mut projection = Vec::new();
+        for field in &table.physical {
+            projection.push(self.compile(&letter_column(field).map_err(|cause| invalid(&cause))?)?);
+        }
+        let output = table.physical.clone();
+        let spec =
+            CalcSpec { live: None, filter: None, projection: Some(projection), output, changelog: false };
+
+        let uid = self.uid(OperatorKind::DeadLetters, "", &[]);
+        let columns: Vec<String> = table.physical.iter().map(|field| field.name.clone()).collect();
+        let node = PhysicalNode::operator(OperatorKind::DeadLetters, uid, move |_| {
+            Box::new(Calc::new(spec.clone()))
+        })
+        .described(&format!("select=[{}]", columns.join(", ")));
+        Ok(PhysicalNode { columns, ..node })
+    }
+}

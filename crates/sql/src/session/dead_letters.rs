@@ -1,0 +1,40 @@
+//! Resolves the dead-letter table of a job.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use sqlparser::ast::Expr;
+use sqlparser::tokenizer::Span;
+use streamkeeper_dataflow::bad_rows::DEAD_LETTER_TABLE;
+
+use super::{Result, Session};
+use crate::binder::{RelationResolver, ResolvedRelation};
+use crate::parser::parse_expression;
+use crate::physical::lower::dead_letter_table_error;
+use crate::plan::Table;
+use crate::plan::sink::SinkPlan;
+
+impl Session {
+    /// The dead-letter table of a job with these sinks. A query that writes no table has none. Resolving the
+    /// table adds it to the job's definitions.
+    pub(super) fn dead_letter_table(&self, sinks: &[SinkPlan]) -> Result<Option<Arc<Table>>> {
+        let name = self.config.get(DEAD_LETTER_TABLE).unwrap_or_default().trim();
+        if name.is_empty() || sinks.iter().all(SinkPlan::is_query) {
+            return Ok(None);
+        }
+
+        let path = match parse_expression(name) {
+            Ok(Expr::Identifier(name)) => vec![name.value],
+            Ok(Expr::CompoundIdentifier(names)) => names.into_iter().map(|name| name.value).collect(),
+            _ => vec![name.to_owned()],
+        };
+        let ctx = self.context();
+        match self.resolver(&ctx).find(None, &path, &BTreeMap::new(), Span::empty()) {
+            Ok(ResolvedRelation::Table(table)) if table.stream.is_none() && !table.is_materialized() => {
+                Ok(Some(table))
+            }
+            Ok(_) => Err(dead_letter_table_error(name, "it is not a table with a connector")),
+            Err(error) => Err(dead_letter_table_error(name, &error.message)),
+        }
+    }
+}

@@ -1,0 +1,449 @@
+"""The policy for bad rows: a job fails until its source is corrected, or writes exactly the bad rows to a dead-letter table."""
+
+import itertools
+import json
+import random
+import sys
+from pathlib import Path
+
+import pytest
+
+from harness.checks import until
+from harness.iceberg_reader import read_table
+from harness.java_udfs import FLINK_HOME, compile_udfs
+from harness.job import KEYS, Job, wait_for
+from harness.local_sql import run_sql, sql_error, sql_rows
+from harness.runner import with_clause
+from processes import Cluster
+from server import Server
+
+NAMES = (f"t{n}" for n in itertools.count())
+KEY = "PRIMARY KEY (id) NOT ENFORCED"
+SHORT_TIMEOUT = "SET 'table.exec.deferred-errors.timeout' = '200 ms';"
+LONG_TIMEOUT = "SET 'table.exec.deferred-errors.timeout' = '5 min';"
+
+
+def files(directory, name, columns, kind="json", lines=None, **options):
+    if lines is not None:
+        Path(directory, name).write_text("".join(f"{line}\n" for line in lines))
+    return f"CREATE TABLE {name} ({columns}) {with_clause({'connector': 'filesystem', 'path': f'{directory}/{name}', 'format': kind} | options)};"
+
+
+def policy(directory):
+    columns = ("id STRING, stage STRING, operator_name STRING, source_table STRING, source_position STRING, row_data STRING, "
+               "row_bytes BYTES, error_message STRING, failed_at TIMESTAMP(3)")
+    return files(directory, "letters", columns) + "SET 'table.exec.dead-letter-table' = 'letters';"
+
+
+def committed(directory, name="letters"):
+    return [json.loads(line) for file in Path(directory, name).glob("part-*") for line in file.read_text().splitlines()]
+
+
+def letter_ids(directory):
+    """The first column of each dead letter's row."""
+    return sorted(next(iter(json.loads(letter["row_data"]).values())) for letter in committed(directory))
+
+
+def jdbc(server, name, columns):
+    options = {"connector": "jdbc", "url": server.url, "username": server.user, "password": "secret", "table-name": name}
+    return f"CREATE TABLE t ({columns}) {with_clause(options)};"
+
+
+def events(writes):
+    """The Debezium events of (id, v) pairs, where `...` deletes the row."""
+    rows = {}
+    for key, value in writes:
+        before = rows.get(key)
+        after = rows[key] = None if value is ... else {"id": key, "v": value}
+        if before or after:
+            yield json.dumps({"before": before, "after": after, "op": "c" if not before else "u" if after else "d"})
+
+
+def history(seed, bad):
+    """Random writes, and the final rows."""
+    rng = random.Random(seed)
+    writes = [(rng.randrange(20), rng.choice(["1", "2", "3", bad, ...])) for _ in range(150)]
+    return writes, {key: value for key, value in dict(writes).items() if value is not ...}
+
+
+def test_letter_has_its_row_error_and_position(binary, directory):
+    source = files(directory, "s", "id INT, v STRING", "csv", ["1,1", "oops,2", "3,3", "4,four", "5,", "6,6"], **{"csv.null-literal": ""})
+    script = source + files(directory, "t", "id INT, n INT NOT NULL") + "INSERT INTO t SELECT id, CAST(v AS INT) FROM s"
+    assert "set 'table.exec.dead-letter-table'" in sql_error(binary, script)
+
+    sql_rows(binary, policy(directory) + script)
+    assert sorted(row["n"] for row in committed(directory, "t")) == [1, 3, 6]
+    decode, expression, sink = sorted(committed(directory), key=lambda letter: letter["stage"])
+    assert (decode["row_data"], decode["source_position"]) == ("oops,2", f"{directory}/s, line 2")
+    assert (expression["row_data"], expression["source_position"]) == ('{"id":4,"v":"four"}', f"{directory}/s, line 4")
+    assert (sink["row_data"], sink["source_table"]) == ('{"id":5,"n":null}', "s")
+    assert "NOT NULL" in sink["error_message"]
+
+
+def test_unfit_table_is_rejected_with_a_fitting_definition(binary, directory):
+    script = files(directory, "t", "n INT") + "SET 'table.exec.dead-letter-table' = 'x'; INSERT INTO t VALUES (1)"
+    assert "no column `n`" in sql_error(binary, files(directory, "x", "n INT") + script)
+    error = sql_error(binary, script)
+    definition = error[error.index("CREATE TABLE x"):].splitlines()[0]
+    sql_rows(binary, f"{definition.replace('dead-letters', directory + '/x')}; {script}")
+
+
+CAST = "CAST(a.v AS INT)"
+WINDOWED = "(SELECT * FROM TABLE(TUMBLE(TABLE s, DESCRIPTOR(ts), INTERVAL '1' HOUR)))"
+PATTERN = "SELECT * FROM s MATCH_RECOGNIZE (PARTITION BY id ORDER BY ts MEASURES {} AS n PATTERN (a) DEFINE a AS {} > 0)"
+UPDATING_QUERIES = [
+    f"SELECT id, {CAST} FROM s a",
+    f"SELECT id, 0 FROM s a WHERE {CAST} > 1",
+    f"SELECT MOD(id, 3), SUM({CAST}) FROM s a GROUP BY MOD(id, 3)",
+    "SELECT id, CAST(MAX(v) AS INT) FROM s GROUP BY id",
+    f"SELECT a.id, b.id FROM s a JOIN s b ON a.id = b.id AND {CAST} < b.id",
+    f"SELECT a.id, n FROM s a JOIN (VALUES (1), (2)) AS b (n) ON {CAST} = n",
+    f"SELECT id, n FROM s a CROSS JOIN UNNEST(ARRAY[{CAST}, 7]) AS u (n)",
+]
+APPEND_QUERIES = [
+    f"SELECT a.id, b.id FROM s a JOIN s b ON a.id = b.id AND a.ts BETWEEN b.ts AND b.ts + INTERVAL '1' SECOND AND {CAST} < b.id",
+    f"SELECT a.id, b.id FROM {WINDOWED} a JOIN {WINDOWED} b ON a.window_start = b.window_start AND a.window_end = b.window_end AND a.id = b.id AND {CAST} < b.id",
+    f"SELECT a.id, b.id FROM s a JOIN d FOR SYSTEM_TIME AS OF a.pt b ON a.id = b.id AND {CAST} < b.id",
+    f"SELECT id, SUM({CAST}) OVER (ORDER BY ts) FROM s a",
+    PATTERN.format(CAST, "a.id + 1"),
+    PATTERN.format("a.id", CAST),
+    PATTERN.format("a.id", "CAST(FIRST(a.v) AS INT) + COUNT(a.id)"),
+]
+
+
+@pytest.mark.parametrize(("mode", "query"), [
+    *itertools.product(["updating", "batch"], UPDATING_QUERIES), *itertools.product(["append"], APPEND_QUERIES),
+], ids=itertools.count())
+def test_result_is_the_query_without_the_bad_rows(binary, directory, mode, query):
+    writes, final = history(query, "bad")
+
+    def source(writes):
+        if mode == "updating":
+            return files(directory, "s", f"id INT, v STRING, {KEY}", "debezium-json", events(writes))
+        lines = [f"{key},{value},2024-01-01 00:00:{key:02}" for key, value in sorted(dict(writes).items()) if value is not ...]
+        table = files(directory, "s", "id INT, v STRING, ts TIMESTAMP(3), pt AS PROCTIME(), WATERMARK FOR ts AS ts", "csv", lines)
+        return table + files(directory, "d", "id INT", "csv", range(20)) + ("SET 'execution.runtime-mode' = 'batch';" if mode == "batch" else "")
+
+    def result(name, settings, writes):
+        sql_rows(binary, settings + source(writes) + files(directory, name, "a INT, b INT", "debezium-json") + f"INSERT INTO {name} {query}", "-p", "3")
+        rows = [str(event["after"]) for event in committed(directory, name) if event["after"]]
+        for event in committed(directory, name):
+            if event["before"]:
+                rows.remove(str(event["before"]))
+        return sorted(rows)
+
+    expected = result("expected", "", [row for row in final.items() if row[1] != "bad"])
+    assert result("t", LONG_TIMEOUT + policy(directory), writes) == expected != []
+    assert letter_ids(directory) == sorted(key for key, value in final.items() if value == "bad") != []
+
+
+def test_bad_event_time_moves_no_watermark(binary, directory):
+    source = files(directory, "s", "id INT, v STRING, ts AS CAST(v AS TIMESTAMP(3)), WATERMARK FOR ts AS ts", "csv",
+                   ["1,2024-01-01 00:00:01", "2,soon", "4,2024-01-01 00:00:02"])
+    insert = "INSERT INTO t SELECT SUM(id) FROM TABLE(TUMBLE(TABLE s, DESCRIPTOR(ts), INTERVAL '1' HOUR)) GROUP BY window_start, window_end"
+    sql_rows(binary, policy(directory) + source + files(directory, "t", "n INT") + insert)
+    assert (committed(directory, "t"), letter_ids(directory)) == ([{"n": 5}], [2])
+
+
+def test_python_exception_is_a_bad_row_but_an_outage_is_not(binary, directory):
+    Path(directory, "parsing.py").write_text("""
+from pyflink.table.udf import udf
+@udf(result_type="INT")
+def parse(text):
+    if text == "outage":
+        raise RuntimeError("no service") from ConnectionRefusedError()
+    return int(text)
+""")
+    script = policy(directory) + files(directory, "t", "id INT, n INT") + f"""
+        SET 'python.executable' = '{sys.executable}'; SET 'python.files' = '{directory}/parsing.py'; SET 'restart-strategy.type' = 'none';
+        CREATE FUNCTION parse AS 'parsing.parse' LANGUAGE PYTHON; INSERT INTO t SELECT id, parse(v) FROM s"""
+    assert "no service" in sql_error(binary, files(directory, "s", "id INT, v STRING", "csv", ["1,outage"]) + script)
+    sql_rows(binary, files(directory, "s", "id INT, v STRING", "csv", ["1,1", "2,x", "3,3"]) + script)
+    assert ([row["n"] for row in committed(directory, "t")], letter_ids(directory)) == ([1, 3], [2])
+
+
+@pytest.mark.nightly
+@pytest.mark.needs("flink")
+def test_java_exception_is_a_bad_row_but_lack_of_memory_is_not(binary, directory, monkeypatch):
+    monkeypatch.setenv("FLINK_HOME", FLINK_HOME)
+    statements = [*compile_udfs(directory, "com.acme", f"{FLINK_HOME}/lib"), "SET 'restart-strategy.type' = 'none'", "INSERT INTO t SELECT id, fails(v) FROM s"]
+    script = policy(directory) + files(directory, "t", "id INT, n INT") + ";".join(statements)
+    assert "OutOfMemoryError" in sql_error(binary, files(directory, "s", "id INT, v STRING", "csv", ["1,grows"]) + script)
+    sql_rows(binary, files(directory, "s", "id INT, v STRING", "csv", ["1,1", "2,x", "3,3"]) + script)
+    assert ([row["n"] for row in committed(directory, "t")], letter_ids(directory)) == ([1, 3], [2])
+
+
+@pytest.mark.parametrize(("kind", "update"), [
+    ("debezium-json", '{"op": "u", "before": {"id": 1, "v": OLD}, "after": {"id": 1, "v": NEW}}'),
+    ("ogg-json", '{"op_type": "U", "before": {"id": 1, "v": OLD}, "after": {"id": 1, "v": NEW}}'),
+    ("maxwell-json", '{"type": "update", "old": {"v": OLD}, "data": {"id": 1, "v": NEW}}'),
+    ("canal-json", '{"type": "UPDATE", "old": [{"v": OLD}], "data": [{"id": 1, "v": NEW}]}'),
+], ids=itertools.count())
+def test_valid_half_of_a_malformed_update_is_applied(binary, directory, kind, update):
+    lines = [update.replace("OLD", old).replace("NEW", new) for old, new in itertools.pairwise(['"x"', "1", '"y"', "2"])]
+    script = files(directory, "s", "id INT, v INT", kind, lines) + "CREATE TABLE t (v INT) WITH ('connector' = 'print'); INSERT INTO t SELECT v FROM s"
+    assert run_sql(binary, policy(directory) + script, "-p", "1").stdout.split() == ["+I[1]", "-D[1]", "+I[2]"]
+    assert [letter["row_data"] for letter in committed(directory)] == [lines[1]]
+
+
+def test_dead_letters_are_exactly_once_through_kills(binary, directory, cleanup):
+    lines = [f"x{n},0" if n % 7 == 0 else f"{n},{n % 5}" for n in range(1500)]
+    source = files(directory, "s", "id INT, v INT", "csv", lines, **{"source.max-rows-per-second": 700})
+    script = policy(directory) + source + files(directory, "t", "id INT, n INT") + "INSERT INTO t SELECT id, 60 / v FROM s"
+    job = Job(binary, KEYS.format(directory=directory) + script, directory)
+    cleanup.callback(job.kill)
+    for count in 50, 200:
+        job.start()
+        until("letters are committed", lambda count=count: len(committed(directory)) > count)
+        job.kill()
+    job.start()
+    assert job.process.wait(120) == 0
+
+    bad = [n for n in range(1500) if n % 7 == 0 or n % 5 == 0]
+    assert sorted(int(letter["source_position"].split()[-1]) - 1 for letter in committed(directory)) == bad
+    assert sorted(row["id"] for row in committed(directory, "t")) == sorted(set(range(1500)) - set(bad))
+
+
+def check_sink(binary, directory, ddl, read, bad, insert="INSERT INTO t SELECT * FROM s"):
+    """Writes a history with bad values, and then, without a dead-letter table, the same history with their corrections."""
+    writes, final = history(1, bad)
+    bad_keys = sorted(key for key, value in final.items() if value == bad)
+    valid = {key: value for key, value in final.items() if value != bad}
+
+    def script(writes):
+        source = files(directory, "s", f"id INT, v STRING, {KEY}", "debezium-json", events(writes), **{"source.max-rows-per-second": 600})
+        return LONG_TIMEOUT + source + ddl + insert
+
+    sql_rows(binary, policy(directory) + script(writes), "-p", "2")
+    assert {key: value for key, value in read().items() if key not in bad_keys} == valid
+    assert sorted(map(int, letter_ids(directory))) == bad_keys != []
+
+    assert "set 'table.exec.dead-letter-table'" in sql_error(binary, script(writes))
+    sql_rows(binary, script(writes + [(key, "9") for key in bad_keys]))
+    assert read() == valid | dict.fromkeys(bad_keys, "9")
+
+
+@pytest.mark.parametrize(("column", "declared", "bad"), [
+    ("varchar(2)", "STRING", "long"), ("text NOT NULL", "STRING", None), ("text CHECK (v <> 'no')", "STRING", "no"), ("text", "STRING NOT NULL", None),
+])
+@pytest.mark.parametrize("server", [
+    pytest.param("postgres", marks=pytest.mark.needs("postgres")), pytest.param("mariadb", marks=[pytest.mark.needs("mariadb"), pytest.mark.nightly]),
+])
+def test_database_rejects_rows(binary, directory, request, server, column, declared, bad):
+    server = request.getfixturevalue(server)
+    name = next(NAMES)
+    server.ask(f"CREATE TABLE {name} (id int PRIMARY KEY, v {column})")
+
+    def read():
+        return {int(row.split(",")[0]): row.split(",")[1] for row in server.ask(f"SELECT CONCAT(id, ',', v) FROM {name}")}
+
+    check_sink(binary, directory, jdbc(server, name, f"id INT, v {declared}, {KEY}"), read, bad)
+
+
+def test_appended_rows_are_written_once_and_a_rejected_login_is_no_bad_row(binary, directory, postgres):
+    postgres.ask("CREATE TABLE appended (id int CHECK (id % 10 > 0))")
+    script = policy(directory) + files(directory, "s", "id INT", "csv", range(50)) + jdbc(postgres, "appended", "id INT") + "INSERT INTO t SELECT * FROM s"
+    assert "cannot connect" in sql_error(binary, script.replace("'postgres'", "'unknown'"))
+    sql_rows(binary, script)
+    assert (postgres.ask("SELECT count(*) FROM appended"), letter_ids(directory)) == (["45"], [0, 10, 20, 30, 40])
+
+
+def test_scan_skips_rows_that_it_cannot_decode(binary, directory, postgres):
+    postgres.ask("CREATE TABLE scanned (id int, v text); INSERT INTO scanned VALUES (1, '1'), (2, E'a\\nb'), (3, '3'), (4, 'c')")
+    sql_rows(binary, policy(directory) + jdbc(postgres, "scanned", "id INT, v INT") + files(directory, "u", "id INT, v INT") + "INSERT INTO u SELECT * FROM t")
+    assert [row["v"] for row in committed(directory, "u")] == [1, 3]
+    assert [letter["source_position"] for letter in committed(directory)] == ["partition 0, row 2", "partition 0, row 4"]
+
+
+def test_unique_value_that_a_later_row_releases_is_no_bad_row(binary, directory, postgres):
+    postgres.ask("CREATE TABLE users (id int PRIMARY KEY, v text UNIQUE); INSERT INTO users VALUES (2, 'a')")
+    source = files(directory, "s", f"id INT, v STRING, {KEY}", "debezium-json", events([(1, "a"), (2, "b")]))
+    sql_rows(binary, source + jdbc(postgres, "users", f"id INT, v STRING, {KEY}") + "INSERT INTO t SELECT * FROM s", "-p", "1")
+    assert postgres.ask("SELECT v FROM users ORDER BY id") == ["a", "b"]
+
+
+def test_iceberg_rejects_rows(binary, directory):
+    ddl = f"""CREATE CATALOG lake WITH ('type' = 'iceberg', 'catalog-type' = 'hadoop', 'warehouse' = '{directory}/lake');
+        CREATE DATABASE IF NOT EXISTS lake.db;
+        CREATE TABLE IF NOT EXISTS lake.db.t (id INT, v STRING, m MAP<STRING, INT>, {KEY}) WITH ('write.upsert.enabled' = 'true');"""
+    check_sink(binary, directory, ddl, lambda: {row["id"]: row["v"] for row in read_table(Path(directory, "lake/db/t"))}, None,
+               "INSERT INTO lake.db.t SELECT id, v, MAP[v, 1] FROM s")
+
+
+@pytest.mark.parametrize("kind", ["json", "parquet", "avro"])
+def test_file_format_rejects_rows(binary, directory, kind):
+    tables = files(directory, "s", "id INT", "csv", range(3)) + files(directory, "t", "id INT, m MAP<STRING, INT>", kind)
+    sql_rows(binary, policy(directory) + tables + "INSERT INTO t SELECT id, MAP[CAST(NULLIF(id, 1) AS STRING), 1] FROM s")
+    assert (sql_rows(binary, tables + "SELECT id FROM t"), letter_ids(directory)) == (["0", "2"], [1])
+
+
+def test_zookeeper_rejects_rows(binary, directory, cleanup):
+    keeper = cleanup.enter_context(Server(f"keeper:{binary}"))
+    options = {"connector": "zookeeper", "zookeeper.quorum": keeper.address, "path": "/t", "mode": "children", "format": "json", "sink.max-document-size": "40"}
+    ddl = f"CREATE TABLE t (id STRING, v STRING, {KEY}) {with_clause(options)}; "
+
+    def read():
+        rows = sql_rows(binary, ddl + "SET 'execution.runtime-mode' = 'batch'; SELECT * FROM t")
+        return {int(row.split(",")[0]): row.split(",")[1] for row in rows}
+
+    check_sink(binary, directory, ddl, read, "x" * 50, "INSERT INTO t SELECT CAST(id AS STRING), v FROM s")
+
+
+@pytest.mark.nightly
+def test_opensearch_rejects_rows(binary, directory, opensearch):
+    opensearch.ask("PUT", "/t", {"mappings": {"properties": {"v": {"type": "integer"}}}})
+    ddl = f"CREATE TABLE t (id INT, v STRING, {KEY}) WITH ('connector' = 'opensearch', 'hosts' = '{opensearch.url}', 'index' = 't');"
+    check_sink(binary, directory, ddl, lambda: {row["id"]: row["v"] for row in opensearch.documents("t").values()}, "text")
+
+
+@pytest.mark.nightly
+def test_kafka_rejects_rows(binary, directory, kafka):
+    kafka.create("t")
+    options = {"connector": "upsert-kafka", "topic": "t", "properties.bootstrap.servers": kafka.address, "key.format": "json", "value.format": "json",
+               "properties.max.request.size": 1000}
+
+    def read():
+        values = {record.key(): record.value() for record in kafka.read("t")}
+        return {row["id"]: row["v"] for row in map(json.loads, filter(None, values.values()))}
+
+    check_sink(binary, directory, f"CREATE TABLE t (id INT, v STRING, {KEY}) {with_clause(options)};", read, "x" * 1000)
+
+
+@pytest.mark.nightly
+def test_malformed_change_in_kafka_waits_for_its_correction(binary, directory, kafka):
+    kafka.create("s", partitions=1)
+    producer = kafka.producer()
+    for event in events([(1, "x"), (2, 1), (1, 2), (2, "y"), (3, 0)]):
+        producer.produce("s", event)
+    producer.flush()
+    options = {"connector": "kafka", "topic": "s", "properties.bootstrap.servers": kafka.address, "format": "debezium-json",
+               "scan.startup.mode": "earliest-offset", "scan.bounded.mode": "latest-offset"}
+    script = f"CREATE TABLE s (id INT, v INT) {with_clause(options)}; CREATE TABLE t (v INT) WITH ('connector' = 'print'); INSERT INTO t SELECT 6 / v FROM s"
+    assert run_sql(binary, policy(directory) + script, "-p", "1").stdout.split() == ["+I[6]", "+I[3]", "-D[6]"]
+    assert sorted((letter["stage"], letter["source_position"][-8:]) for letter in committed(directory)) == [("decode", "offset 3"), ("expression", "offset 4")]
+
+
+class Mirror:
+    """A CDC job that sums `60 / v` for each id. NaN cannot be decoded, 0 fails the expression, and the sink rejects -1."""
+
+    def __init__(self, binary, directory, cleanup, postgres):
+        self.binary, self.directory, self.postgres = binary, directory, postgres
+        self.name = name = next(NAMES)
+        self.mode = "all"
+        self.query = "SELECT id, SUM(60 / v) FROM s GROUP BY id"
+        self.job = Job(binary, "", directory)
+        postgres.ask(f"""CREATE TABLE {name} (id int PRIMARY KEY, v numeric); ALTER TABLE {name} REPLICA IDENTITY FULL;
+            INSERT INTO {name} SELECT n, 1 FROM generate_series(1, 20) n; CREATE TABLE {name}_sums (id int PRIMARY KEY, n int CHECK (n >= 0))""")
+        cleanup.callback(lambda: self.job.kill())
+
+    def script(self):
+        options = {"connector": "postgres-cdc", "hostname": "127.0.0.1", "port": self.postgres.port, "username": "postgres", "password": "secret",
+                   "database-name": "postgres", "schema-name": "public", "table-name": self.name, "slot.name": self.name, "changelog-mode": self.mode}
+        return (f"CREATE TABLE s (id INT, v INT, {KEY}) {with_clause(options)};" + jdbc(self.postgres, f"{self.name}_sums", f"id INT, n INT, {KEY}")
+                + f"INSERT INTO t {self.query}")
+
+    def start(self, settings, *arguments):
+        self.job.kill()
+        self.job = Job(self.binary, KEYS.format(directory=self.directory) + settings + self.script(), self.directory)
+        self.job.command += arguments
+        self.job.start()
+
+    def update(self, **values):
+        for key, value in values.items():
+            self.postgres.ask(f"UPDATE {self.name} SET v = '{value}' WHERE id = {key[2:]}")
+
+    def converge(self, source="true", sink="true"):
+        expected = sorted(self.postgres.ask(f"SELECT id, 60 / v::int FROM {self.name} WHERE {source}"))
+        wait_for(lambda: sorted(self.postgres.ask(f"SELECT * FROM {self.name}_sums WHERE {sink}")) == expected, "the sink converges", self.job)
+
+    def checkpoint(self):
+        def pointers():
+            return [path.read_bytes() for path in Path(self.job.checkpoints).glob("*/_latest")]
+
+        # The first one may have started before this call.
+        for _ in range(2):
+            before = pointers()
+            wait_for(lambda before=before: pointers() != before, "a checkpoint completes", self.job)
+
+
+@pytest.fixture
+def mirror(binary, directory, cleanup, postgres):
+    return Mirror(binary, directory, cleanup, postgres)
+
+
+@pytest.mark.parametrize(("bad", "mode"), [("NaN", "all"), ("NaN", "upsert"), (0, "all"), (-1, "all")])
+def test_correction_and_restore_repair_a_failed_job(mirror, bad, mode):
+    mirror.mode = mode
+    mirror.start(SHORT_TIMEOUT, "-p", "2")
+    mirror.converge()
+    mirror.checkpoint()
+    mirror.update(id1=bad, id2=2)
+    assert mirror.job.process.wait(120) != 0
+
+    # The replayed bad value reaches its operator long before the correction.
+    mirror.update(id3=3)
+    mirror.start(LONG_TIMEOUT, "-p", "3")
+    mirror.converge("id > 1", "id > 1")
+    mirror.update(id1=5)
+    mirror.converge()
+    mirror.checkpoint()
+
+
+def test_failed_in_flight_row_receives_its_correction_after_a_rescale(mirror, directory, postgres):
+    Path(directory, "pace.py").write_text(f"""
+import os, time
+def slow(n: int) -> int:
+    time.sleep(0 if os.path.exists("{directory}/fast") else 0.1)
+    return n
+""")
+    settings = f"""SET 'python.executable' = '{sys.executable}'; SET 'python.files' = '{directory}/pace.py';
+        CREATE FUNCTION slow AS 'pace.slow' LANGUAGE PYTHON;"""
+    mirror.query = "SELECT id, CAST(60 / slow(MAX(v)) AS INT) FROM s GROUP BY id"
+    mirror.start(settings, "-p", "2")
+    mirror.converge()
+    postgres.ask(f"INSERT INTO {mirror.name} SELECT n, (n < 1990)::int FROM generate_series(21, 2000) n")
+    wait_for(lambda: postgres.ask(f"SELECT 1 FROM {mirror.name}_sums WHERE id > 20"), "the rows are queued", mirror.job)
+    mirror.checkpoint()
+    mirror.job.kill()
+
+    Path(directory, "fast").touch()
+    postgres.ask(f"UPDATE {mirror.name} SET v = 2 WHERE v = 0")
+    mirror.start(LONG_TIMEOUT + settings, "-p", "3")
+    mirror.converge()
+    until("a checkpoint was declined", lambda: "declined" in Path(mirror.job.log).read_text())
+    mirror.checkpoint()
+
+
+@pytest.mark.parametrize("version", [2, 4])
+def test_policy_is_added_and_removed_with_all_state(mirror, directory, version):
+    mirror.start(f"SET 'table.plan.version' = '{version}';", "-p", "2")
+    mirror.converge()
+    mirror.checkpoint()
+
+    mirror.start(SHORT_TIMEOUT + policy(directory), "-p", "3")
+    mirror.update(id1="NaN", id2=0, id3=-1, id4=4)
+    wait_for(lambda: letter_ids(directory) == [1, 2, 3], "each stage writes a letter", mirror.job)
+    mirror.converge("id > 3", "id <> 3")
+
+    # The second restore has no direct predecessor with the policy.
+    for _ in range(2):
+        mirror.checkpoint()
+        mirror.start("", "-p", "1")
+    mirror.update(id1=2, id2=3, id3=4)
+    mirror.converge()
+    assert letter_ids(directory) == [1, 2, 3]
+
+
+def test_resnapshot_on_a_cluster_writes_letters_and_raises_an_alert(binary, directory, cleanup, mirror, postgres):
+    cluster = Cluster(binary, f"keeper:{binary}", f"{directory}/cluster", job_managers=1, task_managers=1)
+    cleanup.callback(cluster.stop_all)
+    cluster.start_all()
+    cluster.leading()
+    postgres.ask(f"INSERT INTO {mirror.name}_sums VALUES (99, 0)")
+    mirror.update(id1="NaN", id2=0, id3=-1)
+
+    script = "SET 'execution.checkpointing.interval' = '300 ms';" + SHORT_TIMEOUT + policy(directory) + mirror.script()
+    cluster.wait_running(cluster.submit(script, "--resnapshot"))
+    until("each stage writes a letter", lambda: letter_ids(directory) == [1, 2, 3])
+    mirror.converge("id > 3")
+    until("the alert fires", lambda: "dead-letters" in str(cluster.ask("/v1/streamkeeper/alerts")["firing"]))
