@@ -46,9 +46,10 @@ class InsertJob:
     def has_ended(self) -> bool:
         return self.details()["state"] in ENDED_STATES
 
-    def other_live_jobs(self) -> list[str]:
+    def other_live_jobs(self) -> dict[str, str]:
+        """Returns their names by id."""
         jobs = self.cluster.get("/v1/streamkeeper/jobs")["jobs"]
-        return [job["jobid"] for job in jobs if job["jobid"] != self.id and job["state"] not in ENDED_STATES]
+        return {job["jobid"]: job["name"] for job in jobs if job["jobid"] != self.id and job["state"] not in ENDED_STATES}
 
     def has_checkpoint(self) -> bool:
         details = self.details()
@@ -84,7 +85,10 @@ class InsertJob:
 
     def follow_successor(self) -> bool:
         """Finds the job that an interrupted command has started in place of this ended one."""
-        successors = self.other_live_jobs() if self.has_ended() else []
+        if not self.has_ended():
+            return False
+
+        successors = [job for job, name in self.other_live_jobs().items() if not name.endswith("(backfill)")]
         if successors:
             self.id = successors[0]
         return bool(successors)
@@ -105,7 +109,11 @@ class InsertJob:
     def await_upgrade(self) -> dict:
         """Returns the final status of the latest upgrade."""
         def outcome() -> dict | None:
-            status = self.live_details()["upgrade"] or {"state": "NONE"}
+            details = self.details()
+            status = details["upgrade"] or {"state": "NONE"}
+            if status["state"] != "IN_PROGRESS" and details.get("backfill"):
+                # The backfill of an ended job continues as a new job.
+                self.id = details["backfill"]["jobid"]
             return None if status["state"] == "IN_PROGRESS" else status
 
         status = self.cluster.wait("an upgrade", outcome)
@@ -161,10 +169,16 @@ class InsertJob:
 class TableJob(InsertJob):
     """The job of the materialized table `sink`."""
 
+    definition = ""
+
     def table(self) -> dict:
         return self.cluster.get("/v1/streamkeeper/tables")["tables"][0]
 
     def execute(self, *arguments: str) -> None:
+        details = self.id and self.details()
+        if details and details["state"] == "FAILED" and (details["checkpoints"]["retained"] or details["checkpoints"]["kept_paths"]):
+            # A statement conflicts with the leader's own change of the table, and would have to be repeated.
+            self.cluster.wait("the job that serves the stale table", lambda: self.table()["jobid"] != self.id)
         output_of(self.attempt("run", "-d", "-p", str(self.parallelism), *arguments))
 
         def is_only_job() -> bool:
@@ -179,16 +193,21 @@ class TableJob(InsertJob):
         self.cluster.pause(1)
 
     def start(self, script: str, *options: str) -> None:
-        self.execute("-f", script)
+        self.change(script)
 
     def change(self, script: str, *options: str) -> list[str]:
-        self.execute("-f", script)
+        text = (self.cluster.context.directory / script).read_text()
+        declarations, definition = text.split("CREATE OR ALTER")
+        if definition == self.definition:
+            # Unlike an unchanged CREATE, this applies the new options of the sources.
+            self.execute("-e", f"{declarations}ALTER MATERIALIZED TABLE sink RESUME")
+        else:
+            self.execute("-f", script)
+        self.definition = definition
         return []
 
     def upgrade(self, script: str, *options: str) -> list[str]:
-        if self.has_ended():
-            return self.change(script)
-        return super().upgrade(script, *options)
+        return self.change(script)
 
     def rerun(self) -> None:
         self.execute("-e", "ALTER MATERIALIZED TABLE sink RESUME")
@@ -197,5 +216,4 @@ class TableJob(InsertJob):
         self.execute("-e", "ALTER MATERIALIZED TABLE sink SUSPEND")
 
     def resume(self, script: str) -> None:
-        self.rerun()
         self.change(script)

@@ -85,4 +85,6 @@ def draw_job_history(seed: int, kinds: list[str], hazards: list[Hazard], has_kaf
     has_dead_letters = rng.random() < (0.5 if hazard else 0.1)
     if rng.random() < 0.15:
         settings |= {"execution.checkpointing.interval": "1 s", "execution.checkpointing.min-pause": "1 s"}
+    elif rng.random() < 0.8:
+        settings["execution.checkpointing.interval"] = "20 s"
     return History(seed, tables, settings, rng.choice(PARALLELISMS), processes, hazard, has_dead_letters, events)
