@@ -80,7 +80,8 @@ def restart(cluster, *names):
 
 
 def test_modules_survive_restarts_leader_changes_and_upgrades(cluster, directory):
-    script = FUNCTION + JOB.format(out=f"{directory}/out", call="scale(n)")
+    # A cancelled job keeps its files for as long as its checkpoint.
+    script = "SET 'execution.checkpointing.retention-after-cancel' = '0 s';" + FUNCTION + JOB.format(out=f"{directory}/out", call="scale(n)")
     job = json.loads(succeed(cluster, "run", "--detached", "--json", "-f", write_project(directory, 2, script)))["jobid"]
     shutil.rmtree(f"{directory}/laptop")
     wait_for_new_output(directory, "2")

@@ -152,19 +152,26 @@ def test_job_without_a_checkpoint_keeps_its_start_offsets(new_job, kafka, how):
 
 
 @pytest.mark.nightly
-def test_cancel_kills_a_hanging_mysql_statement(new_job, mariadb, database):
+@pytest.mark.parametrize("is_killable", [True, False])
+def test_no_mysql_statement_outlives_its_job(new_job, mariadb, database, is_killable):
     job = new_job(SUMS)
-    mariadb.ask("CREATE DATABASE shop", "mysql")
+    # A user cannot kill a statement while it runs another user's trigger.
+    definer, seconds = (f"{job.name}@'127.0.0.1'", 600) if is_killable else ("CURRENT_USER", 10)
+    sleepers = "SELECT id FROM information_schema.processlist WHERE state = 'User sleep'"
+    mariadb.ask("CREATE DATABASE IF NOT EXISTS shop", "mysql")
     mariadb.ask(f"""CREATE TABLE {job.name} (k int PRIMARY KEY, v text); CREATE USER {job.name}@'127.0.0.1' IDENTIFIED BY 'one';
-        GRANT ALL ON {job.name} TO {job.name}@'127.0.0.1'; CREATE TRIGGER hang BEFORE INSERT ON {job.name} FOR EACH ROW DO SLEEP(600)""")
+        GRANT ALL ON {job.name} TO {job.name}@'127.0.0.1';
+        CREATE DEFINER = {definer} TRIGGER hang BEFORE INSERT ON {job.name} FOR EACH ROW DO SLEEP({seconds})""")
     job.edit(f"postgresql://127.0.0.1:{database.info.port}/postgres", f"mysql://127.0.0.1:{mariadb.port}/shop")
     job.put({"k": 1, "v": 1})
     job.run()
-    until("the sink hangs", lambda: mariadb.ask("SELECT id FROM information_schema.processlist WHERE state = 'User sleep'"))
+    until("the sink hangs", lambda: mariadb.ask(sleepers))
 
     job.command("cancel JOB")
+    assert not mariadb.ask(sleepers)
     mariadb.ask("DROP TRIGGER hang")
-    assert not mariadb.ask(f"SELECT * FROM {job.name}")
+    if is_killable:
+        assert not mariadb.ask(f"SELECT * FROM {job.name}")
     job.command("rerun JOB")
     until("the row is written", lambda: mariadb.ask(f"SELECT v FROM {job.name}") == ["1"])
 

@@ -87,8 +87,8 @@ class Job:
         (self.cluster.directory / "job.sql").write_text(self.script)
         words = [{"JOB": self.id, "FILE": "job.sql"}.get(word, word) for word in line.removeprefix("streamkeeper ").split()]
         output = self.cluster.cli(*words, *more, succeeds=succeeds)
-        if submitted := re.search(r"JobID (\w{32})", output):
-            self.id = submitted[1]
+        if submitted := re.search(r"JobID (\w{32})|Job (\w{32}) runs the new version", output):
+            self.id = submitted[1] or submitted[2]
         return output
 
     def run(self, *options: str) -> str:

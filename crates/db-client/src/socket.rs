@@ -35,6 +35,10 @@ pub(crate) fn abort_on_cancellation(
     Ok(interrupt::abort_on_cancellation(move || {
         if let Err(error) = cancel_statement() {
             notice::warn(format_args!("cannot cancel the statement of a cancelled task: {}", error.message));
+            if error.code.is_some() {
+                // The server has refused, so the statement still runs. The task must wait for it.
+                return;
+            }
         }
         // The shutdown fails only if the connection is closed already.
         let _ = socket.shutdown(Shutdown::Both);
