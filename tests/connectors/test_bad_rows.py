@@ -223,11 +223,17 @@ def check_sink(binary, directory, ddl, read, bad, insert="INSERT INTO t SELECT *
     assert read() == valid | dict.fromkeys(bad_keys, "9")
 
 
+@pytest.fixture(scope="module")
+def mariadb_shop(mariadb):
+    mariadb.ask("CREATE DATABASE shop; CREATE USER al@'127.0.0.1' IDENTIFIED BY 'secret'; GRANT ALL ON shop.* TO al@'127.0.0.1'", "mysql")
+    return mariadb
+
+
 @pytest.mark.parametrize(("column", "declared", "bad"), [
     ("varchar(2)", "STRING", "long"), ("text NOT NULL", "STRING", None), ("text CHECK (v <> 'no')", "STRING", "no"), ("text", "STRING NOT NULL", None),
 ])
 @pytest.mark.parametrize("server", [
-    pytest.param("postgres", marks=pytest.mark.needs("postgres")), pytest.param("mariadb", marks=[pytest.mark.needs("mariadb"), pytest.mark.nightly]),
+    pytest.param("postgres", marks=pytest.mark.needs("postgres")), pytest.param("mariadb_shop", marks=[pytest.mark.needs("mariadb"), pytest.mark.nightly]),
 ])
 def test_database_rejects_rows(binary, directory, request, server, column, declared, bad):
     server = request.getfixturevalue(server)
@@ -399,10 +405,10 @@ def slow(n: int) -> int:
     settings = f"""SET 'python.executable' = '{sys.executable}'; SET 'python.files' = '{directory}/pace.py';
         CREATE FUNCTION slow AS 'pace.slow' LANGUAGE PYTHON;"""
     mirror.query = "SELECT id, CAST(60 / slow(MAX(v)) AS INT) FROM s GROUP BY id"
-    mirror.start(settings, "-p", "2")
-    mirror.converge()
+    # The snapshot is one batch, so the bad rows are in flight once any row is written.
     postgres.ask(f"INSERT INTO {mirror.name} SELECT n, (n < 1990)::int FROM generate_series(21, 2000) n")
-    wait_for(lambda: postgres.ask(f"SELECT 1 FROM {mirror.name}_sums WHERE id > 20"), "the rows are queued", mirror.job)
+    mirror.start(settings, "-p", "2")
+    wait_for(lambda: postgres.ask(f"SELECT 1 FROM {mirror.name}_sums"), "the rows are queued", mirror.job)
     mirror.checkpoint()
     mirror.job.kill()
 
@@ -410,7 +416,7 @@ def slow(n: int) -> int:
     postgres.ask(f"UPDATE {mirror.name} SET v = 2 WHERE v = 0")
     mirror.start(LONG_TIMEOUT + settings, "-p", "3")
     mirror.converge()
-    until("a checkpoint was declined", lambda: "declined" in Path(mirror.job.log).read_text())
+    assert "declined" in Path(mirror.job.log).read_text()
     mirror.checkpoint()
 
 
