@@ -115,11 +115,11 @@ class Cluster:
             if process.poll() is not None:
                 raise HistoryError("process exited", f"{role}, with code {process.returncode}: {self.log.read_text()[-600:]}")
 
-    def wait(self, what: str, condition: Callable[[], T], interval_s: float = POLL_INTERVAL_S) -> T:
+    def wait(self, what: str, condition: Callable[[], T], interval_s: float = POLL_INTERVAL_S, grace_s: float = 0) -> T:
         started_at = time.monotonic()
         while not (value := condition()):
             elapsed_s = time.monotonic() - started_at
-            if elapsed_s > self.timeout_s:
+            if elapsed_s > self.timeout_s + grace_s:
                 raise HistoryError(f"timeout of {what}", f"{self.timeout_s} s; {self.try_request('/v1/streamkeeper/jobs')}")
             self.pause(interval_s * (1 + elapsed_s / POLL_BACKOFF_S))
         return value

@@ -10,6 +10,8 @@ from harness.job_histories.history import HistoryError
 
 ENDED_STATES = ("FINISHED", "CANCELED", "FAILED")
 USAGE_EXIT_CODE = 2
+# After a kill, the leader takes this long to cancel a refresh job that its table no longer references.
+UNREFERENCED_JOB_GRACE_S = 180
 
 
 class UpgradeRejected(HistoryError):
@@ -185,7 +187,7 @@ class TableJob(InsertJob):
             self.id = self.table()["jobid"]
             return not self.other_live_jobs()
 
-        self.cluster.wait("the table's new job", is_only_job)
+        self.cluster.wait("the table's new job", is_only_job, grace_s=UNREFERENCED_JOB_GRACE_S)
 
     def await_checkpoint(self) -> None:
         # An idle materialized table takes no checkpoints.

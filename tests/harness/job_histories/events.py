@@ -122,7 +122,10 @@ class Events:
             return
 
         unaffected = [name for name in backfilled if kind == "respell" or version.queries[name] == previous.queries.get(name)]
-        if had_state:
+        if unaffected and kind not in ("respell", "add_insert"):
+            # The state that two INSERTs share changes its shape when one of them leaves.
+            self.count("unchanged INSERTs backfilled with a changed one")
+        elif had_state:
             self.needless_backfills += [f"{name} in {script}" for name in unaffected]
 
     def upgrade(self, **changes: object) -> None:
