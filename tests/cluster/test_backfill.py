@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from harness.checks import until
+from harness.iceberg_reader import read_table
 from harness.runner import with_clause
 from processes import Cluster
 
@@ -223,6 +224,80 @@ def test_failed_backfill_leaves_the_old_version(shop, expression):
     until("the end of any repair", lambda: shop.backfill().get("phase") == "DONE")
     shop.follows(a=FILTERED)
     shop.wait_for_slots(1)
+
+
+def declare_dead_letters(shop, request, kind):
+    """Returns the statements that enable a dead-letter table, and a function that reads the ids of its rows."""
+    path = Path(shop.directory, "lake/db/letters")
+    columns = "id STRING, row_data STRING, row_bytes BYTES, failed_at TIMESTAMP(3)"
+    if kind == "jdbc":
+        shop.ask("CREATE TABLE letters (id text PRIMARY KEY, row_data text, row_bytes bytea, failed_at timestamp)")
+        columns += ", PRIMARY KEY (id) NOT ENFORCED"
+        options = {"url": shop.postgres.url, "username": "postgres", "password": "secret", "table-name": f"{shop.schema}.letters"}
+    elif kind == "kafka":
+        kafka = request.getfixturevalue("kafka")
+        kafka.create("letters", partitions=1)
+        options = {"topic": "letters", "properties.bootstrap.servers": kafka.address, "format": "json",
+                   "sink.delivery-guarantee": "exactly-once", "sink.transactional-id-prefix": "letters"}
+    elif kind == "iceberg":
+        options = {"catalog-name": "lake", "catalog-type": "hadoop", "warehouse": f"{shop.directory}/lake", "catalog-database": "db"}
+    else:
+        options = {"path": str(path), "format": "json"}
+
+    read = {
+        "jdbc": lambda: [{"row_data": row} for row in shop.ask("SELECT row_data FROM letters")],
+        "kafka": lambda: [json.loads(record.value()) for record in kafka.read("letters")],
+        "iceberg": lambda: read_table(path),
+        "filesystem": lambda: [json.loads(line) for file in path.glob("part-*") for line in file.read_text().splitlines()],
+    }[kind]
+    statements = f"""CREATE TEMPORARY TABLE letters ({columns}) {with_clause({"connector": kind} | options)};
+        SET 'table.exec.dead-letter-table' = 'letters'; SET 'table.exec.deferred-errors.timeout' = '200 ms';"""
+    return statements, lambda: sorted(json.loads(letter["row_data"])["id"] for letter in read())
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("kind", ["filesystem", "jdbc", "iceberg", pytest.param("kafka", marks=pytest.mark.needs("kafka"))])
+def test_rows_that_only_the_new_query_rejects_become_dead_letters(shop, request, kind):
+    policy, letters = declare_dead_letters(shop, request, kind)
+    parsed = "SELECT id, CAST(note AS INT) FROM orders"
+    bonuses = "SELECT id, 9000 / (bonus + 1) FROM customers"
+    shop.run(a=COPY, b=bonuses)
+    shop.tables += policy
+    assert "is backfilled" not in shop.upgrade(a=COPY, b=bonuses).stderr
+
+    # The old version and the backfill write dead letters at the same time.
+    shop.ask("UPDATE orders SET note = 'x' WHERE id = 101; UPDATE orders SET note = '2000000' WHERE id = 102; UPDATE customers SET bonus = -1 WHERE id = 5")
+    shop.upgrade(a=parsed, b=bonuses)
+    shop.ask("UPDATE orders SET note = 'y' WHERE id = 103")
+    until("the last letter", lambda: 103 in letters())
+    assert letters() == [5, 101, 102, 103]
+    shop.follows(a=parsed + " WHERE id NOT IN (101, 102, 103)", b=bonuses + " WHERE id <> 5")
+
+    shop.tables = shop.tables.removesuffix(policy)
+    shop.upgrade(a=parsed, b=bonuses)
+    shop.ask("UPDATE orders SET note = '7' WHERE id IN (101, 102, 103); UPDATE customers SET bonus = 1 WHERE id = 5")
+    shop.follows(a=parsed, b=bonuses)
+    assert letters() == [5, 101, 102, 103]
+
+
+@pytest.mark.nightly
+def test_materialized_table_writes_dead_letters(shop, request):
+    policy, letters = declare_dead_letters(shop, request, "filesystem")
+    shop.ask("UPDATE orders SET note = 'x' WHERE id = 1")
+    tables = (shop.tables + policy).replace("TEMPORARY ", "")
+    shop.command("sql", "-e", f"CREATE DATABASE bad; USE bad; {tables} CREATE MATERIALIZED TABLE parsed AS SELECT id, CAST(note AS INT) AS n FROM orders")
+    request.addfinalizer(lambda: shop.command("sql", "-e", "DROP MATERIALIZED TABLE bad.parsed"))
+
+    def ids():
+        return sorted(re.findall(r"#(\d)", shop.command("sql", "-e", "SELECT '#' || CAST(id AS STRING) FROM bad.parsed WHERE id < 4").stdout))
+
+    until("the first letter", lambda: letters() == [1] and ids() == ["2", "3"])
+    shop.command("sql", "-e", "ALTER MATERIALIZED TABLE bad.parsed SUSPEND; ALTER MATERIALIZED TABLE bad.parsed RESUME")
+    shop.ask("UPDATE orders SET note = '1' WHERE id = 1; UPDATE orders SET note = 'x' WHERE id = 2")
+    until("the second letter", lambda: letters() == [1, 2] and ids() == ["1", "3"])
+
+    shop.command("sql", "-e", "ALTER MATERIALIZED TABLE bad.parsed AS SELECT id, CAST(note AS INT) AS n, 6 / (id - 3) AS m FROM bad.orders")
+    until("the letter of the new query", lambda: 3 in letters() and ids() == ["1"])
 
 
 @pytest.mark.nightly

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from harness.binlog_server import BinlogServer
 from harness.checks import until
 from harness.iceberg_reader import read_table
 from harness.java_udfs import FLINK_HOME, compile_udfs
@@ -135,6 +136,84 @@ def test_result_is_the_query_without_the_bad_rows(binary, directory, mode, query
     expected = result("expected", "", [row for row in final.items() if row[1] != "bad"])
     assert result("t", LONG_TIMEOUT + policy(directory), writes) == expected != []
     assert letter_ids(directory) == sorted(key for key, value in final.items() if value == "bad") != []
+
+
+def net_rows(directory):
+    """The rows that remain in the Debezium table `t`."""
+    changes = committed(directory, "t")
+    rows = [tuple(event["after"].values()) for event in changes if event["after"]]
+    for event in changes:
+        if event["before"]:
+            rows.remove(tuple(event["before"].values()))
+    return sorted(rows)
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("mode", ["streaming", "batch"])
+@pytest.mark.parametrize("query", [
+    f"SELECT id, (SELECT MAX({CAST}) FROM s a WHERE a.id = o.id) FROM o",
+    f"SELECT id, (SELECT {CAST} FROM s a WHERE a.id = o.id) FROM o",
+    "SELECT id, (SELECT a.id FROM s a WHERE a.id = o.id) FROM o",
+    f"SELECT id, id FROM o WHERE EXISTS (SELECT 1 FROM s a WHERE a.id = o.id AND {CAST} > 0)",
+    f"SELECT id, id FROM o WHERE id IN (SELECT {CAST} FROM s a WHERE a.id = o.id)",
+    f"SELECT id, (SELECT MAX(a.id) FROM s a WHERE a.id = o.id AND {CAST} <= o.id) FROM o",
+    f"SELECT id, (SELECT a.id FROM s a WHERE a.id = o.id ORDER BY {CAST} LIMIT 1) FROM o",
+    f"SELECT id, (SELECT MAX(b.id) FROM s a JOIN o b ON {CAST} = b.id WHERE a.id = o.id) FROM o",
+    f"SELECT id, n FROM o, LATERAL (SELECT {CAST} AS n FROM s a WHERE a.id = o.id)",
+], ids=itertools.count())
+def test_failed_subquery_skips_only_its_outer_row(binary, directory, mode, query):
+    tables = files(directory, "s", "id INT, v STRING", "csv", ["1,1", "2,x", "2,y", "3,3", "4,unused"]) + files(directory, "o", "id INT", "csv", [1, 2, 3])
+    tables += files(directory, "t", "a INT, b INT", "debezium-json")
+    sql_rows(binary, policy(directory) + tables + f"SET 'execution.runtime-mode' = '{mode}'; INSERT INTO t {query}", "-p", "2")
+    assert (net_rows(directory), set(letter_ids(directory))) == ([(1, 1), (3, 3)], {2})
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("query", [
+    f"SELECT o.id, a.id FROM o JOIN s FOR SYSTEM_TIME AS OF o.ts a ON o.id = a.id AND {CAST} <= o.id",
+    f"SELECT o.id, {CAST} FROM o JOIN s FOR SYSTEM_TIME AS OF o.ts a ON o.id = a.id",
+    "SELECT o.id, a.n FROM o JOIN s FOR SYSTEM_TIME AS OF o.ts a ON o.id = a.id",
+    "SELECT o.id, a.id FROM o JOIN s FOR SYSTEM_TIME AS OF o.ts a ON CAST(o.v AS INT) = a.id",
+    "SELECT id, m FROM o, LATERAL TABLE(parse(v)) AS p (m)",
+    "SELECT id, m FROM s LEFT JOIN LATERAL TABLE(parse(v)) AS p (m) ON TRUE",
+], ids=itertools.count())
+def test_temporal_joins_and_table_functions_skip_bad_rows(binary, directory, query):
+    Path(directory, "parsing.py").write_text("""
+from pyflink.table.udf import udtf
+@udtf(result_types="INT")
+def parse(text):
+    if text == "x":
+        yield 0
+    yield int(text)
+""")
+    columns = "id INT, v STRING, ts TIMESTAMP(3), WATERMARK FOR ts AS ts"
+    changes = [json.loads(event) for event in events([(1, "1"), (2, "2"), (3, "3"), (2, "x")])]
+    for row in filter(None, (change[half] for change in changes for half in ("before", "after"))):
+        row["ts"] = f"2024-01-01 00:00:0{int(row['v'] == 'x')}"
+    tables = files(directory, "s", f"n AS CAST(v AS INT), {columns}, {KEY}", "debezium-json", map(json.dumps, changes))
+    tables += files(directory, "o", columns, "csv", [f"{row},2024-01-02 00:00:00" for row in ("1,1", "2,x", "3,3")])
+    sql_rows(binary, policy(directory) + tables + files(directory, "t", "a INT, b INT", "debezium-json") + f"""
+        SET 'python.executable' = '{sys.executable}'; SET 'python.files' = '{directory}/parsing.py';
+        CREATE FUNCTION parse AS 'parsing.parse' LANGUAGE PYTHON; INSERT INTO t {query}""", "-p", "1")
+    assert (net_rows(directory), letter_ids(directory)) == ([(1, 1), (3, 3)], [2])
+
+
+@pytest.mark.parametrize("query", [
+    "SELECT a.id, b.v FROM o a JOIN d FOR SYSTEM_TIME AS OF a.pt b ON a.id = b.id",
+    "SELECT a.id, b.v FROM o a JOIN t FOR SYSTEM_TIME AS OF a.pt b ON a.id = b.id",
+    "SELECT id, (SELECT id FROM o) FROM o",
+    "SELECT 1, CHAR_LENGTH(JSON_OBJECTAGG(KEY 'same' VALUE id)) FROM o",
+], ids=itertools.count())
+def test_error_recommends_dead_letters_only_if_they_help(binary, directory, postgres, query):
+    name = next(NAMES)
+    postgres.ask(f"CREATE TABLE {name} AS SELECT 1 AS id, 'x' AS v")
+    script = files(directory, "o", "id INT, pt AS PROCTIME()", "csv", [1, 2]) + files(directory, "d", "id INT, v INT", "csv", ["1,x"])
+    script += jdbc(postgres, name, "id INT, v INT") + files(directory, "u", "a INT, b INT", "debezium-json") + f"INSERT INTO u {query}"
+    if "table.exec.dead-letter-table" in sql_error(binary, script):
+        sql_rows(binary, policy(directory) + script)
+        assert committed(directory)
+    else:
+        assert "table.exec.dead-letter-table" not in sql_error(binary, policy(directory) + script)
 
 
 def test_bad_event_time_moves_no_watermark(binary, directory):
@@ -327,6 +406,27 @@ def test_malformed_change_in_kafka_waits_for_its_correction(binary, directory, k
     script = f"CREATE TABLE s (id INT, v INT) {with_clause(options)}; CREATE TABLE t (v INT) WITH ('connector' = 'print'); INSERT INTO t SELECT 6 / v FROM s"
     assert run_sql(binary, policy(directory) + script, "-p", "1").stdout.split() == ["+I[6]", "+I[3]", "-D[6]"]
     assert sorted((letter["stage"], letter["source_position"][-8:]) for letter in committed(directory)) == [("decode", "offset 3"), ("expression", "offset 4")]
+
+
+@pytest.mark.nightly
+@pytest.mark.needs("mariadb")
+def test_mysql_cdc_skips_rows_that_it_cannot_decode(binary, directory, cleanup):
+    server = BinlogServer("mariadb", f"{directory}/server")
+    cleanup.callback(server.stop)
+    server.start()
+    server.create_users()
+    server.ask("CREATE TABLE s (id int PRIMARY KEY, v bigint); INSERT INTO s VALUES (1, 1), (2, 1e12), (3, 3); CREATE TABLE copies.t LIKE s")
+    script = server.log("s", f"id INT, v INT, {KEY}", {}) + jdbc(server, "t", f"id INT, v INT, {KEY}") + "INSERT INTO t SELECT * FROM log"
+    job = Job(binary, KEYS.format(directory=directory) + SHORT_TIMEOUT + policy(directory) + script, directory)
+    cleanup.callback(job.kill)
+    job.start()
+
+    def holds(rows, letters):
+        return server.ask("SELECT v FROM copies.t ORDER BY id") == rows and letter_ids(directory) == letters
+
+    wait_for(lambda: holds(["1", "3"], [2]), "the snapshot is copied", job)
+    server.ask("UPDATE s SET v = 2 WHERE id = 2; UPDATE s SET v = 1e12 WHERE id = 3")
+    wait_for(lambda: holds(["1", "2"], [2, 3]), "the changes are copied", job)
 
 
 class Mirror:
