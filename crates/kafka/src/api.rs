@@ -26,6 +26,7 @@ pub(crate) enum Api {
     OffsetForLeaderEpoch,
     AddPartitionsToTxn,
     EndTxn,
+    DescribeConfigs,
     SaslAuthenticate,
     ListTransactions,
 }
@@ -63,6 +64,7 @@ impl Api {
             Self::OffsetForLeaderEpoch => (23, 2..=3),
             Self::AddPartitionsToTxn => (24, 0..=2),
             Self::EndTxn => (26, 0..=2),
+            Self::DescribeConfigs => (32, 1..=2),
             Self::SaslAuthenticate => (36, 0..=1),
             Self::ListTransactions => (66, 0..=0),
         }

@@ -150,6 +150,12 @@ impl Client {
     }
 
     /// Fetches the current metadata of the named topics, or of all topics.
+    pub(crate) fn topic_config(&mut self, topic: &str, key: &str) -> Result<Option<String>, Error> {
+        self.call_any_broker(|connection| {
+            messages::decode_topic_config(&connection.call(messages::describe_topic_config(topic, key))?)
+        })
+    }
+
     pub(crate) fn topic_metadata(&mut self, names: Option<&[String]>) -> Result<Vec<Topic>, Error> {
         let creates = self.creates_topics;
         let metadata = self.call_any_broker(|connection| {

@@ -172,6 +172,30 @@ pub(crate) fn decode_topic_result(response: &Response) -> Result<Code, Error> {
     Ok(Code(reader.i16()?))
 }
 
+/// Requests one setting of a topic.
+pub(crate) fn describe_topic_config(topic: &str, key: &str) -> Request<'static> {
+    const TOPIC_RESOURCE: i8 = 2;
+    let resources = Writer::default().i32(1).i8(TOPIC_RESOURCE).text(topic).i32(1).text(key);
+    Api::DescribeConfigs.request(resources.bool(false))
+}
+
+/// Decodes the value of the requested setting.
+pub(crate) fn decode_topic_config(response: &Response) -> Result<Option<String>, Error> {
+    let mut reader = Reader(&response.body);
+    let (_throttle_ms, _resource_count) = (reader.i32()?, reader.i32()?);
+    let code = Code(reader.i16()?);
+    if code != Code::NONE {
+        return Err(Error::rejected("describe the topic's configuration", code));
+    }
+
+    let (_message, _resource_type, _topic) = (reader.optional_text()?, reader.i8()?, reader.text()?);
+    if reader.i32()? < 1 {
+        return Ok(None);
+    }
+    let _key = reader.text()?;
+    Ok(reader.optional_text()?.map(str::to_owned))
+}
+
 type CodeAndOffset = (Code, i64);
 
 /// Requests offsets by timestamp. -2 selects the earliest offset, and -1 the end offset.

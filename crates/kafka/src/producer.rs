@@ -8,12 +8,14 @@
 
 mod queue;
 mod sender;
+mod topic_limit;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use self::queue::BatchQueue;
 use self::sender::Pipeline;
+use self::topic_limit::TopicLimit;
 use crate::client::{BACKOFF, Client};
 use crate::records::{self, Builder, Header, ProducerId, advance_sequence};
 use crate::settings::Settings;
@@ -53,6 +55,7 @@ pub struct Producer {
     /// The maximum size of a batch of several records. It shrinks when the broker rejects a batch as too
     /// large.
     batch_size: usize,
+    topic_limit: Option<TopicLimit>,
     /// The estimated size of the records that were pushed since the last [`Producer::send`].
     buffered_bytes: usize,
     /// Bytes of records that were sealed into batches since `buffer.memory` was last enforced.
@@ -109,6 +112,7 @@ impl Producer {
             transactional_id: None,
             in_transaction: BTreeSet::new(),
             batch_size,
+            topic_limit: None,
             buffered_bytes: 0,
             sealed_bytes: 0,
             refresh_at: now,
@@ -276,8 +280,7 @@ impl Producer {
     }
 
     /// An upper bound of a record's size in a batch. Fails if that exceeds `max.request.size`.
-    #[doc(hidden)]
-    pub fn record_size(
+    fn record_size(
         &self,
         (key, value): (Option<&[u8]>, Option<&[u8]>),
         headers: &[Header<'_>],

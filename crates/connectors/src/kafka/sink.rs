@@ -384,7 +384,7 @@ impl Writer {
                     entries.map(|at| (names.value(at), values.is_valid(at).then(|| values.value(at)))),
                 );
             }
-            if let Err(error) = self.producer.record_size((key, value), &record_headers) {
+            if let Err(error) = self.producer.check_record_size((key, value), &record_headers) {
                 // The topic has no record with a key that is too large even for a tombstone.
                 if !is_tombstone {
                     self.sink.screen.reject(&batch.slice(row, 1), to_operator_error(error))?;
