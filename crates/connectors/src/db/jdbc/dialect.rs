@@ -97,6 +97,11 @@ pub(super) trait Session: Send {
         self.execute("ROLLBACK")
     }
 
+    /// Whether deleting a row and inserting it again is known to have the same effect as updating it.
+    fn can_reinsert(&mut self, _table: &JdbcWriteTarget) -> Result<bool, DatabaseError> {
+        Ok(false)
+    }
+
     /// Writes rows in one transaction.
     fn write(&mut self, table: &JdbcWriteTarget, rows: Rows<'_>) -> Result<(), DatabaseError>;
 }

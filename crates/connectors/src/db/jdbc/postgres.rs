@@ -209,6 +209,10 @@ impl Session for PostgresSession {
         self.connection.roll_back()
     }
 
+    fn can_reinsert(&mut self, table: &JdbcWriteTarget) -> Result<bool, DatabaseError> {
+        postgres_writer::can_reinsert(&mut self.connection, table)
+    }
+
     fn write(&mut self, table: &JdbcWriteTarget, rows: Rows<'_>) -> Result<(), DatabaseError> {
         if let (Rows::Appends { lines, .. }, true) = (rows, self.is_copy_unsupported) {
             return postgres_writer::insert(&mut self.connection, table, lines);

@@ -98,6 +98,24 @@ fn has_triggers(connection: &mut Connection, table: &JdbcWriteTarget) -> Result<
     Ok(connection.query(&query)?.into_iter().flatten().flatten().any(|value| value == "t"))
 }
 
+/// Whether the sink writes all columns of an ordinary table, and no foreign key, trigger or rule observes deletes.
+pub(super) fn can_reinsert(
+    connection: &mut Connection,
+    table: &JdbcWriteTarget,
+) -> Result<bool, DatabaseError> {
+    let query = format!(
+        "SELECT 1 FROM pg_class AS c WHERE c.oid = {}::regclass AND relkind = 'r' AND NOT relhasrules \
+         AND NOT relhassubclass AND has_table_privilege(c.oid, 'DELETE') \
+         AND NOT EXISTS (SELECT 1 FROM pg_constraint WHERE confrelid = c.oid) \
+         AND NOT EXISTS (SELECT 1 FROM pg_trigger WHERE tgrelid = c.oid AND NOT tgisinternal)",
+        literal(&table.name)
+    );
+    if connection.query(&query)?.is_empty() {
+        return Ok(false);
+    }
+    Ok(query_layout(connection, table)?.columns.iter().all(|column| table.columns.contains(column)))
+}
+
 fn copy_statement(JdbcWriteTarget { name, columns, .. }: &JdbcWriteTarget) -> String {
     format!("COPY {name} ({}) FROM STDIN", columns.join(", "))
 }

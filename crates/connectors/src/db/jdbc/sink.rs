@@ -20,7 +20,7 @@ use streamkeeper_formats::codec::Encoder;
 use streamkeeper_types::row_kind::UPDATE_BEFORE;
 use streamkeeper_types::schema::Field;
 
-use self::rejection::{Rejection, is_rejection, isolate, write_changes};
+use self::rejection::{Conflict, Rejection, is_rejection, isolate, write_changes};
 use super::contents::create_staging;
 use super::database::JdbcTable;
 use super::dialect::{Change, JdbcWriteTarget, Rows, Session};
@@ -153,7 +153,7 @@ struct Writer {
     input: BufferedRows,
     screen: RowScreen,
     /// The latest change of each key that a unique or foreign key has rejected.
-    conflicts: BTreeMap<Vec<u8>, RecordBatch>,
+    conflicts: BTreeMap<Vec<u8>, Conflict>,
     retry_conflicts_at: Option<Timestamp>,
     buffered_bytes: usize,
     clock: Arc<dyn Clock>,

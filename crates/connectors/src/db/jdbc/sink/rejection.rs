@@ -18,6 +18,9 @@ use crate::db::DatabaseError;
 /// The delay before conflicts are retried. It grows by a millisecond per conflict, to bound the server's load.
 const CONFLICT_RETRY_DELAY_MS: i64 = 200;
 
+/// The SQLSTATE of a unique violation.
+const UNIQUE_VIOLATION: &str = "23505";
+
 /// Why the database has rejected a row.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum RejectionKind {
@@ -41,6 +44,13 @@ fn rejection_kind(failure: &DatabaseError) -> Option<RejectionKind> {
 
 pub(super) fn is_rejection(failure: &DatabaseError) -> bool {
     rejection_kind(failure).is_some()
+}
+
+/// A change that waits for other rows to change.
+pub(super) struct Conflict {
+    row: RecordBatch,
+    /// Whether another row has one of its unique values.
+    is_duplicate: bool,
 }
 
 pub(super) struct Rejection {
@@ -100,10 +110,11 @@ impl Writer {
                 continue;
             }
 
+            let is_duplicate = failure.is(UNIQUE_VIOLATION);
             let is_conflict = rejection_kind(&failure) == Some(RejectionKind::Conflict);
             self.screen.reject(&row, self.sink.database.operation_error("cannot write", failure))?;
             if is_conflict && self.screen.is_pending(&row)? {
-                self.conflicts.insert(key, row);
+                self.conflicts.insert(key, Conflict { row, is_duplicate });
             }
         }
 
@@ -117,8 +128,34 @@ impl Writer {
     /// Writes the buffered rows, and then the conflicts that these may have resolved.
     pub(super) fn flush_with_conflicts(&mut self) -> OperatorResult<()> {
         self.flush()?;
+        self.retry_conflicts()?;
+
+        let is_released = self
+            .release_unique_values()
+            .map_err(|failure| self.sink.database.operation_error("cannot write", failure))?;
+        if is_released {
+            self.retry_conflicts()?;
+        }
+        Ok(())
+    }
+
+    /// Deletes the outdated rows of the keys that wait for a unique value, if that has no side effect. Rows that
+    /// swap their values would otherwise wait for each other, possibly in different subtasks.
+    fn release_unique_values(&mut self) -> Result<bool, DatabaseError> {
+        let duplicates = self.conflicts.iter().filter(|(_, conflict)| conflict.is_duplicate);
+        let deletes = Vec::from_iter(duplicates.map(|(key, _)| Change { key, row: None }));
+        let Some(session) = &mut self.session else { return Ok(false) };
+        if deletes.is_empty() || self.staging.is_some() || !session.can_reinsert(&self.sink.target)? {
+            return Ok(false);
+        }
+
+        session.write(&self.sink.target, Rows::KeyedChanges(&deletes))?;
+        Ok(true)
+    }
+
+    fn retry_conflicts(&mut self) -> OperatorResult<()> {
         self.retry_conflicts_at = None;
-        for row in std::mem::take(&mut self.conflicts).into_values() {
+        for Conflict { row, .. } in std::mem::take(&mut self.conflicts).into_values() {
             if self.screen.is_pending(&row)? {
                 self.screen.clear(&row)?;
                 self.buffer(&row)?;
