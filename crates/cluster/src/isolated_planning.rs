@@ -100,6 +100,12 @@ impl Planner for IsolatedPlanner {
         self.run(move |planner| planner.plan(&spec))?
     }
 
+    fn inherit_definitions(&self, old: &JobSpec, spec: &JobSpec) -> Result<JobSpec, PlanError> {
+        let old = sealed::open_job(old)?;
+        let spec = sealed::open_job(spec)?;
+        self.run(move |planner| planner.inherit_definitions(&old, &spec))?.map(sealed::seal_job)
+    }
+
     fn max_file_bytes(&self) -> u64 {
         self.planner.max_file_bytes()
     }

@@ -121,6 +121,16 @@ pub trait Planner: Send + Sync {
     /// When the job cannot be planned.
     fn plan(&self, spec: &JobSpec) -> Result<JobPlan, PlanError>;
 
+    /// Adds to `spec`, which has new statements but the settings of `old`, the definitions that only those
+    /// settings refer to.
+    ///
+    /// # Errors
+    /// When `old` cannot be planned.
+    #[doc(hidden)]
+    fn inherit_definitions(&self, _old: &JobSpec, spec: &JobSpec) -> Result<JobSpec, PlanError> {
+        Ok(spec.clone())
+    }
+
     /// The size limit of the files that one job carries; 0: jobs carry none.
     #[doc(hidden)]
     fn max_file_bytes(&self) -> u64 {

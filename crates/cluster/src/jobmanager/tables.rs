@@ -15,6 +15,7 @@ use std::time::{Duration, Instant};
 use streamkeeper_coordination::Error as CoordinationError;
 use streamkeeper_coordination::catalog::{CatalogObject, CatalogStore, Change};
 use streamkeeper_coordination::jobs::{Job, JobSpec, JobState, JobStore};
+use streamkeeper_dataflow::bad_rows::DEAD_LETTER_TABLE;
 use streamkeeper_dataflow::config::{RECOVERY_PATH, RESET_EVENT_TIME};
 use streamkeeper_dataflow::queryable::TableName;
 use streamkeeper_zookeeper::block_on;
@@ -25,6 +26,7 @@ use super::handle::JobManagerHandle;
 use crate::error::{Error, Result};
 use crate::job_id::JobId;
 use crate::journal::{JournalEntry, Kind};
+use crate::planner::Planner;
 use crate::sealed;
 use crate::tables::{
     RefreshAction, RefreshRequest, Replacement, TableDetails, TableMarker, generation, is_materialized,
@@ -234,7 +236,7 @@ impl JobManagerHandle {
         request: &RefreshRequest,
     ) -> Result<NextRefreshJob> {
         let old_documents = if request.wish == RefreshAction::Create { None } else { old_documents };
-        let spec = next_spec(table, old_documents, request)
+        let spec = next_spec(&*self.planner, table, old_documents, request)
             .ok_or_else(|| table_error(table, "its refresh job is no longer known: REFRESH the table"));
         match (request.wish, old, old_documents) {
             (RefreshAction::Create | RefreshAction::Refresh, ..) => Ok(NextRefreshJob::New(Box::new(spec?))),
@@ -426,13 +428,28 @@ fn is_running(job: &Job) -> bool {
 
 /// The spec of a table's job after a refresh request. Returns `None` if neither the request nor the job's
 /// documents contain the SQL statements.
-fn next_spec(table: &TableName, documents: Option<&Job>, request: &RefreshRequest) -> Option<JobSpec> {
+fn next_spec(
+    planner: &dyn Planner,
+    table: &TableName,
+    documents: Option<&Job>,
+    request: &RefreshRequest,
+) -> Option<JobSpec> {
     let retained_spec_of = |job: &Job| retained_spec::load(&job.result.as_ref()?.value);
     let old = documents
         .and_then(|job| job.spec.as_ref().map(|spec| spec.value.clone()).or_else(|| retained_spec_of(job)));
     let mut spec = match old {
         Some(old) if request.spec.statements.is_empty() => old,
-        Some(old) => crate::job_files::with_statements_of(old, &request.spec),
+        Some(old) => {
+            let spec = crate::job_files::with_statements_of(old.clone(), &request.spec);
+            if request.settings.contains_key(DEAD_LETTER_TABLE)
+                || !old.configuration.contains_key(DEAD_LETTER_TABLE)
+            {
+                spec
+            } else {
+                // If the old job can no longer be planned, planning the new one reports the missing table.
+                planner.inherit_definitions(&old, &spec).unwrap_or(spec)
+            }
+        }
         None => request.spec.clone(),
     };
 

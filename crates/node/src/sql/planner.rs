@@ -197,6 +197,18 @@ fn config_scope<'a>(spec: &JobSpec, name: &'a str) -> &'a str {
 }
 
 impl Planner for SqlPlanner {
+    fn inherit_definitions(&self, old: &JobSpec, spec: &JobSpec) -> Result<JobSpec, PlanError> {
+        let (session, _) = Self::plan_in_new_session(&self.with_current_quorum(old))?;
+        let mut definitions = session.dead_letter_definitions();
+        definitions.retain(|definition| !spec.statements.contains(definition));
+
+        // The statement that defines the job stays last.
+        let mut spec = spec.clone();
+        definitions.extend(spec.statements.pop());
+        spec.statements.extend(definitions);
+        Ok(spec)
+    }
+
     fn resolve(&self, mut spec: JobSpec) -> JobSpec {
         let is_process_key = |key: &str| is_of_zookeeper_client(key) || is_setting(key) || is_own(key);
         for (key, value) in self.defaults.entries().iter().filter(|(key, _)| !is_process_key(key)) {

@@ -9,6 +9,7 @@ use streamkeeper_dataflow::bad_rows::DEAD_LETTER_TABLE;
 
 use super::{Result, Session};
 use crate::binder::{RelationResolver, ResolvedRelation};
+use crate::catalog::{CatalogObject, DEFAULT_CATALOG, ObjectPath, stand_in};
 use crate::parser::parse_expression;
 use crate::physical::lower::dead_letter_table_error;
 use crate::plan::Table;
@@ -18,8 +19,33 @@ impl Session {
     /// The dead-letter table of a job with these sinks. A query that writes no table has none. Resolving the
     /// table adds it to the job's definitions.
     pub(super) fn dead_letter_table(&self, sinks: &[SinkPlan]) -> Result<Option<Arc<Table>>> {
+        if sinks.iter().all(SinkPlan::is_query) {
+            return Ok(None);
+        }
+        self.configured_dead_letter_table()
+    }
+
+    /// The statements that recreate the session's dead-letter table, if it has a valid one.
+    #[doc(hidden)]
+    pub fn dead_letter_definitions(&self) -> Vec<String> {
+        let Ok(Some(resolved)) = self.configured_dead_letter_table() else { return Vec::new() };
+        let [catalog, database, object] = resolved.path.clone();
+        let path = ObjectPath { catalog, database, object };
+        let found = self.catalog.find(&path, Span::empty());
+        let Ok(CatalogObject::Table(table)) = found.as_deref() else { return Vec::new() };
+
+        let mut statements = Vec::new();
+        if path.catalog != DEFAULT_CATALOG {
+            statements.push(stand_in(&path.catalog));
+        }
+        statements.push(format!("CREATE DATABASE IF NOT EXISTS {}", path.parent().quoted()));
+        statements.push(table.show_create(&path, self.catalog.is_temporary(&path)));
+        statements
+    }
+
+    fn configured_dead_letter_table(&self) -> Result<Option<Arc<Table>>> {
         let name = self.config.get(DEAD_LETTER_TABLE).unwrap_or_default().trim();
-        if name.is_empty() || sinks.iter().all(SinkPlan::is_query) {
+        if name.is_empty() {
             return Ok(None);
         }
 

@@ -11,6 +11,7 @@ use std::time::Duration;
 use arrow::array::AsArray;
 use arrow::datatypes::Int64Type;
 use sqlparser::ast::{Expr, ObjectName, Query, Spanned};
+use streamkeeper_dataflow::bad_rows::DEAD_LETTER_TABLE;
 use streamkeeper_dataflow::config::CHECKPOINT_INTERVAL;
 use streamkeeper_dataflow::sql_state::SqlState;
 use streamkeeper_flink_connectors::JarConnectors;
@@ -269,8 +270,23 @@ impl Session {
         }
         // As in Flink, the job is replanned with the current definitions of its input tables.
         if wish != TableJobAction::Suspend {
-            match self.plan_materialized(&path, &create, definition.database) {
-                Ok((table, job)) => table_job.statements = job_statements(&path, &table, job),
+            // The options can name a dead-letter table, whose definition the job needs too.
+            let session_config = self.config.clone();
+            if let Some(name) = table_job.settings.get(DEAD_LETTER_TABLE) {
+                self.config
+                    .set(DEAD_LETTER_TABLE, name)
+                    .map_err(|reason| SqlError::new(ErrorKind::Configuration, reason))?;
+            }
+            let planned = self.plan_materialized(&path, &create, definition.database);
+            self.config = session_config;
+
+            match planned {
+                Ok((table, job)) => {
+                    table_job.statements = job_statements(&path, &table, job);
+                    if let Some(name) = table_job.config.entries().get(DEAD_LETTER_TABLE) {
+                        table_job.settings.insert(DEAD_LETTER_TABLE.to_owned(), name.clone());
+                    }
+                }
                 Err(error) => self.warnings.push(format!(
                     "the job of `{path}` keeps its previous table and function definitions: {}",
                     error.message
