@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 
 use super::inherit::state_mapping;
 use super::location::CheckpointLocation;
-use super::plan::{manifest_entry, recorded};
+use super::plan::{manifest_entry, recorded, uncommitted_output_warnings};
 use super::storage::CheckpointStorage;
 use crate::base::error::Error;
 use crate::base::ids::CheckpointId;
@@ -158,7 +158,7 @@ pub fn restore_warnings(graph: &JobGraph, manifest: &Manifest) -> Vec<String> {
         return Vec::new();
     }
 
-    let mut warnings = Vec::new();
+    let mut warnings = uncommitted_output_warnings(graph, manifest);
     for change in compare_sinks(&stored.results, &info.results) {
         let remedy = match change.action {
             SinkAction::Keep | SinkAction::Remove => continue,

@@ -8,6 +8,7 @@
 use std::collections::BTreeSet;
 
 use super::inherit::{StateCompatibility, state_mapping};
+use crate::api::sink::COMMITTABLES;
 use crate::base::ids::VertexId;
 use crate::graph::JobGraph;
 use crate::snapshot::manifest::{Manifest, PLAN_KEY, StoredPlan};
@@ -82,6 +83,24 @@ pub(super) fn obsolete_state(graph: &JobGraph, manifest: &Manifest) -> BTreeSet<
         return BTreeSet::new();
     };
     stored.sink_state.into_iter().filter(|(_, sink)| !info.sinks.contains(sink)).map(|(uid, _)| uid).collect()
+}
+
+/// A warning for each removed sink whose output the checkpoint has only pre-committed.
+pub(super) fn uncommitted_output_warnings(graph: &JobGraph, manifest: &Manifest) -> Vec<String> {
+    let mut removed = obsolete_state(graph, manifest);
+    removed
+        .retain(|uid| manifest.states.iter().any(|state| state.uid == *uid && state.name == COMMITTABLES.0));
+
+    let mut warnings = Vec::new();
+    for sink in removed.iter().filter_map(|uid| manifest.meanings.get(uid)) {
+        warnings.push(format!(
+            "{} is no longer part of the job, so this restore does not commit its last rows. They are missing \
+             if the job was killed right after checkpoint {}. To remove it safely, restore a savepoint from \
+             `streamkeeper stop`",
+            sink.what, manifest.checkpoint
+        ));
+    }
+    warnings
 }
 
 /// Describes the operators that would start without state although their input changelog is restored.
