@@ -271,7 +271,8 @@ def test_rows_that_only_the_new_query_rejects_become_dead_letters(shop, request,
     shop.ask("UPDATE orders SET note = 'y' WHERE id = 103")
     until("the last letter", lambda: 103 in letters())
     assert letters() == [5, 101, 102, 103]
-    shop.follows(a=parsed + " WHERE id NOT IN (101, 102, 103)", b=bonuses + " WHERE id <> 5")
+    # The key that the sink has rejected retains its earlier row.
+    shop.follows(a=f"{parsed} WHERE id NOT IN (101, 102, 103); {COPY} WHERE id = 102", b=bonuses + " WHERE id <> 5")
 
     shop.tables = shop.tables.removesuffix(policy)
     shop.upgrade(a=parsed, b=bonuses)
@@ -283,20 +284,32 @@ def test_rows_that_only_the_new_query_rejects_become_dead_letters(shop, request,
 @pytest.mark.nightly
 def test_materialized_table_writes_dead_letters(shop, request):
     policy, letters = declare_dead_letters(shop, request, "filesystem")
-    shop.ask("UPDATE orders SET note = 'x' WHERE id = 1")
-    tables = (shop.tables + policy).replace("TEMPORARY ", "")
+    setting = "'table.exec.dead-letter-table' = 'letters'"
+    tables = (shop.tables + policy).replace("TEMPORARY ", "").replace(f"SET {setting};", "")
     shop.command("sql", "-e", f"CREATE DATABASE bad; USE bad; {tables} CREATE MATERIALIZED TABLE parsed AS SELECT id, CAST(note AS INT) AS n FROM orders")
     request.addfinalizer(lambda: shop.command("sql", "-e", "DROP MATERIALIZED TABLE bad.parsed"))
+
+    def alter(action, settings=""):
+        shop.command("sql", "-e", f"USE bad; {settings} ALTER MATERIALIZED TABLE parsed {action}")
 
     def ids():
         return sorted(re.findall(r"#(\d)", shop.command("sql", "-e", "SELECT '#' || CAST(id AS STRING) FROM bad.parsed WHERE id < 4").stdout))
 
+    until("the snapshot", lambda: ids() == ["1", "2", "3"])
+    shop.ask("UPDATE orders SET note = 'x' WHERE id = 1")
+    until("the table is stale", lambda: "stale" in shop.command("sql", "-e", "SELECT COUNT(*) FROM bad.parsed").stderr)
+    alter(f"RESUME WITH ({setting})")
     until("the first letter", lambda: letters() == [1] and ids() == ["2", "3"])
-    shop.command("sql", "-e", "ALTER MATERIALIZED TABLE bad.parsed SUSPEND; ALTER MATERIALIZED TABLE bad.parsed RESUME")
+
+    # These sessions do not know the job's dead-letter table.
+    alter("SUSPEND")
+    alter("RESUME")
     shop.ask("UPDATE orders SET note = '1' WHERE id = 1; UPDATE orders SET note = 'x' WHERE id = 2")
     until("the second letter", lambda: letters() == [1, 2] and ids() == ["1", "3"])
+    alter("REFRESH")
+    until("the letter of the new job", lambda: letters() == [1, 2, 2] and ids() == ["1", "3"])
 
-    shop.command("sql", "-e", "ALTER MATERIALIZED TABLE bad.parsed AS SELECT id, CAST(note AS INT) AS n, 6 / (id - 3) AS m FROM bad.orders")
+    alter("AS SELECT id, CAST(note AS INT) AS n, 6 / (id - 3) AS m FROM orders", f"SET {setting};")
     until("the letter of the new query", lambda: 3 in letters() and ids() == ["1"])
 
 

@@ -283,6 +283,15 @@ def test_dead_letters_are_exactly_once_through_kills(binary, directory, cleanup)
     assert sorted(row["id"] for row in committed(directory, "t")) == sorted(set(range(1500)) - set(bad))
 
 
+def test_restore_without_the_policy_warns_of_uncommitted_letters(binary, directory, monkeypatch):
+    script = KEYS.format(directory=directory) + files(directory, "s", "id INT", "csv", ["x", 1])
+    script += "CREATE TABLE t (id INT) WITH ('connector' = 'blackhole'); INSERT INTO t SELECT * FROM s"
+    monkeypatch.setenv("STREAMKEEPER_FAULT", "before-commit:1")
+    assert run_sql(binary, policy(directory) + script).returncode != 0
+    monkeypatch.delenv("STREAMKEEPER_FAULT")
+    assert "does not commit its last rows" in run_sql(binary, script, "--from-checkpoint", f"{directory}/checkpoints").stderr
+
+
 def check_sink(binary, directory, ddl, read, bad, insert="INSERT INTO t SELECT * FROM s"):
     """Writes a history with bad values, and then, without a dead-letter table, the same history with their corrections."""
     writes, final = history(1, bad)
@@ -347,6 +356,41 @@ def test_unique_value_that_a_later_row_releases_is_no_bad_row(binary, directory,
     assert postgres.ask("SELECT v FROM users ORDER BY id") == ["a", "b"]
 
 
+@pytest.mark.parametrize("is_referenced", [False, True])
+def test_rows_swap_unique_values_unless_that_deletes_other_rows(binary, directory, postgres, is_referenced):
+    name = next(NAMES)
+    reference = f"REFERENCES {name} ON DELETE CASCADE" if is_referenced else ""
+    postgres.ask(f"""CREATE TABLE {name} (id int PRIMARY KEY, v text UNIQUE); INSERT INTO {name} VALUES (1, 'a'), (2, 'b'), (3, 'c');
+        CREATE TABLE {name}_items (id int {reference}); INSERT INTO {name}_items VALUES (1)""")
+    source = files(directory, "s", f"id INT, v STRING, {KEY}", "debezium-json", events([(1, "b"), (2, "a"), (4, "c")]))
+    sql_rows(binary, policy(directory) + source + jdbc(postgres, name, f"id INT, v STRING, {KEY}") + "INSERT INTO t SELECT * FROM s", "-p", "1")
+
+    values = "".join(postgres.ask(f"SELECT v FROM {name} ORDER BY id"))
+    assert (values, letter_ids(directory)) == (("abc", [1, 2, 4]) if is_referenced else ("bac", [4]))
+    assert postgres.ask(f"TABLE {name}_items") == ["1"]
+
+
+@pytest.mark.parametrize("key", ["", f", {KEY}"], ids=["keyless", "keyed"])
+@pytest.mark.parametrize(("value", "omitted"), [("v", None), ("36 / v", 0)])
+def test_delete_without_values_removes_its_row(binary, directory, postgres, key, value, omitted):
+    name = next(NAMES)
+    postgres.ask(f"CREATE TABLE {name} (id int PRIMARY KEY, v int)")
+    lines = [*events([(1, 6), (2, 6), (3, omitted)]), json.dumps({"op": "d", "before": {"id": 1, "v": omitted}})]
+    tables = files(directory, "s", f"id INT, v INT{key}", "debezium-json", lines) + jdbc(postgres, name, f"id INT, v INT NOT NULL, {KEY}")
+    sql_rows(binary, KEYS.format(directory=directory) + policy(directory) + tables + f"INSERT INTO t SELECT id, {value} FROM s", "-p", "2")
+    assert (postgres.ask(f"SELECT id FROM {name}"), letter_ids(directory)) == (["2"], [3])
+
+
+@pytest.mark.parametrize("key", ["", f", {KEY}"], ids=["buffered", "exchanged"])
+def test_rejected_copy_has_its_source_position(binary, directory, postgres, key):
+    name = next(NAMES)
+    postgres.ask(f"CREATE TABLE {name} (v text, id int PRIMARY KEY CHECK (id % 4000 > 0))")
+    tables = files(directory, "s", "id INT, v STRING", "csv", (f"{n},a" for n in range(1, 9000))) + jdbc(postgres, name, f"v STRING, id INT{key}")
+    sql_rows(binary, policy(directory) + tables + "INSERT INTO t SELECT v, id FROM s", "-p", "3")
+    origins = sorted((letter["source_table"], letter["source_position"]) for letter in committed(directory))
+    assert origins == [("s", f"{directory}/s, line {line}") for line in (4000, 8000)]
+
+
 def test_iceberg_rejects_rows(binary, directory):
     ddl = f"""CREATE CATALOG lake WITH ('type' = 'iceberg', 'catalog-type' = 'hadoop', 'warehouse' = '{directory}/lake');
         CREATE DATABASE IF NOT EXISTS lake.db;
@@ -382,13 +426,14 @@ def test_opensearch_rejects_rows(binary, directory, opensearch):
 
 
 @pytest.mark.nightly
-def test_kafka_rejects_rows(binary, directory, kafka):
-    kafka.create("t")
-    options = {"connector": "upsert-kafka", "topic": "t", "properties.bootstrap.servers": kafka.address, "key.format": "json", "value.format": "json",
-               "properties.max.request.size": 1000}
+@pytest.mark.parametrize("limited", ["client", "topic"])
+def test_kafka_rejects_rows(binary, directory, kafka, limited):
+    kafka.create(limited, **{"max.message.bytes": "1000" if limited == "topic" else "100000"})
+    options = {"connector": "upsert-kafka", "topic": limited, "properties.bootstrap.servers": kafka.address, "key.format": "json", "value.format": "json",
+               "properties.max.request.size": 1000 if limited == "client" else 100000}
 
     def read():
-        values = {record.key(): record.value() for record in kafka.read("t")}
+        values = {record.key(): record.value() for record in kafka.read(limited)}
         return {row["id"]: row["v"] for row in map(json.loads, filter(None, values.values()))}
 
     check_sink(binary, directory, f"CREATE TABLE t (id INT, v STRING, {KEY}) {with_clause(options)};", read, "x" * 1000)
@@ -493,6 +538,35 @@ def test_correction_and_restore_repair_a_failed_job(mirror, bad, mode):
     mirror.update(id1=5)
     mirror.converge()
     mirror.checkpoint()
+
+
+@pytest.mark.nightly
+def test_subtasks_swap_unique_values(mirror, postgres):
+    postgres.ask(f"DELETE FROM {mirror.name} WHERE id > 6; UPDATE {mirror.name} SET v = id; ALTER TABLE {mirror.name}_sums ADD UNIQUE (n)")
+    mirror.start(LONG_TIMEOUT, "-p", "3")
+    mirror.converge()
+    postgres.ask(f"UPDATE {mirror.name} SET v = 7 - v")
+    mirror.converge()
+    mirror.checkpoint()
+
+
+@pytest.mark.nightly
+def test_rejected_copy_of_a_change_has_its_log_position(mirror, directory):
+    mirror.query = "SELECT * FROM s"
+    mirror.start(SHORT_TIMEOUT + policy(directory), "-p", "3")
+    mirror.checkpoint()
+    mirror.update(id1=-1)
+    wait_for(lambda: committed(directory), "the sink writes a letter", mirror.job)
+    assert committed(directory)[0]["source_position"].startswith("up to ")
+
+
+@pytest.mark.nightly
+def test_large_undecodable_upsert_recommends_a_resnapshot(binary, mirror, postgres):
+    mirror.mode = "upsert"
+    postgres.ask(f"UPDATE {mirror.name} SET v = 1e1100 WHERE id = 1")
+    error = sql_error(binary, KEYS.format(directory=mirror.directory) + mirror.script())
+    assert "--resnapshot" in error
+    assert "dead-letter" not in error
 
 
 def test_failed_in_flight_row_receives_its_correction_after_a_rescale(mirror, directory, postgres):

@@ -80,6 +80,26 @@ pub fn placeholder(data_type: &DataType) -> ArrayRef {
     }
 }
 
+/// Recognizes the retractions in which an external changelog has sent only the key. Such a retraction can fail
+/// although its row was valid, and must still delete that row.
+#[derive(Debug, Clone)]
+pub struct KeyOnlyRetractions {
+    pub key: Vec<usize>,
+    /// The other columns that come from the changelog's rows.
+    pub omitted: Vec<usize>,
+}
+
+impl KeyOnlyRetractions {
+    /// Whether a retraction lacks its values. Debezium sends NULL, or a zero value for a NOT NULL column.
+    pub fn matches(&self, fields: &[Field], row: &RecordBatch) -> bool {
+        self.omitted.iter().all(|&index| {
+            let value = row.column(index);
+            value.logical_null_count() > 0
+                || value.to_data() == placeholder(&fields[index].data_type).to_data()
+        })
+    }
+}
+
 /// Like [`Encoder::encode_rows`], but attributes a failure to the rows if the encoder works without them. It
 /// does not if a schema registry rejects its credentials, for example.
 pub fn encode_rows(
@@ -109,12 +129,25 @@ pub struct RowScreen {
     key: Arc<[usize]>,
     /// Whether the last column is the row kind.
     is_changelog: bool,
+    key_only: Option<Arc<KeyOnlyRetractions>>,
     bad_rows: BadRows,
 }
 
 impl RowScreen {
     pub fn new(fields: &[Field], key: &[usize], is_changelog: bool) -> Self {
-        Self { fields: fields.into(), key: key.into(), is_changelog, bad_rows: BadRows::default() }
+        Self {
+            fields: fields.into(),
+            key: key.into(),
+            is_changelog,
+            key_only: None,
+            bad_rows: BadRows::default(),
+        }
+    }
+
+    /// Lets a screen without a key pass on the retractions that have no values.
+    #[must_use]
+    pub fn with_key_only_retractions(self, key_only: Option<KeyOnlyRetractions>) -> Self {
+        Self { key_only: key_only.map(Arc::new), ..self }
     }
 
     /// The screen of a sink that applies changes by the table's primary key, if it has one.
@@ -140,6 +173,10 @@ impl RowScreen {
         row_ids(rows.project(&self.key)?.columns(), rows.num_rows())
     }
 
+    fn row_id(&self, row: &RecordBatch) -> u64 {
+        hash_bytes(&to_json(&self.fields, row.columns()))
+    }
+
     fn is_retraction(&self, row: &RecordBatch) -> bool {
         let kinds = row.columns().last().filter(|_| self.is_changelog);
         kinds.is_some_and(|kinds| matches!(kinds.as_primitive::<Int8Type>().value(0), UPDATE_BEFORE | DELETE))
@@ -160,15 +197,27 @@ impl RowScreen {
             return self.write(&rows.slice(half, rows.num_rows() - half), write);
         }
         if self.is_keyed() && self.is_retraction(rows) {
-            return self.delete_by_key(rows, write);
+            return self.delete_by_key(rows, &self.key, write);
+        }
+        if let Some(key_only) = &self.key_only
+            && self.is_retraction(rows)
+            && key_only.matches(&self.fields, rows)
+            && !self.bad_rows.is_pending(self.row_id(rows))
+        {
+            return self.delete_by_key(rows, &key_only.key, write);
         }
         self.reject(rows, error)
     }
 
     /// Retracts a bad row without its values, because the sink may hold an earlier row of the key.
-    fn delete_by_key(&self, row: &RecordBatch, write: &mut WriteRows<'_>) -> OperatorResult<()> {
+    fn delete_by_key(
+        &self,
+        row: &RecordBatch,
+        key: &[usize],
+        write: &mut WriteRows<'_>,
+    ) -> OperatorResult<()> {
         let mut columns = row.columns().to_vec();
-        for (index, field) in self.fields.iter().enumerate().filter(|(index, _)| !self.key.contains(index)) {
+        for (index, field) in self.fields.iter().enumerate().filter(|(index, _)| !key.contains(index)) {
             columns[index] = placeholder(&field.data_type);
         }
         let schema = row.schema();
@@ -195,7 +244,7 @@ impl RowScreen {
             return self.bad_rows.withhold_key(self.key_ids(row)?[0], error, describe);
         }
 
-        let id = hash_bytes(&to_json(&self.fields, row.columns()));
+        let id = self.row_id(row);
         if self.is_retraction(row) {
             self.bad_rows.retract_row(id, error)
         } else {

@@ -23,8 +23,8 @@
 //! connector needs are re-exported here.
 
 mod at_least_once;
-mod buffered_rows;
 mod blackhole;
+mod buffered_rows;
 pub mod catalog;
 #[doc(hidden)]
 pub mod change_logs;
@@ -58,7 +58,7 @@ mod upsert;
 pub mod zookeeper;
 
 #[doc(hidden)]
-pub use api::backfill;
+pub use api::{backfill, bad_rows};
 pub use api::{collect, lookup};
 #[cfg(feature = "db")]
 #[doc(hidden)]

@@ -28,13 +28,16 @@ pub(crate) struct FailedRow<'a> {
 }
 
 impl FailedRow<'_> {
+    /// The id of the row's error. Rows with equal arguments have one error, but each has its own dead letter.
+    pub(crate) fn id(&self, bad_rows: &BadRows) -> OperatorResult<u64> {
+        if bad_rows.has_dead_letters() {
+            return Ok(hash_bytes(&to_json(self.fields, self.values)));
+        }
+        Ok(row_ids(self.arguments, 1)?[0])
+    }
+
     pub(crate) fn report(&self, bad_rows: &BadRows, error: OperatorError) -> OperatorResult<()> {
-        // Rows with equal arguments have one error, but each has its own dead letter.
-        let id = if bad_rows.has_dead_letters() {
-            hash_bytes(&to_json(self.fields, self.values))
-        } else {
-            row_ids(self.arguments, 1)?[0]
-        };
+        let id = self.id(bad_rows)?;
         if matches!(self.kind, UPDATE_BEFORE | DELETE) {
             return bad_rows.retract_row(id, error);
         }

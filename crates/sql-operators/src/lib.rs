@@ -13,14 +13,14 @@ pub mod account;
 pub mod aggregate;
 #[doc(hidden)]
 pub mod backfill_stage;
+#[doc(hidden)]
+pub mod bad_rows;
 pub mod calc;
 mod change_buffer;
 #[doc(hidden)]
 pub mod changelog_functions;
 mod changelog_sort;
 pub mod conflict;
-#[doc(hidden)]
-pub mod bad_rows;
 mod early_retractions;
 #[doc(hidden)]
 pub mod exact_retractions;

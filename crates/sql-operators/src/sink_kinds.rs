@@ -12,7 +12,7 @@ use arrow::array::{
 };
 use arrow::buffer::{BooleanBuffer, OffsetBuffer};
 use arrow::compute::{concat_batches, filter_record_batch};
-use streamkeeper_connector_api::bad_rows::RowScreen;
+use streamkeeper_connector_api::bad_rows::{KeyOnlyRetractions, RowScreen};
 use streamkeeper_dataflow::bad_rows::BadRows;
 use streamkeeper_dataflow::metrics::TaskMetrics;
 use streamkeeper_dataflow::operator::{Operator, OperatorContext, Output};
@@ -227,8 +227,8 @@ impl ConstraintEnforcer {
     /// Declares that the input is a changelog, whose consumer applies changes by `key`, or else by whole rows.
     #[must_use]
     #[doc(hidden)]
-    pub fn with_changes(self, key: &[usize]) -> Self {
-        Self { screen: RowScreen::new(&self.columns, key, true), ..self }
+    pub fn with_changes(self, key: &[usize], key_only: Option<KeyOnlyRetractions>) -> Self {
+        Self { screen: RowScreen::new(&self.columns, key, true).with_key_only_retractions(key_only), ..self }
     }
 
     /// Whether a sink with these columns has constraints to enforce. The query's types are ignored, because

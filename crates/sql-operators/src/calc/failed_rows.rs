@@ -5,7 +5,7 @@ use std::sync::Arc;
 use arrow::array::{AsArray, Int8Array, RecordBatch};
 use arrow::compute::concat_batches;
 use arrow::datatypes::Int8Type;
-use streamkeeper_connector_api::bad_rows::{describe_row, placeholder};
+use streamkeeper_connector_api::bad_rows::{KeyOnlyRetractions, describe_row, placeholder};
 use streamkeeper_dataflow::operator::Output;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_types::row_kind::{DELETE, UPDATE_AFTER, UPDATE_BEFORE};
@@ -25,6 +25,12 @@ pub enum FailedRowMatch {
     /// A retraction cancels the failed row if both are equal in `columns`, the columns that the fallible
     /// expressions read.
     Retraction { columns: Vec<usize> },
+    /// Like `Retraction`, but a retraction that has only its key is emitted as a delete, as for `Upsert`.
+    RetractionOrKey {
+        columns: Vec<usize>,
+        key_only: KeyOnlyRetractions,
+        delete_outputs: Vec<Option<ExprRef>>,
+    },
     /// The next change of the same key cancels the failed row, since the input may omit the old rows of
     /// updates.
     Upsert {
@@ -126,11 +132,18 @@ impl Calc {
         let describe = || describe_row(&self.input, row.columns());
         match matching {
             FailedRowMatch::Never => self.bad_rows.reject(error, describe)?,
-            FailedRowMatch::Retraction { columns } => {
+            FailedRowMatch::Retraction { columns } | FailedRowMatch::RetractionOrKey { columns, .. } => {
                 let arguments = &key_columns(row, columns)?;
                 let kind = first_row_kind(row)?;
-                FailedRow { fields: &self.input, values: row.columns(), arguments, kind }
-                    .report(&self.bad_rows, error)?;
+                let failed = FailedRow { fields: &self.input, values: row.columns(), arguments, kind };
+                if let FailedRowMatch::RetractionOrKey { key_only, delete_outputs, .. } = matching
+                    && matches!(kind, UPDATE_BEFORE | DELETE)
+                    && key_only.matches(&self.input, row)
+                    && !self.bad_rows.is_pending(failed.id(&self.bad_rows)?)
+                {
+                    return self.delete_by_key(row, delete_outputs);
+                }
+                failed.report(&self.bad_rows, error)?;
             }
             FailedRowMatch::Upsert { key, delete_outputs } => {
                 let kind = first_row_kind(row)?;

@@ -288,6 +288,7 @@ impl Ledger {
 
 #[cfg(test)]
 mod tests {
+    use super::super::position::Position;
     use super::*;
 
     const SECOND: Duration = Duration::from_secs(1);
@@ -376,7 +377,7 @@ mod tests {
             for ledger in ledgers.iter_mut().take(if second < 2 { 1 } else { 2 }) {
                 let row = super::super::BadRow::Record { bytes: Vec::new(), position: String::new() };
                 ledger
-                    .add(second, error(), Some(DeadLetter::new(row, &error(), &Default::default())))
+                    .add(second, error(), Some(DeadLetter::new(row, &error(), |_| Position::Unknown)))
                     .unwrap();
                 ledger.advance(SECOND).unwrap();
                 ledger.on_barrier().unwrap();

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use arrow::array::{ArrayRef, BinaryArray, RecordBatch, StringArray, TimestampMillisecondArray};
 use xxhash_rust::xxh3::Xxh3;
 
-use super::position::{Position, SourceBatch};
+use super::position::Position;
 use crate::base::error::{OperatorError, OperatorResult};
 use crate::base::time::Timestamp;
 
@@ -63,10 +63,14 @@ pub(super) struct DeadLetter {
 }
 
 impl DeadLetter {
-    pub(super) fn new(row: BadRow, error: &OperatorError, source: &SourceBatch) -> Self {
+    pub(super) fn new(
+        row: BadRow,
+        error: &OperatorError,
+        locate: impl FnOnce(&[ArrayRef]) -> Position,
+    ) -> Self {
         let (mut row, position) = match row {
             BadRow::Record { bytes, position } => (bytes, Position::Exact(position)),
-            BadRow::Row { json, values } => (json, source.locate(&values)),
+            BadRow::Row { json, values } => (json, locate(&values)),
         };
         let message = error.to_string();
         let mut message = storable_text(&message.as_bytes()[..message.len().min(MAX_MESSAGE_BYTES)]);
@@ -96,7 +100,7 @@ impl DeadLetter {
 
     fn position_text(&self) -> Option<String> {
         match &self.position {
-            Position::Exact(position) => Some(position.clone()),
+            Position::Exact(position) | Position::OfEqualRow(position) => Some(position.clone()),
             Position::UpTo(position) => Some(format!("up to {position}")),
             Position::Unknown => None,
         }

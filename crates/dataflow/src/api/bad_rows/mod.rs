@@ -8,11 +8,12 @@
 //! - [`BadRows`]: the handle through which an operator reports its bad rows
 //! - [`ledger`]: the pending errors, and when they become final
 //! - [`monitor`]: the task's side, which supplies time and barriers, and collects the dead letters
-//! - [`letter`]: the columns of a dead letter; [`position`]: the source position of a row
+//! - [`letter`]: the columns of a dead letter; [`position`], [`history`]: the source position of a row
 //!
 //! Invariants: a task with a pending error declines checkpoints, so pending errors are never stored. A dead
 //! letter precedes the barrier of the first completed checkpoint that covers its row.
 
+mod history;
 mod ledger;
 mod letter;
 pub(crate) mod monitor;
@@ -23,8 +24,10 @@ use std::time::Duration;
 
 use arrow::array::RecordBatch;
 
+pub use self::history::CopiedSource;
 pub use self::letter::{BadRow, DEAD_LETTER_COLUMNS, Stage};
 use self::monitor::OperatorErrors;
+use self::position::PositionedBatch;
 pub use self::position::{RowNumbers, SourcePosition};
 use crate::base::error::{OperatorError, OperatorResult};
 use crate::base::sync::lock;
@@ -66,6 +69,8 @@ pub struct BadRowPolicy {
     pub disposal: Disposal,
     /// The names of the tables from which the operator's rows derive.
     pub source_tables: String,
+    /// Set for a sink that copies a source, and for that source.
+    pub copied_source: Option<CopiedSource>,
 }
 
 /// Receives the bad rows of one operator. The default handle has no policy, and returns each error.
@@ -158,7 +163,11 @@ impl BadRows {
     /// Registers the batch that a source is about to emit, so that the dead letters of its task have positions.
     pub fn set_source_batch(&self, batch: &RecordBatch, position: impl SourcePosition + 'static) {
         if let Some(errors) = self.0.as_ref().filter(|errors| errors.has_dead_letters()) {
-            errors.source_batch.set(batch.clone(), Box::new(position));
+            let batch = Arc::new(PositionedBatch::new(batch.clone(), Box::new(position)));
+            if let Some(history) = &errors.history {
+                history.push(Arc::clone(&batch));
+            }
+            errors.source_batch.set(batch);
         }
     }
 }

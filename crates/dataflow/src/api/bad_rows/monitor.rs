@@ -4,11 +4,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use arrow::array::RecordBatch;
+use arrow::array::{ArrayRef, RecordBatch};
 
+use super::history::SourceHistory;
 use super::ledger::Ledger;
 use super::letter::{DeadLetter, Origin, to_batch};
-use super::position::SourceBatch;
+use super::position::{Position, SourceBatch};
 use super::{BadRow, BadRowPolicy, BadRows, DEAD_LETTER_TABLE, Disposal};
 use crate::base::error::{OperatorError, OperatorResult};
 use crate::base::notice;
@@ -33,6 +34,8 @@ pub(super) struct OperatorErrors {
     /// Whether the job has a dead-letter table, or had one before a restore.
     pub(super) may_have_skipped_rows: bool,
     pub(super) source_batch: SourceBatch,
+    /// The history of the policy's copied source.
+    pub(super) history: Option<Arc<SourceHistory>>,
     /// False only if the ledger is at rest, so that valid rows take no lock.
     is_active: AtomicBool,
     pub(super) state: Mutex<MonitorState>,
@@ -66,7 +69,12 @@ impl OperatorErrors {
         error: &OperatorError,
         describe: impl FnOnce() -> BadRow,
     ) -> Option<DeadLetter> {
-        self.has_dead_letters().then(|| DeadLetter::new(describe(), error, &self.source_batch))
+        self.has_dead_letters().then(|| DeadLetter::new(describe(), error, |values| self.locate(values)))
+    }
+
+    fn locate(&self, values: &[ArrayRef]) -> Position {
+        let in_history = || self.history.as_ref()?.locate(self.policy.copied_source.as_ref()?, values);
+        self.source_batch.locate(values).or_else(in_history).unwrap_or_else(|| self.source_batch.end())
     }
 
     pub(super) fn update(
@@ -167,6 +175,7 @@ impl ErrorMonitor {
             uid: uid.to_owned(),
             name: name.to_owned(),
             may_have_skipped_rows: self.may_have_skipped_rows && policy.disposal != Disposal::Fail,
+            history: policy.copied_source.as_ref().map(|source| SourceHistory::shared(lineage, &source.uid)),
             policy,
             source_batch: self.source_batch.clone(),
             is_active: AtomicBool::new(false),

@@ -60,35 +60,51 @@ impl RowNumbers {
 #[derive(Debug)]
 pub(super) enum Position {
     Exact(String),
+    /// The position of a source row with the same values. A replay may find another, or none.
+    OfEqualRow(String),
     /// The source had read no further when the row failed.
     UpTo(String),
     Unknown,
 }
 
-struct PositionedBatch {
-    rows: RecordBatch,
-    position: Box<dyn SourcePosition>,
+pub(super) struct PositionedBatch {
+    pub(super) rows: RecordBatch,
+    position: Mutex<Box<dyn SourcePosition>>,
+}
+
+impl PositionedBatch {
+    pub(super) fn new(rows: RecordBatch, position: Box<dyn SourcePosition>) -> Self {
+        Self { rows, position: Mutex::new(position) }
+    }
+
+    pub(super) fn position_of(&self, row: usize) -> Option<String> {
+        lock(&self.position).of_row(row)
+    }
+
+    pub(super) fn end(&self) -> Position {
+        Position::UpTo(lock(&self.position).end())
+    }
 }
 
 /// The latest batch of a task's source.
 #[derive(Clone, Default)]
-pub(super) struct SourceBatch(Arc<Mutex<Option<PositionedBatch>>>);
+pub(super) struct SourceBatch(Arc<Mutex<Option<Arc<PositionedBatch>>>>);
 
 impl SourceBatch {
-    pub(super) fn set(&self, rows: RecordBatch, position: Box<dyn SourcePosition>) {
-        *lock(&self.0) = Some(PositionedBatch { rows, position });
+    pub(super) fn set(&self, batch: Arc<PositionedBatch>) {
+        *lock(&self.0) = Some(batch);
     }
 
-    /// The position of the row whose columns are `values`.
-    pub(super) fn locate(&self, values: &[ArrayRef]) -> Position {
-        let batch = lock(&self.0);
-        let Some(PositionedBatch { rows, position }) = &*batch else { return Position::Unknown };
+    /// The position of the row whose columns are `values`, if they were sliced from the batch.
+    pub(super) fn locate(&self, values: &[ArrayRef]) -> Option<Position> {
+        let batch = lock(&self.0).clone()?;
+        let index_of = |value| batch.rows.columns().iter().find_map(|column| slice_offset(column, value));
+        let row = values.iter().find_map(index_of)?;
+        Some(batch.position_of(row).map_or_else(|| batch.end(), Position::Exact))
+    }
 
-        let index_of = |value| rows.columns().iter().find_map(|column| slice_offset(column, value));
-        match values.iter().find_map(index_of).and_then(|row| position.of_row(row)) {
-            Some(exact) => Position::Exact(exact),
-            None => Position::UpTo(position.end()),
-        }
+    pub(super) fn end(&self) -> Position {
+        lock(&self.0).as_ref().map_or(Position::Unknown, |batch| batch.end())
     }
 }
 

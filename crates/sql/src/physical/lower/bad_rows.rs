@@ -8,22 +8,23 @@ use std::collections::BTreeSet;
 
 use streamkeeper_connectors::table::{SinkRequest, create_sink};
 use streamkeeper_dataflow::bad_rows::{
-    BadRowPolicy, DEAD_LETTER_COLUMNS, DEAD_LETTER_TABLE, Disposal, Stage,
+    BadRowPolicy, CopiedSource, DEAD_LETTER_COLUMNS, DEAD_LETTER_TABLE, Disposal, Stage,
 };
 use streamkeeper_dataflow::checkpoint::inherit::StateSemantics;
 use streamkeeper_dataflow::graph::OperatorNode;
 use streamkeeper_types::schema::{DataType, Field, MAX_LENGTH, TypeKind};
 
 use super::Lowering;
+use crate::analysis::copied_columns::copies_of_scanned_columns;
 use crate::error::{ErrorKind, SqlError};
 use crate::expr::{ScalarExpr, cast};
 use crate::operators::calc::Calc;
 use crate::physical::kind::OperatorKind;
 use crate::physical::node::{PhysicalNode, State};
-use crate::plan::Table;
 use crate::plan::changelog::ChangelogMode;
 use crate::plan::digest::{fingerprint, table_text};
 use crate::plan::spec::CalcSpec;
+use crate::plan::{Plan, Table};
 
 /// The error for a table that cannot receive dead letters. It shows a definition that can.
 pub(crate) fn dead_letter_table_error(name: &str, cause: &str) -> SqlError {
@@ -109,7 +110,34 @@ impl Lowering<'_> {
                 }
                 None => continue,
             };
-            node.bad_row_policy = Some(BadRowPolicy { stage, timeout, disposal, source_tables });
+            node.bad_row_policy =
+                Some(BadRowPolicy { stage, timeout, disposal, source_tables, copied_source: None });
+        }
+    }
+
+    /// Lets each sink that copies a table find the source positions of its bad rows. `queries` are in the order
+    /// of the plan's outputs.
+    pub(super) fn trace_copied_sources<'p>(&mut self, queries: impl Iterator<Item = &'p Plan>) {
+        if self.config.dead_letter_table.is_none() {
+            return;
+        }
+
+        let nodes = &mut self.plan.nodes;
+        for (query, output) in queries.zip(&self.plan.outputs) {
+            let Some(columns) = copies_of_scanned_columns(query) else { continue };
+            let upstream = |id: &usize| nodes[*id].inputs.first().map(|edge| edge.from);
+            let path = Vec::from_iter(std::iter::successors(Some(output.node), upstream));
+            let uid = nodes[path[path.len() - 1]].uid.clone();
+
+            for id in path {
+                let Some(policy) = &mut nodes[id].bad_row_policy else { continue };
+                let columns = match policy.stage {
+                    Stage::Decode => Vec::new(),
+                    Stage::Expression => continue,
+                    Stage::Sink => columns.clone(),
+                };
+                policy.copied_source = Some(CopiedSource { uid: uid.clone(), columns });
+            }
         }
     }
 

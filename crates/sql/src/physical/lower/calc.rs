@@ -39,7 +39,15 @@ impl Lowering<'_> {
             || (filter.is_some() && changelog::is_changelog(plan))
             || self.errors_need_before(plan);
 
-        let mut of_input = Request::changes(needs_before);
+        let input_key =
+            |key: &Vec<usize>| key.iter().flat_map(|column| projection[*column].columns()).collect();
+        let changes = Request {
+            delete_key: request.delete_key.as_ref().map(input_key),
+            ..Request::changes(needs_before)
+        };
+
+        let mut of_input =
+            Request { delete_key: changes.delete_key.clone(), ..Request::changes(needs_before) };
         match (&input.node, filter) {
             (Node::Join { .. }, _) => {
                 debug_assert!(
@@ -58,10 +66,10 @@ impl Lowering<'_> {
         }
 
         let stream = self.build_with_watermarks(input, of_input)?;
-        self.append_calc(plan, input, stream, filter.cloned(), projection, needs_before)
+        self.append_calc(plan, input, stream, filter.cloned(), projection, &changes)
     }
 
-    /// Appends the Calc operator of `plan` to `stream`.
+    /// Appends the Calc operator of `plan` to `stream`, which has the requested `changes`.
     fn append_calc(
         &mut self,
         plan: &Plan,
@@ -69,7 +77,7 @@ impl Lowering<'_> {
         mut stream: Stream,
         mut filter: Option<ScalarExpr>,
         projection: &[ScalarExpr],
-        has_before: bool,
+        changes: &Request,
     ) -> Result<Stream, SqlError> {
         let mut projection = projection.to_vec();
         let mut is_identity = projection == all_columns(&input.schema);
@@ -103,7 +111,7 @@ impl Lowering<'_> {
         }
 
         let input_fields = readable_fields(input, &projection, &output);
-        let matching = self.failed_row_match(input, filter.as_ref(), &projection, has_before)?;
+        let matching = self.failed_row_match(input, filter.as_ref(), &projection, changes)?;
         let projection = (!is_identity).then_some(projection);
         let mut spec =
             CalcSpec { live: None, filter: None, projection: None, output, changelog: is_changelog };

@@ -4,10 +4,11 @@ use std::collections::BTreeSet;
 
 use streamkeeper_dataflow::bad_rows::ErrorTimeout;
 
-use super::Lowering;
+use super::{Lowering, Request};
+use crate::analysis::copied_columns::key_only_retractions;
 use crate::analysis::demand::is_repeatable;
 use crate::error::SqlError;
-use crate::expr::ScalarExpr;
+use crate::expr::{ExprRef, ScalarExpr};
 use crate::operators::calc::FailedRowMatch;
 use crate::plan::changelog::is_changelog;
 use crate::plan::versions::update_key;
@@ -23,9 +24,13 @@ const REFRESH_JOB_BACKLOG_FACTOR: u32 = 120;
 /// Matches failed rows by the columns that the fallible expressions read. Other columns, such as metadata, may
 /// differ in a retraction.
 pub(super) fn match_by_retraction<'a>(expressions: impl Iterator<Item = &'a ScalarExpr>) -> FailedRowMatch {
+    FailedRowMatch::Retraction { columns: fallible_arguments(expressions) }
+}
+
+fn fallible_arguments<'a>(expressions: impl Iterator<Item = &'a ScalarExpr>) -> Vec<usize> {
     let columns: BTreeSet<usize> =
         expressions.filter(|expr| expr.can_fail()).flat_map(ScalarExpr::columns).collect();
-    FailedRowMatch::Retraction { columns: columns.into_iter().collect() }
+    columns.into_iter().collect()
 }
 
 impl Lowering<'_> {
@@ -76,13 +81,13 @@ impl Lowering<'_> {
     }
 
     /// How a Calc matches later changes to its failed rows in order to cancel their errors. Returns `None` if
-    /// it cannot. `has_before` is set if the input has UPDATE_BEFORE rows.
+    /// it cannot. `changes` is what the Calc has requested of its input.
     pub(super) fn failed_row_match(
         &self,
         input: &Plan,
         filter: Option<&ScalarExpr>,
         projection: &[ScalarExpr],
-        has_before: bool,
+        changes: &Request,
     ) -> Result<Option<FailedRowMatch>, SqlError> {
         if !is_changelog(input) {
             return Ok(Some(FailedRowMatch::Never));
@@ -90,17 +95,32 @@ impl Lowering<'_> {
         if !projection.iter().chain(filter).all(is_repeatable) {
             return Ok(None);
         }
-        if has_before {
-            return Ok(Some(match_by_retraction(projection.iter().chain(filter))));
+        if changes.needs_before {
+            let columns = fallible_arguments(projection.iter().chain(filter));
+            let Some(key_only) = changes.delete_key.as_ref().and_then(|key| key_only_retractions(input, key))
+            else {
+                return Ok(Some(FailedRowMatch::Retraction { columns }));
+            };
+            let delete_outputs = self.delete_outputs(projection, &key_only.key)?;
+            return Ok(Some(FailedRowMatch::RetractionOrKey { columns, key_only, delete_outputs }));
         }
 
         let Some(key) = update_key(input) else { return Ok(None) };
+        let delete_outputs = self.delete_outputs(projection, &key)?;
+        Ok(Some(FailedRowMatch::Upsert { key, delete_outputs }))
+    }
+
+    /// Compiles the outputs that a delete by the input columns `key` can evaluate.
+    fn delete_outputs(
+        &self,
+        projection: &[ScalarExpr],
+        key: &[usize],
+    ) -> Result<Vec<Option<ExprRef>>, SqlError> {
         let delete_output = |output: &ScalarExpr| {
             let reads_only_key = output.columns().iter().all(|column| key.contains(column));
             let is_copy = matches!(output, ScalarExpr::Column { .. });
             (reads_only_key || is_copy).then(|| self.compile(output)).transpose()
         };
-        let delete_outputs = projection.iter().map(delete_output).collect::<Result<_, _>>()?;
-        Ok(Some(FailedRowMatch::Upsert { key, delete_outputs }))
+        projection.iter().map(delete_output).collect()
     }
 }

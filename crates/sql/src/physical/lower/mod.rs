@@ -108,6 +108,7 @@ pub(crate) fn lower(
     }
     lowering.config = config;
     lowering.plan_bad_rows(sinks().all(|(sink, _)| sink.is_query()))?;
+    lowering.trace_copied_sources(sinks().map(|(sink, _)| &sink.plan));
     lowering.enable_write_ahead();
     lowering.check_resnapshot(&Vec::from_iter(sinks().map(|(sink, _)| sink)))?;
 
@@ -155,6 +156,8 @@ struct Request {
     rank_limit: Option<RankLimit>,
     /// The columns of a join that the consumer reads. `None` stands for all.
     read_columns: Option<BTreeSet<usize>>,
+    /// The columns that suffice for the consumer to apply a retraction. `None` stands for all.
+    delete_key: Option<Vec<usize>>,
 }
 
 impl Request {

@@ -10,8 +10,9 @@ use streamkeeper_dataflow::graph::OperatorNode;
 use streamkeeper_dataflow::plan::ChangelogConsumer;
 use streamkeeper_dataflow::sink::Sink;
 
-use super::Lowering;
 use super::stream::{HashPartitioning, Stream};
+use super::{Lowering, Request};
+use crate::analysis::copied_columns::key_only_retractions;
 use crate::analysis::delivery::{Delivery, SinkKind};
 use crate::analysis::tables::metadata_column;
 use crate::error::{ErrorKind, SqlError};
@@ -42,6 +43,20 @@ fn copies_keyless_changelog(plan: &Plan) -> bool {
         Node::ChangeCodes { .. } => true,
         _ => false,
     }
+}
+
+/// Whether the sink's materializer matches a retraction by its key if no row equals it.
+fn falls_back_to_key(sink: &SinkPlan) -> bool {
+    sink.on_conflict.is_none() && copies_keyless_changelog(&sink.plan)
+}
+
+/// The sink's key, if a retraction needs no other column.
+fn delete_key(sink: &SinkPlan, delivery: &Delivery) -> Option<Vec<usize>> {
+    let is_by_key = match delivery.materializer {
+        Some(_) => falls_back_to_key(sink),
+        None => matches!(delivery.kind, SinkKind::Upsert | SinkKind::Table),
+    };
+    (is_by_key && !delivery.key.is_empty()).then(|| delivery.key.clone())
 }
 
 impl Lowering<'_> {
@@ -128,7 +143,7 @@ impl Lowering<'_> {
             identity: delivery.identity.clone(),
             emits_update_before: delivery.kind == SinkKind::KeyedRetract
                 || self.undo_scope(sink, delivery).is_some(),
-            falls_back_to_key: sink.on_conflict.is_none() && copies_keyless_changelog(&sink.plan),
+            falls_back_to_key: falls_back_to_key(sink),
             deletes_unknown_keys: on_conflict == OnConflict::Deduplicate
                 && delivery.kind != SinkKind::Changelog,
         };
@@ -217,10 +232,11 @@ impl Lowering<'_> {
             && !delivery.may_lose_rows
             && delivery.kind != SinkKind::Changelog;
         let key = if is_ordered_by_key || !delivery.needs_before { delivery.key.clone() } else { Vec::new() };
+        let key_only = delete_key(sink, delivery).and_then(|key| key_only_retractions(&sink.plan, &key));
         let make = move |_| -> Box<dyn SqlOperator> {
             let enforcer =
                 ConstraintEnforcer::new(columns.clone(), not_null, type_length).with_nested(nested);
-            Box::new(if is_changelog { enforcer.with_changes(&key) } else { enforcer })
+            Box::new(if is_changelog { enforcer.with_changes(&key, key_only.clone()) } else { enforcer })
         };
         let mut node = PhysicalNode::operator(OperatorKind::ConstraintEnforcer, uid, make);
         node.pacing.is_order_insensitive = true;
@@ -257,7 +273,9 @@ impl Lowering<'_> {
 
         self.current_sink_name = sink.table.name();
         let needs_before = delivery.needs_before || self.undo_scope(sink, delivery).is_some();
-        let stream = self.build(&sink.plan, needs_before).map_err(|e| e.at(sink.span))?;
+        let request = Request { delete_key: delete_key(sink, delivery), ..Request::changes(needs_before) };
+        let stream = self.build_with_watermarks(&sink.plan, request).map_err(|e| e.at(sink.span))?;
+        let stream = self.drop_watermark_column(&sink.plan, stream);
         let query_uid = stream.uid.clone();
         let mut stream = self.enforce_constraints(sink, delivery, stream)?;
         if !sink.may_be_null {
