@@ -83,6 +83,7 @@ impl Overview<'_> {
             let wait_reasons: Vec<String> =
                 wait_reasons.filter(|reason| !view.problems.contains(reason)).collect();
             view.problems.extend(wait_reasons);
+            view.problems.extend(dispatcher.drain_wait_reason(id));
         }
         if view.name.is_empty() {
             view.name.clone_from(&job.name);

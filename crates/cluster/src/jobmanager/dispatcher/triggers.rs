@@ -99,6 +99,22 @@ impl Dispatcher {
         }
     }
 
+    /// Why the stop of a job takes long, if it drains the job. Unlike other stops, it cannot use the last checkpoint.
+    pub(crate) fn drain_wait_reason(&self, id: JobId) -> Option<String> {
+        let drain = self.triggers.iter().find(|pending| {
+            pending.job == id && matches!(pending.trigger, Trigger::Stop { drain: true, .. })
+        })?;
+        if !drain.timer.is_past_grace_period(self.now)
+            || !self.jobs.get(&id)?.is_barrier_delayed(drain.timer, self.now)
+        {
+            return None;
+        }
+        Some(format!(
+            "waiting for a slow task or sink to process its queued rows, in order to drain the job; \
+             `streamkeeper stop {id}` stops it without draining"
+        ))
+    }
+
     /// Records that a master has sent the barrier of the savepoint at `path`.
     pub(super) fn on_savepoint_triggered(&mut self, path: &Path) {
         for pending in &mut self.triggers {

@@ -59,7 +59,7 @@ impl ManagedJob {
     }
 
     /// Whether barriers wait for tasks. Writing a large state may take any time.
-    fn is_barrier_delayed(&self, timer: FallbackTimer, now: ClockReading) -> bool {
+    pub(crate) fn is_barrier_delayed(&self, timer: FallbackTimer, now: ClockReading) -> bool {
         let history = &self.graph.checkpoints.checkpoints;
         let preceding = history.iter().rev().take_while(|checkpoint| {
             checkpoint.savepoint.is_none() && checkpoint.triggered_ms >= timer.requested.unix_ms

@@ -220,6 +220,10 @@ impl Operation {
         self.poll_awaited_event(jobs);
         let query = match &mut self.state {
             OperationState::Done(table) => return table.page(address),
+            OperationState::AwaitingJob(job, AwaitedEvent::Savepoint(_)) => {
+                let reasons = jobs.handle().job(*job)?.map(|view| view.problems).unwrap_or_default();
+                return Ok(Reply::Delayed(MAX_EMPTY_RESPONSE_DELAY, Box::new(address.waiting(&reasons))));
+            }
             OperationState::AwaitingJob(..) | OperationState::Writing(_) => {
                 return Ok(Reply::Delayed(MAX_EMPTY_RESPONSE_DELAY, Box::new(address.not_ready())));
             }

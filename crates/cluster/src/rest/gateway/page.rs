@@ -34,7 +34,16 @@ impl PageAddress<'_> {
 
     /// The response that makes the client poll the same page again.
     pub(super) fn not_ready(&self) -> Reply {
-        json!({ "resultType": "NOT_READY", "nextResultUri": self.uri(self.token) }).into()
+        self.waiting(&[])
+    }
+
+    /// Like [`Self::not_ready`], with the reasons for the wait in a field that Flink's protocol lacks.
+    pub(super) fn waiting(&self, reasons: &[String]) -> Reply {
+        let mut body = json!({ "resultType": "NOT_READY", "nextResultUri": self.uri(self.token) });
+        if !reasons.is_empty() {
+            body["waitReasons"] = json!(reasons);
+        }
+        body.into()
     }
 
     /// Serializes a page. `rows` is a JSON array, or `None` at the end of the result.
