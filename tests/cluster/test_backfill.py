@@ -1,5 +1,7 @@
 """After `upgrade`, each keyed sink holds the result of its new query."""
 
+import concurrent.futures
+import contextlib
 import itertools
 import json
 import random
@@ -22,6 +24,7 @@ GUIDE = Path(__file__).parents[2] / "docs/operations/job-upgrades.md"
 SCHEMAS = (f"shop{n}" for n in itertools.count())
 COPY = "SELECT id, amount FROM orders"
 FILTERED = COPY + " WHERE amount > 2"
+NEGATED = "SELECT id, -amount FROM orders"
 JOINED = "SELECT o.id, o.amount + c.bonus FROM orders o JOIN customers c ON o.customer = c.id"
 TOTALS = "SELECT customer, SUM(CAST(note AS INT)) FROM orders WHERE amount > 0 AND id > 3 GROUP BY customer"
 
@@ -112,6 +115,22 @@ class Shop:
         connection.execute("SELECT txid_current()")
         return connection
 
+    @contextlib.contextmanager
+    def stalled_takeover(self, query):
+        """Upgrades the sink `a`, whose writes of negative values wait until the block ends."""
+        self.ask("""CREATE FUNCTION stall() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN PERFORM pg_advisory_xact_lock_shared(7); RETURN NEW; END';
+            CREATE TRIGGER stall BEFORE INSERT OR UPDATE ON a FOR EACH ROW WHEN (NEW.v < 0) EXECUTE FUNCTION stall()""")
+        with pytest.importorskip("psycopg").connect(host="127.0.0.1", port=self.postgres.port, user="postgres", password="secret", autocommit=True) as blocker:
+            blocker.execute("SELECT pg_advisory_lock(7)")
+            self.upgrade("-d", a=query)
+            until("the takeover writes", lambda: self.ask("SELECT 1 FROM pg_locks WHERE locktype = 'advisory' AND NOT granted"))
+            yield
+
+    def resume(self, *arguments):
+        done = self.command(*arguments)
+        self.job = re.search(r"JobID (\w{32})", done.stdout)[1]
+        return done
+
 
 @pytest.fixture
 def shop(cluster, postgres, directory):
@@ -196,7 +215,7 @@ def test_commands_of_the_guide(shop):
         return shop.command(*shlex.split(line.replace("JOB", shop.job), comments=True))
 
     shop.run(a=COPY)
-    assert re.search("a: is backfilled: .* reads again: .*orders", run(preview, FILTERED).stdout)
+    assert re.search("a: is backfilled: .* reads again: .*orders; all rows .* deleted, including those of other writers", run(preview, FILTERED).stdout)
     run(upgrade, FILTERED)
     assert shop.holds("a", FILTERED)
     shop.wait_for_slots(1)
@@ -330,13 +349,26 @@ def test_rows_of_other_writers_are_not_deleted(shop):
     other = "SELECT -id - 1, bonus FROM customers"
     shop.run(b=other)
     shop.run(a=COPY)
-    shop.upgrade(a=COPY, b=COPY)
+    assert "deleted" not in shop.upgrade(a=COPY, b=COPY).stderr
     shop.follows(b=f"{COPY}; {other}")
     assert "would delete the rows that job" in shop.upgrade(a=COPY, b=FILTERED, code=2).stderr
 
 
+@pytest.fixture(params=["memory", "spilled"])
+def any_memory(request, cluster):
+    def restart(keys):
+        cluster.keys = keys
+        cluster.kill("tm0")
+        cluster.start("tm0")
+
+    if request.param == "spilled":
+        keys = list(cluster.keys)
+        restart([*keys, "taskmanager.memory.managed.size=1b"])
+        request.addfinalizer(lambda: restart(keys))
+
+
 @pytest.mark.nightly
-def test_files_and_tables_are_read_again(shop):
+def test_files_and_tables_are_read_again(any_memory, shop):
     """The result exceeds the sizes from which checkpoints are incremental, and restores are lazy."""
     rows = 200_000
     Path(shop.directory, "in").mkdir()
@@ -345,7 +377,7 @@ def test_files_and_tables_are_read_again(shop):
     files = {"connector": "filesystem", "path": f"{shop.directory}/in", "format": "csv"}
     shop.declare("watched", "v INT", files | {"source.monitor-interval": "200 ms"})
     shop.declare("bounded", "v INT", files)
-    shop.command("sql", "-e", "CREATE TABLE plain (id INT PRIMARY KEY NOT ENFORCED, v INT); INSERT INTO plain VALUES (1, 1), (2, 2)")
+    shop.command("sql", "-e", "CREATE TABLE IF NOT EXISTS plain (id INT PRIMARY KEY NOT ENFORCED, v INT); INSERT INTO plain VALUES (1, 1), (2, 2)")
     shop.run(a=COPY, b=COPY)
 
     numbers = f"SELECT n, n % 7 FROM generate_series(0, {rows - 1}) n"
@@ -353,6 +385,120 @@ def test_files_and_tables_are_read_again(shop):
                             ("SELECT * FROM plain WHERE v = 2", "SELECT 2, 2")]:
         shop.upgrade(a=query, b=COPY)
         assert shop.holds("a", expected)
+
+
+@pytest.mark.parametrize("options", [{"source.monitor-interval": "100 ms"}, pytest.param({}, marks=pytest.mark.nightly)], ids=["monitored", "bounded"])
+def test_backfill_is_refused_while_a_consumed_file_is_missing(shop, options):
+    inbox = Path(shop.directory, "in")
+    inbox.mkdir()
+    for n in range(1, 5):
+        (inbox / str(n)).write_text(f"{n},{n}\n")
+    shop.declare("files", "v INT", {"connector": "filesystem", "path": inbox, "format": "csv"} | options)
+    shop.run("-p", "2", a="SELECT * FROM files", b=COPY)
+    shop.follows(a="SELECT n, n FROM generate_series(1, 4) n")
+    shop.command("checkpoint", shop.job)
+
+    (inbox / "2").unlink()
+    script = shop.script(a="SELECT id, -v FROM files", b=COPY)
+    for variant in script, re.sub(r"\bfiles\b", "renamed", script):
+        assert re.search("lacks 1 of the 4 files .* --from-now", shop.command("upgrade", shop.job, "-e", variant, code=2).stderr)
+    assert shop.holds("a", "SELECT n, n FROM generate_series(1, 4) n")
+
+    (inbox / "2").write_text("2,2\n")
+    shop.command("upgrade", shop.job, "-e", script.replace(f"{inbox}'", f"{inbox}/[123]'"))
+    assert shop.holds("a", "SELECT n, -n FROM generate_series(1, 3) n")
+
+
+@pytest.mark.nightly
+def test_iceberg_stream_is_read_again_until_rows_are_deleted(shop):
+    lake = f"CREATE CATALOG lake WITH ('type' = 'iceberg', 'catalog-type' = 'hadoop', 'warehouse' = '{shop.directory}/lake');"
+    stream = "lake.db.t /*+ OPTIONS('streaming' = 'true', 'monitor-interval' = '200 ms') */"
+
+    def write(statements):
+        subprocess.run([shop.cluster.binary, "sql", "--set=execution.runtime-mode=batch", "-e", lake + statements], check=True, timeout=120)
+
+    write("CREATE DATABASE lake.db; CREATE TABLE lake.db.t (id INT, v INT); INSERT INTO lake.db.t VALUES (1, 1), (2, 2)")
+    shop.tables += lake
+    shop.run("-p", "2", a=f"SELECT * FROM {stream}")
+    write("INSERT INTO lake.db.t VALUES (3, 3)")
+    shop.upgrade(a=f"SELECT id, -SUM(v) FROM {stream} WHERE id > 1 GROUP BY id")
+    assert shop.holds("a", "VALUES (2, -2), (3, -3)")
+    write("INSERT INTO lake.db.t VALUES (3, 1)")
+    shop.follows(a="VALUES (2, -2), (3, -4)")
+
+    write("INSERT OVERWRITE lake.db.t VALUES (4, 4)")
+    assert "has deleted or overwritten rows" in shop.upgrade(a=f"SELECT * FROM {stream}", code=2).stderr
+    assert shop.holds("a", "VALUES (2, -2), (3, -4)")
+
+
+@pytest.mark.nightly
+def test_takeover_outlasts_the_checkpoint_timeout(shop):
+    shop.tables += "SET 'execution.checkpointing.timeout' = '3 s';"
+    shop.run(a=COPY)
+    with shop.stalled_takeover(NEGATED):
+        time.sleep(20)
+    until("the end of the backfill", lambda: shop.backfill().get("phase") == "DONE")
+    shop.follows(a=NEGATED)
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("completes", [False, True], ids=["last-checkpoint", "savepoint"])
+def test_stop_during_the_takeover_retains_only_the_slot_of_its_savepoint(shop, completes):
+    shop.tables += f"SET 'execution.checkpointing.savepoint-fallback-timeout' = '{0 if completes else 1} s';"
+    shop.run(a=COPY)
+    with concurrent.futures.ThreadPoolExecutor() as pool, shop.stalled_takeover(NEGATED):
+        stop = pool.submit(shop.command, "stop", shop.job)
+        concurrent.futures.wait([stop], timeout=2 if completes else None)
+    shop.wait_for_slots(1)
+
+    if not completes:
+        # Stands for a row that the takeover has written.
+        shop.ask("INSERT INTO a VALUES (-1, -1)")
+    query = NEGATED if completes else COPY
+    shop.resume("run", "-d", "-e", shop.script(a=query), "--from-savepoint", stop.result().stdout.split()[-1])
+    shop.follows(a=query)
+    shop.wait_for_slots(1)
+
+
+@pytest.mark.nightly
+def test_rerun_repairs_the_sink_of_a_rolled_back_takeover(shop):
+    shop.run(a=COPY)
+    with shop.stalled_takeover(NEGATED):
+        hold = shop.hold_backfills()
+        shop.ask("CREATE OR REPLACE FUNCTION stall() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RAISE insufficient_privilege; END'")
+        shop.ask("SELECT pg_terminate_backend(pid) FROM pg_locks WHERE locktype = 'advisory' AND NOT granted")
+    with hold:
+        until("the repair starts", lambda: shop.backfill().get("phase") == "FILLING")
+        shop.command("cancel", shop.job)
+
+    # Stands for a row that the takeover has written.
+    shop.ask("INSERT INTO a VALUES (-1, 1)")
+    assert "may hold rows of an upgrade" in shop.resume("rerun", shop.job).stderr
+    shop.follows(a=COPY)
+    until("the end of the repair", lambda: shop.backfill().get("phase") == "DONE")
+    shop.wait_for_slots(1)
+
+
+@pytest.mark.nightly
+def test_next_leader_retires_a_replaced_refresh_job(shop, monkeypatch):
+    cluster = shop.cluster
+    shop.command("sql", "-e", shop.tables.splitlines()[0].replace("TEMPORARY ", "") + f"CREATE MATERIALIZED TABLE swapped AS {COPY}")
+    shop.run(a="SELECT * FROM swapped")
+    shop.follows(a=COPY)
+    with monkeypatch.context() as patch:
+        patch.setenv("STREAMKEEPER_FAULT", "table-updated:1")
+        cluster.kill("jm0")
+        cluster.start("jm0")
+    cluster.wait_running(shop.job)
+
+    with shop.hold_backfills():
+        shop.command("sql", "-e", f"ALTER MATERIALIZED TABLE swapped AS {FILTERED}")
+    until("the leader dies", lambda: "jm0" in cluster.died())
+    assert len(shop.slots()) == 2
+    cluster.start("jm0")
+    shop.wait_for_slots(1)
+    shop.follows(a=FILTERED)
+    shop.command("sql", "-e", "DROP MATERIALIZED TABLE swapped; DROP TABLE orders")
 
 
 @pytest.mark.nightly
@@ -381,6 +527,9 @@ def test_topic_is_read_again_only_while_it_is_complete(shop, kafka):
     shop.run(a="SELECT id, 0 FROM events")
     shop.upgrade(a="SELECT id, 1 FROM events WHERE id < 50")
     assert shop.holds("a", "SELECT generate_series(0, 49), 1")
+
+    kafka.create("compacted", partitions=1, **{"cleanup.policy": "compact"})
+    assert "is compacted" in shop.upgrade(a="SELECT id, 2 FROM events /*+ OPTIONS('topic' = 'compacted') */", code=2).stderr
     kafka.forget("events", 0, 10)
     assert "no records before offset 10" in shop.upgrade(a="SELECT id, 2 FROM events", code=2).stderr
 

@@ -16,6 +16,7 @@ use std::time::Duration;
 
 use streamkeeper_coordination::catalog::{Catalog, ObjectName};
 use streamkeeper_coordination::jobs::JobSpec;
+use streamkeeper_dataflow::backfill::SourceProgress;
 use streamkeeper_dataflow::job::Reconfigurer;
 use streamkeeper_dataflow::queryable::TableName;
 use streamkeeper_dataflow::queryable::writes::TableHost;
@@ -144,9 +145,13 @@ impl Planner for IsolatedPlanner {
         self.run(move |planner| planner.drop_slot(&name, &source))?
     }
 
-    fn input_gaps(&self, spec: &JobSpec) -> Result<BTreeMap<String, String>, PlanError> {
+    fn input_gaps(
+        &self,
+        spec: &JobSpec,
+        progress: Vec<SourceProgress>,
+    ) -> Result<BTreeMap<String, String>, PlanError> {
         let spec = sealed::open_job(spec)?;
-        self.run(move |planner| planner.input_gaps(&spec))?
+        self.run(move |planner| planner.input_gaps(&spec, progress))?
     }
 
     fn input_tables(&self, spec: &JobSpec) -> Vec<TableName> {

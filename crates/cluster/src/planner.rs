@@ -7,6 +7,7 @@ use std::sync::Arc;
 use serde_json::Value;
 use streamkeeper_coordination::catalog::{Catalog, ObjectName};
 use streamkeeper_coordination::jobs::JobSpec;
+use streamkeeper_dataflow::backfill::SourceProgress;
 use streamkeeper_dataflow::config::JobSettings;
 use streamkeeper_dataflow::config::secret::hidden;
 use streamkeeper_dataflow::graph::JobGraph;
@@ -177,12 +178,17 @@ pub trait Planner: Send + Sync {
         Ok(())
     }
 
-    /// Describes the rows that a job's input tables have discarded, by table name.
+    /// Describes the rows that a job's input tables have discarded, by table name. `progress` is what the job's
+    /// previous version has read.
     ///
     /// # Errors
     /// When the job cannot be planned, or an input cannot be reached.
     #[doc(hidden)]
-    fn input_gaps(&self, _spec: &JobSpec) -> Result<BTreeMap<String, String>, PlanError> {
+    fn input_gaps(
+        &self,
+        _spec: &JobSpec,
+        _progress: Vec<SourceProgress>,
+    ) -> Result<BTreeMap<String, String>, PlanError> {
         Ok(BTreeMap::new())
     }
 

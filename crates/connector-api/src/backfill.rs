@@ -1,6 +1,7 @@
 //! What a connector declares so that an upgrade can compare its tables, and read them again.
 
 use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_dataflow::backfill::SourceProgress;
 use streamkeeper_dataflow::config::secret::names_secret;
 use streamkeeper_formats::options::Options;
 
@@ -30,6 +31,9 @@ const COMMON_OPERATIONAL_OPTIONS: &[&str] = &[
 const CONNECTION_PARAMETERS: &[&str] =
     &["user", "password", "ssl", "timeout", "keepalive", "application", "batch", "servertype", "publickey"];
 
+/// Checks a table for discarded rows, given the progress of all sources of the job, which may have other connectors.
+pub type GapFinder = fn(&TableDescriptor, &Options<'_>, &[SourceProgress]) -> OperatorResult<Option<String>>;
+
 /// How a source reads all its rows again, beside a job that already reads the table.
 #[derive(Debug, Clone, Copy)]
 pub struct Rereading {
@@ -39,12 +43,12 @@ pub struct Rereading {
     /// argument identifies the new reader.
     pub isolate: fn(&mut OptionMap, &str),
     /// Describes the rows that the external system has discarded, if there are any.
-    pub find_gap: fn(&TableDescriptor, &Options<'_>) -> OperatorResult<Option<String>>,
+    pub find_gap: GapFinder,
 }
 
 impl Rereading {
     /// A source that always starts with the whole table.
-    pub const ALWAYS: Self = Self { is_possible: |_| true, isolate: |_, _| (), find_gap: |_, _| Ok(None) };
+    pub const ALWAYS: Self = Self { is_possible: |_| true, isolate: |_, _| (), find_gap: |_, _, _| Ok(None) };
 }
 
 impl ResolvedConnector {

@@ -68,8 +68,8 @@ pub use self::transport::{channel, exchange, in_flight, network};
 #[doc(hidden)]
 pub mod backfill {
     pub use crate::checkpoint::backfill::{
-        graft, has_unpublished_backfill, inheriting_operators, is_caught_up, restore_warnings,
-        unneeded_operators,
+        SourceProgress, graft, has_unpublished_backfill, inheriting_operators, is_caught_up,
+        recorded_generations, restore_warnings, source_progress, unneeded_operators,
     };
     pub use crate::snapshot::generations::{Backfill, FIRST_GENERATION, Generations};
     pub use crate::snapshot::sink_results::{SinkAction, SinkChange, SinkResult, compare_sinks};

@@ -149,13 +149,14 @@ impl Client {
         response
     }
 
-    /// Fetches the current metadata of the named topics, or of all topics.
+    /// Fetches one setting of a topic.
     pub(crate) fn topic_config(&mut self, topic: &str, key: &str) -> Result<Option<String>, Error> {
         self.call_any_broker(|connection| {
             messages::decode_topic_config(&connection.call(messages::describe_topic_config(topic, key))?)
         })
     }
 
+    /// Fetches the current metadata of the named topics, or of all topics.
     pub(crate) fn topic_metadata(&mut self, names: Option<&[String]>) -> Result<Vec<Topic>, Error> {
         let creates = self.creates_topics;
         let metadata = self.call_any_broker(|connection| {
@@ -272,6 +273,16 @@ impl Client {
     pub fn delete_topic(&mut self, name: &str) -> Result<(), Error> {
         let timeout = self.settings.request_timeout.as_millis() as i32;
         self.call_controller(messages::delete_topic(name, timeout), format!("delete topic '{name}'"))
+    }
+
+    /// Whether log compaction removes the earlier records of each key from a topic.
+    ///
+    /// # Errors
+    /// If the client lacks the topic's `DescribeConfigs` permission, or the request times out.
+    #[doc(hidden)]
+    pub fn is_compacted(&mut self, topic: &str) -> Result<bool, Error> {
+        let policy = self.with_retries(|client| client.topic_config(topic, "cleanup.policy"))?;
+        Ok(policy.is_some_and(|policy| policy.contains("compact")))
     }
 
     fn call_controller(&mut self, request: Request<'_>, action: String) -> Result<(), Error> {

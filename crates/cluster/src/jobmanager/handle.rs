@@ -3,12 +3,13 @@
 
 use std::collections::BTreeMap;
 use std::path::Path;
-use std::sync::Arc;
 use std::sync::mpsc::{self, Sender};
+use std::sync::{Arc, RwLock};
 use std::time::Duration;
 
 use streamkeeper_coordination::catalog::{Catalog, Change};
 use streamkeeper_coordination::election::LeaderDocument;
+use streamkeeper_coordination::intents::IntentKind;
 use streamkeeper_coordination::jobs::{JobKind, JobSpec, JobStore, SubmitOutcome};
 use streamkeeper_coordination::{Cluster, Error as CoordinationError};
 use streamkeeper_dataflow::checkpoint::inherit::StateCompatibility;
@@ -71,6 +72,8 @@ pub struct JobManagerHandle {
     journal: Journal,
     services: SharedServices,
     pub(super) intent_cache: Arc<super::intents::IntentCache>,
+    /// Catalog statements share this lock, so that the replacement of a failed refresh job cannot conflict with them.
+    pub(super) statement_lock: Arc<RwLock<()>>,
 }
 
 /// The parts of a JobManager that its handles use directly, without its main thread.
@@ -91,7 +94,17 @@ impl JobManagerHandle {
         journal: Journal,
         services: SharedServices,
     ) -> Self {
-        Self { id, cluster, planner, events, catalog, journal, services, intent_cache: Arc::default() }
+        Self {
+            id,
+            cluster,
+            planner,
+            events,
+            catalog,
+            journal,
+            services,
+            intent_cache: Arc::default(),
+            statement_lock: Arc::default(),
+        }
     }
 
     /// The JobManager's id, with its incarnation.
@@ -162,6 +175,11 @@ impl JobManagerHandle {
             }
             submitted => submitted?,
         };
+
+        if settings.recovery_path.is_some() {
+            // The job may inherit the repair of a failed takeover.
+            self.revisit_intents(IntentKind::Backfill);
+        }
 
         // Notify the dispatcher directly, so that a leader need not wait for the ZooKeeper watch.
         let _ = self.events.send(Event::Request(dispatcher::Event::Submitted(job, spec.name)));
@@ -409,10 +427,20 @@ impl JobManagerHandle {
         self.admit_files(&mut spec, current.as_ref())?;
         default_interval::apply(&*self.planner, &mut spec);
         let planned = self.planner.plan(&spec).map_err(|e| fail(e.reason))?;
+        self.fit_graph(job, &planned.graph)?.map_err(fail)
+    }
+
+    /// Compares a graph with the state in a job's latest checkpoint.
+    pub(super) fn fit_graph(
+        &self,
+        job: JobId,
+        graph: &JobGraph,
+    ) -> Result<std::result::Result<StateCompatibility, String>> {
+        let store = JobStore::new(self.cluster.clone());
         let fit = |directory: &Path, lineage: &str, checkpoint| {
-            fit_next_version(&planned.graph, directory, lineage, checkpoint)
+            fit_next_version(graph, directory, lineage, checkpoint)
         };
-        Ok(self.read_latest_checkpoint(&store, &id, fit)?.map_err(fail)?.unwrap_or_default())
+        Ok(self.read_latest_checkpoint(&store, &job.to_string(), fit)?.map(Option::unwrap_or_default))
     }
 
     /// Reads a job's latest checkpoint, if it has one. Retries if a newer checkpoint replaces it

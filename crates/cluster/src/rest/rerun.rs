@@ -34,7 +34,7 @@ pub(super) fn rerun(api: &ApiState, request: &RestRequest) -> Result<Reply, Rest
     let reset = reset_event_time.as_deref();
     let mut config = Config::default();
     config.set(RESET_EVENT_TIME, reset.unwrap_or("false")).map_err(RestError::bad_request)?;
-    let warnings = Vec::from_iter(api.handle.event_time_warning(job, config.event_time_reset())?);
+    let mut warnings = Vec::from_iter(api.handle.event_time_warning(job, config.event_time_reset())?);
 
     let (submitted, from) = match api.handle.rerun_ended(job, new_id, reset) {
         Err(Error::StillRuns(_)) => {
@@ -49,6 +49,13 @@ pub(super) fn rerun(api: &ApiState, request: &RestRequest) -> Result<Reply, Rest
         }
         resumed => resumed?,
     };
+
+    if !api.handle.mixed_targets(job)?.is_empty() {
+        warnings.push(
+            "a sink may hold rows of an upgrade that did not complete, until the new job has backfilled it"
+                .to_owned(),
+        );
+    }
 
     request.audit(format!("submit job {new_id}"));
     let already = submitted == SubmitOutcome::AlreadyThere;

@@ -69,7 +69,7 @@ pub(super) fn upgrade(api: &ApiState, request: &RestRequest) -> Result<Reply, Re
     let planned = api.handle.plan_upgrade(request.job()?, upgrade, from_now)?;
     let upgrade = planned.request.clone();
 
-    let state = match api.handle.fit(request.job()?, &upgrade) {
+    let state = match api.handle.fit_planned(request.job()?, &planned) {
         // Ignore the error here: the upgrade below reports it, and changes nothing.
         Err(_) if !dry_run => StateCompatibility::default(),
         state => state?,

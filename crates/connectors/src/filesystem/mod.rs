@@ -19,6 +19,7 @@
 //! - [`commit`]: commits files, and verifies that a missing file was committed before
 //! - [`uploads`]: writes and commits files on S3; [`upload_markers`]: their commit markers
 //! - [`contents`]: truncates a table, and replaces its files
+//! - [`deleted_files`]: finds the consumed files that a backfill would lack
 //! - [`lines`]: text lines as typed records
 //!
 //! Listing, opening and decompressing files is in `streamkeeper_formats::file`.
@@ -26,6 +27,7 @@ mod change_order;
 mod commit;
 mod contents;
 mod dead_letters;
+mod deleted_files;
 pub(crate) mod file_columns;
 pub(crate) mod lines;
 mod parallel_decode;

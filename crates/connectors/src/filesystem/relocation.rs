@@ -21,7 +21,7 @@ use super::version::{FINGERPRINT_BYTES, PrefixChecksum, prefix_checksum};
 pub(super) struct FileFingerprints {
     /// The table's path.
     path: PathBuf,
-    root: PathBuf,
+    pub(super) root: PathBuf,
     files: BTreeMap<PathBuf, PrefixChecksum>,
 }
 

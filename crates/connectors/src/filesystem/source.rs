@@ -295,7 +295,7 @@ pub(crate) fn decode_split(split: &Split) -> OperatorResult<FileRange> {
 /// The checkpointed state of the enumerator.
 #[derive(Serialize, Deserialize)]
 #[serde(untagged)]
-enum FileEnumeratorState {
+pub(super) enum FileEnumeratorState {
     /// The legacy form without fingerprints. The table is assumed not to have moved.
     Splits(VecDeque<Split>),
     Files {

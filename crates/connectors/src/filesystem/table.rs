@@ -6,7 +6,9 @@ use std::time::Duration;
 
 use arrow::array::RecordBatch;
 use regex::Regex;
+use streamkeeper_dataflow::backfill::SourceProgress;
 use streamkeeper_dataflow::sink::Sink;
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_files::path::{is_azure, is_remote};
 use streamkeeper_formats::avro::{self, AvroCodec};
 use streamkeeper_formats::codec::ReportedWarnings;
@@ -21,6 +23,7 @@ use streamkeeper_types::pushdown::Pushdown;
 use streamkeeper_types::schema::Field;
 
 use super::contents::DirectoryContents;
+use super::deleted_files;
 use super::file_columns::{self, FileColumns, FileConstant};
 use super::partition_commit::{PartitionCommitPolicy, Trigger};
 use super::partition_time::{Formatter, PartitionTime, Zone};
@@ -61,7 +64,7 @@ pub(crate) const CAPABILITIES: Capabilities = {
     let mut capabilities = Capabilities::new();
     capabilities.operational_options =
         &["source.monitor-interval", "source.max-rows-per-second", "sink.*", "*compaction*"];
-    capabilities.rereading = Some(Rereading::ALWAYS);
+    capabilities.rereading = Some(Rereading { find_gap, ..Rereading::ALWAYS });
     capabilities.pushdown =
         Some(|table, request, pushdown, options| table_source(table, request, Some(pushdown), options));
     capabilities.statistics = Some(super::statistics::statistics);
@@ -247,6 +250,16 @@ pub(super) fn file_selection(options: &Options<'_>, is_changelog: bool) -> Resul
         },
     };
     Ok(Selection { pattern: pattern.transpose()?, interval, is_changelog })
+}
+
+fn find_gap(
+    table: &TableDescriptor,
+    options: &Options<'_>,
+    progress: &[SourceProgress],
+) -> OperatorResult<Option<String>> {
+    let path = options.required("path").map_err(OperatorError::fatal)?;
+    let path = files::local_path(path, &table.base_dir).map_err(OperatorError::fatal)?;
+    deleted_files::describe(&table.name, &path, progress)
 }
 
 /// Parses the partition commit policy, if one is configured.

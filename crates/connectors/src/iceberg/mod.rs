@@ -23,7 +23,7 @@ use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_formats::declared::{OptionSpec, ignored, needless, text};
 use streamkeeper_iceberg_format as format;
 
-use self::read::{statistics, table_source};
+use self::read::{find_gap, statistics, table_source};
 pub(crate) use self::statements::open_catalog;
 use crate::api::backfill::Rereading;
 use crate::api::capabilities::Capabilities;
@@ -78,6 +78,7 @@ pub(crate) const CAPABILITIES: Capabilities = {
                 .get("starting-strategy")
                 .is_none_or(|strategy| strategy.eq_ignore_ascii_case("TABLE_SCAN_THEN_INCREMENTAL"))
         },
+        find_gap,
         ..Rereading::ALWAYS
     });
     capabilities.pushdown =

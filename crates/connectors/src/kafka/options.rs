@@ -1,5 +1,6 @@
 //! Parses the options of `'connector' = 'kafka'` and creates the source or sink.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -57,7 +58,7 @@ pub(crate) const CAPABILITIES: Capabilities = {
                 options.insert("scan.startup.mode".to_owned(), "earliest-offset".to_owned());
             }
         },
-        find_gap: find_deleted_records,
+        find_gap: |table, options, _| find_deleted_records(table, options, false),
     });
     capabilities.replays_changes = true;
     capabilities.redelivers_changes = true;
@@ -89,7 +90,10 @@ pub(crate) const UPSERT_CAPABILITIES: Capabilities = {
     capabilities.contents = Some(UPSERT_CONTENTS);
     capabilities.target_options = CAPABILITIES.target_options;
     capabilities.operational_options = CAPABILITIES.operational_options;
-    capabilities.rereading = Some(Rereading { find_gap: find_deleted_records, ..Rereading::ALWAYS });
+    capabilities.rereading = Some(Rereading {
+        find_gap: |table, options, _| find_deleted_records(table, options, true),
+        ..Rereading::ALWAYS
+    });
     capabilities
 };
 
@@ -239,16 +243,33 @@ fn parse_topics(table: &TableDescriptor, options: &Options<'_>) -> Result<Topics
     }
 }
 
-/// Describes a partition whose first records have been deleted, if there is one.
-fn find_deleted_records(table: &TableDescriptor, options: &Options<'_>) -> OperatorResult<Option<String>> {
+/// Describes the records that retention or compaction may have deleted. Compaction does not alter an upsert table.
+fn find_deleted_records(
+    table: &TableDescriptor,
+    options: &Options<'_>,
+    is_upsert: bool,
+) -> OperatorResult<Option<String>> {
     let mut client = Client::new(client_settings(table, options).map_err(OperatorError::fatal)?);
     let topics = parse_topics(table, options).map_err(OperatorError::fatal)?;
     let partitions = topics.partitions(&mut client).map_err(super::to_operator_error)?;
     let partitions = Vec::from_iter(partitions.into_iter().map(|partition| partition.place));
 
     let starts = client.offsets(&partitions, OffsetQuery::Earliest).map_err(super::to_operator_error)?;
-    let truncated = starts.into_iter().find(|(_, start)| *start > 0);
-    Ok(truncated.map(|(partition, start)| format!("{partition} has no records before offset {start}")))
+    if let Some((partition, start)) = starts.into_iter().find(|(_, start)| *start > 0) {
+        return Ok(Some(format!("{partition} has no records before offset {start}")));
+    }
+    if is_upsert {
+        return Ok(None);
+    }
+
+    for topic in BTreeSet::from_iter(partitions.iter().map(|partition| &partition.topic)) {
+        if client.is_compacted(topic).map_err(super::to_operator_error)? {
+            return Ok(Some(format!(
+                "topic '{topic}' is compacted, so it may lack the earlier records of each key"
+            )));
+        }
+    }
+    Ok(None)
 }
 
 /// Parses specific offsets such as `partition:0,offset:42;partition:1,offset:300`.

@@ -12,6 +12,8 @@ mod stale_rows;
 
 use std::sync::Arc;
 
+use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_dataflow::backfill::SourceProgress;
 use streamkeeper_types::ConnectorError;
 
 use self::source::ResnapshotSource;
@@ -112,9 +114,9 @@ pub fn warning_of_stale_rows(table: &TableDescriptor, sink: SinkTable) -> SinkTa
 /// # Errors
 /// When the external system fails.
 #[doc(hidden)]
-pub fn find_gap(table: &TableDescriptor) -> streamkeeper_dataflow::OperatorResult<Option<String>> {
+pub fn find_gap(table: &TableDescriptor, progress: &[SourceProgress]) -> OperatorResult<Option<String>> {
     match registry::find(connector_name(&table.options)).zip(capabilities(&table.options).rereading) {
-        Some((connector, rereading)) => (rereading.find_gap)(table, &options(table, connector)),
+        Some((connector, rereading)) => (rereading.find_gap)(table, &options(table, connector), progress),
         None => Ok(None),
     }
 }

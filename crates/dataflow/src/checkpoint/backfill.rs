@@ -9,6 +9,7 @@ use super::inherit::state_mapping;
 use super::location::CheckpointLocation;
 use super::plan::{manifest_entry, recorded, uncommitted_output_warnings};
 use super::storage::CheckpointStorage;
+use crate::api::source::{ENUMERATOR, Split};
 use crate::base::error::Error;
 use crate::base::ids::CheckpointId;
 use crate::data::element::BarrierKind;
@@ -16,10 +17,51 @@ use crate::graph::JobGraph;
 use crate::snapshot::generations::Generations;
 use crate::snapshot::manifest::{Manifest, StoredPlan, VERSION};
 use crate::snapshot::sink_results::{SinkAction, compare_sinks};
-use crate::task::BACKLOG;
+use crate::snapshot::state::items;
+use crate::task::{BACKLOG, SPLITS, decode_split};
 
 /// The key in [`Manifest::names`] that lists the grafted operators.
 const GRAFTED_KEY: &str = "$grafted";
+
+/// What a source had read at a checkpoint, in the encoding of its connector.
+#[derive(Debug, Clone)]
+pub struct SourceProgress {
+    /// The name of the source's table. `None` if the next version of the job reads no table of that name.
+    pub table: Option<String>,
+    /// The state of the source's enumerator.
+    pub enumerator: Option<Vec<u8>>,
+    /// The splits of the source's readers.
+    pub splits: Vec<Split>,
+}
+
+/// Reads the progress with which each source of `graph` would resume from a checkpoint.
+///
+/// # Errors
+/// When the checkpoint cannot be read.
+pub fn source_progress(
+    graph: &JobGraph,
+    storage: &CheckpointStorage,
+    checkpoint: CheckpointId,
+) -> Result<Vec<SourceProgress>, Error> {
+    let Some(info) = graph.plan_info() else { return Ok(Vec::new()) };
+    let restored =
+        storage.read_where(checkpoint, |entry| entry.name == SPLITS.0 || entry.name == ENUMERATOR.0)?;
+    let mapping = state_mapping(graph, &restored.manifest);
+
+    let mut sources = Vec::new();
+    for uid in &restored.manifest.operators {
+        let Some(table) = info.source_tables.get(mapping.get(uid).unwrap_or(uid)) else { continue };
+        let splits: Result<Vec<_>, _> =
+            items(&restored.segments, uid, SPLITS.0).iter().map(|bytes| decode_split(bytes)).collect();
+        let splits = splits.map_err(|error| Error::CheckpointRead {
+            location: storage.path_of(checkpoint),
+            reason: error.to_string(),
+        })?;
+        let enumerator = items(&restored.segments, uid, ENUMERATOR.0).pop();
+        sources.push(SourceProgress { table: Some(table.clone()), enumerator, splits });
+    }
+    Ok(sources)
+}
 
 /// Whether all sources had caught up with their input at this checkpoint of a shadow job.
 pub fn is_caught_up(manifest: &Manifest) -> bool {
@@ -31,7 +73,8 @@ pub(super) fn grafted_operators(manifest: &Manifest) -> BTreeSet<String> {
     listed.split_whitespace().map(str::to_owned).collect()
 }
 
-fn recorded_generations(manifest: &Manifest) -> Generations {
+/// The generations of the version that wrote a checkpoint.
+pub fn recorded_generations(manifest: &Manifest) -> Generations {
     recorded(manifest).map(|record| Generations::of(&record)).unwrap_or_default()
 }
 

@@ -95,6 +95,9 @@ pub struct PlanInfo {
     /// Those `backfill_operators` that hold the rows for a sink.
     #[doc(hidden)]
     pub backfill_stages: BTreeSet<String>,
+    /// The name of the table that each source reads, by uid.
+    #[doc(hidden)]
+    pub source_tables: BTreeMap<String, String>,
 }
 
 /// Identifies an operator's state independently of the query's spelling.

@@ -81,6 +81,9 @@ pub struct SinkChange {
     pub reason: String,
     /// The tables that a backfill reads again.
     pub inputs: BTreeSet<String>,
+    /// Whether the backfill deletes all rows of the target that are not in the new result.
+    #[serde(default)]
+    pub deletes_other_rows: bool,
 }
 
 impl SinkChange {
@@ -119,6 +122,12 @@ impl fmt::Display for SinkChange {
         if !self.inputs.is_empty() {
             write!(f, "; reads again: {}", Vec::from_iter(self.inputs.iter().cloned()).join(", "))?;
         }
+        if self.deletes_other_rows {
+            write!(
+                f,
+                "; all rows of the target that are not in the new result are deleted, including those of other writers"
+            )?;
+        }
         Ok(())
     }
 }
@@ -150,6 +159,7 @@ pub fn compare_sinks(old: &[SinkResult], new: &[SinkResult]) -> Vec<SinkChange> 
             previous: predecessor.map(|old| old.name.clone()),
             action: SinkAction::Keep,
             reason: "no row can differ".to_owned(),
+            deletes_other_rows: false,
             inputs: BTreeSet::new(),
         };
         match predecessor {
@@ -166,6 +176,7 @@ pub fn compare_sinks(old: &[SinkResult], new: &[SinkResult]) -> Vec<SinkChange> 
         previous: Some(old.name.clone()),
         action: SinkAction::Remove,
         reason: "its rows stay as they are".to_owned(),
+        deletes_other_rows: false,
         inputs: BTreeSet::new(),
     }));
     changes

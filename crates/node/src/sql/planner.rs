@@ -5,6 +5,7 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
 
 use streamkeeper_cluster::config::is_own;
 use streamkeeper_cluster::console::SqlConsole;
@@ -19,7 +20,7 @@ use streamkeeper_connectors::change_logs::{SourceSlot, drop_slot, source_slot};
 use streamkeeper_connectors::resnapshot::find_gap;
 use streamkeeper_coordination::catalog::{Catalog, ObjectName};
 use streamkeeper_coordination::jobs::{JobKind, JobSpec};
-use streamkeeper_dataflow::backfill::Generations;
+use streamkeeper_dataflow::backfill::{Generations, SourceProgress};
 use streamkeeper_dataflow::config::secret::hidden;
 use streamkeeper_dataflow::config::{
     Config, ZOOKEEPER_QUORUM, is_of_zookeeper_client, parse_memory_size, state_memory,
@@ -46,6 +47,9 @@ use super::job_spec::DIRECTORY_KEY;
 use super::scripts::ScriptPlanner;
 use crate::config_subscriber;
 use crate::live_config::LiveConfig;
+
+/// The minimum checkpoint timeout during a backfill, whose first checkpoint waits for the whole result.
+const BACKFILL_CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(7 * 24 * 3600);
 
 /// Plans SQL jobs.
 pub struct SqlPlanner {
@@ -246,7 +250,10 @@ impl Planner for SqlPlanner {
                     .into(),
             );
         }
-        let (settings, _) = session.config().job_of(&job.graph);
+        let (mut settings, _) = session.config().job_of(&job.graph);
+        if Generations::of(&plan_record(spec)).backfill.is_some() {
+            settings.checkpoint_timeout = settings.checkpoint_timeout.max(BACKFILL_CHECKPOINT_TIMEOUT);
+        }
         let name = if spec.name.is_empty() { job.name } else { spec.name.clone() };
         let config = if self.is_job_manager && !job.config_documents.is_empty() {
             let live = LiveConfig::open(&self.defaults, config_scope(spec, &name), &job.config_documents);
@@ -326,12 +333,20 @@ impl Planner for SqlPlanner {
         drop_slot(name, &source.options)
     }
 
-    fn input_gaps(&self, spec: &JobSpec) -> Result<BTreeMap<String, String>, PlanError> {
+    fn input_gaps(
+        &self,
+        spec: &JobSpec,
+        progress: Vec<SourceProgress>,
+    ) -> Result<BTreeMap<String, String>, PlanError> {
         let (_session, job) = Self::plan_in_new_session(&self.with_current_quorum(spec))?;
         let mut gaps = BTreeMap::new();
         for table in job.sources() {
-            let gap = find_gap(table)
-                .map_err(|error| format!("cannot check whether {} is complete: {error}", table.name))?;
+            let gap = find_gap(table, &progress).map_err(|error| {
+                format!(
+                    "cannot check whether {} is complete: {error}. --from-now needs no backfill",
+                    table.name
+                )
+            })?;
             gaps.extend(gap.map(|gap| (table.name.clone(), gap)));
         }
         Ok(gaps)

@@ -157,6 +157,7 @@ impl PhysicalPlan {
         info.results.extend(self.info.results.clone());
         info.backfill_operators.extend(self.info.backfill_operators.clone());
         info.backfill_stages.extend(self.info.backfill_stages.clone());
+        info.source_tables.extend(self.info.source_tables.clone());
         info.has_cdc_source |= self.info.has_cdc_source;
 
         for node in self.new_nodes() {

@@ -6,8 +6,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use streamkeeper_coordination::jobs::JobSpec;
 use streamkeeper_dataflow::backfill::{
-    Backfill, FIRST_GENERATION, Generations, SinkAction, SinkChange, SinkResult, compare_sinks,
-    has_unpublished_backfill, inheriting_operators, unneeded_operators,
+    Backfill, FIRST_GENERATION, Generations, SinkAction, SinkChange, SinkResult, SourceProgress,
+    compare_sinks, has_unpublished_backfill, inheriting_operators, unneeded_operators,
 };
 use streamkeeper_dataflow::checkpoint::manifest::Manifest;
 use streamkeeper_dataflow::graph::JobGraph;
@@ -15,7 +15,7 @@ use streamkeeper_dataflow::graph::JobGraph;
 use super::record::shadow_spec;
 use crate::job_files::files_of;
 use crate::plan_version::{generations, store_generations, store_planned};
-use crate::planner::Planner;
+use crate::planner::{JobPlan, Planner};
 use crate::spec_details::event_time_reset;
 use crate::tables::TableMarker;
 
@@ -27,6 +27,8 @@ pub(super) struct Analysis<'a> {
     pub(super) old_spec: &'a JobSpec,
     pub(super) old_graph: &'a JobGraph,
     pub(super) checkpoint: Option<&'a Manifest>,
+    /// Reads the progress of the sources from the latest checkpoint.
+    pub(super) read_progress: &'a dyn Fn() -> Result<Vec<SourceProgress>, String>,
     /// The targets that a failed takeover has written.
     pub(super) mixed_targets: &'a BTreeSet<String>,
     /// The ids of the other running jobs, by the address of each table that they write.
@@ -41,11 +43,12 @@ pub(super) struct Analysis<'a> {
 /// The result of an [`Analysis`].
 pub(super) struct NextVersion {
     pub(super) spec: JobSpec,
+    pub(super) plan: JobPlan,
     pub(super) sinks: Vec<SinkChange>,
     pub(super) backfilled_targets: BTreeSet<String>,
 }
 
-fn results(graph: &JobGraph) -> &[SinkResult] {
+pub(super) fn results(graph: &JobGraph) -> &[SinkResult] {
     graph.plan_info().map_or(&[], |info| &info.results)
 }
 
@@ -63,6 +66,7 @@ impl Analysis<'_> {
 
         // Moving a sink to a new generation can change the state that it shared with the others.
         let mut next = spec.clone();
+        let mut graph = plan.graph.clone();
         // With these options, the user has chosen to continue from the restored state.
         let accepts_differences = plan.settings.allow_non_restored_state || event_time_reset(spec).is_some();
         let is_table = TableMarker::of(spec).is_some();
@@ -75,17 +79,23 @@ impl Analysis<'_> {
 
             next = spec.clone();
             store_generations(&mut next, &self.assign_generations(sinks, &changes));
-            let graph = if next == *spec { plan.graph.clone() } else { self.planner.plan(&next)?.graph };
+            graph = if next == *spec { plan.graph.clone() } else { self.planner.plan(&next)?.graph };
             store_planned(&mut next, &graph);
-            if !self.invalidate_lost_state(&graph, &mut changes) && !self.refuse_gaps(&next, &mut changes)? {
+            if !self.invalidate_lost_state(&graph, &mut changes)
+                && !self.refuse_gaps(&next, sinks, &mut changes)?
+            {
                 break;
             }
         }
 
-        let backfilled =
-            sinks.iter().zip(&changes).filter(|(_, change)| change.action == SinkAction::Backfill);
-        let backfilled_targets = backfilled.map(|(sink, _)| sink.target.clone()).collect();
-        Ok(NextVersion { spec: next, sinks: changes, backfilled_targets })
+        let mut backfilled_targets = BTreeSet::new();
+        for (sink, change) in sinks.iter().zip(&mut changes) {
+            if change.action == SinkAction::Backfill {
+                change.deletes_other_rows = !is_table && self.has_written(sink, change);
+                backfilled_targets.insert(sink.target.clone());
+            }
+        }
+        Ok(NextVersion { spec: next, plan: JobPlan { graph, ..plan }, sinks: changes, backfilled_targets })
     }
 
     fn predecessor(&self, change: &SinkChange) -> Option<&SinkResult> {
@@ -261,13 +271,23 @@ impl Analysis<'_> {
     }
 
     /// Refuses the backfills whose input is no longer complete. Returns whether there were any.
-    fn refuse_gaps(&self, next: &JobSpec, changes: &mut [SinkChange]) -> Result<bool, String> {
+    fn refuse_gaps(
+        &self,
+        next: &JobSpec,
+        sinks: &[SinkResult],
+        changes: &mut [SinkChange],
+    ) -> Result<bool, String> {
         if backfilled(changes).next().is_none() {
             return Ok(false);
         }
 
+        let mut progress = (self.read_progress)()?;
+        for source in &mut progress {
+            source.table.take_if(|table| sinks.iter().all(|sink| !sink.inputs.contains(table)));
+        }
+
         let mut has_refused = false;
-        for (table, gap) in self.planner.input_gaps(&shadow_spec(next, 1))? {
+        for (table, gap) in self.planner.input_gaps(&shadow_spec(next, 1), progress)? {
             for change in backfilled(changes).filter(|change| change.inputs.contains(&table)) {
                 change.refuse(&format!("{table} is no longer complete: {gap}"));
                 has_refused = true;

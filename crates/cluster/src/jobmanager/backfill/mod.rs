@@ -7,8 +7,10 @@
 //! - `analysis`: chooses the action for each sink, and plans the new version
 //! - `phases`: the state machine; `record`: its document in ZooKeeper
 //! - `requests`: starts, cancels and reports backfills; `supervisor`: executes their steps
+//! - `inheritance`: passes the repair of a failed takeover on to the job that resumes an ended one
 
 mod analysis;
+mod inheritance;
 mod phases;
 mod record;
 mod requests;

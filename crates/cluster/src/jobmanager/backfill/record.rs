@@ -47,6 +47,9 @@ pub(super) struct BackfillRecord {
     pub(super) targets: BTreeSet<String>,
     /// The targets that a failed takeover may have left with a mix of two versions' rows.
     pub(super) mixed_targets: BTreeSet<String>,
+    /// The addresses of the sinks that the job had written before. A repair must not delete rows from any other.
+    #[serde(default)]
+    pub(super) addresses: BTreeSet<String>,
     /// The slots that only the old version reads.
     pub(super) old_slots: Vec<ReplicationSlot>,
     /// The slots that the shadow job creates.

@@ -8,11 +8,14 @@ use serde::Serialize;
 use streamkeeper_coordination::Versioned;
 use streamkeeper_coordination::intents::IntentKind;
 use streamkeeper_coordination::jobs::{JobSpec, JobStore};
-use streamkeeper_dataflow::backfill::{Generations, SinkAction, SinkChange};
+use streamkeeper_dataflow::backfill::{Generations, SinkAction, SinkChange, SourceProgress, source_progress};
+use streamkeeper_dataflow::checkpoint::inherit::StateCompatibility;
 use streamkeeper_dataflow::checkpoint::storage::CheckpointStorage;
+use streamkeeper_dataflow::config::CHECKPOINT_INTERVAL;
+use streamkeeper_dataflow::graph::JobGraph;
 use streamkeeper_zookeeper::block_on;
 
-use super::analysis::Analysis;
+use super::analysis::{Analysis, results};
 use super::phases::{Outcome, Phase};
 use super::record::{BackfillRecord, shadow_spec};
 use crate::error::{Error, Result};
@@ -23,6 +26,7 @@ use crate::jobmanager::handle::JobManagerHandle;
 use crate::jobmanager::slot_releases::{ReleaseCondition, replaced_slots};
 use crate::jobmanager::view::JobView;
 use crate::plan_version::{self, generations};
+use crate::planner::{JobPlan, ReplicationSlot};
 use crate::tables::{TableMarker, generation};
 use crate::time::now_ms;
 
@@ -38,6 +42,9 @@ pub(crate) struct PlannedUpgrade {
     pub(crate) request: UpgradeRequest,
     pub(crate) sinks: Vec<SinkChange>,
     current: Option<JobSpec>,
+    /// The plans of the current and of the requested version, unless the comparison was skipped.
+    old_plan: Option<JobPlan>,
+    new_plan: Option<JobPlan>,
     targets: BTreeSet<String>,
     mixed_targets: BTreeSet<String>,
 }
@@ -99,6 +106,11 @@ impl JobManagerHandle {
         Ok(records)
     }
 
+    /// The job's targets that a failed takeover may have left with rows of two versions.
+    pub(crate) fn mixed_targets(&self, job: JobId) -> Result<BTreeSet<String>> {
+        Ok(self.backfills_of(job)?.pop().map(|last| last.value.mixed_targets).unwrap_or_default())
+    }
+
     pub(super) fn store_backfill(&self, record: &BackfillRecord, version: Option<i32>) -> Result<()> {
         self.write_intent(IntentKind::Backfill, &record.shadow.to_string(), record, version)
     }
@@ -110,11 +122,17 @@ impl JobManagerHandle {
         request: UpgradeRequest,
         from_now: bool,
     ) -> Result<PlannedUpgrade> {
-        let mixed_targets =
-            self.backfills_of(job)?.pop().map(|last| last.value.mixed_targets).unwrap_or_default();
+        let mixed_targets = self.mixed_targets(job)?;
         let current = self.spec_of(job)?;
-        let mut planned =
-            PlannedUpgrade { request, sinks: Vec::new(), current, targets: BTreeSet::new(), mixed_targets };
+        let mut planned = PlannedUpgrade {
+            request,
+            sinks: Vec::new(),
+            current,
+            old_plan: None,
+            new_plan: None,
+            targets: BTreeSet::new(),
+            mixed_targets,
+        };
         let Some(current) = &planned.current else { return Ok(planned) };
         if generations(current).is_shadow() {
             return Err(planned.error(format!("job {job} is a backfill: upgrade the job that it belongs to")));
@@ -131,6 +149,10 @@ impl JobManagerHandle {
         let _deletion_guard = self.files().block_deletion();
         self.admit_files(&mut spec, Some(current))?;
         default_interval::apply(self.planner(), &mut spec);
+        // Choosing the interval takes a plan, so spare the later steps that choice.
+        if let Some(interval) = spec.configuration.get(CHECKPOINT_INTERVAL) {
+            planned.request.spec.configuration.insert(CHECKPOINT_INTERVAL.to_owned(), interval.clone());
+        }
 
         let mut old_spec = current.clone();
         let read = |directory: &Path, lineage: &str, checkpoint| {
@@ -161,6 +183,7 @@ impl JobManagerHandle {
             old_spec: &old_spec,
             old_graph: &old.graph,
             checkpoint: checkpoint.as_ref(),
+            read_progress: &|| self.read_source_progress(&store, &id, &old.graph),
             mixed_targets: &planned.mixed_targets,
             other_writers: if is_table { BTreeMap::new() } else { self.other_writers(&id)? },
             is_supported: is_table
@@ -174,7 +197,44 @@ impl JobManagerHandle {
         if generations(&next.spec) != generations(current) {
             planned.request.spec = next.spec;
         }
-        Ok(PlannedUpgrade { sinks: next.sinks, targets: next.backfilled_targets, ..planned })
+        Ok(PlannedUpgrade {
+            sinks: next.sinks,
+            targets: next.backfilled_targets,
+            old_plan: Some(old),
+            new_plan: Some(next.plan),
+            ..planned
+        })
+    }
+
+    fn read_source_progress(
+        &self,
+        store: &JobStore,
+        job: &str,
+        graph: &JobGraph,
+    ) -> std::result::Result<Vec<SourceProgress>, String> {
+        let read = |directory: &Path, lineage: &str, checkpoint| {
+            source_progress(graph, &CheckpointStorage::directory(directory, lineage)?, checkpoint)
+        };
+        let progress = self.read_latest_checkpoint(store, job, read).map_err(|error| error.to_string())?;
+        Ok(progress?.unwrap_or_default())
+    }
+
+    /// Like [`Self::fit`], but reuses the upgrade's plan.
+    pub(crate) fn fit_planned(&self, job: JobId, planned: &PlannedUpgrade) -> Result<StateCompatibility> {
+        match &planned.new_plan {
+            Some(plan) => self.fit_graph(job, &plan.graph)?.map_err(|reason| planned.error(reason)),
+            None => self.fit(job, &planned.request),
+        }
+    }
+
+    /// The replication slots that only the current version reads.
+    fn retired_slots(&self, planned: &PlannedUpgrade) -> Result<Vec<ReplicationSlot>> {
+        match &planned.current {
+            Some(current) if planned.old_plan.as_ref().is_none_or(has_cdc_source) => {
+                Ok(replaced_slots(self.slots_of(current)?, &self.slots_of(&planned.request.spec)?))
+            }
+            _ => Ok(Vec::new()),
+        }
     }
 
     fn other_writers(&self, job: &str) -> Result<BTreeMap<String, String>> {
@@ -228,10 +288,8 @@ impl JobManagerHandle {
         if let Some(record) = record {
             return self.store_backfill(&record, None).map(|()| true);
         }
-        if let Some(current) = &planned.current
-            && !generations(&planned.request.spec).retired_operators.is_empty()
-        {
-            let slots = replaced_slots(self.slots_of(current)?, &self.slots_of(&planned.request.spec)?);
+        if !generations(&planned.request.spec).retired_operators.is_empty() {
+            let slots = self.retired_slots(planned)?;
             let condition = ReleaseCondition::Upgraded {
                 job,
                 upgrade: planned.request.id.clone(),
@@ -288,9 +346,12 @@ impl JobManagerHandle {
         self.check_state(&store, &job.to_string(), &plan.graph, plan.settings.allow_non_restored_state)?
             .map_err(|reason| planned.error(reason))?;
 
-        let has_slots = plan.graph.plan_info().is_some_and(|info| info.has_cdc_source);
-        let slots_of_new = |spec: &JobSpec| if has_slots { self.slots_of(spec) } else { Ok(Vec::new()) };
-        let current_slots = planned.current.as_ref().map(|spec| self.slots_of(spec)).transpose()?;
+        let new_slots =
+            if has_cdc_source(&plan) { self.slots_of(&shadow_spec(&request.spec, 1))? } else { Vec::new() };
+        let old_sinks = planned.old_plan.iter().flat_map(|old| results(&old.graph));
+        let replaced_sinks = results(&plan.graph).iter().filter(|sink| {
+            planned.sinks.iter().any(|change| change.sink == sink.name && change.deletes_other_rows)
+        });
         Ok(BackfillRecord {
             job,
             shadow: JobId::random(),
@@ -309,8 +370,9 @@ impl JobManagerHandle {
             is_superseded: false,
             targets: planned.targets.clone(),
             mixed_targets: planned.mixed_targets.clone(),
-            old_slots: replaced_slots(current_slots.unwrap_or_default(), &slots_of_new(&request.spec)?),
-            new_slots: slots_of_new(&shadow_spec(&request.spec, 1))?,
+            addresses: old_sinks.chain(replaced_sinks).map(|sink| sink.address.clone()).collect(),
+            old_slots: self.retired_slots(planned)?,
+            new_slots,
             savepoint: None,
             request,
         })
@@ -371,6 +433,10 @@ impl JobManagerHandle {
             message,
         }))
     }
+}
+
+fn has_cdc_source(plan: &JobPlan) -> bool {
+    plan.graph.plan_info().is_some_and(|info| info.has_cdc_source)
 }
 
 fn switching_error(job: JobId) -> Error {

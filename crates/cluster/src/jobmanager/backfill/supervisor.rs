@@ -17,6 +17,7 @@ use super::record::{BackfillRecord, shadow_spec};
 use crate::error::{Error, Result};
 use crate::job_id::JobId;
 use crate::jobmanager::documents::desired::{UpgradeRequest, UpgradeState, last_upgrade};
+use crate::jobmanager::documents::final_takeover::{self, FinalTakeover};
 use crate::jobmanager::documents::{AssignmentDetails, restore_point, retained_spec, shadow_checkpoint};
 use crate::jobmanager::handle::JobManagerHandle;
 use crate::jobmanager::slot_releases::ReleaseCondition;
@@ -52,9 +53,12 @@ impl JobManagerHandle {
             let is_latest = !records.values().any(|other| {
                 record.concerns(other.value.job) && other.value.requested_ms > record.requested_ms
             });
-            let is_needed = !record.is_superseded || (is_latest && !record.mixed_targets.is_empty());
-            if !is_needed || self.upgraded_job(record)?.1.is_none() {
+            let needs_repair = is_latest && !record.mixed_targets.is_empty();
+            let (_, documents) = self.upgraded_job(record)?;
+            if documents.is_none() || (record.is_superseded && !needs_repair) {
                 self.delete_intent(IntentKind::Backfill, name, *version)?;
+            } else if needs_repair && let Some(ended) = documents.and_then(|job| job.result) {
+                result = self.pass_on_repair(record, *version, &ended.value).and(result);
             }
         }
         result
@@ -104,7 +108,9 @@ impl JobManagerHandle {
             record.savepoint = takeover.savepoint;
         }
         match &record.phase {
-            Phase::Finishing => record.mixed_targets = &record.mixed_targets - &record.targets,
+            Phase::Finishing | Phase::CleaningUp(Outcome::Completed) => {
+                record.mixed_targets = &record.mixed_targets - &record.targets
+            }
             Phase::CleaningUp(Outcome::RolledBack(_)) => record.mixed_targets.extend(record.targets.clone()),
             // The job may have rolled back just before it ended.
             Phase::CleaningUp(Outcome::Abandoned(_)) if is_end_of_takeover => {
@@ -305,10 +311,15 @@ fn observe_target(record: &BackfillRecord, job: JobId, documents: Option<&Job>) 
         );
         let may_resume =
             record.resumes_job || (result.state == JobState::Failed && record.repair_attempt == 0);
+        if result.state == JobState::Finished {
+            return Target::Ended(match final_takeover::load(result, &record.request.spec) {
+                FinalTakeover::Complete => Outcome::Completed,
+                FinalTakeover::Incomplete => Outcome::Abandoned(ending),
+                FinalTakeover::Unknown if job == record.successor => Outcome::Completed,
+                FinalTakeover::Unknown => Outcome::Unknown,
+            });
+        }
         return match retained_spec::load(result) {
-            _ if job == record.successor && result.state == JobState::Finished => {
-                Target::Ended(Outcome::Completed)
-            }
             None => Target::Ended(Outcome::Unknown),
             Some(spec) if generations(&spec).sinks == generations(&record.request.spec).sinks => {
                 Target::Ended(Outcome::Interrupted(ending))

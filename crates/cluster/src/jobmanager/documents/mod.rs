@@ -4,6 +4,7 @@
 //! - `desired`: rescale and upgrade requests, and the outcome of an upgrade
 //! - `retained_spec`: the spec that a result retains for a rerun; `expiry`: how long it retains checkpoints
 //! - `start_positions`: where the sources of a job without a checkpoint start
+//! - `final_takeover`: whether a job that was stopped during a backfill's takeover had completed it
 //! - `shadow_checkpoint`: the state that a new version takes over from its backfill
 //!
 //! Invariant: a corrupt document is never treated as an empty one, because the job would then restart without
@@ -11,6 +12,7 @@
 
 pub(crate) mod desired;
 pub(crate) mod expiry;
+pub(crate) mod final_takeover;
 pub(crate) mod retained_spec;
 pub(crate) mod shadow_checkpoint;
 pub(crate) mod start_positions;

@@ -12,6 +12,7 @@ use streamkeeper_coordination::Error as Coordination;
 use streamkeeper_coordination::jobs::{CheckpointPointer, Job, JobResult, JobSpec, JobState};
 use streamkeeper_coordination::layout::JobPart;
 use streamkeeper_dataflow::Error as RuntimeError;
+use streamkeeper_dataflow::backfill::recorded_generations;
 use streamkeeper_dataflow::checkpoint::export;
 use streamkeeper_dataflow::checkpoint::location::CheckpointLocation;
 use streamkeeper_dataflow::config::{JobSettings, Retention};
@@ -22,6 +23,7 @@ use super::marker::CompletionMarker;
 use super::{LeaderContext, checkpoints};
 use crate::job_id::JobId;
 use crate::jobmanager::dispatcher::Event;
+use crate::jobmanager::documents::final_takeover::{self, FinalTakeover};
 use crate::jobmanager::documents::{
     AssignmentDetails, RecoveredJob, SharedStatus, desired, expiry, restore_point, retained_spec,
     start_positions,
@@ -33,6 +35,7 @@ use crate::jobmanager::view::CheckpointSettingsView;
 use crate::journal::{JournalEntry, Kind};
 use crate::lineage_owner::{self, LineageOwner};
 use crate::lock::lock;
+use crate::plan_version::generations;
 use crate::planner::{JobCheckpointLocation, QUERY, is_query};
 use crate::scaling::settings::ScalingSettings;
 use crate::time::now_ms;
@@ -103,6 +106,7 @@ fn write_result(
     let is_discarded =
         documents.desired.as_ref().is_some_and(|request| desired::discards_checkpoints(&request.value));
     let is_pointer_outdated = remaining.roll_forward(context);
+    let has_final_barrier = termination.state == JobState::Finished;
     remaining.export_for_stop(context, termination);
 
     let Termination { job, state, error, settings, savepoint } = &*termination;
@@ -139,6 +143,16 @@ fn write_result(
         true => details[QUERY] = true.into(),
         false if is_discarded => {}
         false => retained_spec::store(&mut details, &spec, *state),
+    }
+    if *state == JobState::Finished
+        && let Some(backfill) = generations(&spec).backfill
+    {
+        let takeover = match remaining.has_generation(context, &backfill.generation) {
+            Some(true) => FinalTakeover::Complete,
+            Some(false) if !has_final_barrier => FinalTakeover::Incomplete,
+            _ => FinalTakeover::Unknown,
+        };
+        final_takeover::store(&mut details, &backfill.generation, takeover);
     }
     if let Some(expires_ms) = remaining.expires_ms {
         expiry::store(&mut details, expires_ms);
@@ -327,6 +341,15 @@ impl RemainingCheckpoints {
         self.pointer.retained = marker.retained;
         self.pointer.kept = marker.kept;
         true
+    }
+
+    /// Whether the version that wrote the last checkpoint had this generation. `None` if that cannot be read.
+    fn has_generation(&self, context: &LeaderContext, generation: &str) -> Option<bool> {
+        let CheckpointPointer { directory, lineage, .. } = &self.pointer;
+        let location = JobCheckpointLocation { directory: directory.into(), lineage: lineage.clone() };
+        let checkpoint = self.pointer.latest()?;
+        let manifest = context.services.storage(&location).ok()?.manifest(checkpoint).ok()?;
+        Some(recorded_generations(&manifest).contains(generation))
     }
 
     /// Exports the last checkpoint for a stop that has fallen back to it. The job has then finished.

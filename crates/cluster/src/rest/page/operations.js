@@ -148,13 +148,16 @@ export const stateCompatibility = ({ kept, lost, partial, fresh }) =>
 
 const SINK_ACTIONS = [
   ["REFUSE", "Cannot be backfilled", "bad"],
-  ["BACKFILL", "Backfilled: rows that are not in the new result are deleted", "warn"],
+  ["BACKFILL", "Backfilled", "warn"],
   ["FROM_NOW", "Changed from now on", "warn"],
   ["REMOVE", "No longer written", "warn"],
   ["KEEP", "Unchanged", "good"],
 ];
 
-const describeSink = ({ sink, reason, inputs }) => `${sink}: ${reason}${inputs.length > 0 ? `; reads again: ${inputs.join(", ")}` : ""}`;
+const DELETION_NOTICE = "all rows of the target that are not in the new result are deleted, including those of other writers";
+
+const describeSink = ({ sink, reason, inputs, deletes_other_rows: deletes }) =>
+  [`${sink}: ${reason}`, inputs.length > 0 && `reads again: ${inputs.join(", ")}`, deletes && DELETION_NOTICE].filter(Boolean).join("; ");
 
 /** Lists how an upgrade treats each sink. */
 const sinkChanges = (sinks) =>
@@ -184,7 +187,7 @@ export const upgrade = async (job, spec, changes) => {
     ],
     "Upgrade job",
     [allow, fromNow].filter(Boolean),
-    { isDangerous: losesState },
+    { isDangerous: losesState || (preview.sinks ?? []).some((sink) => sink.deletes_other_rows) },
   );
   if (!values) return false;
   if (fromNowBox.checked) body.from_now = true;

@@ -3,7 +3,7 @@
 //! - `snapshot_selection`: selects snapshots from the options; `incremental`: the snapshots after a position
 //! - `plan`: selects files; `rows`: reads one file by field id; `deletes`: applies delete files
 //! - `reader`: splits and their positions
-//! - `statistics`: estimates a snapshot's contents for the planner
+//! - `statistics`: estimates a snapshot's contents for the planner; `gaps`: finds rows that a backfill would lack
 //! - `metadata_tables`: `$snapshots`, `$history` and, with `files_table`, `$files`
 //!
 //! Invariant: the snapshot to read, or the one after which a stream starts, is chosen once and stored in the
@@ -11,6 +11,7 @@
 
 mod deletes;
 mod files_table;
+mod gaps;
 mod incremental;
 pub(super) mod metadata_tables;
 mod plan;
@@ -33,6 +34,7 @@ use streamkeeper_types::pushdown::Pushdown;
 use streamkeeper_types::schema::Field;
 
 pub(super) use self::deletes::{KeyColumns, LoadedDeletes, read_positions};
+pub(super) use self::gaps::find_gap;
 use self::metadata_tables::{MetadataSource, MetadataTable};
 use self::plan::Scan;
 use self::reader::{IcebergSplit, Reader, StreamingSplit};

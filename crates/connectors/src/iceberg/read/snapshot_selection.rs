@@ -124,6 +124,11 @@ impl SnapshotSelection {
         Ok(Self { branch, start, end })
     }
 
+    /// Whether the scan starts at the first snapshot after a time, which changes when that snapshot expires.
+    pub(super) fn starts_at_time(&self) -> bool {
+        matches!(self.start, ScanStart::Inclusive(SnapshotSelector::Since(_)))
+    }
+
     pub(super) fn resolve_range(&self, table: &Metadata) -> Result<SnapshotRange, String> {
         let reference = |name: &str| match table.reference(name) {
             None if name != MAIN => Err(format!(

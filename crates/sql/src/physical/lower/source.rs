@@ -153,6 +153,7 @@ impl Lowering<'_> {
         let source = SourceSpec { source: scan.source, watermarks, pushdown, limit: request.limit };
         let mut node =
             self.source_node(plan, OperatorKind::Source, source).with_state(meaning::of_source(table));
+        self.plan.info.source_tables.insert(node.uid.clone(), table.name());
         node.name = format!("{}[Source]", table.path[2]);
         let scanned: Vec<&Field> = table.scanned().collect();
         node.columns = read.iter().map(|column| scanned[*column].name.clone()).collect();

@@ -1,0 +1,47 @@
+//! Finds the rows that a job may have read from an Iceberg table, but that a new scan would lack.
+
+use streamkeeper_dataflow::backfill::SourceProgress;
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_formats::options::Options;
+
+use super::super::catalog::{History, IcebergTableRef};
+use super::super::table::is_compaction;
+use super::incremental::ReadPosition;
+use super::metadata_tables::MetadataTable;
+use super::snapshot_selection::{SnapshotRange, SnapshotSelection};
+use crate::api::table::TableDescriptor;
+
+/// Describes the missing rows, if there are any. A scan from an expired snapshot id reports its gap itself.
+pub(crate) fn find_gap(
+    table: &TableDescriptor,
+    options: &Options<'_>,
+    sources: &[SourceProgress],
+) -> OperatorResult<Option<String>> {
+    let table_ref = IcebergTableRef::of(table, options).map_err(OperatorError::fatal)?;
+    let may_have_read = sources.is_empty()
+        || sources.iter().any(|source| source.table.as_ref().is_none_or(|name| *name == table.name));
+    if !may_have_read || MetadataTable::parse_name(&table_ref.name).is_some() {
+        return Ok(None);
+    }
+
+    let streams = options.bool("streaming", false).map_err(OperatorError::fatal)?;
+    let selection =
+        SnapshotSelection::from_options(&table.name, options, streams).map_err(OperatorError::fatal)?;
+    let loaded = table_ref.load(History::All)?;
+    let metadata = &loaded.metadata;
+
+    Ok(match selection.resolve_range(metadata) {
+        Err(reason) => Some(reason),
+        // A stream skips deletes, whereas the scan with which it starts applies them.
+        Ok(SnapshotRange::Whole(head)) if streams => metadata
+            .ancestors(head)
+            .filter(|snapshot| snapshot.parent.is_some() || snapshot.sequence > 1)
+            .find(|snapshot| snapshot.operation() != "append" && !is_compaction(snapshot))
+            .map(|snapshot| format!("snapshot {} has deleted or overwritten rows", snapshot.id)),
+        Ok(SnapshotRange::Between(ReadPosition { snapshot, sequence }, _)) if selection.starts_at_time() => {
+            let has_expired = snapshot.map_or(sequence > Some(0), |id| metadata.find(id).is_none());
+            has_expired.then(|| "snapshots after its 'start-snapshot-timestamp' may have expired".to_owned())
+        }
+        Ok(_) => None,
+    })
+}
