@@ -18,6 +18,7 @@ psycopg = pytest.importorskip("psycopg")
 SUMS = "SELECT k, CAST(SUM(v) AS STRING) FROM src GROUP BY k"
 TIMED = "k INT, ts TIMESTAMP(3), WATERMARK FOR ts AS ts"
 FUTURE = {"k": 1, "ts": "2099-01-01 00:00:30"}
+GUIDE = Path(ROOT, "docs/guides/repairing-a-job.md")
 INTERVAL = "execution.checkpointing.interval"
 
 
@@ -106,6 +107,61 @@ def test_job_behind_a_hanging_sink_moves_to_another_table(new_job, postgres, dat
         repair(job, how, " --from-now")
         job.await_rows({1: 11, 2: 2})
         assert not database.execute("SELECT 1 FROM pg_locks WHERE NOT granted").fetchone(), "the old statement could still commit"
+
+
+@pytest.mark.nightly
+def test_drain_behind_a_hanging_sink_says_why_it_waits(new_job, cluster, postgres, database):
+    job = start_sums(new_job(SUMS))
+    session = "/v2/sessions/" + cluster.post("/v2/sessions", {})["sessionHandle"]
+    with connect(postgres) as blocker:
+        blocker.execute(f"LOCK TABLE {job.name}")
+        job.put({"k": 1, "v": 10})
+        until("the sink hangs", lambda: database.execute("SELECT 1 FROM pg_locks WHERE NOT granted").fetchone())
+
+        operation = cluster.post(f"{session}/statements", {"statement": f"STOP JOB '{job.id}' WITH SAVEPOINT WITH DRAIN"})["operationHandle"]
+        reason = until("a reason", lambda: cluster.get(f"{session}/operations/{operation}/result/0").get("waitReasons"))[-1]
+        assert "slow task or sink" in reason
+        assert "slow task or sink" in job.command("info JOB")
+        savepoint = savepoint_in(job.command(re.search("`(.*)`", reason)[1]))
+
+    job.run("--from-savepoint", savepoint)
+    job.await_rows({1: 11, 2: 2})
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("fails", [False, True], ids=["restarting", "failed"])
+def test_materialized_table_resumes_with_a_new_password(new_job, cluster, database, cleanup, fails):
+    job = new_job("SELECT * FROM totals")
+    source = f"{job.name}_source"
+    database.execute(f"""CREATE ROLE {source} SUPERUSER LOGIN PASSWORD 'one'; CREATE TABLE {source} (k int PRIMARY KEY, v text);
+                         ALTER TABLE {source} REPLICA IDENTITY FULL; INSERT INTO {source} VALUES (1, 'a')""")
+    cluster.cli("sql", "-e", f"""SET 'restart-strategy.type' = '{"none" if fails else "exponential-delay"}';
+        CREATE TABLE orders (k INT PRIMARY KEY NOT ENFORCED, v STRING) WITH ('connector' = 'postgres-cdc', 'hostname' = '127.0.0.1',
+          'port' = '{database.info.port}', 'username' = '{source}', 'password' = 'one', 'database-name' = 'postgres', 'schema-name' = 'public',
+          'table-name' = '{source}', 'slot.name' = '{source}');
+        CREATE MATERIALIZED TABLE totals AS SELECT * FROM orders""")
+    cleanup.callback(cluster.cli, "sql", "-e", "DROP MATERIALIZED TABLE totals; DROP TABLE orders")
+    job.run()
+    job.await_rows({1: "a"})
+
+    def table():
+        return next(table for table in cluster.get("/v1/streamkeeper/tables")["tables"] if table["name"] == "totals")
+
+    refresh_job = table()["jobid"]
+    script = re.search(r"(?s)```sql(.*?)```", GUIDE.read_text())[1]
+    early_changes = cluster.post("/v1/streamkeeper/sql", {"script": script})["changes"]
+    database.execute(f"ALTER ROLE {source} PASSWORD 'rotated'")
+    database.execute("SELECT pg_terminate_backend(pid, 60000) FROM pg_stat_activity WHERE usename = %s", [source])
+    database.execute(f"INSERT INTO {source} VALUES (2, 'b')")
+    until("a failure", lambda: cluster.get(f"/v1/streamkeeper/jobs/{refresh_job}")["last_failure"])
+
+    if fails:
+        # The leader changes the table between the planning and the execution of the statements.
+        until("the failed job is replaced", lambda: table()["jobid"] != refresh_job)
+        cluster.post("/v1/streamkeeper/catalog", {"changes": early_changes})
+    else:
+        cluster.cli("sql", "-e", script)
+    job.await_rows({1: "a", 2: "b"})
 
 
 @pytest.mark.parametrize("how", ["upgrade", nightly("stop")])
@@ -312,7 +368,7 @@ def test_reset_to_a_time_keeps_earlier_windows_closed(new_job, binary, cleanup, 
 
 
 def test_commands_of_the_guide(new_job, database):
-    text = Path(ROOT, "docs/guides/repairing-a-job.md").read_text()
+    text = GUIDE.read_text()
     blocks = iter(re.findall(r"```sh\n(.*?)```", text, re.DOTALL))
     job = new_job(windows("TUMBLE", 5), TIMED)
 

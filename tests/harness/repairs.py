@@ -37,6 +37,11 @@ class Standalone:
         with urllib.request.urlopen(f"http://127.0.0.1:{self.port}{path}", timeout=60) as response:
             return json.load(response)
 
+    def post(self, path: str, body: object) -> Any:
+        request = urllib.request.Request(f"http://127.0.0.1:{self.port}{path}", json.dumps(body).encode(), {"Content-Type": "application/json"})
+        with urllib.request.urlopen(request, timeout=60) as response:
+            return json.load(response)
+
     def cli(self, *words: str, succeeds: bool = True) -> str:
         """The output of a command, with its standard error."""
         done = subprocess.run([self.binary, *words, "-m", f"127.0.0.1:{self.port}"], cwd=self.directory, check=False, text=True,

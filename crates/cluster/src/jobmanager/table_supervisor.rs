@@ -3,13 +3,14 @@
 //! - A job that recomputes a table replaces the serving job once it has caught up, or is dropped if it fails.
 //! - A serving job that fails is replaced by a suspended job, which serves its last checkpoint.
 //! - A plain table's job that has ended is replaced by one that restores its rows.
+//! - A new leader retires the jobs that its predecessor has replaced, but not cancelled.
 //! - If the catalog does not record a table's input tables, they are added.
 //!
 //! Invariant: each step is one conditional write of the table's catalog object, and all progress is in that
 //! object. A concurrent statement or a new leader therefore loses nothing.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, PoisonError, Weak};
 use std::time::{Duration, Instant};
 
 use streamkeeper_coordination::catalog::{Catalog, CatalogObject, Change};
@@ -42,6 +43,8 @@ pub(super) struct TableSupervisor {
     /// The catalog and the jobs at the last check that left nothing to do.
     last_idle_inputs: Option<(Weak<Catalog>, Weak<JobsView>)>,
     failed_at: BTreeMap<TableName, Instant>,
+    /// The epoch in which the replaced jobs were last retired.
+    swept_epoch: Option<u64>,
 }
 
 /// A table's catalog object, at the version that was read.
@@ -65,6 +68,12 @@ impl TableSupervisor {
         {
             return Ok(());
         }
+
+        let epoch = handle.leader()?.map(|leader| leader.epoch);
+        if std::mem::replace(&mut self.swept_epoch, epoch) != epoch {
+            handle.retire_replaced_jobs(&catalog, &jobs);
+        }
+
         self.failed_at.retain(|_, at| at.elapsed() < RETRY_DELAY);
         let mut is_filling = false;
         let mut result = Ok(());
@@ -96,6 +105,26 @@ impl TableSupervisor {
 }
 
 impl JobManagerHandle {
+    /// Retires the refresh jobs that are older than the job that serves their table. Unlike other unreferenced
+    /// jobs, they need no grace period: no pending catalog change can still reference them.
+    fn retire_replaced_jobs(&self, catalog: &Catalog, jobs: &JobsView) {
+        let submitted_ms = |job: JobId| Some(jobs.job(&job.to_string())?.spec.as_ref()?.value.submitted_ms);
+        for (id, job) in jobs.live() {
+            let marker = job.spec.as_ref().and_then(|spec| TableMarker::of(&spec.value));
+            let (Some(TableMarker { table, .. }), Ok(id)) = (marker, id.parse()) else { continue };
+            let object =
+                catalog.get(&table.database, &table.name).filter(|object| !plain::is_plain(&object.value));
+            let Some(details) = object.and_then(|object| TableDetails::from_object(&object.value)) else {
+                continue;
+            };
+
+            let is_referenced = details.jobs().any(|referenced| referenced == id);
+            if !is_referenced && details.jobs().next().and_then(submitted_ms) > submitted_ms(id) {
+                self.retire(&table, id);
+            }
+        }
+    }
+
     fn maintain(&self, table: &TableEntry<'_>, jobs: &JobsView) -> Result<()> {
         let details = &table.details;
         let serving = jobs.job(&details.job);
@@ -132,11 +161,18 @@ impl JobManagerHandle {
             content: Some(details.attach(definition.clone())),
             version: Some(table.version),
         }]);
+        streamkeeper_dataflow::fault::point("table-updated");
         table.details.jobs().chain(details.jobs()).for_each(|job| self.retire(&table.name, job));
         written
     }
 
     fn serve_last_checkpoint(&self, table: &TableEntry<'_>, failed: &Job) -> Result<()> {
+        let _statement_guard = self.statement_lock.write().unwrap_or_else(PoisonError::into_inner);
+        // A statement may have resumed the table meanwhile.
+        if self.current_object(&table.name)?.is_none_or(|(_, version)| version != table.version) {
+            return Ok(());
+        }
+
         let request = RefreshRequest { wish: RefreshAction::Suspend, ..RefreshRequest::default() };
         let next = self.apply_refresh(&table.name, table.details.jobs().next(), Some(failed), &request)?;
         let NextRefreshJob::New(spec) = next else { return Ok(()) };

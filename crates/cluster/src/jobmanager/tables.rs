@@ -10,6 +10,7 @@
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
+use std::sync::PoisonError;
 use std::time::{Duration, Instant};
 
 use streamkeeper_coordination::Error as CoordinationError;
@@ -91,6 +92,8 @@ impl JobManagerHandle {
         sealed::seal_changes(&mut changes);
         jobs.inputs =
             changes.iter().filter_map(requested_spec).flat_map(|spec| self.input_tables(&spec)).collect();
+
+        let statement_guard = self.statement_lock.read().unwrap_or_else(PoisonError::into_inner);
         let begun = changes.iter_mut().try_for_each(|change| self.begin_change(change, &mut jobs));
         for change in &mut changes {
             if let Change::Object { database, object, content: Some(content), .. } = change
@@ -106,6 +109,8 @@ impl JobManagerHandle {
             }
             self.write_catalog(&changes)
         });
+        drop(statement_guard);
+
         for (table, job) in jobs.previous.iter().chain(&jobs.started) {
             self.retire(table, *job);
         }
@@ -137,7 +142,15 @@ impl JobManagerHandle {
             .transpose()
             .map_err(|error| table_error(&table, error))?
             .flatten();
-        let (existing, existing_version) = self.object_with_version(&table, *version)?.unzip();
+        let keeps_definition = request.as_ref().is_some_and(|request| {
+            matches!(request.wish, RefreshAction::Resume | RefreshAction::Suspend | RefreshAction::Refresh)
+        });
+        let stored = if keeps_definition {
+            self.current_object(&table)?
+        } else {
+            self.object_with_version(&table, *version)?
+        };
+        let (existing, existing_version) = stored.unzip();
         let old = existing.as_ref().and_then(TableDetails::from_object).unwrap_or_default();
         jobs.previous.extend(old.jobs().map(|job| (table.clone(), job)));
         let Some(content) = content else { return Ok(()) };
@@ -157,6 +170,13 @@ impl JobManagerHandle {
                 _ => Ok(()),
             };
         };
+
+        // The leader's own reaction to a failed job does not conflict with the statement that repairs the table.
+        let has_same_definition =
+            existing.as_ref().is_some_and(|existing| existing.statement == content.statement);
+        if keeps_definition && has_same_definition && old.stale.is_some() && old.next.is_none() {
+            *version = existing_version;
+        }
         if existing_version != *version {
             return Err(table_error(
                 &table,
