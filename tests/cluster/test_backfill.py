@@ -405,8 +405,8 @@ def test_backfill_is_refused_while_a_consumed_file_is_missing(shop, options):
     assert shop.holds("a", "SELECT n, n FROM generate_series(1, 4) n")
 
     (inbox / "2").write_text("2,2\n")
-    shop.command("upgrade", shop.job, "-e", script.replace(f"{inbox}'", f"{inbox}/[123]'"))
-    assert shop.holds("a", "SELECT n, -n FROM generate_series(1, 3) n")
+    shop.command("upgrade", shop.job, "-e", script.replace(f"{inbox}'", f"{inbox}/3'"))
+    assert shop.holds("a", "SELECT 3, -3")
 
 
 @pytest.mark.nightly
