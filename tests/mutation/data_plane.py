@@ -32,7 +32,7 @@ MUTATIONS = [
     ("reading does not extend the read-ahead period", "dataflow/src/task/operator.rs",
      "self.shared.extend_read_ahead_period();", "if false { self.shared.extend_read_ahead_period(); }"),
     ("displaced rows are restored without a fence", "dataflow/src/graph/fence.rs",
-     "displaced.max()", "displaced.max().filter(|_| false)"),
+     "displaced.collect()", "displaced.take(0).collect()"),
 ]
 
 main("crates", MUTATIONS, ["-p", "streamkeeper-cluster-network", "--test", "it"], ["data_plane"], timeout_s=1800, STREAMKEEPER_SEEDS="5000")
