@@ -103,7 +103,7 @@ fn settings(plan: &Plan, config: &PlannerConfig) -> Vec<String> {
     let mut settings = vec![format!("{} {pads_values} {}", config.batch, config.duplicate_cdc_events)];
     settings.extend(input_paths(plan, &config.base_dir).iter().map(|path| path.display().to_string()));
 
-    let uses = watermark_uses([plan].into_iter(), EventTimeUse::None);
+    let uses = watermark_uses([plan], EventTimeUse::None);
     for table in tables(plan) {
         if let Some(watermark) = &table.watermark
             && uses.get(&table_text(table)) != Some(&EventTimeUse::None)
