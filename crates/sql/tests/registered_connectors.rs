@@ -244,11 +244,10 @@ fn undeclared_connector_is_paced_and_not_replayed_from_plan_version_4() {
             let copy =
                 "SET 'execution.checkpointing.interval' = '1 h'; INSERT INTO sink SELECT * FROM events";
             assert_eq!(fixture.run(copy), "+I[1, 10]", "{case}");
-            assert_eq!(
-                fixture.has_warning("is written when a checkpoint completes"),
-                is_conservative,
-                "{case}"
-            );
+
+            let explain = "EXPLAIN INSERT INTO sink SELECT * FROM events";
+            let StatementResult::Text(plan) = fixture.execute(explain).unwrap() else { panic!("no plan") };
+            assert_eq!(plan.contains("undoLog=[all]"), is_conservative, "{case}: {plan}");
 
             let lookup = "SELECT b.n FROM (SELECT id, PROCTIME() AS t FROM `small`) a
                 JOIN `large` FOR SYSTEM_TIME AS OF a.t b ON a.id = b.id";

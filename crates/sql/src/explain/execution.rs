@@ -2,6 +2,7 @@
 
 use std::collections::HashMap;
 
+use crate::operators::write_ahead::UndoScope;
 use crate::physical::dag::PhysicalPlan;
 use crate::physical::kind::OperatorKind;
 use crate::physical::node::{Distribution, Edge, NodeId, PhysicalNode};
@@ -43,7 +44,7 @@ impl PlanWriter<'_> {
         }
 
         let node = &self.plan.nodes[id];
-        self.text += &operator_text(node, self.shows_changes);
+        self.text += &operator_text(self.plan, node, self.shows_changes);
         if self.consumer_counts[id] > 1 {
             let reuse_id = self.reuse_ids.len() + 1;
             self.reuse_ids.insert(id, reuse_id);
@@ -78,7 +79,7 @@ impl PlanWriter<'_> {
     }
 }
 
-fn operator_text(node: &PhysicalNode, shows_changes: bool) -> String {
+fn operator_text(plan: &PhysicalPlan, node: &PhysicalNode, shows_changes: bool) -> String {
     let described = node.description.as_ref().and_then(|text| text.split_once('(')?.1.strip_suffix(')'));
     let mut attributes = Vec::from_iter(described.filter(|text| !text.is_empty()).map(str::to_owned));
 
@@ -94,6 +95,13 @@ fn operator_text(node: &PhysicalNode, shows_changes: bool) -> String {
         let mut ttls = node.ttls.map(|ttl| format!("{} s", ttl.as_secs_f64())).to_vec();
         ttls.dedup();
         attributes.push(format!("stateTtl=[{}]", ttls.join(", ")));
+    }
+    if node.kind == OperatorKind::WriteAhead && plan.has_periodic_checkpoints {
+        match node.undo_scope {
+            Some(UndoScope::Inserts) => attributes.push("undoLog=[inserts]".to_owned()),
+            Some(UndoScope::AllChanges) => attributes.push("undoLog=[all]".to_owned()),
+            None => {}
+        }
     }
     if shows_changes {
         attributes.push(format!("changelogMode=[{}]", node.changelog_mode));

@@ -151,14 +151,6 @@ const HAZARDS: &[Hazard] = &[
         safe: &[TTL],
     },
     Hazard {
-        warning: "is written when a checkpoint completes",
-        script: "SET 'execution.checkpointing.interval' = '1 h'; CREATE TABLE d (n ?) LIKE documents;
-                 CREATE TABLE w (s STRING, n INT) WITH ('changelog-mode' = 'upsert') LIKE wal;
-                 INSERT INTO d SELECT * FROM w",
-        exposed: &["INT NOT NULL"],
-        safe: &["INT"],
-    },
-    Hazard {
         warning: "can lose rows",
         script: "SET 'table.exec.sink.upsert-materialize' = 'NONE'; INSERT INTO documents SELECT ?, 's' FROM wal",
         exposed: &["id / 2"],
