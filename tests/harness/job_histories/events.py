@@ -386,5 +386,9 @@ class Events:
                 return
             self.upgrade(has_dead_letters=True)
 
-        workload.malformed_records[f'"id": {row.id}'] = len(workload.version.queries)
+        text = f'"id": {row.id}'
+        workload.malformed_records[text] = len(workload.version.queries)
+        if not source.is_file:
+            # An upsert that is corrected within the timeout of deferred errors never becomes a dead letter.
+            self.cluster.wait("a dead letter", lambda: self.job.live_details() and any(text in letter["row_data"] for letter in workload.letters()))
         source.write(None, row)
