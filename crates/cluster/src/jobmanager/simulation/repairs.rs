@@ -1,4 +1,4 @@
-//! Repairs in the simulation: the job breaks in a way that only a new version mends, and a client upgrades it
+//! Repairs in the simulation: the job breaks in a way that only a new version fixes, and a client upgrades it
 //! while the other faults continue.
 //!
 //! Invariants: every upgrade gets an outcome, and every row is still committed exactly once.
