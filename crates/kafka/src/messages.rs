@@ -182,13 +182,16 @@ pub(crate) fn describe_topic_config(topic: &str, key: &str) -> Request<'static> 
 /// Decodes the value of the requested setting.
 pub(crate) fn decode_topic_config(response: &Response) -> Result<Option<String>, Error> {
     let mut reader = Reader(&response.body);
-    let (_throttle_ms, _resource_count) = (reader.i32()?, reader.i32()?);
+    let _throttle_ms = reader.i32()?;
+    let _resource_count = reader.i32()?;
     let code = Code(reader.i16()?);
     if code != Code::NONE {
         return Err(Error::rejected("describe the topic's configuration", code));
     }
 
-    let (_message, _resource_type, _topic) = (reader.optional_text()?, reader.i8()?, reader.text()?);
+    let _message = reader.optional_text()?;
+    let _resource_type = reader.i8()?;
+    let _topic = reader.text()?;
     if reader.i32()? < 1 {
         return Ok(None);
     }

@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 
 use self::queue::BatchQueue;
 use self::sender::Pipeline;
-use self::topic_limit::TopicLimit;
+use self::topic_limit::TopicLimits;
 use crate::client::{BACKOFF, Client};
 use crate::records::{self, Builder, Header, ProducerId, advance_sequence};
 use crate::settings::Settings;
@@ -55,7 +55,7 @@ pub struct Producer {
     /// The maximum size of a batch of several records. It shrinks when the broker rejects a batch as too
     /// large.
     batch_size: usize,
-    topic_limit: Option<TopicLimit>,
+    topic_limits: TopicLimits,
     /// The estimated size of the records that were pushed since the last [`Producer::send`].
     buffered_bytes: usize,
     /// Bytes of records that were sealed into batches since `buffer.memory` was last enforced.
@@ -112,7 +112,7 @@ impl Producer {
             transactional_id: None,
             in_transaction: BTreeSet::new(),
             batch_size,
-            topic_limit: None,
+            topic_limits: TopicLimits::default(),
             buffered_bytes: 0,
             sealed_bytes: 0,
             refresh_at: now,

@@ -348,6 +348,7 @@ impl Writer {
                 .map_err(|error| OperatorError::fatal(error).of_bad_row())?;
         }
 
+        let has_dead_letters = self.sink.screen.bad_rows().has_dead_letters();
         let mut record_headers = Vec::new();
         let mut value_row = 0;
         for row in 0..batch.num_rows() {
@@ -369,11 +370,7 @@ impl Writer {
                 }
             };
 
-            if let (Some(stale_keys), Some(key)) = (&mut self.stale_keys, key) {
-                stale_keys.remove(partition, key);
-            }
-
-            let time = times.filter(|times| times.is_valid(row)).map_or(now, |times| times.value(row));
+            let mut time = times.filter(|times| times.is_valid(row)).map_or(now, |times| times.value(row));
             record_headers.clear();
             if let Some(headers) = headers.filter(|headers| headers.is_valid(row)) {
                 let names = headers.keys().as_string::<i32>();
@@ -384,14 +381,29 @@ impl Writer {
                     entries.map(|at| (names.value(at), values.is_valid(at).then(|| values.value(at)))),
                 );
             }
-            if let Err(error) = self.producer.check_record_size((key, value), &record_headers) {
-                // The topic has no record with a key that is too large even for a tombstone.
+
+            let mut checked = self.producer.check_record_size((key, value), &record_headers);
+            if has_dead_letters && checked.is_ok() {
+                checked = self.producer.check_key_and_age(key, now.saturating_sub(time));
+                // The key may have an earlier, valid row, which the tombstone must delete.
+                if is_tombstone && key.is_some() && checked.is_err() {
+                    time = now;
+                    checked = Ok(());
+                }
+            }
+            if let Err(error) = checked {
+                // The topic has no record with a key that it rejects even in a tombstone.
                 if !is_tombstone {
                     self.sink.screen.reject(&batch.slice(row, 1), to_operator_error(error))?;
                     self.sink.screen.clear(&batch.slice(row + 1, batch.num_rows() - row - 1))?;
                 }
                 continue;
             }
+
+            if let (Some(stale_keys), Some(key)) = (&mut self.stale_keys, key) {
+                stale_keys.remove(partition, key);
+            }
+
             if self.sink.partitioner == Partitioner::Default && key.is_none() {
                 let pushed = self.producer.push_rotating(partition, time, (key, value), &record_headers);
                 self.next_partition = pushed.map_err(to_operator_error)?;

@@ -1,4 +1,4 @@
-//! Detects the records that exceed the topic's `max.message.bytes` before they are sent. The broker's rejection
+//! Detects the records that the topic's configuration excludes, before they are sent. The broker's rejection
 //! arrives too late to skip a record, because later batches already have their sequence numbers.
 
 use std::time::{Duration, Instant};
@@ -13,11 +13,18 @@ const MIN_CHECKED_BYTES: usize = 1024;
 /// A record is rejected only by a limit of at most this age, because the limit may have been raised.
 const MAX_LIMIT_AGE: Duration = Duration::from_secs(1);
 
+/// A property of a record that a topic can limit.
 #[derive(Clone, Copy)]
-pub(super) struct TopicLimit {
-    max_batch_bytes: usize,
-    fetched_at: Instant,
+enum Limit {
+    BatchBytes,
+    MissingKeys,
+    PastMillis,
+    FutureMillis,
 }
+
+/// The maximum of each [`Limit`] that was needed, and when it was fetched.
+#[derive(Default)]
+pub(super) struct TopicLimits([Option<(i64, Instant)>; 4]);
 
 impl Producer {
     /// Fails if a record is too large for the client or for the topic.
@@ -47,17 +54,50 @@ impl Producer {
         Err(Error::rejected(action, Code::MESSAGE_TOO_LARGE))
     }
 
+    /// Fails if a compacted topic would get no key, or the topic excludes a record of this age.
+    #[doc(hidden)]
+    pub fn check_key_and_age(&mut self, key: Option<&[u8]>, age_ms: i64) -> Result<(), Error> {
+        if key.is_none() && !self.is_within(Limit::MissingKeys, 1) {
+            let action = format!("write a record without a key to the compacted topic '{}'", self.topic);
+            return Err(Error::rejected(action, Code::INVALID_RECORD));
+        }
+
+        let limit = if age_ms < 0 { Limit::FutureMillis } else { Limit::PastMillis };
+        let distance_ms = age_ms.saturating_abs();
+        if distance_ms > 0 && !self.is_within(limit, distance_ms) {
+            let action =
+                format!("write a record whose timestamp is {distance_ms} ms off to topic '{}'", self.topic);
+            return Err(Error::rejected(action, Code::INVALID_TIMESTAMP));
+        }
+        Ok(())
+    }
+
     fn fits_topic(&mut self, batch_bytes: usize) -> bool {
-        if let Some(TopicLimit { max_batch_bytes, fetched_at }) = self.topic_limit
-            && (batch_bytes <= max_batch_bytes || fetched_at.elapsed() < MAX_LIMIT_AGE)
+        self.is_within(Limit::BatchBytes, batch_bytes as i64)
+    }
+
+    fn is_within(&mut self, limit: Limit, value: i64) -> bool {
+        if let Some((maximum, fetched_at)) = self.topic_limits.0[limit as usize]
+            && (value <= maximum || fetched_at.elapsed() < MAX_LIMIT_AGE)
         {
-            return batch_bytes <= max_batch_bytes;
+            return value <= maximum;
         }
 
         // A producer needs no permission to describe its topic. Without the limit, the broker decides.
-        let setting = self.client.topic_config(&self.topic, "max.message.bytes").ok().flatten();
-        let max_batch_bytes = setting.and_then(|text| text.parse().ok()).unwrap_or(usize::MAX);
-        self.topic_limit = Some(TopicLimit { max_batch_bytes, fetched_at: Instant::now() });
-        batch_bytes <= max_batch_bytes
+        let maximum = self.fetch_maximum(limit).unwrap_or(i64::MAX);
+        self.topic_limits.0[limit as usize] = Some((maximum, Instant::now()));
+        value <= maximum
+    }
+
+    fn fetch_maximum(&mut self, limit: Limit) -> Option<i64> {
+        let mut setting = |key| self.client.topic_config(&self.topic, key).ok().flatten();
+        let key = match limit {
+            Limit::BatchBytes => "max.message.bytes",
+            Limit::MissingKeys => return setting("cleanup.policy")?.contains("compact").then_some(0),
+            _ if setting("message.timestamp.type")? != "CreateTime" => return None,
+            Limit::PastMillis => "message.timestamp.before.max.ms",
+            Limit::FutureMillis => "message.timestamp.after.max.ms",
+        };
+        setting(key)?.parse().ok()
     }
 }
