@@ -1,5 +1,7 @@
 //! The JDBC dialect interface, which abstracts over the differences between databases.
 
+use std::time::Duration;
+
 use arrow::array::RecordBatch;
 use streamkeeper_formats::codec::Encoder;
 use streamkeeper_types::schema::Field;
@@ -97,9 +99,15 @@ pub(super) trait Session: Send {
         self.execute("ROLLBACK")
     }
 
-    /// Whether deleting a row and inserting it again is known to have the same effect as updating it.
-    fn can_reinsert(&mut self, _table: &JdbcWriteTarget) -> Result<bool, DatabaseError> {
-        Ok(false)
+    /// Writes those upserts that only wait for each other's unique values, if the table allows that. During a
+    /// `pause`, their earlier rows are absent, so that other sessions can take those values.
+    fn swap(
+        &mut self,
+        _table: &JdbcWriteTarget,
+        _upserts: &[Change<'_>],
+        _pause: Duration,
+    ) -> Result<(), DatabaseError> {
+        Ok(())
     }
 
     /// Writes rows in one transaction.

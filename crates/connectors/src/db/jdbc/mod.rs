@@ -27,6 +27,7 @@ mod mysql_writer;
 mod postgres;
 mod postgres_arrays;
 mod postgres_lookup;
+mod postgres_swap;
 mod postgres_writer;
 mod scan_partitions;
 mod sink;

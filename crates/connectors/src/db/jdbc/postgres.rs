@@ -1,12 +1,14 @@
 //! The JDBC dialect for PostgreSQL. Rows are read as CSV with `COPY`.
 
+use std::time::Duration;
+
 use arrow::array::RecordBatch;
 use streamkeeper_formats::codec::Encoder;
 use streamkeeper_types::schema::{Field, TypeKind};
 
 use super::condition::{Constant, DatabaseColumnType, SqlBounds};
 use super::copy_text::CopyTextEncoder;
-use super::dialect::{Dialect, JdbcWriteTarget, LookupQuery, Rows, Session};
+use super::dialect::{Change, Dialect, JdbcWriteTarget, LookupQuery, Rows, Session};
 use super::postgres_lookup::{ColumnTypes, lookup_query, query_column_types};
 use super::{NULL, postgres_arrays, postgres_writer};
 use crate::db::DatabaseError;
@@ -209,8 +211,13 @@ impl Session for PostgresSession {
         self.connection.roll_back()
     }
 
-    fn can_reinsert(&mut self, table: &JdbcWriteTarget) -> Result<bool, DatabaseError> {
-        postgres_writer::can_reinsert(&mut self.connection, table)
+    fn swap(
+        &mut self,
+        table: &JdbcWriteTarget,
+        upserts: &[Change<'_>],
+        pause: Duration,
+    ) -> Result<(), DatabaseError> {
+        super::postgres_swap::swap(&mut self.connection, table, upserts, pause)
     }
 
     fn write(&mut self, table: &JdbcWriteTarget, rows: Rows<'_>) -> Result<(), DatabaseError> {

@@ -18,11 +18,11 @@ const CONSTRAINT_VIOLATIONS: [&str; 2] = ["23502", "23514"];
 
 /// A table's row type and columns on the server.
 #[derive(PartialEq, Eq)]
-struct Layout {
+pub(super) struct Layout {
     /// The row type, schema-qualified because a bare name such as `date` could mean a built-in type.
-    row_type: String,
+    pub(super) row_type: String,
     /// The quoted column names, in the order of the row type.
-    columns: Vec<String>,
+    pub(super) columns: Vec<String>,
 }
 
 /// Writes rows in one transaction.
@@ -98,29 +98,14 @@ fn has_triggers(connection: &mut Connection, table: &JdbcWriteTarget) -> Result<
     Ok(connection.query(&query)?.into_iter().flatten().flatten().any(|value| value == "t"))
 }
 
-/// Whether the sink writes all columns of an ordinary table, and no foreign key, trigger or rule observes deletes.
-pub(super) fn can_reinsert(
-    connection: &mut Connection,
-    table: &JdbcWriteTarget,
-) -> Result<bool, DatabaseError> {
-    let query = format!(
-        "SELECT 1 FROM pg_class AS c WHERE c.oid = {}::regclass AND relkind = 'r' AND NOT relhasrules \
-         AND NOT relhassubclass AND has_table_privilege(c.oid, 'DELETE') \
-         AND NOT EXISTS (SELECT 1 FROM pg_constraint WHERE confrelid = c.oid) \
-         AND NOT EXISTS (SELECT 1 FROM pg_trigger WHERE tgrelid = c.oid AND NOT tgisinternal)",
-        literal(&table.name)
-    );
-    if connection.query(&query)?.is_empty() {
-        return Ok(false);
-    }
-    Ok(query_layout(connection, table)?.columns.iter().all(|column| table.columns.contains(column)))
-}
-
 fn copy_statement(JdbcWriteTarget { name, columns, .. }: &JdbcWriteTarget) -> String {
     format!("COPY {name} ({}) FROM STDIN", columns.join(", "))
 }
 
-fn query_layout(connection: &mut Connection, table: &JdbcWriteTarget) -> Result<Layout, DatabaseError> {
+pub(super) fn query_layout(
+    connection: &mut Connection,
+    table: &JdbcWriteTarget,
+) -> Result<Layout, DatabaseError> {
     let query = format!(
         "SELECT a.attname, format('%I.%I', n.nspname, c.relname) FROM pg_attribute AS a JOIN pg_class AS c ON c.oid = a.attrelid JOIN pg_namespace \
          AS n ON n.oid = c.relnamespace WHERE c.oid = {}::regclass AND a.attnum > 0 AND NOT a.attisdropped ORDER BY a.attnum",
@@ -141,7 +126,7 @@ fn to_sql_literals(line: &[u8]) -> Vec<String> {
 }
 
 /// Builds a script with one statement per change.
-fn statement_per_change(
+pub(super) fn statement_per_change(
     JdbcWriteTarget { name, columns, keys }: &JdbcWriteTarget,
     changes: &[Change<'_>],
 ) -> String {

@@ -20,7 +20,7 @@ use streamkeeper_formats::codec::Encoder;
 use streamkeeper_types::row_kind::UPDATE_BEFORE;
 use streamkeeper_types::schema::Field;
 
-use self::rejection::{Conflict, Rejection, is_rejection, isolate, write_changes};
+use self::rejection::{Conflict, Rejection, delete_keys, is_rejection, isolate, write_changes};
 use super::contents::create_staging;
 use super::database::JdbcTable;
 use super::dialect::{Change, JdbcWriteTarget, Rows, Session};
@@ -128,6 +128,8 @@ impl Sink<RecordBatch> for JdbcSink {
             screen: self.screen.reporting_to(context.bad_rows()),
             conflicts: BTreeMap::new(),
             retry_conflicts_at: None,
+            release_values_at: (context.parallelism > 1).then_some(Timestamp::MIN),
+            deletes_rejected_keys: false,
             buffered_bytes: 0,
             clock: Arc::clone(&context.clock),
             flush_deadline: None,
@@ -155,6 +157,10 @@ struct Writer {
     /// The latest change of each key that a unique or foreign key has rejected.
     conflicts: BTreeMap<Vec<u8>, Conflict>,
     retry_conflicts_at: Option<Timestamp>,
+    /// When the unique values of conflicts may next be released to other subtasks. `None` if there are none.
+    release_values_at: Option<Timestamp>,
+    /// Whether the table's rows are being replaced, so that a rejected key must not retain its earlier row.
+    deletes_rejected_keys: bool,
     buffered_bytes: usize,
     clock: Arc<dyn Clock>,
     /// When the buffered rows must be flushed.
@@ -238,6 +244,12 @@ impl Writer {
         changes.extend((0..).zip(lines.map(|line| Change { key: &[], row: Some(line) })));
         // Some rows may be written before another failure.
         isolate(&mut **session, target, &changes, failure)
+            .and_then(|rejections| {
+                if self.deletes_rejected_keys {
+                    delete_keys(&mut **session, target, &rejections)?;
+                }
+                Ok(rejections)
+            })
             .map_err(|failure| DatabaseError { is_certain: false, ..failure })
     }
 

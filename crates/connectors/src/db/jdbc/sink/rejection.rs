@@ -4,6 +4,7 @@
 //! its error is pending.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use arrow::array::{ArrayRef, Int8Array, RecordBatch, new_null_array};
 use streamkeeper_dataflow::sink::SinkWriter;
@@ -17,6 +18,12 @@ use crate::db::DatabaseError;
 
 /// The delay before conflicts are retried. It grows by a millisecond per conflict, to bound the server's load.
 const CONFLICT_RETRY_DELAY_MS: i64 = 200;
+
+/// How long the unique values of conflicts are released, in retry delays, so that other subtasks retry meanwhile.
+const RELEASE_DELAYS: i64 = 2;
+
+/// The time between two releases, in retry delays. The subtask writes nothing during a release.
+const RELEASE_INTERVAL_DELAYS: i64 = 8;
 
 /// The SQLSTATE of a unique violation.
 const UNIQUE_VIOLATION: &str = "23505";
@@ -33,7 +40,11 @@ enum RejectionKind {
 
 /// Classifies an error by its SQLSTATE. Returns `None` unless a row has caused it.
 fn rejection_kind(failure: &DatabaseError) -> Option<RejectionKind> {
-    match failure.code.as_deref().filter(|_| !failure.is_transient)? {
+    if failure.is_transient {
+        return None;
+    }
+
+    match failure.code.as_deref()? {
         // NOT NULL, CHECK, a view's CHECK OPTION, an oversized index entry, and errors raised by triggers.
         "23502" | "23514" | "44000" | "54000" | "45000" | "P0001" => Some(RejectionKind::Check),
         code if code.starts_with("22") => Some(RejectionKind::Value),
@@ -49,8 +60,8 @@ pub(super) fn is_rejection(failure: &DatabaseError) -> bool {
 /// A change that waits for other rows to change.
 pub(super) struct Conflict {
     row: RecordBatch,
-    /// Whether another row has one of its unique values.
-    is_duplicate: bool,
+    /// The encoded row, if another row has one of its unique values.
+    duplicate: Option<Vec<u8>>,
 }
 
 pub(super) struct Rejection {
@@ -67,9 +78,11 @@ pub(super) fn isolate(
     changes: &[(u64, Change<'_>)],
     failure: DatabaseError,
 ) -> Result<Vec<Rejection>, DatabaseError> {
-    let Some(kind) = rejection_kind(&failure).filter(|_| interrupt::check().is_ok()) else {
+    let Some(kind) = rejection_kind(&failure) else { return Err(failure) };
+    if interrupt::check().is_err() {
         return Err(failure);
-    };
+    }
+
     session.roll_back()?;
     if let [(number, change)] = changes {
         // The table cannot hold such a key, so there is nothing to delete.
@@ -86,6 +99,22 @@ pub(super) fn isolate(
         }
     }
     Ok(rejections)
+}
+
+/// Deletes the earlier rows of rejected keys. A row remains if the table rejects its delete too.
+pub(super) fn delete_keys(
+    session: &mut dyn Session,
+    target: &JdbcWriteTarget,
+    rejections: &[Rejection],
+) -> Result<(), DatabaseError> {
+    if target.keys.is_empty() || rejections.is_empty() {
+        return Ok(());
+    }
+
+    let deletes = rejections.iter().map(|Rejection { number, key, .. }| (*number, Change { key, row: None }));
+    let deletes = Vec::from_iter(deletes);
+    write_changes(session, target, &deletes)
+        .or_else(|failure| isolate(session, target, &deletes, failure).map(drop))
 }
 
 pub(super) fn write_changes(
@@ -110,47 +139,58 @@ impl Writer {
                 continue;
             }
 
-            let is_duplicate = failure.is(UNIQUE_VIOLATION);
+            let duplicate = match self.latest_changes.get(&key) {
+                Some((_, encoded)) if failure.is(UNIQUE_VIOLATION) => encoded.clone(),
+                _ => None,
+            };
             let is_conflict = rejection_kind(&failure) == Some(RejectionKind::Conflict);
             self.screen.reject(&row, self.sink.database.operation_error("cannot write", failure))?;
             if is_conflict && self.screen.is_pending(&row)? {
-                self.conflicts.insert(key, Conflict { row, is_duplicate });
+                self.conflicts.insert(key, Conflict { row, duplicate });
             }
         }
 
         if !self.conflicts.is_empty() {
-            let delay_ms = CONFLICT_RETRY_DELAY_MS + self.conflicts.len() as i64;
+            let delay_ms = self.conflict_retry_delay_ms();
             self.retry_conflicts_at.get_or_insert(self.clock.now_ms() + delay_ms);
         }
         Ok(())
+    }
+
+    fn conflict_retry_delay_ms(&self) -> i64 {
+        CONFLICT_RETRY_DELAY_MS + self.conflicts.len() as i64
     }
 
     /// Writes the buffered rows, and then the conflicts that these may have resolved.
     pub(super) fn flush_with_conflicts(&mut self) -> OperatorResult<()> {
         self.flush()?;
         self.retry_conflicts()?;
+        self.swap_duplicates(Duration::ZERO)?;
 
-        let is_released = self
-            .release_unique_values()
-            .map_err(|failure| self.sink.database.operation_error("cannot write", failure))?;
-        if is_released {
-            self.retry_conflicts()?;
+        // The rows that remain may wait for rows of other subtasks, which wait for them in turn.
+        let now_ms = self.clock.now_ms();
+        if !self.conflicts.is_empty() && self.release_values_at.is_some_and(|at| at <= now_ms) {
+            let delay_ms = self.conflict_retry_delay_ms();
+            self.release_values_at = Some(now_ms + RELEASE_INTERVAL_DELAYS * delay_ms);
+            self.swap_duplicates(Duration::from_millis((RELEASE_DELAYS * delay_ms).unsigned_abs()))?;
         }
         Ok(())
     }
 
-    /// Deletes the outdated rows of the keys that wait for a unique value, if that has no side effect. Rows that
-    /// swap their values would otherwise wait for each other, possibly in different subtasks.
-    fn release_unique_values(&mut self) -> Result<bool, DatabaseError> {
-        let duplicates = self.conflicts.iter().filter(|(_, conflict)| conflict.is_duplicate);
-        let deletes = Vec::from_iter(duplicates.map(|(key, _)| Change { key, row: None }));
-        let Some(session) = &mut self.session else { return Ok(false) };
-        if deletes.is_empty() || self.staging.is_some() || !session.can_reinsert(&self.sink.target)? {
-            return Ok(false);
+    /// Resolves the conflicts of rows that swap their unique values.
+    fn swap_duplicates(&mut self, pause: Duration) -> OperatorResult<()> {
+        let changes =
+            self.conflicts.iter().map(|(key, conflict)| Change { key, row: conflict.duplicate.as_deref() });
+        let upserts = Vec::from_iter(changes.filter(|change| change.row.is_some()));
+        let Some(session) = &mut self.session else { return Ok(()) };
+        if upserts.is_empty() || self.staging.is_some() {
+            return Ok(());
         }
 
-        session.write(&self.sink.target, Rows::KeyedChanges(&deletes))?;
-        Ok(true)
+        session
+            .swap(&self.sink.target, &upserts, pause)
+            .map_err(|failure| self.sink.database.operation_error("cannot write", failure))?;
+        self.retry_conflicts()
     }
 
     fn retry_conflicts(&mut self) -> OperatorResult<()> {
@@ -181,6 +221,7 @@ impl Writer {
         session.roll_back().map_err(replace_error)?;
         session.execute(&delete_unstaged_sql(&self.sink.target)).map_err(replace_error)?;
 
+        self.deletes_rejected_keys = true;
         let fields = self.sink.fields(&self.sink.written);
         let query = format!("SELECT {} FROM {STAGING_TABLE}", database.select_sql(&fields));
         let mut written = Ok(());
@@ -189,6 +230,8 @@ impl Writer {
             written.is_ok()
         })?;
         written?;
+        self.flush()?;
+        self.deletes_rejected_keys = false;
         self.flush_with_conflicts()
     }
 
