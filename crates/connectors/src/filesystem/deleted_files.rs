@@ -1,17 +1,41 @@
-//! Finds the files that a job has read, and that no longer exist. A backfill would delete their rows from the sink.
+//! Finds the files that a job has read, and that were deleted or overwritten since. A backfill would delete their
+//! rows from the sink.
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::{BTreeMap, HashMap};
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use streamkeeper_dataflow::backfill::SourceProgress;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
-use streamkeeper_formats::file::files;
+use streamkeeper_files::disk;
+use streamkeeper_formats::file::files::{self, InputFile};
 use streamkeeper_types::ConnectorError;
 
 use super::relocation::root;
 use super::shares::{FileNameHash, FileShare, name_hash};
 use super::source::FileEnumeratorState;
+use super::version::Version;
+
+/// What a checkpoint records about the contents of a file.
+#[derive(Default)]
+struct KnownFile {
+    version: Option<Version>,
+    min_length: u64,
+}
+
+impl KnownFile {
+    fn matches(&self, file: &InputFile) -> std::io::Result<bool> {
+        if file.length < self.min_length {
+            return Ok(false);
+        }
+
+        let Some(version) = &self.version else { return Ok(true) };
+        let tag = if matches!(version, Version::Tagged(_)) { disk::about(&file.path)?.tag } else { None };
+        version.matches_file(&file.path, tag.as_deref())
+    }
+}
+
+type KnownFiles = HashMap<FileNameHash, KnownFile>;
 
 /// Describes the deleted files of the table at `path`, if there are any.
 pub(super) fn describe(
@@ -34,7 +58,7 @@ pub(super) fn describe(
             if !missing.is_empty() {
                 let directory = old_root.display();
                 return Ok(Some(format!(
-                    "{directory} lacks {} of the {known_count} files that the job has read",
+                    "{directory} lacks {} of the {known_count} files that the job has read, as they were deleted or overwritten",
                     missing.len()
                 )));
             }
@@ -44,13 +68,16 @@ pub(super) fn describe(
 }
 
 /// The files that a source has discovered, by their root directory. A source of another connector has none.
-fn known_files(source: &SourceProgress) -> OperatorResult<BTreeMap<PathBuf, HashSet<FileNameHash>>> {
-    let mut files: BTreeMap<PathBuf, HashSet<FileNameHash>> = BTreeMap::new();
+fn known_files(source: &SourceProgress) -> OperatorResult<BTreeMap<PathBuf, KnownFiles>> {
+    let mut files: BTreeMap<PathBuf, KnownFiles> = BTreeMap::new();
     let mut unassigned = Vec::new();
     match source.enumerator.as_deref().and_then(|state| serde_json::from_slice(state).ok()) {
         Some(FileEnumeratorState::Files { known, .. }) => {
-            let names = known.paths().iter().map(|path| name_hash(&known.root, path)).collect();
-            files.insert(known.root, names);
+            let of_root = files.entry(known.root.clone()).or_default();
+            for (name, (bytes, checksum)) in known.files {
+                let file = KnownFile { version: Some(Version::Begins(bytes, checksum)), min_length: 0 };
+                of_root.insert(name_hash(&known.root, &known.root.join(name)), file);
+            }
         }
         Some(FileEnumeratorState::Splits(splits)) => unassigned.extend(splits),
         None => return Ok(files),
@@ -58,14 +85,21 @@ fn known_files(source: &SourceProgress) -> OperatorResult<BTreeMap<PathBuf, Hash
 
     for split in source.splits.iter().chain(&unassigned) {
         if let Some(share) = FileShare::of(split)? {
-            files.entry(share.root).or_default().extend(share.known);
+            let of_root = files.entry(share.root).or_default();
+            of_root.extend(share.known.into_iter().map(|name| (name, KnownFile::default())));
+            for (name, tail) in share.tails {
+                of_root.insert(
+                    name,
+                    KnownFile { version: tail.version, min_length: tail.position.unwrap_or(0) },
+                );
+            }
         }
     }
     Ok(files)
 }
 
-/// Removes the files at `path` from `names`, which are relative to `root`.
-fn remove_existing(names: &mut HashSet<FileNameHash>, root: &Path, path: &Path) -> OperatorResult<()> {
+/// Removes the unchanged files at `path` from `names`, which are relative to `root`.
+fn remove_existing(names: &mut KnownFiles, root: &Path, path: &Path) -> OperatorResult<()> {
     if names.is_empty() {
         return Ok(());
     }
@@ -77,7 +111,12 @@ fn remove_existing(names: &mut HashSet<FileNameHash>, root: &Path, path: &Path) 
         listed => listed.map_err(OperatorError::fatal)?,
     };
     for file in existing {
-        names.remove(&name_hash(root, &file.path));
+        let name = name_hash(root, &file.path);
+        let Some(known) = names.get(&name) else { continue };
+        let read_error = |error| OperatorError::io(format!("cannot read {}", file.path.display()), &error);
+        if known.matches(&file).map_err(read_error)? {
+            names.remove(&name);
+        }
     }
     Ok(())
 }

@@ -22,7 +22,7 @@ pub(super) struct FileFingerprints {
     /// The table's path.
     path: PathBuf,
     pub(super) root: PathBuf,
-    files: BTreeMap<PathBuf, PrefixChecksum>,
+    pub(super) files: BTreeMap<PathBuf, PrefixChecksum>,
 }
 
 /// The directory to which file names are relative: the table's directory, the parent of its single file, or

@@ -30,7 +30,7 @@ pub(super) struct FileShare {
     pub(super) of: u32,
     /// The table's directory, to which file names are relative.
     pub(super) root: PathBuf,
-    /// All files seen so far.
+    /// All files seen so far, and a [`replaced_hash`] for each one that was overwritten.
     pub(super) known: Vec<FileNameHash>,
     /// The unfinished files, as split payloads.
     pub(super) open: Vec<Vec<u8>>,
@@ -71,6 +71,11 @@ impl FileShareV1 {
 pub(super) fn name_hash(root: &Path, path: &Path) -> FileNameHash {
     let name = path.strip_prefix(root).unwrap_or(path);
     xxh3_128(name.as_os_str().as_encoded_bytes()).to_le_bytes()
+}
+
+/// Stands for the earlier contents of an overwritten file. No file has this hash, so they count as deleted.
+pub(super) fn replaced_hash(name: FileNameHash) -> FileNameHash {
+    name.map(|byte| !byte)
 }
 
 impl FileShare {

@@ -21,7 +21,7 @@ use streamkeeper_types::ConnectorError;
 
 use super::reader::{FileReader, FinishedFile};
 use super::relocation::root;
-use super::shares::{BUNDLE_MAGIC, FileNameHash, FileShare, name_hash};
+use super::shares::{BUNDLE_MAGIC, FileNameHash, FileShare, name_hash, replaced_hash};
 use super::source::{FileRange, FileSource, decode_split, encode_split};
 use super::tail::{Change, Tail};
 use crate::rate_limit::MonotonicTime;
@@ -177,6 +177,9 @@ impl MonitoredShare {
         let has_partial_line =
             tail.position.zip(tail.length).is_some_and(|(position, length)| position < length);
         let change = tail.check(path, file.length, now_ms.saturating_sub(*since_ms));
+        if matches!(change, Ok(Change::Replaced(_))) {
+            self.known.insert(replaced_hash(name));
+        }
         match change {
             Ok(Change::None) => None,
             Ok(Change::Grown(range) | Change::FinalLine(range)) => Some(range),

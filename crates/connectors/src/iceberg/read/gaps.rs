@@ -5,9 +5,9 @@ use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_formats::options::Options;
 
 use super::super::catalog::{History, IcebergTableRef};
-use super::super::table::is_compaction;
-use super::incremental::ReadPosition;
+use super::incremental::{ReadPosition, deletes_rows};
 use super::metadata_tables::MetadataTable;
+use super::reader::IcebergSplit;
 use super::snapshot_selection::{SnapshotRange, SnapshotSelection};
 use crate::api::table::TableDescriptor;
 
@@ -33,15 +33,24 @@ pub(crate) fn find_gap(
     Ok(match selection.resolve_range(metadata) {
         Err(reason) => Some(reason),
         // A stream skips deletes, whereas the scan with which it starts applies them.
-        Ok(SnapshotRange::Whole(head)) if streams => metadata
-            .ancestors(head)
-            .filter(|snapshot| snapshot.parent.is_some() || snapshot.sequence > 1)
-            .find(|snapshot| snapshot.operation() != "append" && !is_compaction(snapshot))
-            .map(|snapshot| format!("snapshot {} has deleted or overwritten rows", snapshot.id)),
+        Ok(SnapshotRange::Whole(head)) if streams => {
+            let retained = metadata.ancestors(head).find(|snapshot| deletes_rows(snapshot));
+            let deleting =
+                retained.map(|snapshot| snapshot.id).or_else(|| skipped_delete(sources, &metadata.uuid));
+            deleting.map(|id| format!("snapshot {id} has deleted or overwritten rows"))
+        }
         Ok(SnapshotRange::Between(ReadPosition { snapshot, sequence }, _)) if selection.starts_at_time() => {
             let has_expired = snapshot.map_or(sequence > Some(0), |id| metadata.find(id).is_none());
             has_expired.then(|| "snapshots after its 'start-snapshot-timestamp' may have expired".to_owned())
         }
         Ok(_) => None,
     })
+}
+
+/// A snapshot whose deletes a stream of the table `uuid` has skipped. It may have expired since.
+fn skipped_delete(sources: &[SourceProgress], uuid: &str) -> Option<i64> {
+    // The splits of other connectors do not decode.
+    let splits = sources.iter().flat_map(|source| &source.splits);
+    let decoded = splits.filter_map(|split| IcebergSplit::decode(&split.payload).ok());
+    decoded.filter(|(table, _)| table == uuid).find_map(|(_, split)| split.skipped_delete())
 }

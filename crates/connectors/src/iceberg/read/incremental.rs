@@ -58,6 +58,12 @@ impl ReadPosition {
     }
 }
 
+/// Whether a snapshot may have removed rows of earlier ones.
+pub(super) fn deletes_rows(snapshot: &Snapshot) -> bool {
+    let is_first = snapshot.parent.is_none() && snapshot.sequence <= 1;
+    !is_first && snapshot.operation() != "append" && !is_compaction(snapshot)
+}
+
 /// Whether an incremental read includes a snapshot. Warns of a skipped snapshot that changes rows.
 pub(super) fn is_append(table: &Table, snapshot: &Snapshot) -> bool {
     let operation = snapshot.operation();
@@ -71,17 +77,20 @@ pub(super) fn is_append(table: &Table, snapshot: &Snapshot) -> bool {
     operation == "append"
 }
 
-/// The snapshots after a position up to and including `end`, oldest first.
+/// The snapshots after a position up to and including `end`, oldest first. `on_delete` receives the id of each
+/// one that deletes rows, even if it has expired.
 pub(super) fn snapshots_after(
     table: &Table,
     position: ReadPosition,
     end: Option<i64>,
+    mut on_delete: impl FnMut(i64),
 ) -> OperatorResult<Vec<&Snapshot>> {
     let metadata = &table.metadata;
     let position = position.with_known_sequence(&table.metadata);
     let mut unread: Vec<_> =
         metadata.ancestors(end).take_while(|s| Some(s.id) != position.snapshot).collect();
     unread.reverse();
+    unread.iter().filter(|snapshot| deletes_rows(snapshot)).for_each(|snapshot| on_delete(snapshot.id));
 
     let start = position.snapshot.map_or("the start of the read".to_owned(), |id| format!("snapshot {id}"));
     let is_read = |snapshot: &Snapshot| {
@@ -97,8 +106,12 @@ pub(super) fn snapshots_after(
                 Some(id) if expired.id == id => Some(true),
                 _ if is_read(expired) => Some(position.snapshot.is_none()),
                 _ if is_append(table, expired) => Some(false),
-                Some(id) if expired.parent == Some(id) => Some(true),
-                _ => None,
+                last_read => {
+                    if deletes_rows(expired) {
+                        on_delete(expired.id);
+                    }
+                    (last_read.is_some() && expired.parent == last_read).then_some(true)
+                }
             };
             if position.directly_precedes(oldest, metadata)
                 || table.search_expired(oldest, reaches_position)? == Some(true)

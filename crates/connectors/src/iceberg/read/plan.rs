@@ -109,7 +109,7 @@ impl Scan {
             SnapshotRange::Whole(None) => {}
             SnapshotRange::Whole(Some(id)) => tasks = self.plan_snapshot(self.table.snapshot(id)?, true)?,
             SnapshotRange::Between(from, to) => {
-                for snapshot in snapshots_after(&self.table, from, to)? {
+                for snapshot in snapshots_after(&self.table, from, to, |_| ())? {
                     tasks.extend(self.plan_snapshot(snapshot, false)?);
                     self.check_file_count(&tasks)?;
                 }

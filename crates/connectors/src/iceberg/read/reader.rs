@@ -49,6 +49,9 @@ pub(super) struct StreamingSplit {
     /// the payload. Earlier releases neither write nor read it.
     #[serde(skip)]
     sequence: Option<i64>,
+    /// A snapshot whose deletes the stream has skipped. It is stored after `sequence`.
+    #[serde(skip)]
+    skipped_delete: Option<i64>,
 }
 
 impl StreamingSplit {
@@ -57,7 +60,15 @@ impl StreamingSplit {
             SnapshotRange::Whole(snapshot) => (ReadPosition::START, snapshot.map(|id| (id, true))),
             SnapshotRange::Between(start, _) => (start, None),
         };
-        Self { share, shares, behind: start.snapshot, within, at: None, sequence: start.sequence }
+        Self {
+            share,
+            shares,
+            behind: start.snapshot,
+            within,
+            at: None,
+            sequence: start.sequence,
+            skipped_delete: None,
+        }
     }
 }
 
@@ -65,18 +76,27 @@ impl IcebergSplit {
     /// Serializes the split. `table` is the table's UUID.
     pub(super) fn to_split(&self, id: String, table: &str) -> OperatorResult<Split> {
         let sequence = if let Self::Follow(follow) = self { follow.sequence } else { None };
-        let payload = postcard::to_allocvec(&(table, self, sequence));
+        let payload = postcard::to_allocvec(&(table, self, sequence, self.skipped_delete()));
         let payload = payload.map_err(|e| OperatorError::fatal(format!("cannot serialize a split: {e}")))?;
         Ok(Split { id, payload, watermark: MIN_WATERMARK })
     }
 
+    /// A snapshot that has deleted rows which this split may have emitted.
+    pub(super) fn skipped_delete(&self) -> Option<i64> {
+        if let Self::Follow(follow) = self { follow.skipped_delete } else { None }
+    }
+
     /// Returns the table's UUID and the split.
-    fn decode(payload: &[u8]) -> postcard::Result<(String, Self)> {
+    pub(super) fn decode(payload: &[u8]) -> postcard::Result<(String, Self)> {
         let ((table, mut split), rest) = postcard::take_from_bytes::<(String, Self)>(payload)?;
         if let Self::Follow(follow) = &mut split
             && !rest.is_empty()
         {
-            follow.sequence = postcard::from_bytes(rest)?;
+            let (sequence, rest) = postcard::take_from_bytes(rest)?;
+            follow.sequence = sequence;
+            if !rest.is_empty() {
+                follow.skipped_delete = postcard::from_bytes(rest)?;
+            }
         }
         Ok((table, split))
     }
@@ -204,10 +224,7 @@ impl ActiveSplit {
                 })?;
                 self.due_ms =
                     now_ms.saturating_add(i64::try_from(interval.as_millis()).unwrap_or(i64::MAX).max(1));
-                self.snapshots = files.new_snapshots(
-                    &self.table,
-                    ReadPosition { snapshot: follow.behind, sequence: follow.sequence },
-                )?;
+                self.snapshots = files.new_snapshots(&self.table, follow)?;
             }
             return Ok(SplitPoll::Progress);
         };
@@ -244,15 +261,17 @@ impl ActiveSplit {
 }
 
 impl DataFileOpener {
-    /// Reloads the table, and returns the ids of the snapshots after a position. The scan keeps its resolved
+    /// Reloads the table, and returns the ids of the split's unread snapshots. The scan keeps its resolved
     /// columns, whose field ids survive a rename.
-    fn new_snapshots(&mut self, uuid: &str, position: ReadPosition) -> OperatorResult<VecDeque<i64>> {
+    fn new_snapshots(&mut self, uuid: &str, split: &mut StreamingSplit) -> OperatorResult<VecDeque<i64>> {
         if let Some(scan) = &mut self.scan {
             scan.table = self.config.table_ref.load(History::All)?;
         }
         let config = self.config.clone();
         let table = &self.scan(uuid)?.table;
-        let found = snapshots_after(table, position, table.metadata.reference(&config.selection.branch))?;
+        let position = ReadPosition { snapshot: split.behind, sequence: split.sequence };
+        let head = table.metadata.reference(&config.selection.branch);
+        let found = snapshots_after(table, position, head, |id| split.skipped_delete = Some(id))?;
         Ok(found.iter().map(|snapshot| snapshot.id).collect())
     }
 }
