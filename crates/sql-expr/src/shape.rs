@@ -21,11 +21,15 @@ impl Shape {
     }
 
     /// Whether a reader that was planned for `columns` of the `old` shape can read a table of this shape. The
-    /// key must be the same, and those columns must still exist with the same types.
+    /// key must be the same, and those columns must still exist with the same types. A table that had no key
+    /// must retain all its columns instead.
     #[doc(hidden)]
     pub fn serves(&self, old: &Self, columns: &[usize]) -> bool {
         let wanted = old.wanted(columns);
         let available = self.wanted(&Vec::from_iter(0..self.columns.len()));
+        if old.key.is_empty() {
+            return wanted.key.iter().all(|column| available.columns.contains(column));
+        }
         wanted.key == available.key && wanted.columns.iter().all(|column| available.columns.contains(column))
     }
 

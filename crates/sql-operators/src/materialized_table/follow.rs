@@ -22,6 +22,7 @@ use streamkeeper_types::row_kind::{DELETE, INSERT, UPDATE_AFTER, UPDATE_BEFORE};
 use streamkeeper_types::schema::{Field, to_arrow_schema};
 
 use super::BATCH_ROWS;
+use super::increments::{is_increment, to_counts};
 use super::rows::{TableRows, counts_and_epochs, with_count_column};
 use crate::account::{Footprint, SqlOperator};
 use crate::calc::changelog_schema;
@@ -119,6 +120,18 @@ impl TableChangelogOperator {
         if changes.is_empty() { Ok(()) } else { emit_changes(&mut changes) }
     }
 
+    fn apply_increments(
+        &mut self,
+        increments: &RecordBatch,
+        out: &mut dyn Output<RecordBatch>,
+    ) -> OperatorResult<()> {
+        let keys = key_columns(increments, &self.key)?;
+        let rows = self.rows()?;
+        let stored = rows.find(&keys, increments.num_rows())?;
+        let counted = to_counts(increments, &keys, &stored, rows.tiers.state.epoch)?;
+        self.apply_counts(counted, out)
+    }
+
     /// Retracts the rows that were not received again since [`SNAPSHOT_BEGIN`].
     fn retract_missing_rows(&mut self, out: &mut dyn Output<RecordBatch>) -> OperatorResult<()> {
         let schema = Self::input(&self.columns);
@@ -165,6 +178,7 @@ impl Operator<RecordBatch, RecordBatch> for TableChangelogOperator {
         match batch.column(self.columns.len()).as_primitive::<Int64Type>().values().first() {
             Some(&SNAPSHOT_BEGIN) => self.rows().map(|rows| rows.tiers.state.epoch += 1),
             Some(&SNAPSHOT_END) => self.retract_missing_rows(out),
+            Some(count) if is_increment(*count) => self.apply_increments(&batch, out),
             Some(_) => self.apply_counts(batch, out),
             None => Ok(()),
         }

@@ -4,7 +4,7 @@
 //!   checkpoint, which [`replaced_index`] finds by key (no I/O)
 //! - [`shard`]: the rows and the history under a lock; [`writer`]: the operator that writes them
 //! - [`reader`]: reads all shards as one table, also for lookup joins; [`source`]: the source for jobs;
-//!   [`follow`]: turns the source's output into a changelog
+//!   [`follow`]: turns the source's output into a changelog, which [`increments`] continues after an ALTER
 //! - consistency across tables: [`alignment`] finds the version boundaries in a changelog, [`inputs`] records
 //!   them per checkpoint, and [`snapshot`] pins the versions of a query that [`agreement`] chooses
 //! - [`plain`]: tables that DML statements write directly
@@ -14,6 +14,7 @@ mod alignment;
 mod change_counter;
 mod follow;
 mod history;
+mod increments;
 mod inputs;
 mod plain;
 mod reader;

@@ -22,6 +22,7 @@ use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_net::backoff::Backoff;
 use streamkeeper_types::schema::{Field, to_arrow_schema};
 
+use super::increments::INCREMENTS_KEY;
 use super::plain::{LocalTable, Uncommitted};
 use super::snapshot::QuerySnapshot;
 use super::{BATCH_ROWS, Shape};
@@ -44,6 +45,7 @@ pub struct Reader {
     name: TableName,
     expected_schema: ExpectedSchema,
     keys: SchemaRef,
+    has_key: bool,
     snapshot: Option<Arc<QuerySnapshot>>,
     is_plain: bool,
     /// The session-local plain table to read, instead of a table in the cluster.
@@ -81,6 +83,7 @@ impl Reader {
             name,
             expected_schema: shape.wanted(columns),
             keys: to_arrow_schema(&keys),
+            has_key: !shape.key.is_empty(),
             snapshot: None,
             is_plain: false,
             local: None,
@@ -325,7 +328,16 @@ impl Reader {
         should_continue: ShouldContinue<'_>,
     ) -> Result<(Arc<TableLocation>, ShardResponses), ShardError> {
         self.with_retries(should_continue, |location| {
-            let responses = location.ask_all(&self.expected_schema, &ShardQuery::Follow)?;
+            let responses = match location.ask_all(&self.expected_schema, &ShardQuery::Follow) {
+                Err(ShardError::Unfit(_)) if !self.has_key => {
+                    let key = vec![INCREMENTS_KEY.to_owned()];
+                    location.ask_all(
+                        &ExpectedSchema { key, ..self.expected_schema.clone() },
+                        &ShardQuery::Follow,
+                    )?
+                }
+                responses => responses?,
+            };
             Ok((location.clone(), responses.into_iter().map(|(_, response)| response).collect()))
         })
     }

@@ -26,6 +26,7 @@ pub(super) use self::handle::ShardHandle;
 use super::Shape;
 use super::change_counter::ChangeCounter;
 use super::history::{Barrier, History};
+use super::increments::INCREMENTS_KEY;
 use super::plain::WriteQueue;
 use super::rows::{Epoch, TableRows, counts_and_epochs};
 use crate::keyed::KeyedOperator;
@@ -210,7 +211,7 @@ impl Shard {
                     .tag(format!("it has been altered, and {what}: run the statement again")),
             )
         };
-        if !wanted.key.is_empty() && wanted.key != *key {
+        if !wanted.key.is_empty() && wanted.key != *key && wanted.key != [INCREMENTS_KEY] {
             return Err(altered(format!("its key is no longer ({})", wanted.key.join(", "))));
         }
         let position = |name: &String| {

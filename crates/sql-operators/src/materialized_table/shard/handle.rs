@@ -5,7 +5,7 @@ use std::sync::{Arc, PoisonError};
 use std::time::{Duration, Instant};
 
 use arrow::array::{BooleanArray, RecordBatch};
-use arrow::compute::filter_record_batch;
+use arrow::compute::{concat_batches, filter_record_batch};
 use streamkeeper_dataflow::queryable::versions::{JobProgress, Provenance, ShardDetails, TableVersion};
 use streamkeeper_dataflow::queryable::writes::{WriteId, WriteSession};
 use streamkeeper_dataflow::queryable::{
@@ -16,8 +16,9 @@ use streamkeeper_dataflow::{OperatorError, OperatorResult, queryable};
 use super::Shard;
 use crate::materialized_table::BATCH_ROWS;
 use crate::materialized_table::history::{Barrier, FollowerStep};
+use crate::materialized_table::increments::{INCREMENTS_KEY, SeenKeys, to_increments};
 use crate::materialized_table::plain::ShardWriteSession;
-use crate::materialized_table::rows::{Snapshot, counts_and_epochs};
+use crate::materialized_table::rows::{Epoch, Snapshot, counts_and_epochs};
 
 /// Maximum number of concurrent snapshots. Each pins rows in memory that the table may have replaced since.
 const MAX_SNAPSHOTS: usize = 256;
@@ -27,6 +28,10 @@ const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
 
 fn transient_error(error: OperatorError) -> ShardError {
     ShardError::Passing(error.to_string())
+}
+
+fn lagging_reader_error() -> OperatorError {
+    OperatorError::recoverable("the reader has fallen behind the retained change history")
 }
 
 /// The readers' handle to a shard.
@@ -113,6 +118,7 @@ impl queryable::Shard for ShardHandle {
                         barrier: selected,
                         rows,
                         follower,
+                        sends_increments: request.wanted.key == [INCREMENTS_KEY],
                     })
                 }
             };
@@ -181,6 +187,8 @@ struct Scan {
     /// A snapshot of the current rows, and the replaced rows.
     rows: Option<(Snapshot, Vec<RecordBatch>)>,
     follower: Option<u64>,
+    /// Whether the follower gets increments instead of counts.
+    sends_increments: bool,
 }
 
 type ChunkConsumer<'a> = &'a mut dyn FnMut(ShardChunk, Option<&Provenance>) -> OperatorResult<()>;
@@ -201,7 +209,9 @@ impl Scan {
                         .map(|(count, written)| Some(*count > 0 && *written <= epoch)),
                 );
                 if visible.true_count() > 0 {
-                    each(ShardChunk::Rows(filter_record_batch(&rows.project(&counted)?, &visible)?), None)?;
+                    let rows = filter_record_batch(&rows.project(&counted)?, &visible)?;
+                    let rows = if self.sends_increments { to_increments(&rows, 1)? } else { rows };
+                    each(ShardChunk::Rows(rows), None)?;
                 }
             }
             Ok(())
@@ -217,11 +227,17 @@ impl Scan {
     /// Sends the changes of each later version, and a heartbeat while there are none.
     fn follow(&self, follower: u64, each: ChunkConsumer<'_>) -> OperatorResult<()> {
         let shard = &self.shard;
+        let mut sent_epoch = self.barrier.epoch;
         let mut reached = Some(shard.provenance(&self.barrier));
         each(ShardChunk::Whole, reached.as_ref())?;
         loop {
             let before = shard.follower_wakeups.current();
             match shard.with_state(|state| Ok(state.history.advance(follower)))? {
+                FollowerStep::Changes(barrier, keys) if self.sends_increments => {
+                    self.send_increments(sent_epoch, barrier.epoch, keys, each)?;
+                    sent_epoch = barrier.epoch;
+                    reached = Some(shard.provenance(&barrier));
+                }
                 FollowerStep::Changes(barrier, keys) => {
                     reached = self.send_changes(&barrier, keys, each)?.then(|| shard.provenance(&barrier));
                 }
@@ -229,13 +245,37 @@ impl Scan {
                     continue;
                 }
                 FollowerStep::UpToDate => {}
-                FollowerStep::ChangesEvicted => {
-                    let reason = "the reader has fallen behind the retained change history";
-                    return Err(OperatorError::recoverable(reason));
-                }
+                FollowerStep::ChangesEvicted => return Err(lagging_reader_error()),
             }
             each(ShardChunk::Whole, reached.as_ref())?;
         }
+    }
+
+    /// Sends the increments that lead from one version to another.
+    fn send_increments(
+        &self,
+        from: Epoch,
+        to: Epoch,
+        keys: Vec<RecordBatch>,
+        each: ChunkConsumer<'_>,
+    ) -> OperatorResult<()> {
+        // A key is listed once per epoch, and a version can span several.
+        let mut seen = SeenKeys::default();
+        for keys in keys {
+            let (_, is_new) = seen.add(keys.columns(), keys.num_rows())?;
+            let keys = filter_record_batch(&keys, &is_new)?;
+            let increments = self.shard.with_state(|state| {
+                if state.history.versions().all(|retained| retained.epoch != from) {
+                    return Ok(None);
+                }
+
+                let removed = to_increments(&self.shard.look_up(state, from, &keys, &self.columns)?, -1)?;
+                let added = to_increments(&self.shard.look_up(state, to, &keys, &self.columns)?, 1)?;
+                Ok(Some(concat_batches(added.schema_ref(), [&removed, &added])?))
+            })?;
+            each(ShardChunk::Rows(increments.ok_or_else(lagging_reader_error)?), None)?;
+        }
+        Ok(())
     }
 
     /// Sends the rows that the keys have in the version of `barrier`. Returns `false` if that version was
