@@ -1,6 +1,6 @@
 //! Expressions that turn the error of a row into a value, and raise it later.
 //!
-//! An *error value* is a message, or NULL if the row did not fail.
+//! An *error value* is a message with [its row](super::error_rows), or NULL if the row did not fail.
 //!
 //! Invariant: `checked(error_of(e), value_of(e))` has the values and the errors of `e`. Cancellation, memory
 //! limits and the loss of a UDF's process are never captured.
@@ -16,6 +16,7 @@ use streamkeeper_types::schema::{DataType, Field, TypeKind};
 
 use super::budget::{self, Frame};
 use super::call_site::{CallSite, split_label};
+use super::error_rows::{ReadColumns, message_of};
 use super::functions::signature::{Function, Volatility, internal};
 use super::infer::{FunctionError, typed_call};
 use super::{
@@ -68,6 +69,14 @@ pub fn calls_udf(expr: &ScalarExpr) -> bool {
 /// The error value of `expr`.
 pub fn error_of(expr: ScalarExpr) -> ScalarExpr {
     typed_call(ERROR_OF, vec![expr], DataType::string())
+}
+
+/// The column names that the result of `expr` contains, if it is a new error value.
+pub fn recorded_names(expr: &ScalarExpr) -> Vec<String> {
+    match expr {
+        ScalarExpr::Call { function: ERROR_OF | ATTEMPT, .. } => ReadColumns::of(expr).declared_names(),
+        _ => Vec::new(),
+    }
 }
 
 /// The value of `expr`, or an arbitrary value of its type where it fails.
@@ -202,7 +211,8 @@ pub(super) fn compile_call(
     let operand = compile(&args[0], ctx)?;
     // The optimizer can inline a UDF into the operand.
     let is_enabled = output == CaptureOutput::Attempt || !calls_udf(&args[0]);
-    Ok(Some(Arc::new(CaptureExpr { operand, output, is_enabled, data_type: data_type.clone() })))
+    let columns = ReadColumns::of(&args[0]);
+    Ok(Some(Arc::new(CaptureExpr { operand, columns, output, is_enabled, data_type: data_type.clone() })))
 }
 
 #[derive(Debug)]
@@ -217,7 +227,7 @@ impl Expr for CheckedExpr {
         let errors = errors.array().as_string::<i32>();
         if batch.num_rows() > 0
             && errors.null_count() < errors.len()
-            && let Some(message) = errors.iter().flatten().next()
+            && let Some(message) = errors.iter().flatten().next().map(message_of)
         {
             if message.starts_with(EXCEPTION_TAG) {
                 task::rethrow_exception();
@@ -243,6 +253,7 @@ enum CaptureOutput {
 #[derive(Debug)]
 struct CaptureExpr {
     operand: ExprRef,
+    columns: ReadColumns,
     output: CaptureOutput,
     /// Whether errors are captured. Otherwise they are raised at once.
     is_enabled: bool,
@@ -251,17 +262,22 @@ struct CaptureExpr {
 
 impl CaptureExpr {
     /// The result for one row that has failed.
-    fn failed_row(&self, EvalError(mut message): EvalError) -> Result<ArrayRef, EvalError> {
+    fn failed_row(
+        &self,
+        row: &RecordBatch,
+        EvalError(mut message): EvalError,
+    ) -> Result<ArrayRef, EvalError> {
         if task::catch_exception() {
             message.insert(0, EXCEPTION_TAG);
         }
 
-        let error: ArrayRef = Arc::new(StringArray::from(vec![message]));
+        let error =
+            || -> ArrayRef { Arc::new(StringArray::from(vec![self.columns.error_value(&message, row)])) };
         match self.output {
-            CaptureOutput::Error => Ok(error),
+            CaptureOutput::Error => Ok(error()),
             CaptureOutput::TrueOnError => Ok(Arc::new(BooleanArray::from(vec![true]))),
             CaptureOutput::Value => arbitrary_value(&self.data_type),
-            CaptureOutput::Attempt => self.attempts(error, arbitrary_value(self.operand.data_type())?),
+            CaptureOutput::Attempt => self.attempts(error(), arbitrary_value(self.operand.data_type())?),
         }
     }
 
@@ -303,7 +319,7 @@ impl Expr for CaptureExpr {
             }
             Ok(values) => return Ok(values),
             Err(error) if row_count == 0 || !self.may_capture() => return Err(error),
-            Err(error) if row_count == 1 => self.failed_row(error)?,
+            Err(error) if row_count == 1 => self.failed_row(batch, error)?,
             Err(_) => {
                 task::catch_exception();
                 frame.retain(0)?;

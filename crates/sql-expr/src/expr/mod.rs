@@ -26,6 +26,8 @@ pub mod equality;
 #[doc(hidden)]
 pub mod equivalents;
 #[doc(hidden)]
+pub mod error_rows;
+#[doc(hidden)]
 pub mod error_values;
 mod eval;
 #[cfg(test)]

@@ -12,6 +12,7 @@ use streamkeeper_types::schema::DataType;
 
 use crate::expr::ScalarExpr;
 use crate::expr::call_site::split_label;
+use crate::expr::error_values::recorded_names;
 use crate::plan::digest::{connector_text, expression, fingerprint, kind_name, list, node_text, quoted};
 use crate::plan::spec::AggregateCall;
 use crate::plan::{Node, Plan, Table};
@@ -148,7 +149,10 @@ impl Lineage {
         let text = match expr {
             ScalarExpr::Column { index, .. } => return self.columns[*index].clone(),
             ScalarExpr::Literal { .. } | ScalarExpr::Outer { .. } => expression(expr),
-            ScalarExpr::Call { function, args, .. } => self.call(function, args),
+            // A retraction would miss a stored error value that has other names.
+            ScalarExpr::Call { function, args, .. } => {
+                self.call(function, args) + &recorded_names(expr).join(",")
+            }
             ScalarExpr::User { function, args, .. } => {
                 self.calls_udf = true;
                 format!("{} {:?}", function.identity, self.expressions(args))

@@ -56,10 +56,12 @@ impl Capturer<'_> {
             || !has_safe_key;
 
         for (at, condition) in calc.conditions.iter().enumerate() {
-            let part = if calc.is_join_condition(condition, has_safe_key) {
-                correlation_key(condition).map(|[inner, _]| inner).filter(|_| diverts_keys)
-            } else {
+            let part = if !calc.is_join_condition(condition, has_safe_key) {
                 Some(condition.clone())
+            } else if diverts_keys {
+                correlation_key(condition).map(|[inner, _]| inner)
+            } else {
+                None
             };
             if let Some(part) = part.filter(|part| self.needs_own_column(part)) {
                 return self.apply_calc_in_two_steps(input, calc, at, &part);

@@ -89,7 +89,7 @@ impl JoinShape {
 
     /// The input that an uncorrelated expression reads, if it reads exactly one.
     fn side_of(&self, expr: &ScalarExpr) -> Option<usize> {
-        side_of(expr, self.widths[0]).filter(|_| !expr.reads_outer())
+        if expr.reads_outer() { None } else { side_of(expr, self.widths[0]) }
     }
 
     fn on_input(&self, expr: &ScalarExpr, side: usize) -> ScalarExpr {
@@ -249,7 +249,11 @@ impl Capturer<'_> {
     /// Returns the new join below a projection that drops the column.
     fn with_key_column(&self, plan: &Plan, inputs: &[PlanRef; 2], shape: &JoinShape) -> Option<Plan> {
         let Node::Join { ttl, .. } = plan.node else { return None };
-        let key = shape.key(shape.conditions.first()?).filter(|_| !shape.has_safe_key())?;
+        if shape.has_safe_key() {
+            return None;
+        }
+
+        let key = shape.key(shape.conditions.first()?)?;
         let side = (0..2).find(|side| self.needs_own_column(key[*side]))?;
 
         let mut inputs = inputs.clone().map(PlanRef::into_plan);

@@ -3,6 +3,7 @@
 use streamkeeper_types::schema::DataType;
 
 use crate::expr::ScalarExpr;
+use crate::expr::error_rows::ERROR_COLUMN_PREFIX;
 use crate::expr::error_values::{checked, first_error, split_checked};
 use crate::plan::columns::ColumnUse;
 use crate::plan::spec::JoinKind;
@@ -19,7 +20,7 @@ pub(crate) struct UncheckedPlan {
 }
 
 pub(super) fn error_column(position: usize) -> Column {
-    Column::new(format!("$error{position}"), DataType::string())
+    Column::new(format!("{ERROR_COLUMN_PREFIX}{position}"), DataType::string())
 }
 
 impl UncheckedPlan {
