@@ -1,6 +1,7 @@
 //! The MATCH_RECOGNIZE operator: finds patterns in the time-ordered rows of each partition.
 //!
 //! - [`pattern`]: the NFA, without I/O; [`attempts`]: the queue of partial matches
+//! - [`matching`]: runs the NFA of each partition, and emits its matches
 //! - [`values`]: evaluates conditions and measures on a match; [`row_condition`]: fast path for conditions
 //! - [`stored`]: the checkpoint format; [`prefetch`]: hides the cache misses of many partitions
 //!
@@ -9,6 +10,7 @@
 //! match.
 
 pub mod attempts;
+mod matching;
 pub mod pattern;
 mod prefetch;
 #[doc(hidden)]
@@ -25,7 +27,6 @@ use arrow::array::{ArrayRef, AsArray, RecordBatch, UInt32Array};
 use arrow::compute::{SortOptions, take_record_batch};
 use arrow::datatypes::SchemaRef;
 use arrow::row::{RowConverter, SortField};
-use streamkeeper_connector_api::bad_rows::describe_row;
 use streamkeeper_dataflow::bad_rows::BadRows;
 use streamkeeper_dataflow::metrics::TaskMetrics;
 use streamkeeper_dataflow::operator::{OperatorContext, Output};
@@ -39,7 +40,7 @@ use streamkeeper_types::schema::{Field, to_arrow_schema};
 use self::pattern::{Nfa, NfaState, PartialMatch, StepBuffers};
 use self::row_condition::RowCondition;
 use self::stored::corrupt_state;
-use self::values::{MatchExpr, MatchView};
+use self::values::MatchExpr;
 use super::join::row_store::{CapturedChunk, NO_ROW, RowStore, split_extra};
 use super::join::{fingerprint, key_types, millis, placeholder_key_table};
 use super::keyed::{
@@ -52,7 +53,6 @@ use crate::spec::SortKey;
 const ROWS_STATE: &str = "match-rows";
 const ATTEMPTS_STATE: &str = "match-attempts";
 const TIME_ATTRIBUTE_LABEL: &str = "the time attribute of MATCH_RECOGNIZE";
-const OUTPUT_ROWS: usize = 8192;
 /// Approximate size of a partial match (also called an attempt).
 const ATTEMPT_BYTES: usize = 96;
 /// Maximum number of partial matches per partition. Each one is evaluated for every row.
@@ -146,14 +146,6 @@ impl Partition {
     fn new(nfa: &Nfa) -> Self {
         Self { events: Events::default(), nfa_state: NfaState::new(nfa), counted_attempts: 0, deadline: None }
     }
-}
-
-/// The partitions that a watermark may have changed. A key can be repeated.
-#[derive(Default)]
-struct TouchedKeys {
-    all: Vec<u32>,
-    /// The keys of the partitions in which a partial match may time out.
-    overdue: Vec<u32>,
 }
 
 /// A restored partial match, with its partition and the time of its first row.
@@ -275,253 +267,6 @@ impl MatchRecognizeState {
         let partitions = self.keys.capacity().max(self.partitions.len());
         self.partitions.resize_with(partitions, || Partition::new(&self.nfa));
         self.pending.reserve_keys(partitions);
-    }
-
-    /// Advances the NFA of a partition by one row.
-    fn advance_nfa(&mut self, key: u32, event: Event) -> OperatorResult<()> {
-        streamkeeper_dataflow::interrupt::check()?;
-        self.time_out(key, event.time);
-
-        let spec = &self.spec;
-        let rows = &self.rows;
-        let row_conditions = &self.row_conditions;
-        let Partition { events, nfa_state, .. } = &mut self.partitions[key as usize];
-        let number = events.first_number + events.rows.len() as u64;
-        events.rows.push_back(event);
-        let events = &*events;
-
-        // A condition that fails does not hold. The row has one error, however many matches have tested it.
-        let failure = std::cell::Cell::new(None);
-        let accepts = |attempt: &PartialMatch, variable: usize| match &spec.conditions[variable] {
-            Condition::Computed(condition) => {
-                let view = MatchView { events, rows: attempt, time: event.time };
-                match row_conditions.get(variable) {
-                    Some(Some(condition)) => Ok(condition.is_true(&view, rows)),
-                    _ => match condition.is_true(view, rows) {
-                        Err(error) if error.is_bad_row() => {
-                            failure.set(Some(error));
-                            Ok(false)
-                        }
-                        result => result,
-                    },
-                }
-            }
-            _ => Ok(event.accepted_variables & (1 << variable) != 0),
-        };
-        let complete_matches =
-            nfa_state.step_with(&mut self.step_buffers, &self.nfa, spec.skip, number, accepts)?;
-        if let Some(error) = failure.take() {
-            let row = rows.gather(&[events.slot(number)])?;
-            self.bad_rows.reject(error, || describe_row(&spec.input, &row))?;
-        }
-
-        if nfa_state.size() > self.max_attempts {
-            return Err(OperatorError::fatal(format!(
-                "MATCH_RECOGNIZE has more than {} partial matches in one partition: add a WITHIN \
-                 clause to the pattern, or use more selective conditions",
-                self.max_attempts
-            )));
-        }
-
-        self.check_skip_target(&complete_matches)?;
-        self.complete_matches.extend(complete_matches.into_iter().map(|rows| (key, rows, event.time)));
-        Ok(())
-    }
-
-    /// Drains `events` into their partitions, whose keys are added to `touched`.
-    fn advance_all_nfas(
-        &mut self,
-        events: &mut Vec<(u32, Event)>,
-        now: Timestamp,
-        touched: &mut TouchedKeys,
-    ) -> OperatorResult<()> {
-        for events in events.chunks(PREFETCH_ROWS) {
-            self.prefetch_steps(events.iter().map(|(key, _)| *key));
-            for (key, event) in events {
-                self.advance_nfa(*key, *event)?;
-                touched.all.push(*key);
-                if self.deadline(*key).is_some_and(|deadline| deadline <= now) {
-                    touched.overdue.push(*key);
-                }
-            }
-        }
-        events.clear();
-        Ok(())
-    }
-
-    /// Fails if the target of AFTER MATCH SKIP TO is missing or is the match's first row. Skipping to the
-    /// first row would find the same match again.
-    fn check_skip_target(&self, complete_matches: &[PartialMatch]) -> OperatorResult<()> {
-        let (SkipStrategy::ToFirst(variable) | SkipStrategy::ToLast(variable)) = self.spec.skip else {
-            return Ok(());
-        };
-
-        for complete in complete_matches {
-            let rows = complete.rows_of(Some(variable));
-            let next = if matches!(self.spec.skip, SkipStrategy::ToFirst(_)) {
-                rows.start
-            } else {
-                rows.end.max(1) - 1
-            };
-            if rows.is_empty() || next == complete.start {
-                let name = &self.spec.elements[variable].name;
-                return Err(OperatorError::fatal(format!(
-                    "AFTER MATCH SKIP TO {name} failed: the match has no {name} row after its first \
-                     row, so matching cannot advance"
-                )));
-            }
-        }
-        Ok(())
-    }
-
-    /// Drops the partial matches of a partition that have exceeded WITHIN at `now`.
-    fn time_out(&mut self, key: u32, now: Timestamp) {
-        let Some(within_ms) = self.spec.within_ms else { return };
-        let Partition { events, nfa_state, .. } = &mut self.partitions[key as usize];
-        let has_timed_out =
-            |start: &u64| events.get(*start).is_some_and(|event| now.saturating_sub(event.time) >= within_ms);
-        // Rows are in time order, so the oldest partial match is the first to time out.
-        let Some(first) = nfa_state.first_row().filter(has_timed_out) else { return };
-        let last =
-            nfa_state.attempts().map(|partial| partial.start).filter(has_timed_out).fold(first, u64::max);
-        let complete_matches = nfa_state.give_up(self.spec.skip, last + 1);
-        self.complete_matches.extend(complete_matches.into_iter().map(|rows| (key, rows, now)));
-    }
-
-    /// Drops the rows of these partitions that can no longer be part of a match, and removes empty
-    /// partitions. `keys` must be distinct.
-    fn prune(&mut self, keys: &[u32]) {
-        let mut unused_slots = Vec::new();
-        let mut empty_keys = Vec::new();
-        for keys in keys.chunks(PREFETCH_ROWS) {
-            self.prefetch_partitions(keys.iter().copied());
-            for &key in keys {
-                let partition = &mut self.partitions[key as usize];
-                partition.events.drop_before(partition.nfa_state.first_row(), &mut unused_slots);
-
-                let is_empty = partition.events.rows.is_empty() && self.pending.row_count(key) == 0;
-                let attempts = if is_empty { 0 } else { partition.nfa_state.size() };
-                self.attempt_count = self.attempt_count + attempts
-                    - std::mem::replace(&mut partition.counted_attempts, attempts);
-                if is_empty {
-                    *partition = Partition::new(&self.nfa);
-                    empty_keys.push(key);
-                } else {
-                    self.schedule_timeout(key);
-                }
-            }
-        }
-        self.rows.remove_all(&unused_slots);
-        self.keys.remove_all(&empty_keys);
-    }
-
-    /// Schedules a partition's next timeout in `deadlines`, unless its entry there is already early enough.
-    fn schedule_timeout(&mut self, key: u32) {
-        let Some(deadline) = self.deadline(key) else { return };
-        let scheduled = &mut self.partitions[key as usize].deadline;
-        if scheduled.is_none_or(|scheduled| scheduled > deadline) {
-            *scheduled = Some(deadline);
-            self.deadlines.insert((deadline, key));
-        }
-    }
-
-    /// When the oldest partial match of a partition times out.
-    fn deadline(&self, key: u32) -> Option<Timestamp> {
-        let Partition { events, nfa_state, .. } = self.partitions.get(key as usize)?;
-        // In processing time, partial matches time out only at the partition's next row, as in Flink.
-        let within_ms = self.spec.within_ms.filter(|_| self.spec.time.is_some())?;
-        Some(events.get(nfa_state.first_attempt()?)?.time.saturating_add(within_ms))
-    }
-
-    /// Matches the pending rows up to `now`, applies the timeouts, and returns the partitions that may have
-    /// changed.
-    fn advance(&mut self, now: Timestamp) -> OperatorResult<Vec<u32>> {
-        let mut touched = TouchedKeys::default();
-        let mut events = Vec::new();
-        let mut due = Vec::new();
-        while self.pending.pop_due(now, &mut events).is_some() {
-            if let Some(converter) = &self.converter
-                && events.len() > 1
-            {
-                let slots: Vec<u32> = events.iter().map(|(_, event)| event.slot).collect();
-                let keys = self.spec.order.iter().map(|key| self.rows.column(key.column, &slots));
-                let order = converter.convert_columns(&keys.collect::<OperatorResult<Vec<_>>>()?)?;
-                let mut indices: Vec<usize> = (0..events.len()).collect();
-                indices.sort_by(|a, b| order.row(*a).cmp(&order.row(*b)));
-                events = indices.into_iter().map(|at| events[at]).collect();
-            }
-
-            due.append(&mut events);
-            if due.len() >= PREFETCH_ROWS {
-                self.advance_all_nfas(&mut due, now, &mut touched)?;
-            }
-        }
-        self.advance_all_nfas(&mut due, now, &mut touched)?;
-
-        while let Some((_, key)) = self.deadlines.first().copied().filter(|(deadline, _)| *deadline <= now) {
-            self.deadlines.pop_first();
-            self.partitions[key as usize].deadline = None;
-            // Skip a partition without rows: its deadline is stale, and its key id may have been freed.
-            if !self.partitions[key as usize].events.rows.is_empty() {
-                touched.all.push(key);
-                touched.overdue.push(key);
-            }
-        }
-
-        for keys in [&mut touched.all, &mut touched.overdue] {
-            keys.sort_unstable();
-            keys.dedup();
-        }
-        for keys in touched.overdue.chunks(PREFETCH_ROWS) {
-            self.prefetch_partitions(keys.iter().copied());
-            keys.iter().for_each(|key| self.time_out(*key, now));
-        }
-        Ok(touched.all)
-    }
-
-    /// Evaluates the measures of the complete matches, and emits them.
-    fn emit(&mut self, out: &mut dyn Output<RecordBatch>) -> OperatorResult<()> {
-        let complete_matches = std::mem::take(&mut self.complete_matches);
-        for complete_matches in complete_matches.chunks(OUTPUT_ROWS) {
-            let matches: Vec<MatchView<'_>> = complete_matches
-                .iter()
-                .map(|(key, rows, time)| MatchView {
-                    events: &self.partitions[*key as usize].events,
-                    rows,
-                    time: *time,
-                })
-                .collect();
-
-            let keys: Vec<u32> = complete_matches.iter().map(|(key, _, _)| *key).collect();
-            self.emit_measures(&keys, &matches, out)?;
-        }
-        Ok(())
-    }
-
-    /// Emits the matches whose measures do not fail. The last row of any other match is a bad row.
-    fn emit_measures(
-        &self,
-        keys: &[u32],
-        matches: &[MatchView<'_>],
-        out: &mut dyn Output<RecordBatch>,
-    ) -> OperatorResult<()> {
-        let measures = self.spec.measures.iter().map(|measure| measure.eval(matches, &self.rows));
-        let error = match measures.collect::<OperatorResult<Vec<_>>>() {
-            Ok(measures) => {
-                let columns = [self.keys.key_columns(keys)?, measures].concat();
-                return out.emit(RecordBatch::try_new(Arc::clone(&self.schema), columns)?);
-            }
-            Err(error) if error.is_bad_row() && self.bad_rows.is_tolerant() => error,
-            Err(error) => return Err(self.bad_rows.with_remedy(error)),
-        };
-
-        if let [failed] = matches {
-            let row = self.rows.gather(&[failed.events.slot(failed.rows.rows_of(None).end - 1)])?;
-            return self.bad_rows.reject(error, || describe_row(&self.spec.input, &row));
-        }
-        let half = matches.len() / 2;
-        self.emit_measures(&keys[..half], &matches[..half], out)?;
-        self.emit_measures(&keys[half..], &matches[half..], out)
     }
 }
 
