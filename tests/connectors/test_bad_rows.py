@@ -166,6 +166,34 @@ def test_failed_subquery_skips_only_its_outer_row(binary, directory, mode, query
     tables += files(directory, "t", "a INT, b INT", "debezium-json")
     sql_rows(binary, policy(directory) + tables + f"SET 'execution.runtime-mode' = '{mode}'; INSERT INTO t {query}", "-p", "2")
     assert (net_rows(directory), set(letter_ids(directory))) == ([(1, 1), (3, 3)], {2})
+    for row in (json.loads(letter["row_data"]) for letter in committed(directory)):
+        assert not any(name.startswith("$") for name in row)
+        assert CAST not in query or row["v"] in "xy"
+
+
+def test_letter_of_a_subquery_has_the_outer_row_and_the_bad_row(binary, directory):
+    tables = files(directory, "s", f"id INT, v STRING, {KEY}", "debezium-json", events([(1, "corrected"), (2, "x"), (1, "1")]))
+    tables += files(directory, "o", "id INT, v INT", "csv", ["1,10", "2,20"]) + files(directory, "t", "a INT, b INT", "debezium-json")
+    script = tables + f"INSERT INTO t SELECT id, v + (SELECT MAX({CAST}) FROM s a WHERE a.id = o.id) FROM o"
+    assert '"v"' not in sql_error(binary, script)
+
+    sql_rows(binary, LONG_TIMEOUT + policy(directory) + script, "-p", "2")
+    assert net_rows(directory) == [(1, 11)]
+    assert [(letter["row_data"], letter["source_position"]) for letter in committed(directory)] == [('{"id":2,"v0":20,"v":"x"}', f"{directory}/o, line 2")]
+
+
+@pytest.mark.parametrize("table", ["d", "t", "t /*+ OPTIONS('lookup.cache' = 'FULL') */"], ids=["file", "by-key", "full-cache"])
+def test_malformed_row_of_a_lookup_table_matches_nothing(binary, directory, postgres, table):
+    name = next(NAMES)
+    postgres.ask(f"CREATE TABLE {name} (id int, v text); INSERT INTO {name} VALUES (1, 'x'), (2, '2')")
+    script = files(directory, "o", "id INT, pt AS PROCTIME()", "csv", [1, 2], **{"source.max-rows-per-second": 5}) + jdbc(postgres, name, "id INT, v INT")
+    script += files(directory, "d", "id INT, v INT", "csv", ["1,x", "2,2"], **{"lookup.full-cache.periodic-reload.interval": "20 ms"})
+    script += files(directory, "u", "id INT, v INT") + f"INSERT INTO u SELECT a.id, b.v FROM o a LEFT JOIN {table} FOR SYSTEM_TIME AS OF a.pt b ON a.id = b.id"
+    assert "set 'table.exec.dead-letter-table'" in sql_error(binary, script)
+
+    sql_rows(binary, policy(directory) + script, "-p", "1")
+    assert {row["id"]: row["v"] for row in committed(directory, "u")} == {1: None, 2: 2}
+    assert [(letter["stage"], letter["row_data"]) for letter in committed(directory)] == [("decode", "1,x")]
 
 
 @pytest.mark.nightly
@@ -199,21 +227,29 @@ def parse(text):
 
 
 @pytest.mark.parametrize("query", [
-    "SELECT a.id, b.v FROM o a JOIN d FOR SYSTEM_TIME AS OF a.pt b ON a.id = b.id",
-    "SELECT a.id, b.v FROM o a JOIN t FOR SYSTEM_TIME AS OF a.pt b ON a.id = b.id",
     "SELECT id, (SELECT id FROM o) FROM o",
     "SELECT 1, CHAR_LENGTH(JSON_OBJECTAGG(KEY 'same' VALUE id)) FROM o",
 ], ids=itertools.count())
-def test_error_recommends_dead_letters_only_if_they_help(binary, directory, postgres, query):
-    name = next(NAMES)
-    postgres.ask(f"CREATE TABLE {name} AS SELECT 1 AS id, 'x' AS v")
-    script = files(directory, "o", "id INT, pt AS PROCTIME()", "csv", [1, 2]) + files(directory, "d", "id INT, v INT", "csv", ["1,x"])
-    script += jdbc(postgres, name, "id INT, v INT") + files(directory, "u", "a INT, b INT", "debezium-json") + f"INSERT INTO u {query}"
+def test_error_recommends_dead_letters_only_if_they_help(binary, directory, query):
+    script = files(directory, "o", "id INT", "csv", [1, 2]) + files(directory, "u", "a INT, b INT", "debezium-json") + f"INSERT INTO u {query}"
     if "table.exec.dead-letter-table" in sql_error(binary, script):
         sql_rows(binary, policy(directory) + script)
         assert committed(directory)
     else:
         assert "table.exec.dead-letter-table" not in sql_error(binary, policy(directory) + script)
+
+
+@pytest.mark.parametrize("has_letters", [False, True])
+@pytest.mark.parametrize("value", ["CAST(v AS INT)", "TRY_CAST(v AS INT)", "n"], ids=["expression", "constraint", "unnest"])
+def test_retraction_with_other_metadata_cancels_its_error(binary, directory, value, has_letters):
+    Path(directory, "s").mkdir()
+    for number, event in enumerate(events([(1, "x"), (1, "7")])):
+        Path(directory, f"s/{number}").write_text(event + "\n")
+    tables = files(directory, "s", f"id INT, v STRING, name STRING METADATA FROM 'file.name', {KEY}", "debezium-json")
+    tables += files(directory, "t", "a INT NOT NULL, b INT", "debezium-json")
+    unnest = "CROSS JOIN UNNEST(ARRAY[CAST(v AS INT)]) AS u (n)" if value == "n" else ""
+    sql_rows(binary, LONG_TIMEOUT + (policy(directory) if has_letters else "") + tables + f"INSERT INTO t SELECT {value}, CAST(name AS INT) FROM s {unnest}")
+    assert (net_rows(directory), committed(directory)) == ([(7, 1)], [])
 
 
 def test_bad_event_time_moves_no_watermark(binary, directory):
@@ -283,13 +319,19 @@ def test_dead_letters_are_exactly_once_through_kills(binary, directory, cleanup)
     assert sorted(row["id"] for row in committed(directory, "t")) == sorted(set(range(1500)) - set(bad))
 
 
-def test_restore_without_the_policy_warns_of_uncommitted_letters(binary, directory, monkeypatch):
+def test_restore_without_the_policy_drops_no_uncommitted_letters(binary, directory, monkeypatch):
     script = KEYS.format(directory=directory) + files(directory, "s", "id INT", "csv", ["x", 1])
     script += "CREATE TABLE t (id INT) WITH ('connector' = 'blackhole'); INSERT INTO t SELECT * FROM s"
     monkeypatch.setenv("STREAMKEEPER_FAULT", "before-commit:1")
     assert run_sql(binary, policy(directory) + script).returncode != 0
     monkeypatch.delenv("STREAMKEEPER_FAULT")
-    assert "does not commit its last rows" in run_sql(binary, script, "--from-checkpoint", f"{directory}/checkpoints").stderr
+    restore = "--from-checkpoint", f"{directory}/checkpoints"
+    rejected = run_sql(binary, script, *restore)
+    assert rejected.returncode != 0
+    assert "restore the checkpoint with that table" in rejected.stderr
+
+    sql_rows(binary, policy(directory) + script, *restore)
+    assert [letter["row_data"] for letter in committed(directory)] == ["x"]
 
 
 def check_sink(binary, directory, ddl, read, bad, insert="INSERT INTO t SELECT * FROM s"):
@@ -370,6 +412,51 @@ def test_rows_swap_unique_values_unless_that_deletes_other_rows(binary, director
     assert postgres.ask(f"TABLE {name}_items") == ["1"]
 
 
+@pytest.mark.parametrize("parallelism", ["1", "3"])
+@pytest.mark.parametrize("constraint", ["UNIQUE", pytest.param("UNIQUE DEFERRABLE INITIALLY DEFERRED", marks=pytest.mark.nightly)])
+def test_true_duplicate_retains_its_earlier_row(binary, directory, postgres, parallelism, constraint):
+    name = next(NAMES)
+    postgres.ask(f"CREATE TABLE {name} (id int PRIMARY KEY, v text {constraint}); INSERT INTO {name} VALUES (1, 'it''s $$'), (2, 'b'), (3, NULL)")
+    source = files(directory, "s", f"id INT, v STRING, {KEY}", "debezium-json", events([(2, "it's $$"), (3, "it's $$"), (4, "it's $$")]))
+    script = source + jdbc(postgres, name, f"id INT, v STRING, {KEY}") + "INSERT INTO t SELECT * FROM s"
+    before = postgres.ask(f"TABLE {name} ORDER BY id")
+
+    assert "duplicate key" in run_sql(binary, script, "-p", parallelism).stderr
+    until("the failed job leaves the rows", lambda: postgres.ask(f"TABLE {name} ORDER BY id") == before)
+    sql_rows(binary, policy(directory) + script, "-p", parallelism)
+    assert (postgres.ask(f"TABLE {name} ORDER BY id"), letter_ids(directory)) == (before, [2, 3, 4])
+
+
+@pytest.mark.parametrize("other", ["keyed", "changelog", "aggregate"])
+def test_delete_without_values_reaches_the_sinks_of_a_shared_expression(binary, directory, postgres, other):
+    names = next(NAMES), next(NAMES)
+    postgres.ask(";".join(f"CREATE TABLE {name} (id int PRIMARY KEY, v int)" for name in names))
+    # The delete of row 4 looks as if it had no values, but its row has failed.
+    lines = [*events([(1, 6), (2, 6), (3, 0), (4, 0), (4, ...)]), json.dumps({"op": "d", "before": {"id": 1, "v": 0}})]
+    tables = files(directory, "s", f"id INT, v INT, {KEY}", "debezium-json", lines) + jdbc(postgres, names[0], f"id INT, v INT, {KEY}")
+    if other == "changelog":
+        tables += files(directory, "u", "id INT, v INT", "debezium-json")
+    else:
+        tables += jdbc(postgres, names[1], f"id INT, v INT, {KEY}").replace("TABLE t", "TABLE u")
+    query = "SELECT id, SUM(v) FROM w GROUP BY id" if other == "aggregate" else "SELECT * FROM w"
+    sql_rows(binary, policy(directory) + tables + f"""SET 'table.exec.deferred-errors.timeout' = '0 s'; CREATE VIEW w AS SELECT id, 36 / v AS v FROM s;
+        EXECUTE STATEMENT SET BEGIN INSERT INTO t SELECT * FROM w; INSERT INTO u {query}; END""", "-p", "2")
+
+    assert (postgres.ask(f"SELECT id FROM {names[0]}"), set(letter_ids(directory))) == (["2"], {3, 4})
+    if other == "keyed":
+        assert postgres.ask(f"SELECT id FROM {names[1]}") == ["2"]
+    if other == "changelog":
+        assert not any(event["before"] for event in committed(directory, "u"))
+
+
+@pytest.mark.parametrize("query", [f"{CAST} + o.n", "NULLIF(o.n, CHAR_LENGTH(a.v))"], ids=["expression", "sink"])
+def test_letter_after_a_join_has_the_position_of_its_row(binary, directory, query):
+    tables = files(directory, "s", f"id INT, v STRING, fk INT, {KEY}", "csv", ["1,1,7", "2,bad,7", "3,3,7"]) + files(directory, "o", "id INT, n INT", "csv", ["7,3"])
+    insert = f"INSERT INTO t SELECT a.id, {query} FROM o JOIN s a ON a.fk = o.id"
+    sql_rows(binary, policy(directory) + tables + files(directory, "t", "id INT, n INT NOT NULL") + insert, "-p", "3")
+    assert [letter["source_position"] for letter in committed(directory)] == [f"{directory}/s, line 2"]
+
+
 @pytest.mark.parametrize("key", ["", f", {KEY}"], ids=["keyless", "keyed"])
 @pytest.mark.parametrize(("value", "omitted"), [("v", None), ("36 / v", 0)])
 def test_delete_without_values_removes_its_row(binary, directory, postgres, key, value, omitted):
@@ -437,6 +524,16 @@ def test_kafka_rejects_rows(binary, directory, kafka, limited):
         return {row["id"]: row["v"] for row in map(json.loads, filter(None, values.values()))}
 
     check_sink(binary, directory, f"CREATE TABLE t (id INT, v STRING, {KEY}) {with_clause(options)};", read, "x" * 1000)
+
+
+@pytest.mark.nightly
+def test_topic_rejects_missing_keys_and_distant_timestamps(binary, directory, kafka):
+    kafka.create("strict", **{"cleanup.policy": "compact", "message.timestamp.before.max.ms": "3600000", "message.timestamp.after.max.ms": "3600000"})
+    options = {"connector": "kafka", "topic": "strict", "properties.bootstrap.servers": kafka.address, "key.format": "raw", "key.fields": "k", "value.format": "json"}
+    source = files(directory, "s", "id INT, minutes INT", "csv", ["1,-5", "2,0", "3,-99", "4,99", "5,5"])
+    sql_rows(binary, policy(directory) + source + f"""CREATE TABLE t (id INT, k STRING, ts TIMESTAMP_LTZ(3) METADATA FROM 'timestamp') {with_clause(options)};
+        INSERT INTO t SELECT id, CAST(NULLIF(id, 2) AS STRING), TIMESTAMPADD(MINUTE, minutes, NOW()) FROM s""")
+    assert (sorted(record.key() for record in kafka.read("strict")), letter_ids(directory)) == ([b"1", b"5"], [2, 3, 4])
 
 
 @pytest.mark.nightly
@@ -619,7 +716,7 @@ def test_resnapshot_on_a_cluster_writes_letters_and_raises_an_alert(binary, dire
     cleanup.callback(cluster.stop_all)
     cluster.start_all()
     cluster.leading()
-    postgres.ask(f"INSERT INTO {mirror.name}_sums VALUES (99, 0)")
+    postgres.ask(f"INSERT INTO {mirror.name}_sums VALUES (99, 0), (3, 0)")
     mirror.update(id1="NaN", id2=0, id3=-1)
 
     script = "SET 'execution.checkpointing.interval' = '300 ms';" + SHORT_TIMEOUT + policy(directory) + mirror.script()

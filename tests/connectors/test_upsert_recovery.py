@@ -71,7 +71,8 @@ def pipeline(binary, postgres, directory):
 @pytest.mark.parametrize("has_checkpoint", [True, False])
 def test_change_that_the_replay_cancels_leaves_no_row_and_no_log(binary, pipeline, directory, cleanup, has_checkpoint):
     def start(interval, parallelism):
-        job = Job(binary, pipeline.script(interval, parallelism), directory)
+        # Each run has another table option, and so other uids.
+        job = Job(binary, pipeline.script(interval, parallelism).replace("'50 ms'", f"'5{parallelism} ms'"), directory)
         cleanup.callback(job.kill)
         job.start()
         return job
@@ -94,6 +95,19 @@ def test_change_that_the_replay_cancels_leaves_no_row_and_no_log(binary, pipelin
     start("100 ms", 3)
     pipeline.wait_for_counts("1,2")
     until("the log is deleted", lambda: not pipeline.log_segments())
+
+
+def test_job_with_another_input_undoes_no_rows_of_the_same_sink(binary, pipeline, directory, cleanup):
+    pipeline.write("1", ("c", 1, 1))
+    job = Job(binary, pipeline.script("1 h"), directory)
+    cleanup.callback(job.kill)
+    job.start()
+    pipeline.wait_for_counts("1,1")
+
+    Path(directory, "other").write_text(json.dumps({"op": "c", "after": {"id": 2, "customer": 2}}) + "\n")
+    bounded = pipeline.script("1 h").replace("/orders', 'source.monitor-interval' = '50 ms'", "/other'")
+    subprocess.run([binary, "sql", "-e", bounded], check=True, timeout=120)
+    assert pipeline.counts() == ["1,1", "2,1"]
 
 
 def test_ttl_drops_no_delete_of_a_copy(binary, postgres, directory, cleanup):

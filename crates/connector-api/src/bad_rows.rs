@@ -53,6 +53,17 @@ fn json_member(field: &Field, value: ArrayRef) -> Option<Vec<u8>> {
     Some(object.strip_prefix(b"{")?.strip_suffix(b"}\n")?.to_vec())
 }
 
+/// A hash of those values of one row that its retraction repeats.
+pub fn retraction_id(fields: &[Field], values: &[ArrayRef], bad_rows: &BadRows) -> u64 {
+    let mut values = values.to_vec();
+    for index in bad_rows.inexact_columns() {
+        if let Some(value) = values.get_mut(*index) {
+            *value = new_null_array(&ArrowType::Null, 1);
+        }
+    }
+    hash_bytes(&to_json(fields, &values))
+}
+
 /// A hash of each row's values.
 pub fn row_ids(columns: &[ArrayRef], row_count: usize) -> OperatorResult<Vec<u64>> {
     if columns.is_empty() {
@@ -174,12 +185,14 @@ impl RowScreen {
     }
 
     fn row_id(&self, row: &RecordBatch) -> u64 {
-        hash_bytes(&to_json(&self.fields, row.columns()))
+        retraction_id(&self.fields, row.columns(), &self.bad_rows)
     }
 
     fn is_retraction(&self, row: &RecordBatch) -> bool {
-        let kinds = row.columns().last().filter(|_| self.is_changelog);
-        kinds.is_some_and(|kinds| matches!(kinds.as_primitive::<Int8Type>().value(0), UPDATE_BEFORE | DELETE))
+        self.is_changelog
+            && row.columns().last().is_some_and(|kinds| {
+                matches!(kinds.as_primitive::<Int8Type>().value(0), UPDATE_BEFORE | DELETE)
+            })
     }
 
     /// Passes the valid rows to `write` in order, and reports the others. A batch without bad rows takes one call.

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use arrow::array::{RecordBatch, UInt32Array};
 use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_dataflow::bad_rows::BadRows;
 use streamkeeper_dataflow::operator::OperatorContext;
 
 /// A table that can be used in a lookup join.
@@ -47,6 +48,10 @@ pub trait KeyLookupTable {
     fn matches(&mut self, keys: &RecordBatch) -> OperatorResult<Vec<Matches>> {
         Ok(self.rows(keys)?.into_iter().map(|batch| (batch, None)).collect())
     }
+
+    /// Sets the receiver of the table's rows that cannot be decoded.
+    #[doc(hidden)]
+    fn set_bad_rows(&mut self, _bad_rows: BadRows) {}
 }
 
 /// A batch of matching rows, and optionally the index of the key that each row matched.

@@ -8,7 +8,7 @@
 //! row is emitted before a reload has ended.
 
 use std::cell::{Cell, RefCell};
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{Receiver, SyncSender, TryRecvError, sync_channel};
@@ -18,6 +18,7 @@ use arrow::array::{AsArray, Int8Array, RecordBatch, UInt32Array};
 use arrow::compute::take_record_batch;
 use arrow::datatypes::{DataType as ArrowType, Field as ArrowField, Int8Type, Schema, SchemaRef};
 use arrow::row::{RowConverter, SortField};
+use streamkeeper_dataflow::bad_rows::{BadRows, CollectedLetter};
 use streamkeeper_dataflow::batch::Rows;
 use streamkeeper_dataflow::channel::Signal;
 use streamkeeper_dataflow::operator::OperatorContext;
@@ -41,6 +42,9 @@ const BATCH_BYTES: usize = 1 << 20;
 
 /// The allocator's overhead per row.
 const ROW_OVERHEAD_BYTES: usize = 16;
+
+/// Maximum number of bad rows that are remembered. Further ones have a dead letter at each reload.
+const MAX_REPORTED_ROWS: usize = 100_000;
 
 /// Options of connectors with [`Lookup::Reads`](crate::api::connector::Lookup::Reads). The full cache
 /// makes the ignored options unnecessary.
@@ -104,6 +108,7 @@ impl LookupSource for ReloadingLookupSource {
             source: self.source.clone(),
             is_changelog: self.is_changelog,
             interval: self.interval,
+            has_dead_letters: context.bad_rows().has_dead_letters(),
         };
 
         let memory = Arc::clone(&context.memory);
@@ -116,6 +121,7 @@ impl LookupSource for ReloadingLookupSource {
             peeked_event: RefCell::default(),
             is_complete: false,
             is_closed,
+            bad_rows: context.bad_rows(),
         }))
     }
 }
@@ -129,14 +135,20 @@ struct Reloader {
     source: Arc<dyn Source<RecordBatch>>,
     is_changelog: bool,
     interval: Duration,
+    has_dead_letters: bool,
 }
 
 impl Reloader {
     /// Reloads the table periodically, until the lookup table is dropped or a reload fails permanently.
     fn run(self, memory: Arc<StateMemory>) {
-        let Self { source, name, interval, is_changelog, changes, waker, should_stop } = &self;
+        let Self { source, name, interval, is_changelog, changes, waker, should_stop, has_dead_letters } =
+            &self;
         // The reload has its own thread, so the table's reader runs with a detached context.
-        let context = OperatorContext::detached("lookup", 0, 1);
+        let mut context = OperatorContext::detached("lookup", 0, 1);
+        if *has_dead_letters {
+            context.collect_bad_rows();
+        }
+
         let mut cache = CachedRows::new(name.clone(), MemoryShare::new(memory));
         let mut is_complete = false;
         let mut is_up_to_date = true;
@@ -176,6 +188,7 @@ impl Reloader {
 
 enum ReloadEvent {
     Changes(RecordBatch),
+    BadRow(CollectedLetter),
     /// All changes of a reload were sent.
     Complete,
     Failed(OperatorError),
@@ -190,6 +203,8 @@ struct CachedRows {
     /// The schema and row converter, set by the first batch.
     encoding: Option<(SchemaRef, RowConverter)>,
     share: MemoryShare,
+    /// The ids of the bad rows that have a dead letter.
+    reported: HashSet<String>,
 }
 
 /// Counts the copies of a row: `emitted_count` were emitted, and `loaded_count` were read by the current
@@ -202,7 +217,14 @@ struct Counts {
 
 impl CachedRows {
     fn new(table: String, share: MemoryShare) -> Self {
-        Self { table, rows: HashMap::default(), row_bytes: 0, encoding: None, share }
+        Self {
+            table,
+            rows: HashMap::default(),
+            row_bytes: 0,
+            encoding: None,
+            share,
+            reported: HashSet::new(),
+        }
     }
 
     /// Reads the table. Emits new rows as they arrive, and deletes the vanished rows at the end.
@@ -221,7 +243,9 @@ impl CachedRows {
             while let Some(split) = reader.found() {
                 reader.add_split(split)?;
             }
-            match reader.poll(SystemClock.now_ms())? {
+            let polled = reader.poll(SystemClock.now_ms())?;
+            self.send_new_bad_rows(&context.bad_rows(), emit);
+            match polled {
                 Poll::Batch { batch, .. } => {
                     let rows = batch.num_rows();
                     let bytes = batch.num_bytes();
@@ -256,6 +280,20 @@ impl CachedRows {
 
         self.send_difference(emit)?;
         self.charge_memory(0, 0)
+    }
+
+    fn send_new_bad_rows(&mut self, bad_rows: &BadRows, emit: &dyn Fn(ReloadEvent) -> bool) {
+        for letter in bad_rows.take_collected() {
+            let id = letter.id();
+            if self.reported.contains(&id) {
+                continue;
+            }
+
+            if self.reported.len() < MAX_REPORTED_ROWS {
+                self.reported.insert(id);
+            }
+            emit(ReloadEvent::BadRow(letter));
+        }
     }
 
     /// Emits inserts for the rows that the last reload has read but not sent. Then emits deletes for the
@@ -373,6 +411,7 @@ struct ReloadingLookupTable {
     peeked_event: RefCell<Option<ReloadEvent>>,
     is_complete: bool,
     is_closed: Arc<AtomicBool>,
+    bad_rows: BadRows,
 }
 
 impl Drop for ReloadingLookupTable {
@@ -399,7 +438,8 @@ impl LookupTable for ReloadingLookupTable {
             match event {
                 ReloadEvent::Changes(batch) => return Ok(Some(batch)),
                 ReloadEvent::Complete => self.is_complete = true,
-                ReloadEvent::Failed(error) => return Err(error),
+                ReloadEvent::BadRow(letter) => self.bad_rows.forward(letter)?,
+                ReloadEvent::Failed(error) => return Err(self.bad_rows.with_remedy(error)),
             }
         }
     }

@@ -72,7 +72,9 @@ pub mod backfill {
         recorded_generations, restore_warnings, source_progress, unneeded_operators,
     };
     pub use crate::snapshot::generations::{Backfill, FIRST_GENERATION, Generations};
-    pub use crate::snapshot::sink_results::{SinkAction, SinkChange, SinkResult, compare_sinks};
+    pub use crate::snapshot::sink_results::{
+        ScannedColumns, SinkAction, SinkChange, SinkResult, compare_sinks,
+    };
 }
 
 /// The pacing of slow operators, for planners and for operators that call user code.

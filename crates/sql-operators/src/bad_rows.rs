@@ -5,15 +5,15 @@ use std::sync::Arc;
 use arrow::array::{ArrayRef, AsArray, RecordBatch, new_null_array};
 use arrow::compute::concat;
 use arrow::datatypes::{DataType as ArrowType, Int8Type};
-use streamkeeper_connector_api::bad_rows::{self, describe_row, to_json};
+use streamkeeper_connector_api::bad_rows::{self, retraction_id};
 use streamkeeper_dataflow::bad_rows::BadRows;
-use streamkeeper_dataflow::key_group::hash_bytes;
 use streamkeeper_dataflow::{OperatorError, OperatorResult, interrupt};
 use streamkeeper_types::row_kind::{DELETE, UPDATE_BEFORE};
 use streamkeeper_types::schema::{DataType, Field};
 
 use crate::expr::budget::Slicer;
 use crate::expr::equality::in_order;
+use crate::expr::error_rows::describe_failed_row;
 use crate::expr::{ColumnarValue, EvalError, Expr, ExprRef};
 use crate::row_kinds::missing_row_kind;
 use crate::udf::take_bad_row_error;
@@ -31,7 +31,7 @@ impl FailedRow<'_> {
     /// The id of the row's error. Rows with equal arguments have one error, but each has its own dead letter.
     pub(crate) fn id(&self, bad_rows: &BadRows) -> OperatorResult<u64> {
         if bad_rows.has_dead_letters() {
-            return Ok(hash_bytes(&to_json(self.fields, self.values)));
+            return Ok(retraction_id(self.fields, self.values, bad_rows));
         }
         Ok(row_ids(self.arguments, 1)?[0])
     }
@@ -41,7 +41,7 @@ impl FailedRow<'_> {
         if matches!(self.kind, UPDATE_BEFORE | DELETE) {
             return bad_rows.retract_row(id, error);
         }
-        bad_rows.withhold_row(id, error, || describe_row(self.fields, self.values))
+        bad_rows.withhold_row(id, error.clone(), || describe_failed_row(self.fields, self.values, &error))
     }
 }
 

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use streamkeeper_dataflow::backfill::Backfill;
+use streamkeeper_dataflow::backfill::{Backfill, ScannedColumns};
 use streamkeeper_dataflow::pacing::PacingSettings;
 use streamkeeper_dataflow::plan::PlanRecord;
 use streamkeeper_formats::warnings::Warnings;
@@ -64,6 +64,10 @@ pub(crate) struct PlannerConfig {
     pub(crate) generation: String,
     /// The backfill of that generation, until it is complete.
     pub(crate) backfill: Option<Backfill>,
+    /// The columns that the scans of each sink read even if no query needs them, by sink name.
+    pub(crate) pinned_columns: BTreeMap<String, ScannedColumns>,
+    /// Maps the undo target of an INSERT to that of the earlier version whose log it continues.
+    pub(crate) undo_targets: BTreeMap<String, String>,
     /// The job's sources, if this is the refresh job of a materialized table.
     pub(crate) refresh_job: Option<RefreshJobSources>,
     pub(crate) session_rows: SessionRows,

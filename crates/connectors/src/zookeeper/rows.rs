@@ -121,7 +121,10 @@ impl Source<RecordBatch> for TableSource {
 impl LookupSource for TableSource {
     fn follow(&self, context: &OperatorContext) -> OperatorResult<Box<dyn LookupTable>> {
         let subscription = ZNodeSubscription::start(&self.source, context, Vec::new())?;
-        Ok(Box::new(ZNodeLookupTable { subscription, rows: TableRows::new(self, BadRows::default()) }))
+        // Without dead letters, an error is not deferred, because lookups would miss the row meanwhile.
+        let bad_rows =
+            if context.bad_rows().has_dead_letters() { context.bad_rows() } else { BadRows::default() };
+        Ok(Box::new(ZNodeLookupTable { subscription, rows: TableRows::new(self, bad_rows) }))
     }
 }
 

@@ -152,6 +152,12 @@ impl OperatorContext {
         self.side_outputs.errors.handle(&self.uid)
     }
 
+    /// Makes a detached context collect its bad rows, for [`BadRows::take_collected`].
+    #[doc(hidden)]
+    pub fn collect_bad_rows(&mut self) {
+        self.side_outputs.errors = super::bad_rows::monitor::ErrorMonitor::collecting(&self.uid);
+    }
+
     /// Returns a copy without the restored state, for an operator that stores its context.
     pub fn without_state(&self) -> Self {
         Self {

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 
 use super::inherit::state_mapping;
 use super::location::CheckpointLocation;
-use super::plan::{manifest_entry, recorded, uncommitted_output_warnings};
+use super::plan::{manifest_entry, recorded};
 use super::storage::CheckpointStorage;
 use crate::api::source::{ENUMERATOR, Split};
 use crate::base::error::Error;
@@ -118,9 +118,10 @@ pub fn graft(
     shadow: &CheckpointLocation,
 ) -> Result<(), Error> {
     let mut manifest = storage.manifest(checkpoint)?;
-    let Some(info) = graph.plan_info().filter(|_| has_unpublished_backfill(graph, &manifest)) else {
+    let Some(info) = graph.plan_info() else { return Ok(()) };
+    if !has_unpublished_backfill(graph, &manifest) {
         return Ok(());
-    };
+    }
 
     let mut staged =
         CheckpointStorage::directory(&shadow.directory, &shadow.lineage)?.manifest(shadow.checkpoint)?;
@@ -201,9 +202,20 @@ pub fn restore_warnings(graph: &JobGraph, manifest: &Manifest) -> Vec<String> {
         return Vec::new();
     }
 
-    let mut warnings = uncommitted_output_warnings(graph, manifest);
+    let mut warnings = Vec::new();
     for change in compare_sinks(&stored.results, &info.results) {
+        let needs_undo_log =
+            info.results.iter().any(|sink| sink.name == change.sink && !sink.undo_targets.is_empty());
         let remedy = match change.action {
+            // The undo log of the changes after a savepoint expires with the job's checkpoints.
+            SinkAction::Keep if needs_undo_log && manifest.kind == BarrierKind::Savepoint => {
+                warnings.push(format!(
+                    "sink {} can retain rows that were written after this savepoint, if its job continued. To remove \
+                     them, run `streamkeeper upgrade JOB -f FILE --backfill` on the restored job",
+                    change.sink
+                ));
+                continue;
+            }
             SinkAction::Keep | SinkAction::Remove => continue,
             SinkAction::FromNow => {
                 warnings.push(change.to_string());

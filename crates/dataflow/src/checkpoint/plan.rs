@@ -77,30 +77,16 @@ pub(crate) fn choose_plan_for_offset_restore(
 }
 
 /// The uids in a manifest whose state only served a sink that was removed from the graph. That state can be
-/// dropped without losing data.
+/// dropped without losing data, unless it has output that may not be committed yet.
 pub(super) fn obsolete_state(graph: &JobGraph, manifest: &Manifest) -> BTreeSet<String> {
     let (Some(info), Some(stored)) = (graph.plan_info(), StoredPlan::from_manifest(manifest)) else {
         return BTreeSet::new();
     };
-    stored.sink_state.into_iter().filter(|(_, sink)| !info.sinks.contains(sink)).map(|(uid, _)| uid).collect()
-}
+    let has_pending_output =
+        |uid: &String| manifest.states.iter().any(|state| state.uid == *uid && state.name == COMMITTABLES.0);
 
-/// A warning for each removed sink whose output the checkpoint has only pre-committed.
-pub(super) fn uncommitted_output_warnings(graph: &JobGraph, manifest: &Manifest) -> Vec<String> {
-    let mut removed = obsolete_state(graph, manifest);
-    removed
-        .retain(|uid| manifest.states.iter().any(|state| state.uid == *uid && state.name == COMMITTABLES.0));
-
-    let mut warnings = Vec::new();
-    for sink in removed.iter().filter_map(|uid| manifest.meanings.get(uid)) {
-        warnings.push(format!(
-            "{} is no longer part of the job, so this restore does not commit its last rows. They are missing \
-             if the job was killed right after checkpoint {}. To remove it safely, restore a savepoint from \
-             `streamkeeper stop`",
-            sink.what, manifest.checkpoint
-        ));
-    }
-    warnings
+    let removed = stored.sink_state.into_iter().filter(|(_, sink)| !info.sinks.contains(sink));
+    removed.map(|(uid, _)| uid).filter(|uid| !has_pending_output(uid)).collect()
 }
 
 /// Describes the operators that would start without state although their input changelog is restored.

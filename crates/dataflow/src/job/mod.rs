@@ -595,8 +595,14 @@ fn check_compatible(
     };
     let cause = mismatch_cause(graph, manifest);
     let has_cdc_source = graph.plan_info().is_some_and(|info| info.has_cdc_source);
-    let rebuild =
-        if has_cdc_source { " To rebuild the state and the sinks, run with --resnapshot." } else { "" };
+    let rebuild = if version::loses_pending_output(graph, manifest) {
+        " To commit the last rows of a removed sink or dead-letter table, restore the checkpoint with that table, \
+         and stop the job with a savepoint."
+    } else if has_cdc_source {
+        " To rebuild the state and the sinks, run with --resnapshot."
+    } else {
+        ""
+    };
     fail(format!(
         "{reasons}; {cause}{fresh}.{rebuild} To continue without that state, use \
          --allow-non-restored-state (execution.state-recovery.ignore-unclaimed-state){unexplained}"

@@ -134,6 +134,14 @@ pub fn has_pending_output(manifest: &Manifest) -> bool {
     manifest.states.iter().any(|state| state.name == COMMITTABLES.0)
 }
 
+/// Whether a checkpoint has pending output that no sink of `graph` would commit.
+pub(super) fn loses_pending_output(graph: &JobGraph, manifest: &Manifest) -> bool {
+    let mapping = state_mapping(graph, manifest);
+    let is_restored =
+        |uid| mapping.contains_key(uid) || graph.vertices.iter().any(|vertex| vertex.operators.contains(uid));
+    manifest.states.iter().any(|state| state.name == COMMITTABLES.0 && !is_restored(&state.uid))
+}
+
 fn remove_committables(
     storage: &CheckpointStorage,
     checkpoint: CheckpointId,

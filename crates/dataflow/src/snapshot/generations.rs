@@ -10,6 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 
 use super::plan::PlanRecord;
+use super::sink_results::ScannedColumns;
 
 /// The id of the generation with which a job starts.
 pub const FIRST_GENERATION: &str = "";
@@ -32,6 +33,12 @@ pub struct Generations {
     pub former_targets: BTreeSet<String>,
     /// Whether an earlier version has left out bad rows, although the current one does not.
     pub has_skipped_rows: bool,
+    /// The columns that a sink's scans must keep reading because its state stores them, by sink name.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub pinned_columns: BTreeMap<String, ScannedColumns>,
+    /// Maps the undo target of an INSERT to that of an earlier version without a checkpoint, whose log it continues.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub undo_targets: BTreeMap<String, String>,
 }
 
 /// A generation whose result is not in its sinks yet.

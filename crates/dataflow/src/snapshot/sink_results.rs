@@ -2,10 +2,13 @@
 //!
 //! Invariant: a sink is reported as unchanged only if both versions compute the same rows for it.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
+
+/// The names of the columns that are read, by table name.
+pub type ScannedColumns = BTreeMap<String, BTreeSet<String>>;
 
 /// Describes the rows that a job writes to one table. Checkpoints store it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -28,12 +31,18 @@ pub struct SinkResult {
     pub calls_udf: bool,
     /// Whether no written row is ever updated or deleted, or the sink stores none.
     pub is_append_only: bool,
+    /// The target of each INSERT's undo log. Empty if the sink needs none.
+    #[serde(skip)]
+    pub undo_targets: Vec<String>,
     /// Why the sink cannot be backfilled, if it cannot.
     #[serde(skip)]
     pub obstacle: Option<String>,
     /// The names of the tables that the query scans.
     #[serde(skip)]
     pub inputs: BTreeSet<String>,
+    /// The columns that the query's scans read, including those that only other queries need.
+    #[serde(skip)]
+    pub scanned_columns: ScannedColumns,
     /// The uids of the sink's operators, and of all operators upstream.
     #[serde(skip)]
     pub operators: BTreeSet<String>,

@@ -12,7 +12,8 @@ use crate::base::ids::CheckpointId;
 pub struct UndoLogScope {
     /// The operator's uid.
     pub uid: String,
-    /// Identifies the external object that the operator changes. Only its hash is stored.
+    /// Identifies the external object that the operator changes, and the rows that it writes there. A start without
+    /// a checkpoint reads the records of all earlier runs with this target. Only its hash is stored.
     pub target: String,
     pub key_groups: Range<u16>,
     pub max_parallelism: u16,

@@ -287,7 +287,8 @@ impl<I: QueuedRows, O: Batch> TaskCore<I, O> {
                 // Query the head even if its timers may not fire yet, because the call also arms its alarm.
                 let head_timer = self.head.remaining_ms(&*self.clock);
                 let chain_timer = self.chain.remaining_ms(first, &*self.clock);
-                [head_timer.filter(|_| first == 0), chain_timer, self.errors.remaining_ms(&*self.clock)]
+                let head_timer = if first == 0 { head_timer } else { None };
+                [head_timer, chain_timer, self.errors.remaining_ms(&*self.clock)]
             }
             _ => [None; 3],
         };

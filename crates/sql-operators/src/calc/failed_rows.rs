@@ -5,7 +5,7 @@ use std::sync::Arc;
 use arrow::array::{AsArray, Int8Array, RecordBatch};
 use arrow::compute::concat_batches;
 use arrow::datatypes::Int8Type;
-use streamkeeper_connector_api::bad_rows::{KeyOnlyRetractions, describe_row, placeholder};
+use streamkeeper_connector_api::bad_rows::{KeyOnlyRetractions, placeholder};
 use streamkeeper_dataflow::operator::Output;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_types::row_kind::{DELETE, UPDATE_AFTER, UPDATE_BEFORE};
@@ -14,6 +14,7 @@ use super::{Calc, to_operator_error};
 use crate::bad_rows::{FailedRow, first_row_kind, isolate_failing_rows, row_ids};
 use crate::batch_size::{MAX_BATCH_BYTES, array_bytes};
 use crate::expr::ExprRef;
+use crate::expr::error_rows::describe_failed_row;
 use crate::keys::key_columns;
 
 /// How a Calc recognizes the change that cancels a failed row.
@@ -92,9 +93,11 @@ impl Calc {
 
     /// Turns a trailing `-U` into a `-D`, because a consumer may ignore it in expectation of its `+U`.
     fn end_update_as_delete(&self, rows: &mut RecordBatch) -> OperatorResult<()> {
-        let Some((kinds, values)) = rows.columns().split_last().filter(|_| self.spec.changelog) else {
+        if !self.spec.changelog {
             return Ok(());
-        };
+        }
+
+        let Some((kinds, values)) = rows.columns().split_last() else { return Ok(()) };
         let Some((&UPDATE_BEFORE, earlier)) = kinds.as_primitive::<Int8Type>().values().split_last() else {
             return Ok(());
         };
@@ -129,9 +132,9 @@ impl Calc {
             return Err(error);
         }
 
-        let describe = || describe_row(&self.input, row.columns());
+        let describe = || describe_failed_row(&self.input, row.columns(), &error);
         match matching {
-            FailedRowMatch::Never => self.bad_rows.reject(error, describe)?,
+            FailedRowMatch::Never => self.bad_rows.reject(error.clone(), describe)?,
             FailedRowMatch::Retraction { columns } | FailedRowMatch::RetractionOrKey { columns, .. } => {
                 let arguments = &key_columns(row, columns)?;
                 let kind = first_row_kind(row)?;
@@ -148,7 +151,11 @@ impl Calc {
             FailedRowMatch::Upsert { key, delete_outputs } => {
                 let kind = first_row_kind(row)?;
                 if !matches!(kind, UPDATE_BEFORE | DELETE) {
-                    self.bad_rows.withhold_key(row_ids(&key_columns(row, key)?, 1)?[0], error, describe)?;
+                    self.bad_rows.withhold_key(
+                        row_ids(&key_columns(row, key)?, 1)?[0],
+                        error.clone(),
+                        describe,
+                    )?;
                 }
                 // The row that a dead letter has replaced must not remain in the result.
                 if kind == DELETE || (kind == UPDATE_AFTER && self.bad_rows.has_dead_letters()) {

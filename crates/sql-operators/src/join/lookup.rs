@@ -200,7 +200,10 @@ impl Operator<RecordBatch, RecordBatch> for LookupJoin {
         self.share = Some(MemoryShare::new(context.memory.clone()));
         let join = &self.spec.join;
         self.keys = GroupTable::new(&key_types(&join.right, &join.right_keys))?;
-        if let Some((table, cache)) = self.spec.asks_by.as_ref().and_then(|keys| self.spec.table.ask(keys)) {
+        if let Some((mut table, cache)) =
+            self.spec.asks_by.as_ref().and_then(|keys| self.spec.table.ask(keys))
+        {
+            table.set_bad_rows(context.bad_rows());
             // Use an insert-only store: cached rows are never retracted, only evicted with their key.
             self.rows = KeyedRows::new("lookup", &join.right, &join.right_keys, false, false, false);
             self.result_cache = Some(LookupResultCache::new(table, cache, context.clock.clone(), join));

@@ -16,7 +16,7 @@ pub enum UndoScope {
 pub struct WriteAheadSpec {
     /// The table's name, for messages.
     pub table: String,
-    /// Identifies the table's definition.
+    /// Identifies the table, and the rows that the query writes to it.
     pub target: String,
     /// The written columns. The row kind follows them.
     pub columns: Vec<Field>,

@@ -71,6 +71,7 @@ features! {
     StreamsAsSinks since 4: "batch mode and Top-N for queries that a program converts to streams",
     BoundedWindows since 4: "standard ranks for a SELECT on bounded tables",
     DeclaredCapabilities since 4: "plans that follow the declared capabilities of connectors and functions",
+    SeparateKeyDeletes since 4: "deletes without values that reach a keyed sink through a shared expression",
     VolatileQueries since 4: "one evaluation of each query that calls RAND, UUID or a non-deterministic UDF",
     LazySubqueryErrors since 4: "subqueries that fail only for the outer rows that use their value",
     PostgresFloatKeys since 4: "keys in which -0 equals 0, in the PostgreSQL dialect",

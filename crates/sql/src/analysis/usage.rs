@@ -75,6 +75,11 @@ impl JobUsage {
         self.nodes.get(&digest(plan)).copied().unwrap_or_default()
     }
 
+    /// Records that the physical planner gives a node a further consumer.
+    pub(crate) fn share(&mut self, plan: &Plan) {
+        self.nodes.entry(digest(plan)).or_default().is_shared = true;
+    }
+
     pub(crate) fn event_time(&self, table: &Table) -> EventTimeUse {
         self.event_time.get(&table_text(table)).copied().unwrap_or(EventTimeUse::ANY)
     }

@@ -29,6 +29,8 @@ impl OptimizedGenerations {
     ) -> Result<Self, SqlError> {
         let mut generations = Generations::of(&config.plan_record);
         Generations::default().store(&mut config.plan_record);
+        config.pinned_columns.clone_from(&generations.pinned_columns);
+        config.undo_targets.clone_from(&generations.undo_targets);
 
         let mut bound = Vec::new();
         let mut jobs = Vec::new();

@@ -224,7 +224,9 @@ impl OptimizedJob {
             sinks.iter_mut().try_for_each(|sink| make_retractions_match(sink, config))?;
         }
 
-        scans::widen_scans(&mut Vec::from_iter(sinks.iter_mut().map(|sink| &mut sink.plan)));
+        let pinned =
+            Vec::from_iter(sinks.iter().filter_map(|sink| config.pinned_columns.get(&sink.table.name())));
+        scans::widen_scans(&mut Vec::from_iter(sinks.iter_mut().map(|sink| &mut sink.plan)), &pinned);
         joins::rewrite_chains(sinks, config);
         Ok(())
     }
@@ -235,7 +237,7 @@ impl OptimizedJob {
         if self.config.features.has(Feature::UpsertKeys) {
             self.config.retraction_analysis().protect_operators(plan);
         }
-        scans::widen_scans(&mut [plan]);
+        scans::widen_scans(&mut [plan], &[]);
         Ok(())
     }
 }

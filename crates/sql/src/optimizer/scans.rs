@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use streamkeeper_dataflow::backfill::ScannedColumns;
 use streamkeeper_sql_planner::optimizer::calc_over;
 use streamkeeper_types::schema::Field;
 
@@ -9,21 +10,28 @@ use crate::plan::digest::table_text;
 use crate::plan::{Column, Node, Plan, column};
 
 /// Makes all scans of a table read the same columns. These are the columns that any of the scans or the
-/// watermark needs.
-pub(super) fn widen_scans(plans: &mut [&mut Plan]) {
+/// watermark needs, and the `pinned` ones.
+pub(super) fn widen_scans(plans: &mut [&mut Plan], pinned: &[&ScannedColumns]) {
     let mut needed: BTreeMap<String, BTreeSet<usize>> = BTreeMap::new();
     for plan in plans.iter().flat_map(|plan| plan.nodes()) {
-        collect_scanned_columns(plan, &mut needed);
+        collect_scanned_columns(plan, pinned, &mut needed);
     }
     for plan in plans {
         plan.replace(|plan| plan.rewrite_up(&mut |node| widen_plan_scans(node, &needed)));
     }
 }
 
-fn collect_scanned_columns(plan: &Plan, needed: &mut BTreeMap<String, BTreeSet<usize>>) {
+fn collect_scanned_columns(
+    plan: &Plan,
+    pinned: &[&ScannedColumns],
+    needed: &mut BTreeMap<String, BTreeSet<usize>>,
+) {
     if let Node::Scan { table, columns } = &plan.node {
         let table_columns = needed.entry(table_text(table)).or_default();
         table_columns.extend(columns);
+        for name in pinned.iter().filter_map(|tables| tables.get(&table.name())).flatten() {
+            table_columns.extend(table.scanned().position(|field| field.name == *name));
+        }
         if let Some(watermark) = &table.watermark {
             table_columns.extend(watermark.expression.columns());
         }

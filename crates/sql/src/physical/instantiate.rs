@@ -113,7 +113,7 @@ impl PhysicalPlan {
         };
         let settings = OperatorSettings {
             ttls: node.ttls,
-            undo_scope: node.undo_scope.filter(|_| self.has_periodic_checkpoints),
+            undo_scope: if self.has_periodic_checkpoints { node.undo_scope } else { None },
             has_early_writes: self.has_early_writes,
         };
         debug_assert!(

@@ -47,6 +47,8 @@ pub(crate) struct PhysicalNode {
     pub(crate) state_options: Option<StateOptions>,
     /// How long the operator may defer the error of a row.
     pub(crate) error_timeout: Option<ErrorTimeout>,
+    /// The input columns in which the retraction of a bad row can differ from that row.
+    pub(crate) inexact_columns: Vec<usize>,
     pub(crate) bad_row_policy: Option<BadRowPolicy>,
     /// The name of the table that a source reads.
     pub(crate) source_table: Option<String>,
@@ -187,6 +189,7 @@ impl PhysicalNode {
             ttls: [Duration::ZERO; 2],
             state_options: None,
             error_timeout: None,
+            inexact_columns: Vec::new(),
             bad_row_policy: None,
             source_table: None,
             join: None,

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use streamkeeper_dataflow::backfill::{Generations, SinkResult};
+use streamkeeper_dataflow::config::secret::names_secret;
 
 use super::dag::PhysicalPlan;
 use super::kind::OperatorKind;
@@ -50,6 +51,7 @@ pub(crate) fn describe(
 
         let mut context = BTreeSet::from([format!("zone {zone}")]);
         let mut optimized_form = Vec::new();
+        let mut undo_targets = Vec::new();
         for at in positions {
             let (sink, delivery) = &job.sinks[at];
             context.extend(settings(&sink.plan, &job.config));
@@ -57,7 +59,14 @@ pub(crate) fn describe(
             result.is_append_only &= is_append_only(sink, delivery);
             result.obstacle = result.obstacle.or_else(|| obstacle(sink, delivery, &job.config));
             result.inputs.extend(tables(&sink.plan).into_iter().map(Table::name));
+            undo_targets.push(undo_target(sink));
+            add_scanned_columns(&mut result, &sink.plan);
             add_operators(&mut result, physical, physical.outputs[at].node);
+        }
+
+        if physical.nodes.iter().any(|node| node.undo_scope.is_some() && result.operators.contains(&node.uid))
+        {
+            result.undo_targets = undo_targets;
         }
 
         let mut bound_form = Vec::new();
@@ -86,6 +95,21 @@ pub(crate) fn describe(
 fn target(table: &Table) -> String {
     let options = table.provider.row_options(&table.options);
     fingerprint(&format!("{:?}", Table { options, ..table.clone() }.target()))
+}
+
+/// Identifies the rows that an INSERT writes, and the servers of its tables. It survives the changes that repair a
+/// job, such as a new password. It must differ between jobs that write other rows to the same table.
+pub(super) fn undo_target(sink: &SinkPlan) -> String {
+    let address = |table: &Table| {
+        let mut options = table.options.clone();
+        let target_options = table.capabilities().target_options;
+        // A connector that cannot be written does not declare the options that name its server.
+        options.retain(|name, _| target_options.is_empty() && !names_secret(name));
+        format!("{:?} {options:?}", table.target())
+    };
+    let inputs = Vec::from_iter(tables(&sink.plan).into_iter().map(address));
+    let rows = Lineage::of(&sink.plan).id();
+    fingerprint(&format!("{} {} {rows} {inputs:?}", address(&sink.table), table_definition(&sink.table)))
 }
 
 fn insert_text(sink: &SinkPlan, lineage: &Lineage) -> String {
@@ -153,6 +177,14 @@ fn obstacle(sink: &SinkPlan, delivery: &Delivery, config: &PlannerConfig) -> Opt
 
 fn has_processing_time_window(plan: &Plan) -> bool {
     matches!(&plan.node, Node::WindowTvf { window, .. } | Node::WindowAggregate { window, .. } if window.proctime)
+}
+
+fn add_scanned_columns(result: &mut SinkResult, query: &Plan) {
+    for plan in query.nodes() {
+        let Node::Scan { table, columns } = &plan.node else { continue };
+        let names = columns.iter().filter_map(|at| table.scanned().nth(*at)).map(|field| field.name.clone());
+        result.scanned_columns.entry(table.name()).or_default().extend(names);
+    }
 }
 
 fn add_operators(result: &mut SinkResult, physical: &PhysicalPlan, last: NodeId) {

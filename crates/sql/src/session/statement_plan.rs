@@ -102,6 +102,8 @@ impl Session {
             resnapshot: config::is_resnapshot(&self.config),
             generation: FIRST_GENERATION.to_owned(),
             backfill: None,
+            pinned_columns: Default::default(),
+            undo_targets: Default::default(),
             refresh_job: self.refresh_job.clone(),
             session_rows: self.plain.rows.clone(),
         }

@@ -7,13 +7,14 @@ use std::time::Duration;
 use arrow::array::{AsArray, RecordBatch, UInt32Array};
 use arrow::datatypes::Int64Type;
 use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_dataflow::bad_rows::{BadRow, BadRows};
 use streamkeeper_dataflow::operator::OperatorContext;
 use streamkeeper_formats::declared::{OptionSpec, choice, flag, needless, only, text};
 use streamkeeper_formats::options::Options;
 use streamkeeper_types::ConnectorError;
 use streamkeeper_types::schema::{Field, TypeKind};
 
-use super::database::JdbcTable;
+use super::database::{JdbcTable, MalformedRow, Scanned};
 use super::dialect::{LookupQuery, Session};
 use super::sink::RETRY_DELAY;
 use crate::api::lookup::{Cache, KeyLookupTable, LookupSource, LookupTable, Matches};
@@ -78,6 +79,7 @@ struct KeyLookupClient {
     key_lookup: KeyLookupConfig,
     keys: Vec<Field>,
     session: Option<Box<dyn Session>>,
+    bad_rows: BadRows,
 }
 
 pub(super) fn table_lookup(
@@ -157,7 +159,12 @@ impl LookupSource for JdbcLookup {
             return None;
         }
         Some((
-            Box::new(KeyLookupClient { key_lookup: key_lookup.clone(), keys, session: None }),
+            Box::new(KeyLookupClient {
+                key_lookup: key_lookup.clone(),
+                keys,
+                session: None,
+                bad_rows: BadRows::default(),
+            }),
             cache.clone(),
         ))
     }
@@ -183,9 +190,18 @@ impl KeyLookupClient {
                 has_key_indices.then_some(key_index).into_iter().chain(columns.iter().cloned()).collect();
             let output_width = output_width + usize::from(has_key_indices);
             let mut found = Vec::new();
-            database.read(session.as_mut(), &query, (&columns, output_width), &mut |batch| {
-                found.push(batch);
-                true
+            database.scan(session.as_mut(), &query, (&columns, output_width), &mut |scanned| {
+                match scanned {
+                    Scanned::Rows(batch) => found.push(batch),
+                    Scanned::Malformed(MalformedRow { mut text, error }) => {
+                        if has_key_indices && let Some(comma) = text.iter().position(|byte| *byte == b',') {
+                            text.drain(..=comma);
+                        }
+                        let position = format!("lookup in {}", database.table);
+                        self.bad_rows.reject(error, || BadRow::Record { bytes: text, position })?;
+                    }
+                }
+                Ok(true)
             })?;
 
             for batch in found {
@@ -208,6 +224,10 @@ impl KeyLookupClient {
 }
 
 impl KeyLookupTable for KeyLookupClient {
+    fn set_bad_rows(&mut self, bad_rows: BadRows) {
+        self.bad_rows = bad_rows;
+    }
+
     fn rows(&mut self, keys: &RecordBatch) -> OperatorResult<Vec<RecordBatch>> {
         Ok(self.matches(keys)?.into_iter().map(|(batch, _)| batch).collect())
     }

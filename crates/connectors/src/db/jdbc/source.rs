@@ -314,7 +314,7 @@ impl SourceReader<RecordBatch> for Reader {
             rows.drain(..).try_for_each(|MalformedRow { text, error }| {
                 partition.read += 1;
                 let position = format!("partition {id}, row {}", partition.read);
-                bad_rows.reject(error, || BadRow::Record { bytes: text, position })
+                bad_rows.reject(error.of_bad_row(), || BadRow::Record { bytes: text, position })
             })
         };
         match batches.try_recv() {

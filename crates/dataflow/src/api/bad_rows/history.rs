@@ -1,6 +1,6 @@
 //! Finds the source position of a copied row by its values, after an exchange or in a sink's buffer.
 //!
-//! A source that a sink copies retains its latest batches. A row has no match if it is older, or if another
+//! The source retains its latest batches. A row has no match if it is older, or if another
 //! process has read it.
 
 use std::collections::{BTreeMap, VecDeque};
@@ -28,7 +28,7 @@ static HISTORIES: Mutex<BTreeMap<(String, String), Weak<SourceHistory>>> = Mutex
 #[derive(Debug, Clone)]
 pub struct CopiedSource {
     pub uid: String,
-    /// The name of each column that the source reads, with the index of its copy. Empty for the source itself.
+    /// The name of each source column that the rows copy, with the index of its copy. Empty for the source itself.
     pub columns: Vec<(String, usize)>,
 }
 

@@ -5,7 +5,7 @@
 //! error each time, so two more rules apply to all errors together. They are final if errors are pending at
 //! every barrier for the length of the timeout or, in a job without barriers, most of the time.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -47,7 +47,8 @@ struct PendingError {
     /// The time of the first check that found this error.
     first_seen_at: Option<Duration>,
     error: Arc<OperatorError>,
-    letter: Option<Arc<DeadLetter>>,
+    /// The letter of each row. Rows with one id can differ in their metadata and their position.
+    letters: VecDeque<Arc<DeadLetter>>,
 }
 
 #[derive(Debug, Default)]
@@ -107,20 +108,20 @@ impl Ledger {
     /// Records an error that is final at once.
     pub(super) fn reject(&mut self, error: OperatorError, letter: Option<DeadLetter>) -> OperatorResult<()> {
         match letter {
-            Some(letter) => self.release(Arc::new(letter), 1, &error),
+            Some(letter) => self.release(Arc::new(letter), &error),
             None => Err(error),
         }
     }
 
-    fn release(&mut self, letter: Arc<DeadLetter>, rows: usize, error: &OperatorError) -> OperatorResult<()> {
-        self.released_bytes += rows * letter.num_bytes();
+    pub(super) fn release(&mut self, letter: Arc<DeadLetter>, error: &OperatorError) -> OperatorResult<()> {
+        self.released_bytes += letter.num_bytes();
         if self.released_bytes > MAX_RELEASED_BYTES {
             return Err(error.with_message(format_args!(
                 "one batch has produced more than {} MiB of dead letters, so correct the query: {error}",
                 MAX_RELEASED_BYTES >> 20
             )));
         }
-        self.released.extend(std::iter::repeat_n(letter, rows));
+        self.released.push(letter);
         Ok(())
     }
 
@@ -146,18 +147,27 @@ impl Ledger {
         self.pending_bytes += letter.as_ref().map_or(0, DeadLetter::num_bytes);
 
         let id = if self.has_room_for(id) { id } else { OVERFLOW_ID };
-        let (rows, first_seen_at) =
-            self.entries.get(&id).map_or((0, None), |entry| (entry.rows, entry.first_seen_at));
-        self.entries
-            .insert(id, PendingError { rows: rows + 1, first_seen_at, error, letter: letter.map(Arc::new) });
+        let entry = self.entries.entry(id).or_insert_with(|| PendingError {
+            rows: 0,
+            first_seen_at: None,
+            error: Arc::clone(&error),
+            letters: VecDeque::new(),
+        });
+        entry.rows += 1;
+        entry.error = error;
+        entry.letters.extend(letter.map(Arc::new));
         self.rows += 1;
         Ok(())
     }
 
-    /// Cancels the error of a row whose retraction has failed too. Returns false if no such row is pending.
-    pub(super) fn retract(&mut self, id: u64) -> bool {
+    /// Cancels the error of a row whose retraction has failed too, with `error`. Returns false if no such row is pending.
+    pub(super) fn retract(&mut self, id: u64, error: &OperatorError) -> bool {
         let id = if self.entries.contains_key(&id) { id } else { OVERFLOW_ID };
         let Some(entry) = self.entries.get_mut(&id) else { return false };
+        let message = error.to_string();
+        let equal = entry.letters.iter().position(|letter| letter.message == message);
+        entry.letters.remove(equal.unwrap_or(0));
+
         entry.rows -= 1;
         self.rows -= 1;
         if entry.rows == 0 {
@@ -170,7 +180,7 @@ impl Ledger {
     pub(super) fn clear(&mut self, id: u64) {
         let Some(entry) = self.entries.get_mut(&id) else { return };
         self.rows -= std::mem::take(&mut entry.rows);
-        entry.letter = None;
+        entry.letters.clear();
         if entry.first_seen_at.is_none() {
             self.entries.remove(&id);
         }
@@ -214,18 +224,18 @@ impl Ledger {
         self.net_failing_time = Duration::ZERO;
         self.measure_pending_letters();
 
-        for (_, PendingError { rows, error, letter, .. }) in due {
+        for (_, PendingError { rows, error, letters, .. }) in due {
             self.rows -= rows;
-            if let Some(letter) = letter {
-                self.release(letter, rows as usize, &error)?;
+            for letter in letters {
+                self.release(letter, &error)?;
             }
         }
         Ok(())
     }
 
     fn measure_pending_letters(&mut self) {
-        let size = |entry: &PendingError| Some(entry.rows as usize * entry.letter.as_ref()?.num_bytes());
-        self.pending_bytes = self.entries.values().filter_map(size).sum();
+        let letters = self.entries.values().flat_map(|entry| &entry.letters);
+        self.pending_bytes = letters.map(|letter| letter.num_bytes()).sum();
     }
 
     /// Advances the clock by `elapsed`, and finalizes the errors that have been pending for too long.
@@ -305,7 +315,7 @@ mod tests {
 
     fn retract_previous(ledger: &mut Ledger, second: u64) {
         if second > 0 {
-            assert!(ledger.retract(second - 1));
+            assert!(ledger.retract(second - 1, &error()));
         }
     }
 
@@ -361,10 +371,10 @@ mod tests {
 
         for id in ids {
             assert!(!ledger.is_empty());
-            assert!(ledger.retract(id));
+            assert!(ledger.retract(id, &error));
         }
         assert!(ledger.is_empty());
-        assert!(!ledger.retract(0));
+        assert!(!ledger.retract(0, &error));
     }
 
     #[test]

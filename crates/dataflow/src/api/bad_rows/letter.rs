@@ -59,7 +59,9 @@ pub enum BadRow {
 pub(super) struct DeadLetter {
     row: Vec<u8>,
     position: Position,
-    message: String,
+    pub(super) message: String,
+    /// Whether decoding has failed. A lookup join decodes rows, although its stage is another.
+    is_record: bool,
 }
 
 impl DeadLetter {
@@ -68,6 +70,7 @@ impl DeadLetter {
         error: &OperatorError,
         locate: impl FnOnce(&[ArrayRef]) -> Position,
     ) -> Self {
+        let is_record = matches!(row, BadRow::Record { .. });
         let (mut row, position) = match row {
             BadRow::Record { bytes, position } => (bytes, Position::Exact(position)),
             BadRow::Row { json, values } => (json, locate(&values)),
@@ -79,7 +82,7 @@ impl DeadLetter {
             message += &format!(" (the row of {} bytes is truncated)", row.len());
             row = row[..MAX_ROW_BYTES].to_vec();
         }
-        Self { row, position, message }
+        Self { row, position, message, is_record }
     }
 
     pub(super) fn num_bytes(&self) -> usize {
@@ -87,7 +90,7 @@ impl DeadLetter {
     }
 
     /// An id that a replay repeats.
-    fn id(&self, operator_uid: &str) -> String {
+    pub(super) fn id(&self, operator_uid: &str) -> String {
         let mut hasher = Xxh3::new();
         hasher.update(operator_uid.as_bytes());
         if let Position::Exact(position) = &self.position {
@@ -133,9 +136,10 @@ pub(super) fn to_batch(
     now_ms: Timestamp,
 ) -> OperatorResult<RecordBatch> {
     let constant = |text: &str| Arc::new(StringArray::from(vec![text; letters.len()]));
+    let stages = letters.iter().map(|letter| if letter.is_record { Stage::Decode } else { origin.stage });
     let columns: [ArrayRef; DEAD_LETTER_COLUMNS.len()] = [
         Arc::new(StringArray::from_iter_values(letters.iter().map(|letter| letter.id(origin.uid)))),
-        constant(origin.stage.name()),
+        Arc::new(StringArray::from_iter_values(stages.map(Stage::name))),
         constant(origin.name),
         constant(origin.source_tables),
         Arc::new(StringArray::from_iter(letters.iter().map(|letter| letter.position_text()))),

@@ -8,11 +8,13 @@
 //! - [`BadRows`]: the handle through which an operator reports its bad rows
 //! - [`ledger`]: the pending errors, and when they become final
 //! - [`monitor`]: the task's side, which supplies time and barriers, and collects the dead letters
+//! - [`collector`]: the bad rows of a reader outside a task
 //! - [`letter`]: the columns of a dead letter; [`position`], [`history`]: the source position of a row
 //!
 //! Invariants: a task with a pending error declines checkpoints, so pending errors are never stored. A dead
 //! letter precedes the barrier of the first completed checkpoint that covers its row.
 
+mod collector;
 mod history;
 mod ledger;
 mod letter;
@@ -24,7 +26,10 @@ use std::time::Duration;
 
 use arrow::array::RecordBatch;
 
+pub use self::collector::CollectedLetter;
 pub use self::history::CopiedSource;
+use self::ledger::Ledger;
+use self::letter::DeadLetter;
 pub use self::letter::{BadRow, DEAD_LETTER_COLUMNS, Stage};
 use self::monitor::OperatorErrors;
 use self::position::PositionedBatch;
@@ -69,8 +74,10 @@ pub struct BadRowPolicy {
     pub disposal: Disposal,
     /// The names of the tables from which the operator's rows derive.
     pub source_tables: String,
-    /// Set for a sink that copies a source, and for that source.
+    /// Set for an operator whose rows identify a source row, and for that source.
     pub copied_source: Option<CopiedSource>,
+    /// The input columns in which a retraction can differ from its row, such as metadata.
+    pub inexact_columns: Vec<usize>,
 }
 
 /// Receives the bad rows of one operator. The default handle has no policy, and returns each error.
@@ -96,6 +103,11 @@ impl BadRows {
         self.0.as_ref().is_some_and(|errors| errors.has_dead_letters())
     }
 
+    /// The input columns on which the id of a row must not depend.
+    pub fn inexact_columns(&self) -> &[usize] {
+        self.0.as_ref().map_or(&[], |errors| &errors.policy.inexact_columns)
+    }
+
     /// Whether any error is pending. It takes no lock while there are no bad rows.
     pub fn has_pending(&self) -> bool {
         self.0.as_ref().is_some_and(|errors| errors.has_pending())
@@ -113,11 +125,20 @@ impl BadRows {
         }
     }
 
-    /// Reports a row that no later change can correct.
-    pub fn reject(&self, error: OperatorError, describe: impl FnOnce() -> BadRow) -> OperatorResult<()> {
+    fn report(
+        &self,
+        error: OperatorError,
+        describe: impl FnOnce() -> BadRow,
+        record: impl FnOnce(&mut Ledger, OperatorError, Option<DeadLetter>) -> OperatorResult<()>,
+    ) -> OperatorResult<()> {
         let Some(errors) = &self.0 else { return Err(error) };
         let letter = errors.letter(&error, describe);
-        errors.update(|ledger| ledger.reject(error, letter))
+        errors.update(|ledger| record(ledger, error, letter))
+    }
+
+    /// Reports a row that no later change can correct.
+    pub fn reject(&self, error: OperatorError, describe: impl FnOnce() -> BadRow) -> OperatorResult<()> {
+        self.report(error, describe, Ledger::reject)
     }
 
     /// Reports a row of a retract stream. Its retraction must have the same `id`.
@@ -127,18 +148,16 @@ impl BadRows {
         error: OperatorError,
         describe: impl FnOnce() -> BadRow,
     ) -> OperatorResult<()> {
-        let Some(errors) = &self.0 else { return Err(error) };
-        let letter = errors.letter(&error, describe);
-        errors.update(|ledger| ledger.add(id, error, letter))
+        self.report(error, describe, |ledger, error, letter| ledger.add(id, error, letter))
     }
 
     /// Reports a retraction that has failed, which cancels the error of its row. If the row is neither pending
     /// nor can have become a dead letter, it may have been emitted, and this fails.
     pub fn retract_row(&self, id: u64, error: OperatorError) -> OperatorResult<()> {
         let Some(errors) = &self.0 else { return Err(error) };
-        errors.update(
-            |ledger| if ledger.retract(id) || errors.may_have_skipped_rows { Ok(()) } else { Err(error) },
-        )
+        errors.update(|ledger| {
+            if ledger.retract(id, &error) || errors.may_have_skipped_rows { Ok(()) } else { Err(error) }
+        })
     }
 
     /// Reports that the latest row of the key `id` is bad.
@@ -148,9 +167,7 @@ impl BadRows {
         error: OperatorError,
         describe: impl FnOnce() -> BadRow,
     ) -> OperatorResult<()> {
-        let Some(errors) = &self.0 else { return Err(error) };
-        let letter = errors.letter(&error, describe);
-        errors.update(|ledger| ledger.replace(id, error, letter))
+        self.report(error, describe, |ledger, error, letter| ledger.replace(id, error, letter))
     }
 
     /// Cancels the errors of keys that have changed.

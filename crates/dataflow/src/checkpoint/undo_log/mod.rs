@@ -2,8 +2,8 @@
 //!
 //! - `<lineage>/undo/` has the segments that follow a barrier. They are imported and deleted with the
 //!   checkpoints.
-//! - `_undo/<operator and target>/` has the *initial* segments, which precede a job's first completed
-//!   checkpoint. They belong to no lineage, so that a new run of the same statement finds them.
+//! - `_undo/<target>/` has the *initial* segments, which precede a job's first completed
+//!   checkpoint. They belong to no lineage, so that a new run with the same result finds them.
 //!
 //! Invariant: a segment names the last barrier before it, and the id of that barrier is never reused. The
 //! segments with at least a checkpoint's id are therefore exactly those that were written after it.

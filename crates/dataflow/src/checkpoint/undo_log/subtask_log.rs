@@ -84,8 +84,7 @@ impl UndoLogStore for StoredUndoLogs {
             end_key_group: scope.key_groups.end.into(),
             max_parallelism: scope.max_parallelism.into(),
         };
-        let initial_name =
-            format!("{INITIAL_DIRECTORY}/{:x}-{:x}", writer.operator, name_hash(&scope.target));
+        let initial_name = format!("{INITIAL_DIRECTORY}/{:x}", name_hash(&scope.target));
         Ok(Box::new(SubtaskLog {
             storage: self.storage.with_own_runtime().map_err(OperatorError::recoverable)?,
             directory: self.storage.path(LOG_DIRECTORY),
@@ -114,7 +113,9 @@ struct SubtaskLog {
 impl SubtaskLog {
     fn is_own(&self, other: &Writer) -> bool {
         let own = &self.next.writer;
-        let is_same_operator = other.operator == own.operator
+        // The initial segments are selected by their directory, because a changed option changes the uid.
+        let is_same_operator = self.is_fresh_start
+            || other.operator == own.operator
             || [other.operator, other.restored_operator].contains(&own.restored_operator);
         is_same_operator && other.shares_keys_with(own)
     }
@@ -158,7 +159,8 @@ impl SubtaskLog {
         let mut paths = Vec::new();
         for object in disk::list_objects(store, &directory).await? {
             let Some(name) = object.location.filename().and_then(SegmentName::parse) else { continue };
-            let is_own = object.location.prefix_matches(&self.initial_directory) && self.is_own(&name.writer);
+            let is_own = object.location.prefix_matches(&self.initial_directory)
+                && name.writer.shares_keys_with(&self.next.writer);
             if is_own || object.last_modified.timestamp_millis() < expired_before {
                 paths.push(object.location);
             }

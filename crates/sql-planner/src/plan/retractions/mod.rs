@@ -65,6 +65,11 @@ impl Retractions {
         !self.may_be_missing && columns.iter().all(|column| self.columns[*column] == Stability::Stable)
     }
 
+    /// The columns in which a retraction can differ from its row.
+    pub fn inexact_columns(&self) -> Vec<usize> {
+        (0..self.columns.len()).filter(|column| self.columns[*column] != Stability::Stable).collect()
+    }
+
     /// The row identity by which a consumer matches the retractions of `plan`. The consumer is partitioned by
     /// `partition`. `None` means matching by whole rows, which is correct only if the retractions are exact.
     pub fn identity(&self, plan: &Plan, partition: &[usize]) -> Option<RowIdentity> {

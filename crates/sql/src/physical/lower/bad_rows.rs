@@ -15,12 +15,12 @@ use streamkeeper_dataflow::graph::OperatorNode;
 use streamkeeper_types::schema::{DataType, Field, MAX_LENGTH, TypeKind};
 
 use super::Lowering;
-use crate::analysis::copied_columns::copies_of_scanned_columns;
+use crate::analysis::copied_columns::source_row;
 use crate::error::{ErrorKind, SqlError};
 use crate::expr::{ScalarExpr, cast};
 use crate::operators::calc::Calc;
 use crate::physical::kind::OperatorKind;
-use crate::physical::node::{PhysicalNode, State};
+use crate::physical::node::{NodeId, PhysicalNode, State};
 use crate::plan::changelog::ChangelogMode;
 use crate::plan::digest::{fingerprint, table_text};
 use crate::plan::spec::CalcSpec;
@@ -73,6 +73,20 @@ fn letter_column(Field { name, data_type }: &Field) -> Result<ScalarExpr, String
     cast(column, data_type.clone().with_nullable(true), false).map_err(|error| error.to_string())
 }
 
+/// The source of `table` upstream of a node, if there is exactly one.
+fn upstream_source(nodes: &[PhysicalNode], id: NodeId, table: &str) -> Option<NodeId> {
+    let mut sources = Vec::new();
+    // Inputs precede their consumers, so each node is visited once.
+    let mut pending = BTreeSet::from([id]);
+    while let Some(id) = pending.pop_last() {
+        if nodes[id].source_table.as_deref() == Some(table) {
+            sources.push(id);
+        }
+        pending.extend(nodes[id].inputs.iter().map(|edge| edge.from));
+    }
+    if let [source] = sources[..] { Some(source) } else { None }
+}
+
 impl Lowering<'_> {
     /// Applies the job's policy to all operators. Call it after all sinks are planned.
     pub(super) fn plan_bad_rows(&mut self, is_query: bool) -> Result<(), SqlError> {
@@ -110,33 +124,56 @@ impl Lowering<'_> {
                 }
                 None => continue,
             };
-            node.bad_row_policy =
-                Some(BadRowPolicy { stage, timeout, disposal, source_tables, copied_source: None });
+            node.bad_row_policy = Some(BadRowPolicy {
+                stage,
+                timeout,
+                disposal,
+                source_tables,
+                copied_source: None,
+                inexact_columns: node.inexact_columns.clone(),
+            });
         }
     }
 
-    /// Lets each sink that copies a table find the source positions of its bad rows. `queries` are in the order
-    /// of the plan's outputs.
+    /// Records which source row these `columns` of the input of the operator `uid` identify. The operator can fail on
+    /// `arguments`.
+    pub(super) fn trace_rows(
+        &mut self,
+        uid: &str,
+        input: &Plan,
+        columns: &BTreeSet<usize>,
+        arguments: &[usize],
+    ) {
+        if self.config.dead_letter_table.is_some()
+            && let Some(row) = source_row(input, columns, arguments)
+        {
+            self.source_rows.insert(uid.to_owned(), row);
+        }
+    }
+
+    /// Lets the traced operators and the sinks find the source positions of their bad rows. `queries` are in the
+    /// order of the plan's outputs.
     pub(super) fn trace_copied_sources<'p>(&mut self, queries: impl Iterator<Item = &'p Plan>) {
-        if self.config.dead_letter_table.is_none() {
-            return;
+        for (at, query) in queries.enumerate() {
+            let nodes = &self.plan.nodes;
+            let upstream = |node: &&PhysicalNode| node.inputs.first().map(|edge| &nodes[edge.from]);
+            let path = std::iter::successors(Some(&nodes[self.plan.outputs[at].node]), upstream);
+            let of_sink =
+                path.filter(|node| stage(node.kind) == Some(Stage::Sink)).map(|node| node.uid.clone());
+            for uid in Vec::from_iter(of_sink) {
+                self.trace_rows(&uid, query, &(0..query.schema.len()).collect(), &[]);
+            }
         }
 
         let nodes = &mut self.plan.nodes;
-        for (query, output) in queries.zip(&self.plan.outputs) {
-            let Some(columns) = copies_of_scanned_columns(query) else { continue };
-            let upstream = |id: &usize| nodes[*id].inputs.first().map(|edge| edge.from);
-            let path = Vec::from_iter(std::iter::successors(Some(output.node), upstream));
-            let uid = nodes[path[path.len() - 1]].uid.clone();
-
-            for id in path {
-                let Some(policy) = &mut nodes[id].bad_row_policy else { continue };
-                let columns = match policy.stage {
-                    Stage::Decode => Vec::new(),
-                    Stage::Expression => continue,
-                    Stage::Sink => columns.clone(),
-                };
-                policy.copied_source = Some(CopiedSource { uid: uid.clone(), columns });
+        for id in 0..nodes.len() {
+            let Some(row) = self.source_rows.remove(&nodes[id].uid) else { continue };
+            let Some(source) = upstream_source(nodes, id, &row.table) else { continue };
+            let uid = nodes[source].uid.clone();
+            for (id, columns) in [(source, Vec::new()), (id, row.columns)] {
+                if let Some(policy) = &mut nodes[id].bad_row_policy {
+                    policy.copied_source = Some(CopiedSource { uid: uid.clone(), columns });
+                }
             }
         }
     }

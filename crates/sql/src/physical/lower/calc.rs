@@ -5,12 +5,15 @@ use std::sync::Arc;
 
 use streamkeeper_types::schema::Field;
 
+use super::deferred_errors::fallible_arguments;
+use super::key_deletes::input_key;
 use super::stream::Stream;
 use super::{Lowering, Request};
 use crate::analysis::rank_limit::RankLimit;
 use crate::analysis::{pushdown, watermark_column};
 use crate::error::{ErrorKind, SqlError};
 use crate::expr::ScalarExpr;
+use crate::expr::error_rows::ERROR_COLUMN_PREFIX;
 use crate::expr::live_config::documents;
 use crate::expr::projection::FilteredProjection;
 use crate::expr::watermark::reads_watermark;
@@ -39,10 +42,8 @@ impl Lowering<'_> {
             || (filter.is_some() && changelog::is_changelog(plan))
             || self.errors_need_before(plan);
 
-        let input_key =
-            |key: &Vec<usize>| key.iter().flat_map(|column| projection[*column].columns()).collect();
         let changes = Request {
-            delete_key: request.delete_key.as_ref().map(input_key),
+            delete_key: request.delete_key.as_ref().map(|key| input_key(projection, key)),
             ..Request::changes(needs_before)
         };
 
@@ -112,6 +113,12 @@ impl Lowering<'_> {
 
         let input_fields = readable_fields(input, &projection, &output);
         let matching = self.failed_row_match(input, filter.as_ref(), &projection, changes)?;
+        // A join emits only the columns that its consumer reads.
+        let received = match input.node {
+            Node::Join { .. } => projection.iter().chain(&filter).flat_map(ScalarExpr::columns).collect(),
+            _ => (0..input.schema.len()).collect(),
+        };
+        let arguments = fallible_arguments(projection.iter().chain(&filter));
         let projection = (!is_identity).then_some(projection);
         let mut spec =
             CalcSpec { live: None, filter: None, projection: None, output, changelog: is_changelog };
@@ -130,6 +137,9 @@ impl Lowering<'_> {
             )
         };
         let node = self.operator_node(plan, OperatorKind::Calc, calc);
+        if !arguments.is_empty() {
+            self.trace_rows(&node.uid, input, &received, &arguments);
+        }
         Ok(self.chain(stream, node))
     }
 
@@ -157,6 +167,7 @@ fn readable_fields(input: &Plan, projection: &[ScalarExpr], output: &[Field]) ->
     for (expr, output) in projection.iter().zip(output) {
         if let [column] = expr.columns()[..]
             && let Some(field) = fields.get_mut(column).filter(|field| field.name.starts_with('$'))
+            && !field.name.starts_with(ERROR_COLUMN_PREFIX)
         {
             field.name.clone_from(&output.name);
         }

@@ -27,7 +27,7 @@ pub(super) fn match_by_retraction<'a>(expressions: impl Iterator<Item = &'a Scal
     FailedRowMatch::Retraction { columns: fallible_arguments(expressions) }
 }
 
-fn fallible_arguments<'a>(expressions: impl Iterator<Item = &'a ScalarExpr>) -> Vec<usize> {
+pub(super) fn fallible_arguments<'a>(expressions: impl Iterator<Item = &'a ScalarExpr>) -> Vec<usize> {
     let columns: BTreeSet<usize> =
         expressions.filter(|expr| expr.can_fail()).flat_map(ScalarExpr::columns).collect();
     columns.into_iter().collect()
@@ -71,6 +71,14 @@ impl Lowering<'_> {
         self.error_timeout(plan).is_some() || (self.config.dead_letter_table.is_some() && is_changelog(plan))
     }
 
+    /// The columns in which a retraction of `plan` can differ from its row.
+    pub(super) fn inexact_columns(&self, plan: &Plan) -> Vec<usize> {
+        if !is_changelog(plan) {
+            return Vec::new();
+        }
+        self.config.retraction_analysis().of(plan).inexact_columns()
+    }
+
     /// Whether a Calc needs UPDATE_BEFORE rows to cancel its deferred errors. This is the case if the failed
     /// rows have no key.
     pub(super) fn errors_need_before(&self, plan: &Plan) -> bool {
@@ -96,7 +104,10 @@ impl Lowering<'_> {
             return Ok(None);
         }
         if changes.needs_before {
-            let columns = fallible_arguments(projection.iter().chain(filter));
+            let inexact = self.inexact_columns(input);
+            let mut columns = fallible_arguments(projection.iter().chain(filter));
+            columns.retain(|column| !inexact.contains(column));
+
             let Some(key_only) = changes.delete_key.as_ref().and_then(|key| key_only_retractions(input, key))
             else {
                 return Ok(Some(FailedRowMatch::Retraction { columns }));

@@ -149,6 +149,7 @@ impl Lowering<'_> {
         let calc = move || Calc::new(spec.clone()).with_failed_row_match(matching.clone(), &input_fields);
         let mut node = PhysicalNode::operator(OperatorKind::JoinKeys, uid, move |_| Box::new(calc()))
             .described(&format!("select=[*, {}]", keys.join(", ")));
+        node.inexact_columns = self.inexact_columns(input);
         node.columns = input.schema.iter().map(|column| column.name.clone()).chain(keys).collect();
         node.pacing = Pacing::of_join_keys(input, &join.computed[side]);
         node.error_timeout = if need_before && is_changelog(input) { join.error_timeout } else { None };

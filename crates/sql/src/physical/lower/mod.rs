@@ -15,6 +15,7 @@ mod join;
 mod join_changes;
 mod join_indexes;
 mod join_keys;
+mod key_deletes;
 mod live_config;
 mod match_recognize;
 mod materialized;
@@ -55,6 +56,7 @@ use super::kind::OperatorKind;
 use super::meaning;
 use super::node::{Implementation, OperatorSettings, Pacing, PhysicalNode, SourceSpec, State, StateOptions};
 use super::pacing::requires_alignment;
+use crate::analysis::copied_columns::SourceRow;
 use crate::analysis::copy_ttl::DeleteNeeds;
 use crate::analysis::pushdown::InListPredicate;
 use crate::analysis::rank_limit::RankLimit;
@@ -98,6 +100,7 @@ pub(crate) fn lower(
             lowering.usage.demand_every_change();
         }
         lowering.find_copied_scans(&job.sinks);
+        lowering.find_shared_delete_keys(&job.sinks);
 
         for (sink, delivery) in &job.sinks {
             let stream = lowering.sink(sink, delivery)?;
@@ -176,8 +179,12 @@ struct Lowering<'a> {
     /// Whether a buffered OVER window is evaluated once, at the end of its input.
     has_batch_windows: bool,
     plan: PhysicalPlan,
-    /// The output of each subplan that has several consumers, by digest.
+    /// The output of each subplan that has several consumers, by digest. [`key_deletes`] can add a second one.
     shared_outputs: HashMap<String, Stream>,
+    /// The [`Request::delete_key`] of the Calcs that have several consumers, by digest.
+    shared_delete_keys: HashMap<String, Vec<usize>>,
+    /// The source row that each operator's input identifies, by uid. Empty without a dead-letter table.
+    source_rows: HashMap<String, SourceRow>,
     /// How often each uid has been derived, to distinguish identical operators.
     uid_counts: HashMap<String, usize>,
     /// The uids that the graph already has.
@@ -208,6 +215,8 @@ impl<'a> Lowering<'a> {
             has_batch_windows: false,
             plan,
             shared_outputs: HashMap::new(),
+            shared_delete_keys: HashMap::new(),
+            source_rows: HashMap::new(),
             uid_counts: HashMap::new(),
             existing_uids: graph
                 .vertices
@@ -236,7 +245,9 @@ impl<'a> Lowering<'a> {
     /// Like [`Self::build`], but the stream keeps its [watermark column](crate::analysis::watermark_column).
     fn build_with_watermarks(&mut self, plan: &Plan, request: Request) -> Result<Stream, SqlError> {
         let digest = digest(plan);
-        if let Some(stream) = self.shared_outputs.get(&digest) {
+        let delete_key = request.delete_key.as_ref().and(self.shared_delete_keys.get(&digest)).cloned();
+        let output_id = if delete_key.is_some() { format!("{digest} by key") } else { digest.clone() };
+        if let Some(stream) = self.shared_outputs.get(&output_id) {
             return Ok(stream.clone());
         }
         if self.is_used_once(plan) {
@@ -245,9 +256,9 @@ impl<'a> Lowering<'a> {
         }
 
         // Another consumer may need what this one does not.
-        let stream = self.build_operator(plan, Request::changes(true))?;
+        let stream = self.build_operator(plan, Request { delete_key, ..Request::changes(true) })?;
         let stream = self.close(stream);
-        self.shared_outputs.insert(digest, stream.clone());
+        self.shared_outputs.insert(output_id, stream.clone());
         Ok(stream)
     }
 
@@ -277,6 +288,9 @@ impl<'a> Lowering<'a> {
         node.pacing = Pacing::of_operator(kind, plan, self.config);
         node.error_timeout = self.error_timeout(plan);
         node.state_options = Some(self.state_options(plan));
+        if let Node::Calc { input, .. } | Node::Unnest { input, .. } = &plan.node {
+            node.inexact_columns = self.inexact_columns(input);
+        }
 
         if is_nested_loop(plan)
             && let Some(description) = &mut node.description

@@ -51,7 +51,7 @@ fn falls_back_to_key(sink: &SinkPlan) -> bool {
 }
 
 /// The sink's key, if a retraction needs no other column.
-fn delete_key(sink: &SinkPlan, delivery: &Delivery) -> Option<Vec<usize>> {
+pub(super) fn delete_key(sink: &SinkPlan, delivery: &Delivery) -> Option<Vec<usize>> {
     let is_by_key = match delivery.materializer {
         Some(_) => falls_back_to_key(sink),
         None => matches!(delivery.kind, SinkKind::Upsert | SinkKind::Table),
@@ -240,6 +240,7 @@ impl Lowering<'_> {
         };
         let mut node = PhysicalNode::operator(OperatorKind::ConstraintEnforcer, uid, make);
         node.pacing.is_order_insensitive = true;
+        node.inexact_columns = self.inexact_columns(&sink.plan);
         Ok(self.chain(stream, node))
     }
 
@@ -362,6 +363,7 @@ impl Lowering<'_> {
             None => (node, None),
         };
         writer.pacing = Pacing::of_sink(sink, has_changes);
+        writer.inexact_columns = self.inexact_columns(&sink.plan);
 
         let mut keys =
             sink.table.jar.as_ref().map_or_else(|| sink_keys(&descriptor), |jar| jar.sink_keys(&descriptor));

@@ -17,9 +17,9 @@ use crate::operators::write_ahead::{UndoScope, WriteAhead, WriteAheadSpec};
 use crate::physical::kind::OperatorKind;
 use crate::physical::meaning;
 use crate::physical::node::{OperatorSettings, PhysicalNode};
+use crate::physical::sink_results::undo_target;
 use crate::plan::Table;
 use crate::plan::changelog::is_changelog;
-use crate::plan::digest::table_text;
 use crate::plan::features::Feature;
 use crate::plan::replay::is_replay_safe;
 use crate::plan::sink::SinkPlan;
@@ -140,9 +140,11 @@ impl Lowering<'_> {
             delete_columns.drain(..sink.table.physical.len());
             delete_columns.extend(descriptor.primary_key.iter().chain(&sink.table.partition_keys));
         }
+
+        let target = undo_target(sink);
         Some(WriteAheadSpec {
             table: sink.table.name(),
-            target: table_text(&sink.table),
+            target: self.config.undo_targets.get(&target).cloned().unwrap_or(target),
             columns: columns.collect(),
             primary_key: descriptor.primary_key,
             delete_columns,
