@@ -290,8 +290,7 @@ def test_rows_that_only_the_new_query_rejects_become_dead_letters(shop, request,
     shop.ask("UPDATE orders SET note = 'y' WHERE id = 103")
     until("the last letter", lambda: 103 in letters())
     assert letters() == [5, 101, 102, 103]
-    # The key that the sink has rejected retains its earlier row.
-    shop.follows(a=f"{parsed} WHERE id NOT IN (101, 102, 103); {COPY} WHERE id = 102", b=bonuses + " WHERE id <> 5")
+    shop.follows(a=f"{parsed} WHERE id NOT IN (101, 102, 103)", b=bonuses + " WHERE id <> 5")
 
     shop.tables = shop.tables.removesuffix(policy)
     shop.upgrade(a=parsed, b=bonuses)
@@ -404,9 +403,77 @@ def test_backfill_is_refused_while_a_consumed_file_is_missing(shop, options):
         assert re.search("lacks 1 of the 4 files .* --from-now", shop.command("upgrade", shop.job, "-e", variant, code=2).stderr)
     assert shop.holds("a", "SELECT n, n FROM generate_series(1, 4) n")
 
+    (inbox / "2").write_text("7,7\n")
+    assert "overwritten" in shop.command("upgrade", shop.job, "-e", script, code=2).stderr
+
     (inbox / "2").write_text("2,2\n")
     shop.command("upgrade", shop.job, "-e", script.replace(f"{inbox}'", f"{inbox}/3'"))
     assert shop.holds("a", "SELECT 3, -3")
+
+
+@pytest.mark.parametrize("loss", ["deleted", pytest.param("rotated", marks=pytest.mark.nightly)])
+def test_takeover_is_refused_if_a_file_is_lost_during_the_backfill(shop, loss):
+    file = Path(shop.directory, "in/log")
+    file.parent.mkdir()
+    shop.declare("files", "v INT", {"connector": "filesystem", "path": file.parent, "format": "csv", "source.monitor-interval": "100 ms"})
+    shop.run(a="SELECT * FROM files")
+
+    expected = "VALUES (-1, 1)"
+    with shop.hold_backfills():
+        # The new version lists the directory only once, so it misses the file.
+        shop.upgrade("-d", a=f"SELECT * FROM files /*+ OPTIONS('source.monitor-interval' = '1 h') */ UNION ALL {COPY}")
+        shop.wait_for_slots(1)
+        file.write_text("-1,1\n")
+        shop.follows(a=expected)
+        if loss == "deleted":
+            file.unlink()
+        else:
+            file.write_text("-22,2\n")
+            expected += ", (-22, 2)"
+            shop.follows(a=expected)
+
+    until("the end of the backfill", lambda: shop.backfill().get("phase") == "DONE")
+    assert "no longer complete" in shop.backfill()["upgrade"]["reason"]
+    assert shop.holds("a", expected)
+    shop.wait_for_slots(0)
+
+
+def test_unchanged_insert_keeps_the_state_that_it_has_shared(shop):
+    shop.tables = shop.tables.replace("'postgres-cdc'", "'postgres-cdc', 'changelog-mode' = 'upsert'")
+    shop.run(a=TOTALS, b=FILTERED)
+    shop.follows(a=TOTALS, b=FILTERED)
+
+    assert "b: keeps its state" in shop.upgrade(a=NEGATED, b=FILTERED).stderr
+    assert "already runs" in shop.upgrade(a=NEGATED, b=FILTERED).stdout
+    shop.follows(a=NEGATED, b=FILTERED)
+
+
+@pytest.mark.nightly
+def test_requested_backfill_removes_the_rows_from_after_a_restored_savepoint(shop):
+    inbox = Path(shop.directory, "in")
+    inbox.mkdir()
+    shop.declare("files", "v INT", {"connector": "filesystem", "path": inbox, "format": "debezium-json", "source.monitor-interval": "100 ms"})
+    (inbox / "1").write_text('{"op": "c", "after": {"id": 1, "v": 1}}\n')
+    shop.run(a="SELECT * FROM files")
+    savepoint = re.search(r"/\S+savepoint-\S+", shop.command("savepoint", shop.job).stdout)[0]
+    (inbox / "2").write_text('{"op": "c", "after": {"id": 2, "v": 2}}\n')
+    shop.follows(a="VALUES (1, 1), (2, 2)")
+    shop.command("cancel", shop.job)
+
+    (inbox / "2").unlink()
+    assert "--backfill" in shop.resume("run", "-d", "-e", shop.script(a="SELECT * FROM files"), "--from-savepoint", savepoint).stderr
+    shop.upgrade("--backfill", a="SELECT * FROM files")
+    assert shop.holds("a", "VALUES (1, 1)")
+
+
+@pytest.mark.nightly
+def test_upgrade_supersedes_a_takeover_that_hangs(shop):
+    shop.run(a=COPY)
+    with shop.stalled_takeover(NEGATED):
+        shop.upgrade(a=FILTERED)
+        shop.follows(a=FILTERED)
+    shop.follows(a=FILTERED)
+    shop.wait_for_slots(1)
 
 
 @pytest.mark.nightly
@@ -429,6 +496,12 @@ def test_iceberg_stream_is_read_again_until_rows_are_deleted(shop):
     write("INSERT OVERWRITE lake.db.t VALUES (4, 4)")
     assert "has deleted or overwritten rows" in shop.upgrade(a=f"SELECT * FROM {stream}", code=2).stderr
     assert shop.holds("a", "VALUES (2, -2), (3, -4)")
+
+    write("INSERT INTO lake.db.t VALUES (5, 5)")
+    shop.follows(a="VALUES (2, -2), (3, -4), (5, -5)")
+    shop.command("checkpoint", shop.job)
+    write("CALL lake.system.expire_snapshots('db.t', older_than => CURRENT_TIMESTAMP)")
+    assert "has deleted or overwritten rows" in shop.upgrade(a=f"SELECT * FROM {stream}", code=2).stderr
 
 
 @pytest.mark.nightly

@@ -1,6 +1,7 @@
 """Any job can be repaired: each test breaks a job, repairs it with documented commands, and checks the sink."""
 
 import json
+import random
 import re
 import shutil
 import subprocess
@@ -9,7 +10,9 @@ from pathlib import Path
 
 import pytest
 
+from harness.binlog_server import BinlogServer
 from harness.checks import until
+from harness.local_sql import sql_rows
 from harness.paths import ROOT
 from harness.repairs import Job, Standalone
 
@@ -129,8 +132,8 @@ def test_drain_behind_a_hanging_sink_says_why_it_waits(new_job, cluster, postgre
 
 
 @pytest.mark.nightly
-@pytest.mark.parametrize("fails", [False, True], ids=["restarting", "failed"])
-def test_materialized_table_resumes_with_a_new_password(new_job, cluster, database, cleanup, fails):
+@pytest.mark.parametrize(("fails", "alters"), [(False, False), (True, False), (True, True)], ids=["restarting", "failed", "altered"])
+def test_materialized_table_resumes_with_a_new_password(new_job, cluster, database, cleanup, fails, alters):
     job = new_job("SELECT * FROM totals")
     source = f"{job.name}_source"
     database.execute(f"""CREATE ROLE {source} SUPERUSER LOGIN PASSWORD 'one'; CREATE TABLE {source} (k int PRIMARY KEY, v text);
@@ -149,6 +152,8 @@ def test_materialized_table_resumes_with_a_new_password(new_job, cluster, databa
 
     refresh_job = table()["jobid"]
     script = re.search(r"(?s)```sql(.*?)```", GUIDE.read_text())[1]
+    if alters:
+        script = script.split(";")[0] + "; CREATE OR ALTER MATERIALIZED TABLE totals AS SELECT * FROM orders WHERE k > 0"
     early_changes = cluster.post("/v1/streamkeeper/sql", {"script": script})["changes"]
     database.execute(f"ALTER ROLE {source} PASSWORD 'rotated'")
     database.execute("SELECT pg_terminate_backend(pid, 60000) FROM pg_stat_activity WHERE usename = %s", [source])
@@ -162,6 +167,61 @@ def test_materialized_table_resumes_with_a_new_password(new_job, cluster, databa
     else:
         cluster.cli("sql", "-e", script)
     job.await_rows({1: "a", 2: "b"})
+
+
+@pytest.mark.parametrize(("kind", "added"), [("debezium-json", "MOD(a.id, 4)"), nightly("json", "a.id"), nightly("debezium-json", "a.id")])
+def test_reader_of_a_join_without_a_key_survives_an_added_column(new_job, cluster, cleanup, kind, added):
+    job = new_job("SELECT k, CAST(COUNT(*) AS STRING) FROM joined GROUP BY k")
+    chance = random.Random(1)
+    rows = {}
+
+    def change():
+        events = []
+        for key in chance.sample(range(60), 20):
+            before = rows.get(key)
+            if kind == "json" and before:
+                continue
+            after = rows[key] = None if before and key % 3 == 0 else {"id": key, "k": chance.randrange(3)}
+            events.append(after if kind == "json" else {"before": before, "after": after, "op": "c" if not before else "u" if after else "d"})
+        job.put(*events)
+        keys = [row["k"] for row in rows.values() if row]
+        job.await_rows({k: keys.count(k) for k in keys})
+
+    definition = "CREATE OR ALTER MATERIALIZED TABLE joined AS SELECT b.k{} FROM items a JOIN items b ON a.id = b.id"
+    cluster.cli("sql", "-p", "3", "-e", f"""CREATE TABLE items (id INT PRIMARY KEY NOT ENFORCED, k INT) WITH ('connector' = 'filesystem',
+        'path' = '{job.input}', 'format' = '{kind}', 'source.monitor-interval' = '100 ms'); {definition.format("")}""")
+    cleanup.callback(cluster.cli, "sql", "-e", "DROP MATERIALIZED TABLE joined; DROP TABLE items")
+    job.run()
+    change()
+
+    cluster.cli("sql", "-p", "3", "-e", definition.format(f", {added} AS added"))
+    until("the new definition", lambda: "added" in cluster.cli("sql", "-e", "DESCRIBE joined"))
+    change()
+    change()
+    job.command("rescale JOB -p 2")
+    change()
+
+    # As for any sink, an upgrade does not recompute the table from incomplete input.
+    (job.input / "0001").unlink()
+    table = next(table for table in cluster.get("/v1/streamkeeper/tables")["tables"] if table["name"] == "joined")
+    assert "no longer complete" in cluster.cli("upgrade", table["jobid"], "-e", definition.format(""), succeeds=False)
+
+
+def test_upgrade_before_the_first_checkpoint_undoes_the_rows_that_it_does_not_replay(new_job):
+    job = new_job("SELECT k, CAST(SUM(CAST(v AS INT)) AS STRING) FROM src GROUP BY k", "k INT, v STRING")
+    job.edit("'json'", "'debezium-json'")
+    job.set(INTERVAL, "1 h")
+    for key in 1, 2:
+        job.put({"op": "c", "after": {"k": key, "v": "1"}})
+    job.run()
+    job.await_rows({1: 1, 2: 1})
+    job.command("cancel JOB")
+
+    (job.input / "0002").unlink()
+    job.edit("SUM(CAST", "SUM(TRY_CAST")
+    job.edit("127.0.0.1", "localhost")
+    assert "keeps its state" in job.command("upgrade JOB -d -f job.sql")
+    job.await_rows({1: 1})
 
 
 @pytest.mark.parametrize("how", ["upgrade", nightly("stop")])
@@ -512,6 +572,118 @@ def test_remedy_of_a_truncated_source_works(new_job, database, advice, result):
         job.edit("'slot.name'", re.search(r"'\S+' = 'warn'", error)[0] + ", 'slot.name'")
         job.command("upgrade JOB -f job.sql")
     job.await_rows(result)
+
+
+@pytest.mark.nightly
+@pytest.mark.needs("mariadb")
+@pytest.mark.parametrize(("loss", "advice", "result"), [
+    ("TRUNCATE t", "--resnapshot", {2: "b"}),
+    ("TRUNCATE t", "' = 'warn'", {1: "a", 2: "b"}),
+    ("DELETE FROM t; RESET MASTER", "--resnapshot", {2: "b"}),
+])
+def test_remedy_of_a_mysql_source_works(new_job, directory, cleanup, loss, advice, result):
+    server = BinlogServer("mariadb", f"{directory}/server")
+    cleanup.callback(server.stop)
+    server.start()
+    server.create_users()
+    server.ask("CREATE TABLE t (k int PRIMARY KEY, v text); INSERT INTO t VALUES (1, 'a')")
+    job = new_job("SELECT * FROM log")
+    options = {"scan.divergence.mode": "fail"}
+    job.edit("INSERT INTO", server.log("t", "k INT PRIMARY KEY NOT ENFORCED, v STRING", options).replace("TABLE", "TEMPORARY TABLE") + "INSERT INTO")
+
+    def lose_changes():
+        for connection in server.ask("SELECT id FROM information_schema.processlist WHERE user = 'cdc'"):
+            server.run(f"KILL {connection}")
+        server.ask(f"{loss}; INSERT INTO t VALUES (2, 'b')")
+
+    error = error_after_a_pause(job, lose_changes)
+    assert advice in error
+    if advice == "--resnapshot":
+        job.run(advice)
+    else:
+        job.edit("'fail'", "'warn'")
+        job.command("upgrade JOB -f job.sql")
+    job.await_rows(result)
+
+
+def error_after_a_pause(job, meanwhile):
+    """Cancels a job after its first row, and returns the error of its rerun."""
+    job.run()
+    job.await_rows({1: "a"})
+    job.checkpoint()
+    job.command("cancel JOB")
+    meanwhile()
+    job.command("rerun JOB")
+    return job.await_error()
+
+
+@pytest.mark.nightly
+def test_remedy_of_deleted_kafka_records_works(new_job, kafka):
+    job = new_job("SELECT * FROM topic")
+    kafka.create(job.name, partitions=1)
+    job.edit("INSERT INTO", f"""CREATE TEMPORARY TABLE topic (k INT, v STRING) WITH ('connector' = 'kafka', 'topic' = '{job.name}', 'format' = 'csv',
+        'properties.bootstrap.servers' = '{kafka.address}', 'properties.auto.offset.reset' = 'none',
+        'scan.startup.mode' = 'specific-offsets', 'scan.startup.specific-offsets' = 'partition:0,offset:0'); INSERT INTO""")
+    producer = kafka.producer()
+
+    def produce(*rows, first_offset=0):
+        for row in rows:
+            producer.produce(job.name, row)
+        producer.flush()
+        kafka.forget(job.name, 0, first_offset)
+
+    produce("1,a")
+    assert "auto.offset.reset" in error_after_a_pause(job, lambda: produce("2,b", "3,c", first_offset=2))
+    job.edit("'none'", "'earliest'")
+    job.command("upgrade JOB -f job.sql")
+    job.await_rows({1: "a", 3: "c"})
+
+
+@pytest.mark.nightly
+def test_remedy_of_expired_iceberg_snapshots_works(new_job, binary, directory):
+    lake = f"CREATE CATALOG lake WITH ('type' = 'iceberg', 'catalog-type' = 'hadoop', 'warehouse' = '{directory}/lake');"
+    job = new_job("SELECT * FROM lake.db.t /*+ OPTIONS('streaming' = 'true', 'monitor-interval' = '100 ms') */")
+    job.edit("INSERT INTO", lake + "INSERT INTO")
+
+    def execute(statements):
+        return sql_rows(binary, f"{lake} SET 'execution.runtime-mode' = 'batch'; {statements}")
+
+    execute("CREATE DATABASE lake.db; CREATE TABLE lake.db.t (k INT, v STRING); INSERT INTO lake.db.t VALUES (1, 'a')")
+    error = error_after_a_pause(job, lambda: execute("""INSERT INTO lake.db.t VALUES (2, 'b'); INSERT INTO lake.db.t VALUES (3, 'c');
+        CALL lake.system.expire_snapshots('db.t', older_than => CURRENT_TIMESTAMP)"""))
+    assert "without its state, at another 'start-snapshot-id'" in error
+
+    oldest = re.search(r"and snapshot (\d+)", error)[1]
+    job.edit("'streaming'", f"'start-snapshot-id' = '{oldest}', 'streaming'")
+    job.run()
+    execute("INSERT INTO lake.db.t VALUES (4, 'd')")
+    job.await_rows({1: "a", 4: "d"})
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("advice", ["Repair that directory", "set io.tmp.dirs", "raise taskmanager.memory.managed.size"])
+def test_remedy_of_a_spill_failure_works(binary, database, directory, cleanup, advice):
+    disk = Path(directory, "disk")
+    disk.mkdir()
+    cluster = Standalone(binary, directory, f"io.tmp.dirs={disk}", "taskmanager.memory.managed.size=1b")
+    cleanup.callback(cluster.kill)
+    job = Job(cluster, database, SUMS)
+    shutil.rmtree(disk)
+    disk.touch()
+    job.put(*({"k": k, "v": 1} for k in range(3000)))
+    job.run()
+    until("the advice", lambda: advice in str(job.details()))
+
+    if advice == "Repair that directory":
+        disk.unlink()
+        disk.mkdir()
+    else:
+        cluster.kill()
+        cluster.arguments.append(f"--set=io.tmp.dirs={directory}" if "tmp" in advice else "--set=taskmanager.memory.managed.size=64m")
+        cluster.start()
+    job.put(*({"k": k, "v": 1} for k in range(3000)))
+    job.await_rows(dict.fromkeys(range(3000), 2))
+    job.checkpoint()
 
 
 def test_checkpoints_of_a_cancelled_job_expire_under_the_next_leader(new_job, cluster):

@@ -138,12 +138,7 @@ class InsertJob:
 
     def rescale(self, parallelism: int) -> None:
         self.parallelism = parallelism
-
-        def is_accepted() -> bool:
-            return self.live_details()["state"] == "RUNNING" and not self.attempt("rescale", self.id, "-d", "-p", str(parallelism)).returncode
-
-        # A job that is starting, as after a kill, asks the user to retry.
-        self.cluster.wait("`rescale`", is_accepted)
+        output_of(self.attempt("rescale", self.id, "-d", "-p", str(parallelism)))
         self.cluster.wait("a rescale", lambda: self.live_details()["parallelism"] == parallelism)
 
     def cancel(self) -> None:
@@ -177,10 +172,6 @@ class TableJob(InsertJob):
         return self.cluster.get("/v1/streamkeeper/tables")["tables"][0]
 
     def execute(self, *arguments: str) -> None:
-        details = self.id and self.details()
-        if details and details["state"] == "FAILED" and (details["checkpoints"]["retained"] or details["checkpoints"]["kept_paths"]):
-            # A statement conflicts with the leader's own change of the table, and would have to be repeated.
-            self.cluster.wait("the job that serves the stale table", lambda: self.table()["jobid"] != self.id)
         output_of(self.attempt("run", "-d", "-p", str(self.parallelism), *arguments))
 
         def is_only_job() -> bool:

@@ -52,6 +52,8 @@ def is_letter_of_bad_row(letter: dict, hazard: Hazard | None) -> bool:
         return False
 
     row = letter["row_data"] or ""
+    if '"$' in row:
+        return False
     if hazard is Hazard.DECODING:
         return (row.startswith("?") or "NaN" in row) and bool(letter["source_position"])
     if hazard is Hazard.NOT_NULL:

@@ -399,6 +399,12 @@ impl JobManagerHandle {
         Ok(true)
     }
 
+    /// Asks the dispatcher to roll the upgrade `id` back if it is on trial. The request is not stored.
+    pub(super) fn abort_trial(&self, job: JobId, id: String, reason: &str) -> Result<()> {
+        let event = dispatcher::Event::AbortTrial { job, upgrade: id, reason: reason.to_owned() };
+        self.events.send(Event::Request(event)).map_err(|_| Error::Stopped("the JobManager"))
+    }
+
     /// Checks that a graph is compatible with a job's latest checkpoint.
     pub(super) fn check_state(
         &self,

@@ -154,6 +154,11 @@ impl JobManagerHandle {
         definition: &CatalogObject,
         details: &TableDetails,
     ) -> Result<()> {
+        let mut details = details.clone();
+        if definition.statement == table.object.statement {
+            details.maintained_since = table.details.maintained_since.or(Some(table.version));
+        }
+
         table.details.jobs().try_for_each(|job| self.schedule_table_releases(&table.name, job))?;
         let written = self.write_catalog(&[Change::Object {
             database: table.name.database.clone(),
@@ -210,7 +215,7 @@ impl JobManagerHandle {
             return Ok(());
         }
         let inputs = Some(next.inputs.clone());
-        let details = TableDetails { job: next.job.clone(), inputs, stale: None, next: None };
+        let details = TableDetails { job: next.job.clone(), inputs, ..TableDetails::default() };
         self.update_table(table, &next.definition, &details)
     }
 

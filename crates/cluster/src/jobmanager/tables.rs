@@ -142,16 +142,15 @@ impl JobManagerHandle {
             .transpose()
             .map_err(|error| table_error(&table, error))?
             .flatten();
-        let keeps_definition = request.as_ref().is_some_and(|request| {
-            matches!(request.wish, RefreshAction::Resume | RefreshAction::Suspend | RefreshAction::Refresh)
-        });
-        let stored = if keeps_definition {
+        // The leader may have changed the table since the cache was updated.
+        let stored = if request.is_some() {
             self.current_object(&table)?
         } else {
             self.object_with_version(&table, *version)?
         };
         let (existing, existing_version) = stored.unzip();
-        let old = existing.as_ref().and_then(TableDetails::from_object).unwrap_or_default();
+        let mut old = existing.as_ref().and_then(TableDetails::from_object).unwrap_or_default();
+        let maintained_since = old.maintained_since.take();
         jobs.previous.extend(old.jobs().map(|job| (table.clone(), job)));
         let Some(content) = content else { return Ok(()) };
 
@@ -172,9 +171,7 @@ impl JobManagerHandle {
         };
 
         // The leader's own reaction to a failed job does not conflict with the statement that repairs the table.
-        let has_same_definition =
-            existing.as_ref().is_some_and(|existing| existing.statement == content.statement);
-        if keeps_definition && has_same_definition && old.stale.is_some() && old.next.is_none() {
+        if maintained_since.is_some() && (maintained_since..existing_version).contains(version) {
             *version = existing_version;
         }
         if existing_version != *version {
@@ -225,7 +222,7 @@ impl JobManagerHandle {
             (RefreshAction::Keep, _) => TableDetails { inputs, ..old }.attach(content.clone()),
             (action, _) => {
                 let next = if action == RefreshAction::Resume { old.next } else { None };
-                TableDetails { job, inputs, stale: None, next }.attach(content.clone())
+                TableDetails { job, inputs, next, ..TableDetails::default() }.attach(content.clone())
             }
         };
         Ok(())

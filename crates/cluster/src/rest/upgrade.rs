@@ -13,7 +13,7 @@ use streamkeeper_dataflow::checkpoint::inherit::StateCompatibility;
 use super::api::{ApiState, Reply, RestError, RestRequest, request_id};
 use super::{ownership, savepoints};
 use crate::error::Error;
-use crate::jobmanager::backfill::BackfillStatus;
+use crate::jobmanager::backfill::{BackfillScope, BackfillStatus};
 use crate::jobmanager::view::JobView;
 use crate::jobmanager::{UpgradeRequest, UpgradeStatus};
 use crate::spec_details::event_time_reset;
@@ -37,12 +37,14 @@ struct UpgradeJobRequest {
     dry_run: bool,
     #[serde(default)]
     from_now: bool,
+    #[serde(default)]
+    backfill: bool,
 }
 
 /// `POST /v1/streamkeeper/jobs/:jobid/upgrade`.
 pub(super) fn upgrade(api: &ApiState, request: &RestRequest) -> Result<Reply, RestError> {
     let job = api.job(request)?;
-    let UpgradeJobRequest { id, spec, parallelism, savepoint_directory, dry_run, from_now } =
+    let UpgradeJobRequest { id, spec, parallelism, savepoint_directory, dry_run, from_now, backfill } =
         serde_json::from_slice(&request.body)
             .map_err(|e| RestError::bad_request(format!("invalid request body for a job upgrade: {e}")))?;
     let id = request_id("id", id)?;
@@ -50,6 +52,12 @@ pub(super) fn upgrade(api: &ApiState, request: &RestRequest) -> Result<Reply, Re
     if parallelism == Some(0) {
         return Err(RestError::bad_request("parallelism: it must be 1 or more"));
     }
+    let scope = match (from_now, backfill) {
+        (true, true) => return Err(RestError::bad_request("from_now and backfill exclude each other")),
+        (true, false) => BackfillScope::None,
+        (false, false) => BackfillScope::Changed,
+        (false, true) => BackfillScope::All,
+    };
     if job.state == JobState::Finished {
         return Err(RestError::new(StatusCode::CONFLICT, format!("job {} has ended: {}", job.id, job.state)));
     }
@@ -66,7 +74,7 @@ pub(super) fn upgrade(api: &ApiState, request: &RestRequest) -> Result<Reply, Re
         let body = json!({ "id": id, "jobid": job.id, "already": false, "state": state, "warnings": [], "sinks": sinks });
         return Ok(Reply::Json(StatusCode::ACCEPTED, body));
     }
-    let planned = api.handle.plan_upgrade(request.job()?, upgrade, from_now)?;
+    let planned = api.handle.plan_upgrade(request.job()?, upgrade, scope)?;
     let upgrade = planned.request.clone();
 
     let state = match api.handle.fit_planned(request.job()?, &planned) {

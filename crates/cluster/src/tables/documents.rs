@@ -116,6 +116,10 @@ pub(crate) struct TableDetails {
     pub(crate) stale: Option<Staleness>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) next: Option<Replacement>,
+    /// The object's version before the leader's latest writes, if these have left its definition unchanged. A
+    /// statement that has read this version or a later one does not conflict with them.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) maintained_since: Option<i32>,
 }
 
 /// Why a table's rows are not the current result of the query that was last requested.

@@ -225,6 +225,41 @@ def saturday(browser, job):
     browser.see("is canceled", "Canceled")
 
 
+def backfill(browser, cluster):
+    """A backfill is previewed, shows its progress and is cancelled. The change then applies from now on."""
+    os.mkdir(f"{cluster.directory}/scores")
+    with open(f"{cluster.directory}/scores/1", "w") as file:
+        file.write("1\n" * 100_000)
+    script = f"""CREATE TEMPORARY TABLE scores (n INT) WITH ('connector' = 'filesystem', 'path' = '{cluster.directory}/scores',
+  'format' = 'csv', 'source.monitor-interval' = '1 s', 'source.max-rows-per-second' = '20');
+CREATE TEMPORARY TABLE best (id STRING PRIMARY KEY NOT ENFORCED, n INT) WITH ('connector' = 'zookeeper', 'path' = '/best',
+  'mode' = 'children', 'format' = 'json');
+INSERT INTO best SELECT CAST(n AS STRING), MAX(n) FROM scores GROUP BY CAST(n AS STRING);"""
+    job = cluster.submit(script)
+    cluster.running(job)
+
+    def preview():
+        browser.click("Upgrade")
+        browser.wait("the job's script", lambda: "best" in browser.js("document.getElementById('script')?.value ?? ''"))
+        browser.write(SCRIPT_FIELD, script.replace("MAX(n)", "1 + MAX(n)"))
+        browser.click("Preview upgrade")
+        browser.see("Backfilled", r"reads again: \S*scores", "including those of other writers")
+
+    browser.js("location.hash = '#/jobs/' + arguments[0]", job)
+    preview()
+    browser.click("Upgrade job")
+    browser.see("The backfill has started")
+    browser.js("location.hash = '#/jobs/' + arguments[0]", job)
+    browser.see(r"Backfilling: [1-9]\d* rows read", seconds=60)
+    browser.click("Cancel backfill")
+    browser.see("The job was not upgraded: the backfill was cancelled", seconds=60)
+
+    preview()
+    browser.js("document.querySelector('dialog [name=from_now]').click()")
+    browser.click("Upgrade job")
+    browser.see("runs the new version", seconds=60)
+
+
 def savepoints(browser):
     """Those that are there, and one less."""
     browser.click("Cluster")
@@ -308,6 +343,7 @@ def tour(cluster, browser, address, directory=None):
     by_keyboard(browser)
     pictures(browser, job, directory)
     plain_table(browser)
+    backfill(browser, cluster)
     # Console errors for rejected requests are expected, but not for blocked scripts or styles.
     complaints = [text for text in browser.complaints() if "Failed to load resource" not in text]
     assert not complaints, "\n".join(complaints)

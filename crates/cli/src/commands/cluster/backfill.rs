@@ -9,7 +9,7 @@ use streamkeeper_dataflow::backfill::{SinkAction, SinkChange};
 use super::ClusterTarget;
 use super::client::Client;
 use super::jobs::{array_field, str_field};
-use super::waiting::WaitReporter;
+use super::waiting::{UpgradeWatch, WaitReporter};
 use crate::Failure;
 use crate::output::print;
 use crate::output::progress::WaitIndicator;
@@ -19,9 +19,6 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// How often the progress is printed if there is no terminal.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
-
-/// How long a new leader may take to report the backfill. After that, it has been superseded.
-const VISIBILITY_TIMEOUT: Duration = Duration::from_secs(10);
 
 fn sink_changes(response: &Value) -> impl Iterator<Item = SinkChange> {
     array_field(response, "sinks").filter_map(|sink| SinkChange::deserialize(sink).ok())
@@ -53,7 +50,7 @@ pub(super) fn wait_for_outcome(
 ) -> Result<Value, Failure> {
     let indicator = WaitIndicator::start("Backfilling", target.json);
     let mut reporter = WaitReporter::new(client, job, "upgrade");
-    let mut missing_since = None;
+    let mut watch = UpgradeWatch::new(job, id);
     let mut printed_at = Instant::now();
 
     loop {
@@ -62,15 +59,9 @@ pub(super) fn wait_for_outcome(
             client.get_optional(&format!("/v1/streamkeeper/jobs/{job}/upgrade"))?.unwrap_or_default();
         let backfill = &response["backfill"];
         let mut status = backfill["upgrade"].clone();
-        if status["id"] != id {
-            if missing_since.get_or_insert_with(Instant::now).elapsed() > VISIBILITY_TIMEOUT {
-                return Err(Failure::job(format!(
-                    "another upgrade of job {job} was requested in the meantime"
-                )));
-            }
+        if !watch.is_own(&status)? {
             continue;
         }
-        missing_since = None;
 
         if status["state"] != "IN_PROGRESS" {
             status["jobid"] = backfill["jobid"].clone();

@@ -42,20 +42,7 @@ pub(crate) struct RescaleArgs {
 pub(crate) fn rescale(args: &RescaleArgs) -> Result<(), Failure> {
     let client = Client::new(&args.target, &configuration(&args.target.set)?)?;
     let job = client.resolve_job_id(&args.job)?;
-    let requirements_path = format!("/jobs/{job}/resource-requirements");
-    let current = await_requirements(&client, &job, &requirements_path)?;
-    let bounds = |current: &Value| {
-        let lower = current["parallelism"]["lowerBound"].as_u64().unwrap_or(1).min(args.parallelism.into());
-        json!({ "parallelism": { "lowerBound": lower, "upperBound": args.parallelism } })
-    };
-    let requested: Map<String, Value> = current
-        .as_object()
-        .into_iter()
-        .flatten()
-        .map(|(vertex, current)| (vertex.clone(), bounds(current)))
-        .collect();
-
-    client.put(&requirements_path, &Value::Object(requested))?;
+    request_parallelism(&client, &job, args.parallelism)?;
     if !args.detached {
         wait_for_parallelism(&client, args, &job)?;
     }
@@ -67,18 +54,35 @@ pub(crate) fn rescale(args: &RescaleArgs) -> Result<(), Failure> {
     print(&format!("Job {job} {verb} at parallelism {}.\n", args.parallelism))
 }
 
-/// Fetches a job's resource requirements. After a submission or a failover, they are empty until it is planned.
-fn await_requirements(client: &Client, job: &str, path: &str) -> Result<Value, Failure> {
+/// The resource requirements that give all vertices of `current` this upper bound.
+fn with_upper_bound(current: &Value, parallelism: u32) -> Map<String, Value> {
+    let mut requested = current.as_object().cloned().unwrap_or_default();
+    for vertex in requested.values_mut() {
+        let lower = vertex["parallelism"]["lowerBound"].as_u64().unwrap_or(1).min(parallelism.into());
+        *vertex = json!({ "parallelism": { "lowerBound": lower, "upperBound": parallelism } });
+    }
+    requested
+}
+
+/// Stores the job's new resource requirements. They name its vertices, which a leader knows only once it has
+/// planned the job, and which an upgrade can replace.
+fn request_parallelism(client: &Client, job: &str, parallelism: u32) -> Result<(), Failure> {
+    let path = format!("/jobs/{job}/resource-requirements");
     let deadline = Instant::now() + PLANNING_TIMEOUT;
+    let mut rejected = None;
     let mut has_reported = false;
     loop {
-        let requirements = client.get(path)?;
-        let is_planned = requirements.as_object().is_some_and(|vertices| !vertices.is_empty());
-        if is_planned
+        let requested = with_upper_bound(&client.get(&path)?, parallelism);
+        let is_last_attempt = rejected.as_ref() == Some(&requested)
             || Instant::now() >= deadline
-            || is_terminal_state(str_field(&client.get(&format!("/jobs/{job}/status"))?, "status"))
-        {
-            return Ok(requirements);
+            || is_terminal_state(str_field(&client.get(&format!("/jobs/{job}/status"))?, "status"));
+        if is_last_attempt || !requested.is_empty() {
+            match client.put(&path, &json!(requested)) {
+                // The leader or the plan may have changed between the two requests.
+                Err(_) if !is_last_attempt => rejected = Some(requested),
+                result => return result.map(drop),
+            }
+            continue;
         }
 
         if !std::mem::replace(&mut has_reported, true) {

@@ -4,7 +4,6 @@
 //! been accepted.
 
 use std::path::PathBuf;
-use std::time::{Duration, Instant};
 
 use clap::Args;
 use serde_json::{Value, json};
@@ -17,7 +16,7 @@ use streamkeeper_sql::session::ExternalChanges;
 use super::client::Client;
 use super::jobs::{array_field, str_field};
 use super::submit::plan_submissions;
-use super::waiting::WaitReporter;
+use super::waiting::{UpgradeWatch, WaitReporter};
 use super::{ClusterTarget, backfill, catalog, configuration, job_files, savepoint};
 use crate::Failure;
 use crate::commands::recovery_args::EventTimeArgs;
@@ -25,9 +24,6 @@ use crate::output::print;
 use crate::output::progress::WaitIndicator;
 use crate::output::screen::print_message;
 use crate::script::{read_script, script_session};
-
-/// After this long, the status of another upgrade means that this one was superseded.
-const VISIBILITY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How often a resumed job may restart before its first checkpoint, until the command reports a failure.
 const MAX_RESUME_RESTARTS: u64 = 3;
@@ -67,6 +63,9 @@ pub(crate) struct UpgradeArgs {
     /// Apply the change only to future rows, instead of backfilling or refusing it.
     #[arg(long)]
     from_now: bool,
+    /// Backfill all keyed sinks, even if their queries are unchanged.
+    #[arg(long, conflicts_with_all = ["from_now", "cancel"])]
+    backfill: bool,
     /// Cancel the job's backfill. The job keeps its current version.
     #[arg(long, conflicts_with_all = ["file", "execute", "dry_run", "from_now", "parallelism"])]
     cancel: bool,
@@ -123,6 +122,9 @@ pub(crate) fn upgrade(args: &UpgradeArgs) -> Result<(), Failure> {
         json!({ "id": id, "spec": spec, "parallelism": args.parallelism, "savepoint_directory": directory });
     if args.from_now {
         body["from_now"] = Value::Bool(true);
+    }
+    if args.backfill {
+        body["backfill"] = Value::Bool(true);
     }
     if !args.dry_run && !session.table_jobs().is_empty() {
         let mut preview = body.clone();
@@ -272,7 +274,7 @@ pub(super) fn wait_for_outcome(
     id: &str,
 ) -> Result<Value, Failure> {
     let indicator = WaitIndicator::start("Upgrading", target.json);
-    let started_at = Instant::now();
+    let mut watch = UpgradeWatch::new(job, id);
     let mut reporter = WaitReporter::new(client, job, "upgrade");
 
     loop {
@@ -284,17 +286,7 @@ pub(super) fn wait_for_outcome(
         }
 
         let upgrade_status = client.get(&format!("/v1/streamkeeper/jobs/{job}/upgrade"))?;
-        let text = |key: &str| upgrade_status.get(key).and_then(Value::as_str).unwrap_or_default();
-        if text("id") != id {
-            // The status is of another upgrade. Either the response is slightly stale, or another client has
-            // requested a newer upgrade.
-            if started_at.elapsed() > VISIBILITY_TIMEOUT {
-                return Err(Failure::job(format!(
-                    "another upgrade of job {job} was requested in the meantime: upgrade {}",
-                    text("id")
-                )));
-            }
-        } else if text("state") != "IN_PROGRESS" {
+        if watch.is_own(&upgrade_status)? && upgrade_status["state"] != "IN_PROGRESS" {
             return Ok(upgrade_status);
         }
 

@@ -8,6 +8,7 @@ use serde_json::Value;
 use super::client::Client;
 use super::jobs::{array_field, str_field};
 use super::submit::MAX_NOTICES;
+use crate::Failure;
 use crate::output::progress::WaitIndicator;
 use crate::output::screen::print_message;
 
@@ -93,4 +94,34 @@ fn wait_reasons(job: &Value) -> Vec<String> {
         },
     };
     vec![reason]
+}
+
+/// How long the status of another upgrade may be due to a stale response or a new leader.
+const VISIBILITY_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Detects that another client has superseded an upgrade.
+pub(super) struct UpgradeWatch<'a> {
+    job: &'a str,
+    id: &'a str,
+    missing_since: Option<Instant>,
+}
+
+impl<'a> UpgradeWatch<'a> {
+    pub(super) fn new(job: &'a str, id: &'a str) -> Self {
+        Self { job, id, missing_since: None }
+    }
+
+    /// Whether `status` is that of the watched upgrade. Fails if the upgrade was superseded.
+    pub(super) fn is_own(&mut self, status: &Value) -> Result<bool, Failure> {
+        if status["id"] == self.id {
+            self.missing_since = None;
+            return Ok(true);
+        }
+        if self.missing_since.get_or_insert_with(Instant::now).elapsed() <= VISIBILITY_TIMEOUT {
+            return Ok(false);
+        }
+
+        let other = status["id"].as_str().map(|id| format!(": upgrade {id}")).unwrap_or_default();
+        Err(Failure::job(format!("another upgrade of job {} was requested in the meantime{other}", self.job)))
+    }
 }

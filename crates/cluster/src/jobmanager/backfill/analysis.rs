@@ -12,14 +12,23 @@ use streamkeeper_dataflow::backfill::{
 use streamkeeper_dataflow::checkpoint::manifest::Manifest;
 use streamkeeper_dataflow::graph::JobGraph;
 
-use super::record::shadow_spec;
 use crate::job_files::files_of;
+use crate::jobmanager::documents::shadow_spec::BackfillVersion;
 use crate::plan_version::{generations, store_generations, store_planned};
 use crate::planner::{JobPlan, Planner};
 use crate::spec_details::event_time_reset;
 use crate::tables::TableMarker;
 
 const UDF_PARAMETERS_KEY: &str = "pipeline.global-job-parameters";
+
+/// Which keyed sinks an upgrade backfills.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum BackfillScope {
+    /// None: changes apply from now on.
+    None,
+    Changed,
+    All,
+}
 
 /// The current version of a job, and the circumstances of its upgrade.
 pub(super) struct Analysis<'a> {
@@ -35,7 +44,7 @@ pub(super) struct Analysis<'a> {
     pub(super) other_writers: BTreeMap<String, String>,
     /// Whether all processes of the cluster support backfills.
     pub(super) is_supported: bool,
-    pub(super) from_now: bool,
+    pub(super) scope: BackfillScope,
     /// The id for a new generation.
     pub(super) generation: String,
 }
@@ -70,19 +79,23 @@ impl Analysis<'_> {
         // With these options, the user has chosen to continue from the restored state.
         let accepts_differences = plan.settings.allow_non_restored_state || event_time_reset(spec).is_some();
         let is_table = TableMarker::of(spec).is_some();
+        let mut pinned_sinks = BTreeSet::from_iter(generations(self.old_spec).pinned_columns.into_keys());
         loop {
             self.rule_out_backfills(sinks, &mut changes, accepts_differences);
-            // A materialized table is recomputed by a new refresh job instead.
+            // A materialized table is recomputed by a new refresh job instead, from the same inputs.
+            if is_table && self.refuse_gaps(&next, &graph, &mut changes)? {
+                continue;
+            }
             if is_table || !self.is_supported {
                 break;
             }
 
             next = spec.clone();
-            store_generations(&mut next, &self.assign_generations(sinks, &changes));
+            store_generations(&mut next, &self.assign_generations(sinks, &changes, &pinned_sinks));
             graph = if next == *spec { plan.graph.clone() } else { self.planner.plan(&next)?.graph };
             store_planned(&mut next, &graph);
-            if !self.invalidate_lost_state(&graph, &mut changes)
-                && !self.refuse_gaps(&next, sinks, &mut changes)?
+            if !self.invalidate_lost_state(&graph, &mut changes, &mut pinned_sinks)
+                && !self.refuse_gaps(&next, &graph, &mut changes)?
             {
                 break;
             }
@@ -96,6 +109,10 @@ impl Analysis<'_> {
             }
         }
         Ok(NextVersion { spec: next, plan: JobPlan { graph, ..plan }, sinks: changes, backfilled_targets })
+    }
+
+    fn is_from_now(&self) -> bool {
+        self.scope == BackfillScope::None
     }
 
     fn predecessor(&self, change: &SinkChange) -> Option<&SinkResult> {
@@ -118,8 +135,10 @@ impl Analysis<'_> {
         let old = generations(self.old_spec);
         let is_unpublished =
             self.checkpoint.is_none_or(|manifest| has_unpublished_backfill(self.old_graph, manifest));
-        let unpublished =
-            old.backfill.as_ref().filter(|_| is_unpublished).map(|backfill| &*backfill.generation);
+        let unpublished = match &old.backfill {
+            Some(backfill) if is_unpublished => Some(&*backfill.generation),
+            _ => None,
+        };
 
         for (sink, change) in
             sinks.iter().zip(changes).filter(|(_, change)| change.action == SinkAction::Keep)
@@ -129,6 +148,8 @@ impl Analysis<'_> {
                 change.invalidate(sink, "an earlier backfill did not complete");
             } else if sink.calls_udf && has_other_udfs {
                 change.invalidate(sink, "the files or parameters of the job's UDFs have changed");
+            } else if self.scope == BackfillScope::All && !sink.is_append_only {
+                change.invalidate(sink, "a backfill was requested");
             }
         }
         Ok(())
@@ -149,7 +170,7 @@ impl Analysis<'_> {
         accepts_differences: bool,
     ) {
         for (sink, change) in sinks.iter().zip(changes) {
-            if change.action == SinkAction::Backfill && !self.from_now {
+            if change.action == SinkAction::Backfill && !self.is_from_now() {
                 let sibling =
                     sinks.iter().find(|other| other.address == sink.address && other.name != sink.name);
                 let other_job = self.other_writers.get(&sink.address).map(|job| format!("job {job}"));
@@ -166,8 +187,8 @@ impl Analysis<'_> {
             }
 
             let is_overridden = match change.action {
-                SinkAction::Backfill => self.from_now,
-                SinkAction::Refuse => self.from_now || accepts_differences,
+                SinkAction::Backfill => self.is_from_now(),
+                SinkAction::Refuse => self.is_from_now() || accepts_differences,
                 _ => false,
             };
             if is_overridden {
@@ -178,9 +199,20 @@ impl Analysis<'_> {
         }
     }
 
-    fn assign_generations(&self, sinks: &[SinkResult], changes: &[SinkChange]) -> Generations {
+    /// The scans of `pinned_sinks`, which are names in the current version, keep their columns.
+    fn assign_generations(
+        &self,
+        sinks: &[SinkResult],
+        changes: &[SinkChange],
+        pinned_sinks: &BTreeSet<String>,
+    ) -> Generations {
         let old = generations(self.old_spec);
-        let mut next = Generations { sinks: BTreeMap::new(), backfill: None, ..old.clone() };
+        let mut next = Generations {
+            sinks: BTreeMap::new(),
+            backfill: None,
+            pinned_columns: BTreeMap::new(),
+            ..old.clone()
+        };
         for (sink, change) in sinks.iter().zip(changes) {
             let generation = if change.action == SinkAction::Backfill {
                 let backfill = next.backfill.get_or_insert_with(|| Backfill {
@@ -200,9 +232,17 @@ impl Analysis<'_> {
                     .or(neighbour)
                     .map_or(FIRST_GENERATION, |sink| old.of_sink(&sink.name))
             };
+            if change.action != SinkAction::Backfill
+                && let Some(old) = self.predecessor(change).filter(|old| pinned_sinks.contains(&old.name))
+            {
+                next.pinned_columns.insert(sink.name.clone(), old.scanned_columns.clone());
+            }
             if generation != FIRST_GENERATION {
                 next.sinks.insert(sink.name.clone(), generation.to_owned());
             }
+        }
+        if self.checkpoint.is_none() {
+            next.undo_targets = self.continued_undo_logs(sinks, changes);
         }
         next.decisions.retain(|generation, _| next.sinks.values().any(|assigned| assigned == generation));
 
@@ -222,6 +262,28 @@ impl Analysis<'_> {
         next
     }
 
+    /// Links each unchanged INSERT to the undo log of its predecessor, which no checkpoint can pass on.
+    fn continued_undo_logs(&self, sinks: &[SinkResult], changes: &[SinkChange]) -> BTreeMap<String, String> {
+        let inherited = generations(self.old_spec).undo_targets;
+        let mut links = BTreeMap::new();
+        for (sink, change) in
+            sinks.iter().zip(changes).filter(|(_, change)| change.action == SinkAction::Keep)
+        {
+            let Some(old) = self.predecessor(change) else { continue };
+            let mut replaced = old.undo_targets.iter().filter(|target| !sink.undo_targets.contains(target));
+            for target in &sink.undo_targets {
+                let previous = if old.undo_targets.contains(target) {
+                    target
+                } else {
+                    replaced.next().unwrap_or(target)
+                };
+                links.insert(target.clone(), inherited.get(previous).unwrap_or(previous).clone());
+            }
+        }
+        links.retain(|target, previous| target != previous);
+        links
+    }
+
     /// The operators that serve only backfilled sinks, or removed sinks that a backfill could rebuild.
     fn retired_operators(&self, changes: &[SinkChange]) -> BTreeSet<String> {
         let mut retired = BTreeSet::new();
@@ -229,7 +291,7 @@ impl Analysis<'_> {
         for change in changes {
             let Some(old) = self.predecessor(change) else { continue };
             let is_rebuildable =
-                change.action == SinkAction::Remove && old.obstacle.is_none() && !self.from_now;
+                change.action == SinkAction::Remove && old.obstacle.is_none() && !self.is_from_now();
             if is_rebuildable || change.action == SinkAction::Backfill {
                 retired.extend(old.operators.iter().cloned());
             } else {
@@ -246,9 +308,15 @@ impl Analysis<'_> {
         &retired - &needed
     }
 
-    /// Backfills the unchanged sinks whose state `graph` cannot restore. Returns whether there were any. For a sink
-    /// that cannot be backfilled, the check of the checkpoint reports the lost state.
-    fn invalidate_lost_state(&self, graph: &JobGraph, changes: &mut [SinkChange]) -> bool {
+    /// Finds the unchanged sinks whose state `graph` cannot restore, and returns whether there were any. Such a sink
+    /// first pins its scans, which may have read further columns for another INSERT, and is then backfilled. If it
+    /// cannot be, the check of the checkpoint reports the lost state.
+    fn invalidate_lost_state(
+        &self,
+        graph: &JobGraph,
+        changes: &mut [SinkChange],
+        pinned_sinks: &mut BTreeSet<String>,
+    ) -> bool {
         // A move to another plan version is meant to keep the state, or else to be rejected.
         let version = |graph: &JobGraph| graph.plan_info().map(|info| info.record.version);
         if version(graph) != version(self.old_graph) {
@@ -259,12 +327,15 @@ impl Analysis<'_> {
         for change in changes.iter_mut().filter(|change| change.action == SinkAction::Keep) {
             let new = results(graph).iter().find(|sink| sink.name == change.sink);
             if let Some((old, new)) = self.predecessor(change).zip(new)
-                && new.obstacle.is_none()
                 && inheriting_operators(self.old_graph, &old.stateful_operators, graph)
                     != new.stateful_operators
             {
-                change.invalidate(new, "the new plan cannot restore its state");
-                has_invalidated = true;
+                if old.scanned_columns != new.scanned_columns && pinned_sinks.insert(old.name.clone()) {
+                    has_invalidated = true;
+                } else if new.obstacle.is_none() {
+                    change.invalidate(new, "the new plan cannot restore its state");
+                    has_invalidated = true;
+                }
             }
         }
         has_invalidated
@@ -274,22 +345,18 @@ impl Analysis<'_> {
     fn refuse_gaps(
         &self,
         next: &JobSpec,
-        sinks: &[SinkResult],
+        graph: &JobGraph,
         changes: &mut [SinkChange],
     ) -> Result<bool, String> {
         if backfilled(changes).next().is_none() {
             return Ok(false);
         }
 
-        let mut progress = (self.read_progress)()?;
-        for source in &mut progress {
-            source.table.take_if(|table| sinks.iter().all(|sink| !sink.inputs.contains(table)));
-        }
-
+        let version = BackfillVersion { planner: self.planner, spec: next, graph };
         let mut has_refused = false;
-        for (table, gap) in self.planner.input_gaps(&shadow_spec(next, 1), progress)? {
+        for (table, gap) in version.input_gaps((self.read_progress)()?)? {
             for change in backfilled(changes).filter(|change| change.inputs.contains(&table)) {
-                change.refuse(&format!("{table} is no longer complete: {gap}"));
+                change.refuse(&gap);
                 has_refused = true;
             }
         }

@@ -16,4 +16,5 @@ mod record;
 mod requests;
 mod supervisor;
 
+pub(crate) use self::analysis::BackfillScope;
 pub(crate) use self::requests::BackfillStatus;

@@ -1,25 +1,16 @@
-//! The document of a backfill, and the specs that are derived from it. Performs no I/O.
+//! The document of a backfill. Performs no I/O.
 
 use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
-use streamkeeper_coordination::jobs::JobSpec;
 use streamkeeper_dataflow::backfill::SinkChange;
-use streamkeeper_dataflow::config::{CHECKPOINT_INTERVAL, RECOVERY_PATH, RESET_EVENT_TIME};
+use streamkeeper_dataflow::config::RESET_EVENT_TIME;
 
 use super::phases::Phase;
 use crate::job_id::JobId;
 use crate::jobmanager::documents::desired::UpgradeRequest;
-use crate::jobmanager::documents::retained_spec::RESUMES_KEY;
 use crate::plan_version::{generations, store_generations};
-use crate::planner::{ReplicationSlot, SHADOW_SUFFIX};
-
-/// The shadow job's checkpoints show whether it has caught up, and the last one must outlive it.
-const SHADOW_SETTINGS: [(&str, &str); 3] = [
-    (CHECKPOINT_INTERVAL, "1 s"),
-    ("execution.checkpointing.min-pause", "500 ms"),
-    ("execution.checkpointing.externalized-checkpoint-retention", "RETAIN_ON_CANCELLATION"),
-];
+use crate::planner::ReplicationSlot;
 
 /// The intent and the progress of a backfill. It is stored under the shadow job's id.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -84,23 +75,4 @@ impl BackfillRecord {
         store_generations(&mut spec, &generations);
         UpgradeRequest { id: self.finish_id(), spec, parallelism: 0, savepoint_directory: Default::default() }
     }
-}
-
-/// The spec of the shadow job for a version that has a backfill.
-pub(super) fn shadow_spec(version: &JobSpec, parallelism: u32) -> JobSpec {
-    let mut spec = JobSpec { parallelism, submitted_ms: 0, ..version.clone() };
-    spec.name += SHADOW_SUFFIX;
-    spec.configuration.remove(RECOVERY_PATH);
-    spec.configuration.remove(RESET_EVENT_TIME);
-    if let Some(details) = spec.details.as_object_mut() {
-        details.remove(RESUMES_KEY);
-    }
-    spec.configuration.extend(SHADOW_SETTINGS.map(|(key, value)| (key.to_owned(), value.to_owned())));
-
-    let mut generations = generations(&spec);
-    if let Some(backfill) = &mut generations.backfill {
-        backfill.is_shadow = true;
-    }
-    store_generations(&mut spec, &generations);
-    spec
 }

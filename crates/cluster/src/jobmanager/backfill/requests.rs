@@ -15,13 +15,14 @@ use streamkeeper_dataflow::config::CHECKPOINT_INTERVAL;
 use streamkeeper_dataflow::graph::JobGraph;
 use streamkeeper_zookeeper::block_on;
 
-use super::analysis::{Analysis, results};
+use super::analysis::{Analysis, BackfillScope, results};
 use super::phases::{Outcome, Phase};
-use super::record::{BackfillRecord, shadow_spec};
+use super::record::BackfillRecord;
 use crate::error::{Error, Result};
 use crate::job_id::JobId;
 use crate::jobmanager::default_interval;
 use crate::jobmanager::documents::desired::{UpgradeRequest, UpgradeState, UpgradeStatus, last_upgrade};
+use crate::jobmanager::documents::shadow_spec::shadow_spec;
 use crate::jobmanager::handle::JobManagerHandle;
 use crate::jobmanager::slot_releases::{ReleaseCondition, replaced_slots};
 use crate::jobmanager::view::JobView;
@@ -34,7 +35,11 @@ use crate::time::now_ms;
 const BACKFILL_VERSION: u32 = 4;
 
 /// How long an upgrade waits for the previous one to switch versions.
-const SWITCH_TIMEOUT: Duration = Duration::from_secs(20);
+const SWITCH_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// After this part of the wait, the upgrade aborts the previous one, which may hang on its sink.
+const ABORT_DELAY: Duration = Duration::from_secs(10);
+
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// An upgrade whose effect on each sink is known.
@@ -120,7 +125,7 @@ impl JobManagerHandle {
         &self,
         job: JobId,
         request: UpgradeRequest,
-        from_now: bool,
+        scope: BackfillScope,
     ) -> Result<PlannedUpgrade> {
         let mixed_targets = self.mixed_targets(job)?;
         let current = self.spec_of(job)?;
@@ -160,7 +165,9 @@ impl JobManagerHandle {
         };
         let checkpoint =
             self.read_latest_checkpoint(&store, &id, read)?.map_err(|reason| planned.error(reason))?;
-        if let Some(manifest) = checkpoint.as_ref().filter(|_| !plan_version::is_versioned(current)) {
+        if let Some(manifest) = &checkpoint
+            && !plan_version::is_versioned(current)
+        {
             plan_version::store(
                 &mut old_spec,
                 &plan_version::infer_unversioned_plan(self.planner(), current, manifest),
@@ -168,7 +175,7 @@ impl JobManagerHandle {
         }
         let old = match self.planner.plan(&old_spec) {
             Ok(old) => old,
-            Err(_) if from_now => return Ok(planned),
+            Err(_) if scope == BackfillScope::None => return Ok(planned),
             Err(error) => {
                 return Err(planned.error(format!(
                     "cannot plan the current version to compare it: {error}. --from-now skips the comparison"
@@ -190,7 +197,7 @@ impl JobManagerHandle {
                 || members
                     .iter()
                     .all(|member| plan_version::max_supported_version(member) >= BACKFILL_VERSION),
-            from_now,
+            scope,
             generation: generation::random_id(),
         };
         let next = analysis.run(&spec).map_err(|reason| planned.error(reason))?;
@@ -258,13 +265,31 @@ impl JobManagerHandle {
             if let Some(repeated) = records.iter().find(|record| record.value.request.id == id) {
                 return Ok(Some(repeated.value.sinks.clone()));
             }
-            if !records.iter().any(|record| record.value.phase.is_switching()) {
+            let Some(switching) = records.into_iter().find(|record| record.value.phase.is_switching()) else {
                 return Ok(None);
+            };
+            if started_at.elapsed() > ABORT_DELAY {
+                self.abort_switch(job, switching, "another upgrade was requested")?;
             }
             if started_at.elapsed() > SWITCH_TIMEOUT {
                 return Err(switching_error(job));
             }
             std::thread::sleep(POLL_INTERVAL);
+        }
+    }
+
+    /// Ends the upgrade with which a backfill switches the job's version. Its sinks are then backfilled again.
+    fn abort_switch(&self, job: JobId, stored: Versioned<BackfillRecord>, reason: &str) -> Result<()> {
+        let Versioned { value: mut record, version } = stored;
+        match record.phase {
+            // A successor has no version to roll back to.
+            Phase::TakingOver if job == record.successor => {
+                record.phase = Phase::CleaningUp(Outcome::Interrupted(reason.to_owned()));
+                self.store_backfill(&record, Some(version))
+            }
+            Phase::TakingOver => self.abort_trial(job, record.request.id, reason),
+            Phase::Finishing => self.abort_trial(job, record.finish_id(), reason),
+            _ => Ok(()),
         }
     }
 
@@ -412,7 +437,9 @@ impl JobManagerHandle {
                 ("INCOMPLETE", "A sink may hold rows of two versions: upgrade the job again".to_owned())
             }
         };
-        if let Some(shadow) = shadow.filter(|_| latest.phase == Phase::Filling) {
+        if let Some(shadow) = shadow
+            && latest.phase == Phase::Filling
+        {
             let failure =
                 shadow.failures.entries.back().map(|failure| format!("last failure: {}", failure.message));
             message.extend(shadow.problems.iter().chain(&failure).map(|problem| format!("; {problem}")));

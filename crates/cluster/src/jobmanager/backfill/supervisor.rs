@@ -10,14 +10,17 @@ use streamkeeper_coordination::jobs::{CheckpointPointer, Job, JobState, JobStore
 use streamkeeper_dataflow::backfill::{graft, is_caught_up};
 use streamkeeper_dataflow::checkpoint::location::CheckpointLocation;
 use streamkeeper_dataflow::checkpoint::storage::CheckpointStorage;
+use streamkeeper_dataflow::job::{commit_checkpoint, has_pending_output};
 use streamkeeper_zookeeper::block_on;
 
+use super::analysis::BackfillScope;
 use super::phases::{Outcome, Phase, Shadow, Step, Target, next_step};
-use super::record::{BackfillRecord, shadow_spec};
+use super::record::BackfillRecord;
 use crate::error::{Error, Result};
 use crate::job_id::JobId;
 use crate::jobmanager::documents::desired::{UpgradeRequest, UpgradeState, last_upgrade};
 use crate::jobmanager::documents::final_takeover::{self, FinalTakeover};
+use crate::jobmanager::documents::shadow_spec::{BackfillVersion, shadow_spec};
 use crate::jobmanager::documents::{AssignmentDetails, restore_point, retained_spec, shadow_checkpoint};
 use crate::jobmanager::handle::JobManagerHandle;
 use crate::jobmanager::slot_releases::ReleaseCondition;
@@ -145,10 +148,13 @@ impl JobManagerHandle {
         shadow: Option<&Job>,
         step: Step,
     ) -> Result<Option<Phase>> {
-        let staged = || {
+        let staged = || -> Result<CheckpointLocation> {
             let checkpoint =
                 shadow.and_then(|shadow| latest_checkpoint(&shadow.result.as_ref()?.value.checkpoint));
-            checkpoint.ok_or_else(|| invalid(record, &"the checkpoint of its backfill no longer exists"))
+            let checkpoint = checkpoint
+                .ok_or_else(|| invalid(record, &"the checkpoint of its backfill no longer exists"))?;
+            self.commit_dead_letters(record, &checkpoint)?;
+            Ok(checkpoint)
         };
         match step {
             Step::Wait => {}
@@ -210,15 +216,36 @@ impl JobManagerHandle {
         })
     }
 
+    /// Commits the dead letters of the shadow job's last checkpoint, which no job restores.
+    fn commit_dead_letters(&self, record: &BackfillRecord, staged: &CheckpointLocation) -> Result<()> {
+        let failed = |error| invalid(record, &format!("cannot commit the backfill's checkpoint: {error}"));
+        let storage = CheckpointStorage::directory(&staged.directory, &staged.lineage).map_err(failed)?;
+        if !has_pending_output(&storage.manifest(staged.checkpoint).map_err(failed)?) {
+            return Ok(());
+        }
+
+        let shadow = self
+            .planner
+            .plan(&shadow_spec(&record.request.spec, 1))
+            .map_err(|error| invalid(record, &error))?;
+        commit_checkpoint(&shadow.graph, &storage, staged.checkpoint).map_err(failed)
+    }
+
     /// Resumes an ended job with the new version.
     fn submit_successor(&self, record: &BackfillRecord, staged: &CheckpointLocation) -> Result<()> {
         let documents = self.read_job_documents(record.job)?;
         if let Some(last) = documents.and_then(|documents| restore_point(&documents, now_ms())) {
             let graph =
                 self.planner.plan(&record.request.spec).map_err(|error| invalid(record, &error))?.graph;
-            CheckpointStorage::directory(&last.directory, &last.lineage)
-                .and_then(|storage| graft(&graph, &storage, last.checkpoint, staged))
+            let storage = CheckpointStorage::directory(&last.directory, &last.lineage)
                 .map_err(|error| invalid(record, &error))?;
+            if let Some(current) = self.spec_of(record.job)? {
+                let current = self.planner.plan(&current).map_err(|error| invalid(record, &error))?;
+                BackfillVersion { planner: self.planner(), spec: &record.request.spec, graph: &graph }
+                    .check_takeover(&current.graph, &storage, last.checkpoint)
+                    .map_err(|error| invalid(record, &error))?;
+            }
+            graft(&graph, &storage, last.checkpoint, staged).map_err(|error| invalid(record, &error))?;
         }
         self.upgrade_ended(record.job, record.successor, record.request.clone()).map(drop)
     }
@@ -272,15 +299,18 @@ impl JobManagerHandle {
     fn start_repair(&self, failed: &BackfillRecord, job: JobId) -> Result<()> {
         let has_started =
             self.backfills_of(job)?.iter().any(|later| later.value.requested_ms > failed.requested_ms);
-        let Some(spec) = self.spec_of(job)?.filter(|_| !has_started) else { return Ok(()) };
+        if has_started {
+            return Ok(());
+        }
 
+        let Some(spec) = self.spec_of(job)? else { return Ok(()) };
         let request = UpgradeRequest {
             id: JobId::random().to_string(),
             spec,
             parallelism: 0,
             savepoint_directory: PathBuf::new(),
         };
-        let planned = self.plan_upgrade(job, request, false)?;
+        let planned = self.plan_upgrade(job, request, BackfillScope::Changed)?;
         if !planned.has_backfill() {
             return Ok(());
         }

@@ -75,6 +75,8 @@ pub(crate) enum Event {
 
     /// A job with this name was submitted through this JobManager.
     Submitted(JobId, String),
+    /// A client requests the rollback of an upgrade whose version has completed no checkpoint.
+    AbortTrial { job: JobId, upgrade: String, reason: String },
     /// A client requests an asynchronous operation with this id. The response is whether it has started.
     StartOperation(String, OperationKind, Sender<bool>),
     /// A client requests a TaskManager's log.

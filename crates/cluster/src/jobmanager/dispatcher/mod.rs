@@ -204,6 +204,7 @@ impl Dispatcher {
                 self.on_result_write_failed(termination, &reason)
             }
             Event::Submitted(job, name) => self.on_submitted(job, name),
+            Event::AbortTrial { job, upgrade, reason } => self.abort_trial(job, &upgrade, &reason),
             Event::StartOperation(id, kind, reply) => {
                 // A failed send, here and below, only means that the caller has stopped waiting.
                 let _ = reply.send(self.start_operation(&id, kind));

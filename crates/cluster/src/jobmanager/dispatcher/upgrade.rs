@@ -19,7 +19,7 @@ use super::triggers::new_savepoint_path;
 use super::{Dispatcher, Effect};
 use crate::job_id::JobId;
 use crate::jobmanager::documents::desired::{
-    UpgradeRequest, UpgradeState, UpgradeStatus, with_upgrade_status,
+    UpgradeRequest, UpgradeState, UpgradeStatus, stored_upgrade_status, with_upgrade_status,
 };
 use crate::jobmanager::job::ManagedJob;
 use crate::jobmanager::job::backoff::StartError;
@@ -152,6 +152,17 @@ impl Dispatcher {
         let reason = reason.map_or("the new version failed", |failure| failure.message.as_str()).to_owned();
         self.roll_back(id, &reason);
         true
+    }
+
+    /// Rolls a job back if the version of `upgrade` runs, and has completed no checkpoint.
+    pub(super) fn abort_trial(&mut self, id: JobId, upgrade: &str, reason: &str) {
+        let Some(job) = self.jobs.get(&id) else { return };
+        let is_current =
+            stored_upgrade_status(&lock(&job.documents.status)).is_some_and(|status| status.id == upgrade);
+        let can_roll_back = job.phase.master().is_some() && !job.upgrade.is_busy() && !job.cancelled;
+        if is_current && job.upgrade.is_on_trial() && can_roll_back {
+            self.roll_back(id, reason);
+        }
     }
 
     /// Rejects an upgrade whose master failed to start, and resumes the current version. Returns whether it

@@ -15,6 +15,7 @@ pub(crate) mod expiry;
 pub(crate) mod final_takeover;
 pub(crate) mod retained_spec;
 pub(crate) mod shadow_checkpoint;
+pub(crate) mod shadow_spec;
 pub(crate) mod start_positions;
 
 use std::collections::BTreeMap;

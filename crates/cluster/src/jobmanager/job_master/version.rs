@@ -22,6 +22,7 @@ use crate::job_files;
 use crate::job_id::JobId;
 use crate::jobmanager::documents::desired::{UpgradeState, UpgradeStatus, stored_upgrade_status};
 use crate::jobmanager::documents::retained_spec::inherit_restore_path;
+use crate::jobmanager::documents::shadow_spec::BackfillVersion;
 use crate::jobmanager::documents::{PreviousVersion, RecoveredJob, SharedStatus, shadow_checkpoint};
 use crate::jobmanager::job::fallback::Obstacle;
 use crate::jobmanager::job::known_documents::ActiveSpec;
@@ -273,6 +274,13 @@ fn prepare_checkpoint(
         adopt_checkpoint_plan(context, recovered, &mut current);
         Ok(context.planner.plan(&current)?.graph)
     };
+    if shadow.is_some() {
+        let version = BackfillVersion { planner: &*context.planner, spec, graph: &graph };
+        plan_current()
+            .and_then(|current| version.check_takeover(&current, &storage, checkpoint))
+            .map_err(SwitchError::Rejected)?;
+    }
+
     let first = if point.fallback.is_some() { FirstCommitter::Next } else { FirstCommitter::Current };
     pending_output::commit(&storage, checkpoint, &graph, &plan_current, first)
         .map_err(SwitchError::Rejected)?;
