@@ -2,6 +2,7 @@
 
 use std::io::{self, ErrorKind};
 use std::net::{Shutdown, TcpStream};
+use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -30,9 +31,9 @@ pub(crate) const CANCEL_TIMEOUT: Duration = Duration::from_secs(2);
 pub(crate) fn abort_on_cancellation(
     socket: &TcpStream,
     cancel_statement: impl Fn() -> Result<(), DatabaseError> + Send + Sync + 'static,
-) -> io::Result<Option<AbortHook>> {
+) -> io::Result<Option<(AbortHandle, AbortHook)>> {
     let socket = socket.try_clone()?;
-    Ok(interrupt::abort_on_cancellation(move || {
+    let handle = AbortHandle(AssertUnwindSafe(Arc::new(move || {
         if let Err(error) = cancel_statement() {
             notice::warn(format_args!("cannot cancel the statement of a cancelled task: {}", error.message));
             if error.code.is_some() {
@@ -42,7 +43,21 @@ pub(crate) fn abort_on_cancellation(
         }
         // The shutdown fails only if the connection is closed already.
         let _ = socket.shutdown(Shutdown::Both);
-    }))
+    })));
+    Ok(handle.register().map(|hook| (handle, hook)))
+}
+
+/// Aborts the current statement of a connection, and closes the connection.
+#[doc(hidden)]
+pub struct AbortHandle(AssertUnwindSafe<Arc<dyn Fn() + Send + Sync>>);
+
+impl AbortHandle {
+    /// Aborts the connection if the current task is cancelled while the result exists.
+    #[must_use]
+    pub fn register(&self) -> Option<AbortHook> {
+        let abort = Arc::clone(&self.0);
+        interrupt::abort_on_cancellation(move || abort())
+    }
 }
 
 /// The largest request that is assumed to fit into the server's socket receive buffer.

@@ -304,6 +304,13 @@ impl Connection {
             }
         }
     }
+
+    /// Lets the connection outlive the cancellation of the task that opened it. Each task that uses the
+    /// connection must then register the handle.
+    #[doc(hidden)]
+    pub fn detach_from_task(&mut self) -> Option<socket::AbortHandle> {
+        self.0.abort_hook.take().map(|(handle, _)| handle)
+    }
 }
 
 /// Binlog streaming. `replica` must be a unique server id, because the server closes an earlier connection

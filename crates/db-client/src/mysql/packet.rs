@@ -19,7 +19,7 @@ const CHUNK_BYTES: usize = 64 << 10;
 /// Sends and receives whole messages over a connection.
 pub(super) struct PacketStream {
     stream: BufReader<Stream>,
-    pub(super) abort_hook: Option<AbortHook>,
+    pub(super) abort_hook: Option<(crate::socket::AbortHandle, AbortHook)>,
     /// The sequence id of the next packet, in either direction.
     sequence_id: u8,
     message: Vec<u8>,

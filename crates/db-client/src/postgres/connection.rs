@@ -69,7 +69,7 @@ pub struct Connection {
     /// The scratch buffer for one socket read.
     chunk: Box<[u8]>,
     request_size: socket::RequestSize,
-    abort_hook: Option<AbortHook>,
+    abort_hook: Option<(socket::AbortHandle, AbortHook)>,
     /// Whether the rest of a failed statement's response is unread.
     is_unsettled: bool,
     /// Whether the latest settled statement has failed within an explicit transaction.
@@ -482,6 +482,13 @@ impl Connection {
             frontend::CopyData::new(data)?.write(out);
             Ok(())
         })
+    }
+
+    /// Lets the connection outlive the cancellation of the task that opened it. Each task that uses the
+    /// connection must then register the handle.
+    #[doc(hidden)]
+    pub fn detach_from_task(&mut self) -> Option<socket::AbortHandle> {
+        self.abort_hook.take().map(|(handle, _)| handle)
     }
 }
 

@@ -4,6 +4,8 @@
 //! transaction is avoided, because it would block a PostgreSQL source on the same server from creating its
 //! replication slot.
 
+use std::sync::atomic::{AtomicU64, Ordering};
+
 use streamkeeper_dataflow::OperatorResult;
 
 use super::database::JdbcTable;
@@ -11,7 +13,8 @@ use super::dialect::{Dialect, JdbcWriteTarget, Session};
 use crate::api::contents::TableContents;
 use crate::db::DatabaseError;
 
-pub(super) const STAGING_TABLE: &str = "streamkeeper_resnapshot";
+/// Numbers the staging tables, because several share a connection.
+static STAGING_TABLE_COUNT: AtomicU64 = AtomicU64::new(0);
 
 impl TableContents for JdbcTable {
     fn has_rows(&self) -> OperatorResult<bool> {
@@ -40,24 +43,22 @@ pub(super) fn create_staging(
     session: &mut dyn Session,
     target: &JdbcWriteTarget,
 ) -> Result<JdbcWriteTarget, DatabaseError> {
-    dialect
-        .create_staging_sql(STAGING_TABLE, target)
-        .iter()
-        .try_for_each(|statement| session.execute(statement))?;
-    Ok(JdbcWriteTarget { name: STAGING_TABLE.to_owned(), ..target.clone() })
+    let name = format!("streamkeeper_resnapshot_{}", STAGING_TABLE_COUNT.fetch_add(1, Ordering::Relaxed));
+    dialect.create_staging_sql(&name, target).iter().try_for_each(|statement| session.execute(statement))?;
+    Ok(JdbcWriteTarget { name, ..target.clone() })
 }
 
-fn same_key_sql(JdbcWriteTarget { name, keys, .. }: &JdbcWriteTarget) -> String {
-    Vec::from_iter(keys.iter().map(|key| format!("{name}.{key} = {STAGING_TABLE}.{key}"))).join(" AND ")
+fn same_key_sql(JdbcWriteTarget { name, keys, .. }: &JdbcWriteTarget, staging: &str) -> String {
+    Vec::from_iter(keys.iter().map(|key| format!("{name}.{key} = {staging}.{key}"))).join(" AND ")
 }
 
 /// The statement that deletes the rows of `target` that no staged row replaces.
-pub(super) fn delete_unstaged_sql(target: &JdbcWriteTarget) -> String {
+pub(super) fn delete_unstaged_sql(target: &JdbcWriteTarget, staging: &str) -> String {
     let delete = format!("DELETE FROM {}", target.name);
     if target.keys.is_empty() {
         return delete;
     }
-    format!("{delete} WHERE NOT EXISTS (SELECT 1 FROM {STAGING_TABLE} WHERE {})", same_key_sql(target))
+    format!("{delete} WHERE NOT EXISTS (SELECT 1 FROM {staging} WHERE {})", same_key_sql(target, staging))
 }
 
 /// Makes `target` equal to the staging table in one transaction. A row whose key is in both tables is updated
@@ -66,22 +67,22 @@ pub(super) fn publish_staging(
     dialect: &dyn Dialect,
     session: &mut dyn Session,
     target: &JdbcWriteTarget,
+    staging: &str,
 ) -> Result<(), DatabaseError> {
     let JdbcWriteTarget { name, columns, keys } = target;
     let column_list = columns.join(", ");
-    let insert = format!("INSERT INTO {name} ({column_list}) SELECT {column_list} FROM {STAGING_TABLE}");
+    let insert = format!("INSERT INTO {name} ({column_list}) SELECT {column_list} FROM {staging}");
 
-    session.execute("BEGIN")?;
-    session.execute(&delete_unstaged_sql(target))?;
+    let mut statements = vec![delete_unstaged_sql(target, staging)];
     if keys.is_empty() {
-        session.execute(&insert)?;
+        statements.push(insert);
     } else {
-        let same_key = same_key_sql(target);
+        let same_key = same_key_sql(target, staging);
         let values: Vec<&String> = columns.iter().filter(|column| !keys.contains(column)).collect();
         if !values.is_empty() {
-            session.execute(&dialect.update_from_sql(name, STAGING_TABLE, &values, &same_key))?;
+            statements.push(dialect.update_from_sql(name, staging, &values, &same_key));
         }
-        session.execute(&format!("{insert} WHERE NOT EXISTS (SELECT 1 FROM {name} WHERE {same_key})"))?;
+        statements.push(format!("{insert} WHERE NOT EXISTS (SELECT 1 FROM {name} WHERE {same_key})"));
     }
-    session.execute("COMMIT")
+    session.execute_atomically(&statements)
 }

@@ -30,6 +30,8 @@ pub(super) struct JdbcTable {
     pub(super) dialect: Arc<dyn Dialect>,
     /// The URL without credentials, for messages.
     pub(super) redacted_url: String,
+    /// Equal for tables that can share a connection. It contains the password.
+    pub(super) connection_settings: String,
     /// The quoted table name.
     pub(super) table: String,
     /// How to handle dates and timestamps outside a column's range.
@@ -101,7 +103,16 @@ impl JdbcTable {
                 table.name, column.name, column.data_type
             )));
         }
-        Ok(Self { dialect, redacted_url: redact_url(url), table: name, infinity: InfinityMode::of(options)? })
+
+        let connection_settings =
+            format!("{:?}", (url, user, options.get("password"), dialect.session_variables()));
+        Ok(Self {
+            dialect,
+            connection_settings,
+            redacted_url: redact_url(url),
+            table: name,
+            infinity: InfinityMode::of(options)?,
+        })
     }
 
     /// Whether a date or timestamp that is not NULL in the database can be read as NULL.

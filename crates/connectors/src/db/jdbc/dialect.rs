@@ -1,6 +1,7 @@
 //! The JDBC dialect interface, which abstracts over the differences between databases.
 
 use arrow::array::RecordBatch;
+use streamkeeper_db_client::AbortHandle;
 use streamkeeper_formats::codec::Encoder;
 use streamkeeper_types::schema::Field;
 
@@ -13,6 +14,11 @@ pub(super) trait Dialect: Send + Sync {
 
     /// Connects for writing. If the address lists several servers, picks a writable one.
     fn connect_to_write(&self) -> Result<Box<dyn Session>, DatabaseError>;
+
+    /// The session variables, which may depend on the table as well as on the URL.
+    fn session_variables(&self) -> &[String] {
+        &[]
+    }
 
     /// Quotes and escapes an identifier.
     fn quoted(&self, name: &str) -> String;
@@ -91,6 +97,18 @@ pub(super) trait Session: Send {
 
     /// Runs a statement that returns no rows.
     fn execute(&mut self, statement: &str) -> Result<(), DatabaseError>;
+
+    /// Runs statements in one transaction.
+    fn execute_atomically(&mut self, statements: &[String]) -> Result<(), DatabaseError> {
+        self.execute("BEGIN")?;
+        statements.iter().try_for_each(|statement| self.execute(statement))?;
+        self.execute("COMMIT")
+    }
+
+    /// Lets the connection outlive the task that opened it, and returns the handle that aborts it.
+    fn detach_from_task(&mut self) -> Option<AbortHandle> {
+        None
+    }
 
     /// Makes the session usable after the server has rejected a statement.
     fn roll_back(&mut self) -> Result<(), DatabaseError> {

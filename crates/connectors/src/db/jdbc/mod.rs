@@ -11,7 +11,7 @@
 //! - `postgres_arrays`: reads arrays
 //! - `source`: scans a table; `scan_partitions`: partitioned scans
 //! - `lookup`: lookups by key; `postgres_lookup`, `mysql_lookup`: their queries
-//! - `sink`: writes rows, as upserts if there is a primary key
+//! - `sink`: writes rows, as upserts if there is a primary key; `pool`: the connections that sinks share
 
 mod catalog;
 mod clause;
@@ -24,6 +24,7 @@ mod lookup;
 mod mysql;
 mod mysql_lookup;
 mod mysql_writer;
+mod pool;
 mod postgres;
 mod postgres_arrays;
 mod postgres_lookup;

@@ -2,6 +2,7 @@
 
 use arrow::array::RecordBatch;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_db_client::AbortHandle;
 use streamkeeper_formats::cells::{Column, TypedArray};
 use streamkeeper_formats::codec::Encoder;
 use streamkeeper_text::base64;
@@ -45,6 +46,10 @@ impl Dialect for MySql {
 
     fn connect_to_write(&self) -> Result<Box<dyn Session>, DatabaseError> {
         self.open(TargetServerType::PreferPrimary)
+    }
+
+    fn session_variables(&self) -> &[String] {
+        &self.0.settings
     }
 
     fn quoted(&self, name: &str) -> String {
@@ -185,6 +190,10 @@ impl Session for MySqlSession {
 
     fn execute(&mut self, statement: &str) -> Result<(), DatabaseError> {
         self.connection.run(statement.as_bytes(), &mut |_| true)
+    }
+
+    fn detach_from_task(&mut self) -> Option<AbortHandle> {
+        self.connection.detach_from_task()
     }
 
     fn write(&mut self, table: &JdbcWriteTarget, rows: Rows<'_>) -> Result<(), DatabaseError> {

@@ -1,6 +1,7 @@
 //! The JDBC dialect for PostgreSQL. Rows are read as CSV with `COPY`.
 
 use arrow::array::RecordBatch;
+use streamkeeper_db_client::AbortHandle;
 use streamkeeper_formats::codec::Encoder;
 use streamkeeper_types::schema::{Field, TypeKind};
 
@@ -143,13 +144,13 @@ struct PostgresSession {
     connection: Connection,
     /// The column types of the lookup table, loaded on first use.
     types: Option<ColumnTypes>,
-    /// Whether the target table has rejected `COPY`, so rows are written with `INSERT`.
-    is_copy_unsupported: bool,
+    /// The tables that have rejected `COPY`, so their rows are written with `INSERT`.
+    tables_without_copy: Vec<String>,
 }
 
 impl From<Connection> for PostgresSession {
     fn from(connection: Connection) -> Self {
-        Self { connection, types: None, is_copy_unsupported: false }
+        Self { connection, types: None, tables_without_copy: Vec::new() }
     }
 }
 
@@ -213,13 +214,17 @@ impl Session for PostgresSession {
         postgres_writer::can_reinsert(&mut self.connection, table)
     }
 
+    fn detach_from_task(&mut self) -> Option<AbortHandle> {
+        self.connection.detach_from_task()
+    }
+
     fn write(&mut self, table: &JdbcWriteTarget, rows: Rows<'_>) -> Result<(), DatabaseError> {
-        if let (Rows::Appends { lines, .. }, true) = (rows, self.is_copy_unsupported) {
+        if let (Rows::Appends { lines, .. }, true) = (rows, self.tables_without_copy.contains(&table.name)) {
             return postgres_writer::insert(&mut self.connection, table, lines);
         }
         match (postgres_writer::write(&mut self.connection, table, rows), rows) {
             (Err(failure), Rows::Appends { lines, .. }) if postgres_writer::is_copy_unsupported(&failure) => {
-                self.is_copy_unsupported = true;
+                self.tables_without_copy.push(table.name.clone());
                 self.connection.settle()?;
                 postgres_writer::insert(&mut self.connection, table, lines)
             }

@@ -24,6 +24,7 @@ use self::rejection::{Conflict, Rejection, is_rejection, isolate, write_changes}
 use super::contents::create_staging;
 use super::database::JdbcTable;
 use super::dialect::{Change, JdbcWriteTarget, Rows, Session};
+use super::pool::{ConnectionPool, Purpose};
 use crate::api::bad_rows::{RowScreen, encode_rows};
 use crate::api::table::{SinkRequest, TableDescriptor};
 use crate::buffered_rows::BufferedRows;
@@ -103,12 +104,14 @@ impl Sink<RecordBatch> for JdbcSink {
         if self.keys.is_empty() {
             crate::at_least_once::warn_after_restart(context, "declare a PRIMARY KEY");
         }
-        let mut session = self
-            .database
-            .connect_to_write()
+
+        let is_staged = self.is_resnapshot && context.is_fresh_start();
+        let pool = ConnectionPool::new(&self.database, context);
+        let mut session = pool
+            .session(if is_staged { Purpose::Staging } else { Purpose::Writing })
             .map_err(|e| self.database.operation_error("cannot connect", e))?;
         let mut staging = None;
-        if self.is_resnapshot && context.is_fresh_start() {
+        if is_staged {
             let created = create_staging(&*self.database.dialect, &mut *session, &self.target);
             staging = Some(created.map_err(|e| {
                 self.database.operation_error("cannot create a temporary table for the resnapshot", e)
@@ -116,6 +119,7 @@ impl Sink<RecordBatch> for JdbcSink {
         }
 
         Ok(Box::new(Writer {
+            pool,
             session: Some(session),
             staging,
             row_encoder: self.database.dialect.encoder(&self.fields(&self.written)),
@@ -138,6 +142,7 @@ impl Sink<RecordBatch> for JdbcSink {
 
 struct Writer {
     sink: JdbcSink,
+    pool: ConnectionPool,
     /// The connection, or `None` if the next flush must reconnect.
     session: Option<Box<dyn Session>>,
     /// The staging table, which receives the rows of a resnapshot until the first barrier. It is temporary,
@@ -197,7 +202,8 @@ impl Writer {
 
         self.flush_size.record(self.appended_row_count.max(self.latest_changes.len()), started.elapsed());
         self.input.clear();
-        self.appended_rows.clear();
+        // Free the buffer, because a job may have many sinks that are mostly idle.
+        self.appended_rows = Vec::new();
         self.latest_changes.clear();
         (self.appended_row_count, self.buffered_bytes) = (0, 0);
         Ok(())
@@ -206,14 +212,7 @@ impl Writer {
     fn write_all(&mut self) -> Result<Vec<Rejection>, DatabaseError> {
         let session = match &mut self.session {
             Some(session) => session,
-            none => {
-                let session = self.sink.database.connect_to_write();
-                none.insert(session.map_err(|failure| DatabaseError {
-                    is_certain: true,
-                    code: None,
-                    ..failure
-                })?)
-            }
+            none => none.insert(self.pool.session(Purpose::Writing)?),
         };
         let target = self.staging.as_ref().unwrap_or(&self.sink.target);
         let mut changes: Vec<(u64, Change<'_>)> = self
@@ -311,10 +310,10 @@ impl SinkWriter<RecordBatch> for Writer {
         let is_declined = bad_rows.has_pending() && !bad_rows.has_dead_letters();
         // Publish the staged rows, then close the session, which drops the staging table.
         if !is_declined
-            && self.staging.take().is_some()
+            && let Some(staging) = self.staging.take()
             && let Some(mut session) = self.session.take()
         {
-            self.publish(&mut *session)?;
+            self.publish(&mut *session, &staging.name)?;
         }
         Ok(Vec::new())
     }
@@ -323,10 +322,10 @@ impl SinkWriter<RecordBatch> for Writer {
         self.flush_with_conflicts()?;
         // Publishing can reject rows too.
         if self.screen.bad_rows().has_dead_letters()
-            && self.staging.take().is_some()
+            && let Some(staging) = self.staging.take()
             && let Some(mut session) = self.session.take()
         {
-            self.publish(&mut *session)?;
+            self.publish(&mut *session, &staging.name)?;
         }
         Ok(())
     }

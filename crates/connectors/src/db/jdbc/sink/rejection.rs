@@ -10,7 +10,7 @@ use streamkeeper_dataflow::sink::SinkWriter;
 use streamkeeper_dataflow::{OperatorResult, interrupt};
 use streamkeeper_types::row_kind::INSERT;
 
-use super::super::contents::{STAGING_TABLE, delete_unstaged_sql, publish_staging};
+use super::super::contents::{delete_unstaged_sql, publish_staging};
 use super::super::dialect::{Change, JdbcWriteTarget, Rows, Session};
 use super::Writer;
 use crate::db::DatabaseError;
@@ -165,10 +165,10 @@ impl Writer {
     }
 
     /// Replaces the table's rows with the staged rows of `session`.
-    pub(super) fn publish(&mut self, session: &mut dyn Session) -> OperatorResult<()> {
+    pub(super) fn publish(&mut self, session: &mut dyn Session, staging: &str) -> OperatorResult<()> {
         let database = self.sink.database.clone();
         let replace_error = |failure| database.operation_error("cannot replace the table's rows", failure);
-        match publish_staging(&*database.dialect, session, &self.sink.target) {
+        match publish_staging(&*database.dialect, session, &self.sink.target, staging) {
             Err(failure) if is_rejection(&failure) && self.screen.bad_rows().has_dead_letters() => {}
             Err(failure) if is_rejection(&failure) => {
                 return Err(self.screen.bad_rows().with_remedy(replace_error(failure).of_bad_row()));
@@ -179,10 +179,10 @@ impl Writer {
         // The staging table lacks the table's constraints, so only ordinary writes can find the bad rows. They
         // are not atomic, but a crash repeats the whole replacement.
         session.roll_back().map_err(replace_error)?;
-        session.execute(&delete_unstaged_sql(&self.sink.target)).map_err(replace_error)?;
+        session.execute(&delete_unstaged_sql(&self.sink.target, staging)).map_err(replace_error)?;
 
         let fields = self.sink.fields(&self.sink.written);
-        let query = format!("SELECT {} FROM {STAGING_TABLE}", database.select_sql(&fields));
+        let query = format!("SELECT {} FROM {staging}", database.select_sql(&fields));
         let mut written = Ok(());
         database.read(session, &query, (&fields, fields.len()), &mut |staged| {
             written = self.as_input(&staged).and_then(|rows| self.write(rows));

@@ -1,0 +1,236 @@
+//! Shares a bounded number of connections between a job's sinks in one process.
+//!
+//! The sinks of one task use one connection, so they wait for it only if there are more tasks than connections.
+//! Invariant: between two calls, a connection has no open transaction and no unread response.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError, Weak};
+use std::thread::ThreadId;
+use std::time::Duration;
+
+use arrow::array::RecordBatch;
+use streamkeeper_dataflow::interrupt;
+use streamkeeper_dataflow::operator::OperatorContext;
+use streamkeeper_db_client::AbortHandle;
+use streamkeeper_types::schema::Field;
+
+use super::database::JdbcTable;
+use super::dialect::{Dialect, JdbcWriteTarget, LookupQuery, Rows, Session};
+use crate::db::DatabaseError;
+
+/// The size of a pool, unless a sink's parallelism is higher.
+const MAX_CONNECTIONS: usize = 8;
+
+/// How often a task that waits for a connection checks for its cancellation.
+const CANCELLATION_POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+static POOLS: Mutex<BTreeMap<PoolKey, Vec<Weak<SharedConnection>>>> = Mutex::new(BTreeMap::new());
+
+/// What a session is used for. Each purpose has its own pool.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Purpose {
+    Writing,
+    /// The connection holds temporary tables, so another cannot replace it. The server drops the tables when
+    /// the last session of the connection ends.
+    Staging,
+}
+
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct PoolKey {
+    lineage: String,
+    connection_settings: String,
+    purpose: Purpose,
+}
+
+/// A sink's access to its job's connections.
+pub(super) struct ConnectionPool {
+    database: JdbcTable,
+    lineage: String,
+    size: usize,
+}
+
+impl ConnectionPool {
+    pub(super) fn new(database: &JdbcTable, context: &OperatorContext) -> Self {
+        let size = MAX_CONNECTIONS.max(context.parallelism);
+        Self { database: database.clone(), lineage: context.lineage.clone(), size }
+    }
+
+    /// Returns a session on a writable server. It connects unless the shared connection is open.
+    pub(super) fn session(&self, purpose: Purpose) -> Result<Box<dyn Session>, DatabaseError> {
+        let session = PooledSession { connection: self.choose_connection(purpose) };
+        session.connection.run(|_| Ok(()))?;
+        Ok(Box::new(session))
+    }
+
+    fn choose_connection(&self, purpose: Purpose) -> Arc<SharedConnection> {
+        let mut pools = POOLS.lock().unwrap_or_else(PoisonError::into_inner);
+        pools.retain(|_, pool| {
+            pool.retain(|connection| connection.strong_count() > 0);
+            !pool.is_empty()
+        });
+
+        let connection_settings = self.database.connection_settings.clone();
+        let key = PoolKey { lineage: self.lineage.clone(), connection_settings, purpose };
+        let pool = pools.entry(key).or_default();
+        let mut usable: Vec<_> = pool.iter().filter_map(Weak::upgrade).collect();
+        usable.retain(|connection| !connection.has_lost_tables.load(Ordering::Relaxed));
+
+        let thread = std::thread::current().id();
+        let mut existing = usable.iter().find(|connection| connection.first_thread == thread);
+        if existing.is_none() && usable.len() >= self.size {
+            existing = usable.iter().min_by_key(|connection| Arc::strong_count(connection));
+        }
+        if let Some(connection) = existing {
+            return Arc::clone(connection);
+        }
+
+        let connection = Arc::new(SharedConnection {
+            dialect: Arc::clone(&self.database.dialect),
+            purpose,
+            first_thread: thread,
+            state: Mutex::default(),
+            released: Condvar::new(),
+            has_lost_tables: AtomicBool::new(false),
+        });
+        pool.push(Arc::downgrade(&connection));
+        connection
+    }
+}
+
+struct SharedConnection {
+    dialect: Arc<dyn Dialect>,
+    purpose: Purpose,
+    first_thread: ThreadId,
+    state: Mutex<LeaseState>,
+    released: Condvar,
+    has_lost_tables: AtomicBool,
+}
+
+#[derive(Default)]
+struct LeaseState {
+    is_leased: bool,
+    idle: Option<OpenConnection>,
+}
+
+struct OpenConnection {
+    session: Box<dyn Session>,
+    abort: Option<AbortHandle>,
+}
+
+/// The exclusive use of a connection. Dropping it returns `reusable` to the pool.
+struct Lease<'a> {
+    shared: &'a SharedConnection,
+    reusable: Option<OpenConnection>,
+}
+
+impl Drop for Lease<'_> {
+    fn drop(&mut self) {
+        if self.reusable.is_none() && self.shared.purpose == Purpose::Staging {
+            self.shared.has_lost_tables.store(true, Ordering::Relaxed);
+        }
+        *self.shared.state() = LeaseState { is_leased: false, idle: self.reusable.take() };
+        self.shared.released.notify_one();
+    }
+}
+
+impl SharedConnection {
+    fn state(&self) -> MutexGuard<'_, LeaseState> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn lease(&self) -> Result<Lease<'_>, DatabaseError> {
+        let mut state = self.state();
+        while state.is_leased {
+            interrupt::check().map_err(|error| DatabaseError::settings(error.to_string()))?;
+            let waited = self.released.wait_timeout(state, CANCELLATION_POLL_INTERVAL);
+            state = waited.unwrap_or_else(PoisonError::into_inner).0;
+        }
+        state.is_leased = true;
+        Ok(Lease { shared: self, reusable: state.idle.take() })
+    }
+
+    fn open(&self) -> Result<OpenConnection, DatabaseError> {
+        if self.has_lost_tables.load(Ordering::Relaxed) {
+            return Err(DatabaseError::lost(&std::io::ErrorKind::ConnectionReset.into()));
+        }
+
+        // No statement was sent, so no row has caused a failure.
+        let connected = self.dialect.connect_to_write();
+        let mut session =
+            connected.map_err(|failure| DatabaseError { is_certain: true, code: None, ..failure })?;
+        Ok(OpenConnection { abort: session.detach_from_task(), session })
+    }
+
+    /// Makes one call on the connection. After a failure, the connection is rolled back or closed.
+    fn run<T>(
+        &self,
+        call: impl FnOnce(&mut dyn Session) -> Result<T, DatabaseError>,
+    ) -> Result<T, DatabaseError> {
+        let mut lease = self.lease()?;
+        let mut connection = lease.reusable.take().map_or_else(|| self.open(), Ok)?;
+        let _hook = connection.abort.as_ref().and_then(AbortHandle::register);
+
+        let result = call(&mut *connection.session);
+        let is_reusable = result.as_ref().err().is_none_or(|failure| {
+            !failure.is_transient && failure.code.is_some() && connection.session.roll_back().is_ok()
+        });
+        if is_reusable {
+            lease.reusable = Some(connection);
+        }
+        result
+    }
+}
+
+/// A session that leases its connection for each call.
+struct PooledSession {
+    connection: Arc<SharedConnection>,
+}
+
+impl Session for PooledSession {
+    fn select(
+        &mut self,
+        query: &str,
+        columns: &[Field],
+        on_row: &mut dyn FnMut(&[u8]) -> bool,
+    ) -> Result<(), DatabaseError> {
+        // Skip the unwanted rows instead of stopping, which would make the connection unusable.
+        let mut wants_more = true;
+        self.connection.run(|session| {
+            session.select(query, columns, &mut |row| {
+                wants_more = wants_more && on_row(row);
+                true
+            })
+        })
+    }
+
+    fn lookup_query(
+        &mut self,
+        table: &str,
+        selected: &str,
+        keys: (&[Field], &RecordBatch),
+    ) -> Result<LookupQuery, DatabaseError> {
+        self.connection.run(|session| session.lookup_query(table, selected, keys))
+    }
+
+    fn execute(&mut self, statement: &str) -> Result<(), DatabaseError> {
+        self.connection.run(|session| session.execute(statement))
+    }
+
+    fn execute_atomically(&mut self, statements: &[String]) -> Result<(), DatabaseError> {
+        self.connection.run(|session| session.execute_atomically(statements))
+    }
+
+    fn roll_back(&mut self) -> Result<(), DatabaseError> {
+        // The failed call has rolled back already.
+        Ok(())
+    }
+
+    fn can_reinsert(&mut self, table: &JdbcWriteTarget) -> Result<bool, DatabaseError> {
+        self.connection.run(|session| session.can_reinsert(table))
+    }
+
+    fn write(&mut self, table: &JdbcWriteTarget, rows: Rows<'_>) -> Result<(), DatabaseError> {
+        self.connection.run(|session| session.write(table, rows))
+    }
+}
