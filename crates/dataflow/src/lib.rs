@@ -55,7 +55,7 @@ pub use self::data::{arrow_codec, batch, element, key_group, live_config};
 pub use self::job::max_parallelism;
 pub use self::monitoring::{calls, hot_key, metrics, process, resource_usage, user_metrics};
 #[doc(hidden)]
-pub use self::monitoring::{idle_time, stall};
+pub use self::monitoring::{idle_time, stall, table_status};
 pub use self::processing::interrupt;
 #[doc(hidden)]
 pub use self::snapshot::plan;
@@ -73,6 +73,14 @@ pub mod backfill {
     };
     pub use crate::snapshot::generations::{Backfill, FIRST_GENERATION, Generations};
     pub use crate::snapshot::sink_results::{SinkAction, SinkChange, SinkResult, compare_sinks};
+}
+
+/// Sources that read several tables through one connection.
+#[doc(hidden)]
+pub mod shared_source {
+    pub use crate::api::shared_source::{SharedReader, SharedSource, TableBatch};
+    pub use crate::graph::shared_source::ScanChain;
+    pub use crate::task::table_router::{SharedTable, TableRouter};
 }
 
 /// The pacing of slow operators, for planners and for operators that call user code.

@@ -2,6 +2,7 @@
 //!
 //! - [`operator`], with its [`side_output`]s
 //! - [`source`]; [`kafka_successor`]: a source that continues from a Flink savepoint
+//! - [`shared_source`]: a source of several tables
 //! - [`sink`], with its [`committer`]; [`results`]: the sink from which a client fetches rows
 //! - [`bad_rows`]: where all of them report rows that they cannot process
 //! - [`node`]: any of them with a uid and a name
@@ -13,6 +14,7 @@ pub(crate) mod kafka_successor;
 pub(crate) mod node;
 pub mod operator;
 pub mod results;
+pub(crate) mod shared_source;
 pub mod side_output;
 pub mod sink;
 pub mod source;

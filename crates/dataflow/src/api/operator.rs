@@ -40,6 +40,18 @@ pub trait Output<O> {
         let _ = watermark;
         Ok(())
     }
+
+    /// Emits a batch past the next `skipped` operators of the chain.
+    ///
+    /// # Errors
+    /// As for [`Output::emit`], and when the chain is too short.
+    #[doc(hidden)]
+    fn emit_past(&mut self, skipped: usize, batch: O) -> OperatorResult<()> {
+        if skipped > 0 {
+            return Err(OperatorError::fatal("an operator emits past the end of its chain"));
+        }
+        self.emit(batch)
+    }
 }
 
 /// Collects an operator's output, for tests.
@@ -149,7 +161,12 @@ impl OperatorContext {
     /// The handle through which the operator reports rows that it cannot process.
     #[doc(hidden)]
     pub fn bad_rows(&self) -> BadRows {
-        self.side_outputs.errors.handle(&self.uid)
+        self.bad_rows_of(&self.uid)
+    }
+
+    /// The handle of any operator of this task.
+    pub(crate) fn bad_rows_of(&self, uid: &str) -> BadRows {
+        self.side_outputs.errors.handle(uid)
     }
 
     /// Returns a copy without the restored state, for an operator that stores its context.
@@ -277,7 +294,8 @@ pub trait Operator<I, O> {
         Ok(())
     }
 
-    /// Called at each barrier before `snapshot`, for operators that buffer output across batches.
+    /// Called at each barrier before `snapshot`, for operators that buffer output across batches. In a SQL
+    /// job that reads a database, it can also be called between two transactions.
     ///
     /// # Errors
     /// When a result cannot be computed.

@@ -119,6 +119,21 @@ pub trait SourceReader<B> {
         false
     }
 
+    /// Whether the returned records end within a transaction of the external system.
+    #[doc(hidden)]
+    fn is_in_transaction(&self) -> bool {
+        false
+    }
+
+    /// Returns the splits that are stored under other uids than the source's. Called after `snapshot`.
+    ///
+    /// # Errors
+    /// When a position cannot be encoded.
+    #[doc(hidden)]
+    fn snapshot_tables(&mut self) -> OperatorResult<Vec<(String, Split)>> {
+        Ok(Vec::new())
+    }
+
     /// The reader's backlog: how many records of its splits exist that `poll` has not returned, or `None` if
     /// the source cannot know. It is Flink's metric `pendingRecords`, from which autoscalers compute the
     /// input rate and the time to catch up. It is called a few times per second, and must not block.

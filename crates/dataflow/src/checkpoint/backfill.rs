@@ -3,7 +3,7 @@
 //! Invariant: both versions can restore the result. The old one ignores the grafted state, and the new one
 //! ignores that of its retired operators.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::inherit::state_mapping;
 use super::location::CheckpointLocation;
@@ -16,7 +16,7 @@ use crate::data::element::BarrierKind;
 use crate::graph::JobGraph;
 use crate::snapshot::generations::Generations;
 use crate::snapshot::manifest::{Manifest, StoredPlan, VERSION};
-use crate::snapshot::sink_results::{SinkAction, compare_sinks};
+use crate::snapshot::sink_results::{SinkAction, SinkResult, compare_sinks};
 use crate::snapshot::state::items;
 use crate::task::{BACKLOG, SPLITS, decode_split};
 
@@ -99,12 +99,27 @@ pub fn has_unpublished_backfill(graph: &JobGraph, manifest: &Manifest) -> bool {
 
 /// The operators that start as in a new job, although `graph` restores a checkpoint.
 pub(crate) fn fresh_operators(graph: &JobGraph, manifest: &Manifest) -> BTreeSet<String> {
-    match graph.plan_info() {
-        Some(info) if has_unpublished_backfill(graph, manifest) => {
-            &info.backfill_operators - &grafted_operators(manifest)
-        }
-        _ => BTreeSet::new(),
+    let Some(info) = graph.plan_info() else { return BTreeSet::new() };
+    let mut fresh = BTreeSet::new();
+    if has_unpublished_backfill(graph, manifest) {
+        fresh.clone_from(&info.backfill_operators);
     }
+    for sink in resnapshotted_sinks(&info.results, manifest) {
+        fresh.extend(sink.operators.iter().cloned());
+    }
+    &fresh - &grafted_operators(manifest)
+}
+
+/// The sinks whose tables request another snapshot than at this checkpoint.
+fn resnapshotted_sinks<'a>(sinks: &'a [SinkResult], manifest: &Manifest) -> Vec<&'a SinkResult> {
+    let mut sinks = Vec::from_iter(sinks.iter().filter(|sink| sink.snapshot_id.is_some()));
+    if !sinks.is_empty()
+        && let Some(stored) = StoredPlan::from_manifest(manifest)
+    {
+        let taken = BTreeSet::from_iter(stored.results.into_iter().map(|sink| sink.snapshot_id));
+        sinks.retain(|sink| !taken.contains(&sink.snapshot_id));
+    }
+    sinks
 }
 
 /// Adds the state that `graph` needs from the `shadow` checkpoint to `checkpoint`, in place of any earlier graft.
@@ -155,12 +170,8 @@ fn retain_operators(manifest: &mut Manifest, is_retained: impl Fn(&String) -> bo
     manifest.meanings.retain(|uid, _| is_retained(uid));
 }
 
-/// The uids under which `new` would restore the state of these `operators` of `old`.
-pub fn inheriting_operators(
-    old: &JobGraph,
-    operators: &BTreeSet<String>,
-    new: &JobGraph,
-) -> BTreeSet<String> {
+/// Maps uids of `old` to those under which `new` would restore their state. Unchanged uids are omitted.
+pub fn inheriting_operators(old: &JobGraph, new: &JobGraph) -> BTreeMap<String, String> {
     let manifest = Manifest {
         v: VERSION,
         lineage: String::new(),
@@ -177,8 +188,7 @@ pub fn inheriting_operators(
         finished: Vec::new(),
         states: Vec::new(),
     };
-    let mapping = state_mapping(new, &manifest);
-    operators.iter().map(|uid| mapping.get(uid).unwrap_or(uid).clone()).collect()
+    state_mapping(new, &manifest)
 }
 
 /// The uids in a checkpoint of `graph` whose state none of its `needed` operators restores.
@@ -202,8 +212,10 @@ pub fn restore_warnings(graph: &JobGraph, manifest: &Manifest) -> Vec<String> {
     }
 
     let mut warnings = uncommitted_output_warnings(graph, manifest);
+    let replaced = resnapshotted_sinks(&info.results, manifest);
     for change in compare_sinks(&stored.results, &info.results) {
         let remedy = match change.action {
+            _ if replaced.iter().any(|sink| sink.name == change.sink) => continue,
             SinkAction::Keep | SinkAction::Remove => continue,
             SinkAction::FromNow => {
                 warnings.push(change.to_string());

@@ -53,6 +53,12 @@ pub trait Batch: Rows + Clone + Send {
     /// The codec for sending batches to another process.
     type Codec: BatchCodec<Self>;
 
+    /// Whether the batch is sent without waiting to be coalesced, even if it has no rows.
+    #[doc(hidden)]
+    fn is_urgent(&self) -> bool {
+        false
+    }
+
     /// Returns the rows `offset .. offset + length`.
     fn slice(&self, offset: usize, length: usize) -> Self;
 

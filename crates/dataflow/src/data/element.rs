@@ -55,6 +55,17 @@ pub struct Barrier {
     pub builds_on: Option<CheckpointId>,
 }
 
+impl Barrier {
+    /// A *transaction boundary*: a barrier of no checkpoint, at which operators only flush.
+    pub(crate) fn transaction_boundary(config: Arc<ConfigSnapshot>) -> Self {
+        Self { checkpoint: 0, kind: BarrierKind::Checkpoint, config, savepoint: None, builds_on: None }
+    }
+
+    pub(crate) fn is_transaction_boundary(&self) -> bool {
+        self.checkpoint == 0
+    }
+}
+
 /// One message on a channel.
 #[derive(Debug, Clone)]
 pub enum Element<B> {

@@ -204,6 +204,7 @@ impl ExecutorLoop {
                 inputs: ends.inputs.into_values().collect(),
                 reads_in_order: graph.has_ordered_gate(id.vertex) && !replays_watermarks,
                 first_input: graph.vertices[id.vertex].first_input,
+                aligns_transactions: vertex.aligns_transactions,
                 tracks_activity: graph.stays,
                 pacing: PacingSetup::new(&graph, id.vertex, manifest.as_ref()),
                 errors,

@@ -63,7 +63,7 @@ impl JobGraph {
         }
     }
 
-    fn with_upstream(&self, mut vertices: Vec<VertexId>) -> BTreeSet<VertexId> {
+    pub(super) fn with_upstream(&self, mut vertices: Vec<VertexId>) -> BTreeSet<VertexId> {
         let mut found = BTreeSet::new();
         while let Some(vertex) = vertices.pop() {
             if found.insert(vertex) {

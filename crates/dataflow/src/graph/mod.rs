@@ -9,6 +9,7 @@ pub(crate) mod fence;
 pub(crate) mod input_order;
 pub(crate) mod pacing;
 mod scaling;
+pub(crate) mod shared_source;
 
 use std::collections::BTreeMap;
 use std::marker::PhantomData;
@@ -186,6 +187,8 @@ pub struct Vertex {
     pub reads_in_order: bool,
     /// The input that is read to its end before the others. See [`JobGraph::read_inputs_first`].
     pub(crate) first_input: Option<usize>,
+    /// Whether the vertex emits or forwards transaction boundaries. See [`JobGraph::align_transactions`].
+    pub(crate) aligns_transactions: bool,
     pub(crate) body: BodyFactory,
     pub(crate) enumerator: Option<EnumeratorFactory>,
     pub(crate) kafka_successor: Option<KafkaSuccessorFactory>,
@@ -229,6 +232,7 @@ impl Vertex {
             scaling: Scaling::default(),
             reads_in_order: false,
             first_input: None,
+            aligns_transactions: false,
             body: Arc::new(|_, _| Err(OperatorError::fatal("a vertex has no body"))),
             enumerator: None,
             kafka_successor: None,

@@ -2,7 +2,7 @@
 //!
 //! - [`metrics`]: built-in metrics; [`user_metrics`]: those of user functions; [`counter`]: their values
 //! - [`calls`]: time per operator; [`idle_time`]: the busiest task; [`hot_key`]: skew; [`stall`]: deadlocks
-//! - [`process`], [`resource_usage`]: CPU and memory
+//! - [`process`], [`resource_usage`]: CPU and memory; [`table_status`]: the tables of a CDC source
 
 pub mod calls;
 pub(crate) mod counter;
@@ -14,4 +14,6 @@ pub mod process;
 pub mod resource_usage;
 #[doc(hidden)]
 pub mod stall;
+#[doc(hidden)]
+pub mod table_status;
 pub mod user_metrics;

@@ -14,6 +14,9 @@ use crate::base::sync::lock;
 /// Maximum number of user-defined metrics per subtask. Further metrics are not reported.
 const MAX_USER_METRICS: usize = 100;
 
+/// The prefix of the gauges of a source's tables.
+pub(super) const TABLE_METRIC_PREFIX: &str = "table.";
+
 /// Number of most recent values from which a histogram computes quantiles.
 const HISTOGRAM_WINDOW: usize = 1_024;
 
@@ -106,6 +109,13 @@ impl UserMetrics {
             Some(UserMetric::Level(level)) => level,
             _ => Arc::default(),
         }
+    }
+
+    /// Registers a gauge of a source's table. The plan bounds their number, so no limit applies.
+    pub(super) fn table_level(&self, name: &str) -> Arc<Level> {
+        let level = Arc::new(Level::default());
+        lock(&self.0).insert(format!("{TABLE_METRIC_PREFIX}{name}"), UserMetric::Level(Arc::clone(&level)));
+        level
     }
 
     /// Gets or registers the histogram with this name.

@@ -258,6 +258,10 @@ impl<O: Batch> Output<O> for ChainOutput<'_, O> {
         }
     }
 
+    fn emit_past(&mut self, skipped: usize, batch: O) -> OperatorResult<()> {
+        ChainOutput { rest: &mut self.rest[skipped..], out: self.out }.emit(batch)
+    }
+
     fn watermark(&mut self, watermark: Timestamp) -> OperatorResult<()> {
         match self.rest.split_first_mut() {
             None => self.out.watermark(watermark),

@@ -21,6 +21,9 @@
 //!
 //! Checkpoint 7 reflects a1, b1, b2 and b3. After a restore from it, only a2 is replayed.
 //!
+//! A gate whose channels all descend from one source subtask can align that source's transaction boundaries in
+//! the same way. All its channels then carry boundaries and barriers in the same order. Other gates ignore them.
+//!
 //! # Invariants
 //!
 //! - The watermark is the minimum over the active channels, and never goes back. An idle channel is not active, nor
@@ -82,10 +85,16 @@ struct InputChannel<B> {
     ended: bool,
     /// The channel has delivered the current barrier, and is blocked.
     is_blocked_by_barrier: bool,
+    /// The channel has delivered a transaction boundary that another has not, and is blocked.
+    is_at_boundary: bool,
     has_begun: bool,
 }
 
 impl<B> InputChannel<B> {
+    fn is_blocked(&self) -> bool {
+        self.is_blocked_by_barrier || self.is_at_boundary
+    }
+
     /// Whether the channel holds the watermark back.
     fn is_active(&self) -> bool {
         !self.idle && self.watermark < MAX_WATERMARK
@@ -139,6 +148,7 @@ pub(crate) struct Gate<B> {
     reads_in_watermark_order: bool,
     /// The input that is read first. The other inputs are blocked until it has ended.
     first_input: Option<usize>,
+    aligns_transactions: bool,
     /// The input whose last channel has just ended.
     ended_input: Option<usize>,
     watermark: Timestamp,
@@ -173,6 +183,7 @@ impl<B: Rows> Gate<B> {
                 idle: false,
                 ended: false,
                 is_blocked_by_barrier: false,
+                is_at_boundary: false,
                 has_begun: false,
             })
             .collect();
@@ -184,6 +195,7 @@ impl<B: Rows> Gate<B> {
             received: VecDeque::new(),
             reads_in_watermark_order: in_order,
             first_input: None,
+            aligns_transactions: false,
             ended_input: None,
             watermark: MIN_WATERMARK,
             input_watermarks: inputs,
@@ -200,6 +212,11 @@ impl<B: Rows> Gate<B> {
     /// Sets the input that is read to its end before the others.
     pub(crate) fn with_first_input(self, first_input: Option<usize>) -> Self {
         Self { first_input, ..self }
+    }
+
+    /// Sets whether the gate aligns transaction boundaries.
+    pub(crate) fn with_transaction_alignment(self, aligns_transactions: bool) -> Self {
+        Self { aligns_transactions, ..self }
     }
 
     /// Returns the input that has just ended, unless all inputs have ended.
@@ -277,6 +294,7 @@ impl<B: Rows> Gate<B> {
         };
         let limit = self.watermark_limit();
         let is_awaited = move |channel: &InputChannel<B>| match reason {
+            _ if channel.is_at_boundary => false,
             WaitReason::FirstElement => !channel.has_begun,
             WaitReason::Barrier => !channel.is_blocked_by_barrier,
             WaitReason::Watermark => channel.is_active() && channel.watermark <= limit,
@@ -317,7 +335,7 @@ impl<B: Rows> Gate<B> {
                 continue;
             }
             let is_ahead = channel.watermark > limit && !channel.idle && !channel.ended;
-            if is_ahead || channel.is_blocked_by_barrier || (channel.has_begun && !self.has_begun) {
+            if is_ahead || channel.is_blocked() || (channel.has_begun && !self.has_begun) {
                 continue;
             }
 
@@ -376,7 +394,7 @@ impl<B: Rows> Gate<B> {
                 break;
             }
             self.next_channel = (position + 1) % count;
-            while !channel.is_blocked_by_barrier && has_room(rows, bytes) {
+            while !channel.is_blocked() && has_room(rows, bytes) {
                 match channel.receiver.receive()? {
                     Some(Element::Batch(batch)) => {
                         (rows, bytes) = (rows + batch.num_rows(), bytes + batch.num_bytes());
@@ -433,7 +451,14 @@ impl<B: Rows> Gate<B> {
                 }
                 self.advance_watermark()
             }
+            Control::Barrier(barrier) if barrier.is_transaction_boundary() => {
+                self.on_boundary(channel_index, barrier)
+            }
             Control::Barrier(barrier) => {
+                // A channel that has reached the next boundary without this barrier will never deliver it.
+                if self.channels.iter().any(|c| c.is_at_boundary) {
+                    self.abort(barrier.checkpoint);
+                }
                 if barrier.checkpoint <= self.closed_checkpoint {
                     return GateEvent::Nothing;
                 }
@@ -458,6 +483,23 @@ impl<B: Rows> Gate<B> {
                 GateEvent::Aligned(barrier)
             }
         }
+    }
+
+    fn on_boundary(&mut self, channel_index: usize, boundary: Barrier) -> GateEvent<B> {
+        if !self.aligns_transactions {
+            return GateEvent::Nothing;
+        }
+        // The producer has dropped the barrier that is being aligned, so its checkpoint was aborted.
+        if let Some(barrier) = &self.barrier {
+            self.abort(barrier.checkpoint);
+        }
+
+        self.channels[channel_index].is_at_boundary = true;
+        if !self.channels.iter().all(|c| c.is_at_boundary) {
+            return GateEvent::Nothing;
+        }
+        self.channels.iter_mut().for_each(|c| c.is_at_boundary = false);
+        GateEvent::Aligned(boundary)
     }
 
     /// Reports a change of idleness or of the watermark. If both have changed, the watermark is reported while

@@ -56,7 +56,8 @@ impl<B: Batch> Edges<B> {
 
     /// Emits a batch to every edge. Returns the bytes that count toward the overdraft.
     fn emit(&mut self, batch: B, metrics: Option<&TaskMetrics>) -> OperatorResult<usize> {
-        if batch.num_rows() == 0 || self.edges.is_empty() {
+        let is_urgent = batch.is_urgent();
+        if (batch.num_rows() == 0 && !is_urgent) || self.edges.is_empty() {
             return Ok(0);
         }
         let bytes = batch.num_bytes();
@@ -74,6 +75,9 @@ impl<B: Batch> Edges<B> {
         if let Some((last, others)) = self.edges.split_last_mut() {
             others.iter_mut().try_for_each(|edge| edge.emit(batch.clone()))?;
             last.emit(batch)?;
+        }
+        if is_urgent {
+            self.flush()?;
         }
         Ok(bytes.max(MIN_BATCH_BYTES))
     }

@@ -3,7 +3,8 @@
 //!
 //! The assignment is stored among the decisions of a [`PlanRecord`], so specs and checkpoints carry it.
 //!
-//! Invariant: generations share no operator, state or replication slot.
+//! Invariant: generations share no operator or state. They share only the reader of a database, which stores its
+//! progress with each table.
 
 use std::collections::{BTreeMap, BTreeSet};
 

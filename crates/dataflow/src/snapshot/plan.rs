@@ -15,6 +15,13 @@ pub const LATEST_VERSION: u32 = 4;
 /// The newest plan version of the releases that neither record a version in checkpoints nor advertise one.
 pub const LAST_UNRECORDED_VERSION: u32 = 2;
 
+/// The decision that marks a job whose tables were read separately before it moved to a newer version. Each
+/// keeps its own replication slot.
+pub const SEPARATE_READERS: &str = "separate-readers";
+
+/// The first plan version whose tables share readers.
+const SHARED_READERS_VERSION: u32 = 4;
+
 /// Everything that determines a plan, apart from the statements and the configuration.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
@@ -41,7 +48,11 @@ impl PlanRecord {
         if version != self.version && version <= LAST_UNRECORDED_VERSION {
             return Self::of_version(version);
         }
-        Self { version, decisions: self.decisions.clone() }
+        let mut decisions = self.decisions.clone();
+        if self.version < SHARED_READERS_VERSION && version >= SHARED_READERS_VERSION {
+            decisions.insert(SEPARATE_READERS.to_owned(), true.to_string());
+        }
+        Self { version, decisions }
     }
 }
 

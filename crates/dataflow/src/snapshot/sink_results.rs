@@ -28,6 +28,10 @@ pub struct SinkResult {
     pub calls_udf: bool,
     /// Whether no written row is ever updated or deleted, or the sink stores none.
     pub is_append_only: bool,
+    /// Identifies the snapshots that the sink's tables request, if they do. A restore with another id reads
+    /// these tables again, and replaces the sink's contents.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub snapshot_id: Option<String>,
     /// Why the sink cannot be backfilled, if it cannot.
     #[serde(skip)]
     pub obstacle: Option<String>,

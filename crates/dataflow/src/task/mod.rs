@@ -16,6 +16,9 @@ pub(crate) mod pacing_setup;
 mod shared;
 mod source;
 mod splits;
+pub(crate) mod table_events;
+pub(crate) mod table_router;
+pub(crate) mod table_scan;
 
 use std::any::Any;
 use std::collections::BTreeSet;
@@ -27,7 +30,7 @@ use std::time::Instant;
 use self::mailbox::Mailbox;
 pub(crate) use self::operator::operator_body;
 pub(crate) use self::pacing_setup::PacingSetup;
-pub(crate) use self::source::{decode_split, encode_split, source_body};
+pub(crate) use self::source::{PassThrough, decode_split, encode_split, source_body};
 use crate::api::bad_rows::monitor::ErrorMonitor;
 use crate::api::node::OperatorNode;
 use crate::api::operator::OperatorContext;
@@ -118,6 +121,8 @@ pub(crate) struct TaskSetup {
     pub(crate) reads_in_order: bool,
     /// The input that is read to its end before the others.
     pub(crate) first_input: Option<usize>,
+    /// Whether the task emits or forwards transaction boundaries.
+    pub(crate) aligns_transactions: bool,
     /// Whether the task reports changes and backlog, so that its job can skip checkpoints while it is idle.
     pub(crate) tracks_activity: bool,
     pub(crate) pacing: PacingSetup,

@@ -64,7 +64,9 @@ pub(crate) fn operator_body<I: QueuedRows, O: Batch>(
         |setup: &TaskSetup, reused| setup.open_link(head, reused, &side_outputs, &decoders, aligned_inputs);
     let shared = TaskCore::open(&mut setup, &side_outputs, reused.map(|reused| *reused), open, rest)?;
 
-    let gate = Gate::new(receivers, setup.reads_in_order).with_first_input(setup.first_input);
+    let gate = Gate::new(receivers, setup.reads_in_order)
+        .with_first_input(setup.first_input)
+        .with_transaction_alignment(setup.aligns_transactions);
     Ok(Box::new(OperatorTask {
         shared,
         gate,
@@ -157,6 +159,9 @@ impl<I: QueuedRows, O: Batch> OperatorTask<I, O> {
             GateEvent::Idle(idle) => self.shared.on_idle(idle)?,
             GateEvent::Aligned(barrier) if barrier.kind == (BarrierKind::Stop { drain: true }) => {
                 self.drain_barrier = Some(barrier);
+            }
+            GateEvent::Aligned(barrier) if barrier.is_transaction_boundary() => {
+                self.shared.pass_transaction_boundary()?
             }
             GateEvent::Aligned(barrier) => self.on_barrier(barrier)?,
             GateEvent::End => self.draining = true,

@@ -23,7 +23,7 @@ use crate::base::ids::TaskId;
 use crate::base::monotonic;
 use crate::base::time::{Clock, Timestamp};
 use crate::data::batch::Batch;
-use crate::data::element::{BarrierKind, Control};
+use crate::data::element::{Barrier, BarrierKind, Control};
 use crate::data::live_config::ConfigSnapshot;
 use crate::monitoring::calls::CallPurpose;
 use crate::monitoring::idle_time::MeteredTask;
@@ -421,6 +421,14 @@ impl<I: QueuedRows, O: Batch> TaskCore<I, O> {
         self.is_begin_deferred = false;
         self.is_idle = idle;
         self.out.broadcast(if idle { &Control::Idle } else { &Control::Active })
+    }
+
+    /// Flushes the operators, and forwards a transaction boundary.
+    pub(super) fn pass_transaction_boundary(&mut self) -> OperatorResult<()> {
+        debug_assert!(!self.has_queued_work(), "a transaction boundary overtakes no rows or barriers");
+        self.head.flush(&mut self.chain.tail(&mut self.out))?;
+        self.chain.flush(0, None, &mut self.out)?;
+        self.out.broadcast(&Control::Barrier(Barrier::transaction_boundary(self.config.clone())))
     }
 
     /// Flushes and snapshots the operators, forwards the barrier, and then applies the barrier's

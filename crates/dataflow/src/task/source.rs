@@ -33,6 +33,10 @@ use crate::task::{BACKLOG, SPLITS, Step, TaskBody, TaskEvent, TaskSetup};
 /// How often a task that defers a barrier restarts the checkpoint's timeout.
 const DEFERRAL_REPORT_INTERVAL: Duration = Duration::from_millis(250);
 
+/// The minimum interval between transaction boundaries. An idle source emits them too, because they release the
+/// rows that timers emit.
+const BOUNDARY_INTERVAL: Duration = Duration::from_millis(200);
+
 struct SourceTask<S, B> {
     shared: TaskCore<S, B>,
     uid: String,
@@ -58,6 +62,8 @@ struct SourceTask<S, B> {
     deferred_barriers: Vec<Barrier>,
     /// When to report next that the barriers are still deferred.
     report_deferral_at: Option<Instant>,
+    /// When the next transaction boundary is due, if the task emits any.
+    boundary_at: Option<Instant>,
     is_split_requested: bool,
     no_more_splits: bool,
     /// Whether the master has paused the source.
@@ -112,6 +118,7 @@ pub(crate) fn source_body<S: Batch, B: Batch>(
         early_barriers: Vec::new(),
         deferred_barriers: Vec::new(),
         report_deferral_at: None,
+        boundary_at: setup.aligns_transactions.then(monotonic::now),
         is_split_requested: false,
         no_more_splits: false,
         paused: false,
@@ -125,7 +132,7 @@ pub(crate) fn source_body<S: Batch, B: Batch>(
 }
 
 /// The head operator of a source that needs no conversion.
-struct PassThrough;
+pub(crate) struct PassThrough;
 
 impl<B> Operator<B, B> for PassThrough {
     fn open(&mut self, _: &OperatorContext) -> OperatorResult<()> {
@@ -278,6 +285,15 @@ impl<S: Batch, B: Batch> SourceTask<S, B> {
             Ok(())
         });
 
+        let mut state = vec![(self.uid.clone(), write)];
+        for (uid, split) in self.reader.snapshot_tables()? {
+            let write: SnapshotFn = Box::new(move |writer| {
+                writer.list(SPLITS.0, SPLITS.1, encode_split(&split)?);
+                Ok(())
+            });
+            state.push((uid, write));
+        }
+
         if let BarrierKind::Stop { drain } = barrier.kind {
             self.stop_barrier = Some(barrier.clone());
             if drain && let Some(last) = self.splits.finish() {
@@ -290,7 +306,7 @@ impl<S: Batch, B: Batch> SourceTask<S, B> {
         self.shared.on_barrier(ArrivedBarrier {
             barrier,
             alignment_duration: Duration::ZERO,
-            state: vec![(self.uid.clone(), write)],
+            state,
             // A rescale reuses nothing here, because source readers are recreated from their splits.
             reusable_uids: BTreeSet::new(),
         })
@@ -433,10 +449,17 @@ impl<S: Batch, B: Batch> SourceTask<S, B> {
         let own_deadline = idle_at
             .into_iter()
             .chain(self.quiet_check_at)
+            .chain(self.next_boundary_at())
             .chain(self.report_at())
             .min()
             .map(|at| self.processing_time_at(at));
         self.shared.wait(WaitFor::Input, until.into_iter().chain(own_deadline).min())
+    }
+
+    /// When to emit a transaction boundary. `None` while the reader is not at one.
+    fn next_boundary_at(&self) -> Option<Instant> {
+        let due = self.boundary_at?;
+        (self.has_begun && !self.reader.is_in_transaction()).then_some(due)
     }
 
     /// Converts a future instant to processing time, rounding up.
@@ -586,6 +609,10 @@ impl<S: Batch, B: Batch> TaskBody for SourceTask<S, B> {
             return self.pause(WaitFor::Response);
         }
 
+        if self.next_boundary_at().is_some_and(|due| due <= monotonic::now()) {
+            self.boundary_at = Some(monotonic::now() + BOUNDARY_INTERVAL);
+            self.shared.pass_transaction_boundary()?;
+        }
         if let Some(split) = self.reader.found() {
             self.add_split(split)?;
             return Ok(Step::Continue);

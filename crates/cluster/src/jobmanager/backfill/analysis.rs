@@ -255,13 +255,14 @@ impl Analysis<'_> {
             return false;
         }
 
+        let heirs = inheriting_operators(self.old_graph, graph);
+        let heir = |uid: &String| heirs.get(uid).unwrap_or(uid).clone();
         let mut has_invalidated = false;
         for change in changes.iter_mut().filter(|change| change.action == SinkAction::Keep) {
             let new = results(graph).iter().find(|sink| sink.name == change.sink);
             if let Some((old, new)) = self.predecessor(change).zip(new)
                 && new.obstacle.is_none()
-                && inheriting_operators(self.old_graph, &old.stateful_operators, graph)
-                    != new.stateful_operators
+                && BTreeSet::from_iter(old.stateful_operators.iter().map(heir)) != new.stateful_operators
             {
                 change.invalidate(new, "the new plan cannot restore its state");
                 has_invalidated = true;

@@ -1,0 +1,66 @@
+//! Connects the tables of a [shared source](crate::api::shared_source) to their consumers.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use arrow::array::RecordBatch;
+
+use super::{Exchange, Input, JobGraph, OperatorNode, Port, VertexId};
+use crate::api::bad_rows::BadRows;
+use crate::api::operator::OperatorFactory;
+use crate::task::PassThrough;
+use crate::task::table_events::TableEvents;
+use crate::task::table_router::TableRouter;
+use crate::task::table_scan::{Branch, TableScan};
+
+/// The scan of a shared table, and the operators that are chained to it.
+pub struct ScanChain {
+    /// The table's index in its source.
+    pub table: usize,
+    /// The scan's name.
+    pub name: String,
+    /// The operators after the scan.
+    pub operators: Vec<OperatorNode<RecordBatch, RecordBatch>>,
+}
+
+impl JobGraph {
+    /// Adds a task that consumes tables of `router`, whose vertex is `source`. There must be at least one chain,
+    /// and all but the last must end in an operator that emits nothing.
+    #[doc(hidden)]
+    pub fn add_table_scans(
+        &mut self,
+        source: Port<RecordBatch>,
+        router: &Arc<TableRouter>,
+        chains: Vec<ScanChain>,
+    ) -> Port<RecordBatch> {
+        let uid = router.tables[chains[0].table].uid.clone();
+        let name = chains[0].name.clone();
+
+        let mut rest = Vec::new();
+        let mut branches = HashMap::new();
+        for (index, chain) in chains.into_iter().enumerate() {
+            branches.insert(chain.table, Branch { offset: rest.len(), bad_rows: BadRows::default() });
+            if index > 0 {
+                // The head scans all tables. This operator gives the table its uid and its metrics.
+                let factory: OperatorFactory<RecordBatch, RecordBatch> = Arc::new(|| Box::new(PassThrough));
+                rest.push(OperatorNode::new(&router.tables[chain.table].uid, chain.name, factory));
+            }
+            rest.extend(chain.operators);
+        }
+
+        let input = Input { from: self.side_output(source, &uid), exchange: Exchange::Forward, index: 0 };
+        let router = Arc::clone(router);
+        let factory: OperatorFactory<TableEvents, RecordBatch> =
+            Arc::new(move || Box::new(TableScan::new(Arc::clone(&router), branches.clone())));
+        self.add_operator(1, vec![input], OperatorNode::new(uid, name, factory), rest)
+    }
+
+    /// Makes a vertex, and all vertices upstream, flush their operators at the same points between transactions.
+    /// They must have a single unbounded source subtask, and the job's checkpoints must be aligned.
+    #[doc(hidden)]
+    pub fn align_transactions(&mut self, vertex: VertexId) {
+        for upstream in self.with_upstream(vec![vertex]) {
+            self.vertices[upstream].aligns_transactions = true;
+        }
+    }
+}
