@@ -11,6 +11,7 @@ use streamkeeper_types::pushdown::Pushdown;
 use crate::backfill::Rereading;
 use crate::connector::{Connector, OptionMap};
 use crate::contents::ContentsSupport;
+use crate::sharing::Sharing;
 use crate::statistics::TableStatistics;
 use crate::table::{ScanRequest, ScanTable, TableDescriptor};
 
@@ -64,6 +65,15 @@ pub struct Capabilities {
     /// How a backfill reads the table again. Default: it cannot.
     #[doc(hidden)]
     pub rereading: Option<Rereading>,
+    /// How several tables share one reader. Default: they do not.
+    #[doc(hidden)]
+    pub sharing: Option<Sharing>,
+    /// Queries the current end of the server's change log.
+    #[doc(hidden)]
+    pub log_position: Option<fn(&OptionMap) -> OperatorResult<u64>>,
+    /// Sets the options with which a sink's whole table is scanned once.
+    #[doc(hidden)]
+    pub read_back: fn(&mut OptionMap),
 
     /// The option and value with which the source reads its table once, instead of following its changes.
     #[doc(hidden)]
@@ -119,6 +129,9 @@ impl Capabilities {
             operational_options: &[],
             url_option: None,
             rereading: None,
+            sharing: None,
+            log_position: None,
+            read_back: |_| (),
             snapshot_option: None,
             reset_position: |_, _| Ok(()),
             reads_files: false,

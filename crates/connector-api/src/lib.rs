@@ -17,5 +17,7 @@ pub mod create;
 #[doc(hidden)]
 pub mod jar;
 pub mod lookup;
+#[doc(hidden)]
+pub mod sharing;
 pub mod statistics;
 pub mod table;

@@ -58,7 +58,7 @@ mod upsert;
 pub mod zookeeper;
 
 #[doc(hidden)]
-pub use api::{backfill, bad_rows};
+pub use api::{backfill, bad_rows, sharing};
 pub use api::{collect, lookup};
 #[cfg(feature = "db")]
 #[doc(hidden)]

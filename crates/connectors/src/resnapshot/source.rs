@@ -80,6 +80,14 @@ impl SourceReader<RecordBatch> for ResnapshotReader {
         self.snapshot_split.is_some() || self.inner.defers_checkpoint()
     }
 
+    fn is_in_transaction(&self) -> bool {
+        self.inner.is_in_transaction()
+    }
+
+    fn snapshot_tables(&mut self) -> OperatorResult<Vec<(String, Split)>> {
+        self.inner.snapshot_tables()
+    }
+
     fn pending_records(&self) -> Option<u64> {
         self.inner.pending_records()
     }

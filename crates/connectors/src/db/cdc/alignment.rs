@@ -1,8 +1,7 @@
 //! Aligns checkpoints with transaction boundaries: decides whether a barrier waits. Does no I/O.
 //!
-//! The initial snapshot counts as one transaction. The wait is bounded, so that a huge transaction neither
-//! stops checkpoints nor fills memory: a materialized table retains all rows replaced since the last
-//! checkpoint.
+//! A snapshot can count as one transaction. The wait is bounded, so that a huge transaction neither stops
+//! checkpoints nor fills memory: a materialized table retains all rows replaced since the last checkpoint.
 
 use std::time::{Duration, Instant};
 
@@ -54,10 +53,6 @@ impl CheckpointAlignment {
             // row versions for them.
             Phase::Snapshot => {}
         }
-    }
-
-    pub(super) fn is_barrier_waiting(&self) -> bool {
-        self.waiting_since.is_some()
     }
 
     /// Whether a barrier must wait for the end of the transaction or snapshot. Once a limit is exceeded,

@@ -14,11 +14,13 @@ pub(crate) const DIVERGENCE_MODE: &str = "scan.divergence.mode";
 pub(crate) const RESNAPSHOT: &str = "Run the script with --resnapshot, which takes a new snapshot and replaces \
      the contents of its sinks (for a materialized table, ALTER MATERIALIZED TABLE … REFRESH)";
 
-/// Whether a CDC source fails or warns when rows have changed without an entry in the change log.
+/// What a CDC source does when rows have changed without an entry in the change log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum DivergenceMode {
     Fail,
     Warn,
+    /// The table is [no longer read](super::ChangeSender::suspend), and the job continues.
+    Suspend,
 }
 
 impl DivergenceMode {
@@ -28,13 +30,18 @@ impl DivergenceMode {
         match options.get(DIVERGENCE_MODE).map(str::to_ascii_lowercase).as_deref() {
             Some("fail") => Ok(Some(Self::Fail)),
             Some("warn") => Ok(Some(Self::Warn)),
-            Some(other) => Err(options.invalid(DIVERGENCE_MODE, other, "fail or warn")),
+            Some("suspend") => Ok(Some(Self::Suspend)),
+            Some(other) => Err(options.invalid(DIVERGENCE_MODE, other, "fail, warn or suspend")),
             None => Ok(options.bool(APPEND_ONLY.name, false)?.then_some(Self::Warn)),
         }
     }
 
     /// Reports a divergence with its cause and remedy: as a fatal error or a warning, depending on the mode.
     pub(crate) fn report(self, cause: impl Display) -> OperatorResult<()> {
+        if self == Self::Suspend {
+            return Err(OperatorError::fatal(cause.to_string()));
+        }
+
         let message = format!("{cause}, so the job's output may differ from the source. {RESNAPSHOT}");
         if self == Self::Warn {
             notice::warn(message);

@@ -2,27 +2,64 @@
 //! its progress, so a checkpoint contains either both or neither. After a lost connection, reading resumes
 //! from that progress.
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 use std::sync::mpsc::{SyncSender, TrySendError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use arrow::array::RecordBatch;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::channel::Signal;
 use streamkeeper_dataflow::spill::memory::StateMemory;
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_formats::options::Options;
+use streamkeeper_types::ConnectorError;
 
 use super::rows::CdcProjection;
+use crate::api::connector::OptionMap;
+use crate::api::table::{ScanRequest, TableDescriptor};
 
 /// Reads a snapshot of a database's captured tables, and then their change log (WAL or binlog).
-pub(crate) trait ChangeLogReader: Send + Sync + 'static {
-    /// The read position, as stored in checkpoints.
-    type Progress: Clone + Default + PartialEq + Serialize + DeserializeOwned + Send;
+///
+/// A `table` argument is an index into the tables that were passed to [`Self::new`].
+pub(crate) trait ChangeLogReader: Sized + Send + Sync + 'static {
+    /// The parsed options of one SQL table.
+    type Table: Clone + Send + Sync;
+
+    /// The read position of one table, as stored in checkpoints. The default has read nothing.
+    type TableProgress: Default + Serialize + DeserializeOwned;
+
+    /// The read position of all tables. It is cloned for each event.
+    type Progress: Clone + PartialEq + Send;
 
     /// The name of the reader thread.
     const NAME: &str;
+
+    /// Parses a table's options, and rejects unknown ones.
+    fn parse(
+        table: &TableDescriptor,
+        request: &ScanRequest,
+        options: &Options<'_>,
+    ) -> Result<Self::Table, ConnectorError>;
+
+    /// Names the connector, the server and the captured tables.
+    fn describe(table: &Self::Table) -> String;
+
+    fn projection(table: &Self::Table) -> &CdcProjection;
+
+    /// Creates the reader of at least one table, without connecting.
+    fn new(tables: Vec<Self::Table>) -> Self;
+
+    /// Combines the progress of the tables. They can be at different log positions, but have the same slot.
+    fn restore(&self, tables: Vec<Self::TableProgress>) -> OperatorResult<Self::Progress>;
+
+    fn table_progress(&self, progress: &Self::Progress, table: usize) -> Self::TableProgress;
+
+    /// The progress with which a new table starts, if that depends on when the job starts.
+    fn start_position(&self) -> OperatorResult<Option<Self::TableProgress>> {
+        Ok(None)
+    }
 
     /// Connects, and reads from the position `emitted` until the reader is closed. Updates `emitted` as rows
     /// are sent.
@@ -31,8 +68,6 @@ pub(crate) trait ChangeLogReader: Send + Sync + 'static {
         emitted: &mut Self::Progress,
         sender: &ChangeSender<Self::Progress>,
     ) -> OperatorResult<()>;
-
-    fn projection(&self) -> &CdcProjection;
 
     /// The log position of `progress`, for dead letters.
     fn describe_position(progress: &Self::Progress) -> String;
@@ -43,16 +78,16 @@ pub(crate) trait ChangeLogReader: Send + Sync + 'static {
     /// Whether only the snapshot is read, and not the change log.
     fn is_bounded(&self) -> bool;
 
-    /// Whether the snapshot is incomplete. If so, more rows will follow, even if the database is slow to send
-    /// them.
-    fn has_unread(progress: &Self::Progress) -> bool;
+    /// Whether the table's snapshot is incomplete. If so, more rows will follow, even if the database is slow
+    /// to send them.
+    fn has_unread(progress: &Self::Progress, table: usize) -> bool;
 
     /// Whether a transaction is partly emitted. If so, progress must be sent again no later than at the end
     /// of that transaction.
     fn is_in_transaction(progress: &Self::Progress) -> bool;
 
-    /// How long a checkpoint may wait for a transaction boundary.
-    fn max_checkpoint_delay(&self) -> Duration;
+    /// The log position before which all changes of the table were emitted.
+    fn position(progress: &Self::Progress, table: usize) -> u64;
 
     /// The oldest log position still needed, for a server that retains its log until a position is
     /// [confirmed](ReaderSignals::confirmed_position).
@@ -64,23 +99,43 @@ pub(crate) trait ChangeLogReader: Send + Sync + 'static {
     fn retained_checkpoints(&self) -> usize {
         0
     }
+
+    /// The suffix of the replication slot through which the table is read. `None` until it has started, and for
+    /// a server without slots.
+    fn slot_suffix(_: &mut Self::TableProgress) -> Option<&mut String> {
+        None
+    }
+
+    /// Drops the replication slot of a table with these options, if it exists.
+    fn drop_slot(_: &OptionMap) -> Result<(), String> {
+        Ok(())
+    }
 }
 
-/// A batch of rows, and the progress after it.
+/// Batches with the index of their table, and the progress after them.
 pub(crate) struct Event<P> {
-    pub(crate) batch: Option<RecordBatch>,
+    pub(crate) batches: Vec<(usize, RecordBatch)>,
+    /// The latest commit time that was decoded, in epoch milliseconds, or 0.
+    pub(crate) commit_time: i64,
     pub(crate) progress: P,
 }
 
-/// Signals from the source reader to its background thread: the confirmed position, and whether to stop.
+/// The signals between the source reader and its background thread.
 #[derive(Default)]
 pub(crate) struct ReaderSignals {
     /// The position up to which the server may discard its log, because no retained checkpoint needs it.
     pub(crate) confirmed_position: AtomicU64,
     pub(crate) is_closed: AtomicBool,
+    commit_time: AtomicI64,
+    /// The tables that the thread has suspended before it ended, each with the cause.
+    suspensions: Mutex<Vec<(usize, String)>>,
 }
 
 impl ReaderSignals {
+    pub(super) fn suspensions(&self) -> MutexGuard<'_, Vec<(usize, String)>> {
+        self.suspensions.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     /// Whether the source reader was closed, so the thread should stop.
     pub(crate) fn is_closed(&self) -> bool {
         self.is_closed.load(Ordering::Relaxed)
@@ -96,12 +151,34 @@ pub(crate) struct ChangeSender<P> {
     pub(crate) memory: Arc<StateMemory>,
     /// Whether this is the job's first attempt, so no earlier attempt can still be connected.
     pub(crate) is_first_attempt: bool,
+    /// The number of connections that may read snapshots at once.
+    pub(crate) parallelism: usize,
+    /// Whether a later run can continue from this job's position.
+    pub(crate) can_resume: bool,
 }
 
 impl<P: Clone> ChangeSender<P> {
-    /// Sends a batch, blocking while the channel is full. Returns false if the reader was closed.
-    pub(crate) fn send(&self, batch: Option<RecordBatch>, progress: &P) -> bool {
-        let is_sent = self.events.send(Ok(Event { batch, progress: progress.clone() })).is_ok();
+    /// Records the commit time of the latest decoded transaction, from which the lag is measured.
+    pub(crate) fn set_commit_time(&self, epoch_ms: i64) {
+        self.signals.commit_time.store(epoch_ms, Ordering::Relaxed);
+    }
+
+    /// Stops reading a table for good. The attempt must then end, and a new reader continues with the others.
+    pub(crate) fn suspend(&self, table: usize, cause: &OperatorError) {
+        self.signals.suspensions().push((table, cause.to_string()));
+    }
+
+    fn event(&self, batches: Vec<(usize, RecordBatch)>, progress: &P) -> Event<P> {
+        Event {
+            batches,
+            commit_time: self.signals.commit_time.load(Ordering::Relaxed),
+            progress: progress.clone(),
+        }
+    }
+
+    /// Sends batches, blocking while the channel is full. Returns false if the reader was closed.
+    pub(crate) fn send(&self, batches: Vec<(usize, RecordBatch)>, progress: &P) -> bool {
+        let is_sent = self.events.send(Ok(self.event(batches, progress))).is_ok();
         self.waker.notify();
         is_sent
     }
@@ -109,11 +186,11 @@ impl<P: Clone> ChangeSender<P> {
     /// Like [`Self::send`], but calls `while_blocked` repeatedly while the channel is full.
     pub(crate) fn send_while(
         &self,
-        batch: Option<RecordBatch>,
+        batches: Vec<(usize, RecordBatch)>,
         progress: &P,
         while_blocked: &mut dyn FnMut() -> OperatorResult<()>,
     ) -> OperatorResult<bool> {
-        let mut event = Ok(Event { batch, progress: progress.clone() });
+        let mut event = Ok(self.event(batches, progress));
         loop {
             match self.events.try_send(event) {
                 Ok(()) => {
@@ -135,6 +212,9 @@ pub(super) fn run<L: ChangeLogReader>(log: &L, mut emitted: L::Progress, sender:
     loop {
         let before = emitted.clone();
         let Err(error) = log.run_attempt(&mut emitted, &sender) else { break };
+        if !sender.signals.suspensions().is_empty() {
+            break;
+        }
         if emitted != before {
             attempts = 0;
         }

@@ -1,7 +1,8 @@
 //! Code shared by the change data capture (CDC) connectors `postgres-cdc` and `mysql-cdc`.
 //!
 //! - `follow`: the background thread that reads, with retries
-//! - `source`: emits that thread's batches, and checkpoints its progress
+//! - `source`: creates the source of one or more tables; `reader`: emits the thread's batches, and checkpoints
+//! - `stages`: each table's stored progress, and which tables are read together; `status`: their metrics
 //! - `alignment`: delays checkpoints until a transaction boundary
 //! - `divergence`: reports changes missing from the log; `shared`: serializes the `Arc` fields of progress
 //! - `rows`: buffers changes with their metadata
@@ -10,17 +11,21 @@ mod alignment;
 mod bad_rows;
 mod divergence;
 mod follow;
+mod reader;
 mod rows;
 pub(crate) mod shared;
 mod source;
+mod stages;
+mod status;
 
 use streamkeeper_formats::declared::{OptionSpec, flag, text};
 
 use crate::api::connector::OptionMap;
+use crate::api::sharing;
 pub(crate) use divergence::{DIVERGENCE_MODE, DivergenceMode, RESNAPSHOT, warn_of_unread_column};
 pub(crate) use follow::{ChangeLogReader, ChangeSender, ReaderSignals};
 pub(crate) use rows::{CdcProjection, ChangeBatchBuilder, metadata_type};
-pub(crate) use source::CdcSource;
+pub(crate) use source::{shared_source, table_source};
 
 /// The append-only option, shared by both CDC connectors.
 pub(crate) const APPEND_ONLY: OptionSpec = flag(
@@ -31,10 +36,37 @@ pub(crate) const APPEND_ONLY: OptionSpec = flag(
 
 /// The option that aligns checkpoints with transactions, shared by both CDC connectors.
 pub(crate) const MAX_CHECKPOINT_DELAY: OptionSpec = text(
-    "scan.transaction.max-checkpoint-delay",
-    "0; 5 min in a materialized table",
-    "how long a checkpoint waits for the end of the current transaction or of the initial snapshot",
+    sharing::MAX_CHECKPOINT_DELAY,
+    "5 min",
+    "how long a checkpoint waits for the end of the current transaction. If it is set, and in a materialized \
+     table, checkpoints also wait for the snapshot",
 );
+
+/// The option that requests a new snapshot of one table. The planner implements it.
+pub(crate) const SNAPSHOT_ID: OptionSpec = text(
+    sharing::SNAPSHOT_ID,
+    "none",
+    "any text. A job that resumes with a new value reads the table again, and replaces the contents of its sinks",
+);
+
+/// The [key](sharing::Sharing::key) of tables that share a reader if they agree in the options `names`. A trailing
+/// `*` matches any text.
+pub(crate) fn sharing_key(options: &OptionMap, names: &[&str]) -> Option<String> {
+    const STARTUP_MODE: &str = "scan.startup.mode";
+
+    let mode = options.get(STARTUP_MODE).map_or("initial", String::as_str).to_ascii_lowercase();
+    if mode == "snapshot" {
+        return None;
+    }
+
+    let is_listed = |option: &str| {
+        names
+            .iter()
+            .any(|name| name.strip_suffix('*').map_or(option == *name, |prefix| option.starts_with(prefix)))
+    };
+    let listed = Vec::from_iter(options.iter().filter(|(name, _)| *name != STARTUP_MODE && is_listed(name)));
+    Some(format!("{mode} {listed:?}"))
+}
 
 /// Aligns the checkpoints of a CDC table with its transactions, unless its options say otherwise.
 pub(crate) fn align_checkpoints(options: &mut OptionMap) {

@@ -1,184 +1,171 @@
-//! The CDC source. The change log is ordered, so a single subtask reads it; the other subtasks finish
-//! immediately.
+//! The CDC source of one or more tables. The change log is ordered, so a single subtask reads it; any other
+//! subtasks finish immediately.
 
-use std::collections::VecDeque;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
-use std::sync::mpsc::{Receiver, TryRecvError, sync_channel};
-use std::time::Instant;
+use std::time::Duration;
 
 use arrow::array::RecordBatch;
-use streamkeeper_dataflow::element::CheckpointId;
+use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_dataflow::bad_rows::BadRows;
 use streamkeeper_dataflow::operator::OperatorContext;
-use streamkeeper_dataflow::source::{Poll, Source, SourceReader, Split, SplitEnumerator};
-use streamkeeper_dataflow::time::{MIN_WATERMARK, Timestamp};
-use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_dataflow::shared_source::{SharedReader, SharedSource, TableBatch, TableRouter};
+use streamkeeper_dataflow::source::{Assignment, Split, SplitEnumerator};
+use streamkeeper_formats::options::Options;
+use streamkeeper_types::ConnectorError;
 
-use super::alignment::{CheckpointAlignment, Phase};
-use super::follow::{ChangeLogReader, ChangeSender, Event, ReaderSignals, run};
+use super::follow::ChangeLogReader;
+use super::reader::{Reader, ReaderSpec, log_split};
+use super::stages::{CapturedTable, encode_progress};
+use super::{MAX_CHECKPOINT_DELAY, SNAPSHOT_ID};
+use crate::api::capabilities::ResolvedConnector;
+use crate::api::connector::OptionMap;
+use crate::api::create;
+use crate::api::sharing::ReaderRequest;
+use crate::api::table::{ScanRequest, ScanTable, TableDescriptor};
 use crate::split_queue::SplitQueue;
-use streamkeeper_dataflow::notice::Notices;
 
-const SPLIT_ID: &str = "log";
+const DEFAULT_CHECKPOINT_DELAY: Duration = Duration::from_secs(300);
 
-pub(crate) struct CdcSource<L>(pub(crate) Arc<L>);
-
-fn encode_split(progress: &impl serde::Serialize) -> OperatorResult<Split> {
-    let payload = serde_json::to_vec(progress).map_err(OperatorError::fatal)?;
-    Ok(Split { id: SPLIT_ID.to_owned(), payload, watermark: MIN_WATERMARK })
+struct CdcSource<L: ChangeLogReader> {
+    spec: Arc<ReaderSpec<L>>,
+    /// The slots that a start without a checkpoint discards, and the function that does so.
+    reset_slots: Vec<OptionMap>,
+    reset_position: fn(&OptionMap, bool) -> OperatorResult<()>,
 }
 
-fn phase<L: ChangeLogReader>(progress: &L::Progress) -> Phase {
-    if L::has_unread(progress) {
-        Phase::Snapshot
-    } else if L::is_in_transaction(progress) {
-        Phase::InTransaction
-    } else {
-        Phase::Boundary
-    }
+fn parse_table<L: ChangeLogReader>(
+    table: &TableDescriptor,
+    request: &ScanRequest,
+    options: &Options<'_>,
+) -> Result<CapturedTable<L>, ConnectorError> {
+    let delay = options.duration(MAX_CHECKPOINT_DELAY.name, Duration::ZERO)?;
+    let replaces_sink =
+        table.options.contains_key(SNAPSHOT_ID.name) && options.get(SNAPSHOT_ID.name).is_some();
+    Ok(CapturedTable {
+        name: table.name.clone(),
+        settings: L::parse(table, request, options)?,
+        max_checkpoint_delay: table.options.contains_key(MAX_CHECKPOINT_DELAY.name).then_some(delay),
+        replaces_sink,
+        is_joining: false,
+    })
 }
 
-impl<L: ChangeLogReader> Source<RecordBatch> for CdcSource<L> {
-    fn enumerator(&self, _: usize, restored: Option<&[u8]>) -> OperatorResult<Box<dyn SplitEnumerator>> {
-        Ok(Box::new(match restored {
-            Some(stored) => SplitQueue::restore(stored)?,
-            None => SplitQueue([encode_split(&L::Progress::default())?].into()),
-        }))
+/// Creates the source of a bounded table, or of a table in a plan without shared readers.
+pub(crate) fn table_source<L: ChangeLogReader>(
+    table: &TableDescriptor,
+    request: &ScanRequest,
+    options: &Options<'_>,
+) -> Result<ScanTable, ConnectorError> {
+    let table = parse_table::<L>(table, request, options)?;
+    let description = L::describe(&table.settings);
+    let spec = ReaderSpec {
+        tables: vec![table],
+        default_checkpoint_delay: Duration::ZERO,
+        snapshot_parallelism: 1,
+        can_resume: true,
+        former_slot: None,
+    };
+    let source = CdcSource { spec: Arc::new(spec), reset_slots: Vec::new(), reset_position: |_, _| Ok(()) };
+    Ok(ScanTable { source: Arc::new(TableRouter::of_single_table(Arc::new(source))), description })
+}
+
+/// Creates the source of a job's tables of one database.
+pub(crate) fn shared_source<L: ChangeLogReader>(
+    connector: &ResolvedConnector,
+    request: ReaderRequest,
+) -> Result<Arc<dyn SharedSource>, ConnectorError> {
+    let definition = connector
+        .definition
+        .ok_or_else(|| ConnectorError::invalid(format!("connector '{}' is not registered", L::NAME)))?;
+    let mut tables = Vec::new();
+    for table in &request.tables {
+        let options = create::options(&table.descriptor, definition);
+        let parsed = parse_table::<L>(&table.descriptor, &table.scan, &options)?;
+        tables.push(CapturedTable {
+            replaces_sink: table.replaces_sink,
+            is_joining: table.is_joining,
+            ..parsed
+        });
     }
 
-    fn reader(&self, context: &OperatorContext) -> OperatorResult<Box<dyn SourceReader<RecordBatch>>> {
-        Ok(Box::new(Reader {
-            log: self.0.clone(),
-            context: context.without_state(),
-            thread: None,
-            alignment: CheckpointAlignment::new(self.0.max_checkpoint_delay(), context.memory.limit() / 2),
-            checkpoints: VecDeque::new(),
-            completed_positions: VecDeque::new(),
-        }))
+    let spec = ReaderSpec {
+        tables,
+        default_checkpoint_delay: DEFAULT_CHECKPOINT_DELAY,
+        snapshot_parallelism: request.parallelism,
+        can_resume: request.can_resume,
+        former_slot: request.former_slot,
+    };
+    Ok(Arc::new(CdcSource {
+        spec: Arc::new(spec),
+        reset_slots: request.reset_slots,
+        reset_position: connector.capabilities.reset_position,
+    }))
+}
+
+impl<L: ChangeLogReader> SharedSource for CdcSource<L> {
+    fn enumerator(&self, restored: Option<&[u8]>) -> OperatorResult<Box<dyn SplitEnumerator>> {
+        if let Some(stored) = restored {
+            return Ok(Box::new(LogEnumerator {
+                queue: SplitQueue::restore(stored)?,
+                start_position_id: None,
+            }));
+        }
+
+        let tables = &self.spec.tables;
+        let start = L::new(tables.iter().map(|table| table.settings.clone()).collect()).start_position()?;
+        let start_position_id =
+            start.is_some().then(|| format!("{} {}", tables[0].name, L::describe(&tables[0].settings)));
+        let split = log_split(encode_progress(&start.unwrap_or_default())?);
+        Ok(Box::new(LogEnumerator { queue: SplitQueue([split].into()), start_position_id }))
+    }
+
+    fn reader(
+        &self,
+        context: &OperatorContext,
+        restored: Vec<Option<Split>>,
+    ) -> OperatorResult<SharedReader> {
+        // Subtask 0 receives the only split when it is deployed.
+        if context.is_fresh_start() && context.subtask == 0 {
+            for options in &self.reset_slots {
+                (self.reset_position)(options, context.attempt == 0)?;
+            }
+        }
+        Ok(Box::new(Reader::new(Arc::clone(&self.spec), context, restored)))
+    }
+
+    fn screen(&self, batch: TableBatch, bad_rows: &BadRows) -> OperatorResult<RecordBatch> {
+        bad_rows.set_source_batch(&batch.rows, batch.position);
+        L::projection(&self.spec.tables[batch.table].settings).withhold_bad_rows(batch.rows, bad_rows)
     }
 
     fn is_bounded(&self) -> bool {
-        self.0.is_bounded()
+        L::new(vec![self.spec.tables[0].settings.clone()]).is_bounded()
     }
 }
 
-struct Reader<L: ChangeLogReader> {
-    log: Arc<L>,
-    context: OperatorContext,
-    thread: Option<ReaderThreadHandle<L::Progress>>,
-    alignment: CheckpointAlignment,
-    /// The pending checkpoints, each with the oldest log position that it needs.
-    checkpoints: VecDeque<(CheckpointId, u64)>,
-    /// The log positions that the latest completed checkpoints need.
-    completed_positions: VecDeque<u64>,
+/// Assigns the only split.
+struct LogEnumerator {
+    queue: SplitQueue,
+    start_position_id: Option<String>,
 }
 
-struct ReaderThreadHandle<P> {
-    /// The progress after the last batch that `poll` returned.
-    progress: P,
-    events: Receiver<OperatorResult<Event<P>>>,
-    signals: Arc<ReaderSignals>,
-}
-
-impl<P> Drop for ReaderThreadHandle<P> {
-    fn drop(&mut self) {
-        self.signals.is_closed.store(true, Ordering::Relaxed);
-    }
-}
-
-impl<L: ChangeLogReader> SourceReader<RecordBatch> for Reader<L> {
-    fn add_split(&mut self, split: Split) -> OperatorResult<()> {
-        let progress: L::Progress = serde_json::from_slice(&split.payload)
-            .map_err(|e| OperatorError::fatal(format!("split {} is not a CDC split: {e}", split.id)))?;
-        let (send, events) = sync_channel(4);
-        let signals = Arc::new(ReaderSignals::default());
-        let sender = ChangeSender {
-            events: send,
-            waker: Arc::clone(&self.context.waker),
-            signals: signals.clone(),
-            memory: self.context.memory.clone(),
-            is_first_attempt: self.context.attempt == 0,
-        };
-
-        let log = self.log.clone();
-        let from = progress.clone();
-        let notices = Notices::current();
-        std::thread::Builder::new()
-            .name(L::NAME.into())
-            .spawn(move || {
-                notices.enter();
-                run(&*log, from, sender);
-            })
-            .map_err(|e| OperatorError::io("cannot start a thread", &e))?;
-        self.alignment.advance(phase::<L>(&progress), 0);
-        self.thread = Some(ReaderThreadHandle { progress, events, signals });
-        Ok(())
+impl SplitEnumerator for LogEnumerator {
+    fn next_split(&mut self, subtask: usize) -> Assignment {
+        self.queue.next_split(subtask)
     }
 
-    fn poll(&mut self, now_ms: Timestamp) -> OperatorResult<Poll<RecordBatch>> {
-        let Some(thread) = &mut self.thread else { return Ok(Poll::NeedSplit) };
-        loop {
-            match thread.events.try_recv() {
-                Ok(event) => {
-                    let Event { batch, progress } = event?;
-                    let was_waiting = self.alignment.is_barrier_waiting();
-                    let bytes = batch.as_ref().map_or(0, RecordBatch::get_array_memory_size);
-                    self.alignment.advance(phase::<L>(&progress), bytes);
-                    thread.progress = progress;
-                    if let Some(batch) = batch {
-                        let bad_rows = self.context.bad_rows();
-                        if bad_rows.has_dead_letters() {
-                            bad_rows.set_source_batch(&batch, L::describe_position(&thread.progress));
-                        }
-                        let batch = self.log.projection().withhold_bad_rows(batch, &bad_rows)?;
-                        return Ok(Poll::Batch { split: SPLIT_ID.to_owned(), batch });
-                    }
-                    // Yield, so that the waiting barrier is emitted before the rows of the next transaction.
-                    if was_waiting && !self.alignment.is_barrier_waiting() {
-                        return Ok(Poll::WaitUntil(now_ms));
-                    }
-                }
-                Err(TryRecvError::Empty) => return Ok(Poll::WaitUntil(Timestamp::MAX)),
-                Err(TryRecvError::Disconnected) => {
-                    self.thread = None;
-                    return Ok(Poll::SplitEnd(SPLIT_ID.to_owned()));
-                }
-            }
+    /// A table that has shared its reader has a split but no enumerator state, so that split replaces the new one.
+    fn add_splits_back(&mut self, splits: Vec<Split>) {
+        if !splits.is_empty() {
+            self.queue = SplitQueue(splits.into());
         }
     }
 
-    fn has_unread(&self, _: &str) -> bool {
-        self.thread.as_ref().is_some_and(|thread| L::has_unread(&thread.progress))
+    fn snapshot(&self) -> OperatorResult<Vec<u8>> {
+        self.queue.snapshot()
     }
 
-    fn defers_checkpoint(&mut self) -> bool {
-        self.thread.is_some() && self.alignment.defers_barrier(Instant::now(), &self.context.name)
-    }
-
-    fn snapshot(&mut self) -> OperatorResult<Vec<Split>> {
-        self.thread.iter().map(|thread| encode_split(&thread.progress)).collect()
-    }
-
-    fn on_checkpoint(&mut self, checkpoint: CheckpointId) {
-        if let Some(thread) = &self.thread {
-            self.checkpoints.push_back((checkpoint, L::oldest_needed_position(&thread.progress)));
-        }
-    }
-
-    fn on_checkpoint_complete(&mut self, checkpoint: CheckpointId) {
-        while let Some((id, position)) = self.checkpoints.front().copied().filter(|(id, _)| *id <= checkpoint)
-        {
-            self.checkpoints.pop_front();
-            if id == checkpoint {
-                self.completed_positions.push_back(position);
-            }
-        }
-        // Confirm positions `retained_checkpoints` checkpoints late, so that the server retains the log that
-        // older checkpoints need for a restore.
-        while self.completed_positions.len() > self.log.retained_checkpoints() {
-            if let (Some(position), Some(thread)) = (self.completed_positions.pop_front(), &self.thread) {
-                thread.signals.confirmed_position.store(position, Ordering::Relaxed);
-            }
-        }
+    fn start_position_id(&self) -> Option<String> {
+        self.start_position_id.clone()
     }
 }

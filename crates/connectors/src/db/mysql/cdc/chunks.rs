@@ -209,7 +209,7 @@ impl Session<'_> {
             if emitter.rows.is_full() {
                 let batch = emitter.rows.finish()?;
                 changes.store_progress(progress);
-                if !sender.send(Some(batch), progress) {
+                if !sender.send(vec![(0, batch)], progress) {
                     return Err(reader_closed_error());
                 }
             }

@@ -36,6 +36,8 @@ pub(super) struct Session<'a> {
 }
 
 impl ChangeLogReader for Settings {
+    type Table = Self;
+    type TableProgress = Progress;
     type Progress = Progress;
 
     const NAME: &str = "mysql-cdc";
@@ -57,7 +59,7 @@ impl ChangeLogReader for Settings {
                 ));
             }
             *emitted = self.initial_progress(&mut server)?;
-            sender.send(None, emitted);
+            sender.send(Vec::new(), emitted);
         }
         self.resume(emitted, &mut server)?;
 
@@ -83,8 +85,32 @@ impl ChangeLogReader for Settings {
         }
     }
 
-    fn projection(&self) -> &CdcProjection {
-        &self.spec.projection
+    fn parse(
+        table: &crate::api::table::TableDescriptor,
+        request: &crate::api::table::ScanRequest,
+        options: &streamkeeper_formats::options::Options<'_>,
+    ) -> Result<Self, streamkeeper_types::ConnectorError> {
+        super::parse_table(table, request, options)
+    }
+
+    fn describe(settings: &Self) -> String {
+        format!("mysql-cdc {} ({})", super::server::endpoint(&settings.address), settings.names)
+    }
+
+    fn new(mut tables: Vec<Self>) -> Self {
+        tables.remove(0)
+    }
+
+    fn restore(&self, mut tables: Vec<Progress>) -> OperatorResult<Progress> {
+        Ok(tables.remove(0))
+    }
+
+    fn table_progress(&self, progress: &Progress, _: usize) -> Progress {
+        progress.clone()
+    }
+
+    fn projection(table: &Self) -> &CdcProjection {
+        &table.spec.projection
     }
 
     fn describe_position(progress: &Progress) -> String {
@@ -104,11 +130,11 @@ impl ChangeLogReader for Settings {
         progress.within > 0
     }
 
-    fn max_checkpoint_delay(&self) -> Duration {
-        self.max_checkpoint_delay
+    fn position(progress: &Progress, _: usize) -> u64 {
+        progress.at.offset.bytes
     }
 
-    fn has_unread(progress: &Progress) -> bool {
+    fn has_unread(progress: &Progress, _: usize) -> bool {
         progress.server.is_empty()
             || progress.tables.read.iter().any(|table| table.read != SnapshotProgress::All)
     }
@@ -232,6 +258,10 @@ impl Session<'_> {
         let batch = (rows.len() > 0).then(|| rows.finish()).transpose()?;
         self.changes.store_progress(self.emitted);
         self.sent_at = Instant::now();
-        if self.sender.send(batch, self.emitted) { Ok(()) } else { Err(reader_closed_error()) }
+        if self.sender.send(Vec::from_iter(batch.map(|rows| (0, rows))), self.emitted) {
+            Ok(())
+        } else {
+            Err(reader_closed_error())
+        }
     }
 }

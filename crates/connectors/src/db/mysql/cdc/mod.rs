@@ -61,17 +61,17 @@ use self::statements::Pattern;
 use crate::api::backfill::Rereading;
 use crate::api::capabilities::Capabilities;
 use crate::api::connector::{Connector, MetadataKeys};
-use crate::api::table::{ScanRequest, ScanTable, TableDescriptor};
+use crate::api::table::{ScanRequest, TableDescriptor};
 use crate::column_types::is_supported;
 use crate::db::cdc::{
-    APPEND_ONLY, CdcProjection, CdcSource, DIVERGENCE_MODE, DivergenceMode, MAX_CHECKPOINT_DELAY,
-    is_append_only, is_rereadable, metadata_type, takes_snapshot,
+    APPEND_ONLY, CdcProjection, DIVERGENCE_MODE, DivergenceMode, is_append_only, is_rereadable,
+    metadata_type, takes_snapshot,
 };
 use crate::db::mysql::client::Address;
 
 pub(crate) const CONNECTOR: Connector = Connector {
     options: &[options::OPTIONS],
-    source: Some(table_source),
+    source: Some(crate::db::cdc::table_source::<Settings>),
     metadata: Some(MetadataKeys {
         keys: "'table_name', 'database_name', 'op_ts' and 'row_kind'",
         type_of: |key| if key == "schema_name" { None } else { metadata_type(key) },
@@ -118,6 +118,7 @@ enum MySqlStartupMode {
 }
 
 /// The parsed options of a `mysql-cdc` table.
+#[derive(Clone)]
 struct Settings {
     address: Address,
     /// The patterns of databases and tables, for messages.
@@ -131,14 +132,13 @@ struct Settings {
     adds_tables: bool,
     /// Maximum number of retries after a lost connection.
     retries: u32,
-    max_checkpoint_delay: Duration,
 }
 
-fn table_source(
+fn parse_table(
     table: &TableDescriptor,
     request: &ScanRequest,
     options: &Options<'_>,
-) -> Result<ScanTable, ConnectorError> {
+) -> Result<Settings, ConnectorError> {
     // A SET column may be read as an array of its labels.
     let is_readable = |kind: &TypeKind| {
         is_supported(kind)
@@ -191,11 +191,9 @@ fn table_source(
         chunk_rows,
         adds_tables: options.bool("scan.newly-added-table.enabled", false)?,
         retries: options.number("connect.max-retries")?.unwrap_or(3),
-        max_checkpoint_delay: options.duration(MAX_CHECKPOINT_DELAY.name, Duration::ZERO)?,
     };
     options.finish()?;
-    let description = format!("mysql-cdc {} ({})", server::endpoint(&settings.address), settings.names);
-    Ok(ScanTable { source: Arc::new(CdcSource(Arc::new(settings))), description })
+    Ok(settings)
 }
 
 /// Compiles an option into a case-insensitive regular expression that matches whole names. The option is

@@ -38,12 +38,38 @@ enum StreamEnd {
 }
 
 impl ChangeLogReader for Settings {
+    type Table = Self;
+    type TableProgress = Progress;
     type Progress = Progress;
 
     const NAME: &str = "postgres-cdc";
 
-    fn projection(&self) -> &CdcProjection {
-        &self.spec.projection
+    fn parse(
+        table: &crate::api::table::TableDescriptor,
+        request: &crate::api::table::ScanRequest,
+        options: &streamkeeper_formats::options::Options<'_>,
+    ) -> Result<Self, streamkeeper_types::ConnectorError> {
+        super::parse_table(table, request, options)
+    }
+
+    fn describe(settings: &Self) -> String {
+        format!("postgres-cdc {} ({}.{})", settings.endpoint(), settings.schema, settings.table)
+    }
+
+    fn new(mut tables: Vec<Self>) -> Self {
+        tables.remove(0)
+    }
+
+    fn restore(&self, mut tables: Vec<Progress>) -> OperatorResult<Progress> {
+        Ok(tables.remove(0))
+    }
+
+    fn table_progress(&self, progress: &Progress, _: usize) -> Progress {
+        progress.clone()
+    }
+
+    fn projection(table: &Self) -> &CdcProjection {
+        &table.spec.projection
     }
 
     fn describe_position(progress: &Progress) -> String {
@@ -58,7 +84,7 @@ impl ChangeLogReader for Settings {
         self.start == PostgresStartupMode::Snapshot
     }
 
-    fn has_unread(progress: &Progress) -> bool {
+    fn has_unread(progress: &Progress, _: usize) -> bool {
         progress.tables.is_empty() || progress.tables.iter().any(|table| !table.is_read)
     }
 
@@ -66,8 +92,8 @@ impl ChangeLogReader for Settings {
         progress.within.is_some()
     }
 
-    fn max_checkpoint_delay(&self) -> Duration {
-        self.max_checkpoint_delay
+    fn position(progress: &Progress, _: usize) -> u64 {
+        progress.next
     }
 
     fn oldest_needed_position(progress: &Progress) -> u64 {
@@ -96,7 +122,7 @@ impl Settings {
         let mut connection = self.connect(&sender.signals)?;
         if emitted.tables.is_empty() {
             *emitted = self.initial_progress(&mut connection, sender.is_first_attempt)?;
-            if !sender.send(None, emitted) {
+            if !sender.send(Vec::new(), emitted) {
                 return Ok(());
             }
         }
@@ -113,7 +139,7 @@ impl Settings {
             self.check_slot(&mut connection, emitted)?;
             self.check_captured_columns(&mut connection, &server, emitted)?;
             let pending = self.pending_tables(&mut connection, &server, emitted, &sender.signals)?;
-            if !sender.send(None, emitted) || !self.read_tables(&mut connection, emitted, sender)? {
+            if !sender.send(Vec::new(), emitted) || !self.read_tables(&mut connection, emitted, sender)? {
                 return Ok(());
             }
             drop(connection);
@@ -195,11 +221,15 @@ impl Settings {
             // Progress without rows is sent at most once per second.
             let is_due = batch.is_some() || is_urgent || sent_at.elapsed() > Duration::from_secs(1);
             if is_due && changes.progress != *emitted {
-                if !sender.send_while(batch, &changes.progress, &mut || {
-                    // Close the connection while blocked, so that it cannot delay a server shutdown.
-                    fetch_connection = None;
-                    stream.keep_alive_while_blocked()
-                })? {
+                if !sender.send_while(
+                    Vec::from_iter(batch.map(|rows| (0, rows))),
+                    &changes.progress,
+                    &mut || {
+                        // Close the connection while blocked, so that it cannot delay a server shutdown.
+                        fetch_connection = None;
+                        stream.keep_alive_while_blocked()
+                    },
+                )? {
                     break;
                 }
                 stream.reset_idle_timer();

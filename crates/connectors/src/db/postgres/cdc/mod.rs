@@ -53,17 +53,17 @@ use self::relations::{Mode, WalCaptureSpec};
 use crate::api::backfill::Rereading;
 use crate::api::capabilities::Capabilities;
 use crate::api::connector::{Connector, MetadataKeys, OptionMap};
-use crate::api::table::{ScanRequest, ScanTable, TableDescriptor};
+use crate::api::table::{ScanRequest, TableDescriptor};
 use crate::column_types::is_supported;
 use crate::db::cdc::{
-    APPEND_ONLY, CdcProjection, CdcSource, DIVERGENCE_MODE, DivergenceMode, MAX_CHECKPOINT_DELAY,
-    is_append_only, is_rereadable, metadata_type, takes_snapshot,
+    APPEND_ONLY, CdcProjection, DIVERGENCE_MODE, DivergenceMode, is_append_only, is_rereadable,
+    metadata_type, takes_snapshot,
 };
 use crate::db::postgres::client::{Address, Tls};
 
 pub(crate) const CONNECTOR: Connector = Connector {
     options: &[options::OPTIONS],
-    source: Some(table_source),
+    source: Some(crate::db::cdc::table_source::<Settings>),
     metadata: Some(MetadataKeys { keys: METADATA_KEYS, type_of: metadata_type, written: &[] }),
     gives_changes: |options| !is_append_only(options),
     gives_upserts: |options| is_upsert(options) && !is_append_only(options),
@@ -140,7 +140,6 @@ struct Settings {
     slot: String,
     /// The slot name suffix to use if the job starts without a checkpoint.
     slot_suffix: String,
-    max_checkpoint_delay: Duration,
     /// Whether to create a failover slot, which is synchronized to standbys.
     failover: bool,
     publication: String,
@@ -175,11 +174,11 @@ fn is_upsert(options: &OptionMap) -> bool {
     options.get("changelog-mode").is_some_and(|mode| mode.eq_ignore_ascii_case("upsert"))
 }
 
-fn table_source(
+fn parse_table(
     table: &TableDescriptor,
     request: &ScanRequest,
     options: &Options<'_>,
-) -> Result<ScanTable, ConnectorError> {
+) -> Result<Settings, ConnectorError> {
     let address = address(&table.name, options)?;
     if let Some(plugin) = options.get("decoding.plugin.name").filter(|plugin| *plugin != "pgoutput") {
         return Err(options.invalid(
@@ -230,7 +229,6 @@ fn table_source(
         table: options.required("table-name")?.to_owned(),
         slot: options.required("slot.name")?.to_owned(),
         slot_suffix: options.get(job_slot::SUFFIX_OPTION).unwrap_or_default().to_owned(),
-        max_checkpoint_delay: options.duration(MAX_CHECKPOINT_DELAY.name, Duration::ZERO)?,
         failover: debezium.bool("slot.failover", false)?,
         publication,
         create,
@@ -263,9 +261,7 @@ fn table_source(
         return Err(options.invalid(job_slot::SUFFIX_OPTION, &settings.slot_suffix, &expected));
     }
     options.finish()?;
-    let description =
-        format!("postgres-cdc {} ({}.{})", settings.endpoint(), settings.schema, settings.table);
-    Ok(ScanTable { source: Arc::new(CdcSource(Arc::new(settings))), description })
+    Ok(settings)
 }
 
 /// Parses the database's address and credentials.

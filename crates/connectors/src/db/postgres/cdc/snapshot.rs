@@ -255,7 +255,7 @@ impl Settings {
                 let last = key.iter().map(|text| String::from_utf8_lossy(text).into_owned()).collect();
                 emitted.tables[at].last = Some(last);
                 emitted.tables[at].count_rows(rows.count_of_kind(INSERT) as i64);
-                if !sender.send(Some(rows.finish()?), emitted) {
+                if !sender.send(vec![(0, rows.finish()?)], emitted) {
                     return Ok(false);
                 }
             }
@@ -277,7 +277,7 @@ impl Settings {
             Arc::make_mut(&mut table.columns).written.clear();
         }
         let last = (rows.len() > 0).then(|| rows.finish()).transpose()?;
-        Ok(sender.send(last, emitted))
+        Ok(sender.send(Vec::from_iter(last.map(|rows| (0, rows))), emitted))
     }
 }
 

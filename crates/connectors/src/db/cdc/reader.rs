@@ -1,0 +1,346 @@
+//! The task's side of a CDC source: emits the batches of the background thread, and checkpoints its progress.
+
+use std::collections::{BTreeSet, VecDeque};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::sync::mpsc::{Receiver, TryRecvError, sync_channel};
+use std::time::{Duration, Instant};
+
+use streamkeeper_dataflow::element::CheckpointId;
+use streamkeeper_dataflow::notice::{self, Notices};
+use streamkeeper_dataflow::operator::OperatorContext;
+use streamkeeper_dataflow::shared_source::TableBatch;
+use streamkeeper_dataflow::source::{Poll, SourceReader, Split};
+use streamkeeper_dataflow::time::{MIN_WATERMARK, Timestamp};
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
+
+use super::SNAPSHOT_ID;
+use super::alignment::{CheckpointAlignment, Phase};
+use super::follow::{ChangeLogReader, ChangeSender, Event, ReaderSignals, run};
+use super::stages::{CapturedTable, Stage, StoredProgress};
+use super::status::StatusPublisher;
+use crate::api::connector::OptionMap;
+
+const SPLIT_ID: &str = "log";
+
+pub(super) fn log_split(payload: Vec<u8>) -> Split {
+    Split { id: SPLIT_ID.to_owned(), payload, watermark: MIN_WATERMARK }
+}
+
+/// What a job asks of the reader of a database.
+pub(super) struct ReaderSpec<L: ChangeLogReader> {
+    pub(super) tables: Vec<CapturedTable<L>>,
+    /// How long a checkpoint waits for a transaction, for a table that sets no delay.
+    pub(super) default_checkpoint_delay: Duration,
+    pub(super) snapshot_parallelism: usize,
+    pub(super) can_resume: bool,
+    /// The options of the slot to drop once the joining tables have left it.
+    pub(super) former_slot: Option<OptionMap>,
+}
+
+pub(super) struct Reader<L: ChangeLogReader> {
+    spec: Arc<ReaderSpec<L>>,
+    context: OperatorContext,
+    /// The restored split of each table, until the reader has its own split.
+    restored: Vec<Option<Split>>,
+    /// The progress as of the last checkpoint or stage. Empty while the reader has no split.
+    stored: StoredProgress,
+    thread: Option<ReaderThread<L>>,
+    /// Whether a snapshot is incomplete, or some tables are catching up with the others.
+    has_unread: bool,
+    /// The tables whose snapshot must precede the first barrier.
+    awaited_tables: BTreeSet<usize>,
+    alignment: CheckpointAlignment,
+    /// Whether checkpoints wait for any snapshot as they do for a transaction.
+    aligns_snapshots: bool,
+    status: StatusPublisher,
+    former_slot: Option<OptionMap>,
+    /// The pending checkpoints, each with the oldest log position that it needs.
+    checkpoints: VecDeque<(CheckpointId, u64)>,
+    /// The log positions that the latest completed checkpoints need.
+    completed_positions: VecDeque<u64>,
+}
+
+struct ReaderThread<L: ChangeLogReader> {
+    stage: Stage<L>,
+    events: Receiver<OperatorResult<Event<L::Progress>>>,
+    signals: Arc<ReaderSignals>,
+}
+
+impl<L: ChangeLogReader> Drop for ReaderThread<L> {
+    fn drop(&mut self) {
+        self.signals.is_closed.store(true, Ordering::Relaxed);
+    }
+}
+
+fn spawn(name: &str, work: impl FnOnce() + Send + 'static) -> OperatorResult<()> {
+    let notices = Notices::current();
+    let spawned = std::thread::Builder::new().name(name.to_owned()).spawn(move || {
+        notices.enter();
+        work();
+    });
+    spawned.map(drop).map_err(|error| OperatorError::io("cannot start a thread", &error))
+}
+
+impl<L: ChangeLogReader> Reader<L> {
+    pub(super) fn new(
+        spec: Arc<ReaderSpec<L>>,
+        context: &OperatorContext,
+        restored: Vec<Option<Split>>,
+    ) -> Self {
+        let delays = || spec.tables.iter().map(|table| table.max_checkpoint_delay);
+        let max_delay = delays().map(|delay| delay.unwrap_or(spec.default_checkpoint_delay)).max();
+        let aligns_snapshots = delays().flatten().any(|delay| !delay.is_zero());
+        let max_bytes = if aligns_snapshots { context.memory.limit() / 2 } else { usize::MAX };
+
+        Self {
+            context: context.without_state(),
+            restored,
+            stored: StoredProgress::default(),
+            thread: None,
+            has_unread: false,
+            awaited_tables: BTreeSet::new(),
+            alignment: CheckpointAlignment::new(max_delay.unwrap_or_default(), max_bytes),
+            aligns_snapshots,
+            status: StatusPublisher::default(),
+            former_slot: spec.former_slot.clone(),
+            checkpoints: VecDeque::new(),
+            completed_positions: VecDeque::new(),
+            spec,
+        }
+    }
+
+    fn stage(&self) -> Option<&Stage<L>> {
+        self.thread.as_ref().map(|thread| &thread.stage)
+    }
+
+    fn is_catching_up(&self) -> bool {
+        self.stage().is_some_and(|stage| stage.until.is_some())
+    }
+
+    fn warn_if_suspended(&self, table: usize) {
+        if let Some(cause) = self.stored.suspension(table) {
+            let name = &self.spec.tables[table].name;
+            let option = SNAPSHOT_ID.name;
+            notice::warn(format_args!(
+                "table `{name}` is suspended: {cause}. To read it again, resume the job with a new '{option}'"
+            ));
+        }
+    }
+
+    /// Ends the current stage, if any, and starts the thread of the next.
+    fn start_next_stage(&mut self) -> OperatorResult<()> {
+        let is_first_attempt = self.context.attempt == 0 && self.thread.is_none();
+        if let Some(ended) = self.thread.take() {
+            self.stored.update(&ended.stage)?;
+            for (index, cause) in ended.signals.suspensions().iter() {
+                self.stored.suspend(ended.stage.tables[*index], cause);
+                self.warn_if_suspended(ended.stage.tables[*index]);
+            }
+        }
+
+        if let Some(stage) = self.stored.next_stage(&self.spec.tables)? {
+            let (send, events) = sync_channel(4);
+            let signals = Arc::new(ReaderSignals::default());
+            let sender = ChangeSender {
+                events: send,
+                waker: Arc::clone(&self.context.waker),
+                signals: Arc::clone(&signals),
+                memory: Arc::clone(&self.context.memory),
+                is_first_attempt,
+                parallelism: self.spec.snapshot_parallelism,
+                can_resume: self.spec.can_resume,
+            };
+
+            let log = Arc::clone(&stage.log);
+            let from = stage.progress.clone();
+            spawn(L::NAME, move || run(&*log, from, sender))?;
+            self.thread = Some(ReaderThread { stage, events, signals });
+        }
+        self.update_phase(0);
+        Ok(())
+    }
+
+    /// Derives what barriers and watermarks wait for, after `bytes` of rows were emitted.
+    fn update_phase(&mut self, bytes: usize) {
+        let unread = || self.stage().into_iter().flat_map(Stage::unread_tables);
+        let has_unread = self.is_catching_up() || unread().next().is_some();
+        let is_awaiting = self.is_catching_up()
+            || (has_unread && unread().any(|table| self.awaited_tables.contains(&table)));
+        if !is_awaiting {
+            self.awaited_tables.clear();
+        }
+        self.has_unread = has_unread;
+
+        let phase = if has_unread && self.aligns_snapshots {
+            Phase::Snapshot
+        } else if self.stage().is_some_and(|stage| L::is_in_transaction(&stage.progress)) {
+            Phase::InTransaction
+        } else {
+            Phase::Boundary
+        };
+        self.alignment.advance(phase, bytes);
+    }
+
+    /// Takes one event of the thread.
+    fn receive(&mut self, now_ms: Timestamp) -> OperatorResult<Poll<Vec<TableBatch>>> {
+        let Some(thread) = &mut self.thread else { return Ok(Poll::WaitUntil(Timestamp::MAX)) };
+        let Event { batches, commit_time, progress } = match thread.events.try_recv() {
+            Ok(event) => event?,
+            Err(TryRecvError::Empty) => return Ok(Poll::WaitUntil(Timestamp::MAX)),
+            Err(TryRecvError::Disconnected) => return self.on_thread_end(now_ms),
+        };
+
+        let mut emitted = Vec::new();
+        let mut bytes = 0;
+        let position = L::describe_position(&progress);
+        for (index, rows) in batches {
+            let table = thread.stage.tables[index];
+            bytes += rows.get_array_memory_size();
+            self.status.on_rows(table, rows.num_rows(), commit_time, now_ms);
+            emitted.push(TableBatch { table, rows, position: position.clone() });
+        }
+
+        thread.stage.progress = progress;
+        if thread.stage.has_ended() {
+            self.start_next_stage()?;
+        }
+        self.update_phase(bytes);
+        self.status.on_progress(now_ms);
+
+        if emitted.is_empty() {
+            // Yield, so that a waiting barrier or watermark precedes the rows of the next transaction.
+            return Ok(Poll::WaitUntil(now_ms));
+        }
+        Ok(Poll::Batch { split: SPLIT_ID.to_owned(), batch: emitted })
+    }
+
+    fn on_thread_end(&mut self, now_ms: Timestamp) -> OperatorResult<Poll<Vec<TableBatch>>> {
+        let suspension =
+            self.thread.as_ref().and_then(|thread| thread.signals.suspensions().first().cloned());
+        let is_bounded = self.stage().is_some_and(|stage| stage.log.is_bounded());
+        match (suspension, is_bounded) {
+            (Some(_), false) => {
+                self.start_next_stage()?;
+                self.status.on_progress(now_ms);
+                Ok(Poll::WaitUntil(now_ms))
+            }
+            // A bounded job must neither finish with a part of the table, nor wait forever.
+            (Some((_, cause)), true) => Err(OperatorError::fatal(cause)),
+            (None, true) if !self.has_unread => {
+                self.status.due_at = Some(now_ms);
+                self.publish_status(now_ms);
+                self.status = StatusPublisher::default();
+                self.thread = None;
+                self.stored = StoredProgress::default();
+                self.update_phase(0);
+                Ok(Poll::SplitEnd(SPLIT_ID.to_owned()))
+            }
+            (None, _) => {
+                Err(OperatorError::recoverable(format!("the {} reader has stopped unexpectedly", L::NAME)))
+            }
+        }
+    }
+
+    fn publish_status(&mut self, now_ms: Timestamp) {
+        self.status.publish_if_due(self.thread.as_ref().map(|thread| &thread.stage), &self.stored, now_ms);
+    }
+
+    /// Drops the slot of a backfill, after a checkpoint in which its tables have the job's slot.
+    fn release_former_slot(&mut self) {
+        let Some(options) = self.former_slot.take() else { return };
+        let mut tables = self.stage().into_iter().flat_map(|stage| &stage.tables);
+        if tables.all(|table| self.spec.tables[*table].is_joining) {
+            return;
+        }
+
+        let release = move || L::drop_slot(&options).unwrap_or_else(|reason| tracing::warn!("{reason}"));
+        if let Err(error) = spawn(L::NAME, release) {
+            tracing::warn!("cannot drop the replication slot of a backfill: {error}");
+        }
+    }
+}
+
+impl<L: ChangeLogReader> SourceReader<Vec<TableBatch>> for Reader<L> {
+    fn add_split(&mut self, split: Split) -> OperatorResult<()> {
+        for (table, restored) in std::mem::take(&mut self.restored).into_iter().enumerate() {
+            if self.spec.tables[table].replaces_sink && restored.is_none() {
+                self.awaited_tables.insert(table);
+            }
+            self.stored.0.push(restored.map_or_else(|| split.payload.clone(), |restored| restored.payload));
+            self.warn_if_suspended(table);
+        }
+
+        let names = self.spec.tables.iter().map(|table| table.name.as_str());
+        self.status = StatusPublisher::new(&self.context.metrics.own, names);
+        self.start_next_stage()
+    }
+
+    fn poll(&mut self, now_ms: Timestamp) -> OperatorResult<Poll<Vec<TableBatch>>> {
+        if self.stored.0.is_empty() {
+            return Ok(Poll::NeedSplit);
+        }
+
+        let polled = self.receive(now_ms)?;
+        self.publish_status(now_ms);
+        Ok(match (polled, self.status.due_at) {
+            (Poll::WaitUntil(due), Some(publish_at)) => Poll::WaitUntil(due.min(publish_at)),
+            (polled, _) => polled,
+        })
+    }
+
+    fn has_unread(&self, _: &str) -> bool {
+        self.has_unread
+    }
+
+    fn is_in_transaction(&self) -> bool {
+        self.has_unread || self.stage().is_some_and(|stage| L::is_in_transaction(&stage.progress))
+    }
+
+    fn defers_checkpoint(&mut self) -> bool {
+        self.is_catching_up()
+            || !self.awaited_tables.is_empty()
+            || self.alignment.defers_barrier(Instant::now(), &self.context.name)
+    }
+
+    fn snapshot(&mut self) -> OperatorResult<Vec<Split>> {
+        // A paused task cannot defer a barrier.
+        if !self.awaited_tables.is_empty() && self.context.is_fresh_start() {
+            return Err(OperatorError::recoverable(
+                "the source was paused during a resnapshot, which must start again",
+            ));
+        }
+        if let Some(thread) = &self.thread {
+            self.stored.update(&thread.stage)?;
+        }
+        Ok(self.stored.0.iter().cloned().map(log_split).collect())
+    }
+
+    fn on_checkpoint(&mut self, checkpoint: CheckpointId) {
+        if let Some(position) = self.stage().map(Stage::position)
+            && !self.is_catching_up()
+        {
+            self.checkpoints.push_back((checkpoint, position));
+        }
+    }
+
+    fn on_checkpoint_complete(&mut self, checkpoint: CheckpointId) {
+        while let Some((id, position)) = self.checkpoints.front().copied().filter(|(id, _)| *id <= checkpoint)
+        {
+            self.checkpoints.pop_front();
+            if id == checkpoint {
+                self.completed_positions.push_back(position);
+                self.release_former_slot();
+            }
+        }
+
+        // Confirm positions `retained_checkpoints` checkpoints late, so that the server retains the log that
+        // older checkpoints need for a restore.
+        let Some(thread) = &self.thread else { return };
+        while self.completed_positions.len() > thread.stage.log.retained_checkpoints()
+            && let Some(position) = self.completed_positions.pop_front()
+        {
+            thread.signals.confirmed_position.store(position, Ordering::Relaxed);
+        }
+    }
+}
