@@ -59,6 +59,8 @@ pub mod sort;
 mod sorted_map;
 #[doc(hidden)]
 pub mod temporal_filter;
+#[doc(hidden)]
+pub mod transaction_buffer;
 mod unmatched;
 pub mod unnest;
 #[doc(hidden)]

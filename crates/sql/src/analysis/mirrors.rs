@@ -1,9 +1,13 @@
 //! Finds the sinks whose contents a [resnapshot](streamkeeper_connectors::resnapshot) can replace.
 
+use std::collections::BTreeSet;
+
 use streamkeeper_connectors::resnapshot::{stores_rows, takes_snapshot};
+use streamkeeper_connectors::sharing::SNAPSHOT_ID;
 
 use super::tables::tables;
 use crate::plan::Table;
+use crate::plan::digest::fingerprint;
 use crate::plan::sink::SinkPlan;
 use crate::planner_config::PlannerConfig;
 
@@ -21,6 +25,14 @@ fn is_external(sink: &SinkPlan) -> bool {
 /// Whether the sink is external, and its query reads a CDC table that takes a snapshot.
 pub(crate) fn is_mirror(sink: &SinkPlan) -> bool {
     is_external(sink) && tables(&sink.plan).into_iter().any(is_snapshotted)
+}
+
+/// Identifies the sink and the snapshots that its tables request, if any do. Such a sink shares no operator with
+/// another, so that all its input is read again when the id changes.
+pub(crate) fn snapshot_id(sink: &SinkPlan) -> Option<String> {
+    let snapshotted = tables(&sink.plan).into_iter().filter(|table| table.capabilities().is_cdc);
+    let ids = BTreeSet::from_iter(snapshotted.filter_map(|table| table.options.get(SNAPSHOT_ID)));
+    (!ids.is_empty()).then(|| fingerprint(&format!("{} {ids:?}", sink.table.name())))
 }
 
 impl PlannerConfig {

@@ -4,6 +4,7 @@
 //! |---|---|
 //! | [`tables`], [`table_keys`] | what a plan reads, and whether that is bounded |
 //! | [`delivery`], [`mirrors`] | how a sink applies changes, and whether a resnapshot replaces its contents |
+//! | [`readers`] | which tables share the reader of a database, and its replication slot |
 //! | [`needs`], [`demand`] | how much of a node's changelog its consumers need |
 //! | [`event_time`], [`watermark_column`] | how watermarks are used |
 //! | [`pushdown`], [`rank_limit`] | the rows and fields that a producer may skip |
@@ -22,6 +23,7 @@ pub(crate) mod needs;
 pub(crate) mod over;
 pub(crate) mod pushdown;
 pub(crate) mod rank_limit;
+pub(crate) mod readers;
 pub(crate) mod star_ttl;
 pub(crate) mod table_keys;
 pub(crate) mod tables;

@@ -45,6 +45,11 @@ impl PlanWriter<'_> {
 
         let node = &self.plan.nodes[id];
         self.text += &operator_text(self.plan, node, self.shows_changes);
+        if let Some(reader) =
+            self.plan.readers.iter().position(|reader| reader.scans.binary_search(&id).is_ok())
+        {
+            self.text += &format!("(reader_id=[{}])", reader + 1);
+        }
         if self.consumer_counts[id] > 1 {
             let reuse_id = self.reuse_ids.len() + 1;
             self.reuse_ids.insert(id, reuse_id);

@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use streamkeeper_dataflow::backfill::{FIRST_GENERATION, Generations};
 
 use super::{OptimizedJob, Purpose, optimize};
+use crate::analysis::readers::Readers;
 use crate::error::SqlError;
 use crate::plan::sink::SinkPlan;
 use crate::plan::{Column, Node, Plan, PlanRef};
@@ -19,6 +20,8 @@ pub(crate) struct OptimizedGenerations {
     pub(crate) jobs: Vec<OptimizedJob>,
     /// The settings of the whole job, with the plan record that reproduces all generations.
     pub(crate) config: PlannerConfig,
+    /// The readers of databases, which all generations share.
+    pub(crate) readers: Readers,
 }
 
 impl OptimizedGenerations {
@@ -29,6 +32,7 @@ impl OptimizedGenerations {
     ) -> Result<Self, SqlError> {
         let mut generations = Generations::of(&config.plan_record);
         Generations::default().store(&mut config.plan_record);
+        let mut readers = Readers::take_from(&mut config.plan_record);
 
         let mut bound = Vec::new();
         let mut jobs = Vec::new();
@@ -50,8 +54,12 @@ impl OptimizedGenerations {
             jobs.push(job);
         }
 
+        for job in &jobs {
+            job.sinks.iter().for_each(|(sink, delivery)| readers.add(sink, delivery, &job.config));
+        }
+        readers.choose_slots(&mut config.plan_record);
         generations.store(&mut config.plan_record);
-        Ok(Self { bound, jobs, config })
+        Ok(Self { bound, jobs, config, readers })
     }
 
     /// Concatenates the generations. Returns their bound and their optimized plans.

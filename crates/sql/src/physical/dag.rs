@@ -4,12 +4,14 @@
 //! vertices, which is part of its fingerprint, so it must not change for a released plan version.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use streamkeeper_connectors::table::TableDescriptor;
 use streamkeeper_dataflow::graph::JobGraph;
 use streamkeeper_dataflow::pacing::PacingSettings;
 use streamkeeper_dataflow::plan::{ChangelogConsumer, PlanInfo};
 use streamkeeper_dataflow::results::Results;
+use streamkeeper_dataflow::shared_source::SharedSource;
 
 use super::kind::{RowKinds, StateKind};
 use super::node::{Edge, NodeId, PhysicalNode};
@@ -20,6 +22,8 @@ use crate::plan::changelog::ChangelogMode;
 pub(crate) struct PhysicalPlan {
     pub(crate) nodes: Vec<PhysicalNode>,
     pub(crate) tasks: Vec<Task>,
+    /// The readers that have a task of their own. Their vertices precede those of `tasks`.
+    pub(crate) readers: Vec<ReaderTask>,
     /// The last node of each sink's pipeline, in statement order.
     pub(crate) outputs: Vec<Output>,
     /// The sink of the dead-letter table. Its task is the last, and its inputs are side outputs instead of edges.
@@ -47,9 +51,19 @@ pub(crate) struct PhysicalPlan {
     pub(crate) requires_alignment: bool,
 }
 
+/// The reader of a database, which sends each table's rows to the table's source node.
+pub(crate) struct ReaderTask {
+    pub(crate) uid: String,
+    pub(crate) name: String,
+    pub(crate) source: Arc<dyn SharedSource>,
+    /// The source node of each table.
+    pub(crate) scans: Vec<NodeId>,
+}
+
 /// A chain of operators that becomes one vertex of the job graph.
 pub(crate) struct Task {
-    /// The operators, each of which is chained to the previous one. There is at least one.
+    /// The operators, each of which is chained to the previous one. There is at least one. A task that copies
+    /// several tables has one such chain after the other.
     pub(crate) nodes: Vec<NodeId>,
     pub(crate) parallelism: usize,
     /// Whether the task reads its inputs in event-time order.

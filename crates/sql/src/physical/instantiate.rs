@@ -9,6 +9,7 @@ use std::sync::Arc;
 use arrow::array::RecordBatch;
 use streamkeeper_dataflow::graph::{Exchange, Input, JobGraph, OperatorNode, Port, VertexId};
 use streamkeeper_dataflow::operator::OperatorFactory;
+use streamkeeper_dataflow::shared_source::{ScanChain, SharedTable, TableRouter};
 
 use super::dag::{PhysicalPlan, Task};
 use super::kind::{OperatorKind, StateKind};
@@ -24,6 +25,13 @@ use crate::operators::keys::HashKeys;
 use crate::plan::features::Feature;
 use crate::plan::spec::JoinSide;
 
+/// A table of a reader that is in the graph.
+struct SharedScan {
+    reader: Port<RecordBatch>,
+    router: Arc<TableRouter>,
+    table: usize,
+}
+
 impl PhysicalPlan {
     /// Adds the plan to the graph for which it was lowered. Returns the port of each [output](Self::outputs).
     ///
@@ -37,14 +45,23 @@ impl PhysicalPlan {
             }
         }
 
+        let scans = self.add_readers(graph);
         let mut first_inputs = Vec::new();
         let mut dead_letters = Vec::new();
         for task in &self.tasks {
-            let port = self.add_vertex(task, &ports, &dead_letters, graph);
+            let port = if scans.contains_key(&task.nodes[0]) {
+                self.add_scans(task, &scans, graph)
+            } else {
+                self.add_vertex(task, &ports, &dead_letters, graph)
+            };
+            if task.nodes.iter().any(|id| self.nodes[*id].kind == OperatorKind::TransactionBuffer) {
+                graph.align_transactions(port.vertex());
+            }
+
             let nodes = task.nodes.iter().map(|id| &self.nodes[*id]);
             let policies = nodes.filter_map(|node| Some((node.uid.clone(), node.bad_row_policy.clone()?)));
             dead_letters.extend(graph.set_bad_row_policies(port.vertex(), policies.collect()));
-            ports.extend(task.nodes.last().map(|last| (*last, port)));
+            ports.extend(task.nodes.iter().map(|id| (*id, port)));
             graph.vertices[port.vertex()].reads_in_order = task.reads_in_order;
 
             let Some(join) = &self.nodes[task.nodes[0]].join else { continue };
@@ -69,6 +86,62 @@ impl PhysicalPlan {
 
         graph.validate().map_err(|error| SqlError::new(ErrorKind::Validation, error.to_string()))?;
         Ok(self.outputs.iter().map(|output| ports[&output.node]).collect())
+    }
+
+    /// Adds the vertices of the shared readers. Returns their tables by source node.
+    fn add_readers(&self, graph: &mut JobGraph) -> HashMap<NodeId, SharedScan> {
+        let mut heads = vec![0; self.nodes.len()];
+        for task in &self.tasks {
+            task.nodes.iter().for_each(|id| heads[*id] = task.nodes[0]);
+        }
+
+        let mut scans = HashMap::new();
+        for reader in &self.readers {
+            let tables = reader.scans.iter().map(|&id| SharedTable {
+                uid: self.nodes[id].uid.clone(),
+                task_uid: self.nodes[heads[id]].uid.clone(),
+                watermarks: self.nodes[id].source().and_then(|source| source.watermarks.clone()),
+            });
+            let router = Arc::new(TableRouter::new(Arc::clone(&reader.source), tables.collect()));
+            let port = graph.add_source::<RecordBatch>(
+                &reader.name,
+                &reader.uid,
+                1,
+                router.clone(),
+                None,
+                Vec::new(),
+            );
+            for (table, id) in reader.scans.iter().enumerate() {
+                scans.insert(*id, SharedScan { reader: port, router: Arc::clone(&router), table });
+            }
+        }
+        scans
+    }
+
+    fn add_scans(
+        &self,
+        task: &Task,
+        scans: &HashMap<NodeId, SharedScan>,
+        graph: &mut JobGraph,
+    ) -> Port<RecordBatch> {
+        let mut chains = Vec::new();
+        for nodes in task.nodes.chunk_by(|_, next| !scans.contains_key(next)) {
+            chains.push(ScanChain {
+                table: scans[&nodes[0]].table,
+                name: self.nodes[nodes[0]].name.clone(),
+                operators: nodes[1..].iter().map(|id| self.operator(&self.nodes[*id])).collect(),
+            });
+        }
+
+        let further_tables = chains.len() - 1;
+        let SharedScan { reader, router, .. } = &scans[&task.nodes[0]];
+        let port = graph.add_table_scans(*reader, router, chains);
+        if further_tables > 0 {
+            // A checkpoint repeats the task's name for each operator, so it must not list them all.
+            let first = self.nodes[task.nodes[0]].source_table.as_deref().unwrap_or_default();
+            graph.vertices[port.vertex()].name = format!("Copies of {first} and {further_tables} more");
+        }
+        port
     }
 
     fn add_vertex(
@@ -159,6 +232,8 @@ impl PhysicalPlan {
         info.backfill_stages.extend(self.info.backfill_stages.clone());
         info.source_tables.extend(self.info.source_tables.clone());
         info.has_cdc_source |= self.info.has_cdc_source;
+        // A reader stores its progress with its tables. Its own state serves no sink, so a restore may drop it.
+        info.sink_state.extend(self.readers.iter().map(|reader| (reader.uid.clone(), String::new())));
 
         for node in self.new_nodes() {
             let uid = &node.uid;

@@ -70,6 +70,8 @@ pub(crate) enum OperatorKind {
     /// Merges the old and the new row of each update.
     Upserts,
     WriteAhead,
+    /// Holds a sink's changes until the source is between two transactions.
+    TransactionBuffer,
     /// The writer of a connector that writes and commits in separate operators.
     Writer,
     Sink,
@@ -179,6 +181,7 @@ impl OperatorKind {
             Self::BackfillStage => ("BackfillStage", Checkpointed, Neutral, Forwarded),
             Self::Upserts => ("Upserts", Transient, Neutral, Own),
             Self::WriteAhead => ("WriteAhead", Checkpointed, Neutral, Forwarded),
+            Self::TransactionBuffer => ("TransactionBuffer", Transient, Neutral, Forwarded),
             Self::Writer => ("Writer", Checkpointed, Neutral, Forwarded),
             Self::Sink => ("Sink", Checkpointed, Neutral, Forwarded),
             Self::MaterializedTable => ("MaterializedTable", Checkpointed, Neutral, Forwarded),

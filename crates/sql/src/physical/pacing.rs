@@ -4,6 +4,7 @@
 //! Invariant: no operator whose state depends on the watermark is paced, so its subtasks agree on the watermark
 //! at each checkpoint.
 
+use streamkeeper_connectors::sharing::MAX_CHECKPOINT_DELAY;
 use streamkeeper_dataflow::config::parse_duration;
 use streamkeeper_dataflow::pacing::PacedOperator;
 
@@ -44,7 +45,7 @@ fn scans_any(plan: &Plan, predicate: fn(&Table) -> bool) -> bool {
 /// Whether the table's source aligns its barriers with transactions. Each barrier then marks a consistent
 /// state, which the job's checkpoints must reflect.
 fn aligns_transactions(table: &Table) -> bool {
-    let delay = table.options.get("scan.transaction.max-checkpoint-delay");
+    let delay = table.options.get(MAX_CHECKPOINT_DELAY);
     table.is_materialized()
         || delay.is_some_and(|delay| parse_duration(delay).is_ok_and(|delay| !delay.is_zero()))
 }
@@ -123,6 +124,7 @@ fn may_be_slow(kind: OperatorKind, plan: &Plan) -> Option<bool> {
             | K::BackfillStage
             | K::Upserts
             | K::WriteAhead
+            | K::TransactionBuffer
             | K::Writer
             | K::Sink
             | K::MaterializedTable

@@ -10,6 +10,7 @@ use super::lineage::{Lineage, table_definition, type_text};
 use super::node::NodeId;
 use crate::analysis::delivery::{Delivery, SinkKind};
 use crate::analysis::event_time::{EventTimeUse, watermark_uses};
+use crate::analysis::mirrors::snapshot_id;
 use crate::analysis::tables::{input_paths, tables};
 use crate::operators::sink_kinds::TypeLengthEnforcer;
 use crate::optimizer::OptimizedJob;
@@ -33,11 +34,16 @@ pub(crate) fn describe(
         positions.entry(sink.table.name()).or_default().push(at);
     }
 
+    let mut inserts_by_name: BTreeMap<String, Vec<&SinkPlan>> = BTreeMap::new();
+    for insert in bound {
+        inserts_by_name.entry(insert.table.name()).or_default().push(insert);
+    }
+
     let skips_bad_rows =
         job.config.dead_letter_table.is_some() || Generations::of(&job.config.plan_record).has_skipped_rows;
     let mut results = Vec::new();
     for (name, positions) in positions {
-        let inserts = Vec::from_iter(bound.iter().filter(|sink| sink.table.name() == name));
+        let inserts = inserts_by_name.remove(&name).unwrap_or_default();
         let Some(table) = inserts.first().map(|insert| &insert.table) else { continue };
         let mut result = SinkResult {
             name,
@@ -54,6 +60,7 @@ pub(crate) fn describe(
             let (sink, delivery) = &job.sinks[at];
             context.extend(settings(&sink.plan, &job.config));
             optimized_form.push(insert_text(sink, &Lineage::of(&job.queries[at])));
+            result.snapshot_id = snapshot_id(sink);
             result.is_append_only &= is_append_only(sink, delivery);
             result.obstacle = result.obstacle.or_else(|| obstacle(sink, delivery, &job.config));
             result.inputs.extend(tables(&sink.plan).into_iter().map(Table::name));

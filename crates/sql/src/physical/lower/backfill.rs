@@ -61,7 +61,20 @@ impl Lowering<'_> {
             return;
         }
 
-        let salted = |id: &String| fingerprint(&format!("{id} {generation}"));
+        self.salt_state(first, generation);
+        if self.config.backfill.is_some() {
+            self.plan
+                .info
+                .backfill_operators
+                .extend(self.plan.nodes[first..].iter().map(|node| node.uid.clone()));
+        }
+        // A shadow job must outlast a bounded input.
+        self.plan.serves_table |= self.config.is_shadow();
+    }
+
+    /// Lets the nodes from `first` on inherit only state that has the same `salt`.
+    pub(super) fn salt_state(&mut self, first: NodeId, salt: &str) {
+        let salted = |id: &String| fingerprint(&format!("{id} {salt}"));
         for node in &mut self.plan.nodes[first..] {
             if let Some(state) = &mut node.state {
                 state.semantics.ids = state.semantics.ids.iter().map(salted).collect();
@@ -73,11 +86,6 @@ impl Lowering<'_> {
             if let Some(queue) = &mut node.pacing.queue {
                 queue.input_type = salted(&queue.input_type);
             }
-            if self.config.backfill.is_some() {
-                self.plan.info.backfill_operators.insert(node.uid.clone());
-            }
         }
-        // A shadow job must outlast a bounded input.
-        self.plan.serves_table |= self.config.is_shadow();
     }
 }

@@ -22,6 +22,7 @@ mod operators;
 mod over;
 mod predict;
 mod rank;
+mod readers;
 mod resnapshot;
 mod runtime_filters;
 mod sink;
@@ -35,7 +36,7 @@ mod values;
 mod window_aggregate;
 mod write_ahead;
 
-use std::collections::{BTreeSet, HashMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 
 use streamkeeper_connectors::table::TableDescriptor;
@@ -45,6 +46,7 @@ use streamkeeper_types::filter::Filter;
 
 pub(crate) use self::bad_rows::dead_letter_table_error;
 use self::materialized::TableReads;
+use self::readers::PlannedReader;
 use self::runtime_filters::PlannedFilter;
 use self::stream::Stream;
 use super::added_columns::narrower_joins;
@@ -56,8 +58,11 @@ use super::meaning;
 use super::node::{Implementation, OperatorSettings, Pacing, PhysicalNode, SourceSpec, State, StateOptions};
 use super::pacing::requires_alignment;
 use crate::analysis::copy_ttl::DeleteNeeds;
+use crate::analysis::delivery::Delivery;
+use crate::analysis::mirrors::snapshot_id;
 use crate::analysis::pushdown::InListPredicate;
 use crate::analysis::rank_limit::RankLimit;
+use crate::analysis::readers::Readers;
 use crate::analysis::tables::descriptor;
 use crate::analysis::usage::JobUsage;
 use crate::error::{ErrorKind, SqlError};
@@ -68,6 +73,7 @@ use crate::optimizer::generations::OptimizedGenerations;
 use crate::plan::digest::{canonical_text, digest, fingerprint};
 use crate::plan::features::Feature;
 use crate::plan::join_keys::is_nested_loop;
+use crate::plan::sink::SinkPlan;
 use crate::plan::{Node, Plan, Table, changelog};
 use crate::planner_config::{PlannerConfig, RefreshJobSources};
 
@@ -84,11 +90,13 @@ pub(crate) fn lower(
     graph: &JobGraph,
     ctx: &EvalContext,
 ) -> Result<PhysicalPlan, SqlError> {
-    let OptimizedGenerations { jobs, config, .. } = generations;
+    let OptimizedGenerations { jobs, config, readers, .. } = generations;
     let sinks = || jobs.iter().flat_map(|job| &job.sinks);
-    let mut lowering = Lowering::new(graph, config, ctx);
+    let serial_configs =
+        Vec::from_iter(jobs.iter().map(|job| PlannerConfig { parallelism: 1, ..job.config.clone() }));
+    let mut lowering = Lowering::new(graph, config, readers, ctx);
     let mut depends_on_late_rows = false;
-    for job in jobs {
+    for (job, serial_config) in jobs.iter().zip(&serial_configs) {
         let first_node = lowering.plan.nodes.len();
         lowering.config = &job.config;
         lowering.has_batch_windows = job.has_batch_windows;
@@ -100,17 +108,25 @@ pub(crate) fn lower(
         lowering.find_copied_scans(&job.sinks);
 
         for (sink, delivery) in &job.sinks {
-            let stream = lowering.sink(sink, delivery)?;
-            lowering.add_output(stream);
+            let first_task = lowering.plan.tasks.len();
+            let packed_reader = lowering.packed_reader(sink);
+            lowering.config = if packed_reader.is_some() { serial_config } else { &job.config };
+            lowering.add_sink(sink, delivery)?;
+            if let Some(reader) = packed_reader {
+                lowering.pack_copy(&reader, first_task);
+            }
             lowering.plan.requires_alignment |= requires_alignment(&sink.plan, &job.config);
         }
         lowering.finish_generation(first_node);
     }
     lowering.config = config;
+    lowering.add_copy_tasks();
     lowering.plan_bad_rows(sinks().all(|(sink, _)| sink.is_query()))?;
     lowering.trace_copied_sources(sinks().map(|(sink, _)| &sink.plan));
     lowering.enable_write_ahead();
-    lowering.check_resnapshot(&Vec::from_iter(sinks().map(|(sink, _)| sink)))?;
+    let sink_plans = Vec::from_iter(sinks().map(|(sink, _)| sink));
+    lowering.check_resnapshot(&sink_plans)?;
+    lowering.finish_readers(&sink_plans)?;
 
     let Lowering { mut plan, .. } = lowering;
     plan.pacing = Some(config.pacing);
@@ -137,7 +153,8 @@ pub(crate) fn lower_plain_table(
     config: &PlannerConfig,
     ctx: &EvalContext,
 ) -> PhysicalPlan {
-    let mut lowering = Lowering::new(graph, config, ctx);
+    let readers = Readers::default();
+    let mut lowering = Lowering::new(graph, config, &readers, ctx);
     let stream = lowering.plain_table(table);
     lowering.add_output(stream);
     lowering.plan
@@ -172,6 +189,11 @@ struct Lowering<'a> {
     graph: &'a JobGraph,
     config: &'a PlannerConfig,
     ctx: &'a EvalContext,
+    readers: &'a Readers,
+    /// The readers whose tables have been lowered, by key.
+    planned_readers: BTreeMap<String, PlannedReader>,
+    /// The [snapshot id](snapshot_id) of the sink that is being lowered.
+    snapshot_id: Option<String>,
     usage: JobUsage,
     /// Whether a buffered OVER window is evaluated once, at the end of its input.
     has_batch_windows: bool,
@@ -194,7 +216,12 @@ struct Lowering<'a> {
 }
 
 impl<'a> Lowering<'a> {
-    fn new(graph: &'a JobGraph, config: &'a PlannerConfig, ctx: &'a EvalContext) -> Self {
+    fn new(
+        graph: &'a JobGraph,
+        config: &'a PlannerConfig,
+        readers: &'a Readers,
+        ctx: &'a EvalContext,
+    ) -> Self {
         let mut plan = PhysicalPlan::default();
         plan.info.record = config.plan_record.clone();
         plan.info.withheld_features =
@@ -204,6 +231,9 @@ impl<'a> Lowering<'a> {
             graph,
             config,
             ctx,
+            readers,
+            planned_readers: BTreeMap::new(),
+            snapshot_id: None,
             usage: JobUsage::default(),
             has_batch_windows: false,
             plan,
@@ -220,6 +250,22 @@ impl<'a> Lowering<'a> {
             unlogged_sinks: Vec::new(),
             copied_scans: HashMap::new(),
         }
+    }
+
+    fn add_sink(&mut self, sink: &SinkPlan, delivery: &Delivery) -> Result<(), SqlError> {
+        let first_node = self.plan.nodes.len();
+        self.snapshot_id = snapshot_id(sink);
+        let outputs_of_others = self.snapshot_id.is_some().then(|| std::mem::take(&mut self.shared_outputs));
+
+        let stream = self.sink(sink, delivery)?;
+        self.add_output(stream);
+
+        if let Some((id, outputs)) = self.snapshot_id.take().zip(outputs_of_others) {
+            self.salt_state(first_node, &id);
+            self.shared_outputs = outputs;
+            self.plan.requires_alignment = true;
+        }
+        Ok(())
     }
 
     fn add_output(&mut self, stream: Stream) {
@@ -351,8 +397,9 @@ impl<'a> Lowering<'a> {
     /// Derives a unique operator uid that is the same in every process that plans the same statement.
     fn uid(&mut self, kind: OperatorKind, specification: &str, inputs: &[&str]) -> String {
         let text = format!(
-            "{}{}\n{specification}\n{}",
+            "{}{}{}\n{specification}\n{}",
             self.config.generation,
+            self.snapshot_id.as_deref().unwrap_or_default(),
             kind.traits().label,
             inputs.join("\n")
         );

@@ -6,6 +6,7 @@ use std::collections::HashSet;
 
 use streamkeeper_connectors::resnapshot;
 use streamkeeper_connectors::resnapshot::takes_snapshot;
+use streamkeeper_connectors::sharing::SNAPSHOT_ID;
 use streamkeeper_connectors::table::{
     ScanRequest, ScanTable, SinkRequest, SinkTable, TableDescriptor, create_sink, create_source,
     create_source_with_pushdown,
@@ -14,17 +15,27 @@ use streamkeeper_types::ConnectorError;
 use streamkeeper_types::pushdown::Pushdown;
 
 use super::Lowering;
-use crate::analysis::mirrors::{is_mirror, is_snapshotted};
+use crate::analysis::mirrors::{is_mirror, is_snapshotted, snapshot_id};
 use crate::analysis::tables::tables;
 use crate::error::SqlError;
 use crate::plan::sink::SinkPlan;
 
 impl Lowering<'_> {
     pub(super) fn replaces_contents(&self, sink: &SinkPlan) -> bool {
+        if snapshot_id(sink).is_some() && is_mirror(sink) {
+            return true;
+        }
         match &self.config.backfill {
             Some(backfill) => backfill.replaced_sinks.contains(&sink.table.name()),
             None => self.config.resnapshot && is_mirror(sink),
         }
+    }
+
+    /// Whether a start without a checkpoint discards the table's slot, and replaces sinks with its snapshot.
+    pub(super) fn resnapshots(&self, table: &TableDescriptor) -> bool {
+        // A job without any checkpoint cannot take over the state of a backfill, and takes the snapshot itself.
+        let takes_over = self.config.backfill.is_some() && !self.config.is_shadow();
+        (self.config.resnapshot || takes_over) && takes_snapshot(&table.options)
     }
 
     pub(super) fn built_in_source(
@@ -33,9 +44,7 @@ impl Lowering<'_> {
         request: &ScanRequest,
         pushdown: Option<&Pushdown>,
     ) -> Result<ScanTable, ConnectorError> {
-        // A job without any checkpoint cannot take over the state of a backfill, and takes the snapshot itself.
-        let takes_over = self.config.backfill.is_some() && !self.config.is_shadow();
-        if (self.config.resnapshot || takes_over) && takes_snapshot(&table.options) {
+        if self.resnapshots(table) {
             return resnapshot::create_source(table, request);
         }
         match pushdown {
@@ -86,8 +95,9 @@ impl Lowering<'_> {
             } else {
                 continue;
             };
+            let request = if snapshot_id(sink).is_some() { SNAPSHOT_ID } else { "--resnapshot" };
             let message =
-                format!("--resnapshot cannot replace the contents of '{}': {reason}", sink.table.name());
+                format!("{request} cannot replace the contents of '{}': {reason}", sink.table.name());
             return Err(SqlError::validation(message, sink.span));
         }
         Ok(())

@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use arrow::array::RecordBatch;
 use streamkeeper_connectors::table::{ScanRequest, TableDescriptor};
-use streamkeeper_dataflow::backfill::FIRST_GENERATION;
 use streamkeeper_dataflow::graph::Vertex;
 use streamkeeper_dataflow::source::WatermarkStrategy;
 use streamkeeper_types::predicate::Predicate;
@@ -18,6 +17,7 @@ use super::{Lowering, Request};
 use crate::analysis::copy_ttl::{DeleteNeeds, copied_scans};
 use crate::analysis::delivery::Delivery;
 use crate::analysis::event_time::EventTimeUse;
+use crate::analysis::readers::ReaderGroup;
 use crate::analysis::tables::input_paths;
 use crate::analysis::watermark_options;
 use crate::error::{ErrorKind, SqlError};
@@ -58,14 +58,7 @@ impl Lowering<'_> {
             in_order: table.watermark.is_some() && event_time_use != EventTimeUse::None,
             ..self.descriptor(table)
         };
-        if let Some(job) = &self.config.refresh_job {
-            job.adapt_source_options(&mut descriptor.options);
-        }
-        if self.config.generation != FIRST_GENERATION
-            && let Some(rereading) = table.capabilities().rereading
-        {
-            (rereading.isolate)(&mut descriptor.options, &self.config.generation);
-        }
+        self.assign_slot(table, &mut descriptor.options);
         if table.jar.is_none() {
             self.plan.sources.push(descriptor.clone());
         }
@@ -84,12 +77,13 @@ impl Lowering<'_> {
 
         // A connector JAR reads in one subtask, and its rows are then spread over all subtasks. A changelog
         // is not spread, because the order of its splits matters.
-        let parallelism = if table.jar.is_some() || self.reads_files_in_sequence(plan, table) {
+        let is_routed = self.reader_of(table).is_some_and(ReaderGroup::has_own_task);
+        let parallelism = if table.jar.is_some() || is_routed || self.reads_files_in_sequence(plan, table) {
             1
         } else {
             self.config.parallelism
         };
-        let spreads = parallelism < self.config.parallelism && !table.is_changelog();
+        let spreads = parallelism < self.config.parallelism && !table.is_changelog() && !is_routed;
         let scan = match &table.jar {
             Some(jar) => jar.create_source(&descriptor, &read, self.config.parallelism, spreads),
             None => self.built_in_source(&descriptor, &request, pushdown.as_ref()),
@@ -106,6 +100,8 @@ impl Lowering<'_> {
             }
             // No row is late in batch mode, where only the final watermark is emitted.
             Some(_) if self.config.batch => None,
+            // Nor is a row of a snapshot, which is in no order of time.
+            Some(_) if scan.source.is_bounded() && self.waits_for_snapshot(plan, table) => None,
             Some(watermark) => {
                 let read_position = |physical: usize| read.iter().position(|c| *c == physical).unwrap_or(0);
                 let expression = self.compile(&watermark.expression.remap_columns(&read_position))?;
@@ -161,6 +157,7 @@ impl Lowering<'_> {
             node.changelog_mode = ChangelogMode::UPSERT;
         }
         let stream = self.start(node, parallelism);
+        self.add_to_reader(table, stream.last, &descriptor, request);
 
         if spreads {
             return Ok(self.spread_by_split(stream, read.len()));
@@ -172,6 +169,13 @@ impl Lowering<'_> {
         let keys = descriptor.primary_key.iter();
         let keys: Vec<usize> = keys.filter_map(|key| read.iter().position(|column| column == key)).collect();
         self.normalize(plan, table, stream, (&read, columns.len()), keys)
+    }
+
+    /// Whether the scan of a bounded table emits no watermark before its end.
+    fn waits_for_snapshot(&self, scan: &Plan, table: &Table) -> bool {
+        self.config.features.has(Feature::SharedReaders)
+            && table.capabilities().is_cdc
+            && self.usage.watermark_columns.field(scan).is_none()
     }
 
     /// Takes the pushdown for a scan: the fields that its consumers need and, if `may_skip_rows`, their

@@ -61,7 +61,9 @@ impl Lowering<'_> {
         has_committer: bool,
     ) -> Stream {
         let mut is_reverted = has_committer;
-        if let Some(spec) = self.write_ahead_spec(sink, delivery, has_committer) {
+        let spec = self.write_ahead_spec(sink, delivery, has_committer);
+        let buffer = self.hide_torn_rows(sink, delivery, has_committer, spec.is_some());
+        if let Some(spec) = spec {
             let scope = self.undo_scope(sink, delivery);
             is_reverted = scope.is_some();
             if self.config.features.has(Feature::UpsertWriteAhead) {
@@ -76,10 +78,13 @@ impl Lowering<'_> {
         }
         self.plan.has_early_writes |= !is_reverted;
 
-        match writer_keys {
-            Some(keys) => self.connect(vec![(stream, HashPartitioning(keys))], writer),
-            None => self.chain(stream, writer),
+        for node in buffer.into_iter().chain([writer]) {
+            stream = match writer_keys.take() {
+                Some(keys) => self.connect(vec![(stream, HashPartitioning(keys))], node),
+                None => self.chain(stream, node),
+            };
         }
+        stream
     }
 
     /// Enables the undo logs if the job takes periodic checkpoints. That is known only after all sinks are

@@ -1,0 +1,242 @@
+//! Groups a job's CDC tables by database, and chooses the replication slot of each group's reader.
+//!
+//! A new reader takes the slot that its first table names. The plan records that choice, because an upgrade can
+//! remove that table, or move it to another generation.
+//!
+//! Invariant: a reader keeps its slot for as long as any of its tables keeps its state.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
+use streamkeeper_connectors::sharing::MAX_CHECKPOINT_DELAY;
+use streamkeeper_dataflow::config::parse_duration;
+use streamkeeper_dataflow::plan::{PlanRecord, SEPARATE_READERS};
+
+use super::delivery::{Delivery, SinkKind};
+use super::mirrors::snapshot_id;
+use super::tables::tables;
+use super::watermark_options;
+use crate::plan::changelog::is_changelog;
+use crate::plan::digest::{fingerprint, table_text};
+use crate::plan::features::Feature;
+use crate::plan::sink::SinkPlan;
+use crate::plan::{Node, Table};
+use crate::planner_config::PlannerConfig;
+
+const DECISION_KEY: &str = "readers";
+
+/// The hexadecimal digits of a table's id. Ids are short because a job's spec has one for each table.
+const ID_DIGITS: usize = 10;
+
+/// The replication slot of a reader.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct ReaderSlot {
+    pub(crate) name: String,
+    /// The generation that has created the slot.
+    pub(crate) generation: String,
+    /// The id of the table whose option renames the slot, and the value of that option.
+    owner: String,
+    declared_name: String,
+    /// The ids of the reader's tables, separated by spaces.
+    tables: String,
+}
+
+/// A table that names a slot.
+struct Member {
+    id: String,
+    generation: String,
+    declared_name: String,
+    is_backfilled: bool,
+}
+
+/// The tables of one reader.
+#[derive(Default)]
+pub(crate) struct ReaderGroup {
+    pub(crate) slot: Option<ReaderSlot>,
+    members: Vec<Member>,
+    /// Identifies each scan.
+    scans: BTreeSet<String>,
+    /// Whether a table has watermarks that wait for the snapshot, or a sink waits for transaction boundaries.
+    needs_scan_tasks: bool,
+}
+
+impl ReaderGroup {
+    /// Whether the reader has a task of its own. Otherwise it is an ordinary source.
+    pub(crate) fn has_own_task(&self) -> bool {
+        self.needs_scan_tasks || self.scans.len() > 1
+    }
+
+    pub(crate) fn scan_count(&self) -> usize {
+        self.scans.len()
+    }
+
+    fn slot_of(&self, owner: &Member) -> ReaderSlot {
+        let ids = BTreeSet::from_iter(self.members.iter().map(|member| member.id.as_str()));
+        ReaderSlot {
+            name: owner.declared_name.clone(),
+            generation: owner.generation.clone(),
+            owner: owner.id.clone(),
+            declared_name: owner.declared_name.clone(),
+            tables: Vec::from_iter(ids).join(" "),
+        }
+    }
+
+    /// Continues a recorded slot, if any of its tables is in this group.
+    fn inherit(&self, recorded: &ReaderSlot) -> Option<ReaderSlot> {
+        let ids = BTreeSet::from_iter(recorded.tables.split(' '));
+        let known = self.members.iter().filter(|member| ids.contains(&*member.id));
+        let owner = known.min_by_key(|member| member.id != recorded.owner)?;
+
+        let is_renamed = owner.id == recorded.owner && owner.declared_name != recorded.declared_name;
+        let name = if is_renamed { &owner.declared_name } else { &recorded.name };
+        Some(ReaderSlot {
+            name: name.clone(),
+            generation: recorded.generation.clone(),
+            ..self.slot_of(owner)
+        })
+    }
+}
+
+/// The readers of a job.
+#[derive(Default)]
+pub(crate) struct Readers {
+    pub(crate) groups: BTreeMap<String, ReaderGroup>,
+    /// The slots of an earlier planning, by the key of their group.
+    recorded: BTreeMap<String, ReaderSlot>,
+    /// Whether the job has started at a plan version in which each table has its own slot.
+    keeps_separate_slots: bool,
+}
+
+fn declared_slot(table: &Table) -> Option<&String> {
+    table.options.get(table.capabilities().sharing?.slot_option?)
+}
+
+/// Whether the user lets checkpoints fall within the table's transactions.
+pub(crate) fn tears_transactions(table: &Table) -> bool {
+    let delay = table.options.get(MAX_CHECKPOINT_DELAY);
+    delay.is_some_and(|delay| parse_duration(delay).is_ok_and(|delay| delay.is_zero()))
+}
+
+impl Readers {
+    /// Removes the readers' decisions from a record, where the optimizer would take them for its own.
+    pub(crate) fn take_from(record: &mut PlanRecord) -> Self {
+        let recorded =
+            record.decisions.remove(DECISION_KEY).and_then(|text| serde_json::from_str(&text).ok());
+        Self {
+            groups: BTreeMap::new(),
+            recorded: recorded.unwrap_or_default(),
+            keeps_separate_slots: record.decisions.remove(SEPARATE_READERS).is_some(),
+        }
+    }
+
+    /// Whether the table needs a reader of its own. A shared reader cannot pause one table.
+    fn is_separate(&self, table: &Table) -> bool {
+        watermark_options::is_aligned(table) || (self.keeps_separate_slots && declared_slot(table).is_some())
+    }
+
+    /// The key of the table's group, if it has one.
+    pub(crate) fn key(&self, table: &Table, config: &PlannerConfig) -> Option<String> {
+        if !config.features.has(Feature::SharedReaders) || table.jar.is_some() {
+            return None;
+        }
+
+        let database = (table.capabilities().sharing?.key)(&table.options)?;
+        let mut key = format!("{} {database}", table.provider.definition?.name);
+        if self.is_separate(table) {
+            key += &format!(" {} {} {:?}", config.generation, table.name(), declared_slot(table));
+        }
+        Some(fingerprint(&key))
+    }
+
+    /// Whether the sink can get rows that only a part of a transaction explains, and boundaries can hide them.
+    pub(crate) fn can_hide_torn_rows(
+        &self,
+        sink: &SinkPlan,
+        delivery: &Delivery,
+        config: &PlannerConfig,
+    ) -> bool {
+        if sink.is_query() || delivery.kind == SinkKind::Table || !is_changelog(&sink.plan) {
+            return false;
+        }
+
+        let mut keys = BTreeSet::new();
+        let mut combines_rows = false;
+        for plan in sink.plan.nodes() {
+            match &plan.node {
+                Node::Scan { table, .. }
+                    if tears_transactions(table) || watermark_options::is_aligned(table) =>
+                {
+                    return false;
+                }
+                Node::Scan { table, .. } => keys.extend([self.key(table, config)]),
+                _ if plan.inputs().is_empty() => return false,
+                Node::Join { .. } | Node::MultiJoin { .. } | Node::Aggregate { .. } | Node::Rank { .. } => {
+                    combines_rows = true
+                }
+                _ => {}
+            }
+        }
+
+        // The changelog of a query on one table is deterministic, and its readers may rely on each change.
+        let shows_history = delivery.kind != SinkKind::Upsert || sink.table.capabilities().needs_every_change;
+        let has_one_reader = keys.len() == 1 && !keys.contains(&None);
+        let names = BTreeSet::from_iter(tables(&sink.plan).into_iter().map(Table::name));
+        combines_rows && has_one_reader && (names.len() > 1 || !shows_history)
+    }
+
+    /// Adds the tables that a sink reads.
+    pub(crate) fn add(&mut self, sink: &SinkPlan, delivery: &Delivery, config: &PlannerConfig) {
+        let snapshot_id = snapshot_id(sink);
+        let has_boundaries = self.can_hide_torn_rows(sink, delivery, config);
+        for table in tables(&sink.plan) {
+            let Some(key) = self.key(table, config) else { continue };
+            let generation = &config.generation;
+            let group = self.groups.entry(key).or_default();
+            group.scans.insert(format!("{generation} {snapshot_id:?} {}", table_text(table)));
+            group.needs_scan_tasks |=
+                has_boundaries || (table.watermark.is_some() && !watermark_options::is_aligned(table));
+
+            let Some(declared_name) = declared_slot(table).cloned() else { continue };
+            group.members.push(Member {
+                id: fingerprint(&format!("{generation} {}", table.name()))[..ID_DIGITS].to_owned(),
+                generation: generation.clone(),
+                declared_name,
+                is_backfilled: config.backfill.is_some(),
+            });
+        }
+    }
+
+    /// Chooses the slots once all sinks are added, and records them.
+    pub(crate) fn choose_slots(&mut self, record: &mut PlanRecord) {
+        let mut unclaimed = std::mem::take(&mut self.recorded);
+        for (key, group) in &mut self.groups {
+            group.slot = unclaimed.get(key).and_then(|recorded| group.inherit(recorded));
+            if group.slot.is_some() {
+                unclaimed.remove(key);
+            }
+        }
+        // A group has another key after a change of its host or user.
+        for recorded in unclaimed.values() {
+            let mut groups = self.groups.values_mut();
+            if let Some(heir) = groups.find(|group| group.slot.is_none() && group.inherit(recorded).is_some())
+            {
+                heir.slot = heir.inherit(recorded);
+            }
+        }
+        for group in self.groups.values_mut().filter(|group| group.slot.is_none()) {
+            let owner = group.members.iter().min_by_key(|member| member.is_backfilled);
+            group.slot = owner.map(|owner| group.slot_of(owner));
+        }
+
+        let slots = BTreeMap::from_iter(
+            self.groups.iter().filter_map(|(key, group)| Some((key, group.slot.as_ref()?))),
+        );
+        if slots.is_empty() {
+            return;
+        }
+        record.decisions.insert(DECISION_KEY.to_owned(), serde_json::json!(slots).to_string());
+        if self.keeps_separate_slots {
+            record.decisions.insert(SEPARATE_READERS.to_owned(), true.to_string());
+        }
+    }
+}

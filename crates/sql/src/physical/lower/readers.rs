@@ -1,0 +1,243 @@
+//! Plans the [readers](crate::analysis::readers) of databases, and the buffers that hide torn transactions.
+//!
+//! Invariant: a table's uid and state depend neither on its reader's other tables, nor on its task.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use streamkeeper_connectors::connector::OptionMap;
+use streamkeeper_connectors::sharing::{ReaderRequest, ReaderTable};
+use streamkeeper_connectors::table::{ScanRequest, TableDescriptor};
+use streamkeeper_dataflow::backfill::FIRST_GENERATION;
+use streamkeeper_dataflow::shared_source::TableRouter;
+
+use super::Lowering;
+use crate::analysis::delivery::{Delivery, SinkKind};
+use crate::analysis::readers::{ReaderGroup, tears_transactions};
+use crate::analysis::tables::tables;
+use crate::error::{ErrorKind, SqlError};
+use crate::operators::transaction_buffer::{Netting, TransactionBuffer};
+use crate::physical::dag::{ReaderTask, Task};
+use crate::physical::kind::OperatorKind;
+use crate::physical::node::{Distribution, Implementation, NodeId, PhysicalNode};
+use crate::plan::Table;
+use crate::plan::sink::{ResultDestination, SinkPlan};
+use crate::plan::versions::projected_table;
+
+/// With more copies than this, each runs at parallelism 1, and several share a task.
+const MAX_PARALLEL_COPIES: usize = 16;
+
+/// Each step of a task checks the timers of all its operators, and its sinks commit one after the other.
+const MAX_COPIES_PER_TASK: usize = 64;
+
+/// A reader whose tables are being lowered.
+pub(super) struct PlannedReader {
+    /// Any of the tables.
+    table: Table,
+    tables: Vec<ReaderTable>,
+    scans: Vec<NodeId>,
+    /// The slots that a resnapshot discards, by name.
+    reset_slots: BTreeMap<String, OptionMap>,
+    /// A table with the slot of the backfill's shadow job.
+    shadow_table: Option<TableDescriptor>,
+    /// The chains that will share tasks.
+    copies: Vec<Vec<NodeId>>,
+}
+
+impl Lowering<'_> {
+    pub(super) fn reader_of(&self, table: &Table) -> Option<&ReaderGroup> {
+        self.readers.groups.get(&self.readers.key(table, self.config)?)
+    }
+
+    /// The generation whose slot the table is read through.
+    fn slot_generation(&self, table: &Table) -> &str {
+        match self.reader_of(table).and_then(|reader| reader.slot.as_ref()) {
+            Some(slot) if !self.config.is_shadow() => &slot.generation,
+            _ => &self.config.generation,
+        }
+    }
+
+    /// Sets the options that select the source's position on its server.
+    pub(super) fn assign_slot(&self, table: &Table, options: &mut OptionMap) {
+        if let Some(slot) = self.reader_of(table).and_then(|reader| reader.slot.as_ref())
+            && let Some(option) = slot_option(table)
+        {
+            options.insert(option.to_owned(), slot.name.clone());
+        }
+        if let Some(job) = &self.config.refresh_job {
+            job.adapt_source_options(options);
+        }
+        isolate(table, options, self.slot_generation(table));
+    }
+
+    /// Adds the source node `scan` to the table's reader, if it has one.
+    pub(super) fn add_to_reader(
+        &mut self,
+        table: &Table,
+        scan: NodeId,
+        descriptor: &TableDescriptor,
+        request: ScanRequest,
+    ) {
+        let Some(key) = self.readers.key(table, self.config) else { return };
+        let is_joining =
+            self.config.backfill.is_some() && self.slot_generation(table) != self.config.generation;
+        let resets_slot = self.resnapshots(descriptor);
+        let replaces_sink = resets_slot || (self.snapshot_id.is_some() && !self.config.is_shadow());
+
+        let reader = self.planned_readers.entry(key).or_insert_with(|| PlannedReader {
+            table: table.clone(),
+            tables: Vec::new(),
+            scans: Vec::new(),
+            reset_slots: BTreeMap::new(),
+            shadow_table: None,
+            copies: Vec::new(),
+        });
+        reader.scans.push(scan);
+        reader.tables.push(ReaderTable {
+            descriptor: descriptor.clone(),
+            scan: request,
+            replaces_sink,
+            is_joining,
+        });
+        if is_joining {
+            let shadow_table = reader.shadow_table.insert(descriptor.clone());
+            isolate(table, &mut shadow_table.options, &self.config.generation);
+        }
+
+        if resets_slot && let Some(option) = slot_option(table) {
+            // The job that a resnapshot replaces may have read each table through its own slot.
+            let declared = if self.config.resnapshot { table.options.get(option) } else { None };
+            for name in descriptor.options.get(option).into_iter().chain(declared) {
+                let options =
+                    reader.reset_slots.entry(name.clone()).or_insert_with(|| descriptor.options.clone());
+                options.insert(option.to_owned(), name.clone());
+            }
+        }
+    }
+
+    /// The key of the reader, if the sink is one of so many copies of its tables that they share tasks.
+    pub(super) fn packed_reader(&self, sink: &SinkPlan) -> Option<String> {
+        let table = projected_table(&sink.plan)?;
+        let needs_own_task = table.watermark.is_some()
+            || matches!(sink.collect, Some(ResultDestination::Stream { .. } | ResultDestination::Client(_)))
+            || !sink.plan.nodes().into_iter().all(|plan| self.is_used_once(plan));
+        if needs_own_task || self.reader_of(table)?.scan_count() <= MAX_PARALLEL_COPIES {
+            return None;
+        }
+        self.readers.key(table, self.config)
+    }
+
+    /// Joins the tasks from `first_task` on into one chain, and sets it aside. They form a path at parallelism 1.
+    pub(super) fn pack_copy(&mut self, reader: &str, first_task: usize) {
+        let Some(reader) = self.planned_readers.get_mut(reader) else { return };
+        let chain = Vec::from_iter(self.plan.tasks.drain(first_task..).flat_map(|task| task.nodes));
+        for pair in chain.windows(2) {
+            let inputs = &mut self.plan.nodes[pair[1]].inputs;
+            debug_assert!(inputs.len() == 1 && inputs[0].from == pair[0], "a copy is a path");
+            inputs[0].distribution = Distribution::Chained;
+        }
+        reader.copies.push(chain);
+        // A restore would replay the overtaken rows of one copy after the other.
+        self.plan.requires_alignment = true;
+    }
+
+    /// Adds the tasks of the packed copies.
+    pub(super) fn add_copy_tasks(&mut self) {
+        for PlannedReader { copies, .. } in self.planned_readers.values() {
+            let per_task = copies.len().div_ceil(self.config.parallelism).clamp(1, MAX_COPIES_PER_TASK);
+            for chains in copies.chunks(per_task) {
+                self.plan.tasks.push(Task { nodes: chains.concat(), parallelism: 1, reads_in_order: false });
+            }
+        }
+    }
+
+    /// Creates the sources of the readers, once it is known whether the job takes checkpoints.
+    pub(super) fn finish_readers(&mut self, sinks: &[&SinkPlan]) -> Result<(), SqlError> {
+        let can_resume = sinks.iter().any(|sink| match sink.collect {
+            Some(ResultDestination::Client(_) | ResultDestination::Reader(_)) => false,
+            Some(ResultDestination::Stream { .. }) => true,
+            _ => !sink.is_query() || self.plan.has_periodic_checkpoints,
+        });
+
+        for (key, reader) in std::mem::take(&mut self.planned_readers) {
+            let PlannedReader { table, tables, scans, reset_slots, shadow_table, .. } = reader;
+            let (Some(sharing), Some(connector)) = (table.capabilities().sharing, table.provider.definition)
+            else {
+                continue;
+            };
+            let request = ReaderRequest {
+                tables,
+                parallelism: self.config.parallelism,
+                can_resume,
+                reset_slots: reset_slots.into_values().collect(),
+                former_slot: shadow_table.as_ref().map(|table| table.options.clone()),
+            };
+            self.plan.sources.extend(shadow_table);
+            let source = (sharing.create)(&table.provider, request)
+                .map_err(|error| SqlError::new(ErrorKind::Configuration, error.to_string()))?;
+
+            if self.readers.groups[&key].has_own_task() {
+                let uid = self.uid(OperatorKind::Source, &key, &[]);
+                self.plan.readers.push(ReaderTask {
+                    uid,
+                    name: format!("{}[Reader]", connector.name),
+                    source,
+                    scans,
+                });
+            } else if let Implementation::Source(spec) = &mut self.plan.nodes[scans[0]].implementation {
+                assert_eq!(scans.len(), 1, "a table is scanned once for all its consumers");
+                spec.source = Arc::new(TableRouter::of_single_table(source));
+            }
+        }
+        Ok(())
+    }
+
+    /// Keeps parts of transactions from the sink's readers. Returns the operator to put before its writer, if it
+    /// needs one. `has_undo_log` is set if a write-ahead operator precedes it.
+    pub(super) fn hide_torn_rows(
+        &mut self,
+        sink: &SinkPlan,
+        delivery: &Delivery,
+        has_committer: bool,
+        has_undo_log: bool,
+    ) -> Option<PhysicalNode> {
+        if has_committer {
+            let is_aligned = |table: &Table| self.reader_of(table).is_some() && !tears_transactions(table);
+            let reads_transactions = tables(&sink.plan).into_iter().any(is_aligned);
+            self.plan.requires_alignment |= reads_transactions;
+            return None;
+        }
+        if !self.readers.can_hide_torn_rows(sink, delivery, self.config) {
+            return None;
+        }
+
+        let (netting, key) = match delivery.kind {
+            SinkKind::Upsert if !delivery.key.is_empty() => (Netting::Upserts, delivery.key.clone()),
+            SinkKind::KeyedRetract if has_undo_log => (Netting::KeyedRows, delivery.key.clone()),
+            // Without old rows, a removed pair would leave the row that it has replaced.
+            _ if !delivery.needs_before
+                || (delivery.kind == SinkKind::Changelog && delivery.materializer.is_some()) =>
+            {
+                return None;
+            }
+            _ => (Netting::Pairs, Vec::from_iter(0..sink.plan.schema.len())),
+        };
+        self.plan.requires_alignment = true;
+        let uid = self.uid(OperatorKind::TransactionBuffer, &sink.table.name(), &[]);
+        Some(PhysicalNode::operator(OperatorKind::TransactionBuffer, uid, move |_| {
+            Box::new(TransactionBuffer::new(key.clone(), netting))
+        }))
+    }
+}
+
+fn slot_option(table: &Table) -> Option<&'static str> {
+    table.capabilities().sharing?.slot_option
+}
+
+fn isolate(table: &Table, options: &mut OptionMap, generation: &str) {
+    if generation != FIRST_GENERATION
+        && let Some(rereading) = table.capabilities().rereading
+    {
+        (rereading.isolate)(options, generation);
+    }
+}
