@@ -1,6 +1,6 @@
 """Reads the current rows of an Iceberg table in a local Hadoop catalog. Unlike PyIceberg, it applies equality deletes.
 
-It supports neither schema nor partition evolution.
+It matches columns by field id, and does not support partition evolution.
 """
 
 import json
@@ -36,12 +36,20 @@ def avro_records(uri: str) -> list[dict]:
         return list(fastavro.reader(file))
 
 
-def content_files(snapshot: dict) -> Iterator[ContentFile]:
+def file_rows(entry: dict, names: dict[int, str]) -> list[dict]:
+    table = parquet.ParquetFile(local_path(entry["file_path"])).read(use_threads=False)
+    if entry["content"] == POSITION_DELETES:
+        return table.to_pylist()
+    stored_names = {int(field.metadata[b"PARQUET:field_id"]): field.name for field in table.schema}
+    return [{name: row.get(stored_names.get(field_id)) for field_id, name in names.items()} for row in table.to_pylist()]
+
+
+def content_files(snapshot: dict, names: dict[int, str]) -> Iterator[ContentFile]:
     for manifest in avro_records(snapshot["manifest-list"]):
         for entry in avro_records(manifest["manifest_path"]):
             if entry["status"] != DELETED_STATUS:
                 file = entry["data_file"]
-                rows = parquet.ParquetFile(local_path(file["file_path"])).read(use_threads=False).to_pylist()
+                rows = file_rows(file, names)
                 sequence_number = entry["sequence_number"] or manifest["sequence_number"]
                 yield ContentFile(file["file_path"], file["content"], sequence_number, file["partition"], file["equality_ids"], rows)
 
@@ -49,9 +57,10 @@ def content_files(snapshot: dict) -> Iterator[ContentFile]:
 def read_table(directory: Path) -> list[dict]:
     latest = max(directory.glob("metadata/v*.metadata.json"), key=lambda path: int(path.name[1:].partition(".")[0]))
     metadata = json.loads(latest.read_text())
-    names = {field["id"]: field["name"] for field in metadata["schemas"][-1]["fields"]}
+    schema = next(schema for schema in metadata["schemas"] if schema["schema-id"] == metadata["current-schema-id"])
+    names = {field["id"]: field["name"] for field in schema["fields"]}
     current = [snapshot for snapshot in metadata.get("snapshots", []) if snapshot["snapshot-id"] == metadata["current-snapshot-id"]]
-    files = [file for snapshot in current for file in content_files(snapshot)]
+    files = [file for snapshot in current for file in content_files(snapshot, names)]
     deleted_positions = {(row["file_path"], row["pos"]) for file in files if file.content == POSITION_DELETES for row in file.rows}
 
     result = []

@@ -1,0 +1,53 @@
+"""Random database mirrors: through DDL, kills and rescales, each target equals its source, and `verify` agrees.
+
+A failure prints its history. CONTRIBUTING.md lists the parameters.
+"""
+
+import contextlib
+import tempfile
+
+import pytest
+
+from harness.binlog_server import BinlogServer
+from harness.job_histories.rounds import configure
+from harness.mirrors.rounds import PARAMETERS, Round
+from harness.paths import FOREIGN
+from harness.postgres import Postgres
+
+pytestmark = pytest.mark.needs("postgres", "mariadb")
+
+
+@pytest.fixture(scope="module")
+def server(module_directory):
+    """Returns the server of a kind, which is started on first use."""
+    servers = {}
+
+    def get(kind):
+        if kind in servers:
+            return servers[kind]
+
+        if kind.startswith("postgres"):
+            directory = cleanup.enter_context(tempfile.TemporaryDirectory(prefix="streamkeeper-test-"))
+            started = Postgres(directory, str(FOREIGN / "postgres18/bin") if kind == "postgres18" else None)
+            prepare = configure
+        else:
+            started = BinlogServer(kind, f"{module_directory}/{kind}")
+            prepare = BinlogServer.create_users
+        cleanup.callback(started.stop)
+        started.start()
+        prepare(started)
+        return servers.setdefault(kind, started)
+
+    with contextlib.ExitStack() as cleanup:
+        yield get
+
+
+@pytest.mark.parametrize(("source", "other", "seeds"), [
+    pytest.param("postgres15", "mariadb", ("0", "0..90"), id="from_postgres15"),
+    pytest.param("mariadb", "postgres15", ("90", "90..180"), id="from_mariadb"),
+    pytest.param("postgres18", "mariadb", "180..240", id="from_postgres18", marks=[pytest.mark.nightly, pytest.mark.needs("postgres18")]),
+    pytest.param("mysql", "postgres15", "240..270", id="from_mysql_offsets", marks=[pytest.mark.nightly, pytest.mark.needs("mysql")]),
+    pytest.param("mysql-gtid", "postgres15", "270..300", id="from_mysql_gtids", marks=[pytest.mark.nightly, pytest.mark.needs("mysql")]),
+])
+def test_targets_equal_their_source(parameters, directory, server, source, other, seeds):
+    Round(parameters(seeds=seeds, **PARAMETERS), directory, server(source), server(other)).check()

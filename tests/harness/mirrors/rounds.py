@@ -1,0 +1,73 @@
+"""Runs the mirrors of some seeds from one server, continues after failures, and summarizes them."""
+
+import contextlib
+import random
+import shutil
+import traceback
+import uuid
+from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+
+from harness.binlog_server import BinlogServer
+from harness.checks import check
+from harness.job_histories.cluster import Cluster
+from harness.job_histories.history import HistoryError
+from harness.job_histories.rounds import Outcome, parse_seeds
+from harness.mirrors.databases import IcebergDatabase, create_database
+from harness.mirrors.scenario import EVENT_WEIGHTS, Scenario
+from harness.postgres import Postgres
+
+PARAMETERS = {"events": ",".join(EVENT_WEIGHTS), "kills": 0.3, "concurrency": 4, "timeout": 180}
+
+
+@dataclass(frozen=True)
+class Round:
+    # `binary`, `seeds` and the values of `PARAMETERS`.
+    args: SimpleNamespace
+    directory: str
+    source: Postgres | BinlogServer
+    # A target is on the source's server, on this server of the other dialect, or in Iceberg.
+    other: Postgres | BinlogServer
+
+    def check(self) -> None:
+        seeds = parse_seeds(self.args.seeds)
+        with ThreadPoolExecutor(self.args.concurrency) as pool:
+            outcomes = dict(zip(seeds, pool.map(self.run, seeds), strict=True))
+
+        counts = sum((outcome.counts for outcome in outcomes.values()), Counter())
+        print("\n" + "; ".join(f"{what}: {count}" for what, count in sorted(counts.items())), flush=True)
+        failures = {seed: outcome.failure for seed, outcome in outcomes.items() if outcome.failure}
+        check(not failures, f"{len(failures)} of {len(seeds)} mirrors failed; repeat one with --param seeds=N: {failures}")
+
+    def run(self, seed: int) -> Outcome:
+        rng = random.Random(f"deployment {seed}")
+        target_server = rng.choice([self.source, self.source, self.other, None])
+        roles = ["keeper", "jobmanager", "taskmanager"] if rng.random() < 0.2 else ["standalone"]
+        name = f"seed{seed}_{uuid.uuid4().hex[:6]}"
+        directory = Path(self.directory, name)
+        directory.mkdir()
+
+        journal = []
+        try:
+            with contextlib.ExitStack() as cleanup:
+                source = create_database(self.source, name, cleanup)
+                target = create_database(target_server, f"{name}_copy", cleanup) if target_server else IcebergDatabase(directory / "lake", "copy")
+                context = SimpleNamespace(binary=self.args.binary, directory=directory, cleanup=cleanup)
+                with contextlib.closing(Cluster(context, roles, self.args.timeout, lambda: None)) as cluster:
+                    journal = cluster.journal
+                    scenario = Scenario(seed, cluster, source, target)
+                    scenario.run(self.args.events.split(","), self.args.kills)
+        except (Exception, pytest.fail.Exception) as error:  # noqa: BLE001  it fails the round, after the other seeds have run
+            is_violation = isinstance(error, HistoryError)
+            report = "\n".join([f"\nseed {seed}: {error if is_violation else traceback.format_exc()}", f"files and logs: {directory}", *journal])
+            (directory / "report.txt").write_text(report + "\n")
+            print(report, flush=True)
+            return Outcome(Counter(), error.category if is_violation else type(error).__name__)
+
+        shutil.rmtree(directory)
+        return Outcome(scenario.counts)

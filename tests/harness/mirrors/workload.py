@@ -1,0 +1,255 @@
+"""Draws a schema, transactions across its tables, and DDL, and runs them on the source.
+
+Invariant: between transactions, the `amount` columns of the ledger tables add up to `TOTAL`.
+"""
+
+import datetime
+import itertools
+import random
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from decimal import Decimal
+
+from harness.mirrors.databases import SqlDatabase
+
+MAX_TABLES = 20
+TOTAL = 1_000_000
+# The target table into which the shards are merged.
+MERGED = "merged"
+
+
+@dataclass(frozen=True)
+class ColumnType:
+    draw: Callable[[random.Random], object]
+    # Converts the text of a value from any database into a comparable value.
+    parse: Callable[[str], object]
+    wider: str | None = None
+
+
+def draw_text(rng: random.Random, max_length: int) -> str:
+    return "".join(rng.choices("abZü東🎈,\"", k=rng.randint(0, max_length)))
+
+
+# The values of a wider type do not fit the narrower one. A long `text` is stored out of line by PostgreSQL.
+TYPES = {
+    "smallint": ColumnType(lambda rng: rng.randint(-999, 999), int, "int"),
+    "int": ColumnType(lambda rng: rng.randint(-2**30, 2**30), int, "bigint"),
+    "bigint": ColumnType(lambda rng: rng.randint(-2**62, 2**62), int),
+    "varchar(8)": ColumnType(lambda rng: draw_text(rng, 8), str, "varchar(40)"),
+    "varchar(40)": ColumnType(lambda rng: draw_text(rng, 40), str, "text"),
+    "text": ColumnType(lambda rng: rng.randbytes(3000 if rng.random() < 0.05 else 30).hex(), str),
+    "decimal(6, 2)": ColumnType(lambda rng: Decimal(rng.randint(-10**5, 10**5)) / 100, Decimal, "decimal(14, 2)"),
+    "decimal(14, 2)": ColumnType(lambda rng: Decimal(rng.randint(-10**13, 10**13)) / 100, Decimal),
+    "date": ColumnType(lambda rng: datetime.date.fromordinal(rng.randint(700_000, 750_000)), str),
+    "timestamp": ColumnType(lambda rng: f"{rng.randint(1950, 2090)}-03-29 02:30:00.{rng.randrange(1000):03}", datetime.datetime.fromisoformat),
+}
+KEYS = [{"id": "int"}, {"id": "bigint"}, {"code": "varchar(40)"}, {"region": "smallint", "id": "int"}]
+
+
+@dataclass
+class Table:
+    name: str
+    key: dict[str, str]
+    # The types of the columns that DDL may change.
+    columns: dict[str, str]
+    is_ledger: bool = False
+    is_shard: bool = False
+    # The amount of each row, by the number from which its key is derived.
+    amounts: dict[int, int] = field(default_factory=dict)
+
+    @property
+    def target(self) -> str:
+        return MERGED if self.is_shard else self.name
+
+    def types(self) -> dict[str, str]:
+        return self.key | {"amount": "bigint"} | self.columns
+
+    def key_values(self, number: int) -> list[str]:
+        values = {"id": str(number), "code": f"{'aBc'[number % 3]}{number}", "region": str(number % 3)}
+        return [values[column] for column in self.key]
+
+    def key_sql(self, number: int, separator: str = " AND ") -> str:
+        return separator.join(f"{column} = '{value}'" for column, value in zip(self.key, self.key_values(number), strict=True))
+
+
+class Workload:
+    def __init__(self, seed: int, source: SqlDatabase, note: Callable[[str], None]) -> None:
+        # The number of transactions depends on timing, so they must not consume the schema's random numbers.
+        self.schema_rng = random.Random(f"schema {seed}")
+        self.rng = random.Random(f"rows {seed}")
+        self.source = source
+        self.note = note
+        self.tables: list[Table] = []
+        self.name_numbers = itertools.count()
+        # Keys are unique across tables, and new ones fall between the old ones.
+        self.row_numbers = (number * 7919 % 1_000_003 for number in itertools.count(1))
+
+        self.ledgers = [self.draw_table() for _ in range(self.schema_rng.randint(2, 4))]
+        for table in self.ledgers:
+            table.is_ledger = True
+            self.create(table)
+        source.execute(self.insert(self.ledgers[0], [TOTAL]))
+
+        if self.schema_rng.random() < 0.4:
+            self.new_shard()
+            self.new_shard()
+        table_count = self.schema_rng.choice([4, 5, 6, 8, 12, MAX_TABLES])
+        while len(self.tables) < table_count:
+            self.new_table()
+
+    def literal(self, type_name: str) -> str:
+        return "NULL" if self.rng.random() < 0.1 else f"'{TYPES[type_name].draw(self.rng)}'"
+
+    def insert(self, table: Table, amounts: list[int]) -> str:
+        rows = []
+        for amount in amounts:
+            number = next(self.row_numbers)
+            table.amounts[number] = amount
+            rows.append(", ".join([*map(repr, table.key_values(number)), str(amount), *map(self.literal, table.columns.values())]))
+        return f"INSERT INTO {table.name} ({', '.join(table.types())}) VALUES ({'), ('.join(rows)})"
+
+    def change(self, table: Table) -> str:
+        kind = self.rng.choices(["insert", "delete", "amount", "value", "key", "all"], [5, 5, 4, 4, 2, 0.2])[0]
+        if kind == "insert" or not table.amounts:
+            return self.insert(table, [self.rng.randint(1, 99)])
+        if kind == "all":
+            table.amounts = {number: amount + 1 for number, amount in table.amounts.items()}
+            return f"UPDATE {table.name} SET amount = amount + 1"
+
+        number = self.rng.choice(list(table.amounts))
+        if kind == "delete":
+            del table.amounts[number]
+            return f"DELETE FROM {table.name} WHERE {table.key_sql(number)}"
+        if kind == "key":
+            new_number = next(self.row_numbers)
+            table.amounts[new_number] = table.amounts.pop(number)
+            return f"UPDATE {table.name} SET {table.key_sql(new_number, ', ')} WHERE {table.key_sql(number)}"
+        if kind == "value" and table.columns:
+            column = self.rng.choice(list(table.columns))
+            return f"UPDATE {table.name} SET {column} = {self.literal(table.columns[column])} WHERE {table.key_sql(number)}"
+        return self.deposit(table, self.rng.randint(1, 99))
+
+    def deposit(self, table: Table, amount: int) -> str:
+        if not table.amounts:
+            return self.insert(table, [amount])
+        number = self.rng.choice(list(table.amounts))
+        table.amounts[number] += amount
+        return f"UPDATE {table.name} SET amount = amount + {amount} WHERE {table.key_sql(number)}"
+
+    def transaction(self) -> None:
+        if self.rng.random() < 0.05:
+            self.source.execute(f"BEGIN; DELETE FROM {self.rng.choice(self.tables).name}; ROLLBACK")
+            return
+
+        first, last = self.rng.sample(self.ledgers, 2)
+        statements = [self.change(table) for table in [first, *self.rng.choices(self.tables, k=self.rng.randint(1, 4))]]
+        statements.append(self.deposit(last, TOTAL - sum(sum(table.amounts.values()) for table in self.ledgers)))
+        self.source.execute(f"BEGIN; {'; '.join(statements)}; COMMIT")
+
+    def run_ddl(self, statement: str) -> None:
+        self.note(statement)
+        self.source.execute(statement)
+
+    def new_name(self, prefix: str) -> str:
+        return f"{prefix}{next(self.name_numbers)}"
+
+    def sql_type(self, type_name: str) -> str:
+        return self.source.timestamp_type if type_name == "timestamp" else type_name
+
+    def draw_table(self) -> Table:
+        rng = self.schema_rng
+        return Table(self.new_name("t"), rng.choice(KEYS), {self.new_name("c"): rng.choice(list(TYPES)) for _ in range(rng.randint(1, 4))})
+
+    def create(self, table: Table) -> None:
+        columns = ", ".join(f"{name} {self.sql_type(type_name)}" for name, type_name in table.types().items())
+        statement = f"CREATE TABLE {table.name} ({columns}, PRIMARY KEY ({', '.join(table.key)}))"
+        if self.source.kind == "postgres" and (table.is_ledger or self.schema_rng.random() < 0.5):
+            statement += f"; ALTER TABLE {table.name} REPLICA IDENTITY FULL"
+        self.run_ddl(statement)
+
+        self.tables.append(table)
+        if pair_count := self.schema_rng.choice([0, 3, 10, 30, 150]):
+            self.source.execute(self.insert(table, [1] * pair_count + [-1] * pair_count))
+
+    def shards(self) -> list[Table]:
+        return [table for table in self.tables if table.is_shard]
+
+    def alter(self, table: Table, clause: str, removed: str | None, added: dict[str, str]) -> None:
+        """Alters all shards alike, with transactions while they are at different versions."""
+        for altered in self.shards() if table.is_shard else [table]:
+            self.run_ddl(f"ALTER TABLE {altered.name} {clause}")
+            altered.columns = {name: type_name for name, type_name in altered.columns.items() if name != removed} | added
+            self.transaction()
+
+    def draw_column(self, is_eligible: Callable[[str], object] = lambda type_name: True) -> tuple[Table, str]:
+        while not (columns := [(table, name) for table in self.tables for name, type_name in table.columns.items() if is_eligible(type_name)]):
+            self.add_column()
+        return self.schema_rng.choice(columns)
+
+    def draw_plain_table(self) -> Table:
+        while not (tables := [table for table in self.tables if not table.is_ledger and not table.is_shard]):
+            self.create(self.draw_table())
+        return self.schema_rng.choice(tables)
+
+    def new_table(self) -> None:
+        if len(self.tables) >= MAX_TABLES:
+            self.drop_table()
+        self.create(self.draw_table())
+
+    def new_shard(self) -> None:
+        if len(self.tables) >= MAX_TABLES:
+            self.drop_table()
+        model = (self.shards() or [self.draw_table()])[0]
+        self.create(Table(self.new_name("shard"), model.key, dict(model.columns), is_shard=True))
+
+    def drop_table(self) -> Table:
+        table = self.draw_plain_table()
+        self.tables.remove(table)
+        self.run_ddl(f"DROP TABLE {table.name}")
+        return table
+
+    def recreate_table(self) -> None:
+        table = self.drop_table()
+        self.create(Table(table.name, table.key, table.columns))
+
+    def rename_table(self) -> None:
+        table = self.draw_plain_table()
+        name = self.new_name("t")
+        self.run_ddl(f"ALTER TABLE {table.name} RENAME TO {name}")
+        table.name = name
+
+    def truncate(self) -> None:
+        table = self.schema_rng.choice([self.draw_plain_table(), *self.shards()[:1]])
+        table.amounts.clear()
+        self.run_ddl(f"TRUNCATE TABLE {table.name}")
+
+    def add_column(self) -> None:
+        rng = self.schema_rng
+        name = self.new_name("c")
+        type_name = rng.choice(list(TYPES))
+        clause = f"ADD {name} {self.sql_type(type_name)}"
+        # MySQL allows no literal default for `text`.
+        if type_name != "text" and rng.random() < 0.6:
+            clause += f" DEFAULT '{TYPES[type_name].draw(rng)}'"
+        if self.source.kind == "mysql":
+            clause += rng.choice(["", " FIRST", " AFTER amount"])
+        self.alter(rng.choice(self.tables), clause, None, {name: type_name})
+
+    def drop_column(self) -> None:
+        table, name = self.draw_column()
+        self.alter(table, f"DROP {name}", name, {})
+
+    def replace_column(self) -> None:
+        """The catalog looks the same afterwards, but the values are gone."""
+        table, name = self.draw_column()
+        self.alter(table, f"DROP {name}, ADD {name} {self.sql_type(table.columns[name])}", None, {})
+
+    def rename_column(self) -> None:
+        table, name = self.draw_column()
+        new_name = self.new_name("c")
+        self.alter(table, f"RENAME COLUMN {name} TO {new_name}", name, {new_name: table.columns[name]})
+
+    def widen_column(self) -> None:
+        table, name = self.draw_column(lambda type_name: TYPES[type_name].wider)
+        wider = TYPES[table.columns[name]].wider
+        self.alter(table, self.source.retype_clause(name, wider), None, {name: wider})
