@@ -12,6 +12,7 @@ import csv
 import glob
 import os
 import random
+import shutil
 import threading
 import time
 from collections.abc import Iterator
@@ -130,6 +131,10 @@ def test_types(runner):
     count = sum(2 * len(texts.split()) for texts in keys.values())
     table = database.log("keys[0-9]+", "k STRING, n INT, t STRING METADATA FROM 'table_name'", {"scan.startup.mode": "snapshot", "scan.incremental.snapshot.chunk.size": "1"})
     runner.rows(table + "SELECT COUNT(*), COUNT(DISTINCT t || k || CAST(n AS STRING)) FROM log;", [f"{count},{count}"])
+    parallel = APPEND | {"scan.incremental.snapshot.chunk.size": "1"}
+    table = database.log("keys[0-9]+", "k STRING, n INT, t STRING METADATA FROM 'table_name'", parallel)
+    found = rows_of(runner, f"SET 'parallelism.default' = '3'; {table} SELECT * FROM log LIMIT {count};")
+    same(runner, len(set(map(tuple, found))), count, "the rows of adjacent chunks")
 
 
 def test_character_sets(runner, parameters):
@@ -238,13 +243,13 @@ def test_configuration_errors(runner):
 
 
 @contextlib.contextmanager
-def copying(runner: JdbcRunner, name: str, table: str, options: dict[str, str]) -> Iterator[Job]:
+def copying(runner: JdbcRunner, name: str, table: str, options: dict[str, str], settings: str = "") -> Iterator[Job]:
     """A job that copies `id` and `v` into the table `name`."""
     directory = f"{runner.database.directory}/job-{name}"
     os.mkdir(directory)
     runner.database.ask(f"CREATE TABLE copies.{name} (id int PRIMARY KEY, v varchar(20))")
     columns = "id INT, v STRING, PRIMARY KEY (id) NOT ENFORCED"
-    script = KEYS.format(directory=directory) + runner.database.log(table, columns, options) + runner.table(name, columns) + f"INSERT INTO {name} SELECT * FROM log;"
+    script = KEYS.format(directory=directory) + settings + runner.database.log(table, columns, options) + runner.table(name, columns) + f"INSERT INTO {name} SELECT * FROM log;"
     job = Job(runner.binary, script, directory)
     job.start()
     try:
@@ -283,7 +288,7 @@ def test_schema_changes(runner):
     """Tables change, come and go while the job is away."""
     ask = runner.database.ask
     ask("CREATE TABLE d1 (id int PRIMARY KEY, v varchar(20), w varchar(20)); INSERT INTO d1 VALUES (1, 'a', '-'); CREATE TABLE e1 LIKE d1; INSERT INTO e1 VALUES (9, 'z', '-')")
-    with copying(runner, "d", "d[0-9]", {"scan.newly-added-table.enabled": "true"}) as job:
+    with copying(runner, "d", "d[0-9]", {"scan.newly-added-table.enabled": "true", "scan.divergence.mode": "warn"}) as job:
         has(runner, job, "d", "1a")
         checkpointed(job)
         job.kill()
@@ -324,6 +329,73 @@ def test_table_swap_fails_unless_the_copy_is_declared_identical(runner):
             file.write(script.replace("placeholder", "fresh"))
         job.start()
         has(runner, job, "swap", "1a,2b")
+
+
+def test_truncate_fails_a_copy_until_it_takes_a_new_snapshot(runner):
+    runner.database.ask("CREATE TABLE emptied (id int PRIMARY KEY, v varchar(20)); INSERT INTO emptied VALUES (1, 'a')")
+    with copying(runner, "emptied", "emptied", {}) as job:
+        has(runner, job, "emptied", "1a")
+        runner.database.ask("TRUNCATE emptied; INSERT INTO emptied VALUES (2, 'b')")
+        assert job.process.wait(300) != 0
+        assert "shop.emptied was truncated" in said(job) and "--resnapshot" in said(job)
+
+        shutil.rmtree(job.checkpoints, ignore_errors=True)
+        job.command.append("--resnapshot")
+        job.start()
+        has(runner, job, "emptied", "2b")
+
+
+def connections(database: BinlogServer, condition: str, after: int = 0) -> list[int]:
+    return [int(number) for number in database.ask(f"SELECT id FROM information_schema.processlist WHERE {condition} AND id > {after}")]
+
+
+def test_latest_offset_skips_no_row_in_a_restart_before_the_first_checkpoint(runner):
+    database = runner.database
+    database.ask("CREATE TABLE recent (id int PRIMARY KEY, v varchar(20)); INSERT INTO recent VALUES (1, 'a')")
+    newest = max(connections(database, "TRUE"))
+    settings = "SET 'execution.checkpointing.interval' = '1 h'; SET 'restart-strategy.fixed-delay.delay' = '1 s';"
+    with copying(runner, "recent", "recent", {"scan.startup.mode": "latest-offset", "connect.max-retries": "0"}, settings) as job:
+        wait_for(lambda: connections(database, "command LIKE 'Binlog%'", newest), "the binlog is not read", job)
+        [reader] = connections(database, "command LIKE 'Binlog%'", newest)
+        database.ask(f"KILL {reader}; INSERT INTO recent VALUES (2, 'b')")
+        has(runner, job, "recent", "2b")
+
+
+def test_many_tables_share_connections_and_are_not_read_again_when_one_is_added(runner, directory, parameters):
+    database = runner.database
+    names = [f"many{number}" for number in range(parameters(tables=(14, 1000)).tables)]
+    database.ask("".join(f"CREATE TABLE {name} (id int PRIMARY KEY, v varchar(20)); CREATE TABLE copies.{name} LIKE {name}; "
+                         f"INSERT INTO {name} VALUES (1, 'a');" for name in names))
+
+    @contextlib.contextmanager
+    def copying_all(tables: list[str]) -> Iterator[Job]:
+        columns = "id INT, v STRING, PRIMARY KEY (id) NOT ENFORCED"
+        script = KEYS.format(directory=directory) + f"SET 'execution.checkpointing.interval' = '{20 * len(names)} ms';"
+        script += "".join(database.log(name, columns, {}, f"{name}_log") + runner.table(name, columns) for name in tables)
+        inserts = "".join(f"INSERT INTO {name} SELECT * FROM {name}_log; " for name in tables)
+        job = Job(runner.binary, f"{script} BEGIN STATEMENT SET; {inserts} END;", directory)
+        job.command += ["-p", "2", *(["--allow-non-restored-state"] if job.has_checkpoint() else [])]
+        job.start()
+        try:
+            yield job
+        finally:
+            job.kill()
+
+    def copies() -> list[str]:
+        return database.ask("".join(f"SELECT GROUP_CONCAT(id, v ORDER BY id) FROM copies.{name};" for name in names))
+
+    newest = max(connections(database, "TRUE"))
+    with copying_all(names[:-1]) as job:
+        wait_for(lambda: set(copies()[:-1]) == {"1a"}, "the snapshots are not copied", job)
+        checkpointed(job)
+        assert len(connections(database, "command LIKE 'Binlog%'", newest)) == 1
+        assert len(connections(database, "user = 'al'", newest)) <= 8
+
+    # A second snapshot would overwrite the mark in the copy.
+    database.ask("".join(f"UPDATE copies.{name} SET v = 'marked'; INSERT INTO {name} VALUES (2, 'b');" for name in names))
+    with copying_all(names[1:]) as job:
+        wait_for(lambda: all(copy.endswith("2b") for copy in copies()[1:]), "the changes are not copied", job)
+        assert copies() == ["1marked", *["1marked,2b"] * (len(names) - 2), "1a,2b"]
 
 
 TABLES = """

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use streamkeeper_dataflow::OperatorResult;
 
 use super::Settings;
-use super::changes::BinlogCaptureSpec;
+use super::emitter::BinlogCaptureSpec;
 use super::layout::is_same_column_name;
 use super::progress::{SnapshotProgress, Tables, quoted};
 use super::server::Server;

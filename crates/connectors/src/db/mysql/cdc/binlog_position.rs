@@ -13,6 +13,12 @@ pub(super) struct Offset {
 }
 
 impl Offset {
+    /// The file's number and the offset in one number, which has the same order.
+    pub(super) fn to_number(&self) -> u64 {
+        let file = self.file.rsplit_once('.').and_then(|(_, number)| number.parse::<u64>().ok());
+        file.unwrap_or_default() << 32 | self.bytes.min(u32::MAX.into())
+    }
+
     /// Whether this offset is at or after `other`.
     pub(super) fn is_at_or_after(&self, other: &Self) -> bool {
         // Compare the name's length first, because the file number gains a digit when it overflows.
@@ -93,6 +99,34 @@ impl Gtids {
             ))
         };
         split_gtid_list(text).map(parse_gtid).collect::<Option<_>>().map(Self::MariaDb)
+    }
+
+    pub(super) fn contains(&self, gtid: &Gtid) -> bool {
+        match gtid {
+            Gtid::MySql { server, tag, number } => self.contains_interval(server, tag, (*number, *number)),
+            Gtid::MariaDb { domain, number, .. } => self.has_reached(*domain, *number),
+        }
+    }
+
+    pub(super) fn is_superset(&self, other: &Self) -> bool {
+        match other {
+            Self::MySql(servers) => servers.iter().all(|ServerGtids(server, intervals, tag)| {
+                intervals.iter().all(|interval| self.contains_interval(server, tag, *interval))
+            }),
+            Self::MariaDb(domains) => {
+                domains.iter().all(|(domain, _, number)| self.has_reached(*domain, *number))
+            }
+        }
+    }
+
+    fn contains_interval(&self, server: &[u8; 16], tag: &str, (first, last): (u64, u64)) -> bool {
+        let Self::MySql(servers) = self else { return false };
+        let found = servers.iter().find(|existing| existing.0 == *server && existing.2 == tag);
+        found.is_some_and(|found| found.1.iter().any(|interval| interval.0 <= first && last <= interval.1))
+    }
+
+    fn has_reached(&self, domain: u32, number: u64) -> bool {
+        matches!(self, Self::MariaDb(domains) if domains.iter().any(|last| last.0 == domain && last.2 >= number))
     }
 
     /// Adds a GTID. Returns false if it is from the other server flavor.

@@ -1,466 +1,303 @@
-//! Converts the binlog events of committed transactions into rows. Does I/O only through [`Catalog`] and
+//! Dispatches the events of committed transactions to the outputs. Does I/O only through [`Catalog`] and
 //! [`KeyComparator`].
 //!
-//! Invariant: after [`ChangeEmitter::resolve_changes`], the buffered rows are exactly the changes between the
-//! last stored progress and the current position.
+//! Invariant: the cost of a transaction without DDL depends only on the outputs whose tables it changes.
 
-use std::collections::HashMap;
-use std::ops::Range;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use arrow::array::RecordBatch;
+use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::spill::memory::StateMemory;
-use streamkeeper_dataflow::{OperatorError, OperatorResult, notice};
-use streamkeeper_types::row_kind::{DELETE, INSERT, UPDATE_AFTER, UPDATE_BEFORE};
-use streamkeeper_types::zone::Zone;
+use streamkeeper_formats::codec::BATCH_ROWS;
 
-use super::binlog_position::Offset;
-use super::binlog_values::BinlogColumnType;
-use super::change_counter::ChangeCounter;
+use super::binlog_position::{Gtid, Offset};
 use super::charset::Charset;
-use super::events::{Body, Query, RowsEvent, TableMap};
-use super::layout::{Kind, TableLayout};
-use super::progress::{Name, Progress, SnapshotProgress, Table, Tables};
-use super::projection::TableProjection;
-use super::statements::{Catalog, DdlApplier, Pattern, Statement};
-use super::table_map::{self, LoggedColumn};
-use super::text_rows::TextRows;
-use super::tokenizer::Syntax;
+use super::emitter::ChangeEmitter;
+use super::events::{Body, Query, RowsEvent};
+use super::failure::{ReadResult, for_each_output};
+use super::pattern::TableRouter;
+use super::progress::{BinlogPosition, Progress};
+use super::reader_progress::{OutputProgress, PositionsAhead, ReaderProgress};
+use super::statements::{Catalog, Statement};
+use super::tokenizer::{Syntax, Token, tokenize};
 use super::transactions::{Step, Transactions};
-use super::window::{Change, ChunkWindow, KeyComparator};
-use crate::db::cdc::{CdcProjection, ChangeBatchBuilder, DivergenceMode, RESNAPSHOT};
-use crate::db::mysql::client::Reader;
+use super::window::KeyComparator;
 
-/// Maximum number of cached table maps. The server assigns a new table id whenever it opens a table.
-const MAX_TABLE_MAPS: usize = 4096;
+/// Maximum size of the row events that are buffered for all outputs together.
+const MAX_BUFFERED_BYTES: usize = 8 << 20;
 
-/// The tables, columns and key to capture from the binlog.
-#[derive(Clone)]
-pub(super) struct BinlogCaptureSpec {
-    pub(super) pattern: Pattern,
-    pub(super) projection: Arc<CdcProjection>,
-    /// The columns of the declared PRIMARY KEY.
-    pub(super) key: Vec<String>,
-    /// Whether to fail or warn if the job has missed values of an added column.
-    pub(super) divergence: DivergenceMode,
-    /// Whether to fail or warn after DDL that adds or removes rows. The default is to warn, as in Flink and
-    /// earlier releases.
-    pub(super) ddl_divergence: DivergenceMode,
-}
-
-/// Decodes a table's rows from row events, based on its table map event.
-struct TableMapDecoder {
-    /// The raw table map event, for detecting a changed definition.
-    event: Vec<u8>,
-    /// The table's index among the captured tables.
-    table: Option<usize>,
-    /// The storage format of each column, and its logical type if the column is read.
-    columns: Vec<(BinlogColumnType, Option<Kind>)>,
-    /// The columns to decode, or `None` if the table's rows are only counted.
-    projection: Option<Arc<TableProjection>>,
-    /// The table's entries in [`Tables::null_columns`], each with the column's position in a row.
-    null_columns: Vec<(usize, (Name, String))>,
-}
-
-/// Converts binlog events to rows: `log` yields the committed events, and `emitter` decodes them.
+/// Converts binlog events to rows: `log` yields the committed events, and `outputs` decode them.
 pub(super) struct Changes {
     pub(super) log: Transactions,
-    pub(super) emitter: ChangeEmitter,
+    pub(super) router: TableRouter,
+    pub(super) outputs: Vec<ChangeEmitter>,
+    ahead: PositionsAhead,
+    transaction: Transaction,
+    pub(super) fill: BufferFill,
+    /// The time of the latest event of a transaction, in epoch milliseconds.
+    pub(super) event_time: Option<i64>,
 }
 
-/// The rows and table state derived from the binlog events so far.
-pub(super) struct ChangeEmitter {
-    spec: BinlogCaptureSpec,
-    zone: Zone,
-    /// Whether the job was restored. An earlier reader may then have emitted rows beyond the restored
-    /// progress.
-    pub(super) is_restored: bool,
-    pub(super) tables: Arc<Tables>,
-    pub(super) rows: ChangeBatchBuilder,
-    pub(super) window: ChunkWindow,
-    pub(super) counter: ChangeCounter,
-    table_maps: HashMap<u64, TableMapDecoder>,
-    /// Reused buffers for a row's before and after images.
-    row_images: [TextRows; 2],
-    /// A reused buffer for the byte range of each column in the last decoded image; `None` for NULL.
-    value_ranges: Vec<Option<Range<usize>>>,
-    /// A reused buffer for one converted value.
-    pub(super) scratch: Vec<u8>,
+/// The transaction that is being dispatched.
+#[derive(Default)]
+struct Transaction {
+    gtid: Option<Gtid>,
+    has_rows: bool,
+    /// The outputs of each table id.
+    routes: Vec<(u64, Arc<[usize]>)>,
+    /// The outputs that have begun the transaction, in ascending order.
+    outputs: Vec<usize>,
+}
+
+impl Transaction {
+    /// Begins the transaction in an output, unless that has happened. Returns false if the output skips it.
+    fn enlist(&mut self, output: usize, emitter: &mut ChangeEmitter, ahead: &PositionsAhead) -> bool {
+        if let Err(index) = self.outputs.binary_search(&output) {
+            if ahead.skips(output, self.gtid.as_ref()) {
+                return false;
+            }
+            self.outputs.insert(index, output);
+            emitter.counter.begin(self.gtid.clone(), self.has_rows);
+        }
+        true
+    }
+}
+
+/// How much the outputs have buffered.
+#[derive(Default)]
+pub(super) struct BufferFill {
+    bytes: usize,
+    max_rows: usize,
+    has_full_output: bool,
+}
+
+impl BufferFill {
+    fn add(&mut self, event: &RowsEvent<'_>, emitter: &ChangeEmitter) {
+        self.bytes += event.rows.map_or(0, |rows| rows.0.len());
+        self.max_rows = self.max_rows.max(emitter.rows.len());
+        self.has_full_output |= emitter.rows.is_full() || emitter.window.is_full();
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.bytes == 0
+    }
+
+    pub(super) fn is_full(&self) -> bool {
+        self.has_full_output || self.bytes >= MAX_BUFFERED_BYTES
+    }
+
+    /// Whether to send the rows between two transactions, so that only large transactions are sent in parts.
+    pub(super) fn is_half_full(&self) -> bool {
+        self.max_rows >= BATCH_ROWS / 2 || self.bytes >= MAX_BUFFERED_BYTES / 2
+    }
 }
 
 impl Changes {
+    /// Starts at the earliest of the outputs' positions.
     pub(super) fn new(
-        spec: &BinlogCaptureSpec,
-        zone: Zone,
-        progress: &Progress,
+        outputs: Vec<ChangeEmitter>,
+        progress: &[Progress],
         memory: Arc<StateMemory>,
-    ) -> Self {
-        let emitter = ChangeEmitter {
-            spec: spec.clone(),
-            zone,
-            is_restored: false,
-            tables: progress.tables.clone(),
-            rows: ChangeBatchBuilder::new(spec.projection.clone()),
-            window: ChunkWindow::default(),
-            counter: ChangeCounter::new(progress),
-            table_maps: HashMap::new(),
-            row_images: Default::default(),
-            value_ranges: Vec::new(),
-            scratch: Vec::new(),
-        };
-        Self { log: Transactions::new(progress.at.clone(), spec.pattern.clone(), memory), emitter }
+    ) -> OperatorResult<Self> {
+        let mut ahead = PositionsAhead::new(progress);
+        let mut start = ahead.earliest()?;
+        ahead.remove_reached(&start);
+        if start.gtids.is_some() {
+            // With GTIDs, the server reports the matching offset in its own binlog files.
+            start.offset = Offset::default();
+        }
+
+        let router = TableRouter::new(outputs.iter().map(|output| output.spec.pattern.clone()));
+        Ok(Self {
+            log: Transactions::new(start, router.clone(), memory),
+            router,
+            outputs,
+            ahead,
+            transaction: Transaction::default(),
+            fill: BufferFill::default(),
+            event_time: None,
+        })
     }
 
     /// Converts one event to rows. Returns false if the caller must first pass another binlog event to `log`.
-    pub(super) fn step(&mut self, server: &mut (impl Catalog + KeyComparator)) -> OperatorResult<bool> {
-        let emitter = &mut self.emitter;
-        match self.log.next()? {
-            None => return Ok(false),
-            Some(Step::Begin { gtid, has_rows }) => emitter.counter.begin(gtid, has_rows),
-            Some(Step::End) => {
-                emitter.counter.end().map_err(OperatorError::fatal)?;
-                if emitter.table_maps.len() > MAX_TABLE_MAPS {
-                    emitter.table_maps.clear();
-                }
+    pub(super) fn step(&mut self, server: &mut (impl Catalog + KeyComparator)) -> ReadResult<bool> {
+        let Self { log, router, outputs, ahead, transaction, fill, event_time } = self;
+        let (event, file) = match log.next()? {
+            None => {
+                ahead.remove_reached(&log.at);
+                return Ok(false);
             }
-            Some(Step::Event(event, file)) => match event.body {
-                Body::Query(query) if emitter.counter.count_change() => {
-                    emitter.resolve_changes(server)?;
-                    emitter.apply_ddl(
-                        &query,
-                        Offset { file: file.to_owned(), bytes: event.end.into() },
-                        server,
-                    )?;
+            Some(Step::Begin { gtid, has_rows }) => {
+                transaction.gtid = gtid;
+                transaction.has_rows = has_rows;
+                transaction.routes.clear();
+                return Ok(true);
+            }
+            Some(Step::End) => {
+                if let Some(gtid) = &transaction.gtid {
+                    ahead.add_transaction(gtid);
                 }
-                Body::Table(map) => emitter.apply_table_map(&map, server)?,
-                Body::Rows(rows) => emitter.apply_rows_event(&rows, i64::from(event.time) * 1000)?,
-                _ => {}
-            },
+                for_each_output(transaction.outputs.drain(..), |output| outputs[output].end_transaction())?;
+                return Ok(true);
+            }
+            Some(Step::Event(event, file)) => (event, file),
+        };
+
+        let time = *event_time.insert(i64::from(event.time) * 1000);
+        match event.body {
+            Body::Query(query) => {
+                let mut readers = Vec::new();
+                for (output, emitter) in outputs.iter_mut().enumerate() {
+                    if transaction.enlist(output, emitter, ahead) && emitter.counter.count_change() {
+                        readers.push(output);
+                    }
+                }
+                let at = Offset { file: file.to_owned(), bytes: event.end.into() };
+                apply_statement(&query, at, outputs, readers, server)?;
+            }
+            Body::Table(map) => {
+                let route = router.outputs(map.database, map.table);
+                for_each_output(route.iter().copied(), |output| {
+                    if !transaction.enlist(output, &mut outputs[output], ahead) {
+                        return Ok(());
+                    }
+                    outputs[output].apply_table_map(&map, server)
+                })?;
+                transaction.routes.retain(|(id, _)| *id != map.id);
+                transaction.routes.push((map.id, route));
+            }
+            Body::Rows(rows) => {
+                let route = transaction.routes.iter().find(|(id, _)| *id == rows.table);
+                let route = route.map_or(&[][..], |(_, route)| route);
+                let readers =
+                    route.iter().copied().filter(|output| transaction.outputs.binary_search(output).is_ok());
+                for_each_output(readers, |output| {
+                    outputs[output].apply_rows_event(&rows, time)?;
+                    fill.add(&rows, &outputs[output]);
+                    Ok(())
+                })?;
+            }
+            _ => {}
         }
         Ok(true)
     }
 
-    /// Stores the current position in `progress`. Call [`ChangeEmitter::resolve_changes`] first.
-    pub(super) fn store_progress(&self, progress: &mut Progress) {
-        progress.at.clone_from(&self.log.at);
-        progress.tables = self.emitter.tables.clone();
-        self.emitter.counter.store_progress(progress);
+    /// Takes the buffered rows of all outputs.
+    pub(super) fn take_batches(
+        &mut self,
+        server: &mut dyn KeyComparator,
+    ) -> ReadResult<Vec<(usize, RecordBatch)>> {
+        let mut batches = Vec::new();
+        for_each_output(0..self.outputs.len(), |output| {
+            let emitter = &mut self.outputs[output];
+            if emitter.window.has_unresolved() {
+                emitter.resolve_changes(server)?;
+            }
+            if emitter.rows.len() > 0 {
+                batches.push((output, emitter.take_batch()?));
+            }
+            Ok(())
+        })?;
+        self.fill = BufferFill::default();
+        Ok(batches)
+    }
+
+    /// Stores the position after the rows of [`Self::take_batches`] in `reader`.
+    pub(super) fn store_progress(&self, reader: &mut ReaderProgress) {
+        reader.at.clone_from(&self.log.at);
+        reader.is_in_transaction = !self.is_at_boundary();
+        for (output, emitter) in self.outputs.iter().enumerate() {
+            let stored = &reader.outputs[output];
+            if stored.follows_reader
+                && stored.progress.within == 0
+                && emitter.counter.is_at_boundary()
+                && Arc::ptr_eq(&stored.progress.tables, &emitter.tables)
+            {
+                continue;
+            }
+
+            let ahead = self.ahead.of_output(output);
+            let at = ahead.map_or_else(BinlogPosition::default, Clone::clone);
+            let mut progress =
+                Progress { at, tables: Arc::clone(&emitter.tables), ..stored.progress.clone() };
+            emitter.counter.store_progress(&mut progress);
+            Arc::make_mut(&mut reader.outputs)[output] =
+                Arc::new(OutputProgress { progress, follows_reader: ahead.is_none() });
+        }
+    }
+
+    /// Whether all outputs have emitted the same transactions, and each of them completely.
+    pub(super) fn is_at_boundary(&self) -> bool {
+        self.ahead.is_empty() && self.outputs.iter().all(|output| output.counter.is_at_boundary())
     }
 
     /// Whether all changes before `offset` were emitted, and no transaction is partly emitted.
     pub(super) fn has_reached(&self, offset: &Offset) -> bool {
-        self.log.at.offset.is_at_or_after(offset) && self.emitter.counter.is_at_boundary()
+        self.log.at.offset.is_at_or_after(offset) && self.is_at_boundary()
     }
 }
 
-impl ChangeEmitter {
-    pub(super) fn projection(
-        &self,
-        table: &Table,
-        catalog: &mut dyn Catalog,
-    ) -> OperatorResult<TableProjection> {
-        TableProjection::new(
-            table,
-            &self.spec.projection.columns,
-            &self.spec.key,
-            &self.tables.awaited_columns,
-            self.zone,
-            catalog,
-        )
-    }
-
-    /// Records which rows of a table the snapshot has emitted. Must be called between transactions.
-    pub(super) fn set_snapshot_progress(&mut self, table: usize, read: SnapshotProgress) {
-        let table = &mut Arc::make_mut(&mut self.tables).read[table];
-        // Clear `assumed`: the binlog was read to its end, so the layout is now known to be valid.
-        (table.read, table.assumed) = (read, None);
-        self.table_maps.clear();
-    }
-
-    /// Emits those changes buffered in the [`ChunkWindow`] whose rows the snapshot has already emitted.
-    pub(super) fn resolve_changes(&mut self, server: &mut dyn KeyComparator) -> OperatorResult<()> {
-        let last = self.tables.read.iter().find_map(|table| match &table.read {
-            SnapshotProgress::UpTo { last, .. } => Some(last.as_slice()),
-            _ => None,
-        });
-        self.window.resolve_changes(last.unwrap_or_default(), server, |change, is_emitted| {
-            let Change { projection, row, kind, is_new, time } = change;
-            let kinds = if is_emitted {
-                std::slice::from_ref(kind)
-            } else {
-                kinds_before_snapshot(self.is_restored, *is_new)
-            };
-            kinds.iter().try_for_each(|kind| {
-                projection.emit(row.row(), *kind, *time, &mut self.rows, &mut self.scratch)
-            })
-        })
-    }
-
-    fn apply_ddl(&mut self, query: &Query<'_>, at: Offset, catalog: &mut dyn Catalog) -> OperatorResult<()> {
-        let charset = match query.collation {
-            Some(collation) if !query.text.is_ascii() => {
-                let name = catalog.charset_of_collation(collation)?;
-                catalog.charset(&name)?
-            }
-            _ => None,
-        };
-        let text =
-            String::from_utf8_lossy(charset.unwrap_or(Charset::Utf8).decode(query.text, &mut self.scratch));
-        let statement = &Statement {
-            text: &text,
-            database: &String::from_utf8_lossy(query.database),
-            syntax: Syntax { sql_mode: query.sql_mode, is_mariadb: catalog.is_mariadb() },
-            server_collation: query.server_collation,
-            at,
-        };
-
-        let before = Arc::clone(&self.tables);
-        let pattern = &self.spec.pattern;
-        let tables = &mut self.tables;
-        let mut applier = DdlApplier {
-            statement,
-            pattern,
-            tables,
-            catalog,
-            divergence: self.spec.ddl_divergence,
-            affected_tables: Vec::new(),
-        };
-        applier.apply()?;
-        if !applier.affected_tables.is_empty() {
-            self.spec.track_added_columns(statement, &before, &mut self.tables)?;
-            self.window.is_invalidated = true;
-            self.table_maps.clear();
+/// Applies a statement to the outputs `readers`.
+fn apply_statement(
+    query: &Query<'_>,
+    at: Offset,
+    outputs: &mut [ChangeEmitter],
+    mut readers: Vec<usize>,
+    server: &mut (impl Catalog + KeyComparator),
+) -> ReadResult<()> {
+    let charset = match query.collation {
+        Some(collation) if !query.text.is_ascii() => {
+            let name = server.charset_of_collation(collation)?;
+            server.charset(&name)?
         }
-        Ok(())
-    }
-
-    fn apply_table_map(&mut self, map: &TableMap<'_>, catalog: &mut dyn Catalog) -> OperatorResult<()> {
-        if self.table_maps.get(&map.id).is_some_and(|cached| cached.event == map.raw_body) {
-            return Ok(());
-        }
-        let is_mapped_table = |table: &Table| {
-            table.name.database.as_bytes() == map.database && table.name.table.as_bytes() == map.table
-        };
-        let table = self.tables.read.iter().position(is_mapped_table);
-        let name = || [map.database, map.table].map(String::from_utf8_lossy).join(".");
-        let logged = table_map::parse_columns(map.columns, catalog.is_mariadb()).ok_or_else(|| {
-            OperatorError::fatal(format!(
-                "table {} has a column with an unknown storage format. If it is a temporal column \
-                 from before MySQL 5.6, run ALTER TABLE … FORCE",
-                name()
-            ))
-        })?;
-
-        if table.is_none() {
-            notice::warn(format_args!(
-                "table {} matches the pattern, but is not captured: it did not exist when the job \
-                 started. With 'scan.newly-added-table.enabled' = 'true', such tables are added when \
-                 the job is restored",
-                name()
-            ));
-        }
-
-        let is_needed = |table: &Table| {
-            table.read != SnapshotProgress::Nothing || (self.is_restored && table.assumed.is_none())
-        };
-        let projection = match table.filter(|at| is_needed(&self.tables.read[*at])) {
-            Some(at) => Some(Arc::new(self.projection_for_logged_columns(at, &logged, catalog)?)),
-            None => None,
-        };
-        let mut columns: Vec<_> = logged.iter().map(|column| (column.stored, None)).collect();
-        for source in projection.iter().flat_map(|projection| &projection.source_columns) {
-            if let Some(at) = source.at {
-                columns[at].1 = Some(source.kind.clone());
-            }
-        }
-
-        let mut null_columns = Vec::new();
-        if let Some(table) = table.map(|at| &self.tables.read[at]) {
-            let entries = self.tables.null_columns.iter().filter(|(name, _)| *name == table.name);
-            null_columns
-                .extend(entries.filter_map(|entry| Some((table.layout.find(&entry.1)?, entry.clone()))));
-        }
-
-        self.table_maps.insert(
-            map.id,
-            TableMapDecoder { event: map.raw_body.to_vec(), table, columns, projection, null_columns },
-        );
-        Ok(())
-    }
-
-    /// The projection that decodes a captured table's rows, given the columns in its table map event.
-    fn projection_for_logged_columns(
-        &mut self,
-        table_index: usize,
-        logged: &[LoggedColumn<'_>],
-        catalog: &mut dyn Catalog,
-    ) -> OperatorResult<TableProjection> {
-        if !table_map::has_names(logged) {
-            check_tracked_layout(&self.tables.read[table_index], logged, catalog)?;
-            if self.tables.read[table_index].assumed.as_ref().is_some_and(|assumed| !assumed.is_used) {
-                let assumed = &mut Arc::make_mut(&mut self.tables).read[table_index].assumed;
-                assumed.iter_mut().for_each(|assumed| assumed.is_used = true);
-            }
-        }
-        let table = &self.tables.read[table_index];
-        let layout = Arc::new(table_map::layout(logged, &table.layout, catalog)?);
-        self.projection(&Table { layout, ..table.clone() }, catalog)
-    }
-
-    fn apply_rows_event(&mut self, event: &RowsEvent<'_>, time: i64) -> OperatorResult<()> {
-        let Some(map) = self.table_maps.get_mut(&event.table) else { return Ok(()) };
-        let table = map.table.map(|at| &self.tables.read[at]);
-        let table_label =
-            || table.map_or_else(|| "a table".to_owned(), |table| format!("table {}", table.name));
-        let mut rest = event.rows.map_err(|setting| {
-            OperatorError::fatal(format!(
-                "the binlog does not contain full row images of {}: set {setting} on the server and \
-                 in all sessions. {RESNAPSHOT}",
-                table_label()
-            ))
-        })?;
-        self.window.is_invalidated |= map.table.is_some() && self.window.keyless_table == map.table;
-
-        let mut no_longer_null = Vec::new();
-        while !rest.0.is_empty() {
-            let sides = [event.has_old, event.has_new];
-            for (image, _) in self.row_images.iter_mut().zip(sides).filter(|(_, is_present)| *is_present) {
-                map.decode(&mut rest, image, &mut self.value_ranges).ok_or_else(|| {
-                    OperatorError::fatal(format!("the binlog has a malformed row of {}", table_label()))
-                })?;
-            }
-
-            no_longer_null
-                .extend(map.null_columns.extract_if(.., |(at, _)| self.value_ranges.get(*at) != Some(&None)));
-            let is_new = self.counter.count_change();
-            let (true, Some(projection), Some(table)) = (is_new, &map.projection, table) else { continue };
-            // An update that changes the key is emitted as a delete and an insert.
-            let [old, new] = self.row_images.each_ref().map(TextRows::row);
-            let is_update =
-                sides == [true; 2] && old.values(projection.key_start).eq(new.values(projection.key_start));
-            let kinds = if is_update { [UPDATE_BEFORE, UPDATE_AFTER] } else { [DELETE, INSERT] };
-            for side in (0..2).filter(|side| sides[*side]) {
-                let row = &self.row_images[side];
-                let kind = kinds[side];
-                let is_new = side == 1;
-                let emitted_kinds = match table.read {
-                    SnapshotProgress::All => &[kind][..],
-                    SnapshotProgress::UpTo { .. } => {
-                        self.window.add(Change {
-                            projection: projection.clone(),
-                            row: row.clone(),
-                            kind,
-                            is_new,
-                            time,
-                        });
-                        &[]
-                    }
-                    SnapshotProgress::Nothing | SnapshotProgress::Some => {
-                        kinds_before_snapshot(self.is_restored, is_new)
-                    }
-                };
-                for kind in emitted_kinds {
-                    projection.emit(row.row(), *kind, time, &mut self.rows, &mut self.scratch)?;
-                }
-            }
-        }
-
-        for (_, entry) in no_longer_null {
-            Arc::make_mut(&mut self.tables).null_columns.remove(&entry);
-        }
-        Ok(())
-    }
-}
-
-/// The row kinds to emit for a before or after image whose row the snapshot has not reached yet.
-///
-/// A failed reader may have emitted the row after its last checkpoint, to a sink that cannot roll back. So a
-/// before image is inserted and then deleted: this changes no aggregate, and removes the row from that sink.
-fn kinds_before_snapshot(is_restored: bool, is_new: bool) -> &'static [i8] {
-    if is_restored && !is_new { &[INSERT, DELETE] } else { &[] }
-}
-
-/// Fails if a table map event without column names does not match the table's tracked layout.
-fn check_tracked_layout(
-    table: &Table,
-    logged: &[LoggedColumn<'_>],
-    catalog: &mut dyn Catalog,
-) -> OperatorResult<()> {
-    let mut fits = table_map::fits(logged, &table.layout, catalog.is_mariadb());
-    if fits && logged.len() > table.layout.columns.len() {
-        // Extra columns are assumed to be hidden trailing columns, unless the server's current layout shows
-        // that a column was inserted between the tracked columns.
-        let is_shifted = |(current, _): &(TableLayout, Offset)| {
-            current.columns.len() == logged.len()
-                && table_map::fits(logged, current, false)
-                && current
-                    .columns
-                    .iter()
-                    .zip(&table.layout.columns)
-                    .any(|(current, tracked)| current.name != tracked.name)
-        };
-        fits = !catalog.layout(&table.name)?.as_ref().is_some_and(is_shifted);
-    }
-
-    if fits {
-        return Ok(());
-    }
-    let reason = match table.assumed {
-        Some(_) => {
-            "they were changed after the start position, or after the position from which they are unknown"
-        }
-        None => "they were changed by a statement that is not in the binlog",
+        _ => None,
     };
-    Err(OperatorError::fatal(format!(
-        "the columns of table {} in the binlog differ from its known schema: {reason}. {RESNAPSHOT}, \
-         with 'scan.startup.mode' = 'initial'. Setting binlog_row_metadata = FULL on the server \
-         avoids this",
-        table.name
-    )))
-}
+    let mut decoded = Vec::new();
+    let text = String::from_utf8_lossy(charset.unwrap_or(Charset::Utf8).decode(query.text, &mut decoded));
+    let statement = Statement {
+        text: &text,
+        database: &String::from_utf8_lossy(query.database),
+        syntax: Syntax { sql_mode: query.sql_mode, is_mariadb: server.is_mariadb() },
+        server_collation: query.server_collation,
+        at,
+    };
 
-impl TableMapDecoder {
-    /// Consumes one row, and writes the text of its projected columns to `image`.
-    fn decode(
-        &self,
-        rest: &mut Reader<'_>,
-        image: &mut TextRows,
-        value_ranges: &mut Vec<Option<Range<usize>>>,
-    ) -> Option<()> {
-        let nulls = rest.take(self.columns.len().div_ceil(8))?;
-        image.clear();
-        value_ranges.clear();
-
-        for (at, (stored, kind)) in self.columns.iter().enumerate() {
-            let begin = image.bytes.len();
-            let is_null = nulls[at / 8] >> (at % 8) & 1 == 1;
-            if !is_null {
-                let value = stored.read_value(rest)?;
-                kind.as_ref().map_or(Some(()), |kind| stored.write(kind, value, &mut image.bytes))?;
+    // Otherwise each output would parse every statement, and checkpoint the layouts of unrelated tables.
+    if outputs.len() > 1 {
+        let mut words = BTreeSet::new();
+        for token in tokenize(&text, statement.syntax, usize::MAX) {
+            if let Token::Word(word) | Token::Quoted(word) = token {
+                words.insert(if server.lowercases_names() { word.to_lowercase() } else { word });
             }
-            value_ranges.push((!is_null).then_some(begin..image.bytes.len()));
         }
-
-        image.values.extend(
-            self.projection
-                .iter()
-                .flat_map(|projection| &projection.source_columns)
-                .map(|source| value_ranges[source.at?].clone()),
-        );
-        Some(())
+        readers.retain(|output| words.iter().any(|word| outputs[*output].is_affected_by(word)));
     }
+
+    for_each_output(readers, |output| {
+        outputs[output].resolve_changes(server)?;
+        outputs[output].apply_ddl(&statement, server)
+    })
 }
 
 #[cfg(test)]
 mod tests {
-    use arrow::array::AsArray;
+    use arrow::array::{ArrayRef, AsArray, Int32Array};
     use arrow::datatypes::Int32Type;
     use streamkeeper_types::schema::{Field, TypeKind};
+    use streamkeeper_types::zone::Zone;
 
-    use super::super::progress::KeyColumn;
-    use super::super::statements::tests::{MockCatalog, pattern};
+    use super::super::binlog_position::Gtids;
+    use super::super::emitter::BinlogCaptureSpec;
+    use super::super::failure::ReadFailure;
+    use super::super::pattern::{NamePattern, Pattern};
+    use super::super::progress::{KeyColumn, SnapshotProgress};
+    use super::super::statements::tests::MockCatalog;
+    use super::super::text_rows::TextRows;
     use super::super::transactions::tests::log;
     use super::*;
     use crate::api::table::{ScanRequest, TableDescriptor};
+    use crate::db::cdc::{CdcProjection, DivergenceMode};
 
     impl KeyComparator for MockCatalog {
         fn are_at_most(&mut self, keys: &[String], last: &str) -> OperatorResult<Vec<bool>> {
@@ -469,6 +306,19 @@ mod tests {
     }
 
     fn changes(progress: &Progress) -> Changes {
+        shared_changes(&["t"], std::slice::from_ref(progress))
+    }
+
+    fn shared_changes(tables: &[&str], progress: &[Progress]) -> Changes {
+        let outputs = tables.iter().zip(progress).map(|(table, progress)| emitter(table, progress)).collect();
+        Changes::new(outputs, progress, StateMemory::of_process()).expect("the positions are ordered")
+    }
+
+    fn values(batch: &RecordBatch) -> Vec<i32> {
+        batch.column(0).as_primitive::<Int32Type>().values().to_vec()
+    }
+
+    fn emitter(name: &str, progress: &Progress) -> ChangeEmitter {
         let table = TableDescriptor {
             columns: vec![Field::new("id", TypeKind::Int.into())],
             ..TableDescriptor::default()
@@ -476,38 +326,39 @@ mod tests {
         let request = ScanRequest { projection: vec![0], ..ScanRequest::default() };
         let projection =
             Arc::new(CdcProjection::new(&table, &request, None, true).expect("the projected column exists"));
+        let exact = |name: &str| NamePattern::Exact(name.to_owned());
         let spec = BinlogCaptureSpec {
-            pattern: pattern(),
+            pattern: Pattern { database: exact("shop"), table: exact(name), identical_copies: exact("") },
             projection,
             key: Vec::new(),
             divergence: DivergenceMode::Fail,
             ddl_divergence: DivergenceMode::Warn,
         };
-        Changes::new(&spec, Zone::UTC, progress, StateMemory::of_process())
+        ChangeEmitter::new(&spec, Zone::UTC, progress)
     }
 
     /// Reads until the log ends or `max_rows` rows are buffered.
     fn read(changes: &mut Changes, words: &str, max_rows: usize) -> OperatorResult<Vec<i32>> {
         'log: for event in log(words) {
             changes.log.process_event(&event)?;
-            while changes.step(&mut MockCatalog)? {
-                if changes.emitter.rows.len() >= max_rows {
+            while changes.step(&mut MockCatalog).map_err(ReadFailure::into_first_error)? {
+                if changes.outputs[0].rows.len() >= max_rows {
                     break 'log;
                 }
             }
         }
-        changes.emitter.resolve_changes(&mut MockCatalog)?;
-        Ok(changes.emitter.rows.finish()?.column(0).as_primitive::<Int32Type>().values().to_vec())
+        changes.outputs[0].resolve_changes(&mut MockCatalog)?;
+        Ok(values(&changes.outputs[0].take_batch()?))
     }
 
     #[test]
     fn restored_reader_resumes_inside_a_transaction() {
         let words = "{|CREATE TABLE t (id tinyint)|t|+12|+34|}";
-        let mut progress = Progress::default();
+        let mut progress = ReaderProgress::new(vec![Progress::default()]);
         let mut first = changes(&Progress::default());
         assert_eq!(read(&mut first, words, 2).expect("rows"), [1, 2]);
         first.store_progress(&mut progress);
-        let stored = serde_json::to_string(&progress).expect("JSON");
+        let stored = serde_json::to_string(&progress.of_output(0)).expect("JSON");
         let mut second = changes(&serde_json::from_str(&stored).expect("the progress deserializes"));
         assert_eq!(read(&mut second, words, 9).expect("rows"), [3, 4]);
         assert!(second.has_reached(&Offset { file: String::new(), bytes: 600 }));
@@ -519,29 +370,65 @@ mod tests {
         read(&mut changes, "[|CREATE TABLE t (id tinyint)", 9).expect("a table");
 
         let key = vec![KeyColumn { name: "id".into(), collation: None }];
-        changes.emitter.set_snapshot_progress(0, SnapshotProgress::UpTo { key, last: vec![b"3".to_vec()] });
+        changes.outputs[0]
+            .set_snapshot_progress(0, SnapshotProgress::UpTo { key, last: vec![b"3".to_vec()] });
         assert_eq!(read(&mut changes, "{|t|+2458|}", 9).expect("rows"), [2]);
 
         // The chunk query saw row 5, but not yet row 4.
         let chunk = TextRows { bytes: b"56".to_vec(), values: [0..1, 0..1, 1..2, 1..2].map(Some).to_vec() };
-        let projection = changes
-            .emitter
-            .projection(&changes.emitter.tables.read[0], &mut MockCatalog)
+        let projection = changes.outputs[0]
+            .projection(&changes.outputs[0].tables.read[0], &mut MockCatalog)
             .expect("the table has the projected column");
-        let mut rows: Vec<u8> = Vec::new();
-        let finished = std::mem::take(&mut changes.emitter.window).finish(
-            &projection,
-            (&chunk, false),
-            &mut MockCatalog,
-            |row| {
-                rows.extend(row.values(1).flatten().flatten());
-                Ok(())
-            },
-        );
+        let ids: ArrayRef = Arc::new(Int32Array::from(vec![5, 6]));
+        let batch = RecordBatch::try_from_iter([("id", ids)]).expect("a batch");
+        let window = std::mem::take(&mut changes.outputs[0].window);
+        assert_eq!(values(&window.unchanged_rows(&projection, &chunk, batch).expect("a batch")), [6]);
 
-        finished.expect("the key comparison succeeds");
-        rows.sort_unstable();
-        assert_eq!(rows, b"456");
+        let changed = window.into_changed_rows(Some(&[b"6".to_vec()]), &mut MockCatalog).expect("rows");
+        assert_eq!(BTreeSet::from_iter(changed.iter().map(|row| row.bytes[0])), BTreeSet::from(*b"45"));
+    }
+
+    /// Reads from the outputs' earliest position for at most `steps` steps. Appends their rows to `emitted`.
+    fn advance(tables: &[&str], progress: &mut [Progress], emitted: &mut [Vec<i32>], mut steps: usize) {
+        let words = "[|CREATE TABLE t (id tinyint)|[|CREATE TABLE o (id tinyint)|{|t|+1|o|+2|t|+3|}|{|o|+4|}|{|o|+5|t|+6|}";
+        let mut changes = shared_changes(tables, progress);
+        let start = progress.iter().map(|output| output.at.offset.bytes).min().expect("an output");
+        changes.log.at.offset.bytes = start;
+        'log: for event in log(words).iter().skip(start as usize / 100) {
+            changes.log.process_event(event).expect("a valid event");
+            while changes.step(&mut MockCatalog).expect("a valid event") {
+                steps = steps.saturating_sub(1);
+                if steps == 0 && !changes.log.has_pending_statements() {
+                    break 'log;
+                }
+            }
+        }
+
+        for (output, batch) in changes.take_batches(&mut MockCatalog).expect("batches") {
+            emitted[output].extend(values(&batch));
+        }
+        let mut reader = ReaderProgress::new(progress.to_vec());
+        changes.store_progress(&mut reader);
+        for (output, progress) in progress.iter_mut().enumerate() {
+            *progress = reader.of_output(output);
+        }
+    }
+
+    #[test]
+    fn outputs_restored_at_different_positions_emit_each_change_once() {
+        for gtids in [None, Gtids::parse_mariadb("")] {
+            let start =
+                Progress { at: BinlogPosition { gtids, ..BinlogPosition::default() }, ..Progress::default() };
+            for (first, second) in (0..25).flat_map(|first| (0..25).map(move |second| (first, second))) {
+                let mut progress = vec![start.clone(); 3];
+                let mut emitted = vec![Vec::new(); 3];
+                advance(&["t"], &mut progress[..1], &mut emitted[..1], first);
+                advance(&["o", "t"], &mut progress[1..], &mut emitted[1..], second);
+                advance(&["t", "o", "t"], &mut progress, &mut emitted, (first + second) % 11);
+                advance(&["t", "o", "t"], &mut progress, &mut emitted, usize::MAX);
+                assert_eq!(emitted, [[1, 3, 6], [2, 4, 5], [1, 3, 6]], "after {first} and {second} steps");
+            }
+        }
     }
 
     #[test]
@@ -552,10 +439,10 @@ mod tests {
         {
             let mut changes = changes(&Progress::default());
             read(&mut changes, "[|CREATE TABLE t (id tinyint)", 9).expect("a table");
-            changes.emitter.set_snapshot_progress(0, snapshot_progress.clone());
+            changes.outputs[0].set_snapshot_progress(0, snapshot_progress.clone());
             assert_eq!(read(&mut changes, "{|t|+5|-4|}", 9).expect("rows"), [0; 0]);
-            changes.emitter.is_restored = true;
-            changes.emitter.set_snapshot_progress(0, snapshot_progress);
+            changes.outputs[0].is_restored = true;
+            changes.outputs[0].set_snapshot_progress(0, snapshot_progress);
             assert_eq!(read(&mut changes, "{|t|+6|-7|}", 9).expect("rows"), [7, 7]);
         }
     }

@@ -3,108 +3,168 @@
 //!
 //! Each chunk is emitted as of the current binlog position ([`ChunkWindow`]). So a reader can resume after
 //! any chunk, and every emitted change refers to a row that was already emitted.
+//!
+//! A *round* reads one chunk per connection, and emits them together. It takes them from different outputs, or
+//! else from adjacent ranges of one table. An output reads its tables one after another.
 
+use std::sync::Arc;
 use std::time::Duration;
 
-use streamkeeper_dataflow::{OperatorError, OperatorResult, notice};
+use arrow::array::RecordBatch;
+use streamkeeper_dataflow::{OperatorResult, notice};
 use streamkeeper_net::backoff::Backoff;
 use streamkeeper_types::row_kind::INSERT;
 
+use super::chunk_reader::{Chunk, MAX_CHUNK_BYTES, TableScan, fetch_chunks};
+use super::failure::{ReadFailure, ReadResult};
 use super::follow::{Session, reader_closed_error};
-use super::progress::{KeyColumn, Name, SnapshotProgress};
+use super::progress::{KeyColumn, SnapshotProgress};
+use super::server::Server;
 use super::text_rows::TextRows;
-use super::window::ChunkWindow;
 use crate::db::cdc::RESNAPSHOT;
 
-/// Maximum size of a chunk, however few rows it has.
-const MAX_CHUNK_BYTES: usize = 32 << 20;
+const MAX_SNAPSHOT_CONNECTIONS: usize = 16;
 /// After this many attempts, a warning explains why a table has not been read.
 const WARN_AFTER_ATTEMPTS: u32 = 100;
 
+/// An output whose snapshot is being read.
+struct Cursor {
+    output: usize,
+    /// The index of the table among the output's tables. DDL invalidates it together with the window.
+    table: usize,
+    /// `None` until the table's definition has been checked.
+    scan: Option<TableScan>,
+    /// The number of rounds since rows were last emitted.
+    attempts: u32,
+}
+
 impl Session<'_> {
-    pub(super) fn read_tables(&mut self) -> OperatorResult<()> {
-        if self.next_table().is_none() {
+    pub(super) fn read_tables(&mut self) -> ReadResult<()> {
+        if self.changes.outputs.iter().all(|output| output.tables.next_unread().is_none()) {
             return Ok(());
         }
+
+        let mut workers = Vec::new();
         if self.stream.is_none() {
+            // Without the binlog, only a single transaction makes the chunks consistent.
             self.server.execute("cannot read tables", "START TRANSACTION WITH CONSISTENT SNAPSHOT")?;
+        } else if self.sender.parallelism > 1 {
+            let count = self.sender.parallelism.min(MAX_SNAPSHOT_CONNECTIONS);
+            workers.resize_with(count, || self.server.with_new_connection());
         }
         self.catch_up()?;
 
-        // The current table's key, cached until the table is altered.
-        let mut cached_key: Option<(Name, Vec<KeyColumn>)> = None;
-        let mut limit = self.settings.chunk_rows;
-        let mut attempts = 0;
-        while let Some(at) = self.next_table() {
-            let name = self.changes.emitter.tables.read[at].name.clone();
-            self.changes.emitter.window = ChunkWindow::default();
-            let key = match cached_key.take().filter(|(cached_table, _)| *cached_table == name) {
-                Some((_, key)) => key,
-                None => match self.server.query_key_columns(&name) {
-                    Ok(key) => key,
-                    Err(error) => {
-                        self.ignore_if_table_changed(at, error)?;
-                        continue;
-                    }
-                },
-            };
-            let is_emitted = if self.check_key(at, &key)? {
-                self.read_chunk(at, &mut limit)?
-            } else {
-                self.read_keyless_table(at)?
-            };
-            cached_key = is_emitted.then(|| (name.clone(), key));
-            attempts = if is_emitted { 0 } else { attempts + 1 };
-            if attempts == WARN_AFTER_ATTEMPTS {
-                notice::warn(format_args!(
-                    "the snapshot of table {name} is waiting for a moment without concurrent \
-                     changes. A PRIMARY KEY would avoid this wait"
-                ));
+        let mut waiting = 0..self.outputs.len();
+        let mut cursors: Vec<Cursor> = Vec::new();
+        loop {
+            let has_unread = |output: &usize| self.changes.outputs[*output].tables.next_unread().is_some();
+            cursors.retain(|cursor| has_unread(&cursor.output));
+            let admitted = waiting.by_ref().filter(has_unread).take(workers.len().max(1) - cursors.len());
+            cursors.extend(admitted.map(|output| Cursor { output, table: 0, scan: None, attempts: 0 }));
+            if cursors.is_empty() {
+                return self.send();
+            }
+            self.read_round(&mut cursors, &mut workers)?;
+        }
+    }
+
+    fn read_round(&mut self, cursors: &mut [Cursor], workers: &mut [Server]) -> ReadResult<()> {
+        for cursor in cursors.iter_mut() {
+            self.open_window(cursor)?;
+        }
+        self.wait_for_visibility()?;
+
+        let scans: Vec<&TableScan> = cursors.iter().filter_map(|cursor| cursor.scan.as_ref()).collect();
+        let results = if workers.is_empty() {
+            scans.iter().map(|scan| Ok(vec![scan.read_chunk(&scan.after, None, &mut self.server)?])).collect()
+        } else {
+            fetch_chunks(&scans, &mut self.server, workers)
+        };
+        self.catch_up()?;
+
+        let mut batches = Vec::new();
+        for (cursor, chunks) in cursors.iter_mut().filter(|cursor| cursor.scan.is_some()).zip(results) {
+            if let Some(chunks) = self.unless_invalidated(cursor.output, chunks)? {
+                self.emit_chunks(cursor, chunks, &mut batches)
+                    .map_err(ReadFailure::of_output(cursor.output))?;
             }
         }
-        self.send()
+        self.send_after(batches)
     }
 
-    /// Returns a query's `error`, unless catching up with the binlog shows that the table was dropped or
-    /// altered meanwhile.
-    fn ignore_if_table_changed(&mut self, at: usize, error: OperatorError) -> OperatorResult<()> {
-        if error.is_recoverable() {
-            return Err(error);
+    /// Starts an output's window, and prepares its scan. A table without a key is read at once instead.
+    fn open_window(&mut self, cursor: &mut Cursor) -> ReadResult<()> {
+        let emitter = &mut self.changes.outputs[cursor.output];
+        debug_assert!(!emitter.window.has_unresolved());
+        if std::mem::take(&mut emitter.window).is_invalidated {
+            cursor.scan = None;
         }
-        let before = self.changes.emitter.tables.read.get(at).cloned();
-        self.catch_up()?;
-        if self.changes.emitter.tables.read.get(at) == before.as_ref() { Err(error) } else { Ok(()) }
+        let (None, Some(table)) = (&cursor.scan, emitter.tables.next_unread()) else { return Ok(()) };
+
+        let name = &emitter.tables.read[table].name;
+        cursor.table = table;
+        cursor.attempts += 1;
+        if cursor.attempts == WARN_AFTER_ATTEMPTS {
+            notice::warn(format_args!(
+                "the snapshot of table {name} is waiting for a moment without concurrent \
+                 changes. A PRIMARY KEY would avoid this wait"
+            ));
+        }
+
+        let key = self.server.query_key_columns(name);
+        if key.as_ref().is_err_and(|error| !error.is_recoverable()) {
+            self.catch_up()?;
+        }
+        let Some(key) = self.unless_invalidated(cursor.output, key)? else { return Ok(()) };
+        let scan = self.plan_scan(cursor, &key).map_err(ReadFailure::of_output(cursor.output))?;
+        if key.is_empty() {
+            return self.read_keyless_table(cursor, &scan);
+        }
+        cursor.scan = Some(scan);
+        Ok(())
     }
 
-    /// The table whose snapshot is in progress, or else the first one that has not been started.
-    fn next_table(&self) -> Option<usize> {
-        let tables = &self.changes.emitter.tables.read;
-        let in_progress = tables.iter().position(|table| matches!(table.read, SnapshotProgress::UpTo { .. }));
-        in_progress.or_else(|| tables.iter().position(|table| table.read == SnapshotProgress::Nothing))
+    /// Discards a query's result, or its permanent error, if the table was altered or dropped meanwhile.
+    fn unless_invalidated<T>(&self, output: usize, result: OperatorResult<T>) -> ReadResult<Option<T>> {
+        match result {
+            Err(error) if error.is_recoverable() => Err(error.into()),
+            _ if self.changes.outputs[output].window.is_invalidated => Ok(None),
+            result => result.map(Some).map_err(ReadFailure::of_output(output)),
+        }
     }
 
-    /// Prepares a table to be read in the order of `key`. Returns false if it has no key.
-    fn check_key(&mut self, at: usize, key: &[KeyColumn]) -> OperatorResult<bool> {
-        let table = &self.changes.emitter.tables.read[at];
+    /// Prepares a table to be read in the order of `key`.
+    fn plan_scan(&mut self, cursor: &Cursor, key: &[KeyColumn]) -> OperatorResult<TableScan> {
+        let emitter = &mut self.changes.outputs[cursor.output];
+        let table = &emitter.tables.read[cursor.table];
+        let mut after = Vec::new();
         match &table.read {
-            SnapshotProgress::UpTo { key: snapshot_key, .. } if snapshot_key == key => {}
+            SnapshotProgress::UpTo { key: snapshot_key, last } if snapshot_key == key => {
+                after.clone_from(last)
+            }
             SnapshotProgress::UpTo { last, .. } if !last.is_empty() => {
                 return Err(self.server.fatal_error(format!(
                     "the key of table {} changed during its snapshot. {RESNAPSHOT}",
                     table.name
                 )));
             }
-            _ if key.is_empty() => self.changes.emitter.set_snapshot_progress(at, SnapshotProgress::Nothing),
-            _ => self
-                .changes
-                .emitter
-                .set_snapshot_progress(at, SnapshotProgress::UpTo { key: key.to_vec(), last: Vec::new() }),
+            _ if key.is_empty() => emitter.set_snapshot_progress(cursor.table, SnapshotProgress::Nothing),
+            _ => emitter.set_snapshot_progress(
+                cursor.table,
+                SnapshotProgress::UpTo { key: key.to_vec(), last: Vec::new() },
+            ),
         }
-        Ok(!key.is_empty())
+
+        Ok(TableScan {
+            projection: emitter.projection(&emitter.tables.read[cursor.table], &mut self.server)?,
+            output: Arc::clone(&emitter.spec.projection),
+            after,
+            chunk_rows: self.outputs[cursor.output].chunk_rows,
+        })
     }
 
     /// Waits until all transactions read from the binlog before this call are visible to queries.
-    fn wait_for_visibility(&mut self) -> OperatorResult<()> {
+    fn wait_for_visibility(&mut self) -> ReadResult<()> {
         let begin = self.changes.log.at.offset.clone();
         let before = self.changes.log.count;
         let mut pause = Duration::ZERO;
@@ -113,7 +173,7 @@ impl Session<'_> {
             && !self.server.is_visible_up_to(&begin, self.changes.log.count - before)?
         {
             if self.sender.signals.is_closed() {
-                return Err(reader_closed_error());
+                return Err(reader_closed_error().into());
             }
             std::thread::sleep(pause);
             pause = backoff.next_delay();
@@ -122,115 +182,104 @@ impl Session<'_> {
         Ok(())
     }
 
-    /// Reads and emits one chunk. Returns false if it must be read again. Adapts `limit` to the number of
-    /// rows that fit into a chunk.
-    fn read_chunk(&mut self, at: usize, limit: &mut usize) -> OperatorResult<bool> {
-        let table = self.changes.emitter.tables.read[at].clone();
-        let projection = self.changes.emitter.projection(&table, &mut self.server)?;
-        let SnapshotProgress::UpTo { key, last } = table.read else { return Ok(false) };
-        self.wait_for_visibility()?;
-
-        let mut chunk = TextRows::default();
-        let mut count = 0;
-        let mut size_when_full = None;
-        let selected =
-            self.server.select((&projection, &projection.chunk_query(&last, *limit)), &mut chunk, |chunk| {
-                match size_when_full {
-                    Some((bytes, values)) => {
-                        chunk.bytes.truncate(bytes);
-                        chunk.values.truncate(values);
-                    }
-                    None => {
-                        count += 1;
-                        size_when_full = (chunk.num_bytes() > MAX_CHUNK_BYTES)
-                            .then_some((chunk.bytes.len(), chunk.values.len()));
-                    }
-                }
-                true
-            });
-        if let Err(error) = selected {
-            return self.ignore_if_table_changed(at, error).map(|()| false);
-        }
-
-        let is_last = size_when_full.is_none() && count < *limit;
-        *limit = if size_when_full.is_some() {
-            count
-        } else {
-            (*limit + limit.div_ceil(8)).min(self.settings.chunk_rows)
-        };
-        self.catch_up()?;
-        let emitter = &mut self.changes.emitter;
+    /// Emits adjacent chunks as of the end of their window, and advances the cursor.
+    fn emit_chunks(
+        &mut self,
+        cursor: &mut Cursor,
+        chunks: Vec<Chunk>,
+        batches: &mut Vec<(usize, RecordBatch)>,
+    ) -> OperatorResult<()> {
+        let Some(mut scan) = cursor.scan.take() else { return Ok(()) };
+        let emitter = &mut self.changes.outputs[cursor.output];
         let window = std::mem::take(&mut emitter.window);
-        if window.is_invalidated {
-            return self.send().map(|()| false);
+
+        let mut end = None;
+        for chunk in chunks {
+            // Aim below the size limit, because the chunks after a truncated one are read in vain.
+            let row_bytes = chunk.text.num_bytes() / chunk.batch.num_rows().max(1);
+            let fitting_rows = MAX_CHUNK_BYTES / 2 / row_bytes.max(1);
+            scan.chunk_rows = fitting_rows.clamp(1, self.outputs[cursor.output].chunk_rows);
+
+            let batch = window.unchanged_rows(&scan.projection, &chunk.text, chunk.batch)?;
+            if batch.num_rows() > 0 {
+                batches.push((cursor.output, batch));
+            }
+            end = chunk.end;
+        }
+        for row in window.into_changed_rows(end.as_deref(), &mut self.server)? {
+            scan.projection.emit(row.row(), INSERT, 0, &mut emitter.rows, &mut emitter.scratch)?;
         }
 
-        window.finish(&projection, (&chunk, is_last), &mut self.server, |row| {
-            projection.emit(row, INSERT, 0, &mut emitter.rows, &mut emitter.scratch)
-        })?;
-        let read = match chunk.rows(projection.source_columns.len()).next_back() {
-            Some(row) if !is_last => SnapshotProgress::UpTo {
-                key,
-                last: projection.order_key_values(row).map(<[u8]>::to_vec).collect(),
-            },
-            _ => SnapshotProgress::All,
-        };
-        emitter.set_snapshot_progress(at, read);
-        self.send().map(|()| true)
+        let mut read = SnapshotProgress::All;
+        if let Some(after) = end {
+            read = SnapshotProgress::UpTo { key: scan.projection.order.clone(), last: after.clone() };
+            cursor.scan = Some(TableScan { after, ..scan });
+        }
+        emitter.set_snapshot_progress(cursor.table, read);
+        cursor.attempts = 0;
+        Ok(())
     }
 
-    /// Reads a keyless table with a single query. Returns false if the binlog shows a concurrent change to
-    /// the table, in which case the caller must retry.
-    fn read_keyless_table(&mut self, at: usize) -> OperatorResult<bool> {
-        let projection =
-            self.changes.emitter.projection(&self.changes.emitter.tables.read[at], &mut self.server)?;
-        let what = format!("cannot read table {}", projection.name);
+    /// Reads a keyless table with a single query, unless the binlog shows a concurrent change to the table.
+    fn read_keyless_table(&mut self, cursor: &mut Cursor, scan: &TableScan) -> ReadResult<()> {
+        let name = &scan.projection.name;
+        let what = format!("cannot read table {name}");
         let has_log = self.stream.is_some();
+        let mut is_unchanged = true;
         if has_log {
-            self.changes.emitter.window.keyless_table = Some(at);
+            self.changes.outputs[cursor.output].window.keyless_table = Some(cursor.table);
             self.wait_for_visibility()?;
             self.server.execute(&what, "START TRANSACTION WITH CONSISTENT SNAPSHOT")?;
             // Read one row to take the metadata lock, which blocks DDL on the table until the transaction
             // ends.
-            self.server.execute(&what, &format!("SELECT 1 FROM {} LIMIT 1", projection.name.quoted()))?;
+            let locked = self.server.execute(&what, &format!("SELECT 1 FROM {} LIMIT 1", name.quoted()));
             self.catch_up()?;
-            self.send()?;
-            if std::mem::take(&mut self.changes.emitter.window).is_invalidated {
-                return self.server.execute(&what, "ROLLBACK").map(|()| false);
-            }
+            is_unchanged = self.unless_invalidated(cursor.output, locked)?.is_some();
         }
 
-        let Self { server, changes, emitted: progress, sender, .. } = self;
-        changes.emitter.set_snapshot_progress(at, SnapshotProgress::Some);
+        if is_unchanged {
+            self.emit_whole_table(cursor, scan).map_err(ReadFailure::of_output(cursor.output))?;
+            self.send()?;
+            cursor.attempts = 0;
+        }
+        if has_log {
+            self.server.execute(&what, "COMMIT")?;
+        }
+        Ok(())
+    }
+
+    fn emit_whole_table(&mut self, cursor: &Cursor, scan: &TableScan) -> OperatorResult<()> {
+        let Self { server, changes, emitted, sender, .. } = self;
+        let projection = &scan.projection;
+        debug_assert!(changes.fill.is_empty());
+        changes.outputs[cursor.output].set_snapshot_progress(cursor.table, SnapshotProgress::Some);
+
         let mut emit_row = |row: &mut TextRows| {
-            let emitter = &mut changes.emitter;
+            let emitter = &mut changes.outputs[cursor.output];
             projection.emit(row.row(), INSERT, 0, &mut emitter.rows, &mut emitter.scratch)?;
             row.clear();
             if emitter.rows.is_full() {
                 let batch = emitter.rows.finish()?;
-                changes.store_progress(progress);
-                if !sender.send(vec![(0, batch)], progress) {
+                changes.store_progress(emitted);
+                // A checkpoint should wait, because this query cannot be resumed.
+                emitted.is_in_transaction = true;
+                if !sender.send(vec![(cursor.output, batch)], emitted) {
                     return Err(reader_closed_error());
                 }
             }
             Ok(())
         };
 
+        let columns = &projection.source_columns;
+        let query = projection.range_query(columns, &[], &[]);
         let mut result: OperatorResult<()> = Ok(());
-        server.select((&projection, &projection.chunk_query(&[], 0)), &mut TextRows::default(), |row| {
+        server.select(&projection.name, columns, &query, &mut TextRows::default(), |row| {
             result = emit_row(row);
             result.is_ok()
         })?;
-
-        if result.is_err() {
-            self.server.disconnect();
-        }
         result?;
-        self.changes.emitter.set_snapshot_progress(at, SnapshotProgress::All);
-        self.send()?;
-        if has_log {
-            self.server.execute(&what, "COMMIT")?;
-        }
-        Ok(true)
+
+        changes.outputs[cursor.output].set_snapshot_progress(cursor.table, SnapshotProgress::All);
+        Ok(())
     }
 }

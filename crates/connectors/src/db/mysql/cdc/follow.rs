@@ -2,17 +2,20 @@
 
 use std::time::{Duration, Instant};
 
+use arrow::array::RecordBatch;
 use ring::rand::{SecureRandom, SystemRandom};
-use streamkeeper_dataflow::{OperatorError, OperatorResult, notice};
+use streamkeeper_dataflow::{OperatorError, notice};
 
-use super::binlog_position::{Gtids, Offset, encode_gtid_set};
+use super::binlog_position::{Gtids, encode_gtid_set};
 use super::changes::Changes;
-use super::progress::{BinlogPosition, Progress, SnapshotProgress};
+use super::emitter::ChangeEmitter;
+use super::failure::ReadResult;
+use super::progress::{BinlogPosition, Progress};
+use super::reader_progress::ReaderProgress;
 use super::server::{Server, literal};
-use super::setup::check_variables;
+use super::setup::{check_variables, prepare_outputs};
 use super::{MySqlStartupMode, Settings};
-use crate::db::cdc::CdcProjection;
-use crate::db::cdc::{ChangeLogReader, ChangeSender, RESNAPSHOT};
+use crate::db::cdc::{ChangeSender, RESNAPSHOT};
 use crate::db::mysql::client::{Address, Connection};
 use crate::db::{DatabaseError, TargetServerType};
 
@@ -25,119 +28,14 @@ const EMIT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The state of one attempt to read the binlog.
 pub(super) struct Session<'a> {
-    pub(super) settings: &'a Settings,
+    pub(super) outputs: &'a [Settings],
     pub(super) server: Server,
     pub(super) changes: Changes,
     /// The binlog connection, or `None` if only the snapshot is read.
     pub(super) stream: Option<Connection>,
-    pub(super) emitted: &'a mut Progress,
-    pub(super) sender: &'a ChangeSender<Progress>,
+    pub(super) emitted: &'a mut ReaderProgress,
+    pub(super) sender: &'a ChangeSender<ReaderProgress>,
     sent_at: Instant,
-}
-
-impl ChangeLogReader for Settings {
-    type Table = Self;
-    type TableProgress = Progress;
-    type Progress = Progress;
-
-    const NAME: &str = "mysql-cdc";
-
-    fn run_attempt(&self, emitted: &mut Progress, sender: &ChangeSender<Progress>) -> OperatorResult<()> {
-        let mut server = Server::open(&self.address)?;
-        if !self.is_bounded() {
-            check_variables(&server)?;
-        }
-
-        let is_restored = !emitted.server.is_empty();
-        if !is_restored {
-            if !sender.is_first_attempt && self.startup_mode == MySqlStartupMode::Initial {
-                notice::warn(format_args!(
-                    "the job failed before its first checkpoint, and takes a new snapshot of {}: a \
-                     sink that already published rows keeps those that were deleted in the meantime, \
-                     unless the job was started with --resnapshot",
-                    self.names
-                ));
-            }
-            *emitted = self.initial_progress(&mut server)?;
-            sender.send(Vec::new(), emitted);
-        }
-        self.resume(emitted, &mut server)?;
-
-        let zone = self.zone.or_else(|| emitted.zone.parse().ok());
-        let zone = zone.ok_or_else(|| {
-            server.fatal_error(format!("unknown server time zone {}: set 'server-time-zone'", emitted.zone))
-        })?;
-        let mut changes = Changes::new(&self.spec, zone, emitted, sender.memory.clone());
-        changes.emitter.is_restored = is_restored;
-        if emitted.at.gtids.is_some() {
-            // Clear the stored offset: with GTIDs, the server reports the matching offset in its own binlog
-            // files.
-            changes.log.at.offset = Offset::default();
-        }
-
-        let stream = (!self.is_bounded()).then(|| open(&self.address, &emitted.at)).transpose();
-        let stream = stream.map_err(|failure| server.operation_error("cannot read the binlog", failure))?;
-        let mut session =
-            Session { settings: self, server, changes, stream, emitted, sender, sent_at: Instant::now() };
-        match session.run() {
-            Err(_) if sender.signals.is_closed() => Ok(()),
-            done => done,
-        }
-    }
-
-    fn parse(
-        table: &crate::api::table::TableDescriptor,
-        request: &crate::api::table::ScanRequest,
-        options: &streamkeeper_formats::options::Options<'_>,
-    ) -> Result<Self, streamkeeper_types::ConnectorError> {
-        super::parse_table(table, request, options)
-    }
-
-    fn describe(settings: &Self) -> String {
-        format!("mysql-cdc {} ({})", super::server::endpoint(&settings.address), settings.names)
-    }
-
-    fn new(mut tables: Vec<Self>) -> Self {
-        tables.remove(0)
-    }
-
-    fn restore(&self, mut tables: Vec<Progress>) -> OperatorResult<Progress> {
-        Ok(tables.remove(0))
-    }
-
-    fn table_progress(&self, progress: &Progress, _: usize) -> Progress {
-        progress.clone()
-    }
-
-    fn projection(table: &Self) -> &CdcProjection {
-        &table.spec.projection
-    }
-
-    fn describe_position(progress: &Progress) -> String {
-        let part = if progress.within > 0 { "the transaction after " } else { "" };
-        format!("{part}{}", progress.at.offset)
-    }
-
-    fn retries(&self) -> u32 {
-        self.retries
-    }
-
-    fn is_bounded(&self) -> bool {
-        self.startup_mode == MySqlStartupMode::Snapshot
-    }
-
-    fn is_in_transaction(progress: &Progress) -> bool {
-        progress.within > 0
-    }
-
-    fn position(progress: &Progress, _: usize) -> u64 {
-        progress.at.offset.bytes
-    }
-
-    fn has_unread(progress: &Progress, _: usize) -> bool {
-        progress.server.is_empty()
-            || progress.tables.read.iter().any(|table| table.read != SnapshotProgress::All)
-    }
 }
 
 /// Opens a connection that streams the binlog from `from`.
@@ -183,41 +81,90 @@ pub(super) fn reader_closed_error() -> OperatorError {
     OperatorError::fatal("the source reader was closed")
 }
 
-impl Session<'_> {
-    fn run(&mut self) -> OperatorResult<()> {
+impl<'a> Session<'a> {
+    /// Connects, starts the new outputs, and checks that the others can resume.
+    pub(super) fn open(
+        outputs: &'a [Settings],
+        emitted: &'a mut ReaderProgress,
+        sender: &'a ChangeSender<ReaderProgress>,
+    ) -> ReadResult<Self> {
+        let Settings { address, startup_mode, .. } = &outputs[0];
+        let has_log = *startup_mode != MySqlStartupMode::Snapshot;
+        let mut server = Server::open(address)?;
+        if has_log {
+            check_variables(&server)?;
+        }
+
+        let mut progress: Vec<Progress> =
+            (0..outputs.len()).map(|output| emitted.of_output(output)).collect();
+        if !sender.is_first_attempt
+            && *startup_mode == MySqlStartupMode::Initial
+            && let Some(output) = progress.iter().position(|output| !output.has_started())
+        {
+            notice::warn(format_args!(
+                "the job failed before its first checkpoint, and takes a new snapshot of {}: a \
+                 sink that already published rows keeps those that were deleted in the meantime, \
+                 unless the job was started with --resnapshot",
+                outputs[output].names
+            ));
+        }
+        prepare_outputs(outputs, &mut progress, &mut server)?;
+
+        let mut emitters = Vec::new();
+        for (output, (settings, progress)) in outputs.iter().zip(&progress).enumerate() {
+            let zone = settings.zone.or_else(|| progress.zone.parse().ok()).ok_or_else(|| {
+                server.fatal_error(format!(
+                    "unknown server time zone {}: set 'server-time-zone'",
+                    progress.zone
+                ))
+            })?;
+            let mut emitter = ChangeEmitter::new(&settings.spec, zone, progress);
+            emitter.is_restored = emitted.outputs[output].progress.has_started();
+            emitters.push(emitter);
+        }
+        let changes = Changes::new(emitters, &progress, sender.memory.clone())?;
+        *emitted = ReaderProgress::new(progress);
+        sender.send(Vec::new(), emitted);
+
+        let stream = has_log.then(|| open(address, &changes.log.at)).transpose();
+        let stream = stream.map_err(|failure| server.operation_error("cannot read the binlog", failure))?;
+        Ok(Self { outputs, server, changes, stream, emitted, sender, sent_at: Instant::now() })
+    }
+
+    pub(super) fn run(&mut self) -> ReadResult<()> {
         self.read_tables()?;
         while self.stream.is_some() {
             self.server.disconnect();
             self.read_event()?;
             let is_idle = self.stream.as_ref().is_some_and(|stream| !stream.has_more());
-            if (is_idle && self.changes.emitter.rows.len() > 0) || self.sent_at.elapsed() > EMIT_INTERVAL {
+            if (is_idle && !self.changes.fill.is_empty()) || self.sent_at.elapsed() > EMIT_INTERVAL {
                 self.send()?;
             }
         }
         Ok(())
     }
 
-    /// Reads the binlog up to its current end.
-    pub(super) fn catch_up(&mut self) -> OperatorResult<()> {
+    /// Reads the binlog up to its current end, and sends its rows.
+    pub(super) fn catch_up(&mut self) -> ReadResult<()> {
         if self.stream.is_some() {
             let end = self.server.binlog_end()?;
             while !self.changes.has_reached(&end) {
                 self.read_event()?;
             }
         }
-        self.changes.emitter.resolve_changes(&mut self.server)
+        if self.changes.fill.is_empty() { Ok(()) } else { self.send() }
     }
 
-    fn read_event(&mut self) -> OperatorResult<()> {
-        let Some(stream) = &mut self.stream else { return Err(reader_closed_error()) };
+    fn read_event(&mut self) -> ReadResult<()> {
+        let Some(stream) = &mut self.stream else { return Err(reader_closed_error().into()) };
         if self.sender.signals.is_closed() {
-            return Err(reader_closed_error());
+            return Err(reader_closed_error().into());
         }
 
         match stream.event() {
             Ok(event) => self.changes.log.process_event(event)?,
             Err(mut failure) => {
-                let at = &self.emitted.at;
+                let at = &self.changes.log.at;
                 let at = at.gtids.as_ref().map_or_else(|| at.offset.to_string(), Gtids::to_string);
                 if !failure.is_transient && failure.is("HY000") {
                     failure.message += &format!(
@@ -227,7 +174,8 @@ impl Session<'_> {
                 }
                 return Err(self
                     .server
-                    .operation_error(&format!("cannot read the binlog after {at}"), failure));
+                    .operation_error(&format!("cannot read the binlog after {at}"), failure)
+                    .into());
             }
         }
 
@@ -235,33 +183,38 @@ impl Session<'_> {
             let events = self.find_prepared(&xid, &commit)?;
             self.changes.log.resolve_commit(events);
         }
+        // A statement may suspend an output, which must not lose the rows before it.
+        if self.changes.log.has_pending_statements() && !self.changes.fill.is_empty() {
+            self.send()?;
+        }
         while self.changes.step(&mut self.server)? {
-            if self.changes.emitter.window.is_full() {
-                self.changes.emitter.resolve_changes(&mut self.server)?;
-            }
-            if self.changes.emitter.rows.is_full() {
+            if self.changes.fill.is_full() {
                 self.send()?;
             }
         }
 
         // Send as soon as a partly emitted transaction ends, because a checkpoint may be waiting for that.
-        if self.emitted.within > 0 && self.changes.emitter.counter.is_at_boundary() {
+        if self.changes.fill.is_half_full()
+            || (self.emitted.is_in_transaction && self.changes.is_at_boundary())
+        {
             self.send()?;
         }
         Ok(())
     }
 
     /// Sends the buffered rows with the current progress, blocking while the channel is full.
-    pub(super) fn send(&mut self) -> OperatorResult<()> {
-        self.changes.emitter.resolve_changes(&mut self.server)?;
-        let rows = &mut self.changes.emitter.rows;
-        let batch = (rows.len() > 0).then(|| rows.finish()).transpose()?;
+    pub(super) fn send(&mut self) -> ReadResult<()> {
+        self.send_after(Vec::new())
+    }
+
+    /// Like [`Self::send`], but `batches` precede the buffered rows.
+    pub(super) fn send_after(&mut self, mut batches: Vec<(usize, RecordBatch)>) -> ReadResult<()> {
+        batches.extend(self.changes.take_batches(&mut self.server)?);
         self.changes.store_progress(self.emitted);
-        self.sent_at = Instant::now();
-        if self.sender.send(Vec::from_iter(batch.map(|rows| (0, rows))), self.emitted) {
-            Ok(())
-        } else {
-            Err(reader_closed_error())
+        if let Some(time) = self.changes.event_time.take() {
+            self.sender.set_commit_time(time);
         }
+        self.sent_at = Instant::now();
+        if self.sender.send(batches, self.emitted) { Ok(()) } else { Err(reader_closed_error().into()) }
     }
 }

@@ -4,6 +4,7 @@
 //! labels are then known only from this tracking.
 
 use serde::{Deserialize, Serialize};
+use streamkeeper_types::schema::Field;
 
 use super::tokenizer::{Token, TokenCursor};
 
@@ -87,6 +88,22 @@ pub(super) fn is_same_column_name(one: &str, other: &str) -> bool {
 pub(super) fn changes_columns(mut clause: TokenCursor<'_>) -> bool {
     clause.take_any(&["CHANGE", "MODIFY", "RENAME COLUMN", "CONVERT TO"])
         || (clause.take_any(&["ADD", "DROP"]) && take_column_keyword(&mut clause))
+}
+
+/// Whether a clause of ALTER TABLE drops the primary key, or drops, renames or redefines one of `columns`.
+pub(super) fn redefines_rows(mut clause: TokenCursor<'_>, columns: &[Field]) -> bool {
+    if clause.take_any(&["CONVERT TO", "DROP PRIMARY"]) {
+        return true;
+    }
+    if !changes_columns(clause) || !clause.take_any(&["CHANGE", "MODIFY", "RENAME", "DROP"]) {
+        return false;
+    }
+
+    clause.take("COLUMN");
+    clause.take("IF EXISTS");
+    clause
+        .unqualified_name()
+        .is_none_or(|name| columns.iter().any(|column| is_same_column_name(&column.name, name)))
 }
 
 /// Consumes an optional COLUMN keyword after ADD or DROP, and returns whether the clause refers to a column.

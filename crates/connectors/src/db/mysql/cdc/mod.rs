@@ -1,12 +1,14 @@
 //! The `mysql-cdc` connector: a snapshot of MySQL or MariaDB tables, followed by their changes. It takes the
 //! options of Flink CDC.
 //!
+//! - `reader`: reads one binlog for several SQL tables, its *outputs*; `pattern`: their tables; `failure`: their
+//!   errors; `reader_progress`: their positions
 //! - `setup`: prerequisites and the start position; `server`: queries to the server
 //! - `follow`: streams the binlog, and reads snapshot `chunks` between its transactions; `window`: changes
-//!   during a chunk; `progress`, `binlog_position`: the checkpointed position
+//!   during a chunk; `progress`, `binlog_position`: the checkpointed position; `chunk_reader`: parallel queries
 //! - `events`: binlog events; `compression`: compressed ones; `transactions`: filters committed transactions,
 //!   buffering them in a `spool`; `xa`: finds prepared XA transactions
-//! - `changes`: converts events to rows; `change_counter`: resumes inside a transaction
+//! - `changes`: dispatches events; `emitter`: converts them to rows; `change_counter`: resumes inside a transaction
 //! - `table_map`: a table's columns as the binlog records them; `statements`: DDL statements; `layout`: the
 //!   columns that DDL defines; `tokenizer`: the SQL tokenizer; `added_columns`: columns that a job starts to
 //!   read
@@ -20,9 +22,12 @@ mod binlog_values;
 mod change_counter;
 mod changes;
 mod charset;
+mod chunk_reader;
 mod chunks;
 mod compression;
+mod emitter;
 mod events;
+mod failure;
 mod follow;
 mod geometry;
 mod json;
@@ -30,8 +35,11 @@ mod layout;
 pub(crate) mod offline;
 mod options;
 mod packed;
+mod pattern;
 mod progress;
 mod projection;
+mod reader;
+mod reader_progress;
 mod server;
 mod setup;
 mod spool;
@@ -43,10 +51,10 @@ mod transactions;
 mod window;
 mod xa;
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use regex::{Regex, RegexBuilder};
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_formats::options::Options;
 use streamkeeper_net::form::encode_component;
 use streamkeeper_types::ConnectorError;
@@ -54,24 +62,27 @@ use streamkeeper_types::schema::TypeKind;
 use streamkeeper_types::zone::Zone;
 
 use self::binlog_position::{Gtids, Offset};
-use self::changes::BinlogCaptureSpec;
+use self::emitter::BinlogCaptureSpec;
 use self::options::{IDENTICAL_COPIES, ONLINE_SCHEMA_CHANGE_COPIES};
+use self::pattern::{NamePattern, Pattern};
 use self::progress::BinlogPosition;
-use self::statements::Pattern;
+use self::reader::BinlogReader;
+use self::server::Server;
 use crate::api::backfill::Rereading;
 use crate::api::capabilities::Capabilities;
-use crate::api::connector::{Connector, MetadataKeys};
+use crate::api::connector::{Connector, MetadataKeys, OptionMap};
+use crate::api::sharing::Sharing;
 use crate::api::table::{ScanRequest, TableDescriptor};
 use crate::column_types::is_supported;
 use crate::db::cdc::{
-    APPEND_ONLY, CdcProjection, DIVERGENCE_MODE, DivergenceMode, is_append_only, is_rereadable,
+    self, APPEND_ONLY, CdcProjection, DIVERGENCE_MODE, DivergenceMode, is_append_only, is_rereadable,
     metadata_type, takes_snapshot,
 };
 use crate::db::mysql::client::Address;
 
 pub(crate) const CONNECTOR: Connector = Connector {
     options: &[options::OPTIONS],
-    source: Some(crate::db::cdc::table_source::<Settings>),
+    source: Some(cdc::table_source::<BinlogReader>),
     metadata: Some(MetadataKeys {
         keys: "'table_name', 'database_name', 'op_ts' and 'row_kind'",
         type_of: |key| if key == "schema_name" { None } else { metadata_type(key) },
@@ -99,6 +110,9 @@ pub(crate) const CAPABILITIES: Capabilities = {
     capabilities.replays_changes = true;
     capabilities.takes_snapshot = takes_snapshot;
     capabilities.is_cdc = true;
+    capabilities.sharing =
+        Some(Sharing { key: sharing_key, slot_option: None, create: cdc::shared_source::<BinlogReader> });
+    capabilities.log_position = Some(log_position);
     capabilities
 };
 
@@ -134,7 +148,7 @@ struct Settings {
     retries: u32,
 }
 
-fn parse_table(
+fn parse_settings(
     table: &TableDescriptor,
     request: &ScanRequest,
     options: &Options<'_>,
@@ -196,19 +210,39 @@ fn parse_table(
     Ok(settings)
 }
 
+/// Equal for the tables that can share a binlog connection.
+fn sharing_key(options: &OptionMap) -> Option<String> {
+    cdc::sharing_key(
+        options,
+        &["hostname", "port", "username", "jdbc.properties.*", "debezium.database.ssl*", "scan.startup.*"],
+    )
+}
+
+/// The current end of the binlog of a table's server.
+fn log_position(options: &OptionMap) -> OperatorResult<u64> {
+    let address = address("", &Options::new("", CONNECTOR.name, options))
+        .map_err(|error| OperatorError::fatal(error.to_string()))?;
+    Ok(Server::open(&address)?.binlog_end()?.to_number())
+}
+
 /// Compiles an option into a case-insensitive regular expression that matches whole names. The option is
 /// required unless it has a default.
 fn parse_pattern(
     option: &str,
     default: Option<&str>,
     options: &Options<'_>,
-) -> Result<Regex, ConnectorError> {
+) -> Result<NamePattern, ConnectorError> {
     let text = match default {
         Some(default) => options.get(option).unwrap_or(default),
         None => options.required(option)?,
     };
-    let whole = RegexBuilder::new(&format!("^(?:{text})$")).case_insensitive(true).build();
-    whole.map_err(|_| options.invalid(option, text, "a name, or a regular expression without lookaround"))
+    static DEFAULT_COPIES: OnceLock<Result<NamePattern, regex::Error>> = OnceLock::new();
+    let pattern = if text == ONLINE_SCHEMA_CHANGE_COPIES {
+        DEFAULT_COPIES.get_or_init(|| NamePattern::parse(text)).clone()
+    } else {
+        NamePattern::parse(text)
+    };
+    pattern.map_err(|_| options.invalid(option, text, "a name, or a regular expression without lookaround"))
 }
 
 fn startup_mode(options: &Options<'_>) -> Result<MySqlStartupMode, ConnectorError> {

@@ -3,24 +3,26 @@
 use std::sync::{Arc, LazyLock};
 
 use arrow::array::RecordBatch;
-use regex::Regex;
 use streamkeeper_dataflow::spill::memory::StateMemory;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_types::schema::Field;
 use streamkeeper_types::zone::Zone;
 
 use super::binlog_position::Offset;
-use super::changes::{BinlogCaptureSpec, Changes};
+use super::changes::Changes;
 use super::charset::Charset;
+use super::emitter::{BinlogCaptureSpec, ChangeEmitter};
+use super::failure::ReadFailure;
 use super::layout::TableLayout;
+use super::pattern::{NamePattern, Pattern};
 use super::progress::{Name, Progress};
-use super::statements::{Catalog, Pattern};
+use super::statements::Catalog;
 use super::window::KeyComparator;
 use crate::api::table::{ScanRequest, TableDescriptor};
 use crate::db::cdc::{CdcProjection, DivergenceMode};
 
 static ALL_TABLES: LazyLock<Pattern> = LazyLock::new(|| {
-    let any = Regex::new("").expect("the empty pattern is valid");
+    let any = NamePattern::parse("(?s).*").expect("the pattern is valid");
     Pattern { database: any.clone(), table: any.clone(), identical_copies: any }
 });
 
@@ -76,10 +78,12 @@ pub fn decode_binlog(columns: &[Field], events: &[&[u8]]) -> OperatorResult<Reco
         divergence: DivergenceMode::Warn,
         ddl_divergence: DivergenceMode::Warn,
     };
-    let mut changes = Changes::new(&spec, Zone::UTC, &Progress::default(), StateMemory::of_process());
+    let progress = Progress::default();
+    let emitter = ChangeEmitter::new(&spec, Zone::UTC, &progress);
+    let mut changes = Changes::new(vec![emitter], &[progress], StateMemory::of_process())?;
     for event in events {
         changes.log.process_event(event)?;
-        while changes.step(&mut EmptyServer)? {}
+        while changes.step(&mut EmptyServer).map_err(ReadFailure::into_first_error)? {}
     }
-    spec.projection.withhold_bad_rows(changes.emitter.rows.finish()?, &Default::default())
+    spec.projection.withhold_bad_rows(changes.outputs[0].take_batch()?, &Default::default())
 }

@@ -2,7 +2,7 @@
 
 use streamkeeper_formats::declared::{OptionSpec, choice, flag, needless, only, secret, text};
 
-use crate::db::cdc::{APPEND_ONLY, DIVERGENCE_MODE, MAX_CHECKPOINT_DELAY};
+use crate::db::cdc::{APPEND_ONLY, DIVERGENCE_MODE, MAX_CHECKPOINT_DELAY, SNAPSHOT_ID};
 
 /// The option that names the tables which RENAME TABLE may swap in for a captured one.
 pub(super) const IDENTICAL_COPIES: &str = "scan.table-swap.identical-copies";
@@ -65,10 +65,11 @@ pub(super) const OPTIONS: &[OptionSpec] = &[
     ),
     choice(
         DIVERGENCE_MODE,
-        &["fail", "warn"],
-        "what a resumed job does if a column that it starts to read already has values. If set explicitly, also \
-         after [DDL that adds or removes rows](#schema-changes)",
+        &["fail", "warn", "suspend"],
+        "the response to [DDL that adds or removes rows](#schema-changes), and to a newly read column that \
+         already has values",
     ),
+    SNAPSHOT_ID,
     APPEND_ONLY,
     MAX_CHECKPOINT_DELAY,
     text("connect.timeout", "30 s", ""),

@@ -1,4 +1,4 @@
-//! The checkpointed state of the MySQL CDC source: snapshot progress and binlog position.
+//! The checkpointed state of one SQL table: snapshot progress and binlog position.
 //!
 //! Invariant: for each table, the rows emitted so far are those covered by its [`SnapshotProgress`], as of
 //! the binlog position.
@@ -13,11 +13,18 @@ use super::binlog_position::{Gtid, Gtids, Offset};
 use super::layout::TableLayout;
 use crate::db::cdc::shared;
 
+/// The placeholder for a prepared XA transaction whose events are not in the checkpoint. Earlier releases
+/// reject this placeholder. They would silently skip a transaction that had no entry at all.
+pub(super) const EVENTS_NOT_STORED: &str = "not stored!";
+
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(remote = "Self")]
 pub(super) struct Progress {
     /// The identity of the server to which the offsets refer. Empty before reading has started.
     pub(super) server: String,
+    /// Before reading has started: the server on which `at` was chosen as the start of `latest-offset`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) start_server: Option<String>,
     /// The database and table patterns from the job's options.
     pub(super) names: String,
     /// The server's time zone when the job started. It never changes afterwards, because a retraction must
@@ -37,6 +44,16 @@ pub(super) struct Progress {
     pub(super) interrupted: Vec<(Option<Gtid>, u64)>,
     #[serde(with = "shared")]
     pub(super) tables: Arc<Tables>,
+}
+
+impl Progress {
+    pub(super) fn has_started(&self) -> bool {
+        !self.server.is_empty()
+    }
+
+    pub(super) fn has_unread(&self) -> bool {
+        !self.has_started() || self.tables.read.iter().any(|table| table.read != SnapshotProgress::All)
+    }
 }
 
 /// Serializes `within` as `within_first` if there are interrupted transactions, so that earlier releases
@@ -74,6 +91,24 @@ pub(super) struct BinlogPosition {
     pub(super) prepared: Vec<(String, String)>,
 }
 
+impl BinlogPosition {
+    /// Whether all transactions before `other` are known to precede this position too.
+    pub(super) fn covers(&self, other: &Self) -> bool {
+        match (&self.gtids, &other.gtids) {
+            (Some(gtids), Some(others)) => gtids.is_superset(others),
+            (None, Some(_)) if other.offset.file.is_empty() => false,
+            _ => self.offset.is_at_or_after(&other.offset),
+        }
+    }
+
+    /// The same position, from which prepared XA transactions are read from the binlog files when they commit.
+    pub(super) fn without_prepared_events(&self) -> Self {
+        let prepared =
+            self.prepared.iter().map(|(xid, _)| (xid.clone(), EVENTS_NOT_STORED.to_owned())).collect();
+        Self { offset: self.offset.clone(), gtids: self.gtids.clone(), not_before: self.not_before, prepared }
+    }
+}
+
 /// The checkpointed schemas and snapshot progress of the tables that the source tracks.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Tables {
@@ -97,6 +132,19 @@ pub(super) struct Tables {
     /// The projected columns that a later binlog event adds, in lower case. They read as NULL until then.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub(super) awaited_columns: BTreeSet<(Name, String)>,
+    /// Whether DDL that adds or removes rows fails the job by default. False without a snapshot, and in the
+    /// state of earlier releases.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(super) is_strict: bool,
+}
+
+impl Tables {
+    /// The table whose snapshot is in progress, or else the first one that has not been started.
+    pub(super) fn next_unread(&self) -> Option<usize> {
+        let in_progress =
+            self.read.iter().position(|table| matches!(table.read, SnapshotProgress::UpTo { .. }));
+        in_progress.or_else(|| self.read.iter().position(|table| table.read == SnapshotProgress::Nothing))
+    }
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]

@@ -36,7 +36,7 @@ pub(super) struct TableProjection {
     pub(super) key_start: usize,
     /// The index in `source_columns` at which the snapshot's order key starts.
     pub(super) order_key_start: usize,
-    order: Vec<KeyColumn>,
+    pub(super) order: Vec<KeyColumn>,
     zone: Zone,
 }
 
@@ -102,10 +102,15 @@ impl TableProjection {
         if key.is_empty() { String::new() } else { format!(", row with {}", key.join(", ")) }
     }
 
-    /// The query for the next chunk: at most `limit` rows after the key `last`, in key order. For a table
-    /// without a key it selects all rows.
-    pub(super) fn chunk_query(&self, last: &[Vec<u8>], limit: usize) -> String {
-        let selected: Vec<String> = self.source_columns.iter().map(ProjectedColumn::select_sql).collect();
+    /// The query for the rows whose key is greater than `after` and at most `end`, in key order. An empty key
+    /// is no bound.
+    pub(super) fn range_query(
+        &self,
+        columns: &[ProjectedColumn],
+        after: &[Vec<u8>],
+        end: &[Vec<u8>],
+    ) -> String {
+        let selected: Vec<String> = columns.iter().map(ProjectedColumn::select_sql).collect();
         let selected = if selected.is_empty() { "1".to_owned() } else { selected.join(", ") };
         let query = format!("SELECT {selected} FROM {}", self.name.quoted());
         if self.order.is_empty() {
@@ -114,16 +119,22 @@ impl TableProjection {
 
         let names: Vec<String> = self.order.iter().map(|column| quoted(&column.name)).collect();
         // Compare the key column by column, because a row comparison would not use the index.
-        let columns = names.iter().zip(self.key_literals(last.iter().map(Vec::as_slice))).rev();
-        let after_key = columns.fold(None, |rest, (name, value)| {
-            Some(match rest {
-                None => format!("{name} > {value}"),
-                Some(rest) => format!("({name} > {value} OR {name} = {value} AND {rest})"),
-            })
-        });
-
-        let condition = after_key.map(|after_key| format!(" WHERE {after_key}")).unwrap_or_default();
-        format!("{query}{condition} ORDER BY {} LIMIT {limit}", names.join(", "))
+        let compare = |key: &[Vec<u8>], operator: &str, last_operator: &str| {
+            let columns = names.iter().zip(self.key_literals(key.iter().map(Vec::as_slice))).rev();
+            let condition = columns.fold(None, |rest, (name, value)| {
+                Some(match rest {
+                    None => format!("{name} {last_operator} {value}"),
+                    Some(rest) => format!("({name} {operator} {value} OR {name} = {value} AND {rest})"),
+                })
+            });
+            condition.unwrap_or_else(|| "TRUE".to_owned())
+        };
+        format!(
+            "{query} WHERE {} AND {} ORDER BY {}",
+            compare(after, ">", ">"),
+            compare(end, "<", "<="),
+            names.join(", ")
+        )
     }
 
     /// A row's values of the key that orders the snapshot.

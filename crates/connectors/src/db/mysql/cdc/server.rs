@@ -9,7 +9,7 @@ use super::binlog_position::Offset;
 use super::charset::{Charset, CodeTable};
 use super::layout::TableLayout;
 use super::progress::{KeyColumn, Name};
-use super::projection::TableProjection;
+use super::projection::ProjectedColumn;
 use super::statements::Catalog;
 use super::text_rows::TextRows;
 use super::tokenizer::{Syntax, TokenCursor, tokenize};
@@ -51,14 +51,23 @@ pub(super) fn literal(text: &str) -> String {
 }
 
 impl Server {
-    pub(super) fn open(address: &Address) -> OperatorResult<Self> {
-        let mut server = Self {
+    fn unconnected(address: &Address) -> Self {
+        Self {
             address: address.clone(),
             connection: None,
             variables: HashMap::new(),
             charsets: HashMap::new(),
             collations: HashMap::new(),
-        };
+        }
+    }
+
+    /// The same server, on a connection of its own.
+    pub(super) fn with_new_connection(&self) -> Self {
+        Self { variables: self.variables.clone(), ..Self::unconnected(&self.address) }
+    }
+
+    pub(super) fn open(address: &Address) -> OperatorResult<Self> {
+        let mut server = Self::unconnected(address);
         let query =
             format!("SHOW GLOBAL VARIABLES WHERE Variable_name IN ({VARIABLES}, '{SHOW_GENERATED_KEY}')");
         server.variables = server
@@ -162,17 +171,19 @@ impl Server {
         self.query_rows::<0>(what, statement).map(drop)
     }
 
-    /// Runs a projection's query, appends each row to `texts`, and then calls `on_row`. If `on_row` returns
+    /// Runs a query of `columns`, appends each row to `texts`, and then calls `on_row`. If `on_row` returns
     /// false, reading stops and the connection becomes unusable.
     pub(super) fn select(
         &mut self,
-        (projection, query): (&TableProjection, &str),
+        table: &Name,
+        columns: &[ProjectedColumn],
+        query: &str,
         texts: &mut TextRows,
         mut on_row: impl FnMut(&mut TextRows) -> bool,
     ) -> OperatorResult<()> {
         let mut run_query = |connection: &mut Connection| {
             connection.run(query.as_bytes(), &mut |row| {
-                for (value, source) in row.zip(&projection.source_columns) {
+                for (value, source) in row.zip(columns) {
                     let begin = texts.bytes.len();
                     if let Some(Value::Text(text)) = value {
                         source.append(text, &mut texts.bytes);
@@ -183,9 +194,7 @@ impl Server {
             })
         };
         let done = self.connection().and_then(&mut run_query);
-        done.map_err(|failure| {
-            self.operation_error(&format!("cannot read table {}", projection.name), failure)
-        })
+        done.map_err(|failure| self.operation_error(&format!("cannot read table {table}"), failure))
     }
 
     /// The binlog's end offset, and the server's `Binlog_Do_DB` and `Binlog_Ignore_DB` lists.

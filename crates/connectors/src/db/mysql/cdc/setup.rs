@@ -10,6 +10,7 @@ use streamkeeper_types::schema::TypeKind;
 use streamkeeper_types::zone::Zone;
 
 use super::binlog_position::{Gtid, Gtids, Offset};
+use super::failure::{ReadResult, for_each_output};
 use super::layout::Kind;
 use super::progress::{AssumedLayout, BinlogPosition, Name, Progress, SnapshotProgress, Table, Tables};
 use super::projection::TableProjection;
@@ -52,26 +53,97 @@ pub(super) fn check_variables(server: &Server) -> OperatorResult<()> {
     )))
 }
 
-impl Settings {
-    /// Creates the initial progress of a new job.
-    pub(super) fn initial_progress(&self, server: &mut Server) -> OperatorResult<Progress> {
-        let mut tables = self.discover_tables(server)?;
-        let mut at = BinlogPosition::default();
-        // Repeat until the schemas are equal before and after taking the position; they are then valid at it.
-        let mut is_settled = self.startup_mode == MySqlStartupMode::Snapshot;
-        let mut attempts = 0;
-        while !is_settled {
-            if attempts == MAX_SCHEMA_ATTEMPTS {
-                return Err(OperatorError::recoverable(format!(
-                    "cannot read consistent schemas of the tables {}: their columns keep changing",
-                    self.names
-                )));
-            }
-            at = end_position(server)?;
-            let before = std::mem::replace(&mut tables, self.discover_tables(server)?);
-            (is_settled, attempts) = (before == tables, attempts + 1);
-        }
+/// The server's tables and databases, which are listed once for all outputs.
+struct Listing {
+    /// The database, name and type of each table.
+    tables: Vec<[String; 3]>,
+    /// The name and default character set of each database.
+    databases: Vec<[String; 2]>,
+}
 
+impl Listing {
+    fn query(server: &mut Server) -> OperatorResult<Self> {
+        let tables = "SELECT TABLE_SCHEMA, TABLE_NAME, TABLE_TYPE FROM information_schema.TABLES \
+                      WHERE TABLE_TYPE NOT LIKE '%VIEW' ORDER BY 1, 2";
+        let databases = "SELECT SCHEMA_NAME, DEFAULT_CHARACTER_SET_NAME FROM information_schema.SCHEMATA";
+        Ok(Self {
+            tables: server.query_rows("cannot list tables", tables)?,
+            databases: server.query_rows("cannot list databases", databases)?,
+        })
+    }
+}
+
+/// Gives each new output its initial progress, and checks that all can continue on this server.
+pub(super) fn prepare_outputs(
+    outputs: &[Settings],
+    progress: &mut [Progress],
+    server: &mut Server,
+) -> ReadResult<()> {
+    let new: Vec<usize> = (0..outputs.len()).filter(|output| !progress[*output].has_started()).collect();
+    let listing = start_outputs(outputs, &new, progress, server)?;
+
+    if outputs[0].startup_mode != MySqlStartupMode::Snapshot {
+        let tables = new.iter().flat_map(|output| &progress[*output].tables.read);
+        if !new.is_empty() {
+            check_logged(&tables.map(|table| &table.name).collect(), server)?;
+        }
+        for group in progress.chunk_by(|one, other| one.at == other.at && one.server == other.server) {
+            check_position(&group[0].at, group[0].server != server.identity(), server)?;
+            group.iter().try_for_each(|progress| check_interrupted(progress, server))?;
+        }
+    }
+    for_each_output(0..outputs.len(), |output| {
+        outputs[output].resume(&mut progress[output], &listing, server)
+    })
+}
+
+/// Starts each of the outputs `new` at a position at which its schemas are known: they are equal before and
+/// after taking that position.
+fn start_outputs(
+    outputs: &[Settings],
+    new: &[usize],
+    progress: &mut [Progress],
+    server: &mut Server,
+) -> ReadResult<Listing> {
+    let has_log = outputs[0].startup_mode != MySqlStartupMode::Snapshot;
+    let mut unsettled: BTreeMap<usize, Option<Vec<Table>>> =
+        new.iter().map(|output| (*output, None)).collect();
+    let mut at = BinlogPosition::default();
+    for _ in 0..MAX_SCHEMA_ATTEMPTS {
+        let listing = Listing::query(server)?;
+        for_each_output(Vec::from_iter(unsettled.keys().copied()), |output| {
+            let tables = outputs[output].discover_tables(&listing, server)?;
+            let before = unsettled.remove(&output).flatten();
+            if has_log && before.as_ref() != Some(&tables) {
+                unsettled.insert(output, Some(tables));
+                return Ok(());
+            }
+            outputs[output].start(&mut progress[output], tables, &at, &listing, server)
+        })?;
+        if unsettled.is_empty() {
+            return Ok(listing);
+        }
+        at = end_position(server)?;
+    }
+
+    let names: Vec<&str> = unsettled.keys().map(|output| outputs[*output].names.as_str()).collect();
+    let message = format!(
+        "cannot read consistent schemas of the tables {}: their columns keep changing",
+        names.join(", ")
+    );
+    Err(OperatorError::recoverable(message).into())
+}
+
+impl Settings {
+    /// Sets the progress of a new output. `tables` are its tables at `at`, the end of the binlog.
+    fn start(
+        &self,
+        progress: &mut Progress,
+        mut tables: Vec<Table>,
+        at: &BinlogPosition,
+        listing: &Listing,
+        server: &mut Server,
+    ) -> OperatorResult<()> {
         if tables.is_empty() {
             return Err(server.fatal_error(format!(
                 "there is no table {} that user {} may read",
@@ -80,6 +152,9 @@ impl Settings {
         }
 
         let earlier_start = match &self.startup_mode {
+            MySqlStartupMode::Latest if progress.start_server.is_some() && progress.at != *at => {
+                Some(progress.at.clone())
+            }
             MySqlStartupMode::Initial | MySqlStartupMode::Snapshot | MySqlStartupMode::Latest => None,
             MySqlStartupMode::At(position) => Some(position.clone()),
             MySqlStartupMode::Earliest(not_before) => {
@@ -103,29 +178,28 @@ impl Settings {
         }
 
         let zone = self.inspect_tables(&tables, server)?;
-        let database_charsets =
-            if earlier_start.is_none() { self.database_charsets(server)? } else { BTreeMap::new() };
-        let tables = Arc::new(Tables { read: tables, database_charsets, ..Tables::default() });
-        Ok(Progress {
-            server: server.identity().to_owned(),
+        let mut database_charsets = BTreeMap::new();
+        if earlier_start.is_none() {
+            let matching =
+                listing.databases.iter().filter(|[name, _]| self.spec.pattern.database.is_match(name));
+            database_charsets = matching.cloned().map(Into::into).collect();
+        }
+
+        let is_strict = self.startup_mode == MySqlStartupMode::Initial;
+        *progress = Progress {
+            server: progress.start_server.take().unwrap_or_else(|| server.identity().to_owned()),
             names: self.names.clone(),
             zone,
-            at: earlier_start.unwrap_or(at),
-            tables,
+            at: earlier_start.unwrap_or_else(|| at.clone()),
+            tables: Arc::new(Tables { read: tables, database_charsets, is_strict, ..Tables::default() }),
             ..Progress::default()
-        })
+        };
+        Ok(())
     }
 
-    fn database_charsets(&self, server: &mut Server) -> OperatorResult<BTreeMap<String, String>> {
-        let query = "SELECT SCHEMA_NAME, DEFAULT_CHARACTER_SET_NAME FROM information_schema.SCHEMATA";
-        let rows = server.query_rows("cannot list databases", query)?.into_iter();
-        Ok(rows.filter(|[name, _]| self.spec.pattern.database.is_match(name)).map(Into::into).collect())
-    }
-
-    fn query_table_names(&self, server: &mut Server) -> OperatorResult<Vec<Name>> {
-        let query = "SELECT TABLE_SCHEMA, TABLE_NAME, TABLE_TYPE FROM information_schema.TABLES WHERE TABLE_TYPE NOT LIKE '%VIEW' ORDER BY 1, 2";
-        let mut rows = server.query_rows("cannot list tables", query)?;
-        rows.retain(|[database, table, _]| self.spec.pattern.matches_table(database, table));
+    fn matching_names(&self, listing: &Listing, server: &Server) -> OperatorResult<Vec<Name>> {
+        let is_match = |[database, table, _]: &&[String; 3]| self.spec.pattern.matches_table(database, table);
+        let rows: Vec<[String; 3]> = listing.tables.iter().filter(is_match).cloned().collect();
         if let Some([database, table, kind]) = rows.iter().find(|[.., kind]| kind != "BASE TABLE") {
             return Err(
                 server.fatal_error(format!("{database}.{table} is {kind}: only base tables can be captured"))
@@ -134,9 +208,9 @@ impl Settings {
         Ok(rows.into_iter().map(|[database, table, _]| Name { database, table }).collect())
     }
 
-    fn discover_tables(&self, server: &mut Server) -> OperatorResult<Vec<Table>> {
+    fn discover_tables(&self, listing: &Listing, server: &mut Server) -> OperatorResult<Vec<Table>> {
         let mut tables = Vec::new();
-        for name in self.query_table_names(server)? {
+        for name in self.matching_names(listing, server)? {
             let layout = server.current_layout(&name)?.map(Arc::new);
             tables.extend(layout.map(|layout| Table {
                 name,
@@ -162,9 +236,6 @@ impl Settings {
             });
         }
 
-        if self.startup_mode != MySqlStartupMode::Snapshot {
-            check_logged(tables, server)?;
-        }
         tables.iter().for_each(warn_of_lossy_labels);
         let zone = server.variable("time_zone").to_owned();
         if zone.parse::<Zone>().is_ok() {
@@ -191,15 +262,9 @@ impl Settings {
         Ok(zone)
     }
 
-    /// Checks that this server can resume from `progress`, and updates the captured tables to match the
-    /// patterns.
-    pub(super) fn resume(&self, progress: &mut Progress, server: &mut Server) -> OperatorResult<()> {
+    /// Updates `progress` to match the server, the patterns and the columns.
+    fn resume(&self, progress: &mut Progress, listing: &Listing, server: &mut Server) -> OperatorResult<()> {
         let is_other_server = progress.server != server.identity();
-        if self.startup_mode != MySqlStartupMode::Snapshot {
-            check_position(&progress.at, is_other_server, server)?;
-            check_interrupted(progress, server)?;
-        }
-
         let Tables { read: tables, uncaptured, .. } = Arc::make_mut(&mut progress.tables);
         if is_other_server {
             server.identity().clone_into(&mut progress.server);
@@ -214,6 +279,9 @@ impl Settings {
         }
 
         let has_other_patterns = std::mem::replace(&mut progress.names, self.names.clone()) != self.names;
+        if has_other_patterns {
+            progress.at = progress.at.without_prepared_events();
+        }
         tables.retain(|table| self.spec.pattern.matches_table(&table.name.database, &table.name.table));
         if let Some(table) = tables.iter().find(|table| table.read == SnapshotProgress::Some) {
             return Err(server.fatal_error(format!(
@@ -223,7 +291,7 @@ impl Settings {
             )));
         }
         if self.adds_tables && self.startup_mode == MySqlStartupMode::Initial {
-            for name in self.query_table_names(server)? {
+            for name in self.matching_names(listing, server)? {
                 if tables.iter().all(|table| table.name != name)
                     && let Some((layout, at)) = server.layout(&name)?
                 {
@@ -238,7 +306,7 @@ impl Settings {
             }
             uncaptured.clear();
         } else if has_other_patterns {
-            *uncaptured = self.query_table_names(server)?;
+            *uncaptured = self.matching_names(listing, server)?;
             uncaptured.retain(|name| tables.iter().all(|table| table.name != *name));
         }
         self.check_added_columns(Arc::make_mut(&mut progress.tables), server)
@@ -247,7 +315,7 @@ impl Settings {
 
 /// Queries the binlog's end position. The GTID set, if any, is read first and takes precedence; the offset
 /// may be later.
-fn end_position(server: &mut Server) -> OperatorResult<BinlogPosition> {
+pub(super) fn end_position(server: &mut Server) -> OperatorResult<BinlogPosition> {
     let what = "cannot query the current binlog position";
     let gtids = if server.is_mariadb() {
         Gtids::parse_mariadb(&server.query_row::<1>(what, "SELECT @@global.gtid_binlog_pos")?[0])
@@ -260,9 +328,9 @@ fn end_position(server: &mut Server) -> OperatorResult<BinlogPosition> {
 }
 
 /// Checks for settings and foreign keys that keep changes to these tables out of the binlog.
-fn check_logged(tables: &[Table], server: &mut Server) -> OperatorResult<()> {
+fn check_logged(tables: &BTreeSet<&Name>, server: &mut Server) -> OperatorResult<()> {
     let (_, included_databases, excluded_databases) = server.binlog_status()?;
-    for Table { name, .. } in tables {
+    for name in tables {
         let lists_database = |list: &str| list.split(',').any(|database| database == name.database);
         let is_excluded = if included_databases.is_empty() {
             lists_database(&excluded_databases)
@@ -289,7 +357,7 @@ fn check_logged(tables: &[Table], server: &mut Server) -> OperatorResult<()> {
                  WHERE DELETE_RULE IN ('CASCADE', 'SET NULL') OR UPDATE_RULE IN ('CASCADE', 'SET NULL')";
     for [database, table, key] in server.query_rows("cannot list foreign keys", query)? {
         let name = Name { database, table };
-        if tables.iter().any(|table| table.name == name) {
+        if tables.contains(&name) {
             notice::warn(format_args!(
                 "cascading deletes and updates by foreign key {key} in table {name} are not in the \
                  binlog, so as in Flink they are not captured"

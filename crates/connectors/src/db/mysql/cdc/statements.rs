@@ -2,13 +2,14 @@
 
 use std::sync::Arc;
 
-use regex::Regex;
 use streamkeeper_dataflow::{OperatorError, OperatorResult, notice};
+use streamkeeper_types::schema::Field;
 
 use super::binlog_position::Offset;
 use super::charset::Charset;
-use super::layout::{DEFAULT_CHARSET, TableLayout, changes_columns, find_charset};
+use super::layout::{DEFAULT_CHARSET, TableLayout, changes_columns, find_charset, redefines_rows};
 use super::options::IDENTICAL_COPIES;
+use super::pattern::Pattern;
 use super::progress::{AssumedLayout, Name, SnapshotProgress, Table, Tables};
 use super::tokenizer::{Syntax, Token, TokenCursor, tokenize};
 use crate::db::cdc::{DivergenceMode, RESNAPSHOT};
@@ -32,24 +33,6 @@ pub(super) trait Catalog {
     fn lowercases_names(&self) -> bool;
 }
 
-/// Selects the captured tables.
-#[derive(Debug, Clone)]
-pub(super) struct Pattern {
-    pub(super) database: Regex,
-    pub(super) table: Regex,
-    /// Matches the names of tables that may replace a captured table. The user declares that they have the
-    /// same rows as the captured table.
-    pub(super) identical_copies: Regex,
-}
-
-impl Pattern {
-    pub(super) fn matches_table(&self, database: &str, table: &str) -> bool {
-        !["mysql", "sys", "information_schema", "performance_schema"].contains(&database)
-            && self.database.is_match(database)
-            && self.table.is_match(table)
-    }
-}
-
 /// A statement from the binlog.
 pub(super) struct Statement<'a> {
     pub(super) text: &'a str,
@@ -70,6 +53,8 @@ pub(super) struct DdlApplier<'a> {
     pub(super) catalog: &'a mut dyn Catalog,
     /// Whether to fail or warn if the statement adds or removes rows without row events.
     pub(super) divergence: DivergenceMode,
+    /// The columns that the output reads.
+    pub(super) columns: &'a [Field],
     /// The captured tables that the statement affected.
     pub(super) affected_tables: Vec<Name>,
 }
@@ -79,8 +64,7 @@ impl DdlApplier<'_> {
         let Statement { text, syntax, .. } = *self.statement;
         let head = tokenize(text, syntax, MAX_HEAD_TOKENS);
         if TokenCursor(&head).take_any(&["INSERT", "REPLACE", "UPDATE", "DELETE", "LOAD"]) {
-            self.warn_of_statement_based_dml(&head);
-            return Ok(());
+            return self.report_statement_based_dml(&head);
         }
 
         let all = tokenize(text, syntax, usize::MAX);
@@ -132,26 +116,28 @@ impl DdlApplier<'_> {
 
     /// Reports that DDL removed a table's rows without retractions. `change` is a verb such as `dropped`.
     fn report_unretracted(&self, table: &Name, change: &str) -> OperatorResult<()> {
-        self.divergence
-            .report(format_args!("table {table} was {change}: as in Flink, its rows are not retracted"))
+        self.divergence.report(format_args!(
+            "table {table} was {change}, and the binlog does not contain the removed rows"
+        ))
     }
 
-    fn warn_of_statement_based_dml(&self, head: &[Token]) {
+    fn report_statement_based_dml(&self, head: &[Token]) -> OperatorResult<()> {
         let is_named = |table: &&Table| {
             head.iter().any(
                 |token| matches!(token, Token::Word(name) | Token::Quoted(name) if *name == table.name.table),
             )
         };
-        if let Some(table) = self.tables.read.iter().find(is_named) {
-            notice::lost(
-                0,
-                format_args!(
-                    "a session whose binlog_format is not ROW seems to have changed table {}: the \
-                     binlog has the statement, but not the rows",
-                    table.name
-                ),
-            );
+        let Some(table) = self.tables.read.iter().find(is_named) else { return Ok(()) };
+        let message = format!(
+            "a session whose binlog_format is not ROW seems to have changed table {}: the binlog has the \
+             statement, but not the rows",
+            table.name
+        );
+        if self.divergence == DivergenceMode::Suspend {
+            return self.divergence.report(message);
         }
+        notice::lost(0, message);
+        Ok(())
     }
 
     fn fold_case(&self, name: &str) -> String {
@@ -378,6 +364,14 @@ impl DdlApplier<'_> {
 
     fn alter_captured(&mut self, at: usize, clauses: &[TokenCursor<'_>]) -> OperatorResult<()> {
         let table = self.tables.read[at].clone();
+        if self.divergence == DivergenceMode::Suspend
+            && clauses.iter().any(|clause| redefines_rows(*clause, self.columns))
+        {
+            self.divergence.report(format_args!(
+                "ALTER TABLE changed the key or a read column of table {}",
+                table.name
+            ))?;
+        }
         if self.has_later_layout(&table) {
             return if clauses.iter().copied().any(changes_columns) {
                 self.check_later_layout_unused(&table)
@@ -456,6 +450,10 @@ impl DdlApplier<'_> {
 
     /// Fails unless `copy`, which takes over a captured table's name, is declared to be an identical copy.
     fn check_identical_copy(&self, copy: &Name, change: &str) -> OperatorResult<()> {
+        if self.divergence == DivergenceMode::Suspend {
+            // Even an identical copy may have other column types.
+            return self.divergence.report(change);
+        }
         if self.pattern.identical_copies.is_match(&copy.table) {
             notice::warn(format_args!(
                 "{change}: assuming that the rows are unchanged, because the name matches '{IDENTICAL_COPIES}'"
@@ -486,6 +484,7 @@ impl DdlApplier<'_> {
 #[cfg(test)]
 pub(super) mod tests {
     use super::super::layout::tests::parse_create_table;
+    use super::super::pattern::NamePattern;
     use super::*;
 
     /// A mock catalog in which every table exists and has a single column, `now`.
@@ -518,7 +517,7 @@ pub(super) mod tests {
     }
 
     pub(in super::super) fn pattern() -> Pattern {
-        let regex = |text| Regex::new(text).expect("a pattern");
+        let regex = |text| NamePattern::parse(text).expect("a pattern");
         Pattern {
             database: regex("^shop$"),
             table: regex("^t[0-9]*$"),
@@ -545,6 +544,7 @@ pub(super) mod tests {
                 tables,
                 catalog: &mut MockCatalog,
                 divergence,
+                columns: &[Field::new("a", streamkeeper_types::schema::DataType::string())],
                 affected_tables: Vec::new(),
             }
             .apply()?;
@@ -618,6 +618,22 @@ pub(super) mod tests {
         let harmless =
             "TRUNCATE other; CREATE TABLE _new LIKE t; RENAME TABLE t TO _old, _new TO t; DROP TABLE _old";
         assert!(apply(harmless, DivergenceMode::Fail).is_ok());
+    }
+
+    #[test]
+    fn only_ddl_on_read_columns_or_the_key_suspends_a_table() {
+        let suspends = |clauses: &str| {
+            let statements = format!("CREATE TABLE t (a int, b int); ALTER TABLE t {clauses}");
+            apply_in_mode(&mut Arc::default(), &statements, DivergenceMode::Suspend).is_err()
+        };
+        for clauses in
+            ["DROP a, ADD a int", "MODIFY COLUMN A bigint", "RENAME COLUMN a TO c", "DROP PRIMARY KEY"]
+        {
+            assert!(suspends(clauses), "{clauses}");
+        }
+        for clauses in ["ADD c int AFTER a", "DROP b", "DROP INDEX a", "ALTER a SET DEFAULT 1"] {
+            assert!(!suspends(clauses), "{clauses}");
+        }
     }
 
     #[test]

@@ -14,17 +14,13 @@ use streamkeeper_text::base64;
 use super::binlog_position::{Gtid, Offset};
 use super::compression::{PayloadEvents, inflate_event};
 use super::events::{self, Body, Event};
-use super::progress::BinlogPosition;
+use super::pattern::TableRouter;
+use super::progress::{BinlogPosition, EVENTS_NOT_STORED};
 use super::spool::Spool;
-use super::statements::Pattern;
 
 /// Maximum total size of the prepared XA transactions in a checkpoint. A transaction that does not fit is
 /// read from the binlog again when it commits.
 const MAX_PREPARED_BYTES: usize = 16 << 20;
-
-/// The placeholder for a prepared XA transaction whose events are not in the checkpoint. Earlier releases
-/// reject this placeholder. They would silently skip a transaction that had no entry at all.
-const EVENTS_NOT_STORED: &str = "not stored!";
 
 /// Buffers binlog events by transaction, and yields the committed transactions step by step.
 pub(super) struct Transactions {
@@ -32,7 +28,7 @@ pub(super) struct Transactions {
     pub(super) at: BinlogPosition,
     /// The number of transactions that have ended.
     pub(super) count: u64,
-    pattern: Pattern,
+    router: TableRouter,
     memory: Arc<StateMemory>,
     has_checksums: bool,
     open_transaction: Option<OpenTransaction>,
@@ -47,6 +43,7 @@ struct OpenTransaction {
     /// Whether the transaction precedes the start timestamp, or has no effect.
     is_skipped: bool,
     has_rows: bool,
+    has_statements: bool,
     /// Whether [`Step::Begin`] was yielded.
     has_yielded_begin: bool,
     /// The end offset of the transaction's last event, once that event was read.
@@ -86,9 +83,9 @@ fn malformed_event_error(after: &Offset, reason: impl std::fmt::Display) -> Oper
 }
 
 impl Transactions {
-    pub(super) fn new(at: BinlogPosition, pattern: Pattern, memory: Arc<StateMemory>) -> Self {
+    pub(super) fn new(at: BinlogPosition, router: TableRouter, memory: Arc<StateMemory>) -> Self {
         let spool = Spool::new(memory.clone());
-        Self { at, count: 0, pattern, memory, has_checksums: false, open_transaction: None, spool }
+        Self { at, count: 0, router, memory, has_checksums: false, open_transaction: None, spool }
     }
 
     /// Processes the server's next event. [`Transactions::next`] must have nothing left to yield.
@@ -141,8 +138,7 @@ impl Transactions {
                 (open.xa, open.end) = (Some(XaPhase::Prepared(xid)), Some(end));
             }
             Body::Table(map) => {
-                let name = |name| std::str::from_utf8(name).unwrap_or_default();
-                let is_captured = self.pattern.matches_table(name(map.database), name(map.table));
+                let is_captured = !self.router.outputs(map.database, map.table).is_empty();
                 let open = self.open(time);
                 open.is_single_statement = false;
                 open.tables.retain(|(id, _)| *id != map.id);
@@ -219,6 +215,7 @@ impl Transactions {
             (open.xa, open.end) = (Some(phase(xid)), Some(end));
             self.restore_prepared()?;
         } else {
+            open.has_statements = true;
             open.end = open.is_single_statement.then_some(end);
             self.buffer(event, time)?;
         }
@@ -283,6 +280,11 @@ impl Transactions {
         self.at.offset.bytes = self.widen_offset(end);
         self.discard();
         events
+    }
+
+    /// Whether the transaction that is yielded next contains DDL or other statements.
+    pub(super) fn has_pending_statements(&self) -> bool {
+        self.open_transaction.as_ref().is_some_and(|open| open.has_statements)
     }
 
     /// The next step of the committed transactions, or `None` if more events are needed.
@@ -406,7 +408,7 @@ pub(super) mod tests {
     }
 
     fn reader(at: BinlogPosition) -> Transactions {
-        Transactions::new(at, pattern(), StateMemory::of_process())
+        Transactions::new(at, TableRouter::new([pattern()]), StateMemory::of_process())
     }
 
     #[test]

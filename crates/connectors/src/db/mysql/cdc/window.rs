@@ -8,6 +8,8 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
+use arrow::array::{BooleanArray, RecordBatch};
+use arrow::compute::filter_record_batch;
 use streamkeeper_dataflow::OperatorResult;
 
 use super::projection::TableProjection;
@@ -75,6 +77,10 @@ impl ChunkWindow {
         self.unresolved.push(change);
     }
 
+    pub(super) fn has_unresolved(&self) -> bool {
+        !self.unresolved.is_empty()
+    }
+
     /// Whether the buffered changes should be [resolved](ChunkWindow::resolve_changes) now.
     pub(super) fn is_full(&self) -> bool {
         self.unresolved.len() >= 4096 || self.bytes > MAX_WINDOW_BYTES
@@ -110,35 +116,39 @@ impl ChunkWindow {
         Ok(())
     }
 
-    /// Passes a chunk's rows to `take`, with the changes up to the end of the window applied. All changes
-    /// must be resolved first. `is_last` means that no row follows the chunk.
-    pub(super) fn finish(
-        self,
+    /// Removes the rows that changed during the window from a chunk. `text` and `batch` have the same rows.
+    pub(super) fn unchanged_rows(
+        &self,
         projection: &TableProjection,
-        (chunk, is_last): (&TextRows, bool),
-        server: &mut dyn KeyComparator,
-        mut take: impl FnMut(Row<'_>) -> OperatorResult<()>,
-    ) -> OperatorResult<()> {
-        let mut key = Vec::new();
-        let mut last = None;
-        for row in chunk.rows(projection.source_columns.len()) {
-            encode_key(projection, row, &mut key);
-            if !self.ahead_of_snapshot.contains_key(&key) {
-                take(row)?;
-            }
-            last = Some(row);
+        text: &TextRows,
+        batch: RecordBatch,
+    ) -> OperatorResult<RecordBatch> {
+        debug_assert!(self.unresolved.is_empty());
+        if self.ahead_of_snapshot.is_empty() {
+            return Ok(batch);
         }
 
+        let mut key = Vec::new();
+        let is_unchanged = text.rows(projection.source_columns.len()).map(|row| {
+            encode_key(projection, row, &mut key);
+            !self.ahead_of_snapshot.contains_key(&key)
+        });
+        Ok(filter_record_batch(&batch, &BooleanArray::from(is_unchanged.collect::<Vec<_>>()))?)
+    }
+
+    /// The latest versions of the rows that changed during the window, up to the key `end` if there is one.
+    pub(super) fn into_changed_rows(
+        self,
+        end: Option<&[Vec<u8>]>,
+        server: &mut dyn KeyComparator,
+    ) -> OperatorResult<Vec<TextRows>> {
         let changed: Vec<Change> =
             self.ahead_of_snapshot.into_values().filter(|change| change.is_new).collect();
-        let are_within = match last {
-            Some(last) if !is_last => are_at_most(&changed, projection.order_key_values(last), server)?,
-            _ => vec![true; changed.len()],
+        let are_within = match end {
+            Some(end) => are_at_most(&changed, end.iter().map(Vec::as_slice), server)?,
+            None => vec![true; changed.len()],
         };
-        changed
-            .iter()
-            .zip(are_within)
-            .filter(|(_, is_within)| *is_within)
-            .try_for_each(|(change, _)| take(change.row.row()))
+        let within = changed.into_iter().zip(are_within).filter(|(_, is_within)| *is_within);
+        Ok(within.map(|(change, _)| change.row).collect())
     }
 }

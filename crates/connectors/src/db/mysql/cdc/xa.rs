@@ -33,9 +33,8 @@ impl Session<'_> {
         let failed =
             |failure| self.server.operation_error(&format!("cannot search {file} for XA PREPARE"), failure);
         let start = BinlogPosition { offset: start, ..BinlogPosition::default() };
-        let mut stream = open(&self.settings.address, &start).map_err(failed)?;
-        let mut log =
-            Transactions::new(start, self.settings.spec.pattern.clone(), self.sender.memory.clone());
+        let mut stream = open(&self.outputs[0].address, &start).map_err(failed)?;
+        let mut log = Transactions::new(start, self.changes.router.clone(), self.sender.memory.clone());
         let mut found = None;
         while log.at.offset.file == file && !log.at.offset.is_at_or_after(commit) {
             if self.sender.signals.is_closed() {
