@@ -20,6 +20,7 @@ from . import (
     functions,
     kafka,
     markdown,
+    mirror,
     network,
     nexmark,
     nexmark_parallel,
@@ -32,7 +33,7 @@ from .settings import HERE, ROOT
 
 PARTS = {"nexmark": nexmark, "kafka": kafka, "functions": functions, "everyday": everyday, "dbsp": dbsp, "backpressure": backpressure}
 PARTS |= {"tpch": tpch, "tpch-changelog": tpch_changelog, "unbounded": unbounded, "network": network}
-PARTS |= {"nexmark-parallel": nexmark_parallel, "flink-heap": flink_heap, "freshness": freshness}
+PARTS |= {"nexmark-parallel": nexmark_parallel, "flink-heap": flink_heap, "freshness": freshness, "mirror": mirror}
 RESULTS = HERE / "results.json"
 PAGE, CHART, README = ROOT / "docs/reference/benchmark.md", ROOT / "docs/images/nexmark.svg", ROOT / "README.md"
 

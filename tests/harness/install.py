@@ -342,6 +342,7 @@ COMPONENTS: dict[str, Callable[[], None]] = {
     "pgbouncer": lambda: debian("pgbouncer", "pgbouncer"),
     "pgjdbc": pgjdbc,
     "postgres": lambda: debian("/usr/lib/postgresql/*/bin/initdb", "postgresql"),
+    "postgres-cdc-jar": lambda: released_connector("postgres-cdc", "org.apache.flink:flink-sql-connector-postgres-cdc:3.2.0"),
     "postgres18": postgres18,
     "psql": lambda: debian("psql", "postgresql-client"),
     "pyflink-dependencies": pyflink_dependencies,
