@@ -77,7 +77,8 @@ fn serialize_with_version<T: Serialize>(path: &str, value: &T) -> Result<Vec<u8>
 ///
 /// # Errors
 /// Describes why the content is invalid.
-pub(crate) fn decode<T: DeserializeOwned>(text: &[u8]) -> std::result::Result<T, String> {
+#[doc(hidden)]
+pub fn decode<T: DeserializeOwned>(text: &[u8]) -> std::result::Result<T, String> {
     let unpacked = packed::unpack(text)?;
     if unpacked.is_none() && text.len() > MAX_BYTES {
         return Err(format!("it has {} bytes, the limit is {MAX_BYTES}", text.len()));

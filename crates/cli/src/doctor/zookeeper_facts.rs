@@ -5,6 +5,7 @@ use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
 use serde_json::Value;
+use streamkeeper_coordination::document;
 use streamkeeper_coordination::layout::{JobPart, Layout};
 use streamkeeper_net::blocking::{self, Body, Request};
 use streamkeeper_net::client::{ClientSettings, trusting};
@@ -279,7 +280,7 @@ fn read_statements(client: &mut Client, layout: &Layout) -> Result<Vec<String>, 
         let Ok((Some(spec), _)) = client.get_data(&layout.job_document(job, JobPart::Spec), false) else {
             continue;
         };
-        let Ok(spec) = serde_json::from_slice::<Value>(&spec) else { continue };
+        let Ok(spec) = document::decode::<Value>(&spec) else { continue };
         let job_statements = spec["statements"].as_array().into_iter().flatten();
         statements.extend(job_statements.filter_map(|statement| Some(statement.as_str()?.to_owned())));
     }
