@@ -168,6 +168,52 @@ def test_arrays_are_the_same_in_the_snapshot_and_in_the_wal(database, start):
     await_output(job, "cannot convert the value")
 
 
+def test_delete_without_old_values_is_rejected_when_published_via_the_root(database, start):
+    job = start(Shape(PARTITIONED + FULL + "ALTER TABLE t1 REPLICA IDENTITY FULL;" + VIA_ROOT, {"changelog-mode": "all"}))
+    await_output(job, "+I[1, first")
+    database.ask("INSERT INTO t VALUES (2, NULL); DELETE FROM t WHERE id = 2; INSERT INTO t VALUES (3, 'third')")
+    await_output(job, "+I[3, third")
+
+    # No catalog check can see the partition without its identity.
+    database.ask("""CREATE TABLE t2 PARTITION OF t DEFAULT; INSERT INTO t VALUES (11, 'new'); DELETE FROM t WHERE id = 11;
+        ALTER TABLE t2 REPLICA IDENTITY FULL""")
+    assert "-D[11" not in await_output(job, "no old row values")
+
+
+def test_unlogged_load_is_distinguished_from_other_rewrites(database, start):
+    job = start(Shape(PARTITIONED))
+    await_output(job, "+I[1, first")
+    database.ask("DELETE FROM t; TRUNCATE t; INSERT INTO t VALUES (2, 'second')")
+    await_output(job, "+I[2, second")
+    database.ask("VACUUM FULL t")
+    database.ask("INSERT INTO t VALUES (3, 'third')")
+    await_output(job, "+I[3, third")
+
+    database.ask("ALTER TABLE t1 SET UNLOGGED; UPDATE t SET v = 'unlogged'; ALTER TABLE t1 SET LOGGED")
+    await_output(job, "rewritten as by SET LOGGED")
+
+
+def test_existing_slot_becomes_a_failover_slot(database, start):
+    database.ask("CREATE PUBLICATION dbz_publication")
+    database.ask("SELECT pg_create_logical_replication_slot('s', 'pgoutput')")
+    output = await_output(start(Shape(PLAIN, {"debezium.slot.failover": "true"})), "+I[1, first")
+    if int(database.ask("SHOW server_version_num")[0]) < 170_000:
+        assert "does not support failover slots" in output
+    else:
+        assert database.ask("SELECT failover FROM pg_replication_slots") == ["t"]
+
+
+def test_temporary_slot_survives_ddl_but_not_its_job(database, start):
+    job = start(Shape(PARTITIONED, {"slot.temporary": "true"}))
+    await_output(job, "+I[1, first")
+    database.ask("CREATE TABLE t2 PARTITION OF t DEFAULT; INSERT INTO t VALUES (11, 'second'); DELETE FROM t WHERE id = 1")
+    assert await_output(job, "-D[1, first").count("+I[1, first") == 1
+    await_output(job, "+I[11, second")
+
+    job.kill()
+    until("the server drops the slot", lambda: not database.ask("SELECT 1 FROM pg_replication_slots"))
+
+
 def test_random_mirrors_stay_equal_or_stop_with_the_cause(database, parameters, directory):
     args = parameters(seeds=(3, 150))
     outcomes = collections.Counter()

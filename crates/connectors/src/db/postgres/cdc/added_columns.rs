@@ -25,7 +25,7 @@ impl Settings {
         catalog: &Catalog,
     ) -> OperatorResult<()> {
         let projected_names = || self.spec.projection.columns.iter().map(|column| &column.name);
-        let has_emitted = table.is_read || table.last.is_some();
+        let has_emitted = table.has_emitted();
         let history = Arc::make_mut(&mut table.columns);
         let leaves: Vec<_> =
             catalog.leaves().filter(|leaf| catalog.streamed_oid(leaf) == current.oid).collect();

@@ -1,4 +1,4 @@
-//! Reads the definitions of the publication and the tables. The WAL has no DDL, so checkpoints store them,
+//! The definitions of the publication and the tables. The WAL has no DDL, so checkpoints store them,
 //! and `drift` compares them with the current ones.
 
 use std::collections::BTreeSet;
@@ -9,10 +9,7 @@ use streamkeeper_dataflow::OperatorResult;
 
 use super::Settings;
 use super::progress::{KeyColumn, Order, Table};
-use super::setup::first_value;
-use super::visibility::VisibleTransactions;
-use crate::db::cdc::DivergenceMode;
-use crate::db::postgres::client::{Connection, literal, quoted};
+use crate::db::postgres::client::{Connection, quoted};
 
 const INTEGER_TYPE_OIDS: [u32; 3] = [20, 21, 23];
 const UUID_TYPE_OID: u32 = 2950;
@@ -46,6 +43,7 @@ pub(super) struct TableDefinition {
     /// The `relfilenode`, which changes when the table is rewritten or truncated.
     pub(super) file: u32,
     /// Whether the connector options match this table or one of its partition ancestors.
+    #[serde(default)]
     pub(super) is_matched: bool,
     pub(super) is_partitioned: bool,
     /// False for unlogged and foreign tables.
@@ -54,6 +52,7 @@ pub(super) struct TableDefinition {
     pub(super) parent: Option<u32>,
     /// Whether this partition may have been a standalone table before it was attached.
     pub(super) was_attached: bool,
+    #[serde(default)]
     pub(super) has_unmatched_children: bool,
     pub(super) has_full_identity: bool,
     pub(super) keys: Vec<KeyDefinition>,
@@ -78,7 +77,10 @@ pub(super) struct KeyDefinition {
 pub(super) struct ColumnDefinition {
     pub(super) name: String,
     pub(super) number: i16,
-    type_oid: u32,
+    pub(super) type_oid: u32,
+    /// The type's length or precision. `None` in the state of earlier releases.
+    #[serde(default)]
+    pub(super) type_modifier: Option<i32>,
     /// The id of the transaction that last altered the column.
     pub(super) version: u32,
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -158,6 +160,11 @@ impl TableDefinition {
         self.columns.iter().find(|column| column.name == name)
     }
 
+    /// Whether the publication names this very table.
+    pub(super) fn is_listed(&self) -> bool {
+        self.entries.iter().any(|entry| entry.is_explicit && entry.table == self.oid)
+    }
+
     pub(super) fn has_identity(&self) -> bool {
         self.has_full_identity || self.keys.iter().any(|key| key.is_identity && !key.is_deferrable)
     }
@@ -200,48 +207,6 @@ impl fmt::Display for TableDefinition {
 }
 
 impl Settings {
-    /// Reads the current table definitions. Also returns the transactions that were visible to that query.
-    /// The definitions include the DDL of those transactions.
-    pub(super) fn query_catalog(
-        &self,
-        connection: &mut Connection,
-        captured: &[Table],
-    ) -> OperatorResult<(Catalog, VisibleTransactions)> {
-        let failed = self.operation_error("cannot list tables");
-        // The query's estimated cost would trigger JIT compilation, which takes far longer than running it.
-        let probe = "SELECT to_regclass('pg_publication_namespace'), set_config(name, 'off', false) \
-                     FROM pg_settings WHERE name = 'jit'";
-        let published_schemas = match first_value(&connection.query(probe).map_err(&failed)?) {
-            Some(_) => "SELECT oid, pnpubid, pnnspid FROM pg_publication_namespace",
-            None => "SELECT 0::oid, 0::oid, 0::oid",
-        };
-
-        let matches = |column: &str, name: &str| {
-            format!("({column} = {} OR {column} ~ {})", literal(name), literal(&format!("^(?:{name})$")))
-        };
-        let oids: Vec<String> = captured.iter().map(|table| table.oid.to_string()).collect();
-        let query = format!(
-            "WITH parameters (publication, captured, counts_writes) AS (SELECT {}::name, '{{{}}}'::oid[], {}), \
-             published_schemas (oid, pnpubid, pnnspid) AS ({published_schemas}), \
-             named AS (SELECT c.oid FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace \
-             WHERE c.relkind IN ('r', 'p') AND c.relpersistence = 'p' \
-             AND n.nspname NOT IN ('pg_catalog', 'information_schema') AND {} AND {}) \
-             SELECT * FROM ({}) AS definitions",
-            literal(&self.publication),
-            oids.join(","),
-            self.spec.divergence == DivergenceMode::Fail,
-            matches("n.nspname", &self.schema),
-            matches("c.relname", &self.table),
-            include_str!("catalog.sql")
-        );
-        let rows = connection.query(&query).map_err(&failed)?;
-
-        let catalog = serde_json::from_str(first_value(&rows).unwrap_or_default())
-            .map_err(|error| self.fatal_error(format!("cannot parse the table definitions: {error}")))?;
-        let visible = rows.first().and_then(|row| VisibleTransactions::parse(row.get(1)?.as_deref()?));
-        Ok((catalog, visible.ok_or_else(|| self.fatal_error("the server returned no transaction snapshot"))?))
-    }
-
     /// Whether any row of the table satisfies an SQL condition.
     pub(super) fn has_row(
         &self,
@@ -253,9 +218,21 @@ impl Settings {
             "SET LOCAL statement_timeout = 0; SELECT 1 FROM {} WHERE {condition} LIMIT 1",
             table.scan_target()
         );
-        Ok(!connection
-            .query(&query)
-            .map_err(self.operation_error(&format!("cannot read table {table}")))?
-            .is_empty())
+        Ok(!self.query_table(connection, table, &query)?.is_empty())
+    }
+
+    /// Runs a query on a table. The connection remains usable for other members if the server rejects it.
+    pub(super) fn query_table(
+        &self,
+        connection: &mut Connection,
+        table: &TableDefinition,
+        query: &str,
+    ) -> OperatorResult<Vec<Vec<Option<String>>>> {
+        let failed = self.operation_error(&format!("cannot read table {table}"));
+        let rows = connection.query(query);
+        if rows.as_ref().is_err_and(|error| !error.is_transient) {
+            connection.roll_back().map_err(&failed)?;
+        }
+        rows.map_err(failed)
     }
 }

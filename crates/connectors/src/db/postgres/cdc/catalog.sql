@@ -1,7 +1,21 @@
--- The JSON of a `Catalog`, and the transaction snapshot that it was read in. Locks no user table.
+-- The JSON of a `catalog_query::Response`, and the transaction snapshot that it was read in. Locks no user table.
 WITH RECURSIVE publication AS (
   SELECT p.*, p.xmin::text AS version, to_jsonb(p)::text AS definition
   FROM pg_publication p WHERE pubname = (SELECT publication FROM parameters)
+), patterns AS MATERIALIZED (
+  SELECT p.* FROM parameters, json_to_recordset(patterns) AS p (member int, schemas text, tables text, exact name)
+), candidates AS MATERIALIZED (
+  -- Most members name one table, which needs no comparison with all others.
+  SELECT p.member, p.schemas, c.oid FROM patterns p,
+  LATERAL (SELECT oid FROM pg_class WHERE relname = ANY (ARRAY[p.tables::name, p.exact]) OFFSET 0) AS c
+  UNION
+  SELECT p.member, p.schemas, c.oid FROM patterns p,
+  LATERAL (SELECT oid FROM pg_class WHERE relkind IN ('r', 'p') AND relname ~ ('^(?:' || p.tables || ')$') OFFSET 0) AS c
+  WHERE p.exact IS NULL
+), named AS (
+  SELECT p.member, c.oid FROM candidates p JOIN pg_class c ON c.oid = p.oid JOIN pg_namespace n ON n.oid = c.relnamespace
+  WHERE c.relkind IN ('r', 'p') AND c.relpersistence = 'p' AND n.nspname NOT IN ('pg_catalog', 'information_schema')
+  AND (n.nspname = p.schemas::name OR n.nspname ~ ('^(?:' || p.schemas || ')$'))
 ), matched (oid) AS (
   SELECT oid FROM named
   UNION
@@ -30,7 +44,6 @@ WITH RECURSIVE publication AS (
 ), tables AS (
   SELECT c.oid, json_build_object(
     'oid', c.oid::int8, 'schema', n.nspname, 'name', c.relname, 'file', c.relfilenode::int8,
-    'is_matched', c.oid IN (SELECT oid FROM matched),
     'is_partitioned', c.relkind = 'p',
     'is_logged', c.relkind = 'p' OR (c.relkind = 'r' AND c.relpersistence = 'p'),
     'parent', (SELECT inhparent::int8 FROM pg_inherits WHERE inhrelid = c.oid AND c.relispartition),
@@ -39,8 +52,6 @@ WITH RECURSIVE publication AS (
       SELECT FROM pg_attribute a, pg_attribute s
       WHERE a.attrelid = c.oid AND a.attnum > 0 AND s.attrelid = c.oid AND s.attnum = -1
       AND a.xmin = s.xmin AND a.cmin = s.cmin),
-    'has_unmatched_children', EXISTS (
-      SELECT FROM pg_inherits WHERE inhparent = c.oid AND inhrelid NOT IN (SELECT oid FROM matched)),
     'has_full_identity', c.relreplident = 'f',
     'keys', ARRAY(
       SELECT json_build_object(
@@ -52,7 +63,7 @@ WITH RECURSIVE publication AS (
     'columns', ARRAY(
       SELECT json_build_object(
         'name', a.attname, 'number', a.attnum, 'type_oid', a.atttypid::int8, 'version', a.xmin::text::int8,
-        'is_generated', a.attgenerated <> '', 'has_missing_value', a.atthasmissing,
+        'type_modifier', a.atttypmod, 'is_generated', a.attgenerated <> '', 'has_missing_value', a.atthasmissing,
         'has_default', a.atthasdef OR a.attnotnull OR t.typdefault IS NOT NULL,
         'labels', ARRAY(
           SELECT l.oid::text || ' ' || l.enumlabel FROM pg_enum l
@@ -61,7 +72,6 @@ WITH RECURSIVE publication AS (
       WHERE a.attrelid = c.oid AND a.attnum > 0 AND NOT a.attisdropped ORDER BY a.attnum),
     'entries', coalesce(e.list, '[]'),
     'unpublished_writes', CASE
-      WHEN NOT (SELECT counts_writes FROM parameters) THEN 0
       WHEN e.list IS NULL THEN least(pg_stat_get_tuples_inserted(c.oid), 1)
       ELSE (
         SELECT CASE WHEN pubinsert THEN 0 ELSE pg_stat_get_tuples_inserted(c.oid) END
@@ -74,7 +84,14 @@ WITH RECURSIVE publication AS (
   LEFT JOIN entries e ON e.oid = c.oid
   WHERE own.depth = 0
 )
-SELECT json_build_object(
+SELECT json_build_object('named', (
+  SELECT coalesce(json_object_agg(member, oids), '{}')
+  FROM (SELECT member, array_agg(oid::int8) AS oids FROM named GROUP BY member) AS members
+), 'children', (
+  SELECT coalesce(json_object_agg(inhparent::int8, oids), '{}') FROM (
+    SELECT inhparent, array_agg(inhrelid::int8) AS oids FROM pg_inherits
+    WHERE inhparent IN (SELECT oid FROM ancestors) GROUP BY inhparent) AS parents
+), 'catalog', json_build_object(
   'tables', ARRAY(SELECT definition FROM tables ORDER BY oid),
   'publication', (
     SELECT json_build_object(
@@ -83,4 +100,4 @@ SELECT json_build_object(
         CASE WHEN NOT pubinsert THEN 'INSERT' END, CASE WHEN NOT pubupdate THEN 'UPDATE' END,
         CASE WHEN NOT pubdelete THEN 'DELETE' END, CASE WHEN NOT pubtruncate THEN 'TRUNCATE' END], NULL))
     FROM publication)
-), txid_current_snapshot()
+)), txid_current_snapshot()

@@ -26,6 +26,10 @@ pub(super) struct DeferredRows {
 }
 
 impl DeferredRows {
+    pub(super) fn is_empty(&self) -> bool {
+        self.counts.is_empty()
+    }
+
     pub(super) fn is_full(&self) -> bool {
         self.bytes > MAX_DEFERRED_BYTES
     }

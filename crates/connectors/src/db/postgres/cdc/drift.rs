@@ -10,8 +10,12 @@ use streamkeeper_dataflow::{OperatorResult, notice};
 use super::Settings;
 use super::catalog::{Catalog, TableDefinition};
 use super::progress::{Progress, Table};
+use super::setup::first_value;
 use crate::db::cdc::RESNAPSHOT;
 use crate::db::postgres::client::Connection;
+
+/// How many rows of a rewritten table are inspected to find the cause of the rewrite.
+const REWRITE_SAMPLE_ROWS: usize = 100_000;
 
 impl Settings {
     /// Verifies that the captured tables' changes can still be streamed, and stores `catalog` in the
@@ -20,15 +24,13 @@ impl Settings {
         &self,
         connection: &mut Connection,
         progress: &mut Progress,
-        catalog: Catalog,
+        catalog: &Arc<Catalog>,
     ) -> OperatorResult<()> {
         let stored = Arc::clone(&progress.catalog);
-        self.check_publication(&stored, &catalog)?;
+        self.check_publication(&stored, catalog)?;
 
-        // Work on a copy, because a transient error must leave the progress unchanged.
-        let mut tables = progress.tables.clone();
-        for table in &mut tables {
-            let Some(current) = self.locate_table(table, &stored, &catalog)? else { continue };
+        for table in &mut progress.tables {
+            let Some(current) = self.locate_table(table, &stored, catalog)? else { continue };
             if current.has_deferrable_key(&self.spec.key) {
                 table.deferrable_since.get_or_insert(progress.within.unwrap_or_default());
             }
@@ -40,16 +42,22 @@ impl Settings {
             }
 
             if let Some(before) = stored.table(table.oid) {
-                self.check_table(before, current, &catalog)?;
+                self.check_table(before, current, catalog)?;
+                // The server does not let a table become unlogged while a publication names it.
+                if before.file != current.file
+                    && table.has_emitted()
+                    && !(before.is_listed() && current.is_listed())
+                {
+                    table.reloaded_by = self.find_reload(connection, current)?.or(table.reloaded_by);
+                }
                 if current.is_partitioned {
-                    self.check_partitions(connection, current, &stored, &catalog)?;
+                    self.check_partitions(connection, current, &stored, catalog)?;
                 }
             }
-            self.track_columns(connection, table, current, &stored, &catalog)?;
+            self.track_columns(connection, table, current, &stored, catalog)?;
         }
 
-        progress.tables = tables;
-        progress.catalog = Arc::new(catalog);
+        progress.catalog = Arc::clone(catalog);
         Ok(())
     }
 
@@ -136,6 +144,28 @@ impl Settings {
         Ok(Some(current))
     }
 
+    /// Finds the transaction that has given a table its new file, if that may have been SET LOGGED.
+    ///
+    /// Unlike VACUUM FULL and CLUSTER, ALTER TABLE stamps the copied rows with its transaction id, as it does the
+    /// catalog rows of the table and its indexes. A column that was added or altered since explains that too, unless
+    /// a doubt only suspends the table.
+    fn find_reload(
+        &self,
+        connection: &mut Connection,
+        table: &TableDefinition,
+    ) -> OperatorResult<Option<u32>> {
+        let oid = table.oid;
+        let query = format!(
+            "SELECT c.xmin FROM pg_class c \
+             WHERE c.oid = ANY (ARRAY(SELECT indexrelid FROM pg_index WHERE indrelid = {oid}) || {oid}::oid) \
+             AND c.xmin IN (SELECT xmin FROM {} LIMIT {REWRITE_SAMPLE_ROWS}) AND ({} OR NOT EXISTS (SELECT FROM \
+             pg_attribute a WHERE a.attrelid = {oid} AND age(a.xmin) BETWEEN 0 AND age(c.xmin))) ORDER BY age(c.xmin)",
+            table.scan_target(),
+            self.suspends()
+        );
+        Ok(first_value(&self.query_table(connection, table, &query)?).and_then(|id| id.parse().ok()))
+    }
+
     /// Reports DDL between the definitions `before` and `table` that changed rows or hid changes.
     fn check_table(
         &self,
@@ -160,6 +190,13 @@ impl Settings {
             self.report_divergence(format!("table {table} is now unlogged"))?;
         }
 
+        // A suspension lets a pipeline adapt its target, so it also follows DDL that leaves the rows unchanged.
+        if self.suspends()
+            && (before.keys != table.keys || (before.has_full_identity && !table.has_full_identity))
+        {
+            self.report_divergence(format!("the key or the replica identity of table {table} was changed"))?;
+        }
+
         let is_rewritten = before.file != table.file;
         for name in self.spec.projection.columns.iter().map(|column| &column.name) {
             let Some(old) = before.column(name) else { continue };
@@ -168,6 +205,8 @@ impl Settings {
                     "column `{name}` of table {table} was dropped or renamed: remove it from the script. {RESNAPSHOT}"
                 )));
             };
+            let has_new_type = old.type_oid != new.type_oid
+                || (old.type_modifier.is_some() && old.type_modifier != new.type_modifier);
             if old.number != new.number {
                 self.report_divergence(format!(
                     "column `{name}` of table {table} was replaced by another one"
@@ -176,6 +215,8 @@ impl Settings {
                 self.report_divergence(format!(
                     "column `{name}` of table {table} was altered and rewritten, and the WAL lacks the converted values"
                 ))?;
+            } else if self.suspends() && has_new_type {
+                self.report_divergence(format!("the type of column `{name}` of table {table} was changed"))?;
             } else if !old.labels.is_subset(&new.labels) {
                 self.report_divergence(format!(
                     "an enum label of column `{name}` of table {table} was renamed"

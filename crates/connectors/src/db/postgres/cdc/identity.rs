@@ -98,9 +98,7 @@ impl Settings {
 
     /// The LSN at which timeline `now` forked from timeline `before`.
     fn fork_lsn(&self, before: u32, now: u32) -> OperatorResult<Option<Lsn>> {
-        let mut connection =
-            Connection::open_replication(&self.address).map_err(self.operation_error("cannot connect"))?;
-        let history = connection.query(&format!("TIMELINE_HISTORY {now}"));
+        let history = self.open_replication()?.query(&format!("TIMELINE_HISTORY {now}"));
         let history = history.map_err(self.operation_error("cannot query the timeline history"))?;
         Ok(history.first().and_then(|row| timeline_end(before, row.get(1)?.as_deref()?)))
     }

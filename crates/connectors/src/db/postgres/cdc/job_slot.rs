@@ -5,10 +5,8 @@
 
 use std::time::{Duration, Instant};
 
-use streamkeeper_formats::options::Options;
-
+use super::address_of;
 use super::orphaned_slots::{Slot, slot, slot_of};
-use super::{CONNECTOR, address};
 use crate::api::connector::OptionMap;
 use crate::db::postgres::client::Connection;
 
@@ -101,9 +99,7 @@ pub(crate) fn drop_slot(name: &str, options: &OptionMap) -> Result<(), String> {
     let slot = slot(name, &place);
     let not_dropped = |reason: &str| not_dropped_message(&slot, reason);
 
-    let parser = Options::new("", CONNECTOR.name, options);
-    parser.declare("", CONNECTOR.options);
-    let mut address = address("", &parser).map_err(|error| not_dropped(&error.to_string()))?;
+    let mut address = address_of(options).map_err(|error| not_dropped(&error.to_string()))?;
     address.connect_timeout = address.connect_timeout.min(RELEASE_TIMEOUT);
     let started = Instant::now();
     loop {

@@ -3,16 +3,19 @@
 //! A new table joins just before its first change in the stream, or else at the position where it was found.
 //! Its snapshot is rewound to that position, so rows that move between partitions stay in order.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use streamkeeper_dataflow::{OperatorResult, notice};
 
 use super::Settings;
+use super::attempt::{Attempt, AttemptResult};
 use super::catalog::{Catalog, TableDefinition};
 use super::identity::Server;
 use super::pgoutput::Lsn;
-use super::progress::Progress;
+use super::progress::{Progress, Table};
 use super::relations::Mode;
+use super::shared_progress::SharedProgress;
 use crate::db::cdc::{DivergenceMode, ReaderSignals};
 use crate::db::postgres::client::Connection;
 
@@ -20,30 +23,76 @@ const WRITER_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Pending additions to and removals from the captured tables. They apply once the stream has caught up.
 pub(super) struct PendingTables {
-    added: Vec<TableDefinition>,
+    /// The members with pending changes, and the tables that each one gains.
+    added: BTreeMap<usize, Vec<TableDefinition>>,
     /// The LSN at which all pending changes take effect, or `None` if there are none.
     pub(super) due: Option<Lsn>,
 }
 
 impl PendingTables {
-    /// The pending table with this OID, if its capture can start at its first change. `None` if the stream
-    /// may have changes from before the table was attached as a partition.
-    pub(super) fn capturable_from_first_change(&self, oid: u32) -> Option<&TableDefinition> {
-        let table = self.added.iter().find(|table| table.oid == oid)?;
-        (!table.was_attached || table.entries.iter().all(|entry| entry.is_explicit)).then_some(table)
+    /// The pending table with this OID for each member, if its capture can start at its first change. It cannot if
+    /// the stream may have changes from before the table was attached as a partition.
+    pub(super) fn capturable_from_first_change(&self, oid: u32) -> Vec<(usize, Table)> {
+        let mut capturable = Vec::new();
+        for (member, tables) in &self.added {
+            if let Some(table) = tables.iter().find(|table| table.oid == oid)
+                && (!table.was_attached || table.entries.iter().all(|entry| entry.is_explicit))
+            {
+                capturable.push((*member, table.to_captured_table(false)));
+            }
+        }
+        capturable
     }
 }
 
-impl Settings {
-    /// Publishes the matched tables that are not captured yet, and returns the pending additions and
-    /// removals.
+impl Attempt<'_> {
+    /// Publishes the matched tables that are not captured yet, and returns the pending additions and removals.
     pub(super) fn pending_tables(
         &self,
         connection: &mut Connection,
         server: &Server,
+        emitted: &SharedProgress,
+    ) -> AttemptResult<PendingTables> {
+        let mut added = BTreeMap::new();
+        self.for_each_member(self.all_members(), |member, settings| {
+            let progress = emitted.member(member);
+            let tables = settings.prepare_new_tables(connection, server, progress)?;
+            if !tables.is_empty()
+                || progress.tables.iter().any(|table| table.is_gone || table.reloaded_by.is_some())
+            {
+                added.insert(member, tables);
+            }
+            Ok(())
+        })?;
+        if added.is_empty() {
+            return Ok(PendingTables { added, due: None });
+        }
+
+        let oids: Vec<u32> = added.values().flatten().map(|table| table.oid).collect();
+        self.database().await_writers(connection, &oids, &self.sender.signals)?;
+        Ok(PendingTables { added, due: Some(self.database().write_marker(connection)?) })
+    }
+
+    /// Applies the pending changes, once the stream has reached `pending.due`.
+    pub(super) fn apply_pending(
+        &self,
+        pending: &PendingTables,
+        emitted: &mut SharedProgress,
+    ) -> AttemptResult<()> {
+        self.for_each_member(pending.added.keys().copied(), |member, settings| {
+            emitted.try_update(member, |progress| settings.update_tables(&pending.added[&member], progress))
+        })
+    }
+}
+
+impl Settings {
+    /// Publishes and returns the matched tables that the member does not capture yet.
+    fn prepare_new_tables(
+        &self,
+        connection: &mut Connection,
+        server: &Server,
         progress: &Progress,
-        signals: &ReaderSignals,
-    ) -> OperatorResult<PendingTables> {
+    ) -> OperatorResult<Vec<TableDefinition>> {
         let mut added = Vec::new();
         for table in progress.catalog.streamed_tables() {
             if progress.tables.iter().any(|captured| captured.oid == table.oid) {
@@ -60,20 +109,16 @@ impl Settings {
             if let Err(error) = self.prepare_table(connection, server, table) {
                 // Only warn about an empty table and retry later, because its owner usually sets the replica
                 // identity right after `CREATE TABLE`.
-                let is_strict = self.spec.divergence == DivergenceMode::Fail;
+                let is_strict = self.spec.divergence != DivergenceMode::Warn;
                 if error.is_recoverable() || (is_strict && self.has_row(connection, table, "true")?) {
                     return Err(error);
                 }
                 notice::warn(format_args!("table {table} is not captured yet: {error}"));
                 continue;
             }
-            self.await_writers(connection, table, signals)?;
             added.push(table.clone());
         }
-
-        let has_changes = !added.is_empty() || progress.tables.iter().any(|table| table.is_gone);
-        let due = has_changes.then(|| self.write_marker(connection)).transpose()?;
-        Ok(PendingTables { added, due })
+        Ok(added)
     }
 
     /// Checks that a new table can be captured, and publishes it if necessary.
@@ -85,10 +130,10 @@ impl Settings {
     ) -> OperatorResult<()> {
         self.check_logged(table)?;
         self.check_row_filter(table)?;
-        self.query_columns(connection, &[table.to_captured_table(false)])?;
+        self.projected_columns(table)?;
 
         if table.entries.is_empty() {
-            self.publish(connection, server, |catalog| {
+            self.publish(connection, server, &[self], |catalog| {
                 catalog
                     .table(table.oid)
                     .filter(|current| current.entries.is_empty())
@@ -112,23 +157,23 @@ impl Settings {
         }
     }
 
-    /// Waits for the transactions that may have written to the table before it was published.
-    fn await_writers(
+    /// Waits for the open transactions that have written to these tables, possibly before they were published.
+    pub(super) fn await_writers(
         &self,
         connection: &mut Connection,
-        table: &TableDefinition,
+        tables: &[u32],
         signals: &ReaderSignals,
     ) -> OperatorResult<()> {
         let failed = self.operation_error("cannot query the locks");
         let query = format!(
-            "SELECT virtualtransaction FROM pg_locks WHERE relation = {} AND mode = 'RowExclusiveLock' \
+            "SELECT virtualtransaction FROM pg_locks WHERE relation = ANY ('{{{}}}') AND mode = 'RowExclusiveLock' \
              AND database = (SELECT oid FROM pg_database WHERE datname = current_database())",
-            table.oid
+            Vec::from_iter(tables.iter().map(u32::to_string)).join(",")
         );
 
         let mut writers = connection.query(&query).map_err(&failed)?;
         if !writers.is_empty() {
-            tracing::info!("{}: waiting for the open transactions on the new table {table}", self.endpoint());
+            tracing::info!("{}: waiting for the open transactions on new tables", self.endpoint());
         }
 
         while !writers.is_empty() && !signals.is_closed() {
@@ -139,12 +184,16 @@ impl Settings {
         Ok(())
     }
 
-    /// Adds the pending tables and removes those that are gone, once the stream has reached `pending.due`.
-    pub(super) fn apply_pending(
-        &self,
-        pending: &PendingTables,
-        progress: &mut Progress,
-    ) -> OperatorResult<()> {
+    /// Adds tables, removes those that are gone, and reports the rewrites that the stream has not explained.
+    fn update_tables(&self, added: &[TableDefinition], progress: &mut Progress) -> OperatorResult<()> {
+        for table in &mut progress.tables {
+            if table.reloaded_by.take().is_some() {
+                self.report_divergence(format!(
+                    "table {table} was rewritten as by SET LOGGED, and the WAL lacks changes to an unlogged table"
+                ))?;
+            }
+        }
+
         for table in progress.tables.iter().filter(|table| table.is_gone && table.row_count != Some(0)) {
             self.report_divergence(format!(
                 "table {table} was dropped or detached, or no longer matches 'table-name', and its rows cannot be \
@@ -152,7 +201,7 @@ impl Settings {
             ))?;
         }
         progress.tables.retain(|table| !table.is_gone);
-        progress.tables.extend(pending.added.iter().map(|table| table.to_captured_table(false)));
+        progress.tables.extend(added.iter().map(|table| table.to_captured_table(false)));
 
         if progress.tables.is_empty() {
             let root = placeholder_root(&progress.catalog)

@@ -1,15 +1,19 @@
 //! The `postgres-cdc` connector: a snapshot of PostgreSQL tables, followed by their changes. It takes the
 //! options of Flink CDC.
 //!
-//! - `setup`: checks or creates the prerequisites: the tables and their `columns`, the `publication`, the
-//!   `slot`; `identity`: detects a different server
-//! - `catalog`: the checkpointed table definitions; `drift`, `added_columns`: check changes to them;
-//!   `membership`: adds and removes partitions
-//! - `follow`: reads the snapshot, and then the WAL; `progress`: the checkpointed position
-//! - `snapshot`: reads tables as of the start LSN; `rewind`: undoes later changes of the transactions that
-//!   are visible according to `visibility`
-//! - `stream`: the replication stream; `pgoutput`: its messages; `relations`: their relations; `changes`:
-//!   converts them to rows; `deferred`: reorders those of deferrable keys; `rows`, `arrays`: build batches
+//! One reader serves several SQL tables, its *members*. A member captures the PostgreSQL tables that its options
+//! match, and has its own checkpointed progress.
+//!
+//! - `reader`: the entry point; `attempt`: one run of it; `follow`: reads the snapshots, and then the WAL
+//! - `start`: starts new members; `setup`: checks the tables and their `columns`; `publication`, `slot`,
+//!   `temporary_slot`: create these; `identity`: detects a different server
+//! - `progress`: a member's checkpointed position; `shared_progress`: that of all members
+//! - `catalog`: the checkpointed table definitions; `catalog_query`, `catalog_watch`: read the current ones;
+//!   `drift`, `added_columns`: check changes to them; `membership`: adds and removes partitions
+//! - `snapshot`: reads tables in parallel as of the start LSN; `range_scan`: reads a key range; `rewind`: undoes
+//!   later changes of the transactions that are visible according to `visibility`
+//! - `stream`: the replication stream; `pgoutput`: its messages; `router`, `relations`: map them to members;
+//!   `changes`: converts them to rows; `deferred`: reorders those of deferrable keys; `rows`, `arrays`: build batches
 //! - `orphaned_slots`: orphaned replication slots; `job_slot`: the slot of a materialized table's job
 //!
 //! [`cdc`](crate::db::cdc) emits the batches, and reports the position of completed checkpoints so that it
@@ -17,7 +21,10 @@
 
 mod added_columns;
 mod arrays;
+mod attempt;
 mod catalog;
+mod catalog_query;
+mod catalog_watch;
 mod changes;
 mod columns;
 mod deferred;
@@ -31,39 +38,49 @@ pub mod orphaned_slots;
 mod pgoutput;
 mod progress;
 mod publication;
+mod range_scan;
+mod reader;
 mod relations;
 mod resnapshot;
 mod rewind;
+mod router;
 mod rows;
 mod setup;
+mod shared_progress;
 mod slot;
 mod snapshot;
+mod start;
 mod stream;
+mod temporary_slot;
 mod visibility;
 
 use std::sync::Arc;
 use std::time::Duration;
 
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_formats::infinity::InfinityMode;
 use streamkeeper_formats::options::Options;
 use streamkeeper_types::ConnectorError;
 use streamkeeper_types::schema::TypeKind;
 
+use self::reader::WalReader;
 use self::relations::{Mode, WalCaptureSpec};
+use self::temporary_slot::TEMPORARY_OPTION;
 use crate::api::backfill::Rereading;
 use crate::api::capabilities::Capabilities;
 use crate::api::connector::{Connector, MetadataKeys, OptionMap};
+use crate::api::sharing::Sharing;
 use crate::api::table::{ScanRequest, TableDescriptor};
 use crate::column_types::is_supported;
 use crate::db::cdc::{
-    APPEND_ONLY, CdcProjection, DIVERGENCE_MODE, DivergenceMode, is_append_only, is_rereadable,
-    metadata_type, takes_snapshot,
+    self, APPEND_ONLY, CdcProjection, DIVERGENCE_MODE, DivergenceMode, SNAPSHOT_ID, is_append_only,
+    is_rereadable, metadata_type, takes_snapshot,
 };
-use crate::db::postgres::client::{Address, Tls};
+use crate::db::postgres::client::{Address, Connection, Tls};
 
 pub(crate) const CONNECTOR: Connector = Connector {
     options: &[options::OPTIONS],
-    source: Some(crate::db::cdc::table_source::<Settings>),
+    source: Some(cdc::table_source::<WalReader>),
     metadata: Some(MetadataKeys { keys: METADATA_KEYS, type_of: metadata_type, written: &[] }),
     gives_changes: |options| !is_append_only(options),
     gives_upserts: |options| is_upsert(options) && !is_append_only(options),
@@ -98,9 +115,16 @@ pub(crate) const CAPABILITIES: Capabilities = {
     capabilities.reset_position = resnapshot::drop_slot;
     capabilities.resumes_without_old_rows = true;
     capabilities.retains_wal = true;
+    capabilities.sharing = Some(Sharing {
+        key: sharing_key,
+        slot_option: Some("slot.name"),
+        create: cdc::shared_source::<WalReader>,
+    });
+    capabilities.log_position = Some(log_position);
     capabilities
 };
 
+const DEFAULT_PORT: u16 = 5432;
 const MAX_SLOT_SUFFIX_CHARS: usize = 40;
 
 const METADATA_KEYS: &str = "'table_name', 'schema_name', 'database_name', 'op_ts' and 'row_kind'";
@@ -116,6 +140,13 @@ enum PostgresStartupMode {
     Latest,
     /// Reads from the slot's confirmed LSN.
     Committed,
+}
+
+impl PostgresStartupMode {
+    /// Whether any new slot will do.
+    fn creates_slot(self) -> bool {
+        matches!(self, Self::Initial | Self::Latest)
+    }
 }
 
 /// Whether and how the publication is created automatically.
@@ -140,6 +171,9 @@ struct Settings {
     slot: String,
     /// The slot name suffix to use if the job starts without a checkpoint.
     slot_suffix: String,
+    is_slot_temporary: bool,
+    /// Whether the snapshot replaces the rows of an earlier one.
+    is_reread: bool,
     /// Whether to create a failover slot, which is synchronized to standbys.
     failover: bool,
     publication: String,
@@ -161,6 +195,42 @@ impl Settings {
     fn endpoint(&self) -> String {
         self.address.place()
     }
+
+    /// Whether an error of this table suspends it, instead of failing the job.
+    fn suspends(&self) -> bool {
+        self.spec.divergence == DivergenceMode::Suspend
+    }
+}
+
+/// Tables with equal keys can share a reader.
+fn sharing_key(options: &OptionMap) -> Option<String> {
+    let mut names = vec![
+        "hostname",
+        "port",
+        "database-name",
+        "username",
+        "debezium.database.ssl*",
+        "debezium.publication.*",
+        "debezium.slot.failover",
+        TEMPORARY_OPTION,
+    ];
+    if options.get("scan.startup.mode").is_some_and(|mode| mode.eq_ignore_ascii_case("committed-offset")) {
+        names.push("slot.name");
+    }
+
+    let mut options = options.clone();
+    options.entry("port".to_owned()).or_insert_with(|| DEFAULT_PORT.to_string());
+    cdc::sharing_key(&options, &names)
+}
+
+/// A WAL position after all visible transactions, which a reader reaches even if the database is idle.
+fn log_position(options: &OptionMap) -> OperatorResult<u64> {
+    let address = address_of(options).map_err(OperatorError::fatal)?;
+    let operation = format!("{}: cannot write a marker to the WAL", address.place());
+    let rows = Connection::open(&address).and_then(|mut connection| connection.query(setup::MARKER_QUERY));
+    let rows = rows.map_err(|error| error.during(&operation))?;
+    let position = setup::first_value(&rows).and_then(pgoutput::parse_lsn);
+    position.ok_or_else(|| OperatorError::fatal(format!("{operation}: the server returned no position")))
 }
 
 fn is_readable(kind: &TypeKind) -> bool {
@@ -174,7 +244,7 @@ fn is_upsert(options: &OptionMap) -> bool {
     options.get("changelog-mode").is_some_and(|mode| mode.eq_ignore_ascii_case("upsert"))
 }
 
-fn parse_table(
+fn parse_settings(
     table: &TableDescriptor,
     request: &ScanRequest,
     options: &Options<'_>,
@@ -229,6 +299,8 @@ fn parse_table(
         table: options.required("table-name")?.to_owned(),
         slot: options.required("slot.name")?.to_owned(),
         slot_suffix: options.get(job_slot::SUFFIX_OPTION).unwrap_or_default().to_owned(),
+        is_slot_temporary: options.bool(TEMPORARY_OPTION, false)?,
+        is_reread: options.get(SNAPSHOT_ID.name).is_some(),
         failover: debezium.bool("slot.failover", false)?,
         publication,
         create,
@@ -260,13 +332,24 @@ fn parse_table(
         let expected = format!("at most {MAX_SLOT_SUFFIX_CHARS} lower-case letters, digits and underscores");
         return Err(options.invalid(job_slot::SUFFIX_OPTION, &settings.slot_suffix, &expected));
     }
+    if settings.is_slot_temporary && start == PostgresStartupMode::Committed {
+        let expected = "false in 'committed-offset' mode, which reads the slot that 'slot.name' names";
+        return Err(options.invalid(TEMPORARY_OPTION, "true", expected));
+    }
     options.finish()?;
     Ok(settings)
 }
 
+/// The address and credentials in a table's options.
+fn address_of(table_options: &OptionMap) -> Result<Address, ConnectorError> {
+    let options = Options::new("", CONNECTOR.name, table_options);
+    options.declare("", CONNECTOR.options);
+    address("", &options)
+}
+
 /// Parses the database's address and credentials.
 fn address(table: &str, options: &Options<'_>) -> Result<Address, ConnectorError> {
-    let port = options.number::<u16>("port")?.unwrap_or(5432);
+    let port = options.number::<u16>("port")?.unwrap_or(DEFAULT_PORT);
     let mut address = Address::new(options.required("hostname")?, port, options.required("database-name")?);
     options.required("username")?.clone_into(&mut address.user);
     address.password = Some(options.required("password")?.to_owned());

@@ -4,7 +4,8 @@ use streamkeeper_formats::declared::{OptionSpec, choice, flag, needless, secret,
 use streamkeeper_formats::infinity::INFINITY;
 
 use super::job_slot::SUFFIX_OPTION;
-use crate::db::cdc::{APPEND_ONLY, DIVERGENCE_MODE, MAX_CHECKPOINT_DELAY};
+use super::temporary_slot::TEMPORARY_OPTION;
+use crate::db::cdc::{APPEND_ONLY, DIVERGENCE_MODE, MAX_CHECKPOINT_DELAY, SNAPSHOT_ID};
 
 pub(super) const OPTIONS: &[OptionSpec] = &[
     text("hostname", "required", ""),
@@ -17,10 +18,10 @@ pub(super) const OPTIONS: &[OptionSpec] = &[
     text(
         "slot.name",
         "required",
-        "the replication slot, which is created if it does not exist. Each table of a script needs \
-         its own",
+        "the replication slot, which is created if it does not exist. Each job needs its own",
     ),
     text(SUFFIX_OPTION, "none", "appended to `slot.name`; a materialized table sets it to get its own slot"),
+    flag(TEMPORARY_OPTION, "`false`", "uses a [temporary slot](#temporary-slots) in place of `slot.name`"),
     choice(
         "changelog-mode",
         &["all", "upsert"],
@@ -41,6 +42,7 @@ pub(super) const OPTIONS: &[OptionSpec] = &[
     ),
     APPEND_ONLY,
     MAX_CHECKPOINT_DELAY,
+    SNAPSHOT_ID,
     INFINITY,
     text("connect.timeout", "30 s", ""),
     text("connect.max-retries", "3", "retries after a lost connection"),
@@ -59,7 +61,7 @@ pub(super) const OPTIONS: &[OptionSpec] = &[
     flag(
         "debezium.slot.failover",
         "`false`",
-        "creates a failover slot, which is synchronized to standbys so that the job survives a \
+        "uses a failover slot, which is synchronized to standbys so that the job survives a \
          failover; PostgreSQL 17 or later",
     ),
     text("debezium.database.sslmode", "`prefer`", "see [TLS](jdbc.md#tls), also for the next four"),
@@ -80,7 +82,7 @@ pub(super) const OPTIONS: &[OptionSpec] = &[
     text("scan.catalog-check.interval", "5 s", "how often the job checks for DDL and new partitions"),
     choice(
         DIVERGENCE_MODE,
-        &["fail", "warn"],
+        &["fail", "warn", "suspend"],
         "what the job does after [changes that the WAL lacks](#schema-changes)",
     ),
     needless("chunk-key.even-distribution.factor.lower-bound"),

@@ -4,14 +4,22 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use streamkeeper_formats::options::Options;
-
 use super::job_slot::{SUFFIX_OPTION, slot_name};
-use super::{CONNECTOR, address};
+use super::temporary_slot::TEMPORARY_OPTION;
+use super::{CONNECTOR, address_of};
 use crate::db::postgres::client::{Connection, literal};
 
 /// Timeout for the server's response.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The first key of the advisory locks that mark slots as in use.
+const CLAIM_LOCK_CLASS: u32 = 0x534b_4344;
+
+/// The statement that marks a slot as in use until the end of the transaction. The slot is inactive while its job
+/// reads a snapshot.
+pub(super) fn claim_statement(slot: &str) -> String {
+    format!("SELECT pg_try_advisory_xact_lock_shared({CLAIM_LOCK_CLASS}, hashtext({}))", literal(slot))
+}
 
 /// The replication slot of a table.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -33,12 +41,17 @@ pub struct OrphanedSlot {
     pub bytes: u64,
 }
 
-/// The slot of a table with these options. `None` for other connectors and in `snapshot` mode.
+/// The slot of a table with these options. `None` for other connectors, in `snapshot` mode, and if the slot
+/// is temporary.
 pub fn slot_of(table: &BTreeMap<String, String>) -> Option<Slot> {
     let option = |name: &str| table.get(name).map(String::as_str);
     if option("connector") != Some(CONNECTOR.name) || option("scan.startup.mode") == Some("snapshot") {
         return None;
     }
+    if option(TEMPORARY_OPTION).is_some_and(|value| value.eq_ignore_ascii_case("true")) {
+        return None;
+    }
+
     let host = option("hostname")?;
     let port = option("port").unwrap_or("5432");
     let name = slot_name(option("slot.name")?, option(SUFFIX_OPTION).unwrap_or_default());
@@ -52,21 +65,22 @@ pub fn slot(name: &str, place: &str) -> Slot {
     Slot { name: name.to_owned(), place: place.to_owned(), drop }
 }
 
-/// Lists the inactive slots in the database of a table with these options.
+/// Lists the slots that no job uses in the database of a table with these options.
 ///
 /// # Errors
 /// When the database cannot be queried.
 pub fn unread(table: &BTreeMap<String, String>) -> Result<Vec<OrphanedSlot>, String> {
-    let options = Options::new("", CONNECTOR.name, table);
-    options.declare("", CONNECTOR.options);
-
-    let mut address = address("", &options).map_err(|error| error.to_string())?;
+    let mut address = address_of(table).map_err(|error| error.to_string())?;
     address.connect_timeout = address.connect_timeout.min(QUERY_TIMEOUT);
     let place = address.place();
 
-    let query = "SELECT slot_name, pg_wal_lsn_diff(pg_current_wal_lsn(), restart_lsn)::bigint FROM pg_replication_slots \
-                 WHERE NOT active AND plugin = 'pgoutput' AND database = current_database() ORDER BY 1";
-    let rows = Connection::open(&address).and_then(|mut connection| connection.query(query));
+    let query = format!(
+        "SELECT slot_name, pg_wal_lsn_diff(pg_current_wal_lsn(), restart_lsn)::bigint FROM pg_replication_slots \
+         WHERE NOT active AND plugin = 'pgoutput' AND database = current_database() AND NOT EXISTS (SELECT FROM \
+         pg_locks WHERE locktype = 'advisory' AND classid = {CLAIM_LOCK_CLASS} AND objid = hashtext(slot_name)::oid) \
+         ORDER BY 1"
+    );
+    let rows = Connection::open(&address).and_then(|mut connection| connection.query(&query));
     let rows = rows.map_err(|failure| format!("{place}: {}", failure.message))?;
 
     let to_orphaned_slot = |row: Vec<Option<String>>| {

@@ -63,6 +63,12 @@ pub(super) struct Relation {
     pub(super) columns: Vec<(String, bool)>,
 }
 
+impl Relation {
+    pub(super) fn has_full_identity(&self) -> bool {
+        self.identity == b'f'
+    }
+}
+
 /// A row's values, in table column order. Unknown values of an old row are NULL.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Tuple<'a> {
@@ -80,6 +86,10 @@ pub(super) enum Cell<'a> {
 }
 
 impl<'a> Tuple<'a> {
+    pub(super) fn num_bytes(self) -> usize {
+        self.bytes.len()
+    }
+
     pub(super) fn cells(self) -> impl Iterator<Item = Cell<'a>> {
         let mut rest = Reader(self.bytes);
         std::iter::from_fn(move || rest.cell())

@@ -1,4 +1,4 @@
-//! The checkpointed state of the PostgreSQL CDC source: snapshot progress and WAL position.
+//! The checkpointed state of one member of a reader: its snapshot progress and WAL position.
 //!
 //! The source emits the tables' rows as of the start LSN, followed by all changes in the WAL. This sequence
 //! is the same after every crash, so replayed rows are consistent with what downstream systems have already
@@ -37,6 +37,15 @@ pub(super) enum Order {
 /// A row's key values, as text.
 pub(super) type Key = Vec<String>;
 
+/// A range of a table's keys. A missing bound is the start or the end of the table.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct KeyRange {
+    /// The exclusive lower bound.
+    pub(super) after: Option<Key>,
+    /// The inclusive upper bound.
+    pub(super) until: Option<Key>,
+}
+
 /// A captured table and its snapshot progress.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Table {
@@ -44,8 +53,15 @@ pub(super) struct Table {
     pub(super) name: String,
     /// The primary key columns. Empty if there is no primary key.
     pub(super) key: Vec<KeyColumn>,
-    /// The key of the last row that the snapshot emitted, if any.
+    /// The key of the last row that the snapshot emitted, unless the table is read in `ranges`.
     pub(super) last: Option<Key>,
+    /// The unread ranges of a table that is read in parallel, in key order. Without any, the snapshot resumes
+    /// after `last`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(super) ranges: Vec<KeyRange>,
+    /// Whether the snapshot has advanced since the progress was restored.
+    #[serde(skip)]
+    pub(super) has_advanced: bool,
     pub(super) is_read: bool,
     /// The table's OID, which distinguishes it from a recreated table of the same name. 0 in the state of
     /// earlier releases.
@@ -61,6 +77,10 @@ pub(super) struct Table {
     /// to keep the key unique.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) deferrable_since: Option<(Lsn, u64)>,
+    /// A transaction that has rewritten the table's rows. Unless the stream shows that it has truncated the table,
+    /// it may have ended an unlogged period.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) reloaded_by: Option<u32>,
     #[serde(default, with = "shared")]
     pub(super) columns: Arc<ColumnHistory>,
 }
@@ -90,12 +110,73 @@ impl Table {
             name,
             key: Vec::new(),
             last: None,
+            ranges: Vec::new(),
+            has_advanced: false,
             is_read,
             oid: 0,
             is_gone: false,
             row_count: None,
             deferrable_since: None,
+            reloaded_by: None,
             columns: Arc::default(),
+        }
+    }
+
+    pub(super) fn needs_snapshot(&self) -> bool {
+        !self.is_read && !self.is_gone
+    }
+
+    /// Whether any of the table's rows may have been emitted.
+    pub(super) fn has_emitted(&self) -> bool {
+        self.is_read || self.last.is_some() || !self.ranges.is_empty()
+    }
+
+    /// Whether the snapshot is partly emitted, and has no key to resume after.
+    pub(super) fn is_unresumable(&self) -> bool {
+        self.needs_snapshot() && self.key.is_empty() && self.has_emitted()
+    }
+
+    pub(super) fn can_split(&self) -> bool {
+        self.needs_snapshot() && !self.has_emitted() && !self.key.is_empty()
+    }
+
+    /// Divides the table into up to `count` ranges, at the quantiles of a sorted sample of its keys.
+    pub(super) fn split(&mut self, sample: &[Key], count: usize) {
+        debug_assert!(self.can_split());
+        let mut bounds: Vec<&Key> =
+            (1..count).filter_map(|part| sample.get(part * sample.len() / count)).collect();
+        bounds.dedup();
+
+        let mut after = None;
+        for until in bounds.into_iter().cloned().map(Some).chain([None]) {
+            self.ranges.push(KeyRange { after, until: until.clone() });
+            after = until;
+        }
+    }
+
+    /// The ranges that remain of an incomplete snapshot, in key order.
+    pub(super) fn unread_ranges(&self) -> Vec<KeyRange> {
+        if self.ranges.is_empty() {
+            return vec![KeyRange { after: self.last.clone(), until: None }];
+        }
+        self.ranges.clone()
+    }
+
+    /// Records that the range that ends at `until` was read up to `last`, or to its end if that is `None`.
+    pub(super) fn advance_range(&mut self, until: Option<&Key>, last: Option<Key>) {
+        self.has_advanced = true;
+        if last.is_some() {
+            match self.ranges.iter_mut().find(|range| range.until.as_ref() == until) {
+                Some(range) => range.after = last,
+                None => self.last = last,
+            }
+            return;
+        }
+
+        self.ranges.retain(|range| range.until.as_ref() != until);
+        self.is_read = self.ranges.is_empty();
+        if self.is_read && self.row_count == Some(0) {
+            Arc::make_mut(&mut self.columns).written.clear();
         }
     }
 
@@ -131,7 +212,8 @@ pub(super) struct Progress {
     pub(super) tables: Vec<Table>,
     /// The resume position: all transactions that end before it were emitted.
     pub(super) next: Lsn,
-    /// The commit LSN of a partly emitted transaction, and the number of its changes that were emitted.
+    /// The commit LSN of a partly emitted transaction, and the number of its changes that were consumed. That
+    /// includes the changes of all published tables.
     pub(super) within: Option<(Lsn, u64)>,
     /// The cluster and timeline of the WAL. `None` in the state of earlier releases.
     #[serde(default)]
@@ -146,9 +228,29 @@ pub(super) struct Progress {
     /// warn.
     #[serde(default)]
     pub(super) is_strict: bool,
+    /// The snapshot has rows from later transactions, whose old values the WAL lacks, until `next` reaches this
+    /// position.
+    #[serde(default)]
+    pub(super) snapshot_end: Lsn,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(super) is_slot_temporary: bool,
 }
 
 impl Progress {
+    pub(super) fn has_started(&self) -> bool {
+        !self.tables.is_empty()
+    }
+
+    /// The position as a commit LSN and a number of changes. Exactly the changes that compare greater are new.
+    pub(super) fn last_change(&self) -> (Lsn, u64) {
+        self.within.unwrap_or((self.next, 0))
+    }
+
+    /// The first resume position at which the emitted rows can be a state of the database.
+    pub(super) fn first_consistent_lsn(&self) -> Lsn {
+        self.within.map_or(self.next, |(commit, _)| commit + 1).max(self.snapshot_end)
+    }
+
     /// Advances to `lsn`, before which the WAL has no more changes to emit.
     pub(super) fn advance_to(&mut self, lsn: Lsn) {
         self.next = self.next.max(lsn);

@@ -11,6 +11,7 @@ use std::time::Duration;
 use streamkeeper_dataflow::{OperatorError, OperatorResult, notice};
 
 use super::catalog::{Catalog, TableDefinition};
+use super::catalog_query::query_catalogs;
 use super::columns::MIN_VERSION_FOR_GENERATED_COLUMNS;
 use super::identity::Server;
 use super::setup::{UNDEFINED_TABLE, first_value};
@@ -49,21 +50,26 @@ impl Settings {
         Ok(rows.iter().filter_map(path).collect())
     }
 
-    /// Adds tables to the publication. `unpublished` returns their quoted names. Returns whether the
-    /// publication had to be created or changed.
+    /// Adds tables of these members to the publication. `unpublished` returns their quoted names. Returns whether
+    /// the publication had to be created or changed.
     pub(super) fn publish(
         &self,
         connection: &mut Connection,
         server: &Server,
+        members: &[&Settings],
         unpublished: impl Fn(&Catalog) -> Vec<String>,
     ) -> OperatorResult<bool> {
+        let requests: Vec<_> =
+            members.iter().enumerate().map(|(at, member)| (at, *member, &[][..])).collect();
         let mut covers_all_tables = self.create == Publication::All;
         let mut is_new = false;
         let mut conflicts = 0;
         loop {
-            let (catalog, _) = self.query_catalog(connection, &[])?;
-            let missing = unpublished(&catalog);
-            let exists = catalog.publication.is_some();
+            let catalogs = query_catalogs(connection, &requests)?.by_member;
+            let missing: BTreeSet<String> =
+                catalogs.values().flat_map(|catalog| unpublished(catalog)).collect();
+            let missing = Vec::from_iter(missing);
+            let exists = catalogs.values().any(|catalog| catalog.publication.is_some());
             if exists && missing.is_empty() {
                 return Ok(is_new);
             }
@@ -78,8 +84,7 @@ impl Settings {
             }
 
             // Publish on a separate connection, so that closing it after an error rolls the transaction back.
-            let mut publisher =
-                Connection::open(&self.address).map_err(self.operation_error("cannot connect"))?;
+            let mut publisher = self.open()?;
             let mut statements = statement.clone();
             if !exists {
                 statements +=
@@ -230,11 +235,12 @@ impl Settings {
             "SELECT obj_description(oid, 'pg_publication') FROM pg_publication WHERE pubname = {}",
             literal(&self.publication)
         ))?;
-        let is_listed = |table: &&TableDefinition| {
-            table.entries.iter().any(|entry| entry.is_explicit && entry.table == table.oid)
-        };
-        let paths: Vec<String> =
-            catalog.tables.iter().filter(is_listed).map(TableDefinition::qualified_name).collect();
+        let paths: Vec<String> = catalog
+            .tables
+            .iter()
+            .filter(|table| table.is_listed())
+            .map(TableDefinition::qualified_name)
+            .collect();
         if self.create == Publication::Existing
             || first_value(&comment) != Some(OWNER_COMMENT)
             || paths.is_empty()

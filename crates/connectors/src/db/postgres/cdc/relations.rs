@@ -1,6 +1,5 @@
 //! Maps the relations described in the replication stream to the captured tables and columns.
 
-use std::collections::HashMap;
 use std::sync::Arc;
 
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
@@ -42,6 +41,8 @@ pub(super) struct CapturedRelation {
     pub(super) key: Vec<usize>,
     /// The positions of the columns of the primary key that the script declares.
     pub(super) identity: Vec<usize>,
+    /// Whether each column is in `key` or `identity`, up to the last one that is.
+    is_key_column: Vec<bool>,
     pub(super) has_full_identity: bool,
     /// The projected columns that were added after these messages were logged. They read as NULL.
     absent: Vec<usize>,
@@ -49,29 +50,17 @@ pub(super) struct CapturedRelation {
     pub(super) null_columns: Vec<(usize, String)>,
 }
 
-/// The relations described so far, by OID; `None` if a relation is not captured.
-pub(super) type Relations = HashMap<u32, Option<CapturedRelation>>;
+impl CapturedRelation {
+    /// Whether an update changes the table's primary key or the declared one.
+    pub(super) fn is_key_changed(&self, old: Tuple<'_>, new: Tuple<'_>) -> bool {
+        let mut cells = old.cells().zip(new.cells()).zip(&self.is_key_column);
+        cells.any(|((old, new), is_key)| *is_key && new != Cell::Unchanged && old != new)
+    }
+}
 
 impl WalCaptureSpec {
-    /// Records a relation's column layout for the messages that follow. The catalog in `progress` must be at
-    /// least as recent as the relation message.
-    pub(super) fn describe(
-        &self,
-        relations: &mut Relations,
-        relation: &Relation,
-        progress: &Progress,
-    ) -> OperatorResult<()> {
-        // Ignore a table that was dropped before its snapshot: it has no rows to which changes could apply.
-        let is_captured = |table: &Table| table.oid == relation.id && (table.is_read || !table.is_gone);
-        let table_index = progress.tables.iter().position(is_captured);
-        relations.insert(
-            relation.id,
-            table_index.map(|table_index| self.map_relation(relation, table_index, progress)).transpose()?,
-        );
-        Ok(())
-    }
-
-    fn map_relation(
+    /// Maps a relation's columns. The catalog in `progress` must be at least as recent as the relation message.
+    pub(super) fn map_relation(
         &self,
         relation: &Relation,
         table_index: usize,
@@ -131,12 +120,14 @@ impl WalCaptureSpec {
             )));
         }
 
+        let key_width = identity.iter().chain(&key).max().map_or(0, |last| last + 1);
         Ok(CapturedRelation {
+            is_key_column: (0..key_width).map(|at| identity.contains(&at) || key.contains(&at)).collect(),
             table: table_index,
             columns,
             key,
             identity,
-            has_full_identity: relation.identity == b'f',
+            has_full_identity: relation.has_full_identity(),
             absent,
             null_columns,
         })

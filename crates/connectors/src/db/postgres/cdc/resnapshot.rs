@@ -4,20 +4,17 @@
 use std::time::Instant;
 
 use streamkeeper_dataflow::{OperatorError, OperatorResult, interrupt};
-use streamkeeper_formats::options::Options;
 
+use super::address_of;
 use super::job_slot::{BACKFILL_MARKER, RELEASE_TIMEOUT, RETRY_INTERVAL, SLOT_IN_USE};
 use super::orphaned_slots::{Slot, slot_of};
-use super::{CONNECTOR, address};
 use crate::api::connector::OptionMap;
 use crate::db::postgres::client::{Connection, literal};
 
 /// Drops the slot of a `postgres-cdc` table, and those by which backfills have replaced it.
 pub(crate) fn drop_slot(table_options: &OptionMap, is_first_attempt: bool) -> OperatorResult<()> {
     let Some(Slot { name, place, .. }) = slot_of(table_options) else { return Ok(()) };
-    let options = Options::new("", CONNECTOR.name, table_options);
-    options.declare("", CONNECTOR.options);
-    let address = address("", &options).map_err(OperatorError::fatal)?;
+    let address = address_of(table_options).map_err(OperatorError::fatal)?;
 
     let statement = format!(
         "SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots \

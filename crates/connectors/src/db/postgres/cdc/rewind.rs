@@ -3,15 +3,18 @@
 //!
 //! For each row changed since then, its first change in the WAL gives the old value. If the WAL has only the
 //! old row's key, the new row is used instead. The snapshot and the stream then both emit that row, which has
-//! no effect on an upsert by key.
+//! no effect on an upsert by key. Such a snapshot is consistent only once the stream has passed those changes.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::ops::{Bound, RangeBounds};
 
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
+use super::attempt::AttemptResult;
 use super::pgoutput::{self, Cell, Lsn, Message, Tuple};
-use super::progress::{Progress, Table};
-use super::relations::{CapturedRelation, Relations, WalCaptureSpec, for_each_projected_cell, text_values};
+use super::progress::{Key, Progress, Table};
+use super::relations::{CapturedRelation, WalCaptureSpec, for_each_projected_cell, text_values};
+use super::router::{Consumer, Router};
 use super::visibility::VisibleTransactions;
 use crate::db::cdc::RESNAPSHOT;
 
@@ -44,54 +47,53 @@ pub(super) struct TableUndo {
     /// Row counts like `counts`, but per key, for a table with a DEFERRABLE key. The first change of such a
     /// key may be another row taking it over, so that change does not reveal the original row.
     keyed_counts: HashMap<(Vec<u8>, RowValues), i64>,
-    /// The key after which the snapshot resumes. Rows up to it are ignored.
-    resume_after: Option<Vec<u8>>,
+    /// The ranges that remain to be read. Other rows are ignored.
+    unread: Vec<SortKeyRange>,
 }
 
-/// Collects a [`TableUndo`] for each table from the replication messages after the start LSN.
-pub(super) struct Rewind<'a> {
-    spec: &'a WalCaptureSpec,
-    progress: &'a Progress,
-    relations: Relations,
-    undos: Vec<TableUndo>,
+type SortKeyRange = (Bound<Vec<u8>>, Bound<Vec<u8>>);
+
+/// The undo information of the changed tables, by the indices of the member and of its table.
+pub(super) type Undos = BTreeMap<(usize, usize), TableUndo>;
+
+/// Collects a [`TableUndo`] for each unread table from the replication messages after its start LSN.
+pub(super) struct Rewind {
+    router: Router,
+    undos: Undos,
     num_bytes: usize,
     /// The transactions that are visible to the snapshot query.
     visible: VisibleTransactions,
-    /// Whether the current transaction is visible to the snapshot query.
-    is_visible: bool,
+    /// The commit LSN of the current transaction, if it is visible to the snapshot query.
+    visible_commit: Option<Lsn>,
+    /// The members with a change whose old row the WAL lacks.
+    pub(super) approximated_members: BTreeSet<usize>,
     /// The WAL position reached so far.
     pub(super) lsn: Lsn,
 }
 
-impl<'a> Rewind<'a> {
+impl Rewind {
     pub(super) fn new(
-        spec: &'a WalCaptureSpec,
-        progress: &'a Progress,
+        specs: Vec<WalCaptureSpec>,
+        members: Vec<Progress>,
+        rewound_members: &BTreeSet<usize>,
         visible: VisibleTransactions,
     ) -> Self {
-        let resume_after = |table: &Table| table.last.as_ref().map(|last| table.sort_key(last));
-        let undos = progress
-            .tables
-            .iter()
-            .map(|table| TableUndo { resume_after: resume_after(table), ..TableUndo::default() })
-            .collect();
+        let is_routed = |member, table: &Table| rewound_members.contains(&member) && table.needs_snapshot();
         Self {
-            spec,
-            progress,
-            relations: Relations::new(),
-            undos,
+            router: Router::new(specs, members, is_routed),
+            undos: Undos::new(),
             num_bytes: 0,
             visible,
-            is_visible: false,
+            visible_commit: None,
+            approximated_members: BTreeSet::new(),
             lsn: 0,
         }
     }
 
-    /// Returns the undo information of each table.
-    pub(super) fn finish(mut self) -> Vec<TableUndo> {
-        for undo in &mut self.undos {
+    pub(super) fn finish(mut self) -> Undos {
+        for undo in self.undos.values_mut() {
             for ((key, row), count) in std::mem::take(&mut undo.keyed_counts) {
-                if count == 0 || undo.resume_after.as_ref().is_some_and(|resume_after| key <= *resume_after) {
+                if count == 0 || !undo.is_unread(&key) {
                     continue;
                 }
                 let original = undo.rows.entry(key).or_insert(OriginalRow::Absent);
@@ -104,28 +106,18 @@ impl<'a> Rewind<'a> {
     }
 
     /// Processes one replication message.
-    pub(super) fn process_message(&mut self, message: &[u8]) -> OperatorResult<()> {
+    pub(super) fn process_message(&mut self, message: &[u8]) -> AttemptResult<()> {
         let malformed = |reason| OperatorError::fatal(format!("cannot decode PostgreSQL's WAL: {reason}"));
         match pgoutput::decode(message).map_err(malformed)? {
             Message::Begin { commit, transaction, .. } => {
                 self.lsn = self.lsn.max(commit);
-                self.is_visible = self.visible.contains(transaction);
+                self.visible_commit = self.visible.contains(transaction).then_some(commit);
             }
-            Message::Relation(relation) => {
-                self.spec.describe(&mut self.relations, &relation, self.progress)?;
-            }
-            _ if !self.is_visible => {}
+            Message::Relation(relation) => self.router.describe(relation),
             Message::Insert { relation, new } => self.undo_change(relation, None, Some(new), true)?,
             Message::Update { relation, old, new } => self.undo_change(relation, old, Some(new), false)?,
             Message::Delete { relation, old } => self.undo_change(relation, Some(old), None, false)?,
             Message::Commit { .. } | Message::Truncate { .. } | Message::Other => {}
-        }
-
-        if self.num_bytes > MAX_UNDO_BYTES {
-            return Err(OperatorError::fatal(format!(
-                "more than {} GiB of rows have changed since the snapshot started. {RESNAPSHOT}",
-                MAX_UNDO_BYTES >> 30
-            )));
         }
         Ok(())
     }
@@ -136,15 +128,63 @@ impl<'a> Rewind<'a> {
         old: Option<Tuple<'_>>,
         new: Option<Tuple<'_>>,
         is_insert: bool,
-    ) -> OperatorResult<()> {
-        let Some(Some(captured)) = self.relations.get(&relation) else { return Ok(()) };
-        let table = &self.progress.tables[captured.table];
-        let undo = &mut self.undos[captured.table];
-        if table.is_read {
-            return Ok(());
-        }
+    ) -> AttemptResult<()> {
+        let Some(commit) = self.visible_commit else { return Ok(()) };
+        self.router.dispatch(relation, commit, |consumer| {
+            if !is_insert && old.is_none_or(|old| consumer.is_partial(old)) {
+                self.approximated_members.insert(consumer.member);
+            }
 
-        let fields = &self.spec.projection.columns;
+            let undo = self.undos.entry((consumer.member, consumer.captured.table));
+            let undo = undo.or_insert_with(|| TableUndo::new(consumer.table));
+            undo.record(&consumer, old, new, is_insert, &mut self.num_bytes)?;
+            if self.num_bytes > MAX_UNDO_BYTES {
+                return Err(OperatorError::fatal(format!(
+                    "more than {} GiB of rows have changed since the snapshot started. {RESNAPSHOT}",
+                    MAX_UNDO_BYTES >> 30
+                )));
+            }
+            Ok(())
+        })
+    }
+}
+
+impl TableUndo {
+    fn new(table: &Table) -> Self {
+        let encode = |key: Key| table.sort_key(&key);
+        let unread = table.unread_ranges().into_iter().map(|range| {
+            let after = range.after.map(encode).map_or(Bound::Unbounded, Bound::Excluded);
+            (after, range.until.map(encode).map_or(Bound::Unbounded, Bound::Included))
+        });
+        Self { unread: unread.collect(), ..Self::default() }
+    }
+
+    fn is_unread(&self, key: &Vec<u8>) -> bool {
+        self.unread.iter().any(|range| range.contains(key))
+    }
+
+    /// Removes and returns the rows up to and including a sort key, or all rows.
+    pub(super) fn take_until(&mut self, until: Option<Vec<u8>>) -> Self {
+        let mut taken = std::mem::take(self);
+        if let Some(mut successor) = until {
+            successor.push(0);
+            self.rows = taken.rows.split_off(&successor);
+        }
+        taken
+    }
+
+    /// Records how to undo a change, and adds the memory that this takes to `num_bytes`.
+    fn record(
+        &mut self,
+        consumer: &Consumer<'_>,
+        old: Option<Tuple<'_>>,
+        new: Option<Tuple<'_>>,
+        is_insert: bool,
+        num_bytes: &mut usize,
+    ) -> OperatorResult<()> {
+        let table = &*consumer.table;
+        let captured = &*consumer.captured;
+        let fields = &consumer.spec.projection.columns;
         let read = |tuple, old| row_values(captured, tuple, old, fields.len());
         let key = |tuple| table.sort_key(&text_values(tuple, &captured.key));
         // An insert has the whole row under any replica identity.
@@ -153,23 +193,21 @@ impl<'a> Rewind<'a> {
             for (tuple, count) in [(old, 1), (new, -1)] {
                 let Some(tuple) = tuple else { continue };
                 let (row, _) = read(tuple, old)?;
-                self.num_bytes += row_bytes(&row);
+                *num_bytes += row_bytes(&row);
                 if table.key.is_empty() {
-                    *undo.counts.entry(row).or_default() += count;
+                    *self.counts.entry(row).or_default() += count;
                 } else {
-                    *undo.keyed_counts.entry((key(tuple), row)).or_default() += count;
+                    *self.keyed_counts.entry((key(tuple), row)).or_default() += count;
                 }
             }
             return Ok(());
         }
 
         let mut record_original = |key: Vec<u8>, original: OriginalRow| {
-            if undo.resume_after.as_ref().is_some_and(|resume_after| key <= *resume_after)
-                || undo.rows.contains_key(&key)
-            {
+            if !self.is_unread(&key) || self.rows.contains_key(&key) {
                 return;
             }
-            self.num_bytes += key.len()
+            *num_bytes += key.len()
                 + if let OriginalRow::Row(row) | OriginalRow::Incomplete(row) | OriginalRow::Deleted(row) =
                     &original
                 {
@@ -177,7 +215,7 @@ impl<'a> Rewind<'a> {
                 } else {
                     64
                 };
-            undo.rows.insert(key, original);
+            self.rows.insert(key, original);
         };
 
         let old_key = old.map(key);
@@ -262,7 +300,7 @@ mod tests {
 
         let visible = VisibleTransactions::parse("9:11:10").expect("a snapshot");
         let progress = Progress { tables: vec![Table { oid: 3, ..table.clone() }], ..Progress::default() };
-        let mut rewind = Rewind::new(&spec, &progress, visible);
+        let mut rewind = Rewind::new(vec![spec], vec![progress], &[0].into(), visible);
 
         let head = [relation(3, "t", b'f', &["v", "id"]), begin(100, 9)];
         // Repeat the changes in a transaction that is not visible to the snapshot.
@@ -273,7 +311,7 @@ mod tests {
         }
 
         assert_eq!(rewind.lsn, 100);
-        rewind.finish().remove(0)
+        rewind.finish().remove(&(0, 0)).expect("the table has changed")
     }
 
     fn row_values(row: [&str; 2]) -> RowValues {
@@ -307,6 +345,26 @@ mod tests {
             ("6", OriginalRow::Incomplete(vec![Some(b"6"[..].into()), None])),
         ];
         assert_eq!(found, expected.map(|(id, original)| (table.sort_key(&[id]), original)));
+    }
+
+    #[test]
+    fn each_unread_range_gets_the_original_rows_of_its_keys() {
+        let key = |id: &str| vec![id.to_owned()];
+        let mut table = Table::new("public".into(), "t".into(), false);
+        table.key = vec![KeyColumn { name: "id".into(), order: Order::Number }];
+        table.split(&["1", "3", "6"].map(key), 3);
+        table.advance_range(Some(&key("3")), Some(key("1")));
+        table.advance_range(Some(&key("6")), None);
+
+        let deletes = ["1", "2", "3", "4", "6", "7"].map(|id| delete(3, &[Some("a"), Some(id)]));
+        let mut undo = undo_for(Mode::All, &table, &deletes);
+        let mut found = Vec::new();
+        for range in table.unread_ranges() {
+            let taken = undo.take_until(range.until.map(|until| table.sort_key(&until)));
+            found.push(Vec::from_iter(taken.rows.into_values()));
+        }
+        let original = |id| OriginalRow::Row(row_values([id, "a"]));
+        assert_eq!(found, [vec![original("2"), original("3")], vec![original("7")]]);
     }
 
     #[test]

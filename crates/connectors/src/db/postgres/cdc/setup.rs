@@ -1,4 +1,4 @@
-//! Checks and creates the prerequisites of logical replication: the tables, a publication and a slot. Each
+//! Checks the prerequisites of logical replication: the server, the tables and the slot. Each
 //! problem is reported with its remedy.
 
 use std::time::{Duration, Instant};
@@ -10,17 +10,17 @@ use super::identity::Server;
 use super::membership::placeholder_root;
 use super::pgoutput::{Lsn, format_lsn, parse_lsn};
 use super::progress::{Progress, Table, TransactionSnapshot};
-use super::publication::unpublished_tables;
 use super::relations::{Mode, no_old_rows_message};
 use super::{PostgresStartupMode, Settings};
 use crate::db::DatabaseError;
-use crate::db::postgres::client::{Connection, literal};
+use crate::db::postgres::client::Connection;
 
 pub(super) const UNDEFINED_TABLE: &str = "42P01";
 
-/// Maximum WAL backlog of an existing slot that is replayed for a new snapshot. A slot with a larger backlog
-/// is recreated.
-const MAX_BACKLOG_BYTES: Lsn = 256 << 20;
+/// Writes a marker to the WAL, and returns its LSN. The commit is flushed whatever the server's default is, so that
+/// the position survives a crash of the server.
+pub(super) const MARKER_QUERY: &str = "SELECT pg_logical_emit_message(true, 'streamkeeper', ''), \
+    set_config('synchronous_commit', replace(current_setting('synchronous_commit'), 'off', 'local'), true)";
 
 impl Settings {
     pub(super) fn fatal_error(&self, message: impl std::fmt::Display) -> OperatorError {
@@ -37,21 +37,11 @@ impl Settings {
         }
     }
 
-    /// Sets up the publication and the slot, and returns the initial progress.
-    pub(super) fn initial_progress(
-        &self,
-        connection: &mut Connection,
-        is_first_attempt: bool,
-    ) -> OperatorResult<Progress> {
-        let is_read = matches!(self.start, PostgresStartupMode::Latest | PostgresStartupMode::Committed);
-        let (catalog, _) = self.query_catalog(connection, &[])?;
-        if self.start == PostgresStartupMode::Snapshot {
-            let tables = self.captured_tables(&Catalog { publication: None, ..catalog }, false)?;
-            return Ok(Progress { tables, ..Progress::default() });
-        }
+    pub(super) fn open(&self) -> OperatorResult<Connection> {
+        Connection::open(&self.address).map_err(self.operation_error("cannot connect"))
+    }
 
-        let tables = self.captured_tables(&catalog, is_read)?;
-        let server = self.identify_server(connection)?;
+    pub(super) fn check_wal_level(&self, connection: &mut Connection) -> OperatorResult<()> {
         let level =
             connection.query("SHOW wal_level").map_err(self.operation_error("cannot query 'wal_level'"))?;
         if first_value(&level) != Some("logical") {
@@ -60,53 +50,30 @@ impl Settings {
                  restart the server",
             ));
         }
+        Ok(())
+    }
 
+    /// Checks the tables of a new member, and returns its progress without a position.
+    pub(super) fn initial_progress(&self, server: &Server, catalog: &Catalog) -> OperatorResult<Progress> {
+        let tables = self.captured_tables(catalog)?;
         for table in catalog.leaves().chain(catalog.streamed_tables().filter(|table| table.is_partitioned)) {
             self.check_logged(table)?;
             self.check_identity(table)?;
             self.check_row_filter(table)?;
+            self.projected_columns(table)?;
         }
-
-        let columns = self.query_columns(connection, &tables)?;
-        let is_newly_published = self.publish(connection, &server, unpublished_tables)?;
-        self.check_columns(connection, &server, &columns)?;
-
-        let mut progress = Progress { tables, is_strict: true, ..Progress::default() };
-        let (catalog, _) = self.query_catalog(connection, &progress.tables)?;
-        self.reconcile(connection, &mut progress, catalog)?;
-
-        let end = self.end_of_log(connection)?;
-        let slot = self.wait_for_inactive_slot(connection, is_first_attempt)?;
-        let next = match slot.map(|slot| slot.confirmed) {
-            None => self.create_slot(connection, &server)?,
-            // Recreate a slot with a large backlog: the initial snapshot reads the current rows, so the
-            // backlog is not needed.
-            Some(confirmed)
-                if self.start == PostgresStartupMode::Initial
-                    && end.saturating_sub(confirmed) > MAX_BACKLOG_BYTES =>
-            {
-                let drop = format!("SELECT pg_drop_replication_slot({})", literal(&self.slot));
-                connection.query(&drop).map_err(self.operation_error("cannot recreate the slot"))?;
-                self.create_slot(connection, &server)?
-            }
-            Some(confirmed) => {
-                if is_newly_published {
-                    // Wait for the open transactions, because changes made before the table was published are
-                    // not streamed, even if they commit later.
-                    let now = self.current_snapshot(connection)?;
-                    self.wait_for_snapshot(connection, |snapshot| snapshot.is_entirely_after(&now))?;
-                }
-                match self.start {
-                    PostgresStartupMode::Latest => end,
-                    _ => confirmed,
-                }
-            }
-        };
-        Ok(Progress { next, origin: server.origin, slot_suffix: self.slot_suffix.clone(), ..progress })
+        Ok(Progress {
+            tables,
+            origin: server.origin.clone(),
+            slot_suffix: self.slot_suffix.clone(),
+            is_strict: true,
+            is_slot_temporary: self.is_slot_temporary,
+            ..Progress::default()
+        })
     }
 
-    /// The tables that a new job captures.
-    fn captured_tables(&self, catalog: &Catalog, is_read: bool) -> OperatorResult<Vec<Table>> {
+    /// The tables that a new member captures.
+    pub(super) fn captured_tables(&self, catalog: &Catalog) -> OperatorResult<Vec<Table>> {
         if let Some(leaf) = catalog.leaves().find(|leaf| catalog.table(catalog.streamed_oid(leaf)).is_none())
         {
             return Err(self.fatal_error(format!(
@@ -117,8 +84,10 @@ impl Settings {
             )));
         }
 
-        let mut tables: Vec<Table> =
-            catalog.streamed_tables().map(|table| table.to_captured_table(is_read)).collect();
+        let mut tables: Vec<Table> = catalog
+            .streamed_tables()
+            .map(|table| table.to_captured_table(self.spec.skips_snapshot))
+            .collect();
         tables.sort_by(|a, b| (&a.schema, &a.name).cmp(&(&b.schema, &b.name)));
         if tables.is_empty() {
             let missing = || self.fatal_error(format!("there is no table {}.{}", self.schema, self.table));
@@ -163,39 +132,36 @@ impl Settings {
         self.report_divergence(cause)
     }
 
-    /// Checks that the projected columns exist and are published in each captured table that is not gone.
-    pub(super) fn check_captured_columns(
+    /// Checks that the slot still has the WAL after the checkpointed position, and the requested options.
+    pub(super) fn check_slot(
         &self,
         connection: &mut Connection,
         server: &Server,
-        progress: &Progress,
+        next: Lsn,
     ) -> OperatorResult<()> {
-        let tables: Vec<Table> = progress.tables.iter().filter(|table| !table.is_gone).cloned().collect();
-        let columns = self.query_columns(connection, &tables)?;
-        self.check_columns(connection, server, &columns)
-    }
-
-    /// Checks that the slot still has the WAL after the checkpointed position.
-    pub(super) fn check_slot(&self, connection: &mut Connection, progress: &Progress) -> OperatorResult<()> {
         match self.query_slot(connection)? {
             None => {
                 Err(self.fatal_error(self.missing_changes_message("slot '{slot}' no longer exists", None)))
             }
-            Some(slot) if slot.confirmed > progress.next => {
+            Some(slot) if slot.confirmed > next => {
                 let confirmed = format_lsn(slot.confirmed);
-                let next = format_lsn(progress.next);
+                let next = format_lsn(next);
                 let reason = format!(
                     "slot '{{slot}}' was advanced to {confirmed} by another consumer, or recreated \
                      there, but the job must resume from {next}"
                 );
                 Err(self.fatal_error(self.missing_changes_message(&reason, Some(&slot))))
             }
+            Some(slot) if self.failover && !slot.has_failover => self.enable_failover(connection, server),
             Some(_) => Ok(()),
         }
     }
 
     /// The server's current transaction snapshot.
-    fn current_snapshot(&self, connection: &mut Connection) -> OperatorResult<TransactionSnapshot> {
+    pub(super) fn current_snapshot(
+        &self,
+        connection: &mut Connection,
+    ) -> OperatorResult<TransactionSnapshot> {
         let rows = connection
             .query("SELECT pg_current_snapshot()")
             .map_err(self.operation_error("cannot query the transaction snapshot"))?;
@@ -225,7 +191,7 @@ impl Settings {
     /// lets the stream reach that LSN even on an idle server.
     pub(super) fn write_marker(&self, connection: &mut Connection) -> OperatorResult<Lsn> {
         let rows = connection
-            .query("SELECT pg_logical_emit_message(true, 'streamkeeper', '')")
+            .query(MARKER_QUERY)
             .map_err(self.operation_error("cannot write a marker to the WAL with pg_logical_emit_message"))?;
         first_value(&rows)
             .and_then(parse_lsn)

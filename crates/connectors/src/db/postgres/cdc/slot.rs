@@ -26,6 +26,8 @@ pub(super) struct Slot {
     pub(super) confirmed: Lsn,
     /// A human-readable description of the slot's active consumer.
     pub(super) reader: Option<String>,
+    /// Whether the slot is synchronized to standbys.
+    pub(super) has_failover: bool,
 }
 
 impl Settings {
@@ -33,7 +35,7 @@ impl Settings {
     pub(super) fn query_slot(&self, connection: &mut Connection) -> OperatorResult<Option<Slot>> {
         let query = format!(
             "SELECT s.plugin, s.confirmed_flush_lsn, s.wal_status, s.database, s.active_pid, a.application_name, a.client_addr, \
-             to_char(a.backend_start, 'YYYY-MM-DD HH24:MI:SS') \
+             to_char(a.backend_start, 'YYYY-MM-DD HH24:MI:SS'), to_jsonb(s) ->> 'failover' \
              FROM pg_replication_slots s LEFT JOIN pg_stat_activity a ON a.pid = s.active_pid WHERE s.slot_name = {}",
             literal(&self.slot)
         );
@@ -56,7 +58,11 @@ impl Settings {
             let since = text(7).map_or_else(String::new, |since| format!(", since {since} UTC"));
             format!("{program}{from} (process {process} of the server{since})")
         });
-        let slot = Slot { confirmed: text(1).and_then(parse_lsn).unwrap_or_default(), reader };
+        let slot = Slot {
+            confirmed: text(1).and_then(parse_lsn).unwrap_or_default(),
+            reader,
+            has_failover: text(8) == Some("true"),
+        };
         if text(2) == Some("lost") {
             let reason = "the server has removed WAL that slot '{slot}' needs (max_slot_wal_keep_size)";
             return Err(self.fatal_error(self.missing_changes_message(reason, Some(&slot))));
@@ -105,23 +111,47 @@ impl Settings {
         format!("{}, so changes are missing. {RESNAPSHOT}{advice}", reason.replace("{slot}", name))
     }
 
-    /// Creates the slot, and returns its start LSN. Every transaction that is invisible to a later
-    /// transaction snapshot is streamed after this LSN.
-    pub(super) fn create_slot(&self, connection: &mut Connection, server: &Server) -> OperatorResult<Lsn> {
-        let failed = self.operation_error("cannot create the slot");
-        let mut replication =
-            Connection::open_replication(&self.address).map_err(self.operation_error("cannot connect"))?;
-        if self.failover && server.version < MIN_VERSION_FOR_FAILOVER {
+    /// Makes the existing slot a failover slot, or warns that the server has none.
+    pub(super) fn enable_failover(&self, connection: &mut Connection, server: &Server) -> OperatorResult<()> {
+        if server.version < MIN_VERSION_FOR_FAILOVER {
             notice::warn(format_args!(
                 "{}: PostgreSQL {} does not support failover slots ('debezium.slot.failover'): after \
                  a failover the job needs a new snapshot (--resnapshot)",
                 self.endpoint(),
                 server.version
             ));
+            return Ok(());
         }
 
+        // The command would wait for another consumer without a limit.
+        self.wait_for_inactive_slot(connection, false)?;
+        let command = format!("ALTER_REPLICATION_SLOT {} (FAILOVER true)", quoted(&self.slot));
+        let altered = self.open_replication()?.query(&command);
+        altered.map(drop).map_err(self.operation_error("cannot enable failover for the slot"))
+    }
+
+    pub(super) fn open_replication(&self) -> OperatorResult<Connection> {
+        Connection::open_replication(&self.address).map_err(self.operation_error("cannot connect"))
+    }
+
+    /// Creates the slot, and returns its start LSN.
+    pub(super) fn create_slot(&self, connection: &mut Connection, server: &Server) -> OperatorResult<Lsn> {
         let command = create_command(&self.slot, self.failover && server.version >= MIN_VERSION_FOR_FAILOVER);
-        let created = replication.query(&command).map_err(&failed)?;
+        let next = self.run_slot_creation(connection, &mut self.open_replication()?, &command)?;
+        tracing::info!("{}: slot '{}' was created at {}", self.endpoint(), self.slot, format_lsn(next));
+        Ok(next)
+    }
+
+    /// Runs a command that creates a slot and exports its snapshot, and returns the slot's start LSN. Every
+    /// transaction that is invisible to a later transaction snapshot is streamed after this LSN.
+    pub(super) fn run_slot_creation(
+        &self,
+        connection: &mut Connection,
+        replication: &mut Connection,
+        command: &str,
+    ) -> OperatorResult<Lsn> {
+        let failed = self.operation_error("cannot create the slot");
+        let created = replication.query(command).map_err(&failed)?;
         let text = |at: usize| created.first().and_then(|row| row.get(at)?.as_deref()).unwrap_or_default();
         let next = parse_lsn(text(1))
             .ok_or_else(|| self.fatal_error("the server returned no start LSN for the new slot"))?;
@@ -137,7 +167,6 @@ impl Settings {
         // Wait until the transactions before the start LSN are visible. A transaction is in the WAL before it
         // is visible: briefly, or for a long time with synchronous replication.
         self.wait_for_snapshot(connection, |snapshot| snapshot.covers(&before))?;
-        tracing::info!("{}: slot '{}' was created at {}", self.endpoint(), self.slot, format_lsn(next));
         Ok(next)
     }
 }

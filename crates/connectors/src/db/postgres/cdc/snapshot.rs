@@ -1,352 +1,299 @@
-//! Reads the initial snapshot of the tables as of the start LSN. Rows are read in key order, so a restored
-//! reader can resume after any row.
+//! Reads the snapshots of all unread tables, in parallel.
+//!
+//! All connections share one exported transaction snapshot, and each scans one key range at a time. Only the
+//! reader's thread updates the progress, so a checkpoint has each range's position together with its rows.
 
-use std::sync::Arc;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::mpsc::{SyncSender, sync_channel};
+use std::sync::{Arc, Mutex, PoisonError};
 
+use streamkeeper_dataflow::notice::Notices;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
-use streamkeeper_types::row_kind::{DELETE, INSERT};
 
-use super::catalog::Catalog;
-use super::follow::PostgresChangeSender;
-use super::pgoutput::Cell;
-use super::progress::{Key, KeyColumn, Order, Progress, Table};
-use super::relations::{WalCaptureSpec, describe_row};
-use super::rewind::{OriginalRow, Rewind, RowValues, TableUndo};
-use super::stream::{ReplicationEvent, Stream};
+use super::PostgresStartupMode;
+use super::attempt::{Attempt, AttemptResult, Interruption};
+use super::orphaned_slots::claim_statement;
+use super::progress::{Key, Table};
+use super::range_scan::{RangeScan, ScannedRows, sample_query};
+use super::rewind::{Rewind, TableUndo, Undos};
+use super::setup::first_value;
+use super::shared_progress::SharedProgress;
+use super::stream::ReplicationEvent;
 use super::visibility::VisibleTransactions;
-use super::{PostgresStartupMode, Settings};
-use crate::db::cdc::{CdcProjection, ChangeBatchBuilder, RESNAPSHOT};
-use crate::db::postgres::client::{Connection, literal, quoted};
+use crate::db::cdc::RESNAPSHOT;
+use crate::db::postgres::client::{Connection, literal};
 
-/// The FROM item of a table. In `snapshot` mode there is no catalog, and inheriting tables are included.
-fn scan_target(table: &Table, catalog: &Catalog) -> String {
-    match catalog.table(table.oid) {
-        Some(definition) => definition.scan_target(),
-        None => format!("{}.{}", quoted(&table.schema), quoted(&table.name)),
-    }
-}
+/// Maximum number of connections that scan tables.
+const MAX_SCAN_CONNECTIONS: usize = 8;
+/// A table is split only into ranges of at least this size.
+const MIN_RANGE_BYTES: u64 = 1 << 20;
+/// How much of a table is read to choose its ranges.
+const SAMPLE_BYTES: f64 = 2e6;
 
-/// The query for the rows after a key. It selects the key columns, followed by the projected columns.
-fn snapshot_query(
-    table: &Table,
-    catalog: &Catalog,
-    projection: &CdcProjection,
-    after: Option<&Key>,
-) -> String {
-    let ordered = |column: &KeyColumn| match column.order {
-        Order::Number | Order::Bytes => quoted(&column.name),
-        Order::Text => format!("{}::text COLLATE \"C\"", quoted(&column.name)),
-    };
-    let names =
-        table.key.iter().map(|key| &key.name).chain(projection.columns.iter().map(|column| &column.name));
-    let names: Vec<String> = names.map(|name| quoted(name)).collect();
-    let key = table.key.iter().map(ordered).collect::<Vec<_>>().join(", ");
-    let mut query = format!("SELECT {} FROM {}", names.join(", "), scan_target(table, catalog));
-    if let Some(after) = after {
-        let values: Vec<String> = after.iter().map(|value| literal(value)).collect();
-        query.push_str(&format!(" WHERE ({key}) > ({})", values.join(", ")));
-    }
-    if !key.is_empty() {
-        query.push_str(&format!(" ORDER BY {key}"));
-    }
-    query
-}
+const BEGIN: &str = "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY; SET LOCAL statement_timeout = 0; \
+                     SET LOCAL idle_in_transaction_session_timeout = 0";
 
-/// The query for the projected columns of the row with this key.
-pub(super) fn row_query(table: &Table, catalog: &Catalog, spec: &WalCaptureSpec, key: &[&[u8]]) -> String {
-    let names: Vec<String> = spec.projection.columns.iter().map(|column| quoted(&column.name)).collect();
-    let comparisons = spec.key.iter().zip(key);
-    let comparisons = comparisons
-        .map(|(name, text)| format!("{} = {}", quoted(name), literal(&String::from_utf8_lossy(text))));
-    let condition = comparisons.collect::<Vec<_>>().join(" AND ");
-    format!("SELECT {} FROM {} WHERE {condition}", names.join(", "), scan_target(table, catalog))
-}
+/// A member's index, and the next rows of one of its tables.
+type ScanEvent = (usize, OperatorResult<ScannedRows>);
 
-/// Calls `take` with each value of a line of `COPY`'s text format.
-fn for_each_copy_value(
-    line: &[u8],
-    text: &mut Vec<u8>,
-    mut take: impl FnMut(usize, Cell<'_>) -> OperatorResult<()>,
-) -> OperatorResult<()> {
-    let line = line.strip_suffix(b"\n").unwrap_or(line);
-    for (at, field) in line.split(|byte| *byte == b'\t').enumerate() {
-        if field == b"\\N" {
-            take(at, Cell::Null)?;
-        } else if !field.contains(&b'\\') {
-            take(at, Cell::Text(field))?;
-        } else {
-            unescape_copy_value(field, text);
-            take(at, Cell::Text(text))?;
-        }
-    }
-    Ok(())
-}
-
-/// Replaces the contents of `text` with the unescaped form of a `COPY` value.
-fn unescape_copy_value(field: &[u8], text: &mut Vec<u8>) {
-    text.clear();
-    let mut bytes = field.iter().copied();
-    while let Some(byte) = bytes.next() {
-        text.push(match byte {
-            b'\\' => match bytes.next().unwrap_or(b'\\') {
-                b'b' => 8,
-                b'f' => 12,
-                b'n' => b'\n',
-                b'r' => b'\r',
-                b't' => b'\t',
-                b'v' => 11,
-                other => other,
-            },
-            byte => byte,
-        });
-    }
-}
-
-impl Settings {
-    /// Reads the remaining tables, and emits their rows as of the start LSN. Returns false if the reader was
-    /// closed.
-    pub(super) fn read_tables(
+impl Attempt<'_> {
+    /// Emits the rows of the unread tables, as of each member's position. Returns false if DDL has intervened, so
+    /// that some tables need a new check and a new transaction snapshot.
+    pub(super) fn read_snapshots(
         &self,
-        connection: &mut Connection,
-        emitted: &mut Progress,
-        sender: &PostgresChangeSender,
-    ) -> OperatorResult<bool> {
-        let needs_snapshot = |table: &Table| !table.is_read && !table.is_gone;
-        if !emitted.tables.iter().any(needs_snapshot) {
+        mut connection: Connection,
+        emitted: &mut SharedProgress,
+    ) -> AttemptResult<bool> {
+        let mut members = self.unread_members(emitted);
+        if members.is_empty() {
             return Ok(true);
         }
-        if let Some(table) = emitted
-            .tables
-            .iter()
-            .find(|table| needs_snapshot(table) && table.last.as_ref().is_some_and(Vec::is_empty))
-        {
-            return Err(self.fatal_error(format!(
-                "table {}.{} has no primary key, so its partial snapshot cannot be resumed. {RESNAPSHOT}",
-                table.schema, table.name
-            )));
+        self.for_each_member(members.iter().copied(), |member, settings| {
+            let mut tables = emitted.member(member).tables.iter();
+            let Some(table) = tables.find(|table| table.is_unresumable()) else { return Ok(()) };
+            let cause =
+                format!("table {table} has no primary key, so its partial snapshot cannot be resumed");
+            if table.has_advanced {
+                // Restart from the checkpoint, which usually precedes that snapshot.
+                return Err(OperatorError::recoverable(format!("{}: {cause}", settings.endpoint())));
+            }
+            Err(settings.fatal_error(format!("{cause}. {RESNAPSHOT}")))
+        })?;
+        if self.scan_parallelism() > 1 {
+            self.split_large_tables(&mut connection, &members, emitted)?;
         }
 
-        // Set `row_security = off` if changes follow, because the WAL ignores row-level security. The server
-        // then rejects a user who would see only some rows.
-        let row_security = if self.start == PostgresStartupMode::Snapshot { "on" } else { "off" };
-        let begin = format!(
-            "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY; SET LOCAL statement_timeout = 0; SET LOCAL row_security = {row_security}; \
-             SET LOCAL idle_in_transaction_session_timeout = 0; SELECT txid_current_snapshot()"
+        let database = self.database();
+        let failed = database.operation_error("cannot read the tables");
+        let exported = connection.query(&format!("{BEGIN}; SELECT pg_export_snapshot()")).map_err(&failed)?;
+        let mut begin = format!(
+            "{BEGIN}; SET TRANSACTION SNAPSHOT {}",
+            literal(first_value(&exported).unwrap_or_default())
         );
-        let visible = connection.query(&begin).map_err(self.operation_error("cannot read the tables"))?;
-        let visible = visible.first().and_then(|row| VisibleTransactions::parse(row.first()?.as_deref()?));
-        let visible =
-            visible.ok_or_else(|| self.fatal_error("the server returned no transaction snapshot"))?;
-
-        let Some(undo) = self.rewind(emitted, visible, sender)? else { return Ok(false) };
-        for (at, undo) in undo.into_iter().enumerate() {
-            if needs_snapshot(&emitted.tables[at])
-                && !self.read_table(connection, emitted, at, undo, sender)?
-            {
-                return Ok(false);
+        let mut undos = Undos::new();
+        if database.start != PostgresStartupMode::Snapshot {
+            // The WAL ignores row-level security, so make the server reject a user who would see only some rows.
+            begin.push_str("; SET LOCAL row_security = off");
+            if !database.is_slot_temporary {
+                connection.query(&claim_statement(&database.slot)).map_err(&failed)?;
             }
+
+            let catalogs = self.query_catalogs(&mut connection, members.iter().copied(), emitted)?;
+            members.retain(|member| !catalogs.has_changed(*member, emitted));
+            undos = self.rewind(&members, catalogs.visible, emitted)?;
         }
 
-        connection.query("COMMIT").map_err(self.operation_error("cannot read the tables"))?;
-        Ok(true)
+        let scans = self.plan_scans(&members, undos, emitted);
+        self.run_scans(scans, &begin, emitted)?;
+        connection.query("COMMIT").map_err(&failed)?;
+        Ok(self.unread_members(emitted).is_empty())
     }
 
-    /// Computes how each table at the start LSN differs from the snapshot that was just taken. Returns `None`
-    /// if the reader was closed.
-    fn rewind(
-        &self,
-        emitted: &Progress,
-        visible: VisibleTransactions,
-        sender: &PostgresChangeSender,
-    ) -> OperatorResult<Option<Vec<TableUndo>>> {
-        let mut rewind = Rewind::new(&self.spec, emitted, visible);
-        if self.start != PostgresStartupMode::Snapshot {
-            let mut marker_connection =
-                Connection::open(&self.address).map_err(self.operation_error("cannot connect"))?;
-            let end = self.write_marker(&mut marker_connection)?;
-            let mut stream = Stream::start(self, emitted.next, &sender.signals)?;
-            while rewind.lsn < end {
-                if sender.signals.is_closed() {
-                    return Ok(None);
-                }
-                match stream.next()? {
-                    Some(ReplicationEvent::Message(message)) => rewind.process_message(&message)?,
-                    Some(ReplicationEvent::Reached(lsn)) => rewind.lsn = rewind.lsn.max(lsn),
-                    None => stream.send_status(true)?,
-                }
-            }
-        }
-        Ok(Some(rewind.finish()))
+    fn unread_members(&self, progress: &SharedProgress) -> BTreeSet<usize> {
+        self.all_members()
+            .filter(|member| progress.member(*member).tables.iter().any(Table::needs_snapshot))
+            .collect()
     }
 
-    /// Emits the rows of the table at index `at`, with `undo` applied. Returns false if the reader was
-    /// closed.
-    fn read_table(
+    fn scan_parallelism(&self) -> usize {
+        self.sender.parallelism.clamp(1, MAX_SCAN_CONNECTIONS)
+    }
+
+    /// Divides each large table whose snapshot has not started into key ranges of similar size.
+    fn split_large_tables(
         &self,
         connection: &mut Connection,
-        emitted: &mut Progress,
-        at: usize,
-        mut undo: TableUndo,
-        sender: &PostgresChangeSender,
-    ) -> OperatorResult<bool> {
-        let table = emitted.tables[at].clone();
-        let name = (table.schema.as_str(), table.name.as_str());
-        let failed = self.operation_error(&format!("cannot read table {}.{}", name.0, name.1));
-        let with_table_context =
-            |e: OperatorError| self.fatal_error(format!("table {}.{}: {e}", name.0, name.1));
-
-        let projection = &self.spec.projection;
-        let copy = format!(
-            "COPY ({}) TO STDOUT",
-            snapshot_query(&table, &emitted.catalog, projection, table.last.as_ref())
+        members: &BTreeSet<usize>,
+        emitted: &mut SharedProgress,
+    ) -> OperatorResult<()> {
+        let failed = self.database().operation_error("cannot split the tables");
+        let tables = members.iter().flat_map(|member| &emitted.member(*member).tables);
+        let oids: Vec<String> =
+            tables.filter(|table| table.can_split()).map(|table| table.oid.to_string()).collect();
+        let query = format!(
+            "SELECT t, coalesce((SELECT sum(pg_relation_size(relid)) FROM pg_partition_tree(t)), pg_relation_size(t)) \
+             FROM unnest('{{{}}}'::oid[]) AS t",
+            oids.join(",")
         );
-        connection.copy_out(&copy).map_err(&failed)?;
+        let number = |row: &[Option<String>], at: usize| row.get(at)?.as_ref()?.parse::<u64>().ok();
+        let rows = connection.query(&query).map_err(&failed)?;
+        let sizes: BTreeMap<u64, u64> =
+            rows.iter().filter_map(|row| number(row, 0).zip(number(row, 1))).collect();
 
-        let mut rows = ChangeBatchBuilder::new(projection.clone());
-        let width = projection.columns.len();
-        let key_width = table.key.len();
-        let mut key = vec![Vec::new(); key_width];
-        let mut unescaped = Vec::new();
-        let mut changed = std::mem::take(&mut undo.rows).into_iter().peekable();
-        let has_count_undo = !undo.counts.is_empty();
-        while let Some(line) = connection.copied().map_err(&failed)? {
-            let mut is_emitted = false;
-            let mut row = RowValues::new();
-            let split = for_each_copy_value(&line, &mut unescaped, |at, cell| {
-                if let (Some(key), Cell::Text(text)) = (key.get_mut(at), cell) {
-                    text.clone_into(key);
-                }
-                if at + 1 == key_width && changed.peek().is_some() {
-                    let sort_key = table.sort_key(&key);
-                    while let Some((_, original)) = changed.next_if(|(key, _)| *key < sort_key) {
-                        emit_original(&mut rows, &original, name)?;
-                    }
-                    if let Some((_, original)) = changed.next_if(|(key, _)| *key == sort_key)
-                        && !matches!(original, OriginalRow::Incomplete(_))
-                    {
-                        emit_original(&mut rows, &original, name)?;
-                        is_emitted = true;
-                    }
-                }
-                match at.checked_sub(key_width).filter(|column| *column < width && !is_emitted) {
-                    None => {}
-                    Some(column) if !has_count_undo => rows.push(column, cell)?,
-                    Some(_) => row.push(if let Cell::Text(text) = cell { Some(text.into()) } else { None }),
-                }
-                Ok(())
-            });
-            split.map_err(|e| self.fatal_error(format!("{}: {e}", describe_row(&table, &key))))?;
-            rows.name_bad_row(|| describe_row(&table, &key));
-            if is_emitted {
-                continue;
-            }
-
-            match undo.counts.get_mut(&row).filter(|count| **count < 0) {
-                // Skip a row that was inserted after the start LSN.
-                Some(count) => {
-                    *count += 1;
+        for &member in members {
+            let mut progress = emitted.resolve(member);
+            for table in progress.tables.iter_mut().filter(|table| table.can_split()) {
+                let bytes = sizes.get(&u64::from(table.oid)).copied().unwrap_or_default();
+                let range_count = self.scan_parallelism().min((bytes / MIN_RANGE_BYTES) as usize);
+                if range_count < 2 {
                     continue;
                 }
-                None if !has_count_undo => rows.end_row(INSERT, 0, name),
-                None => push_row(&mut rows, &row, INSERT, name).map_err(with_table_context)?,
-            }
 
-            if rows.is_full() {
-                let last = key.iter().map(|text| String::from_utf8_lossy(text).into_owned()).collect();
-                emitted.tables[at].last = Some(last);
-                emitted.tables[at].count_rows(rows.count_of_kind(INSERT) as i64);
-                if !sender.send(vec![(0, rows.finish()?)], emitted) {
-                    return Ok(false);
+                match connection.query(&sample_query(table, &progress.catalog, SAMPLE_BYTES / bytes as f64)) {
+                    Ok(rows) => {
+                        let keys: Vec<Key> =
+                            rows.into_iter().filter_map(|row| row.into_iter().collect()).collect();
+                        table.split(&keys, range_count);
+                    }
+                    Err(error) if error.is_transient => return Err(failed(error)),
+                    // The table's scan meets the same DDL or missing privilege, and reports it.
+                    Err(_) => connection.roll_back().map_err(&failed)?,
                 }
             }
+            emitted.store(member, progress);
         }
-
-        for (_, original) in changed {
-            emit_original(&mut rows, &original, name).map_err(with_table_context)?;
-        }
-        for (row, count) in undo.counts {
-            (0..count)
-                .try_for_each(|_| push_row(&mut rows, &row, INSERT, name))
-                .map_err(with_table_context)?;
-        }
-
-        let table = &mut emitted.tables[at];
-        table.is_read = true;
-        table.count_rows(rows.count_of_kind(INSERT) as i64);
-        if table.row_count == Some(0) {
-            Arc::make_mut(&mut table.columns).written.clear();
-        }
-        let last = (rows.len() > 0).then(|| rows.finish()).transpose()?;
-        Ok(sender.send(Vec::from_iter(last.map(|rows| (0, rows))), emitted))
+        Ok(())
     }
-}
 
-pub(super) fn push_values(rows: &mut ChangeBatchBuilder, row: &RowValues) -> OperatorResult<()> {
-    row.iter()
-        .enumerate()
-        .try_for_each(|(at, text)| rows.push(at, text.as_deref().map_or(Cell::Null, Cell::Text)))
-}
-
-fn push_row(
-    rows: &mut ChangeBatchBuilder,
-    row: &RowValues,
-    kind: i8,
-    name: (&str, &str),
-) -> OperatorResult<()> {
-    push_values(rows, row)?;
-    rows.end_row(kind, 0, name);
-    Ok(())
-}
-
-fn emit_original(
-    rows: &mut ChangeBatchBuilder,
-    original: &OriginalRow,
-    name: (&str, &str),
-) -> OperatorResult<()> {
-    match original {
-        OriginalRow::Absent => Ok(()),
-        OriginalRow::Row(row) => push_row(rows, row, INSERT, name),
-        // Emit placeholders for unknown values. The row has since been deleted, so the stream retracts them.
-        OriginalRow::Incomplete(row) => {
-            for (at, text) in row.iter().enumerate() {
-                match text {
-                    Some(text) => rows.push(at, Cell::Text(text))?,
-                    None => rows.push_unknown(at)?,
-                }
-            }
-            rows.end_row(INSERT, 0, name);
-            Ok(())
-        }
-        // A sink may have received the row before a crash, so it must see a delete. Insert the row first,
-        // because a delete of an unknown row is ignored.
-        OriginalRow::Deleted(row) => {
-            push_row(rows, row, INSERT, name).and_then(|()| push_row(rows, row, DELETE, name))
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn copy_line_is_split_and_unescaped() {
-        let mut found = Vec::new();
-        let mut text = Vec::new();
-        let line = b"1\t\\N\ta\\tb\\\\\t\n";
-        let take = |at, cell: Cell<'_>| {
-            found.push((
-                at,
-                if let Cell::Text(text) = cell {
-                    Some(String::from_utf8_lossy(text).into_owned())
-                } else {
-                    None
-                },
-            ));
-            Ok(())
+    /// Computes how each unread table at its member's position differs from the snapshot that was just taken.
+    fn rewind(
+        &self,
+        members: &BTreeSet<usize>,
+        visible: VisibleTransactions,
+        emitted: &mut SharedProgress,
+    ) -> AttemptResult<Undos> {
+        let Some(from) = members.iter().map(|member| emitted.position(*member)).min() else {
+            return Ok(Undos::new());
         };
-        for_each_copy_value(line, &mut text, take).expect("a valid COPY line");
-        let expected = [(0, Some("1")), (1, None), (2, Some("a\tb\\")), (3, Some(""))];
-        assert_eq!(found, expected.map(|(at, text)| (at, text.map(str::to_owned))));
+        let database = self.database();
+        let end = database.write_marker(&mut database.open()?)?;
+
+        let mut rewind = Rewind::new(self.specs(), emitted.resolve_all(), members, visible);
+        let mut stream = self.open_stream(from)?;
+        while rewind.lsn < end {
+            self.check_open()?;
+            match stream.next()? {
+                Some(ReplicationEvent::Message(message)) => rewind.process_message(&message)?,
+                Some(ReplicationEvent::Reached(lsn)) => rewind.lsn = rewind.lsn.max(lsn),
+                None => stream.send_status(true)?,
+            }
+        }
+        self.close_stream(stream)?;
+
+        for &member in &rewind.approximated_members {
+            let mut progress = emitted.resolve(member);
+            progress.snapshot_end = end;
+            emitted.store(member, progress);
+        }
+        Ok(rewind.finish())
+    }
+
+    fn plan_scans(
+        &self,
+        members: &BTreeSet<usize>,
+        mut undos: Undos,
+        emitted: &SharedProgress,
+    ) -> Vec<RangeScan<'_>> {
+        let mut scans = Vec::new();
+        for &member in members {
+            let progress = emitted.member(member);
+            for (at, table) in progress.tables.iter().enumerate().filter(|(_, table)| table.needs_snapshot())
+            {
+                let mut undo: TableUndo = undos.remove(&(member, at)).unwrap_or_default();
+                for range in table.unread_ranges() {
+                    scans.push(RangeScan {
+                        member,
+                        settings: &self.members[member],
+                        catalog: Arc::clone(&progress.catalog),
+                        table_index: at,
+                        table: table.clone(),
+                        undo: undo.take_until(range.until.as_ref().map(|until| table.sort_key(until))),
+                        range,
+                    });
+                }
+            }
+        }
+        scans
+    }
+
+    fn run_scans(
+        &self,
+        scans: Vec<RangeScan<'_>>,
+        begin: &str,
+        emitted: &mut SharedProgress,
+    ) -> AttemptResult<()> {
+        let mut connections = Vec::new();
+        while connections.len() < self.scan_parallelism().min(scans.len()) {
+            match self.database().open() {
+                Ok(connection) => connections.push(connection),
+                Err(error) if connections.is_empty() => return Err(error.into()),
+                Err(error) => {
+                    tracing::warn!("{error}; reading the snapshot over {} connections", connections.len());
+                    break;
+                }
+            }
+        }
+
+        let queue = &Mutex::new(scans.into_iter());
+        let notices = &Notices::current();
+        std::thread::scope(|scope| {
+            // Returning drops the receiver, which ends each thread at its next batch.
+            let (sender, events) = sync_channel(1);
+            for connection in connections {
+                let sender = sender.clone();
+                let scan = move || {
+                    notices.enter();
+                    scan_ranges(connection, begin, queue, &sender);
+                };
+                let thread = std::thread::Builder::new().name("postgres-snapshot".into());
+                thread
+                    .spawn_scoped(scope, scan)
+                    .map_err(|error| OperatorError::io("cannot start a thread", &error))?;
+            }
+            drop(sender);
+
+            for (member, scanned) in events {
+                match scanned {
+                    Ok(rows) => self.emit_scanned(member, rows, emitted)?,
+                    Err(error) if self.has_new_ddl(member, emitted)? => tracing::debug!("{error}, after DDL"),
+                    Err(error) => return Err(Interruption::MemberFailed(member, error)),
+                }
+            }
+            Ok(())
+        })
+    }
+
+    fn emit_scanned(
+        &self,
+        member: usize,
+        rows: ScannedRows,
+        emitted: &mut SharedProgress,
+    ) -> AttemptResult<()> {
+        let mut progress = emitted.resolve(member);
+        let table = &mut progress.tables[rows.table_index];
+        table.count_rows(rows.insert_count as i64);
+        table.advance_range(rows.until.as_ref(), rows.last);
+        emitted.store(member, progress);
+        self.send(Vec::from_iter(rows.batch.map(|batch| (member, batch))), emitted)
+    }
+
+    fn has_new_ddl(&self, member: usize, progress: &SharedProgress) -> OperatorResult<bool> {
+        let database = self.database();
+        if database.start == PostgresStartupMode::Snapshot {
+            return Ok(false);
+        }
+        Ok(self.query_catalogs(&mut database.open()?, [member], progress)?.has_changed(member, progress))
+    }
+}
+
+/// Runs scans from the queue until it is empty, a scan fails, or the receiver is dropped.
+fn scan_ranges<'a>(
+    mut connection: Connection,
+    begin: &str,
+    queue: &Mutex<impl Iterator<Item = RangeScan<'a>>>,
+    events: &SyncSender<ScanEvent>,
+) {
+    loop {
+        let Some(scan) = queue.lock().unwrap_or_else(PoisonError::into_inner).next() else { return };
+        let member = scan.member;
+        match scan.run(&mut connection, begin, |rows| events.send((member, Ok(rows))).is_ok()) {
+            Ok(true) => {}
+            Ok(false) => return,
+            Err(error) => {
+                // The receiver is only dropped if the attempt has already ended.
+                let _ = events.send((member, Err(error)));
+                return;
+            }
+        }
     }
 }

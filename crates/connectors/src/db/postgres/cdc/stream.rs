@@ -14,6 +14,7 @@ use streamkeeper_dataflow::{OperatorError, OperatorResult, notice};
 use super::Settings;
 use super::pgoutput::{Lsn, format_lsn};
 use super::setup::first_value;
+use super::temporary_slot::TemporarySlot;
 use crate::db::DatabaseError;
 use crate::db::cdc::RESNAPSHOT;
 use crate::db::cdc::ReaderSignals;
@@ -33,6 +34,10 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(4);
 const MAX_IDLE_STATUS_REQUESTS: u32 = 3;
 /// How long to wait for a message before doing other work.
 const POLL_TIMEOUT: Duration = Duration::from_millis(100);
+/// The server sends each change on its own. After a read of fewer bytes than this, the reader pauses for
+/// [`READ_PAUSE`], so that it does not wake up for every row.
+const MIN_READ_BYTES: usize = 16 << 10;
+const READ_PAUSE: Duration = Duration::from_millis(1);
 /// The SQLSTATEs of a server that is shutting down or starting up.
 const SHUTDOWN_CODES: [&str; 3] = ["57P01", "57P02", "57P03"];
 /// PostgreSQL's epoch (2000-01-01) in Unix seconds.
@@ -50,6 +55,9 @@ pub(super) struct Stream<'a> {
     settings: &'a Settings,
     signals: &'a ReaderSignals,
     connection: Connection,
+    pub(super) slot: String,
+    /// The size of the messages since the last read from the socket.
+    read_bytes: usize,
     /// The LSN up to which the stream was read.
     pub(super) read_lsn: Lsn,
     /// The LSN that was confirmed in the last status update.
@@ -66,20 +74,26 @@ pub(super) struct Stream<'a> {
 impl<'a> Stream<'a> {
     pub(super) fn start(
         settings: &'a Settings,
+        temporary: Option<TemporarySlot>,
         next: Lsn,
         signals: &'a ReaderSignals,
     ) -> OperatorResult<Self> {
+        debug_assert_eq!(temporary.is_some(), settings.is_slot_temporary);
+        let slot = temporary.as_ref().map_or(&settings.slot, |slot| &slot.name).clone();
+        let mut owner = temporary.map(|slot| slot.connection);
         let command = format!(
             "START_REPLICATION SLOT {} LOGICAL {} (proto_version '1', publication_names '{}')",
-            quoted(&settings.slot),
+            quoted(&slot),
             format_lsn(next),
             quoted(&settings.publication).replace('\'', "''")
         );
         let started = Instant::now();
         let mut has_warned = false;
         loop {
-            let connection = Connection::open_replication(&settings.address);
-            let mut connection = connection.map_err(settings.operation_error("cannot connect"))?;
+            let mut connection = match owner.take() {
+                Some(owner) => owner,
+                None => settings.open_replication()?,
+            };
             let sender_pid = connection.query("SELECT pg_backend_pid()");
             let sender_pid = sender_pid.map_err(settings.operation_error("cannot stream the WAL"))?;
             match connection.follow(&command, POLL_TIMEOUT) {
@@ -89,6 +103,8 @@ impl<'a> Stream<'a> {
                         settings,
                         signals,
                         connection,
+                        slot,
+                        read_bytes: 0,
                         read_lsn: next,
                         confirmed: 0,
                         status_sent_at: now,
@@ -114,17 +130,9 @@ impl<'a> Stream<'a> {
 
     /// The next event, or `None` if none arrives within the poll timeout.
     pub(super) fn next(&mut self) -> OperatorResult<Option<ReplicationEvent>> {
-        let message = self.connection.followed().map_err(|failure| self.settings.stream_error(failure))?;
-        self.keep_alive()?;
-        let now = Instant::now();
-        let Some(mut message) = message else {
-            if now - self.received_at > IDLE_PROBE_DELAY {
-                self.probe()?;
-                self.received_at = now;
-            }
-            return Ok(None);
-        };
-        self.received_at = now;
+        let message = if self.has_more()? { self.receive()? } else { self.await_message()? };
+        let Some(mut message) = message else { return Ok(None) };
+        self.read_bytes += message.len();
         match (message.first(), message.len()) {
             (Some(b'w'), 25..) => {
                 message.advance(25);
@@ -148,6 +156,27 @@ impl<'a> Stream<'a> {
         }
     }
 
+    fn receive(&mut self) -> OperatorResult<Option<Bytes>> {
+        self.connection.followed().map_err(|failure| self.settings.stream_error(failure))
+    }
+
+    /// Reads from the socket, and does the stream's periodic work.
+    fn await_message(&mut self) -> OperatorResult<Option<Bytes>> {
+        if (1..MIN_READ_BYTES).contains(&std::mem::take(&mut self.read_bytes)) {
+            std::thread::sleep(READ_PAUSE);
+        }
+        let message = self.receive()?;
+        self.keep_alive()?;
+
+        if message.is_some() {
+            self.reset_idle_timer();
+        } else if self.received_at.elapsed() > IDLE_PROBE_DELAY {
+            self.probe()?;
+            self.reset_idle_timer();
+        }
+        Ok(message)
+    }
+
     /// Keeps the stream alive while the reader is backpressured.
     pub(super) fn keep_alive_while_blocked(&mut self) -> OperatorResult<()> {
         self.keep_alive()?;
@@ -161,10 +190,8 @@ impl<'a> Stream<'a> {
         let settings = self.settings;
         let mut address = self.settings.address.clone();
         address.connect_timeout = address.connect_timeout.min(PROBE_INTERVAL);
-        let query = format!(
-            "SELECT active_pid FROM pg_replication_slots WHERE slot_name = {}",
-            literal(&settings.slot)
-        );
+        let query =
+            format!("SELECT active_pid FROM pg_replication_slots WHERE slot_name = {}", literal(&self.slot));
         let result = Connection::open(&address).and_then(|mut connection| connection.query(&query));
         let reason = match result {
             Ok(rows) if first_value(&rows) == Some(&self.sender_pid) => return Ok(()),
@@ -193,7 +220,7 @@ impl<'a> Stream<'a> {
         if is_due { self.send_status(true) } else { Ok(()) }
     }
 
-    /// Resets the idle timer after a period of backpressure.
+    /// Resets the idle timer after a message, or a period of backpressure.
     pub(super) fn reset_idle_timer(&mut self) {
         self.received_at = Instant::now();
     }
@@ -201,6 +228,10 @@ impl<'a> Stream<'a> {
     /// Sends a status update with the read and confirmed LSNs. `requests_reply` asks the server to respond.
     pub(super) fn send_status(&mut self, requests_reply: bool) -> OperatorResult<()> {
         self.confirmed = self.signals.confirmed_position.load(Ordering::Relaxed);
+        if self.settings.is_slot_temporary {
+            // No checkpoint can be restored from this slot.
+            self.confirmed = self.confirmed.max(self.read_lsn);
+        }
         self.status_sent_at = Instant::now();
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         let now = now.saturating_sub(Duration::from_secs(POSTGRES_EPOCH_SECONDS)).as_micros() as u64;
@@ -235,7 +266,7 @@ impl Settings {
             self.query_slot(&mut connection).ok()??.reader
         });
         format!(
-            "{}: slot '{}' is in use by {}. Each table of each job needs its own 'slot.name': choose \
+            "{}: slot '{}' is in use by {}. Each job needs its own 'slot.name': choose \
              a different one if that is another job",
             self.endpoint(),
             self.slot,

@@ -3,6 +3,12 @@
 //! A transaction can be in the WAL before it is visible. The snapshot's rows do not contain its changes then,
 //! so those changes must not be undone.
 
+use streamkeeper_dataflow::OperatorResult;
+
+use super::Settings;
+use super::setup::first_value;
+use crate::db::postgres::client::Connection;
+
 /// The result of `txid_current_snapshot()`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct VisibleTransactions {
@@ -26,6 +32,15 @@ impl VisibleTransactions {
     pub(super) fn contains(&self, transaction: u32) -> bool {
         // Compare with wrapping arithmetic, because transaction ids wrap around.
         (transaction.wrapping_sub(self.next) as i32) < 0 && !self.running.contains(&transaction)
+    }
+}
+
+impl Settings {
+    pub(super) fn query_visible(&self, connection: &mut Connection) -> OperatorResult<VisibleTransactions> {
+        let failed = self.operation_error("cannot query the transaction snapshot");
+        let rows = connection.query("SELECT txid_current_snapshot()").map_err(failed)?;
+        let visible = first_value(&rows).and_then(VisibleTransactions::parse);
+        visible.ok_or_else(|| self.fatal_error("the server returned no transaction snapshot"))
     }
 }
 

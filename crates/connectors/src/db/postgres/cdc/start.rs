@@ -1,0 +1,189 @@
+//! Starts the members that have no progress: publishes their tables, and chooses their start positions.
+//!
+//! Invariant: each transaction before a member's start position is visible to its snapshot, and the stream has
+//! all changes of each later one.
+
+use streamkeeper_dataflow::OperatorResult;
+
+use super::PostgresStartupMode;
+use super::attempt::{Attempt, AttemptResult};
+use super::catalog::Catalog;
+use super::identity::Server;
+use super::pgoutput::Lsn;
+use super::progress::Progress;
+use super::publication::unpublished_tables;
+use super::shared_progress::SharedProgress;
+use super::temporary_slot::TemporarySlot;
+use crate::db::postgres::client::{Connection, literal};
+
+/// Maximum WAL backlog of an existing slot that is replayed for a new snapshot. A slot with a larger backlog
+/// is recreated.
+const MAX_BACKLOG_BYTES: Lsn = 256 << 20;
+
+/// The earliest position that the slot can stream.
+#[derive(Clone, Copy)]
+enum SlotPosition {
+    Created(Lsn),
+    /// The slot is from an earlier run or attempt, of which no checkpoint was restored.
+    Reused(Lsn),
+    /// Other members read the slot.
+    Running(Lsn),
+}
+
+impl Attempt<'_> {
+    /// Lists the tables in `snapshot` mode, which needs no publication and no slot.
+    pub(super) fn start_bounded(&self, connection: &mut Connection) -> OperatorResult<SharedProgress> {
+        let mut members = vec![Progress::default(); self.members.len()];
+        let catalogs =
+            self.query_catalogs(connection, self.all_members(), &SharedProgress::new(members.clone()))?;
+        for (member, catalog) in catalogs.by_member {
+            let unpublished = Catalog { publication: None, tables: catalog.tables.clone() };
+            members[member].tables = self.members[member].captured_tables(&unpublished)?;
+        }
+        Ok(SharedProgress::new(members))
+    }
+
+    pub(super) fn start_new_members(
+        &self,
+        connection: &mut Connection,
+        server: &Server,
+        emitted: &mut SharedProgress,
+    ) -> AttemptResult<()> {
+        let new: Vec<usize> =
+            self.all_members().filter(|member| !emitted.member(*member).has_started()).collect();
+        if new.is_empty() {
+            return Ok(());
+        }
+        let database = self.database();
+        database.check_wal_level(connection)?;
+
+        let mut members = emitted.resolve_all();
+        let catalogs = self.query_catalogs(connection, new.iter().copied(), emitted)?;
+        self.for_each_member(new.iter().copied(), |member, settings| {
+            let initial = settings.initial_progress(server, &catalogs.by_member[&member])?;
+            members[member] = Progress { next: members[member].next, ..initial };
+            Ok(())
+        })?;
+
+        let is_newly_published = self.publish_members(connection, server, &new)?;
+        let published = database.query_published_columns(connection, server)?;
+        let catalogs =
+            self.query_catalogs(connection, new.iter().copied(), &SharedProgress::new(members.clone()))?;
+        self.for_each_member(new.iter().copied(), |member, settings| {
+            settings.reconcile(connection, &mut members[member], &catalogs.by_member[&member])?;
+            settings.check_columns(connection, server, &published, &members[member])
+        })?;
+
+        let slot = match emitted.first_started() {
+            Some(_) => SlotPosition::Running(emitted.next),
+            None => self.prepare_slot(connection, server, is_newly_published)?,
+        };
+        self.assign_positions(connection, slot, &new, &mut members)?;
+        *emitted = SharedProgress::new(members);
+        self.send(Vec::new(), emitted)
+    }
+
+    /// Sets the start positions of the `new` members. In `latest-offset` mode, their progress has the end of the WAL
+    /// at the job's first deployment.
+    fn assign_positions(
+        &self,
+        connection: &mut Connection,
+        slot: SlotPosition,
+        new: &[usize],
+        members: &mut [Progress],
+    ) -> AttemptResult<()> {
+        use PostgresStartupMode::{Initial, Latest};
+        use SlotPosition::{Created, Reused, Running};
+
+        let database = self.database();
+        let is_reread = new.iter().any(|member| self.members[*member].is_reread);
+        let mut snapshot_end = 0;
+        let start = match (database.start, slot) {
+            // Replay what an earlier attempt may have emitted. The backlog may lack changes of unpublished tables.
+            (Initial, Reused(confirmed)) if !is_reread => {
+                snapshot_end = database.write_marker(connection)?;
+                confirmed
+            }
+            // The earlier WAL may lack an added table, or have the very DDL for which a table is read again.
+            (Initial, Reused(_) | Running(_)) => {
+                let tables = new.iter().flat_map(|member| &members[*member].catalog.tables);
+                self.current_start_position(connection, &Vec::from_iter(tables.map(|table| table.oid)))?
+            }
+            // The split of an earlier release has no position.
+            (Latest, Reused(_)) if members[new[0]].next == 0 => database.write_marker(connection)?,
+            (_, Created(position) | Reused(position) | Running(position)) => position,
+        };
+
+        for &member in new {
+            let progress = &mut members[member];
+            progress.next = progress.next.max(start);
+            progress.snapshot_end = snapshot_end;
+        }
+        Ok(())
+    }
+
+    /// Publishes the members' tables in one transaction. Returns whether the publication was changed.
+    fn publish_members(
+        &self,
+        connection: &mut Connection,
+        server: &Server,
+        members: &[usize],
+    ) -> AttemptResult<bool> {
+        let settings = Vec::from_iter(members.iter().map(|member| &self.members[*member]));
+        match self.database().publish(connection, server, &settings, unpublished_tables) {
+            Err(error) if !error.is_recoverable() && settings.iter().any(|settings| settings.suspends()) => {
+                // Find the members that have caused the error.
+                self.for_each_member(members.iter().copied(), |_, settings| {
+                    settings.publish(connection, server, &[settings], unpublished_tables).map(drop)
+                })?;
+                Ok(true)
+            }
+            published => Ok(published?),
+        }
+    }
+
+    /// A position at the end of the WAL, from which these published tables can be captured.
+    fn current_start_position(&self, connection: &mut Connection, tables: &[u32]) -> AttemptResult<Lsn> {
+        let database = self.database();
+        database.await_writers(connection, tables, &self.sender.signals)?;
+        let position = database.write_marker(connection)?;
+        // A transaction before that position holds its locks until it is visible.
+        database.await_writers(connection, tables, &self.sender.signals)?;
+        self.check_open()?;
+        Ok(position)
+    }
+
+    /// Creates the slot unless it exists.
+    fn prepare_slot(
+        &self,
+        connection: &mut Connection,
+        server: &Server,
+        is_newly_published: bool,
+    ) -> OperatorResult<SlotPosition> {
+        let database = self.database();
+        if database.is_slot_temporary {
+            let (slot, start) = TemporarySlot::create(database, connection)?;
+            self.temporary_slot.set(Some(slot));
+            return Ok(SlotPosition::Created(start));
+        }
+
+        let Some(slot) = database.wait_for_inactive_slot(connection, self.sender.is_first_attempt)? else {
+            return database.create_slot(connection, server).map(SlotPosition::Created);
+        };
+        // The initial snapshot reads the current rows, so it does not need a large backlog.
+        let backlog = database.end_of_log(connection)?.saturating_sub(slot.confirmed);
+        if database.start == PostgresStartupMode::Initial && backlog > MAX_BACKLOG_BYTES {
+            let drop = format!("SELECT pg_drop_replication_slot({})", literal(&database.slot));
+            connection.query(&drop).map_err(database.operation_error("cannot recreate the slot"))?;
+            return database.create_slot(connection, server).map(SlotPosition::Created);
+        }
+
+        if is_newly_published {
+            // Wait for the open transactions, because changes made before the table was published are not
+            // streamed, even if they commit later.
+            let now = database.current_snapshot(connection)?;
+            database.wait_for_snapshot(connection, |snapshot| snapshot.is_entirely_after(&now))?;
+        }
+        Ok(SlotPosition::Reused(slot.confirmed))
+    }
+}

@@ -1,0 +1,251 @@
+"""One `postgres-cdc` reader serves many tables: parallel snapshots, and tables that are added, suspended or read again."""
+
+import collections
+import threading
+from pathlib import Path
+
+import pytest
+
+from harness.checks import until
+from harness.delay_proxy import delayed
+from harness.job import KEYS, Job, wait_for
+from harness.postgres_drivers import connect
+from harness.runner import with_clause
+
+COLUMNS = "id INT, v STRING, PRIMARY KEY (id) NOT ENFORCED"
+SUSPEND = {"scan.divergence.mode": "suspend"}
+CREDENTIALS = {"username": "postgres", "password": ""}
+SESSIONS = "pg_stat_activity WHERE application_name = 'streamkeeper'"
+
+
+class Shop:
+    """A database, and a job that writes to its schema `copy`."""
+
+    def __init__(self, binary, server, connection, directory):
+        self.binary = binary
+        self.server = server
+        self.execute = connection.execute
+        self.directory = directory
+        self.job = Job(binary, "", directory)
+
+    def rows(self, query):
+        return self.execute(query).fetchall()
+
+    def create(self, *names):
+        for name in names:
+            self.execute(f"""CREATE TABLE {name} (id int PRIMARY KEY, v varchar(20)); ALTER TABLE {name} REPLICA IDENTITY FULL;
+                INSERT INTO {name} VALUES (1, 'first'), (2, 'second'); CREATE TABLE copy.{name} (id int PRIMARY KEY, v text)""")
+
+    def source(self, name, options, columns=COLUMNS):
+        defaults = {"connector": "postgres-cdc", "hostname": "127.0.0.1", "port": self.server.port, "database-name": "postgres",
+                    "schema-name": "public", "table-name": name, "slot.name": "shop", "scan.catalog-check.interval": "500 ms"}
+        return f"CREATE TABLE {name} ({columns}) {with_clause(defaults | CREDENTIALS | options)};"
+
+    def sink(self, name, columns=COLUMNS):
+        options = {"connector": "jdbc", "url": self.server.url, "table-name": f"copy.{name}", "sink.buffer-flush.interval": "50 ms"}
+        return f"CREATE TABLE {name}_copy ({columns}) {with_clause(options | CREDENTIALS)};"
+
+    def run(self, script, parallelism=1):
+        """Kills the job, and resumes it with this script."""
+        self.job.kill()
+        keys = f"SET 'parallelism.default' = '{parallelism}'; SET 'execution.state-recovery.ignore-unclaimed-state' = 'true';"
+        self.job = Job(self.binary, KEYS.format(directory=self.directory) + keys + script, self.directory)
+        self.job.start()
+
+    def copy(self, options_by_table, keys=""):
+        tables = "".join(self.source(name, options) + self.sink(name) for name, options in options_by_table.items())
+        inserts = "".join(f"INSERT INTO {name}_copy SELECT * FROM {name};" for name in options_by_table)
+        self.run(f"{keys} {tables} EXECUTE STATEMENT SET BEGIN {inserts} END;")
+
+    def log(self):
+        return Path(self.job.log).read_text()
+
+    def wait(self, what, condition):
+        wait_for(condition, f"expected {what}", self.job)
+
+    def await_rows(self, query, expected_query):
+        self.wait(f"{query} to equal {expected_query}", lambda: sorted(self.rows(query)) == sorted(self.rows(expected_query)))
+
+    def await_copies(self, *names):
+        for name in names:
+            self.await_rows(f"TABLE copy.{name}", f"SELECT id, v FROM {name}")
+
+    def await_checkpoint(self):
+        def latest():
+            return max((int(path.name[4:]) for path in Path(self.job.checkpoints).glob("*/chk-*")), default=0)
+
+        wanted = latest() + 3
+        self.wait("a checkpoint", lambda: latest() >= wanted)
+
+
+@pytest.fixture
+def shop(binary, postgres, directory):
+    with connect(f"postgresql://postgres@127.0.0.1:{postgres.port}/postgres", prepare_threshold=None) as connection:
+        connection.execute("SET synchronous_commit = off; CREATE SCHEMA copy")
+        shop = Shop(binary, postgres, connection, directory)
+        yield shop
+
+        shop.job.kill()
+        until("the job is disconnected", lambda: not shop.rows(f"SELECT pg_terminate_backend(pid) FROM {SESSIONS}"))
+        shop.execute("SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots; DROP PUBLICATION IF EXISTS dbz_publication")
+        # One transaction cannot lock a thousand tables with their indexes.
+        for (table,) in shop.rows("SELECT relid::regclass::text FROM pg_stat_user_tables"):
+            shop.execute(f"DROP TABLE {table}")
+        shop.execute("DROP SCHEMA copy")
+
+
+class Stall:
+    """Makes a proxy pause each connection after more than a batch of rows. Releasing it closes those connections."""
+
+    LIMIT_BYTES = 400_000
+
+    def __init__(self):
+        self.received = collections.Counter()
+        self.is_released = threading.Event()
+
+    def __call__(self, stream, _port):
+        if self.received[stream] > self.LIMIT_BYTES and not self.is_released.is_set():
+            self.is_released.wait()
+            return b""
+        data = stream.read1(8192)
+        self.received[stream] += len(data)
+        return data
+
+    def count(self):
+        return sum(size > self.LIMIT_BYTES for size in list(self.received.values()))
+
+
+def sum_events(shop, cleanup, key):
+    """Starts a job that sums a large table through a proxy. Returns the proxy's `Stall`, and the script."""
+    shop.execute(f"""CREATE TABLE events (id int, odd bool, code char(8), n int, padding text {key}); ALTER TABLE events REPLICA IDENTITY FULL;
+        INSERT INTO events SELECT id, id % 2 = 1, id, id, repeat('x', 22) FROM generate_series(1, 54000) id;
+        CREATE TABLE copy.events (padding text PRIMARY KEY, number bigint, total bigint)""")
+    stall = Stall()
+    port = cleanup.enter_context(delayed(shop.server.port, 0, stall))
+    cleanup.callback(stall.is_released.set)
+
+    script = shop.source("events", {"port": port, "connect.max-retries": 1}, "n BIGINT, padding STRING")
+    script += shop.sink("events", "padding STRING PRIMARY KEY NOT ENFORCED, number BIGINT, total BIGINT")
+    script += "INSERT INTO events_copy SELECT padding, COUNT(*), SUM(n) FROM events GROUP BY padding;"
+    shop.run(script, parallelism=3)
+    return stall, script
+
+
+EVENT_CHANGES = """UPDATE events SET n = n + 1 WHERE id % 97 = 0; DELETE FROM events WHERE id % 89 = 0;
+    UPDATE events SET id = -id, odd = NOT odd WHERE id % 83 = 0"""
+EVENT_TOTALS = "SELECT padding, COUNT(*), SUM(n) FROM events GROUP BY padding"
+
+
+@pytest.mark.parametrize("key", [pytest.param("id", marks=pytest.mark.nightly), "odd, code"])
+def test_parallel_snapshot_resumes_inside_each_range(shop, cleanup, key):
+    stall, script = sum_events(shop, cleanup, f", PRIMARY KEY ({key})")
+    shop.wait("three scans", lambda: stall.count() == 3)
+    shop.await_checkpoint()
+    shop.job.kill()
+
+    stall.is_released.set()
+    shop.execute(EVENT_CHANGES)
+    shop.run(script, parallelism=2)
+    shop.await_rows("TABLE copy.events", EVENT_TOTALS)
+
+
+@pytest.mark.nightly
+def test_interrupted_snapshot_of_a_keyless_table_starts_again(shop, cleanup):
+    stall, _ = sum_events(shop, cleanup, "")
+    shop.wait("a scan", stall.count)
+    shop.execute(EVENT_CHANGES)
+    stall.is_released.set()
+    shop.await_rows("TABLE copy.events", EVENT_TOTALS)
+
+
+def test_table_that_is_rewritten_during_the_snapshot_is_copied(shop):
+    """A rewritten table appears empty to an earlier transaction snapshot."""
+    shop.create("a", "b")
+    shop.execute("CREATE PUBLICATION dbz_publication FOR TABLE a, b")
+    shop.execute("SELECT pg_create_logical_replication_slot('shop', 'pgoutput')")
+    shop.execute("BEGIN; ALTER TABLE b ADD other float DEFAULT random()")
+    shop.copy({"a": {}, "b": {}})
+    shop.wait("a blocked scan", lambda: shop.rows("SELECT FROM pg_locks WHERE relation = 'b'::regclass AND NOT granted"))
+    shop.execute("COMMIT")
+    shop.await_copies("a", "b")
+
+
+def test_tables_are_added_and_removed_without_reading_the_others(shop):
+    shop.create("kept", "removed", "added")
+    shop.copy({"removed": {}, "kept": {}})
+    shop.await_copies("kept", "removed")
+    shop.await_checkpoint()
+    shop.job.kill()
+
+    shop.execute("UPDATE copy.kept SET v = 'not read again' WHERE id = 1")
+    shop.execute("".join(f"UPDATE {name} SET v = 'changed' WHERE id = 2;" for name in ["kept", "removed", "added"]))
+    shop.copy({"added": {}, "kept": {}})
+    shop.await_copies("added")
+    shop.execute("DELETE FROM added WHERE id = 1; INSERT INTO kept VALUES (3, 'third')")
+    shop.await_copies("added")
+    shop.await_rows("TABLE copy.kept", "VALUES (1, 'not read again'), (2, 'changed'), (3, 'third')")
+    assert shop.rows("SELECT slot_name FROM pg_replication_slots") == [("shop",)]
+
+
+def test_ddl_suspends_only_its_table_until_that_is_read_again(shop):
+    statements = {
+        "truncated": "TRUNCATE truncated",
+        "widened": "ALTER TABLE widened ALTER v TYPE varchar(40)",
+        "replaced": "ALTER TABLE replaced DROP v, ADD v text DEFAULT 'new'",
+        "recreated": "DROP TABLE recreated; CREATE TABLE recreated (LIKE kept INCLUDING ALL); ALTER TABLE recreated REPLICA IDENTITY FULL",
+    }
+    tables = dict.fromkeys(["kept", *statements], SUSPEND)
+    shop.create(*tables)
+    shop.copy(tables)
+    shop.await_copies(*tables)
+
+    shop.execute(";".join([*statements.values(), *(f"INSERT INTO {name} VALUES (3, 'third')" for name in tables)]))
+    shop.await_copies("kept")
+    shop.await_checkpoint()
+    for name in statements:
+        assert f"{name}` is suspended" in shop.log()
+        assert not shop.rows(f"SELECT FROM copy.{name} WHERE id = 3")
+
+    shop.copy(tables | dict.fromkeys(statements, SUSPEND | {"scan.snapshot.id": "1"}))
+    shop.await_copies(*tables)
+    shop.execute("".join(f"UPDATE {name} SET v = 'last';" for name in tables))
+    shop.await_copies(*tables)
+
+
+def test_snapshot_without_old_rows_ends_with_whole_transactions(shop):
+    shop.execute("""CREATE TABLE a (id int PRIMARY KEY, n int); CREATE TABLE b (LIKE a INCLUDING ALL); INSERT INTO a VALUES (1, 0);
+        CREATE PUBLICATION dbz_publication FOR TABLE a, b""")
+    shop.execute("SELECT pg_create_logical_replication_slot('shop', 'pgoutput')")
+    # The insert can be undone, but not the update.
+    shop.execute("UPDATE a SET n = -5; INSERT INTO b VALUES (1, 5)")
+
+    tables = "".join(shop.source(name, {"changelog-mode": "upsert"}, "id INT PRIMARY KEY NOT ENFORCED, n INT") for name in "ab")
+    shop.execute("CREATE TABLE copy.total (id int PRIMARY KEY, n int CHECK (n = 0))")
+    tables += shop.sink("total", "id INT PRIMARY KEY NOT ENFORCED, n INT")
+    shop.run(tables + "INSERT INTO total_copy SELECT id, SUM(n) FROM (TABLE a UNION ALL TABLE b) GROUP BY id;")
+    shop.await_rows("TABLE copy.total", "VALUES (1, 0)")
+    assert "violates" not in shop.log()
+
+
+def test_latest_offset_skips_nothing_in_a_restart_before_the_first_checkpoint(shop):
+    shop.create("t")
+    shop.execute("CREATE PUBLICATION dbz_publication FOR TABLE t")
+    shop.execute("SELECT pg_create_logical_replication_slot('shop', 'pgoutput')")
+    shop.execute("INSERT INTO t VALUES (3, 'before the job')")
+    keys = "SET 'execution.checkpointing.interval' = '1 h'; SET 'restart-strategy.fixed-delay.delay' = '1 s';"
+    shop.copy({"t": {"scan.startup.mode": "latest-offset", "connect.max-retries": 0}}, keys)
+
+    shop.wait("a stream", lambda: shop.rows("SELECT pg_terminate_backend(active_pid, 60000) FROM pg_replication_slots WHERE active"))
+    shop.execute("INSERT INTO t VALUES (4, 'during the restart')")
+    shop.await_rows("TABLE copy.t", "SELECT * FROM t WHERE id = 4")
+
+
+def test_many_tables_share_a_slot_and_few_connections(shop, parameters):
+    names = [f"t{number}" for number in range(parameters(tables=(20, 1000)).tables)]
+    shop.create(*names)
+    shop.copy({name: {} for name in names}, "SET 'execution.checkpointing.interval' = '5 s';")
+    shop.await_copies(*names)
+    shop.execute("".join(f"UPDATE {name} SET v = '{name}'; DELETE FROM {name} WHERE id = 1;" for name in names))
+    shop.await_copies(*names)
+    assert shop.rows("SELECT slot_name FROM pg_replication_slots") == [("shop",)]
+    assert len(shop.rows(f"SELECT FROM {SESSIONS}")) < 20
