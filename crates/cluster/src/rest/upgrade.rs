@@ -37,18 +37,23 @@ struct UpgradeJobRequest {
     dry_run: bool,
     #[serde(default)]
     from_now: bool,
+    #[serde(default)]
+    reread: Vec<String>,
 }
 
 /// `POST /v1/streamkeeper/jobs/:jobid/upgrade`.
 pub(super) fn upgrade(api: &ApiState, request: &RestRequest) -> Result<Reply, RestError> {
     let job = api.job(request)?;
-    let UpgradeJobRequest { id, spec, parallelism, savepoint_directory, dry_run, from_now } =
+    let UpgradeJobRequest { id, spec, parallelism, savepoint_directory, dry_run, from_now, reread } =
         serde_json::from_slice(&request.body)
             .map_err(|e| RestError::bad_request(format!("invalid request body for a job upgrade: {e}")))?;
     let id = request_id("id", id)?;
     let spec = ownership::assign(spec, request);
     if parallelism == Some(0) {
         return Err(RestError::bad_request("parallelism: it must be 1 or more"));
+    }
+    if from_now && !reread.is_empty() {
+        return Err(RestError::bad_request("reread: it needs a backfill, which from_now rules out"));
     }
     if job.state == JobState::Finished {
         return Err(RestError::new(StatusCode::CONFLICT, format!("job {} has ended: {}", job.id, job.state)));
@@ -66,7 +71,7 @@ pub(super) fn upgrade(api: &ApiState, request: &RestRequest) -> Result<Reply, Re
         let body = json!({ "id": id, "jobid": job.id, "already": false, "state": state, "warnings": [], "sinks": sinks });
         return Ok(Reply::Json(StatusCode::ACCEPTED, body));
     }
-    let planned = api.handle.plan_upgrade(request.job()?, upgrade, from_now)?;
+    let planned = api.handle.plan_rereading_upgrade(request.job()?, upgrade, from_now, &reread)?;
     let upgrade = planned.request.clone();
 
     let state = match api.handle.fit_planned(request.job()?, &planned) {

@@ -320,9 +320,11 @@ impl Planner for SqlPlanner {
 
     fn replication_slots(&self, spec: &JobSpec) -> Result<Vec<ReplicationSlot>, PlanError> {
         let (_session, job) = Self::plan_in_new_session(&self.with_current_quorum(spec))?;
-        let mut slots = Vec::new();
+        let mut slots: Vec<ReplicationSlot> = Vec::new();
         for table in job.sources() {
-            if let Some(SourceSlot { name, place, is_exclusive }) = source_slot(&table.options) {
+            if let Some(SourceSlot { name, place, is_exclusive }) = source_slot(&table.options)
+                && !slots.iter().any(|slot| slot.name == name && slot.place == place)
+            {
                 slots.push(ReplicationSlot { name, place, is_exclusive, options: table.options.clone() });
             }
         }

@@ -67,6 +67,9 @@ pub(crate) struct UpgradeArgs {
     /// Apply the change only to future rows, instead of backfilling or refusing it.
     #[arg(long)]
     from_now: bool,
+    /// Backfill this sink even if its query is unchanged. May be repeated.
+    #[arg(long, value_name = "SINK", conflicts_with_all = ["from_now", "cancel"])]
+    reread: Vec<String>,
     /// Cancel the job's backfill. The job keeps its current version.
     #[arg(long, conflicts_with_all = ["file", "execute", "dry_run", "from_now", "parallelism"])]
     cancel: bool,
@@ -121,6 +124,9 @@ pub(crate) fn upgrade(args: &UpgradeArgs) -> Result<(), Failure> {
     let id = JobId::random().to_string();
     let mut body =
         json!({ "id": id, "spec": spec, "parallelism": args.parallelism, "savepoint_directory": directory });
+    if !args.reread.is_empty() {
+        body["reread"] = json!(args.reread);
+    }
     if args.from_now {
         body["from_now"] = Value::Bool(true);
     }

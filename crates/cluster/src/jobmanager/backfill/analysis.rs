@@ -36,6 +36,8 @@ pub(super) struct Analysis<'a> {
     /// Whether all processes of the cluster support backfills.
     pub(super) is_supported: bool,
     pub(super) from_now: bool,
+    /// The sinks that the user wants backfilled. A name may omit its catalog and database.
+    pub(super) reread: &'a [String],
     /// The id for a new generation.
     pub(super) generation: String,
 }
@@ -63,6 +65,7 @@ impl Analysis<'_> {
         let sinks = results(&plan.graph);
         let mut changes = compare_sinks(results(self.old_graph), sinks);
         self.invalidate_unequal_sinks(spec, sinks, &mut changes)?;
+        self.invalidate_requested_sinks(sinks, &mut changes)?;
 
         // Moving a sink to a new generation can change the state that it shared with the others.
         let mut next = spec.clone();
@@ -130,6 +133,32 @@ impl Analysis<'_> {
             } else if sink.calls_udf && has_other_udfs {
                 change.invalidate(sink, "the files or parameters of the job's UDFs have changed");
             }
+        }
+        Ok(())
+    }
+
+    fn invalidate_requested_sinks(
+        &self,
+        sinks: &[SinkResult],
+        changes: &mut [SinkChange],
+    ) -> Result<(), String> {
+        for name in self.reread {
+            let suffix = format!(".{name}");
+            let mut named = sinks
+                .iter()
+                .zip(&mut *changes)
+                .filter(|(sink, _)| sink.name == *name || sink.name.ends_with(&suffix));
+            let (Some((sink, change)), None) = (named.next(), named.next()) else {
+                return Err(format!(
+                    "cannot reread `{name}`: it must name exactly one of the sinks that --dry-run lists"
+                ));
+            };
+            if sink.is_append_only {
+                return Err(format!(
+                    "cannot reread `{name}`: the sink is append-only, so its rows cannot be replaced"
+                ));
+            }
+            change.invalidate(sink, "a reread was requested");
         }
         Ok(())
     }

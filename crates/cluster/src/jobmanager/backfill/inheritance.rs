@@ -46,6 +46,7 @@ impl JobManagerHandle {
             mixed_targets: &targets | &self.mixed_targets(heir)?,
             old_slots: Vec::new(),
             new_slots: Vec::new(),
+            merged_slots: Vec::new(),
             ..record.clone()
         };
         self.store_backfill(&inherited, None)?;

@@ -54,6 +54,9 @@ pub(super) struct BackfillRecord {
     pub(super) old_slots: Vec<ReplicationSlot>,
     /// The slots that the shadow job creates.
     pub(super) new_slots: Vec<ReplicationSlot>,
+    /// Those `new_slots` whose tables move to a slot of the job during the takeover.
+    #[serde(default)]
+    pub(super) merged_slots: Vec<ReplicationSlot>,
     /// The savepoint of the old version.
     pub(super) savepoint: Option<std::path::PathBuf>,
 }

@@ -122,6 +122,17 @@ impl JobManagerHandle {
         request: UpgradeRequest,
         from_now: bool,
     ) -> Result<PlannedUpgrade> {
+        self.plan_rereading_upgrade(job, request, from_now, &[])
+    }
+
+    /// Like [`Self::plan_upgrade`], but backfills the sinks `reread` even if they are unchanged.
+    pub(crate) fn plan_rereading_upgrade(
+        &self,
+        job: JobId,
+        request: UpgradeRequest,
+        from_now: bool,
+        reread: &[String],
+    ) -> Result<PlannedUpgrade> {
         let mixed_targets = self.mixed_targets(job)?;
         let current = self.spec_of(job)?;
         let mut planned = PlannedUpgrade {
@@ -191,6 +202,7 @@ impl JobManagerHandle {
                     .iter()
                     .all(|member| plan_version::max_supported_version(member) >= BACKFILL_VERSION),
             from_now,
+            reread,
             generation: generation::random_id(),
         };
         let next = analysis.run(&spec).map_err(|reason| planned.error(reason))?;
@@ -352,7 +364,7 @@ impl JobManagerHandle {
         let replaced_sinks = results(&plan.graph).iter().filter(|sink| {
             planned.sinks.iter().any(|change| change.sink == sink.name && change.deletes_other_rows)
         });
-        Ok(BackfillRecord {
+        let mut record = BackfillRecord {
             job,
             shadow: JobId::random(),
             successor: request.id.parse().unwrap_or_else(|_| JobId::random()),
@@ -373,9 +385,15 @@ impl JobManagerHandle {
             addresses: old_sinks.chain(replaced_sinks).map(|sink| sink.address.clone()).collect(),
             old_slots: self.retired_slots(planned)?,
             new_slots,
+            merged_slots: Vec::new(),
             savepoint: None,
             request,
-        })
+        };
+        if !record.new_slots.is_empty() {
+            record.merged_slots =
+                replaced_slots(record.new_slots.clone(), &self.slots_of(&record.finish_request().spec)?);
+        }
+        Ok(record)
     }
 
     /// Abandons the job's backfill. Returns `false` if it has none that has yet to take over.

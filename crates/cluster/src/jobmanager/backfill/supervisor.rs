@@ -231,7 +231,12 @@ impl JobManagerHandle {
         outcome: &Outcome,
     ) -> Result<()> {
         match outcome {
-            Outcome::Completed | Outcome::Interrupted(_) => {
+            Outcome::Completed => {
+                self.schedule_releases(&record.old_slots, &ReleaseCondition::Unused)?;
+                self.schedule_releases(&record.merged_slots, &ReleaseCondition::Unused)?;
+            }
+            // The job drops the merged slots itself, once it no longer needs them.
+            Outcome::Interrupted(_) => {
                 self.schedule_releases(&record.old_slots, &ReleaseCondition::Unused)?
             }
             Outcome::Abandoned(_) | Outcome::RolledBack(_) => {
