@@ -188,7 +188,8 @@ def test_repeated_backfills_leave_other_sinks_alone(shop, options):
     shop.follows(a=COPY, b=TOTALS)
     shop.ask("INSERT INTO b VALUES (-1, 0)")
 
-    for query, slots in (JOINED, 3), (FILTERED + "; SELECT -id - 1, bonus FROM customers", 3):
+    slots = 3 if options else 1
+    for query in JOINED, FILTERED + "; SELECT -id - 1, bonus FROM customers":
         shop.upgrade(a=query, b=TOTALS)
         assert shop.holds("a", query)
         shop.follows(a=query, b=TOTALS + "; SELECT -1, 0")
@@ -204,6 +205,50 @@ def test_repeated_backfills_leave_other_sinks_alone(shop, options):
     restored = shop.command("run", "-d", "-e", shop.script(a=COPY, b=TOTALS), "--from-savepoint", savepoint)
     assert re.findall(r"\.(\w) will differ", restored.stderr) == ["a"]
     shop.follows(b=TOTALS + "; SELECT -1, 0")
+
+
+def test_tables_join_and_leave_the_reader_which_keeps_its_slot(shop):
+    bonuses = "SELECT id, bonus FROM customers"
+    slots = [f"{shop.schema}_orders"]
+    shop.run(a=COPY)
+    shop.ask("INSERT INTO a VALUES (-1, 0)")
+
+    # The writes make the job's slot advance past the position at which the shadow job ends.
+    with concurrent.futures.ThreadPoolExecutor() as pool:
+        upgrade = pool.submit(shop.upgrade, a=COPY, b=bonuses)
+        for key in itertools.count(100):
+            shop.ask(f"INSERT INTO customers VALUES ({key}, 0); UPDATE orders SET amount = {key} WHERE id = 299")
+            if concurrent.futures.wait([upgrade], timeout=0.2).done:
+                break
+        upgrade.result()
+    shop.follows(a=COPY + "; SELECT -1, 0", b=bonuses)
+    until("the job has its old slot", lambda: shop.slots() == slots)
+
+    shop.ask("INSERT INTO b VALUES (-1, 0)")
+    assert "exactly one" in shop.upgrade("--reread", "c", a=COPY, b=bonuses, code=2).stderr
+    shop.upgrade("--reread", "a", a=COPY, b=bonuses)
+    shop.follows(a=COPY, b=bonuses + "; SELECT -1, 0")
+
+    shop.upgrade(b=bonuses)
+    shop.follows(b=bonuses + "; SELECT -1, 0")
+    until("the slot outlives the table that named it", lambda: shop.slots() == slots)
+
+    def customers_are_streaming():
+        metrics = shop.cluster.job(shop.job)["vertices"][0]["subtasks"][0]["own_metrics"]
+        status = {name.rsplit(".", 1)[1]: value for name, value in metrics.items() if ".customers." in name}
+        return status.get("phase") == 1 and status["rows"] == 2 and status["position"] > 0 and status["lagMs"] == 0
+
+    until("the table's metrics", customers_are_streaming)
+
+
+@pytest.mark.nightly
+def test_job_that_moves_to_the_latest_plan_version_keeps_its_slots(shop):
+    shop.run("--set=table.plan.version=3", a=JOINED)
+    shop.follows(a=JOINED)
+    shop.tables += "SET 'table.plan.version' = '4';"
+    shop.upgrade(a=JOINED)
+    shop.follows(a=JOINED)
+    assert shop.ask("SELECT slot_name FROM pg_replication_slots WHERE active ORDER BY 1") == [f"{shop.schema}_customers", f"{shop.schema}_orders"]
 
 
 def test_commands_of_the_guide(shop):
@@ -223,7 +268,7 @@ def test_commands_of_the_guide(shop):
 
     with shop.hold_backfills():
         run(detached, JOINED)
-        shop.wait_for_slots(3)
+        shop.wait_for_slots(2)
         shop.follows(a=FILTERED)
         assert shop.backfill()["phase"] == "FILLING"
         run(cancel, JOINED)
@@ -581,11 +626,11 @@ def test_backfill_survives_kills(shop, parameters, monkeypatch):
     monkeypatch.setenv("STREAMKEEPER_FAULT", "backfill-phase:2")
     restart("jm0")
     cluster.wait_running(shop.job)
-    for query, slots in itertools.islice(itertools.cycle([(JOINED, 3), (FILTERED, 2)]), settings.rounds):
+    for query in itertools.islice(itertools.cycle([JOINED, FILTERED]), settings.rounds):
         shop.upgrade("-d", a=query, b=TOTALS)
         until("the end of the backfill", has_ended, 300)
         shop.follows(a=query, b=TOTALS)
-        shop.wait_for_slots(slots)
+        shop.wait_for_slots(1)
 
     monkeypatch.undo()
     restart("jm0")

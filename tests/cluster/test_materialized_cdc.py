@@ -85,6 +85,27 @@ def test_postgres(connection, postgres, parameters):
 
 
 @pytest.mark.nightly
+def test_views_of_a_table_over_two_sources_take_one_slot_and_show_whole_transactions(connection, postgres):
+    for name in "checking", "savings":
+        postgres.ask(f"{TABLE.replace('accounts', name)}; ALTER TABLE {name} REPLICA IDENTITY FULL; INSERT INTO {name} VALUES (1, 0)")
+        connection.execute(f"""CREATE TABLE {name} ({COLUMNS}) WITH ('connector' = 'postgres-cdc', 'hostname' = '127.0.0.1', 'port' = '{postgres.port}',
+            'username' = 'postgres', 'password' = 'secret', 'database-name' = 'postgres', 'schema-name' = 'public', 'table-name' = '{name}',
+            'slot.name' = '{name}')""")
+    connection.execute("SET 'parallelism.default' = '1'")
+    connection.execute(f"CREATE MATERIALIZED TABLE balances {FRESHNESS} AS SELECT * FROM checking UNION ALL SELECT * FROM savings")
+    views = [f"view{n}" for n in range(12)]
+    for view in views:
+        connection.execute(f"CREATE MATERIALIZED TABLE {view} AS SELECT SUM(cents) AS total, MAX(cents) AS most FROM balances")
+    until("the snapshot is read", lambda: all(outcome(connection, f"TABLE {view}") == [(0, 0)] for view in views))
+
+    for transfer in range(48):
+        postgres.ask("UPDATE checking SET cents = cents - 1; UPDATE savings SET cents = cents + 1")
+        assert connection.execute(f"SELECT total FROM {views[transfer % 12]}").fetchall() == [(0,)]
+    until("all transfers are read", lambda: all(outcome(connection, f"TABLE {view}") == [(0, 48)] for view in views))
+    assert postgres.ask("SELECT count(*) FROM pg_replication_slots") == ["1"]
+
+
+@pytest.mark.nightly
 @pytest.mark.needs("mariadb")
 def test_mariadb(connection, directory, cleanup, parameters):
     """Both jobs have the same `server-id` option."""

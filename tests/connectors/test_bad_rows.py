@@ -578,7 +578,7 @@ def slow(n: int) -> int:
 """)
     settings = f"""SET 'python.executable' = '{sys.executable}'; SET 'python.files' = '{directory}/pace.py';
         CREATE FUNCTION slow AS 'pace.slow' LANGUAGE PYTHON;"""
-    mirror.query = "SELECT id, CAST(60 / slow(MAX(v)) AS INT) FROM s GROUP BY id"
+    mirror.query = "SELECT id, CAST(60 / slow(MAX(v)) AS INT) FROM s /*+ OPTIONS('scan.transaction.max-checkpoint-delay' = '0') */ GROUP BY id"
     # The snapshot is one batch, so the bad rows are in flight once any row is written.
     postgres.ask(f"INSERT INTO {mirror.name} SELECT n, (n < 1990)::int FROM generate_series(21, 2000) n")
     mirror.start(settings, "-p", "2")

@@ -9,7 +9,7 @@ MUTATIONS = [
     ("an ordered gate ignores a pending checkpoint", "dataflow/src/processing/gate.rs",
      "self.is_aligning() || self.announced_checkpoint > self.closed_checkpoint", "self.is_aligning()"),
     ("a channel is read after its barrier", "dataflow/src/processing/gate.rs",
-     "if is_ahead || channel.is_blocked_by_barrier ||", "if is_ahead ||"),
+     "if is_ahead || channel.is_blocked() ||", "if is_ahead ||"),
     ("a watermark overtakes buffered rows", "dataflow/src/transport/exchange.rs",
      "        self.flush()?;\n        let control = ||",
      "        if !matches!(control, Control::Watermark(_)) {\n            self.flush()?;\n        }\n        let control = ||"),

@@ -65,8 +65,8 @@ pub(super) fn job_script(api: &ApiState, request: &RestRequest) -> Result<Reply,
         script.map(|script| hidden(&script).into_owned())
     };
     let mut body = json!({ "script": script });
-    // The script does not show the slots of a backfilled job. A job that cannot be planned reports that itself.
-    if let Some(spec) = spec.filter(|spec| crate::plan_version::pinned(spec).is_some())
+    // The script does not show the slots that a plan has chosen. A job that cannot be planned reports that itself.
+    if let Some(spec) = spec.filter(|spec| !crate::plan_version::plan_record(spec).decisions.is_empty())
         && let Ok(slots) = api.handle.slots_of(&spec)
     {
         body["slots"] = slots.iter().map(|slot| json!({ "name": slot.name, "place": slot.place })).collect();

@@ -1,0 +1,181 @@
+"""A job reads its CDC tables of one database through one reader, and its sinks see no part of a transaction."""
+
+import itertools
+import json
+import os
+import random
+import time
+from pathlib import Path
+
+import pytest
+
+from harness.checks import until
+from harness.job import KEYS, Job
+from harness.runner import with_clause
+
+pytestmark = pytest.mark.needs("postgres")
+
+SCHEMAS = (f"shared{n}" for n in itertools.count())
+LOGIN = {"username": "postgres", "password": "secret"}
+
+
+class Database:
+    """A schema, and one job that resumes from its checkpoint. The job is given as the query of each sink."""
+
+    def __init__(self, binary, postgres, directory):
+        self.binary = binary
+        self.postgres = postgres
+        self.directory = directory
+        self.schema = next(SCHEMAS)
+        self.connection = pytest.importorskip("psycopg").connect(host="127.0.0.1", port=postgres.port, user="postgres", password="secret", autocommit=True)
+        self.execute = self.connection.execute
+        self.execute(f"CREATE SCHEMA {self.schema}; SET search_path = {self.schema}")
+        self.tables = ""
+        self.job = Job(binary, "", directory)
+
+    def create(self, name, columns, options, clauses=""):
+        self.execute(f"CREATE TABLE {name} (id int PRIMARY KEY, {columns}); ALTER TABLE {name} REPLICA IDENTITY FULL")
+        self.tables += f"CREATE TABLE {name} (id INT PRIMARY KEY NOT ENFORCED, {columns}{clauses}) {with_clause(LOGIN | options)};\n"
+
+    def source(self, name, rows, columns="v INT", clauses="", options=None):
+        server = {"connector": "postgres-cdc", "hostname": "127.0.0.1", "port": self.postgres.port, "database-name": "postgres"}
+        names = {"schema-name": self.schema, "table-name": name, "slot.name": name, "debezium.publication.name": self.schema}
+        self.create(name, columns, server | names | (options or {}), clauses)
+        self.execute(f"INSERT INTO {name} {rows}")
+
+    def sink(self, name):
+        self.create(name, "v INT", {"connector": "jdbc", "url": self.postgres.url, "table-name": f"{self.schema}.{name}"})
+
+    def start(self, queries, parallelism=2):
+        self.job.kill()
+        inserts = "".join(f"INSERT INTO {sink} {query};" for sink, query in queries.items())
+        script = f"SET 'parallelism.default' = '{parallelism}'; {self.tables} EXECUTE STATEMENT SET BEGIN {inserts} END"
+        self.job = Job(self.binary, KEYS.format(directory=self.directory) + script, self.directory)
+        self.job.start()
+
+    def rows(self, query):
+        return set(self.execute(query))
+
+    def wait(self, what, condition):
+        until(what, lambda: self.job.check() or condition(), 120)
+
+    def converge(self, queries):
+        for sink, query in queries.items():
+            self.wait(f"{sink} equals {query}", lambda sink=sink, query=query: self.rows(f"TABLE {sink}") == self.rows(query))
+
+    def checkpoint(self):
+        pointers = set()
+        self.wait("two checkpoints", lambda: pointers.update(path.read_text() for path in Path(self.job.checkpoints).glob("*/_latest")) or len(pointers) > 2)
+
+    def slots(self):
+        return self.postgres.ask("SELECT slot_name FROM pg_replication_slots")
+
+
+@pytest.fixture
+def db(binary, postgres, directory):
+    database = Database(binary, postgres, directory)
+    yield database
+    database.job.kill()
+    until("the slots are released", lambda: not database.rows("SELECT 1 FROM pg_replication_slots WHERE active"))
+    database.execute("SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots")
+    database.connection.close()
+
+
+def test_sinks_get_no_row_of_a_torn_transaction(db, parameters):
+    settings = parameters(rounds=(2, 20))
+    chance = random.Random(settings.seed)
+    db.source("debits", "SELECT generate_series(0, 9), 0")
+    db.source("credits", "SELECT generate_series(0, 9), 0")
+    queries = {
+        "joined": "SELECT d.id, d.v + c.v FROM debits d LEFT JOIN credits c ON d.id = c.id",
+        "totals": "SELECT MOD(id, 3), SUM(v) FROM (SELECT * FROM debits UNION ALL SELECT * FROM credits) AS entries GROUP BY MOD(id, 3)",
+    }
+    for sink in queries:
+        db.sink(sink)
+    db.start(queries)
+    db.converge(queries)
+    db.checkpoint()
+
+    db.execute("CREATE TABLE torn (LIKE joined)")
+    db.execute(f"CREATE FUNCTION audit() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN INSERT INTO {db.schema}.torn SELECT NEW.*; RETURN NEW; END'")
+    for sink in queries:
+        db.execute(f"CREATE TRIGGER audit BEFORE INSERT OR UPDATE ON {sink} FOR EACH ROW WHEN (NEW.v IS DISTINCT FROM 0) EXECUTE FUNCTION audit()")
+
+    def book(statement):
+        sides = chance.sample([("debits", -1), ("credits", 1)], 2)
+        db.execute(";".join(statement.format(table=table, sign=sign) for table, sign in sides))
+
+    for first in range(10_000, 10_000 * (settings.rounds + 1), 10_000):
+        for _ in range(20):
+            book(f"UPDATE {{table}} SET v = v + {{sign}} WHERE id = {chance.randrange(10)}")
+            time.sleep(chance.uniform(0, 0.02))
+        # More than a batch, so that a barrier could fall inside the transaction.
+        book(f"INSERT INTO {{table}} SELECT generate_series({first}, {first + 8500}), {{sign}}")
+        db.converge(queries)
+        book(f"DELETE FROM {{table}} WHERE id > {first + 8400}")
+        time.sleep(chance.uniform(0, 0.4))
+        db.start(queries, chance.randint(1, 3))
+
+    db.converge(queries)
+    assert not db.rows("TABLE torn")
+    assert len(db.slots()) == 1
+
+
+def test_many_copies_share_tasks_and_are_added_removed_and_reread_alone(db, parameters):
+    count = parameters(tables=(40, 1000)).tables
+    db.tables += f"""SET 'execution.state-recovery.ignore-unclaimed-state' = 'true'; SET 'table.exec.deferred-errors.timeout' = '0';
+        CREATE TABLE letters (source_table STRING) {with_clause({"connector": "filesystem", "path": f"{db.directory}/letters", "format": "json"})};
+        SET 'table.exec.dead-letter-table' = 'letters';"""
+    for n in range(count):
+        db.source(f"t{n}", f"VALUES (1, {n}), (2, {n})", options={"changelog-mode": "upsert" if n % 2 else "all"})
+        db.sink(f"c{n}")
+    queries = {f"c{n}": f"SELECT id, v + {n} FROM t{n}" for n in range(count)}
+
+    few = dict(list(queries.items())[:4])
+    db.start(few)
+    db.converge(few)
+    db.checkpoint()
+    db.execute("UPDATE c1 SET v = -1 WHERE id = 1; UPDATE c3 SET v = -1; INSERT INTO c3 VALUES (9, 9)")
+
+    del queries["c0"]
+    queries["c3"] += " /*+ OPTIONS('scan.snapshot.id' = 'second') */"
+    expected = queries | {"c1": queries["c1"] + " WHERE id > 1 UNION SELECT 1, -1"}
+    db.start(queries)
+    db.converge(expected)
+    assert len(os.listdir(f"/proc/{db.job.process.pid}/task")) < 25 + count // 20
+
+    db.execute("ALTER TABLE c8 ADD CHECK (id <> 4); INSERT INTO t8 VALUES (4, 0)")
+    expected["c8"] += " WHERE id <> 4"
+    db.checkpoint()
+    db.execute("INSERT INTO c3 VALUES (9, 9)")
+    expected["c3"] += " UNION SELECT 9, 9"
+    db.execute(";".join(f"UPDATE t{n} SET id = 3 WHERE id = 2" for n in range(count)))
+    db.start(queries, parallelism=3)
+    db.converge(expected)
+
+    db.checkpoint()
+    letters = [json.loads(line) for file in Path(db.directory).glob("letters/[!._]*") for line in file.read_text().splitlines()]
+    assert letters == [{"source_table": "t8"}]
+    assert db.slots() == ["t0"]
+
+
+def test_each_table_has_a_watermark_that_waits_for_the_snapshot(db):
+    def windows(table):
+        return f"""SELECT CAST(DAYOFMONTH(window_start) AS INT), CAST(COUNT(*) AS INT)
+            FROM TABLE(TUMBLE(TABLE {table}, DESCRIPTOR(t), INTERVAL '1' DAY)) GROUP BY window_start, window_end"""
+
+    for name, last_day, options in ("busy", 5, {}), ("quiet", 2, {"scan.watermark.idle-timeout": "300 ms"}):
+        newest_first = f"SELECT -n, DATE '2024-03-01' + n / 10 FROM generate_series({last_day * 10 - 1}, 0, -1) n"
+        db.source(name, newest_first, "t TIMESTAMP(3)", ", WATERMARK FOR t AS t", options)
+    db.tables += "CREATE VIEW merged AS SELECT * FROM busy UNION ALL SELECT * FROM quiet;"
+    queries = {f"{table}_days": windows(table) for table in ("busy", "quiet", "merged")}
+    for sink in queries:
+        db.sink(sink)
+
+    db.start(queries)
+    db.converge({"busy_days": "SELECT generate_series(1, 4), 10", "quiet_days": "VALUES (1, 10)", "merged_days": "VALUES (1, 20), (2, 20), (3, 10), (4, 10)"})
+    db.checkpoint()
+
+    db.start(queries, parallelism=1)
+    db.execute("INSERT INTO quiet VALUES (1, '2024-03-01'), (2, '2024-03-02'), (3, '2024-03-03'), (4, '2024-03-02')")
+    db.converge({"quiet_days": "VALUES (1, 10), (2, 11)"})
