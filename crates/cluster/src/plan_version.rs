@@ -76,6 +76,11 @@ pub(crate) fn pinned(spec: &JobSpec) -> Option<PlanRecord> {
     (generations(spec) != Generations::default()).then(|| plan_record(spec))
 }
 
+/// Whether the job may read other replication slots than its tables name.
+pub(crate) fn chooses_slots(spec: &JobSpec) -> bool {
+    pinned(spec).is_some() || plan_record(spec).decisions.contains_key("readers")
+}
+
 /// Whether the spec stores a plan version. Specs of compiled programs and of early releases do not.
 pub(crate) fn is_versioned(spec: &JobSpec) -> bool {
     version_in(&spec.details).is_some()

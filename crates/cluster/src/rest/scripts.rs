@@ -66,7 +66,7 @@ pub(super) fn job_script(api: &ApiState, request: &RestRequest) -> Result<Reply,
     };
     let mut body = json!({ "script": script });
     // The script does not show the slots that a plan has chosen. A job that cannot be planned reports that itself.
-    if let Some(spec) = spec.filter(|spec| !crate::plan_version::plan_record(spec).decisions.is_empty())
+    if let Some(spec) = spec.filter(crate::plan_version::chooses_slots)
         && let Ok(slots) = api.handle.slots_of(&spec)
     {
         body["slots"] = slots.iter().map(|slot| json!({ "name": slot.name, "place": slot.place })).collect();

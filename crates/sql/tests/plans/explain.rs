@@ -42,6 +42,12 @@ fn add_job_names(graph: &JobGraph, vertex: usize, visited: &mut Vec<usize>, name
         names.push(operator.name.rsplit('[').next().unwrap().trim_end_matches(']').to_owned());
     }
     for edge in graph.vertices[vertex].inputs() {
+        // A shared reader is shown as an attribute of its scans.
+        if graph.vertices[edge.from].name.ends_with("[Reader]") {
+            visited.retain(|vertex| *vertex != edge.from);
+            visited.push(edge.from);
+            continue;
+        }
         names.push(edge.exchange.to_lowercase());
         add_job_names(graph, edge.from, visited, names);
     }
