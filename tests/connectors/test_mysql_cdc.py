@@ -349,16 +349,21 @@ def connections(database: BinlogServer, condition: str, after: int = 0) -> list[
     return [int(number) for number in database.ask(f"SELECT id FROM information_schema.processlist WHERE {condition} AND id > {after}")]
 
 
-def test_latest_offset_skips_no_row_in_a_restart_before_the_first_checkpoint(runner):
+@pytest.mark.parametrize("mode", ["latest-offset", "initial"])
+def test_restart_before_the_first_checkpoint_skips_no_change(runner, mode):
     database = runner.database
-    database.ask("CREATE TABLE recent (id int PRIMARY KEY, v varchar(20)); INSERT INTO recent VALUES (1, 'a')")
+    name = mode.replace("-", "_") + "_rows"
+    database.ask(f"CREATE TABLE {name} (id int PRIMARY KEY, v varchar(20))")
     newest = max(connections(database, "TRUE"))
     settings = "SET 'execution.checkpointing.interval' = '1 h'; SET 'restart-strategy.fixed-delay.delay' = '1 s';"
-    with copying(runner, "recent", "recent", {"scan.startup.mode": "latest-offset", "connect.max-retries": "0"}, settings) as job:
+    with copying(runner, name, name, {"scan.startup.mode": mode, "connect.max-retries": "0"}, settings) as job:
         wait_for(lambda: connections(database, "command LIKE 'Binlog%'", newest), "the binlog is not read", job)
+        database.ask(f"INSERT INTO {name} VALUES (1, 'a')")
+        has(runner, job, name, "1a")
+
         [reader] = connections(database, "command LIKE 'Binlog%'", newest)
-        database.ask(f"KILL {reader}; INSERT INTO recent VALUES (2, 'b')")
-        has(runner, job, "recent", "2b")
+        database.ask(f"KILL {reader}; DELETE FROM {name}; INSERT INTO {name} VALUES (2, 'b')")
+        has(runner, job, name, "2b")
 
 
 def test_many_tables_share_connections_and_are_not_read_again_when_one_is_added(runner, directory, parameters):
