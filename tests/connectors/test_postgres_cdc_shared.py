@@ -1,6 +1,8 @@
 """One `postgres-cdc` reader serves many tables: parallel snapshots, and tables that are added, suspended or read again."""
 
 import collections
+import os
+import subprocess
 import threading
 from pathlib import Path
 
@@ -8,8 +10,9 @@ import pytest
 
 from harness.checks import until
 from harness.delay_proxy import delayed
-from harness.job import KEYS, Job, wait_for
+from harness.job import KEYS, Job
 from harness.postgres_drivers import connect
+from harness.repairs import Standalone
 from harness.runner import with_clause
 
 COLUMNS = "id INT, v STRING, PRIMARY KEY (id) NOT ENFORCED"
@@ -61,7 +64,7 @@ class Shop:
         return Path(self.job.log).read_text()
 
     def wait(self, what, condition):
-        wait_for(condition, f"expected {what}", self.job)
+        until(what, lambda: self.job.check() or condition(), 90)
 
     def await_rows(self, query, expected_query):
         self.wait(f"{query} to equal {expected_query}", lambda: sorted(self.rows(query)) == sorted(self.rows(expected_query)))
@@ -249,3 +252,22 @@ def test_many_tables_share_a_slot_and_few_connections(shop, parameters):
     shop.await_copies(*names)
     assert shop.rows("SELECT slot_name FROM pg_replication_slots") == [("shop",)]
     assert len(shop.rows(f"SELECT FROM {SESSIONS}")) < 20
+
+
+@pytest.mark.nightly
+def test_doctor_lists_unused_slots_but_not_that_of_a_running_snapshot(shop, binary, directory, cleanup):
+    cluster = Standalone(binary, directory)
+    cleanup.callback(cluster.kill)
+    shop.create("t")
+    shop.execute("CREATE PUBLICATION dbz_publication FOR TABLE t")
+    shop.execute("SELECT pg_create_logical_replication_slot(name, 'pgoutput') FROM unnest(ARRAY['shop', 'abandoned']) name")
+    cluster.cli("sql", "-e", shop.source("t", {}))
+
+    shop.execute("BEGIN; LOCK t")
+    shop.copy({"t": {}})
+    shop.wait("a blocked scan", lambda: shop.rows("SELECT FROM pg_locks WHERE relation = 't'::regclass AND NOT granted"))
+    environment = os.environ | {"STREAMKEEPER_SECRET_KEY_FILE": f"{directory}/data/secret-key"}
+    report = subprocess.run([binary, "doctor", "-m", f"127.0.0.1:{cluster.port}"], env=environment, capture_output=True, text=True, check=False)
+    shop.execute("COMMIT")
+    assert "slot 'abandoned'" in report.stdout
+    assert "slot 'shop'" not in report.stdout
