@@ -105,6 +105,15 @@ def test_views_of_a_table_over_two_sources_take_one_slot_and_show_whole_transact
     assert postgres.ask("SELECT count(*) FROM pg_replication_slots") == ["1"]
 
 
+def test_preview_leaves_no_slot(connection, postgres):
+    postgres.ask("CREATE TABLE previewed AS SELECT 1 AS id; ALTER TABLE previewed REPLICA IDENTITY FULL")
+    connection.execute(f"""CREATE TABLE previewed (id INT) WITH ('connector' = 'postgres-cdc', 'hostname' = '127.0.0.1', 'port' = '{postgres.port}',
+        'username' = 'postgres', 'password' = 'secret', 'database-name' = 'postgres', 'schema-name' = 'public', 'table-name' = 'previewed',
+        'slot.name' = 'previewed')""")
+    until("the preview has the row", lambda: outcome(connection, "SELECT * FROM previewed LIMIT 1") == [(1,)])
+    until("its slot is gone", lambda: not postgres.ask("SELECT 1 FROM pg_replication_slots WHERE temporary OR slot_name = 'previewed'"))
+
+
 @pytest.mark.nightly
 @pytest.mark.needs("mariadb")
 def test_mariadb(connection, directory, cleanup, parameters):

@@ -20,6 +20,8 @@ use crate::session_rows::SessionRows;
 /// The configuration options that the planner uses.
 #[derive(Debug, Clone)]
 pub(crate) struct PlannerConfig {
+    /// Whether queries run for a PostgreSQL client, and so without checkpoints, whatever the interval is.
+    pub(crate) has_postgres_client: bool,
     pub(crate) parallelism: usize,
     pub(crate) idle_timeout: Option<Duration>,
     /// `execution.checkpointing.interval`, if the session sets it.

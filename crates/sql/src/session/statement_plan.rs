@@ -78,6 +78,7 @@ impl Session {
 
     pub(super) fn planner_config(&self) -> PlannerConfig {
         PlannerConfig {
+            has_postgres_client: self.has_postgres_client,
             parallelism: config::parallelism(&self.config),
             idle_timeout: config::source_idle_timeout(&self.config),
             checkpoint_interval: config::checkpoint_interval(&self.config),

@@ -154,7 +154,8 @@ impl Lowering<'_> {
     /// Creates the sources of the readers, once it is known whether the job takes checkpoints.
     pub(super) fn finish_readers(&mut self, sinks: &[&SinkPlan]) -> Result<(), SqlError> {
         let can_resume = sinks.iter().any(|sink| match sink.collect {
-            Some(ResultDestination::Client(_) | ResultDestination::Reader(_)) => false,
+            Some(ResultDestination::Client(_)) => false,
+            Some(ResultDestination::Consumer(_)) if self.config.has_postgres_client => false,
             Some(ResultDestination::Stream { .. }) => true,
             _ => !sink.is_query() || self.plan.has_periodic_checkpoints,
         });
