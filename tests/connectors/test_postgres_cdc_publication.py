@@ -180,7 +180,8 @@ def test_delete_without_old_values_is_rejected_when_published_via_the_root(datab
     assert "-D[11" not in await_output(job, "no old row values")
 
 
-def test_unlogged_load_is_distinguished_from_other_rewrites(database, start):
+@pytest.mark.parametrize("change", ["UPDATE t SET v = 'unlogged'", "DELETE FROM t", "INSERT INTO t VALUES (4); ALTER TABLE t ADD other int"])
+def test_unlogged_load_is_distinguished_from_other_rewrites(database, start, change):
     job = start(Shape(PARTITIONED))
     await_output(job, "+I[1, first")
     database.ask("DELETE FROM t; TRUNCATE t; INSERT INTO t VALUES (2, 'second')")
@@ -189,7 +190,7 @@ def test_unlogged_load_is_distinguished_from_other_rewrites(database, start):
     database.ask("INSERT INTO t VALUES (3, 'third')")
     await_output(job, "+I[3, third")
 
-    database.ask("ALTER TABLE t1 SET UNLOGGED; UPDATE t SET v = 'unlogged'; ALTER TABLE t1 SET LOGGED")
+    database.ask(f"ALTER TABLE t1 SET UNLOGGED; {change}; ALTER TABLE t1 SET LOGGED")
     await_output(job, "rewritten as by SET LOGGED")
 
 

@@ -56,8 +56,8 @@ class Shop:
         self.job.start()
 
     def copy(self, options_by_table, keys=""):
-        tables = "".join(self.source(name, options) + self.sink(name) for name, options in options_by_table.items())
-        inserts = "".join(f"INSERT INTO {name}_copy SELECT * FROM {name};" for name in options_by_table)
+        tables = "\n".join(self.source(name, options) + self.sink(name) for name, options in options_by_table.items())
+        inserts = "\n".join(f"INSERT INTO {name}_copy SELECT * FROM {name};" for name in options_by_table)
         self.run(f"{keys} {tables} EXECUTE STATEMENT SET BEGIN {inserts} END;")
 
     def log(self):

@@ -222,6 +222,10 @@ impl Changes {
             if transaction.next_change() <= resumed_after || table.row_count == Some(0) {
                 return Ok(());
             }
+            // The truncated rows remain downstream, so the emitted rows no longer match any count.
+            table.row_count = None;
+            table.recount = None;
+            self.buffers.touch(member, spec);
             spec.divergence.report(format_args!(
                 "table {table} was truncated, which unlike DELETE does not retract its rows"
             ))
@@ -262,7 +266,7 @@ impl Changes {
                 return Ok(());
             }
 
-            consumer.table.count_rows(added_rows);
+            consumer.table.count_change(transaction.id, added_rows);
             if let Some(new) = new {
                 let has_value = |(at, _): &mut (usize, String)| new.cells().nth(*at) != Some(Cell::Null);
                 for (_, name) in consumer.captured.null_columns.extract_if(.., has_value) {

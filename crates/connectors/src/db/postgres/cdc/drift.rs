@@ -10,12 +10,8 @@ use streamkeeper_dataflow::{OperatorResult, notice};
 use super::Settings;
 use super::catalog::{Catalog, TableDefinition};
 use super::progress::{Progress, Table};
-use super::setup::first_value;
 use crate::db::cdc::RESNAPSHOT;
 use crate::db::postgres::client::Connection;
-
-/// How many rows of a rewritten table are inspected to find the cause of the rewrite.
-const REWRITE_SAMPLE_ROWS: usize = 100_000;
 
 impl Settings {
     /// Verifies that the captured tables' changes can still be streamed, and stores `catalog` in the
@@ -48,7 +44,7 @@ impl Settings {
                     && table.has_emitted()
                     && !(before.is_listed() && current.is_listed())
                 {
-                    table.reloaded_by = self.find_reload(connection, current)?.or(table.reloaded_by);
+                    self.inspect_rewrite(connection, table, current)?;
                 }
                 if current.is_partitioned {
                     self.check_partitions(connection, current, &stored, catalog)?;
@@ -142,28 +138,6 @@ impl Settings {
             )));
         }
         Ok(Some(current))
-    }
-
-    /// Finds the transaction that has given a table its new file, if that may have been SET LOGGED.
-    ///
-    /// Unlike VACUUM FULL and CLUSTER, ALTER TABLE stamps the copied rows with its transaction id, as it does the
-    /// catalog rows of the table and its indexes. A column that was added or altered since explains that too, unless
-    /// a doubt only suspends the table.
-    fn find_reload(
-        &self,
-        connection: &mut Connection,
-        table: &TableDefinition,
-    ) -> OperatorResult<Option<u32>> {
-        let oid = table.oid;
-        let query = format!(
-            "SELECT c.xmin FROM pg_class c \
-             WHERE c.oid = ANY (ARRAY(SELECT indexrelid FROM pg_index WHERE indrelid = {oid}) || {oid}::oid) \
-             AND c.xmin IN (SELECT xmin FROM {} LIMIT {REWRITE_SAMPLE_ROWS}) AND ({} OR NOT EXISTS (SELECT FROM \
-             pg_attribute a WHERE a.attrelid = {oid} AND age(a.xmin) BETWEEN 0 AND age(c.xmin))) ORDER BY age(c.xmin)",
-            table.scan_target(),
-            self.suspends()
-        );
-        Ok(first_value(&self.query_table(connection, table, &query)?).and_then(|id| id.parse().ok()))
     }
 
     /// Reports DDL between the definitions `before` and `table` that changed rows or hid changes.

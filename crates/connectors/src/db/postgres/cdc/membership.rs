@@ -57,9 +57,7 @@ impl Attempt<'_> {
         self.for_each_member(self.all_members(), |member, settings| {
             let progress = emitted.member(member);
             let tables = settings.prepare_new_tables(connection, server, progress)?;
-            if !tables.is_empty()
-                || progress.tables.iter().any(|table| table.is_gone || table.reloaded_by.is_some())
-            {
+            if !tables.is_empty() || progress.tables.iter().any(Table::awaits_stream) {
                 added.insert(member, tables);
             }
             Ok(())
@@ -187,11 +185,7 @@ impl Settings {
     /// Adds tables, removes those that are gone, and reports the rewrites that the stream has not explained.
     fn update_tables(&self, added: &[TableDefinition], progress: &mut Progress) -> OperatorResult<()> {
         for table in &mut progress.tables {
-            if table.reloaded_by.take().is_some() {
-                self.report_divergence(format!(
-                    "table {table} was rewritten as by SET LOGGED, and the WAL lacks changes to an unlogged table"
-                ))?;
-            }
+            self.conclude_rewrite(table)?;
         }
 
         for table in progress.tables.iter().filter(|table| table.is_gone && table.row_count != Some(0)) {

@@ -9,7 +9,7 @@
 //!   `temporary_slot`: create these; `identity`: detects a different server
 //! - `progress`: a member's checkpointed position; `shared_progress`: that of all members
 //! - `catalog`: the checkpointed table definitions; `catalog_query`, `catalog_watch`: read the current ones;
-//!   `drift`, `added_columns`: check changes to them; `membership`: adds and removes partitions
+//!   `drift`, `added_columns`, `rewrites`: check changes to them; `membership`: adds and removes partitions
 //! - `snapshot`: reads tables in parallel as of the start LSN; `range_scan`: reads a key range; `rewind`: undoes
 //!   later changes of the transactions that are visible according to `visibility`
 //! - `stream`: the replication stream; `pgoutput`: its messages; `router`, `relations`: map them to members;
@@ -43,6 +43,7 @@ mod reader;
 mod relations;
 mod resnapshot;
 mod rewind;
+mod rewrites;
 mod router;
 mod rows;
 mod setup;

@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 use super::catalog::Catalog;
 use super::identity::WalOrigin;
 use super::pgoutput::Lsn;
+use super::visibility::VisibleTransactions;
 use crate::db::cdc::shared;
 
 /// A column of a table's key.
@@ -81,8 +82,18 @@ pub(super) struct Table {
     /// it may have ended an unlogged period.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) reloaded_by: Option<u32>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) recount: Option<Recount>,
     #[serde(default, with = "shared")]
     pub(super) columns: Arc<ColumnHistory>,
+}
+
+/// The server's count of a rewritten table's rows, which the emitted rows must match once the stream has caught up.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Recount {
+    /// The count, plus the effect of the emitted transactions that it did not include.
+    pub(super) row_count: i64,
+    pub(super) visible: VisibleTransactions,
 }
 
 /// Records which columns of a table may have values, for a restored job that reads more columns.
@@ -118,6 +129,7 @@ impl Table {
             row_count: None,
             deferrable_since: None,
             reloaded_by: None,
+            recount: None,
             columns: Arc::default(),
         }
     }
@@ -177,6 +189,21 @@ impl Table {
         self.is_read = self.ranges.is_empty();
         if self.is_read && self.row_count == Some(0) {
             Arc::make_mut(&mut self.columns).written.clear();
+        }
+    }
+
+    /// Whether the table is to be removed or checked once the stream has caught up.
+    pub(super) fn awaits_stream(&self) -> bool {
+        self.is_gone || self.reloaded_by.is_some() || self.recount.is_some()
+    }
+
+    /// Counts the rows that a change in the stream adds.
+    pub(super) fn count_change(&mut self, transaction: u32, difference: i64) {
+        self.count_rows(difference);
+        if let Some(recount) = &mut self.recount
+            && !recount.visible.contains(transaction)
+        {
+            recount.row_count += difference;
         }
     }
 

@@ -266,8 +266,8 @@ impl Settings {
             self.query_slot(&mut connection).ok()??.reader
         });
         format!(
-            "{}: slot '{}' is in use by {}. Each job needs its own 'slot.name': choose \
-             a different one if that is another job",
+            "{}: slot '{}' is in use by {}. Each job needs its own 'slot.name', and so do tables \
+             that do not share a reader",
             self.endpoint(),
             self.slot,
             reader.as_deref().unwrap_or("another consumer")

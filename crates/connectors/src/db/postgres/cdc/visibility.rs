@@ -3,6 +3,7 @@
 //! A transaction can be in the WAL before it is visible. The snapshot's rows do not contain its changes then,
 //! so those changes must not be undone.
 
+use serde::{Deserialize, Serialize};
 use streamkeeper_dataflow::OperatorResult;
 
 use super::Settings;
@@ -10,7 +11,7 @@ use super::setup::first_value;
 use crate::db::postgres::client::Connection;
 
 /// The result of `txid_current_snapshot()`.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct VisibleTransactions {
     /// `xmax`: this transaction and all later ones are invisible.
     next: u32,

@@ -1,4 +1,3 @@
-
 use arrow::array::AsArray;
 use arrow::datatypes::Int8Type;
 use streamkeeper_types::schema::{DataType, Field};
