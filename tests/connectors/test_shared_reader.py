@@ -2,9 +2,10 @@
 
 import itertools
 import json
-import os
 import random
+import subprocess
 import time
+from collections import Counter
 from pathlib import Path
 
 import pytest
@@ -142,7 +143,6 @@ def test_many_copies_share_tasks_and_are_added_removed_and_reread_alone(db, para
     expected = queries | {"c1": queries["c1"] + " WHERE id > 1 UNION SELECT 1, -1"}
     db.start(queries)
     db.converge(expected)
-    assert len(os.listdir(f"/proc/{db.job.process.pid}/task")) < 25 + count // 20
 
     db.execute("ALTER TABLE c8 ADD CHECK (id <> 4); INSERT INTO t8 VALUES (4, 0)")
     expected["c8"] += " WHERE id <> 4"
@@ -154,9 +154,11 @@ def test_many_copies_share_tasks_and_are_added_removed_and_reread_alone(db, para
     db.converge(expected)
 
     db.checkpoint()
+    threads = subprocess.check_output(["ps", "-L", "-o", "comm=", str(db.job.process.pid)], text=True).splitlines()
     letters = [json.loads(line) for file in Path(db.directory).glob("letters/[!._]*") for line in file.read_text().splitlines()]
     assert letters == [{"source_table": "t8"}]
     assert db.slots() == ["t0"]
+    assert len(threads) < 25 + count // 20, Counter(threads)
 
 
 def test_each_table_has_a_watermark_that_waits_for_the_snapshot(db):

@@ -1,8 +1,10 @@
 //! Reads and appends to the undo log of one subtask.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 use std::fmt;
-use std::sync::{Arc, OnceLock};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, OnceLock, Weak};
+use std::thread::ThreadId;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -11,11 +13,12 @@ use object_store::path::Path;
 use streamkeeper_files::{disk, explain};
 
 use super::segment::{SegmentName, Writer, decode_records, encode_record, name_hash};
-use super::{LOG_DIRECTORY, group_segments};
+use super::{LOG_DIRECTORY, Segment, group_segments};
 use crate::base::error::{Error, OperatorError, OperatorResult};
 use crate::base::ids::CheckpointId;
 use crate::base::notice;
 use crate::base::random::random;
+use crate::base::sync::lock;
 use crate::base::time::{Clock, SystemClock};
 use crate::checkpoint::inherit::state_mapping;
 use crate::checkpoint::storage::CheckpointStorage;
@@ -41,6 +44,16 @@ pub struct StoredUndoLogs {
     graph: Option<Arc<JobGraph>>,
     /// Maps the changed uids of the restored checkpoint to those of `graph`.
     state_mapping: OnceLock<BTreeMap<String, String>>,
+    tasks: Mutex<HashMap<ThreadId, Weak<TaskLogs>>>,
+}
+
+/// What the logs of one task share, so that many sinks need neither many threads nor many listings.
+struct TaskLogs {
+    storage: CheckpointStorage,
+    /// The segments of the lineage, from the first restore of a log until the task's first append.
+    listing: Mutex<Option<Vec<Segment>>>,
+    /// Whether a log has looked for the abandoned segments of other jobs.
+    has_swept: AtomicBool,
 }
 
 impl StoredUndoLogs {
@@ -50,7 +63,20 @@ impl StoredUndoLogs {
         restored: Option<CheckpointId>,
         graph: Option<Arc<JobGraph>>,
     ) -> Self {
-        Self { storage, restored, graph, state_mapping: OnceLock::new() }
+        Self { storage, restored, graph, state_mapping: OnceLock::new(), tasks: Mutex::default() }
+    }
+
+    fn of_current_task(&self) -> Result<Arc<TaskLogs>, Error> {
+        let mut tasks = lock(&self.tasks);
+        let entry = tasks.entry(std::thread::current().id()).or_default();
+        if let Some(task) = entry.upgrade() {
+            return Ok(task);
+        }
+
+        let storage = self.storage.with_own_runtime()?;
+        let task = Arc::new(TaskLogs { storage, listing: Mutex::default(), has_swept: AtomicBool::new(false) });
+        *entry = Arc::downgrade(&task);
+        Ok(task)
     }
 
     /// An operator's uid in the restored checkpoint.
@@ -87,7 +113,7 @@ impl UndoLogStore for StoredUndoLogs {
         let initial_name =
             format!("{INITIAL_DIRECTORY}/{:x}-{:x}", writer.operator, name_hash(&scope.target));
         Ok(Box::new(SubtaskLog {
-            storage: self.storage.with_own_runtime().map_err(OperatorError::recoverable)?,
+            task: self.of_current_task().map_err(OperatorError::recoverable)?,
             directory: self.storage.path(LOG_DIRECTORY),
             initial_directory: child(&self.storage.root, initial_name),
             next: SegmentName { writer, sequence: 0, barrier: writer.restored },
@@ -102,7 +128,7 @@ fn child(directory: &Path, name: impl fmt::Display) -> Path {
 }
 
 struct SubtaskLog {
-    storage: CheckpointStorage,
+    task: Arc<TaskLogs>,
     directory: Path,
     initial_directory: Path,
     next: SegmentName,
@@ -119,14 +145,28 @@ impl SubtaskLog {
         is_same_operator && other.shares_keys_with(own)
     }
 
+    /// This log's segments that follow the restored checkpoint.
+    fn segments_to_undo(&self) -> Result<Vec<Segment>, Error> {
+        let is_needed = |segment: &Segment| segment.name.barrier >= self.next.writer.restored && self.is_own(&segment.name.writer);
+        if self.is_fresh_start {
+            return Ok(self.task.storage.list_segments(&self.initial_directory)?.into_iter().filter(is_needed).collect());
+        }
+
+        let mut listing = lock(&self.task.listing);
+        if listing.is_none() {
+            *listing = Some(self.task.storage.list_segments(&self.directory)?);
+        }
+        Ok(listing.iter().flatten().copied().filter(is_needed).collect())
+    }
+
     fn get(&self, path: &Path) -> Result<Bytes, Error> {
-        let storage = &self.storage;
+        let storage = &self.task.storage;
         let bytes = storage.runtime.block_on(async { storage.store.get(path).await?.bytes().await });
         bytes.map_err(|error| storage.read_error(LOG_DIRECTORY, explain(&error)))
     }
 
     fn put(&self, directory: &Path, segment: &Bytes) -> OperatorResult<()> {
-        let CheckpointStorage { runtime, store, location, .. } = &self.storage;
+        let CheckpointStorage { runtime, store, location, .. } = &self.task.storage;
         let path = child(directory, self.next);
         let mut attempts = 0;
         while let Err(error) = runtime.block_on(store.put(&path, segment.clone().into())) {
@@ -147,10 +187,10 @@ impl SubtaskLog {
     }
 
     async fn delete_initial_segments(&self) -> object_store::Result<()> {
-        let store = &*self.storage.store;
+        let store = &*self.task.storage.store;
         // The first subtask also looks for the abandoned segments of other jobs.
         let directory = match self.next.writer.first_key_group {
-            0 => child(&self.storage.root, INITIAL_DIRECTORY),
+            0 if !self.task.has_swept.swap(true, Ordering::Relaxed) => child(&self.task.storage.root, INITIAL_DIRECTORY),
             _ => self.initial_directory.clone(),
         };
         let expired_before = SystemClock.now_ms() - INITIAL_RETENTION_MS;
@@ -170,13 +210,11 @@ impl SubtaskLog {
 impl UndoLog for SubtaskLog {
     fn read_backwards(&self, visit: &mut dyn FnMut(&[u8]) -> OperatorResult<()>) -> OperatorResult<()> {
         let directory = if self.is_fresh_start { &self.initial_directory } else { &self.directory };
-        let restored = self.next.writer.restored;
-        let mut segments = self.storage.list_segments(directory).map_err(OperatorError::recoverable)?;
-        segments.retain(|segment| segment.name.barrier >= restored && self.is_own(&segment.name.writer));
+        let segments = self.segments_to_undo().map_err(OperatorError::recoverable)?;
 
         for group in group_segments(segments).iter().rev() {
             interrupt::check()?;
-            let contents = self.storage.request_all(group, |name| self.get(&child(directory, name)));
+            let contents = self.task.storage.request_all(group, |name| self.get(&child(directory, name)));
             for (name, bytes) in group.iter().zip(contents.map_err(OperatorError::recoverable)?).rev() {
                 let Some(records) = decode_records(&bytes) else {
                     return Err(OperatorError::fatal(format!(
@@ -191,6 +229,7 @@ impl UndoLog for SubtaskLog {
     }
 
     fn append(&mut self, record: &[u8]) -> OperatorResult<()> {
+        *lock(&self.task.listing) = None;
         let segment = Bytes::from(encode_record(record));
         // While the first checkpoint is pending, the next attempt may or may not restore it.
         if self.is_fresh_start && !self.has_completed_checkpoint {
@@ -210,7 +249,7 @@ impl UndoLog for SubtaskLog {
     fn on_checkpoint_complete(&mut self) {
         // A restored attempt deletes them too, because its predecessor may have crashed before it could.
         if !std::mem::replace(&mut self.has_completed_checkpoint, true)
-            && let Err(error) = self.storage.runtime.block_on(self.delete_initial_segments())
+            && let Err(error) = self.task.storage.runtime.block_on(self.delete_initial_segments())
         {
             tracing::warn!("cannot delete the undo log {}: {}", self.initial_directory, explain(&error));
         }
