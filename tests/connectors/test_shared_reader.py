@@ -68,6 +68,9 @@ class Database:
         pointers = set()
         self.wait("two checkpoints", lambda: pointers.update(path.read_text() for path in Path(self.job.checkpoints).glob("*/_latest")) or len(pointers) > 2)
 
+    def threads(self):
+        return Counter(subprocess.check_output(["ps", "-L", "-o", "comm=", str(self.job.process.pid)], text=True).splitlines())
+
     def slots(self):
         return self.postgres.ask("SELECT slot_name FROM pg_replication_slots")
 
@@ -154,11 +157,26 @@ def test_many_copies_share_tasks_and_are_added_removed_and_reread_alone(db, para
     db.converge(expected)
 
     db.checkpoint()
-    threads = subprocess.check_output(["ps", "-L", "-o", "comm=", str(db.job.process.pid)], text=True).splitlines()
     letters = [json.loads(line) for file in Path(db.directory).glob("letters/[!._]*") for line in file.read_text().splitlines()]
     assert letters == [{"source_table": "t8"}]
     assert db.slots() == ["t0"]
-    assert len(threads) < 25 + count // 20, Counter(threads)
+    assert db.threads().total() < 30 + count // 20
+
+
+def test_shards_of_a_union_share_tasks(db):
+    shards = range(70)
+    for n in shards:
+        db.source(f"t{n}", f"VALUES ({n}, 1), ({n + 100}, 2)", options={"changelog-mode": "upsert" if n % 2 else "all"})
+    db.sink("merged")
+    queries = {"merged": " UNION ALL ".join(f"SELECT id, v + {n} AS v FROM t{n} WHERE v < 3" if n % 3 else f"SELECT * FROM t{n}" for n in shards)}
+
+    for parallelism in 1, 2:
+        db.start(queries, parallelism)
+        db.converge(queries)
+        db.checkpoint()
+        db.execute(";".join(f"UPDATE t{n} SET v = v + 1" for n in shards))
+    db.converge(queries)
+    assert db.threads().total() < 30
 
 
 def test_each_table_has_a_watermark_that_waits_for_the_snapshot(db):

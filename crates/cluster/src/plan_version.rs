@@ -13,7 +13,7 @@ use streamkeeper_dataflow::checkpoint::manifest::Manifest;
 use streamkeeper_dataflow::checkpoint::plan::choose;
 use streamkeeper_dataflow::graph::JobGraph;
 use streamkeeper_dataflow::job::choose_plan;
-use streamkeeper_dataflow::plan::{LAST_UNRECORDED_VERSION, LATEST_VERSION, PlanRecord};
+use streamkeeper_dataflow::plan::{LAST_UNRECORDED_VERSION, LATEST_VERSION, PlanRecord, READERS};
 use streamkeeper_zookeeper::block_on;
 
 use crate::error::Result;
@@ -78,7 +78,7 @@ pub(crate) fn pinned(spec: &JobSpec) -> Option<PlanRecord> {
 
 /// Whether the job may read other replication slots than its tables name.
 pub(crate) fn chooses_slots(spec: &JobSpec) -> bool {
-    pinned(spec).is_some() || plan_record(spec).decisions.contains_key("readers")
+    pinned(spec).is_some() || plan_record(spec).decisions.contains_key(READERS)
 }
 
 /// Whether the spec stores a plan version. Specs of compiled programs and of early releases do not.

@@ -8,10 +8,9 @@ use arrow::array::RecordBatch;
 use super::{Exchange, Input, JobGraph, OperatorNode, Port, VertexId};
 use crate::api::bad_rows::BadRows;
 use crate::api::operator::OperatorFactory;
-use crate::task::PassThrough;
 use crate::task::table_events::TableEvents;
 use crate::task::table_router::TableRouter;
-use crate::task::table_scan::{Branch, TableScan};
+use crate::task::table_scan::{Branch, BranchSeparator, TableScan};
 
 /// The scan of a shared table, and the operators that are chained to it.
 pub struct ScanChain {
@@ -24,8 +23,8 @@ pub struct ScanChain {
 }
 
 impl JobGraph {
-    /// Adds a task that consumes tables of `router`, whose vertex is `source`. There must be at least one chain,
-    /// and all but the last must end in an operator that emits nothing.
+    /// Adds a task that consumes tables of `router`, whose vertex is `source`. There must be at least one chain.
+    /// The task's output is the union of theirs.
     #[doc(hidden)]
     pub fn add_table_scans(
         &mut self,
@@ -36,15 +35,17 @@ impl JobGraph {
         let uid = router.tables[chains[0].table].uid.clone();
         let name = chains[0].name.clone();
 
+        let operator_count = chains.iter().map(|chain| chain.operators.len() + 1).sum::<usize>() - 1;
         let mut rest = Vec::new();
         let mut branches = HashMap::new();
         for (index, chain) in chains.into_iter().enumerate() {
-            branches.insert(chain.table, Branch { offset: rest.len(), bad_rows: BadRows::default() });
             if index > 0 {
-                // The head scans all tables. This operator gives the table its uid and its metrics.
-                let factory: OperatorFactory<RecordBatch, RecordBatch> = Arc::new(|| Box::new(PassThrough));
+                let following_operators = operator_count - rest.len() - 1;
+                let factory: OperatorFactory<RecordBatch, RecordBatch> =
+                    Arc::new(move || Box::new(BranchSeparator { following_operators }));
                 rest.push(OperatorNode::new(&router.tables[chain.table].uid, chain.name, factory));
             }
+            branches.insert(chain.table, Branch { offset: rest.len(), bad_rows: BadRows::default() });
             rest.extend(chain.operators);
         }
 

@@ -15,6 +15,9 @@ pub const LATEST_VERSION: u32 = 4;
 /// The newest plan version of the releases that neither record a version in checkpoints nor advertise one.
 pub const LAST_UNRECORDED_VERSION: u32 = 2;
 
+/// The decision that records the replication slot of each reader.
+pub const READERS: &str = "readers";
+
 /// The decision that marks a job whose tables were read separately before it moved to a newer version. Each
 /// keeps its own replication slot.
 pub const SEPARATE_READERS: &str = "separate-readers";

@@ -30,7 +30,7 @@ use std::time::Instant;
 use self::mailbox::Mailbox;
 pub(crate) use self::operator::operator_body;
 pub(crate) use self::pacing_setup::PacingSetup;
-pub(crate) use self::source::{PassThrough, decode_split, encode_split, source_body};
+pub(crate) use self::source::{decode_split, encode_split, source_body};
 use crate::api::bad_rows::monitor::ErrorMonitor;
 use crate::api::node::OperatorNode;
 use crate::api::operator::OperatorContext;

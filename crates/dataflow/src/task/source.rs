@@ -132,7 +132,7 @@ pub(crate) fn source_body<S: Batch, B: Batch>(
 }
 
 /// The head operator of a source that needs no conversion.
-pub(crate) struct PassThrough;
+struct PassThrough;
 
 impl<B> Operator<B, B> for PassThrough {
     fn open(&mut self, _: &OperatorContext) -> OperatorResult<()> {

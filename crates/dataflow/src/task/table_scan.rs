@@ -1,7 +1,7 @@
 //! The head of a task that consumes tables of a [shared source](crate::api::shared_source).
 //!
-//! The chain of a task with several tables is a sequence of *branches*, each from a table's scan to a sink. A sink
-//! emits nothing, so no row passes from one branch to the next.
+//! The chain of a task with several tables is a sequence of *branches*, one for each table. The head emits
+//! into a branch, and the branch's output bypasses all later branches.
 //!
 //! Invariant: the watermark does not advance during a snapshot.
 
@@ -31,6 +31,27 @@ pub(crate) struct Branch {
     /// The number of operators between the head and the branch.
     pub(crate) offset: usize,
     pub(crate) bad_rows: BadRows,
+}
+
+/// Precedes each branch but the first, under the uid of that branch's table. Its input is the output of the
+/// previous branch.
+pub(crate) struct BranchSeparator {
+    pub(crate) following_operators: usize,
+}
+
+impl Operator<RecordBatch, RecordBatch> for BranchSeparator {
+    fn open(&mut self, _: &OperatorContext) -> OperatorResult<()> {
+        Ok(())
+    }
+
+    fn on_batch(
+        &mut self,
+        _: usize,
+        batch: RecordBatch,
+        out: &mut dyn Output<RecordBatch>,
+    ) -> OperatorResult<()> {
+        out.emit_past(self.following_operators, batch)
+    }
 }
 
 pub(crate) struct TableScan {

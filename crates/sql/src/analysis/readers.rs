@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 use streamkeeper_connectors::sharing::MAX_CHECKPOINT_DELAY;
 use streamkeeper_dataflow::config::parse_duration;
-use streamkeeper_dataflow::plan::{PlanRecord, SEPARATE_READERS};
+use streamkeeper_dataflow::plan::{PlanRecord, READERS, SEPARATE_READERS};
 
 use super::delivery::{Delivery, SinkKind};
 use super::mirrors::snapshot_id;
@@ -22,8 +22,6 @@ use crate::plan::features::Feature;
 use crate::plan::sink::SinkPlan;
 use crate::plan::{Node, Table};
 use crate::planner_config::PlannerConfig;
-
-const DECISION_KEY: &str = "readers";
 
 /// The hexadecimal digits of a table's id. Ids are short because a job's spec has one for each table.
 const ID_DIGITS: usize = 10;
@@ -120,8 +118,7 @@ pub(crate) fn tears_transactions(table: &Table) -> bool {
 impl Readers {
     /// Removes the readers' decisions from a record, where the optimizer would take them for its own.
     pub(crate) fn take_from(record: &mut PlanRecord) -> Self {
-        let recorded =
-            record.decisions.remove(DECISION_KEY).and_then(|text| serde_json::from_str(&text).ok());
+        let recorded = record.decisions.remove(READERS).and_then(|text| serde_json::from_str(&text).ok());
         Self {
             groups: BTreeMap::new(),
             recorded: recorded.unwrap_or_default(),
@@ -234,7 +231,7 @@ impl Readers {
         if slots.is_empty() {
             return;
         }
-        record.decisions.insert(DECISION_KEY.to_owned(), serde_json::json!(slots).to_string());
+        record.decisions.insert(READERS.to_owned(), serde_json::json!(slots).to_string());
         if self.keeps_separate_slots {
             record.decisions.insert(SEPARATE_READERS.to_owned(), true.to_string());
         }

@@ -170,12 +170,19 @@ impl PhysicalPlan {
             return graph.add_operator(task.parallelism, inputs.collect(), self.operator(head), rest);
         }
 
-        let inputs = head.inputs.iter().map(|edge| Input {
+        // The inputs of a union that share a task have one edge, from the last of them.
+        let ends_task = |id: NodeId| {
+            let node = &self.nodes[id];
+            matches!(node.implementation, Implementation::Existing(_))
+                || graph.vertices[ports[&id].vertex()].chain.last().is_some_and(|last| last.uid == node.uid)
+        };
+        let inputs = head.inputs.iter().filter(|edge| ends_task(edge.from)).map(|edge| Input {
             from: ports[&edge.from],
             exchange: exchange(&edge.distribution),
             index: edge.index,
         });
-        graph.add_operator(task.parallelism, inputs.collect(), self.operator(head), rest)
+        let inputs = inputs.collect();
+        graph.add_operator(task.parallelism, inputs, self.operator(head), rest)
     }
 
     fn operator(&self, node: &PhysicalNode) -> OperatorNode<RecordBatch, RecordBatch> {

@@ -74,7 +74,8 @@ impl StoredUndoLogs {
         }
 
         let storage = self.storage.with_own_runtime()?;
-        let task = Arc::new(TaskLogs { storage, listing: Mutex::default(), has_swept: AtomicBool::new(false) });
+        let task =
+            Arc::new(TaskLogs { storage, listing: Mutex::default(), has_swept: AtomicBool::new(false) });
         *entry = Arc::downgrade(&task);
         Ok(task)
     }
@@ -147,9 +148,17 @@ impl SubtaskLog {
 
     /// This log's segments that follow the restored checkpoint.
     fn segments_to_undo(&self) -> Result<Vec<Segment>, Error> {
-        let is_needed = |segment: &Segment| segment.name.barrier >= self.next.writer.restored && self.is_own(&segment.name.writer);
+        let is_needed = |segment: &Segment| {
+            segment.name.barrier >= self.next.writer.restored && self.is_own(&segment.name.writer)
+        };
         if self.is_fresh_start {
-            return Ok(self.task.storage.list_segments(&self.initial_directory)?.into_iter().filter(is_needed).collect());
+            return Ok(self
+                .task
+                .storage
+                .list_segments(&self.initial_directory)?
+                .into_iter()
+                .filter(is_needed)
+                .collect());
         }
 
         let mut listing = lock(&self.task.listing);
@@ -190,7 +199,9 @@ impl SubtaskLog {
         let store = &*self.task.storage.store;
         // The first subtask also looks for the abandoned segments of other jobs.
         let directory = match self.next.writer.first_key_group {
-            0 if !self.task.has_swept.swap(true, Ordering::Relaxed) => child(&self.task.storage.root, INITIAL_DIRECTORY),
+            0 if !self.task.has_swept.swap(true, Ordering::Relaxed) => {
+                child(&self.task.storage.root, INITIAL_DIRECTORY)
+            }
             _ => self.initial_directory.clone(),
         };
         let expired_before = SystemClock.now_ms() - INITIAL_RETENTION_MS;

@@ -339,3 +339,26 @@ fn coalescing_moves_no_row_past_a_watermark_or_barrier_of_its_channel() {
         assert!(batches < sent_batches * 2 / 3, "seed {seed}: {batches} of {sent_batches}");
     }
 }
+
+#[test]
+fn transaction_boundaries_are_aligned_only_on_request() {
+    let channels = || {
+        vec![
+            vec![barrier(0), Element::Batch("a")],
+            vec![Element::Batch("b"), Element::Batch("c"), barrier(0)],
+        ]
+    };
+    assert_eq!(run(channels()), ["1:b", "0:a", "1:c"]);
+    let mut aligning = gate(channels(), false).with_transaction_alignment(true);
+    assert_eq!(drain_events(&mut aligning), ["1:b", "1:c", "barrier 0", "0:a"]);
+}
+
+#[test]
+fn barrier_that_one_producer_has_dropped_does_not_block_a_transaction_boundary() {
+    let mut channels = vec![vec![barrier(1), barrier(0), barrier(2)], vec![barrier(0), barrier(2)]];
+    for _ in 0..2 {
+        let mut aligning = gate(channels.clone(), false).with_transaction_alignment(true);
+        assert_eq!(drain_events(&mut aligning), ["barrier 0", "barrier 2"]);
+        channels.reverse();
+    }
+}

@@ -203,6 +203,7 @@ impl Lowering<'_> {
                 self.chain(stream, node.described(""))
             });
         }
+        self.pack_shards(inputs, &mut streams);
 
         let spec = CalcSpec {
             live: None,

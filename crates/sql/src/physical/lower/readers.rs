@@ -12,19 +12,22 @@ use streamkeeper_dataflow::backfill::FIRST_GENERATION;
 use streamkeeper_dataflow::shared_source::TableRouter;
 
 use super::Lowering;
+use super::stream::Stream;
 use crate::analysis::delivery::{Delivery, SinkKind};
 use crate::analysis::readers::{ReaderGroup, tears_transactions};
 use crate::analysis::tables::tables;
 use crate::error::{ErrorKind, SqlError};
 use crate::operators::transaction_buffer::{Netting, TransactionBuffer};
-use crate::physical::dag::{ReaderTask, Task};
+use crate::physical::dag::{PhysicalPlan, ReaderTask, Task};
 use crate::physical::kind::OperatorKind;
 use crate::physical::node::{Distribution, Implementation, NodeId, PhysicalNode};
-use crate::plan::Table;
+use crate::plan::changelog::is_changelog;
+use crate::plan::digest::fields_text;
 use crate::plan::sink::{ResultDestination, SinkPlan};
 use crate::plan::versions::projected_table;
+use crate::plan::{Plan, PlanRef, Table, fields};
 
-/// With more copies than this, each runs at parallelism 1, and several share a task.
+/// If a reader has more tables than this, each copy runs at parallelism 1, and several share a task.
 const MAX_PARALLEL_COPIES: usize = 16;
 
 /// Each step of a task checks the timers of all its operators, and its sinks commit one after the other.
@@ -115,16 +118,45 @@ impl Lowering<'_> {
         }
     }
 
-    /// The key of the reader, if the sink is one of so many copies of its tables that they share tasks.
-    pub(super) fn packed_reader(&self, sink: &SinkPlan) -> Option<String> {
-        let table = projected_table(&sink.plan)?;
-        let needs_own_task = table.watermark.is_some()
-            || matches!(sink.collect, Some(ResultDestination::Stream { .. } | ResultDestination::Client(_)))
-            || !sink.plan.nodes().into_iter().all(|plan| self.is_used_once(plan));
-        if needs_own_task || self.reader_of(table)?.scan_count() <= MAX_PARALLEL_COPIES {
+    /// Whether the table's reader has so many tables that each is processed at parallelism 1.
+    pub(super) fn is_one_of_many(&self, table: &Table) -> bool {
+        table.watermark.is_none()
+            && self.reader_of(table).is_some_and(|reader| reader.scan_count() > MAX_PARALLEL_COPIES)
+    }
+
+    /// The key of the reader, if `plan` is a projection that can share a task with those of other tables.
+    fn packing_reader(&self, plan: &Plan) -> Option<String> {
+        let table = projected_table(plan)?;
+        if !self.is_one_of_many(table) || !plan.nodes().into_iter().all(|plan| self.is_used_once(plan)) {
             return None;
         }
         self.readers.key(table, self.config)
+    }
+
+    /// The key of the reader, if the sink is one of so many copies of its tables that they share tasks.
+    pub(super) fn packed_reader(&self, sink: &SinkPlan) -> Option<String> {
+        match sink.collect {
+            Some(ResultDestination::Stream { .. } | ResultDestination::Client(_)) => None,
+            _ => self.packing_reader(&sink.plan),
+        }
+    }
+
+    /// Lets the inputs of a union share tasks, if they are shards from one reader.
+    pub(super) fn pack_shards(&mut self, inputs: &[PlanRef], streams: &mut [Stream]) {
+        let mut shards: BTreeMap<_, Vec<Vec<NodeId>>> = BTreeMap::new();
+        for (input, stream) in inputs.iter().zip(streams) {
+            let starts_at_scan =
+                stream.open_chain.first().is_some_and(|id| self.plan.nodes[*id].source().is_some());
+            if let Some(reader) = self.packing_reader(input)
+                && starts_at_scan
+                && is_changelog(input)
+            {
+                // The batches on one channel must have one schema.
+                let columns = fields_text(&fields(&input.schema));
+                shards.entry((reader, columns)).or_default().push(std::mem::take(&mut stream.open_chain));
+            }
+        }
+        shards.values().for_each(|chains| add_shared_tasks(&mut self.plan, chains, MAX_COPIES_PER_TASK));
     }
 
     /// Joins the tasks from `first_task` on into one chain, and sets it aside. They form a path at parallelism 1.
@@ -137,17 +169,13 @@ impl Lowering<'_> {
             inputs[0].distribution = Distribution::Chained;
         }
         reader.copies.push(chain);
-        // A restore would replay the overtaken rows of one copy after the other.
-        self.plan.requires_alignment = true;
     }
 
     /// Adds the tasks of the packed copies.
     pub(super) fn add_copy_tasks(&mut self) {
         for PlannedReader { copies, .. } in self.planned_readers.values() {
             let per_task = copies.len().div_ceil(self.config.parallelism).clamp(1, MAX_COPIES_PER_TASK);
-            for chains in copies.chunks(per_task) {
-                self.plan.tasks.push(Task { nodes: chains.concat(), parallelism: 1, reads_in_order: false });
-            }
+            add_shared_tasks(&mut self.plan, copies, per_task);
         }
     }
 
@@ -228,6 +256,14 @@ impl Lowering<'_> {
         Some(PhysicalNode::operator(OperatorKind::TransactionBuffer, uid, move |_| {
             Box::new(TransactionBuffer::new(key.clone(), netting))
         }))
+    }
+}
+
+fn add_shared_tasks(plan: &mut PhysicalPlan, chains: &[Vec<NodeId>], per_task: usize) {
+    for chains in chains.chunks(per_task) {
+        plan.tasks.push(Task { nodes: chains.concat(), parallelism: 1, reads_in_order: false });
+        // A restore would replay the overtaken rows of one chain after the other.
+        plan.requires_alignment = true;
     }
 }
 

@@ -301,7 +301,11 @@ table.name()));
             .emitting(ChangelogMode::ALL)
             .with_state(state)
             .with_ttl(ttl);
-        let stream = self.connect(vec![(stream, HashPartitioning(keys))], node);
+        let stream = if self.is_one_of_many(table) {
+            self.chain(stream, node)
+        } else {
+            self.connect(vec![(stream, HashPartitioning(keys))], node)
+        };
         if read_width == width {
             return Ok(stream);
         }
