@@ -53,6 +53,10 @@ pub struct Capabilities {
     pub stores_rows: bool,
     /// Implements `TRUNCATE TABLE`, and the sink of a resnapshot. Default: both are rejected.
     pub contents: Option<ContentsSupport>,
+    /// How the sink replaces a changelog, by appending retractions. Unlike `contents`, this is used only for a
+    /// requested snapshot, never for a backfill or `TRUNCATE TABLE`.
+    #[doc(hidden)]
+    pub changelog_contents: Option<ContentsSupport>,
     /// The options that identify the sink's target in the external system. A resnapshot rejects several sinks
     /// with one target. Default: none, so all tables of the connector count as one target.
     pub target_options: &'static [&'static str],
@@ -125,6 +129,7 @@ impl Capabilities {
             ignores_insert_order: false,
             stores_rows: true,
             contents: None,
+            changelog_contents: None,
             target_options: &[],
             operational_options: &[],
             url_option: None,

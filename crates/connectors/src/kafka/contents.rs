@@ -16,7 +16,7 @@ use streamkeeper_kafka::TopicPartition;
 use streamkeeper_kafka::client::{Client, OffsetQuery};
 use streamkeeper_kafka::consumer::{Consumer, Event};
 use streamkeeper_kafka::producer::Producer;
-use streamkeeper_kafka::records::{Record, batches};
+use streamkeeper_kafka::records::{ReadCommittedFilter, Record, batches};
 use streamkeeper_kafka::settings::{Reset, Settings};
 
 use super::to_operator_error;
@@ -94,7 +94,7 @@ impl TopicContents {
     }
 
     /// The offsets of the retained records, for each partition that has any.
-    fn retained_offsets(&self) -> OperatorResult<BTreeMap<TopicPartition, Range<i64>>> {
+    pub(super) fn retained_offsets(&self) -> OperatorResult<BTreeMap<TopicPartition, Range<i64>>> {
         let mut client = self.new_client();
         let partitions = client.partitions(std::slice::from_ref(&self.topic)).map_err(to_operator_error)?;
         let partitions = Vec::from_iter(partitions.into_iter().map(|partition| partition.place));
@@ -117,8 +117,20 @@ impl TopicContents {
         &self,
         mut visit: impl FnMut(usize, &[u8]) -> OperatorResult<()>,
     ) -> OperatorResult<()> {
-        let mut unread = self.retained_offsets()?;
-        let consumer = Consumer::start(self.settings.clone(), None, || {})
+        self.for_each_record(self.retained_offsets()?, false, |partition, key, _| visit(partition, key))
+    }
+
+    /// Visits the partition, key and value of the `unread` records that have both. With `read_committed`, it
+    /// waits for the transactions among them, and skips the aborted ones.
+    pub(super) fn for_each_record(
+        &self,
+        mut unread: BTreeMap<TopicPartition, Range<i64>>,
+        read_committed: bool,
+        mut visit: impl FnMut(usize, &[u8], &[u8]) -> OperatorResult<()>,
+    ) -> OperatorResult<()> {
+        let mut settings = self.settings.clone();
+        settings.read_committed = read_committed;
+        let consumer = Consumer::start(settings, None, || {})
             .map_err(|error| OperatorError::io("cannot start a thread", &error))?;
         unread.iter().for_each(|(partition, offsets)| consumer.add(partition.clone(), offsets.start));
 
@@ -127,7 +139,10 @@ impl TopicContents {
             let (partition, next_offset) = match consumer.event() {
                 Some(Event::Fetched(fetched)) => {
                     let number = fetched.partition.partition as usize;
-                    let next_offset = visit_batches(&fetched.records[..], |key| visit(number, key))?;
+                    let committed = ReadCommittedFilter::new(fetched.aborted.clone());
+                    let next_offset = visit_batches(&fetched.records[..], committed, |key, value| {
+                        visit(number, key, value)
+                    })?;
                     (fetched.partition, next_offset.max(fetched.offset))
                 }
                 Some(Event::Skipped { partition, from, to }) if to > from => (partition, to),
@@ -159,20 +174,24 @@ impl TopicContents {
     }
 }
 
-/// Visits the keys of the records that have a value. Returns the offset after the last batch.
-fn visit_batches(bytes: &[u8], mut visit: impl FnMut(&[u8]) -> OperatorResult<()>) -> OperatorResult<i64> {
+/// Visits the records that have a key and a value. Returns the offset after the last batch.
+fn visit_batches(
+    bytes: &[u8],
+    mut committed: ReadCommittedFilter,
+    mut visit: impl FnMut(&[u8], &[u8]) -> OperatorResult<()>,
+) -> OperatorResult<i64> {
     let mut next_offset = 0;
     for batch in batches(bytes) {
         let batch = batch.map_err(to_operator_error)?;
         next_offset = batch.next_offset();
-        if batch.is_control() {
+        if !committed.shows(&batch).map_err(to_operator_error)? {
             continue;
         }
 
         let payload = batch.payload().map_err(to_operator_error)?;
         for record in batch.records(&payload) {
-            if let Record { key: Some(key), value: Some(_), .. } = record.map_err(to_operator_error)? {
-                visit(key)?;
+            if let Record { key: Some(key), value: Some(value), .. } = record.map_err(to_operator_error)? {
+                visit(key, value)?;
             }
         }
     }

@@ -5,11 +5,13 @@
 //! - `reader`: the source reader; `rows`: decodes records into batches; `metadata`: metadata columns;
 //!   `dead_letters`: the dead letter topic
 //! - `sink`: encodes rows as records; `commit`: exactly-once transactions; `ids`: transactional ids
-//! - `contents`: deletes the keys of an `upsert-kafka` table
+//! - `contents`: deletes the keys of an `upsert-kafka` table; `retractions`: the rows of a changelog topic
+//! - `admin`: creates topics
 //! - `typed`: the source and sink of the typed API
 //!
 //! The protocol is implemented in the crate `streamkeeper-kafka`.
 
+mod admin;
 mod columns;
 mod commit;
 mod contents;
@@ -19,11 +21,14 @@ mod ids;
 mod metadata;
 mod options;
 mod reader;
+mod retractions;
 mod rows;
 mod sink;
 mod splits;
 mod typed;
 
+#[doc(hidden)]
+pub use admin::TopicAdmin;
 pub(crate) use options::{CAPABILITIES, CONNECTOR, UPSERT_CAPABILITIES, UPSERT_CONNECTOR};
 pub use typed::{KafkaSink, KafkaSource};
 

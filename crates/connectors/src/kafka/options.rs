@@ -16,11 +16,12 @@ use streamkeeper_kafka::msk::{Query, RoleOptions};
 use streamkeeper_kafka::settings::Settings;
 use streamkeeper_types::ConnectorError;
 
-use super::columns::{self, Columns};
+use super::columns::{self, Columns, RecordPart};
 use super::contents::TopicContents;
 use super::dead_letters::DeadLetterTopic;
 use super::metadata;
 use super::reader::KafkaSource;
+use super::retractions;
 use super::rows::KafkaProjection;
 use super::sink::{KafkaSink, Partitioner};
 use super::splits::{OffsetSpec, Topics};
@@ -66,6 +67,8 @@ pub(crate) const CAPABILITIES: Capabilities = {
     capabilities.needs_every_change = false;
     capabilities.target_options = &["properties.bootstrap.servers", "topic"];
     capabilities.resnapshot_remedy = "Write to a new topic, and let its consumers start with empty state";
+    capabilities.changelog_contents =
+        Some(ContentsSupport { replacing_sink: retracting_sink, ..UPSERT_CONTENTS });
     capabilities
 };
 
@@ -195,12 +198,17 @@ fn client_settings(table: &TableDescriptor, options: &Options<'_>) -> Result<Set
              certificates contain their names"
         ));
     }
-    Ok(settings
+    Ok(with_process_hooks(settings))
+}
+
+/// Lets a client be cancelled with its task, and sign requests with the process's credentials.
+pub(super) fn with_process_hooks(settings: Settings) -> Settings {
+    settings
         .with_cancellation(|| interrupt::check().is_err())
         .with_presigner(|host, region, service, query| presign(None, host, region, service, query))
         .with_role_presigner(|role, host, region, service, query| {
             presign(Some(role), host, region, service, query)
-        }))
+        })
 }
 
 /// Signs an Amazon MSK request with the process's AWS credentials, or with the credentials of an assumed
@@ -416,6 +424,29 @@ fn table_sink(
     let (sink, description) =
         build_sink(table, request, options, Columns::from_options(table, options)?, false)?;
     Ok((Arc::new(sink), description))
+}
+
+/// Creates a sink that retracts the topic's rows before it writes a new snapshot.
+fn retracting_sink(
+    table: &TableDescriptor,
+    request: &SinkRequest,
+    options: &Options<'_>,
+) -> Result<(Arc<dyn Sink<RecordBatch>>, String), ConnectorError> {
+    let columns = Columns::from_options(table, options)?;
+    let has_primary_key =
+        |key: &RecordPart| table.primary_key.iter().all(|column| key.columns.contains(column));
+    let is_keyed = !table.primary_key.is_empty() && columns.key.as_ref().is_some_and(has_primary_key);
+    if !is_keyed || !retractions::FORMATS.contains(&columns.value.format.name()) {
+        return Err(ConnectorError::invalid(format!(
+            "cannot replace the contents of `{}`: that needs {}, and the primary key in 'key.fields'. Write to a \
+             new topic, and let its consumers start with empty state",
+            table.name,
+            retractions::FORMATS.join(" or ")
+        )));
+    }
+
+    let (sink, description) = build_sink(table, request, options, columns, false)?;
+    Ok((Arc::new(KafkaSink { is_resnapshot: true, ..sink }), description))
 }
 
 /// Warns that an option, if it is set, has no effect. `context` completes the message.

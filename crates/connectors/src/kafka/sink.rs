@@ -24,6 +24,7 @@ use streamkeeper_types::map_entries::reject_null_keys;
 use super::columns::{Columns, RecordPart};
 use super::commit::{KafkaCommitter, PendingTransaction, TransactionalIdPool, abort_orphaned_transactions};
 use super::contents::{StaleKeys, TopicContents};
+use super::retractions::retract_all;
 use super::{ids, to_operator_error};
 use crate::api::bad_rows::{RowScreen, encode_rows};
 
@@ -60,7 +61,7 @@ pub(super) struct KafkaSink {
     pub(super) headers_column: Option<usize>,
     /// Whether a delete is written as a tombstone.
     pub(super) is_upsert: bool,
-    /// Whether the first barrier after a start without a checkpoint deletes the keys that were not written.
+    /// Whether the rows before the first barrier after a start without a checkpoint replace those of the topic.
     pub(super) is_resnapshot: bool,
     pub(super) uid: String,
     pub(super) screen: RowScreen,
@@ -104,7 +105,11 @@ impl Sink<RecordBatch> for KafkaSink {
         };
         writer.begin_transaction();
         if self.is_resnapshot && context.is_fresh_start() {
-            writer.read_stale_keys()?;
+            if self.is_upsert {
+                writer.read_stale_keys()?;
+            } else {
+                writer.retract_existing_rows()?;
+            }
         }
         Ok(Box::new(writer))
     }
@@ -197,6 +202,18 @@ impl Writer {
         )?;
         self.stale_keys = Some(stale_keys);
         Ok(())
+    }
+
+    fn retract_existing_rows(&mut self) -> OperatorResult<()> {
+        let topic = TopicContents::new(self.sink.settings.clone(), self.sink.topic.clone());
+        retract_all(&topic, |partition, key, delete| {
+            self.check_partition(partition, key)?;
+            let now = self.clock.now_ms();
+            self.first_row_at.get_or_insert(now);
+            self.transaction_row_count += 1;
+            self.producer.push(partition, now, (Some(key), Some(delete)), &[]).map_err(to_operator_error)?;
+            if self.producer.num_bytes() >= SEND_THRESHOLD_BYTES { self.send(now) } else { Ok(()) }
+        })
     }
 
     /// Fails if an existing record is not in the partition that this writer chooses for its key. A consumer

@@ -82,7 +82,11 @@ pub fn create_source(table: &TableDescriptor, request: &ScanRequest) -> Result<S
 /// # Errors
 /// As for [`table::create_sink`], and when the connector cannot replace rows.
 pub fn create_sink(table: &TableDescriptor, request: &SinkRequest) -> Result<SinkTable, ConnectorError> {
-    let Some((connector, support)) = contents_support(table) else { return Err(cannot_replace(table)) };
+    let changelog_support =
+        registry::find(connector_name(&table.options)).zip(capabilities(&table.options).changelog_contents);
+    let Some((connector, support)) = contents_support(table).or(changelog_support) else {
+        return Err(cannot_replace(table));
+    };
     let sink = SinkConnector { create: support.replacing_sink, ..connector.required_sink(table)? };
     Connector { sink: Some(sink), ..*connector }.create_sink(table, request)
 }
